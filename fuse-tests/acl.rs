@@ -81,7 +81,8 @@ fn wait_for_acl(node: &RunningNode, path: &str, wanted: &str) {
 fn acl_is_enforced_on_all_nodes() {
     let lab = lab();
     let nodes = lab.cell(2);
-    let (a, b) = (&nodes[0], &nodes[1]);
+    let a = &nodes[0];
+    let b = &nodes[1];
     a.write("f", "f");
     a.write("open", "open");
     chmod(&a.at("f"), 0o640);
@@ -146,7 +147,8 @@ fn acl_is_enforced_on_all_nodes() {
 fn new_entries_inherit_the_default_acl() {
     let lab = lab();
     let mut nodes = lab.cell(2);
-    let (a, b) = (nodes.remove(0), nodes.remove(0));
+    let a = nodes.remove(0);
+    let b = nodes.remove(0);
     let make = |n: &RunningNode, line: &str| {
         let line = format!("umask 077; cd {}; {line}", n.dir().display());
         run(Command::new("sh").args(["-ec", &line]));
@@ -226,7 +228,8 @@ fn new_entries_inherit_the_default_acl() {
 fn copy_tools_preserve_acls() {
     let lab = lab();
     let nodes = lab.cell(2);
-    let (a, b) = (&nodes[0], &nodes[1]);
+    let a = &nodes[0];
+    let b = &nodes[1];
     let from = lab.dir("from");
     fs::create_dir_all(from.join("d/e")).expect("made");
     for name in ["f", "d/g", "d/e/h"] {
@@ -328,7 +331,8 @@ fn snapshots_and_restore_preserve_acls() {
     setfacl(&["-m", "u:65534:-,g::-,g:7:rw"], &node.at("d/f"));
     setfacl(&["-d", "-m", "u:65534:r"], &node.at("d"));
     node.wait_committed();
-    let (list, default) = (acl(&node.at("d/f")), acl(&node.at("d")));
+    let list = acl(&node.at("d/f"));
+    let default = acl(&node.at("d"));
     let first = node.cell().heads[0].id.clone();
     setfacl(&["-b"], &node.at("d/f"));
     setfacl(&["-b"], &node.at("d"));
@@ -355,7 +359,8 @@ fn snapshots_and_restore_preserve_acls() {
 fn setgid_directory_passes_its_group_to_new_entries() {
     let lab = lab();
     let nodes = lab.cell(2);
-    let (a, b) = (&nodes[0], &nodes[1]);
+    let a = &nodes[0];
+    let b = &nodes[1];
     fs::create_dir(a.at("d")).expect("made");
     chown(a.at("d"), None, Some(7)).expect("we may");
     chmod(&a.at("d"), 0o2777);

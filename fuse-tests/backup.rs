@@ -132,7 +132,8 @@ fn killed_node_is_exported_whole_from_a_read_only_disk_without_fuse() {
     let mut open = File::create(node.at("open")).expect("a file");
     open.write_all(&vec![7; 5 << 20]).expect("written");
     assert_whole(&export(node.state(), &lab.path("live"), &[]));
-    let (state, stopped) = (node.state().to_owned(), node.kill());
+    let state = node.state().to_owned();
+    let stopped = node.kill();
     drop(open);
 
     let before = describe(&state);
@@ -167,7 +168,8 @@ fn running_node_fetches_what_its_disk_lacks() {
     let b = lab.node("b").serve().args(["--keep", "none"]);
     let b = b.join(&a.invite(1)).start();
     wait_converged(&[&a, &b], "cell", SOON);
-    let (state, stopped) = (b.state().to_owned(), b.stop());
+    let state = b.state().to_owned();
+    let stopped = b.stop();
     let report = export(&state, &lab.path("alone"), &[]);
     assert_eq!(report["problems"][0]["path"], "large");
     assert_eq!(shell(&lab.path("alone"), "ls -A"), "small\n");
@@ -315,7 +317,8 @@ fn restored_node_refuses_a_cursor_from_after_the_backup() {
 fn members_hear_a_node_that_was_restored_after_a_run_with_a_wrong_clock() {
     let lab = TestCluster::new();
     let [a, b] = lab.cell(2).try_into().expect("two nodes");
-    let (state, backup) = (b.state().to_owned(), lab.path("backup"));
+    let state = b.state().to_owned();
+    let backup = lab.path("backup");
     let hears = |b: &RunningNode, text: &str| {
         b.cli(&["kv", "set", "run", text]);
         let entries = || a.cli(&["kv", "list"]);

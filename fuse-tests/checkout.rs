@@ -19,7 +19,8 @@ fn wait_for(path: &Path, bytes: &[u8]) {
 #[test]
 fn a_checkout_follows_the_cell_and_rewrites_only_what_has_changed() {
     let lab = TestCluster::new();
-    let (writer, out) = (lab.first("n1"), lab.path("out"));
+    let writer = lab.first("n1");
+    let out = lab.path("out");
     let flags = [
         "--keep".as_ref(),
         "none".as_ref(),
@@ -32,7 +33,8 @@ fn a_checkout_follows_the_cell_and_rewrites_only_what_has_changed() {
         .args(flags)
         .join(&writer.invite(1))
         .start();
-    let (top, large) = (out.join("cell"), [noise(1, 6 << 20), noise(2, 6 << 20)]);
+    let top = out.join("cell");
+    let large = [noise(1, 6 << 20), noise(2, 6 << 20)];
     fs::create_dir(writer.at("dir")).expect("made");
     for (path, bytes) in [
         ("dir/large", &large[0][..]),

@@ -20,7 +20,8 @@ const HANG: Duration = Duration::from_secs(120);
 /// clone and git's messages.
 fn clone_with_messages(lab: &TestCluster, node: &RunningNode, name: &str) -> (PathBuf, String) {
     node.wait_committed();
-    let (clone, url) = (lab.dir(name), node.url("cell"));
+    let clone = lab.dir(name);
+    let url = node.url("cell");
     let filter = "--config=filter.lfs.process=git-lfs filter-process";
     let output = try_git(
         &clone,

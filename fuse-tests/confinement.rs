@@ -26,7 +26,8 @@ fn a_state_directory_on_a_noexec_mount_takes_pushes() {
     run(Command::new("mount")
         .args(["-t", "tmpfs", "-o", "noexec,mode=700", "none"])
         .arg(state));
-    let (node, clone) = (lab.first("n1"), git::init(lab.path("clone")));
+    let node = lab.first("n1");
+    let clone = git::init(lab.path("clone"));
     std::fs::write(clone.join("file"), "pushed").expect("written");
     git::commit_all(&clone, "first");
     git::git(&clone, &["push", "-q", &node.url("cell"), "main"]);
@@ -37,7 +38,8 @@ fn a_state_directory_on_a_noexec_mount_takes_pushes() {
 #[test]
 fn a_node_without_git_replicates_and_says_what_it_lacks() {
     let lab = TestCluster::new();
-    let (first, bin) = (lab.first("n1"), lab.dir("bin"));
+    let first = lab.first("n1");
+    let bin = lab.dir("bin");
     let path = format!("PATH={}", bin.display());
     let node = lab
         .node("n2")

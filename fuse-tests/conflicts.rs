@@ -21,7 +21,8 @@ fn diverge_and_merge(
     there: impl FnOnce(&RunningNode),
 ) -> (RunningNode, RunningNode) {
     let mut nodes = lab.cell(2);
-    let (b, a) = (nodes.pop().expect("two"), nodes.pop().expect("two"));
+    let b = nodes.pop().expect("two");
+    let a = nodes.pop().expect("two");
     before(&a);
     a.write("ready", "1");
     b.wait_for("ready", "1");
@@ -114,7 +115,8 @@ fn conflict_is_listed_and_resolved_on_all_nodes() {
     assert_eq!(one["main"]["node"], b.id.as_str());
     assert_eq!(one["copies"][0]["name"], "n1");
     assert_eq!(one["copies"][0]["node"], a.id.as_str());
-    let (early, late) = (&one["copies"][0]["time"], &one["main"]["time"]);
+    let early = &one["copies"][0]["time"];
+    let late = &one["main"]["time"];
     assert!(early.as_i64() > Some(1_700_000_000) && early.as_i64() <= late.as_i64());
     let copy = conflict_copy_path(&a);
     assert_eq!(a.read(&copy), "from one\n");

@@ -145,7 +145,8 @@ fn killed_while_writing() {
         let dir = node.dir().to_owned();
         let setup = std::thread::scope(|s| {
             for writer in 0..2 {
-                let (dir, acknowledged) = (&dir, &acknowledged);
+                let dir = &dir;
+                let acknowledged = &acknowledged;
                 s.spawn(move || write_until_killed(dir, round, writer, acknowledged));
             }
             let progressed = || acknowledged.lock().expect("unpoisoned").len() >= total + 4;

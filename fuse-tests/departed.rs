@@ -97,7 +97,8 @@ fn new_member_receives_earlier_writes_of_forgotten_node() {
 fn returning_node_delivers_head_of_forgotten_node() {
     let lab = TestCluster::new();
     let mut nodes = lab.cell(3);
-    let (c, b) = (nodes.pop().expect("three"), nodes.pop().expect("two"));
+    let c = nodes.pop().expect("three");
+    let b = nodes.pop().expect("two");
     let a = nodes.pop().expect("one");
     a.write("f", "1");
     b.wait_for("f", "1");
@@ -124,7 +125,8 @@ fn returning_node_delivers_head_of_forgotten_node() {
 fn head_replicates_after_its_announcement_is_lost() {
     let lab = TestCluster::new();
     let mut nodes = lab.cell(2);
-    let (b, a) = (nodes.pop().expect("two"), nodes.pop().expect("one"));
+    let b = nodes.pop().expect("two");
+    let a = nodes.pop().expect("one");
     a.write("f", "1");
     b.wait_for("f", "1");
     wait_converged(&[&a, &b], "cell", SOON);
@@ -144,7 +146,8 @@ fn head_replicates_after_its_announcement_is_lost() {
 fn leave_is_refused_with_unreplicated_writes() {
     let lab = TestCluster::new();
     let mut nodes = lab.cell(2);
-    let (b, a) = (nodes.pop().expect("two"), nodes.pop().expect("one"));
+    let b = nodes.pop().expect("two");
+    let a = nodes.pop().expect("one");
     a.write("f", "1");
     b.wait_for("f", "1");
     let a = a.stop();

@@ -154,7 +154,8 @@ fn a_command_that_fails_hangs_or_is_killed_holds_nobody_up_and_loses_no_event() 
     let node = lab.first("n1");
     node.write("f", "1");
     node.wait_committed();
-    let (dir, cursor) = (lab.dir("hook"), lab.path("hook/cursor"));
+    let dir = lab.dir("hook");
+    let cursor = lab.path("hook/cursor");
     let read = |name: &str| fs::read_to_string(dir.join(name)).unwrap_or_default();
     let script = format!(
         "cd '{}'; echo >> attempts

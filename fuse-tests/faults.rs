@@ -62,7 +62,8 @@ impl FaultInjector {
                 c.arg("-P").arg(p);
             }
         }
-        let (calls, error) = (fault.calls, fault.error);
+        let calls = fault.calls;
+        let error = fault.error;
         let plus = if fault.persistent { "+" } else { "" };
         let child = c
             .args(["-e", &format!("trace={calls}"), "-e"])
@@ -437,7 +438,8 @@ impl FaultSweep {
         let most = rounds("CELLFS_TEST_FAULTS", 0);
         let all: Vec<usize> = (1..=most).collect();
         let points = if most > 0 { &all[..] } else { sample };
-        let (before, poisoned) = (self.points, self.poisoned);
+        let before = self.points;
+        let poisoned = self.poisoned;
         for k in points {
             if !self.inject_at(fault, *k) {
                 assert!(*k > 1, "{fault:?}: nothing failed");
@@ -553,7 +555,8 @@ fn write_recovery_fixtures(node: &RunningNode) -> Vec<(&'static str, Vec<u8>)> {
 #[test]
 fn recovery_serves_reads_and_resumes_after_enospc() {
     let lab = TestCluster::with_timeout(Duration::from_secs(3_600));
-    let (mut waited, mut k) = (0, 0);
+    let mut waited = 0;
+    let mut k = 0;
     loop {
         k += 1;
         let node = lab.first(&format!("n{k}"));

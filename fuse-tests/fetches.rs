@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use cellfs::base::id::{BranchId, NodeId, Oid};
-use cellfs::control::readiness::{StartupEvent, StartupWatcher};
-use cellfs::network::peers::{
+use cellfs_base::id::{BranchId, NodeId, Oid};
+use cellfs_control::readiness::{StartupEvent, StartupWatcher};
+use cellfs_network::peers::{
     CellMembership, NodeKey, PeerConfig, PeerNetwork, PeerRequestHandler, RecvStream, SendStream,
 };
-use cellfs::network::replicator::HeadAnnouncement;
+use cellfs_network::replicator::HeadAnnouncement;
 use tokio::io::AsyncReadExt;
 
 use crate::harness::{self, SOON, TestCluster, wait_converged, wait_until};
@@ -52,7 +52,8 @@ fn silent_member_delays_replication_only_briefly() {
     a.write("f", "1");
     b.wait_for("f", "1");
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    let (ticket, dir) = (a.invite(1), lab.dir("silent"));
+    let ticket = a.invite(1);
+    let dir = lab.dir("silent");
     let (key, peers) = runtime.block_on(async {
         let key = NodeKey::load_or_create(&dir.join("node.key")).expect("a key");
         let listen = "127.0.0.1:0".parse().expect("an address");

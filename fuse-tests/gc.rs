@@ -156,7 +156,9 @@ fn sweep(calls: &str, points: &[usize]) {
     let mut kept = BTreeMap::new();
     let other = nodes.pop().expect("two");
     let mut node = nodes.pop().expect("one");
-    let (mut died, mut failed, mut through) = (0, 0, 0);
+    let mut died = 0;
+    let mut failed = 0;
+    let mut through = 0;
     for (turn, k) in points.iter().enumerate() {
         for i in 0..4 {
             write(&node, &mut kept, turn * 4 + i);

@@ -154,7 +154,8 @@ fn commands_that_give_content_up_name_all_of_it() {
 fn cached_copy_is_kept_once_it_is_the_last() {
     let lab = TestCluster::new();
     let a = start_first(&lab, "a");
-    let (b, bytes) = (join(&lab, &a, "b", "none"), fresh_noise(LEN));
+    let b = join(&lab, &a, "b", "none");
+    let bytes = fresh_noise(LEN);
     a.write("film.bin", &bytes);
     commit(&a);
     wait_converged(&[&a, &b], "cell", LONG);
@@ -173,7 +174,8 @@ fn cached_copy_is_kept_once_it_is_the_last() {
 fn last_copy_is_kept_although_the_node_stopped_before_it_looked() {
     let lab = TestCluster::new();
     let a = start_first(&lab, "a");
-    let (b, bytes) = (join(&lab, &a, "b", "none"), fresh_noise(LEN));
+    let b = join(&lab, &a, "b", "none");
+    let bytes = fresh_noise(LEN);
     a.write("film.bin", &bytes);
     commit(&a);
     wait_converged(&[&a, &b], "cell", LONG);
@@ -181,10 +183,8 @@ fn last_copy_is_kept_although_the_node_stopped_before_it_looked() {
     let places =
         |node: &RunningNode| node.cli(&["where", "film.bin", "--volume", "cell", "--json"]);
     let is_kept = |node: &RunningNode| places(node).replace(' ', "").contains("\"keeps\":true");
-    let (states, searched) = (
-        b.state().join("volumes/cell/away"),
-        b.state().join("departed-members"),
-    );
+    let states = b.state().join("volumes/cell/away");
+    let searched = b.state().join("departed-members");
     let stopped = b.stop();
     let cached_only = fs::read(&states).expect("read");
     let b = stopped.start();
@@ -205,7 +205,8 @@ fn last_copy_is_kept_although_the_node_stopped_before_it_looked() {
 fn two_nodes_that_leave_at_once_do_not_rely_on_each_other() {
     let lab = TestCluster::new();
     let a = start_first(&lab, "a");
-    let (b, c) = (join(&lab, &a, "b", "share"), join(&lab, &a, "c", "none"));
+    let b = join(&lab, &a, "b", "share");
+    let c = join(&lab, &a, "c", "none");
     let bytes = fresh_noise(LEN);
     a.write("film.bin", &bytes);
     a.cli(&["sync"]);
@@ -258,7 +259,8 @@ fn a_damaged_copy_is_repaired_before_the_good_one_leaves() {
     for cancels_drain in [false, true] {
         let lab = TestCluster::new();
         let a = start_first(&lab, "a");
-        let (b, bytes) = (join(&lab, &a, "b", "share"), fresh_noise(LEN));
+        let b = join(&lab, &a, "b", "share");
+        let bytes = fresh_noise(LEN);
         a.write("film.bin", &bytes);
         a.cli(&["sync"]);
         // This makes `b` read its copy, and trust it for hours.
@@ -371,11 +373,13 @@ fn health_is_red_while_a_git_lfs_file_of_a_branch_is_out_of_reach() {
     let push_version = |branch: &str, flags: &[&str]| {
         fs::write(work.join("side.raw"), fresh_noise(LEN)).expect("written");
         git::commit_all(&work, "side");
-        let (url, target) = (a.url("cell"), format!("HEAD:refs/heads/{branch}"));
+        let url = a.url("cell");
+        let target = format!("HEAD:refs/heads/{branch}");
         git(&work, &[&["push"], flags, &[&url, &target]].concat());
         git(&work, &["lfs", "ls-files", "--long"])[..64].to_owned()
     };
-    let (old, current) = (push_version("side", &[]), push_version("side", &[]));
+    let old = push_version("side", &[]);
+    let current = push_version("side", &[]);
     // Without the hook, git-lfs uploads nothing.
     push_version("pointer-only", &["--no-verify"]);
     let wait_for_exit_code = |code: i32| {
@@ -427,10 +431,10 @@ fn a_node_that_leaves_acknowledges_no_write_that_stays_behind() {
     let file = file.expect("opened");
     let writer = std::thread::spawn(move || {
         let mut len = LEN as u64;
-        while (file
+        while file
             .write_all_at(b"line\n", len)
-            .and_then(|()| file.sync_all()))
-        .is_ok()
+            .and_then(|()| file.sync_all())
+            .is_ok()
         {
             len += 5;
             std::thread::sleep(std::time::Duration::from_millis(20));
@@ -454,7 +458,8 @@ fn a_volume_that_the_asked_node_lacks_counts() {
     let a = start_first(&lab, "a");
     let b = join(&lab, &a, "b", "share");
     b.cli(&["volume", "create", "media", "--nodes", "b"]);
-    let (path, bytes) = (lab.path("object"), fresh_noise(LEN));
+    let path = lab.path("object");
+    let bytes = fresh_noise(LEN);
     fs::write(&path, &bytes).expect("written");
     let id = b.cli(&["add", "--volume", "media", path.to_str().expect("UTF-8")]);
     assert_names(&refusal(&a, &["drain", "b"]), &["volume media"]);
@@ -530,7 +535,8 @@ fn restore_brings_back_what_it_can_and_spoils_nothing() {
     a.write("p/film.bin", fresh_noise(LEN));
     a.write("p/moved.bin", fresh_noise(LEN));
     let old = commit(&a);
-    let (film, moved) = (fresh_noise(LEN), fresh_noise(LEN));
+    let film = fresh_noise(LEN);
+    let moved = fresh_noise(LEN);
     a.write("p/film.bin", &film);
     a.write("p/moved.bin", &moved);
     fs::rename(a.at("p/moved.bin"), a.at("p/renamed.bin")).expect("renamed");
@@ -577,7 +583,8 @@ fn restore_brings_back_what_it_can_and_spoils_nothing() {
 #[test]
 fn ids_of_the_log_still_restore_the_whole_folder_after_a_purge() {
     let lab = TestCluster::new();
-    let (a, film) = (start_first(&lab, "a"), fresh_noise(LEN));
+    let a = start_first(&lab, "a");
+    let film = fresh_noise(LEN);
     for (path, text) in [
         (".gitignore", "hidden"),
         ("hidden", "kept"),
@@ -648,7 +655,8 @@ fn commands_refuse_a_relative_path_that_exists_outside_the_folder() {
 fn snapshots_move_to_a_node_that_joined_after_the_cut() {
     let lab = TestCluster::new();
     let a = start_first(&lab, "a");
-    let (bytes, later) = (fresh_noise(LEN), |days: u32| format!("+{days}d"));
+    let bytes = fresh_noise(LEN);
+    let later = |days: u32| format!("+{days}d");
     a.write("film.bin", &bytes);
     commit(&a);
     let a = a.stop().clock_ahead(&later(3)).start();

@@ -25,7 +25,8 @@ fn hold_open_during(
     change: impl FnOnce(&RunningNode),
 ) -> (Vec<RunningNode>, File) {
     let nodes = lab.cell(2);
-    let (a, b) = (&nodes[0], &nodes[1]);
+    let a = &nodes[0];
+    let b = &nodes[1];
     a.write("f", text("line 0000", "line 0039"));
     a.write("marker", "0");
     wait_converged(&[a, b], "cell", SOON);
@@ -141,7 +142,8 @@ fn a_remote_delete_loses_against_an_edit() {
 fn a_reader_keeps_the_version_that_it_opened() {
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
-    let (a, b) = (&nodes[0], &nodes[1]);
+    let a = &nodes[0];
+    let b = &nodes[1];
     let old = "o".repeat(300_000);
     let new = "n".repeat(200_000);
     a.write("f", &old);

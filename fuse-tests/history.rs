@@ -39,7 +39,8 @@ fn file_history(n: &RunningNode, path: &str) -> Vec<(String, String)> {
 fn a_file_is_followed_through_moves_deletes_and_restores() {
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
-    let (a, b) = (&nodes[0], &nodes[1]);
+    let a = &nodes[0];
+    let b = &nodes[1];
     let step = |n: &RunningNode| {
         n.wait_committed();
         wait_converged(&[a, b], "cell", SOON);
@@ -115,7 +116,8 @@ fn a_file_is_followed_through_moves_deletes_and_restores() {
 #[test]
 fn diff_shows_a_change_of_type_and_reports_lost_output() {
     let lab = TestCluster::new();
-    let (a, outside) = (lab.first("n1"), lab.dir("outside"));
+    let a = lab.first("n1");
+    let outside = lab.dir("outside");
     fs::write(outside.join("in"), "not in the volume\n").expect("written");
     a.write("was-file", "file\n");
     symlink(&outside, a.at("was-link")).expect("linked");
@@ -205,7 +207,8 @@ fn diff_compares_two_revisions() {
 fn restore_recreates_a_directory_tree() {
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
-    let (a, b) = (&nodes[0], &nodes[1]);
+    let a = &nodes[0];
+    let b = &nodes[1];
     let odd = OsStr::from_bytes(b"odd \xff\xfe name");
     for d in ["d", "d/sub", "d/sub/deep", "d/empty", "d/moved"] {
         fs::create_dir(a.at(d)).expect("made");

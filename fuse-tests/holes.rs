@@ -108,7 +108,8 @@ fn data_is_never_reported_as_a_hole() {
 fn seek_and_copy_see_passthrough_writes() {
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
-    let (a, b) = (&nodes[0], &nodes[1]);
+    let a = &nodes[0];
+    let b = &nodes[1];
     let old: Vec<u8> = (0..8 * MIB).map(|n| n.to_le_bytes()[1] | 1).collect();
     a.write("large", &old);
     a.wait_committed();

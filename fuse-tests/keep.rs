@@ -155,13 +155,15 @@ fn files_are_kept_by_the_nodes_with_their_tag() {
         let node = lab.node(name).join(&ticket);
         node.args(["--keep", "tagged"]).start()
     };
-    let (b, c) = (begin("b"), begin("c"));
+    let b = begin("b");
+    let c = begin("c");
     b.cli(&["tags", "--set", "ssd,berlin"]);
     a.write(
         ".gitattributes",
         "*.bin keep=archive,ssd\n*.iso keep=archive\n",
     );
-    let (bin, iso) = (fresh_noise(5 * MIB), fresh_noise(5 * MIB));
+    let bin = fresh_noise(5 * MIB);
+    let iso = fresh_noise(5 * MIB);
     a.write("x.bin", &bin);
     a.write("x.iso", &iso);
     for n in [&b, &c] {

@@ -51,12 +51,14 @@ fn wait_for_stable_disk_usage(nodes: &[&RunningNode]) {
             .map(|n| chunk_store_bytes(n))
             .collect::<Vec<u64>>()
     };
-    let (mut last, mut since) = (sizes(), Instant::now());
+    let mut last = sizes();
+    let mut since = Instant::now();
     let is_still = || {
         std::thread::sleep(Duration::from_millis(500));
         let now = sizes();
         if now != last {
-            (last, since) = (now, Instant::now());
+            last = now;
+            since = Instant::now();
         }
         since.elapsed() > Duration::from_secs(25)
     };
@@ -178,7 +180,8 @@ fn sparse_file_over_2_gib_replicates() {
     let [a, b] = nodes.as_slice() else {
         unreachable!("two")
     };
-    let (at, text) = ((2 << 30) + 5, fresh_noise(3 * MIB));
+    let at = (2 << 30) + 5;
+    let text = fresh_noise(3 * MIB);
     let file = File::create(a.at("sparse")).expect("made");
     file.write_all_at(b"begins", 0).expect("written");
     file.write_all_at(&text, at).expect("written");
@@ -261,7 +264,8 @@ fn unavailable_content_fails_without_blocking_other_files() {
     let a = setup.start();
     let b = lab.node("b").join(&a.invite(1)).start();
     harness::copies::wait_for_file(&b, "large", bytes.len());
-    let (path, begin) = (b.at("large"), Instant::now());
+    let path = b.at("large");
+    let begin = Instant::now();
     let reader = std::thread::spawn(move || fs::read(path).map(|b| b.len()));
     let mut n = 0;
     while !reader.is_finished() {
@@ -287,7 +291,10 @@ fn a_small_change_is_previewed_and_can_be_edited_further_without_a_conflict() {
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let open = |node: &RunningNode, reads| {
-        let file = (File::options().read(reads).write(true)).open(node.at("large"));
+        let file = File::options()
+            .read(reads)
+            .write(true)
+            .open(node.at("large"));
         file.expect("opened")
     };
     // Holes keep the file cheap. 128 MiB is the smallest size that gets previews.

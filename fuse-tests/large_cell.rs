@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::Duration;
 
-use cellfs::services::retention::reports::PurgeReport;
+use cellfs_services::retention::reports::PurgeReport;
 use testkit::fresh_noise;
 
 use crate::harness::copies::{copy_on_node, wait_for_same, where_file};
@@ -14,9 +14,9 @@ const MEMBERS: usize = 34;
 
 fn wait_for_peers(node: &RunningNode, connected: usize, on_demand_min: usize) {
     let is_so = || {
-        let paths = node.status().peers.into_iter().filter_map(|it| it.path);
+        let paths = node.status().peers.into_iter().filter_map(|peer| peer.path);
         let paths: Vec<_> = paths.collect();
-        let on_demand = paths.iter().filter(|it| *it == "on-demand").count();
+        let on_demand = paths.iter().filter(|path| *path == "on-demand").count();
         paths.len() == connected && on_demand >= on_demand_min
     };
     wait_until(2 * SOON, is_so, || format!("{:#?}", node.status().peers));
@@ -56,7 +56,8 @@ fn levels_copies_drains_and_purges_reach_members_without_a_link() {
     nodes[20].write("medium", &medium);
     wait_for_same(&nodes, "medium", &medium);
     nodes[1].cli(&["volume", "create", "few", "--nodes", "n2,n12,n22,n32"]);
-    let (header, body) = (url_token_header(&nodes[1], &["--write"]), lab.path("body"));
+    let header = url_token_header(&nodes[1], &["--write"]);
+    let body = lab.path("body");
     fs::write(&body, &medium).expect("written");
     let upload = ["-H", &header, "-T", body.to_str().expect("UTF-8")];
     assert_eq!(
@@ -87,7 +88,7 @@ fn levels_copies_drains_and_purges_reach_members_without_a_link() {
     let list = || nodes[9].cli(&["purge", "--json"]);
     let is_done = || {
         let report: PurgeReport = serde_json::from_str(&list()).expect("JSON");
-        let states = report.purges.iter().flat_map(|it| &it.nodes);
+        let states = report.purges.iter().flat_map(|purge| &purge.nodes);
         states.filter(|it| it.state == "done").count() == nodes.len()
     };
     wait_until(2 * SOON, is_done, list);

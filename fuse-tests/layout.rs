@@ -5,8 +5,8 @@ mod old_versions;
 use std::fs;
 use std::os::unix::fs::{FileExt, PermissionsExt};
 
-use cellfs::services::copies::reports::{LayoutEntry, LayoutReport, SlotReport};
-use cellfs::services::objects::commands::ObjectPage;
+use cellfs_services::copies::reports::{LayoutEntry, LayoutReport, SlotReport};
+use cellfs_services::objects::commands::ObjectPage;
 use rustix::fs::{XattrFlags, setxattr};
 use testkit::fresh_noise;
 
@@ -33,7 +33,7 @@ fn entry<'a>(report: &'a LayoutReport, name: &str) -> &'a LayoutEntry {
     report
         .nodes
         .iter()
-        .find(|it| it.name == name)
+        .find(|node| node.name == name)
         .expect("a member")
 }
 
@@ -45,8 +45,8 @@ fn settle(node: &RunningNode, copies: u64) -> LayoutReport {
         let held = report
             .nodes
             .iter()
-            .filter(|it| it.connected)
-            .filter_map(|it| it.held);
+            .filter(|node| node.connected)
+            .filter_map(|node| node.held);
         held.map(|it| it.files).sum::<u64>() == copies
             && report.status.moving.files + report.status.under.files == 0
     };
@@ -140,9 +140,10 @@ fn a_lost_owner_blocks_no_level_and_brings_no_deleted_object_back() {
     let id = a.cli(&["add", source.to_str().expect("UTF-8"), "--on", "2"]);
     let id = id.trim();
     let owners = json::<SlotReport>(&a, &["slot", id]).owners;
-    let (absent, b) = match owners.iter().any(|it| it.node == b.id) {
-        true => (b.stop(), c),
-        false => (c.stop(), b),
+    let (absent, b) = if owners.iter().any(|owner| owner.node == b.id) {
+        (b.stop(), c)
+    } else {
+        (c.stop(), b)
     };
     write_files(&a, "", 24);
     std::thread::scope(|scope| {
@@ -266,7 +267,8 @@ fn a_volume_stays_on_its_hosts_until_a_guest_mounts_it() {
     let mount = |dir: &std::path::Path| {
         ["mount", dir.to_str().expect("UTF-8"), "--volume", "media"].map(str::to_owned)
     };
-    let (on_host, on_guest) = (mount(&at_host), mount(&at_guest));
+    let on_host = mount(&at_host);
+    let on_guest = mount(&at_guest);
     host.cli(&on_host.each_ref().map(String::as_str));
     let film = fresh_noise(5 << 20);
     fs::write(at_host.join("film"), &film).expect("written");

@@ -38,8 +38,10 @@ fn used(node: &RunningNode) -> usize {
 #[test]
 fn a_quota_refuses_growth_and_never_deletion() {
     let lab = TestCluster::new();
-    let (nodes, outside) = (lab.cell(2), lab.path("outside"));
-    let (a, b) = (&nodes[0], &nodes[1]);
+    let nodes = lab.cell(2);
+    let outside = lab.path("outside");
+    let a = &nodes[0];
+    let b = &nodes[1];
     fs::write(&outside, fresh_noise(5 * MIB)).expect("written");
     let outside = outside.display().to_string();
     a.write("large", fresh_noise(6 * MIB));
@@ -53,10 +55,8 @@ fn a_quota_refuses_growth_and_never_deletion() {
         [10, 3]
     );
 
-    let (full, mut file) = (
-        Some(Errno::DQUOT),
-        File::create(b.at("new")).expect("created"),
-    );
+    let full = Some(Errno::DQUOT);
+    let mut file = File::create(b.at("new")).expect("created");
     assert_eq!(errno(file.set_len(4 << 20)), full);
     assert_eq!(errno(file.write_all_at(b"x", 3 << 20)), full);
     assert_eq!(
@@ -113,8 +113,10 @@ fn separated_nodes_that_both_fill_a_volume_lose_nothing() {
 #[test]
 fn a_protected_volume_only_grows() {
     let lab = TestCluster::new();
-    let (nodes, outside) = (lab.cell(2), lab.path("outside"));
-    let (a, b) = (&nodes[0], &nodes[1]);
+    let nodes = lab.cell(2);
+    let outside = lab.path("outside");
+    let a = &nodes[0];
+    let b = &nodes[1];
     fs::write(&outside, fresh_noise(5 * MIB)).expect("written");
     a.write("file", "first");
     a.cli(&["sync"]);
@@ -165,19 +167,19 @@ fn a_protected_volume_only_grows() {
 #[needs::fuse]
 #[test]
 fn an_object_id_takes_little_memory_on_its_node_and_on_a_new_member() {
-    let (lab, count) = (
-        TestCluster::new(),
-        rounds("CELLFS_TEST_OBJECT_IDS", 500_000),
-    );
+    let lab = TestCluster::new();
+    let count = rounds("CELLFS_TEST_OBJECT_IDS", 500_000);
     let keeps_nothing = |name| lab.node(name).args(["--keep", "none"]);
     let empty = keeps_nothing("n1").start();
-    let (idle, stopped) = (empty.memory_mib().1, empty.stop());
+    let idle = empty.memory_mib().1;
+    let stopped = empty.stop();
     let mut file =
         io::BufWriter::new(File::create(stopped.state.join("objects")).expect("created"));
     file.write_all(b"cellfsO1").expect("written");
     let volume = blake3::hash(b"cell");
     for number in 0..count {
-        let (id, one) = (blake3::hash(&number.to_le_bytes()), 1u64.to_le_bytes());
+        let id = blake3::hash(&number.to_le_bytes());
+        let one = 1u64.to_le_bytes();
         let record = [&volume.as_bytes()[..16], id.as_bytes(), &one, &one, &[1]].concat();
         file.write_all(&[&record[..], &crc32fast::hash(&record).to_le_bytes()].concat())
             .expect("written");

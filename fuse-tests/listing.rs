@@ -41,7 +41,8 @@ fn stable_entries_are_listed_once_during_changes() {
     let entries = rounds("CELLFS_TEST_ENTRIES", 1_500);
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
-    let (a, b) = (&nodes[0], &nodes[1]);
+    let a = &nodes[0];
+    let b = &nodes[1];
     fs::create_dir(a.at("d")).expect("made");
     for i in 0..entries {
         File::create(a.at(format!("d/stays-{i:06}"))).expect("made");
@@ -183,7 +184,8 @@ fn stable_entries_are_listed_once_after_bulk_change() {
 fn names_with_arbitrary_bytes_replicate() {
     let lab = TestCluster::new();
     let mut nodes = lab.cell(2);
-    let (a, b) = (nodes.remove(0), nodes.remove(0));
+    let a = nodes.remove(0);
+    let b = nodes.remove(0);
     let long = [0xc3; 255];
     let mut all: Vec<Vec<u8>> = [
         &long[..],
@@ -313,7 +315,8 @@ fn inotify_reports_local_changes() {
 fn find_newer_sees_local_and_remote_changes() {
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
-    let (a, b) = (&nodes[0], &nodes[1]);
+    let a = &nodes[0];
+    let b = &nodes[1];
     fs::create_dir(a.at("d")).expect("made");
     for name in ["d/old", "d/changed", "d/there", "mark"] {
         std::thread::sleep(Duration::from_millis(10));

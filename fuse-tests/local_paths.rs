@@ -39,7 +39,12 @@ fn wait_for_paths(dir: &Path, expected: &str) {
 }
 
 fn wait_for_warning(node: &RunningNode, text: &str) -> String {
-    let find = || (node.status().warnings.into_iter()).find(|it| it.contains(text));
+    let find = || {
+        node.status()
+            .warnings
+            .into_iter()
+            .find(|warning| warning.contains(text))
+    };
     wait_until(SOON, || find().is_some(), || node.cli(&["status"]));
     find().expect("it is still there")
 }
@@ -188,7 +193,8 @@ fn local_directory_behaves_like_the_disk() {
 fn local_paths_work_without_root_and_passthrough() {
     let _device = FuseDeviceGuard::open_to_all();
     let lab = TestCluster::new();
-    let (user, dir) = (UnprivilegedUser::new(&lab), lab.mount_point("mnt"));
+    let user = UnprivilegedUser::new(&lab);
+    let dir = lab.mount_point("mnt");
     chown(&dir, Some(USER), Some(USER)).expect("we may");
     user.mount(&dir);
     lab.adopt(&user.state);
@@ -223,7 +229,8 @@ fn open_local_files_survive_a_restart_and_a_second_folder_sees_changes() {
         file.write_all(b"before").expect("written");
         file
     };
-    let (named, unlinked) = (open("local/named"), open("local/unlinked"));
+    let named = open("local/named");
+    let unlinked = open("local/unlinked");
     fs::remove_file(node.at("local/unlinked")).expect("removed");
     wait_for_paths(&second, ".cellfsignore local local/named");
 
@@ -259,7 +266,7 @@ fn suggestions_name_large_generated_directories() {
     let output = node.cli(&["ignore", "--suggest"]);
     let rows: Vec<Vec<_>> = output
         .lines()
-        .map(|it| it.split_whitespace().collect())
+        .map(|line| line.split_whitespace().collect())
         .collect();
     assert_eq!(
         rows[1..3],

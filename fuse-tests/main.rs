@@ -22,7 +22,7 @@ mod gc;
 mod git;
 mod gossip;
 mod handover;
-#[path = "../testkit/harness/mod.rs"]
+#[path = "../integration/testkit/harness/mod.rs"]
 mod harness;
 mod held_open;
 mod history;

@@ -29,7 +29,8 @@ fn wait_for_bytes(node: &RunningNode, path: &str, bytes: &[u8]) {
 
 /// Starts Gitea with the user `anna:a-password`.
 fn start_gitea(lab: &TestCluster, port: u16) -> BackgroundProcess {
-    let (dir, user) = (lab.dir("gitea"), run(Command::new("id").arg("-un")));
+    let dir = lab.dir("gitea");
+    let user = run(Command::new("id").arg("-un"));
     let settings = format!(
         "I_AM_BEING_UNSAFE_RUNNING_AS_ROOT = true\nRUN_USER = {user}\n\
          [server]\nHTTP_ADDR = 127.0.0.1\nHTTP_PORT = {port}\n\
@@ -66,7 +67,8 @@ fn start_gitea(lab: &TestCluster, port: u16) -> BackgroundProcess {
 #[needs::fuse]
 #[test]
 fn large_files_go_from_a_folder_through_gitea_into_another_cell() {
-    let (lab, port) = (TestCluster::new(), free_port());
+    let lab = TestCluster::new();
+    let port = free_port();
     let _gitea = start_gitea(&lab, port);
     let base = format!("http://anna:a-password@127.0.0.1:{port}");
     let post = |path: &str, body: serde_json::Value| {
@@ -90,8 +92,11 @@ fn large_files_go_from_a_folder_through_gitea_into_another_cell() {
     post("user/repos", json!({"name": "a", "private": true}));
     let url = format!("{base}/anna/a");
 
-    let (source, copy) = (lab.first("source"), lab.first("copy"));
-    let (old, new, small) = (noise(1, LARGE), noise(2, 2 * LARGE), noise(3, 1000));
+    let source = lab.first("source");
+    let copy = lab.first("copy");
+    let old = noise(1, LARGE);
+    let new = noise(2, 2 * LARGE);
+    let small = noise(3, 1000);
     commit(
         &source,
         ".gitattributes",
@@ -132,7 +137,8 @@ fn large_files_go_from_a_folder_through_gitea_into_another_cell() {
 fn pointers_without_content_are_reported_and_filled_later() {
     let lab = TestCluster::new();
     let [source, server, copy] = ["source", "server", "copy"].map(|name| lab.first(name));
-    let (url, bytes) = (server.url("cell"), noise(1, LARGE));
+    let url = server.url("cell");
+    let bytes = noise(1, LARGE);
     commit(&source, "film.bin", &bytes);
     git(
         &lab.path(""),
@@ -162,8 +168,10 @@ fn pointers_without_content_are_reported_and_filled_later() {
 #[needs::fuse]
 #[test]
 fn a_server_without_git_lfs_gets_the_commits() {
-    let (lab, port) = (TestCluster::new(), free_port());
-    let (node, server) = (lab.first("n1"), server_repository(&lab, "main"));
+    let lab = TestCluster::new();
+    let port = free_port();
+    let node = lab.first("n1");
+    let server = server_repository(&lab, "main");
     let _daemon = serve_git(&lab, &mut Command::new("env"), "127.0.0.1", port);
     commit(&node, "film.bin", &noise(1, LARGE));
     add_mirror(
@@ -186,7 +194,8 @@ fn a_server_without_git_lfs_gets_the_commits() {
 #[test]
 fn ssh_names_the_server_of_the_content() {
     let lab = TestCluster::new();
-    let (store, repository) = (lab.first("store"), server_repository(&lab, "main"));
+    let store = lab.first("store");
+    let repository = server_repository(&lab, "main");
     let url = store.url("cell");
     let (credentials, rest) = url.split_once('@').expect("credentials");
     let token = credentials.rsplit(':').next().expect("a token");

@@ -25,9 +25,12 @@ fn commit_file(clone: &Path, name: &str, text: &str) -> String {
 #[needs::fuse]
 #[test]
 fn a_mirror_pulls_merges_and_pushes_without_losing_commits() {
-    let (lab, port) = (TestCluster::new(), free_port());
-    let (node, server) = (lab.first("n1"), server_repository(&lab, "trunk"));
-    let (url, cell_url) = (format!("git://127.0.0.1:{port}/a.git"), node.url("cell"));
+    let lab = TestCluster::new();
+    let port = free_port();
+    let node = lab.first("n1");
+    let server = server_repository(&lab, "trunk");
+    let url = format!("git://127.0.0.1:{port}/a.git");
+    let cell_url = node.url("cell");
     let outsider = init(lab.path("outsider"));
     let send = |refspec| git(&outsider, &["push", "-q", "../server/a.git", refspec]);
     let first = commit_file(&outsider, "a", "1\n");
@@ -181,11 +184,14 @@ fn credentials_reach_the_server_and_nothing_else() {
 #[needs::fuse]
 #[test]
 fn a_pull_with_a_name_that_no_folder_can_show_is_reported() {
-    let (lab, port) = (TestCluster::new(), free_port());
-    let (node, _server) = (lab.first("n1"), server_repository(&lab, "main"));
+    let lab = TestCluster::new();
+    let port = free_port();
+    let node = lab.first("n1");
+    let _server = server_repository(&lab, "main");
     let outsider = init(lab.path("outsider"));
     commit_file(&outsider, "short", "1\n");
-    let (blob, long) = (git(&outsider, &["rev-parse", ":short"]), "x".repeat(256));
+    let blob = git(&outsider, &["rev-parse", ":short"]);
+    let long = "x".repeat(256);
     let send = |update: &[&str]| {
         git(&outsider, &[&["update-index"], update].concat());
         git(&outsider, &["commit", "-qm", "x"]);

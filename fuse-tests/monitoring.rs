@@ -132,7 +132,8 @@ fn status_and_metrics_show_the_jobs() {
     let node = lab.node("n1").start();
     let has_run = || {
         let jobs = node.status().jobs;
-        (jobs.iter()).any(|job| job.name == "replication" && job.last_run.is_some())
+        jobs.iter()
+            .any(|job| job.name == "replication" && job.last_run.is_some())
     };
     wait_until(SOON, has_run, || node.cli(&["status", "--jobs"]));
     let table = node.cli(&["status", "--jobs"]);

@@ -195,7 +195,8 @@ fn binary_works_as_mount_helper() {
     let lab = TestCluster::new();
     let helper = lab.path("mount.cellfs");
     std::os::unix::fs::symlink(harness::program(), &helper).expect("linked");
-    let (dir, state) = (lab.mount_point("mnt"), lab.path("state"));
+    let dir = lab.mount_point("mnt");
+    let state = lab.path("state");
     let list = format!(
         "ro,_netdev,x-systemd.automount,state={},listen=127.0.0.1:{},noexec",
         state.display(),
@@ -320,7 +321,8 @@ fn state_directory_and_port_are_exclusive() {
 #[test]
 fn simultaneous_mounts_share_one_node_and_never_stack() {
     let lab = TestCluster::new();
-    let (state, dirs) = (lab.path("state"), ["a", "b"].map(|it| lab.mount_point(it)));
+    let state = lab.path("state");
+    let dirs = ["a", "b"].map(|it| lab.mount_point(it));
     let mount = |dir: &Path| {
         let dir = dir.to_str().expect("UTF-8");
         cellfs(&state, &["mount", dir, "--listen", "127.0.0.1:0"])

@@ -126,7 +126,8 @@ fn read_and_write_at_random() {
         let mut next = |bound: usize| rng.below(bound);
         let mut len = 0;
         for round in 0..400u32 {
-            let (at, size) = (next(290_000), next(10_000));
+            let at = next(290_000);
+            let size = next(10_000);
             let byte = u8::try_from(round % 251).expect("small");
             f.write_all_at(&vec![byte; size], at as u64)
                 .expect("written");
@@ -141,7 +142,8 @@ fn read_and_write_at_random() {
                 len = cut;
                 f.sync_all().expect("synced");
             }
-            let (at, size) = (next(290_000), next(10_000));
+            let at = next(290_000);
+            let size = next(10_000);
             let mut buf = vec![0; size];
             let mut got = 0;
             while got < size {
@@ -249,11 +251,13 @@ fn rename_with_flags() {
     with_node(|n| {
         fs::write(n.at("a"), "a").expect("written");
         fs::write(n.at("b"), "b").expect("written");
-        let (a, b) = (n.at("a"), n.at("b"));
+        let a = n.at("a");
+        let b = n.at("b");
         let no = rustix::fs::renameat_with(CWD, &a, CWD, &b, RenameFlags::NOREPLACE);
         assert_eq!(no, Err(rustix::io::Errno::EXIST));
         let exchange = |one: &str, other: &str| {
-            let (one, other) = (n.at(one), n.at(other));
+            let one = n.at(one);
+            let other = n.at(other);
             rustix::fs::renameat_with(CWD, one, CWD, other, RenameFlags::EXCHANGE)
         };
         let inodes = || ["a", "b"].map(|p| n.at(p).metadata().expect("there").ino());

@@ -23,7 +23,7 @@ fn wait_connected(nodes: &[RunningNode]) {
             node.status()
                 .peers
                 .iter()
-                .filter(|it| it.state == "connected")
+                .filter(|peer| peer.state == "connected")
                 .count()
         };
         wait_until(

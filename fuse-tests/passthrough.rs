@@ -14,7 +14,7 @@ use std::path::Path;
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
-use cellfs::services::health::reports::NodeStatus;
+use cellfs_services::health::reports::NodeStatus;
 
 use crate::harness::{self, RunningNode, SOON, TestCluster, git, tool, wait_converged, wait_until};
 use crate::ordinary_user::{FuseDeviceGuard, USER, UnprivilegedUser};
@@ -43,7 +43,8 @@ impl FileProcess {
         c.arg("-S");
         c.arg(script).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut c = c.spawn().expect("it starts");
-        let (to, from) = (c.stdin.take(), c.stdout.take());
+        let to = c.stdin.take();
+        let from = c.stdout.take();
         let from = BufReader::new(from.expect("piped"));
         Self(c, to.expect("piped"), from)
     }
@@ -136,7 +137,8 @@ const PAGES: u64 = 300;
 
 /// Returns the numbers of FUSE requests caused by writes and by uncached reads.
 fn count_requests(pid: u32, write: &Path, read: &Path, as_user: bool) -> (u64, u64) {
-    let (mut p, mut q) = (FileProcess::new(), FileProcess::new());
+    let mut p = FileProcess::new();
+    let mut q = FileProcess::new();
     if as_user {
         p.run(&format!("user {USER}"));
         q.run(&format!("user {USER}"));
@@ -234,7 +236,8 @@ fn unprivileged_mount_works_without_passthrough() {
 fn two_mounts_share_a_backing_file() {
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
-    let (a, b) = (&nodes[0], &nodes[1]);
+    let a = &nodes[0];
+    let b = &nodes[1];
     let mut bytes = write_committed(a, "f", READ_THRESHOLD_LINES);
     wait_converged(&[a, b], "cell", SOON);
     let second = lab.mount_point("second");

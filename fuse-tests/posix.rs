@@ -34,7 +34,8 @@ fn pjdfstest_finds_nothing_while_another_node_writes() {
     let program = tool("pjdfstest");
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
-    let (a, b) = (&nodes[0], &nodes[1]);
+    let a = &nodes[0];
+    let b = &nodes[1];
     let config = lab.path("pjdfstest.toml");
     fs::write(&config, CONFIG).expect("written");
     fs::create_dir(a.at("tests")).expect("made");

@@ -37,7 +37,10 @@ impl OpenConnection {
             "GET /v1/files/cell/{path} HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {}\r\n\r\n",
             self.token
         );
-        (self.stream.get_mut().write_all(request.as_bytes())).expect("sent");
+        self.stream
+            .get_mut()
+            .write_all(request.as_bytes())
+            .expect("sent");
         let lines = self.stream.by_ref().lines();
         let head = lines.map(|line| line.expect("a header").to_lowercase());
         let head: Vec<_> = head.take_while(|line| !line.is_empty()).collect();

@@ -185,7 +185,8 @@ fn fsx_finds_nothing() {
     let steps = rounds("CELLFS_TEST_FSX", 1_000);
     let lab = long_running_cluster();
     let nodes = lab.cell(2);
-    let (a, b) = (&nodes[0], &nodes[1]);
+    let a = &nodes[0];
+    let b = &nodes[1];
     with_remote_writes(a.dir(), b, || {
         for done in (0..steps).step_by(FSX_STEPS_MAX) {
             FsxRun::start(&lab, a, FSX_STEPS_MAX.min(steps - done)).assert_success();
@@ -194,31 +195,55 @@ fn fsx_finds_nothing() {
     converge_and_fsck(nodes);
 }
 
+/// Repeats a `sync` that has timed out, as long as the receiver stores more in each attempt.
+fn sync_while_receiving(sender: &RunningNode, receiver: &RunningNode) {
+    let volume = receiver.state().join("volumes/cell");
+    // `du` fails if a file vanishes meanwhile, and still prints the sum.
+    let measure = || {
+        let output = Command::new("du").arg("-sb").arg(&volume).output();
+        output.expect("du starts").stdout
+    };
+    let timeout = format!("{}s", SOON.as_secs());
+
+    loop {
+        let stored = measure();
+        let began = Instant::now();
+        let output = sender.try_cli(&["sync", "--timeout", &timeout]);
+        if output.status.success() {
+            return;
+        }
+        assert!(began.elapsed() >= SOON, "sync has failed: {output:?}");
+        assert_ne!(measure(), stored, "nothing arrives: {output:?}");
+    }
+}
+
 /// In block mode, `fsx` takes an existing file and keeps its length, so its writes begin in the container.
 #[needs::fuse]
 #[test]
 fn fsx_overwrites_a_huge_file_and_spares_its_old_version() {
     const OPERATIONS: &str = "blockmode = true\n[weights]\ntruncate = 0\nfsync = 1\n";
-    let lab = long_running_cluster();
+    let lab = TestCluster::with_timeout(12 * SOON);
     let nodes = lab.cell(2);
-    let (node, first) = (&nodes[0], fresh_noise(33 << 20));
+    let node = &nodes[0];
+    let first = fresh_noise(33 << 20);
     node.write("huge", &first);
     node.cli(&["sync"]);
     let original = format!(".cellfs/at/{}/huge", node.cell().heads[0].id);
     // While this descriptor is open, no other one is passed through.
     let writer = fs::File::options().write(true).open(node.at("huge"));
     let writer = writer.expect("opened");
-    let (config, seed) = (lab.path("fsx.toml"), read_seed("CELLFS_TEST_FSX_SEED"));
+    let config = lab.path("fsx.toml");
+    let seed = read_seed("CELLFS_TEST_FSX_SEED");
     fs::write(&config, OPERATIONS).expect("written");
     run(Command::new(tool("fsx"))
-        .args(["-q", "-N", "200", "-S", &seed.to_string(), "-f"])
+        .args(["-q", "-N", "1000", "-S", &seed.to_string(), "-f"])
         .args([config, "-P".into(), lab.path(""), node.at("huge")]));
     drop(writer);
     // The other node fetches each version that a commit has taken meanwhile.
-    node.cli(&["sync", "--timeout", "200s"]);
+    sync_while_receiving(node, &nodes[1]);
     wait_converged(&Vec::from_iter(&nodes), "cell", 2 * SOON);
     assert!(fs::read(node.at(&original)).expect("read") == first);
-    run(Command::new("cmp").args(nodes.iter().map(|it| it.at("huge"))));
+    run(Command::new("cmp").args(nodes.iter().map(|node| node.at("huge"))));
     converge_and_fsck(nodes);
 }
 
@@ -298,7 +323,8 @@ fn assert_alike(lab: &TestCluster, a: &Path, b: &Path) {
     let output = run(Command::new(tool("rsync"))
         .args(["-naHXic", "--delete"])
         .args([slash(a), slash(b)]));
-    let (x, y) = (a.display(), b.display());
+    let x = a.display();
+    let y = b.display();
     assert_eq!(output, "", "rsync would change {y} to be {x}");
     let tars = ["x.tar", "y.tar"].map(|n| lab.path(n));
     archive(a, &tars[0]);
@@ -312,7 +338,8 @@ fn assert_alike(lab: &TestCluster, a: &Path, b: &Path) {
 fn rsync_and_tar_keep_everything() {
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
-    let (a, b) = (&nodes[0], &nodes[1]);
+    let a = &nodes[0];
+    let b = &nodes[1];
     let tree = lab.path("tree");
     run(python("tree.py").arg(&tree));
     let packed = lab.path("packed.tar");
@@ -351,7 +378,8 @@ fn rsync_and_tar_keep_everything() {
 fn git_works_in_a_folder() {
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
-    let (a, b) = (&nodes[0], &nodes[1]);
+    let a = &nodes[0];
+    let b = &nodes[1];
     let origin = git::init(lab.path("origin"));
     let fill = |directory: &str| {
         fs::create_dir_all(origin.join(directory)).expect("made");
@@ -404,7 +432,8 @@ fn git_works_in_a_folder() {
 fn programs_are_built_in_a_folder() {
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
-    let (a, b) = (&nodes[0], &nodes[1]);
+    let a = &nodes[0];
+    let b = &nodes[1];
     let dir = a.at("project");
     fs::create_dir_all(dir.join("src")).expect("made");
     a.write(
@@ -420,7 +449,8 @@ fn programs_are_built_in_a_folder() {
         a.write(&format!("project/unit{n}.c"), text);
     }
     let names = |what: &str| (0..units).map(|n| format!("unit{n}{what}")).collect();
-    let (calls, objects): (Vec<String>, Vec<String>) = (names("()"), names(".o"));
+    let calls: Vec<String> = names("()");
+    let objects: Vec<String> = names(".o");
     let declared: String = calls.iter().map(|c| format!("int {c};\n")).collect();
     let sum = calls.join(" + ");
     let text = format!("{declared}int main(void) {{ return {sum} == 190 ? 7 : 1; }}\n");
@@ -475,7 +505,8 @@ fn stress_ng_finds_nothing() {
     let program = tool("stress-ng");
     let lab = long_running_cluster();
     let nodes = lab.cell(2);
-    let (a, b) = (&nodes[0], &nodes[1]);
+    let a = &nodes[0];
+    let b = &nodes[1];
     let seconds = rounds("CELLFS_TEST_STRESS_S", 1).to_string();
     fs::create_dir(a.at("stress")).expect("made");
     with_remote_writes(a.dir(), b, || {
@@ -508,7 +539,8 @@ impl MappingProcess {
         let mut c = python("mapped.py");
         c.stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut c = c.spawn().expect("it starts");
-        let (to, from) = (c.stdin.take(), c.stdout.take());
+        let to = c.stdin.take();
+        let from = c.stdout.take();
         let from = BufReader::new(from.expect("piped"));
         let mut mapper = Self(c, to.expect("piped"), from);
         mapper.run(&format!("map {}", path.display()));

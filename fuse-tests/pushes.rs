@@ -25,7 +25,8 @@ fn assert_refused(clone: &Path, words: &[&str], cause: &str) {
 fn the_first_branch_is_the_default_until_a_command_changes_it() {
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
-    let (work, url) = (init(lab.path("work")), nodes[0].url("cell"));
+    let work = init(lab.path("work"));
+    let url = nodes[0].url("cell");
     commit_file(&work, "a");
     commit_file(&work, "b");
     git(&work, &["push", &url, "main:refs/tags/first"]);
@@ -82,7 +83,8 @@ fn the_first_branch_is_the_default_until_a_command_changes_it() {
 fn only_another_push_causes_a_refusal() {
     let lab = TestCluster::new();
     let node = lab.first("a");
-    let (work, url) = (init(lab.path("work")), node.url("cell"));
+    let work = init(lab.path("work"));
+    let url = node.url("cell");
     git(&work, &["remote", "add", "origin", &url]);
     let first = commit_file(&work, "a");
     git(&work, &["push", "-u", "origin", "main"]);

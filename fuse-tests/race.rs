@@ -108,7 +108,8 @@ fn is_copy(path: &Path) -> bool {
 
 /// Runs `STEP` rounds, starting the two actions simultaneously in every round.
 fn run_rounds<A: Send, B: Send>(
-    (a, b): (&mut A, &mut B),
+    a: &mut A,
+    b: &mut B,
     here: impl Fn(&mut A) + Send,
     there: impl Fn(&mut B) + Send,
 ) {
@@ -142,14 +143,18 @@ fn concurrent_editors_lose_no_lines() {
     let nodes = lab.cell(2);
     let ledger = EditLedger::default();
     let mut race = EditRace::new(&nodes, &ledger);
-    let (mut a, mut b) = (race.writer(1), race.writer(2));
-    let (at_a, at_b) = (nodes[0].at("f"), nodes[1].at("f"));
+    let mut a = race.writer(1);
+    let mut b = race.writer(2);
+    let at_a = nodes[0].at("f");
+    let at_b = nodes[1].at("f");
     a.fill(&at_a, 30, false).expect("written");
     race.check("at first");
     for step in 0..count.div_ceil(STEP) {
-        let (ha, hb) = (ALL[step % 4], ALL[step / 4 % 4]);
+        let ha = ALL[step % 4];
+        let hb = ALL[step / 4 % 4];
         run_rounds(
-            (&mut a, &mut b),
+            &mut a,
+            &mut b,
             |w| w.edit(&at_a, ha).expect("saved"),
             |w| w.edit(&at_b, hb).expect("saved"),
         );
@@ -171,11 +176,14 @@ fn race_log_with_edits(how: &[SaveStyle], tail: usize, also_here: bool) -> (usiz
     let mut race = EditRace::new(&nodes, &ledger);
     let [mut a, mut b, mut c] = [1, 2, 3].map(|id| race.writer(id));
     for w in [&mut b, &mut c] {
-        (w.tail, w.lines_max, w.replace_percent) = (tail, usize::MAX, 10);
+        w.tail = tail;
+        w.lines_max = usize::MAX;
+        w.replace_percent = 10;
     }
     // The local editor only replaces lines, so that the append offset does not move.
     c.replace_percent = 100;
-    let (at_a, at_b) = (nodes[0].at("log"), nodes[1].at("log"));
+    let at_a = nodes[0].at("log");
+    let at_b = nodes[1].at("log");
     a.fill(&at_a, 100, false).expect("written");
     race.check("at first");
     let held = OpenOptions::new().append(true).open(&at_a).expect("opened");
@@ -191,12 +199,12 @@ fn race_log_with_edits(how: &[SaveStyle], tail: usize, also_here: bool) -> (usiz
                         c.edit(&at_a, SaveStyle::InPlace).expect("saved");
                     }
                 });
-                run_rounds((&mut a, &mut b), log, |w| {
+                run_rounds(&mut a, &mut b, log, |w| {
                     w.edit(&at_b, how).expect("saved");
                 });
             });
         } else {
-            run_rounds((&mut a, &mut b), log, |w| {
+            run_rounds(&mut a, &mut b, log, |w| {
                 w.edit(&at_b, how).expect("saved");
             });
         }
@@ -263,7 +271,8 @@ fn open_record_file_never_mixes_versions() {
     let nodes = lab.cell(2);
     let ledger = EditLedger::default();
     let mut race = EditRace::new(&nodes, &ledger);
-    let (mut a, mut b) = (race.writer(1), race.writer(2));
+    let mut a = race.writer(1);
+    let mut b = race.writer(2);
     let paths = [nodes[0].at("db"), nodes[1].at("db")];
     a.fill(&paths[0], RECORDS, true).expect("written");
     race.check("at first");
@@ -277,7 +286,8 @@ fn open_record_file_never_mixes_versions() {
     for step in 0..count.div_ceil(STEP) {
         let mut here = (&mut a, &mut mine);
         run_rounds(
-            (&mut here, &mut b),
+            &mut here,
+            &mut b,
             |(a, mine)| {
                 let at = 1 + a.rng.below(RECORDS);
                 let [_, new] = a.record(&paths[0], &held, at).expect("written");

@@ -5,8 +5,8 @@ use std::os::unix::net::UnixStream;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use cellfs::control::client::ControlClient;
-use cellfs::services::lifecycle::RestartCommand;
+use cellfs_control::client::ControlClient;
+use cellfs_services::lifecycle::RestartCommand;
 
 use crate::harness::{
     RunningNode, SOON, TestCluster, cellfs, git, program, rounds, run, tool, wait_converged,
@@ -71,7 +71,8 @@ fn check(a: &RunningNode, b: &RunningNode, times: usize) {
 fn open_files_survive_restart() {
     let lab = TestCluster::with_timeout(Duration::from_secs(600));
     let mut nodes = lab.cell(2);
-    let (b, a) = (nodes.pop().expect("two"), nodes.pop().expect("two"));
+    let b = nodes.pop().expect("two");
+    let a = nodes.pop().expect("two");
     create_wide_directory(&a);
     prepare(&a);
     let pid = a.pid();
@@ -126,7 +127,8 @@ fn fsx_notices_no_restart() {
 fn a_kill_after_a_restart_loses_nothing() {
     let lab = TestCluster::new();
     let mut nodes = lab.cell(2);
-    let (b, a) = (nodes.pop().expect("two"), nodes.pop().expect("two"));
+    let b = nodes.pop().expect("two");
+    let a = nodes.pop().expect("two");
     prepare(&a);
     let mut file = std::fs::OpenOptions::new();
     let mut file = file.append(true).create(true).open(a.at("log"));
@@ -243,7 +245,8 @@ fn restart_rejects_an_unusable_binary() {
 #[test]
 fn an_older_release_cannot_take_over_limits_or_a_second_disk() {
     let lab = TestCluster::new();
-    let (older, disk) = (lab.path("older"), lab.dir("disk"));
+    let older = lab.path("older");
+    let disk = lab.dir("disk");
     let script = r#"echo '{"disk": {"handed": 2, "pins": 2, "promises": 2, "ordering": 1}}'"#;
     std::fs::write(&older, format!("#!/bin/sh\n{script}\n")).expect("written");
     run(Command::new("chmod").arg("+x").arg(&older));

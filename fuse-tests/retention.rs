@@ -11,8 +11,8 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::Command;
 
-use cellfs::services::history::reports::LogEntry;
-use cellfs::services::retention::reports::{ExpiryReport, RetentionReport, VolumeGcReport};
+use cellfs_services::history::reports::LogEntry;
+use cellfs_services::retention::reports::{ExpiryReport, RetentionReport, VolumeGcReport};
 use serde::de::DeserializeOwned;
 use testkit::fresh_noise;
 
@@ -106,10 +106,13 @@ fn disk_use_returns_to_one_version_and_then_to_nothing() {
             content = fresh_noise(len);
             a.write("film", &content);
         } else {
-            let (part, at) = (fresh_noise(len / 4), version % 4 * (len / 4));
+            let part = fresh_noise(len / 4);
+            let at = version % 4 * (len / 4);
             content[at..][..part.len()].copy_from_slice(&part);
             let file = File::options().write(true).open(a.at("film"));
-            (file.expect("opened").write_all_at(&part, at as u64)).expect("written");
+            file.expect("opened")
+                .write_all_at(&part, at as u64)
+                .expect("written");
         }
         a.cli(&["sync", "--timeout", "90s"]);
     }
@@ -308,18 +311,21 @@ fn pushed_volume_keeps_everything_and_a_policy_spares_refs_and_objects() {
     };
     let tagged = commit_version();
     git(&work, &["tag", "v1"]);
-    let (replaced, current) = (commit_version(), commit_version());
+    let replaced = commit_version();
+    let current = commit_version();
     git(&work, &["push", "-q", "origin", "main", "v1"]);
     git(&work, &["checkout", "-q", "-b", "side", "v1"]);
     let on_branch = [commit_version(), commit_version()];
     git(&work, &["push", "-q", "origin", "side"]);
     let add = |name: &str| {
-        let (path, content) = (lab.path(name), fresh_noise(100_000));
+        let path = lab.path(name);
+        let content = fresh_noise(100_000);
         fs::write(&path, &content).expect("written");
         let id = node.cli(&["add", path.to_str().expect("UTF-8")]);
         (id.trim().to_owned(), content)
     };
-    let (object, deleted_object) = (add("object"), add("deleted"));
+    let object = add("object");
+    let deleted_object = add("deleted");
     let api = node.url("cell").replace("/cell.git", "/v1/objects/");
     harness::run(Command::new("curl").args(["-fsS", "-XDELETE", &(api + &deleted_object.0)]));
     assert_eq!(retention(&node, &[]).policy, None);
@@ -365,7 +371,10 @@ fn kill_during_a_deletion_loses_no_kept_content() {
         content.truncate(2 << 20);
         content.extend(fresh_noise(3 << 20));
         let mut file = File::options().write(true).open(node.at("film"));
-        (file.as_mut().expect("opened").write_all(&content)).expect("written");
+        file.as_mut()
+            .expect("opened")
+            .write_all(&content)
+            .expect("written");
         drop(file);
         node.wait_committed();
         node = node.kill().start();

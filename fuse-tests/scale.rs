@@ -62,11 +62,13 @@ fn a_large_volume_mounts_quickly() {
     let node = lab.first("n1");
     let begin = Instant::now();
     git::git(&from, &["push", "-q", &node.url("cell"), "main"]);
-    let (pushed, push_memory) = (begin.elapsed(), node.memory_mib());
+    let pushed = begin.elapsed();
+    let push_memory = node.memory_mib();
     let begin = Instant::now();
     let other = lab.node("n2").join(&node.invite(1)).start();
     wait_converged(&[&node, &other], "cell", timeout);
-    let (joined, join_memory) = (begin.elapsed(), other.memory_mib());
+    let joined = begin.elapsed();
+    let join_memory = other.memory_mib();
     let text = |d: usize| format!("file 7 of directory {d}\n");
     let path = |d: usize| format!("{}/f7", wide_directory(d));
     assert_eq!(other.read(&path(3)), text(3));
@@ -156,7 +158,8 @@ fn exactly_the_new_objects_are_sent() {
         }),
     ];
     for (what, edit) in edit {
-        let (old, before) = (head(a), packs(&b.repo("cell")));
+        let old = head(a);
+        let before = packs(&b.repo("cell"));
         edit();
         harness::wait_until(harness::SOON, || head(a) != old, || "no commit".to_owned());
         wait_converged(&[a, b], "cell", harness::SOON);
@@ -221,7 +224,8 @@ fn requests(log: &Path) -> Vec<Vec<u8>> {
 #[test]
 fn a_quiet_folder_serves_stat_from_the_kernel_cache() {
     let seconds = rounds("CELLFS_TEST_STATS_S", 2) as u64;
-    let (files, rounds) = (50, 20);
+    let files = 50;
+    let rounds = 20;
     let lab = TestCluster::new();
     let log = lab.path("trace");
     let mut strace: Vec<OsString> = vec!["strace".into(), "-f".into(), "-y".into()];

@@ -15,7 +15,8 @@ use crate::harness::{SOON, TestCluster, run, wait_until};
 #[test]
 fn content_moves_to_the_second_disk_and_is_not_claimed_without_it() {
     let lab = TestCluster::new();
-    let (mut nodes, disk) = (lab.cell(2), lab.mount_point("disk"));
+    let mut nodes = lab.cell(2);
+    let disk = lab.mount_point("disk");
     run(Command::new("mount")
         .args(["-t", "tmpfs", "none"])
         .arg(&disk));
@@ -70,7 +71,8 @@ fn content_moves_to_the_second_disk_and_is_not_claimed_without_it() {
 #[test]
 fn uncommitted_writes_outlast_the_refused_start_of_an_older_release() {
     let lab = TestCluster::new();
-    let (disk, bytes) = (lab.dir("disk"), fresh_noise(8 << 20));
+    let disk = lab.dir("disk");
+    let bytes = fresh_noise(8 << 20);
     let flag = ["--content-dir".as_ref(), disk.as_os_str()];
     let node = lab.node("n1").args(flag).start();
     let mut file = fs::File::create(node.at("big")).expect("created");
@@ -88,7 +90,9 @@ fn uncommitted_writes_outlast_the_refused_start_of_an_older_release() {
 #[test]
 fn a_new_disk_takes_the_place_of_a_lost_one() {
     let lab = TestCluster::new();
-    let (first, lost, new) = (lab.first("n1"), lab.dir("lost"), lab.dir("new"));
+    let first = lab.first("n1");
+    let lost = lab.dir("lost");
+    let new = lab.dir("new");
     let node = lab
         .node("n2")
         .join(&first.invite(1))

@@ -11,7 +11,7 @@ fn wait_connected(node: &RunningNode, count: usize) {
         node.status()
             .peers
             .iter()
-            .filter(|it| it.state == "connected")
+            .filter(|peer| peer.state == "connected")
             .count()
     };
     wait_until(
@@ -118,7 +118,8 @@ fn a_replaced_secret_admits_nobody_and_the_members_stay() {
             .serve()
             .args(["--join", &host, "--secret", secret])
     };
-    let (kept, stolen) = (node("kept", SECRET).start(), node("stolen", SECRET).start());
+    let kept = node("kept", SECRET).start();
+    let stolen = node("stolen", SECRET).start();
     wait_connected(&first, 2);
     stolen.stop();
     let forgotten = first.try_cli(&["forget", "stolen"]);
@@ -127,7 +128,8 @@ fn a_replaced_secret_admits_nobody_and_the_members_stay() {
     let new = first.cli(&["secret", "replace"]);
 
     assert_refused(node("again", SECRET), 5, "was already replaced");
-    let (kept, late) = (kept.start(), node("late", &new).start());
+    let kept = kept.start();
+    let late = node("late", &new).start();
     wait_connected(&late, 2);
     assert!(
         kept.status()

@@ -77,7 +77,8 @@ fn a_file_of_any_size_transfers_in_bounded_memory() {
     let [a, b] = nodes.as_slice() else {
         unreachable!("two")
     };
-    let (begin, wire) = (Instant::now(), loopback());
+    let begin = Instant::now();
+    let wire = loopback();
     let mut hash = sha2::Sha256::new();
     let mut file = File::create(a.at("large")).expect("made");
     for _ in 0..mib {
@@ -89,7 +90,8 @@ fn a_file_of_any_size_transfers_in_bounded_memory() {
     let copied = begin.elapsed();
     let len = (mib * MIB) as u64;
     wait_for_file(b, "large", len, transfer_timeout(mib));
-    let (all, wire) = (begin.elapsed(), loopback() - wire);
+    let all = begin.elapsed();
+    let wire = loopback() - wire;
     let name = data_encoding::HEXLOWER.encode(&hash.finalize());
     assert_eq!(sha256(&b.at("large")), name);
     let sent = downloaded_bytes(b);
@@ -123,7 +125,8 @@ fn a_sparse_file_written_at_random_transfers_only_data() {
         (at, fresh_noise(PART))
     });
     let extents: Vec<(u64, Vec<u8>)> = extents.collect();
-    let (begin, wire) = (Instant::now(), loopback());
+    let begin = Instant::now();
+    let wire = loopback();
     let file = File::create(a.at("sparse")).expect("made");
     for (at, bytes) in &extents {
         file.write_all_at(bytes, *at).expect("written");
@@ -132,7 +135,8 @@ fn a_sparse_file_written_at_random_transfers_only_data() {
     drop(file);
     let copied = begin.elapsed();
     wait_for_file(b, "sparse", len, transfer_timeout(mib));
-    let (all, wire) = (begin.elapsed(), loopback() - wire);
+    let all = begin.elapsed();
+    let wire = loopback() - wire;
     let file = File::open(b.at("sparse")).expect("opened");
     let mut part = vec![0; PART];
     for (at, bytes) in &extents {
@@ -198,10 +202,13 @@ fn a_file_that_grows_is_read_as_a_valid_prefix() {
     let mut reference = File::options();
     let reference = reference.read(true).write(true).create_new(true);
     let reference = &reference.open(lab.path("written")).expect("made");
-    let (written, is_done) = (AtomicU64::new(0), AtomicBool::new(false));
+    let written = AtomicU64::new(0);
+    let is_done = AtomicBool::new(false);
     let saw_growth = AtomicBool::new(false);
     let wire = loopback();
-    let (mut looks, mut lens, mut waited) = (0, Vec::new(), Duration::ZERO);
+    let mut looks = 0;
+    let mut lens = Vec::new();
+    let mut waited = Duration::ZERO;
     std::thread::scope(|s| {
         s.spawn(|| {
             let _stop_reader = StopOnDrop(&is_done);
@@ -241,7 +248,8 @@ fn a_file_that_grows_is_read_as_a_valid_prefix() {
             ];
             for (from, count) in parts {
                 let count = usize::try_from((len - from).min(count)).expect("small");
-                let (mut is, mut was) = (vec![0; count], vec![1; count]);
+                let mut is = vec![0; count];
+                let mut was = vec![1; count];
                 file.read_exact_at(&mut is, from).expect("read");
                 reference.read_exact_at(&mut was, from).expect("read");
                 assert!(is == was, "{count} bytes at {from} of {len}");
@@ -268,7 +276,8 @@ fn a_file_that_grows_is_read_as_a_valid_prefix() {
     );
     // The store must not hold a full copy per version.
     for n in [a, b] {
-        let (is, most) = (chunk_store_bytes(n), 3 * len + (8 << 20));
+        let is = chunk_store_bytes(n);
+        let most = 3 * len + (8 << 20);
         assert!(is < most, "{is} bytes on {} for {len}", n.name());
     }
     assert!(lens.len() > 2, "nothing was seen of it: {lens:?}");

@@ -25,7 +25,7 @@ fn sent_bytes(node: &RunningNode) -> usize {
     let page = fetch_route(node, "/metrics", &[]).1;
     let line = page
         .lines()
-        .find(|it| it.starts_with("cellfs_member_sent_bytes_total{"));
+        .find(|line| line.starts_with("cellfs_member_sent_bytes_total{"));
     let bytes = line.and_then(|it| it.rsplit(' ').next()?.parse().ok());
     bytes.expect("a count")
 }
@@ -77,7 +77,8 @@ fn transfers_go_on_after_pauses_and_kills() {
         }
     }
     assert!(a.cli(&["status", "--follow"]).contains("b lacks"));
-    let (sent, a) = (sent_bytes(&a) - before, a.stop());
+    let sent = sent_bytes(&a) - before;
+    let a = a.stop();
     for (name, bytes) in &files {
         assert!(fs::read(b.at(name)).expect(name) == *bytes, "{name}");
     }

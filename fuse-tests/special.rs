@@ -10,8 +10,7 @@ use rustix::fs::{CWD, FileType, Mode, makedev, mknodat};
 
 use crate::harness::{SOON, TestCluster, wait_converged, wait_until};
 
-fn make(at: &Path, kind: FileType, mode: u32, device: (u32, u32)) {
-    let device = makedev(device.0, device.1);
+fn make(at: &Path, kind: FileType, mode: u32, device: u64) {
     mknodat(CWD, at, kind, Mode::from_raw_mode(mode), device).expect("made");
 }
 
@@ -27,9 +26,19 @@ fn special_files_work_and_replicate() {
     let lab = TestCluster::new();
     let mut nodes = lab.cell(2);
     let a = nodes.remove(0);
-    make(&a.at("pipe"), FileType::Fifo, 0o640, (0, 0));
-    make(&a.at("null"), FileType::CharacterDevice, 0o600, (1, 3));
-    make(&a.at("disk"), FileType::BlockDevice, 0o640, (259, 70_000));
+    make(&a.at("pipe"), FileType::Fifo, 0o640, makedev(0, 0));
+    make(
+        &a.at("null"),
+        FileType::CharacterDevice,
+        0o600,
+        makedev(1, 3),
+    );
+    make(
+        &a.at("disk"),
+        FileType::BlockDevice,
+        0o640,
+        makedev(259, 70_000),
+    );
     std::thread::scope(|s| {
         let pipe = a.at("pipe");
         s.spawn(move || {
@@ -65,7 +74,7 @@ fn special_files_work_and_replicate() {
         || format!("{names:?} on the other node"),
     );
     // Uncommitted changes survive a crash.
-    make(&a.at("late"), FileType::Fifo, 0o600, (0, 0));
+    make(&a.at("late"), FileType::Fifo, 0o600, makedev(0, 0));
     fs::rename(a.at("null"), a.at("zero")).expect("renamed");
     fs::remove_file(a.at("socket")).expect("removed");
     let a = a.kill().start();
@@ -114,7 +123,7 @@ fn chown_clears_set_id_bits_like_local_file_system() {
                 let at = dir.join(format!("{kind:?}-{bits:o}"));
                 match kind {
                     FileType::Directory => fs::create_dir(&at).expect("made"),
-                    _ => make(&at, kind, 0o600, (1, 3)),
+                    _ => make(&at, kind, 0o600, makedev(1, 3)),
                 }
                 fs::set_permissions(&at, fs::Permissions::from_mode(bits)).expect("set");
                 assert_eq!(

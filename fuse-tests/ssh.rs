@@ -51,13 +51,15 @@ impl SshClient {
     fn run(&self, node: &RunningNode, script: &str) -> String {
         let address = node.status().ssh_listen.expect("a server");
         let port = address.rsplit(':').next().expect("a port");
-        self.run_at(node, (port, "git", &node.cli(&["ssh", "host-key"])), script)
+        self.run_at(node, port, "git", &node.cli(&["ssh", "host-key"]), script)
     }
 
     fn run_at(
         &self,
         node: &RunningNode,
-        (port, user, host_key): (&str, &str, &str),
+        port: &str,
+        user: &str,
+        host_key: &str,
         script: &str,
     ) -> String {
         let home = self.home.display();
@@ -107,10 +109,8 @@ fn a_key_has_the_rights_and_the_revocation_of_its_token_on_all_nodes() {
     let lab = TestCluster::new();
     let first = lab.first("n1");
     let second = with_server(lab.node("n2")).join(&first.invite(1)).start();
-    let (reader, writer) = (
-        SshClient::new(&lab, "reader", "ecdsa"),
-        SshClient::new(&lab, "writer", "rsa"),
-    );
+    let reader = SshClient::new(&lab, "reader", "ecdsa");
+    let writer = SshClient::new(&lab, "writer", "rsa");
     std::fs::create_dir_all(first.at("a/b")).expect("made");
     first.write("a/private", "private");
     std::os::unix::fs::symlink("../private", first.at("a/b/link")).expect("a link");

@@ -226,7 +226,8 @@ fn added_file_is_durable_before_its_id_is_returned() {
     let lab = TestCluster::new();
     let log = lab.path("trace");
     let a = lab.node("a").serve().under(strace(&log)).start();
-    let (small, large) = (lab.path("small"), lab.path("large"));
+    let small = lab.path("small");
+    let large = lab.path("large");
     std::fs::write(&small, b"small".repeat(50_000)).expect("written");
     std::fs::write(&large, b"large".repeat(1_000_000)).expect("written");
     let add = |path: &Path| {

@@ -48,7 +48,8 @@ fn run_workload(node: &RunningNode, k: usize) -> Vec<(String, String)> {
             f.sync_all()
         };
         for i in 0..6 {
-            let (path, text) = (format!("k{k}-{i}"), format!("text {k} {i}"));
+            let path = format!("k{k}-{i}");
+            let text = format!("text {k} {i}");
             synced(&path, &text)?;
             kept.push((path, text));
             synced("tmp", &format!("saved {k:04} {i}"))?;
@@ -117,7 +118,9 @@ fn sweep(calls: &str, step: usize, most: usize) {
     let other = nodes.pop().expect("two");
     let mut setup = nodes.pop().expect("one").stop();
     let trace = lab.path("trace");
-    let (mut k, mut killed, mut clean) = (1, 0, false);
+    let mut k = 1;
+    let mut killed = 0;
+    let mut clean = false;
     let mut kept = Vec::new();
     while !clean && k <= most {
         let plain = setup.clone();
@@ -208,8 +211,11 @@ fn killed_at_each_fsync_of_a_change_in_place() {
         let mut messages = BufReader::new(strace.stderr.take().expect("piped")).lines();
         let message = messages.next().expect("a line").expect("text");
         assert!(message.contains("attached"), "{message}");
-        let (at, change) = (k << 20, b"change");
-        let is_acknowledged = (File::options().write(true).open(node.at("huge")))
+        let at = k << 20;
+        let change = b"change";
+        let is_acknowledged = File::options()
+            .write(true)
+            .open(node.at("huge"))
             .and_then(|file| {
                 file.write_all_at(change, at as u64)
                     .and_then(|()| file.sync_all())

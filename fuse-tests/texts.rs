@@ -69,7 +69,7 @@ fn commands_print_their_texts() {
     let home = lab.path("").canonicalize().expect("a directory");
     let session = std::fs::read_to_string(snapshot_path("commands.txt")).expect("the session");
     let mut actual = String::new();
-    for line in session.lines().filter(|it| it.starts_with(['$', '%'])) {
+    for line in session.lines().filter(|line| line.starts_with(['$', '%'])) {
         let mut shell = Command::new("bash");
         shell
             .arg("-c")
@@ -106,13 +106,16 @@ fn commands_print_their_texts() {
 #[test]
 fn the_session_runs_every_command() {
     let session = std::fs::read_to_string(snapshot_path("commands.txt")).expect("the session");
-    let lines: Vec<_> = session.lines().filter(|it| it.starts_with('$')).collect();
+    let lines: Vec<_> = session
+        .lines()
+        .filter(|line| line.starts_with('$'))
+        .collect();
     let mut missing: Vec<_> = leaf_commands().into_keys().collect();
     missing.retain(|command| {
         let on_laptop = command.replace("cellfs", "laptop");
         !lines
             .iter()
-            .any(|it| it.contains(command.as_str()) || it.contains(&on_laptop))
+            .any(|line| line.contains(command.as_str()) || line.contains(&on_laptop))
     });
     assert_eq!(missing, [""; 0]);
 }

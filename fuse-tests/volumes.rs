@@ -31,7 +31,7 @@ fn refusal(node: &RunningNode, words: &[&str]) -> String {
 }
 
 /// Writes a file into a volume through a folder that is unmounted afterwards.
-fn write_into(lab: &TestCluster, node: &RunningNode, volume: &str, (name, content): (&str, &[u8])) {
+fn write_into(lab: &TestCluster, node: &RunningNode, volume: &str, name: &str, content: &[u8]) {
     let dir = lab.mount_point(&format!("{}-{name}", node.name()));
     let folder = dir.to_str().expect("UTF-8");
     node.cli(&["mount", folder, "--volume", volume]);
@@ -47,10 +47,10 @@ fn a_renamed_volume_answers_to_both_names_everywhere() {
     let [a, b]: [RunningNode; 2] = lab.cell(2).try_into().ok().unwrap();
     a.cli(&["volume", "create", "photos"]);
     let token = a.cli(&["token", "create", "app", "--volume", "photos"]);
-    write_into(&lab, &a, "photos", ("first", b"1"));
+    write_into(&lab, &a, "photos", "first", b"1");
     b.cli(&["node", "pause"]);
     a.cli(&["volume", "rename", "photos", "pictures"]);
-    write_into(&lab, &b, "photos", ("offline", b"2"));
+    write_into(&lab, &b, "photos", "offline", b"2");
     b.cli(&["node", "resume"]);
     b.cli(&["sync", "--volume", "photos"]);
 
@@ -88,11 +88,11 @@ fn a_removal_frees_every_disk_and_spares_changes_that_it_has_not_seen() {
     let lab = TestCluster::new();
     let [a, b, c]: [RunningNode; 3] = lab.cell(3).try_into().ok().unwrap();
     a.cli(&["volume", "create", "old"]);
-    write_into(&lab, &a, "old", ("film", &vec![7; 6 << 20]));
+    write_into(&lab, &a, "old", "film", &vec![7; 6 << 20]);
     a.cli(&["sync", "--volume", "old"]);
     let stopped = b.stop();
     c.cli(&["node", "pause"]);
-    write_into(&lab, &c, "old", ("unseen", b"mine"));
+    write_into(&lab, &c, "old", "unseen", b"mine");
 
     assert!(refusal(&a, &["volume", "remove", "old"]).contains("--yes"));
     a.cli(&["volume", "remove", "old", "--dry-run"]);
@@ -121,7 +121,7 @@ fn a_removal_frees_every_disk_and_spares_changes_that_it_has_not_seen() {
     a.cli(&["volume", "create", "old"]);
     c.cli(&["volume", "remove", "old", "--yes"]);
     assert!(!has_volume(&c, "old") && !has_volume(&a, "old"));
-    write_into(&lab, &c, "old", ("new", b"3"));
+    write_into(&lab, &c, "old", "new", b"3");
     c.cli(&["sync", "--volume", "old"]);
     a.cli(&mount);
     let names = fs::read_dir(&dir)
@@ -139,10 +139,10 @@ fn a_removal_spares_what_only_one_node_can_see() {
     let [a, b]: [RunningNode; 2] = lab.cell(2).try_into().ok().unwrap();
     for volume in ["ignoring", "uploading", "aside"] {
         a.cli(&["volume", "create", volume]);
-        write_into(&lab, &a, volume, (volume, b"shared"));
+        write_into(&lab, &a, volume, volume, b"shared");
         a.cli(&["sync", "--volume", volume]);
     }
-    write_into(&lab, &b, "ignoring", (".cellfsignore", b".env\n"));
+    write_into(&lab, &b, "ignoring", ".cellfsignore", b".env\n");
     b.cli(&["sync", "--volume", "ignoring"]);
     let dir = lab.mount_point("local");
     b.cli(&["mount", dir.to_str().unwrap(), "--volume", "ignoring"]);
@@ -226,7 +226,7 @@ fn a_deleted_tree_comes_back_without_a_revision_and_the_log_tells_the_story() {
     ];
     wait_until(
         SOON,
-        || lines.iter().all(|it| a.log().contains(it)),
+        || lines.iter().all(|line| a.log().contains(line)),
         || a.log(),
     );
 }

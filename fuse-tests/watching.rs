@@ -59,7 +59,8 @@ fn append(path: &Path, text: &str) {
 
 /// Polls as fast as possible, to meet the moment at which the size changes.
 fn read_next(reader: &mut File, expected: &str) {
-    let (mut found, began) = (String::new(), Instant::now());
+    let mut found = String::new();
+    let began = Instant::now();
     while found.len() < expected.len() {
         assert!(
             began.elapsed() < PATIENCE,
@@ -93,7 +94,8 @@ fn an_open_reader_follows_remote_appends_at_every_size() {
             ((4 << 20) - 16, 3),
             (5 << 20, 3),
         ] {
-            let (name, start) = (format!("output-{len}"), log_of(len));
+            let name = format!("output-{len}");
+            let start = log_of(len);
             a.write(&name, &start);
             wait_converged(&[&a, &b], "cell", PATIENCE);
             b.wait_for(&name, &start);
@@ -131,7 +133,8 @@ fn an_open_reader_follows_a_rotated_log() {
 fn an_open_reader_keeps_its_version_if_the_old_end_changed() {
     with_two_nodes(|_, a, b| {
         for len in [160, 5 << 20] {
-            let (name, old) = (format!("archive-{len}"), log_of(len));
+            let name = format!("archive-{len}");
+            let old = log_of(len);
             a.write(&name, &old);
             b.wait_for(&name, &old);
             let mut reader = File::open(b.at(&name)).expect("opened");

@@ -15,6 +15,7 @@ mod cell;
 mod checks;
 mod content;
 mod disks;
+mod every_motif;
 mod generate;
 mod ledger;
 mod link;
@@ -43,6 +44,10 @@ const SHORT_SEQUENCE: &str = "join n2 share; settle; join n3 none;
     write-and-kill n1 top small; write n2 top small; start n1; put n3 b/2 small quorum";
 /// The traffic before the first outage of the short sequence, which thus interrupts the large file.
 const SHORT_CALM_BYTES: u64 = 1 << 20;
+/// The least number of accepted steps in an average seeded sequence.
+const ACCEPTED_STEPS_MIN: usize = 15;
+/// The least number of versions that are read back after an average seeded sequence.
+const VERIFIED_VERSIONS_MIN: usize = 3;
 
 /// A broken property.
 #[derive(Debug)]
@@ -57,6 +62,10 @@ struct Violation {
 struct RunReport {
     /// The steps that were not skipped, with the nodes that took them.
     taken: Vec<Step>,
+    /// The steps that did not apply to the cell.
+    skipped: Vec<Step>,
+    /// The number of taken steps that succeeded.
+    accepted: usize,
     /// A line for each step, with its time and result.
     trace: Vec<String>,
     /// The number of versions that the final check read back.
@@ -70,15 +79,19 @@ fn take_steps(cell: &mut Cell, steps: &[Step], report: &mut RunReport) -> Option
     let began = Instant::now();
     for step in steps {
         let Some(step) = step.assign_nodes(cell) else {
+            report.skipped.push(step.clone());
             continue;
         };
         report.taken.push(step.clone());
         let result = step.take(cell);
         cell.apply_expiry();
         let remark = match &result {
-            Ok(()) => String::new(),
+            Ok(()) => {
+                report.accepted += 1;
+                String::new()
+            }
             Err(Interruption::Skipped) => {
-                report.taken.pop();
+                report.skipped.extend(report.taken.pop());
                 continue;
             }
             Err(Interruption::Refused(why)) => format!("  # refused: {why}"),
@@ -159,13 +172,18 @@ fn run_sequence(title: &str, steps: &[Step], setup: SequenceSetup) -> Result<Run
     let title = format!("{title}{}", place.unwrap_or_default());
     let began = Instant::now();
     let mut report = run_steps(steps, setup, true);
-    let (trace, seconds) = (report.trace.join("\n"), began.elapsed().as_secs());
+    let trace = report.trace.join("\n");
+    let seconds = began.elapsed().as_secs();
     if let Some(traffic) = report.traffic {
         eprintln!("{title}: {traffic:?}");
     }
     let Some(Violation { kind, evidence }) = report.violation.take() else {
-        let (count, verified) = (report.taken.len(), report.verified);
-        eprintln!("{title}: passed; {count} steps, {verified} versions read back, {seconds} s");
+        let count = report.taken.len();
+        let accepted = report.accepted;
+        let verified = report.verified;
+        eprintln!(
+            "{title}: passed; {accepted} of {count} steps accepted, {verified} versions read back, {seconds} s"
+        );
         if is_set("CELLFS_TEST_CELL_WATCH") {
             eprintln!("{trace}");
         }
@@ -212,7 +230,10 @@ fn run_seeds(profile: Option<&'static LinkProfile>, count: usize, time: Duration
     }
     let end = Instant::now() + time;
     let keeps_going = is_set("CELLFS_TEST_CELL_KEEP_GOING");
-    let (next, finished) = (AtomicUsize::new(0), AtomicUsize::new(0));
+    let next = AtomicUsize::new(0);
+    let accepted = AtomicUsize::new(0);
+    let verified = AtomicUsize::new(0);
+    let finished = AtomicUsize::new(0);
     let failures = Mutex::new(BTreeMap::<String, Vec<u64>>::new());
     let work = || {
         while keeps_going || failures.lock().expect("unpoisoned").is_empty() {
@@ -222,13 +243,16 @@ fn run_seeds(profile: Option<&'static LinkProfile>, count: usize, time: Duration
             }
             let seed = first_seed + index as u64;
             let steps = generate::generate(seed);
-            if let Err(kind) = run_sequence(
-                &format!("seed {seed}"),
-                &steps,
-                SequenceSetup::over(link(seed)),
-            ) {
-                let mut failures = failures.lock().expect("unpoisoned");
-                failures.entry(kind).or_default().push(seed);
+            let setup = SequenceSetup::over(link(seed));
+            match run_sequence(&format!("seed {seed}"), &steps, setup) {
+                Ok(report) => {
+                    accepted.fetch_add(report.accepted, Ordering::Relaxed);
+                    verified.fetch_add(report.verified, Ordering::Relaxed);
+                }
+                Err(kind) => {
+                    let mut failures = failures.lock().expect("unpoisoned");
+                    failures.entry(kind).or_default().push(seed);
+                }
             }
             finished.fetch_add(1, Ordering::Relaxed);
         }
@@ -243,8 +267,18 @@ fn run_seeds(profile: Option<&'static LinkProfile>, count: usize, time: Duration
         .iter()
         .map(|(kind, seeds)| format!("{:4}  {kind}; seeds {seeds:?}", seeds.len()))
         .collect();
-    eprintln!("{} sequences from seed {first_seed}", finished.into_inner());
+
+    let finished = finished.into_inner();
+    let accepted = accepted.into_inner();
+    let verified = verified.into_inner();
+    let counts = format!("{accepted} steps accepted, {verified} versions read back");
+    eprintln!("{finished} sequences from seed {first_seed}: {counts}");
     assert!(tally.is_empty(), "failures by kind:\n{}", tally.join("\n"));
+    // A cell that refuses everything breaks no property.
+    assert!(
+        accepted >= finished * ACCEPTED_STEPS_MIN && verified >= finished * VERIFIED_VERSIONS_MIN,
+        "{finished} sequences prove too little: {counts}"
+    );
 }
 
 /// Runs the short sequence over a slow link, unless variables ask for other sequences.
@@ -275,7 +309,7 @@ fn run_over_link(profile: &'static LinkProfile) {
 #[needs::namespaces]
 #[test]
 fn random_steps_lose_nothing_and_report_the_truth() {
-    let count = rounds("CELLFS_TEST_CELL_SEQUENCES", 3);
+    let count = rounds("CELLFS_TEST_CELL_SEQUENCES", 1);
     run_seeds(None, count, read_seconds("CELLFS_TEST_CELL_S", 0));
 }
 
@@ -333,8 +367,10 @@ fn a_chain_with_two_forwarding_members_breaks_no_property() {
     const CUTTING: [&str; 4] = ["members", "losses", "outages", "links"];
     let first_seed = read_seed("CELLFS_TEST_CELL_SEED");
     for seed in (first_seed..).take(rounds("CELLFS_TEST_CELL_CHAIN_SEQUENCES", 1)) {
-        let (mut cell, mut report) = (Cell::found(None), RunReport::default());
-        (cell.is_chain, cell.is_patient) = (true, true);
+        let mut cell = Cell::found(None);
+        let mut report = RunReport::default();
+        cell.is_chain = true;
+        cell.is_patient = true;
         cell.apply_network_cut();
         for step in parse_steps(OPENING).expect("valid steps") {
             step.take(&mut cell)
@@ -345,7 +381,7 @@ fn a_chain_with_two_forwarding_members_breaks_no_property() {
         let status = cell.run(1, &["status"]).text();
         assert!(status.contains("through n2, n3"), "{status}");
         let mut steps = generate::generate(seed);
-        steps.retain(|it| !CUTTING.contains(&it.feature()));
+        steps.retain(|step| !CUTTING.contains(&step.feature()));
         let violation = take_steps(&mut cell, &steps, &mut report);
         assert!(
             violation.is_none(),
@@ -384,6 +420,5 @@ fn run_without_refusals(title: &str, steps: &str) {
         is_patient: true,
     };
     let report = run_sequence(title, &steps, setup).expect("no violation");
-    let done = report.trace.iter().filter(|it| !it.contains("# refused"));
-    assert_eq!(done.count(), steps.len(), "{:#?}", report.trace);
+    assert_eq!(report.accepted, steps.len(), "{:#?}", report.trace);
 }

@@ -45,7 +45,8 @@ fn read_xattrs(path: &Path) -> BTreeMap<String, Vec<u8>> {
 fn attributes_are_kept_merged_and_replicated() {
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
-    let (a, b) = (&nodes[0], &nodes[1]);
+    let a = &nodes[0];
+    let b = &nodes[1];
     a.write("f", "f");
     fs::create_dir(a.at("d")).expect("made");
     let f = a.at("f");
@@ -167,7 +168,8 @@ fn cp_and_rsync_carry_attributes() {
         .args(["-a", "--preserve=xattr"])
         .arg(&from)
         .arg(node.at("cp")));
-    let (source, target) = (format!("{}/", from.display()), node.at("rsync"));
+    let source = format!("{}/", from.display());
+    let target = node.at("rsync");
     run(Command::new("rsync").arg("-aHX").arg(&source).arg(&target));
     for (i, name) in ["a", "d/b"].into_iter().enumerate() {
         for copy in ["cp", "rsync"] {

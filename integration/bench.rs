@@ -98,23 +98,35 @@ fn wait_for_text(path: &Path, text: &str) {
 }
 
 /// The name of a row, and its cellfs program.
-type NamedProgram = (&'static str, PathBuf);
+struct NamedProgram {
+    name: &'static str,
+    path: PathBuf,
+}
 
 /// Returns the program, and the one of `CELLFS_BENCH_BESIDE`.
 fn programs() -> impl Iterator<Item = NamedProgram> {
-    let other = std::env::var_os("CELLFS_BENCH_BESIDE").map(|it| ("other-cellfs", it.into()));
-    std::iter::once(("cellfs", harness::program())).chain(other)
+    let other = std::env::var_os("CELLFS_BENCH_BESIDE").map(|path| NamedProgram {
+        name: "other-cellfs",
+        path: path.into(),
+    });
+    let own = NamedProgram {
+        name: "cellfs",
+        path: harness::program(),
+    };
+    std::iter::once(own).chain(other)
 }
 
-fn start_pair(lab: &TestCluster, (name, program): NamedProgram) -> [RunningNode; 2] {
-    let node = |n| lab.node(&format!("{name}{n}")).program(program.clone());
+fn start_pair(lab: &TestCluster, program: NamedProgram) -> [RunningNode; 2] {
+    let NamedProgram { name, path } = program;
+    let node = |n| lab.node(&format!("{name}{n}")).program(path.clone());
     let first = node(1).start();
     let second = node(2).join(&first.invite(1)).start();
     [first, second]
 }
 
 fn cellfs(lab: &TestCluster, program: NamedProgram, tree: &Path) -> TreeBenchResult {
-    let (tool, nodes) = (program.0.to_owned(), start_pair(lab, program));
+    let tool = program.name.to_owned();
+    let nodes = start_pair(lab, program);
     let pair: Vec<&RunningNode> = nodes.iter().collect();
     let cpu_before: f64 = nodes.iter().map(RunningNode::cpu).sum();
     let begin = Instant::now();
@@ -189,7 +201,8 @@ impl RsyncDaemon {
         if !is_installed("rsync") {
             return None;
         }
-        let (from, to) = (lab.dir("rsync.a"), lab.dir("rsync.b"));
+        let from = lab.dir("rsync.a");
+        let to = lab.dir("rsync.b");
         let port = free_port();
         let config = lab.path("rsyncd.conf");
         let text = format!(
@@ -228,7 +241,8 @@ impl RsyncDaemon {
 
 fn rsync(lab: &TestCluster, tree: &Path) -> Option<TreeBenchResult> {
     let daemon = RsyncDaemon::start(lab)?;
-    let (a, b) = (&daemon.from, &daemon.to);
+    let a = &daemon.from;
+    let b = &daemon.to;
     let begin = Instant::now();
     copy(tree, &a.join("tree"));
     let copied = begin.elapsed();
@@ -298,7 +312,8 @@ impl Syncthing {
 
     fn start(program: &str, lab: &TestCluster, name: &str) -> Self {
         let home = lab.dir(&format!("{name}.home"));
-        let (gui, listen) = (free_port(), free_port());
+        let gui = free_port();
+        let listen = free_port();
         Self::write_config(program, &home, listen);
         let log = std::fs::File::create(lab.path(&format!("{name}.log"))).expect("a log");
         let child = Command::new(program)

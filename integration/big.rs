@@ -23,7 +23,9 @@ impl NodePair {
         let begin = Instant::now();
         let done = act(self);
         let ms = begin.elapsed().as_secs_f64() * 1e3;
-        let memory: Vec<String> = (self.nodes.iter())
+        let memory: Vec<String> = self
+            .nodes
+            .iter()
             .map(|n| {
                 let (now, most) = n.memory_mib();
                 format!("{now} ({most})")

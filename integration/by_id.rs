@@ -432,10 +432,8 @@ fn killed_import_resumes_without_duplicates() {
     assert!(all.starts_with(&before[..before.len() - 1]));
     for line in &all {
         let mut fields = line.split('\t');
-        let (id, path) = (
-            fields.next().expect("an id"),
-            fields.next().expect("a path"),
-        );
+        let id = fields.next().expect("an id");
+        let path = fields.next().expect("a path");
         let path = PathBuf::from(path.replace("\\t", "\t"));
         assert!(files.contains(&path), "{line}");
         assert_get(&lab, &node, id, &fs::read(path).expect("there"));

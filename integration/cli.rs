@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use cellfs::control::lock::StateLock;
+use cellfs_control::lock::StateLock;
 
 use fake::cellfs;
 
@@ -438,7 +438,7 @@ fn help_version_and_closed_stdout_work() {
     }
     let version = home.json(&["version", "--json"]);
     assert_eq!(version["v"], 1);
-    assert_eq!(version["peer"], cellfs::network::peers::PROTOCOL_VERSION);
+    assert_eq!(version["peer"], cellfs_network::peers::PROTOCOL_VERSION);
     assert_eq!(version["disk"]["journal"], 1);
     // The read end of the pipe closes before the program writes.
     let program = env!("CARGO_BIN_EXE_cellfs");

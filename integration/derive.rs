@@ -11,22 +11,24 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use cellfs::base::id::{BranchId, FileId, NodeId, Oid};
-use cellfs::base::name::EntryName;
-use cellfs::base::stamp::{Dot, Hlc, Stamp};
-use cellfs::model::merge::diff::diff;
-use cellfs::model::record::RecordStore;
-use cellfs::model::record::cache::TrieCache;
-use cellfs::model::record::change::{MetadataUpdate, RecordChange};
-use cellfs::model::record::model::FileKind;
-use cellfs::model::record::state::RecordState;
-use cellfs::storage::git::objects::{GitObject, MemoryStore, ObjectKind, ObjectStore};
-use cellfs::storage::git::repo::BareRepo;
-use cellfs::storage::journal::JournalEntry;
-use cellfs::volume::chain::{self, CommitContext, CommitRequest, CommitStorage, JournalCoverage};
-use cellfs::volume::derive;
-use cellfs::volume::view::{HeadInfo, View};
-use cellfs::volume::{AuthorIdentity, VolumeResult};
+use cellfs_base::id::{BranchId, FileId, NodeId, Oid};
+use cellfs_base::name::EntryName;
+use cellfs_base::stamp::{Dot, Hlc, Stamp};
+use cellfs_model::merge::diff::diff;
+use cellfs_model::record::RecordStore;
+use cellfs_model::record::cache::TrieCache;
+use cellfs_model::record::change::{MetadataUpdate, RecordChange};
+use cellfs_model::record::model::FileKind;
+use cellfs_model::record::state::RecordState;
+use cellfs_storage::git::objects::{GitObject, MemoryStore, ObjectKind, ObjectStore};
+use cellfs_storage::git::repo::BareRepo;
+use cellfs_volume::history::chain::{
+    self, CommitContext, CommitRequest, CommitStorage, JournalCoverage,
+};
+use cellfs_volume::history::derive;
+use cellfs_volume::history::view::{HeadInfo, View};
+use cellfs_volume::journal::JournalEntry;
+use cellfs_volume::{AuthorIdentity, VolumeResult};
 
 use crate::harness::{TestCluster, git, rounds, run};
 
@@ -154,7 +156,8 @@ impl BenchRepo {
             changes.push(RecordChange::Field { id, field });
         };
         for d in 0..DIRS {
-            let (top, sub) = (d / (SUBDIRS + 1), d % (SUBDIRS + 1));
+            let top = d / (SUBDIRS + 1);
+            let sub = d % (SUBDIRS + 1);
             let parent = if sub == 0 {
                 FileId::ROOT
             } else {
@@ -206,10 +209,12 @@ impl BenchRepo {
         // Warm the cache with the local changes, as on the node that wrote them.
         let src = RecordStore::new(&*from.stage, &self.cache);
         diff(src, base, &from.state, &|_| true).expect("reads");
-        let (begin, cpu) = (Instant::now(), thread_cpu_time());
+        let begin = Instant::now();
+        let cpu = thread_cpu_time();
         let to = derive::extend_view(self.objects(), &self.cache, &from, others);
         let to = to.expect("derives").expect("news");
-        let (wall, cpu) = (begin.elapsed(), thread_cpu_time().saturating_sub(cpu));
+        let wall = begin.elapsed();
+        let cpu = thread_cpu_time().saturating_sub(cpu);
         let begin = Instant::now();
         let src = RecordStore::new(&*to.stage, &self.cache);
         let changed = diff(src, &from.state, &to.state, &|_| true).expect("reads");
@@ -297,7 +302,8 @@ fn merge_with_git(repo: &std::path::Path, heads: &[HeadInfo]) -> (Duration, Stri
         .collect();
     let (first, rest) = contents.split_first().expect("a head");
     let begin = Instant::now();
-    let (mut tip, mut tree) = (first.clone(), String::new());
+    let mut tip = first.clone();
+    let mut tree = String::new();
     for (n, other) in rest.iter().enumerate() {
         tree = git::git(repo, &["merge-tree", "--write-tree", &tip, other]);
         tree.truncate(tree.trim_end().len());
@@ -366,7 +372,8 @@ fn beside_git_merge_tree() {
     for case in &cases {
         let cold = cold(case);
         let reader = BenchRepo::open(&path);
-        let (mut took, mut gits) = (Vec::new(), Vec::new());
+        let mut took = Vec::new();
+        let mut gits = Vec::new();
         for (n, heads) in case.rounds.iter().enumerate() {
             let ids: Vec<Oid> = heads.iter().map(|h| h.id).collect();
             let (t, view) = reader.derive(&base.state, &ids);
@@ -379,7 +386,8 @@ fn beside_git_merge_tree() {
             }
         }
         let of = |f: fn(&DeriveTimings) -> Duration| took.iter().map(f).collect::<Vec<_>>();
-        let (warm, git) = (median(&of(|t| t.wall)), median(&gits));
+        let warm = median(&of(|t| t.wall));
+        let git = median(&gits);
         println!(
             "{:<28}{:>9}{:>10}{:>9}{:>10}{:>9}{:>10}{:>12.1}",
             case.name,

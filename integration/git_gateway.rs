@@ -8,7 +8,8 @@ use std::path::Path;
 use std::process::{Command, Output};
 use std::time::Duration;
 
-use cellfs::interfaces::git::CHILDREN_MAX;
+use cellfs_interfaces::git::CHILDREN_MAX;
+
 use host::{READ, TestServer, WRITE};
 
 /// Returns a git command with no user configuration, a fixed author and no password prompts.
@@ -80,7 +81,8 @@ fn start_with_clone() -> (TestServer, tempfile::TempDir) {
 #[test]
 fn clone_fetch_pull_push_round_trip() {
     let (server, home) = start_with_clone();
-    let (first, clone) = (home.path().join("first"), home.path().join("clone"));
+    let first = home.path().join("first");
+    let clone = home.path().join("clone");
     ok(
         &first,
         &["remote", "add", "origin", &server.url(READ, "cell")],
@@ -120,7 +122,8 @@ fn branches_tags_and_deletions_reach_the_host() {
 #[test]
 fn diverged_push_reaches_the_host_only_when_forced() {
     let (server, home) = start_with_clone();
-    let (first, clone) = (home.path().join("first"), home.path().join("clone"));
+    let first = home.path().join("first");
+    let clone = home.path().join("clone");
     let theirs = commit(&clone, "c", "theirs\n");
     ok(&clone, &["push", "-q"]);
     let ours = commit(&first, "c", "ours\n");

@@ -4,12 +4,12 @@
 use std::collections::HashMap;
 use std::time::Instant;
 
-use cellfs::base::stamp::Dot;
-use cellfs::model::record::change::{MetadataUpdate, RecordChange};
-use cellfs::model::record::model::FileKind;
-use cellfs::storage::git::gc::{gc, size};
-use cellfs::storage::git::objects::{MemoryStore, ObjectKind, ObjectStore};
-use cellfs::storage::git::repack::{REPACK_THRESHOLD, count_packs, repack};
+use cellfs_base::stamp::Dot;
+use cellfs_model::record::change::{MetadataUpdate, RecordChange};
+use cellfs_model::record::model::FileKind;
+use cellfs_storage::git::gc::{gc, size};
+use cellfs_storage::git::objects::{MemoryStore, ObjectKind, ObjectStore};
+use cellfs_storage::git::repack::{REPACK_THRESHOLD, count_packs, repack};
 use testkit::SeededRng;
 
 use crate::derive::{BASE, BenchRepo, file, stamp};
@@ -67,7 +67,8 @@ fn small_edits() {
             repack(&b.repo).expect("fewer");
         }
     }
-    let (kept, begin) = (size(&path).expect("a size"), Instant::now());
+    let kept = size(&path).expect("a size");
+    let begin = Instant::now();
     let (_, small) = gc(&b.repo).expect("small");
     let took = begin.elapsed().as_secs_f64();
     let each = |bytes: u64| bytes.saturating_sub(empty.bytes) / edits;

@@ -7,6 +7,7 @@ mod files;
 mod leader_changes;
 mod levels;
 mod listing;
+mod log;
 mod objects;
 mod placement;
 mod python;

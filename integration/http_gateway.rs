@@ -11,8 +11,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use cellfs::base::config::{ConfigLayer, OneOrMany};
-use cellfs::interfaces::http::{BulkConnectionHandler, CONNECTIONS_MAX, load_tls};
+use cellfs_base::config::{ConfigLayer, OneOrMany};
+use cellfs_interfaces::http::{BulkConnectionHandler, CONNECTIONS_MAX, load_tls};
 use tokio_rustls::server::StartHandshake;
 
 use self::namespace::{REMOTE_IP, with_remote_address};
@@ -177,7 +177,8 @@ fn check_tls_and_plain() {
 }
 
 pub(crate) fn certificate(dir: &Path) -> (std::path::PathBuf, std::path::PathBuf) {
-    let (cert, key) = (dir.join("cert.pem"), dir.join("key.pem"));
+    let cert = dir.join("cert.pem");
+    let key = dir.join("key.pem");
     let done = Command::new("openssl")
         .args(["req", "-x509", "-newkey", "ec", "-pkeyopt"])
         .args(["ec_paramgen_curve:prime256v1", "-nodes", "-days", "2"])

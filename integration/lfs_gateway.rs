@@ -7,13 +7,13 @@ mod host;
 use std::path::Path;
 use std::sync::atomic::Ordering;
 
-use cellfs::interfaces::http::load_tls;
-use client::{LfsClient, sha256};
+use cellfs_interfaces::http::load_tls;
 use testkit::fresh_noise;
 
 use crate::git_gateway::combined_output;
 use crate::git_gateway::host::{READ, TestServer, WRITE};
 use crate::http_gateway::certificate;
+use client::{LfsClient, sha256};
 
 /// Starts a gateway and pushes a repository with the given git-lfs files.
 fn start_with_files(files: &[(&str, &[u8])]) -> (TestServer, LfsClient) {

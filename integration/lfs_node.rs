@@ -94,7 +94,8 @@ fn main_of(client: &LfsClient, node: &RunningNode) -> String {
 #[test]
 fn pushed_files_are_available_from_a_peer() {
     let lab = TestCluster::new();
-    let (small, large) = (fresh_noise(3000), fresh_noise(9 << 20));
+    let small = fresh_noise(3000);
+    let large = fresh_noise(9 << 20);
     let (node, client) = start_with_files(&lab, &[("a.bin", &small), ("b.bin", &large)]);
     let other = lab.node("b").join(&node.invite(1)).start();
     let there = other.dir().to_owned();
@@ -105,7 +106,8 @@ fn pushed_files_are_available_from_a_peer() {
     client.ok(&first, &["push", "-q", "origin", "main"]);
     let came = || main_of(&client, &other);
     wait_until(SOON, || came() == main_of(&client, &node), came);
-    let (dir, is_there) = (there.join("text"), || there.join("text").exists());
+    let dir = there.join("text");
+    let is_there = || there.join("text").exists();
     wait_until(SOON, is_there, || dir.display().to_string());
     assert_content(&there.join("a.bin"), &small);
     assert_content(&there.join("b.bin"), &large);
@@ -125,7 +127,8 @@ fn pushed_files_are_available_from_a_peer() {
 fn mounted_large_files_are_lfs_objects() {
     let lab = TestCluster::new();
     let node = lab.first("a");
-    let (first, second) = (fresh_noise(5 << 20), fresh_noise(6 << 20));
+    let first = fresh_noise(5 << 20);
+    let second = fresh_noise(6 << 20);
     node.write(
         ".gitattributes",
         "*.bin filter=lfs diff=lfs merge=lfs -text\n",

@@ -4,25 +4,25 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
-use cellfs::base::id::{NodeId, Oid, VolumeName};
-use cellfs::base::ref_update::FetchReport;
-use cellfs::fs::{CallerCredentials, OpenAccess, SetAttr, VolumeFs};
-use cellfs::model::record::RecordStore;
-use cellfs::model::record::git_commit;
-use cellfs::model::record::git_commit::GitCommit;
-use cellfs::model::record::git_tree;
-use cellfs::model::record::git_tree::TreeEntry;
-use cellfs::model::record::model::FileKind;
-use cellfs::network::replicator::exchange;
-use cellfs::network::replicator::exchange::HaveSet;
-use cellfs::storage::git::objects::{GitObject, MemoryStore, ObjectKind, ObjectStore};
-use cellfs::storage::git::repo::BareRepo;
-use cellfs::storage::git::{closure, incoming};
-use cellfs::volume::VolumeStart;
-use cellfs::volume::error::VolumeError;
-use cellfs::volume::inode::{InodeNumber, ROOT_INO};
-use cellfs::volume::view::HeadInfo;
-use cellfs::volume::{AuthorIdentity, CommitListener, RefVerdict, RequestedRefUpdate, Volume};
+use cellfs_base::id::{NodeId, Oid, VolumeName};
+use cellfs_base::ref_update::FetchReport;
+use cellfs_model::record::RecordStore;
+use cellfs_model::record::git_commit;
+use cellfs_model::record::git_commit::GitCommit;
+use cellfs_model::record::git_tree;
+use cellfs_model::record::git_tree::TreeEntry;
+use cellfs_model::record::model::FileKind;
+use cellfs_network::replicator::exchange;
+use cellfs_network::replicator::exchange::HaveSet;
+use cellfs_storage::git::objects::{GitObject, MemoryStore, ObjectKind, ObjectStore};
+use cellfs_storage::git::repo::BareRepo;
+use cellfs_storage::git::{closure, incoming};
+use cellfs_volume::VolumeStart;
+use cellfs_volume::error::VolumeError;
+use cellfs_volume::fs::{CallerCredentials, OpenAccess, SetAttr, VolumeFs};
+use cellfs_volume::history::view::HeadInfo;
+use cellfs_volume::inodes::inode::{InodeNumber, ROOT_INO};
+use cellfs_volume::{AuthorIdentity, CommitListener, RefVerdict, RequestedRefUpdate, Volume};
 
 /// The text of each file by its path.
 pub(crate) type FileTexts = BTreeMap<String, String>;
@@ -126,8 +126,10 @@ impl LocalCell {
     /// Lets node `to` fetch the heads of node `from`, with the retries of a real node.
     pub(crate) fn fetch(&self, from: usize, to: usize) -> Result<(), String> {
         let heads = |v: &Volume| -> Vec<Oid> { v.view().heads.iter().map(|h| h.id).collect() };
-        let (from, to) = (&self.nodes[from], &self.nodes[to]);
-        let (view, repo) = (to.view(), to.repo());
+        let from = &self.nodes[from];
+        let to = &self.nodes[to];
+        let view = to.view();
+        let repo = to.repo();
         let offered = from.view().heads;
         let new = offered
             .iter()
@@ -145,7 +147,8 @@ impl LocalCell {
         let mut outcome = Ok(());
         let is_missing = want.iter().any(|id| !repo.has(id).expect("readable"));
         for have in requests.iter().filter(|_| is_missing) {
-            let (held, mut pack) = (&**from.repo(), Vec::new());
+            let held = &**from.repo();
+            let mut pack = Vec::new();
             let is_withheld = |id: &Oid| withheld.contains(id);
             exchange::list_missing(held, from.cache(), &want, have, &is_withheld)
                 .and_then(|missing| incoming::send_listed(held, &missing.ids, &mut pack))
@@ -228,7 +231,8 @@ impl LocalCell {
     }
 
     pub(crate) fn folder_files(&self, node: usize) -> FileTexts {
-        let (fs, mut files) = (self.folder(node), FileTexts::new());
+        let fs = self.folder(node);
+        let mut files = FileTexts::new();
         let mut pending: Vec<(String, InodeNumber)> = vec![(String::new(), ROOT_INO)];
         while let Some((prefix, dir)) = pending.pop() {
             for entry in fs.list(dir).expect("list") {
@@ -277,10 +281,13 @@ impl LocalCell {
 
     /// Lists a commit and its ancestors, nearest first.
     pub(crate) fn history(&self, tip: Option<Oid>) -> Vec<Oid> {
-        let (mut all, mut next) = (Vec::from_iter(tip), 0);
+        let mut all = Vec::from_iter(tip);
+        let mut next = 0;
         while let Some(id) = all.get(next) {
             let mut parents = self.read_commit(*id).parents;
-            parents.retain(|it| !all.contains(it) && self.objects.has(it).expect("memory"));
+            parents.retain(|parent| {
+                !all.contains(parent) && self.objects.has(parent).expect("memory")
+            });
             all.extend(parents);
             next += 1;
         }
@@ -292,7 +299,8 @@ impl LocalCell {
     }
 
     pub(crate) fn tree(&self, files: &FileTexts) -> Oid {
-        let (mut entries, mut dirs) = (Vec::new(), BTreeMap::<&str, FileTexts>::new());
+        let mut entries = Vec::new();
+        let mut dirs = BTreeMap::<&str, FileTexts>::new();
         let mut add = |mode, name: &str, id| {
             entries.push(TreeEntry {
                 mode,

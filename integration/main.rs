@@ -8,7 +8,7 @@ mod cluster;
 mod derive;
 mod git_gateway;
 mod growth;
-#[path = "../testkit/harness/mod.rs"]
+#[path = "testkit/harness/mod.rs"]
 mod harness;
 mod http_api;
 mod http_gateway;

@@ -40,7 +40,9 @@ fn join_reconnects_members_after_all_addresses_changed() {
     let lab = TestCluster::new();
     let (a, b) = pair(&lab);
     // At the start, with the address of a member that comes up later.
-    let (a, b, address) = (a.stop(), b.stop(), new_address());
+    let a = a.stop();
+    let b = b.stop();
+    let address = new_address();
     let b = b.listen(&new_address()).join(&address).start();
     let a = a.listen(&address).start();
     a.write("shared", "2");
@@ -110,7 +112,7 @@ fn the_last_member_must_confirm_and_can_start_a_new_cell() {
     assert_fails(&a.try_cli(&["leave"]), 1, "--force");
     a.write("kept", "1");
     a.cli(&["leave", "--force"]);
-    let holder = cellfs::control::lock::StateLock::holder(a.state());
+    let holder = cellfs_control::lock::StateLock::holder(a.state());
     assert_eq!(holder, None, "the next mount would find the state in use");
     a.terminate();
     assert_fails(
@@ -148,7 +150,9 @@ fn pasted_tickets_long_names_and_home_paths_work() {
     let lab = TestCluster::new();
     let a = lab.first("a");
     a.write("shared", "1");
-    let (ticket, name, config) = (a.invite(1), "n".repeat(256), lab.path("config.toml"));
+    let ticket = a.invite(1);
+    let name = "n".repeat(256);
+    let config = lab.path("config.toml");
     fs::write(
         &config,
         format!("state = '~/state'\nlisten = '127.0.0.1:0'\nname = '{name}'"),

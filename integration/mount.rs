@@ -137,7 +137,8 @@ fn row(
     let mut line = format!("{:<34}{rate:>14}", work.name);
     let mut is_below = false;
     for (n, times) in taken.iter().enumerate().skip(1) {
-        let (b, m) = (best(native) / best(times), median(native) / median(times));
+        let b = best(native) / best(times);
+        let m = median(native) / median(times);
         let _ = write!(line, "{:>18}", format!("{b:.3} ({m:.3})"));
         is_below |= n == 1 && work.goal.is_some_and(|g| b.max(m) < g);
     }
@@ -285,7 +286,8 @@ impl BenchFileSystem {
             println!("bindfs: left out; it must be installed, and needs root here");
             return None;
         }
-        let (from, root) = (disk.sub("bound"), lab.mount_point("bindfs"));
+        let from = disk.sub("bound");
+        let root = lab.mount_point("bindfs");
         let mut s = Self::new("bindfs", root, disk, BenchBackend::Bindfs(from, None));
         s.remount();
         Some(s)
@@ -330,7 +332,8 @@ impl BenchFileSystem {
                     .spawn();
                 *child = Some(new.expect("it starts"));
                 let is_there = || {
-                    let (here, above) = (root.metadata(), root.join("..").metadata());
+                    let here = root.metadata();
+                    let above = root.join("..").metadata();
                     let device = |m: std::io::Result<std::fs::Metadata>| {
                         m.map(|m| std::os::unix::fs::MetadataExt::dev(&m)).ok()
                     };

@@ -11,21 +11,21 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 
-use cellfs::base::id::{BranchId, NodeId, Oid};
-use cellfs::base::stamp::{Dot, Hlc, Stamp};
-use cellfs::model::merge::git_import::{PushedCommit, import_commit};
-use cellfs::model::merge::join::{MergeHead, join};
-use cellfs::model::merge::project::project;
-use cellfs::model::merge::unrecorded::UnrecordedCommits;
-use cellfs::model::record::cache::TrieCache;
-use cellfs::model::record::change::apply;
-use cellfs::model::record::commit;
-use cellfs::model::record::commit::{NewRecordCommit, join_seen};
-use cellfs::model::record::draft::DotResolver;
-use cellfs::model::record::git_tree;
-use cellfs::model::record::state::RecordState;
-use cellfs::model::record::{RecordResult, RecordStore};
-use cellfs::storage::git::objects::{GitObject, MemoryStore, ObjectError, ObjectKind, ObjectStore};
+use cellfs_base::id::{BranchId, NodeId, Oid};
+use cellfs_base::stamp::{Dot, Hlc, Stamp};
+use cellfs_model::merge::git_import::{PushedCommit, import_commit};
+use cellfs_model::merge::join::{MergeHead, join};
+use cellfs_model::merge::project::project;
+use cellfs_model::merge::unrecorded::UnrecordedCommits;
+use cellfs_model::record::cache::TrieCache;
+use cellfs_model::record::change::apply;
+use cellfs_model::record::commit;
+use cellfs_model::record::commit::{NewRecordCommit, join_seen};
+use cellfs_model::record::draft::DotResolver;
+use cellfs_model::record::git_tree;
+use cellfs_model::record::state::RecordState;
+use cellfs_model::record::{RecordResult, RecordStore};
+use cellfs_storage::git::objects::{GitObject, MemoryStore, ObjectError, ObjectKind, ObjectStore};
 use testkit::SeededRng;
 
 use crate::harness::{TestCluster, rounds};
@@ -157,10 +157,12 @@ fn differences(objs: &dyn ObjectStore, a: Oid, b: Oid) -> Vec<String> {
             let all = t.map_or_else(Vec::new, |t| git_tree::read(objs, &t).expect("a tree"));
             all.into_iter().map(|e| (e.name.clone(), e)).collect()
         };
-        let (a, b) = (read(a), read(b));
+        let a = read(a);
+        let b = read(b);
         let names: std::collections::BTreeSet<&Vec<u8>> = a.keys().chain(b.keys()).collect();
         for name in names {
-            let (x, y) = (a.get(name), b.get(name));
+            let x = a.get(name);
+            let y = b.get(name);
             if x == y {
                 continue;
             }
@@ -238,9 +240,10 @@ fn compare(repo: &Path, merges: &[[String; 3]]) -> MergeTally {
             continue;
         }
         let all = differences(&merger.objs, ours, theirs).join("\n  ");
-        let list = match several {
-            true => &mut tally.differ_multi_base,
-            false => &mut tally.differ,
+        let list = if several {
+            &mut tally.differ_multi_base
+        } else {
+            &mut tally.differ
         };
         list.push(format!("{merge} of {one} and {two}:\n  {all}"));
     }

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use cellfs::base::config::{ConfigLayer, KEYS};
+use cellfs_base::config::{ConfigLayer, KEYS};
 
 fn packaging(name: &str) -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -38,8 +38,10 @@ fn the_sample_configuration_has_every_key_and_is_valid() {
     fs::write(f.path(), keys.join("\n")).expect("written");
     let mut source = ConfigLayer::read(f.path()).expect("all keys together are valid");
     // These name files that do not exist here, or stand for the reader's own value.
-    (source.secret, source.secret_file) = (None, None);
-    (source.ssh_key, source.ssh_key_file) = (None, None);
+    source.secret = None;
+    source.secret_file = None;
+    source.ssh_key = None;
+    source.ssh_key_file = None;
     source.options(None).expect("and so are their values");
     fs::write(f.path(), &sample).expect("written");
     assert_eq!(

@@ -122,7 +122,8 @@ fn replay(
     let mut disk = DiskModel::new(base);
     let mut promises = std::sync::Arc::new(WorkloadLog::default());
     let recoveries = RecoveryCache::default();
-    let (disks, wrong) = (AtomicUsize::new(0), Mutex::new(BTreeMap::new()));
+    let disks = AtomicUsize::new(0);
+    let wrong = Mutex::new(BTreeMap::new());
     let mut prefixes = 0;
     let stride = crate::harness::rounds("CELLFS_TEST_POWER_STRIDE", 7).max(1);
     // By default the variants take turns, because each recovery opens the volume twice.

@@ -11,17 +11,17 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use cellfs::base::clock::now_ms;
-use cellfs::base::id::Oid;
-use cellfs::base::path::VolumePath;
-use cellfs::base::retention_policy::RetentionPolicy;
-use cellfs::base::stamp::Dot;
-use cellfs::fs::RenameMode;
-use cellfs::model::record::git_tree;
-use cellfs::storage::git::objects::{ObjectKind, ObjectStore};
-use cellfs::volume::inode::ROOT_INO;
-use cellfs::volume::removal::LocalHistoryPlan;
-use cellfs::volume::removal::{HistoryRule, PurgeSelection};
+use cellfs_base::clock::now_ms;
+use cellfs_base::id::Oid;
+use cellfs_base::path::VolumePath;
+use cellfs_base::retention_policy::RetentionPolicy;
+use cellfs_base::stamp::Dot;
+use cellfs_model::record::git_tree;
+use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
+use cellfs_volume::fs::{RawFolderName, RenameMode};
+use cellfs_volume::inodes::inode::ROOT_INO;
+use cellfs_volume::removal::LocalHistoryPlan;
+use cellfs_volume::removal::{HistoryRule, PurgeSelection};
 
 use crate::harness::{git, rounds};
 use crate::local_cell::{FileTexts, LocalCell, missing_objects, visible_refs};
@@ -76,7 +76,7 @@ struct RemovalRun {
 
 fn lines_of(text: &str) -> impl Iterator<Item = String> {
     text.lines()
-        .filter(|it| it.starts_with("line"))
+        .filter(|line| line.starts_with("line"))
         .map(str::to_owned)
 }
 
@@ -123,10 +123,8 @@ impl RemovalRun {
 
     /// Records a new line. A purge that the node does not know yet may remove it.
     fn add_line(&mut self, node: usize, path: &str) {
-        let (line, removals) = (
-            self.new_line(),
-            self.cell.nodes[node].removals().expect("removals"),
-        );
+        let line = self.new_line();
+        let removals = self.cell.nodes[node].removals().expect("removals");
         let is_known = |dot: &Dot| removals.purges.iter().any(|it| it.0.stamp.dot() == *dot);
         if path.starts_with(SECRET) {
             self.lines.exposed.insert(line.clone());
@@ -147,10 +145,8 @@ impl RemovalRun {
 
     fn edit_text(&mut self, node: usize) {
         let old = self.cell.folder_files(node).remove(TEXT);
-        let (old, line) = (
-            old.unwrap_or_else(|| "1\n2\n3\n4\n".to_owned()),
-            self.new_line(),
-        );
+        let old = old.unwrap_or_else(|| "1\n2\n3\n4\n".to_owned());
+        let line = self.new_line();
         let new = match self.below(2) {
             0 => format!("{line}\n{old}"),
             _ => format!("{old}{line}\n"),
@@ -181,7 +177,8 @@ impl RemovalRun {
             let new = format!("moved-{}", self.times.len());
             self.note(node, format!("rename {path} to {new}"));
             self.lines.carried.extend(lines_of(&text));
-            let (from, to) = ((ROOT_INO, path.as_bytes()), (ROOT_INO, new.as_bytes()));
+            let from = RawFolderName::new(ROOT_INO, path.as_bytes());
+            let to = RawFolderName::new(ROOT_INO, new.as_bytes());
             let folder = self.cell.folder(node);
             folder
                 .rename(from, to, RenameMode::Replace)
@@ -228,7 +225,7 @@ impl RemovalRun {
         let text: Vec<u8> = plan
             .versions
             .iter()
-            .flat_map(|it| read(&it.blob).to_vec())
+            .flat_map(|version| read(&version.blob).to_vec())
             .collect();
         let purged: BTreeSet<String> = lines_of(&String::from_utf8_lossy(&text)).collect();
         self.note(node, format!("purge {purged:?}"));
@@ -257,7 +254,7 @@ impl RemovalRun {
         let view = volume.view();
         match self.mutant {
             Some(RemovalMutant::PrunesPastTheCut) => {
-                let head = cellfs::model::record::commit::decode(&*view.stage, &view.heads[0].id);
+                let head = cellfs_model::record::commit::decode(&*view.stage, &view.heads[0].id);
                 let parents = head.expect("a record").frontier.into_iter();
                 objects
                     .edges
@@ -265,7 +262,7 @@ impl RemovalRun {
             }
             Some(RemovalMutant::PrunesUnpurgedContent) => {
                 let blob = |line| {
-                    cellfs::storage::git::objects::id_of(
+                    cellfs_storage::git::objects::id_of(
                         ObjectKind::Blob,
                         format!("{line}\n").as_bytes(),
                     )
@@ -295,7 +292,8 @@ impl RemovalRun {
             self.clone = self.cell.pull(node, None);
             return;
         };
-        let (mut files, line) = (self.cell.commit_files(Some(base)), self.new_line());
+        let mut files = self.cell.commit_files(Some(base));
+        let line = self.new_line();
         let is_purged = |text: &String| lines_of(text).any(|it| self.lines.exposed.contains(&it));
         // The gateway refuses a push that has purged content.
         if !self.purges.is_empty() && files.values().any(is_purged) {
@@ -372,7 +370,13 @@ impl RemovalRun {
             }
             (0..count).for_each(|node| self.prune(node));
             let heads = |node: usize| {
-                Vec::from_iter(self.cell.nodes[node].view().heads.iter().map(|it| it.id))
+                Vec::from_iter(
+                    self.cell.nodes[node]
+                        .view()
+                        .heads
+                        .iter()
+                        .map(|head| head.id),
+                )
             };
             if (1..count).all(|node| heads(node) == heads(0)) {
                 return;
@@ -382,10 +386,8 @@ impl RemovalRun {
     }
 
     fn check_lines(&self, files: &FileTexts) {
-        let (model, shown) = (
-            &self.lines,
-            BTreeSet::from_iter(files.values().flat_map(|it| lines_of(it))),
-        );
+        let model = &self.lines;
+        let shown = BTreeSet::from_iter(files.values().flat_map(|it| lines_of(it)));
         let forbidden = &(&model.removed - &model.carried) | &model.purged;
         assert_eq!(&model.required - &shown, BTreeSet::new(), "lost: {files:?}");
         assert_eq!(&shown & &forbidden, BTreeSet::new(), "came back: {files:?}");
@@ -404,7 +406,7 @@ impl RemovalRun {
             false
         });
         for (name, line) in &self.branches {
-            let tree = cellfs::model::record::git_commit::read(&**repo, &refs[name])
+            let tree = cellfs_model::record::git_commit::read(&**repo, &refs[name])
                 .expect("a commit")
                 .tree;
             let entries = git_tree::read(&**repo, &tree).expect("a tree").into_iter();
@@ -433,7 +435,8 @@ impl RemovalRun {
         let files = self.cell.folder_files(0);
         self.check_lines(&files);
         assert_eq!(self.cell.commit_files(tip), files);
-        let (from, joiner) = (self.below(self.cell.nodes.len()), self.cell.add_node());
+        let from = self.below(self.cell.nodes.len());
+        let joiner = self.cell.add_node();
         self.cell.fetch(from, joiner).expect("a new node can join");
         self.prune(joiner);
         for node in 0..=joiner {
@@ -461,7 +464,8 @@ fn replay(
 /// Returns the log of the run if it fails. With `CELLFS_TEST_REMOVALS_SHRINK=1`, the log has only
 /// the steps that the failure needs.
 fn find_failure(seed: usize, mutant: Option<RemovalMutant>) -> Option<String> {
-    let ((mut log, positions), mut skipped) = (replay(seed, mutant, &[], &[])?, Vec::new());
+    let (mut log, positions) = replay(seed, mutant, &[], &[])?;
+    let mut skipped = Vec::new();
     for step in (0..STEPS)
         .rev()
         .filter(|_| rounds("CELLFS_TEST_REMOVALS_SHRINK", 0) > 0)

@@ -7,4 +7,5 @@ mod files;
 mod layers;
 mod markdown;
 mod source_tree;
+mod statements;
 mod type_names;

@@ -29,7 +29,7 @@ run() {
     } >Cargo.toml
     cp "$dir/cellfs/Cargo.lock" .
     cargo fetch --quiet
-    if cargo tree --prefix none | grep -E '^(fuser|gix|iroh) '; then
+    if cargo tree --prefix none | grep -E '^(fuser|gix-odb|iroh) '; then
         echo 'the library must not depend on the crates above' >&2
         exit 1
     fi
@@ -44,7 +44,10 @@ run() {
 run "git = \"file://$dir/cellfs\""
 
 cd "$dir/cellfs"
-cargo package --quiet -p cellfs -p cellfs-derive --no-verify
+cargo package --quiet --no-verify
 for crate in "$CARGO_TARGET_DIR"/package/*.crate; do tar -xzf "$crate" -C "$dir"; done
-run "path = \"$(echo "$dir"/cellfs-[0-9]*)\"" '[patch.crates-io]' \
-    "cellfs-derive = { path = \"$(echo "$dir"/cellfs-derive-*)\" }"
+patches=()
+for crate in "$dir"/cellfs-[a-z]*; do
+    patches+=("$(basename "${crate%-*}") = { path = \"$crate\" }")
+done
+run "path = \"$(echo "$dir"/cellfs-[0-9]*)\"" '[patch.crates-io]' "${patches[@]}"

@@ -40,7 +40,7 @@ from_conda() {
     mkdir -p "$tools/bin"
     ln -sfn "$tools/cellfs-$1/bin/$1" "$tools/bin/"
     # Tests that were compiled without the program stay skipped until this file changes.
-    touch testkit/needs/src/lib.rs
+    touch integration/testkit/needs/src/lib.rs
 }
 # The package of nginx starts a service too.
 nginx_alone() (

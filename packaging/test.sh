@@ -1,14 +1,17 @@
 #!/usr/bin/env bash
 # Installs the test tools, builds once, and runs the tests. Needs root, because tests mount.
 #
-#   packaging/test.sh [FILTER...]         the whole suite, or the tests that match
-#   packaging/test.sh --soak [FILTER...]  the same tests at full size; takes hours
+#   packaging/test.sh [FILTER...]         the everyday suite, or all tests that match
+#   packaging/test.sh --full [FILTER...]  also the long fault sweeps and labs
+#   packaging/test.sh --soak [FILTER...]  all tests at full size; takes hours
 set -euo pipefail
 cd "$(dirname "$0")/.."
 export PATH="${CARGO_HOME:-$HOME/.cargo}/bin:$PATH"
 # Personal git settings must not decide whether tests pass.
 export GIT_CONFIG_GLOBAL=/dev/null GIT_CONFIG_NOSYSTEM=1
 
+# shellcheck source=packaging/common.sh
+. packaging/common.sh
 die() { printf 'cannot run the tests: %s\n' "$*" >&2; exit 1; }
 
 [ "$(id -u)" = 0 ] || die 'they mount file systems; run this command as root'
@@ -43,13 +46,22 @@ if [ "${1-}" = --soak ]; then
         name=${setting%=*}
         export "$name=${!name:-${setting#*=}}"
     done
-    exec cargo nextest run --locked --release --profile soak "$@"
+    exec cargo nextest run --locked --workspace --release --profile soak --ignore-default-filter "$@"
+fi
+
+# .config/nextest.toml names the tests that the everyday suite leaves out.
+selection=()
+[ $# = 0 ] || selection=(--ignore-default-filter)
+if [ "${1-}" = --full ]; then
+    shift
+    export CELLFS_TEST_CELL_SEQUENCES=${CELLFS_TEST_CELL_SEQUENCES:-3}
 fi
 
 export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
-cargo test --locked --no-run
+cargo test --locked --workspace --no-run
 if [ $# = 0 ]; then
-    cargo test --locked --doc
-    cargo run --locked --example udp_transport
+    cargo test --locked --workspace --doc
+    # `cargo run` would select other features, and so compile the dependencies again.
+    "$(target_directory)/debug/examples/udp_transport"
 fi
-cargo nextest run --locked "$@"
+cargo nextest run --locked --workspace "${selection[@]}" "$@"

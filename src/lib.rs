@@ -1,27 +1,19 @@
 //! cellfs: a replicated folder with git as the history store.
 //!
-//! The module `gossip` is a public API. All other modules are internal to the `cellfs` command.
-//! `docs/dev/architecture.md` describes the modules and the flow of data.
+//! The module `gossip` is a public API. All other modules and crates are internal to the `cellfs`
+//! command. `docs/dev/architecture.md` describes the crates and the flow of data.
 
 #[cfg(feature = "program")]
-pub mod base;
-#[cfg(feature = "program")]
-pub mod control;
-#[cfg(feature = "program")]
-pub mod fs;
-#[cfg(feature = "gossip")]
-pub mod gossip;
-#[cfg(feature = "program")]
-pub mod interfaces;
-#[cfg(feature = "program")]
-pub mod model;
-#[cfg(feature = "program")]
-pub mod network;
+pub mod cli;
 #[cfg(feature = "program")]
 pub mod node;
-#[cfg(feature = "program")]
-pub mod services;
-#[cfg(feature = "program")]
-pub mod storage;
-#[cfg(feature = "program")]
-pub mod volume;
+
+#[cfg(feature = "gossip")]
+pub mod gossip {
+    //! Membership, per-node state and typed broadcasts for any program, without a server.
+    //!
+    #![doc = include_str!("../docs/gossip-library.md")]
+
+    #[doc(inline)]
+    pub use cellfs_gossip::*;
+}

@@ -3,5 +3,5 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    cellfs::interfaces::cli::main(std::env::args_os(), &cellfs::node::run)
+    cellfs::cli::main(std::env::args_os(), &cellfs::node::run)
 }

@@ -15,14 +15,13 @@ mod start;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
+use cellfs_base::id::VolumeName;
+use cellfs_base::mount_options::MountOptions;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_interfaces::fuse::folders::FolderTable;
+use cellfs_services::wiring::Services;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-
-use crate::base::id::VolumeName;
-use crate::base::mount_options::MountOptions;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::interfaces::fuse::folders::FolderTable;
-use crate::services::wiring::Services;
 
 pub use start::run;
 
@@ -48,11 +47,7 @@ impl std::ops::Deref for NodeInner {
     }
 }
 
-impl std::fmt::Debug for NodeInner {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("NodeInner").finish_non_exhaustive()
-    }
-}
+cellfs_base::opaque_debug!(NodeInner);
 
 impl NodeInner {
     /// Mounts a volume on a directory and waits until the mount responds. Blocking.
@@ -61,6 +56,7 @@ impl NodeInner {
             return Err(CommandError::failed("this node is leaving the cell"));
         }
         let open = || self.volumes.open(volume);
-        (self.folders).mount(dir, options, self.options.read_only, open)
+        self.folders
+            .mount(dir, options, self.options.read_only, open)
     }
 }

@@ -174,9 +174,12 @@ async fn measure<C: Contender>() -> Result<[f64; 4]> {
     let start = (loopback_bytes()?, Instant::now());
     sleep(IDLE).await;
     let idle = rate_since(start)?;
-    let (start, mut times) = ((loopback_bytes()?, Instant::now()), Vec::new());
+    let start = (loopback_bytes()?, Instant::now());
+let mut times = Vec::new();
     for update in 1..=UPDATES {
-        let (author, value, begun) = (update * 7 % NODES, update.to_string(), Instant::now());
+        let author = update * 7 % NODES;
+let value = update.to_string();
+let begun = Instant::now();
         nodes[usize::from(author)].set(&value).await?;
         wait_for_all(&nodes, author, &value).await?;
         times.push(begun.elapsed().as_secs_f64() * 1e3);

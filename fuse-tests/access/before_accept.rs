@@ -38,7 +38,8 @@ fn the_command_sees_a_write_and_may_refuse_it() {
         serde_json::from_slice(&std::fs::read(cluster.path("proposal")).unwrap()).unwrap()
     };
 
-    let (repo, url) = (init(cluster.path("repo")), git_url(&node, &token));
+    let repo = init(cluster.path("repo"));
+    let url = git_url(&node, &token);
     std::fs::write(repo.join("file"), "fine").unwrap();
     let fine = commit_all(&repo, "fine");
     git(&repo, &["push", "-q", &url, "main"]);

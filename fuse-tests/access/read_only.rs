@@ -112,7 +112,8 @@ fn clones_of_a_read_only_member_fast_forward_without_its_commits() {
     assert_eq!(reader.cell().heads.len(), 2);
 
     // Without a writing member, nobody can make the merge of the two heads permanent.
-    let (a, _b) = (a.stop(), b.stop());
+    let a = a.stop();
+    let _b = b.stop();
     let clone = cluster.dir("clone");
     git(&clone, &["clone", "-q", &reader.cli(&["url"]), "."]);
     assert_eq!(git(&clone, &["ls-files"]), "of-b");

@@ -43,7 +43,8 @@ fn a_revocation_reaches_every_node_and_is_final() {
     let report: Value = serde_json::from_slice(&revoked.stdout).unwrap();
     assert_eq!(report["unreached"], serde_json::json!(["c"]), "{revoked:?}");
     assert_eq!([&a, &b].map(|node| clone_status(node, &old)), [401, 401]);
-    let (a, b) = (a.stop(), b.kill());
+    let a = a.stop();
+    let b = b.kill();
     let c = c.start();
     assert_eq!(clone_status(&c, &old), 200);
     let of_c = create_token(&c, "of-c");
@@ -87,7 +88,8 @@ fn git_and_git_lfs_follow_the_rights() {
     node.wait_committed();
     let [read, write, admin] =
         ["read", "write", "admin"].map(|r| create_token(&node, &format!("may-{r} --rights {r}")));
-    let (home, clone) = (cluster.dir("home"), cluster.path("home/cell"));
+    let home = cluster.dir("home");
+    let clone = cluster.path("home/cell");
     let bearer = format!("http.extraHeader=Authorization: Bearer {read}");
     let bare_url = format!("http://{}/cell.git", node.status().listen);
     git(&home, &["-c", &bearer, "clone", "-q", &bare_url]);

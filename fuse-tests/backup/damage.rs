@@ -29,7 +29,8 @@ fn damage_is_reported_and_spares_the_other_files() {
     shell(node.dir(), &format!("{script}; seq 700000 > large"));
     commit(&node);
     node.cli(&["gc"]);
-    let (state, volume) = (node.state().to_owned(), node.state().join("volumes/cell"));
+    let state = node.state().to_owned();
+    let volume = node.state().join("volumes/cell");
     // After a restart, the journal has no second copy of any object.
     node.stop().start().stop();
     assert_whole(&export(&state, &lab.path("whole"), &[]));
@@ -53,7 +54,7 @@ fn damage_is_reported_and_spares_the_other_files() {
         let problems = report["problems"].as_array().expect("a list");
         for missing in whole.keys().filter(|name| !found.contains_key(*name)) {
             let covers = |path: &str| Path::new(missing).starts_with(path);
-            let mut named = problems.iter().map(|it| it["path"].as_str());
+            let mut named = problems.iter().map(|problem| problem["path"].as_str());
             assert!(named.any(|it| it.is_none_or(covers)), "{missing}, {case}");
         }
         let rescued = fs::read(lab.path("out/cellfs-rescued/1-large")).ok();

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use cellfs::interfaces::git::CHILDREN_MAX;
+use cellfs_interfaces::git::CHILDREN_MAX;
 
 use super::{clone, http, push, send, tip, write};
 use crate::harness::git::{commit_all, git, init};
@@ -16,12 +16,11 @@ fn stalled_fetches_delay_neither_listings_nor_pushes() {
     let lab = TestCluster::new();
     let node = lab.first("a");
     node.write("a", "a\n");
-    let (work, url) = (clone(&lab, &node, "work"), node.url("cell"));
+    let work = clone(&lab, &node, "work");
+    let url = node.url("cell");
     // Each request is long enough to take a slot, and never ends.
-    let (headers, body) = (
-        format!("{FETCH}Content-Length: 1000000\r\n"),
-        "0000".repeat(20_000),
-    );
+    let headers = format!("{FETCH}Content-Length: 1000000\r\n");
+    let body = "0000".repeat(20_000);
     let stalled: Vec<_> = (0..CHILDREN_MAX)
         .map(|_| send(&url, "POST", "git-upload-pack", &headers, &body))
         .collect();

@@ -109,7 +109,8 @@ fn ignored_files_cannot_be_fetched_by_id() {
     let node = lab.first("a");
     fill(&node);
     let work = clone(&lab, &node, "work");
-    let (url, repo) = (node.url("cell"), node.repo("cell"));
+    let url = node.url("cell");
+    let repo = node.repo("cell");
     let content = node.cell().view.expect("a commit");
     let id = |suffix: &str| git(&repo, &["rev-parse", &format!("{content}{suffix}")]);
     for version in 0..3 {
@@ -242,7 +243,8 @@ fn a_commit_that_an_earlier_release_served_stays_an_ancestor() {
     let node = lab.first("a");
     fill(&node);
     let exported = tip(&node);
-    let (served, repo) = (node.cell().view.expect("a commit"), node.repo("cell"));
+    let served = node.cell().view.expect("a commit");
+    let repo = node.repo("cell");
     let stopped = node.stop();
     // The first release points the branch at the content commit itself.
     git(&repo, &["update-ref", "refs/heads/main", &served]);

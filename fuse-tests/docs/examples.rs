@@ -269,14 +269,28 @@ fn local_path_examples_run() {
 #[test]
 fn retention_examples_run() {
     let script = runnable_blocks(&read_page("retention.md")).concat();
-    assert_contains_all(
-        &ExampleMachine::new("desktop").run(&script),
-        &[
-            " MiB in ",
-            "(older than the retention policy)",
-            "would free about",
-        ],
-    );
+    let output = ExampleMachine::new("desktop").run(&script);
+    assert_contains_all(&output, &["would free about"]);
+
+    let amount = output
+        .lines()
+        .find_map(|line| line.strip_prefix("would free "));
+    let words = Vec::from_iter(amount.unwrap_or_default().split(' '));
+    let [size, "MiB", "in", versions, "version" | "versions"] = words[..] else {
+        panic!("the dry run names no size and count:\n{output}");
+    };
+    let tenths_of_mib: usize = size.replace('.', "").parse().expect("a size");
+    let versions: usize = versions.parse().expect("a count");
+
+    // The node commits an open file every second, so the log says how many versions the film had.
+    let expired = output
+        .lines()
+        .filter(|line| line.contains("film") && line.contains("(older than the retention policy)"))
+        .count();
+    assert_eq!(versions, expired, "{output}");
+    // The film has 19.1 MiB. An unfinished version adds only its last chunk.
+    let most = 191 + 10 * (versions - 1);
+    assert!((191..=most).contains(&tenths_of_mib), "{output}");
 }
 
 #[needs::fuse]

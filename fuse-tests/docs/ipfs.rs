@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::Write;
 use std::process::Command;
 
-use cellfs::services::copies::reports::LayoutReport;
+use cellfs_services::copies::reports::LayoutReport;
 use testkit::fresh_noise;
 
 use super::examples::runnable_blocks;
@@ -23,7 +23,12 @@ fn await_two_copies(node: &RunningNode, blocks: u64) -> Vec<u64> {
     let read = || {
         let report: LayoutReport =
             serde_json::from_str(&node.cli(&["copies", "--json"])).expect("JSON");
-        let held = Vec::from_iter(report.nodes.iter().filter_map(|it| Some(it.held?.files)));
+        let held = Vec::from_iter(
+            report
+                .nodes
+                .iter()
+                .filter_map(|node| Some(node.held?.files)),
+        );
         let open =
             report.status.moving.files + report.status.under.files + report.status.surplus.files;
         (open == 0 && held.iter().sum::<u64>() >= 2 * blocks, held)
@@ -41,12 +46,12 @@ fn await_two_copies(node: &RunningNode, blocks: u64) -> Vec<u64> {
 #[needs::kubo]
 #[test]
 fn kubo_survives_a_lost_node_and_frees_its_space() {
-    let (lab, mib) = (TestCluster::new(), rounds("CELLFS_TEST_IPFS_MIB", 48));
-    let (mut nodes, home) = (lab.cell(3), lab.dir("home"));
-    let (folder, state) = (
-        nodes[0].dir().display().to_string(),
-        nodes[0].state().to_owned(),
-    );
+    let lab = TestCluster::new();
+    let mib = rounds("CELLFS_TEST_IPFS_MIB", 48);
+    let mut nodes = lab.cell(3);
+    let home = lab.dir("home");
+    let folder = nodes[0].dir().display().to_string();
+    let state = nodes[0].state().to_owned();
     let shell = |script: &str| {
         let script = format!("{PRELUDE}{}", script.replace("/mnt/cell", &folder));
         let mut bash = Command::new("bash");

@@ -34,7 +34,8 @@ fn top_commands() -> Vec<String> {
 
 /// Returns the help of every command that runs without a subcommand.
 pub(crate) fn leaf_commands() -> BTreeMap<String, String> {
-    let (mut leaves, mut pending) = (BTreeMap::new(), top_commands());
+    let mut leaves = BTreeMap::new();
+    let mut pending = top_commands();
     while let Some(command) = pending.pop() {
         let text = help(&command);
         let children = section_entries(&text, "Commands:");
@@ -140,12 +141,16 @@ fn cli_page_lists_every_exit_code() {
 #[test]
 fn configuration_page_lists_every_setting() {
     let page = read_page("configuration.md");
-    let (mount, serve) = (help("cellfs mount"), help("cellfs serve"));
+    let mount = help("cellfs mount");
+    let serve = help("cellfs serve");
     let mut actual = options(&mount);
     actual.extend(options(&serve));
     let mut keys = BTreeSet::new();
     for row in table_rows(&page, "| Key | Flag | Variable | Default |") {
-        let (key, flags, variable, default) = (row[0], flags_in(row[1]), row[2], row[3]);
+        let key = row[0];
+        let flags = flags_in(row[1]);
+        let variable = row[2];
+        let default = row[3];
         let description = actual
             .remove(&flags)
             .unwrap_or_else(|| panic!("the program has no option {flags:?}"));
@@ -164,5 +169,5 @@ fn configuration_page_lists_every_setting() {
         }
     }
     assert!(actual.is_empty(), "the page lacks {:?}", actual.keys());
-    assert_eq!(keys, cellfs::base::config::KEYS.iter().copied().collect());
+    assert_eq!(keys, cellfs_base::config::KEYS.iter().copied().collect());
 }

@@ -87,7 +87,9 @@ impl FolderModel {
 
     /// Records an attempt to rename a directory tree.
     pub(crate) fn moved_dir(&mut self, from: &str, to: &str, succeeded: bool) {
-        let below: Vec<(String, Vec<ModelEntry>)> = (self.names.iter())
+        let below: Vec<(String, Vec<ModelEntry>)> = self
+            .names
+            .iter()
             .filter(|(n, _)| n.starts_with(&format!("{from}/")) || *n == from)
             .map(|(n, at)| (n.clone(), at.clone()))
             .collect();
@@ -214,7 +216,8 @@ fn fnv1a(b: &[u8]) -> u32 {
 /// Returns whether the content matches a candidate. A failed write may be partial, so a bytewise
 /// mix of candidates also matches.
 fn is_one_of(bytes: &[u8], xattr: Option<&Vec<u8>>, candidates: &[ModelVersion]) -> bool {
-    let candidates: Vec<&ModelVersion> = (candidates.iter())
+    let candidates: Vec<&ModelVersion> = candidates
+        .iter()
         .filter(|v| v.xattr.as_ref() == xattr)
         .collect();
     if candidates.iter().any(|v| v.bytes == bytes) {

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use cellfs::services::retention::reports::RetentionReport;
+use cellfs_services::retention::reports::RetentionReport;
 use testkit::fresh_noise;
 
 use super::{json, settle};
@@ -44,7 +44,8 @@ fn history_survives_the_replacement_of_every_node_and_still_expires() {
         history.push((commit(&a, path, &bytes), bytes));
         fs::remove_file(a.at(path)).expect("removed");
     }
-    let (work, pushed) = (git::init(lab.path("work")), fresh_noise(30_000));
+    let work = git::init(lab.path("work"));
+    let pushed = fresh_noise(30_000);
     git(&work, &["lfs", "install", "--local"]);
     git(&work, &["lfs", "track", "*.raw"]);
     fs::write(work.join("side.raw"), &pushed).expect("written");
@@ -66,7 +67,8 @@ fn history_survives_the_replacement_of_every_node_and_still_expires() {
     settle(&b, 18);
 
     let join = |name| lab.node(name).join(&b.invite(1)).start();
-    let (c, d) = (join("c"), join("d"));
+    let c = join("c");
+    let d = join("d");
     let lost = a.name().to_owned();
     drop(a.kill());
     b.cli(&["forget", &lost]);

@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::process::Command;
 
-use cellfs::services::mirrors::commands::MirrorHold;
-use cellfs::services::retention::reports::RetentionReport;
+use cellfs_services::mirrors::commands::MirrorHold;
+use cellfs_services::retention::reports::RetentionReport;
 
 use super::{FAST, commit_file};
 use crate::harness::git::{fsck, git, init, rev, try_git};
@@ -62,11 +62,13 @@ fn refusal(node: &RunningNode, args: &[&str]) -> String {
 #[needs::fuse]
 #[test]
 fn every_node_cuts_up_to_an_absent_server_and_no_further() {
-    let (lab, port) = (TestCluster::new(), free_port());
+    let lab = TestCluster::new();
+    let port = free_port();
     let [a, b] = lab.cell(2).try_into().expect("two nodes");
     let server = server_repository(&lab, "main");
     let serve = || serve_git(&lab, &mut Command::new("env"), "127.0.0.1", port);
-    let (daemon, url) = (serve(), format!("git://127.0.0.1:{port}/a.git"));
+    let daemon = serve();
+    let url = format!("git://127.0.0.1:{port}/a.git");
     write_versions(&a, 1..=2);
     wait_converged(&[&a, &b], "cell", SOON);
     a.cli(&["mirror", "add", &url, "--push", FAST]);
@@ -104,13 +106,13 @@ fn every_node_cuts_up_to_an_absent_server_and_no_further() {
 #[needs::fuse]
 #[test]
 fn quiet_server_can_be_pulled_after_each_cut() {
-    let (lab, port) = (TestCluster::new(), free_port());
-    let (node, server) = (lab.first("n1"), server_repository(&lab, "main"));
+    let lab = TestCluster::new();
+    let port = free_port();
+    let node = lab.first("n1");
+    let server = server_repository(&lab, "main");
     let _daemon = serve_git(&lab, &mut Command::new("env"), "127.0.0.1", port);
-    let (url, clone) = (
-        format!("git://127.0.0.1:{port}/a.git"),
-        init(lab.path("clone")),
-    );
+    let url = format!("git://127.0.0.1:{port}/a.git");
+    let clone = init(lab.path("clone"));
     let pull = |text: &str| {
         commit_file(&clone, "upstream", text);
         git(&clone, &["push", "-q", "../server/a.git", "HEAD:main"]);
@@ -149,8 +151,10 @@ fn quiet_server_can_be_pulled_after_each_cut() {
 #[needs::fuse]
 #[test]
 fn new_mirror_of_a_cut_volume_works_or_is_explained() {
-    let (lab, port) = (TestCluster::new(), free_port());
-    let (node, server) = (lab.first("n1"), server_repository(&lab, "main"));
+    let lab = TestCluster::new();
+    let port = free_port();
+    let node = lab.first("n1");
+    let server = server_repository(&lab, "main");
     let url = format!("git://127.0.0.1:{port}/a.git");
     write_versions(&node, 1..=3);
 

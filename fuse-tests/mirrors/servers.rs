@@ -29,7 +29,8 @@ struct MirrorLab {
 
 impl MirrorLab {
     fn start() -> Self {
-        let (lab, port) = (TestCluster::new(), free_port());
+        let lab = TestCluster::new();
+        let port = free_port();
         Self {
             node: lab.first("n1"),
             server: server_repository(&lab, "main"),

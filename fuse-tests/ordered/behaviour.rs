@@ -30,7 +30,8 @@ pub(super) fn send(node: &RunningNode, route: &str, args: &[&str]) -> (u16, Stri
 fn locks_and_names_are_exclusive_across_nodes() {
     let lab = TestCluster::new();
     let nodes = ordered_cell(&lab, 2);
-    let (a, b) = (&nodes[0], &nodes[1]);
+    let a = &nodes[0];
+    let b = &nodes[1];
     a.write("db/file", "old");
     let early = lock(&b.at("db/file"));
     early.unlock().expect("unlocked");
@@ -113,7 +114,8 @@ fn open_connections_share_a_database_and_a_dead_program_frees_it() {
 fn a_replaced_holder_sets_its_changes_aside() {
     let lab = TestCluster::new();
     let nodes = ordered_cell(&lab, 3);
-    let (a, b) = (&nodes[0], &nodes[1]);
+    let a = &nodes[0];
+    let b = &nodes[1];
     a.write("db/file", "accepted");
     let held = lock(&a.at("db/file"));
     nodes[1..].iter().for_each(|it| it.signal(Signal::STOP));
@@ -334,10 +336,8 @@ fn clients_cannot_replace_a_locked_file() {
 fn ordering_does_not_end_under_a_program_that_has_a_file_open() {
     let lab = TestCluster::new();
     let nodes = ordered_cell(&lab, 2);
-    let (file, directory) = (
-        open(&nodes[1].at("db/file")),
-        nodes[0].at("db").display().to_string(),
-    );
+    let file = open(&nodes[1].at("db/file"));
+    let directory = nodes[0].at("db").display().to_string();
     assert!(
         refusal(&nodes[0], &["order", "--off", &directory])
             .contains("on n2, a program has /db/file open")

@@ -20,12 +20,14 @@ pub(super) struct WorkloadClient {
 impl WorkloadClient {
     /// Starts a client that works in the directory with the workload's name, or in `route` over HTTP.
     pub(super) fn start(
-        (lab, net): (&TestCluster, &TestNetwork),
+        lab: &TestCluster,
+        net: &TestNetwork,
         node: &RunningNode,
         workload: &'static str,
         route: &str,
     ) -> Self {
-        let (name, url) = (node.name(), node.url("cell"));
+        let name = node.name();
+        let url = node.url("cell");
         let target = match workload {
             "registers" => format!(
                 "{}/v1/files/cell/{route}",
@@ -67,10 +69,9 @@ impl WorkloadClient {
     /// Returns the values of the acknowledged changes. Panics if the client has seen a violation.
     pub(super) fn acknowledged(&self) -> Vec<String> {
         if self.workload == "registers" {
-            let changes = self
-                .requests()
-                .into_iter()
-                .filter(|it| it.has_succeeded() && it.kind != super::history::RequestKind::Read);
+            let changes = self.requests().into_iter().filter(|request| {
+                request.has_succeeded() && request.kind != super::history::RequestKind::Read
+            });
             return changes.map(|it| it.value).collect();
         }
         let value = |record: Value| {
@@ -87,13 +88,13 @@ impl WorkloadClient {
     pub(super) fn requests(&self) -> Vec<RegisterRequest> {
         self.records()
             .into_iter()
-            .map(|it| serde_json::from_value(it).expect("a request"))
+            .map(|record| serde_json::from_value(record).expect("a request"))
             .collect()
     }
 
     pub(super) fn describe(&self) -> String {
         let errors = self.process.output();
-        let latest = Vec::from_iter(errors.lines().filter(|it| !it.is_empty()).rev().take(5));
+        let latest = Vec::from_iter(errors.lines().filter(|line| !line.is_empty()).rev().take(5));
         format!(
             "{}: last {:?}, errors {latest:?}",
             self.log.display(),

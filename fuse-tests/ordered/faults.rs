@@ -10,7 +10,7 @@ use rustix::process::Signal;
 use testkit::SeededRng;
 
 use super::clients::{RunFile, WorkloadClient};
-use super::history::find_violation;
+use super::history::{find_repeated, find_violation};
 use super::sqlite;
 use crate::harness::net::{self, TestNetwork, sh};
 use crate::harness::{
@@ -54,10 +54,8 @@ struct FaultyCell {
 impl FaultyCell {
     /// Starts three nodes, each with a disk of its own, and prepares a directory for each workload.
     fn start(seed: u64, duration: Duration) -> Self {
-        let (lab, net) = (
-            TestCluster::with_timeout(duration + 10 * SOON),
-            TestNetwork::bridge(3),
-        );
+        let lab = TestCluster::with_timeout(duration + 10 * SOON);
+        let net = TestNetwork::bridge(3);
         for number in 1..=3 {
             let disk = lab.mount_point(&format!("n{number}.state"));
             run(Command::new("mount")
@@ -107,9 +105,11 @@ impl FaultyCell {
     fn suffer(&mut self, fault: Fault) {
         let index = self.rng.below(3_usize);
         let time = Duration::from_millis(self.rng.one_of(&[500, 3000, 12_000, 14_000]));
-        let (victim, other) = (index + 1, (index + 1 + self.rng.below(2_usize)) % 3 + 1);
+        let victim = index + 1;
+        let other = (index + 1 + self.rng.below(2_usize)) % 3 + 1;
         eprintln!("{fault:?} on n{victim} for {time:?}");
-        let (node, wait) = (&self.nodes[index], || std::thread::sleep(time));
+        let node = &self.nodes[index];
+        let wait = || std::thread::sleep(time);
         match fault {
             Fault::Partition | Fault::OneWayCut => {
                 let is_alone = self.rng.one_in(2);
@@ -165,13 +165,13 @@ impl FaultyCell {
     }
 
     fn check(&self, workload: &str, clients: &[WorkloadClient]) {
-        let clients = || clients.iter().filter(|it| it.workload == workload);
+        let clients = || clients.iter().filter(|client| client.workload == workload);
         let acknowledged = Vec::from_iter(clients().flat_map(WorkloadClient::acknowledged));
         eprintln!("{workload}: {} acknowledged changes", acknowledged.len());
         let distinct = BTreeSet::from_iter(acknowledged.iter().map(String::as_str));
         assert_eq!(
-            distinct.len(),
-            acknowledged.len(),
+            find_repeated(&acknowledged),
+            None,
             "{workload}: a value was acknowledged twice"
         );
         if workload == "registers" {
@@ -214,16 +214,44 @@ impl FaultyCell {
     }
 }
 
-/// Waits until every client has had a further change acknowledged. The clients of a workload take
-/// turns, so the time limit starts again whenever one of them succeeds.
+/// Returns how many changes the other clients of a workload may make while one client makes none.
+///
+/// The clients pause between changes, so no machine gets that far before a node has recovered from
+/// a fault.
+fn overtakes_max(workload: &str) -> usize {
+    match workload {
+        "git" => 60,
+        "counter" | "journal" => 400,
+        _ => 1200,
+    }
+}
+
+/// Waits until every client has had a further change acknowledged. Fails if a whole workload is
+/// silent, or if a client starves while its rivals succeed.
 fn wait_for_progress(clients: &[WorkloadClient]) {
-    let counts = Vec::from_iter(clients.iter().map(|it| it.acknowledged().len()));
+    let counts = Vec::from_iter(clients.iter().map(|client| client.acknowledged().len()));
     for (client, count) in clients.iter().zip(counts) {
-        let rivals = || clients.iter().filter(|it| it.workload == client.workload);
-        let total = || rivals().map(|it| it.acknowledged().len()).sum::<usize>();
+        let rivals = || {
+            clients
+                .iter()
+                .filter(|rival| rival.workload == client.workload)
+        };
+        let total = || {
+            rivals()
+                .map(|rival| rival.acknowledged().len())
+                .sum::<usize>()
+        };
         let describe = || Vec::from_iter(rivals().map(WorkloadClient::describe)).join("\n");
-        let mut seen = total();
+
+        let at_first = total();
+        let mut seen = at_first;
         while client.acknowledged().len() == count {
+            let overtakes = seen - at_first;
+            assert!(
+                overtakes <= overtakes_max(client.workload),
+                "a client starves while its rivals make {overtakes} changes: {}",
+                client.describe()
+            );
             wait_until(2 * SOON, || total() > seen, describe);
             seen = total();
         }
@@ -238,7 +266,7 @@ fn workloads_lose_nothing_under_faults() {
     let mut cell = FaultyCell::start(testkit::read_seed("CELLFS_TEST_ORDERED_SEED"), duration);
     let running = RunFile::create(&cell.lab);
     let start = |node| {
-        WORKLOADS.map(|it| WorkloadClient::start((&cell.lab, &cell.net), node, it, "registers"))
+        WORKLOADS.map(|it| WorkloadClient::start(&cell.lab, &cell.net, node, it, "registers"))
     };
     let mut clients = Vec::from_iter(cell.nodes.iter().flat_map(start));
     wait_for_progress(&clients);
@@ -253,7 +281,9 @@ fn workloads_lose_nothing_under_faults() {
         wait_for_progress(&clients);
     }
     drop(running);
-    clients.iter_mut().for_each(|it| it.process.wait_for_exit());
+    clients
+        .iter_mut()
+        .for_each(|client| client.process.wait_for_exit());
     wait_converged(&Vec::from_iter(&cell.nodes), "cell", 2 * SOON);
     for workload in WORKLOADS {
         cell.check(workload, &clients);
@@ -272,14 +302,16 @@ fn workloads_lose_nothing_under_faults() {
 #[needs::namespaces]
 #[test]
 fn the_checker_rejects_the_level_leader_during_a_partition() {
-    let (lab, net) = (TestCluster::new(), TestNetwork::bridge(2));
+    let lab = TestCluster::new();
+    let net = TestNetwork::bridge(2);
     let nodes = net::cell_with(&net, &lab, &["--plain-http"]);
     super::wait_connected(&nodes);
     net.allow_only(|_, _| false);
     let _running = RunFile::create(&lab);
     let start = |node| {
         WorkloadClient::start(
-            (&lab, &net),
+            &lab,
+            &net,
             node,
             "registers",
             "plain?consistency=leader&timeout=1s",

@@ -1,6 +1,6 @@
 //! Histories of requests to registers, and their check by an independent checker of linearizability.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use porcupine_rs::{Model, Operation};
 use serde::Deserialize;
@@ -57,7 +57,8 @@ impl Model for RegisterModel {
     }
 
     fn step(state: &Self::State, request: &RegisterRequest) -> (bool, Self::State) {
-        let (value, succeeded) = (Some(request.value.clone()), request.has_succeeded());
+        let value = Some(request.value.clone());
+        let succeeded = request.has_succeeded();
         match request.kind {
             RequestKind::Read => (*state == value.filter(|_| succeeded), state.clone()),
             RequestKind::Swap if *state != request.expected => (!succeeded, state.clone()),
@@ -101,4 +102,13 @@ pub(super) fn find_violation(history: &[RegisterRequest]) -> Option<Vec<Register
             .filter(|it| it.has_outcome() || is_read(&it.value));
         !is_linearizable(&mut likely) && !is_linearizable(&mut all.iter())
     })
+}
+
+/// Returns a value that was acknowledged twice. For a counter, that is a lost update.
+pub(super) fn find_repeated(acknowledged: &[String]) -> Option<&str> {
+    let mut seen = BTreeSet::new();
+    acknowledged
+        .iter()
+        .map(String::as_str)
+        .find(|value| !seen.insert(*value))
 }

@@ -1,13 +1,20 @@
-//! Shows that the checker of the fault test finds mistakes: seeded nodes use the voters' real state
-//! machine, with and without a planted mistake.
+//! Shows that the checks of the fault test can fail.
+//!
+//! Four mistakes are planted in a model of a node, which uses the voters' real state machine. That
+//! proves the checker of histories. It does not prove that the faults would provoke the same
+//! mistakes in the program. With real nodes, the only planted mistake is a directory that is not
+//! ordered.
 
-use cellfs::base::id::{LeaseId, NodeId, Oid};
-use cellfs::base::stamp::Dot;
-use cellfs::model::lease::OrderedHead;
-use cellfs::model::lease::registers::{LeaseCommand, LeaseOutcome, LeaseRegisters, LeaseState};
+use cellfs_base::id::{LeaseId, NodeId, Oid};
+use cellfs_base::stamp::Dot;
+use cellfs_model::lease::OrderedHead;
+use cellfs_model::lease::registers::{LeaseCommand, LeaseOutcome, LeaseRegisters, LeaseState};
 use testkit::SeededRng;
 
-use super::history::{RegisterRequest, RequestKind, find_violation};
+use super::clients::{RunFile, WorkloadClient};
+use super::history::{RegisterRequest, RequestKind, find_repeated, find_violation};
+use crate::harness::net::{self, TestNetwork};
+use crate::harness::{SOON, TestCluster, wait_until};
 
 const SEEDS: u64 = 50;
 
@@ -51,14 +58,16 @@ fn commit(node: NodeId, position: u64) -> OrderedHead {
 }
 
 fn simulate(seed: u64, mistake: Option<Mistake>) -> Vec<RegisterRequest> {
-    let (mut rng, mut voters, mut history) =
-        (SeededRng::new(seed), SimulatedVoters::default(), Vec::new());
+    let mut rng = SeededRng::new(seed);
+    let mut voters = SimulatedVoters::default();
+    let mut history = Vec::new();
     voters.apply(LeaseCommand::Create(LEASE, Vec::new()));
     // The fencing number that each node believes in, and the content that it shows.
     let mut nodes = [(0, None::<String>), (0, None), (0, None)];
     for time in 1..60_u8 {
         let number = rng.below(3_u8);
-        let (node, (fence, content)) = (NodeId([number; 32]), &mut nodes[usize::from(number)]);
+        let node = NodeId([number; 32]);
+        let (fence, content) = &mut nodes[usize::from(number)];
         let state = voters.state();
         if rng.one_in(3) {
             voters.apply(LeaseCommand::Take {
@@ -72,10 +81,8 @@ fn simulate(seed: u64, mistake: Option<Mistake>) -> Vec<RegisterRequest> {
             }
             continue;
         }
-        let (kind, expected) = (
-            rng.one_of(&[RequestKind::Read, RequestKind::Swap]),
-            content.clone(),
-        );
+        let kind = rng.one_of(&[RequestKind::Read, RequestKind::Swap]);
+        let expected = content.clone();
         let (status, value) = if kind == RequestKind::Read {
             let is_confirmed =
                 *fence == state.fence || mistake == Some(Mistake::ReadIsNotConfirmed);
@@ -136,4 +143,36 @@ fn the_checker_passes_the_right_steps_and_catches_each_planted_mistake() {
             "{mistake:?} goes unnoticed"
         );
     }
+}
+
+#[needs::fuse]
+#[needs::namespaces]
+#[test]
+fn a_partition_makes_the_counter_lose_an_update_unless_it_is_ordered() {
+    const ZERO: &str = "00000000000000000000";
+    let lab = TestCluster::new();
+    let net = TestNetwork::bridge(2);
+    let nodes = net::cell_with(&net, &lab, &["--plain-http"]);
+    std::fs::create_dir(nodes[0].at("counter")).expect("made");
+    nodes[0].write("counter/counter", ZERO);
+    nodes[1].wait_for("counter/counter", ZERO);
+
+    net.allow_only(|_, _| false);
+    let running = RunFile::create(&lab);
+    let start = |node| WorkloadClient::start(&lab, &net, node, "counter", "");
+    let mut clients = Vec::from_iter(nodes.iter().map(start));
+    for client in &clients {
+        wait_until(
+            SOON,
+            || !client.acknowledged().is_empty(),
+            || client.describe(),
+        );
+    }
+    drop(running);
+    for client in &mut clients {
+        client.process.wait_for_exit();
+    }
+
+    let acknowledged = Vec::from_iter(clients.iter().flat_map(WorkloadClient::acknowledged));
+    assert_eq!(find_repeated(&acknowledged), Some("1"));
 }

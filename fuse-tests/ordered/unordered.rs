@@ -30,7 +30,7 @@ fn read_versions(node: &RunningNode) -> Vec<String> {
         .expect("read")
         .map(|it| it.expect("read").file_name());
     let mut names = Vec::from_iter(names.map(|it| it.into_string().expect("text")));
-    names.retain(|it| it.ends_with(".db"));
+    names.retain(|name| name.ends_with(".db"));
     let scratch = tempfile::tempdir().expect("a directory");
     // Opening a database in the folder would recover it, and so change what the next node shows.
     crate::harness::net::sh(&format!(
@@ -73,7 +73,8 @@ fn check_merge_after_crash(mode: &str, last_statements: &str, expected: &str) {
     );
     drop(session);
     nodes[0].wait_committed();
-    let (first, second) = (nodes.remove(0).stop(), second.start());
+    let first = nodes.remove(0).stop();
+    let second = second.start();
     sqlite(
         &second.at("app.db"),
         "delete from t; insert into t values('other', 1); vacuum",
@@ -117,7 +118,8 @@ fn a_write_ahead_log_follows_its_database() {
 #[test]
 fn a_write_ahead_log_serves_one_folder_at_a_time() {
     let lab = TestCluster::new();
-    let (node, second) = (lab.first("n1"), lab.mount_point("second"));
+    let node = lab.first("n1");
+    let second = lab.mount_point("second");
     node.cli(&["mount", &second.display().to_string()]);
     let mut session = SqliteSession::open(&node.at("app.db"));
     assert_eq!(

@@ -12,7 +12,11 @@ use crate::harness::{RunningNode, SOON, TestCluster, run, wait_until};
 
 fn voters(node: &RunningNode) -> Vec<String> {
     let ordering = node.status().ordering.unwrap_or_default();
-    ordering.voters.into_iter().map(|it| it.name).collect()
+    ordering
+        .voters
+        .into_iter()
+        .map(|voter| voter.name)
+        .collect()
 }
 
 #[needs::fuse]
@@ -118,7 +122,8 @@ fn restore<T>(
     node: RunningNode,
     meanwhile: impl FnOnce() -> T,
 ) -> (RunningNode, T) {
-    let (state, backup) = (node.state().to_owned(), lab.path("backup"));
+    let state = node.state().to_owned();
+    let backup = lab.path("backup");
     let stopped = node.stop();
     run(Command::new("cp").arg("-a").args([&state, &backup]));
     let node = stopped.start();
@@ -135,7 +140,8 @@ fn an_only_voter_from_a_backup_grants_nothing_until_it_is_recovered() {
     let lab = TestCluster::new();
     let mut nodes = ordered_cell(&lab, 2);
     nodes[0].write("db/file", "early");
-    let (voter, other) = (nodes.remove(0), &nodes[0]);
+    let voter = nodes.remove(0);
+    let other = &nodes[0];
     let (voter, held) = restore(&lab, voter, || {
         wait_until(
             SOON,

@@ -30,9 +30,11 @@ fn set_mtime(path: &Path, to: SystemTime) {
 fn write_updates_mtime_immediately() {
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
-    let (a, b) = (&nodes[0], &nodes[1]);
+    let a = &nodes[0];
+    let b = &nodes[1];
     write_committed(a, "source", WRITE_THRESHOLD_LINES);
-    let (source, target) = (a.at("source"), a.at("target"));
+    let source = a.at("source");
+    let target = a.at("target");
     let mut p = FileProcess::with(&source, "both");
     for n in 0..20 {
         a.write("target", "made of the source");
@@ -42,7 +44,8 @@ fn write_updates_mtime_immediately() {
         if n % 2 == 0 {
             p.run("fsync f");
         }
-        let (s, t) = (mtime(&source), mtime(&target));
+        let s = mtime(&source);
+        let t = mtime(&target);
         assert!(s > t, "round {n}: {s:?} {t:?}: make would not make it");
     }
     // A store to a mapping raises no request. The next poll detects the change.
@@ -148,7 +151,8 @@ fn is_capable(path: &Path) -> bool {
 fn write_clears_set_id_bits_and_capabilities() {
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
-    let (a, b) = (&nodes[0], &nodes[1]);
+    let a = &nodes[0];
+    let b = &nodes[1];
     let disk = lab.dir("disk");
     std::fs::set_permissions(lab.path(""), Permissions::from_mode(0o755)).expect("we may");
     let mut wrong = Vec::new();

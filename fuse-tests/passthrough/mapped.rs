@@ -58,7 +58,8 @@ impl MappingCase {
     fn open_and_map(&mut self, path: &Path) {
         self.program.open("f", path, "both");
         self.program.run("map m f");
-        (self.open, self.mapped) = (true, true);
+        self.open = true;
+        self.mapped = true;
         self.earlier = self.written.len();
     }
 
@@ -176,7 +177,8 @@ fn run_cases(
             }
             a = setup.start();
             for case in &mut *cases {
-                let (open, mapped) = (case.open, case.mapped);
+                let open = case.open;
+                let mapped = case.mapped;
                 case.open_and_map(&a.at(&case.name));
                 if !mapped {
                     case.program.run("munmap m");
@@ -184,7 +186,8 @@ fn run_cases(
                 if !open {
                     case.program.run("close f");
                 }
-                (case.open, case.mapped) = (open, mapped);
+                case.open = open;
+                case.mapped = mapped;
             }
         } else {
             cases.iter_mut().for_each(|c| c.assert_stores_visible(step));

@@ -18,7 +18,8 @@ const ZERO: u32 = 16;
 fn resize_punch_and_append_match_local_file_system() {
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
-    let (a, b) = (&nodes[0], &nodes[1]);
+    let a = &nodes[0];
+    let b = &nodes[1];
     let disk = lab.dir("disk").join("f");
     fs::write(&disk, write_committed(a, "f", READ_THRESHOLD_LINES)).expect("written");
     let steps = [
@@ -95,7 +96,8 @@ fn resize_punch_and_append_match_local_file_system() {
 fn open_files_survive_rename_unlink_and_link() {
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
-    let (a, b) = (&nodes[0], &nodes[1]);
+    let a = &nodes[0];
+    let b = &nodes[1];
     let put = |bytes: &mut [u8], at: usize, what: &str| {
         bytes[at..at + what.len()].copy_from_slice(what.as_bytes());
     };

@@ -3,9 +3,9 @@
 use std::fs;
 use std::time::Duration;
 
-use cellfs::base::{calendar, clock};
-use cellfs::services::history::reports::LogEntry;
-use cellfs::services::retention::reports::PurgeReport;
+use cellfs_base::{calendar, clock};
+use cellfs_services::history::reports::LogEntry;
+use cellfs_services::retention::reports::PurgeReport;
 use testkit::fresh_noise;
 
 use super::history::{clone, stores};
@@ -84,7 +84,8 @@ fn node_keeps_what_others_have_cut_too_early_until_its_own_period_ends() {
     a.cli(&MONTH);
     a.write("secret", "old password");
     commit(&a, "notes", "first version");
-    let (first, then) = (file_log(&a, "notes").remove(0).id, moment());
+    let first = file_log(&a, "notes").remove(0).id;
+    let then = moment();
     a.write("secret", "new password");
     commit(&a, "notes", "second version");
     wait_converged(&[&a, &b, &c], "cell", SOON);
@@ -120,7 +121,7 @@ fn node_keeps_what_others_have_cut_too_early_until_its_own_period_ends() {
     let is_done = |node: &RunningNode| {
         let listing = node.cli(&["purge", "--json"]);
         let report: PurgeReport = serde_json::from_str(&listing).expect("JSON");
-        let mut nodes = report.purges.iter().flat_map(|it| &it.nodes);
+        let mut nodes = report.purges.iter().flat_map(|purge| &purge.nodes);
         nodes.all(|it| it.state == "done")
     };
     b.try_cli(&purge);

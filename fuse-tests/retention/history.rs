@@ -60,7 +60,8 @@ fn cut_off(nodes: &[&RunningNode], text: &str) {
 #[needs::fuse]
 #[test]
 fn repository_shrinks_to_less_than_twice_a_fresh_import() {
-    let (edits, files) = (rounds("CELLFS_TEST_HISTORY_EDITS", 1000), 200);
+    let edits = rounds("CELLFS_TEST_HISTORY_EDITS", 1000);
+    let files = 200;
     let lab = TestCluster::with_timeout(Duration::from_secs(300 + edits as u64 / 20));
     let [a, b] = lab.cell(2).try_into().expect("two nodes");
     a.cli(&ONE_DAY);

@@ -7,7 +7,7 @@ use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use cellfs::services::retention::reports::PurgeReport;
+use cellfs_services::retention::reports::PurgeReport;
 use testkit::fresh_noise;
 
 use super::history::{clone, read_past, refusal, stores, use_node};
@@ -28,7 +28,7 @@ fn states(report: &PurgeReport) -> Vec<&str> {
     let mut states: Vec<_> = report.purges[0]
         .nodes
         .iter()
-        .map(|it| it.state.as_str())
+        .map(|node| node.state.as_str())
         .collect();
     states.sort_unstable();
     states
@@ -113,7 +113,9 @@ fn purged_text_is_on_no_node_and_old_clones_cannot_bring_it_back() {
     let c = c.start();
     c.write("from-c", "c");
     commit(&c, "keys/dos.txt", format!("{SECRET} 5\r\n"));
-    let (c, a, b) = (c.stop(), a.start(), b.start());
+    let c = c.stop();
+    let a = a.start();
+    let b = b.start();
     commit(&a, "later", "later");
     b.wait_for("later", "later");
     let trial = purge(&a, &["keys", "--dry-run"]);

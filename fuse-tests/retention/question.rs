@@ -49,7 +49,8 @@ fn terminal_is_asked_before_versions_expire_and_a_script_is_told() {
     commit(&node, "film.bin", fresh_noise(5000));
     commit(&node, "film.bin", fresh_noise(6000));
     let policy = || retention(&node, &[]).policy;
-    let (initial, loss) = (policy(), "1 old version of large files");
+    let initial = policy();
+    let loss = "1 old version of large files";
     for keys in ["n\n", "\n", "\x04"] {
         assert_asks(&node, "--keep-daily 7", keys, loss, 1);
     }
@@ -90,7 +91,9 @@ fn terminal_is_asked_before_commits_or_snapshots_expire() {
     assert_asks(&node, daily, "y\n", " commits", 0);
     let is_cut = || {
         gc(&node);
-        (retention(&node, &[]).history).is_some_and(|it| it.complete_from.is_some())
+        retention(&node, &[])
+            .history
+            .is_some_and(|it| it.complete_from.is_some())
     };
     wait_until(SOON, is_cut, || node.cli(&["gc"]));
     assert_goes_ahead(&node, daily);

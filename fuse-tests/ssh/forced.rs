@@ -19,17 +19,18 @@ impl Drop for OpenSshServer {
 #[test]
 fn the_hosts_own_server_runs_the_forced_command() {
     let lab = TestCluster::new();
-    let (client, host) = (
-        SshClient::new(&lab, "anna", "ed25519"),
-        SshClient::new(&lab, "host", "ed25519"),
-    );
-    let (socket, port) = (lab.path("ssh.sock"), free_port().to_string());
+    let client = SshClient::new(&lab, "anna", "ed25519");
+    let host = SshClient::new(&lab, "host", "ed25519");
+    let socket = lab.path("ssh.sock");
+    let port = free_port().to_string();
     let node = lab
         .node("n1")
         .args(["--ssh-socket".as_ref(), socket.as_os_str()])
         .args(["--before-accept", super::REFUSE_PROGRAMS])
         .start();
-    let (socket, key, cellfs) = (socket.display(), host.home.join("key"), program());
+    let socket = socket.display();
+    let key = host.home.join("key");
+    let cellfs = program();
     // sshd runs a command for keys only from a directory of root, so `env` stands in front.
     let config = format!(
         "ListenAddress 127.0.0.1:{port}\nHostKey {}\nPidFile none\nAuthorizedKeysFile none\n\
@@ -60,5 +61,5 @@ fn the_hosts_own_server_runs_the_forced_command() {
     fails 'prohibited' ssh -F ~/config -W 127.0.0.1:$PORT node
     "$CELLFS" token revoke anna && fails 'Permission denied' git ls-remote node:cell"#;
     let host_key = std::fs::read_to_string(host.public_key()).expect("a key");
-    client.run_at(&node, (&port, "root", host_key.trim()), script);
+    client.run_at(&node, &port, "root", host_key.trim(), script);
 }

@@ -46,7 +46,8 @@ fn a_lack_of_descriptors_does_not_poison_the_journal() {
 #[test]
 fn concurrent_appends_through_two_folders_keep_every_line_whole() {
     let lab = TestCluster::new();
-    let (node, second) = (lab.first("n1"), lab.mount_point("second"));
+    let node = lab.first("n1");
+    let second = lab.mount_point("second");
     node.cli(&["mount", text(&second)]);
     scenario("append_through_both", &[node.dir(), &second]);
 }
@@ -62,7 +63,8 @@ fn a_write_beside_a_reader_removes_set_id_bits_at_once() {
 #[test]
 fn reads_update_access_times_by_the_rule_of_relatime() {
     let lab = TestCluster::new();
-    let (node, noatime) = (node_with_files(&lab), lab.mount_point("noatime"));
+    let node = node_with_files(&lab);
+    let noatime = lab.mount_point("noatime");
     std::fs::create_dir(node.at("dir")).expect("created");
     node.cli(&["mount", text(&noatime), "-o", "noatime"]);
     scenario("access_times", &[node.dir(), &noatime]);

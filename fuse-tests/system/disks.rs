@@ -22,7 +22,8 @@ fn memory_disk(lab: &TestCluster, kind: &str) -> PathBuf {
 
 /// Mounts an ext4 whose 128-byte inodes store whole seconds, as the state of node `n1`.
 fn coarse_disk(lab: &TestCluster) -> PathBuf {
-    let (image, disk) = (lab.path("image"), lab.mount_point("n1.state"));
+    let image = lab.path("image");
+    let disk = lab.mount_point("n1.state");
     run(Command::new("mkfs.ext4")
         .args(["-q", "-I", "128"])
         .arg(&image)

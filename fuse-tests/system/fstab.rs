@@ -12,7 +12,8 @@ use crate::harness::{self, TestCluster};
 #[test]
 fn the_helper_accepts_a_line_that_is_mounted_already() {
     let lab = TestCluster::new();
-    let (node, helper) = (lab.first("n1"), lab.path("mount.cellfs"));
+    let node = lab.first("n1");
+    let helper = lab.path("mount.cellfs");
     symlink(harness::program(), &helper).expect("linked");
     let mount = |source: &str, options: &str| {
         let list = format!("{options},state={},listen=127.0.0.1:0", text(node.state()));

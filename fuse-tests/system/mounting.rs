@@ -32,7 +32,8 @@ fn a_mount_that_would_hide_the_state_is_refused() {
 #[test]
 fn the_warning_about_hidden_files_names_a_command_that_moves_them() {
     let lab = TestCluster::new();
-    let (node, dir) = (lab.first("n1"), lab.mount_point("my files"));
+    let node = lab.first("n1");
+    let dir = lab.mount_point("my files");
     fs::write(dir.join(".notes"), "kept").expect("written");
     let out = node.try_cli(&["mount", text(&dir)]);
     assert!(out.status.success() && !dir.join(".notes").exists());
@@ -65,11 +66,9 @@ fn a_directory_is_mounted_again_while_its_old_mount_is_still_alive() {
 #[test]
 fn the_mount_helper_takes_node_options_and_remounts_both_ways() {
     let lab = TestCluster::new();
-    let (helper, dir, state) = (
-        lab.path("mount.cellfs"),
-        lab.mount_point("mnt"),
-        lab.path("state"),
-    );
+    let helper = lab.path("mount.cellfs");
+    let dir = lab.mount_point("mnt");
+    let state = lab.path("state");
     symlink(harness::program(), &helper).expect("linked");
     let mount = |source, list: &str| {
         let list = format!("{list},state={},listen=127.0.0.1:0", text(&state));
@@ -105,7 +104,8 @@ fn a_read_only_node_refuses_writes_after_a_remount() {
 fn an_ordinary_user_mounts_with_nodiratime() {
     let _device = FuseDeviceGuard::open_to_all();
     let lab = TestCluster::new();
-    let (user, dir) = (UnprivilegedUser::new(&lab), lab.mount_point("mnt"));
+    let user = UnprivilegedUser::new(&lab);
+    let dir = lab.mount_point("mnt");
     chown(&dir, Some(USER), Some(USER)).expect("changed");
     let dir = text(&dir);
     user.cellfs(&["mount", dir, "--listen", "127.0.0.1:0", "-o", "nodiratime"]);

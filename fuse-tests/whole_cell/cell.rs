@@ -41,7 +41,8 @@ pub(super) fn eventually(within: Duration, mut condition: impl FnMut() -> bool) 
         if waited >= within {
             return false;
         }
-        let (shortest, longest) = (Duration::from_millis(50), Duration::from_secs(2));
+        let shortest = Duration::from_millis(50);
+        let longest = Duration::from_secs(2);
         std::thread::sleep((began.elapsed() / 4).clamp(shortest, longest));
     }
 }
@@ -195,9 +196,10 @@ impl Cell {
 
     /// Extends a time after which a step gives up, so that the step can succeed on a slow link too.
     pub(super) fn add_link_time(&self, time: Duration) -> Duration {
-        match self.relay.is_some() || self.is_patient {
-            true => time + LINK_TIME,
-            false => time,
+        if self.relay.is_some() || self.is_patient {
+            time + LINK_TIME
+        } else {
+            time
         }
     }
 
@@ -422,7 +424,8 @@ impl Cell {
 
     /// Lists the files below a directory that have the length of a content.
     pub(super) fn list(&self, top: &Path) -> Listing {
-        let (mut listing, mut pending) = (Listing::new(), vec![String::new()]);
+        let mut listing = Listing::new();
+        let mut pending = vec![String::new()];
         while let Some(directory) = pending.pop() {
             let entries = fs::read_dir(top.join(&directory)).into_iter().flatten();
             for name in entries.flatten().map(|it| it.file_name()) {

@@ -22,7 +22,9 @@ const RESCAN_TIME: Duration = Duration::from_secs(1);
 const READ_TIME: Duration = Duration::from_secs(60);
 
 pub(super) fn describe(version: &Version) -> String {
-    let (content, place, author) = (version.content, &version.place, version.author);
+    let content = version.content;
+    let place = &version.place;
+    let author = version.author;
     format!("content {content} at {place:?}, written on n{author}")
 }
 
@@ -38,7 +40,7 @@ pub(super) fn find_missing(
     for (mut missing, time) in [(large, RESCAN_TIME), (small, PACKING_TIME)] {
         let mut look = || {
             if !missing.is_empty() {
-                let scans: Vec<_> = nodes.iter().map(|it| cell.scan(*it)).collect();
+                let scans: Vec<_> = nodes.iter().map(|node| cell.scan(*node)).collect();
                 let count = |id| scans.iter().filter(|it| it.has_all_of(id, all)).count();
                 missing.retain(|it: &ContentId| count(*it) < copies);
             }
@@ -138,9 +140,12 @@ fn check_jobs(cell: &Cell, node: Node) -> StepResult {
         "expiry",
         "mirrors",
     ];
-    let runs =
-        |name: &&str| (items(jobs).iter()).any(|it| it["name"] == *name && it["panics"] == 0);
-    match names.into_iter().find(|it| !runs(it)) {
+    let runs = |name: &&str| {
+        items(jobs)
+            .iter()
+            .any(|it| it["name"] == *name && it["panics"] == 0)
+    };
+    match names.into_iter().find(|name| !runs(name)) {
         Some(name) => violate(
             &format!("the job {name} has failed"),
             format!("n{node}: {jobs}"),
@@ -190,8 +195,10 @@ pub(super) fn settle(cell: &mut Cell) -> StepResult {
             policy.is_some() && others.all(|it| read_policy(cell, *it) == policy)
         }
     });
-    let (true, Some(policy)) = (agrees, policy) else {
-        let statuses = members.iter().map(|it| cell.status(*it).0.to_string());
+    let Some(policy) = policy.filter(|_| agrees) else {
+        let statuses = members
+            .iter()
+            .map(|member| cell.status(*member).0.to_string());
         let evidence = statuses.collect::<Vec<_>>().join("\n");
         return violate("the nodes do not converge", evidence);
     };
@@ -216,7 +223,8 @@ fn resolve_doubts(cell: &mut Cell) {
         if !cell.ledger.versions.iter().any(is_doubtful) {
             return;
         }
-        let (scan, mut reader) = (cell.scan(node), Reader::new(node));
+        let scan = cell.scan(node);
+        let mut reader = Reader::new(node);
         for index in 0..cell.ledger.versions.len() {
             let version = &cell.ledger.versions[index];
             if is_doubtful(version)
@@ -325,7 +333,7 @@ impl Reader {
 /// Checks property 1 for the selected versions of a settled cell.
 fn check_readable(cell: &Cell, is_selected: impl Fn(&Version) -> bool) -> StepResult {
     let members = cell.members();
-    let mut readers: Vec<_> = members.iter().map(|it| Reader::new(*it)).collect();
+    let mut readers: Vec<_> = members.iter().map(|member| Reader::new(*member)).collect();
     for version in cell.ledger.kept().filter(|it| is_selected(it)) {
         // One member reads each version, and the members take turns. Only some have a restricted one.
         let turn = members[version.content % members.len()];
@@ -385,7 +393,11 @@ fn check_stopped_nodes(cell: &mut Cell) -> StepResult {
         }
     }
     for node in 1..=MACHINES {
-        if let Some(line) = cell.log(node).lines().find(|it| it.contains("panicked at")) {
+        if let Some(line) = cell
+            .log(node)
+            .lines()
+            .find(|line| line.contains("panicked at"))
+        {
             return violate("a node panicked", format!("n{node}: {line}"));
         }
     }
@@ -402,7 +414,8 @@ pub(super) fn check_at_end(cell: &mut Cell) -> StepResult<usize> {
     }
     settle(cell)?;
     // A purge may wait for a decision by right, so the test only gives it time.
-    let (first, mut purges) = (cell.members()[0], Ok(false));
+    let first = cell.members()[0];
+    let mut purges = Ok(false);
     eventually(cell.add_link_time(PATIENCE / 2), || {
         purges = check_purges(cell, first);
         !matches!(purges, Ok(false))

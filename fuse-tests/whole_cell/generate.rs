@@ -14,7 +14,9 @@ use super::steps::{STEP_KINDS, Step, format_steps, parse_steps};
 /// `A`, `B` and `C` are the first three nodes in any order, and `N` is a further machine. `F` and `E`
 /// are files in the directory `D`, and `G` is a file elsewhere. `?` is any value, and `|` separates
 /// alternatives, which may be empty.
-const MOTIFS: &[&str] = &[
+///
+/// With the first alternative of each step, a motif must apply to a new cell of three nodes.
+pub(super) const MOTIFS: &[&str] = &[
     // A node with rare content goes.
     "push A F large | add A ? ? | put A F large 1; | sync A F all; settle;
      leave A | leave A | drain B A | force-leave A | forget B A",
@@ -25,7 +27,7 @@ const MOTIFS: &[&str] = &[
      drain B A | drain B A | leave A",
     "replicas A 1; write A F large; write A G ?; pass-month; delete A F; write A G small; pass-month;
      policy A month+history; gc A; join N share; settle; drain N A | leave A; | drain N B",
-    "replicas A 1 | keep B none; add A ? ? | write A F large; settle; run-only B;
+    "keep B none | replicas A 1; write A F large | add A ? ?; settle; run-only B;
      health B; | forget B A",
     "back-up B; write A F large; add B ? ?; settle; restore-backup B; replicas A 1; drain B A | leave A",
     // A node has a wrong clock or an outdated policy.
@@ -95,7 +97,9 @@ fn fill_in(template: &str, variables: &[(&str, String)], rng: &mut Rng) -> Strin
 
 /// Returns the steps of a motif, with random choices.
 fn expand(motif: &str, rng: &mut Rng) -> Vec<String> {
-    let (mut nodes, mut directories, mut names) = ([1, 2, 3], ["a", "b"], [1, 2]);
+    let mut nodes = [1, 2, 3];
+    let mut directories = ["a", "b"];
+    let mut names = [1, 2];
     rng.shuffle(&mut nodes);
     rng.shuffle(&mut directories);
     rng.shuffle(&mut names);
@@ -115,6 +119,16 @@ fn expand(motif: &str, rng: &mut Rng) -> Vec<String> {
         fill_in(chosen, &variables, rng)
     };
     motif.split(';').map(&mut choose).collect()
+}
+
+/// Returns the steps of one motif, with the first alternative of each.
+pub(super) fn generate_motif(index: usize) -> Vec<Step> {
+    let firsts = MOTIFS[index]
+        .split(';')
+        .filter_map(|step| step.split('|').next());
+    let motif = Vec::from_iter(firsts).join(";");
+    let steps = expand(&motif, &mut Rng::with_seed(index as u64));
+    parse_steps(&steps.join(";")).expect("valid steps")
 }
 
 pub(super) fn generate(seed: u64) -> Vec<Step> {

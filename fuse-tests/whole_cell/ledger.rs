@@ -142,7 +142,8 @@ pub(super) struct Ledger {
 impl Ledger {
     /// Returns the ledger of a cell that node 1 has just founded.
     pub(super) fn new() -> Self {
-        let (period, cuts_history) = (Period::Month, false);
+        let period = Period::Month;
+        let cuts_history = false;
         let policies = BTreeSet::from([Policy {
             period,
             cuts_history,
@@ -165,7 +166,9 @@ impl Ledger {
 
     /// Returns the versions that must be readable.
     pub(super) fn kept(&self) -> impl Iterator<Item = &Version> {
-        self.versions.iter().filter(|it| it.duty == Duty::Keep)
+        self.versions
+            .iter()
+            .filter(|version| version.duty == Duty::Keep)
     }
 
     /// Returns whether a node can know a version without having its content.
@@ -234,7 +237,11 @@ impl Ledger {
     }
 
     pub(super) fn release(&mut self, is_released: impl Fn(&Version) -> bool) {
-        for version in self.versions.iter_mut().filter(|it| is_released(it)) {
+        for version in self
+            .versions
+            .iter_mut()
+            .filter(|version| is_released(version))
+        {
             version.duty = Duty::Released;
         }
     }
@@ -245,7 +252,10 @@ impl Ledger {
         let mut changes = self.changes.iter();
         !self.newcomers.contains(&node)
             && changes.all(|(author, other)| *author == node || !overlaps(other))
-            && self.purges.iter().all(|it| it.known_by.contains(&node))
+            && self
+                .purges
+                .iter()
+                .all(|purge| purge.known_by.contains(&node))
     }
 
     pub(super) fn clock_error(&self, node: Node) -> i64 {
@@ -333,16 +343,18 @@ impl Ledger {
     pub(super) fn record_purge(
         &mut self,
         node: Node,
-        (path, is_whole): (&str, bool),
+        path: &str,
+        is_whole: bool,
         listed: BTreeSet<ContentId>,
         named: impl Fn(&str) -> bool,
         may_have_seen: impl Fn(ContentId) -> bool,
     ) {
         // Listed text may stay in a later version that the node saw and did not list, and in a copy
         // at another place that the node could not know.
-        let may_stay_in = |it: &Version| match listed.contains(&it.content) {
-            true => !it.place.is_below(path) && !it.known_by.contains(&node),
-            false => {
+        let may_stay_in = |it: &Version| {
+            if listed.contains(&it.content) {
+                !it.place.is_below(path) && !it.known_by.contains(&node)
+            } else {
                 let is_unseen = !it.known_by.contains(&node) && !may_have_seen(it.content);
                 !(it.place.is_below(path) && it.duty == Duty::Keep && is_unseen)
             }
@@ -371,7 +383,11 @@ impl Ledger {
     /// Records that a node joins, returns with an old disk, or has gone back to a backup.
     pub(super) fn admit(&mut self, node: Node, old_beliefs: BTreeSet<Policy>) {
         let mut beliefs = old_beliefs;
-        beliefs.extend(self.members.iter().flat_map(|it| self.beliefs_of(*it)));
+        beliefs.extend(
+            self.members
+                .iter()
+                .flat_map(|member| self.beliefs_of(*member)),
+        );
         self.beliefs.insert(node, beliefs);
         self.members.insert(node);
         self.newcomers.insert(node);
@@ -413,7 +429,11 @@ impl Ledger {
                 self.versions[index].duty = Duty::Doubtful;
             }
         }
-        for purge in self.purges.iter_mut().filter(|it| it.known_by.is_empty()) {
+        for purge in self
+            .purges
+            .iter_mut()
+            .filter(|purge| purge.known_by.is_empty())
+        {
             purge.must_vanish.clear();
         }
         // The newest policy may have been on this disk alone.
@@ -431,7 +451,7 @@ impl Ledger {
         for version in self
             .versions
             .iter_mut()
-            .filter(|it| it.duty != Duty::Released)
+            .filter(|version| version.duty != Duty::Released)
         {
             if !matches!(version.place, Place::Restricted(_) | Place::Local) {
                 version.known_by.clone_from(&self.members);

@@ -110,7 +110,7 @@ pub(super) const STEP_KINDS: &[StepKind] = &[
 pub(super) enum Interruption {
     /// The step does not apply to the cell as it is, and did nothing.
     Skipped,
-    /// The program refused, which is always its right.
+    /// The program refused. That breaks no property, but each test limits the refusals.
     Refused(String),
     Violated(Violation),
 }
@@ -140,7 +140,7 @@ pub(super) enum Parameter {
 impl Parameter {
     pub(super) fn values(self) -> Vec<String> {
         match self {
-            Word(words) => words.iter().map(|it| (*it).to_owned()).collect(),
+            Word(words) => words.iter().map(|word| (*word).to_owned()).collect(),
             _ => (1..=MACHINES).map(name_of).collect(),
         }
     }
@@ -179,6 +179,10 @@ pub(super) struct Step {
 }
 
 impl Step {
+    pub(super) fn name(&self) -> &'static str {
+        self.kind.name
+    }
+
     pub(super) fn feature(&self) -> &'static str {
         self.kind.feature
     }

@@ -112,7 +112,7 @@ fn requests_per_second(client: &CurlClient) -> f64 {
 }
 
 /// Uploads `upload`, or else downloads the file. Returns MB/s, including a `sync` if `syncs`.
-fn throughput(client: &CurlClient, upload: Option<&Path>, (mib, syncs): (usize, bool)) -> f64 {
+fn throughput(client: &CurlClient, upload: Option<&Path>, mib: usize, syncs: bool) -> f64 {
     let mut curl = Command::new("curl");
     curl.args([
         "-qfsS",
@@ -166,12 +166,12 @@ fn beside_nginx() {
             .expect("opened")
             .take(mib as u64 * (1 << 20));
         std::io::copy(&mut random, &mut File::create(&file).expect("created")).expect("copied");
-        throughput(client, Some(&file), (mib, syncs))
+        throughput(client, Some(&file), mib, syncs)
     };
     compare(&format!("PUT of {mib} MiB, MB/s"), &|it| put(it, false));
     compare("the same until it is on disk", &|it| put(it, true));
     compare(&format!("GET of {mib} MiB, MB/s"), &|it| {
-        throughput(it, None, (mib, false))
+        throughput(it, None, mib, false)
     });
     println!("peak memory of the node: {} MiB", a.memory_mib().1);
 

@@ -100,24 +100,29 @@ fn a_large_file_beside_rsync_and_syncthing() {
 }
 
 fn by_cellfs(lab: &TestCluster, program: NamedProgram, file: &Path) -> LargeFileBenchResult {
-    let (tool, nodes) = (program.0, start_pair(lab, program));
-    let (from, to) = (nodes[0].at("large"), nodes[1].at("large"));
+    let tool = program.name;
+    let nodes = start_pair(lab, program);
+    let from = nodes[0].at("large");
+    let to = nodes[1].at("large");
     let len = file.metadata().expect("there").len();
     let is_idle = || {
         let t = nodes[1].status().transfer;
         t.is_some_and(|t| t.files + t.waiting == 0 && t.bytes_left == 0)
     };
     let cpu: f64 = nodes.iter().map(RunningNode::cpu).sum();
-    let (begin, wire) = (Instant::now(), loopback());
+    let begin = Instant::now();
+    let wire = loopback();
     copy(file, &from);
     let copied = begin.elapsed();
     wait("cellfs", || is_whole(&to, len) && is_idle());
-    let (all, wire) = (begin.elapsed(), loopback() - wire);
+    let all = begin.elapsed();
+    let wire = loopback() - wire;
     let cpu = nodes.iter().map(RunningNode::cpu).sum::<f64>() - cpu;
     assert_files_equal(file, &to);
     let memory = nodes.iter().map(|n| n.memory_mib().1).max().unwrap_or(0);
     std::thread::sleep(Duration::from_secs(2));
-    let (begin, before) = (Instant::now(), loopback());
+    let begin = Instant::now();
+    let before = loopback();
     let new = change(&from, len / 2);
     wait("cellfs", || has(&to, len / 2, &new));
     let changed = begin.elapsed();
@@ -137,7 +142,8 @@ fn by_cellfs(lab: &TestCluster, program: NamedProgram, file: &Path) -> LargeFile
 
 fn by_rsync(lab: &TestCluster, file: &Path) -> Option<LargeFileBenchResult> {
     let daemon = RsyncDaemon::start(lab)?;
-    let (from, to) = (daemon.from.join("large"), daemon.to.join("large"));
+    let from = daemon.from.join("large");
+    let to = daemon.to.join("large");
     let len = file.metadata().expect("there").len();
     let begin = Instant::now();
     copy(file, &from);
@@ -145,10 +151,12 @@ fn by_rsync(lab: &TestCluster, file: &Path) -> Option<LargeFileBenchResult> {
     let cpu = children_cpu() + cpu_seconds(daemon.child.0.id());
     let wire = loopback();
     daemon.sync();
-    let (all, wire) = (begin.elapsed(), loopback() - wire);
+    let all = begin.elapsed();
+    let wire = loopback() - wire;
     let cpu = children_cpu() + cpu_seconds(daemon.child.0.id()) - cpu;
     assert_files_equal(file, &to);
-    let (begin, before) = (Instant::now(), loopback());
+    let begin = Instant::now();
+    let before = loopback();
     let new = change(&from, len / 2);
     daemon.sync();
     let changed = begin.elapsed();
@@ -166,23 +174,28 @@ fn by_rsync(lab: &TestCluster, file: &Path) -> Option<LargeFileBenchResult> {
 
 fn by_syncthing(lab: &TestCluster, file: &Path) -> Option<LargeFileBenchResult> {
     let (a, b) = Syncthing::start_pair(lab)?;
-    let (from, to) = (a.folder.join("large"), b.folder.join("large"));
+    let from = a.folder.join("large");
+    let to = b.folder.join("large");
     let len = file.metadata().expect("there").len();
     let cpu = || -> f64 {
         let all = [&a, &b].into_iter().flat_map(Syncthing::pids);
         all.map(cpu_seconds).sum()
     };
-    let (before, begin, wire) = (cpu(), Instant::now(), loopback());
+    let before = cpu();
+    let begin = Instant::now();
+    let wire = loopback();
     copy(file, &from);
     let copied = begin.elapsed();
     wait("Syncthing", || is_whole(&to, len));
-    let (all, wire) = (begin.elapsed(), loopback() - wire);
+    let all = begin.elapsed();
+    let wire = loopback() - wire;
     let cpu = cpu() - before;
     assert_files_equal(file, &to);
     let memory = [&a, &b].into_iter().flat_map(Syncthing::pids);
     let memory = memory.map(|p| memory_mib(p).1).max().unwrap_or(0);
     std::thread::sleep(Duration::from_secs(2));
-    let (begin, before) = (Instant::now(), loopback());
+    let begin = Instant::now();
+    let before = loopback();
     let new = change(&from, len / 2);
     wait("Syncthing", || has(&to, len / 2, &new));
     Some(LargeFileBenchResult {

@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::io::Read;
 
-use cellfs::services::copies::reports::{FileHolder, PlacementReport};
+use cellfs_services::copies::reports::{FileHolder, PlacementReport};
 
 use super::*;
 
@@ -41,7 +41,8 @@ fn a_large_file_for_one_reader() {
     let a = lab.first("a");
     let b = lab.node("b").join(&a.invite(1));
     let b = b.args(["--keep", "pinned"]).start();
-    let (from, to) = (lab.path("from"), lab.path("to"));
+    let from = lab.path("from");
+    let to = lab.path("to");
     println!("one file of {mib} MiB without repetition, which the other node has");
     println!(
         "{:<34}{:>8}{:>10}{:>8}{:>9}",
@@ -49,7 +50,8 @@ fn a_large_file_for_one_reader() {
     );
     let measure = |what: &str, work: &dyn Fn()| {
         let cpu = || a.cpu() + b.cpu();
-        let (begin, before) = (Instant::now(), cpu());
+        let begin = Instant::now();
+        let before = cpu();
         work();
         let took = begin.elapsed().as_secs_f64();
         let memory = a.memory_mib().1.max(b.memory_mib().1);

@@ -7,47 +7,45 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use cellfs::base::cid::Cid;
-use cellfs::base::config::NodeOptions;
-use cellfs::base::path::VolumePath;
-use cellfs::control::byte_stream::ByteStream;
-use cellfs::control::failure::{CommandError, CommandResult};
-use cellfs::control::lock::StateLock;
-use cellfs::control::readiness::{ReadinessReporter, ReadyInfo};
-use cellfs::control::server::ControlServer;
-use cellfs::control::table::CommandTable;
-use cellfs::services::copies::commands::{
+use cellfs_base::cid::Cid;
+use cellfs_base::config::NodeOptions;
+use cellfs_base::path::VolumePath;
+use cellfs_control::byte_stream::ByteStream;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_control::lock::StateLock;
+use cellfs_control::readiness::{ReadinessReporter, ReadyInfo};
+use cellfs_control::server::ControlServer;
+use cellfs_control::table::CommandTable;
+use cellfs_services::copies::commands::{
     LayoutCommand, PinCommand, ScrubCommand, TagsCommand, WhereCommand,
 };
-use cellfs::services::copies::reports::{
+use cellfs_services::copies::reports::{
     DeferredDrop, FileHolder, FilePlacement, LayoutReport, MemberTags, PinReport, PlacementReport,
     VolumeScrubReport,
 };
-use cellfs::services::handover::commands::{ForgetCommand, LeaveCommand};
-use cellfs::services::health::commands::{StatusCommand, TrafficCommand};
-use cellfs::services::health::reports::{HeadStatus, NodeStatus, TrafficReport, VolumeStatus};
-use cellfs::services::history::commands::{
+use cellfs_services::handover::commands::{ForgetCommand, LeaveCommand};
+use cellfs_services::health::commands::{StatusCommand, TrafficCommand};
+use cellfs_services::health::reports::{HeadStatus, NodeStatus, TrafficReport, VolumeStatus};
+use cellfs_services::history::commands::{
     CheckoutCommand, ConflictsCommand, DiffCommand, LogCommand, MergesCommand, ResolveCommand,
     RestoreCommand,
 };
-use cellfs::services::history::reports::{
+use cellfs_services::history::reports::{
     ChangeReport, ConflictPage, LogEntry, MergesResponse, ReportedMerge, ReportedMergeSide,
 };
-use cellfs::services::lifecycle::{AttachCommand, DetachCommand, RestartCommand, ShutdownCommand};
-use cellfs::services::members::commands::{
+use cellfs_services::lifecycle::{AttachCommand, DetachCommand, RestartCommand, ShutdownCommand};
+use cellfs_services::members::commands::{
     AdmitCommand, InviteCommand, MemberEntry, MembersCommand, ReadOnlyInviteCommand,
     ReadOnlyTicket, ReconnectCommand,
 };
-use cellfs::services::objects::commands::{
+use cellfs_services::objects::commands::{
     AddCommand, AddResponse, GetCommand, ObjectStat, StatObjectCommand,
 };
-use cellfs::services::retention::commands::GcCommand;
-use cellfs::services::retention::reports::{RepoSizeReport, VolumeGcReport};
-use cellfs::services::tokens::commands::{ListTokensCommand, TokenResponse, UrlCommand};
-use cellfs::services::volumes::commands::{
-    DefaultBranchCommand, IgnoreCommand, ListVolumesCommand,
-};
-use cellfs::services::volumes::reports::{
+use cellfs_services::retention::commands::GcCommand;
+use cellfs_services::retention::reports::{RepoSizeReport, VolumeGcReport};
+use cellfs_services::tokens::commands::{ListTokensCommand, TokenResponse, UrlCommand};
+use cellfs_services::volumes::commands::{DefaultBranchCommand, IgnoreCommand, ListVolumesCommand};
+use cellfs_services::volumes::reports::{
     ConflictReport, IgnoreReport, MountStatus, VersionReport, VolumeSummary,
 };
 use sha2::Digest;
@@ -76,14 +74,10 @@ fn program() {
     let Ok(args) = std::env::var(ENV_ARGS) else {
         return;
     };
-    let code = cellfs::interfaces::cli::main_with(
-        args.split(ARG_SEPARATOR).map(Into::into),
-        &node,
-        &|args| {
-            let words: Vec<&str> = args.iter().filter_map(|a| a.to_str()).collect();
-            Ok(cellfs(&words))
-        },
-    );
+    let code = cellfs::cli::main_with(args.split(ARG_SEPARATOR).map(Into::into), &node, &|args| {
+        let words: Vec<&str> = args.iter().filter_map(|a| a.to_str()).collect();
+        Ok(cellfs(&words))
+    });
     std::process::exit(code.number().into());
 }
 

@@ -3,38 +3,36 @@
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixListener;
 
-use cellfs::control::Command;
-use cellfs::control::client::ControlClient;
-use cellfs::services::copies::commands::{
+use cellfs_control::Command;
+use cellfs_control::client::ControlClient;
+use cellfs_services::copies::commands::{
     ContentSlotCommand, LayoutCommand, PathSlotCommand, PinCommand, ScrubCommand, TagsCommand,
     WhereCommand,
 };
-use cellfs::services::events::commands::EventQuery;
-use cellfs::services::handover::commands::{
+use cellfs_services::events::commands::EventQuery;
+use cellfs_services::handover::commands::{
     AwaitDrainCommand, ForgetCommand, HandoverCommand, LeaveCommand, LossesCommand,
 };
-use cellfs::services::health::commands::{HealthCommand, StatusCommand, TrafficCommand};
-use cellfs::services::history::commands::{
+use cellfs_services::health::commands::{HealthCommand, StatusCommand, TrafficCommand};
+use cellfs_services::history::commands::{
     CheckoutCommand, ConflictsCommand, DiffCommand, LogCommand, MergesCommand, ResolveCommand,
     RestoreCommand,
 };
-use cellfs::services::levels::commands::{ChangeObjectCommand, LocateCommand};
-use cellfs::services::lifecycle::{DetachCommand, RestartCommand, ShutdownCommand};
-use cellfs::services::members::commands::{
+use cellfs_services::levels::commands::{ChangeObjectCommand, LocateCommand};
+use cellfs_services::lifecycle::{DetachCommand, RestartCommand, ShutdownCommand};
+use cellfs_services::members::commands::{
     AdmitCommand, InviteCommand, MembersCommand, ReadOnlyInviteCommand, ReconnectCommand,
 };
-use cellfs::services::messages::commands::{
+use cellfs_services::messages::commands::{
     EntryOwnersCommand, ReadEntriesCommand, ReceiveCommand, SendCommand, WriteEntryCommand,
 };
-use cellfs::services::mirrors::commands::{AddMirrorCommand, RemoveMirrorCommand};
-use cellfs::services::objects::commands::{
-    ChunkReadCommand, ListObjectsCommand, StatObjectCommand,
-};
-use cellfs::services::retention::commands::{GcCommand, PurgeCommand, RetentionCommand};
-use cellfs::services::tokens::commands::{
+use cellfs_services::mirrors::commands::{AddMirrorCommand, RemoveMirrorCommand};
+use cellfs_services::objects::commands::{ChunkReadCommand, ListObjectsCommand, StatObjectCommand};
+use cellfs_services::retention::commands::{GcCommand, PurgeCommand, RetentionCommand};
+use cellfs_services::tokens::commands::{
     ListTokensCommand, NewTokenCommand, RevokeTokenCommand, UrlCommand,
 };
-use cellfs::services::volumes::commands::{
+use cellfs_services::volumes::commands::{
     CreateVolumeCommand, DefaultBranchCommand, IgnoreCommand, ListVolumesCommand,
 };
 use serde_json::{Map, Value};
@@ -47,9 +45,10 @@ const REFUSAL: &str = r#"{"v":1,"error":{"what":"not a request that this node kn
 fn assert_line<C: Command<Stream = ()>>(line: &str) {
     let mut fields: Map<String, Value> = serde_json::from_str(line).expect("JSON");
     fields.retain(|key, _| !matches!(key.as_str(), "v" | "op" | "action"));
-    let fields = match fields.is_empty() {
-        true => Value::Null,
-        false => fields.into(),
+    let fields = if fields.is_empty() {
+        Value::Null
+    } else {
+        fields.into()
     };
     let command: C = serde_json::from_value(fields).expect(line);
 

@@ -30,7 +30,8 @@ fn received_bytes(net: &TestNetwork, i: usize) -> [u64; 2] {
 /// the second node.
 fn transfer_file(net: &TestNetwork, nodes: &[RunningNode], name: &str) -> (Duration, [u64; 2]) {
     let bytes = fresh_noise(LEN);
-    let (before, began) = (received_bytes(net, 2), Instant::now());
+    let before = received_bytes(net, 2);
+    let began = Instant::now();
     nodes[0].write(name, &bytes);
     copies::wait_for_file(&nodes[1], name, LEN);
     let is_idle = || {
@@ -39,7 +40,8 @@ fn transfer_file(net: &TestNetwork, nodes: &[RunningNode], name: &str) -> (Durat
     };
     wait_until(copies::LONG, is_idle, || format!("all of {name}"));
     assert!(fs::read(nodes[1].at(name)).expect("read") == bytes);
-    let (took, after) = (began.elapsed(), received_bytes(net, 2));
+    let took = began.elapsed();
+    let after = received_bytes(net, 2);
     (took, [after[0] - before[0], after[1] - before[1]])
 }
 

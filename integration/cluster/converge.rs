@@ -111,8 +111,8 @@ fn five_nodes_converge_after_a_partition() {
         }
         written.insert(format!("{}\n", nodes[at].name()));
     }
-    let (left, right): (Vec<&RunningNode>, Vec<&RunningNode>) =
-        (nodes[..2].iter().collect(), nodes[2..].iter().collect());
+    let left: Vec<&RunningNode> = nodes[..2].iter().collect();
+    let right: Vec<&RunningNode> = nodes[2..].iter().collect();
     wait_converged(&left, "cell", SOON);
     wait_converged(&right, "cell", SOON);
     assert_ne!(left[0].cell().view, right[0].cell().view, "the cut cuts");

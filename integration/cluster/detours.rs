@@ -21,7 +21,8 @@ fn a_node_without_udp_joins_and_replicates_over_tcp() {
         net.name(2)
     ));
     let mut nodes = cell(&net, &lab);
-    let (second, first) = (nodes.remove(1), nodes.remove(0));
+    let second = nodes.remove(1);
+    let first = nodes.remove(0);
     let large = fresh_noise(6 << 20);
     first.write("large", &large);
     second.write("back", "over TCP");

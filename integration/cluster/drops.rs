@@ -34,7 +34,9 @@ fn concurrent_drops_during_a_partition_leave_one_copy() {
         let how = (round + 1) % 4;
         let dropped: Vec<bool> = std::thread::scope(|s| {
             let drops = [0, 1].map(|n| {
-                let (node, name, pause) = (&nodes[n], name.as_str(), pauses[n]);
+                let node = &nodes[n];
+                let name = name.as_str();
+                let pause = pauses[n];
                 s.spawn(move || {
                     std::thread::sleep(pause);
                     run_pin_command(node, "drop", name).is_ok()

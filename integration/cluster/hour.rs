@@ -75,7 +75,8 @@ fn inject_faults(
 ) -> Vec<String> {
     let mut faults = Vec::new();
     while Instant::now() < until {
-        let (a, b) = (1 + rng.below(NODES), 1 + rng.below(NODES));
+        let a = 1 + rng.below(NODES);
+        let b = 1 + rng.below(NODES);
         let mask = rng.below(1 << NODES);
         let side = |i: usize| mask >> (i - 1) & 1;
         faults.push(match rng.below(10) {
@@ -164,7 +165,8 @@ fn an_hour_of_edits_partitions_and_kills_loses_nothing() {
         let faults = std::thread::scope(|s| {
             let _stop_writers = StopOnDrop(&stop);
             for (i, p) in users.iter_mut().enumerate() {
-                let (stop, gate) = (&stop, &cell.gates[i]);
+                let stop = &stop;
+                let gate = &cell.gates[i];
                 s.spawn(move || {
                     while !stop.load(Ordering::Relaxed) {
                         p.pause();

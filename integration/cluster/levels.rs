@@ -28,10 +28,8 @@ fn run_matrix(running: &[CurlClient], round: &str) {
     for (level, required) in [("lazy", 1), ("2", 2), ("quorum", 2), ("all", 3)] {
         let is_reachable = required <= running.len();
         let timeout = if is_reachable { "60s" } else { "200ms" };
-        let (dir, demand) = (
-            format!("{round}-{level}"),
-            format!("consistency={level}&timeout={timeout}"),
-        );
+        let dir = format!("{round}-{level}");
+        let demand = format!("consistency={level}&timeout={timeout}");
         for (request, path, status) in STEPS {
             let request = request.replace("{}", &dir) + &demand;
             let reply = running[0].send(&request, &[], Some(b"value"));
@@ -80,7 +78,8 @@ fn run_matrix(running: &[CurlClient], round: &str) {
 }
 
 fn check_levels(fault: NodeFault) {
-    let (net, lab) = (TestNetwork::bridge(3), TestCluster::new());
+    let net = TestNetwork::bridge(3);
+    let lab = TestCluster::new();
     let mut nodes = cell_with(&net, &lab, &["--plain-http"]);
     let client = |i: usize| CurlClient::writer(&nodes[i]).under(net.nsenter_prefix(i + 1));
     let clients = [0, 1, 2].map(client);

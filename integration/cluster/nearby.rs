@@ -29,7 +29,8 @@ fn is_over_udp(path: &str) -> bool {
 #[needs::namespaces]
 #[test]
 fn members_meet_again_after_all_addresses_change_and_tell_strangers_nothing() {
-    let (lab, net) = (TestCluster::new(), TestNetwork::bridge(4));
+    let lab = TestCluster::new();
+    let net = TestNetwork::bridge(4);
     let [nsenter, namespace] = net.nsenter_prefix(4);
     let mut listener = Command::new(nsenter);
     listener
@@ -65,7 +66,8 @@ fn members_meet_again_after_all_addresses_change_and_tell_strangers_nothing() {
     wait_for_path(&a, "n2", is_over_udp);
     assert_eq!(path_to(&quiet, "n1"), "");
 
-    let (heard, status) = (stranger.output(), a.status());
+    let heard = stranger.output();
+    let status = a.status();
     assert!(
         heard.contains(&format!("('{}'", net.ip(1))) && heard.contains("_cellfs"),
         "{heard}"
@@ -93,7 +95,8 @@ fn fail_to_start(node: TestNodeBuilder) -> String {
 #[needs::namespaces]
 #[test]
 fn a_new_node_discovers_only_cells_that_accept_it() {
-    let (lab, net) = (TestCluster::new(), TestNetwork::bridge(4));
+    let lab = TestCluster::new();
+    let net = TestNetwork::bridge(4);
     let new = || node_in(&net, &lab, 4).args(["--discover"]);
     let _private = node_in(&net, &lab, 1).start();
     let log = fail_to_start(new().args(["--join-timeout", "1s"]));
@@ -127,10 +130,8 @@ fn a_new_node_discovers_only_cells_that_accept_it() {
 
 #[test]
 fn the_doctor_names_a_taken_port_and_an_unusable_state_directory() {
-    let (lab, taken) = (
-        TestCluster::new(),
-        UdpSocket::bind("127.0.0.1:0").expect("a port"),
-    );
+    let lab = TestCluster::new();
+    let taken = UdpSocket::bind("127.0.0.1:0").expect("a port");
     fs::write(lab.path("file"), "").expect("written");
     let listen = taken.local_addr().expect("an address").to_string();
     let find = |state: &str, check: &str| {

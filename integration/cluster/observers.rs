@@ -19,7 +19,8 @@ use crate::harness::{SOON, TestCluster, wait_converged, wait_until};
 #[needs::namespaces]
 #[test]
 fn a_partition_shows_in_events_health_and_metrics() {
-    let (net, lab) = (TestNetwork::bridge(3), TestCluster::new());
+    let net = TestNetwork::bridge(3);
+    let lab = TestCluster::new();
     let nodes = cell_with(&net, &lab, &["--plain-http"]);
     let [n1, n2, n3] = &nodes[..] else { panic!() };
     let token = url_token_header(n1, &[]);
@@ -126,7 +127,8 @@ fn a_partition_shows_in_events_health_and_metrics() {
 #[test]
 fn another_node_takes_over_a_mirror_when_its_worker_is_cut_off() {
     // The fourth namespace has the server.
-    let (net, lab) = (TestNetwork::bridge(4), TestCluster::new());
+    let net = TestNetwork::bridge(4);
+    let lab = TestCluster::new();
     let server = server_repository(&lab, "main");
     let [nsenter, namespace] = net.nsenter_prefix(4);
     let _daemon = serve_git(&lab, Command::new(nsenter).arg(namespace), &net.ip(4), 9418);
@@ -147,9 +149,10 @@ fn another_node_takes_over_a_mirror_when_its_worker_is_cut_off() {
     let worker = wait_for_mirror(&nodes[1], "ok", "").node;
     let cut = nodes
         .iter()
-        .position(|it| Some(it.name()) == worker.as_deref());
+        .position(|node| Some(node.name()) == worker.as_deref());
     let cut = cut.expect("a member");
-    let (isolated, other) = (&nodes[cut], &nodes[(cut + 1) % 3]);
+    let isolated = &nodes[cut];
+    let other = &nodes[(cut + 1) % 3];
 
     // A node that is not the worker receives the webhook.
     git(&lab.path(""), &["clone", "-q", "server/a.git", "clone"]);

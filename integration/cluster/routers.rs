@@ -35,7 +35,8 @@ fn build_homes(kinds: [RouterKind; 2]) -> TestNetwork {
         "ip -n {server} addr add 192.0.2.1/32 dev lo; ip netns exec {server} sysctl -qw net.ipv4.ip_forward=1"
     ));
     for (n, kind) in (2..).zip(kinds) {
-        let (laptop, router) = (net.name(n), net.name(n + 2));
+        let laptop = net.name(n);
+        let router = net.name(n + 2);
         let (ports, filter) = match kind {
             RouterKind::Plain => ("", ""),
             RouterKind::Strict => ("fully-random", ""),
@@ -80,10 +81,10 @@ pub(super) fn path_to(node: &RunningNode, name: &str) -> String {
     let name_of = |id: &String| {
         peers
             .iter()
-            .find(|it| it.node == *id)
+            .find(|peer| peer.node == *id)
             .map(|it| it.name.clone())
     };
-    let peer = peers.iter().find(|it| it.name == name);
+    let peer = peers.iter().find(|peer| peer.name == name);
     let words = peer.map(|it| {
         it.path
             .iter()
@@ -155,7 +156,8 @@ fn ask_doctor(net: &TestNetwork, n: usize, node: &RunningNode) -> (Option<i32>, 
 #[needs::namespaces]
 #[test]
 fn laptops_punch_holes_fall_back_and_outlast_the_server() {
-    let (lab, net) = (TestCluster::new(), build_homes([RouterKind::Plain; 2]));
+    let lab = TestCluster::new();
+    let net = build_homes([RouterKind::Plain; 2]);
     let [server, a, b] = start_homes(&net, &lab, &[]);
     wait_for_path(&a, "n3", |path| path == "direct");
     use_every_direction(&a, &b);
@@ -187,7 +189,8 @@ fn laptops_punch_holes_fall_back_and_outlast_the_server() {
 #[needs::namespaces]
 #[test]
 fn laptops_give_up_a_direct_path_that_starts_to_lose_large_packets() {
-    let (lab, net) = (TestCluster::new(), build_homes([RouterKind::Plain; 2]));
+    let lab = TestCluster::new();
+    let net = build_homes([RouterKind::Plain; 2]);
     let [_server, a, b] = start_homes(&net, &lab, &[]);
     wait_for_path(&a, "n3", |path| path == "direct");
     sh(&format!(
@@ -203,7 +206,8 @@ fn laptops_give_up_a_direct_path_that_starts_to_lose_large_packets() {
 #[needs::namespaces]
 #[test]
 fn advice_names_the_members_own_port_and_the_members_that_are_cut_off() {
-    let (lab, net) = (TestCluster::new(), build_homes([RouterKind::Strict; 2]));
+    let lab = TestCluster::new();
+    let net = build_homes([RouterKind::Strict; 2]);
     let [server, a, b] = start_homes(&net, &lab, &[]);
     wait_for_path(&a, "n3", |path| path == "forwarded n1");
     let forget = |node: &RunningNode, name| {
@@ -223,7 +227,8 @@ fn advice_names_the_members_own_port_and_the_members_that_are_cut_off() {
 }
 
 fn check_forwarding_behind(kinds: [RouterKind; 2]) {
-    let (lab, net) = (TestCluster::new(), build_homes(kinds));
+    let lab = TestCluster::new();
+    let net = build_homes(kinds);
     let [_server, a, b] = start_homes(&net, &lab, &[]);
     wait_for_path(&a, "n3", |path| path == "forwarded n1");
     use_every_direction(&a, &b);
@@ -267,10 +272,12 @@ fn a_server_forwards_to_a_laptop_without_udp() {
 #[needs::namespaces]
 #[test]
 fn a_large_file_obeys_the_rate_of_a_forwarder_and_survives_its_death() {
-    let (lab, net) = (TestCluster::new(), build_homes([RouterKind::Strict; 2]));
+    let lab = TestCluster::new();
+    let net = build_homes([RouterKind::Strict; 2]);
     let [server, a, b] = start_homes(&net, &lab, &["--forward-rate", "1M"]);
     wait_for_path(&a, "n3", |path| path == "forwarded n1");
-    let (large, began) = (fresh_noise(10 << 20), Instant::now());
+    let large = fresh_noise(10 << 20);
+    let began = Instant::now();
     a.write("large", &large);
     let received = || {
         let counter = "/sys/class/net/eth0/statistics/rx_bytes";
@@ -296,7 +303,8 @@ fn start_on_router(
     words: &[&str],
     settings: &str,
 ) -> BackgroundProcess {
-    let ([nsenter, namespace], file) = (net.nsenter_prefix(4), lab.path("router.conf"));
+    let [nsenter, namespace] = net.nsenter_prefix(4);
+    let file = lab.path("router.conf");
     fs::write(&file, settings).expect("written");
     let mut command = Command::new(nsenter);
     BackgroundProcess::spawn(
@@ -320,7 +328,8 @@ fn wait_for_router_port(net: &TestNetwork, port: u16) {
 }
 
 fn check_port_mapping(switches: &str) {
-    let (lab, net) = (TestCluster::new(), build_homes([RouterKind::Strict; 2]));
+    let lab = TestCluster::new();
+    let net = build_homes([RouterKind::Strict; 2]);
     let nft = |words: &str| sh(&format!("ip netns exec {} nft '{words}'", net.name(4)));
     nft("table inet filter { chain miniupnpd {}; chain prerouting_miniupnpd {}; chain postrouting_miniupnpd {};
          chain in { type nat hook prerouting priority -100; jump prerouting_miniupnpd; }; }");
@@ -378,10 +387,8 @@ fn a_router_maps_the_port_by_upnp() {
 #[needs::namespaces]
 #[test]
 fn a_laptop_joins_and_works_through_an_http_proxy() {
-    let (lab, net) = (
-        TestCluster::new(),
-        build_homes([RouterKind::Closed, RouterKind::Plain]),
-    );
+    let lab = TestCluster::new();
+    let net = build_homes([RouterKind::Closed, RouterKind::Plain]);
     let settings = "Port 3128\nListen 192.168.1.1\nBasicAuth ann secret\nConnectPort 3838\n";
     let _proxy = start_on_router(&net, &lab, &["tinyproxy", "-d", "-c"], settings);
     wait_for_router_port(&net, 3128);
@@ -455,9 +462,11 @@ fn start_chain(
 #[needs::namespaces]
 #[test]
 fn three_members_forward_in_a_row_but_not_for_a_forgotten_one() {
-    let (lab, net) = (TestCluster::new(), TestNetwork::bridge(5));
+    let lab = TestCluster::new();
+    let net = TestNetwork::bridge(5);
     let nodes = start_chain(&net, &lab, 5, &[]);
-    let (first, last) = (&nodes[0], &nodes[4]);
+    let first = &nodes[0];
+    let last = &nodes[4];
     wait_for_path(first, "n5", |path| path == "forwarded n2 n3 n4");
     use_every_direction(first, last);
 
@@ -471,7 +480,8 @@ fn three_members_forward_in_a_row_but_not_for_a_forgotten_one() {
 #[needs::namespaces]
 #[test]
 fn a_member_can_decline_to_forward() {
-    let (lab, net) = (TestCluster::new(), TestNetwork::bridge(3));
+    let lab = TestCluster::new();
+    let net = TestNetwork::bridge(3);
     let mut nodes = start_chain(&net, &lab, 3, &[]);
     wait_for_path(&nodes[0], "n3", |path| path == "forwarded n2");
     let _middle = nodes.remove(1).stop().args(["--forward=false"]).start();
@@ -486,8 +496,10 @@ fn a_member_can_decline_to_forward() {
 #[needs::namespaces]
 #[test]
 fn nodes_with_only_ipv6_join_by_host_over_tcp_and_contact_nobody_else() {
-    let (lab, net) = (TestCluster::new(), TestNetwork::bare(2, false));
-    let (one, two) = (net.name(1), net.name(2));
+    let lab = TestCluster::new();
+    let net = TestNetwork::bare(2, false);
+    let one = net.name(1);
+    let two = net.name(2);
     sh(&format!(
         "ip -n {one} link add eth0 type veth peer name eth0 netns {two}"
     ));

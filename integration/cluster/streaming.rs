@@ -84,7 +84,8 @@ fn remote_video_can_be_streamed() {
     let mut steps = Vec::new();
     let mut step = vec![0; STEP_BYTES];
     // A stall delays the rest of the playback schedule.
-    let (begin, mut late) = (Instant::now(), Duration::ZERO);
+    let begin = Instant::now();
+    let mut late = Duration::ZERO;
     for at in (0..watched).step_by(STEP_BYTES) {
         let due = Duration::from_secs_f64(at as f64 / BYTES_PER_SECOND as f64) + late;
         std::thread::sleep(due.saturating_sub(begin.elapsed()));

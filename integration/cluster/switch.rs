@@ -58,7 +58,8 @@ impl TapSwitch {
         let macs: Arc<Mutex<HashMap<[u8; 6], usize>>> = Arc::default();
         let ports = taps.len();
         for (port, tap) in taps.iter().cloned().enumerate() {
-            let (shared, macs) = (shared.clone(), macs.clone());
+            let shared = shared.clone();
+            let macs = macs.clone();
             std::thread::spawn(move || {
                 let mut rng = SeededRng::new(port as u64);
                 let mut number = port as u64;

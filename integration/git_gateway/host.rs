@@ -8,16 +8,17 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use cellfs::base::access::{AccessGrant, AccessRights};
-use cellfs::base::id::{Oid, VolumeName};
-use cellfs::interfaces::git::{
+use cellfs_base::access::{AccessGrant, AccessRights};
+use cellfs_base::id::{Oid, VolumeName};
+use cellfs_interfaces::git::MissingVolume;
+use cellfs_interfaces::git::{
     FetchReport, FetchVerdict, GitGateway, GitHost, GitRefusal, GitResult, PushAdmission,
     PushAdvertisement, RequestedRefUpdate, UploadPackRequest,
 };
-use cellfs::interfaces::http;
-use cellfs::interfaces::http::{HttpSite, NodeEndpoints};
-use cellfs::interfaces::lfs::LfsGateway;
-use cellfs::services::volumes::git_setup;
+use cellfs_interfaces::http;
+use cellfs_interfaces::http::{HttpSite, NodeEndpoints};
+use cellfs_interfaces::lfs::LfsGateway;
+use cellfs_services::volumes::git_setup;
 use tokio::runtime::Runtime;
 use tokio_util::sync::CancellationToken;
 
@@ -89,7 +90,12 @@ impl GitHost for FakeGatewayHost {
         Some(AccessGrant::unscoped("node", rights))
     }
 
-    async fn repo(&self, volume: &VolumeName, create: bool) -> Result<PathBuf, GitRefusal> {
+    async fn repo(
+        &self,
+        volume: &VolumeName,
+        missing: MissingVolume,
+    ) -> Result<PathBuf, GitRefusal> {
+        let create = missing == MissingVolume::Create;
         let path = self.path(volume);
         if create {
             let cellfs = &crate::harness::program();
@@ -228,7 +234,7 @@ impl TestServer {
                 bulk_connections: None,
                 tls: None,
                 plain_http: false,
-                proxy: cellfs::base::config::ProxyOptions::default(),
+                proxy: cellfs_base::config::ProxyOptions::default(),
             };
             change(&mut site);
             let listener = http::bind(addr.parse().expect("an address"))

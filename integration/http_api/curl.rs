@@ -96,7 +96,10 @@ impl CurlClient {
             .expect("curl reads");
         drop(input);
         let output = child.wait_with_output().expect("curl ends");
-        (output.status.success()).then(|| CurlReply::parse(&output.stdout))
+        output
+            .status
+            .success()
+            .then(|| CurlReply::parse(&output.stdout))
     }
 
     pub(crate) fn call(&self, request: &str) -> CurlReply {

@@ -134,7 +134,8 @@ fn memory_does_not_grow_with_the_body() {
         run(shell.env("TOKEN", &client.token).env("URL", url));
         a.memory_mib().1
     };
-    let (small, large) = (transfer(16), transfer(160));
+    let small = transfer(16);
+    let large = transfer(160);
     assert!(large < small + 48, "{small} MiB, then {large} MiB");
 }
 

@@ -79,11 +79,9 @@ fn ranges_and_conditions_hold_for_small_and_large_files() {
         ("b.PNG", 300_000, "image/png"),
         ("c", 5 << 20, "application/octet-stream"),
     ] {
-        let (bytes, put, get) = (
-            fresh_noise(len),
-            &format!("PUT {name}"),
-            &format!("GET {name}"),
-        );
+        let bytes = fresh_noise(len);
+        let put = &format!("PUT {name}");
+        let get = &format!("GET {name}");
         let write =
             |header: &str| client.send(put, &[header, "Transfer-Encoding: chunked"], Some(&bytes));
         write("If-Match: *").expect(412);
@@ -212,7 +210,8 @@ fn names_pass_unchanged_and_bad_requests_change_nothing() {
         );
     }
     let keys = serde_json::json!(["%2F", "a b+c", "q?#", "x\r\nMarker: 1", "é", [255]]);
-    let (long, deep) = ("n".repeat(256), "d/".repeat(2048));
+    let long = "n".repeat(256);
+    let deep = "d/".repeat(2048);
     for (target, status) in [
         ("a/../b", 400),
         ("%2E%2E/b", 400),

@@ -37,10 +37,8 @@ fn increment_until_over(client: &CurlClient, ledger: &CounterLedger) {
         let seen = seen.expect(200);
         let value: u64 = seen.text().parse().expect("a number");
         assert!(value >= least, "read {value} after {least} increments");
-        let (condition, next) = (
-            format!("If-Match: {}", seen.header("etag")),
-            (value + 1).to_string(),
-        );
+        let condition = format!("If-Match: {}", seen.header("etag"));
+        let next = (value + 1).to_string();
         let reply = client.try_send(
             &format!("PUT {TARGET}"),
             &[&condition],
@@ -57,7 +55,8 @@ fn increment_until_over(client: &CurlClient, ledger: &CounterLedger) {
 #[needs::fuse]
 #[test]
 fn no_increment_is_lost_while_nodes_restart_and_join() {
-    let (lab, ledger) = (TestCluster::new(), &CounterLedger::default());
+    let lab = TestCluster::new();
+    let ledger = &CounterLedger::default();
     let mut nodes = lab.cell(3);
     let clients: Vec<_> = nodes.iter().map(CurlClient::writer).collect();
     clients[0]
@@ -68,7 +67,8 @@ fn no_increment_is_lost_while_nodes_restart_and_join() {
         let has_advanced = || ledger.acknowledged.load(SeqCst) >= goal;
         wait_until(SOON, has_advanced, || "the counter stands".to_owned());
     };
-    let (began, seconds) = (Instant::now(), rounds("CELLFS_TEST_LEADER_S", 0) as u64);
+    let began = Instant::now();
+    let seconds = rounds("CELLFS_TEST_LEADER_S", 0) as u64;
     std::thread::scope(|scope| {
         let _end = EndOfRun(ledger);
         for client in clients.iter().chain(&clients) {

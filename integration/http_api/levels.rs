@@ -45,7 +45,7 @@ fn conditional_writes_through_all_nodes_meet_at_the_leader() {
         let threads: Vec<_> = clients.iter().map(run).collect();
         threads
             .into_iter()
-            .flat_map(|it| it.join().expect("no panic"))
+            .flat_map(|thread| thread.join().expect("no panic"))
             .collect()
     });
     assert_eq!(
@@ -62,9 +62,10 @@ fn conditional_writes_through_all_nodes_meet_at_the_leader() {
 
     let owner = nodes
         .iter()
-        .position(|it| judges.contains(&it.id))
+        .position(|node| judges.contains(&node.id))
         .expect("a member");
-    let (other, big) = (&clients[(owner + 1) % 3], fresh_noise(5 << 20));
+    let other = &clients[(owner + 1) % 3];
+    let big = fresh_noise(5 << 20);
     other.put(TARGET, &big).expect(200);
     assert!(other.get(TARGET).expect(200).body == big);
     assert_eq!(

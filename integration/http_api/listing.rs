@@ -9,7 +9,8 @@ use crate::harness::{TestCluster, wait_converged};
 
 /// Follows `next_url`, and calls `between` after each page.
 fn all_keys(client: &CurlClient, first: &str, between: impl Fn()) -> Vec<String> {
-    let (mut keys, mut next) = (Vec::new(), Some(first.to_owned()));
+    let mut keys = Vec::new();
+    let mut next = Some(first.to_owned());
     while let Some(target) = next {
         let page = client.get(&target).expect(200).json();
         keys.extend(serde_json::from_value::<Vec<String>>(page["keys"].clone()).expect("keys"));
@@ -37,7 +38,7 @@ fn pages_are_sorted_complete_and_stable_under_writes() {
     }
     files.sort();
     let select = |test: &dyn Fn(&str) -> bool| -> Vec<String> {
-        files.iter().filter(|it| test(it)).cloned().collect()
+        files.iter().filter(|file| test(file)).cloned().collect()
     };
     let list = |query: &str| all_keys(&client, &format!("?keys-only&{query}"), || {});
     assert_eq!(list("recursive&limit=10000"), files);
@@ -107,7 +108,8 @@ fn a_merged_view_lists_its_conflict_copies_and_keeps_its_version() {
 fn a_read_token_gets_nothing_that_clones_leave_out() {
     let lab = TestCluster::new();
     let a = lab.first("a");
-    let (writer, reader) = (CurlClient::writer(&a), CurlClient::reader(&a));
+    let writer = CurlClient::writer(&a);
+    let reader = CurlClient::reader(&a);
     let early = writer.put("p/.env", "early").expect(201);
     writer.put("p/.gitignore", ".env\nbuild/\n").expect(201);
     writer.put("p/.env", "secret").expect(200);

@@ -13,7 +13,8 @@ const HELLO: &str = "bafkreifjjcie6lypi6ny7amxnfftagclbuxndqonfipmb64f2km2devei4
 fn objects_spread_at_their_level_and_stay_deleted() {
     let lab = TestCluster::new();
     let [a, b, c]: [_; 3] = lab.cell(3).try_into().expect("three");
-    let (on_a, on_b) = (CurlClient::writer(&a), CurlClient::writer(&b));
+    let on_a = CurlClient::writer(&a);
+    let on_b = CurlClient::writer(&b);
     let hello = &format!("/v1/objects/{HELLO}");
     on_a.put(hello, "other content").expect(422);
     on_a.get(hello).expect(404);

@@ -24,11 +24,14 @@ fn sharded_keys_and_objects_count_their_owners_at_every_level() {
     let client = CurlClient::writer(&nodes[0]);
     nodes[0].cli(&["replicas", "2"]);
     let rules = "one* large=0 copies=1\ntwo* large=0\n";
-    (client.put(".gitattributes?consistency=all&timeout=60s", rules)).expect(201);
+    client
+        .put(".gitattributes?consistency=all&timeout=60s", rules)
+        .expect(201);
     for level in ["all", "quorum", "1", "leader", "lazy"] {
         // The owners depend on the key, so a few keys cover writers that own and that do not.
         for n in 0..4 {
-            let (one, two) = (format!("one-{level}-{n}"), format!("two-{level}-{n}"));
+            let one = format!("one-{level}-{n}");
+            let two = format!("two-{level}-{n}");
             for (key, copies) in [(one.as_str(), 1), (two.as_str(), 2), ("/v1/objects", 2)] {
                 let target = format!("{key}?consistency={level}&timeout=60s");
                 let reply = client.put(&target, fresh_noise(99)).expect(201);
@@ -63,7 +66,9 @@ fn a_key_that_many_clients_replace_keeps_its_one_owner() {
     let nodes = lab.cell(3);
     let client = &CurlClient::writer(&nodes[0]);
     let rules = "hot* large=0 copies=1\n";
-    (client.put(".gitattributes?consistency=all&timeout=60s", rules)).expect(201);
+    client
+        .put(".gitattributes?consistency=all&timeout=60s", rules)
+        .expect(201);
     for key in ["hot-a", "hot-b", "hot-c"] {
         let target = &format!("{key}?consistency=leader&timeout=60s");
         client.put(target, key).expect(201);
@@ -107,7 +112,8 @@ fn a_created_volume_appears_on_its_hosts_and_nowhere_else() {
     let lab = TestCluster::new();
     let [a, b, away]: [_; 3] = lab.cell(3).try_into().expect("three");
     let away = away.stop();
-    let (on_a, on_b) = (CurlClient::writer(&a), CurlClient::writer(&b));
+    let on_a = CurlClient::writer(&a);
+    let on_b = CurlClient::writer(&b);
     a.cli(&["volume", "create", "plain"]);
     on_b.get("/v1/files/plain/").expect(200);
     on_a.call("POST /v1/files/posted?mkdir").expect(201);
@@ -117,9 +123,11 @@ fn a_created_volume_appears_on_its_hosts_and_nowhere_else() {
     on_b.get("/v1/files/media/").expect(200);
     on_a.call("POST /v1/files/media?mkdir").expect(404);
 
-    let (back, late) = (away.start(), lab.node("late").join(&a.invite(1)).start());
+    let back = away.start();
+    let late = lab.node("late").join(&a.invite(1)).start();
     let await_volume = |node: &RunningNode, volume: &str| {
-        let (client, root) = (CurlClient::writer(node), format!("/v1/files/{volume}/"));
+        let client = CurlClient::writer(node);
+        let root = format!("/v1/files/{volume}/");
         wait_until(SOON, || client.get(&root).status == 200, || node.log());
     };
     for node in [&back, &late] {
@@ -144,7 +152,8 @@ fn a_node_without_the_volume_passes_on_any_size_or_names_the_hosts() {
     let client = CurlClient::writer(&other);
     const LEADER: &str = "consistency=leader&timeout=60s";
     for len in [9, 200_000, 5 << 20] {
-        let (file, content) = (format!("/v1/files/media/{len}?{LEADER}"), fresh_noise(len));
+        let file = format!("/v1/files/media/{len}?{LEADER}");
+        let content = fresh_noise(len);
         client.put(&file, &content).expect(201);
         assert!(client.get(&file).expect(200).body == content);
         let stored = client.put(&format!("/v1/objects?volume=media&{LEADER}"), &content);

@@ -106,7 +106,8 @@ fn forms_store_their_file_and_text_has_its_charset() {
 fn proxied_requests_need_a_token_and_get_public_links() {
     let lab = TestCluster::new();
     let a = lab.node("a").serve().start();
-    let (client, mut stranger) = (CurlClient::writer(&a), CurlClient::writer(&a));
+    let client = CurlClient::writer(&a);
+    let mut stranger = CurlClient::writer(&a);
     stranger.token = "unknown".to_owned();
     for request in ["GET /v1/status", "GET /v1/health", "GET /metrics"] {
         stranger.call(request).expect(200);
@@ -152,7 +153,8 @@ fn expiring_certificate_is_yellow_until_it_is_renewed() {
             .current_dir(lab.path("")));
         ["crt", "key"].map(|ending| lab.path(&format!("{name}.{ending}")))
     };
-    let ([cert, key], [new_cert, new_key]) = (issue("old", 3), issue("new", 90));
+    let [cert, key] = issue("old", 3);
+    let [new_cert, new_key] = issue("new", 90);
     let flags = [("--tls-cert", &cert), ("--tls-key", &key)];
     let flags = flags.map(|(flag, file)| format!("{flag}={}", file.display()));
     let a = lab.node("a").serve().args(flags).start();

@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use cellfs::interfaces::lfs::{BATCH_OBJECTS_MAX, JSON_BYTES_MAX, UPLOADS_MAX};
+use cellfs_interfaces::lfs::{BATCH_OBJECTS_MAX, JSON_BYTES_MAX, UPLOADS_MAX};
 use serde_json::{Value, json};
 use testkit::fresh_noise;
 
@@ -145,7 +145,8 @@ fn batch_returns_actions_per_object() {
         .iter()
         .map(|o| o["error"]["code"].as_u64())
         .collect();
-    let (none, wrong) = (None, Some(422));
+    let none = None;
+    let wrong = Some(422);
     assert_eq!(codes, [none, Some(404), wrong, none, wrong, wrong, wrong]);
     let href = &objects[0]["actions"]["download"]["href"];
     assert_eq!(*href, json!(format!("{base}/{id}")));

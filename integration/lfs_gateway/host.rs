@@ -8,12 +8,13 @@ use std::sync::atomic::Ordering;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use cellfs::base::access::AccessGrant;
-use cellfs::base::content::ContentReader;
-use cellfs::base::id::VolumeName;
-use cellfs::interfaces::git::GitHost;
-use cellfs::interfaces::lfs::{LfsHost, LfsPresence, LfsRefusal};
-use cellfs::storage::chunk::Sha256;
+use cellfs_base::access::AccessGrant;
+use cellfs_base::content::ContentReader;
+use cellfs_base::id::VolumeName;
+use cellfs_interfaces::git::GitHost;
+use cellfs_interfaces::git::MissingVolume;
+use cellfs_interfaces::lfs::{LfsHost, LfsPresence, LfsRefusal, PresenceCheck};
+use cellfs_storage::chunk::Sha256;
 use tempfile::TempPath;
 
 use crate::git_gateway::host::{FakeGatewayHost, TestServer};
@@ -47,8 +48,12 @@ impl LfsHost for FakeGatewayHost {
         GitHost::access(self, token)
     }
 
-    async fn dir(&self, volume: &VolumeName, create: bool) -> Result<PathBuf, LfsRefusal> {
-        let repo = GitHost::repo(self, volume, create).await;
+    async fn dir(
+        &self,
+        volume: &VolumeName,
+        missing: MissingVolume,
+    ) -> Result<PathBuf, LfsRefusal> {
+        let repo = GitHost::repo(self, volume, missing).await;
         repo.map_err(|_| LfsRefusal::NotFound(volume.clone()))?;
         let dir = dir(self, volume);
         std::fs::create_dir_all(dir.join("objects")).expect("made");
@@ -59,9 +64,9 @@ impl LfsHost for FakeGatewayHost {
         &self,
         volume: &VolumeName,
         ids: Vec<Sha256>,
-        _proven: bool,
+        _check: PresenceCheck,
     ) -> Result<Vec<LfsPresence>, LfsRefusal> {
-        self.dir(volume, false).await?;
+        self.dir(volume, MissingVolume::Refuse).await?;
         let of = |id: &Sha256| {
             let meta = std::fs::metadata(path(self, volume, *id));
             meta.map_or(LfsPresence::Absent, |m| LfsPresence::Complete(m.len()))
@@ -74,7 +79,7 @@ impl LfsHost for FakeGatewayHost {
         volume: &VolumeName,
         ids: Vec<Sha256>,
     ) -> Result<Vec<LfsPresence>, LfsRefusal> {
-        self.presence(volume, ids, false).await
+        self.presence(volume, ids, PresenceCheck::Indexed).await
     }
 
     async fn open(
@@ -82,7 +87,7 @@ impl LfsHost for FakeGatewayHost {
         volume: &VolumeName,
         id: Sha256,
     ) -> Result<Box<dyn ContentReader>, LfsRefusal> {
-        self.dir(volume, false).await?;
+        self.dir(volume, MissingVolume::Refuse).await?;
         let file = File::open(path(self, volume, id)).map_err(|_| LfsRefusal::Absent(id))?;
         let len = file.metadata().expect("a file").len();
         Ok(Box::new(PlainFileSource(file, len)))

@@ -89,7 +89,8 @@ impl BenchInputs {
         let tree = home.join("tree");
         real_tree(&tree, rounds("CELLFS_BENCH_TREE", 4_500));
         let entries = run(Command::new("find").arg(&tree)).lines().count();
-        let (tar, repository) = (home.join("tree.tar"), home.join("repository.tar"));
+        let tar = home.join("tree.tar");
+        let repository = home.join("repository.tar");
         shell("tar cf tree.tar tree", &home);
         let git = "git -c user.name=n -c user.email=e@example.invalid";
         shell(

@@ -10,19 +10,21 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use cellfs::base::id::{NodeId, Oid, VolumeName};
-use cellfs::base::path::VolumePath;
-use cellfs::base::retention_policy::RetentionPolicy;
-use cellfs::fs::{CallerCredentials, RenameMode, SetAttr, SetXattrMode, VolumeFs};
-use cellfs::model::record::model::FileKind;
-use cellfs::storage::git::incoming;
-use cellfs::volume::VolumeStart;
-use cellfs::volume::chain::CommitStorage;
-use cellfs::volume::inode::{InodeNumber, ROOT_INO};
-use cellfs::volume::removal::LocalHistoryPlan;
-use cellfs::volume::removal::{HistoryRule, PurgeSelection};
-use cellfs::volume::view::HeadInfo;
-use cellfs::volume::{AuthorIdentity, CommitListener, RequestedRefUpdate, Volume};
+use cellfs_base::id::{NodeId, Oid, VolumeName};
+use cellfs_base::path::VolumePath;
+use cellfs_base::retention_policy::RetentionPolicy;
+use cellfs_model::record::model::FileKind;
+use cellfs_storage::git::incoming;
+use cellfs_volume::VolumeStart;
+use cellfs_volume::fs::{
+    CallerCredentials, RawFolderName, RenameMode, SetAttr, SetXattrMode, VolumeFs,
+};
+use cellfs_volume::history::chain::CommitStorage;
+use cellfs_volume::history::view::HeadInfo;
+use cellfs_volume::inodes::inode::{InodeNumber, ROOT_INO};
+use cellfs_volume::removal::LocalHistoryPlan;
+use cellfs_volume::removal::{HistoryRule, PurgeSelection};
+use cellfs_volume::{AuthorIdentity, CommitListener, RequestedRefUpdate, Volume};
 
 /// The phases in order. Every phase runs in a new process that exits abruptly.
 pub(crate) const PHASES: [fn(&Path); 4] = [first, second, third, fourth];
@@ -73,7 +75,7 @@ fn attribute(path: &str) -> String {
 pub(crate) fn shown(f: &VolumeFs) -> Result<BTreeMap<String, Option<Vec<u8>>>, String> {
     let mut out = BTreeMap::new();
     let mut queue = vec![(String::new(), ROOT_INO)];
-    let text = |e: cellfs::volume::error::VolumeError| e.to_string();
+    let text = |e: cellfs_volume::error::VolumeError| e.to_string();
     while let Some((path, dir)) = queue.pop() {
         for e in f.list(dir).map_err(text)? {
             let here = format!("{path}{}", e.name);
@@ -267,7 +269,10 @@ impl WorkloadRun {
     }
 
     fn rename(&self, old: &str, new: &str) {
-        let (from, to) = (self.place(old), self.place(new));
+        let [from, to] = [old, new].map(|path| {
+            let (dir, name) = self.place(path);
+            RawFolderName::new(dir, name)
+        });
         let b = self.now(old);
         self.intend(old, None);
         self.intend(new, Some(&b));
@@ -737,7 +742,7 @@ fn push_ref_deletion(r: &WorkloadRun) {
 /// Repacks the repository.
 fn third(base: &Path) {
     let r = WorkloadRun::start(base);
-    cellfs::storage::git::repack::repack(r.v.repo()).expect("rolled up");
+    cellfs_storage::git::repack::repack(r.v.repo()).expect("rolled up");
     r.v.repo().refresh();
     r.put("third", b"third", true);
     r.v.stop().expect("stopped");
@@ -765,7 +770,7 @@ fn fourth(base: &Path) {
         ref_patterns: Vec::new(),
     };
     let plan =
-        r.v.plan_cut(&rule, cellfs::base::clock::now_ms() + 2000, &[], &[]);
+        r.v.plan_cut(&rule, cellfs_base::clock::now_ms() + 2000, &[], &[]);
     assert!(r.v.commit_cut(&plan.expect("planned")).expect("cut"));
     r.put("during-cut", b"acknowledged before the prune", true);
     prune();

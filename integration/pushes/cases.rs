@@ -1,9 +1,9 @@
 //! Cases that a bare repository cannot model: nodes that are apart, odd objects, broken ref files.
 
-use cellfs::base::id::Oid;
-use cellfs::fs::RenameMode;
-use cellfs::storage::git::objects::ObjectKind;
-use cellfs::volume::inode::ROOT_INO;
+use cellfs_base::id::Oid;
+use cellfs_storage::git::objects::ObjectKind;
+use cellfs_volume::fs::{RawFolderName, RenameMode};
+use cellfs_volume::inodes::inode::ROOT_INO;
 
 use crate::local_cell::{FileTexts, LocalCell, visible_refs};
 
@@ -108,7 +108,11 @@ fn pushes_without_a_pull_merge_with_edits_and_moves_in_the_folder() {
     );
     cell.write(0, "t", Some("one\n2\n3\n4\n5\n"));
     cell.folder(0)
-        .rename((ROOT_INO, b"m"), (ROOT_INO, b"moved"), RenameMode::Replace)
+        .rename(
+            RawFolderName::new(ROOT_INO, b"m"),
+            RawFolderName::new(ROOT_INO, b"moved"),
+            RenameMode::Replace,
+        )
         .expect("renamed");
     let next = cell.push_files(
         0,

@@ -9,15 +9,15 @@ use std::collections::BTreeMap;
 use std::io::Write;
 use std::process::Stdio;
 
-use cellfs::base::id::Oid;
-use cellfs::base::stamp::Dot;
-use cellfs::model::merge::view::dot_of;
-use cellfs::model::record::commit::{RecordCommit, decode};
-use cellfs::model::record::git_commit;
-use cellfs::storage::git::objects::ObjectKind;
-use cellfs::storage::git::pack;
-use cellfs::storage::git::repo::BareRepo;
-use cellfs::volume::RequestedRefUpdate;
+use cellfs_base::id::Oid;
+use cellfs_base::stamp::Dot;
+use cellfs_model::merge::view::dot_of;
+use cellfs_model::record::commit::{RecordCommit, decode};
+use cellfs_model::record::git_commit;
+use cellfs_storage::git::objects::ObjectKind;
+use cellfs_storage::git::pack;
+use cellfs_storage::git::repo::BareRepo;
+use cellfs_volume::RequestedRefUpdate;
 
 use crate::harness::{git::command, rounds};
 use crate::local_cell::{FileTexts, LocalCell, missing_objects, visible_refs};
@@ -283,10 +283,8 @@ impl PushSequence {
             return;
         }
         if self.below(8) == 0 {
-            let (node, rival) = (
-                self.below(self.cell.nodes.len()),
-                self.edit_and_commit(self.tip()),
-            );
+            let node = self.below(self.cell.nodes.len());
+            let rival = self.edit_and_commit(self.tip());
             self.send(&self.prepare(node, &[(name, Some(rival))]), false);
         }
         if self.send(&push, false) {
@@ -374,9 +372,10 @@ impl PushSequence {
     fn expected_files(&self) -> FileTexts {
         let mut files = self.cell.commit_files(self.tip());
         for write in &self.unknown_writes {
-            match write.removes {
-                true => files.remove(&write.path),
-                false => files.insert(write.path.clone(), write.text.clone()),
+            if write.removes {
+                files.remove(&write.path)
+            } else {
+                files.insert(write.path.clone(), write.text.clone())
             };
         }
         files
@@ -385,7 +384,8 @@ impl PushSequence {
     /// Checks the files of a clone, and that the clone has exactly the bare repository's pushes.
     fn check_clone(&self, tip: Option<Oid>) {
         assert_eq!(self.cell.commit_files(tip), self.expected_files());
-        let (ours, theirs) = (self.cell.history(tip), self.cell.history(self.tip()));
+        let ours = self.cell.history(tip);
+        let theirs = self.cell.history(self.tip());
         for commit in &self.pushed {
             assert_eq!(
                 ours.contains(commit),
@@ -422,7 +422,8 @@ impl PushSequence {
     fn run(&mut self) {
         for step in 1..=STEPS {
             self.step = step;
-            let (clone, node) = (self.below(4) % 3, self.below(self.cell.nodes.len()));
+            let clone = self.below(4) % 3;
+            let node = self.below(self.cell.nodes.len());
             match self.below(12) {
                 0..3 => self.push_default(clone, false),
                 3..5 => self.push_default(clone, true),

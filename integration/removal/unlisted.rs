@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use cellfs::base::clock::now_ms;
-use cellfs::base::path::VolumePath;
-use cellfs::fs::RenameMode;
-use cellfs::model::record::removal::findings::UnlistedFate;
-use cellfs::storage::git::objects::{ObjectKind, ObjectStore, id_of};
-use cellfs::volume::inode::ROOT_INO;
-use cellfs::volume::removal::LocalHistoryPlan;
-use cellfs::volume::removal::{PurgePlan, PurgeSelection};
+use cellfs_base::clock::now_ms;
+use cellfs_base::path::VolumePath;
+use cellfs_model::record::removal::findings::UnlistedFate;
+use cellfs_storage::git::objects::{ObjectKind, ObjectStore, id_of};
+use cellfs_volume::fs::{RawFolderName, RenameMode};
+use cellfs_volume::inodes::inode::ROOT_INO;
+use cellfs_volume::removal::LocalHistoryPlan;
+use cellfs_volume::removal::{PurgePlan, PurgeSelection};
 
 use crate::harness::git;
 use crate::local_cell::{FileTexts, LocalCell, missing_objects, visible_refs};
@@ -33,7 +33,8 @@ fn cell_with_key() -> LocalCell {
 
 fn purge(cell: &LocalCell, node: usize, path: &str, before_ms: Option<u64>) -> PurgePlan {
     let path = VolumePath::new(path.as_bytes()).expect("a path");
-    let (volume, selection) = (&cell.nodes[node], PurgeSelection::Versions(path, before_ms));
+    let volume = &cell.nodes[node];
+    let selection = PurgeSelection::Versions(path, before_ms);
     let plan = volume.plan_purge(&selection).expect("planned");
     assert!(
         volume
@@ -64,11 +65,14 @@ fn reunite(cell: &LocalCell) {
     }
     prune(cell);
     assert_eq!(cell.folder_files(0), cell.folder_files(1));
-    (cell.nodes.iter()).for_each(|volume| git::fsck(volume.repo().path()));
+    cell.nodes
+        .iter()
+        .for_each(|volume| git::fsck(volume.repo().path()));
 }
 
 fn rename(cell: &LocalCell, node: usize, from: &str, to: &str) {
-    let (from, to) = ((ROOT_INO, from.as_bytes()), (ROOT_INO, to.as_bytes()));
+    let from = RawFolderName::new(ROOT_INO, from.as_bytes());
+    let to = RawFolderName::new(ROOT_INO, to.as_bytes());
     let renamed = cell.folder(node).rename(from, to, RenameMode::Replace);
     renamed.expect("renamed");
     cell.nodes[node].flush_all().expect("committed");

@@ -6,19 +6,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use cellfs::base::id::{FileId, Oid};
-use cellfs::base::name::EntryName;
-use cellfs::model::merge::intent;
-use cellfs::model::merge::intent::{EntryTarget, IntentContext};
-use cellfs::model::merge::visible::{VisibleEntry, list};
-use cellfs::model::record::RecordStore;
-use cellfs::model::record::cache::TrieCache;
-use cellfs::model::record::change::{MetadataUpdate, RecordChange};
-use cellfs::model::record::model::FileKind;
-use cellfs::storage::git::objects::{ObjectKind, ObjectStore, id_of};
-use cellfs::storage::journal::JournalPatch;
-use cellfs::volume::counters::BranchCounters;
-use cellfs::volume::view::View;
+use cellfs_base::id::{FileId, Oid};
+use cellfs_base::name::EntryName;
+use cellfs_model::merge::intent;
+use cellfs_model::merge::intent::{EntryTarget, IntentContext};
+use cellfs_model::merge::visible::{VisibleEntry, list};
+use cellfs_model::record::RecordStore;
+use cellfs_model::record::cache::TrieCache;
+use cellfs_model::record::change::{MetadataUpdate, RecordChange};
+use cellfs_model::record::model::FileKind;
+use cellfs_storage::git::objects::{ObjectKind, ObjectStore, id_of};
+use cellfs_volume::history::counters::BranchCounters;
+use cellfs_volume::history::view::View;
+use cellfs_volume::journal::JournalPatch;
 use testkit::SeededRng;
 
 /// Few names, to provoke collisions.
@@ -214,7 +214,8 @@ impl SimUser<'_> {
         let fresh = self.counters.allocate_file_id();
         let changes = intent::write_over(
             self.sight(),
-            (shown.id(), shown),
+            shown.id(),
+            shown,
             (FileKind::File, blob),
             fresh,
         );
@@ -232,7 +233,8 @@ impl SimUser<'_> {
 
     /// Returns what a mount journals when a file gets other bytes.
     fn write_patches(&self, shown: &VisibleEntry, data: &[u8]) -> Vec<JournalPatch> {
-        let (id, mtime) = (shown.id(), self.now_ns);
+        let id = shown.id();
+        let mtime = self.now_ns;
         let open = JournalPatch::Open {
             id,
             base: shown.versions.iter().map(|v| v.content).collect(),
@@ -326,14 +328,13 @@ impl SimUser<'_> {
         Some(self.meta(changes, ended, format!("rename {from} {to}")))
     }
 
-    /// Saves like an editor, by renaming a file over the target. As in `src/fs/save.rs`, the journal
+    /// Saves like an editor, by renaming a file over the target. As in `src/volume/fs/save.rs`, the journal
     /// gets the deletion and the bytes, and the commit writes over the target.
     fn save(&mut self, all: &EntriesByPath) -> Option<UserAction> {
-        let (from, to) = (
-            self.some(all, FileKind::File)?,
-            self.some(all, FileKind::File)?,
-        );
-        let (new, old) = (&all[&from], &all[&to]);
+        let from = self.some(all, FileKind::File)?;
+        let to = self.some(all, FileKind::File)?;
+        let new = &all[&from];
+        let old = &all[&to];
         if from == to || !(intent::is_plain_file(new) && intent::is_plain_file(old)) {
             return None;
         }
@@ -342,8 +343,7 @@ impl SimUser<'_> {
         let mut action = self.meta(deleted, ended, format!("save {from} over {to}"));
         let data = text(&*self.view.stage, &new.blob).into_bytes();
         let fresh = self.counters.allocate_file_id();
-        let written =
-            intent::write_over(self.sight(), (old.id(), old), (new.kind, new.blob), fresh);
+        let written = intent::write_over(self.sight(), old.id(), old, (new.kind, new.blob), fresh);
         action.changes.extend(written.expect("a view is whole"));
         action.changes.push(self.mtime(old.id()));
         action.patches.extend(self.write_patches(old, &data));

@@ -2,14 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
-use cellfs::base::id::{NodeId, Oid};
-use cellfs::base::stamp::Dot;
-use cellfs::model::record::commit;
-use cellfs::model::record::commit::has_seen;
-use cellfs::network::replicator::HeadAnnouncement;
-use cellfs::storage::git::closure;
-use cellfs::storage::git::objects::ObjectStore;
-use cellfs::volume::view::HeadInfo;
+use cellfs_base::id::{NodeId, Oid};
+use cellfs_base::stamp::Dot;
+use cellfs_model::record::commit;
+use cellfs_model::record::commit::has_seen;
+use cellfs_network::replicator::HeadAnnouncement;
+use cellfs_storage::git::closure;
+use cellfs_storage::git::objects::ObjectStore;
+use cellfs_volume::history::view::HeadInfo;
 
 use super::author::{ACTION_KINDS, UserAction, text, tokens, tree};
 use super::node::SimMachine;
@@ -111,9 +111,11 @@ pub(super) fn agree(w: &SimWorld) -> Result<(), String> {
             first = Some(n);
             continue;
         };
-        let ids =
-            |v: &cellfs::volume::view::View| -> Vec<Oid> { v.heads.iter().map(|h| h.id).collect() };
-        let (a, b) = (&f.view, &run.view);
+        let ids = |v: &cellfs_volume::history::view::View| -> Vec<Oid> {
+            v.heads.iter().map(|h| h.id).collect()
+        };
+        let a = &f.view;
+        let b = &run.view;
         let same = a.state == b.state && a.commit == b.commit && a.tree == b.tree;
         if !same || ids(a) != ids(b) {
             let heads = |v| {
@@ -167,14 +169,15 @@ pub(super) fn final_invariants(w: &SimWorld) -> Result<(), String> {
     for s in all.values().filter(|s| s.dirs.is_empty()) {
         shown.extend(tokens(&text(&*run.view.stage, &s.blob)));
     }
-    let (mut wrote, mut ended) = (BTreeSet::new(), BTreeSet::new());
+    let mut wrote = BTreeSet::new();
+    let mut ended = BTreeSet::new();
     let came = w.ledger.tried.iter().filter(|(d, _)| has_seen(&seen, **d));
     for (_, (_, act)) in came {
         wrote.extend(act.wrote.iter().copied());
         ended.extend(act.ended.iter().copied());
         let missing = act.blobs.iter().find(|b| {
-            let kind = cellfs::storage::git::objects::ObjectKind::Blob;
-            !objects.contains(&cellfs::storage::git::objects::id_of(kind, b))
+            let kind = cellfs_storage::git::objects::ObjectKind::Blob;
+            !objects.contains(&cellfs_storage::git::objects::id_of(kind, b))
         });
         // An action without effect need not leave a blob.
         if missing.is_some() && act.wrote.iter().any(|t| shown.contains(t)) {

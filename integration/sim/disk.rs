@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use cellfs::base::id::Oid;
-use cellfs::network::replicator::HeadAnnouncement;
-use cellfs::storage::git::incoming;
-use cellfs::storage::git::objects::{GitObject, ObjectError, ObjectKind, ObjectStore};
-use cellfs::storage::journal::JournalEntry;
-use cellfs::volume::VolumeResult;
-use cellfs::volume::chain::CommitStorage;
+use cellfs_base::id::Oid;
+use cellfs_network::replicator::HeadAnnouncement;
+use cellfs_storage::git::incoming;
+use cellfs_storage::git::objects::{GitObject, ObjectError, ObjectKind, ObjectStore};
+use cellfs_volume::VolumeResult;
+use cellfs_volume::history::chain::CommitStorage;
+use cellfs_volume::journal::JournalEntry;
 use testkit::SeededRng;
 
 /// Objects shared across the simulated disks, to save memory.

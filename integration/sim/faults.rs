@@ -110,7 +110,8 @@ impl SimWorld {
         let n = &self.nodes[of];
         let pending = n.run.as_ref().and_then(|r| r.pending.as_ref());
         let limbo = pending.map(|p| p.act.clone());
-        let (id, image) = (n.id(), n.disk.image());
+        let id = n.id();
+        let image = n.disk.image();
         let m = self.add(SimDisk::of(&image, self.pool.clone()), id);
         if let Some(act) = limbo {
             self.uncommitted.insert(m, act);

@@ -1,11 +1,11 @@
 //! Dishonest members, which send false announcements and bad fetch responses.
 
-use cellfs::base::id::{BranchId, Oid};
-use cellfs::network::replicator::HeadAnnouncement;
-use cellfs::network::replicator::exchange::HaveSet;
-use cellfs::storage::git::incoming;
-use cellfs::storage::git::objects::{GitObject, ObjectKind, id_of};
-use cellfs::storage::git::pack;
+use cellfs_base::id::{BranchId, Oid};
+use cellfs_network::replicator::HeadAnnouncement;
+use cellfs_network::replicator::exchange::HaveSet;
+use cellfs_storage::git::incoming;
+use cellfs_storage::git::objects::{GitObject, ObjectKind, id_of};
+use cellfs_storage::git::pack;
 
 use super::node::{signature, volume};
 use super::world::SimWorld;
@@ -73,7 +73,8 @@ impl SimWorld {
             }
             // Announce a genuine commit.
             (_, _) => {
-                let (now, mut token) = (self.now, self.token);
+                let now = self.now;
+                let mut token = self.token;
                 let n = &mut self.nodes[m];
                 let acted = n.act(&mut self.rng, &mut token, now, true);
                 self.token = token;
@@ -102,7 +103,8 @@ impl SimWorld {
         if !self.nodes[m].is_up() {
             return Ok(());
         }
-        let (now, mut token) = (self.now, self.token);
+        let now = self.now;
+        let mut token = self.token;
         let me = self.nodes[m].id();
         self.nodes[m].mute = true;
         self.nodes[m].author.node = self.nodes[0].id();

@@ -3,10 +3,10 @@
 
 use std::sync::Arc;
 
-use cellfs::base::id::NodeId;
-use cellfs::network::peers::STATE_VALUE_BYTES_MAX;
-use cellfs::network::replicator::HeadAnnouncement;
-use cellfs::network::replicator::machine::ReplicationEvent;
+use cellfs_base::id::NodeId;
+use cellfs_network::peers::STATE_VALUE_BYTES_MAX;
+use cellfs_network::replicator::HeadAnnouncement;
+use cellfs_network::replicator::machine::ReplicationEvent;
 
 use super::node::SimGossipState;
 use super::world::{SimEvent, SimMessage, SimWorld};
@@ -69,7 +69,8 @@ impl SimWorld {
             heads.pop();
         }
         let n = &mut self.nodes[m];
-        let (id, start) = (n.id(), n.starts);
+        let id = n.id();
+        let start = n.starts;
         let Some(run) = &mut n.run else { return };
         let before = run.states.get(&id).map_or(0, |s| s.version.1);
         let state = SimGossipState {
@@ -147,7 +148,8 @@ impl SimWorld {
 
     /// Opens or closes a connection to match reachability, and notifies the endpoints.
     pub(super) fn update_connection(&mut self, a: usize, b: usize) -> Result<(), String> {
-        let (id_a, id_b) = (self.nodes[a].id(), self.nodes[b].id());
+        let id_a = self.nodes[a].id();
+        let id_b = self.nodes[b].id();
         if id_a == id_b {
             return Ok(());
         }
@@ -208,9 +210,10 @@ impl SimWorld {
                 }
             }
         }
-        let next = match on {
-            true => self.rng.between(500, 8_000),
-            false => self.rng.below(2 * self.plan.partition_every),
+        let next = if on {
+            self.rng.between(500, 8_000)
+        } else {
+            self.rng.below(2 * self.plan.partition_every)
         };
         self.after(next, SimEvent::Partition(!on));
     }
@@ -220,7 +223,8 @@ impl SimWorld {
         let next = self.rng.below(2 * self.plan.cut_every);
         self.after(next, SimEvent::Cut);
         let count = self.nodes.len();
-        let (a, b) = (self.rng.below(count), self.rng.below(count));
+        let a = self.rng.below(count);
+        let b = self.rng.below(count);
         if a != b {
             self.cuts.insert((a, b));
             self.update_connection_later(a, b);

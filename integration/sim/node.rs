@@ -6,31 +6,32 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
-use cellfs::base::id::{NodeId, Oid, VolumeName};
-use cellfs::base::limit::INLINE_PACK_BYTES_MAX;
-use cellfs::base::stamp::{Dot, Stamp};
-use cellfs::model::record::cache::TrieCache;
-use cellfs::model::record::model::FileKind;
-use cellfs::network::replicator::HeadAnnouncement;
-use cellfs::network::replicator::exchange;
-use cellfs::network::replicator::exchange::{HaveSet, VerifiedHeads};
-use cellfs::network::replicator::machine::{
+use cellfs_base::id::{NodeId, Oid, VolumeName};
+use cellfs_base::limit::INLINE_PACK_BYTES_MAX;
+use cellfs_base::stamp::{Dot, Stamp};
+use cellfs_model::record::cache::TrieCache;
+use cellfs_model::record::model::FileKind;
+use cellfs_network::replicator::HeadAnnouncement;
+use cellfs_network::replicator::exchange;
+use cellfs_network::replicator::exchange::{HaveSet, VerifiedHeads};
+use cellfs_network::replicator::machine::{
     MembershipOracle, ReplicationEffect, ReplicationEvent, ReplicationMachine, VolumeFrontier,
     WantedHead,
 };
-use cellfs::storage::chunk::ChunkedFile;
-use cellfs::storage::git::incoming;
-use cellfs::storage::git::objects::{MemoryStore, ObjectKind, ObjectStore};
-use cellfs::storage::journal::{HeadRecord, JournalEntry};
-use cellfs::volume::chain::{
+use cellfs_storage::chunk::ChunkedFile;
+use cellfs_storage::git::incoming;
+use cellfs_storage::git::objects::{MemoryStore, ObjectKind, ObjectStore};
+use cellfs_volume::committing::journal_trim::segment_preamble;
+use cellfs_volume::history::chain::{
     self, CommitContext, CommitRequest, CommitStorage, DurableCommit, JournalCoverage,
     PreparedCommit,
 };
-use cellfs::volume::counters::BranchCounters;
-use cellfs::volume::inode::InodeContent;
-use cellfs::volume::recover::{self, ReplayInput};
-use cellfs::volume::view::{HeadInfo, View};
-use cellfs::volume::{AuthorIdentity, VolumeResult};
+use cellfs_volume::history::counters::BranchCounters;
+use cellfs_volume::history::view::{HeadInfo, View};
+use cellfs_volume::inodes::inode::InodeContent;
+use cellfs_volume::journal::{HeadRecord, JournalEntry};
+use cellfs_volume::recovery::recover::{self, ReplayInput};
+use cellfs_volume::{AuthorIdentity, VolumeResult};
 use testkit::SeededRng;
 
 use super::author::{SimUser, UserAction};
@@ -153,7 +154,8 @@ pub(super) fn frontier(view: &View) -> VolumeFrontier {
 
 fn in_memory(
     stage: &dyn ObjectStore,
-    (kind, _): (FileKind, Option<u64>),
+    kind: FileKind,
+    _threshold: Option<u64>,
     data: &InodeContent,
     _: Option<&ChunkedFile>,
 ) -> VolumeResult<(FileKind, Oid)> {
@@ -382,7 +384,8 @@ impl SimMachine {
         let d = commit_context(&self.disk, &self.author, &run.cache);
         let coverage = JournalCoverage::of(run.last.as_ref());
         let durable = chain::make_durable(&d, &run.view, &stage, prepared, coverage)?;
-        let (before, after) = (&run.view, &durable.view);
+        let before = &run.view;
+        let after = &durable.view;
         let same = before.commit == after.commit && before.tree == after.tree;
         assert!(
             same && before.state == after.state,
@@ -440,7 +443,8 @@ impl SimMachine {
         want: Vec<WantedHead>,
         now: Ms,
     ) -> VolumeResult<(Vec<HeadAnnouncement>, Vec<ReplicationEffect>)> {
-        let (mut here, mut rest) = (Vec::new(), Vec::new());
+        let mut here = Vec::new();
+        let mut rest = Vec::new();
         for WantedHead { head, pack } in want {
             if let Some(pack) = pack
                 && let Some(judged) = self.verify_announced_pack(&pack, &head)?
@@ -451,9 +455,10 @@ impl SimMachine {
                 rest.push(head);
             }
         }
-        let out = match here.is_empty() {
-            true => Vec::new(),
-            false => self.admit(&here, now)?,
+        let out = if here.is_empty() {
+            Vec::new()
+        } else {
+            self.admit(&here, now)?
         };
         Ok((rest, out))
     }
@@ -507,7 +512,11 @@ impl SimMachine {
         let Some(run) = &self.run else {
             return Ok((false, Vec::new()));
         };
-        let Ok((heads, missing)) = exchange::match_offered_heads(&*self.disk, ids, want) else {
+        let Ok(exchange::MatchedHeads {
+            heads,
+            is_missing: missing,
+        }) = exchange::match_offered_heads(&*self.disk, ids, want)
+        else {
             return Ok((false, Vec::new()));
         };
         if ids.is_empty() {
@@ -539,8 +548,8 @@ impl SimMachine {
             return;
         }
         let restart = run.pending.is_none() && rng.permille(300);
-        let preamble = restart
-            .then(|| recover::segment_preamble(run.counters.branch, &run.view, run.last.as_ref()));
+        let preamble =
+            restart.then(|| segment_preamble(run.counters.branch, &run.view, run.last.as_ref()));
         self.disk.flush_held(preamble);
     }
 }

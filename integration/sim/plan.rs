@@ -1,7 +1,7 @@
 //! Derives a run's node count, faults and write rate from a seed. The generator (splitmix64) is
 //! platform independent.
 
-use cellfs::base::id::NodeId;
+use cellfs_base::id::NodeId;
 use testkit::SeededRng;
 
 /// Milliseconds of virtual time.

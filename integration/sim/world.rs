@@ -5,12 +5,12 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
 use std::sync::Arc;
 
-use cellfs::base::id::{NodeId, Oid};
-use cellfs::network::replicator::HeadAnnouncement;
-use cellfs::network::replicator::cover::OrphanedHeads;
-use cellfs::network::replicator::exchange::HaveSet;
-use cellfs::network::replicator::machine::{MembershipOracle, ReplicationEffect, ReplicationEvent};
-use cellfs::volume::VolumeResult;
+use cellfs_base::id::{NodeId, Oid};
+use cellfs_network::replicator::HeadAnnouncement;
+use cellfs_network::replicator::cover::OrphanedHeads;
+use cellfs_network::replicator::exchange::HaveSet;
+use cellfs_network::replicator::machine::{MembershipOracle, ReplicationEffect, ReplicationEvent};
+use cellfs_volume::VolumeResult;
 use testkit::SeededRng;
 
 use super::author::{ACTION_KINDS, UserAction};
@@ -554,7 +554,7 @@ impl SimWorld {
             return;
         };
         let have = HaveSet::new(run.view.heads.iter().map(|h| h.id), run.view.seen());
-        self.question(m, to, fetch, (rest, have));
+        self.question(m, to, fetch, rest, have);
     }
 
     fn question(
@@ -562,7 +562,8 @@ impl SimWorld {
         m: usize,
         to: usize,
         fetch: u64,
-        (rest, have): (Vec<HeadAnnouncement>, HaveSet),
+        rest: Vec<HeadAnnouncement>,
+        have: HaveSet,
     ) {
         let message = SimMessage::Ask {
             fetch,
@@ -630,12 +631,13 @@ impl SimWorld {
                 if self.nodes[asker].starts != start {
                     return Ok(());
                 }
-                let (ids, pack) = match self.nodes[to].liar {
-                    true => match self.false_answer(to, &want, &have) {
+                let (ids, pack) = if self.nodes[to].liar {
+                    match self.false_answer(to, &want, &have) {
                         Some(answer) => answer,
                         None => return Ok(()),
-                    },
-                    false => self.nodes[to].answer(&want, &have),
+                    }
+                } else {
+                    self.nodes[to].answer(&want, &have)
                 };
                 let pack = Arc::new(pack);
                 self.send(to, asker, SimMessage::Answer { fetch, ids, pack });
@@ -652,7 +654,7 @@ impl SimWorld {
                     Ok((ok, effects)) => {
                         if let (false, Some(known)) = (ok, known.without_seen()) {
                             self.execute_effects(to, effects)?;
-                            self.question(to, from, fetch, (want, known));
+                            self.question(to, from, fetch, want, known);
                             return Ok(());
                         }
                         if !ok && !self.nodes[from].liar && !ids.is_empty() {

@@ -40,7 +40,8 @@ fn no_type_has_methods_in_too_many_files() {
     }
     let limits = BTreeMap::from(NODE_TYPES);
     assert!(limits.keys().all(|name| places.contains_key(name)));
-    let too_many = (places.iter())
+    let too_many = places
+        .iter()
         .filter(|(name, paths)| paths.len() > limits.get(*name).copied().unwrap_or(FILES_MAX));
     let describe = |(name, paths): (&&str, &BTreeSet<_>)| {
         format!(
@@ -54,7 +55,9 @@ fn no_type_has_methods_in_too_many_files() {
 #[test]
 fn the_node_only_starts_and_stops() {
     let files = sources();
-    let node = files.iter().filter(|it| it.path.starts_with("src/node"));
+    let node = files
+        .iter()
+        .filter(|file| file.path.starts_with("src/node"));
     let lines: usize = node.map(|it| it.text.lines().count()).sum();
     assert!(
         lines < NODE_LINES_MAX,

@@ -22,7 +22,6 @@ const TOP_LEVEL: &[&str] = &[
     "clippy.toml",
     "compose.yaml",
     "deny.toml",
-    "derive",
     "docs",
     "examples",
     "fuse-tests",
@@ -30,7 +29,6 @@ const TOP_LEVEL: &[&str] = &[
     "packaging",
     "rust-toolchain.toml",
     "src",
-    "testkit",
 ];
 
 /// Banned text, with advice. The patterns are split so that the list does not match itself.
@@ -56,7 +54,8 @@ const TEST_ONLY: &[(&str, &str)] = &[
 fn files_are_short_and_have_a_header() {
     let mut problems = Vec::new();
     for file in sources() {
-        let (path, lines) = (&file.path, file.text.lines().count());
+        let path = &file.path;
+        let lines = file.text.lines().count();
         if lines > LINES_MAX {
             problems.push(format!("{path}: {lines} lines, over {LINES_MAX}"));
         }

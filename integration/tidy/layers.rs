@@ -1,148 +1,197 @@
-//! Checks that modules import only the lower modules that [`LAYERS`] allows.
+//! Checks the order of imports inside each crate. The compiler enforces the order of the crates.
+//!
+//! Modules are named by their place below `src`, so `cellfs_storage::git` is `storage::git`. Tests
+//! may import anything.
 
 use std::collections::BTreeSet;
 
 use super::source_tree::{
-    SourceFile, assert_no_problems, is_identifier_char, leading_identifier, read, sources,
-    strip_comments,
+    SourceFile, assert_no_problems, is_identifier_char, leading_identifier, project_root, read,
+    sources, strip_comments,
 };
 
-/// A module with a place in the order of imports.
-struct ModuleLayer {
-    name: &'static str,
-    /// What production code may import of the modules before this one. Tests may import anything.
+/// The modules of a crate or folder, each of which imports only those before it.
+struct ModuleOrder {
+    parent: &'static str,
+    modules: &'static [&'static str],
+}
+
+/// A module that may import less than its place permits.
+struct ImportLimit {
+    module: &'static str,
+    /// All that the module may import beside `base` and itself.
     allowed: &'static [&'static str],
 }
 
-const fn layer(name: &'static str, allowed: &'static [&'static str]) -> ModuleLayer {
-    ModuleLayer { name, allowed }
-}
-
 const TOP_LEVEL_MODULES_MAX: usize = 12;
-/// The folders whose submodules have places of their own.
-const GROUPS: [&str; 5] = ["storage", "model", "network", "services", "interfaces"];
-const ANY_EARLIER: &[&str] = &[
-    "base",
-    "gossip",
-    "storage",
-    "model",
-    "network",
-    "control",
-    "volume",
-    "fs",
-    "services",
-    "interfaces",
+
+const ORDERS: &[ModuleOrder] = &[
+    ModuleOrder {
+        parent: "storage",
+        modules: &["git", "chunk"],
+    },
+    ModuleOrder {
+        parent: "model",
+        modules: &[
+            "merge_drivers",
+            "record",
+            "merge",
+            "lifetime",
+            "lease",
+            "evidence",
+            "cut_point",
+            "history",
+        ],
+    },
+    ModuleOrder {
+        parent: "network",
+        modules: &[
+            "frame",
+            "replicated_set",
+            "feed",
+            "peers",
+            "request",
+            "replicator",
+            "transfer",
+        ],
+    },
+    ModuleOrder {
+        parent: "volume",
+        modules: &[
+            "journal",
+            "error",
+            "history",
+            "inodes",
+            "large",
+            "local",
+            "rules",
+            "receiving",
+            "committing",
+            "ordered",
+            "export",
+            "removal",
+            "git_clients",
+            "recovery",
+            "fs",
+        ],
+    },
+    ModuleOrder {
+        parent: "services",
+        modules: &[
+            "blocking",
+            "lifecycle",
+            "members",
+            "settings",
+            "roles",
+            "volumes",
+            "events",
+            "tokens",
+            "messages",
+            "approval",
+            "objects",
+            "limits",
+            "inventory",
+            "copies",
+            "replication",
+            "ordering",
+            "levels",
+            "leaders",
+            "files",
+            "mirrors",
+            "retention",
+            "volume_removal",
+            "handover",
+            "history",
+            "checkout",
+            "health",
+            "wiring",
+        ],
+    },
+    ModuleOrder {
+        parent: "interfaces",
+        modules: &[
+            "fuse",
+            "http",
+            "git",
+            "lfs",
+            "api",
+            "web",
+            "ssh",
+            "extraction",
+        ],
+    },
 ];
 
-/// A module imports only modules that stand before it, so no folders import each other in a circle.
-const LAYERS: &[ModuleLayer] = &[
-    layer("base", &[]),
-    layer("gossip", &[]),
-    layer("storage::git", &["base"]),
-    layer("storage::chunk", &["base"]),
-    layer("model::merge_drivers", &[]),
-    layer("model::record", &["base", "storage::git::objects", "model"]),
-    layer("storage::journal", &["base", "model::record"]),
-    layer(
+const fn limit(module: &'static str, allowed: &'static [&'static str]) -> ImportLimit {
+    ImportLimit { module, allowed }
+}
+
+const LIMITS: &[ImportLimit] = &[
+    limit("storage::chunk", &[]),
+    limit("model::merge_drivers", &[]),
+    limit("model::record", &["storage::git::objects", "model"]),
+    limit(
         "model::merge",
-        &["base", "storage::git::objects", "storage::chunk", "model"],
+        &["storage::git::objects", "storage::chunk", "model"],
     ),
-    layer("model::lifetime", &["base"]),
-    layer("model::lease", &["base", "model::record"]),
-    layer("model::evidence", &["model"]),
-    layer("model::cut_point", &["base"]),
-    layer("model::history", &["base", "storage", "model"]),
-    layer("network::frame", &[]),
-    layer("network::replicated_set", &["base", "network"]),
-    layer("network::feed", &["base"]),
-    layer("network::peers", &["base", "gossip", "network"]),
-    layer("network::request", &["base", "network"]),
-    layer("network::replicator", &["base", "storage", "model::record"]),
-    layer("network::transfer", &["base", "storage", "network"]),
-    layer("control", &["base"]),
-    layer("volume", &["base", "storage", "model"]),
-    layer("fs", &["base", "storage", "model", "volume"]),
-    layer("services::blocking", ANY_EARLIER),
-    layer("services::lifecycle", &["base", "control"]),
-    layer("services::members", ANY_EARLIER),
-    layer("services::settings", ANY_EARLIER),
-    layer("services::roles", ANY_EARLIER),
-    layer("services::volumes", ANY_EARLIER),
-    layer("services::events", ANY_EARLIER),
-    layer("services::tokens", ANY_EARLIER),
-    layer("services::messages", ANY_EARLIER),
-    layer("services::approval", ANY_EARLIER),
-    layer("services::objects", ANY_EARLIER),
-    layer("services::limits", ANY_EARLIER),
-    layer("services::inventory", ANY_EARLIER),
-    layer("services::copies", ANY_EARLIER),
-    layer("services::replication", ANY_EARLIER),
-    layer("services::ordering", ANY_EARLIER),
-    layer("services::levels", ANY_EARLIER),
-    layer("services::leaders", ANY_EARLIER),
-    layer("services::files", ANY_EARLIER),
-    layer("services::mirrors", ANY_EARLIER),
-    layer("services::retention", ANY_EARLIER),
-    layer("services::volume_removal", ANY_EARLIER),
-    layer("services::handover", ANY_EARLIER),
-    layer("services::history", ANY_EARLIER),
-    layer("services::checkout", ANY_EARLIER),
-    layer("services::health", ANY_EARLIER),
-    layer("services::wiring", ANY_EARLIER),
-    layer(
+    limit("model::lifetime", &[]),
+    limit("model::lease", &["model::record"]),
+    limit("model::evidence", &["model"]),
+    limit("model::cut_point", &[]),
+    limit("network::frame", &[]),
+    limit("network::feed", &[]),
+    limit("network::replicated_set", &["network"]),
+    limit("network::request", &["network"]),
+    limit("network::peers", &["control", "gossip", "network"]),
+    limit("network::replicator", &["storage", "model::record"]),
+    limit("network::transfer", &["storage", "network"]),
+    limit("volume::journal", &["model::record"]),
+    limit("services::lifecycle", &["control"]),
+    limit(
         "interfaces::fuse",
         &[
-            "base",
             "model::record",
             "model::lease",
             "control",
             "volume",
-            "fs",
             "services",
         ],
     ),
-    layer("interfaces::http", &["base", "control"]),
-    layer("interfaces::git", ANY_EARLIER),
-    layer("interfaces::lfs", ANY_EARLIER),
-    layer(
+    limit("interfaces::http", &["control"]),
+    limit(
         "interfaces::api",
         &[
-            "base",
             "model::lease",
             "control",
-            "fs",
+            "volume::fs",
             "services",
             "interfaces::http",
         ],
     ),
-    layer(
+    limit(
         "interfaces::web",
         &[
-            "base",
             "control",
-            "fs",
+            "volume::fs",
             "services",
             "interfaces::http",
             "interfaces::api",
         ],
     ),
-    layer(
+    limit(
         "interfaces::ssh",
         &[
-            "base",
             "control",
-            "fs",
+            "volume::fs",
             "network::peers",
             "services",
             "interfaces::http",
             "interfaces::git",
         ],
     ),
-    layer("interfaces::export", ANY_EARLIER),
-    layer(
-        "interfaces::cli",
+    limit(
+        "cli",
         &[
-            "base",
             "gossip",
             "control",
             "services",
@@ -150,15 +199,64 @@ const LAYERS: &[ModuleLayer] = &[
             "interfaces::git",
             "interfaces::web",
             "interfaces::ssh",
-            "interfaces::export",
+            "interfaces::extraction",
         ],
     ),
-    layer("node", ANY_EARLIER),
 ];
 
-/// Returns the place of a Rust path such as `storage::git::objects` in [`LAYERS`].
-fn place_of(path: &str) -> Option<usize> {
-    LAYERS.iter().position(|layer| is_within(path, layer.name))
+impl ModuleOrder {
+    /// Returns the place of a path such as `storage::git::objects`.
+    fn place_of(&self, path: &str) -> Option<usize> {
+        let rest = path.strip_prefix(self.parent)?.strip_prefix("::")?;
+        self.modules
+            .iter()
+            .position(|module| is_within(rest, module))
+    }
+
+    fn check(&self, file: &SourceFile, problems: &mut Vec<String>) {
+        let module = module_path(&file.path);
+        if !is_within(&module, self.parent) || module == self.parent || file.production().is_empty()
+        {
+            return;
+        }
+        let Some(own_place) = self.place_of(&module) else {
+            problems.push(format!("{}: add {module} to ORDERS", file.path));
+            return;
+        };
+        for import in absolute_imports(file) {
+            if self
+                .place_of(&import)
+                .is_some_and(|place| place > own_place)
+            {
+                problems.push(format!("{}: {import} stands later in ORDERS", file.path));
+            }
+        }
+    }
+}
+
+impl ImportLimit {
+    fn check(&self, files: &[SourceFile], problems: &mut Vec<String>) {
+        assert_module_exists(self.module);
+        let allowed = [&["base", self.module], self.allowed].concat();
+        for file in files {
+            if !is_within(&module_path(&file.path), self.module) {
+                continue;
+            }
+            for import in absolute_imports(file) {
+                if !allowed.iter().any(|module| is_within(&import, module)) {
+                    problems.push(format!(
+                        "{}: {} must not use {import}",
+                        file.path, self.module
+                    ));
+                }
+            }
+        }
+    }
+}
+
+fn assert_module_exists(module: &str) {
+    let path = format!("src/{}.rs", module.replace("::", "/"));
+    assert!(project_root().join(&path).exists(), "{path} does not exist");
 }
 
 fn is_within(path: &str, module: &str) -> bool {
@@ -184,7 +282,8 @@ fn expand_use_tree(text: &str, prefix: &str, paths: &mut Vec<String>) {
         }
         return;
     };
-    let (mut depth, mut start) = (0, 0);
+    let mut depth = 0;
+    let mut start = 0;
     for (at, c) in list.char_indices() {
         match c {
             '{' => depth += 1,
@@ -222,78 +321,85 @@ fn use_trees_are_expanded() {
     assert_eq!(imports(text), ["a::b", "a::c::d", "a::c::e", "f::G::new"]);
 }
 
-/// Returns the module path of a library file, such as `storage::git`.
+/// Returns the module of a file, such as `storage::git`.
 fn module_path(file: &str) -> String {
-    file["src/".len()..]
+    file.trim_start_matches("src/")
+        .trim_end_matches("/lib.rs")
         .trim_end_matches(".rs")
         .replace('/', "::")
 }
 
-/// Returns the absolute paths that a file's production code names through `crate` and `super`.
+/// Returns what a file's production code names through `crate`, `super` and the other crates.
 fn absolute_imports(file: &SourceFile) -> Vec<String> {
-    let (own, mut code) = (module_path(&file.path), strip_comments(file.production()));
+    let own = module_path(&file.path);
     let parts: Vec<&str> = own.split("::").collect();
-    for levels in (1..=parts.len()).rev() {
-        let parents = parts[..parts.len() - levels].iter();
-        let prefix = parents.fold("crate::".to_owned(), |all, it| all + it + "::");
-        code = code.replace(&"super::".repeat(levels), &prefix);
+    let is_crate = |name: &str| {
+        project_root()
+            .join(format!("src/{name}/Cargo.toml"))
+            .exists()
+    };
+
+    // Each kind of path is rewritten as if all of `src` were one crate.
+    let mut code = strip_comments(file.production());
+    if is_crate(parts[0]) {
+        code = code.replace("crate::", &format!("crate::{}::", parts[0]));
     }
-    imports(&code)
+    for levels in (1..parts.len()).rev() {
+        let parent = parts[..parts.len() - levels].join("::");
+        code = code.replace(&"super::".repeat(levels), &format!("crate::{parent}::"));
+    }
+    // The names of metrics and log targets begin like crates, and stand in quotes.
+    code = code
+        .replace("\"cellfs_", "\"")
+        .replace("cellfs_", "crate::");
+
+    let mut paths = imports(&code);
+    paths.retain(|path| path.contains("::"));
+    paths
+}
+
+#[test]
+fn an_import_against_the_order_is_found() {
+    let file = SourceFile {
+        path: "src/model/record/trie.rs".to_owned(),
+        text: "use cellfs_base::id;\nuse super::cache;\nuse crate::merge::join;\n".to_owned(),
+    };
+    assert_eq!(
+        absolute_imports(&file),
+        ["base::id", "model::record::cache", "model::merge::join"]
+    );
+
+    let mut problems = Vec::new();
+    for order in ORDERS {
+        order.check(&file, &mut problems);
+    }
+    assert_eq!(problems.len(), 1, "{problems:?}");
 }
 
 #[test]
 fn modules_import_only_allowed_lower_modules() {
+    let files = sources();
     let mut problems = Vec::new();
-    let mut existing = BTreeSet::new();
-    for file in sources() {
-        let path = &file.path;
-        if module_of(path).is_none() || file.production().is_empty() {
-            continue;
+    for order in ORDERS {
+        for module in order.modules {
+            assert_module_exists(&format!("{}::{module}", order.parent));
         }
-        let module = module_path(path);
-        let Some(own) = place_of(&module) else {
-            if !GROUPS.contains(&module.as_str()) {
-                problems.push(format!("{path}: add {module} to LAYERS"));
-            }
-            continue;
-        };
-        existing.insert(own);
-        for import in absolute_imports(&file) {
-            let is_allowed = LAYERS[own].allowed.iter().any(|it| is_within(&import, it));
-            if !place_of(&import).is_some_and(|other| other == own || other < own && is_allowed) {
-                problems.push(format!("{path}: LAYERS does not allow {import}"));
-            }
+        for file in &files {
+            order.check(file, &mut problems);
         }
     }
-    let missing = (LAYERS.iter().enumerate()).filter(|it| !existing.contains(&it.0));
-    problems.extend(missing.map(|it| format!("LAYERS: {} does not exist", it.1.name)));
+    for limit in LIMITS {
+        limit.check(&files, &mut problems);
+    }
     assert_no_problems(&problems);
 }
 
 /// The scheduler is a pure state machine, although the rest of `transfer` uses the network.
 #[test]
 fn transfer_scheduler_imports_no_network_code() {
-    let allowed = ["base", "storage::chunk", "network::transfer::scheduler"];
     let mut problems = Vec::new();
-    for file in sources() {
-        let path = &file.path;
-        if !path.starts_with("src/network/transfer/scheduler") {
-            continue;
-        }
-        for import in imports(file.production()) {
-            if !allowed.iter().any(|module| is_within(&import, module)) {
-                problems.push(format!("{path}: the scheduler must not use {import}"));
-            }
-        }
-        if climbs(file.production(), path.matches('/').count() - 2) {
-            problems.push(format!("{path}: `super` leaves the scheduler"));
-        }
-    }
+    limit("network::transfer::scheduler", &["storage::chunk"]).check(&sources(), &mut problems);
     assert_no_problems(&problems);
-}
-
-fn climbs(text: &str, levels: usize) -> bool {
-    strip_comments(text).contains(&"super::".repeat(levels))
 }
 
 #[test]
@@ -302,9 +408,15 @@ fn the_diagram_of_the_architecture_has_every_folder() {
     let diagram = page.split("```").nth(1).expect("a diagram");
     let words: BTreeSet<&str> = diagram.split(|c| !is_identifier_char(c)).collect();
     let files = sources();
-    let top_level: BTreeSet<&str> = files.iter().filter_map(|it| module_of(&it.path)).collect();
+    let top_level: BTreeSet<&str> = files
+        .iter()
+        .filter_map(|file| module_of(&file.path))
+        .collect();
     assert!(top_level.len() <= TOP_LEVEL_MODULES_MAX, "{top_level:?}");
-    let parts = LAYERS.iter().flat_map(|layer| layer.name.split("::"));
-    let missing: Vec<_> = parts.filter(|name| !words.contains(name)).collect();
+    let parts = ORDERS
+        .iter()
+        .flat_map(|order| order.modules)
+        .chain(&top_level);
+    let missing: Vec<_> = parts.filter(|name| !words.contains(*name)).collect();
     assert!(missing.is_empty(), "the diagram lacks {missing:?}");
 }

@@ -14,7 +14,6 @@ const PATH_PREFIXES: &[&str] = &[
     "fuse-tests/",
     "benches/",
     "packaging/",
-    "testkit/",
     "docs/",
     ".ci/",
 ];

@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::id::VolumeName;
-use super::path::VolumePath;
+use crate::id::VolumeName;
+use crate::path::VolumePath;
 
 /// Longest name of a token.
 const NAME_BYTES_MAX: usize = 64;
@@ -80,16 +80,15 @@ impl AccessGrant {
     /// # Errors
     /// Returns the refusal, which is the same whether or not the volume exists.
     pub fn require_whole_volume(&self, volume: &VolumeName) -> Result<(), String> {
-        let why = match self.covers(volume, &self.path) {
-            true if self.path.is_root() => return Ok(()),
-            true => {
-                "this token is confined to a path, but a commit covers the whole tree: use \
+        let why = if self.covers(volume, &self.path) {
+            if self.path.is_root() {
+                return Ok(());
+            }
+            "this token is confined to a path, but a commit covers the whole tree: use \
                  /v1/files, or run `cellfs token create NAME` without --path"
-            }
-            false => {
-                "this token is for another volume: `cellfs token create NAME --volume VOLUME` \
+        } else {
+            "this token is for another volume: `cellfs token create NAME --volume VOLUME` \
                  prints a token for this one"
-            }
         };
         Err(why.to_owned())
     }

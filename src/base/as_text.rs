@@ -17,4 +17,4 @@ macro_rules! serialize_as_text {
         }
     };
 }
-pub(super) use serialize_as_text;
+pub(crate) use serialize_as_text;

@@ -13,7 +13,7 @@ fn to_utc(seconds: i64) -> DateTime {
 }
 
 /// Returns the first day of the month that contains `day`. Both count days since 1970-01-01.
-pub(super) fn first_day_of_month(day: u64) -> u64 {
+pub(crate) fn first_day_of_month(day: u64) -> u64 {
     let date = to_utc(i64::try_from(day.saturating_mul(86_400)).unwrap_or(i64::MAX));
     day.saturating_sub(u64::from(date.day().unsigned_abs()) - 1)
 }
@@ -55,19 +55,29 @@ fn parse_digits<N: FromStr>(text: &str, n: usize) -> Option<(N, &str)> {
     all.then(|| head.parse().ok().map(|v| (v, rest)))?
 }
 
+/// The period that a date or time names, such as a whole day or one second.
+struct NamedPeriod {
+    start_ms: i64,
+    span_ms: i64,
+}
+
 /// Parses an absolute time into a start (ms since 1970) and a span (ms): `2026-11-21` spans a day,
 /// `2026-11-21T10:00` a minute. Defaults to UTC. Returns `None` for invalid text.
 ///
 /// jiff's own parser would take `20261121`, which may be a commit id, and does not report the span.
-fn parse_absolute(text: &str) -> Option<(i64, i64)> {
+fn parse_absolute(text: &str) -> Option<NamedPeriod> {
     let (year, rest) = parse_digits(text, 4)?;
     let (month, rest) = parse_digits(rest.strip_prefix('-')?, 2)?;
     let (day, rest) = parse_digits(rest.strip_prefix('-')?, 2)?;
     let date = DateTime::from(Date::new(year, month, day).ok()?);
     let start = date.duration_since(to_utc(0)).as_secs() * 1_000;
     if rest.is_empty() {
-        return Some((start, 86_400_000));
+        return Some(NamedPeriod {
+            start_ms: start,
+            span_ms: 86_400_000,
+        });
     }
+
     let (hour, rest) = parse_digits::<i64>(rest.strip_prefix(['T', 't', ' ', '_'])?, 2)?;
     let (minute, mut rest) = parse_digits::<i64>(rest.strip_prefix(':')?, 2)?;
     let mut at = start + (hour * 60 + minute) * 60_000;
@@ -82,13 +92,17 @@ fn parse_absolute(text: &str) -> Option<(i64, i64)> {
             let (fraction, after) = more.split_at_checked(n)?;
             let ms: String = fraction.chars().chain("000".chars()).take(3).collect();
             at += ms.parse::<i64>().ok().filter(|_| n > 0)?;
-            (rest, span) = (after, 1);
+            rest = after;
+            span = 1;
         }
     }
     if hour > 23 || minute > 59 || second > 59 {
         return None;
     }
-    Some((at - parse_zone(rest)? * 60_000, span))
+    Some(NamedPeriod {
+        start_ms: at - parse_zone(rest)? * 60_000,
+        span_ms: span,
+    })
 }
 
 /// Parses a time zone into minutes ahead of UTC.
@@ -122,7 +136,7 @@ fn parse_relative(text: &str) -> Option<i64> {
         return None;
     }
     let text = text.strip_suffix("ago").unwrap_or(&text);
-    let seconds = super::duration::parse_unbounded(&text.replace(['-', '_'], " ")).ok()?;
+    let seconds = crate::duration::parse_unbounded(&text.replace(['-', '_'], " ")).ok()?;
     i64::try_from(seconds).ok()?.checked_mul(1_000)
 }
 
@@ -135,8 +149,8 @@ pub fn parse(text: &str, now: i64) -> Option<(i64, i64)> {
     if let Some(span) = parse_relative(text) {
         return now.checked_sub(span).map(|at| (at, at));
     }
-    let (at, span) = parse_absolute(text.trim())?;
-    Some((at, at + span - 1))
+    let NamedPeriod { start_ms, span_ms } = parse_absolute(text.trim())?;
+    Some((start_ms, start_ms + span_ms - 1))
 }
 
 #[cfg(test)]

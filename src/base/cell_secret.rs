@@ -7,8 +7,8 @@ use std::num::NonZeroU32;
 
 use data_encoding::BASE32_NOPAD;
 
-use super::id::NodeId;
-use super::secret_text::SecretText;
+use crate::id::NodeId;
+use crate::secret_text::SecretText;
 
 const CHOSEN_CHARS_MIN: usize = 20;
 /// `aaaaaaaaaaaaaaaaaaaa` is long enough, but no secret.
@@ -62,11 +62,12 @@ impl CellSecret {
     }
 
     fn parse_issued(text: &str) -> Option<Self> {
-        let text = text.replace(super::pasted::is_padding, "");
+        let text = text.replace(crate::pasted::is_padding, "");
         let digits = text.strip_prefix(ISSUED_PREFIX)?.to_ascii_uppercase();
         let bytes = BASE32_NOPAD.decode(digits.as_bytes()).ok()?;
         let (cell, rest) = bytes.split_first_chunk()?;
-        let (cell, seed) = (NodeId(*cell), *rest.first_chunk()?);
+        let cell = NodeId(*cell);
+        let seed = *rest.first_chunk()?;
         (Self::format_issued(cell, &seed).0 == text).then_some(Self::Issued { cell, seed })
     }
 
@@ -85,7 +86,8 @@ impl CellSecret {
         match self {
             Self::Issued { seed, .. } => *seed,
             Self::Chosen(text) => {
-                let (mut seed, hash) = ([0; 32], ring::pbkdf2::PBKDF2_HMAC_SHA256);
+                let mut seed = [0; 32];
+                let hash = ring::pbkdf2::PBKDF2_HMAC_SHA256;
                 ring::pbkdf2::derive(hash, ITERATIONS, SALT, text.0.as_bytes(), &mut seed);
                 seed
             }
@@ -115,7 +117,8 @@ mod tests {
             seed: [2; 32],
         };
         assert_eq!(CellSecret::parse(&format!("\"{issued}\"\n")), Ok(expected));
-        let (cut, changed) = (&issued[..issued.len() - 8], issued.replacen("aq", "qa", 1));
+        let cut = &issued[..issued.len() - 8];
+        let changed = issued.replacen("aq", "qa", 1);
         let two_lines = "the first long line\nand the second line";
         for text in [
             "",

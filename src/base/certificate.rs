@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use crate::base::calendar::format_utc;
+use crate::calendar::format_utc;
 
 /// Automatic renewal usually happens with 30 days left, so by this time it has failed.
 const WARNING_SECONDS: i64 = 14 * 86_400;
@@ -13,17 +13,18 @@ const UTC_TIME_TAG: u8 = 0x17;
 
 /// What the HTTP port reports about the certificate that it serves.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct CertificateState {
-    pub(crate) path: PathBuf,
+pub struct CertificateState {
+    /// The file of the certificate.
+    pub path: PathBuf,
     /// The first and the last valid second since 1970.
-    pub(crate) validity: Option<(i64, i64)>,
+    pub validity: Option<(i64, i64)>,
     /// Why the present files cannot replace the served certificate.
-    pub(crate) reload_failure: Option<String>,
+    pub reload_failure: Option<String>,
 }
 
 impl CertificateState {
     /// Returns the code and the message of each problem at the time `now`.
-    pub(crate) fn list_problems(&self, now: i64) -> Vec<(&'static str, String)> {
+    pub fn list_problems(&self, now: i64) -> Vec<(&'static str, String)> {
         let dated = self.validity.and_then(|(first, last)| match now {
             _ if now > last => Some(("certificate-expired", "expired at", last)),
             _ if now < first => Some(("certificate-unusable", "is not valid before", first)),
@@ -31,7 +32,8 @@ impl CertificateState {
             _ => None,
         });
         let dated = dated.map(|(code, what, time)| {
-            let (time, path) = (format_utc(time), self.path.display());
+            let time = format_utc(time);
+            let path = self.path.display();
             let fix = format!("replace {path}, which needs no restart");
             (code, format!("the TLS certificate {what} {time}; {fix}"))
         });
@@ -44,7 +46,7 @@ impl CertificateState {
 }
 
 /// Returns the first and the last valid second of a certificate in DER.
-pub(crate) fn parse_validity(mut der: &[u8]) -> Option<(i64, i64)> {
+pub fn parse_validity(mut der: &[u8]) -> Option<(i64, i64)> {
     let (_, mut certificate) = take_value(&mut der)?;
     let (_, mut fields) = take_value(&mut certificate)?;
     // The version is optional. The serial number, the algorithm and the issuer follow.

@@ -18,8 +18,8 @@ use std::str::FromStr;
 
 use data_encoding::{BASE32_NOPAD, HEXLOWER_PERMISSIVE};
 
-use super::as_text::serialize_as_text;
-use super::id::Oid;
+use crate::as_text::serialize_as_text;
+use crate::id::Oid;
 
 /// Multibase prefix for lowercase base32 without padding.
 const BASE32: char = 'b';
@@ -216,6 +216,7 @@ mod tests {
                 }
             }
         }
+
         let mut read = 0;
         for t in &texts {
             let Ok(id) = t.parse::<Cid>() else { continue };

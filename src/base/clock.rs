@@ -20,5 +20,5 @@ pub fn now_ms() -> u64 {
 /// Returns the time since the machine started. Unlike [`std::time::Instant`], it goes on during sleep.
 #[must_use]
 pub fn since_boot() -> std::time::Duration {
-    super::sys::read_boot_clock()
+    crate::sys::read_boot_clock()
 }

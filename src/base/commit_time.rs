@@ -16,9 +16,9 @@ mod tests;
 use std::sync::{Arc, RwLock};
 
 pub use self::arrivals::{ARRIVAL_BYTES, ArrivalLog, ArrivingCommit};
-use super::clock;
-use super::stamp::Stamp;
-use super::sync::{read_lock, write_lock};
+use crate::clock;
+use crate::stamp::Stamp;
+use crate::sync::{read_lock, write_lock};
 
 /// The start of each warning of `cellfs status` about a clock.
 pub const CLOCK_WARNING_PREFIX: &str = "the clock of ";
@@ -71,7 +71,8 @@ impl CommitTimes {
     #[must_use]
     pub fn time_of(&self, stamp: Stamp) -> CommitTime {
         // The log may not have seen the latest commit, or the latest step of the clock.
-        let (time, now_ms) = (read_lock(&self.0).time_of(stamp), clock::now_ms());
+        let time = read_lock(&self.0).time_of(stamp);
+        let now_ms = clock::now_ms();
         CommitTime {
             ms: time.ms.min(now_ms),
             earliest_ms: time.earliest_ms.min(now_ms),

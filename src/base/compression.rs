@@ -62,8 +62,9 @@ impl CompressionEffort {
             (packed.len() < bytes.len() - bytes.len() / 16).then_some(packed)
         };
         let starts = [bytes.len() / 4, bytes.len() / 4 * 3];
-        let mut samples =
-            (starts.into_iter()).map(|at| &bytes[at..bytes.len().min(at + SAMPLE_BYTES)]);
+        let mut samples = starts
+            .into_iter()
+            .map(|at| &bytes[at..bytes.len().min(at + SAMPLE_BYTES)]);
         let is_promising = samples.any(|it| shrink(Self::Low, it).is_some());
         is_promising.then(|| shrink(self, bytes))?
     }
@@ -96,7 +97,9 @@ mod tests {
     fn beginning_of_a_frame_gives_a_beginning_of_the_content() {
         let text: String = (0..100_000).map(|n| format!("line {n}\n")).collect();
         let frame = CompressionEffort::Low.compress_if_smaller(text.as_bytes());
-        let (frame, mut part, mut whole) = (frame.unwrap(), Vec::new(), Vec::new());
+        let frame = frame.unwrap();
+        let mut part = Vec::new();
+        let mut whole = Vec::new();
         decompress_prefix(&frame[..frame.len() / 2], text.len(), &mut part);
         assert!(!part.is_empty() && text.as_bytes().starts_with(&part));
         decompress_prefix(&frame, text.len(), &mut whole);

@@ -20,11 +20,11 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
-use crate::base::cell_secret::CellSecret;
-use crate::base::id::VolumeName;
-use crate::base::mount_options::MountOptions;
-use crate::base::rate_limits::{RateLimits, parse_rate_limit};
-use crate::base::{duration, size};
+use crate::cell_secret::CellSecret;
+use crate::id::VolumeName;
+use crate::mount_options::MountOptions;
+use crate::rate_limits::{RateLimits, parse_rate_limit};
+use crate::{duration, size};
 
 pub use error::ConfigError;
 pub use file::KEYS;
@@ -228,7 +228,8 @@ impl ConfigLayer {
     pub fn options(self, dir: Option<PathBuf>) -> Result<NodeOptions, ConfigError> {
         let share = ShareOptions::parse(&self)?;
         let proxy = ProxyOptions::parse(&self)?;
-        let (secret, ssh) = (secret::parse(&self)?, SshOptions::parse(&self)?);
+        let secret = secret::parse(&self)?;
+        let ssh = SshOptions::parse(&self)?;
         let reach = ReachOptions::parse(&self)?;
         let checkout = self.checkout.filter(|dir| !dir.as_os_str().is_empty());
         let rate_limits = RateLimits {
@@ -294,7 +295,8 @@ impl ConfigLayer {
 }
 
 fn bad_value(key: &'static str, value: impl ToString, why: impl ToString) -> ConfigError {
-    let (value, why) = (value.to_string(), why.to_string());
+    let value = value.to_string();
+    let why = why.to_string();
     ConfigError::Value { key, value, why }
 }
 
@@ -351,7 +353,7 @@ fn resolve_path(key: &'static str, path: PathBuf) -> Result<PathBuf, ConfigError
 
 /// Reads the text file that the setting `key` names.
 fn read_named_file(key: &'static str, path: &Path) -> Result<String, ConfigError> {
-    let text = crate::base::text_file::read(&resolve_path(key, path.to_owned())?);
+    let text = crate::text_file::read(&resolve_path(key, path.to_owned())?);
     text.map_err(|error| bad_value(key, path.display(), error))
 }
 

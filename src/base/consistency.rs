@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::as_text::serialize_as_text;
-use super::quantity::TypedQuantity;
+use crate::as_text::serialize_as_text;
+use crate::quantity::TypedQuantity;
 
 /// The longest time that a caller may ask to wait for other nodes.
 pub const WAIT_MAX: Duration = Duration::from_secs(24 * 3600);
@@ -65,7 +65,10 @@ impl FromStr for ConsistencyLevel {
             "leader" => Ok(Self::Leader),
             "quorum" => Ok(Self::Quorum),
             "all" => Ok(Self::All),
-            number => (number.parse().ok().filter(|count| *count > 0))
+            number => number
+                .parse()
+                .ok()
+                .filter(|count| *count > 0)
                 .map(Self::Count)
                 .ok_or("the levels are lazy, leader, quorum, all, and a number of nodes"),
         }
@@ -103,7 +106,7 @@ pub fn parse_timeout(text: &str) -> Result<Duration, &'static str> {
     let timeout = match TypedQuantity::take(text)? {
         (quantity, "") if quantity.unit == "ms" => Duration::from_millis(quantity.times(1)?),
         (quantity, "") if quantity.unit == "s" => Duration::from_millis(quantity.times(1000)?),
-        _ => Duration::from_secs(super::duration::parse_unbounded(text)?),
+        _ => Duration::from_secs(crate::duration::parse_unbounded(text)?),
     };
     if timeout.is_zero() || timeout > WAIT_MAX {
         return Err("a timeout is at least 1 ms and at most 24 h");

@@ -28,8 +28,9 @@ pub fn log_hint(state: &Path) -> String {
 #[must_use]
 pub fn state_hint() -> String {
     let hint = "choose a directory that you may write: --state DIR";
-    match is_inside() {
-        true => format!("{hint}; a container needs a volume there that belongs to its user"),
-        false => hint.to_owned(),
+    if is_inside() {
+        format!("{hint}; a container needs a volume there that belongs to its user")
+    } else {
+        hint.to_owned()
     }
 }

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use super::as_text::serialize_as_text;
+use crate::as_text::serialize_as_text;
 
 /// The extended attribute that sets the number of copies of one file.
 pub const COPIES_XATTR: &[u8] = b"user.cellfs.copies";

@@ -13,7 +13,7 @@ use std::sync::{Arc, LazyLock, Mutex, MutexGuard, OnceLock};
 use lru::LruCache;
 use rustix::process::{Resource, getrlimit, setrlimit};
 
-use crate::base::sync::lock;
+use crate::sync::lock;
 
 /// The kernel's default for `fs.nr_open`. Some child processes loop over all descriptors.
 const LIMIT_MAX: u64 = 1 << 20;
@@ -150,7 +150,10 @@ impl PooledFile {
     pub fn metadata(&self) -> io::Result<Metadata> {
         match self.if_open() {
             Some(file) => file.metadata(),
-            None => (self.path.metadata()).or_else(|e| self.if_open().ok_or(e)?.metadata()),
+            None => self
+                .path
+                .metadata()
+                .or_else(|e| self.if_open().ok_or(e)?.metadata()),
         }
     }
 

@@ -72,7 +72,8 @@ mod tests {
 
     #[test]
     fn a_noisy_disk_that_fills_up_causes_few_reports_and_one_alarm() {
-        let (total, mut reports) = (100_u64 << 30, Vec::<DiskSpace>::new());
+        let total = 100_u64 << 30;
+        let mut reports = Vec::<DiskSpace>::new();
         for step in (0..10_000_u64).rev() {
             let free = step * (10 << 20) + step.wrapping_mul(0x9e37_79b9) % (30 << 20);
             let report = DiskSpace::next_report(reports.last().copied(), free, total);

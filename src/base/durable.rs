@@ -10,7 +10,7 @@ use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use super::descriptors::open_with_eviction;
+use crate::descriptors::open_with_eviction;
 
 fn parent(path: &Path) -> &Path {
     match path.parent() {
@@ -73,7 +73,7 @@ pub fn replace(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
 }
 
 /// Writes the sibling file that is to replace `path`.
-pub(super) fn write_beside(path: &Path, bytes: &[u8], mode: u32) -> io::Result<(File, PathBuf)> {
+pub(crate) fn write_beside(path: &Path, bytes: &[u8], mode: u32) -> io::Result<(File, PathBuf)> {
     let mut name = path.file_name().unwrap_or_default().to_os_string();
     name.push(".new");
     let temp_path = path.with_file_name(name);

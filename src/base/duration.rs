@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::quantity::TypedQuantity;
+use crate::quantity::TypedQuantity;
 
 const TEN_YEARS_S: u64 = 10 * 366 * 86_400;
 
@@ -25,7 +25,8 @@ pub fn parse(text: &str) -> Result<u64, &'static str> {
 pub fn parse_precise(text: &str) -> Result<Duration, &'static str> {
     let micros = sum_quantities(text, |unit| match unit {
         "ms" | "msec" | "millisecond" | "milliseconds" => Ok(1_000),
-        _ => (unit_seconds(unit).map(|seconds| seconds * 1_000_000))
+        _ => unit_seconds(unit)
+            .map(|seconds| seconds * 1_000_000)
             .map_err(|_| "a duration needs one of the units ms, s, min, h, d and w"),
     })?;
     Ok(Duration::from_micros(micros))
@@ -52,7 +53,7 @@ pub fn parse_period(text: &str) -> Result<u64, &'static str> {
 }
 
 /// Returns the seconds in a duration of any length.
-pub(super) fn parse_unbounded(text: &str) -> Result<u64, &'static str> {
+pub(crate) fn parse_unbounded(text: &str) -> Result<u64, &'static str> {
     sum_quantities(text, unit_seconds)
 }
 

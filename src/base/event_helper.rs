@@ -14,8 +14,8 @@ use rustix::fs::{self, AtFlags, FileType, Mode, OFlags, ResolveFlags, Timespec, 
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
-use super::name::EntryName;
-use super::sys;
+use crate::name::EntryName;
+use crate::sys;
 
 /// The error with which a node answers `statfs` from its own helper.
 pub const RECOGNIZED: Errno = Errno::OWNERDEAD;
@@ -100,6 +100,7 @@ fn perform(request: &HelperRequest) -> Result<(), Errno> {
     if fs::fstatfs(&root).err() != Some(RECOGNIZED) {
         return Err(Errno::XDEV);
     }
+
     let dir = open_parent(&root, &request.path)?;
     let name = request.path.name.as_bytes();
     match &request.call {

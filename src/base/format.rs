@@ -54,7 +54,7 @@ pub const CONTENT_DIR: u8 = 1;
 /// The log and the snapshot of a voter. Stored as the first byte of each file.
 pub const ORDERING: u8 = 1;
 /// The inode tables passed from a restarting node to the next process.
-pub const HANDOVER: u8 = 2;
+pub const RESTART_STATE: u8 = 2;
 
 /// Names and versions of the on-disk formats.
 pub const DISK: [(&str, u8); 25] = [
@@ -64,7 +64,7 @@ pub const DISK: [(&str, u8); 25] = [
     ("chunks", CHUNKS),
     ("content-dir", CONTENT_DIR),
     ("gaps", REMOVALS),
-    ("handed", HANDOVER),
+    ("handed", RESTART_STATE),
     ("journal", JOURNAL),
     ("lfs-heads", LFS_HEADS),
     ("lfs-locks", LFS_LOCKS),

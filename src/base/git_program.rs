@@ -27,9 +27,10 @@ pub fn git_program() -> PathBuf {
 /// Tells how to get git.
 #[must_use]
 pub fn install_hint() -> &'static str {
-    match super::container::is_inside() {
-        true => "use an image that contains git",
-        false => "install git, for example: apt-get install git",
+    if crate::container::is_inside() {
+        "use an image that contains git"
+    } else {
+        "install git, for example: apt-get install git"
     }
 }
 

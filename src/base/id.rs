@@ -5,10 +5,10 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::limit;
+use crate::limit;
 
 /// A git object id (SHA-1, collision-checked by git and gix alike).
-pub type Oid = gix::ObjectId;
+pub type Oid = gix_hash::ObjectId;
 
 /// Identifies a node by ed25519 public key, independent of address and host name.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -45,7 +45,7 @@ impl FromStr for NodeId {
 }
 
 /// Parses 64 lowercase hexadecimal digits.
-pub(crate) fn parse_hash(text: &str) -> Option<[u8; 32]> {
+pub fn parse_hash(text: &str) -> Option<[u8; 32]> {
     let bytes = data_encoding::HEXLOWER.decode(text.as_bytes());
     bytes.ok()?.try_into().ok()
 }

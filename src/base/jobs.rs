@@ -14,13 +14,15 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use futures::FutureExt;
+use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument;
 
-use super::clock;
-use super::sync::lock;
+use crate::sync::lock;
+use crate::{clock, operation_span, tasks};
 
 /// The first and the longest pause before a restart. Each further panic doubles the pause.
 const RESTART_PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
@@ -28,6 +30,9 @@ const RESTART_PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::f
 const RECOVERY_TIME: Duration = Duration::from_secs(90);
 /// A panic after this long a run counts as the first one.
 const STABLE_TIME: Duration = Duration::from_secs(600);
+
+/// Begins one run of a job.
+type JobStart = Box<dyn FnMut() -> BoxFuture<'static, ()> + Send>;
 
 tokio::task_local! {
     static CURRENT_JOB: Arc<Mutex<JobRecord>>;
@@ -105,7 +110,10 @@ impl JobRecord {
 
     fn report(&self) -> JobReport {
         let mut report = self.report.clone();
-        if (self.restarted).is_some_and(|at| at.elapsed() < RECOVERY_TIME) {
+        if self
+            .restarted
+            .is_some_and(|at| at.elapsed() < RECOVERY_TIME)
+        {
             report.state = JobState::Recovering;
         }
         report
@@ -131,22 +139,29 @@ impl Jobs {
     }
 
     /// Runs `start()` until it returns or the handle is aborted, and again after each panic.
-    pub fn spawn<F: Future<Output: Send> + Send>(
+    pub fn spawn<F: Future<Output: Send> + Send + 'static>(
         &self,
         name: &str,
         mut start: impl FnMut() -> F + Send + 'static,
     ) -> JoinHandle<()> {
+        self.supervise(name, Box::new(move || start().map(drop).boxed()))
+    }
+
+    fn supervise(&self, name: &str, mut start: JobStart) -> JoinHandle<()> {
         let record = Arc::new(Mutex::new(JobRecord::default()));
         lock(&record).report.name = name.to_owned();
         let mut records = lock(&self.records);
         records.retain(|_, other| other.strong_count() > 0);
         records.insert(name.to_owned(), Arc::downgrade(&record));
-        let (name, stop) = (name.to_owned(), self.stop.clone());
+        let name = name.to_owned();
+        let stop = self.stop.clone();
         tokio::spawn(CURRENT_JOB.scope(record.clone(), async move {
             let mut pause = Duration::ZERO;
             loop {
                 let began = Instant::now();
-                let run = AssertUnwindSafe(async { drop(start().await) });
+                let span = operation_span!("job", name);
+                // `start` itself can panic too, so it runs inside the future.
+                let run = AssertUnwindSafe(async { start().await }.instrument(span));
                 let Err(panic) = run.catch_unwind().await else {
                     return;
                 };
@@ -157,28 +172,32 @@ impl Jobs {
                     let mut record = lock(&record);
                     record.note_error(format!("panic: {message}"));
                     record.report.panics += 1;
-                    (record.report.state, record.restarted) = (JobState::Restarting, None);
+                    record.report.state = JobState::Restarting;
+                    record.restarted = None;
                 }
                 // The shutdown waits for some jobs, and must not wait for their pause.
                 if stop.run_until_cancelled(sleep(pause)).await.is_none() {
                     return;
                 }
                 let mut record = lock(&record);
-                (record.report.state, record.restarted) = (JobState::Idle, Some(Instant::now()));
+                record.report.state = JobState::Idle;
+                record.restarted = Some(Instant::now());
             }
         }))
     }
 
     /// Runs the job of a service until the node stops.
-    pub fn spawn_for<S: Send + Sync + 'static, F: Future<Output: Send> + Send>(
+    pub fn spawn_for<S: Send + Sync + 'static, F: Future<Output: Send> + Send + 'static>(
         &self,
         name: &str,
         service: &Arc<S>,
         run: impl Fn(Arc<S>) -> F + Send + 'static,
     ) -> JoinHandle<()> {
-        let (service, stop) = (service.clone(), self.stop.clone());
+        let service = service.clone();
+        let stop = self.stop.clone();
         self.spawn(name, move || {
-            stop.clone().run_until_cancelled_owned(run(service.clone()))
+            stop.clone()
+                .run_until_cancelled_owned(run(service.clone()).boxed())
         })
     }
 
@@ -193,9 +212,10 @@ impl Jobs {
 
 /// Returns the pause before a restart, from the pause before and the length of the run between.
 fn next_pause(previous: Duration, run_time: Duration) -> Duration {
-    match run_time < STABLE_TIME {
-        true => (previous * 2).clamp(RESTART_PAUSE.0, RESTART_PAUSE.1),
-        false => RESTART_PAUSE.0,
+    if run_time < STABLE_TIME {
+        (previous * 2).clamp(RESTART_PAUSE.0, RESTART_PAUSE.1)
+    } else {
+        RESTART_PAUSE.0
     }
 }
 
@@ -230,7 +250,8 @@ pub async fn try_round<T, E: Display>(
 /// Records a round that needed no waiting.
 pub fn note_run() {
     update_current(|job| {
-        (job.report.state, job.restarted) = (JobState::Idle, None);
+        job.report.state = JobState::Idle;
+        job.restarted = None;
         job.report.last_run = Some(clock::now_ms() / 1000);
     });
 }
@@ -252,10 +273,16 @@ pub fn note_error(failure: impl Display, error: impl Display) {
 ///
 /// # Panics
 /// In a job, a panic of the work becomes the job's own, so that the supervisor sees it.
-pub async fn run_blocking<T: Send + 'static>(
+pub fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
+) -> impl Future<Output = Result<T, tokio::task::JoinError>> {
+    run_boxed(Box::new(work))
+}
+
+async fn run_boxed<T: Send + 'static>(
+    work: Box<dyn FnOnce() -> T + Send>,
 ) -> Result<T, tokio::task::JoinError> {
-    match tokio::task::spawn_blocking(work).await {
+    match tasks::spawn_blocking(work).await {
         Err(error) if error.is_panic() && CURRENT_JOB.try_with(|_| ()).is_ok() => {
             std::panic::resume_unwind(error.into_panic())
         }
@@ -300,8 +327,10 @@ mod tests {
             seen.push((report.state.to_string(), report.panics));
             sleep(Duration::from_secs(1)).await;
         }
+
         let expected = [("restarting", 1)].into_iter();
-        let expected = (expected.chain([("restarting", 2); 2]))
+        let expected = expected
+            .chain([("restarting", 2); 2])
             .chain([("restarting", 3); 4])
             .chain([("recovering", 3); 2])
             .chain([("idle", 3)]);

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use serde::{Deserialize, Serialize};
 
-use super::path::VolumePath;
+use crate::path::VolumePath;
 
 /// Selects one page of a listing. Names are relative to the listed directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

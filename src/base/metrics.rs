@@ -8,7 +8,7 @@ use std::fmt::{Display, Write};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use super::sync::lock;
+use crate::sync::lock;
 
 /// The upper bounds of the histogram buckets, in seconds.
 const BUCKETS: [f64; 12] = [
@@ -80,9 +80,10 @@ impl MetricsPage {
         labels: MetricLabels<'_>,
         value: impl Display,
     ) {
-        let kind = match name.ends_with("_total") {
-            true => "counter",
-            false => "gauge",
+        let kind = if name.ends_with("_total") {
+            "counter"
+        } else {
+            "gauge"
         };
         write_sample(self.family(name, kind, help), name, labels, value);
     }
@@ -147,8 +148,9 @@ fn write_sample(text: &mut String, name: &str, labels: MetricLabels<'_>, value: 
         format!("{name}=\"{}\"", value.replace('\n', r"\n"))
     };
     let labels: Vec<String> = labels.iter().map(quote).collect();
-    let _ = match labels.is_empty() {
-        true => writeln!(text, "cellfs_{name} {value}"),
-        false => writeln!(text, "cellfs_{name}{{{}}} {value}", labels.join(",")),
+    let _ = if labels.is_empty() {
+        writeln!(text, "cellfs_{name} {value}")
+    } else {
+        writeln!(text, "cellfs_{name}{{{}}} {value}", labels.join(","))
     };
 }

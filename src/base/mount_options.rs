@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::consistency::ConsistencyLevel;
+use crate::consistency::ConsistencyLevel;
 
 /// The options of a mount.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,7 +24,7 @@ pub struct MountOptions {
     pub no_sym_follow: bool,
     /// Allow access by other users. Always enabled for mounts made by root.
     pub allow_other: bool,
-    /// The nodes that `fsync` waits for. Travels separately, because the handover format has no
+    /// The nodes that `fsync` waits for. Travels separately, because the restart format has no
     /// room for it.
     #[serde(skip)]
     pub level: ConsistencyLevel,

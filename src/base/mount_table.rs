@@ -6,7 +6,7 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
-use super::mount_options::MountOptions;
+use crate::mount_options::MountOptions;
 
 /// Where the kernel shows the table.
 pub const PATH: &str = "/proc/self/mountinfo";
@@ -62,7 +62,8 @@ fn parse(table: &[u8]) -> Vec<MountEntry> {
             let _other_options_do_not_matter = options.set(word);
         }
         let mut fields = fields.skip_while(|field| *field != b"-").skip(1);
-        let (fs_type, source) = (text(fields.next()?), text(fields.next()?));
+        let fs_type = text(fields.next()?);
+        let source = text(fields.next()?);
         for word in fields.next()?.split(|byte| *byte == b',') {
             options.sync |= word == b"sync";
             options.dir_sync |= word == b"dirsync";

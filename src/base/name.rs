@@ -5,7 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
-use super::limit::NAME_BYTES_MAX;
+use crate::limit::NAME_BYTES_MAX;
 
 /// Name of the virtual directory exposing history and conflicts. Reserved in the root of every
 /// mount.

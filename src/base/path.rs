@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::name::{EntryName, InvalidName};
+use crate::name::{EntryName, InvalidName};
 
 /// A path relative to the volume root, without leading or trailing slash. Empty for the root.
 ///

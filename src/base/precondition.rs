@@ -2,6 +2,13 @@
 
 use serde::{Deserialize, Serialize};
 
+/// How entity tags are compared. Only a weak comparison accepts a tag that starts with `W/`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TagComparison {
+    Strong,
+    Weak,
+}
+
 /// The conditions of a request. Tags have no quotes; a weak tag starts with `W/`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequestConditions {
@@ -36,20 +43,22 @@ impl RequestConditions {
     /// Evaluates the conditions for a file's tag and modification time, or for a missing file.
     #[must_use]
     pub fn evaluate(&self, current: Option<(&str, Option<i64>)>) -> ConditionVerdict {
-        let names_current = |tags: &[String], accepts_weak: bool| {
+        let names_current = |tags: &[String], comparison: TagComparison| {
             let Some((current, _)) = current else {
                 return false;
             };
+            let accepts_weak = comparison == TagComparison::Weak;
             let is_weak_match = |tag: &str| accepts_weak && tag.strip_prefix("W/") == Some(current);
-            (tags.iter()).any(|tag| tag == "*" || tag == current || is_weak_match(tag))
+            tags.iter()
+                .any(|tag| tag == "*" || tag == current || is_weak_match(tag))
         };
         let is_newer_than = |since: Option<i64>| Some(current?.1? > since?);
         let is_changed = match &self.if_match {
-            Some(tags) => !names_current(tags, false),
+            Some(tags) => !names_current(tags, TagComparison::Strong),
             None => is_newer_than(self.unmodified_since) == Some(true),
         };
         let is_unchanged = match &self.if_none_match {
-            Some(tags) => names_current(tags, true),
+            Some(tags) => names_current(tags, TagComparison::Weak),
             None => is_newer_than(self.modified_since) == Some(false),
         };
         match (is_changed, is_unchanged) {

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::size;
+use crate::size;
 
 /// The lowest limit. Below it, messages would wait longer than their timeouts.
 const RATE_MIN: u64 = 8 << 10;

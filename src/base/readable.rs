@@ -1,6 +1,6 @@
 //! Formats sizes, periods and counts for sentences that people read.
 
-/// Formats a size in the units that [`super::size::parse`] reads, such as `1.5 GiB`.
+/// Formats a size in the units that [`crate::size::parse`] reads, such as `1.5 GiB`.
 ///
 /// All sizes in the program's output use this function, so a user can type back what was printed.
 #[must_use]
@@ -31,7 +31,10 @@ pub fn format_count(count: u64, singular: &str, plural: &str) -> String {
 /// Joins names as in `a, b and c`. Of a long list, it names the first three.
 #[must_use]
 pub fn format_names(names: impl IntoIterator<Item = impl AsRef<str>>) -> String {
-    let mut names: Vec<String> = names.into_iter().map(|it| it.as_ref().to_owned()).collect();
+    let mut names: Vec<String> = names
+        .into_iter()
+        .map(|name| name.as_ref().to_owned())
+        .collect();
     if let others @ 2.. = names.len().saturating_sub(3) {
         names.truncate(3);
         names.push(format!("{others} others"));
@@ -45,7 +48,7 @@ pub fn format_names(names: impl IntoIterator<Item = impl AsRef<str>>) -> String 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::size;
+    use crate::size;
 
     #[test]
     fn long_lists_of_names_are_cut() {

@@ -9,8 +9,8 @@ use std::io::{self, BufReader, Read};
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
-use super::io_error::ignore_not_found;
-use super::{crc, durable};
+use crate::io_error::ignore_not_found;
+use crate::{crc, durable};
 
 const MAGIC_BYTES: usize = 8;
 /// Bytes that follow each record.
@@ -37,10 +37,13 @@ impl<const N: usize> RecordFile<N> {
         magic: [u8; MAGIC_BYTES],
         mut load: impl FnMut(&[u8; N]) -> Option<()>,
     ) -> io::Result<Self> {
-        let (mut records, mut ignored) = (0, 0);
+        let mut records = 0;
+        let mut ignored = 0;
         if let Some(file) = ignore_not_found(File::open(&path).map(Some))? {
-            let (len, mut frame) = (file.metadata()?.len(), vec![0; N + CHECKSUM_BYTES]);
-            let (mut reader, mut start) = (BufReader::with_capacity(64 << 10, file), Vec::new());
+            let len = file.metadata()?.len();
+            let mut frame = vec![0; N + CHECKSUM_BYTES];
+            let mut reader = BufReader::with_capacity(64 << 10, file);
+            let mut start = Vec::new();
             reader
                 .by_ref()
                 .take(MAGIC_BYTES as u64)

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::limit::NAME_BYTES_MAX;
+use crate::limit::NAME_BYTES_MAX;
 
 /// The prefix of branches.
 pub const BRANCHES: &str = "refs/heads/";

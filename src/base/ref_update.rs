@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::id::Oid;
+use crate::id::Oid;
 
 /// A ref that a git client wants to create, move or delete.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,6 +1,6 @@
 //! Parses sizes such as `500M`, `10 GB`, `1.5GiB` and `65536`. All units are powers of 1024.
 
-use super::quantity::TypedQuantity;
+use crate::quantity::TypedQuantity;
 
 /// Returns the bytes in a size. A plain number counts bytes.
 ///

@@ -39,6 +39,7 @@ impl SshPublicKey {
         if text.contains("BEGIN SSH2 PUBLIC KEY") {
             return Err("convert this key to the form of OpenSSH: ssh-keygen -i -f FILE".into());
         }
+
         let lines = (1..).zip(text.lines().map(str::trim));
         let lines = lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
         let parse =
@@ -47,9 +48,10 @@ impl SshPublicKey {
             .take(KEYS_MAX + 1)
             .map(parse)
             .collect::<Result<_, _>>()?;
-        match keys.len() > KEYS_MAX {
-            true => Err(format!("there are more than {KEYS_MAX} keys")),
-            false => Ok(keys),
+        if keys.len() > KEYS_MAX {
+            Err(format!("there are more than {KEYS_MAX} keys"))
+        } else {
+            Ok(keys)
         }
     }
 
@@ -59,15 +61,21 @@ impl SshPublicKey {
         if line.len() > LINE_BYTES_MAX {
             return Err(malformed);
         }
+
         let mut words = line.split_whitespace();
         let key = Vec::from_iter(words.by_ref().take(2)).join(" ");
         let parsed = PublicKey::from_openssh(&key).map_err(|_| malformed)?;
         if matches!(parsed.algorithm(), Algorithm::Dsa | Algorithm::Other(_)) {
             return Err("the type of the key is not supported; use Ed25519, ECDSA or RSA");
         }
-        if (parsed.key_data().rsa()).is_some_and(|it| it.key_size() < RSA_BITS_MIN) {
+        if parsed
+            .key_data()
+            .rsa()
+            .is_some_and(|it| it.key_size() < RSA_BITS_MIN)
+        {
             return Err("an RSA key needs at least 2048 bits");
         }
+
         let comment = Vec::from_iter(words).join(" ");
         // Keys that have lost their line breaks would otherwise pass as one key with a comment.
         if comment.contains(" AAAA") {
@@ -82,16 +90,9 @@ impl SshPublicKey {
 }
 
 #[cfg(test)]
-pub(crate) mod sample {
-    /// Made with `ssh-keygen`, which also printed the fingerprint.
-    pub(crate) const KEY: &str =
-        "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIFBoGQrQT+7UtPbwtibEa2VLnHpUEOB3hgASwZgztyVa";
-    pub(crate) const FINGERPRINT: &str = "SHA256:2sRKv0nNR350XYA1aVOvFaVPoXasypUpfXiOxgiD7es";
-}
-
-#[cfg(test)]
 mod tests {
-    use super::sample::{FINGERPRINT, KEY};
+    use testkit::ssh_key::{FINGERPRINT, KEY};
+
     use super::*;
 
     #[test]

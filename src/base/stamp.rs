@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::id::BranchId;
+use crate::id::BranchId;
 
 /// A hybrid logical clock reading: milliseconds since 1970 in the upper 48 bits, a counter in the
 /// lower 16. A new reading exceeds every reading the node has seen.
@@ -25,7 +25,7 @@ impl Hlc {
     }
 
     /// Milliseconds since 1970. This is no date, because any clock that is ahead moves it. See
-    /// [`super::commit_time`].
+    /// [`crate::commit_time`].
     #[must_use]
     pub fn wall_ms(self) -> u64 {
         self.0 >> 16

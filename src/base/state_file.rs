@@ -10,7 +10,7 @@ use std::{fs, io};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{crc, durable};
+use crate::{crc, durable};
 
 /// Returns the postcard of the value in a file of an earlier format, or `None` for other bytes.
 type Migration = fn(&[u8]) -> Option<Vec<u8>>;
@@ -43,7 +43,7 @@ pub enum StateFileError {
 }
 
 impl StateFormat {
-    /// Returns the format with a version from [`super::format`].
+    /// Returns the format with a version from [`crate::format`].
     #[must_use]
     pub const fn new(version: u8) -> Self {
         Self {

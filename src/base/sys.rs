@@ -164,10 +164,8 @@ pub fn is_flock_request(request: &fuser::Request, handle: u64, owner: u64) -> bo
         iov_base: base,
         iov_len: size_of::<[u64; 6]>(),
     };
-    let (to, from) = (
-        vector(body.as_mut_ptr().cast()),
-        vector(after_header.cast_mut().cast()),
-    );
+    let to = vector(body.as_mut_ptr().cast());
+    let from = vector(after_header.cast_mut().cast());
     // SAFETY: `to` describes `body`. The kernel checks `from`, and fails if that is not readable.
     let read =
         unsafe { libc::process_vm_readv(libc::getpid(), &raw const to, 1, &raw const from, 1, 0) };

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::readable::format_bytes;
+use crate::readable::format_bytes;
 
 /// What the cell's settings say about one volume.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use self::StreamCopyError::{File, Socket};
-use super::failure::{CommandError, CommandResult};
+use crate::failure::{CommandError, CommandResult};
 
 /// Maximum frame size.
 pub const FRAME_BYTES_MAX: usize = 1 << 20;
@@ -42,19 +42,19 @@ fn prefix(bytes: &[u8]) -> [u8; 4] {
 }
 
 /// Reads the frames sent by a command.
-pub(super) struct ControlFrameReader<R> {
+pub(crate) struct ControlFrameReader<R> {
     from: R,
     is_at_end: bool,
 }
 
 impl<R: AsyncRead + Unpin + Send> ControlFrameReader<R> {
-    pub(super) fn new(from: R) -> Self {
+    pub(crate) fn new(from: R) -> Self {
         let is_at_end = false;
         Self { from, is_at_end }
     }
 
     /// Returns whether the stream was read to the end, so the connection can be reused.
-    pub(super) fn is_at_end(&self) -> bool {
+    pub(crate) fn is_at_end(&self) -> bool {
         self.is_at_end
     }
 
@@ -84,7 +84,7 @@ impl<R: AsyncRead + Unpin + Send> ByteStream for ControlFrameReader<R> {
 }
 
 /// Sends a stream to a command, ending with the empty frame. Returns the stream's outcome.
-pub(super) async fn send(
+pub(crate) async fn send(
     stream: &mut dyn ByteStream,
     to: &mut (impl AsyncWrite + Unpin),
 ) -> io::Result<CommandResult<()>> {
@@ -106,7 +106,7 @@ pub(super) async fn send(
 
 /// The side on which a copy failed.
 #[derive(Debug)]
-pub(super) enum StreamCopyError {
+pub(crate) enum StreamCopyError {
     /// The local source or destination file.
     File(io::Error),
     /// The socket.
@@ -114,7 +114,7 @@ pub(super) enum StreamCopyError {
 }
 
 /// Sends a file's content to the node.
-pub(super) fn send_file(from: &mut dyn Read, to: &mut impl Write) -> Result<(), StreamCopyError> {
+pub(crate) fn send_file(from: &mut dyn Read, to: &mut impl Write) -> Result<(), StreamCopyError> {
     let mut buffer = vec![0; FRAME_BYTES_MAX];
     loop {
         let n = match from.read(&mut buffer) {
@@ -132,7 +132,7 @@ pub(super) fn send_file(from: &mut dyn Read, to: &mut impl Write) -> Result<(), 
 }
 
 /// Writes the node's frames to a file, up to the empty frame.
-pub(super) fn receive_file(
+pub(crate) fn receive_file(
     from: &mut impl Read,
     to: &mut dyn Write,
 ) -> Result<(), StreamCopyError> {

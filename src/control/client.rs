@@ -5,14 +5,14 @@ use std::io::{self, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use cellfs_base::container;
 use serde::de::DeserializeOwned;
 
-use super::byte_stream::{self, StreamCopyError};
-use super::command::{Command, WithDownload, WithProgress, WithUpload};
-use super::failure::{CommandError, CommandExitCode, CommandResult};
-use super::lines::{self, LINE_BYTES_MAX, ProgressUpdate};
-use super::watched_stream::WatchedStream;
-use crate::base::container;
+use crate::byte_stream::{self, StreamCopyError};
+use crate::command::{Command, WithDownload, WithProgress, WithUpload};
+use crate::failure::{CommandError, CommandExitCode, CommandResult};
+use crate::lines::{self, LINE_BYTES_MAX, ProgressUpdate};
+use crate::watched_stream::WatchedStream;
 
 /// The longest silence of a node that runs, unless the command has [`Command::NO_TIMEOUT`].
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -32,10 +32,11 @@ impl ControlClient {
     pub fn connect(state: &Path) -> CommandResult<Self> {
         Self::try_connect(state)?.ok_or_else(|| {
             let arg = state.display();
-            let aside = match container::is_inside() {
-                true => "; if the container has just started, its node may still wait for a member: docker logs CONTAINER",
-                false => "",
-            };
+            let aside = if container::is_inside() {
+"; if the container has just started, its node may still wait for a member: docker logs CONTAINER"
+} else {
+""
+};
             CommandError::unreachable(format!("no node runs on state {arg}"))
             .hint(format!(
                 "start one: cellfs mount DIR --state {arg} (commands find their node by --state DIR or CELLFS_STATE){aside}"

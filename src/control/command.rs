@@ -1,7 +1,7 @@
 //! What a command is: a type with a name on the wire and a typed answer.
 //!
-//! A service declares its commands with [`command!`] and adds their handlers to the
-//! [`CommandTable`](super::table::CommandTable). Invariant: names and fields are part of control
+//! A service declares its commands with `command!` and adds their handlers to the
+//! [`CommandTable`](crate::table::CommandTable). Invariant: names and fields are part of control
 //! protocol 1, so a released one never changes, and a new field has a default.
 
 use std::marker::PhantomData;
@@ -43,9 +43,10 @@ pub struct WithProgress<P>(PhantomData<P>);
 
 /// Implements [`Command`] for a type without a stream. Constants after the answer become true:
 /// `command!(GcCommand, "gc" => Vec<VolumeGcReport>, NO_TIMEOUT)`.
+#[macro_export]
 macro_rules! command {
     ($command:ty, $name:literal => $answer:ty $(, $constant:ident)*) => {
-        impl $crate::control::Command for $command {
+        impl $crate::Command for $command {
             const NAME: &'static str = $name;
             $(const $constant: bool = true;)*
             type Answer = $answer;
@@ -53,4 +54,3 @@ macro_rules! command {
         }
     };
 }
-pub(crate) use command;

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use cellfs_base::volume_limits::LimitRefusal;
 use serde::{Deserialize, Serialize};
 
 /// A command's exit code. Scripts rely on the values.
@@ -131,6 +132,12 @@ impl CommandError {
 impl From<std::io::Error> for CommandError {
     fn from(error: std::io::Error) -> Self {
         Self::failed(error)
+    }
+}
+
+impl From<LimitRefusal> for CommandError {
+    fn from(refusal: LimitRefusal) -> Self {
+        Self::failed(&refusal).hint(refusal.hint())
     }
 }
 

@@ -6,13 +6,13 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use super::command::Command;
-use super::failure::{CommandError, CommandResult};
+use crate::command::Command;
+use crate::failure::{CommandError, CommandResult};
 
 /// Version of the request and answer lines.
 pub const PROTOCOL_VERSION: u32 = 1;
 /// Longest request or answer, in bytes.
-pub(super) const LINE_BYTES_MAX: usize = 1 << 20;
+pub(crate) const LINE_BYTES_MAX: usize = 1 << 20;
 
 /// Released clients recognize a node that is too old for a command by these words.
 const UNKNOWN_COMMAND: &str = "this node knows: unknown variant";
@@ -39,20 +39,20 @@ struct AnswerLine {
 /// The value of each line that answers a command with progress.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(super) enum ProgressUpdate<P, A> {
+pub(crate) enum ProgressUpdate<P, A> {
     /// The node is still working. Null until the handler has reported progress.
     Waiting(Option<P>),
     Done(A),
 }
 
 /// Reads a line with its newline, or else what there is within `bytes_max`.
-pub(super) fn read_line(from: &mut impl BufRead, bytes_max: usize) -> io::Result<Vec<u8>> {
+pub(crate) fn read_line(from: &mut impl BufRead, bytes_max: usize) -> io::Result<Vec<u8>> {
     let mut line = Vec::new();
     from.take(bytes_max as u64).read_until(b'\n', &mut line)?;
     Ok(line)
 }
 
-pub(super) fn encode_request<C: Command>(command: &C) -> CommandResult<Vec<u8>> {
+pub(crate) fn encode_request<C: Command>(command: &C) -> CommandResult<Vec<u8>> {
     let mut words = C::NAME.split(' ').map(str::to_owned);
     let line = RequestLine {
         v: PROTOCOL_VERSION,
@@ -70,7 +70,7 @@ pub(super) fn encode_request<C: Command>(command: &C) -> CommandResult<Vec<u8>> 
 }
 
 /// Returns the name and the fields of the command in a request line.
-pub(super) fn split_request(line: &[u8]) -> CommandResult<(String, Value)> {
+pub(crate) fn split_request(line: &[u8]) -> CommandResult<(String, Value)> {
     /// Parses only the version, to distinguish a newer request from garbage.
     #[derive(Deserialize)]
     struct VersionProbe {
@@ -84,6 +84,7 @@ pub(super) fn split_request(line: &[u8]) -> CommandResult<(String, Value)> {
         let hint = "use the cellfs that the node was started with, or restart the node";
         return Err(CommandError::failed(what).hint(hint));
     }
+
     let line: RequestLine<Map<_, _>> = serde_json::from_slice(line).map_err(malformed_request)?;
     let name = match line.action {
         Some(action) => format!("{} {action}", line.op),
@@ -92,7 +93,7 @@ pub(super) fn split_request(line: &[u8]) -> CommandResult<(String, Value)> {
     Ok((name, line.fields.into()))
 }
 
-pub(super) fn decode_command<C: Command>(fields: Value) -> CommandResult<C> {
+pub(crate) fn decode_command<C: Command>(fields: Value) -> CommandResult<C> {
     // A command without fields is a unit struct, which serde reads only from null.
     let command = C::deserialize(Value::Null).or_else(|_| C::deserialize(fields));
     command.map_err(malformed_request)
@@ -102,18 +103,19 @@ fn malformed_request(error: serde_json::Error) -> CommandError {
     CommandError::usage(format!("not a request that this node knows: {error}"))
 }
 
-pub(super) fn unknown_command(name: &str) -> CommandError {
+pub(crate) fn unknown_command(name: &str) -> CommandError {
     CommandError::usage(format!("not a request that {UNKNOWN_COMMAND} `{name:.80}`"))
 }
 
 /// Encodes an answer or an error. An answer that does not fit a line becomes an error.
-pub(super) fn encode_answer(answer: CommandResult<impl Serialize>) -> Vec<u8> {
+pub(crate) fn encode_answer(answer: CommandResult<impl Serialize>) -> Vec<u8> {
     let bug = |e| CommandError::bug(format!("cannot encode the response: {e}"));
     encode_value(answer.and_then(|answer| serde_json::to_value(answer).map_err(bug)))
 }
 
 fn encode_value(answer: CommandResult<Value>) -> Vec<u8> {
-    let (v, error) = (PROTOCOL_VERSION, answer.as_ref().err().cloned());
+    let v = PROTOCOL_VERSION;
+    let error = answer.as_ref().err().cloned();
     let ok = answer.ok();
     let mut bytes = serde_json::to_vec(&AnswerLine { v, ok, error }).unwrap_or_default();
     if bytes.len() >= LINE_BYTES_MAX {
@@ -125,7 +127,7 @@ fn encode_value(answer: CommandResult<Value>) -> Vec<u8> {
     bytes
 }
 
-pub(super) fn decode_answer<T: DeserializeOwned>(line: &[u8]) -> CommandResult<T> {
+pub(crate) fn decode_answer<T: DeserializeOwned>(line: &[u8]) -> CommandResult<T> {
     let line: AnswerLine = serde_json::from_slice(line)
         .map_err(|e| CommandError::failed(format!("the node's response is malformed: {e}")))?;
     match line.error {

@@ -6,11 +6,11 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use cellfs_base::durable;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
-use super::failure::CommandError;
-use crate::base::durable;
+use crate::failure::CommandError;
 
 /// A shared lock that lasts longer is another program's.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -53,7 +53,7 @@ impl From<StateLockError> for CommandError {
                 "cellfs status --state {0} shows that node; choose another --state DIR for a second one",
                 dir.display()
             )),
-            StateLockError::Io { .. } => f.hint(crate::base::container::state_hint()),
+            StateLockError::Io { .. } => f.hint(cellfs_base::container::state_hint()),
         }
     }
 }
@@ -78,9 +78,11 @@ impl StateLock {
             .open(dir.join("lock"))
             .map_err(io)?;
         if !lock_exclusively(&file).map_err(|it| io(it.into()))? {
-            let (dir, pid) = (dir.to_owned(), read_pid(&mut file));
+            let dir = dir.to_owned();
+            let pid = read_pid(&mut file);
             return Err(StateLockError::InUse { dir, pid });
         }
+
         // Emptying the file first would free its block, which a full disk may not give back.
         let line = format!("{}\n", std::process::id());
         file.write_all_at(line.as_bytes(), 0).map_err(io)?;

@@ -18,8 +18,8 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-use super::failure::{CommandError, CommandResult};
-use super::lines::{LINE_BYTES_MAX, read_line};
+use crate::failure::{CommandError, CommandResult};
+use crate::lines::{LINE_BYTES_MAX, read_line};
 
 /// Maximum number of lines queued for a slow starter. Further progress lines are dropped.
 const LINES_QUEUED: usize = 64;
@@ -103,11 +103,7 @@ pub struct ReadinessReporter {
     yes: Option<String>,
 }
 
-impl std::fmt::Debug for ReadinessReporter {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ReadinessReporter").finish_non_exhaustive()
-    }
-}
+cellfs_base::opaque_debug!(ReadinessReporter);
 
 impl ReadinessReporter {
     /// Creates a reporter. A pairing code equal to `yes` is confirmed without asking.
@@ -238,7 +234,8 @@ impl StartupPipe {
         stream.local_addr()?;
         let ended = Arc::new(AtomicBool::new(false));
         let (reply, replies) = sync_channel(1);
-        let (read, done) = (stream.try_clone()?, Arc::clone(&ended));
+        let read = stream.try_clone()?;
+        let done = Arc::clone(&ended);
         thread("starter-in", move || read_replies(read, &reply, &done))?;
         let (lines, queue) = sync_channel(LINES_QUEUED);
         let (done, written) = sync_channel(1);
@@ -311,6 +308,7 @@ impl StartupListener for StartupPipe {
             let _ = self.lines.try_send(line);
             return;
         }
+
         // The remaining events matter, so wait a bounded time for queue space.
         let begin = Instant::now();
         while let Err(TrySendError::Full(back)) = self.lines.try_send(line) {
@@ -401,6 +399,7 @@ mod tests {
             }
             events.push(event);
         }
+
         let [first, second] = node.join().expect("node");
         assert!(first.is_ok() && line.is_reported());
         assert!(second.is_err_and(|f| f.hint.is_some_and(|h| h.contains("--yes AB-12"))));
@@ -424,9 +423,6 @@ mod tests {
             ReadinessReporter::new(Arc::new(NullStartupListener), Some("ab12 cd34".to_owned()));
         assert!(line.confirm("AB12-CD34").is_ok());
         let refused = line.confirm("AB12-CD35").expect_err("another code");
-        assert_eq!(
-            refused.code,
-            super::super::failure::CommandExitCode::Refused
-        );
+        assert_eq!(refused.code, crate::failure::CommandExitCode::Refused);
     }
 }

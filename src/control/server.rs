@@ -6,17 +6,18 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cellfs_base::tasks;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use super::CONNECTIONS_MAX;
-use super::failure::CommandError;
-use super::lines::LINE_BYTES_MAX;
-use super::lock::StateLock;
-use super::socket::{SOCKET_NAME, SocketPath};
-use super::table::{CommandTable, send_answer};
+use crate::CONNECTIONS_MAX;
+use crate::failure::CommandError;
+use crate::lines::LINE_BYTES_MAX;
+use crate::lock::StateLock;
+use crate::socket::{SOCKET_NAME, SocketPath};
+use crate::table::{CommandTable, send_answer};
 
 /// Idle connections are closed after this time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -71,8 +72,9 @@ impl ControlServer {
                     continue;
                 }
             };
-            let (table, turns) = (Arc::clone(&table), Arc::clone(&turns));
-            tokio::spawn(async move {
+            let table = Arc::clone(&table);
+            let turns = Arc::clone(&turns);
+            tasks::spawn(async move {
                 if let Err(error) = serve(stream, &table, &turns).await {
                     tracing::debug!(%error, "a control connection ended early");
                 }
@@ -95,6 +97,7 @@ async fn serve(stream: UnixStream, table: &CommandTable, turns: &Semaphore) -> i
     if first.is_empty() {
         return Ok(());
     }
+
     let _turn = turns.acquire().await;
     loop {
         let mut line = Vec::new();

@@ -6,11 +6,11 @@ use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
 /// Name of the control socket in a state directory.
-pub(super) const SOCKET_NAME: &str = "control.sock";
+pub(crate) const SOCKET_NAME: &str = "control.sock";
 
 /// A path to `dir/name` that is short enough for a socket address. Valid until dropped.
 #[derive(Debug)]
-pub(crate) struct SocketPath {
+pub struct SocketPath {
     path: PathBuf,
     _dir: Option<File>,
 }
@@ -18,8 +18,9 @@ pub(crate) struct SocketPath {
 impl SocketPath {
     /// Uses the plain path if short enough, and otherwise a path through an open descriptor of
     /// `dir`.
-    pub(crate) fn new(dir: &Path, name: &str) -> io::Result<Self> {
-        let (mut path, mut open_dir) = (dir.join(name), None);
+    pub fn new(dir: &Path, name: &str) -> io::Result<Self> {
+        let mut path = dir.join(name);
+        let mut open_dir = None;
         if path.as_os_str().len() > 107 {
             let descriptor = open_dir.insert(File::open(dir)?).as_raw_fd();
             path = format!("/proc/self/fd/{descriptor}/{name}").into();
@@ -30,7 +31,8 @@ impl SocketPath {
         })
     }
 
-    pub(crate) fn path(&self) -> &Path {
+    /// Returns the path at which to bind or connect.
+    pub fn path(&self) -> &Path {
         &self.path
     }
 }

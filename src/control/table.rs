@@ -8,6 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
+use cellfs_base::id::VolumeName;
+use cellfs_base::jobs;
+use cellfs_base::operation_span;
+use cellfs_base::tasks;
+use futures::FutureExt;
 use futures::future::BoxFuture;
 use serde::Serialize;
 use serde_json::Value;
@@ -15,18 +20,17 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
+use tracing::Instrument;
 
-use super::byte_stream::{self, ByteStream, ControlFrameReader};
-use super::command::{Command, WithDownload, WithProgress, WithUpload};
-use super::failure::{CommandError, CommandResult};
-use super::lines::{self, ProgressUpdate};
-use crate::base::id::VolumeName;
-use crate::base::jobs;
+use crate::byte_stream::{self, ByteStream, ControlFrameReader};
+use crate::command::{Command, WithDownload, WithProgress, WithUpload};
+use crate::failure::{CommandError, CommandResult};
+use crate::lines::{self, ProgressUpdate};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The node's end of a connection.
-pub(super) type ControlConnection = BufReader<UnixStream>;
+pub(crate) type ControlConnection = BufReader<UnixStream>;
 
 /// Takes the latest progress of a command.
 pub type ProgressSender<P> = watch::Sender<Option<P>>;
@@ -93,15 +97,8 @@ impl CommandTable {
         H: Fn(Arc<S>, C) -> F + Send + Sync + 'static,
     {
         self.insert(service, move |service, command: C, connection| {
-            let work = handler(service, command);
-            Box::pin(async move {
-                let answer = tokio::select! {
-                    biased;
-                    answer = work => answer,
-                    Ok([]) | Err(_) = connection.fill_buf(), if C::ENDS_WITH_CLIENT => return Ok(()),
-                };
-                send_answer(connection, answer).await
-            })
+            let work = handler(service, command).map(lines::encode_answer);
+            answer_when_done(connection, Box::pin(work), C::ENDS_WITH_CLIENT)
         });
     }
 
@@ -113,7 +110,8 @@ impl CommandTable {
     ) {
         self.add(service, move |service, command: C| async move {
             let task = jobs::run_blocking(move || handler(&service, command));
-            (task.await).map_err(|e| CommandError::bug(format!("a task died: {e}")))?
+            task.await
+                .map_err(|e| CommandError::bug(format!("a task died: {e}")))?
         });
     }
 
@@ -220,24 +218,34 @@ impl CommandTable {
         self: &Arc<Self>,
         command: C,
     ) -> CommandResult<C::Answer> {
-        let (request, table) = (lines::encode_request(&command)?, Arc::clone(self));
-        let (near, far) = UnixStream::pair()?;
-        tokio::spawn(async move { table.serve(&request, &mut BufReader::new(far)).await });
-        let mut answer = Vec::new();
-        match BufReader::new(near).read_until(b'\n', &mut answer).await? {
-            0 => Err(CommandError::bug(format!("`{}` gave no answer", C::NAME))),
-            _ => lines::decode_answer(&answer),
+        let request = lines::encode_request(&command)?;
+        let answer = Arc::clone(self).exchange_lines(request).await?;
+        if answer.is_empty() {
+            return Err(CommandError::bug(format!("`{}` gave no answer", C::NAME)));
         }
+        lines::decode_answer(&answer)
+    }
+
+    async fn exchange_lines(self: Arc<Self>, request: Vec<u8>) -> io::Result<Vec<u8>> {
+        let (near, far) = UnixStream::pair()?;
+        tasks::spawn(async move { self.serve(&request, &mut BufReader::new(far)).await });
+
+        let mut answer = Vec::new();
+        BufReader::new(near).read_until(b'\n', &mut answer).await?;
+        Ok(answer)
     }
 
     /// Runs the command of a request line, and answers it.
-    pub(super) async fn serve(&self, line: &[u8], to: &mut ControlConnection) -> io::Result<()> {
+    pub(crate) async fn serve(&self, line: &[u8], to: &mut ControlConnection) -> io::Result<()> {
         let failure = match lines::split_request(line) {
             Ok((name, mut fields)) => match self.handlers.get(name.as_str()) {
                 Some(handler) => {
                     self.resolve_volumes(&mut fields);
                     let _unanswered = handler.ends_node.then(|| self.final_answers.token());
-                    return (handler.run)(fields, to).await;
+                    let span = operation_span!("command", name);
+                    let sent = (handler.run)(fields, to).instrument(span.clone()).await;
+                    tracing::debug!(target: tasks::OPERATION_TARGET, parent: &span, "ended");
+                    return sent;
                 }
                 None => lines::unknown_command(&name),
             },
@@ -247,7 +255,23 @@ impl CommandTable {
     }
 }
 
-pub(super) async fn send_answer<T: Serialize>(
+/// Sends the line that `work` returns. Not generic, so that all plain commands share the code.
+fn answer_when_done<'a>(
+    connection: &'a mut ControlConnection,
+    work: BoxFuture<'static, Vec<u8>>,
+    ends_with_client: bool,
+) -> CommandExchange<'a> {
+    Box::pin(async move {
+        let line = tokio::select! {
+            biased;
+            line = work => line,
+            Ok([]) | Err(_) = connection.fill_buf(), if ends_with_client => return Ok(()),
+        };
+        connection.write_all(&line).await
+    })
+}
+
+pub(crate) async fn send_answer<T: Serialize>(
     to: &mut ControlConnection,
     answer: CommandResult<T>,
 ) -> io::Result<()> {

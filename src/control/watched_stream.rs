@@ -10,19 +10,31 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use super::socket::{SOCKET_NAME, SocketPath};
+use crate::socket::{SOCKET_NAME, SocketPath};
+
+/// The timing of the probes that tell a busy node from a stuck one.
+#[derive(Clone, Copy)]
+struct ProbeTimes {
+    /// The silence after which a probe is sent.
+    interval: Duration,
+    /// The longest wait for a probe's answer.
+    timeout: Duration,
+}
 
 /// The silence before a probe, and the time that the node has to answer the probe.
-const PROBE_TIMES: (Duration, Duration) = (Duration::from_secs(3), Duration::from_secs(12));
+const PROBE_TIMES: ProbeTimes = ProbeTimes {
+    interval: Duration::from_secs(3),
+    timeout: Duration::from_secs(12),
+};
 
 /// A connection whose reads and writes fail with `TimedOut` if the node does not run.
 #[derive(Debug)]
-pub(super) struct WatchedStream {
+pub(crate) struct WatchedStream {
     stream: UnixStream,
     state: PathBuf,
     probe_timeout: Duration,
     /// The longest silence of a node that does run.
-    pub(super) silence_max: Option<Duration>,
+    pub(crate) silence_max: Option<Duration>,
 }
 
 fn connect(state: &Path) -> io::Result<UnixStream> {
@@ -34,18 +46,18 @@ fn is_timeout<T>(result: &io::Result<T>) -> bool {
 }
 
 impl WatchedStream {
-    pub(super) fn connect(state: &Path) -> io::Result<Self> {
+    pub(crate) fn connect(state: &Path) -> io::Result<Self> {
         Self::with_probe_times(state, PROBE_TIMES)
     }
 
-    fn with_probe_times(state: &Path, times: (Duration, Duration)) -> io::Result<Self> {
+    fn with_probe_times(state: &Path, times: ProbeTimes) -> io::Result<Self> {
         let stream = connect(state)?;
-        stream.set_read_timeout(Some(times.0))?;
-        stream.set_write_timeout(Some(times.0))?;
+        stream.set_read_timeout(Some(times.interval))?;
+        stream.set_write_timeout(Some(times.interval))?;
         Ok(Self {
             stream,
             state: state.to_owned(),
-            probe_timeout: times.1,
+            probe_timeout: times.timeout,
             silence_max: None,
         })
     }
@@ -106,7 +118,11 @@ mod tests {
     fn a_read_fails_if_the_node_accepts_no_probe() {
         let dir = tempfile::tempdir().unwrap();
         let _frozen = UnixListener::bind(dir.path().join(SOCKET_NAME)).unwrap();
-        let mut stream = WatchedStream::with_probe_times(dir.path(), (SHORT, SHORT)).unwrap();
+        let times = ProbeTimes {
+            interval: SHORT,
+            timeout: SHORT,
+        };
+        let mut stream = WatchedStream::with_probe_times(dir.path(), times).unwrap();
         assert_eq!(stream.read(&mut [0]).unwrap_err().kind(), TimedOut);
     }
 
@@ -114,7 +130,10 @@ mod tests {
     fn a_read_outlasts_silences_while_the_node_closes_the_probes() {
         let dir = tempfile::tempdir().unwrap();
         let listener = UnixListener::bind(dir.path().join(SOCKET_NAME)).unwrap();
-        let times = (SHORT, Duration::from_secs(60));
+        let times = ProbeTimes {
+            interval: SHORT,
+            timeout: Duration::from_secs(60),
+        };
         let mut stream = WatchedStream::with_probe_times(dir.path(), times).unwrap();
         let node = std::thread::spawn(move || {
             let (mut command, _) = listener.accept().unwrap();

@@ -6,9 +6,9 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
 /// Returns an address of this machine at which a socket on the wildcard `listen` can be reached.
-pub(super) fn find_own_address(listen: IpAddr, seeds: &[SocketAddr]) -> Option<IpAddr> {
+pub(crate) fn find_own_address(listen: IpAddr, seeds: &[SocketAddr]) -> Option<IpAddr> {
     let interfaces = if_addrs::get_if_addrs()
-        .inspect_err(|error| tracing::warn!(%error, "cannot list the network interfaces"));
+        .inspect_err(|error| tracing::warn!(target: "cellfs::gossip::address", %error, "cannot list the network interfaces"));
     let interfaces = interfaces.into_iter().flatten();
     let interfaces = interfaces.filter(if_addrs::Interface::is_oper_up);
     let interfaces: Vec<_> = interfaces.map(|interface| interface.ip()).collect();

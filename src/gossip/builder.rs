@@ -7,14 +7,14 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use tokio::time::timeout;
 
-use super::address::find_own_address;
-use super::config::GossipConfig;
-use super::error::GossipError;
-use super::limits::{self, NAME_BYTES_MAX};
-use super::node::GossipNode;
-use super::protocol::{MemberIdentity, ProtocolSetup};
-use super::seeds::SeedSource;
-use super::transport::{
+use crate::address::find_own_address;
+use crate::config::GossipConfig;
+use crate::error::GossipError;
+use crate::limits::{self, NAME_BYTES_MAX};
+use crate::node::GossipNode;
+use crate::protocol::{MemberIdentity, ProtocolSetup};
+use crate::seeds::SeedSource;
+use crate::transport::{
     FRAME_BYTES_MAX, FRAME_BYTES_MIN, GossipTransport, SocketProtocols, SocketTransport,
 };
 
@@ -127,6 +127,7 @@ impl NodeBuilder {
         if let Some(name) = &self.name {
             limits::check_text("the name", name, NAME_BYTES_MAX)?;
         }
+
         let transport = match self.transport {
             Some(transport) => transport,
             None => {
@@ -150,11 +151,13 @@ impl NodeBuilder {
             let problem = "`advertise` needs an address that other nodes can dial";
             return Err(GossipError::Settings(problem));
         }
+
         let frame_bytes_max = transport.frame_bytes_max().min(FRAME_BYTES_MAX);
         if frame_bytes_max < FRAME_BYTES_MIN {
             let problem = "the transport must carry frames of at least 512 bytes";
             return Err(GossipError::Settings(problem));
         }
+
         let (random_seed, generation) = self.reproducible.unwrap_or_else(system_start);
         let setup = ProtocolSetup {
             identity: MemberIdentity {

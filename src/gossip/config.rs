@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use super::error::GossipError;
-use super::router::FLOOD_MEMBERS_MAX;
+use crate::error::GossipError;
+use crate::router::FLOOD_MEMBERS_MAX;
 
 /// Timers and thresholds. Start from a preset and change fields. All members of a group need the
 /// same `heartbeat`.
@@ -74,7 +74,7 @@ impl GossipConfig {
         }
     }
 
-    pub(super) fn check(&self) -> Result<(), GossipError> {
+    pub(crate) fn check(&self) -> Result<(), GossipError> {
         let sensible = Duration::from_millis(10)..=Duration::from_secs(3600);
         let timers = [self.heartbeat, self.fetch_after, self.message_retention];
         let problem = if !timers.iter().all(|timer| sensible.contains(timer)) {

@@ -16,12 +16,12 @@ use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::error::GossipError;
-use super::joining::JoinProgress;
-use super::protocol::GossipProtocol;
-use super::seeds::SeedSource;
-use super::status::GossipStatus;
-use super::transport::GossipTransport;
+use crate::error::GossipError;
+use crate::joining::JoinProgress;
+use crate::protocol::GossipProtocol;
+use crate::seeds::SeedSource;
+use crate::status::GossipStatus;
+use crate::transport::GossipTransport;
 
 /// Frames handled before the answers are sent and other tasks get their turn.
 const FRAMES_AT_ONCE: usize = 64;
@@ -32,7 +32,7 @@ const LINGER: Duration = Duration::from_secs(2);
 
 /// Where a node is in its life.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum NodePhase {
+pub(crate) enum NodePhase {
     Running,
     /// The last broadcasts are on their way.
     Leaving,
@@ -43,18 +43,18 @@ pub(super) enum NodePhase {
 
 /// Everything behind a node's lock.
 #[derive(Debug)]
-pub(super) struct DrivenProtocol {
-    pub(super) protocol: GossipProtocol,
-    pub(super) phase: NodePhase,
-    pub(super) joining: JoinProgress,
+pub(crate) struct DrivenProtocol {
+    pub(crate) protocol: GossipProtocol,
+    pub(crate) phase: NodePhase,
+    pub(crate) joining: JoinProgress,
     /// The runtime of the node's task.
-    pub(super) runtime: Handle,
+    pub(crate) runtime: Handle,
     /// The real time that the task has spent on frames and timers.
-    pub(super) busy: Duration,
+    pub(crate) busy: Duration,
 }
 
 impl DrivenProtocol {
-    pub(super) fn check_running(&self) -> Result<(), GossipError> {
+    pub(crate) fn check_running(&self) -> Result<(), GossipError> {
         match (self.protocol.superseded_by, self.phase) {
             (Some(addr), _) => Err(GossipError::NameTaken(addr)),
             (None, NodePhase::Running) => Ok(()),
@@ -62,7 +62,7 @@ impl DrivenProtocol {
         }
     }
 
-    pub(super) fn status(&self) -> GossipStatus {
+    pub(crate) fn status(&self) -> GossipStatus {
         let is_member = self.protocol.met_members > 0 || self.joining.is_founder();
         match (self.phase, self.protocol.leave_reason()) {
             (NodePhase::Running, _) if is_member => GossipStatus::Running,
@@ -76,19 +76,19 @@ impl DrivenProtocol {
 
 /// The state that a node's handles share with its task.
 #[derive(Debug)]
-pub(super) struct NodeShared {
+pub(crate) struct NodeShared {
     state: Mutex<DrivenProtocol>,
     started: Instant,
     /// Wakes the task after a call of the application.
-    pub(super) has_work: Notify,
+    pub(crate) has_work: Notify,
     /// Wakes callers that wait for acknowledgements, for room, or for a phase.
-    pub(super) progress: Notify,
+    pub(crate) progress: Notify,
     /// Wakes the readers of events.
-    pub(super) has_events: Notify,
+    pub(crate) has_events: Notify,
 }
 
 impl NodeShared {
-    pub(super) fn new(protocol: GossipProtocol) -> Self {
+    pub(crate) fn new(protocol: GossipProtocol) -> Self {
         Self {
             state: Mutex::new(DrivenProtocol {
                 protocol,
@@ -104,17 +104,17 @@ impl NodeShared {
         }
     }
 
-    pub(super) fn lock(&self) -> MutexGuard<'_, DrivenProtocol> {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, DrivenProtocol> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the protocol's time.
-    pub(super) fn now(&self) -> Duration {
+    pub(crate) fn now(&self) -> Duration {
         self.started.elapsed()
     }
 
     /// Calls `check` after each signal, until it returns a value.
-    pub(super) async fn wait_for<T>(
+    pub(crate) async fn wait_for<T>(
         &self,
         signal: &Notify,
         mut check: impl FnMut(&mut DrivenProtocol) -> Option<T>,
@@ -129,7 +129,7 @@ impl NodeShared {
     }
 
     /// Tells the group why the node leaves, and stops the node.
-    pub(super) async fn leave(&self, reason: &str) -> Result<(), GossipError> {
+    pub(crate) async fn leave(&self, reason: &str) -> Result<(), GossipError> {
         {
             let mut state = self.lock();
             state.check_running()?;
@@ -141,7 +141,7 @@ impl NodeShared {
     }
 
     /// Passes the last broadcasts on, and stops the node.
-    pub(super) async fn shutdown(&self) {
+    pub(crate) async fn shutdown(&self) {
         self.lock().protocol.flush(self.now());
         self.advance(NodePhase::Leaving);
         let is_flushed = |s: &mut DrivenProtocol| {
@@ -152,13 +152,13 @@ impl NodeShared {
         self.stopped().await;
     }
 
-    pub(super) async fn stopped(&self) {
+    pub(crate) async fn stopped(&self) {
         let is_stopped = |s: &mut DrivenProtocol| (s.phase == NodePhase::Stopped).then_some(());
         self.wait_for(&self.progress, is_stopped).await;
     }
 
     /// Moves the node to a later phase.
-    pub(super) fn advance(&self, phase: NodePhase) {
+    pub(crate) fn advance(&self, phase: NodePhase) {
         let mut state = self.lock();
         state.phase = state.phase.max(phase);
         drop(state);
@@ -178,23 +178,26 @@ impl Drop for StopGuard {
 }
 
 /// Runs a node until it stops.
-pub(super) async fn run(
+pub(crate) async fn run(
     shared: Arc<NodeShared>,
     mut transport: Box<dyn GossipTransport>,
     seeds: SeedSource,
-    (own_addr, mut rng): (SocketAddr, fastrand::Rng),
+    own_addr: SocketAddr,
+    mut rng: fastrand::Rng,
 ) {
     let _guard = StopGuard(shared.clone());
     let mut lookup: Fuse<BoxFuture<'_, _>> = seeds.clone().resolve().boxed().fuse();
     let mut timer = pin!(sleep_until(shared.started));
-    let (mut frames, mut refusals) = (Vec::new(), Vec::new());
+    let mut frames = Vec::new();
+    let mut refusals = Vec::new();
     let local = transport.local_addr();
     let is_own = |addr: &SocketAddr| {
         let is_local = local.ip().is_unspecified() && addr.ip().is_loopback();
         *addr == own_addr || (is_local && addr.port() == local.port())
     };
     loop {
-        let (mut found, mut is_closed) = (None, false);
+        let mut found = None;
+        let mut is_closed = false;
         let mut has_work = pin!(shared.has_work.notified());
         poll_fn(|cx| {
             while frames.len() < FRAMES_AT_ONCE && !is_closed {
@@ -214,14 +217,16 @@ pub(super) async fn run(
             }
             let is_ready =
                 !frames.is_empty() || !refusals.is_empty() || is_closed || found.is_some();
-            match is_ready || has_work.poll_unpin(cx).is_ready() {
-                true => Poll::Ready(()),
-                false => timer.poll_unpin(cx),
+            if is_ready || has_work.poll_unpin(cx).is_ready() {
+                Poll::Ready(())
+            } else {
+                timer.poll_unpin(cx)
             }
         })
         .await;
 
-        let (begun, now) = (std::time::Instant::now(), shared.now());
+        let begun = std::time::Instant::now();
+        let now = shared.now();
         let is_full = frames.len().max(refusals.len()) == FRAMES_AT_ONCE;
         let (outgoing, deadline, has_events) = {
             let mut state = shared.lock();
@@ -246,7 +251,7 @@ pub(super) async fn run(
                 protocol.receive(from, &frame, now);
             }
             if let Some(addr) = protocol.superseded_by {
-                tracing::error!(%addr, "another node has taken this node's name");
+                tracing::error!(target: "cellfs::gossip::driver", %addr, "another node has taken this node's name");
                 break;
             }
             protocol.tick(now);

@@ -3,14 +3,14 @@
 use std::io;
 use std::net::SocketAddr;
 
-use super::event::BroadcastReceipt;
-use super::limits::KEYS_MAX;
+use crate::event::BroadcastReceipt;
+use crate::limits::KEYS_MAX;
 
 /// Why a call failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum GossipError {
-    /// Input exceeds one of the [limits](super::limits).
+    /// Input exceeds one of the [limits](crate::limits).
     #[error("{what} is too large: {size} bytes, and the limit is {max}")]
     TooLarge {
         /// The input.

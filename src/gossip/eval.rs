@@ -12,7 +12,7 @@ mod run;
 use std::time::Duration;
 
 pub use self::report::{DurationSpread, EvalReport};
-use super::GossipConfig;
+use crate::GossipConfig;
 
 /// The most nodes in one run. Each node keeps a record of every other node.
 pub const EVAL_NODES_MAX: usize = 5_000;
@@ -80,7 +80,8 @@ impl EvalScenario {
     /// Says which value is not.
     pub fn check(&self) -> Result<(), String> {
         self.config.check().map_err(|error| error.to_string())?;
-        let (nodes, seconds) = (self.nodes as f64, self.duration.as_secs_f64());
+        let nodes = self.nodes as f64;
+        let seconds = self.duration.as_secs_f64();
         let all_nodes = nodes * (1.0 + self.churn * seconds / 60.0);
         let problem = if !(2..=EVAL_NODES_MAX).contains(&self.nodes) {
             "the number of nodes must lie between 2 and 5,000"

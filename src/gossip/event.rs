@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::error::GossipError;
-use super::router::BroadcastId;
-use super::typed::Broadcast;
+use crate::error::GossipError;
+use crate::router::BroadcastId;
+use crate::typed::Broadcast;
 
 /// The queue drops its oldest events above this weight.
 const QUEUE_WEIGHT_MAX: usize = 64 << 20;
@@ -101,19 +101,19 @@ pub struct ReceivedMessage {
     pub body: Bytes,
     /// The number of links that the broadcast crossed.
     pub hops: u32,
-    pub(super) reply_to: Option<ReplyAddress>,
+    pub(crate) reply_to: Option<ReplyAddress>,
 }
 
 /// Where the replies to a broadcast go, and for how long its author waits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ReplyAddress {
-    pub(super) id: BroadcastId,
-    pub(super) to: SocketAddr,
-    pub(super) wait: Duration,
+    pub(crate) id: BroadcastId,
+    pub(crate) to: SocketAddr,
+    pub(crate) wait: Duration,
 }
 
 impl ReceivedMessage {
-    /// Returns whether the author waits for a [reply](super::GossipNode::reply).
+    /// Returns whether the author waits for a [reply](crate::GossipNode::reply).
     #[must_use]
     pub fn wants_reply(&self) -> bool {
         self.reply_to.is_some()
@@ -172,7 +172,7 @@ pub(crate) struct EventQueues {
     subscriptions: BTreeMap<u64, EventQueue>,
     next_subscription: u64,
     /// Whether an event has arrived since the driver last woke the readers.
-    pub(super) has_news: bool,
+    pub(crate) has_news: bool,
 }
 
 impl EventQueues {
@@ -193,7 +193,7 @@ impl EventQueues {
     }
 
     /// Adds a queue that begins with `first`, and returns its number.
-    pub(super) fn subscribe(&mut self, first: impl Iterator<Item = GossipEvent>) -> u64 {
+    pub(crate) fn subscribe(&mut self, first: impl Iterator<Item = GossipEvent>) -> u64 {
         self.next_subscription += 1;
         let queue = self
             .subscriptions
@@ -203,7 +203,7 @@ impl EventQueues {
         self.next_subscription
     }
 
-    pub(super) fn unsubscribe(&mut self, subscription: u64) {
+    pub(crate) fn unsubscribe(&mut self, subscription: u64) {
         self.subscriptions.remove(&subscription);
     }
 }

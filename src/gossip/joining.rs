@@ -5,36 +5,37 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use super::error::GossipError;
-use super::protocol::GossipProtocol;
-use super::seeds::FoundSeeds;
+use crate::error::GossipError;
+use crate::protocol::GossipProtocol;
+use crate::seeds::FoundSeeds;
 
 /// The state of a node's joining.
 #[derive(Debug, Default)]
-pub(super) struct JoinProgress {
+pub(crate) struct JoinProgress {
     /// The latest round of seeds, without the node itself. `None` before the first round.
     seeds: Option<FoundSeeds>,
     /// The address from the latest call of `join`, until `joined` has reported the result.
-    pub(super) target: Option<SocketAddr>,
+    pub(crate) target: Option<SocketAddr>,
     /// Whether a frame has come from the target.
-    pub(super) has_target_answered: bool,
+    pub(crate) has_target_answered: bool,
     /// The seeds, and the target, that have another secret.
     refused: BTreeSet<SocketAddr>,
 }
 
 impl JoinProgress {
-    pub(super) fn set_seeds(&mut self, seeds: FoundSeeds) {
+    pub(crate) fn set_seeds(&mut self, seeds: FoundSeeds) {
         let is_wanted = |addr: &_| seeds.addrs.contains(addr) || self.target == Some(*addr);
         self.refused.retain(is_wanted);
         self.seeds = Some(seeds);
     }
 
-    pub(super) fn set_target(&mut self, addr: SocketAddr) {
+    pub(crate) fn set_target(&mut self, addr: SocketAddr) {
         self.refused.remove(&addr);
-        (self.target, self.has_target_answered) = (Some(addr), false);
+        self.target = Some(addr);
+        self.has_target_answered = false;
     }
 
-    pub(super) fn note_refusal(&mut self, addr: SocketAddr) {
+    pub(crate) fn note_refusal(&mut self, addr: SocketAddr) {
         let is_seed = self.seeds.as_ref().is_some_and(|s| s.addrs.contains(&addr));
         if is_seed || self.target == Some(addr) {
             self.refused.insert(addr);
@@ -42,18 +43,22 @@ impl JoinProgress {
     }
 
     /// Returns whether no seed is left to wait for.
-    pub(super) fn is_exhausted(&self) -> bool {
+    pub(crate) fn is_exhausted(&self) -> bool {
         let is_refused = |addr| self.refused.contains(addr);
-        (self.seeds.as_ref()).is_some_and(|seeds| seeds.addrs.iter().all(is_refused))
+        self.seeds
+            .as_ref()
+            .is_some_and(|seeds| seeds.addrs.iter().all(is_refused))
     }
 
     /// Returns whether the node has no seeds but itself, and so starts a group.
-    pub(super) fn is_founder(&self) -> bool {
-        (self.seeds.as_ref()).is_some_and(|s| s.addrs.is_empty() && s.problem.is_none())
+    pub(crate) fn is_founder(&self) -> bool {
+        self.seeds
+            .as_ref()
+            .is_some_and(|s| s.addrs.is_empty() && s.problem.is_none())
     }
 
     /// Returns the result of joining through `target`, or else through the seeds, once it is known.
-    pub(super) fn result(
+    pub(crate) fn result(
         &self,
         target: Option<SocketAddr>,
         protocol: &GossipProtocol,
@@ -67,7 +72,7 @@ impl JoinProgress {
     }
 
     /// Returns the result when no further answer is expected.
-    pub(super) fn final_result(
+    pub(crate) fn final_result(
         &self,
         target: Option<SocketAddr>,
         protocol: &GossipProtocol,
@@ -76,14 +81,16 @@ impl JoinProgress {
             if self.has_target_answered && protocol.has_peers() {
                 return Ok(());
             }
-            return Err(match self.refused.contains(&addr) {
-                true => GossipError::WrongSecret(addr),
-                false => GossipError::NoAnswer(vec![addr]),
+            return Err(if self.refused.contains(&addr) {
+                GossipError::WrongSecret(addr)
+            } else {
+                GossipError::NoAnswer(vec![addr])
             });
         }
         if protocol.has_peers() || self.is_founder() {
             return Ok(());
         }
+
         let Some(seeds) = &self.seeds else {
             let problem = "the source of the seeds has not answered";
             return Err(GossipError::BadSeed(problem.to_owned()));

@@ -1,6 +1,6 @@
 //! The sizes that a node accepts from its application. Larger input is refused at once.
 
-use super::error::GossipError;
+use crate::error::GossipError;
 
 /// The longest name of a node.
 pub const NAME_BYTES_MAX: usize = 256;
@@ -22,31 +22,36 @@ pub(crate) fn check_size(what: &'static str, size: usize, max: usize) -> Result<
     Ok(())
 }
 
-pub(crate) fn check_text(what: &'static str, text: &str, max: usize) -> Result<(), GossipError> {
+/// Checks that a text, which errors call `what`, has 1 to `max` bytes.
+pub fn check_text(what: &'static str, text: &str, max: usize) -> Result<(), GossipError> {
     if text.is_empty() {
         return Err(GossipError::Empty { what });
     }
     check_size(what, text.len(), max)
 }
 
-pub(crate) fn check_key(key: &str) -> Result<(), GossipError> {
+/// Checks that a state key is neither empty nor too long.
+pub fn check_key(key: &str) -> Result<(), GossipError> {
     check_text("the key", key, KEY_BYTES_MAX)
 }
 
-pub(crate) fn check_message(tag: &str, body_bytes: usize) -> Result<(), GossipError> {
+/// Checks the lengths of a message's tag and body.
+pub fn check_message(tag: &str, body_bytes: usize) -> Result<(), GossipError> {
     check_text("the tag", tag, KEY_BYTES_MAX)?;
     check_size("the body", body_bytes, BODY_BYTES_MAX)
 }
 
 /// Checks a whole state.
-pub(crate) fn check_state<'a>(
+pub fn check_state<'a>(
     entries: impl Iterator<Item = (&'a str, &'a str)>,
 ) -> Result<(), GossipError> {
-    let (mut keys, mut bytes) = (0, 0);
+    let mut keys = 0;
+    let mut bytes = 0;
     for (key, value) in entries {
         check_key(key)?;
         check_size("the value", value.len(), VALUE_BYTES_MAX)?;
-        (keys, bytes) = (keys + 1, bytes + key.len() + value.len());
+        keys += 1;
+        bytes += key.len() + value.len();
     }
     if keys > KEYS_MAX {
         return Err(GossipError::TooManyKeys);

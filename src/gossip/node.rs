@@ -9,18 +9,18 @@ use futures::future::BoxFuture;
 use futures::{FutureExt, Stream};
 use tokio::time::{sleep, timeout};
 
-use super::builder::NodeBuilder;
-use super::driver::{self, DrivenProtocol, NodePhase, NodeShared};
-use super::error::GossipError;
-use super::event::{BroadcastReceipt, GossipEvent, GossipMember, GossipMetrics, ReceivedMessage};
-use super::hash::hash_bytes;
-use super::limits;
-use super::protocol::{AwaitedAnswers, GossipProtocol, MemberIdentity, ProtocolSetup};
-use super::router::BroadcastId;
-use super::seeds::SeedSource;
-use super::status::{GossipHealth, GossipStatus};
-use super::transport::GossipTransport;
-use super::typed::Broadcast;
+use crate::builder::NodeBuilder;
+use crate::driver::{self, DrivenProtocol, NodePhase, NodeShared};
+use crate::error::GossipError;
+use crate::event::{BroadcastReceipt, GossipEvent, GossipMember, GossipMetrics, ReceivedMessage};
+use crate::hash::hash_bytes;
+use crate::limits;
+use crate::protocol::{AwaitedAnswers, GossipProtocol, MemberIdentity, ProtocolSetup};
+use crate::router::BroadcastId;
+use crate::seeds::SeedSource;
+use crate::status::{GossipHealth, GossipStatus};
+use crate::transport::GossipTransport;
+use crate::typed::Broadcast;
 
 const BROADCAST_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -43,15 +43,22 @@ impl GossipNode {
         NodeBuilder::default()
     }
 
-    pub(super) async fn start(
+    pub(crate) async fn start(
         setup: ProtocolSetup,
         transport: Box<dyn GossipTransport>,
         seeds: SeedSource,
     ) -> Result<Self, GossipError> {
-        let (identity, join_timeout) = (setup.identity.clone(), setup.config.join_timeout);
-        let choices = (identity.addr, fastrand::Rng::with_seed(!setup.random_seed));
+        let identity = setup.identity.clone();
+        let join_timeout = setup.config.join_timeout;
+        let rng = fastrand::Rng::with_seed(!setup.random_seed);
         let shared = Arc::new(NodeShared::new(GossipProtocol::new(setup)));
-        tokio::spawn(driver::run(shared.clone(), transport, seeds, choices));
+        tokio::spawn(driver::run(
+            shared.clone(),
+            transport,
+            seeds,
+            identity.addr,
+            rng,
+        ));
         let node = Self { shared, identity };
         let joined = node.shared.wait_for(&node.shared.progress, |state| {
             let is_running = state.check_running();
@@ -60,7 +67,9 @@ impl GossipNode {
         });
         match timeout(join_timeout, joined).await {
             Ok(result) => result?,
-            Err(_) => tracing::warn!("no seed has answered yet; the node keeps trying"),
+            Err(_) => {
+                tracing::warn!(target: "cellfs::gossip::node", "no seed has answered yet; the node keeps trying");
+            }
         }
         Ok(node)
     }
@@ -71,7 +80,7 @@ impl GossipNode {
     ///
     /// # Errors
     /// [`GossipError::WrongSecret`] or [`GossipError::BadSeed`] if no seed is usable, and
-    /// [`GossipError::NoAnswer`] after [`super::GossipConfig::join_timeout`] without a new member.
+    /// [`GossipError::NoAnswer`] after [`crate::GossipConfig::join_timeout`] without a new member.
     /// Also fails if the node has stopped.
     pub async fn joined(&self) -> Result<(), GossipError> {
         let shared = &self.shared;
@@ -122,7 +131,7 @@ impl GossipNode {
     }
 
     /// Returns how much of the group the node reaches. A lost member counts until it is back, or is
-    /// removed after [`super::GossipConfig::remove_after`].
+    /// removed after [`crate::GossipConfig::remove_after`].
     #[must_use]
     pub fn health(&self) -> GossipHealth {
         let state = self.shared.lock();
@@ -219,13 +228,14 @@ impl GossipNode {
         tag: &str,
         body: impl Into<Bytes>,
     ) -> Result<(), GossipError> {
-        let (address, body) = (to.reply_to.ok_or(GossipError::ReplyNotWanted)?, body.into());
+        let address = to.reply_to.ok_or(GossipError::ReplyNotWanted)?;
+        let body = body.into();
         limits::check_message(tag, body.len())?;
         let mut state = self.shared.lock();
         state.check_running()?;
         state
             .protocol
-            .reply(address, (tag, body), self.shared.now())?;
+            .reply(address, tag, body, self.shared.now())?;
         self.shared.has_work.notify_one();
         Ok(())
     }
@@ -284,7 +294,9 @@ impl GossipNode {
             state.check_running()?;
             state.runtime.clone()
         };
-        let (shared, reason, begun) = (self.shared.clone(), reason.to_owned(), self.shared.now());
+        let shared = self.shared.clone();
+        let reason = reason.to_owned();
+        let begun = self.shared.now();
         runtime.spawn(async move {
             let left = delay.saturating_sub(shared.now() - begun);
             if timeout(left, shared.stopped()).await.is_err() {
@@ -312,7 +324,7 @@ pub struct OwnState<'a>(&'a GossipNode);
 
 impl OwnState<'_> {
     /// Sets a key and sends the change to all members. Setting the current value sends nothing.
-    /// Waits while the group's updates exceed [`super::GossipConfig::update_bytes_per_second`].
+    /// Waits while the group's updates exceed [`crate::GossipConfig::update_bytes_per_second`].
     ///
     /// # Errors
     /// The key, the value or the whole state exceeds a limit, or the node has stopped.
@@ -423,6 +435,7 @@ impl PendingBroadcast<'_> {
     /// replied. The receipt holds the replies, also in [`GossipError::TooFewReplies`].
     ///
     /// ```
+    /// # mod cellfs { pub use cellfs_gossip as gossip; }
     /// use cellfs::gossip::{Error, Event, Node};
     ///
     /// # #[tokio::main]
@@ -456,7 +469,10 @@ impl PendingBroadcast<'_> {
     }
 
     async fn send(self) -> Result<BroadcastReceipt, GossipError> {
-        let (shared, wanted, body, begun) = (self.shared, self.acks, self.body?, self.shared.now());
+        let shared = self.shared;
+        let wanted = self.acks;
+        let body = self.body?;
+        let begun = self.shared.now();
         limits::check_message(&self.tag, body.len())?;
         let awaited = match self.replies {
             Some(_) => AwaitedAnswers::Replies(self.timeout),
@@ -466,7 +482,11 @@ impl PendingBroadcast<'_> {
         let wanted_replies = self.replies.unwrap_or(0);
         let sent = shared.wait_for(&shared.progress, |state| {
             let is_running = state.check_running();
-            let send = |()| (state.protocol).broadcast(&self.tag, &body, awaited, shared.now());
+            let send = |()| {
+                state
+                    .protocol
+                    .broadcast(&self.tag, &body, awaited, shared.now())
+            };
             is_running.and_then(send).transpose()
         });
         let sent = timeout(self.timeout, sent).await;
@@ -474,8 +494,8 @@ impl PendingBroadcast<'_> {
         let _wait = AckWait(shared, id);
         shared.has_work.notify_one();
         let confirmed = shared.wait_for(&shared.progress, |state| {
-            let (acks, replies) = state.protocol.count_answers(id);
-            let is_complete = acks >= wanted && replies >= wanted_replies;
+            let answers = state.protocol.count_answers(id);
+            let is_complete = answers.acks >= wanted && answers.replies >= wanted_replies;
             (is_complete || state.check_running().is_err()).then_some(())
         });
         let left = self.timeout.saturating_sub(shared.now() - begun);

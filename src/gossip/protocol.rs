@@ -7,7 +7,7 @@
 
 mod flow;
 mod fragments;
-pub(super) mod frame;
+pub(crate) mod frame;
 mod membership;
 mod messages;
 mod overlay;
@@ -28,15 +28,15 @@ use self::flow::UpdateFlow;
 use self::fragments::FragmentAssembly;
 use self::frame::{BroadcastBody, FrameCodec, FrameRejection, GossipMessage, encode_after};
 use self::membership::MemberDoubt;
-pub(super) use self::messages::AwaitedAnswers;
+pub(crate) use self::messages::AwaitedAnswers;
 use self::messages::PendingAcks;
 use self::overlay::NeighborOverlay;
 use self::replies::ReplyOutbox;
-use super::config::GossipConfig;
-use super::event::{EventQueues, GossipMetrics};
-use super::hash::hash_bytes;
-use super::router::{BroadcastId, BroadcastPayload, BroadcastRouter, RouterMessage, RouterTiming};
-use super::table::{DeltaBatch, MemberDelta, RecordIdentity, StateTable};
+use crate::config::GossipConfig;
+use crate::event::{EventQueues, GossipMetrics};
+use crate::hash::hash_bytes;
+use crate::router::{BroadcastId, BroadcastPayload, BroadcastRouter, RouterMessage, RouterTiming};
+use crate::table::{DeltaBatch, MemberDelta, RecordIdentity, StateTable};
 
 /// Failure detectors and timers are checked this often in each heartbeat interval.
 const TICKS_PER_HEARTBEAT: u32 = 4;
@@ -59,6 +59,15 @@ impl RecordIdentity for MemberIdentity {
 }
 
 type MemberTable = StateTable<MemberIdentity>;
+
+/// Why a peer sent the payload of a broadcast.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PayloadDelivery {
+    /// The broadcast is spreading. A duplicate is ignored.
+    Spreading,
+    /// The sender repeats the broadcast. A duplicate is handled again.
+    Reminder,
+}
 
 /// A node's key, and the address from which its frame came.
 type FrameSender = (u64, SocketAddr);
@@ -224,7 +233,10 @@ impl GossipProtocol {
                     Some(Err(_) | Ok(GossipMessage::Fragment(_))) => {
                         self.metrics.malformed_frames += 1;
                     }
-                    Some(Ok(message)) => self.handle(sender, message, false, now),
+                    Some(Ok(message)) => {
+                        let is_marked = false;
+                        self.handle(sender, message, is_marked, now);
+                    }
                 }
             }
             // Another process has this node's name. The messages above settle which one stays.
@@ -234,22 +246,27 @@ impl GossipProtocol {
                 checksum,
                 status,
             } => {
-                if let Some(evicted) = self.overlay.hear(sender, claim, &mut self.rng, now) {
+                if let Some(evicted) = self.overlay.hear(key, addr, claim, &mut self.rng, now) {
                     self.send(evicted, GossipMessage::Disconnect);
                 }
                 if let Some(link) = self.overlay.links.get_mut(&key) {
                     link.differs = checksum != self.table.checksum();
-                    (link.checksum, link.reads_version_2) = (checksum, is_marked);
+                    link.checksum = checksum;
+                    link.reads_version_2 = is_marked;
                     if status.needs_answer() {
                         link.pace.owe_heartbeat();
                     }
                 }
-                self.check_sender(sender);
+                self.check_sender(key, addr);
                 self.update_router(now);
                 self.router.hear_status(key, &status, is_marked, now);
             }
-            GossipMessage::Payload(payload) => self.hear_payload(sender, &payload, false, now),
-            GossipMessage::Reminder(payload) => self.hear_payload(sender, &payload, true, now),
+            GossipMessage::Payload(payload) => {
+                self.hear_payload(sender, &payload, PayloadDelivery::Spreading, now);
+            }
+            GossipMessage::Reminder(payload) => {
+                self.hear_payload(sender, &payload, PayloadDelivery::Reminder, now);
+            }
             GossipMessage::Fetch(ids) => self.router.hear_fetch(key, &ids, now),
             GossipMessage::Disconnect => self.overlay.hear_disconnect(key),
             GossipMessage::Overdue(ids) => self.router.hear_overdue(key, &ids, now),
@@ -261,12 +278,12 @@ impl GossipProtocol {
             }
             GossipMessage::Pong => {
                 self.overlay.hear_pong(key, now);
-                if self.check_sender(sender) {
+                if self.check_sender(key, addr) {
                     self.send(addr, GossipMessage::Digest(self.table.full_pass(0)));
                 }
             }
             GossipMessage::Ack(id) => self.hear_ack(key, id),
-            GossipMessage::Reply(reply) => self.hear_reply(sender, reply),
+            GossipMessage::Reply(reply) => self.hear_reply(key, addr, reply),
             GossipMessage::ReplyAck(id) => self.replies.remove(id),
         }
     }
@@ -275,7 +292,7 @@ impl GossipProtocol {
         &mut self,
         sender: FrameSender,
         payload: &BroadcastPayload,
-        is_reminder: bool,
+        delivery: PayloadDelivery,
         now: Duration,
     ) {
         let is_new = self.router.accept(payload, Some(sender.0), now);
@@ -285,13 +302,13 @@ impl GossipProtocol {
         } else {
             self.metrics.duplicate_payloads += 1;
         }
-        if !is_new && !is_reminder {
+        if !is_new && delivery != PayloadDelivery::Reminder {
             return;
         }
         match postcard::take_from_bytes(&payload.body) {
             Ok((BroadcastBody::Delta(delta), _)) => self.hear_broadcast_delta(sender, delta, now),
             Ok((BroadcastBody::Message(message), trailer)) => {
-                self.hear_message(payload, (message, trailer), is_new);
+                self.hear_message(payload, message, trailer, is_new);
             }
             Err(_) => self.metrics.malformed_frames += 1,
         }
@@ -376,7 +393,7 @@ impl GossipProtocol {
                     let checksum = self.table.checksum();
                     if let Some(link) = link {
                         let pause = self.overlay.quiet_pause * u32::from(link.is_quiet());
-                        if !link.pace.admit((claim, checksum, &status), pause, now) {
+                        if !link.pace.admit(claim, checksum, &status, pause, now) {
                             continue;
                         }
                     }
@@ -391,6 +408,7 @@ impl GossipProtocol {
                 self.send(addr, message);
             }
         }
+
         let mut frames = Vec::new();
         for (addr, messages) in std::mem::take(&mut self.outbox) {
             for frame in self.codec.encode(messages) {

@@ -1,7 +1,7 @@
 //! Carries broadcasts over a set of neighbours: by flood, or by a Plumtree.
 //!
 //! A flood pushes each payload to all neighbours. A tree pushes only along its edges; the flag
-//! `is_graft` of a [`LinkStatus`] is Plumtree's GRAFT when set, and PRUNE when cleared. In both
+//! `is_graft` of a `LinkStatus` is Plumtree's GRAFT when set, and PRUNE when cleared. In both
 //! shapes a node also announces the ids in its log (IHAVE) until the neighbour acknowledges them,
 //! and fetches announced broadcasts that do not arrive. That repairs losses, broken trees and
 //! partitions, for as long as the log keeps a broadcast.
@@ -10,7 +10,7 @@
 //! neighbours that the broadcast is overdue, and they fetch it without waiting. A broadcast
 //! therefore waits for one fetch timer, however many breaks it crosses.
 //!
-//! Invariant: [`BroadcastRouter::accept`] returns true at most once for an id. Pure logic: callers
+//! Invariant: `BroadcastRouter::accept` returns true at most once for an id. Pure logic: callers
 //! pass the time, choose the neighbours and drain the outbox.
 
 mod log;
@@ -24,9 +24,9 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use self::log::BroadcastLog;
-pub(crate) use self::seen::{BroadcastId, SeenBroadcasts};
+pub use self::seen::{BroadcastId, SeenBroadcasts};
 use self::tree::{TreeBeacon, TreePosition};
-use super::hash::hash_numbers;
+use crate::hash::hash_numbers;
 
 /// Groups with more members than this use the tree.
 pub(crate) const FLOOD_MEMBERS_MAX: usize = 200;
@@ -319,6 +319,7 @@ impl BroadcastRouter {
         if now < link.created + self.timing.fetch_after {
             self.hear_overdue(peer, &status.ids, now);
         }
+
         let mut has_all = status.ids.len() <= IDS_MAX;
         for id in status.ids.iter().take(IDS_MAX) {
             has_all &= self.hear_id(*id, peer, now);
@@ -332,12 +333,14 @@ impl BroadcastRouter {
             link.expected = end;
         }
         if (link.acknowledged + 1..=link.announced).contains(&status.acknowledged) {
-            (link.acknowledged, link.waiting_since) = (status.acknowledged, now);
+            link.acknowledged = status.acknowledged;
+            link.waiting_since = now;
         }
         link.takes_overdue = takes_overdue;
         let uptime = Duration::from_millis(status.uptime_ms.into());
         let is_first = link.heard.replace((now, uptime)).is_none();
-        (link.is_child, link.beacon) = (status.is_graft, status.beacon);
+        link.is_child = status.is_graft;
+        link.beacon = status.beacon;
         if let (Some(tree), Some(beacon)) = (&mut self.tree, status.beacon)
             && tree.hear(peer, beacon)
         {
@@ -371,7 +374,8 @@ impl BroadcastRouter {
         for id in ids.iter().take(IDS_MAX) {
             self.hear_id(*id, peer, now);
             if let Some(missing) = self.missing.get_mut(id).filter(|m| m.tries == 0) {
-                (missing.tries, missing.awaited_until) = (1, now + self.timing.fetch_after);
+                missing.tries = 1;
+                missing.awaited_until = now + self.timing.fetch_after;
                 wanted.push(*id);
             }
         }
@@ -467,9 +471,12 @@ impl BroadcastRouter {
         link.acknowledged = link.acknowledged.max(self.log.start());
         let is_overdue = now > link.waiting_since + self.timing.interval * 2;
         if link.announced <= link.acknowledged || is_overdue {
-            (link.announced, link.waiting_since) = (link.acknowledged, now);
+            link.announced = link.acknowledged;
+            link.waiting_since = now;
         }
-        let (start, mut ids) = (link.announced, Vec::new());
+
+        let start = link.announced;
+        let mut ids = Vec::new();
         if let Some(age_max) = link.age_max(self.timing.retention, now) {
             while let Some(entry) = self
                 .log
@@ -485,6 +492,7 @@ impl BroadcastRouter {
                 self.next_status = self.next_status.min(now + self.timing.fetch_after / 8);
             }
         }
+
         let uptime = now.min(self.timing.retention).as_millis();
         let status = LinkStatus {
             beacon: self.tree.as_ref().map(|tree| tree.beacon),

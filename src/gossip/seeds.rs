@@ -31,15 +31,15 @@ enum SeedKind {
 
 /// The result of one round of lookups.
 #[derive(Debug, Default)]
-pub(super) struct FoundSeeds {
-    pub(super) addrs: Vec<SocketAddr>,
+pub(crate) struct FoundSeeds {
+    pub(crate) addrs: Vec<SocketAddr>,
     /// Why the first of the failed lookups failed.
-    pub(super) problem: Option<String>,
+    pub(crate) problem: Option<String>,
 }
 
 impl FoundSeeds {
     fn note_problem(&mut self, problem: String) {
-        tracing::warn!("{problem}");
+        tracing::warn!(target: "cellfs::gossip::seeds", "{problem}");
         self.problem.get_or_insert(problem);
     }
 }
@@ -59,7 +59,7 @@ impl SeedSource {
     }
 
     /// Returns the current addresses. A failure is logged and leaves out the seeds concerned.
-    pub(super) async fn resolve(self) -> FoundSeeds {
+    pub(crate) async fn resolve(self) -> FoundSeeds {
         let seeds = match self.0 {
             SeedKind::List(seeds) => Ok(seeds),
             SeedKind::Function(function) => tokio::task::spawn_blocking(move || function())

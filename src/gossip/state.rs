@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::hash::hash_bytes;
+use crate::hash::hash_bytes;
 
 /// Deleted keys that a state remembers. Beyond that, deltas list the live keys instead.
 const TOMBSTONES_MAX: usize = 32;
@@ -17,7 +17,7 @@ const ENTRIES_MAX: usize = 4096;
 const ENTRY_OVERHEAD_BYTES: usize = 16;
 
 /// A key with its new value, or with `None` after a deletion.
-pub(crate) type KeyChange = (String, Option<String>);
+pub type KeyChange = (String, Option<String>);
 
 /// The latest write of a key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,7 +53,7 @@ impl StateDelta {
 
 /// A member's state, at its owner or at a replica.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct VersionedState {
+pub struct VersionedState {
     /// Sorted by key. A vector, because a node holds thousands of small states.
     entries: Vec<VersionedEntry>,
     version: u64,
@@ -62,7 +62,8 @@ pub(crate) struct VersionedState {
 }
 
 impl VersionedState {
-    pub(crate) fn version(&self) -> u64 {
+    /// Returns the version of the latest write.
+    pub fn version(&self) -> u64 {
         self.version
     }
 
@@ -71,7 +72,7 @@ impl VersionedState {
     }
 
     /// Returns the live keys and their values, sorted by key.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
+    pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
         let entries = self.entries.iter();
         entries.filter_map(|entry| Some((&*entry.key, entry.value.as_deref()?)))
     }
@@ -82,7 +83,7 @@ impl VersionedState {
     }
 
     /// Records a write by the owner. `version` must exceed the state's version.
-    pub(crate) fn write_at(&mut self, key: &str, value: Option<&str>, version: u64) {
+    pub fn write_at(&mut self, key: &str, value: Option<&str>, version: u64) {
         self.put(VersionedEntry {
             key: key.into(),
             value: value.map(Into::into),
@@ -133,6 +134,7 @@ impl VersionedState {
         if delta.from > self.version || delta.entries.len() > ENTRIES_MAX {
             return None;
         }
+
         let live_keys: Option<BTreeSet<u64>> = match &delta.live_keys {
             Some(keys) => Some(keys.iter().copied().collect()),
             None if delta.from == 0 && self.entries.is_empty() => Some(BTreeSet::new()),

@@ -29,7 +29,7 @@ pub enum GossipHealth {
 
 impl GossipHealth {
     /// Judges a running node. `alive` includes the node itself.
-    pub(super) fn of_members(alive: usize, lost: usize) -> Self {
+    pub(crate) fn of_members(alive: usize, lost: usize) -> Self {
         match lost {
             0 => Self::Green,
             _ if alive > lost => Self::Yellow,

@@ -3,7 +3,7 @@
 //! Members are sorted by a 64-bit key. An exchange has up to four messages: a summary with one
 //! checksum for each of 64 key ranges, a digest of the ranges that differ, the deltas that the
 //! digest lacks, and the deltas asked for in return. No message grows with the group: a digest
-//! stops at [`DIGEST_ENTRIES_MAX`] members or at a full frame, and the next digest continues there.
+//! stops at `DIGEST_ENTRIES_MAX` members or at a full frame, and the next digest continues there.
 //!
 //! Invariants: records only move forward in the order (generation, version, doubted). Only the
 //! owner raises its version, which also refutes a doubt. A doubted member is never added to a
@@ -14,8 +14,8 @@ use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
-use super::hash::hash_numbers;
-use super::state::{KeyChange, StateDelta, VersionedState};
+use crate::hash::hash_numbers;
+use crate::state::{KeyChange, StateDelta, VersionedState};
 
 /// Members in one digest.
 pub(crate) const DIGEST_ENTRIES_MAX: usize = 256;
@@ -36,7 +36,7 @@ const DIGEST_OVERHEAD_BYTES: usize = 16;
 const MEMBERS_MAX: usize = 1 << 16;
 
 /// What stays the same during one generation of a member.
-pub(crate) trait RecordIdentity: Clone {
+pub trait RecordIdentity: Clone {
     /// Returns the member's place in the table.
     fn key(&self) -> u64;
     /// Returns an upper bound for the encoded size.
@@ -45,17 +45,20 @@ pub(crate) trait RecordIdentity: Clone {
 
 /// What a node knows of one member.
 #[derive(Debug, Clone)]
-pub(crate) struct MemberRecord<I> {
-    pub(crate) identity: I,
-    pub(crate) generation: u64,
+pub struct MemberRecord<I> {
+    /// The identity from which the member's key is derived.
+    pub identity: I,
+    /// The number of the member's run, which grows with each restart.
+    pub generation: u64,
     /// Whether some node has found the member silent, or the member has left, at this version.
     pub(crate) is_doubted: bool,
-    pub(crate) state: VersionedState,
+    /// The keys and values that the member has published.
+    pub state: VersionedState,
 }
 
 /// How far a node knows a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct DigestEntry {
+pub struct DigestEntry {
     #[serde(with = "postcard::fixint::le")]
     key: u64,
     generation: u64,
@@ -64,11 +67,11 @@ pub(crate) struct DigestEntry {
 
 /// One checksum for each key range.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct TableSummary(Vec<[u8; 4]>);
+pub struct TableSummary(Vec<[u8; 4]>);
 
 /// All undoubted members in some key ranges. Says nothing about other keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct PartialDigest {
+pub struct PartialDigest {
     ranges: Vec<RangeInclusive<u64>>,
     entries: Vec<DigestEntry>,
     /// Whether the sender goes through all keys, and so wants to know where to continue.
@@ -77,7 +80,7 @@ pub(crate) struct PartialDigest {
 
 /// News about one member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct MemberDelta<I> {
+pub struct MemberDelta<I> {
     #[serde(with = "postcard::fixint::le")]
     pub(crate) key: u64,
     pub(crate) generation: u64,
@@ -96,10 +99,11 @@ impl<I: RecordIdentity> MemberDelta<I> {
 
 /// The answer to a digest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct DeltaBatch<I> {
-    pub(crate) deltas: Vec<MemberDelta<I>>,
+pub struct DeltaBatch<I> {
+    /// News that the receiver lacks.
+    pub deltas: Vec<MemberDelta<I>>,
     /// Members of which the receiver knows more.
-    pub(crate) wanted: Vec<DigestEntry>,
+    pub wanted: Vec<DigestEntry>,
     /// The key at which a full pass continues.
     pub(crate) resume_at: Option<u64>,
 }
@@ -113,14 +117,15 @@ impl<I> DeltaBatch<I> {
         }
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    /// Returns whether the batch has nothing to tell or to ask.
+    pub fn is_empty(&self) -> bool {
         self.deltas.is_empty() && self.wanted.is_empty() && self.resume_at.is_none()
     }
 }
 
 /// The effect of a delta.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum DeltaEffect<I> {
+pub enum DeltaEffect<I> {
     /// The delta holds no news.
     None,
     /// Earlier writes are missing.
@@ -131,18 +136,23 @@ pub(crate) enum DeltaEffect<I> {
     Added,
     /// The member's record has advanced.
     Changed {
+        /// The keys whose values have changed.
         keys: Vec<KeyChange>,
+        /// Whether the record belongs to a new generation.
         is_restart: bool,
     },
     /// The local node is doubted, at its current or at an earlier version.
-    OwnDoubted { is_current: bool },
+    OwnDoubted {
+        /// Whether the doubt concerns the current version.
+        is_current: bool,
+    },
     /// Another process has used the local node's key with a later generation.
     OwnSuperseded(I),
 }
 
 /// The records of all known members, including the local node.
 #[derive(Debug)]
-pub(crate) struct StateTable<I> {
+pub struct StateTable<I> {
     own_key: u64,
     records: BTreeMap<u64, MemberRecord<I>>,
     /// The XOR of the hashes of the undoubted records in each key range.
@@ -156,7 +166,7 @@ pub(crate) struct StateTable<I> {
 
 impl<I: RecordIdentity> StateTable<I> {
     /// Creates a table that holds only the local node, with an empty state at version 0.
-    pub(crate) fn new(identity: I, generation: u64) -> Self {
+    pub fn new(identity: I, generation: u64) -> Self {
         let mut table = Self {
             own_key: identity.key(),
             records: BTreeMap::new(),
@@ -174,7 +184,8 @@ impl<I: RecordIdentity> StateTable<I> {
         table
     }
 
-    pub(crate) fn own_key(&self) -> u64 {
+    /// Returns the local node's key.
+    pub fn own_key(&self) -> u64 {
         self.own_key
     }
 
@@ -186,7 +197,8 @@ impl<I: RecordIdentity> StateTable<I> {
         self.records.get(&key)
     }
 
-    pub(crate) fn records(&self) -> impl Iterator<Item = (u64, &MemberRecord<I>)> {
+    /// Lists all records with their keys, in key order.
+    pub fn records(&self) -> impl Iterator<Item = (u64, &MemberRecord<I>)> {
         self.records.iter().map(|(key, record)| (*key, record))
     }
 
@@ -205,7 +217,7 @@ impl<I: RecordIdentity> StateTable<I> {
     }
 
     /// Changes a record, keeping the checksums right.
-    pub(crate) fn update<T>(
+    pub fn update<T>(
         &mut self,
         key: u64,
         change: impl FnOnce(&mut MemberRecord<I>) -> T,
@@ -219,7 +231,7 @@ impl<I: RecordIdentity> StateTable<I> {
     }
 
     /// Removes a member other than the local node.
-    pub(crate) fn remove(&mut self, key: u64) {
+    pub fn remove(&mut self, key: u64) {
         if key != self.own_key
             && let Some(record) = self.records.remove(&key)
         {
@@ -247,13 +259,14 @@ impl<I: RecordIdentity> StateTable<I> {
         all.to_le_bytes()
     }
 
-    pub(crate) fn summary(&self) -> TableSummary {
+    /// Returns the checksums by which a peer finds the key ranges that differ.
+    pub fn summary(&self) -> TableSummary {
         TableSummary(self.checksums.iter().map(|c| c.to_le_bytes()).collect())
     }
 
     /// Returns a digest of the ranges that differ from a peer's summary, starting where the last
     /// digest ended.
-    pub(crate) fn answer_summary(&mut self, theirs: &TableSummary) -> Option<PartialDigest> {
+    pub fn answer_summary(&mut self, theirs: &TableSummary) -> Option<PartialDigest> {
         let differs = |at: &usize| theirs.0.get(*at) != Some(&self.checksums[*at].to_le_bytes());
         let differing: Vec<_> = (0..BUCKETS).filter(differs).map(bucket_range).collect();
         let cursor = self.cursor;
@@ -261,25 +274,24 @@ impl<I: RecordIdentity> StateTable<I> {
         let ahead = ahead.map(|range| cursor.max(*range.start())..=*range.end());
         let behind = differing.iter().filter(|range| *range.start() < cursor);
         let behind = behind.map(|range| *range.start()..=(cursor - 1).min(*range.end()));
-        let digest = self.digest(ahead.chain(behind), false);
+        let digest = self.digest(ahead.chain(behind));
         self.cursor = digest.ranges.last()?.end().wrapping_add(1);
         Some(digest)
     }
 
     /// Returns the digest that starts or continues a pass through all keys.
     pub(crate) fn full_pass(&self, from: u64) -> PartialDigest {
-        self.digest([from..=PASS_END - 1].into_iter(), true)
+        PartialDigest {
+            is_full_pass: true,
+            ..self.digest([from..=PASS_END - 1].into_iter())
+        }
     }
 
-    fn digest(
-        &self,
-        ranges: impl Iterator<Item = RangeInclusive<u64>>,
-        is_full_pass: bool,
-    ) -> PartialDigest {
+    fn digest(&self, ranges: impl Iterator<Item = RangeInclusive<u64>>) -> PartialDigest {
         let mut digest = PartialDigest {
             ranges: Vec::new(),
             entries: Vec::new(),
-            is_full_pass,
+            is_full_pass: false,
         };
         let is_full = |digest: &PartialDigest| {
             let bytes = DIGEST_OVERHEAD_BYTES
@@ -325,7 +337,7 @@ impl<I: RecordIdentity> StateTable<I> {
     }
 
     /// Returns what the digest's sender lacks, and asks for what this node lacks.
-    pub(crate) fn answer_digest(&self, digest: &PartialDigest) -> DeltaBatch<I> {
+    pub fn answer_digest(&self, digest: &PartialDigest) -> DeltaBatch<I> {
         let listed = digest.entries.iter().take(DIGEST_ENTRIES_MAX);
         let theirs: BTreeMap<u64, &DigestEntry> = listed.map(|e| (e.key, e)).collect();
         let ours = theirs.values().map(|entry| (self.entry(entry.key), entry));
@@ -347,7 +359,7 @@ impl<I: RecordIdentity> StateTable<I> {
     }
 
     /// Returns the deltas that a peer has asked for.
-    pub(crate) fn answer_wanted(&self, wanted: &[DigestEntry]) -> DeltaBatch<I> {
+    pub fn answer_wanted(&self, wanted: &[DigestEntry]) -> DeltaBatch<I> {
         let mut batch = DeltaBatch::new(Vec::new(), Vec::new());
         let mut budget = DELTAS_BYTES_MAX;
         for entry in wanted.iter().take(DIGEST_ENTRIES_MAX) {
@@ -403,19 +415,31 @@ impl<I: RecordIdentity> StateTable<I> {
     }
 
     /// Applies news about a member.
-    pub(crate) fn apply(&mut self, delta: &MemberDelta<I>) -> DeltaEffect<I> {
+    pub fn apply(&mut self, delta: &MemberDelta<I>) -> DeltaEffect<I> {
         let identity = delta.identity.as_ref();
         let identity = identity.filter(|id| id.key() == delta.key && delta.state.from == 0);
         let known = self.records.get(&delta.key);
-        let ours = known.map(|r| (r.generation, r.state.version(), r.is_doubted));
-        let theirs = (delta.generation, delta.state.to, delta.is_doubted);
+        let ours = known.map(|record| NewsRank {
+            generation: record.generation,
+            version: record.state.version(),
+            is_doubted: record.is_doubted,
+        });
+        let theirs = NewsRank {
+            generation: delta.generation,
+            version: delta.state.to,
+            is_doubted: delta.is_doubted,
+        };
+
         match (ours, identity) {
             (Some(ours), _) if delta.key == self.own_key => own_effect(ours, theirs, identity),
-            (Some(ours), _) if theirs <= ours => match ours.2 && !delta.is_doubted {
-                true => DeltaEffect::Outdated,
-                false => DeltaEffect::None,
-            },
-            (Some((generation, ..)), _) if generation == delta.generation => {
+            (Some(ours), _) if theirs <= ours => {
+                if ours.is_doubted && !delta.is_doubted {
+                    DeltaEffect::Outdated
+                } else {
+                    DeltaEffect::None
+                }
+            }
+            (Some(ours), _) if ours.generation == delta.generation => {
                 let keys = self.update(delta.key, |record| {
                     let keys = record.state.apply(&delta.state)?;
                     record.is_doubted = delta.is_doubted;
@@ -447,17 +471,21 @@ impl<I: RecordIdentity> StateTable<I> {
     }
 }
 
-/// Judges news about the local node. Both sides are (generation, version, doubted).
-fn own_effect<I: Clone>(
-    ours: (u64, u64, bool),
-    theirs: (u64, u64, bool),
-    identity: Option<&I>,
-) -> DeltaEffect<I> {
-    let order = (theirs.0, theirs.1).cmp(&(ours.0, ours.1));
+/// How recent news about a member is. The order of the fields decides which news wins.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct NewsRank {
+    generation: u64,
+    version: u64,
+    is_doubted: bool,
+}
+
+/// Judges news about the local node.
+fn own_effect<I: Clone>(ours: NewsRank, theirs: NewsRank, identity: Option<&I>) -> DeltaEffect<I> {
+    let order = (theirs.generation, theirs.version).cmp(&(ours.generation, ours.version));
     match identity {
         Some(identity) if order.is_gt() => DeltaEffect::OwnSuperseded(identity.clone()),
         None if order.is_gt() => DeltaEffect::Gap,
-        _ if theirs.2 => DeltaEffect::OwnDoubted {
+        _ if theirs.is_doubted => DeltaEffect::OwnDoubted {
             is_current: order.is_eq(),
         },
         _ => DeltaEffect::None,

@@ -8,7 +8,7 @@ mod lifecycle;
 mod membership;
 mod reconciliation;
 mod replies;
-#[cfg(feature = "gossip-eval")]
+#[cfg(feature = "eval")]
 mod scenarios;
 mod small_frames;
 mod sockets;
@@ -19,8 +19,8 @@ use std::time::Duration;
 use futures::FutureExt;
 use tokio::time::{sleep, timeout};
 
-use super::transport::{GossipTransport, LinkConditions, MemoryNetwork};
 use super::*;
+use crate::transport::{GossipTransport, LinkConditions, MemoryNetwork};
 
 const SECOND: Duration = Duration::from_secs(1);
 

@@ -5,8 +5,10 @@ mod memory;
 mod pool;
 mod quic;
 mod sockets;
-pub(crate) mod tcp;
-pub(crate) mod tls;
+#[doc(hidden)]
+pub mod tcp;
+#[doc(hidden)]
+pub mod tls;
 
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -43,7 +45,7 @@ pub trait GossipTransport: Send + 'static {
     fn poll_recv(&mut self, cx: &mut Context<'_>) -> Poll<Option<(SocketAddr, Bytes)>>;
 
     /// Returns the next address whose node turned out to have another secret. A transport without admission returns no
-    /// address. [`super::GossipNode::joined`] reports the address.
+    /// address. [`crate::GossipNode::joined`] reports the address.
     fn poll_refusal(&mut self, _cx: &mut Context<'_>) -> Poll<SocketAddr> {
         Poll::Pending
     }

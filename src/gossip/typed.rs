@@ -3,7 +3,7 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::error::GossipError;
+use crate::error::GossipError;
 
 /// A type that can be broadcast. `#[derive(Broadcast)]` takes the type's name as the tag, and
 /// `#[broadcast(tag = "commit.v2")]` chooses another.

@@ -10,7 +10,7 @@ mod batch;
 mod error;
 mod events;
 mod files;
-pub(super) mod form;
+pub(crate) mod form;
 mod hooks;
 mod media_type;
 mod monitoring;
@@ -28,20 +28,21 @@ use hyper::body::Incoming;
 use hyper::{Request, Response, StatusCode, header};
 use tokio::sync::Semaphore;
 
-pub(super) use self::error::status_of;
+pub(crate) use self::error::status_of;
 use self::error::{ApiError, ApiResult};
-pub(super) use self::media_type::{OCTET_STREAM, is_utf8_text, media_type_of};
+pub(crate) use self::media_type::{OCTET_STREAM, is_utf8_text, media_type_of};
+use cellfs_base::config::NodeOptions;
+use cellfs_base::metrics::{self, OperationLabel};
+use cellfs_services::events::EventService;
+use cellfs_services::files::Files;
+use cellfs_services::health::HealthService;
+use cellfs_services::mirrors::MirrorService;
+use cellfs_services::wiring::Services;
+
 use self::query::QueryParameters;
 use self::request::ApiRequest;
 use self::routes::{ApiHandler, RouteSpec};
-use super::http::{HttpGateway, HttpPeer, ResponseBody, build_response, with_allow};
-use crate::base::config::NodeOptions;
-use crate::base::metrics::{self, OperationLabel};
-use crate::services::events::EventService;
-use crate::services::files::Files;
-use crate::services::health::HealthService;
-use crate::services::mirrors::MirrorService;
-use crate::services::wiring::Services;
+use crate::http::{HttpGateway, HttpPeer, ResponseBody, build_response, with_allow};
 
 /// Maximum length of a request's path and query together, as sent.
 const TARGET_BYTES_MAX: usize = 32 << 10;
@@ -52,7 +53,7 @@ const OPENAPI: &str = include_str!("api/openapi.json");
 type ApiResponse = ApiResult<Response<ResponseBody>>;
 
 /// The API gateway of a node.
-pub(crate) struct ApiGateway {
+pub struct ApiGateway {
     options: Arc<NodeOptions>,
     files: Arc<Files>,
     events: Arc<EventService>,
@@ -67,9 +68,11 @@ pub(crate) struct ApiGateway {
     large_batches: Semaphore,
 }
 
+cellfs_base::opaque_debug!(ApiGateway);
+
 impl ApiGateway {
     /// Creates a gateway that passes unrelated requests to `fallback`. The volumes must be open.
-    pub(crate) fn start(fallback: Arc<dyn HttpGateway>, services: &Services) -> Arc<Self> {
+    pub fn start(fallback: Arc<dyn HttpGateway>, services: &Services) -> Arc<Self> {
         let gateway = Arc::new(Self {
             options: services.options.clone(),
             files: services.files.clone(),
@@ -124,7 +127,8 @@ impl ApiGateway {
             );
             return Ok(with_allow(refusal.into_response(), &route.allow()));
         };
-        let (path, query) = (head.uri.path(), head.uri.query().unwrap_or_default());
+        let path = head.uri.path();
+        let query = head.uri.query().unwrap_or_default();
         if path.len() + query.len() > TARGET_BYTES_MAX {
             return Err(ApiError::name_too_long(
                 format!("the path and query exceed the limit of {TARGET_BYTES_MAX} bytes"),
@@ -150,7 +154,8 @@ impl ApiGateway {
 #[async_trait]
 impl HttpGateway for ApiGateway {
     async fn call(&self, request: Request<Incoming>, peer: HttpPeer) -> Response<ResponseBody> {
-        let (path, started) = (request.uri().path(), Instant::now());
+        let path = request.uri().path();
+        let started = Instant::now();
         let method = monitoring::method_label(request.method());
         let route = routes::find(path);
         let is_api = path.starts_with("/v1/");

@@ -1,4 +1,4 @@
-//! The FUSE adapter: translates kernel requests into calls to [`crate::fs`], which holds the
+//! The FUSE adapter: translates kernel requests into calls to [`cellfs_volume::fs`], which holds the
 //! semantics.
 //!
 //! Invariants: the kernel caches attributes and names indefinitely, and every change is invalidated
@@ -8,14 +8,22 @@
 //!
 //! Threads: the FUSE workers and the notifier.
 
-use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
+use cellfs_base::event_helper::RECOGNIZED;
+use cellfs_base::metrics::{OperationLabel, OperationTimer};
+use cellfs_base::sync::lock;
+use cellfs_model::record::model::FileKind;
+use cellfs_volume::error::VolumeError;
+use cellfs_volume::fs::{
+    InodeStat, RawFolderName, RenameMode, SeekTarget, SetAttr, SetXattrMode, VolumeFs,
+};
+use cellfs_volume::inodes::entry_class::EntryClass;
 use fuser::{
     BsdFileFlags, Errno, FileHandle, Filesystem, FopenFlags, INodeNo, KernelConfig, LockOwner,
     OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus,
@@ -24,18 +32,12 @@ use fuser::{
 };
 
 use self::locks::{KernelLock, LockReply};
-use crate::base::event_helper::RECOGNIZED;
-use crate::base::metrics::{OperationLabel, OperationTimer};
-use crate::base::sync::lock;
-use crate::fs::{InodeStat, ReaddirEntry, RenameMode, SeekTarget, SetAttr, SetXattrMode, VolumeFs};
-use crate::model::record::model::FileKind;
-use crate::volume::error::VolumeError;
 
 mod backing;
 mod busy_poll;
 mod capabilities;
 mod events;
-pub(crate) mod folders;
+pub mod folders;
 mod gate;
 mod handle;
 mod listing;
@@ -52,6 +54,7 @@ mod reply;
 mod requester;
 mod resume;
 mod script;
+mod shared;
 mod sync;
 mod wait;
 mod write;
@@ -60,8 +63,9 @@ use open::writes;
 use reply::{GENERATION, attr, caller, fail, ns, reply_attr, reply_empty, reply_xattr};
 use requester::RequestingThread;
 use script::HELPER_HANDLE;
+use shared::SharedMountState;
 
-pub use mount::{FuseMount, MountHandover};
+pub use mount::{FuseMount, MountRestartState};
 pub use resume::devices;
 
 /// Cache lifetime of entries that are invalidated explicitly.
@@ -77,41 +81,6 @@ struct FuseAdapter {
     fs: VolumeFs,
 
     shared: Arc<SharedMountState>,
-}
-
-/// State shared between the adapter and the mount handle, and carried over in a handover.
-#[derive(Debug, Default)]
-struct SharedMountState {
-    events: Arc<events::WatchEvents>,
-    gate: gate::RequestGate,
-    activity: releases::WorkerActivity,
-    device: busy_poll::DeviceFd,
-    backings: backing::BackingRegistry,
-    waiters: wait::DeferredRequestPool,
-    /// Serves uncached appends, which wait for the kernel but never for the network.
-    appenders: wait::DeferredRequestPool,
-    /// Serves the `fsync` requests that wait for other nodes.
-    syncers: wait::DeferredRequestPool,
-    /// Serves the changes that wait for the lease of an ordered directory.
-    lease_waiters: wait::DeferredRequestPool,
-    lock_waiters: locks::LockWaiters,
-    /// An older release made the mount, so the kernel keeps its locks to itself.
-    hides_locks: std::sync::atomic::AtomicBool,
-    /// The mount option `level`.
-    sync_level: crate::base::consistency::ConsistencyLevel,
-    /// The mount option `dirsync`, which no remount changes.
-    syncs_directories: bool,
-    mount: mount_state::MountState,
-    /// The node runs with `--read-only`, which no remount lifts.
-    is_node_read_only: bool,
-    /// Notifier for prefilling the page cache.
-    pages: OnceLock<fuser::Notifier>,
-    /// The listings of the open directories, by handle.
-    listings: Mutex<HashMap<u64, Arc<Vec<ReaddirEntry>>>>,
-    /// Counter for allocating directory handles.
-    handles: AtomicU64,
-    /// The capability flags offered by the kernel.
-    offered: AtomicU64,
 }
 
 /// Guard held while a request is being served.
@@ -156,12 +125,13 @@ impl Filesystem for FuseAdapter {
     fn lookup(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let _guard = self.begin_request("lookup");
         let script = &self.shared.events.script;
-        let Some(reply) = script.lookup(&self.fs, req, (parent.0, name), reply) else {
+        let Some(reply) = script.lookup(&self.fs, req, parent.0, name, reply) else {
             return;
         };
-        let valid = match self.fs.may_cache_entries(parent.0) {
-            true => FOREVER,
-            false => SNAPSHOT_NAME_TTL,
+        let valid = if self.fs.may_cache_entries(parent.0) {
+            FOREVER
+        } else {
+            SNAPSHOT_NAME_TTL
         };
         match self.fs.lookup(parent.0, name.as_bytes()) {
             // Inode number 0 makes the kernel cache a negative entry.
@@ -230,14 +200,18 @@ impl Filesystem for FuseAdapter {
         // The kernel announces a passthrough write to a set-id file by a request that sets nothing.
         let is_empty = mode.is_none() && atime.is_none() && mtime.is_none();
         let clears = given || size.is_some() || is_empty && self.fs.has_passthrough_writer(ino.0);
-        let (ino, ends_ids) = (ino.0, given || req.uid() != 0);
+        let ino = ino.0;
+        let ends_ids = given || req.uid() != 0;
         // Only truncating to a non-zero size needs the content.
         let fetched = size.is_some_and(|len| len > 0).then_some(ino);
         let thread = RequestingThread::interruptible(req.pid());
-        self.run_change(thread, (ino, fetched), move |this, admitted| {
-            let cleared = admitted.and_then(|()| match clears {
-                true => this.end_privileges(ino, ends_ids),
-                false => Ok(()),
+        self.run_change(thread, ino, fetched, move |this, admitted| {
+            let cleared = admitted.and_then(|()| {
+                if clears {
+                    this.end_privileges(ino, ends_ids)
+                } else {
+                    Ok(())
+                }
             });
             reply_attr(
                 "setattr",
@@ -279,8 +253,9 @@ impl Filesystem for FuseAdapter {
             libc::S_IFBLK => Ok(FileKind::BlockDevice(rdev)),
             _ => Err(VolumeError::Invalid("unknown file type for mknod")),
         };
-        let (name, caller) = (name.as_bytes().to_vec(), caller(req, umask));
-        self.add_entry(("mknod", req, parent), reply, move |fs| {
+        let name = name.as_bytes().to_vec();
+        let caller = caller(req, umask);
+        self.add_entry("mknod", req, parent, reply, move |fs| {
             fs.mknod(parent.0, &name, kind?, mode, caller)
         });
     }
@@ -298,8 +273,9 @@ impl Filesystem for FuseAdapter {
         if self.is_event_helper(req) {
             return script::reply_directory(&self.fs, parent.0, name, reply);
         }
-        let (name, caller) = (name.as_bytes().to_vec(), caller(req, umask));
-        self.add_entry(("mkdir", req, parent), reply, move |fs| {
+        let name = name.as_bytes().to_vec();
+        let caller = caller(req, umask);
+        self.add_entry("mkdir", req, parent, reply, move |fs| {
             fs.mkdir(parent.0, &name, mode, caller)
         });
     }
@@ -310,7 +286,7 @@ impl Filesystem for FuseAdapter {
             return reply.ok();
         }
         let name = name.as_bytes().to_vec();
-        self.alter_entries(("unlink", req, [parent; 2]), reply, move |fs| {
+        self.alter_entries("unlink", req, [parent; 2], reply, move |fs| {
             fs.unlink(parent.0, &name)
         });
     }
@@ -321,7 +297,7 @@ impl Filesystem for FuseAdapter {
             return reply.ok();
         }
         let name = name.as_bytes().to_vec();
-        self.alter_entries(("rmdir", req, [parent; 2]), reply, move |fs| {
+        self.alter_entries("rmdir", req, [parent; 2], reply, move |fs| {
             fs.rmdir(parent.0, &name)
         });
     }
@@ -335,12 +311,10 @@ impl Filesystem for FuseAdapter {
         reply: ReplyEntry,
     ) {
         let _guard = self.begin_request("symlink");
-        let (name, target) = (
-            name.as_bytes().to_vec(),
-            target.as_os_str().as_bytes().to_vec(),
-        );
+        let name = name.as_bytes().to_vec();
+        let target = target.as_os_str().as_bytes().to_vec();
         let caller = caller(req, 0);
-        self.add_entry(("symlink", req, parent), reply, move |fs| {
+        self.add_entry("symlink", req, parent, reply, move |fs| {
             fs.symlink(parent.0, &name, &target, caller)
         });
     }
@@ -355,7 +329,7 @@ impl Filesystem for FuseAdapter {
     ) {
         let _guard = self.begin_request("link");
         let name = newname.as_bytes().to_vec();
-        self.add_entry(("link", req, newparent), reply, move |fs| {
+        self.add_entry("link", req, newparent, reply, move |fs| {
             fs.link(ino.0, newparent.0, &name)
         });
     }
@@ -374,9 +348,11 @@ impl Filesystem for FuseAdapter {
         if self.is_event_helper(req) {
             return reply.ok();
         }
-        let (name, newname) = (name.as_bytes().to_vec(), newname.as_bytes().to_vec());
-        self.alter_entries(("rename", req, [parent, newparent]), reply, move |fs| {
-            let (from, to) = ((parent.0, &name[..]), (newparent.0, &newname[..]));
+        let name = name.as_bytes().to_vec();
+        let newname = newname.as_bytes().to_vec();
+        self.alter_entries("rename", req, [parent, newparent], reply, move |fs| {
+            let from = RawFolderName::new(parent.0, &name[..]);
+            let to = RawFolderName::new(newparent.0, &newname[..]);
             match flags {
                 f if f.is_empty() => fs.rename(from, to, RenameMode::Replace),
                 RenameFlags::RENAME_NOREPLACE => fs.rename(from, to, RenameMode::NoReplace),
@@ -405,8 +381,13 @@ impl Filesystem for FuseAdapter {
         reply: ReplyCreate,
     ) {
         let _guard = self.begin_request("create");
-        let new = (parent, name.as_bytes().to_vec(), mode);
-        self.serve_create((req.pid(), caller(req, umask)), new, flags, reply);
+        let new = open::FileCreation {
+            dir: parent,
+            name: name.as_bytes().to_vec(),
+            mode,
+            flags,
+        };
+        self.serve_create(req.pid(), caller(req, umask), new, reply);
     }
 
     fn read(
@@ -422,8 +403,13 @@ impl Filesystem for FuseAdapter {
     ) {
         let _guard = self.begin_request("read");
         self.note_read(ino.0, flags);
-        let owner = lock_owner.map(|it| it.0);
-        self.serve_read(req.pid(), (ino.0, fh.0, owner), (offset, size), reply);
+        let owner = lock_owner.map(|LockOwner(owner)| owner);
+        let source = read::ReadSource {
+            ino: ino.0,
+            fh: fh.0,
+            owner,
+        };
+        self.serve_read(req.pid(), source, offset, size, reply);
     }
 
     fn write(
@@ -462,9 +448,10 @@ impl Filesystem for FuseAdapter {
     ) {
         let _guard = self.begin_request("fallocate");
         let what = reply::allocation_of(mode);
-        let (ino, thread) = (ino.0, RequestingThread::interruptible(req.pid()));
+        let ino = ino.0;
+        let thread = RequestingThread::interruptible(req.pid());
         let ends_ids = req.uid() != 0;
-        self.run_change(thread, (ino, Some(ino)), move |this, admitted| {
+        self.run_change(thread, ino, Some(ino), move |this, admitted| {
             let what = admitted
                 .and(what)
                 .and_then(|what| this.end_privileges(ino, ends_ids).map(|()| what));
@@ -484,7 +471,7 @@ impl Filesystem for FuseAdapter {
         let _guard = self.begin_request("flush");
         match fh.0 {
             HELPER_HANDLE => reply.ok(),
-            handle => self.serve_flush(req.pid(), (ino.0, handle, owner.0), reply),
+            handle => self.serve_flush(req.pid(), ino.0, handle, owner.0, reply),
         }
     }
 
@@ -501,7 +488,10 @@ impl Filesystem for FuseAdapter {
         reply: fuser::ReplyLock,
     ) {
         let _guard = self.begin_request("getlk");
-        let (ino, handle, owner, range) = (ino.0, fh.0, owner.0, (start, end));
+        let ino = ino.0;
+        let handle = fh.0;
+        let owner = owner.0;
+        let range = (start, end);
         self.serve_lock(
             req,
             KernelLock {
@@ -530,7 +520,10 @@ impl Filesystem for FuseAdapter {
         reply: ReplyEmpty,
     ) {
         let _guard = self.begin_request("setlk");
-        let (ino, handle, owner, range) = (ino.0, fh.0, owner.0, (start, end));
+        let ino = ino.0;
+        let handle = fh.0;
+        let owner = owner.0;
+        let range = (start, end);
         let reply = if waits {
             LockReply::Wait(reply)
         } else {
@@ -610,7 +603,7 @@ impl Filesystem for FuseAdapter {
         if self.fs.is_ordered(ino.0) {
             return reply.opened(FileHandle(fh), FopenFlags::empty());
         }
-        if self.is_access_due(ino.0, flags, true) {
+        if self.is_access_due(ino.0, flags, EntryClass::Directory) {
             // Without its cached listing the kernel has to ask, which shows the read to the node.
             let fh = FileHandle(fh | open::RECORDS_ACCESS);
             return reply.opened(fh, FopenFlags::FOPEN_CACHE_DIR);
@@ -688,10 +681,12 @@ impl Filesystem for FuseAdapter {
             libc::XATTR_REPLACE => SetXattrMode::Replace,
             _ => SetXattrMode::Any,
         };
-        let (name, value) = (name.as_bytes().to_vec(), value.to_vec());
+        let name = name.as_bytes().to_vec();
+        let value = value.to_vec();
         self.run_change(
             RequestingThread::interruptible(req.pid()),
-            (ino.0, None),
+            ino.0,
+            None,
             move |this, admitted| {
                 let done = admitted.and_then(|()| this.fs.set_xattr(ino.0, &name, &value, how));
                 reply_empty("setxattr", ino.0, done, reply);
@@ -704,7 +699,8 @@ impl Filesystem for FuseAdapter {
         let name = name.as_bytes().to_vec();
         self.run_change(
             RequestingThread::interruptible(req.pid()),
-            (ino.0, None),
+            ino.0,
+            None,
             move |this, admitted| {
                 let done = admitted.and_then(|()| this.fs.remove_xattr(ino.0, &name));
                 reply_empty("removexattr", ino.0, done, reply);
@@ -749,17 +745,20 @@ impl Filesystem for FuseAdapter {
         reply: ReplyWrite,
     ) {
         let _guard = self.begin_request("copy_file_range");
-        let from = (ino_in.0, fh_in.0, offset_in);
-        let to = (ino_out.0, offset_out);
+        let from = ino_in.0;
+        let to = ino_out.0;
         let ends_ids = req.uid() != 0;
-        let mut inodes = [to.0, from.0].into_iter();
+        let mut inodes = [to, from].into_iter();
         let waits = inodes.find(|ino| self.fs.may_need_fetch(*ino));
         let thread = RequestingThread::interruptible(req.pid());
-        self.run_change(thread, (to.0, waits), move |this, admitted| {
-            let allowed = admitted.and_then(|()| this.end_privileges(to.0, ends_ids));
-            match allowed.and_then(|()| this.fs.copy_range(from, to, len)) {
+        self.run_change(thread, to, waits, move |this, admitted| {
+            let allowed = admitted.and_then(|()| this.end_privileges(to, ends_ids));
+            match allowed.and_then(|()| {
+                this.fs
+                    .copy_range(from, fh_in.0, offset_in, to, offset_out, len)
+            }) {
                 Ok(n) => reply.written(n),
-                Err(e) => reply.error(fail("copy_file_range", to.0, &e)),
+                Err(e) => reply.error(fail("copy_file_range", to, &e)),
             }
         });
     }

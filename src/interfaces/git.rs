@@ -11,10 +11,10 @@
 mod backend;
 mod body;
 mod child;
-pub(crate) mod hook;
+pub mod hook;
 mod hook_server;
 mod notice;
-pub(super) mod pkt;
+pub(crate) mod pkt;
 mod push_refs;
 mod screen;
 mod service;
@@ -29,14 +29,24 @@ use async_trait::async_trait;
 use hyper::body::Incoming;
 use hyper::{Request, Response};
 
-pub(crate) use self::backend::GitBackend;
+pub use self::backend::GitBackend;
 pub use self::screen::{FetchVerdict, UploadPackRequest};
+use cellfs_base::access::AccessGrant;
+use cellfs_base::id::{Oid, VolumeName};
+
 use self::slots::ProcessPool;
-use super::http::{HttpGateway, HttpPeer, ResponseBody};
-use crate::base::access::AccessGrant;
-use crate::base::id::{Oid, VolumeName};
-pub use crate::base::ref_update::{FetchReport, PushAdvertisement, RequestedRefUpdate};
-use crate::services::volumes::git_setup;
+use crate::http::{HttpGateway, HttpPeer, ResponseBody};
+pub use cellfs_base::ref_update::{FetchReport, PushAdvertisement, RequestedRefUpdate};
+use cellfs_services::volumes::git_setup;
+
+/// What a host does about a volume that does not exist.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MissingVolume {
+    /// Creates the volume.
+    Create,
+    /// Refuses the request.
+    Refuse,
+}
 
 /// The most git processes for each of ref listings, fetches and pushes; further requests wait.
 pub const CHILDREN_MAX: usize = 32;
@@ -89,9 +99,9 @@ pub trait GitHost: Send + Sync + 'static {
         name
     }
 
-    /// Returns the path of the volume's repository, as set up by [`git_setup::create`]. With
-    /// `create`, creates a missing volume. Peers need not learn of the volume before the first push.
-    async fn repo(&self, volume: &VolumeName, create: bool) -> GitResult<PathBuf>;
+    /// Returns the path of the volume's repository, as set up by [`git_setup::create`]. Peers
+    /// need not learn of a new volume before the first push.
+    async fn repo(&self, volume: &VolumeName, missing: MissingVolume) -> GitResult<PathBuf>;
 
     /// Fixes the current view with a checkpoint commit and points the default branch at the view.
     /// Called before listing refs for a fetch.
@@ -151,11 +161,7 @@ pub struct GitGateway {
     _hooks: tokio_util::task::AbortOnDropHandle<()>,
 }
 
-impl std::fmt::Debug for GitGateway {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("GitGateway").finish_non_exhaustive()
-    }
-}
+cellfs_base::opaque_debug!(GitGateway);
 
 impl GitGateway {
     /// Starts the gateway, keeping the hooks, their socket and an empty repository in `dir`. `cellfs` is
@@ -165,7 +171,8 @@ impl GitGateway {
     /// Fails if `dir` is unusable.
     pub fn open(host: Arc<dyn GitHost>, dir: &Path, cellfs: &Path) -> io::Result<Self> {
         // Hooks run in a different working directory.
-        let (dir, cellfs) = (std::path::absolute(dir)?, std::path::absolute(cellfs)?);
+        let dir = std::path::absolute(dir)?;
+        let cellfs = std::path::absolute(cellfs)?;
         std::fs::create_dir_all(&dir)?;
         let empty = dir.join("empty.git");
         git_setup::create(&empty, &cellfs).map_err(io::Error::other)?;
@@ -188,6 +195,8 @@ impl GitGateway {
 #[async_trait]
 impl HttpGateway for GitGateway {
     async fn call(&self, request: Request<Incoming>, _peer: HttpPeer) -> Response<ResponseBody> {
-        (service::serve(self, request).await).unwrap_or_else(|refusal| *refusal)
+        service::serve(self, request)
+            .await
+            .unwrap_or_else(|refusal| *refusal)
     }
 }

@@ -25,6 +25,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use cellfs_base::access::AccessGrant;
+use cellfs_base::config::ProxyOptions;
+use cellfs_base::tasks;
+use cellfs_control::failure::CommandError;
 use hyper::body::Incoming;
 use hyper::{Method, Request, Response, StatusCode};
 use tokio::net::{TcpListener, TcpStream};
@@ -34,22 +38,19 @@ use tokio_rustls::server::StartHandshake;
 use tokio_util::sync::CancellationToken;
 
 use self::framing::FramingFault;
-use crate::base::access::AccessGrant;
-use crate::base::config::ProxyOptions;
-use crate::control::failure::CommandError;
 
-pub(super) use connection::{serve_in_process, server_builder};
-pub(super) use content::{QUEUED_BUFFERS, STALL_TIMEOUT, drain_body, next_buffer, stream_range};
-pub(super) use range::{parse_conditions, parse_tags, requested_range};
+pub(crate) use connection::{serve_in_process, server_builder};
+pub(crate) use content::{QUEUED_BUFFERS, STALL_TIMEOUT, drain_body, next_buffer, stream_range};
+pub(crate) use range::{parse_conditions, parse_tags, requested_range};
 pub use reply::ResponseBody;
-pub(super) use reply::{
+pub(crate) use reply::{
     BASIC_CHALLENGE, build_response, decode_escapes, json, parse_credentials, request_token,
     set_header, stream, text, unauthorized, with_allow,
 };
-pub(super) use revocation::send_while;
-pub(crate) use tls::PortCertificate;
+pub(crate) use revocation::send_while;
+pub use tls::PortCertificate;
 pub use tls::load as load_tls;
-pub use traffic::traffic_bytes;
+pub use traffic::{HttpTraffic, traffic_bytes};
 
 /// Maximum number of HTTP connections. Excess connections are closed.
 pub const CONNECTIONS_MAX: usize = 512;
@@ -82,7 +83,7 @@ impl HttpPeer {
 
     /// Returns whether a request comes from a program on this machine, which may read the status,
     /// the health and the metrics without a token. A proxy or a web page is no such program.
-    pub(super) fn is_local_program(&self, headers: &hyper::HeaderMap) -> bool {
+    pub(crate) fn is_local_program(&self, headers: &hyper::HeaderMap) -> bool {
         self.is_local() && !forwarding::is_forwarded(headers) && host_is_localhost_or_ip(headers)
     }
 }
@@ -154,7 +155,8 @@ pub struct HttpBindError {
 impl From<HttpBindError> for CommandError {
     fn from(e: HttpBindError) -> Self {
         if e.source.kind() == std::io::ErrorKind::AddrInUse {
-            let (ip, port) = (e.addr.ip(), e.addr.port());
+            let ip = e.addr.ip();
+            let port = e.addr.port();
             let hint = format!("choose another: --listen {ip}:{}", port.wrapping_add(1));
             return Self::failed(format!("TCP port {port} is taken by another program")).hint(hint);
         }
@@ -217,8 +219,9 @@ pub async fn serve(listener: TcpListener, site: HttpSite, stop: CancellationToke
             tracing::debug!(%addr, "closed: too many connections are open");
             continue;
         };
-        crate::base::jobs::note_run();
-        let (site, stop) = (Arc::clone(&site), stop.clone());
+        cellfs_base::jobs::note_run();
+        let site = Arc::clone(&site);
+        let stop = stop.clone();
         open.spawn(async move {
             connection::serve(stream, addr, site, is_spare, stop).await;
             drop(slot);
@@ -235,9 +238,10 @@ fn take_http_slot(
     remote: &Arc<Semaphore>,
     addr: SocketAddr,
 ) -> Option<(OwnedSemaphorePermit, Option<OwnedSemaphorePermit>)> {
-    let remote = match addr.ip().to_canonical().is_loopback() {
-        true => None,
-        false => Some(remote.clone().try_acquire_owned().ok()?),
+    let remote = if addr.ip().to_canonical().is_loopback() {
+        None
+    } else {
+        Some(remote.clone().try_acquire_owned().ok()?)
     };
     Some((all.clone().try_acquire_owned().ok()?, remote))
 }
@@ -263,6 +267,7 @@ async fn route(
         return reject_unless_get(&request)
             .unwrap_or_else(|| json(StatusCode::OK, &site.endpoints.node()));
     }
+
     let token = request_token(request.headers());
     if request.uri().path() != "/v1/status" {
         if let Some(url) = &site.proxy.public_url {
@@ -274,6 +279,7 @@ async fn route(
     if let Some(wrong) = reject_unless_get(&request) {
         return wrong;
     }
+
     let open = peer.is_local_program(request.headers());
     match token.and_then(|token| site.endpoints.access(&token)) {
         Some(grant) if !grant.is_unscoped() => text(
@@ -288,17 +294,19 @@ async fn route(
 
 /// Closes the connection too, because the start of the next request is in doubt.
 fn refuse_framing(request: Request<Incoming>, fault: &FramingFault) -> Response<ResponseBody> {
-    let (error, hint) = (fault.error, fault.hint);
-    let mut response = match request.uri().path().starts_with("/v1/") {
-        true => json(
+    let error = fault.error;
+    let hint = fault.hint;
+    let mut response = if request.uri().path().starts_with("/v1/") {
+        json(
             fault.status,
             &serde_json::json!({ "error": error, "hint": hint }),
-        ),
-        false => text(fault.status, format!("{error}: {hint}\n")),
+        )
+    } else {
+        text(fault.status, format!("{error}: {hint}\n"))
     };
     set_header(&mut response, hyper::header::CONNECTION, "close");
     if !request.headers().contains_key(hyper::header::EXPECT) {
-        tokio::spawn(drain_body(request.into_body()));
+        tasks::spawn(drain_body(request.into_body()));
     }
     response
 }

@@ -33,13 +33,15 @@ use hyper::{Request, Response};
 use tempfile::TempPath;
 use tokio::sync::{Mutex, Semaphore};
 
-pub(crate) use self::backend::LfsBackend;
+pub use self::backend::LfsBackend;
 pub use self::ordered::OrderedLfsLocks;
-use super::http::{HttpGateway, HttpPeer, ResponseBody};
-use crate::base::access::AccessGrant;
-use crate::base::content::ContentReader;
-use crate::base::id::{InvalidId, VolumeName};
-use crate::storage::chunk::Sha256;
+use cellfs_base::access::AccessGrant;
+use cellfs_base::content::ContentReader;
+use cellfs_base::id::{InvalidId, VolumeName};
+use cellfs_storage::chunk::Sha256;
+
+use crate::git::MissingVolume;
+use crate::http::{HttpGateway, HttpPeer, ResponseBody};
 
 /// Maximum number of concurrent uploads. Further uploads wait.
 pub const UPLOADS_MAX: usize = 16;
@@ -50,7 +52,7 @@ pub const BATCH_OBJECTS_MAX: usize = 1_000;
 /// Maximum size of a JSON request body.
 pub const JSON_BYTES_MAX: usize = 1 << 20;
 /// Largest object.
-const OBJECT_BYTES_MAX: u64 = crate::services::files::CONTENT_BYTES_MAX;
+const OBJECT_BYTES_MAX: u64 = cellfs_services::files::CONTENT_BYTES_MAX;
 /// Maximum number of locks per volume.
 const LOCKS_MAX: usize = 10_000;
 /// Maximum length of a locked path.
@@ -76,6 +78,16 @@ fn parse_id(text: &str) -> Result<Sha256, InvalidId> {
 
 /// The result of an operation of the host.
 pub type LfsResult<T> = Result<T, LfsRefusal>;
+
+/// The evidence that an object needs to count as present.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PresenceCheck {
+    /// The index lists the object.
+    Indexed,
+    /// The SHA-256 of the whole content was verified. Uploads need this proof because the client
+    /// skips present objects.
+    Verified,
+}
 
 /// The local availability of an object, with the length if known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -137,8 +149,8 @@ pub trait LfsHost: Send + Sync + 'static {
     }
 
     /// Returns the gateway's private directory for a volume, on the same file system as the
-    /// objects. With `create`, creates a missing volume, because git-lfs uploads before git pushes.
-    async fn dir(&self, volume: &VolumeName, create: bool) -> LfsResult<PathBuf>;
+    /// objects. An upload creates a missing volume, because git-lfs uploads before git pushes.
+    async fn dir(&self, volume: &VolumeName, missing: MissingVolume) -> LfsResult<PathBuf>;
 
     /// Returns the volume's git-lfs directory on the disk of its content, if that is another disk.
     fn content_dir(&self, _volume: &VolumeName) -> Option<PathBuf> {
@@ -150,14 +162,12 @@ pub trait LfsHost: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Returns the availability of `ids`, in order. With `proven`, an object counts only if the
-    /// SHA-256 of the whole content was verified. Uploads need the proof because the client skips
-    /// present objects.
+    /// Returns the availability of `ids`, in order.
     async fn presence(
         &self,
         volume: &VolumeName,
         ids: Vec<Sha256>,
-        proven: bool,
+        check: PresenceCheck,
     ) -> LfsResult<Vec<LfsPresence>>;
 
     /// Like [`LfsHost::presence`], for a download: an object that clones must not reveal is absent,
@@ -215,7 +225,9 @@ impl LfsGateway {
 impl HttpGateway for LfsGateway {
     async fn call(&self, request: Request<Incoming>, peer: HttpPeer) -> Response<ResponseBody> {
         if route::is_lfs(request.uri().path()) {
-            (route::serve(self, request, peer).await).unwrap_or_else(|refusal| *refusal)
+            route::serve(self, request, peer)
+                .await
+                .unwrap_or_else(|refusal| *refusal)
         } else {
             self.fallback.call(request, peer).await
         }

@@ -10,7 +10,7 @@
 
 mod bridge;
 mod command;
-pub(crate) mod forced;
+pub mod forced;
 mod git;
 mod lfs;
 mod server;
@@ -22,22 +22,24 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use cellfs_base::config::SshOptions;
+use cellfs_base::jobs::Jobs;
+use cellfs_base::operation_span;
+use cellfs_control::failure::CommandResult;
+use cellfs_network::peers::NodeKey;
+use cellfs_services::files::Files;
+use cellfs_services::members::MemberService;
+use cellfs_services::tokens::TokenService;
+use cellfs_services::wiring::Services;
 use tokio::io::AsyncBufRead;
 use tokio::sync::Semaphore;
+use tracing::Instrument;
 
 use self::bridge::HttpBridge;
 use self::command::SshCommand;
 use self::forced::ForcedCommandSocket;
 use self::server::SshServer;
-use super::http::HttpSite;
-use crate::base::config::SshOptions;
-use crate::base::jobs::Jobs;
-use crate::control::failure::CommandResult;
-use crate::network::peers::NodeKey;
-use crate::services::files::Files;
-use crate::services::members::MemberService;
-use crate::services::tokens::TokenService;
-use crate::services::wiring::Services;
+use crate::http::HttpSite;
 
 /// The most sessions of all clients together.
 const SESSIONS_MAX: usize = 256;
@@ -70,7 +72,7 @@ struct SessionRequest {
 }
 
 /// Runs the sessions of a node.
-pub(crate) struct SshGateway {
+pub struct SshGateway {
     tokens: Arc<TokenService>,
     members: Arc<MemberService>,
     files: Arc<Files>,
@@ -79,8 +81,11 @@ pub(crate) struct SshGateway {
     open_files: Arc<Semaphore>,
 }
 
+cellfs_base::opaque_debug!(SshGateway);
+
 impl SshGateway {
-    pub(crate) fn new(services: &Services, site: HttpSite) -> Self {
+    /// Creates a gateway that passes git requests to `site`.
+    pub fn new(services: &Services, site: HttpSite) -> Self {
         Self {
             tokens: services.tokens.clone(),
             members: services.members.clone(),
@@ -98,6 +103,18 @@ impl SshGateway {
 
     /// Runs a session to its end. The text of an error is for the client's user.
     async fn run(
+        &self,
+        request: &SessionRequest,
+        input: SessionInput,
+        output: &mut dyn SessionOutput,
+    ) -> io::Result<()> {
+        let span = operation_span!("ssh", key = request.key);
+        Box::pin(self.run_session(request, input, output))
+            .instrument(span)
+            .await
+    }
+
+    async fn run_session(
         &self,
         request: &SessionRequest,
         input: SessionInput,
@@ -124,14 +141,15 @@ impl SshGateway {
             SshCommand::Git(service, volume) => {
                 git::serve(
                     &bridge(volume),
-                    (service, &request.git_protocol),
+                    service,
+                    &request.git_protocol,
                     input,
                     output,
                 )
                 .await
             }
             SshCommand::LfsTransfer { volume, is_upload } => {
-                lfs::serve(&bridge(volume), (is_upload, &grant.name), input, output).await
+                lfs::serve(&bridge(volume), is_upload, &grant.name, input, output).await
             }
             SshCommand::Sftp => sftp::serve(self, credential.clone(), input, output).await,
         }
@@ -139,14 +157,16 @@ impl SshGateway {
 }
 
 /// The sockets of SSH. They are bound before a node joins, so that a wrong address costs no ticket.
-pub(crate) struct SshListeners {
+pub struct SshListeners {
     server: Option<SshServer>,
     socket: Option<ForcedCommandSocket>,
 }
 
+cellfs_base::opaque_debug!(SshListeners);
+
 impl SshListeners {
     /// Binds what the options ask for. Requires a tokio runtime.
-    pub(crate) async fn bind(options: &SshOptions, key: &NodeKey) -> CommandResult<Self> {
+    pub async fn bind(options: &SshOptions, key: &NodeKey) -> CommandResult<Self> {
         let server = match options.listen {
             Some(address) => Some(SshServer::bind(address, key).await?),
             None => None,
@@ -160,12 +180,12 @@ impl SshListeners {
     }
 
     /// Returns the address of the node's own server.
-    pub(crate) fn address(&self) -> Option<std::net::SocketAddr> {
+    pub fn address(&self) -> Option<std::net::SocketAddr> {
         self.server.as_ref()?.address()
     }
 
     /// Serves clients until the node stops.
-    pub(crate) fn serve(self, gateway: SshGateway, jobs: &Jobs) {
+    pub fn serve(self, gateway: SshGateway, jobs: &Jobs) {
         let gateway = Arc::new(gateway);
         if let Some(server) = self.server.map(Arc::new) {
             jobs.spawn_for("ssh", &gateway, move |it| server.clone().run(it));

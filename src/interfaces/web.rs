@@ -14,7 +14,7 @@ mod error;
 mod files;
 mod history;
 mod layout;
-pub(crate) mod link;
+pub mod link;
 mod overview;
 mod policy;
 mod request;
@@ -28,6 +28,13 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use async_trait::async_trait;
+use cellfs_base::config::NodeOptions;
+use cellfs_base::metrics::{self, OperationLabel};
+use cellfs_control::table::CommandTable;
+use cellfs_services::events::EventService;
+use cellfs_services::files::Files;
+use cellfs_services::tokens::TokenService;
+use cellfs_services::wiring::Services;
 use hyper::body::Incoming;
 use hyper::{Method, Request, Response, StatusCode, header};
 
@@ -36,14 +43,7 @@ use self::error::{PageError, PageResult};
 use self::overview::{DepartureCheck, UsageHistory};
 use self::request::{PageRequest, read_form};
 use self::sessions::SessionTable;
-use super::http::{self, HttpGateway, HttpPeer, ResponseBody, build_response};
-use crate::base::config::NodeOptions;
-use crate::base::metrics::{self, OperationLabel};
-use crate::control::table::CommandTable;
-use crate::services::events::EventService;
-use crate::services::files::Files;
-use crate::services::tokens::TokenService;
-use crate::services::wiring::Services;
+use crate::http::{self, HttpGateway, HttpPeer, ResponseBody, build_response};
 
 /// The start of every path of the page.
 const PREFIX: &str = "/-/";
@@ -67,9 +67,9 @@ const ASSETS: [(&str, &str, &str); 3] = [
 
 /// Serves the web page, and passes all other requests to the API.
 #[derive(Clone)]
-pub(crate) struct WebGateway {
+pub struct WebGateway {
     /// All commands of the node, including that of `cellfs web`.
-    pub(crate) commands: Arc<CommandTable>,
+    pub commands: Arc<CommandTable>,
     api: Arc<dyn HttpGateway>,
     options: Arc<NodeOptions>,
     files: Arc<Files>,
@@ -80,9 +80,11 @@ pub(crate) struct WebGateway {
     departure: Arc<DepartureCheck>,
 }
 
+cellfs_base::opaque_debug!(WebGateway);
+
 impl WebGateway {
     /// Creates the gateway, and starts the job that collects the data of the charts.
-    pub(crate) fn start(
+    pub fn start(
         api: Arc<dyn HttpGateway>,
         services: &Services,
         mut commands: CommandTable,
@@ -124,15 +126,19 @@ impl WebGateway {
         };
         if is_change {
             policy::check_origin(request.headers(), self.options.proxy.public_url.as_ref())?;
-        } else if let Some((_, media_type, content)) = ASSETS.iter().find(|it| it.0 == page) {
+        } else if let Some((_, media_type, content)) =
+            ASSETS.iter().find(|(name, ..)| *name == page)
+        {
             return Ok(build_response(StatusCode::OK, media_type, *content));
         }
+
         let mut fields = FormFields::parse(request.uri().query().unwrap_or_default().as_bytes());
         if is_change && page == "sign-in" {
             let (head, body) = request.into_parts();
             fields.extend(read_form(body).await?);
-            return sign_in::submit(self, key, &fields, (&head.headers, peer));
+            return sign_in::submit(self, key, &fields, &head.headers, peer);
         }
+
         let session = self.sessions.find(key, policy::cookies(request.headers()));
         let signed_in = session.and_then(|it| Some((self.tokens.authorize(&it.token)?, it)));
         let Some((grant, session)) = signed_in else {
@@ -150,12 +156,14 @@ impl HttpGateway for WebGateway {
         let Some(rest) = path.strip_prefix(PREFIX).map(str::to_owned) else {
             let accepted = request.headers().get(header::ACCEPT);
             let is_browser = accepted.is_some_and(|it| it.as_bytes().starts_with(b"text/html"));
-            return match path == "/" && is_browser {
-                true => layout::redirect(format!(".{PREFIX}{NO_KEY}/")),
-                false => self.api.call(request, peer).await,
+            return if path == "/" && is_browser {
+                layout::redirect(format!(".{PREFIX}{NO_KEY}/"))
+            } else {
+                self.api.call(request, peer).await
             };
         };
-        let (started, is_change) = (Instant::now(), request.method() == Method::POST);
+        let started = Instant::now();
+        let is_change = request.method() == Method::POST;
         let served = self.serve(&rest, request, peer).await;
         let mut response = served.unwrap_or_else(|it: PageError| layout::bare_error(&it));
         policy::protect(&mut response);

@@ -4,7 +4,7 @@
 //! was current at the horizon therefore has every commit that loses a parent, and git accepts the
 //! clone's next pull.
 
-use crate::base::stamp::Stamp;
+use cellfs_base::stamp::Stamp;
 
 /// One commit of a history. A history is a slice of outlines in ascending stamp order.
 #[derive(Clone, Debug)]
@@ -18,7 +18,8 @@ pub struct CommitOutline {
 /// Flags the commits at `tips` and their ancestors.
 #[must_use]
 pub fn ancestry(history: &[CommitOutline], tips: &[usize]) -> Vec<bool> {
-    let (mut flags, mut stack) = (vec![false; history.len()], tips.to_vec());
+    let mut flags = vec![false; history.len()];
+    let mut stack = tips.to_vec();
     while let Some(at) = stack.pop() {
         if !std::mem::replace(&mut flags[at], true) {
             stack.extend(&history[at].parents);
@@ -102,8 +103,9 @@ pub fn state_before(
 
 #[cfg(test)]
 mod tests {
+    use cellfs_base::stamp::Hlc;
+
     use super::*;
-    use crate::base::stamp::Hlc;
 
     /// Builds a history whose commit `n` has the time `10 * (n + 1)`.
     fn history(parents: &[Vec<usize>]) -> Vec<CommitOutline> {
@@ -172,7 +174,7 @@ mod tests {
             let removed = ancestry(&commits, &commits[point].parents);
             cuts += usize::from(removed.contains(&true));
             for (at, commit) in commits.iter().enumerate() {
-                let loses = removed[at] || commit.parents.iter().any(|it| removed[*it]);
+                let loses = removed[at] || commit.parents.iter().any(|parent| removed[*parent]);
                 assert!(
                     !loses || commit.stamp.hlc.wall_ms() <= horizon_ms,
                     "seed {seed}"

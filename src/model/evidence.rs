@@ -1,6 +1,6 @@
 //! What a volume and a node know of one piece of content. The inventory derives its kind from this.
 
-use crate::model::lifetime::ContentFacts;
+use crate::lifetime::ContentFacts;
 
 /// The period in which the folder had a piece of content, as far as the snapshots of a cut tell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -11,21 +11,21 @@
 use std::num::NonZeroUsize;
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use cellfs_base::commit_time::CommitTime;
+use cellfs_base::id::{NodeId, Oid};
+use cellfs_base::stamp::Stamp;
+use cellfs_base::sync::lock;
+use cellfs_storage::chunk::manifest;
+use cellfs_storage::git::objects::{MemoryStore, ObjectError, ObjectKind, ObjectStore};
+use cellfs_storage::git::repo::{BareRepo, StoredHistory};
 use lru::LruCache;
 
-use crate::base::commit_time::CommitTime;
-use crate::base::id::{NodeId, Oid};
-use crate::base::stamp::Stamp;
-use crate::base::sync::lock;
-use crate::model::record::cache::TrieCache;
-use crate::model::record::commit;
-use crate::model::record::commit::RecordCommit;
-use crate::model::record::model::{FileKind, TypedBlob};
-use crate::model::record::state::RecordState;
-use crate::model::record::{RecordError, RecordStore};
-use crate::storage::chunk::manifest;
-use crate::storage::git::objects::{MemoryStore, ObjectError, ObjectKind, ObjectStore};
-use crate::storage::git::repo::{BareRepo, StoredHistory};
+use crate::record::cache::TrieCache;
+use crate::record::commit;
+use crate::record::commit::RecordCommit;
+use crate::record::model::{FileKind, TypedBlob};
+use crate::record::state::RecordState;
+use crate::record::{RecordError, RecordStore};
 
 pub mod change_time;
 pub mod conflicts;
@@ -41,7 +41,7 @@ pub mod restore;
 pub mod snapshot;
 mod spec;
 mod timeline;
-pub(crate) mod version;
+pub mod version;
 
 pub use error::HistoryError;
 
@@ -178,7 +178,8 @@ impl VolumeHistory {
 
     /// Returns the size of content on disk or in `stage`. Purged content, an invalid manifest head
     /// and a type without bytes have the size 0.
-    fn content_size(&self, stage: &MemoryStore, (kind, blob): TypedBlob) -> HistoryResult<u64> {
+    fn content_size(&self, stage: &MemoryStore, content: TypedBlob) -> HistoryResult<u64> {
+        let (kind, blob) = content;
         match kind {
             FileKind::File | FileKind::Symlink => {}
             FileKind::Large => {

@@ -8,12 +8,12 @@
 
 use std::time::Duration;
 
+use cellfs_base::id::{LeaseId, NodeId, Oid};
+use cellfs_base::path::VolumePath;
+use cellfs_base::stamp::Dot;
 use serde::{Deserialize, Serialize};
 
-use crate::base::id::{LeaseId, NodeId, Oid};
-use crate::base::path::VolumePath;
-use crate::base::stamp::Dot;
-use crate::model::record::model::oid_bytes;
+use crate::record::model::oid_bytes;
 
 pub mod registers;
 pub mod tenure;

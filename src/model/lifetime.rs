@@ -4,10 +4,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::base::commit_time::CommitTimes;
-use crate::base::id::{BranchId, NodeId};
-use crate::base::retention_policy::RetentionPolicy;
-use crate::base::stamp::{Dot, Stamp};
+use cellfs_base::commit_time::CommitTimes;
+use cellfs_base::id::{BranchId, NodeId};
+use cellfs_base::retention_policy::RetentionPolicy;
+use cellfs_base::stamp::{Dot, Stamp};
 
 /// An upload may wait at least this long for the commit that names the upload.
 const UPLOAD_GRACE_MS: u64 = 86_400_000;
@@ -79,7 +79,10 @@ impl AbsentMember {
         // Both sides are in the order of stamps, which is no date.
         let may_have = |stamp: &Stamp| stamp.hlc.wall_ms() <= self.met_ms;
         lifetime.written.iter().any(may_have)
-            && !(lifetime.removed.iter()).all(|stamp| contains(&self.seen, stamp))
+            && !lifetime
+                .removed
+                .iter()
+                .all(|stamp| contains(&self.seen, stamp))
     }
 }
 
@@ -161,7 +164,10 @@ impl RetentionJudge {
             is_awaited.then_some(KeepReason::Upload),
             is_unknown.then_some(KeepReason::UnknownOrigin),
         ];
-        let versions = facts.lifetimes.iter().map(|it| self.judge_version(it));
+        let versions = facts
+            .lifetimes
+            .iter()
+            .map(|lifetime| self.judge_version(lifetime));
         versions.chain(reasons).flatten().min()
     }
 
@@ -198,11 +204,17 @@ impl RetentionJudge {
     #[must_use]
     pub fn pending_upload_ms(&self, facts: &ContentFacts<'_>) -> Option<u64> {
         let reading_ms = facts.uploaded_ms?;
-        let uploaded_ms = (self.times).read(|log| log.correct_reading(reading_ms, self.now_ms));
-        let written = facts.lifetimes.iter().flat_map(|it| &it.written);
+        let uploaded_ms = self
+            .times
+            .read(|log| log.correct_reading(reading_ms, self.now_ms));
+        let written = facts
+            .lifetimes
+            .iter()
+            .flat_map(|lifetime| &lifetime.written);
         // An entry of the catalog that is dated in the future can be of any age.
         let cataloged = facts.object.map(|it| it.time_ms);
-        let mut uses = (written.map(|it| self.times.time_of(*it).earliest_ms))
+        let mut uses = written
+            .map(|it| self.times.time_of(*it).earliest_ms)
             .chain(cataloged.filter(|ms| *ms <= self.now_ms));
         (!uses.any(|ms| ms >= uploaded_ms)).then_some(uploaded_ms)
     }
@@ -214,9 +226,12 @@ impl RetentionJudge {
         let start_ms = times.iter().map(|it| it.earliest_ms).min().unwrap_or(0);
         // A version that arrived together with its removal was never current on this node.
         let was_shown = times.iter().any(|it| it.arrived_ms != times[0].arrived_ms);
-        let ends = times.iter().map(|it| match was_shown {
-            true => it.arrived_ms,
-            false => it.latest_ms,
+        let ends = times.iter().map(|it| {
+            if was_shown {
+                it.arrived_ms
+            } else {
+                it.latest_ms
+            }
         });
         let late = stamps().filter_map(|it| self.late_arrivals.get(&it.dot()).copied());
         let end_ms = ends.chain(late.filter(|ms| *ms <= self.now_ms)).max();

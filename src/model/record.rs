@@ -5,7 +5,7 @@
 //!
 //! Invariant: the objects are a pure function of the entries, so equal states have equal ids on
 //! every node. Starts no threads and accesses storage only through
-//! [`crate::storage::git::objects::ObjectStore`].
+//! [`cellfs_storage::git::objects::ObjectStore`].
 
 mod applier;
 pub mod attributes;
@@ -30,9 +30,10 @@ pub mod state;
 mod text;
 pub mod trie;
 
+use cellfs_base::id::{FileId, Oid};
+use cellfs_storage::git::objects::{ObjectError, ObjectStore};
+
 use self::model::Record;
-use crate::base::id::{FileId, Oid};
-use crate::storage::git::objects::{ObjectError, ObjectStore};
 
 /// Why records could not be read or written.
 #[derive(Debug, thiserror::Error)]

@@ -13,10 +13,9 @@ mod tests;
 
 use std::fmt;
 
+use cellfs_base::id::NodeId;
 use futures::StreamExt;
 use serde::{Deserialize, Serialize};
-
-use crate::base::id::NodeId;
 
 /// The members that a reader asks at once.
 const CONCURRENCY: usize = 8;
@@ -36,24 +35,25 @@ impl fmt::Display for FeedCursor {
 
 impl FeedCursor {
     /// The most bytes of an encoded cursor.
-    pub(crate) const BYTES_MAX: usize = 20;
+    pub const BYTES_MAX: usize = 20;
 
     /// Returns a position in the run of a writer that keeps its entries outside a [`FeedLog`].
-    pub(crate) fn new(run: u64, position: usize) -> Self {
+    pub fn new(run: u64, position: usize) -> Self {
         Self { run, position }
     }
 
     /// Returns the position, or the beginning for a cursor of another run.
-    pub(crate) fn position_in(self, run: u64) -> usize {
+    pub fn position_in(self, run: u64) -> usize {
         if self.run == run { self.position } else { 0 }
     }
 
     /// Returns whether no entry precedes the cursor.
-    pub(crate) fn is_at_start(self) -> bool {
+    pub fn is_at_start(self) -> bool {
         self.position == 0
     }
 
-    pub(crate) fn is_in_run_of(self, other: Self) -> bool {
+    /// Returns whether both positions belong to the same run of a node.
+    pub fn is_in_run_of(self, other: Self) -> bool {
         self.run == other.run
     }
 }
@@ -61,47 +61,54 @@ impl FeedCursor {
 /// The entries that follow a cursor.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct FeedPage<T> {
-    pub(crate) entries: Vec<T>,
-    pub(crate) next: FeedCursor,
-    pub(crate) has_more: bool,
+    /// The entries of this page, in the feed's order.
+    pub entries: Vec<T>,
+    /// The position at which the next page begins.
+    pub next: FeedCursor,
+    /// Whether the feed has entries beyond this page.
+    pub has_more: bool,
 }
 
 /// The writer's side of a feed.
 #[derive(Debug)]
-pub(crate) struct FeedLog<T> {
+pub struct FeedLog<T> {
     run: u64,
     entries: Vec<T>,
 }
 
 impl<T: Clone> FeedLog<T> {
     /// Creates an empty log. `run` must differ from the runs of earlier processes.
-    pub(crate) fn new(run: u64) -> Self {
+    pub fn new(run: u64) -> Self {
         let entries = Vec::new();
         Self { run, entries }
     }
 
     /// Drops all entries and begins a new run.
-    pub(crate) fn restart(&mut self) {
+    pub fn restart(&mut self) {
         *self = Self::new(self.run.wrapping_add(1));
     }
 
-    pub(crate) fn append(&mut self, entries: impl IntoIterator<Item = T>) {
+    /// Adds entries to the end of the feed.
+    pub fn append(&mut self, entries: impl IntoIterator<Item = T>) {
         self.entries.extend(entries);
     }
 
-    pub(crate) fn entries(&self) -> &[T] {
+    /// Returns all entries, oldest first.
+    pub fn entries(&self) -> &[T] {
         &self.entries
     }
 
     /// Returns the position after the last entry.
-    pub(crate) fn end(&self) -> FeedCursor {
-        let (run, position) = (self.run, self.entries.len());
+    pub fn end(&self) -> FeedCursor {
+        let run = self.run;
+        let position = self.entries.len();
         FeedCursor { run, position }
     }
 
     /// Returns up to `most` entries after a cursor. A cursor of another run starts at the beginning.
-    pub(crate) fn page_after(&self, cursor: FeedCursor, most: usize) -> FeedPage<T> {
-        let (run, len) = (self.run, self.entries.len());
+    pub fn page_after(&self, cursor: FeedCursor, most: usize) -> FeedPage<T> {
+        let run = self.run;
+        let len = self.entries.len();
         let start = cursor.position_in(run).min(len);
         let position = len.min(start + most);
         FeedPage {
@@ -113,8 +120,10 @@ impl<T: Clone> FeedLog<T> {
 }
 
 /// A node's copy of the feeds of the members. Several tasks may catch up at once.
-pub(crate) trait FeedReader: Sync {
+pub trait FeedReader: Sync {
+    /// An entry of the feed.
     type Entry: Send;
+    /// The reason why reading a feed failed.
     type Error: Send;
 
     /// Returns how far the member's feed has been stored.
@@ -160,6 +169,11 @@ pub(crate) trait FeedReader: Sync {
     /// Like [`Self::catch_up_with_all`], for the members whose gossiped end is not at the cursor.
     fn follow(&self, ends: Vec<(NodeId, String)>) -> impl Future<Output = bool> + Send {
         let has_news = |(peer, end): &(NodeId, String)| *end != self.cursor(*peer).to_string();
-        self.catch_up_with_all(ends.into_iter().filter(has_news).map(|it| it.0).collect())
+        self.catch_up_with_all(
+            ends.into_iter()
+                .filter(has_news)
+                .map(|(peer, _)| peer)
+                .collect(),
+        )
     }
 }

@@ -12,18 +12,18 @@ use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 /// Returns the error for bytes that break the format.
-pub(super) fn malformed(why: impl ToString) -> io::Error {
+pub(crate) fn malformed(why: impl ToString) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, why.to_string())
 }
 
 /// Encodes a value after a prefix, without a length.
-pub(super) fn encode_body(prefix: &[u8], value: &impl Serialize) -> Vec<u8> {
+pub(crate) fn encode_body(prefix: &[u8], value: &impl Serialize) -> Vec<u8> {
     // Postcard fails only on sequences of unknown length, and no encoded type has any.
     postcard::to_extend(value, prefix.to_vec()).unwrap_or_default()
 }
 
 /// Decodes the output of [`encode_body`]. Trailing bytes are an error.
-pub(super) fn decode_body<T: DeserializeOwned>(prefix: &[u8], bytes: &[u8]) -> io::Result<T> {
+pub(crate) fn decode_body<T: DeserializeOwned>(prefix: &[u8], bytes: &[u8]) -> io::Result<T> {
     let body = bytes.strip_prefix(prefix);
     match body.map(postcard::take_from_bytes) {
         Some(Ok((value, []))) => Ok(value),
@@ -33,7 +33,7 @@ pub(super) fn decode_body<T: DeserializeOwned>(prefix: &[u8], bytes: &[u8]) -> i
 }
 
 /// Encodes a whole frame.
-pub(super) fn encode(prefix: &[u8], value: &impl Serialize) -> Vec<u8> {
+pub(crate) fn encode(prefix: &[u8], value: &impl Serialize) -> Vec<u8> {
     let body = encode_body(prefix, value);
     // No reader accepts the largest length.
     let len = u32::try_from(body.len()).unwrap_or(u32::MAX);
@@ -41,7 +41,7 @@ pub(super) fn encode(prefix: &[u8], value: &impl Serialize) -> Vec<u8> {
 }
 
 /// Writes and flushes one frame.
-pub(crate) async fn write(
+pub async fn write(
     to: &mut (impl AsyncWrite + Unpin),
     prefix: &[u8],
     value: &impl Serialize,
@@ -51,7 +51,7 @@ pub(crate) async fn write(
 }
 
 /// Reads one frame whose prefix and body have at most `max` bytes.
-pub(crate) async fn read<T: DeserializeOwned>(
+pub async fn read<T: DeserializeOwned>(
     from: &mut (impl AsyncRead + Unpin),
     prefix: &[u8],
     max: usize,
@@ -61,7 +61,7 @@ pub(crate) async fn read<T: DeserializeOwned>(
 }
 
 /// Reads `len` bytes, or none if that is more than `max`.
-pub(super) async fn read_bytes(
+pub(crate) async fn read_bytes(
     from: &mut (impl AsyncRead + Unpin),
     len: usize,
     max: usize,
@@ -70,21 +70,23 @@ pub(super) async fn read_bytes(
         return Err(malformed(format!("{len} bytes exceed the limit of {max}")));
     }
     let mut bytes = Vec::new();
-    match from.take(len as u64).read_to_end(&mut bytes).await? == len {
-        true => Ok(bytes),
-        false => Err(io::ErrorKind::UnexpectedEof.into()),
+    if from.take(len as u64).read_to_end(&mut bytes).await? == len {
+        Ok(bytes)
+    } else {
+        Err(io::ErrorKind::UnexpectedEof.into())
     }
 }
 
 /// Reads the rest of a stream, which may have at most `max` bytes.
-pub(super) async fn read_rest(
+pub(crate) async fn read_rest(
     from: &mut (impl AsyncRead + Unpin),
     max: usize,
 ) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    match from.take(max as u64 + 1).read_to_end(&mut bytes).await? <= max {
-        true => Ok(bytes),
-        false => Err(malformed(format!("the limit of {max} bytes is exceeded"))),
+    if from.take(max as u64 + 1).read_to_end(&mut bytes).await? <= max {
+        Ok(bytes)
+    } else {
+        Err(malformed(format!("the limit of {max} bytes is exceeded")))
     }
 }
 

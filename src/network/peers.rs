@@ -4,6 +4,10 @@
 //! connects to every reachable member with encryption, floods signed announcements, gossips
 //! small state, and carries requests. Payloads are opaque to the module.
 //!
+//! The folders follow a node into the cell: `joining` leads to a `membership`, `routing` finds a way
+//! to each member, `connections` encrypts the way, `links` keeps one connection for each member, and
+//! `spreading` passes small data over the links. They share the state in `core`.
+//!
 //! Invariants: a node without a valid certificate receives nothing but a refusal. Remote input is
 //! bounded before being stored. Every queue is bounded and drops new items when full; later rounds
 //! repair membership, state and announcements. Authorization never depends on a clock, except for
@@ -13,63 +17,19 @@
 //! and six tasks per connection. The tasks end on [`PeerNetwork::shutdown`] or when [`PeerNetwork`] is
 //! dropped.
 
-mod admit;
-mod announce;
-mod black_hole;
-mod bulk_connections;
-mod bulk_dial;
-mod bulk_serve;
-mod cell;
 mod config;
-mod congestion;
+mod connections;
 mod core;
-mod demand;
-mod dial;
 mod error;
 mod events;
-mod files;
-mod flood;
-mod forwarding;
-mod gossip;
-mod gossip_pace;
-mod gossip_tasks;
-mod grant;
 mod handler;
-mod handshake_permits;
-mod hello;
-mod http_proxy;
-mod invites;
-mod join;
-mod key;
-mod large_cell;
-mod link;
-mod member_changes;
-mod members;
-mod membership_log;
-mod mesh;
-mod nearby;
-mod nodeinfo;
-mod observed;
-mod pending;
-mod port_mapping;
-mod proxy;
-mod route;
-mod secret;
-mod session;
-mod set_sync;
-mod silence;
-mod statement;
-mod statement_relay;
-mod streams;
+mod joining;
+mod links;
+mod membership;
+mod routing;
+mod spreading;
 #[cfg(test)]
 mod tests;
-mod throttle;
-mod ticket;
-mod transport;
-mod tunnel;
-mod usage;
-mod verifier;
-mod verifier_sync;
 mod wire;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -77,42 +37,49 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cellfs_base::compression::CompressionEffort;
+use cellfs_base::config::TcpProxy;
+use cellfs_base::id::NodeId;
+use cellfs_base::rate_limits::RateLimits;
+use cellfs_base::sync::lock;
+use cellfs_base::{clock, timeouts};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio_rustls::server::StartHandshake;
 
-use self::bulk_connections::BulkPool;
+use self::connections::bulk_connections::BulkPool;
+use self::connections::throttle::Direction;
+use self::connections::transport::QuicTransport;
+use self::connections::tunnel::TunnelHub;
+use self::connections::{bulk_connections, streams};
 use self::core::PeerContext;
 use self::events::PeerEventSender;
-use self::link::{LinkRequestKind, PeerLink};
-use self::membership_log::MemberStatus;
-use self::throttle::Direction;
-use self::transport::QuicTransport;
-use self::tunnel::TunnelHub;
-use crate::base::compression::CompressionEffort;
-use crate::base::config::TcpProxy;
-use crate::base::id::NodeId;
-use crate::base::rate_limits::RateLimits;
-use crate::base::sync::lock;
-use crate::base::{clock, timeouts};
-use crate::network::replicated_set::SetReplica;
+use self::joining::verifier_sync;
+use self::links::link::{LinkRequestKind, PeerLink};
+use self::links::{bulk_serve, demand, dial};
+use self::membership::membership_log::MemberStatus;
+use self::membership::{members, statement_relay};
+use self::routing::{forwarding, nearby, port_mapping};
+use self::spreading::{gossip, gossip_tasks, set_sync};
+use crate::replicated_set::SetReplica;
 
-pub use self::cell::CellMembership;
 pub use self::config::PeerConfig;
+pub use self::connections::silence::{PeerSilent, limit_silence};
+pub use self::connections::streams::{RecvStream, SendStream};
+pub use self::connections::transport::PeerTraffic;
 pub use self::error::{PeerRefusal, PeersError};
 pub use self::events::PeerEvent;
-pub use self::flood::ANNOUNCE_BYTES_MAX;
-pub use self::gossip::{STATE_KEY_BYTES_MAX, STATE_KEYS_MAX, STATE_VALUE_BYTES_MAX};
 pub use self::handler::PeerRequestHandler;
-pub use self::hello::PROTOCOL_VERSION;
-pub use self::join::ConfirmPairing;
-pub use self::key::{NodeKey, verify};
-pub use self::members::{MemberInfo, MemberState, PeerPath};
-pub use self::nearby::{NearbyCell, find_nearby_cells};
-pub use self::nodeinfo::{NodeInfo, fetch_node_info};
-pub use self::silence::{PeerSilent, limit_silence};
-pub use self::streams::{RecvStream, SendStream};
-pub use self::ticket::{InviteTicket, InviteToken, NodeAddr};
+pub use self::joining::join::ConfirmPairing;
+pub use self::joining::nodeinfo::{NodeInfo, fetch_node_info};
+pub use self::joining::ticket::{InviteTicket, InviteToken, NodeAddr};
+pub use self::links::hello::PROTOCOL_VERSION;
+pub use self::membership::cell::CellMembership;
+pub use self::membership::key::{NodeKey, verify};
+pub use self::membership::members::{MemberInfo, MemberState, PeerPath};
+pub use self::routing::nearby::{NearbyCell, find_nearby_cells};
+pub use self::spreading::flood::ANNOUNCE_BYTES_MAX;
+pub use self::spreading::gossip::{STATE_KEY_BYTES_MAX, STATE_KEYS_MAX, STATE_VALUE_BYTES_MAX};
 
 /// Handle to the running peer network.
 pub struct PeerNetwork {
@@ -162,6 +129,7 @@ impl PeerNetwork {
         if core.config.reach.maps_port {
             core.spawn_job("port-mapping", port_mapping::run);
         }
+
         let diallers = Arc::default();
         core.spawn_job("peer-dial", move |core| {
             dial::keep_dialling(core, Arc::clone(&diallers))
@@ -213,13 +181,13 @@ impl PeerNetwork {
     }
 
     /// Opens a stream to a member's [`PeerRequestHandler`], if the member is connected.
-    pub(super) async fn open_stream(&self, peer: NodeId) -> Option<(SendStream, RecvStream)> {
+    pub(crate) async fn open_stream(&self, peer: NodeId) -> Option<(SendStream, RecvStream)> {
         let link = demand::reach(&self.core, peer).await?;
         link.open_request(LinkRequestKind::Application).await.ok()
     }
 
     /// Like [`Self::open_stream`], but on a bulk connection if there is one.
-    pub(super) async fn open_bulk_stream(
+    pub(crate) async fn open_bulk_stream(
         &self,
         peer: NodeId,
         is_urgent: bool,
@@ -228,11 +196,12 @@ impl PeerNetwork {
         let Some(bulk) = BulkPool::acquire(&self.core, &link, is_urgent).await else {
             return self.open_stream(peer).await;
         };
-        Some(link.throttled(streams::of_bulk_exchange(bulk)))
+        let (send, recv) = streams::of_bulk_exchange(bulk);
+        Some(link.throttled(send, recv))
     }
 
     /// Keeps the members' copies of a set in step with this node's, until the network shuts down.
-    pub(crate) async fn replicate_set(&self, replica: &impl SetReplica) {
+    pub async fn replicate_set(&self, replica: &impl SetReplica) {
         set_sync::replicate(&self.core, replica).await;
     }
 
@@ -241,7 +210,9 @@ impl PeerNetwork {
     pub fn values_of_connected_writers(&self, key: &str) -> Vec<(NodeId, String)> {
         let connected = self.connected().into_iter().map(|(node, _)| node);
         let writers = connected.filter(|node| self.may_write(*node));
-        (writers.filter_map(|node| Some((node, self.state_value(node, key)?)))).collect()
+        writers
+            .filter_map(|node| Some((node, self.state_value(node, key)?)))
+            .collect()
     }
 
     /// Returns whether a connected member can compress and resume transfers. Release 0.1.0 cannot.
@@ -261,7 +232,7 @@ impl PeerNetwork {
     #[must_use]
     pub fn compression_effort(&self, peer: NodeId) -> CompressionEffort {
         let rate = self.core.link(peer).and_then(|link| {
-            let limit = link.throttle.limit(Direction::Upload).map(|it| it.0);
+            let limit = link.throttle.limit(Direction::Upload).map(|rate| rate.0);
             link.conn.send_rate().into_iter().chain(limit).min()
         });
         CompressionEffort::for_rate(rate.unwrap_or(u64::MAX))
@@ -335,8 +306,10 @@ impl PeerNetwork {
         let mut all: Vec<_> = self.core.links().iter().map(describe).collect();
         all.sort_by_key(|(_, rtt)| *rtt);
         let mut unlinked = self.core.demand.list_available();
-        all.iter().for_each(|it| _ = unlinked.remove(&it.0));
-        let longest = all.last().map_or(Duration::ZERO, |it| it.1);
+        for (node, _) in &all {
+            unlinked.remove(node);
+        }
+        let longest = all.last().map_or(Duration::ZERO, |(_, rtt)| *rtt);
         all.extend(unlinked.into_iter().map(|node| (node, longest)));
         all
     }
@@ -345,7 +318,7 @@ impl PeerNetwork {
     #[must_use]
     pub fn list_on_demand(&self) -> BTreeSet<NodeId> {
         let mut members = self.core.demand.list_available();
-        members.retain(|it| self.core.link(*it).is_none());
+        members.retain(|member| self.core.link(*member).is_none());
         members
     }
 
@@ -385,7 +358,9 @@ impl PeerNetwork {
         let core = &self.core;
         let mapping = lock(&core.mapping).clone().and_then(Result::err);
         let members: Vec<NodeId> = core.with_log(|log| log.members().collect());
-        let mut absent = members.into_iter().filter(|it| !core.is_connected(*it));
+        let mut absent = members
+            .into_iter()
+            .filter(|member| !core.is_connected(*member));
         let proxy = absent.find_map(|node| {
             let why = core.transport.tunnels().describe_proxy_failure(node)?;
             Some(format!(
@@ -405,7 +380,7 @@ impl PeerNetwork {
     /// Returns the bytes received from and sent to a member since this node started, or `None` if
     /// the member was never connected.
     #[must_use]
-    pub fn traffic_bytes(&self, node: NodeId) -> Option<(u64, u64)> {
+    pub fn traffic_bytes(&self, node: NodeId) -> Option<PeerTraffic> {
         self.core.traffic_bytes(node)
     }
 

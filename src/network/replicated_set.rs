@@ -4,13 +4,13 @@
 //! other member sends the missing items. The set itself decides which items count, and what the items mean.
 //!
 //! - [`ReplicatedSet`] compares two copies.
-//! - [`schedule`] decides when a member gets an *offer*, which is one such exchange.
+//! - `schedule` decides when a member gets an *offer*, which is one such exchange.
 //! - [`OfferFormat`] carries an offer over a stream.
 //! - [`SetReplica`] joins the three parts on a node, and `PeerNetwork::replicate_set` runs the replica.
 //!
 //! Invariant: members with equal digests exchange nothing while their link lasts.
 
-pub(super) mod schedule;
+pub(crate) mod schedule;
 #[cfg(test)]
 mod tests;
 
@@ -22,16 +22,19 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
-pub(crate) use self::schedule::{OfferOutcome, OfferPace};
-use super::frame;
-use crate::base::id::NodeId;
+pub use self::schedule::{OfferOutcome, OfferPace};
+use cellfs_base::id::NodeId;
+
+use crate::frame;
 
 /// One member's copy of a set.
-pub(crate) trait ReplicatedSet {
+pub trait ReplicatedSet {
     /// A short name of an item.
     type Id: Eq + Hash;
+    /// An element of the set.
     type Item: Clone;
 
+    /// Lists all items with their ids.
     fn items(&self) -> impl Iterator<Item = (Self::Id, &Self::Item)>;
 
     /// Returns a short text that is equal for equal sets.
@@ -50,9 +53,10 @@ pub(crate) trait ReplicatedSet {
 }
 
 /// A running node's side of a replicated set.
-pub(crate) trait SetReplica: Sync {
+pub trait SetReplica: Sync {
     /// The gossip key of the digest. A release without the set lacks the key.
     const GOSSIP_KEY: &'static str;
+    /// The timing of this set's offers.
     const PACE: OfferPace;
 
     /// Returns [`ReplicatedSet::gossiped_digest`] of the node's copy.
@@ -62,6 +66,7 @@ pub(crate) trait SetReplica: Sync {
     /// before the member's restart.
     fn offers_to_new_links(&self) -> bool;
 
+    /// Offers a peer the items that the peer lacks.
     fn offer(&self, peer: NodeId) -> impl Future<Output = OfferOutcome> + Send;
 
     /// Waits for a change of the copy. The network needs no such signal for the network's own sets.
@@ -73,17 +78,19 @@ pub(crate) trait SetReplica: Sync {
 /// An offer in three frames: the receiver's ids, the missing items, and whether all items are stored. A receiver that
 /// is sure to lack nothing ends the offer with `None` in place of the ids.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct OfferFormat {
+pub struct OfferFormat {
     /// The prefix of the frame with the items.
-    pub(crate) items_prefix: &'static [u8],
-    pub(crate) frame_bytes_max: usize,
+    pub items_prefix: &'static [u8],
+    /// The size of the largest frame that is accepted.
+    pub frame_bytes_max: usize,
 }
 
 impl OfferFormat {
     /// Sends the items that `select` returns for the receiver's ids. Returns whether the receiver has stored the items.
-    pub(crate) async fn send<Id: Eq + Hash + DeserializeOwned, Item: Serialize>(
+    pub async fn send<Id: Eq + Hash + DeserializeOwned, Item: Serialize>(
         self,
-        (mut to, mut from): (impl AsyncWrite + Unpin, impl AsyncRead + Unpin),
+        mut to: impl AsyncWrite + Unpin,
+        mut from: impl AsyncRead + Unpin,
         select: impl FnOnce(&HashSet<Id>) -> Vec<Item>,
     ) -> io::Result<bool> {
         let ids: Option<HashSet<Id>> = frame::read(&mut from, &[], self.frame_bytes_max).await?;
@@ -96,9 +103,10 @@ impl OfferFormat {
     }
 
     /// Serves the other end of [`Self::send`]. `store` returns whether all items are stored.
-    pub(crate) async fn receive<Item: DeserializeOwned, F: Future<Output = bool>>(
+    pub async fn receive<Item: DeserializeOwned, F: Future<Output = bool>>(
         self,
-        (mut to, mut from): (impl AsyncWrite + Unpin, impl AsyncRead + Unpin),
+        mut to: impl AsyncWrite + Unpin,
+        mut from: impl AsyncRead + Unpin,
         ids: Option<Vec<impl Serialize>>,
         store: impl FnOnce(Vec<Item>) -> F,
     ) -> io::Result<()> {
@@ -111,5 +119,7 @@ impl OfferFormat {
     }
 }
 
-#[cfg(test)]
-pub(crate) use self::tests::assert_offer_bytes;
+#[cfg(any(test, feature = "test-kit"))]
+mod test_kit;
+#[cfg(any(test, feature = "test-kit"))]
+pub use self::test_kit::assert_offer_bytes;

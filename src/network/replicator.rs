@@ -12,10 +12,9 @@ pub mod machine;
 pub mod stream;
 mod volume_heads;
 
+use cellfs_base::id::{BranchId, NodeId, Oid, VolumeName};
+use cellfs_model::record::model::oid_bytes;
 use serde::{Deserialize, Serialize};
-
-use crate::base::id::{BranchId, NodeId, Oid, VolumeName};
-use crate::model::record::model::oid_bytes;
 
 /// Announces a head to peers. Signed by the author over [`HeadAnnouncement::signed_bytes`].
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]

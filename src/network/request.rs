@@ -18,6 +18,7 @@ mod tests;
 use std::io;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
@@ -26,11 +27,12 @@ use tokio::sync::Semaphore;
 use self::kind::AnswerFraming;
 pub use self::kind::RequestKind;
 pub use self::table::RequestTable;
+use cellfs_base::id::NodeId;
+use cellfs_base::limit::VOLUME_NAME_BYTES_MAX;
+
 use self::table::{ANSWER_FOLLOWS, STILL_WORKING};
-use super::frame;
-use super::peers::{PeerNetwork, PeerSilent, RecvStream, SendStream, limit_silence};
-use crate::base::id::NodeId;
-use crate::base::limit::VOLUME_NAME_BYTES_MAX;
+use crate::frame;
+use crate::peers::{PeerNetwork, PeerSilent, RecvStream, SendStream, limit_silence};
 
 /// The most bytes of an encoded volume name, with which most requests begin.
 pub const NAME_BYTES_MAX: usize = 1 + VOLUME_NAME_BYTES_MAX;
@@ -53,6 +55,24 @@ pub trait PeerRequest: Serialize + DeserializeOwned + Send + Sync + 'static {
     /// The most requests that a node serves at once. Further requests wait. By default, only QUIC's
     /// limit on the streams of each member applies.
     const SERVED_MAX: usize = Semaphore::MAX_PERMITS;
+}
+
+/// The constants of a [`PeerRequest`] that its caller needs.
+#[derive(Clone, Copy)]
+struct RequestTerms {
+    kind: RequestKind,
+    timeout: Duration,
+    answer_bytes_max: usize,
+}
+
+impl RequestTerms {
+    fn of<R: PeerRequest>() -> Self {
+        Self {
+            kind: R::KIND,
+            timeout: R::TIMEOUT,
+            answer_bytes_max: R::ANSWER_BYTES_MAX,
+        }
+    }
 }
 
 /// The two directions of a request's stream, after the request itself.
@@ -130,13 +150,28 @@ impl PeerNetwork {
     where
         R: PeerRequest<Answer: DeserializeOwned>,
     {
-        // One limit covers both directions, so the answer is due only once the request can have arrived.
-        limit_silence(R::TIMEOUT, async {
-            let RequestStreams { mut to, mut from } = self.open(peer, request).await?;
+        let terms = RequestTerms::of::<R>();
+        let answer = self
+            .call_encoded(peer, terms, encode_request(request)?)
+            .await?;
+        Ok(frame::decode_body(&[], &answer)?)
+    }
+
+    /// Returns the body of the answer. Not generic, so that all kinds share the code.
+    fn call_encoded(
+        &self,
+        peer: NodeId,
+        terms: RequestTerms,
+        request: Vec<u8>,
+    ) -> BoxFuture<'_, Result<Vec<u8>, RequestError>> {
+        let exchange = async move {
+            let streams = self.open_encoded(peer, terms.timeout, request).await?;
+            let RequestStreams { mut to, mut from } = streams;
             to.finish();
-            Ok(read_answer::<R>(&mut from).await?)
-        })
-        .await?
+            Ok(read_answer(terms, &mut from).await?)
+        };
+        // One limit covers both directions, so the answer is due only once the request can have arrived.
+        Box::pin(async move { limit_silence(terms.timeout, exchange).await? })
     }
 
     /// Sends a request to a member and returns its streams. The caller limits any further silence.
@@ -148,48 +183,67 @@ impl PeerNetwork {
         peer: NodeId,
         request: &R,
     ) -> Result<RequestStreams, RequestError> {
-        let streams = limit_silence(R::TIMEOUT, self.open_stream(peer)).await?;
-        send_request(streams, request).await
+        self.open_encoded(peer, R::TIMEOUT, encode_request(request)?)
+            .await
+    }
+
+    fn open_encoded(
+        &self,
+        peer: NodeId,
+        timeout: Duration,
+        request: Vec<u8>,
+    ) -> BoxFuture<'_, Result<RequestStreams, RequestError>> {
+        Box::pin(async move {
+            let streams = limit_silence(timeout, self.open_stream(peer)).await?;
+            send_request(streams, timeout, &request).await
+        })
     }
 
     /// Like [`Self::open`], for a large answer. Uses a bulk connection if the member is nearby and
     /// reachable over TCP. A request that is not urgent waits for a free bulk connection.
-    pub(super) async fn open_bulk<R: PeerRequest>(
+    pub(crate) async fn open_bulk<R: PeerRequest>(
         &self,
         peer: NodeId,
         request: &R,
         is_urgent: bool,
     ) -> Result<RequestStreams, RequestError> {
-        send_request(self.open_bulk_stream(peer, is_urgent).await, request).await
+        let streams = self.open_bulk_stream(peer, is_urgent).await;
+        send_request(streams, R::TIMEOUT, &encode_request(request)?).await
     }
 }
 
-async fn send_request<R: PeerRequest>(
+async fn send_request(
     streams: Option<(SendStream, RecvStream)>,
-    request: &R,
+    timeout: Duration,
+    request: &[u8],
 ) -> Result<RequestStreams, RequestError> {
     let (mut to, from) = streams.ok_or(RequestError::Unreachable)?;
-    limit_silence(R::TIMEOUT, to.write_all(&encode_request(request)?)).await??;
+    limit_silence(timeout, to.write_all(request)).await??;
     Ok(RequestStreams { to, from })
 }
 
 /// Encodes the frame of a request. Fails if the member would refuse its length.
-pub(super) fn encode_request<R: PeerRequest>(request: &R) -> Result<Vec<u8>, RequestError> {
+pub(crate) fn encode_request<R: PeerRequest>(request: &R) -> Result<Vec<u8>, RequestError> {
     let prefix = R::KIND.prefix();
     let bytes = frame::encode(&prefix, request);
-    match bytes.len() <= size_of::<u32>() + prefix.len() + R::BYTES_MAX {
-        true => Ok(bytes),
-        false => Err(RequestError::Malformed),
+    if bytes.len() <= size_of::<u32>() + prefix.len() + R::BYTES_MAX {
+        Ok(bytes)
+    } else {
+        Err(RequestError::Malformed)
     }
 }
 
-async fn read_answer<R>(from: &mut (impl AsyncRead + Unpin)) -> io::Result<R::Answer>
-where
-    R: PeerRequest<Answer: DeserializeOwned>,
-{
-    match R::KIND.framing() {
+/// Reads the body of an answer.
+async fn read_answer(
+    terms: RequestTerms,
+    from: &mut (impl AsyncRead + Unpin),
+) -> io::Result<Vec<u8>> {
+    match terms.kind.framing() {
         AnswerFraming::Bare => {}
-        AnswerFraming::WithLength => return frame::read(from, &[], R::ANSWER_BYTES_MAX).await,
+        AnswerFraming::WithLength => {
+            let len = from.read_u32_le().await? as usize;
+            return frame::read_bytes(from, len, terms.answer_bytes_max).await;
+        }
         AnswerFraming::AfterHeartbeats => loop {
             match from.read_u8().await? {
                 STILL_WORKING => {}
@@ -198,8 +252,10 @@ where
             }
         },
     }
-    frame::decode_body(&[], &frame::read_rest(from, R::ANSWER_BYTES_MAX).await?)
+    frame::read_rest(from, terms.answer_bytes_max).await
 }
 
-#[cfg(test)]
-pub(crate) use self::tests::{assert_answer_bytes, assert_request_bytes};
+#[cfg(any(test, feature = "test-kit"))]
+mod test_kit;
+#[cfg(any(test, feature = "test-kit"))]
+pub use self::test_kit::{assert_answer_bytes, assert_request_bytes};

@@ -1,15 +1,17 @@
 //! Members of a cell for unit tests: real peers over loopback, without a node.
 
+#![expect(clippy::unwrap_used, reason = "only tests call these helpers")]
+
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cellfs_base::id::NodeId;
 use tempfile::TempDir;
 
-use super::peers::{CellMembership, NodeKey, PeerConfig, PeerNetwork, PeerRequestHandler};
-use crate::base::id::NodeId;
+use crate::peers::{CellMembership, NodeKey, PeerConfig, PeerNetwork, PeerRequestHandler};
 
 /// Returns the settings of a member that listens on loopback and gossips quickly.
-pub(crate) fn loopback_config(dir: &TempDir, name: &str) -> PeerConfig {
+pub fn loopback_config(dir: &TempDir, name: &str) -> PeerConfig {
     let key = NodeKey::load_or_create(&dir.path().join("node.key")).unwrap();
     let listen = "127.0.0.1:0".parse().unwrap();
     let mut config = PeerConfig::new(key, dir.path().to_path_buf(), listen, name);
@@ -19,7 +21,7 @@ pub(crate) fn loopback_config(dir: &TempDir, name: &str) -> PeerConfig {
 }
 
 /// Waits until a condition holds.
-pub(crate) async fn wait_until(what: &str, condition: impl Fn() -> bool) {
+pub async fn wait_until(what: &str, condition: impl Fn() -> bool) {
     let began = Instant::now();
     while !condition() {
         assert!(began.elapsed().as_secs() < 90, "timed out: {what}");
@@ -28,14 +30,16 @@ pub(crate) async fn wait_until(what: &str, condition: impl Fn() -> bool) {
 }
 
 /// A running member.
-pub(crate) struct TestMember {
-    pub(crate) peers: Arc<PeerNetwork>,
+#[derive(Debug)]
+pub struct TestMember {
+    /// The member's network.
+    pub peers: Arc<PeerNetwork>,
     _dir: TempDir,
 }
 
 impl TestMember {
     /// Founds a cell.
-    pub(crate) async fn found(handler: impl PeerRequestHandler) -> Self {
+    pub async fn found(handler: impl PeerRequestHandler) -> Self {
         let dir = TempDir::new().unwrap();
         let config = loopback_config(&dir, "founder");
         let cell = CellMembership::found(&config.key, dir.path(), "founder").unwrap();
@@ -43,11 +47,9 @@ impl TestMember {
     }
 
     /// Adds a member to the cell, and waits for the link between the two.
-    pub(crate) async fn admit(&self, handler: impl PeerRequestHandler) -> Self {
+    pub async fn admit(&self, handler: impl PeerRequestHandler) -> Self {
         let dir = TempDir::new().unwrap();
-        let mut config = loopback_config(&dir, "joiner");
-        // Only the joiner can dial, so no second connection replaces the link and ends its requests.
-        config.reach.advertise = vec!["127.0.0.1:0".parse().unwrap()];
+        let config = loopback_config(&dir, "joiner");
         let ticket = self.peers.invite(1, Duration::from_secs(3600)).await;
         let ticket = ticket.unwrap().to_string();
         let cell = CellMembership::join_with_ticket(&config, &ticket).await;
@@ -69,7 +71,8 @@ impl TestMember {
         Self { peers, _dir: dir }
     }
 
-    pub(crate) fn id(&self) -> NodeId {
+    /// Returns the member's node id.
+    pub fn id(&self) -> NodeId {
         self.peers.node()
     }
 }

@@ -39,16 +39,18 @@ use self::coordinator::StandingOrders;
 use self::entry::DownloadEntry;
 pub use self::scheduler::DownloadPace;
 pub use self::upload::PRIORITY_BELOW_READERS;
+use cellfs_base::id::{NodeId, Oid, VolumeName};
+use cellfs_base::interrupt;
+use cellfs_base::sync::{lock, read_lock, write_lock};
+use cellfs_base::tasks;
+use cellfs_storage::chunk::ChunkId;
+use cellfs_storage::chunk::store::ChunkStore;
+use cellfs_storage::git::objects::ObjectStore;
+
 use self::upload::UploadLimiter;
-use crate::base::id::{NodeId, Oid, VolumeName};
-use crate::base::interrupt;
-use crate::base::sync::{lock, read_lock, write_lock};
-use crate::network::peers::PeerNetwork;
-use crate::network::transfer::scheduler::chunk_set::{ChunkAvailability, ChunkSet};
-use crate::network::transfer::scheduler::{ChunkFailure, ChunkTask, DownloadId};
-use crate::storage::chunk::ChunkId;
-use crate::storage::chunk::store::ChunkStore;
-use crate::storage::git::objects::ObjectStore;
+use crate::peers::PeerNetwork;
+use crate::transfer::scheduler::chunk_set::{ChunkAvailability, ChunkSet};
+use crate::transfer::scheduler::{ChunkFailure, ChunkTask, DownloadId};
 
 /// Capacity of the coordinator's queue. Senders block when the queue is full.
 const QUEUE_CAPACITY: usize = 1024;
@@ -211,11 +213,7 @@ struct TransferContext {
     status: Mutex<DownloadStatus>,
 }
 
-impl std::fmt::Debug for TransferContext {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("TransferContext").finish_non_exhaustive()
-    }
-}
+cellfs_base::opaque_debug!(TransferContext);
 
 /// Handle for downloading and serving large-file content.
 #[derive(Debug, Clone)]
@@ -258,7 +256,7 @@ impl TransferService {
         while messages.try_recv().is_ok() {}
         // Flush, so the latest chunks need not be downloaded again.
         let shared = self.shared.clone();
-        let work = tokio::task::spawn_blocking(move || {
+        let work = tasks::spawn_blocking(move || {
             let volumes: Vec<VolumeName> = lock(&shared.unflushed).keys().cloned().collect();
             volumes.iter().all(|v| shared.flush(v))
         });
@@ -318,7 +316,7 @@ impl TransferService {
         heads: Vec<(Oid, Option<Oid>)>,
     ) {
         self.shared
-            .allow_storing(volume, heads.iter().map(|it| it.0));
+            .allow_storing(volume, heads.iter().map(|(head, ..)| *head));
         self.send_blocking(TransferMessage::Keep(volume.clone(), heads, purpose));
     }
 
@@ -379,9 +377,10 @@ impl TransferContext {
         work: impl FnOnce(&Self) -> T + Send + 'static,
         report: impl FnOnce(Option<T>) -> TransferMessage + Send + 'static,
     ) {
-        let (shared, for_work) = (self.clone(), self.clone());
-        tokio::spawn(async move {
-            let result = tokio::task::spawn_blocking(move || work(&for_work)).await;
+        let shared = self.clone();
+        let for_work = self.clone();
+        tasks::spawn(async move {
+            let result = tasks::spawn_blocking(move || work(&for_work)).await;
             let result =
                 result.inspect_err(|error| tracing::error!(%error, "transfer work failed"));
             shared.send(report(result.ok())).await;

@@ -2,11 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use crate::base::config::NodeOptions;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::control::readiness::ReadinessReporter;
-use crate::network::peers::{NearbyCell, find_nearby_cells};
-use crate::services::members::join_target::JoinTarget;
+use cellfs_base::config::NodeOptions;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_control::readiness::ReadinessReporter;
+use cellfs_network::peers::{NearbyCell, find_nearby_cells};
+use cellfs_services::members::join_target::JoinTarget;
 
 /// Covers the queries after 0, 1 and 3 s. A node skips one if it has just answered somebody else.
 const SEARCH_TIME: Duration = Duration::from_millis(3500);
@@ -44,6 +44,7 @@ pub(super) async fn find_targets(
     for cell in &cells {
         readiness.note(describe(cell));
     }
+
     // A token fits only one cell, and tells the others nothing. A pairing code is made with a single member.
     let members = match &cells[..] {
         _ if options.token.is_some() => cells.iter().flat_map(|it| &it.members).collect(),
@@ -56,7 +57,7 @@ pub(super) async fn find_targets(
     };
     Ok(members
         .into_iter()
-        .map(|it| JoinTarget::Host(it.1.to_string()))
+        .map(|(_, address)| JoinTarget::Host(address.to_string()))
         .collect())
 }
 

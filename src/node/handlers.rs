@@ -5,21 +5,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use cellfs_base::access::AccessGrant;
+use cellfs_base::id::VolumeName;
+use cellfs_base::sync::lock;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_control::readiness::ReadyInfo;
+use cellfs_control::table::CommandTable;
+use cellfs_interfaces::http::{BulkConnectionHandler, NodeEndpoints};
+use cellfs_network::peers::PeerNetwork;
+use cellfs_services::blocking::Blocking;
+use cellfs_services::lifecycle::{AttachCommand, DetachCommand, RestartCommand, ShutdownCommand};
+use cellfs_services::ordering::IdleLeases;
 use tokio::net::TcpStream;
 use tokio_rustls::server::StartHandshake;
 
 use super::NodeInner;
 use super::restart::ending_error;
-use crate::base::access::AccessGrant;
-use crate::base::id::VolumeName;
-use crate::base::sync::lock;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::control::readiness::ReadyInfo;
-use crate::control::table::CommandTable;
-use crate::interfaces::http::{BulkConnectionHandler, NodeEndpoints};
-use crate::network::peers::PeerNetwork;
-use crate::services::blocking::Blocking;
-use crate::services::lifecycle::{AttachCommand, DetachCommand, RestartCommand, ShutdownCommand};
 
 /// Lifetime of the ticket printed when a folder is mounted.
 const DAY: Duration = Duration::from_secs(24 * 3600);
@@ -55,7 +56,7 @@ impl NodeInner {
             return Err(ending_error());
         }
         self.leaders.step_down().await;
-        self.ordering.step_down_or_warn(false).await;
+        self.ordering.step_down_or_warn(IdleLeases::Keep).await;
         let prepared = self.blocking(move |n| n.prepare_restart(command.program));
         let prepared = prepared.await;
         if !self.stop.is_cancelled() {
@@ -66,7 +67,7 @@ impl NodeInner {
 
     async fn shut_down(self: Arc<Self>, _: ShutdownCommand) -> CommandResult<()> {
         self.leaders.step_down().await;
-        self.ordering.step_down_or_warn(true).await;
+        self.ordering.step_down_or_warn(IdleLeases::Release).await;
         let pending = lock(&self.pending_restart);
         self.stop.cancel();
         pending.is_none().then_some(()).ok_or_else(ending_error)
@@ -79,7 +80,8 @@ impl NodeInner {
             return Err(failure.hint("run the command again; it then starts a new node"));
         }
         let volume = command.volume.unwrap_or_else(|| self.volumes.default_id());
-        let (dir, name) = (command.dir.clone(), volume.clone());
+        let dir = command.dir.clone();
+        let name = volume.clone();
         let mut options = command.options;
         options.read_only |= command.read_only;
         options.level = command.level;

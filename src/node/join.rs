@@ -7,15 +7,16 @@
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use crate::base::cell_secret::CellSecret;
-use crate::base::config::NodeOptions;
-use crate::base::id::NodeId;
-use crate::base::sync::lock;
-use crate::base::timeouts;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::control::readiness::ReadinessReporter;
-use crate::network::peers::{CellMembership, NodeKey, PeerConfig, PeerRefusal, PeersError};
-use crate::services::members::join_target::JoinTarget;
+use cellfs_base::cell_secret::CellSecret;
+use cellfs_base::config::NodeOptions;
+use cellfs_base::id::NodeId;
+use cellfs_base::sync::lock;
+use cellfs_base::tasks;
+use cellfs_base::timeouts;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_control::readiness::ReadinessReporter;
+use cellfs_network::peers::{CellMembership, NodeKey, PeerConfig, PeerRefusal, PeersError};
+use cellfs_services::members::join_target::JoinTarget;
 
 /// The pause after no target answered.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -87,7 +88,7 @@ pub(super) async fn load_or_join_cell(
             PeersError::NoCell | PeersError::CellEnded(_) | PeersError::Refused(PeerRefusal::Left),
         ) if options.reach.discovers => {
             let targets = super::discovery::find_targets(options, readiness).await?;
-            let cell = join_with_retries((&targets, None), options, config, readiness).await?;
+            let cell = join_with_retries(&targets, None, options, config, readiness).await?;
             return Ok((cell, MembershipOrigin::Joined));
         }
         Err(PeersError::NoCell) if options.join.is_empty() && secret.is_some() => {
@@ -104,6 +105,7 @@ pub(super) async fn load_or_join_cell(
         Err(e) if options.join.is_empty() => return Err(e.into()),
         Err(e) => tracing::info!(error = %e, "joining again"),
     }
+
     let (targets, failures) = JoinTarget::parse_all(&options.join);
     for failure in failures {
         if targets.is_empty() {
@@ -112,13 +114,14 @@ pub(super) async fn load_or_join_cell(
         readiness.note(failure.what);
     }
     Ok((
-        join_with_retries((&targets, secret.as_ref()), options, config, readiness).await?,
+        join_with_retries(&targets, secret.as_ref(), options, config, readiness).await?,
         MembershipOrigin::Joined,
     ))
 }
 
 async fn join_with_retries(
-    (targets, secret): (&[JoinTarget], Option<&SecretKey>),
+    targets: &[JoinTarget],
+    secret: Option<&SecretKey>,
     options: &NodeOptions,
     config: &PeerConfig,
     readiness: &ReadinessReporter,
@@ -129,8 +132,11 @@ async fn join_with_retries(
         .token
         .clone()
         .or_else(|| ticket.map(|t| t.token.to_string()));
-    let (started, limit_s) = (Instant::now(), options.join_timeout.as_secs());
-    let (mut next_progress, mut attempt, mut issuer_missed_at) = (started, 0, None);
+    let started = Instant::now();
+    let limit_s = options.join_timeout.as_secs();
+    let mut next_progress = started;
+    let mut attempt = 0;
+    let mut issuer_missed_at = None;
     loop {
         let time_left = options.join_timeout.saturating_sub(started.elapsed());
         let config = &PeerConfig {
@@ -138,11 +144,12 @@ async fn join_with_retries(
             ..config.clone()
         };
         attempt += 1;
-        let (mut refusal, mut silent) = (None, Vec::new());
+        let mut refusal = None;
+        let mut silent = Vec::new();
         for target in targets {
             let outcome = match (target, &token, secret) {
                 (JoinTarget::Host(host), _, Some(secret)) => {
-                    CellMembership::join_with_secret(config, host, (secret.cell, &secret.key)).await
+                    CellMembership::join_with_secret(config, host, secret.cell, &secret.key).await
                 }
                 (JoinTarget::Ticket(ticket), ..) => {
                     CellMembership::join_with_ticket(config, &ticket.to_string()).await
@@ -177,7 +184,8 @@ async fn join_with_retries(
         if let Some(failure) = refusal {
             return Err(failure);
         }
-        let (waited_s, why) = (started.elapsed().as_secs(), silent.join("; "));
+        let waited_s = started.elapsed().as_secs();
+        let why = silent.join("; ");
         if waited_s >= limit_s {
             return Err(CommandError::failed(format!("no member answered in {waited_s} s: {why}"))
                 .hint("add the address of another member with --join HOST, or wait longer with --join-timeout 1h"));
@@ -201,9 +209,9 @@ async fn join_by_code(
     let r = readiness.clone();
     let refused = Arc::new(Mutex::new(None));
     let why = refused.clone();
-    let confirm: crate::network::peers::ConfirmPairing = Box::new(move |code| {
+    let confirm: cellfs_network::peers::ConfirmPairing = Box::new(move |code| {
         Box::pin(async move {
-            let asked = tokio::task::spawn_blocking(move || r.confirm(&code)).await;
+            let asked = tasks::spawn_blocking(move || r.confirm(&code)).await;
             match asked {
                 Ok(Ok(())) => true,
                 Ok(Err(f)) => {

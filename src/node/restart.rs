@@ -1,7 +1,7 @@
 //! Restarts the node with the currently installed binary while applications keep files open.
 //!
 //! The process calls `exec`, and so keeps the process id and the FUSE descriptors. Mounts are
-//! paused and volumes frozen first; new requests queue in the kernel. The handover state is written
+//! paused and volumes frozen first; new requests queue in the kernel. The restart state is written
 //! to files named `handed`, in the state directory and beside every repository.
 //!
 //! Invariant: a failure before [`exec_successor`] rolls everything back. Afterwards either the new
@@ -17,43 +17,43 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cellfs_base::config::NodeOptions;
+use cellfs_base::format::RESTART_STATE;
+use cellfs_base::id::VolumeName;
+use cellfs_base::mount_options::MountOptions;
+use cellfs_base::sync::lock;
+use cellfs_base::sys;
+use cellfs_base::volume_limits::VolumeLimits;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_control::restart::{CHECKS_SETTINGS, TAKES_OVER};
+use cellfs_interfaces::fuse::{FuseMount, MountRestartState, devices};
+use cellfs_services::copies::keep::rules::PinRules;
+use cellfs_services::copies::promises::book::PromiseBook;
+use cellfs_services::volumes::MountedFolders as _;
+use cellfs_services::volumes::content_disk::ContentDisk;
+use cellfs_volume::Volume;
+use cellfs_volume::recovery::restart::FrozenVolume;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::NodeInner;
-use crate::base::config::NodeOptions;
-use crate::base::format::HANDOVER;
-use crate::base::id::VolumeName;
-use crate::base::mount_options::MountOptions;
-use crate::base::sync::lock;
-use crate::base::sys;
-use crate::base::volume_limits::VolumeLimits;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::control::restart::{CHECKS_SETTINGS, TAKES_OVER};
-use crate::interfaces::fuse::{FuseMount, MountHandover, devices};
-use crate::services::copies::keep::rules::PinRules;
-use crate::services::copies::promises::book::PromiseBook;
-use crate::services::volumes::MountedFolders as _;
-use crate::services::volumes::content_disk::ContentDisk;
-use crate::volume::Volume;
-use crate::volume::handover::FrozenVolume;
 
-/// Name of the handover file in the state directory.
-const HANDOVER_FILE: &str = "handed";
+/// Name of the restart file in the state directory.
+const RESTART_FILE: &str = "handed";
 /// How long to wait for requests blocked on large-file content.
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(45);
 
 #[derive(Debug, Serialize, Deserialize)]
-struct NodeHandover {
+struct NodeRestartState {
     /// The bound address. The port is reused if the configured port is 0.
     listen: SocketAddr,
     volumes: BTreeSet<VolumeName>,
-    mounts: Vec<(VolumeName, MountHandover)>,
+    mounts: Vec<(VolumeName, MountRestartState)>,
     /// Every FUSE descriptor, since any descriptor may have unanswered requests.
     devices: Vec<RawFd>,
 }
 
-impl NodeHandover {
+impl NodeRestartState {
     /// Appends the mounts' levels and locks to the record. An older release ignores the extra bytes.
     fn encode(&self) -> postcard::Result<Vec<u8>> {
         let levels: Vec<_> = self.mounts.iter().map(|(_, m)| m.options.level).collect();
@@ -92,26 +92,27 @@ pub(super) struct InheritedState {
 
 #[derive(Debug, Default)]
 pub(super) struct InheritedMounts {
-    all: Vec<(VolumeName, MountHandover)>,
+    all: Vec<(VolumeName, MountRestartState)>,
     devices: BTreeMap<RawFd, OwnedFd>,
 }
 
 impl InheritedState {
-    /// Reads and deletes the handover file, and adopts the previous port. Ignores the file unless
+    /// Reads and deletes the restart file, and adopts the previous port. Ignores the file unless
     /// the process was started by a restart.
     pub(super) fn read(options: &mut NodeOptions) -> Self {
-        let path = options.state.join(HANDOVER_FILE);
+        let path = options.state.join(RESTART_FILE);
         let bytes = std::fs::read(&path);
         if bytes.is_ok()
             && let Err(e) = std::fs::remove_file(&path)
         {
             tracing::warn!(error = %e, "cannot remove the handover file");
         }
-        if !crate::control::restart::takes_over() {
+        if !cellfs_control::restart::takes_over() {
             return Self::default();
         }
+
         let record = bytes.map_err(|e| e.to_string());
-        let record = record.and_then(|b| NodeHandover::decode(&b).map_err(|e| e.to_string()));
+        let record = record.and_then(|b| NodeRestartState::decode(&b).map_err(|e| e.to_string()));
         match record {
             Ok(r) => {
                 if options.listen.port() == 0 {
@@ -142,7 +143,7 @@ pub(super) fn ending_error() -> CommandError {
         .hint("see whether it runs with cellfs status, then repeat the command")
 }
 
-/// Checks that `program` supports the current handover format. Returns its `version --json`.
+/// Checks that `program` supports the current restart format. Returns its `version --json`.
 fn ask_version(program: &Path) -> CommandResult<Value> {
     let name = program.display();
     let cannot = |why: String| {
@@ -157,7 +158,7 @@ fn ask_version(program: &Path) -> CommandResult<Value> {
         .map_err(|e| cannot(e.to_string()))?;
     let said: Value = serde_json::from_slice(&out.stdout)
         .map_err(|_| cannot("it is not a cellfs binary".to_owned()))?;
-    if said["disk"]["handed"] != HANDOVER {
+    if said["disk"]["handed"] != RESTART_STATE {
         return Err(cannot("its handover format is incompatible".to_owned()));
     }
     Ok(said)
@@ -182,6 +183,7 @@ fn check_settings(program: &Path, options: &NodeOptions, has_mounts: bool) -> Co
                 .hint("correct the setting, and restart again"),
         );
     }
+
     let (mount, level): (MountOptions, _) =
         serde_json::from_slice(&output.stdout).map_err(CommandError::bug)?;
     if has_mounts && (MountOptions { level, ..mount }) != options.mount {
@@ -195,23 +197,35 @@ fn check_settings(program: &Path, options: &NodeOptions, has_mounts: bool) -> Co
 
 /// Refuses a program that would fail on a state file after the exec, and names every such file.
 fn check_state_files(
-    (program, formats): (&Path, &Value),
+    program: &Path,
+    formats: &Value,
     state: &Path,
     volumes: &[PathBuf],
 ) -> CommandResult<()> {
     let known = |name: &str| formats[name].as_u64().unwrap_or(0);
-    let mut files: Vec<_> = volumes.iter().map(|it| PinRules::path_in(it)).collect();
-    files.retain(|it| !PinRules::is_readable_by(known("pins"), it));
+    let mut files: Vec<_> = volumes
+        .iter()
+        .map(|volume| PinRules::path_in(volume))
+        .collect();
+    files.retain(|file| !PinRules::is_readable_by(known("pins"), file));
     let promises = PromiseBook::path_in(state);
     let stored = std::fs::read(&promises).unwrap_or_default();
-    if (stored.first()).is_some_and(|version| u64::from(*version) > known("promises")) {
+    if stored
+        .first()
+        .is_some_and(|version| u64::from(*version) > known("promises"))
+    {
         files.push(promises);
     }
     if files.is_empty() {
         return Ok(());
     }
-    let files: Vec<_> = files.iter().map(|it| it.display().to_string()).collect();
-    let (name, files) = (program.display(), files.join(" and "));
+
+    let files: Vec<_> = files
+        .iter()
+        .map(|file| file.display().to_string())
+        .collect();
+    let name = program.display();
+    let files = files.join(" and ");
     let what = format!("{name} cannot take over: it is too old to read {files}");
     Err(CommandError::failed(what).hint(format!(
         "while no other node drops a copy or leaves, stop this node, remove {files}, start the \
@@ -242,17 +256,21 @@ impl NodeInner {
         Err(CommandError::failed(what).hint(hint))
     }
 
-    /// Pauses the mounts, freezes the volumes and writes the handover state. Blocking.
+    /// Pauses the mounts, freezes the volumes and writes the restart state. Blocking.
     pub(super) fn prepare_restart(&self, program: PathBuf) -> CommandResult<()> {
         let version = ask_version(&program)?;
         self.check_storage_features(&program, &version["disk"])?;
         if version["checks_settings"] == true {
             check_settings(&program, &self.options, !self.folders.list().is_empty())?;
         }
+
         let check_files = || {
             let volumes = self.volumes.all();
-            let dirs: Vec<_> = volumes.iter().map(|it| it.dir().to_owned()).collect();
-            check_state_files((&program, &version["disk"]), &self.options.state, &dirs)
+            let dirs: Vec<_> = volumes
+                .iter()
+                .map(|volume| volume.dir().to_owned())
+                .collect();
+            check_state_files(&program, &version["disk"], &self.options.state, &dirs)
         };
         check_files()?;
         self.folders.prune_dead_mounts();
@@ -267,6 +285,7 @@ impl NodeInner {
             )
             .hint("programs lose their open files: cellfs umount --all, then mount again"));
         }
+
         // An older release would answer every lock with "not implemented", and write without a lease.
         let has_ordered = self
             .volumes
@@ -284,6 +303,7 @@ impl NodeInner {
                 "end all ordering with cellfs order --off; then stop this node with cellfs umount --all, and start the older version",
             ));
         }
+
         let mut paused = PausedMounts(Vec::new());
         for m in mounts.iter() {
             if !m.pause(PAUSE_TIMEOUT) {
@@ -295,6 +315,7 @@ impl NodeInner {
             }
             paused.0.push(m);
         }
+
         let mut volumes = Vec::new();
         for v in self.volumes.all() {
             volumes.push(v.freeze().map_err(|e| {
@@ -305,20 +326,26 @@ impl NodeInner {
                 .hint("cellfs status")
             })?);
         }
+
         // Pausing can take long, and a promise or a pin made meanwhile converts its file.
         check_files()?;
         let mut pending = lock(&self.pending_restart);
         if self.stop.is_cancelled() {
             return Err(ending_error());
         }
+
         let failed =
             |e: std::io::Error| CommandError::failed(format!("cannot prepare the handover: {e}"));
         let devices = devices().map_err(failed)?;
         let mut handed = Vec::new();
         for m in mounts.iter() {
-            handed.push((m.volume().name().clone(), m.hand_over().map_err(failed)?));
+            handed.push((
+                m.volume().name().clone(),
+                m.prepare_restart().map_err(failed)?,
+            ));
         }
-        let record = NodeHandover {
+
+        let record = NodeRestartState {
             listen: self.options.listen,
             volumes: self
                 .volumes
@@ -330,8 +357,8 @@ impl NodeInner {
             devices: devices.clone(),
         };
         let bytes = record.encode().map_err(CommandError::bug)?;
-        std::fs::write(self.options.state.join(HANDOVER_FILE), bytes).map_err(failed)?;
-        // The handover is complete: keep the mounts paused when the guard drops.
+        std::fs::write(self.options.state.join(RESTART_FILE), bytes).map_err(failed)?;
+        // The restart state is complete: keep the mounts paused when the guard drops.
         paused.0.clear();
         let next = PendingRestart {
             program,
@@ -347,7 +374,8 @@ impl NodeInner {
     pub(super) fn take_over_mounts(&self) {
         let InheritedMounts { all, mut devices } = { std::mem::take(&mut *lock(&self.inherited)) };
         let all = Vec::from_iter(all.into_iter().map(|(name, handed)| {
-            let (volume, id) = (self.volumes.open(&name), self.folders.next_mount_number());
+            let volume = self.volumes.open(&name);
+            let id = self.folders.next_mount_number();
             volume
                 .iter()
                 .for_each(|it| FuseMount::restore_locks(it, id, &handed));
@@ -405,10 +433,11 @@ mod tests {
     #[test]
     fn an_older_program_is_refused_with_all_files_that_it_cannot_read() {
         let dir = tempfile::tempdir().unwrap();
-        let (state, volumes) = (dir.path(), [dir.path().to_owned()]);
+        let state = dir.path();
+        let volumes = [dir.path().to_owned()];
         let check = |format: u8| {
             let formats = serde_json::json!({"promises": format, "pins": format});
-            check_state_files((Path::new("cellfs"), &formats), state, &volumes)
+            check_state_files(Path::new("cellfs"), &formats, state, &volumes)
         };
         assert!(check(1).is_ok());
         std::fs::write(PromiseBook::path_in(state), [1, 0]).unwrap();

@@ -3,6 +3,29 @@
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use cellfs_base::config::KeepPolicy;
+use cellfs_base::config::NodeOptions;
+use cellfs_base::id::NodeId;
+use cellfs_base::sync::lock;
+use cellfs_control::failure::{CommandError, CommandExitCode, CommandResult};
+use cellfs_control::lock::StateLock;
+use cellfs_control::readiness::ReadinessReporter;
+use cellfs_control::server::ControlServer;
+use cellfs_interfaces::api::ApiGateway;
+use cellfs_interfaces::fuse::folders::FolderTable;
+use cellfs_interfaces::git::{GitBackend, GitGateway};
+use cellfs_interfaces::http;
+use cellfs_interfaces::http::HttpSite;
+use cellfs_interfaces::lfs::{LfsBackend, LfsGateway};
+use cellfs_interfaces::ssh::{SshGateway, SshListeners};
+use cellfs_interfaces::web::WebGateway;
+use cellfs_network::peers::{NodeKey, PeerConfig, PeerNetwork};
+use cellfs_services::blocking::Blocking;
+use cellfs_services::ordering::IdleLeases;
+use cellfs_services::retention::clocks::SaveOccasion;
+use cellfs_services::volumes::MountedFolders as _;
+use cellfs_services::volumes::content_disk::ContentDisk;
+use cellfs_services::wiring::{ServiceInputs, Services};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -11,27 +34,6 @@ use super::handlers::{NodeHandlers, command_table};
 use super::join::MembershipOrigin;
 use super::restart::InheritedState;
 use super::{NodeInner, VolumeName, restart};
-use crate::base::config::KeepPolicy;
-use crate::base::config::NodeOptions;
-use crate::base::id::NodeId;
-use crate::base::sync::lock;
-use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
-use crate::control::lock::StateLock;
-use crate::control::readiness::ReadinessReporter;
-use crate::control::server::ControlServer;
-use crate::interfaces::api::ApiGateway;
-use crate::interfaces::fuse::folders::FolderTable;
-use crate::interfaces::git::{GitBackend, GitGateway};
-use crate::interfaces::http;
-use crate::interfaces::http::HttpSite;
-use crate::interfaces::lfs::{LfsBackend, LfsGateway};
-use crate::interfaces::ssh::{SshGateway, SshListeners};
-use crate::interfaces::web::WebGateway;
-use crate::network::peers::{NodeKey, PeerConfig, PeerNetwork};
-use crate::services::blocking::Blocking;
-use crate::services::volumes::MountedFolders as _;
-use crate::services::volumes::content_disk::ContentDisk;
-use crate::services::wiring::{ServiceInputs, Services};
 
 /// How long a newly joined node waits for the initial sync before reporting readiness.
 const FIRST_SYNC_TIMEOUT: Duration = Duration::from_secs(20);
@@ -103,7 +105,7 @@ async fn serve(
     {
         addr.set_port(bound.port());
     }
-    config.is_paused = crate::services::replication::traffic::was_paused(&options.state);
+    config.is_paused = cellfs_services::replication::traffic::was_paused(&options.state);
     let (cell, origin) = super::join::load_or_join_cell(&options, &config, readiness).await?;
     options.read_only |= cell.is_read_only();
     let folders = Arc::<FolderTable>::default();
@@ -129,11 +131,11 @@ async fn serve(
     });
     let handler = Arc::new(node.request_table());
     let (peers, events) = PeerNetwork::start(config, cell, handler).await?;
-    let transfers = node.services.connect((peers.clone(), events), queues)?;
+    let transfers = node.services.connect(peers.clone(), events, queues)?;
     // Install the signal handlers before reporting readiness or mounting, so a signal cannot leave
     // a dead mount.
     let signals = ShutdownSignals::catch()?;
-    let result = match start_services(&node, lock, (port, ssh), origin, readiness).await {
+    let result = match start_services(&node, lock, port, ssh, origin, readiness).await {
         Ok(()) => {
             node.startup.cancel();
             signals.wait(&node).await;
@@ -145,6 +147,7 @@ async fn serve(
     if let Err(e) = transfers.await {
         tracing::error!(error = %e, "the transfer task failed");
     }
+
     let is_refused = result
         .as_ref()
         .is_err_and(|it| it.code == CommandExitCode::Refused);
@@ -161,8 +164,9 @@ fn use_content_disk(
     node: NodeId,
     readiness: &ReadinessReporter,
 ) -> CommandResult<()> {
-    let (disk, flag) = (ContentDisk(&options.state), options.content_dir.as_deref());
-    if !crate::control::restart::takes_over() {
+    let disk = ContentDisk(&options.state);
+    let flag = options.content_dir.as_deref();
+    if !cellfs_control::restart::takes_over() {
         disk.prepare(flag, node, &|text| readiness.note(text))?;
     } else if flag.is_some() && disk.status().is_none() {
         readiness.note("--content-dir applies once the node is stopped and started again");
@@ -197,7 +201,7 @@ async fn reconnect_at_start(node: &NodeInner, readiness: &ReadinessReporter) -> 
     match node.members.reconnect(&node.options.join).await {
         Ok(notes) => notes.into_iter().for_each(|note| readiness.note(note)),
         // After `cellfs node restart` programs are using the folders, so the node must keep running.
-        Err(failure) if crate::control::restart::takes_over() => readiness.note(failure.what),
+        Err(failure) if cellfs_control::restart::takes_over() => readiness.note(failure.what),
         Err(failure) => return Err(failure),
     }
     Ok(())
@@ -207,16 +211,18 @@ async fn reconnect_at_start(node: &NodeInner, readiness: &ReadinessReporter) -> 
 async fn start_services(
     node: &Arc<NodeInner>,
     lock: &StateLock,
-    (port, ssh): (HttpPort, SshListeners),
+    port: HttpPort,
+    ssh: SshListeners,
     origin: MembershipOrigin,
     readiness: &ReadinessReporter,
 ) -> CommandResult<()> {
-    let (dir, volume) = (node.options.dir.clone(), node.options.volume.clone());
+    let dir = node.options.dir.clone();
+    let volume = node.options.volume.clone();
     node.history.clear_scratch();
     let first_volume = match origin {
         MembershipOrigin::Founded => Some(volume.clone()),
         // The cell may be old, and then no other volume may begin to lose old versions.
-        MembershipOrigin::SelfAdmitted => crate::base::config::VOLUME.parse().ok(),
+        MembershipOrigin::SelfAdmitted => cellfs_base::config::VOLUME.parse().ok(),
         MembershipOrigin::Loaded | MembershipOrigin::Joined => None,
     };
     if let Some(first_volume) = first_volume
@@ -224,10 +230,11 @@ async fn start_services(
     {
         readiness.note(format!("old versions are kept forever: {}", failure.what));
     }
-    if origin == MembershipOrigin::Joined && volume.as_str() != crate::base::config::VOLUME {
+    if origin == MembershipOrigin::Joined && volume.as_str() != cellfs_base::config::VOLUME {
         // Only the settings tell that a name is a volume's new one, or that of a removed volume.
         node.settings.await_arrival(FIRST_SYNC_TIMEOUT).await;
     }
+
     let volume = open_all(node).await?;
     // Take over inherited mounts early, because applications are blocked on the mounts.
     node.blocking(|n| {
@@ -244,6 +251,7 @@ async fn start_services(
             ));
         }
     }
+
     let exe = std::env::current_exe().map_err(CommandError::bug)?;
     let repositories = Arc::new(GitBackend {
         tokens: node.tokens.clone(),
@@ -266,10 +274,11 @@ async fn start_services(
     let table = web.commands.clone();
     node.start_volume_jobs();
     // After `cellfs node restart` the node has missed nothing, and programs are using the folders.
-    let was_off = origin != MembershipOrigin::Joined && !crate::control::restart::takes_over();
+    let was_off = origin != MembershipOrigin::Joined && !cellfs_control::restart::takes_over();
     if was_off && node.options.join.is_empty() {
         node.retention.tracker.catch_up_on_purges(readiness).await;
     }
+
     let site = HttpSite {
         endpoints: Arc::new(NodeHandlers(node.clone())),
         gateway: Arc::new(web),
@@ -286,7 +295,8 @@ async fn start_services(
     node.start_mirrors();
     let control = ControlServer::bind(lock)
         .map_err(|e| CommandError::failed(format!("control socket: {e}")))?;
-    let (control, stop) = (Arc::new(control), node.stop.clone());
+    let control = Arc::new(control);
+    let stop = node.stop.clone();
     node.jobs.spawn("control", move || {
         control.clone().run(table.clone(), stop.clone())
     });
@@ -313,7 +323,9 @@ async fn start_services(
         node.blocking(move |n| n.mount(&dir, &v, n.options.mount))
             .await?;
     }
-    let (name, listen) = (&node.options.name, node.options.listen);
+
+    let name = &node.options.name;
+    let listen = node.options.listen;
     tracing::info!(name, %listen, version = env!("CARGO_PKG_VERSION"), "the node has started");
     readiness.ready(node.ready_info(dir, &volume).await);
     Ok(())
@@ -321,9 +333,13 @@ async fn start_services(
 
 /// Serves the TCP port as a job.
 fn serve_http(node: &NodeInner, listener: tokio::net::TcpListener, site: HttpSite) {
-    let (mut listener, address, stop) = (Some(listener), node.options.listen, node.stop.clone());
+    let mut listener = Some(listener);
+    let address = node.options.listen;
+    let stop = node.stop.clone();
     node.jobs.spawn("http", move || {
-        let (listener, site, stop) = (listener.take(), site.clone(), stop.clone());
+        let listener = listener.take();
+        let site = site.clone();
+        let stop = stop.clone();
         async move {
             let listener = match listener {
                 Some(listener) => listener,
@@ -369,7 +385,7 @@ async fn wait_for_final_answers(node: &NodeInner) {
 /// Opens the volumes on disk and the volume to mount. Returns the id of the latter.
 async fn open_all(node: &Arc<NodeInner>) -> CommandResult<VolumeName> {
     let dir = node.volumes.dir();
-    crate::base::durable::create_dirs(&dir)?;
+    cellfs_base::durable::create_dirs(&dir)?;
     let mut names = vec![node.volumes.default_id()];
     for e in std::fs::read_dir(&dir)? {
         let name = e?.file_name();
@@ -388,7 +404,8 @@ async fn open_all(node: &Arc<NodeInner>) -> CommandResult<VolumeName> {
 
 /// Waits for the initial sync, so the folder is not empty when mounted.
 async fn first_sync(node: &Arc<NodeInner>, volume: &VolumeName, readiness: &ReadinessReporter) {
-    let (began, mut has_asked) = (Instant::now(), false);
+    let began = Instant::now();
+    let mut has_asked = false;
     while began.elapsed() < FIRST_SYNC_TIMEOUT && !node.stop.is_cancelled() {
         let shown = node
             .volumes
@@ -447,7 +464,7 @@ async fn drain(node: &Arc<NodeInner>, peers: &Arc<PeerNetwork>) {
         Ok(())
     });
     let _the_commits_matter_more = tokio::time::timeout(DRAIN_TIMEOUT, unmounted).await;
-    node.ordering.step_down_or_warn(true).await;
+    node.ordering.step_down_or_warn(IdleLeases::Release).await;
     let work = node.blocking(|n| {
         for v in n.volumes.all() {
             if let Err(e) = v.stop() {
@@ -455,7 +472,7 @@ async fn drain(node: &Arc<NodeInner>, peers: &Arc<PeerNetwork>) {
             }
         }
         n.retention.presence.save_retention_ledger();
-        n.retention.clocks.save_times(true);
+        n.retention.clocks.save_times(SaveOccasion::Shutdown);
         Ok(())
     });
     if tokio::time::timeout(DRAIN_TIMEOUT, work).await.is_err() {

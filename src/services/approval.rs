@@ -9,6 +9,10 @@ use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
+use cellfs_base::config::NodeOptions;
+use cellfs_base::id::VolumeName;
+use cellfs_base::path::VolumePath;
+use cellfs_base::ref_update::RequestedRefUpdate;
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde::Serialize;
 use serde_json::json;
@@ -18,11 +22,7 @@ use tokio::process::Command;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use crate::base::config::NodeOptions;
-use crate::base::id::VolumeName;
-use crate::base::path::VolumePath;
-use crate::base::ref_update::RequestedRefUpdate;
-use crate::services::members::MemberService;
+use crate::members::MemberService;
 
 /// Time limit of the command, and of the wait for a free slot.
 const TIME_LIMIT: Duration = Duration::from_secs(10);
@@ -36,14 +36,15 @@ const OUTPUT_GRACE: Duration = Duration::from_millis(200);
 static COMMAND_SLOTS: Semaphore = Semaphore::const_new(COMMANDS_MAX);
 
 /// Asks the command of `--before-accept`.
-pub(crate) struct ApprovalService {
+#[derive(Debug)]
+pub struct ApprovalService {
     pub(crate) options: Arc<NodeOptions>,
     pub(crate) members: Arc<MemberService>,
 }
 
 /// A change that is not accepted yet. Absent fields are left out of the JSON.
 #[derive(Debug, Clone, Serialize)]
-pub(crate) struct WriteProposal {
+pub struct WriteProposal {
     /// `push`, `put`, `delete`, `mkdir`, `rename`, `copy`, `symlink`, `attributes`, `put-object` or
     /// `delete-object`.
     pub(crate) action: &'static str,
@@ -75,7 +76,7 @@ pub(crate) struct WriteProposal {
 
 impl WriteProposal {
     /// Returns a proposal without the optional fields.
-    pub(crate) fn new(action: &'static str, volume: &VolumeName, author: &str) -> Self {
+    pub fn new(action: &'static str, volume: &VolumeName, author: &str) -> Self {
         Self {
             action,
             volume: volume.clone(),
@@ -92,7 +93,7 @@ impl WriteProposal {
 
     /// Adds the updates of a push to `repo`. `quarantine` is the directory of the new objects, if
     /// the objects are not in the repository yet.
-    pub(crate) fn with_refs(
+    pub fn with_refs(
         mut self,
         updates: &[RequestedRefUpdate],
         repo: &Path,
@@ -121,7 +122,7 @@ impl ApprovalService {
     ///
     /// # Errors
     /// Returns the message for the client if the command refuses, fails or takes too long.
-    pub(crate) async fn before_accept(&self, proposal: &WriteProposal) -> Result<(), String> {
+    pub async fn before_accept(&self, proposal: &WriteProposal) -> Result<(), String> {
         let Some(script) = &self.options.before_accept else {
             return Ok(());
         };

@@ -2,21 +2,19 @@
 
 use std::sync::Arc;
 
-use crate::base::jobs;
-use crate::control::failure::{CommandError, CommandResult};
+use cellfs_base::jobs;
+use cellfs_control::failure::{CommandError, CommandResult};
+use futures::future::BoxFuture;
 
 /// Blocking calls on a shared service.
-pub(crate) trait Blocking: Clone + Send + 'static {
+pub trait Blocking: Clone + Send + 'static {
     /// Runs `work` on a blocking thread. The work goes on if the caller is dropped.
     fn blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Self) -> CommandResult<T> + Send + 'static,
-    ) -> impl Future<Output = CommandResult<T>> + Send {
+    ) -> BoxFuture<'static, CommandResult<T>> {
         let this = self.clone();
-        async move {
-            let done = jobs::run_blocking(move || work(&this)).await;
-            done.map_err(|e| CommandError::bug(format!("a task died: {e}")))?
-        }
+        run_boxed(Box::new(move || work(&this)))
     }
 
     /// Like [`Self::blocking`], for work that also needs a shared value, such as a volume.
@@ -24,10 +22,19 @@ pub(crate) trait Blocking: Clone + Send + 'static {
         &self,
         shared: &Arc<V>,
         work: impl FnOnce(&Self, &Arc<V>) -> CommandResult<T> + Send + 'static,
-    ) -> impl Future<Output = CommandResult<T>> + Send {
+    ) -> BoxFuture<'static, CommandResult<T>> {
         let shared = shared.clone();
         self.blocking(move |this| work(this, &shared))
     }
 }
 
 impl<S: Send + Sync + 'static> Blocking for Arc<S> {}
+
+fn run_boxed<T: Send + 'static>(
+    work: Box<dyn FnOnce() -> CommandResult<T> + Send>,
+) -> BoxFuture<'static, CommandResult<T>> {
+    Box::pin(async move {
+        let done = jobs::run_blocking(work).await;
+        done.map_err(|e| CommandError::bug(format!("a task died: {e}")))?
+    })
+}

@@ -19,6 +19,11 @@ use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use cellfs_base::config::NodeOptions;
+use cellfs_base::id::VolumeName;
+use cellfs_base::jobs::{self, Jobs};
+use cellfs_base::sync::lock;
+use cellfs_control::failure::CommandResult;
 use futures::FutureExt;
 use futures::future::{BoxFuture, OptionFuture};
 use tokio::time::{Instant, sleep};
@@ -27,15 +32,10 @@ use tokio_util::sync::CancellationToken;
 use self::directory::CheckoutDirectory;
 use self::large::LargeFileCopy;
 use self::tree::VolumeCheckout;
-use crate::base::config::NodeOptions;
-use crate::base::id::VolumeName;
-use crate::base::jobs::{self, Jobs};
-use crate::base::sync::lock;
-use crate::control::failure::CommandResult;
-use crate::services::blocking::Blocking;
-use crate::services::events::EventService;
-use crate::services::members::MemberService;
-use crate::services::volumes::VolumeService;
+use crate::blocking::Blocking;
+use crate::events::EventService;
+use crate::members::MemberService;
+use crate::volumes::VolumeService;
 
 /// The pause before failed paths are tried again, and the time without changes before the index is saved.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
@@ -43,7 +43,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(5);
 const IDLE_PAUSE: Duration = Duration::from_secs(60);
 
 /// Writes the volumes to the checkout.
-pub(crate) struct CheckoutService {
+pub struct CheckoutService {
     pub(crate) options: Arc<NodeOptions>,
     pub(crate) stop: CancellationToken,
     pub(crate) members: Arc<MemberService>,
@@ -52,6 +52,8 @@ pub(crate) struct CheckoutService {
     /// A message for each volume whose checkout lacks something.
     pub(crate) failures: Mutex<Vec<String>>,
 }
+
+cellfs_base::opaque_debug!(CheckoutService);
 
 /// What the job knows of the checkout.
 struct CheckoutState {
@@ -63,7 +65,7 @@ type FinishedCopy = (LargeFileCopy, io::Result<()>);
 
 impl CheckoutService {
     /// Takes over the directory and starts the job, if the node has a checkout.
-    pub(crate) async fn start(self: &Arc<Self>, jobs: &Jobs) -> CommandResult<()> {
+    pub async fn start(self: &Arc<Self>, jobs: &Jobs) -> CommandResult<()> {
         let Some(dir) = self.options.checkout.clone() else {
             return Ok(());
         };
@@ -72,7 +74,8 @@ impl CheckoutService {
             let others = [Some(&this.options.state), this.options.dir.as_ref()];
             CheckoutDirectory::open(&dir, cell, others.into_iter().flatten())
         });
-        let (directory, volumes) = (open.await?, BTreeMap::new());
+        let directory = open.await?;
+        let volumes = BTreeMap::new();
         let state = Arc::new(Mutex::new(CheckoutState { directory, volumes }));
         jobs.spawn_for("checkout", self, move |this| this.run(state.clone()));
         Ok(())
@@ -86,7 +89,8 @@ impl CheckoutService {
     async fn run(self: Arc<Self>, state: Arc<Mutex<CheckoutState>>) {
         // After a panic, everything is compared afresh.
         lock(&state).volumes.clear();
-        let (mut changes, mut retried_at) = (self.events.subscribe(), Instant::now());
+        let mut changes = self.events.subscribe();
+        let mut retried_at = Instant::now();
         let mut running: Option<BoxFuture<'static, Option<FinishedCopy>>> = None;
         let mut finished = None;
         loop {
@@ -95,9 +99,10 @@ impl CheckoutService {
             if retries {
                 retried_at = Instant::now();
             }
-            let (done, wants_copy) = (finished.take(), running.is_none());
+            let done = finished.take();
+            let wants_copy = running.is_none();
             let pass = self.blocking_with(&state, move |this, state| {
-                Ok(this.update(&mut lock(state), done, (retries, wants_copy)))
+                Ok(this.update(&mut lock(state), done, retries, wants_copy))
             });
             if let Some(Some(mut copy)) = jobs::try_round("cannot update the checkout", pass).await
             {
@@ -125,9 +130,11 @@ impl CheckoutService {
         &self,
         state: &mut CheckoutState,
         mut finished: Option<FinishedCopy>,
-        (retries, wants_copy): (bool, bool),
+        retries: bool,
+        wants_copy: bool,
     ) -> Option<LargeFileCopy> {
-        let (mut failures, mut next) = (Vec::new(), None);
+        let mut failures = Vec::new();
+        let mut next = None;
         let open = self.volumes.all();
         let is_open = |it: &VolumeCheckout| open.iter().any(|volume| it.is_of(volume));
         state.volumes.retain(|_, it| is_open(it));
@@ -136,7 +143,7 @@ impl CheckoutService {
             let create = || VolumeCheckout::new(volume.clone(), self.volumes.history(&volume));
             let checkout = state.volumes.entry(name.clone()).or_insert_with(create);
             checkout.update(&mut state.directory, retries, &self.stop);
-            if let Some((copy, result)) = finished.take_if(|it| *it.0.volume() == name) {
+            if let Some((copy, result)) = finished.take_if(|(copy, _)| *copy.volume() == name) {
                 checkout.install(&mut state.directory, copy, result);
             }
             if wants_copy && next.is_none() {

@@ -4,11 +4,11 @@
 //! `rules`. A copy goes only on the strength of `promises`. `scrub` verifies what is stored.
 
 pub mod commands;
-pub(crate) mod keep;
+pub mod keep;
 pub(crate) mod pass_trigger;
 pub mod placement;
 pub mod promises;
 pub mod reports;
 pub mod rules;
 pub(crate) mod scan_queue;
-pub(super) mod scrub;
+pub(crate) mod scrub;

@@ -19,13 +19,20 @@ mod sightings;
 mod tests;
 mod tracing_lines;
 pub mod tracker;
-pub(crate) mod versions;
+pub mod versions;
 
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use cellfs_base::config::NodeOptions;
+use cellfs_base::id::{Oid, VolumeName};
+use cellfs_base::sync::lock;
+use cellfs_base::{clock, jobs};
+use cellfs_control::failure::CommandError;
+use cellfs_network::peers::PeerEvent;
+use cellfs_volume::{Volume, VolumeResult};
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
@@ -33,18 +40,11 @@ use tokio_util::sync::CancellationToken;
 use self::entry::{CursorError, EventLogEntry, LoggedHeads, VolumeTransition};
 use self::log::{EVENT_LOG_BYTES_MAX, EventLog};
 use self::tracker::MemberTracker;
-use crate::base::config::NodeOptions;
-use crate::base::id::{Oid, VolumeName};
-use crate::base::sync::lock;
-use crate::base::{clock, jobs};
-use crate::control::failure::CommandError;
-use crate::network::peers::PeerEvent;
-use crate::services::blocking::Blocking;
-use crate::services::members::MemberService;
-use crate::services::members::state_keys::{DISK_KEY, ENTRY_PREFIX, VERSION_KEY, is_mirror_key};
-use crate::services::roles::tags;
-use crate::services::volumes::VolumeService;
-use crate::volume::{Volume, VolumeResult};
+use crate::blocking::Blocking;
+use crate::members::MemberService;
+use crate::members::state_keys::{DISK_KEY, ENTRY_PREFIX, VERSION_KEY, is_mirror_key};
+use crate::roles::tags;
+use crate::volumes::VolumeService;
 
 /// Without readers, commits are logged in batches of this duration.
 const BATCH_DELAY: Duration = Duration::from_secs(1);
@@ -59,7 +59,7 @@ const IDLE_CHECK: Duration = Duration::from_secs(30);
 const LISTED_COMMITS_MAX: usize = 10_000;
 
 /// Half of the control connections, so that watchers cannot lock other commands out.
-const WATCHERS_MAX: usize = crate::control::CONNECTIONS_MAX / 2;
+const WATCHERS_MAX: usize = cellfs_control::CONNECTIONS_MAX / 2;
 /// Readers that compute paths at the same time.
 const RENDERERS_MAX: usize = 2;
 
@@ -67,11 +67,14 @@ const RENDERERS_MAX: usize = 2;
 const STATE_KEYS: [&str; 3] = [tags::KEY, tags::KEY_KEEPS, VERSION_KEY];
 
 /// Logs what happens in the cell, and serves the readers of the log.
-pub(crate) struct EventService {
+#[derive(Debug)]
+pub struct EventService {
     pub(crate) options: Arc<NodeOptions>,
-    pub(crate) stop: CancellationToken,
+    /// Cancelled when the node stops.
+    pub stop: CancellationToken,
     pub(crate) members: Arc<MemberService>,
-    pub(crate) volumes: Arc<VolumeService>,
+    /// The volumes of this node.
+    pub volumes: Arc<VolumeService>,
     pub(crate) state: EventState,
 }
 
@@ -108,8 +111,10 @@ struct UnloggedChanges {
 
 /// Why a query has no answer.
 #[derive(Debug)]
-pub(crate) enum EventQueryError {
+pub enum EventQueryError {
+    /// The log cannot continue at the reader's cursor.
     Cursor(CursorError),
+    /// The read has failed for another reason.
     Failed(CommandError),
 }
 
@@ -235,9 +240,11 @@ impl EventService {
             }
         };
         let mut marks = std::mem::take(&mut *lock(&self.state.marks));
-        let (now, started) = (Instant::now(), self.state.started);
+        let now = Instant::now();
+        let started = self.state.started;
         marks.members |= recorder.members_due.is_some_and(|due| due <= now);
-        let (mut entries, mut failure) = (Vec::new(), None);
+        let mut entries = Vec::new();
+        let mut failure = None;
         if marks.members
             && !self.stop.is_cancelled()
             && let Some(sightings) = self.member_sightings()
@@ -259,6 +266,7 @@ impl EventService {
                 Err(error) => failure = Some(format!("volume {}: {error}", volume.name())),
             }
         }
+
         let appended = log.append(clock::now_ms() / 1000, &entries);
         if appended.is_ok() {
             tracing_lines::trace_entries(self, &entries);
@@ -266,12 +274,14 @@ impl EventService {
         if !entries.is_empty() {
             *lock(&self.state.next_read) = now + READ_PAUSE;
         }
+
         let failure = failure.or_else(|| appended.as_ref().err().map(ToString::to_string));
         if failure.is_some() {
             let mut again = lock(&self.state.marks);
             again.members |= marks.members;
             again.volumes.extend(marks.volumes);
         }
+
         let is_whole = failure.is_none();
         let earlier_failure = std::mem::replace(&mut *lock(&self.state.failure), failure);
         if appended.is_ok() && (!entries.is_empty() || is_whole && earlier_failure.is_some()) {

@@ -16,7 +16,7 @@
 //! holder of the lease in step 7.
 //!
 //! Invariants: step 1 precedes every lookup, so a refusal tells nothing about what exists. The
-//! [`backend`] is private, so no gateway can skip a step. Threads: the runtime, with disk access on
+//! `backend` is private, so no gateway can skip a step. Threads: the runtime, with disk access on
 //! blocking threads.
 
 mod backend;
@@ -36,6 +36,7 @@ mod store;
 mod tests;
 mod upload;
 
+use std::fmt;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -44,36 +45,41 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use self::backend::FilesBackend;
-pub(crate) use self::call::{ClientCredentials, FilesCall, OldLeader};
-pub(crate) use self::draft::FileDraft;
-pub(crate) use self::error::{BATCH_CHANGES_MAX, CONTENT_BYTES_MAX, FilesError, FilesResult};
-pub(crate) use self::leader::OldSenderHandler;
+pub use self::call::{ClientCredentials, FilesCall, OldLeader};
+pub use self::draft::FileDraft;
+pub use self::error::{BATCH_CHANGES_MAX, CONTENT_BYTES_MAX, FilesError, FilesResult};
+pub use self::leader::OldSenderHandler;
 use self::link::ForwardedOperation;
-pub(crate) use self::link::LeaderStream;
+pub use self::link::LeaderStream;
 use self::operation::{FilesSubject, WritePart};
-pub(crate) use self::operation::{
-    PathContents, ReadTarget, StoredContent, WriteOperation, WriteReceipt,
-};
+pub use self::operation::{PathContents, ReadTarget, StoredContent, WriteOperation, WriteReceipt};
 pub(crate) use self::store::FilesStore;
 use self::upload::UploadRoom;
-pub(crate) use self::upload::{ReceivedBody, UploadSource};
-use crate::base::access::{AccessGrant, AccessRights};
-use crate::base::consistency::{ConsistencyDemand, ConsistencyLevel};
-use crate::base::id::VolumeName;
-use crate::base::limit::LARGE_FILE_THRESHOLD;
-use crate::base::path::VolumePath;
-use crate::fs::by_path::PathStatus;
-use crate::services::levels::reports::LocateReport;
+pub use self::upload::{ReceivedBody, UploadSource};
+use cellfs_base::access::{AccessGrant, AccessRights};
+use cellfs_base::consistency::{ConsistencyDemand, ConsistencyLevel};
+use cellfs_base::id::VolumeName;
+use cellfs_base::limit::LARGE_FILE_THRESHOLD;
+use cellfs_base::path::VolumePath;
+use cellfs_volume::fs::by_path::PathStatus;
+
+use crate::levels::reports::LocateReport;
 
 /// The longest that a write waits for the versions of other members before it is applied.
 const CATCH_UP_MAX: Duration = Duration::from_secs(1);
 
 /// The files and objects of a node, as far as a client may use them.
-pub(crate) struct Files {
+pub struct Files {
     backend: Box<dyn FilesBackend>,
     upload_slots: Semaphore,
     /// Set when the gateways start. Until then, this node does not lead.
     old_senders: OnceLock<Weak<dyn OldSenderHandler>>,
+}
+
+impl fmt::Debug for Files {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Files").finish_non_exhaustive()
+    }
 }
 
 impl Files {
@@ -91,7 +97,7 @@ impl Files {
 
     /// Returns what the credentials permit now, if that includes `rights`. No operation accepts the
     /// result in place of the credentials.
-    pub(crate) fn authorize(
+    pub fn authorize(
         &self,
         credentials: &ClientCredentials,
         rights: AccessRights,
@@ -108,34 +114,33 @@ impl Files {
     }
 
     /// Step 1: like [`Self::authorize`], and the grant must cover each of the paths.
-    pub(crate) fn check_scope<'a>(
+    pub fn check_scope<'a>(
         &self,
-        (credentials, rights): (&ClientCredentials, AccessRights),
+        credentials: &ClientCredentials,
+        rights: AccessRights,
         volume: &VolumeName,
         paths: impl IntoIterator<Item = &'a VolumePath>,
     ) -> FilesResult<AccessGrant> {
         let grant = self.authorize(credentials, rights)?;
-        match paths.into_iter().all(|path| grant.covers(volume, path)) {
-            true => Ok(grant),
-            false => Err(FilesError::OutOfScope(grant.volume, grant.path)),
+        if paths.into_iter().all(|path| grant.covers(volume, path)) {
+            Ok(grant)
+        } else {
+            Err(FilesError::OutOfScope(grant.volume, grant.path))
         }
     }
 
     /// Returns the id of the volume that a client has named. All other methods take ids.
-    pub(crate) fn volume_id(&self, name: VolumeName) -> VolumeName {
+    pub fn volume_id(&self, name: VolumeName) -> VolumeName {
         self.backend.volume_id(name)
     }
 
     /// Returns the name that clients know a volume by.
-    pub(crate) fn volume_name(&self, id: &VolumeName) -> VolumeName {
+    pub fn volume_name(&self, id: &VolumeName) -> VolumeName {
         self.backend.volume_name(id)
     }
 
     /// Lists the volumes on this node that the credentials cover, at least in part.
-    pub(crate) fn list_volumes(
-        &self,
-        credentials: &ClientCredentials,
-    ) -> FilesResult<Vec<VolumeName>> {
+    pub fn list_volumes(&self, credentials: &ClientCredentials) -> FilesResult<Vec<VolumeName>> {
         let grant = self.authorize(credentials, AccessRights::Read)?;
         let mut names = self.backend.list_volumes();
         names.retain(|name| grant.covers(name, &grant.path));
@@ -143,23 +148,16 @@ impl Files {
     }
 
     /// Steps 1 and 2 of a write whose content a [`FileDraft`] collects. [`Self::write`] repeats them.
-    pub(crate) fn check_draft(&self, call: &FilesCall, path: &VolumePath) -> FilesResult<()> {
-        let client = (&call.credentials, AccessRights::Write);
-        self.check_scope(client, &call.volume, [path])?;
+    pub fn check_draft(&self, call: &FilesCall, path: &VolumePath) -> FilesResult<()> {
+        self.check_scope(&call.credentials, AccessRights::Write, &call.volume, [path])?;
         self.backend.check_write(call.demand.level)
     }
 
     /// Fails if a file is protected. Only for a path that the client may write.
-    pub(crate) async fn check_overwrite(
-        &self,
-        call: &mut FilesCall,
-        path: VolumePath,
-    ) -> FilesResult<()> {
-        let (edit, conditions) = (
-            crate::fs::by_path::PathEdit::Write(Default::default()),
-            Default::default(),
-        );
-        let change = crate::fs::by_path::PathChange {
+    pub async fn check_overwrite(&self, call: &mut FilesCall, path: VolumePath) -> FilesResult<()> {
+        let edit = cellfs_volume::fs::by_path::PathEdit::Write(Default::default());
+        let conditions = Default::default();
+        let change = cellfs_volume::fs::by_path::PathChange {
             path,
             edit,
             conditions,
@@ -171,12 +169,12 @@ impl Files {
     }
 
     /// Returns whether a path lies in an ordered directory. Only for a path that the client may write.
-    pub(crate) fn is_ordered(&self, call: &FilesCall, path: &VolumePath) -> bool {
+    pub fn is_ordered(&self, call: &FilesCall, path: &VolumePath) -> bool {
         self.backend.lease_at(&call.volume, path).is_some()
     }
 
     /// Like [`Self::check_draft`], and returns a temporary file for a long draft.
-    pub(crate) async fn create_spool(
+    pub async fn create_spool(
         &self,
         call: &mut FilesCall,
         path: &VolumePath,
@@ -186,7 +184,7 @@ impl Files {
     }
 
     /// Returns the attributes of a file or directory, in the present or at the revision `at`.
-    pub(crate) async fn stat(
+    pub async fn stat(
         &self,
         call: &mut FilesCall,
         path: VolumePath,
@@ -195,7 +193,11 @@ impl Files {
         let subject = FilesSubject::Path(&path);
         let grant = self.admit_read(call, subject).await?;
         match self.find_leader(call, &grant, &[subject], None).await? {
-            Some(mut leader) => (leader.ask(call, ForwardedOperation::Stat(path, at), &[])).await,
+            Some(mut leader) => {
+                leader
+                    .ask(call, ForwardedOperation::Stat(path, at), &[])
+                    .await
+            }
             None => {
                 self.prepare_to_lead(&call.volume, call.demand, subject)
                     .await?;
@@ -205,7 +207,7 @@ impl Files {
     }
 
     /// Opens a file or an object, or lists a directory or the objects.
-    pub(crate) async fn read(
+    pub async fn read(
         &self,
         call: &mut FilesCall,
         target: ReadTarget,
@@ -224,19 +226,19 @@ impl Files {
 
     /// Returns the owner of a path and the version on each member. Every member is asked, so the
     /// call's level does not matter.
-    pub(crate) async fn locate(
+    pub async fn locate(
         &self,
         call: &mut FilesCall,
         path: VolumePath,
     ) -> FilesResult<LocateReport> {
-        let client = (&call.credentials, AccessRights::Read);
-        let grant = self.check_scope(client, &call.volume, [&path])?;
+        let grant =
+            self.check_scope(&call.credentials, AccessRights::Read, &call.volume, [&path])?;
         self.backend.locate(&grant, &call.volume, path).await
     }
 
     /// Applies an operation durably, and waits for the level or its timeout. `source` is read only
     /// after steps 1 to 4, so a client can be refused before it sends the content.
-    pub(crate) async fn write(
+    pub async fn write(
         &self,
         call: &mut FilesCall,
         operation: WriteOperation,
@@ -250,13 +252,14 @@ impl Files {
         let is_by_path = matches!(operation, WriteOperation::Paths(_));
         let lease = paths
             .iter()
-            .find_map(|it| self.backend.lease_at(&call.volume, it))
+            .find_map(|path| self.backend.lease_at(&call.volume, path))
             .filter(|_| is_by_path);
         if lease.is_some() {
             call.forgo_leader();
         } else {
             self.catch_up_for_write(call, &subjects).await?;
         }
+
         // Only the leader, or the holder of a lease, can tell whether a condition holds.
         if let WriteOperation::Paths(changes) = &operation
             && call.demand.level != ConsistencyLevel::Leader
@@ -266,6 +269,7 @@ impl Files {
         {
             self.backend.check_conditions(&call.volume, changes).await?;
         }
+
         let room = match &operation {
             // A repeated request must get its first answer.
             _ if !source.is_long() || call.request_id.is_some() && lease.is_some() => {
@@ -278,14 +282,13 @@ impl Files {
             _ => self.backend.measure_room(&call.volume, &[]).await?,
         };
         room.take(source.stated_len().unwrap_or(0))?;
-        let mut bodies = self
-            .receive_all((&call.volume, room), &parts, source)
-            .await?;
+        let mut bodies = self.receive_all(&call.volume, room, &parts, source).await?;
         for (part, body) in parts.iter().zip(&bodies) {
             let proposal = part.proposal(&call.volume, &grant.name);
             let body = part.has_content.then_some(body);
             self.backend.approve(proposal, body).await?;
         }
+
         let grant = self.check_write_scope(call, &parts)?;
         let leader = match lease {
             Some(lease) => self.find_holder(call, &grant, lease).await?,
@@ -310,14 +313,21 @@ impl Files {
             }
             return answer;
         }
+
         // A write by path catches up as part of its turn.
         if let [object @ FilesSubject::Object(_)] = subjects[..] {
             self.prepare_to_lead(&call.volume, call.demand, object)
                 .await?;
         }
-        let target = (&call.volume, call.demand);
         self.backend
-            .write(&grant, target, (operation, call.request_id.clone()), bodies)
+            .write(
+                &grant,
+                &call.volume,
+                call.demand,
+                operation,
+                call.request_id.clone(),
+                bodies,
+            )
             .await
     }
 
@@ -331,7 +341,7 @@ impl Files {
         if demand.level != ConsistencyLevel::Leader {
             return Ok(());
         }
-        (self.backend)
+        self.backend
             .catch_up_as_leader(volume, subject, demand.timeout)
             .await
     }
@@ -339,11 +349,13 @@ impl Files {
     /// Returns a body for each change, which is empty unless the change has content.
     async fn receive_all(
         &self,
-        (volume, mut room): (&VolumeName, UploadRoom),
+        volume: &VolumeName,
+        mut room: UploadRoom,
         parts: &[WritePart<'_>],
         source: &mut dyn UploadSource,
     ) -> FilesResult<Vec<ReceivedBody>> {
-        let (mut bodies, mut small_bytes) = (Vec::new(), 0);
+        let mut bodies = Vec::new();
+        let mut small_bytes = 0;
         for part in parts {
             let create_file = async {
                 let slot = self.upload_slots.try_acquire();
@@ -352,7 +364,7 @@ impl Files {
             };
             let body = match part.has_content.then(|| source.take_whole()) {
                 Some(Some(whole)) => whole,
-                Some(None) => ReceivedBody::receive((source, room), create_file).await?,
+                Some(None) => ReceivedBody::receive(source, room, create_file).await?,
                 None => ReceivedBody::default(),
             };
             if body.size() <= LARGE_FILE_THRESHOLD {
@@ -372,9 +384,9 @@ impl Files {
         call: &FilesCall,
         parts: &[WritePart<'_>],
     ) -> FilesResult<AccessGrant> {
-        let client = (&call.credentials, AccessRights::Write);
         self.check_scope(
-            client,
+            &call.credentials,
+            AccessRights::Write,
             &call.volume,
             parts.iter().flat_map(WritePart::paths),
         )
@@ -386,8 +398,12 @@ impl Files {
         call: &mut FilesCall,
         subject: FilesSubject<'_>,
     ) -> FilesResult<AccessGrant> {
-        let client = (&call.credentials, AccessRights::Read);
-        let grant = self.check_scope(client, &call.volume, [subject.scope()])?;
+        let grant = self.check_scope(
+            &call.credentials,
+            AccessRights::Read,
+            &call.volume,
+            [subject.scope()],
+        )?;
         if let FilesSubject::Path(path) = subject
             && let Some(lease) = self
                 .backend
@@ -424,7 +440,8 @@ impl Files {
                 [only] => *only,
                 _ => FilesSubject::Path(VolumePath::ROOT),
             };
-            let (started, level) = (Instant::now(), call.demand.level);
+            let started = Instant::now();
+            let level = call.demand.level;
             let timeout = CATCH_UP_MAX.min(call.demand.timeout / 4);
             let demand = ConsistencyDemand { level, timeout };
             self.backend.catch_up(&call.volume, subject, demand).await?;

@@ -11,7 +11,7 @@ mod forget;
 pub(crate) mod holdings;
 mod job;
 pub(crate) mod last_copies;
-pub(crate) mod leave;
+pub mod leave;
 pub(crate) mod losses;
 pub(crate) mod pass;
 pub mod reports;
@@ -25,6 +25,10 @@ pub(crate) mod wire;
 
 use std::sync::Arc;
 
+use cellfs_base::jobs::Jobs;
+use cellfs_control::failure::CommandResult;
+use cellfs_network::request::{JsonText, RequestTable};
+
 use self::availability::{AvailabilityCheck, VolumeAvailability};
 use self::holdings::HoldingFinder;
 use self::last_copies::LastCopyGuard;
@@ -36,13 +40,10 @@ use self::wire::{
     CommitsRequest, HandoverRequest, HoldingsRequest, LossesRequest, TakeAnswer, TakeOffer,
     UnavailableRequest,
 };
-use crate::base::jobs::Jobs;
-use crate::control::failure::CommandResult;
-use crate::network::request::{JsonText, RequestTable};
-use crate::services::blocking::Blocking;
-use crate::services::members::MemberService;
-use crate::services::ordering::OrderingService;
-use crate::services::volumes::VolumeService;
+use crate::blocking::Blocking;
+use crate::members::MemberService;
+use crate::ordering::OrderingService;
+use crate::volumes::VolumeService;
 
 /// The parts of a handover, on the side that goes and on the side that stays.
 pub(crate) struct HandoverService {
@@ -79,7 +80,7 @@ impl HandoverService {
         });
         table.serve(self, |this, peer, it: CommitsRequest| async move {
             this.taker
-                .confirm_commits(peer, it.volume, (it.heads, it.verifies))
+                .confirm_commits(peer, it.volume, it.heads, it.verifies)
                 .await
         });
         table.serve(self, |this, _, HandoverRequest| async move {

@@ -7,42 +7,44 @@ pub mod commands;
 mod metrics;
 pub mod reports;
 mod status;
-pub(crate) mod summary;
+pub mod summary;
 #[cfg(test)]
 mod tests;
 mod traffic;
 
+use std::fmt;
 use std::sync::{Arc, Mutex};
 
+use cellfs_base::certificate::CertificateState;
+use cellfs_base::clock;
+use cellfs_base::config::NodeOptions;
+use cellfs_base::jobs::Jobs;
+use cellfs_base::readable::format_bytes;
+use cellfs_base::sync::lock;
+use cellfs_control::failure::CommandResult;
+use cellfs_network::peers::MemberState;
+use cellfs_network::transfer::TransferService;
+
 use self::reports::HealthReport;
-use crate::base::certificate::CertificateState;
-use crate::base::clock;
-use crate::base::config::NodeOptions;
-use crate::base::jobs::Jobs;
-use crate::base::readable::format_bytes;
-use crate::base::sync::lock;
-use crate::control::failure::CommandResult;
-use crate::network::peers::MemberState;
-use crate::network::transfer::TransferService;
-use crate::services::blocking::Blocking;
-use crate::services::checkout::CheckoutService;
-use crate::services::copies::placement::PlacementService;
-use crate::services::copies::scrub::ScrubService;
-use crate::services::events::EventService;
-use crate::services::handover::availability::AvailabilityCheck;
-use crate::services::handover::reports::HealthColor::{Red, Yellow};
-use crate::services::handover::reports::{HealthColor, HealthReason};
-use crate::services::limits::LimitsStatus;
-use crate::services::members::MemberService;
-use crate::services::members::state_keys::gossiped_disk;
-use crate::services::mirrors::MirrorService;
-use crate::services::ordering::OrderingService;
-use crate::services::replication::ReplicationService;
-use crate::services::replication::traffic::{PAUSE_WARNING, may_be_receiving, own_backlog};
-use crate::services::retention::clocks::ClockWatch;
-use crate::services::roles::RoleService;
-use crate::services::volumes::content_disk::ContentDisk;
-use crate::services::volumes::{MountedFolders, VolumeService};
+use crate::blocking::Blocking;
+use crate::checkout::CheckoutService;
+use crate::copies::placement::PlacementService;
+use crate::copies::scrub::ScrubService;
+use crate::events::EventService;
+use crate::handover::availability::AvailabilityCheck;
+use crate::handover::reports::HealthColor::{Red, Yellow};
+use crate::handover::reports::{HealthColor, HealthReason};
+use crate::limits::LimitsStatus;
+use crate::members::MemberService;
+use crate::members::state_keys::gossiped_disk;
+use crate::mirrors::MirrorService;
+use crate::ordering::OrderingService;
+use crate::replication::ReplicationService;
+use crate::replication::traffic::{PAUSE_WARNING, may_be_receiving, own_backlog};
+use crate::retention::clocks::ClockWatch;
+use crate::roles::RoleService;
+use crate::volumes::content_disk::ContentDisk;
+use crate::volumes::{MountedFolders, VolumeService};
 
 /// Reasons in one report.
 const REASONS_MAX: usize = 100;
@@ -50,7 +52,7 @@ const REASONS_MAX: usize = 100;
 const FULL_BELOW_BYTES: u64 = 1 << 20;
 
 /// Describes the node for people and monitors: its status, its health and its metrics.
-pub(crate) struct HealthService {
+pub struct HealthService {
     pub(crate) options: Arc<NodeOptions>,
     pub(crate) members: Arc<MemberService>,
     pub(crate) roles: Arc<RoleService>,
@@ -68,7 +70,13 @@ pub(crate) struct HealthService {
     pub(crate) ordering: Arc<OrderingService>,
     pub(crate) jobs: Jobs,
     /// Set by the HTTP port if it has TLS.
-    pub(crate) certificate: Arc<Mutex<CertificateState>>,
+    pub certificate: Arc<Mutex<CertificateState>>,
+}
+
+impl fmt::Debug for HealthService {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("HealthService").finish_non_exhaustive()
+    }
 }
 
 fn reason(status: HealthColor, code: &str, message: String) -> HealthReason {
@@ -81,7 +89,7 @@ fn reason(status: HealthColor, code: &str, message: String) -> HealthReason {
 
 impl HealthService {
     /// Returns the node's health within a few seconds.
-    pub(crate) async fn health(self: &Arc<Self>) -> CommandResult<HealthReport> {
+    pub async fn health(self: &Arc<Self>) -> CommandResult<HealthReport> {
         let mut reasons = self.blocking(|this| Ok(this.local_reasons())).await?;
         reasons.extend(self.availability.list_reasons().await?);
         reasons.extend(self.stall_reasons().await?);
@@ -97,8 +105,9 @@ impl HealthService {
     async fn stall_reasons(self: &Arc<Self>) -> CommandResult<Vec<HealthReason>> {
         let members =
             traffic::member_backlogs(self, |it| may_be_receiving(&self.replication, it)).await?;
-        let theirs = (members.into_iter())
-            .filter_map(|it| Some(format!("member {}: {}", it.name, it.backlog.stall?)));
+        let theirs = members.into_iter().filter_map(|member| {
+            Some(format!("member {}: {}", member.name, member.backlog.stall?))
+        });
         let own = own_backlog(&self.replication).and_then(|it| it.stall);
         Ok(own
             .into_iter()
@@ -115,6 +124,7 @@ impl HealthService {
             let why = refusal.or_else(|| volume.commit_error());
             failures.extend(why.map(|why| format!("volume {}: {why}", volume.name())));
         }
+
         let own_disk = self.events.report_disk_space();
         if own_disk.is_some_and(|disk| disk.free_bytes < FULL_BELOW_BYTES) {
             let second = ContentDisk(&self.options.state).status();
@@ -126,6 +136,7 @@ impl HealthService {
                 dir.display()
             ));
         }
+
         let failing = failures.into_iter();
         let mut reasons: Vec<_> = failing.map(|why| reason(Red, "writes-fail", why)).collect();
         let failed_jobs = self
@@ -134,7 +145,8 @@ impl HealthService {
             .into_iter()
             .filter(|job| job.state.is_failing());
         reasons.extend(failed_jobs.map(|job| {
-            let (name, why) = (job.name, job.last_error.unwrap_or_default());
+            let name = job.name;
+            let why = job.last_error.unwrap_or_default();
             let message = format!(
                 "job {name} was stopped by a bug, and restarts: {why}; see: cellfs status --jobs"
             );
@@ -157,6 +169,7 @@ impl HealthService {
             );
             reasons.push(reason(Yellow, "copy-missing", message));
         }
+
         let downloads = self.transfers.status().downloads;
         if let count @ 1.. = downloads.iter().filter(|it| it.stuck.is_some()).count() {
             let message = format!(
@@ -170,12 +183,15 @@ impl HealthService {
                 reasons.push(reason(Yellow, "mirror-failing", message));
             }
         }
+
         let volumes = self.volumes.all();
-        let full = volumes.iter().filter_map(|it| {
-            LimitsStatus::of(it)?.describe_excess(&self.volumes.name_of(it.name()))
+        let full = volumes.iter().filter_map(|volume| {
+            LimitsStatus::of(volume)?.describe_excess(&self.volumes.name_of(volume.name()))
         });
         reasons.extend(full.map(|why| reason(Yellow, "quota-full", why)));
-        let stuck = volumes.iter().filter_map(|it| it.warnings().line("prune"));
+        let stuck = volumes
+            .iter()
+            .filter_map(|volume| volume.warnings().line("prune"));
         reasons.extend(stuck.map(|why| reason(Yellow, "removal-failing", why)));
         let outdated = self.checkout.list_failures().into_iter();
         reasons.extend(outdated.map(|why| reason(Yellow, "checkout-behind", why)));
@@ -194,7 +210,8 @@ impl HealthService {
         let Some(peers) = self.members.peers() else {
             return Vec::new();
         };
-        let (mut reasons, states) = (Vec::new(), peers.states());
+        let mut reasons = Vec::new();
+        let states = peers.states();
         if !peers.is_member(self.members.id()) || peers.is_refused_as_forgotten() {
             let message = "this node is no longer a member, so its writes reach no other node";
             reasons.push(reason(Red, "not-a-member", message.to_owned()));
@@ -203,10 +220,12 @@ impl HealthService {
             reasons.push(reason(Yellow, "paused", PAUSE_WARNING.to_owned()));
             return reasons;
         }
+
         let refusals = self.members.refusal_warnings().into_iter();
         reasons.extend(refusals.map(|why| reason(Yellow, "member-refuses", why)));
         for member in peers.members() {
-            let (name, id) = (&member.name, member.node.short());
+            let name = &member.name;
+            let id = member.node.short();
             let disk = states.get(&member.node).and_then(gossiped_disk);
             if member.state == MemberState::Unreachable {
                 let message = format!(

@@ -15,18 +15,17 @@ use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use crate::base::config::NodeOptions;
-use crate::base::path::VolumePath;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::model::history::HistoryError;
-use crate::services::handover::holdings::HoldingFinder;
-use crate::services::members::MemberService;
-use crate::services::objects::ObjectService;
-use crate::services::retention::survey::ContentSurveyor;
-use crate::services::volumes::VolumeService;
+use cellfs_base::config::NodeOptions;
+use cellfs_control::failure::CommandResult;
+
+use crate::handover::holdings::HoldingFinder;
+use crate::members::MemberService;
+use crate::objects::ObjectService;
+use crate::retention::survey::ContentSurveyor;
+use crate::volumes::VolumeService;
 
 /// Serves the commands that read or restore the past.
-pub(crate) struct HistoryService {
+pub struct HistoryService {
     pub(crate) options: Arc<NodeOptions>,
     pub(crate) members: Arc<MemberService>,
     pub(crate) volumes: Arc<VolumeService>,
@@ -35,50 +34,7 @@ pub(crate) struct HistoryService {
     pub(crate) holdings: Arc<HoldingFinder>,
 }
 
-impl From<HistoryError> for CommandError {
-    fn from(e: HistoryError) -> Self {
-        const LOG: &str = "cellfs log lists what was changed, and when";
-        let f = Self::failed(&e);
-        let word = |p: &VolumePath| p.for_shell();
-        match &e {
-            HistoryError::NoPath(_)
-            | HistoryError::BeforeFirst { .. }
-            | HistoryError::Empty
-            | HistoryError::Expired { .. }
-            | HistoryError::UnknownOrExpired { .. } => f.hint(LOG),
-            HistoryError::NotNow(p) => f.hint(format!("see its history: cellfs log {}", word(p))),
-            HistoryError::NotDeleted(_) => f.hint(
-                "add --at TIME for an earlier state; `cellfs deleted` lists the deleted files",
-            ),
-            HistoryError::NoDeletion(_) => f.hint("`cellfs deleted` lists the deleted files"),
-            HistoryError::NotThen { path, .. } => {
-                f.hint(format!("see when it existed: cellfs log {}", word(path)))
-            }
-            HistoryError::NoSpec(_) => {
-                f.hint("times are like 2026-11-21T10:00 (UTC) or 10min; commits are in cellfs log")
-            }
-            HistoryError::Ambiguous { .. } => {
-                f.hint("give more of the commit's id: cellfs log --json")
-            }
-            HistoryError::Future(_) => f.hint("times are UTC; use main for the current state"),
-            HistoryError::NoConflict(_) => f.hint("cellfs conflicts"),
-            HistoryError::IsCopy { copy, of } => {
-                f.hint(format!("cellfs resolve {} --take {}", word(of), word(copy)))
-            }
-            HistoryError::NoVersion { path, .. } | HistoryError::ManyVersions { path, .. } => f
-                .hint(format!(
-                    "cellfs resolve {} --take COPY, one of those that cellfs conflicts lists",
-                    word(path)
-                )),
-            HistoryError::IsDirectory(p) | HistoryError::NotDirectory(p) => {
-                f.hint(format!("move the blocking entry: mv {} OTHER", word(p)))
-            }
-            HistoryError::NotFile(p) => f.hint(format!("cellfs log {}", word(p))),
-            HistoryError::ReservedName(_) => f.hint("copy the files you need with cp"),
-            _ => f,
-        }
-    }
-}
+cellfs_base::opaque_debug!(HistoryService);
 
 /// Replaces the name recorded in a commit with the member's current name, if known.
 fn use_current_name(name: &mut String, node: &str, names: &BTreeMap<String, String>) {
@@ -98,7 +54,8 @@ impl HistoryService {
         Ok(dir.keep())
     }
 
-    pub(crate) fn clear_scratch(&self) {
+    /// Removes the temporary files that clients have left behind.
+    pub fn clear_scratch(&self) {
         let dir = self.options.state.join("tmp");
         if let Err(e) = fs::remove_dir_all(&dir)
             && e.kind() != std::io::ErrorKind::NotFound

@@ -14,28 +14,31 @@ mod tests;
 use std::collections::{BTreeMap, HashSet};
 use std::sync::{Arc, Mutex};
 
+use cellfs_base::cid::Cid;
+use cellfs_base::id::{FileId, Oid, VolumeName};
+use cellfs_base::path::VolumePath;
+use cellfs_base::readable::format_bytes;
+use cellfs_base::stamp::Stamp;
+use cellfs_base::sync::lock;
+use cellfs_storage::chunk::Sha256;
+use cellfs_volume::history::paths::ViewPathResolver;
+use cellfs_volume::large::large_file_list::LargeFileList;
+use cellfs_volume::removal::versions::{DeletedFile, VersionIndex};
+use cellfs_volume::{Volume, VolumeResult};
+
 use self::kinds::{ContentKind, CopyHolding};
-use crate::base::cid::Cid;
-use crate::base::id::{FileId, Oid, VolumeName};
-use crate::base::path::VolumePath;
-use crate::base::readable::format_bytes;
-use crate::base::stamp::Stamp;
-use crate::base::sync::lock;
-use crate::services::objects::ObjectService;
-use crate::services::objects::catalog::CatalogEntry;
-use crate::services::settings::SettingsService;
-use crate::storage::chunk::Sha256;
-use crate::volume::large_file_list::LargeFileList;
-use crate::volume::paths::ViewPathResolver;
-use crate::volume::versions::{DeletedFile, VersionIndex};
-use crate::volume::{Volume, VolumeResult};
+use crate::objects::ObjectService;
+use crate::objects::catalog::CatalogEntry;
+use crate::settings::SettingsService;
 
 /// Knows what content a volume has, and which old versions the policy keeps.
-pub(crate) struct InventoryService {
+pub struct InventoryService {
     pub(crate) settings: Arc<SettingsService>,
     pub(crate) objects: Arc<ObjectService>,
     pub(crate) state: InventoryState,
 }
+
+cellfs_base::opaque_debug!(InventoryService);
 
 /// One piece of large content of a volume.
 #[derive(Clone, Debug)]
@@ -59,7 +62,7 @@ impl InventoryItem {
         sha256: Sha256,
         head: Option<Oid>,
     ) -> Self {
-        let manifest = head.and_then(|head| volume.manifest_head(&head).ok());
+        let manifest = head.and_then(|head| volume.large_files().manifest_head(&head).ok());
         Self {
             kind,
             sha256,
@@ -91,14 +94,17 @@ impl InventoryItem {
             (None, _) => self.sha256.to_string(),
         };
         let size = self.len.map(|len| format!(" ({})", format_bytes(len)));
-        let (volume, noun) = (volume.name(), self.kind.rules().noun);
+        let volume = volume.name();
+        let noun = self.kind.rules().noun;
         format!("volume {volume}: {noun} {name}{}", size.unwrap_or_default())
     }
 }
 
 pub(crate) fn own_holding(volume: &Volume, head: &Oid) -> CopyHolding {
-    match volume.missing_chunks(head, 1) {
-        Ok(missing) if missing.is_empty() && volume.is_cached_only(head) => CopyHolding::Cached,
+    match volume.large_files().missing_chunks(head, 1) {
+        Ok(missing) if missing.is_empty() && volume.large_files().is_cached_only(head) => {
+            CopyHolding::Cached
+        }
         Ok(missing) if missing.is_empty() => CopyHolding::Retained,
         _ => CopyHolding::Incomplete,
     }
@@ -127,13 +133,17 @@ pub(crate) fn list_pathless_writes(
 ) -> VolumeResult<Vec<InventoryItem>> {
     let mut items = Vec::new();
     let mut add = |item: InventoryItem| {
-        if item.kind.rules().is_synced && item.head.is_some_and(|it| volume.is_retained(&it)) {
+        if item.kind.rules().is_synced
+            && item
+                .head
+                .is_some_and(|it| volume.large_files().is_retained(&it))
+        {
             items.push(item);
         }
     };
     visit_objects(service, volume, &mut add)?;
     let files = service.state.current_files(volume)?;
-    let files: HashSet<Oid> = files.into_iter().map(|it| it.1).collect();
+    let files: HashSet<Oid> = files.into_iter().map(|(_, head)| head).collect();
     for sha256 in service.with_version_index(volume, |index| index.current_ref_contents(volume))? {
         let head = service.objects.object_head(volume, sha256.0)?;
         if !head.is_some_and(|head| files.contains(&head)) {

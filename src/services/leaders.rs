@@ -15,28 +15,28 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use cellfs_base::consistency::{ConsistencyDemand, ConsistencyLevel};
+use cellfs_base::id::{NodeId, VolumeName};
+use cellfs_base::path::VolumePath;
+use cellfs_base::stamp::Dot;
+use cellfs_base::sync::lock;
+use cellfs_base::timeouts;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_network::request::{RequestError, RequestTable};
+use cellfs_volume::Volume;
+use cellfs_volume::fs::by_path::{PathChange, PathReader, PathResult, PathVisibility};
 use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
 use self::turns::{TurnTable, common_ancestor};
 use self::wire::{KeyState, TurnRequest};
-use crate::base::consistency::{ConsistencyDemand, ConsistencyLevel};
-use crate::base::id::{NodeId, VolumeName};
-use crate::base::path::VolumePath;
-use crate::base::stamp::Dot;
-use crate::base::sync::lock;
-use crate::base::timeouts;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::fs::by_path::{PathChange, PathReader, PathResult, PathVisibility};
-use crate::network::request::{RequestError, RequestTable};
-use crate::services::blocking::Blocking;
-use crate::services::levels::counting::ReplicaState;
-use crate::services::levels::wire::{ReplicaClaim, ReplicaItem, VersionRequest};
-use crate::services::members::MemberService;
-use crate::services::replication;
-use crate::services::roles::RoleService;
-use crate::services::volumes::VolumeService;
-use crate::volume::Volume;
+use crate::blocking::Blocking;
+use crate::levels::counting::ReplicaState;
+use crate::levels::wire::{ReplicaClaim, ReplicaItem, VersionRequest};
+use crate::members::MemberService;
+use crate::replication;
+use crate::roles::RoleService;
+use crate::volumes::VolumeService;
 
 /// The pause before the hosts are asked again.
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
@@ -48,12 +48,14 @@ const WAIT_MIN: Duration = Duration::from_secs(1);
 const STEP_DOWN_MAX: Duration = Duration::from_secs(8);
 
 /// Takes turns for this node, and grants turns to other nodes.
-pub(crate) struct LeaderService {
+pub struct LeaderService {
     pub(crate) members: Arc<MemberService>,
     pub(crate) roles: Arc<RoleService>,
     pub(crate) volumes: Arc<VolumeService>,
     pub(crate) state: Mutex<LeaderState>,
 }
+
+cellfs_base::opaque_debug!(LeaderService);
 
 #[derive(Debug, Default)]
 pub(crate) struct LeaderState {
@@ -98,7 +100,7 @@ impl LeaderService {
             }
             state.lacking.get(volume).cloned()
         };
-        let is_behind = lacking.is_some_and(|it| self.awaits(volume, it.0, &it.1));
+        let is_behind = lacking.is_some_and(|(host, dots)| self.awaits(volume, host, &dots));
         if !is_behind {
             lock(&self.state).lacking.remove(volume);
         }
@@ -108,23 +110,24 @@ impl LeaderService {
     /// Fails once this node has begun to stop. Must follow the questions on which an answer rests: a node that
     /// stops loses its links, and would take the lack of answers for a lack of news.
     pub(crate) fn check_in_office(&self) -> Result<(), LeadError> {
-        match lock(&self.state).is_stepping_down {
-            true => Err(LeadError::SteppingDown),
-            false => Ok(()),
+        if lock(&self.state).is_stepping_down {
+            return Err(LeadError::SteppingDown);
         }
+        Ok(())
     }
 
     /// Waits until the view has the newest version of a path that any reachable host has.
     pub(crate) async fn catch_up(
         self: &Arc<Self>,
-        (volume, path): (&VolumeName, &VolumePath),
+        volume: &VolumeName,
+        path: &VolumePath,
         limit: Duration,
     ) -> Result<(), LeadError> {
         let attempts = async {
             loop {
-                if let Some(states) = self.ask_hosts((volume, path), None).await
+                if let Some(states) = self.ask_hosts(volume, path, None).await
                     && self
-                        .await_news((volume, path), &states)
+                        .await_news(volume, path, &states)
                         .await
                         .map_err(LeadError::Failed)?
                 {
@@ -133,7 +136,9 @@ impl LeaderService {
                 self.pause(volume).await;
             }
         };
-        (timeout(limit.max(WAIT_MIN), attempts).await).unwrap_or(Err(LeadError::TimedOut))
+        timeout(limit.max(WAIT_MIN), attempts)
+            .await
+            .unwrap_or(Err(LeadError::TimedOut))
     }
 
     /// At the level `leader`, catches up with the paths of a write. No other reachable node judges the paths until the
@@ -147,23 +152,29 @@ impl LeaderService {
         if demand.level != ConsistencyLevel::Leader {
             return Ok(None);
         }
-        let paths = (changes.iter()).flat_map(|it| [&it.path].into_iter().chain(it.destination()));
-        let (path, limit) = (&common_ancestor(paths), demand.timeout);
+        let paths = changes
+            .iter()
+            .flat_map(|change| [&change.path].into_iter().chain(change.destination()));
+        let path = &common_ancestor(paths);
+        let limit = demand.timeout;
         let attempts = async {
             loop {
-                if let turn @ Some(_) = self.try_turn((volume, path)).await? {
+                if let turn @ Some(_) = self.try_turn(volume, path).await? {
                     return Ok(turn);
                 }
                 self.pause(volume).await;
             }
         };
-        (timeout(limit.max(WAIT_MIN), attempts).await).unwrap_or(Err(LeadError::TimedOut))
+        timeout(limit.max(WAIT_MIN), attempts)
+            .await
+            .unwrap_or(Err(LeadError::TimedOut))
     }
 
     /// Returns `None` if this node is behind. An open turn would then hold up the other nodes.
     async fn try_turn(
         self: &Arc<Self>,
-        (volume, path): (&VolumeName, &VolumePath),
+        volume: &VolumeName,
+        path: &VolumePath,
     ) -> Result<Option<JudgingTurn>, LeadError> {
         let ticket = {
             let mut state = lock(&self.state);
@@ -174,9 +185,9 @@ impl LeaderService {
         let turn = JudgingTurn { service, ticket };
         loop {
             lock(&self.state).turns.begin_asking(ticket);
-            if let Some(states) = self.ask_hosts((volume, path), Some(ticket)).await {
+            if let Some(states) = self.ask_hosts(volume, path, Some(ticket)).await {
                 if !self
-                    .await_news((volume, path), &states)
+                    .await_news(volume, path, &states)
                     .await
                     .map_err(LeadError::Failed)?
                 {
@@ -207,7 +218,10 @@ impl LeaderService {
 
     /// Returns whether commits are missing that a connected host can still send.
     fn awaits(&self, volume: &VolumeName, host: NodeId, dots: &[Dot]) -> bool {
-        let has = (self.volumes.get(volume)).map_or(dots.is_empty(), |it| it.view().contains(dots));
+        let has = self
+            .volumes
+            .get(volume)
+            .map_or(dots.is_empty(), |it| it.view().contains(dots));
         !has && self.members.connected().contains(&host)
     }
 
@@ -219,7 +233,8 @@ impl LeaderService {
     /// Returns whether the hosts' changes of the path have arrived soon.
     async fn await_news(
         self: &Arc<Self>,
-        (volume, path): (&VolumeName, &VolumePath),
+        volume: &VolumeName,
+        path: &VolumePath,
         states: &HostStates,
     ) -> CommandResult<bool> {
         if states.is_empty() {
@@ -230,12 +245,14 @@ impl LeaderService {
         loop {
             let own = self.key_state(volume.clone(), path.clone()).await?;
             let mut news = states.iter().map(|(host, it)| (*host, it.news_for(&own)));
-            let Some((host, dots)) = news.find(|it| !own.has_seen(it.1)) else {
+            let Some((host, dots)) = news.find(|(_, dots)| !own.has_seen(dots)) else {
                 return Ok(true);
             };
             let arrival = tokio::time::timeout_at(deadline, self.await_commits(volume, host, dots));
             if arrival.await.is_err() {
-                (lock(&self.state).lacking).insert(volume.clone(), (host, dots.to_vec()));
+                lock(&self.state)
+                    .lacking
+                    .insert(volume.clone(), (host, dots.to_vec()));
                 return Ok(false);
             }
             // The host may have passed the commits to a third node before going away.
@@ -280,7 +297,8 @@ impl LeaderService {
     /// Returns `None` if the hosts must be asked again.
     async fn ask_hosts(
         &self,
-        (volume, path): (&VolumeName, &VolumePath),
+        volume: &VolumeName,
+        path: &VolumePath,
         ticket: Option<u64>,
     ) -> Option<HostStates> {
         let request = &TurnRequest {
@@ -315,7 +333,8 @@ impl LeaderService {
         if answer != Err(RequestError::Refused) {
             return answer;
         }
-        let (volume, path) = (request.volume.clone(), request.path.clone());
+        let volume = request.volume.clone();
+        let path = request.path.clone();
         let version = self
             .members
             .call(host, &VersionRequest { volume, path })
@@ -328,11 +347,15 @@ impl LeaderService {
 
     /// Runs `work` while packets come from the host. A host whose disk is slow is still reachable.
     async fn while_heard<T>(&self, host: NodeId, work: impl Future<Output = T>) -> Option<T> {
-        let (peers, mut work) = (self.members.peers()?, pin!(work));
-        let received = || peers.traffic_bytes(host).map(|it| it.0);
+        let peers = self.members.peers()?;
+        let mut work = pin!(work);
+        let received = || peers.traffic_bytes(host).map(|traffic| traffic.received);
         loop {
-            let link = peers.connected().into_iter().find(|it| it.0 == host);
-            let round_trip = link.map(|it| it.1).unwrap_or_default();
+            let link = peers
+                .connected()
+                .into_iter()
+                .find(|(peer, _)| *peer == host);
+            let round_trip = link.map(|(_, round_trip)| round_trip).unwrap_or_default();
             let limit = timeouts::with_round_trips(timeouts::PROMPT_ANSWER, round_trip);
             let before = received();
             match timeout(limit, &mut work).await {
@@ -362,8 +385,8 @@ impl LeaderService {
     }
 
     fn read_state(&self, volume: &Volume, path: &VolumePath) -> PathResult<KeyState> {
-        let source = (volume, self.volumes.history(volume));
-        let reader = PathReader::open(source, path, None, PathVisibility::Folder)?;
+        let history = self.volumes.history(volume);
+        let reader = PathReader::open(volume, history, path, None, PathVisibility::Folder)?;
         let seen = reader.view.seen().into_iter();
         let entry = reader.find(path)?.map(|it| match it.dir {
             Some(_) => reader.view.head_dots(),
@@ -379,11 +402,15 @@ impl LeaderService {
         table.serve(self, |this, peer, request: TurnRequest| async move {
             let path = VolumePath::new(&request.path).map_err(CommandError::failed)?;
             if let Some(ticket) = request.ticket.filter(|_| this.members.may_write(peer)) {
-                let (mut state, volume) = (lock(&this.state), &request.volume);
+                let mut state = lock(&this.state);
+                let volume = &request.volume;
                 state
                     .judged
                     .extend(this.volumes.get(volume).map(|_| volume.clone()));
-                if !(state.turns).grant(this.members.id(), (ticket, peer), (volume, &path)) {
+                if !state
+                    .turns
+                    .grant(this.members.id(), ticket, peer, volume, &path)
+                {
                     return Ok(None);
                 }
             }
@@ -393,7 +420,7 @@ impl LeaderService {
 
     /// Stops judging, and waits until the reachable hosts have this node's commits. The next leader can get the commits
     /// only while the replicator runs, so this call precedes a stop.
-    pub(crate) async fn step_down(&self) {
+    pub async fn step_down(&self) {
         lock(&self.state).is_stepping_down = true;
         let handover = async {
             while lock(&self.state).turns.is_judging() {
@@ -411,7 +438,7 @@ impl LeaderService {
     }
 
     /// Undoes [`Self::step_down`] if the node keeps running after all.
-    pub(crate) fn resume(&self) {
+    pub fn resume(&self) {
         lock(&self.state).is_stepping_down = false;
     }
 
@@ -440,13 +467,14 @@ impl LeaderService {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::services::test_kit::TestServices;
+    use crate::test_kit::TestServices;
 
     #[tokio::test]
     async fn a_node_that_stops_answers_no_read_as_the_leader() {
         let services = TestServices::new().await;
-        let (leaders, volume) = (&services.leaders, &services.options.volume);
-        let read = || leaders.catch_up((volume, VolumePath::ROOT), WAIT_MIN);
+        let leaders = &services.leaders;
+        let volume = &services.options.volume;
+        let read = || leaders.catch_up(volume, VolumePath::ROOT, WAIT_MIN);
         assert!(read().await.is_ok());
         leaders.step_down().await;
         assert!(matches!(read().await, Err(LeadError::SteppingDown)));

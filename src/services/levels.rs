@@ -22,21 +22,21 @@ pub(crate) mod wire;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cellfs_base::id::NodeId;
+use cellfs_network::peers::MemberInfo;
+use cellfs_network::request::RequestError;
+use cellfs_network::transfer::TransferService;
 use tokio_util::sync::CancellationToken;
 
 use self::reports::LackingNode;
-use crate::base::id::NodeId;
-use crate::network::peers::MemberInfo;
-use crate::network::request::RequestError;
-use crate::network::transfer::TransferService;
-use crate::services::copies::keep::KeepService;
-use crate::services::copies::pass_trigger::PassTrigger;
-use crate::services::copies::placement::PlacementService;
-use crate::services::inventory::InventoryService;
-use crate::services::members::MemberService;
-use crate::services::objects::ObjectService;
-use crate::services::roles::RoleService;
-use crate::services::volumes::VolumeService;
+use crate::copies::keep::KeepService;
+use crate::copies::pass_trigger::PassTrigger;
+use crate::copies::placement::PlacementService;
+use crate::inventory::InventoryService;
+use crate::members::MemberService;
+use crate::objects::ObjectService;
+use crate::roles::RoleService;
+use crate::volumes::VolumeService;
 
 /// Pause before a member is asked again after a failure.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -47,7 +47,7 @@ const REASON_SILENT: &str = "no answer yet";
 const REASON_BEHIND: &str = "still receiving";
 
 /// Waits until writes have reached their level, and answers the members that wait.
-pub(crate) struct LevelService {
+pub struct LevelService {
     pub(crate) stop: CancellationToken,
     pub(crate) members: Arc<MemberService>,
     pub(crate) roles: Arc<RoleService>,
@@ -59,6 +59,8 @@ pub(crate) struct LevelService {
     pub(crate) transfers: TransferService,
     pub(crate) passes: Arc<PassTrigger>,
 }
+
+cellfs_base::opaque_debug!(LevelService);
 
 /// Words a failed request for the report of a level.
 fn describe_failure(error: RequestError) -> &'static str {

@@ -4,13 +4,12 @@
 
 use std::path::PathBuf;
 
+use cellfs_base::consistency::ConsistencyLevel;
+use cellfs_base::id::VolumeName;
+use cellfs_base::mount_options::MountOptions;
+use cellfs_control::command;
+use cellfs_control::readiness::ReadyInfo;
 use serde::{Deserialize, Serialize};
-
-use crate::base::consistency::ConsistencyLevel;
-use crate::base::id::VolumeName;
-use crate::base::mount_options::MountOptions;
-use crate::control::command;
-use crate::control::readiness::ReadyInfo;
 
 /// A folder to mount on a running node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,24 +1,24 @@
-//! The settings and the command for quotas and protected volumes. `crate::volume::limits` enforces the limits.
+//! The settings and the command for quotas and protected volumes. `cellfs_volume::rules::limits` enforces the limits.
 //!
 //! A volume reads the settings at each change, so a limit holds on a node as soon as the setting arrives.
 
 use std::sync::{Arc, Weak};
 
+use cellfs_base::id::VolumeName;
+use cellfs_base::readable::format_bytes;
+use cellfs_base::volume_limits::{LimitRefusal, VolumeLimits};
+use cellfs_control::command;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_control::table::CommandTable;
+use cellfs_volume::rules::limits::LimitSource;
+use cellfs_volume::{Volume, VolumeResult};
 use serde::{Deserialize, Serialize};
 
-use crate::base::id::VolumeName;
-use crate::base::readable::format_bytes;
-use crate::base::volume_limits::{LimitRefusal, VolumeLimits};
-use crate::control::command;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::control::table::CommandTable;
-use crate::services::blocking::Blocking;
-use crate::services::members::MemberService;
-use crate::services::objects::ObjectService;
-use crate::services::settings::SettingsService;
-use crate::services::volumes::VolumeService;
-use crate::volume::limits::LimitSource;
-use crate::volume::{Volume, VolumeResult};
+use crate::blocking::Blocking;
+use crate::members::MemberService;
+use crate::objects::ObjectService;
+use crate::settings::SettingsService;
+use crate::volumes::VolumeService;
 
 /// The settings are `volume-limits/ID/quota`, a number of bytes, and `volume-limits/ID/protected`.
 pub(crate) const SETTING_PREFIX: &str = "volume-limits/";
@@ -109,12 +109,6 @@ pub struct LimitsReport {
     pub unconfirmed: Vec<String>,
 }
 
-impl From<LimitRefusal> for CommandError {
-    fn from(refusal: LimitRefusal) -> Self {
-        Self::failed(&refusal).hint(refusal.hint())
-    }
-}
-
 /// Gives a volume its limits.
 struct SettingLimits {
     settings: Arc<SettingsService>,
@@ -166,7 +160,8 @@ impl LimitService {
 
     /// Fails if a connected member would ignore a limit. An absent member of that kind is refused when it returns.
     fn require_current_writers(&self) -> CommandResult<()> {
-        let (peers, mut old) = (self.members.require_peers()?, self.members.others());
+        let peers = self.members.require_peers()?;
+        let mut old = self.members.others();
         old.retain(|it| !it.read_only && peers.is_linked_to_older_release(it.node));
         if old.is_empty() {
             return Ok(());
@@ -179,8 +174,8 @@ impl LimitService {
 
     async fn change(self: Arc<Self>, command: LimitsCommand) -> CommandResult<LimitsReport> {
         let volume = self.volumes.require(command.volume)?;
-        let ([quota_key, protected_key], mut unconfirmed) =
-            (setting_keys(volume.name()), Vec::new());
+        let [quota_key, protected_key] = setting_keys(volume.name());
+        let mut unconfirmed = Vec::new();
         if let Some(change) = command.change {
             let (key, value) = match change {
                 LimitChange::Quota(bytes) => (quota_key, bytes.map(|it| it.to_string())),
@@ -194,9 +189,10 @@ impl LimitService {
                 .set(&key, value.map(String::into_bytes))
                 .await?;
         }
+
         let count = |volume: &Volume| -> VolumeResult<u64> {
             // A deletion counts from its commit on.
-            volume.settle(&[crate::base::path::VolumePath::ROOT])?;
+            volume.settle(&[cellfs_base::path::VolumePath::ROOT])?;
             volume.limits().count_usage()
         };
         let used = self

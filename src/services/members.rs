@@ -4,7 +4,7 @@
 //! `secret`, and `state_keys` names what members gossip about themselves. Threads: any.
 
 pub mod commands;
-pub(crate) mod join_target;
+pub mod join_target;
 mod reconnect;
 pub mod secret;
 mod seek;
@@ -13,28 +13,29 @@ pub(crate) mod state_keys;
 mod tests;
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
+use cellfs_base::config::NodeOptions;
+use cellfs_base::disk_space;
+use cellfs_base::id::NodeId;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_network::peers::{MemberInfo, MemberState, NodeKey, PeerNetwork, PeersError};
+use cellfs_network::request::{PeerRequest, RequestError};
 use futures::StreamExt;
 use serde::de::DeserializeOwned;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use self::state_keys::SETTINGS_KEY;
-use crate::base::config::NodeOptions;
-use crate::base::disk_space;
-use crate::base::id::NodeId;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::network::peers::{MemberInfo, MemberState, NodeKey, PeerNetwork, PeersError};
-use crate::network::request::{PeerRequest, RequestError};
 
 /// The members that get the same request at once.
 const CALLS_AT_ONCE: usize = 16;
 
 /// The cell's members as this node knows them.
-pub(crate) struct MemberService {
+pub struct MemberService {
     options: Arc<NodeOptions>,
     stop: CancellationToken,
     pub(crate) key: NodeKey,
@@ -48,6 +49,13 @@ pub(crate) struct MemberService {
     /// Stops the task that retries the addresses of `--join` when it is replaced.
     reconnecting: Mutex<Option<DropGuard>>,
     host_warnings: Arc<seek::HostWarnings>,
+}
+
+// Not derived, so that no secret reaches a log.
+impl fmt::Debug for MemberService {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("MemberService").finish_non_exhaustive()
+    }
 }
 
 impl MemberService {
@@ -77,7 +85,7 @@ impl MemberService {
     }
 
     /// Returns whether the node is in the last step of leaving the cell, which refuses new writes.
-    pub(crate) fn is_leaving(&self) -> bool {
+    pub fn is_leaving(&self) -> bool {
         self.is_leaving.load(Ordering::SeqCst)
     }
 
@@ -90,11 +98,13 @@ impl MemberService {
         !(self.options.read_only || self.is_read_only || self.is_leaving())
     }
 
-    pub(crate) fn id(&self) -> NodeId {
+    /// Returns this node's id.
+    pub fn id(&self) -> NodeId {
         self.key.node()
     }
 
-    pub(crate) fn peers(&self) -> Option<&Arc<PeerNetwork>> {
+    /// Returns the peer network, or `None` before the network has started.
+    pub fn peers(&self) -> Option<&Arc<PeerNetwork>> {
         self.peers.get()
     }
 
@@ -137,7 +147,7 @@ impl MemberService {
     }
 
     /// Returns the current members except this node.
-    pub(crate) fn others(&self) -> Vec<MemberInfo> {
+    pub fn others(&self) -> Vec<MemberInfo> {
         let mut members = self.current();
         members.retain(|member| member.state != MemberState::Us);
         members
@@ -160,7 +170,12 @@ impl MemberService {
     /// Returns the word that selects a member in a suggested command; see [`member_argument`].
     pub(crate) fn argument_for(&self, node: NodeId) -> String {
         let members = self.current();
-        member_argument(node, members.iter().map(|it| (it.node, it.name.as_str())))
+        member_argument(
+            node,
+            members
+                .iter()
+                .map(|member| (member.node, member.name.as_str())),
+        )
     }
 
     /// Returns a map from node id to node name.
@@ -178,9 +193,10 @@ impl MemberService {
 
     /// Fails on a read-only member.
     pub(crate) fn refuse_if_read_only(&self) -> CommandResult<()> {
-        match self.is_read_only {
-            true => Err(PeersError::ReadOnlyMember.into()),
-            false => Ok(()),
+        if self.is_read_only {
+            Err(PeersError::ReadOnlyMember.into())
+        } else {
+            Ok(())
         }
     }
 
@@ -210,8 +226,11 @@ impl MemberService {
     }
 
     /// Returns the free and the total bytes of the disk that takes the content of large files. Blocking.
-    pub(crate) fn measure_disk(&self) -> io::Result<(u64, u64)> {
-        let second = self.options.state.join(crate::volume::content_dir::LINK);
+    pub fn measure_disk(&self) -> io::Result<(u64, u64)> {
+        let second = self
+            .options
+            .state
+            .join(cellfs_volume::large::content_dir::LINK);
         disk_space::measure(&second).or_else(|_| disk_space::measure(&self.options.state))
     }
 
@@ -222,8 +241,10 @@ impl MemberService {
             .unwrap_or_default()
     }
 
-    pub(crate) fn has_connected_peers(&self) -> bool {
-        (self.peers()).is_some_and(|peers| !peers.connected().is_empty())
+    /// Returns whether this node has a link to another node.
+    pub fn has_connected_peers(&self) -> bool {
+        self.peers()
+            .is_some_and(|peers| !peers.connected().is_empty())
     }
 }
 
@@ -235,6 +256,7 @@ pub(crate) fn find_member(p: &PeerNetwork, text: &str) -> CommandResult<NodeId> 
     if all.iter().any(|m| m.name == text && !is_former(m)) {
         all.retain(|m| !is_former(m));
     }
+
     let hits: Vec<NodeId> = all
         .iter()
         .filter(|m| selects_member(text, m.node, &m.name))
@@ -265,21 +287,13 @@ pub(crate) fn member_argument<'a>(
     members: impl Iterator<Item = (NodeId, &'a str)>,
 ) -> String {
     let (own, others): (Vec<_>, Vec<_>) = members.partition(|(id, _)| *id == node);
-    let is_shared = |text| (others.iter()).any(|(id, name)| selects_member(text, *id, name));
+    let is_shared = |text| {
+        others
+            .iter()
+            .any(|(id, name)| selects_member(text, *id, name))
+    };
     match own[..] {
         [(_, name)] if !name.is_empty() && !is_shared(name) => name.to_owned(),
         _ => node.short(),
-    }
-}
-
-impl From<PeersError> for CommandError {
-    fn from(e: PeersError) -> Self {
-        match e {
-            PeersError::Refused(r) => Self::refused(r),
-            PeersError::CellEnded(_) | PeersError::ReadOnlyMember | PeersError::WrongSecret => {
-                Self::refused(e)
-            }
-            e => Self::failed(e),
-        }
     }
 }

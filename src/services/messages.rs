@@ -15,32 +15,32 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use cellfs_base::config::NodeOptions;
+use cellfs_base::id::NodeId;
+use cellfs_base::sync::lock;
+use cellfs_base::{clock, timeouts};
+use cellfs_gossip::{GossipError, limits};
+use cellfs_network::peers::{MemberInfo, PeerNetwork};
+use cellfs_network::request::{PeerRequest, RequestKind, RequestTable};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use self::inbox::{MessageInbox, PeerBroadcast};
-use crate::base::config::NodeOptions;
-use crate::base::id::NodeId;
-use crate::base::sync::lock;
-use crate::base::{clock, timeouts};
-use crate::gossip::{GossipError, limits};
-use crate::network::peers::{MemberInfo, PeerNetwork};
-use crate::network::request::{PeerRequest, RequestKind, RequestTable};
-use crate::services::events::EventService;
-use crate::services::members::MemberService;
+use self::inbox::{MessageInbox, MessageNumber, PeerBroadcast};
+use crate::events::EventService;
+use crate::members::MemberService;
 
 /// The first bytes of flooded payloads. Heads and previews have 1 and 2.
 const FLOODED_MESSAGE: u8 = 3;
 const FLOODED_ACK: u8 = 4;
 
 /// With the watchers' half, this leaves a quarter of the control connections for other commands.
-const RECEIVERS_MAX: usize = crate::control::CONNECTIONS_MAX / 4;
+const RECEIVERS_MAX: usize = cellfs_control::CONNECTIONS_MAX / 4;
 
 /// Shorter than the library's tags, because members of the first release drop a longer tag.
 const TAG_BYTES_MAX: usize = 200;
 
-const _: () = assert!(limits::BODY_BYTES_MAX + 1024 <= crate::network::peers::ANNOUNCE_BYTES_MAX);
+const _: () = assert!(limits::BODY_BYTES_MAX + 1024 <= cellfs_network::peers::ANNOUNCE_BYTES_MAX);
 
 type ConfirmedMembers = watch::Sender<BTreeSet<NodeId>>;
 
@@ -57,7 +57,7 @@ pub(crate) struct MessageService {
 #[derive(Debug)]
 pub(crate) struct MessageState {
     inbox: watch::Sender<MessageInbox>,
-    sending: Mutex<BTreeMap<(u64, u64), ConfirmedMembers>>,
+    sending: Mutex<BTreeMap<MessageNumber, ConfirmedMembers>>,
     /// Identifies this run in cursors and in the numbers of messages. The node's generation would
     /// not do, because a restore from a backup can repeat it.
     run: u64,
@@ -99,15 +99,17 @@ impl MessageState {
         is_valid
     }
 
-    fn confirm(&self, number: (u64, u64), member: NodeId) {
+    fn confirm(&self, number: MessageNumber, member: NodeId) {
         if let Some(confirmed) = lock(&self.sending).get(&number) {
             confirmed.send_if_modified(|members| members.insert(member));
         }
     }
 
-    fn awaits(&self, number: (u64, u64), member: NodeId) -> bool {
+    fn awaits(&self, number: MessageNumber, member: NodeId) -> bool {
         let sending = lock(&self.sending);
-        (sending.get(&number)).is_some_and(|confirmed| !confirmed.borrow().contains(&member))
+        sending
+            .get(&number)
+            .is_some_and(|confirmed| !confirmed.borrow().contains(&member))
     }
 }
 
@@ -160,12 +162,15 @@ pub(crate) fn current_members(peers: &PeerNetwork) -> Vec<MemberInfo> {
 
 #[cfg(test)]
 mod tests {
+    use cellfs_network::request::{assert_answer_bytes, assert_request_bytes};
+
     use super::*;
-    use crate::network::request::{assert_answer_bytes, assert_request_bytes};
 
     #[test]
     fn released_requests_keep_their_bytes() {
-        let (number, tag, body) = ((5, 6), "t".to_owned(), "hi".into());
+        let number = MessageNumber { run: 5, serial: 6 };
+        let tag = "t".to_owned();
+        let body = "hi".into();
         assert_request_bytes(
             &PeerBroadcast { number, tag, body },
             &[b"\x0d\x05\x06\x01t\x02hi"],

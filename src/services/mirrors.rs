@@ -8,7 +8,7 @@ pub mod address;
 pub mod commands;
 pub(crate) mod consent;
 pub mod cut;
-pub(crate) mod drivers;
+pub mod drivers;
 mod forced;
 mod http_trace;
 mod lfs;
@@ -21,31 +21,32 @@ mod task;
 mod tracking;
 mod trial;
 
+use std::fmt;
 use std::sync::Arc;
 
+use cellfs_base::clock;
+use cellfs_base::config::NodeOptions;
+use cellfs_base::id::{NodeId, VolumeName};
+use cellfs_base::ref_name;
+use cellfs_base::ref_name::BRANCHES;
+use cellfs_base::secret_text::SecretText;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_network::peers::{MemberInfo, MemberState};
 use serde::{Deserialize, Serialize};
 
 use self::address::MirrorAddress;
 use self::forced::ForcedPushDecision;
 use self::schedule::choose_workers;
 use self::tracking::ServerRecord;
-use crate::base::clock;
-use crate::base::config::NodeOptions;
-use crate::base::id::{NodeId, VolumeName};
-use crate::base::ref_name;
-use crate::base::ref_name::BRANCHES;
-use crate::base::secret_text::SecretText;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::network::peers::{MemberInfo, MemberState};
-use crate::services::approval::ApprovalService;
-use crate::services::events::EventService;
-use crate::services::inventory::InventoryService;
-use crate::services::members::MemberService;
-use crate::services::members::state_keys::{ABLE_KEY, HOOK_PREFIX, MIRROR_PREFIX};
-use crate::services::objects::ObjectService;
-use crate::services::replication::ReplicationService;
-use crate::services::settings::SettingsService;
-use crate::services::volumes::VolumeService;
+use crate::approval::ApprovalService;
+use crate::events::EventService;
+use crate::inventory::InventoryService;
+use crate::members::MemberService;
+use crate::members::state_keys::{ABLE_KEY, HOOK_PREFIX, MIRROR_PREFIX};
+use crate::objects::ObjectService;
+use crate::replication::ReplicationService;
+use crate::settings::SettingsService;
+use crate::volumes::VolumeService;
 
 pub(crate) use self::task::run;
 
@@ -57,7 +58,7 @@ const INTERVAL_S_MAX: u64 = 30 * 86_400;
 const STOPS_CUTS: &str = "2";
 
 /// Keeps the cell's mirrors, and runs the mirrors for which this node is the worker.
-pub(crate) struct MirrorService {
+pub struct MirrorService {
     pub(crate) options: Arc<NodeOptions>,
     pub(crate) members: Arc<MemberService>,
     pub(crate) settings: Arc<SettingsService>,
@@ -67,6 +68,12 @@ pub(crate) struct MirrorService {
     pub(crate) events: Arc<EventService>,
     pub(crate) approval: Arc<ApprovalService>,
     pub(crate) replication: Arc<ReplicationService>,
+}
+
+impl fmt::Debug for MirrorService {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("MirrorService").finish_non_exhaustive()
+    }
 }
 
 /// A mirror as the settings store it, in JSON.
@@ -144,9 +151,13 @@ impl ConfiguredMirror {
         if !(1..=SECRET_BYTES_MAX).contains(&setting.secret.0.len()) {
             return Err("the secret must have 1 to 1024 bytes");
         }
-        if (setting.interval_s).is_some_and(|it| !(1..=INTERVAL_S_MAX).contains(&it)) {
+        if setting
+            .interval_s
+            .is_some_and(|it| !(1..=INTERVAL_S_MAX).contains(&it))
+        {
             return Err("--interval must be between 1 second and 30 days");
         }
+
         let hash = blake3::hash(format!("{} {address}", setting.volume).as_bytes());
         Ok(Self {
             id: hash.to_hex().chars().take(10).collect(),
@@ -172,17 +183,15 @@ fn random_hex() -> CommandResult<String> {
 
 impl MirrorService {
     /// Returns the id and the secret of each mirror that a volume pulls from.
-    pub(crate) fn webhook_secrets(&self, volume: &VolumeName) -> Vec<(String, SecretText)> {
-        let (mirrors, id) = (
-            self.configured_mirrors().into_iter(),
-            self.volumes.id_of(volume.clone()),
-        );
+    pub fn webhook_secrets(&self, volume: &VolumeName) -> Vec<(String, SecretText)> {
+        let mirrors = self.configured_mirrors().into_iter();
+        let id = self.volumes.id_of(volume.clone());
         let pulled = mirrors.filter(|it| it.setting.pull && it.setting.volume == id);
         pulled.map(|it| (it.id, it.setting.secret)).collect()
     }
 
     /// Makes the mirror's worker pull, after a webhook.
-    pub(crate) fn request_pull(&self, mirror: &str) -> CommandResult<()> {
+    pub fn request_pull(&self, mirror: &str) -> CommandResult<()> {
         let key = format!("{HOOK_PREFIX}{mirror}");
         self.members
             .require_peers()?
@@ -207,9 +216,10 @@ impl MirrorService {
     }
 
     fn gossiped(&self, node: NodeId, key: &str) -> Option<String> {
-        match node == self.members.id() {
-            true => self.members.peers()?.own_state(key),
-            false => self.members.peers()?.state_value(node, key),
+        if node == self.members.id() {
+            self.members.peers()?.own_state(key)
+        } else {
+            self.members.peers()?.state_value(node, key)
         }
     }
 
@@ -230,7 +240,9 @@ impl MirrorService {
     }
 
     fn hosts_volume(&self, node: NodeId, mirror: &ConfiguredMirror) -> bool {
-        (self.volumes.roles).hosts_volume(node, &mirror.setting.volume)
+        self.volumes
+            .roles
+            .hosts_volume(node, &mirror.setting.volume)
     }
 
     /// Returns whether only some nodes store the mirror's volume.
@@ -248,7 +260,10 @@ impl MirrorService {
                 && self.hosts_volume(*node, mirror)
         };
         let able = members.iter().map(|member| member.node).filter(is_able);
-        let is_failing = |node| (self.mirror_report(node, mirror)).is_some_and(|it| it.is_failing);
+        let is_failing = |node| {
+            self.mirror_report(node, mirror)
+                .is_some_and(|it| it.is_failing)
+        };
         choose_workers(&mirror.id, able.collect(), is_failing)
     }
 }

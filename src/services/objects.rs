@@ -20,27 +20,29 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex};
 
+use cellfs_base::cid::Cid;
+use cellfs_base::id::{NodeId, Oid};
+use cellfs_base::tasks;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_network::feed::FeedCursor;
+use cellfs_network::peers::PeerEvent;
+use cellfs_storage::chunk::Sha256;
+use cellfs_volume::rules::limits::QuotaReservation;
+use cellfs_volume::{Volume, VolumeResult};
 use tokio::sync::Notify;
 
 use self::catalog::{CatalogEntry, ObjectCatalog, ObjectFate};
-use crate::base::cid::Cid;
-use crate::base::id::{NodeId, Oid};
-use crate::control::failure::{CommandError, CommandResult};
-use crate::network::feed::FeedCursor;
-use crate::network::peers::PeerEvent;
-use crate::services::blocking::Blocking;
-use crate::services::members::MemberService;
-use crate::services::volumes::VolumeService;
-use crate::services::volumes::large_file_index::{LargeFileIndex, LargeFileIndexError, head_id};
-use crate::storage::chunk::Sha256;
-use crate::volume::limits::QuotaReservation;
-use crate::volume::{Volume, VolumeResult};
+use crate::blocking::Blocking;
+use crate::members::MemberService;
+use crate::volumes::VolumeService;
+use crate::volumes::large_file_index::{LargeFileIndex, LargeFileIndexError, head_id};
 
 /// The gossip key with the end of a node's catalog.
 pub(crate) const GOSSIP_KEY: &str = "objects";
 
 /// Stores and finds content by id.
-pub(crate) struct ObjectService {
+#[derive(Debug)]
+pub struct ObjectService {
     pub(crate) members: Arc<MemberService>,
     pub(crate) volumes: Arc<VolumeService>,
     /// The ids that were added and deleted, on any node.
@@ -94,13 +96,13 @@ impl ObjectService {
     }
 
     /// Sets room aside in the volume's quota until an object is in the catalog.
-    pub(crate) async fn reserve_room(
+    pub async fn reserve_room(
         &self,
         volume: &Arc<Volume>,
         bytes: u64,
     ) -> VolumeResult<QuotaReservation> {
         let volume = volume.clone();
-        let reserved = tokio::task::spawn_blocking(move || volume.limits().reserve(bytes));
+        let reserved = tasks::spawn_blocking(move || volume.limits().reserve(bytes));
         reserved.await.map_err(io::Error::other)?
     }
 
@@ -108,12 +110,12 @@ impl ObjectService {
     pub(crate) async fn record_object(
         self: &Arc<Self>,
         volume: &Volume,
-        (sha256, len): (Sha256, u64),
+        sha256: Sha256,
+        len: u64,
         fate: ObjectFate,
     ) -> CommandResult<CatalogEntry> {
         let name = volume.name().clone();
-        let entry =
-            self.blocking(move |this| Ok(this.catalog.record(&name, (sha256.0, len), fate)));
+        let entry = self.blocking(move |this| Ok(this.catalog.record(&name, sha256.0, len, fate)));
         let entry = entry.await?.map_err(while_adding)?;
         self.sync.changed.notify_one();
         Ok(entry)

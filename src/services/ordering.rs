@@ -8,9 +8,16 @@
 //! Invariant: without an ordered directory, the job only waits for the settings. Threads: the runtime.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use cellfs_base::id::{LeaseId, VolumeName};
+use cellfs_base::jobs;
+use cellfs_base::sync::lock;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_network::request::RequestTable;
+use cellfs_volume::Volume;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -18,19 +25,14 @@ use self::commits::CommitCourier;
 use self::config::OrderingConfig;
 use self::group::VoterGroup;
 use self::keeper::LeaseKeeper;
-use super::blocking::Blocking;
-use super::members::MemberService;
-use super::roles::RoleService;
-use super::settings::SettingsService;
-use super::volumes::{MountedFolders, VolumeService};
-use crate::base::id::{LeaseId, VolumeName};
-use crate::base::jobs;
-use crate::base::sync::lock;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::network::request::RequestTable;
-use crate::volume::Volume;
+pub use self::wire::ListedPathLock;
+use crate::blocking::Blocking;
+use crate::members::MemberService;
+use crate::roles::RoleService;
+use crate::settings::SettingsService;
+use crate::volumes::{MountedFolders, VolumeService};
 
-pub(crate) mod clients;
+pub mod clients;
 pub mod commands;
 pub(crate) mod commits;
 mod config;
@@ -52,15 +54,31 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const STEP_DOWN_MAX: Duration = Duration::from_secs(5);
 
 /// Keeps this node's leases, and serves the other nodes as a voter and as a holder.
-pub(crate) struct OrderingService {
+pub struct OrderingService {
     pub(crate) members: Arc<MemberService>,
     pub(crate) settings: Arc<SettingsService>,
     pub(crate) roles: Arc<RoleService>,
     pub(crate) volumes: Arc<VolumeService>,
     pub(crate) folders: Arc<dyn MountedFolders>,
-    pub(crate) group: Arc<VoterGroup>,
+    /// This node's part in the group of voters.
+    pub group: Arc<VoterGroup>,
     pub(crate) courier: Arc<CommitCourier>,
     pub(crate) state: OrderingTasks,
+}
+
+impl fmt::Debug for OrderingService {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("OrderingService").finish_non_exhaustive()
+    }
+}
+
+/// What a node that steps down does with its idle leases.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IdleLeases {
+    /// The node remains the holder, because it restarts at once.
+    Keep,
+    /// The node gives the leases back, so that the next holder need not wait for them to expire.
+    Release,
 }
 
 /// The tasks of the directories whose volumes are open here.
@@ -93,9 +111,10 @@ impl OrderingService {
             },
         );
         table.serve(self, |this, peer, request: wire::BeginRequest| async move {
-            match this.members.may_write(peer) {
-                true => Ok(this.serve_begin(request).await.map_err(|it| it.what)),
-                false => Err("the member may not ask this"),
+            if this.members.may_write(peer) {
+                Ok(this.serve_begin(request).await.map_err(|it| it.what))
+            } else {
+                Err("the member may not ask this")
             }
         });
     }
@@ -105,12 +124,15 @@ impl OrderingService {
     }
 
     fn keeper(&self, lease: LeaseId) -> Option<Arc<LeaseKeeper>> {
-        lock(&self.state.keepers).get(&lease).map(|it| it.0.clone())
+        lock(&self.state.keepers)
+            .get(&lease)
+            .map(|(keeper, _)| keeper.clone())
     }
 
     /// Tells a volume which directories are ordered. The call precedes every other use of the volume. Blocking.
-    pub(crate) fn attach(&self, volume: &Volume) -> crate::volume::VolumeResult<()> {
-        let (config, ordered) = (self.config(), volume.ordered());
+    pub(crate) fn attach(&self, volume: &Volume) -> cellfs_volume::VolumeResult<()> {
+        let config = self.config();
+        let ordered = volume.ordered();
         let voted = ordered.voted_paths();
         let is_voter = config
             .as_ref()
@@ -147,40 +169,45 @@ impl OrderingService {
             Ok(results.into_iter().collect::<Result<(), _>>()?)
         };
         let attached = self.blocking(attach_all).await;
-        let (mut keepers, mut proposers) = (lock(&self.state.keepers), lock(&self.state.proposers));
-        let (mut leases, mut names) = (BTreeSet::new(), BTreeSet::new());
+        let mut keepers = lock(&self.state.keepers);
+        let mut proposers = lock(&self.state.proposers);
+        let mut leases = BTreeSet::new();
+        let mut names = BTreeSet::new();
         for volume in self.volumes.all() {
             let directories = volume.ordered().directories();
             for directory in &directories {
                 leases.insert(directory.lease);
-                let is_running = |it: &(Arc<LeaseKeeper>, tokio::task::AbortHandle)| {
-                    Arc::ptr_eq(&it.0.volume, &volume) && !it.1.is_finished()
+                let is_running = |(keeper, task): &(Arc<LeaseKeeper>, tokio::task::AbortHandle)| {
+                    Arc::ptr_eq(&keeper.volume, &volume) && !task.is_finished()
                 };
                 if !keepers.get(&directory.lease).is_some_and(is_running) {
                     let keeper =
                         Arc::new(LeaseKeeper::new(self, volume.clone(), directory.clone()));
                     let task = tasks.spawn(keeper.clone().run());
-                    keepers
-                        .insert(directory.lease, (keeper, task))
-                        .inspect(|it| it.1.abort());
+                    if let Some((_, replaced)) = keepers.insert(directory.lease, (keeper, task)) {
+                        replaced.abort();
+                    }
                 }
             }
+
             let known = proposers.get(volume.name());
-            let is_running =
-                known.is_some_and(|it| Arc::ptr_eq(&it.0, &volume) && !it.1.is_finished());
+            let is_running = known
+                .is_some_and(|(served, task)| Arc::ptr_eq(served, &volume) && !task.is_finished());
             if !directories.is_empty() && names.insert(volume.name().clone()) && !is_running {
                 let task = tasks.spawn(proposer::run(self.courier.clone(), volume.clone()));
-                proposers
-                    .insert(volume.name().clone(), (volume, task))
-                    .inspect(|it| it.1.abort());
+                if let Some((_, replaced)) = proposers.insert(volume.name().clone(), (volume, task))
+                {
+                    replaced.abort();
+                }
             }
         }
+
         keepers
-            .extract_if(.., |it, _| !leases.contains(it))
-            .for_each(|(_, it)| it.1.abort());
+            .extract_if(.., |lease, _| !leases.contains(lease))
+            .for_each(|(_, (_, task))| task.abort());
         proposers
-            .extract_if(.., |it, _| !names.contains(it))
-            .for_each(|(_, it)| it.1.abort());
+            .extract_if(.., |name, _| !names.contains(name))
+            .for_each(|(_, (_, task))| task.abort());
         attached
     }
 
@@ -193,9 +220,10 @@ impl OrderingService {
                 let applied =
                     jobs::try_round("cannot apply the ordered directories", self.apply_config())
                         .await;
-                match self.config().is_some() || applied.is_none() {
-                    true => drop(timeout(CHECK_INTERVAL, settings.changed()).await),
-                    false => drop(settings.changed().await),
+                if self.config().is_some() || applied.is_none() {
+                    drop(timeout(CHECK_INTERVAL, settings.changed()).await);
+                } else {
+                    drop(settings.changed().await);
                 }
             }
         };
@@ -218,9 +246,9 @@ impl OrderingService {
         );
     }
 
-    /// Like [`Self::step_down`], for a node that stops in any case.
-    pub(crate) async fn step_down_or_warn(&self, releases: bool) {
-        if let Err(error) = self.step_down(releases).await {
+    /// Like `Self::step_down`, for a node that stops in any case.
+    pub async fn step_down_or_warn(&self, leases: IdleLeases) {
+        if let Err(error) = self.step_down(leases).await {
             tracing::warn!(
                 "{}; the next start finds out what became of the last changes",
                 error.what
@@ -228,11 +256,14 @@ impl OrderingService {
         }
     }
 
-    /// Waits until the voters have this node's changes. With `releases`, also gives the idle leases back, so that the
-    /// next holder need not wait for the leases to expire.
-    pub(crate) async fn step_down(&self, releases: bool) -> CommandResult<()> {
-        let keepers = Vec::from_iter(lock(&self.state.keepers).values().map(|it| it.0.clone()));
-        let all = keepers.iter().map(|it| it.step_down(releases));
+    /// Waits until the voters have this node's changes.
+    pub(crate) async fn step_down(&self, leases: IdleLeases) -> CommandResult<()> {
+        let keepers = Vec::from_iter(
+            lock(&self.state.keepers)
+                .values()
+                .map(|(keeper, _)| keeper.clone()),
+        );
+        let all = keepers.iter().map(|keeper| keeper.step_down(leases));
         let done = timeout(STEP_DOWN_MAX, futures::future::try_join_all(all)).await;
         let silent = || CommandError::failed("the voters of the ordered directories do not answer");
         done.map_err(|_| silent())?.map(drop)

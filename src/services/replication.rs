@@ -12,27 +12,27 @@ mod segments;
 mod serve;
 #[cfg(test)]
 mod tests;
-pub(crate) mod traffic;
+pub mod traffic;
 pub(crate) mod wire;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use cellfs_base::id::VolumeName;
+use cellfs_base::sync::lock;
+use cellfs_network::replicator::HeadAnnouncement;
+use cellfs_network::transfer::TransferService;
+use cellfs_volume::history::view::HeadInfo;
 use serde::Serialize;
 use tokio::sync::mpsc;
 
 use self::fetch_handle::FetchHandle;
 use self::traffic::FetchStalls;
-use crate::base::id::VolumeName;
-use crate::base::sync::lock;
-use crate::network::replicator::HeadAnnouncement;
-use crate::network::transfer::TransferService;
-use crate::services::copies::scan_queue::ScanQueue;
-use crate::services::members::MemberService;
-use crate::services::messages::MessageService;
-use crate::services::roles::RoleService;
-use crate::services::volumes::VolumeService;
-use crate::volume::view::HeadInfo;
+use crate::copies::scan_queue::ScanQueue;
+use crate::members::MemberService;
+use crate::messages::MessageService;
+use crate::roles::RoleService;
+use crate::volumes::VolumeService;
 
 /// Capacity of the replicator's queue. Senders block when the queue is full.
 pub(crate) const QUEUE_CAPACITY: usize = 1024;
@@ -42,7 +42,7 @@ pub(crate) const GOSSIP_KEY: &str = "h/";
 const VERSION: u8 = 1;
 
 /// Announces the commits of this node, and fetches those of the others.
-pub(crate) struct ReplicationService {
+pub struct ReplicationService {
     pub(crate) members: Arc<MemberService>,
     pub(crate) roles: Arc<RoleService>,
     pub(crate) volumes: Arc<VolumeService>,
@@ -52,6 +52,8 @@ pub(crate) struct ReplicationService {
     pub(crate) queue: mpsc::Sender<ReplicatorMessage>,
     pub(crate) state: FetchTable,
 }
+
+cellfs_base::opaque_debug!(ReplicationService);
 
 /// What the node is fetching, per volume.
 #[derive(Debug, Default)]
@@ -64,7 +66,7 @@ pub(crate) struct FetchTable {
 
 /// A message from the node to the replicator task.
 #[derive(Debug)]
-pub(crate) enum ReplicatorMessage {
+pub enum ReplicatorMessage {
     /// A local commit is durable. Includes the pack, if small.
     Committed(VolumeName, HeadInfo, Option<Vec<u8>>),
     /// The same for a commit that the voters have accepted, and so have stored already.
@@ -75,9 +77,13 @@ pub(crate) enum ReplicatorMessage {
     Removed(VolumeName),
     /// A fetch ended.
     Fetched {
+        /// The volume of the fetch.
         volume: VolumeName,
+        /// The number that the replicator gave the fetch.
         number: u64,
+        /// The fetch that has ended.
         fetch: Arc<FetchHandle>,
+        /// Whether the fetch has succeeded.
         ok: bool,
     },
 }
@@ -110,12 +116,12 @@ impl ReplicationService {
     }
 
     /// Returns the number of announced heads of a volume that this node lacks.
-    pub(crate) fn behind(&self, volume: &VolumeName) -> usize {
+    pub fn behind(&self, volume: &VolumeName) -> usize {
         lock(&self.state.behind).get(volume).copied().unwrap_or(0)
     }
 
     /// Locks the table of running fetches.
-    pub(crate) fn fetches(&self) -> MutexGuard<'_, BTreeMap<VolumeName, Arc<FetchHandle>>> {
+    pub fn fetches(&self) -> MutexGuard<'_, BTreeMap<VolumeName, Arc<FetchHandle>>> {
         lock(&self.state.fetches)
     }
 }

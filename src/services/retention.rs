@@ -6,7 +6,7 @@
 //!
 //! Lock order: a volume's version index, then the ledger.
 
-pub(crate) mod clocks;
+pub mod clocks;
 pub mod commands;
 mod consent;
 pub(crate) mod expiry;
@@ -19,13 +19,18 @@ mod local_history;
 mod majority;
 pub(crate) mod presence;
 pub(crate) mod prune;
-pub(crate) mod purge;
+pub mod purge;
 pub mod reports;
 pub(crate) mod survey;
 #[cfg(test)]
 mod tests;
 
 use std::sync::Arc;
+
+use cellfs_base::clock;
+use cellfs_base::jobs::Jobs;
+use cellfs_control::failure::CommandResult;
+use cellfs_network::request::RequestTable;
 
 use self::clocks::{ClockRequest, ClockWatch};
 use self::expiry::ExpiryService;
@@ -37,29 +42,31 @@ use self::purge::PurgeService;
 use self::purge::progress::PurgeTracker;
 use self::purge::wire::{PurgesRequest, StoresRequest};
 use self::survey::ContentSurveyor;
-use crate::base::clock;
-use crate::base::jobs::Jobs;
-use crate::control::failure::CommandResult;
-use crate::network::request::RequestTable;
-use crate::services::inventory::InventoryService;
-use crate::services::members::MemberService;
-use crate::services::volumes::VolumeService;
+use crate::inventory::InventoryService;
+use crate::members::MemberService;
+use crate::volumes::VolumeService;
 
 /// The parts of retention, and the commands that need several of them.
-pub(crate) struct RetentionService {
+pub struct RetentionService {
     pub(crate) members: Arc<MemberService>,
     pub(crate) volumes: Arc<VolumeService>,
     pub(crate) inventory: Arc<InventoryService>,
-    pub(crate) presence: Arc<PresenceTracker>,
-    pub(crate) clocks: Arc<ClockWatch>,
+    /// Tracks when each member was last seen.
+    pub presence: Arc<PresenceTracker>,
+    /// Notices wrong clocks.
+    pub clocks: Arc<ClockWatch>,
     pub(crate) surveyor: Arc<ContentSurveyor>,
     pub(crate) expiry: Arc<ExpiryService>,
     pub(crate) inquiry: Arc<CutInquiry>,
-    pub(crate) pruner: Arc<RepositoryPruner>,
+    /// Deletes cut and purged objects.
+    pub pruner: Arc<RepositoryPruner>,
     pub(crate) cutter: Arc<HistoryCutter>,
-    pub(crate) tracker: Arc<PurgeTracker>,
+    /// Tracks how far each purge has come.
+    pub tracker: Arc<PurgeTracker>,
     pub(crate) purges: Arc<PurgeService>,
 }
+
+cellfs_base::opaque_debug!(RetentionService);
 
 impl RetentionService {
     /// Starts the jobs of retention.

@@ -9,18 +9,19 @@ pub(crate) mod tags;
 #[cfg(test)]
 mod tests;
 
+use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use cellfs_base::config::{KeepPolicy, NodeOptions};
+use cellfs_base::copy_number::CopyNumber;
+use cellfs_base::id::{NodeId, VolumeName};
+use cellfs_control::failure::CommandResult;
 use serde::{Deserialize, Serialize};
 
 use self::tags::NodeTags;
-use crate::base::config::{KeepPolicy, NodeOptions};
-use crate::base::copy_number::CopyNumber;
-use crate::base::id::{NodeId, VolumeName};
-use crate::control::failure::CommandResult;
-use crate::services::members::MemberService;
-use crate::services::settings::SettingsService;
+use crate::members::MemberService;
+use crate::settings::SettingsService;
 
 /// The gossip key of a node's facts. Releases without layouts lack the key.
 pub(crate) const FACTS_KEY: &str = "layout";
@@ -28,13 +29,19 @@ pub(crate) const COPIES_SETTING: &str = "layout/copies";
 pub(crate) const HEAL_AFTER_SETTING: &str = "layout/heal-after";
 
 /// Tells what this node and the other members are to store.
-pub(crate) struct RoleService {
+pub struct RoleService {
     pub(crate) options: Arc<NodeOptions>,
     pub(crate) members: Arc<MemberService>,
     pub(crate) settings: Arc<SettingsService>,
     pub(crate) tags: NodeTags,
     /// Set while `cellfs node leave` runs. A drain is a setting of the cell instead.
     pub(crate) is_handing_over: AtomicBool,
+}
+
+impl fmt::Debug for RoleService {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RoleService").finish_non_exhaustive()
+    }
 }
 
 /// Returns the key of a node's `facts`, `weight`, `zone` or `draining` setting.
@@ -126,9 +133,10 @@ impl RoleService {
 
     /// Returns the facts of a member, as gossiped or else as stored.
     pub(crate) fn facts_of(&self, node: NodeId) -> Option<NodeFacts> {
-        let gossiped = match node == self.members.id() {
-            true => self.members.peers()?.own_state(FACTS_KEY),
-            false => self.members.peers()?.state_value(node, FACTS_KEY),
+        let gossiped = if node == self.members.id() {
+            self.members.peers()?.own_state(FACTS_KEY)
+        } else {
+            self.members.peers()?.state_value(node, FACTS_KEY)
         };
         match gossiped {
             Some(text) => serde_json::from_str(&text).ok(),
@@ -151,10 +159,8 @@ impl RoleService {
 
     /// Stores the gossiped facts as a setting, if they have changed.
     pub(crate) async fn store_own_facts(&self) -> CommandResult<()> {
-        let (key, facts) = (
-            node_setting("facts", self.members.id()),
-            self.members.require_peers()?.own_state(FACTS_KEY),
-        );
+        let key = node_setting("facts", self.members.id());
+        let facts = self.members.require_peers()?.own_state(FACTS_KEY);
         if !self.members.is_read_only && self.setting_text(&key) != facts {
             self.settings
                 .set(&key, facts.map(String::into_bytes))

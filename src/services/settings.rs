@@ -13,22 +13,22 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use cellfs_base::id::NodeId;
+use cellfs_base::sync::lock;
+use cellfs_base::{clock, durable, timeouts};
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_network::peers::{MemberInfo, MemberState, limit_silence};
+use cellfs_network::replicated_set::{
+    OfferFormat, OfferOutcome, OfferPace, ReplicatedSet, SetReplica,
+};
+use cellfs_network::request::{PeerRequest, RequestKind, RequestStreams, RequestTable};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 
 use self::map::{CellSettings, SettingEntry, TOTAL_BYTES_MAX};
-use crate::base::id::NodeId;
-use crate::base::sync::lock;
-use crate::base::{clock, durable, timeouts};
-use crate::control::failure::{CommandError, CommandResult};
-use crate::network::peers::{MemberInfo, MemberState, limit_silence};
-use crate::network::replicated_set::{
-    OfferFormat, OfferOutcome, OfferPace, ReplicatedSet, SetReplica,
-};
-use crate::network::request::{PeerRequest, RequestKind, RequestStreams, RequestTable};
-use crate::services::blocking::Blocking;
-use crate::services::members::MemberService;
-use crate::services::members::state_keys::SETTINGS_KEY;
+use crate::blocking::Blocking;
+use crate::members::MemberService;
+use crate::members::state_keys::SETTINGS_KEY;
 
 const OFFER: OfferFormat = OfferFormat {
     items_prefix: &[],
@@ -48,10 +48,12 @@ impl PeerRequest for SettingsOffer {
 }
 
 /// Stores and spreads the cell's settings.
-pub(crate) struct SettingsService {
+pub struct SettingsService {
     pub(crate) members: Arc<MemberService>,
     pub(crate) store: SettingsStore,
 }
+
+cellfs_base::opaque_debug!(SettingsService);
 
 /// The node's copy of the settings.
 #[derive(Debug)]
@@ -118,7 +120,7 @@ impl SettingsService {
     }
 
     /// Waits until this node has the same settings as a connected member, or learns that the member has none.
-    pub(crate) async fn await_arrival(&self, limit: Duration) {
+    pub async fn await_arrival(&self, limit: Duration) {
         let has_arrived = |node| {
             let theirs = self
                 .members
@@ -184,7 +186,7 @@ impl SettingsService {
             let mut next = CellSettings::clone(&this.current());
             if !next.has_entry(&key) {
                 let oldest_ms = 0;
-                (next.set(&key, Some(value), &this.members.key, oldest_ms))
+                next.set(&key, Some(value), &this.members.key, oldest_ms)
                     .map_err(CommandError::failed)?;
                 this.store.save(&mut saved, &next)?;
                 this.store.publish(next);
@@ -209,7 +211,8 @@ impl SettingsService {
     /// Sends a member the entries that it lacks. Returns whether the member has stored all of them.
     pub(crate) async fn send_to(&self, peer: NodeId) -> bool {
         let exchange = async {
-            let (peers, settings) = (self.members.peers()?, self.current());
+            let peers = self.members.peers()?;
+            let settings = self.current();
             let streams = peers
                 .open(peer, &SettingsOffer(settings.digest()))
                 .await
@@ -219,7 +222,7 @@ impl SettingsService {
                 missing.retain(|entry| !entry.is_secret() || peers.may_write(peer));
                 missing
             };
-            OFFER.send((streams.to, streams.from), select).await.ok()
+            OFFER.send(streams.to, streams.from, select).await.ok()
         };
         limit_silence(SettingsOffer::TIMEOUT, exchange).await == Ok(Some(true))
     }
@@ -244,7 +247,7 @@ impl SettingsService {
                 .inspect_err(|error| tracing::warn!("{error}"))
                 .unwrap_or(false)
         };
-        let exchange = OFFER.receive((streams.to, streams.from), ids, store);
+        let exchange = OFFER.receive(streams.to, streams.from, ids, store);
         limit_silence(SettingsOffer::TIMEOUT, exchange).await?
     }
 
@@ -279,9 +282,10 @@ impl SetReplica for SettingsService {
     }
 
     async fn offer(&self, peer: NodeId) -> OfferOutcome {
-        match self.send_to(peer).await {
-            true => OfferOutcome::Stored,
-            false => OfferOutcome::Failed,
+        if self.send_to(peer).await {
+            OfferOutcome::Stored
+        } else {
+            OfferOutcome::Failed
         }
     }
 
@@ -299,9 +303,10 @@ pub(crate) async fn run(service: Arc<SettingsService>) {
 
 #[cfg(test)]
 mod tests {
+    use cellfs_network::replicated_set::assert_offer_bytes;
+    use cellfs_network::request::assert_request_bytes;
+
     use super::*;
-    use crate::network::replicated_set::assert_offer_bytes;
-    use crate::network::request::assert_request_bytes;
 
     #[test]
     fn released_requests_keep_their_bytes() {
@@ -309,6 +314,6 @@ mod tests {
         assert_request_bytes(&SettingsOffer(u128::MAX), &[&[7], &[0xff; 18], &[3]]);
         let ids = [&b"\x01\x01"[..], &[8; 16]].concat();
         let entries = [&b"\x01\x01k\x01\x01v"[..], &[9; 32], b"\x05\x02\xaa\xbb"].concat();
-        assert_offer_bytes::<[u8; 16], SettingEntry>(OFFER, ([8; 16], &ids), &entries);
+        assert_offer_bytes::<[u8; 16], SettingEntry>(OFFER, [8; 16], &ids, &entries);
     }
 }

@@ -4,22 +4,33 @@
 use std::ops::Deref;
 use std::sync::Arc;
 
+use cellfs_base::config::ConfigLayer;
+use cellfs_network::peers::{CellMembership, PeerNetwork};
+use cellfs_network::test_kit::loopback_config;
+use cellfs_volume::Volume;
 use tempfile::TempDir;
 use tokio::sync::mpsc::Receiver;
 
-use crate::base::config::ConfigLayer;
-use crate::interfaces::fuse::folders::FolderTable;
-use crate::network::peers::{CellMembership, PeerNetwork};
-use crate::network::test_kit::loopback_config;
-use crate::services::replication::ReplicatorMessage;
-use crate::services::wiring::{ServiceInputs, Services};
-use crate::volume::Volume;
+use crate::replication::ReplicatorMessage;
+use crate::volumes::MountedFolders;
+use crate::volumes::reports::MountStatus;
+use crate::wiring::{ServiceInputs, Services};
+
+struct NoFolders;
+
+impl MountedFolders for NoFolders {
+    fn list(&self) -> Vec<MountStatus> {
+        Vec::new()
+    }
+
+    fn unmount_all(&self) {}
+}
 
 /// The services on a temporary state directory. The member is called `only`.
-pub(super) struct TestServices {
+pub(crate) struct TestServices {
     services: Arc<Services>,
     /// The messages for the replicator. Sending blocks once the queue is full.
-    pub(super) replicator_queue: Option<Receiver<ReplicatorMessage>>,
+    pub(crate) replicator_queue: Option<Receiver<ReplicatorMessage>>,
     _dir: TempDir,
 }
 
@@ -32,16 +43,16 @@ impl Deref for TestServices {
 }
 
 impl TestServices {
-    pub(super) async fn new() -> Self {
+    pub(crate) async fn new() -> Self {
         Self::with_membership(false).await
     }
 
-    pub(super) async fn read_only() -> Self {
+    pub(crate) async fn read_only() -> Self {
         Self::with_membership(true).await
     }
 
     /// Opens the node's volume. That blocks, which the thread of an async test may not.
-    pub(super) fn open_volume(&self) -> Arc<Volume> {
+    pub(crate) fn open_volume(&self) -> Arc<Volume> {
         let open = || self.volumes.open(&self.options.volume).unwrap();
         std::thread::scope(|scope| scope.spawn(open).join().unwrap())
     }
@@ -60,7 +71,7 @@ impl TestServices {
             key: config.key.clone(),
             cell: cell.id(),
             is_read_only_member,
-            folders: Arc::new(FolderTable::default()),
+            folders: Arc::new(NoFolders),
             inherited_volumes: Default::default(),
         };
         let (services, queue) = Services::open(inputs).unwrap();

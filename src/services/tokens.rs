@@ -9,33 +9,44 @@ pub mod commands;
 pub mod named;
 pub mod ssh_keys;
 
+use std::fmt;
 use std::io;
 use std::path::Path;
 use std::sync::{Arc, RwLock};
 
+use cellfs_base::access::{AccessGrant, AccessRights};
+use cellfs_base::config::NodeOptions;
+use cellfs_base::id::NodeId;
+use cellfs_base::sync::{read_lock, write_lock};
+use cellfs_base::{clock, durable, text_file};
+
 use self::named::{TokenHash, TokenIndex, hash_secret};
-use crate::base::access::{AccessGrant, AccessRights};
-use crate::base::config::NodeOptions;
-use crate::base::id::NodeId;
-use crate::base::sync::{read_lock, write_lock};
-use crate::base::{clock, durable, text_file};
-use crate::services::members::MemberService;
-use crate::services::settings::SettingsService;
-use crate::services::volumes::VolumeService;
+use crate::members::MemberService;
+use crate::settings::SettingsService;
+use crate::volumes::VolumeService;
 
 /// Creates tokens, and decides what they permit.
-pub(crate) struct TokenService {
-    pub(crate) options: Arc<NodeOptions>,
+pub struct TokenService {
+    /// The options with which the node has started.
+    pub options: Arc<NodeOptions>,
     pub(crate) members: Arc<MemberService>,
     pub(crate) settings: Arc<SettingsService>,
     pub(crate) volumes: Arc<VolumeService>,
-    pub(crate) secrets: AccessTokens,
+    /// The secrets against which this node checks tokens.
+    pub secrets: AccessTokens,
+}
+
+impl fmt::Debug for TokenService {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TokenService").finish_non_exhaustive()
+    }
 }
 
 /// The tokens that the node accepts.
-pub(crate) struct AccessTokens {
+pub struct AccessTokens {
     pub(crate) read: String,
-    pub(crate) write: String,
+    /// The secret of the built-in token that may write.
+    pub write: String,
     /// The hashes of `read` and `write`. Comparing hashes reveals no secret through timing.
     hashes: [TokenHash; 2],
     /// Rebuilt by the first request after the settings change.
@@ -44,13 +55,22 @@ pub(crate) struct AccessTokens {
     session_key: [u8; 32],
 }
 
-pub(crate) fn random_bytes<const N: usize>() -> io::Result<[u8; N]> {
+// Not derived, so that no secret reaches a log.
+impl fmt::Debug for AccessTokens {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("AccessTokens").finish_non_exhaustive()
+    }
+}
+
+/// Returns bytes from the operating system's secure random source.
+pub fn random_bytes<const N: usize>() -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
     getrandom::fill(&mut bytes).map_err(|e| io::Error::other(e.to_string()))?;
     Ok(bytes)
 }
 
-pub(crate) fn now_s() -> i64 {
+/// Returns the time in seconds since 1970.
+pub fn now_s() -> i64 {
     clock::now_ns() / 1_000_000_000
 }
 
@@ -92,7 +112,7 @@ impl AccessTokens {
 impl TokenService {
     /// Returns what a token permits now, or `None` if the token is not valid. Does not block. A
     /// request that takes long asks again before it changes anything.
-    pub(crate) fn authorize(&self, token: &str) -> Option<AccessGrant> {
+    pub fn authorize(&self, token: &str) -> Option<AccessGrant> {
         let hash = hash_secret(token);
         let own = |rights| AccessGrant::unscoped(&self.options.name, rights);
         let mut grant = match self.secrets.hashes {
@@ -133,7 +153,10 @@ impl TokenService {
     }
 
     fn is_of_removed_volume(&self, grant: &AccessGrant) -> bool {
-        (grant.volume.as_ref()).is_some_and(|id| self.volumes.is_removed(id))
+        grant
+            .volume
+            .as_ref()
+            .is_some_and(|id| self.volumes.is_removed(id))
     }
 
     /// Whether the tokens that a node created count. A forgotten node may have been stolen.

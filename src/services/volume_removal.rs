@@ -13,29 +13,29 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use cellfs_base::id::{NodeId, VolumeName};
+use cellfs_base::jobs;
+use cellfs_base::stamp::Dot;
+use cellfs_base::sync::lock;
+use cellfs_control::command;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_control::table::CommandTable;
+use cellfs_network::transfer::TransferService;
+use cellfs_volume::Volume;
 use serde::{Deserialize, Serialize};
 
-use crate::base::id::{NodeId, VolumeName};
-use crate::base::jobs;
-use crate::base::stamp::Dot;
-use crate::base::sync::lock;
-use crate::control::command;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::control::table::CommandTable;
-use crate::network::transfer::TransferService;
-use crate::services::blocking::Blocking;
-use crate::services::copies::keep::KeepService;
-use crate::services::inventory::InventoryService;
-use crate::services::inventory::kinds::ContentKind;
-use crate::services::members::MemberService;
-use crate::services::mirrors::MirrorService;
-use crate::services::objects::ObjectService;
-use crate::services::replication::{ReplicationService, ReplicatorMessage};
-use crate::services::retention::survey::ContentSurveyor;
-use crate::services::roles::hosts::REMOVED_PREFIX;
-use crate::services::settings::SettingsService;
-use crate::services::volumes::{MountedFolders, VolumeService};
-use crate::volume::Volume;
+use crate::blocking::Blocking;
+use crate::copies::keep::KeepService;
+use crate::inventory::InventoryService;
+use crate::inventory::kinds::ContentKind;
+use crate::members::MemberService;
+use crate::mirrors::MirrorService;
+use crate::objects::ObjectService;
+use crate::replication::{ReplicationService, ReplicatorMessage};
+use crate::retention::survey::ContentSurveyor;
+use crate::roles::hosts::REMOVED_PREFIX;
+use crate::settings::SettingsService;
+use crate::volumes::{MountedFolders, VolumeService};
 
 /// How often a node checks whether a kept volume may be deleted.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -81,7 +81,10 @@ impl VolumeContent {
     /// Returns whether all of this content is within `given_up`.
     fn is_within(&self, given_up: &Self) -> bool {
         let is_seen = |dot: &Dot| {
-            (given_up.commits.iter()).any(|it| it.branch == dot.branch && it.seq >= dot.seq)
+            given_up
+                .commits
+                .iter()
+                .any(|commit| commit.branch == dot.branch && commit.seq >= dot.seq)
         };
         self.commits.iter().all(is_seen)
             && (self.objects.is_none() || self.objects == given_up.objects)
@@ -143,7 +146,8 @@ impl VolumeRemover {
     }
 
     fn read_content(&self, volume: &Volume) -> std::io::Result<VolumeContent> {
-        let (mut hasher, mut last) = (blake3::Hasher::new(), None);
+        let mut hasher = blake3::Hasher::new();
+        let mut last = None;
         loop {
             let batch = self.objects.catalog.batch_after(volume.name(), last)?;
             for entry in &batch {
@@ -171,7 +175,8 @@ impl VolumeRemover {
 
     /// Deletes an open volume unless the node must keep the volume. Returns whether the volume is deleted. Blocking.
     fn delete_if_given_up(&self, volume: &Arc<Volume>) -> CommandResult<bool> {
-        let (id, settings) = (volume.name(), self.settings.current());
+        let id = volume.name();
+        let settings = self.settings.current();
         let value = settings.get(&format!("{REMOVED_PREFIX}{id}"));
         let given_up: VolumeContent =
             serde_json::from_slice(value.unwrap_or_default()).unwrap_or_default();
@@ -180,7 +185,7 @@ impl VolumeRemover {
         let has_own_files = |it: &Volume| {
             !it.local().is_empty()
                 || it.kept_aside().is_some()
-                || !crate::volume::ordered::set_aside::list(it.dir()).is_empty()
+                || !cellfs_volume::ordered::set_aside::list(it.dir()).is_empty()
                 || it.recent_uploads() != uploads
         };
         let may_go = |it: &Volume| {
@@ -206,6 +211,7 @@ impl VolumeRemover {
             tracing::info!(volume = %id, "deleted a removed volume");
             deleted.insert(id.clone(), DeletedVolume::InUse(Arc::downgrade(&volume)));
         }
+
         // The last user is gone before this cleanup begins, or the cleanup runs again.
         let is_last = match deleted.get(id) {
             Some(DeletedVolume::Gone) => return Ok(true),
@@ -234,11 +240,12 @@ impl VolumeRemover {
         let id = command.volume;
         let name = self.volumes.name_of(&id);
         self.members.refuse_if_read_only()?;
-        if id.as_str() == crate::base::config::VOLUME {
+        if id.as_str() == cellfs_base::config::VOLUME {
             let what = format!("volume {name} cannot be removed, because every node opens it");
             return Err(CommandError::failed(what)
                 .hint("delete its files, or erase them for good: cellfs volume purge"));
         }
+
         let volume = self.volumes.require(Some(id.clone()))?;
         volume
             .limits()
@@ -278,6 +285,7 @@ impl VolumeRemover {
         if command.dry_run {
             return Ok(report);
         }
+
         let extend = move |earlier: Option<&[u8]>| {
             let earlier: Option<VolumeContent> =
                 earlier.and_then(|it| serde_json::from_slice(it).ok());
@@ -314,7 +322,7 @@ impl VolumeRemover {
             let ids = Vec::from_iter(
                 current
                     .list(REMOVED_PREFIX)
-                    .filter_map(|it| it.0.parse().ok()),
+                    .filter_map(|(name, _)| name.parse().ok()),
             );
             let mut has_work_left = false;
             for id in ids {
@@ -350,8 +358,9 @@ fn measure_directory(dir: &std::path::Path) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use cellfs_base::id::BranchId;
+
     use super::*;
-    use crate::base::id::BranchId;
 
     #[test]
     fn only_content_that_the_removing_node_has_seen_may_go() {

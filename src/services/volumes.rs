@@ -8,38 +8,39 @@ pub mod commands;
 pub mod content_disk;
 mod created;
 pub mod git_setup;
-pub(crate) mod large_file_index;
+pub mod large_file_index;
 pub(crate) mod local_paths;
 pub mod names;
 mod publish;
 pub mod reports;
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, RwLock, Weak};
 use std::time::{Duration, Instant};
 
+use cellfs_base::config::NodeOptions;
+use cellfs_base::durable;
+use cellfs_base::id::{NodeId, VolumeName};
+use cellfs_base::jobs::Jobs;
+use cellfs_base::sync::{lock, read_lock, write_lock};
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_model::history::VolumeHistory;
+use cellfs_volume::error::VolumeError;
+use cellfs_volume::rules::attribute_scan::AttributeScanner;
+use cellfs_volume::{Volume, VolumeResult};
 use tempfile::NamedTempFile;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use self::large_file_index::{LargeFileIndex, LargeFileIndexError};
 use self::reports::MountStatus;
-use crate::base::config::NodeOptions;
-use crate::base::durable;
-use crate::base::id::{NodeId, VolumeName};
-use crate::base::jobs::Jobs;
-use crate::base::sync::{lock, read_lock, write_lock};
-use crate::control::failure::{CommandError, CommandResult};
-use crate::model::history::VolumeHistory;
-use crate::services::members::MemberService;
-use crate::services::members::state_keys::SETTINGS_KEY;
-use crate::services::roles::RoleService;
-use crate::services::settings::SettingsService;
-use crate::volume::attribute_scan::AttributeScanner;
-use crate::volume::error::VolumeError;
-use crate::volume::{Volume, VolumeResult};
+use crate::members::MemberService;
+use crate::members::state_keys::SETTINGS_KEY;
+use crate::roles::RoleService;
+use crate::settings::SettingsService;
 
 /// The longest wait for an arrival, after which the caller checks again.
 const ARRIVAL_WAIT: Duration = Duration::from_millis(100);
@@ -50,17 +51,24 @@ pub(crate) const VOLUMES_MAX: usize = 1024;
 
 // Each volume gossips its heads under one key. Membership and tags need keys too.
 const _: () = assert!(
-    VOLUMES_MAX + crate::gossip::limits::KEYS_MAX + 256 <= crate::network::peers::STATE_KEYS_MAX
+    VOLUMES_MAX + cellfs_gossip::limits::KEYS_MAX + 256 <= cellfs_network::peers::STATE_KEYS_MAX
 );
 
 /// Opens the volumes of this node, and finds them by name.
-pub(crate) struct VolumeService {
+pub struct VolumeService {
     pub(crate) options: Arc<NodeOptions>,
     pub(crate) members: Arc<MemberService>,
     pub(crate) settings: Arc<SettingsService>,
-    pub(crate) roles: Arc<RoleService>,
+    /// The roles of the members, such as the hosts of each volume.
+    pub roles: Arc<RoleService>,
     pub(crate) wiring: Weak<dyn VolumeWiring>,
     pub(crate) state: VolumeTable,
+}
+
+impl fmt::Debug for VolumeService {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("VolumeService").finish_non_exhaustive()
+    }
 }
 
 /// The open volumes.
@@ -93,7 +101,8 @@ pub(crate) trait VolumeWiring: Send + Sync {
 }
 
 /// The folders on which volumes are mounted.
-pub(crate) trait MountedFolders: Send + Sync {
+pub trait MountedFolders: Send + Sync {
+    /// Returns the state of each mounted folder.
     fn list(&self) -> Vec<MountStatus>;
 
     /// Lists the folders whose locks stay in the kernel, because an older release has mounted them.
@@ -133,17 +142,17 @@ impl VolumeService {
     }
 
     /// Returns whether this node has a volume, or is to get it.
-    pub(crate) fn stores(&self, name: &VolumeName) -> bool {
+    pub fn stores(&self, name: &VolumeName) -> bool {
         self.get(name).is_some() || self.roles.hosts_volume(self.members.id(), name)
     }
 
     /// Returns the volumes that could not be opened, each with a message for `cellfs status`.
-    pub(crate) fn open_failures(&self) -> MutexGuard<'_, BTreeMap<VolumeName, String>> {
+    pub fn open_failures(&self) -> MutexGuard<'_, BTreeMap<VolumeName, String>> {
         lock(&self.state.open_failures)
     }
 
     /// Opens or creates a volume, and remembers a failure.
-    pub(crate) fn open(&self, name: &VolumeName) -> CommandResult<Arc<Volume>> {
+    pub fn open(&self, name: &VolumeName) -> CommandResult<Arc<Volume>> {
         let result = self.try_open(name);
         let dir = self.dir().join(name.as_str());
         match &result {
@@ -160,17 +169,19 @@ impl VolumeService {
         result
     }
 
-    pub(crate) fn dir(&self) -> PathBuf {
+    /// Returns the directory that holds all volumes.
+    pub fn dir(&self) -> PathBuf {
         self.options.state.join("volumes")
     }
 
     /// Returns the open volume with the given name.
-    pub(crate) fn get(&self, name: &VolumeName) -> Option<Arc<Volume>> {
+    pub fn get(&self, name: &VolumeName) -> Option<Arc<Volume>> {
         let v = read_lock(&self.state.volumes);
         v.get(name).cloned()
     }
 
-    pub(crate) fn all(&self) -> Vec<Arc<Volume>> {
+    /// Returns the open volumes.
+    pub fn all(&self) -> Vec<Arc<Volume>> {
         let v = read_lock(&self.state.volumes);
         v.values().cloned().collect()
     }
@@ -187,6 +198,7 @@ impl VolumeService {
                 "this node has reached the limit of {VOLUMES_MAX} volumes"
             )));
         }
+
         let wiring = self.wiring.upgrade();
         let wiring = wiring.ok_or_else(|| CommandError::failed("the node is shutting down"))?;
         let dir = self.dir().join(name.as_str());
@@ -197,6 +209,7 @@ impl VolumeService {
         if self.members.is_read_only {
             v.refuse_commits();
         }
+
         let exe = std::env::current_exe()?;
         if let Err(e) = git_setup::configure(v.repo().path(), &exe) {
             // A later attempt must not find this thread still writing the journal.
@@ -211,7 +224,7 @@ impl VolumeService {
     }
 
     /// Returns a volume's large-file index, opening the index on first use. Blocking.
-    pub(crate) fn large_file_index(
+    pub fn large_file_index(
         &self,
         volume: &Arc<Volume>,
     ) -> Result<Arc<LargeFileIndex>, LargeFileIndexError> {
@@ -231,7 +244,8 @@ impl VolumeService {
         Ok(s)
     }
 
-    pub(crate) fn require(&self, name: Option<VolumeName>) -> CommandResult<Arc<Volume>> {
+    /// Returns the named or the default volume, and fails unless that volume is open.
+    pub fn require(&self, name: Option<VolumeName>) -> CommandResult<Arc<Volume>> {
         let name = name.unwrap_or_else(|| self.default_id());
         if let Some(why) = self.open_failures().get(&name) {
             return Err(CommandError::failed(why));
@@ -361,6 +375,7 @@ impl VolumeService {
             disk.remove_volume(id)?;
             return Ok(true);
         }
+
         // After a crash, half a volume must not be opened.
         durable::create_dirs_with_mode(&self.uploads_dir(), 0o700)?;
         let trash = self.uploads_dir().join(id.as_str());
@@ -389,11 +404,5 @@ impl VolumeService {
         let names = self.roles.host_names(volume).unwrap_or_default().join(", ");
         Err(CommandError::refused(format!("volume {volume} is private to these nodes: {names}"))
             .hint(format!("use one of them, or repeat without --private: cellfs volume create {volume} --nodes LIST")))
-    }
-}
-
-impl From<VolumeError> for CommandError {
-    fn from(error: VolumeError) -> Self {
-        Self::failed(error)
     }
 }

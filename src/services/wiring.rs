@@ -4,90 +4,91 @@
 //! pass through the hooks at the end of this file.
 
 use std::collections::BTreeSet;
+use std::fmt;
 use std::fs::File;
 use std::path::Path;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Instant;
 
+use cellfs_base::config::NodeOptions;
+use cellfs_base::id::{NodeId, VolumeName};
+use cellfs_base::jobs::Jobs;
+use cellfs_base::limit::LARGE_FILE_THRESHOLD;
+use cellfs_base::sync::lock;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_control::table::CommandTable;
+use cellfs_network::peers::{NodeKey, PeerEvent, PeerNetwork};
+use cellfs_network::request::RequestTable;
+use cellfs_network::transfer::TransferService;
+use cellfs_volume::history::view::HeadInfo;
+use cellfs_volume::inodes::preview_table::FilePreview;
+use cellfs_volume::{
+    AuthorIdentity, CommitListener, HashedChunks, Volume, VolumeResult, VolumeStart,
+};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use super::ordering::OrderingService;
-use super::ordering::commits::CommitCourier;
-use super::ordering::group::VoterGroup;
-use crate::base::config::NodeOptions;
-use crate::base::id::{NodeId, VolumeName};
-use crate::base::jobs::Jobs;
-use crate::base::limit::LARGE_FILE_THRESHOLD;
-use crate::base::sync::lock;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::control::table::CommandTable;
-use crate::network::peers::{NodeKey, PeerEvent, PeerNetwork};
-use crate::network::request::RequestTable;
-use crate::network::transfer::TransferService;
-use crate::services::approval::ApprovalService;
-use crate::services::checkout::CheckoutService;
-use crate::services::copies::keep::{KeepService, PeerContentFetcher, VolumeTransferStorage};
-use crate::services::copies::pass_trigger::PassTrigger;
-use crate::services::copies::placement::PlacementService;
-use crate::services::copies::placement::eviction::EvictionService;
-use crate::services::copies::promises::PromiseService;
-use crate::services::copies::promises::book::PromiseBook;
-use crate::services::copies::scan_queue::ScanQueue;
-use crate::services::copies::scrub::ScrubService;
-use crate::services::copies::{placement, promises, scrub};
-use crate::services::events::EventService;
-use crate::services::files::{Files, FilesStore};
-use crate::services::handover::HandoverService;
-use crate::services::handover::availability::AvailabilityCheck;
-use crate::services::handover::holdings::HoldingFinder;
-use crate::services::handover::last_copies::LastCopyGuard;
-use crate::services::handover::leave::LeaveService;
-use crate::services::handover::losses::LossFinder;
-use crate::services::handover::pass::ContentGiver;
-use crate::services::handover::survivors::SurvivorFinder;
-use crate::services::handover::take::ContentTaker;
-use crate::services::health::HealthService;
-use crate::services::history::HistoryService;
-use crate::services::inventory::InventoryService;
-use crate::services::leaders::LeaderService;
-use crate::services::levels::LevelService;
-use crate::services::levels::confirm::SyncWaiter;
-use crate::services::limits::LimitService;
-use crate::services::members::MemberService;
-use crate::services::members::state_keys::VERSION_KEY;
-use crate::services::messages::MessageService;
-use crate::services::mirrors::MirrorService;
-use crate::services::objects::ObjectService;
-use crate::services::objects::catalog::ObjectCatalog;
-use crate::services::replication::driver::ReplicatorInputs;
-use crate::services::replication::{ReplicationService, ReplicatorMessage, driver};
-use crate::services::retention::RetentionService;
-use crate::services::retention::clocks::ClockWatch;
-use crate::services::retention::expiry::ExpiryService;
-use crate::services::retention::history::HistoryCutter;
-use crate::services::retention::inquiry::CutInquiry;
-use crate::services::retention::presence::{LedgerStore, PresenceTracker};
-use crate::services::retention::prune::RepositoryPruner;
-use crate::services::retention::purge::PurgeService;
-use crate::services::retention::purge::erase::PurgeEraser;
-use crate::services::retention::purge::progress::PurgeTracker;
-use crate::services::retention::survey::ContentSurveyor;
-use crate::services::roles::RoleService;
-use crate::services::roles::tags::NodeTags;
-use crate::services::settings::{SettingsService, SettingsStore};
-use crate::services::tokens::{AccessTokens, TokenService};
-use crate::services::volume_removal::VolumeRemover;
-use crate::services::volumes::content_disk::ContentDisk;
-use crate::services::volumes::{MountedFolders, VolumeService, VolumeWiring};
-use crate::services::{events, mirrors, replication, settings};
-use crate::volume::preview_table::FilePreview;
-use crate::volume::view::HeadInfo;
-use crate::volume::{
-    AuthorIdentity, CommitListener, HashedChunks, Volume, VolumeResult, VolumeStart,
-};
+use crate::approval::ApprovalService;
+use crate::checkout::CheckoutService;
+use crate::copies::keep::{KeepService, PeerContentFetcher, VolumeTransferStorage};
+use crate::copies::pass_trigger::PassTrigger;
+use crate::copies::placement::PlacementService;
+use crate::copies::placement::eviction::EvictionService;
+use crate::copies::promises::PromiseService;
+use crate::copies::promises::book::PromiseBook;
+use crate::copies::scan_queue::ScanQueue;
+use crate::copies::scrub::ScrubService;
+use crate::copies::{placement, promises, scrub};
+use crate::events::EventService;
+use crate::files::{Files, FilesStore};
+use crate::handover::HandoverService;
+use crate::handover::availability::AvailabilityCheck;
+use crate::handover::holdings::HoldingFinder;
+use crate::handover::last_copies::LastCopyGuard;
+use crate::handover::leave::LeaveService;
+use crate::handover::losses::LossFinder;
+use crate::handover::pass::ContentGiver;
+use crate::handover::survivors::SurvivorFinder;
+use crate::handover::take::ContentTaker;
+use crate::health::HealthService;
+use crate::history::HistoryService;
+use crate::inventory::InventoryService;
+use crate::leaders::LeaderService;
+use crate::levels::LevelService;
+use crate::levels::confirm::SyncWaiter;
+use crate::limits::LimitService;
+use crate::members::MemberService;
+use crate::members::state_keys::VERSION_KEY;
+use crate::messages::MessageService;
+use crate::mirrors::MirrorService;
+use crate::objects::ObjectService;
+use crate::objects::catalog::ObjectCatalog;
+use crate::ordering::OrderingService;
+use crate::ordering::commits::CommitCourier;
+use crate::ordering::group::VoterGroup;
+use crate::replication::driver::ReplicatorInputs;
+use crate::replication::{ReplicationService, ReplicatorMessage, driver};
+use crate::retention::RetentionService;
+use crate::retention::clocks::ClockWatch;
+use crate::retention::expiry::ExpiryService;
+use crate::retention::history::HistoryCutter;
+use crate::retention::inquiry::CutInquiry;
+use crate::retention::presence::{LedgerStore, PresenceTracker};
+use crate::retention::prune::RepositoryPruner;
+use crate::retention::purge::PurgeService;
+use crate::retention::purge::erase::PurgeEraser;
+use crate::retention::purge::progress::PurgeTracker;
+use crate::retention::survey::ContentSurveyor;
+use crate::roles::RoleService;
+use crate::roles::tags::NodeTags;
+use crate::settings::{SettingsService, SettingsStore};
+use crate::tokens::{AccessTokens, TokenService};
+use crate::volume_removal::VolumeRemover;
+use crate::volumes::content_disk::ContentDisk;
+use crate::volumes::{MountedFolders, VolumeService, VolumeWiring};
+use crate::{events, mirrors, replication, settings};
 
 /// Builds a service in an `Arc` from clones of the handles in brackets, and from further fields.
 macro_rules! service {
@@ -97,62 +98,102 @@ macro_rules! service {
 }
 
 /// All services of a node.
-pub(crate) struct Services {
-    pub(crate) options: Arc<NodeOptions>,
-    pub(crate) stop: CancellationToken,
-    pub(crate) jobs: Jobs,
+pub struct Services {
+    /// The options with which the node has started.
+    pub options: Arc<NodeOptions>,
+    /// Cancelled when the node stops.
+    pub stop: CancellationToken,
+    /// The supervisor of the background jobs.
+    pub jobs: Jobs,
     pub(crate) transfers: TransferService,
-    pub(crate) members: Arc<MemberService>,
-    pub(crate) settings: Arc<SettingsService>,
+    /// The members of the cell and the links to them.
+    pub members: Arc<MemberService>,
+    /// The settings of the whole cell.
+    pub settings: Arc<SettingsService>,
     #[cfg(test)]
     pub(crate) roles: Arc<RoleService>,
-    pub(crate) volumes: Arc<VolumeService>,
-    pub(crate) events: Arc<EventService>,
-    pub(crate) tokens: Arc<TokenService>,
+    /// The open volumes.
+    pub volumes: Arc<VolumeService>,
+    /// The log of events.
+    pub events: Arc<EventService>,
+    /// The access tokens of clients.
+    pub tokens: Arc<TokenService>,
     pub(crate) messages: Arc<MessageService>,
-    pub(crate) approval: Arc<ApprovalService>,
-    pub(crate) objects: Arc<ObjectService>,
+    /// Runs the command of `--before-accept`.
+    pub approval: Arc<ApprovalService>,
+    /// Content by id.
+    pub objects: Arc<ObjectService>,
     limits: Arc<LimitService>,
-    pub(crate) inventory: Arc<InventoryService>,
+    /// The kind of each piece of content.
+    pub inventory: Arc<InventoryService>,
     pub(crate) keep: Arc<KeepService>,
     pub(crate) promises: Arc<PromiseService>,
-    pub(crate) placement: Arc<PlacementService>,
+    /// Decides which nodes own a large file.
+    pub placement: Arc<PlacementService>,
     pub(crate) scrub: Arc<ScrubService>,
-    pub(crate) replication: Arc<ReplicationService>,
-    pub(crate) ordering: Arc<OrderingService>,
-    pub(crate) levels: Arc<LevelService>,
-    pub(crate) leaders: Arc<LeaderService>,
-    pub(crate) files: Arc<Files>,
-    pub(crate) mirrors: Arc<MirrorService>,
+    /// Announces and fetches commits.
+    pub replication: Arc<ReplicationService>,
+    /// The voters and leases of ordered directories.
+    pub ordering: Arc<OrderingService>,
+    /// Waits until a write has reached its consistency level.
+    pub levels: Arc<LevelService>,
+    /// Answers at the level `leader`.
+    pub leaders: Arc<LeaderService>,
+    /// The file operations that the gateways share.
+    pub files: Arc<Files>,
+    /// The mirrors of volumes on git servers.
+    pub mirrors: Arc<MirrorService>,
     volume_remover: Arc<VolumeRemover>,
-    pub(crate) retention: Arc<RetentionService>,
+    /// Deletes expired, cut and purged content.
+    pub retention: Arc<RetentionService>,
     pub(crate) handover: Arc<HandoverService>,
-    pub(crate) history: Arc<HistoryService>,
-    pub(crate) checkout: Arc<CheckoutService>,
-    pub(crate) health: Arc<HealthService>,
+    /// Logs, conflicts, differences and `restore`.
+    pub history: Arc<HistoryService>,
+    /// The volumes as plain files.
+    pub checkout: Arc<CheckoutService>,
+    /// The node's status, health and metrics.
+    pub health: Arc<HealthService>,
     /// The volumes that the previous process has handed over, until they are opened.
     inherited_volumes: Mutex<BTreeSet<VolumeName>>,
     runtime: Handle,
     me: Weak<Self>,
 }
 
+impl fmt::Debug for Services {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Services").finish_non_exhaustive()
+    }
+}
+
 /// What the services get from the start of the node.
-pub(crate) struct ServiceInputs {
-    pub(crate) options: NodeOptions,
-    pub(crate) key: NodeKey,
+pub struct ServiceInputs {
+    /// The settings with which the node was started.
+    pub options: NodeOptions,
+    /// This node's identity.
+    pub key: NodeKey,
     /// The id of the cell.
-    pub(crate) cell: NodeId,
-    pub(crate) is_read_only_member: bool,
-    pub(crate) folders: Arc<dyn MountedFolders>,
-    pub(crate) inherited_volumes: BTreeSet<VolumeName>,
+    pub cell: NodeId,
+    /// Whether the node was invited as read-only.
+    pub is_read_only_member: bool,
+    /// The mounted folders.
+    pub folders: Arc<dyn MountedFolders>,
+    /// The volumes that the previous process had open at a restart.
+    pub inherited_volumes: BTreeSet<VolumeName>,
+}
+
+impl fmt::Debug for ServiceInputs {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ServiceInputs").finish_non_exhaustive()
+    }
 }
 
 impl Services {
     /// Loads the node's own state files and builds the services, without starting any job.
-    pub(crate) fn open(
+    pub fn open(
         inputs: ServiceInputs,
     ) -> CommandResult<(Arc<Self>, mpsc::Receiver<ReplicatorMessage>)> {
-        let (options, folders) = (Arc::new(inputs.options), inputs.folders);
+        let options = Arc::new(inputs.options);
+        let folders = inputs.folders;
         let dir = &options.state.clone();
         let unreadable = |what, e| CommandError::failed(format!("{what} cannot be read: {e}"));
         let secrets = AccessTokens::load_or_create(&dir.join("tokens"))?;
@@ -167,7 +208,8 @@ impl Services {
         let (queue, replicator) = mpsc::channel(replication::QUEUE_CAPACITY);
         let stop = CancellationToken::new();
         let jobs = Jobs::new(stop.clone());
-        let (scans, passes) = (Arc::<ScanQueue>::default(), Arc::<PassTrigger>::default());
+        let scans = Arc::<ScanQueue>::default();
+        let passes = Arc::<PassTrigger>::default();
         let members = MemberService::new(
             options.clone(),
             stop.clone(),
@@ -356,12 +398,13 @@ impl Services {
     }
 
     /// Returns the handlers of the members' requests.
-    pub(crate) fn request_table(&self) -> RequestTable {
+    pub fn request_table(&self) -> RequestTable {
         let mut table = RequestTable::default();
         self.transfers.serve_requests(&mut table);
         let keep = Arc::downgrade(&self.keep);
         let keeps_all = move |name: &_| keep.upgrade().is_some_and(|it| it.keeps_all(name));
-        (self.transfers).serve_early_uploads(&mut table, Box::new(keeps_all));
+        self.transfers
+            .serve_early_uploads(&mut table, Box::new(keeps_all));
         self.settings.serve_requests(&mut table);
         self.volumes.serve_requests(&mut table);
         self.messages.serve_requests(&mut table);
@@ -379,7 +422,7 @@ impl Services {
     }
 
     /// Returns the handlers of the commands.
-    pub(crate) fn command_table(&self) -> CommandTable {
+    pub fn command_table(&self) -> CommandTable {
         let mut table = CommandTable::default();
         self.members.serve_commands(&mut table);
         self.volumes.serve_commands(&mut table);
@@ -403,9 +446,10 @@ impl Services {
 
     /// Starts the jobs that need the peer network, and must run before a volume opens. Returns the
     /// job of the transfers, which the shutdown awaits.
-    pub(crate) fn connect(
+    pub fn connect(
         self: &Arc<Self>,
-        (peers, events): (Arc<PeerNetwork>, mpsc::Receiver<PeerEvent>),
+        peers: Arc<PeerNetwork>,
+        events: mpsc::Receiver<PeerEvent>,
         messages: mpsc::Receiver<ReplicatorMessage>,
     ) -> CommandResult<JoinHandle<()>> {
         let jobs = &self.jobs;
@@ -421,7 +465,9 @@ impl Services {
         jobs.spawn_for("replication", &self.replication, move |it| {
             driver::run(it, inputs.clone())
         });
-        let (service, to, stop) = (self.transfers.clone(), peers.clone(), self.stop.clone());
+        let service = self.transfers.clone();
+        let to = peers.clone();
+        let stop = self.stop.clone();
         let transfers = jobs.spawn("transfers", move || {
             service.clone().run(to.clone(), stop.clone())
         });
@@ -437,17 +483,19 @@ impl Services {
     }
 
     /// Starts the jobs that rely on all volumes being open.
-    pub(crate) fn start_volume_jobs(&self) {
+    pub fn start_volume_jobs(&self) {
         self.volumes.start(&self.jobs);
-        (self.jobs).spawn_for("removed-volumes", &self.volume_remover, VolumeRemover::run);
+        self.jobs
+            .spawn_for("removed-volumes", &self.volume_remover, VolumeRemover::run);
         placement::start(&self.placement, &self.jobs);
-        (self.jobs).spawn_for("ordering", &self.ordering, OrderingService::run);
+        self.jobs
+            .spawn_for("ordering", &self.ordering, OrderingService::run);
         self.handover.start(&self.jobs);
         self.retention.start(&self.jobs);
     }
 
     /// Starts the mirrors, which must not push what a missed purge removes.
-    pub(crate) fn start_mirrors(&self) {
+    pub fn start_mirrors(&self) {
         let jobs = self.jobs.clone();
         self.jobs.spawn_for("mirrors", &self.mirrors, move |it| {
             mirrors::run(it, jobs.clone())
@@ -475,13 +523,16 @@ impl VolumeWiring for Services {
             node: self.members.id(),
             name: self.options.name.clone(),
         };
-        let start = match lock(&self.inherited_volumes).remove(name) {
-            true => VolumeStart::TakeOver,
-            false => VolumeStart::Recover,
+        let is_inherited = lock(&self.inherited_volumes).remove(name);
+        let start = if is_inherited {
+            VolumeStart::TakeOver
+        } else {
+            VolumeStart::Recover
         };
         if start == VolumeStart::Recover {
             ContentDisk(&self.options.state).place_volume(dir, &mut drop)?;
         }
+
         let listener = Arc::new(CommitForwarder(self.me.clone()));
         let volume = Volume::open(
             dir,
@@ -502,11 +553,13 @@ impl VolumeWiring for Services {
         volume
             .repo()
             .on_unreadable_object(move || read_failed.notify_one());
-        volume.set_fetcher(Arc::new(PeerContentFetcher {
-            keep: Arc::downgrade(&self.keep),
-            volume: name.clone(),
-            transfers: self.transfers.clone(),
-        }));
+        volume
+            .large_files()
+            .set_fetcher(Arc::new(PeerContentFetcher {
+                keep: Arc::downgrade(&self.keep),
+                volume: name.clone(),
+                transfers: self.transfers.clone(),
+            }));
         volume.set_level_waiter(Arc::new(SyncWaiter {
             levels: Arc::downgrade(&self.levels),
             volume: name.clone(),
@@ -575,12 +628,17 @@ impl CommitListener for CommitForwarder {
     }
 
     fn wants_previews(&self) -> bool {
-        (self.0.upgrade()).is_some_and(|services| services.members.has_connected_peers())
+        self.0
+            .upgrade()
+            .is_some_and(|services| services.members.has_connected_peers())
     }
 
     fn began_large_file(&self, volume: &VolumeName, file: Arc<File>, hashed: HashedChunks) {
         if let Some(services) = self.0.upgrade() {
-            let upload = (services.transfers.clone()).upload_early(volume.clone(), file, hashed);
+            let upload = services
+                .transfers
+                .clone()
+                .upload_early(volume.clone(), file, hashed);
             services.runtime.spawn(upload);
         }
     }

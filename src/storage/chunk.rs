@@ -21,7 +21,7 @@ pub mod store;
 use std::fmt;
 use std::str::FromStr;
 
-use crate::base::id::{InvalidId, parse_hash};
+use cellfs_base::id::{InvalidId, parse_hash};
 
 /// Minimum chunk size, except for the last chunk of a file.
 pub const CHUNK_BYTES_MIN: u32 = 64 << 10;
@@ -105,7 +105,8 @@ impl ChunkRef {
 
     /// Splits a reference off the front of `bytes`, without checking the length.
     fn decode(bytes: &mut &[u8]) -> Option<Self> {
-        let (id, len) = (ChunkId(*take(bytes)?), take_u32(bytes)?);
+        let id = ChunkId(*take(bytes)?);
+        let len = take_u32(bytes)?;
         Some(Self { id, len })
     }
 }

@@ -2,11 +2,13 @@
 
 use std::ops::Range;
 
-use crate::base::id::Oid;
-use crate::base::name::InvalidName;
-use crate::storage::chunk::store::ChunkError;
-use crate::storage::git::objects::ObjectError;
-use crate::storage::journal::JournalError;
+use cellfs_base::id::Oid;
+use cellfs_base::name::InvalidName;
+use cellfs_control::failure::CommandError;
+use cellfs_storage::chunk::store::ChunkError;
+use cellfs_storage::git::objects::ObjectError;
+
+use crate::journal::JournalError;
 
 /// A fetch timed out, or no peer has the content.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -64,16 +66,16 @@ pub enum VolumeError {
     CrossesOrderedBorder,
     /// A lock or a change in an ordered directory failed.
     #[error(transparent)]
-    Lease(#[from] crate::model::lease::LeaseRefusal),
+    Lease(#[from] cellfs_model::lease::LeaseRefusal),
     /// A commit changes ordered directories whose leases the caller has not taken.
     #[error("the change reaches into an ordered directory")]
-    NeedsLeases(std::collections::BTreeSet<crate::base::id::LeaseId>),
+    NeedsLeases(std::collections::BTreeSet<cellfs_base::id::LeaseId>),
     /// A commit breaks a rule of ordered directories, as the text says.
     #[error("{0}")]
     BreaksOrder(String),
     /// The quota or the protection of the volume forbids the change.
     #[error("{0}; {hint}", hint = .0.hint())]
-    Limit(#[from] crate::base::volume_limits::LimitRefusal),
+    Limit(#[from] cellfs_base::volume_limits::LimitRefusal),
     /// The node cannot keep a further lock.
     #[error("no locks are available")]
     TooManyLocks,
@@ -102,7 +104,7 @@ pub enum VolumeError {
     Record(String),
     /// The records could not be read or written.
     #[error("records: {0}")]
-    Records(#[from] crate::model::record::RecordError),
+    Records(#[from] cellfs_model::record::RecordError),
     /// The chunk store failed.
     #[error("chunks: {0}")]
     Chunks(#[from] ChunkError),
@@ -143,8 +145,14 @@ pub enum VolumeError {
     Stopped,
 }
 
+impl From<VolumeError> for CommandError {
+    fn from(error: VolumeError) -> Self {
+        Self::failed(error)
+    }
+}
+
 /// Turns "not found" into `None`.
-pub(super) fn if_present<T>(result: std::io::Result<T>) -> std::io::Result<Option<T>> {
+pub(crate) fn if_present<T>(result: std::io::Result<T>) -> std::io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
         result => result.map(Some),

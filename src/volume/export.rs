@@ -12,7 +12,7 @@ mod import;
 mod index;
 mod leaks;
 mod listing;
-pub(super) mod reachable;
+pub(crate) mod reachable;
 mod rules;
 mod text;
 mod tree;
@@ -25,24 +25,27 @@ use std::sync::{Arc, Mutex, OnceLock};
 use self::commits::{CommitExporter, ExportSource};
 pub use self::filter::CloneFilter;
 pub use self::generated::merge_attribute_files;
-pub(super) use self::index::ExportStatus;
+pub(crate) use self::index::ExportStatus;
 use self::index::{ExportIndex, ExportedCommit};
 use self::reachable::ReachableObjects;
-pub(super) use self::unpublished::LeakVerdict;
+pub(crate) use self::unpublished::LeakVerdict;
 pub use self::unpublished::ServedCommits;
-use super::store::VolumeStore;
-use super::view::{HeadInfo, View};
-use super::{VolumeResult, chain};
-use crate::base::id::Oid;
-use crate::base::sync::lock;
-use crate::model::record::removal::HistoryRemovals;
-use crate::model::record::{self, git_commit};
-use crate::storage::chunk::Sha256;
-use crate::storage::chunk::pointer::parse_pointer;
-use crate::storage::git::objects::{
+use cellfs_base::id::Oid;
+use cellfs_base::sync::lock;
+use cellfs_model::record::removal::HistoryRemovals;
+use cellfs_model::record::{self, git_commit};
+use cellfs_storage::chunk::Sha256;
+use cellfs_storage::chunk::pointer::parse_pointer;
+use cellfs_storage::git::objects::{
     MemoryStore, ObjectError, ObjectKind, ObjectStore, RedactedStore,
 };
-use crate::storage::git::repo::BareRepo;
+use cellfs_storage::git::repo::BareRepo;
+
+use crate::VolumeResult;
+use crate::history::chain;
+use crate::history::store::VolumeStore;
+use crate::history::view::{HeadInfo, View};
+use crate::large::POINTER_BYTES;
 
 /// The message of a commit that changes no file and makes the export decide every path afresh.
 /// Other folder commits have one line of file names, and no file name contains a slash.
@@ -56,8 +59,6 @@ const KEEP_SERVED_MESSAGE: &str = "Merge commits that a clone/server has already
 const INDEX_FILE: &str = "exports";
 /// New objects go to a pack whenever they take this much memory.
 const STAGED_BYTES_MAX: usize = 32 << 20;
-/// The lengths that a git-lfs pointer can have.
-pub(super) const POINTER_BYTES: std::ops::RangeInclusive<u64> = 126..=144;
 
 /// The export of one volume. Its caches fill on first use. No thread holds two of these locks.
 #[derive(Debug)]
@@ -75,7 +76,7 @@ pub struct HistoryExport {
 }
 
 impl HistoryExport {
-    pub(super) fn new(store: Arc<VolumeStore>) -> Self {
+    pub(crate) fn new(store: Arc<VolumeStore>) -> Self {
         Self {
             repo: store.repo.clone(),
             store,
@@ -88,29 +89,29 @@ impl HistoryExport {
     }
 
     /// Returns the commit that git clients see for a content commit in the repository.
-    pub(super) fn commit(&self, content: Oid) -> VolumeResult<Oid> {
+    pub(crate) fn commit(&self, content: Oid) -> VolumeResult<Oid> {
         self.commit_in(&self.store.view().heads, content)
     }
 
     /// Like [`Self::commit`], for a commit in the history of `heads`.
-    pub(super) fn commit_in(&self, heads: &[HeadInfo], content: Oid) -> VolumeResult<Oid> {
+    pub(crate) fn commit_in(&self, heads: &[HeadInfo], content: Oid) -> VolumeResult<Oid> {
         self.with_exporter(|exporter| Ok(self.export_history(exporter, heads, content)?.id))
     }
 
     /// Returns the commits that git clients see for the heads of a view.
-    pub(super) fn head_commits(&self, view: &View) -> VolumeResult<Vec<Oid>> {
-        (view.contents())
+    pub(crate) fn head_commits(&self, view: &View) -> VolumeResult<Vec<Oid>> {
+        view.contents()
             .map(|id| self.commit_in(&view.heads, id))
             .collect()
     }
 
     /// Returns the exported form of a commit, if the export has reached the commit.
-    pub(super) fn known(&self, content: Oid) -> VolumeResult<Option<(Oid, ExportStatus)>> {
+    pub(crate) fn known(&self, content: Oid) -> VolumeResult<Option<(Oid, ExportStatus)>> {
         self.with_exporter(|exporter| Ok(exporter.index.get(&content).map(|it| (it.id, it.status))))
     }
 
     /// Runs `remove`, which deletes objects, while no export runs, and forgets what was deleted.
-    pub(super) fn while_pruning(
+    pub(crate) fn while_pruning(
         &self,
         remove: impl FnOnce() -> std::io::Result<()>,
     ) -> std::io::Result<()> {
@@ -126,7 +127,7 @@ impl HistoryExport {
 
     /// Exports the history of all heads. Request threads call this first, so that a long backlog
     /// does not hold up the volume's thread.
-    pub(super) fn catch_up(&self) -> VolumeResult<()> {
+    pub(crate) fn catch_up(&self) -> VolumeResult<()> {
         for content in self.store.view().contents() {
             // A commit that waits for disk space exists in memory only.
             if self.repo.has(&content)? {
@@ -138,7 +139,7 @@ impl HistoryExport {
 
     /// Returns the latest content commit that exports as `exported`, or else `exported` itself.
     /// The answer is complete after [`Self::catch_up`].
-    pub(super) fn content_behind(&self, exported: Oid) -> VolumeResult<Oid> {
+    pub(crate) fn content_behind(&self, exported: Oid) -> VolumeResult<Oid> {
         self.with_exporter(|exporter| {
             Ok(exporter.index.content_behind(&exported).unwrap_or(exported))
         })
@@ -157,7 +158,7 @@ impl HistoryExport {
 
     /// Returns the content tree for a tree that a client made from the exported form of `base`.
     /// New objects go into `stage`, which must be able to read `base`.
-    pub(super) fn import_tree(
+    pub(crate) fn import_tree(
         &self,
         stage: &dyn ObjectStore,
         base: &View,
@@ -181,7 +182,7 @@ impl HistoryExport {
 
     /// Returns the message of the refresh commit that the view's commit needs on top before
     /// clients get it, if it needs one.
-    pub(super) fn refresh_message(
+    pub(crate) fn refresh_message(
         &self,
         view: &View,
         content: Oid,
@@ -189,7 +190,9 @@ impl HistoryExport {
         // During a rolling upgrade, this node's earlier release served content commits as they
         // are. Clones that have such a commit must still fast-forward.
         if let Some(served) = self.store.shown_commit(view)?
-            && self.known(served)?.is_some_and(|it| it.0 != served)
+            && self
+                .known(served)?
+                .is_some_and(|(exported, _)| exported != served)
             && self.store.graph(&*self.repo).contains(content, &[served])?
         {
             return Ok(Some(format!("{REFRESH_MESSAGE}{KEEPS_TRAILER}{served}\n")));
@@ -252,7 +255,7 @@ impl HistoryExport {
         if exporter.index.get(&tip).is_none() {
             let removals =
                 HistoryRemovals::read(&*self.repo, heads.iter().map(|head| head.state.refs))?;
-            for seed in removals.cuts.iter().flat_map(|it| &it.1.exports) {
+            for seed in removals.cuts.iter().flat_map(|(_, cut)| &cut.exports) {
                 exporter.index.seed(seed, &*self.repo);
             }
         }
@@ -263,7 +266,8 @@ impl HistoryExport {
             // Clones never get a commit with purged content, but its successors depend on it.
             let redacted = Arc::new(RedactedStore(self.repo.clone()));
             let batch = Arc::new(MemoryStore::over(redacted));
-            let (mut objects, mut bytes) = (HashMap::new(), 0);
+            let mut objects = HashMap::new();
+            let mut bytes = 0;
             while bytes < STAGED_BYTES_MAX
                 && let Some(id) = stack.pop()
             {
@@ -296,7 +300,7 @@ impl HistoryExport {
 }
 
 /// Returns the file that a blob points to, if the blob is a git-lfs pointer.
-pub(super) fn read_pointer(repo: &BareRepo, blob: &Oid) -> record::RecordResult<Option<Sha256>> {
+pub(crate) fn read_pointer(repo: &BareRepo, blob: &Oid) -> record::RecordResult<Option<Sha256>> {
     match repo.size(blob) {
         Ok(size) if POINTER_BYTES.contains(&size) => {
             Ok(parse_pointer(&repo.get(blob, ObjectKind::Blob)?).map(|(sha256, _)| sha256))

@@ -1,5 +1,8 @@
 //! Large (chunked) files: committing from overlay files, reading, and copying for a writer.
 //!
+//! [`LargeFiles`] owns the chunk store and all state about large files, and never sees the volume.
+//! Only the steps that need the worker, the inode table or new overlay files are methods of the volume.
+//!
 //! A file above the volume's threshold is committed as a manifest in git plus chunks in the chunk
 //! store. The whole content is never held in memory.
 //!
@@ -10,39 +13,57 @@
 //! for the network: missing data yields [`VolumeError::ContentMissing`], and callers that may block
 //! then use the [`ContentFetcher`]. Threads: any, without the table lock unless noted.
 
+pub(crate) mod container_check;
+pub(crate) mod containers;
+pub mod content_dir;
+pub mod evict;
+pub(crate) mod fetch_content;
+pub(crate) mod in_place;
+pub mod large_file_list;
+pub(crate) mod packed;
+pub(crate) mod preview_source;
+pub(crate) mod retained;
+mod storing;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fs::File;
 use std::io;
 use std::num::NonZeroUsize;
 use std::ops::Range;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, OnceLock, RwLock, Weak};
 use std::time::{Duration, Instant};
 
-use gix::bstr::ByteSlice;
-use lru::LruCache;
-
-use super::blobs::{descriptor_cache, read_at};
-use super::error::{ContentUnavailable, VolumeError};
-use super::inode::{InodeContent, InodeNumber};
-use super::overlay_file::OverlayFile;
-use super::view::View;
-use super::{Volume, VolumeResult};
-use crate::base::copy_number::{COPIES_ATTRIBUTE, COPIES_XATTR};
-use crate::base::id::{FileId, Oid};
-use crate::base::limit::FILE_BYTES_MAX;
-use crate::base::sync::{lock, read_lock, write_lock};
-use crate::base::sys;
-use crate::model::record::attributes::is_attributes_file;
-use crate::model::record::model::{FileKind, FileVersion, Record};
-use crate::storage::chunk::manifest::{
+use bstr::ByteSlice;
+use cellfs_base::copy_number::{COPIES_ATTRIBUTE, COPIES_XATTR};
+use cellfs_base::id::{FileId, Oid};
+use cellfs_base::limit::FILE_BYTES_MAX;
+use cellfs_base::sync::{lock, read_lock, write_lock};
+use cellfs_base::sys;
+use cellfs_model::record::attributes::is_attributes_file;
+use cellfs_model::record::model::{FileKind, FileVersion, Record};
+use cellfs_storage::chunk::manifest::{
     self, ManifestCursor, ManifestHead, ManifestNodeKind, NODE_BYTES_MAX, PositionedChunk,
 };
-use crate::storage::chunk::pointer::{self, POINTER_BYTES_MAX};
-use crate::storage::chunk::store::{ChunkError, ChunkStore};
-use crate::storage::chunk::{self, ChunkId, ChunkedFile, PACKED_BYTES_MAX, Sha256, cut};
-use crate::storage::git::objects::{GitObject, ObjectError, ObjectKind, ObjectStore, id_of};
+use cellfs_storage::chunk::pointer::{self, POINTER_BYTES_MAX};
+use cellfs_storage::chunk::store::{ChunkError, ChunkStore};
+use cellfs_storage::chunk::{self, ChunkId, ChunkRef, ChunkedFile, PACKED_BYTES_MAX, Sha256, cut};
+use cellfs_storage::git::objects::{GitObject, ObjectError, ObjectKind, ObjectStore, id_of};
+use cellfs_storage::git::repo::BareRepo;
+use lru::LruCache;
 
+use crate::VolumeResult;
+use crate::error::{ContentUnavailable, VolumeError};
+use crate::history::paths::manifest_heads;
+use crate::history::store::VolumeStore;
+use crate::history::view::View;
+use crate::inodes::blobs::{descriptor_cache, read_at};
+use crate::inodes::inode::{InodeContent, InodeNumber};
+use crate::inodes::overlay_file::OverlayFile;
+
+/// The lengths that a git-lfs pointer can have.
+pub(crate) const POINTER_BYTES: std::ops::RangeInclusive<u64> = 126..=144;
 /// A threshold that no file reaches.
 pub const NEVER: u64 = u64::MAX;
 /// Capacity of the cache of parsed manifest heads and open containers.
@@ -50,7 +71,7 @@ const OPEN_FILES_MAX: usize = 64;
 /// Capacity of the cache of recently read chunks, which serves sequential reads.
 const CACHED_CHUNKS_MAX: NonZeroUsize = NonZeroUsize::new(8).expect("not zero");
 /// Bytes requested per step when fetching a whole file.
-pub(super) const STEP_BYTES: u64 = 64 << 20;
+pub(crate) const STEP_BYTES: u64 = 64 << 20;
 /// A copy starts its writeback after each step of this size.
 const WRITEBACK_BYTES: u64 = 16 << 20;
 /// Maximum number of remembered fetch failures.
@@ -74,9 +95,6 @@ pub trait ContentFetcher: Send + Sync {
         None
     }
 }
-
-/// A file's kind, and the large-file threshold set for the file's path, if any.
-pub(super) type KindAndThreshold = (FileKind, Option<u64>);
 
 /// A large file version that entered the view.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -106,49 +124,74 @@ pub struct LargeFileChanges {
 
 /// Cached state for reading a large file.
 #[derive(Debug)]
-pub(super) struct OpenLargeFile {
+pub(crate) struct OpenLargeFile {
     id: Oid,
-    pub(super) head: ManifestHead,
+    pub(crate) head: ManifestHead,
     /// The container, if complete and matching the manifest. Cleared before the container is
     /// removed.
     file: RwLock<Option<File>>,
 }
 
-/// A volume's state for large files. See the module documentation.
-pub(super) struct LargeFileState {
+/// The large files of one volume. See the module documentation.
+pub struct LargeFiles {
+    store: Arc<VolumeStore>,
+    repo: Arc<BareRepo>,
+    /// See [`content_dir`].
+    content_dir: PathBuf,
     /// Files above this size in bytes are chunked.
-    pub(super) threshold: u64,
-    pub(super) store: Mutex<Option<Arc<ChunkStore>>>,
-    pub(super) fetcher: OnceLock<Arc<dyn ContentFetcher>>,
-    pub(super) open_files: Mutex<LruCache<Oid, Arc<OpenLargeFile>>>,
-    pub(super) chunk_cache: Mutex<LruCache<ChunkId, Arc<Vec<u8>>>>,
+    threshold: u64,
+    chunk_store: Mutex<Option<Arc<ChunkStore>>>,
+    fetcher: OnceLock<Arc<dyn ContentFetcher>>,
+    open_files: Mutex<LruCache<Oid, Arc<OpenLargeFile>>>,
+    chunk_cache: Mutex<LruCache<ChunkId, Arc<Vec<u8>>>>,
     /// Containers that are also overlay files or are open for passthrough. The key includes the
     /// manifest head, because a different manifest may claim the same SHA-256.
-    pub(super) claimed: Mutex<BTreeMap<(Sha256, Oid), Weak<OverlayFile>>>,
+    claimed: Mutex<BTreeMap<(Sha256, Oid), Weak<OverlayFile>>>,
     /// Containers being removed, which must not be opened. An unclaimed container is inserted under
     /// the `claimed` lock, and `claim_container` checks the set under the same lock.
-    pub(super) removing: Mutex<HashSet<Sha256>>,
+    removing: Mutex<HashSet<Sha256>>,
     /// Overlay files that hold the content of in-memory commits while the disk is full.
-    pub(super) provisional: Mutex<HashMap<Oid, Arc<OverlayFile>>>,
+    provisional: Mutex<HashMap<Oid, Arc<OverlayFile>>>,
     /// Inodes queued for conversion to containers, with the time of last use.
-    pub(super) container_candidates: Mutex<BTreeMap<InodeNumber, Instant>>,
+    container_candidates: Mutex<BTreeMap<InodeNumber, Instant>>,
     /// Per inode, the versions superseded since the inode was last a container.
-    pub(super) superseded: Mutex<BTreeMap<InodeNumber, Vec<Oid>>>,
+    superseded: Mutex<BTreeMap<InodeNumber, Vec<Oid>>>,
     /// The files that the running commit has put into packs.
-    pub(super) unflushed: Mutex<Vec<(Oid, ChunkedFile)>>,
+    unflushed: Mutex<Vec<(Oid, ChunkedFile)>>,
     /// Set when packs may duplicate the chunks of a new container.
-    pub(super) has_duplicates: AtomicBool,
+    has_duplicates: AtomicBool,
     /// Time and cause of recent fetch failures, by manifest head and offset.
-    pub(super) failed: Mutex<LruCache<(Oid, u64), (Instant, ContentUnavailable)>>,
+    failed: Mutex<LruCache<(Oid, u64), (Instant, ContentUnavailable)>>,
     /// The view at the last call of `take_large_file_changes`.
-    pub(super) reported_view: Mutex<Option<View>>,
+    reported_view: Mutex<Option<View>>,
+    /// The manifest heads that had expired in a view.
+    expired: Mutex<Option<(View, HashSet<Oid>)>>,
+    retained: retained::RetainedFileLog,
+    /// Write-locked during eviction. Read-locked while storing content that no commit references yet.
+    eviction_lock: RwLock<()>,
 }
 
-impl LargeFileState {
-    pub(super) fn new(threshold: u64) -> Self {
-        Self {
+impl std::fmt::Debug for LargeFiles {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("LargeFiles")
+            .field("content_dir", &self.content_dir)
+            .finish_non_exhaustive()
+    }
+}
+
+impl LargeFiles {
+    pub(crate) fn open(
+        store: Arc<VolumeStore>,
+        content_dir: PathBuf,
+        threshold: u64,
+    ) -> io::Result<Self> {
+        let retained = retained::RetainedFileLog::open(content_dir.join("away"))?;
+        Ok(Self {
+            repo: store.repo.clone(),
+            store,
+            content_dir,
             threshold,
-            store: Mutex::default(),
+            chunk_store: Mutex::default(),
             fetcher: OnceLock::new(),
             open_files: Mutex::new(descriptor_cache(OPEN_FILES_MAX)),
             chunk_cache: Mutex::new(LruCache::new(CACHED_CHUNKS_MAX)),
@@ -161,11 +204,28 @@ impl LargeFileState {
             has_duplicates: AtomicBool::new(false),
             failed: Mutex::new(LruCache::new(FAILED_MAX)),
             reported_view: Mutex::default(),
-        }
+            expired: Mutex::default(),
+            retained,
+            eviction_lock: RwLock::default(),
+        })
+    }
+
+    pub(crate) fn content_dir(&self) -> &Path {
+        &self.content_dir
+    }
+
+    /// Returns the size above which files are chunked, unless an attribute sets another size.
+    pub(crate) fn threshold(&self) -> u64 {
+        self.threshold
+    }
+
+    /// Releases the overlay files of in-memory commits, once the chunk store has their content.
+    pub(crate) fn clear_provisional(&self) {
+        lock(&self.provisional).clear();
     }
 
     /// Closes the cached descriptors of a container.
-    pub(super) fn close_container(&self, sha256: &Sha256) {
+    pub(crate) fn close_container(&self, sha256: &Sha256) {
         let all: Vec<Arc<OpenLargeFile>> = {
             let known = lock(&self.open_files);
             let of = known.iter().filter(|(_, k)| k.head.sha256 == *sha256);
@@ -185,7 +245,7 @@ fn object_kind(node: ManifestNodeKind) -> ObjectKind {
 }
 
 /// Writes a manifest's nodes to a stage and returns the id of the manifest head.
-pub(super) fn put_manifest(
+pub(crate) fn put_manifest(
     stage: &dyn ObjectStore,
     chunked_file: &ChunkedFile,
 ) -> Result<Oid, ObjectError> {
@@ -194,7 +254,7 @@ pub(super) fn put_manifest(
 }
 
 /// Reads a manifest node.
-pub(super) fn read_manifest_node(
+pub(crate) fn read_manifest_node(
     objs: &dyn ObjectStore,
     id: &Oid,
     kind: ManifestNodeKind,
@@ -239,15 +299,28 @@ fn sets_copies(objects: &dyn ObjectStore, record: &Record) -> bool {
         || has_attributes() && record.all_versions().any(mentions)
 }
 
-/// Returns the manifest heads of a record's large versions, starting with the visible version.
-pub(super) fn manifest_heads(record: Option<&Record>) -> Vec<Oid> {
-    let all = record.into_iter().flat_map(Record::all_versions);
-    let large = all.filter(|c| c.kind == FileKind::Large);
-    large.map(|c| c.blob).collect()
+/// Chunks and hashes an overlay file. Aborts when `should_continue` returns false.
+pub(crate) fn hash_overlay(
+    s: &OverlayFile,
+    should_continue: &dyn Fn() -> bool,
+) -> io::Result<ChunkedFile> {
+    if s.is_frozen()
+        && !s.is_watched()
+        && let Some(followed) = s.appends.finish(&*s.file()?, should_continue)?
+    {
+        return Ok(followed);
+    }
+    cut::chunk_file_into(&*s.file()?, &mut |_, _| {
+        if should_continue() {
+            Ok(())
+        } else {
+            Err(io::ErrorKind::Interrupted.into())
+        }
+    })
 }
 
 /// Computes the object id that the file's content gets when committed as `kind`.
-pub(super) fn content_id(kind: FileKind, file: &File) -> VolumeResult<Oid> {
+pub(crate) fn content_id(kind: FileKind, file: &File) -> VolumeResult<Oid> {
     if kind == FileKind::Large {
         return Ok(manifest::head_id(&cut::chunk_file(file)?));
     }
@@ -258,17 +331,17 @@ pub(super) fn content_id(kind: FileKind, file: &File) -> VolumeResult<Oid> {
     Ok(id_of(ObjectKind::Blob, &read_at(file, 0, len)?))
 }
 
-impl Volume {
+impl LargeFiles {
     /// Returns the chunk store. The store is opened lazily, because creation fails on a full disk.
     ///
     /// # Errors
     /// Fails on an I/O error.
     pub fn chunks(&self) -> VolumeResult<Arc<ChunkStore>> {
-        let mut store = lock(&self.large.store);
+        let mut store = lock(&self.chunk_store);
         if let Some(c) = &*store {
             return Ok(c.clone());
         }
-        let opened = Arc::new(ChunkStore::open(&self.content_dir().join("chunks"))?);
+        let opened = Arc::new(ChunkStore::open(&self.content_dir.join("chunks"))?);
         *store = Some(opened.clone());
         Ok(opened)
     }
@@ -276,40 +349,41 @@ impl Volume {
     /// Returns whether the chunk store has been created.
     #[must_use]
     pub fn has_chunks(&self) -> bool {
-        lock(&self.large.store).is_some() || self.content_dir().join("chunks").exists()
+        lock(&self.chunk_store).is_some() || self.content_dir.join("chunks").exists()
     }
 
     /// Sets the fetcher for missing content. Only the first call has an effect.
     pub fn set_fetcher(&self, fetcher: Arc<dyn ContentFetcher>) {
-        if self.large.fetcher.set(fetcher).is_err() {
-            tracing::warn!(volume = %self.name(), "the volume already has a content fetcher");
+        if self.fetcher.set(fetcher).is_err() {
+            tracing::warn!(volume = %self.store.name, "the volume already has a content fetcher");
         }
     }
 
-    /// Makes the next [`Volume::take_large_file_changes`] report every large file.
+    /// Makes the next [`LargeFiles::take_large_file_changes`] report every large file.
     pub fn reset_large_file_changes(&self) {
-        *lock(&self.large.reported_view) = None;
+        *lock(&self.reported_view) = None;
     }
 
     /// Starts the reports over if a prune has removed the heads of the last reported view.
-    pub(super) fn forget_reported_view(&self, is_kept: impl Fn(&Oid) -> bool) {
-        let is_stale =
-            |view: &mut View| view.heads.len() > 1 || !view.heads.iter().all(|it| is_kept(&it.id));
-        lock(&self.large.reported_view).take_if(is_stale);
+    pub(crate) fn forget_reported_view(&self, is_kept: impl Fn(&Oid) -> bool) {
+        let is_stale = |view: &mut View| {
+            view.heads.len() > 1 || !view.heads.iter().all(|head| is_kept(&head.id))
+        };
+        lock(&self.reported_view).take_if(is_stale);
     }
 
     /// Returns the large files that entered the view since the last
-    /// [`Volume::take_large_file_changes`].
-    pub(super) fn unreported_large_files(&self) -> VolumeResult<BTreeSet<Oid>> {
-        let reported = lock(&self.large.reported_view).clone();
+    /// [`LargeFiles::take_large_file_changes`].
+    pub(crate) fn unreported_large_files(&self) -> VolumeResult<BTreeSet<Oid>> {
+        let reported = lock(&self.reported_view).clone();
         self.large_files_since(reported.as_ref())
     }
 
     /// Returns the manifest heads in the records that differ from `before`.
-    pub(super) fn large_files_since(&self, before: Option<&View>) -> VolumeResult<BTreeSet<Oid>> {
+    pub(crate) fn large_files_since(&self, before: Option<&View>) -> VolumeResult<BTreeSet<Oid>> {
         let mut heads = BTreeSet::new();
         self.store
-            .visit_changed_records(before, &self.view(), |_, _, record| {
+            .visit_changed_records(before, &self.store.view(), |_, _, record| {
                 heads.extend(manifest_heads(record));
             })?;
         Ok(heads)
@@ -321,8 +395,8 @@ impl Volume {
     /// # Errors
     /// Fails on a store error. The next call then reports the same changes.
     pub fn take_large_file_changes(&self) -> VolumeResult<LargeFileChanges> {
-        let mut reported = lock(&self.large.reported_view);
-        let view = self.view();
+        let mut reported = lock(&self.reported_view);
+        let view = self.store.view();
         let mut heads: BTreeMap<Oid, [Option<Oid>; 2]> = BTreeMap::new();
         let mut changes = LargeFileChanges::default();
         self.store
@@ -362,7 +436,7 @@ impl Volume {
 
     /// If `blob` is a git-lfs pointer to local content, stages the manifest and returns the
     /// manifest head.
-    pub(super) fn resolve_lfs_pointer(
+    pub(crate) fn resolve_lfs_pointer(
         &self,
         stage: &dyn ObjectStore,
         blob: &Oid,
@@ -376,8 +450,10 @@ impl Volume {
             return Ok(None);
         };
         let chunks = self.chunks()?;
-        let fetcher = self.large.fetcher.get().filter(|_| len <= PACKED_BYTES_MAX);
-        let chunked_file = if let Some((file, true)) = chunks.container(&sha256)? {
+        let fetcher = self.fetcher.get().filter(|_| len <= PACKED_BYTES_MAX);
+        let chunked_file = if let Some(container) = chunks.container(&sha256)?
+            && let Some(file) = container.into_complete()
+        {
             cut::chunk_file(&file)?
         } else if let Some(bytes) = fetcher.and_then(|it| it.read_local(&sha256)) {
             chunks.flush()?;
@@ -387,7 +463,7 @@ impl Volume {
         };
         let matches = (chunked_file.sha256, chunked_file.len) == (sha256, len);
         if !matches
-            || self.large.threshold == NEVER
+            || self.threshold == NEVER
             || !chunks.missing_chunks(&chunked_file.chunks, 1).is_empty()
         {
             return Ok(None);
@@ -399,132 +475,34 @@ impl Volume {
 
     /// Returns whether a content fetcher is set.
     pub(crate) fn has_fetcher(&self) -> bool {
-        self.large.fetcher.get().is_some()
+        self.fetcher.get().is_some()
     }
 
     /// Returns the maximum file size in bytes.
     pub(crate) fn file_bytes_max(&self) -> u64 {
-        match self.large.threshold <= FILE_BYTES_MAX {
-            true => chunk::FILE_BYTES_MAX,
-            false => FILE_BYTES_MAX,
+        if self.threshold <= FILE_BYTES_MAX {
+            chunk::FILE_BYTES_MAX
+        } else {
+            FILE_BYTES_MAX
         }
     }
 
     /// Returns whether the content is chunked on commit. `threshold` is the per-path override, if
     /// any.
-    pub(super) fn is_large(
+    pub(crate) fn is_large(
         &self,
         kind: FileKind,
         threshold: Option<u64>,
         data: &InodeContent,
     ) -> bool {
         // An attribute cannot enable chunking on a volume that has chunking disabled.
-        let threshold = threshold.filter(|_| self.large.threshold != NEVER);
-        kind == FileKind::File && data.len() > threshold.unwrap_or(self.large.threshold)
-    }
-
-    /// Stores content for the next commit, in the stage or in the chunk store. Returns the kind and
-    /// the object id.
-    ///
-    /// # Errors
-    /// Fails on an I/O or store error. The call can be retried.
-    pub(super) fn store_content(
-        &self,
-        stage: &dyn ObjectStore,
-        (kind, threshold): KindAndThreshold,
-        data: &InodeContent,
-        prehashed: Option<&ChunkedFile>,
-    ) -> VolumeResult<(FileKind, Oid)> {
-        match data {
-            InodeContent::Blob { id, chunked, .. } if *chunked => {
-                return Ok((FileKind::Large, *id));
-            }
-            InodeContent::Overlay(_) | InodeContent::Memory(_)
-                if self.is_large(kind, threshold, data) && data.len() <= PACKED_BYTES_MAX =>
-            {
-                return Ok((
-                    FileKind::Large,
-                    self.store_packed(stage, &self.snapshot(data)?)?,
-                ));
-            }
-            InodeContent::Overlay(s) if self.is_large(kind, threshold, data) => {
-                return Ok((FileKind::Large, self.store_and_retain(stage, s, prehashed)?));
-            }
-            // Large content can be in memory, for example after a merge.
-            InodeContent::Memory(_) if self.is_large(kind, threshold, data) => {
-                let s = self.copy_to_overlay(data)?;
-                return Ok((FileKind::Large, self.store_and_retain(stage, &s, None)?));
-            }
-            _ => {}
-        }
-        if data.len() > FILE_BYTES_MAX {
-            return Err(VolumeError::TooLarge(FILE_BYTES_MAX));
-        }
-        let id = stage.put(ObjectKind::Blob, self.snapshot(data)?)?;
-        // The stage drops content that the repository has, even if that copy has rotted.
-        if !matches!(data, InodeContent::Blob { .. }) && self.repo.is_unreadable(&id) {
-            self.repo.add_spare_blob(&self.snapshot(data)?)?;
-        }
-        Ok((kind, id))
-    }
-
-    /// Stores a large file and marks the file as retained, even if cached-only before: no peer has
-    /// promised to keep a local write.
-    fn store_and_retain(
-        &self,
-        stage: &dyn ObjectStore,
-        s: &Arc<OverlayFile>,
-        prehashed: Option<&ChunkedFile>,
-    ) -> VolumeResult<Oid> {
-        let head = self.put_large(stage, s, prehashed)?;
-        self.mark_retained(&head)?;
-        Ok(head)
-    }
-
-    fn put_large(
-        &self,
-        stage: &dyn ObjectStore,
-        s: &Arc<OverlayFile>,
-        prehashed: Option<&ChunkedFile>,
-    ) -> VolumeResult<Oid> {
-        // Eviction may have removed shared chunks since the prehash.
-        if let Some(chunked_file) = prehashed
-            && self
-                .chunks()?
-                .missing_chunks(&chunked_file.chunks, 1)
-                .is_empty()
-        {
-            return Ok(put_manifest(stage, chunked_file)?);
-        }
-        if let Some((_, head)) = s.container_id()
-            && self.repo.has(&head)?
-        {
-            return Ok(head);
-        }
-        if s.is_frozen() {
-            let generation = s.prehash_generation();
-            let chunked_file = match s.prehash_result() {
-                Some(known) => known,
-                None => Arc::new(super::prehash::hash_overlay(s, &|| true)?),
-            };
-            match self.make_container(s, generation, &chunked_file) {
-                Ok(true) => {
-                    self.large.has_duplicates.store(true, Ordering::Relaxed);
-                    return Ok(put_manifest(stage, &chunked_file)?);
-                }
-                Ok(false) => {}
-                Err(e) if e.is_full() => return Err(e),
-                Err(e) => {
-                    tracing::warn!(error = %e, "cannot create a container; storing the large file in packs");
-                }
-            }
-        }
-        Ok(put_manifest(stage, &self.store_chunks(s, &|| true)?)?)
+        let threshold = threshold.filter(|_| self.threshold != NEVER);
+        kind == FileKind::File && data.len() > threshold.unwrap_or(self.threshold)
     }
 
     /// Durably copies the chunks of a possibly changing overlay file into the store. Aborts when
     /// `should_continue` returns false.
-    pub(super) fn store_chunks(
+    pub(crate) fn store_chunks(
         &self,
         s: &OverlayFile,
         should_continue: &dyn Fn() -> bool,
@@ -540,28 +518,31 @@ impl Volume {
                 return Err(io::ErrorKind::Interrupted.into());
             }
             // The unchanged chunks of an edited copy have just come from the store.
-            let stored = match s.is_derived() {
-                true => chunks.put(&chunk.id, bytes).map(drop),
-                false => chunks.put_or_mend(&chunk.id, bytes),
+            let stored = if s.is_derived() {
+                chunks.put(&chunk.id, bytes).map(drop)
+            } else {
+                chunks.put_or_mend(&chunk.id, bytes)
             };
             stored.map_err(|e| {
                 failed = Some(e);
                 io::Error::other("cannot store a chunk")
             })
         });
-        failed.map_or(Ok(()), Err)?;
+        if let Some(error) = failed {
+            return Err(error.into());
+        }
         let chunked_file = chunked_file?;
         chunks.flush()?;
         Ok(chunked_file)
     }
 
     /// Returns whether the repository has the file's content, as a blob or as a manifest.
-    pub(super) fn is_content_stored(&self, file: &File) -> VolumeResult<bool> {
+    pub(crate) fn is_content_stored(&self, file: &File) -> VolumeResult<bool> {
         let len = file.metadata()?.len();
-        if len <= FILE_BYTES_MAX && self.is_stored(&content_id(FileKind::File, file)?)? {
+        if len <= FILE_BYTES_MAX && self.repo.has(&content_id(FileKind::File, file)?)? {
             return Ok(true);
         }
-        self.is_stored(&content_id(FileKind::Large, file)?)
+        Ok(self.repo.has(&content_id(FileKind::Large, file)?)?)
     }
 
     /// Returns a parsed manifest head.
@@ -572,8 +553,30 @@ impl Volume {
         Ok(self.open_large(head)?.head)
     }
 
-    pub(super) fn open_large(&self, id: &Oid) -> VolumeResult<Arc<OpenLargeFile>> {
-        if let Some(k) = lock(&self.large.open_files).get(id) {
+    /// Returns the chunks of the large file with this manifest, in file order.
+    pub(crate) fn list_chunks(&self, head: &Oid) -> VolumeResult<Vec<ChunkRef>> {
+        let mut get = |id: &Oid, kind| read_manifest_node(&*self.repo, id, kind);
+        Ok(manifest::read(&self.manifest_head(head)?, &mut get)?.chunks)
+    }
+
+    /// Stores the manifest heads that have expired in a view, for [`LargeFiles::has_expired`].
+    pub fn set_expired(&self, view: View, heads: HashSet<Oid>) {
+        *lock(&self.expired) = Some((view, heads));
+    }
+
+    /// Returns whether content had expired at the latest decision, and has not returned to the view.
+    #[must_use]
+    pub fn has_expired(&self, head: &Oid) -> bool {
+        let then = match &*lock(&self.expired) {
+            Some((view, heads)) if heads.contains(head) => view.clone(),
+            _ => return false,
+        };
+        let since = self.large_files_since(Some(&then));
+        since.is_ok_and(|heads| !heads.contains(head))
+    }
+
+    pub(crate) fn open_large(&self, id: &Oid) -> VolumeResult<Arc<OpenLargeFile>> {
+        if let Some(k) = lock(&self.open_files).get(id) {
             return Ok(k.clone());
         }
         let bytes = self.repo.get(id, ObjectKind::Blob)?;
@@ -583,12 +586,12 @@ impl Volume {
             head,
             file: RwLock::default(),
         });
-        lock(&self.large.open_files).put(*id, k.clone());
+        lock(&self.open_files).put(*id, k.clone());
         Ok(k)
     }
 
     /// Lists the chunks of a large file from the one at offset `at`. Reads the manifest on demand.
-    pub(crate) fn chunks_from(
+    pub fn chunks_from(
         &self,
         head: &ManifestHead,
         at: u64,
@@ -600,8 +603,8 @@ impl Volume {
 
     /// Reads up to `len` bytes of a large file at offset `at`. Fails with
     /// [`VolumeError::ContentMissing`] if part of the range is not stored locally.
-    pub(super) fn read_large(&self, id: &Oid, at: u64, len: u32) -> VolumeResult<Vec<u8>> {
-        if let Some(s) = lock(&self.large.provisional).get(id).cloned() {
+    pub(crate) fn read_large(&self, id: &Oid, at: u64, len: u32) -> VolumeResult<Vec<u8>> {
+        if let Some(s) = lock(&self.provisional).get(id).cloned() {
             return read_at(&*s.file()?, at, len.into());
         }
         let k = self.open_large(id)?;
@@ -612,6 +615,7 @@ impl Volume {
         if let Some(file) = &*read_lock(&k.file) {
             return read_at(file, at, end - at);
         }
+
         let chunks = self.chunks()?;
         if let Some(bytes) = self.with_container(&k, |f| read_at(f, at, end - at))? {
             return bytes;
@@ -622,7 +626,8 @@ impl Volume {
         while at + (out.len() as u64) < end
             && let Some(p) = places.next().transpose()?
         {
-            let (head, range) = (*id, at..end);
+            let head = *id;
+            let range = at..end;
             let bytes = self.read_chunk(&chunks, &p).map_err(|e| match e {
                 ChunkError::Missing(_) => VolumeError::ContentMissing { head, range },
                 e => e.into(),
@@ -637,16 +642,16 @@ impl Volume {
 
     /// Runs `work` on the file's container, if complete and not being removed. A container with the
     /// same SHA-256 but different chunks is ignored.
-    pub(super) fn with_container<T>(
+    pub(crate) fn with_container<T>(
         &self,
         k: &OpenLargeFile,
         work: impl FnOnce(&File) -> T,
     ) -> VolumeResult<Option<T>> {
         let sha256 = k.head.sha256;
         let mut file = write_lock(&k.file);
-        if file.is_none() && !lock(&self.large.removing).contains(&sha256) {
+        if file.is_none() && !lock(&self.removing).contains(&sha256) {
             let found = self.chunks()?.container_matching(&sha256, &k.id)?;
-            *file = found.filter(|(_, is_whole)| *is_whole).map(|(f, _)| f);
+            *file = found.filter(|open| open.is_complete).map(|open| open.file);
         }
         Ok(file.as_ref().map(work))
     }
@@ -667,7 +672,7 @@ impl Volume {
         p: &PositionedChunk,
     ) -> Result<Arc<Vec<u8>>, ChunkError> {
         let id = p.chunk.id;
-        if let Some(bytes) = lock(&self.large.chunk_cache).get(&id) {
+        if let Some(bytes) = lock(&self.chunk_cache).get(&id) {
             return Ok(bytes.clone());
         }
         let bytes = match chunks.read(&id) {
@@ -680,7 +685,7 @@ impl Volume {
             return Err(ChunkError::Mismatch(id));
         }
         let bytes = Arc::new(bytes);
-        lock(&self.large.chunk_cache).put(id, bytes.clone());
+        lock(&self.chunk_cache).put(id, bytes.clone());
         Ok(bytes)
     }
 
@@ -689,7 +694,7 @@ impl Volume {
     /// # Errors
     /// Fails with [`VolumeError::ContentMissing`] if a chunk is missing, or on an I/O error.
     pub fn copy_large(&self, id: &Oid, to: &File) -> VolumeResult<u64> {
-        if let Some(s) = lock(&self.large.provisional).get(id).cloned() {
+        if let Some(s) = lock(&self.provisional).get(id).cloned() {
             return Ok(io::copy(&mut s.file()?, &mut &*to)?);
         }
         let k = self.open_large(id)?;
@@ -717,7 +722,7 @@ impl Volume {
         Ok(k.head.len)
     }
 
-    /// Like [`Volume::copy_large`], but fetches missing chunks first. May block on the network.
+    /// Like [`LargeFiles::copy_large`], but fetches missing chunks first. May block on the network.
     ///
     /// # Errors
     /// Fails with [`VolumeError::FetchFailed`] if a fetch fails, or on an I/O error.
@@ -733,33 +738,14 @@ impl Volume {
     pub fn missing_chunks(&self, head: &Oid, limit: usize) -> VolumeResult<Vec<PositionedChunk>> {
         let k = self.open_large(head)?;
         let chunks = self.chunks()?;
-        if let Some((_, true)) = chunks.container_matching(&k.head.sha256, head)? {
+        if let Some(container) = chunks.container_matching(&k.head.sha256, head)?
+            && container.is_complete
+        {
             return Ok(Vec::new());
         }
         let all = self.chunks_from(&k.head, 0);
         let missing = all.filter(|p| !p.as_ref().is_ok_and(|p| chunks.has(&p.chunk.id)));
         missing.take(limit).collect()
-    }
-
-    /// Like `store_content`, for a full disk: computes the object id but leaves large content in
-    /// the overlay file.
-    pub(super) fn store_provisionally(
-        &self,
-        stage: &dyn ObjectStore,
-        (kind, threshold): KindAndThreshold,
-        data: &InodeContent,
-    ) -> VolumeResult<(FileKind, Oid)> {
-        let s = match data {
-            InodeContent::Overlay(s) if self.is_large(kind, threshold, data) => s,
-            // There is no disk space for an overlay file to chunk.
-            InodeContent::Memory(bytes) => {
-                return Ok((kind, stage.put(ObjectKind::Blob, bytes.as_ref().clone())?));
-            }
-            _ => return self.store_content(stage, (kind, threshold), data, None),
-        };
-        let head = put_manifest(stage, &cut::chunk_file(&*s.file()?)?)?;
-        lock(&self.large.provisional).insert(head, s.clone());
-        Ok((FileKind::Large, head))
     }
 }
 

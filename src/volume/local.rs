@@ -11,10 +11,7 @@
 
 mod files;
 mod names;
-
-pub(crate) mod save_names;
 mod staging;
-pub(crate) mod waiting;
 
 use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
@@ -30,12 +27,13 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use self::names::AdoptedInode;
 pub use self::names::NewLocalEntry;
-use super::VolumeResult;
-use super::error::{VolumeError, if_present};
-use super::inode::InodeNumber;
-use crate::base::id::FileId;
-use crate::base::name::EntryName;
-use crate::base::sync::{lock, read_lock, write_lock};
+use cellfs_base::id::FileId;
+use cellfs_base::name::EntryName;
+use cellfs_base::sync::{lock, read_lock, write_lock};
+
+use crate::VolumeResult;
+use crate::error::{VolumeError, if_present};
+use crate::inodes::inode::InodeNumber;
 
 pub(crate) use self::staging::StagedFile;
 
@@ -45,7 +43,7 @@ const RANGE: InodeNumber = 7 << 61;
 const ALIAS: InodeNumber = 1 << 60;
 const UNLINKED_DIR: &str = "unlinked";
 /// The table for the next process, during a restart.
-const HANDOVER_FILE: &str = "handed";
+const RESTART_FILE: &str = "handed";
 
 /// Returns whether an inode was local from the start. [`LocalTree::contains`] also knows the files
 /// that became local by a rename. Directories never do.
@@ -153,9 +151,10 @@ fn parse_directory_id(name: &OsStr) -> Option<FileId> {
 
 impl LocalInode {
     fn descriptor_mut(&mut self, write: bool) -> &mut Option<Arc<File>> {
-        match write {
-            true => &mut self.writer,
-            false => &mut self.reader,
+        if write {
+            &mut self.writer
+        } else {
+            &mut self.reader
         }
     }
 
@@ -195,7 +194,10 @@ impl LocalInodeTable {
     }
 
     fn remove_if_unused(&mut self, ino: InodeNumber) {
-        let unused = (self.inodes.get(&ino)).filter(|it| it.lookups == 0 && it.opens == 0);
+        let unused = self
+            .inodes
+            .get(&ino)
+            .filter(|it| it.lookups == 0 && it.opens == 0);
         if let Some(stored_ino) = unused.map(|it| it.stored_ino) {
             self.inodes.remove(&ino);
             if !is_local_inode(ino) {
@@ -209,21 +211,25 @@ impl LocalInodeTable {
 }
 
 impl LocalTree {
-    /// Opens the tree at `root`, which need not exist. After a handover the kernel still knows the
+    /// Opens the tree at `root`, which need not exist. After a restart in place the kernel still knows the
     /// inodes of the previous process.
-    pub(super) fn open(root: PathBuf, is_handover: bool) -> io::Result<Self> {
-        let (mut parents, mut table) = (HashSet::new(), None);
+    pub(crate) fn open(root: PathBuf, is_restart: bool) -> io::Result<Self> {
+        let mut parents = HashSet::new();
+        let mut table = None;
         if let Some(entries) = if_present(fs::read_dir(&root))? {
             for entry in entries {
                 parents.extend(parse_directory_id(&entry?.file_name()));
             }
-            let handed = if_present(fs::read(root.join(HANDOVER_FILE)))?;
-            table = (handed.filter(|_| is_handover)).and_then(|it| postcard::from_bytes(&it).ok());
-            if_present(fs::remove_file(root.join(HANDOVER_FILE)))?;
+            let saved = if_present(fs::read(root.join(RESTART_FILE)))?;
+            table = saved
+                .filter(|_| is_restart)
+                .and_then(|it| postcard::from_bytes(&it).ok());
+            if_present(fs::remove_file(root.join(RESTART_FILE)))?;
             if table.is_none() {
                 if_present(fs::remove_dir_all(root.join(UNLINKED_DIR)))?;
             }
         }
+
         let table: LocalInodeTable = table.unwrap_or_default();
         let adopted = table.inodes.keys().filter(|ino| !is_local_inode(**ino));
         write_lock(&table.adopted).extend(adopted);
@@ -237,8 +243,9 @@ impl LocalTree {
     }
 
     /// Writes the table for the next process. No mount may serve a request afterwards.
-    pub(super) fn hand_over(&self) -> io::Result<()> {
-        let (table, path) = (lock(&self.table), self.root.join(HANDOVER_FILE));
+    pub(crate) fn save_for_restart(&self) -> io::Result<()> {
+        let table = lock(&self.table);
+        let path = self.root.join(RESTART_FILE);
         if table.inodes.is_empty() {
             return if_present(fs::remove_file(path)).map(drop);
         }
@@ -276,7 +283,7 @@ impl LocalTree {
     }
 
     /// Returns the replicated directories that have local entries.
-    pub(super) fn parents(&self) -> Vec<FileId> {
+    pub(crate) fn parents(&self) -> Vec<FileId> {
         read_lock(&self.parents).iter().copied().collect()
     }
 
@@ -285,7 +292,8 @@ impl LocalTree {
     }
 
     fn parent_path(&self, table: &LocalInodeTable, parent: LocalParent) -> VolumeResult<PathBuf> {
-        let (mut names, mut at) = (Vec::new(), parent);
+        let mut names = Vec::new();
+        let mut at = parent;
         let id = loop {
             match at {
                 LocalParent::Replicated(id) => break id,
@@ -348,7 +356,9 @@ impl LocalTree {
     pub fn lookup(&self, name: &LocalName) -> VolumeResult<Option<LocalStat>> {
         let mut table = lock(&self.table);
         let found = if_present(fs::symlink_metadata(self.name_path(&table, name)?));
-        Ok((found.map_err(local_error)?).map(|metadata| table.add_lookup(name, metadata)))
+        Ok(found
+            .map_err(local_error)?
+            .map(|metadata| table.add_lookup(name, metadata)))
     }
 
     /// Drops `n` kernel references.

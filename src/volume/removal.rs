@@ -8,15 +8,19 @@
 
 mod adopt;
 mod cut;
+pub mod expire;
 mod kept;
 mod live;
 mod local_history;
 mod mirrored;
 mod prune;
+pub(crate) mod pruning;
 mod purge;
 mod receive;
 mod rewrite;
 mod select;
+pub(crate) mod snapshot_contents;
+pub mod versions;
 
 use std::collections::{BTreeSet, HashSet};
 use std::io;
@@ -26,23 +30,24 @@ use std::sync::{Arc, Mutex};
 pub use self::cut::{CutPlan, HistoryRule, HistoryUsage};
 pub use self::local_history::LocalHistoryPlan;
 pub use self::mirrored::MirrorPosition;
-pub(super) use self::prune::{RunningPrune, UsedContent};
+pub(crate) use self::prune::{RunningPrune, UsedContent};
 pub use self::purge::{PurgePlan, PurgeSelection, PurgedVersion};
 pub use self::receive::ReceivedRemovals;
-use super::VolumeResult;
-use super::error::VolumeError;
-use super::export::HistoryExport;
-use super::store::VolumeStore;
-use super::view::View;
-use crate::base::durable;
-use crate::base::id::Oid;
-use crate::base::sync::lock;
-use crate::model::record::RecordResult;
-use crate::model::record::model::FileKind;
-use crate::model::record::removal::{HistoryRemovals, PurgeOrder};
-use crate::storage::chunk::{Sha256, manifest, pointer};
-use crate::storage::git::objects::{ObjectKind, ObjectStore, id_of};
-use crate::storage::git::repo::BareRepo;
+use cellfs_base::durable;
+use cellfs_base::id::Oid;
+use cellfs_base::sync::lock;
+use cellfs_model::record::RecordResult;
+use cellfs_model::record::model::FileKind;
+use cellfs_model::record::removal::{HistoryRemovals, PurgeOrder};
+use cellfs_storage::chunk::{Sha256, manifest, pointer};
+use cellfs_storage::git::objects::{ObjectKind, ObjectStore, id_of};
+use cellfs_storage::git::repo::BareRepo;
+
+use crate::VolumeResult;
+use crate::error::VolumeError;
+use crate::export::HistoryExport;
+use crate::history::store::VolumeStore;
+use crate::history::view::View;
 
 /// The notes that this node has pruned for.
 const PRUNED_FILE: &str = "pruned";
@@ -87,11 +92,7 @@ pub struct HistoryRemover {
     progress: Mutex<RemovalProgress>,
 }
 
-impl std::fmt::Debug for HistoryRemover {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("HistoryRemover").finish_non_exhaustive()
-    }
-}
+cellfs_base::opaque_debug!(HistoryRemover);
 
 /// Reads a file of ids. Losing such a file only repeats work or keeps content.
 fn read_ids(path: &Path) -> BTreeSet<Oid> {
@@ -107,18 +108,24 @@ fn write_ids(path: &Path, ids: &BTreeSet<Oid>) -> io::Result<()> {
 
 /// Returns the blobs of the purges whose notes are not among the `pruned` ones.
 fn withheld_blobs(removals: &HistoryRemovals, pruned: &BTreeSet<Oid>) -> HashSet<Oid> {
-    let pending = (removals.purges.iter()).filter(|it| !pruned.contains(&it.0.to));
-    let blobs: HashSet<Oid> = pending.flat_map(|it| &it.1.blobs).copied().collect();
+    let pending = removals
+        .purges
+        .iter()
+        .filter(|(note, _)| !pruned.contains(&note.to));
+    let blobs: HashSet<Oid> = pending
+        .flat_map(|(_, order)| &order.blobs)
+        .copied()
+        .collect();
     &blobs - &removals.spared_blobs()
 }
 
 /// Like [`HistoryRemover::withheld_blobs`], for the directory of a volume that is not open.
-pub(super) fn read_withheld_blobs(dir: &Path, removals: &HistoryRemovals) -> HashSet<Oid> {
+pub(crate) fn read_withheld_blobs(dir: &Path, removals: &HistoryRemovals) -> HashSet<Oid> {
     withheld_blobs(removals, &read_ids(&dir.join(PRUNED_FILE)))
 }
 
 /// Returns the blob that git trees have for a version: the content, or a large file's pointer.
-pub(super) fn git_blob(objs: &dyn ObjectStore, kind: FileKind, blob: Oid) -> RecordResult<Oid> {
+pub(crate) fn git_blob(objs: &dyn ObjectStore, kind: FileKind, blob: Oid) -> RecordResult<Oid> {
     if kind == FileKind::Large
         && let Some(object) = objs.find(&blob)?
         && let Ok(head) = manifest::parse_head(&object.data)
@@ -129,7 +136,7 @@ pub(super) fn git_blob(objs: &dyn ObjectStore, kind: FileKind, blob: Oid) -> Rec
 }
 
 impl HistoryRemover {
-    pub(super) fn load(
+    pub(crate) fn load(
         store: Arc<VolumeStore>,
         export: Arc<HistoryExport>,
         on_change: Box<dyn Fn() + Send + Sync>,
@@ -150,7 +157,7 @@ impl HistoryRemover {
     }
 
     /// Returns the cuts and purges of the view.
-    pub(super) fn removals(&self) -> VolumeResult<Arc<HistoryRemovals>> {
+    pub(crate) fn removals(&self) -> VolumeResult<Arc<HistoryRemovals>> {
         // The view is read under the lock, so that a slow thread cannot declare older removals.
         let mut current = lock(&self.current);
         let view = self.store.view();
@@ -170,7 +177,8 @@ impl HistoryRemover {
     /// # Errors
     /// Fails if a note cannot be read.
     pub fn purge_progress(&self) -> VolumeResult<Vec<(Oid, PurgeProgress)>> {
-        let (removals, mut all) = (self.removals()?, Vec::new());
+        let removals = self.removals()?;
+        let mut all = Vec::new();
         let leftovers = self.purged_leftovers(&removals)?;
         let unfinished = self.local_history().unfinished_purges;
         let done = lock(&self.progress);
@@ -178,10 +186,12 @@ impl HistoryRemover {
             let has_leftovers = order.blobs.iter().any(|id| leftovers.contains(id))
                 || unfinished.contains(&note.to);
             let has_chunks = !order.large.is_empty() && !done.erased.contains(&note.to);
-            let progress = match done.pruned.contains(&note.to) {
-                false => PurgeProgress::Pending,
-                true if has_leftovers || has_chunks => PurgeProgress::Pruned,
-                true => PurgeProgress::Done,
+            let progress = if !done.pruned.contains(&note.to) {
+                PurgeProgress::Pending
+            } else if has_leftovers || has_chunks {
+                PurgeProgress::Pruned
+            } else {
+                PurgeProgress::Done
             };
             all.push((note.to, progress));
         }
@@ -196,7 +206,7 @@ impl HistoryRemover {
             removals
                 .purges
                 .iter()
-                .all(|it| done.pruned.contains(&it.0.to))
+                .all(|(note, _)| done.pruned.contains(&note.to))
         })
     }
 
@@ -214,8 +224,10 @@ impl HistoryRemover {
                 && !done.erased.contains(&note.to)
                 && !large.is_empty()
             {
-                let gone = (large.iter()).filter(|it| !done.rewritten.contains(&Oid::from(it.1)));
-                due.push((note.to, gone.map(|it| Sha256(it.0)).collect()));
+                let gone = large
+                    .iter()
+                    .filter(|(_, head)| !done.rewritten.contains(&Oid::from(*head)));
+                due.push((note.to, gone.map(|(sha256, _)| Sha256(*sha256)).collect()));
             }
         }
         Ok(due)
@@ -284,13 +296,16 @@ impl HistoryRemover {
     }
 
     /// Returns whether `view` has one of the purges that [`Self::removals`] returned last.
-    pub(super) fn has_purge_in(&self, view: &View) -> bool {
+    pub(crate) fn has_purge_in(&self, view: &View) -> bool {
         let known = lock(&self.current).1.clone();
-        (known.purges.iter()).any(|it| view.contains(&[it.0.stamp.dot()]))
+        known
+            .purges
+            .iter()
+            .any(|(note, _)| view.contains(&[note.stamp.dot()]))
     }
 
     /// Returns earlier heads whose history is still stored, but no longer reachable from the view.
-    pub(super) fn former_heads(&self) -> BTreeSet<Oid> {
+    pub(crate) fn former_heads(&self) -> BTreeSet<Oid> {
         let mut heads = read_ids(&self.store.dir.join(FORMER_HEADS_FILE));
         heads.retain(|id| self.repo.has(id).unwrap_or(false));
         heads

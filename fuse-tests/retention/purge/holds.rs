@@ -17,7 +17,7 @@ use crate::harness::{self, RunningNode, SOON, TestCluster, free_port, wait_conve
 fn wait_for_state(node: &RunningNode, state: &str) {
     let is_reached = || {
         let purges = purge(node, &[]).purges;
-        let mut nodes = purges.iter().flat_map(|it| &it.nodes);
+        let mut nodes = purges.iter().flat_map(|purge| &purge.nodes);
         nodes.all(|it| it.state == state)
     };
     wait_until(SOON, is_reached, || node.cli(&["purge"]));
@@ -46,7 +46,8 @@ fn later_version_holds_a_purge_until_it_is_accepted_or_removed() {
     let a = a.stop();
     commit(&b, "accepted", "harmless");
     commit(&b, "removed", format!("{SECRET} edited"));
-    let (b, a) = (b.stop(), a.start());
+    let b = b.stop();
+    let a = a.start();
     let version = file_log(&a, "removed").remove(0).id;
     commit(&a, "accepted", "clean");
     purge(&a, &["accepted", "--before", "0s", "--yes"]);
@@ -77,7 +78,8 @@ fn object_refuses_or_holds_a_purge_and_leaves_no_copy_after_its_deletion() {
     let [a, b] = lab.cell(2).try_into().expect("two nodes");
     commit(&a, ".gitattributes", ATTRIBUTES);
     fs::create_dir(a.at("keys")).expect("made");
-    let (small, large) = (SECRET.as_bytes(), large_secret());
+    let small = SECRET.as_bytes();
+    let large = large_secret();
     commit(&a, "keys/small", small);
     commit(&a, "keys/large.bin", &large);
     let id = add(&lab, &b, small);
@@ -87,7 +89,8 @@ fn object_refuses_or_holds_a_purge_and_leaves_no_copy_after_its_deletion() {
 
     let a = a.stop();
     let id = add(&lab, &b, &large);
-    let (b, a) = (b.stop(), a.start());
+    let b = b.stop();
+    let a = a.start();
     purge(&a, &["keys", "--yes"]);
     assert_purged(&a);
     let b = b.start();
@@ -204,13 +207,13 @@ fn node_that_joined_after_a_cut_deletes_the_chunks_of_a_snapshot() {
 #[needs::fuse]
 #[test]
 fn mirror_neither_publishes_a_dropped_commit_again_nor_pulls_purged_content() {
-    let (lab, port) = (TestCluster::new(), free_port());
-    let (node, server) = (lab.first("a"), server_repository(&lab, "main"));
+    let lab = TestCluster::new();
+    let port = free_port();
+    let node = lab.first("a");
+    let server = server_repository(&lab, "main");
     let _daemon = serve_git(&lab, &mut Command::new("env"), "127.0.0.1", port);
-    let (url, work) = (
-        format!("git://127.0.0.1:{port}/a.git"),
-        init(lab.path("work")),
-    );
+    let url = format!("git://127.0.0.1:{port}/a.git");
+    let work = init(lab.path("work"));
     let add_file = |name: &str, text: &str| {
         fs::write(work.join(name), text).expect("written");
         commit_all(&work, name)

@@ -18,7 +18,8 @@ fn restart_with(cell: &mut Cell, node: Node, flags: &[&str]) -> StepResult {
 }
 
 pub(super) fn upload(cell: &mut Cell, step: &Step) -> StepResult {
-    let (node, path) = (step.node(0), step.word(1));
+    let node = step.node(0);
+    let path = step.word(1);
     let key = cell.lab.path("ssh-key").display().to_string();
     if !fs::exists(&key).expect("readable") {
         harness::run(
@@ -71,7 +72,8 @@ pub(super) fn check_out(cell: &mut Cell, step: &Step) -> StepResult {
     restart_with(cell, node, &["--checkout", &dir.display().to_string()])?;
     let mut listings = Default::default();
     let is_current = eventually(SOON, || {
-        let (folder, checkout) = (cell.list_folder(node), cell.list(&dir.join("cell")));
+        let folder = cell.list_folder(node);
+        let checkout = cell.list(&dir.join("cell"));
         let mut small = folder
             .iter()
             .filter(|it| !cell.ledger.contents.is_large(*it.1));
@@ -80,12 +82,13 @@ pub(super) fn check_out(cell: &mut Cell, step: &Step) -> StepResult {
         listings = (folder, checkout);
         is_current
     });
-    match is_current {
-        true => Ok(()),
-        false => violate(
+    if is_current {
+        Ok(())
+    } else {
+        violate(
             "the checkout differs from the folder",
             format!("{listings:?}"),
-        ),
+        )
     }
 }
 

@@ -42,9 +42,11 @@ pub(super) fn check_level(cell: &mut Cell, by: &str, id: ContentId, report: &Val
 }
 
 pub(super) fn sync(cell: &mut Cell, step: &Step) -> StepResult {
-    let (node, path) = (step.node(0), step.word(1));
+    let node = step.node(0);
+    let path = step.word(1);
     let argument = cell.argument(node, path);
-    let (level, timeout) = (step.word(2), cell.format_timeout(4));
+    let level = step.word(2);
+    let timeout = cell.format_timeout(4);
     let args = ["sync", &argument, "--on", level, "--timeout", &timeout];
     if path == LOCAL_FILE || path == "never" {
         let said = cell.run(node, &args).accept()?;
@@ -63,7 +65,8 @@ pub(super) fn sync(cell: &mut Cell, step: &Step) -> StepResult {
 }
 
 pub(super) fn set_number(cell: &mut Cell, step: &Step) -> StepResult {
-    (cell.has_layout, cell.has_new_number) = (true, true);
+    cell.has_layout = true;
+    cell.has_new_number = true;
     let reply = cell.run(step.node(0), &["replicas", step.word(1)]);
     reply.accept().map(drop)
 }
@@ -79,9 +82,11 @@ pub(super) fn set_keep(cell: &mut Cell, step: &Step) -> StepResult {
 }
 
 pub(super) fn drop_file(cell: &mut Cell, step: &Step) -> StepResult {
-    let (node, path) = (step.node(0), step.word(1));
+    let node = step.node(0);
+    let path = step.word(1);
     require(cell.path(node, path).exists())?;
-    (cell.has_layout, cell.has_new_number) = (true, true);
+    cell.has_layout = true;
+    cell.has_new_number = true;
     let reply = cell.run_briefly(node, &["drop", &cell.argument(node, path)]);
     reply.accept().map(drop)
 }
@@ -154,8 +159,10 @@ pub(super) fn put_restricted(cell: &mut Cell, step: &Step) -> StepResult {
 
 /// Fills a new volume, renames it and removes it. Each node that confirms the removal must delete its copy.
 pub(super) fn remove_volume(cell: &mut Cell, step: &Step) -> StepResult {
-    let (node, content) = (step.node(0), create_content(cell, step.word(1)));
-    let (id, name) = (format!("brief{content}"), format!("renamed{content}"));
+    let node = step.node(0);
+    let content = create_content(cell, step.word(1));
+    let id = format!("brief{content}");
+    let name = format!("renamed{content}");
     cell.run(node, &["volume", "create", &id]).accept()?;
     cell.run(node, &["volume", "rename", &id, &name]).accept()?;
     upload(cell, node, &format!("/v1/files/{name}/file"), content)?.accept()?;

@@ -50,10 +50,8 @@ pub(super) fn commit(cell: &mut Cell, node: Node, path: &str, content: ContentId
 
 /// Returns the content that a node can read at a path.
 fn read(cell: &Cell, node: Node, path: &str) -> StepResult<ContentId> {
-    let (reply, contents) = (
-        read_file(&cell.path(node, path), cell.add_link_time(COPY_TIME)),
-        &cell.ledger.contents,
-    );
+    let reply = read_file(&cell.path(node, path), cell.add_link_time(COPY_TIME));
+    let contents = &cell.ledger.contents;
     let content = contents.find_by_length(reply.stdout.len() as u64);
     let content = content.filter(|_| reply.is_ok());
     let content = content.ok_or(Interruption::Skipped)?;
@@ -84,7 +82,8 @@ pub(super) fn write_and_kill(cell: &mut Cell, step: &Step) -> StepResult {
 
 /// Adds a line to a small file, so that the new version contains the text of the old one.
 pub(super) fn append(cell: &mut Cell, step: &Step) -> StepResult {
-    let (node, path) = (step.node(0), step.word(1));
+    let node = step.node(0);
+    let path = step.word(1);
     let base = read(cell, node, path)?;
     require(!cell.ledger.contents.is_large(base))?;
     let content = cell.ledger.contents.extend(base);
@@ -92,7 +91,8 @@ pub(super) fn append(cell: &mut Cell, step: &Step) -> StepResult {
 }
 
 pub(super) fn copy(cell: &mut Cell, step: &Step) -> StepResult {
-    let (node, target) = (step.node(0), step.word(2));
+    let node = step.node(0);
+    let target = step.word(2);
     let content = read(cell, node, step.word(1))?;
     // Writing the same bytes is no edit, and loses against a concurrent deletion.
     require(cell.list_folder(node).get(target) != Some(&content))?;
@@ -100,7 +100,8 @@ pub(super) fn copy(cell: &mut Cell, step: &Step) -> StepResult {
 }
 
 pub(super) fn delete(cell: &mut Cell, step: &Step) -> StepResult {
-    let (node, path) = (step.node(0), step.word(1));
+    let node = step.node(0);
+    let path = step.word(1);
     require(cell.path(node, path).exists())?;
     cell.ledger.replace(node, path);
     fs::remove_file(cell.path(node, path)).map_err(refuse)?;
@@ -114,7 +115,9 @@ pub(super) fn upload(cell: &Cell, node: Node, route: &str, id: ContentId) -> Ste
 }
 
 pub(super) fn put(cell: &mut Cell, step: &Step) -> StepResult {
-    let (node, path, level) = (step.node(0), step.word(1), step.word(3));
+    let node = step.node(0);
+    let path = step.word(1);
+    let level = step.word(3);
     let content = create_content(cell, step.word(2));
     let place = Place::Folder(path.to_owned());
     let version = cell.ledger.attempt(node, place, content);
@@ -135,7 +138,8 @@ pub(super) fn put(cell: &mut Cell, step: &Step) -> StepResult {
 pub(super) fn batch(cell: &mut Cell, step: &Step) -> StepResult {
     let node = step.node(0);
     require(step.word(1) != step.word(2))?;
-    let (mut changes, mut versions) = (Vec::new(), Vec::new());
+    let mut changes = Vec::new();
+    let mut versions = Vec::new();
     for (path, size) in [(step.word(1), step.word(3)), (step.word(2), "small")] {
         let content = create_content(cell, size);
         let base64 = data_encoding::BASE64.encode(&cell.ledger.contents.bytes(content));
@@ -166,10 +170,12 @@ pub(super) fn batch(cell: &mut Cell, step: &Step) -> StepResult {
 
 /// Pushes a new branch with one file. git-lfs carries a large one.
 pub(super) fn push(cell: &mut Cell, step: &Step) -> StepResult {
-    let (node, path) = (step.node(0), step.word(1).to_owned());
+    let node = step.node(0);
+    let path = step.word(1).to_owned();
     let content = create_content(cell, step.word(2));
     let url = cell.run(node, &["url", "--write"]).accept()?;
-    let (clone, name) = (cell.scratch(), format!("side{content}"));
+    let clone = cell.scratch();
+    let name = format!("side{content}");
     write_durably(&clone.join(&path), &cell.ledger.contents.bytes(content)).expect("written");
     if cell.ledger.contents.is_large(content) {
         let rule = format!("{path} filter=lfs diff=lfs merge=lfs -text\n");
@@ -262,7 +268,8 @@ pub(super) fn sed_local(cell: &mut Cell, step: &Step) -> StepResult {
     let line = contents.bytes(content).split_off(contents.length(base));
     let script = format!("$a {}", String::from_utf8_lossy(&line).trim_end());
     let version = cell.ledger.attempt(node, Place::Local, content);
-    let (path, began) = (cell.path(node, LOCAL_FILE), Instant::now());
+    let path = cell.path(node, LOCAL_FILE);
+    let began = Instant::now();
     let reply = Reply::of(Command::new("sed").args(["-i", &script]).arg(path));
     if began.elapsed() > SAVE_TIME {
         cell.ledger.release(is_own);

@@ -26,12 +26,14 @@ fn write_slowly(path: &Path, bytes: &[u8]) -> io::Result<()> {
 }
 
 fn write_versions(cell: &Cell, node: Node, dir: &Path, [old, new]: [&[u8]; 2]) -> StepResult {
-    let (path, folder) = (dir.join("huge"), dir.to_str().expect("UTF-8"));
+    let path = dir.join("huge");
+    let folder = dir.to_str().expect("UTF-8");
     let refuse = |error: io::Error| Interruption::Refused(error.to_string());
     write_slowly(&path, old).map_err(refuse)?;
     cell.run(node, &["sync", folder, "--level", "1"]).accept()?;
     let file = File::options().write(true).open(path).map_err(refuse)?;
-    (file.write_all_at(&new[MIB..MIB + 10], MIB as u64)).map_err(refuse)?;
+    file.write_all_at(&new[MIB..MIB + 10], MIB as u64)
+        .map_err(refuse)?;
     drop(file);
     cell.run(node, &["sync", folder, "--level", "1"])
         .accept()
@@ -41,17 +43,16 @@ fn write_versions(cell: &Cell, node: Node, dir: &Path, [old, new]: [&[u8]; 2]) -
 /// The writer must serve the changed file. Another node may still serve the first version, or none.
 pub(super) fn write_and_edit(cell: &mut Cell, step: &Step) -> StepResult {
     require(cell.relay.is_none())?;
-    let (node, volume) = (
-        step.node(0),
-        format!("huge{}", create_content(cell, "small")),
-    );
+    let node = step.node(0);
+    let volume = format!("huge{}", create_content(cell, "small"));
     let old = testkit::fresh_noise(33 * MIB);
     let mut new = old.clone();
     new[MIB..MIB + 10].copy_from_slice(b"a new part");
     let dir = cell.lab.mount_point(&volume);
     let folder = dir.to_str().expect("UTF-8");
     cell.run(node, &["volume", "create", &volume]).accept()?;
-    (cell.run(node, &["mount", folder, "--volume", &volume])).accept()?;
+    cell.run(node, &["mount", folder, "--volume", &volume])
+        .accept()?;
     let written = write_versions(cell, node, &dir, [&old, &new]);
     cell.run(node, &["umount", folder]).accept()?;
     written?;
@@ -62,8 +63,7 @@ pub(super) fn write_and_edit(cell: &mut Cell, step: &Step) -> StepResult {
             return violate("a huge file has wrong content", format!("n{reader}"));
         }
     }
-    (cell
-        .run(node, &["volume", "remove", &volume, "--yes"])
-        .accept())
-    .map(drop)
+    cell.run(node, &["volume", "remove", &volume, "--yes"])
+        .accept()
+        .map(drop)
 }

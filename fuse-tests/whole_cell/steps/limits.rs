@@ -7,27 +7,31 @@ use crate::whole_cell::cell::Cell;
 
 /// Sets a quota. If it leaves no room, a file must not grow on that node.
 pub(super) fn set_quota(cell: &mut Cell, step: &Step) -> StepResult {
-    let (node, is_full) = (step.node(0), step.word(1) == "full");
+    let node = step.node(0);
+    let is_full = step.word(1) == "full";
     let size = if is_full { "1B" } else { step.word(1) };
     cell.run(node, &["volume", "quota", size]).accept()?;
     let file = File::options()
         .write(true)
         .open(cell.path(node, ".cellfsignore"));
-    match is_full && file.is_ok_and(|it| it.set_len(1000).is_ok()) {
-        true => violate("a file grows past the quota", format!("n{node}")),
-        false => Ok(()),
+    if is_full && file.is_ok_and(|it| it.set_len(1000).is_ok()) {
+        violate("a file grows past the quota", format!("n{node}"))
+    } else {
+        Ok(())
     }
 }
 
 /// Sets or lifts the protection. Under it, a file must stay on that node.
 pub(super) fn protect(cell: &mut Cell, step: &Step) -> StepResult {
-    let (node, is_on) = (step.node(0), step.word(1) == "on");
+    let node = step.node(0);
+    let is_on = step.word(1) == "on";
     let mut args = vec!["volume", "protect"];
     args.extend((!is_on).then_some("--off"));
     cell.run(node, &args).accept()?;
-    match is_on && fs::remove_file(cell.path(node, ".cellfsignore")).is_ok() {
-        true => violate("a protected file is deleted", format!("n{node}")),
-        false => Ok(()),
+    if is_on && fs::remove_file(cell.path(node, ".cellfsignore")).is_ok() {
+        violate("a protected file is deleted", format!("n{node}"))
+    } else {
+        Ok(())
     }
 }
 
@@ -41,8 +45,9 @@ pub(super) fn add_second_disk(cell: &mut Cell, step: &Step) -> StepResult {
     fs::create_dir(&disk).expect("created");
     let started = cell.try_start(node, &["--content-dir", &disk.display().to_string()]);
     started.or_else(|why| violate("a node does not start", format!("n{node}: {why}")))?;
-    match cell.state(node).join("volumes/cell/chunks").exists() {
-        true => violate("content stays on the first disk", format!("n{node}")),
-        false => cell.wait_committed(node),
+    if cell.state(node).join("volumes/cell/chunks").exists() {
+        violate("content stays on the first disk", format!("n{node}"))
+    } else {
+        cell.wait_committed(node)
     }
 }

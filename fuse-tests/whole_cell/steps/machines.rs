@@ -81,7 +81,8 @@ pub(super) fn back_up(cell: &mut Cell, step: &Step) -> StepResult {
     cell.stop(node)?;
     let directory = cell.lab.path(&format!("{}.backup", step.word(0)));
     replace_directory(cell.state(node), &directory);
-    let (scan, ledger) = (cell.scan(node), &cell.ledger);
+    let scan = cell.scan(node);
+    let ledger = &cell.ledger;
     let is_inside = |index: &usize| {
         let version = &ledger.versions[*index];
         version.known_by.contains(&node) && scan.has_all_of(version.content, &ledger.contents)

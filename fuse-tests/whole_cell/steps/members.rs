@@ -43,12 +43,13 @@ pub(super) fn join(cell: &mut Cell, step: &Step) -> StepResult {
 fn list_others(cell: &Cell, node: Node) -> Vec<Node> {
     cell.members()
         .into_iter()
-        .filter(|it| *it != node)
+        .filter(|member| *member != node)
         .collect()
 }
 
 pub(super) fn drain(cell: &mut Cell, step: &Step) -> StepResult {
-    (cell.has_layout, cell.has_new_number) = (true, true);
+    cell.has_layout = true;
+    cell.has_new_number = true;
     let reply = cell.run_briefly(step.node(0), &["drain", step.word(1)]);
     reply.accept()?;
     let others = list_others(cell, step.node(1));
@@ -89,10 +90,12 @@ pub(super) fn leave(cell: &mut Cell, step: &Step) -> StepResult {
         if reply.is_ok() || !is_intact && has_left_unnoticed(cell, node)? {
             cell.ledger.dismiss(node);
             let machine = cell.machine(node);
-            (machine.has_left, machine.backup) = (reply.is_ok(), None);
+            machine.has_left = reply.is_ok();
+            machine.backup = None;
             departures += 1;
         } else {
-            (cell.has_layout, cell.has_new_number) = (true, true);
+            cell.has_layout = true;
+            cell.has_new_number = true;
         }
     }
     if departures > 0 {
@@ -117,10 +120,12 @@ fn has_left_unnoticed(cell: &mut Cell, node: Node) -> StepResult<bool> {
 
 /// Lists the current content that goes with `node`, if `witness` can ask all other members.
 fn list_sole_copies(cell: &Cell, witness: Node, node: Node) -> Vec<Version> {
-    let (others, reachable) = (list_others(cell, node), cell.reachable_from(witness));
-    match others.iter().all(|it| reachable.contains(it)) {
-        true => list_out_of_reach(cell, witness, &others),
-        false => Vec::new(),
+    let others = list_others(cell, node);
+    let reachable = cell.reachable_from(witness);
+    if others.iter().all(|other| reachable.contains(other)) {
+        list_out_of_reach(cell, witness, &others)
+    } else {
+        Vec::new()
     }
 }
 
@@ -170,7 +175,8 @@ pub(super) fn force_leave(cell: &mut Cell, step: &Step) -> StepResult {
 
 /// Destroys a machine, and forgets its node.
 pub(super) fn forget(cell: &mut Cell, step: &Step) -> StepResult {
-    let (host, node) = (step.node(0), step.node(1));
+    let host = step.node(0);
+    let node = step.node(1);
     // Forgetting a node also revokes the nodes that it admitted without the host's knowledge.
     let known = Cell::list_peers(&cell.status(host).0, &["connected", "alive", "unreachable"]);
     let knows_all = list_others(cell, host)

@@ -26,10 +26,8 @@ pub(in crate::whole_cell) struct MirrorServer {
 
 impl MirrorServer {
     fn start(cell: &Cell) -> Self {
-        let ([nsenter, namespace], ip) = (
-            cell.net.nsenter_prefix(MACHINES + 1),
-            cell.net.ip(MACHINES + 1),
-        );
+        let [nsenter, namespace] = cell.net.nsenter_prefix(MACHINES + 1);
+        let ip = cell.net.ip(MACHINES + 1);
         Self {
             repository: server_repository(&cell.lab, "main"),
             _process: serve_git(&cell.lab, Command::new(nsenter).arg(namespace), &ip, 9418),
@@ -40,7 +38,8 @@ impl MirrorServer {
     }
 
     fn switch(&self, is_on: bool) -> StepResult {
-        let (on, off) = (&self.repository, &self.repository.with_extension("off"));
+        let on = &self.repository;
+        let off = &self.repository.with_extension("off");
         let (from, to) = if is_on { (off, on) } else { (on, off) };
         require(fs::rename(from, to).is_ok())
     }
@@ -54,7 +53,8 @@ impl MirrorServer {
 }
 
 pub(super) fn add(cell: &mut Cell, step: &Step) -> StepResult {
-    let (node, is_first) = (step.node(0), cell.mirror.is_none());
+    let node = step.node(0);
+    let is_first = cell.mirror.is_none();
     let mut server = cell
         .mirror
         .take()
@@ -62,7 +62,8 @@ pub(super) fn add(cell: &mut Cell, step: &Step) -> StepResult {
     let pulls = step.word(1) == "both";
     server.must_follow &= pulls == server.pulls;
     server.pulls = pulls;
-    let (reply, mut state) = (server.add_to(cell, node), String::new());
+    let reply = server.add_to(cell, node);
+    let mut state = String::new();
     if reply.is_ok() {
         eventually(cell.add_link_time(PATIENCE), || {
             let list = cell.run(node, &["mirror", "list", "--json"]).json();
@@ -99,7 +100,8 @@ pub(super) fn change_server(cell: &mut Cell, step: &Step) -> StepResult {
 
 /// Pushes a new file to the server. Returns the clone and the file's name.
 fn push_as_colleague(cell: &mut Cell) -> StepResult<(PathBuf, String)> {
-    let (clone, top) = (cell.scratch(), cell.lab.path(""));
+    let clone = cell.scratch();
+    let top = cell.lab.path("");
     let server = cell.mirror.as_mut().ok_or(Interruption::Skipped)?;
     let tip = rev(&server.repository, "main").ok_or(Interruption::Skipped)?;
     server.must_follow &= server.pulls;
@@ -120,10 +122,8 @@ pub(super) fn roll_back(cell: &mut Cell, step: &Step) -> StepResult {
     require(cell.mirror.as_ref().is_some_and(is_pulling))?;
     require(cell.reachable_from(node) == cell.running())?;
     let (clone, name) = push_as_colleague(cell)?;
-    let (server, file) = (
-        cell.mirror.as_ref().expect("a server"),
-        cell.path(node, &name),
-    );
+    let server = cell.mirror.as_ref().expect("a server");
+    let file = cell.path(node, &name);
     let patience = cell.add_link_time(SOON);
     server.add_to(cell, node).accept()?;
     if !eventually(patience, || file.exists()) {
@@ -146,7 +146,8 @@ pub(in crate::whole_cell) fn check_mirror_follows(cell: &mut Cell) -> StepResult
     if !cell.mirror.as_ref().is_some_and(|it| it.must_follow) {
         return Ok(());
     }
-    let (node, content) = (cell.members()[0], create_content(cell, "small"));
+    let node = cell.members()[0];
+    let content = create_content(cell, "small");
     commit(cell, node, "last", content)?;
     let server = cell.mirror.as_ref().expect("a server");
     let _ = server.switch(true);

@@ -24,7 +24,8 @@ pub(super) fn set_voters(cell: &mut Cell, step: &Step) -> StepResult {
 
 /// Writes a large file. If its directory is ordered, a majority of the voters must have it at once.
 pub(super) fn write_voted(cell: &mut Cell, step: &Step) -> StepResult {
-    let (node, path) = (step.node(0), step.word(1));
+    let node = step.node(0);
+    let path = step.word(1);
     let report = cell.run(node, &["order", "--json"]).json();
     let list = |key: &str, field: &str| -> Vec<String> {
         let items = crate::whole_cell::cell::items(&report[key]).iter();

@@ -11,7 +11,8 @@ use crate::whole_cell::ledger::{Node, Place, Version, is_below};
 
 /// Returns the owed versions that a purge of a whole path, or of all before now, must list.
 fn list_due(cell: &Cell, node: Node, path: &str, is_whole: bool) -> Vec<Version> {
-    let (ledger, folder) = (&cell.ledger, cell.list_folder(node));
+    let ledger = &cell.ledger;
+    let folder = cell.list_folder(node);
     let is_due = |version: &&Version| {
         let twins = ledger
             .versions
@@ -30,12 +31,15 @@ fn list_due(cell: &Cell, node: Node, path: &str, is_whole: bool) -> Vec<Version>
 }
 
 pub(super) fn purge(cell: &mut Cell, step: &Step) -> StepResult {
-    let (node, path, mode) = (step.node(0), step.word(1), step.word(2));
+    let node = step.node(0);
+    let path = step.word(1);
+    let mode = step.word(2);
     let is_at_path = |it: &Version| it.place.path().is_some_and(|it| is_below(it, path));
     require(cell.ledger.versions.iter().any(is_at_path))?;
     let argument = cell.argument(node, path);
     let mut args = vec!["purge", &argument, "--yes", "--json"];
-    let (revision, mut due) = (list_earlier(cell, node, path).pop(), Vec::new());
+    let revision = list_earlier(cell, node, path).pop();
+    let mut due = Vec::new();
     match mode {
         "at" => args.extend(["--at", &revision.as_ref().ok_or(Interruption::Skipped)?.0]),
         "before" => {
@@ -46,7 +50,8 @@ pub(super) fn purge(cell: &mut Cell, step: &Step) -> StepResult {
         _ => due = list_due(cell, node, path, true),
     }
     let reply = cell.run(node, &args);
-    let (said, report) = (reply.text(), reply.json());
+    let said = reply.text();
+    let report = reply.json();
     let finds_nothing = said.contains("nothing to purge");
     let refusals = ["nothing was purged", "has a mirror"];
     if !reply.is_ok() && refusals.iter().any(|it| said.contains(it)) {
@@ -70,12 +75,13 @@ pub(super) fn purge(cell: &mut Cell, step: &Step) -> StepResult {
         return reply.accept().map(drop);
     }
     // The node may have seen whatever it can reach.
-    let (scan, folder) = (cell.scan(node), cell.list_folder(node));
+    let scan = cell.scan(node);
+    let folder = cell.list_folder(node);
     let others = cell.reachable_from(node);
     let scans: Vec<_> = others
         .iter()
-        .filter(|it| **it != node)
-        .map(|it| cell.scan(*it))
+        .filter(|other| **other != node)
+        .map(|other| cell.scan(*other))
         .collect();
     let may_have_seen = |content| {
         folder.values().any(|it| *it == content)
@@ -87,7 +93,7 @@ pub(super) fn purge(cell: &mut Cell, step: &Step) -> StepResult {
     let is_named = |other: &str| said.contains(&format!("{other}\""));
     let is_whole = mode == "whole" || !report.is_object();
     cell.ledger
-        .record_purge(node, (path, is_whole), listed, is_named, may_have_seen);
+        .record_purge(node, path, is_whole, listed, is_named, may_have_seen);
     if let Some(server) = &mut cell.mirror {
         server.must_follow = false;
     }
@@ -97,15 +103,21 @@ pub(super) fn purge(cell: &mut Cell, step: &Step) -> StepResult {
 
 /// Agrees that content which a purge did not list stays.
 pub(super) fn accept(cell: &mut Cell, step: &Step) -> StepResult {
-    let (node, path) = (step.node(0), step.word(1));
-    require(cell.ledger.purges.iter().any(|it| is_below(&it.path, path)))?;
+    let node = step.node(0);
+    let path = step.word(1);
+    require(
+        cell.ledger
+            .purges
+            .iter()
+            .any(|purge| is_below(&purge.path, path)),
+    )?;
     let reply = cell.run(node, &["purge", &cell.argument(node, path), "--accept"]);
     reply.accept()?;
     for purge in cell
         .ledger
         .purges
         .iter_mut()
-        .filter(|it| is_below(&it.path, path))
+        .filter(|purge| is_below(&purge.path, path))
     {
         purge.must_vanish.clear();
     }

@@ -34,7 +34,8 @@ fn is_owed(cell: &Cell, path: &str, content: ContentId) -> bool {
 
 /// Runs `restore`, records what it changed, and returns the folder afterwards.
 fn run_restore(cell: &mut Cell, node: Node, top: &str, at: &str) -> StepResult<(Reply, Listing)> {
-    let (is_quiet, before) = (cell.ledger.is_quiet(node, top), cell.list_folder(node));
+    let is_quiet = cell.ledger.is_quiet(node, top);
+    let before = cell.list_folder(node);
     let reply = cell.run(node, &["restore", &cell.argument(node, top), "--at", at]);
     let after = cell.list_folder(node);
     let is_changed = |it: &&String| is_below(it, top) && before.get(*it) != after.get(*it);
@@ -66,7 +67,8 @@ fn run_restore(cell: &mut Cell, node: Node, top: &str, at: &str) -> StepResult<(
 
 /// Restores a file, or its directory, to a commit in which the file had another content.
 pub(super) fn restore(cell: &mut Cell, step: &Step) -> StepResult {
-    let (node, file) = (step.node(0), step.word(1));
+    let node = step.node(0);
+    let file = step.word(1);
     let mut earlier = list_earlier(cell, node, file);
     if step.word(3) == "previous" {
         earlier.reverse();
@@ -92,9 +94,11 @@ pub(super) fn restore(cell: &mut Cell, step: &Step) -> StepResult {
 
 /// Writes a new file twice, and restores its directory to the time between the writes.
 pub(super) fn undo_by_time(cell: &mut Cell, step: &Step) -> StepResult {
-    let (node, directory) = (step.node(0), step.word(1));
+    let node = step.node(0);
+    let directory = step.word(1);
     require(cell.ledger.clock_error(node) == 0)?;
-    let (good, bad) = (create_content(cell, "small"), create_content(cell, "small"));
+    let good = create_content(cell, "small");
+    let bad = create_content(cell, "small");
     let file = format!("{directory}/undone{good}");
     commit(cell, node, &file, good)?;
     std::thread::sleep(MOMENT);
@@ -117,7 +121,8 @@ pub(super) fn export(cell: &mut Cell, step: &Step) -> StepResult {
     // Another build can be older than the command.
     let is_own_build = std::env::var_os("CELLFS_TEST_PROGRAM").is_none();
     require(is_own_build || cell.run(node, &["export", "--help"]).is_ok())?;
-    let (target, is_stopped) = (cell.scratch(), !cell.is_running(node));
+    let target = cell.scratch();
+    let is_stopped = !cell.is_running(node);
     let state_before = is_stopped.then(|| describe_tree(cell.state(node)));
     let reply = cell.run_briefly(node, &["export", &target.display().to_string()]);
     if state_before.is_some_and(|it| it != describe_tree(cell.state(node))) {
@@ -126,7 +131,8 @@ pub(super) fn export(cell: &mut Cell, step: &Step) -> StepResult {
     if reply.code.is_none() {
         return reply.accept().map(drop);
     }
-    let (exported, contents) = (cell.list(&target), &cell.ledger.contents);
+    let exported = cell.list(&target);
+    let contents = &cell.ledger.contents;
     let known = cell.ledger.kept().filter(|it| it.known_by.contains(&node));
     for version in known.filter(|it| !it.is_replaced) {
         let has_content = |path: &str| {

@@ -26,7 +26,8 @@ pub(in crate::whole_cell) fn read_policy(cell: &Cell, node: Node) -> Option<Poli
 }
 
 pub(super) fn set_policy(cell: &mut Cell, step: &Step) -> StepResult {
-    let (node, name) = (step.node(0), step.word(1));
+    let node = step.node(0);
+    let name = step.word(1);
     let (period, flags) = match name.trim_end_matches("+history") {
         "second" => (Period::Second, "--keep-within 1s"),
         "month" => (
@@ -64,7 +65,9 @@ pub(super) fn collect(cell: &mut Cell, step: &Step) -> StepResult {
 /// Switches the whole cell off for more than a month.
 pub(super) fn pass_month(cell: &mut Cell, _: &Step) -> StepResult {
     let members = cell.members();
-    let has_right_clocks = members.iter().all(|it| cell.ledger.clock_error(*it) == 0);
+    let has_right_clocks = members
+        .iter()
+        .all(|member| cell.ledger.clock_error(*member) == 0);
     require(has_right_clocks && cell.days_passed < 2 * MONTH_DAYS)?;
     settle(cell)?;
     members.iter().try_for_each(|it| cell.stop(*it))?;

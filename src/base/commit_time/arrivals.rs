@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, HashMap};
 
 use super::CommitTime;
 use super::readings::ClockReadings;
-use crate::base::id::BranchId;
-use crate::base::stamp::{Dot, Stamp};
+use crate::id::BranchId;
+use crate::stamp::{Dot, Stamp};
 
 /// The size of an encoded entry.
 pub const ARRIVAL_BYTES: usize = 50;
@@ -139,7 +139,10 @@ impl ArrivalLog {
 
     /// Takes a reading of the clock. Only the first reading of a run and steps get an entry.
     pub fn note_clock(&mut self, now_ms: u64) {
-        if (self.clock_ms).is_none_or(|before| self.readings.is_notable(before, now_ms)) {
+        if self
+            .clock_ms
+            .is_none_or(|before| self.readings.is_notable(before, now_ms))
+        {
             self.record_last_reading();
             self.push(ArrivalEntry::READING, now_ms);
         }
@@ -192,8 +195,7 @@ impl ArrivalLog {
             if seq > self.last_seq(branch) + 1 {
                 self.push(unread(branch, seq - 1), now_ms);
             }
-            if !self.has(entry.last)
-                && !self.extend_entry((commit.stamp, entry), batch_start, now_ms)
+            if !self.has(entry.last) && !self.extend_entry(commit.stamp, entry, batch_start, now_ms)
             {
                 self.push(entry, now_ms);
             }
@@ -208,9 +210,11 @@ impl ArrivalLog {
     /// Records the clock of an author that is far ahead of this node's clock. A node that has had a
     /// wrong clock from its first start has no other evidence when its clock is set right.
     fn note_later_clock(&mut self, commits: &[ArrivingCommit], now_ms: u64) {
-        let mut clocks = commits.iter().filter_map(|it| {
-            let hlc = it.stamp.hlc;
-            (it.author_ms).or_else(|| (!hlc.is_borrowed()).then(|| hlc.wall_ms()))
+        let mut clocks = commits.iter().filter_map(|commit| {
+            let hlc = commit.stamp.hlc;
+            commit
+                .author_ms
+                .or_else(|| (!hlc.is_borrowed()).then(|| hlc.wall_ms()))
         });
         let first = clocks.clone().next().filter(|_| self.branches.is_empty());
         let later = first
@@ -255,19 +259,23 @@ impl ArrivalLog {
             let claimed_ms = entry.claimed_ms(commit.stamp);
             let is_authors_present =
                 |skew| claimed_ms.abs_diff(now_ms.saturating_add_signed(skew)) <= TOLERANCE_MS;
-            let is_prompt = (now_ms.checked_sub(claimed_ms)).is_some_and(|ms| ms <= PROMPT_MS);
+            let is_prompt = now_ms
+                .checked_sub(claimed_ms)
+                .is_some_and(|ms| ms <= PROMPT_MS);
             if commit.skew_ms.is_some_and(is_authors_present) {
                 entry.kind = ArrivalKind::Skewed;
             } else if is_prompt && entry.claim == TimeClaim::Stamp {
                 entry.kind = ArrivalKind::Prompt;
             }
-            let own_floor_ms = match is_plausible(claimed_ms, entry.floor_ms, now_ms) {
-                true => claimed_ms.min(now_ms).max(entry.floor_ms),
-                false => entry.floor_ms,
+            let own_floor_ms = if is_plausible(claimed_ms, entry.floor_ms, now_ms) {
+                claimed_ms.min(now_ms).max(entry.floor_ms)
+            } else {
+                entry.floor_ms
             };
             floors.insert(commit.stamp, own_floor_ms);
             entries.push(entry);
         }
+
         let mut ceilings = HashMap::<Stamp, u64>::new();
         for (commit, entry) in commits.iter().zip(&mut entries).rev() {
             entry.ceiling_ms = ceilings.remove(&commit.stamp).unwrap_or(u64::MAX);
@@ -275,9 +283,10 @@ impl ArrivalLog {
             let is_dated = entry.claim != TimeClaim::Borrowed
                 && entry.kind != ArrivalKind::Skewed
                 && is_plausible(claimed_ms, entry.floor_ms, now_ms);
-            let own_ceiling_ms = match is_dated {
-                true => claimed_ms.max(entry.floor_ms).min(entry.ceiling_ms),
-                false => entry.ceiling_ms,
+            let own_ceiling_ms = if is_dated {
+                claimed_ms.max(entry.floor_ms).min(entry.ceiling_ms)
+            } else {
+                entry.ceiling_ms
             };
             for parent in &commit.parents {
                 let ceiling_ms = ceilings.entry(*parent).or_insert(u64::MAX);
@@ -290,7 +299,8 @@ impl ArrivalLog {
     /// Adds a commit to the last entry of its branch, if that changes no time by more than a second.
     fn extend_entry(
         &mut self,
-        (stamp, new): (Stamp, ArrivalEntry),
+        stamp: Stamp,
+        new: ArrivalEntry,
         batch_start: usize,
         now_ms: u64,
     ) -> bool {
@@ -332,8 +342,10 @@ impl ArrivalLog {
         let Some(&at) = found else {
             return CommitTime::exact(stamp.hlc.wall_ms());
         };
-        let (entry, arrival) = (&self.entries[at], self.readings.bounds(at));
-        let (claimed_ms, arrived_ms) = (entry.claimed_ms(stamp), arrival.latest_ms);
+        let entry = &self.entries[at];
+        let arrival = self.readings.bounds(at);
+        let claimed_ms = entry.claimed_ms(stamp);
+        let arrived_ms = arrival.latest_ms;
         // A claim that agrees with a wrong reading is wrong as well. The node's own commits are such.
         let shares_wrong_clock = !arrival.is_right
             && (entry.kind == ArrivalKind::Prompt
@@ -342,10 +354,16 @@ impl ArrivalLog {
             Some(entry.floor_ms).filter(|ms| is_plausible(*ms, 0, arrived_ms)),
             shares_wrong_clock.then_some(arrival.earliest_ms),
         ];
-        let floor_ms = (floors.into_iter().flatten().max().unwrap_or(0)).min(arrived_ms);
-        let latest_ms = match entry.ceiling_ms < floor_ms {
-            true => arrived_ms,
-            false => entry.ceiling_ms.min(arrived_ms),
+        let floor_ms = floors
+            .into_iter()
+            .flatten()
+            .max()
+            .unwrap_or(0)
+            .min(arrived_ms);
+        let latest_ms = if entry.ceiling_ms < floor_ms {
+            arrived_ms
+        } else {
+            entry.ceiling_ms.min(arrived_ms)
         };
         let is_credible = !shares_wrong_clock && is_plausible(claimed_ms, floor_ms, arrived_ms);
         let was_watched = arrival.is_right && entry.kind == ArrivalKind::Running;

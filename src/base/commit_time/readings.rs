@@ -51,7 +51,10 @@ impl ClockReadings {
     pub(super) fn is_notable(&self, from_ms: u64, to_ms: u64) -> bool {
         to_ms.saturating_add(STEP_MS) < from_ms
             || to_ms > from_ms.saturating_add(LEAP_MS)
-            || (self.setbacks(self.values.len(), from_ms, to_ms).next()).is_some()
+            || self
+                .setbacks(self.values.len(), from_ms, to_ms)
+                .next()
+                .is_some()
     }
 
     /// Adds a reading. The reading of another node's clock is no leap of this node's clock.
@@ -80,7 +83,9 @@ impl ClockReadings {
     /// the size of the step.
     fn setbacks(&self, end: usize, from_ms: u64, to_ms: u64) -> impl Iterator<Item = u64> {
         let starts = std::iter::once(&0).chain(&self.steps);
-        let runs = starts.zip(&self.steps).take_while(move |it| *it.1 <= end);
+        let runs = starts
+            .zip(&self.steps)
+            .take_while(move |(_, step)| **step <= end);
         runs.filter_map(move |(start, step)| {
             let run = &self.values[*start..*step];
             let reached = run.partition_point(|ms| *ms <= to_ms.saturating_add(STEP_MS));
@@ -91,7 +96,8 @@ impl ClockReadings {
     }
 
     fn find_wrong_readings(&mut self) {
-        let (mut wrong, mut next_ms) = (Vec::<Range<usize>>::new(), self.last().unwrap_or(0));
+        let mut wrong = Vec::<Range<usize>>::new();
+        let mut next_ms = self.last().unwrap_or(0);
         for (at, &ms) in self.values.iter().enumerate().rev() {
             let was_ahead = ms > next_ms.saturating_add(STEP_MS);
             // A clock that ran through the earlier readings by itself had been set back correctly.
@@ -118,7 +124,10 @@ impl ClockReadings {
     }
 
     pub(super) fn bounds(&self, at: usize) -> ReadingBounds {
-        match (self.wrong).get(self.wrong.partition_point(|it| it.end <= at)) {
+        match self
+            .wrong
+            .get(self.wrong.partition_point(|it| it.end <= at))
+        {
             Some(range) if range.contains(&at) => self.bounds_of_wrong(range),
             _ => ReadingBounds {
                 earliest_ms: self.values[at],

@@ -1,8 +1,8 @@
 //! Tests of the dating of commits under wrong clocks.
 
 use super::{ArrivalLog, ArrivingCommit, CommitTime};
-use crate::base::id::BranchId;
-use crate::base::stamp::Stamp;
+use crate::id::BranchId;
+use crate::stamp::Stamp;
 
 const MINUTE: u64 = 60_000;
 const HOUR: u64 = 60 * MINUTE;
@@ -186,7 +186,8 @@ fn own_commits_are_never_dated_too_early_once_the_clock_is_right() {
     let mut repaired = 0;
     for seed in 0..500 {
         let mut random = fastrand::Rng::with_seed(seed);
-        let (mut history, mut true_ms) = (ObservedHistory::default(), START);
+        let mut history = ObservedHistory::default();
+        let mut true_ms = START;
         let mut commits = vec![(history.commit_live(START, START), START, true)];
         for _ in 0..12 {
             true_ms += random.u64(MINUTE..9 * DAY);
@@ -196,7 +197,8 @@ fn own_commits_are_never_dated_too_early_once_the_clock_is_right() {
             history.restart(clock_ms);
             for _ in 0..random.usize(..4) {
                 let pause_ms = random.u64(MINUTE..HOUR);
-                (true_ms, clock_ms) = (true_ms + pause_ms, clock_ms + pause_ms);
+                true_ms += pause_ms;
+                clock_ms += pause_ms;
                 let stamp = history.commit_live(clock_ms, clock_ms);
                 commits.push((stamp, true_ms, clock_ms == true_ms));
             }

@@ -4,7 +4,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use super::{ConfigError, ConfigLayer};
-use crate::base::{pasted, text_file};
+use crate::{pasted, text_file};
 
 /// The allowed keys: the long flags available in a file.
 pub const KEYS: [&str; 43] = [
@@ -77,6 +77,7 @@ pub(super) fn read(path: &Path) -> Result<ConfigLayer, ConfigError> {
     for (key, value) in &mut table {
         normalize_value(key, value).map_err(syntax)?;
     }
+
     let source: ConfigLayer = table
         .try_into()
         .map_err(|e: toml::de::Error| syntax(e.to_string().trim_end().replace('\n', " ")))?;

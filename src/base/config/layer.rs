@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use serde::Deserialize;
 
 use super::{KeepPolicy, LogFormat};
-use crate::base::secret_text::SecretText;
+use crate::secret_text::SecretText;
 
 /// The settings from a single source: flags, environment or file. Unset values are `None`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]

@@ -56,7 +56,8 @@ impl PublicUrl {
             _ => authority,
         };
         let consists_of = |text: &str, signs: &str| {
-            (text.chars()).all(|it| it.is_ascii_alphanumeric() || signs.contains(it))
+            text.chars()
+                .all(|it| it.is_ascii_alphanumeric() || signs.contains(it))
         };
         let is_host = match host.strip_prefix('[').and_then(|it| it.strip_suffix(']')) {
             Some(address) => address.parse::<Ipv6Addr>().is_ok(),

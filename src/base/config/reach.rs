@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use percent_encoding::percent_decode_str;
 
 use super::{ConfigError, ConfigLayer, bad_value, parse_listen, parse_option, parse_rate_limit};
-use crate::base::secret_text::SecretText;
+use crate::secret_text::SecretText;
 
 /// Leaves a small server's line to its own work.
 const FORWARD_RATE: u64 = 10 << 20;
@@ -83,13 +83,14 @@ impl ReachOptions {
     pub(super) fn parse(layer: &ConfigLayer) -> Result<Self, ConfigError> {
         let parse_addr = |text: &str| {
             let addr = parse_listen("--advertise", text, 0)?;
-            match addr.ip().is_unspecified() || addr.ip().is_multicast() {
-                true => Err(bad_value(
+            if addr.ip().is_unspecified() || addr.ip().is_multicast() {
+                Err(bad_value(
                     "--advertise",
                     text,
                     "other nodes cannot dial this address",
-                )),
-                false => Ok(addr),
+                ))
+            } else {
+                Ok(addr)
             }
         };
         let listed = layer.advertise.clone().map(Vec::from).unwrap_or_default();
@@ -98,7 +99,7 @@ impl ReachOptions {
         let proxy = layer
             .tcp_proxy
             .as_ref()
-            .map(|it| it.0.trim())
+            .map(|proxy| proxy.0.trim())
             .filter(|it| !it.is_empty());
         let parse_proxy = |url: &str| {
             // What stands before the host may be a password.
@@ -106,10 +107,8 @@ impl ReachOptions {
             let why = "write the proxy as http://HOST:PORT or http://USER:PASSWORD@HOST:PORT";
             TcpProxy::parse(url).ok_or_else(|| bad_value("--tcp-proxy", shown, why))
         };
-        let (uses_mdns, is_discoverable) = (
-            layer.mdns.unwrap_or(true),
-            layer.discoverable.unwrap_or(false),
-        );
+        let uses_mdns = layer.mdns.unwrap_or(true);
+        let is_discoverable = layer.discoverable.unwrap_or(false);
         if is_discoverable && !uses_mdns {
             return Err(bad_value(
                 "--discoverable",
@@ -117,6 +116,7 @@ impl ReachOptions {
                 "it needs --mdns, which is off",
             ));
         }
+
         let discovers = layer.discover.unwrap_or(false);
         if discovers
             && (layer.join.is_some() || layer.secret.is_some() || layer.secret_file.is_some())

@@ -1,7 +1,7 @@
 //! The cell's shared secret, given as text or in a file.
 
 use super::{ConfigError, ConfigLayer, read_named_file};
-use crate::base::cell_secret::CellSecret;
+use crate::cell_secret::CellSecret;
 
 pub(super) fn parse(layer: &ConfigLayer) -> Result<Option<CellSecret>, ConfigError> {
     let (key, parsed) = match (&layer.secret, &layer.secret_file) {

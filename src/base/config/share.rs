@@ -1,7 +1,7 @@
 //! The options that say how a node takes part in the layout.
 
 use super::{ConfigError, ConfigLayer, parse_option};
-use crate::base::size;
+use crate::size;
 
 /// The validated values of `--zone`, `--weight`, `--disk-reserve` and `--rebalance-rate`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

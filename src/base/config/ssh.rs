@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use super::{ConfigError, ConfigLayer, parse_listen, read_named_file, resolve_path};
-use crate::base::ssh_key::SshPublicKey;
+use crate::ssh_key::SshPublicKey;
 
 const SSH_PORT: u16 = 22;
 
@@ -30,13 +30,18 @@ impl SshOptions {
             let text = read_named_file("--ssh-key-file", path)?;
             keys.extend(parse_keys("--ssh-key-file", &text)?);
         }
+
         // An empty value switches off a server that an image has switched on.
         let listen = layer.ssh_listen.as_deref().map(str::trim);
         let listen = listen.filter(|text| !text.is_empty());
         let socket = layer.ssh_socket.clone();
         Ok(Self {
-            listen: (listen.map(|it| parse_listen("--ssh-listen", it, SSH_PORT))).transpose()?,
-            socket: (socket.map(|it| resolve_path("--ssh-socket", it))).transpose()?,
+            listen: listen
+                .map(|it| parse_listen("--ssh-listen", it, SSH_PORT))
+                .transpose()?,
+            socket: socket
+                .map(|it| resolve_path("--ssh-socket", it))
+                .transpose()?,
             keys,
         })
     }

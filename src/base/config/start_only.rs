@@ -10,7 +10,9 @@ fn list_settings<'a>(
     given: &ConfigLayer,
     options: &'a NodeOptions,
 ) -> [(&'static str, bool, &'a dyn Debug); 32] {
-    let (reach, share, rates) = (&options.reach, &options.share, &options.rate_limits);
+    let reach = &options.reach;
+    let share = &options.share;
+    let rates = &options.rate_limits;
     let has_tls = given.tls_cert.is_some() || given.tls_key.is_some();
     let has_ssh_keys = given.ssh_key.is_some() || given.ssh_key_file.is_some();
     // Port 0 accepts whatever port the node has.
@@ -127,16 +129,19 @@ fn list_settings<'a>(
 #[must_use]
 pub fn describe_all(options: &NodeOptions) -> BTreeMap<String, String> {
     let all = list_settings(&ConfigLayer::default(), options);
-    (all.iter()
-        .map(|(flag, _, value)| ((*flag).to_owned(), format!("{value:?}"))))
-    .collect()
+    all.iter()
+        .map(|(flag, _, value)| ((*flag).to_owned(), format!("{value:?}")))
+        .collect()
 }
 
 /// Like [`describe_all`], for only the settings that a layer gives.
 #[must_use]
 pub fn describe_given(given: &ConfigLayer, options: &NodeOptions) -> BTreeMap<String, String> {
     let mut values = describe_all(options);
-    for (flag, ..) in list_settings(given, options).iter().filter(|it| !it.1) {
+    for (flag, ..) in list_settings(given, options)
+        .iter()
+        .filter(|(_, is_given, _)| !is_given)
+    {
         values.remove(*flag);
     }
     values
@@ -145,12 +150,13 @@ pub fn describe_given(given: &ConfigLayer, options: &NodeOptions) -> BTreeMap<St
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::config::KEYS;
+    use crate::config::KEYS;
 
     #[test]
     fn every_setting_is_compared_or_has_a_reason_not_to_be() {
         let compared = describe_all(&ConfigLayer::default().options(None).unwrap());
-        let others: Vec<_> = (KEYS.into_iter())
+        let others: Vec<_> = KEYS
+            .into_iter()
             .filter(|key| !compared.contains_key(&format!("--{key}")))
             .collect();
         let for_joining = ["join", "join-timeout", "token", "discover"];

@@ -18,7 +18,10 @@ impl EvalReport {
     pub fn to_html(&self) -> String {
         let row = |(title, value)| format!("<tr><th>{title}</th><td>{value}</td></tr>\n");
         let rows = self.figures().map(row).concat();
-        let curves: String = self.spreads().map(curve).collect();
+        let curves: String = self
+            .spreads()
+            .map(|(title, spread)| curve(title, spread))
+            .collect();
         format!(
             "<!doctype html>\n<html lang=\"en\"><meta charset=\"utf-8\">\n\
              <meta name=\"viewport\" content=\"width=device-width\">\n\
@@ -32,7 +35,7 @@ impl EvalReport {
     }
 }
 
-fn curve((title, spread): (&str, &DurationSpread)) -> String {
+fn curve(title: &str, spread: &DurationSpread) -> String {
     // Four equal steps, each a multiple of a power of ten.
     let quarter = u64::from(spread.max).div_ceil(4).max(1);
     let step = quarter.next_multiple_of(10_u64.pow(quarter.ilog10()));
@@ -42,7 +45,9 @@ fn curve((title, spread): (&str, &DurationSpread)) -> String {
     };
     let points: String = (0..).zip(&spread.percentiles).map(point).collect();
     let grid = |n: u64| {
-        let (x, y, right) = (LEFT + n * WIDTH / 4, BOTTOM - n * 50, LEFT + WIDTH);
+        let x = LEFT + n * WIDTH / 4;
+        let y = BOTTOM - n * 50;
+        let right = LEFT + WIDTH;
         format!(
             "<line x1=\"{LEFT}\" x2=\"{right}\" y1=\"{y}\" y2=\"{y}\"/>\
              <text x=\"44\" y=\"{y}\" dy=\"4\" text-anchor=\"end\">{} %</text>\
@@ -52,7 +57,9 @@ fn curve((title, spread): (&str, &DurationSpread)) -> String {
         )
     };
     let grid: String = (0..=4).map(grid).collect();
-    let (p50, p99, max) = (spread.p50, spread.p99, spread.max);
+    let p50 = spread.p50;
+    let p99 = spread.p99;
+    let max = spread.max;
     format!(
         "<figure><figcaption><b>{title}</b>: p50 {p50} ms, p99 {p99} ms, max {max} ms</figcaption>\
          <svg viewBox=\"0 0 490 240\" role=\"img\" aria-label=\"{title}\">{grid}\

@@ -1,7 +1,7 @@
 //! Records what each simulated node announced and heard, and when. Nodes are numbered in the order
 //! of their start, and a node's name is its number. Times are milliseconds since the start.
 
-use crate::gossip::GossipEvent;
+use crate::GossipEvent;
 
 pub(super) const UPDATE_KEY: &str = "update";
 pub(super) const NEVER: u32 = u32::MAX;

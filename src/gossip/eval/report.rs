@@ -200,10 +200,13 @@ impl EvalReport {
 
     /// Returns the remaining figures, each with its title.
     pub(super) fn figures(&self) -> [(&'static str, String); 8] {
-        let (missed, due) = (self.missed_deliveries, self.deliveries);
+        let missed = self.missed_deliveries;
+        let due = self.deliveries;
         let twice = self.repeated_deliveries;
         let percent = 100.0 * self.reliability;
-        let (bytes, cpu, neighbors) = (self.bytes_per_second, self.cpu_percent, self.neighbors);
+        let bytes = self.bytes_per_second;
+        let cpu = self.cpu_percent;
+        let neighbors = self.neighbors;
         let state = if self.converged {
             "converged"
         } else {
@@ -211,7 +214,8 @@ impl EvalReport {
         };
         let reliability =
             format!("{percent:.3} % ({missed} of {due} deliveries missed, {twice} repeated)");
-        let (hops_mean, hops_max) = (self.last_hop_mean, self.last_hop_max);
+        let hops_mean = self.last_hop_mean;
+        let hops_max = self.last_hop_max;
         let hops = format!("{hops_mean:.1} on average, at most {hops_max}");
         let state = format!("{state} ({} changes missed)", self.missed_changes);
         let sent = format!("{bytes:.0} bytes/s to {neighbors:.1} neighbours");
@@ -229,7 +233,9 @@ impl EvalReport {
 }
 
 fn describe(scenario: &EvalScenario) -> String {
-    let (nodes, duration, latency) = (scenario.nodes, scenario.duration, scenario.latency);
+    let nodes = scenario.nodes;
+    let duration = scenario.duration;
+    let latency = scenario.latency;
     let mut parts = vec![format!(
         "{nodes} nodes for {duration:?}, round trip {latency:?}"
     )];
@@ -251,9 +257,13 @@ impl fmt::Display for EvalReport {
         writeln!(f, "{}\n", self.scenario)?;
         writeln!(f, "known to all (ms)      p50     p99     max   count")?;
         for (title, s) in self.spreads() {
-            let (p50, p99, max, count) = (s.p50, s.p99, s.max, s.count);
+            let p50 = s.p50;
+            let p99 = s.p99;
+            let max = s.max;
+            let count = s.count;
             writeln!(f, "{title:<18}{p50:>8}{p99:>8}{max:>8}{count:>8}")?;
         }
+
         let has_updates = self.update_ms.count > 0;
         if let Some((title, spread)) = self.spreads().find(|s| !has_updates || s.0 == "update") {
             writeln!(f, "\n{title} known to all, by percentile")?;

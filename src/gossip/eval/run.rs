@@ -10,8 +10,8 @@ use tokio::time::{Instant, sleep};
 use super::EvalScenario;
 use super::ledger::{EvalLedger, NEVER, NodeLifetime, TrackedNews, UPDATE_KEY};
 use super::report::{EvalReport, NodeCost};
-use crate::gossip::transport::{LinkConditions, MemoryNetwork};
-use crate::gossip::{GossipMetrics, GossipNode, MemberLiveness};
+use crate::transport::{LinkConditions, MemoryNetwork};
+use crate::{GossipMetrics, GossipNode, MemberLiveness};
 
 const STEP: Duration = Duration::from_millis(10);
 /// The time between the starts of the first nodes.
@@ -35,7 +35,8 @@ impl SimulatedNode {
     }
 
     fn cost(&self, number: usize) -> NodeCost {
-        let ((before, busy, since), now) = (self.baseline, self.node.metrics());
+        let (before, busy, since) = self.baseline;
+        let now = self.node.metrics();
         NodeCost {
             node: number,
             seconds: since.elapsed().as_secs_f64(),
@@ -94,7 +95,8 @@ pub(super) async fn run(scenario: &EvalScenario, mut progress: impl FnMut(f64)) 
         costs: Vec::new(),
     };
     let heartbeat = scenario.config.heartbeat;
-    let (warm_up, quiet) = (heartbeat * WARM_UP_HEARTBEATS, heartbeat * QUIET_HEARTBEATS);
+    let warm_up = heartbeat * WARM_UP_HEARTBEATS;
+    let quiet = heartbeat * QUIET_HEARTBEATS;
     let starting = START_GAP.mul_f64(scenario.nodes as f64);
     let total = starting + warm_up + scenario.duration + quiet;
     let mut pause = async |pause: Duration| {
@@ -152,6 +154,7 @@ impl ScenarioRun<'_> {
         if is_due(scenario.duration / 2 + scenario.partition) {
             self.network.heal();
         }
+
         let replacements = scenario.churn * scenario.nodes as f64 / 60.0;
         for _ in (0..).take_while(|n| has_passed(replacements, *n)) {
             self.kill_node();
@@ -174,7 +177,8 @@ impl ScenarioRun<'_> {
         let seeds = (0..SEEDS).filter_map(|_| Some(self.random_node()?.1.addr()));
         let seeds: Vec<SocketAddr> = seeds.collect();
         let mut group = lock(&self.group);
-        let (number, now) = (group.ledger.nodes.len(), group.now());
+        let number = group.ledger.nodes.len();
+        let now = group.now();
         group.ledger.nodes.push(NodeLifetime {
             start: TrackedNews::new(number, now),
             ready_at: NEVER,
@@ -226,7 +230,8 @@ impl ScenarioRun<'_> {
             return;
         };
         let mut group = lock(&self.group);
-        let (number, now) = (group.ledger.updates.len(), group.now());
+        let number = group.ledger.updates.len();
+        let now = group.now();
         group.ledger.updates.push(TrackedNews::new(author, now));
         group.ledger.nodes[author].updates.push(number);
         // The rate control may hold the update up, which then counts as part of its time.

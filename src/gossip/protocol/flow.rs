@@ -82,7 +82,9 @@ impl UpdateFlow {
         if let Some(debt) = self.free_at.checked_sub(now) {
             self.free_at = now + debt.mul_f64(old_rate / self.rate);
         }
-        (self.period_start, self.used_bytes, self.was_limited) = (now, 0.0, false);
+        self.period_start = now;
+        self.used_bytes = 0.0;
+        self.was_limited = false;
         self.writers.retain(|_, at| now < *at + WRITER_MEMORY);
     }
 }

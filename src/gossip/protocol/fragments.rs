@@ -11,8 +11,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::frame::{GossipMessage, encode_after};
-use crate::gossip::hash::{hash_bytes, hash_numbers};
-use crate::gossip::transport::FRAME_BYTES_MAX;
+use crate::hash::{hash_bytes, hash_numbers};
+use crate::transport::FRAME_BYTES_MAX;
 
 /// An upper bound for an encoded fragment without its `bytes`.
 const OVERHEAD_BYTES: usize = 52;
@@ -56,6 +56,9 @@ pub(super) fn split_message(message: &GossipMessage, bytes_max: usize) -> Vec<Me
     (0..count).zip(tail.chunks(size)).map(fragment).collect()
 }
 
+/// Identifies the message that a fragment belongs to.
+type FragmentedMessageKey = (u64, u16);
+
 #[derive(Debug, Default)]
 struct PartialMessage {
     fragments: BTreeMap<u16, Bytes>,
@@ -74,9 +77,9 @@ impl PartialMessage {
 #[derive(Debug, Default)]
 pub(super) struct FragmentAssembly {
     /// By hash and number of fragments.
-    messages: BTreeMap<(u64, u16), PartialMessage>,
+    messages: BTreeMap<FragmentedMessageKey, PartialMessage>,
     /// The messages in the order of their latest fragments.
-    order: BTreeMap<u64, (u64, u16)>,
+    order: BTreeMap<u64, FragmentedMessageKey>,
     arrivals: u64,
     weight: usize,
 }
@@ -110,7 +113,7 @@ impl FragmentAssembly {
         None
     }
 
-    fn remove(&mut self, key: (u64, u16)) -> Option<PartialMessage> {
+    fn remove(&mut self, key: FragmentedMessageKey) -> Option<PartialMessage> {
         let partial = self.messages.remove(&key)?;
         self.order.remove(&partial.arrival);
         self.weight -= partial.weight();
@@ -121,7 +124,7 @@ impl FragmentAssembly {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::gossip::router::{BroadcastId, BroadcastPayload};
+    use crate::router::{BroadcastId, BroadcastPayload};
 
     fn payload(number: u64, hops: u16) -> GossipMessage {
         let id = BroadcastId { stream: 1, number };

@@ -15,9 +15,9 @@ use serde::{Deserialize, Serialize};
 use super::MemberIdentity;
 use super::fragments::{MessageFragment, split_message};
 use super::overlay::LinkClaim;
-use crate::gossip::router::{BroadcastId, BroadcastPayload, LinkStatus};
-use crate::gossip::table::{DeltaBatch, MemberDelta, PartialDigest, TableSummary};
-use crate::gossip::transport::FRAME_BYTES_MAX;
+use crate::router::{BroadcastId, BroadcastPayload, LinkStatus};
+use crate::table::{DeltaBatch, MemberDelta, PartialDigest, TableSummary};
+use crate::transport::FRAME_BYTES_MAX;
 
 /// The newest version that this release reads and writes.
 pub(crate) const GOSSIP_FRAME_VERSION: u8 = 2;
@@ -165,6 +165,7 @@ impl FrameCodec {
         if frame.len() <= self.frame_bytes_max {
             return frames.push(frame);
         }
+
         let parts = match message {
             GossipMessage::Deltas(batch) if batch.deltas.len() > 1 => self.split_batch(batch),
             _ => {
@@ -180,7 +181,8 @@ impl FrameCodec {
     /// Splits a batch into parts that apply alone, so that a lost frame costs only one part. The
     /// delta of a member stays whole, because a new member must appear with all its keys.
     fn split_batch(&self, mut batch: DeltaBatch<MemberIdentity>) -> Vec<GossipMessage> {
-        let (mut parts, mut room) = (Vec::<Vec<_>>::new(), 0);
+        let mut parts = Vec::<Vec<_>>::new();
+        let mut room = 0;
         for delta in batch.deltas.drain(..batch.deltas.len() - 1) {
             let size = delta.size();
             match parts.last_mut() {
@@ -224,6 +226,7 @@ impl FrameCodec {
         if frame.len() > FRAME_BYTES_MAX || *checksum != self.checksum(rest) {
             return Err(malformed);
         }
+
         let rest = match rest.split_first() {
             Some((1..=GOSSIP_FRAME_VERSION, rest)) => rest,
             Some((version, _)) if *version > GOSSIP_FRAME_VERSION => {

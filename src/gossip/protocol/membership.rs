@@ -12,14 +12,14 @@ use std::time::Duration;
 
 use super::frame::{BroadcastBody, GossipMessage, encode_after};
 use super::{FrameSender, GossipProtocol, MemberIdentity};
-use crate::gossip::error::GossipError;
-use crate::gossip::event::{GossipEvent, GossipMember, MemberLiveness};
-use crate::gossip::hash::hash_numbers;
-use crate::gossip::limits;
-use crate::gossip::router::BroadcastId;
-use crate::gossip::state::KeyChange;
-use crate::gossip::status::GossipHealth;
-use crate::gossip::table::{DeltaBatch, DeltaEffect, MemberDelta, MemberRecord, PASS_END};
+use crate::error::GossipError;
+use crate::event::{GossipEvent, GossipMember, MemberLiveness};
+use crate::hash::hash_numbers;
+use crate::limits;
+use crate::router::BroadcastId;
+use crate::state::KeyChange;
+use crate::status::GossipHealth;
+use crate::table::{DeltaBatch, DeltaEffect, MemberDelta, MemberRecord, PASS_END};
 
 /// The key under which a leaving member writes its reason. Applications cannot use the empty key.
 const LEAVE_KEY: &str = "";
@@ -28,6 +28,15 @@ const JOIN_PASSES_MAX: u8 = 4;
 const EARLY_DELTAS_MAX: usize = 256;
 /// A node with peers asks its seeds once in about this many heartbeats, to find a separate group.
 const SEED_HEARTBEATS: usize = 30;
+
+/// How far the doubt about a member has come.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum DoubtStage {
+    /// The member still has time to refute the doubt.
+    Refutable,
+    /// The application has been told that the member is gone.
+    Reported,
+}
 
 /// Why a member is not counted as alive.
 #[derive(Debug, Clone, Copy)]
@@ -95,7 +104,8 @@ impl GossipProtocol {
     /// Continues a pass through the sender's table, after a batch has ended.
     pub(super) fn continue_pass(&mut self, sender: FrameSender, mut resume_at: Option<u64>) {
         if resume_at.take_if(|key| *key == PASS_END).is_some() {
-            (self.has_read_table, self.table_source) = (true, Some(sender.1));
+            self.has_read_table = true;
+            self.table_source = Some(sender.1);
         }
         // Any other batch counts as an end too, which restarts a pass that has lost a frame.
         if resume_at.is_none() && self.join_passes > 0 {
@@ -203,7 +213,8 @@ impl GossipProtocol {
         let Some(record) = self.table.get(key) else {
             return;
         };
-        let (name, is_doubted) = (record.identity.name.to_string(), record.is_doubted);
+        let name = record.identity.name.to_string();
+        let is_doubted = record.is_doubted;
         let reason = record.state.get(LEAVE_KEY).map(str::to_owned);
         let old = self.doubts.get(&key).copied();
         if is_restart {
@@ -225,16 +236,22 @@ impl GossipProtocol {
             }
         }
         if is_doubted && !is_reported {
-            self.start_doubt(key, reason.is_some(), now);
+            let stage = if reason.is_some() {
+                DoubtStage::Reported
+            } else {
+                DoubtStage::Refutable
+            };
+            self.start_doubt(key, stage, now);
             if let Some(reason) = reason {
                 let member = name;
-                tracing::info!(member, reason, "a member has left");
+                tracing::info!(target: "cellfs::gossip::protocol::membership", member, reason, "a member has left");
                 self.events.push(GossipEvent::Left { member, reason });
             }
         }
     }
 
-    fn start_doubt(&mut self, key: u64, is_reported: bool, now: Duration) {
+    fn start_doubt(&mut self, key: u64, stage: DoubtStage, now: Duration) {
+        let is_reported = stage == DoubtStage::Reported;
         let since = now;
         self.doubts.insert(key, MemberDoubt { since, is_reported });
         self.doubt_timers[usize::from(is_reported)].push_back((now, key));
@@ -256,7 +273,7 @@ impl GossipProtocol {
     }
 
     /// Reacts to a sign of life. Returns true if the sender was unknown or doubted.
-    pub(super) fn check_sender(&mut self, (key, addr): FrameSender) -> bool {
+    pub(super) fn check_sender(&mut self, key: u64, addr: SocketAddr) -> bool {
         match self.table.get(key) {
             Some(record) if !record.is_doubted => return false,
             Some(_) => self.send_record(key, addr),
@@ -275,10 +292,11 @@ impl GossipProtocol {
             self.overlay.excuse_all(now);
             for (since, key) in std::mem::take(&mut self.doubt_timers[0]) {
                 if self.doubts.get(&key).is_some_and(|d| d.since == since) {
-                    self.start_doubt(key, false, now);
+                    self.start_doubt(key, DoubtStage::Refutable, now);
                 }
             }
         }
+
         let verdicts = self.overlay.check(&self.table, now);
         for addr in verdicts.ping {
             self.send(addr, GossipMessage::Ping);
@@ -286,14 +304,14 @@ impl GossipProtocol {
         for key in verdicts.doubt {
             self.doubt(key, now);
         }
-        while let Some(key) = self.next_due_doubt(false, now) {
-            self.start_doubt(key, true, now);
+        while let Some(key) = self.next_due_doubt(DoubtStage::Refutable, now) {
+            self.start_doubt(key, DoubtStage::Reported, now);
             if let Some(record) = self.table.get(key) {
                 let member = record.identity.name.to_string();
                 self.events.push(GossipEvent::Lost { member });
             }
         }
-        while let Some(key) = self.next_due_doubt(true, now) {
+        while let Some(key) = self.next_due_doubt(DoubtStage::Reported, now) {
             self.doubts.remove(&key);
             self.table.remove(key);
         }
@@ -301,10 +319,12 @@ impl GossipProtocol {
         self.is_membership_changed = true;
     }
 
-    fn next_due_doubt(&mut self, is_reported: bool, now: Duration) -> Option<u64> {
-        let wait = match is_reported {
-            false => self.config.refute_within,
-            true => self.config.remove_after,
+    fn next_due_doubt(&mut self, stage: DoubtStage, now: Duration) -> Option<u64> {
+        let is_reported = stage == DoubtStage::Reported;
+        let wait = if is_reported {
+            self.config.remove_after
+        } else {
+            self.config.refute_within
         };
         let timers = &mut self.doubt_timers[usize::from(is_reported)];
         while let Some(&(since, key)) = timers.front() {
@@ -329,7 +349,7 @@ impl GossipProtocol {
         if let Some(Some(version)) = self.table.update(key, mark)
             && let Some(delta) = self.table.delta(key, version)
         {
-            self.start_doubt(key, false, now);
+            self.start_doubt(key, DoubtStage::Refutable, now);
             self.tell_doubted(key);
             // All neighbours of a dead member choose the same id, so the group hears one doubt.
             let stream = hash_numbers(&[key, delta.generation, version]);
@@ -354,6 +374,7 @@ impl GossipProtocol {
         if let Some(addr) = self.rng.choice(differing) {
             self.send(addr, GossipMessage::Summary(self.table.summary()));
         }
+
         // The whole group pings each lost member about once in a heartbeat interval.
         let alive = self.table.undoubted_count().max(1);
         if self.rng.usize(..alive) < self.doubts.len() {

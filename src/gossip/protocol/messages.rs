@@ -10,12 +10,19 @@ use bytes::Bytes;
 
 use super::GossipProtocol;
 use super::frame::{ApplicationMessage, BroadcastBody, GossipMessage, encode_after};
-use crate::gossip::error::GossipError;
-use crate::gossip::event::{BroadcastReceipt, GossipEvent, ReceivedMessage, ReplyAddress};
-use crate::gossip::router::{BroadcastId, BroadcastPayload};
+use crate::error::GossipError;
+use crate::event::{BroadcastReceipt, GossipEvent, ReceivedMessage, ReplyAddress};
+use crate::router::{BroadcastId, BroadcastPayload};
 
 /// Members that get a reminder in one tick.
 const REMINDERS_MAX: usize = 32;
+
+/// How many members have answered a broadcast.
+#[derive(Default)]
+pub(crate) struct AnswerCounts {
+    pub(crate) acks: usize,
+    pub(crate) replies: usize,
+}
 
 /// What the author of a broadcast waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,6 +58,7 @@ impl GossipProtocol {
         if self.router.is_congested(now) {
             return Ok(None);
         }
+
         let wants_acks = awaited != AwaitedAnswers::Nothing;
         let own = &self.table.own().identity;
         let message = ApplicationMessage {
@@ -63,6 +71,7 @@ impl GossipProtocol {
         if let AwaitedAnswers::Replies(wait) = awaited {
             body = encode_after(body, &u32::try_from(wait.as_millis()).unwrap_or(u32::MAX));
         }
+
         let id = self.take_id();
         let payload = self.publish_as(id, body, now);
         if wants_acks {
@@ -81,7 +90,8 @@ impl GossipProtocol {
     pub(super) fn hear_message(
         &mut self,
         payload: &BroadcastPayload,
-        (message, trailer): (ApplicationMessage, &[u8]),
+        message: ApplicationMessage,
+        trailer: &[u8],
         is_new: bool,
     ) {
         // A node that has restarted can be offered the broadcasts of its earlier run.
@@ -130,9 +140,12 @@ impl GossipProtocol {
     }
 
     /// Returns how many members have confirmed a broadcast, and how many have replied.
-    pub(crate) fn count_answers(&self, id: BroadcastId) -> (usize, usize) {
+    pub(crate) fn count_answers(&self, id: BroadcastId) -> AnswerCounts {
         let pending = self.pending_acks.get(&id);
-        pending.map_or((0, 0), |p| (p.confirmed.len(), p.replies.len()))
+        pending.map_or_else(AnswerCounts::default, |pending| AnswerCounts {
+            acks: pending.confirmed.len(),
+            replies: pending.replies.len(),
+        })
     }
 
     /// Stops waiting for acknowledgements, and returns the result so far.

@@ -21,7 +21,7 @@ use super::MemberTable;
 use super::pace::{LinkPace, quiet_time};
 use super::phi::PhiDetector;
 use super::probe::RingProbe;
-use crate::gossip::config::GossipConfig;
+use crate::config::GossipConfig;
 
 /// A node asks random members until its active view has this size.
 const VIEW_MIN: usize = 4;
@@ -107,7 +107,8 @@ impl OverlayLink {
 
     fn excuse(&mut self, now: Duration) {
         self.detector.excuse(now);
-        (self.pings, self.suspected_ticks) = (0, 0);
+        self.pings = 0;
+        self.suspected_ticks = 0;
     }
 }
 
@@ -194,7 +195,8 @@ impl NeighborOverlay {
     /// Handles a heartbeat. Returns the address of a node that must leave this node's active view.
     pub(super) fn hear(
         &mut self,
-        (key, addr): (u64, SocketAddr),
+        key: u64,
+        addr: SocketAddr,
         claim: LinkClaim,
         rng: &mut Rng,
         now: Duration,
@@ -211,6 +213,7 @@ impl NeighborOverlay {
             (ViewState::Active, ViewState::Outside) => return Some(addr),
             _ => link.claim.view = ViewState::Active,
         }
+
         let mut view = self.view();
         view.retain(|other| *other != key);
         if view.len() < VIEW_MAX {
@@ -248,7 +251,8 @@ impl NeighborOverlay {
 
     /// Drops unclaimed and dead links, and says which members to ping or to doubt.
     pub(super) fn check(&mut self, table: &MemberTable, now: Duration) -> OverlayVerdicts {
-        let (mut verdicts, count) = (OverlayVerdicts::default(), self.links.len());
+        let mut verdicts = OverlayVerdicts::default();
+        let count = self.links.len();
         self.links.retain(|key, link| {
             let is_quiet = link.is_quiet();
             if std::mem::replace(&mut link.was_quiet, is_quiet) && !is_quiet {

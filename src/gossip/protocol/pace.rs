@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use super::overlay::LinkClaim;
-use crate::gossip::router::LinkStatus;
+use crate::router::LinkStatus;
 
 /// The most heartbeats in a row that a quiet link leaves out.
 const SKIPPED_MAX: u32 = 12;
@@ -42,7 +42,9 @@ impl LinkPace {
     /// Returns whether to send a heartbeat. A repetition is sent only after `pause`.
     pub(super) fn admit(
         &mut self,
-        (claim, checksum, status): (LinkClaim, [u8; 4], &LinkStatus),
+        claim: LinkClaim,
+        checksum: [u8; 4],
+        status: &LinkStatus,
         pause: Duration,
         now: Duration,
     ) -> bool {

@@ -48,6 +48,7 @@ impl RingProbe {
             let silent = self.members.drain(..).filter(|m| m.pings.is_some());
             self.suspects.extend(silent);
         }
+
         let doubted = self.suspects.extract_if(.., |m| m.pings >= Some(PINGS_MIN));
         verdicts.doubt.extend(doubted.map(|member| member.key));
         let pings = usize::from(neighbor.map_or(0, unanswered));
@@ -57,7 +58,8 @@ impl RingProbe {
         if self.members.iter().all(|member| member.pings.is_some()) {
             let further = ring.take(width).skip(self.members.len());
             let pings = Some(0);
-            (self.members).extend(further.map(|(key, addr)| ProbedMember { key, addr, pings }));
+            self.members
+                .extend(further.map(|(key, addr)| ProbedMember { key, addr, pings }));
         }
         for member in self.members.iter_mut().chain(&mut self.suspects) {
             if let Some(pings) = &mut member.pings {

@@ -11,11 +11,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::GossipProtocol;
 use super::frame::{ApplicationReply, GossipMessage};
-use super::{FrameSender, GossipProtocol};
-use crate::gossip::error::GossipError;
-use crate::gossip::event::{ReceivedMessage, ReplyAddress};
-use crate::gossip::router::BroadcastId;
+use crate::error::GossipError;
+use crate::event::{ReceivedMessage, ReplyAddress};
+use crate::router::BroadcastId;
 
 /// A node refuses further replies while its unconfirmed replies have this weight.
 const WEIGHT_MAX: usize = 16 << 20;
@@ -58,7 +58,8 @@ impl GossipProtocol {
     pub(crate) fn reply(
         &mut self,
         address: ReplyAddress,
-        (tag, body): (&str, Bytes),
+        tag: &str,
+        body: Bytes,
         now: Duration,
     ) -> Result<(), GossipError> {
         let ReplyAddress { id, to, wait } = address;
@@ -68,6 +69,7 @@ impl GossipProtocol {
         if self.replies.weight >= WEIGHT_MAX {
             return Err(GossipError::TooManyReplies);
         }
+
         let tag = tag.to_owned();
         let pending = PendingReply {
             to,
@@ -92,7 +94,7 @@ impl GossipProtocol {
         self.replies = outbox;
     }
 
-    pub(super) fn hear_reply(&mut self, (key, addr): FrameSender, reply: ApplicationReply) {
+    pub(super) fn hear_reply(&mut self, key: u64, addr: SocketAddr, reply: ApplicationReply) {
         let ApplicationReply { id, tag, body } = reply;
         if let Some(pending) = self.pending_acks.get_mut(&id) {
             // A reply can overtake the news that the sender has joined. The sender will repeat the reply.

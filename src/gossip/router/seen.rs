@@ -18,10 +18,12 @@ const STREAMS_MAX: usize = 1 << 17;
 
 /// Identifies a broadcast. A stream is one run of one author.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub(crate) struct BroadcastId {
+pub struct BroadcastId {
+    /// The author's run.
     #[serde(with = "postcard::fixint::le")]
-    pub(crate) stream: u64,
-    pub(crate) number: u64,
+    pub stream: u64,
+    /// The position of the broadcast in its stream.
+    pub number: u64,
 }
 
 #[derive(Debug, Default)]
@@ -42,7 +44,7 @@ impl StreamWindow {
 
 /// The set of broadcasts that have arrived.
 #[derive(Debug, Default)]
-pub(crate) struct SeenBroadcasts {
+pub struct SeenBroadcasts {
     streams: HashMap<u64, StreamWindow>,
     next_sweep: Duration,
 }
@@ -54,7 +56,7 @@ impl SeenBroadcasts {
     }
 
     /// Adds a broadcast, and returns whether the broadcast is new.
-    pub(crate) fn insert(&mut self, id: BroadcastId, now: Duration) -> bool {
+    pub fn insert(&mut self, id: BroadcastId, now: Duration) -> bool {
         let Some(after) = id.number.checked_add(1) else {
             return false;
         };

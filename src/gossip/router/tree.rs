@@ -63,7 +63,9 @@ impl TreePosition {
             self.beacon.round = theirs.round;
             return false;
         }
-        let (ahead, depth) = (theirs.round - ours.round, theirs.depth.saturating_add(1));
+
+        let ahead = theirs.round - ours.round;
+        let depth = theirs.depth.saturating_add(1);
         let is_better = match self.parent {
             Some(parent) if parent == peer => ahead > 0,
             Some(_) => ahead >= ROUNDS_BEHIND_MAX || depth < ours.depth,

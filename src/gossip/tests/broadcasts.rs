@@ -16,7 +16,8 @@ fn tags(node: &Node) -> Vec<String> {
 
 /// Every node sends broadcasts and updates on a bad network. Each must arrive once at all others.
 async fn exchange_on(seed: u64, conditions: LinkConditions, is_tree: bool) {
-    let (network, mut config) = (network(seed), Config::lan());
+    let network = network(seed);
+    let mut config = Config::lan();
     config.flood_members_max = if is_tree { 0 } else { 200 };
     let nodes = group(&network, 12, config).await;
     network.set_conditions(conditions);
@@ -166,7 +167,8 @@ async fn a_fast_sender_waits_for_a_slow_link_instead_of_losing_messages() {
         ..LinkConditions::default()
     });
     // More than the log keeps, and more than the link queues.
-    let (body, mut received) = (bytes::Bytes::from(vec![0; 60_000]), 0);
+    let body = bytes::Bytes::from(vec![0; 60_000]);
+    let mut received = 0;
     for _ in 0..1500 {
         nodes[0].broadcast_raw("bulk", body.clone()).await.unwrap();
         received += tags(&nodes[1]).len();

@@ -5,8 +5,8 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 
 use super::*;
-use crate::gossip::protocol::frame::{FrameCodec, GossipMessage};
-use crate::gossip::transport::{FRAME_BYTES_MAX, MemoryTransport};
+use crate::protocol::frame::{FrameCodec, GossipMessage};
+use crate::transport::{FRAME_BYTES_MAX, MemoryTransport};
 
 /// All frames of a node `old` of commit 3d29ec6 that joins, sets a key, broadcasts and leaves.
 const RECORDED_FRAMES: [&str; 5] = [
@@ -73,10 +73,8 @@ struct FirstReleaseTransport(MemoryTransport);
 
 fn remove_mark(frame: &[u8]) -> Bytes {
     assert_eq!(frame[4], 1, "the version");
-    let (codec, mut unmarked) = (
-        FrameCodec::new("", 0, FRAME_BYTES_MAX),
-        frame[..13].to_vec(),
-    );
+    let codec = FrameCodec::new("", 0, FRAME_BYTES_MAX);
+    let mut unmarked = frame[..13].to_vec();
     for message in codec.decode(frame).unwrap().1 {
         if !matches!(&message, GossipMessage::Fetch(ids) if ids.is_empty()) {
             unmarked.extend(postcard::to_stdvec(&message).unwrap());
@@ -102,7 +100,8 @@ impl GossipTransport for FirstReleaseTransport {
 
 #[tokio::test(start_paused = true)]
 async fn a_neighbour_without_the_mark_gets_every_heartbeat_and_no_newer_frame() {
-    let (network, mut config) = (network(2), Config::lan());
+    let network = network(2);
+    let mut config = Config::lan();
     config.flood_members_max = 0;
     let mut nodes = group(&network, 24, config).await;
     let old = builder(&network, "old").transport(FirstReleaseTransport(network.transport()));

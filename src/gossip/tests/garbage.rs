@@ -1,9 +1,9 @@
 //! Frames that no well-behaved node of this release sends.
 
 use super::*;
-use crate::gossip::protocol::frame::{FrameCodec, GOSSIP_FRAME_VERSION};
-use crate::gossip::protocol::{AwaitedAnswers, GossipProtocol, MemberIdentity, ProtocolSetup};
-use crate::gossip::transport::{FRAME_BYTES_MAX, FRAME_BYTES_MIN};
+use crate::protocol::frame::{FrameCodec, GOSSIP_FRAME_VERSION};
+use crate::protocol::{AwaitedAnswers, GossipProtocol, MemberIdentity, ProtocolSetup};
+use crate::transport::{FRAME_BYTES_MAX, FRAME_BYTES_MIN};
 
 fn protocol(port: u16, frame_bytes_max: usize) -> GossipProtocol {
     let mut config = Config::lan();
@@ -24,8 +24,10 @@ fn protocol(port: u16, frame_bytes_max: usize) -> GossipProtocol {
 
 #[test]
 fn a_million_random_frames_change_nothing_but_two_counters() {
-    let (mut node, from) = (protocol(1, FRAME_BYTES_MAX), ([10, 0, 0, 2], 2).into());
-    let (before, mut rng) = (format!("{node:?}"), fastrand::Rng::with_seed(1));
+    let mut node = protocol(1, FRAME_BYTES_MAX);
+    let from = ([10, 0, 0, 2], 2).into();
+    let before = format!("{node:?}");
+    let mut rng = fastrand::Rng::with_seed(1);
     let mut noise = vec![0; 1 << 21];
     rng.fill(&mut noise);
     for start in 0..1_000_000 {
@@ -39,17 +41,16 @@ fn a_million_random_frames_change_nothing_but_two_counters() {
 /// A correct checksum takes the damage past the framing, into the protocol.
 #[test]
 fn damaged_frames_with_a_correct_checksum_cause_no_panic() {
-    let (codec, mut rng) = (
-        FrameCodec::new("", 0, FRAME_BYTES_MAX),
-        fastrand::Rng::with_seed(2),
-    );
+    let codec = FrameCodec::new("", 0, FRAME_BYTES_MAX);
+    let mut rng = fastrand::Rng::with_seed(2);
     let addr = |port: u16| SocketAddr::from(([10, 0, 0, 1], port));
     let mut accepted = 0;
     for frame_bytes_max in [FRAME_BYTES_MIN, FRAME_BYTES_MAX].repeat(30) {
         let mut nodes = [0, 1].map(|port| protocol(port, frame_bytes_max));
         nodes[1].join(addr(0));
         for step in 0..40 {
-            let (now, from) = (SECOND * step / 4, usize::from(step % 2 == 0));
+            let now = SECOND * step / 4;
+            let from = usize::from(step % 2 == 0);
             let _ = nodes[from].set_state("step", Some(&step.to_string()), now);
             let (awaited, bytes) = match step {
                 9 => (AwaitedAnswers::Replies(SECOND), 600),
@@ -61,13 +62,14 @@ fn damaged_frames_with_a_correct_checksum_cause_no_panic() {
                     && let Some(address) = message.reply_to
                 {
                     nodes[from]
-                        .reply(address, ("tag", message.body), now)
+                        .reply(address, "tag", message.body, now)
                         .unwrap();
                 }
             }
             nodes[from].tick(now);
             for (_, frame) in nodes[from].take_frames(now).into_iter().take(4) {
-                let (node, from) = (&mut nodes[1 - from], addr(from.try_into().unwrap()));
+                let node = &mut nodes[1 - from];
+                let from = addr(from.try_into().unwrap());
                 node.receive(from, &frame, now);
                 let mut damaged = frame.to_vec();
                 let at = rng.usize(5..damaged.len());

@@ -40,7 +40,8 @@ async fn a_node_whose_only_seed_is_itself_starts_a_group() {
     let transport = network(2).transport();
     let seeds = [transport.local_addr()];
     let node = Node::builder().transport(transport).seeds(seeds);
-    let (node, begun) = (node.start().await.unwrap(), Instant::now());
+    let node = node.start().await.unwrap();
+    let begun = Instant::now();
     node.joined().await.unwrap();
     assert_eq!(begun.elapsed(), Duration::ZERO);
     assert_eq!(
@@ -79,6 +80,7 @@ async fn joined_names_an_unusable_seed_unless_another_seed_works() {
             "{result:?}"
         );
     }
+
     let seed = builder(&network, "seed").start().await.unwrap();
     let node = builder(&network, "node").seeds(["10.0.0.1".to_owned(), seed.addr().to_string()]);
     let node = node.start().await.unwrap();
@@ -96,10 +98,12 @@ async fn joined_waits_beyond_its_timeout_while_members_arrive() {
         let node = (0..8).fold(builder(&network, &number.to_string()), add);
         nodes.push(node.seeds([nodes[0].addr()]).start().await.unwrap());
     }
+
     let mut config = Config::lan();
     config.join_timeout = SECOND;
     let node = builder(&network, "node").config(config);
-    let (node, begun) = (node.start().await.unwrap(), Instant::now());
+    let node = node.start().await.unwrap();
+    let begun = Instant::now();
     network.set_conditions(LinkConditions {
         delay: SECOND * 2 / 5,
         ..LinkConditions::default()

@@ -10,7 +10,8 @@ async fn each_subscription_gets_every_event() {
     let nodes = group(&network(1), 3, Config::lan()).await;
     nodes[1].state().set("before", "1").await.unwrap();
     sleep(SECOND).await;
-    let (first, second) = (nodes[0].subscribe(), nodes[0].subscribe());
+    let first = nodes[0].subscribe();
+    let second = nodes[0].subscribe();
     let waiting = tokio::spawn(second.into_stream().collect::<Vec<_>>());
     // The queue outlives the original reader.
     let clone = first.clone();
@@ -33,7 +34,9 @@ async fn health_follows_the_share_of_lost_members() {
     let network = network(2);
     let mut nodes = group(&network, 5, Config::lan()).await;
     let healths = |nodes: &[Node]| Vec::from_iter(nodes.iter().map(Node::health));
-    let (green, yellow, red) = (Health::Green, Health::Yellow, Health::Red);
+    let green = Health::Green;
+    let yellow = Health::Yellow;
+    let red = Health::Red;
     assert_eq!(healths(&nodes), [green; 5]);
     network.partition(addrs(&nodes[..2]));
     sleep(15 * SECOND).await;
@@ -51,7 +54,8 @@ async fn health_follows_the_share_of_lost_members() {
 #[tokio::test(start_paused = true)]
 async fn a_timed_departure_happens_on_time_and_tells_its_reason() {
     let nodes = group(&network(3), 3, Config::lan()).await;
-    let (node, begun) = (&nodes[0], Instant::now());
+    let node = &nodes[0];
+    let begun = Instant::now();
     let refused = node.leave_in(SECOND, &"x".repeat(limits::VALUE_BYTES_MAX + 1));
     assert!(matches!(refused, Err(Error::TooLarge { .. })));
     node.leave_in(Duration::MAX, "never").unwrap();

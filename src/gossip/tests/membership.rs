@@ -6,7 +6,7 @@ use std::task::{Context, Poll};
 use tokio::time::Instant;
 
 use super::*;
-use crate::gossip::protocol::{GossipProtocol, MemberIdentity, ProtocolSetup};
+use crate::protocol::{GossipProtocol, MemberIdentity, ProtocolSetup};
 
 #[tokio::test(start_paused = true)]
 async fn a_member_is_reported_from_its_first_state_to_its_departure() {
@@ -116,7 +116,8 @@ async fn neighbours_on_the_ring_that_die_together_are_reported_as_fast_as_one() 
 
 #[tokio::test(start_paused = true)]
 async fn a_dead_member_is_removed_and_no_later_node_brings_it_back() {
-    let (network, mut config) = (network(5), Config::lan());
+    let network = network(5);
+    let mut config = Config::lan();
     config.remove_after = 20 * SECOND;
     let mut nodes = group(&network, 5, config).await;
     nodes.pop();
@@ -184,6 +185,7 @@ fn a_node_that_was_paused_doubts_no_one() {
             }
         }
     }
+
     let [steady, paused] =
         nodes.map(|mut n| Vec::from_iter(std::iter::from_fn(|| n.events.pop(None))));
     assert!(
@@ -257,7 +259,8 @@ async fn a_node_without_peers_asks_for_its_seeds_again() {
 /// Measures how long updates take, when each node offers `load` times its share of the budget.
 async fn overload(budget: u64, load: u32) -> (Duration, Vec<u32>) {
     const NODES: u32 = 12;
-    let (network, mut config) = (network(10), Config::lan());
+    let network = network(10);
+    let mut config = Config::lan();
     config.update_bytes_per_second = budget;
     // A flood sends each update about five times, so the links carry 8 KiB of updates a second.
     network.set_conditions(LinkConditions {
@@ -265,7 +268,8 @@ async fn overload(budget: u64, load: u32) -> (Duration, Vec<u32>) {
         ..LinkConditions::default()
     });
     let mut nodes = group(&network, NODES as usize + 1, config).await;
-    let (observer, started) = (nodes.pop().unwrap(), Instant::now());
+    let observer = nodes.pop().unwrap();
+    let started = Instant::now();
     let written: Arc<Mutex<Vec<Instant>>> = Arc::default();
     let write = |node: Node| {
         let written = written.clone();
@@ -290,7 +294,8 @@ async fn overload(budget: u64, load: u32) -> (Duration, Vec<u32>) {
         })
     };
     let writers: Vec<_> = nodes.into_iter().map(write).collect();
-    let (events, mut staleness) = (observer.events(), None);
+    let events = observer.events();
+    let mut staleness = None;
     while let Ok(Some(event)) = timeout(5 * SECOND, events.next()).await {
         if let Event::State {
             value: Some(slot), ..

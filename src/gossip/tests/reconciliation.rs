@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 
-use crate::gossip::state::{StateDelta, VersionedState};
-use crate::gossip::table::{RecordIdentity, StateTable};
-use crate::gossip::transport::FRAME_BYTES_MAX;
+use crate::state::{StateDelta, VersionedState};
+use crate::table::{RecordIdentity, StateTable};
+use crate::transport::FRAME_BYTES_MAX;
 
 proptest! {
     /// Replica 0 is the owner. Deltas of any size travel between any two replicas, and are dropped,
@@ -19,10 +19,12 @@ proptest! {
         let mut latest: BTreeMap<String, (u64, Option<String>)> = BTreeMap::new();
         let mut in_flight: Vec<StateDelta> = Vec::new();
         for step in 0..600 {
-            let (from, to) = (rng.usize(..4), rng.usize(1..4));
+            let from = rng.usize(..4);
+            let to = rng.usize(1..4);
             match rng.u8(..8) {
                 0..5 => {
-                    let (key, value) = (rng.u8(..80).to_string(), rng.bool().then(|| step.to_string()));
+                    let key = rng.u8(..80).to_string();
+                    let value = rng.bool().then(|| step.to_string());
                     replicas[0].write(&key, value.as_deref());
                     latest.insert(key, (replicas[0].version(), value));
                 }
@@ -48,7 +50,7 @@ struct NumberedMember(u64);
 
 impl RecordIdentity for NumberedMember {
     fn key(&self) -> u64 {
-        crate::gossip::hash::hash_numbers(&[self.0])
+        crate::hash::hash_numbers(&[self.0])
     }
 
     fn size(&self) -> usize {
@@ -73,7 +75,8 @@ fn fits<T: serde::Serialize>(message: T) -> T {
 
 #[test]
 fn two_tables_of_ten_thousand_members_converge_through_small_messages() {
-    let (mut a, mut b) = (table(0, "a"), table(1, "b"));
+    let mut a = table(0, "a");
+    let mut b = table(1, "b");
     for number in 2..10_000 {
         // Each side lacks a third of the members, and half of the rest is outdated on each side.
         let values = [["old", "newer"], ["newer", "old"]][usize::from(number % 2 == 0)];
@@ -84,6 +87,7 @@ fn two_tables_of_ten_thousand_members_converge_through_small_messages() {
             }
         }
     }
+
     let mut rounds = 0;
     while let Some(digest) = fits(b.answer_summary(&a.summary())) {
         let answer = fits(a.answer_digest(&digest));
@@ -96,6 +100,7 @@ fn two_tables_of_ten_thousand_members_converge_through_small_messages() {
         rounds += 1;
         assert!(rounds <= 28, "the digests do not rotate");
     }
+
     let values = |table: &StateTable<_>| {
         let records = table.records();
         Vec::from_iter(records.map(|(_, r)| r.state.get("key").map(str::to_owned)))

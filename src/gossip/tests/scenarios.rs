@@ -1,7 +1,7 @@
 //! The goals of the protocol, measured by the simulator. All times are virtual.
 
 use super::*;
-use crate::gossip::eval::{EvalReport, EvalScenario};
+use crate::eval::{EvalReport, EvalScenario};
 
 /// Runs a variant of 64 nodes at a round trip of 100 ms, and checks that nothing went missing.
 fn run(change: impl FnOnce(&mut EvalScenario)) -> EvalReport {
@@ -37,14 +37,19 @@ fn updates_reach_all_in_a_few_hops_even_with_loss() {
 
 #[test]
 fn the_survivors_notice_a_mass_failure_within_ten_seconds() {
-    let report = run(|scenario| (scenario.kill, scenario.partition) = (0.3, SECOND));
+    let report = run(|scenario| {
+        scenario.kill = 0.3;
+        scenario.partition = SECOND;
+    });
     assert_eq!(report.failure_ms.count, 19);
     assert!(report.failure_ms.max < 10_000, "{report}");
 }
 
 fn check_tree_after_mass_failure(nodes: usize) {
     let report = run(|scenario| {
-        (scenario.nodes, scenario.kill, scenario.duration) = (nodes, 0.3, 9 * SECOND);
+        scenario.nodes = nodes;
+        scenario.kill = 0.3;
+        scenario.duration = 9 * SECOND;
         scenario.config.flood_members_max = 16;
     });
     assert!(report.message_ms.max < 2_000, "{report}");
@@ -68,7 +73,8 @@ fn a_broadcast_crosses_a_broken_tree_of_three_hundred_nodes_within_two_seconds()
 fn an_idle_node_sends_little_more_than_two_heartbeats_a_second() {
     for (flood_members_max, bytes_max) in [(200, 90.0), (0, 125.0)] {
         let report = run(|scenario| {
-            (scenario.rate, scenario.duration) = (0.0, 60 * SECOND);
+            scenario.rate = 0.0;
+            scenario.duration = 60 * SECOND;
             scenario.config.flood_members_max = flood_members_max;
         });
         assert!(report.bytes_per_second < bytes_max, "{report}");
@@ -79,7 +85,8 @@ fn an_idle_node_sends_little_more_than_two_heartbeats_a_second() {
 fn an_update_after_a_quiet_time_is_as_fast_as_any() {
     for (flood_members_max, ms_max) in [(200, 250), (0, 500)] {
         let report = run(|scenario| {
-            (scenario.rate, scenario.duration) = (0.025, 90 * SECOND);
+            scenario.rate = 0.025;
+            scenario.duration = 90 * SECOND;
             scenario.config.flood_members_max = flood_members_max;
         });
         assert_eq!(report.update_ms.count, 2);
@@ -89,14 +96,22 @@ fn an_update_after_a_quiet_time_is_as_fast_as_any() {
 
 #[test]
 fn a_tree_sends_few_surplus_payloads_under_churn() {
-    let report = run(|scenario| (scenario.churn, scenario.config.flood_members_max) = (0.2, 16));
+    let report = run(|scenario| {
+        scenario.churn = 0.2;
+        scenario.config.flood_members_max = 16;
+    });
     assert!(report.redundancy < 0.2, "{report}");
 }
 
 #[test]
 fn the_seed_decides_the_trace() {
     let trace = |seed| {
-        let report = run(|s| (s.nodes, s.loss, s.churn, s.seed) = (12, 0.05, 0.5, seed));
+        let report = run(|s| {
+            s.nodes = 12;
+            s.loss = 0.05;
+            s.churn = 0.5;
+            s.seed = seed;
+        });
         report.trace
     };
     assert_eq!(trace(1), trace(1));

@@ -5,7 +5,7 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 
 use super::*;
-use crate::gossip::transport::{FRAME_BYTES_MIN, MemoryTransport, conformance};
+use crate::transport::{FRAME_BYTES_MIN, MemoryTransport, conformance};
 
 /// A larger frame stops the node, which then fails the test.
 struct NarrowTransport(MemoryTransport, usize);

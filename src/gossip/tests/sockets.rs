@@ -4,7 +4,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpStream, UdpSocket};
 
 use super::*;
-use crate::gossip::transport::{SocketProtocols, SocketTransport, conformance};
+use crate::transport::{SocketProtocols, SocketTransport, conformance};
 
 #[tokio::test(start_paused = true)]
 async fn the_memory_transport_passes_the_shared_suite() {
@@ -96,7 +96,8 @@ async fn a_seed_that_was_dropped_restarts_on_its_port_and_is_found() {
     for protocols in [SocketProtocols::Quic, SocketProtocols::Tcp] {
         let builder = || Node::builder().protocols(protocols);
         let seed = builder().state("run", "1").start().await.unwrap();
-        let (addr, name) = (seed.addr(), seed.name().to_owned());
+        let addr = seed.addr();
+        let name = seed.name().to_owned();
         let peer = builder().seeds([addr]).start().await.unwrap();
         drop(seed);
         let _seed = builder()
@@ -115,10 +116,8 @@ async fn a_seed_that_was_dropped_restarts_on_its_port_and_is_found() {
 #[tokio::test]
 async fn random_bytes_on_the_port_reach_nothing() {
     let count = std::env::var("CELLFS_TEST_GARBAGE").map_or(30_000, |n| n.parse().unwrap());
-    let (node, mut rng) = (
-        Node::builder().start().await.unwrap(),
-        fastrand::Rng::with_seed(1),
-    );
+    let node = Node::builder().start().await.unwrap();
+    let mut rng = fastrand::Rng::with_seed(1);
     let mut noise = vec![0; 1 << 20];
     rng.fill(&mut noise);
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use tokio::time::{sleep, timeout};
 
 use super::{FRAME_BYTES_MAX, FRAME_BYTES_MIN, GossipTransport};
-use crate::gossip::{GossipConfig, GossipEvent, GossipNode};
+use crate::{GossipConfig, GossipEvent, GossipNode};
 
 /// Ends a step that hangs.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -20,7 +20,8 @@ const BURST: u8 = 200;
 /// # Panics
 /// Panics with the name of the first step that fails.
 pub async fn check<T: GossipTransport>(mut open: impl AsyncFnMut(Option<SocketAddr>) -> T) {
-    let (mut a, mut b) = (open(None).await, open(None).await);
+    let mut a = open(None).await;
+    let mut b = open(None).await;
     let largest = a.frame_bytes_max().min(FRAME_BYTES_MAX);
     assert!(
         largest >= FRAME_BYTES_MIN,
@@ -85,7 +86,9 @@ async fn run_group<T: GossipTransport>(transports: [T; 3]) {
         let node = builder.transport(transport).seeds(seeds).start().await;
         nodes.push(node.expect("the node starts"));
     }
-    let (first, last) = (&nodes[0], &nodes[2]);
+
+    let first = &nodes[0];
+    let last = &nodes[2];
     first.state().set("load", "0.4").await.expect("a valid key");
     while last.lookup(first.name(), "load").is_none() || first.members().len() < 3 {
         sleep(RESEND_PAUSE / 10).await;
@@ -96,6 +99,7 @@ async fn run_group<T: GossipTransport>(transports: [T; 3]) {
         let sent = broadcast.acks(acks).timeout(STEP_TIMEOUT).await;
         sent.expect("the members confirm");
     }
+
     let mut numbers = Vec::new();
     while let Some(event) = last.events().next().await {
         match event {

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::GossipTransport;
-use crate::gossip::hash::hash_numbers;
+use crate::hash::hash_numbers;
 
 /// A mailbox drops further frames.
 const MAILBOX_FRAMES_MAX: usize = 1 << 14;
@@ -155,7 +155,8 @@ impl GossipTransport for MemoryTransport {
 
     fn send(&mut self, to: SocketAddr, frame: Bytes) {
         let state = &mut *self.network.lock();
-        let (now, conditions) = (state.started.elapsed(), state.conditions);
+        let now = state.started.elapsed();
+        let conditions = state.conditions;
         let receiver = match to {
             SocketAddr::V4(addr) => addr.ip().to_bits(),
             SocketAddr::V6(addr) => addr.port().into(),
@@ -170,6 +171,7 @@ impl GossipTransport for MemoryTransport {
             }
             self.busy_until += Duration::from_secs_f64(frame.len() as f64 / rate.max(1) as f64);
         }
+
         let is_cut = state.isolated.contains(&self.addr) != state.isolated.contains(&to);
         if is_cut || state.rng.f64() < conditions.loss {
             return;

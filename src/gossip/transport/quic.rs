@@ -26,7 +26,8 @@ const ACK_DELAY: Duration = Duration::from_millis(1_100);
 /// Creates an endpoint that dials and accepts on one socket.
 pub(super) fn endpoint(
     socket: UdpSocket,
-    (client, server): (&ClientConfig, &ServerConfig),
+    client: &ClientConfig,
+    server: &ServerConfig,
     seed: &[u8; 32],
 ) -> io::Result<Endpoint> {
     let mut acks = AckFrequencyConfig::default();
@@ -76,7 +77,8 @@ pub(super) fn is_wrong_key(error: &io::Error) -> bool {
 /// Carries frames in both directions until the connection ends.
 pub(super) async fn run(
     pool: &ConnectionPool,
-    (peer, connection): (SocketAddr, Connection),
+    peer: SocketAddr,
+    connection: Connection,
     mut queue: mpsc::Receiver<Bytes>,
 ) {
     let write = async {

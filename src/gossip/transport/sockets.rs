@@ -90,17 +90,22 @@ impl SocketTransport {
     pub async fn bind(addr: &str, protocols: SocketProtocols, secret: &[u8]) -> io::Result<Self> {
         let found = lookup_host(addr).await?.next();
         let addr = found.ok_or_else(|| io::Error::other("the name has no address"))?;
-        let (local, udp, listener) = open_port(addr, protocols).await?;
+        let PortSockets {
+            local,
+            udp,
+            listener,
+        } = open_port(addr, protocols).await?;
         if secret.is_empty() && !local.ip().is_loopback() {
-            tracing::warn!(%local, "without a secret, any program that reaches the port can join");
+            tracing::warn!(target: "cellfs::gossip::transport::sockets", %local, "without a secret, any program that reaches the port can join");
         }
+
         let seed = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, ALPN_GOSSIP), secret);
         let seed: [u8; 32] = seed.as_ref().try_into().map_err(io::Error::other)?;
         let identity = TlsIdentity::new(&seed)?;
         let key = identity.public_key().ok_or(io::ErrorKind::InvalidData)?;
         let client = identity.client(ALPN_GOSSIP, key)?;
         let server = identity.server(ALPN_GOSSIP, move |theirs| theirs == key)?;
-        let endpoint = udp.map(|socket| quic::endpoint(socket, (&client, &server), &seed));
+        let endpoint = udp.map(|socket| quic::endpoint(socket, &client, &server, &seed));
         let (deliveries, inbox) = mpsc::channel(INBOX_FRAMES_MAX);
         let transport = Self {
             pool: Arc::new(ConnectionPool::new(local, deliveries)),
@@ -110,7 +115,8 @@ impl SocketTransport {
             tcp_client: listener.is_some().then(|| Arc::new(client)),
             is_closed: watch::Sender::new(false),
         };
-        let (pool, tasks) = (&transport.pool, transport.tasks());
+        let pool = &transport.pool;
+        let tasks = transport.tasks();
         if let Some(endpoint) = &transport.endpoint {
             tasks.spawn(accept_quic(endpoint.clone(), pool.clone(), tasks.clone()));
         }
@@ -133,7 +139,8 @@ impl SocketTransport {
             dials.push(dial.boxed());
         }
         if let Some(config) = self.tcp_client.clone() {
-            let (local, is_second) = (self.pool.local_addr(), !dials.is_empty());
+            let local = self.pool.local_addr();
+            let is_second = !dials.is_empty();
             let dial = async move {
                 if is_second {
                     sleep(QUIC_HEAD_START).await;
@@ -179,9 +186,9 @@ impl GossipTransport for SocketTransport {
             let dial = select_ok(dials).map(|result| result.map(|(first, _)| first));
             let dialled = timeout(HANDSHAKE_TIMEOUT, dial).await;
             match dialled.unwrap_or_else(|late| Err(late.into())) {
-                Ok(DialledConnection::Quic(quic)) => quic::run(&pool, (to, quic), queue).await,
-                Ok(DialledConnection::Tcp(tcp)) => tcp::run(&pool, (to, *tcp), queue).await,
-                Err(error) => tracing::debug!(%to, %error, "cannot connect"),
+                Ok(DialledConnection::Quic(quic)) => quic::run(&pool, to, quic, queue).await,
+                Ok(DialledConnection::Tcp(tcp)) => tcp::run(&pool, to, *tcp, queue).await,
+                Err(error) => tracing::debug!(target: "cellfs::gossip::transport::sockets", %to, %error, "cannot connect"),
             }
         });
     }
@@ -215,13 +222,19 @@ impl GossipTransport for SocketTransport {
     }
 }
 
+/// The sockets that share a port number.
+struct PortSockets {
+    local: SocketAddr,
+    udp: Option<UdpSocket>,
+    listener: Option<TcpListener>,
+}
+
 /// Opens the same port number for each protocol.
-async fn open_port(
-    addr: SocketAddr,
-    protocols: SocketProtocols,
-) -> io::Result<(SocketAddr, Option<UdpSocket>, Option<TcpListener>)> {
+async fn open_port(addr: SocketAddr, protocols: SocketProtocols) -> io::Result<PortSockets> {
     let open = || async {
-        let (mut local, mut udp, mut listener) = (addr, None, None);
+        let mut local = addr;
+        let mut udp = None;
+        let mut listener = None;
         if protocols != SocketProtocols::Quic {
             local = listener
                 .insert(TcpListener::bind(local).await?)
@@ -230,7 +243,11 @@ async fn open_port(
         if protocols != SocketProtocols::Tcp {
             local = udp.insert(UdpSocket::bind(local)?).local_addr()?;
         }
-        io::Result::Ok((local, udp, listener))
+        io::Result::Ok(PortSockets {
+            local,
+            udp,
+            listener,
+        })
     };
     for _ in 1..BIND_TRIES {
         match open().await {
@@ -253,12 +270,13 @@ async fn accept_quic(endpoint: noq::Endpoint, pool: Arc<ConnectionPool>, tasks: 
         let Ok(permit) = handshakes.clone().try_acquire_owned() else {
             continue;
         };
-        let (pool, source) = (pool.clone(), incoming.remote_address());
+        let pool = pool.clone();
+        let source = incoming.remote_address();
         let peer = SocketAddr::new(source.ip().to_canonical(), source.port());
         tasks.spawn(async move {
             if let Ok(Ok(connection)) = timeout(HANDSHAKE_TIMEOUT, incoming.into_future()).await {
                 drop(permit);
-                quic::run(&pool, (peer, connection), pool.adopt(peer)).await;
+                quic::run(&pool, peer, connection, pool.adopt(peer)).await;
             }
         });
     }
@@ -277,13 +295,15 @@ async fn accept_tcp(
             sleep(BIND_PAUSE).await;
             continue;
         };
-        let (pool, config) = (pool.clone(), config.clone());
+        let pool = pool.clone();
+        let config = config.clone();
         tasks.spawn(async move {
-            if let Ok(Ok(accepted)) = timeout(HANDSHAKE_TIMEOUT, tcp::accept(config, stream)).await
+            if let Ok(Ok((peer, stream))) =
+                timeout(HANDSHAKE_TIMEOUT, tcp::accept(config, stream)).await
             {
                 drop(permit);
-                let queue = pool.adopt(accepted.0);
-                tcp::run(&pool, accepted, queue).await;
+                let queue = pool.adopt(peer);
+                tcp::run(&pool, peer, stream, queue).await;
             }
         });
     }

@@ -23,7 +23,7 @@ use super::pool::{ConnectionPool, IDLE_MAX};
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(8);
 
 /// Sends small frames at once, and gives a dead connection up early.
-pub(crate) fn configure(stream: &TcpStream) -> io::Result<()> {
+pub fn configure(stream: &TcpStream) -> io::Result<()> {
     #[cfg(target_os = "linux")]
     socket2::SockRef::from(stream).set_tcp_user_timeout(Some(UNACKNOWLEDGED_MAX))?;
     stream.set_nodelay(true)
@@ -42,6 +42,7 @@ pub(super) async fn dial(
         // The peer takes the source address for the address that this node listens on.
         socket.bind(SocketAddr::new(local.ip(), 0))?;
     }
+
     let stream = socket.connect(to).await?;
     configure(&stream)?;
     let name = ServerName::from(to.ip());
@@ -72,22 +73,24 @@ pub(super) async fn accept(
 /// Carries frames in both directions until the connection ends.
 pub(super) async fn run(
     pool: &ConnectionPool,
-    (peer, stream): (SocketAddr, TlsStream<TcpStream>),
+    peer: SocketAddr,
+    stream: TlsStream<TcpStream>,
     queue: mpsc::Receiver<Bytes>,
 ) {
     let error = exchange(stream, queue, IDLE_MAX, |frame| pool.deliver(peer, frame)).await;
-    tracing::debug!(%peer, %error, "a TCP connection ended");
+    tracing::debug!(target: "cellfs::gossip::transport::tcp", %peer, %error, "a TCP connection ended");
 }
 
 /// Writes the queue to a stream and delivers the frames that arrive. Returns why the stream ended.
-pub(crate) async fn exchange<F: Future<Output = ()>>(
+pub async fn exchange<F: Future<Output = ()>>(
     stream: impl AsyncRead + AsyncWrite,
     mut queue: mpsc::Receiver<Bytes>,
     idle_max: Duration,
     deliver: impl Fn(Bytes) -> F,
 ) -> io::Error {
     let (mut reader, writer) = tokio::io::split(stream);
-    let (mut writer, activity) = (BufWriter::with_capacity(16 << 10, writer), Notify::new());
+    let mut writer = BufWriter::with_capacity(16 << 10, writer);
+    let activity = Notify::new();
     let write = async {
         while let Some(frame) = queue.recv().await {
             let length = u16::try_from(frame.len()).map_err(io::Error::other)?;

@@ -35,14 +35,14 @@ const KEY_HEAD: [u8; 12] = [
 
 /// A key pair for both ends of TLS connections.
 #[derive(Debug)]
-pub(crate) struct TlsIdentity {
+pub struct TlsIdentity {
     key: Arc<CertifiedKey>,
     provider: Arc<CryptoProvider>,
 }
 
 impl TlsIdentity {
     /// Creates the identity with an ed25519 seed.
-    pub(crate) fn new(seed: &[u8; 32]) -> io::Result<Self> {
+    pub fn new(seed: &[u8; 32]) -> io::Result<Self> {
         let mut provider = ring::default_provider();
         // List the fastest cipher first, since a few connections carry the entire large-file
         // traffic.
@@ -65,7 +65,7 @@ impl TlsIdentity {
     }
 
     /// Builds a client configuration that accepts only the key `to`.
-    pub(crate) fn client(&self, alpn: &[u8], to: [u8; 32]) -> io::Result<ClientConfig> {
+    pub fn client(&self, alpn: &[u8], to: [u8; 32]) -> io::Result<ClientConfig> {
         let own_key = AlwaysResolvesClientRawPublicKeys::new(self.key.clone());
         let mut config = ClientConfig::builder_with_provider(self.provider.clone())
             .with_protocol_versions(&[&version::TLS13])
@@ -80,7 +80,7 @@ impl TlsIdentity {
     }
 
     /// Builds a server configuration that accepts the keys approved by `is_allowed`.
-    pub(crate) fn server(
+    pub fn server(
         &self,
         alpn: &[u8],
         is_allowed: impl Fn([u8; 32]) -> bool + Send + Sync + 'static,
@@ -109,8 +109,7 @@ impl TlsIdentity {
 }
 
 /// Returns the key that the other end of a connection has proved.
-#[cfg(feature = "program")]
-pub(crate) fn peer_key(connection: &rustls::CommonState) -> Option<[u8; 32]> {
+pub fn peer_key(connection: &rustls::CommonState) -> Option<[u8; 32]> {
     raw_key_of(connection.peer_certificates()?.first()?)
 }
 

@@ -5,6 +5,13 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
+use cellfs_base::clock;
+use cellfs_base::content::ContentReader;
+use cellfs_base::listing::ListingPage;
+use cellfs_base::precondition::ConditionVerdict;
+use cellfs_base::tasks;
+use cellfs_services::files::{StoredContent, WriteReceipt};
+use cellfs_services::levels::reports::ReplicaReport;
 use httpdate::HttpDate;
 use hyper::header::{self, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
@@ -18,15 +25,9 @@ use super::media_type::{is_utf8_text, utf8_type};
 use super::query::decode;
 use super::request::ApiRequest;
 use super::{ApiGateway, ApiResponse};
-use crate::base::clock;
-use crate::base::content::ContentReader;
-use crate::base::listing::ListingPage;
-use crate::base::precondition::ConditionVerdict;
-use crate::interfaces::http::{
+use crate::http::{
     self, ResponseBody, build_response, parse_conditions, requested_range, set_header, stream_range,
 };
-use crate::services::files::{StoredContent, WriteReceipt};
-use crate::services::levels::reports::ReplicaReport;
 
 pub(super) const NODE_HEADER: HeaderName = HeaderName::from_static("cellfs-node");
 const TIMING_HEADER: HeaderName = HeaderName::from_static("server-timing");
@@ -86,7 +87,7 @@ impl ApiGateway {
         let etag = format!("\"{}\"", head.etag);
         let len = content.size();
         let verdict = parse_conditions(&request.headers).evaluate(Some((head.etag, head.modified)));
-        let range = requested_range((&request.method, &request.headers), &etag, len);
+        let range = requested_range(&request.method, &request.headers, &etag, len);
         let mut response = match refuse_by_verdict(verdict, &etag, head.media_type) {
             Some(refusal) => refusal,
             None => {
@@ -127,12 +128,14 @@ impl ApiGateway {
         let mut text_type = utf8_type(head.media_type);
         if text_type.is_some() {
             let is_text = match request.method {
-                Method::HEAD => (timeout(SAMPLE_TIMEOUT, holds_utf8(&mut content)).await)
+                Method::HEAD => timeout(SAMPLE_TIMEOUT, holds_utf8(&mut content))
+                    .await
                     .unwrap_or(Ok(false))?,
                 _ => holds_utf8(&mut content).await?,
             };
             text_type = text_type.filter(|_| is_text);
         }
+
         let respond = |bytes| build_response(StatusCode::OK, head.media_type, bytes);
         let mut response = match content {
             _ if request.method == Method::HEAD || len == 0 => respond(Bytes::new()),
@@ -153,6 +156,7 @@ impl ApiGateway {
         if let Some(text_type) = text_type {
             set_header(&mut response, header::CONTENT_TYPE, text_type);
         }
+
         let headers = response.headers_mut();
         headers.insert(header::CONTENT_LENGTH, len.into());
         // A page among the files must not run with the credentials that a browser has for the node.
@@ -196,7 +200,9 @@ async fn holds_utf8(content: &mut StoredContent) -> ApiResult<bool> {
         StoredContent::Streamed(mut source) => {
             let max_len = usize::try_from(len).map_or(SAMPLE_BYTES, |it| it.min(SAMPLE_BYTES));
             let read = move || (source.read(0, max_len), StoredContent::Streamed(source));
-            (tokio::task::spawn_blocking(read).await).map_err(ApiError::failed)?
+            tasks::spawn_blocking(read)
+                .await
+                .map_err(ApiError::failed)?
         }
     };
     *content = back;
@@ -205,7 +211,7 @@ async fn holds_utf8(content: &mut StoredContent) -> ApiResult<bool> {
 
 /// Reads the first byte, so that unavailable content fails before the response starts.
 async fn probe(mut source: Box<dyn ContentReader>, at: u64) -> ApiResult<Box<dyn ContentReader>> {
-    let read = tokio::task::spawn_blocking(move || source.read(at, 1).map(|_| source));
+    let read = tasks::spawn_blocking(move || source.read(at, 1).map(|_| source));
     read.await.map_err(ApiError::failed)?.map_err(|error| {
         let hint = "start a node that has the content; `cellfs info PATH` lists the nodes";
         ApiError::unavailable(error, hint)
@@ -239,11 +245,13 @@ pub(super) fn listing(request: &ApiRequest, page: &ListingPage) -> ApiResponse {
     } else {
         body["entries"] = json!(page.entries);
     }
+
     let body = format!("{body}\n");
     let hash = blake3::hash(body.as_bytes()).to_hex();
     let tag = &hash[..LISTING_TAG_DIGITS];
     let verdict = parse_conditions(&request.head.headers).evaluate(Some((tag, None)));
-    let (etag, media_type) = (format!("\"{tag}\""), "application/json");
+    let etag = format!("\"{tag}\"");
+    let media_type = "application/json";
     let mut response = refuse_by_verdict(verdict, &etag, media_type)
         .unwrap_or_else(|| build_response(StatusCode::OK, media_type, body));
     set_header(&mut response, header::ETAG, etag);
@@ -258,9 +266,10 @@ pub(super) fn receipt(mut receipt: WriteReceipt, mut body: Value) -> Response<Re
         *id = json!(stored);
     }
     body["etag"] = json!(written.etag);
-    let status = match written.is_created {
-        true => StatusCode::CREATED,
-        false => StatusCode::OK,
+    let status = if written.is_created {
+        StatusCode::CREATED
+    } else {
+        StatusCode::OK
     };
     let mut response = report_write(&receipt, status, body);
     if let Some(etag) = &written.etag {
@@ -285,6 +294,7 @@ pub(super) fn report_write(
         body["hint"] = format!("{lacking}; nothing is rolled back, and repeating is safe").into();
         status = LEVEL_NOT_REACHED;
     }
+
     let mut response = http::json(status, &body);
     set_version(&mut response, receipt.version.as_deref());
     set_replicas(&mut response, report);

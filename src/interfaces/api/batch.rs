@@ -7,6 +7,11 @@ use std::io;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use cellfs_base::path::VolumePath;
+use cellfs_base::precondition::RequestConditions;
+use cellfs_base::tasks;
+use cellfs_services::files::{BATCH_CHANGES_MAX, FilesError, UploadSource, WriteOperation};
+use cellfs_volume::fs::by_path::{PathChange, PathEdit, PathRefusal, WriteAttributes};
 use data_encoding::{BASE64, BASE64_NOPAD};
 use hyper::body::Body;
 use serde::Deserialize;
@@ -17,11 +22,7 @@ use super::error::{ApiError, ApiResult};
 use super::parameters::{parse_demand, parse_path};
 use super::request::ApiRequest;
 use super::{ApiGateway, ApiResponse, answers};
-use crate::base::path::VolumePath;
-use crate::base::precondition::RequestConditions;
-use crate::fs::by_path::{PathChange, PathEdit, PathRefusal, WriteAttributes};
-use crate::interfaces::http::{parse_conditions, parse_tags, set_header};
-use crate::services::files::{BATCH_CHANGES_MAX, FilesError, UploadSource, WriteOperation};
+use crate::http::{parse_conditions, parse_tags, set_header};
 
 /// The longest body, which passes through memory whole.
 const BODY_BYTES_MAX: usize = 128 << 20;
@@ -139,9 +140,10 @@ impl BatchChange {
 fn decode_base64(encoded: String) -> ApiResult<Bytes> {
     let mut digits = encoded.into_bytes();
     digits.retain(|byte| !byte.is_ascii_whitespace());
-    let decoded = match digits.ends_with(b"=") {
-        true => BASE64.decode(&digits),
-        false => BASE64_NOPAD.decode(&digits),
+    let decoded = if digits.ends_with(b"=") {
+        BASE64.decode(&digits)
+    } else {
+        BASE64_NOPAD.decode(&digits)
     };
     decoded.map(Bytes::from).map_err(|error| {
         let hint = "use the standard alphabet, with + and /";
@@ -175,7 +177,8 @@ fn parse_batch(body: &[u8]) -> ApiResult<(Vec<PathChange>, BatchContents)> {
     if batch.changes.is_empty() {
         return Err(ApiError::bad_request(FilesError::BatchLength, BODY_HINT));
     }
-    let (mut changes, mut contents) = (Vec::new(), Vec::new());
+    let mut changes = Vec::new();
+    let mut contents = Vec::new();
     for (index, json) in batch.changes.into_iter().enumerate() {
         let (change, content) = BatchChange::parse(json).map_err(|it| it.in_change(index))?;
         changes.push(change);
@@ -224,7 +227,7 @@ impl ApiGateway {
     pub(super) async fn serve_batch(&self, request: &mut ApiRequest) -> ApiResponse {
         let (volume, path) = self.parse_address(request)?;
         let credentials = request.credentials();
-        (self.files).authorize(&credentials, request.rights())?;
+        self.files.authorize(&credentials, request.rights())?;
         if !path.is_root() {
             let hint = "use /v1/batch/VOLUME, and name whole paths in the body";
             return Err(ApiError::not_found("a batch has no path in its URL", hint));
@@ -233,9 +236,10 @@ impl ApiGateway {
             let hint = "give if_match or if_none_match with each change";
             return Err(ApiError::bad_request("a batch has no ETag or date", hint));
         }
+
         let demand = parse_demand(&request.query)?;
         let (body, _slot) = self.receive_batch(request).await?;
-        let parsed = tokio::task::spawn_blocking(move || parse_batch(&body)).await;
+        let parsed = tasks::spawn_blocking(move || parse_batch(&body)).await;
         let (changes, mut contents) = parsed.map_err(ApiError::failed)??;
         let mut call = request.begin_call(volume, demand);
         let operation = WriteOperation::Paths(changes.clone());
@@ -266,7 +270,8 @@ impl ApiGateway {
     ) -> ApiResult<(Vec<u8>, Option<tokio::sync::SemaphorePermit<'_>>)> {
         request.prepare_body()?;
         let declared = usize::try_from(request.body.size_hint().lower()).unwrap_or(usize::MAX);
-        let (mut body, mut slot) = (Vec::new(), None);
+        let mut body = Vec::new();
+        let mut slot = None;
         loop {
             let len = declared.max(body.len());
             if len > BODY_BYTES_MAX {

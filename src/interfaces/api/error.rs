@@ -4,20 +4,20 @@
 
 use std::fmt::Display;
 
+use cellfs_base::id::VolumeName;
+use cellfs_base::volume_limits::LimitRefusal;
+use cellfs_control::failure::{CommandError, CommandExitCode};
+use cellfs_model::lease::LeaseRefusal;
+use cellfs_services::events::EventQueryError;
+use cellfs_services::events::entry::CursorError;
+use cellfs_services::files::FilesError;
+use cellfs_volume::fs::by_path::PathRefusal;
 use hyper::header::{self, HeaderValue};
 use hyper::{Response, StatusCode};
 
 use super::form::FormError;
-use crate::base::id::VolumeName;
-use crate::base::volume_limits::LimitRefusal;
-use crate::control::failure::{CommandError, CommandExitCode};
-use crate::fs::by_path::PathRefusal;
-use crate::interfaces::http;
-use crate::interfaces::http::ResponseBody;
-use crate::model::lease::LeaseRefusal;
-use crate::services::events::EventQueryError;
-use crate::services::events::entry::CursorError;
-use crate::services::files::FilesError;
+use crate::http;
+use crate::http::ResponseBody;
 
 /// The status of a write that is durable here, but has not reached its level in time.
 pub(super) const LEVEL_NOT_REACHED: StatusCode = StatusCode::GATEWAY_TIMEOUT;
@@ -115,7 +115,10 @@ impl From<CommandError> for ApiError {
             CommandExitCode::Usage => StatusCode::BAD_REQUEST,
             _ => StatusCode::INTERNAL_SERVER_ERROR,
         };
-        let hint = (failure.hint.as_deref()).unwrap_or("run `cellfs status` on the node");
+        let hint = failure
+            .hint
+            .as_deref()
+            .unwrap_or("run `cellfs status` on the node");
         Self::new(status, &failure.what, hint)
     }
 }

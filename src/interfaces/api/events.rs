@@ -7,6 +7,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cellfs_base::access::{AccessGrant, AccessRights};
+use cellfs_base::path::VolumePath;
+use cellfs_services::events::EventService;
+use cellfs_services::events::commands::EventQuery;
+use cellfs_services::events::reports::EventPage;
+use cellfs_services::files::{ClientCredentials, Files};
 use futures::stream::{self, StreamExt};
 use hyper::header::HeaderValue;
 use hyper::{Method, StatusCode};
@@ -15,13 +21,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::error::{ApiError, ApiResult};
 use super::request::ApiRequest;
 use super::{ApiGateway, ApiResponse};
-use crate::base::access::{AccessGrant, AccessRights};
-use crate::base::path::VolumePath;
-use crate::interfaces::http::{self, build_response};
-use crate::services::events::EventService;
-use crate::services::events::commands::EventQuery;
-use crate::services::events::reports::EventPage;
-use crate::services::files::{ClientCredentials, Files};
+use crate::http::{self, build_response};
 
 /// Open streams per node. Each holds one of the port's connections.
 pub(super) const STREAMS_MAX: usize = 128;
@@ -80,7 +80,9 @@ async fn next_page(
         let hint = "`cellfs volume list` lists the volumes";
         return Err(ApiError::not_found(error, hint));
     }
-    Ok((events.next_events(query.clone(), Some(grant.clone()))).await?)
+    Ok(events
+        .next_events(query.clone(), Some(grant.clone()))
+        .await?)
 }
 
 /// Encodes a page. JSON escapes line breaks, so no path can end a field.
@@ -115,6 +117,7 @@ fn parse_query(request: &ApiRequest, grant: &AccessGrant) -> ApiResult<EventQuer
         let error = "events about members have no volume or path";
         return Err(ApiError::bad_request(error, "leave out volume and path"));
     }
+
     let is_other_volume = matches!((&query.volume, &grant.volume), (Some(a), Some(b)) if a != b);
     let is_other_path = !query.path.is_root() && !query.path.starts_with(&grant.path);
     if is_other_volume || is_other_path || query.members && !grant.path.is_root() {
@@ -144,8 +147,10 @@ impl ApiGateway {
         if request.head.method == Method::HEAD {
             return Ok(response);
         }
+
         let opening = stream::iter([encode(&first)]);
-        (query.since, query.wait_s) = (Some(first.cursor), KEEP_ALIVE_S);
+        query.since = Some(first.cursor);
+        query.wait_s = KEEP_ALIVE_S;
         let rest = EventStream {
             files: self.files.clone(),
             events: self.events.clone(),

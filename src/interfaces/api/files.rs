@@ -1,6 +1,12 @@
 //! The routes `/v1/files`, `/v1/objects` and `/v1/locate`: from a request to a call of the `Files`
 //! service, and from its result to a response. The service makes every check.
 
+use cellfs_base::cid::ACCEPTED_FORMATS;
+use cellfs_base::consistency::ConsistencyDemand;
+use cellfs_base::id::VolumeName;
+use cellfs_base::path::VolumePath;
+use cellfs_base::precondition::RequestConditions;
+use cellfs_services::files::{FilesCall, PathContents, ReadTarget, WriteOperation};
 use hyper::{Method, StatusCode};
 use serde_json::json;
 
@@ -12,13 +18,7 @@ use super::parameters::{
 };
 use super::request::ApiRequest;
 use super::{ApiGateway, ApiResponse, old_nodes};
-use crate::base::cid::ACCEPTED_FORMATS;
-use crate::base::consistency::ConsistencyDemand;
-use crate::base::id::VolumeName;
-use crate::base::path::VolumePath;
-use crate::base::precondition::RequestConditions;
-use crate::interfaces::http;
-use crate::services::files::{FilesCall, PathContents, ReadTarget, WriteOperation};
+use crate::http;
 
 /// What a request asks of the service.
 enum FilesAction {
@@ -47,19 +47,22 @@ fn parse_object_action(request: &mut ApiRequest) -> ApiResult<FilesAction> {
             None => ReadTarget::Objects(parse_listing(&request.query)?),
         }));
     }
+
     let conditions = parse_write_conditions(request);
     let is_plain = conditions == RequestConditions::default();
     let operation = if request.head.method == Method::DELETE {
         let id = id.ok_or_else(|| ApiError::bad_request("the id is missing", ACCEPTED_FORMATS))?;
-        match is_plain {
-            true => WriteOperation::DeleteObject(id),
-            false => WriteOperation::DeleteObjectIf(id, conditions),
+        if is_plain {
+            WriteOperation::DeleteObject(id)
+        } else {
+            WriteOperation::DeleteObjectIf(id, conditions)
         }
     } else {
         request.prepare_body()?;
-        match is_plain {
-            true => WriteOperation::StoreObject(id),
-            false => WriteOperation::StoreObjectIf(id, conditions),
+        if is_plain {
+            WriteOperation::StoreObject(id)
+        } else {
+            WriteOperation::StoreObjectIf(id, conditions)
         }
     };
     Ok(FilesAction::Write(operation, json!({ "id": id })))
@@ -78,11 +81,13 @@ impl ApiGateway {
         let (volume, path) = self.parse_address(request)?;
         let parsed = parse_demand(&request.query)
             .and_then(|demand| Ok((parse_path_action(request, path.clone())?, demand)));
-        self.run(request, (volume, &path), parsed).await
+        self.run(request, volume, &path, parsed).await
     }
 
     pub(super) async fn serve_objects(&self, request: &mut ApiRequest) -> ApiResponse {
-        let grant = (self.files).authorize(&request.credentials(), request.rights())?;
+        let grant = self
+            .files
+            .authorize(&request.credentials(), request.rights())?;
         request.check_origin()?;
         let volume = request.query.parsed("volume", str::parse::<VolumeName>)?;
         let id_of = |name| self.files.volume_id(name);
@@ -90,7 +95,7 @@ impl ApiGateway {
         let volume = volume.unwrap_or_else(|| id_of(self.options.volume.clone()));
         let parsed = parse_demand(&request.query)
             .and_then(|demand| Ok((parse_object_action(request)?, demand)));
-        self.run(request, (volume, VolumePath::ROOT), parsed).await
+        self.run(request, volume, VolumePath::ROOT, parsed).await
     }
 
     /// A client without access learns that first, whatever else is wrong with its request.
@@ -100,7 +105,8 @@ impl ApiGateway {
     ) -> ApiResult<(VolumeName, VolumePath)> {
         let parsed = request.check_origin().and_then(|()| parse_address(request));
         if parsed.is_err() {
-            (self.files).authorize(&request.credentials(), request.rights())?;
+            self.files
+                .authorize(&request.credentials(), request.rights())?;
         }
         parsed.map(|(name, path)| (self.files.volume_id(name), path))
     }
@@ -108,26 +114,32 @@ impl ApiGateway {
     async fn run(
         &self,
         request: &mut ApiRequest,
-        (volume, path): (VolumeName, &VolumePath),
+        volume: VolumeName,
+        path: &VolumePath,
         parsed: ApiResult<(FilesAction, ConsistencyDemand)>,
     ) -> ApiResponse {
         let credentials = request.credentials();
         if parsed.is_err() {
             // Here too, a refusal of access outranks a malformed parameter.
-            (self.files).check_scope((&credentials, request.rights()), &volume, [path])?;
+            self.files
+                .check_scope(&credentials, request.rights(), &volume, [path])?;
         }
+
         let (action, demand) = parsed?;
         let mut call = request.begin_call(volume, demand);
         let result = match action {
             FilesAction::Read(target) => self.read(request, &mut call, target).await,
             FilesAction::Write(operation, named) => {
                 let receipt = self.files.write(&mut call, operation, request).await;
-                (receipt.map(|it| answers::receipt(it, named))).map_err(|it| request.explain(it))
+                receipt
+                    .map(|it| answers::receipt(it, named))
+                    .map_err(|it| request.explain(it))
             }
         };
         if let Some(leader) = call.old_leader {
             return old_nodes::pass_on(&request.head, leader).await;
         }
+
         let mut response = result.unwrap_or_else(ApiError::into_response);
         if let Some(report) = &call.consulted {
             answers::set_replicas(&mut response, report);

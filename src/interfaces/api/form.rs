@@ -2,8 +2,17 @@
 //!
 //! Invariants: the decoder holds back only what could be a boundary or a part's headers. A form
 //! counts as complete only after its last boundary, so a truncated form stores nothing.
+//!
+//! `multer` parses the form. It buffers whatever its input has ready, so the decoder gives it one
+//! buffer at a time and never waits for it.
 
-use bytes::{Buf, Bytes, BytesMut};
+use std::convert::Infallible;
+
+use bytes::Bytes;
+use futures::FutureExt;
+use futures::channel::mpsc::{self, UnboundedSender};
+use hyper::HeaderMap;
+use multer::{Field, Multipart};
 
 /// The longest headers of a part.
 const PART_HEAD_BYTES_MAX: usize = 16 << 10;
@@ -25,20 +34,29 @@ pub(crate) enum FormError {
     Encoded,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+impl From<multer::Error> for FormError {
+    fn from(_: multer::Error) -> Self {
+        Self::Malformed
+    }
+}
+
+#[derive(Debug)]
 enum FormPosition {
-    /// In the preamble, or in a field that is not a file.
-    Skipping,
-    AfterBoundary,
-    InFile,
+    /// `head_bytes` counts the buffers that have gone entirely into the next part's headers.
+    AfterBoundary {
+        head_bytes: usize,
+    },
+    InPart {
+        part: Box<Field<'static>>,
+        is_file: bool,
+    },
     Closed,
 }
 
 #[derive(Debug)]
 pub(crate) struct FormDecoder {
-    /// A line break, two hyphens and the boundary.
-    delimiter: Vec<u8>,
-    pending: BytesMut,
+    input: UnboundedSender<Result<Bytes, Infallible>>,
+    parser: Multipart<'static>,
     position: FormPosition,
     has_file: bool,
     file_name: Option<String>,
@@ -51,44 +69,65 @@ impl FormDecoder {
         if !name.eq_ignore_ascii_case("multipart/form-data") {
             return Ok(None);
         }
-        let boundary = find_parameter(media_type, "boundary");
-        let boundary = boundary.filter(|it| (1..=BOUNDARY_BYTES_MAX).contains(&it.len()));
-        Ok(Some(Self {
-            delimiter: format!("\r\n--{}", boundary.ok_or(FormError::NoBoundary)?).into(),
-            // The first boundary may lack the line break.
-            pending: BytesMut::from("\r\n"),
-            position: FormPosition::Skipping,
+        let boundary = find_parameter(media_type, "boundary")
+            .filter(|boundary| (1..=BOUNDARY_BYTES_MAX).contains(&boundary.len()))
+            .ok_or(FormError::NoBoundary)?;
+
+        let (input, buffers) = mpsc::unbounded();
+        let mut decoder = Self {
+            input,
+            parser: Multipart::new(buffers, boundary),
+            position: FormPosition::AfterBoundary { head_bytes: 0 },
             has_file: false,
             file_name: None,
-        }))
+        };
+
+        // `multer` would keep the whole preamble in memory, so the preamble becomes a field to skip.
+        // The last line break is for the first boundary, which may lack its own.
+        let opening = format!("--{boundary}\r\nContent-Disposition: form-data\r\n\r\n\r\n");
+        decoder.decode(opening.into())?;
+        Ok(Some(decoder))
     }
 
     /// Takes the next bytes of the body, and returns further bytes of the file, possibly none.
-    pub(crate) fn decode(&mut self, input: &[u8]) -> Result<Bytes, FormError> {
-        self.pending.extend_from_slice(input);
+    pub(crate) fn decode(&mut self, input: Bytes) -> Result<Bytes, FormError> {
+        match &mut self.position {
+            FormPosition::Closed => return Ok(Bytes::new()),
+            FormPosition::AfterBoundary { head_bytes } => *head_bytes += input.len(),
+            FormPosition::InPart { .. } => {}
+        }
+        self.input
+            .unbounded_send(Ok(input))
+            .map_err(|_| FormError::Malformed)?;
+
         let mut content = Bytes::new();
         loop {
-            match self.position {
-                FormPosition::Closed => {
-                    self.pending.clear();
-                    return Ok(content);
+            match &mut self.position {
+                FormPosition::Closed => return Ok(content),
+                FormPosition::AfterBoundary { head_bytes } => {
+                    let next = self.parser.next_field().now_or_never().transpose()?;
+                    self.position = match next {
+                        Some(Some(part)) => FormPosition::InPart {
+                            is_file: self.begin_part(part.headers())?,
+                            part: Box::new(part),
+                        },
+                        Some(None) => FormPosition::Closed,
+                        None if *head_bytes > PART_HEAD_BYTES_MAX => {
+                            return Err(FormError::Malformed);
+                        }
+                        None => return Ok(content),
+                    };
                 }
-                FormPosition::AfterBoundary => match self.take_part_head()? {
-                    Some(next) => self.position = next,
-                    None => return Ok(content),
-                },
-                FormPosition::Skipping | FormPosition::InFile => {
-                    let end = find(&self.pending, &self.delimiter);
-                    let certain = self.pending.len().saturating_sub(self.delimiter.len());
-                    let passed = self.pending.split_to(end.unwrap_or(certain));
-                    if self.position == FormPosition::InFile {
-                        content = passed.freeze();
-                    }
-                    if end.is_none() {
+                FormPosition::InPart { part, is_file } => {
+                    let Some(next) = part.chunk().now_or_never() else {
                         return Ok(content);
+                    };
+                    match next? {
+                        None => self.position = FormPosition::AfterBoundary { head_bytes: 0 },
+                        Some(_) if !*is_file => {}
+                        Some(bytes) if content.is_empty() => content = bytes,
+                        Some(bytes) => content = [content, bytes].concat().into(),
                     }
-                    self.pending.advance(self.delimiter.len());
-                    self.position = FormPosition::AfterBoundary;
                 }
             }
         }
@@ -101,48 +140,46 @@ impl FormDecoder {
 
     /// Checks the form at the end of the body.
     pub(crate) fn finish(&self) -> Result<(), FormError> {
-        match (self.position, self.has_file) {
+        match (&self.position, self.has_file) {
             (FormPosition::Closed, true) => Ok(()),
             (FormPosition::Closed, false) => Err(FormError::NoFile),
             _ => Err(FormError::Malformed),
         }
     }
 
-    /// Returns what follows a boundary, or `None` if more input must come first.
-    fn take_part_head(&mut self) -> Result<Option<FormPosition>, FormError> {
-        if self.pending.starts_with(b"--") {
-            return Ok(Some(FormPosition::Closed));
-        }
-        let Some(len) = find(&self.pending, b"\r\n\r\n") else {
-            let is_short = self.pending.len() <= PART_HEAD_BYTES_MAX;
-            return is_short.then_some(None).ok_or(FormError::Malformed);
-        };
-        let sent = String::from_utf8_lossy(&self.pending.split_to(len + 4)).into_owned();
-        let head = sent.to_ascii_lowercase();
-        if !head.trim_start_matches([' ', '\t']).starts_with("\r\n") {
-            return Err(FormError::Malformed);
-        }
-        let field = |name: &str| head.lines().find_map(|line| line.strip_prefix(name));
-        let disposition = field("content-disposition:").ok_or(FormError::Malformed)?;
+    /// Checks the headers of a part, and returns whether the part is the file.
+    fn begin_part(&mut self, headers: &HeaderMap) -> Result<bool, FormError> {
+        // `Field::file_name` knows no `filename*`, refuses names that are not UTF-8, and takes a
+        // final backslash for an escape.
+        let disposition = headers
+            .get("content-disposition")
+            .ok_or(FormError::Malformed)?;
+        let disposition = String::from_utf8_lossy(disposition.as_bytes());
+
         // A browser sends an empty name for an input in which no file was chosen.
         let has_parameter =
-            |name| find_parameter(disposition, name).is_some_and(|it| !it.is_empty());
+            |name| find_parameter(&disposition, name).is_some_and(|value| !value.is_empty());
         if !has_parameter("filename") && !has_parameter("filename*") {
-            return Ok(Some(FormPosition::Skipping));
+            return Ok(false);
         }
-        let coding = field("content-transfer-encoding:").map_or("binary", str::trim);
-        if !matches!(coding, "binary" | "8bit" | "7bit") {
-            return Err(FormError::Encoded);
+
+        if let Some(coding) = headers.get("content-transfer-encoding") {
+            let coding = coding.as_bytes().to_ascii_lowercase();
+            if !matches!(coding.trim_ascii(), b"binary" | b"8bit" | b"7bit") {
+                return Err(FormError::Encoded);
+            }
         }
+        if self.has_file {
+            return Err(FormError::SeveralFiles);
+        }
+
         // Browsers always quote the name, and escape the quotes in it.
-        let quoted = sent
+        let quoted = disposition
             .split_once("; filename=\"")
-            .and_then(|it| it.1.split_once('"'));
+            .and_then(|(_, rest)| rest.split_once('"'));
         self.file_name = quoted.map(|(name, _)| name.to_owned());
-        match std::mem::replace(&mut self.has_file, true) {
-            true => Err(FormError::SeveralFiles),
-            false => Ok(Some(FormPosition::InFile)),
-        }
+        self.has_file = true;
+        Ok(true)
     }
 }
 
@@ -150,11 +187,6 @@ fn find_parameter<'a>(header: &'a str, name: &str) -> Option<&'a str> {
     let mut pairs = header.split(';').filter_map(|pair| pair.split_once('='));
     let (_, value) = pairs.find(|(key, _)| key.trim().eq_ignore_ascii_case(name))?;
     Some(value.trim().trim_matches('"'))
-}
-
-/// Finds a sequence that starts with a carriage return.
-fn find(bytes: &[u8], wanted: &[u8]) -> Option<usize> {
-    (0..bytes.len()).find(|&at| bytes[at] == b'\r' && bytes[at..].starts_with(wanted))
 }
 
 #[cfg(test)]
@@ -166,9 +198,10 @@ mod tests {
 
     fn decode(form: &str, step: usize) -> Result<Vec<u8>, FormError> {
         let decoder = FormDecoder::for_media_type("Multipart/Form-Data; boundary=\"B\"");
-        let (mut decoder, mut content) = (decoder?.unwrap(), Vec::new());
+        let mut decoder = decoder?.unwrap();
+        let mut content = Vec::new();
         for piece in form.as_bytes().chunks(step) {
-            content.extend(decoder.decode(piece)?);
+            content.extend(decoder.decode(Bytes::copy_from_slice(piece))?);
         }
         decoder.finish().map(|()| content)
     }
@@ -181,6 +214,31 @@ mod tests {
                 assert_eq!(decode(&form, step).unwrap(), content.as_bytes(), "{step}");
             }
         }
+    }
+
+    fn begin(start: &[u8]) -> FormDecoder {
+        let decoder = FormDecoder::for_media_type("multipart/form-data; boundary=B");
+        let mut decoder = decoder.unwrap().unwrap();
+        decoder.decode(Bytes::copy_from_slice(start)).unwrap();
+        decoder
+    }
+
+    #[test]
+    fn long_preamble_is_skipped_and_long_headers_are_refused() {
+        let filler = "x--B".repeat(PART_HEAD_BYTES_MAX);
+        let form = format!("{filler}\r\n{FILE}\r\nx\r\n--B--");
+        assert_eq!(decode(&form, 1000).unwrap(), b"x");
+        assert_eq!(
+            begin(FILE.as_bytes()).decode(filler.into()),
+            Err(FormError::Malformed)
+        );
+    }
+
+    #[test]
+    fn odd_file_name_is_accepted() {
+        let decoder =
+            begin(b"--B\r\nContent-Disposition: form-data; filename=\"A;\xff\\\"\r\n\r\n");
+        assert_eq!(decoder.file_name(), Some("A;\u{fffd}\\"));
     }
 
     #[test]

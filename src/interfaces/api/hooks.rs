@@ -15,7 +15,7 @@ use ring::hmac;
 use super::error::{ApiError, ApiResult};
 use super::request::ApiRequest;
 use super::{ApiGateway, ApiResponse};
-use crate::interfaces::http;
+use crate::http;
 
 /// GitHub sends no larger payload.
 const PAYLOAD_BYTES_MAX: u64 = 25 << 20;
@@ -127,10 +127,13 @@ impl PayloadSigner {
     /// Returns the valid signatures for each secret.
     fn finish(self) -> impl Iterator<Item = Vec<hmac::Tag>> {
         let is_form = self.form_start.is_some_and(<[u8]>::is_empty) && self.undecoded.is_empty();
-        (self.body.into_iter().zip(self.form_field)).map(move |(body, field)| {
-            let field = is_form.then(|| field.sign());
-            field.into_iter().chain([body.sign()]).collect()
-        })
+        self.body
+            .into_iter()
+            .zip(self.form_field)
+            .map(move |(body, field)| {
+                let field = is_form.then(|| field.sign());
+                field.into_iter().chain([body.sign()]).collect()
+            })
     }
 }
 
@@ -196,6 +199,7 @@ impl ApiGateway {
         if signed.is_empty() {
             return Err(refusal());
         }
+
         let status = if is_pull_event(headers) {
             StatusCode::ACCEPTED
         } else {
@@ -218,7 +222,9 @@ mod tests {
     const FORM: &str = "payload=%7B%22a%22%3A%22b+c%2B%25%22%7D";
 
     fn headers(pairs: &[(&'static str, &str)]) -> HeaderMap {
-        let parsed = (pairs.iter()).map(|(name, it)| (name.parse().unwrap(), it.parse().unwrap()));
+        let parsed = pairs
+            .iter()
+            .map(|(name, it)| (name.parse().unwrap(), it.parse().unwrap()));
         parsed.collect()
     }
 

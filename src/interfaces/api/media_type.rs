@@ -1,7 +1,7 @@
 //! Chooses the `Content-Type` of a file: the name gives the type, and the bytes give the charset.
 //! Pure.
 
-use crate::base::path::VolumePath;
+use cellfs_base::path::VolumePath;
 
 pub(crate) const OCTET_STREAM: &str = "application/octet-stream";
 

@@ -1,13 +1,13 @@
 //! `GET /v1/health` and `GET /metrics`. Like `/v1/status`, both need no token on loopback,
 //! unless the request has passed a proxy.
 
+use cellfs_services::handover::reports::HealthColor;
 use hyper::{Method, StatusCode};
 
 use super::error::{ApiError, ApiResult};
 use super::request::ApiRequest;
 use super::{ApiGateway, ApiResponse};
-use crate::interfaces::http::{build_response, traffic_bytes};
-use crate::services::handover::reports::HealthColor;
+use crate::http::{build_response, traffic_bytes};
 
 /// Returns a method as a label. Clients can invent methods, and must not add series that way.
 pub(super) fn method_label(method: &Method) -> &'static str {
@@ -47,7 +47,8 @@ impl ApiGateway {
 
     pub(super) async fn report_metrics(&self, request: &ApiRequest) -> ApiResponse {
         self.authorize_monitoring(request)?;
-        let page = self.health.metrics(traffic_bytes()).await?;
+        let traffic = traffic_bytes();
+        let page = self.health.metrics(traffic.received, traffic.sent).await?;
         let kind = "text/plain; version=0.0.4; charset=utf-8";
         Ok(build_response(StatusCode::OK, kind, page))
     }

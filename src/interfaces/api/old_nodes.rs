@@ -8,6 +8,10 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use cellfs_base::tasks;
+use cellfs_services::files::{
+    ClientCredentials, FilesError, LeaderStream, OldLeader, OldSenderHandler,
+};
 use http_body_util::BodyExt;
 use hyper::Request;
 use hyper::header::{self, HeaderName};
@@ -17,10 +21,7 @@ use hyper_util::rt::TokioIo;
 use tokio::time::timeout;
 
 use super::{ApiGateway, ApiResponse};
-use crate::interfaces::http::{HttpGateway, HttpPeer, server_builder, stream};
-use crate::services::files::{
-    ClientCredentials, FilesError, LeaderStream, OldLeader, OldSenderHandler,
-};
+use crate::http::{HttpGateway, HttpPeer, server_builder, stream};
 
 /// The headers that concern only the client's own connection.
 const CONNECTION_HEADERS: [HeaderName; 6] = [
@@ -57,18 +58,21 @@ pub(super) async fn pass_on(head: &Parts, leader: OldLeader) -> ApiResponse {
     let handshake = hyper::client::conn::http1::handshake(TokioIo::new(leader.stream));
     let (mut sender, connection) = handshake.await.map_err(broke)?;
     // The connection ends when the response has been read or is dropped.
-    tokio::spawn(connection);
+    tasks::spawn(connection);
     let body = leader.body.replay().map_err(FilesError::from)?;
     let mut outgoing = Request::from_parts(head.clone(), stream(body));
     let headers = outgoing.headers_mut();
     for name in CONNECTION_HEADERS {
         headers.remove(name);
     }
+
     // The body is the bare content, even if the client has sent a form.
     headers.remove(header::CONTENT_TYPE);
     headers.insert(header::CONTENT_LENGTH, leader.body.size().into());
     let answer = timeout(leader.timeout, sender.send_request(outgoing)).await;
-    let mut response = (answer.map_err(|_| FilesError::LeaderSilent)?).map_err(broke)?;
+    let mut response = answer
+        .map_err(|_| FilesError::LeaderSilent)?
+        .map_err(broke)?;
     response.headers_mut().remove(header::CONNECTION);
     Ok(response.map(|body| body.map_err(io::Error::other).boxed_unsync()))
 }

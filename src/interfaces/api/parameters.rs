@@ -2,21 +2,21 @@
 
 use std::time::Duration;
 
+use cellfs_base::cid::{ACCEPTED_FORMATS, Cid};
+use cellfs_base::consistency::{ConsistencyDemand, parse_timeout};
+use cellfs_base::id::VolumeName;
+use cellfs_base::limit::PATH_BYTES_MAX;
+use cellfs_base::listing::ListingQuery;
+use cellfs_base::name::{EntryName, InvalidName};
+use cellfs_base::path::VolumePath;
+use cellfs_base::precondition::RequestConditions;
+use cellfs_volume::fs::by_path::{PathChange, PathEdit, WriteAttributes};
 use hyper::Method;
 
 use super::error::{ApiError, ApiResult};
 use super::query::{QueryParameters, decode};
 use super::request::ApiRequest;
-use crate::base::cid::{ACCEPTED_FORMATS, Cid};
-use crate::base::consistency::{ConsistencyDemand, parse_timeout};
-use crate::base::id::VolumeName;
-use crate::base::limit::PATH_BYTES_MAX;
-use crate::base::listing::ListingQuery;
-use crate::base::name::{EntryName, InvalidName};
-use crate::base::path::VolumePath;
-use crate::base::precondition::RequestConditions;
-use crate::fs::by_path::{PathChange, PathEdit, WriteAttributes};
-use crate::interfaces::http::parse_conditions;
+use crate::http::parse_conditions;
 
 /// How long a request without `timeout` waits for other nodes.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -34,7 +34,10 @@ pub(super) fn parse_address(request: &ApiRequest) -> ApiResult<(VolumeName, Volu
     let volume = volume.map_err(|error| ApiError::bad_request(error, hint))?;
     let mut names = match path {
         "" => Vec::new(),
-        path => (path.strip_suffix('/').unwrap_or(path).split('/'))
+        path => path
+            .strip_suffix('/')
+            .unwrap_or(path)
+            .split('/')
             .map(decode)
             .collect::<ApiResult<_>>()?,
     };
@@ -81,8 +84,10 @@ fn parse_edit(request: &mut ApiRequest, path: &VolumePath) -> ApiResult<PathEdit
         let is_recursive = query.flag("recursive")?;
         return Ok(PathEdit::Delete { is_recursive });
     }
+
     let overwrites = query.bytes("overwrite").is_none() || query.flag("overwrite")?;
-    let (rename_to, copy_to) = (query.bytes("rename-to"), query.bytes("copy-to"));
+    let rename_to = query.bytes("rename-to");
+    let copy_to = query.bytes("copy-to");
     let ends_with_slash = request.rest.ends_with('/') && query.bytes("subpath").is_none();
     match (query.flag("mkdir")?, rename_to, copy_to) {
         (false, Some(to), None) | (false, None, Some(to)) => Ok(PathEdit::Transfer {
@@ -144,7 +149,9 @@ fn join_names(names: Vec<Vec<u8>>) -> ApiResult<VolumePath> {
 pub(super) fn parse_demand(query: &QueryParameters) -> ApiResult<ConsistencyDemand> {
     Ok(ConsistencyDemand {
         level: query.parsed("consistency", str::parse)?.unwrap_or_default(),
-        timeout: (query.parsed("timeout", parse_timeout)?).unwrap_or(DEFAULT_TIMEOUT),
+        timeout: query
+            .parsed("timeout", parse_timeout)?
+            .unwrap_or(DEFAULT_TIMEOUT),
     })
 }
 

@@ -1,7 +1,7 @@
 //! Decodes query parameters and path segments. Values are bytes, because file names are.
 
 use super::error::{ApiError, ApiResult};
-use crate::interfaces::http::decode_escapes;
+use crate::http::decode_escapes;
 
 /// The parameters of a request. Each is known to the route and appears once.
 #[derive(Debug, Default)]

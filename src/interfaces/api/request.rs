@@ -4,6 +4,13 @@ use std::io;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use cellfs_base::access::AccessRights;
+use cellfs_base::consistency::{ConsistencyDemand, ConsistencyLevel};
+use cellfs_base::id::VolumeName;
+use cellfs_base::limit::SMALL_FILE_BYTES_MAX;
+use cellfs_base::tasks;
+use cellfs_services::files::FilesCall;
+use cellfs_services::files::{CONTENT_BYTES_MAX, ClientCredentials, FilesError, UploadSource};
 use hyper::body::{Body, Incoming};
 use hyper::header;
 use hyper::http::request::Parts;
@@ -11,13 +18,7 @@ use hyper::http::request::Parts;
 use super::error::{ApiError, ApiResult};
 use super::form::{FormDecoder, FormError};
 use super::query::QueryParameters;
-use crate::base::access::AccessRights;
-use crate::base::consistency::{ConsistencyDemand, ConsistencyLevel};
-use crate::base::id::VolumeName;
-use crate::base::limit::SMALL_FILE_BYTES_MAX;
-use crate::interfaces::http::{HttpPeer, drain_body, next_buffer, request_token};
-use crate::services::files::FilesCall;
-use crate::services::files::{CONTENT_BYTES_MAX, ClientCredentials, FilesError, UploadSource};
+use crate::http::{HttpPeer, drain_body, next_buffer, request_token};
 
 /// A request whose method and parameter names suit its route.
 pub(super) struct ApiRequest {
@@ -43,9 +44,10 @@ impl ApiRequest {
 
     /// Returns the rights that the method needs.
     pub(super) fn rights(&self) -> AccessRights {
-        match self.is_read() {
-            true => AccessRights::Read,
-            false => AccessRights::Write,
+        if self.is_read() {
+            AccessRights::Read
+        } else {
+            AccessRights::Write
         }
     }
 
@@ -53,7 +55,9 @@ impl ApiRequest {
         // A request that another member has passed on comes with that member's word.
         let forwarded = self.head.extensions.get().cloned();
         let token = || request_token(&self.head.headers).map(ClientCredentials::Token);
-        (forwarded.or_else(token)).unwrap_or(ClientCredentials::Missing)
+        forwarded
+            .or_else(token)
+            .unwrap_or(ClientCredentials::Missing)
     }
 
     /// Returns the call of the service for this request.
@@ -75,7 +79,9 @@ impl ApiRequest {
         let is_basic = |it: &[u8]| it.to_ascii_lowercase().starts_with(b"basic");
         if !self.is_read()
             && headers.contains_key(header::ORIGIN)
-            && (headers.get(header::AUTHORIZATION)).is_some_and(|it| is_basic(it.as_bytes()))
+            && headers
+                .get(header::AUTHORIZATION)
+                .is_some_and(|it| is_basic(it.as_bytes()))
         {
             let error = "a web page cannot write with Basic credentials";
             let hint = "send `Authorization: Bearer TOKEN`";
@@ -88,7 +94,10 @@ impl ApiRequest {
     /// From here on, a form reads as the file in it.
     pub(super) fn prepare_body(&mut self) -> ApiResult<()> {
         let headers = &self.head.headers;
-        if (headers.get(header::CONTENT_ENCODING)).is_some_and(|it| it != "identity") {
+        if headers
+            .get(header::CONTENT_ENCODING)
+            .is_some_and(|it| it != "identity")
+        {
             let hint = "send it without Content-Encoding";
             return Err(ApiError::encoded("the body is encoded", hint));
         }
@@ -100,9 +109,10 @@ impl ApiRequest {
             let media_type = String::from_utf8_lossy(media_type.as_bytes());
             self.form = FormDecoder::for_media_type(&media_type)?;
         }
-        match self.body.size_hint().lower() <= CONTENT_BYTES_MAX {
-            true => Ok(()),
-            false => Err(FilesError::ContentTooLong.into()),
+        if self.body.size_hint().lower() <= CONTENT_BYTES_MAX {
+            Ok(())
+        } else {
+            Err(FilesError::ContentTooLong.into())
         }
     }
 
@@ -116,7 +126,7 @@ impl ApiRequest {
     pub(super) fn discard_body(self) {
         let is_waiting = self.head.headers.contains_key(header::EXPECT) && !self.is_body_requested;
         if !is_waiting && !self.body.is_end_stream() {
-            tokio::spawn(drain_body(self.body));
+            tasks::spawn(drain_body(self.body));
         }
     }
 }
@@ -139,7 +149,7 @@ impl UploadSource for ApiRequest {
             return Ok(buffer);
         };
         let decoded = match buffer {
-            Some(buffer) => form.decode(&buffer).map(Some),
+            Some(buffer) => form.decode(buffer).map(Some),
             None => form.finish().map(|()| None),
         };
         decoded.map_err(|error| io::Error::other(*self.form_error.insert(error)))

@@ -178,6 +178,7 @@ mod tests {
         for path in ["/v1/node", "/v1/status"] {
             assert!(described.remove(&(path.into(), "GET".into())).is_some());
         }
+
         let mut served = QueryNamesByOperation::new();
         for route in ROUTES {
             let allowed: Vec<Method> = route.allow().split(", ").flat_map(str::parse).collect();

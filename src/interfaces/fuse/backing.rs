@@ -12,20 +12,26 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
+use cellfs_base::sync::lock;
+use cellfs_base::sys;
+use cellfs_volume::inodes::inode::InodeNumber;
 use fuser::{BackingId, FileAttr, FopenFlags, ReplyCreate, ReplyOpen};
+use serde::{Deserialize, Serialize};
 
 use super::FOREVER;
 use super::handle::NewHandle;
 use super::reply::GENERATION;
-use crate::base::sync::lock;
-use crate::base::sys;
-use crate::volume::inode::InodeNumber;
 
 /// The kind of handle that marks a passthrough open.
 pub(super) const PASSTHROUGH_HANDLE: u64 = 2;
 
 /// An inode, its backing id and its handle count, as the next process receives them.
-pub(super) type HandedBacking = (InodeNumber, u32, u32);
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct InheritedBacking {
+    ino: InodeNumber,
+    number: u32,
+    handles: u32,
+}
 
 /// A backing file registered with the kernel.
 #[derive(Debug)]
@@ -41,7 +47,7 @@ enum BackingFile {
 pub(super) struct BackingRegistry {
     supported: AtomicBool,
     open: Mutex<HashMap<InodeNumber, (BackingFile, u32)>>,
-    /// The FUSE connection, set in a handover. Needed to close inherited backing ids.
+    /// The FUSE connection, set in a restart in place. Needed to close inherited backing ids.
     connection: OnceLock<OwnedFd>,
 }
 
@@ -71,7 +77,8 @@ impl BackingRegistry {
         &self,
         ino: InodeNumber,
         file: &File,
-        (handle, flags): (NewHandle, FopenFlags),
+        handle: NewHandle,
+        flags: FopenFlags,
         reply: ReplyOpen,
     ) -> Result<(), ReplyOpen> {
         let mut open = self.lock();
@@ -106,7 +113,8 @@ impl BackingRegistry {
     /// Like [`Self::reply_passthrough`], for the first handle of a new inode.
     pub(super) fn reply_created(
         &self,
-        (attr, handle): (&FileAttr, NewHandle),
+        attr: &FileAttr,
+        handle: NewHandle,
         file: &File,
         reply: ReplyCreate,
     ) -> Result<(), ReplyCreate> {
@@ -137,8 +145,8 @@ impl BackingRegistry {
     }
 
     /// Returns the backing files for the next process. The ids outlive the current process and stay
-    /// usable if the handover is aborted. No open or release may run concurrently.
-    pub(super) fn hand_over(&self, connection: OwnedFd) -> Vec<HandedBacking> {
+    /// usable if the restart is aborted. No open or release may run concurrently.
+    pub(super) fn prepare_restart(&self, connection: OwnedFd) -> Vec<InheritedBacking> {
         let _it_may_be_known = self.connection.set(connection);
         let mut open = self.lock();
         let all = std::mem::take(&mut *open).into_iter();
@@ -147,7 +155,11 @@ impl BackingRegistry {
                 BackingFile::Own(id) => Arc::try_unwrap(id).ok()?.into_raw(),
                 BackingFile::Inherited(number) => number,
             };
-            Some((ino, number, handles))
+            Some(InheritedBacking {
+                ino,
+                number,
+                handles,
+            })
         });
         let all: Vec<_> = all.collect();
         open.extend(all.iter().map(inherited));
@@ -155,12 +167,13 @@ impl BackingRegistry {
     }
 
     /// Adopts the backing files of the previous process.
-    pub(super) fn take_over(&self, connection: OwnedFd, all: &[HandedBacking]) {
+    pub(super) fn take_over(&self, connection: OwnedFd, all: &[InheritedBacking]) {
         let _it_is_set_once = self.connection.set(connection);
         self.lock().extend(all.iter().map(inherited));
     }
 }
 
-fn inherited(&(ino, number, handles): &HandedBacking) -> (InodeNumber, (BackingFile, u32)) {
-    (ino, (BackingFile::Inherited(number), handles))
+fn inherited(backing: &InheritedBacking) -> (InodeNumber, (BackingFile, u32)) {
+    let file = BackingFile::Inherited(backing.number);
+    (backing.ino, (file, backing.handles))
 }

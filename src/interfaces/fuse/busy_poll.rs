@@ -11,8 +11,9 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use cellfs_base::sys;
+
 use super::gate::RequestGate;
-use crate::base::sys;
 
 /// Raises the file creation rate by a quarter. Longer polls gain nothing.
 const POLL_DURATION: Duration = Duration::from_micros(20);

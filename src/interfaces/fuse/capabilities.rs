@@ -34,6 +34,7 @@ impl FuseAdapter {
                 tracing::debug!(?flag, "the kernel does not support a FUSE capability");
             }
         }
+
         // Stack depth 1: backing files must not be on a stacked file system, but the mount can be
         // stacked on.
         let offered = config.add_capabilities(InitFlags::FUSE_PASSTHROUGH).is_ok();

@@ -18,12 +18,12 @@ use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
+use cellfs_base::sync::lock;
+use cellfs_volume::fs::VolumeFs;
+use cellfs_volume::inodes::name_change::NameChange;
 use fuser::Notifier;
 
 use super::script::{NameKey, ReplayScript};
-use crate::base::sync::lock;
-use crate::fs::VolumeFs;
-use crate::volume::name_change::NameChange;
 use helper::HelperProcess;
 use replay::EventReplayer;
 
@@ -61,7 +61,8 @@ impl WatchEvents {
         dir: &Path,
         kernel: Notifier,
     ) -> io::Result<()> {
-        let (events, dir) = (self.clone(), dir.to_owned());
+        let events = self.clone();
+        let dir = dir.to_owned();
         let run = move || {
             let device = watchers::device_of(&dir);
             let mut replayer = EventReplayer::new(&events, fs, &dir, kernel);

@@ -4,18 +4,20 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
+use cellfs_base::mount_options::MountOptions;
+use cellfs_base::sync::lock;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_services::volumes::MountedFolders;
+use cellfs_services::volumes::reports::MountStatus;
+use cellfs_volume::Volume;
+
 use super::FuseMount;
-use crate::base::mount_options::MountOptions;
-use crate::base::sync::lock;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::services::volumes::MountedFolders;
-use crate::services::volumes::reports::MountStatus;
-use crate::volume::Volume;
 
 /// The mounted folders.
 #[derive(Debug, Default)]
-pub(crate) struct FolderTable {
-    pub(crate) mounts: Mutex<Vec<FuseMount>>,
+pub struct FolderTable {
+    /// The folders that this node has mounted.
+    pub mounts: Mutex<Vec<FuseMount>>,
     /// Held from the check for a mount on a directory until the new mount is listed. Before `mounts`.
     mounting: Mutex<()>,
     last_mount: AtomicU64,
@@ -23,7 +25,7 @@ pub(crate) struct FolderTable {
 
 impl FolderTable {
     /// Mounts the volume that `open` returns, and waits until the mount responds.
-    pub(crate) fn mount(
+    pub fn mount(
         &self,
         dir: &Path,
         mut options: MountOptions,
@@ -39,7 +41,9 @@ impl FolderTable {
             let error = CommandError::failed(format!("{shown} is mounted already"));
             return Err(error.hint(format!("cellfs umount {shown}")));
         }
-        let (volume, id) = (open()?, self.next_mount_number());
+
+        let volume = open()?;
+        let id = self.next_mount_number();
         let m = FuseMount::new(volume, dir, id, options, is_node_read_only)?;
         std::fs::metadata(dir)
             .map_err(|e| CommandError::failed(format!("{shown} does not answer: {e}")))?;
@@ -48,7 +52,7 @@ impl FolderTable {
     }
 
     /// Unmounts a folder and commits pending writes. Blocking.
-    pub(crate) fn unmount(&self, dir: &Path) -> CommandResult<()> {
+    pub fn unmount(&self, dir: &Path) -> CommandResult<()> {
         let found = lock(&self.mounts).extract_if(.., |m| m.dir() == dir).next();
         let m = found.ok_or_else(|| {
             CommandError::failed(format!("{} is not mounted by this node", dir.display()))
@@ -65,7 +69,7 @@ impl FolderTable {
     }
 
     /// Removes mounts that were unmounted externally.
-    pub(crate) fn prune_dead_mounts(&self) {
+    pub fn prune_dead_mounts(&self) {
         self.retain_mounts(FuseMount::is_alive);
     }
 
@@ -78,7 +82,8 @@ impl FolderTable {
         }
     }
 
-    pub(crate) fn next_mount_number(&self) -> u64 {
+    /// Allocates the number of a new mount.
+    pub fn next_mount_number(&self) -> u64 {
         self.last_mount.fetch_add(1, Ordering::Relaxed) + 1
     }
 }

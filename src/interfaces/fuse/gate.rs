@@ -7,7 +7,7 @@
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use crate::base::sync::lock;
+use cellfs_base::sync::lock;
 
 #[derive(Debug, Default)]
 struct RequestGateState {
@@ -85,16 +85,15 @@ mod tests {
 
     #[test]
     fn closed_gate_drains_and_blocks_requests() {
-        let (gate, got_in) = (
-            Arc::new(RequestGate::default()),
-            Arc::new(AtomicBool::new(false)),
-        );
+        let gate = Arc::new(RequestGate::default());
+        let got_in = Arc::new(AtomicBool::new(false));
         let first = gate.enter();
         assert!(!gate.close(Duration::from_millis(20)), "somebody is inside");
         drop(gate.enter());
         drop(first);
         assert!(gate.close(Duration::from_secs(10)));
-        let (theirs, got) = (gate.clone(), got_in.clone());
+        let theirs = gate.clone();
+        let got = got_in.clone();
         let late = std::thread::spawn(move || {
             let _inside = theirs.enter();
             got.store(true, Ordering::SeqCst);

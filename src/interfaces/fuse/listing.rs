@@ -6,13 +6,13 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 
+use cellfs_base::sync::lock;
+use cellfs_volume::fs::{FsResult, ReaddirEntry};
 use fuser::{FileType, INodeNo, ReplyDirectory, ReplyDirectoryPlus};
 
 use super::open::RECORDS_ACCESS;
 use super::reply::{GENERATION, attr, fail, file_type};
 use super::{FOREVER, FuseAdapter};
-use crate::base::sync::lock;
-use crate::fs::{FsResult, ReaddirEntry};
 
 impl FuseAdapter {
     /// Returns the listing for a directory handle. Reading from offset 0 refreshes the listing.
@@ -43,6 +43,7 @@ impl FuseAdapter {
                 return reply.ok();
             }
         }
+
         let rest = list.partition_point(|e| e.cookie <= offset);
         for e in list.iter().skip(rest) {
             let name = OsStr::from_bytes(e.name.as_bytes());
@@ -73,6 +74,7 @@ impl FuseAdapter {
             }
             given |= cookie > offset;
         }
+
         let rest = list.partition_point(|e| e.cookie <= offset);
         for e in list.iter().skip(rest) {
             let stat = match self.fs.lookup_entry(ino, e) {

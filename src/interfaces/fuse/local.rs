@@ -3,23 +3,24 @@
 //! Invariant: all handles of an inode use the same mode, because the kernel refuses a mix. Threads:
 //! the FUSE workers.
 
+use cellfs_volume::fs::InodeStat;
 use fuser::{FopenFlags, ReplyCreate, ReplyOpen};
 
 use super::open::CREATED_HANDLE;
 use super::reply::{GENERATION, attr, fail};
 use super::{FOREVER, FuseAdapter};
-use crate::fs::InodeStat;
 
 impl FuseAdapter {
     pub(super) fn open_local(&self, ino: u64, flags: fuser::OpenFlags, mut reply: ReplyOpen) {
-        let (backings, write) = (&self.shared.backings, super::open::writes(flags));
+        let backings = &self.shared.backings;
+        let write = super::open::writes(flags);
         let handle = self.new_handle(ino, flags.0);
         let file = match self.fs.open_local(ino, write) {
             Ok(file) => file,
             Err(e) => return reply.error(fail("open", ino, &e)),
         };
         if backings.is_supported(ino) {
-            match backings.reply_passthrough(ino, &file, (handle, FopenFlags::empty()), reply) {
+            match backings.reply_passthrough(ino, &file, handle, FopenFlags::empty(), reply) {
                 Ok(()) => return,
                 Err(unused) => reply = unused,
             }
@@ -30,11 +31,12 @@ impl FuseAdapter {
 
     /// Replies for a new local file that counts as open already.
     pub(super) fn reply_local_created(&self, stat: &InodeStat, flags: i32, mut reply: ReplyCreate) {
-        let (backings, handle) = (&self.shared.backings, self.new_handle(stat.ino, flags));
+        let backings = &self.shared.backings;
+        let handle = self.new_handle(stat.ino, flags);
         if backings.is_supported(stat.ino)
-            && let Ok(file) = self.fs.volume().local().file(stat.ino, true)
+            && let Ok(file) = self.fs.volume().local().writable_file(stat.ino)
         {
-            match backings.reply_created((&attr(stat), handle), &file, reply) {
+            match backings.reply_created(&attr(stat), handle, &file, reply) {
                 Ok(()) => return,
                 Err(unused) => reply = unused,
             }

@@ -9,16 +9,16 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use cellfs_base::sync::lock;
+use cellfs_base::sys;
+use cellfs_model::lease::LeaseRefusal;
+use cellfs_volume::error::VolumeError;
+use cellfs_volume::fs::{FsResult, LockAttempt, LockProgress, errno};
+use cellfs_volume::inodes::locks::{FileLock, LockFamily};
 use fuser::{Errno, ReplyEmpty, ReplyLock, Request};
 
 use super::FuseAdapter;
 use super::requester::RequestingThread;
-use crate::base::sync::lock;
-use crate::base::sys;
-use crate::fs::{FsResult, LockAttempt, LockProgress, errno};
-use crate::model::lease::LeaseRefusal;
-use crate::volume::error::VolumeError;
-use crate::volume::locks::{FileLock, LockFamily};
 
 /// How often the waiting programs are checked for signals: a base interval, and an addition per waiting request.
 const SIGNAL_INTERVAL: (Duration, Duration) =
@@ -66,7 +66,8 @@ struct WaitList {
 impl WaitList {
     /// Returns whether the owners in the way of a request are waiting for the request's owner.
     fn would_deadlock(&self, request: &WaitingLock) -> bool {
-        let (mut stack, mut seen) = (request.blockers.clone(), HashSet::new());
+        let mut stack = request.blockers.clone();
+        let mut seen = HashSet::new();
         while let Some(owner) = stack.pop() {
             if owner == request.attempt.lock.owner {
                 return request.attempt.lock.family == LockFamily::Range;
@@ -79,7 +80,7 @@ impl WaitList {
                     self.requests
                         .iter()
                         .filter(waits)
-                        .flat_map(|it| &it.blockers),
+                        .flat_map(|request| &request.blockers),
                 );
             }
         }
@@ -129,11 +130,13 @@ impl FuseAdapter {
             kind,
             pid,
         } = request;
-        let family = match sys::is_flock_request(req, handle, owner) {
-            true => LockFamily::Flock,
-            false => LockFamily::Range,
+        let family = if sys::is_flock_request(req, handle, owner) {
+            LockFamily::Flock
+        } else {
+            LockFamily::Range
         };
-        let (is_exclusive, handle) = (kind == libc::F_WRLCK, self.fs.lock_handle(handle));
+        let is_exclusive = kind == libc::F_WRLCK;
+        let handle = self.fs.lock_handle(handle);
         let file_lock = FileLock {
             family,
             owner,
@@ -147,7 +150,7 @@ impl FuseAdapter {
             LockReply::Try(reply) | LockReply::Wait(reply) if kind == libc::F_UNLCK => {
                 let withdrawals = self.fs.withdrawal_count();
                 let release = self.fs.unlock(ino, &file_lock);
-                return self.finish_unlock((req.pid(), ino), (release, withdrawals), reply);
+                return self.finish_unlock(req.pid(), ino, release, withdrawals, reply);
             }
             other => other,
         };
@@ -162,6 +165,7 @@ impl FuseAdapter {
                 .await_workers(Instant::now() + RELEASE_TIMEOUT);
             progress = self.fs.try_lock(&mut attempt);
         }
+
         let request = WaitingLock {
             attempt,
             thread: req.pid(),
@@ -180,7 +184,8 @@ impl FuseAdapter {
         mut request: WaitingLock,
         progress: FsResult<LockProgress>,
     ) -> Option<WaitingLock> {
-        let (ino, thread) = (request.attempt.ino, request.thread);
+        let ino = request.attempt.ino;
+        let thread = request.thread;
         match (progress, request.reply) {
             (Err(error), reply) => reply.fail(lock_errno(&error)),
             (Ok(LockProgress::Granted(_)), LockReply::Query(reply)) => {
@@ -189,12 +194,13 @@ impl FuseAdapter {
             (
                 Ok(LockProgress::Granted(release)),
                 LockReply::Try(reply) | LockReply::Wait(reply),
-            ) => match release.has_released && self.fs.is_ordered(ino) {
-                true => {
-                    self.finish_unlock((thread, ino), (release, self.fs.withdrawal_count()), reply);
+            ) => {
+                if release.has_released && self.fs.is_ordered(ino) {
+                    self.finish_unlock(thread, ino, release, self.fs.withdrawal_count(), reply);
+                } else {
+                    reply.ok();
                 }
-                false => reply.ok(),
-            },
+            }
             (Ok(LockProgress::Excluded(locks)), LockReply::Query(reply)) => match locks.first() {
                 Some(it) if it.is_exclusive => {
                     reply.locked(it.start, it.end, libc::F_WRLCK, it.pid);
@@ -209,7 +215,7 @@ impl FuseAdapter {
                 request.reply = reply;
                 request.blockers.clear();
                 if let LockProgress::Excluded(locks) = progress {
-                    request.blockers.extend(locks.iter().map(|it| it.owner));
+                    request.blockers.extend(locks.iter().map(|lock| lock.owner));
                 }
                 return Some(request);
             }
@@ -223,10 +229,8 @@ impl FuseAdapter {
             return request.reply.fail(libc::EDEADLK);
         }
         if !list.has_thread {
-            let (this, thread) = (
-                self.clone(),
-                std::thread::Builder::new().name("fuse-locks".to_owned()),
-            );
+            let this = self.clone();
+            let thread = std::thread::Builder::new().name("fuse-locks".to_owned());
             if let Err(error) = thread.spawn(move || this.serve_waiting_locks()) {
                 tracing::warn!(%error, "cannot start the thread for waiting locks");
                 return request.reply.fail(libc::ENOLCK);
@@ -240,10 +244,8 @@ impl FuseAdapter {
     }
 
     fn serve_waiting_locks(&self) {
-        let (board, waiters) = (
-            self.fs.volume().ordered().board(),
-            &self.shared.lock_waiters,
-        );
+        let board = self.fs.volume().ordered().board();
+        let waiters = &self.shared.lock_waiters;
         let mut checks_at = Instant::now() + SIGNAL_INTERVAL.0;
         loop {
             let seen = board.change_count();

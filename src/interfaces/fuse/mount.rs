@@ -8,6 +8,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use cellfs_base::container;
+use cellfs_base::dead_mount;
+use cellfs_base::mount_options::MountOptions;
+use cellfs_base::{mount_table, sys};
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_volume::fs::{CallerCredentials, VolumeFs};
+use cellfs_volume::inodes::inode::InodeNumber;
+use cellfs_volume::inodes::locks::FileLock;
+use cellfs_volume::{MountId, Volume};
 use fuser::{BackgroundSession, Config, MountOption, Session, SessionACL};
 use rustix::fs::{CWD, Mode, OFlags};
 use rustix::mount::{
@@ -16,18 +25,9 @@ use rustix::mount::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::backing::HandedBacking;
+use super::backing::InheritedBacking;
 use super::notify::KernelInvalidator;
 use super::{FuseAdapter, SharedMountState, resume};
-use crate::base::container;
-use crate::base::dead_mount;
-use crate::base::mount_options::MountOptions;
-use crate::base::{mount_table, sys};
-use crate::control::failure::{CommandError, CommandResult};
-use crate::fs::{CallerCredentials, VolumeFs};
-use crate::volume::inode::InodeNumber;
-use crate::volume::locks::FileLock;
-use crate::volume::{MountId, Volume};
 
 /// Number of FUSE worker threads per mount.
 pub(super) const WORKERS: usize = 4;
@@ -51,7 +51,7 @@ pub struct FuseMount {
 
 /// The state that the next process needs to take over a mount.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct MountHandover {
+pub struct MountRestartState {
     /// The mount point.
     pub dir: PathBuf,
     /// The mount options. Only those of the first release are serialized.
@@ -61,17 +61,16 @@ pub struct MountHandover {
     pub device: RawFd,
     offered: u64,
     handles: u64,
-    backings: Vec<HandedBacking>,
+    backings: Vec<InheritedBacking>,
     /// The locks of programs, or `None` if the kernel keeps them, as for a mount of an older release.
     #[serde(skip)]
     pub locks: Option<Vec<(InodeNumber, FileLock)>>,
 }
 
-/// The options in the handover format, which cannot gain fields. The mount table has the others.
+/// The options in the restart format, which cannot gain fields. The mount table has the others.
 mod handed_options {
+    use cellfs_base::mount_options::MountOptions;
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
-
-    use crate::base::mount_options::MountOptions;
 
     pub(super) fn serialize<S: Serializer>(it: &MountOptions, to: S) -> Result<S::Ok, S::Error> {
         [
@@ -122,11 +121,13 @@ impl FuseMount {
     ) -> CommandResult<Self> {
         if !Path::new("/dev/fuse").exists() {
             let error = CommandError::failed("this machine has no FUSE: /dev/fuse does not exist");
-            return Err(error.hint(match container::is_inside() {
-                true => CONTAINER_HINT,
-                false => "load the module: modprobe fuse",
+            return Err(error.hint(if container::is_inside() {
+                CONTAINER_HINT
+            } else {
+                "load the module: modprobe fuse"
             }));
         }
+
         let refused = |e: io::Error| refused(dir, &e);
         let source = format!("{}{}", mount_table::SOURCE_PREFIX, volume.name());
         let (adapter, mut config) = adapter(volume, id, options, is_node_read_only);
@@ -146,8 +147,8 @@ impl FuseMount {
     }
 
     /// Gives a mount its locks back. All mounts need theirs before the first one resumes.
-    pub fn restore_locks(volume: &Arc<Volume>, id: MountId, handover: &MountHandover) {
-        locks_of(volume, id).restore_locks(handover.locks.as_deref().unwrap_or_default());
+    pub fn restore_locks(volume: &Arc<Volume>, id: MountId, saved: &MountRestartState) {
+        locks_of(volume, id).restore_locks(saved.locks.as_deref().unwrap_or_default());
     }
 
     /// Resumes a mount of the previous process on the inherited `device`.
@@ -157,23 +158,24 @@ impl FuseMount {
     pub fn take_over(
         volume: Arc<Volume>,
         id: MountId,
-        handover: &MountHandover,
+        saved: &MountRestartState,
         device: OwnedFd,
         is_node_read_only: bool,
     ) -> CommandResult<Self> {
-        let (dir, mut options) = (handover.dir.as_path(), handover.options);
+        let dir = saved.dir.as_path();
+        let mut options = saved.options;
         options.dir_sync = mount_table::folder_on(dir).is_some_and(|it| it.options.dir_sync);
         let refused = |e: io::Error| refused(dir, &e);
         let (adapter, config) = adapter(volume, id, options, is_node_read_only);
         let shared = &adapter.shared;
-        shared.handles.store(handover.handles, Ordering::Relaxed);
+        shared.handles.store(saved.handles, Ordering::Relaxed);
         shared
             .hides_locks
-            .store(handover.locks.is_none(), Ordering::Relaxed);
-        let session = resume::session(adapter.clone(), &device, handover.offered, config);
+            .store(saved.locks.is_none(), Ordering::Relaxed);
+        let session = resume::session(adapter.clone(), &device, saved.offered, config);
         let session = session.map_err(refused)?;
         resume::resend(&device).map_err(refused)?;
-        shared.backings.take_over(device, &handover.backings);
+        shared.backings.take_over(device, &saved.backings);
         Self::start_session(session, adapter, dir, id, options).map_err(refused)
     }
 
@@ -185,13 +187,15 @@ impl FuseMount {
         id: MountId,
         options: MountOptions,
     ) -> io::Result<Self> {
-        let (volume, shared) = (adapter.fs.volume().clone(), adapter.shared);
+        let volume = adapter.fs.volume().clone();
+        let shared = adapter.shared;
         let device = session.as_fd().as_raw_fd();
         shared.device.enable_polling(device);
         shared.mount.follow(dir, options);
         let session = session.spawn()?;
-        let (kernel, events) = (session.notifier(), &shared.events);
-        let invalidator = KernelInvalidator::start(kernel, (volume.clone(), id), events.clone())?;
+        let kernel = session.notifier();
+        let events = &shared.events;
+        let invalidator = KernelInvalidator::start(kernel, volume.clone(), id, events.clone())?;
         let reader = VolumeFs::new(volume.clone(), id, true, mount_owner());
         events.start(reader, dir, session.notifier())?;
         let _it_is_set_once = shared.pages.set(session.notifier());
@@ -207,7 +211,7 @@ impl FuseMount {
         })
     }
 
-    /// Returns whether the kernel can resend requests, as required for a handover.
+    /// Returns whether the kernel can resend requests, as required for a restart in place.
     #[must_use]
     pub fn can_be_handed_over(&self) -> bool {
         self.shared.offered.load(Ordering::Relaxed) & resume::OFFERS_RESEND != 0
@@ -239,15 +243,15 @@ impl FuseMount {
     ///
     /// # Errors
     /// Fails if the process is out of descriptors.
-    pub fn hand_over(&self) -> io::Result<MountHandover> {
+    pub fn prepare_restart(&self) -> io::Result<MountRestartState> {
         let connection = sys::duplicate(self.device)?;
-        Ok(MountHandover {
+        Ok(MountRestartState {
             dir: self.dir.clone(),
             options: self.options,
             device: self.device,
             offered: self.shared.offered.load(Ordering::Relaxed),
             handles: self.shared.handles.load(Ordering::Relaxed),
-            backings: self.shared.backings.hand_over(connection),
+            backings: self.shared.backings.prepare_restart(connection),
             locks: self
                 .sees_locks()
                 .then(|| locks_of(&self.volume, self.id).list_locks()),
@@ -295,9 +299,10 @@ impl FuseMount {
     /// # Errors
     /// Fails if `umount2` fails.
     pub fn unmount(self) -> io::Result<()> {
-        let done = match self.is_alive() && self.is_attached() {
-            true => detach(&self.dir),
-            false => Ok(()),
+        let done = if self.is_alive() && self.is_attached() {
+            detach(&self.dir)
+        } else {
+            Ok(())
         };
         self.volume.unwatch(self.id);
         // The session's destructor would wait for open files and unmount again, possibly hitting a
@@ -355,9 +360,10 @@ fn adapter(
     let mut config = Config::default();
     config.n_threads = Some(WORKERS);
     config.clone_fd = true;
-    config.acl = match owner.uid == 0 || options.allow_other {
-        true => SessionACL::All,
-        false => SessionACL::Owner,
+    config.acl = if owner.uid == 0 || options.allow_other {
+        SessionACL::All
+    } else {
+        SessionACL::Owner
     };
     (FuseAdapter { fs, shared }, config)
 }
@@ -390,9 +396,10 @@ fn fusermount_options(source: String, options: MountOptions) -> Vec<MountOption>
         MountOption::FSName(source),
         MountOption::Subtype("cellfs".to_owned()),
         MountOption::DefaultPermissions,
-        match options.read_only {
-            true => MountOption::RO,
-            false => MountOption::RW,
+        if options.read_only {
+            MountOption::RO
+        } else {
+            MountOption::RW
         },
     ];
     out.extend(options.no_exec.then_some(MountOption::NoExec));
@@ -477,7 +484,7 @@ mod tests {
         for word in ["ro", "noatime", "allow_other", "dirsync", "nosymfollow"] {
             assert_eq!(options.set(word), Ok(true));
         }
-        let handover = MountHandover {
+        let saved = MountRestartState {
             dir: "/m".into(),
             options,
             device: 1,
@@ -486,10 +493,11 @@ mod tests {
             backings: Vec::new(),
             locks: None,
         };
-        let bytes = postcard::to_stdvec(&handover).unwrap();
+        let bytes = postcard::to_stdvec(&saved).unwrap();
         assert_eq!(bytes, [2, b'/', b'm', 1, 0, 1, 0, 0, 1, 2, 7, 8, 0]);
-        let read: MountHandover = postcard::from_bytes(&bytes).unwrap();
-        (options.dir_sync, options.no_sym_follow) = (false, false);
+        let read: MountRestartState = postcard::from_bytes(&bytes).unwrap();
+        options.dir_sync = false;
+        options.no_sym_follow = false;
         assert_eq!(read.options, options);
     }
 }

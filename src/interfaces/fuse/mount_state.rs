@@ -8,10 +8,10 @@ use std::os::fd::AsFd;
 use std::path::Path;
 use std::sync::{Mutex, MutexGuard};
 
-use crate::base::mount_options::MountOptions;
-use crate::base::mount_table::{self, MountEntry};
-use crate::base::sync::lock;
-use crate::base::sys;
+use cellfs_base::mount_options::MountOptions;
+use cellfs_base::mount_table::{self, MountEntry};
+use cellfs_base::sync::lock;
+use cellfs_base::sys;
 
 #[derive(Debug, Default)]
 struct CachedMountState {
@@ -51,7 +51,9 @@ impl MountState {
             if state.is_outdated
                 && let Some(all) = mount_table::read()
             {
-                let entry = (all.iter()).find(|e| e.device == first.device && e.dir == first.dir);
+                let entry = all
+                    .iter()
+                    .find(|e| e.device == first.device && e.dir == first.dir);
                 state.is_outdated = false;
                 state.is_detached = entry.is_none();
                 state.options = entry.map_or(state.options, |entry| entry.options);

@@ -10,13 +10,13 @@ use std::os::unix::ffi::OsStrExt;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
+use cellfs_base::sync::lock;
+use cellfs_volume::inodes::inode_table::CacheInvalidation;
+use cellfs_volume::inodes::name_change::NameChange;
+use cellfs_volume::{CacheInvalidator, MountId, Volume};
 use fuser::{INodeNo, Notifier};
 
 use super::events::{QUEUED_NAMES_MAX, WatchEvents};
-use crate::base::sync::lock;
-use crate::volume::inode_table::CacheInvalidation;
-use crate::volume::name_change::NameChange;
-use crate::volume::{CacheInvalidator, MountId, Volume};
 
 /// Maximum wait for the kernel to process invalidations.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -45,7 +45,8 @@ impl KernelInvalidator {
     /// Starts the thread.
     pub(super) fn start(
         notifier: Notifier,
-        (volume, mount): (Arc<Volume>, MountId),
+        volume: Arc<Volume>,
+        mount: MountId,
         events: Arc<WatchEvents>,
     ) -> io::Result<Self> {
         volume.size_holds().add_mount(mount);

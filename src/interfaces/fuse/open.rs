@@ -5,6 +5,13 @@
 
 use std::sync::Arc;
 
+use cellfs_volume::error::VolumeError;
+use cellfs_volume::fs::CallerCredentials;
+use cellfs_volume::fs::{OpenAccess, OpenMode, VolumeFs};
+use cellfs_volume::inodes::entry_class::EntryClass;
+use cellfs_volume::inodes::overlay_file::OverlayFile;
+use cellfs_volume::local::is_local_inode;
+use fuser::{Errno, ReplyCreate};
 use fuser::{FileHandle, FopenFlags, INodeNo, OpenFlags, ReplyOpen};
 
 use super::FuseAdapter;
@@ -12,12 +19,6 @@ use super::ordered::NameWait;
 use super::reply::fail;
 use super::reply::{GENERATION, attr, cache_time};
 use super::requester::RequestingThread;
-use crate::fs::CallerCredentials;
-use crate::fs::{OpenAccess, OpenMode, VolumeFs};
-use crate::volume::error::VolumeError;
-use crate::volume::local::is_local_inode;
-use crate::volume::overlay_file::OverlayFile;
-use fuser::{Errno, ReplyCreate};
 
 /// The handle from `create`.
 pub(super) const CREATED_HANDLE: u64 = 1;
@@ -41,17 +42,26 @@ pub(super) fn appends_uncached(fs: &VolumeFs, flags: i32) -> bool {
         && fs.volume().has_several_mounts()
 }
 
+/// The arguments of a request to create and open a file.
+pub(super) struct FileCreation {
+    pub(super) dir: INodeNo,
+    pub(super) name: Vec<u8>,
+    pub(super) mode: u32,
+    /// The flags of `open(2)`.
+    pub(super) flags: i32,
+}
+
 impl FuseAdapter {
     /// Whether a read through a handle with these flags has to update the access time.
-    pub(super) fn is_access_due(&self, ino: u64, flags: OpenFlags, is_dir: bool) -> bool {
+    pub(super) fn is_access_due(&self, ino: u64, flags: OpenFlags, class: EntryClass) -> bool {
         flags.0 & (libc::O_NOATIME | libc::O_WRONLY) == 0
             && self.fs.is_access_due(ino)
-            && self.shared.mount.records_access(is_dir)
+            && self.shared.mount.records_access(class.is_dir())
     }
 
     /// Updates the access time of a file that is being read, if the time is due.
     pub(super) fn note_read(&self, ino: u64, flags: OpenFlags) {
-        if self.is_access_due(ino, flags, false) {
+        if self.is_access_due(ino, flags, EntryClass::NonDirectory) {
             self.fs.record_access(ino);
         }
     }
@@ -74,6 +84,7 @@ impl FuseAdapter {
                 Err(e) => reply.error(fail("open", ino, &e)),
             };
         }
+
         let thread = RequestingThread::interruptible(thread);
         let read_write = flags.0 & libc::O_ACCMODE == libc::O_RDWR;
         let mut access = OpenAccess {
@@ -86,6 +97,7 @@ impl FuseAdapter {
             let truncates = thread.truncates();
             access.keeps_content = !truncates.unwrap_or_else(|| self.fs.may_need_fetch(ino));
         }
+
         let answer = move |this: &Self, admitted| match admitted {
             Ok(()) => this.open_file(ino, flags, access, reply),
             Err(e) => reply.error(fail("open", ino, &e)),
@@ -108,6 +120,7 @@ impl FuseAdapter {
                 opened = Ok(OpenMode::DropCache);
             }
         }
+
         let (handle, mode) = match opened {
             Ok(OpenMode::Cached | OpenMode::DropCache) if appends_uncached(&self.fs, flags.0) => {
                 (UNCACHED_APPEND_HANDLE, uncached)
@@ -130,11 +143,17 @@ impl FuseAdapter {
 
     pub(super) fn serve_create(
         &self,
-        (thread, caller): (u32, CallerCredentials),
-        (dir, name, mode): (INodeNo, Vec<u8>, u32),
-        flags: i32,
+        thread: u32,
+        caller: CallerCredentials,
+        new: FileCreation,
         reply: ReplyCreate,
     ) {
+        let FileCreation {
+            dir,
+            name,
+            mode,
+            flags,
+        } = new;
         let is_exclusive = flags & libc::O_EXCL != 0;
         let wait = if is_exclusive {
             NameWait::VotersWithHandle
@@ -149,20 +168,24 @@ impl FuseAdapter {
             this.dir_sync(&[dir], this.fs.create(dir.0, &name, mode, caller, true))
         };
         self.change_names(
-            (thread, dir.0, wait),
+            thread,
+            dir.0,
+            wait,
             new_name,
             create,
             move |this, created| match created {
                 Ok(s) if is_local_inode(s.ino) => this.reply_local_created(&s, flags, reply),
                 Ok(s) => {
                     let uncached = FopenFlags::FOPEN_DIRECT_IO;
-                    let (kind, mode) = match appends_uncached(&this.fs, flags) {
-                        _ if s.is_ordered => (
+                    let (kind, mode) = if s.is_ordered {
+                        (
                             CREATED_HANDLE,
                             this.ordered_open_flags(s.ino).unwrap_or(uncached),
-                        ),
-                        true => (UNCACHED_APPEND_HANDLE, uncached),
-                        false => (CREATED_HANDLE, FopenFlags::FOPEN_KEEP_CACHE),
+                        )
+                    } else if appends_uncached(&this.fs, flags) {
+                        (UNCACHED_APPEND_HANDLE, uncached)
+                    } else {
+                        (CREATED_HANDLE, FopenFlags::FOPEN_KEEP_CACHE)
                     };
                     // The creation is a change even if the program only reads.
                     let access = if s.is_ordered { libc::O_RDWR } else { flags };
@@ -180,7 +203,7 @@ impl FuseAdapter {
     fn prepare_cache(&self, ino: u64, flags: OpenFlags) -> (u64, FopenFlags) {
         // Remote versions get new inodes, so the inode's cached pages stay valid.
         let keep = FopenFlags::FOPEN_KEEP_CACHE;
-        let is_due = self.is_access_due(ino, flags, false);
+        let is_due = self.is_access_due(ino, flags, EntryClass::NonDirectory);
         let due = is_due.then(|| self.fs.getattr(ino).ok()).flatten();
         // Prefilling counts as a read, which is too inexact for an access time that a program set.
         let may_prefill = !writes(flags) && due.is_none_or(|s| s.attr.atime == s.attr.mtime);
@@ -230,9 +253,10 @@ impl FuseAdapter {
         if !write {
             self.note_read(ino, flags);
         }
+
         let backings = &self.shared.backings;
         if let Err(reply) =
-            backings.reply_passthrough(ino, &file, (self.new_handle(ino, flags.0), mode), reply)
+            backings.reply_passthrough(ino, &file, self.new_handle(ino, flags.0), mode, reply)
         {
             self.fs.release(ino, write);
             let access = OpenAccess {

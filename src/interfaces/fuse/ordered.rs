@@ -4,14 +4,15 @@
 //! repeat the request. Threads: the adapter's, and two pools. The requests that wait for a lease have a separate pool,
 //! and so cannot hold up the release of a lock.
 
+use cellfs_model::lease::LeaseRefusal;
+use cellfs_volume::fs::{FsResult, InodeStat, VolumeFs};
+use cellfs_volume::inodes::locks::LockRelease;
+use cellfs_volume::ordered::FlushScope;
 use fuser::{FopenFlags, INodeNo, ReplyEmpty, ReplyEntry, Request};
 
 use super::reply::{reply_empty, reply_entry};
 use super::requester::RequestingThread;
 use super::{FuseAdapter, handle};
-use crate::fs::{FsResult, InodeStat, VolumeFs};
-use crate::model::lease::LeaseRefusal;
-use crate::volume::locks::LockRelease;
 
 /// The result of a change of names.
 pub(super) trait NameOutcome: Send + 'static {
@@ -48,7 +49,8 @@ impl FuseAdapter {
     pub(super) fn run_change(
         &self,
         thread: RequestingThread,
-        (ino, fetched): (u64, Option<u64>),
+        ino: u64,
+        fetched: Option<u64>,
         answer: impl FnOnce(&Self, FsResult<()>) + Send + 'static,
     ) {
         let may_fetch = fetched.is_some_and(|it| self.fs.may_need_fetch(it));
@@ -71,12 +73,16 @@ impl FuseAdapter {
     /// Serves a request that creates an entry in `dir`.
     pub(super) fn add_entry(
         &self,
-        (operation, req, dir): (&'static str, &Request, INodeNo),
+        operation: &'static str,
+        req: &Request,
+        dir: INodeNo,
         reply: ReplyEntry,
         add: impl FnOnce(&VolumeFs) -> FsResult<InodeStat> + Send + 'static,
     ) {
         self.change_names(
-            (req.pid(), dir.0, NameWait::Voters),
+            req.pid(),
+            dir.0,
+            NameWait::Voters,
             None,
             move |this| this.dir_sync(&[dir], add(&this.fs)),
             move |_, done| reply_entry(operation, dir.0, done, reply),
@@ -86,13 +92,17 @@ impl FuseAdapter {
     /// Serves a request that removes an entry, or moves an entry from the first directory to the second.
     pub(super) fn alter_entries(
         &self,
-        (operation, req, dirs): (&'static str, &Request, [INodeNo; 2]),
+        operation: &'static str,
+        req: &Request,
+        dirs: [INodeNo; 2],
         reply: ReplyEmpty,
         alter: impl FnOnce(&VolumeFs) -> FsResult<()> + Send + 'static,
     ) {
         let count = if dirs[0] == dirs[1] { 1 } else { 2 };
         self.change_names(
-            (req.pid(), dirs[0].0, NameWait::Voters),
+            req.pid(),
+            dirs[0].0,
+            NameWait::Voters,
             None,
             move |this| {
                 this.fs.check_current(dirs[1].0)?;
@@ -105,7 +115,9 @@ impl FuseAdapter {
     /// Changes names in `dir`. In an ordered directory, other nodes may rely on the answer.
     pub(super) fn change_names<T: NameOutcome>(
         &self,
-        (thread, dir, wait): (u32, u64, NameWait),
+        thread: u32,
+        dir: u64,
+        wait: NameWait,
         new_name: Option<Vec<u8>>,
         change: impl FnOnce(&Self) -> FsResult<T> + Send + 'static,
         answer: impl FnOnce(&Self, FsResult<T>) + Send + 'static,
@@ -135,7 +147,7 @@ impl FuseAdapter {
                         let accepted = this.fs.await_voters(
                             outcome.created().unwrap_or(dir),
                             withdrawals,
-                            false,
+                            FlushScope::ClosedFiles,
                         );
                         accepted.inspect_err(|_| undo_reply(&this.fs, outcome.created(), wait))?;
                     }
@@ -152,19 +164,22 @@ impl FuseAdapter {
         if !self.shared.sees_locks() {
             let why = "an older release has mounted this folder, so the node does not see its locks; mount it again";
             tracing::warn!("cannot open a file in an ordered directory: {why}");
-            return Err(crate::volume::error::VolumeError::TooManyLocks);
+            return Err(cellfs_volume::error::VolumeError::TooManyLocks);
         }
-        Ok(match self.fs.is_shared_memory(ino) {
-            true => FopenFlags::empty(),
-            false => FopenFlags::FOPEN_DIRECT_IO,
+        Ok(if self.fs.is_shared_memory(ino) {
+            FopenFlags::empty()
+        } else {
+            FopenFlags::FOPEN_DIRECT_IO
         })
     }
 
     /// Answers the end of a lock. In an ordered directory, the voters must first have the writes made under the lock.
     pub(super) fn finish_unlock(
         &self,
-        (thread, ino): (u32, u64),
-        (release, withdrawals): (LockRelease, u64),
+        thread: u32,
+        ino: u64,
+        release: LockRelease,
+        withdrawals: u64,
         reply: ReplyEmpty,
     ) {
         if release.was_lost {
@@ -173,13 +188,15 @@ impl FuseAdapter {
         if !release.has_released {
             return reply.ok();
         }
-        self.answer_when_accepted((thread, ino), (withdrawals, true), reply);
+        self.answer_when_accepted(thread, ino, withdrawals, FlushScope::AllFiles, reply);
     }
 
     fn answer_when_accepted(
         &self,
-        (thread, ino): (u32, u64),
-        (withdrawals, wants_all): (u64, bool),
+        thread: u32,
+        ino: u64,
+        withdrawals: u64,
+        scope: FlushScope,
         reply: ReplyEmpty,
     ) {
         if !self.fs.has_unaccepted_changes(ino) {
@@ -187,9 +204,12 @@ impl FuseAdapter {
                 .fs
                 .lease_of(ino)
                 .map(|it| it.is_some() && self.fs.withdrawal_count() != withdrawals);
-            let done = is_lost.and_then(|is_lost| match is_lost {
-                true => Err(LeaseRefusal::SetAside.into()),
-                false => Ok(()),
+            let done = is_lost.and_then(|is_lost| {
+                if is_lost {
+                    Err(LeaseRefusal::SetAside.into())
+                } else {
+                    Ok(())
+                }
             });
             return reply_empty("flush", ino, done, reply);
         }
@@ -197,8 +217,7 @@ impl FuseAdapter {
             &self.shared.syncers,
             RequestingThread::killable(thread),
             move |this, admitted| {
-                let done =
-                    admitted.and_then(|()| this.fs.await_voters(ino, withdrawals, wants_all));
+                let done = admitted.and_then(|()| this.fs.await_voters(ino, withdrawals, scope));
                 reply_empty("flush", ino, done, reply);
             },
         );
@@ -208,7 +227,9 @@ impl FuseAdapter {
     pub(super) fn serve_flush(
         &self,
         thread: u32,
-        (ino, handle, owner): (u64, u64, u64),
+        ino: u64,
+        handle: u64,
+        owner: u64,
         reply: ReplyEmpty,
     ) {
         let withdrawals = self.fs.withdrawal_count();
@@ -221,11 +242,11 @@ impl FuseAdapter {
             release.has_released = true;
             release.was_lost |= self.fs.volume().lock().locks.are_lost(ino);
         }
-        match handle::is_writer(handle) && !self.fs.is_only_truncated(ino) {
-            true if !release.has_released => {
-                self.answer_when_accepted((thread, ino), (withdrawals, false), reply);
-            }
-            _ => self.finish_unlock((thread, ino), (release, withdrawals), reply),
+
+        if handle::is_writer(handle) && !self.fs.is_only_truncated(ino) && !release.has_released {
+            self.answer_when_accepted(thread, ino, withdrawals, FlushScope::ClosedFiles, reply);
+        } else {
+            self.finish_unlock(thread, ino, release, withdrawals, reply);
         }
     }
 }
@@ -234,7 +255,8 @@ impl FuseAdapter {
 fn undo_reply(fs: &VolumeFs, created: Option<u64>, wait: NameWait) {
     if let Some(ino) = created {
         if wait == NameWait::VotersWithHandle {
-            fs.release_handle(ino, 0, true);
+            let is_writer = true;
+            fs.release_handle(ino, 0, is_writer);
         }
         fs.forget(ino, 1);
     }

@@ -1,21 +1,32 @@
 //! Read requests. Under a lock in an ordered directory, a read needs the lease like a change.
 
+use cellfs_volume::error::VolumeError;
+use cellfs_volume::fs::FsResult;
 use fuser::ReplyData;
 
 use super::FuseAdapter;
 use super::reply::fail;
 use super::requester::RequestingThread;
-use crate::fs::FsResult;
-use crate::volume::error::VolumeError;
+
+/// The open file that a program reads.
+#[derive(Clone, Copy)]
+pub(super) struct ReadSource {
+    pub(super) ino: u64,
+    pub(super) fh: u64,
+    /// The lock owner, if the kernel names one.
+    pub(super) owner: Option<u64>,
+}
 
 impl FuseAdapter {
     pub(super) fn serve_read(
         &self,
         thread: u32,
-        (ino, fh, owner): (u64, u64, Option<u64>),
-        (offset, size): (u64, u32),
+        source: ReadSource,
+        offset: u64,
+        size: u32,
         reply: ReplyData,
     ) {
+        let ReadSource { ino, fh, owner } = source;
         let thread = RequestingThread::killable(thread);
         let answer = move |this: &Self, admitted: FsResult<()>| {
             // A file that another node has deleted stays readable.
@@ -34,7 +45,7 @@ impl FuseAdapter {
         match self.fs.lease_of(ino) {
             Err(error) => answer(self, Err(error)),
             Ok(Some(_)) if self.fs.reads_under_lock(ino, fh, owner) => {
-                self.run_change(thread, (ino, Some(ino)), answer);
+                self.run_change(thread, ino, Some(ino), answer);
             }
             Ok(_) => self.run_or_defer(thread, ino, answer),
         }

@@ -16,9 +16,10 @@ use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64, AtomicUsize};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
+use cellfs_volume::CloseSource;
+
 use super::SharedMountState;
 use super::mount::WORKERS;
-use crate::volume::CloseSource;
 
 const POLL_INTERVAL: Duration = Duration::from_micros(100);
 /// fuser names its workers by this prefix and a number.
@@ -86,9 +87,10 @@ impl WorkerActivity {
             let id = rustix::thread::gettid().as_raw_nonzero().get();
             slot.thread_id.store(id, SeqCst);
         }
-        let is_serving = match is_release {
-            true => &slot.serves_release,
-            false => &slot.serves_other,
+        let is_serving = if is_release {
+            &slot.serves_release
+        } else {
+            &slot.serves_other
         };
         is_serving.store(true, SeqCst);
         Some(WorkerActivityGuard {
@@ -98,17 +100,23 @@ impl WorkerActivity {
     }
 
     fn has_slot(&self, thread_id: i32) -> bool {
-        (self.slots.iter()).any(|slot| slot.thread_id.load(SeqCst) == thread_id)
+        self.slots
+            .iter()
+            .any(|slot| slot.thread_id.load(SeqCst) == thread_id)
     }
 
     /// Waits until every `release` that a worker has read so far is served.
     pub(super) fn await_workers(&self, deadline: Instant) -> io::Result<()> {
-        let before = (self.slots.each_ref()).map(|slot| slot.finished_requests.load(SeqCst));
+        let before = self
+            .slots
+            .each_ref()
+            .map(|slot| slot.finished_requests.load(SeqCst));
         let mut remaining: Vec<_> = self.slots.iter().zip(before).collect();
         // A worker that holds its first request has no slot yet.
-        let mut newcomers = match self.has_slot(0) {
-            true => list_workers_of_process()?,
-            false => Vec::new(),
+        let mut newcomers = if self.has_slot(0) {
+            list_workers_of_process()?
+        } else {
+            Vec::new()
         };
         poll_until(deadline, || {
             newcomers.retain(|id| !self.has_slot(*id) && !is_asleep(*id).unwrap_or(true));
@@ -160,7 +168,9 @@ fn list_workers_of_process() -> io::Result<Vec<i32>> {
 fn is_asleep(thread_id: i32) -> io::Result<bool> {
     let stat = fs::read_to_string(format!("/proc/self/task/{thread_id}/stat"))?;
     // The state follows the thread's name, which is in parentheses.
-    Ok((stat.rsplit_once(") ")).is_some_and(|(_, fields)| fields.starts_with('S')))
+    Ok(stat
+        .rsplit_once(") ")
+        .is_some_and(|(_, fields)| fields.starts_with('S')))
 }
 
 #[cfg(test)]
@@ -191,7 +201,8 @@ mod tests {
     fn the_wait_lasts_until_a_blocked_release_is_served() {
         let activity = &WorkerActivity::default();
         let within = |ms| activity.await_workers(Instant::now() + Duration::from_millis(ms));
-        let ((began, has_begun), (proceed, may_proceed)) = (channel(), channel::<()>());
+        let (began, has_begun) = channel();
+        let (proceed, may_proceed) = channel::<()>();
         std::thread::scope(|scope| {
             scope.spawn(move || {
                 let guard = activity.begin(true);

@@ -4,6 +4,10 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use cellfs_base::clock;
+use cellfs_model::record::model::FileKind;
+use cellfs_volume::error::VolumeError;
+use cellfs_volume::fs::{CallerCredentials, FsResult, InodeStat, errno};
 use fuser::{
     Errno, FileAttr, FileType, Generation, INodeNo, ReplyAttr, ReplyEmpty, ReplyEntry, ReplyXattr,
     Request, TimeOrNow,
@@ -11,10 +15,6 @@ use fuser::{
 use rustix::fs::FallocateFlags;
 
 use super::FOREVER;
-use crate::base::clock;
-use crate::fs::{CallerCredentials, FsResult, InodeStat, errno};
-use crate::model::record::model::FileKind;
-use crate::volume::error::VolumeError;
 
 pub(super) fn fail(op: &'static str, ino: u64, e: &VolumeError) -> Errno {
     let n = errno(e);
@@ -30,9 +30,10 @@ pub(super) fn fail(op: &'static str, ino: u64, e: &VolumeError) -> Errno {
 
 fn time(ns: i64) -> SystemTime {
     let d = Duration::from_nanos(ns.unsigned_abs());
-    let t = match ns >= 0 {
-        true => UNIX_EPOCH.checked_add(d),
-        false => UNIX_EPOCH.checked_sub(d),
+    let t = if ns >= 0 {
+        UNIX_EPOCH.checked_add(d)
+    } else {
+        UNIX_EPOCH.checked_sub(d)
     };
     t.unwrap_or(UNIX_EPOCH)
 }
@@ -45,7 +46,8 @@ pub(super) fn ns(t: TimeOrNow) -> i64 {
             // For negative seconds, fuser subtracts the nanoseconds, but the kernel means an
             // addition.
             Err(e) => {
-                let (s, n) = (e.duration().as_secs(), e.duration().subsec_nanos());
+                let s = e.duration().as_secs();
+                let n = e.duration().subsec_nanos();
                 i64::try_from(s)
                     .ok()
                     .and_then(|s| s.checked_mul(-1_000_000_000)?.checked_add(n.into()))

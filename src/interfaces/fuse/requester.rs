@@ -53,8 +53,9 @@ impl RequestingThread {
     pub(super) fn has_any_signal(self, was_shared: &mut bool) -> bool {
         let status = self.read("status").unwrap_or_default();
         let is_pending = |name| signal_set(&status, name) & !signal_set(&status, "SigBlk:") != 0;
-        let is_main = (status.lines())
-            .any(|it| it.strip_prefix("Tgid:").map(str::trim) == Some(&self.id.to_string()));
+        let is_main = status
+            .lines()
+            .any(|line| line.strip_prefix("Tgid:").map(str::trim) == Some(&self.id.to_string()));
         let is_lasting = std::mem::replace(was_shared, is_pending("ShdPnd:"));
         is_pending("SigPnd:") || *was_shared && (is_main || is_lasting)
     }

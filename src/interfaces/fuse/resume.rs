@@ -12,11 +12,11 @@ use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, OwnedFd, RawFd};
 use std::os::unix::net::UnixStream;
 
+use cellfs_base::sys;
 use fuser::{Config, Session};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 
 use super::FuseAdapter;
-use crate::base::sys;
 
 /// The `FUSE_INIT` opcode and protocol version. The message layout is from ABI 7.36.
 const INIT: u32 = 26;
@@ -41,7 +41,8 @@ pub(super) fn session(
     offered: u64,
     config: Config,
 ) -> io::Result<Session<FuseAdapter>> {
-    let (family, kind) = (AddressFamily::UNIX, SocketType::SEQPACKET);
+    let family = AddressFamily::UNIX;
+    let kind = SocketType::SEQPACKET;
     let (ours, theirs) = socketpair(family, kind, SocketFlags::CLOEXEC, None)?;
     let mut kernel = UnixStream::from(ours);
     kernel.write_all(&encode_init_request(offered))?;
@@ -57,7 +58,8 @@ pub(super) fn session(
 }
 
 fn encode_init_request(offered: u64) -> Vec<u8> {
-    let (low, high) = ((offered & 0xffff_ffff) as u32, (offered >> 32) as u32);
+    let low = (offered & 0xffff_ffff) as u32;
+    let high = (offered >> 32) as u32;
     let mut words = [0; REQUEST_BYTES as usize / 4];
     words[..3].copy_from_slice(&[REQUEST_BYTES, INIT, 1]);
     words[HEAD_WORDS..][..5].copy_from_slice(&[MAJOR, MINOR, 0, low | INIT_EXT, high]);

@@ -12,15 +12,15 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use cellfs_base::name::EntryName;
+use cellfs_base::sync::lock;
+use cellfs_model::record::model::FileKind;
+use cellfs_volume::fs::{InodeStat, VolumeFs};
+use cellfs_volume::inodes::inode::InodeNumber;
 use fuser::{Errno, FopenFlags, ReplyAttr, ReplyEntry, Request};
 
 use super::FOREVER;
 use super::reply::{GENERATION, attr, fail};
-use crate::base::name::EntryName;
-use crate::base::sync::lock;
-use crate::fs::{InodeStat, VolumeFs};
-use crate::model::record::model::FileKind;
-use crate::volume::inode::InodeNumber;
 
 /// The handle of a file that the helper opens. The release does not name the process.
 pub(super) const HELPER_HANDLE: u64 = 1 << 31;
@@ -83,7 +83,8 @@ impl ReplayScript {
         &self,
         fs: &VolumeFs,
         request: &Request,
-        (dir, name): (InodeNumber, &OsStr),
+        dir: InodeNumber,
+        name: &OsStr,
         reply: ReplyEntry,
     ) -> Option<ReplyEntry> {
         let Some(entry) = self.entry(dir, name) else {

@@ -5,12 +5,13 @@
 
 use std::time::{Duration, Instant};
 
+use cellfs_volume::fs::FsResult;
+use cellfs_volume::ordered::FlushScope;
 use fuser::{INodeNo, ReplyEmpty, Request};
 
 use super::FuseAdapter;
 use super::reply::reply_empty;
 use super::requester::RequestingThread;
-use crate::fs::FsResult;
 
 /// After this long, an `fsync` that has not reached its level fails with `EIO`.
 const LEVEL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -36,7 +37,8 @@ impl FuseAdapter {
         local: FsResult<()>,
         reply: ReplyEmpty,
     ) {
-        let (withdrawals, is_ordered) = (self.fs.withdrawal_count(), self.fs.is_ordered(ino));
+        let withdrawals = self.fs.withdrawal_count();
+        let is_ordered = self.fs.is_ordered(ino);
         let sync = match local.and_then(|()| self.fs.pending_sync(ino, self.shared.sync_level)) {
             Ok(sync) if sync.is_some() || is_ordered => sync,
             done => return reply_empty("fsync", ino, done.map(drop), reply),
@@ -45,7 +47,10 @@ impl FuseAdapter {
         let thread = RequestingThread::killable(req.pid());
         self.defer(&self.shared.syncers, thread, move |this, mut done| {
             if is_ordered {
-                done = done.and_then(|()| this.fs.await_voters(ino, withdrawals, false));
+                done = done.and_then(|()| {
+                    this.fs
+                        .await_voters(ino, withdrawals, FlushScope::ClosedFiles)
+                });
             }
             if let Some(sync) = sync {
                 done = done.and_then(|()| this.fs.finish_sync(&sync, deadline));

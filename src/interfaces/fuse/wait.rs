@@ -8,12 +8,13 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use cellfs_base::interrupt;
+use cellfs_base::sync::lock;
+use cellfs_volume::error::VolumeError;
+use cellfs_volume::fs::FsResult;
+
 use super::FuseAdapter;
 use super::requester::RequestingThread;
-use crate::base::interrupt;
-use crate::base::sync::lock;
-use crate::fs::FsResult;
-use crate::volume::error::VolumeError;
 
 /// How often the queue is searched for requests of interrupted programs.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
@@ -22,8 +23,16 @@ const THREADS_MAX: usize = 16;
 /// Maximum number of queued requests.
 const QUEUE_MAX: usize = 1024;
 
-/// Answers a request. `false` asks for an error: the queue is full or the program was interrupted.
-type DeferredFuseRequest = Box<dyn FnOnce(bool) + Send>;
+/// Whether a deferred request may run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum PoolAdmission {
+    Admitted,
+    /// The queue is full, or the program was interrupted.
+    Rejected,
+}
+
+/// Answers a request.
+type DeferredFuseRequest = Box<dyn FnOnce(PoolAdmission) + Send>;
 
 #[derive(Default)]
 struct DeferredPoolState {
@@ -36,12 +45,7 @@ struct DeferredPoolState {
 #[derive(Default, Clone)]
 pub(super) struct DeferredRequestPool(Arc<Mutex<DeferredPoolState>>);
 
-impl std::fmt::Debug for DeferredRequestPool {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("DeferredRequestPool")
-            .finish_non_exhaustive()
-    }
-}
+cellfs_base::opaque_debug!(DeferredRequestPool);
 
 impl DeferredRequestPool {
     fn lock(&self) -> MutexGuard<'_, DeferredPoolState> {
@@ -49,11 +53,15 @@ impl DeferredRequestPool {
     }
 
     /// Runs `job` on a pool thread.
-    pub(super) fn submit(&self, thread: RequestingThread, job: impl FnOnce(bool) + Send + 'static) {
+    pub(super) fn submit(
+        &self,
+        thread: RequestingThread,
+        job: impl FnOnce(PoolAdmission) + Send + 'static,
+    ) {
         let mut s = self.lock();
         if s.queue.len() >= QUEUE_MAX {
             drop(s);
-            return job(false);
+            return job(PoolAdmission::Rejected);
         }
         s.queue.push_back((thread, Box::new(job)));
         if s.threads == THREADS_MAX {
@@ -75,7 +83,8 @@ impl DeferredRequestPool {
                 _ => VecDeque::new(),
             };
             drop(s);
-            left.into_iter().for_each(|(_, job)| job(false));
+            left.into_iter()
+                .for_each(|(_, job)| job(PoolAdmission::Rejected));
         }
     }
 
@@ -92,7 +101,7 @@ impl DeferredRequestPool {
                 pool.answer_interrupted();
                 thread.is_interrupted()
             };
-            interrupt::with_check(check, || job(true));
+            interrupt::with_check(check, || job(PoolAdmission::Admitted));
         }
     }
 
@@ -104,11 +113,11 @@ impl DeferredRequestPool {
             return;
         }
         state.swept_at = Some(Instant::now());
-        let (interrupted, waiting) = (state.queue.drain(..)).partition(|(t, _)| t.is_interrupted());
+        let (interrupted, waiting) = state.queue.drain(..).partition(|(t, _)| t.is_interrupted());
         state.queue = waiting;
         drop(state);
         for (_, job) in interrupted {
-            job(false);
+            job(PoolAdmission::Rejected);
         }
     }
 }
@@ -122,9 +131,10 @@ impl FuseAdapter {
         ino: u64,
         answer: impl FnOnce(&Self, FsResult<()>) + Send + 'static,
     ) {
-        match self.fs.may_need_fetch(ino) {
-            true => self.defer(&self.shared.waiters, thread, answer),
-            false => answer(self, Ok(())),
+        if self.fs.may_need_fetch(ino) {
+            self.defer(&self.shared.waiters, thread, answer);
+        } else {
+            answer(self, Ok(()));
         }
     }
 
@@ -136,14 +146,16 @@ impl FuseAdapter {
         answer: impl FnOnce(&Self, FsResult<()>) + Send + 'static,
     ) {
         let this = self.clone();
-        pool.submit(thread, move |admitted| match admitted {
-            true => {
+        pool.submit(thread, move |admission| match admission {
+            PoolAdmission::Admitted => {
                 let _inside = this.shared.gate.enter();
                 answer(&this, Ok(()));
             }
             // A rejection runs inline, on a thread that has already entered the gate.
-            false if thread.is_interrupted() => answer(&this, Err(VolumeError::Interrupted)),
-            false => answer(&this, Err(VolumeError::TooManyWaiters)),
+            PoolAdmission::Rejected if thread.is_interrupted() => {
+                answer(&this, Err(VolumeError::Interrupted));
+            }
+            PoolAdmission::Rejected => answer(&this, Err(VolumeError::TooManyWaiters)),
         });
     }
 }
@@ -161,12 +173,16 @@ mod tests {
         let (go, wait) = channel::<()>();
         let wait = Arc::new(Mutex::new(wait));
         let (done, all) = sync_channel(2 * QUEUE_MAX);
-        let (now, most) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
+        let now = Arc::new(AtomicUsize::new(0));
+        let most = Arc::new(AtomicUsize::new(0));
         let count = THREADS_MAX + QUEUE_MAX + 50;
         for _ in 0..count {
-            let (wait, done) = (wait.clone(), done.clone());
-            let (now, most) = (now.clone(), most.clone());
-            w.submit(RequestingThread::default(), move |admitted| {
+            let wait = wait.clone();
+            let done = done.clone();
+            let now = now.clone();
+            let most = most.clone();
+            w.submit(RequestingThread::default(), move |admission| {
+                let admitted = admission == PoolAdmission::Admitted;
                 if admitted {
                     let n = now.fetch_add(1, Ordering::SeqCst) + 1;
                     most.fetch_max(n, Ordering::SeqCst);
@@ -185,7 +201,8 @@ mod tests {
         // The upper bound applies if no thread had taken a job yet.
         assert!((50..=50 + THREADS_MAX).contains(&refused), "{refused}");
         assert!(most.load(Ordering::SeqCst) <= THREADS_MAX);
-        w.submit(RequestingThread::default(), move |admitted| {
+        w.submit(RequestingThread::default(), move |admission| {
+            let admitted = admission == PoolAdmission::Admitted;
             done.send(admitted).unwrap();
         });
         assert!(all.recv_timeout(soon).unwrap(), "it goes on");

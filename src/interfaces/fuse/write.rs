@@ -4,13 +4,13 @@
 //! node ignores that offset. Invariant: cached pages are never invalidated on an adapter thread,
 //! because a locked page may be waiting for one. Threads: the adapter's, and the waiting threads.
 
+use cellfs_volume::fs::{FsResult, VolumeFs};
 use fuser::{INodeNo, OpenFlags, ReplyWrite, WriteFlags};
 
 use super::FuseAdapter;
 use super::open::UNCACHED_APPEND_HANDLE;
 use super::reply::fail;
 use super::requester::RequestingThread;
-use crate::fs::{FsResult, VolumeFs};
 
 /// A write request without its data.
 #[derive(Clone, Copy, Debug)]
@@ -30,9 +30,10 @@ impl WriteRequest {
     }
 
     fn apply(self, fs: &VolumeFs, data: &[u8]) -> FsResult<u32> {
-        match self.flags.0 & libc::O_APPEND != 0 && !self.is_writeback() {
-            true => fs.append(self.ino, self.offset, data),
-            false => fs.write(self.ino, self.offset, data),
+        if self.flags.0 & libc::O_APPEND != 0 && !self.is_writeback() {
+            fs.append(self.ino, self.offset, data)
+        } else {
+            fs.write(self.ino, self.offset, data)
         }
     }
 }
@@ -65,14 +66,17 @@ impl FuseAdapter {
             Ok(n) => reply.written(n),
             Err(e) => reply.error(fail("write", ino, &e)),
         };
-        let ids = (request.write_flags).contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
-        let thread = match request.is_writeback() {
-            true => RequestingThread::default(),
-            false => RequestingThread::interruptible(request.thread),
+        let ids = request
+            .write_flags
+            .contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
+        let thread = if request.is_writeback() {
+            RequestingThread::default()
+        } else {
+            RequestingThread::interruptible(request.thread)
         };
         if self.fs.is_ordered(ino) {
             let data = data.to_vec();
-            return self.run_change(thread, (ino, Some(ino)), move |this, admitted| {
+            return self.run_change(thread, ino, Some(ino), move |this, admitted| {
                 let cleared = admitted.and_then(|()| this.end_privileges(ino, ids));
                 finish(cleared.and_then(|()| request.apply(&this.fs, &data)));
             });
@@ -80,6 +84,7 @@ impl FuseAdapter {
         if let Err(e) = self.end_privileges(ino, ids) {
             return finish(Err(e));
         }
+
         let is_uncached = request.handle == UNCACHED_APPEND_HANDLE && !request.is_writeback();
         let pool = match (self.fs.may_need_fetch(ino), is_uncached) {
             (true, _) => &self.shared.waiters,

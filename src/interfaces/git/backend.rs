@@ -6,33 +6,43 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use cellfs_base::access::{AccessGrant, AccessRights};
+use cellfs_base::id::{Oid, VolumeName};
+use cellfs_base::ref_update::{FetchReport, PushAdvertisement, RequestedRefUpdate};
+use cellfs_services::approval::{ApprovalService, WriteProposal};
+use cellfs_services::blocking::Blocking;
+use cellfs_services::members::MemberService;
+use cellfs_services::retention::purge::progress::wait_until_purged;
+use cellfs_services::tokens::TokenService;
+use cellfs_services::volumes::VolumeService;
+use cellfs_volume::{Volume, VolumeResult};
 
-use super::{FetchVerdict, GitHost, GitRefusal, GitResult, PushAdmission, UploadPackRequest};
-use crate::base::access::{AccessGrant, AccessRights};
-use crate::base::id::{Oid, VolumeName};
-use crate::base::ref_update::{FetchReport, PushAdvertisement, RequestedRefUpdate};
-use crate::services::approval::{ApprovalService, WriteProposal};
-use crate::services::blocking::Blocking;
-use crate::services::members::MemberService;
-use crate::services::retention::purge::progress::wait_until_purged;
-use crate::services::tokens::TokenService;
-use crate::services::volumes::VolumeService;
-use crate::volume::{Volume, VolumeResult};
+use super::{
+    FetchVerdict, GitHost, GitRefusal, GitResult, MissingVolume, PushAdmission, UploadPackRequest,
+};
 
 /// How long a request waits for a purge on this node.
 const PURGE_WAIT: Duration = Duration::from_secs(20);
 
 /// The services that the git gateway needs.
-pub(crate) struct GitBackend {
-    pub(crate) tokens: Arc<TokenService>,
-    pub(crate) members: Arc<MemberService>,
-    pub(crate) volumes: Arc<VolumeService>,
-    pub(crate) approval: Arc<ApprovalService>,
+pub struct GitBackend {
+    /// Decides what a token permits.
+    pub tokens: Arc<TokenService>,
+    /// This node's rights, and the other members.
+    pub members: Arc<MemberService>,
+    /// The open volumes.
+    pub volumes: Arc<VolumeService>,
+    /// Runs the command of `--before-accept`.
+    pub approval: Arc<ApprovalService>,
 }
+
+cellfs_base::opaque_debug!(GitBackend);
 
 impl GitBackend {
     fn volume(&self, name: &VolumeName) -> GitResult<Arc<Volume>> {
-        (self.volumes.get(name)).ok_or_else(|| GitRefusal::NotFound(name.clone()))
+        self.volumes
+            .get(name)
+            .ok_or_else(|| GitRefusal::NotFound(name.clone()))
     }
 
     /// Runs `work` with a volume on a blocking thread.
@@ -60,6 +70,7 @@ fn screen_fetch(volume: &Volume, fetch: &UploadPackRequest) -> VolumeResult<Fetc
         volume.publish_main()?;
         unexported = HashSet::from_iter(volume.export().unexported_objects(named)?);
     }
+
     let mut verdict = FetchVerdict::default();
     if is_allowed(&unexported) {
         let mut haves = fetch.haves.clone();
@@ -84,7 +95,8 @@ impl GitHost for GitBackend {
         self.volumes.id_of(name)
     }
 
-    async fn repo(&self, name: &VolumeName, create: bool) -> GitResult<PathBuf> {
+    async fn repo(&self, name: &VolumeName, missing: MissingVolume) -> GitResult<PathBuf> {
+        let create = missing == MissingVolume::Create;
         if let Some(volume) = self.volumes.get(name) {
             let purged = wait_until_purged(&volume, PURGE_WAIT).await;
             purged.map_err(GitRefusal::Busy)?;
@@ -93,7 +105,9 @@ impl GitHost for GitBackend {
         if let Some(why) = self.volumes.open_failures().get(name) {
             return Err(failed(why));
         }
-        let (name, roles) = (name.clone(), &self.volumes.roles);
+
+        let name = name.clone();
+        let roles = &self.volumes.roles;
         if roles.is_removed(&name) {
             return Err(GitRefusal::NotFound(name));
         }
@@ -124,7 +138,8 @@ impl GitHost for GitBackend {
         name: &VolumeName,
         fetch: UploadPackRequest,
     ) -> GitResult<FetchVerdict> {
-        (self.with_volume(name, move |it| screen_fetch(it, &fetch))).await
+        self.with_volume(name, move |it| screen_fetch(it, &fetch))
+            .await
     }
 
     async fn advertise_for_push(&self, name: &VolumeName) -> GitResult<Option<PushAdvertisement>> {
@@ -162,7 +177,10 @@ impl GitHost for GitBackend {
         updates: &[RequestedRefUpdate],
         quarantine: Option<&Path>,
     ) -> Result<(), String> {
-        let repo = self.repo(name, false).await.map_err(|e| e.to_string())?;
+        let repo = self
+            .repo(name, MissingVolume::Refuse)
+            .await
+            .map_err(|e| e.to_string())?;
         if let Some(dir) = quarantine.map(Path::to_owned) {
             let found = self.with_volume(name, move |it| it.remover().find_purged_in(&dir));
             if let Some(blob) = found.await.map_err(|e| e.to_string())? {
@@ -189,6 +207,7 @@ impl GitHost for GitBackend {
         if self.members.is_leaving() {
             return all("this node is leaving the cell".to_owned());
         }
+
         let is_admin = grant.rights >= AccessRights::Admin;
         let done = self.with_volume(name, move |volume| {
             if !is_admin && volume.pushes().rewrites_default_branch(&updates)? {

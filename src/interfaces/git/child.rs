@@ -9,6 +9,8 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
+use cellfs_base::sync::lock;
+use cellfs_base::tasks;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
@@ -18,8 +20,7 @@ use tokio::time::timeout;
 
 use super::body::GitRequestBody;
 use super::session::PushSession;
-use crate::base::sync::lock;
-use crate::interfaces::http::{QUEUED_BUFFERS, STALL_TIMEOUT};
+use crate::http::{QUEUED_BUFFERS, STALL_TIMEOUT};
 
 /// Delay between shutdown steps: closed stdin, SIGTERM, SIGKILL.
 const GRACE: Duration = Duration::from_secs(5);
@@ -46,11 +47,12 @@ pub(super) fn start(
         .kill_on_drop(true)
         .spawn()?;
     if let Some(stderr) = child.stderr.take() {
-        tokio::spawn(log(stderr));
+        tasks::spawn(log(stderr));
     }
+
     let (send, output) = channel(QUEUED_BUFFERS);
     let group = GitProcessGroup { child, push };
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         if let Err(error) = drive(group, input, &send).await {
             tracing::debug!(%error, "git process failed or was aborted");
             let _ = timeout(LINGER, send.send(Err(error))).await;
@@ -80,6 +82,7 @@ impl GitProcessGroup {
             };
             let _ = timeout(GRACE, ended).await;
         }
+
         // The group has the id of git's process, which is not reused before git is reaped.
         if matches!(self.child.try_wait(), Ok(None))
             && let Some(id) = self.child.id()
@@ -148,6 +151,7 @@ async fn drive(
         group.terminate(stdout).await;
         return Err(e);
     }
+
     let status = group.child.wait().await?;
     if status.success() {
         Ok(())

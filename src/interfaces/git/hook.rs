@@ -7,11 +7,11 @@ use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_control::socket::SocketPath;
 use serde::{Deserialize, Serialize};
 
 use super::pkt::{self, invalid, read_section};
-use crate::control::failure::{CommandError, CommandResult};
-use crate::control::socket::SocketPath;
 
 /// Environment variable holding the directory of `hook.sock`.
 pub(super) const ENV_DIR: &str = "CELLFS_HOOK_DIR";
@@ -33,6 +33,20 @@ pub(super) enum HookKind {
     ProcReceive,
 }
 
+/// The update of a ref, with its ids in hex. In JSON it is an array of the three fields.
+#[derive(Debug, PartialEq, Eq, Deserialize)]
+pub(super) struct HookRefUpdate {
+    pub(super) old: String,
+    pub(super) new: String,
+    pub(super) name: String,
+}
+
+impl Serialize for HookRefUpdate {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        [&self.old, &self.new, &self.name].serialize(serializer)
+    }
+}
+
 /// A request from a hook to the node.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct HookRequest {
@@ -40,8 +54,7 @@ pub(super) struct HookRequest {
     pub(super) hook: HookKind,
     pub(super) atomic: bool,
     pub(super) options: Vec<String>,
-    /// Old id, new id, name.
-    pub(super) updates: Vec<(String, String, String)>,
+    pub(super) updates: Vec<HookRefUpdate>,
     /// The name of the quarantine directory within `objects/`.
     #[serde(default)]
     pub(super) quarantine: Option<String>,
@@ -64,11 +77,11 @@ fn text(bytes: &[u8]) -> io::Result<&str> {
     std::str::from_utf8(bytes).map_err(|_| invalid("names of refs and push options must be UTF-8"))
 }
 
-fn parse_update(line: &[u8]) -> io::Result<(String, String, String)> {
+fn parse_update(line: &[u8]) -> io::Result<HookRefUpdate> {
     let line = text(line)?.trim_end_matches('\n');
     let mut words = line.splitn(3, ' ').map(str::to_owned);
     match (words.next(), words.next(), words.next()) {
-        (Some(old), Some(new), Some(name)) => Ok((old, new, name)),
+        (Some(old), Some(new), Some(name)) => Ok(HookRefUpdate { old, new, name }),
         _ => Err(invalid("an update is `OLD NEW REF`")),
     }
 }
@@ -77,7 +90,7 @@ fn parse_update(line: &[u8]) -> io::Result<(String, String, String)> {
 ///
 /// # Errors
 /// Fails if the node refuses the push or is unreachable.
-pub(crate) fn pre_receive() -> CommandResult<()> {
+pub fn pre_receive() -> CommandResult<()> {
     let mut request = HookRequest::default();
     for line in io::stdin().lock().split(b'\n') {
         let update = line.and_then(|line| parse_update(&line));
@@ -91,10 +104,15 @@ pub(crate) fn pre_receive() -> CommandResult<()> {
 ///
 /// # Errors
 /// Fails on protocol errors or if the node is unreachable.
-pub(crate) fn proc_receive() -> CommandResult<()> {
-    let (mut from, mut to) = (io::stdin().lock(), io::stdout().lock());
+pub fn proc_receive() -> CommandResult<()> {
+    let mut from = io::stdin().lock();
+    let mut to = io::stdout().lock();
     let request = read_push(&mut from, &mut to).map_err(git_error)?;
-    let names: Vec<String> = request.updates.iter().map(|u| u.2.clone()).collect();
+    let names: Vec<String> = request
+        .updates
+        .iter()
+        .map(|update| update.name.clone())
+        .collect();
     let reply = query_node(request)?;
     let verdicts = match reply.refused {
         Some(why) => vec![Some(why); names.len()],
@@ -107,10 +125,12 @@ fn read_push(from: &mut impl Read, to: &mut impl Write) -> io::Result<HookReques
     let hello = read_section(from)?;
     let hello = hello.first().ok_or_else(|| invalid("no version"))?;
     let mut parts = hello.splitn(2, |byte| *byte == 0);
-    let (version, features) = (parts.next(), parts.next());
+    let version = parts.next();
+    let features = parts.next();
     if text(version.unwrap_or_default())?.trim_end() != "version=1" {
         return Err(invalid("unsupported proc-receive version; expected 1"));
     }
+
     let features = text(features.unwrap_or_default())?;
     let has = |f: &str| features.split_ascii_whitespace().any(|x| x == f);
     pkt::write(to, b"version=1\0atomic push-options\n")?;
@@ -196,7 +216,14 @@ mod tests {
         let mut to = Vec::new();
         let input = read_push(&mut from.as_slice(), &mut to).expect("good");
         assert!(input.atomic && input.options == ["key=value"]);
-        assert_eq!(input.updates, [(zero, id, "refs/heads/a".to_owned())]);
+        assert_eq!(
+            input.updates,
+            [HookRefUpdate {
+                old: zero,
+                new: id,
+                name: "refs/heads/a".to_owned()
+            }]
+        );
         to.clear();
         let names = ["refs/heads/a".to_owned(), "refs/heads/b".to_owned()];
         report(&mut to, &names, &[None, Some("not\nnow".to_owned())]).expect("memory");

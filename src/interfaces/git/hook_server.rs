@@ -8,15 +8,16 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use cellfs_base::id::Oid;
+use cellfs_base::tasks;
+use cellfs_control::socket::SocketPath;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::hook::{HookKind, HookReply, HookRequest, LINE_BYTES_MAX, SOCKET_NAME};
+use super::hook::{HookKind, HookRefUpdate, HookReply, HookRequest, LINE_BYTES_MAX, SOCKET_NAME};
 use super::session::PushSessions;
 use super::{GitHost, RequestedRefUpdate};
-use crate::base::id::Oid;
-use crate::control::socket::SocketPath;
 
 /// Timeout for reading a hook request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -32,6 +33,7 @@ pub(super) fn start(
         Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
         _ => {}
     }
+
     let listener = UnixListener::bind(path.path())?;
     std::fs::set_permissions(path.path(), std::fs::Permissions::from_mode(0o600))?;
     let task = tokio::spawn(async move {
@@ -40,8 +42,9 @@ pub(super) fn start(
                 tokio::time::sleep(Duration::from_millis(50)).await;
                 continue;
             };
-            let (host, sessions) = (Arc::clone(&host), Arc::clone(&sessions));
-            tokio::spawn(async move {
+            let host = Arc::clone(&host);
+            let sessions = Arc::clone(&sessions);
+            tasks::spawn(async move {
                 if let Err(error) = serve(stream, host.as_ref(), &sessions).await {
                     tracing::warn!(%error, "a git hook could not be answered");
                 }
@@ -116,13 +119,15 @@ async fn handle_request(
     })
 }
 
-fn parse_update((old, new, name): (String, String, String)) -> Result<RequestedRefUpdate, String> {
+fn parse_update(update: HookRefUpdate) -> Result<RequestedRefUpdate, String> {
+    let HookRefUpdate { old, new, name } = update;
     let id = |hex: String| {
         Oid::from_hex(hex.as_bytes())
             .map(|id| (!id.is_null()).then_some(id))
             .map_err(|_| format!("{hex} is not the id of an object"))
     };
-    let (old, new) = (id(old)?, id(new)?);
+    let old = id(old)?;
+    let new = id(new)?;
     Ok(RequestedRefUpdate { name, old, new })
 }
 
@@ -132,7 +137,7 @@ async fn sync_packs(objects: PathBuf) -> Result<(), String> {
         File::open(objects.join("pack"))?.sync_all()?;
         File::open(&objects)?.sync_all()
     };
-    let done = tokio::task::spawn_blocking(sync).await;
+    let done = tasks::spawn_blocking(sync).await;
     done.map_err(io::Error::other)
         .flatten()
         .map_err(|e| format!("the pushed objects could not be made durable: {e}"))

@@ -5,10 +5,10 @@
 //! An answer without a pack or without side-band passes unchanged.
 
 use bytes::{Bytes, BytesMut};
+use cellfs_base::calendar::format_utc;
 
 use super::FetchVerdict;
 use super::pkt::{self, PeekedPktLine};
-use crate::base::calendar::format_utc;
 
 const POINTERS: &str = "Large files arrive as git-lfs pointers. If a file contains three lines of text\n\
      instead of its content, install git-lfs and run: git lfs install && git lfs pull\n";

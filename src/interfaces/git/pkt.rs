@@ -1,15 +1,21 @@
 //! pkt-lines: four hexadecimal digits of length, then the bytes.
 //!
-//! `gix-packetline` refuses the empty line `0004`, which git accepts. The screening of requests
-//! must split a request exactly as git does.
+//! `gix-packetline` encodes and decodes them. This module adds the empty line `0004`, which git
+//! accepts and the library refuses: the screening of requests must split a request exactly as git does.
 
 use std::io::{self, Read, Write};
 
 use bytes::Bytes;
+use gix_packetline::PacketLineRef;
+use gix_packetline::blocking_io::encode;
+use gix_packetline::decode::{self, Stream};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
 /// Maximum size of a pkt-line, including the length prefix.
 const PKT_BYTES_MAX: usize = 65_520;
+
+/// The line without a payload.
+const EMPTY: &[u8] = b"0004";
 
 /// The packet that ends a section.
 pub(crate) const FLUSH: &[u8] = b"0000";
@@ -27,31 +33,50 @@ pub(super) enum PeekedPktLine<'a> {
 
 /// Inspects the first pkt-line without consuming any input.
 pub(super) fn peek(bytes: &[u8]) -> PeekedPktLine<'_> {
-    let Some(head) = bytes.get(..4) else {
-        return PeekedPktLine::Partial;
-    };
-    match length(head) {
-        Some(n) if n >= 4 => bytes
-            .get(4..n)
-            .map_or(PeekedPktLine::Partial, PeekedPktLine::Data),
+    match decode_first(bytes) {
+        Some(Stream::Incomplete { .. }) => PeekedPktLine::Partial,
+        Some(Stream::Complete {
+            line: PacketLineRef::Data(payload),
+            ..
+        }) => PeekedPktLine::Data(payload),
         _ => PeekedPktLine::Special,
     }
 }
 
 /// Whether the bytes start with a flush, delimiter or response-end packet.
 pub(super) fn starts_with_delimiter(bytes: &[u8]) -> bool {
-    matches!(bytes, [b'0', b'0', b'0', b'0'..=b'2', ..])
+    matches!(decode_first(bytes), Some(Stream::Complete { line, .. }) if line.as_slice().is_none())
 }
 
-/// Encodes a short text as one pkt-line.
+/// Encodes a short text as one pkt-line. Cuts off what does not fit.
 pub(crate) fn line(text: &str) -> String {
-    format!("{:04x}{text}", text.len() + 4)
+    let longest = text.len().min(PKT_BYTES_MAX - EMPTY.len());
+    let fitting = (0..=longest).rev().find_map(|end| text.get(..end));
+
+    let mut encoded = Vec::new();
+    let written = write(&mut encoded, fitting.unwrap_or_default().as_bytes());
+    debug_assert!(written.is_ok(), "the text fits into a line");
+    String::from_utf8_lossy(&encoded).into_owned()
 }
 
-fn length(head: &[u8]) -> Option<usize> {
-    let add_digit = |n: usize, byte: &u8| Some(n * 16 + char::from(*byte).to_digit(16)? as usize);
-    let n = head.iter().try_fold(0, add_digit)?;
-    (n <= PKT_BYTES_MAX).then_some(n)
+/// Decodes the first pkt-line. Returns `None` if its length is invalid.
+fn decode_first(bytes: &[u8]) -> Option<Stream<'_>> {
+    if bytes.starts_with(EMPTY) {
+        return Some(Stream::Complete {
+            line: PacketLineRef::Data(&[]),
+            bytes_consumed: EMPTY.len(),
+        });
+    }
+    decode::streaming(bytes).ok()
+}
+
+/// Returns how many bytes follow the four digits in `head`.
+fn payload_len(head: &[u8]) -> io::Result<usize> {
+    match decode_first(head) {
+        Some(Stream::Complete { .. }) => Ok(0),
+        Some(Stream::Incomplete { bytes_needed }) => Ok(bytes_needed),
+        None => Err(invalid("not a pkt-line")),
+    }
 }
 
 /// Builds the error for input that violates git's protocol.
@@ -61,14 +86,18 @@ pub(crate) fn invalid(what: &'static str) -> io::Error {
 
 /// Reads the payloads up to a flush packet.
 pub(super) fn read_section(from: &mut impl Read) -> io::Result<Vec<Vec<u8>>> {
-    let (mut lines, mut head) = (Vec::new(), [0; 4]);
+    let mut lines = Vec::new();
+    let mut head = [0; 4];
     loop {
         from.read_exact(&mut head)?;
-        let mut line = match length(&head) {
-            Some(0) => return Ok(lines),
-            Some(n) if n >= 4 => vec![0; n - 4],
-            _ => return Err(invalid("not a pkt-line")),
-        };
+        if head == FLUSH {
+            return Ok(lines);
+        }
+        if starts_with_delimiter(&head) {
+            return Err(invalid("not a pkt-line"));
+        }
+
+        let mut line = vec![0; payload_len(&head)?];
         from.read_exact(&mut line)?;
         lines.push(line);
     }
@@ -86,8 +115,7 @@ impl PktLine {
             return Ok(None);
         }
         from.read_exact(&mut line[1..]).await?;
-        let length = length(&line).filter(|n| *n != 3);
-        line.resize(length.ok_or_else(|| invalid("not a pkt-line"))?.max(4), 0);
+        line.resize(4 + payload_len(&line)?, 0);
         from.read_exact(&mut line[4..]).await?;
         Ok(Some(Self(line.into())))
     }
@@ -111,17 +139,15 @@ impl PktLine {
 
 /// Writes a data pkt-line.
 pub(crate) fn write(to: &mut impl Write, data: &[u8]) -> io::Result<()> {
-    let n = data.len() + 4;
-    if n > PKT_BYTES_MAX {
-        return Err(io::Error::other("too long for a pkt-line"));
+    if data.is_empty() {
+        return to.write_all(EMPTY);
     }
-    write!(to, "{n:04x}")?;
-    to.write_all(data)
+    encode::data_to_write(data, to).map(drop)
 }
 
 /// Writes `0000`.
 pub(super) fn flush(to: &mut impl Write) -> io::Result<()> {
-    to.write_all(FLUSH)?;
+    encode::flush_to_write(&mut *to)?;
     to.flush()
 }
 
@@ -151,7 +177,8 @@ mod tests {
     #[test]
     fn the_empty_line_is_accepted_although_gix_refuses_it() {
         assert_eq!(peek(b"0004"), PeekedPktLine::Data(b""));
-        assert!(gix::protocol::transport::packetline::decode::streaming(b"0004").is_err());
+        assert_eq!(line(""), "0004");
+        assert!(decode::streaming(b"0004").is_err());
     }
 
     #[test]

@@ -8,12 +8,13 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cellfs_base::id::{Oid, VolumeName};
+use cellfs_base::ref_update::{FetchReport, PushAdvertisement};
+use cellfs_base::tasks;
 use tokio::sync::mpsc::channel;
 
 use super::child::GitOutput;
 use super::{GitHost, pkt, screen};
-use crate::base::id::{Oid, VolumeName};
-use crate::base::ref_update::{FetchReport, PushAdvertisement};
 
 /// The line of a repository without refs.
 const NO_REFS: &str = "0000000000000000000000000000000000000000 capabilities^{}";
@@ -29,7 +30,9 @@ pub(super) async fn patch_ref_list(
     while let Some(piece) = output.recv().await {
         list.extend_from_slice(&piece?);
     }
-    let (mut out, mut lines, mut capabilities) = (Vec::new(), Vec::new(), None);
+    let mut out = Vec::new();
+    let mut lines = Vec::new();
+    let mut capabilities = None;
     for data in pkt::read_section(&mut list.as_slice())? {
         let text = String::from_utf8_lossy(data.strip_suffix(b"\n").unwrap_or(&data));
         let (line, after) = text.split_at(text.find('\0').unwrap_or(text.len()));
@@ -86,7 +89,7 @@ pub(super) fn report_fetch(
     let (sender, receiver) = channel::<io::Result<Bytes>>(1);
     let mut pending = Some(report);
     let mut window = Vec::new();
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         loop {
             let piece = tokio::select! {
                 piece = output.recv() => piece,

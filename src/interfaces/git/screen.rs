@@ -5,8 +5,9 @@
 
 use std::collections::HashSet;
 
+use cellfs_base::id::Oid;
+
 use super::pkt::{self, PeekedPktLine};
-use crate::base::id::Oid;
 
 const ID_DIGITS: usize = 40;
 /// The refusal of a request from a repository with SHA-256 ids.
@@ -102,7 +103,7 @@ const HAVE_KEYWORDS: [&str; 2] = ["have ", "shallow "];
 
 impl UploadPackRequest {
     pub(super) fn parse(request: &[u8]) -> Self {
-        let ids = |keywords| Vec::from_iter(ids_after(request, keywords).iter().map(|it| it.1));
+        let ids = |keywords| Vec::from_iter(ids_after(request, keywords).iter().map(|(_, id)| *id));
         Self {
             wants: ids(["want ", "oid "]),
             haves: ids(HAVE_KEYWORDS),
@@ -124,7 +125,8 @@ pub(super) fn mask_haves(request: &mut [u8], unexported: &HashSet<Oid>) {
 
 /// Returns the ids of the `shallow` lines at the start of a push, and the length of those lines.
 pub(super) fn leading_shallow_lines(request: &[u8]) -> (Vec<Oid>, usize) {
-    let (mut ids, mut length) = (Vec::new(), 0);
+    let mut ids = Vec::new();
+    let mut length = 0;
     while let PeekedPktLine::Data(line) = pkt::peek(request.get(length..).unwrap_or_default())
         && let Some(Ok(id)) = line
             .strip_prefix(b"shallow ")

@@ -8,6 +8,10 @@ use std::process::Command;
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use cellfs_base::access::AccessRights;
+use cellfs_base::git_program::require_git;
+use cellfs_base::id::VolumeName;
+use cellfs_services::volumes::git_setup;
 use futures::StreamExt;
 use hyper::body::Incoming;
 use hyper::header::{self, HeaderMap, HeaderValue};
@@ -19,14 +23,10 @@ use super::child::{self, GitOutput};
 use super::notice::ClientNotice;
 use super::screen::{self, UploadPackRequest};
 use super::session::ActivePush;
-use super::{GitGateway, GitRefusal, PushAdmission, hook, pkt, push_refs};
-use crate::base::access::AccessRights;
-use crate::base::git_program::require_git;
-use crate::base::id::VolumeName;
-use crate::interfaces::http::{
+use super::{GitGateway, GitRefusal, MissingVolume, PushAdmission, hook, pkt, push_refs};
+use crate::http::{
     ResponseBody, request_token, set_header, stream, text, unauthorized, with_allow,
 };
-use crate::services::volumes::git_setup;
 
 /// The part of a request that is read before the request gets a process slot.
 const PREFIX_BYTES: usize = 64 << 10;
@@ -92,12 +92,14 @@ pub(super) async fn serve(gateway: &GitGateway, request: Request<Incoming>) -> G
         require_git().map_err(unavailable)?;
         return call.info_refs().await;
     }
+
     let kind = call.media_type("request");
     let given = head.headers.get(header::CONTENT_TYPE);
     if given.is_none_or(|given| *given != kind) {
         let why = format!("unsupported content type: use {kind}\n");
         return Err(error_response(StatusCode::UNSUPPORTED_MEDIA_TYPE, why));
     }
+
     let gzip = gzip(&head.headers)?;
     let input = |limit| GitRequestBody::new(body, gzip, limit);
     match call.route.service {
@@ -164,10 +166,11 @@ impl<'a> GitCall<'a> {
 
     /// Advertises the refs or, with protocol v2, the capabilities.
     async fn info_refs(&self) -> GitResponse {
-        let (host, volume) = (&self.gateway.host, &self.route.volume);
+        let host = &self.gateway.host;
+        let volume = &self.route.volume;
         let v2 = is_v2(self.protocol);
         let is_push = self.route.service == GitService::ReceivePack;
-        let repo = match host.repo(volume, false).await {
+        let repo = match host.repo(volume, MissingVolume::Refuse).await {
             Err(
                 GitRefusal::NotFound(_)
                 | GitRefusal::Elsewhere {
@@ -183,6 +186,7 @@ impl<'a> GitCall<'a> {
             // With protocol v2, the refs are listed in a later request.
             host.publish_main(volume).await?;
         }
+
         let permit = self.gateway.listings.acquire().await?;
         let mut output = child::start(self.git(&repo), None, permit, None).map_err(git_failed)?;
         let mut head = BytesMut::new();
@@ -201,8 +205,9 @@ impl<'a> GitCall<'a> {
 
     /// Lists refs or sends a pack, of exported objects only.
     async fn upload_pack(&self, mut input: GitRequestBody) -> GitResponse {
-        let (host, volume) = (&self.gateway.host, &self.route.volume);
-        let repo = host.repo(volume, false).await?;
+        let host = &self.gateway.host;
+        let volume = &self.route.volume;
+        let repo = host.repo(volume, MissingVolume::Refuse).await?;
         let start = peek(&mut input, PREFIX_BYTES).await?;
         let permit = if screen::lists_refs(start) && is_v2(self.protocol) {
             host.publish_main(volume).await?;
@@ -214,12 +219,14 @@ impl<'a> GitCall<'a> {
         if screen::uses_sha256(request) {
             return self.refuse(screen::SHA256_REFUSAL);
         }
+
         let fetch = UploadPackRequest::parse(request);
         let verdict = host.screen_fetch(volume, fetch.clone()).await?;
         let mut wants = fetch.wants.iter();
         if let Some(id) = wants.find(|id| verdict.unexported.contains(*id)) {
             return self.refuse(&format!("upload-pack: not our ref {id}"));
         }
+
         // Only a client that may push needs its position noted.
         let report = push_refs::parse_fetch(request).filter(|_| self.rights >= AccessRights::Write);
         screen::mask_haves(request, &verdict.unexported);
@@ -234,21 +241,25 @@ impl<'a> GitCall<'a> {
 
     /// Receives a push, which creates the volume if necessary.
     async fn receive_pack(&self, mut input: GitRequestBody) -> GitResponse {
-        let (gateway, volume) = (self.gateway, &self.route.volume);
+        let gateway = self.gateway;
+        let volume = &self.route.volume;
         let start = peek(&mut input, pkt::FLUSH.len() + 1).await?;
         if screen::uses_sha256(start) {
             return self.refuse(screen::SHA256_REFUSAL);
         }
+
         // Before a large push, git probes authorization with a lone flush packet.
         let is_probe = &*start == pkt::FLUSH;
-        let repo = match is_probe {
-            true => gateway.empty.clone(),
-            false => gateway.host.repo(volume, true).await?,
+        let repo = if is_probe {
+            gateway.empty.clone()
+        } else {
+            gateway.host.repo(volume, MissingVolume::Create).await?
         };
         let permit = gateway.pushes.acquire().await?;
-        let admission = match is_probe {
-            true => PushAdmission::default(),
-            false => self.admit_push(&mut input).await?,
+        let admission = if is_probe {
+            PushAdmission::default()
+        } else {
+            self.admit_push(&mut input).await?
         };
         let mut git = self.git(&repo);
         let push = ActivePush {
@@ -272,8 +283,10 @@ impl<'a> GitCall<'a> {
         &self,
         input: &mut GitRequestBody,
     ) -> Result<PushAdmission, GitErrorResponse> {
-        let (host, volume) = (&self.gateway.host, &self.route.volume);
-        let (mut shallow, mut length) = (Vec::new(), 0);
+        let host = &self.gateway.host;
+        let volume = &self.route.volume;
+        let mut shallow = Vec::new();
+        let mut length = 0;
         while length < SHALLOW_BYTES_MAX {
             // A command of at least this length follows the last `shallow` line.
             let (more, bytes) =
@@ -291,14 +304,16 @@ impl<'a> GitCall<'a> {
 
     /// Serves `git archive --remote`.
     async fn upload_archive(&self, mut input: GitRequestBody) -> GitResponse {
-        let (host, volume) = (&self.gateway.host, &self.route.volume);
-        let repo = host.repo(volume, false).await?;
+        let host = &self.gateway.host;
+        let volume = &self.route.volume;
+        let repo = host.repo(volume, MissingVolume::Refuse).await?;
         if screen::archives_hidden_ref(whole_request(&mut input).await?) {
             let why = "refs/cellfs/ is internal: name a branch or tag, such as refs/heads/NAME";
             return self.refuse(why);
         }
         host.publish_main(volume).await?;
-        let (git, permit) = (self.git(&repo), self.gateway.fetches.acquire().await?);
+        let git = self.git(&repo);
+        let permit = self.gateway.fetches.acquire().await?;
         let output = child::start(git, Some(input), permit, None).map_err(git_failed)?;
         let notice = ClientNotice::default();
         self.respond(output, Bytes::new(), notice).await
@@ -346,9 +361,10 @@ impl<'a> GitCall<'a> {
         let begin = futures::stream::iter(begin.filter(|piece| !piece.is_empty()).map(Ok));
         let pieces = begin.chain(futures::stream::poll_fn(move |cx| output.poll_recv(cx)));
         let mut r = Response::new(stream(pieces.map(move |data| Ok(notice.filter(data?)))));
-        let kind = match self.route.is_info_refs {
-            true => self.media_type("advertisement"),
-            false => self.media_type("result"),
+        let kind = if self.route.is_info_refs {
+            self.media_type("advertisement")
+        } else {
+            self.media_type("result")
         };
         set_header(&mut r, header::CONTENT_TYPE, kind);
         set_header(&mut r, header::EXPIRES, "Fri, 01 Jan 1980 00:00:00 GMT");

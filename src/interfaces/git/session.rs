@@ -5,10 +5,10 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
-use crate::base::id::VolumeName;
-use crate::base::sync::lock;
-use crate::services::tokens::random_bytes;
-use crate::services::volumes::git_setup;
+use cellfs_base::id::VolumeName;
+use cellfs_base::sync::lock;
+use cellfs_services::tokens::random_bytes;
+use cellfs_services::volumes::git_setup;
 
 /// The running pushes by secret key.
 #[derive(Debug, Default)]

@@ -6,6 +6,8 @@ use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 
+use cellfs_base::operation_span;
+use cellfs_base::tasks::OPERATION_TARGET;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -15,6 +17,7 @@ use tokio::time::timeout;
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::rustls::server::Acceptor;
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument;
 
 use super::traffic::counted;
 use super::{HEAD_BYTES_MAX, HEAD_TIMEOUT, HttpPeer, HttpSite, route};
@@ -43,6 +46,7 @@ pub(super) async fn serve(
         }
         return;
     }
+
     let hello = LazyConfigAcceptor::new(Acceptor::default(), stream);
     let handshake = match timeout(HEAD_TIMEOUT, hello).await {
         Ok(Ok(handshake)) => handshake,
@@ -68,7 +72,8 @@ pub(super) async fn serve(
 
 /// Serves a connection that another gateway of this process has made, and whose client is protected.
 pub(crate) async fn serve_in_process(stream: tokio::io::DuplexStream, site: Arc<HttpSite>) {
-    let (addr, secure) = (SocketAddr::from(([0, 0, 0, 0], 0)), true);
+    let addr = SocketAddr::from(([0, 0, 0, 0], 0));
+    let secure = true;
     http(
         stream,
         HttpPeer { addr, secure },
@@ -81,19 +86,35 @@ pub(crate) async fn serve_in_process(stream: tokio::io::DuplexStream, site: Arc<
 /// Returns the settings of a server, which bound the time and size of a request's head.
 pub(crate) fn server_builder() -> http1::Builder {
     let mut builder = http1::Builder::new();
-    (builder.timer(TokioTimer::new()))
+    builder
+        .timer(TokioTimer::new())
         .header_read_timeout(HEAD_TIMEOUT)
         .max_buf_size(HEAD_BYTES_MAX);
     builder
+}
+
+/// Returns a path of the API whole, and otherwise its first name. The further names in a path of
+/// the web page hold the key of a session.
+fn loggable_path(path: &str) -> &str {
+    match path.match_indices('/').nth(1) {
+        Some((end, _)) if !path.starts_with("/v1/") => &path[..end],
+        _ => path,
+    }
 }
 
 async fn http<S>(stream: S, peer: HttpPeer, site: Arc<HttpSite>, stop: CancellationToken)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let service = service_fn(move |request| {
+    let service = service_fn(move |request: hyper::Request<_>| {
         let site = Arc::clone(&site);
-        async move { Ok::<_, Infallible>(route(request, peer, &site).await) }
+        let span = operation_span!("http", method = %request.method(), path = loggable_path(request.uri().path()));
+        let answer = async move {
+            let response = route(request, peer, &site).await;
+            tracing::debug!(target: OPERATION_TARGET, status = response.status().as_u16(), "answered");
+            Ok::<_, Infallible>(response)
+        };
+        answer.instrument(span)
     });
     let stream = TokioIo::new(counted(stream));
     let connection = server_builder().serve_connection(stream, service);

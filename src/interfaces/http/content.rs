@@ -8,6 +8,8 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cellfs_base::content::ContentReader;
+use cellfs_base::tasks;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use tokio::sync::OwnedSemaphorePermit;
@@ -15,7 +17,6 @@ use tokio::sync::mpsc::{Sender, channel};
 use tokio::time::{Instant, timeout};
 
 use super::reply::{ResponseBody, stream};
-use crate::base::content::ContentReader;
 
 /// A client idle for this long counts as disconnected.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(300);
@@ -38,7 +39,7 @@ pub(crate) fn stream_range(
     slot: OwnedSemaphorePermit,
 ) -> ResponseBody {
     let (send, mut buffers) = channel(QUEUED_BUFFERS);
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         if let Err(error) = send_range(source, range, buffer_bytes, &send).await {
             tracing::debug!(%error, "download aborted");
             let _ = timeout(STALL_TIMEOUT, send.send(Err(error))).await;
@@ -64,11 +65,12 @@ async fn send_range(
             .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))
     };
     // The previous buffer is held back, so that there are bytes to send during a slow read.
-    let (mut from, mut unsent) = (range.start, Bytes::new());
+    let mut from = range.start;
+    let mut unsent = Bytes::new();
     while from < range.end {
         let left = usize::try_from(range.end - from).unwrap_or(usize::MAX);
         let max_len = left.min(buffer_bytes);
-        let mut read = tokio::task::spawn_blocking(move || {
+        let mut read = tasks::spawn_blocking(move || {
             let buffer = source.read(from, max_len);
             (source, buffer)
         });
@@ -86,7 +88,8 @@ async fn send_range(
         if !deliver(unsent).await? {
             return Ok(());
         }
-        (source, unsent) = (back, buffer?);
+        source = back;
+        unsent = buffer?;
         if unsent.is_empty() || unsent.len() > max_len {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
@@ -139,7 +142,8 @@ mod tests {
     #[tokio::test]
     async fn client_gets_bytes_while_a_read_waits() {
         let content: Bytes = (0..=250).cycle().take(2000).collect();
-        let ((arrive, arrivals), (send, mut buffers)) = (mpsc::channel(), channel(1));
+        let (arrive, arrivals) = mpsc::channel();
+        let (send, mut buffers) = channel(1);
         let source = Box::new(SlowSource(arrivals));
         tokio::spawn(async move { send_range(source, 0..2000, 1000, &send).await });
         arrive.send(content.slice(..1000)).unwrap();

@@ -16,7 +16,8 @@ pub(super) fn client_uses_tls(headers: &HeaderMap) -> Option<bool> {
     let scheme = first_hop("x-forwarded-proto").or_else(|| {
         let pairs = first_hop(FORWARDED.as_str())?.split(';');
         let mut pairs = pairs.filter_map(|pair| pair.trim().split_once('='));
-        Some(pairs.find(|it| it.0.eq_ignore_ascii_case("proto"))?.1)
+        let (_, protocol) = pairs.find(|(key, _)| key.eq_ignore_ascii_case("proto"))?;
+        Some(protocol)
     })?;
     match &*scheme.trim().trim_matches('"').to_ascii_lowercase() {
         "https" => Some(true),

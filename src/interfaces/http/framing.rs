@@ -30,6 +30,7 @@ pub(super) fn find_fault(version: Version, headers: &HeaderMap) -> Option<Framin
         let error = "the Host header is missing, repeated or invalid";
         return fault(StatusCode::BAD_REQUEST, error, "send `Host: HOST[:PORT]`");
     }
+
     let lists = headers.get_all(TRANSFER_ENCODING).iter();
     let codings = lists.flat_map(|list| list.as_bytes().split(|byte| *byte == b','));
     let codings = codings.map(<[u8]>::trim_ascii).filter(|it| !it.is_empty());

@@ -3,11 +3,11 @@
 use std::ops::Range;
 use std::time::UNIX_EPOCH;
 
+use cellfs_base::precondition::RequestConditions;
 use hyper::header::{self, HeaderMap, HeaderName};
 use hyper::{Method, Response, StatusCode};
 
 use super::reply::{ResponseBody, set_header};
-use crate::base::precondition::RequestConditions;
 
 /// The part of an object to send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,11 +70,12 @@ pub(crate) fn parse_conditions(headers: &HeaderMap) -> RequestConditions {
 
 /// Returns the requested range, or the whole object if `If-Range` does not match the quoted `tag`.
 pub(crate) fn requested_range(
-    (method, headers): (&Method, &HeaderMap),
+    method: &Method,
+    headers: &HeaderMap,
     tag: &str,
     len: u64,
 ) -> RequestedRange {
-    let etag_matches = (headers.get(header::IF_RANGE)).is_none_or(|it| it == tag);
+    let etag_matches = headers.get(header::IF_RANGE).is_none_or(|it| it == tag);
     let range = headers.get(header::RANGE).and_then(|r| r.to_str().ok());
     match range {
         Some(range) if etag_matches && method == Method::GET => parse_range(range, len),
@@ -88,9 +89,12 @@ fn parse_range(header: &str, len: u64) -> RequestedRange {
     let Some((first, last)) = range.and_then(|range| range.split_once('-')) else {
         return RequestedRange::All;
     };
-    let part = |from: u64, to: u64| match from < to {
-        true => RequestedRange::Part(from, to),
-        false => RequestedRange::Unsatisfiable,
+    let part = |from: u64, to: u64| {
+        if from < to {
+            RequestedRange::Part(from, to)
+        } else {
+            RequestedRange::Unsatisfiable
+        }
     };
     match (number(first), number(last)) {
         (Some(first), Some(last)) if last < first => RequestedRange::All,

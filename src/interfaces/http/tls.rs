@@ -7,19 +7,19 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use cellfs_base::certificate::{CertificateState, parse_validity};
+use cellfs_base::config::TlsFiles;
+use cellfs_base::jobs::{self, Jobs};
+use cellfs_base::sync::lock;
+use cellfs_base::tasks;
+use cellfs_base::text_file;
+use cellfs_control::failure::{CommandError, CommandResult};
 use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::pem::{self, PemObject};
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::server::{ClientHello, ResolvesServerCert};
 use tokio_rustls::rustls::sign::CertifiedKey;
-
-use crate::base::certificate::{CertificateState, parse_validity};
-use crate::base::config::TlsFiles;
-use crate::base::jobs::{self, Jobs};
-use crate::base::sync::lock;
-use crate::base::text_file;
-use crate::control::failure::{CommandError, CommandResult};
 
 /// How often the files are read again.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
@@ -29,46 +29,48 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 /// # Errors
 /// Fails if the files are unreadable or do not match.
 pub fn load(cert: &Path, key: &Path) -> CommandResult<Arc<ServerConfig>> {
-    let (cert, key) = (cert.to_owned(), key.to_owned());
+    let cert = cert.to_owned();
+    let key = key.to_owned();
     PortCertificate::load(TlsFiles { cert, key })?.server_config()
 }
 
 /// The certificate that new connections get.
 #[derive(Debug)]
-pub(crate) struct PortCertificate {
+pub struct PortCertificate {
     files: TlsFiles,
     served: Mutex<Arc<CertifiedKey>>,
 }
 
 impl PortCertificate {
-    pub(crate) fn load(files: TlsFiles) -> CommandResult<Arc<Self>> {
+    /// Reads the certificate and its key.
+    pub fn load(files: TlsFiles) -> CommandResult<Arc<Self>> {
         let chain = read_pem(&files.cert, "certificate", parse_chain)?;
         let served = Mutex::new(pair_with_key(chain, &files.key)?);
         Ok(Arc::new(Self { files, served }))
     }
 
-    pub(crate) fn server_config(self: &Arc<Self>) -> CommandResult<Arc<ServerConfig>> {
+    /// Returns the configuration of a TLS server that presents the current certificate.
+    pub fn server_config(self: &Arc<Self>) -> CommandResult<Arc<ServerConfig>> {
         let builder = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()));
-        let builder = (builder.with_safe_default_protocol_versions()).map_err(CommandError::bug)?;
+        let builder = builder
+            .with_safe_default_protocol_versions()
+            .map_err(CommandError::bug)?;
         let builder = builder.with_no_client_auth();
         Ok(Arc::new(builder.with_cert_resolver(self.clone())))
     }
 
     /// Starts the job that takes over renewed files and keeps the node's health informed.
-    pub(crate) fn start_reloading(
-        self: Arc<Self>,
-        all: &Jobs,
-        health: Arc<Mutex<CertificateState>>,
-    ) {
+    pub fn start_reloading(self: Arc<Self>, all: &Jobs, health: Arc<Mutex<CertificateState>>) {
         self.report(&health, None);
         all.spawn("certificate", move || {
-            let (this, health) = (self.clone(), health.clone());
+            let this = self.clone();
+            let health = health.clone();
             async move {
                 loop {
                     tokio::time::sleep(RELOAD_INTERVAL).await;
                     jobs::note_run();
                     let reloading = this.clone();
-                    let result = tokio::task::spawn_blocking(move || reloading.reload()).await;
+                    let result = tasks::spawn_blocking(move || reloading.reload()).await;
                     let result = result.unwrap_or_else(|error| Err(CommandError::bug(error)));
                     this.report(&health, result.err().map(|failure| failure.what));
                 }
@@ -134,8 +136,9 @@ fn read_pem<T>(
 
 fn parse_chain(text: &[u8]) -> Result<Vec<CertificateDer<'static>>, pem::Error> {
     let chain: Vec<_> = CertificateDer::pem_slice_iter(text).collect::<Result<_, _>>()?;
-    match chain.is_empty() {
-        true => Err(pem::Error::NoItemsFound),
-        false => Ok(chain),
+    if chain.is_empty() {
+        Err(pem::Error::NoItemsFound)
+    } else {
+        Ok(chain)
     }
 }

@@ -8,11 +8,23 @@ use tokio_util::io::{InspectReader, InspectWriter};
 static RECEIVED: AtomicU64 = AtomicU64::new(0);
 static SENT: AtomicU64 = AtomicU64::new(0);
 
+/// The totals of all HTTP connections.
+#[derive(Clone, Copy, Debug)]
+pub struct HttpTraffic {
+    /// The bytes received.
+    pub received: u64,
+    /// The bytes sent.
+    pub sent: u64,
+}
+
 /// Returns the bytes received and the bytes sent.
 #[must_use]
-pub fn traffic_bytes() -> (u64, u64) {
+pub fn traffic_bytes() -> HttpTraffic {
     let load = |total: &AtomicU64| total.load(Ordering::Relaxed);
-    (load(&RECEIVED), load(&SENT))
+    HttpTraffic {
+        received: load(&RECEIVED),
+        sent: load(&SENT),
+    }
 }
 
 /// Returns the stream with its bytes counted.

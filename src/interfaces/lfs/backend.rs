@@ -5,25 +5,27 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use cellfs_base::access::AccessGrant;
+use cellfs_base::content::ContentReader;
+use cellfs_base::id::VolumeName;
+use cellfs_base::tasks;
+use cellfs_services::blocking::Blocking;
+use cellfs_services::members::MemberService;
+use cellfs_services::objects::ObjectService;
+use cellfs_services::ordering::OrderingService;
+use cellfs_services::tokens::TokenService;
+use cellfs_services::volumes::large_file_index::{
+    LargeFileIndex, LargeFileIndexError, LocalAvailability,
+};
+use cellfs_services::volumes::{VolumeService, large_file_index};
+use cellfs_storage::chunk::Sha256;
+use cellfs_volume::Volume;
 use futures::StreamExt;
 use tempfile::TempPath;
 
 use super::OrderedLfsLocks;
-use super::{LfsHost, LfsPresence, LfsRefusal, LfsResult};
-use crate::base::access::AccessGrant;
-use crate::base::content::ContentReader;
-use crate::base::id::VolumeName;
-use crate::services::blocking::Blocking;
-use crate::services::members::MemberService;
-use crate::services::objects::ObjectService;
-use crate::services::ordering::OrderingService;
-use crate::services::tokens::TokenService;
-use crate::services::volumes::large_file_index::{
-    LargeFileIndex, LargeFileIndexError, LocalAvailability,
-};
-use crate::services::volumes::{VolumeService, large_file_index};
-use crate::storage::chunk::Sha256;
-use crate::volume::Volume;
+use super::{LfsHost, LfsPresence, LfsRefusal, LfsResult, PresenceCheck};
+use crate::git::MissingVolume;
 
 /// Hashing budget in bytes per upload batch. The client must upload the files left unverified.
 const HASHED_BYTES_MAX: u64 = 2 << 30;
@@ -48,23 +50,31 @@ impl From<LargeFileIndexError> for LfsRefusal {
 }
 
 /// The services that the git-lfs gateway needs.
-pub(crate) struct LfsBackend {
-    pub(crate) tokens: Arc<TokenService>,
-    pub(crate) members: Arc<MemberService>,
-    pub(crate) volumes: Arc<VolumeService>,
-    pub(crate) objects: Arc<ObjectService>,
-    pub(crate) ordering: Arc<OrderingService>,
+pub struct LfsBackend {
+    /// Decides what a token permits.
+    pub tokens: Arc<TokenService>,
+    /// This node's rights, and the other members.
+    pub members: Arc<MemberService>,
+    /// The open volumes.
+    pub volumes: Arc<VolumeService>,
+    /// Content by id.
+    pub objects: Arc<ObjectService>,
+    /// The voters and leases of ordered directories.
+    pub ordering: Arc<OrderingService>,
 }
+
+cellfs_base::opaque_debug!(LfsBackend);
 
 impl LfsBackend {
     fn volume(&self, name: &VolumeName) -> LfsResult<Arc<Volume>> {
         let v = self.volumes.get(name);
         let volume = v.ok_or_else(|| LfsRefusal::NotFound(name.clone()))?;
-        match volume.remover().has_applied_purges() {
-            true => Ok(volume),
-            false => Err(LfsRefusal::Busy(format!(
+        if volume.remover().has_applied_purges() {
+            Ok(volume)
+        } else {
+            Err(LfsRefusal::Busy(format!(
                 "volume {name} is removing purged content"
-            ))),
+            )))
         }
     }
 
@@ -72,8 +82,9 @@ impl LfsBackend {
     async fn prepare_download(&self, name: &VolumeName, ids: &[Sha256]) -> LfsResult<Vec<Sha256>> {
         let volume = &self.volume(name)?;
         let mut files = ids.to_vec();
-        let (v, asked) = (volume.clone(), files.clone());
-        let unexported = tokio::task::spawn_blocking(move || v.unexported_files(asked));
+        let v = volume.clone();
+        let asked = files.clone();
+        let unexported = tasks::spawn_blocking(move || v.unexported_files(asked));
         let unexported = unexported.await.map_err(failed)?.map_err(failed)?;
         files.retain(|file| !unexported.contains(file));
         let lookups = futures::stream::iter(files).for_each_concurrent(
@@ -94,8 +105,9 @@ impl LfsBackend {
         name: &VolumeName,
         work: impl FnOnce(&Arc<LargeFileIndex>) -> Result<T, LargeFileIndexError> + Send + 'static,
     ) -> LfsResult<T> {
-        let (volumes, volume) = (self.volumes.clone(), self.volume(name)?);
-        let done = tokio::task::spawn_blocking(move || work(&volumes.large_file_index(&volume)?));
+        let volumes = self.volumes.clone();
+        let volume = self.volume(name)?;
+        let done = tasks::spawn_blocking(move || work(&volumes.large_file_index(&volume)?));
         Ok(done.await.map_err(failed)??)
     }
 }
@@ -114,7 +126,8 @@ impl LfsHost for LfsBackend {
         self.volumes.id_of(name)
     }
 
-    async fn dir(&self, name: &VolumeName, create: bool) -> LfsResult<PathBuf> {
+    async fn dir(&self, name: &VolumeName, missing: MissingVolume) -> LfsResult<PathBuf> {
+        let create = missing == MissingVolume::Create;
         if create && self.members.is_leaving() {
             let why = "this node is leaving the cell".to_owned();
             return Err(LfsRefusal::Busy(why));
@@ -139,7 +152,7 @@ impl LfsHost for LfsBackend {
             return Ok(());
         };
         match self.objects.reserve_room(&volume, size).await {
-            Err(error @ crate::volume::error::VolumeError::Limit(_)) => {
+            Err(error @ cellfs_volume::error::VolumeError::Limit(_)) => {
                 Err(LfsRefusal::OverQuota(error.to_string()))
             }
             reserved => reserved.map(drop).map_err(failed),
@@ -150,15 +163,15 @@ impl LfsHost for LfsBackend {
         &self,
         name: &VolumeName,
         ids: Vec<Sha256>,
-        proven: bool,
+        check: PresenceCheck,
     ) -> LfsResult<Vec<LfsPresence>> {
         let has_peers = self.members.has_connected_peers();
         self.with_index(name, move |index| {
             let mut left = HASHED_BYTES_MAX;
             let find = |id: &Sha256| {
-                let found = match proven {
-                    true => index.find_verified(id, &mut left)?,
-                    false => index.find(id)?,
+                let found = match check {
+                    PresenceCheck::Verified => index.find_verified(id, &mut left)?,
+                    PresenceCheck::Indexed => index.find(id)?,
                 };
                 Ok(match found {
                     LocalAvailability::Complete(len) => LfsPresence::Complete(len),
@@ -178,7 +191,9 @@ impl LfsHost for LfsBackend {
         ids: Vec<Sha256>,
     ) -> LfsResult<Vec<LfsPresence>> {
         let unexported = self.prepare_download(name, &ids).await?;
-        let mut found = self.presence(name, ids.clone(), false).await?;
+        let mut found = self
+            .presence(name, ids.clone(), PresenceCheck::Indexed)
+            .await?;
         for (id, presence) in ids.iter().zip(&mut found) {
             if unexported.contains(id) {
                 *presence = LfsPresence::Absent;

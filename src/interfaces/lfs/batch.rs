@@ -1,5 +1,6 @@
 //! The git-lfs batch API: returns the transfer actions for a list of objects.
 
+use cellfs_storage::chunk::Sha256;
 use hyper::body::Incoming;
 use hyper::{Request, StatusCode, header};
 
@@ -9,8 +10,9 @@ use super::wire::{
     LfsObjectError, LfsObjectResult, LfsObjectSpec, error_response, json, read_json_body, status,
     unprocessable,
 };
-use super::{BATCH_OBJECTS_MAX, EMPTY_ID, LfsPresence, LfsRefusal, OBJECT_BYTES_MAX, parse_id};
-use crate::storage::chunk::Sha256;
+use super::{
+    BATCH_OBJECTS_MAX, EMPTY_ID, LfsPresence, LfsRefusal, OBJECT_BYTES_MAX, PresenceCheck, parse_id,
+};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LfsOperation {
@@ -35,9 +37,13 @@ impl LfsCall<'_> {
         let requested = batch.objects.iter();
         let checked: Vec<_> = requested.map(|o| check(o, is_sha256, operation)).collect();
         let ids: Vec<Sha256> = checked.iter().flatten().map(|(id, _)| *id).collect();
-        let (host, volume) = (&self.gateway.host, &self.volume);
+        let host = &self.gateway.host;
+        let volume = &self.volume;
         let presence = match operation {
-            LfsOperation::Upload => host.presence(volume, ids.clone(), true).await,
+            LfsOperation::Upload => {
+                host.presence(volume, ids.clone(), PresenceCheck::Verified)
+                    .await
+            }
             LfsOperation::Download => host.downloadable(volume, ids.clone()).await,
         };
         let presence = match presence {
@@ -65,6 +71,7 @@ impl LfsCall<'_> {
                 error,
             });
         }
+
         let response = LfsBatchResponse {
             transfer: "basic",
             objects,
@@ -86,6 +93,7 @@ impl LfsCall<'_> {
         if operation == LfsOperation::Upload {
             self.require_write("upload")?;
         }
+
         let transfers = batch.transfers.as_deref().unwrap_or_default();
         if !transfers.is_empty() && !transfers.iter().any(|t| t == "basic") {
             let why = "only the basic transfer adapter is supported";

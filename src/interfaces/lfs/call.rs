@@ -2,14 +2,14 @@
 //!
 //! The handlers are its methods in `batch`, `transfer` and `locking`.
 
+use cellfs_base::access::{AccessGrant, AccessRights};
+use cellfs_base::id::VolumeName;
 use hyper::StatusCode;
 use hyper::header::HeaderMap;
 
 use super::LfsGateway;
 use super::wire::{LfsErrorResponse, error_response, unauthorized};
-use crate::base::access::{AccessGrant, AccessRights};
-use crate::base::id::VolumeName;
-use crate::interfaces::http::parse_credentials;
+use crate::http::parse_credentials;
 
 /// A request of an authenticated client about one volume.
 pub(super) struct LfsCall<'a> {

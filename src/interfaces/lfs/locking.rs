@@ -1,6 +1,10 @@
 //! The git-lfs locking API. Read rights allow listing, write rights locking, and admin rights
 //! breaking the locks of others. Locks are advisory: the git-lfs client checks them before a push.
 
+use cellfs_base::access::AccessRights;
+use cellfs_base::clock;
+use cellfs_base::tasks;
+use cellfs_model::lease::registers::FIRST_PATH_LOCK_ID;
 use hyper::body::Incoming;
 use hyper::{Request, StatusCode, Uri};
 use serde::Deserialize;
@@ -14,10 +18,8 @@ use super::wire::{
     unprocessable,
 };
 use super::{LOCKS_LISTED_MAX, LfsRefusal};
-use crate::base::access::AccessRights;
-use crate::base::clock;
-use crate::interfaces::http::decode_escapes;
-use crate::model::lease::registers::FIRST_PATH_LOCK_ID;
+use crate::git::MissingVolume;
+use crate::http::decode_escapes;
 
 /// Number of locks per page if the request sets no limit.
 const DEFAULT_PAGE_SIZE: usize = 100;
@@ -51,7 +53,8 @@ struct LfsLockFilter {
 impl LfsCall<'_> {
     pub(super) async fn lock(&self, request: Request<Incoming>) -> LfsHandlerResult {
         let params: LfsLockRequest = read_json_body(request).await?;
-        let (owner, since) = (self.name.clone(), clock::now_ns() / 1_000_000_000);
+        let owner = self.name.clone();
+        let since = clock::now_ns() / 1_000_000_000;
         let (id, lock) = match self.ordered_locks().filter(|it| it.covers(&params.path)) {
             Some(ordered) => {
                 // A lock from before the directory was ordered stays in the table.
@@ -100,7 +103,8 @@ impl LfsCall<'_> {
 
     pub(super) async fn list_locks(&self, uri: &Uri) -> LfsHandlerResult {
         let filter = parse_filter(uri.query().unwrap_or_default())?;
-        let (from, limit) = (filter.from, page_size(filter.limit));
+        let from = filter.from;
+        let limit = page_size(filter.limit);
         let ordered = self.ordered_locks().filter(|it| {
             filter.id.is_none_or(|id| id >= FIRST_PATH_LOCK_ID)
                 && filter.path.as_ref().is_none_or(|path| it.covers(path))
@@ -118,7 +122,12 @@ impl LfsCall<'_> {
         let from = cursor(params.cursor.as_deref())?;
         let limit = page_size(params.limit);
 
-        let LfsLockPage { locks, next } = match self.gateway.host.dir(&self.volume, false).await {
+        let LfsLockPage { locks, next } = match self
+            .gateway
+            .host
+            .dir(&self.volume, MissingVolume::Refuse)
+            .await
+        {
             // git-lfs verifies locks before the first push, when the volume does not exist yet.
             Err(LfsRefusal::NotFound(_)) => LfsLockPage::default(),
             _ => {
@@ -166,8 +175,11 @@ impl LfsCall<'_> {
         &self,
         work: impl FnOnce(&mut LfsLockTable) -> Result<T, LfsLockError> + Send + 'static,
     ) -> Result<T, LfsErrorResponse> {
-        let state = self.gateway.volume_state(&self.volume, false).await?;
-        let done = tokio::task::spawn_blocking(move || state.with_locks(work)).await;
+        let state = self
+            .gateway
+            .volume_state(&self.volume, MissingVolume::Refuse)
+            .await?;
+        let done = tasks::spawn_blocking(move || state.with_locks(work)).await;
         let done = done.map_err(|e| LfsRefusal::Failed(e.to_string()))?;
         done.map_err(|e| lock_error_response(&e))
     }

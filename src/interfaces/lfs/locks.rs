@@ -9,11 +9,11 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use cellfs_base::{calendar, durable, format};
+use cellfs_model::lease::LeaseRefusal;
 use serde::{Deserialize, Serialize};
 
 use super::{LOCK_PATH_BYTES_MAX, LOCKS_MAX};
-use crate::base::{calendar, durable, format};
-use crate::model::lease::LeaseRefusal;
 
 /// A lock on a path.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,12 +3,13 @@
 use std::fmt;
 use std::sync::Arc;
 
+use cellfs_base::id::{LeaseId, VolumeName};
+use cellfs_base::path::VolumePath;
+use cellfs_model::lease::registers::PathLock;
+use cellfs_services::ordering::clients::PathLockOutcome;
+use cellfs_services::ordering::{ListedPathLock, OrderingService};
+
 use super::locks::{LfsLock, LfsLockError};
-use crate::base::id::{LeaseId, VolumeName};
-use crate::base::path::VolumePath;
-use crate::model::lease::registers::PathLock;
-use crate::services::ordering::OrderingService;
-use crate::services::ordering::clients::PathLockOutcome;
 
 /// The locks in the ordered directories of a volume.
 pub struct OrderedLfsLocks {
@@ -78,9 +79,9 @@ impl OrderedLfsLocks {
         force: bool,
     ) -> Result<LfsLock, LfsLockError> {
         let all = self.ordering.list_path_locks(&self.volume).await?;
-        let (lease, _, lock) = all
+        let ListedPathLock { lease, lock, .. } = all
             .into_iter()
-            .find(|it| it.1 == id)
+            .find(|listed| listed.id == id)
             .ok_or(LfsLockError::Absent(id))?;
         if lock.owner != owner && !force {
             return Err(LfsLockError::NotOwner(lock.owner));
@@ -92,10 +93,10 @@ impl OrderedLfsLocks {
     /// Lists the locks by id.
     pub(super) async fn list(&self) -> Result<Vec<(u64, LfsLock)>, LfsLockError> {
         let mut all = self.ordering.list_path_locks(&self.volume).await?;
-        all.sort_by_key(|it| it.1);
+        all.sort_by_key(|listed| listed.id);
         Ok(all
             .into_iter()
-            .map(|(_, id, lock)| (id, lock.into()))
+            .map(|listed| (listed.id, listed.lock.into()))
             .collect())
     }
 }

@@ -1,5 +1,8 @@
 //! The routes of the git-lfs API, and the rights that each needs.
 
+use cellfs_base::config::PublicUrl;
+use cellfs_base::id::VolumeName;
+use cellfs_storage::chunk::Sha256;
 use hyper::body::Incoming;
 use hyper::header::{self, HeaderMap};
 use hyper::http::uri::Authority;
@@ -8,10 +11,7 @@ use hyper::{Method, Request, StatusCode, Uri};
 use super::LfsGateway;
 use super::call::LfsCall;
 use super::wire::{LfsErrorResponse, LfsHandlerResult, error_response};
-use crate::base::config::PublicUrl;
-use crate::base::id::VolumeName;
-use crate::interfaces::http::{HttpPeer, with_allow};
-use crate::storage::chunk::Sha256;
+use crate::http::{HttpPeer, with_allow};
 
 /// The API path prefix following the volume name.
 const ROOT: &str = ".git/info/lfs/";
@@ -122,7 +122,7 @@ fn base_url(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::interfaces::lfs::EMPTY_ID;
+    use crate::lfs::EMPTY_ID;
 
     const ID: &str = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
 
@@ -133,7 +133,9 @@ mod tests {
 
     #[test]
     fn only_the_routes_of_the_api_exist() {
-        let (get, put, post) = (Method::GET, Method::PUT, Method::POST);
+        let get = Method::GET;
+        let put = Method::PUT;
+        let post = Method::POST;
         let object = format!("/a.git/info/lfs/objects/{ID}");
         for (method, path, route) in [
             (&post, "/a.git/info/lfs/objects/batch", LfsRoute::Batch),

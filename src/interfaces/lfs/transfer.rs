@@ -8,6 +8,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cellfs_base::precondition::ConditionVerdict;
+use cellfs_base::sha256::Sha256Hasher;
+use cellfs_base::tasks;
+use cellfs_storage::chunk::Sha256;
 use hyper::body::Incoming;
 use hyper::header::{self, HeaderMap};
 use hyper::{Method, Request, StatusCode};
@@ -21,16 +25,14 @@ use super::wire::{
     read_json_body, unprocessable,
 };
 use super::{
-    BUFFER_BYTES, EMPTY_ID, LfsPresence, LfsRefusal, LfsResult, OBJECT_BYTES_MAX, WAIT_TIMEOUT,
-    parse_id,
+    BUFFER_BYTES, EMPTY_ID, LfsPresence, LfsRefusal, LfsResult, OBJECT_BYTES_MAX, PresenceCheck,
+    WAIT_TIMEOUT, parse_id,
 };
-use crate::base::precondition::ConditionVerdict;
-use crate::base::sha256::Sha256Hasher;
-use crate::interfaces::http::{
+use crate::git::MissingVolume;
+use crate::http::{
     QUEUED_BUFFERS, build_response, drain_body, next_buffer, parse_conditions, requested_range,
     set_header, stream_range,
 };
-use crate::storage::chunk::Sha256;
 
 const CONTENT_TYPE: &str = "application/octet-stream";
 
@@ -61,7 +63,8 @@ impl LfsCall<'_> {
                 return Ok(response);
             }
         }
-        let range = requested_range((request.method(), request.headers()), &tag, len);
+
+        let range = requested_range(request.method(), request.headers(), &tag, len);
         let Some(bytes) = range.bytes(len) else {
             let why = format!("object {id} has {len} bytes");
             let mut refusal = error_response(StatusCode::RANGE_NOT_SATISFIABLE, why);
@@ -106,9 +109,12 @@ impl LfsCall<'_> {
         size: u64,
         id: Sha256,
     ) -> Result<Option<TempPath>, LfsErrorResponse> {
-        let state = self.gateway.volume_state(&self.volume, true).await?;
+        let state = self
+            .gateway
+            .volume_state(&self.volume, MissingVolume::Create)
+            .await?;
         let (send, buffers) = channel(QUEUED_BUFFERS);
-        let writing = tokio::task::spawn_blocking(move || write(&state.incoming, buffers));
+        let writing = tasks::spawn_blocking(move || write(&state.incoming, buffers));
         let came = feed(body, size, &send).await;
         drop(send);
         let written = writing.await.map_err(io::Error::other).flatten();
@@ -131,7 +137,10 @@ impl LfsCall<'_> {
         let presence = if id == EMPTY_ID {
             LfsPresence::Complete(0)
         } else {
-            let all = self.gateway.host.presence(&self.volume, vec![id], false);
+            let all = self
+                .gateway
+                .host
+                .presence(&self.volume, vec![id], PresenceCheck::Indexed);
             all.await?.pop().unwrap_or(LfsPresence::Absent)
         };
         match presence {

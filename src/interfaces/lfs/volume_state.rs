@@ -6,12 +6,15 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
+use cellfs_base::durable;
+use cellfs_base::id::VolumeName;
+use cellfs_base::sync::lock;
+use cellfs_base::tasks;
+
 use super::locks::{LfsLockError, LfsLockTable};
 use super::wire::io_refusal;
 use super::{LfsGateway, LfsResult};
-use crate::base::durable;
-use crate::base::id::VolumeName;
-use crate::base::sync::lock;
+use crate::git::MissingVolume;
 
 /// The upload directory and lock table of a volume.
 #[derive(Debug)]
@@ -55,20 +58,20 @@ impl LfsVolumeState {
 }
 
 impl LfsGateway {
-    /// Returns the state of a volume, opened on first use. With `create`, creates a missing volume.
+    /// Returns the state of a volume, opened on first use.
     pub(super) async fn volume_state(
         &self,
         volume: &VolumeName,
-        create: bool,
+        missing: MissingVolume,
     ) -> LfsResult<Arc<LfsVolumeState>> {
-        let dir = self.host.dir(volume, create).await?;
+        let dir = self.host.dir(volume, missing).await?;
         let mut volumes = self.volumes.lock().await;
         if let Some(state) = volumes.get(volume) {
             return Ok(Arc::clone(state));
         }
         let content_dir = self.host.content_dir(volume);
         let opened =
-            tokio::task::spawn_blocking(move || LfsVolumeState::open(&dir, content_dir.as_deref()));
+            tasks::spawn_blocking(move || LfsVolumeState::open(&dir, content_dir.as_deref()));
         let state = opened.await.map_err(io::Error::other).flatten();
         let what = "open the git-lfs directory of the volume";
         let state = Arc::new(state.map_err(|e| io_refusal(what, &e))?);

@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::{JSON_BYTES_MAX, LfsRefusal, WAIT_TIMEOUT};
-use crate::interfaces::http::{BASIC_CHALLENGE, ResponseBody, build_response, set_header};
+use crate::http::{BASIC_CHALLENGE, ResponseBody, build_response, set_header};
 
 /// The media type of git-lfs JSON bodies.
 pub(super) const MEDIA_TYPE: &str = "application/vnd.git-lfs+json";
@@ -153,6 +153,7 @@ pub(super) async fn read_json_body<T: DeserializeOwned>(
         let why = format!("the body must be {MEDIA_TYPE} without a Content-Encoding");
         return Err(error_response(StatusCode::UNSUPPORTED_MEDIA_TYPE, why));
     }
+
     let all = Limited::new(body, JSON_BYTES_MAX).collect();
     let all = match tokio::time::timeout(WAIT_TIMEOUT, all).await {
         Ok(Ok(all)) => all.to_bytes(),

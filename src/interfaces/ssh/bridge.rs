@@ -6,6 +6,8 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use cellfs_base::id::VolumeName;
+use cellfs_base::tasks;
 use futures::TryStreamExt;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
@@ -16,8 +18,7 @@ use tokio::io::AsyncReadExt;
 use tokio_util::io::StreamReader;
 
 use super::{KEY_REFUSAL, SessionInput, SessionOutput};
-use crate::base::id::VolumeName;
-use crate::interfaces::http::{HttpSite, ResponseBody, serve_in_process};
+use crate::http::{HttpSite, ResponseBody, serve_in_process};
 
 const PIPE_BYTES: usize = 256 << 10;
 /// The longest answer that is read whole: a page of 1,000 locks with long paths.
@@ -47,7 +48,8 @@ impl HttpBridge {
     /// Begins a request for a route below `/VOLUME.git/`.
     pub(super) fn begin(&self, method: Method, route: &str) -> Builder {
         let request = Request::builder().method(method);
-        (request.uri(format!("/{}.git/{route}", self.volume)))
+        request
+            .uri(format!("/{}.git/{route}", self.volume))
             .header(header::HOST, "localhost")
             .header(header::AUTHORIZATION, &self.authorization)
     }
@@ -60,10 +62,10 @@ impl HttpBridge {
     ) -> io::Result<Response<Incoming>> {
         let request = head.body(body).map_err(io::Error::other)?;
         let (ours, theirs) = tokio::io::duplex(PIPE_BYTES);
-        tokio::spawn(serve_in_process(theirs, self.site.clone()));
+        tasks::spawn(serve_in_process(theirs, self.site.clone()));
         let handshake = hyper::client::conn::http1::handshake(TokioIo::new(ours));
         let (mut sender, connection) = handshake.await.map_err(io::Error::other)?;
-        tokio::spawn(connection);
+        tasks::spawn(connection);
         sender.send_request(request).await.map_err(broken_off)
     }
 

@@ -1,6 +1,6 @@
 //! Parses the command line of a session. No shell sees the line. Pure.
 
-use crate::base::id::VolumeName;
+use cellfs_base::id::VolumeName;
 
 /// A service of git.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,7 +53,8 @@ impl SshCommand {
             ("git-receive-pack", _) => git(SshGitService::Push),
             ("git-upload-archive", _) => git(SshGitService::Archive),
             ("git-lfs-transfer", Some((path, operation @ ("upload" | "download")))) => {
-                let (volume, is_upload) = (parse_volume(path)?, operation == "upload");
+                let volume = parse_volume(path)?;
+                let is_upload = operation == "upload";
                 Ok(Self::LfsTransfer { volume, is_upload })
             }
             (SFTP_COMMAND | "sftp-server", _) => Ok(Self::Sftp),

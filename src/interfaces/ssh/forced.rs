@@ -16,6 +16,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::{Buf, Bytes};
+use cellfs_base::jobs;
+use cellfs_control::failure::{CommandError, CommandResult};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::unix::OwnedWriteHalf;
 use tokio::net::{UnixListener, UnixStream};
@@ -23,8 +25,6 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::{SESSIONS_MAX, SessionOutput, SessionRequest, SshGateway};
-use crate::base::jobs;
-use crate::control::failure::{CommandError, CommandResult};
 
 const REQUEST_BYTES_MAX: u64 = 64 << 10;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -99,8 +99,10 @@ impl ForcedCommandSocket {
 
 async fn serve(gateway: Arc<SshGateway>, stream: UnixStream) -> io::Result<()> {
     let (input, output) = stream.into_split();
-    let (mut input, mut output) = (BufReader::new(input), FramedOutput(output));
-    let (mut line, mut limited) = (Vec::new(), (&mut input).take(REQUEST_BYTES_MAX));
+    let mut input = BufReader::new(input);
+    let mut output = FramedOutput(output);
+    let mut line = Vec::new();
+    let mut limited = (&mut input).take(REQUEST_BYTES_MAX);
     timeout(REQUEST_TIMEOUT, limited.read_until(b'\n', &mut line)).await??;
     let outcome = match serde_json::from_slice::<Option<SessionRequest>>(&line)? {
         Some(request) => gateway.run(&request, Box::pin(input), &mut output).await,
@@ -142,7 +144,8 @@ fn exchange(
                 to.shutdown(std::net::Shutdown::Write)
             });
         }
-        let (mut from, mut length) = (io::BufReader::with_capacity(BUFFER_BYTES, &stream), [0; 4]);
+        let mut from = io::BufReader::with_capacity(BUFFER_BYTES, &stream);
+        let mut length = [0; 4];
         let mut frame = Vec::new();
         while from.read_exact(&mut length).map(|()| length != [0; 4])? {
             frame.resize(u32::from_be_bytes(length) as usize, 0);
@@ -164,7 +167,7 @@ fn exchange(
 }
 
 /// Runs the session that sshd has started for the key with this fingerprint.
-pub(crate) fn run_session(socket: &Path, fingerprint: String) -> CommandResult<()> {
+pub fn run_session(socket: &Path, fingerprint: String) -> CommandResult<()> {
     let variable = |name| std::env::var(name).unwrap_or_default();
     let request = SessionRequest {
         key: fingerprint,
@@ -176,13 +179,25 @@ pub(crate) fn run_session(socket: &Path, fingerprint: String) -> CommandResult<(
     exchange(socket, Some(request), &mut std::fs::File::from(output))
 }
 
+/// A public key that the node accepts.
+#[derive(Debug)]
+pub struct AcceptedSshKey {
+    /// The fingerprint of the key.
+    pub fingerprint: String,
+    /// The key as written in `authorized_keys`.
+    pub text: String,
+}
+
 /// Returns the fingerprint and the text of each key that the node accepts.
-pub(crate) fn list_keys(socket: &Path) -> CommandResult<Vec<(String, String)>> {
+pub fn list_keys(socket: &Path) -> CommandResult<Vec<AcceptedSshKey>> {
     let mut text = Vec::new();
     exchange(socket, None, &mut text)?;
     let text = String::from_utf8_lossy(&text);
     let keys = text.lines().filter_map(|line| line.split_once(' '));
     Ok(keys
-        .map(|(fingerprint, key)| (fingerprint.to_owned(), key.to_owned()))
+        .map(|(fingerprint, key)| AcceptedSshKey {
+            fingerprint: fingerprint.to_owned(),
+            text: key.to_owned(),
+        })
         .collect())
 }

@@ -16,8 +16,8 @@ use tokio_util::io::ReaderStream;
 use super::bridge::{HttpBridge, forward, whole_body};
 use super::command::SshGitService;
 use super::{SessionInput, SessionOutput};
-use crate::interfaces::git::pkt::{self, PktLine, invalid};
-use crate::interfaces::http::{ResponseBody, stream};
+use crate::git::pkt::{self, PktLine, invalid};
+use crate::http::{ResponseBody, stream};
 
 /// The longest request of a fetch, as over HTTP.
 const REQUEST_BYTES_MAX: usize = 32 << 20;
@@ -34,7 +34,8 @@ struct GitConversation<'a> {
 
 pub(super) async fn serve(
     bridge: &HttpBridge,
-    (service, protocol): (SshGitService, &str),
+    service: SshGitService,
+    protocol: &str,
     mut input: SessionInput,
     output: &mut dyn SessionOutput,
 ) -> io::Result<()> {
@@ -84,16 +85,18 @@ async fn read_request(input: &mut SessionInput) -> io::Result<Option<Vec<u8>>> {
 
 fn append(request: &mut Vec<u8>, bytes: &[u8]) -> io::Result<()> {
     request.extend_from_slice(bytes);
-    match request.len() > REQUEST_BYTES_MAX {
-        true => Err(invalid("the request is too large")),
-        false => Ok(()),
+    if request.len() > REQUEST_BYTES_MAX {
+        Err(invalid("the request is too large"))
+    } else {
+        Ok(())
     }
 }
 
 impl GitConversation<'_> {
     async fn call(
         &mut self,
-        (method, route): (Method, &str),
+        method: Method,
+        route: &str,
         body: ResponseBody,
     ) -> io::Result<SessionInput> {
         let media_type = format!("application/x-{}-request", self.name);
@@ -108,12 +111,12 @@ impl GitConversation<'_> {
     }
 
     async fn post(&mut self, body: ResponseBody) -> io::Result<SessionInput> {
-        self.call((Method::POST, self.name), body).await
+        self.call(Method::POST, self.name, body).await
     }
 
     async fn advertise(&mut self) -> io::Result<()> {
         let route = format!("info/refs?service={}", self.name);
-        let mut answer = self.call((Method::GET, &route), whole_body("")).await?;
+        let mut answer = self.call(Method::GET, &route, whole_body("")).await?;
         if !self.is_v2 {
             // HTTP puts a line with the service's name and a flush in front.
             while !PktLine::require(&mut answer).await?.is_flush() {}
@@ -146,9 +149,10 @@ impl GitConversation<'_> {
             forward(answer, self.output).await?;
         }
         loop {
-            let (request, is_done) = state.read_round(&mut input).await?;
+            let NegotiationRound { request, is_done } = state.read_round(&mut input).await?;
             let mut answer = self.post(whole_body(request)).await?;
-            let (mut is_repeated, mut lines) = (state.deepens, Vec::new());
+            let mut is_repeated = state.deepens;
+            let mut lines = Vec::new();
             // Unless the client is done, the answer ends after the acknowledgements.
             while let Some(line) = PktLine::read(&mut answer).await? {
                 if line.text().starts_with(b"ERR ") {
@@ -158,7 +162,7 @@ impl GitConversation<'_> {
                     is_repeated = !line.is_flush();
                     continue;
                 }
-                let (is_news, is_last) = state.judge(line.text());
+                let AckVerdict { is_news, is_last } = state.judge(line.text());
                 lines.extend_from_slice(if is_news { &line.0 } else { &[] });
                 if is_last {
                     break;
@@ -190,6 +194,20 @@ fn remove_no_done(first: PktLine) -> io::Result<Bytes> {
     Ok(line.into())
 }
 
+/// One request of a negotiation.
+struct NegotiationRound {
+    request: Vec<u8>,
+    /// The client has no more commits to offer.
+    is_done: bool,
+}
+
+/// What to do with a line of the server's acknowledgements.
+#[derive(Debug, PartialEq, Eq)]
+struct AckVerdict {
+    is_news: bool,
+    is_last: bool,
+}
+
 /// What a server in protocol 0 would remember. gitprotocol-pack(5) describes the exchange.
 struct FetchNegotiation {
     /// The client's first section.
@@ -203,7 +221,9 @@ struct FetchNegotiation {
 
 impl FetchNegotiation {
     async fn new(wants: Vec<u8>) -> io::Result<Self> {
-        let (mut rest, mut deepens, mut has_multi_ack) = (wants.as_slice(), false, false);
+        let mut rest = wants.as_slice();
+        let mut deepens = false;
+        let mut has_multi_ack = false;
         while let Some(line) = PktLine::read(&mut rest).await? {
             let mut words = line.text().split(|byte| *byte == b' ');
             deepens |= line.text().starts_with(b"deepen") && line.text() != b"deepen 0";
@@ -217,8 +237,8 @@ impl FetchNegotiation {
         })
     }
 
-    /// Returns the request for the client's next commits, and whether the client is done.
-    async fn read_round(&self, input: &mut SessionInput) -> io::Result<(Vec<u8>, bool)> {
+    /// Returns the request for the client's next commits.
+    async fn read_round(&self, input: &mut SessionInput) -> io::Result<NegotiationRound> {
         let mut request = self.wants.clone();
         for id in &self.common {
             pkt::write(&mut request, &[b"have ", id.as_slice(), b"\n"].concat())?;
@@ -227,22 +247,37 @@ impl FetchNegotiation {
             let line = PktLine::require(input).await?;
             append(&mut request, &line.0)?;
             if line.is_flush() || line.text() == b"done" {
-                return Ok((request, !line.is_flush()));
+                return Ok(NegotiationRound {
+                    request,
+                    is_done: !line.is_flush(),
+                });
             }
         }
     }
 
     /// Returns whether the client is to get a line of the answer, and whether only a pack can follow.
-    fn judge(&mut self, line: &[u8]) -> (bool, bool) {
+    fn judge(&mut self, line: &[u8]) -> AckVerdict {
         match Vec::from_iter(line.split(|byte| *byte == b' '))[..] {
-            [b"ACK", id, b"common" | b"continue"] => (self.common.insert(id.to_vec()), false),
+            [b"ACK", id, b"common" | b"continue"] => AckVerdict {
+                is_news: self.common.insert(id.to_vec()),
+                is_last: false,
+            },
             [b"ACK", id] if !self.has_multi_ack => {
                 let is_first = self.common.is_empty();
                 self.common.extend(is_first.then(|| id.to_vec()));
-                (is_first, true)
+                AckVerdict {
+                    is_news: is_first,
+                    is_last: true,
+                }
             }
-            [b"ACK", _] | [b"NAK"] => (true, true),
-            _ => (true, false),
+            [b"ACK", _] | [b"NAK"] => AckVerdict {
+                is_news: true,
+                is_last: true,
+            },
+            _ => AckVerdict {
+                is_news: true,
+                is_last: false,
+            },
         }
     }
 }
@@ -250,6 +285,23 @@ impl FetchNegotiation {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const NEWS: AckVerdict = AckVerdict {
+        is_news: true,
+        is_last: false,
+    };
+    const LAST_NEWS: AckVerdict = AckVerdict {
+        is_news: true,
+        is_last: true,
+    };
+    const REPEAT: AckVerdict = AckVerdict {
+        is_news: false,
+        is_last: false,
+    };
+    const LAST_REPEAT: AckVerdict = AckVerdict {
+        is_news: false,
+        is_last: true,
+    };
 
     async fn begin(capabilities: &str) -> FetchNegotiation {
         let wants = pkt::line(&format!("want 1 {capabilities}\n")) + "0000";
@@ -260,20 +312,20 @@ mod tests {
     async fn each_common_commit_is_repeated_to_the_server_and_acknowledged_once() {
         let mut state = begin("multi_ack_detailed deepen-relative").await;
         assert!(!state.deepens);
-        assert_eq!(state.judge(b"ACK a common"), (true, false));
-        assert_eq!(state.judge(b"NAK"), (true, true));
+        assert_eq!(state.judge(b"ACK a common"), NEWS);
+        assert_eq!(state.judge(b"NAK"), LAST_NEWS);
         let mut input: SessionInput = Box::pin(&b"000bhave b\n0009done\n"[..]);
-        let (request, is_done) = state.read_round(&mut input).await.unwrap();
+        let NegotiationRound { request, is_done } = state.read_round(&mut input).await.unwrap();
         assert!(is_done && request.ends_with(b"0000000bhave a\n000bhave b\n0009done\n"));
-        assert_eq!(state.judge(b"ACK a common"), (false, false));
-        assert_eq!(state.judge(b"ACK b ready"), (true, false));
-        assert_eq!(state.judge(b"ACK a"), (true, true));
+        assert_eq!(state.judge(b"ACK a common"), REPEAT);
+        assert_eq!(state.judge(b"ACK b ready"), NEWS);
+        assert_eq!(state.judge(b"ACK a"), LAST_NEWS);
     }
 
     #[tokio::test]
     async fn a_client_without_multi_ack_gets_one_acknowledgement() {
         let mut state = begin("ofs-delta").await;
-        assert_eq!(state.judge(b"ACK a"), (true, true));
-        assert_eq!(state.judge(b"ACK a"), (false, true));
+        assert_eq!(state.judge(b"ACK a"), LAST_NEWS);
+        assert_eq!(state.judge(b"ACK a"), LAST_REPEAT);
     }
 }

@@ -17,8 +17,8 @@ use tokio::io::AsyncReadExt;
 
 use super::bridge::{HttpBridge, open_body, read_body, whole_body};
 use super::{KEY_REFUSAL, SessionInput, SessionOutput};
-use crate::interfaces::git::pkt::{self, PktLine, invalid};
-use crate::interfaces::http::{QUEUED_BUFFERS, stream};
+use crate::git::pkt::{self, PktLine, invalid};
+use crate::http::{QUEUED_BUFFERS, stream};
 
 const DELIMITER: &[u8] = b"0001";
 /// The most bytes in the arguments, or in the text body, of a request.
@@ -42,13 +42,24 @@ struct TransferAnswer {
     lines: Vec<String>,
 }
 
-/// Reads text lines up to a flush or a delimiter. Returns whether a body follows.
-async fn read_lines(input: &mut SessionInput) -> io::Result<(Vec<String>, bool)> {
-    let (mut lines, mut bytes) = (Vec::new(), 0);
+/// The text lines of one part of a request.
+struct TransferSection {
+    lines: Vec<String>,
+    /// Whether a body follows the lines.
+    has_body: bool,
+}
+
+/// Reads text lines up to a flush or a delimiter.
+async fn read_lines(input: &mut SessionInput) -> io::Result<TransferSection> {
+    let mut lines = Vec::new();
+    let mut bytes = 0;
     while bytes <= SECTION_BYTES_MAX {
         let line = PktLine::require(input).await?;
         if line.is_flush() || line.0 == DELIMITER {
-            return Ok((lines, !line.is_flush()));
+            return Ok(TransferSection {
+                lines,
+                has_body: !line.is_flush(),
+            });
         }
         bytes += line.0.len();
         let text = std::str::from_utf8(line.text()).map_err(|_| invalid("a line is not UTF-8"))?;
@@ -64,8 +75,8 @@ impl TransferRequest {
         };
         let command = String::from_utf8_lossy(command.text());
         let (verb, subject) = command.split_once(' ').unwrap_or((&command, ""));
-        let (arguments, has_body) = read_lines(input).await?;
-        let arguments = arguments.iter().filter_map(|it| it.split_once('='));
+        let TransferSection { lines, has_body } = read_lines(input).await?;
+        let arguments = lines.iter().filter_map(|line| line.split_once('='));
         Ok(Some(Self {
             verb: verb.to_owned(),
             subject: subject.to_owned(),
@@ -95,7 +106,9 @@ fn as_list(value: &Value) -> &[Value] {
 
 /// Returns the fields of a lock by their names in this protocol.
 fn describe_lock(lock: &Value) -> [(&'static str, &str); 3] {
-    let (path, time, owner) = (&lock["path"], &lock["locked_at"], &lock["owner"]["name"]);
+    let path = &lock["path"];
+    let time = &lock["locked_at"];
+    let owner = &lock["owner"]["name"];
     [("path", path), ("locked-at", time), ("ownername", owner)].map(|(key, it)| (key, as_text(it)))
 }
 
@@ -152,7 +165,8 @@ struct TransferSession<'a> {
 
 pub(super) async fn serve(
     bridge: &HttpBridge,
-    (is_upload, owner): (bool, &str),
+    is_upload: bool,
+    owner: &str,
     mut input: SessionInput,
     output: &mut dyn SessionOutput,
 ) -> io::Result<()> {
@@ -165,9 +179,10 @@ pub(super) async fn serve(
         .send(Bytes::from_static(b"000eversion=1\n000clocking\n0000"))
         .await?;
     while let Some(request) = TransferRequest::read(&mut input).await? {
-        let lines = match request.has_body && request.verb != "put-object" {
-            true => read_lines(&mut input).await?.0,
-            false => Vec::new(),
+        let lines = if request.has_body && request.verb != "put-object" {
+            read_lines(&mut input).await?.lines
+        } else {
+            Vec::new()
         };
         let answer = match request.verb.as_str() {
             "quit" => {
@@ -290,7 +305,8 @@ impl TransferSession<'_> {
                 .map(|it| format!("next-cursor={it}")),
         );
         for lock in as_list(&value["locks"]) {
-            let (id, is_ours) = (as_text(&lock["id"]), lock["owner"]["name"] == self.owner);
+            let id = as_text(&lock["id"]);
+            let is_ours = lock["owner"]["name"] == self.owner;
             let whose = ("owner", if is_ours { "ours" } else { "theirs" });
             let fields = describe_lock(lock).into_iter().chain([whose]);
             answer.lines.push(format!("lock {id}"));
@@ -313,6 +329,7 @@ impl TransferSession<'_> {
             let refusal = TransferAnswer::of(response).await?.0.encode()?;
             return output.send([&refusal, pkt::FLUSH].concat().into()).await;
         }
+
         let size = response
             .headers()
             .get(header::CONTENT_LENGTH)
@@ -322,7 +339,8 @@ impl TransferSession<'_> {
             .arguments
             .push(format!("size={}", size.unwrap_or("0")));
         output.send(answer.encode()?.into()).await?;
-        let (mut content, mut buffer) = (open_body(response), vec![0; DATA_BYTES]);
+        let mut content = open_body(response);
+        let mut buffer = vec![0; DATA_BYTES];
         while let len @ 1.. = content.read(&mut buffer).await? {
             let mut line = Vec::with_capacity(4 + len);
             pkt::write(&mut line, &buffer[..len])?;
@@ -336,7 +354,8 @@ impl TransferSession<'_> {
         request: &TransferRequest,
         input: &mut SessionInput,
     ) -> io::Result<TransferAnswer> {
-        let (id, size) = (escape(&request.subject), escape(request.argument("size")));
+        let id = escape(&request.subject);
+        let size = escape(request.argument("size"));
         let head = self
             .bridge
             .begin(Method::PUT, &format!("info/lfs/objects/{id}?size={size}"));
@@ -360,6 +379,6 @@ impl TransferSession<'_> {
         let failure = |error: io::Error| {
             TransferAnswer::new(StatusCode::BAD_GATEWAY, Some(&error.to_string()))
         };
-        Ok(answered.map_or_else(failure, |it| it.0))
+        Ok(answered.map_or_else(failure, |(answer, ..)| answer))
     }
 }

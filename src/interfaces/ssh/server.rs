@@ -11,6 +11,13 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use cellfs_base::jobs;
+use cellfs_base::ssh_key::fingerprint;
+use cellfs_base::sync::lock;
+use cellfs_base::tasks;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_network::peers::NodeKey;
+use cellfs_services::tokens::ssh_keys::derive_host_key;
 use russh::server::{
     Auth, ChannelOpenHandle, Config, Handler, Msg, PublicKeyOffer, Session, VerifiedPublicKey,
 };
@@ -24,12 +31,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::command::SFTP_COMMAND;
 use super::{SessionInput, SessionOutput, SessionRequest, SshGateway};
-use crate::base::jobs;
-use crate::base::ssh_key::fingerprint;
-use crate::base::sync::lock;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::network::peers::NodeKey;
-use crate::services::tokens::ssh_keys::derive_host_key;
 
 const CONNECTIONS_MAX: usize = 256;
 /// The most connections that have proved no key yet, in all and from one address.
@@ -59,10 +60,8 @@ struct StrangerSlot(Arc<SshServer>, IpAddr);
 impl StrangerSlot {
     fn take(server: &Arc<SshServer>, address: IpAddr) -> Option<Self> {
         let mut counts = lock(&server.strangers);
-        let (all, own) = (
-            counts.values().sum::<usize>(),
-            counts.get(&address).copied().unwrap_or(0),
-        );
+        let all = counts.values().sum::<usize>();
+        let own = counts.get(&address).copied().unwrap_or(0);
         (all < STRANGERS_MAX.0 && own < STRANGERS_MAX.1).then(|| {
             counts.insert(address, own + 1);
             Self(server.clone(), address)
@@ -112,7 +111,8 @@ impl SshServer {
 
     /// Accepts connections. Dropping the future closes all connections.
     pub(super) async fn run(self: Arc<Self>, gateway: Arc<SshGateway>) {
-        let (slots, mut open) = (Arc::new(Semaphore::new(CONNECTIONS_MAX)), JoinSet::new());
+        let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+        let mut open = JoinSet::new();
         loop {
             let accepted = self.listener.accept().await;
             while open.try_join_next().is_some() {}
@@ -226,7 +226,8 @@ async fn pump_input(mut channel: ChannelReadHalf, mut pipe: DuplexStream) {
 impl SshConnection {
     async fn serve(self, config: Arc<Config>, stream: TcpStream) -> Result<(), russh::Error> {
         stream.set_nodelay(true)?;
-        let (gateway, key) = (self.gateway.clone(), self.key.clone());
+        let gateway = self.gateway.clone();
+        let key = self.key.clone();
         let loses_access = async {
             sleep(LOGIN_TIMEOUT).await;
             while key.get().is_some_and(|key| gateway.accepts(key)) {
@@ -257,7 +258,7 @@ impl SshConnection {
             git_protocol: std::mem::take(&mut channel.git_protocol),
         };
         let gateway = self.gateway.clone();
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             let outcome = gateway.run(&request, input, &mut output).await;
             output.finish(outcome).await;
         });
@@ -265,9 +266,10 @@ impl SshConnection {
     }
 
     fn judge(&self, key: &str) -> Auth {
-        match self.gateway.accepts(key) {
-            true => Auth::Accept,
-            false => Auth::reject(),
+        if self.gateway.accepts(key) {
+            Auth::Accept
+        } else {
+            Auth::reject()
         }
     }
 }
@@ -303,9 +305,11 @@ impl Handler for SshConnection {
         reply: ChannelOpenHandle,
         _session: &mut Session,
     ) -> Result<(), Self::Error> {
-        let (id, (reader, channel)) = (channel.id(), channel.split());
-        let ((input, pipe), closed) = (tokio::io::duplex(INPUT_BYTES), CancellationToken::new());
-        tokio::spawn(pump_input(reader, pipe));
+        let id = channel.id();
+        let (reader, channel) = channel.split();
+        let (input, pipe) = tokio::io::duplex(INPUT_BYTES);
+        let closed = CancellationToken::new();
+        tasks::spawn(pump_input(reader, pipe));
         let open = OpenChannel {
             closed: closed.clone(),
             idle: Some((

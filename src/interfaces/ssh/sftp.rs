@@ -14,16 +14,17 @@ mod wire;
 use std::io;
 
 use bytes::Bytes;
+use cellfs_base::tasks;
+use cellfs_services::files::ClientCredentials;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt};
 
 use self::handles::HandleTable;
-use self::tree::{SftpPath, SftpTree};
+use self::tree::{FinalLink, SftpPath, SftpTree};
 use self::wire::{
     DATA_BYTES_MAX, PACKET_BYTES_MAX, SftpAnswer, SftpAttributes, SftpFailure, SftpReader,
     SftpResult, request,
 };
 use super::{SessionInput, SessionOutput, SshGateway};
-use crate::services::files::ClientCredentials;
 
 /// One client's session.
 struct SftpSession<'a> {
@@ -79,33 +80,44 @@ pub(super) async fn serve(
     Ok(())
 }
 
+/// What a rename does if the new name exists.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ExistingTarget {
+    Refuse,
+    Overwrite,
+}
+
 impl SftpSession<'_> {
     async fn answer(&mut self, kind: u8, mut packet: SftpReader) -> SftpResult<SftpAnswer> {
-        let (tree, handles) = (&self.tree, &mut self.handles);
+        let tree = &self.tree;
+        let handles = &mut self.handles;
         if kind == request::INIT {
             return Ok(SftpAnswer::Version);
         }
+
         // Open files ask the service nothing, and must not outlast a revocation.
         tree.authorize()?;
         let first = packet.string()?;
         match kind {
             request::OPEN => {
-                let (flags, attributes) = (packet.u32()?, packet.attributes()?);
-                let (path, found) = self.resolve(&first, true).await?;
+                let flags = packet.u32()?;
+                let attributes = packet.attributes()?;
+                let (path, found) = self.resolve(&first, FinalLink::Follow).await?;
                 let opened = self
                     .handles
-                    .open_file(&self.tree, (path, found), flags, &attributes);
+                    .open_file(&self.tree, path, found, flags, &attributes);
                 return opened.await.map(SftpAnswer::Handle);
             }
             request::OPENDIR => {
-                let (path, found) = self.require(&first, true).await?;
+                let (path, found) = self.require(&first, FinalLink::Follow).await?;
                 if !found.is_directory() {
                     return Err(SftpFailure::missing("not a directory"));
                 }
                 return self.handles.open_directory(path).map(SftpAnswer::Handle);
             }
             request::READ => {
-                let (at, len) = (packet.u64()?, packet.u32()? as usize);
+                let at = packet.u64()?;
+                let len = packet.u32()? as usize;
                 return handles
                     .read(&first, at, len.min(DATA_BYTES_MAX))
                     .await
@@ -119,18 +131,23 @@ impl SftpSession<'_> {
                     .map(SftpAnswer::Attributes);
             }
             request::STAT | request::LSTAT => {
-                let (_, found) = self.require(&first, kind == request::STAT).await?;
+                let final_link = if kind == request::STAT {
+                    FinalLink::Follow
+                } else {
+                    FinalLink::Keep
+                };
+                let (_, found) = self.require(&first, final_link).await?;
                 return Ok(SftpAnswer::Attributes(found));
             }
             request::REALPATH => {
-                let (path, found) = self.resolve(&first, true).await?;
+                let (path, found) = self.resolve(&first, FinalLink::Follow).await?;
                 return Ok(SftpAnswer::Names(vec![(
                     path.to_bytes(),
                     found.unwrap_or_default(),
                 )]));
             }
             request::READLINK => {
-                let (path, found) = self.require(&first, false).await?;
+                let (path, found) = self.require(&first, FinalLink::Keep).await?;
                 if !found.is_link() {
                     return Err(SftpFailure::malformed("not a symbolic link"));
                 }
@@ -151,15 +168,19 @@ impl SftpSession<'_> {
             }
             request::SETSTAT => {
                 let attributes = packet.attributes()?;
-                let found = self.require(&first, true).await?;
+                let (path, found) = self.require(&first, FinalLink::Follow).await?;
                 self.handles
-                    .set_attributes_by_path(&self.tree, found, attributes)
+                    .set_attributes_by_path(&self.tree, path, found, attributes)
                     .await?;
             }
             request::REMOVE | request::RMDIR => self.remove(&first, kind == request::RMDIR).await?,
-            request::RENAME => self.rename(&first, &packet.string()?, false).await?,
+            request::RENAME => {
+                self.rename(&first, &packet.string()?, ExistingTarget::Refuse)
+                    .await?;
+            }
             request::MKDIR => {
-                let (attributes, path) = (packet.attributes()?, self.require_free(&first).await?);
+                let attributes = packet.attributes()?;
+                let path = self.require_free(&first).await?;
                 self.tree.make_directory(&path, &attributes).await?;
             }
             // OpenSSH sends the target first, against the specification, and other clients follow it.
@@ -179,8 +200,12 @@ impl SftpSession<'_> {
     ) -> SftpResult<SftpAnswer> {
         match name {
             b"posix-rename@openssh.com" => {
-                self.rename(&packet.string()?, &packet.string()?, true)
-                    .await?;
+                self.rename(
+                    &packet.string()?,
+                    &packet.string()?,
+                    ExistingTarget::Overwrite,
+                )
+                .await?;
             }
             b"fsync@openssh.com" => self.handles.sync(&self.tree, &packet.string()?).await?,
             b"limits@openssh.com" => {
@@ -194,7 +219,7 @@ impl SftpSession<'_> {
             }
             b"statvfs@openssh.com" | b"fstatvfs@openssh.com" => {
                 let members = self.gateway.members.clone();
-                let measured = tokio::task::spawn_blocking(move || members.measure_disk()).await;
+                let measured = tasks::spawn_blocking(move || members.measure_disk()).await;
                 let (free, size) = measured
                     .map_err(SftpFailure::failed)?
                     .map_err(SftpFailure::failed)?;
@@ -209,30 +234,34 @@ impl SftpSession<'_> {
     async fn resolve(
         &self,
         text: &[u8],
-        follows: bool,
+        final_link: FinalLink,
     ) -> SftpResult<(SftpPath, Option<SftpAttributes>)> {
         let (path, found) = self
             .tree
-            .resolve(SftpPath::default().join(text)?, follows)
+            .resolve(SftpPath::default().join(text)?, final_link)
             .await?;
         let found = self.handles.describe_unsaved(&path).or(found);
         Ok((path, found))
     }
 
-    async fn require(&self, text: &[u8], follows: bool) -> SftpResult<(SftpPath, SftpAttributes)> {
-        let (path, found) = self.resolve(text, follows).await?;
+    async fn require(
+        &self,
+        text: &[u8],
+        final_link: FinalLink,
+    ) -> SftpResult<(SftpPath, SftpAttributes)> {
+        let (path, found) = self.resolve(text, final_link).await?;
         Ok((path, found.ok_or_else(SftpFailure::not_found)?))
     }
 
     async fn require_free(&self, text: &[u8]) -> SftpResult<SftpPath> {
-        match self.resolve(text, false).await? {
+        match self.resolve(text, FinalLink::Keep).await? {
             (path, None) => Ok(path),
             (_, Some(_)) => Err(SftpFailure::failed("the name exists")),
         }
     }
 
     async fn remove(&mut self, text: &[u8], is_directory: bool) -> SftpResult<()> {
-        let (path, found) = self.require(text, false).await?;
+        let (path, found) = self.require(text, FinalLink::Keep).await?;
         match (found.is_directory(), is_directory) {
             (true, false) => return Err(SftpFailure::failed("this is a directory")),
             (false, true) => return Err(SftpFailure::failed("this is not a directory")),
@@ -249,14 +278,14 @@ impl SftpSession<'_> {
         Ok(())
     }
 
-    async fn rename(&mut self, from: &[u8], to: &[u8], overwrites: bool) -> SftpResult<()> {
-        let ((from, _), (to, taken)) = (
-            self.require(from, false).await?,
-            self.resolve(to, false).await?,
-        );
+    async fn rename(&mut self, from: &[u8], to: &[u8], existing: ExistingTarget) -> SftpResult<()> {
+        let (from, _) = self.require(from, FinalLink::Keep).await?;
+        let (to, taken) = self.resolve(to, FinalLink::Keep).await?;
         if from == to {
             return Ok(());
         }
+
+        let overwrites = existing == ExistingTarget::Overwrite;
         if taken.is_some() && !overwrites {
             return Err(SftpFailure::failed("the new name exists"));
         }

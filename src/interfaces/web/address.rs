@@ -81,8 +81,8 @@ impl FormFields {
 
     /// Returns the last value with a name, which is empty if there is none.
     pub(super) fn bytes(&self, name: &str) -> &[u8] {
-        let found = self.0.iter().rfind(|it| it.0 == name.as_bytes());
-        found.map_or(&[], |it| &it.1)
+        let found = self.0.iter().rfind(|(key, _)| *key == name.as_bytes());
+        found.map_or(&[], |(_, value)| value)
     }
 
     /// Returns a value without the spaces around it, unless nothing remains.

@@ -26,7 +26,10 @@ const PAGES: [(&str, &str); 5] = [
 /// Puts the content of the page with the name `current` below the tabs.
 fn frame(current: &str, content: &Markup) -> PageView {
     let entries = PAGES.map(|(text, page)| (text, PageAddress::new(page), page == current));
-    let title = entries.iter().find(|it| it.2).map_or("Cell", |it| it.0);
+    let title = entries
+        .iter()
+        .find(|(_, _, is_current)| *is_current)
+        .map_or("Cell", |&(title, ..)| title);
     let body = html! {
         header.title { h1 { "Cell" } }
         (tabs("Parts of the cell", entries))

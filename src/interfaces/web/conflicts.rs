@@ -6,6 +6,12 @@
 
 use std::str::FromStr;
 
+use cellfs_base::readable::{format_bytes, format_count};
+use cellfs_services::files::ReceivedBody;
+use cellfs_services::history::commands::{ConflictsCommand, RequestedResolution, ResolveCommand};
+use cellfs_services::history::reports::ConflictPage;
+use cellfs_services::volumes::reports::{ConflictReport, VersionReport};
+use cellfs_volume::fs::by_path::PathEdit;
 use hyper::StatusCode;
 use maud::{Markup, html};
 
@@ -16,12 +22,6 @@ use super::layout::{ActionOutcome, MainTab, PageView};
 use super::request::{PageRequest, VolumePlace};
 use super::text_diff::DiffSide;
 use super::widgets::{PageIcon, badge, empty_state, name, sentence, time};
-use crate::base::readable::{format_bytes, format_count};
-use crate::fs::by_path::PathEdit;
-use crate::services::files::ReceivedBody;
-use crate::services::history::commands::{ConflictsCommand, RequestedResolution, ResolveCommand};
-use crate::services::history::reports::ConflictPage;
-use crate::services::volumes::reports::{ConflictReport, VersionReport};
 
 const PAGE_CONFLICTS: usize = 20;
 
@@ -34,11 +34,12 @@ fn is_of_refs(conflict: &ConflictReport) -> bool {
     conflict
         .copies
         .iter()
-        .any(|it| matches!(&*it.kind, "branch" | "tag"))
+        .any(|copy| matches!(&*copy.kind, "branch" | "tag"))
 }
 
 async fn list(place: &VolumePlace<'_>, skip: u64) -> PageResult<ConflictPage> {
-    let (volume, below) = (Some(place.volume.clone()), place.path.clone());
+    let volume = Some(place.volume.clone());
+    let below = place.path.clone();
     place
         .request
         .run(ConflictsCommand {
@@ -70,30 +71,31 @@ fn fingerprint(tags: &[String]) -> String {
 }
 
 pub(super) async fn show(request: &PageRequest) -> PageResult<PageView> {
-    let skip = request
-        .parsed(("skip", "skip"), u32::from_str)?
-        .unwrap_or(0) as usize;
+    let skip = request.parsed("skip", "skip", u32::from_str)?.unwrap_or(0) as usize;
     let volumes = request.volumes()?;
-    let (mut cards, mut warnings, mut visible) = (Vec::new(), Vec::new(), 0);
+    let mut cards = Vec::new();
+    let mut warnings = Vec::new();
+    let mut visible = 0;
     let end = skip + PAGE_CONFLICTS;
     for volume in volumes.iter().cloned() {
-        let (top, mut listed) = (
-            VolumePlace {
-                request,
-                volume,
-                path: request.grant.path.clone(),
-            },
-            0,
-        );
+        let top = VolumePlace {
+            request,
+            volume,
+            path: request.grant.path.clone(),
+        };
+        let mut listed = 0;
         while visible <= end {
             let page = list(&top, listed).await?;
             listed += page.conflicts.len() as u64;
             warnings.extend(page.warnings.into_iter().filter(|_| request.is_owner()));
             for conflict in &page.conflicts {
-                let tags = match is_of_refs(conflict) {
-                    _ if visible > end => break,
-                    true => request.is_owner().then(Vec::new),
-                    false => read_tags(&top, conflict).await,
+                if visible > end {
+                    break;
+                }
+                let tags = if is_of_refs(conflict) {
+                    request.is_owner().then(Vec::new)
+                } else {
+                    read_tags(&top, conflict).await
                 };
                 let Some(tags) = tags else { continue };
                 if (skip..end).contains(&visible) {
@@ -107,6 +109,7 @@ pub(super) async fn show(request: &PageRequest) -> PageResult<PageView> {
             }
         }
     }
+
     let body = html! {
         header.title { div {
             h1 { "Conflicts" }
@@ -167,8 +170,9 @@ async fn card(
             @for copy in &conflict.copies { p { code { (name(copy.path.as_bytes())) } } }
         } } });
     }
+
     let contents = render_contents(place, &versions).await?;
-    let has_folder = versions.iter().any(|it| it.kind == "directory");
+    let has_folder = versions.iter().any(|version| version.kind == "directory");
     let action = place.link("resolve").with("seen", fingerprint(tags));
     Ok(html! {
         section.card.flush {
@@ -210,7 +214,7 @@ pub(super) async fn resolve(place: &VolumePlace<'_>) -> PageResult<ActionOutcome
     let conflicts = list(place, 0).await?.conflicts;
     let conflict = conflicts
         .iter()
-        .find(|it| it.path == place.path)
+        .find(|conflict| conflict.path == place.path)
         .ok_or_else(changed)?;
     let tags = read_tags(place, conflict).await;
     let tags = tags
@@ -219,7 +223,7 @@ pub(super) async fn resolve(place: &VolumePlace<'_>) -> PageResult<ActionOutcome
     let versions = versions_of(conflict);
     let chosen = versions
         .iter()
-        .position(|it| it.path.as_bytes() == request.fields.bytes("take"));
+        .position(|version| version.path.as_bytes() == request.fields.bytes("take"));
     let chosen = chosen.ok_or_else(changed)?;
     if request.is_owner() {
         let take = match &versions[chosen].path {
@@ -232,7 +236,7 @@ pub(super) async fn resolve(place: &VolumePlace<'_>) -> PageResult<ActionOutcome
                 take,
                 seen: versions
                     .iter()
-                    .map(|it| it.path.clone())
+                    .map(|version| version.path.clone())
                     .zip(tags)
                     .collect(),
             })
@@ -240,6 +244,7 @@ pub(super) async fn resolve(place: &VolumePlace<'_>) -> PageResult<ActionOutcome
     } else {
         resolve_by_path(place, &versions, tags, chosen).await?;
     }
+
     let message = html! {
         "Kept one version of " a href=(place.link("files")) { (name(place.name())) } ". The "
         a href=(place.link("history")) { "history" } " still has the others."
@@ -258,15 +263,16 @@ async fn resolve_by_path(
     copies.retain(|(_, (version, _))| version.path != place.path);
     copies.sort_by_key(|(index, _)| *index == chosen);
     for (index, (version, tag)) in copies {
-        let edit = match index == chosen {
-            true => PathEdit::Transfer {
+        let edit = if index == chosen {
+            PathEdit::Transfer {
                 to: place.path.clone(),
                 is_copy: false,
                 overwrites: true,
-            },
-            false => PathEdit::Delete {
+            }
+        } else {
+            PathEdit::Delete {
                 is_recursive: false,
-            },
+            }
         };
         let copy = place.with_path(version.path.clone());
         copy.change(edit, Some(tag), &mut ReceivedBody::default())

@@ -2,15 +2,15 @@
 
 use std::fmt::Display;
 
+use cellfs_control::failure::{CommandError, CommandExitCode};
+use cellfs_services::files::FilesError;
+use cellfs_volume::fs::by_path::PathRefusal;
 use hyper::StatusCode;
 use maud::{Markup, html};
 
 use super::widgets::sentence;
-use crate::control::failure::{CommandError, CommandExitCode};
-use crate::fs::by_path::PathRefusal;
-use crate::interfaces::api::form::FormError;
-use crate::interfaces::api::status_of;
-use crate::services::files::FilesError;
+use crate::api::form::FormError;
+use crate::api::status_of;
 
 pub(super) type PageResult<T> = Result<T, PageError>;
 

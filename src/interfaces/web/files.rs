@@ -7,6 +7,9 @@ mod search;
 pub(super) mod streams;
 pub(super) mod upload;
 
+use cellfs_base::listing::{ListingPage, ListingQuery, PageEntry};
+use cellfs_base::readable::{format_bytes, format_count};
+use cellfs_services::files::PathContents;
 use maud::{Markup, html};
 
 use super::error::PageResult;
@@ -15,17 +18,16 @@ use super::request::VolumePlace;
 use super::widgets::{
     PageIcon, breadcrumbs, empty_state, icon, name, revision, time, visible_text, volume_choice,
 };
-use crate::base::listing::{ListingPage, ListingQuery, PageEntry};
-use crate::base::readable::{format_bytes, format_count};
-use crate::services::files::PathContents;
 
 /// The entries on one page of a directory.
 const PAGE_ENTRIES: usize = 200;
 
 pub(super) async fn show(place: &VolumePlace<'_>) -> PageResult<PageView> {
     let fields = &place.request.fields;
-    let (at, wanted) = (fields.text("at"), fields.text("q"));
-    let (at, after) = (at.as_deref(), fields.bytes("after").to_vec());
+    let at = fields.text("at");
+    let wanted = fields.text("q");
+    let at = at.as_deref();
+    let after = fields.bytes("after").to_vec();
     let page = match &wanted {
         Some(wanted) => search::find_names(place, at, wanted, after).await?,
         None => {
@@ -150,7 +152,7 @@ fn entry_table(folder: &VolumePlace<'_>, at: Option<&str>, entries: &[PageEntry]
     let is_editable = folder.request.may_write() && at.is_none();
     let rows = entries
         .iter()
-        .filter_map(|it| Some((folder.below(it.name.as_bytes()).ok()?, it)));
+        .filter_map(|entry| Some((folder.below(entry.name.as_bytes()).ok()?, entry)));
     html! {
         table.entries {
             thead { tr { th { "Name" } th.size { "Size" } th.when { "Modified" } th.tools { span.unseen { "Actions" } } } }

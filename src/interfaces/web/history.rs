@@ -9,18 +9,18 @@ pub(super) mod restore;
 
 use std::str::FromStr;
 
+use cellfs_base::path::VolumePath;
+use cellfs_services::blocking::Blocking;
+use cellfs_services::events::reports::ChangedPath;
+use cellfs_services::events::versions::VersionChanges;
+use cellfs_services::history::commands::LogCommand;
+use cellfs_services::history::reports::LogEntry;
 use maud::{Markup, html};
 
 use super::error::PageResult;
 use super::layout::{MainTab, PageView};
 use super::request::VolumePlace;
 use super::widgets::{PageIcon, badge, breadcrumbs, empty_state, name, tabs, time, volume_choice};
-use crate::base::path::VolumePath;
-use crate::services::blocking::Blocking;
-use crate::services::events::reports::ChangedPath;
-use crate::services::events::versions::VersionChanges;
-use crate::services::history::commands::LogCommand;
-use crate::services::history::reports::LogEntry;
 
 const PAGE_VERSIONS: u16 = 30;
 /// The timeline ends here, because the whole log must fit one answer.
@@ -33,13 +33,13 @@ async fn describe_versions(
     place: &VolumePlace<'_>,
     versions: Vec<(String, VolumePath)>,
 ) -> PageResult<Vec<Option<VersionChanges>>> {
-    let (request, volume) = (place.request, place.volume.clone());
+    let request = place.request;
+    let volume = place.volume.clone();
     let grant = (!request.is_owner()).then(|| request.grant.clone());
     let described = request.gateway.events.blocking(move |events| {
         let volume = events.volumes.require(Some(volume))?;
-        let describe = |(id, below): &(String, _)| {
-            events.describe_version(&volume, (id, below), grant.as_ref())
-        };
+        let describe =
+            |(id, below): &(String, _)| events.describe_version(&volume, id, below, grant.as_ref());
         Ok(versions.iter().map(describe).collect())
     });
     Ok(described.await?)
@@ -79,7 +79,7 @@ fn change_badge(path: &ChangedPath) -> Markup {
 pub(super) async fn show(place: &VolumePlace<'_>) -> PageResult<PageView> {
     let request = place.request;
     let skip = request
-        .parsed(("skip", "skip"), u16::from_str)?
+        .parsed("skip", "skip", u16::from_str)?
         .unwrap_or(0)
         .min(VERSIONS_MAX);
     let end = skip + PAGE_VERSIONS;
@@ -140,10 +140,10 @@ fn timeline_entry(
 ) -> Markup {
     let paths = changes.map_or(&[][..], |it| &it.paths);
     // The files of a new or deleted directory say more than the directory.
-    let has_files = paths.iter().any(|it| it.kind != "directory");
+    let has_files = paths.iter().any(|path| path.kind != "directory");
     let paths: Vec<_> = paths
         .iter()
-        .filter(|it| !has_files || it.kind != "directory")
+        .filter(|path| !has_files || path.kind != "directory")
         .collect();
     let is_gone = entry.expired || entry.purged;
     let is_deletion = entry.what.iter().any(|it| it == "deleted");

@@ -5,6 +5,7 @@
 
 use std::fmt::Display;
 
+use cellfs_base::access::AccessRights;
 use hyper::header::{self, HeaderMap, HeaderName};
 use hyper::{Response, StatusCode};
 use maud::{DOCTYPE, Markup, html};
@@ -13,8 +14,7 @@ use super::address::PageAddress;
 use super::error::PageError;
 use super::request::PageRequest;
 use super::widgets::{PageIcon, icon, name, visible_text};
-use crate::base::access::AccessRights;
-use crate::interfaces::http::{self, ResponseBody, build_response, set_header};
+use crate::http::{self, ResponseBody, build_response, set_header};
 
 /// Marks the requests of the page's script.
 const SCRIPT_HEADER: &str = "cellfs-script";
@@ -54,9 +54,11 @@ impl PageView {
 
     /// Creates a view that asks before an action. `fields` stand in the form, above the buttons.
     pub(super) fn question(
-        (tab, title): (MainTab, &str),
+        tab: MainTab,
+        title: &str,
         fields: &Markup,
-        (action, button): (PageAddress, Markup),
+        action: PageAddress,
+        button: Markup,
         back: &PageAddress,
     ) -> Self {
         let body = html! {
@@ -184,7 +186,7 @@ fn navigation(request: &PageRequest, current: Option<MainTab>) -> Markup {
         (MainTab::Conflicts, "conflicts", "Conflicts", PageIcon::Fork),
         (MainTab::Cell, "cell", "Cell", PageIcon::Hexagon),
     ];
-    let permitted = tabs.into_iter().filter(|it| match it.0 {
+    let permitted = tabs.into_iter().filter(|&(tab, ..)| match tab {
         MainTab::Overview => request.grant.is_unscoped(),
         MainTab::Cell => request.is_owner(),
         _ => true,

@@ -3,32 +3,33 @@
 
 use std::sync::Arc;
 
+use cellfs_control::command;
+use cellfs_control::table::CommandTable;
+use cellfs_services::tokens::TokenService;
 use serde::{Deserialize, Serialize};
 
 use super::sessions::{LINK_LIFETIME, SessionTable};
 use super::{NO_KEY, PREFIX};
-use crate::control::command;
-use crate::control::table::CommandTable;
-use crate::services::tokens::TokenService;
 
 /// Issues a link that signs one browser in.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct WebLinkCommand {
+pub struct WebLinkCommand {
     /// The host, with an optional port. Chosen by the node if absent.
-    pub(crate) host: Option<String>,
+    pub host: Option<String>,
 }
 command!(WebLinkCommand, "web" => WebLink);
 
 /// The answer of `cellfs web`.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct WebLink {
-    pub(crate) url: String,
+pub struct WebLink {
+    /// The link to open in a browser.
+    pub url: String,
     /// The seconds for which the link is valid.
-    pub(crate) expires_s: u64,
+    pub expires_s: u64,
     /// Whether the node refuses browsers on other machines, because it has no TLS.
-    pub(crate) local_only: bool,
+    pub local_only: bool,
     /// The address on which the node listens.
-    pub(crate) listen: std::net::SocketAddr,
+    pub listen: std::net::SocketAddr,
 }
 
 pub(super) fn serve_command(
@@ -38,7 +39,8 @@ pub(super) fn serve_command(
 ) {
     let handles = Arc::new((sessions.clone(), tokens.clone()));
     table.add_blocking(&handles, |(sessions, tokens), WebLinkCommand { host }| {
-        let (base, options) = (tokens.base_url(host.as_deref())?, &tokens.options);
+        let base = tokens.base_url(host.as_deref())?;
+        let options = &tokens.options;
         let is_open = options.tls.is_some() || options.plain_http;
         Ok(WebLink {
             url: format!("{base}{PREFIX}{NO_KEY}/?link={}", sessions.issue_link()?),

@@ -10,18 +10,19 @@ use maud::{Markup, html};
 
 pub(super) use self::departure::DepartureCheck;
 pub(super) use self::usage::UsageHistory;
+use cellfs_base::readable::{format_bytes, format_count, format_seconds};
+use cellfs_services::blocking::Blocking;
+use cellfs_services::handover::reports::HealthColor;
+use cellfs_services::health::commands::{
+    HealthCommand, StatusCommand, SummaryCommand, TrafficCommand,
+};
+use cellfs_services::health::reports::{HealthReport, NodeStatus, StatusSummary, TrafficReport};
+use cellfs_services::replication::reports::{Backlog, PeerStatus};
+
 use super::error::PageResult;
 use super::layout::{MainTab, PageView};
 use super::request::PageRequest;
 use super::widgets::{PageIcon, badge, icon, name, sentence, time};
-use crate::base::readable::{format_bytes, format_count, format_seconds};
-use crate::services::blocking::Blocking;
-use crate::services::handover::reports::HealthColor;
-use crate::services::health::commands::{
-    HealthCommand, StatusCommand, SummaryCommand, TrafficCommand,
-};
-use crate::services::health::reports::{HealthReport, NodeStatus, StatusSummary, TrafficReport};
-use crate::services::replication::reports::{Backlog, PeerStatus};
 
 pub(super) async fn show(request: &PageRequest) -> PageResult<PageView> {
     let (summary, health, mut status, traffic) = futures::try_join!(
@@ -32,12 +33,13 @@ pub(super) async fn show(request: &PageRequest) -> PageResult<PageView> {
     )?;
     status
         .peers
-        .retain(|it| !matches!(&*it.state, "left" | "forgotten"));
+        .retain(|peer| !matches!(&*peer.state, "left" | "forgotten"));
     status.peers.sort_by(|a, b| a.name.cmp(&b.name));
     // The check names files, including those that a token may not see.
-    let departure = match request.is_owner() {
-        true => Some(departure::describe(request, &status, &traffic).await),
-        false => None,
+    let departure = if request.is_owner() {
+        Some(departure::describe(request, &status, &traffic).await)
+    } else {
+        None
     };
     let samples = request.gateway.usage.blocking(|it| Ok(it.sample())).await?;
     let body = html! {
@@ -70,8 +72,12 @@ fn headline(summary: &StatusSummary, health: &HealthReport, status: &NodeStatus)
         HealthColor::Green => ("blue", PageIcon::Pulse),
         other => (other.name(), PageIcon::Warning),
     };
-    let is_reason = |text: &&String| health.reasons.iter().any(|it| it.message == **text);
-    let warnings: Vec<_> = status.warnings.iter().filter(|it| !is_reason(it)).collect();
+    let is_reason = |text: &&String| health.reasons.iter().any(|reason| reason.message == **text);
+    let warnings: Vec<_> = status
+        .warnings
+        .iter()
+        .filter(|warning| !is_reason(warning))
+        .collect();
     let verdict = match health.status {
         HealthColor::Green => "healthy",
         HealthColor::Yellow => "working, but needs attention",
@@ -103,13 +109,30 @@ fn headline(summary: &StatusSummary, health: &HealthReport, status: &NodeStatus)
     }
 }
 
-/// Returns the color and the word for a peer's state.
-fn peer_state(peer: &PeerStatus) -> (&'static str, &'static str) {
+/// How the page shows a peer's state.
+struct PeerStateLabel {
+    color: &'static str,
+    word: &'static str,
+}
+
+fn peer_state(peer: &PeerStatus) -> PeerStateLabel {
     match &*peer.state {
-        "connected" => ("green", "Online"),
-        "unreachable" => ("gray", "Offline"),
-        _ if peer.path.is_none() => ("gray", "Not connected"),
-        _ => ("blue", "Reachable"),
+        "connected" => PeerStateLabel {
+            color: "green",
+            word: "Online",
+        },
+        "unreachable" => PeerStateLabel {
+            color: "gray",
+            word: "Offline",
+        },
+        _ if peer.path.is_none() => PeerStateLabel {
+            color: "gray",
+            word: "Not connected",
+        },
+        _ => PeerStateLabel {
+            color: "blue",
+            word: "Reachable",
+        },
     }
 }
 
@@ -117,7 +140,7 @@ fn describe_path(peer: &PeerStatus, status: &NodeStatus) -> Markup {
     let forwarder = peer
         .via
         .first()
-        .and_then(|id| status.peers.iter().find(|it| it.node == *id));
+        .and_then(|id| status.peers.iter().find(|peer| peer.node == *id));
     html! {
         @match (peer.path.as_deref(), forwarder, peer.last_seen) {
             (Some(_), Some(forwarder), _) => { "Through " (name(&forwarder.name)) },
@@ -171,7 +194,7 @@ fn node_table(status: &NodeStatus, traffic: &TrafficReport) -> Markup {
                     td data-label="Free space" { (free(status.free_bytes)) }
                 }
                 @for peer in &status.peers {
-                    @let (color, state) = peer_state(peer);
+                    @let PeerStateLabel { color, word: state } = peer_state(peer);
                     tr {
                         th scope="row" { (name(&peer.name)) }
                         td { (badge(color, state)) }

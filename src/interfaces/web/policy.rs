@@ -1,12 +1,12 @@
 //! What the page demands of browsers: its cookie, the origin of changes, and the headers that keep
 //! foreign content from running. Pure.
 
+use cellfs_base::config::PublicUrl;
 use hyper::Response;
 use hyper::header::{self, HeaderMap, HeaderValue};
 
 use super::error::{PageError, PageResult};
 use super::sessions::SESSION_LIFETIME;
-use crate::base::config::PublicUrl;
 
 const COOKIE_NAME: &str = "cellfs-session";
 
@@ -19,10 +19,8 @@ const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; st
 /// session's key. Servers on other ports of the host do not know the key, and never get the cookie.
 pub(super) fn set_cookie(secret: Option<&str>, is_secure: bool) -> String {
     let seconds = secret.map_or(0, |_| SESSION_LIFETIME.as_secs());
-    let (secret, secure) = (
-        secret.unwrap_or_default(),
-        if is_secure { "; Secure" } else { "" },
-    );
+    let secret = secret.unwrap_or_default();
+    let secure = if is_secure { "; Secure" } else { "" };
     format!("{COOKIE_NAME}={secret}; Max-Age={seconds}; HttpOnly; SameSite=Strict{secure}")
 }
 
@@ -42,7 +40,8 @@ pub(super) fn check_origin(headers: &HeaderMap, public: Option<&PublicUrl>) -> P
     let text = |name| headers.get(name).and_then(|it| it.to_str().ok());
     let is_own = |origin: &str| {
         let is_public = |url: &PublicUrl| format!("{url}/").starts_with(&format!("{origin}/"));
-        (origin.split_once("://"))
+        origin
+            .split_once("://")
             .is_some_and(|(_, host)| text("host") == Some(host) || public.is_some_and(is_public))
     };
     // Browsers send this verdict over TLS and loopback. It holds behind a proxy that rewrites `Host`.

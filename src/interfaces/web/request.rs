@@ -5,6 +5,19 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cellfs_base::access::{AccessGrant, AccessRights};
+use cellfs_base::consistency::{ConsistencyDemand, ConsistencyLevel};
+use cellfs_base::id::VolumeName;
+use cellfs_base::listing::{EntryDescription, ListingQuery};
+use cellfs_base::path::VolumePath;
+use cellfs_base::precondition::RequestConditions;
+use cellfs_control::Command;
+use cellfs_services::files::{
+    ClientCredentials, FilesCall, FilesError, FilesResult, PathContents, ReadTarget, UploadSource,
+    WriteOperation,
+};
+use cellfs_services::volumes::commands::PathRequest;
+use cellfs_volume::fs::by_path::{PathChange, PathEdit, PathRefusal};
 use http_body_util::{BodyExt, Limited};
 use hyper::StatusCode;
 use hyper::body::Incoming;
@@ -13,19 +26,6 @@ use super::WebGateway;
 use super::address::{FormFields, PageAddress};
 use super::error::{PageError, PageResult};
 use super::sessions::WebSession;
-use crate::base::access::{AccessGrant, AccessRights};
-use crate::base::consistency::{ConsistencyDemand, ConsistencyLevel};
-use crate::base::id::VolumeName;
-use crate::base::listing::{EntryDescription, ListingQuery};
-use crate::base::path::VolumePath;
-use crate::base::precondition::RequestConditions;
-use crate::control::Command;
-use crate::fs::by_path::{PathChange, PathEdit, PathRefusal};
-use crate::services::files::{
-    ClientCredentials, FilesCall, FilesError, FilesResult, PathContents, ReadTarget, UploadSource,
-    WriteOperation,
-};
-use crate::services::volumes::commands::PathRequest;
 
 const FORM_BYTES_MAX: usize = 64 << 10;
 const FORM_TIMEOUT: Duration = Duration::from_secs(30);
@@ -91,7 +91,8 @@ impl PageRequest {
     /// Parses a field that the person knows as `label`.
     pub(super) fn parsed<T, E: Display>(
         &self,
-        (name, label): (&str, &str),
+        name: &str,
+        label: &str,
         parse: impl FnOnce(&str) -> Result<T, E>,
     ) -> PageResult<Option<T>> {
         let parsed = self.fields.text(name).map(|text| parse(&text)).transpose();
@@ -110,7 +111,7 @@ impl PageRequest {
     }
 
     pub(super) fn volume(&self) -> PageResult<VolumeName> {
-        let named = self.parsed(("volume", "volume"), VolumeName::from_str)?;
+        let named = self.parsed("volume", "volume", VolumeName::from_str)?;
         let id_of = |name| self.gateway.files.volume_id(name);
         let chosen = named.map(id_of).or_else(|| self.grant.volume.clone());
         Ok(chosen.unwrap_or_else(|| id_of(self.gateway.options.volume.clone())))
@@ -129,8 +130,11 @@ impl PageRequest {
         } else {
             path
         };
-        let (volume, client) = (self.volume()?, (&self.credentials(), AccessRights::Read));
-        self.gateway.files.check_scope(client, &volume, [&path])?;
+        let volume = self.volume()?;
+        let credentials = self.credentials();
+        self.gateway
+            .files
+            .check_scope(&credentials, AccessRights::Read, &volume, [&path])?;
         Ok(VolumePlace {
             request: self,
             volume,
@@ -174,7 +178,7 @@ impl VolumePlace<'_> {
     /// Returns the last part of the path, or the volume's name for the root.
     pub(super) fn name(&self) -> Vec<u8> {
         let last = self.path.as_bytes().rsplit(|byte| *byte == b'/').next();
-        (last.filter(|it| !it.is_empty())).map_or_else(
+        last.filter(|it| !it.is_empty()).map_or_else(
             || self.request.volume_name(&self.volume).into(),
             <[u8]>::to_vec,
         )
@@ -202,7 +206,8 @@ impl VolumePlace<'_> {
     }
 
     pub(super) async fn stat(&self, at: Option<&str>) -> FilesResult<EntryDescription> {
-        let (files, at) = (&self.request.gateway.files, at.map(str::to_owned));
+        let files = &self.request.gateway.files;
+        let at = at.map(str::to_owned);
         let status = files.stat(&mut self.call(), self.path.clone(), at).await?;
         Ok(status.description)
     }
@@ -227,7 +232,8 @@ impl VolumePlace<'_> {
         at: Option<&str>,
         page: ListingQuery,
     ) -> FilesResult<PathContents> {
-        let (path, at) = (self.path.clone(), at.map(str::to_owned));
+        let path = self.path.clone();
+        let at = at.map(str::to_owned);
         let target = ReadTarget::Path { path, at, page };
         self.request
             .gateway

@@ -3,6 +3,7 @@
 //! Invariant: whatever [`show_page`] and [`act`] do not name themselves needs the link of
 //! `cellfs web`. A `GET` shows or asks; the `POST` to the same name acts.
 
+use cellfs_base::sync::lock;
 use hyper::body::Incoming;
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode};
@@ -14,8 +15,7 @@ use super::history::{change, deleted, restore};
 use super::layout::{self, ActionOutcome, PageView};
 use super::request::{PageRequest, read_form};
 use super::{conflicts, files, history, overview, sign_in};
-use crate::base::sync::lock;
-use crate::interfaces::http::{self, HttpPeer, ResponseBody};
+use crate::http::{self, HttpPeer, ResponseBody};
 
 /// Answers a request of a session.
 pub(super) async fn answer(
@@ -26,11 +26,12 @@ pub(super) async fn answer(
 ) -> Response<ResponseBody> {
     let (head, body) = sent.into_parts();
     let result = match (head.method == Method::POST, page) {
-        (true, "sign-out") => Ok(sign_in::sign_out(&request, (&head.headers, peer))),
+        (true, "sign-out") => Ok(sign_in::sign_out(&request, &head.headers, peer)),
         (true, _) => post(&mut request, page, &head, body).await,
-        (false, "") => Ok(layout::redirect(match request.grant.is_unscoped() {
-            true => "overview",
-            false => "files",
+        (false, "") => Ok(layout::redirect(if request.grant.is_unscoped() {
+            "overview"
+        } else {
+            "files"
         })),
         (false, "session") => Ok(http::text(StatusCode::OK, "signed in\n")),
         (false, "content") => {

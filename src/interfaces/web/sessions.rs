@@ -8,12 +8,11 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use cellfs_base::clock;
+use cellfs_base::sync::lock;
+use cellfs_control::failure::CommandResult;
+use cellfs_services::tokens::random_bytes;
 use maud::Markup;
-
-use crate::base::clock;
-use crate::base::sync::lock;
-use crate::control::failure::CommandResult;
-use crate::services::tokens::random_bytes;
 
 pub(super) const LINK_LIFETIME: Duration = Duration::from_secs(10 * 60);
 pub(super) const SESSION_LIFETIME: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -102,7 +101,7 @@ impl SessionTable {
     /// Uses a link up, and returns whether it was valid.
     pub(super) fn spend_link(&self, secret: &[u8]) -> bool {
         let mut links = lock(&self.links);
-        let found = links.iter().position(|it| it.matches(secret));
+        let found = links.iter().position(|link| link.matches(secret));
         found.and_then(|index| links.remove(index)).is_some()
     }
 
@@ -110,7 +109,7 @@ impl SessionTable {
     pub(super) fn begin(&self, key: &str, token: String, is_owner: bool) -> CommandResult<String> {
         let (cookie, secret) = IssuedSecret::new(SESSION_LIFETIME)?;
         let mut sessions = lock(&self.sessions);
-        sessions.retain(|it| it.cookie.is_current());
+        sessions.retain(|session| session.cookie.is_current());
         make_room(&mut sessions, SESSIONS_PER_TOKEN_MAX, |it| {
             it.is_owner == is_owner && it.token == token
         });
@@ -133,8 +132,12 @@ impl SessionTable {
         key: &str,
         mut cookies: impl Iterator<Item = &'a [u8]>,
     ) -> Option<Arc<WebSession>> {
-        let (key, sessions) = (blake3::hash(key.as_bytes()), lock(&self.sessions));
-        let with_key: Vec<_> = sessions.iter().filter(|it| it.key == key).collect();
+        let key = blake3::hash(key.as_bytes());
+        let sessions = lock(&self.sessions);
+        let with_key: Vec<_> = sessions
+            .iter()
+            .filter(|session| session.key == key)
+            .collect();
         let found = cookies.find_map(|shown| with_key.iter().find(|it| it.cookie.matches(shown)));
         found.map(|it| Arc::clone(it))
     }
@@ -155,8 +158,12 @@ fn make_room(
     limit: usize,
     is_in_group: impl Fn(&WebSession) -> bool,
 ) {
-    if sessions.iter().filter(|it| is_in_group(it)).count() >= limit
-        && let Some(oldest) = sessions.iter().position(|it| is_in_group(it))
+    if sessions
+        .iter()
+        .filter(|session| is_in_group(session))
+        .count()
+        >= limit
+        && let Some(oldest) = sessions.iter().position(|session| is_in_group(session))
     {
         sessions.remove(oldest);
     }

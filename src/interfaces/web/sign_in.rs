@@ -11,7 +11,7 @@ use super::error::{PageError, PageResult};
 use super::request::PageRequest;
 use super::sessions::{KEY_LEN, new_key};
 use super::{NO_KEY, WebGateway, layout, policy};
-use crate::interfaces::http::{HttpPeer, ResponseBody, set_header};
+use crate::http::{HttpPeer, ResponseBody, set_header};
 
 fn spent_link() -> PageError {
     PageError::forbidden("this link has been used, or has expired")
@@ -40,6 +40,7 @@ pub(super) fn show(
         };
         return Ok(layout::bare_page(StatusCode::OK, "Welcome", &form));
     }
+
     let form = html! {
         h1 #sign-in { "Sign in" }
         @if link.is_some() {
@@ -56,9 +57,10 @@ pub(super) fn show(
             button.primary { "Sign in" }
         }
     };
-    let status = match key == NO_KEY && link.is_none() {
-        true => StatusCode::OK,
-        false => StatusCode::FORBIDDEN,
+    let status = if key == NO_KEY && link.is_none() {
+        StatusCode::OK
+    } else {
+        StatusCode::FORBIDDEN
     };
     let mut response = layout::bare_page(status, "Sign in", &form);
     set_header(&mut response, layout::SIGNED_OUT_HEADER, 1);
@@ -70,18 +72,20 @@ pub(super) fn submit(
     gateway: &WebGateway,
     key: &str,
     fields: &FormFields,
-    (headers, peer): (&HeaderMap, HttpPeer),
+    headers: &HeaderMap,
+    peer: HttpPeer,
 ) -> PageResult<Response<ResponseBody>> {
     if key.len() != KEY_LEN {
         return Err(PageError::invalid("the address of the form is damaged"));
     }
     let is_owner = fields.has("link");
-    let token = match is_owner {
-        true if gateway.sessions.spend_link(fields.bytes("link")) => {
-            gateway.tokens.secrets.write.clone()
+    let token = if is_owner {
+        if !gateway.sessions.spend_link(fields.bytes("link")) {
+            return Err(spent_link());
         }
-        true => return Err(spent_link()),
-        false => fields.text("token").unwrap_or_default(),
+        gateway.tokens.secrets.write.clone()
+    } else {
+        fields.text("token").unwrap_or_default()
     };
     let grant = gateway.tokens.authorize(&token).ok_or_else(|| {
         PageError::forbidden("the token is unknown, expired or revoked")
@@ -98,7 +102,8 @@ pub(super) fn submit(
 
 pub(super) fn sign_out(
     request: &PageRequest,
-    (headers, peer): (&HeaderMap, HttpPeer),
+    headers: &HeaderMap,
+    peer: HttpPeer,
 ) -> Response<ResponseBody> {
     request.gateway.sessions.end(&request.session);
     let mut response = layout::after_action(headers, format!("../{NO_KEY}/"));

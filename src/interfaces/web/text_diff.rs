@@ -1,9 +1,8 @@
 //! Compares two texts by lines, and renders the differences with some lines around them. Pure.
 
-use gix::diff::blob::{Algorithm, InternedInput, diff_with_slider_heuristics};
+use cellfs_base::readable::format_count;
+use gix_diff::blob::{Algorithm, InternedInput, diff_with_slider_heuristics};
 use maud::{Markup, html};
-
-use crate::base::readable::format_count;
 
 /// Equal lines before and after each difference.
 const CONTEXT_LINES: usize = 3;
@@ -55,7 +54,9 @@ impl TextComparison {
             .map(|it| [it.before, it.after].map(|range| range.start as usize..range.end as usize));
         // An empty hunk at the end brings the equal lines after the last difference.
         let end = [input.before.len(), input.after.len()].map(|len| len..len);
-        let (mut rows, mut old_at, mut new_at) = (Vec::new(), 0, 0);
+        let mut rows = Vec::new();
+        let mut old_at = 0;
+        let mut new_at = 0;
         for [removed, added] in hunks.chain([end]) {
             let equal = removed.start - old_at;
             let lead = if rows.is_empty() { 0 } else { CONTEXT_LINES };
@@ -65,10 +66,12 @@ impl TextComparison {
             rows.extend((0..lead.min(equal)).map(row));
             rows.extend((hidden > 0).then_some(DiffRow::Gap(hidden)));
             rows.extend((lead + hidden..equal).map(row));
-            (old_at, new_at) = (removed.end, added.end);
+            old_at = removed.end;
+            new_at = added.end;
             // Each side gets half of the rows, so that a rewritten text shows both versions.
             let is_long = removed.len().max(added.len()) > ROWS_MAX / 2;
-            let (removed, added) = (removed.take(ROWS_MAX / 2), added.take(ROWS_MAX / 2));
+            let removed = removed.take(ROWS_MAX / 2);
+            let added = added.take(ROWS_MAX / 2);
             rows.extend(removed.map(|n| DiffRow::Only(DiffSide::Old, n + 1, old_line(n))));
             rows.extend(added.map(|n| DiffRow::Only(DiffSide::New, n + 1, new_line(n))));
             if is_long || rows.len() > ROWS_MAX && !is_end {

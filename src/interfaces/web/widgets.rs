@@ -2,13 +2,13 @@
 
 use std::fmt::Write;
 
+use cellfs_base::calendar::format_utc;
+use cellfs_base::path::VolumePath;
 use maud::{Markup, html};
 
 use super::address::PageAddress;
 use super::error::PageResult;
 use super::request::{PageRequest, VolumePlace};
-use crate::base::calendar::format_utc;
-use crate::base::path::VolumePath;
 
 /// Returns whether a character is invisible, or can make `exe.txt` look like `txt.exe`.
 fn is_deceptive(character: char) -> bool {
@@ -25,9 +25,10 @@ pub(super) fn visible_text(bytes: &[u8]) -> String {
     let mut text = String::new();
     for chunk in bytes.utf8_chunks() {
         for character in chunk.valid().chars() {
-            match is_deceptive(character) {
-                true => text.extend(character.escape_default()),
-                false => text.push(character),
+            if is_deceptive(character) {
+                text.extend(character.escape_default());
+            } else {
+                text.push(character);
             }
         }
         for byte in chunk.invalid() {
@@ -69,7 +70,7 @@ pub(super) fn time(seconds: impl TryInto<i64>) -> Markup {
 
 /// Renders a revision: a time as such, and a version by the start of its id.
 pub(super) fn revision(at: &str) -> Markup {
-    match crate::base::calendar::parse(at, crate::base::clock::now_ns() / 1_000_000) {
+    match cellfs_base::calendar::parse(at, cellfs_base::clock::now_ns() / 1_000_000) {
         Some((start_ms, _)) => time(start_ms / 1000),
         None => html! { "version " code { (name(format!("{at:.8}"))) } },
     }
@@ -115,7 +116,8 @@ pub(super) fn tabs<'a>(
 
 /// Renders links to a page in each volume, unless there is only one.
 pub(super) fn volume_choice(request: &PageRequest, page: &'static str) -> PageResult<Markup> {
-    let (all, current) = (&request.volumes()?, &request.volume()?);
+    let all = &request.volumes()?;
+    let current = &request.volume()?;
     Ok(html! {
         @if all.iter().any(|it| it != current) {
             nav.volumes aria-label="Volumes" {

@@ -3,14 +3,15 @@
 //! A file's own modification time cannot tell: programs set it freely, and it moves with the file.
 //! The commits that wrote the file, or moved the file or a directory above it, can.
 
+use cellfs_base::commit_time::CommitTimes;
+use cellfs_base::id::FileId;
+use cellfs_base::path::VolumePath;
+
 use super::HistoryResult;
-use crate::base::commit_time::CommitTimes;
-use crate::base::id::FileId;
-use crate::base::path::VolumePath;
-use crate::model::merge::visible;
-use crate::model::record::RecordStore;
-use crate::model::record::model::FileKind;
-use crate::model::record::state::RecordState;
+use crate::merge::visible;
+use crate::record::RecordStore;
+use crate::record::model::FileKind;
+use crate::record::state::RecordState;
 
 /// Returns the second since 1970 in which the last of those commits took effect on this node, which
 /// is never in the future. A missing path has no such time.
@@ -18,11 +19,13 @@ use crate::model::record::state::RecordState;
 /// # Errors
 /// Fails if the state cannot be read.
 pub fn change_time(
-    (src, state): (RecordStore<'_>, &RecordState),
+    src: RecordStore<'_>,
+    state: &RecordState,
     times: &CommitTimes,
     path: &VolumePath,
 ) -> HistoryResult<Option<i64>> {
-    let (mut dirs, mut stamps) = (vec![FileId::ROOT], Vec::new());
+    let mut dirs = vec![FileId::ROOT];
+    let mut stamps = Vec::new();
     for name in path.names() {
         let Some(entry) = visible::lookup(src, state, &dirs, &name)? else {
             return Ok(None);

@@ -8,20 +8,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use cellfs_base::id::FileId;
+use cellfs_base::name::EntryName;
+use cellfs_base::path::VolumePath;
+use cellfs_base::stamp::{Dot, Stamp};
+use cellfs_base::sync::lock;
 use serde::Serialize;
 
 use super::{HistoryResult, HistoryTip, VolumeHistory};
-use crate::base::id::FileId;
-use crate::base::name::EntryName;
-use crate::base::path::VolumePath;
-use crate::base::stamp::{Dot, Stamp};
-use crate::base::sync::lock;
-use crate::model::merge::visible;
-use crate::model::merge::visible::{EntryRole, VisibleEntry};
-use crate::model::record::RecordStore;
-use crate::model::record::model::{FileKind, FileVersion, Record};
-use crate::model::record::state::{NameEntry, RecordState};
-use crate::model::record::trie;
+use crate::merge::visible;
+use crate::merge::visible::{EntryRole, VisibleEntry};
+use crate::record::RecordStore;
+use crate::record::model::{FileKind, FileVersion, Record};
+use crate::record::state::{NameEntry, RecordState};
+use crate::record::trie;
 
 /// A name that several versions claim.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -122,6 +122,7 @@ fn candidates(src: RecordStore<'_>, state: &RecordState) -> HistoryResult<BTreeS
         }
         out.insert((dirs, name));
     }
+
     // The entries of a merged directory are not adjacent in the trie, so list the directory.
     while let Some(dirs) = unified.pop() {
         for s in visible::list(src, state, &dirs)? {
@@ -161,18 +162,21 @@ impl ContestedName {
     pub(super) fn read(
         src: RecordStore<'_>,
         state: &RecordState,
-        (dirs, name): &NameInDirs,
+        place: &NameInDirs,
     ) -> HistoryResult<Self> {
+        let (dirs, name) = place;
         let mut shown = visible::entries_for_name(src, state, dirs, name)?;
         // A submodule's link beside its own directory is no conflict.
         if shown.iter().any(|s| s.kind == FileKind::Dir) {
             shown.retain(|s| s.kind != FileKind::Gitlink);
         }
+
         let dir = dirs.first().copied().unwrap_or(FileId::ROOT);
         let mut stamps = Vec::with_capacity(shown.len());
         for s in &shown {
             stamps.push(stamp_of(src, state, s)?);
         }
+
         let dir = path_of(src, state, dir)?;
         Ok(Self {
             path: dir.join(name),

@@ -8,18 +8,19 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
+use cellfs_base::id::{FileId, NodeId, Oid};
+use cellfs_base::name::EntryName;
+use cellfs_base::path::VolumePath;
+use cellfs_storage::git::objects::ObjectStore;
+
 use super::conflicts::path_of;
 use super::snapshot::{SnapshotEntry, VolumeSnapshot};
 use super::{HistoryCommit, HistoryError, HistoryResult, HistoryTip, VolumeHistory};
-use crate::base::id::{FileId, NodeId, Oid};
-use crate::base::name::EntryName;
-use crate::base::path::VolumePath;
-use crate::model::merge::visible;
-use crate::model::merge::visible::UnifiedDirCache;
-use crate::model::record::model::{FileKind, Record, TypedBlob};
-use crate::model::record::state::{NameEntry, RecordState};
-use crate::model::record::{RecordStore, trie};
-use crate::storage::git::objects::ObjectStore;
+use crate::merge::visible;
+use crate::merge::visible::UnifiedDirCache;
+use crate::record::model::{FileKind, Record, TypedBlob};
+use crate::record::state::{NameEntry, RecordState};
+use crate::record::{RecordStore, trie};
 
 /// The longest pause between two commits of one recursive removal.
 const REMOVAL_PAUSE_MAX_MS: u64 = 10_000;
@@ -82,14 +83,16 @@ impl CommitStep {
         history: &VolumeHistory,
         below: &VolumePath,
     ) -> HistoryResult<BTreeMap<VolumePath, (FileId, EntryName)>> {
-        let (src, after) = (self.source(history), self.commit.state);
+        let src = self.source(history);
+        let after = self.commit.state;
         let mut removed = Vec::new();
         let roots = [self.before_state.names, after.names];
         trie::visit_differing(src, &roots, &mut |name, row: &[Option<&NameEntry>]| {
             removed.extend(matches!(row, [Some(_), None]).then_some(name));
             Ok(())
         })?;
-        let (mut dir_paths, mut vacated) = (HashMap::new(), BTreeMap::new());
+        let mut dir_paths = HashMap::new();
+        let mut vacated = BTreeMap::new();
         for name in removed {
             // The trie also holds lists, whose entries are no file's name.
             if self.before_state.name_entry(src, name.id)?.as_ref() != Some(&name)
@@ -118,14 +121,13 @@ impl CommitStep {
         below: &VolumePath,
         visit: &mut dyn FnMut(VolumePath, SnapshotEntry) -> HistoryResult<bool>,
     ) -> HistoryResult<()> {
-        let (src, before) = (self.source(history), &self.before_state);
+        let src = self.source(history);
+        let before = &self.before_state;
         let after = history.merged_snapshot(&[self.commit.id])?;
         let mut unified = UnifiedDirCache::default();
         for (parent, name) in self.vacated_names(history, below)?.into_values() {
-            let (dir, dirs) = (
-                path_of(src, before, parent)?,
-                unified.ids(src, before, parent)?,
-            );
+            let dir = path_of(src, before, parent)?;
+            let dirs = unified.ids(src, before, parent)?;
             for entry in visible::entries_for_name(src, before, &dirs, &name)? {
                 let path = dir.join(&entry.name);
                 // A file that another file has replaced is an old version of the path.
@@ -148,7 +150,10 @@ impl CommitStep {
             heads.push((history.load_commit(id)?.stamp, *id));
         }
         let latest = heads.into_iter().max().map(|(_, id)| id.to_string());
-        (history.version_of(&self.before)?.or(latest)).ok_or(HistoryError::Empty)
+        history
+            .version_of(&self.before)?
+            .or(latest)
+            .ok_or(HistoryError::Empty)
     }
 }
 
@@ -194,7 +199,8 @@ impl VolumeHistory {
         now: &HistoryTip,
         query: &DeletionQuery,
     ) -> HistoryResult<DeletionList> {
-        let (current, src) = (self.current_snapshot(now), self.source(&*now.stage));
+        let current = self.current_snapshot(now);
+        let src = self.source(&*now.stage);
         let mut list = DeletionList::default();
         let mut paths = HashSet::new();
         // The commit that has deleted each file last. It may have removed several names of the file.
@@ -223,9 +229,10 @@ impl VolumeHistory {
             Ok(!list.has_more)
         })?;
         // The order of the commits differs from that of their times after a wrong clock.
-        list.files.sort_by_key(|it| Reverse(it.time));
+        list.files.sort_by_key(|file| Reverse(file.time));
         let first = list.files.first().map(|it| &it.path);
-        let holders = (directories.into_iter())
+        let holders = directories
+            .into_iter()
             .filter(|(dir, _)| first.is_some_and(|file| file.starts_with(dir)));
         if let Some((dir, commit)) = holders.min_by(|a, b| a.0.cmp(&b.0))
             && let Some(step) = self.step_of(commit, &self.kept_snapshots(now)?)?
@@ -250,7 +257,7 @@ impl VolumeHistory {
             let parent = path
                 .names()
                 .split_last()
-                .map(|it| VolumePath::from_names(it.1));
+                .map(|(_, parents)| VolumePath::from_names(parents));
             if step.before.find(path)?.is_some() {
                 step.visit_deleted(self, &parent.unwrap_or_default(), &mut |deleted, entry| {
                     if deleted == *path {
@@ -299,14 +306,18 @@ impl VolumeHistory {
         commit: Arc<HistoryCommit>,
         snapshots: &[Arc<HistoryCommit>],
     ) -> HistoryResult<Option<CommitStep>> {
-        let earlier = snapshots.iter().find(|it| it.stamp < commit.stamp);
-        let parents = match commit.lacks_parents && commit.frontier.is_empty() {
-            true => Vec::from_iter(earlier.map(|it| it.id)),
-            false => commit.frontier.clone(),
+        let earlier = snapshots
+            .iter()
+            .find(|snapshot| snapshot.stamp < commit.stamp);
+        let parents = if commit.lacks_parents && commit.frontier.is_empty() {
+            Vec::from_iter(earlier.map(|it| it.id))
+        } else {
+            commit.frontier.clone()
         };
         if parents.is_empty() {
             return Ok(None);
         }
+
         let before = self.merged_snapshot(&parents)?;
         Ok(before.state().map(|before_state| CommitStep {
             commit,
@@ -318,22 +329,25 @@ impl VolumeHistory {
     /// Goes back from the commit that has deleted a directory to the one that began to empty it.
     /// `rm -r` spans many commits, and the directory is almost empty before the last one.
     fn start_of_removal(&self, last: CommitStep, dir: &VolumePath) -> HistoryResult<CommitStep> {
-        let (mut first, mut step) = (last.clone(), last);
+        let mut first = last.clone();
+        let mut step = last;
         loop {
             let mut parents = Vec::new();
             for id in &step.commit.frontier {
                 parents.push(self.load_commit(id)?);
             }
             let began_ms = self.time_of(first.commit.stamp).ms;
-            let own = parents.into_iter().find(|it| {
-                it.node == first.commit.node
-                    && began_ms.saturating_sub(self.time_of(it.stamp).ms) <= REMOVAL_PAUSE_MAX_MS
+            let own = parents.into_iter().find(|parent| {
+                parent.node == first.commit.node
+                    && began_ms.saturating_sub(self.time_of(parent.stamp).ms)
+                        <= REMOVAL_PAUSE_MAX_MS
             });
             let Some(earlier) = own.map(|it| self.step_of(it, &[])).transpose()?.flatten() else {
                 return Ok(first);
             };
             // An earlier state would lack what this node has written, or has merged since.
-            let (old, new) = (earlier.before_state, earlier.commit.state);
+            let old = earlier.before_state;
+            let new = earlier.commit.state;
             if has_writes(earlier.source(self), [old, new], dir)?
                 || has_writes(step.source(self), [new, step.before_state], dir)?
             {

@@ -1,8 +1,10 @@
 //! The error type of history queries.
 
-use crate::base::calendar;
-use crate::base::path::VolumePath;
-use crate::model::record::RecordError;
+use cellfs_base::calendar;
+use cellfs_base::path::VolumePath;
+use cellfs_control::failure::CommandError;
+
+use crate::record::RecordError;
 
 /// A failed history query. The caller adds a hint for the user.
 #[derive(Debug, thiserror::Error)]
@@ -130,4 +132,49 @@ pub enum HistoryError {
     /// The path is the reserved name `.cellfs`.
     #[error("{0} is a reserved name")]
     ReservedName(VolumePath),
+}
+
+impl From<HistoryError> for CommandError {
+    fn from(e: HistoryError) -> Self {
+        const LOG: &str = "cellfs log lists what was changed, and when";
+        let f = Self::failed(&e);
+        let word = |p: &VolumePath| p.for_shell();
+        match &e {
+            HistoryError::NoPath(_)
+            | HistoryError::BeforeFirst { .. }
+            | HistoryError::Empty
+            | HistoryError::Expired { .. }
+            | HistoryError::UnknownOrExpired { .. } => f.hint(LOG),
+            HistoryError::NotNow(p) => f.hint(format!("see its history: cellfs log {}", word(p))),
+            HistoryError::NotDeleted(_) => f.hint(
+                "add --at TIME for an earlier state; `cellfs deleted` lists the deleted files",
+            ),
+            HistoryError::NoDeletion(_) => f.hint("`cellfs deleted` lists the deleted files"),
+            HistoryError::NotThen { path, .. } => {
+                f.hint(format!("see when it existed: cellfs log {}", word(path)))
+            }
+            HistoryError::NoSpec(_) => {
+                f.hint("times are like 2026-11-21T10:00 (UTC) or 10min; commits are in cellfs log")
+            }
+            HistoryError::Ambiguous { .. } => {
+                f.hint("give more of the commit's id: cellfs log --json")
+            }
+            HistoryError::Future(_) => f.hint("times are UTC; use main for the current state"),
+            HistoryError::NoConflict(_) => f.hint("cellfs conflicts"),
+            HistoryError::IsCopy { copy, of } => {
+                f.hint(format!("cellfs resolve {} --take {}", word(of), word(copy)))
+            }
+            HistoryError::NoVersion { path, .. } | HistoryError::ManyVersions { path, .. } => f
+                .hint(format!(
+                    "cellfs resolve {} --take COPY, one of those that cellfs conflicts lists",
+                    word(path)
+                )),
+            HistoryError::IsDirectory(p) | HistoryError::NotDirectory(p) => {
+                f.hint(format!("move the blocking entry: mv {} OTHER", word(p)))
+            }
+            HistoryError::NotFile(p) => f.hint(format!("cellfs log {}", word(p))),
+            HistoryError::ReservedName(_) => f.hint("copy the files you need with cp"),
+            _ => f,
+        }
+    }
 }

@@ -4,13 +4,14 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use cellfs_base::id::Oid;
+use cellfs_storage::git::objects::ObjectStore;
+
 use super::snapshot::VolumeSnapshot;
 use super::timeline::HistoryWalk;
 use super::{HistoryCommit, HistoryError, HistoryResult, HistoryTip, VolumeHistory};
-use crate::base::id::Oid;
-use crate::model::record::local_history::LocalHistory;
-use crate::model::record::removal::{HistoryRemovals, KeptSnapshot};
-use crate::storage::git::objects::ObjectStore;
+use crate::record::local_history::LocalHistory;
+use crate::record::removal::{HistoryRemovals, KeptSnapshot};
 
 pub(super) fn seconds(ms: u64) -> i64 {
     i64::try_from(ms / 1000).unwrap_or(i64::MAX)
@@ -38,7 +39,9 @@ impl VolumeHistory {
         let is_stored = |id: &Oid| !matches!(self.repo.has(id), Ok(false));
         local.tips.retain(is_stored);
         local.oldest = local.oldest.filter(is_stored);
-        (local.snapshots).retain(|it| it.commits.iter().all(is_stored));
+        local
+            .snapshots
+            .retain(|snapshot| snapshot.commits.iter().all(is_stored));
         local
     }
 
@@ -57,7 +60,9 @@ impl VolumeHistory {
             return Ok(from.map(|it| it.seconds()));
         };
         let oldest = self.load_commit(&id)?;
-        Ok((oldest.lacks_parents).then(|| self.time_of(oldest.stamp).seconds()))
+        Ok(oldest
+            .lacks_parents
+            .then(|| self.time_of(oldest.stamp).seconds()))
     }
 
     /// Turns the error for something unknown into one that names the cut as a possible cause.
@@ -79,7 +84,8 @@ impl VolumeHistory {
     /// # Errors
     /// Fails if a commit cannot be read.
     pub fn kept_snapshots(&self, now: &HistoryTip) -> HistoryResult<Vec<Arc<HistoryCommit>>> {
-        let (removals, local) = (now.removals()?, self.local_history());
+        let removals = now.removals()?;
+        let local = self.local_history();
         let all = all_snapshots(&removals, &local).into_iter();
         let latest = all.filter_map(|it| it.commits.first());
         latest.map(|id| self.load_commit(id)).collect()
@@ -100,12 +106,15 @@ impl VolumeHistory {
         at_ms: u64,
     ) -> HistoryResult<Option<VolumeSnapshot>> {
         let removals = now.removals()?;
-        let Some(cut) =
-            (removals.complete_from(self.repo.commit_times())).filter(|it| at_ms < it.ms)
+        let Some(cut) = removals
+            .complete_from(self.repo.commit_times())
+            .filter(|it| at_ms < it.ms)
         else {
             return Ok(None);
         };
-        let (local, mut shown, mut first) = (self.local_history(), Vec::new(), cut.seconds());
+        let local = self.local_history();
+        let mut shown = Vec::new();
+        let mut first = cut.seconds();
         if let Some(oldest) = local.oldest {
             let found = self.commits_up_to(&self.all_tips(now), at_ms)?;
             let from = self.time_of(self.load_commit(&oldest)?.stamp);
@@ -116,11 +125,15 @@ impl VolumeHistory {
                 _ => {}
             }
         }
+
         let snapshots = all_snapshots(&removals, &local);
-        let mut earlier = snapshots.into_iter().filter(|it| it.from_ms <= at_ms);
+        let mut earlier = snapshots
+            .into_iter()
+            .filter(|snapshot| snapshot.from_ms <= at_ms);
         if let Some(kept) = earlier.clone().find(|it| at_ms < it.until_ms) {
             return self.merged_snapshot(&kept.commits).map(Some);
         }
+
         // This node was away, and the cut has removed the commits that it missed.
         if !shown.is_empty() {
             return self.merged_snapshot(&shown).map(Some);

@@ -7,18 +7,18 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use cellfs_base::id::{FileId, Oid};
+use cellfs_base::path::VolumePath;
+use cellfs_base::stamp::{Dot, Stamp};
 use serde::Serialize;
 
 use super::conflicts::path_of;
 use super::snapshot::VolumeSnapshot;
 use super::{HistoryCommit, HistoryError, HistoryResult, HistoryTip, VolumeHistory};
-use crate::base::id::{FileId, Oid};
-use crate::base::path::VolumePath;
-use crate::base::stamp::{Dot, Stamp};
-use crate::model::merge::git_import::PATH_BIT;
-use crate::model::record::RecordStore;
-use crate::model::record::model::{FileKind, FileMetadata, LwwRegister, Record};
-use crate::model::record::state::RecordState;
+use crate::merge::git_import::PATH_BIT;
+use crate::record::RecordStore;
+use crate::record::model::{FileKind, FileMetadata, LwwRegister, Record};
+use crate::record::state::RecordState;
 
 /// A commit's effect on a file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -77,6 +77,7 @@ fn file_at(
         places.insert(l.stamp.dot());
         at = state.record(src, l.parent)?;
     }
+
     let f = &record.fields;
     let fields = [f.mode.map(|m| m.stamp), f.mtime.map(|m| m.stamp)];
     let owner = [f.uid.map(|u| u.stamp), f.gid.map(|g| g.stamp)];
@@ -138,6 +139,7 @@ impl VolumeHistory {
             });
             wanted.extend(seen.into_iter().flat_map(|s| s.dots));
         }
+
         let mut out: Vec<FileHistoryEvent> = Vec::new();
         let mut walk = self.walk_with_snapshots(current)?;
         let local_tips = self.local_history().tips;
@@ -165,6 +167,7 @@ impl VolumeHistory {
                 }
             }
         }
+
         // A file's earliest appearance is a creation.
         for at in tracks.iter().filter_map(|t| t.restored_at) {
             if let Some(w) = out.get_mut(at).and_then(|e| e.what.first_mut()) {
@@ -195,13 +198,17 @@ impl VolumeHistory {
             }
             before.push(file_at(src, &p.state, t.id)?);
         }
+
         let all_had = !before.is_empty() && before.iter().all(Option::is_some);
         let none_had = before.iter().all(Option::is_none);
         for s in before.iter().flatten() {
             wanted.extend(&s.dots);
         }
+
         let was = before.iter().flatten().next();
-        let version = (after.as_ref()).and_then(|it| it.record.visible_versions().first());
+        let version = after
+            .as_ref()
+            .and_then(|it| it.record.visible_versions().first());
         let content = version.map(|it| (it.kind, it.blob));
         let (what, path, from) = match &after {
             Some(current)
@@ -312,12 +319,18 @@ fn classify_changes(
         what.push("moved");
         from = was.first().map(|w| w.path.clone());
     }
+
     let is_new = |blob: &Oid| {
         let all = was.iter().flat_map(|w| w.record.visible_versions());
         !all.into_iter().any(|c| c.blob == *blob)
     };
-    let (is_dir, fields) = (current.record.is_dir(), &current.record.fields);
-    let mut own_content = (current.record.content.iter()).filter(|c| c.stamp.dot() == own);
+    let is_dir = current.record.is_dir();
+    let fields = &current.record.fields;
+    let mut own_content = current
+        .record
+        .content
+        .iter()
+        .filter(|c| c.stamp.dot() == own);
     if !is_dir && own_content.any(|c| is_new(&c.blob) || c.replaces.len() > 1) {
         what.push("edited");
     }
@@ -340,7 +353,9 @@ fn is_set<T: PartialEq>(
     parents: &[&FileAtCommit],
     field: fn(&FileMetadata) -> Option<LwwRegister<T>>,
 ) -> bool {
-    let mut before = parents.iter().filter_map(|it| field(&it.record.fields));
+    let mut before = parents
+        .iter()
+        .filter_map(|parent| field(&parent.record.fields));
     field(fields)
         .is_some_and(|now| now.stamp.dot() == own && before.all(|it| it.value != now.value))
 }

@@ -1,11 +1,12 @@
 //! Supplies what `git log` cannot tell of a volume: true times, and the local history.
 
+use cellfs_base::id::Oid;
+use cellfs_base::name::EntryName;
+use cellfs_base::path::VolumePath;
+
 use super::{HistoryResult, HistoryTip, VolumeHistory};
-use crate::base::id::Oid;
-use crate::base::name::EntryName;
-use crate::base::path::VolumePath;
-use crate::model::merge::view::{MERGE_HEADER, time_of_content};
-use crate::model::record::{git_commit, git_tree};
+use crate::merge::view::{MERGE_HEADER, time_of_content};
+use crate::record::{git_commit, git_tree};
 
 /// A content commit of the local history.
 #[derive(Clone, Debug)]
@@ -52,7 +53,8 @@ impl VolumeHistory {
         path: &VolumePath,
         limit: usize,
     ) -> HistoryResult<Vec<LocalLogEntry>> {
-        let (removals, mut entries) = (now.removals()?, Vec::new());
+        let removals = now.removals()?;
+        let mut entries = Vec::new();
         let mut walk = self.walk(&self.local_history().tips)?;
         while entries.len() < limit
             && let Some(step) = walk.next()?
@@ -84,7 +86,8 @@ impl VolumeHistory {
         let Some(content) = content else {
             return Ok(None);
         };
-        let (tree, names) = (git_commit::read(&*self.repo, &content)?.tree, path.names());
+        let tree = git_commit::read(&*self.repo, &content)?.tree;
+        let names = path.names();
         let found = git_tree::find_path(&*self.repo, tree, names.iter().map(EntryName::as_bytes))?;
         Ok(found.map(|(_, id)| id))
     }

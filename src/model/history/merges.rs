@@ -6,19 +6,19 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
+use cellfs_base::id::{FileId, Oid};
+use cellfs_base::name::EntryName;
+use cellfs_base::path::VolumePath;
+use cellfs_base::stamp::{Dot, Stamp};
+use cellfs_storage::git::objects::MemoryStore;
 use serde::Serialize;
 
 use super::conflicts::path_of;
 use super::{HistoryCommit, HistoryResult, HistoryTip, VolumeHistory};
-use crate::base::id::{FileId, Oid};
-use crate::base::name::EntryName;
-use crate::base::path::VolumePath;
-use crate::base::stamp::{Dot, Stamp};
-use crate::model::merge::visible;
-use crate::model::record::model::{FileVersion, Record};
-use crate::model::record::state::RecordState;
-use crate::model::record::{RecordStore, git_commit, trie};
-use crate::storage::git::objects::MemoryStore;
+use crate::merge::visible;
+use crate::record::model::{FileVersion, Record};
+use crate::record::state::RecordState;
+use crate::record::{RecordStore, git_commit, trie};
 
 /// Maximum number of commits inspected.
 const STEPS_MAX: usize = 20_000;
@@ -148,6 +148,7 @@ impl MergeComparison<'_> {
                 return Ok(None);
             }
         }
+
         let mut dirs = BTreeSet::new();
         let mut files = BTreeSet::new();
         let mut blobs = BTreeSet::new();
@@ -165,6 +166,7 @@ impl MergeComparison<'_> {
                 files.extend(stamp);
             }
         }
+
         let id = now.first().copied().unwrap_or_default();
         let found = |what, stamps| DetectedMerge {
             what,
@@ -204,6 +206,7 @@ impl VolumeHistory {
             left -= 1;
             reporter.add_commit(&step)?;
         }
+
         let mut merges = reporter.merges;
         merges.sort_by_key(|m| std::cmp::Reverse(m.time));
         let complete = left > 0 || merges.len() >= limit;
@@ -236,6 +239,7 @@ impl MergeReporter<'_> {
         for head in heads {
             before.push(self.history.load_commit(head)?.state);
         }
+
         let comparison = MergeComparison {
             src: self.history.source(stage),
             before,
@@ -260,6 +264,7 @@ impl MergeReporter<'_> {
         if joined.ids == step.state.ids {
             return Ok(());
         }
+
         let names = match step.content {
             // A push based on an older state can cause name collisions.
             Some(c) => git_commit::read(&**stage, &c)?
@@ -308,7 +313,9 @@ impl MergeReporter<'_> {
         path: &VolumePath,
         steps: &BTreeMap<Dot, std::sync::Arc<HistoryCommit>>,
     ) -> HistoryResult<Vec<MergeLogSide>> {
-        let (history, now, volume) = (self.history, self.now, self.volume);
+        let history = self.history;
+        let now = self.now;
+        let volume = self.volume;
         // The file may have been renamed since.
         let src = history.source(&*now.stage);
         let path = match now.state.name_entry(src, f.id)? {

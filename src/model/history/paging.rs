@@ -6,15 +6,16 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use cellfs_base::id::FileId;
+use cellfs_base::name::EntryName;
+use cellfs_base::sync::lock;
+
 use super::snapshot::{SnapshotDirId, VolumeSnapshot};
 use super::{HistoryResult, VolumeHistory};
-use crate::base::id::FileId;
-use crate::base::name::EntryName;
-use crate::base::sync::lock;
-use crate::model::merge::visible;
-use crate::model::merge::visible::EntryRole;
-use crate::model::record::state::{NameEntry, RecordState};
-use crate::model::record::{RecordResult, RecordStore};
+use crate::merge::visible;
+use crate::merge::visible::EntryRole;
+use crate::record::state::{NameEntry, RecordState};
+use crate::record::{RecordResult, RecordStore};
 
 /// Records are read in runs of this many, sorted by id, so that neighbours share a trie leaf.
 const RECORD_RUN: usize = 16_384;
@@ -81,7 +82,8 @@ fn find_copy_names(
         }
         Ok(())
     };
-    let (mut run, mut result) = (Vec::new(), Ok(()));
+    let mut run = Vec::new();
+    let mut result = Ok(());
     let mut visit = |entry: &NameEntry| {
         if result.is_ok() {
             run.push((entry.id, entry.name.clone()));

@@ -4,18 +4,19 @@
 //! name are deleted. A resolution is therefore an ordinary change, which replicates and merges with
 //! concurrent writes. Two concurrent, different resolutions produce a single new conflict.
 
+use cellfs_base::clock;
+use cellfs_base::id::{FileId, Oid};
+use cellfs_base::name::EntryName;
+use cellfs_base::path::VolumePath;
+use cellfs_storage::git::objects::ObjectKind;
+
 use super::conflicts::{ContestedName, PathConflict, PathConflictVersion};
 use super::{HistoryError, HistoryResult, HistoryTip, StageBlobFn, VolumeHistory};
-use crate::base::clock;
-use crate::base::id::{FileId, Oid};
-use crate::base::name::EntryName;
-use crate::base::path::VolumePath;
-use crate::model::merge::intent::{self, IntentContext};
-use crate::model::merge::visible;
-use crate::model::merge::visible::{EntryRole, VisibleEntry};
-use crate::model::record::change::{MetadataUpdate, RecordChange};
-use crate::model::record::model::FileKind;
-use crate::storage::git::objects::ObjectKind;
+use crate::merge::intent::{self, IntentContext};
+use crate::merge::visible;
+use crate::merge::visible::{EntryRole, VisibleEntry};
+use crate::record::change::{MetadataUpdate, RecordChange};
+use crate::record::model::FileKind;
 
 /// The version to keep when resolving a conflict.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -107,7 +108,8 @@ impl VolumeHistory {
         claimed: &ContestedName,
         take: &ConflictChoice,
     ) -> HistoryResult<Option<VisibleEntry>> {
-        let (path, mut shown) = (&claimed.path, claimed.shown.iter());
+        let path = &claimed.path;
+        let mut shown = claimed.shown.iter();
         let found = match take {
             ConflictChoice::Bytes(_) => return Ok(None),
             ConflictChoice::Main => shown.find(|s| s.role == EntryRole::Main),
@@ -134,6 +136,7 @@ impl VolumeHistory {
         if found.is_some() {
             return Ok(found.cloned());
         }
+
         let conflict = self.conflict(now, path)?;
         let main = conflict.main.iter().map(|_| "main".to_owned());
         let copies = conflict.copies.iter().map(|v| v.path.to_string());
@@ -164,6 +167,7 @@ impl VolumeHistory {
         if is_dir && chosen.as_ref().is_none_or(|it| it.role != EntryRole::Main) {
             return Err(HistoryError::IsDirectory(path.clone()));
         }
+
         // Pick the file id that survives. If a directory keeps the name, every file is dropped.
         let kept = main.or(chosen.as_ref()).or_else(|| claimed.shown.first());
         let keeper = kept

@@ -8,17 +8,18 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+use cellfs_base::id::{FileId, Oid};
+use cellfs_base::name::{EntryName, SNAPSHOT_DIR_NAME};
+use cellfs_base::path::VolumePath;
+
 use super::snapshot::{SnapshotDirId, SnapshotEntry, VolumeSnapshot};
 use super::{HistoryError, HistoryResult, HistoryTip, StageBlobFn, VolumeHistory};
-use crate::base::id::{FileId, Oid};
-use crate::base::name::{EntryName, SNAPSHOT_DIR_NAME};
-use crate::base::path::VolumePath;
-use crate::model::merge::intent;
-use crate::model::merge::intent::{EntryTarget, IntentContext};
-use crate::model::merge::visible;
-use crate::model::merge::visible::{EntryRole, VisibleEntry};
-use crate::model::record::change::{MetadataUpdate, RecordChange};
-use crate::model::record::model::{FileKind, NO_BLOB, Record, XattrName};
+use crate::merge::intent;
+use crate::merge::intent::{EntryTarget, IntentContext};
+use crate::merge::visible;
+use crate::merge::visible::{EntryRole, VisibleEntry};
+use crate::record::change::{MetadataUpdate, RecordChange};
+use crate::record::model::{FileKind, NO_BLOB, Record, XattrName};
 
 /// The changes of a restore, with counts for the user.
 #[derive(Debug, Default)]
@@ -52,7 +53,8 @@ impl RestoreSource<'_> {
     #[must_use]
     pub fn follow_pointer(&self, mut entry: SnapshotEntry) -> SnapshotEntry {
         if let (FileKind::File, Some(head)) = (entry.kind, self.pointers.get(&entry.blob)) {
-            (entry.kind, entry.blob) = (FileKind::Large, *head);
+            entry.kind = FileKind::Large;
+            entry.blob = *head;
         }
         entry
     }
@@ -78,7 +80,9 @@ impl VolumeHistory {
         mint: &mut dyn FnMut() -> FileId,
         keep: &mut StageBlobFn<'_>,
     ) -> HistoryResult<RestorePlan> {
-        let (snapshot, spec, src) = (source.snapshot, source.spec, self.source(&*now.stage));
+        let snapshot = source.snapshot;
+        let spec = source.spec;
+        let src = self.source(&*now.stage);
         let sight = IntentContext {
             src,
             state: &now.state,
@@ -97,10 +101,8 @@ impl VolumeHistory {
         };
         let mut names = path.names();
         let Some(last) = names.pop() else {
-            let (old, now) = (
-                snapshot.root_entry()?,
-                self.current_snapshot(now).root_entry()?,
-            );
+            let old = snapshot.root_entry()?;
+            let now = self.current_snapshot(now).root_entry()?;
             let attrs = Some(snapshot_attrs(&now));
             planner.restore_fields(&[FileId::ROOT], &old, attrs, &now.xattrs);
             planner.compare(&snapshot.root(), &[FileId::ROOT])?;
@@ -109,8 +111,10 @@ impl VolumeHistory {
         if names.is_empty() && last.as_bytes() == SNAPSHOT_DIR_NAME {
             return Err(HistoryError::ReservedName(path.clone()));
         }
+
         let Some(old) = planner.find_old_entry(path)? else {
-            let (path, when) = (path.clone(), spec.to_owned());
+            let path = path.clone();
+            let when = spec.to_owned();
             return Err(HistoryError::NotThen { path, when });
         };
         let dirs = planner.ensure_parents(path, &names)?;
@@ -131,8 +135,13 @@ impl VolumeHistory {
     }
 }
 
-/// A snapshot entry missing from the view: the directory's ids, the name and the entry.
-type EntryToRestore = (Vec<FileId>, EntryName, SnapshotEntry);
+/// A snapshot entry missing from the view.
+struct EntryToRestore {
+    /// The ids of the directory that gets the entry.
+    dirs: Vec<FileId>,
+    name: EntryName,
+    entry: SnapshotEntry,
+}
 
 /// A file that further names can link to.
 struct PlacedFile {
@@ -179,9 +188,10 @@ impl RestorePlanner<'_, '_> {
         let mut old = Some(self.snapshot.root());
         let mut is_new = false;
         for (depth, name) in names.iter().enumerate() {
-            let now = match is_new {
-                false => visible::lookup(src, state, &dirs, name)?,
-                true => None,
+            let now = if is_new {
+                None
+            } else {
+                visible::lookup(src, state, &dirs, name)?
             };
             let e = match &old {
                 Some(d) => self.snapshot.lookup(d, name)?,
@@ -262,6 +272,7 @@ impl RestorePlanner<'_, '_> {
                 e.mode = s.mode;
             }
         }
+
         let e = &e;
         match (s.filter(|s| !self.moved.contains(&s.id())), &e.dir) {
             (Some(s), Some(dir)) if s.kind == FileKind::Dir => {
@@ -278,7 +289,11 @@ impl RestorePlanner<'_, '_> {
             (Some(_), None) if self.skip_if_unreadable(e) => {}
             (s, _) => {
                 self.extra.extend(s);
-                self.missing.push((dirs.to_vec(), name.clone(), e.clone()));
+                self.missing.push(EntryToRestore {
+                    dirs: dirs.to_vec(),
+                    name: name.clone(),
+                    entry: e.clone(),
+                });
             }
         }
         Ok(None)
@@ -298,7 +313,9 @@ impl RestorePlanner<'_, '_> {
         };
         let link = (FileKind::Link(file.id), NO_BLOB);
         self.out.changes.extend(file.before_link.take());
-        (self.out.changes).extend(intent::create(target, (self.mint)(), link));
+        self.out
+            .changes
+            .extend(intent::create(target, (self.mint)(), link));
         self.out.made += 1;
         true
     }
@@ -327,6 +344,7 @@ impl RestorePlanner<'_, '_> {
             }
             self.out.changes.extend(made);
         }
+
         let before = self.out.changes.len();
         let has = none.as_ref().unwrap_or(&s.xattrs);
         self.restore_fields(&ids, e, (!bytes_differ).then(|| current_attrs(s)), has);
@@ -343,27 +361,35 @@ impl RestorePlanner<'_, '_> {
         now: Option<RestoredAttrs>,
         has: &RestoredXattrs,
     ) {
-        let (mode, mtime, uid, gid) = snapshot_attrs(e);
+        let RestoredAttrs {
+            mode,
+            mtime,
+            uid,
+            gid,
+        } = snapshot_attrs(e);
         let mut set = Vec::new();
-        if now.is_none_or(|n| n.0 != mode) {
+        if now.is_none_or(|now| now.mode != mode) {
             set.push(MetadataUpdate::SetMode(mode));
         }
+
         // An entry without an id comes from a git tree, which has no times or owners.
         if e.id.is_some() {
-            if now.is_none_or(|n| n.1 != mtime) {
+            if now.is_none_or(|now| now.mtime != mtime) {
                 set.push(MetadataUpdate::SetMtime(mtime));
             }
-            if now.is_none_or(|n| n.2 != uid) {
+            if now.is_none_or(|now| now.uid != uid) {
                 set.extend(uid.map(MetadataUpdate::SetUid));
             }
-            if now.is_none_or(|n| n.3 != gid) {
+            if now.is_none_or(|now| now.gid != gid) {
                 set.extend(gid.map(MetadataUpdate::SetGid));
             }
             set.extend(MetadataUpdate::diff_xattrs(has, &e.xattrs));
         }
         for &id in BTreeSet::from_iter(ids) {
             let all = set.iter().cloned();
-            (self.out.changes).extend(all.map(|field| RecordChange::Field { id, field }));
+            self.out
+                .changes
+                .extend(all.map(|field| RecordChange::Field { id, field }));
         }
     }
 
@@ -392,6 +418,7 @@ impl RestorePlanner<'_, '_> {
                 has = record.map(|r| r.fields.into_xattrs()).unwrap_or_default();
             }
         }
+
         let id = own.unwrap_or_else(|| (self.mint)());
         self.moved.insert(id);
         self.note_placed(e, id, None);
@@ -407,7 +434,12 @@ impl RestorePlanner<'_, '_> {
         let mut deletions = ScheduledDeletions::new();
         self.schedule_deletions(&mut deletions)?;
         while !self.missing.is_empty() {
-            for (dirs, name, e) in std::mem::take(&mut self.missing) {
+            for EntryToRestore {
+                dirs,
+                name,
+                entry: e,
+            } in std::mem::take(&mut self.missing)
+            {
                 if let Some(s) = find_scheduled(&deletions, &e) {
                     self.cancel_deletion(&mut deletions, &s)?;
                     self.move_back(&dirs, &name, &e, &s)?;
@@ -425,11 +457,16 @@ impl RestorePlanner<'_, '_> {
                 if let Some(dir) = &e.dir {
                     for below in self.snapshot.list(dir)? {
                         let below = self.source.follow_pointer(below);
-                        self.missing.push((vec![id], below.name.clone(), below));
+                        self.missing.push(EntryToRestore {
+                            dirs: vec![id],
+                            name: below.name.clone(),
+                            entry: below,
+                        });
                     }
                 }
             }
         }
+
         let mut deletions: Vec<(u64, VisibleEntry)> = deletions.into_values().collect();
         // Delete children before parents.
         deletions.sort_by_key(|(n, _)| std::cmp::Reverse(*n));
@@ -509,14 +546,30 @@ impl RestorePlanner<'_, '_> {
 type RestoredXattrs = BTreeMap<XattrName, Vec<u8>>;
 
 /// Mode, time, owner and group.
-type RestoredAttrs = (u32, i64, Option<u32>, Option<u32>);
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct RestoredAttrs {
+    mode: u32,
+    mtime: i64,
+    uid: Option<u32>,
+    gid: Option<u32>,
+}
 
 fn snapshot_attrs(e: &SnapshotEntry) -> RestoredAttrs {
-    (e.mode & 0o7777, e.mtime, e.uid, e.gid)
+    RestoredAttrs {
+        mode: e.mode & 0o7777,
+        mtime: e.mtime,
+        uid: e.uid,
+        gid: e.gid,
+    }
 }
 
 fn current_attrs(s: &VisibleEntry) -> RestoredAttrs {
-    (s.mode & 0o7777, s.mtime, s.uid, s.gid)
+    RestoredAttrs {
+        mode: s.mode & 0o7777,
+        mtime: s.mtime,
+        uid: s.uid,
+        gid: s.gid,
+    }
 }
 
 /// Entries to delete, keyed by file, directory and name, with the order of discovery.

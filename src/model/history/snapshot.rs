@@ -3,23 +3,23 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use cellfs_base::id::{FileId, Oid};
+use cellfs_base::name::EntryName;
+use cellfs_base::path::VolumePath;
+use cellfs_base::stamp::Dot;
+use cellfs_storage::chunk::{manifest, pointer};
+use cellfs_storage::git::objects::{MemoryStore, ObjectKind, ObjectStore};
 use lru::LruCache;
 
 use super::change_time::change_time;
 use super::{HistoryResult, VolumeHistory};
-use crate::base::id::{FileId, Oid};
-use crate::base::name::EntryName;
-use crate::base::path::VolumePath;
-use crate::base::stamp::Dot;
-use crate::model::merge::escape::unescape;
-use crate::model::merge::visible;
-use crate::model::merge::visible::{VisibleEntry, default_mode};
-use crate::model::record::git_tree;
-use crate::model::record::git_tree::EXECUTABLE;
-use crate::model::record::model::{FileKind, NO_BLOB, XattrName};
-use crate::model::record::state::RecordState;
-use crate::storage::chunk::{manifest, pointer};
-use crate::storage::git::objects::{MemoryStore, ObjectKind, ObjectStore};
+use crate::merge::escape::unescape;
+use crate::merge::visible;
+use crate::merge::visible::{VisibleEntry, default_mode};
+use crate::record::git_tree;
+use crate::record::git_tree::EXECUTABLE;
+use crate::record::model::{FileKind, NO_BLOB, XattrName};
+use crate::record::state::RecordState;
 
 /// Total entries in cached listings. The cache serves the lookups that follow a listing.
 const LISTED_MAX: usize = 1 << 17;
@@ -183,7 +183,8 @@ impl VolumeSnapshot {
         self.key
     }
 
-    pub(crate) fn commits(&self) -> &[Oid] {
+    /// Returns the commits whose state the snapshot shows.
+    pub fn commits(&self) -> &[Oid] {
         &self.commits
     }
 
@@ -230,7 +231,7 @@ impl VolumeSnapshot {
     }
 
     /// Returns the stage for reading the snapshot's objects.
-    pub(crate) fn stage(&self) -> &Arc<MemoryStore> {
+    pub fn stage(&self) -> &Arc<MemoryStore> {
         &self.stage
     }
 
@@ -284,7 +285,8 @@ impl VolumeSnapshot {
     pub fn root_entry(&self) -> HistoryResult<SnapshotEntry> {
         let name = EntryName::new(b"root").unwrap_or_else(|_| unreachable!("a name"));
         let mut e = SnapshotEntry::plain(name, FileKind::Dir, NO_BLOB, self.tree_seconds());
-        (e.id, e.dir) = (Some(FileId::ROOT), Some(self.root()));
+        e.id = Some(FileId::ROOT);
+        e.dir = Some(self.root());
         if let Some(state) = self.state() {
             let f = visible::root_fields(self.history.source(&*self.stage), &state)?;
             e.mode = f.mode.map_or(e.mode, |m| m.value & 0o7777);
@@ -384,7 +386,7 @@ impl VolumeSnapshot {
             return Ok(None);
         };
         let src = self.history.source(&*self.stage);
-        change_time((src, &state), self.history.repo.commit_times(), path)
+        change_time(src, &state, self.history.repo.commit_times(), path)
     }
 
     /// Looks up a path. The empty path is the root.
@@ -410,7 +412,8 @@ impl VolumeSnapshot {
     /// # Errors
     /// Fails if the snapshot cannot be read.
     pub fn find_file(&self, id: FileId) -> HistoryResult<Option<SnapshotEntry>> {
-        let (src, Some(state)) = (self.history.source(&*self.stage), self.state()) else {
+        let src = self.history.source(&*self.stage);
+        let Some(state) = self.state() else {
             return Ok(None);
         };
         let Some(place) = state.name_entry(src, id)? else {

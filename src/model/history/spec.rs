@@ -4,19 +4,20 @@
 
 use std::collections::BTreeMap;
 
+use cellfs_base::id::Oid;
+use cellfs_base::{calendar, clock};
+use cellfs_storage::git::closure::peeled_commit;
+use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
+
 use super::expired::seconds;
 use super::snapshot::{SnapshotSource, VolumeSnapshot};
 use super::timeline::HistoryAncestry;
 use super::{HistoryError, HistoryResult, HistoryTip, VolumeHistory};
-use crate::base::id::Oid;
-use crate::base::{calendar, clock};
-use crate::model::merge::join;
-use crate::model::merge::join::MergeHead;
-use crate::model::merge::view::{MERGE_HEADER, dot_of};
-use crate::model::record::commit;
-use crate::model::record::git_commit;
-use crate::storage::git::closure::peeled_commit;
-use crate::storage::git::objects::{ObjectKind, ObjectStore};
+use crate::merge::join;
+use crate::merge::join::MergeHead;
+use crate::merge::view::{MERGE_HEADER, dot_of};
+use crate::record::commit;
+use crate::record::git_commit;
 
 /// Maximum number of ids listed for an ambiguous prefix.
 const NAMED_MAX: usize = 5;
@@ -56,6 +57,7 @@ impl VolumeHistory {
         if let Some(snapshot) = self.at_version(now, spec)? {
             return Ok(snapshot);
         }
+
         let ms = i64::try_from(clock::now_ms()).unwrap_or(i64::MAX);
         if let Some((begin, last)) = calendar::parse(spec, ms) {
             // Check only the start: today's date ends in the future.
@@ -64,6 +66,7 @@ impl VolumeHistory {
             }
             return self.at_time(now, last);
         }
+
         let ids = self.commits_starting(now, spec)?;
         match ids.as_slice() {
             [] => Err(HistoryError::NoSpec(spec.to_owned())),
@@ -76,7 +79,7 @@ impl VolumeHistory {
     }
 
     /// Returns a snapshot of the current view.
-    pub(crate) fn current_snapshot(&self, now: &HistoryTip) -> VolumeSnapshot {
+    pub fn current_snapshot(&self, now: &HistoryTip) -> VolumeSnapshot {
         let source = SnapshotSource::Records(now.state);
         VolumeSnapshot::new(self.clone(), source, now.stage.clone(), &now.heads)
     }
@@ -139,7 +142,8 @@ impl VolumeHistory {
     }
 
     pub(super) fn commits_up_to(&self, heads: &[Oid], at_ms: u64) -> HistoryResult<CommitsUpTo> {
-        let (mut walk, mut found) = (self.walk(heads)?, CommitsUpTo::default());
+        let mut walk = self.walk(heads)?;
+        let mut found = CommitsUpTo::default();
         while let Some(step) = walk.pop()? {
             let time = self.time_of(step.stamp);
             if time.ms <= at_ms {
@@ -189,10 +193,8 @@ impl VolumeHistory {
         // A plain git commit that no view has shown, and that has no records.
         let no_spec = |_| HistoryError::NoSpec(spec.to_owned());
         let commit = git_commit::read(&*self.repo, &id).map_err(no_spec)?;
-        let (source, stage) = (
-            SnapshotSource::Tree(commit.tree, commit.seconds()),
-            self.stage(),
-        );
+        let source = SnapshotSource::Tree(commit.tree, commit.seconds());
+        let stage = self.stage();
         Ok(VolumeSnapshot::new(self.clone(), source, stage, &[id]))
     }
 
@@ -208,13 +210,16 @@ impl VolumeHistory {
             let mut kept = self.kept_snapshots(now)?.into_iter();
             return Ok(kept.find(|it| it.content == Some(content)).map(|it| it.id));
         }
+
         // The commit has no dot, so search for the importing commit. Clocks differ, so time cannot
         // bound the walk.
         let is_derived_merge = c.header(MERGE_HEADER).is_some();
         if is_derived_merge && !self.repo.has(&content)? {
             return Ok(None);
         }
-        let (mut last, mut originals) = (None, BTreeMap::new());
+
+        let mut last = None;
+        let mut originals = BTreeMap::new();
         let may_be_rewritten = !is_derived_merge && c.is_by_node();
         let mut walk = self.walk(&self.all_tips(now))?;
         while let Some(step) = walk.next()? {

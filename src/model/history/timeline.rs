@@ -3,14 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashSet, VecDeque};
 use std::sync::Arc;
 
+use cellfs_base::id::Oid;
+use cellfs_base::stamp::{Dot, Stamp};
+use cellfs_storage::git::repo::StoredHistory;
+
 use super::{HistoryCommit, HistoryResult, VolumeHistory};
-use crate::base::id::Oid;
-use crate::base::stamp::{Dot, Stamp};
-use crate::model::merge::view::{MERGE_HEADER, TOKEN_TRAILER, dot_of};
-use crate::model::record::draft::DotResolver;
-use crate::model::record::removal::HistoryRemovals;
-use crate::model::record::{RecordResult, commit, git_commit};
-use crate::storage::git::repo::StoredHistory;
+use crate::merge::view::{MERGE_HEADER, TOKEN_TRAILER, dot_of};
+use crate::record::draft::DotResolver;
+use crate::record::removal::HistoryRemovals;
+use crate::record::{RecordResult, commit, git_commit};
 
 /// Yields commits in descending stamp order, without duplicates.
 pub(super) struct HistoryWalk<'a> {
@@ -76,7 +77,9 @@ impl VolumeHistory {
         let c = git_commit::read(&*self.repo, &content).ok()?;
         let ours = dot_of(&c).is_some() || c.header(MERGE_HEADER).is_some();
         let author = c.author_name();
-        let is_token = (c.message).ends_with(format!("\n\n{TOKEN_TRAILER}{author}\n").as_bytes());
+        let is_token = c
+            .message
+            .ends_with(format!("\n\n{TOKEN_TRAILER}{author}\n").as_bytes());
         if ours && !is_token || self.load_commit(&content).is_ok() {
             return None;
         }
@@ -124,6 +127,13 @@ impl VolumeHistory {
     }
 }
 
+/// The result of the search for a dot's commit.
+struct DotMatch {
+    commit: Oid,
+    /// False if the history is cut, and `commit` is a descendant of the dot's commit.
+    is_exact: bool,
+}
+
 /// Resolves dots in the history of a set of heads.
 #[derive(Debug)]
 pub(super) struct HistoryAncestry<'a> {
@@ -150,18 +160,24 @@ impl<'a> HistoryAncestry<'a> {
 
     /// Returns the commit `dot`, unless the history is cut above it.
     pub(super) fn exact_commit(&self, dot: Dot) -> RecordResult<Option<Oid>> {
-        Ok(self.search(dot)?.filter(|it| it.1).map(|it| it.0))
+        Ok(self
+            .search(dot)?
+            .filter(|found| found.is_exact)
+            .map(|found| found.commit))
     }
 
-    /// Returns the commit `dot` with `true`, or else its earliest kept descendant with `false`.
-    fn search(&self, dot: Dot) -> RecordResult<Option<(Oid, bool)>> {
+    /// Returns the commit `dot`, or else its earliest kept descendant.
+    fn search(&self, dot: Dot) -> RecordResult<Option<DotMatch>> {
         let mut descendant: Option<(Stamp, Oid)> = None;
         let mut queue: VecDeque<Oid> = self.heads.iter().copied().collect();
         let mut visited: HashSet<Oid> = queue.iter().copied().collect();
         while let Some(id) = queue.pop_front() {
             let c = commit::decode(&StoredHistory(&self.history.repo), &id)?;
             if c.head.stamp.dot() == dot {
-                return Ok(Some((id, true)));
+                return Ok(Some(DotMatch {
+                    commit: id,
+                    is_exact: true,
+                }));
             }
             // If a commit has not seen the dot, neither have the commit's ancestors.
             if c.head.has_seen(dot) {
@@ -170,13 +186,16 @@ impl<'a> HistoryAncestry<'a> {
                 queue.extend(c.frontier.iter().copied().filter(|p| visited.insert(*p)));
             }
         }
-        Ok(descendant.map(|it| (it.1, false)))
+        Ok(descendant.map(|(_, commit)| DotMatch {
+            commit,
+            is_exact: false,
+        }))
     }
 }
 
 impl DotResolver for HistoryAncestry<'_> {
     fn record_commit(&self, dot: Dot) -> RecordResult<Option<Oid>> {
-        Ok(self.search(dot)?.map(|it| it.0))
+        Ok(self.search(dot)?.map(|found| found.commit))
     }
 
     fn removals(&self) -> RecordResult<Option<&HistoryRemovals>> {

@@ -4,12 +4,13 @@
 //! joined by dots. A file's tag is `BRANCH-SEQ` for each commit that wrote or placed the file,
 //! joined by dots, then `_` and the start of the content's id. All nodes give the same names.
 
+use cellfs_base::id::{BranchId, Oid};
+use cellfs_base::stamp::Dot;
+
 use super::snapshot::{SnapshotEntry, VolumeSnapshot};
 use super::timeline::HistoryAncestry;
 use super::{HistoryError, HistoryResult, HistoryTip, VolumeHistory};
-use crate::base::id::{BranchId, Oid};
-use crate::base::stamp::Dot;
-use crate::model::merge::visible::VisibleEntry;
+use crate::merge::visible::VisibleEntry;
 
 /// The most commits in one name, which keeps names short enough for a header.
 const PARTS_MAX: usize = 32;
@@ -38,7 +39,7 @@ impl SnapshotEntry {
 }
 
 /// Returns the dots in a file's tag.
-pub(crate) fn parse_tag(text: &str) -> Option<Vec<Dot>> {
+pub fn parse_tag(text: &str) -> Option<Vec<Dot>> {
     let (dots, content) = text.trim_matches('"').split_once('_')?;
     let parse_dot = |dot: &str| {
         let (branch, seq) = dot.split_once('-').filter(|(it, _)| it.len() == 16)?;

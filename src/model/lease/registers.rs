@@ -5,10 +5,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use cellfs_base::id::{LeaseId, NodeId};
 use serde::{Deserialize, Serialize};
 
 use super::OrderedHead;
-use crate::base::id::{LeaseId, NodeId};
 
 /// How many answers a directory keeps for repeated requests, and how many bytes of answers.
 pub const ANSWERS_MAX: usize = 10_000;
@@ -123,7 +123,9 @@ struct DirectoryRegister {
 impl DirectoryRegister {
     fn grant(&mut self, holder: Option<NodeId>, index: u64) -> LeaseOutcome {
         let state = &mut self.state;
-        (state.holder, state.fence, state.renewal) = (holder, index, index);
+        state.holder = holder;
+        state.fence = index;
+        state.renewal = index;
         LeaseOutcome::Granted(state.clone())
     }
 
@@ -149,7 +151,11 @@ impl DirectoryRegister {
     }
 
     fn lock_path(&mut self, lock: PathLock, index: u64) -> LeaseOutcome {
-        if let Some((id, held)) = self.path_locks.iter().find(|it| it.1.path == lock.path) {
+        if let Some((id, held)) = self
+            .path_locks
+            .iter()
+            .find(|(_, held)| held.path == lock.path)
+        {
             return LeaseOutcome::Locked(*id, held.clone());
         }
         if self.path_locks.len() >= PATH_LOCKS_MAX {
@@ -175,7 +181,11 @@ impl LeaseRegisters {
     /// Returns the answer to an earlier request.
     #[must_use]
     pub fn answer(&self, lease: LeaseId, key: [u8; 16]) -> Option<&StoredAnswer> {
-        self.0.get(&lease)?.answers.iter().find(|it| it.key == key)
+        self.0
+            .get(&lease)?
+            .answers
+            .iter()
+            .find(|answer| answer.key == key)
     }
 
     /// Lists the git-lfs locks of a directory by id.
@@ -183,7 +193,8 @@ impl LeaseRegisters {
         self.0.get(&lease).into_iter().flat_map(|it| &it.path_locks)
     }
 
-    fn fenced(&mut self, (lease, fence): FencedLease) -> Option<&mut DirectoryRegister> {
+    fn fenced(&mut self, held: FencedLease) -> Option<&mut DirectoryRegister> {
+        let (lease, fence) = held;
         let register = self.0.get_mut(&lease)?;
         (register.state.fence == fence).then_some(register)
     }
@@ -219,20 +230,23 @@ impl LeaseRegisters {
                 commit,
                 answers,
             } => {
-                let lost = leases.iter().filter(|it| self.fenced(**it).is_none());
-                let lost: Vec<_> = lost.map(|it| it.0).collect();
+                let lost = leases.iter().filter(|lease| self.fenced(**lease).is_none());
+                let lost: Vec<_> = lost.map(|(lease, _)| *lease).collect();
                 if !lost.is_empty() {
                     return LeaseOutcome::Stale(lost);
                 }
-                if commit.as_ref().is_some_and(|it| !is_majority(&it.1)) {
+                if commit
+                    .as_ref()
+                    .is_some_and(|(_, holders)| !is_majority(holders))
+                {
                     return LeaseOutcome::TooFewCopies;
                 }
-                self.accept(index, &leases, commit.map(|it| it.0), answers);
+                self.accept(index, &leases, commit.map(|(commit, _)| commit), answers);
                 LeaseOutcome::Done
             }
-            LeaseCommand::HandOver(held, to) => {
-                (self.fenced(held)).map_or_else(|| stale(held.0), |it| it.grant(to, index))
-            }
+            LeaseCommand::HandOver(held, to) => self
+                .fenced(held)
+                .map_or_else(|| stale(held.0), |it| it.grant(to, index)),
             LeaseCommand::Remove(held) => match self.fenced(held) {
                 Some(it) if !it.path_locks.is_empty() => LeaseOutcome::TooManyLocks,
                 Some(_) => {
@@ -241,7 +255,9 @@ impl LeaseRegisters {
                 }
                 None => stale(held.0),
             },
-            LeaseCommand::LockPath(lease, lock) => (self.0.get_mut(&lease))
+            LeaseCommand::LockPath(lease, lock) => self
+                .0
+                .get_mut(&lease)
                 .map_or_else(|| stale(lease), |it| it.lock_path(lock, index)),
             LeaseCommand::UnlockPath(lease, id) => {
                 self.0.get_mut(&lease).map(|it| it.path_locks.remove(&id));

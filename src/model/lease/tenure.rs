@@ -8,9 +8,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use cellfs_base::id::NodeId;
+
 use super::registers::LeaseState;
 use super::{LEASE_TIME, USABLE_TIME};
-use crate::base::id::NodeId;
 
 const RENEW_AFTER: Duration = Duration::from_secs(3);
 /// A holder stops renewing a lease that nothing has used for this long.
@@ -38,7 +39,8 @@ pub enum AcquisitionStep {
 #[must_use]
 pub fn plan_acquisition(
     me: NodeId,
-    (state, age): (&LeaseState, Duration),
+    state: &LeaseState,
+    age: Duration,
     has_locks_or_changes: bool,
 ) -> AcquisitionStep {
     match state.holder {
@@ -116,14 +118,16 @@ impl LeaseTenure {
     /// Returns whether the view has the accepted commit, and no other node can have the lease.
     #[must_use]
     pub fn is_usable(&self, now: Duration) -> bool {
-        (self.held)
+        self.held
             .is_some_and(|it| it.phase != TenurePhase::Closed && now < it.renewed_at + USABLE_TIME)
     }
 
     /// Returns since when another node has been waiting.
     #[must_use]
     pub fn recalled_since(&self, now: Duration) -> Option<Duration> {
-        self.recall.filter(|it| now < it.1).map(|it| it.0)
+        self.recall
+            .filter(|(_, until)| now < *until)
+            .map(|(since, _)| since)
     }
 
     /// Returns whether a request on this node waits for the lease, or has just stopped waiting.
@@ -178,7 +182,8 @@ impl LeaseTenure {
 
     /// Records a grant that was asked for at `asked_at`. The lease stays closed until [`Self::open`].
     pub fn grant(&mut self, fence: u64, asked_at: Duration) {
-        let (renewed_at, phase) = (asked_at, TenurePhase::Closed);
+        let renewed_at = asked_at;
+        let phase = TenurePhase::Closed;
         self.held = Some(HeldLease {
             fence,
             renewed_at,
@@ -196,7 +201,8 @@ impl LeaseTenure {
                 kept_until,
             };
         }
-        (self.wanted_until, self.active_until) = (Duration::ZERO, now + IDLE_AFTER);
+        self.wanted_until = Duration::ZERO;
+        self.active_until = now + IDLE_AFTER;
     }
 
     /// Keeps requests out, as before a handover.
@@ -241,9 +247,10 @@ impl LeaseTenure {
         let Some(held) = self.held else {
             let is_needed = self.is_wanted(now) || is_recalled || has_changes || self.locks > 0;
             // An operation that is still running could leave a change of the earlier tenure.
-            return match is_needed && self.uses == 0 {
-                true => TenureDuty::Acquire,
-                false => TenureDuty::Wait(None),
+            return if is_needed && self.uses == 0 {
+                TenureDuty::Acquire
+            } else {
+                TenureDuty::Wait(None)
             };
         };
         match held.phase {
@@ -254,9 +261,10 @@ impl LeaseTenure {
                 let is_owed = self.waiting.first().is_some_and(|it| *it < owed_below);
                 // A request that is kept out for another reason must not hold the lease for good.
                 let until = kept_until + if is_owed { TENURE.1 } else { Duration::ZERO };
-                match now < until {
-                    true => TenureDuty::Wait(Some(until)),
-                    false => TenureDuty::HandOver(held.fence),
+                if now < until {
+                    TenureDuty::Wait(Some(until))
+                } else {
+                    TenureDuty::HandOver(held.fence)
                 }
             }
             _ => TenureDuty::Wait(None),

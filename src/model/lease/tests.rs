@@ -7,13 +7,13 @@ use std::collections::BTreeSet;
 use std::num::NonZeroU64;
 use std::time::Duration;
 
+use cellfs_base::id::{BranchId, LeaseId, NodeId, Oid};
+use cellfs_base::stamp::Dot;
 use stateright::{Checker, Model, Property};
 
 use super::registers::{LeaseCommand, LeaseOutcome, LeaseRegisters, LeaseState, StoredAnswer};
 use super::tenure::{AcquisitionStep, LeasePurpose, LeaseTenure, TenureDuty, plan_acquisition};
 use super::{LEASE_TIME, OrderedHead};
-use crate::base::id::{BranchId, LeaseId, NodeId, Oid};
-use crate::base::stamp::Dot;
 
 const LEASE: LeaseId = LeaseId(NonZeroU64::MIN);
 /// Two steps of the clock end a lease.
@@ -81,13 +81,19 @@ fn node_id(node: usize) -> NodeId {
 }
 
 fn head_of(node: usize, fence: u64, writes: WriteSet) -> OrderedHead {
-    let (branch, seq) = (BranchId(fence), writes.into());
-    let (node, dot, id) = (node_id(node), Dot { branch, seq }, Oid::from([0; 20]));
+    let branch = BranchId(fence);
+    let seq = writes.into();
+    let node = node_id(node);
+    let dot = Dot { branch, seq };
+    let id = Oid::from([0; 20]);
     OrderedHead { node, dot, id }
 }
 
 fn writes_of(state: &LeaseState) -> WriteSet {
-    (state.accepted.first()).map_or(0, |it| it.dot.seq.try_into().unwrap())
+    state
+        .accepted
+        .first()
+        .map_or(0, |it| it.dot.seq.try_into().unwrap())
 }
 
 impl ModelCell {
@@ -115,7 +121,8 @@ impl LeaseModel {
     }
 
     fn apply(&self, cell: &mut ModelCell, at: usize) {
-        let (sent, before) = (cell.sent[at].0.clone(), cell.state().clone());
+        let sent = cell.sent[at].0.clone();
+        let before = cell.state().clone();
         let mut command = sent.clone();
         match &mut command {
             LeaseCommand::Accept { leases, .. } if self.has(PlantedMistake::IgnoredFence) => {
@@ -126,9 +133,11 @@ impl LeaseModel {
             }
             _ => {}
         }
+
         let outcome = cell.registers.apply(cell.index + 1, command, |_| true);
         if *cell.state() != before {
-            (cell.index, cell.renewed_at) = (cell.index + 1, cell.now);
+            cell.index += 1;
+            cell.renewed_at = cell.now;
         }
         cell.has_forked |= writes_of(&before) & !writes_of(cell.state()) != 0;
         cell.sent[at].1 += 1;
@@ -140,7 +149,8 @@ impl LeaseModel {
     }
 
     fn acquire(&self, cell: &mut ModelCell, at: usize) -> Option<()> {
-        let (state, node) = (cell.state().clone(), &mut cell.nodes[at]);
+        let state = cell.state().clone();
+        let node = &mut cell.nodes[at];
         let early = if self.has(PlantedMistake::EarlyTakeover) {
             TICK
         } else {
@@ -148,13 +158,16 @@ impl LeaseModel {
         };
         let age = cell.now - cell.renewed_at + early;
 
-        match plan_acquisition(node_id(at), (&state, age), node.has_changes) {
+        match plan_acquisition(node_id(at), &state, age, node.has_changes) {
             AcquisitionStep::SetAside => {
                 cell.set_aside |= node.writes & !writes_of(&state);
-                (node.writes, node.has_changes) = (writes_of(&state), false);
+                node.writes = writes_of(&state);
+                node.has_changes = false;
             }
             AcquisitionStep::Take => {
-                let (lease, node, renewal) = (LEASE, node_id(at), state.renewal);
+                let lease = LEASE;
+                let node = node_id(at);
+                let renewal = state.renewal;
                 cell.send(
                     at,
                     LeaseCommand::Take {
@@ -171,7 +184,8 @@ impl LeaseModel {
 
     fn receive(&self, cell: &mut ModelCell, at: usize) -> Option<()> {
         let node = &mut cell.nodes[at];
-        let (answer, (command, mut asked_at)) = (node.answer.take()?, node.awaited.take()?);
+        let answer = node.answer.take()?;
+        let (command, mut asked_at) = node.awaited.take()?;
         if self.has(PlantedMistake::RenewalFromAnswer) {
             asked_at = cell.now;
         }
@@ -255,10 +269,12 @@ impl Model for LeaseModel {
                 cell.write_count += 1;
             }
             ModelStep::Accept(at) => {
-                let (node, answers) = (&cell.nodes[at], Vec::new());
+                let node = &cell.nodes[at];
+                let answers = Vec::new();
                 let fence = node.tenure.fence()?;
-                let commit =
-                    (node.has_changes).then(|| (head_of(at, fence, node.writes), Vec::new()));
+                let commit = node
+                    .has_changes
+                    .then(|| (head_of(at, fence, node.writes), Vec::new()));
                 let leases = vec![(LEASE, fence)];
                 cell.send(
                     at,
@@ -278,7 +294,10 @@ impl Model for LeaseModel {
                 );
             }
             ModelStep::Receive(at) => self.receive(&mut cell, at)?,
-            ModelStep::GiveUp(at) => (cell.nodes[at].awaited, cell.nodes[at].answer) = (None, None),
+            ModelStep::GiveUp(at) => {
+                cell.nodes[at].awaited = None;
+                cell.nodes[at].answer = None;
+            }
             ModelStep::Crash(at) => {
                 let node = &mut cell.nodes[at];
                 (node.tenure, node.awaited, node.answer) = Default::default();
@@ -354,7 +373,8 @@ fn planted_mistakes_are_caught() {
 
 #[test]
 fn a_recalled_lease_serves_its_waiters_and_lock_holders_first() {
-    let (mut tenure, now) = (LeaseTenure::default(), Duration::from_secs(100));
+    let mut tenure = LeaseTenure::default();
+    let now = Duration::from_secs(100);
     tenure.waiting = BTreeSet::from([4]);
     assert_eq!(tenure.next_duty(false, now), TenureDuty::Acquire);
     tenure.grant(7, now);
@@ -368,7 +388,8 @@ fn a_recalled_lease_serves_its_waiters_and_lock_holders_first() {
         TenureDuty::Wait(Some(_))
     ));
 
-    (tenure.waiting, tenure.locks) = (BTreeSet::new(), 1);
+    tenure.waiting = BTreeSet::new();
+    tenure.locks = 1;
     assert!(tenure.admits(LeasePurpose::Work, None, now));
     assert!(!tenure.admits(LeasePurpose::FirstLock, None, now));
     assert!(tenure.admits(
@@ -392,7 +413,8 @@ fn the_first_answer_stays_until_newer_ones_push_it_out() {
             fingerprint: [0; 16],
             text,
         };
-        let (leases, answers) = (vec![(LEASE, 1)], vec![answer]);
+        let leases = vec![(LEASE, 1)];
+        let answers = vec![answer];
         registers.apply(
             2,
             LeaseCommand::Accept {
@@ -413,7 +435,8 @@ fn the_first_answer_stays_until_newer_ones_push_it_out() {
 fn a_commit_that_no_majority_has_is_refused() {
     let mut registers = LeaseRegisters::default();
     registers.apply(1, LeaseCommand::Create(LEASE, Vec::new()), |_| true);
-    let (leases, commit) = (vec![(LEASE, 1)], Some((head_of(0, 1, 1), vec![node_id(0)])));
+    let leases = vec![(LEASE, 1)];
+    let commit = Some((head_of(0, 1, 1), vec![node_id(0)]));
     let command = LeaseCommand::Accept {
         leases,
         commit,

@@ -7,16 +7,17 @@
 //! Invariant: two nodes that commit the same plan produce equal content at equal names. Pure except for
 //! reading objects. Threads: any.
 
+use cellfs_base::id::FileId;
+use cellfs_base::name::EntryName;
+use cellfs_base::stamp::Dot;
+use cellfs_storage::git::objects::ObjectKind;
+
 use super::intent::{self, EntryTarget, IntentContext};
 use super::separate::SeparationContext;
 use super::visible::{self, EntryRole, VisibleEntry};
-use crate::base::id::FileId;
-use crate::base::name::EntryName;
-use crate::base::stamp::Dot;
-use crate::model::record::change::RecordChange;
-use crate::model::record::model::FileKind;
-use crate::model::record::{RecordResult, conflict};
-use crate::storage::git::objects::ObjectKind;
+use crate::record::change::RecordChange;
+use crate::record::model::FileKind;
+use crate::record::{RecordResult, conflict};
 
 /// The suffix of the index of a write-ahead log. SQLite rebuilds the index, so the file holds no data.
 pub const SHARED_MEMORY: &[u8] = b"-shm";
@@ -53,7 +54,7 @@ pub struct PairingPlan<'a, C> {
 }
 
 fn dots_of(entry: &VisibleEntry) -> impl Iterator<Item = Dot> {
-    entry.versions.iter().map(|it| it.content)
+    entry.versions.iter().map(|version| version.content)
 }
 
 impl<'a, C: SeparationContext> PairingPlan<'a, C> {
@@ -93,13 +94,15 @@ impl<'a, C: SeparationContext> PairingPlan<'a, C> {
     /// # Errors
     /// If a state cannot be read.
     pub fn add(&mut self, dirs: &[FileId], name: &EntryName) -> RecordResult<()> {
-        let (mut databases, count) = (self.entries(dirs, name)?, self.changes.len());
+        let mut databases = self.entries(dirs, name)?;
+        let count = self.changes.len();
         if databases
             .first()
             .is_none_or(|it| it.role != EntryRole::Main)
         {
             return Ok(());
         }
+
         let mut moved = Vec::new();
         for sidecar_name in sidecar_names(name) {
             let suffix = &sidecar_name.as_bytes()[name.as_bytes().len()..];
@@ -152,7 +155,7 @@ impl<'a, C: SeparationContext> PairingPlan<'a, C> {
             .unwrap_or_default();
         let Some(version) = versions
             .into_iter()
-            .find(|it| own.contains(&it.stamp.dot()))
+            .find(|version| own.contains(&version.stamp.dot()))
         else {
             return Ok(None);
         };
@@ -172,6 +175,7 @@ impl<'a, C: SeparationContext> PairingPlan<'a, C> {
         if let Some(at) = found {
             return Ok(Some(databases[at].name.clone()));
         }
+
         // Older releases, uploads and recoveries commit a sidecar alone. The state of the sidecar's commit then shows
         // the matching database.
         let Some(commit) = self.context.find_commit(version.stamp.dot())? else {
@@ -180,12 +184,15 @@ impl<'a, C: SeparationContext> PairingPlan<'a, C> {
         let main = &databases[0];
         for dot in dots_of(main) {
             let is_known = commit.head.has_seen(dot)
-                || (self.context.find_commit(dot)?)
+                || self
+                    .context
+                    .find_commit(dot)?
                     .is_none_or(|it| it.head.has_seen(version.stamp.dot()));
             if is_known {
                 return Ok(None);
             }
         }
+
         let then = visible::lookup(self.at.src, &commit.state, &main.parents, &main.name)?;
         let Some(mut then) = then.filter(|it| it.kind.posix_kind() == FileKind::File) else {
             return Ok(None);
@@ -227,11 +234,11 @@ impl<'a, C: SeparationContext> PairingPlan<'a, C> {
                 entry
                     .versions
                     .iter()
-                    .filter(|it| it.id == id)
-                    .map(|it| it.content),
+                    .filter(|version| version.id == id)
+                    .map(|version| version.content),
             );
             if let Some(record) = self.at.record(id)? {
-                let dropped = self.changes.iter().filter_map(|it| match it {
+                let dropped = self.changes.iter().filter_map(|change| match change {
                     RecordChange::Drop {
                         id: other, content, ..
                     } if *other == id => Some(content.len()),
@@ -239,9 +246,10 @@ impl<'a, C: SeparationContext> PairingPlan<'a, C> {
                 });
                 let is_last =
                     dropped.sum::<usize>() + dots.len() >= record.visible_versions().len();
-                self.changes.push(match is_last {
-                    true => RecordChange::drop_all(&record),
-                    false => RecordChange::drop_versions(id, dots),
+                self.changes.push(if is_last {
+                    RecordChange::drop_all(&record)
+                } else {
+                    RecordChange::drop_versions(id, dots)
                 });
             }
         }
@@ -273,9 +281,9 @@ impl<'a, C: SeparationContext> PairingPlan<'a, C> {
         current: &[VisibleEntry],
     ) -> RecordResult<()> {
         let entries = self.at.list(dirs)?;
-        for entry in entries.iter().filter(|it| it.role == EntryRole::Main) {
+        for entry in entries.iter().filter(|entry| entry.role == EntryRole::Main) {
             if let Some(copy) = database_name(&entry.name)
-                && conflict::parse(&copy).is_some_and(|it| it.0 == name.as_bytes())
+                && conflict::parse(&copy).is_some_and(|(original, ..)| original == name.as_bytes())
                 && entries.iter().chain(current).all(|it| it.name != copy)
                 && intent::is_plain_file(entry)
             {

@@ -5,13 +5,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::base::id::FileId;
-use crate::base::name::EntryName;
-use crate::model::merge::visible;
-use crate::model::merge::visible::VisibleEntry;
-use crate::model::record::model::{FileKind, Record};
-use crate::model::record::state::{NameEntry, RecordState};
-use crate::model::record::{RecordResult, RecordStore, conflict, trie};
+use cellfs_base::id::FileId;
+use cellfs_base::name::EntryName;
+
+use crate::merge::visible;
+use crate::merge::visible::VisibleEntry;
+use crate::record::model::{FileKind, Record};
+use crate::record::state::{NameEntry, RecordState};
+use crate::record::{RecordResult, RecordStore, conflict, trie};
 
 /// A name with different visible entries in the two states.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -116,9 +117,10 @@ impl StateDiffer<'_> {
         }
         let records = self.states[state];
         let place = records.name_entry(self.src, dir)?;
-        let group = match dir == FileId::ROOT || place.is_some() {
-            true => self.unified[state].ids(self.src, records, dir)?,
-            false => Vec::new(),
+        let group = if dir == FileId::ROOT || place.is_some() {
+            self.unified[state].ids(self.src, records, dir)?
+        } else {
+            Vec::new()
         };
         self.groups[state].insert(dir, group.clone());
         Ok(group)
@@ -126,7 +128,8 @@ impl StateDiffer<'_> {
 
     /// Returns whether `known` accepts any old or new id of the directory.
     fn is_known(&mut self, dir: FileId) -> RecordResult<bool> {
-        let (before, after) = (self.dir_ids(A, dir)?, self.dir_ids(B, dir)?);
+        let before = self.dir_ids(A, dir)?;
+        let after = self.dir_ids(B, dir)?;
         Ok(before.iter().chain(&after).any(|d| (self.known)(*d)))
     }
 
@@ -142,15 +145,19 @@ impl StateDiffer<'_> {
     }
 
     fn compare(&mut self, dir: FileId) -> RecordResult<()> {
-        let stands = |group: Vec<FileId>| match group.first() == Some(&dir) {
-            true => group,
-            false => Vec::new(),
+        let stands = |group: Vec<FileId>| {
+            if group.first() == Some(&dir) {
+                group
+            } else {
+                Vec::new()
+            }
         };
         let [a, b] = self.states;
         let before = stands(self.dir_ids(A, dir)?);
         let after = stands(self.dir_ids(B, dir)?);
         let names = self.names.remove(&dir).unwrap_or_default();
-        let (mut old, mut new) = (Vec::new(), Vec::new());
+        let mut old = Vec::new();
+        let mut new = Vec::new();
         if before == after && !names.iter().any(conflict::affects_siblings) {
             for name in &names {
                 old.extend(visible::entries_for_name(self.src, a, &before, name)?);
@@ -165,6 +172,7 @@ impl StateDiffer<'_> {
         if !before.iter().chain(&after).any(|d| (self.known)(*d)) {
             return Ok(());
         }
+
         let mut pairs: BTreeMap<EntryName, [Option<VisibleEntry>; 2]> = BTreeMap::new();
         for (state, entries) in [(A, old), (B, new)] {
             for entry in entries {

@@ -6,11 +6,12 @@
 //! git rejects `.git` and the NTFS and HFS+ aliases of `.git`. `.gitmodules`, `.gitattributes` and
 //! aliases are allowed only as regular files passing `git fsck --strict`.
 
-use crate::base::id::Oid;
-use crate::model::merge::visible::VisibleEntry;
-use crate::model::record::model::FileKind;
-use crate::model::record::{RecordResult, RecordStore};
-use crate::storage::git::objects::ObjectKind;
+use cellfs_base::id::Oid;
+use cellfs_storage::git::objects::ObjectKind;
+
+use crate::merge::visible::VisibleEntry;
+use crate::record::model::FileKind;
+use crate::record::{RecordResult, RecordStore};
 
 /// Longest line of `.gitattributes` that git accepts.
 const ATTRIBUTES_LINE_MAX: usize = 2048;
@@ -87,13 +88,15 @@ fn may_fail_fsck(
     kind: FileKind,
     blob: &Oid,
 ) -> RecordResult<bool> {
-    let (modules, attributes) = (is_modules(name), is_attributes(name));
+    let modules = is_modules(name);
+    let attributes = is_attributes(name);
     if !modules && !attributes {
         return Ok(false);
     }
     if kind != FileKind::File {
         return Ok(true);
     }
+
     let bytes = src.objs.get(blob, ObjectKind::Blob)?;
     let mut lines = bytes.split(|b| *b == b'\n');
     if attributes && lines.clone().any(|l| l.len() > ATTRIBUTES_LINE_MAX) {
@@ -158,6 +161,7 @@ fn is_dot_file(name: &[u8], plain: &[u8], short: &[u8; 6]) -> bool {
     {
         return true;
     }
+
     // NTFS 8.3 short names: a prefix of `short`, a tilde and digits, eight bytes in total.
     let Some((head, rest)) = name.split_at_checked(8) else {
         return false;
@@ -183,13 +187,15 @@ fn is_hfs_alias(name: &[u8], plain: &[u8]) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use cellfs_storage::git::objects::{MemoryStore, ObjectStore};
+
     use super::*;
-    use crate::model::record::cache::TrieCache;
-    use crate::storage::git::objects::{MemoryStore, ObjectStore};
+    use crate::record::cache::TrieCache;
 
     #[test]
     fn rejected_names_are_escaped_reversibly() {
-        let (objs, cache) = (MemoryStore::default(), TrieCache::default());
+        let objs = MemoryStore::default();
+        let cache = TrieCache::default();
         let src = RecordStore::new(&objs, &cache);
         let blob = objs
             .put(ObjectKind::Blob, b"x = 1\n".to_vec())
@@ -211,6 +217,7 @@ mod tests {
             assert!(out.starts_with(b"%"), "{name}");
             assert_eq!(unescape(&out), name.as_bytes());
         }
+
         let refused_links = [
             ".gitmodules",
             ".GITMODULES ",
@@ -248,7 +255,8 @@ mod tests {
 
     #[test]
     fn suspicious_gitmodules_is_escaped() {
-        let (objs, cache) = (MemoryStore::default(), TrieCache::default());
+        let objs = MemoryStore::default();
+        let cache = TrieCache::default();
         let src = RecordStore::new(&objs, &cache);
         let name = |text: &str| {
             let blob = objs.put(ObjectKind::Blob, text.into()).expect("memory");

@@ -11,22 +11,23 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::base::id::{FileId, Oid};
-use crate::base::name::EntryName;
-use crate::model::merge::escape::{git_name, unescape};
-use crate::model::merge::intent;
-use crate::model::merge::intent::{EntryTarget, IntentContext};
-use crate::model::merge::project::{blob_of, mode_of};
-use crate::model::merge::unrecorded::UnrecordedCommits;
-use crate::model::merge::visible;
-use crate::model::merge::visible::{EntryRole, VersionRef, VisibleEntry, default_mode};
-use crate::model::record::change::{MetadataUpdate, RecordChange};
-use crate::model::record::git_tree;
-use crate::model::record::git_tree::{EXECUTABLE, TreeEntry};
-use crate::model::record::model::{FileKind, NO_BLOB};
-use crate::model::record::state::RecordState;
-use crate::model::record::{RecordResult, RecordStore};
-use crate::storage::git::objects::{ObjectKind, id_of};
+use cellfs_base::id::{FileId, Oid};
+use cellfs_base::name::EntryName;
+use cellfs_storage::git::objects::{ObjectKind, id_of};
+
+use crate::merge::escape::{git_name, unescape};
+use crate::merge::intent;
+use crate::merge::intent::{EntryTarget, IntentContext};
+use crate::merge::project::{blob_of, mode_of};
+use crate::merge::unrecorded::UnrecordedCommits;
+use crate::merge::visible;
+use crate::merge::visible::{EntryRole, VersionRef, VisibleEntry, default_mode};
+use crate::record::change::{MetadataUpdate, RecordChange};
+use crate::record::git_tree;
+use crate::record::git_tree::{EXECUTABLE, TreeEntry};
+use crate::record::model::{FileKind, NO_BLOB};
+use crate::record::state::RecordState;
+use crate::record::{RecordResult, RecordStore};
 
 /// Marks path-derived file ids, in the `branch` field.
 pub const PATH_BIT: u64 = 1 << 63;
@@ -247,9 +248,10 @@ impl CommitImporter<'_> {
         let is_same_pointer = kind == FileKind::File
             && visible.kind == FileKind::Large
             && blob_of(self.ctx.src.objs, visible)? == entry.id;
-        Ok(match is_same_pointer {
-            true => (visible.kind, visible.blob),
-            false => (kind, entry.id),
+        Ok(if is_same_pointer {
+            (visible.kind, visible.blob)
+        } else {
+            (kind, entry.id)
         })
     }
 
@@ -282,6 +284,7 @@ impl CommitImporter<'_> {
             let from = moves.get(&new.path).and_then(|i| removed.get(*i));
             self.create_or_move(new, from)?;
         }
+
         let moved: BTreeSet<usize> = moves.into_values().collect();
         let ended: Vec<VersionRef> = removed.iter().flat_map(|s| s.versions.clone()).collect();
         for (i, visible) in removed.iter().enumerate() {
@@ -299,7 +302,8 @@ impl CommitImporter<'_> {
     /// commit removes every name. The copies would otherwise vanish, because no single deletion
     /// sees the last name.
     fn preserve_link_copies(&mut self) -> RecordResult<()> {
-        let (src, base) = (self.ctx.src, self.pushed.base);
+        let src = self.ctx.src;
+        let base = self.pushed.base;
         let linked = self.acted.iter().filter(|s| s.has_other_names());
         let files: BTreeSet<FileId> = linked.map(VisibleEntry::id).collect();
         for id in files {
@@ -349,14 +353,19 @@ impl CommitImporter<'_> {
             let bytes = (visible.kind.posix_kind(), blob);
             removed.entry(bytes).or_default().push(i);
         }
+
         let mut added: BTreeMap<intent::TypedBlob, Vec<&PushedNewFile>> = BTreeMap::new();
         for new in &self.added {
             let bytes = (new.entry.kind(), new.entry.id);
             added.entry(bytes).or_default().push(new);
         }
+
         let mut out = BTreeMap::new();
         // File ids in unrecorded commits identify moves exactly.
-        let ids: BTreeMap<FileId, usize> = (self.removed.iter().enumerate())
+        let ids: BTreeMap<FileId, usize> = self
+            .removed
+            .iter()
+            .enumerate()
             .map(|(i, visible)| (visible.id(), i))
             .collect();
         for new in &self.added {
@@ -367,6 +376,7 @@ impl CommitImporter<'_> {
                 out.insert(new.path.clone(), *i);
             }
         }
+
         // Otherwise match by unique content. Empty files are equal by coincidence and never match.
         let empty = id_of(ObjectKind::Blob, b"");
         for (bytes, removed) in removed.iter().filter(|((_, blob), _)| *blob != empty) {
@@ -386,7 +396,8 @@ impl CommitImporter<'_> {
         new: &PushedNewFile,
         from: Option<&VisibleEntry>,
     ) -> RecordResult<()> {
-        let (dirs, name) = (&new.dirs, &new.name);
+        let dirs = &new.dirs;
+        let name = &new.name;
         let fresh = self.id_for_new(dirs, name, &new.path)?;
         let target = EntryTarget { dirs, name };
         let bytes = match from {
@@ -398,7 +409,7 @@ impl CommitImporter<'_> {
             Some(from) => intent::rename(self.ctx, from, target, None, fresh)?,
             None => intent::create(target, fresh, bytes),
         };
-        self.write_pushed_content(&mut made, new, (from, bytes), fresh);
+        self.write_pushed_content(&mut made, new, from, bytes, fresh);
         let is_here = |c: &RecordChange| match c {
             RecordChange::Move { id, .. } => Some((*id, from.map_or(0o644, |f| f.mode))),
             RecordChange::Create { id, .. } => {
@@ -449,7 +460,8 @@ impl CommitImporter<'_> {
         &self,
         made: &mut Vec<RecordChange>,
         new: &PushedNewFile,
-        (from, content): (Option<&VisibleEntry>, intent::TypedBlob),
+        from: Option<&VisibleEntry>,
+        content: intent::TypedBlob,
         fresh: FileId,
     ) {
         let dots = self.pushed.unrecorded.dots(&new.path);
@@ -457,6 +469,7 @@ impl CommitImporter<'_> {
         if same && dots.is_empty() {
             return;
         }
+
         let moved = made.iter().find_map(|c| match c {
             RecordChange::Move { id, .. } => Some(*id),
             _ => None,
@@ -499,7 +512,8 @@ impl CommitImporter<'_> {
     }
 
     fn id_for(&self, path: &[u8]) -> RecordResult<FileId> {
-        let (mut id, mut salt) = (path_id(path, None), self.pushed.commit);
+        let mut id = path_id(path, None);
+        let mut salt = self.pushed.commit;
         // A file that the folder moved elsewhere still has the id of its first path.
         while self.is_taken(id)? {
             id = path_id(path, Some(salt));

@@ -7,20 +7,21 @@
 
 mod hard_links;
 
-pub use crate::model::record::model::TypedBlob;
+pub use crate::record::model::TypedBlob;
 pub use hard_links::{assert_primary_name, link};
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::base::id::FileId;
-use crate::base::name::EntryName;
-use crate::base::stamp::Dot;
-use crate::model::merge::visible;
-use crate::model::merge::visible::{EntryRole, VersionRef, VisibleEntry};
-use crate::model::record::change::{MetadataUpdate, PENDING_DOT, RecordChange};
-use crate::model::record::model::{FileKind, FileVersion, Record};
-use crate::model::record::state::RecordState;
-use crate::model::record::{RecordResult, RecordStore};
+use cellfs_base::id::FileId;
+use cellfs_base::name::EntryName;
+use cellfs_base::stamp::Dot;
+
+use crate::merge::visible;
+use crate::merge::visible::{EntryRole, VersionRef, VisibleEntry};
+use crate::record::change::{MetadataUpdate, PENDING_DOT, RecordChange};
+use crate::record::model::{FileKind, FileVersion, Record};
+use crate::record::state::RecordState;
+use crate::record::{RecordResult, RecordStore};
 
 /// The state seen by the user, with the store holding the state.
 #[derive(Clone, Copy, Debug)]
@@ -32,16 +33,18 @@ pub struct IntentContext<'a> {
 }
 
 impl IntentContext<'_> {
-    pub(crate) fn record(self, id: FileId) -> RecordResult<Option<Record>> {
+    /// Reads the record of a file, if the state has one.
+    pub fn record(self, id: FileId) -> RecordResult<Option<Record>> {
         self.state.record(self.src, id)
     }
 
-    pub(crate) fn list(self, dirs: &[FileId]) -> RecordResult<Vec<VisibleEntry>> {
+    /// Lists the visible entries of the directory with the ids `dirs`.
+    pub fn list(self, dirs: &[FileId]) -> RecordResult<Vec<VisibleEntry>> {
         visible::list(self.src, self.state, dirs)
     }
 
     /// Returns the entry that `names` lead to from the root. The root itself has no entry.
-    pub(crate) fn lookup_path(self, names: &[EntryName]) -> RecordResult<Option<VisibleEntry>> {
+    pub fn lookup_path(self, names: &[EntryName]) -> RecordResult<Option<VisibleEntry>> {
         let mut found: Option<VisibleEntry> = None;
         for name in names {
             let dirs = found.map_or_else(|| vec![FileId::ROOT], |above| above.dirs);
@@ -81,7 +84,8 @@ impl VisibleEntry {
 
 /// Creates a file, link or directory at an unused name.
 #[must_use]
-pub fn create(target: EntryTarget<'_>, id: FileId, (kind, blob): TypedBlob) -> Vec<RecordChange> {
+pub fn create(target: EntryTarget<'_>, id: FileId, content: TypedBlob) -> Vec<RecordChange> {
+    let (kind, blob) = content;
     vec![RecordChange::Create {
         id,
         parent: target.dir(),
@@ -278,6 +282,7 @@ pub fn rename(
     if !entry.link_records.is_empty() {
         return hard_links::rename_link(ctx, entry, target, replaced);
     }
+
     // Replacing a hard-linked file removes only the name, not the versions.
     let (mut out, over) = match replaced {
         Some(r) if r.has_other_names() || !r.dirs.is_empty() => {
@@ -371,7 +376,8 @@ pub fn is_plain_file(entry: &VisibleEntry) -> bool {
 /// Fails if the state cannot be read.
 pub fn write_over(
     ctx: IntentContext<'_>,
-    (id, seen): (FileId, &VisibleEntry),
+    id: FileId,
+    seen: &VisibleEntry,
     content: TypedBlob,
     fresh_id: FileId,
 ) -> RecordResult<Vec<RecordChange>> {
@@ -381,6 +387,7 @@ pub fn write_over(
     if let Some(now) = now.filter(|n| n.versions == seen.versions) {
         return write_always(ctx, &now, content, fresh_id);
     }
+
     let dots = |id| seen.versions.iter().filter(move |v| v.id == id);
     let base = dots(id).map(|v| v.content).collect();
     let mut out = vec![RecordChange::write(id, base, content)];
@@ -406,7 +413,9 @@ pub fn set_fields(entry: &VisibleEntry, fields: &[MetadataUpdate]) -> Vec<Record
 
 /// Returns whether changes create a file, as a write to a conflict copy may.
 pub(crate) fn creates_file(changes: &[RecordChange]) -> bool {
-    (changes.iter()).any(|c| matches!(c, RecordChange::Create { .. }))
+    changes
+        .iter()
+        .any(|c| matches!(c, RecordChange::Create { .. }))
 }
 
 /// Selects the version identifying the file to keep when `entry` is written or moved.
@@ -441,11 +450,7 @@ fn dots_of(versions: &[VersionRef], id: FileId) -> Vec<Dot> {
 }
 
 /// Writes `content` over those `versions` that belong to the file `id`.
-pub(crate) fn write_versions(
-    id: FileId,
-    versions: &[VersionRef],
-    content: TypedBlob,
-) -> RecordChange {
+pub fn write_versions(id: FileId, versions: &[VersionRef], content: TypedBlob) -> RecordChange {
     RecordChange::write(id, dots_of(versions, id), content)
 }
 
@@ -514,9 +519,10 @@ fn drop_file_versions(record: &Record, dots: &[Dot]) -> Option<RecordChange> {
         return None;
     }
     let is_dropped = |c: &FileVersion| dots.contains(&c.stamp.dot());
-    Some(match record.visible_versions().iter().all(is_dropped) {
-        true => drop_or_unlink(record),
-        false => RecordChange::drop_versions(record.id, dots.to_vec()),
+    Some(if record.visible_versions().iter().all(is_dropped) {
+        drop_or_unlink(record)
+    } else {
+        RecordChange::drop_versions(record.id, dots.to_vec())
     })
 }
 
@@ -525,7 +531,8 @@ fn drop_or_unlink(record: &Record) -> RecordChange {
     if record.derived.links == 0 {
         return RecordChange::drop_all(record);
     }
-    let (content, location) = record.all_dots();
+    let content = record.version_dots();
+    let location = record.location_dots();
     RecordChange::Unlink {
         id: record.id,
         content,

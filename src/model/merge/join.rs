@@ -6,15 +6,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::base::id::{BranchId, FileId, Oid};
-use crate::base::stamp::{Dot, Stamp};
-use crate::model::record::commit;
-use crate::model::record::commit::{RecordCommit, UnrecordedCommit, has_seen};
-use crate::model::record::draft::{DotResolver, StateDraft};
-use crate::model::record::model::{FileKind, FileLocation, FileMetadata, FileVersion, Record};
-use crate::model::record::refs::{RefValue, VolumeRefs};
-use crate::model::record::state::RecordState;
-use crate::model::record::{RecordResult, RecordStore, trie};
+use cellfs_base::id::{BranchId, FileId, Oid};
+use cellfs_base::stamp::{Dot, Stamp};
+
+use crate::record::commit;
+use crate::record::commit::{RecordCommit, UnrecordedCommit, has_seen};
+use crate::record::draft::{DotResolver, StateDraft};
+use crate::record::model::{FileKind, FileLocation, FileMetadata, FileVersion, Record};
+use crate::record::refs::{RefValue, VolumeRefs};
+use crate::record::state::RecordState;
+use crate::record::{RecordResult, RecordStore, trie};
 
 /// The fields of a record commit needed for merging.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -88,6 +89,7 @@ pub fn join(
     if rest.iter().all(|h| h.state == first.state) {
         return Ok(first.state);
     }
+
     let heads = JoinInputs::new(src, dots, &heads)?;
     let mut draft = StateDraft::new(src, dots, first.state, None)?;
     draft.merged_states = rest.iter().map(|h| h.state).collect();
@@ -187,8 +189,10 @@ fn join_record(id: FileId, heads: &JoinInputs<'_>, row: &[Option<&Record>]) -> R
         };
         let copy_at = all(|c| &c.copy_at);
         let gone_from = all(|c| &c.unlinked_from);
-        (c.copy_at, c.unlinked_from) = (copy_at, gone_from);
+        c.copy_at = copy_at;
+        c.unlinked_from = gone_from;
     }
+
     let mut kinds = contents.iter().copied().flatten().peekable();
     let is_file = kinds.peek().is_some() && kinds.all(in_git);
     record.location = heads.survivors(&locations, |l| l.stamp, |_| is_file);

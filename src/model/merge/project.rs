@@ -6,20 +6,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::base::id::{FileId, Oid};
-use crate::base::name::EntryName;
-use crate::model::merge::escape::{escape, git_name};
-use crate::model::merge::visible;
-use crate::model::merge::visible::VisibleEntry;
-use crate::model::record::git_tree;
-use crate::model::record::git_tree::{
-    EXECUTABLE, FILE, GITLINK, GitTreeEdits, LINK, TREE, TreeEntry,
-};
-use crate::model::record::model::{FileKind, NO_BLOB, Record};
-use crate::model::record::state::RecordState;
-use crate::model::record::{RecordResult, RecordStore, conflict, trie};
-use crate::storage::chunk::{manifest, pointer};
-use crate::storage::git::objects::{ObjectKind, ObjectStore, id_of};
+use cellfs_base::id::{FileId, Oid};
+use cellfs_base::name::EntryName;
+use cellfs_storage::chunk::{manifest, pointer};
+use cellfs_storage::git::objects::{ObjectKind, ObjectStore, id_of};
+
+use crate::merge::escape::{escape, git_name};
+use crate::merge::visible;
+use crate::merge::visible::VisibleEntry;
+use crate::record::git_tree;
+use crate::record::git_tree::{EXECUTABLE, FILE, GITLINK, GitTreeEdits, LINK, TREE, TreeEntry};
+use crate::record::model::{FileKind, NO_BLOB, Record};
+use crate::record::state::RecordState;
+use crate::record::{RecordResult, RecordStore, conflict, trie};
 
 /// Maximum tree depth: git's `core.maxTreeDepth` minus a margin.
 const DEPTH_MAX: usize = 2000;
@@ -91,7 +90,8 @@ impl TreeProjector<'_> {
     }
 
     fn mark_changed(&mut self, parent: FileId, name: EntryName) -> RecordResult<()> {
-        let (mut dir, mut name) = (parent, name);
+        let mut dir = parent;
+        let mut name = name;
         loop {
             let names = self.changed.entry(dir).or_default();
             let above_is_noted = !names.is_empty();
@@ -102,7 +102,8 @@ impl TreeProjector<'_> {
             let Some(place) = self.new.name_entry(self.src, dir)? else {
                 return Ok(());
             };
-            (dir, name) = (place.parent, place.name);
+            dir = place.parent;
+            name = place.name;
         }
     }
 
@@ -162,7 +163,9 @@ impl TreeProjector<'_> {
             names.push(place.name);
             at = place.parent;
         }
-        let (mut group, mut tree) = (vec![FileId::ROOT], Some(root));
+
+        let mut group = vec![FileId::ROOT];
+        let mut tree = Some(root);
         for name in names.iter().rev() {
             group = visible::dirs_at(self.src, old, &group, name)?;
             let name = escape(self.src, name.as_bytes(), FileKind::Dir, &NO_BLOB)?;

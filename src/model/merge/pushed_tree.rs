@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use crate::base::id::Oid;
-use crate::model::record::RecordResult;
-use crate::model::record::git_tree;
-use crate::model::record::git_tree::TreeEntry;
-use crate::storage::git::objects::ObjectStore;
+use cellfs_base::id::Oid;
+use cellfs_storage::git::objects::ObjectStore;
+
+use crate::record::RecordResult;
+use crate::record::git_tree;
+use crate::record::git_tree::TreeEntry;
 
 /// Most paths that one push may add by repeating identical subtrees.
 pub const REPEATED_PATHS_MAX: u64 = 2_000_000;

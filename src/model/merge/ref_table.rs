@@ -5,14 +5,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::base::id::Oid;
-use crate::base::ref_name::{self, BRANCHES, TAGS};
-use crate::base::stamp::{Dot, Stamp};
-use crate::model::record::RecordResult;
-use crate::model::record::change::RecordChange;
-use crate::model::record::commit_graph::CommitGraph;
-use crate::model::record::ref_markers::DEFAULT;
-use crate::model::record::refs::{RefValue, VolumeRefs};
+use cellfs_base::id::Oid;
+use cellfs_base::ref_name::{self, BRANCHES, TAGS};
+use cellfs_base::stamp::{Dot, Stamp};
+
+use crate::record::RecordResult;
+use crate::record::change::RecordChange;
+use crate::record::commit_graph::CommitGraph;
+use crate::record::ref_markers::DEFAULT;
+use crate::record::refs::{RefValue, VolumeRefs};
 
 /// Characters of a pushed name that a flattened conflict name keeps.
 const FLAT_NAME_CHARS: usize = 200;
@@ -51,9 +52,14 @@ impl RefTable {
     pub fn derive(graph: CommitGraph<'_>, stored: VolumeRefs) -> RecordResult<Self> {
         let default = stored.default_branch(graph.objs)?;
         let mut candidates = Vec::new();
-        for (name, values) in stored.0.iter().filter(|it| !ref_name::is_internal(it.0)) {
+        for (name, values) in stored
+            .0
+            .iter()
+            .filter(|(name, _)| !ref_name::is_internal(name))
+        {
             candidates.extend(distinct_values(graph, name, name, values)?);
         }
+
         // A branch that lost the race to become the default remains an ordinary branch.
         for choice in stored.default_choices(graph.objs)? {
             if choice.name != default {
@@ -61,6 +67,7 @@ impl RefTable {
                 candidates.extend(distinct_values(graph, &choice.name, DEFAULT, values)?);
             }
         }
+
         let mut taken = BTreeSet::from([default.clone()]);
         let mut visible = BTreeMap::new();
         let mut displaced = Vec::new();
@@ -111,6 +118,7 @@ impl RefTable {
             };
             updates.entry(name.clone()).or_insert(value);
         }
+
         // Removals come first: a change also removes what the same commit stored under its key.
         let old = updates.keys().filter_map(|name| self.visible.get(name));
         let removals = old.map(|old| RecordChange::Ref {

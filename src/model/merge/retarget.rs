@@ -5,14 +5,15 @@
 
 use std::collections::BTreeSet;
 
-use crate::base::id::{FileId, Oid};
-use crate::base::stamp::Dot;
-use crate::model::record::change::RecordChange;
-use crate::model::record::model::{FileKind, FileVersion, NO_BLOB, Record};
-use crate::model::record::state::RecordState;
-use crate::model::record::{RecordResult, RecordStore};
-use crate::storage::chunk::{manifest, pointer};
-use crate::storage::git::objects::{ObjectKind, id_of};
+use cellfs_base::id::{FileId, Oid};
+use cellfs_base::stamp::Dot;
+use cellfs_storage::chunk::{manifest, pointer};
+use cellfs_storage::git::objects::{ObjectKind, id_of};
+
+use crate::record::change::RecordChange;
+use crate::record::model::{FileKind, FileVersion, NO_BLOB, Record};
+use crate::record::state::RecordState;
+use crate::record::{RecordResult, RecordStore};
 
 /// Returns changes that have the pusher's intended effect on both `base` and `now`.
 ///

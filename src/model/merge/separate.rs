@@ -9,20 +9,21 @@
 
 use std::collections::BTreeSet;
 
-use crate::base::id::FileId;
-use crate::base::stamp::{Dot, Stamp};
-use crate::model::merge::intent;
-use crate::model::merge::intent::{EntryTarget, IntentContext, TypedBlob};
-use crate::model::merge::similarity::WriteMethod;
-use crate::model::merge::visible;
-use crate::model::merge::visible::VisibleEntry;
-use crate::model::record::RecordResult;
-use crate::model::record::change::{MetadataUpdate, RecordChange};
-use crate::model::record::commit::RecordCommit;
-use crate::model::record::model::{
+use cellfs_base::id::FileId;
+use cellfs_base::stamp::{Dot, Stamp};
+
+use crate::merge::intent;
+use crate::merge::intent::{EntryTarget, IntentContext, TypedBlob};
+use crate::merge::similarity::WriteMethod;
+use crate::merge::visible;
+use crate::merge::visible::VisibleEntry;
+use crate::record::RecordResult;
+use crate::record::change::{MetadataUpdate, RecordChange};
+use crate::record::commit::RecordCommit;
+use crate::record::model::{
     FileKind, FileLocation, FileMetadata, FileVersion, LwwRegister, Record,
 };
-use crate::model::record::state::RecordState;
+use crate::record::state::RecordState;
 
 /// How many earlier versions are searched for the version that a previous plan separated.
 const EARLIER_VERSIONS_MAX: usize = 64;
@@ -68,7 +69,9 @@ pub struct SeparationPlan<'a, C> {
 pub fn writes_and_moves(record: &Record) -> impl Iterator<Item = (&FileVersion, &FileLocation)> {
     // Versions that a driver merged are one document, and so are all names of a hard link.
     let is_separable = record.derived.text.is_none() && record.derived.links == 0;
-    (record.content.iter())
+    record
+        .content
+        .iter()
         .filter(move |c| is_separable && c.kind.posix_kind() == FileKind::File)
         .filter(|c| !c.replaces.is_empty() && c.copy_at.is_empty())
         .flat_map(|c| record.location.iter().map(move |l| (c, l)))
@@ -106,6 +109,7 @@ impl<'a, C: SeparationContext> SeparationPlan<'a, C> {
         {
             return Ok(false);
         }
+
         // The writer may have moved the file after the write.
         let mut last_act = written.stamp;
         for location in &record.location {
@@ -113,6 +117,7 @@ impl<'a, C: SeparationContext> SeparationPlan<'a, C> {
                 last_act = last_act.max(location.stamp);
             }
         }
+
         let at_write = self.record_at(last_act.dot(), record.id)?;
         let at_move = self.record_at(moved.stamp.dot(), record.id)?;
         let (Some((writer_state, at_write)), Some((_, at_move))) = (at_write, at_move) else {
@@ -126,10 +131,12 @@ impl<'a, C: SeparationContext> SeparationPlan<'a, C> {
         if self.is_same_place(&writer_place, moved)? {
             return Ok(false);
         }
+
         // Recreating a file asserts the file's place again, so the place survives the move.
-        let method = match writer_place.prev.is_none() && record.location.contains(&writer_place) {
-            true => WriteMethod::Recreated,
-            false => WriteMethod::Overwritten,
+        let method = if writer_place.prev.is_none() && record.location.contains(&writer_place) {
+            WriteMethod::Recreated
+        } else {
+            WriteMethod::Overwritten
         };
         let hides_move = method == WriteMethod::Recreated && writer_place.stamp > moved.stamp;
         let race = MoveWriteRace {
@@ -181,6 +188,7 @@ impl<'a, C: SeparationContext> SeparationPlan<'a, C> {
         if !is_replaced || !differs(old) {
             return Ok(());
         }
+
         let placed = opened.versions.first().map_or(dot, |v| v.location);
         let placing = self.context.find_commit(placed)?;
         let writer_state = placing.map_or(*self.at.state, |c| c.state);
@@ -204,7 +212,8 @@ impl<'a, C: SeparationContext> SeparationPlan<'a, C> {
     /// Gives the written content a separate file, and restores the `old` content of the moved file.
     fn separate(&mut self, race: &MoveWriteRace<'_>, old: TypedBlob) -> RecordResult<()> {
         self.place_written(race)?;
-        let (id, base) = (race.record.id, vec![race.written.stamp.dot()]);
+        let id = race.record.id;
+        let base = vec![race.written.stamp.dot()];
         self.changes.push(match race.record.content.len() {
             1 => RecordChange::write(id, base, old),
             _ => RecordChange::drop_versions(id, base),
@@ -212,8 +221,10 @@ impl<'a, C: SeparationContext> SeparationPlan<'a, C> {
         if race.record.location.contains(&race.writer_place) {
             self.repeat_move(race);
         }
+
         // The attributes that the writer set belong to the new document.
-        let (now, then) = (&race.record.fields, &race.at_move.fields);
+        let now = &race.record.fields;
+        let then = &race.at_move.fields;
         let by_writer = |stamp: Stamp| stamp.branch == race.written.stamp.branch;
         let restored = FileMetadata {
             mode: now.mode.filter(|f| by_writer(f.stamp)).and(then.mode),
@@ -232,7 +243,8 @@ impl<'a, C: SeparationContext> SeparationPlan<'a, C> {
         self.restore_directories(*parent, &race.writer_state)?;
         let dirs = visible::unified_dir_ids(src, state, *parent)?;
         let content = (race.written.kind, race.written.blob);
-        let (mut id, target) = (self.context.mint_id(), EntryTarget { dirs: &dirs, name });
+        let mut id = self.context.mint_id();
+        let target = EntryTarget { dirs: &dirs, name };
         match visible::lookup(src, state, &dirs, name)? {
             Some(there) if self.is_separated_earlier(&there, race)? => {
                 self.changes
@@ -313,7 +325,10 @@ impl<'a, C: SeparationContext> SeparationPlan<'a, C> {
             fields.uid.map(|f| MetadataUpdate::SetUid(f.value)),
             fields.gid.map(|f| MetadataUpdate::SetGid(f.value)),
         ];
-        let xattrs = (fields.xattrs.clone().into_iter())
+        let xattrs = fields
+            .xattrs
+            .clone()
+            .into_iter()
             .map(|(name, LwwRegister { value, .. })| MetadataUpdate::SetXattr { name, value });
         let all = plain.into_iter().flatten().chain(xattrs);
         self.changes

@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 use std::hash::Hash;
 
-use crate::storage::chunk::ChunkRef;
+use cellfs_storage::chunk::ChunkRef;
 
 /// Binary content is compared in blocks of at least this length: shorter matches are headers.
 const BLOCK_BYTES_MIN: usize = 32;
@@ -62,7 +62,9 @@ fn share_half<T: Hash + Eq>(
     len: impl Fn(&T) -> usize,
 ) -> bool {
     let mut unmatched: HashMap<T, usize> = HashMap::new();
-    let (mut old_len, mut new_len, mut shared) = (0, 0, 0);
+    let mut old_len = 0;
+    let mut new_len = 0;
+    let mut shared = 0;
     for part in old {
         old_len += len(&part);
         *unmatched.entry(part).or_default() += 1;
@@ -94,7 +96,8 @@ fn words(text: &[u8]) -> impl Iterator<Item = &[u8]> {
 /// Cuts at points that the content defines, so an insertion changes only the nearby blocks.
 /// Skips padding, which unrelated files have in common.
 fn blocks(bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
-    let (mut window, mut len) = (0_u32, 0);
+    let mut window = 0_u32;
+    let mut len = 0;
     let is_cut = move |byte: &u8| {
         window = window << 8 | u32::from(*byte);
         len += 1;

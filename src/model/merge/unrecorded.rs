@@ -7,18 +7,19 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use crate::base::id::{FileId, Oid};
-use crate::base::limit;
-use crate::base::name::EntryName;
-use crate::base::stamp::Dot;
-use crate::model::merge::view;
-use crate::model::record::RecordResult;
-use crate::model::record::commit::UnrecordedCommit;
-use crate::model::record::git_commit;
-use crate::model::record::git_commit::GitCommit;
-use crate::model::record::git_tree;
-use crate::model::record::git_tree::TreeEntry;
-use crate::storage::git::objects::ObjectStore;
+use cellfs_base::id::{FileId, Oid};
+use cellfs_base::limit;
+use cellfs_base::name::EntryName;
+use cellfs_base::stamp::Dot;
+use cellfs_storage::git::objects::ObjectStore;
+
+use crate::merge::view;
+use crate::record::RecordResult;
+use crate::record::commit::UnrecordedCommit;
+use crate::record::git_commit;
+use crate::record::git_commit::GitCommit;
+use crate::record::git_tree;
+use crate::record::git_tree::TreeEntry;
 
 /// An index of the paths and file ids in content commits without local records.
 #[derive(Clone, Debug, Default)]

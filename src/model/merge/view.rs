@@ -6,16 +6,17 @@
 
 use std::collections::BTreeSet;
 
-use crate::base::commit_time::{CommitTime, CommitTimes};
-use crate::base::id::{BranchId, FileId, Oid};
-use crate::base::limit;
-use crate::base::name::EntryName;
-use crate::base::stamp::{Dot, Hlc, Stamp};
-use crate::model::record::change::RecordChange;
-use crate::model::record::git_commit;
-use crate::model::record::git_commit::{GitCommit, identity};
-use crate::model::record::{RecordError, RecordResult};
-use crate::storage::git::objects::ObjectStore;
+use cellfs_base::commit_time::{CommitTime, CommitTimes};
+use cellfs_base::id::{BranchId, FileId, Oid};
+use cellfs_base::limit;
+use cellfs_base::name::EntryName;
+use cellfs_base::stamp::{Dot, Hlc, Stamp};
+use cellfs_storage::git::objects::ObjectStore;
+
+use crate::record::change::RecordChange;
+use crate::record::git_commit;
+use crate::record::git_commit::{GitCommit, identity};
+use crate::record::{RecordError, RecordResult};
 
 /// Header marking a derived merge commit. The value is the version of the merge rules.
 pub const MERGE_HEADER: &str = "cellfs-merge";
@@ -23,7 +24,7 @@ pub const MERGE_HEADER: &str = "cellfs-merge";
 pub const TOKEN_TRAILER: &str = "Token: ";
 /// Version of the merge rules. Increment whenever any merge result changes.
 pub const MERGE_VERSION: &str = "2";
-const _: () = assert!(MERGE_VERSION.as_bytes()[0] == b'0' + crate::base::format::MERGE);
+const _: () = assert!(MERGE_VERSION.as_bytes()[0] == b'0' + cellfs_base::format::MERGE);
 /// Header linking a content commit to the record commit.
 pub const DOT_HEADER: &str = "cellfs-dot";
 
@@ -95,6 +96,7 @@ pub fn write_content_commit(
     if !message.ends_with(b"\n") {
         message.push(b'\n');
     }
+
     let dot = format!("{} {}", new.dot.branch, new.dot.seq);
     let mut extra = vec![
         (DOT_HEADER.into(), dot.into_bytes()),
@@ -104,6 +106,7 @@ pub fn write_content_commit(
         let ids = encode_ids(new.dot.branch, &new.placed)?;
         extra.push((IDS_HEADER.into(), ids));
     }
+
     let commit = GitCommit {
         tree: new.tree,
         parents: parents.into_iter().collect(),
@@ -198,9 +201,10 @@ pub fn time_of_content(commit: &GitCommit, times: &CommitTimes) -> Option<Commit
 
 #[cfg(test)]
 mod tests {
+    use cellfs_storage::git::objects::MemoryStore;
+
     use super::*;
-    use crate::model::record::git_tree;
-    use crate::storage::git::objects::MemoryStore;
+    use crate::record::git_tree;
 
     #[test]
     fn view_commit_is_order_independent() {

@@ -12,17 +12,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use cellfs_base::id::{FileId, Oid};
+use cellfs_base::name::EntryName;
+use cellfs_base::stamp::{Dot, Stamp};
 use serde::{Deserialize, Serialize};
 
-use crate::base::id::{FileId, Oid};
-use crate::base::name::EntryName;
-use crate::base::stamp::{Dot, Stamp};
-use crate::model::merge::join::join_fields;
-use crate::model::record::model::{
+use crate::merge::join::join_fields;
+use crate::record::model::{
     FileKind, FileMetadata, FileVersion, NO_BLOB, Record, TypedBlob, XattrName, oid_bytes,
 };
-use crate::model::record::state::{RecordState, link_list, read_list};
-use crate::model::record::{RecordResult, RecordStore, conflict};
+use crate::record::state::{RecordState, link_list, read_list};
+use crate::record::{RecordResult, RecordStore, conflict};
 
 /// Distinguishes main entries from conflict copies.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -106,12 +106,12 @@ impl VisibleEntry {
     }
 
     /// Returns the type and the blob.
-    pub(crate) fn content(&self) -> TypedBlob {
+    pub fn content(&self) -> TypedBlob {
         (self.kind, self.blob)
     }
 
     /// Returns whether the entry is a hard link, or a file that has hard links.
-    pub(crate) fn has_other_names(&self) -> bool {
+    pub fn has_other_names(&self) -> bool {
         self.links > 0 || !self.link_records.is_empty()
     }
 }
@@ -161,6 +161,7 @@ pub fn list(
             placed.entry(name).or_default().push(id);
         }
     }
+
     let mut out: BTreeMap<EntryName, VisibleEntry> = BTreeMap::new();
     let mut beside = Vec::new();
     for (name, ids) in &placed {
@@ -231,6 +232,7 @@ impl UnifiedDirCache {
             steps.push((at, place.name));
             at = place.parent;
         }
+
         let known = self.0.get(&at).cloned();
         let mut dirs = known.unwrap_or_else(|| vec![FileId::ROOT]);
         for (id, name) in steps.iter().rev() {
@@ -392,13 +394,15 @@ impl<'a> NameGroup<'a> {
         let (Some(file), Some(place)) = (file, record.visible_location()) else {
             return Ok(());
         };
-        let (versions, own) = (file.visible_versions(), record.visible_versions());
+        let versions = file.visible_versions();
+        let own = record.visible_versions();
         let ([first, ..], [own, ..]) = (versions, own) else {
             return Ok(());
         };
         if matches!(first.kind, FileKind::Dir | FileKind::Link(_)) {
             return Ok(());
         }
+
         let link = NameCandidate::new(record.id, own, place.stamp, true);
         let key = (FileKind::Link(target), NO_BLOB);
         self.candidates.entry(key).or_default().push(link);
@@ -451,7 +455,8 @@ impl<'a> NameGroup<'a> {
             if Some(*key) == self.winner {
                 continue;
             }
-            let (hash, shortest) = self.hash(*key);
+            let (kind, blob) = *key;
+            let (hash, shortest) = self.hash(kind, blob);
             let mut digits = shortest;
             let mut name = conflict::name(self.name, &hash[..digits]);
             while digits < hash.len() && (out.iter().any(|s| s.name == name) || taken(&name)?) {
@@ -466,7 +471,7 @@ impl<'a> NameGroup<'a> {
         Ok(out)
     }
 
-    fn hash(&self, (kind, blob): (FileKind, Oid)) -> (String, usize) {
+    fn hash(&self, kind: FileKind, blob: Oid) -> (String, usize) {
         let mut hasher = blake3::Hasher::new();
         hasher.update(&[match kind {
             FileKind::Dir => 0,
@@ -515,7 +520,8 @@ impl<'a> NameGroup<'a> {
         links: Vec<VersionRef>,
     ) -> VisibleEntry {
         let blob_of = |c: &FileVersion| file.merged_blob(c).unwrap_or(c.blob);
-        let (blob, location) = (blob_of(first), file.location_dot().unwrap_or_default());
+        let blob = blob_of(first);
+        let location = file.location_dot().unwrap_or_default();
         let all = file.visible_versions().iter().enumerate();
         let same = all.filter(|(_, c)| blob_of(c) == blob);
         let versions = same.map(|(i, c)| VersionRef::new(file.id, c, location, i == 0));
@@ -536,7 +542,9 @@ impl<'a> NameGroup<'a> {
         // Count the names besides the current name. Without a primary name, the current name is
         // among the links.
         let is_link = |r: &Record| u32::from(r.name_entry().is_none());
-        let others = (files.clone()).map(|r| r.derived.links.saturating_sub(is_link(r)));
+        let others = files
+            .clone()
+            .map(|r| r.derived.links.saturating_sub(is_link(r)));
         let links = others.max().unwrap_or(0);
         let fields = join_fields(files);
         let written = i64::try_from(latest.hlc.wall_ms()).unwrap_or(0);
@@ -548,7 +556,9 @@ impl<'a> NameGroup<'a> {
             dirs: Vec::new(),
             kind,
             blob,
-            mode: (fields.mode).map_or_else(|| default_mode(kind), |f| f.value & 0o7777),
+            mode: fields
+                .mode
+                .map_or_else(|| default_mode(kind), |f| f.value & 0o7777),
             mtime: fields.mtime.map_or(written, |f| f.value),
             uid: fields.uid.map(|f| f.value),
             gid: fields.gid.map(|f| f.value),

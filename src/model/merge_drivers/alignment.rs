@@ -8,7 +8,7 @@
 
 use std::collections::HashMap;
 
-use gix::diff::blob::{Algorithm, Diff, InternedInput, Token};
+use gix_diff::blob::{Algorithm, Diff, InternedInput, Token};
 
 /// With fewer runs of unchanged lines, the histogram diff is fast enough.
 const RUNS_MIN: usize = 64;
@@ -41,10 +41,15 @@ fn algorithms_agree(pair: &LinePair<'_>) -> bool {
 /// range then has only one possible partner. The histogram diff splits every range at a run with a
 /// unique line if there is one, so it finds these runs if every range of runs has a unique line.
 fn forced_runs(pair: &LinePair<'_>) -> Option<usize> {
-    let (before, after) = (count_lines(&pair.before), count_lines(&pair.after));
+    let before = count_lines(&pair.before);
+    let after = count_lines(&pair.after);
     let kept = lines_found_in(&pair.before, &after);
     let partners = lines_found_in(&pair.after, &before);
-    if !(kept.iter().map(|it| it.1)).eq(partners.iter().map(|it| it.1)) {
+    if !kept
+        .iter()
+        .map(|&(_, line)| line)
+        .eq(partners.iter().map(|&(_, line)| line))
+    {
         return None;
     }
     let matches: Vec<_> = kept
@@ -97,14 +102,18 @@ mod tests {
     #[test]
     fn both_algorithms_find_forced_runs() {
         let mut rng = SeededRng::new(1);
-        let (mut forced, mut disagreements) = (0, 0);
+        let mut forced = 0;
+        let mut disagreements = 0;
         for _ in 0..10_000 {
-            let (mut base, mut side) = (String::new(), String::new());
-            let (kinds, unique): (usize, usize) = (1 + rng.below(6_usize), rng.below(60));
+            let mut base = String::new();
+            let mut side = String::new();
+            let kinds: usize = 1 + rng.below(6_usize);
+            let unique: usize = rng.below(60);
             for n in 0..rng.below(40_usize) {
-                let line = match rng.percent(unique) {
-                    true => format!("unique {n}\n"),
-                    false => format!("frequent {}\n", rng.below(kinds)),
+                let line = if rng.percent(unique) {
+                    format!("unique {n}\n")
+                } else {
+                    format!("frequent {}\n", rng.below(kinds))
                 };
                 let (old, new) = match rng.below(60_usize) {
                     0 => (line.as_str(), ""),
@@ -117,7 +126,8 @@ mod tests {
                 side += new;
             }
             let pair = LinePair::new(base.as_bytes(), side.as_bytes());
-            let (is_forced, agree) = (forced_runs(&pair).is_some(), algorithms_agree(&pair));
+            let is_forced = forced_runs(&pair).is_some();
+            let agree = algorithms_agree(&pair);
             assert!(agree || !is_forced, "{base:?} {side:?}");
             forced += usize::from(is_forced);
             disagreements += usize::from(!agree);
@@ -135,7 +145,8 @@ mod tests {
             ((0..RUNS_MIN).map(record).collect::<String>() + end).into_bytes()
         };
         let end = "a\na\na\nb\n";
-        let (base, changed) = (text("old", end), text("new", end));
+        let base = text("old", end);
+        let changed = text("new", end);
         let choice = |other: Vec<u8>| fastest_algorithm(&base, [&changed, &other]);
         assert_eq!(choice(text("other", end)), Algorithm::Myers);
         assert_eq!(choice(text("old", "a\na\na\nb\n}\n")), Algorithm::Myers);

@@ -5,10 +5,10 @@ use std::os::unix::ffi::OsStrExt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 
-use gix::attrs::search::{MetadataCollection, Outcome};
-use gix::attrs::{Search, StateRef};
-use gix::bstr::{BStr, ByteSlice};
-use gix::glob::pattern::Case;
+use bstr::{BStr, ByteSlice};
+use gix_attributes::search::{MetadataCollection, Outcome};
+use gix_attributes::{Search, StateRef};
+use gix_glob::pattern::Case;
 
 use super::{BYTES_MAX, MergeDriver};
 
@@ -65,7 +65,9 @@ fn match_patterns<T>(
     let mut search = Search::default();
     let macros = b"[attr]binary -diff -merge -text";
     let source = PathBuf::from("[builtin]");
-    (search.add_patterns_buffer(macros, source, None, &mut collection, true)).ok()?;
+    search
+        .add_patterns_buffer(macros, source, None, &mut collection, true)
+        .ok()?;
     for (dir, bytes) in files.iter().filter(|(_, bytes)| bytes.len() <= BYTES_MAX) {
         // The paths serve only for matching and are never opened.
         let root = PathBuf::from("/");
@@ -78,6 +80,7 @@ fn match_patterns<T>(
             tracing::warn!(dir = %dir.display(), "ignoring invalid .gitattributes file");
         }
     }
+
     let mut out = Outcome::default();
     out.initialize_with_selection(&collection, [name]);
     search.pattern_matching_relative_path(BStr::new(path), Case::Sensitive, Some(false), &mut out);

@@ -58,15 +58,20 @@ fn end_line(out: &mut String) {
 /// Performs a three-way merge by entries. Returns `None` on conflict.
 pub(super) fn merge<F: KeyedFormat>(a: &[u8], base: &[u8], b: &[u8]) -> Option<Vec<u8>> {
     let [a, base, b] = [a, base, b].map(std::str::from_utf8);
-    let (a, base, b) = (a.ok()?, base.ok()?, b.ok()?);
+    let a = a.ok()?;
+    let base = base.ok()?;
+    let b = b.ok()?;
     let [left, was, right] = [a, base, b].map(F::parse_value);
     let expected = value::merge(Some(&was?), &left?, &right?)?;
     let [a, base, b] = [a, base, b].map(F::split_entries);
-    let (a, base, b) = (a?, base?, b?);
+    let a = a?;
+    let base = base?;
+    let b = b?;
     let mut out = String::new();
     for entry in merge_lists([&base.entries, &a.entries, &b.entries])? {
         entry.write(&mut out);
     }
+
     let tail = changed_side(Some(&base.tail), &a.tail, &b.tail)?;
     if !tail.is_empty() {
         end_line(&mut out);

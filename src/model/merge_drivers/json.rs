@@ -21,10 +21,13 @@ pub(super) fn is_valid(text: &[u8]) -> bool {
 
 /// Performs a three-way merge. Returns `None` on conflict.
 pub(super) fn merge(a: &[u8], base: &[u8], b: &[u8]) -> Option<Vec<u8>> {
-    let (left, was, right) = (parse(a)?, parse(base)?, parse(b)?);
+    let left = parse(a)?;
+    let was = parse(base)?;
+    let right = parse(b)?;
     let text = std::str::from_utf8(a).ok()?;
     let merged = merge_nodes(Some(&was), &left, &right)?;
-    let (start, end) = (text.len() - text.trim_start().len(), text.trim_end().len());
+    let start = text.len() - text.trim_start().len();
+    let end = text.trim_end().len();
     let body = render(&merged, &indentation(text), 0);
     let out = [text.get(..start)?, &body, text.get(end..)?].concat();
     parse(out.as_bytes())?;
@@ -54,9 +57,12 @@ impl JsonNodeKind<'_> {
     fn fingerprint(&self) -> u64 {
         match self {
             Self::Scalar(text) => hash_of(text),
-            Self::List(items) => (items.iter()).fold(0, |sum, it| hash_of((sum, it.fingerprint))),
+            Self::List(items) => items
+                .iter()
+                .fold(0, |sum, it| hash_of((sum, it.fingerprint))),
             // Addition ignores the order of the members.
-            Self::Object(members) => (members.iter())
+            Self::Object(members) => members
+                .iter()
                 .map(|(key, value)| hash_of((key, value.fingerprint)))
                 .fold(1, u64::wrapping_add),
         }
@@ -179,7 +185,9 @@ fn merge_objects<'a>(objects: [&[JsonMember<'a>]; 3]) -> Option<JsonNodeKind<'a>
     let members = merge_keyed(
         objects,
         |(key, _)| key,
-        |was, (key, a), (_, b)| Some((key.clone(), merge_nodes(was.map(|it| &it.1), a, b)?)),
+        |was, (key, a), (_, b)| {
+            Some((key.clone(), merge_nodes(was.map(|(_, value)| value), a, b)?))
+        },
     );
     members.map(JsonNodeKind::Object)
 }
@@ -195,6 +203,7 @@ fn merge_lists<'a>(
         let merged = each.map(|((was, a), b)| merge_nodes(Some(was), a, b));
         return Some(JsonNodeKind::List(merged.collect::<Option<_>>()?));
     }
+
     let mut texts: BTreeMap<String, JsonNode<'a>> = BTreeMap::new();
     let [was, a, b] = [was, a, b].map(|items| {
         let mut out = String::new();

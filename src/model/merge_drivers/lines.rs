@@ -1,9 +1,9 @@
 //! Three-way merge of lines, by gix with fixed options.
 
-use gix::diff::blob::{Algorithm, InternedInput};
-use gix::merge::blob::Resolution;
-use gix::merge::blob::builtin_driver::text::{Conflict, ConflictStyle, Labels, Options};
-use gix::merge::blob::builtin_driver::{self};
+use gix_diff::blob::{Algorithm, InternedInput};
+use gix_merge::blob::Resolution;
+use gix_merge::blob::builtin_driver::text::{Conflict, ConflictStyle, Labels, Options};
+use gix_merge::blob::builtin_driver::{self};
 
 use super::alignment::fastest_algorithm;
 

@@ -34,7 +34,8 @@ fn wide_json_merges() {
 #[test]
 fn deep_json_merges() {
     let keys = repeat(25_000, |n| format!("\"{n}\": 0, "));
-    let (open, close) = ("{\"k\": ".repeat(DEPTH_MAX - 1), "}".repeat(DEPTH_MAX - 1));
+    let open = "{\"k\": ".repeat(DEPTH_MAX - 1);
+    let close = "}".repeat(DEPTH_MAX - 1);
     assert_merges(&MergeDriver::Json, |x, y| {
         format!("{open}{{{keys}\"a\": {x}, \"b\": {y}}}{close}")
     });
@@ -42,7 +43,8 @@ fn deep_json_merges() {
 
 #[test]
 fn wide_toml_under_a_long_header_merges() {
-    let (header, keys) = ("h".repeat(20_000), repeat(60_000, |n| format!("k{n}=0\n")));
+    let header = "h".repeat(20_000);
+    let keys = repeat(60_000, |n| format!("k{n}=0\n"));
     assert_merges(&MergeDriver::Toml, |x, y| {
         format!("[{header}]\na={x}\nb={y}\n{keys}")
     });
@@ -67,7 +69,9 @@ fn evenly_spaced_changes_of_lines_merge() {
 #[test]
 fn many_conflicts_of_lines_are_found() {
     let text = |value: &str| repeat(60_000, |n| format!("{n}\n{value}\n")).into_bytes();
-    let (a, base, b) = (text("a"), text("o"), text("b"));
+    let a = text("a");
+    let base = text("o");
+    let b = text("b");
     assert!(MergeDriver::Text.merge(&a, &base, &b).is_none());
     assert!(MergeDriver::Union.merge(&a, &base, &b) == Some(text("a\nb")));
 }

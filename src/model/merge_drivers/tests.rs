@@ -11,7 +11,8 @@ use super::{BYTES_MAX, MergeDriver, NAMES};
 fn merge_both_ways(name: &str, base: &str, a: &str, b: &str) -> Option<String> {
     let driver = MergeDriver::from_name(name);
     let merge = |a: &str, b: &str| driver.merge(a.as_bytes(), base.as_bytes(), b.as_bytes());
-    let (one, other) = (merge(a, b), merge(b, a));
+    let one = merge(a, b);
+    let other = merge(b, a);
     assert_eq!(
         one.is_some(),
         other.is_some(),
@@ -106,11 +107,9 @@ fn json_merges_by_keys_and_keeps_formatting() {
         None
     );
     // The merged text must be valid JSON.
-    let (base, a, b) = (
-        "{\n\"a\": 1\n}\n",
-        "{\n\"n\": 0,\n\"a\": 1\n}\n",
-        "{\n\"a\": 1,\n\"z\": 2\n}\n",
-    );
+    let base = "{\n\"a\": 1\n}\n";
+    let a = "{\n\"n\": 0,\n\"a\": 1\n}\n";
+    let b = "{\n\"a\": 1,\n\"z\": 2\n}\n";
     let merged = merge_both_ways("json", base, a, b).expect("keys differ");
     assert_eq!(merged, "{\n\"n\": 0,\n\"a\": 1,\n\"z\": 2\n}\n");
 }
@@ -238,6 +237,7 @@ fn attributes_select_the_driver_like_git() {
     ] {
         assert_eq!(named(&root(rules), path), expected, "{rules:?} {path}");
     }
+
     let mut files = root("* merge=union\n[attr]m merge=lww\n");
     files.push((b"d".to_vec(), b"a merge=json\n/b merge=toml\n".to_vec()));
     assert_eq!(named(&files, "d/a"), MergeDriver::Json);
@@ -333,7 +333,9 @@ fn merge_keeps_every_added_line() {
                 .flat_map(|l| format!("{l}\n").into_bytes())
                 .collect()
         };
-        let (a, o, b) = (text(&sides[0]), text(&base), text(&sides[1]));
+        let a = text(&sides[0]);
+        let o = text(&base);
+        let b = text(&sides[1]);
         let Some(m) = MergeDriver::Text.merge(&a, &o, &b) else {
             continue;
         };

@@ -49,6 +49,7 @@ pub(super) fn merge_keyed<T: Clone + PartialEq>(
             None => out.push(x.clone()),
         }
     }
+
     let positions: BTreeMap<&str, usize> = out.iter().map(key).zip(0..).collect();
     // The entries found only in `b`, by the position in `out` before which they go. Each follows
     // its predecessor in `b`.
@@ -64,6 +65,7 @@ pub(super) fn merge_keyed<T: Clone + PartialEq>(
             additions.entry(at).or_default().push(y.clone());
         }
     }
+
     let mut merged = additions.remove(&0).unwrap_or_default();
     for (entry, next) in out.into_iter().zip(1..) {
         merged.push(entry);

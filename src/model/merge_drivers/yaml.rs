@@ -57,12 +57,15 @@ enum YamlNodeKind {
 
 fn parse(text: &str) -> Option<YamlNode> {
     let events: Result<Vec<_>, _> = Parser::new_from_str(text).collect();
-    let mut events = (events.ok()?.into_iter())
+    let mut events = events
+        .ok()?
+        .into_iter()
         .filter(|(e, _)| !matches!(e, Event::Nothing | Event::StreamStart | Event::StreamEnd));
     let (Event::DocumentStart(_), _) = events.next()? else {
         return None;
     };
-    let root = parse_node(events.next()?, &mut events, 0)?;
+    let (event, span) = events.next()?;
+    let root = parse_node(event, span, &mut events, 0)?;
     let (Event::DocumentEnd, _) = events.next()? else {
         return None;
     };
@@ -71,7 +74,8 @@ fn parse(text: &str) -> Option<YamlNode> {
 
 /// Parses the value that starts with the given event.
 fn parse_node<'a>(
-    (event, span): (Event<'a>, Span),
+    event: Event<'a>,
+    span: Span,
     events: &mut impl Iterator<Item = (Event<'a>, Span)>,
     depth: usize,
 ) -> Option<YamlNode> {
@@ -93,7 +97,7 @@ fn parse_node<'a>(
             let (closing, span) = loop {
                 match events.next()? {
                     last @ (Event::SequenceEnd | Event::MappingEnd, _) => break last,
-                    first => items.push(parse_node(first, events, depth + 1)?),
+                    (first, span) => items.push(parse_node(first, span, events, depth + 1)?),
                 }
             };
             end = end.max(line_after(&span));

@@ -1,21 +1,22 @@
-//! Applies changes to a state. See [`crate::model::record::change`].
+//! Applies changes to a state. See [`crate::record::change`].
 //!
 //! Invariant: after a change, the visible parts of the file and of every ancestor directory are
 //! asserted instead of derived.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::base::id::FileId;
-use crate::base::name::EntryName;
-use crate::base::stamp::{Dot, Stamp};
-use crate::model::record::change::{MetadataUpdate, PENDING_DOT, RecordChange};
-use crate::model::record::draft::{DotResolver, StateDraft};
-use crate::model::record::fill::orphan_location;
-use crate::model::record::model::{
+use cellfs_base::id::FileId;
+use cellfs_base::name::EntryName;
+use cellfs_base::stamp::{Dot, Stamp};
+
+use crate::record::change::{MetadataUpdate, PENDING_DOT, RecordChange};
+use crate::record::draft::{DotResolver, StateDraft};
+use crate::record::fill::orphan_location;
+use crate::record::model::{
     DerivedParts, FileKind, FileLocation, FileMetadata, FileVersion, NO_BLOB, Record, TypedBlob,
 };
-use crate::model::record::state::RecordState;
-use crate::model::record::{RecordResult, RecordStore};
+use crate::record::state::RecordState;
+use crate::record::{RecordResult, RecordStore};
 
 /// Applies the `changes` of commit `stamp` and returns the new state.
 ///
@@ -90,7 +91,7 @@ impl ChangeApplier<'_> {
                 name,
                 kind,
                 blob,
-            } => self.create(*id, (*parent, name), (*kind, *blob)),
+            } => self.create(*id, *parent, name, (*kind, *blob)),
             RecordChange::Write {
                 id,
                 base,
@@ -103,7 +104,7 @@ impl ChangeApplier<'_> {
                 parent,
                 name,
                 prev,
-            } => self.move_to(*id, base, (*parent, name), prev.clone()),
+            } => self.move_to(*id, base, *parent, name, prev.clone()),
             RecordChange::Drop {
                 id,
                 content,
@@ -166,13 +167,19 @@ impl ChangeApplier<'_> {
         }
     }
 
-    fn create(&mut self, id: FileId, at: (FileId, &EntryName), new: TypedBlob) -> RecordResult<()> {
-        self.assert_with_ancestors(at.0)?;
+    fn create(
+        &mut self,
+        id: FileId,
+        parent: FileId,
+        name: &EntryName,
+        new: TypedBlob,
+    ) -> RecordResult<()> {
+        self.assert_with_ancestors(parent)?;
         let mut record = self.draft.record_or_new(id)?;
         record.content.retain(|c| c.stamp != self.stamp);
         record.location.retain(|l| l.stamp != self.stamp);
         record.content.push(self.new_version(new, Vec::new()));
-        record.location.push(self.new_location(at.0, at.1));
+        record.location.push(self.new_location(parent, name));
         record.derived = DerivedParts::default();
         self.draft.set(id, Some(record))
     }
@@ -204,7 +211,8 @@ impl ChangeApplier<'_> {
         &mut self,
         id: FileId,
         base: &[Dot],
-        to: (FileId, &EntryName),
+        parent: FileId,
+        name: &EntryName,
         prev: Option<(FileId, EntryName)>,
     ) -> RecordResult<()> {
         if prev.is_none() && self.draft.record_at(self.stamp.dot(), id)?.is_none() {
@@ -217,9 +225,9 @@ impl ChangeApplier<'_> {
             self.assert_fallbacks()?;
             record = self.draft.record_or_new(id)?;
         }
-        self.assert_with_ancestors(to.0)?;
+        self.assert_with_ancestors(parent)?;
         record.location.retain(|l| !self.is_replaced(l.stamp, base));
-        let location = self.new_location(to.0, to.1);
+        let location = self.new_location(parent, name);
         record.location.push(FileLocation { prev, ..location });
         record.derived.location = None;
         let former = self.former_dots.entry(id).or_default();
@@ -242,6 +250,7 @@ impl ChangeApplier<'_> {
         if let Some(place) = before.name_entry() {
             self.assert_with_ancestors(place.parent)?;
         }
+
         let is_dir = before.kind() == Some(FileKind::Dir);
         if is_dir {
             self.assert_fallbacks()?;
@@ -250,6 +259,7 @@ impl ChangeApplier<'_> {
             let places = before.location_dot();
             self.unlinked.entry(file).or_default().extend(places);
         }
+
         let mut record = self.draft.record_or_new(id)?;
         let old = record.clone();
         // Drop parts written earlier in the batch only if the change refers to the parts.
@@ -258,8 +268,12 @@ impl ChangeApplier<'_> {
                 || (at == self.stamp && dots.iter().any(|d| is_own_dot(*d, former)))
         };
         let (former_content, former_location) = self.former_dots_of(id);
-        (record.content).retain(|c| !is_named(c.stamp, content, former_content));
-        (record.location).retain(|l| !is_named(l.stamp, location, former_location));
+        record
+            .content
+            .retain(|c| !is_named(c.stamp, content, former_content));
+        record
+            .location
+            .retain(|l| !is_named(l.stamp, location, former_location));
         if !record.content.is_empty() {
             // A concurrent version survives and keeps the location.
             record.location = old.location;
@@ -301,6 +315,7 @@ impl ChangeApplier<'_> {
                 c.unlinked_from = all.collect::<BTreeSet<Dot>>().into_iter().collect();
             }
         }
+
         // The name is either a link that the batch has dropped, or the primary location.
         let is_named = |dot: &Dot| location.contains(dot);
         if let Some(links) = self.unlinked.get_mut(&id)
@@ -372,11 +387,12 @@ impl ChangeApplier<'_> {
         let keeps_default = field == MetadataUpdate::SetMode(0o644)
             && record.kind().map(FileKind::posix_kind) == Some(FileKind::File)
             && before.as_ref().is_some_and(|fields| fields.mode.is_none());
-        match keeps_default {
-            true => record.fields.mode = None,
-            false => record
+        if keeps_default {
+            record.fields.mode = None;
+        } else {
+            record
                 .fields
-                .assign(field, self.stamp, &before.unwrap_or_default()),
+                .assign(field, self.stamp, &before.unwrap_or_default());
         }
         self.draft.set(id, Some(record))
     }
@@ -479,6 +495,7 @@ impl ChangeApplier<'_> {
         if record.is_some() && (may_have || !self.draft.links(id)?.is_empty()) {
             return Ok(());
         }
+
         let mut record = record.unwrap_or_else(|| Record::new(id));
         for dot in base {
             let Some(then) = self.draft.record_at(*dot, id)? else {

@@ -7,18 +7,19 @@
 
 use std::sync::Arc;
 
-use crate::base::id::FileId;
-use crate::base::name::EntryName;
-use crate::base::stamp::Stamp;
-use crate::model::merge_drivers::attributes;
-use crate::model::merge_drivers::attributes::FILE_NAME;
-use crate::model::merge_drivers::{BYTES_MAX, MergeDriver};
-use crate::model::record::RecordResult;
-use crate::model::record::draft::StateDraft;
-use crate::model::record::git_tree;
-use crate::model::record::model::{FileKind, Record};
-use crate::model::record::state::NameEntry;
-use crate::storage::git::objects::ObjectKind;
+use cellfs_base::id::FileId;
+use cellfs_base::name::EntryName;
+use cellfs_base::stamp::Stamp;
+use cellfs_storage::git::objects::ObjectKind;
+
+use crate::merge_drivers::attributes;
+use crate::merge_drivers::attributes::FILE_NAME;
+use crate::merge_drivers::{BYTES_MAX, MergeDriver};
+use crate::record::RecordResult;
+use crate::record::draft::StateDraft;
+use crate::record::git_tree;
+use crate::record::model::{FileKind, Record};
+use crate::record::state::NameEntry;
 
 /// Files nested deeper use the default driver.
 const DEPTH_MAX: usize = 4096;
@@ -100,7 +101,7 @@ impl StateDraft<'_> {
     }
 }
 
-type VersionRank = (Stamp, Stamp, FileId, FileKind, crate::base::id::Oid);
+type VersionRank = (Stamp, Stamp, FileId, FileKind, cellfs_base::id::Oid);
 
 /// Returns the file's highest-ranked version not marked as a conflict copy.
 fn latest(record: &Record) -> Option<VersionRank> {

@@ -2,11 +2,12 @@
 
 use std::sync::Mutex;
 
-use crate::base::bytes_lru::BytesLru;
-use crate::base::id::Oid;
-use crate::model::record::model::Record;
-use crate::model::record::state::NameEntry;
-use crate::model::record::trie::TrieNode;
+use cellfs_base::bytes_lru::BytesLru;
+use cellfs_base::id::Oid;
+
+use crate::record::model::Record;
+use crate::record::state::NameEntry;
+use crate::record::trie::TrieNode;
 
 /// Cache capacity per trie. A leaf of 64 records or names takes about 10 kB, more with
 /// multi-version files.

@@ -10,16 +10,14 @@
 
 use std::collections::BTreeMap;
 
+use cellfs_base::id::{BranchId, FileId, Oid};
+use cellfs_base::name::EntryName;
+use cellfs_base::stamp::Dot;
 use serde::{Deserialize, Serialize};
 
-use crate::base::id::{BranchId, FileId, Oid};
-use crate::base::name::EntryName;
-use crate::base::stamp::Dot;
-use crate::model::record::model::{
-    FileKind, Record, TypedBlob, XattrName, maybe_oid_bytes, oid_bytes,
-};
+use crate::record::model::{FileKind, Record, TypedBlob, XattrName, maybe_oid_bytes, oid_bytes};
 
-pub use crate::model::record::applier::apply;
+pub use crate::record::applier::apply;
 
 /// Placeholder for the dot of the commit containing the change.
 ///
@@ -161,7 +159,8 @@ impl MetadataUpdate {
 
 impl RecordChange {
     /// Returns the change that replaces the versions `base` of a file with new content.
-    pub(crate) fn write(id: FileId, base: Vec<Dot>, (kind, blob): TypedBlob) -> Self {
+    pub fn write(id: FileId, base: Vec<Dot>, content: TypedBlob) -> Self {
+        let (kind, blob) = content;
         Self::Write {
             id,
             base,
@@ -171,7 +170,7 @@ impl RecordChange {
     }
 
     /// Returns the change that removes some versions of a file, and none of its locations.
-    pub(crate) fn drop_versions(id: FileId, content: Vec<Dot>) -> Self {
+    pub fn drop_versions(id: FileId, content: Vec<Dot>) -> Self {
         Self::Drop {
             id,
             content,
@@ -181,7 +180,8 @@ impl RecordChange {
 
     /// Returns the change that removes every version and location of a record.
     pub(crate) fn drop_all(record: &Record) -> Self {
-        let (content, location) = record.all_dots();
+        let content = record.version_dots();
+        let location = record.location_dots();
         Self::Drop {
             id: record.id,
             content,

@@ -9,20 +9,20 @@
 
 use std::collections::BTreeSet;
 
+use cellfs_base::id::{BranchId, NodeId, Oid};
+use cellfs_base::limit;
+use cellfs_base::stamp::{Dot, Stamp};
+use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 use serde::{Deserialize, Serialize};
 
-use crate::base::id::{BranchId, NodeId, Oid};
-use crate::base::limit;
-use crate::base::stamp::{Dot, Stamp};
-use crate::model::record::git_commit::{GitCommit, read_exact};
-use crate::model::record::git_tree;
-use crate::model::record::git_tree::{FILE, TREE, TreeEntry};
-use crate::model::record::model::{maybe_oid_bytes, oid_bytes};
-use crate::model::record::state::RecordState;
-use crate::model::record::{RecordError, RecordResult};
-use crate::storage::git::objects::{ObjectKind, ObjectStore};
+use crate::record::git_commit::{GitCommit, read_exact};
+use crate::record::git_tree;
+use crate::record::git_tree::{FILE, TREE, TreeEntry};
+use crate::record::model::{maybe_oid_bytes, oid_bytes};
+use crate::record::state::RecordState;
+use crate::record::{RecordError, RecordResult};
 
-const VERSION: u8 = crate::base::format::RECORDS;
+const VERSION: u8 = cellfs_base::format::RECORDS;
 const MESSAGE: &[u8] = b"record\n";
 const KEEP_MESSAGE: &[u8] = b"keep\n";
 /// The header of a keep-commit that has the author's clock, in milliseconds since 1970.
@@ -176,6 +176,7 @@ pub fn encode(objs: &dyn ObjectStore, new: NewRecordCommit) -> RecordResult<Oid>
     if count + tips.len() > limit::PARENTS_MAX {
         tips = vec![keep_chain(objs, &tips, seconds)?];
     }
+
     let mut blob = vec![VERSION];
     blob.extend(postcard::to_stdvec(&head).map_err(RecordError::Encode)?);
     let mode = |id: &Oid| -> RecordResult<u32> {
@@ -302,6 +303,7 @@ fn read_root_tree(
             return Err(bad("the tree has unexpected entries"));
         }
     }
+
     let state = RecordState {
         ids: ids.id,
         names: names.id,
@@ -338,6 +340,7 @@ pub fn decode(objs: &dyn ObjectStore, id: &Oid) -> RecordResult<RecordCommit> {
     if !frontier.is_sorted_by(|a, b| a < b) {
         return Err(bad("its frontier is not sorted"));
     }
+
     let tips = match head.content {
         None => others,
         Some(content) => others
@@ -349,6 +352,7 @@ pub fn decode(objs: &dyn ObjectStore, id: &Oid) -> RecordResult<RecordCommit> {
     if commit != expected || commit.parents.len() > limit::PARENTS_MAX {
         return Err(bad("its headers are not those of a record commit"));
     }
+
     let is_shown = |parent: &Oid| !objs.hides_parent(id, parent);
     Ok(RecordCommit {
         id: *id,
@@ -374,12 +378,13 @@ fn check_head(head: &RecordHeader) -> Result<(), &'static str> {
 
 #[cfg(test)]
 mod tests {
+    use cellfs_base::stamp::Hlc;
+    use cellfs_storage::git::objects::MemoryStore;
+
     use super::*;
-    use crate::base::stamp::Hlc;
-    use crate::model::record::RecordStore;
-    use crate::model::record::cache::TrieCache;
-    use crate::model::record::git_commit::{identity, read};
-    use crate::storage::git::objects::MemoryStore;
+    use crate::record::RecordStore;
+    use crate::record::cache::TrieCache;
+    use crate::record::git_commit::{identity, read};
 
     fn new(objs: &MemoryStore, frontier: Vec<Oid>, tips: Vec<Oid>) -> NewRecordCommit {
         let branch = BranchId(7);

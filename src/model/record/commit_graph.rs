@@ -6,10 +6,11 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex};
 
-use crate::base::id::Oid;
-use crate::base::sync::lock;
-use crate::model::record::{RecordResult, git_commit};
-use crate::storage::git::objects::{ObjectKind, ObjectStore};
+use cellfs_base::id::Oid;
+use cellfs_base::sync::lock;
+use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
+
+use crate::record::{RecordResult, git_commit};
 
 /// What the graph keeps of one commit.
 #[derive(Debug, Clone)]
@@ -86,7 +87,10 @@ impl CommitGraph<'_> {
                     let node = GraphNode {
                         generation: 0,
                         parents: commit.parents.as_slice().into(),
-                        by_cellfs: commit.extra.iter().any(|it| it.0.starts_with(b"cellfs-")),
+                        by_cellfs: commit
+                            .extra
+                            .iter()
+                            .any(|(key, _)| key.starts_with(b"cellfs-")),
                     };
                     stack.push((at, Some(node)));
                     stack.extend(commit.parents.iter().map(|p| (*p, None)));

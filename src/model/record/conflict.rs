@@ -3,9 +3,9 @@
 //! Invariant: the result is a valid name and depends only on the original name and the hex digits.
 //! A copy of a copy gets no second suffix.
 
-use crate::base::id::FileId;
-use crate::base::limit::NAME_BYTES_MAX;
-use crate::base::name::EntryName;
+use cellfs_base::id::FileId;
+use cellfs_base::limit::NAME_BYTES_MAX;
+use cellfs_base::name::EntryName;
 
 const MARK: &[u8] = b".conflict-";
 /// Default number of hex digits. Name collisions use more digits.

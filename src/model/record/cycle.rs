@@ -7,11 +7,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::base::id::FileId;
-use crate::model::record::RecordResult;
-use crate::model::record::draft::StateDraft;
-use crate::model::record::fill::orphan_location;
-use crate::model::record::model::{FileLocation, Record};
+use cellfs_base::id::FileId;
+
+use crate::record::RecordResult;
+use crate::record::draft::StateDraft;
+use crate::record::fill::orphan_location;
+use crate::record::model::{FileLocation, Record};
 
 impl StateDraft<'_> {
     pub(crate) fn break_cycles(&mut self) -> RecordResult<()> {

@@ -12,20 +12,21 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-use crate::base::id::{FileId, Oid};
-use crate::base::name::EntryName;
-use crate::base::stamp::Dot;
-use crate::model::record::attributes::is_attributes_file;
-use crate::model::record::model::Record;
-use crate::model::record::refs;
-use crate::model::record::refs::VolumeRefs;
-use crate::model::record::removal::HistoryRemovals;
-use crate::model::record::state::{
+use cellfs_base::id::{FileId, Oid};
+use cellfs_base::name::EntryName;
+use cellfs_base::stamp::Dot;
+
+use crate::record::attributes::is_attributes_file;
+use crate::record::model::Record;
+use crate::record::refs;
+use crate::record::refs::VolumeRefs;
+use crate::record::removal::HistoryRemovals;
+use crate::record::state::{
     DISPLACED, MULTI_VERSION, NameEntry, RecordState, list_entry, read_list,
 };
-use crate::model::record::trie;
-use crate::model::record::trie::TrieEdit;
-use crate::model::record::{RecordResult, RecordStore, commit};
+use crate::record::trie;
+use crate::record::trie::TrieEdit;
+use crate::record::{RecordResult, RecordStore, commit};
 
 /// Resolves dots to record commits, for deriving missing parts from past states.
 pub trait DotResolver {
@@ -256,6 +257,7 @@ impl<'a> StateDraft<'a> {
             }
             rest.insert(id);
         }
+
         let ids: Vec<FileId> = rest.into_iter().collect();
         // Collect the old and new parents: an unasserted directory exists only while non-empty.
         let mut maybe_unasserted: BTreeSet<FileId> = BTreeSet::new();
@@ -308,7 +310,8 @@ impl<'a> StateDraft<'a> {
             _ => TrieEdit::Remove(id),
         });
         let ids = trie::edit(src, self.base.ids, records)?;
-        let (before, now) = (&self.displaced_before, &self.displaced);
+        let before = &self.displaced_before;
+        let now = &self.displaced;
         let displaced = |id: &FileId| list_entry(DISPLACED, *id);
         let gone = flatten(self.removed).chain(before.difference(now).map(displaced));
         let new = flatten(self.added).chain(now.difference(before).map(displaced));

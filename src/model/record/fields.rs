@@ -4,13 +4,14 @@
 //! its previous stamp. Editors set these again on every save, and a new stamp would override a
 //! real change that another node made in the meantime. Pure. Threads: any.
 
-use crate::base::stamp::Stamp;
-use crate::model::record::change::MetadataUpdate;
-use crate::model::record::model::{FileMetadata, LwwRegister};
+use cellfs_base::stamp::Stamp;
+
+use crate::record::change::MetadataUpdate;
+use crate::record::model::{FileMetadata, LwwRegister};
 
 impl FileMetadata {
     /// Returns the last commit that changed an attribute other than the time.
-    pub(crate) fn last_change(&self) -> Option<Stamp> {
+    pub fn last_change(&self) -> Option<Stamp> {
         let plain = [self.mode, self.uid, self.gid]
             .into_iter()
             .flatten()

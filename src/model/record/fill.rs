@@ -6,15 +6,14 @@
 
 use std::collections::BTreeSet;
 
-use crate::base::id::FileId;
-use crate::base::stamp::Stamp;
-use crate::model::record::RecordResult;
-use crate::model::record::conflict;
-use crate::model::record::draft::StateDraft;
-use crate::model::record::model::{
-    DerivedParts, FileKind, FileLocation, FileVersion, NO_BLOB, Record,
-};
-use crate::model::record::state::{link_list, read_list};
+use cellfs_base::id::FileId;
+use cellfs_base::stamp::Stamp;
+
+use crate::record::RecordResult;
+use crate::record::conflict;
+use crate::record::draft::StateDraft;
+use crate::record::model::{DerivedParts, FileKind, FileLocation, FileVersion, NO_BLOB, Record};
+use crate::record::state::{link_list, read_list};
 
 /// Iteration limit. A directory may need a second visit when a child moves.
 const ROUNDS_MAX: usize = 1 << 20;
@@ -65,6 +64,7 @@ impl StateDraft<'_> {
                 }
             }
         }
+
         let lost = |c: &FileVersion| orphan_location(record.id, c.stamp, None);
         let place = place.or_else(|| left.first().map(lost));
         record.derived.location = place.map(Box::new);
@@ -90,11 +90,14 @@ impl StateDraft<'_> {
         let is_shown = |v: &FileVersion| v.stamp == version.stamp;
         if !(version.unlinked_from.is_empty()
             || then.is_visible() && then.visible_versions().iter().any(is_shown))
-            && (self.dots.removals()?)
+            && self
+                .dots
+                .removals()?
                 .is_some_and(|removals| removals.stand_in(version.stamp.dot()).is_some())
         {
             return Ok(FormerLocation::Unlinked);
         }
+
         let mut places = Vec::new();
         places.extend(then.visible_location().cloned());
         if then.derived.links > 0 {
@@ -106,8 +109,12 @@ impl StateDraft<'_> {
         if places.is_empty() {
             return Ok(FormerLocation::Unknown);
         }
+
         let stays = |l: &FileLocation| !version.unlinked_from.contains(&l.stamp.dot());
-        Ok((places.into_iter().find(stays)).map_or(FormerLocation::Unlinked, FormerLocation::At))
+        Ok(places
+            .into_iter()
+            .find(stays)
+            .map_or(FormerLocation::Unlinked, FormerLocation::At))
     }
 
     fn derive_content(&mut self, record: &Record) -> RecordResult<Vec<FileVersion>> {

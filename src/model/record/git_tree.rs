@@ -3,10 +3,11 @@
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
-use crate::base::id::Oid;
-use crate::model::record::model::FileKind;
-use crate::model::record::{RecordError, RecordResult};
-use crate::storage::git::objects::{ObjectKind, ObjectStore, split_mode};
+use cellfs_base::id::Oid;
+use cellfs_storage::git::objects::{ObjectKind, ObjectStore, split_mode};
+
+use crate::record::model::FileKind;
+use crate::record::{RecordError, RecordResult};
 
 /// Mode of a directory.
 pub const TREE: u32 = 0o040_000;
@@ -105,21 +106,23 @@ pub fn edit(objs: &dyn ObjectStore, id: &Oid, edits: GitTreeEdits) -> RecordResu
 
 fn apply_edits(data: &[u8], edits: GitTreeEdits) -> Option<Vec<u8>> {
     let mut fresh: Vec<&TreeEntry> = edits.values().flatten().collect();
-    fresh.sort_by(|a, b| order((&a.name, a.is_tree()), (&b.name, b.is_tree())));
+    fresh.sort_by(|a, b| order(&a.name, a.is_tree(), &b.name, b.is_tree()));
     let mut fresh = fresh.into_iter().peekable();
     let mut out = Vec::with_capacity(data.len() + 64 * edits.len());
     let mut rest = data;
     // Most entries of a wide tree are ruled out without a search in the edits.
     let mut is_edited = [false; 1 << 12];
-    let place =
-        |name: &[u8]| (name.iter()).fold(0, |sum, b| (sum * 31 + usize::from(*b)) % (1 << 12));
+    let place = |name: &[u8]| {
+        name.iter()
+            .fold(0, |sum, b| (sum * 31 + usize::from(*b)) % (1 << 12))
+    };
     edits.keys().for_each(|name| is_edited[place(name)] = true);
     while !rest.is_empty() {
         let entry = rest;
         let (mode, name, _) = next(&mut rest)?;
         let entry = entry.get(..entry.len() - rest.len())?;
-        let here = (name, mode == TREE);
-        while let Some(e) = fresh.next_if(|e| order((&e.name, e.is_tree()), here).is_lt()) {
+        let is_tree = mode == TREE;
+        while let Some(e) = fresh.next_if(|e| order(&e.name, e.is_tree(), name, is_tree).is_lt()) {
             push(&mut out, e);
         }
         if !is_edited[place(name)] || !edits.contains_key(name) {
@@ -131,13 +134,14 @@ fn apply_edits(data: &[u8], edits: GitTreeEdits) -> Option<Vec<u8>> {
 }
 
 /// Compares names in git's order, as if directory names ended in `/`.
-fn order((a, a_is_tree): (&[u8], bool), (b, b_is_tree): (&[u8], bool)) -> Ordering {
+fn order(a: &[u8], a_is_tree: bool, b: &[u8], b_is_tree: bool) -> Ordering {
     let common = a.len().min(b.len());
     let end = |name: &[u8], is_tree: bool| match name.get(common) {
         Some(byte) => Some(*byte),
         None => is_tree.then_some(b'/'),
     };
-    (a.get(..common).cmp(&b.get(..common)))
+    a.get(..common)
+        .cmp(&b.get(..common))
         .then_with(|| end(a, a_is_tree).cmp(&end(b, b_is_tree)))
         .then_with(|| a.len().cmp(&b.len()))
 }
@@ -154,7 +158,8 @@ pub fn find(objs: &dyn ObjectStore, id: &Oid, name: &[u8]) -> RecordResult<Optio
         if found == name {
             return Ok(Some(TreeEntry::new(mode, name, oid)));
         }
-        if order((found, mode == TREE), (name, true)).is_gt() {
+        let as_tree = true;
+        if order(found, mode == TREE, name, as_tree).is_gt() {
             break;
         }
     }
@@ -204,7 +209,7 @@ fn next<'a>(data: &mut &'a [u8]) -> Option<(u32, &'a [u8], Oid)> {
 /// Sorts and encodes `entries`.
 #[must_use]
 pub fn encode(mut entries: Vec<TreeEntry>) -> Vec<u8> {
-    entries.sort_by(|a, b| order((&a.name, a.is_tree()), (&b.name, b.is_tree())));
+    entries.sort_by(|a, b| order(&a.name, a.is_tree(), &b.name, b.is_tree()));
     let mut out = Vec::with_capacity(entries.len() * 40);
     for e in &entries {
         push(&mut out, e);
@@ -231,7 +236,7 @@ mod tests {
         proptest::collection::btree_map(name, any::<(bool, u8)>(), 0..12)
     }
 
-    fn entry(name: &[u8], (is_tree, byte): (bool, u8)) -> TreeEntry {
+    fn entry(name: &[u8], is_tree: bool, byte: u8) -> TreeEntry {
         TreeEntry {
             mode: if is_tree { TREE } else { FILE },
             name: name.to_vec(),
@@ -246,15 +251,15 @@ mod tests {
             new in entries(),
             gone in entries(),
         ) {
-            let tree = encode(old.iter().map(|(n, e)| entry(n, *e)).collect());
-            let store = crate::storage::git::objects::MemoryStore::default();
+            let tree = encode(old.iter().map(|(n, &(is_tree, byte))| entry(n, is_tree, byte)).collect());
+            let store = cellfs_storage::git::objects::MemoryStore::default();
             let id = store.put(ObjectKind::Tree, tree.clone()).unwrap();
             for name in old.keys().chain(new.keys()) {
-                prop_assert_eq!(find(&store, &id, name).unwrap(), old.get(name).map(|it| entry(name, *it)));
+                prop_assert_eq!(find(&store, &id, name).unwrap(), old.get(name).map(|&(is_tree, byte)| entry(name, is_tree, byte)));
             }
             let mut edits: GitTreeEdits = gone.into_keys().map(|n| (n, None)).collect();
-            edits.extend(new.iter().map(|(n, e)| (n.clone(), Some(entry(n, *e)))));
-            let mut all: GitTreeEdits = old.iter().map(|(n, e)| (n.clone(), Some(entry(n, *e)))).collect();
+            edits.extend(new.iter().map(|(n, &(is_tree, byte))| (n.clone(), Some(entry(n, is_tree, byte)))));
+            let mut all: GitTreeEdits = old.iter().map(|(n, &(is_tree, byte))| (n.clone(), Some(entry(n, is_tree, byte)))).collect();
             all.extend(edits.clone());
             let anew = encode(all.into_values().flatten().collect());
             prop_assert_eq!(apply_edits(&tree, edits), Some(anew));
@@ -263,7 +268,7 @@ mod tests {
 
     #[test]
     fn tree_round_trips_in_git_order() {
-        let id = Oid::null(gix::hash::Kind::Sha1);
+        let id = Oid::null(gix_hash::Kind::Sha1);
         let entry = |mode, name: &str| TreeEntry {
             mode,
             name: name.into(),
@@ -284,7 +289,7 @@ mod tests {
         let good = encode(vec![TreeEntry {
             mode: FILE,
             name: b"x".to_vec(),
-            id: Oid::null(gix::hash::Kind::Sha1),
+            id: Oid::null(gix_hash::Kind::Sha1),
         }]);
         for cut in 1..good.len() {
             assert_eq!(parse(&good[..cut]), None);

@@ -6,13 +6,13 @@
 use std::io;
 use std::path::Path;
 
+use cellfs_base::format;
+use cellfs_base::id::Oid;
+use cellfs_base::state_file::StateFormat;
 use serde::{Deserialize, Serialize};
 
 use super::model::maybe_oid_bytes;
 use super::removal::{KeptSnapshot, oid_list};
-use crate::base::format;
-use crate::base::id::Oid;
-use crate::base::state_file::StateFormat;
 
 const FILE_NAME: &str = "cellfs-local-history";
 const FILE_FORMAT: StateFormat = StateFormat::new(format::REMOVALS);
@@ -63,7 +63,7 @@ impl LocalHistory {
 
     /// Lists the tips and the commits of the snapshots.
     pub fn roots(&self) -> impl Iterator<Item = Oid> {
-        let snapshots = self.snapshots.iter().flat_map(|it| &it.commits);
+        let snapshots = self.snapshots.iter().flat_map(|snapshot| &snapshot.commits);
         self.tips.iter().chain(snapshots).copied()
     }
 }

@@ -2,14 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use cellfs_base::id::{FileId, Oid};
+use cellfs_base::name::EntryName;
+use cellfs_base::stamp::{Dot, Stamp};
 use serde::{Deserialize, Serialize};
 
-use crate::base::id::{FileId, Oid};
-use crate::base::name::EntryName;
-use crate::base::stamp::{Dot, Stamp};
-
 /// The blob of a version that has no content, such as a directory or a hard link.
-pub const NO_BLOB: Oid = Oid::null(gix::hash::Kind::Sha1);
+pub const NO_BLOB: Oid = Oid::null(gix_hash::Kind::Sha1);
 
 /// A file type and a content blob.
 pub type TypedBlob = (FileKind, Oid);
@@ -35,7 +34,7 @@ pub enum FileKind {
     BlockDevice(u32),
     /// A hard link to the given file.
     Link(FileId),
-    /// A chunked regular file. The blob is the manifest head ([`crate::storage::chunk::manifest`]), and git
+    /// A chunked regular file. The blob is the manifest head ([`cellfs_storage::chunk::manifest`]), and git
     /// trees hold a git-lfs pointer.
     Large,
 }
@@ -97,7 +96,8 @@ pub struct FileVersion {
 
 impl FileVersion {
     /// Returns a version that replaces nothing and has no marks.
-    pub(crate) fn new(stamp: Stamp, (kind, blob): TypedBlob) -> Self {
+    pub(crate) fn new(stamp: Stamp, content: TypedBlob) -> Self {
+        let (kind, blob) = content;
         Self {
             stamp,
             kind,
@@ -210,7 +210,7 @@ pub struct MergedText {
 
 /// Object ids as 20 raw bytes.
 pub mod oid_bytes {
-    use gix::ObjectId;
+    use gix_hash::ObjectId;
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
     /// Writes the 20 bytes.
@@ -238,7 +238,7 @@ pub(super) struct RawOid(#[serde(with = "oid_bytes")] pub(super) Oid);
 
 /// Optional object ids as 20 raw bytes.
 pub mod maybe_oid_bytes {
-    use gix::ObjectId;
+    use gix_hash::ObjectId;
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
     use super::RawOid;
@@ -256,6 +256,6 @@ pub mod maybe_oid_bytes {
     /// # Errors
     /// Returns the deserializer's error.
     pub fn deserialize<'de, D: Deserializer<'de>>(d: D) -> Result<Option<ObjectId>, D::Error> {
-        Ok(Option::<RawOid>::deserialize(d)?.map(|it| it.0))
+        Ok(Option::<RawOid>::deserialize(d)?.map(|raw| raw.0))
     }
 }

@@ -5,15 +5,16 @@
 
 use std::collections::HashSet;
 
-use crate::base::id::Oid;
-use crate::base::ref_name::{self, BRANCHES};
-use crate::model::record::change::RecordChange;
-use crate::model::record::commit_graph::CommitGraph;
-use crate::model::record::git_commit;
-use crate::model::record::git_commit::GitCommit;
-use crate::model::record::refs::{RefValue, VolumeRefs};
-use crate::model::record::{RecordResult, git_tree};
-use crate::storage::git::objects::ObjectStore;
+use cellfs_base::id::Oid;
+use cellfs_base::ref_name::{self, BRANCHES};
+use cellfs_storage::git::objects::ObjectStore;
+
+use crate::record::change::RecordChange;
+use crate::record::commit_graph::CommitGraph;
+use crate::record::git_commit;
+use crate::record::git_commit::GitCommit;
+use crate::record::refs::{RefValue, VolumeRefs};
+use crate::record::{RecordResult, git_tree};
 
 /// The default branch of a volume that has no [`DEFAULT`] marker.
 pub const MAIN: &str = "refs/heads/main";
@@ -25,11 +26,11 @@ pub const PUSHED: &str = "refs/cellfs/pushed";
 pub const PUSHED_STATE: &str = "refs/cellfs/pushed-state";
 /// A note that lists commits which forced pushes took off the default branch, newest first.
 pub const REPLACED: &str = "refs/cellfs/replaced";
-/// Notes that say where the history is cut; see [`crate::model::record::removal`].
+/// Notes that say where the history is cut; see [`crate::record::removal`].
 pub const CUT: &str = "refs/cellfs/cut";
-/// One note for each purge; see [`crate::model::record::removal`].
+/// One note for each purge; see [`crate::record::removal`].
 pub const PURGES: &str = "refs/cellfs/purges";
-/// Notes of the versions that purges did not list; see [`crate::model::record::removal::findings`].
+/// Notes of the versions that purges did not list; see [`crate::record::removal::findings`].
 pub const PURGE_FINDINGS: &str = "refs/cellfs/purge-findings";
 
 /// Commits of earlier forced pushes that the [`REPLACED`] note keeps.
@@ -145,6 +146,7 @@ pub fn note_replaced(
             ids.push(*id);
         }
     }
+
     let mut listed: HashSet<Oid> = ids.iter().copied().collect();
     let earlier = refs.replaced_commits(graph.objs)?.into_iter();
     let unlisted = earlier.filter(|id| listed.insert(*id));

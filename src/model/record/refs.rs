@@ -5,15 +5,15 @@
 
 use std::collections::BTreeMap;
 
+use cellfs_base::id::Oid;
+use cellfs_base::stamp::{Dot, Stamp};
+use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 use serde::{Deserialize, Serialize};
 
-use crate::base::id::Oid;
-use crate::base::stamp::{Dot, Stamp};
-use crate::model::record::model::oid_bytes;
-use crate::model::record::{RecordError, RecordResult};
-use crate::storage::git::objects::{ObjectKind, ObjectStore};
+use crate::record::model::oid_bytes;
+use crate::record::{RecordError, RecordResult};
 
-const VERSION: u8 = crate::base::format::REFS;
+const VERSION: u8 = cellfs_base::format::REFS;
 
 /// A surviving value of a ref.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Debug)]
@@ -72,9 +72,10 @@ pub fn put(objs: &dyn ObjectStore, refs: &VolumeRefs) -> RecordResult<Oid> {
 
 #[cfg(test)]
 mod tests {
+    use cellfs_base::id::BranchId;
+    use cellfs_base::stamp::Hlc;
+
     use super::*;
-    use crate::base::id::BranchId;
-    use crate::base::stamp::Hlc;
 
     fn stamp(n: u64) -> Stamp {
         Stamp {

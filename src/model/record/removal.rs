@@ -9,25 +9,25 @@ pub mod findings;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
+use cellfs_base::commit_time::{CommitTime, CommitTimes};
+use cellfs_base::format;
+use cellfs_base::id::{BranchId, Oid};
+use cellfs_base::stamp::{Dot, Stamp};
+use cellfs_storage::git::objects::{CutStore, ObjectKind, ObjectStore, RemovedObjects};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use self::findings::PurgeFindings;
-use crate::base::commit_time::{CommitTime, CommitTimes};
-use crate::base::format;
-use crate::base::id::{BranchId, Oid};
-use crate::base::stamp::{Dot, Stamp};
-use crate::model::record::commit::{has_seen, join_seen};
-use crate::model::record::git_commit;
-use crate::model::record::git_commit::GitCommit;
-use crate::model::record::git_tree;
-use crate::model::record::git_tree::{FILE, TREE, TreeEntry};
-use crate::model::record::model::oid_bytes;
-use crate::model::record::ref_markers::{CUT, PURGE_FINDINGS, PURGES};
-use crate::model::record::refs;
-use crate::model::record::refs::RefValue;
-use crate::model::record::{RecordError, RecordResult};
-use crate::storage::git::objects::{CutStore, ObjectKind, ObjectStore, RemovedObjects};
+use crate::record::commit::{has_seen, join_seen};
+use crate::record::git_commit;
+use crate::record::git_commit::GitCommit;
+use crate::record::git_tree;
+use crate::record::git_tree::{FILE, TREE, TreeEntry};
+use crate::record::model::oid_bytes;
+use crate::record::ref_markers::{CUT, PURGE_FINDINGS, PURGES};
+use crate::record::refs;
+use crate::record::refs::RefValue;
+use crate::record::{RecordError, RecordResult};
 
 const DATA_ENTRY: &[u8] = b"data";
 
@@ -163,7 +163,8 @@ impl HistoryRemovals {
         objs: &dyn ObjectStore,
         blobs: impl IntoIterator<Item = Oid>,
     ) -> RecordResult<Self> {
-        let (mut cuts, mut purges) = (BTreeSet::new(), BTreeSet::new());
+        let mut cuts = BTreeSet::new();
+        let mut purges = BTreeSet::new();
         let mut findings = BTreeSet::new();
         for blob in BTreeSet::from_iter(blobs) {
             let refs = refs::get(objs, &blob)?;
@@ -181,16 +182,24 @@ impl HistoryRemovals {
     #[must_use]
     pub fn new(cuts: Vec<(RefValue, HistoryCut)>, purges: Vec<(RefValue, PurgeOrder)>) -> Self {
         let objects = RemovedObjects {
-            edges: cuts.iter().flat_map(|it| it.1.edges()).collect(),
-            blobs: purges.iter().flat_map(|it| &it.1.blobs).copied().collect(),
+            edges: cuts.iter().flat_map(|(_, cut)| cut.edges()).collect(),
+            blobs: purges
+                .iter()
+                .flat_map(|(_, order)| &order.blobs)
+                .copied()
+                .collect(),
         };
         let mut by_sha256: HashMap<_, Vec<_>> = HashMap::new();
-        for (sha256, blob) in purges.iter().flat_map(|it| &it.1.large) {
+        for (sha256, blob) in purges.iter().flat_map(|(_, order)| &order.large) {
             by_sha256.entry(*sha256).or_default().push(Oid::from(*blob));
         }
         Self {
             by_sha256,
-            points: latest_points(cuts.iter().flat_map(|it| it.1.points.clone()).collect()),
+            points: latest_points(
+                cuts.iter()
+                    .flat_map(|(_, cut)| cut.points.clone())
+                    .collect(),
+            ),
             objects: Arc::new(objects),
             cuts,
             purges,
@@ -221,14 +230,18 @@ impl HistoryRemovals {
     #[must_use]
     pub fn snapshots(&self) -> Vec<&KeptSnapshot> {
         // Concurrent cuts usually list the same snapshots.
-        let all: BTreeSet<_> = self.cuts.iter().flat_map(|it| &it.1.snapshots).collect();
+        let all: BTreeSet<_> = self
+            .cuts
+            .iter()
+            .flat_map(|(_, cut)| &cut.snapshots)
+            .collect();
         all.into_iter().rev().collect()
     }
 
     /// Returns the version vector of the commits that the cuts account for.
     #[must_use]
     pub fn examined(&self) -> Vec<(BranchId, u64)> {
-        join_seen(self.cuts.iter().map(|it| it.1.examined.as_slice()))
+        join_seen(self.cuts.iter().map(|(_, cut)| cut.examined.as_slice()))
     }
 
     /// Returns `objs` with its history ending at the cuts, as after a prune.
@@ -241,8 +254,9 @@ impl HistoryRemovals {
     /// Returns the notes that remove objects.
     pub fn notes(&self) -> impl Iterator<Item = &RefValue> {
         // A note without points only excuses parents that a push did not bring.
-        let cuts = self.cuts.iter().filter(|it| !it.1.points.is_empty());
-        (cuts.map(|it| &it.0)).chain(self.purges.iter().map(|it| &it.0))
+        let cuts = self.cuts.iter().filter(|(_, cut)| !cut.points.is_empty());
+        cuts.map(|(note, _)| note)
+            .chain(self.purges.iter().map(|(note, _)| note))
     }
 }
 
@@ -250,7 +264,9 @@ impl HistoryRemovals {
 #[must_use]
 pub fn stand_in(points: &[CutPoint], dot: Dot) -> Option<&CutPoint> {
     // A version vector includes its own commit, but the point itself stays.
-    (points.iter()).find(|point| has_seen(&point.seen, dot) && point.stamp.dot() != dot)
+    points
+        .iter()
+        .find(|point| has_seen(&point.seen, dot) && point.stamp.dot() != dot)
 }
 
 /// Drops the points that are ancestors of other points, and sorts the rest latest first.
@@ -306,23 +322,25 @@ fn read_notes<T: DeserializeOwned>(
 }
 
 /// Lists of object ids, each as 20 raw bytes.
-pub(crate) mod oid_list {
+pub mod oid_list {
+    use cellfs_base::id::Oid;
     use serde::{Deserialize, Deserializer, Serializer};
 
-    use crate::base::id::Oid;
-    use crate::model::record::model::RawOid;
+    use crate::record::model::RawOid;
 
-    pub(crate) fn serialize<'a, S: Serializer>(
+    /// Writes the ids as a sequence.
+    pub fn serialize<'a, S: Serializer>(
         ids: impl IntoIterator<Item = &'a Oid>,
         to: S,
     ) -> Result<S::Ok, S::Error> {
         to.collect_seq(ids.into_iter().copied().map(RawOid))
     }
 
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>, C: FromIterator<Oid>>(
+    /// Reads a sequence of ids into a collection.
+    pub fn deserialize<'de, D: Deserializer<'de>, C: FromIterator<Oid>>(
         from: D,
     ) -> Result<C, D::Error> {
         let ids = Vec::<RawOid>::deserialize(from)?;
-        Ok(ids.into_iter().map(|it| it.0).collect())
+        Ok(ids.into_iter().map(|raw| raw.0).collect())
     }
 }

@@ -3,7 +3,7 @@
 //! Invariant: [`record`] consumes the same bytes as the decoder and rejects non-canonical
 //! encodings, so equal records have equal bytes.
 
-use crate::base::id::FileId;
+use cellfs_base::id::FileId;
 
 /// Returns the file id and the length of the record encoded at the start of `data`.
 pub(super) fn record(data: &[u8]) -> Option<(FileId, usize)> {
@@ -19,6 +19,7 @@ pub(super) fn record(data: &[u8]) -> Option<(FileId, usize)> {
         // shape.
         at.option(|s| s.varints(4))?;
     }
+
     // Extended attributes, strictly sorted by name.
     let mut last = None;
     for _ in 0..at.varint()? {
@@ -30,6 +31,7 @@ pub(super) fn record(data: &[u8]) -> Option<(FileId, usize)> {
         at.varints(3)?;
         at.option(|s| s.bytes().map(drop))?;
     }
+
     // Derived parts: versions, location, merged text and link count.
     at.list(RecordScanner::content)?;
     at.option(RecordScanner::location)?;
@@ -111,11 +113,12 @@ impl<'a> RecordScanner<'a> {
 
 #[cfg(test)]
 mod tests {
+    use cellfs_base::id::{BranchId, Oid};
+    use cellfs_base::name::EntryName;
+    use cellfs_base::stamp::{Dot, Hlc, Stamp};
+
     use super::*;
-    use crate::base::id::{BranchId, Oid};
-    use crate::base::name::EntryName;
-    use crate::base::stamp::{Dot, Hlc, Stamp};
-    use crate::model::record::model::{
+    use crate::record::model::{
         FileKind, FileLocation, FileVersion, LwwRegister, MergedText, Record,
     };
 
@@ -171,6 +174,7 @@ mod tests {
                 r.derived.content.push(content(next()));
             }
         }
+
         let at = Stamp {
             hlc: Hlc(next()),
             branch: BranchId(next()),

@@ -7,20 +7,20 @@
 use std::borrow::Cow;
 use std::sync::Mutex;
 
+use cellfs_base::bytes_lru::BytesLru;
+use cellfs_base::id::{FileId, Oid};
+use cellfs_base::name::EntryName;
+use cellfs_base::stamp::Dot;
 use serde::{Deserialize, Serialize};
 
-use crate::base::bytes_lru::BytesLru;
-use crate::base::id::{FileId, Oid};
-use crate::base::name::EntryName;
-use crate::base::stamp::Dot;
-use crate::model::record::cache::TrieCache;
-use crate::model::record::model::{FileKind, FileLocation, FileVersion, Record, oid_bytes};
-use crate::model::record::refs;
-use crate::model::record::skip;
-use crate::model::record::trie;
-use crate::model::record::trie::key::{DIGITS, PARENT_DIGITS, TrieKey};
-use crate::model::record::trie::{TrieEntry, TrieNode};
-use crate::model::record::{RecordResult, RecordStore};
+use crate::record::cache::TrieCache;
+use crate::record::model::{FileKind, FileLocation, FileVersion, Record, oid_bytes};
+use crate::record::refs;
+use crate::record::skip;
+use crate::record::trie;
+use crate::record::trie::key::{DIGITS, PARENT_DIGITS, TrieKey};
+use crate::record::trie::{TrieEntry, TrieNode};
+use crate::record::{RecordResult, RecordStore};
 
 /// An entry of the name trie, linking a directory and a name to a file.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Debug)]
@@ -108,18 +108,24 @@ impl Record {
         self.visible_location().map(|l| l.stamp.dot())
     }
 
-    /// Returns the dots of all versions and of all locations, asserted or derived.
-    pub(crate) fn all_dots(&self) -> (Vec<Dot>, Vec<Dot>) {
+    /// Returns the dots of all versions, asserted or derived.
+    pub(crate) fn version_dots(&self) -> Vec<Dot> {
         let versions = self.content.iter().chain(&self.derived.content);
+        versions.map(|version| version.stamp.dot()).collect()
+    }
+
+    /// Returns the dots of all locations, asserted or derived.
+    pub(crate) fn location_dots(&self) -> Vec<Dot> {
         let locations = self.location.iter().chain(self.derived.location.as_deref());
-        let content = versions.map(|c| c.stamp.dot()).collect();
-        (content, locations.map(|l| l.stamp.dot()).collect())
+        locations.map(|location| location.stamp.dot()).collect()
     }
 
     /// Returns the merged text, if it includes `version`.
     pub(crate) fn merged_blob(&self, version: &FileVersion) -> Option<Oid> {
         let text = self.derived.text.as_ref()?;
-        (text.versions.contains(&version.stamp.dot())).then_some(text.blob)
+        text.versions
+            .contains(&version.stamp.dot())
+            .then_some(text.blob)
     }
 
     /// Returns the derived versions if present, otherwise the asserted versions.
@@ -229,11 +235,7 @@ impl RecordState {
     }
 
     /// Returns the primary name of a file, if the file has a visible location.
-    pub(crate) fn name_entry(
-        &self,
-        src: RecordStore<'_>,
-        id: FileId,
-    ) -> RecordResult<Option<NameEntry>> {
+    pub fn name_entry(&self, src: RecordStore<'_>, id: FileId) -> RecordResult<Option<NameEntry>> {
         Ok(self.record(src, id)?.and_then(|r| r.name_entry()))
     }
 

@@ -6,13 +6,14 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use crate::base::id::{FileId, Oid};
-use crate::base::stamp::{Dot, Stamp};
-use crate::model::merge_drivers::MergeDriver;
-use crate::model::record::draft::StateDraft;
-use crate::model::record::model::{FileKind, FileVersion, MergedText, Record};
-use crate::model::record::{RecordResult, commit};
-use crate::storage::git::objects::ObjectKind;
+use cellfs_base::id::{FileId, Oid};
+use cellfs_base::stamp::{Dot, Stamp};
+use cellfs_storage::git::objects::ObjectKind;
+
+use crate::merge_drivers::MergeDriver;
+use crate::record::draft::StateDraft;
+use crate::record::model::{FileKind, FileVersion, MergedText, Record};
+use crate::record::{RecordResult, commit};
 
 /// Maximum number of versions visited in the search for a merge base.
 const STEPS_MAX: usize = 10_000;
@@ -63,6 +64,7 @@ impl StateDraft<'_> {
             }
             _ => {}
         }
+
         let mut memo = TextMergeMemo {
             driver,
             results: HashMap::new(),
@@ -84,6 +86,7 @@ impl StateDraft<'_> {
         if let Some(known) = memo.results.get(&key) {
             return Ok(*known);
         }
+
         // Peers can send an overly complex or cyclic history, so bound the recursion.
         if memo.results.len() >= BASES_MAX {
             return Ok(None);
@@ -128,7 +131,8 @@ impl StateDraft<'_> {
         let Some(first) = earliest_first.next() else {
             return Ok(None);
         };
-        let (mut merged, mut folded) = (first.blob, vec![first]);
+        let mut merged = first.blob;
+        let mut folded = vec![first];
         for next in earliest_first {
             let bases = self.merge_bases(id, &folded, &next)?;
             if !bases.is_empty()
@@ -156,6 +160,7 @@ impl StateDraft<'_> {
         for (c, mark) in starts.chain([(next, FROM_NEXT)]) {
             todo.entry(c.stamp).or_insert_with(|| (c.clone(), 0)).1 |= mark;
         }
+
         let mut found = Vec::new();
         for _ in 0..STEPS_MAX {
             if todo.values().all(|(_, seen)| seen & BELOW_BASE != 0) {

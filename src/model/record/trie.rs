@@ -24,19 +24,20 @@ pub use leaf::TrieLeaf;
 #[cfg(test)]
 pub(crate) use tests::differing;
 
-use crate::base::bytes_lru::BytesLru;
-use crate::base::id::{FileId, Oid};
-use crate::base::limit;
-use crate::model::record::cache::TrieCache;
-use crate::model::record::git_tree;
-use crate::model::record::git_tree::{FILE, TREE, TreeEntry};
-use crate::model::record::{RecordError, RecordResult, RecordStore};
-use crate::storage::git::objects::{ObjectError, ObjectKind};
+use cellfs_base::bytes_lru::BytesLru;
+use cellfs_base::id::{FileId, Oid};
+use cellfs_base::limit;
+use cellfs_storage::git::objects::{ObjectError, ObjectKind};
+
+use crate::record::cache::TrieCache;
+use crate::record::git_tree;
+use crate::record::git_tree::{FILE, TREE, TreeEntry};
+use crate::record::{RecordError, RecordResult, RecordStore};
 use key::{DIGITS, TrieKey};
 use leaf::TrieLeafItem;
 
 /// First byte of a leaf.
-const LEAF_VERSION: u8 = crate::base::format::TRIES;
+const LEAF_VERSION: u8 = cellfs_base::format::TRIES;
 
 /// A value stored in a trie.
 pub trait TrieEntry: Clone + PartialEq + Serialize + Send + Sync + 'static {
@@ -118,7 +119,8 @@ pub fn empty<T: TrieEntry>(src: RecordStore<'_>) -> RecordResult<Oid> {
 /// Fails if the trie cannot be read.
 pub fn get<T: TrieEntry>(src: RecordStore<'_>, root: Oid, id: &T::Id) -> RecordResult<Option<T>> {
     let key = T::key(id);
-    let (mut node, mut depth) = (load_root::<T>(src, root)?, 0);
+    let mut node = load_root::<T>(src, root)?;
+    let mut depth = 0;
     loop {
         let b = match node {
             TrieNode::Leaf(leaf) => return leaf.find(id),
@@ -146,7 +148,7 @@ pub fn visit<T: TrieEntry>(
     digits: usize,
     f: &mut dyn FnMut(&T),
 ) -> RecordResult<()> {
-    visit_node(src, &load_root(src, root)?, 0, (prefix, digits), f)
+    visit_node(src, &load_root(src, root)?, 0, prefix, digits, f)
 }
 
 /// Calls `f` for all entries, in key order.
@@ -162,7 +164,8 @@ fn visit_node<T: TrieEntry>(
     src: RecordStore<'_>,
     node: &TrieNode<T>,
     depth: usize,
-    (prefix, digits): (&TrieKey, usize),
+    prefix: &TrieKey,
+    digits: usize,
     f: &mut dyn FnMut(&T),
 ) -> RecordResult<()> {
     let fits = |at: usize, digit: u8| at >= digits || prefix.digit(at) == digit;
@@ -180,7 +183,7 @@ fn visit_node<T: TrieEntry>(
             let at = depth + b.skip.len();
             for (digit, child) in (0..).zip(&b.children) {
                 if let Some(child) = child.filter(|_| fits(at, digit)) {
-                    visit_node(src, &load(src, child, at + 1)?, at + 1, (prefix, digits), f)?;
+                    visit_node(src, &load(src, child, at + 1)?, at + 1, prefix, digits, f)?;
                 }
             }
         }
@@ -206,9 +209,10 @@ fn load<T: TrieEntry>(
     if let Some(node) = cached(src, &link.id) {
         return Ok(node);
     }
-    let kind = match link.is_tree {
-        true => ObjectKind::Tree,
-        false => ObjectKind::Blob,
+    let kind = if link.is_tree {
+        ObjectKind::Tree
+    } else {
+        ObjectKind::Blob
     };
     decode(src, link.id, kind, src.objs.get(&link.id, kind)?, depth)
 }

@@ -2,10 +2,10 @@
 
 use std::sync::Mutex;
 
+use cellfs_base::sync::lock;
 use futures::executor::block_on;
 
 use super::*;
-use crate::base::sync::lock;
 
 const WRITER: NodeId = NodeId([1; 32]);
 
@@ -86,7 +86,8 @@ fn follow(world: &Mutex<World>) -> bool {
 #[test]
 fn reader_gets_every_entry_despite_restarts_and_failures() {
     for seed in 0..200 {
-        let (world, mut failures) = (World::new(seed), 0);
+        let world = World::new(seed);
+        let mut failures = 0;
         for _ in 0..100 {
             lock(&world).write();
             let is_complete = follow(&world);
@@ -111,7 +112,8 @@ fn reader_gets_every_entry_despite_restarts_and_failures() {
 fn cursor_beyond_the_end_yields_an_empty_page() {
     let mut log = FeedLog::new(0x2a);
     log.append([1, 2, 3]);
-    let (run, position) = (0x2a, usize::MAX);
+    let run = 0x2a;
+    let position = usize::MAX;
     let page = log.page_after(FeedCursor { run, position }, 2);
     assert!(page.entries.is_empty() && !page.has_more);
     assert_eq!(page.next.to_string(), "2a:3");

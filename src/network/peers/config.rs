@@ -6,13 +6,14 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use super::hello::PROTOCOL_VERSION;
-use super::key::NodeKey;
-use super::mesh::SMALL_CELL_MEMBERS_MAX;
-use crate::base::config::ReachOptions;
-use crate::base::jobs::Jobs;
-use crate::base::rate_limits::RateLimits;
-use crate::base::timeouts;
+use cellfs_base::config::ReachOptions;
+use cellfs_base::jobs::Jobs;
+use cellfs_base::rate_limits::RateLimits;
+use cellfs_base::timeouts;
+
+use super::links::hello::PROTOCOL_VERSION;
+use super::membership::key::NodeKey;
+use super::routing::mesh::SMALL_CELL_MEMBERS_MAX;
 
 /// Settings for starting the peer network.
 #[derive(Debug, Clone)]

@@ -11,41 +11,44 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use cellfs_base::id::NodeId;
+use cellfs_base::sync::lock;
+use cellfs_base::tasks;
+use cellfs_base::{clock, jobs};
+use cellfs_gossip::table::StateTable;
+use futures::FutureExt;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::cell::{self, AddressBook, CellMembership, CellPaths};
 use super::config::PeerConfig;
-use super::demand::{self, DemandState};
+use super::connections::throttle::NodeThrottle;
+use super::connections::transport::{CloseReason, PeerTraffic, QuicConnection, QuicTransport};
 use super::error::{PeerRefusal, PeersError};
 use super::events::{PeerEvent, PeerEventSender};
-use super::files;
-use super::flood::FloodFilter;
-use super::forwarding::ForwardingState;
-use super::gossip::GossipState;
 use super::handler::PeerRequestHandler;
-use super::hello::{
+use super::joining::invites::InviteLedger;
+use super::joining::pending::PendingJoiners;
+use super::joining::ticket::{ADDRS_MAX, NodeAddr, distinct_addrs};
+use super::joining::verifier::VerifierSet;
+use super::links::demand::{self, DemandState};
+use super::links::hello::{
     CompletedHandshake, HandshakeError, HelloMessage, PeerHandshake, RESUME_MARK, ROUTES_MARK,
     SCALABLE_MARK, check_membership,
 };
-use super::invites::InviteLedger;
-use super::key::NodeKey;
-use super::link::{LinkControlFrame, PeerLink};
-use super::membership_log::{MemberStatus, MembershipLog};
-use super::pending::PendingJoiners;
-use super::route::HopId;
-use super::statement::{CHAIN_MAX, SignedStatement};
-use super::statement_relay::StatementRelay;
-use super::throttle::NodeThrottle;
-use super::ticket::{ADDRS_MAX, NodeAddr, distinct_addrs};
-use super::transport::{CloseReason, QuicConnection, QuicTransport};
-use super::verifier::VerifierSet;
-use crate::base::id::NodeId;
-use crate::base::sync::lock;
-use crate::base::{clock, jobs};
-use crate::gossip::table::StateTable;
-use crate::network::replicated_set::ReplicatedSet;
+use super::links::link::{LinkControlFrame, PeerLink};
+use super::membership::cell::{self, AddressBook, CellMembership, CellPaths};
+use super::membership::files;
+use super::membership::key::NodeKey;
+use super::membership::membership_log::{MemberStatus, MembershipLog};
+use super::membership::statement::{CHAIN_MAX, SignedStatement};
+use super::membership::statement_relay::StatementRelay;
+use super::routing::forwarding::ForwardingState;
+use super::routing::route::HopId;
+use super::spreading::flood::FloodFilter;
+use super::spreading::gossip::GossipState;
+use super::spreading::large_cell::TableMember;
+use crate::replicated_set::ReplicatedSet;
 
 /// Clock skew above this many seconds is reported.
 const SKEW_REPORT_S: i64 = 300;
@@ -71,13 +74,15 @@ pub(crate) struct PeerContext {
     log: Mutex<MembershipLog>,
     book: Mutex<AddressBook>,
     links: Mutex<BTreeMap<NodeId, Arc<PeerLink>>>,
+    /// The connections that have lost against a member's link, until they end. Locked after `links`.
+    duplicates: Mutex<Vec<Arc<PeerLink>>>,
     /// The bytes that each member's former links received and sent. Locked after `links`.
-    former_traffic: Mutex<BTreeMap<NodeId, (u64, u64)>>,
+    former_traffic: Mutex<BTreeMap<NodeId, PeerTraffic>>,
     pub(super) flood: Mutex<FloodFilter>,
     pub(super) announced: AtomicU64,
     pub(super) relay: StatementRelay,
     /// The gossiped state, for partial digests.
-    pub(super) state_table: Mutex<StateTable<NodeId>>,
+    pub(super) state_table: Mutex<StateTable<TableMember>>,
     pub(super) demand: DemandState,
     /// The addresses at which members announce themselves on the local network.
     pub(super) nearby: Mutex<BTreeMap<NodeId, Vec<SocketAddr>>>,
@@ -128,11 +133,12 @@ impl PeerContext {
             log: Mutex::new(cell.log),
             book: Mutex::new(cell.book),
             links: Mutex::default(),
+            duplicates: Mutex::default(),
             former_traffic: Mutex::default(),
             flood: Mutex::default(),
             announced: AtomicU64::new(0),
             relay: StatementRelay::default(),
-            state_table: Mutex::new(StateTable::new(cell.me, generation)),
+            state_table: Mutex::new(StateTable::new(TableMember { node: cell.me }, generation)),
             demand: DemandState::default(),
             nearby: Mutex::default(),
             mapping: Mutex::default(),
@@ -155,7 +161,7 @@ impl PeerContext {
 
     /// Spawns a task that [`Self::shutdown`] waits for.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        tokio::spawn(self.track(task));
+        tasks::spawn(self.track(task.boxed()));
     }
 
     /// Like [`Self::spawn`], for a task that lives as long as the network and restarts after a panic.
@@ -165,7 +171,7 @@ impl PeerContext {
         run: impl Fn(Arc<Self>) -> F + Send + 'static,
     ) {
         let core = Arc::clone(self);
-        let start = move || core.track(run(Arc::clone(&core)));
+        let start = move || core.track(run(Arc::clone(&core)).boxed());
         self.config.jobs.spawn(name, start);
     }
 
@@ -265,7 +271,7 @@ impl PeerContext {
         let (added, before, after) = {
             let mut log = lock(&self.log);
             // Every link brings each statement.
-            statements.retain(|it| !log.contains(it));
+            statements.retain(|statement| !log.contains(statement));
             if statements.is_empty() {
                 return;
             }
@@ -313,7 +319,8 @@ impl PeerContext {
         for (node, status) in after {
             match (status, was_member(node)) {
                 (MemberStatus::Member { name, .. }, false) => {
-                    let (node, name) = (*node, name.clone());
+                    let node = *node;
+                    let name = name.clone();
                     self.events.emit(PeerEvent::Joined { node, name });
                 }
                 (MemberStatus::Left { .. }, true) => left(*node, true, "it left the cell"),
@@ -361,11 +368,16 @@ impl PeerContext {
         }
     }
 
-    /// Sends a peer the ids of the log, so that the peer sends the other statements. With `ask`, a peer
-    /// that lacks statements does the same in return.
-    pub(crate) fn list_statements(&self, link: &PeerLink, ask: bool) {
+    /// Sends a peer the ids of the log, so that the peer sends the other statements.
+    fn list_statements(&self, link: &PeerLink) {
         let ids = self.with_log(ReplicatedSet::ids);
-        link.send_control(LinkControlFrame::Have { ids, ask });
+        link.send_control(LinkControlFrame::Have { ids, ask: false });
+    }
+
+    /// Like [`Self::list_statements`], and a peer that lacks statements does the same in return.
+    pub(crate) fn exchange_statements(&self, link: &PeerLink) {
+        let ids = self.with_log(ReplicatedSet::ids);
+        link.send_control(LinkControlFrame::Have { ids, ask: true });
     }
 
     /// Answers [`Self::list_statements`].
@@ -376,7 +388,7 @@ impl PeerContext {
         let peer_has_more = ids.len() > has - missing.len();
         link.send_statements(missing);
         if ask && peer_has_more {
-            self.list_statements(link, false);
+            self.list_statements(link);
         }
     }
 
@@ -394,7 +406,8 @@ impl PeerContext {
 
     /// The link to a step of a route.
     pub(super) fn link_at(&self, hop: HopId) -> Option<Arc<PeerLink>> {
-        hop.find_in(&lock(&self.links)).map(|it| it.1.clone())
+        hop.find_in(&lock(&self.links))
+            .map(|(_, link)| link.clone())
     }
 
     /// Returns the link to a node, if the node is a member and not blocked.
@@ -404,18 +417,41 @@ impl PeerContext {
     }
 
     /// Returns the bytes received from and sent to a member over all links so far, if there was one.
-    pub(crate) fn traffic_bytes(&self, node: NodeId) -> Option<(u64, u64)> {
+    pub(crate) fn traffic_bytes(&self, node: NodeId) -> Option<PeerTraffic> {
         let links = lock(&self.links);
-        let current = links.get(&node).map(|link| link.traffic_bytes());
+        let duplicates = self.list_duplicates(node);
+        let open = duplicates.iter().chain(links.get(&node));
         let former = lock(&self.former_traffic).get(&node).copied();
-        (current.into_iter().chain(former)).reduce(|a, b| (a.0 + b.0, a.1 + b.1))
+        open.map(|link| link.traffic_bytes())
+            .chain(former)
+            .reduce(PeerTraffic::plus)
+    }
+
+    fn list_duplicates(&self, node: NodeId) -> Vec<Arc<PeerLink>> {
+        let mut duplicates = lock(&self.duplicates).clone();
+        duplicates.retain(|link| link.node == node);
+        duplicates
+    }
+
+    /// Forgets a duplicate that has ended, and keeps the count of its traffic.
+    fn unregister_duplicate(&self, link: &PeerLink) {
+        // The traffic must not be read while it moves.
+        let _links = lock(&self.links);
+        let mut duplicates = lock(&self.duplicates);
+        if let Some(index) = duplicates
+            .iter()
+            .position(|other| other.serial == link.serial)
+        {
+            duplicates.swap_remove(index);
+            self.add_former_traffic(link);
+        }
     }
 
     fn add_former_traffic(&self, link: &PeerLink) {
-        let (received, sent) = link.traffic_bytes();
+        let traffic = link.traffic_bytes();
         let mut former = lock(&self.former_traffic);
         let total = former.entry(link.node).or_default();
-        *total = (total.0 + received, total.1 + sent);
+        *total = total.plus(traffic);
     }
 
     /// Registers an authenticated connection as the node's link. Returns false if an existing link
@@ -426,10 +462,11 @@ impl PeerContext {
             if let Some(old) = links.get(&link.node)
                 && !link.supersedes(old, self.me)
             {
+                lock(&self.duplicates).push(Arc::clone(link));
                 return false;
             }
             let old = links.insert(link.node, Arc::clone(link));
-            old.inspect(|old| self.add_former_traffic(old))
+            old.inspect(|old| lock(&self.duplicates).push(Arc::clone(old)))
         };
         self.demand.note_link(link.node, self.links().len() == 1);
         link.conn.trust();
@@ -437,7 +474,9 @@ impl PeerContext {
         if let Some(old) = &old {
             demand::finish_duplicate(self, old);
         }
-        let (node, addr) = (link.node, link.conn.addr());
+
+        let node = link.node;
+        let addr = link.conn.addr();
         self.record_addrs(node, addr, &hello.addrs);
         // Replacing a duplicate connection to the same process emits no events.
         if old.as_ref().is_none_or(|o| o.boot != link.boot) {
@@ -452,8 +491,8 @@ impl PeerContext {
             }
         }
         self.add_statements(hello.chain.clone(), Some(node));
-        if self.is_paused() {
-            // The pause began after the handshake.
+        if self.is_blocked(node) {
+            // The pause or the block began after the handshake.
             link.conn.close(CloseReason::Shutdown);
         }
         if !self.is_member(node) {
@@ -461,7 +500,7 @@ impl PeerContext {
             link.conn.refuse(&PeerRefusal::Forgotten);
         }
         if hello.digest != self.with_log(MembershipLog::digest) {
-            self.list_statements(link, true);
+            self.exchange_statements(link);
         }
         self.notify_changed();
         true
@@ -484,9 +523,16 @@ impl PeerContext {
     /// Unregisters a link after the connection has ended.
     pub(crate) fn drop_link(&self, link: &Arc<PeerLink>) {
         if self.unregister_link(link) {
+            // A duplicate must not outlast a pause or a revocation. A member that takes a duplicate
+            // for its link must also learn that it has to dial again.
+            for duplicate in self.list_duplicates(link.node) {
+                duplicate.conn.close(CloseReason::Done);
+            }
             self.demand.note_broken_link(link.node);
             self.report_down(link.node);
             self.notify_changed();
+        } else {
+            self.unregister_duplicate(link);
         }
     }
 
@@ -535,7 +581,7 @@ impl PeerContext {
                     Vec::from_iter(
                         self.config
                             .knows_ordering
-                            .then_some(super::hello::ORDERING_MARK),
+                            .then_some(super::links::hello::ORDERING_MARK),
                     ),
                 ]
                 .concat(),
@@ -549,19 +595,20 @@ impl PeerContext {
             version: self.config.protocol,
             hello,
             authorize: &|node, hello| {
-                if self.is_blocked(node) {
+                if self.is_blocked(node) || self.is_stopped() {
                     return Err(PeerRefusal::Busy);
                 }
                 self.with_log(|r| check_membership(r, node, hello))?;
                 let refuses = self.config.refuses_first_release.load(Ordering::Relaxed);
                 // That release shows this refusal as "install the same release of cellfs on both".
-                match refuses && !hello.addrs.contains(&SCALABLE_MARK)
+                if refuses && !hello.addrs.contains(&SCALABLE_MARK)
                     || self.config.needs_ordering.load(Ordering::Relaxed)
-                        && !hello.addrs.contains(&super::hello::ORDERING_MARK)
+                        && !hello.addrs.contains(&super::links::hello::ORDERING_MARK)
                         && self.may_write(node)
                 {
-                    true => Err(PeerRefusal::Malformed),
-                    false => Ok(()),
+                    Err(PeerRefusal::Malformed)
+                } else {
+                    Ok(())
                 }
             },
         };
@@ -572,9 +619,10 @@ impl PeerContext {
 
     /// Returns the addresses advertised to peers.
     pub(crate) fn own_addrs(&self) -> Vec<SocketAddr> {
-        let listed = match self.config.reach.advertise.is_empty() {
-            true => self.transport.addrs(),
-            false => self.config.reach.advertise.clone(),
+        let listed = if self.config.reach.advertise.is_empty() {
+            self.transport.addrs()
+        } else {
+            self.config.reach.advertise.clone()
         };
         distinct_addrs(self.mapped_addr().iter().chain(&listed), ADDRS_MAX)
     }
@@ -590,7 +638,8 @@ impl PeerContext {
 
     /// Lists this node and then `others`, as far as their addresses are known, up to `most` nodes.
     pub(crate) fn contacts(&self, others: Vec<NodeId>, most: usize) -> Vec<NodeAddr> {
-        let (node, addrs) = (self.me, self.own_addrs());
+        let node = self.me;
+        let addrs = self.own_addrs();
         let mut nodes = vec![NodeAddr { node, addrs }];
         for node in others {
             let addrs = self.addrs_of(node);

@@ -6,9 +6,9 @@
 use std::io;
 use std::path::PathBuf;
 
+use cellfs_base::id::NodeId;
+use cellfs_control::failure::CommandError;
 use serde::{Deserialize, Serialize};
-
-use crate::base::id::NodeId;
 
 /// Why a node was refused. Sent over the wire, so the variant order is fixed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
@@ -213,6 +213,18 @@ pub enum PeersError {
     Stopping,
 }
 
+impl From<PeersError> for CommandError {
+    fn from(e: PeersError) -> Self {
+        match e {
+            PeersError::Refused(r) => Self::refused(r),
+            PeersError::CellEnded(_) | PeersError::ReadOnlyMember | PeersError::WrongSecret => {
+                Self::refused(e)
+            }
+            e => Self::failed(e),
+        }
+    }
+}
+
 impl PeersError {
     /// Whether the same attempt can succeed later without any action on this node.
     #[must_use]
@@ -225,9 +237,10 @@ impl PeersError {
 
     /// Fails if `what` has more than `max` bytes.
     pub(super) fn check_size(what: &'static str, bytes: usize, max: usize) -> Result<(), Self> {
-        match bytes <= max {
-            true => Ok(()),
-            false => Err(Self::TooLarge { what, bytes, max }),
+        if bytes <= max {
+            Ok(())
+        } else {
+            Err(Self::TooLarge { what, bytes, max })
         }
     }
 

@@ -7,10 +7,10 @@
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use cellfs_base::id::NodeId;
 use tokio::sync::mpsc;
 
 use super::error::PeerRefusal;
-use crate::base::id::NodeId;
 
 /// Capacity of the event queue.
 const EVENTS_MAX: usize = 4096;

@@ -1,9 +1,9 @@
 //! The interface through which requests of members reach the rest of the node.
 
 use async_trait::async_trait;
+use cellfs_base::id::NodeId;
 
-use super::streams::{RecvStream, SendStream};
-use crate::base::id::NodeId;
+use super::connections::streams::{RecvStream, SendStream};
 
 /// The application's handler for requests from members.
 #[async_trait]

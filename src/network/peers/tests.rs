@@ -4,6 +4,7 @@
 
 mod admission;
 mod bulk_connections;
+mod duplicates;
 mod flow;
 mod forwarders;
 mod garbage;
@@ -19,13 +20,13 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use cellfs_base::sync::lock;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
 use super::*;
-use crate::base::sync::lock;
-use crate::network::test_kit::{loopback_config as config, wait_until as until};
+use crate::test_kit::{loopback_config as config, wait_until as until};
 
 /// Timeout for awaited conditions.
 const DEADLINE: Duration = Duration::from_secs(90);
@@ -91,6 +92,17 @@ impl PeerTestNode {
     async fn join(name: &str, ticket: &InviteTicket) -> Self {
         let dir = TempDir::new().unwrap();
         let config = config(&dir, name);
+        let cell = CellMembership::join_with_ticket(&config, &ticket.to_string())
+            .await
+            .unwrap();
+        Self::start(dir, config, cell).await
+    }
+
+    /// Like [`Self::join`], for a node that advertises no address, so that it dials the first link.
+    async fn join_unlisted(name: &str, ticket: &InviteTicket) -> Self {
+        let dir = TempDir::new().unwrap();
+        let mut config = config(&dir, name);
+        config.reach.advertise = vec!["127.0.0.1:0".parse().unwrap()];
         let cell = CellMembership::join_with_ticket(&config, &ticket.to_string())
             .await
             .unwrap();

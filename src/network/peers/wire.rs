@@ -6,9 +6,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use crate::network::frame;
+use crate::frame;
 
-const VERSION: &[u8] = &[crate::base::format::CELL];
+const VERSION: &[u8] = &[cellfs_base::format::CELL];
 
 /// Encodes a value for a message, a file or a signature.
 pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {

@@ -15,19 +15,19 @@ pub(crate) type LinkSerial = u64;
 
 /// How eagerly a set is offered to members whose digest differs.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct OfferPace {
+pub struct OfferPace {
     /// The wait after a change. If the change also spreads in another way, digests differ only until
     /// gossip has caught up.
-    pub(crate) settle: Duration,
+    pub settle: Duration,
     /// The pause before an offer is repeated, and between two looks at the gossiped digests.
-    pub(crate) retry: Duration,
+    pub retry: Duration,
     /// The most links that get an offer of one digest within `retry`.
-    pub(crate) fan_out: usize,
+    pub fan_out: usize,
 }
 
 /// How an offer has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum OfferOutcome {
+pub enum OfferOutcome {
     /// The member has all items on its disk. Its digest may still differ, by items of its own.
     Stored,
     /// Only the member's digest can show the effect, so the offer is repeated while that differs.
@@ -70,15 +70,18 @@ impl OfferSchedule {
     /// links whose offers begin. The caller reports the end of each with [`Self::finish`].
     pub(crate) fn start_due(
         &mut self,
-        (digest, offers_to_new_links): (String, bool),
+        digest: String,
+        offers_to_new_links: bool,
         links: &BTreeMap<LinkSerial, Option<String>>,
         now: Instant,
     ) -> Vec<LinkSerial> {
         if digest != self.digest {
-            (self.digest, self.changed_at) = (digest, now);
+            self.digest = digest;
+            self.changed_at = now;
         }
         self.last.retain(|link, _| links.contains_key(link));
-        let (mut due, mut repairs) = (Vec::new(), Vec::new());
+        let mut due = Vec::new();
+        let mut repairs = Vec::new();
         for (&link, gossiped) in links {
             match self.last.get(&link) {
                 None if offers_to_new_links => due.push(link),
@@ -89,11 +92,14 @@ impl OfferSchedule {
                 Some(_) => {}
             }
         }
+
         // The longest wait goes first, so members that never converge cannot use up the fan-out.
         repairs.sort_unstable();
         let is_recent = |it: &&LastOffer| it.digest == self.digest && now < it.at + self.pace.retry;
-        let fan_out =
-            (self.pace.fan_out).saturating_sub(self.last.values().filter(is_recent).count());
+        let fan_out = self
+            .pace
+            .fan_out
+            .saturating_sub(self.last.values().filter(is_recent).count());
         due.extend(repairs.into_iter().take(fan_out).map(|(_, link)| link));
         let running = self.last.values().filter(|it| it.outcome.is_none());
         due.truncate(RUNNING_MAX.saturating_sub(running.count()));
@@ -129,16 +135,18 @@ impl OfferSchedule {
     /// Records the end of an offer, unless its link has ended too.
     pub(crate) fn finish(&mut self, link: LinkSerial, outcome: OfferOutcome, now: Instant) {
         if let Some(last) = self.last.get_mut(&link) {
-            (last.outcome, last.at) = (Some(outcome), now);
+            last.outcome = Some(outcome);
+            last.at = now;
         }
     }
 
     /// Returns when to call [`Self::start_due`] again if nothing changes.
     pub(crate) fn next_look(&self, now: Instant) -> Instant {
         let settled = self.changed_at + self.pace.settle;
-        match now < settled {
-            true => settled,
-            false => now + self.pace.retry,
+        if now < settled {
+            settled
+        } else {
+            now + self.pace.retry
         }
     }
 }

@@ -20,60 +20,30 @@ const PATIENT: OfferPace = OfferPace {
     fan_out: 3,
 };
 
-/// Asserts the frames, each without its length, in which a receiver with one id gets one item.
-#[track_caller]
-pub(crate) fn assert_offer_bytes<Id, Item>(
-    format: OfferFormat,
-    (id, ids_frame): (Id, &[u8]),
-    items_frame: &[u8],
-) where
-    Id: Eq + Hash + Serialize + DeserializeOwned,
-    Item: Serialize + DeserializeOwned,
-{
-    let framed = |it: &[u8]| [&u32::try_from(it.len()).unwrap().to_le_bytes(), it].concat();
-    let (back, forth) = (
-        [framed(ids_frame), framed(&[1])].concat(),
-        framed(items_frame),
-    );
-    let (mut answered, mut sent, mut stored) = (Vec::new(), Vec::new(), Vec::<Item>::new());
-    let receive = format.receive((&mut answered, &forth[..]), Some(vec![&id]), |items| {
-        stored = items;
-        async { true }
-    });
-    block_on(receive).unwrap();
-    assert_eq!((answered, stored.len()), (back.clone(), 1));
-    let send = format.send((&mut sent, &back[..]), |ids: &HashSet<Id>| {
-        assert!(ids.len() == 1 && ids.contains(&id));
-        stored
-    });
-    assert!(block_on(send).unwrap());
-    assert_eq!(sent, forth);
-}
-
 #[test]
 fn receiver_that_lacks_nothing_ends_the_offer() {
     let format = OfferFormat {
         items_prefix: &[],
         frame_bytes_max: 9,
     };
-    let (mut answered, mut sent) = (Vec::new(), Vec::new());
+    let mut answered = Vec::new();
+    let mut sent = Vec::new();
     let store = |_: Vec<u8>| async { panic!("nothing is to be stored") };
-    block_on(format.receive((&mut answered, &b""[..]), None::<Vec<u8>>, store)).unwrap();
+    block_on(format.receive(&mut answered, &b""[..], None::<Vec<u8>>, store)).unwrap();
     assert_eq!(answered, b"\x01\0\0\0\0");
-    let send = format.send((&mut sent, &answered[..]), |_: &HashSet<u8>| vec![7_u8]);
+    let send = format.send(&mut sent, &answered[..], |_: &HashSet<u8>| vec![7_u8]);
     assert!(block_on(send).unwrap() && sent.is_empty());
 }
 
 /// Returns the seconds, within a minute, at which one link gets offers that all end alike.
 fn offer_times(pace: OfferPace, gossiped: Option<&str>, outcome: OfferOutcome) -> Vec<u32> {
-    let (start, links) = (Instant::now(), [(1, gossiped.map(str::to_owned))].into());
+    let start = Instant::now();
+    let links = [(1, gossiped.map(str::to_owned))].into();
     let mut schedule = OfferSchedule::new(pace, start);
     let gets_offer = |second: &u32| {
-        let (digest, now) = (
-            if *second < 33 { "a" } else { "b" },
-            start + SECOND * *second,
-        );
-        let due = schedule.start_due((digest.to_owned(), true), &links, now);
+        let digest = if *second < 33 { "a" } else { "b" };
+        let now = start + SECOND * *second;
+        let due = schedule.start_due(digest.to_owned(), true, &links, now);
         due.iter().for_each(|it| schedule.finish(*it, outcome, now));
         !due.is_empty()
     };
@@ -97,16 +67,16 @@ fn outcome_and_gossip_decide_about_repetitions() {
 fn offers_are_bounded_and_take_turns() {
     let start = Instant::now();
     let links: BTreeMap<_, _> = (0..10).map(|it| (it, Some("other".to_owned()))).collect();
-    let own = |offers_to_new_links| ("own".to_owned(), offers_to_new_links);
+    let own = || "own".to_owned();
     let mut eager = OfferSchedule::new(EAGER, start);
-    assert_eq!(eager.start_due(own(true), &links, start).len(), 8);
-    assert!(eager.start_due(own(true), &links, start).is_empty());
+    assert_eq!(eager.start_due(own(), true, &links, start).len(), 8);
+    assert!(eager.start_due(own(), true, &links, start).is_empty());
     eager.finish(0, OfferOutcome::Stored, start);
-    assert_eq!(eager.start_due(own(true), &links, start), [8]);
+    assert_eq!(eager.start_due(own(), true, &links, start), [8]);
     let mut patient = OfferSchedule::new(PATIENT, start);
     let mut offers = Vec::new();
     for now in (0..=40).map(|second| start + SECOND * second) {
-        for link in patient.start_due(own(false), &links, now) {
+        for link in patient.start_due(own(), false, &links, now) {
             patient.finish(link, OfferOutcome::Sent, now);
             offers.push(link);
         }
@@ -169,12 +139,15 @@ impl SimulatedCell {
         let before = member.checked_sub(1).map(|it| (self.links[it], it));
         let after = self.links.get(member).map(|it| (*it, member + 1));
         let peers: BTreeMap<_, _> = before.into_iter().chain(after).collect();
-        let gossip = (peers.iter()).map(|(link, peer)| (*link, self.gossiped[*peer].clone()));
-        let own = (self.sets[member].gossiped_digest(), self.confirms);
+        let gossip = peers
+            .iter()
+            .map(|(link, peer)| (*link, self.gossiped[*peer].clone()));
+        let own = self.sets[member].gossiped_digest();
         let (schedule, next_look) = &mut self.schedules[member];
-        let due = schedule.start_due(own, &gossip.collect(), self.now);
+        let due = schedule.start_due(own, self.confirms, &gossip.collect(), self.now);
         for link in &due {
-            let (peer, is_lost) = (peers[link], has_faults && self.random.bool());
+            let peer = peers[link];
+            let is_lost = has_faults && self.random.bool();
             let ids = self.sets[peer].ids().into_iter().collect();
             let missing = self.sets[member].missing_from(&ids);
             self.sets[peer].extend(missing.into_iter().filter(|_| !is_lost));
@@ -193,7 +166,8 @@ impl SimulatedCell {
 #[test]
 fn cells_converge_after_faults_and_then_stay_quiet() {
     for seed in 0..200 {
-        let (confirms, now) = (seed % 2 == 0, Instant::now());
+        let confirms = seed % 2 == 0;
+        let now = Instant::now();
         let pace = if confirms { EAGER } else { PATIENT };
         let mut cell = SimulatedCell {
             random: fastrand::Rng::with_seed(seed),

@@ -12,7 +12,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::base::id::VolumeName;
+use cellfs_base::id::VolumeName;
 
 /// The first member's delay, allowing the author's last announcements to arrive.
 const FIRST_MS: u64 = 1_000;
@@ -56,6 +56,7 @@ impl CoverSchedule {
         if entry.0 != orphans {
             *entry = (orphans, now);
         }
+
         let steps = u64::try_from(rank).unwrap_or(u64::MAX);
         let mut pause = STEP_MS.saturating_mul(steps).saturating_add(FIRST_MS);
         if orphans == OrphanedHeads::OfMembers {
@@ -76,7 +77,8 @@ mod tests {
     #[test]
     fn second_member_covers_only_if_the_first_does_not() {
         let name: VolumeName = "cell".parse().unwrap();
-        let (mut first, mut second) = (CoverSchedule::default(), CoverSchedule::default());
+        let mut first = CoverSchedule::default();
+        let mut second = CoverSchedule::default();
         let of = OrphanedHeads::OfFormerMembers;
         for now in [0, 500, 999] {
             assert!(!first.due(&name, of, 0, now) && !second.due(&name, of, 1, now));

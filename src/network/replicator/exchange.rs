@@ -5,19 +5,19 @@
 
 use std::collections::HashSet;
 
+use cellfs_base::id::{BranchId, Oid};
+use cellfs_model::record::cache::TrieCache;
+use cellfs_model::record::commit;
+use cellfs_model::record::commit::has_seen;
+use cellfs_model::record::removal::HistoryRemovals;
+use cellfs_model::record::{RecordError, RecordStore};
+use cellfs_storage::git::closure::MissingObjects;
+use cellfs_storage::git::incoming;
+use cellfs_storage::git::incoming::IncomingError;
+use cellfs_storage::git::objects::{CutStore, GitObject, ObjectError, ObjectStore};
 use serde::{Deserialize, Serialize};
 
-use crate::base::id::{BranchId, Oid};
-use crate::model::record::cache::TrieCache;
-use crate::model::record::commit;
-use crate::model::record::commit::has_seen;
-use crate::model::record::removal::HistoryRemovals;
-use crate::model::record::{RecordError, RecordStore};
-use crate::network::replicator::HeadAnnouncement;
-use crate::storage::git::closure::MissingObjects;
-use crate::storage::git::incoming;
-use crate::storage::git::incoming::IncomingError;
-use crate::storage::git::objects::{CutStore, GitObject, ObjectError, ObjectStore};
+use crate::replicator::HeadAnnouncement;
 
 /// Why a response is rejected.
 #[derive(Debug, thiserror::Error)]
@@ -94,6 +94,15 @@ pub fn verify_pack(
     Ok((objects, checked))
 }
 
+/// The requested heads that a peer offers.
+#[derive(Debug)]
+pub struct MatchedHeads<'a> {
+    /// The announcements of the offered heads.
+    pub heads: Vec<&'a HeadAnnouncement>,
+    /// Whether this node lacks the commit of any of these heads.
+    pub is_missing: bool,
+}
+
 /// Returns the announcements of the heads offered by a peer, and whether any offered head is
 /// missing locally.
 ///
@@ -103,13 +112,16 @@ pub fn match_offered_heads<'a>(
     held: &dyn ObjectStore,
     offered: &[Oid],
     want: &'a [HeadAnnouncement],
-) -> Result<(Vec<&'a HeadAnnouncement>, bool), ExchangeError> {
+) -> Result<MatchedHeads<'a>, ExchangeError> {
     if !offered.iter().all(|i| want.iter().any(|w| w.id == *i)) {
         return Err(ExchangeError::Unrequested);
     }
     let heads = want.iter().filter(|w| offered.contains(&w.id));
-    let missing = offered.iter().any(|id| !held.has(id).unwrap_or(false));
-    Ok((heads.collect(), missing))
+    let is_missing = offered.iter().any(|id| !held.has(id).unwrap_or(false));
+    Ok(MatchedHeads {
+        heads: heads.collect(),
+        is_missing,
+    })
 }
 
 /// Maximum number of branches per request. Omitting branches only makes the response larger.
@@ -170,6 +182,7 @@ fn common_ancestors(
     if seen.is_empty() {
         return out;
     }
+
     let mut visited: HashSet<Oid> = want.iter().copied().collect();
     let mut todo: Vec<Oid> = want.to_vec();
     while let Some(id) = todo.pop() {
@@ -220,23 +233,26 @@ pub fn list_missing(
         .filter_map(|id| commit::state_of(held, id).ok());
     let removals = HistoryRemovals::read(held, states.map(|state| state.refs)).unwrap_or_default();
     bases.extend(common_ancestors(held, want, &have.seen, &removals));
-    let (want, bases) = (with_refs(want), with_refs(&bases));
+    let want = with_refs(want);
+    let bases = with_refs(&bases);
     incoming::list_to_send(held, &want, &bases, &removals.objects, is_withheld)
 }
 
 #[cfg(test)]
 mod tests {
+    use cellfs_base::id::{BranchId, NodeId};
+    use cellfs_base::stamp::Stamp;
+    use cellfs_model::record::state::RecordState;
+    use cellfs_model::record::{git_commit, git_tree};
+    use cellfs_storage::git::objects::{MemoryStore, ObjectKind, id_of};
+    use cellfs_storage::git::{closure, pack};
+
     use super::*;
-    use crate::base::id::{BranchId, NodeId};
-    use crate::base::stamp::Stamp;
-    use crate::model::record::state::RecordState;
-    use crate::model::record::{git_commit, git_tree};
-    use crate::storage::git::objects::{MemoryStore, ObjectKind, id_of};
-    use crate::storage::git::{closure, pack};
 
     #[test]
     fn head_must_match_its_announcement() {
-        let (objs, cache) = (MemoryStore::default(), TrieCache::default());
+        let objs = MemoryStore::default();
+        let cache = TrieCache::default();
         let stamp = Stamp {
             branch: BranchId(1),
             seq: 1,
@@ -287,6 +303,7 @@ mod tests {
             assert_eq!(checked.refuted, [lie]);
             assert_eq!((checked.valid, checked.roots), (vec![id], vec![id]));
         }
+
         let missing = HeadAnnouncement {
             id: id_of(ObjectKind::Blob, b"not here"),
             ..good.clone()
@@ -297,7 +314,8 @@ mod tests {
 
     #[test]
     fn incomplete_pack_is_rejected() {
-        let (objs, cache) = (MemoryStore::default(), TrieCache::default());
+        let objs = MemoryStore::default();
+        let cache = TrieCache::default();
         let src = RecordStore::new(&objs, &cache);
         let stamp = Stamp {
             branch: BranchId(1),

@@ -7,13 +7,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroUsize;
 
+use cellfs_base::id::{BranchId, NodeId, Oid, VolumeName};
+use cellfs_base::limit::INLINE_PACK_BYTES_MAX;
 use lru::LruCache;
 
 use super::HeadAnnouncement;
 use super::cover::{CoverSchedule, OrphanedHeads};
 use super::volume_heads::{FetchSources, VolumeReplicationState};
-use crate::base::id::{BranchId, NodeId, Oid, VolumeName};
-use crate::base::limit::INLINE_PACK_BYTES_MAX;
 
 /// Initial delay before re-announcing a head that too few peers gossip. Doubles with every repeat.
 const REPEAT_MS: u64 = 5_000;
@@ -364,7 +364,8 @@ impl ReplicationMachine {
                 next_repeat: (now + REPEAT_MS, REPEAT_MS),
             };
             let propagation = self.propagation.entry(id).or_insert(fresh);
-            let ((at, pause), volume) = (propagation.next_repeat, self.volumes.get(&f.volume));
+            let (at, pause) = propagation.next_repeat;
+            let volume = self.volumes.get(&f.volume);
             if propagation.confirmed_by.len() < enough
                 && now >= at
                 && let Some(head) = volume.and_then(|it| it.announcement(&id))
@@ -416,7 +417,8 @@ impl ReplicationMachine {
             if volume.cancel_dead_fetch(&self.connected, now) {
                 out.push(ReplicationEffect::CancelFetch(name.clone()));
             }
-            let (fetch, random) = (self.last_fetch + 1, next_random(&mut self.rng_state));
+            let fetch = self.last_fetch + 1;
+            let random = next_random(&mut self.rng_state);
             if !volume.needs_fetch() {
                 continue;
             }

@@ -16,18 +16,18 @@ use std::collections::HashMap;
 use std::io::{self, BufReader, Read, Write};
 use std::time::{Duration, Instant};
 
+use cellfs_base::compression::{self, CompressionEffort};
+use cellfs_base::id::Oid;
+use cellfs_storage::git::closure::{MissingObjects, find_similar};
+use cellfs_storage::git::incoming::{
+    IncomingError, PackProgress, QuarantineBuilder, QuarantinedPack,
+};
+use cellfs_storage::git::objects::{ObjectError, ObjectStore};
+use cellfs_storage::git::repo::BareRepo;
 use serde::{Deserialize, Serialize};
 
 use self::record::DeltaBase;
 use self::spool::FetchSpool;
-use crate::base::compression::{self, CompressionEffort};
-use crate::base::id::Oid;
-use crate::storage::git::closure::{MissingObjects, find_similar};
-use crate::storage::git::incoming::{
-    IncomingError, PackProgress, QuarantineBuilder, QuarantinedPack,
-};
-use crate::storage::git::objects::{ObjectError, ObjectStore};
-use crate::storage::git::repo::BareRepo;
 
 /// A sender that finds only small deltas still sends something this often.
 const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
@@ -100,7 +100,8 @@ impl SendPlan {
     #[must_use]
     pub fn new(repo: &BareRepo, missing: &MissingObjects, uses_held_bases: bool) -> Self {
         let positions: HashMap<&Oid, u32> = missing.ids.iter().zip(0..).collect();
-        let (mut hasher, mut objects) = (blake3::Hasher::new(), Vec::new());
+        let mut hasher = blake3::Hasher::new();
+        let mut objects = Vec::new();
         let similar = find_similar(repo, missing);
         for (id, position) in missing.ids.iter().zip(0u32..) {
             let base = similar.get(id).or_else(|| missing.predecessors.get(id));
@@ -112,9 +113,10 @@ impl SendPlan {
                 place.map(|place| (place, *base))
             });
             hasher.update(id.as_slice());
-            hasher.update(base.as_ref().map_or(id, |it| &it.1).as_slice());
+            hasher.update(base.as_ref().map_or(id, |(_, base_id)| base_id).as_slice());
             objects.push((*id, base));
         }
+
         let mut digest = [0; 16];
         hasher.finalize_xof().fill(&mut digest);
         let size = |id: &Oid| repo.size(id).unwrap_or(0);
@@ -145,7 +147,11 @@ impl SendPlan {
         // A base that cannot be read only costs bytes.
         let base = base.filter(|_| record::may_be_delta(object.data.len()));
         let base = base.and_then(|(place, id)| Some((place, held.find(&id).ok()??.data)));
-        record::encode(&object, base.as_ref().map(|it| (it.0, &it.1[..])), out);
+        record::encode(
+            &object,
+            base.as_ref().map(|(place, data)| (*place, &data[..])),
+            out,
+        );
         Ok(())
     }
 
@@ -163,8 +169,8 @@ impl SendPlan {
     ) -> Result<u32, IncomingError> {
         let count = u32::try_from(self.objects.len()).map_err(io::Error::other)?;
         let resume = resume.filter(|it| it.plan == self.digest && it.position.records <= count);
-        let (mut start, mut pending) =
-            (resume.map(|it| it.position).unwrap_or_default(), Vec::new());
+        let mut start = resume.map(|it| it.position).unwrap_or_default();
+        let mut pending = Vec::new();
         self.encode_record(held, start.records, &mut pending)?;
         let known = usize::try_from(start.bytes)
             .ok()
@@ -173,6 +179,7 @@ impl SendPlan {
             Some(known) => drop(pending.drain(..known.len())),
             None => start.bytes = 0,
         }
+
         let plan = self.digest;
         let rest = self.record_bytes.iter().skip(start.records as usize);
         let bytes_left = rest.sum::<u64>().saturating_sub(start.bytes);
@@ -183,7 +190,8 @@ impl SendPlan {
             bytes_left,
         }
         .write(to)?;
-        let (mut current, mut flushed) = (effort(), Instant::now());
+        let mut current = effort();
+        let mut flushed = Instant::now();
         for next in start.records + 1..=count {
             if next == count
                 || pending.len() >= current.frame_bytes()
@@ -196,7 +204,8 @@ impl SendPlan {
                     let is_last = rest.len() < 2 * len;
                     let (frame, behind) = rest.split_at(if is_last { rest.len() } else { len });
                     to.write_all(&current.compress(frame)?)?;
-                    (rest, current) = (behind, effort());
+                    rest = behind;
+                    current = effort();
                 }
                 to.flush()?;
                 pending.clear();
@@ -225,7 +234,8 @@ pub enum StreamError {
 /// See [`StreamError`].
 pub fn receive(
     repo: &BareRepo,
-    (header, from): (&StreamHeader, impl Read),
+    header: &StreamHeader,
+    from: impl Read,
     spool: &mut FetchSpool,
     progress: &PackProgress,
 ) -> Result<QuarantinedPack, StreamError> {
@@ -239,11 +249,12 @@ pub fn receive(
     let mut arriving = spool.record(from, progress);
     let mut records = BufReader::with_capacity(BUFFER_BYTES, begun_record.chain(&mut arriving));
     // Decoding all records again after each interruption could take longer than the link is up.
-    let outcome = match header.start == StreamPosition::default() {
-        true => quarantine(repo, header.count, &mut records, progress).map(Some),
-        false => (header.start.records..header.count)
+    let outcome = if header.start == StreamPosition::default() {
+        quarantine(repo, header.count, &mut records, progress).map(Some)
+    } else {
+        (header.start.records..header.count)
             .try_for_each(|_| record::skip(&mut records).inspect(|()| progress.count_object()))
-            .map(|()| None),
+            .map(|()| None)
     };
     drop(records);
     match (outcome, arriving.has_ended()) {

@@ -4,9 +4,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use cellfs_base::id::{BranchId, NodeId, Oid};
+use cellfs_base::timeouts;
+
 use super::{GOSSIPED_HEADS_MAX, HeadAnnouncement};
-use crate::base::id::{BranchId, NodeId, Oid};
-use crate::base::timeouts;
 
 /// First pause after a failed fetch; doubles up to [`RETRY_MS_MAX`].
 const RETRY_MS: u64 = 50;
@@ -130,6 +131,7 @@ impl VolumeReplicationState {
             }
             return;
         }
+
         let by_author = (head.node, BranchId(0))..=(head.node, BranchId(u64::MAX));
         let room = self.wanted.len() < WANTED_MAX
             && self.wanted.range(by_author).count() < WANTED_PER_AUTHOR_MAX;
@@ -137,6 +139,7 @@ impl VolumeReplicationState {
         if !room && !self.wanted.contains_key(&key) {
             return;
         }
+
         let of_branch = self.wanted.entry(key).or_default();
         if let Some(w) = of_branch.iter_mut().find(|w| w.head == head) {
             w.reported_by.insert(from);
@@ -149,6 +152,7 @@ impl VolumeReplicationState {
                 of_branch.remove(at);
             }
         }
+
         let at = of_branch.partition_point(|w| w.head.seq < head.seq);
         let wanted = MissingHead {
             head,
@@ -165,7 +169,8 @@ impl VolumeReplicationState {
             *at = (*at).max(n);
         }
         self.heads = heads.iter().map(|&(node, id)| (id, node)).collect();
-        let (seen, heads) = (&self.seen, &self.heads);
+        let seen = &self.seen;
+        let heads = &self.heads;
         let got = |h: &HeadAnnouncement| seen.get(&h.branch).is_some_and(|n| *n >= h.seq);
         let shown = |n: &HeadAnnouncement| heads.get(&n.id) == Some(&n.node);
         for w in self.wanted.values().flatten() {
@@ -261,14 +266,19 @@ fn choose_peer(
     now: u64,
     roll: usize,
 ) -> Option<NodeId> {
-    let has_told =
-        |p: &NodeId| (v.wanted_heads()).any(|w| w.head.node == *p || w.reported_by.contains(p));
+    let has_told = |p: &NodeId| {
+        v.wanted_heads()
+            .any(|w| w.head.node == *p || w.reported_by.contains(p))
+    };
     let may_guess =
         sources.unlinked.is_empty() || v.last_failure.is_none_or(|at| at + BLIND_PAUSE_MS <= now);
     // All members of a large cell would dial the author at once, so commits go from neighbour to neighbour.
-    let may_ask = |p: &&NodeId| match sources.unlinked.contains(p) {
-        true => sources.is_restricted && has_told(p),
-        false => may_guess || has_told(p),
+    let may_ask = |p: &&NodeId| {
+        if sources.unlinked.contains(p) {
+            sources.is_restricted && has_told(p)
+        } else {
+            may_guess || has_told(p)
+        }
     };
     let rested = |p: &&NodeId| v.failed.get(p).is_none_or(|(_, at)| *at <= now);
     let score = |p: &NodeId| {

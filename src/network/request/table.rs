@@ -14,28 +14,49 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use cellfs_base::id::NodeId;
+use cellfs_base::operation_span;
+use cellfs_base::tasks::OPERATION_TARGET;
+use cellfs_base::timeouts;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use serde::Serialize;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
+use tracing::Instrument;
 
 use super::kind::{AnswerFraming, RequestKind, prefix_len};
 use super::{PeerRequest, RequestStreams};
-use crate::base::id::NodeId;
-use crate::base::timeouts;
-use crate::network::frame;
-use crate::network::peers::{PeerRequestHandler, RecvStream, SendStream, limit_silence};
+use crate::frame;
+use crate::peers::{PeerRequestHandler, RecvStream, SendStream, limit_silence};
 
 /// The bytes and the pace of [`AnswerFraming::AfterHeartbeats`].
 pub(super) const STILL_WORKING: u8 = 0;
 pub(super) const ANSWER_FOLLOWS: u8 = 1;
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(3);
 
-/// Serves a request of the given length, after its kind has been read.
-type KindHandler =
-    Box<dyn Fn(NodeId, usize, RequestStreams) -> BoxFuture<'static, io::Result<()>> + Send + Sync>;
+/// The future of a handler. It is boxed, so that all kinds share the code around the handler.
+type RequestWork<T> = BoxFuture<'static, io::Result<T>>;
+
+/// Decodes the body of a request, and returns the work that serves the request.
+type RequestStart =
+    Box<dyn Fn(NodeId, &[u8], RequestStreams) -> io::Result<RequestWork<()>> + Send + Sync>;
+
+struct KindHandler {
+    kind: RequestKind,
+    bytes_max: usize,
+    start: RequestStart,
+}
+
+impl KindHandler {
+    /// Serves a request of the given length, after its kind has been read.
+    async fn serve(&self, peer: NodeId, len: usize, mut streams: RequestStreams) -> io::Result<()> {
+        let body = frame::read_bytes(&mut streams.from, len, self.bytes_max);
+        let body = limit_silence(timeouts::TRANSFER, body).await??;
+        (self.start)(peer, &body, streams)?.await
+    }
+}
 
 /// The handlers of a node. Each service adds its own before the network starts.
 ///
@@ -64,13 +85,11 @@ impl RequestTable {
         F: Future<Output = Result<R::Answer, E>> + Send + 'static,
     {
         self.insert(service, move |service, peer, request, streams, turns| {
-            let work = run_in_turn::<R, _, _>(turns, answer(service, peer, request));
-            async move {
-                let RequestStreams { mut to, .. } = streams;
-                write_answer(R::KIND, work, &mut to).await?;
-                to.finish();
-                Ok(())
-            }
+            let work = answer(service, peer, request).map(|answer| match answer {
+                Ok(answer) => Ok(encode_answer(R::KIND, &answer)),
+                Err(error) => Err(to_refusal(error)),
+            });
+            answer_in_turn(turns, Box::pin(work), streams)
         });
     }
 
@@ -89,36 +108,34 @@ impl RequestTable {
         F: Future<Output = Result<(), E>> + Send + 'static,
     {
         self.insert(service, move |service, peer, request, streams, turns| {
-            run_in_turn::<R, _, _>(turns, converse(service, peer, request, streams))
+            let work = converse(service, peer, request, streams).map(|end| end.map_err(to_refusal));
+            Box::pin(turns.run(Box::pin(work)))
         });
     }
 
-    fn insert<S, R, F>(
+    fn insert<S: Send + Sync + 'static, R: PeerRequest>(
         &mut self,
         service: &Arc<S>,
-        run: impl Fn(Arc<S>, NodeId, R, RequestStreams, Arc<Semaphore>) -> F
-        + Copy
+        run: impl Fn(Arc<S>, NodeId, R, RequestStreams, RequestTurns) -> RequestWork<()>
         + Send
         + Sync
         + 'static,
-    ) where
-        S: Send + Sync + 'static,
-        R: PeerRequest,
-        F: Future<Output = io::Result<()>> + Send + 'static,
-    {
+    ) {
         let service = Arc::downgrade(service);
-        let turns = Arc::new(Semaphore::new(R::SERVED_MAX));
-        let handler: KindHandler = Box::new(move |peer, len, mut streams| {
-            let (service, turns) = (service.clone(), turns.clone());
-            let serve = async move {
-                let body = frame::read_bytes(&mut streams.from, len, R::BYTES_MAX);
-                let body = limit_silence(timeouts::TRANSFER, body).await??;
-                let request = frame::decode_body(&[], &body)?;
+        let turns = RequestTurns {
+            kind: R::KIND,
+            free: Arc::new(Semaphore::new(R::SERVED_MAX)),
+            caller_timeout: R::TIMEOUT,
+        };
+        let handler = KindHandler {
+            kind: R::KIND,
+            bytes_max: R::BYTES_MAX,
+            start: Box::new(move |peer, body, streams| {
+                let request = frame::decode_body(&[], body)?;
                 let service = service.upgrade().ok_or(io::ErrorKind::NotConnected)?;
-                run(service, peer, request, streams, turns).await
-            };
-            serve.boxed()
-        });
+                Ok(run(service, peer, request, streams, turns.clone()))
+            }),
+        };
         let replaced = self.by_prefix.insert(R::KIND.prefix(), handler);
         assert!(replaced.is_none(), "{:?} has two handlers", R::KIND);
     }
@@ -127,7 +144,15 @@ impl RequestTable {
         let (prefix, len) =
             limit_silence(timeouts::REQUEST, read_kind(&mut streams.from)).await??;
         let served = match self.by_prefix.get(&prefix) {
-            Some(handler) => handler(peer, len, streams).await,
+            Some(handler) => {
+                let span = operation_span!("request", kind = ?handler.kind, peer = %peer.short());
+                let served = handler
+                    .serve(peer, len, streams)
+                    .instrument(span.clone())
+                    .await;
+                tracing::debug!(target: OPERATION_TARGET, parent: &span, ok = served.is_ok(), "ended");
+                served
+            }
             None => Err(io::Error::other("unknown; the peer may run a newer cellfs")),
         };
         served.map_err(|error| io::Error::other(format!("kind {prefix:?}: {error}")))
@@ -154,33 +179,65 @@ async fn read_kind(from: &mut (impl AsyncRead + Unpin)) -> io::Result<(Vec<u8>, 
     Ok((prefix, len))
 }
 
-/// Runs a handler once fewer than [`PeerRequest::SERVED_MAX`] others run.
-async fn run_in_turn<R: PeerRequest, T, E: Display>(
-    turns: Arc<Semaphore>,
-    work: impl Future<Output = Result<T, E>>,
-) -> io::Result<T> {
-    let turn = match R::KIND.framing() {
-        AnswerFraming::AfterHeartbeats => turns.acquire().await,
-        // By then the caller has given up, so a longer queue would only pile up useless work.
-        _ => timeout(R::TIMEOUT, turns.acquire()).await?,
-    };
-    let _turn = turn.map_err(io::Error::other)?;
-    work.await.map_err(|it| io::Error::other(it.to_string()))
+/// Limits how many requests of one kind are served at once.
+#[derive(Clone)]
+struct RequestTurns {
+    kind: RequestKind,
+    free: Arc<Semaphore>,
+    caller_timeout: Duration,
 }
 
-/// Awaits an answer, and writes it in the framing of its kind.
-pub(super) async fn write_answer<T: Serialize>(
+impl RequestTurns {
+    /// Runs a handler once fewer than [`PeerRequest::SERVED_MAX`] others run.
+    async fn run<T>(self, work: RequestWork<T>) -> io::Result<T> {
+        let turn = match self.kind.framing() {
+            AnswerFraming::AfterHeartbeats => self.free.acquire().await,
+            // By then the caller has given up, so a longer queue would only pile up useless work.
+            _ => timeout(self.caller_timeout, self.free.acquire()).await?,
+        };
+        let _turn = turn.map_err(io::Error::other)?;
+        work.await
+    }
+}
+
+fn to_refusal(error: impl Display) -> io::Error {
+    io::Error::other(error.to_string())
+}
+
+/// Encodes an answer in the framing of its kind.
+pub(super) fn encode_answer(kind: RequestKind, answer: &impl Serialize) -> Vec<u8> {
+    match kind.framing() {
+        AnswerFraming::Bare => frame::encode_body(&[], answer),
+        AnswerFraming::WithLength => frame::encode(&[], answer),
+        AnswerFraming::AfterHeartbeats => frame::encode_body(&[ANSWER_FOLLOWS], answer),
+    }
+}
+
+fn answer_in_turn(
+    turns: RequestTurns,
+    work: RequestWork<Vec<u8>>,
+    streams: RequestStreams,
+) -> RequestWork<()> {
+    Box::pin(async move {
+        let RequestStreams { mut to, .. } = streams;
+        write_answer(turns.kind, turns.run(work), &mut to).await?;
+        to.finish();
+        Ok(())
+    })
+}
+
+/// Awaits an encoded answer and writes it, with heartbeats meanwhile if the kind has them.
+pub(super) async fn write_answer(
     kind: RequestKind,
-    work: impl Future<Output = io::Result<T>>,
+    work: impl Future<Output = io::Result<Vec<u8>>>,
     to: &mut (impl AsyncWrite + Unpin),
 ) -> io::Result<()> {
     let mut work = pin!(work);
     let bytes = match kind.framing() {
-        AnswerFraming::Bare => frame::encode_body(&[], &work.await?),
-        AnswerFraming::WithLength => frame::encode(&[], &work.await?),
+        AnswerFraming::Bare | AnswerFraming::WithLength => work.await?,
         AnswerFraming::AfterHeartbeats => loop {
             if let Ok(answer) = timeout(HEARTBEAT_INTERVAL, &mut work).await {
-                break frame::encode_body(&[ANSWER_FOLLOWS], &answer?);
+                break answer?;
             }
             // A caller that has gone fails this write, which ends the work.
             limit_silence(timeouts::TRANSFER, to.write_all(&[STILL_WORKING])).await??;

@@ -1,4 +1,4 @@
-//! Tests of requests between two members over loopback, and helpers that pin the bytes of a request.
+//! Tests of requests between two members over loopback.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -6,37 +6,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use serde::Deserialize;
 use tokio::time::sleep;
 
-use super::table::write_answer;
+use super::table::{encode_answer, write_answer};
 use super::*;
-use crate::network::test_kit::TestMember;
-
-/// Asserts that a request travels as these pieces after its length, and is read back from them.
-#[track_caller]
-pub(crate) fn assert_request_bytes<R: PeerRequest>(request: &R, pieces: &[&[u8]]) {
-    let bytes = pieces.concat();
-    let len = u32::try_from(bytes.len()).unwrap().to_le_bytes();
-    let expected = Ok([&len[..], &bytes].concat());
-    assert_eq!(encode_request(request), expected);
-    let read: R = frame::decode_body(&R::KIND.prefix(), &bytes).unwrap();
-    assert_eq!(encode_request(&read), expected);
-}
-
-/// Asserts that an answer travels as these pieces, and is read back from them.
-#[track_caller]
-pub(crate) fn assert_answer_bytes<R>(answer: R::Answer, pieces: &[&[u8]])
-where
-    R: PeerRequest<Answer: Serialize + DeserializeOwned>,
-{
-    let mut runtime = tokio::runtime::Builder::new_current_thread();
-    let (runtime, bytes) = (runtime.enable_time().build().unwrap(), pieces.concat());
-    let read = runtime.block_on(read_answer::<R>(&mut &bytes[..])).unwrap();
-    for answer in [answer, read] {
-        let mut written = Vec::new();
-        let write = write_answer(R::KIND, async { Ok(answer) }, &mut written);
-        runtime.block_on(write).unwrap();
-        assert_eq!(written, bytes);
-    }
-}
+use crate::test_kit::TestMember;
 
 /// Defines a request that carries an [`Order`].
 macro_rules! test_request {
@@ -122,7 +94,8 @@ async fn trickle(
 
 /// Returns a caller, a member that serves, and its service.
 async fn start() -> (TestMember, TestMember, Arc<Service>) {
-    let (service, mut table) = (Arc::new(Service::default()), RequestTable::default());
+    let service = Arc::new(Service::default());
+    let mut table = RequestTable::default();
     table.serve(&service, |it, _, Bare(order)| it.obey(order));
     table.serve(&service, |it, _, Sibling(_)| it.obey(double("other")));
     table.serve(&service, |it, _, WithLength(order)| it.obey(order));
@@ -147,20 +120,21 @@ fn each_framing_has_its_bytes() {
 async fn heartbeats_go_out_until_the_answer_is_ready() {
     let work = async {
         sleep(Duration::from_secs(10)).await;
-        Ok("a")
+        Ok(encode_answer(WithHeartbeats::KIND, &"a"))
     };
     let mut bytes = Vec::new();
     let write = write_answer(WithHeartbeats::KIND, work, &mut bytes);
     write.await.unwrap();
     assert_eq!(bytes, b"\0\0\0\x01\x01a");
-    let answer = read_answer::<WithHeartbeats>(&mut &bytes[..]).await;
-    assert_eq!(answer.unwrap(), "a");
+    let answer = read_answer(RequestTerms::of::<WithHeartbeats>(), &mut &bytes[..]).await;
+    assert_eq!(answer.unwrap(), b"\x01a");
 }
 
 #[test]
 #[should_panic(expected = "Publish has two handlers")]
 fn two_types_cannot_share_a_kind() {
-    let (service, mut table) = (Arc::new(Service::default()), RequestTable::default());
+    let service = Arc::new(Service::default());
+    let mut table = RequestTable::default();
     table.serve_streams(&service, trickle);
     table.serve(&service, |it, _, Trickled(order)| it.obey(order));
 }
@@ -168,7 +142,9 @@ fn two_types_cannot_share_a_kind() {
 #[tokio::test]
 async fn each_request_reaches_its_handler() {
     let (caller, server, _service) = start().await;
-    let (peers, to, twice) = (&caller.peers, server.id(), Ok("abab".to_owned()));
+    let peers = &caller.peers;
+    let to = server.id();
+    let twice = Ok("abab".to_owned());
     assert_eq!(peers.call(to, &Bare(double("ab"))).await, twice);
     assert_eq!(peers.call(to, &WithLength(double("ab"))).await, twice);
     assert_eq!(peers.call(to, &WithHeartbeats(double("ab"))).await, twice);
@@ -184,7 +160,8 @@ async fn each_request_reaches_its_handler() {
 #[tokio::test]
 async fn failures_are_told_apart() {
     let (caller, server, service) = start().await;
-    let (peers, to) = (&caller.peers, server.id());
+    let peers = &caller.peers;
+    let to = server.id();
     let stranger = peers.call(NodeId([1; 32]), &Bare(double("a"))).await;
     assert_eq!(stranger, Err(RequestError::Unreachable));
     let unknown = peers.call(to, &Unserved(double("a"))).await;
@@ -211,7 +188,9 @@ async fn slow_answer_outlasts_the_timeout() {
 #[tokio::test]
 async fn limits_hold_on_both_sides() {
     let (caller, server, service) = start().await;
-    let (peers, to, malformed) = (&caller.peers, server.id(), Err(RequestError::Malformed));
+    let peers = &caller.peers;
+    let to = server.id();
+    let malformed = Err(RequestError::Malformed);
     assert_eq!(peers.call(to, &Bare(double("123456789"))).await, malformed);
     assert_eq!(service.begun.load(Ordering::SeqCst), 0);
     // The longest request is served, but its answer has two bytes too many.
@@ -233,7 +212,8 @@ async fn limits_hold_on_both_sides() {
 #[tokio::test]
 async fn requests_beyond_the_served_number_wait() {
     let (caller, server, service) = start().await;
-    let (peers, to) = (&caller.peers, server.id());
+    let peers = &caller.peers;
+    let to = server.id();
     let _first = peers.open(to, &Hasty(Order::Hang)).await.unwrap();
     let _second = peers.open(to, &Hasty(Order::Hang)).await.unwrap();
     service.wait_until_begun(2).await;

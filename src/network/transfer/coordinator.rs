@@ -11,6 +11,11 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cellfs_base::id::{NodeId, Oid, VolumeName};
+use cellfs_base::jobs;
+use cellfs_base::sync::lock;
+use cellfs_base::tasks;
+use cellfs_storage::chunk::PACKED_BYTES_MAX;
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 
@@ -19,15 +24,11 @@ use super::{
     DownloadPurpose, KEEP_MAX, LOADED_CHUNKS_MAX, RangeRequest, TransferContext, TransferError,
     TransferKey, TransferMessage, download,
 };
-use crate::base::id::{NodeId, Oid, VolumeName};
-use crate::base::jobs;
-use crate::base::sync::lock;
-use crate::network::transfer::scheduler::chunk_set::ChunkSet;
-use crate::network::transfer::scheduler::{
+use crate::transfer::scheduler::chunk_set::ChunkSet;
+use crate::transfer::scheduler::{
     ChunkScheduler, ChunkTask, DownloadId, DownloadPace, FILES_MAX, READERS_MAX, ReaderId,
     SchedulerInput, SchedulerOutput, StallReason,
 };
-use crate::storage::chunk::PACKED_BYTES_MAX;
 
 const TICK: Duration = Duration::from_millis(50);
 /// Maximum number of concurrent background downloads. The rest of [`FILES_MAX`] is reserved for
@@ -140,6 +141,7 @@ pub(super) async fn run(
     if let Some(pace) = coordinator.orders.pace {
         coordinator.dispatch(SchedulerInput::Pace(pace));
     }
+
     let mut tick = tokio::time::interval(TICK);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut is_paused = false;
@@ -252,7 +254,7 @@ impl TransferCoordinator<'_> {
                 self.abort(task);
                 if let Some(entry) = self.open.get(&task.file).map(|it| it.entry.clone()) {
                     let work = download::download_chunk(self.shared.clone(), task, entry, class);
-                    self.tasks.insert(task, tokio::spawn(work).abort_handle());
+                    self.tasks.insert(task, tasks::spawn(work).abort_handle());
                 }
             }
             SchedulerOutput::Cancel(task) => self.abort(task),
@@ -280,7 +282,7 @@ impl TransferCoordinator<'_> {
         }
         for (volume, files) in by_volume {
             let shared = self.shared.clone();
-            tokio::spawn(download::query_availability(shared, (peer, volume), files));
+            tasks::spawn(download::query_availability(shared, peer, volume, files));
         }
     }
 
@@ -413,6 +415,7 @@ impl TransferCoordinator<'_> {
             self.start_queued();
             return;
         }
+
         // The file was queued while the manifest was loading for a reader. Queue a reload to start
         // the container.
         let late = keep && !entry.is_kept;
@@ -420,6 +423,7 @@ impl TransferCoordinator<'_> {
         if late {
             self.queue.push_back((0, name.clone()));
         }
+
         let file = self.next_id();
         let open = ActiveDownload {
             keep,
@@ -666,9 +670,10 @@ fn load(
     if !keep && (missing.is_empty() || !shared.storage.is_cached(&name.0, &name.1)) {
         return Some((Arc::new(entry), missing));
     }
+
     let chunks = shared.storage.chunks(&name.0)?;
     // Complete a partial container even if the missing chunks are stored elsewhere locally.
-    let is_begun = matches!(chunks.container(&entry.sha256), Ok(Some((_, false))))
+    let is_begun = matches!(chunks.container(&entry.sha256), Ok(Some(open)) if !open.is_complete)
         && chunks.has_container(&entry.sha256, &entry.chunks);
     if is_begun || !missing.is_empty() {
         entry.is_kept = true;

@@ -12,13 +12,14 @@ use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use cellfs_base::id::Oid;
+use cellfs_storage::chunk::manifest;
+use cellfs_storage::chunk::manifest::{ManifestHead, PositionedChunk};
+use cellfs_storage::chunk::splice::{BASE_BYTES_MAX, BASE_CHUNKS_MAX};
+use cellfs_storage::chunk::{ChunkId, ChunkRef};
+use cellfs_storage::git::objects::ObjectStore;
+
 use super::entry::{ManifestLoadError, read_manifest_node};
-use crate::base::id::Oid;
-use crate::storage::chunk::manifest;
-use crate::storage::chunk::manifest::{ManifestHead, PositionedChunk};
-use crate::storage::chunk::splice::{BASE_BYTES_MAX, BASE_CHUNKS_MAX};
-use crate::storage::chunk::{ChunkId, ChunkRef};
-use crate::storage::git::objects::ObjectStore;
 
 /// Maximum number of old chunks kept in memory.
 const OLD_MAX: usize = 1 << 18;
@@ -62,6 +63,7 @@ impl DeltaBases {
             }
             olds.push(place);
         }
+
         let mut places: HashMap<ChunkId, u64> = HashMap::new();
         for p in &olds {
             places.entry(p.chunk.id).or_insert(p.at);
@@ -129,9 +131,10 @@ impl DeltaBases {
             back(new.start)..back(new.end),
         ];
         // Exclude the common regions, unless content was reordered.
-        let between = match from <= behind.old {
-            true => from..behind.old,
-            false => 0..u64::MAX,
+        let between = if from <= behind.old {
+            from..behind.old
+        } else {
+            0..u64::MAX
         };
         let shared = |p: &PositionedChunk, r: &Range<u64>| {
             let end = p.end().min(r.end).min(between.end);
@@ -161,13 +164,14 @@ impl DeltaBases {
         found.into_iter().map(|(_, p)| p.chunk).collect()
     }
 
-    /// Records whether the peer used the offered bases.
-    pub(super) fn record_outcome(&self, was_used: bool) {
-        if was_used {
-            self.misses.store(0, Ordering::Relaxed);
-        } else {
-            self.misses.fetch_add(1, Ordering::Relaxed);
-        }
+    /// Records that the peer used the offered bases.
+    pub(super) fn record_use(&self) {
+        self.misses.store(0, Ordering::Relaxed);
+    }
+
+    /// Records that the peer used none of the offered bases.
+    pub(super) fn record_miss(&self) {
+        self.misses.fetch_add(1, Ordering::Relaxed);
     }
 }
 
@@ -179,10 +183,11 @@ fn chunk_at(all: &[PositionedChunk], at: u64) -> Option<&PositionedChunk> {
 
 #[cfg(test)]
 mod tests {
+    use cellfs_storage::chunk::manifest::ManifestNodeKind;
+    use cellfs_storage::chunk::{ChunkedFile, Sha256};
+    use cellfs_storage::git::objects::{MemoryStore, ObjectKind};
+
     use super::*;
-    use crate::storage::chunk::manifest::ManifestNodeKind;
-    use crate::storage::chunk::{ChunkedFile, Sha256};
-    use crate::storage::git::objects::{MemoryStore, ObjectKind};
 
     fn chunk(n: u32, len: u32) -> ChunkRef {
         let mut id = *blake3::hash(&n.to_le_bytes()).as_bytes();
@@ -215,7 +220,8 @@ mod tests {
     /// Returns the indices of the selected bases for every chunk absent from the old version.
     fn selected_bases(old: &[ChunkRef], new: &[ChunkRef]) -> Vec<Vec<usize>> {
         let objs = MemoryStore::default();
-        let (from, to) = (list(&objs, old), list(&objs, new));
+        let from = list(&objs, old);
+        let to = list(&objs, new);
         let bases = DeltaBases::find(&objs, &from, &to).unwrap();
         assert!(bases.len() <= old.len());
         let mut at = 0;
@@ -261,7 +267,8 @@ mod tests {
 
     #[test]
     fn split_and_joined_chunks_use_overlapping_chunks() {
-        let (mut new, old) = (old(), old());
+        let mut new = old();
+        let old = old();
         // Split a chunk and join two chunks.
         new[200] = chunk(1000, old[200].len / 2);
         new.insert(201, chunk(1001, old[200].len - old[200].len / 2));
@@ -274,7 +281,8 @@ mod tests {
 
     #[test]
     fn insertion_has_bases_only_at_its_ends() {
-        let (mut new, old) = (old(), old());
+        let mut new = old();
+        let old = old();
         let comes = (0..9).map(|n| chunk(1000 + n, 300 * K));
         new.splice(100..101, comes);
         let found = selected_bases(&old, &new);
@@ -284,7 +292,8 @@ mod tests {
 
     #[test]
     fn appended_data_uses_the_old_last_chunk() {
-        let (mut new, old) = (old(), old());
+        let mut new = old();
+        let old = old();
         new[299] = chunk(1000, 700 * K);
         new.push(chunk(1001, 700 * K));
         new.push(chunk(1002, 10 * K));
@@ -296,7 +305,8 @@ mod tests {
         let objs = MemoryStore::default();
         let mut new = old();
         new[5] = chunk(1000, new[5].len);
-        let (from, to) = (list(&objs, &old()), list(&objs, &new));
+        let from = list(&objs, &old());
+        let to = list(&objs, &new);
         let bases = DeltaBases::find(&objs, &from, &to).unwrap();
         let at: u64 = new[..5].iter().map(|p| u64::from(p.len)).sum();
         let count = || {
@@ -305,14 +315,14 @@ mod tests {
                 .len()
         };
         for _ in 0..MISSES_MAX - 1 {
-            bases.record_outcome(false);
+            bases.record_miss();
         }
         assert_eq!(count(), 1);
-        bases.record_outcome(true);
-        bases.record_outcome(false);
+        bases.record_use();
+        bases.record_miss();
         assert_eq!(count(), 1);
         for _ in 0..MISSES_MAX {
-            bases.record_outcome(false);
+            bases.record_miss();
         }
         assert_eq!(count(), 0);
         // Identical manifests yield no candidates.

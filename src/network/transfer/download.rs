@@ -12,22 +12,24 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
+use cellfs_base::id::{NodeId, Oid, VolumeName};
+use cellfs_base::sha256::Sha256Hasher;
+use cellfs_base::sync::{lock, read_lock};
+use cellfs_base::tasks;
+use cellfs_storage::chunk::store::{ChunkError, ChunkStore, OpenedContainer};
+use cellfs_storage::chunk::{ChunkRef, PACKED_BYTES_MAX, Sha256, splice};
+
 use self::response::{ReceivedChunk, read_response};
 use super::entry::DownloadEntry;
 use super::{TransferContext, TransferKey, TransferMessage};
-use crate::base::id::{NodeId, Oid, VolumeName};
-use crate::base::sha256::Sha256Hasher;
-use crate::base::sync::{lock, read_lock};
-use crate::network::frame;
-use crate::network::peers::{PeerNetwork, RecvStream, limit_silence};
-use crate::network::replicator::exchange::oid_to_bytes;
-use crate::network::request::{PeerRequest, RequestStreams};
-use crate::network::transfer::scheduler::{ChunkFailure, ChunkTask, DownloadId, RequestClass};
-use crate::network::transfer::wire::{
+use crate::frame;
+use crate::peers::{PeerNetwork, RecvStream, limit_silence};
+use crate::replicator::exchange::oid_to_bytes;
+use crate::request::{PeerRequest, RequestStreams};
+use crate::transfer::scheduler::{ChunkFailure, ChunkTask, DownloadId, RequestClass};
+use crate::transfer::wire::{
     AvailabilityQuery, ChunkRequest, ChunkRestRequest, availability_bytes_max, read_availability,
 };
-use crate::storage::chunk::store::{ChunkError, ChunkStore};
-use crate::storage::chunk::{ChunkRef, PACKED_BYTES_MAX, Sha256, splice};
 
 /// Buffer size for hashing a file.
 const HASHED_BYTES: usize = 1 << 20;
@@ -43,7 +45,8 @@ enum ChunkRoute {
 
 async fn send_request(
     peers: &PeerNetwork,
-    (peer, route): (NodeId, ChunkRoute),
+    peer: NodeId,
+    route: ChunkRoute,
     request: &impl PeerRequest,
 ) -> io::Result<RecvStream> {
     let RequestStreams { mut to, from } = match route {
@@ -57,15 +60,19 @@ async fn send_request(
 /// Asks a peer for its chunks of some files of a volume.
 pub(super) async fn query_availability(
     shared: Arc<TransferContext>,
-    (peer, volume): (NodeId, VolumeName),
+    peer: NodeId,
+    volume: VolumeName,
     files: Vec<(DownloadId, Arc<DownloadEntry>)>,
 ) {
     let (files, entries): (Vec<_>, Vec<_>) = files.into_iter().unzip();
     let ask = async {
         let peers = shared.peers.get().ok_or(io::ErrorKind::NotConnected)?;
-        let heads = entries.iter().map(|it| oid_to_bytes(&it.name.1)).collect();
+        let heads = entries
+            .iter()
+            .map(|entry| oid_to_bytes(&entry.name.1))
+            .collect();
         let query = AvailabilityQuery { volume, heads };
-        let mut answer = send_request(peers, (peer, ChunkRoute::Link), &query).await?;
+        let mut answer = send_request(peers, peer, ChunkRoute::Link, &query).await?;
         let count = |it: &Arc<DownloadEntry>| u32::try_from(it.chunks.len()).unwrap_or(0);
         let counts: Vec<u32> = entries.iter().map(count).collect();
         let most = counts.iter().copied().map(availability_bytes_max).sum();
@@ -126,7 +133,7 @@ pub(super) async fn download_chunk(
     }
     match request_chunk(&shared, &asked, &bases).await {
         // Store in a separate task, so cancelling the request cannot discard a received chunk.
-        Ok(received) => _ = tokio::spawn(store_and_report(shared, asked, received)),
+        Ok(received) => _ = tasks::spawn(store_and_report(shared, asked, received)),
         Err(why) => {
             let report = TransferMessage::ChunkDone(task, Err(why));
             shared.send(report).await;
@@ -143,8 +150,9 @@ async fn reuse_local_chunk(shared: &Arc<TransferContext>, of: &ChunkDownload) ->
     let Ok(_permit) = shared.writers.acquire().await else {
         return false;
     };
-    let (shared, of) = (shared.clone(), of.clone());
-    let work = tokio::task::spawn_blocking(move || {
+    let shared = shared.clone();
+    let of = of.clone();
+    let work = tasks::spawn_blocking(move || {
         let volume = &of.entry.name.0;
         let chunks = shared.storage.chunks(volume)?;
         shared.mark_unflushed(volume, of.chunk.id, of.chunk.len);
@@ -170,14 +178,16 @@ async fn request_chunk(
         let beginning = beginning.unwrap_or_default();
         let base_ids: Vec<_> = bases.iter().map(|it| it.id).collect();
         let request = ChunkRequest::new(of.entry.name.0.clone(), of.class, of.chunk.id, &base_ids);
-        let way = (of.task.peer, route);
+        let peer = of.task.peer;
         let answer = match u32::try_from(beginning.len()).ok().filter(|_| can_resume) {
-            Some(offset) => send_request(peers, way, &ChunkRestRequest(request, offset)).await,
-            None => send_request(peers, way, &request).await,
+            Some(offset) => {
+                send_request(peers, peer, route, &ChunkRestRequest(request, offset)).await
+            }
+            None => send_request(peers, peer, route, &request).await,
         };
         let is_bulk = answer.as_ref().is_ok_and(RecvStream::is_bulk);
         let received = match answer {
-            Ok(answer) => read_response(shared, of, (bases, beginning), answer).await,
+            Ok(answer) => read_response(shared, of, bases, beginning, answer).await,
             Err(e) => Err(interrupted(of.task.peer, &e)),
         };
         // A broken bulk connection does not mean the member is down. Retry over the main
@@ -224,8 +234,9 @@ async fn store_received(
 ) -> Result<u32, StoreChunkError> {
     let permit = shared.writers.acquire().await;
     let _permit = permit.map_err(|_| StoreChunkError::Failed(ChunkFailure::Disk))?;
-    let (shared, of) = (shared.clone(), of.clone());
-    let work = tokio::task::spawn_blocking(move || {
+    let shared = shared.clone();
+    let of = of.clone();
+    let work = tasks::spawn_blocking(move || {
         let chunks = shared.storage.chunks(&of.entry.name.0);
         let chunks = chunks.ok_or(StoreChunkError::Failed(ChunkFailure::Disk))?;
         let is_resumed = matches!(&received, ReceivedChunk::Rest(it) if !it.beginning.is_empty());
@@ -278,24 +289,28 @@ fn store(
     of: &ChunkDownload,
     bytes: &[u8],
 ) -> Result<(), ChunkFailure> {
-    let (entry, chunk, volume) = (&of.entry, of.chunk, &of.entry.name.0);
+    let entry = &of.entry;
+    let chunk = of.chunk;
+    let volume = &of.entry.name.0;
     let discarded = read_lock(&shared.discarded);
     if discarded.contains(&entry.name) {
         return Err(ChunkFailure::Disk);
     }
+
     // Mark before writing, so the chunk is never advertised before being durable.
     shared.mark_unflushed(volume, chunk.id, chunk.len);
     let put = || chunks.put(&chunk.id, bytes).map(drop);
     let fill = || chunks.fill(&entry.sha256, of.task.chunk, bytes);
-    let filled = match entry.in_container {
-        false => put(),
-        true => match fill() {
+    let filled = if entry.in_container {
+        match fill() {
             // The container was evicted meanwhile.
             Err(ChunkError::NoSuchContainer(..)) => chunks
                 .create_container(entry.sha256, &entry.chunks)
                 .and_then(|owns_container| if owns_container { fill() } else { put() }),
             filled => filled,
-        },
+        }
+    } else {
+        put()
     };
     let done = match filled {
         // Either the bytes are wrong, or a different file now holds the container's name. Storing
@@ -388,7 +403,9 @@ fn claim_container(chunks: &ChunkStore, entry: &DownloadEntry) -> Result<bool, C
         tracing::warn!(%volume, %head, "large file does not match the SHA-256 in its manifest");
         return Ok(false);
     }
-    if let Some((file, true)) = chunks.container(sha256)?
+    if let Some(file) = chunks
+        .container(sha256)?
+        .and_then(OpenedContainer::into_complete)
         && matches_sha256(&file, sha256)
     {
         return Ok(false);

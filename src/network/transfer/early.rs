@@ -16,26 +16,25 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, RwLock};
 use std::time::{Duration, Instant};
 
+use cellfs_base::disk_space::DiskSpace;
+use cellfs_base::id::{NodeId, VolumeName};
+use cellfs_base::sync::{lock, read_lock, write_lock};
+use cellfs_base::tasks;
+use cellfs_base::tasks::spawn_blocking;
+use cellfs_base::timeouts;
+use cellfs_storage::chunk::manifest::PositionedChunk;
+use cellfs_storage::chunk::store::{ChunkError, ChunkStore};
+use cellfs_storage::chunk::{CHUNK_BYTES_MAX, ChunkId, ChunkRef, FILE_BYTES_MAX};
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
-use tokio::task::spawn_blocking;
 
 use super::entry::DownloadEntry;
 use super::{LOADED_CHUNKS_MAX, TransferContext, TransferService};
-use crate::base::disk_space::DiskSpace;
-use crate::base::id::{NodeId, VolumeName};
-use crate::base::sync::{lock, read_lock, write_lock};
-use crate::base::timeouts;
-use crate::network::frame;
-use crate::network::peers::{PeerNetwork, limit_silence};
-use crate::network::request::{
-    NAME_BYTES_MAX, PeerRequest, RequestKind, RequestStreams, RequestTable,
-};
-use crate::storage::chunk::manifest::PositionedChunk;
-use crate::storage::chunk::store::{ChunkError, ChunkStore};
-use crate::storage::chunk::{CHUNK_BYTES_MAX, ChunkId, ChunkRef, FILE_BYTES_MAX};
+use crate::frame;
+use crate::peers::{PeerNetwork, limit_silence};
+use crate::request::{NAME_BYTES_MAX, PeerRequest, RequestKind, RequestStreams, RequestTable};
 
 /// On a longer path, the head start is nothing beside the transfer.
 const ROUND_TRIP_MAX: Duration = Duration::from_millis(if cfg!(test) { 60_000 } else { 20 });
@@ -81,11 +80,18 @@ struct EarlyFile {
     written: Mutex<(HashMap<u64, ChunkRef>, Instant)>,
 }
 
+/// Identifies an upload by its sender and the sender's number for the upload.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+struct EarlyUploadKey {
+    peer: NodeId,
+    upload: u64,
+}
+
 /// The state of this node's early uploads, in both directions.
 #[derive(Default)]
 pub(super) struct EarlyFiles {
     /// The uploads that this node receives, by sender and number.
-    files: Mutex<HashMap<(NodeId, u64), Arc<EarlyFile>>>,
+    files: Mutex<HashMap<EarlyUploadKey, Arc<EarlyFile>>>,
     /// Counts this node's commits.
     commits: AtomicU64,
     keeps_all: std::sync::OnceLock<KeepsAllFn>,
@@ -110,7 +116,7 @@ impl TransferService {
     }
 
     /// Adds the handler of early uploads.
-    pub(crate) fn serve_early_uploads(&self, table: &mut RequestTable, keeps_all: KeepsAllFn) {
+    pub fn serve_early_uploads(&self, table: &mut RequestTable, keeps_all: KeepsAllFn) {
         self.shared.early.keeps_all.get_or_init(|| keeps_all);
         table.serve_streams(&self.shared, receive);
     }
@@ -128,7 +134,8 @@ pub(super) async fn send(
     request: &EarlyChunks,
     bytes: &[u8],
 ) -> io::Result<bool> {
-    let RequestStreams { mut to, mut from } = peers.open_bulk(peer, request, false).await?;
+    let is_urgent = false;
+    let RequestStreams { mut to, mut from } = peers.open_bulk(peer, request, is_urgent).await?;
     let exchange = async {
         to.write_all(bytes).await?;
         to.shutdown().await?;
@@ -146,7 +153,8 @@ async fn upload(
     let peers = shared.peers.get().ok_or(io::ErrorKind::NotConnected)?;
     let count_commits = || shared.early.commits.load(Ordering::Relaxed);
     let commits = count_commits();
-    let (storage, name) = (shared.storage.clone(), volume.clone());
+    let storage = shared.storage.clone();
+    let name = volume.clone();
     let store = spawn_blocking(move || storage.chunks(&name)).await?;
     let store = store.ok_or(io::ErrorKind::NotFound)?;
     let upload = getrandom::u64().map_err(|error| io::Error::other(error.to_string()))?;
@@ -154,10 +162,15 @@ async fn upload(
         volume: volume.clone(),
         upload,
         at: chunks.first().map_or(0, |it| it.at),
-        chunks: Vec::from_iter(chunks.iter().map(|it| (it.chunk.id.0, it.chunk.len))),
+        chunks: Vec::from_iter(
+            chunks
+                .iter()
+                .map(|chunk| (chunk.chunk.id.0, chunk.chunk.len)),
+        ),
     };
     // The member has probably what this node has, and gets a changed copy as a delta.
-    let is_new = |chunks: &Vec<PositionedChunk>| !chunks.iter().any(|it| store.has(&it.chunk.id));
+    let is_new =
+        |chunks: &Vec<PositionedChunk>| !chunks.iter().any(|chunk| store.has(&chunk.chunk.id));
     let Some(first) = hashed.recv().await.filter(is_new) else {
         return Ok(());
     };
@@ -168,18 +181,23 @@ async fn upload(
         if count_commits() != commits {
             return Err(io::Error::other("the node has made a commit"));
         }
-        let (request, file) = (describe(&chunks), file.clone());
-        let (at, len) = (request.at, request.len());
+        let request = describe(&chunks);
+        let file = file.clone();
+        let at = request.at;
+        let len = request.len();
         let read = spawn_blocking(move || {
             let mut bytes = vec![0; len];
             file.read_exact_at(&mut bytes, at).map(|()| bytes)
         });
-        let (bytes, began) = (read.await??, Instant::now());
-        match send(peers, peer, &request, &bytes).await? {
-            true if began.elapsed() <= REQUEST_TIME_MAX => Ok(()),
-            true => Err(io::Error::other("the link is slow")),
-            false => Err(io::Error::other("the member wants no more")),
+        let bytes = read.await??;
+        let began = Instant::now();
+        if !send(peers, peer, &request, &bytes).await? {
+            return Err(io::Error::other("the member wants no more"));
         }
+        if began.elapsed() > REQUEST_TIME_MAX {
+            return Err(io::Error::other("the link is slow"));
+        }
+        Ok(())
     };
     let later = stream::poll_fn(|context| hashed.poll_recv(context));
     let steps = stream::iter([first]).chain(later.take_while(|it| std::future::ready(is_new(it))));
@@ -188,7 +206,8 @@ async fn upload(
     if let Some(chunks) = requests.next().await {
         send_chunks(chunks).await?;
     }
-    (requests.map(Ok))
+    requests
+        .map(Ok)
         .try_for_each_concurrent(RUNNING_REQUESTS_MAX, |chunks| send_chunks(chunks))
         .await
 }
@@ -204,7 +223,7 @@ fn split_into_requests(
 /// Returns the nearest member that accepts an upload.
 async fn find_receiver(peers: &PeerNetwork, offer: &EarlyChunks) -> Option<NodeId> {
     let mut nearby = peers.connected();
-    nearby.retain(|it| it.1 <= ROUND_TRIP_MAX && !peers.is_large_cell());
+    nearby.retain(|(_, rtt)| *rtt <= ROUND_TRIP_MAX && !peers.is_large_cell());
     for (peer, _) in nearby.into_iter().take(ASKED_MEMBERS_MAX) {
         // A release without this request refuses it.
         if send(peers, peer, offer, &[]).await.unwrap_or(false) {
@@ -216,12 +235,15 @@ async fn find_receiver(peers: &PeerNetwork, offer: &EarlyChunks) -> Option<NodeI
 
 impl EarlyChunks {
     fn len(&self) -> usize {
-        self.chunks.iter().map(|it| it.1 as usize).sum()
+        self.chunks.iter().map(|(_, len)| *len as usize).sum()
     }
 
     fn is_valid(&self) -> bool {
         self.chunks.len() <= REQUEST_CHUNKS_MAX
-            && (self.chunks.iter()).all(|it| (1..=CHUNK_BYTES_MAX).contains(&it.1))
+            && self
+                .chunks
+                .iter()
+                .all(|(_, len)| (1..=CHUNK_BYTES_MAX).contains(len))
             && self.at.saturating_add(self.len() as u64) <= FILE_BYTES_MAX
     }
 }
@@ -241,26 +263,33 @@ async fn receive(
         frame::read_rest(&mut from, 0).await
     };
     limit_silence(timeouts::TRANSFER, read).await??;
-    (shared.received_bytes).fetch_add(bytes.len() as u64, Ordering::Relaxed);
-    let (key, is_offer) = ((peer, request.upload), request.chunks.is_empty());
+    shared
+        .received_bytes
+        .fetch_add(bytes.len() as u64, Ordering::Relaxed);
+    let key = EarlyUploadKey {
+        peer,
+        upload: request.upload,
+    };
+    let is_offer = request.chunks.is_empty();
     let for_work = shared.clone();
-    let work = spawn_blocking(move || match is_offer {
-        true => for_work.begin_early_file(key, request.volume),
-        false => {
+    let work = spawn_blocking(move || {
+        if is_offer {
+            for_work.begin_early_file(key, request.volume)
+        } else {
             let file = lock(&for_work.early.files).get(&key).cloned();
             file.map_or(Ok(false), |it| it.write(&request, &bytes))
         }
     });
     let goes_on = work.await??;
     if is_offer && goes_on {
-        tokio::spawn(delete_when_idle(shared, key));
+        tasks::spawn(delete_when_idle(shared, key));
     }
     limit_silence(timeouts::TRANSFER, to.write_all(&[goes_on.into()])).await??;
     to.finish();
     Ok(())
 }
 
-async fn delete_when_idle(shared: Arc<TransferContext>, key: (NodeId, u64)) {
+async fn delete_when_idle(shared: Arc<TransferContext>, key: EarlyUploadKey) {
     let files = &shared.early.files;
     let deadline = || Some(lock(&lock(files).get(&key)?.written).1 + IDLE_MAX);
     while let Some(deadline) = deadline().filter(|it| *it > Instant::now()) {
@@ -280,8 +309,10 @@ fn is_disk_low(file: &File) -> io::Result<bool> {
 impl EarlyFile {
     /// Verifies and writes chunks. Returns whether more may come. Blocking.
     fn write(&self, request: &EarlyChunks, bytes: &[u8]) -> io::Result<bool> {
-        let (mut chunks, mut at, mut rest) = (Vec::new(), request.at, bytes);
-        for (id, len) in request.chunks.iter().map(|it| (ChunkId(it.0), it.1)) {
+        let mut chunks = Vec::new();
+        let mut at = request.at;
+        let mut rest = bytes;
+        for (id, len) in request.chunks.iter().map(|&(id, len)| (ChunkId(id), len)) {
             // The writer may have changed the bytes since they were hashed.
             if rest.split_off(..len as usize).map(ChunkId::of) != Some(id) {
                 return Ok(false);
@@ -289,6 +320,7 @@ impl EarlyFile {
             chunks.push((at, ChunkRef { id, len }));
             at += u64::from(len);
         }
+
         let file = read_lock(&self.file);
         let Some(file) = file.as_ref() else {
             return Ok(false);
@@ -297,6 +329,7 @@ impl EarlyFile {
         if count >= LOADED_CHUNKS_MAX || is_disk_low(file)? {
             return Ok(false);
         }
+
         // Starts no writeback, because each sync of the journal would then wait behind these bytes.
         file.write_all_at(bytes, request.at)?;
         let (written, time) = &mut *lock(&self.written);
@@ -313,7 +346,7 @@ impl EarlyFile {
         };
         // The download brings the last chunk, because only a download ends with the file being retained.
         let present = (0..).zip(entry.chunks.split_last()?.1).filter(is_in_place);
-        let present: Vec<u32> = present.map(|it| it.0).collect();
+        let present: Vec<u32> = present.map(|(index, _)| index).collect();
         (2 * present.len() > written.len()).then_some(present)
     }
 
@@ -328,8 +361,12 @@ impl EarlyFile {
 
 impl TransferContext {
     /// Returns whether this node accepts an upload. Blocking.
-    fn begin_early_file(&self, key: (NodeId, u64), volume: VolumeName) -> io::Result<bool> {
-        let is_wanted = (self.early.keeps_all.get()).is_some_and(|keeps_all| keeps_all(&volume));
+    fn begin_early_file(&self, key: EarlyUploadKey, volume: VolumeName) -> io::Result<bool> {
+        let is_wanted = self
+            .early
+            .keeps_all
+            .get()
+            .is_some_and(|keeps_all| keeps_all(&volume));
         let Some(store) = is_wanted.then(|| self.storage.chunks(&volume)).flatten() else {
             return Ok(false);
         };
@@ -338,6 +375,7 @@ impl TransferContext {
         if files.len() >= FILES_MAX || files.contains_key(&key) || is_disk_low(&file)? {
             return Ok(false);
         }
+
         let file = EarlyFile {
             volume,
             file: RwLock::new(Some(file)),
@@ -355,7 +393,9 @@ impl TransferContext {
     ) -> Result<bool, ChunkError> {
         let volume = &entry.name.0;
         let is_match = |it: &EarlyFile| it.volume == *volume && it.find_present(entry).is_some();
-        let found = (lock(&self.early.files).extract_if(|_, it| is_match(it))).next();
+        let found = lock(&self.early.files)
+            .extract_if(|_, it| is_match(it))
+            .next();
         let Some((_, early)) = found else {
             return Ok(false);
         };

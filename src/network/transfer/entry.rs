@@ -4,14 +4,15 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Range;
 use std::sync::Arc;
 
+use cellfs_base::id::Oid;
+use cellfs_storage::chunk::manifest;
+use cellfs_storage::chunk::manifest::{HEAD_BYTES, ManifestHead, ManifestNodeKind, NODE_BYTES_MAX};
+use cellfs_storage::chunk::{ChunkRef, Sha256};
+use cellfs_storage::git::objects::{ObjectError, ObjectKind, ObjectStore};
+
 use super::delta_bases::DeltaBases;
 use super::{TransferKey, TransferStorage};
-use crate::base::id::Oid;
-use crate::network::transfer::scheduler::chunk_set::ChunkSet;
-use crate::storage::chunk::manifest;
-use crate::storage::chunk::manifest::{HEAD_BYTES, ManifestHead, ManifestNodeKind, NODE_BYTES_MAX};
-use crate::storage::chunk::{ChunkRef, Sha256};
-use crate::storage::git::objects::{ObjectError, ObjectKind, ObjectStore};
+use crate::transfer::scheduler::chunk_set::ChunkSet;
 
 /// Chunks looked up in the store per batch.
 const LOOKUP_BATCH: usize = 4096;
@@ -117,7 +118,8 @@ impl DownloadEntry {
         let objs = storage.objects(volume).ok_or(ManifestLoadError::NoVolume)?;
         let chunks = storage.chunks(volume).ok_or(ManifestLoadError::NoVolume)?;
         let head = read_head(&*objs, head)?;
-        let (mut pieces, mut lacks) = (Vec::new(), Vec::new());
+        let mut pieces = Vec::new();
+        let mut lacks = Vec::new();
         let count = for_each_batch(&*objs, &head, |first, some| {
             for n in chunks.missing_chunks(some, some.len()) {
                 lacks.push(first + u32::try_from(n).unwrap_or(0));
@@ -135,6 +137,7 @@ impl DownloadEntry {
                 firsts.insert(n, first);
             }
         }
+
         let ends = pieces.iter().scan(0, |at, p| {
             *at += u64::from(p.len);
             Some(*at)

@@ -3,9 +3,8 @@
 use std::num::NonZeroUsize;
 use std::time::{Duration, Instant};
 
+use cellfs_storage::chunk::ChunkId;
 use lru::LruCache;
-
-use crate::storage::chunk::ChunkId;
 
 const SENDS_MAX: u8 = 3;
 /// After this time without a send, the count starts again, because the receivers may have gone.
@@ -26,7 +25,8 @@ impl RepeatLimiter {
         }
         let is_allowed = *sends < SENDS_MAX;
         if is_allowed {
-            (*sends, *last) = (*sends + 1, now);
+            *sends += 1;
+            *last = now;
         }
         is_allowed
     }
@@ -38,7 +38,8 @@ mod tests {
 
     #[test]
     fn refusals_do_not_prolong_the_wait() {
-        let (mut limiter, start) = (RepeatLimiter::default(), Instant::now());
+        let mut limiter = RepeatLimiter::default();
+        let start = Instant::now();
         let mut admit =
             |bytes: &[u8], s| limiter.admit(ChunkId::of(bytes), start + Duration::from_secs(s));
         let admitted: Vec<u64> = (0..70).filter(|s| admit(b"a", *s)).collect();

@@ -32,7 +32,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::base::id::NodeId;
+use cellfs_base::id::NodeId;
+
 use chunk_set::{ChunkAvailability, ChunkSet};
 use file::ScheduledFile;
 pub use pace::DownloadPace;

@@ -16,19 +16,19 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use cellfs_storage::chunk::manifest;
+use cellfs_storage::chunk::manifest::ManifestNodeKind;
+use cellfs_storage::chunk::{ChunkedFile, cut, splice};
+use cellfs_storage::git::objects::{MemoryStore, ObjectKind};
 use tempfile::TempDir;
 use testkit::noise;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;
-use crate::network::peers::{CellMembership, PeerConfig};
-use crate::network::request::{RequestKind, RequestStreams, RequestTable};
-use crate::network::test_kit::loopback_config as config;
-use crate::network::transfer::wire::{ChunkRequest, ChunkRestRequest, DeltaHeader, GIVEN, SPLICED};
-use crate::storage::chunk::manifest;
-use crate::storage::chunk::manifest::ManifestNodeKind;
-use crate::storage::chunk::{ChunkedFile, cut, splice};
-use crate::storage::git::objects::{MemoryStore, ObjectKind};
+use crate::peers::{CellMembership, PeerConfig};
+use crate::request::{RequestKind, RequestStreams, RequestTable};
+use crate::test_kit::loopback_config as config;
+use crate::transfer::wire::{ChunkRequest, ChunkRestRequest, DeltaHeader, GIVEN, SPLICED};
 
 const DEADLINE: Duration = Duration::from_secs(180);
 const HOUR: Duration = Duration::from_secs(3600);
@@ -102,7 +102,7 @@ struct TestChunkServer {
 #[derive(serde::Serialize, serde::Deserialize)]
 struct EndlessRequest;
 
-impl crate::network::request::PeerRequest for EndlessRequest {
+impl crate::request::PeerRequest for EndlessRequest {
     type Answer = RequestStreams;
     const KIND: RequestKind = RequestKind::Segment;
     const BYTES_MAX: usize = 0;
@@ -115,7 +115,8 @@ impl TestChunkServer {
         table.serve_streams(&self.transfers.shared, upload::serve_availability);
         table.serve_streams(self, Self::serve_chunk);
         table.serve_streams(self, Self::send_endlessly);
-        (self.transfers).serve_early_uploads(&mut table, Box::new(|it| *it == volume()));
+        self.transfers
+            .serve_early_uploads(&mut table, Box::new(|it| *it == volume()));
         table
     }
 
@@ -181,7 +182,7 @@ impl TestChunkServer {
             }
         }
         let shared = self.transfers.shared.clone();
-        upload::serve_chunk(shared, peer, (ask, Some(offset)), streams).await
+        upload::serve_chunk(shared, peer, ask, Some(offset), streams).await
     }
 }
 
@@ -345,7 +346,7 @@ impl TransferTestNode {
     /// Returns the content of the file's container, if complete.
     fn container(&self, chunked_file: &ChunkedFile) -> Option<Vec<u8>> {
         let found = self.storage.chunks.container(&chunked_file.sha256).unwrap();
-        let (file, _) = found.filter(|(_, is_complete)| *is_complete)?;
+        let file = found?.into_complete()?;
         let mut bytes = vec![0; usize::try_from(chunked_file.len).unwrap()];
         file.read_exact_at(&mut bytes, 0).unwrap();
         Some(bytes)
@@ -391,6 +392,7 @@ async fn file_downloads_from_several_partial_holders() {
     for n in [&a, &b, &c] {
         n.add_manifest(&chunked_file);
     }
+
     let head = c.add_manifest(&chunked_file);
     c.keep(head).await;
     until("all of it", || c.container(&chunked_file).is_some()).await;

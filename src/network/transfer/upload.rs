@@ -13,29 +13,30 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use cellfs_base::compression::CompressionEffort;
+use cellfs_base::id::{NodeId, Oid, VolumeName};
+use cellfs_base::sync::lock;
+use cellfs_base::tasks;
+use cellfs_base::timeouts;
+use cellfs_storage::chunk::ChunkId;
+use cellfs_storage::chunk::splice;
+use cellfs_storage::chunk::splice::BASE_BYTES_MAX;
+use cellfs_storage::chunk::store::ChunkStore;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::oneshot;
 
 use super::entry::{for_each_batch, read_head};
 use super::repeats::RepeatLimiter;
 use super::{TransferContext, TransferService};
-use crate::base::compression::CompressionEffort;
-use crate::base::id::{NodeId, Oid, VolumeName};
-use crate::base::sync::lock;
-use crate::base::timeouts;
-use crate::network::peers::limit_silence;
-use crate::network::request::{RequestStreams, RequestTable};
-use crate::network::transfer::scheduler::RequestClass;
-use crate::network::transfer::scheduler::chunk_set::{ChunkAvailability, ChunkSet};
-use crate::network::transfer::scheduler::upload_queue::{UploadQueue, UploadTicket};
-use crate::network::transfer::wire::{
+use crate::peers::limit_silence;
+use crate::request::{RequestStreams, RequestTable};
+use crate::transfer::scheduler::RequestClass;
+use crate::transfer::scheduler::chunk_set::{ChunkAvailability, ChunkSet};
+use crate::transfer::scheduler::upload_queue::{UploadQueue, UploadTicket};
+use crate::transfer::wire::{
     ABSENT, AvailabilityQuery, BUSY, ChunkRequest, ChunkRestRequest, DeltaHeader, GIVEN, PACKED,
     SPLICED, write_availability,
 };
-use crate::storage::chunk::ChunkId;
-use crate::storage::chunk::splice;
-use crate::storage::chunk::splice::BASE_BYTES_MAX;
-use crate::storage::chunk::store::ChunkStore;
 
 /// While this many bytes are served in each [`LOAD_PERIOD`], compression would be the limit.
 const FAST_BYTES: u64 = 8 << 20;
@@ -133,19 +134,21 @@ impl UploadLimiter {
 impl TransferService {
     /// Returns whether a member has asked for content within this time.
     pub fn was_asked_by(&self, peer: NodeId, within: Duration) -> bool {
-        (lock(&self.shared.uploads.asked_at).get(&peer)).is_some_and(|at| at.elapsed() < within)
+        lock(&self.shared.uploads.asked_at)
+            .get(&peer)
+            .is_some_and(|at| at.elapsed() < within)
     }
 
     /// Adds the handlers of the requests for chunks.
     pub fn serve_requests(&self, table: &mut RequestTable) {
         table.serve_streams(&self.shared, serve_availability);
         table.serve_streams(&self.shared, |shared, peer, ask, streams| {
-            serve_chunk(shared, peer, (ask, None), streams)
+            serve_chunk(shared, peer, ask, None, streams)
         });
         table.serve_streams(
             &self.shared,
             |shared, peer, ChunkRestRequest(ask, offset), streams| {
-                serve_chunk(shared, peer, (ask, Some(offset)), streams)
+                serve_chunk(shared, peer, ask, Some(offset), streams)
             },
         );
     }
@@ -158,7 +161,7 @@ pub(super) async fn serve_availability(
     RequestStreams { to: mut reply, .. }: RequestStreams,
 ) -> io::Result<()> {
     lock(&shared.uploads.asked_at).insert(peer, Instant::now());
-    let work = tokio::task::spawn_blocking(move || {
+    let work = tasks::spawn_blocking(move || {
         let mut out = Vec::new();
         for head in &ask.heads {
             let held = durable_chunks(&shared, &ask.volume, &Oid::from(*head));
@@ -175,11 +178,10 @@ pub(super) async fn serve_availability(
 
 /// Returns the chunks of a file that are durable locally.
 fn durable_chunks(shared: &TransferContext, volume: &VolumeName, head: &Oid) -> Option<ChunkSet> {
-    let (objs, chunks) = (
-        shared.storage.objects(volume)?,
-        shared.storage.chunks(volume)?,
-    );
-    let (head, mut missing) = (read_head(&*objs, head).ok()?, Vec::new());
+    let objs = shared.storage.objects(volume)?;
+    let chunks = shared.storage.chunks(volume)?;
+    let head = read_head(&*objs, head).ok()?;
+    let mut missing = Vec::new();
     let count = for_each_batch(&*objs, &head, |first, batch| {
         let number = |n: usize| first + u32::try_from(n).unwrap_or(0);
         let absent = chunks.missing_chunks(batch, batch.len());
@@ -212,11 +214,13 @@ fn priority(class: RequestClass, ticket: UploadTicket) -> i32 {
 pub(super) async fn serve_chunk(
     shared: Arc<TransferContext>,
     peer: NodeId,
-    (ask, offset): (ChunkRequest, Option<u32>),
+    ask: ChunkRequest,
+    offset: Option<u32>,
     RequestStreams { to: mut reply, .. }: RequestStreams,
 ) -> io::Result<()> {
     lock(&shared.uploads.asked_at).insert(peer, Instant::now());
-    let (id, class) = (ask.chunk(), ask.class());
+    let id = ask.chunk();
+    let class = ask.class();
     let is_limited = class == RequestClass::Background
         && offset.unwrap_or(0) == 0
         && shared.peers.get().is_some_and(|it| it.is_large_cell());
@@ -233,9 +237,9 @@ pub(super) async fn serve_chunk(
     };
     let chunks = shared.storage.chunks(&ask.volume);
     let find = move || chunks.and_then(|it| Some((read(&it, &id)?, it)));
-    let found = tokio::task::spawn_blocking(find).await?;
+    let found = tasks::spawn_blocking(find).await?;
     let start = offset.unwrap_or(0) as usize;
-    let (head, body, skipped) = match found.filter(|it| start <= it.0.len()) {
+    let (head, body, skipped) = match found.filter(|(bytes, ..)| start <= bytes.len()) {
         None => (vec![ABSENT], Arc::default(), 0),
         Some((bytes, chunks)) => {
             let len_of = |body: &[u8]| u32::try_from(body.len()).map_err(io::Error::other);
@@ -284,7 +288,7 @@ async fn compress(
     let _permit = shared.splicers.acquire().await.map_err(io::Error::other)?;
     let chunk = chunk.clone();
     let work = move || effort.compress_if_smaller(chunk.get(offset as usize..)?);
-    Ok(tokio::task::spawn_blocking(work).await?)
+    Ok(tasks::spawn_blocking(work).await?)
 }
 
 /// Reads a chunk, if stored locally. Blocking.
@@ -310,8 +314,9 @@ async fn splice(
     let permit = shared.splicers.acquire().await;
     let _permit = permit.map_err(io::Error::other)?;
     let chunk = chunk.clone();
-    let work = tokio::task::spawn_blocking(move || {
-        let (mut used, mut base_bytes) = (0, Vec::new());
+    let work = tasks::spawn_blocking(move || {
+        let mut used = 0;
+        let mut base_bytes = Vec::new();
         for (n, id) in bases.into_iter().enumerate() {
             let found = read(&chunks, &id);
             if let Some(l) = found.filter(|l| base_bytes.len() + l.len() <= BASE_BYTES_MAX) {
@@ -329,9 +334,7 @@ async fn splice(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::network::transfer::scheduler::upload_queue::{
-        QUEUED_PER_PEER_MAX, SERVED_PER_PEER_MAX,
-    };
+    use crate::transfer::scheduler::upload_queue::{QUEUED_PER_PEER_MAX, SERVED_PER_PEER_MAX};
 
     #[tokio::test]
     async fn cancelled_requests_release_their_slots() {
@@ -369,7 +372,8 @@ mod tests {
 
     #[test]
     fn only_a_fast_succession_of_chunks_counts_as_fast() {
-        let (limiter, start) = (UploadLimiter::default(), Instant::now());
+        let limiter = UploadLimiter::default();
+        let start = Instant::now();
         let count = |ms: u64| limiter.count_chunk(1 << 20, start + Duration::from_millis(ms));
         assert!((0..20).all(|n| !count(n * 20)));
         assert_eq!((0..20).filter(|n| count(1000 + n)).count(), 13);

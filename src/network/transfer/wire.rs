@@ -23,16 +23,16 @@
 
 use std::time::Duration;
 
+use cellfs_base::id::VolumeName;
+use cellfs_base::timeouts;
+use cellfs_storage::chunk::ChunkId;
+use cellfs_storage::chunk::splice::{self, BASE_CHUNKS_MAX};
 use serde::{Deserialize, Serialize};
 
 use super::scheduler::chunk_set::{ChunkAvailability, ChunkSet};
 use super::scheduler::{QUERY_FILES_MAX, RequestClass};
-use crate::base::id::VolumeName;
-use crate::base::timeouts;
-use crate::network::frame;
-use crate::network::request::{NAME_BYTES_MAX, PeerRequest, RequestKind, RequestStreams};
-use crate::storage::chunk::ChunkId;
-use crate::storage::chunk::splice::{self, BASE_CHUNKS_MAX};
+use crate::frame;
+use crate::request::{NAME_BYTES_MAX, PeerRequest, RequestKind, RequestStreams};
 
 /// Response status: the chunk follows.
 pub(crate) const GIVEN: u8 = 1;
@@ -217,11 +217,13 @@ pub(crate) fn write_availability(out: &mut Vec<u8>, held: &ChunkAvailability) {
     for (first, n) in chunks.runs() {
         write_varint(&mut encoded_runs, first - end);
         write_varint(&mut encoded_runs, n);
-        (end, count) = (first + n, count + 1);
+        end = first + n;
+        count += 1;
         if encoded_runs.len() >= bits {
             break;
         }
     }
+
     let mut head = Vec::new();
     write_varint(&mut head, count);
     if head.len() + encoded_runs.len() < bits {
@@ -284,7 +286,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::network::request::{assert_request_bytes, encode_request};
+    use crate::request::{assert_request_bytes, encode_request};
 
     fn volume() -> VolumeName {
         "cell".parse().unwrap()
@@ -332,7 +334,8 @@ mod tests {
 
     #[test]
     fn released_requests_keep_their_bytes() {
-        let (volume, heads) = (volume(), vec![[7; 20]]);
+        let volume = volume();
+        let heads = vec![[7; 20]];
         let chunk = ChunkRequest::new(
             volume.clone(),
             RequestClass::Background,
@@ -364,14 +367,16 @@ mod tests {
     #[test]
     fn longest_requests_fit_and_a_plain_one_is_small() {
         let longest: VolumeName = "v".repeat(NAME_BYTES_MAX - 1).parse().unwrap();
-        let (class, id) = (RequestClass::Ahead, ChunkId([8; 32]));
+        let class = RequestClass::Ahead;
+        let id = ChunkId([8; 32]);
         let most = ChunkRequest::new(longest.clone(), class, id, &[id; 20]);
         assert_eq!((most.class(), most.chunk()), (class, id));
         assert_eq!(most.bases(), [id; BASE_CHUNKS_MAX]);
         assert!(encode_request(&most).is_ok());
         assert!(encode_request(&ChunkRestRequest(most, u32::MAX)).is_ok());
         for (files, fits) in [(QUERY_FILES_MAX, true), (QUERY_FILES_MAX + 1, false)] {
-            let (volume, heads) = (longest.clone(), vec![[1; 20]; files]);
+            let volume = longest.clone();
+            let heads = vec![[1; 20]; files];
             let query = AvailabilityQuery { volume, heads };
             assert_eq!(encode_request(&query).is_ok(), fits);
         }

@@ -12,14 +12,13 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use cellfs_base::directory_trail::open_directory;
+use cellfs_base::id::{NodeId, Oid};
+use cellfs_base::state_file::StateFormat;
+use cellfs_base::{durable, format, mount_table};
+use cellfs_control::failure::{CommandError, CommandResult};
 use rustix::fs::{Mode, Stat};
 use tempfile::NamedTempFile;
-
-use crate::base::directory_trail::open_directory;
-use crate::base::id::{NodeId, Oid};
-use crate::base::state_file::StateFormat;
-use crate::base::{durable, format, mount_table};
-use crate::control::failure::{CommandError, CommandResult};
 
 const OWN_DIR: &str = ".cellfs-checkout";
 const INDEX_FORMAT: StateFormat = StateFormat::new(format::CHECKOUT);
@@ -104,6 +103,7 @@ impl CheckoutDirectory {
                 fs::remove_file(entry.path())?;
             }
         }
+
         let root = open_directory(rustix::fs::CWD, dir.as_os_str().as_bytes())?;
         if is_new {
             // A service's umask would hide the files from the programs that they are for.

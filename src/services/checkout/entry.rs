@@ -9,15 +9,15 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
+use cellfs_base::directory_trail::open_directory;
+use cellfs_base::id::Oid;
+use cellfs_base::name::EntryName;
+use cellfs_model::history::snapshot::SnapshotEntry;
+use cellfs_model::record::model::FileKind;
 use rustix::fs::{self, AtFlags, FileType, Mode, OFlags, Stat, Timespec, Timestamps};
 use rustix::io::Errno;
 
 use super::directory::CheckoutDirectory;
-use crate::base::directory_trail::open_directory;
-use crate::base::id::Oid;
-use crate::base::name::EntryName;
-use crate::model::history::snapshot::SnapshotEntry;
-use crate::model::record::model::FileKind;
 
 /// A name in an open directory, and what has that name now.
 pub(super) struct DiskEntry<'a> {
@@ -55,7 +55,7 @@ fn apply_attributes(dir: BorrowedFd<'_>, name: &[u8], entry: &SnapshotEntry) -> 
 }
 
 impl<'a> DiskEntry<'a> {
-    pub(super) fn find((dir, name): (BorrowedFd<'a>, Vec<u8>)) -> io::Result<Self> {
+    pub(super) fn find(dir: BorrowedFd<'a>, name: Vec<u8>) -> io::Result<Self> {
         let stat = match fs::statat(dir, &name, AtFlags::SYMLINK_NOFOLLOW) {
             Err(Errno::NOENT) => None,
             stat => Some(stat?),
@@ -110,7 +110,8 @@ impl<'a> DiskEntry<'a> {
         out: &mut CheckoutDirectory,
         entry: &SnapshotEntry,
     ) -> io::Result<bool> {
-        let (is_new, mode) = (!self.has_type(FileKind::Dir), choose_mode(entry));
+        let is_new = !self.has_type(FileKind::Dir);
+        let mode = choose_mode(entry);
         if is_new {
             self.remove(out)?;
             fs::mkdirat(self.dir, &self.name, Mode::RWXU)?;
@@ -145,6 +146,7 @@ impl<'a> DiskEntry<'a> {
         if is_read && present == bytes {
             return self.set_attributes(out, entry, entry.blob);
         }
+
         let path = match entry.kind {
             FileKind::Symlink => out.create_link(bytes)?.into_temp_path(),
             _ => {
@@ -153,7 +155,7 @@ impl<'a> DiskEntry<'a> {
                 file.into_temp_path()
             }
         };
-        self.replace(out, &path, (entry, entry.blob))
+        self.replace(out, &path, entry, entry.blob)
     }
 
     /// Gives the name to a temporary file, which has the content with the id `content`.
@@ -161,7 +163,8 @@ impl<'a> DiskEntry<'a> {
         &mut self,
         out: &mut CheckoutDirectory,
         new: &Path,
-        (entry, content): (&SnapshotEntry, Oid),
+        entry: &SnapshotEntry,
+        content: Oid,
     ) -> io::Result<()> {
         apply_attributes(fs::CWD, new.as_os_str().as_bytes(), entry)?;
         if self.has_type(FileKind::Dir) {

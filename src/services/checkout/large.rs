@@ -7,15 +7,14 @@ use std::io::{self, Read};
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
+use cellfs_base::id::{Oid, VolumeName};
+use cellfs_base::path::VolumePath;
+use cellfs_base::sha256::Sha256Hasher;
+use cellfs_storage::chunk::manifest::ManifestHead;
+use cellfs_volume::Volume;
+use cellfs_volume::inodes::inode::InodeContent;
 use tempfile::NamedTempFile;
 use tokio_util::sync::CancellationToken;
-
-use crate::base::id::{Oid, VolumeName};
-use crate::base::path::VolumePath;
-use crate::base::sha256::Sha256Hasher;
-use crate::storage::chunk::manifest::ManifestHead;
-use crate::volume::Volume;
-use crate::volume::inode::InodeContent;
 
 const BLOCK_BYTES: u32 = 1 << 20;
 
@@ -49,12 +48,14 @@ impl LargeFileCopy {
             len: head.len,
             chunked: true,
         };
-        let (file, mut at) = (self.file.as_file(), 0);
+        let file = self.file.as_file();
+        let mut at = 0;
         while at < head.len {
             check_running(stop)?;
             let read = || self.source.read(&content, at, BLOCK_BYTES);
             let block = self
                 .source
+                .large_files()
                 .retry_with_fetch(read)
                 .map_err(io::Error::other)?;
             if block.is_empty() {
@@ -71,14 +72,16 @@ impl LargeFileCopy {
 }
 
 fn check_running(stop: &CancellationToken) -> io::Result<()> {
-    match stop.is_cancelled() {
-        true => Err(io::Error::other("the node is stopping")),
-        false => Ok(()),
+    if stop.is_cancelled() {
+        Err(io::Error::other("the node is stopping"))
+    } else {
+        Ok(())
     }
 }
 
 fn hash_file(mut file: &File, stop: &CancellationToken) -> io::Result<[u8; 32]> {
-    let (mut hasher, mut block) = (Sha256Hasher::default(), vec![0; BLOCK_BYTES as usize]);
+    let mut hasher = Sha256Hasher::default();
+    let mut block = vec![0; BLOCK_BYTES as usize];
     while let len @ 1.. = file.read(&mut block)? {
         check_running(stop)?;
         hasher.update(&block[..len]);

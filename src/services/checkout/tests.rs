@@ -4,20 +4,22 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use cellfs_base::id::NodeId;
+use cellfs_base::path::VolumePath;
+use cellfs_model::history::snapshot::{SnapshotDirId, VolumeSnapshot};
+use cellfs_model::record::model::FileKind;
+use cellfs_volume::fs::by_path::{self, EditRequest, NewContent, PathChange, PathEdit};
+
 use super::*;
-use crate::base::id::NodeId;
-use crate::base::path::VolumePath;
-use crate::fs::by_path::{self, EditRequest, NewContent, PathChange, PathEdit};
-use crate::model::history::snapshot::{SnapshotDirId, VolumeSnapshot};
-use crate::model::record::model::FileKind;
-use crate::services::test_kit::TestServices;
+use crate::test_kit::TestServices;
 
 /// The content of each path. A directory has none, and the target of a link begins with `->`.
 type TreeListing = BTreeMap<PathBuf, Option<Vec<u8>>>;
 
 fn list_disk(top: &Path, below: &Path, listing: &mut TreeListing) {
     for entry in fs::read_dir(top.join(below)).unwrap().map(Result::unwrap) {
-        let (path, kind) = (below.join(entry.file_name()), entry.file_type().unwrap());
+        let path = below.join(entry.file_name());
+        let kind = entry.file_type().unwrap();
         let content = if kind.is_dir() {
             list_disk(top, &path, listing);
             None
@@ -31,9 +33,14 @@ fn list_disk(top: &Path, below: &Path, listing: &mut TreeListing) {
     }
 }
 
-fn list_view(snapshot: &VolumeSnapshot, dir: (&SnapshotDirId, &Path), listing: &mut TreeListing) {
-    for entry in snapshot.list(dir.0).unwrap() {
-        let path = dir.1.join(entry.name.to_string());
+fn list_view(
+    snapshot: &VolumeSnapshot,
+    dir: &SnapshotDirId,
+    dir_path: &Path,
+    listing: &mut TreeListing,
+) {
+    for entry in snapshot.list(dir).unwrap() {
+        let path = dir_path.join(entry.name.to_string());
         let content = entry.dir.is_none().then(|| {
             let mark = if entry.kind == FileKind::Symlink {
                 "->"
@@ -43,7 +50,7 @@ fn list_view(snapshot: &VolumeSnapshot, dir: (&SnapshotDirId, &Path), listing: &
             [mark.as_bytes(), &snapshot.bytes(&entry.blob).unwrap()].concat()
         });
         if let Some(id) = &entry.dir {
-            list_view(snapshot, (id, &path), listing);
+            list_view(snapshot, id, &path, listing);
         }
         listing.insert(path, content);
     }
@@ -56,7 +63,8 @@ fn choose_change(rng: &mut fastrand::Rng, outside: &Path) -> (PathChange, NewCon
             .collect();
         VolumePath::new(names.join("/").as_bytes()).unwrap()
     };
-    let (path, to) = (choose_path(), choose_path());
+    let path = choose_path();
+    let to = choose_path();
     let edit = match rng.u8(..8) {
         0 => PathEdit::MakeLink(outside.as_os_str().as_encoded_bytes().to_vec()),
         1 | 2 => PathEdit::Delete { is_recursive: true },
@@ -89,12 +97,11 @@ async fn a_checkout_equals_its_volume_after_changes_restarts_and_damage() {
 }
 
 fn follow_changes(services: &TestServices, seed: u64) {
-    let (home, outside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let home = tempfile::tempdir().unwrap();
+    let outside = tempfile::tempdir().unwrap();
     let name: VolumeName = format!("v{seed}").parse().unwrap();
-    let (volume, top) = (
-        services.volumes.open(&name).unwrap(),
-        home.path().join(name.as_str()),
-    );
+    let volume = services.volumes.open(&name).unwrap();
+    let top = home.path().join(name.as_str());
     let history = services.volumes.history(&volume);
     let open = || {
         let directory = CheckoutDirectory::open(home.path(), NodeId([1; 32]), [].iter());
@@ -103,7 +110,8 @@ fn follow_changes(services: &TestServices, seed: u64) {
             VolumeCheckout::new(volume.clone(), history.clone()),
         )
     };
-    let (rng, (mut directory, mut checkout)) = (&mut fastrand::Rng::with_seed(seed), open());
+    let rng = &mut fastrand::Rng::with_seed(seed);
+    let (mut directory, mut checkout) = open();
     for step in 0..40 {
         for _ in 0..rng.u8(1..=3) {
             let request = EditRequest {
@@ -135,9 +143,10 @@ fn follow_changes(services: &TestServices, seed: u64) {
             None,
             "seed {seed}, step {step}"
         );
-        let (mut expected, mut found) = (TreeListing::new(), TreeListing::new());
-        let snapshot = history.current_snapshot(&crate::fs::history_tip(&volume.view()));
-        list_view(&snapshot, (&snapshot.root(), Path::new("")), &mut expected);
+        let mut expected = TreeListing::new();
+        let mut found = TreeListing::new();
+        let snapshot = history.current_snapshot(&cellfs_volume::fs::history_tip(&volume.view()));
+        list_view(&snapshot, &snapshot.root(), Path::new(""), &mut expected);
         list_disk(&top, Path::new(""), &mut found);
         assert_eq!(found, expected, "seed {seed}, step {step}");
         assert_eq!(fs::read_dir(&outside).unwrap().count(), 0);
@@ -147,7 +156,8 @@ fn follow_changes(services: &TestServices, seed: u64) {
 #[test]
 fn a_directory_of_somebody_else_is_not_taken() {
     let home = tempfile::tempdir().unwrap();
-    let (dir, state) = (home.path().join("files"), home.path().join("state"));
+    let dir = home.path().join("files");
+    let state = home.path().join("state");
     let open =
         |dir: &Path, cell| CheckoutDirectory::open(dir, NodeId([cell; 32]), [&state].into_iter());
     let refusal = |dir: &Path, cell| open(dir, cell).err().unwrap().what;

@@ -10,6 +10,16 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
+use cellfs_base::directory_trail::OpenDirectoryTrail;
+use cellfs_base::name::EntryName;
+use cellfs_base::path::VolumePath;
+use cellfs_model::history::VolumeHistory;
+use cellfs_model::history::snapshot::{SnapshotEntry, VolumeSnapshot};
+use cellfs_model::record::model::FileKind;
+use cellfs_storage::chunk::manifest;
+use cellfs_volume::Volume;
+use cellfs_volume::fs::history_tip;
+use cellfs_volume::history::view::View;
 use rustix::fs;
 use rustix::io::Errno;
 use tokio_util::sync::CancellationToken;
@@ -17,16 +27,6 @@ use tokio_util::sync::CancellationToken;
 use super::directory::CheckoutDirectory;
 use super::entry::DiskEntry;
 use super::large::LargeFileCopy;
-use crate::base::directory_trail::OpenDirectoryTrail;
-use crate::base::name::EntryName;
-use crate::base::path::VolumePath;
-use crate::fs::history_tip;
-use crate::model::history::VolumeHistory;
-use crate::model::history::snapshot::{SnapshotEntry, VolumeSnapshot};
-use crate::model::record::model::FileKind;
-use crate::storage::chunk::manifest;
-use crate::volume::Volume;
-use crate::volume::view::View;
 
 /// The checkout of one volume.
 pub(super) struct VolumeCheckout {
@@ -97,16 +97,17 @@ impl VolumeCheckout {
             && self
                 .shown
                 .as_ref()
-                .is_some_and(|it| it.0.state == view.state)
+                .is_some_and(|(shown, _)| shown.state == view.state)
         {
             return;
         }
+
         let snapshot = self.history.current_snapshot(&history_tip(&view));
         self.shown = Some((view, snapshot));
         let mut trail = OpenDirectoryTrail::default();
         let mut due: Vec<_> = due.into_iter().rev().collect();
         while let Some((path, is_deep)) = due.pop().filter(|_| !stop.is_cancelled()) {
-            match self.visit(out, &mut trail, (&path, is_deep)) {
+            match self.visit(out, &mut trail, &path, is_deep) {
                 Ok(names) => due.extend(names.iter().rev().map(|name| (path.join(name), true))),
                 Err(error) => _ = self.failed.insert(path, error.to_string()),
             }
@@ -115,11 +116,12 @@ impl VolumeCheckout {
 
     fn list_changes(&self, old: &View, new: &View) -> BTreeMap<VolumePath, bool> {
         match self.volume.changed_paths(old, new, VolumePath::ROOT) {
-            Ok((changes, true)) => {
+            Ok(comparison) if comparison.is_complete => {
                 // The root has attributes too, but is no name of any directory.
-                let paths = changes
+                let paths = comparison
+                    .differences
                     .into_iter()
-                    .map(|it| it.path)
+                    .map(|change| change.path)
                     .chain([VolumePath::default()]);
                 paths.map(|path| (path, false)).collect()
             }
@@ -129,7 +131,7 @@ impl VolumeCheckout {
     }
 
     fn snapshot(&self) -> io::Result<&VolumeSnapshot> {
-        let shown = self.shown.as_ref().map(|it| &it.1);
+        let shown = self.shown.as_ref().map(|(_, snapshot)| snapshot);
         shown.ok_or_else(|| io::Error::other("the volume has not been read"))
     }
 
@@ -152,7 +154,8 @@ impl VolumeCheckout {
         ]
         .concat();
         let whole = VolumePath::new(&whole).map_err(io::Error::other)?;
-        DiskEntry::find(trail.locate(root, &whole)?)
+        let (dir, name) = trail.locate(root, &whole)?;
+        DiskEntry::find(dir, name)
     }
 
     /// Corrects one path. Returns the names below the path that are to be visited.
@@ -160,9 +163,11 @@ impl VolumeCheckout {
         &mut self,
         out: &mut CheckoutDirectory,
         trail: &mut OpenDirectoryTrail,
-        (path, is_deep): (&VolumePath, bool),
+        path: &VolumePath,
+        is_deep: bool,
     ) -> io::Result<BTreeSet<EntryName>> {
-        let (wanted, root) = (self.find(path)?, out.root.clone());
+        let wanted = self.find(path)?;
+        let root = out.root.clone();
         let mut found = match self.locate(&root, trail, path) {
             Err(error) if is_missing_directory(&error) => {
                 // A directory of the checkout was removed from outside, or the view has no directory there.
@@ -263,7 +268,9 @@ impl VolumeCheckout {
         copy: LargeFileCopy,
         result: io::Result<()>,
     ) {
-        let (path, id, root) = (copy.path, copy.manifest.0, out.root.clone());
+        let path = copy.path;
+        let id = copy.manifest.0;
+        let root = out.root.clone();
         let installed = result.and_then(|()| {
             let Some(entry) = self.find(&path)?.filter(|it| it.kind == FileKind::Large) else {
                 return Ok(false);
@@ -279,16 +286,17 @@ impl VolumeCheckout {
                     return Ok(false);
                 }
                 Some(_) => found.set_attributes(out, &entry, id)?,
-                None => found.replace(out, copy.file.path(), (&entry, id))?,
+                None => found.replace(out, copy.file.path(), &entry, id)?,
             }
             Ok(entry.blob == id)
         });
         match installed {
             Ok(is_current) => {
                 self.failed.remove(&path);
-                match is_current {
-                    true => self.waiting.remove(&path),
-                    false => self.waiting.insert(path),
+                if is_current {
+                    self.waiting.remove(&path)
+                } else {
+                    self.waiting.insert(path)
                 };
             }
             Err(error) => _ = self.failed.insert(path, error.to_string()),

@@ -2,21 +2,21 @@
 
 use std::sync::Arc;
 
+use cellfs_base::copy_number::CopyNumber;
+use cellfs_base::id::VolumeName;
+use cellfs_base::path::VolumePath;
+use cellfs_control::command;
+use cellfs_control::table::CommandTable;
 use serde::{Deserialize, Serialize};
 
-use super::placement::PlacementService;
+use super::placement::{LayoutAction, PlacementService};
 use super::reports::{
     LayoutReport, MemberTags, PinReport, PlacementReport, SlotReport, VolumeScrubReport,
 };
 use super::scrub::ScrubService;
-use crate::base::copy_number::CopyNumber;
-use crate::base::id::VolumeName;
-use crate::base::path::VolumePath;
-use crate::control::command;
-use crate::control::table::CommandTable;
-use crate::services::blocking::Blocking;
-use crate::services::objects::commands::ObjectQuery;
-use crate::services::volumes::commands::PathRequest;
+use crate::blocking::Blocking;
+use crate::objects::commands::ObjectQuery;
+use crate::volumes::commands::PathRequest;
 
 /// Sets or removes the pin rule for a path.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -110,7 +110,12 @@ impl PlacementService {
         table.add(self, |this, command| async move { this.pin(command).await });
         table.add(self, |this, tags| async move { this.tags(tags).await });
         table.add(self, |this, LayoutCommand { change, plan }| async move {
-            this.change_layout(change, plan).await
+            let action = if plan {
+                LayoutAction::Plan
+            } else {
+                LayoutAction::Apply
+            };
+            this.change_layout(change, action).await
         });
         table.add(self, |this, PathSlotCommand(path)| async move {
             this.refresh_claims().await;

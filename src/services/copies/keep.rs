@@ -1,9 +1,9 @@
 //! Fetches the content that this node is to keep, and missing content on demand.
 //!
-//! [`rules`] defines the files that the node wants by itself, [`state`] caches the decisions, and a
-//! [`scan`] fetches those files after a view has changed. [`objects`] does the same for objects.
-//! [`downloads`] fetches the copies that the placement asks for, out of the content that [`lookup`]
-//! and [`old_versions`] list. The placement's eviction removes unwanted content.
+//! [`rules`] defines the files that the node wants by itself, `state` caches the decisions, and a
+//! `scan` fetches those files after a view has changed. `objects` does the same for objects.
+//! `downloads` fetches the copies that the placement asks for, out of the content that `lookup`
+//! and `old_versions` list. The placement's eviction removes unwanted content.
 
 pub(crate) mod contents;
 pub(super) mod downloads;
@@ -11,7 +11,7 @@ mod lookup;
 mod objects;
 mod old_versions;
 mod outgrown;
-pub(crate) mod rules;
+pub mod rules;
 mod scan;
 mod state;
 
@@ -20,6 +20,16 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use cellfs_base::config::{KeepPolicy, NodeOptions};
+use cellfs_base::id::{Oid, VolumeName};
+use cellfs_base::sync::lock;
+use cellfs_network::transfer::{TransferService, TransferStorage};
+use cellfs_storage::chunk::store::ChunkStore;
+use cellfs_storage::chunk::{PACKED_BYTES_MAX, Sha256};
+use cellfs_storage::git::objects::ObjectStore;
+use cellfs_volume::error::ContentUnavailable;
+use cellfs_volume::large::ContentFetcher;
+use cellfs_volume::{Volume, VolumeResult};
 use tokio::sync::Notify;
 
 use self::contents::OldVersions;
@@ -28,21 +38,11 @@ use self::state::KeepState;
 use super::pass_trigger::PassTrigger;
 use super::promises::book::PromiseBook;
 use super::scan_queue::ScanQueue;
-use crate::base::config::{KeepPolicy, NodeOptions};
-use crate::base::id::{Oid, VolumeName};
-use crate::base::sync::lock;
-use crate::network::transfer::{TransferService, TransferStorage};
-use crate::services::inventory::InventoryService;
-use crate::services::members::MemberService;
-use crate::services::objects::ObjectService;
-use crate::services::roles::RoleService;
-use crate::services::volumes::VolumeService;
-use crate::storage::chunk::store::ChunkStore;
-use crate::storage::chunk::{PACKED_BYTES_MAX, Sha256};
-use crate::storage::git::objects::ObjectStore;
-use crate::volume::error::ContentUnavailable;
-use crate::volume::large::ContentFetcher;
-use crate::volume::{Volume, VolumeResult};
+use crate::inventory::InventoryService;
+use crate::members::MemberService;
+use crate::objects::ObjectService;
+use crate::roles::RoleService;
+use crate::volumes::VolumeService;
 
 /// Fetches the large files that this node's own rules want.
 pub(crate) struct KeepService {
@@ -80,7 +80,7 @@ impl TransferStorage for VolumeTransferStorage {
 
     fn on_complete(&self, volume: &VolumeName, head: &Oid) {
         let v = self.volumes.get(volume);
-        if let Some(Err(e)) = v.map(|v| v.mark_retained_unless_cached(&[*head])) {
+        if let Some(Err(e)) = v.map(|v| v.large_files().mark_retained_unless_cached(&[*head])) {
             tracing::warn!(%volume, %head, error = %e, "cannot mark the file as retained");
         }
         self.volumes.note_arrival();
@@ -89,14 +89,14 @@ impl TransferStorage for VolumeTransferStorage {
 
     fn on_superseded(&self, volume: &VolumeName, old: &Oid, new: &Oid) {
         let v = self.volumes.get(volume);
-        if let Some(Err(e)) = v.map(|v| v.dissolve_if_mostly_shared(old, new)) {
+        if let Some(Err(e)) = v.map(|v| v.large_files().dissolve_if_mostly_shared(old, new)) {
             tracing::warn!(%volume, %old, error = %e, "cannot release the container of an older version");
         }
     }
 
     fn is_cached(&self, volume: &VolumeName, head: &Oid) -> bool {
         let v = self.volumes.get(volume);
-        v.is_some_and(|v| v.is_cached_only(head))
+        v.is_some_and(|v| v.large_files().is_cached_only(head))
     }
 }
 
@@ -131,7 +131,7 @@ impl ContentFetcher for PeerContentFetcher {
     fn read_local(&self, sha256: &Sha256) -> Option<Vec<u8>> {
         let volumes = &self.keep.upgrade()?.volumes;
         let index = volumes.large_file_index(&volumes.get(&self.volume)?).ok()?;
-        let mut source = index.source(sha256, false).ok()??;
+        let mut source = index.local_source(sha256).ok()??;
         let mut bytes = Vec::new();
         while (bytes.len() as u64) < source.len().min(PACKED_BYTES_MAX) {
             let part = source.read(bytes.len() as u64, 1 << 20).ok();
@@ -198,12 +198,12 @@ impl KeepService {
     /// Marks a file as retained if all its chunks are here. Blocking.
     pub(crate) fn retain_if_complete(&self, volume: &Volume, head: Oid) -> VolumeResult<bool> {
         // No eviction may remove a shared chunk between the check and the mark.
-        let _eviction_guard = volume.block_eviction();
-        let is_complete = volume.missing_chunks(&head, 1)?.is_empty();
+        let _eviction_guard = volume.large_files().block_eviction();
+        let is_complete = volume.large_files().missing_chunks(&head, 1)?.is_empty();
         if is_complete {
             // The mark lets peers rely on the copy, so the chunks must be durable first.
             volume.chunks()?.flush()?;
-            volume.mark_retained_unless_cached(&[head])?;
+            volume.large_files().mark_retained_unless_cached(&[head])?;
             self.passes.request_pass();
         }
         Ok(is_complete)
@@ -219,12 +219,13 @@ impl KeepService {
         let copies = self.promise_book.lock_promises();
         let mut cached_files = Vec::new();
         for head in heads {
-            let is_known = v.is_cached_only(head) || v.is_retained(head);
+            let is_known =
+                v.large_files().is_cached_only(head) || v.large_files().is_retained(head);
             let is_free = !is_known && !copies.is_bound(v.name(), head);
-            if is_free && !v.missing_chunks(head, 1)?.is_empty() {
+            if is_free && !v.large_files().missing_chunks(head, 1)?.is_empty() {
                 cached_files.push(*head);
             }
         }
-        v.mark_cached_unless_retained(&cached_files)
+        v.large_files().mark_cached_unless_retained(&cached_files)
     }
 }

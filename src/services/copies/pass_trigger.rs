@@ -3,10 +3,10 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use cellfs_network::peers::PeerEvent;
 use tokio::sync::Notify;
 
-use crate::network::peers::PeerEvent;
-use crate::services::roles::FACTS_KEY;
+use crate::roles::FACTS_KEY;
 
 /// The gossip key of the end of a node's claims.
 pub(crate) const CLAIMS_KEY: &str = "claims";

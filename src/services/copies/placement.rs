@@ -1,4 +1,4 @@
-//! Keeps the number of copies: network, disk and clock for `crate::services::copies::rules`.
+//! Keeps the number of copies: network, disk and clock for `crate::copies::rules`.
 //!
 //! `facts` builds the layout from the settings. A `pass` over all content publishes this
 //! node's claims, which `exchange` carries to the members, and hands the actions of the
@@ -23,6 +23,15 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
+use cellfs_base::config::NodeOptions;
+use cellfs_base::copy_number::CopyNumber;
+use cellfs_base::id::{NodeId, Oid};
+use cellfs_base::jobs;
+use cellfs_base::jobs::Jobs;
+use cellfs_base::sync::lock;
+use cellfs_volume::large::evict::KnownFilesFn;
+use cellfs_volume::{Volume, VolumeResult};
+
 use self::eviction::EvictionService;
 use super::keep::KeepService;
 use super::pass_trigger::PassTrigger;
@@ -31,22 +40,23 @@ use super::rules::AbsenceTimer;
 use super::rules::claims::{ClaimLog, MemberClaims};
 use super::rules::layout::CellLayout;
 use super::rules::tally::PlacementTally;
-use crate::base::config::NodeOptions;
-use crate::base::copy_number::CopyNumber;
-use crate::base::id::{NodeId, Oid};
-use crate::base::jobs;
-use crate::base::jobs::Jobs;
-use crate::base::sync::lock;
-use crate::services::events::EventService;
-use crate::services::members::MemberService;
-use crate::services::roles::RoleService;
-use crate::services::settings::SettingsService;
-use crate::services::volumes::VolumeService;
-use crate::volume::evict::KnownFilesFn;
-use crate::volume::{Volume, VolumeResult};
+use crate::events::EventService;
+use crate::members::MemberService;
+use crate::roles::RoleService;
+use crate::settings::SettingsService;
+use crate::volumes::VolumeService;
+
+/// What to do with a change of the layout.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LayoutAction {
+    /// Store the change in the cell's settings.
+    Apply,
+    /// Only estimate what the change would move.
+    Plan,
+}
 
 /// Keeps the cell's number of copies, and drops the copies that this node need not keep.
-pub(crate) struct PlacementService {
+pub struct PlacementService {
     pub(crate) options: Arc<NodeOptions>,
     pub(crate) members: Arc<MemberService>,
     pub(crate) settings: Arc<SettingsService>,
@@ -60,6 +70,8 @@ pub(crate) struct PlacementService {
     pub(crate) started: Instant,
     pub(crate) state: PlacementState,
 }
+
+cellfs_base::opaque_debug!(PlacementService);
 
 /// What the node knows of the cell's copies.
 #[derive(Debug, Default)]
@@ -97,7 +109,8 @@ pub(crate) fn start(service: &Arc<PlacementService>, jobs: &Jobs) {
 }
 
 async fn follow_settings(service: Arc<PlacementService>) {
-    let (mut changes, roles) = (service.settings.watch(), &service.roles);
+    let mut changes = service.settings.watch();
+    let roles = &service.roles;
     loop {
         if roles.cell_copies() != CopyNumber::All || roles.has_restricted_volumes() {
             service.passes.activate();

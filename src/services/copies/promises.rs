@@ -12,7 +12,7 @@
 //! Tasks: a ticker, and a task per outgoing or incoming request. Disk access runs on blocking
 //! threads.
 
-pub(crate) mod book;
+pub mod book;
 pub mod machine;
 pub(crate) mod wire;
 
@@ -21,6 +21,19 @@ use std::collections::hash_map::Entry;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use cellfs_base::config::NodeOptions;
+use cellfs_base::id::{NodeId, Oid};
+use cellfs_base::readable::format_count;
+use cellfs_base::sync::lock;
+use cellfs_base::tasks;
+use cellfs_base::{jobs, timeouts};
+use cellfs_control::failure::CommandResult;
+use cellfs_network::peers::limit_silence;
+use cellfs_network::request::RequestTable;
+use cellfs_storage::chunk::manifest::{ManifestCursor, ManifestNodeKind};
+use cellfs_storage::chunk::store::ChunkError;
+use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
+use cellfs_volume::{Volume, VolumeResult};
 use serde::de::DeserializeOwned;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -29,22 +42,10 @@ use self::book::{CopyKey, PromiseBook};
 use self::machine::{CopyInput, CopyOutput, DropRefusal, PeerAttempt};
 use self::wire::{CopyAnswer, CopyRequest, CopyRequestKind, CopyStatus};
 use super::keep::KeepService;
-use crate::base::config::NodeOptions;
-use crate::base::id::{NodeId, Oid};
-use crate::base::readable::format_count;
-use crate::base::sync::lock;
-use crate::base::{jobs, timeouts};
-use crate::control::failure::CommandResult;
-use crate::network::peers::limit_silence;
-use crate::network::request::RequestTable;
-use crate::services::blocking::Blocking;
-use crate::services::members::MemberService;
-use crate::services::roles::RoleService;
-use crate::services::volumes::VolumeService;
-use crate::storage::chunk::manifest::{ManifestCursor, ManifestNodeKind};
-use crate::storage::chunk::store::ChunkError;
-use crate::storage::git::objects::{ObjectKind, ObjectStore};
-use crate::volume::{Volume, VolumeResult};
+use crate::blocking::Blocking;
+use crate::members::MemberService;
+use crate::roles::RoleService;
+use crate::volumes::VolumeService;
 
 const TICK: Duration = Duration::from_secs(1);
 
@@ -87,7 +88,7 @@ pub(crate) struct PromiseWaiters {
 /// Returns whether the local copy is complete, durable and intact. Reads the whole file. Blocking.
 pub(crate) fn verify_copy(v: &Volume, head: &Oid) -> VolumeResult<bool> {
     let chunks = v.chunks()?;
-    let list = v.manifest_head(head)?;
+    let list = v.large_files().manifest_head(head)?;
     chunks.flush()?;
     let mut cursor = ManifestCursor::new(&list, 0);
     let repo = v.repo();
@@ -143,17 +144,17 @@ impl PromiseService {
         match output {
             // `handle_locked` has already saved the promises.
             CopyOutput::Persist => {}
-            CopyOutput::Ask(of) => drop(tokio::spawn(this.ask_for_promise(of))),
-            CopyOutput::Check(of) => drop(tokio::spawn(this.check_for_promise(of))),
-            CopyOutput::Release(of) => drop(tokio::spawn(this.release_promise(of))),
-            CopyOutput::Inquire(of) => drop(tokio::spawn(this.inquire_about_attempt(of))),
+            CopyOutput::Ask(of) => drop(tasks::spawn(this.ask_for_promise(of))),
+            CopyOutput::Check(of) => drop(tasks::spawn(this.check_for_promise(of))),
+            CopyOutput::Release(of) => drop(tasks::spawn(this.release_promise(of))),
+            CopyOutput::Inquire(of) => drop(tasks::spawn(this.inquire_about_attempt(of))),
             CopyOutput::Answer(of, yes) | CopyOutput::ReportAttempt(of, yes) => {
                 let waiter = lock(&self.waiting).peers.remove(&of);
                 // The requesting task may have timed out.
                 let _ = waiter.map(|it| it.send(yes));
             }
             CopyOutput::Proceed { file, attempt } => {
-                drop(tokio::spawn(this.complete_drop(file, attempt)));
+                drop(tasks::spawn(this.complete_drop(file, attempt)));
             }
             CopyOutput::Kept { file, why, .. } => self.report_drop(&file, Some(Err(why))),
         }
@@ -184,7 +185,7 @@ impl PromiseService {
     async fn complete_drop(self: Arc<Self>, file: CopyKey, attempt: u64) {
         let (volume, head) = file.clone();
         let work = self.blocking(move |this| {
-            if let Some(Err(error)) = this.volumes.get(&volume).map(|v| v.mark_cached(&[head])) {
+            if let Some(Err(error)) = this.volumes.get(&volume).map(|v| v.large_files().mark_cached(&[head])) {
                 tracing::warn!(%volume, %head, %error, "cannot save the drop; the copy is retained again after a restart");
             }
             Ok(())
@@ -216,9 +217,10 @@ impl PromiseService {
     /// Verifies a file for a peer's promise request and passes the result to the state machine.
     /// Blocking.
     fn verify_for_promise(&self, of: PeerAttempt<CopyKey>) -> Vec<CopyOutput<CopyKey>> {
-        let (peer, file) = (of.peer, &of.file);
+        let peer = of.peer;
+        let file = &of.file;
         let v = self.volumes.get(&file.0);
-        let is_retained = |v: &Volume| !v.is_cached_only(&file.1);
+        let is_retained = |v: &Volume| !v.large_files().is_cached_only(&file.1);
         let mut sound = v.as_deref().is_some_and(is_retained) && !self.roles.is_going();
         // A draining node's disk may be thrown away next.
         let is_verified = self.promise_book.is_verified(file) && !self.roles.is_draining(peer);
@@ -233,14 +235,19 @@ impl PromiseService {
                 }
             }
         }
+
         // The file may have been dropped during verification. Check again under the lock, where no
         // drop can start.
         let mut machine = lock(&self.promise_book.machine);
         let is_here = |v: &Volume| {
-            let lacks = v.missing_chunks(&file.1, 1);
+            let lacks = v.large_files().missing_chunks(&file.1, 1);
             is_retained(v) && lacks.is_ok_and(|l| l.is_empty())
         };
-        let noted = |v: &Volume| v.mark_retained_unless_cached(&[file.1]).is_ok();
+        let noted = |v: &Volume| {
+            v.large_files()
+                .mark_retained_unless_cached(&[file.1])
+                .is_ok()
+        };
         // The mark comes first: a handover that begins after the last check then finds the copy.
         let sound =
             sound && v.as_deref().is_some_and(|v| is_here(v) && noted(v)) && !self.roles.is_going();
@@ -289,10 +296,11 @@ impl PromiseService {
         {
             terms.promises = terms.promises.max(number.into());
         }
+
         let file = (v.name().clone(), head);
         match self.attempt_drop(file, terms, may_join).await {
             // Another drop has ended during the scan, and peers refuse until its release arrives.
-            Err(_) if may_join && v.is_cached_only(&head) => Ok(()),
+            Err(_) if may_join && v.large_files().is_cached_only(&head) => Ok(()),
             outcome => outcome,
         }
     }
@@ -322,7 +330,7 @@ impl PromiseService {
                 };
                 // Other callers wait for the attempt even if this one is cancelled.
                 let this = self.clone();
-                tokio::spawn(async move { this.handle_copy_input(input).await });
+                tasks::spawn(async move { this.handle_copy_input(input).await });
             }
         }
         let outcome = reply
@@ -362,11 +370,11 @@ impl PromiseService {
     /// Returns how much of a file is stored locally. Blocking.
     pub(crate) fn local_copy_status(&self, file: &CopyKey) -> Option<CopyStatus> {
         let v = self.volumes.get(&file.0)?;
-        let len = v.manifest_head(&file.1).ok()?.len;
-        let lacks = v.missing_chunks(&file.1, usize::MAX).ok()?;
+        let len = v.large_files().manifest_head(&file.1).ok()?.len;
+        let lacks = v.large_files().missing_chunks(&file.1, usize::MAX).ok()?;
         let missing: u64 = lacks.iter().map(|p| u64::from(p.chunk.len)).sum();
         Some(CopyStatus {
-            retained: missing == 0 && !v.is_cached_only(&file.1),
+            retained: missing == 0 && !v.large_files().is_cached_only(&file.1),
             len,
             stored: len.saturating_sub(missing),
         })
@@ -381,7 +389,8 @@ impl PromiseService {
         peer: NodeId,
         request: CopyRequest<CopyAnswer>,
     ) -> CommandResult<CopyAnswer> {
-        let (file, attempt) = ((request.volume, Oid::from(request.head)), request.attempt);
+        let file = (request.volume, Oid::from(request.head));
+        let attempt = request.attempt;
         let of = PeerAttempt {
             peer,
             file,
@@ -419,7 +428,7 @@ mod tests {
     use futures::FutureExt;
 
     use super::*;
-    use crate::services::test_kit::TestServices;
+    use crate::test_kit::TestServices;
 
     fn file() -> CopyKey {
         ("cell".parse().unwrap(), Oid::from([7; 20]))

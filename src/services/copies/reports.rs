@@ -1,10 +1,9 @@
 //! The reports on the number and the place of copies.
 
+use cellfs_base::cid::Cid;
+use cellfs_base::copy_number::CopyNumber;
+use cellfs_base::path::VolumePath;
 use serde::{Deserialize, Serialize};
-
-use crate::base::cid::Cid;
-use crate::base::copy_number::CopyNumber;
-use crate::base::path::VolumePath;
 
 /// The result of `pin`, `unpin` or `drop`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -17,7 +17,7 @@ mod tests;
 
 use std::collections::BTreeMap;
 
-use crate::base::id::NodeId;
+use cellfs_base::id::NodeId;
 
 /// The number of slots. All content of a slot with the same rule has the same owners.
 pub const SLOTS: u16 = 4096;

@@ -4,10 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
+use cellfs_base::id::VolumeName;
+use cellfs_base::sync::lock;
 use tokio::sync::Notify;
-
-use crate::base::id::VolumeName;
-use crate::base::sync::lock;
 
 /// The volumes waiting for a scan.
 #[derive(Debug, Default)]

@@ -10,20 +10,20 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use cellfs_base::id::VolumeName;
+use cellfs_base::jobs;
+use cellfs_base::jobs::Jobs;
+use cellfs_control::failure::CommandResult;
+use cellfs_volume::{Volume, VolumeResult};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use super::keep::KeepService;
 use super::pass_trigger::PassTrigger;
 use super::reports::VolumeScrubReport;
-use crate::base::id::VolumeName;
-use crate::base::jobs;
-use crate::base::jobs::Jobs;
-use crate::control::failure::CommandResult;
-use crate::services::blocking::Blocking;
-use crate::services::objects::ObjectService;
-use crate::services::volumes::VolumeService;
-use crate::volume::{Volume, VolumeResult};
+use crate::blocking::Blocking;
+use crate::objects::ObjectService;
+use crate::volumes::VolumeService;
 
 /// Interval between scrub steps.
 const STEP_INTERVAL: Duration = Duration::from_secs(60);
@@ -94,10 +94,18 @@ async fn check_chunks(service: Arc<ScrubService>) {
     }
 }
 
+/// The result of reading all chunks of a volume.
+#[derive(Default)]
+struct ChunkCheckCounts {
+    bytes: u64,
+    /// The number of damaged chunks.
+    damaged: u64,
+}
+
 impl ScrubService {
     /// Runs a scrub step. Returns the damage count since the volume was opened.
     fn scrub_step(&self, v: &Arc<Volume>, before: u64) -> VolumeResult<u64> {
-        if !v.has_chunks() {
+        if !v.large_files().has_chunks() {
             return Ok(before);
         }
         let chunks = v.chunks()?;
@@ -114,7 +122,7 @@ impl ScrubService {
     /// Starts fetching the missing chunks of wanted files.
     fn repair(&self, v: &Arc<Volume>) -> VolumeResult<()> {
         self.passes.request_pass();
-        v.reset_large_file_changes();
+        v.large_files().reset_large_file_changes();
         self.keep.scan_now(v)
     }
 
@@ -128,9 +136,10 @@ impl ScrubService {
         let begin = Instant::now();
         // Packs come first, because they hold the manifests.
         let packs = self.check_all_packs(v)?;
-        let (bytes, damaged) = match v.has_chunks() {
-            true => self.scrub_chunks(v)?,
-            false => (0, 0),
+        let ChunkCheckCounts { bytes, damaged } = if v.large_files().has_chunks() {
+            self.scrub_chunks(v)?
+        } else {
+            ChunkCheckCounts::default()
         };
         Ok(VolumeScrubReport {
             volume: v.name().to_string(),
@@ -143,7 +152,7 @@ impl ScrubService {
     }
 
     /// Returns the bytes read and the number of damaged chunks.
-    fn scrub_chunks(&self, v: &Arc<Volume>) -> VolumeResult<(u64, u64)> {
+    fn scrub_chunks(&self, v: &Arc<Volume>) -> VolumeResult<ChunkCheckCounts> {
         let chunks = v.chunks()?;
         let before = chunks.damaged_count();
         let mut bytes = 0;
@@ -158,6 +167,6 @@ impl ScrubService {
         if damaged > 0 {
             self.repair(v)?;
         }
-        Ok((bytes, damaged))
+        Ok(ChunkCheckCounts { bytes, damaged })
     }
 }

@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
+use cellfs_base::id::VolumeName;
+use cellfs_base::path::VolumePath;
+use cellfs_control::command;
+use cellfs_control::table::CommandTable;
 use serde::{Deserialize, Serialize};
 
 use super::EventService;
 use super::reports::EventPage;
-use crate::base::id::VolumeName;
-use crate::base::path::VolumePath;
-use crate::control::command;
-use crate::control::table::CommandTable;
 
 /// The cursor that stands before the oldest retained event.
 pub const START_CURSOR: &str = "start";

@@ -5,9 +5,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
+use cellfs_base::id::{NodeId, Oid, VolumeName};
 use serde::{Deserialize, Serialize};
-
-use crate::base::id::{NodeId, Oid, VolumeName};
 
 /// Record commits in stored form.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

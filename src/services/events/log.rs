@@ -13,7 +13,7 @@ use super::entry::{CursorError, EventCursor, EventLogEntry, LogSummary};
 use super::runs::EventRuns;
 use super::segment::EventSegment;
 pub use super::segment::NumberedEntry;
-use crate::base::durable;
+use cellfs_base::durable;
 
 /// The size of the whole log. A version takes 50 to 150 bytes.
 pub const EVENT_LOG_BYTES_MAX: usize = 16 << 20;
@@ -141,7 +141,8 @@ impl EventLog {
         let old = &self.active;
         let new = EventSegment::new(old.log, old.end, old.summary.clone())?;
         self.closed.push_back((old.first, old.bytes.len()));
-        (self.active, self.written) = (new, None);
+        self.active = new;
+        self.written = None;
         // The newest file on disk must never be deleted, because its header has the summary.
         self.write(true)?;
         while self.closed.iter().map(|(_, size)| size).sum::<usize>() > self.bytes_max
@@ -153,10 +154,12 @@ impl EventLog {
     }
 
     fn write(&mut self, must_sync: bool) -> io::Result<()> {
-        let (bytes, end) = (&self.active.bytes, Some(self.active.end));
+        let bytes = &self.active.bytes;
+        let end = Some(self.active.end);
         if self.written == Some(bytes.len()) && (!must_sync || self.durable_end == end) {
             return Ok(());
         }
+
         let path = segment_path(&self.dir, self.active.first);
         // After any failure, the next call replaces the whole file.
         if let Some(offset) = self.written.take() {
@@ -178,7 +181,8 @@ impl EventLog {
     #[must_use]
     pub fn start(&self) -> EventCursor {
         let oldest = self.closed.front();
-        (self.runs).cursor_at(oldest.map_or(self.active.first, |(first, _)| *first))
+        self.runs
+            .cursor_at(oldest.map_or(self.active.first, |(first, _)| *first))
     }
 
     /// Makes the log durable and returns the cursor after the last entry.
@@ -199,7 +203,8 @@ impl EventLog {
         after: EventCursor,
         count: usize,
     ) -> Result<Vec<NumberedEntry>, EventLogError> {
-        let (end, from) = (self.sync()?, after.position);
+        let end = self.sync()?;
+        let from = after.position;
         self.runs
             .check(after, self.start().position..end.position)?;
         if from >= self.active.first {
@@ -209,6 +214,7 @@ impl EventLog {
                 .take(count)
                 .collect());
         }
+
         let holder = self.closed.iter().rfind(|(first, _)| *first <= from);
         let (first, _) = holder.ok_or(CursorError::Expired)?;
         let segment = EventSegment::decode(fs::read(segment_path(&self.dir, *first))?);

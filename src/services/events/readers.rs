@@ -3,6 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cellfs_base::access::AccessGrant;
+use cellfs_base::sync::lock;
+use cellfs_control::failure::{CommandError, CommandExitCode, CommandResult};
 use tokio::time::{Instant, sleep_until};
 
 use super::commands::{EventQuery, START_CURSOR};
@@ -10,10 +13,7 @@ use super::entry::EventCursor;
 use super::log::{EventLogError, NumberedEntry};
 use super::reports::EventPage;
 use super::{EventQueryError, EventService, WATCHERS_MAX, render};
-use crate::base::access::AccessGrant;
-use crate::base::sync::lock;
-use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
-use crate::services::blocking::Blocking;
+use crate::blocking::Blocking;
 
 /// The longest wait of one query, which is below the timeout of the control client.
 const WAIT_MAX: Duration = Duration::from_secs(100);
@@ -50,16 +50,20 @@ impl EventService {
         if query.volume.is_some() && query.since.is_none() {
             self.volumes.require(query.volume.clone())?;
         }
+
         let page = self.next_events(query, None).await;
-        page.map_err(|error| match self.stop.is_cancelled() {
-            // With this code, `cellfs volume watch` waits for the next start.
-            true => CommandError::new(CommandExitCode::Unreachable, "the node is stopping"),
-            false => error.into(),
+        page.map_err(|error| {
+            if self.stop.is_cancelled() {
+                // With this code, `cellfs volume watch` waits for the next start.
+                CommandError::new(CommandExitCode::Unreachable, "the node is stopping")
+            } else {
+                error.into()
+            }
         })
     }
 
     /// Returns the events that a query selects and a token may see, waiting for the first one.
-    pub(crate) async fn next_events(
+    pub async fn next_events(
         self: &Arc<Self>,
         mut query: EventQuery,
         grant: Option<AccessGrant>,
@@ -70,7 +74,8 @@ impl EventService {
             let next_read = *lock(&self.state.next_read);
             sleep_until(next_read).await;
             changes.mark_unchanged();
-            let (asked, grant) = (query.clone(), grant.clone());
+            let asked = query.clone();
+            let grant = grant.clone();
             let turn = self.state.renderers.acquire().await;
             let read = self.blocking(move |this| {
                 let read = this.read_entries(asked.since.as_deref());
@@ -88,7 +93,8 @@ impl EventService {
                 // A reader with a cursor outlasts a full disk. The task signals the recovery.
                 (Err(error), Some(since)) => {
                     tracing::debug!(%error, "a reader of events waits");
-                    let (events, cursor) = (Vec::new(), since.clone());
+                    let events = Vec::new();
+                    let cursor = since.clone();
                     (EventPage { events, cursor }, true)
                 }
             };

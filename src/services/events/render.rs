@@ -3,9 +3,15 @@
 //! Invariant: a page fits into one line of the control socket. All functions block.
 
 use std::collections::{BTreeMap, VecDeque};
-
 use std::time::{Duration, Instant};
 
+use cellfs_base::access::{AccessGrant, AccessRights};
+use cellfs_base::name::EntryName;
+use cellfs_base::path::VolumePath;
+use cellfs_volume::error::VolumeError;
+use cellfs_volume::history::changes::{PathDifference, ViewComparison};
+use cellfs_volume::history::view::View;
+use cellfs_volume::{CloneFilter, Volume, VolumeResult};
 use serde::Serialize;
 
 use super::EventService;
@@ -16,13 +22,6 @@ use super::reports::{
     CellEvent, ChangedPath, ConflictEvent, EventDetail, EventPage, MemberEvent, NewConflictCopy,
     VersionEvent,
 };
-use crate::base::access::{AccessGrant, AccessRights};
-use crate::base::name::EntryName;
-use crate::base::path::VolumePath;
-use crate::volume::changes::PathDifference;
-use crate::volume::error::VolumeError;
-use crate::volume::view::View;
-use crate::volume::{CloneFilter, Volume, VolumeResult};
 
 /// The JSON size of the lists in one event.
 const LIST_BYTES_MAX: usize = 700 << 10;
@@ -42,7 +41,9 @@ pub(crate) fn render_page(
     entries: &[NumberedEntry],
 ) -> EventPage {
     let mut renderer = EventRenderer::new(service, query, grant);
-    let (mut events, mut bytes, began) = (Vec::new(), 0, Instant::now());
+    let mut events = Vec::new();
+    let mut bytes = 0;
+    let began = Instant::now();
     for entry in entries {
         cursor = entry.cursor();
         let mut time = entry.time;
@@ -172,12 +173,14 @@ impl<'a> EventRenderer<'a> {
         if let Some((_, view)) = self.views.iter().find(|(cached, _)| cached == heads) {
             return Ok(view.clone());
         }
-        let (ids, current) = (heads.ids(), volume.view());
+        let ids = heads.ids();
+        let current = volume.view();
         let is_current = current.heads.iter().map(|head| &head.id).eq(&ids);
         // A volume that waits for disk space shows changes beyond the heads.
-        let view = match is_current && !volume.is_waiting_for_space() {
-            true => current,
-            false => volume.view_of(&ids)?,
+        let view = if is_current && !volume.is_waiting_for_space() {
+            current
+        } else {
+            volume.view_of(&ids)?
         };
         // The empty view is not cached, because the empty view has the same key in every volume.
         if !ids.is_empty() {
@@ -201,6 +204,7 @@ impl<'a> EventRenderer<'a> {
         if grant.rights > AccessRights::Read || differences.is_empty() {
             return Ok(differences);
         }
+
         let heads = old.heads.iter().chain(new.heads.iter());
         let past: Vec<_> = heads.filter_map(|head| head.content).collect();
         let root = volume.export().clone_filter(&volume.view(), &past)?;
@@ -215,11 +219,11 @@ impl<'a> EventRenderer<'a> {
             for dir in dirs.split_off(trail.len()) {
                 let inner = trail
                     .last()
-                    .map_or(&root, |it| &it.1)
+                    .map_or(&root, |(_, filter)| filter)
                     .enter(dir.as_bytes())?;
                 trail.push((dir, inner));
             }
-            let filter = trail.last().map_or(&root, |it| &it.1);
+            let filter = trail.last().map_or(&root, |(_, filter)| filter);
             if !filter.hides(name.as_bytes(), difference.kind == "directory") {
                 visible.push(difference);
             }
@@ -234,7 +238,11 @@ impl<'a> EventRenderer<'a> {
         event: &mut VersionEvent,
         time: &mut u64,
     ) -> VolumeResult<()> {
-        event.new = (step.new.ids().first()).map_or_else(String::new, ToString::to_string);
+        event.new = step
+            .new
+            .ids()
+            .first()
+            .map_or_else(String::new, ToString::to_string);
         let volume = self
             .service
             .volumes
@@ -252,11 +260,18 @@ impl<'a> EventRenderer<'a> {
                 .get_or_insert_with(|| self.service.members.names());
             event.new = version.id.to_string();
             event.node = version.node.to_string();
-            event.name = (names.get(&event.node).cloned()).unwrap_or_else(|| version.node.short());
+            event.name = names
+                .get(&event.node)
+                .cloned()
+                .unwrap_or_else(|| version.node.short());
             event.author = version.author.unwrap_or_else(|| event.name.clone());
             *time = version.time;
         }
-        let (mut differences, is_complete) = volume.changed_paths(&old, &new, below)?;
+
+        let ViewComparison {
+            mut differences,
+            is_complete,
+        } = volume.changed_paths(&old, &new, below)?;
         differences.retain(|difference| difference.path.starts_with(below));
         let differences = self.remove_hidden(&volume, [&old, &new], differences)?;
         let paths = differences.into_iter().map(|difference| ChangedPath {
@@ -287,7 +302,10 @@ impl<'a> EventRenderer<'a> {
             .ok_or(VolumeError::Stopped)?;
         let old = self.view_of(&volume, &step.old)?;
         let new = self.view_of(&volume, &step.new)?;
-        let (mut differences, is_complete) = volume.changed_paths(&old, &new, below)?;
+        let ViewComparison {
+            mut differences,
+            is_complete,
+        } = volume.changed_paths(&old, &new, below)?;
         differences.retain(|difference| difference.copy_of.is_some());
         let differences = self.remove_hidden(&volume, [&old, &new], differences)?;
         let copies = differences.into_iter().map(|difference| NewConflictCopy {

@@ -2,9 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use cellfs_base::path::VolumePath;
 use serde::{Deserialize, Serialize};
-
-use crate::base::path::VolumePath;
 
 /// Consecutive events.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

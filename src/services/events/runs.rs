@@ -54,7 +54,9 @@ impl EventRuns {
     /// Begins a run after the `retained` entries, and forgets the runs that no usable cursor names.
     pub(super) fn begin(&mut self, id: u32, retained: Range<u64>) {
         self.starts.retain(|(_, start)| *start < retained.end);
-        let earlier = self.starts.partition_point(|it| it.1 < retained.start);
+        let earlier = self
+            .starts
+            .partition_point(|(_, start)| *start < retained.start);
         self.starts.drain(..earlier.saturating_sub(1));
         self.starts.push((id, retained.end));
     }
@@ -73,7 +75,8 @@ impl EventRuns {
         cursor: EventCursor,
         retained: Range<u64>,
     ) -> Result<(), CursorError> {
-        let is_known = || cursor.run == self.log || self.starts.iter().any(|it| it.0 == cursor.run);
+        let is_known =
+            || cursor.run == self.log || self.starts.iter().any(|(run, _)| *run == cursor.run);
         if cursor.position < retained.start {
             Err(CursorError::Expired)
         } else if cursor.position <= retained.end && cursor == self.cursor_at(cursor.position) {

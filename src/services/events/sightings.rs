@@ -1,19 +1,21 @@
 //! What members gossip about themselves for people to see: free disk space, release and tags.
 
+use cellfs_base::disk_space::DiskSpace;
+use cellfs_network::peers::MemberState;
+
 use super::tracker::MemberSighting;
 use super::{EventService, is_event_state};
-use crate::base::disk_space::DiskSpace;
-use crate::network::peers::MemberState;
-use crate::services::members::state_keys::{DISK_KEY, gossiped_disk};
-use crate::services::roles::tags;
+use crate::members::state_keys::{DISK_KEY, gossiped_disk};
+use crate::roles::tags;
 
 impl EventService {
     /// Measures the disk, gossips a large change, and returns the exact value. Blocking.
     pub(crate) fn report_disk_space(&self) -> Option<DiskSpace> {
-        let (peers, content) = (self.members.peers()?, self.members.measure_disk().ok()?);
+        let peers = self.members.peers()?;
+        let content = self.members.measure_disk().ok()?;
         // With a second disk, the journal's disk counts once it runs low.
-        let state = crate::base::disk_space::measure(&self.options.state).ok();
-        let state = state.filter(|it| DiskSpace::next_report(None, it.0, it.1).is_low);
+        let state = cellfs_base::disk_space::measure(&self.options.state).ok();
+        let state = state.filter(|&(free, total)| DiskSpace::next_report(None, free, total).is_low);
         let (free_bytes, total_bytes) = state.unwrap_or(content);
         let last = peers.own_state(DISK_KEY).and_then(|text| text.parse().ok());
         let report = DiskSpace::next_report(last, free_bytes, total_bytes);

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use cellfs_base::disk_space::DiskSpace;
+use cellfs_base::id::NodeId;
 use proptest::prelude::*;
 
 use super::entry::{CursorError, EventCursor, EventLogEntry, LogSummary, MemberChange};
 use super::log::{EventLog, EventLogError};
 use super::tracker::{MemberSighting, MemberTracker};
-use crate::base::disk_space::DiskSpace;
-use crate::base::id::NodeId;
 
 const SMALL_LOG_BYTES: usize = 4096;
 
@@ -40,7 +40,8 @@ fn log_is_bounded_and_refuses_cursors_that_it_cannot_serve() {
         Err(EventLogError::Cursor(why)) => Some(why),
         _ => None,
     };
-    let (start, end) = (log.start(), log.sync().unwrap());
+    let start = log.start();
+    let end = log.sync().unwrap();
     let beyond = EventCursor {
         position: 101,
         ..end
@@ -69,7 +70,8 @@ fn restored_log_refuses_later_cursors_and_continues_earlier_ones() {
         log.sync().unwrap()
     };
     let mut log = open("live");
-    let (early, at_backup) = (append(&mut log, 0..2), append(&mut log, 2..4));
+    let early = append(&mut log, 0..2);
+    let at_backup = append(&mut log, 2..4);
     std::fs::create_dir(home.path().join("backup")).unwrap();
     for path in files_of(&home.path().join("live")).keys() {
         let name = path.file_name().unwrap();
@@ -142,8 +144,10 @@ proptest! {
     fn member_entries_follow_the_sightings_without_repeats(
         steps in prop::collection::vec((0..3_u8, 0..8_u8, 0..8000_u64), 200),
     ) {
-        let (mut tracker, mut summary) = (MemberTracker::default(), LogSummary::default());
-        let (mut world, mut now) = (BTreeMap::new(), 0);
+        let mut tracker = MemberTracker::default();
+        let mut summary = LogSummary::default();
+        let mut world = BTreeMap::new();
+        let mut now = 0;
         for (index, action, pause) in steps {
             let node = NodeId([index; 32]);
             let seen = world.entry(node).or_insert_with(|| MemberSighting {

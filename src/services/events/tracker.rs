@@ -5,9 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use cellfs_base::disk_space::DiskSpace;
+use cellfs_base::id::NodeId;
+
 use super::entry::{EventLogEntry, LoggedMember, MemberChange};
-use crate::base::disk_space::DiskSpace;
-use crate::base::id::NodeId;
 
 /// The time for a first connection to a member, after its joining or after this node's start.
 const CONNECT_GRACE_MS: u64 = 10_000;
@@ -44,7 +45,8 @@ impl MemberTracker {
         sightings: &[MemberSighting],
         now_ms: u64,
     ) -> (Vec<EventLogEntry>, Option<u64>) {
-        let (mut entries, mut deadline) = (Vec::new(), None);
+        let mut entries = Vec::new();
+        let mut deadline = None;
         let entry = |node, name: &str, change| EventLogEntry::Member {
             node,
             name: name.to_owned(),
@@ -63,6 +65,7 @@ impl MemberTracker {
             let changes = member_changes(logged.get(&seen.node), seen, is_excused);
             entries.extend(changes.into_iter().map(|c| entry(seen.node, &seen.name, c)));
         }
+
         let listed: BTreeSet<NodeId> = sightings.iter().map(|seen| seen.node).collect();
         self.grace_ends.retain(|node, _| listed.contains(node));
         for (node, member) in logged {
@@ -80,7 +83,8 @@ fn member_changes(
     seen: &MemberSighting,
     is_excused: bool,
 ) -> Vec<MemberChange> {
-    let (mut changes, newcomer) = (Vec::new(), LoggedMember::default());
+    let mut changes = Vec::new();
+    let newcomer = LoggedMember::default();
     let logged = match logged {
         Some(member) if !member.has_left => member,
         Some(_) if seen.departure.is_some() => return changes,
@@ -102,9 +106,10 @@ fn member_changes(
         changes.push(MemberChange::State(seen.state.clone()));
     }
     if let Some(disk) = seen.disk.filter(|disk| disk.is_low != logged.is_disk_low) {
-        changes.push(match disk.is_low {
-            true => MemberChange::DiskLow(disk.free_bytes),
-            false => MemberChange::DiskOk(disk.free_bytes),
+        changes.push(if disk.is_low {
+            MemberChange::DiskLow(disk.free_bytes)
+        } else {
+            MemberChange::DiskOk(disk.free_bytes)
         });
     }
     changes

@@ -3,42 +3,45 @@
 //! Invariant: a reader with a token learns exactly what the event stream would have told it.
 //! Threads: any that may block.
 
+use cellfs_base::access::AccessGrant;
+use cellfs_base::path::VolumePath;
+use cellfs_model::record::commit;
+use cellfs_volume::Volume;
+use cellfs_volume::fs::history_tip;
+
 use super::EventService;
 use super::commands::EventQuery;
 use super::entry::{EventLogEntry, LoggedHeads, VolumeTransition};
 use super::render::render_entry;
 use super::reports::{ChangedPath, EventDetail};
-use crate::base::access::AccessGrant;
-use crate::base::path::VolumePath;
-use crate::fs::history_tip;
-use crate::model::record::commit;
-use crate::volume::Volume;
 
 /// What one version has changed.
 #[derive(Debug)]
-pub(crate) struct VersionChanges {
+pub struct VersionChanges {
     /// The revision of everything that the author had. `None` for the first version.
-    pub(crate) before: Option<String>,
+    pub before: Option<String>,
     /// The git author: a node, a token or a person who pushed.
-    pub(crate) author: String,
+    pub author: String,
     /// Seconds since 1970.
-    pub(crate) time: u64,
+    pub time: u64,
     /// The changed paths, sorted.
-    pub(crate) paths: Vec<ChangedPath>,
+    pub paths: Vec<ChangedPath>,
     /// Whether further paths have changed.
-    pub(crate) is_truncated: bool,
+    pub is_truncated: bool,
 }
 
 impl EventService {
     /// Returns what the version `id` of `cellfs log` has changed at or below a path. Returns `None`
     /// if the reader may see no such change, or if the state before the version is unknown.
-    pub(crate) fn describe_version(
+    pub fn describe_version(
         &self,
         volume: &Volume,
-        (id, below): (&str, &VolumePath),
+        id: &str,
+        below: &VolumePath,
         grant: Option<&AccessGrant>,
     ) -> Option<VersionChanges> {
-        let (history, view) = (self.volumes.history(volume), volume.view());
+        let history = self.volumes.history(volume);
+        let view = volume.view();
         let snapshot = history.snapshot_at(&history_tip(&view), id).ok()?;
         let &[record] = snapshot.commits() else {
             return None;

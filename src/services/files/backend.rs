@@ -5,6 +5,12 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
+use cellfs_base::access::AccessGrant;
+use cellfs_base::consistency::{ConsistencyDemand, ConsistencyLevel};
+use cellfs_base::id::LeaseId;
+use cellfs_base::id::{NodeId, VolumeName};
+use cellfs_base::path::VolumePath;
+use cellfs_volume::fs::by_path::{PathChange, PathStatus};
 use tempfile::NamedTempFile;
 
 use super::error::FilesResult;
@@ -12,14 +18,8 @@ use super::link::{ForwardOutcome, ForwardedGrant};
 use super::operation::{FilesSubject, PathContents, ReadTarget, WriteOperation, WriteReceipt};
 use super::upload::ReceivedBody;
 use super::upload::UploadRoom;
-use crate::base::access::AccessGrant;
-use crate::base::consistency::{ConsistencyDemand, ConsistencyLevel};
-use crate::base::id::LeaseId;
-use crate::base::id::{NodeId, VolumeName};
-use crate::base::path::VolumePath;
-use crate::fs::by_path::{PathChange, PathStatus};
-use crate::services::approval::WriteProposal;
-use crate::services::levels::reports::{LocateReport, ReplicaReport};
+use crate::approval::WriteProposal;
+use crate::levels::reports::{LocateReport, ReplicaReport};
 
 #[async_trait]
 pub(super) trait FilesBackend: Send + Sync {
@@ -141,8 +141,10 @@ pub(super) trait FilesBackend: Send + Sync {
     async fn write(
         &self,
         grant: &AccessGrant,
-        target: (&VolumeName, ConsistencyDemand),
-        operation: (WriteOperation, Option<String>),
+        volume: &VolumeName,
+        demand: ConsistencyDemand,
+        operation: WriteOperation,
+        request_id: Option<String>,
         bodies: Vec<ReceivedBody>,
     ) -> FilesResult<WriteReceipt>;
 }

@@ -1,18 +1,20 @@
 //! Who calls the service, for which volume and at which level, and who has answered.
 
+use std::fmt;
 use std::time::Duration;
+
+use cellfs_base::access::AccessGrant;
+use cellfs_base::consistency::ConsistencyDemand;
+use cellfs_base::consistency::ConsistencyLevel;
+use cellfs_base::id::{NodeId, VolumeName};
 
 use super::link::LeaderStream;
 use super::upload::ReceivedBody;
-use crate::base::access::AccessGrant;
-use crate::base::consistency::ConsistencyDemand;
-use crate::base::consistency::ConsistencyLevel;
-use crate::base::id::{NodeId, VolumeName};
-use crate::services::levels::reports::ReplicaReport;
+use crate::levels::reports::ReplicaReport;
 
 /// What a client has shown to a gateway.
 #[derive(Clone)]
-pub(crate) enum ClientCredentials {
+pub enum ClientCredentials {
     /// Nothing.
     Missing,
     /// The secret of a token.
@@ -21,38 +23,56 @@ pub(crate) enum ClientCredentials {
     Forwarded(VouchedGrant),
 }
 
+// Not derived, so that no secret reaches a log.
+impl fmt::Debug for ClientCredentials {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ClientCredentials").finish_non_exhaustive()
+    }
+}
+
 /// A grant that another member has verified. Only the service can make one.
-#[derive(Clone)]
-pub(crate) struct VouchedGrant(pub(super) AccessGrant);
+#[derive(Clone, Debug)]
+pub struct VouchedGrant(pub AccessGrant);
 
 /// One call of an operation. The gateway fills the first five fields, and the service the others,
 /// also when the operation fails.
-pub(crate) struct FilesCall {
-    pub(crate) credentials: ClientCredentials,
-    pub(crate) volume: VolumeName,
-    pub(crate) demand: ConsistencyDemand,
+#[derive(Debug)]
+pub struct FilesCall {
+    /// What the client has presented.
+    pub credentials: ClientCredentials,
+    /// The volume that the client has named.
+    pub volume: VolumeName,
+    /// The consistency that the client asks for.
+    pub demand: ConsistencyDemand,
     /// Makes a write in an ordered directory take effect at most once.
-    pub(crate) request_id: Option<String>,
+    pub request_id: Option<String>,
     /// The client accepts an outdated answer from an ordered directory.
-    pub(crate) is_plain_read: bool,
+    pub is_plain_read: bool,
     /// The leader that has answered in place of this node.
-    pub(crate) leader: Option<NodeId>,
+    pub leader: Option<NodeId>,
     /// The members whose versions a read at a level has seen.
-    pub(crate) consulted: Option<ReplicaReport>,
+    pub consulted: Option<ReplicaReport>,
     /// The leader behind [`super::FilesError::LeaderTooOld`].
-    pub(crate) old_leader: Option<OldLeader>,
+    pub old_leader: Option<OldLeader>,
 }
 
 /// A leader of release 0.1.0, which has accepted a call but takes it only as an HTTP request.
 ///
 /// The call has passed steps 1 to 6, and the leader repeats them with the grant that the service
 /// has sent. The HTTP gateway can thus finish the call by passing on its client's request.
-pub(crate) struct OldLeader {
-    pub(crate) stream: Box<dyn LeaderStream>,
+pub struct OldLeader {
+    /// The connection to the leader.
+    pub stream: Box<dyn LeaderStream>,
     /// The content of the first change.
-    pub(crate) body: ReceivedBody,
+    pub body: ReceivedBody,
     /// How long to wait for the answer.
-    pub(crate) timeout: Duration,
+    pub timeout: Duration,
+}
+
+impl fmt::Debug for OldLeader {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("OldLeader").finish_non_exhaustive()
+    }
 }
 
 impl FilesCall {
@@ -63,7 +83,8 @@ impl FilesCall {
         }
     }
 
-    pub(crate) fn new(
+    /// Creates a call without a request id.
+    pub fn new(
         credentials: ClientCredentials,
         volume: VolumeName,
         demand: ConsistencyDemand,

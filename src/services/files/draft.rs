@@ -6,6 +6,7 @@
 //! Invariant: dropping a draft leaves nothing behind. All methods block.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::io;
 use std::ops::Range;
 
@@ -26,31 +27,49 @@ const RANGES_MAX: usize = 1 << 16;
 #[derive(Debug, Default)]
 struct WrittenRanges(BTreeMap<u64, u64>);
 
+/// Consecutive bytes of a draft that are all written, or all unwritten.
+struct DraftRun {
+    is_written: bool,
+    end: u64,
+}
+
 impl WrittenRanges {
     fn insert(&mut self, Range { mut start, mut end }: Range<u64>) {
-        while let Some((&from, &to)) = self.0.range(..=end).next_back().filter(|it| *it.1 >= start)
+        while let Some((&from, &to)) = self
+            .0
+            .range(..=end)
+            .next_back()
+            .filter(|(_, to)| **to >= start)
         {
             self.0.remove(&from);
-            (start, end) = (start.min(from), end.max(to));
+            start = start.min(from);
+            end = end.max(to);
         }
         self.0.insert(start, end);
     }
 
     /// Returns whether the byte `at` is written, and where that stops being so.
-    fn find_run(&self, at: u64) -> (bool, u64) {
+    fn find_run(&self, at: u64) -> DraftRun {
         match self.0.range(..=at).next_back() {
-            Some((_, &end)) if end > at => (true, end),
-            _ => (
-                false,
-                self.0.range(at..).next().map_or(u64::MAX, |it| *it.0),
-            ),
+            Some((_, &end)) if end > at => DraftRun {
+                is_written: true,
+                end,
+            },
+            _ => DraftRun {
+                is_written: false,
+                end: self
+                    .0
+                    .range(at..)
+                    .next()
+                    .map_or(u64::MAX, |(start, _)| *start),
+            },
         }
     }
 }
 
 /// The content of an open file.
 #[derive(Default)]
-pub(crate) struct FileDraft {
+pub struct FileDraft {
     old: StoredContent,
     /// How much of the old content no truncation has removed.
     old_len: u64,
@@ -61,8 +80,15 @@ pub(crate) struct FileDraft {
     written: WrittenRanges,
 }
 
+impl fmt::Debug for FileDraft {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("FileDraft").finish_non_exhaustive()
+    }
+}
+
 impl FileDraft {
-    pub(crate) fn new(old: StoredContent) -> Self {
+    /// Begins a draft with the file's `old` content.
+    pub fn new(old: StoredContent) -> Self {
         Self {
             old_len: old.size(),
             len: old.size(),
@@ -71,31 +97,33 @@ impl FileDraft {
         }
     }
 
-    pub(crate) fn size(&self) -> u64 {
+    /// Returns the length of the content in bytes.
+    pub fn size(&self) -> u64 {
         self.len
     }
 
     /// Returns whether the draft needs [`Self::use_file`] before it changes or grows to `len`.
-    pub(crate) fn needs_file(&self, len: u64) -> bool {
+    pub fn needs_file(&self, len: u64) -> bool {
         self.spool.needs_file(len.max(self.len))
     }
 
     /// Takes the file of [`super::Files::create_spool`].
-    pub(crate) fn use_file(&mut self, file: NamedTempFile) -> FilesResult<()> {
+    pub fn use_file(&mut self, file: NamedTempFile) -> FilesResult<()> {
         Ok(self.spool.move_to(file)?)
     }
 
     /// Reads `max_len` bytes, or fewer at the end of the file.
-    pub(crate) fn read(&mut self, start: u64, max_len: usize) -> FilesResult<Bytes> {
+    pub fn read(&mut self, start: u64, max_len: usize) -> FilesResult<Bytes> {
         let end = self.len.min(start.saturating_add(max_len as u64));
-        let (mut at, mut pieces) = (start, Vec::new());
+        let mut at = start;
+        let mut pieces = Vec::new();
         while at < end {
-            let (is_written, run_end) = self.written.find_run(at);
-            let piece = if at < self.old_len && !is_written {
-                self.read_old(at..end.min(run_end).min(self.old_len))?
+            let run = self.written.find_run(at);
+            let piece = if at < self.old_len && !run.is_written {
+                self.read_old(at..end.min(run.end).min(self.old_len))?
             } else {
                 let stop = if at < self.old_len {
-                    end.min(run_end)
+                    end.min(run.end)
                 } else {
                     end
                 };
@@ -123,7 +151,8 @@ impl FileDraft {
         }
     }
 
-    pub(crate) fn write(&mut self, at: u64, bytes: &[u8]) -> FilesResult<()> {
+    /// Writes bytes at an offset, and extends the draft if necessary.
+    pub fn write(&mut self, at: u64, bytes: &[u8]) -> FilesResult<()> {
         let end = at.saturating_add(bytes.len() as u64);
         if end > CONTENT_BYTES_MAX {
             return Err(FilesError::ContentTooLong);
@@ -142,39 +171,42 @@ impl FileDraft {
         Ok(())
     }
 
-    pub(crate) fn set_size(&mut self, len: u64) -> FilesResult<()> {
+    /// Truncates or extends the draft to `len` bytes.
+    pub fn set_size(&mut self, len: u64) -> FilesResult<()> {
         if len > CONTENT_BYTES_MAX {
             return Err(FilesError::ContentTooLong);
         }
         self.spool.set_size(len)?;
-        (self.len, self.old_len) = (len, self.old_len.min(len));
+        self.len = len;
+        self.old_len = self.old_len.min(len);
         Ok(())
     }
 
     fn copy_old_content(&mut self) -> FilesResult<()> {
         let mut at = 0;
         while at < self.old_len {
-            at = match self.written.find_run(at) {
-                (true, run_end) => run_end,
-                (false, run_end) => {
-                    let piece = self.read_old(at..run_end.min(self.old_len))?;
-                    self.spool.write(at, &piece)?;
-                    at + piece.len() as u64
-                }
+            let run = self.written.find_run(at);
+            at = if run.is_written {
+                run.end
+            } else {
+                let piece = self.read_old(at..run.end.min(self.old_len))?;
+                self.spool.write(at, &piece)?;
+                at + piece.len() as u64
             };
         }
-        (self.old_len, self.written) = (0, WrittenRanges::default());
+        self.old_len = 0;
+        self.written = WrittenRanges::default();
         Ok(())
     }
 
     /// Returns the content from `start` on, which must lie behind the old content. The result
     /// outlives the draft.
-    pub(crate) fn share_tail(&self, start: u64) -> FilesResult<StoredContent> {
+    pub fn share_tail(&self, start: u64) -> FilesResult<StoredContent> {
         Ok(self.spool.share(start..self.len)?)
     }
 
     /// Appends content.
-    pub(crate) fn append(&mut self, content: StoredContent) -> FilesResult<()> {
+    pub fn append(&mut self, content: StoredContent) -> FilesResult<()> {
         let mut source = Self::new(content);
         let start = self.len;
         while self.len - start < source.len {
@@ -185,7 +217,7 @@ impl FileDraft {
     }
 
     /// Returns the whole content for [`super::Files::write`], and leaves the draft empty.
-    pub(crate) fn finish(&mut self) -> FilesResult<ReceivedBody> {
+    pub fn finish(&mut self) -> FilesResult<ReceivedBody> {
         self.copy_old_content()?;
         Ok(std::mem::take(self).spool.finish()?)
     }
@@ -210,7 +242,8 @@ mod tests {
                 if step == moves_at {
                     draft.use_file(NamedTempFile::new().unwrap()).unwrap();
                 }
-                let (at, len) = (rng.usize(..250), rng.usize(1..40));
+                let at = rng.usize(..250);
+                let len = rng.usize(1..40);
                 if rng.u8(..6) == 0 {
                     model.resize(at, 0);
                     draft.set_size(at as u64).unwrap();
@@ -220,7 +253,8 @@ mod tests {
                     model[at..at + len].copy_from_slice(&bytes);
                     draft.write(at as u64, &bytes).unwrap();
                 }
-                let (at, len) = (rng.usize(..300), rng.usize(..100));
+                let at = rng.usize(..300);
+                let len = rng.usize(..100);
                 let expected = &model[at.min(model.len())..(at + len).min(model.len())];
                 assert_eq!(draft.read(at as u64, len).unwrap(), expected, "seed {seed}");
             }
@@ -239,7 +273,7 @@ mod tests {
                 let file = std::fs::File::open(&path).unwrap();
                 assert_eq!(
                     chunks,
-                    crate::storage::chunk::cut::chunk_file(&file).unwrap()
+                    cellfs_storage::chunk::cut::chunk_file(&file).unwrap()
                 );
                 std::fs::read(path).unwrap()
             }

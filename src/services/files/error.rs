@@ -5,38 +5,40 @@
 
 use std::io;
 
+use cellfs_base::cid::Cid;
+use cellfs_base::id::VolumeName;
+use cellfs_base::path::VolumePath;
+use cellfs_base::volume_limits::LimitRefusal;
+use cellfs_control::failure::CommandError;
+use cellfs_model::history::HistoryError;
+use cellfs_model::lease::LeaseRefusal;
+use cellfs_volume::error::VolumeError;
+use cellfs_volume::fs::by_path::{PathError, PathRefusal};
 use serde::{Deserialize, Serialize};
 
-use crate::base::cid::Cid;
-use crate::base::id::VolumeName;
-use crate::base::path::VolumePath;
-use crate::base::volume_limits::LimitRefusal;
-use crate::control::failure::CommandError;
-use crate::fs::by_path::{PathError, PathRefusal};
-use crate::model::history::HistoryError;
-use crate::model::lease::LeaseRefusal;
-use crate::services::leaders::LeadError;
-use crate::services::levels::reports::ReplicaReport;
-use crate::services::volumes::large_file_index::LargeFileIndexError;
-use crate::volume::error::VolumeError;
+use crate::leaders::LeadError;
+use crate::levels::reports::ReplicaReport;
+use crate::volumes::large_file_index::LargeFileIndexError;
 
 /// The longest file or object.
-pub(crate) const CONTENT_BYTES_MAX: u64 = 1 << 40;
+pub const CONTENT_BYTES_MAX: u64 = 1 << 40;
 /// The most uploads into temporary files at once.
 pub(super) const UPLOADS_MAX: usize = 64;
 /// The most changes in one commit.
-pub(crate) const BATCH_CHANGES_MAX: usize = 10_000;
+pub const BATCH_CHANGES_MAX: usize = 10_000;
 /// The most bytes in the small files of a batch, which pass through memory together.
 pub(super) const BATCH_BYTES_MAX: u64 = 256 << 20;
 
 /// The result of an operation of [`super::Files`].
-pub(crate) type FilesResult<T> = Result<T, FilesError>;
+pub type FilesResult<T> = Result<T, FilesError>;
 
 /// Why an operation failed. Nothing has changed, unless the variant says otherwise.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, thiserror::Error)]
-pub(crate) enum FilesError {
+pub enum FilesError {
+    /// The request has no token.
     #[error("the request has no token")]
     NoToken,
+    /// The token is unknown, expired or revoked.
     #[error("the token is unknown, expired or revoked")]
     InvalidToken,
     /// Holds the way to write access.
@@ -45,6 +47,7 @@ pub(crate) enum FilesError {
     /// Holds the volume and the path that the token covers.
     #[error("the request lies outside the token's volume or path")]
     OutOfScope(Option<VolumeName>, VolumePath),
+    /// This node takes no writes.
     #[error("this node is read-only")]
     ReadOnlyNode,
     /// The node is leaving the cell, or stopping.
@@ -56,16 +59,22 @@ pub(crate) enum FilesError {
     /// Holds the message of the `--before-accept` command.
     #[error("{0}")]
     NotApproved(String),
+    /// A batch is empty or has too many changes.
     #[error("a batch has 1 to {BATCH_CHANGES_MAX} changes")]
     BatchLength,
+    /// The small files of a batch exceed their common limit.
     #[error("the small files of a batch exceed the limit of {BATCH_BYTES_MAX} bytes")]
     BatchTooLarge,
+    /// The content exceeds the limit for one file.
     #[error("the body is longer than the limit of {CONTENT_BYTES_MAX} bytes")]
     ContentTooLong,
+    /// All slots for large uploads are taken.
     #[error("the node has reached its limit of {UPLOADS_MAX} large uploads at once")]
     TooManyUploads,
+    /// The client has sent no content for too long.
     #[error("the upload stalled")]
     UploadStalled,
+    /// The upload has ended early, for the given reason.
     #[error("the upload broke off: {0}")]
     UploadBroken(String),
     /// Another node has, or is judging, a newer version.
@@ -83,10 +92,13 @@ pub(crate) enum FilesError {
     /// The variant says whether a change may still take effect.
     #[error(transparent)]
     Lease(#[from] LeaseRefusal),
+    /// The request breaks a rule of ordered directories, which the text names.
     #[error("{0}")]
     BreaksOrder(String),
+    /// An earlier, different request had the same id.
     #[error("an earlier, different request had the same id")]
     ReusedRequestId,
+    /// The volume does not exist.
     #[error("there is no volume {0}")]
     NoVolume(VolumeName),
     /// Holds the names of the volume's hosts.
@@ -95,6 +107,7 @@ pub(crate) enum FilesError {
     /// Holds the names of the volume's hosts, of which there may be none.
     #[error("volume {0} is not on this node, and no reachable node stores it")]
     VolumeUnreachable(VolumeName, Vec<String>),
+    /// The volume serves no client until it has removed purged content.
     #[error("volume {0} is removing purged content")]
     Purging(VolumeName),
     /// An entry is missing or in the way, or a condition does not hold.
@@ -103,6 +116,7 @@ pub(crate) enum FilesError {
     /// Holds the type of a special file.
     #[error("/{0} is a {1}, which has no content")]
     NoContent(VolumePath, String),
+    /// The volume has no object with this id.
     #[error("there is no object {0} in volume {1}")]
     NoObject(Cid, VolumeName),
     /// The object is listed, but no connected node has its content.
@@ -114,20 +128,25 @@ pub(crate) enum FilesError {
     /// The revision of a read names no state.
     #[error("{0}")]
     UnknownRevision(String),
+    /// The requested time precedes the first state.
     #[error("the path did not exist at that time")]
     BeforeFirstState,
     /// The retention policy has removed the state of the revision.
     #[error("{0}")]
     StateExpired(String),
+    /// The retention policy has deleted the content.
     #[error("{}", VolumeError::Expired)]
     ContentExpired,
+    /// A purge has removed the content.
     #[error("{}", VolumeError::Purged)]
     ContentPurged,
+    /// The node's disk has no room for the write.
     #[error("the disk of the node is full")]
     DiskFull,
     /// The node failed, or has refused the call as it would refuse a command.
     #[error(transparent)]
     Node(#[from] CommandError),
+    /// A limit of the volume forbids the write.
     #[error(transparent)]
     Limit(#[from] LimitRefusal),
 }

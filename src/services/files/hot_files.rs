@@ -5,22 +5,28 @@
 use std::sync::{Arc, Mutex, Weak};
 
 use bytes::Bytes;
+use cellfs_base::bytes_lru::BytesLru;
+use cellfs_base::id::VolumeName;
+use cellfs_base::limit::SMALL_FILE_BYTES_MAX;
+use cellfs_base::listing::EntryDescription;
+use cellfs_base::path::VolumePath;
+use cellfs_base::sync::lock;
+use cellfs_volume::fs::by_path::PathVisibility;
+use cellfs_volume::history::view::{HeadInfo, View};
 
 use super::operation::{PathContents, StoredContent};
-use crate::base::bytes_lru::BytesLru;
-use crate::base::id::VolumeName;
-use crate::base::limit::SMALL_FILE_BYTES_MAX;
-use crate::base::listing::EntryDescription;
-use crate::base::path::VolumePath;
-use crate::base::sync::lock;
-use crate::fs::by_path::PathVisibility;
-use crate::volume::view::{HeadInfo, View};
 
 const CAPACITY_BYTES: usize = 16 << 20;
 /// An estimate of an entry's memory besides its content and path.
 const ENTRY_OVERHEAD_BYTES: usize = 512;
 
-pub(super) type HotFileKey = (VolumeName, VolumePath, PathVisibility);
+/// Identifies a file as one kind of client sees it.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct HotFileKey {
+    pub(super) volume: VolumeName,
+    pub(super) path: VolumePath,
+    pub(super) visibility: PathVisibility,
+}
 
 #[derive(Debug)]
 struct HotFile {
@@ -43,7 +49,9 @@ impl Default for HotFileCache {
 impl HotFileCache {
     pub(super) fn get(&self, key: &HotFileKey, view: &View) -> Option<PathContents> {
         let mut files = lock(&self.0);
-        let file = (files.get(key)).filter(|it| it.heads.as_ptr() == Arc::as_ptr(&view.heads))?;
+        let file = files
+            .get(key)
+            .filter(|it| it.heads.as_ptr() == Arc::as_ptr(&view.heads))?;
         Some(PathContents::File {
             description: file.description.clone(),
             version: file.version.clone(),
@@ -59,7 +67,7 @@ impl HotFileCache {
         } = contents
             && description.size <= SMALL_FILE_BYTES_MAX
         {
-            let weight = bytes.len() + key.1.as_bytes().len() + ENTRY_OVERHEAD_BYTES;
+            let weight = bytes.len() + key.path.as_bytes().len() + ENTRY_OVERHEAD_BYTES;
             let file = HotFile {
                 heads: Arc::downgrade(&view.heads),
                 description: description.clone(),

@@ -8,6 +8,14 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use cellfs_base::access::{AccessGrant, AccessRights};
+use cellfs_base::consistency::{ConsistencyDemand, ConsistencyLevel};
+use cellfs_base::id::LeaseId;
+use cellfs_base::id::NodeId;
+use cellfs_base::path::VolumePath;
+use cellfs_base::timeouts;
+use cellfs_network::peers::limit_silence;
+use cellfs_network::request::{RequestStreams, RequestTable};
 use serde::de::DeserializeOwned;
 use tokio::io::AsyncWriteExt;
 use tokio::time::timeout;
@@ -21,22 +29,14 @@ use super::link::{
 };
 use super::operation::{FilesSubject, PathContents, ReadTarget};
 use super::upload::ReceivedBody;
-use crate::base::access::{AccessGrant, AccessRights};
-use crate::base::consistency::{ConsistencyDemand, ConsistencyLevel};
-use crate::base::id::LeaseId;
-use crate::base::id::NodeId;
-use crate::base::path::VolumePath;
-use crate::base::timeouts;
-use crate::network::peers::limit_silence;
-use crate::network::request::{RequestStreams, RequestTable};
-use crate::services::levels::counting::rank_owners;
+use crate::levels::counting::rank_owners;
 
 /// The timeout grows by a second for each this many bytes that the leader has to receive and store.
 const SLOWEST_BYTES_PER_SECOND: u64 = 256 << 10;
 
 /// The HTTP gateway, which answers the requests that nodes of release 0.1.0 forward.
 #[async_trait]
-pub(crate) trait OldSenderHandler: Send + Sync {
+pub trait OldSenderHandler: Send + Sync {
     /// Answers one HTTP request as if its client had shown `credentials`.
     async fn serve_forwarded(
         self: Arc<Self>,
@@ -75,7 +75,8 @@ impl AcceptedLeader {
         operation: ForwardedOperation,
         bodies: &[ReceivedBody],
     ) -> FilesResult<T> {
-        let (Self(leader, link), demand) = (self, call.demand);
+        let Self(leader, link) = self;
+        let demand = call.demand;
         let exchange = async {
             link.send_json((demand, operation)).await?;
             // A leader that refuses early stops reading, and its answer says why.
@@ -85,7 +86,9 @@ impl AcceptedLeader {
             link.receive_json().await
         };
         let answer = timeout(leader_timeout(demand, bodies), exchange).await;
-        let answer = (answer.map_err(|_| FilesError::LeaderSilent)?).map_err(leader_lost)?;
+        let answer = answer
+            .map_err(|_| FilesError::LeaderSilent)?
+            .map_err(leader_lost)?;
         call.leader = Some(*leader);
         answer
     }
@@ -95,7 +98,9 @@ impl AcceptedLeader {
         call: &mut FilesCall,
         target: ReadTarget,
     ) -> FilesResult<PathContents> {
-        let mut contents = (self.ask(call, ForwardedOperation::Read(target), &[])).await?;
+        let mut contents = self
+            .ask(call, ForwardedOperation::Read(target), &[])
+            .await?;
         if let PathContents::File {
             description,
             content,
@@ -174,7 +179,7 @@ impl Files {
     }
 
     /// Lets this node lead. The volumes must be open by then.
-    pub(crate) fn begin_leading(&self, old_senders: Weak<dyn OldSenderHandler>) {
+    pub fn begin_leading(&self, old_senders: Weak<dyn OldSenderHandler>) {
         self.old_senders.get_or_init(|| old_senders);
     }
 
@@ -207,14 +212,18 @@ impl Files {
         if self.old_senders.get().is_none() {
             return Err(io::Error::other("the node is starting"));
         }
-        (self.backend.check_write(ConsistencyLevel::Leader)).map_err(io::Error::other)?;
+        self.backend
+            .check_write(ConsistencyLevel::Leader)
+            .map_err(io::Error::other)?;
         if !self.backend.is_fit_to_lead(&grant.volume) {
             return Err(io::Error::other("the node is stopping, or behind"));
         }
+
         // A read-only member must not gain the right to write by vouching for a client.
-        let rights = match grant.may_write && self.backend.may_write(sender) {
-            true => AccessRights::Write,
-            false => AccessRights::Read,
+        let rights = if grant.may_write && self.backend.may_write(sender) {
+            AccessRights::Write
+        } else {
+            AccessRights::Read
         };
         Ok(ClientCredentials::Forwarded(VouchedGrant(AccessGrant {
             volume: Some(grant.volume.clone()),

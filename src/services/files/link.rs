@@ -18,6 +18,15 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use cellfs_base::content::ContentReader;
+use cellfs_base::id::{NodeId, VolumeName};
+use cellfs_base::limit::SMALL_FILE_BYTES_MAX;
+use cellfs_base::path::VolumePath;
+use cellfs_base::tasks;
+use cellfs_base::timeouts;
+use cellfs_network::frame;
+use cellfs_network::peers::{PeerNetwork, limit_silence};
+use cellfs_network::request::{PeerRequest, RequestError, RequestKind, RequestStreams};
 use futures::TryStreamExt;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -26,14 +35,6 @@ use tokio::runtime::Handle;
 
 use super::operation::{ReadTarget, StoredContent, WriteOperation};
 use super::upload::{ReceivedBody, UploadSource};
-use crate::base::content::ContentReader;
-use crate::base::id::{NodeId, VolumeName};
-use crate::base::limit::SMALL_FILE_BYTES_MAX;
-use crate::base::path::VolumePath;
-use crate::base::timeouts;
-use crate::network::frame;
-use crate::network::peers::{PeerNetwork, limit_silence};
-use crate::network::request::{PeerRequest, RequestError, RequestKind, RequestStreams};
 
 pub(super) const ACCEPTED: u8 = 1;
 /// Enough for the JSON of the largest batch, and for any piece of content.
@@ -46,7 +47,7 @@ const READ_AHEAD_BYTES_MAX: u64 = 64 << 20;
 const PIECE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A connection between a sender and a leader.
-pub(crate) trait LeaderStream: AsyncRead + AsyncWrite + Send + Unpin {}
+pub trait LeaderStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> LeaderStream for T {}
 
@@ -112,7 +113,8 @@ pub(super) async fn offer(
 ) -> ForwardOutcome {
     match open(peers, to, &ForwardOperation(grant.clone())).await {
         Ok(stream) => ForwardOutcome::Accepted(LeaderLink(stream)),
-        Err(RequestError::Refused) => (open(peers, to, &ForwardHttp(grant.clone())).await)
+        Err(RequestError::Refused) => open(peers, to, &ForwardHttp(grant.clone()))
+            .await
             .map_or(ForwardOutcome::Declined, ForwardOutcome::AcceptedHttp),
         Err(_) => ForwardOutcome::Declined,
     }
@@ -198,7 +200,7 @@ impl LeaderLink {
                 let max_len = usize::try_from(PIECE_BYTES.min(end - start)).unwrap_or(usize::MAX);
                 let read = move || (reader.read(start, max_len), reader);
                 let piece;
-                (piece, reader) = tokio::task::spawn_blocking(read).await?;
+                (piece, reader) = tasks::spawn_blocking(read).await?;
                 start = piece.as_ref().map_or(end, |it| start + it.len() as u64);
                 self.send(piece.map_err(|error| error.to_string())).await?;
             }
@@ -251,15 +253,19 @@ impl LeaderContent {
             if self.asked.is_empty() {
                 // While reads follow each other, the ranges double, so round trips hardly count.
                 let grown = (at == self.asked.end).then_some(2 * self.window);
-                self.window = (grown.unwrap_or(0).min(READ_AHEAD_BYTES_MAX)).max(max_len as u64);
+                self.window = grown
+                    .unwrap_or(0)
+                    .min(READ_AHEAD_BYTES_MAX)
+                    .max(max_len as u64);
                 self.asked = at..self.len.min(at + self.window);
                 self.link.send(self.asked.clone()).await?;
             }
             let start = self.asked.start;
             let piece: Result<Bytes, String> = self.link.receive().await?;
             // An error ends the range. Pieces that were asked for in vain are skipped.
-            self.asked.start =
-                (piece.as_ref()).map_or(self.asked.end, |it| start + it.len() as u64);
+            self.asked.start = piece
+                .as_ref()
+                .map_or(self.asked.end, |it| start + it.len() as u64);
             if start == at {
                 let piece = piece.map_err(io::Error::other)?;
                 return Ok(piece.slice(..max_len.min(piece.len())));

@@ -6,24 +6,24 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cellfs_base::access::{AccessGrant, AccessRights};
+use cellfs_base::cid::Cid;
+use cellfs_base::id::VolumeName;
+use cellfs_base::listing::{EntryDescription, ListingPage, ListingQuery, PageEntry};
+use cellfs_base::path::VolumePath;
+use cellfs_base::precondition::RequestConditions;
+use cellfs_storage::chunk::Sha256;
+use cellfs_volume::Volume;
+use cellfs_volume::fs::by_path::PathRefusal;
 
 use super::error::{FilesError, FilesResult};
 use super::operation::{PathContents, StoredContent, WriteReceipt, WrittenEntry};
 use super::store::{FilesStore, LocalWrite};
 use super::upload::ReceivedBody;
-use crate::base::access::{AccessGrant, AccessRights};
-use crate::base::cid::Cid;
-use crate::base::id::VolumeName;
-use crate::base::listing::{EntryDescription, ListingPage, ListingQuery, PageEntry};
-use crate::base::path::VolumePath;
-use crate::base::precondition::RequestConditions;
-use crate::fs::by_path::PathRefusal;
-use crate::services::levels::wire::{ReplicaClaim, ReplicaItem};
-use crate::services::objects::SharedObjectBytes;
-use crate::services::objects::catalog::{CatalogEntry, ObjectFate};
-use crate::services::objects::commands::ObjectQuery;
-use crate::storage::chunk::Sha256;
-use crate::volume::Volume;
+use crate::levels::wire::{ReplicaClaim, ReplicaItem};
+use crate::objects::SharedObjectBytes;
+use crate::objects::catalog::{CatalogEntry, CatalogListing, ObjectFate};
+use crate::objects::commands::ObjectQuery;
 
 fn describe(id: Cid, size: u64, time_ms: u64) -> EntryDescription {
     EntryDescription {
@@ -80,12 +80,21 @@ impl FilesStore {
         {
             return Err(not_found());
         }
+
         let opened = match id {
-            Cid::File(sha256) => (self.objects.open_by_sha256(&volume, Sha256(sha256)).await)
+            Cid::File(sha256) => self
+                .objects
+                .open_by_sha256(&volume, Sha256(sha256))
+                .await
                 .map(StoredContent::Streamed),
-            Cid::Git(id) => (self.objects.find_git_object(&volume, id).await).map(|(object, _)| {
-                StoredContent::Buffered(Bytes::from_owner(SharedObjectBytes(object.data)))
-            }),
+            Cid::Git(id) => self
+                .objects
+                .find_git_object(&volume, id)
+                .await
+                .map(|found| {
+                    let object = found.object;
+                    StoredContent::Buffered(Bytes::from_owner(SharedObjectBytes(object.data)))
+                }),
         };
         let content = opened.map_err(|failure| match listed {
             None => not_found(),
@@ -129,7 +138,7 @@ impl FilesStore {
                 mode: 0o444,
             }
         };
-        let (entries, has_more) = self.objects.catalog.list(volume, page)?;
+        let CatalogListing { entries, has_more } = self.objects.catalog.list(volume, page)?;
         Ok(PathContents::Directory(ListingPage {
             entries: entries.into_iter().map(list).collect(),
             has_more,
@@ -156,7 +165,8 @@ impl FilesStore {
             Some(id) => return Err(FilesError::WrongId(format!("{id} names a git object"))),
             None => None,
         };
-        let (index, into) = (self.objects.open_large_file_index(&volume), volume.clone());
+        let index = self.objects.open_large_file_index(&volume);
+        let into = volume.clone();
         let index = index.await?;
         let add = move |it: &Self| Ok(index.add_expecting(it.spool(&into, body)?, expected)?);
         let head = self.on_disk(add).await?;
@@ -168,8 +178,14 @@ impl FilesStore {
             is_created,
             etag: Some(id.to_string()),
         };
-        let object = (head.sha256, head.len);
-        (self.record(&volume, object, ObjectFate::Replicated, written)).await
+        self.record(
+            &volume,
+            head.sha256,
+            head.len,
+            ObjectFate::Replicated,
+            written,
+        )
+        .await
     }
 
     pub(super) async fn delete_object(
@@ -194,12 +210,16 @@ impl FilesStore {
         let _changing = self.object_changes.lock().await;
         let known = self.catalog_entry(volume, id)?;
         let was_deleted = known.is_some_and(|entry| entry.fate == ObjectFate::Deleted);
-        check_conditions(conditions.filter(|_| !was_deleted), Some(id), true)?;
-        if !was_deleted {
+        let exists = !was_deleted;
+        if exists {
+            check_conditions(conditions, Some(id), exists)?;
             volume.limits().require_unprotected(id)?;
         }
-        let (object, written) = ((Sha256(sha256), len), WrittenEntry::default());
-        let mut done = (self.record(volume, object, ObjectFate::Deleted, written)).await?;
+
+        let written = WrittenEntry::default();
+        let mut done = self
+            .record(volume, Sha256(sha256), len, ObjectFate::Deleted, written)
+            .await?;
         done.missing = was_deleted.then(not_found);
         Ok(done)
     }
@@ -207,11 +227,15 @@ impl FilesStore {
     async fn record(
         &self,
         volume: &Volume,
-        object: (Sha256, u64),
+        sha256: Sha256,
+        len: u64,
         fate: ObjectFate,
         written: WrittenEntry,
     ) -> FilesResult<LocalWrite> {
-        let entry = self.objects.record_object(volume, object, fate).await?;
+        let entry = self
+            .objects
+            .record_object(volume, sha256, len, fate)
+            .await?;
         Ok(LocalWrite {
             has_committed: false,
             receipt: WriteReceipt {

@@ -3,27 +3,29 @@
 //! A forwarded operation and its answer travel as the JSON of these types, so a new field needs a
 //! default.
 
+use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cellfs_base::cid::Cid;
+use cellfs_base::content::ContentReader;
+use cellfs_base::id::VolumeName;
+use cellfs_base::listing::{EntryDescription, ListingPage, ListingQuery};
+use cellfs_base::path::VolumePath;
+use cellfs_base::precondition::RequestConditions;
+use cellfs_volume::fs::by_path::{PathChange, PathEdit};
 use serde::{Deserialize, Serialize};
 
 use super::error::{BATCH_CHANGES_MAX, FilesError, FilesResult};
-use crate::base::cid::Cid;
-use crate::base::content::ContentReader;
-use crate::base::id::VolumeName;
-use crate::base::listing::{EntryDescription, ListingPage, ListingQuery};
-use crate::base::path::VolumePath;
-use crate::base::precondition::RequestConditions;
-use crate::fs::by_path::{PathChange, PathEdit};
-use crate::services::approval::WriteProposal;
-use crate::services::levels::reports::ReplicaReport;
+use crate::approval::WriteProposal;
+use crate::levels::reports::ReplicaReport;
 
 /// What a client reads.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum ReadTarget {
+pub enum ReadTarget {
     /// A file, the target of a symbolic link, or a directory.
     Path {
+        /// The path within the volume.
         path: VolumePath,
         /// A time or version in the past.
         at: Option<String>,
@@ -38,7 +40,7 @@ pub(crate) enum ReadTarget {
 
 /// What a client writes.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum WriteOperation {
+pub enum WriteOperation {
     /// Changes that become one commit, or fail together. Each sees the state before the commit, so
     /// none may depend on another. A single new directory at the root creates the volume.
     Paths(Vec<PathChange>),
@@ -53,14 +55,15 @@ pub(crate) enum WriteOperation {
 }
 
 /// The result of a read.
-#[derive(Serialize, Deserialize)]
-pub(crate) enum PathContents {
+#[derive(Debug, Serialize, Deserialize)]
+pub enum PathContents {
     /// A file, the target of a symbolic link, or an object, which has no modification time.
     File {
         /// Its time tells when the path got this content, which is not the file's own time.
         description: EntryDescription,
         /// The version of the volume that was read.
         version: Option<String>,
+        /// The bytes, which are not serialized with the other fields.
         #[serde(skip)]
         content: StoredContent,
     },
@@ -69,15 +72,22 @@ pub(crate) enum PathContents {
 }
 
 /// The bytes behind a path or an id.
-pub(crate) enum StoredContent {
+pub enum StoredContent {
     /// Content in memory.
     Buffered(Bytes),
     /// Content that is read, and perhaps fetched, step by step.
     Streamed(Box<dyn ContentReader>),
 }
 
+impl fmt::Debug for StoredContent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("StoredContent").finish_non_exhaustive()
+    }
+}
+
 impl StoredContent {
-    pub(crate) fn size(&self) -> u64 {
+    /// Returns the length of the content in bytes.
+    pub fn size(&self) -> u64 {
         match self {
             Self::Buffered(bytes) => bytes.len() as u64,
             Self::Streamed(reader) => reader.len(),
@@ -93,24 +103,24 @@ impl Default for StoredContent {
 
 /// A write that is durable on the answering node, and how far it has spread.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct WriteReceipt {
+pub struct WriteReceipt {
     /// The outcome of each change, in order.
-    pub(crate) entries: Vec<WrittenEntry>,
+    pub entries: Vec<WrittenEntry>,
     /// The version of the volume after the write.
-    pub(crate) version: Option<String>,
+    pub version: Option<String>,
     /// The nodes that have confirmed.
-    pub(crate) replicas: ReplicaReport,
+    pub replicas: ReplicaReport,
     /// The time spent waiting for other nodes.
-    pub(crate) waited: Duration,
+    pub waited: Duration,
 }
 
 /// The outcome of one change.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct WrittenEntry {
+pub struct WrittenEntry {
     /// Whether the written path or id is new.
-    pub(crate) is_created: bool,
+    pub is_created: bool,
     /// The tag of the written entry, or the id of the written object.
-    pub(crate) etag: Option<String>,
+    pub etag: Option<String>,
 }
 
 /// What an operation is about, as far as the seven steps care.

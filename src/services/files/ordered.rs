@@ -5,20 +5,20 @@
 
 use std::time::Duration;
 
+use cellfs_base::access::AccessGrant;
+use cellfs_base::consistency::ConsistencyDemand;
+use cellfs_base::id::{LeaseId, VolumeName};
+use cellfs_base::sync::read_lock;
+use cellfs_model::lease::registers::StoredAnswer;
+use cellfs_volume::Volume;
+use cellfs_volume::fs::by_path::PathChange;
+use cellfs_volume::ordered::CommitMode;
 use tokio::runtime::Handle;
 
 use super::error::{FilesError, FilesResult};
 use super::operation::WriteReceipt;
 use super::store::{FilesStore, LocalWrite};
 use super::upload::ReceivedBody;
-use crate::base::access::AccessGrant;
-use crate::base::consistency::ConsistencyDemand;
-use crate::base::id::{LeaseId, VolumeName};
-use crate::base::sync::read_lock;
-use crate::fs::by_path::PathChange;
-use crate::model::lease::registers::StoredAnswer;
-use crate::volume::Volume;
-use crate::volume::ordered::CommitMode;
 
 /// A dead holder's lease ends after this long, whatever timeout the client gives.
 const PATIENCE_MIN: Duration = Duration::from_secs(20);
@@ -35,7 +35,8 @@ fn short_hash(hasher: &blake3::Hasher) -> [u8; 16] {
 /// Returns an answer without its text. Ids of different tokens never collide.
 fn identify(
     lease: LeaseId,
-    (client, id): (&str, &str),
+    client: &str,
+    id: &str,
     batch: &PathChangeBatch,
 ) -> FilesResult<StoredAnswer> {
     let key = short_hash(
@@ -78,16 +79,20 @@ fn answer_of(done: &FilesResult<LocalWrite>) -> Option<Result<&WriteReceipt, &Fi
 impl FilesStore {
     pub(super) fn commit_ordered(
         &self,
-        (grant, name, demand): (&AccessGrant, &VolumeName, ConsistencyDemand),
-        (batch, request_id): (PathChangeBatch, Option<String>),
+        grant: &AccessGrant,
+        name: &VolumeName,
+        demand: ConsistencyDemand,
+        batch: PathChangeBatch,
+        request_id: Option<String>,
         mode: CommitMode,
     ) -> FilesResult<LocalWrite> {
-        let (volume, leases) = (self.volume(name)?, Vec::from_iter(mode.leases()));
+        let volume = self.volume(name)?;
+        let leases = Vec::from_iter(mode.leases());
         let board = volume.ordered().board();
         let identified = leases
             .first()
             .zip(request_id)
-            .map(|(lease, id)| identify(*lease, (&grant.name, &id), &batch));
+            .map(|(lease, id)| identify(*lease, &grant.name, &id, &batch));
         let mut answer = identified.transpose()?;
         let _claim = answer
             .as_ref()
@@ -102,9 +107,10 @@ impl FilesStore {
         {
             return self.repeat_answer(&volume, request, &first);
         }
+
         let (done, has_answer) = {
             let _together = read_lock(&board.answering);
-            let done = self.commit(grant, name, batch, (demand.level, access.mode.clone()));
+            let done = self.commit(grant, name, batch, demand.level, access.mode.clone());
             let text = answer_of(&done).and_then(|it| serde_json::to_string(&it).ok());
             let stored = answer
                 .take()
@@ -116,6 +122,7 @@ impl FilesStore {
         if answer_of(&done).is_some() {
             board.await_voters(withdrawals)?;
         }
+
         // Without a commit or an answer, the voters have not yet said that this node is still the holder.
         let has_committed = done.as_ref().is_ok_and(|it| it.has_committed);
         if answer_of(&done).is_some() && !has_committed && !has_answer {
@@ -131,7 +138,11 @@ impl FilesStore {
         withdrawals: u64,
     ) -> FilesResult<Option<StoredAnswer>> {
         let board = volume.ordered().board();
-        if board.answers().iter().any(|it| it.key == request.key) {
+        if board
+            .answers()
+            .iter()
+            .any(|answer| answer.key == request.key)
+        {
             board.await_voters(withdrawals)?;
         }
         Ok(Handle::current().block_on(self.ordering.find_answer(request.lease, request.key))?)
@@ -148,7 +159,7 @@ impl FilesStore {
         }
         let answer: FilesResult<WriteReceipt> =
             serde_json::from_str(&first.text).map_err(FilesError::failed)?;
-        let claim = self.levels.claim_for((volume, &volume.view()), None)?;
+        let claim = self.levels.claim_for(volume, &volume.view(), None)?;
         Ok(LocalWrite {
             receipt: answer?,
             claim,

@@ -7,6 +7,22 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cellfs_base::access::AccessGrant;
+use cellfs_base::clock;
+use cellfs_base::consistency::ConsistencyLevel;
+use cellfs_base::content::ContentReader;
+use cellfs_base::id::VolumeName;
+use cellfs_base::listing::ListingQuery;
+use cellfs_base::path::VolumePath;
+use cellfs_model::record::model::FileKind;
+use cellfs_volume::Volume;
+use cellfs_volume::fs::by_path::PathVisibility;
+use cellfs_volume::fs::by_path::{
+    EditRequest, NewContent, PathChange, PathEdit, PathError, PathReader, PathRefusal,
+};
+use cellfs_volume::fs::history_tip;
+use cellfs_volume::inodes::inode::InodeContent;
+use cellfs_volume::ordered::CommitMode;
 
 use super::error::{FilesError, FilesResult};
 use super::hot_files::HotFileKey;
@@ -14,25 +30,9 @@ use super::operation::{PathContents, StoredContent, WriteReceipt, WrittenEntry};
 use super::store::{FilesStore, LocalWrite};
 use super::upload::ReceivedBody;
 use super::upload::UploadRoom;
-use crate::base::access::AccessGrant;
-use crate::base::clock;
-use crate::base::consistency::ConsistencyLevel;
-use crate::base::content::ContentReader;
-use crate::base::id::VolumeName;
-use crate::base::listing::ListingQuery;
-use crate::base::path::VolumePath;
-use crate::fs::by_path::PathVisibility;
-use crate::fs::by_path::{
-    EditRequest, NewContent, PathChange, PathEdit, PathError, PathReader, PathRefusal,
-};
-use crate::fs::history_tip;
-use crate::model::record::model::FileKind;
-use crate::services::levels::wire::ReplicaItem;
-use crate::services::objects::SharedObjectBytes;
-use crate::services::volumes::large_file_index::head_id;
-use crate::volume::Volume;
-use crate::volume::inode::InodeContent;
-use crate::volume::ordered::CommitMode;
+use crate::levels::wire::ReplicaItem;
+use crate::objects::SharedObjectBytes;
+use crate::volumes::large_file_index::head_id;
 
 /// Reads a large file, and fetches missing chunks from other nodes.
 struct LargeFileReader {
@@ -48,7 +48,11 @@ impl ContentReader for LargeFileReader {
     fn read(&mut self, at: u64, max_len: usize) -> io::Result<Bytes> {
         let len = u32::try_from(max_len).unwrap_or(u32::MAX);
         let read = || self.volume.read(&self.content, at, len);
-        (self.volume.retry_with_fetch(read).map(Bytes::from)).map_err(io::Error::other)
+        self.volume
+            .large_files()
+            .retry_with_fetch(read)
+            .map(Bytes::from)
+            .map_err(io::Error::other)
     }
 }
 
@@ -61,14 +65,16 @@ impl FilesStore {
         page: ListingQuery,
     ) -> FilesResult<PathContents> {
         if at.is_none()
-            && let Some(view) = volume.view_if_settled(&key.1)
+            && let Some(view) = volume.view_if_settled(&key.path)
             && let Some(contents) = self.hot_files.get(&key, &view)
         {
             return Ok(contents);
         }
         self.on_disk(move |store| {
-            let (_, path, visibility) = &key;
-            let reader = store.open_reader(&volume, (path, at.as_deref()), *visibility)?;
+            let HotFileKey {
+                path, visibility, ..
+            } = &key;
+            let reader = store.open_reader(&volume, path, at.as_deref(), *visibility)?;
             let contents = read_contents(&volume, &reader, path, &page)?;
             if at.is_none() {
                 store.hot_files.put(key, &reader.view, &contents);
@@ -84,7 +90,8 @@ impl FilesStore {
         grant: &AccessGrant,
         name: &VolumeName,
         batch: Vec<(PathChange, ReceivedBody)>,
-        (level, mode): (ConsistencyLevel, CommitMode),
+        level: ConsistencyLevel,
+        mode: CommitMode,
     ) -> FilesResult<LocalWrite> {
         // The node may have begun to leave during the upload.
         self.check_takes_writes()?;
@@ -102,7 +109,8 @@ impl FilesStore {
             Err(_) if creates_volume => self.volumes.open(name)?,
             found => found?,
         };
-        let (mut changes, mut results) = (Vec::new(), Vec::new());
+        let mut changes = Vec::new();
+        let mut results = Vec::new();
         let paths: Vec<_> = batch.iter().map(|(change, _)| &change.path).collect();
         let thresholds = volume.large_thresholds(&paths)?;
         // Refused content must not stay in the chunk store.
@@ -111,20 +119,23 @@ impl FilesStore {
             .zip(&thresholds)
             .any(|((_, body), it)| body.size() > *it);
         if is_large && volume.limits().current() != Default::default() {
-            let room = self.find_room(&volume, batch.iter().map(|it| &it.0))?;
-            room.take(batch.iter().map(|it| it.1.size()).sum())?;
+            let room = self.find_room(&volume, batch.iter().map(|(change, _)| change))?;
+            room.take(batch.iter().map(|(_, body)| body.size()).sum())?;
         }
         for ((change, body), threshold) in batch.into_iter().zip(thresholds) {
-            let (is_write, to) = (change.edit.has_content(), change.destination());
+            let is_write = change.edit.has_content();
+            let to = change.destination();
             // A lazy rename or copy does not examine the large files that it concerns.
             let counts_content = is_write || level.waits() && to.is_some();
             results.push((to.unwrap_or(&change.path).clone(), counts_content));
-            let content = match is_write {
-                true => self.store_body(&volume, threshold, body)?,
-                false => NewContent::Bytes(Vec::new()),
+            let content = if is_write {
+                self.store_body(&volume, threshold, body)?
+            } else {
+                NewContent::Bytes(Vec::new())
             };
             changes.push((change, content));
         }
+
         let request = EditRequest {
             changes,
             author: grant.name.clone(),
@@ -150,14 +161,15 @@ impl FilesStore {
             version: history.version_of(&snapshot)?,
             ..WriteReceipt::default()
         };
-        let mut claim = self.levels.claim_for((&volume, &view), None)?;
+        let mut claim = self.levels.claim_for(&volume, &view, None)?;
         // Every member keeps the commits, but a large file counts only the members that keep it.
-        let (commits, mut needs_commits) = (std::mem::take(&mut claim.items), false);
+        let commits = std::mem::take(&mut claim.items);
+        let mut needs_commits = false;
         for ((path, counts_content), is_created) in results.iter().zip(created) {
             let etag = snapshot.find(path)?.map(|entry| entry.tag());
             receipt.entries.push(WrittenEntry { is_created, etag });
             let counted = counts_content.then_some(path);
-            for item in self.levels.claim_for((&volume, &view), counted)?.items {
+            for item in self.levels.claim_for(&volume, &view, counted)?.items {
                 match item {
                     ReplicaItem::Commits => needs_commits = true,
                     large => claim.items.push(large),
@@ -183,7 +195,7 @@ impl FilesStore {
     ) -> FilesResult<UploadRoom> {
         let mut freed: u64 = 0;
         for change in changes {
-            let reader = self.open_reader(volume, (&change.path, None), PathVisibility::Folder)?;
+            let reader = self.open_reader(volume, &change.path, None, PathVisibility::Folder)?;
             let old = reader.find(&change.path)?;
             let len = match old {
                 None => 0,
@@ -203,7 +215,7 @@ impl FilesStore {
         volume.settle(&[VolumePath::ROOT])?;
         let room = volume.limits().measure_room()?;
         Ok(UploadRoom(
-            room.map(|(quota, room)| (quota, room.saturating_add(freed))),
+            room.map(|room| (room.quota, room.free.saturating_add(freed))),
         ))
     }
 
@@ -237,7 +249,7 @@ fn read_contents(
 ) -> FilesResult<PathContents> {
     let entry = reader.require(path)?;
     if let Some(dir) = entry.dir {
-        return Ok(PathContents::Directory(reader.list((path, dir), page)?));
+        return Ok(PathContents::Directory(reader.list(path, dir, page)?));
     }
     let mut description = reader.describe(&entry)?;
     // A plain git commit has no such time, and its branch can move backwards at any moment.

@@ -9,13 +9,13 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
 use bytes::Bytes;
+use cellfs_base::content::ContentReader;
+use cellfs_base::sys::start_writeback;
+use cellfs_storage::chunk::cut::GrowingFileChunker;
 use tempfile::NamedTempFile;
 
 use super::operation::StoredContent;
 use super::upload::{ReceivedBody, WRITEBACK_BYTES};
-use crate::base::content::ContentReader;
-use crate::base::sys::start_writeback;
-use crate::storage::chunk::cut::GrowingFileChunker;
 
 /// The most bytes of one draft in memory.
 const MEMORY_BYTES_MAX: u64 = 64 << 10;
@@ -130,7 +130,8 @@ impl DraftSpool {
             Self::File(spool) if spool.len == len => {}
             Self::File(spool) => {
                 spool.file.as_file().set_len(len)?;
-                (spool.len, spool.chunker) = (len, None);
+                spool.len = len;
+                spool.chunker = None;
             }
         }
         Ok(())
@@ -153,7 +154,8 @@ impl DraftSpool {
 
 impl SpoolFile {
     fn write(&mut self, at: u64, bytes: &[u8]) -> io::Result<()> {
-        let (file, end) = (self.file.as_file(), at + bytes.len() as u64);
+        let file = self.file.as_file();
+        let end = at + bytes.len() as u64;
         self.chunker.take_if(|_| at != self.len);
         file.write_all_at(bytes, at)?;
         self.len = self.len.max(end);
@@ -162,6 +164,8 @@ impl SpoolFile {
             let start = end.saturating_sub(std::mem::take(&mut self.unflushed_bytes));
             start_writeback(file, start..end);
         }
-        (self.chunker.as_mut()).map_or(Ok(()), |it| it.advance(file, end))
+        self.chunker
+            .as_mut()
+            .map_or(Ok(()), |it| it.advance(file, end))
     }
 }

@@ -8,37 +8,39 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use cellfs_base::access::{AccessGrant, AccessRights};
+use cellfs_base::config::NodeOptions;
+use cellfs_base::consistency::{ConsistencyDemand, ConsistencyLevel};
+use cellfs_base::id::LeaseId;
+use cellfs_base::id::{NodeId, VolumeName};
+use cellfs_base::path::VolumePath;
+use cellfs_volume::Volume;
+use cellfs_volume::fs::by_path::{
+    EditQueue, PathChange, PathEdit, PathReader, PathStatus, PathVisibility,
+};
+use cellfs_volume::ordered::CommitMode;
 use tempfile::{NamedTempFile, TempPath};
 use tokio::time::Instant;
 
 use super::backend::FilesBackend;
 use super::error::{FilesError, FilesResult};
-use super::hot_files::HotFileCache;
+use super::hot_files::{HotFileCache, HotFileKey};
 use super::link::{self, ForwardOutcome, ForwardedGrant};
 use super::operation::{FilesSubject, PathContents, ReadTarget, WriteOperation, WriteReceipt};
 use super::upload::ReceivedBody;
 use super::upload::UploadRoom;
-use crate::base::access::{AccessGrant, AccessRights};
-use crate::base::config::NodeOptions;
-use crate::base::consistency::{ConsistencyDemand, ConsistencyLevel};
-use crate::base::id::LeaseId;
-use crate::base::id::{NodeId, VolumeName};
-use crate::base::path::VolumePath;
-use crate::fs::by_path::{EditQueue, PathChange, PathEdit, PathReader, PathStatus, PathVisibility};
-use crate::services::approval::{ApprovalService, WriteProposal};
-use crate::services::blocking::Blocking;
-use crate::services::leaders::LeaderService;
-use crate::services::levels::LevelService;
-use crate::services::levels::reports::{LocateReport, ReplicaReport};
-use crate::services::levels::wire::ReplicaClaim;
-use crate::services::members::MemberService;
-use crate::services::objects::ObjectService;
-use crate::services::ordering::OrderingService;
-use crate::services::roles::RoleService;
-use crate::services::tokens::TokenService;
-use crate::services::volumes::VolumeService;
-use crate::volume::Volume;
-use crate::volume::ordered::CommitMode;
+use crate::approval::{ApprovalService, WriteProposal};
+use crate::blocking::Blocking;
+use crate::leaders::LeaderService;
+use crate::levels::LevelService;
+use crate::levels::reports::{LocateReport, ReplicaReport};
+use crate::levels::wire::ReplicaClaim;
+use crate::members::MemberService;
+use crate::objects::ObjectService;
+use crate::ordering::OrderingService;
+use crate::roles::RoleService;
+use crate::tokens::TokenService;
+use crate::volumes::VolumeService;
 
 /// The handles of [`super::Files`]. Only the service can call its methods.
 pub(crate) struct FilesStore {
@@ -79,11 +81,12 @@ impl FilesStore {
         if self.options.read_only || self.members.is_read_only {
             return Err(FilesError::ReadOnlyNode);
         }
-        match self.members.is_leaving() {
-            true => Err(FilesError::NodeGoing(
+        if self.members.is_leaving() {
+            Err(FilesError::NodeGoing(
                 "this node is leaving the cell".into(),
-            )),
-            false => Ok(()),
+            ))
+        } else {
+            Ok(())
         }
     }
 
@@ -94,7 +97,9 @@ impl FilesStore {
             None if self.volumes.open_failures().contains_key(name) => Err(FilesError::failed(
                 format!("volume {name} cannot be opened"),
             )),
-            None => (self.check_stored(name)).and(Err(FilesError::NoVolume(name.clone()))),
+            None => self
+                .check_stored(name)
+                .and(Err(FilesError::NoVolume(name.clone()))),
         }
     }
 
@@ -110,9 +115,10 @@ impl FilesStore {
         let is_reachable = hosts.iter().any(|it| it.connected);
         let mut names: Vec<_> = hosts.into_iter().map(|it| it.name).collect();
         names.sort();
-        Err(match is_reachable {
-            true => FilesError::VolumeElsewhere(name.clone(), names),
-            false => FilesError::VolumeUnreachable(name.clone(), names),
+        Err(if is_reachable {
+            FilesError::VolumeElsewhere(name.clone(), names)
+        } else {
+            FilesError::VolumeUnreachable(name.clone(), names)
         })
     }
 
@@ -139,11 +145,12 @@ impl FilesStore {
     pub(super) fn open_reader(
         &self,
         volume: &Volume,
-        (path, at): (&VolumePath, Option<&str>),
+        path: &VolumePath,
+        at: Option<&str>,
         visibility: PathVisibility,
     ) -> FilesResult<PathReader> {
-        let source = (volume, self.volumes.history(volume));
-        Ok(PathReader::open(source, path, at, visibility)?)
+        let history = self.volumes.history(volume);
+        Ok(PathReader::open(volume, history, path, at, visibility)?)
     }
 
     /// Returns a body as a file in the volume's directory for uploads. Blocking.
@@ -221,25 +228,27 @@ impl FilesBackend for Arc<FilesStore> {
         subject: FilesSubject<'_>,
         ConsistencyDemand { level, timeout }: ConsistencyDemand,
     ) -> FilesResult<ReplicaReport> {
-        let (levels, deadline) = (&self.levels, Instant::now() + timeout);
+        let levels = &self.levels;
+        let deadline = Instant::now() + timeout;
         levels.check_level(level)?;
         self.check_stored(volume)?;
         if let FilesSubject::Path(path) = subject {
-            return Ok(levels.catch_up((volume, path), level, deadline).await?);
+            return Ok(levels.catch_up(volume, path, level, deadline).await?);
         }
-        let (hosts, copy) = (self.roles.hosts_of(volume), |it| {
-            self.objects.copy_catalog(it)
-        });
-        Ok((levels.with_enough_members(hosts, (level, deadline), copy)).await)
+        let hosts = self.roles.hosts_of(volume);
+        let copy = |it| self.objects.copy_catalog(it);
+        Ok(levels
+            .with_enough_members(hosts, level, deadline, copy)
+            .await)
     }
 
     async fn check_conditions(&self, volume: &VolumeName, all: &[PathChange]) -> FilesResult<()> {
-        let (volume, mut writes) = (self.volume(volume)?, all.to_vec());
+        let volume = self.volume(volume)?;
+        let mut writes = all.to_vec();
         writes.retain(|change| change.edit.has_content());
         let check = move |store: &FilesStore| {
             writes.iter().try_for_each(|it| {
-                let reader =
-                    store.open_reader(&volume, (&it.path, None), PathVisibility::Folder)?;
+                let reader = store.open_reader(&volume, &it.path, None, PathVisibility::Folder)?;
                 Ok(reader.check_write(it)?)
             })
         };
@@ -255,16 +264,19 @@ impl FilesBackend for Arc<FilesStore> {
             .volumes
             .get(volume)
             .filter(|it| it.limits().current() != Default::default());
-        let (Some(volume), changes) = (limited, changes.to_vec()) else {
+        let Some(volume) = limited else {
             return Ok(UploadRoom::default());
         };
+
+        let changes = changes.to_vec();
         self.on_disk(move |store| store.find_room(&volume, changes.iter()))
             .await
     }
 
     async fn create_upload(&self, volume: &VolumeName) -> FilesResult<NamedTempFile> {
         let volume = volume.clone();
-        (self.on_disk(move |store| store.create_temp_file(&volume))).await
+        self.on_disk(move |store| store.create_temp_file(&volume))
+            .await
     }
 
     async fn approve(&self, mut it: WriteProposal, body: Option<&ReceivedBody>) -> FilesResult<()> {
@@ -280,12 +292,18 @@ impl FilesBackend for Arc<FilesStore> {
                 Some(path.to_path_buf())
             }
             Some(ReceivedBody::Buffered(bytes)) => {
-                let (volume, bytes) = (it.volume.clone(), bytes.clone());
-                copy = (self.on_disk(move |store| store.write_temp_file(&volume, &bytes))).await?;
+                let volume = it.volume.clone();
+                let bytes = bytes.clone();
+                copy = self
+                    .on_disk(move |store| store.write_temp_file(&volume, &bytes))
+                    .await?;
                 Some(copy.to_path_buf())
             }
         };
-        (self.approval.before_accept(&it).await).map_err(FilesError::NotApproved)
+        self.approval
+            .before_accept(&it)
+            .await
+            .map_err(FilesError::NotApproved)
     }
 
     fn hosts(&self, volume: &VolumeName) -> Vec<NodeId> {
@@ -304,7 +322,7 @@ impl FilesBackend for Arc<FilesStore> {
         timeout: Duration,
     ) -> FilesResult<()> {
         match subject {
-            FilesSubject::Path(path) => self.leaders.catch_up((volume, path), timeout).await?,
+            FilesSubject::Path(path) => self.leaders.catch_up(volume, path, timeout).await?,
             FilesSubject::Object(_) => {
                 self.objects.catch_up_with_catalogs().await;
                 self.leaders.check_in_office()?;
@@ -330,9 +348,10 @@ impl FilesBackend for Arc<FilesStore> {
         path: VolumePath,
         at: Option<String>,
     ) -> FilesResult<PathStatus> {
-        let (volume, visibility) = (self.volume(volume)?, visibility_of(grant));
+        let volume = self.volume(volume)?;
+        let visibility = visibility_of(grant);
         let stat = move |store: &FilesStore| {
-            let reader = store.open_reader(&volume, (&path, at.as_deref()), visibility)?;
+            let reader = store.open_reader(&volume, &path, at.as_deref(), visibility)?;
             Ok(reader.stat(&path)?)
         };
         self.on_disk(stat).await
@@ -347,12 +366,17 @@ impl FilesBackend for Arc<FilesStore> {
         let volume = self.volume(volume)?;
         match target {
             ReadTarget::Path { path, at, page } => {
-                let key = (volume.name().clone(), path, visibility_of(grant));
+                let key = HotFileKey {
+                    volume: volume.name().clone(),
+                    path,
+                    visibility: visibility_of(grant),
+                };
                 self.read_path(volume, key, at, page).await
             }
             ReadTarget::Object(id) => self.read_object(grant, volume, id).await,
             ReadTarget::Objects(page) => {
-                (self.on_disk(move |store| store.list_objects(volume.name(), &page))).await
+                self.on_disk(move |store| store.list_objects(volume.name(), &page))
+                    .await
             }
         }
     }
@@ -363,10 +387,11 @@ impl FilesBackend for Arc<FilesStore> {
         volume: &VolumeName,
         path: VolumePath,
     ) -> FilesResult<LocateReport> {
-        let (volume, visibility) = (self.volume(volume)?, visibility_of(grant));
+        let volume = self.volume(volume)?;
+        let visibility = visibility_of(grant);
         let mut report = self.levels.locate(volume.name(), &path).await?;
         let is_hidden = self.on_disk(move |store| {
-            let reader = store.open_reader(&volume, (&path, None), visibility)?;
+            let reader = store.open_reader(&volume, &path, None, visibility)?;
             // Another member may have a file or a directory where this node has nothing.
             Ok(reader.find(&path)?.is_none()
                 && (reader.hides(&path, false)? || reader.hides(&path, true)?))
@@ -381,8 +406,10 @@ impl FilesBackend for Arc<FilesStore> {
     async fn write(
         &self,
         grant: &AccessGrant,
-        (volume, demand): (&VolumeName, ConsistencyDemand),
-        (operation, request_id): (WriteOperation, Option<String>),
+        volume: &VolumeName,
+        demand: ConsistencyDemand,
+        operation: WriteOperation,
+        request_id: Option<String>,
         mut bodies: Vec<ReceivedBody>,
     ) -> FilesResult<WriteReceipt> {
         self.check_stored(volume)?;
@@ -392,20 +419,19 @@ impl FilesBackend for Arc<FilesStore> {
                 let turn = self.leaders.turn_for(volume, &changes, demand).await?;
                 let paths = changes
                     .iter()
-                    .flat_map(|it| [&it.path].into_iter().chain(it.destination()));
+                    .flat_map(|change| [&change.path].into_iter().chain(change.destination()));
                 let mode = self.ordering.mode_for(volume, paths);
-                let (grant, volume) = (grant.clone(), volume.clone());
+                let grant = grant.clone();
+                let volume = volume.clone();
                 let batch = changes.into_iter().zip(bodies).collect();
                 // The commit goes on if the client disconnects, and the turn must last as long.
                 let commit = move |it: &FilesStore| {
                     let _turn = turn;
                     match mode {
                         CommitMode::Ordinary => {
-                            it.commit(&grant, &volume, batch, (demand.level, mode))
+                            it.commit(&grant, &volume, batch, demand.level, mode)
                         }
-                        _ => {
-                            it.commit_ordered((&grant, &volume, demand), (batch, request_id), mode)
-                        }
+                        _ => it.commit_ordered(&grant, &volume, demand, batch, request_id, mode),
                     }
                 };
                 self.on_disk(commit).await?
@@ -417,16 +443,19 @@ impl FilesBackend for Arc<FilesStore> {
             }
             WriteOperation::StoreObjectIf(id, conditions) => {
                 let body = bodies.pop().unwrap_or_default();
-                (self.store_object(self.volume(volume)?, id, body, Some(&conditions))).await?
+                self.store_object(self.volume(volume)?, id, body, Some(&conditions))
+                    .await?
             }
             WriteOperation::DeleteObjectIf(id, conditions) => {
-                (self.delete_object(&self.volume(volume)?, id, Some(&conditions))).await?
+                self.delete_object(&self.volume(volume)?, id, Some(&conditions))
+                    .await?
             }
             WriteOperation::DeleteObject(id) => {
                 self.delete_object(&self.volume(volume)?, id, None).await?
             }
         };
-        let (mut receipt, started) = (done.receipt, Instant::now());
+        let mut receipt = done.receipt;
+        let started = Instant::now();
         if is_creation && self.volumes.record_creation(volume).await? {
             self.levels.await_hosts(volume).await;
         }

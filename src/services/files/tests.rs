@@ -7,6 +7,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use cellfs_base::cid::Cid;
+use cellfs_base::id::NodeId;
+use cellfs_base::listing::EntryDescription;
+use cellfs_base::precondition::RequestConditions;
+use cellfs_base::sync::lock;
+use cellfs_network::request::{RequestStreams, RequestTable, assert_request_bytes};
+use cellfs_network::test_kit::TestMember;
+use cellfs_volume::fs::by_path::{PathChange, PathEdit, PathRefusal, WriteAttributes};
 use futures::TryStreamExt;
 use tempfile::NamedTempFile;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -14,17 +22,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use super::link::{ACCEPTED, ForwardHttp, ForwardOutcome, ForwardedGrant, LeaderLink};
 use super::operation::WrittenEntry;
 use super::*;
-use crate::base::cid::Cid;
-use crate::base::id::NodeId;
-use crate::base::listing::EntryDescription;
-use crate::base::precondition::RequestConditions;
-use crate::base::sync::lock;
-use crate::fs::by_path::{PathChange, PathEdit, PathRefusal, WriteAttributes};
-use crate::network::request::{RequestStreams, RequestTable, assert_request_bytes};
-use crate::network::test_kit::TestMember;
-use crate::services::approval::WriteProposal;
-use crate::services::levels::counting::rank_owners;
-use crate::services::levels::reports::ReplicaReport;
+use crate::approval::WriteProposal;
+use crate::levels::counting::rank_owners;
+use crate::levels::reports::ReplicaReport;
 
 const SENDER: NodeId = NodeId([1; 32]);
 const LEADER: NodeId = NodeId([2; 32]);
@@ -66,7 +66,8 @@ fn pattern(len: u32) -> Bytes {
 }
 
 fn describe(size: u64) -> EntryDescription {
-    let (kind, etag) = ("file".into(), "tag".to_owned());
+    let kind = "file".into();
+    let etag = "tag".to_owned();
     EntryDescription {
         kind,
         size,
@@ -128,7 +129,8 @@ impl FilesBackend for FakeBackend {
 
     async fn approve(&self, it: WriteProposal, body: Option<&ReceivedBody>) -> FilesResult<()> {
         self.is_revoked.store(self.revokes, Ordering::SeqCst);
-        let (path, size) = (it.path.unwrap_or_default(), body.map(ReceivedBody::size));
+        let path = it.path.unwrap_or_default();
+        let size = body.map(ReceivedBody::size);
         self.note(format!("approve {} /{path} {size:?}", it.action))
     }
 
@@ -146,9 +148,10 @@ impl FilesBackend for FakeBackend {
         _: FilesSubject<'_>,
         _: Duration,
     ) -> FilesResult<()> {
-        match self.is_behind {
-            true => Err(FilesError::LeaderBehind),
-            false => Ok(()),
+        if self.is_behind {
+            Err(FilesError::LeaderBehind)
+        } else {
+            Ok(())
         }
     }
 
@@ -160,7 +163,8 @@ impl FilesBackend for FakeBackend {
             _ if self.is_leader_old => ForwardOutcome::AcceptedHttp(Box::new(near)),
             (_, None) => ForwardOutcome::Declined,
             (_, Some(leader)) => {
-                let (grant, link) = (grant.clone(), LeaderLink(Box::new(far)));
+                let grant = grant.clone();
+                let link = LeaderLink(Box::new(far));
                 tokio::spawn(async move { leader.lead(SENDER, grant, link).await });
                 match near.read_u8().await {
                     Ok(_) => ForwardOutcome::Accepted(LeaderLink(Box::new(near))),
@@ -216,8 +220,10 @@ impl FilesBackend for FakeBackend {
     async fn write(
         &self,
         grant: &AccessGrant,
-        _: (&VolumeName, ConsistencyDemand),
-        _: (WriteOperation, Option<String>),
+        _: &VolumeName,
+        _: ConsistencyDemand,
+        _: WriteOperation,
+        _: Option<String>,
         bodies: Vec<ReceivedBody>,
     ) -> FilesResult<WriteReceipt> {
         self.note(format!("write as {}", grant.name))?;
@@ -276,7 +282,8 @@ impl TestService {
 
     /// Returns a service whose only host is `self`.
     fn sender(&self) -> Self {
-        let (hosts, leader) = (vec![LEADER], Some(self.files.clone()));
+        let hosts = vec![LEADER];
+        let leader = Some(self.files.clone());
         Self::new(FakeBackend {
             hosts,
             leader,
@@ -329,7 +336,8 @@ fn path(text: &str) -> VolumePath {
 }
 
 fn call(token: &str, level: &str) -> FilesCall {
-    let (level, timeout) = (level.parse().unwrap(), Duration::from_secs(90));
+    let level = level.parse().unwrap();
+    let timeout = Duration::from_secs(90);
     let credentials = ClientCredentials::Token(token.into());
     FilesCall::new(credentials, volume(), ConsistencyDemand { level, timeout })
 }
@@ -404,7 +412,9 @@ async fn a_write_takes_the_steps_in_order_and_stops_at_the_first_refusal() {
 async fn nothing_is_looked_up_for_a_client_without_access() {
     let service = TestService::new(FakeBackend::default());
     let outside = Some(FilesError::OutOfScope(Some(volume()), path("dir")));
-    let (files, dir, id) = (&service.files, &mut call("dir", "all"), Cid::File([0; 32]));
+    let files = &service.files;
+    let dir = &mut call("dir", "all");
+    let id = Cid::File([0; 32]);
     assert_eq!(service.read(dir, "a").await.err(), outside);
     assert_eq!(files.stat(dir, path("dirt"), None).await.err(), outside);
     assert_eq!(files.locate(dir, path("")).await.err(), outside);
@@ -542,7 +552,8 @@ async fn a_write_goes_to_the_leader_last_and_the_leader_checks_again() {
         hosts: vec![NodeId([3; 32])],
         ..Default::default()
     });
-    let (sender, call) = (leader.sender(), &mut call("dir", "leader"));
+    let sender = leader.sender();
+    let call = &mut call("dir", "leader");
     sender.put(call, "dir/a").await.unwrap();
     assert_eq!(call.leader, Some(LEADER));
     let approval = "approve put /dir/a Some(3)";
@@ -578,7 +589,8 @@ async fn the_leader_answers_reads_and_its_errors_keep_their_type() {
         failing: "stat /gone",
         ..Default::default()
     });
-    let (sender, call) = (leader.sender(), &mut call("read", "leader"));
+    let sender = leader.sender();
+    let call = &mut call("read", "leader");
     assert_eq!(
         sender.files.stat(call, path("gone"), None).await,
         Err(refusal())
@@ -618,7 +630,8 @@ async fn a_read_only_member_cannot_vouch_for_a_write() {
         ..Default::default()
     });
     // The leader refuses while the sender is still sending.
-    let (sender, contents) = (leader.sender(), [pattern(1_000_000)]);
+    let sender = leader.sender();
+    let contents = [pattern(1_000_000)];
     let done = sender
         .write(&mut call("write", "leader"), batch([put("a")]), &contents)
         .await;
@@ -634,7 +647,8 @@ async fn the_next_owner_leads_if_the_first_takes_no_writes() {
         failing: "check write",
         ..Default::default()
     });
-    let (hosts, leader) = (vec![SENDER, LEADER], Some(leaving.files));
+    let hosts = vec![SENDER, LEADER];
+    let leader = Some(leaving.files);
     let sender = TestService::new(FakeBackend {
         hosts,
         leader,
@@ -673,7 +687,8 @@ async fn an_old_leader_is_handed_over_only_after_the_checks() {
         failing,
         ..Default::default()
     };
-    let (refused, passed) = (&mut call("write", "leader"), &mut call("write", "leader"));
+    let refused = &mut call("write", "leader");
+    let passed = &mut call("write", "leader");
     assert!(
         TestService::new(old(STEPS[5]))
             .put(refused, "a")
@@ -709,8 +724,10 @@ async fn an_offer_falls_back_to_the_request_of_release_0_1_0() {
         &ForwardHttp(grant.clone()),
         &[&[9], b"\x01n\x01\x04cell\x01d"],
     );
-    let (service, unit) = (TestService::new(FakeBackend::default()), Arc::new(()));
-    let (mut current, mut old) = (RequestTable::default(), RequestTable::default());
+    let service = TestService::new(FakeBackend::default());
+    let unit = Arc::new(());
+    let mut current = RequestTable::default();
+    let mut old = RequestTable::default();
     service.files.serve_requests(&mut current);
     old.serve_streams(&unit, accept);
     let current = TestMember::found(current).await;

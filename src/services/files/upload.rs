@@ -7,6 +7,10 @@ use std::io::{self, Write};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use cellfs_base::limit::SMALL_FILE_BYTES_MAX;
+use cellfs_base::tasks;
+use cellfs_base::volume_limits::LimitRefusal;
+use cellfs_storage::chunk::ChunkedFile;
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
 use tempfile::{NamedTempFile, TempPath};
@@ -14,9 +18,6 @@ use tokio::sync::mpsc::{Receiver, channel};
 use tokio_util::io::ReaderStream;
 
 use super::error::{CONTENT_BYTES_MAX, FilesError, FilesResult};
-use crate::base::limit::SMALL_FILE_BYTES_MAX;
-use crate::base::volume_limits::LimitRefusal;
-use crate::storage::chunk::ChunkedFile;
 
 /// Buffers between the client and the disk.
 const QUEUED_BUFFERS: usize = 16;
@@ -27,7 +28,7 @@ const READ_BYTES: usize = 256 << 10;
 
 /// The content of the writes in an operation, one after the other.
 #[async_trait]
-pub(crate) trait UploadSource: Send {
+pub trait UploadSource: Send {
     /// Returns whether the content may be so long that an early refusal is worth a second lookup.
     fn is_long(&self) -> bool {
         true
@@ -68,7 +69,8 @@ impl UploadRoom {
 
 /// Content that has arrived completely.
 #[derive(Debug)]
-pub(crate) enum ReceivedBody {
+pub enum ReceivedBody {
+    /// Content in memory.
     Buffered(Vec<u8>),
     /// A temporary file without writers, and its length.
     Spooled(TempPath, u64),
@@ -101,7 +103,8 @@ impl ReceivedBody {
     /// Reads one write from a source. `create_file` runs only if the content is long, and may return
     /// a guard that is held until the content has arrived.
     pub(super) async fn receive<G>(
-        (source, room): (&mut dyn UploadSource, UploadRoom),
+        source: &mut dyn UploadSource,
+        room: UploadRoom,
         create_file: impl Future<Output = FilesResult<(NamedTempFile, G)>>,
     ) -> FilesResult<Self> {
         let mut start = Vec::new();
@@ -115,10 +118,12 @@ impl ReceivedBody {
                 None => return Ok(Self::Buffered(start)),
             }
         }
+
         let (file, _guard) = create_file.await?;
         let (send, buffers) = channel(QUEUED_BUFFERS);
-        let writing = tokio::task::spawn_blocking(move || write_buffers(file, buffers));
-        let (mut next, mut len) = (Some(Bytes::from(start)), 0);
+        let writing = tasks::spawn_blocking(move || write_buffers(file, buffers));
+        let mut next = Some(Bytes::from(start));
+        let mut len = 0;
         while let Some(buffer) = next {
             len += buffer.len() as u64;
             if len > CONTENT_BYTES_MAX {
@@ -139,7 +144,8 @@ impl ReceivedBody {
         Ok(Self::Spooled(path, len))
     }
 
-    pub(crate) fn size(&self) -> u64 {
+    /// Returns the length of the content in bytes.
+    pub fn size(&self) -> u64 {
         match self {
             Self::Buffered(bytes) => bytes.len() as u64,
             Self::Spooled(_, len) => *len,
@@ -148,7 +154,7 @@ impl ReceivedBody {
     }
 
     /// Reads the content again, for a leader. The stream may outlive the body.
-    pub(crate) fn replay(&self) -> io::Result<BoxStream<'static, io::Result<Bytes>>> {
+    pub fn replay(&self) -> io::Result<BoxStream<'static, io::Result<Bytes>>> {
         Ok(match self {
             Self::Buffered(bytes) => stream::iter([Ok(bytes.clone().into())]).boxed(),
             Self::Spooled(path, _) | Self::Chunked(path, _) => {
@@ -161,7 +167,7 @@ impl ReceivedBody {
 
 impl FilesError {
     /// Translates an error of an [`UploadSource`].
-    pub(crate) fn from_upload(error: io::Error) -> Self {
+    pub fn from_upload(error: io::Error) -> Self {
         match error.kind() {
             io::ErrorKind::TimedOut => Self::UploadStalled,
             _ => Self::UploadBroken(error.to_string()),
@@ -171,13 +177,14 @@ impl FilesError {
 
 /// Writes the buffers until the channel closes. Dropping the result deletes the file.
 fn write_buffers(mut file: NamedTempFile, mut buffers: Receiver<Bytes>) -> io::Result<TempPath> {
-    let (mut written, mut flushed) = (0, 0);
+    let mut written = 0;
+    let mut flushed = 0;
     while let Some(buffer) = buffers.blocking_recv() {
         // The temporary file's own errors would name its path in the state directory.
         file.as_file_mut().write_all(&buffer)?;
         written += buffer.len() as u64;
         if written - flushed >= WRITEBACK_BYTES {
-            crate::base::sys::start_writeback(file.as_file(), flushed..written);
+            cellfs_base::sys::start_writeback(file.as_file(), flushed..written);
             flushed = written;
         }
     }

@@ -6,29 +6,28 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use cellfs_base::config::NodeOptions;
+use cellfs_base::id::{NodeId, VolumeName};
+use cellfs_base::timeouts;
+use cellfs_control::failure::CommandResult;
+use cellfs_network::peers::limit_silence;
+use cellfs_network::transfer::TransferService;
+use cellfs_volume::Volume;
 use futures::future::join_all;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use super::holdings;
-use super::holdings::HoldingFinder;
+use super::holdings::{self, HoldingCheck, HoldingFinder};
 use super::reports::{HealthColor, HealthReason};
 use super::search::{ContentSafety, CopySearch};
 use super::survivors::SurvivorFinder;
 use super::wire::{ContentName, UnavailableRequest};
-use crate::base::config::NodeOptions;
-use crate::base::id::{NodeId, VolumeName};
-use crate::base::timeouts;
-use crate::control::failure::CommandResult;
-use crate::network::peers::limit_silence;
-use crate::network::transfer::TransferService;
-use crate::services::blocking::Blocking;
-use crate::services::inventory::InventoryItem;
-use crate::services::inventory::kinds::CopyHolding;
-use crate::services::members::MemberService;
-use crate::services::roles::RoleService;
-use crate::services::volumes::VolumeService;
-use crate::volume::Volume;
+use crate::blocking::Blocking;
+use crate::inventory::InventoryItem;
+use crate::inventory::kinds::CopyHolding;
+use crate::members::MemberService;
+use crate::roles::RoleService;
+use crate::volumes::VolumeService;
 
 /// A search of one volume begins no further question after this time.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -81,7 +80,7 @@ pub(crate) struct SearchMemory {
     last: Option<(SearchOutcome, Instant, Vec<NodeId>)>,
 }
 
-fn describe_unavailable((count, example): (u64, String)) -> String {
+fn describe_unavailable(count: u64, example: &str) -> String {
     let more = match count {
         0 | 1 => String::new(),
         _ => format!(" and {} more", count - 1),
@@ -101,7 +100,9 @@ impl AvailabilityCheck {
         {
             return Ok(outcome.clone());
         }
-        let (mut outcome, mut listing_time) = (SearchOutcome::new(), Duration::ZERO);
+
+        let mut outcome = SearchOutcome::new();
+        let mut listing_time = Duration::ZERO;
         // Until the recovery is stored, a volume has a view whose commits are not on the disk.
         for volume in self
             .volumes
@@ -109,7 +110,8 @@ impl AvailabilityCheck {
             .into_iter()
             .filter(|it| !it.is_waiting_for_space())
         {
-            let (began, own) = (Instant::now(), volume.clone());
+            let began = Instant::now();
+            let own = volume.clone();
             let lacking = self.blocking(move |this| {
                 let mut lacking = HashMap::new();
                 let mut add = |item: InventoryItem| match item.own_holding(&own) {
@@ -159,7 +161,9 @@ impl AvailabilityCheck {
             // One silent member must not hide the answers of the other members.
             let asks = connected.iter().map(|peer| async move {
                 let peer = [*peer];
-                let asking = self.holdings.ask_members(volume, (batch, false), &peer);
+                let asking = self
+                    .holdings
+                    .ask_members(volume, batch, HoldingCheck::LookUp, &peer);
                 limit_silence(timeouts::PROMPT_ANSWER, asking)
                     .await
                     .unwrap_or_default()
@@ -171,9 +175,10 @@ impl AvailabilityCheck {
                 };
                 let answers: Vec<_> = connected.iter().zip(&columns).map(answer).collect();
                 let is_arriving = name.head().is_some_and(|it| arriving.contains(&it));
-                let wanted = match is_arriving || !lacking[name].0.kind.rules().spreads_by_itself {
-                    true => 1,
-                    false => self.options.copies.max(1) as usize,
+                let wanted = if is_arriving || !lacking[name].0.kind.rules().spreads_by_itself {
+                    1
+                } else {
+                    self.options.copies.max(1) as usize
                 };
                 search.record(
                     *name,
@@ -184,9 +189,11 @@ impl AvailabilityCheck {
                 break;
             }
         }
+
         let hosts = self.roles.hosts_of(volume.name());
-        let is_host_away =
-            (hosts.iter()).any(|it| it.node != self.members.id() && !connected.contains(&it.node));
+        let is_host_away = hosts
+            .iter()
+            .any(|it| it.node != self.members.id() && !connected.contains(&it.node));
         let mut found = VolumeAvailability::default();
         for (name, safety) in search.results() {
             let item = &lacking[name].0;
@@ -222,7 +229,8 @@ impl AvailabilityCheck {
             .members
             .call(host.node, &UnavailableRequest(name))
             .await;
-        answer.ok()?.map(describe_unavailable)
+        let (count, example) = answer.ok()??;
+        Some(describe_unavailable(count, &example))
     }
 
     /// Returns the reasons for the health that concern content, in all volumes of the cell.
@@ -237,12 +245,14 @@ impl AvailabilityCheck {
                 .map(|name| self.search_foreign_volume(name)),
         );
         let (own, foreign) = tokio::join!(self.search(), foreign);
-        let (mut red, mut yellow): (Vec<_>, Vec<_>) =
-            (foreign.into_iter().flatten().collect(), Vec::new());
+        let mut red: Vec<_> = foreign.into_iter().flatten().collect();
+        let mut yellow: Vec<_> = Vec::new();
         let mut failures = Vec::new();
         for (name, found) in own? {
             failures.extend(found.failure);
-            red.extend(found.unavailable.map(describe_unavailable));
+            if let Some((count, example)) = found.unavailable {
+                red.push(describe_unavailable(count, &example));
+            }
             let counts = [
                 (
                     found.scarce,
@@ -250,21 +260,27 @@ impl AvailabilityCheck {
                 ),
                 (found.unchecked, "whose copies are still being checked"),
             ];
-            for (count, what) in counts.into_iter().filter(|it| it.0 > 0) {
+            for (count, what) in counts.into_iter().filter(|(count, _)| *count > 0) {
                 yellow.push(format!(
                     "volume {name}: large files and objects {what}: {count}; see: cellfs info . --volume {name}"
                 ));
             }
         }
+
         let reason = |status, code: &str, message| HealthReason {
             status,
             code: code.to_owned(),
             message,
         };
-        let red = (red.into_iter()).map(|it| reason(HealthColor::Red, "content-unavailable", it));
-        let yellow = (yellow.into_iter()).map(|it| reason(HealthColor::Yellow, "copy-missing", it));
-        let failures =
-            (failures.into_iter()).map(|it| reason(HealthColor::Red, "state-unreadable", it));
+        let red = red
+            .into_iter()
+            .map(|it| reason(HealthColor::Red, "content-unavailable", it));
+        let yellow = yellow
+            .into_iter()
+            .map(|it| reason(HealthColor::Yellow, "copy-missing", it));
+        let failures = failures
+            .into_iter()
+            .map(|it| reason(HealthColor::Red, "state-unreadable", it));
         Ok(failures.chain(red).chain(yellow).collect())
     }
 }

@@ -2,17 +2,17 @@
 
 use std::sync::Arc;
 
+use cellfs_base::id::NodeId;
+use cellfs_control::command;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_control::table::CommandTable;
 use serde::{Deserialize, Serialize};
 
 use super::HandoverService;
 use super::reports::{HandoverProgress, LossReport};
 use super::rules::HandoverGoal;
-use crate::base::id::NodeId;
-use crate::control::command;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::control::table::CommandTable;
-use crate::services::members::commands::MemberEntry;
-use crate::services::members::find_member;
+use crate::members::commands::MemberEntry;
+use crate::members::find_member;
 
 /// Leaves the cell once other members hold the local data.
 #[derive(Debug, Serialize, Deserialize)]

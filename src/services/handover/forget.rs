@@ -1,10 +1,11 @@
 //! Serves `cellfs node forget`, which removes a member without a handover.
 
+use cellfs_base::id::NodeId;
+use cellfs_control::failure::{CommandError, CommandResult};
+
 use super::HandoverService;
-use crate::base::id::NodeId;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::services::members::commands::{MemberEntry, member_info};
-use crate::services::members::find_member;
+use crate::members::commands::{MemberEntry, member_info};
+use crate::members::find_member;
 
 impl HandoverService {
     /// Removes a node from the cell, and returns its entry.

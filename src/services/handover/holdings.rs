@@ -2,24 +2,33 @@
 
 use std::sync::Arc;
 
+use cellfs_base::id::{NodeId, Oid, VolumeName};
+use cellfs_storage::chunk::Sha256;
+use cellfs_storage::git::objects::ObjectStore;
+use cellfs_volume::Volume;
 use futures::future::join_all;
 
 use super::wire::{BATCH_MAX, ContentName, HoldingsRequest};
-use crate::base::id::{NodeId, Oid, VolumeName};
-use crate::services::blocking::Blocking;
-use crate::services::copies::promises::{PromiseService, verify_copy};
-use crate::services::inventory::kinds::CopyHolding;
-use crate::services::inventory::own_holding;
-use crate::services::members::MemberService;
-use crate::services::objects::ObjectService;
-use crate::services::roles::RoleService;
-use crate::services::volumes::VolumeService;
-use crate::storage::chunk::Sha256;
-use crate::storage::git::objects::ObjectStore;
-use crate::volume::Volume;
+use crate::blocking::Blocking;
+use crate::copies::promises::{PromiseService, verify_copy};
+use crate::inventory::kinds::CopyHolding;
+use crate::inventory::own_holding;
+use crate::members::MemberService;
+use crate::objects::ObjectService;
+use crate::roles::RoleService;
+use crate::volumes::VolumeService;
 
 /// Each member's answer about one piece of content. `None` stands for no answer.
 pub(crate) type MemberHoldings = Vec<(NodeId, Option<CopyHolding>)>;
+
+/// How a member finds out whether it has a piece of content.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum HoldingCheck {
+    /// The member trusts its index.
+    LookUp,
+    /// The member reads its copy, and retains the copy if it is intact.
+    Verify,
+}
 
 /// Asks and answers which members have a piece of content.
 pub(crate) struct HoldingFinder {
@@ -36,15 +45,15 @@ pub(crate) fn retain_if_intact(volume: &Volume, head: &Oid) -> bool {
     if !is_complete() || !verify_copy(volume, head).unwrap_or(false) {
         return false;
     }
-    let _eviction_guard = volume.block_eviction();
-    is_complete() && volume.mark_retained(head).is_ok()
+    let _eviction_guard = volume.large_files().block_eviction();
+    is_complete() && volume.large_files().mark_retained(head).is_ok()
 }
 
 /// Returns whether a member has all of the content.
 pub(crate) fn is_held(answers: &MemberHoldings) -> bool {
     answers
         .iter()
-        .any(|it| it.1 > Some(CopyHolding::Incomplete))
+        .any(|(_, holding)| *holding > Some(CopyHolding::Incomplete))
 }
 
 impl HoldingFinder {
@@ -65,9 +74,10 @@ impl HoldingFinder {
     ) -> Vec<CopyHolding> {
         let volume = self.volumes.get(volume);
         // A node that is going promises nothing.
-        let most = match self.roles.is_going() {
-            true => CopyHolding::Cached,
-            false => CopyHolding::Retained,
+        let most = if self.roles.is_going() {
+            CopyHolding::Cached
+        } else {
+            CopyHolding::Retained
         };
         let holding = |name| {
             let volume = volume.as_ref()?;
@@ -76,23 +86,32 @@ impl HoldingFinder {
                 .then(|| own_holding(volume, &head).min(most))
         };
         let holdings = contents.iter().map(holding);
-        (holdings.map(|it| it.unwrap_or(CopyHolding::Incomplete))).collect()
+        holdings
+            .map(|holding| holding.unwrap_or(CopyHolding::Incomplete))
+            .collect()
     }
 
-    /// Asks members about content. With `verifies`, they read their copies first.
+    /// Asks members about content. Returns their answers for each piece of content.
     pub(crate) async fn ask_members(
         self: &Arc<Self>,
         volume: &Arc<Volume>,
-        (contents, verifies): (&[ContentName], bool),
+        contents: &[ContentName],
+        check: HoldingCheck,
         members: &[NodeId],
     ) -> Vec<MemberHoldings> {
         let mut all = vec![MemberHoldings::new(); contents.len()];
         for (batch, rows) in contents.chunks(BATCH_MAX).zip(all.chunks_mut(BATCH_MAX)) {
-            let asks =
-                (members.iter()).map(|peer| self.ask_member(volume, (batch, verifies), *peer));
+            let asks = members
+                .iter()
+                .map(|peer| self.ask_member(volume, batch, check, *peer));
             for (peer, answer) in members.iter().zip(join_all(asks).await) {
                 for (at, row) in rows.iter_mut().enumerate() {
-                    row.push((*peer, answer.as_ref().and_then(|it| it.get(at).copied())));
+                    row.push((
+                        *peer,
+                        answer
+                            .as_ref()
+                            .and_then(|holdings| holdings.get(at).copied()),
+                    ));
                 }
             }
         }
@@ -102,17 +121,19 @@ impl HoldingFinder {
     async fn ask_member(
         self: &Arc<Self>,
         volume: &Arc<Volume>,
-        (contents, verifies): (&[ContentName], bool),
+        contents: &[ContentName],
+        check: HoldingCheck,
         peer: NodeId,
     ) -> Option<Vec<CopyHolding>> {
         if !self.members.predates_inventory(peer) {
             let query = HoldingsRequest {
                 volume: volume.name().clone(),
                 contents: contents.to_vec(),
-                verifies,
+                verifies: check == HoldingCheck::Verify,
             };
             return self.members.call(peer, &query).await.ok();
         }
+
         // Earlier releases answer for one manifest at a time.
         let mut holdings = Vec::new();
         for name in contents.iter().copied() {
@@ -122,7 +143,11 @@ impl HoldingFinder {
                     .learn_manifest(volume, Sha256(name.sha256))
                     .await;
             }
-            let head = self.blocking_with(volume, move |this, it| Ok(this.find_head(it, &name)));
+            let head =
+                self.blocking_with(
+                    volume,
+                    move |this, volume| Ok(this.find_head(volume, &name)),
+                );
             let Some(head) = head.await.ok()? else {
                 holdings.push(CopyHolding::Incomplete);
                 continue;

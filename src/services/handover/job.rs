@@ -8,19 +8,19 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use cellfs_base::id::NodeId;
+use cellfs_base::jobs;
+use cellfs_base::sync::lock;
+use cellfs_control::failure::CommandResult;
 use tokio::time::sleep;
 
 use super::pass::{ContentGiver, HandedCopies};
 use super::reports::{HandoverProgress, HandoverStatus};
 use super::rules::{HandoverGoal, HandoverWait, WaitVerdict};
 use super::wire::HandoverRequest;
-use crate::base::id::NodeId;
-use crate::base::jobs;
-use crate::base::sync::lock;
-use crate::control::failure::CommandResult;
-use crate::services::blocking::Blocking;
-use crate::services::inventory::kinds::CopyHolding;
-use crate::services::inventory::own_holding;
+use crate::blocking::Blocking;
+use crate::inventory::kinds::CopyHolding;
+use crate::inventory::own_holding;
 
 /// The pause between two passes while a command waits, and while none does.
 const PASS_PAUSES: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(10)];
@@ -49,7 +49,8 @@ impl ContentGiver {
     }
 
     pub(super) async fn run(self: Arc<Self>) {
-        let (state, mut settings) = (&self.state, self.settings.watch());
+        let state = &self.state;
+        let mut settings = self.settings.watch();
         let mut handed: Option<Mutex<HandedCopies>> = None;
         loop {
             if self.roles.is_going() {
@@ -78,10 +79,10 @@ impl ContentGiver {
             if !self.keep.keeps_all_objects(&volume) {
                 continue;
             }
-            for head in items.iter().filter_map(|it| it.head) {
-                let _eviction_guard = volume.block_eviction();
+            for head in items.iter().filter_map(|item| item.head) {
+                let _eviction_guard = volume.large_files().block_eviction();
                 if own_holding(&volume, &head) == CopyHolding::Cached {
-                    volume.mark_retained(&head)?;
+                    volume.large_files().mark_retained(&head)?;
                 }
             }
         }
@@ -91,9 +92,10 @@ impl ContentGiver {
 
     /// Returns the state of a member's handover, or `None` if the member cannot be asked.
     async fn status_of(&self, subject: NodeId) -> Option<HandoverStatus> {
-        match subject == self.members.id() {
-            true => Some(self.own_status()),
-            false => Some(self.members.call(subject, &HandoverRequest).await.ok()?.0),
+        if subject == self.members.id() {
+            Some(self.own_status())
+        } else {
+            Some(self.members.call(subject, &HandoverRequest).await.ok()?.0)
         }
     }
 
@@ -105,8 +107,10 @@ impl ContentGiver {
     /// Waits until other members have promised to keep everything that `subject` holds. The error says
     /// what is in the way.
     pub(crate) async fn wait(&self, subject: NodeId, goal: HandoverGoal) -> Result<(), String> {
-        let (name, began) = (self.members.name_of(subject), Instant::now());
-        let (mut wait, mut linked) = (HandoverWait::new(goal), Vec::new());
+        let name = self.members.name_of(subject);
+        let began = Instant::now();
+        let mut wait = HandoverWait::new(goal);
+        let mut linked = Vec::new();
         loop {
             let before = std::mem::replace(&mut linked, self.members.connected());
             if before.iter().any(|it| !linked.contains(it)) {

@@ -11,22 +11,21 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cellfs_base::config::NodeOptions;
+use cellfs_base::{durable, jobs, timeouts};
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_network::peers::{MemberState, PeerEvent};
+use cellfs_volume::Volume;
 use tokio::sync::Notify;
 
-use super::holdings;
-use super::holdings::HoldingFinder;
+use super::holdings::{self, HoldingCheck, HoldingFinder};
 use super::survivors::SurvivorFinder;
 use super::wire::ContentName;
-use crate::base::config::NodeOptions;
-use crate::base::{durable, jobs, timeouts};
-use crate::control::failure::{CommandError, CommandResult};
-use crate::network::peers::{MemberState, PeerEvent};
-use crate::services::blocking::Blocking;
-use crate::services::inventory::kinds::CopyHolding;
-use crate::services::members::MemberService;
-use crate::services::roles::RoleService;
-use crate::services::volumes::VolumeService;
-use crate::volume::Volume;
+use crate::blocking::Blocking;
+use crate::inventory::kinds::CopyHolding;
+use crate::members::MemberService;
+use crate::roles::RoleService;
+use crate::volumes::VolumeService;
 
 /// The pause before an incomplete search is repeated.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
@@ -95,6 +94,7 @@ impl LastCopyGuard {
                 return Ok(false);
             }
         }
+
         let text: String = departed.iter().map(|id| format!("{id}\n")).collect();
         let store = move |this: &Arc<Self>| {
             durable::replace(&this.departures_file(), text.as_bytes(), 0o600)
@@ -105,28 +105,37 @@ impl LastCopyGuard {
 
     async fn retain_last_copies(self: &Arc<Self>, volume: &Arc<Volume>) -> CommandResult<()> {
         let cached = self.blocking_with(volume, |this, own| {
-            if own.cached_only_files().is_empty() {
+            if own.large_files().cached_only_files().is_empty() {
                 return Ok(Vec::new());
             }
             let mut items = this.survivors.list_survivors(own)?;
-            items.retain(|it| it.own_holding(own) == CopyHolding::Cached);
+            items.retain(|item| item.own_holding(own) == CopyHolding::Cached);
             Ok(items)
         });
         let cached = cached.await?;
         // The link of the member that has gone may still be open.
-        let members = self.members.others().into_iter().filter(|it| it.connected);
+        let members = self
+            .members
+            .others()
+            .into_iter()
+            .filter(|other| other.connected);
         let members: Vec<_> = members.map(|it| it.node).collect();
         let names: Vec<_> = cached.iter().map(ContentName::of).collect();
         let answers = self
             .holdings
-            .ask_members(volume, (&names, false), &members)
+            .ask_members(volume, &names, HoldingCheck::LookUp, &members)
             .await;
         let is_kept = |answers: &holdings::MemberHoldings| {
-            answers.iter().any(|it| it.1 == Some(CopyHolding::Retained))
+            answers
+                .iter()
+                .any(|(_, holding)| *holding == Some(CopyHolding::Retained))
         };
-        let last = names.iter().zip(&answers).filter(|it| !is_kept(it.1));
-        let (heads, own): (Vec<_>, _) =
-            (last.filter_map(|it| it.0.head()).collect(), volume.clone());
+        let last = names
+            .iter()
+            .zip(&answers)
+            .filter(|(_, answers)| !is_kept(answers));
+        let heads: Vec<_> = last.filter_map(|(name, _)| name.head()).collect();
+        let own = volume.clone();
         self.blocking(move |_| {
             for head in heads
                 .iter()

@@ -4,22 +4,23 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cellfs_base::tasks;
+use cellfs_control::failure::{CommandError, CommandResult};
 use tokio_util::sync::CancellationToken;
 
 use super::pass::ContentGiver;
 use super::rules::HandoverGoal;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::services::blocking::Blocking;
-use crate::services::copies::pass_trigger::PassTrigger;
-use crate::services::copies::placement::PlacementService;
-use crate::services::members::MemberService;
-use crate::services::ordering::OrderingService;
-use crate::services::roles::RoleService;
-use crate::services::settings::SettingsService;
-use crate::services::volumes::{MountedFolders, VolumeService};
+use crate::blocking::Blocking;
+use crate::copies::pass_trigger::PassTrigger;
+use crate::copies::placement::PlacementService;
+use crate::members::MemberService;
+use crate::ordering::{IdleLeases, OrderingService};
+use crate::roles::RoleService;
+use crate::settings::SettingsService;
+use crate::volumes::{MountedFolders, VolumeService};
 
 /// Explains why the last member must confirm `cellfs node leave`.
-pub(crate) const LAST_MEMBER: &str = "this node is the last member: leaving ends the cell, and its folder cannot be mounted afterwards";
+pub const LAST_MEMBER: &str = "this node is the last member: leaving ends the cell, and its folder cannot be mounted afterwards";
 
 const FORCE_HINT: &str = "`cellfs node leave --force` lists what is lost, and leaves anyway";
 /// How long all members may stay silent about the settings, as in a short outage.
@@ -77,11 +78,12 @@ impl LeaveAttempt {
 
 impl Drop for LeaveAttempt {
     fn drop(&mut self) {
-        let (node, has_drained) = (self.service.clone(), self.has_drained);
+        let node = self.service.clone();
+        let has_drained = self.has_drained;
         if node.stop.is_cancelled() {
             return;
         }
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             if has_drained
                 && node.roles.is_draining(node.members.id())
                 && let Err(error) = node.placement.set_own_drain(false).await
@@ -109,8 +111,9 @@ impl LeaveService {
             self.hand_over(HandoverGoal::ContentSoFar).await?;
             self.hand_over_settings().await?;
         }
+
         let this = self.clone();
-        let finish = tokio::spawn(async move {
+        let finish = tasks::spawn(async move {
             // Refuse new writes from here on.
             this.members.set_leaving(true);
             let done = this.unmount_and_leave(attempt.is_some()).await;
@@ -136,7 +139,8 @@ impl LeaveService {
             for volume in this.volumes.all() {
                 let name = volume.name();
                 volume.set_sealed(true);
-                (volume.flush_all())
+                volume
+                    .flush_all()
                     .map_err(|e| CommandError::failed(format!("volume {name}: {e}")))?;
             }
             Ok(())
@@ -144,7 +148,7 @@ impl LeaveService {
         .await?;
         if hands_over {
             self.ordering
-                .step_down(true)
+                .step_down(IdleLeases::Release)
                 .await
                 .map_err(|it| it.hint(format!("try again when they do; {FORCE_HINT}")))?;
             self.hand_over(HandoverGoal::NothingLeft).await?;
@@ -172,7 +176,7 @@ impl LeaveService {
                 "`cellfs node leave --force` confirms; `cellfs umount --all` only stops the node",
             ));
         }
-        if !self.members.is_read_only && members.iter().all(|it| it.read_only) {
+        if !self.members.is_read_only && members.iter().all(|member| member.read_only) {
             let why = "only read-only members would remain, and they cannot invite anyone";
             return Err(CommandError::failed(why)
                 .hint(format!("invite a member that may write; {FORCE_HINT}")));
@@ -193,7 +197,10 @@ impl LeaveService {
             let unconfirmed = self.settings.spread().await?;
             let mut writers = self.members.others();
             writers.retain(|it| !it.read_only);
-            if (writers.iter()).any(|it| unconfirmed.iter().all(|other| other.node != it.node)) {
+            if writers
+                .iter()
+                .any(|it| unconfirmed.iter().all(|other| other.node != it.node))
+            {
                 break;
             }
             if began.elapsed() > SETTINGS_TIMEOUT {

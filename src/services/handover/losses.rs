@@ -4,31 +4,30 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use cellfs_base::id::{FileId, NodeId, Oid, VolumeName};
+use cellfs_base::path::VolumePath;
+use cellfs_base::readable::format_count;
+use cellfs_base::stamp::Dot;
+use cellfs_base::timeouts;
+use cellfs_control::failure::CommandResult;
+use cellfs_network::peers::limit_silence;
+use cellfs_network::replicator::HeadAnnouncement;
+use cellfs_volume::Volume;
 use futures::future::join_all;
 
-use super::holdings;
-use super::holdings::HoldingFinder;
+use super::holdings::{self, HoldingCheck, HoldingFinder};
 use super::reports::LossReport;
 use super::survivors::SurvivorFinder;
 use super::wire::{ContentName, LossesRequest};
-use crate::base::id::{FileId, NodeId, Oid, VolumeName};
-use crate::base::path::VolumePath;
-use crate::base::readable::format_count;
-use crate::base::stamp::Dot;
-use crate::base::timeouts;
-use crate::control::failure::CommandResult;
-use crate::network::peers::limit_silence;
-use crate::network::replicator::HeadAnnouncement;
-use crate::services::blocking::Blocking;
-use crate::services::inventory::kinds::CopyHolding;
-use crate::services::inventory::{InventoryItem, InventoryService};
-use crate::services::levels::counting::ReplicaState;
-use crate::services::levels::wire::{ReplicaClaim, ReplicaItem};
-use crate::services::members::MemberService;
-use crate::services::replication::{GOSSIP_KEY, decode_gossiped_heads};
-use crate::services::roles::RoleService;
-use crate::services::volumes::VolumeService;
-use crate::volume::Volume;
+use crate::blocking::Blocking;
+use crate::inventory::kinds::CopyHolding;
+use crate::inventory::{InventoryItem, InventoryService};
+use crate::levels::counting::ReplicaState;
+use crate::levels::wire::{ReplicaClaim, ReplicaItem};
+use crate::members::MemberService;
+use crate::replication::{GOSSIP_KEY, decode_gossiped_heads};
+use crate::roles::RoleService;
+use crate::volumes::VolumeService;
 
 /// Lists what only one member has.
 pub(crate) struct LossFinder {
@@ -44,13 +43,11 @@ pub(crate) struct LossFinder {
 fn describe_local_paths(volume: &Volume) -> Option<String> {
     let local = volume.local_entries().map_or(0, |it| it.len());
     let count = local
-        + volume.kept_aside().map_or(0, |it| it.1)
-        + crate::volume::ordered::set_aside::list(volume.dir()).len();
+        + volume.kept_aside().map_or(0, |(_, count)| count)
+        + cellfs_volume::ordered::set_aside::list(volume.dir()).len();
     (count > 0).then(|| {
-        let (name, paths) = (
-            volume.name(),
-            format_count(count as u64, "local path", "local paths"),
-        );
+        let name = volume.name();
+let paths = format_count(count as u64, "local path", "local paths");
         format!("volume {name}: no other member gets its {paths}; `cellfs volume export` copies them out")
     })
 }
@@ -61,12 +58,11 @@ impl LossFinder {
         self: &Arc<Self>,
         subject: NodeId,
     ) -> CommandResult<LossReport> {
-        let own_list = match subject == self.members.id() {
-            true => Some(self.list_in_own_volumes(subject, None).await?),
-            false => {
-                self.ask_for_losses(subject, LossesRequest(subject, None))
-                    .await
-            }
+        let own_list = if subject == self.members.id() {
+            Some(self.list_in_own_volumes(subject, None).await?)
+        } else {
+            self.ask_for_losses(subject, LossesRequest(subject, None))
+                .await
         };
         let name = self.members.name_of(subject);
         let mut report = match own_list {
@@ -75,7 +71,7 @@ impl LossFinder {
                 let mut report = self.list_in_own_volumes(subject, None).await?;
                 self.add_foreign_volumes(subject, &mut report).await;
                 self.add_unsent_commits(subject, &mut report);
-                (report.doubts).push(format!(
+                report.doubts.push(format!(
                     "{name} cannot be asked for changes that it has not sent"
                 ));
                 report
@@ -85,12 +81,13 @@ impl LossFinder {
         away.retain(|it| !it.connected && it.node != subject);
         if !away.is_empty() && !report.lost.is_empty() {
             let names: Vec<_> = away.into_iter().map(|it| it.name).collect();
-            (report.doubts).push(format!(
+            report.doubts.push(format!(
                 "these unreachable members may have copies: {}",
                 names.join(", ")
             ));
         }
-        (report.node, report.name) = (subject.to_string(), name);
+        report.node = subject.to_string();
+        report.name = name;
         Ok(report)
     }
 
@@ -155,9 +152,10 @@ impl LossFinder {
         subject: NodeId,
         only: Option<VolumeName>,
     ) -> CommandResult<LossReport> {
-        let (mut report, is_own) = (LossReport::default(), subject == self.members.id());
+        let mut report = LossReport::default();
+        let is_own = subject == self.members.id();
         let mut others = self.members.connected();
-        others.retain(|it| *it != subject);
+        others.retain(|other| *other != subject);
         let volumes = match only {
             Some(name) => vec![self.volumes.require(Some(name))?],
             None => self.volumes.all(),
@@ -171,8 +169,8 @@ impl LossFinder {
                     own.flush_path(&VolumePath::default())?;
                 }
                 let mut items = this.survivors.list_survivors(own)?;
-                items.retain(|it| (it.own_holding(own) != CopyHolding::Incomplete) == is_own);
-                items.sort_by_key(|it| it.kind);
+                items.retain(|item| (item.own_holding(own) != CopyHolding::Incomplete) == is_own);
+                items.sort_by_key(|item| item.kind);
                 Ok(items)
             });
             // A broken volume must not keep anybody from removing a node.
@@ -188,13 +186,13 @@ impl LossFinder {
             let names: Vec<_> = items.iter().map(ContentName::of).collect();
             let answers = self
                 .holdings
-                .ask_members(&volume, (&names, false), &others)
+                .ask_members(&volume, &names, HoldingCheck::LookUp, &others)
                 .await;
             let lost = items
                 .into_iter()
                 .zip(answers)
-                .filter(|it| !holdings::is_held(&it.1));
-            let lost: Vec<InventoryItem> = lost.map(|it| it.0).collect();
+                .filter(|(_, answers)| !holdings::is_held(answers));
+            let lost: Vec<InventoryItem> = lost.map(|(item, _)| item).collect();
             let describe = move |this: &Arc<Self>| {
                 if let Some(line) = this
                     .survivors
@@ -227,6 +225,7 @@ impl LossFinder {
         {
             files.entry(head).or_default().push(id);
         }
+
         let mut all = Vec::new();
         for item in items {
             match item.head.and_then(|head| files.remove(&head)) {
@@ -251,7 +250,9 @@ impl LossFinder {
             heads,
             items: vec![ReplicaItem::Commits],
         };
-        let writers = members.iter().filter(|it| self.members.may_write(**it));
+        let writers = members
+            .iter()
+            .filter(|member| self.members.may_write(**member));
         let asks = writers.map(|peer| async move {
             let answer = self.members.call(*peer, query);
             limit_silence(timeouts::REQUEST, answer).await == Ok(Ok(vec![ReplicaState::Durable]))

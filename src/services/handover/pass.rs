@@ -9,43 +9,43 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use cellfs_base::config::NodeOptions;
+use cellfs_base::id::{NodeId, Oid, VolumeName};
+use cellfs_base::path::VolumePath;
+use cellfs_base::readable::format_count;
+use cellfs_base::stamp::Dot;
+use cellfs_base::sync::lock;
+use cellfs_base::timeouts;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_network::peers::MemberInfo;
+use cellfs_network::replicator::GOSSIPED_HEADS_MAX;
+use cellfs_network::replicator::exchange::oid_to_bytes;
+use cellfs_volume::{Volume, VolumeResult};
 use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-use super::holdings::{HoldingFinder, MemberHoldings};
+use super::holdings::{HoldingCheck, HoldingFinder, MemberHoldings};
 use super::reports::HandoverStatus;
 use super::rules::{HandoverCandidate, HandoverObstacle, HandoverStep, PassEnd, next_step};
 use super::survivors::SurvivorFinder;
 use super::wire::{BATCH_MAX, CommitHolding, CommitsRequest, ContentName, TakeAnswer, TakeOffer};
-use crate::base::config::NodeOptions;
-use crate::base::id::{NodeId, Oid, VolumeName};
-use crate::base::path::VolumePath;
-use crate::base::readable::format_count;
-use crate::base::stamp::Dot;
-use crate::base::sync::lock;
-use crate::base::timeouts;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::network::peers::MemberInfo;
-use crate::network::replicator::GOSSIPED_HEADS_MAX;
-use crate::network::replicator::exchange::oid_to_bytes;
-use crate::services::blocking::Blocking;
-use crate::services::copies::keep::KeepService;
-use crate::services::copies::pass_trigger::PassTrigger;
-use crate::services::copies::placement::PlacementService;
-use crate::services::copies::promises::{DropTerms, PromiseService};
-use crate::services::inventory::InventoryItem;
-use crate::services::inventory::kinds::{ContentKind, CopyHolding};
-use crate::services::members::MemberService;
-use crate::services::objects::ObjectService;
-use crate::services::replication::{GOSSIP_KEY, decode_gossiped_heads};
-use crate::services::roles::RoleService;
-use crate::services::settings::SettingsService;
-use crate::services::volumes::VolumeService;
-use crate::services::volumes::content_disk::ContentDisk;
-use crate::volume::{Volume, VolumeResult};
+use crate::blocking::Blocking;
+use crate::copies::keep::KeepService;
+use crate::copies::pass_trigger::PassTrigger;
+use crate::copies::placement::PlacementService;
+use crate::copies::promises::{DropCopyError, DropTerms, PromiseService};
+use crate::inventory::InventoryItem;
+use crate::inventory::kinds::{ContentKind, CopyHolding};
+use crate::members::MemberService;
+use crate::objects::ObjectService;
+use crate::replication::{GOSSIP_KEY, decode_gossiped_heads};
+use crate::roles::RoleService;
+use crate::settings::SettingsService;
+use crate::volumes::VolumeService;
+use crate::volumes::content_disk::ContentDisk;
 
 /// The files whose versions are handed over at the same time.
 const FILES_AT_ONCE: usize = 8;
@@ -96,8 +96,55 @@ impl HandoverState {
     }
 }
 
-/// Why something stays on this node, and whether the cause may pass by itself.
-type PassObstacle = (String, bool);
+/// Why something stays on this node. A report lists obstacles in the order of their reasons.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct PassObstacle {
+    reason: String,
+    is_transient: bool,
+}
+
+impl PassObstacle {
+    /// Creates an obstacle whose cause may pass by itself.
+    fn transient(reason: String) -> Self {
+        Self {
+            reason,
+            is_transient: true,
+        }
+    }
+
+    /// Creates an obstacle that stays until the user acts.
+    fn lasting(reason: String) -> Self {
+        Self {
+            reason,
+            is_transient: false,
+        }
+    }
+}
+
+/// The items that one obstacle holds up.
+#[derive(Debug, Default)]
+struct BlockedItems {
+    count: u64,
+    /// The names of the first items.
+    examples: Vec<String>,
+}
+
+/// The signs that a pass makes progress.
+#[derive(Debug)]
+struct PassActivity {
+    /// When anything last moved.
+    moved_at: Instant,
+    /// Each member's count of received bytes.
+    received_bytes: BTreeMap<NodeId, u64>,
+}
+
+/// A version of a file that waits for its turn in a pass.
+struct QueuedVersion<'a> {
+    copy: &'a HeldCopy,
+    /// The manifest head of the next newer version.
+    base: Option<Oid>,
+    answers: MemberHoldings,
+}
 
 /// A copy on this node that other members have not promised to keep.
 #[derive(Debug)]
@@ -115,10 +162,8 @@ struct HandoverPass<'a> {
     service: &'a Arc<ContentGiver>,
     status: &'a Mutex<HandoverStatus>,
     handed: &'a Mutex<HandedCopies>,
-    /// When anything last moved, and each member's count of received bytes.
-    activity: Mutex<(Instant, BTreeMap<NodeId, u64>)>,
-    /// For each obstacle, the number of items held up, and the first examples.
-    obstacles: Mutex<BTreeMap<PassObstacle, (u64, Vec<String>)>>,
+    activity: Mutex<PassActivity>,
+    obstacles: Mutex<BTreeMap<PassObstacle, BlockedItems>>,
 }
 
 impl HandoverPass<'_> {
@@ -128,15 +173,15 @@ impl HandoverPass<'_> {
             *lock(self.handed) = HandedCopies::default();
         }
         let members = self.service.members.current();
-        let members: Vec<NodeId> = members.into_iter().map(|it| it.node).collect();
+        let members: Vec<NodeId> = members.into_iter().map(|member| member.node).collect();
         let before = std::mem::replace(&mut lock(self.handed).members, members.clone());
-        if !before.iter().all(|it| members.contains(it)) {
+        if !before.iter().all(|member| members.contains(member)) {
             lock(self.handed).heads.clear();
         }
         if before.is_empty()
             && members
                 .iter()
-                .any(|it| self.service.members.predates_inventory(*it))
+                .any(|member| self.service.members.predates_inventory(*member))
         {
             sleep(OLD_RELEASE_DELAY).await;
         }
@@ -145,52 +190,56 @@ impl HandoverPass<'_> {
     async fn list_volumes(&self) -> Vec<(Arc<Volume>, Vec<HeldCopy>)> {
         let unopened = self.service.volumes.open_failures().clone();
         for (name, why) in unopened {
-            self.note((why, false), || format!("volume {name}"));
+            self.note(PassObstacle::lasting(why), || format!("volume {name}"));
         }
+
         let mut all = Vec::new();
         for volume in self.service.volumes.all() {
-            let listed = self.service.blocking_with(&volume, |this, it| {
-                let copies = this.list_held_copies(it)?;
-                Ok((copies, this.survivors.describe_local_history(it)))
+            let listed = self.service.blocking_with(&volume, |this, volume| {
+                let copies = this.list_held_copies(volume)?;
+                Ok((copies, this.survivors.describe_local_history(volume)))
             });
             match listed.await {
                 Ok((mut copies, local_history)) => {
                     if let Some(line) = local_history {
                         let why = "no other member can take them; `cellfs volume export --at` saves a state";
-                        self.note((why.to_owned(), false), || line);
+                        self.note(PassObstacle::lasting(why.to_owned()), || line);
                     }
                     let handed = lock(self.handed);
-                    copies.retain(|it| {
-                        let key = (volume.name().clone(), it.head);
-                        volume.is_retained(&it.head) || !handed.heads.contains(&key)
+                    copies.retain(|copy| {
+                        let key = (volume.name().clone(), copy.head);
+                        volume.large_files().is_retained(&copy.head) || !handed.heads.contains(&key)
                     });
                     all.push((volume, copies));
                 }
-                Err(error) => self.note((error.what, true), || format!("volume {}", volume.name())),
+                Err(error) => self.note(PassObstacle::transient(error.what), || {
+                    format!("volume {}", volume.name())
+                }),
             }
         }
-        let (progress, copies) = (
-            &mut lock(self.status).progress,
-            all.iter().flat_map(|it| &it.1),
-        );
+
+        let progress = &mut lock(self.status).progress;
+        let copies = all.iter().flat_map(|(_, copies)| copies);
         progress.volumes = all.len() as u64;
         progress.files = copies.clone().count() as u64;
         progress.bytes = copies
-            .filter_map(|it| it.item.len)
+            .filter_map(|copy| copy.item.len)
             .fold(0, u64::saturating_add);
         all
     }
 
     fn note(&self, obstacle: PassObstacle, name: impl FnOnce() -> String) {
         let mut obstacles = lock(&self.obstacles);
-        let (count, examples) = obstacles.entry(obstacle).or_default();
-        *count += 1;
-        examples.extend((examples.len() < EXAMPLES_MAX).then(name));
+        let blocked = obstacles.entry(obstacle).or_default();
+        blocked.count += 1;
+        if blocked.examples.len() < EXAMPLES_MAX {
+            blocked.examples.push(name());
+        }
     }
 
     /// Records progress, so that waiting commands go on waiting.
     fn advance(&self) {
-        lock(&self.activity).0 = Instant::now();
+        lock(&self.activity).moved_at = Instant::now();
         if let Some((_, end @ (PassEnd::Delayed | PassEnd::Refused))) =
             &mut lock(self.status).finished
         {
@@ -200,38 +249,47 @@ impl HandoverPass<'_> {
 
     /// Takes a member's count of received bytes.
     fn observe_count(&self, peer: NodeId, count: u64) {
-        let before = lock(&self.activity).1.insert(peer, count);
-        if before.is_some_and(|it| it != count) {
+        let before = lock(&self.activity).received_bytes.insert(peer, count);
+        if before.is_some_and(|before| before != count) {
             self.advance();
         }
     }
 
     /// Fails if nothing has moved for too long, or the node is to stay after all.
     fn check_activity(&self, peer: NodeId) -> Result<(), PassObstacle> {
-        if lock(&self.activity).0.elapsed() < timeouts::HANDOVER && self.service.roles.is_going() {
+        if lock(&self.activity).moved_at.elapsed() < timeouts::HANDOVER
+            && self.service.roles.is_going()
+        {
             return Ok(());
         }
-        let cause = match self.service.members.predates_inventory(peer) {
-            true => "it runs an older release, so upgrade it",
-            false => "the link may be down, or this node's copy damaged (cellfs node scrub)",
+
+        let cause = if self.service.members.predates_inventory(peer) {
+            "it runs an older release, so upgrade it"
+        } else {
+            "the link may be down, or this node's copy damaged (cellfs node scrub)"
         };
         let name = self.service.members.name_of(peer);
-        Err((format!("{name} receives nothing: {cause}"), true))
+        Err(PassObstacle::transient(format!(
+            "{name} receives nothing: {cause}"
+        )))
     }
 
     /// `found` is the number of copies at the beginning of the pass.
     fn finish(&self, number: u64, found: u64) {
         let obstacles = std::mem::take(&mut *lock(&self.obstacles));
-        let is_silent = lock(&self.activity).0.elapsed() >= timeouts::HANDOVER;
+        let is_silent = lock(&self.activity).moved_at.elapsed() >= timeouts::HANDOVER;
         let mut status = lock(self.status);
         let has_moved = status.progress.files < found && !is_silent;
-        let end = PassEnd::judge(found, has_moved, obstacles.keys().map(|it| it.1));
-        let describe = |((why, _), (count, examples)): (PassObstacle, (u64, Vec<String>))| {
+        let are_transient = obstacles.keys().map(|obstacle| obstacle.is_transient);
+        let end = PassEnd::judge(found, has_moved, are_transient);
+
+        let describe = |(obstacle, blocked): (PassObstacle, BlockedItems)| {
+            let BlockedItems { count, examples } = blocked;
             let more = match count - examples.len() as u64 {
                 0 => String::new(),
                 more => format!(" and {more} more"),
             };
-            format!("{}{more}: {why}", examples.join(", "))
+            format!("{}{more}: {}", examples.join(", "), obstacle.reason)
         };
         status.progress.obstacles = obstacles
             .into_iter()
@@ -243,27 +301,32 @@ impl HandoverPass<'_> {
 
     /// Waits until a member that stays has the view's commits and the catalog of objects.
     async fn hand_over_commits(&self, volume: &Arc<Volume>) -> Result<(), PassObstacle> {
-        let (node, name) = (self.service, volume.name());
+        let node = self.service;
+        let name = volume.name();
         ContentDisk(&node.options.state)
             .require_presence()
-            .map_err(|it| (it.what, false))?;
+            .map_err(|error| PassObstacle::lasting(error.what))?;
         let has_objects = node.objects.catalog.has_objects(name);
         if volume.view().heads.is_empty() && !has_objects {
             return Ok(());
         }
+
         self.cover_many_heads(volume).await;
         let mut members = node.members.others();
         // Only a member that may write can cover the heads of a former member.
-        members.retain(|it| {
-            (node.members.is_read_only || !it.read_only) && !node.roles.is_draining(it.node)
+        members.retain(|member| {
+            (node.members.is_read_only || !member.read_only) && !node.roles.is_draining(member.node)
         });
+
         let dots = volume.view().head_dots();
         loop {
             let asks = members
                 .iter()
-                .map(|it| self.ask_for_commits(volume, it.node, &dots));
+                .map(|member| self.ask_for_commits(volume, member.node, &dots));
             let mut asks: FuturesUnordered<_> = asks.collect();
-            let (mut fetching, mut away, mut damaged) = (None, None, None);
+            let mut fetching = None;
+            let mut away = None;
+            let mut damaged = None;
             while let Some((peer, answer)) = asks.next().await {
                 match answer {
                     Some(CommitHolding::Durable) => return Ok(()),
@@ -276,6 +339,7 @@ impl HandoverPass<'_> {
                     None | Some(CommitHolding::NotStored | CommitHolding::Going) => {}
                 }
             }
+
             match (fetching, away) {
                 (Some(peer), _) => self.check_activity(peer)?,
                 (None, Some(peer)) => {
@@ -292,7 +356,7 @@ impl HandoverPass<'_> {
                         ),
                         (None, None) => "all other members that may write are going too".to_owned(),
                     };
-                    return Err((why, false));
+                    return Err(PassObstacle::lasting(why));
                 }
             }
             sleep(RETRY_PAUSE).await;
@@ -301,11 +365,13 @@ impl HandoverPass<'_> {
 
     /// Replaces more heads than gossip can carry with a single cover commit.
     async fn cover_many_heads(&self, volume: &Arc<Volume>) {
-        let heads: Vec<Oid> = volume.view().heads.iter().map(|it| it.id).collect();
+        let heads: Vec<Oid> = volume.view().heads.iter().map(|head| head.id).collect();
         if heads.len() <= GOSSIPED_HEADS_MAX / 2 || self.service.members.is_read_only {
             return;
         }
-        let covered = (self.service).blocking_with(volume, |_, it| Ok(it.cover(heads)?));
+        let covered = self
+            .service
+            .blocking_with(volume, |_, volume| Ok(volume.cover(heads)?));
         if let Err(error) = covered.await {
             tracing::warn!(volume = %volume.name(), %error, "cannot create a cover commit");
         }
@@ -317,7 +383,8 @@ impl HandoverPass<'_> {
         peer: NodeId,
         dots: &[Dot],
     ) -> (NodeId, Option<CommitHolding>) {
-        let (node, name) = (self.service, volume.name());
+        let node = self.service;
+        let name = volume.name();
         if !node.members.predates_inventory(peer) {
             let key = (name.clone(), peer);
             let query = CommitsRequest {
@@ -331,13 +398,18 @@ impl HandoverPass<'_> {
             }
             return (peer, holding);
         }
+
         let key = format!("{GOSSIP_KEY}{name}");
         let theirs = node
             .members
             .peers()
-            .and_then(|it| it.state_value(peer, &key));
+            .and_then(|peers| peers.state_value(peer, &key));
         let theirs = decode_gossiped_heads(&theirs.unwrap_or_default());
-        let holding = if (volume.view().heads.iter()).all(|it| theirs.iter().any(|h| h.id == it.id))
+        let holding = if volume
+            .view()
+            .heads
+            .iter()
+            .all(|head| theirs.iter().any(|h| h.id == head.id))
         {
             sleep(OLD_RELEASE_DELAY).await;
             CommitHolding::Durable
@@ -355,46 +427,60 @@ impl HandoverPass<'_> {
     async fn hand_over_copies(&self, volume: &Arc<Volume>, copies: &[HeldCopy]) {
         let mut base = None;
         for batch in copies.chunks(BATCH_MAX) {
-            let names: Vec<_> = batch.iter().map(|it| ContentName::of(&it.item)).collect();
+            let names: Vec<_> = batch
+                .iter()
+                .map(|copy| ContentName::of(&copy.item))
+                .collect();
             let connected = self.service.members.connected();
-            let answers = self
-                .service
-                .holdings
-                .ask_members(volume, (&names, false), &connected);
+            let answers =
+                self.service
+                    .holdings
+                    .ask_members(volume, &names, HoldingCheck::LookUp, &connected);
             let mut files: Vec<Vec<_>> = Vec::new();
             for (copy, answers) in batch.iter().zip(answers.await) {
                 // The versions of a file go one by one, so that a version needs only the chunks that differ.
-                let file = copy.item.file.map(|it| it.0);
+                let file = copy.item.file.map(|(id, _)| id);
                 let later = std::mem::replace(&mut base, file.zip(Some(copy.head)));
-                let later = later.filter(|it| Some(it.0) == file).map(|it| it.1);
+                let later = later
+                    .filter(|(id, _)| Some(*id) == file)
+                    .map(|(_, head)| head);
+                let version = QueuedVersion {
+                    copy,
+                    base: later,
+                    answers,
+                };
                 match files.last_mut().filter(|_| later.is_some()) {
-                    Some(versions) => versions.push((copy, later, answers)),
-                    None => files.push(vec![(copy, later, answers)]),
+                    Some(versions) => versions.push(version),
+                    None => files.push(vec![version]),
                 }
             }
+
             let work = files
                 .into_iter()
                 .map(|versions| self.hand_over_file(volume, versions));
             let work: Vec<_> = work.collect();
-            (futures::stream::iter(work)
+            futures::stream::iter(work)
                 .buffer_unordered(FILES_AT_ONCE)
-                .count())
-            .await;
+                .count()
+                .await;
         }
     }
 
-    async fn hand_over_file(
-        &self,
-        volume: &Arc<Volume>,
-        versions: Vec<(&HeldCopy, Option<Oid>, MemberHoldings)>,
-    ) {
+    async fn hand_over_file(&self, volume: &Arc<Volume>, versions: Vec<QueuedVersion<'_>>) {
         let mut keepers = Vec::new();
-        for (copy, base, answers) in versions {
-            let handed = self.hand_over_copy(volume, copy, (base, &keepers), answers);
+        for version in versions {
+            let QueuedVersion {
+                copy,
+                base,
+                answers,
+            } = version;
+            let handed = self.hand_over_copy(volume, copy, base, &keepers, answers);
             match handed.await {
                 Ok(promisers) => {
                     keepers = promisers;
-                    (lock(self.handed).heads).insert((volume.name().clone(), copy.head));
+                    lock(self.handed)
+                        .heads
+                        .insert((volume.name().clone(), copy.head));
                     self.advance();
                     let progress = &mut lock(self.status).progress;
                     progress.files -= 1;
@@ -410,10 +496,12 @@ impl HandoverPass<'_> {
         &self,
         volume: &Arc<Volume>,
         copy: &HeldCopy,
-        (base, keepers): (Option<Oid>, &[NodeId]),
+        base: Option<Oid>,
+        keepers: &[NodeId],
         mut answers: MemberHoldings,
     ) -> Result<Vec<NodeId>, PassObstacle> {
-        let (node, name) = (self.service, [ContentName::of(&copy.item)]);
+        let node = self.service;
+        let name = [ContentName::of(&copy.item)];
         let offer = TakeOffer {
             volume: volume.name().clone(),
             content: name[0],
@@ -421,18 +509,26 @@ impl HandoverPass<'_> {
             is_current: copy.item.kind.rules().is_current,
             is_upload: copy.item.kind == ContentKind::Upload,
         };
-        let (mut refusals, mut attempts) = (BTreeMap::new(), 0);
+
+        let mut refusals = BTreeMap::new();
+        let mut attempts = 0;
         if copy.owners.is_none() && !copy.item.kind.rules().spreads_by_itself {
-            let old = (answers.iter()).filter(|it| node.members.predates_inventory(it.0));
+            let old = answers
+                .iter()
+                .filter(|(peer, _)| node.members.predates_inventory(*peer));
             let why = "its release does not fetch such content, so upgrade it";
-            refusals.extend(old.map(|it| (it.0, why.to_owned())));
+            refusals.extend(old.map(|(peer, _)| (*peer, why.to_owned())));
         }
+
         // The placement also gives away the copies that count for a number of copies, with the same promises.
-        while copy.owners.is_none() || volume.is_retained(&copy.head) {
+        while copy.owners.is_none() || volume.large_files().is_retained(&copy.head) {
             if !node.roles.is_going() {
-                return Err(("the handover was cancelled".to_owned(), true));
+                return Err(PassObstacle::transient(
+                    "the handover was cancelled".to_owned(),
+                ));
             }
-            let candidates = self.list_candidates(volume, copy, (&answers, keepers), &refusals);
+
+            let candidates = self.list_candidates(volume, copy, &answers, keepers, &refusals);
             match next_step(&candidates, copy.needed as usize) {
                 HandoverStep::Promise(mut peers) => {
                     // Each member that is asked reads the whole content.
@@ -451,7 +547,9 @@ impl HandoverPass<'_> {
                     attempts += 1;
                     match dropped {
                         Ok(()) => return Ok(peers),
-                        Err(why) if attempts >= PROMISE_ATTEMPTS => return Err((why.0, true)),
+                        Err(DropCopyError(why)) if attempts >= PROMISE_ATTEMPTS => {
+                            return Err(PassObstacle::transient(why));
+                        }
                         Err(_) => sleep(RETRY_PAUSE * attempts).await,
                     }
                 }
@@ -463,18 +561,19 @@ impl HandoverPass<'_> {
                 }
                 HandoverStep::Blocked(obstacle) => {
                     return Err(match refusals.pop_first() {
-                        Some((peer, why)) => (
-                            format!("{} refuses: {why}", node.members.name_of(peer)),
-                            true,
-                        ),
+                        Some((peer, why)) => PassObstacle::transient(format!(
+                            "{} refuses: {why}",
+                            node.members.name_of(peer)
+                        )),
                         None => self.explain(obstacle, copy.needed),
                     });
                 }
             }
+
             let connected = node.members.connected();
             let fresh = node
                 .holdings
-                .ask_members(volume, (&name, false), &connected);
+                .ask_members(volume, &name, HoldingCheck::LookUp, &connected);
             answers = fresh.await.pop().unwrap_or_default();
         }
         Ok(Vec::new())
@@ -500,31 +599,38 @@ impl HandoverPass<'_> {
         &self,
         volume: &Volume,
         copy: &HeldCopy,
-        (answers, keepers): (&MemberHoldings, &[NodeId]),
+        answers: &MemberHoldings,
+        keepers: &[NodeId],
         refusals: &BTreeMap<NodeId, String>,
     ) -> Vec<HandoverCandidate> {
-        let (node, mut members) = (self.service, self.service.members.others());
-        members.retain(|it| {
+        let node = self.service;
+        let mut members = self.service.members.others();
+        members.retain(|member| {
             copy.owners
                 .as_ref()
-                .is_none_or(|all| all.contains(&it.node))
+                .is_none_or(|all| all.contains(&member.node))
         });
+
         // The versions of a file meet on one node, and different files spread over all nodes.
         let file = copy.item.file.map(|(id, _)| id.branch ^ id.n);
         let key = file.map_or_else(
             || copy.item.sha256.0.to_vec(),
-            |it| it.to_le_bytes().to_vec(),
+            |file| file.to_le_bytes().to_vec(),
         );
-        members.sort_by_cached_key(|it| {
-            let rank: [u8; 32] = blake3::keyed_hash(&it.node.0, &key).into();
-            (node.members.predates_inventory(it.node), rank)
+        members.sort_by_cached_key(|member| {
+            let rank: [u8; 32] = blake3::keyed_hash(&member.node.0, &key).into();
+            (node.members.predates_inventory(member.node), rank)
         });
+
         let describe = |member: MemberInfo| {
             let id = member.node;
             let keeps_all = !member.read_only && node.roles.keeps_everything(id, volume.name());
             HandoverCandidate {
                 node: id,
-                holding: answers.iter().find(|it| it.0 == id).and_then(|it| it.1),
+                holding: answers
+                    .iter()
+                    .find(|(peer, _)| *peer == id)
+                    .and_then(|(_, holding)| *holding),
                 is_going: node.roles.is_draining(id),
                 may_take: (copy.owners.is_some() || keeps_all) && !refusals.contains_key(&id),
                 has_base: keepers.contains(&id),
@@ -535,17 +641,17 @@ impl HandoverPass<'_> {
 
     fn explain(&self, obstacle: HandoverObstacle, needed: u32) -> PassObstacle {
         match obstacle {
-            HandoverObstacle::TakerAway(peer) => (
-                format!("{} is not connected", self.service.members.name_of(peer)),
-                true,
-            ),
+            HandoverObstacle::TakerAway(peer) => PassObstacle::transient(format!(
+                "{} is not connected",
+                self.service.members.name_of(peer)
+            )),
             HandoverObstacle::NoTaker => {
                 let copies = format_count(needed.into(), "copy", "copies");
                 let why = format!(
                     "too few nodes remain for {copies} (start a member with --keep share or \
                      --keep all, or add one)"
                 );
-                (why, false)
+                PassObstacle::lasting(why)
             }
         }
     }
@@ -568,7 +674,10 @@ impl ContentGiver {
             service: self,
             status: &self.state.status,
             handed,
-            activity: Mutex::new((Instant::now(), BTreeMap::new())),
+            activity: Mutex::new(PassActivity {
+                moved_at: Instant::now(),
+                received_bytes: BTreeMap::new(),
+            }),
             obstacles: Mutex::default(),
         };
         let number = {
@@ -576,11 +685,13 @@ impl ContentGiver {
             status.passes_begun += 1;
             status.passes_begun
         };
+
         pass.forget_stale_promises().await;
         let began = Instant::now();
         let volumes = pass.list_volumes().await;
         let listing_time = began.elapsed();
         let found = lock(pass.status).progress.files;
+
         for (volume, copies) in &volumes {
             match pass.hand_over_commits(volume).await {
                 Ok(()) => {
@@ -600,36 +711,46 @@ impl ContentGiver {
         if self.state.is_awaited() {
             (volume.flush_path(&VolumePath::default()))?;
         }
-        let (items, cell) = (
-            self.survivors.list_survivors(volume)?,
-            self.placement.cell_snapshot()?,
-        );
+
+        let items = self.survivors.list_survivors(volume)?;
+        let cell = self.placement.cell_snapshot()?;
         let placement = self.placement.volume_placement(&cell, volume.name());
         let describe = |item: InventoryItem| -> VolumeResult<Option<HeldCopy>> {
             let Some(head) = item.head else {
                 return Ok(None);
             };
             // A damaged copy may have chunks that no other node has.
-            let is_retained = volume.is_retained(&head);
+            let is_retained = volume.large_files().is_retained(&head);
             if !is_retained && item.own_holding(volume) == CopyHolding::Incomplete {
                 return Ok(None);
             }
-            let placed = match is_retained && self.roles.is_draining(self.members.id()) {
-                true => self.keep.item_by_head(volume, &head)?,
-                false => None,
+
+            let placed = if is_retained && self.roles.is_draining(self.members.id()) {
+                self.keep.item_by_head(volume, &head)?
+            } else {
+                None
             };
-            let number = placed.as_ref().and_then(|it| it.copies).map(u32::from);
+            let number = placed
+                .as_ref()
+                .and_then(|placed| placed.copies)
+                .map(u32::from);
             Ok(Some(HeldCopy {
                 item,
                 head,
-                owners: placed.and_then(|it| placement.owners_of(&it)),
-                needed: match is_retained {
-                    true => self.options.copies.max(number.unwrap_or(1)),
-                    false => 1,
+                owners: placed.and_then(|placed| placement.owners_of(&placed)),
+                needed: if is_retained {
+                    self.options.copies.max(number.unwrap_or(1))
+                } else {
+                    1
                 },
             }))
         };
-        let copies = items.into_iter().filter_map(|it| describe(it).transpose());
-        (copies.collect::<VolumeResult<_>>()).map_err(CommandError::failed)
+
+        let copies = items
+            .into_iter()
+            .filter_map(|item| describe(item).transpose());
+        copies
+            .collect::<VolumeResult<_>>()
+            .map_err(CommandError::failed)
     }
 }

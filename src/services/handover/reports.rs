@@ -40,9 +40,10 @@ impl LossReport {
 
     /// Adds a line. If the report is full, only counts the line.
     pub fn add(&mut self, line: impl FnOnce() -> String) {
-        match self.lost.len() < Self::LINES_MAX {
-            true => self.lost.push(line()),
-            false => self.more += 1,
+        if self.lost.len() < Self::LINES_MAX {
+            self.lost.push(line());
+        } else {
+            self.more += 1;
         }
     }
 }

@@ -3,8 +3,9 @@
 //! Invariant: a member that is going itself is never relied on, and a wait succeeds only by a pass
 //! that began after the wait did.
 
-use crate::base::id::NodeId;
-use crate::services::inventory::kinds::CopyHolding;
+use cellfs_base::id::NodeId;
+
+use crate::inventory::kinds::CopyHolding;
 
 /// How long a wait bears an obstacle that only a person can remove, and one that may pass.
 const PATIENCE_MS: [u64; 2] = [3_000, 15_000];
@@ -49,11 +50,11 @@ pub enum HandoverStep {
 /// Returns the step towards `needed` copies on members that stay. Earlier candidates are preferred.
 #[must_use]
 pub fn next_step(candidates: &[HandoverCandidate], needed: usize) -> HandoverStep {
-    let staying = candidates.iter().filter(|it| !it.is_going);
+    let staying = candidates.iter().filter(|candidate| !candidate.is_going);
     let (holders, mut takers): (Vec<&HandoverCandidate>, Vec<_>) =
         staying.partition(|it| it.holding == Some(CopyHolding::Retained));
     let Some(lacking @ 1..) = needed.checked_sub(holders.len()) else {
-        return HandoverStep::Promise(holders.iter().map(|it| it.node).collect());
+        return HandoverStep::Promise(holders.iter().map(|holder| holder.node).collect());
     };
     takers.retain(|it| it.may_take);
     // A cached copy needs no transfer, and a member that cannot be asked comes last. Without
@@ -63,7 +64,7 @@ pub fn next_step(candidates: &[HandoverCandidate], needed: usize) -> HandoverSte
         // A member that is away may have a copy, whatever its rules say.
         let away = candidates
             .iter()
-            .find(|it| it.holding.is_none() && !it.is_going);
+            .find(|candidate| candidate.holding.is_none() && !candidate.is_going);
         return HandoverStep::Blocked(away.map_or(HandoverObstacle::NoTaker, |it| {
             HandoverObstacle::TakerAway(it.node)
         }));
@@ -167,7 +168,9 @@ impl HandoverWait {
                 // After a restart, the node counts from the beginning.
                 let earlier = self.earlier_passes.map_or(begun, |it| it.min(begun));
                 self.earlier_passes = Some(earlier);
-                finished.filter(|it| it.0 > earlier).map(|it| it.1)
+                finished
+                    .filter(|(number, _)| *number > earlier)
+                    .map(|(_, end)| end)
             }
         };
         let patience_ms = match end {
@@ -184,9 +187,10 @@ impl HandoverWait {
             Some(PassEnd::Delayed) => PATIENCE_MS[1],
         };
         let since_ms = *self.blocked_since_ms.get_or_insert(now_ms);
-        match now_ms.saturating_sub(since_ms) >= patience_ms {
-            true => WaitVerdict::Stuck,
-            false => WaitVerdict::Wait,
+        if now_ms.saturating_sub(since_ms) >= patience_ms {
+            WaitVerdict::Stuck
+        } else {
+            WaitVerdict::Wait
         }
     }
 }

@@ -4,8 +4,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::base::id::NodeId;
-use crate::services::inventory::kinds::CopyHolding;
+use cellfs_base::id::NodeId;
+
+use crate::inventory::kinds::CopyHolding;
 
 /// How many safe pieces of content a search examines again.
 const RECHECKS_MAX: usize = 256;
@@ -30,9 +31,14 @@ impl ContentSafety {
         answers: &[(NodeId, Option<CopyHolding>)],
         wanted: usize,
     ) -> Self {
-        let keepers = (answers.iter()).filter(|it| it.1 == Some(CopyHolding::Retained));
-        let keepers: Vec<NodeId> = keepers.map(|it| it.0).take(wanted).collect();
-        let mut holdings = answers.iter().map(|it| it.1).chain([Some(own)]);
+        let keepers = answers
+            .iter()
+            .filter(|(_, holding)| *holding == Some(CopyHolding::Retained));
+        let keepers: Vec<NodeId> = keepers.map(|(member, _)| *member).take(wanted).collect();
+        let mut holdings = answers
+            .iter()
+            .map(|(_, holding)| *holding)
+            .chain([Some(own)]);
         if keepers.len() >= wanted {
             Self::Kept(keepers)
         } else if holdings.all(|it| it == Some(CopyHolding::Incomplete)) {
@@ -76,9 +82,14 @@ impl<K: Ord + Clone> CopySearch<K> {
             let result = result.as_ref();
             result.map(|(round, it)| (matches!(it, ContentSafety::Kept(_)), *round))
         };
-        let mut due: Vec<_> = (self.results.iter().map(|it| (urgency(it.1), it.0))).collect();
+        let mut due: Vec<_> = self
+            .results
+            .iter()
+            .map(|(key, result)| (urgency(result), key))
+            .collect();
         due.sort_unstable();
-        let unsafe_count = due.partition_point(|it| !it.0.is_some_and(|(is_kept, _)| is_kept));
+        let unsafe_count =
+            due.partition_point(|(urgency, _)| !urgency.is_some_and(|(is_kept, _)| is_kept));
         due.truncate(unsafe_count + RECHECKS_MAX);
         due.into_iter().map(|(_, key)| key.clone()).collect()
     }
@@ -90,6 +101,8 @@ impl<K: Ord + Clone> CopySearch<K> {
 
     /// Lists the lacking content. `None` stands for content that no search has reached yet.
     pub fn results(&self) -> impl Iterator<Item = (&K, Option<&ContentSafety>)> {
-        (self.results.iter()).map(|(key, result)| (key, result.as_ref().map(|it| &it.1)))
+        self.results
+            .iter()
+            .map(|(key, result)| (key, result.as_ref().map(|(_, safety)| safety)))
     }
 }

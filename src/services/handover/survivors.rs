@@ -2,16 +2,17 @@
 
 use std::sync::Arc;
 
-use crate::base::clock;
-use crate::base::readable::format_count;
-use crate::control::failure::CommandResult;
-use crate::services::copies::keep::KeepService;
-use crate::services::inventory::kinds::ContentKind;
-use crate::services::inventory::{InventoryItem, InventoryService, visit_objects};
-use crate::services::members::MemberService;
-use crate::services::objects::ObjectService;
-use crate::services::retention::survey::ContentSurveyor;
-use crate::volume::{Volume, VolumeResult};
+use cellfs_base::clock;
+use cellfs_base::readable::format_count;
+use cellfs_control::failure::CommandResult;
+use cellfs_volume::{Volume, VolumeResult};
+
+use crate::copies::keep::KeepService;
+use crate::inventory::kinds::ContentKind;
+use crate::inventory::{InventoryItem, InventoryService, visit_objects};
+use crate::members::MemberService;
+use crate::objects::ObjectService;
+use crate::retention::survey::ContentSurveyor;
 
 /// Lists the content that must survive this node.
 pub(crate) struct SurvivorFinder {
@@ -35,7 +36,7 @@ impl SurvivorFinder {
             .with_version_index(volume, |index| index.ref_tip_contents(volume))?;
         for (id, head) in self.inventory.state.current_files(volume)? {
             // A faulty member may have written an invalid manifest, which nobody can fetch.
-            if let Ok(manifest) = volume.manifest_head(&head) {
+            if let Ok(manifest) = volume.large_files().manifest_head(&head) {
                 pushed.remove(&manifest.sha256);
                 visit(InventoryItem {
                     file: Some((id, None)),
@@ -77,21 +78,23 @@ impl SurvivorFinder {
             }
             let heads = content.heads.iter().copied().map(Some);
             items.extend(
-                (heads.chain(content.heads.is_empty().then_some(None))).map(|head| InventoryItem {
-                    file: content.file,
-                    deleted: content.deleted.clone(),
-                    ..InventoryItem::new(volume, content.kind, sha256, head)
-                }),
+                heads
+                    .chain(content.heads.is_empty().then_some(None))
+                    .map(|head| InventoryItem {
+                        file: content.file,
+                        deleted: content.deleted.clone(),
+                        ..InventoryItem::new(volume, content.kind, sha256, head)
+                    }),
             );
         }
-        items.sort_by_key(|it| {
-            let (id, removed) = it.file.unzip();
+        items.sort_by_key(|item| {
+            let (id, removed) = item.file.unzip();
             (
                 id.is_none(),
                 id,
-                it.kind,
+                item.kind,
                 std::cmp::Reverse(removed),
-                it.sha256,
+                item.sha256,
             )
         });
         Ok(items)
@@ -103,7 +106,9 @@ impl SurvivorFinder {
         let local = volume.remover().local_history();
         let rule = self.inventory.stored_history_rule(volume.name());
         let horizon_ms = rule.map(|it| it.policy.horizon_ms(clock::now_ms()));
-        let cut = (volume.removals().ok())
+        let cut = volume
+            .removals()
+            .ok()
             .and_then(|removals| removals.complete_from(volume.commit_times()));
         let is_cut_early = horizon_ms
             .zip(cut)

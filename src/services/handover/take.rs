@@ -6,28 +6,28 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cellfs_base::id::{NodeId, Oid, VolumeName};
+use cellfs_base::stamp::Dot;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_network::transfer::{DownloadPurpose, TransferService};
+use cellfs_storage::chunk::Sha256;
+use cellfs_volume::{Volume, VolumeResult};
 use tokio::time::Instant;
 
 use super::holdings::HoldingFinder;
 use super::wire::{CommitHolding, TakeAnswer, TakeOffer};
-use crate::base::id::{NodeId, Oid, VolumeName};
-use crate::base::stamp::Dot;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::network::transfer::{DownloadPurpose, TransferService};
-use crate::services::blocking::Blocking;
-use crate::services::copies::placement::PlacementService;
-use crate::services::copies::promises::book::PromiseBook;
-use crate::services::copies::scrub::ScrubService;
-use crate::services::inventory::kinds::CopyHolding;
-use crate::services::inventory::own_holding;
-use crate::services::members::MemberService;
-use crate::services::objects::ObjectService;
-use crate::services::objects::catalog::ObjectFate;
-use crate::services::replication::ReplicationService;
-use crate::services::roles::RoleService;
-use crate::services::volumes::VolumeService;
-use crate::storage::chunk::Sha256;
-use crate::volume::{Volume, VolumeResult};
+use crate::blocking::Blocking;
+use crate::copies::placement::PlacementService;
+use crate::copies::promises::book::PromiseBook;
+use crate::copies::scrub::ScrubService;
+use crate::inventory::kinds::CopyHolding;
+use crate::inventory::own_holding;
+use crate::members::MemberService;
+use crate::objects::ObjectService;
+use crate::objects::catalog::ObjectFate;
+use crate::replication::ReplicationService;
+use crate::roles::RoleService;
+use crate::volumes::VolumeService;
 
 /// How long an answer waits for commits or content. The member then asks again.
 const LONG_POLL: Duration = Duration::from_secs(1);
@@ -52,7 +52,8 @@ impl ContentTaker {
         self: &Arc<Self>,
         peer: NodeId,
         name: VolumeName,
-        (heads, verifies): (Vec<Dot>, bool),
+        heads: Vec<Dot>,
+        verifies: bool,
     ) -> CommandResult<CommitHolding> {
         if self.roles.is_going() {
             return Ok(CommitHolding::Going);
@@ -67,6 +68,7 @@ impl ContentTaker {
             let name = name.clone();
             self.blocking(move |this| this.volumes.open(&name)).await?;
         }
+
         let has_catalog = self.objects.copy_catalog(peer).await.is_ok();
         let end = Instant::now() + LONG_POLL;
         let find = || async {
@@ -89,13 +91,15 @@ impl ContentTaker {
                         }
                     }
                     // A handover that begins after this check passes the commits on.
-                    Ok(match this.roles.is_going() {
-                        true => CommitHolding::Going,
-                        false => CommitHolding::Durable,
+                    Ok(if this.roles.is_going() {
+                        CommitHolding::Going
+                    } else {
+                        CommitHolding::Durable
                     })
                 })
                 .await;
         }
+
         let received = self
             .replication
             .fetches()
@@ -115,7 +119,9 @@ impl ContentTaker {
         }
         let volume = self.volumes.require(Some(offer.volume.clone()))?;
         let name = offer.content;
-        let known = (self.holdings).blocking_with(&volume, move |it, v| Ok(it.find_head(v, &name)));
+        let known = self
+            .holdings
+            .blocking_with(&volume, move |it, v| Ok(it.find_head(v, &name)));
         let object = self.objects.catalog.entry(volume.name(), &name.sha256)?;
         let is_object = object.is_some_and(|it| it.fate != ObjectFate::Deleted);
         if known.await?.is_none() {
@@ -128,6 +134,7 @@ impl ContentTaker {
                 .learn_manifest(&volume, Sha256(name.sha256))
                 .await?;
         }
+
         let head = self.blocking_with(&volume, move |it, v| {
             it.start_download(v, &offer, is_object)
         });
@@ -142,7 +149,9 @@ impl ContentTaker {
         };
         loop {
             match self.volumes.check_or_wait(check()).await.transpose()? {
-                Some(true) if volume.is_retained(&head) => return Ok(TakeAnswer::Kept),
+                Some(true) if volume.large_files().is_retained(&head) => {
+                    return Ok(TakeAnswer::Kept);
+                }
                 Some(_) => return Ok(TakeAnswer::Fetching(self.transfers.status().bytes_done)),
                 None => {}
             }
@@ -161,44 +170,48 @@ impl ContentTaker {
             .find_head(volume, &offer.content)
             .ok_or_else(|| CommandError::failed("it has another manifest for that content"))?;
         let start = || -> VolumeResult<bool> {
-            let manifest = volume.manifest_head(&head)?;
+            let manifest = volume.large_files().manifest_head(&head)?;
             if !is_object {
                 volume.remover().check_large_not_purged(&manifest.sha256)?;
             }
             let is_complete = own_holding(volume, &head) != CopyHolding::Incomplete;
             let mut running = self.transfers.status().downloads.into_iter();
             if !is_complete && !running.any(|it| it.head == head) {
-                let missing = volume.missing_chunks(&head, usize::MAX)?;
+                let missing = volume.large_files().missing_chunks(&head, usize::MAX)?;
                 let bytes: u64 = missing.iter().map(|it| u64::from(it.chunk.len)).sum();
-                let (free, reserve) = self.placement.measure_room()?;
-                if bytes > free.saturating_sub(reserve) {
+                let room = self.placement.measure_room()?;
+                if bytes > room.free.saturating_sub(room.reserve) {
                     return Ok(false);
                 }
             }
             let index = self.volumes.large_file_index(volume);
-            (index.and_then(|it| it.insert_heads([head].into_iter())))
+            index
+                .and_then(|it| it.insert_heads([head].into_iter()))
                 .map_err(std::io::Error::other)?;
             if offer.is_upload {
-                let _eviction_guard = volume.block_eviction();
+                let _eviction_guard = volume.large_files().block_eviction();
                 volume.note_upload(manifest.sha256);
             }
-            volume.unmark_cached(&[head])?;
+            volume.large_files().unmark_cached(&[head])?;
             if !is_complete {
-                let purpose = match offer.is_current {
-                    true => DownloadPurpose::Rebalance,
-                    false => DownloadPurpose::OldVersion,
+                let purpose = if offer.is_current {
+                    DownloadPurpose::Rebalance
+                } else {
+                    DownloadPurpose::OldVersion
                 };
                 let base = offer
                     .base
                     .map(Oid::from)
-                    .filter(|it| volume.is_retained(it));
-                (self.transfers).keep_for(purpose, volume.name(), vec![(head, base)]);
+                    .filter(|it| volume.large_files().is_retained(it));
+                self.transfers
+                    .keep_for(purpose, volume.name(), vec![(head, base)]);
             }
             Ok(true)
         };
-        match start()? {
-            true => Ok(head),
-            false => Err(CommandError::failed("its disk has no room")),
+        if start()? {
+            Ok(head)
+        } else {
+            Err(CommandError::failed("its disk has no room"))
         }
     }
 }

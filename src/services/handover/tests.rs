@@ -1,7 +1,7 @@
 //! Tests of the conditions for leaving the cell.
 
 use super::rules::PassEnd;
-use crate::services::test_kit::TestServices;
+use crate::test_kit::TestServices;
 
 #[tokio::test]
 async fn the_last_member_stays_and_keeps_taking_writes() {

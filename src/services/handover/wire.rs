@@ -5,16 +5,16 @@
 
 use std::time::Duration;
 
+use cellfs_base::id::{NodeId, Oid, VolumeName};
+use cellfs_base::stamp::Dot;
+use cellfs_base::timeouts;
+use cellfs_network::replicator::exchange::oid_to_bytes;
+use cellfs_network::request::{JsonText, LIST_BYTES_MAX, NAME_BYTES_MAX, PeerRequest, RequestKind};
 use serde::{Deserialize, Serialize};
 
 use super::reports::{HandoverStatus, LossReport};
-use crate::base::id::{NodeId, Oid, VolumeName};
-use crate::base::stamp::Dot;
-use crate::base::timeouts;
-use crate::network::replicator::exchange::oid_to_bytes;
-use crate::network::request::{JsonText, LIST_BYTES_MAX, NAME_BYTES_MAX, PeerRequest, RequestKind};
-use crate::services::inventory::InventoryItem;
-use crate::services::inventory::kinds::CopyHolding;
+use crate::inventory::InventoryItem;
+use crate::inventory::kinds::CopyHolding;
 
 /// The most bytes of an encoded [`ContentName`].
 const CONTENT_BYTES_MAX: usize = 32 + 1 + 20;
@@ -166,9 +166,10 @@ pub(crate) enum CommitHolding {
 
 #[cfg(test)]
 mod tests {
+    use cellfs_base::id::BranchId;
+    use cellfs_network::request::{assert_answer_bytes, assert_request_bytes};
+
     use super::*;
-    use crate::base::id::BranchId;
-    use crate::network::request::{assert_answer_bytes, assert_request_bytes};
 
     #[test]
     fn released_requests_keep_their_bytes() {

@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use cellfs_base::config::start_only;
+use cellfs_base::rate_limits::RateLimits;
+use cellfs_control::command;
+use cellfs_control::table::CommandTable;
 use serde::{Deserialize, Serialize};
 
 use super::HealthService;
 use super::reports::{HealthReport, NodeStatus, StatusSummary, TrafficReport};
-use crate::base::config::start_only;
-use crate::base::rate_limits::RateLimits;
-use crate::control::command;
-use crate::control::table::CommandTable;
 
 /// A request about the traffic with other nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

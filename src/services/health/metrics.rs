@@ -2,23 +2,25 @@
 
 use std::sync::Arc;
 
+use cellfs_base::jobs::{JobReport, JobState};
+use cellfs_base::metrics::MetricsPage;
+use cellfs_control::failure::CommandResult;
+
 use super::HealthService;
 use super::reports::NodeStatus;
-use crate::base::jobs::{JobReport, JobState};
-use crate::base::metrics::MetricsPage;
-use crate::control::failure::CommandResult;
-use crate::services::blocking::Blocking;
-use crate::services::replication;
+use crate::blocking::Blocking;
+use crate::replication;
 
 impl HealthService {
     /// Returns all metrics in Prometheus' text format.
-    /// `http_bytes` are the bytes received and sent on the port.
-    pub(crate) async fn metrics(self: &Arc<Self>, http_bytes: (u64, u64)) -> CommandResult<String> {
+    /// `received` and `sent` count the bytes on the port.
+    pub async fn metrics(self: &Arc<Self>, received: u64, sent: u64) -> CommandResult<String> {
         let health = self.health().await?.status;
         self.blocking(move |this| {
-            let (mut page, status) = (MetricsPage::default(), this.current_status());
+            let mut page = MetricsPage::default();
+            let status = this.current_status();
             page.add("health", "0 is green, 1 yellow, 2 red.", &[], health as u8);
-            this.add_node_metrics(&mut page, &status, http_bytes);
+            this.add_node_metrics(&mut page, &status, received, sent);
             this.add_member_metrics(&mut page, &status);
             this.add_queue_metrics(&mut page, &status);
             add_job_metrics(&mut page, &status.jobs);
@@ -32,7 +34,8 @@ impl HealthService {
         &self,
         page: &mut MetricsPage,
         status: &NodeStatus,
-        (received, sent): (u64, u64),
+        received: u64,
+        sent: u64,
     ) {
         let labels = [
             ("node", status.node.as_str()),
@@ -50,7 +53,8 @@ impl HealthService {
         }
         for mirror in &status.mirrors {
             let labels = [("mirror", mirror.id.as_str()), ("volume", &mirror.volume)];
-            let (help, is_failing) = ("Whether the last round failed.", mirror.state == "failing");
+            let help = "Whether the last round failed.";
+            let is_failing = mirror.state == "failing";
             page.add("mirror_failing", help, &labels, u8::from(is_failing));
         }
 
@@ -79,7 +83,8 @@ impl HealthService {
             add("member_disk_free_bytes", help, peer.free_bytes);
             let link = peer.node.parse().ok().zip(self.members.peers());
             let traffic = link.and_then(|(node, peers)| peers.traffic_bytes(node));
-            let (received, sent) = traffic.unzip();
+            let received = traffic.map(|traffic| traffic.received);
+            let sent = traffic.map(|traffic| traffic.sent);
             let help = "Bytes from the member.";
             add("member_received_bytes_total", help, received);
             let help = "Bytes to the member.";
@@ -97,6 +102,7 @@ impl HealthService {
             let help = "Concurrent heads in the view.";
             page.add("volume_heads", help, &labels, volume.heads.len());
         }
+
         let downloads = status.transfer.clone().unwrap_or_default();
         let messages = replication::QUEUE_CAPACITY - self.replication.queue.capacity();
         for (queue, length) in [

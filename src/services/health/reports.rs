@@ -2,18 +2,18 @@
 
 use std::path::PathBuf;
 
+use cellfs_base::jobs::JobReport;
+use cellfs_base::rate_limits::RateLimits;
+use cellfs_control::readiness::SyncProgress;
 use serde::{Deserialize, Serialize};
 
-use crate::base::jobs::JobReport;
-use crate::base::rate_limits::RateLimits;
-use crate::control::readiness::SyncProgress;
-use crate::services::copies::reports::CopiesStatus;
-use crate::services::handover::reports::{HealthColor, HealthReason};
-use crate::services::limits::LimitsStatus;
-use crate::services::mirrors::commands::MirrorStatus;
-use crate::services::replication::reports::{Backlog, PeerStatus};
-use crate::services::volumes::content_disk::ContentDiskStatus;
-use crate::services::volumes::reports::MountStatus;
+use crate::copies::reports::CopiesStatus;
+use crate::handover::reports::{HealthColor, HealthReason};
+use crate::limits::LimitsStatus;
+use crate::mirrors::commands::MirrorStatus;
+use crate::replication::reports::{Backlog, PeerStatus};
+use crate::volumes::content_disk::ContentDiskStatus;
+use crate::volumes::reports::MountStatus;
 
 /// The response to `cellfs status`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -71,7 +71,7 @@ pub struct NodeStatus {
     pub repairs: Vec<String>,
     /// The ordered directories and their voters, if the cell has any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub ordering: Option<crate::services::ordering::reports::OrderingStatus>,
+    pub ordering: Option<crate::ordering::reports::OrderingStatus>,
     /// The background jobs.
     #[serde(default)]
     pub jobs: Vec<JobReport>,

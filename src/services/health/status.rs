@@ -2,24 +2,25 @@
 
 use std::collections::BTreeMap;
 
+use cellfs_base::id::NodeId;
+use cellfs_network::peers;
+use cellfs_network::peers::{MemberState, PeerPath, PeerRefusal};
+use cellfs_volume::Volume;
+
 use super::HealthService;
 use super::reports::{HeadStatus, NodeStatus, TransferSource, TransferStatus, VolumeStatus};
-use crate::base::id::NodeId;
-use crate::network::peers;
-use crate::network::peers::{MemberState, PeerPath, PeerRefusal};
-use crate::services::limits::LimitsStatus;
-use crate::services::members::commands::state_name;
-use crate::services::members::state_keys::{VERSION_KEY, gossiped_disk};
-use crate::services::replication::reports::PeerStatus;
-use crate::services::replication::traffic::PAUSE_WARNING;
-use crate::services::volumes::content_disk::ContentDisk;
-use crate::volume::Volume;
+use crate::limits::LimitsStatus;
+use crate::members::commands::state_name;
+use crate::members::state_keys::{VERSION_KEY, gossiped_disk};
+use crate::replication::reports::PeerStatus;
+use crate::replication::traffic::PAUSE_WARNING;
+use crate::volumes::content_disk::ContentDisk;
 
 /// Returns whether the volume's root has an entry hidden by the virtual `.cellfs` directory.
 pub(crate) fn has_shadowed_entry(v: &Volume) -> bool {
     let view = v.view();
-    let name = crate::base::name::SNAPSHOT_DIR_NAME;
-    let found = crate::model::record::git_tree::find(&*view.stage, &view.tree, name);
+    let name = cellfs_base::name::SNAPSHOT_DIR_NAME;
+    let found = cellfs_model::record::git_tree::find(&*view.stage, &view.tree, name);
     found.is_ok_and(|e| e.is_some())
 }
 
@@ -71,8 +72,10 @@ impl HealthService {
         })
     }
 
-    pub(crate) fn current_status(&self) -> NodeStatus {
-        let (peers, lags) = (self.members.peers(), self.replication.peer_lags());
+    /// Collects the node's state for `cellfs status`.
+    pub fn current_status(&self) -> NodeStatus {
+        let peers = self.members.peers();
+        let lags = self.replication.peer_lags();
         let all = peers.map(|it| it.members()).unwrap_or_default();
         let states = peers.map(|it| it.states()).unwrap_or_default();
         let free_bytes = self.events.report_disk_space().map(|disk| disk.free_bytes);
@@ -86,9 +89,13 @@ impl HealthService {
         warnings.extend(content_disk.as_ref().and_then(|it| it.describe_absence()));
         warnings.extend(self.checkout.list_failures());
         warnings.extend(self.members.describe_replaced_secret());
-        warnings.extend(crate::base::git_program::describe_absence());
-        warnings.extend(self.certificate_problems().into_iter().map(|it| it.1));
-        warnings.extend(peers.iter().flat_map(|it| it.describe_reach_failures()));
+        warnings.extend(cellfs_base::git_program::describe_absence());
+        warnings.extend(
+            self.certificate_problems()
+                .into_iter()
+                .map(|(_, problem)| problem),
+        );
+        warnings.extend(peers.iter().flat_map(|peer| peer.describe_reach_failures()));
         let is_paused = peers.is_some_and(|it| it.is_paused());
         warnings.extend(is_paused.then(|| PAUSE_WARNING.to_owned()));
         let mut volumes = Vec::new();
@@ -127,7 +134,7 @@ impl HealthService {
     }
 
     pub(crate) fn volume_status(&self, v: &Volume, warnings: &mut Vec<String>) -> VolumeStatus {
-        let (local, local_warnings) = crate::services::volumes::local_paths::summarize(v);
+        let (local, local_warnings) = crate::volumes::local_paths::summarize(v);
         warnings.extend(local_warnings);
         let view = v.view();
         let limits = LimitsStatus::of(v);

@@ -5,16 +5,17 @@
 
 use std::sync::Arc;
 
+use cellfs_base::clock;
+use cellfs_base::readable::{format_bytes, format_count, format_names, format_seconds};
+use cellfs_control::failure::CommandResult;
+use cellfs_volume::fs::history_tip;
+
 use super::HealthService;
 use super::commands::TrafficCommand;
 use super::reports::{NodeStatus, StatusSummary, TrafficReport};
-use crate::base::clock;
-use crate::base::readable::{format_bytes, format_count, format_names, format_seconds};
-use crate::control::failure::CommandResult;
-use crate::fs::history_tip;
-use crate::services::blocking::Blocking;
-use crate::services::replication::reports::{Backlog, PeerStatus};
-use crate::services::volumes::commands::ref_conflicts;
+use crate::blocking::Blocking;
+use crate::replication::reports::{Backlog, PeerStatus};
+use crate::volumes::commands::ref_conflicts;
 
 impl HealthService {
     pub(super) async fn summarize(self: &Arc<Self>) -> CommandResult<StatusSummary> {
@@ -33,9 +34,15 @@ impl HealthService {
 }
 
 /// Returns the summary without its conflicts. `now` is in seconds since 1970.
-pub(crate) fn summarize(status: &NodeStatus, traffic: &TrafficReport, now: u64) -> StatusSummary {
-    let (sentence, is_settled) = match describe_work(status, traffic) {
-        Some(work) => (work, false),
+pub fn summarize(status: &NodeStatus, traffic: &TrafficReport, now: u64) -> StatusSummary {
+    let StatusHeadline {
+        sentence,
+        is_settled,
+    } = match describe_work(status, traffic) {
+        Some(work) => StatusHeadline {
+            sentence: work,
+            is_settled: false,
+        },
         None => describe_rest(status, traffic, now),
     };
     StatusSummary {
@@ -47,20 +54,22 @@ pub(crate) fn summarize(status: &NodeStatus, traffic: &TrafficReport, now: u64) 
 
 /// Describes what keeps the node from resting, the most urgent first.
 fn describe_work(status: &NodeStatus, traffic: &TrafficReport) -> Option<String> {
-    if let Some(volume) = status.volumes.iter().find(|it| it.journal != "ok") {
+    if let Some(volume) = status.volumes.iter().find(|volume| volume.journal != "ok") {
         return Some(format!("Writes fail in volume {}", volume.name));
     }
     if traffic.paused {
         return Some("Paused: changes stay on this node".to_owned());
     }
+
     let lacking = || traffic.sending.iter().filter(|it| !it.silent);
     if lacking().next().is_some() {
         let names = format_names(lacking().map(|it| &it.name));
-        let (amount, end) = describe_backlogs(&lacking().map(|it| &it.backlog).collect::<Vec<_>>());
+        let BacklogWording { amount, end } =
+            describe_backlogs(&lacking().map(|it| &it.backlog).collect::<Vec<_>>());
         return Some(format!("Sending {amount} to {names}{end}"));
     }
     if let Some(backlog) = &traffic.receiving {
-        let (amount, end) = describe_backlogs(&[backlog]);
+        let BacklogWording { amount, end } = describe_backlogs(&[backlog]);
         let stuck = status.transfer.as_ref().and_then(|it| it.stuck.first());
         return Some(match stuck.filter(|_| backlog.rate == 0) {
             // The text begins with the ids of the volume and the file.
@@ -71,17 +80,28 @@ fn describe_work(status: &NodeStatus, traffic: &TrafficReport) -> Option<String>
             None => format!("Receiving {amount}{end}"),
         });
     }
-    if status.volumes.iter().any(|it| it.behind > 0) {
+    if status.volumes.iter().any(|volume| volume.behind > 0) {
         return Some("Waiting for changes that no connected node has".to_owned());
     }
-    let dirty: u64 = status.volumes.iter().map(|it| it.dirty).sum();
+    let dirty: u64 = status.volumes.iter().map(|volume| volume.dirty).sum();
     (dirty > 0).then(|| format!("Saving {}", format_count(dirty, "change", "changes")))
 }
 
+/// The parts of a sentence about transfers.
+struct BacklogWording {
+    amount: String,
+    /// A clause about the end of the transfers, which may be empty.
+    end: String,
+}
+
 /// Returns the amount of some transfers, and a clause about their end.
-fn describe_backlogs(all: &[&Backlog]) -> (String, String) {
-    let bytes = (all.iter()).fold(0, |sum, it| it.bytes_left.saturating_add(sum));
-    let is_partial = (all.iter()).any(|it| it.more_may_follow || it.files_waiting > 0);
+fn describe_backlogs(all: &[&Backlog]) -> BacklogWording {
+    let bytes = all
+        .iter()
+        .fold(0, |sum, it| it.bytes_left.saturating_add(sum));
+    let is_partial = all
+        .iter()
+        .any(|it| it.more_may_follow || it.files_waiting > 0);
     let amount = match (bytes, is_partial) {
         (0, _) => "the latest changes".to_owned(),
         (_, true) => format!("at least {}", format_bytes(bytes)),
@@ -97,27 +117,35 @@ fn describe_backlogs(all: &[&Backlog]) -> (String, String) {
         }
         _ => String::new(),
     };
-    (amount, end)
+    BacklogWording { amount, end }
 }
 
-/// Describes a node without transfers. Also returns whether another node has all of its changes, or none is to.
-fn describe_rest(status: &NodeStatus, traffic: &TrafficReport, now: u64) -> (String, bool) {
+/// The sentence that sums up a node's state.
+struct StatusHeadline {
+    sentence: String,
+    /// Whether another node has all of this node's changes, or the cell has no other node.
+    is_settled: bool,
+}
+
+/// Describes a node without transfers.
+fn describe_rest(status: &NodeStatus, traffic: &TrafficReport, now: u64) -> StatusHeadline {
     let is_member = |it: &&PeerStatus| !matches!(it.state.as_str(), "left" | "forgotten");
     let members: Vec<_> = status.peers.iter().filter(is_member).collect();
     if members.is_empty() {
-        return (
-            "Up to date on this node, the only one of the cell".to_owned(),
-            true,
-        );
+        return StatusHeadline {
+            sentence: "Up to date on this node, the only one of the cell".to_owned(),
+            is_settled: true,
+        };
     }
+
     let is_current = |peer: &&PeerStatus| {
         let is_silent = traffic.sending.iter().any(|it| it.name == peer.name);
         peer.path.is_some() && peer.lag == Some(0) && !is_silent
     };
     let (current, others): (Vec<&PeerStatus>, Vec<_>) =
-        members.iter().partition(|it| is_current(it));
+        members.iter().partition(|member| is_current(member));
     let (unsure, away): (Vec<&PeerStatus>, Vec<_>) =
-        others.iter().partition(|it| it.path.is_some());
+        others.iter().partition(|other| other.path.is_some());
     let mut clauses = vec![match current.len() {
         0 if members.iter().all(|it| it.lag > Some(0)) => {
             "The latest changes are only on this node".to_owned()
@@ -137,13 +165,16 @@ fn describe_rest(status: &NodeStatus, traffic: &TrafficReport, now: u64) -> (Str
         }),
         many => Some(format_names(many.iter().map(|it| &it.name)) + " are not connected"),
     });
-    (clauses.join("; "), !current.is_empty() && unsure.is_empty())
+    StatusHeadline {
+        sentence: clauses.join("; "),
+        is_settled: !current.is_empty() && unsure.is_empty(),
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::services::health::reports::MemberBacklog;
+    use crate::health::reports::MemberBacklog;
 
     /// Takes a name, whether the member is connected, and its lag.
     fn judge(peers: &[(&str, bool, Option<u64>)], traffic: &TrafficReport) -> (String, bool) {
@@ -164,7 +195,8 @@ mod tests {
 
     #[test]
     fn only_connected_members_without_a_lag_are_up_to_date() {
-        let (good, off) = (("server", true, Some(0)), ("laptop", false, Some(2)));
+        let good = ("server", true, Some(0));
+        let off = ("laptop", false, Some(2));
         for (peers, sentence, is_settled) in [
             (
                 &[][..],

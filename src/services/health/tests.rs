@@ -2,29 +2,34 @@
 
 use std::sync::Arc;
 
+use cellfs_base::jobs::{self, JobState};
+use cellfs_network::test_kit::wait_until;
 use tokio::sync::Semaphore;
 
-use crate::base::jobs::{self, JobState};
-use crate::network::test_kit::wait_until;
-use crate::services::test_kit::TestServices;
+use crate::test_kit::TestServices;
 
 /// Returns the color's number and the codes of the reasons. The test machine's disk may be low.
 async fn judge(services: &TestServices) -> (u8, Vec<String>) {
     let mut reasons = services.health.health().await.unwrap().reasons;
-    reasons.retain(|it| it.code != "disk-low");
+    reasons.retain(|reason| reason.code != "disk-low");
     let color = reasons.first().map_or(0, |it| it.status as u8);
-    (color, reasons.into_iter().map(|it| it.code).collect())
+    (
+        color,
+        reasons.into_iter().map(|reason| reason.code).collect(),
+    )
 }
 
 #[tokio::test]
 async fn a_panic_of_a_job_turns_the_health_red_until_the_job_works_again() {
     let services = TestServices::new().await;
     assert_eq!(judge(&services).await, (0, vec![]));
-    let (work, mut starts) = (Arc::new(Semaphore::new(0)), 0);
+    let work = Arc::new(Semaphore::new(0));
+    let mut starts = 0;
     let offered = work.clone();
     services.jobs.spawn("fragile", move || {
         starts += 1;
-        let (work, starts) = (offered.clone(), starts);
+        let work = offered.clone();
+        let starts = starts;
         async move {
             assert!(starts > 1, "the first run fails");
             while let Ok(permit) = work.acquire().await {
@@ -44,7 +49,7 @@ async fn a_panic_of_a_job_turns_the_health_red_until_the_job_works_again() {
     let status = services.health.current_status();
     let error = status.jobs[0].last_error.as_deref();
     assert_eq!(error, Some("panic: the first run fails"));
-    let page = services.health.metrics((0, 0)).await.unwrap();
+    let page = services.health.metrics(0, 0).await.unwrap();
     for line in [
         r#"cellfs_job_panics_total{name="fragile"} 1"#,
         r#"cellfs_job_state{name="fragile",state="idle"} 1"#,

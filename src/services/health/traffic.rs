@@ -4,35 +4,35 @@
 
 use std::sync::Arc;
 
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_network::request::RequestError;
 use futures::future::join_all;
 
 use super::HealthService;
 use super::commands::TrafficCommand;
 use super::reports::{MemberBacklog, TrafficReport};
-use crate::control::failure::{CommandError, CommandResult};
-use crate::network::request::RequestError;
-use crate::services::blocking::Blocking;
-use crate::services::replication::reports::{Backlog, PeerStatus};
-use crate::services::replication::traffic::{own_backlog, store_pause};
-use crate::services::replication::wire::BacklogRequest;
+use crate::blocking::Blocking;
+use crate::replication::reports::{Backlog, PeerStatus};
+use crate::replication::traffic::{own_backlog, store_pause};
+use crate::replication::wire::BacklogRequest;
 
 /// Asks the connected members for which `is_asked` holds. Lists those that lack something or are silent.
 pub(crate) async fn member_backlogs(
     service: &Arc<HealthService>,
     is_asked: impl Fn(&PeerStatus) -> bool,
 ) -> CommandResult<Vec<MemberBacklog>> {
-    let (status, connected) = (
-        service
-            .blocking(|service| Ok(service.current_status()))
-            .await?,
-        &service.members.connected(),
-    );
+    let status = service
+        .blocking(|service| Ok(service.current_status()))
+        .await?;
+    let connected = &service.members.connected();
     let ask = |peer: PeerStatus| async move {
         let id = peer.node.parse().ok().filter(|it| connected.contains(it))?;
         let answer = service.members.call(id, &BacklogRequest).await;
         let silent = matches!(answer, Err(RequestError::Silent));
         // The member may not know of the latest commit yet, or run an earlier release.
-        let backlog = (answer.ok().and_then(|it| it.0))
+        let backlog = answer
+            .ok()
+            .and_then(|answer| answer.0)
             .or_else(|| (silent || peer.lag > Some(0)).then(Backlog::default))?;
         Some(MemberBacklog {
             name: peer.name,
@@ -50,7 +50,8 @@ impl HealthService {
         self: &Arc<Self>,
         request: TrafficCommand,
     ) -> CommandResult<TrafficReport> {
-        let (peers, mut report) = (self.members.require_peers()?, TrafficReport::default());
+        let peers = self.members.require_peers()?;
+        let mut report = TrafficReport::default();
         match request {
             TrafficCommand::Settings => {}
             TrafficCommand::Progress => {
@@ -67,7 +68,8 @@ impl HealthService {
             }
             TrafficCommand::Limit(limits) => peers.set_rate_limits(limits),
         }
-        (report.paused, report.limits) = (peers.is_paused(), peers.rate_limits());
+        report.paused = peers.is_paused();
+        report.limits = peers.rate_limits();
         Ok(report)
     }
 }

@@ -4,18 +4,18 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use cellfs_base::id::VolumeName;
+use cellfs_base::path::VolumePath;
+use cellfs_control::command;
+use cellfs_control::table::CommandTable;
 use serde::{Deserialize, Serialize};
 
 use super::HistoryService;
 use super::reports::{
-    ChangeReport, ConflictCheckout, ConflictPage, DeletedFiles, DiffExport, LogEntry,
+    ChangeReport, ConflictCheckout, ConflictPage, DeletedFiles, DiffCheckout, LogEntry,
     MergesResponse,
 };
-use crate::base::id::VolumeName;
-use crate::base::path::VolumePath;
-use crate::control::command;
-use crate::control::table::CommandTable;
-use crate::services::volumes::commands::PathRequest;
+use crate::volumes::commands::PathRequest;
 
 /// The parameters of `cellfs log`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -144,7 +144,7 @@ pub struct DiffCommand {
     /// The new state.
     pub b: String,
 }
-command!(DiffCommand, "diff" => DiffExport);
+command!(DiffCommand, "diff" => DiffCheckout);
 
 /// Writes the versions of a conflict to files.
 #[derive(Debug, Serialize, Deserialize)]

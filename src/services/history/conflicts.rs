@@ -4,24 +4,24 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::sync::Arc;
 
+use cellfs_base::id::Oid;
+use cellfs_base::path::VolumePath;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_model::history::resolve;
+use cellfs_model::history::snapshot::VolumeSnapshot;
+use cellfs_model::merge::databases;
+use cellfs_model::record::model::FileKind;
+use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
+use cellfs_volume::ChangeRequest;
+use cellfs_volume::fs::history_tip;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::commands::{ConflictsCommand, MergesCommand, RequestedResolution, ResolveCommand};
 use super::reports::{ChangeReport, ConflictCheckout, ConflictPage, MergesResponse};
 use super::{HistoryService, use_current_name};
-use crate::base::id::Oid;
-use crate::base::path::VolumePath;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::fs::history_tip;
-use crate::model::history::resolve;
-use crate::model::history::snapshot::VolumeSnapshot;
-use crate::model::merge::databases;
-use crate::model::record::model::FileKind;
-use crate::services::volumes::commands::{PathRequest, ref_conflicts};
-use crate::services::volumes::reports::ConflictReport;
-use crate::storage::git::objects::{ObjectKind, ObjectStore};
-use crate::volume::ChangeRequest;
+use crate::volumes::commands::{PathRequest, ref_conflicts};
+use crate::volumes::reports::ConflictReport;
 
 /// Maximum number of conflicts per response.
 const CONFLICTS_MAX: usize = 500;
@@ -71,7 +71,8 @@ impl HistoryService {
             .history(&v)
             .conflicts(&history_tip(&v.settled_view(&what.below)))?;
         let below = |p: &VolumePath| {
-            let (p, top) = (p.as_bytes(), what.below.as_bytes());
+            let p = p.as_bytes();
+            let top = what.below.as_bytes();
             top.is_empty()
                 || p.strip_prefix(top)
                     .is_some_and(|rest| rest.is_empty() || rest.starts_with(b"/"))
@@ -83,10 +84,12 @@ impl HistoryService {
         for c in hits.iter().skip(skip).take(CONFLICTS_MAX) {
             out.push(with_current_names(convert_via_json(c)?, &names));
         }
+
         // Conflicts between refs follow those between files.
-        let refs = match what.below.is_root() {
-            true => ref_conflicts(&v)?,
-            false => Vec::new(),
+        let refs = if what.below.is_root() {
+            ref_conflicts(&v)?
+        } else {
+            Vec::new()
         };
         let page = refs
             .iter()
@@ -100,7 +103,7 @@ impl HistoryService {
                 Vec::new()
             },
             set_aside: if skip == 0 {
-                crate::volume::ordered::set_aside::list(v.dir())
+                cellfs_volume::ordered::set_aside::list(v.dir())
             } else {
                 Vec::new()
             },
@@ -215,13 +218,14 @@ impl HistoryService {
                 Some(_) => fs::write(&file, b""),
                 None if e.kind == FileKind::Large => {
                     let to = fs::File::create(&file)?;
-                    v.fetch_and_copy(&e.blob, &to)?;
+                    v.large_files().fetch_and_copy(&e.blob, &to)?;
                     Ok(())
                 }
                 None => fs::write(&file, past.bytes(&e.blob)?.as_slice()),
             }?;
             files.push(file);
         }
+
         let result = dir.join("result");
         fs::write(&result, b"")?;
         Ok(ConflictCheckout {

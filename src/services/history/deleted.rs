@@ -6,25 +6,25 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cellfs_base::id::Oid;
+use cellfs_base::{calendar, clock};
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_model::history::deleted::{DeletionQuery, FileDeletion};
+use cellfs_model::record::model::FileKind;
+use cellfs_volume::Volume;
+use cellfs_volume::error::VolumeError;
+use cellfs_volume::fs::history_tip;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 
 use super::commands::{DeletedFilesCommand, RestoreCommand};
 use super::reports::{ChangeReport, DeletedDirectory, DeletedFiles, RestorableFile};
 use super::{HistoryService, use_current_name};
-use crate::base::id::Oid;
-use crate::base::{calendar, clock};
-use crate::control::failure::{CommandError, CommandResult};
-use crate::fs::history_tip;
-use crate::model::history::deleted::{DeletionQuery, FileDeletion};
-use crate::model::record::model::FileKind;
-use crate::services::handover::holdings;
-use crate::services::handover::wire::ContentName;
-use crate::services::inventory::InventoryItem;
-use crate::services::inventory::kinds::ContentKind;
-use crate::services::volumes::commands::PathRequest;
-use crate::volume::Volume;
-use crate::volume::error::VolumeError;
+use crate::handover::holdings::{self, HoldingCheck};
+use crate::handover::wire::ContentName;
+use crate::inventory::InventoryItem;
+use crate::inventory::kinds::ContentKind;
+use crate::volumes::commands::PathRequest;
 
 /// The most bytes of files in a report, which must fit one response.
 const REPORTED_BYTES_MAX: usize = 768 << 10;
@@ -56,13 +56,18 @@ impl HistoryService {
         let history = self.volumes.history(&volume);
         let read = || history.deleted_files(&history_tip(&volume.view()), &query);
         let list = volume.repo().read_across_prunes(read)?;
-        if list.files.iter().any(|it| it.content.0 == FileKind::Large) {
+        if list
+            .files
+            .iter()
+            .any(|file| file.content.0 == FileKind::Large)
+        {
             self.surveyor.refresh_expired(&volume)?;
         }
+
         let large = list
             .files
             .iter()
-            .filter(|it| it.content.0 == FileKind::Large);
+            .filter(|file| file.content.0 == FileKind::Large);
         let unavailable = self.find_unavailable(&volume, large.map(|it| it.content.1));
         let names = self.members.names();
         let describe = |file: FileDeletion| {
@@ -85,7 +90,8 @@ impl HistoryService {
             }
         };
         let mut files: Vec<_> = list.files.into_iter().map(describe).collect();
-        let (count, mut bytes) = (files.len(), 0);
+        let count = files.len();
+        let mut bytes = 0;
         files.retain(|file| {
             bytes += serde_json::to_vec(file).map_or(0, |json| json.len());
             bytes <= REPORTED_BYTES_MAX
@@ -94,7 +100,9 @@ impl HistoryService {
             volume: volume.name().to_string(),
             more: list.has_more || files.len() < count,
             files,
-            directory: (list.directory).map(|(path, revision)| DeletedDirectory { path, revision }),
+            directory: list
+                .directory
+                .map(|(path, revision)| DeletedDirectory { path, revision }),
         })
     }
 
@@ -106,13 +114,14 @@ impl HistoryService {
         heads: impl Iterator<Item = Oid>,
     ) -> HashSet<Oid> {
         let is_lacking = |head: &Oid| {
-            !volume.has_expired(head)
+            !volume.large_files().has_expired(head)
                 && volume
+                    .large_files()
                     .missing_chunks(head, 1)
                     .is_ok_and(|it| !it.is_empty())
         };
         let name = |head| {
-            let sha256 = volume.manifest_head(&head).ok()?.sha256;
+            let sha256 = volume.large_files().manifest_head(&head).ok()?.sha256;
             Some(ContentName::of(&InventoryItem::new(
                 volume,
                 ContentKind::OldVersion,
@@ -124,12 +133,12 @@ impl HistoryService {
         let members = self.members.connected();
         let asking = self
             .holdings
-            .ask_members(volume, (&lacking, false), &members);
+            .ask_members(volume, &lacking, HoldingCheck::LookUp, &members);
         let answers = Handle::current().block_on(async { timeout(ANSWER_PATIENCE, asking).await });
         let all = lacking.iter().zip(answers.unwrap_or_default());
-        all.filter(|(_, answers)| answers.iter().all(|it| it.1.is_some()))
+        all.filter(|(_, answers)| answers.iter().all(|(_, holding)| holding.is_some()))
             .filter(|(_, answers)| !holdings::is_held(answers))
-            .filter_map(|it| it.0.head())
+            .filter_map(|(name, _)| name.head())
             .collect()
     }
 

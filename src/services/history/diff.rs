@@ -7,28 +7,35 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::Path;
 
+use cellfs_base::name::EntryName;
+use cellfs_base::path::VolumePath;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_model::history::HistoryError;
+use cellfs_model::history::snapshot::{SnapshotDirId, SnapshotEntry, VolumeSnapshot};
+use cellfs_model::record::model::FileKind;
+use cellfs_volume::fs::history_tip;
+
 use super::HistoryService;
 use super::commands::DiffCommand;
-use super::reports::DiffExport;
-use crate::base::name::EntryName;
-use crate::base::path::VolumePath;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::fs::history_tip;
-use crate::model::history::HistoryError;
-use crate::model::history::snapshot::{SnapshotDirId, SnapshotEntry, VolumeSnapshot};
-use crate::model::record::model::FileKind;
+use super::reports::DiffCheckout;
 
 /// Maximum number of differing files per diff.
 const DIFFERING_MAX: usize = 1_000;
 
 /// A differing path with the old and the new entry.
-type DiffPair = (VolumePath, Option<SnapshotEntry>, Option<SnapshotEntry>);
+struct DiffPair {
+    path: VolumePath,
+    old: Option<SnapshotEntry>,
+    new: Option<SnapshotEntry>,
+}
 
 /// Returns the files and symlinks that differ between two states of a path.
 fn diff_entries(
     path: &VolumePath,
-    (a, x): (&VolumeSnapshot, Option<SnapshotEntry>),
-    (b, y): (&VolumeSnapshot, Option<SnapshotEntry>),
+    a: &VolumeSnapshot,
+    x: Option<SnapshotEntry>,
+    b: &VolumeSnapshot,
+    y: Option<SnapshotEntry>,
 ) -> CommandResult<Vec<DiffPair>> {
     let mut out = Vec::new();
     let mut todo = vec![(path.clone(), x, y)];
@@ -41,7 +48,8 @@ fn diff_entries(
                 let all = d.map(|d| past.list(&d)).transpose()?.unwrap_or_default();
                 Ok(all.into_iter().map(|e| (e.name.clone(), e)).collect())
             };
-            let (mut l, r) = (list(a, dir(&x))?, list(b, dir(&y))?);
+            let mut l = list(a, dir(&x))?;
+            let r = list(b, dir(&y))?;
             for (name, e) in r {
                 let other = l.remove(&name);
                 todo.push((path.join(&name), other, Some(e)));
@@ -51,28 +59,33 @@ fn diff_entries(
             }
         }
         let file = |e: Option<SnapshotEntry>| e.filter(|e| e.dir.is_none());
-        let (x, y) = (file(x), file(y));
+        let x = file(x);
+        let y = file(y);
         let facts = |e: &Option<SnapshotEntry>| {
             let e = e.as_ref()?;
             Some((e.kind, e.blob, e.mode & 0o100))
         };
         if facts(&x) != facts(&y) {
-            out.push((path, x, y));
+            out.push(DiffPair {
+                path,
+                old: x,
+                new: y,
+            });
         }
         if out.len() > DIFFERING_MAX {
             let what = format!("more than {DIFFERING_MAX} files differ");
             return Err(CommandError::failed(what).hint("compare a subdirectory instead"));
         }
     }
-    out.sort_by(|a, b| a.0.cmp(&b.0));
+    out.sort_by(|a, b| a.path.cmp(&b.path));
     Ok(out)
 }
 
-fn export_entry(to: &Path, past: &VolumeSnapshot, e: &SnapshotEntry) -> CommandResult<()> {
+fn write_entry(to: &Path, past: &VolumeSnapshot, e: &SnapshotEntry) -> CommandResult<()> {
     if let Some(above) = to.parent() {
         fs::create_dir_all(above)?;
     }
-    // A large file is exported as a git-lfs pointer, because a line diff of the content is useless.
+    // A large file is written as a git-lfs pointer, because a line diff of the content is useless.
     let bytes = past.git_bytes(e)?;
     if e.kind == FileKind::Symlink {
         return symlink(OsStr::from_bytes(&bytes), to).map_err(CommandError::failed);
@@ -83,14 +96,12 @@ fn export_entry(to: &Path, past: &VolumeSnapshot, e: &SnapshotEntry) -> CommandR
 }
 
 impl HistoryService {
-    pub(crate) fn diff(&self, what: &DiffCommand) -> CommandResult<DiffExport> {
+    pub(crate) fn diff(&self, what: &DiffCommand) -> CommandResult<DiffCheckout> {
         let v = self.volumes.require(what.of.volume.clone())?;
         let history = self.volumes.history(&v);
         let now = history_tip(&v.settled_view(&what.of.path));
-        let (a, b) = (
-            history.snapshot_at(&now, &what.a)?,
-            history.snapshot_at(&now, &what.b)?,
-        );
+        let a = history.snapshot_at(&now, &what.a)?;
+        let b = history.snapshot_at(&now, &what.b)?;
         let path = &what.of.path;
         let current = history.current_snapshot(&now).find(path)?;
         let renamed = current.filter(|it| it.dir.is_none()).and_then(|it| it.id);
@@ -98,7 +109,8 @@ impl HistoryService {
             (None, Some(id)) => past.find_file(id),
             (found, _) => Ok(found),
         };
-        let (x, y) = (find(&a)?, find(&b)?);
+        let x = find(&a)?;
+        let y = find(&b)?;
         if x.is_none() && y.is_none() {
             return Err(HistoryError::NotThen {
                 path: path.clone(),
@@ -106,19 +118,20 @@ impl HistoryService {
             }
             .into());
         }
-        let paths = diff_entries(path, (&a, x), (&b, y))?;
+
+        let paths = diff_entries(path, &a, x, &b, y)?;
         let dir = self.create_scratch_dir()?;
-        for (path, x, y) in &paths {
-            for (side, past, e) in [("a", &a, x), ("b", &b, y)] {
+        for DiffPair { path, old, new } in &paths {
+            for (side, past, e) in [("a", &a, old), ("b", &b, new)] {
                 if let Some(e) = e {
                     let to = dir.join(side).join(OsStr::from_bytes(path.as_bytes()));
-                    export_entry(&to, past, e)?;
+                    write_entry(&to, past, e)?;
                 }
             }
         }
-        Ok(DiffExport {
+        Ok(DiffCheckout {
             dir,
-            paths: paths.into_iter().map(|(p, ..)| p).collect(),
+            paths: paths.into_iter().map(|pair| pair.path).collect(),
         })
     }
 }

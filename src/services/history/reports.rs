@@ -2,10 +2,10 @@
 
 use std::path::PathBuf;
 
+use cellfs_base::path::VolumePath;
 use serde::{Deserialize, Serialize};
 
-use crate::base::path::VolumePath;
-use crate::services::volumes::reports::ConflictReport;
+use crate::volumes::reports::ConflictReport;
 
 /// An entry of `cellfs log`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -116,7 +116,7 @@ pub struct ConflictPage {
     pub set_aside: Vec<PathBuf>,
 }
 
-///  A conflict's versions, exported to files for editing.
+/// A conflict's versions, written to files for editing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConflictCheckout {
     /// The conflict.
@@ -240,11 +240,11 @@ pub struct ReportedMergeSide {
     pub undo: String,
 }
 
-/// Two states of a path, exported to files for comparison.
+/// Two states of a path, written to files for comparison.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DiffExport {
+pub struct DiffCheckout {
     /// A temporary directory holding `a/PATH` and `b/PATH`, to be removed by the caller.
     pub dir: PathBuf,
-    /// The differing files. An added or deleted file is exported on a single side.
+    /// The differing files. An added or deleted file is written on a single side.
     pub paths: Vec<VolumePath>,
 }

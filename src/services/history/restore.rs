@@ -7,39 +7,48 @@
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
+use cellfs_base::id::{FileId, Oid};
+use cellfs_base::name::EntryName;
+use cellfs_base::path::VolumePath;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_model::history::HistoryResult;
+use cellfs_model::history::restore::RestoreSource;
+use cellfs_model::history::snapshot::{SnapshotEntry, VolumeSnapshot};
+use cellfs_model::record::git_commit;
+use cellfs_model::record::model::FileKind;
+use cellfs_storage::chunk::Sha256;
+use cellfs_storage::chunk::pointer::{POINTER_BYTES_MAX, parse_pointer};
+use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
+use cellfs_volume::error::VolumeError;
+use cellfs_volume::fs::history_tip;
+use cellfs_volume::{ChangeRequest, Volume};
 use tokio::runtime::Handle;
 
 use super::HistoryService;
 use super::commands::RestoreCommand;
 use super::reports::{ChangeReport, SkipReason, SkippedPath};
-use crate::base::id::{FileId, Oid};
-use crate::base::name::EntryName;
-use crate::base::path::VolumePath;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::fs::history_tip;
-use crate::model::history::HistoryResult;
-use crate::model::history::restore::RestoreSource;
-use crate::model::history::snapshot::{SnapshotEntry, VolumeSnapshot};
-use crate::model::record::git_commit;
-use crate::model::record::model::FileKind;
-use crate::services::handover::holdings;
-use crate::services::handover::wire::ContentName;
-use crate::services::inventory::kinds::{ContentKind, CopyHolding};
-use crate::services::inventory::{InventoryItem, own_holding};
-use crate::storage::chunk::Sha256;
-use crate::storage::chunk::pointer::{POINTER_BYTES_MAX, parse_pointer};
-use crate::storage::git::objects::{ObjectKind, ObjectStore};
-use crate::volume::error::VolumeError;
-use crate::volume::{ChangeRequest, Volume};
+use crate::handover::holdings::{self, HoldingCheck};
+use crate::handover::wire::ContentName;
+use crate::inventory::kinds::{ContentKind, CopyHolding};
+use crate::inventory::{InventoryItem, own_holding};
 
 /// The most bytes of paths in a report, which must fit one response.
 const REPORTED_BYTES_MAX: usize = 128 << 10;
 
 /// Identifies an entry of a past state.
-type EntryKey = (Option<FileId>, EntryName, Oid);
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct EntryKey {
+    id: Option<FileId>,
+    name: EntryName,
+    blob: Oid,
+}
 
 fn key_of(entry: &SnapshotEntry) -> EntryKey {
-    (entry.id, entry.name.clone(), entry.blob)
+    EntryKey {
+        id: entry.id,
+        name: entry.name.clone(),
+        blob: entry.blob,
+    }
 }
 
 /// Tells which content of a past state can come back.
@@ -56,7 +65,8 @@ struct RestorableContent {
 
 impl RestorableContent {
     fn find_obstacle(&self, entry: &SnapshotEntry) -> Option<SkipReason> {
-        let (volume, blob) = (&self.volume, entry.blob);
+        let volume = &self.volume;
+        let blob = entry.blob;
         if self.hidden.contains(&key_of(entry)) {
             return Some(SkipReason::Local);
         }
@@ -72,6 +82,7 @@ impl RestorableContent {
         if self.read_pointer(entry).is_some() {
             return Some(SkipReason::Unavailable);
         }
+
         let large = self
             .large
             .as_ref()
@@ -93,7 +104,7 @@ impl RestorableContent {
                 .size(entry)
                 .is_ok_and(|size| size < POINTER_BYTES_MAX as u64);
         let bytes = may_be_pointer.then(|| self.past.bytes(&entry.blob).ok())??;
-        parse_pointer(&bytes).map(|it| it.0)
+        parse_pointer(&bytes).map(|(sha256, _)| sha256)
     }
 
     /// Gets the manifests for the pointers at or below a path, as far as any node has them.
@@ -137,7 +148,10 @@ impl RestorableContent {
             &mut unused_id,
             &mut |_, _| Ok(()),
         )?;
-        let large = (plan.changes.iter()).filter(|it| it.kind() == Some(FileKind::Large));
+        let large = plan
+            .changes
+            .iter()
+            .filter(|change| change.kind() == Some(FileKind::Large));
         Ok(large.filter_map(|it| it.blob()).collect())
     }
 
@@ -157,7 +171,8 @@ impl RestorableContent {
     /// Finds the paths of the entries that a plan has left out.
     fn list_skipped(
         &self,
-        (source, top): (&RestoreSource<'_>, &VolumePath),
+        source: &RestoreSource<'_>,
+        top: &VolumePath,
         entries: &[SnapshotEntry],
     ) -> HistoryResult<Vec<SkippedPath>> {
         let keys: HashSet<_> = entries.iter().map(key_of).collect();
@@ -196,9 +211,10 @@ fn verify_large(
     heads: BTreeSet<Oid>,
     expired: &HashSet<Oid>,
 ) -> HashMap<Oid, Option<SkipReason>> {
-    let (mut verdicts, mut lacking) = (HashMap::new(), Vec::new());
+    let mut verdicts = HashMap::new();
+    let mut lacking = Vec::new();
     for head in heads {
-        let verdict = match volume.manifest_head(&head) {
+        let verdict = match volume.large_files().manifest_head(&head) {
             Ok(_) if holdings::retain_if_intact(volume, &head) => None,
             // Other members may be deleting their copies at this moment.
             Ok(_) if expired.contains(&head) => Some(SkipReason::Expired),
@@ -216,12 +232,13 @@ fn verify_large(
         };
         verdicts.insert(head, verdict);
     }
+
     // One intact copy is enough, so the members are asked in turn.
     for peer in service.members.connected() {
         let members = [peer];
         let asking = service
             .holdings
-            .ask_members(volume, (&lacking, true), &members);
+            .ask_members(volume, &lacking, HoldingCheck::Verify, &members);
         let mut answers = Handle::current().block_on(asking).into_iter();
         lacking.retain(|name| {
             let is_held = answers.next().is_some_and(|it| holdings::is_held(&it));
@@ -263,21 +280,20 @@ impl HistoryService {
     /// Restores what can be read of a path, and reports the rest.
     pub(super) fn restore(&self, request: &RestoreCommand) -> CommandResult<ChangeReport> {
         let volume = self.volumes.require(request.of.volume.clone())?;
-        let (history, path, spec) = (
-            self.volumes.history(&volume),
-            request.of.path.clone(),
-            request.at.clone(),
-        );
+        let history = self.volumes.history(&volume);
+        let path = request.of.path.clone();
+        let spec = request.at.clone();
         // Resolve the time before committing pending writes, so `1s` means a second before the command.
         let past = history.snapshot_at(&history_tip(&volume.view()), &spec)?;
         refuse_filtered_tree(&volume, &past, request)?;
         volume.flush_path(&path)?;
         // A git commit says nothing about the files that clones do not see, so those stay.
-        let past = match past.plain_commit().is_some()
+        let past = if past.plain_commit().is_some()
             && past.find(&path)?.is_some_and(|it| it.dir.is_some())
         {
-            true => (past.map_tree(|stage, tree| volume.export().tree_as_in_folder(stage, tree)))?,
-            false => past,
+            (past.map_tree(|stage, tree| volume.export().tree_as_in_folder(stage, tree)))?
+        } else {
+            past
         };
         let mut hidden = HashSet::new();
         let local_entries = volume.local_entries()?;
@@ -287,6 +303,7 @@ impl HistoryService {
             }
             hidden.extend(past.find(&local)?.as_ref().map(key_of));
         }
+
         let mut content = RestorableContent {
             volume: volume.clone(),
             past,
@@ -300,12 +317,16 @@ impl HistoryService {
         if !heads.is_empty() {
             self.surveyor.refresh_expired(&volume)?;
         }
+
         let expired: HashSet<Oid> = heads
             .iter()
             .copied()
-            .filter(|it| volume.has_expired(it))
+            .filter(|head| volume.large_files().has_expired(head))
             .collect();
-        let _holds: Vec<_> = heads.iter().map(|it| volume.hold_content(*it)).collect();
+        let _holds: Vec<_> = heads
+            .iter()
+            .map(|head| volume.hold_content(*head))
+            .collect();
         content.large = Some(verify_large(self, &volume, heads, &expired));
         let made = volume.apply_changes_at(&request.of.path, move |view, stage, mint| {
             let mut keep = |_: &Oid, bytes: Arc<Vec<u8>>| {
@@ -315,20 +336,22 @@ impl HistoryService {
             let is_readable = |entry: &_| content.find_obstacle(entry).is_none();
             let source = content.source(&spec, &is_readable);
             let plan = history.restore(&history_tip(view), &path, &source, mint, &mut keep)?;
-            let mut skipped = content.list_skipped((&source, &path), &plan.skipped)?;
+            let mut skipped = content.list_skipped(&source, &path, &plan.skipped)?;
             if let [only] = skipped.as_slice()
                 && only.path == path
             {
                 return Err(refusal(&path, &spec, only.reason));
             }
-            let (count, mut bytes) = (skipped.len(), 0);
+            let count = skipped.len();
+            let mut bytes = 0;
             skipped.retain(|it| {
                 bytes += it.path.as_bytes().len() + 32;
                 bytes <= REPORTED_BYTES_MAX
             });
-            let shown = match path.is_root() {
-                true => "all".to_owned(),
-                false => path.to_string(),
+            let shown = if path.is_root() {
+                "all".to_owned()
+            } else {
+                path.to_string()
             };
             Ok(ChangeRequest {
                 message: format!("restore {shown} as of {spec}"),

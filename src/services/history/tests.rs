@@ -1,9 +1,9 @@
-//! Tests of the names in a log, and of the directories for exported versions.
+//! Tests of the names in a log, and of the directories for checked-out versions.
 
 use std::collections::BTreeMap;
 
 use super::use_current_name;
-use crate::services::test_kit::TestServices;
+use crate::test_kit::TestServices;
 
 #[test]
 fn a_log_prefers_the_current_name_to_the_recorded_one_and_both_to_the_id() {

@@ -7,19 +7,20 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 
+use cellfs_base::git_program::install_hint;
+use cellfs_base::id::Oid;
+use cellfs_base::path::VolumePath;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_model::history::{HistoryError, VolumeHistory};
+use cellfs_model::record::model::FileKind;
+use cellfs_volume::Volume;
+use cellfs_volume::error::VolumeError;
+use cellfs_volume::fs::history_tip;
+
 use super::commands::LogCommand;
 use super::reports::LogEntry;
 use super::{HistoryService, use_current_name};
-use crate::base::git_program::install_hint;
-use crate::base::id::Oid;
-use crate::base::path::VolumePath;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::fs::history_tip;
-use crate::model::history::{HistoryError, VolumeHistory};
-use crate::model::record::model::FileKind;
-use crate::services::blocking::Blocking;
-use crate::volume::Volume;
-use crate::volume::error::VolumeError;
+use crate::blocking::Blocking;
 
 /// Corrects the times of `entries`, and continues below the cut of the history up to `limit`.
 pub(crate) fn complete(
@@ -29,13 +30,15 @@ pub(crate) fn complete(
     entries: &mut Vec<LogEntry>,
     limit: usize,
 ) -> CommandResult<()> {
-    let (now, times) = (history_tip(&volume.view()), volume.commit_times());
+    let now = history_tip(&volume.view());
+    let times = volume.commit_times();
     for entry in entries.iter_mut() {
         if let Ok(id) = Oid::from_hex(entry.id.as_bytes()) {
             entry.time = history.content_time(&id)?.unwrap_or(entry.time);
         }
     }
-    let listed: HashSet<_> = entries.iter().map(|it| it.id.clone()).collect();
+
+    let listed: HashSet<_> = entries.iter().map(|entry| entry.id.clone()).collect();
     let local = history.local_log(&now, path, limit.saturating_sub(entries.len()))?;
     let local = local.into_iter().map(|it| LogEntry {
         id: it.id.to_string(),
@@ -84,6 +87,7 @@ pub(crate) async fn log(
     if heads.is_empty() {
         return Ok(Vec::new());
     }
+
     let mut git = tokio::process::Command::new("git");
     git.env_clear()
         .env("PATH", std::env::var_os("PATH").unwrap_or_default())
@@ -98,6 +102,7 @@ pub(crate) async fn log(
         let spec = [b":(top,literal)", p.as_bytes()].concat();
         git.arg(OsStr::from_bytes(&spec));
     }
+
     let out = git.output().await.map_err(|e| {
         CommandError::failed(format!("git cannot be run: {e}")).hint(install_hint())
     })?;
@@ -106,6 +111,7 @@ pub(crate) async fn log(
             String::from_utf8_lossy(&out.stderr).trim().to_owned(),
         ));
     }
+
     let text = String::from_utf8_lossy(&out.stdout);
     let entry = |line: &str| {
         let mut parts = line.split('\0');
@@ -166,10 +172,11 @@ impl HistoryService {
         {
             self.surveyor.refresh_expired(&v)?;
         }
+
         let is_cut =
             events.len() < limit && events.last().is_none_or(|it| !it.what.contains(&"created"));
         let names = self.members.names();
-        let entry = |e: crate::model::history::file::FileHistoryEvent| {
+        let entry = |e: cellfs_model::history::file::FileHistoryEvent| {
             let refusal = e
                 .content
                 .and_then(|(kind, blob)| v.check_readable(kind, blob).err());

@@ -5,17 +5,18 @@
 
 use std::sync::Arc;
 
+use cellfs_base::clock;
+use cellfs_base::id::{FileId, Oid};
+use cellfs_base::retention_policy::RetentionPolicy;
+use cellfs_base::stamp::Stamp;
+use cellfs_base::sync::lock;
+use cellfs_model::lifetime::RetentionJudge;
+use cellfs_storage::chunk::Sha256;
+use cellfs_volume::removal::versions::{DeletedFile, VersionIndex};
+use cellfs_volume::{Volume, VolumeResult};
+
 use super::InventoryService;
 use super::kinds::{SnapshotJudge, classify};
-use crate::base::clock;
-use crate::base::id::{FileId, Oid};
-use crate::base::retention_policy::RetentionPolicy;
-use crate::base::stamp::Stamp;
-use crate::base::sync::lock;
-use crate::model::lifetime::RetentionJudge;
-use crate::storage::chunk::Sha256;
-use crate::volume::versions::{DeletedFile, VersionIndex};
-use crate::volume::{Volume, VolumeResult};
 
 /// Large content that a commit names, and that no large file of the view has.
 #[derive(Debug)]
@@ -61,12 +62,15 @@ impl InventoryService {
             let mut kept = Vec::new();
             for (sha256, history) in index.contents() {
                 let evidence = index.evidence(volume, &refs, sha256);
-                let (kind, _) = classify(&evidence, (&judge, &snapshot_judge));
+                let (kind, _) = classify(&evidence, &judge, &snapshot_judge);
                 if !kind.rules().is_placed_as_version || history.heads.iter().any(&is_current) {
                     continue;
                 }
                 let last = history.last_file();
-                let retained = history.heads.iter().find(|it| volume.is_retained(it));
+                let retained = history
+                    .heads
+                    .iter()
+                    .find(|head| volume.large_files().is_retained(head));
                 kept.push(KeptVersion {
                     sha256: *sha256,
                     head: retained.or_else(|| history.heads.first()).copied(),

@@ -8,11 +8,10 @@
 //! [`ContentEvidence`]. A new source of content or a new reason to keep content therefore does not
 //! compile until it has a kind and rules.
 
+use cellfs_base::retention_policy::RetentionPolicy;
+use cellfs_model::evidence::{ContentEvidence, SnapshotSpan};
+use cellfs_model::lifetime::{ContentFacts, KeepReason, RetentionJudge};
 use serde::{Deserialize, Serialize};
-
-use crate::base::retention_policy::RetentionPolicy;
-use crate::model::evidence::{ContentEvidence, SnapshotSpan};
-use crate::model::lifetime::{ContentFacts, KeepReason, RetentionJudge};
 
 /// The role of a piece of large content. Commits and small files are on every host of their volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -129,8 +128,10 @@ impl SnapshotJudge {
     }
 
     fn judge_span(&self, span: &SnapshotSpan) -> Option<KeepReason> {
-        let covers =
-            |ends: &[u64]| (ends.iter()).any(|ms| span.from_ms < *ms && *ms <= span.until_ms);
+        let covers = |ends: &[u64]| {
+            ends.iter()
+                .any(|ms| span.from_ms < *ms && *ms <= span.until_ms)
+        };
         match self.horizon_ms {
             None => Some(KeepReason::NoPolicy),
             Some(horizon_ms) if span.until_ms > horizon_ms => Some(KeepReason::Recent),
@@ -144,7 +145,8 @@ impl SnapshotJudge {
 #[must_use]
 pub(crate) fn classify(
     evidence: &ContentEvidence<'_>,
-    (judge, snapshot_judge): (&RetentionJudge, &SnapshotJudge),
+    judge: &RetentionJudge,
+    snapshot_judge: &SnapshotJudge,
 ) -> (ContentKind, Option<KeepReason>) {
     let ContentEvidence {
         facts,
@@ -162,7 +164,9 @@ pub(crate) fn classify(
         is_in_use.then_some(KeepReason::InUse),
         lacks_successor.then_some(KeepReason::SuccessorMissing),
     ];
-    let in_snapshots = snapshots.iter().map(|it| snapshot_judge.judge_span(it));
+    let in_snapshots = snapshots
+        .iter()
+        .map(|snapshot| snapshot_judge.judge_span(snapshot));
     let reason = judge.judge_content(&ContentFacts {
         other_reason: in_snapshots.chain(other_reasons).flatten().min(),
         ..facts.clone()

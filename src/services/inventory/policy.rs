@@ -2,15 +2,15 @@
 //!
 //! Invariant: a missing or unreadable setting keeps everything. Threads: any.
 
+use cellfs_base::format;
+use cellfs_base::id::VolumeName;
+use cellfs_base::retention_policy::RetentionPolicy;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_network::peers::MemberInfo;
+use cellfs_volume::removal::HistoryRule;
 use serde::{Deserialize, Serialize};
 
 use super::InventoryService;
-use crate::base::format;
-use crate::base::id::VolumeName;
-use crate::base::retention_policy::RetentionPolicy;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::network::peers::MemberInfo;
-use crate::volume::removal::HistoryRule;
 
 /// The value of a volume's setting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,7 +27,7 @@ fn setting_key(volume: &VolumeName) -> String {
 
 impl InventoryService {
     pub(crate) fn stored_policy(&self, volume: &VolumeName) -> Option<PolicySetting> {
-        self.read_setting(volume).map(|it| it.0)
+        self.read_setting(volume).map(|(setting, _)| setting)
     }
 
     /// Returns the policy of a volume if the policy includes the history.
@@ -60,7 +60,7 @@ impl InventoryService {
     }
 
     /// Gives a volume the policy of a new cell, unless any member has chosen a policy for it.
-    pub(crate) async fn store_default_policy(&self, volume: &VolumeName) -> CommandResult<()> {
+    pub async fn store_default_policy(&self, volume: &VolumeName) -> CommandResult<()> {
         let setting = PolicySetting {
             policy: RetentionPolicy::NEW_CELL,
             is_default: true,

@@ -1,17 +1,18 @@
 //! Tests of the kinds of content, of the choice of takers, and of the search for copies.
 
+use cellfs_base::id::NodeId;
+use cellfs_base::retention_policy::RetentionPolicy;
+use cellfs_base::stamp::{Hlc, Stamp};
+use cellfs_model::evidence::{ContentEvidence, SnapshotSpan};
+use cellfs_model::lifetime::{CatalogChange, ContentFacts, RetentionJudge, VersionLifetime};
+
 use super::kinds::CopyHolding::{Cached, Incomplete, Retained};
 use super::kinds::{ContentKind, SnapshotJudge, classify};
-use crate::base::id::NodeId;
-use crate::base::retention_policy::RetentionPolicy;
-use crate::base::stamp::{Hlc, Stamp};
-use crate::model::evidence::{ContentEvidence, SnapshotSpan};
-use crate::model::lifetime::{CatalogChange, ContentFacts, RetentionJudge, VersionLifetime};
-use crate::services::handover::rules::{
+use crate::handover::rules::{
     HandoverCandidate, HandoverGoal, HandoverObstacle, HandoverStep, HandoverWait, PassEnd,
     WaitVerdict, next_step,
 };
-use crate::services::handover::search::{ContentSafety, CopySearch};
+use crate::handover::search::{ContentSafety, CopySearch};
 
 const DAY_MS: u64 = 86_400_000;
 const NOW_MS: u64 = 20_000 * DAY_MS + 1000;
@@ -23,7 +24,7 @@ const WEEK: Option<RetentionPolicy> = Some(RetentionPolicy {
 
 fn kind_of(evidence: &ContentEvidence<'_>, policy: Option<RetentionPolicy>) -> ContentKind {
     let judge = RetentionJudge::new(policy, NOW_MS, Vec::new(), Default::default());
-    classify(evidence, (&judge, &SnapshotJudge::new(policy, NOW_MS))).0
+    classify(evidence, &judge, &SnapshotJudge::new(policy, NOW_MS)).0
 }
 
 /// Returns a version that one commit of `days_ago` had.
@@ -52,7 +53,9 @@ fn in_history(lifetime: &VersionLifetime) -> ContentEvidence<'_> {
 
 #[test]
 fn each_source_alone_makes_content_survive() {
-    let (old, now, recent) = (version(90, false), version(90, true), version(0, false));
+    let old = version(90, false);
+    let now = version(90, true);
+    let recent = version(0, false);
     assert_eq!(kind_of(&in_history(&old), WEEK), ContentKind::Expired);
     let spans = [SnapshotSpan {
         from_ms: NOW_MS - 90 * DAY_MS,
@@ -104,7 +107,8 @@ fn each_source_alone_makes_content_survive() {
 
 #[test]
 fn unreadable_content_holds_no_node_back() {
-    let (old, now) = (version(90, false), version(90, true));
+    let old = version(90, false);
+    let now = version(90, true);
     let purged = |lifetime| ContentEvidence {
         is_purged: true,
         ..in_history(lifetime)
@@ -149,7 +153,10 @@ fn a_handover_relies_only_on_enough_members_that_stay() {
         let of = |id: &NodeId| candidates[usize::from(id.0[0])];
         let keeps = |it: &HandoverCandidate| !it.is_going && it.holding == Some(Retained);
         let takes = |it: &HandoverCandidate| !it.is_going && it.may_take && it.holding.is_some();
-        let keepers = candidates.iter().filter(|it| keeps(it)).count();
+        let keepers = candidates
+            .iter()
+            .filter(|candidate| keeps(candidate))
+            .count();
         match next_step(&candidates, needed) {
             HandoverStep::Promise(nodes) => {
                 seen[0] += 1;
@@ -162,7 +169,9 @@ fn a_handover_relies_only_on_enough_members_that_stay() {
             }
             HandoverStep::Blocked(obstacle) => {
                 seen[2] += 1;
-                let usable = candidates.iter().filter(|it| keeps(it) || takes(it));
+                let usable = candidates
+                    .iter()
+                    .filter(|candidate| keeps(candidate) || takes(candidate));
                 assert!(usable.count() < needed, "seed {seed}");
                 if let HandoverObstacle::TakerAway(id) = obstacle {
                     assert_eq!(of(&id).holding, None);
@@ -206,7 +215,8 @@ fn a_wait_ignores_earlier_passes_and_ends_only_without_progress() {
 
 #[test]
 fn content_is_searched_again_when_its_keeper_disconnects() {
-    let (a, b) = (node(1), node(2));
+    let a = node(1);
+    let b = node(2);
     let judge = |own, answer| ContentSafety::judge(own, &[(a, answer)], 1);
     assert_eq!(
         judge(Incomplete, Some(Incomplete)),
@@ -219,6 +229,7 @@ fn content_is_searched_again_when_its_keeper_disconnects() {
     ] {
         assert_eq!(judge(own, answer), ContentSafety::Scarce);
     }
+
     let mut search = CopySearch::default();
     for key in search.begin(0..10_000, &[a, b]) {
         let keeper = if key == 7_777 { b } else { a };

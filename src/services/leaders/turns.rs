@@ -7,8 +7,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::base::id::{NodeId, VolumeName};
-use crate::base::path::VolumePath;
+use cellfs_base::id::{NodeId, VolumeName};
+use cellfs_base::path::VolumePath;
 
 #[cfg(test)]
 mod tests;
@@ -81,16 +81,23 @@ impl TurnTable {
     pub(super) fn grant(
         &mut self,
         own: NodeId,
-        theirs: (u64, NodeId),
-        (volume, path): (&VolumeName, &VolumePath),
+        their_ticket: u64,
+        peer: NodeId,
+        volume: &VolumeName,
+        path: &VolumePath,
     ) -> bool {
-        self.clock = self.clock.max(theirs.0.min(TICKET_MAX));
+        self.clock = self.clock.max(their_ticket.min(TICKET_MAX));
         let overlaps = |it: &OpenTurn| {
             it.volume == *volume && (it.path.starts_with(path) || path.starts_with(&it.path))
         };
-        let rivals: Vec<_> = self.open.iter_mut().filter(|it| overlaps(it.1)).collect();
-        let is_granted = (rivals.iter())
-            .all(|(ticket, turn)| turn.phase != TurnPhase::Judging && theirs < (**ticket, own));
+        let rivals: Vec<_> = self
+            .open
+            .iter_mut()
+            .filter(|(_, turn)| overlaps(turn))
+            .collect();
+        let is_granted = rivals.iter().all(|(ticket, turn)| {
+            turn.phase != TurnPhase::Judging && (their_ticket, peer) < (**ticket, own)
+        });
         for (_, turn) in rivals.into_iter().filter(|_| is_granted) {
             turn.phase = TurnPhase::Overtaken;
         }

@@ -2,13 +2,12 @@
 
 use std::time::Duration;
 
+use cellfs_base::id::VolumeName;
+use cellfs_base::limit::PATH_BYTES_MAX;
+use cellfs_base::stamp::Dot;
+use cellfs_base::timeouts;
+use cellfs_network::request::{LIST_BYTES_MAX, NAME_BYTES_MAX, PeerRequest, RequestKind};
 use serde::{Deserialize, Serialize};
-
-use crate::base::id::VolumeName;
-use crate::base::limit::PATH_BYTES_MAX;
-use crate::base::stamp::Dot;
-use crate::base::timeouts;
-use crate::network::request::{LIST_BYTES_MAX, NAME_BYTES_MAX, PeerRequest, RequestKind};
 
 /// Asks for a host's state of a path. With a ticket it also asks for the turn, and the answer `None`
 /// refuses that.
@@ -39,8 +38,11 @@ pub(super) struct KeyState {
 
 impl KeyState {
     pub(super) fn has_seen(&self, dots: &[Dot]) -> bool {
-        let covers =
-            |dot: &Dot| (self.seen.iter()).any(|it| it.branch == dot.branch && it.seq >= dot.seq);
+        let covers = |dot: &Dot| {
+            self.seen
+                .iter()
+                .any(|it| it.branch == dot.branch && it.seq >= dot.seq)
+        };
         dots.iter().all(covers)
     }
 
@@ -58,9 +60,10 @@ impl KeyState {
 
 #[cfg(test)]
 mod tests {
+    use cellfs_base::id::BranchId;
+    use cellfs_network::request::{assert_answer_bytes, assert_request_bytes};
+
     use super::*;
-    use crate::base::id::BranchId;
-    use crate::network::request::{assert_answer_bytes, assert_request_bytes};
 
     fn dots(seqs: &[u64]) -> Vec<Dot> {
         let dot = |(branch, seq): (u64, &u64)| Dot {

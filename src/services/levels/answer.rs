@@ -6,24 +6,24 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cellfs_base::copy_number::CopyNumber;
+use cellfs_base::id::{Oid, VolumeName};
+use cellfs_base::path::VolumePath;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_model::record::model::FileKind;
+use cellfs_network::request::RequestTable;
+use cellfs_storage::chunk::Sha256;
+use cellfs_volume::fs::by_path::{PathReader, PathResult, PathVisibility};
+use cellfs_volume::history::paths::ViewPathResolver;
+use cellfs_volume::{Volume, VolumeResult};
 use tokio::time::Instant;
 
 use super::LevelService;
 use super::counting::ReplicaState;
 use super::wire::{ITEMS_MAX, PathVersion, ReplicaClaim, ReplicaItem, VersionRequest};
-use crate::base::copy_number::CopyNumber;
-use crate::base::id::{Oid, VolumeName};
-use crate::base::path::VolumePath;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::fs::by_path::{PathReader, PathResult, PathVisibility};
-use crate::model::record::model::FileKind;
-use crate::network::request::RequestTable;
-use crate::services::blocking::Blocking;
-use crate::services::copies::keep::contents::StoredItem;
-use crate::services::objects::catalog::{CatalogEntry, ObjectFate};
-use crate::storage::chunk::Sha256;
-use crate::volume::paths::ViewPathResolver;
-use crate::volume::{Volume, VolumeResult};
+use crate::blocking::Blocking;
+use crate::copies::keep::contents::StoredItem;
+use crate::objects::catalog::{CatalogEntry, ObjectFate};
 
 /// How long a query waits for pending items. The asking node repeats the query.
 const LONG_POLL: Duration = Duration::from_secs(1);
@@ -31,8 +31,10 @@ const LONG_POLL: Duration = Duration::from_secs(1);
 impl LevelService {
     pub(crate) fn serve_requests(self: &Arc<Self>, table: &mut RequestTable) {
         table.serve(self, |this, peer, claim: ReplicaClaim| async move {
-            let changes_objects =
-                (claim.items.iter()).any(|it| matches!(it, ReplicaItem::Object(_)));
+            let changes_objects = claim
+                .items
+                .iter()
+                .any(|item| matches!(item, ReplicaItem::Object(_)));
             if claim.items.len() > ITEMS_MAX || changes_objects && !this.members.may_write(peer) {
                 return Err("the member may not ask this");
             }
@@ -92,10 +94,12 @@ impl LevelService {
         if !self.volumes.stores(name) {
             return Err(CommandError::failed("the volume is for other nodes"));
         }
+
         let name = name.clone();
         let volume = self.blocking(move |this| this.volumes.open(&name)).await?;
         self.objects.merge_catalog(vec![entry]).await?;
-        let (v, sha256) = (volume.clone(), Sha256(entry.sha256));
+        let v = volume.clone();
+        let sha256 = Sha256(entry.sha256);
         let is_kept = self.blocking(move |this| Ok(this.keeps_object(&v, &entry)?));
         if entry.fate != ObjectFate::Deleted && is_kept.await? {
             self.objects.learn_manifest(&volume, sha256).await?;
@@ -118,10 +122,15 @@ impl LevelService {
         };
         // Admitted heads are otherwise synced later, outside the path to a reader.
         volume.journal().sync(volume.journal().last())?;
-        if (claim.items.iter()).any(|item| matches!(item, ReplicaItem::LargeFile { .. })) {
+        if claim
+            .items
+            .iter()
+            .any(|item| matches!(item, ReplicaItem::LargeFile { .. }))
+        {
             // The scan starts downloads with the previous version as their base.
             self.keep.scan_now(&volume)?;
         }
+
         let mut paths = ViewPathResolver::new(&volume, &view);
         let state = |item: &ReplicaItem| match item {
             ReplicaItem::Commits => Ok(ReplicaState::Durable),
@@ -129,7 +138,11 @@ impl LevelService {
                 let item = self.item_of_version(&volume, path, head)?;
                 let is_kept = match self.placement.owns_item(&volume, item.as_ref()) {
                     Some(owns) => owns,
-                    None => self.keep.evaluate_keep_rules(&volume, path, &mut paths)?.0,
+                    None => {
+                        self.keep
+                            .evaluate_keep_rules(&volume, path, &mut paths)?
+                            .is_kept
+                    }
                 };
                 self.content_state(&volume, Some(*head), is_kept)
             }
@@ -201,19 +214,22 @@ impl LevelService {
         head: Option<Oid>,
         is_kept: bool,
     ) -> VolumeResult<ReplicaState> {
-        let Some(head) = head.filter(|head| is_kept || volume.is_retained(head)) else {
-            return Ok(match is_kept {
-                true => ReplicaState::Pending,
-                false => ReplicaState::NotKept,
+        let Some(head) = head.filter(|head| is_kept || volume.large_files().is_retained(head))
+        else {
+            return Ok(if is_kept {
+                ReplicaState::Pending
+            } else {
+                ReplicaState::NotKept
             });
         };
         if is_kept {
-            volume.unmark_cached(&[head])?;
+            volume.large_files().unmark_cached(&[head])?;
         }
-        let is_complete = volume.missing_chunks(&head, 1)?.is_empty();
+
+        let is_complete = volume.large_files().missing_chunks(&head, 1)?.is_empty();
         if is_complete {
             volume.chunks()?.flush()?;
-            volume.mark_retained_unless_cached(&[head])?;
+            volume.large_files().mark_retained_unless_cached(&[head])?;
         } else if is_kept {
             // No scan asks for a version that a newer one has already replaced.
             self.transfers.keep(volume.name(), vec![(head, None)]);
@@ -245,12 +261,12 @@ impl LevelService {
     }
 
     fn read_version(&self, volume: &Volume, path: &VolumePath) -> PathResult<PathVersion> {
-        let source = (volume, self.volumes.history(volume));
-        let reader = PathReader::open(source, path, None, PathVisibility::Folder)?;
+        let history = self.volumes.history(volume);
+        let reader = PathReader::open(volume, history, path, None, PathVisibility::Folder)?;
         let entry = reader.find(path)?;
         let is_complete = match &entry {
             Some(it) if it.kind == FileKind::Large => {
-                volume.missing_chunks(&it.blob, 1)?.is_empty()
+                volume.large_files().missing_chunks(&it.blob, 1)?.is_empty()
             }
             other => other.is_some(),
         };

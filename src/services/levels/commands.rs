@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
+use cellfs_base::consistency::ConsistencyDemand;
+use cellfs_control::table::CommandTable;
+use cellfs_control::{Command, WithProgress, command};
 use serde::{Deserialize, Serialize};
 
 use super::LevelService;
 use super::reports::{LocateReport, PathFacts, ReplicaReport};
-use crate::base::consistency::ConsistencyDemand;
-use crate::control::table::CommandTable;
-use crate::control::{Command, WithProgress, command};
-use crate::services::objects::commands::ObjectQuery;
-use crate::services::volumes::commands::PathRequest;
+use crate::objects::commands::ObjectQuery;
+use crate::volumes::commands::PathRequest;
 
 /// A change of an object in the catalog.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

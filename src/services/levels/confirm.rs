@@ -6,6 +6,22 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 
+use cellfs_base::config::KeepPolicy;
+use cellfs_base::consistency::{ConsistencyDemand, ConsistencyLevel};
+use cellfs_base::copy_number::CopyNumber;
+use cellfs_base::id::{NodeId, VolumeName};
+use cellfs_base::interrupt;
+use cellfs_base::path::VolumePath;
+use cellfs_base::sync::lock;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_control::table::ProgressSender;
+use cellfs_model::record::model::FileKind;
+use cellfs_network::peers::MemberInfo;
+use cellfs_volume::fs::by_path::PathResult;
+use cellfs_volume::fs::history_tip;
+use cellfs_volume::history::paths::ViewPathResolver;
+use cellfs_volume::history::view::View;
+use cellfs_volume::{LevelWaiter, Volume};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tokio::runtime::Handle;
@@ -17,25 +33,9 @@ use super::wire::{ITEMS_MAX, ReplicaClaim, ReplicaItem};
 use super::{
     LevelService, REASON_BEHIND, REASON_SILENT, RETRY_DELAY, describe_failure, name_lacking,
 };
-use crate::base::config::KeepPolicy;
-use crate::base::consistency::{ConsistencyDemand, ConsistencyLevel};
-use crate::base::copy_number::CopyNumber;
-use crate::base::id::{NodeId, VolumeName};
-use crate::base::interrupt;
-use crate::base::path::VolumePath;
-use crate::base::sync::lock;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::control::table::ProgressSender;
-use crate::fs::by_path::PathResult;
-use crate::fs::history_tip;
-use crate::model::record::model::FileKind;
-use crate::network::peers::MemberInfo;
-use crate::services::blocking::Blocking;
-use crate::services::objects::catalog::ObjectFate;
-use crate::services::roles::tags;
-use crate::volume::paths::ViewPathResolver;
-use crate::volume::view::View;
-use crate::volume::{LevelWaiter, Volume};
+use crate::blocking::Blocking;
+use crate::objects::catalog::ObjectFate;
+use crate::roles::tags;
 
 /// Pause before a member is asked again whether it has become an owner.
 const OWNER_RECHECK_DELAY: Duration = Duration::from_secs(1);
@@ -69,10 +69,14 @@ impl LevelService {
     /// Returns the claim for a view and the large files at or below `path`. Blocking.
     pub(crate) fn claim_for(
         &self,
-        (volume, view): (&Volume, &View),
+        volume: &Volume,
+        view: &View,
         path: Option<&VolumePath>,
     ) -> PathResult<ReplicaClaim> {
-        let snapshot = (self.volumes.history(volume)).current_snapshot(&history_tip(view));
+        let snapshot = self
+            .volumes
+            .history(volume)
+            .current_snapshot(&history_tip(view));
         let large = |path: &[u8], head| ReplicaItem::LargeFile {
             path: path.to_vec(),
             head,
@@ -162,7 +166,8 @@ impl LevelService {
         let reasons = BTreeMap::from([(self.members.id(), REASON_BEHIND)]);
         let progress = Mutex::new(ConfirmProgress { tally, reasons });
         let report = || lock(&progress).report(level, &members);
-        let mut asking: FuturesUnordered<_> = (ids.iter())
+        let mut asking: FuturesUnordered<_> = ids
+            .iter()
             .map(|node| self.ask_until_durable(*node, &claim, &progress))
             .collect();
         let is_reached = || lock(&progress).tally.is_reached();
@@ -195,9 +200,10 @@ impl LevelService {
         };
         let is_denying = || lock(progress).tally.is_denying(node);
         while is_open() {
-            let answer = match node == self.members.id() {
-                true => Ok(self.replica_states(claim).await),
-                false => self.members.call(node, &**claim).await,
+            let answer = if node == self.members.id() {
+                Ok(self.replica_states(claim).await)
+            } else {
+                self.members.call(node, &**claim).await
             };
             {
                 let mut progress = lock(progress);
@@ -206,7 +212,9 @@ impl LevelService {
                     Err(_) => progress.tally.record_absence(node),
                 }
                 let reason = answer.as_ref().err().copied().map(describe_failure);
-                (progress.reasons).insert(node, reason.unwrap_or(REASON_BEHIND));
+                progress
+                    .reasons
+                    .insert(node, reason.unwrap_or(REASON_BEHIND));
             }
             if is_open() && is_denying() {
                 // The member may have declined the item, which its claims then say.
@@ -225,18 +233,27 @@ impl LevelService {
     /// Judges by the layout, or else by their gossiped `--keep` and tags, which members are to keep
     /// each item. Their pins are unknown. An empty list expects everything of every member.
     async fn expect_keepers(self: &Arc<Self>, claim: &Arc<ReplicaClaim>) -> Vec<ExpectedKeepers> {
-        if (claim.items.iter()).all(|item| matches!(item, ReplicaItem::Commits)) {
+        if claim
+            .items
+            .iter()
+            .all(|item| matches!(item, ReplicaItem::Commits))
+        {
             return Vec::new();
         }
+
         let claim = claim.clone();
         let expected = self.blocking(move |this| {
             let volume = this.volumes.require(Some(claim.volume.clone()))?;
-            let (peers, view) = (this.members.require_peers()?, volume.view());
+            let peers = this.members.require_peers()?;
+            let view = volume.view();
             let mut paths = ViewPathResolver::new(&volume, &view);
             let mut keeps = |node: NodeId, item: &ReplicaItem| {
-                let gossiped = |key: &str| match node == this.members.id() {
-                    true => peers.own_state(key),
-                    false => peers.state_value(node, key),
+                let gossiped = |key: &str| {
+                    if node == this.members.id() {
+                        peers.own_state(key)
+                    } else {
+                        peers.state_value(node, key)
+                    }
                 };
                 let policy = gossiped(tags::KEY_KEEPS);
                 let is = |wanted: KeepPolicy| policy == Some(wanted.to_string());
@@ -324,7 +341,7 @@ impl LevelWaiter for SyncWaiter {
         const STOPPING: &str = "the node is shutting down";
         let levels = self.levels.upgrade().ok_or(STOPPING)?;
         let volume = levels.volumes.get(&self.volume).ok_or(STOPPING)?;
-        let claim = levels.claim_for((&volume, &volume.view()), file);
+        let claim = levels.claim_for(&volume, &volume.view(), file);
         let claim = claim.map_err(|error| error.to_string())?;
         let (done, wait) = std::sync::mpsc::sync_channel(1);
         let task = self.runtime.spawn(async move {
@@ -335,11 +352,15 @@ impl LevelWaiter for SyncWaiter {
         let left = deadline.saturating_duration_since(std::time::Instant::now());
         let report = interrupt::recv_timeout(&wait, left + RETRY_DELAY * 20);
         task.abort();
-        let report = (report.ok().flatten()).ok_or("the wait for other nodes was interrupted")?;
+        let report = report
+            .ok()
+            .flatten()
+            .ok_or("the wait for other nodes was interrupted")?;
         if report.reached {
             return Ok(());
         }
-        let (shortfall, lacking) = (report.describe_shortfall(), report.describe_lacking());
+        let shortfall = report.describe_shortfall();
+        let lacking = report.describe_lacking();
         Err(format!("level={level}: {shortfall}; {lacking}"))
     }
 }

@@ -8,10 +8,9 @@
 
 use std::collections::BTreeMap;
 
+use cellfs_base::consistency::ConsistencyLevel;
+use cellfs_base::id::{NodeId, VolumeName};
 use serde::{Deserialize, Serialize};
-
-use crate::base::consistency::ConsistencyLevel;
-use crate::base::id::{NodeId, VolumeName};
 
 #[cfg(test)]
 mod tests;
@@ -79,9 +78,12 @@ impl ReplicaTally {
 
     /// Judges a member that cannot answer by what the writer expects.
     pub fn record_absence(&mut self, node: NodeId) {
-        let assume = |it: &ExpectedKeepers| match it.nodes.contains(&node) {
-            true => ReplicaState::Pending,
-            false => ReplicaState::NotKept,
+        let assume = |it: &ExpectedKeepers| {
+            if it.nodes.contains(&node) {
+                ReplicaState::Pending
+            } else {
+                ReplicaState::NotKept
+            }
         };
         let assumed: Vec<_> = self.expected.iter().map(assume).collect();
         self.record(node, &assumed);
@@ -104,7 +106,10 @@ impl ReplicaTally {
     /// Returns whether a member denies an item that the writer's layout gives it.
     fn denies(&self, node: NodeId, item: usize, answer: ReplicaState) -> bool {
         matches!(answer, ReplicaState::NotKept | ReplicaState::Surplus)
-            && (self.expected.get(item)).is_some_and(|it| it.are_owners && it.nodes.contains(&node))
+            && self
+                .expected
+                .get(item)
+                .is_some_and(|it| it.are_owners && it.nodes.contains(&node))
     }
 
     /// Returns each member's state of an item. While the layouts of the writer and a member differ,
@@ -112,9 +117,10 @@ impl ReplicaTally {
     fn states_of(&self, item: usize) -> impl Iterator<Item = (NodeId, ReplicaState)> {
         self.states.iter().filter_map(move |(node, answers)| {
             let answer = *answers.get(item)?;
-            Some(match self.denies(*node, item, answer) {
-                true => (*node, ReplicaState::Pending),
-                false => (*node, answer),
+            Some(if self.denies(*node, item, answer) {
+                (*node, ReplicaState::Pending)
+            } else {
+                (*node, answer)
             })
         })
     }
@@ -122,7 +128,9 @@ impl ReplicaTally {
     /// With `is_final`, a pending member is a keeper only if the writer expects that.
     fn count_item(&self, item: usize, is_final: bool) -> ReplicaCount {
         let expected = self.expected.get(item).filter(|_| is_final);
-        let (mut durable, mut pending, mut surplus) = (0, 0, 0);
+        let mut durable = 0;
+        let mut pending = 0;
+        let mut surplus = 0;
         for (node, state) in self.states_of(item) {
             match state {
                 ReplicaState::Durable => durable += 1,
@@ -133,6 +141,7 @@ impl ReplicaTally {
                 ReplicaState::Pending | ReplicaState::NotKept => {}
             }
         }
+
         let (durable, keepers) = match durable + pending {
             // Without any keeper, the holders cannot drop their copies, and so take that role.
             0 => (surplus, surplus.max(1)),
@@ -166,7 +175,8 @@ impl ReplicaTally {
     /// Returns whether every item has reached the level.
     #[must_use]
     pub fn is_reached(&self) -> bool {
-        let count = self.count_worst(false);
+        let is_final = false;
+        let count = self.count_worst(is_final);
         self.level == ConsistencyLevel::Lazy || count.durable >= count.required
     }
 
@@ -178,7 +188,8 @@ impl ReplicaTally {
     /// Returns whether a member denies any item that the writer's layout gives it.
     #[must_use]
     pub fn is_denying(&self, node: NodeId) -> bool {
-        (self.answers_of(node)).any(|(item, answer)| self.denies(node, item, answer))
+        self.answers_of(node)
+            .any(|(item, answer)| self.denies(node, item, answer))
     }
 
     /// Returns whether a member still lacks an item that it is to keep.
@@ -187,14 +198,17 @@ impl ReplicaTally {
         self.is_denying(node)
             || self
                 .answers_of(node)
-                .any(|it| it.1 == ReplicaState::Pending)
+                .any(|(_, state)| state == ReplicaState::Pending)
     }
 
     /// Returns whether a member could help by becoming the keeper of an item that another one lacks.
     #[must_use]
     pub fn could_stand_in(&self, node: NodeId) -> bool {
-        let is_awaited = |item| self.states_of(item).any(|it| it.1 == ReplicaState::Pending);
-        (self.answers_of(node))
+        let is_awaited = |item| {
+            self.states_of(item)
+                .any(|(_, state)| state == ReplicaState::Pending)
+        };
+        self.answers_of(node)
             .any(|(item, state)| state != ReplicaState::Durable && is_awaited(item))
     }
 }

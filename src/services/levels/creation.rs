@@ -4,32 +4,36 @@
 
 use std::sync::Arc;
 
+use cellfs_base::id::{NodeId, VolumeName};
+use cellfs_base::timeouts;
+use cellfs_control::failure::CommandResult;
 use futures::future::join_all;
 use tokio::time::timeout;
 
 use super::LevelService;
 use super::counting::ReplicaState;
 use super::wire::{ReplicaClaim, ReplicaItem, VersionRequest};
-use crate::base::id::{NodeId, VolumeName};
-use crate::base::timeouts;
-use crate::control::failure::CommandResult;
-use crate::services::volumes::commands::CreateVolumeCommand;
-use crate::services::volumes::reports::VolumeHostsReport;
+use crate::volumes::commands::CreateVolumeCommand;
+use crate::volumes::reports::VolumeHostsReport;
 
 impl LevelService {
     pub(super) async fn create_volume(
         self: Arc<Self>,
         command: CreateVolumeCommand,
     ) -> CommandResult<VolumeHostsReport> {
-        let (name, nodes) = (command.name, &command.nodes);
-        let mut report = (self.volumes.create_volume(name, nodes, command.private)).await?;
+        let name = command.name;
+        let nodes = &command.nodes;
+        let mut report = self
+            .volumes
+            .create_volume(name, nodes, command.private)
+            .await?;
         self.await_hosts(&report.name).await;
         report.name = self.volumes.name_of(&report.name);
         Ok(report)
     }
 
     /// Returns whether some members are connected, and each says that a volume has no commit.
-    pub(crate) async fn is_empty_everywhere(&self, volume: &VolumeName) -> bool {
+    pub async fn is_empty_everywhere(&self, volume: &VolumeName) -> bool {
         let request = &VersionRequest {
             volume: volume.clone(),
             path: Vec::new(),

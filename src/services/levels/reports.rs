@@ -1,11 +1,11 @@
 //! The reports of `cellfs sync` and `cellfs locate`, which the HTTP API answers with too.
 
+use cellfs_base::consistency::ConsistencyLevel;
+use cellfs_base::path::VolumePath;
+use cellfs_base::readable::format_count;
 use serde::{Deserialize, Serialize};
 
-use crate::base::consistency::ConsistencyLevel;
-use crate::base::path::VolumePath;
-use crate::base::readable::format_count;
-use crate::services::copies::reports::SlotReport;
+use crate::copies::reports::SlotReport;
 
 /// How far a write has spread.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,20 +28,25 @@ impl ReplicaReport {
     /// Names the lacking nodes with their reasons.
     #[must_use]
     pub fn describe_lacking(&self) -> String {
-        let each = (self.lacking.iter()).map(|it| format!("{} ({})", it.name, it.reason));
-        match self.lacking.is_empty() {
-            true => format!(
+        let each = self
+            .lacking
+            .iter()
+            .map(|it| format!("{} ({})", it.name, it.reason));
+        if self.lacking.is_empty() {
+            format!(
                 "only {} to keep it",
                 format_count(self.nodes as u64, "node is", "nodes are")
-            ),
-            false => format!("not confirmed by {}", each.collect::<Vec<_>>().join(", ")),
+            )
+        } else {
+            format!("not confirmed by {}", each.collect::<Vec<_>>().join(", "))
         }
     }
 
     /// Describes a write that has missed its level.
     #[must_use]
     pub fn describe_shortfall(&self) -> String {
-        let (durable, nodes) = (self.durable, self.nodes);
+        let durable = self.durable;
+        let nodes = self.nodes;
         let nodes = format_count(nodes as u64, "node", "nodes");
         format!("durable on {durable} of {nodes}; the change stays and goes on spreading")
     }

@@ -1,17 +1,19 @@
 //! Describes what a path is on this node, for `cellfs info`. Blocking.
 
+use cellfs_control::failure::CommandResult;
+use cellfs_model::record::model::FileKind;
+use cellfs_volume::fs::history_tip;
+use cellfs_volume::history::paths::ViewPathResolver;
+
 use super::LevelService;
 use super::reports::PathFacts;
-use crate::control::failure::CommandResult;
-use crate::fs::history_tip;
-use crate::model::record::model::FileKind;
-use crate::services::volumes::commands::PathRequest;
-use crate::services::volumes::local_paths::local_ancestor;
-use crate::volume::paths::ViewPathResolver;
+use crate::volumes::commands::PathRequest;
+use crate::volumes::local_paths::local_ancestor;
 
 impl LevelService {
     pub(super) fn stat_path(&self, of: PathRequest) -> CommandResult<PathFacts> {
-        let (volume, path) = (self.volumes.require(of.volume)?, &of.path);
+        let volume = self.volumes.require(of.volume)?;
+        let path = &of.path;
         let facts = |kind: &str| PathFacts {
             kind: kind.to_owned(),
             ..PathFacts::default()
@@ -22,8 +24,12 @@ impl LevelService {
                 ..facts("local")
             });
         }
+
         let view = volume.settled_view(path);
-        let snapshot = (self.volumes.history(&volume)).current_snapshot(&history_tip(&view));
+        let snapshot = self
+            .volumes
+            .history(&volume)
+            .current_snapshot(&history_tip(&view));
         let Some(entry) = snapshot.find(path)? else {
             return Ok(facts("absent"));
         };

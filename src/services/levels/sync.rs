@@ -4,22 +4,22 @@
 
 use std::sync::Arc;
 
+use cellfs_base::path::VolumePath;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_control::table::ProgressSender;
+use cellfs_model::history::HistoryError;
+use cellfs_volume::Volume;
+use cellfs_volume::fs::history_tip;
 use tokio::time::Instant;
 
 use super::LevelService;
 use super::commands::SyncCommand;
 use super::reports::ReplicaReport;
 use super::wire::{ReplicaClaim, ReplicaItem};
-use crate::base::path::VolumePath;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::control::table::ProgressSender;
-use crate::fs::history_tip;
-use crate::model::history::HistoryError;
-use crate::services::blocking::Blocking;
-use crate::services::inventory;
-use crate::services::objects::catalog::ObjectFate;
-use crate::services::volumes::local_paths;
-use crate::volume::Volume;
+use crate::blocking::Blocking;
+use crate::inventory;
+use crate::objects::catalog::ObjectFate;
+use crate::volumes::local_paths;
 
 impl LevelService {
     /// Commits everything that programs have written, and waits for the level.
@@ -33,7 +33,8 @@ impl LevelService {
         self.volumes.refuse_if_removed(volume.name())?;
         self.check_level(what.demand.level)?;
         let claim = self.blocking(move |service| list_writes(service, &volume, &what.of.path));
-        let (claim, level) = (claim.await?, what.demand.level);
+        let claim = claim.await?;
+        let level = what.demand.level;
         Ok(self.confirm(&claim, level, deadline, Some(observer)).await)
     }
 }
@@ -48,12 +49,12 @@ fn list_writes(
         CommandError::failed(format!("cannot commit the writes: {error}")).hint("cellfs status")
     })?;
     // The refs come first, so that the heads of the claim include the pushes that name the content.
-    let pathless = match path.is_root() {
-        true => inventory::list_pathless_writes(&service.inventory, volume)
-            .map_err(CommandError::failed)?,
-        false => require_replicated(service, volume, path).map(|()| Vec::new())?,
+    let pathless = if path.is_root() {
+        inventory::list_pathless_writes(&service.inventory, volume).map_err(CommandError::failed)?
+    } else {
+        require_replicated(service, volume, path).map(|()| Vec::new())?
     };
-    let claim = service.claim_for((volume, &volume.view()), Some(path));
+    let claim = service.claim_for(volume, &volume.view(), Some(path));
     let mut claim = claim.map_err(CommandError::failed)?;
     for item in pathless {
         match item.object {
@@ -82,7 +83,11 @@ fn require_replicated(
             local.for_shell()
         )));
     }
-    match (service.volumes.history(volume)).file_log(&history_tip(&volume.view()), path, 0) {
+    match service
+        .volumes
+        .history(volume)
+        .file_log(&history_tip(&volume.view()), path, 0)
+    {
         Ok(_) | Err(HistoryError::NotFile(_)) => Ok(()),
         Err(error) => Err(error.into()),
     }

@@ -6,6 +6,14 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
+use cellfs_base::consistency::ConsistencyLevel;
+use cellfs_base::id::{NodeId, VolumeName};
+use cellfs_base::path::VolumePath;
+use cellfs_base::sync::lock;
+use cellfs_base::timeouts;
+use cellfs_control::failure::CommandResult;
+use cellfs_network::peers::{MemberInfo, limit_silence};
+use cellfs_network::request::RequestError;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -14,21 +22,14 @@ use super::counting::rank_owners;
 use super::reports::{LocateReport, LocatedVersion, ReplicaReport};
 use super::wire::VersionRequest;
 use super::{LevelService, REASON_SILENT, RETRY_DELAY, describe_failure, name_lacking};
-use crate::base::consistency::ConsistencyLevel;
-use crate::base::id::{NodeId, VolumeName};
-use crate::base::path::VolumePath;
-use crate::base::sync::lock;
-use crate::base::timeouts;
-use crate::control::failure::CommandResult;
-use crate::network::peers::{MemberInfo, limit_silence};
-use crate::network::request::RequestError;
-use crate::services::blocking::Blocking;
+use crate::blocking::Blocking;
 
 impl LevelService {
     /// Brings the versions that `level` members have of a path into this node's view.
     pub(crate) async fn catch_up(
         self: &Arc<Self>,
-        (volume, path): (&VolumeName, &VolumePath),
+        volume: &VolumeName,
+        path: &VolumePath,
         level: ConsistencyLevel,
         deadline: Instant,
     ) -> CommandResult<ReplicaReport> {
@@ -51,7 +52,7 @@ impl LevelService {
             Ok(())
         };
         let hosts = self.roles.hosts_of(volume);
-        let report = self.with_enough_members(hosts, (level, deadline), catch_up_with);
+        let report = self.with_enough_members(hosts, level, deadline, catch_up_with);
         Ok(report.await)
     }
 
@@ -60,13 +61,16 @@ impl LevelService {
     pub(crate) async fn with_enough_members<F: Future<Output = Result<(), RequestError>>>(
         &self,
         members: Vec<MemberInfo>,
-        (level, deadline): (ConsistencyLevel, Instant),
+        level: ConsistencyLevel,
+        deadline: Instant,
         attempt: impl Fn(NodeId) -> F,
     ) -> ReplicaReport {
-        let ids = members.iter().map(|it| it.node);
+        let ids = members.iter().map(|member| member.node);
         let others = ids.filter(|it| *it != self.members.id());
         let open: BTreeMap<_, _> = others.clone().map(|node| (node, REASON_SILENT)).collect();
-        let (nodes, open, attempt) = (members.len().max(1), &Mutex::new(open), &attempt);
+        let nodes = members.len().max(1);
+        let open = &Mutex::new(open);
+        let attempt = &attempt;
         let repeat = |node| async move {
             while let Err(failure) = attempt(node).await {
                 lock(open).insert(node, describe_failure(failure));
@@ -75,7 +79,8 @@ impl LevelService {
             lock(open).remove(&node);
         };
         let mut attempts: FuturesUnordered<_> = others.map(repeat).collect();
-        let (required, answered) = (level.required(nodes), || nodes - lock(open).len());
+        let required = level.required(nodes);
+        let answered = || nodes - lock(open).len();
         let waiting = async { while answered() < required && attempts.next().await.is_some() {} };
         let _reported = timeout_at(deadline, waiting).await;
         let reached = answered() >= required;
@@ -113,7 +118,8 @@ impl LevelService {
         };
         let answers = futures::future::join_all(ranked.iter().copied().map(ask)).await;
         self.placement.refresh_claims().await;
-        let (name, file) = (volume.clone(), path.clone());
+        let name = volume.clone();
+        let file = path.clone();
         let placement = self.blocking(move |this| {
             let volume = this.volumes.get(&name);
             let found = volume.and_then(|it| Some((this.placement.large_file_at(&it, &file)?, it)));

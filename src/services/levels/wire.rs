@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
+use cellfs_base::id::{Oid, VolumeName};
+use cellfs_base::limit::PATH_BYTES_MAX;
+use cellfs_base::stamp::Dot;
+use cellfs_base::timeouts;
+use cellfs_model::record::model::oid_bytes;
+use cellfs_network::request::{LIST_BYTES_MAX, NAME_BYTES_MAX, PeerRequest, RequestKind};
 use serde::{Deserialize, Serialize};
 
 use super::counting::ReplicaState;
-use crate::base::id::{Oid, VolumeName};
-use crate::base::limit::PATH_BYTES_MAX;
-use crate::base::stamp::Dot;
-use crate::base::timeouts;
-use crate::model::record::model::oid_bytes;
-use crate::network::request::{LIST_BYTES_MAX, NAME_BYTES_MAX, PeerRequest, RequestKind};
-use crate::services::objects::catalog::CatalogEntry;
+use crate::objects::catalog::CatalogEntry;
 
 /// The most items in one query. With the longest paths they fit the size limit of a request.
 pub(crate) const ITEMS_MAX: usize = 200;
@@ -83,9 +83,10 @@ pub(crate) struct PathVersion {
 
 #[cfg(test)]
 mod tests {
+    use cellfs_base::id::BranchId;
+    use cellfs_network::request::{assert_answer_bytes, assert_request_bytes};
+
     use super::*;
-    use crate::base::id::BranchId;
-    use crate::network::request::{assert_answer_bytes, assert_request_bytes};
 
     #[test]
     fn released_requests_keep_their_bytes() {
@@ -113,7 +114,8 @@ mod tests {
             vec![Pending, Durable, NotKept, Surplus],
             &[&[4, 0, 1, 2, 3]],
         );
-        let (volume, path) = (volume(), b"p".to_vec());
+        let volume = volume();
+        let path = b"p".to_vec();
         assert_request_bytes(
             &VersionRequest { volume, path },
             &[b"\x08\x01\x04cell\x01p"],

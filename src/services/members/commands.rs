@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cellfs_control::command;
+use cellfs_control::failure::CommandResult;
+use cellfs_control::table::CommandTable;
+use cellfs_network::peers;
+use cellfs_network::peers::MemberState;
 use serde::{Deserialize, Serialize};
 
 use super::MemberService;
-use crate::control::command;
-use crate::control::failure::CommandResult;
-use crate::control::table::CommandTable;
-use crate::network::peers;
-use crate::network::peers::MemberState;
 
 /// The parameters of a new ticket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -94,9 +94,10 @@ impl MemberService {
             let expires = Duration::from_secs(command.expires_s);
             let peers = this.require_peers()?;
             let ticket = peers.invite(command.uses, expires).await?;
-            Ok(match command.only_token {
-                true => ticket.token.to_string(),
-                false => ticket.to_string(),
+            Ok(if command.only_token {
+                ticket.token.to_string()
+            } else {
+                ticket.to_string()
             })
         });
         table.add(self, |this, ReadOnlyInviteCommand(invite)| async move {
@@ -127,9 +128,10 @@ impl MemberService {
         let mut outdated = peers.members();
         outdated.retain(|m| peers.is_member(m.node) && self.predates_settings(m.node));
         Ok(ReadOnlyTicket {
-            ticket: match what.only_token {
-                true => ticket.token.to_string(),
-                false => ticket.to_string(),
+            ticket: if what.only_token {
+                ticket.token.to_string()
+            } else {
+                ticket.to_string()
             },
             outdated: outdated.into_iter().map(|member| member.name).collect(),
         })

@@ -1,12 +1,13 @@
 //! Parses the values of `--join`. No error message repeats a ticket or a token.
 
-use crate::base::pasted;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::network::peers::InviteTicket;
+use cellfs_base::pasted;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_network::peers::InviteTicket;
 
 /// One value of `--join`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum JoinTarget {
+pub enum JoinTarget {
+    /// The ticket of an invitation.
     Ticket(InviteTicket),
     /// `HOST:PORT`.
     Host(String),
@@ -24,6 +25,7 @@ impl JoinTarget {
             let authority = rest.split('/').next().unwrap_or_default();
             host = authority.rsplit('@').next().unwrap_or_default();
         }
+
         let host = with_port(host);
         let name = host.rsplit_once(':').map_or("", |(name, _)| name);
         let is_valid = match name.strip_prefix('[') {
@@ -51,8 +53,9 @@ impl JoinTarget {
     }
 
     /// Parses all values, and returns the valid targets and the failures separately.
-    pub(crate) fn parse_all(texts: &[String]) -> (Vec<Self>, Vec<CommandError>) {
-        let (mut targets, mut failures) = (Vec::new(), Vec::new());
+    pub fn parse_all(texts: &[String]) -> (Vec<Self>, Vec<CommandError>) {
+        let mut targets = Vec::new();
+        let mut failures = Vec::new();
         for text in texts {
             match Self::parse(text) {
                 Ok(target) => targets.push(target),
@@ -63,7 +66,7 @@ impl JoinTarget {
     }
 
     /// The ticket, if this target is one.
-    pub(crate) fn ticket(&self) -> Option<&InviteTicket> {
+    pub fn ticket(&self) -> Option<&InviteTicket> {
         match self {
             Self::Ticket(ticket) => Some(ticket),
             Self::Host(_) => None,

@@ -7,19 +7,20 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cellfs_base::cell_secret::CellSecret;
+use cellfs_base::id::NodeId;
+use cellfs_base::sync::lock;
+use cellfs_base::tasks;
+use cellfs_base::timeouts;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_network::peers::{
+    MemberState, NodeAddr, PeerNetwork, PeerRefusal, PeersError, fetch_node_info,
+};
 use futures::stream::{FuturesUnordered, StreamExt};
 
 use super::MemberService;
 use super::join_target::JoinTarget;
 use super::seek::{REPLACED_SECRET, seek_members};
-use crate::base::cell_secret::CellSecret;
-use crate::base::id::NodeId;
-use crate::base::sync::lock;
-use crate::base::timeouts;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::network::peers::{
-    MemberState, NodeAddr, PeerNetwork, PeerRefusal, PeersError, fetch_node_info,
-};
 
 /// The first pause of the background task; the pause doubles up to [`RETRY_PAUSE_MAX`].
 const RETRY_PAUSE_MIN: Duration = Duration::from_secs(1);
@@ -37,7 +38,7 @@ pub(super) enum ContactAddress {
 
 impl MemberService {
     /// Contacts the members that `join` names, and returns notes for the user.
-    pub(crate) async fn reconnect(&self, join: &[String]) -> CommandResult<Vec<String>> {
+    pub async fn reconnect(&self, join: &[String]) -> CommandResult<Vec<String>> {
         let peers = self.require_peers()?;
         let (targets, failures) = JoinTarget::parse_all(join);
         if targets
@@ -47,15 +48,18 @@ impl MemberService {
         {
             return Err(self.other_cell_failure());
         }
+
         let mut notes: Vec<String> = failures.into_iter().map(|f| f.what).collect();
         let addresses = contact_addresses(targets);
         self.retry_in_background(peers, addresses.clone());
         let mut attempts: FuturesUnordered<_> =
             addresses.iter().map(|a| contact(peers, a)).collect();
-        let (mut errors, has_secret) = (Vec::new(), self.options.secret.is_some());
-        let standing = match has_secret {
-            true => "this node is a member",
-            false => "this node is already a member",
+        let mut errors = Vec::new();
+        let has_secret = self.options.secret.is_some();
+        let standing = if has_secret {
+            "this node is a member"
+        } else {
+            "this node is already a member"
         };
         while let Some(outcome) = attempts.next().await {
             match outcome {
@@ -140,14 +144,16 @@ impl MemberService {
 
     /// Replaces the background task, so that repeated commands do not add up.
     fn retry_in_background(&self, peers: &Arc<PeerNetwork>, addresses: Vec<ContactAddress>) {
-        let (peers, stop) = (peers.clone(), self.stop.child_token());
+        let peers = peers.clone();
+        let stop = self.stop.child_token();
         let guard = stop.clone().drop_guard();
         *lock(&self.reconnecting) = Some(guard);
         let has_strangers = matches!(self.options.secret, Some(CellSecret::Chosen(_)));
         let warnings = self.host_warnings.clone();
         warnings.clear();
-        tokio::spawn(async move {
-            let (peers, warnings) = (&peers, &warnings);
+        tasks::spawn(async move {
+            let peers = &peers;
+            let warnings = &warnings;
             let retries = addresses.iter().map(|address| async move {
                 match address {
                     ContactAddress::Host(host) if has_strangers => {
@@ -202,7 +208,8 @@ async fn keep_contact(peers: &PeerNetwork, address: &ContactAddress) {
         ContactAddress::Node(to) => Some(to.node).filter(|node| peers.is_member(*node)),
         ContactAddress::Host(_) => None,
     };
-    let (mut pause, mut missing_since) = (RETRY_PAUSE_MIN, None);
+    let mut pause = RETRY_PAUSE_MIN;
+    let mut missing_since = None;
     loop {
         tokio::time::sleep(pause).await;
         pause = (2 * pause).min(RETRY_PAUSE_MAX);

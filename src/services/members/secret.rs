@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
+use cellfs_base::secret_text::SecretText;
+use cellfs_control::command;
+use cellfs_control::table::CommandTable;
 use serde::{Deserialize, Serialize};
 
 use super::MemberService;
-use crate::base::secret_text::SecretText;
-use crate::control::command;
-use crate::control::table::CommandTable;
 
 /// Voids the cell's secrets and issues a new one.
 #[derive(Debug, Serialize, Deserialize)]
@@ -33,7 +33,7 @@ impl MemberService {
         table.add(self, |this, ReplaceSecretCommand| async move {
             this.require_writer()?;
             let secret = this.require_peers()?.replace_secret().await?;
-            let unreached = this.others().into_iter().filter(|it| !it.connected);
+            let unreached = this.others().into_iter().filter(|other| !other.connected);
             let unreached = unreached.map(|it| it.name).collect();
             Ok(SecretReplacement { secret, unreached })
         });

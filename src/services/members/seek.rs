@@ -8,13 +8,13 @@ use std::net::SocketAddr;
 use std::sync::Mutex;
 use std::time::Duration;
 
+use cellfs_base::id::NodeId;
+use cellfs_base::sync::lock;
+use cellfs_network::peers::{PeerNetwork, PeerRefusal, PeersError};
 use tokio::net::lookup_host;
 use tokio::time::sleep;
 
 use super::reconnect::{ContactAddress, contact};
-use crate::base::id::NodeId;
-use crate::base::sync::lock;
-use crate::network::peers::{PeerNetwork, PeerRefusal, PeersError};
 
 /// The first and the longest pause between two rounds. Each round doubles the pause.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(10));
@@ -53,7 +53,8 @@ impl HostWarnings {
 
 /// Contacts each address of `host` at which no connected node is known. Never returns.
 pub(super) async fn seek_members(peers: &PeerNetwork, host: &str, warnings: &HostWarnings) {
-    let (mut pause, mut known) = (PAUSE.0, HashMap::<SocketAddr, NodeId>::new());
+    let mut pause = PAUSE.0;
+    let mut known = HashMap::<SocketAddr, NodeId>::new();
     loop {
         sleep(pause).await;
         pause = (2 * pause).min(PAUSE.1);
@@ -64,7 +65,7 @@ pub(super) async fn seek_members(peers: &PeerNetwork, host: &str, warnings: &Hos
         let mut addresses: Vec<_> = found.take(ADDRESSES_MAX).collect();
         let connected = peers.connected();
         known.retain(|address, node| {
-            let is_here = *node == peers.node() || connected.iter().any(|it| it.0 == *node);
+            let is_here = *node == peers.node() || connected.iter().any(|(peer, _)| *peer == *node);
             is_here && addresses.contains(address)
         });
         addresses.retain(|address| !known.contains_key(address));

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::base::disk_space::DiskSpace;
+use cellfs_base::disk_space::DiskSpace;
 
 /// The digest of the settings. Releases without settings lack the key.
 pub(crate) const SETTINGS_KEY: &str = "settings";

@@ -1,8 +1,9 @@
 //! Tests of who may write, and of the names of members.
 
+use cellfs_base::id::NodeId;
+
 use super::find_member;
-use crate::base::id::NodeId;
-use crate::services::test_kit::TestServices;
+use crate::test_kit::TestServices;
 
 #[tokio::test]
 async fn a_node_that_leaves_or_is_read_only_takes_no_writes() {
@@ -19,7 +20,8 @@ async fn a_node_that_leaves_or_is_read_only_takes_no_writes() {
 #[tokio::test]
 async fn a_member_is_found_by_its_name_or_by_four_digits_of_its_id() {
     let services = TestServices::new().await;
-    let (members, id) = (&services.members, services.members.id());
+    let members = &services.members;
+    let id = services.members.id();
     let find = |text: &str| find_member(members.require_peers().unwrap(), text).ok();
     let digits = id.to_string();
     assert_eq!([find("only"), find(&digits[..4])], [Some(id); 2]);

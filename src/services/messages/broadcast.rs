@@ -5,18 +5,19 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use cellfs_base::id::NodeId;
+use cellfs_base::sync::lock;
+use cellfs_base::tasks;
+use cellfs_control::failure::{CommandError, CommandExitCode, CommandResult};
+use cellfs_network::peers::MemberState;
 use data_encoding::BASE64;
 use futures::future::join_all;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::commands::{CellMessage, MessageCursor, MessagePage, SendCommand, SendReport};
-use super::inbox::PeerBroadcast;
+use super::inbox::{MessageNumber, PeerBroadcast};
 use super::{FLOODED_MESSAGE, MessageService, check_message, current_members};
-use crate::base::id::NodeId;
-use crate::base::sync::lock;
-use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
-use crate::network::peers::MemberState;
 
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// With enough confirmations, the report waits this long for the other live members.
@@ -34,7 +35,9 @@ async fn spread(
     message: &PeerBroadcast,
     members: &[NodeId],
 ) -> Option<()> {
-    let (peers, state, number) = (service.members.peers()?, &service.state, message.number);
+    let peers = service.members.peers()?;
+    let state = &service.state;
+    let number = message.number;
     let direct = members.iter().map(|&member| async move {
         while state.awaits(number, member) {
             match peers.call(member, message).await {
@@ -68,9 +71,11 @@ impl MessageService {
         self: &Arc<Self>,
         request: SendCommand,
     ) -> CommandResult<SendReport> {
-        let (peers, state) = (self.members.require_peers()?, &self.state);
+        let peers = self.members.require_peers()?;
+        let state = &self.state;
         let body = BASE64.decode(request.body.as_bytes());
-        let (tag, body) = (request.tag, body.map_err(CommandError::usage)?);
+        let tag = request.tag;
+        let body = body.map_err(CommandError::usage)?;
         check_message(&tag, body.len()).map_err(CommandError::usage)?;
         let mut others = current_members(peers);
         others.retain(|member| member.node != peers.node());
@@ -80,12 +85,17 @@ impl MessageService {
             return Err(CommandError::failed(what).hint(hint));
         }
         if request.acks > others.len() {
-            let (acks, count) = (request.acks, others.len());
+            let acks = request.acks;
+            let count = others.len();
             let what =
                 format!("--acks {acks} exceeds the number of other members, which is {count}");
             return Err(CommandError::usage(what).hint(hint));
         }
-        let number = (state.run, state.sent.fetch_add(1, Ordering::Relaxed));
+
+        let number = MessageNumber {
+            run: state.run,
+            serial: state.sent.fetch_add(1, Ordering::Relaxed),
+        };
         let body = body.into();
         let message = PeerBroadcast { number, tag, body };
         state.deliver(peers.node(), message.clone());
@@ -98,8 +108,9 @@ impl MessageService {
             sending.insert(number, confirmations);
         }
         let deadline = Instant::now() + Duration::from_millis(request.timeout_ms).min(WAIT_MAX);
-        let (this, ids): (_, Vec<_>) = (self.clone(), others.iter().map(|m| m.node).collect());
-        tokio::spawn(self.stop.clone().run_until_cancelled_owned(async move {
+        let this = self.clone();
+        let ids: Vec<_> = others.iter().map(|m| m.node).collect();
+        tasks::spawn(self.stop.clone().run_until_cancelled_owned(async move {
             let _ = timeout_at(deadline, spread(&this, &message, &ids)).await;
             lock(&this.state.sending).remove(&number);
         }));
@@ -113,9 +124,10 @@ impl MessageService {
         let _ = timeout_at(deadline.min(Instant::now() + REPORT_GRACE), all_live).await;
         let mut report = SendReport::default();
         for member in others {
-            match confirmed.borrow().contains(&member.node) {
-                true => report.confirmed.push(member.name),
-                false => report.unconfirmed.push(member.name),
+            if confirmed.borrow().contains(&member.node) {
+                report.confirmed.push(member.name);
+            } else {
+                report.unconfirmed.push(member.name);
             }
         }
         Ok(report)
@@ -143,6 +155,7 @@ impl MessageService {
             let arrival = inbox.wait_for(|inbox| inbox.end() > position);
             let _ = timeout(RECEIVE_WAIT, self.stop.run_until_cancelled(arrival)).await;
         }
+
         let (page, position) = inbox.borrow().read(position, tag).map_err(|missed| {
             CommandError::failed(format!(
                 "this receiver read too slowly, and missed {missed} messages"

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use cellfs_control::command;
+use cellfs_control::table::CommandTable;
 use serde::{Deserialize, Serialize};
 
 use super::{MessageService, current_members};
-use crate::control::command;
-use crate::control::table::CommandTable;
-use crate::services::blocking::Blocking;
-use crate::services::members::find_member;
+use crate::blocking::Blocking;
+use crate::members::find_member;
 
 /// The entries that one member gossips.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

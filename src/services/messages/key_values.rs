@@ -7,19 +7,20 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 
+use cellfs_base::id::NodeId;
+use cellfs_base::sync::lock;
+use cellfs_base::{durable, text_file};
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_gossip::limits;
+use cellfs_network::peers::{MemberState, PeerNetwork};
+
 use super::commands::MemberEntries;
 use super::{MessageService, current_members};
-use crate::base::id::NodeId;
-use crate::base::sync::lock;
-use crate::base::{durable, text_file};
-use crate::control::failure::{CommandError, CommandResult};
-use crate::gossip::limits;
-use crate::network::peers::{MemberState, PeerNetwork};
-use crate::services::members::state_keys::ENTRY_PREFIX;
+use crate::members::state_keys::ENTRY_PREFIX;
 
 const _: () = assert!(
-    ENTRY_PREFIX.len() + limits::KEY_BYTES_MAX <= crate::network::peers::STATE_KEY_BYTES_MAX
-        && limits::VALUE_BYTES_MAX <= crate::network::peers::STATE_VALUE_BYTES_MAX
+    ENTRY_PREFIX.len() + limits::KEY_BYTES_MAX <= cellfs_network::peers::STATE_KEY_BYTES_MAX
+        && limits::VALUE_BYTES_MAX <= cellfs_network::peers::STATE_VALUE_BYTES_MAX
 );
 
 impl MessageService {
@@ -78,6 +79,7 @@ impl MessageService {
                 CommandError::failed(format!("cannot store the entry: {error}"))
             })?;
         }
+
         let key = format!("{ENTRY_PREFIX}{key}");
         match &value {
             Some(value) => peers.set_state(&key, value)?,
@@ -105,6 +107,6 @@ impl MessageService {
     }
 }
 
-fn check_limits(entries: &BTreeMap<String, String>) -> Result<(), crate::gossip::GossipError> {
+fn check_limits(entries: &BTreeMap<String, String>) -> Result<(), cellfs_gossip::GossipError> {
     limits::check_state(entries.iter().map(|(k, v)| (k.as_str(), v.as_str())))
 }

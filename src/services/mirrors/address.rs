@@ -57,7 +57,10 @@ fn parse_host(text: &str) -> Option<(&str, Option<u16>)> {
         _ => (text, None),
     };
     match host.strip_prefix('[').and_then(|it| it.strip_suffix(']')) {
-        Some(address) => (address.parse::<std::net::Ipv6Addr>().ok()).map(|_| (address, port)),
+        Some(address) => address
+            .parse::<std::net::Ipv6Addr>()
+            .ok()
+            .map(|_| (address, port)),
         None => is_word(host, "._-").then_some((host, port)),
     }
 }
@@ -109,9 +112,12 @@ impl<'a> UrlParts<'a> {
     }
 
     fn has_valid_path(&self) -> bool {
-        let is_allowed = |c: char| match c.is_ascii() {
-            true => c.is_ascii_alphanumeric() || "/._~+=,-%".contains(c),
-            false => !c.is_whitespace(),
+        let is_allowed = |c: char| {
+            if c.is_ascii() {
+                c.is_ascii_alphanumeric() || "/._~+=,-%".contains(c)
+            } else {
+                !c.is_whitespace()
+            }
         };
         let decoded = self.decode(self.path);
         // git takes `@[` anywhere in an ssh URL for the start of an IPv6 address.
@@ -148,6 +154,7 @@ impl MirrorAddress {
                  %20 in an https:// or ssh:// URL",
             );
         }
+
         let Some(user) = user.filter(|_| scheme.starts_with("http")) else {
             if user.is_some_and(|user| scheme == "git" || !is_word(&parts.decode(user), "._-+@")) {
                 return Err("only http and https take a password; ssh takes a plain user name");
@@ -182,7 +189,9 @@ impl MirrorAddress {
         let scheme = UrlParts::split(&self.url).ok()?.scheme;
         let url = self.url.trim_end_matches('/');
         let url = url.strip_suffix(".git").unwrap_or(url);
-        (scheme.starts_with("http")).then(|| format!("{url}.git/info/lfs"))
+        scheme
+            .starts_with("http")
+            .then(|| format!("{url}.git/info/lfs"))
     }
 
     /// Returns what git gives to ssh, if the URL is for ssh.

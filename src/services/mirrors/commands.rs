@@ -3,6 +3,12 @@
 use std::fmt;
 use std::sync::Arc;
 
+use cellfs_base::clock;
+use cellfs_base::id::VolumeName;
+use cellfs_base::secret_text::SecretText;
+use cellfs_control::command;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_control::table::CommandTable;
 use serde::{Deserialize, Serialize};
 
 use super::address::MirrorAddress;
@@ -11,12 +17,6 @@ use super::trial;
 use super::{
     ConfiguredMirror, MIRRORS_MAX, MirrorReport, MirrorService, MirrorSetting, random_hex,
 };
-use crate::base::clock;
-use crate::base::id::VolumeName;
-use crate::base::secret_text::SecretText;
-use crate::control::command;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::control::table::CommandTable;
 
 /// Adds a mirror, or replaces the mirror with the same volume and URL.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -126,7 +126,9 @@ impl MirrorService {
         let worker = self.mirror_workers(mirror, &members).first().copied();
         let report = worker.and_then(|node| self.mirror_report(node, mirror));
         // A node that takes over during a pause has no round of its own to report.
-        let mut others = (members.iter()).filter_map(|it| self.mirror_report(it.node, mirror));
+        let mut others = members
+            .iter()
+            .filter_map(|member| self.mirror_report(member.node, mirror));
         let paused = others.find(MirrorReport::is_paused);
         let report = paused.or(report);
         let state = match &report {
@@ -141,7 +143,10 @@ impl MirrorService {
             let why = "no reachable member that may write stores the volume; start one";
             report.message = Some(why.to_owned());
         }
-        let worker = members.into_iter().find(|it| Some(it.node) == worker);
+
+        let worker = members
+            .into_iter()
+            .find(|member| Some(member.node) == worker);
         MirrorStatus {
             id: mirror.id.clone(),
             volume: mirror.setting.volume.to_string(),
@@ -159,14 +164,17 @@ impl MirrorService {
     /// Returns the state of all mirrors.
     pub(crate) fn mirror_statuses(&self) -> Vec<MirrorStatus> {
         let mirrors = self.configured_mirrors();
-        mirrors.iter().map(|it| self.mirror_status(it)).collect()
+        mirrors
+            .iter()
+            .map(|mirror| self.mirror_status(mirror))
+            .collect()
     }
 
     pub(crate) async fn add_mirror(
         self: &Arc<Self>,
         request: AddMirrorCommand,
     ) -> CommandResult<MirrorChange> {
-        crate::base::git_program::require_git()?;
+        cellfs_base::git_program::require_git()?;
         let volume = request.volume.unwrap_or_else(|| self.volumes.default_id());
         let is_secret_given = request.secret.is_some();
         let setting = MirrorSetting {
@@ -189,6 +197,7 @@ impl MirrorService {
             // A pull creates the volume, as a push does.
             self.volumes.require(Some(mirror.setting.volume.clone()))?;
         }
+
         let existing = self.configured_mirrors();
         match existing.iter().find(|old| old.id == mirror.id) {
             Some(ConfiguredMirror { setting: old, .. }) => {
@@ -204,6 +213,7 @@ impl MirrorService {
             }
             None => {}
         }
+
         let value = serde_json::to_vec(&mirror.setting).map_err(CommandError::bug)?;
         let mut change = self.store_mirror(&mirror, Some(value)).await?;
         let is_new = existing.iter().all(|old| old.id != mirror.id);
@@ -225,12 +235,15 @@ impl MirrorService {
         // While another candidate tries its first round, only the previous worker has a report.
         members.sort_by_key(|member| workers.first() != Some(&member.node));
         let is_working = matches!(&*self.mirror_status(&mirror).state, "ok" | "incomplete");
-        let dispute = (members.iter()).find_map(|it| self.mirror_report(it.node, &mirror)?.dispute);
+        let dispute = members
+            .iter()
+            .find_map(|member| self.mirror_report(member.node, &mirror)?.dispute);
         let Some(dispute) = dispute.filter(|_| !is_working) else {
             let what = format!("no forced push has stopped mirror {}", mirror.id);
             return Err(CommandError::failed(what).hint("see its state: cellfs mirror list"));
         };
-        let (setting, accepts) = (&mut mirror.setting, request.accepts);
+        let setting = &mut mirror.setting;
+        let accepts = request.accepts;
         setting.since = Some(setting.since());
         setting.revision = clock::now_ms().max(setting.revision.saturating_add(1));
         setting.decision = Some(ForcedPushDecision { dispute, accepts });

@@ -6,20 +6,22 @@
 
 use std::sync::Arc;
 
+use cellfs_base::clock;
+use cellfs_base::id::{NodeId, VolumeName};
+use cellfs_control::failure::CommandError;
+use cellfs_volume::removal::HistoryRule;
+
 use super::{MirrorService, STOPS_CUTS, positions};
-use crate::base::clock;
-use crate::base::id::{NodeId, VolumeName};
-use crate::control::failure::CommandError;
-use crate::services::blocking::Blocking;
-use crate::services::members::state_keys::{ABLE_KEY, MIRROR_PREFIX};
-use crate::services::settings::map::CellSettings;
-use crate::volume::removal::HistoryRule;
+use crate::blocking::Blocking;
+use crate::members::state_keys::{ABLE_KEY, MIRROR_PREFIX};
+use crate::settings::map::CellSettings;
 
 /// Returns whether the mirrors allow `asker` to cut at the commit with the stamp `point_ms`.
 pub(crate) async fn allows_cut(
     service: &Arc<MirrorService>,
     asker: NodeId,
-    (volume, rule): (&VolumeName, HistoryRule),
+    volume: &VolumeName,
+    rule: HistoryRule,
     point_ms: u64,
 ) -> bool {
     if !service.has_mirror(volume) {
@@ -28,6 +30,7 @@ pub(crate) async fn allows_cut(
     if service.gossiped(asker, ABLE_KEY).as_deref() == Some(STOPS_CUTS) {
         return service.settings.send_to(asker).await;
     }
+
     let Some(volume) = service.volumes.get(volume) else {
         return false;
     };

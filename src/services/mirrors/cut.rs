@@ -22,7 +22,10 @@ const SYMPTOMS: [(&str, &str); 3] = [
 /// Names the cut as the cause of an error, if the error is one that a cut causes.
 #[must_use]
 pub fn explain(error: MirrorError) -> MirrorError {
-    match SYMPTOMS.iter().find(|it| error.0.contains(it.0)) {
+    match SYMPTOMS
+        .iter()
+        .find(|(symptom, _)| error.0.contains(*symptom))
+    {
         Some((_, advice)) => MirrorError(format!("{CUT_CAUSE}, and {advice}")),
         None => error,
     }

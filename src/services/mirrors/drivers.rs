@@ -6,9 +6,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::model::merge_drivers::MergeDriver;
-use crate::services::volumes::git_setup;
-use crate::volume::merge_attribute_files;
+use cellfs_model::merge_drivers::MergeDriver;
+use cellfs_volume::merge_attribute_files;
+
+use crate::volumes::git_setup;
 
 /// The variable with the path of the program, which thus needs no quoting.
 const ENV_PROGRAM: &str = "CELLFS_HOOK_PROGRAM";
@@ -34,9 +35,11 @@ pub(super) fn configure(git: &mut Command, scratch: &Path) -> io::Result<()> {
 }
 
 /// Replaces the file `ours` by the merge of the three files. Returns false on a conflict.
-pub(crate) fn merge_files(driver: &str, [ours, base, theirs]: &[PathBuf; 3]) -> io::Result<bool> {
+pub fn merge_files(driver: &str, [ours, base, theirs]: &[PathBuf; 3]) -> io::Result<bool> {
     let read = std::fs::read;
-    let (a, base, b) = (read(ours)?, read(base)?, read(theirs)?);
+    let a = read(ours)?;
+    let base = read(base)?;
+    let b = read(theirs)?;
     let merged = match driver {
         ATTRIBUTES_DRIVER => merge_attribute_files(&a, &base, &b),
         name => MergeDriver::from_name(name).merge(&a, &base, &b),

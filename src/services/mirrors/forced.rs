@@ -6,16 +6,16 @@
 
 use std::sync::Arc;
 
+use cellfs_base::id::Oid;
+use cellfs_storage::git::closure::peeled_commit;
+use cellfs_volume::{UpstreamRelation, UpstreamRewrite, Volume, VolumeResult};
 use serde::{Deserialize, Serialize};
 
 use super::remote::{MirrorError, MirrorRemote};
 use super::tags::TagValues;
 use super::tracking::ServerTracker;
 use super::{ConfiguredMirror, MirrorService};
-use crate::base::id::Oid;
-use crate::services::blocking::Blocking;
-use crate::storage::git::closure::peeled_commit;
-use crate::volume::{UpstreamRelation, UpstreamRewrite, Volume, VolumeResult};
+use crate::blocking::Blocking;
 
 /// A person's answer to a forced push that stopped a mirror.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -104,7 +104,8 @@ impl<'a> ForcedPushGuard<'a> {
             }
             Ok(dropped)
         };
-        Ok((self.service)
+        Ok(self
+            .service
             .blocking_with(volume, move |_, it| Ok(find(it)?))
             .await?)
     }
@@ -137,10 +138,16 @@ impl<'a> ForcedPushGuard<'a> {
             }
             Ok((rewrite, record.seen, record.sent))
         };
-        let found = (self.service).blocking_with(volume, move |_, it| Ok(inspect(it)?));
+        let found = self
+            .service
+            .blocking_with(volume, move |_, it| Ok(inspect(it)?));
         let (rewrite, seen, sent) = found.await?;
-        (self.tracker)
-            .update(|it| (it.seen, it.sent, it.incoming) = (seen, sent, None))
+        self.tracker
+            .update(|it| {
+                it.seen = seen;
+                it.sent = sent;
+                it.incoming = None;
+            })
             .await;
         Ok(rewrite)
     }
@@ -188,16 +195,18 @@ impl<'a> ForcedPushGuard<'a> {
 
     /// Returns the error that asks a person to decide.
     pub(super) fn stop(&mut self, rewrite: &UpstreamRewrite) -> MirrorError {
-        let what = match rewrite.drops_own {
-            true => "commits that came from the cell",
-            false => "commits that the cell has",
+        let what = if rewrite.drops_own {
+            "commits that came from the cell"
+        } else {
+            "commits that the cell has"
         };
         self.stop_because(rewrite, what)
     }
 
     fn stop_because(&mut self, rewrite: &UpstreamRewrite, what: &str) -> MirrorError {
         self.dispute = Some(self.name_dispute(rewrite.tip));
-        let (seen, tip) = (rewrite.seen.to_string(), rewrite.tip.to_string());
+        let seen = rewrite.seen.to_string();
+        let tip = rewrite.tip.to_string();
         let id = &self.mirror.id;
         MirrorError(format!(
             "a forced push or a restore has moved the server's branch from {seen:.10} to {tip:.10} \
@@ -210,7 +219,8 @@ impl<'a> ForcedPushGuard<'a> {
     pub(super) async fn note_pulled(&mut self, tip: Oid) {
         let decided = u64::from(self.decision(tip).is_some());
         let update = self.tracker.update(|it| {
-            (it.seen, it.incoming) = (Some(tip), None);
+            it.seen = Some(tip);
+            it.incoming = None;
             it.decisions = it.decisions.wrapping_add(decided);
         });
         update.await;

@@ -22,7 +22,8 @@ impl<'a> TracedResponse<'a> {
         for line in trace.lines().filter_map(received) {
             if line.starts_with("HTTP/") {
                 let status = line.split(' ').nth(1).and_then(|it| it.parse().ok());
-                (response.status, response.headers) = (status.unwrap_or(0), Vec::new());
+                response.status = status.unwrap_or(0);
+                response.headers = Vec::new();
             } else {
                 response.headers.extend(line.split_once(':'));
             }
@@ -55,7 +56,8 @@ impl<'a> TracedResponse<'a> {
         if !matches!(self.status, 301 | 302 | 303 | 307 | 308) {
             return None;
         }
-        let (old, status) = (address.to_string(), self.status);
+        let old = address.to_string();
+        let status = self.status;
         let target = self.header("location").and_then(|location| {
             let (repository, _) = location.split_once("/info/refs")?;
             let origin = old.splitn(4, '/').take(3).collect::<Vec<_>>().join("/");
@@ -94,7 +96,8 @@ mod tests {
             (429, "soon", None),
             (200, "120", None),
         ] {
-            let (status, header) = (format!("HTTP/2 {status}"), format!("retry-after: {value}"));
+            let status = format!("HTTP/2 {status}");
+            let header = format!("retry-after: {value}");
             let trace = trace(&[&status, sent, &header]);
             let pause = TracedResponse::parse(&trace).retry_after(SystemTime::now());
             assert_eq!(pause.map(|it| it.as_secs()), seconds, "{value}");

@@ -19,6 +19,8 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};
 
+use cellfs_base::id::Oid;
+use cellfs_volume::Volume;
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::sync::Mutex;
 
@@ -29,8 +31,6 @@ use self::store::MirrorContentStore;
 use super::MirrorService;
 use super::address::MirrorAddress;
 use super::remote::MirrorError;
-use crate::base::id::Oid;
-use crate::volume::Volume;
 
 /// Files that move at a time.
 const TRANSFERS_MAX: usize = 4;
@@ -94,10 +94,13 @@ impl LargeFileMirror {
         let tips: Vec<Oid> = tags.into_iter().chain(branch).collect();
         // The gaps are found in the history again, because a forced push may have removed them.
         let offers_gaps = progress.gaps.awaits_member(&progress.current)
-            || (progress.gaps_offered_at).is_none_or(|at| at.elapsed() >= OFFER_INTERVAL);
-        let known = match offers_gaps {
-            true => progress.complete.clone(),
-            false => progress.offered.clone(),
+            || progress
+                .gaps_offered_at
+                .is_none_or(|at| at.elapsed() >= OFFER_INTERVAL);
+        let known = if offers_gaps {
+            progress.complete.clone()
+        } else {
+            progress.offered.clone()
         };
         let new = pointers::in_history(volume, tips.clone(), known).await?;
         let mut gaps = self.transfer(volume, LfsDirection::Upload, new).await?;
@@ -115,7 +118,8 @@ impl LargeFileMirror {
             };
             return Ok(());
         }
-        (progress.offered, progress.gaps) = (tips, gaps);
+        progress.offered = tips;
+        progress.gaps = gaps;
         if offers_gaps {
             progress.gaps_offered_at = Some(Instant::now());
         }
@@ -149,6 +153,7 @@ impl LargeFileMirror {
         if progress.is_folder_complete {
             return Ok(false);
         }
+
         let shown = pointers::in_folder(volume).await?;
         gaps.retain(|pointer| shown.contains(pointer));
         let untried = shown.iter().copied().filter(|it| !gaps.contains(it));
@@ -161,7 +166,8 @@ impl LargeFileMirror {
             let store = MirrorContentStore::open(&self.service, volume).await?;
             store.show_in_folder(stored).await?;
         }
-        (progress.is_folder_complete, progress.gaps) = (gaps.is_empty(), gaps);
+        progress.is_folder_complete = gaps.is_empty();
+        progress.gaps = gaps;
         Ok(has_changed)
     }
 
@@ -171,13 +177,15 @@ impl LargeFileMirror {
     /// Fails if the server lacks a current file that a member may still deliver. A failed round is
     /// repeated, and other nodes try it too.
     pub(super) async fn report(&self) -> Result<Option<String>, MirrorError> {
-        let (uploads, downloads) = (self.uploads.lock().await, self.downloads.lock().await);
+        let uploads = self.uploads.lock().await;
+        let downloads = self.downloads.lock().await;
         let on_server = uploads.gaps.describe("on the server");
         let in_folder = downloads.gaps.describe("in the folder");
         let notes: Vec<String> = on_server.into_iter().chain(in_folder).collect();
-        match uploads.gaps.awaits_member(&uploads.current) {
-            true => Err(MirrorError(notes.join("; "))),
-            false => Ok((!notes.is_empty()).then(|| notes.join("; "))),
+        if uploads.gaps.awaits_member(&uploads.current) {
+            Err(MirrorError(notes.join("; ")))
+        } else {
+            Ok((!notes.is_empty()).then(|| notes.join("; ")))
         }
     }
 
@@ -206,7 +214,8 @@ impl LargeFileMirror {
                 }
                 Err(LfsFailure::Round(error)) => return Err(error),
             };
-            let moves: Vec<_> = (planned.into_iter())
+            let moves: Vec<_> = planned
+                .into_iter()
                 .map(|(pointer, plan)| self.move_file(&store, direction, pointer, plan))
                 .collect();
             let moves = stream::iter(moves).buffer_unordered(TRANSFERS_MAX);

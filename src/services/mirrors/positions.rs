@@ -9,11 +9,12 @@
 use std::path::PathBuf;
 use std::{fs, io};
 
+use cellfs_base::id::{Oid, VolumeName};
+use cellfs_network::peers::MemberState;
+use cellfs_volume::removal::MirrorPosition;
+
 use super::commands::MirrorHold;
 use super::{ConfiguredMirror, MirrorReport, MirrorService};
-use crate::base::id::{Oid, VolumeName};
-use crate::network::peers::MemberState;
-use crate::volume::removal::MirrorPosition;
 
 pub(super) fn file_of(service: &MirrorService, mirror: &ConfiguredMirror) -> PathBuf {
     service.options.state.join("mirrors").join(&mirror.id)
@@ -36,7 +37,8 @@ pub(super) fn save(
     commit: Option<&str>,
 ) -> io::Result<()> {
     let path = file_of(service, mirror);
-    let (beside, commit) = (path.with_extension("new"), commit.unwrap_or_default());
+    let beside = path.with_extension("new");
+    let commit = commit.unwrap_or_default();
     path.parent().map_or(Ok(()), fs::create_dir_all)?;
     fs::write(&beside, format!("{} {commit}", mirror.setting.revision))?;
     fs::rename(beside, path)
@@ -61,8 +63,9 @@ pub(crate) fn list(service: &MirrorService, volume: &VolumeName) -> Vec<MirrorPo
         .peers()
         .map(|it| it.members())
         .unwrap_or_default();
-    let has_absent_writer =
-        (members.iter()).any(|it| it.state == MemberState::Unreachable && !it.read_only);
+    let has_absent_writer = members
+        .iter()
+        .any(|member| member.state == MemberState::Unreachable && !member.read_only);
     let position = |mirror: ConfiguredMirror| {
         let success = last_success(service, &mirror);
         let is_in_step = success.is_some() && !has_absent_writer;

@@ -11,17 +11,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
+use cellfs_base::id::Oid;
+use cellfs_base::process_group::OwnedProcessGroup;
+use cellfs_base::tasks;
+use cellfs_base::{durable, ref_name};
+use cellfs_volume::UpstreamRewrite;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::process::Command;
 
 use super::address::MirrorAddress;
 use super::drivers;
 use super::http_trace::TracedResponse;
-use crate::base::id::Oid;
-use crate::base::process_group::OwnedProcessGroup;
-use crate::base::{durable, ref_name};
-use crate::services::volumes::git_setup;
-use crate::volume::UpstreamRewrite;
+use crate::volumes::git_setup;
 
 /// The remote's name. Its URL is in the environment, which only the node's user can read.
 const REMOTE: &str = "mirror";
@@ -186,23 +187,32 @@ impl MirrorRemote<'_> {
         needs_base: bool,
     ) -> Result<Oid, MirrorError> {
         let objects = self.new_object_dir()?;
-        let tree = (self.merge_trees(objects.path(), ours, upstream, needs_base)).await?;
+        let tree = self
+            .merge_trees(objects.path(), ours, upstream, needs_base)
+            .await?;
         self.install_commit(objects, &tree, &[ours, upstream]).await
     }
 
     /// Creates a commit that has the files of `ours` and the history of both commits.
     pub(super) async fn supersede(&self, ours: Oid, upstream: Oid) -> Result<Oid, MirrorError> {
-        let (objects, tree) = (self.new_object_dir()?, format!("{ours}^{{tree}}"));
+        let objects = self.new_object_dir()?;
+        let tree = format!("{ours}^{{tree}}");
         self.install_commit(objects, &tree, &[ours, upstream]).await
     }
 
     /// Creates a commit on the server's new history that has the volume's changes since the
     /// server's old commit, and none of the dropped commits as an ancestor.
     pub(super) async fn replay(&self, rewrite: &UpstreamRewrite) -> Result<Oid, MirrorError> {
-        let (objects, tree) = (self.new_object_dir()?, format!("{}^{{tree}}", rewrite.tip));
+        let objects = self.new_object_dir()?;
+        let tree = format!("{}^{{tree}}", rewrite.tip);
         // A temporary child of the old commit sets the merge base, which git 2.39 has no flag for.
-        let theirs = (self.commit_tree(objects.path(), &tree, &[rewrite.seen])).await?;
-        let tree = (self.merge_trees(objects.path(), rewrite.ours, theirs, true)).await?;
+        let theirs = self
+            .commit_tree(objects.path(), &tree, &[rewrite.seen])
+            .await?;
+        let needs_base = true;
+        let tree = self
+            .merge_trees(objects.path(), rewrite.ours, theirs, needs_base)
+            .await?;
         let parents = [&rewrite.kept[..], &[rewrite.tip]].concat();
         self.install_commit(objects, &tree, &parents).await
     }
@@ -226,8 +236,10 @@ impl MirrorRemote<'_> {
                 .args(args);
             command
         };
-        let (ours, theirs) = (ours.to_string(), theirs.to_string());
-        (self.run(git(&["read-tree", &ours]), "", TRANSFER_TIMEOUT)).await?;
+        let ours = ours.to_string();
+        let theirs = theirs.to_string();
+        self.run(git(&["read-tree", &ours]), "", TRANSFER_TIMEOUT)
+            .await?;
         let list = git(&["ls-files", "-z", "--", ":(glob)**/.gitattributes"]);
         let paths = self.run_raw(list, b"", TRANSFER_TIMEOUT).await?;
         let write = git(&["checkout-index", "-z", "--stdin"]);
@@ -248,7 +260,8 @@ impl MirrorRemote<'_> {
         tree: &str,
         parents: &[Oid],
     ) -> Result<Oid, MirrorError> {
-        let (mut record, message) = (self.git(Some(objects)), format!("Merge {}\n", self.address));
+        let mut record = self.git(Some(objects));
+        let message = format!("Merge {}\n", self.address);
         record.arg("commit-tree");
         for parent in parents {
             record.args(["-p", &parent.to_string()]);
@@ -270,7 +283,8 @@ impl MirrorRemote<'_> {
         pack.args(["pack-objects", "-q", "--revs"])
             .arg(objects.path().join("pack/pack"));
         let known: String = parents.iter().map(|id| format!("^{id}\n")).collect();
-        (self.run(pack, &format!("{commit}\n{known}"), TRANSFER_TIMEOUT)).await?;
+        self.run(pack, &format!("{commit}\n{known}"), TRANSFER_TIMEOUT)
+            .await?;
         self.install_packs(objects).await?;
         Ok(commit)
     }
@@ -330,7 +344,7 @@ impl MirrorRemote<'_> {
             }
             io::Result::Ok(())
         };
-        let installed = tokio::task::spawn_blocking(install).await;
+        let installed = tasks::spawn_blocking(install).await;
         Ok(installed.map_err(io::Error::other)??)
     }
 
@@ -386,6 +400,7 @@ impl MirrorRemote<'_> {
                 .env("GIT_TRACE_CURL", trace.path())
                 .env("GIT_TRACE_CURL_NO_DATA", "1");
         }
+
         let error = match self.run_raw(command, input.as_bytes(), limit).await {
             Ok(output) => return Ok(output),
             Err(error) => error,
@@ -396,8 +411,11 @@ impl MirrorRemote<'_> {
         if let Some(pause) = response.retry_after(SystemTime::now()) {
             self.retry_after_s.store(pause.as_secs(), Ordering::Relaxed);
         }
-        (self.check_not_paused()).map_err(|why| MirrorError(format!("{why}: {error}")))?;
-        Err((response.explain_redirect(self.address)).map_or(error, MirrorError))
+        self.check_not_paused()
+            .map_err(|why| MirrorError(format!("{why}: {error}")))?;
+        Err(response
+            .explain_redirect(self.address)
+            .map_or(error, MirrorError))
     }
 
     /// Fails if the server has asked for a pause during this round.
@@ -436,13 +454,14 @@ impl MirrorRemote<'_> {
             .stderr(Stdio::piped())
             .spawn()
             .map_err(|error| {
-                let error = crate::base::git_program::require_git()
+                let error = cellfs_base::git_program::require_git()
                     .err()
                     .unwrap_or(error);
                 MirrorError(format!("cannot run git: {error}"))
             })?;
-        let (stdin, stdout, stderr) =
-            (child.stdin.take(), child.stdout.take(), child.stderr.take());
+        let stdin = child.stdin.take();
+        let stdout = child.stdout.take();
+        let stderr = child.stderr.take();
         let feed = async {
             if let Some(mut stdin) = stdin {
                 // If git ends early, its message says why.
@@ -457,6 +476,7 @@ impl MirrorRemote<'_> {
         if status.success() {
             return Ok(output);
         }
+
         let output = String::from_utf8_lossy(&output);
         let conflicts = output.lines().filter(|line| line.starts_with("CONFLICT"));
         let errors = self.address.redact(&String::from_utf8_lossy(&errors));
@@ -465,13 +485,15 @@ impl MirrorRemote<'_> {
                        https://USER:TOKEN@HOST/PATH";
             return Err(MirrorError(why.to_owned()));
         }
+
         let causes = errors.lines().filter(|line| !line.starts_with("hint:"));
         let words = causes.chain(conflicts).flat_map(str::split_whitespace);
         let message = words.collect::<Vec<_>>().join(" ");
         let printable = message.chars().filter(|c| !c.is_control());
-        Err(MirrorError(match message.is_empty() {
-            true => format!("git ended with {status}"),
-            false => printable.take(MESSAGE_CHARS_MAX).collect(),
+        Err(MirrorError(if message.is_empty() {
+            format!("git ended with {status}")
+        } else {
+            printable.take(MESSAGE_CHARS_MAX).collect()
         }))
     }
 }

@@ -9,6 +9,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use cellfs_base::clock;
+use cellfs_base::id::Oid;
+use cellfs_base::ref_name::{BRANCHES, TAGS};
+use cellfs_control::failure::CommandError;
+use cellfs_storage::git::objects::ObjectStore;
+use cellfs_volume::{RequestedRefUpdate, UpstreamRelation, Volume, VolumeResult};
+
 use super::cut::CUT_CAUSE;
 use super::forced::ForcedPushGuard;
 use super::lfs::LargeFileMirror;
@@ -16,14 +23,8 @@ use super::remote::{MirrorError, MirrorRemote, RemoteRefs};
 use super::schedule::{RoundOutcome, RoundPlan};
 use super::tags::{RefusedTags, TagBatches, TagValues};
 use super::{ConfiguredMirror, MirrorService, cut};
-use crate::base::clock;
-use crate::base::id::Oid;
-use crate::base::ref_name::{BRANCHES, TAGS};
-use crate::control::failure::CommandError;
-use crate::services::approval::WriteProposal;
-use crate::services::blocking::Blocking;
-use crate::storage::git::objects::ObjectStore;
-use crate::volume::{RequestedRefUpdate, UpstreamRelation, Volume, VolumeResult};
+use crate::approval::WriteProposal;
+use crate::blocking::Blocking;
 
 /// A round waits this many pauses for heads that peers have announced.
 const CATCH_UP_PAUSES: u32 = 100;
@@ -91,16 +92,19 @@ impl<'a> MirrorRound<'a> {
     }
 
     pub(crate) async fn run(&mut self, plan: RoundPlan) -> Result<RoundOutcome, MirrorError> {
-        let (this, setting) = (self.service, &self.mirror.setting);
+        let this = self.service;
+        let setting = &self.mirror.setting;
         if plan.must_ask {
             self.wait_for_announced_heads().await;
         }
+
         let name = setting.volume.clone();
         let volume = this.blocking(move |this| this.volumes.open(&name)).await?;
         let mut local = self.read_refs(&volume, plan.may_push).await?;
         if !plan.must_ask && self.pushed.as_ref() == Some(&local) {
             return Ok(RoundOutcome::Done);
         }
+
         let is_cut = local.is_cut;
         let explain = |error| if is_cut { cut::explain(error) } else { error };
         let remote = MirrorRemote {
@@ -112,13 +116,15 @@ impl<'a> MirrorRound<'a> {
         let last_pushed = self.pushed.take();
         let mut listed = remote.list().await?;
         let branch = self.choose_branch(&local, &listed)?;
-        let (mut may_push, mut outcome) = (plan.may_push, RoundOutcome::Done);
+        let mut may_push = plan.may_push;
+        let mut outcome = RoundOutcome::Done;
         let pulled = self.pull_all(&volume, &remote, &local, &listed, &branch);
         let has_pulled = pulled.await.map_err(explain)?;
         if has_pulled {
             // The folder may have changed during the pull, so the wait for quiet begins again.
             if may_push && !plan.is_overdue {
-                (may_push, outcome) = (false, RoundOutcome::Deferred);
+                may_push = false;
+                outcome = RoundOutcome::Deferred;
             }
             local = self.read_refs(&volume, may_push).await?;
         }
@@ -128,13 +134,15 @@ impl<'a> MirrorRound<'a> {
                 outcome = RoundOutcome::Pushed;
             }
         }
+
         let commit = listed.refs.get(&branch).copied();
         self.describe_gaps(&volume, &local, &listed, commit).await?;
         let is_on_server = |it: &PublishedRefs| !has_pulled && it.commit == commit;
         let pushed = may_push.then_some(local);
         let pushed = pushed.or_else(|| last_pushed.filter(is_on_server));
         self.is_outdated |= pushed.is_none();
-        (self.pushed, self.remote_commit) = (pushed.filter(|_| !self.is_outdated), commit);
+        self.pushed = pushed.filter(|_| !self.is_outdated);
+        self.remote_commit = commit;
         Ok(outcome)
     }
 
@@ -157,7 +165,8 @@ impl<'a> MirrorRound<'a> {
         listed: &RemoteRefs,
         branch: &str,
     ) -> Result<bool, MirrorError> {
-        let (pulls, mut has_pulled) = (self.mirror.setting.pull, false);
+        let pulls = self.mirror.setting.pull;
+        let mut has_pulled = false;
         if let Some(&tip) = listed.refs.get(branch) {
             // A mirror that only pushes needs one pull to carry out a decision.
             if pulls || self.guard.decision(tip).is_some() {
@@ -170,8 +179,11 @@ impl<'a> MirrorRound<'a> {
         }
         if pulls {
             // The fetch of the tags must know of the new commit, or it gets the history again.
-            let local = &self.read_refs(volume, false).await?;
-            let tags = (self.refused_tags).select(&listed.tags(), &local.tags, Instant::now());
+            let publishes = false;
+            let local = &self.read_refs(volume, publishes).await?;
+            let tags = self
+                .refused_tags
+                .select(&listed.tags(), &local.tags, Instant::now());
             let taken = self.transfer_tags(volume, remote, local, tags, TagDirection::ToCell);
             has_pulled |= !taken.await?.is_empty();
             has_pulled |= self.large_files.complete_folder(volume).await?;
@@ -192,20 +204,25 @@ impl<'a> MirrorRound<'a> {
         let tags = local.tags.values().copied().collect();
         self.large_files.upload(volume, local.commit, tags).await?;
         let mut offered = PublishedRefs {
-            tags: (self.refused_tags).select(&local.tags, &listed.tags(), Instant::now()),
+            tags: self
+                .refused_tags
+                .select(&local.tags, &listed.tags(), Instant::now()),
             ..local.clone()
         };
-        for tag in self
+        for (name, id) in self
             .guard
             .find_dropped_tags(volume, offered.tags.clone())
             .await?
         {
             let why = "it has commits that a forced push has dropped; delete the tag in the cell";
-            offered.tags.remove(&tag.0);
+            offered.tags.remove(&name);
             self.refused_tags
-                .insert(tag, why.to_owned(), Instant::now());
+                .insert(name, id, why.to_owned(), Instant::now());
         }
-        let new_commit = (local.commit).filter(|ours| listed.refs.get(branch) != Some(ours));
+
+        let new_commit = local
+            .commit
+            .filter(|ours| listed.refs.get(branch) != Some(ours));
         let has_news = new_commit.is_some() || !offered.tags.is_empty();
         let mut suspects = TagValues::new();
         if let Err(error) = self.push(volume, remote, &offered, listed, branch).await {
@@ -218,8 +235,14 @@ impl<'a> MirrorRound<'a> {
         if let Some(ours) = new_commit {
             listed.refs.insert(branch.to_owned(), ours);
             let tracker = &mut self.guard.tracker;
-            (tracker.update(|it| (it.seen, it.sent) = (new_commit, new_commit))).await;
+            tracker
+                .update(|it| {
+                    it.seen = new_commit;
+                    it.sent = new_commit;
+                })
+                .await;
         }
+
         let sent = self.transfer_tags(volume, remote, local, suspects, TagDirection::ToServer);
         listed
             .refs
@@ -236,12 +259,15 @@ impl<'a> MirrorRound<'a> {
         tags: TagValues,
         direction: TagDirection,
     ) -> Result<TagValues, MirrorError> {
-        let (mut batches, mut transferred) = (TagBatches::new(tags), TagValues::new());
+        let mut batches = TagBatches::new(tags);
+        let mut transferred = TagValues::new();
         while let Some(batch) = batches.take() {
             let result = match direction {
                 TagDirection::ToCell => {
                     let listed = RemoteRefs::of(batch.clone());
-                    (self.pull(volume, remote, local, &listed, "").await).map(drop)
+                    self.pull(volume, remote, local, &listed, "")
+                        .await
+                        .map(drop)
                 }
                 TagDirection::ToServer => {
                     let offered = PublishedRefs {
@@ -249,7 +275,8 @@ impl<'a> MirrorRound<'a> {
                         tags: batch.clone(),
                         ..local.clone()
                     };
-                    (self.push(volume, remote, &offered, &RemoteRefs::default(), "")).await
+                    self.push(volume, remote, &offered, &RemoteRefs::default(), "")
+                        .await
                 }
             };
             match result {
@@ -273,7 +300,9 @@ impl<'a> MirrorRound<'a> {
         listed: &RemoteRefs,
         commit: Option<Oid>,
     ) -> Result<(), MirrorError> {
-        let (setting, theirs, mut gaps) = (&self.mirror.setting, listed.tags(), Vec::new());
+        let setting = &self.mirror.setting;
+        let theirs = listed.tags();
+        let mut gaps = Vec::new();
         if let Some(tip) = commit.filter(|_| !setting.push) {
             let relation = self.with_volume(volume, move |it| it.relation_to(tip));
             if matches!(relation.await?, UpstreamRelation::Replaced(_)) {
@@ -301,7 +330,7 @@ impl<'a> MirrorRound<'a> {
         gaps.extend(self.large_files.report().await?);
         self.is_incomplete = !gaps.is_empty();
         let differs = |(name, id): &(&String, &Oid)| theirs.get(*name).is_some_and(|it| it != *id);
-        gaps.extend((local.tags.iter().filter(differs)).map(|(name, _)| {
+        gaps.extend(local.tags.iter().filter(differs).map(|(name, _)| {
             format!("{name} has another value on the server; neither is changed")
         }));
         self.note = (!gaps.is_empty()).then(|| gaps.join(". "));
@@ -324,7 +353,7 @@ impl<'a> MirrorRound<'a> {
         volume: &Arc<Volume>,
         work: impl FnOnce(&Volume) -> VolumeResult<T> + Send + 'static,
     ) -> Result<T, MirrorError> {
-        let done = (self.service).blocking_with(volume, |_, it| Ok(work(it)?));
+        let done = self.service.blocking_with(volume, |_, it| Ok(work(it)?));
         Ok(done.await?)
     }
 
@@ -338,7 +367,10 @@ impl<'a> MirrorRound<'a> {
             let published = publishes.then(|| volume.publish_main()).transpose()?;
             let view = volume.view();
             let table = volume.store().ref_table(&view)?;
-            let tags = table.visible.iter().filter(|it| it.0.starts_with(TAGS));
+            let tags = table
+                .visible
+                .iter()
+                .filter(|(name, _)| name.starts_with(TAGS));
             let refs = PublishedRefs {
                 branch: volume.pushes().decided_branch()?,
                 commit: published.unwrap_or_else(|| volume.repo().get_ref(&table.default)),
@@ -371,9 +403,9 @@ impl<'a> MirrorRound<'a> {
             (Some(given), _) => format!("{BRANCHES}{given}"),
             // Pushing to a branch of another name needs the user's consent.
             (None, Some(own)) if setting.push || exists(own) => own.clone(),
-            (None, own) => {
-                (head.or_else(|| own.clone())).unwrap_or_else(|| format!("{BRANCHES}main"))
-            }
+            (None, own) => head
+                .or_else(|| own.clone())
+                .unwrap_or_else(|| format!("{BRANCHES}main")),
         };
         if setting.pull && has_branches && !exists(&branch) {
             return Err(MirrorError(format!(
@@ -401,7 +433,11 @@ impl<'a> MirrorRound<'a> {
         let tags = listed.refs.iter().filter(|(name, _)| is_new_tag(name));
         let mut updates: Vec<_> = tags.map(|(name, id)| create(name, *id)).collect();
         let tip = listed.refs.get(branch).copied();
-        let mut wants: Vec<Oid> = updates.iter().filter_map(|it| it.new).chain(tip).collect();
+        let mut wants: Vec<Oid> = updates
+            .iter()
+            .filter_map(|update| update.new)
+            .chain(tip)
+            .collect();
         let missing = self.with_volume(volume, move |volume| {
             let lease = volume.repo().lease();
             wants.retain(|id| !volume.repo().has(id).unwrap_or(false));
@@ -421,6 +457,7 @@ impl<'a> MirrorRound<'a> {
             }
             remote.install_packs(objects).await?;
         }
+
         let target = local.branch.as_deref().unwrap_or(branch);
         let rewrite = match tip {
             Some(tip) => self.guard.inspect(volume, tip).await?,
@@ -460,11 +497,12 @@ impl<'a> MirrorRound<'a> {
         if updates.is_empty() {
             return Ok(false);
         }
+
         let proposal = WriteProposal::new("push", volume.name(), "mirror");
         let proposal = proposal.with_refs(&updates, volume.repo().path(), None);
         let verdict = self.service.approval.before_accept(&proposal).await;
         verdict.map_err(|why| MirrorError(format!("--before-accept refuses the pull: {why}")))?;
-        let tips = updates.iter().filter_map(|it| it.new).collect();
+        let tips = updates.iter().filter_map(|update| update.new).collect();
         let known = local.tags.values().copied().chain(local.commit).collect();
         self.large_files.download(volume, tips, known).await?;
         if self.service.members.is_leaving() {
@@ -472,7 +510,10 @@ impl<'a> MirrorRound<'a> {
         }
         self.guard.tracker.update(|it| it.incoming = tip).await;
         let verdicts = self
-            .with_volume(volume, |it| it.push(updates, false))
+            .with_volume(volume, |volume| {
+                let atomic = false;
+                volume.push(updates, atomic)
+            })
             .await?;
         let refusal = verdicts.into_iter().find_map(Result::err);
         refusal.map_or(Ok(true), |why| {
@@ -491,7 +532,8 @@ impl<'a> MirrorRound<'a> {
         listed: &RemoteRefs,
         branch: &str,
     ) -> Result<(), MirrorError> {
-        let (mut updates, mut lease) = (Vec::new(), None);
+        let mut updates = Vec::new();
+        let mut lease = None;
         let theirs = listed.refs.get(branch).copied();
         if let Some(ours) = local.commit.filter(|ours| theirs != Some(*ours)) {
             if let Some(theirs) = theirs {

@@ -4,7 +4,7 @@
 //! fail. After any change or webhook, a round starts later and is repeated until it succeeds.
 //! Rounds that push are an interval apart, and wait at most that long for a quiet volume.
 
-use crate::base::id::NodeId;
+use cellfs_base::id::NodeId;
 
 /// Only this many members try a mirror, so that a large cell cannot flood a failing server.
 const CANDIDATES_MAX: usize = 3;
@@ -128,7 +128,8 @@ impl MirrorSchedule {
             MirrorInput::Turn(is_worker) => {
                 if is_worker && !self.is_worker {
                     // The previous worker may have left anything undone.
-                    (self.ask_at, self.unsent_since) = (now_ms, None);
+                    self.ask_at = now_ms;
+                    self.unsent_since = None;
                     self.handle(MirrorInput::Changed, now_ms);
                 }
                 self.is_worker = is_worker;
@@ -162,7 +163,8 @@ impl MirrorSchedule {
             }
             return;
         }
-        (self.failures, self.is_push_failing) = (0, false);
+        self.failures = 0;
+        self.is_push_failing = false;
         self.not_before = now_ms + PAUSE_MS;
         match outcome {
             RoundOutcome::Pushed => self.push_after = now_ms + self.interval_ms.unwrap_or(0),
@@ -173,7 +175,10 @@ impl MirrorSchedule {
 
     /// Returns the next step. After `Run`, the caller must report `Finished`.
     pub fn next_step(&mut self, now_ms: u64) -> MirrorStep {
-        let deadline = (self.unsent_since.zip(self.interval_ms)).map(|(since, wait)| since + wait);
+        let deadline = self
+            .unsent_since
+            .zip(self.interval_ms)
+            .map(|(since, wait)| since + wait);
         let push_at = deadline.map_or(0, |it| it.min(self.quiet_at));
         let push_at = push_at.max(self.push_after);
         let due = match deadline {
@@ -185,6 +190,7 @@ impl MirrorSchedule {
         if !self.is_worker || due > now_ms {
             return MirrorStep::Wait(self.is_worker.then_some(due));
         }
+
         let plan = RoundPlan {
             must_ask: self.ask_at <= now_ms,
             may_push: self.interval_ms.is_some() && push_at <= now_ms,
@@ -209,14 +215,18 @@ mod tests {
     /// Feeds a worker for a minute, and returns the times of the rounds with and without a push.
     fn simulate(input_at: impl Fn(u64) -> Vec<MirrorInput>) -> (Vec<u64>, Vec<u64>) {
         let mut schedule = MirrorSchedule::new(true, true, None);
-        let (mut pushes, mut pulls) = (Vec::new(), Vec::new());
+        let mut pushes = Vec::new();
+        let mut pulls = Vec::new();
         schedule.handle(MirrorInput::Turn(true), 0);
         for now in (0..=60_000).step_by(500) {
-            (input_at(now).into_iter()).for_each(|input| schedule.handle(input, now));
+            input_at(now)
+                .into_iter()
+                .for_each(|input| schedule.handle(input, now));
             if let MirrorStep::Run(plan) = schedule.next_step(now) {
-                let (times, outcome) = match plan.may_push {
-                    true => (&mut pushes, RoundOutcome::Pushed),
-                    false => (&mut pulls, RoundOutcome::Done),
+                let (times, outcome) = if plan.may_push {
+                    (&mut pushes, RoundOutcome::Pushed)
+                } else {
+                    (&mut pulls, RoundOutcome::Done)
                 };
                 times.push(now);
                 schedule.handle(MirrorInput::Finished(outcome), now);
@@ -259,8 +269,12 @@ mod tests {
             let ids = [1, 2, 3, 4, 5].map(|n| NodeId([n; 32]));
             let index = |node: NodeId| usize::from(node.0[0] - 1);
             let mut nodes = ids.map(|_| MirrorSchedule::new(false, true, None));
-            let (mut is_up, mut can_reach, mut is_failing) = ([true; 5], [true; 5], [false; 5]);
-            let (mut version, mut mirrored, mut now) = (1, 0, 0);
+            let mut is_up = [true; 5];
+            let mut can_reach = [true; 5];
+            let mut is_failing = [false; 5];
+            let mut version = 1;
+            let mut mirrored = 0;
+            let mut now = 0;
             let calm = [(0, 4, 0)].into_iter().chain([(0, 5, PAUSE_MS_MAX); 12]);
             for (target, action, pause) in steps.into_iter().chain(calm) {
                 now += pause;

@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use crate::base::id::Oid;
-use crate::base::ref_name;
+use cellfs_base::id::Oid;
+use cellfs_base::ref_name;
 
 /// How long a refused tag is left alone.
 const RETRY_PAUSE: Duration = Duration::from_secs(290);
@@ -36,8 +36,8 @@ impl RefusedTags {
     }
 
     /// Keeps a tag out of the rounds for a while.
-    pub(super) fn insert(&mut self, tag: (String, Oid), why: String, now: Instant) {
-        self.0.insert(tag, (now, why));
+    pub(super) fn insert(&mut self, name: String, id: Oid, why: String, now: Instant) {
+        self.0.insert((name, id), (now, why));
     }
 
     /// Says for each tag of `from` why `to` cannot have it. `side` names the owner of `to`.
@@ -47,7 +47,9 @@ impl RefusedTags {
             Some(other) => Some(format!(
                 "{side} lacks {name}, because it has {other}; delete one of the two tags"
             )),
-            None => (self.0.get(&(name.clone(), *id)))
+            None => self
+                .0
+                .get(&(name.clone(), *id))
                 .map(|(_, why)| format!("{side} lacks {name}: {why}")),
         };
         let missing = from.iter().filter(|(name, _)| !taken.contains(*name));
@@ -114,14 +116,18 @@ mod tests {
 
     #[test]
     fn one_bad_tag_among_many_is_found_quickly_and_tried_again_later() {
-        let (ours, mut theirs, now) = (tags(0..1000), TagValues::new(), Instant::now());
+        let ours = tags(0..1000);
+        let mut theirs = TagValues::new();
+        let now = Instant::now();
         let mut refused = RefusedTags::default();
-        let (mut batches, mut attempts) = (TagBatches::new(ours.clone()), 0);
+        let mut batches = TagBatches::new(ours.clone());
+        let mut attempts = 0;
         while let Some(batch) = batches.take() {
             attempts += 1;
-            match batch.contains_key("refs/tags/777") {
-                true => batches.refuse(batch, &mut refused, "protected".to_owned(), now),
-                false => theirs.extend(batch),
+            if batch.contains_key("refs/tags/777") {
+                batches.refuse(batch, &mut refused, "protected".to_owned(), now);
+            } else {
+                theirs.extend(batch);
             }
         }
         assert!(batches.is_finished() && attempts <= 21 && theirs.len() == 999);
@@ -134,7 +140,8 @@ mod tests {
 
     #[test]
     fn a_tag_that_clashes_with_a_directory_is_not_tried() {
-        let (ours, theirs) = (tags(["v1", "v2"]), tags(["v1/final"]));
+        let ours = tags(["v1", "v2"]);
+        let theirs = tags(["v1/final"]);
         let refused = RefusedTags::default();
         assert_eq!(refused.select(&ours, &theirs, Instant::now()), tags(["v2"]));
         assert_eq!(refused.explain(&theirs, &ours, "the cell").len(), 1);

@@ -7,6 +7,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cellfs_base::jobs::Jobs;
+use cellfs_base::{clock, jobs};
+use cellfs_control::failure::CommandError;
+use cellfs_network::peers::{MemberInfo, MemberState, PeerNetwork};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -14,13 +18,9 @@ use super::http_trace::RETRY_AFTER_MAX;
 use super::round::MirrorRound;
 use super::schedule::{MirrorInput, MirrorSchedule, MirrorStep, RoundOutcome, RoundPlan};
 use super::{ConfiguredMirror, MirrorReport, MirrorService, STOPS_CUTS, positions, tracking};
-use crate::base::jobs::Jobs;
-use crate::base::{clock, jobs};
-use crate::control::failure::CommandError;
-use crate::network::peers::{MemberInfo, MemberState, PeerNetwork};
-use crate::services::blocking::Blocking;
-use crate::services::members::state_keys::ABLE_KEY;
-use crate::services::roles::tags;
+use crate::blocking::Blocking;
+use crate::members::state_keys::ABLE_KEY;
+use crate::roles::tags;
 
 /// How long a starting node waits to hear from the members, before it works without them.
 const START_GRACE: Duration = Duration::from_secs(10);
@@ -37,6 +37,7 @@ pub(crate) async fn run(service: Arc<MirrorService>, jobs: Jobs) {
     if let Err(error) = peers.set_state(ABLE_KEY, STOPS_CUTS) {
         tracing::warn!(%error, "cannot offer to work on mirrors");
     }
+
     let mut settings = service.settings.watch();
     let mut tasks: BTreeMap<String, (ConfiguredMirror, AbortOnDropHandle<()>)> = BTreeMap::new();
     let grace_end = Instant::now() + START_GRACE;
@@ -50,14 +51,15 @@ pub(crate) async fn run(service: Arc<MirrorService>, jobs: Jobs) {
                 let _ = peers.delete_state(&running.hook_key());
                 positions::remove(&service, running);
             }
-            if mirrors.iter().all(|it| it.id != running.id) {
+            if mirrors.iter().all(|mirror| mirror.id != running.id) {
                 tracking::remove(&service, running);
             }
             is_current
         });
         for mirror in mirrors {
             tasks.entry(mirror.id.clone()).or_insert_with(|| {
-                let (peers, own) = (peers.clone(), mirror.clone());
+                let peers = peers.clone();
+                let own = mirror.clone();
                 let run = move |service| serve(service, peers.clone(), own.clone(), grace_end);
                 let job = jobs.spawn_for(&format!("mirror-{}", mirror.id), &service, run);
                 (mirror, AbortOnDropHandle::new(job))
@@ -84,14 +86,19 @@ async fn serve(
     while Instant::now() < grace_end && peers.members().iter().any(is_unheard) {
         let _ = timeout_at(grace_end, changes.changed()).await;
     }
+
     let started = Instant::now();
     let now_ms = || u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
-    let (setting, mut settings) = (&mirror.setting, service.settings.watch());
+    let setting = &mirror.setting;
+    let mut settings = service.settings.watch();
     let interval_ms = setting.interval_s.map(|seconds| seconds * 1000);
     let mut schedule = MirrorSchedule::new(setting.pull, setting.push, interval_ms);
     let mut round = MirrorRound::new(&service, &mirror).await;
-    let (mut last_heads, mut last_hooks, mut last_retry_at) = (None, BTreeMap::new(), 0);
-    let (mut saved_commit, mut report) = (None, None::<MirrorReport>);
+    let mut last_heads = None;
+    let mut last_hooks = BTreeMap::new();
+    let mut last_retry_at = 0;
+    let mut saved_commit = None;
+    let mut report = None::<MirrorReport>;
     loop {
         changes.mark_unchanged();
         settings.mark_unchanged();
@@ -193,7 +200,9 @@ fn decline_unless_host(
     members: &[MemberInfo],
 ) {
     let is_old = |member: &MemberInfo| {
-        (service.gossiped(member.node, ABLE_KEY)).is_some_and(|it| it != STOPS_CUTS)
+        service
+            .gossiped(member.node, ABLE_KEY)
+            .is_some_and(|it| it != STOPS_CUTS)
     };
     if !service.hosts_volume(service.members.id(), mirror) && members.iter().any(is_old) {
         let report = MirrorReport {
@@ -219,10 +228,8 @@ async fn save_position(
 }
 
 fn publish_report(peers: &PeerNetwork, mirror: &ConfiguredMirror, report: &MirrorReport) {
-    let (key, text) = (
-        mirror.key(),
-        serde_json::to_string(report).unwrap_or_default(),
-    );
+    let key = mirror.key();
+    let text = serde_json::to_string(report).unwrap_or_default();
     if peers.own_state(&key).as_ref() == Some(&text) {
         return;
     }

@@ -10,13 +10,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::{fs, io};
 
+use cellfs_base::clock;
+use cellfs_base::id::Oid;
+use cellfs_control::failure::CommandError;
 use serde::{Deserialize, Serialize};
 
 use super::{ConfiguredMirror, MirrorService, positions};
-use crate::base::clock;
-use crate::base::id::Oid;
-use crate::control::failure::CommandError;
-use crate::services::blocking::Blocking;
+use crate::blocking::Blocking;
 
 /// What the rounds of one mirror have learned about its server.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,9 +44,8 @@ pub(super) struct ServerRecord {
 }
 
 mod hex_id {
+    use cellfs_base::id::Oid;
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
-
-    use crate::base::id::Oid;
 
     #[expect(clippy::ref_option, reason = "serde passes the field by reference")]
     pub(super) fn serialize<S: Serializer>(id: &Option<Oid>, to: S) -> Result<S::Ok, S::Error> {
@@ -126,14 +125,17 @@ impl ServerTracker {
 
     /// A full disk must not stop a mirror, and the gossip still has the record.
     async fn save(&self) {
-        let (file, record) = (self.file.clone(), self.record.clone());
+        let file = self.file.clone();
+        let record = self.record.clone();
         let write = move || -> io::Result<()> {
             let beside = file.with_extension("json.new");
             file.parent().map_or(Ok(()), fs::create_dir_all)?;
             fs::write(&beside, serde_json::to_vec(&record)?)?;
             fs::rename(beside, file)
         };
-        let saved = (self.service).blocking(move |_| write().map_err(CommandError::failed));
+        let saved = self
+            .service
+            .blocking(move |_| write().map_err(CommandError::failed));
         if let Err(error) = saved.await {
             tracing::warn!(%error, "cannot store the state of a mirror's server");
         }

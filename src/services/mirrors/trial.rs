@@ -6,13 +6,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cellfs_control::failure::{CommandError, CommandResult};
 use tokio::time::{Instant, sleep};
 
 use super::commands::MirrorChange;
 use super::cut::{CUT_CAUSE, is_caused_by_cut};
 use super::{ConfiguredMirror, MirrorService};
-use crate::control::failure::{CommandError, CommandResult};
-use crate::services::blocking::Blocking;
+use crate::blocking::Blocking;
 
 /// A round that takes longer goes on, and the command says what may come of it.
 const ROUND_WAIT: Duration = Duration::from_secs(15);
@@ -34,6 +34,7 @@ pub(super) async fn check_against_cut(
     if removals.await?.is_none_or(|it| it.points.is_empty()) {
         return Ok(());
     }
+
     let deadline = Instant::now() + ROUND_WAIT;
     while change.mirror.state == "waiting" && Instant::now() < deadline {
         sleep(ROUND_POLL).await;

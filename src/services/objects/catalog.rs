@@ -19,16 +19,16 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::{Mutex, OnceLock, RwLock};
 
+use cellfs_base::cid::Cid;
+use cellfs_base::id::VolumeName;
+use cellfs_base::listing::ListingQuery;
+use cellfs_base::record_file::{RecordFile, read_records};
+use cellfs_base::sync::{lock, read_lock, write_lock};
+use cellfs_base::{clock, format};
+use cellfs_network::feed::{FeedCursor, FeedPage};
 use serde::{Deserialize, Serialize};
 
 use self::index::{CatalogIndex, CatalogSlot, POSITIONS_MAX, first_key_from, key_of};
-use crate::base::cid::Cid;
-use crate::base::id::VolumeName;
-use crate::base::listing::ListingQuery;
-use crate::base::record_file::{RecordFile, read_records};
-use crate::base::sync::{lock, read_lock, write_lock};
-use crate::base::{clock, format};
-use crate::network::feed::{FeedCursor, FeedPage};
 
 const MAGIC: &[u8; 8] = b"cellfsO1";
 const _: () = assert!(MAGIC[7] == b'0' + format::OBJECTS);
@@ -98,7 +98,8 @@ impl CatalogEntry {
     }
 
     fn encode(&self) -> [u8; RECORD_BYTES] {
-        let (len, time) = (self.len.to_le_bytes(), self.time_ms.to_le_bytes());
+        let len = self.len.to_le_bytes();
+        let time = self.time_ms.to_le_bytes();
         let parts: [&[u8]; 5] = [&self.volume, &self.sha256, &len, &time, &[self.fate as u8]];
         parts.concat().try_into().expect("the parts fill a record")
     }
@@ -133,6 +134,13 @@ struct CatalogTable {
     records: usize,
 }
 
+/// A page of a volume's objects, ordered by id.
+#[derive(Debug, Default, PartialEq)]
+pub(crate) struct CatalogListing {
+    pub(crate) entries: Vec<CatalogEntry>,
+    pub(crate) has_more: bool,
+}
+
 /// See the module documentation.
 #[derive(Debug)]
 pub(crate) struct ObjectCatalog {
@@ -148,19 +156,22 @@ pub(crate) struct ObjectCatalog {
 impl ObjectCatalog {
     pub(crate) fn open(path: PathBuf) -> io::Result<Self> {
         let run = getrandom::u64().map_err(|error| io::Error::other(error.to_string()))?;
-        let (mut found, mut position) = (BTreeMap::<VolumeKey, (Vec<CatalogSlot>, u128)>::new(), 0);
+        let mut found = BTreeMap::<VolumeKey, (Vec<CatalogSlot>, u128)>::new();
+        let mut position = 0;
         let file = RecordFile::open(path.clone(), *MAGIC, |record| {
             let entry = CatalogEntry::decode(record).filter(|_| position < POSITIONS_MAX)?;
             let (slots, bytes) = found.entry(entry.volume).or_default();
             slots.push(entry.slot_at(position));
-            (*bytes, position) = (*bytes + entry.live_bytes(), position + 1);
+            *bytes += entry.live_bytes();
+            position += 1;
             Some(())
         })?;
         let mut table = CatalogTable {
             records: usize::try_from(position).map_err(io::Error::other)?,
             ..CatalogTable::default()
         };
-        let (file, reader) = (Mutex::new(file), OnceLock::new());
+        let file = Mutex::new(file);
+        let reader = OnceLock::new();
         let catalog = Self {
             file,
             path,
@@ -238,7 +249,8 @@ impl ObjectCatalog {
     }
 
     fn find(&self, volume: &VolumeKey, sha256: &[u8; 32]) -> io::Result<Option<IndexedEntry>> {
-        let (key, table) = (key_of(sha256), read_lock(&self.table));
+        let key = key_of(sha256);
+        let table = read_lock(&self.table);
         let later = table
             .volumes
             .get(volume)
@@ -259,7 +271,9 @@ impl ObjectCatalog {
         volume: &VolumeName,
         sha256: &[u8; 32],
     ) -> io::Result<Option<CatalogEntry>> {
-        Ok(self.find(&volume_key(volume), sha256)?.map(|it| it.1))
+        Ok(self
+            .find(&volume_key(volume), sha256)?
+            .map(|(_, entry)| entry))
     }
 
     /// Returns the total length of a volume's objects. Reads nothing from the disk.
@@ -283,7 +297,8 @@ impl ObjectCatalog {
     pub(crate) fn record(
         &self,
         volume: &VolumeName,
-        (sha256, len): ([u8; 32], u64),
+        sha256: [u8; 32],
+        len: u64,
         fate: ObjectFate,
     ) -> io::Result<CatalogEntry> {
         let mut file = lock(&self.file);
@@ -314,7 +329,7 @@ impl ObjectCatalog {
         let mut news = BTreeMap::<_, (CatalogEntry, Option<IndexedEntry>)>::new();
         for entry in entries {
             let known = self.find(&entry.volume, &entry.sha256)?;
-            if known.is_none_or(|it| !it.1.supersedes_or_equals(&entry)) {
+            if known.is_none_or(|(_, known)| !known.supersedes_or_equals(&entry)) {
                 let (latest, _) = news
                     .entry((entry.volume, entry.sha256))
                     .or_insert((entry, known));
@@ -326,21 +341,25 @@ impl ObjectCatalog {
         if news.is_empty() {
             return Ok(());
         }
+
         let ids: usize = read_lock(&self.table)
             .volumes
             .values()
             .map(|it| it.slots.len())
             .sum();
-        let (first, new_ids) = (
-            file.records(),
-            news.values().filter(|it| it.1.is_none()).count(),
-        );
+        let first = file.records();
+        let new_ids = news
+            .values()
+            .filter(|(_, replaced)| replaced.is_none())
+            .count();
         if ids + new_ids > IDS_MAX || first + news.len() as u64 > POSITIONS_MAX {
             return Err(io::Error::other(format!(
                 "the cell has reached the limit of {IDS_MAX} objects"
             )));
         }
-        file.append(&Vec::from_iter(news.values().map(|it| it.0.encode())))?;
+        file.append(&Vec::from_iter(
+            news.values().map(|(entry, _)| entry.encode()),
+        ))?;
         let mut table = write_lock(&self.table);
         table.records += news.len();
         for (position, (entry, replaced)) in (first..).zip(news.into_values()) {
@@ -396,7 +415,7 @@ impl ObjectCatalog {
             limit: BATCH_ENTRIES_MAX,
             ..ListingQuery::default()
         };
-        Ok(self.list(volume, &query)?.0)
+        Ok(self.list(volume, &query)?.entries)
     }
 
     /// Returns a page of a volume's objects by id, and whether more follow.
@@ -404,13 +423,15 @@ impl ObjectCatalog {
         &self,
         volume: &VolumeName,
         query: &ListingQuery,
-    ) -> io::Result<(Vec<CatalogEntry>, bool)> {
-        let (table, mut page) = (read_lock(&self.table), BTreeMap::new());
+    ) -> io::Result<CatalogListing> {
+        let table = read_lock(&self.table);
+        let mut page = BTreeMap::new();
         let Some(index) = table.volumes.get(&volume_key(volume)) else {
-            return Ok((Vec::new(), false));
+            return Ok(CatalogListing::default());
         };
         let start = first_key_from(std::cmp::max(&query.prefix, &query.after));
-        let (mut last_key, mut is_past_prefix) = (None, false);
+        let mut last_key = None;
+        let mut is_past_prefix = false;
         for slot in index.slots_from(start).filter(|it| !it.is_deleted()) {
             // Ids with one key come in any order, so the page can end only between two keys.
             if last_key.replace(slot.key()) != Some(slot.key())
@@ -427,7 +448,8 @@ impl ObjectCatalog {
             }
         }
         let has_more = page.len() > query.limit;
-        Ok((page.into_values().take(query.limit).collect(), has_more))
+        let entries = page.into_values().take(query.limit).collect();
+        Ok(CatalogListing { entries, has_more })
     }
 }
 
@@ -437,11 +459,12 @@ mod tests {
 
     #[test]
     fn ids_with_a_common_start_are_found_listed_and_counted() {
-        let (dir, mut random) = (tempfile::tempdir().unwrap(), fastrand::Rng::with_seed(1));
-        let (volume, open) = ("cell".parse().unwrap(), || {
-            ObjectCatalog::open(dir.path().join("objects")).unwrap()
-        });
-        let (mut catalog, mut model) = (open(), BTreeMap::<String, CatalogEntry>::new());
+        let dir = tempfile::tempdir().unwrap();
+        let mut random = fastrand::Rng::with_seed(1);
+        let volume = "cell".parse().unwrap();
+        let open = || ObjectCatalog::open(dir.path().join("objects")).unwrap();
+        let mut catalog = open();
+        let mut model = BTreeMap::<String, CatalogEntry>::new();
         for round in 0..40 {
             let draw = |_| {
                 let mut sha256 = [random.u8(..4) << 6; 32];
@@ -479,7 +502,8 @@ mod tests {
                 model.keys().nth(random.usize(..model.len())).unwrap()[..random.usize(..20)]
                     .to_owned()
             };
-            let (prefix, after) = (start(), start());
+            let prefix = start();
+            let after = start();
             let live = model.iter().filter(|(id, it)| {
                 id.starts_with(&prefix) && **id > after && it.fate != ObjectFate::Deleted
             });
@@ -492,18 +516,22 @@ mod tests {
             };
             assert_eq!(
                 catalog.list(&volume, &query).unwrap(),
-                (live.iter().take(3).copied().collect(), live.len() > 3)
+                CatalogListing {
+                    entries: live.iter().take(3).copied().collect(),
+                    has_more: live.len() > 3
+                }
             );
         }
     }
 
     #[test]
     fn a_record_that_rots_is_an_error_and_no_absence() {
-        let (dir, volume) = (tempfile::tempdir().unwrap(), "cell".parse().unwrap());
+        let dir = tempfile::tempdir().unwrap();
+        let volume = "cell".parse().unwrap();
         let path = dir.path().join("objects");
         let catalog = ObjectCatalog::open(path.clone()).unwrap();
         catalog
-            .record(&volume, ([1; 32], 1), ObjectFate::Replicated)
+            .record(&volume, [1; 32], 1, ObjectFate::Replicated)
             .unwrap();
         std::fs::write(path, [0; 100]).unwrap();
         assert!(catalog.entry(&volume, &[1; 32]).is_err());
@@ -525,22 +553,23 @@ mod tests {
         let lengths = |it: &ObjectCatalog| -> Vec<u64> {
             it.list(&volume, &query)
                 .unwrap()
-                .0
+                .entries
                 .iter()
                 .map(|entry| entry.len)
                 .collect()
         };
-        let (a, stale) = (open("a"), open("b"));
+        let a = open("a");
+        let stale = open("b");
         for n in [1, 2] {
-            a.record(&volume, ([n; 32], n.into()), ObjectFate::Stored)
+            a.record(&volume, [n; 32], n.into(), ObjectFate::Stored)
                 .unwrap();
         }
-        a.record(&"other".parse().unwrap(), ([3; 32], 3), ObjectFate::Stored)
+        a.record(&"other".parse().unwrap(), [3; 32], 3, ObjectFate::Stored)
             .unwrap();
         copy(&a, &stale);
-        a.record(&volume, ([1; 32], 1), ObjectFate::Deleted)
-            .unwrap();
-        let (before_restart, a) = (a.end(), open("a"));
+        a.record(&volume, [1; 32], 1, ObjectFate::Deleted).unwrap();
+        let before_restart = a.end();
+        let a = open("a");
         copy(&stale, &a);
         assert_eq!((lengths(&a), lengths(&stale)), (vec![2], vec![1, 2]));
         stale
@@ -548,7 +577,7 @@ mod tests {
             .unwrap();
         assert_eq!(lengths(&stale), [2]);
         stale
-            .record(&volume, ([1; 32], 1), ObjectFate::Stored)
+            .record(&volume, [1; 32], 1, ObjectFate::Stored)
             .unwrap();
         copy(&stale, &a);
         assert_eq!(lengths(&a), [1, 2]);

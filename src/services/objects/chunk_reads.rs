@@ -4,19 +4,19 @@
 
 use std::time::{Duration, Instant};
 
+use cellfs_base::id::Oid;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_model::record::model::FileKind;
+use cellfs_storage::chunk::manifest;
+use cellfs_storage::chunk::manifest::PositionedChunk;
+use cellfs_storage::chunk::store::ChunkError;
+use cellfs_storage::git::objects::{ObjectError, ObjectStore};
+use cellfs_volume::error::VolumeError;
+use cellfs_volume::{Volume, VolumeResult};
 use data_encoding::BASE64;
 
 use super::ObjectService;
 use super::commands::ChunkReadCommand;
-use crate::base::id::Oid;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::model::record::model::FileKind;
-use crate::storage::chunk::manifest;
-use crate::storage::chunk::manifest::PositionedChunk;
-use crate::storage::chunk::store::ChunkError;
-use crate::storage::git::objects::{ObjectError, ObjectStore};
-use crate::volume::error::VolumeError;
-use crate::volume::{Volume, VolumeResult};
 
 /// In base64, this many bytes fit into one line of the control socket.
 const ANSWER_BYTES_MAX: usize = 700 << 10;
@@ -36,7 +36,8 @@ impl ObjectService {
         let _hold = volume.hold_content(head);
         let place = find_chunk(&volume, head, request.offset)?;
         let place = place.ok_or_else(|| CommandError::usage("the offset is beyond the file"))?;
-        let (chunks, mut fetches) = (volume.chunks()?, 0);
+        let chunks = volume.chunks()?;
+        let mut fetches = 0;
         let bytes = loop {
             match chunks.read(&place.chunk.id) {
                 Ok(Some(bytes)) => break bytes,
@@ -47,9 +48,9 @@ impl ObjectService {
                 Err(error) => return Err(CommandError::failed(error)),
             }
             require_connection(self, request.waits_for_peers)?;
-            let len = volume.manifest_head(&head)?.len;
+            let len = volume.large_files().manifest_head(&head)?.len;
             let range = place.at..len.min(place.at + FETCH_BYTES);
-            volume.fetch_range(&head, range)?;
+            volume.large_files().fetch_range(&head, range)?;
         };
         let skipped = usize::try_from(request.offset - place.at).map_err(CommandError::bug)?;
         let rest = bytes.get(skipped..).unwrap_or_default();
@@ -62,10 +63,15 @@ fn find_chunk(volume: &Volume, head: Oid, offset: u64) -> VolumeResult<Option<Po
         let object = volume.repo().find(id)?;
         object.map(|it| it.data).ok_or(ObjectError::Missing(*id))
     };
-    manifest::chunk_at(&volume.manifest_head(&head)?, offset, &mut load).map_err(VolumeError::from)
+    manifest::chunk_at(
+        &volume.large_files().manifest_head(&head)?,
+        offset,
+        &mut load,
+    )
+    .map_err(VolumeError::from)
 }
 
-/// Spares an export the timeout of a fetch for each file while the node is alone.
+/// Spares an extraction the timeout of a fetch for each file while the node is alone.
 fn require_connection(service: &ObjectService, waits: bool) -> CommandResult<()> {
     let peers = service.members.require_peers()?;
     let began = Instant::now();

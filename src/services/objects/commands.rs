@@ -4,23 +4,25 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use cellfs_base::cid::Cid;
+use cellfs_base::content::ContentReader;
+use cellfs_base::id::VolumeName;
+use cellfs_base::tasks;
+use cellfs_base::volume_limits::LimitRefusal;
+use cellfs_control::byte_stream::ByteStream;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_control::table::CommandTable;
+use cellfs_control::{Command, WithDownload, WithUpload, command};
+use cellfs_storage::chunk::Sha256;
+use cellfs_storage::chunk::manifest::ManifestHead;
+use cellfs_volume::Volume;
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncWriteExt;
 
 use super::catalog::ObjectFate;
+use super::find::FoundGitObject;
 use super::{ObjectService, SharedObjectBytes, while_adding};
-use crate::base::cid::Cid;
-use crate::base::content::ContentReader;
-use crate::base::id::VolumeName;
-use crate::base::volume_limits::LimitRefusal;
-use crate::control::byte_stream::ByteStream;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::control::table::CommandTable;
-use crate::control::{Command, WithDownload, WithUpload, command};
-use crate::services::blocking::Blocking;
-use crate::storage::chunk::Sha256;
-use crate::storage::chunk::manifest::ManifestHead;
-use crate::volume::Volume;
+use crate::blocking::Blocking;
 
 /// The chunks in one answer, which fit one line of the control socket.
 const LISTED_CHUNKS_MAX: usize = 2048;
@@ -42,7 +44,7 @@ pub struct ChunkReadCommand {
 }
 command!(ChunkReadCommand, "chunk" => String);
 
-/// Stores the content following the request, framed by [`crate::control::byte_stream`].
+/// Stores the content following the request, framed by [`cellfs_control::byte_stream`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AddCommand {
     /// The volume. Defaults to the node's volume.
@@ -179,7 +181,7 @@ impl ByteStream for FileContentStream {
             return Ok(None);
         };
         let at = self.at;
-        let work = tokio::task::spawn_blocking(move || {
+        let work = tasks::spawn_blocking(move || {
             let left = usize::try_from(source.len() - at).unwrap_or(usize::MAX);
             let read = match left {
                 0 => Ok(Bytes::new()),
@@ -244,18 +246,21 @@ impl ObjectService {
         let s = index.clone();
         let upload = self.blocking(move |_| Ok(s.create_temp_file()?)).await?;
         let (file, path) = upload.into_parts();
-        let (mut file, mut len) = (tokio::fs::File::from_std(file), 0);
+        let mut file = tokio::fs::File::from_std(file);
+        let mut len = 0;
         let room = self.blocking_with(&volume, |_, it| {
             if it.limits().current().quota.is_some() {
-                it.settle(&[crate::base::path::VolumePath::ROOT])?;
+                it.settle(&[cellfs_base::path::VolumePath::ROOT])?;
             }
             Ok(it.limits().measure_room()?)
         });
         let room = room.await?;
         while let Some(part) = bytes.next().await? {
             len += part.len() as u64;
-            if let Some((quota, _)) = room.filter(|it| len > it.1) {
-                return Err(LimitRefusal::OverQuota(quota).into());
+            if let Some(room) = room
+                && len > room.free
+            {
+                return Err(LimitRefusal::OverQuota(room.quota).into());
             }
             file.write_all(&part).await.map_err(while_adding)?;
         }
@@ -263,7 +268,7 @@ impl ObjectService {
         drop(file);
         let _room = self.reserve_room(&volume, len).await?;
         let (sha256, length) = self.blocking(move |_| Ok(index.add(path)?)).await?;
-        self.record_object(&volume, (sha256, length), ObjectFate::Replicated)
+        self.record_object(&volume, sha256, length, ObjectFate::Replicated)
             .await?;
         let id = Cid::File(sha256.0);
         Ok(AddResponse { id, length })
@@ -284,7 +289,7 @@ impl ObjectService {
                 Ok((length, Box::new(FileContentStream { source, at: 0 })))
             }
             Cid::Git(id) => {
-                let found = self.find_git_object(&volume, id).await?.0;
+                let found = self.find_git_object(&volume, id).await?.object;
                 let bytes = Bytes::from_owner(SharedObjectBytes(found.data));
                 Ok((bytes.len() as u64, Box::new(BufferStream(Some(bytes)))))
             }
@@ -299,11 +304,11 @@ impl ObjectService {
         let sha256 = match id {
             Cid::File(sha256) => Sha256(sha256),
             Cid::Git(git) => {
-                let (o, is_here) = self.find_git_object(&volume, git).await?;
-                let length = o.data.len() as u64;
+                let FoundGitObject { object, is_here } = self.find_git_object(&volume, git).await?;
+                let length = object.data.len() as u64;
                 return Ok(ObjectStat {
                     id,
-                    kind: o.kind.to_string(),
+                    kind: object.kind.to_string(),
                     length,
                     length_here: if is_here { length } else { 0 },
                     pieces: None,
@@ -347,8 +352,10 @@ impl ObjectService {
         };
         let head = self.find_head(&volume, Sha256(sha256)).await?;
         self.blocking_with(&volume, move |_, volume| {
-            let (store, mut page) = (volume.chunks()?, Vec::new());
+            let store = volume.chunks()?;
+            let mut page = Vec::new();
             for place in volume
+                .large_files()
                 .chunks_from(&head, command.offset)
                 .take(LISTED_CHUNKS_MAX)
             {
@@ -373,7 +380,9 @@ impl ObjectService {
         };
         let batch =
             self.blocking(move |this| Ok(this.catalog.batch_after(volume.name(), after)?));
-        let objects: Vec<_> = (batch.await?.iter())
+        let objects: Vec<_> = batch
+            .await?
+            .iter()
             .map(|entry| CatalogObject {
                 id: Cid::File(entry.sha256),
                 length: entry.len,

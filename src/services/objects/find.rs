@@ -16,6 +16,25 @@ use std::io::{Read, Write};
 use std::sync::Arc;
 use std::time::Duration;
 
+use cellfs_base::cid::Cid;
+use cellfs_base::content::ContentReader;
+use cellfs_base::id::{NodeId, Oid, VolumeName};
+use cellfs_base::limit::{FILE_BYTES_MAX, JOURNALED_COMMIT_BYTES_MAX};
+use cellfs_base::path::VolumePath;
+use cellfs_base::tasks;
+use cellfs_base::timeouts;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_model::record::model::FileKind;
+use cellfs_network::peers::{PeerNetwork, RecvStream, limit_silence};
+use cellfs_network::request::{
+    NAME_BYTES_MAX, PeerRequest, RequestKind, RequestStreams, RequestTable,
+};
+use cellfs_storage::chunk::manifest::{HEAD_BYTES, ManifestHead};
+use cellfs_storage::chunk::{Sha256, manifest};
+use cellfs_storage::git::objects::{GitObject, ObjectKind, ObjectStore, id_of};
+use cellfs_storage::git::{incoming, pack};
+use cellfs_volume::Volume;
+use cellfs_volume::history::chain::CommitStorage;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use serde::{Deserialize, Serialize};
@@ -24,26 +43,8 @@ use tokio::runtime::Handle;
 use tokio_util::io::SyncIoBridge;
 
 use super::{ObjectService, spread};
-use crate::base::cid::Cid;
-use crate::base::content::ContentReader;
-use crate::base::id::{NodeId, Oid, VolumeName};
-use crate::base::limit::{FILE_BYTES_MAX, JOURNALED_COMMIT_BYTES_MAX};
-use crate::base::path::VolumePath;
-use crate::base::timeouts;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::model::record::model::FileKind;
-use crate::network::peers::{PeerNetwork, RecvStream, limit_silence};
-use crate::network::request::{
-    NAME_BYTES_MAX, PeerRequest, RequestKind, RequestStreams, RequestTable,
-};
-use crate::services::blocking::Blocking;
-use crate::services::volumes::large_file_index::head_id;
-use crate::storage::chunk::manifest::{HEAD_BYTES, ManifestHead};
-use crate::storage::chunk::{Sha256, manifest};
-use crate::storage::git::objects::{GitObject, ObjectKind, ObjectStore, id_of};
-use crate::storage::git::{incoming, pack};
-use crate::volume::Volume;
-use crate::volume::chain::CommitStorage;
+use crate::blocking::Blocking;
+use crate::volumes::large_file_index::head_id;
 
 /// The status bytes of a response.
 const ABSENT: u8 = 0;
@@ -110,6 +111,13 @@ fn read_git_object(volume: &Volume, id: &Oid) -> CommandResult<Option<GitObject>
     }
 }
 
+/// A git object from this node or from another member.
+pub(crate) struct FoundGitObject {
+    pub(crate) object: GitObject,
+    /// Whether this node stores the object.
+    pub(crate) is_here: bool,
+}
+
 impl ObjectService {
     pub(crate) fn serve_requests(self: &Arc<Self>, table: &mut RequestTable) {
         table.serve(self, spread::serve);
@@ -151,7 +159,7 @@ impl ObjectService {
         self.check_not_deleted(volume, sha256)?;
         let index = self.open_large_file_index(volume).await?;
         let here = index.blocking(move |index| {
-            if let Some(source) = index.source(&sha256, false)? {
+            if let Some(source) = index.local_source(&sha256)? {
                 return Ok(Some(Ok(source)));
             }
             let head = index.select_manifest(&sha256)?;
@@ -163,7 +171,8 @@ impl ObjectService {
             Some(Err(e)) => format!("{e}; "),
             None => String::new(),
         };
-        let (id, v) = (Cid::File(sha256.0), volume.clone());
+        let id = Cid::File(sha256.0);
+        let v = volume.clone();
         let take = move |response| {
             let head = receive_manifest(&v, sha256, response)?;
             index.fetch_and_verify(&head).map_err(error_text)?;
@@ -175,7 +184,7 @@ impl ObjectService {
 
     /// Gets the manifest of a file from the connected members unless it is known here, so that the
     /// file's chunks can be fetched. The content is checked against the SHA-256 when it is read.
-    pub(crate) async fn learn_manifest(
+    pub async fn learn_manifest(
         self: &Arc<Self>,
         volume: &Arc<Volume>,
         sha256: Sha256,
@@ -198,7 +207,8 @@ impl ObjectService {
         sha256: Sha256,
         accept: impl Fn(ManifestHead) -> Result<T, String> + Send + Sync + 'static,
     ) -> CommandResult<T> {
-        let (id, v) = (Cid::File(sha256.0), volume.clone());
+        let id = Cid::File(sha256.0);
+        let v = volume.clone();
         let take = move |response| accept(receive_manifest(&v, sha256, response)?);
         let fetched = self.ask_members(volume, id, take).await;
         fetched.map_err(|why| not_found_error(&id, volume, &why))
@@ -219,13 +229,19 @@ impl ObjectService {
         self: &Arc<Self>,
         volume: &Arc<Volume>,
         id: Oid,
-    ) -> CommandResult<(GitObject, bool)> {
+    ) -> CommandResult<FoundGitObject> {
         if let Some(object) = volume.blocking(move |v| read_git_object(v, &id)).await? {
-            return Ok((object, true));
+            return Ok(FoundGitObject {
+                object,
+                is_here: true,
+            });
         }
         let fetched = self.fetch_git_object(volume, id).await;
         let object = fetched.map_err(|why| not_found_error(&Cid::Git(id), volume, &why))?;
-        Ok((object, false))
+        Ok(FoundGitObject {
+            object,
+            is_here: false,
+        })
     }
 
     /// Asks every connected member and returns the first response accepted by `take`. The error
@@ -243,6 +259,7 @@ impl ObjectService {
         if connected.is_empty() {
             return Err("no other node is connected".to_owned());
         }
+
         let volume = volume.name().clone();
         let request = &FindRequest { volume, id };
         let one = |(peer, _)| async move {
@@ -263,7 +280,7 @@ impl ObjectService {
                 }
                 Ok(Ok(Some(response))) => {
                     let take = take.clone();
-                    let work = tokio::task::spawn_blocking(move || take(response));
+                    let work = tasks::spawn_blocking(move || take(response));
                     work.await.map_err(|e| e.to_string()).flatten()
                 }
             };
@@ -297,6 +314,7 @@ fn receive_manifest(
     if head.sha256 != sha256 {
         return Err("the peer sent the wrong file".to_owned());
     }
+
     let want = [id_of(ObjectKind::Blob, &bytes), head.top];
     let repo = &**volume.repo();
     let _lease = repo.lease();
@@ -304,6 +322,7 @@ fn receive_manifest(
     if is_here(&want[0])? && is_here(&want[1])? {
         return Ok(head);
     }
+
     let mut small = Vec::new();
     let begin = response.by_ref().take(SMALL_PACK_BYTES);
     let n = { begin }.read_to_end(&mut small).map_err(error_text)?;
@@ -342,7 +361,7 @@ async fn serve(
     ask: FindRequest,
     RequestStreams { to: reply, .. }: RequestStreams,
 ) -> io::Result<()> {
-    let work = tokio::task::spawn_blocking(move || {
+    let work = tasks::spawn_blocking(move || {
         let mut to = io::BufWriter::with_capacity(64 << 10, SyncIoBridge::new(reply));
         write_response(&service, &ask, &mut to)?;
         to.flush()?;

@@ -5,18 +5,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cellfs_base::id::NodeId;
+use cellfs_base::sync::lock;
+use cellfs_base::timeouts;
+use cellfs_control::failure::CommandResult;
+use cellfs_network::feed::{FeedCursor, FeedPage, FeedReader};
+use cellfs_network::peers::limit_silence;
+use cellfs_network::request::{PeerRequest, RequestError, RequestKind};
 use serde::{Deserialize, Serialize};
 
 use super::catalog::CatalogEntry;
 use super::{GOSSIP_KEY, ObjectService};
-use crate::base::id::NodeId;
-use crate::base::sync::lock;
-use crate::base::timeouts;
-use crate::control::failure::CommandResult;
-use crate::network::feed::{FeedCursor, FeedPage, FeedReader};
-use crate::network::peers::limit_silence;
-use crate::network::request::{PeerRequest, RequestError, RequestKind};
-use crate::services::blocking::Blocking;
+use crate::blocking::Blocking;
 
 /// Asks for the entries of a member's catalog after a cursor.
 #[derive(Debug, Serialize, Deserialize)]
@@ -40,12 +40,16 @@ pub(super) async fn serve(
     page.await
 }
 
-impl FeedReader for Arc<ObjectService> {
+struct CatalogReader<'a> {
+    service: &'a Arc<ObjectService>,
+}
+
+impl FeedReader for CatalogReader<'_> {
     type Entry = CatalogEntry;
     type Error = RequestError;
 
     fn cursor(&self, peer: NodeId) -> FeedCursor {
-        let cursors = lock(&self.sync.cursors);
+        let cursors = lock(&self.service.sync.cursors);
         cursors.get(&peer).copied().unwrap_or_default()
     }
 
@@ -54,7 +58,10 @@ impl FeedReader for Arc<ObjectService> {
         peer: NodeId,
         cursor: FeedCursor,
     ) -> Result<FeedPage<CatalogEntry>, RequestError> {
-        self.members.call(peer, &CatalogRequest(cursor)).await
+        self.service
+            .members
+            .call(peer, &CatalogRequest(cursor))
+            .await
     }
 
     // The latest entry wins, so an outdated page does no harm.
@@ -64,11 +71,11 @@ impl FeedReader for Arc<ObjectService> {
         _: FeedCursor,
         page: FeedPage<CatalogEntry>,
     ) -> Result<bool, RequestError> {
-        if let Err(error) = self.merge_catalog(page.entries).await {
+        if let Err(error) = self.service.merge_catalog(page.entries).await {
             tracing::warn!(%error, "cannot store a member's objects");
             return Err(RequestError::Unreachable);
         }
-        lock(&self.sync.cursors).insert(peer, page.next);
+        lock(&self.service.sync.cursors).insert(peer, page.next);
         Ok(true)
     }
 }
@@ -90,16 +97,18 @@ impl ObjectService {
         let Some(peers) = self.members.peers() else {
             return false;
         };
-        self.follow(peers.values_of_connected_writers(GOSSIP_KEY))
+        CatalogReader { service: self }
+            .follow(peers.values_of_connected_writers(GOSSIP_KEY))
             .await
     }
 
     /// Merges the entries of a member's catalog that this node has not seen.
     pub(crate) async fn copy_catalog(self: &Arc<Self>, peer: NodeId) -> Result<(), RequestError> {
         // A read-only member has only entries that it got from others.
-        match self.members.may_write(peer) {
-            true => self.catch_up(peer).await,
-            false => Ok(()),
+        if self.members.may_write(peer) {
+            CatalogReader { service: self }.catch_up(peer).await
+        } else {
+            Ok(())
         }
     }
 
@@ -119,10 +128,11 @@ impl ObjectService {
 
 #[cfg(test)]
 mod tests {
+    use cellfs_network::feed::FeedLog;
+    use cellfs_network::request::{assert_answer_bytes, assert_request_bytes};
+
     use super::*;
-    use crate::network::feed::FeedLog;
-    use crate::network::request::{assert_answer_bytes, assert_request_bytes};
-    use crate::services::objects::catalog::ObjectFate;
+    use crate::objects::catalog::ObjectFate;
 
     #[test]
     fn released_requests_keep_their_bytes() {

@@ -3,17 +3,18 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use cellfs_base::id::{LeaseId, NodeId, VolumeName};
+use cellfs_base::path::VolumePath;
+use cellfs_model::lease::LeaseRefusal;
+use cellfs_model::lease::registers::{LeaseCommand, LeaseOutcome, PathLock, StoredAnswer};
+use cellfs_volume::Volume;
+use cellfs_volume::ordered::{CommitMode, FlushScope};
+
 use super::OrderingService;
 use super::config::random_number;
 use super::group::MALFORMED;
-use super::wire::{GroupCall, GroupReply};
-use crate::base::id::{LeaseId, NodeId, VolumeName};
-use crate::base::path::VolumePath;
-use crate::model::lease::LeaseRefusal;
-use crate::model::lease::registers::{LeaseCommand, LeaseOutcome, PathLock, StoredAnswer};
-use crate::services::blocking::Blocking;
-use crate::volume::Volume;
-use crate::volume::ordered::CommitMode;
+use super::wire::{GroupCall, GroupReply, ListedPathLock};
+use crate::blocking::Blocking;
 
 type ClientResult<T> = Result<T, LeaseRefusal>;
 
@@ -23,23 +24,28 @@ fn malformed<T>() -> ClientResult<T> {
 
 /// The result of a request for a git-lfs lock.
 #[derive(Debug)]
-pub(crate) enum PathLockOutcome {
+pub enum PathLockOutcome {
+    /// The caller now holds the lock with this id.
     Taken(u64, PathLock),
+    /// The path already has the lock with this id.
     HeldBy(u64, PathLock),
+    /// The limit on the number of locks is reached.
     TooMany,
 }
 
 impl OrderingService {
     /// Returns the lease of the ordered directory at or above a path.
-    pub(crate) fn lease_at(&self, volume: &VolumeName, path: &VolumePath) -> Option<LeaseId> {
+    pub fn lease_at(&self, volume: &VolumeName, path: &VolumePath) -> Option<LeaseId> {
         let directories = self.config()?.directories.into_iter();
-        let found = { directories }.find(|it| it.0 == *volume && path.starts_with(&it.1.path));
-        found.map(|it| it.1.lease)
+        let found = { directories }
+            .find(|(name, directory)| *name == *volume && path.starts_with(&directory.path));
+        found.map(|(_, directory)| directory.lease)
     }
 
-    pub(crate) fn has_directories(&self, volume: &VolumeName) -> bool {
+    /// Returns whether a volume has an ordered directory.
+    pub fn has_directories(&self, volume: &VolumeName) -> bool {
         self.config()
-            .is_some_and(|it| it.directories.iter().any(|it| it.0 == *volume))
+            .is_some_and(|config| config.directories.iter().any(|(name, _)| *name == *volume))
     }
 
     /// Returns the mode of a commit that changes `paths`, or copies from `paths`.
@@ -94,10 +100,11 @@ impl OrderingService {
         lease: LeaseId,
     ) -> ClientResult<()> {
         if volume.ordered().has_changes(lease) && self.holds(lease) {
-            let flush = |_: &Arc<Self>, it: &Arc<Volume>| {
-                Ok(it
+            let flush = |_: &Arc<Self>, volume: &Arc<Volume>| {
+                let withdrawals = volume.ordered().board().withdrawal_count();
+                Ok(volume
                     .ordered()
-                    .flush(it.ordered().board().withdrawal_count(), false)?)
+                    .flush(withdrawals, FlushScope::ClosedFiles)?)
             };
             let _the_voters_decide = self.blocking_with(volume, flush).await;
         }
@@ -111,14 +118,15 @@ impl OrderingService {
             .read(leases)
             .await
             .map_err(LeaseRefusal::Unavailable)?;
-        match states.iter().all(|it| {
+        if states.iter().all(|it| {
             it.as_ref()
-                .is_some_and(|it| it.0.holder == Some(self.members.id()))
+                .is_some_and(|(state, _)| state.holder == Some(self.members.id()))
         }) {
-            true => Ok(()),
-            false => Err(LeaseRefusal::Unavailable(
+            Ok(())
+        } else {
+            Err(LeaseRefusal::Unavailable(
                 "another node has just taken its lease".to_owned(),
-            )),
+            ))
         }
     }
 
@@ -148,8 +156,8 @@ impl OrderingService {
             keeper
                 .iter()
                 .zip(&state)
-                .for_each(|(keeper, it)| keeper.note_holder(&it.0));
-            holder = state.and_then(|it| it.0.holder);
+                .for_each(|(keeper, (state, _))| keeper.note_holder(state));
+            holder = state.and_then(|(state, _)| state.holder);
         }
         Ok(holder.filter(|it| self.members.connected().contains(it)))
     }
@@ -179,10 +187,7 @@ impl OrderingService {
     }
 
     /// Lists the git-lfs locks in a volume's ordered directories.
-    pub(crate) async fn list_path_locks(
-        &self,
-        volume: &VolumeName,
-    ) -> ClientResult<Vec<(LeaseId, u64, PathLock)>> {
+    pub async fn list_path_locks(&self, volume: &VolumeName) -> ClientResult<Vec<ListedPathLock>> {
         let directories = self
             .config()
             .map(|it| it.directories_of(volume))
@@ -201,7 +206,8 @@ impl OrderingService {
         }
     }
 
-    pub(crate) async fn lock_path(
+    /// Asks the voters for a git-lfs lock in an ordered directory.
+    pub async fn lock_path(
         &self,
         lease: LeaseId,
         mut lock: PathLock,
@@ -224,7 +230,8 @@ impl OrderingService {
         }
     }
 
-    pub(crate) async fn unlock_path(&self, lease: LeaseId, id: u64) -> ClientResult<()> {
+    /// Releases a git-lfs lock in an ordered directory.
+    pub async fn unlock_path(&self, lease: LeaseId, id: u64) -> ClientResult<()> {
         let written = self.group.write(LeaseCommand::UnlockPath(lease, id)).await;
         written.map(drop).map_err(LeaseRefusal::Unconfirmed)
     }

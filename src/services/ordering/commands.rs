@@ -2,17 +2,17 @@
 
 use std::sync::Arc;
 
+use cellfs_base::id::NodeId;
+use cellfs_control::command;
+use cellfs_control::failure::CommandResult;
+use cellfs_control::table::CommandTable;
 use serde::{Deserialize, Serialize};
 
 use super::OrderingService;
 use super::reports::OrderingStatus;
-use crate::base::id::NodeId;
-use crate::control::command;
-use crate::control::failure::CommandResult;
-use crate::control::table::CommandTable;
-use crate::services::blocking::Blocking;
-use crate::services::members::find_member;
-use crate::services::volumes::commands::PathRequest;
+use crate::blocking::Blocking;
+use crate::members::find_member;
+use crate::volumes::commands::PathRequest;
 
 /// What `cellfs order` changes.
 #[derive(Debug, Serialize, Deserialize)]
@@ -92,7 +92,7 @@ impl OrderingService {
     /// Returns warnings.
     async fn change_order(self: &Arc<Self>, command: OrderCommand) -> CommandResult<Vec<String>> {
         let peers = self.members.require_peers()?;
-        let named = command.voters.iter().map(|it| find_member(peers, it));
+        let named = command.voters.iter().map(|voter| find_member(peers, voter));
         let named = named.collect::<CommandResult<std::collections::BTreeSet<NodeId>>>()?;
         let voters = Some(Vec::from_iter(named)).filter(|it| !it.is_empty());
         if voters.is_none() && matches!(command.change, OrderChange::None) {

@@ -6,6 +6,15 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cellfs_base::id::{NodeId, Oid};
+use cellfs_base::stamp::Dot;
+use cellfs_base::sync::lock;
+use cellfs_base::timeouts;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_model::lease::OrderedHead;
+use cellfs_network::request::RequestTable;
+use cellfs_storage::git::objects::ObjectStore;
+use cellfs_volume::Volume;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tokio::time::sleep;
@@ -13,19 +22,10 @@ use tokio::time::sleep;
 use super::config::VoterSets;
 use super::group::{GroupResult, VoterGroup};
 use super::wire::StoreRequest;
-use crate::base::id::{NodeId, Oid};
-use crate::base::stamp::Dot;
-use crate::base::sync::lock;
-use crate::base::timeouts;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::model::lease::OrderedHead;
-use crate::network::request::RequestTable;
-use crate::services::blocking::Blocking;
-use crate::services::members::MemberService;
-use crate::services::replication::ReplicationService;
-use crate::services::volumes::VolumeService;
-use crate::storage::git::objects::ObjectStore;
-use crate::volume::Volume;
+use crate::blocking::Blocking;
+use crate::members::MemberService;
+use crate::replication::ReplicationService;
+use crate::volumes::VolumeService;
 
 /// How long a node waits for ordinary replication before fetching an accepted commit itself.
 const ANNOUNCEMENT_PATIENCE: Duration = Duration::from_millis(200);
@@ -41,18 +41,28 @@ pub(crate) struct CommitCourier {
 }
 
 fn dots_of(heads: &[OrderedHead]) -> Vec<Dot> {
-    heads.iter().map(|it| it.dot).collect()
+    heads.iter().map(|head| head.dot).collect()
+}
+
+/// What a voter does if the packs of a proposal lack objects.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum IncompletePacks {
+    /// The attempt ends without an error.
+    GiveUp,
+    /// The voter fetches the missing objects.
+    FetchRest,
 }
 
 impl CommitCourier {
     pub(super) fn serve_requests(self: &Arc<Self>, table: &mut RequestTable) {
         table.serve(self, |this, peer, request: StoreRequest| async move {
-            match this.members.may_write(peer) {
-                true => Ok(this
+            if this.members.may_write(peer) {
+                Ok(this
                     .store(peer, request)
                     .await
-                    .map_err(|it| it.what.chars().take(500).collect())),
-                false => Err("the member may not ask this"),
+                    .map_err(|it| it.what.chars().take(500).collect()))
+            } else {
+                Err("the member may not ask this")
             }
         });
     }
@@ -63,11 +73,13 @@ impl CommitCourier {
         voters: &VoterSets,
         request: StoreRequest,
     ) -> GroupResult<Vec<NodeId>> {
-        let (me, request) = (self.members.id(), &request);
+        let me = self.members.id();
+        let request = &request;
         let ask = |voter| async move { (voter, self.members.call(voter, request).await) };
         let mut asked =
             FuturesUnordered::from_iter(voters.all().into_iter().filter(|it| *it != me).map(ask));
-        let (mut stored, mut failures) = (vec![me], Vec::new());
+        let mut stored = vec![me];
+        let mut failures = Vec::new();
         while !voters.is_majority(&stored) {
             match asked.next().await {
                 Some((voter, Ok(Ok(())))) => stored.push(voter),
@@ -94,14 +106,14 @@ impl CommitCourier {
         // The parents of a proposal are usually stored here before their announcement arrives.
         if !request.packs.is_empty()
             && self
-                .try_store(&volume, (from, request.clone()), false)
+                .try_store(&volume, from, request.clone(), IncompletePacks::GiveUp)
                 .await?
         {
             return Ok(());
         }
         self.await_commits(&volume, &request.base, timeouts::INQUIRY)
             .await?;
-        self.try_store(&volume, (from, request), true)
+        self.try_store(&volume, from, request, IncompletePacks::FetchRest)
             .await
             .map(drop)
     }
@@ -110,26 +122,29 @@ impl CommitCourier {
     async fn try_store(
         self: &Arc<Self>,
         volume: &Arc<Volume>,
-        (from, request): (NodeId, Arc<StoreRequest>),
-        may_fetch: bool,
+        from: NodeId,
+        request: Arc<StoreRequest>,
+        if_incomplete: IncompletePacks,
     ) -> CommandResult<bool> {
         self.blocking_with(volume, move |this, volume| {
             let _no_prune = volume.repo().lease();
             ReplicationService::store_unannounced_packs(volume, &request.packs);
             let is_here = |it: &OrderedHead| volume.repo().has(&it.id).unwrap_or(false);
-            if !may_fetch && !request.heads.iter().all(is_here) {
+            if if_incomplete == IncompletePacks::GiveUp && !request.heads.iter().all(is_here) {
                 return Ok(false);
             }
             this.replication
-                .fetch_unannounced(volume, (from, &request.heads))?;
+                .fetch_unannounced(volume, from, &request.heads)?;
             request
                 .heads
                 .iter()
-                .for_each(|it| volume.ordered().keep_proposal(from, it.id));
+                .for_each(|head| volume.ordered().keep_proposal(from, head.id));
             for manifest in &request.large {
                 // A retained file outside the view would be dropped before the commit is admitted.
-                volume.mark_cached_unless_retained(&[Oid::from(*manifest)])?;
-                volume.fetch_all(&Oid::from(*manifest))?;
+                volume
+                    .large_files()
+                    .mark_cached_unless_retained(&[Oid::from(*manifest)])?;
+                volume.large_files().fetch_all(&Oid::from(*manifest))?;
             }
             if !request.large.is_empty() {
                 volume.chunks()?.flush().map_err(CommandError::failed)?;
@@ -171,7 +186,8 @@ impl CommitCourier {
         volume: &Arc<Volume>,
         heads: &[OrderedHead],
     ) -> CommandResult<bool> {
-        let (view, mut missing) = (volume.view(), heads.to_vec());
+        let view = volume.view();
+        let mut missing = heads.to_vec();
         missing.retain(|it| !view.contains(&[it.dot]));
         if missing.is_empty() {
             return Ok(true);
@@ -199,7 +215,8 @@ impl CommitCourier {
         volume: &Arc<Volume>,
         heads: &[OrderedHead],
     ) -> CommandResult<()> {
-        let (dots, began) = (dots_of(heads), Instant::now());
+        let dots = dots_of(heads);
+        let began = Instant::now();
         while !self.admit(volume, heads).await? {
             let Err(missing) = self
                 .await_commits(volume, &dots, ANNOUNCEMENT_PATIENCE)
@@ -207,22 +224,19 @@ impl CommitCourier {
             else {
                 break;
             };
-            let (connected, voters) = (
-                self.members.connected(),
-                self.group.config().map(|it| it.voters),
-            );
+            let connected = self.members.connected();
+            let voters = self.group.config().map(|it| it.voters);
             // The author would have announced the commits, so the voters come first.
             let sources = voters
                 .into_iter()
                 .flatten()
-                .chain(heads.iter().map(|it| it.node));
+                .chain(heads.iter().map(|head| head.node));
             let mut sources = Vec::from_iter(sources.filter(|it| connected.contains(it)));
-            sources.sort_by_key(|source| heads.iter().any(|it| it.node == *source));
+            sources.sort_by_key(|source| heads.iter().any(|head| head.node == *source));
             for source in sources {
                 let wanted = heads.to_vec();
                 let fetch = self.blocking_with(volume, move |this, volume| {
-                    this.replication
-                        .fetch_unannounced(volume, (source, &wanted))
+                    this.replication.fetch_unannounced(volume, source, &wanted)
                 });
                 if fetch.await.is_ok() && self.admit(volume, heads).await? {
                     return Ok(());
@@ -247,7 +261,7 @@ impl CommitCourier {
             let mut accepted = Vec::new();
             if let Some(voter) = self.group.running_voter().await {
                 let applied = lock(&voter.registers.applied);
-                let find = |(volume, directory): &(_, crate::model::lease::OrderedDirectory)| {
+                let find = |(volume, directory): &(_, cellfs_model::lease::OrderedDirectory)| {
                     Some((
                         self.volumes.get(volume)?,
                         applied.registers.state(directory.lease)?.accepted.clone(),

@@ -3,11 +3,10 @@
 //! The whole setting is one value, so only one of two concurrent changes can reach every member. A command succeeds
 //! only after every writing member has confirmed the command's result.
 
+use cellfs_base::id::{LeaseId, NodeId, VolumeName};
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_model::lease::OrderedDirectory;
 use serde::{Deserialize, Serialize};
-
-use crate::base::id::{LeaseId, NodeId, VolumeName};
-use crate::control::failure::{CommandError, CommandResult};
-use crate::model::lease::OrderedDirectory;
 
 pub(super) const KEY: &str = "ordering";
 /// With long paths, the value of the setting is the tighter limit.
@@ -53,12 +52,15 @@ impl OrderingConfig {
     }
 
     pub(super) fn directories_of(&self, volume: &VolumeName) -> Vec<OrderedDirectory> {
-        let own = self.directories.iter().filter(|it| it.0 == *volume);
-        own.map(|it| it.1.clone()).collect()
+        let own = self.directories.iter().filter(|(name, _)| *name == *volume);
+        own.map(|(_, directory)| directory.clone()).collect()
     }
 
     pub(super) fn leases(&self) -> Vec<LeaseId> {
-        self.directories.iter().map(|it| it.1.lease).collect()
+        self.directories
+            .iter()
+            .map(|(_, directory)| directory.lease)
+            .collect()
     }
 }
 

@@ -35,7 +35,8 @@ impl ElectionTimer {
     }
 
     pub(super) fn note_activity(&mut self, now: Instant, jitter: Duration) {
-        (self.active_at, self.jitter) = (now, jitter);
+        self.active_at = now;
+        self.jitter = jitter;
     }
 
     pub(super) fn note_later_log(&mut self, now: Instant) {
@@ -70,7 +71,9 @@ mod tests {
         let mut jitter = || Duration::from_millis(rng.below(JITTER_MS));
         let mut now = Instant::now();
         let [mut behind, mut ahead] = [(); 2].map(|()| ElectionTimer::new(now, jitter()));
-        let (mut term_behind, mut term_ahead, mut lost) = (0, 0, 0);
+        let mut term_behind = 0;
+        let mut term_ahead = 0;
+        let mut lost = 0;
         loop {
             now += Duration::from_millis(200);
             if behind.is_due(now, term_behind == 0, round_trip) {
@@ -82,7 +85,8 @@ mod tests {
                 if term_ahead + 1 > term_behind {
                     return lost;
                 }
-                (term_ahead, lost) = (term_behind, lost + 1);
+                term_ahead = term_behind;
+                lost += 1;
                 ahead.note_activity(now, jitter());
             }
         }

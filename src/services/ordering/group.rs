@@ -7,20 +7,20 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use cellfs_base::config::NodeOptions;
+use cellfs_base::id::{LeaseId, NodeId};
+use cellfs_base::sync::lock;
+use cellfs_model::lease::registers::{LeaseCommand, LeaseOutcome, LeaseState};
+use cellfs_network::request::RequestTable;
 use tokio::time::sleep;
 
 use super::config::{self, OrderingConfig, VoterSets};
 use super::voter::COPIED_LOG;
 use super::voter::LocalVoter;
 use super::wire::{GroupAnswer, GroupCall, GroupReply, GroupRequest, VoterRequest};
-use crate::base::config::NodeOptions;
-use crate::base::id::{LeaseId, NodeId};
-use crate::base::sync::lock;
-use crate::model::lease::registers::{LeaseCommand, LeaseOutcome, LeaseState};
-use crate::network::request::RequestTable;
-use crate::services::members::MemberService;
-use crate::services::settings::SettingsService;
-use crate::services::settings::map::CellSettings;
+use crate::members::MemberService;
+use crate::settings::SettingsService;
+use crate::settings::map::CellSettings;
 
 const TICK: Duration = Duration::from_millis(200);
 /// Outlasts an election.
@@ -34,21 +34,25 @@ const RESTART_PAUSE: Duration = Duration::from_secs(1);
 pub(super) type GroupResult<T> = Result<T, String>;
 
 /// See the module documentation.
-pub(crate) struct VoterGroup {
+pub struct VoterGroup {
     pub(crate) options: Arc<NodeOptions>,
     pub(crate) members: Arc<MemberService>,
     pub(crate) settings: Arc<SettingsService>,
-    pub(crate) state: GroupState,
+    pub state: GroupState,
 }
 
+cellfs_base::opaque_debug!(VoterGroup);
+
 #[derive(Default)]
-pub(crate) struct GroupState {
+pub struct GroupState {
     /// Makes the network refuse releases that would write in an ordered directory without a lease.
-    pub(crate) refuses_old_releases: Arc<AtomicBool>,
+    pub refuses_old_releases: Arc<AtomicBool>,
     decoded: Mutex<Option<(Arc<CellSettings>, Option<OrderingConfig>)>>,
     voter: tokio::sync::Mutex<Option<Arc<LocalVoter>>>,
     hints: Mutex<GroupHints>,
 }
+
+cellfs_base::opaque_debug!(GroupState);
 
 #[derive(Default)]
 struct GroupHints {
@@ -66,8 +70,9 @@ struct GroupHints {
 
 impl VoterGroup {
     pub(super) fn config(&self) -> Option<OrderingConfig> {
-        let (settings, mut decoded) = (self.settings.current(), lock(&self.state.decoded));
-        decoded.take_if(|it| !Arc::ptr_eq(&it.0, &settings));
+        let settings = self.settings.current();
+        let mut decoded = lock(&self.state.decoded);
+        decoded.take_if(|(source, _)| !Arc::ptr_eq(source, &settings));
         let decode = || {
             (
                 settings.clone(),
@@ -78,11 +83,11 @@ impl VoterGroup {
     }
 
     /// Tells the network whether the cell has ordered directories or limits of volumes.
-    pub(crate) fn refuse_old_releases(&self) {
+    pub fn refuse_old_releases(&self) {
         let has_limits = self
             .settings
             .current()
-            .list(crate::services::limits::SETTING_PREFIX)
+            .list(crate::limits::SETTING_PREFIX)
             .next()
             .is_some();
         self.state
@@ -107,8 +112,8 @@ impl VoterGroup {
             .hints(config)
             .voters
             .clone()
-            .filter(|it| it.1 == config.voters);
-        known.map_or_else(|| VoterSets(vec![config.voters.clone()]), |it| it.0)
+            .filter(|(_, configured)| *configured == config.voters);
+        known.map_or_else(|| VoterSets(vec![config.voters.clone()]), |(sets, _)| sets)
     }
 
     /// Returns whether this node's voter runs although the setting omits the voter. Concurrent changes can drop a voter
@@ -137,7 +142,8 @@ impl VoterGroup {
 
     /// Names the missing voters, if the connected voters are no majority.
     pub(super) fn describe_absence(&self, config: &OrderingConfig) -> Option<String> {
-        let (voters, reachable) = (self.voters(config), self.reachable());
+        let voters = self.voters(config);
+        let reachable = self.reachable();
         if voters.is_majority(&reachable) {
             return None;
         }
@@ -158,28 +164,30 @@ impl VoterGroup {
         let failure = hints
             .failure
             .clone()
-            .filter(|it| it.1.elapsed() < 5 * RESTART_PAUSE);
+            .filter(|(_, failed_at)| failed_at.elapsed() < 5 * RESTART_PAUSE);
         let is_waiting = hints.has_copied_log && config.voters.contains(&self.members.id());
         failure
-            .map(|it| it.0)
+            .map(|(why, _)| why)
             .or_else(|| is_waiting.then(|| COPIED_LOG.to_owned()))
     }
 
     /// Fails on a forgotten node. If forgotten voters return together, they are a majority of a group that may have
     /// been replaced.
     fn require_membership(&self) -> GroupResult<()> {
-        match self
+        if self
             .members
             .peers()
             .is_some_and(|it| it.is_refused_as_forgotten())
         {
-            true => Err("the cell has forgotten this node".to_owned()),
-            false => Ok(()),
+            Err("the cell has forgotten this node".to_owned())
+        } else {
+            Ok(())
         }
     }
 
     pub(super) async fn call(&self, call: GroupCall) -> GroupResult<GroupReply> {
-        let (began, mut turn) = (Instant::now(), 0);
+        let began = Instant::now();
+        let mut turn = 0;
         loop {
             self.require_membership()?;
             let config = self.config().ok_or("the directory is no longer ordered")?;
@@ -220,7 +228,8 @@ impl VoterGroup {
                 let mut hints = self.hints(&config);
                 match answer {
                     Some(GroupAnswer::Served(reply, voters)) => {
-                        (hints.leader, hints.voters) = (target, Some((voters, config.voters)));
+                        hints.leader = target;
+                        hints.voters = Some((voters, config.voters));
                         return Ok(reply);
                     }
                     Some(GroupAnswer::Elsewhere(leader)) => hints.leader = leader,
@@ -239,9 +248,10 @@ impl VoterGroup {
     }
 
     async fn ask(&self, voter: NodeId, request: GroupRequest) -> Option<GroupAnswer> {
-        match voter == self.members.id() {
-            true => Some(self.own_voter(request.0).await.ok()?.lead(request.1).await),
-            false => self.members.call(voter, &request).await.ok(),
+        if voter == self.members.id() {
+            Some(self.own_voter(request.0).await.ok()?.lead(request.1).await)
+        } else {
+            self.members.call(voter, &request).await.ok()
         }
     }
 
@@ -278,11 +288,12 @@ impl VoterGroup {
             },
         );
         table.serve(self, |this, peer, GroupRequest(group, call)| async move {
-            match matches!(call, GroupCall::Write(_) | GroupCall::SetVoters(..))
+            if matches!(call, GroupCall::Write(_) | GroupCall::SetVoters(..))
                 && !this.members.may_write(peer)
             {
-                true => Err("the member may not write".to_owned()),
-                false => Ok(this.own_voter(group).await?.lead(call).await),
+                Err("the member may not write".to_owned())
+            } else {
+                Ok(this.own_voter(group).await?.lead(call).await)
             }
         });
     }
@@ -305,17 +316,20 @@ impl VoterGroup {
         if let Some(running) = voter.as_ref().filter(|it| it.group == group) {
             return Ok(running.clone());
         }
+
         let config = self
             .config()
             .filter(|it| it.group == group && self.takes_part(it))
             .ok_or("this node is no voter of the group")?;
         let failure = self.hints(&config).failure.clone();
-        if let Some((why, _)) = failure.filter(|it| it.1.elapsed() < RESTART_PAUSE) {
+        if let Some((why, _)) = failure.filter(|(_, failed_at)| failed_at.elapsed() < RESTART_PAUSE)
+        {
             return Err(why);
         }
         if let Some(earlier) = voter.take() {
             earlier.stop().await;
         }
+
         // A caller can be dropped at any moment, and must not leave a second instance on the same files.
         let dir = self.dir_of(&config);
         let start = LocalVoter::start(self.members.clone(), &config, dir);

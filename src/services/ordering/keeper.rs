@@ -1,4 +1,4 @@
-//! Gets, renews and passes on one lease, by the rules of [`crate::model::lease::tenure`].
+//! Gets, renews and passes on one lease, by the rules of [`cellfs_model::lease::tenure`].
 //!
 //! Invariants: a lease opens only once the view has the accepted commit, and leaves only once the voters
 //! have all changes. Tasks: one for each ordered directory.
@@ -8,26 +8,27 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use cellfs_base::clock;
+use cellfs_base::id::NodeId;
+use cellfs_base::sync::lock;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_model::lease::registers::{LeaseCommand, LeaseOutcome, LeaseState};
+use cellfs_model::lease::tenure::{
+    AcquisitionStep, LeaseTenure, TenureDuty, WISH_TIME, plan_acquisition,
+};
+use cellfs_model::lease::{LeaseRefusal, OrderedDirectory};
+use cellfs_volume::Volume;
+use cellfs_volume::ordered::FlushScope;
+use cellfs_volume::ordered::board::LeaseBoard;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
-use super::OrderingService;
 use super::commits::CommitCourier;
 use super::group::{GroupResult, MALFORMED, VoterGroup};
 use super::wire::{RecallAnswer, RecallRequest};
-use crate::base::clock;
-use crate::base::id::NodeId;
-use crate::base::sync::lock;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::model::lease::registers::{LeaseCommand, LeaseOutcome, LeaseState};
-use crate::model::lease::tenure::{
-    AcquisitionStep, LeaseTenure, TenureDuty, WISH_TIME, plan_acquisition,
-};
-use crate::model::lease::{LeaseRefusal, OrderedDirectory};
-use crate::services::blocking::Blocking;
-use crate::services::members::MemberService;
-use crate::volume::Volume;
-use crate::volume::ordered::board::LeaseBoard;
+use super::{IdleLeases, OrderingService};
+use crate::blocking::Blocking;
+use crate::members::MemberService;
 
 /// The keeper checks the lease at least this often.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -56,6 +57,15 @@ struct KeeperMemory {
     is_holder_failing: bool,
 }
 
+/// How this node has learned which node holds a lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum HolderSource {
+    /// The node remembers an earlier answer, which may be out of date.
+    Memory,
+    /// The voters have just named the holder.
+    Voters,
+}
+
 /// See the module documentation.
 pub(super) struct LeaseKeeper {
     pub(super) volume: Arc<Volume>,
@@ -74,11 +84,9 @@ impl LeaseKeeper {
         volume: Arc<Volume>,
         directory: OrderedDirectory,
     ) -> Self {
-        let (members, group, courier) = (
-            service.members.clone(),
-            service.group.clone(),
-            service.courier.clone(),
-        );
+        let members = service.members.clone();
+        let group = service.group.clone();
+        let courier = service.courier.clone();
         Self {
             volume,
             directory,
@@ -108,12 +116,12 @@ impl LeaseKeeper {
 
     /// Returns the latest holder of the lease that this node knows of.
     pub(super) fn known_holder(&self) -> Option<NodeId> {
-        lock(&self.memory).holder.map(|it| it.0)
+        lock(&self.memory).holder.map(|(holder, _)| holder)
     }
 
     pub(super) fn note_holder(&self, state: &LeaseState) {
         let mut memory = lock(&self.memory);
-        if memory.holder.is_none_or(|it| it.1 <= state.fence) {
+        if memory.holder.is_none_or(|(_, fence)| fence <= state.fence) {
             memory.holder = state.holder.map(|it| (it, state.fence));
         }
     }
@@ -188,17 +196,16 @@ impl LeaseKeeper {
         loop {
             let mut stirred = pin!(self.board().stirred.notified());
             stirred.as_mut().enable();
-            let (next, now) = (
-                self.inspect(LeaseTenure::next_renewal).flatten(),
-                clock::since_boot(),
-            );
-            let Some((fence, _)) = next.filter(|it| it.1 <= now) else {
+            let next = self.inspect(LeaseTenure::next_renewal).flatten();
+            let now = clock::since_boot();
+            let Some((fence, _)) = next.filter(|(_, due)| *due <= now) else {
                 // The timer of the runtime stands still while the machine sleeps.
-                let left = next.map_or(IDLE_INTERVAL, |it| (it.1 - now).min(IDLE_INTERVAL));
+                let left = next.map_or(IDLE_INTERVAL, |(_, due)| (due - now).min(IDLE_INTERVAL));
                 let _looked_at_again = timeout(left, stirred).await;
                 continue;
             };
-            let (leases, answers) = (vec![(self.directory.lease, fence)], Vec::new());
+            let leases = vec![(self.directory.lease, fence)];
+            let answers = Vec::new();
             match self
                 .group
                 .write(LeaseCommand::Accept {
@@ -220,38 +227,46 @@ impl LeaseKeeper {
 
     /// Makes one step towards holding the lease. The first step trusts the known holder, to save a round trip.
     async fn acquire(self: &Arc<Self>, wanted_since: Duration, is_first: bool) -> GroupResult<()> {
-        let (me, lease) = (self.members.id(), self.directory.lease);
+        let me = self.members.id();
+        let lease = self.directory.lease;
         if !self.members.may_write(me) || self.volume.is_waiting_for_space() {
             self.update(|it, _| it.end_recall());
-            return Err(match self.volume.is_waiting_for_space() {
-                true => "the disk of this node is full".to_owned(),
-                false => "this node is read-only, or no member".to_owned(),
+            return Err(if self.volume.is_waiting_for_space() {
+                "the disk of this node is full".to_owned()
+            } else {
+                "this node is read-only, or no member".to_owned()
             });
         }
+
         let has_state = self.has_changes() || self.inspect(|it, _| it.locks > 0) == Some(true);
         let is_wanted = self.inspect(LeaseTenure::is_wanted) == Some(true);
-        let known = lock(&self.memory).holder.filter(|it| it.0 != me);
-        if let Some(holder) = known.filter(|_| is_first && is_wanted && !has_state) {
-            return self.ask(holder, wanted_since, false).await;
+        let known = lock(&self.memory)
+            .holder
+            .filter(|(holder, _)| *holder != me);
+        if let Some((holder, fence)) = known.filter(|_| is_first && is_wanted && !has_state) {
+            return self
+                .ask(holder, fence, wanted_since, HolderSource::Memory)
+                .await;
         }
+
         let Some((state, age)) = self.group.read(vec![lease]).await?.pop().flatten() else {
             sleep(RETRY_PAUSE).await;
-            return match clock::since_boot() < wanted_since + SETUP_PATIENCE {
-                true => Ok(()),
-                false => {
-                    Err("a `cellfs order` has not finished; run that command again".to_owned())
-                }
+            return if clock::since_boot() < wanted_since + SETUP_PATIENCE {
+                Ok(())
+            } else {
+                Err("a `cellfs order` has not finished; run that command again".to_owned())
             };
         };
         self.note_holder(&state);
-        match plan_acquisition(me, (&state, age), has_state) {
-            AcquisitionStep::SetAside => self.catch_up(&state, true).await,
+        match plan_acquisition(me, &state, age, has_state) {
+            AcquisitionStep::SetAside => self.catch_up_and_set_aside(&state).await,
             _ if !is_wanted && state.holder != Some(me) => {
                 self.update(|it, _| it.end_recall());
                 Ok(())
             }
             AcquisitionStep::Ask(holder) => {
-                self.ask((holder, state.fence), wanted_since, true).await
+                self.ask(holder, state.fence, wanted_since, HolderSource::Voters)
+                    .await
             }
             AcquisitionStep::Take => {
                 let asked_at = clock::since_boot();
@@ -271,29 +286,36 @@ impl LeaseKeeper {
         }
     }
 
-    /// Obtains the accepted commit, which may be this node's own. With `sets_aside`, then sets the unaccepted changes
-    /// aside.
-    async fn catch_up(self: &Arc<Self>, state: &LeaseState, sets_aside: bool) -> GroupResult<()> {
+    /// Obtains the accepted commit, which may be this node's own.
+    async fn catch_up(self: &Arc<Self>, state: &LeaseState) -> GroupResult<()> {
         self.courier
             .obtain(&self.volume, &state.accepted)
             .await
-            .map_err(|it| it.what)?;
-        if sets_aside {
-            let done =
-                self.blocking(|this| Ok(this.volume.ordered().set_aside(this.directory.lease)?));
-            done.await
-                .map_err(|it| format!("the unaccepted changes cannot be set aside: {}", it.what))?;
-        }
+            .map_err(|error| error.what)?;
+        Ok(())
+    }
+
+    /// Obtains the accepted commit, and then sets the unaccepted changes aside.
+    async fn catch_up_and_set_aside(self: &Arc<Self>, state: &LeaseState) -> GroupResult<()> {
+        self.catch_up(state).await?;
+
+        let done =
+            self.blocking(|this| Ok(this.volume.ordered().set_aside(this.directory.lease)?));
+        done.await.map_err(|error| {
+            format!("the unaccepted changes cannot be set aside: {}", error.what)
+        })?;
         Ok(())
     }
 
     async fn ask(
         self: &Arc<Self>,
-        (holder, fence): (NodeId, u64),
+        holder: NodeId,
+        fence: u64,
         since: Duration,
-        is_current: bool,
+        source: HolderSource,
     ) -> GroupResult<()> {
-        let (asked_at, lease) = (clock::since_boot(), self.directory.lease);
+        let asked_at = clock::since_boot();
+        let lease = self.directory.lease;
         let request = RecallRequest {
             lease: (lease, fence),
             waited: asked_at.saturating_sub(since),
@@ -310,7 +332,7 @@ impl LeaseKeeper {
             Ok(RecallAnswer::InUse) => in_use(),
             Ok(RecallAnswer::Later) => {}
             // The holder's programs may still have locks, until the lease runs out.
-            Err(_) if is_current => {
+            Err(_) if source == HolderSource::Voters => {
                 in_use();
                 sleep(RETRY_PAUSE).await;
             }
@@ -323,9 +345,9 @@ impl LeaseKeeper {
         self.note_holder(state);
         self.update(|it, _| it.grant(state.fence, asked_at));
         let granted_at = clock::since_boot();
-        let mut done = self.catch_up(state, false).await;
+        let mut done = self.catch_up(state).await;
         if done.is_ok() && self.volume.ordered().has_lost_answers() {
-            done = self.catch_up(state, true).await;
+            done = self.catch_up_and_set_aside(state).await;
         }
         // Waiting for the previous holder's locks does not count as a cost of the handover.
         let asking = (granted_at - asked_at).min(Duration::from_millis(10));
@@ -337,7 +359,8 @@ impl LeaseKeeper {
     }
 
     pub(super) async fn serve_recall(&self, from: NodeId, request: RecallRequest) -> RecallAnswer {
-        let (fence, (reply, mut answer)) = (request.lease.1, oneshot::channel());
+        let fence = request.lease.1;
+        let (reply, mut answer) = oneshot::channel();
         if self
             .inspect(|it, _| it.fence())
             .flatten()
@@ -345,6 +368,7 @@ impl LeaseKeeper {
         {
             return RecallAnswer::Later;
         }
+
         let asked_at = clock::since_boot();
         let waits_since = asked_at.saturating_sub(request.waited);
         lock(&self.memory).claimants.insert(
@@ -387,10 +411,11 @@ impl LeaseKeeper {
             return Ok(());
         }
         self.blocking(|this| {
+            let withdrawals = this.board().withdrawal_count();
             Ok(this
                 .volume
                 .ordered()
-                .flush(this.board().withdrawal_count(), true)?)
+                .flush(withdrawals, FlushScope::AllFiles)?)
         })
         .await
     }
@@ -413,18 +438,20 @@ impl LeaseKeeper {
 
     async fn hand_over(self: &Arc<Self>, fence: u64) -> GroupResult<()> {
         let choose = || {
-            let (memory, now) = (lock(&self.memory), clock::since_boot());
+            let memory = lock(&self.memory);
+            let now = clock::since_boot();
             let is_waiting = |it: &LeaseClaimant| {
                 !it.reply.is_closed() || now < it.asked_at + WISH_TIME + RECALL_PATIENCE
             };
             let waiting = memory
                 .claimants
                 .iter()
-                .filter(|it| it.1.fence == fence && is_waiting(it.1));
-            let next = waiting.min_by_key(|it| (it.1.reply.is_closed(), it.1.waits_since))?;
+                .filter(|(_, claimant)| claimant.fence == fence && is_waiting(claimant));
+            let (next, _) = waiting
+                .min_by_key(|(_, claimant)| (claimant.reply.is_closed(), claimant.waits_since))?;
             Some(LeaseCommand::HandOver(
                 (self.directory.lease, fence),
-                Some(*next.0),
+                Some(*next),
             ))
         };
         let outcome = self.give_up(fence, choose).await;
@@ -449,9 +476,9 @@ impl LeaseKeeper {
         })?
     }
 
-    pub(super) async fn step_down(self: &Arc<Self>, releases: bool) -> CommandResult<()> {
+    pub(super) async fn step_down(self: &Arc<Self>, leases: IdleLeases) -> CommandResult<()> {
         self.flush().await?;
-        if releases && self.inspect(|it, _| it.fence()).flatten().is_some() {
+        if leases == IdleLeases::Release && self.inspect(|it, _| it.fence()).flatten().is_some() {
             let _moving = self.moving.lock().await;
             if let Some(fence) = self.close_if_idle() {
                 let release = || Some(LeaseCommand::HandOver((self.directory.lease, fence), None));
@@ -465,7 +492,8 @@ impl LeaseKeeper {
 
     /// Removes the directory's register. Afterwards no node can get the lease.
     pub(super) async fn retire(self: &Arc<Self>) -> CommandResult<()> {
-        let (lease, began) = (self.directory.lease, clock::since_boot());
+        let lease = self.directory.lease;
+        let began = clock::since_boot();
         loop {
             let enter = move |this: &Arc<Self>| {
                 Ok(this.volume.ordered().board().enter(lease, WISH_TIME)?)

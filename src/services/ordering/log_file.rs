@@ -10,7 +10,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use crate::base::{durable, format};
+use cellfs_base::{durable, format};
 
 const HEADER_BYTES: usize = 12;
 
@@ -78,6 +78,7 @@ impl LogFile {
         if (1..rest.len()).any(|at| unframe(&rest[at..]).is_some()) {
             return Err(invalid("is damaged"));
         }
+
         let created = creation_time(path)?;
         let original = Some(*noted).filter(|it| ![UNKNOWN, created].contains(it));
         let file = OpenOptions::new().append(true).open(path)?;
@@ -106,9 +107,10 @@ impl LogFile {
         }
         durable::replace(&self.path, &bytes, 0o600)?;
         self.file = OpenOptions::new().append(true).open(&self.path)?;
-        match self.is_copy() {
-            true => Ok(()),
-            false => self.mark_original(),
+        if self.is_copy() {
+            Ok(())
+        } else {
+            self.mark_original()
         }
     }
 
@@ -137,7 +139,9 @@ mod tests {
         let path = dir.path().join("log");
         let records = [b"first".to_vec(), b"second".to_vec()];
         let (mut log, _) = LogFile::open(&path).unwrap();
-        records.iter().for_each(|it| log.append(it).unwrap());
+        records
+            .iter()
+            .for_each(|record| log.append(record).unwrap());
         let whole = std::fs::read(&path).unwrap();
         let first = 1 + UNKNOWN.len();
         let second = first + HEADER_BYTES + records[0].len();
@@ -160,7 +164,8 @@ mod tests {
     #[test]
     fn a_copy_stays_one_until_it_is_marked() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, copy) = (dir.path().join("log"), dir.path().join("copy"));
+        let path = dir.path().join("log");
+        let copy = dir.path().join("copy");
         let is_copy = |path| LogFile::open(path).unwrap().0.is_copy();
         assert!(!is_copy(&path) && !is_copy(&path));
         // The times of files advance with the kernel's ticks.

@@ -7,16 +7,16 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cellfs_base::clock;
+use cellfs_model::lease::registers::{LeaseCommand, LeaseOutcome};
+use cellfs_network::replicator::exchange::oid_to_bytes;
+use cellfs_volume::Volume;
 use tokio::time::{sleep, timeout};
 
 use super::commits::CommitCourier;
 use super::group::{GroupResult, MALFORMED};
 use super::wire::StoreRequest;
-use crate::base::clock;
-use crate::model::lease::registers::{LeaseCommand, LeaseOutcome};
-use crate::network::replicator::exchange::oid_to_bytes;
-use crate::services::blocking::Blocking;
-use crate::volume::Volume;
+use crate::blocking::Blocking;
 
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// A voter that fails at once, as during a restart, is asked again for this long before programs see the failure.
@@ -25,7 +25,8 @@ const FAILURE_PATIENCE: Duration = Duration::from_secs(5);
 const LEASE_PAUSE: Duration = Duration::from_secs(1);
 
 pub(super) async fn run(courier: Arc<CommitCourier>, volume: Arc<Volume>) {
-    let (board, mut failing_since) = (volume.ordered().board(), None);
+    let board = volume.ordered().board();
+    let mut failing_since = None;
     loop {
         let mut stirred = pin!(board.stirred.notified());
         stirred.as_mut().enable();
@@ -51,7 +52,8 @@ pub(super) async fn run(courier: Arc<CommitCourier>, volume: Arc<Volume>) {
 
 /// Runs one round. Returns `false` if a keeper has to get a lease back first.
 async fn propose(courier: &Arc<CommitCourier>, volume: &Arc<Volume>) -> GroupResult<bool> {
-    let (board, group) = (volume.ordered().board(), &courier.group);
+    let board = volume.ordered().board();
+    let group = &courier.group;
     let snapshot = courier.blocking_with(volume, |_, it| {
         Ok((it.ordered().snapshot()?, it.ordered().has_lost_answers()))
     });
@@ -81,7 +83,9 @@ async fn propose(courier: &Arc<CommitCourier>, volume: &Arc<Volume>) -> GroupRes
             stored.map_err(|why| group.describe_absence(&config).unwrap_or(why))?,
         ));
     }
-    let (asked_at, answers) = (clock::since_boot(), snapshot.answers);
+
+    let asked_at = clock::since_boot();
+    let answers = snapshot.answers;
     let accept = LeaseCommand::Accept {
         leases: leases.clone(),
         commit,
@@ -99,7 +103,7 @@ async fn propose(courier: &Arc<CommitCourier>, volume: &Arc<Volume>) -> GroupRes
             board.remove_answers(&answers);
         }
         LeaseOutcome::Stale(lost) => {
-            for (lease, fence) in leases.into_iter().filter(|it| lost.contains(&it.0)) {
+            for (lease, fence) in leases.into_iter().filter(|(lease, _)| lost.contains(lease)) {
                 board.update(lease, |it, _| it.lose(fence));
             }
         }

@@ -1,13 +1,14 @@
 //! What `cellfs order`, `cellfs status` and the web page say about ordered directories.
 
+use cellfs_base::path::VolumePath;
+use cellfs_volume::Volume;
+use cellfs_volume::committing::databases;
+use cellfs_volume::ordered::set_aside;
 use serde::{Deserialize, Serialize};
 
 use super::OrderingService;
 use super::config::OrderingConfig;
 use super::setup::RECOVER_HINT;
-use crate::base::path::VolumePath;
-use crate::volume::ordered::set_aside;
-use crate::volume::{Volume, databases};
 
 /// The ordered directories of a cell, and their voters.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,9 +50,12 @@ impl OrderingStatus {
     /// Names the voters, and marks the disconnected voters.
     #[must_use]
     pub fn describe_voters(&self) -> String {
-        let describe = |it: &VoterStatus| match it.connected {
-            true => it.name.clone(),
-            false => format!("{} (not connected)", it.name),
+        let describe = |it: &VoterStatus| {
+            if it.connected {
+                it.name.clone()
+            } else {
+                format!("{} (not connected)", it.name)
+            }
         };
         Vec::from_iter(self.voters.iter().map(describe)).join(", ")
     }
@@ -60,8 +64,9 @@ impl OrderingStatus {
 impl OrderingService {
     /// Returns the status without asking other nodes, or `None` if no directory is ordered.
     pub(crate) fn status(&self) -> Option<OrderingStatus> {
-        let (config, reachable) = (self.config()?, self.group.reachable());
-        let voter = |node: crate::base::id::NodeId| VoterStatus {
+        let config = self.config()?;
+        let reachable = self.group.reachable();
+        let voter = |node: cellfs_base::id::NodeId| VoterStatus {
             node: node.to_string(),
             name: self.members.name_of(node),
             connected: reachable.contains(&node),
@@ -71,7 +76,7 @@ impl OrderingService {
         let listed = config
             .directories
             .iter()
-            .filter(|it| !self.roles.is_removed(&it.0));
+            .filter(|(volume, _)| !self.roles.is_removed(volume));
         let directories = listed.map(|(volume, directory)| OrderedDirectoryStatus {
             volume: self.volumes.name_of(volume).to_string(),
             path: directory.path.clone(),
@@ -107,7 +112,7 @@ impl OrderingService {
             if config
                 .directories
                 .iter()
-                .any(|it| it.0.as_str() == folder.volume)
+                .any(|(volume, _)| volume.as_str() == folder.volume)
             {
                 let dir = folder.dir.display();
                 all.push(format!(
@@ -154,7 +159,7 @@ impl OrderingService {
             names.pop();
             let dir = VolumePath::from_names(&names);
             let dir = match &folder {
-                Some(folder) => crate::base::path::quote_for_shell(&folder.dir.join(dir.to_string())),
+                Some(folder) => cellfs_base::path::quote_for_shell(&folder.dir.join(dir.to_string())),
                 None if dir.is_root() => format!("--volume {name} ."),
 None => format!("--volume {name} {}", dir.for_shell()),
             };

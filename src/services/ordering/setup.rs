@@ -7,21 +7,24 @@
 
 use std::sync::Arc;
 
+use cellfs_base::id::{NodeId, VolumeName};
+use cellfs_base::path::VolumePath;
+use cellfs_base::precondition::RequestConditions;
+use cellfs_base::timeouts;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_model::lease::registers::LeaseCommand;
+use cellfs_model::lease::{OrderedDirectory, OrderedHead};
+use cellfs_network::peers::MemberInfo;
+use cellfs_network::request::RequestError;
+use cellfs_volume::Volume;
+use cellfs_volume::fs::by_path::{
+    self, EditRequest, NewContent, PathChange, PathEdit, WriteAttributes,
+};
+
 use super::OrderingService;
 use super::config::{self, DIRECTORIES_MAX, OrderingConfig};
 use super::wire::BeginRequest;
-use crate::base::id::{NodeId, VolumeName};
-use crate::base::path::VolumePath;
-use crate::base::precondition::RequestConditions;
-use crate::base::timeouts;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::fs::by_path::{self, EditRequest, NewContent, PathChange, PathEdit, WriteAttributes};
-use crate::model::lease::registers::LeaseCommand;
-use crate::model::lease::{OrderedDirectory, OrderedHead};
-use crate::network::peers::MemberInfo;
-use crate::network::request::RequestError;
-use crate::services::blocking::Blocking;
-use crate::volume::Volume;
+use crate::blocking::Blocking;
 
 pub(super) const RECOVER_HINT: &str = "start the missing voters; only if they are lost for good: cellfs node forget each, then cellfs order --recover";
 
@@ -42,7 +45,9 @@ impl OrderingService {
             let Some(mut config) = edit(OrderingConfig::decode(value))? else {
                 return Ok(None);
             };
-            config.directories.retain(|it| !roles.is_removed(&it.0));
+            config
+                .directories
+                .retain(|(volume, _)| !roles.is_removed(volume));
             config.encode()
         };
         let unconfirmed = self.settings.update(config::KEY, update).await?;
@@ -66,6 +71,7 @@ impl OrderingService {
             }
             self.apply_config().await?;
         }
+
         let Some(volume) = self.volumes.get(&request.volume) else {
             return Ok(Vec::new());
         };
@@ -87,14 +93,16 @@ impl OrderingService {
         request: &BeginRequest,
     ) -> CommandResult<()> {
         let ask = |member: &MemberInfo| {
-            let (node, name) = (member.node, member.name.clone());
+            let node = member.node;
+            let name = member.name.clone();
             async move {
-                let answer = match node == self.members.id() {
-                    true => Ok(self
+                let answer = if node == self.members.id() {
+                    Ok(self
                         .serve_begin(request.clone())
                         .await
-                        .map_err(|it| it.what)),
-                    false => self.members.call(node, request).await,
+                        .map_err(|it| it.what))
+                } else {
+                    self.members.call(node, request).await
                 };
                 match answer {
                     Ok(Ok(heads)) => Ok(heads),
@@ -132,13 +140,13 @@ impl OrderingService {
     /// Takes the second and the third step.
     async fn register(
         self: &Arc<Self>,
-        (volume, members): (&Arc<Volume>, &[MemberInfo]),
-        (group, directory): (u64, &OrderedDirectory),
+        volume: &Arc<Volume>,
+        members: &[MemberInfo],
+        group: u64,
+        directory: &OrderedDirectory,
     ) -> CommandResult<()> {
-        let (path, expected) = (
-            directory.path.as_bytes().to_vec(),
-            Some((group, directory.lease)),
-        );
+        let path = directory.path.as_bytes().to_vec();
+        let expected = Some((group, directory.lease));
         self.gather(
             volume,
             members,
@@ -155,6 +163,7 @@ impl OrderingService {
                 directory.path
             )));
         }
+
         let heads = Vec::from_iter(volume.view().heads.iter().map(OrderedHead::from));
         self.group
             .write(LeaseCommand::Create(directory.lease, heads))
@@ -170,7 +179,9 @@ impl OrderingService {
         path: VolumePath,
         voters: Option<Vec<NodeId>>,
     ) -> CommandResult<()> {
-        let (name, members, config) = (volume.name().clone(), self.writers(), self.config());
+        let name = volume.name().clone();
+        let members = self.writers();
+        let config = self.config();
         let directories = config
             .as_ref()
             .map(|it| it.directories_of(&name))
@@ -186,6 +197,7 @@ impl OrderingService {
             return Err(CommandError::failed(what)
                 .hint("to divide them differently, first run: cellfs order --off DIR"));
         }
+
         let voters = match &config {
             Some(config) => {
                 let states = self
@@ -216,13 +228,14 @@ impl OrderingService {
                 }
             }
         };
-        let (new, entry) = (OrderingConfig::new(voters)?, (name, directory.clone()));
+        let new = OrderingConfig::new(voters)?;
+        let entry = (name, directory.clone());
         self.edit_config(move |config| {
             let mut config = config.unwrap_or(new);
-            let overlaps = |it: &(VolumeName, OrderedDirectory)| {
-                it.0 == entry.0
-                    && (it.1.path.starts_with(&entry.1.path)
-                        || entry.1.path.starts_with(&it.1.path))
+            let (added_volume, added) = &entry;
+            let overlaps = |(volume, other): &(VolumeName, OrderedDirectory)| {
+                volume == added_volume
+                    && (other.path.starts_with(&added.path) || added.path.starts_with(&other.path))
             };
             config.directories.retain(|it| *it != entry);
             if config.directories.iter().any(overlaps) {
@@ -240,9 +253,7 @@ impl OrderingService {
         })
         .await?;
         let group = self.config().map_or(0, |it| it.group);
-        let registered = self
-            .register((&volume, &members), (group, &directory))
-            .await;
+        let registered = self.register(&volume, &members, group, &directory).await;
         // If only the voters' answer is missing, a lease may exist, and the directory must stay listed.
         if registered
             .as_ref()
@@ -259,17 +270,13 @@ impl OrderingService {
         path: VolumePath,
     ) -> CommandResult<()> {
         self.blocking_with(volume, move |this, volume| {
-            if let Some(local) =
-                crate::services::volumes::local_paths::local_ancestor(volume, &path)?
-            {
+            if let Some(local) = crate::volumes::local_paths::local_ancestor(volume, &path)? {
                 return Err(CommandError::failed(format!(
                     "/{local} is local: it stays on this node, and needs no ordering"
                 )));
             }
-            let (edit, conditions) = (
-                PathEdit::MakeDirectory(WriteAttributes::default()),
-                RequestConditions::default(),
-            );
+            let edit = PathEdit::MakeDirectory(WriteAttributes::default());
+            let conditions = RequestConditions::default();
             let changes = vec![(
                 PathChange {
                     path,
@@ -296,9 +303,11 @@ impl OrderingService {
     ) -> CommandResult<Vec<MemberInfo>> {
         let lease = directory.lease;
         self.edit_config(move |mut config| {
-            config
-                .iter_mut()
-                .for_each(|it| it.directories.retain(|it| it.1.lease != lease));
+            if let Some(config) = &mut config {
+                config
+                    .directories
+                    .retain(|(_, directory)| directory.lease != lease);
+            }
             Ok(config)
         })
         .await
@@ -331,7 +340,8 @@ impl OrderingService {
                 .list_path_locks(volume.name())
                 .await
                 .map_err(CommandError::failed)?;
-            if let Some((.., lock)) = locks.iter().find(|it| it.0 == directory.lease) {
+            if let Some(listed) = locks.iter().find(|listed| listed.lease == directory.lease) {
+                let lock = &listed.lock;
                 return Err(CommandError::failed(format!(
                     "{} holds a git-lfs lock on {}, which would be lost",
                     lock.owner, lock.path
@@ -339,8 +349,9 @@ impl OrderingService {
                 .hint("release it with: git lfs unlock"));
             }
             // A program between two transactions holds no lock, but relies on the next lock.
-            let (reachable, mut members) = (self.group.reachable(), self.writers());
-            members.retain(|it| reachable.contains(&it.node));
+            let reachable = self.group.reachable();
+            let mut members = self.writers();
+            members.retain(|member| reachable.contains(&member.node));
             self.gather(
                 volume,
                 &members,
@@ -377,10 +388,12 @@ impl OrderingService {
             )
             .hint("to replace a voter: cellfs order --voters NODE,NODE,NODE"));
         }
-        let (reachable, mut members) = (self.group.reachable(), self.writers());
+
+        let reachable = self.group.reachable();
+        let mut members = self.writers();
         if let Some(absent) = members
             .iter()
-            .find(|it| old.voters.contains(&it.node) && !reachable.contains(&it.node))
+            .find(|member| old.voters.contains(&member.node) && !reachable.contains(&member.node))
         {
             let what = format!(
                 "the voter {} could come back and accept changes behind the new voters' backs",
@@ -392,15 +405,15 @@ impl OrderingService {
             );
             return Err(CommandError::failed(what).hint(hint));
         }
-        members.retain(|it| reachable.contains(&it.node));
-        let names = Vec::from_iter(old.directories.iter().map(|it| it.0.clone()));
+        members.retain(|member| reachable.contains(&member.node));
+        let names = Vec::from_iter(old.directories.iter().map(|(volume, _)| volume.clone()));
         let mut new = OrderingConfig::new(voters.unwrap_or_else(|| self.choose_voters(&names)))?;
         self.check_voters(&new.voters, &names)?;
         let mut volumes = Vec::new();
         for (name, OrderedDirectory { path, .. }) in old
             .directories
             .into_iter()
-            .filter(|it| !self.roles.is_removed(&it.0))
+            .filter(|(volume, _)| !self.roles.is_removed(volume))
         {
             let volume = self.volumes.require(Some(name.clone()))?;
             let question = BeginRequest::question(&name, &path);
@@ -414,10 +427,11 @@ impl OrderingService {
             ));
             volumes.push(volume);
         }
+
         let stored = new.clone();
         self.edit_config(|_| Ok(Some(stored))).await?;
         for (volume, (_, directory)) in volumes.iter().zip(&new.directories) {
-            self.register((volume, &members), (new.group, directory))
+            self.register(volume, &members, new.group, directory)
                 .await?;
         }
         Ok(())

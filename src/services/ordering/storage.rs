@@ -11,6 +11,12 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use cellfs_base::id::{LeaseId, NodeId};
+use cellfs_base::state_file::StateFormat;
+use cellfs_base::sync::lock;
+use cellfs_base::tasks;
+use cellfs_base::{durable, format};
+use cellfs_model::lease::registers::{LeaseCommand, LeaseOutcome, LeaseRegisters};
 use openraft::storage::{LogFlushed, RaftLogStorage, RaftStateMachine};
 use openraft::{
     EmptyNode, Entry, EntryPayload, LogId, LogState, RaftLogReader, RaftSnapshotBuilder, Snapshot,
@@ -21,11 +27,6 @@ use serde::{Deserialize, Serialize};
 use super::config::VoterSets;
 use super::log_file::LogFile;
 use super::wire::{LogTypes, VoterId};
-use crate::base::id::{LeaseId, NodeId};
-use crate::base::state_file::StateFormat;
-use crate::base::sync::lock;
-use crate::base::{durable, format};
-use crate::model::lease::registers::{LeaseCommand, LeaseOutcome, LeaseRegisters};
 
 const SNAPSHOT_FORMAT: StateFormat = StateFormat::new(format::ORDERING);
 
@@ -40,7 +41,7 @@ fn write_failure(error: io::Error) -> StorageError<VoterId> {
 async fn on_disk<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> StorageResult<T> {
-    let done = tokio::task::spawn_blocking(work).await;
+    let done = tasks::spawn_blocking(work).await;
     done.map_err(io::Error::other)
         .flatten()
         .map_err(write_failure)
@@ -53,7 +54,7 @@ fn encode(value: &impl Serialize) -> io::Result<Vec<u8>> {
 pub(super) fn voter_sets(membership: &VoterMembership) -> VoterSets {
     let sets = membership.membership().get_joint_config().iter();
     VoterSets(
-        sets.map(|set| set.iter().map(|it| NodeId(it.0)).collect())
+        sets.map(|set| set.iter().map(|voter| NodeId(voter.0)).collect())
             .collect(),
     )
 }
@@ -84,7 +85,7 @@ impl LogContent {
             LogChange::Vote(vote) => self.vote = Some(vote),
             LogChange::Append(entries) => self
                 .entries
-                .extend(entries.into_iter().map(|it| (it.log_id.index, it))),
+                .extend(entries.into_iter().map(|entry| (entry.log_id.index, entry))),
             LogChange::Truncate(index) => drop(self.entries.split_off(&index)),
             LogChange::Purge(last) => {
                 self.entries = self.entries.split_off(&(last.index + 1));
@@ -126,7 +127,8 @@ impl VoterLog {
     }
 
     async fn record(&self, change: LogChange) -> StorageResult<()> {
-        let (file, record) = (self.file.clone(), encode(&change).map_err(write_failure)?);
+        let file = self.file.clone();
+        let record = encode(&change).map_err(write_failure)?;
         on_disk(move || lock(&file).append(&record)).await?;
         lock(&self.content).apply(change);
         Ok(())
@@ -141,7 +143,7 @@ impl RaftLogReader<LogTypes> for VoterLog {
         Ok(lock(&self.content)
             .entries
             .range(range)
-            .map(|it| it.1.clone())
+            .map(|(_, entry)| entry.clone())
             .collect())
     }
 
@@ -152,7 +154,8 @@ impl RaftLogReader<LogTypes> for VoterLog {
         end: u64,
     ) -> StorageResult<Vec<Entry<LogTypes>>> {
         const BYTES_MAX: usize = 32 << 10;
-        let (mut entries, mut bytes) = (self.try_get_log_entries(start..end).await?, 0);
+        let mut entries = self.try_get_log_entries(start..end).await?;
+        let mut bytes = 0;
         entries.retain(|entry| {
             let has_room = bytes < BYTES_MAX;
             bytes += encode(entry).map_or(BYTES_MAX, |it| it.len());
@@ -167,7 +170,10 @@ impl RaftLogStorage<LogTypes> for VoterLog {
 
     async fn get_log_state(&mut self) -> StorageResult<LogState<LogTypes>> {
         let content = lock(&self.content);
-        let last = content.entries.last_key_value().map(|it| it.1.log_id);
+        let last = content
+            .entries
+            .last_key_value()
+            .map(|(_, entry)| entry.log_id);
         Ok(LogState {
             last_purged_log_id: content.purged,
             last_log_id: last.or(content.purged),
@@ -235,12 +241,13 @@ pub(super) struct AppliedState {
 
 impl AppliedState {
     fn from_snapshot(snapshot: Option<&StoredSnapshot>) -> io::Result<Self> {
-        let registers = snapshot.map(|it| postcard::from_bytes(&it.1).map_err(io::Error::other));
+        let registers =
+            snapshot.map(|(_, bytes)| postcard::from_bytes(bytes).map_err(io::Error::other));
         Ok(Self {
             registers: registers.transpose()?.unwrap_or_default(),
-            last: snapshot.and_then(|it| it.0.last_log_id),
+            last: snapshot.and_then(|(meta, _)| meta.last_log_id),
             membership: snapshot
-                .map(|it| it.0.last_membership.clone())
+                .map(|(meta, _)| meta.last_membership.clone())
                 .unwrap_or_default(),
             renewed_at: HashMap::new(),
             loaded_at: Instant::now(),
@@ -261,7 +268,7 @@ impl AppliedState {
 
     fn apply(&mut self, index: u64, command: LeaseCommand) -> LeaseOutcome {
         let leases = match &command {
-            LeaseCommand::Accept { leases, .. } => leases.iter().map(|it| it.0).collect(),
+            LeaseCommand::Accept { leases, .. } => leases.iter().map(|(lease, _)| *lease).collect(),
             LeaseCommand::Take { lease, .. } | LeaseCommand::HandOver((lease, _), _) => {
                 vec![*lease]
             }
@@ -273,7 +280,7 @@ impl AppliedState {
             .apply(index, command, |nodes| voters.is_majority(nodes));
         if matches!(outcome, LeaseOutcome::Done | LeaseOutcome::Granted(_)) {
             self.renewed_at
-                .extend(leases.into_iter().map(|it| (it, Instant::now())));
+                .extend(leases.into_iter().map(|lease| (lease, Instant::now())));
         }
         outcome
     }
@@ -288,7 +295,8 @@ pub(super) struct VoterRegisters {
     path: PathBuf,
 }
 
-fn to_snapshot((meta, bytes): StoredSnapshot) -> Snapshot<LogTypes> {
+fn to_snapshot(stored: StoredSnapshot) -> Snapshot<LogTypes> {
+    let (meta, bytes) = stored;
     Snapshot {
         meta,
         snapshot: Box::new(Cursor::new(bytes)),
@@ -297,10 +305,12 @@ fn to_snapshot((meta, bytes): StoredSnapshot) -> Snapshot<LogTypes> {
 
 impl VoterRegisters {
     async fn save(&self, new: StoredSnapshot) -> StorageResult<()> {
-        let (mut current, path) = (self.snapshot.lock().await, self.path.clone());
+        let mut current = self.snapshot.lock().await;
+        let path = self.path.clone();
+        let (new_meta, _) = &new;
         if current
             .as_ref()
-            .is_none_or(|it| it.0.last_log_id <= new.0.last_log_id)
+            .is_none_or(|(meta, _)| meta.last_log_id <= new_meta.last_log_id)
         {
             *current =
                 Some(on_disk(move || SNAPSHOT_FORMAT.write(&path, &new).map(|()| new)).await?);
@@ -443,7 +453,8 @@ mod tests {
     #[tokio::test]
     async fn everything_is_there_after_a_restart() {
         let (dir, mut log, mut registers) = FreshStorage.build().await.unwrap();
-        let (voter, lease) = (VoterId::from(1), LeaseId(std::num::NonZeroU64::MIN));
+        let voter = VoterId::from(1);
+        let lease = LeaseId(std::num::NonZeroU64::MIN);
         let mut entries =
             Vec::from_iter((0..6).map(|index| blank_ent::<LogTypes>(1, voter, index)));
         entries[1].payload = EntryPayload::Normal(LeaseCommand::Create(lease, Vec::new()));

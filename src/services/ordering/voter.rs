@@ -9,6 +9,11 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use cellfs_base::id::NodeId;
+use cellfs_base::sync::lock;
+use cellfs_base::tasks;
+use cellfs_model::lease::LEASE_TIME;
+use cellfs_network::request::RequestError;
 use openraft::error::{InstallSnapshotError, RPCError, RaftError, RemoteError, Unreachable};
 use openraft::network::{Backoff, RPCOption};
 use openraft::raft::{
@@ -23,13 +28,10 @@ use super::election::{ElectionTimer, JITTER_MS, MESSAGE_MS};
 use super::storage::VoterLog;
 use super::storage::{self, VoterRegisters, voter_sets};
 use super::wire::{
-    GroupAnswer, GroupCall, GroupReply, LogTypes, VoterAnswer, VoterId, VoterMessage, VoterRequest,
+    GroupAnswer, GroupCall, GroupReply, ListedPathLock, LogTypes, VoterAnswer, VoterId,
+    VoterMessage, VoterRequest,
 };
-use crate::base::id::NodeId;
-use crate::base::sync::lock;
-use crate::model::lease::LEASE_TIME;
-use crate::network::request::RequestError;
-use crate::services::members::MemberService;
+use crate::members::MemberService;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// After an election, holders have this long to renew their leases.
@@ -61,7 +63,7 @@ impl LocalVoter {
         config: &OrderingConfig,
         dir: PathBuf,
     ) -> Result<Self, String> {
-        let opened = tokio::task::spawn_blocking(move || storage::open(&dir)).await;
+        let opened = tasks::spawn_blocking(move || storage::open(&dir)).await;
         let (log, registers) = opened
             .map_err(|it| it.to_string())?
             .map_err(|it| it.to_string())?;
@@ -79,7 +81,8 @@ impl LocalVoter {
             ..openraft::Config::default()
         };
         let settings = Arc::new(settings.validate().map_err(|it| it.to_string())?);
-        let (me, group) = (members.id(), config.group);
+        let me = members.id();
+        let group = config.group;
         let timer = Arc::new(Mutex::new(ElectionTimer::new(
             Instant::now(),
             draw_jitter(),
@@ -100,7 +103,7 @@ impl LocalVoter {
         .await;
         let raft = raft.map_err(|it| it.to_string())?;
         if config.founders.contains(&me) && !log.is_copy() {
-            let founders = BTreeSet::from_iter(config.founders.iter().map(|it| VoterId(it.0)));
+            let founders = BTreeSet::from_iter(config.founders.iter().map(|node| VoterId(node.0)));
             let _refused_unless_the_log_is_empty = raft.initialize(founders).await;
         }
         Ok(Self {
@@ -147,15 +150,16 @@ impl LocalVoter {
             .map(|it| it.connected())
             .unwrap_or_default();
         let voters = self.voters();
-        let mut reachable = Vec::from_iter(links.iter().map(|it| it.0));
+        let mut reachable = Vec::from_iter(links.iter().map(|(peer, _)| *peer));
         reachable.push(self.members.id());
         let slowest = links
             .iter()
-            .filter(|it| voters.all().contains(&it.0))
-            .map(|it| it.1)
+            .filter(|(peer, _)| voters.all().contains(peer))
+            .map(|(_, round_trip)| *round_trip)
             .max();
         let (silence, is_due) = {
-            let (timer, now) = (lock(&self.timer), Instant::now());
+            let timer = lock(&self.timer);
+            let now = Instant::now();
             let round_trip = slowest.unwrap_or_default();
             (
                 timer.silence(now),
@@ -184,7 +188,7 @@ impl LocalVoter {
     fn leads_for(&self) -> Duration {
         let term = self.raft.metrics().borrow().current_term;
         let mut since = lock(&self.leads_since);
-        since.take_if(|it| it.0 != term);
+        since.take_if(|(known_term, _)| *known_term != term);
         since
             .get_or_insert_with(|| (term, Instant::now()))
             .1
@@ -234,7 +238,7 @@ impl LocalVoter {
                     .metrics()
                     .borrow()
                     .current_leader
-                    .map(|it| NodeId(it.0));
+                    .map(|voter| NodeId(voter.0));
                 GroupAnswer::Elsewhere(leader.filter(|it| *it != self.members.id()))
             }
         }
@@ -250,6 +254,7 @@ impl LocalVoter {
         if let GroupCall::SetVoters(from, voters) = call {
             return Some(self.begin_change(&from, &voters));
         }
+
         let age_max = self.leads_for() + (LEASE_TIME - RENEWAL_GRACE);
         let applied = lock(&self.registers.applied);
         let registers = &applied.registers;
@@ -271,7 +276,11 @@ impl LocalVoter {
                 let list = |lease| {
                     registers
                         .path_locks(lease)
-                        .map(move |(id, it)| (lease, *id, it.clone()))
+                        .map(move |(id, lock)| ListedPathLock {
+                            lease,
+                            id: *id,
+                            lock: lock.clone(),
+                        })
                 };
                 GroupReply::PathLocks(leases.into_iter().flat_map(list).collect())
             }
@@ -294,17 +303,21 @@ impl LocalVoter {
                 "another change of the voters came between".to_owned(),
             ));
         }
-        let (raft, voters) = (
-            self.raft.clone(),
-            BTreeSet::from_iter(voters.iter().map(|it| VoterId(it.0))),
-        );
+        let raft = self.raft.clone();
+        let voters = BTreeSet::from_iter(voters.iter().map(|node| VoterId(node.0)));
         let change = async move {
+            let awaits_catch_up = true;
             for voter in &voters {
-                raft.add_learner(*voter, EmptyNode {}, true).await?;
+                raft.add_learner(*voter, EmptyNode {}, awaits_catch_up)
+                    .await?;
             }
-            raft.change_membership(voters, false).await.map(drop)
+
+            let keeps_removed_as_learners = false;
+            raft.change_membership(voters, keeps_removed_as_learners)
+                .await
+                .map(drop)
         };
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             *failure = match timeout(JOIN_TIMEOUT, change).await {
                 // The caller asks the next leader.
                 Ok(Err(error)) if error.forward_to_leader().is_none() => Some(error.to_string()),

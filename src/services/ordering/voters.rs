@@ -6,12 +6,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cellfs_base::id::{NodeId, VolumeName};
+use cellfs_control::failure::{CommandError, CommandResult};
+
 use super::OrderingService;
 use super::config::{OrderingConfig, VoterSets};
 use super::setup::without_majority;
 use super::wire::{GroupCall, GroupReply, StoreRequest};
-use crate::base::id::{NodeId, VolumeName};
-use crate::control::failure::{CommandError, CommandResult};
 
 /// More voters slow every change down, and hardly add safety.
 const VOTERS_MAX: usize = 7;
@@ -29,7 +30,7 @@ impl OrderingService {
         }
         match volumes
             .iter()
-            .find(|it| !self.roles.is_removed(it) && !self.roles.hosts_volume(node, it))
+            .find(|volume| !self.roles.is_removed(volume) && !self.roles.hosts_volume(node, volume))
         {
             Some(volume) => Err(format!(
                 "{name} cannot vote, because it does not store volume {volume}"
@@ -91,7 +92,10 @@ impl OrderingService {
                 self.courier.obtain(&volume, &state.accepted).await?;
             }
             let base = state.accepted.iter().map(|it| it.dot).collect();
-            let (volume, heads, packs, large) = (name.clone(), Vec::new(), Vec::new(), Vec::new());
+            let volume = name.clone();
+            let heads = Vec::new();
+            let packs = Vec::new();
+            let large = Vec::new();
             let request = StoreRequest {
                 volume,
                 base,
@@ -130,14 +134,15 @@ impl OrderingService {
         };
         self.check_voters(
             &voters,
-            &Vec::from_iter(config.directories.iter().map(|it| it.0.clone())),
+            &Vec::from_iter(config.directories.iter().map(|(volume, _)| volume.clone())),
         )?;
         self.spread_accepted(&config, &voters).await?;
         let from = self.group.voters(&config);
         let both = BTreeSet::from_iter(from.all().into_iter().chain(voters.clone()));
         self.list_voters(config.group, both.into_iter().collect())
             .await?;
-        let (began, wanted) = (Instant::now(), VoterSets(vec![voters.clone()]));
+        let began = Instant::now();
+        let wanted = VoterSets(vec![voters.clone()]);
         let unfinished = |why| {
             CommandError::failed(format!("the change of the voters has not finished: {why}"))
                 .hint("run the command again")
@@ -208,11 +213,11 @@ impl OrderingService {
             return Ok(());
         };
         let _one_at_a_time = self.state.changing.lock().await;
-        let volumes = Vec::from_iter(config.directories.iter().map(|it| it.0.clone()));
+        let volumes = Vec::from_iter(config.directories.iter().map(|(volume, _)| volume.clone()));
         let current = self.current_voters().await?;
         let mut voters = self.list_candidates(&volumes);
-        voters.retain(|it| *it != going);
-        voters.sort_by_key(|it| !current.contains(it));
+        voters.retain(|voter| *voter != going);
+        voters.sort_by_key(|voter| !current.contains(voter));
         voters.truncate(current.len());
         // An even number of voters survives no more losses than one voter less.
         voters.truncate(voters.len().saturating_sub(1) / 2 * 2 + 1);

@@ -4,6 +4,15 @@ use std::fmt;
 use std::io::Cursor;
 use std::time::Duration;
 
+use cellfs_base::id::{LeaseId, NodeId, VolumeName};
+use cellfs_base::path::VolumePath;
+use cellfs_base::stamp::Dot;
+use cellfs_base::timeouts;
+use cellfs_model::lease::OrderedHead;
+use cellfs_model::lease::registers::{
+    FencedLease, LeaseCommand, LeaseOutcome, LeaseState, PathLock, StoredAnswer,
+};
+use cellfs_network::request::{LIST_BYTES_MAX, PeerRequest, RequestKind};
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse,
     VoteRequest, VoteResponse,
@@ -11,15 +20,6 @@ use openraft::raft::{
 use serde::{Deserialize, Serialize};
 
 use super::config::VoterSets;
-use crate::base::id::{LeaseId, NodeId, VolumeName};
-use crate::base::path::VolumePath;
-use crate::base::stamp::Dot;
-use crate::base::timeouts;
-use crate::model::lease::OrderedHead;
-use crate::model::lease::registers::{
-    FencedLease, LeaseCommand, LeaseOutcome, LeaseState, PathLock, StoredAnswer,
-};
-use crate::network::request::{LIST_BYTES_MAX, PeerRequest, RequestKind};
 
 /// Enough for the answers of the largest batches, and for all git-lfs locks.
 pub(super) const MESSAGE_BYTES_MAX: usize = 64 << 20;
@@ -80,6 +80,17 @@ pub(super) enum GroupCall {
     SetVoters(VoterSets, Vec<NodeId>),
 }
 
+/// A git-lfs lock in an ordered directory.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListedPathLock {
+    /// The lease of the directory.
+    pub lease: LeaseId,
+    /// The id by which clients name the lock.
+    pub id: u64,
+    /// The locked path and its owner.
+    pub lock: PathLock,
+}
+
 /// The result of a [`GroupCall`].
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum GroupReply {
@@ -87,7 +98,7 @@ pub(super) enum GroupReply {
     /// The state of each lease, with a lower bound on the time since the last renewal. `None` for a missing lease.
     States(Vec<Option<(LeaseState, Duration)>>),
     Answer(Option<StoredAnswer>),
-    PathLocks(Vec<(LeaseId, u64, PathLock)>),
+    PathLocks(Vec<ListedPathLock>),
     /// The reason, if the last change of the voters has failed.
     Changing(Option<String>),
     /// No change is running, and the log has the wanted voters.
@@ -193,8 +204,9 @@ impl PeerRequest for BeginRequest {
 
 #[cfg(test)]
 mod tests {
+    use cellfs_network::request::assert_request_bytes;
+
     use super::*;
-    use crate::network::request::assert_request_bytes;
 
     #[test]
     fn the_bytes_of_requests_are_pinned() {

@@ -2,11 +2,12 @@
 
 use std::path::PathBuf;
 
+use cellfs_base::format;
+use cellfs_base::id::VolumeName;
+use cellfs_base::state_file::StateFormat;
+use cellfs_network::replicator::HeadAnnouncement;
+
 use super::ReplicationService;
-use crate::base::format;
-use crate::base::id::VolumeName;
-use crate::base::state_file::StateFormat;
-use crate::network::replicator::HeadAnnouncement;
 
 /// Version 1 is the postcard alone.
 const FILE_FORMAT: StateFormat =

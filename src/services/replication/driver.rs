@@ -7,6 +7,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cellfs_base::id::{NodeId, VolumeName};
+use cellfs_base::jobs;
+use cellfs_base::sync::lock;
+use cellfs_base::tasks;
+use cellfs_network::peers;
+use cellfs_network::peers::{PeerNetwork, STATE_VALUE_BYTES_MAX, verify};
+use cellfs_network::replicator::HeadAnnouncement;
+use cellfs_network::replicator::machine::{
+    MembershipOracle, ReplicationEffect, ReplicationEvent, ReplicationMachine, VolumeFrontier,
+};
+use cellfs_volume::history::view::{HeadInfo, View};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
@@ -15,17 +26,7 @@ use super::pacing::AnnouncementPacer;
 use super::{
     GOSSIP_KEY, ReplicationService, ReplicatorMessage, decode, decode_gossiped_heads, encode, fetch,
 };
-use crate::base::id::{NodeId, VolumeName};
-use crate::base::jobs;
-use crate::base::sync::lock;
-use crate::network::peers;
-use crate::network::peers::{PeerNetwork, STATE_VALUE_BYTES_MAX, verify};
-use crate::network::replicator::HeadAnnouncement;
-use crate::network::replicator::machine::{
-    MembershipOracle, ReplicationEffect, ReplicationEvent, ReplicationMachine, VolumeFrontier,
-};
-use crate::services::roles::RoleService;
-use crate::volume::view::{HeadInfo, View};
+use crate::roles::RoleService;
 
 /// Interval for checking retry timers.
 const TICK: Duration = Duration::from_millis(50);
@@ -110,6 +111,7 @@ pub(crate) async fn run(
     if getrandom::fill(&mut seed).is_err() {
         tracing::warn!("no randomness; peers are chosen in a fixed order");
     }
+
     let mut r = ReplicationDriver {
         service: &service,
         machine: ReplicationMachine::new(u64::from_le_bytes(seed)),
@@ -208,7 +210,8 @@ impl ReplicationDriver<'_> {
     }
 
     fn dispatch(&mut self, event: ReplicationEvent) {
-        self.dispatch_paced(event, false);
+        let is_paced = false;
+        self.dispatch_paced(event, is_paced);
     }
 
     fn dispatch_paced(&mut self, event: ReplicationEvent, is_paced: bool) {
@@ -394,7 +397,8 @@ impl ReplicationDriver<'_> {
         if !key.starts_with(GOSSIP_KEY) || node == self.service.members.id() {
             return;
         }
-        let (from, mut heads) = (node, decode_gossiped_heads(value));
+        let from = node;
+        let mut heads = decode_gossiped_heads(value);
         heads.retain(|head| self.service.volumes.follows(&head.volume, from));
         self.dispatch(ReplicationEvent::Gossiped { from, heads });
     }
@@ -455,7 +459,7 @@ impl ReplicationDriver<'_> {
                 let Some(v) = self.service.volumes.get(&volume) else {
                     return;
                 };
-                tokio::task::spawn_blocking(move || match v.cover(heads) {
+                tasks::spawn_blocking(move || match v.cover(heads) {
                     Ok(()) => tracing::info!(%volume, ?orphans, "covered heads"),
                     Err(e) => tracing::warn!(%volume, error = %e, "cannot create a cover commit"),
                 });
@@ -469,7 +473,7 @@ impl ReplicationDriver<'_> {
                 let service = Arc::clone(self.service);
                 let fetch = Arc::new(FetchHandle::new(from));
                 self.service.fetches().insert(volume.clone(), fetch.clone());
-                tokio::spawn(async move {
+                tasks::spawn(async move {
                     let ok = match fetch::fetch(&service, &volume, want, &fetch).await {
                         Ok(()) => true,
                         Err(e) => {

@@ -9,6 +9,25 @@ use std::io;
 use std::io::Read;
 use std::sync::Arc;
 
+use cellfs_base::id::NodeId;
+use cellfs_base::id::{Oid, VolumeName};
+use cellfs_base::stamp::Dot;
+use cellfs_base::tasks;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_model::lease::OrderedHead;
+use cellfs_network::replicator::exchange::{ExchangeError, HaveSet, VerifiedHeads, oid_to_bytes};
+use cellfs_network::replicator::machine::WantedHead;
+use cellfs_network::replicator::stream::spool::{FetchSpool, SpooledFetch};
+use cellfs_network::replicator::stream::{StreamError, StreamHeader, spool};
+use cellfs_network::replicator::{HeadAnnouncement, exchange, stream};
+use cellfs_network::request::RequestError;
+use cellfs_storage::git::incoming;
+use cellfs_storage::git::incoming::{IncomingError, QuarantinedPack};
+use cellfs_storage::git::objects::{MemoryStore, ObjectError, ObjectStore};
+use cellfs_volume::Volume;
+use cellfs_volume::error::VolumeError;
+use cellfs_volume::history::chain::CommitStorage;
+use cellfs_volume::removal::ReceivedRemovals;
 use tokio::runtime::Handle;
 use tokio_util::io::SyncIoBridge;
 
@@ -16,25 +35,7 @@ use super::ReplicationService;
 use super::fetch_handle::{FetchHandle, FetchReader};
 use super::segments::SegmentInbox;
 use super::wire::{ClosureRequest, StreamRequest, StreamTerms, read_ids};
-use crate::base::id::NodeId;
-use crate::base::id::{Oid, VolumeName};
-use crate::base::stamp::Dot;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::model::lease::OrderedHead;
-use crate::network::replicator::exchange::{ExchangeError, HaveSet, VerifiedHeads, oid_to_bytes};
-use crate::network::replicator::machine::WantedHead;
-use crate::network::replicator::stream::spool::{FetchSpool, SpooledFetch};
-use crate::network::replicator::stream::{StreamError, StreamHeader, spool};
-use crate::network::replicator::{HeadAnnouncement, exchange, stream};
-use crate::network::request::RequestError;
-use crate::services::blocking::Blocking;
-use crate::storage::git::incoming;
-use crate::storage::git::incoming::{IncomingError, QuarantinedPack};
-use crate::storage::git::objects::{MemoryStore, ObjectError, ObjectStore};
-use crate::volume::Volume;
-use crate::volume::chain::CommitStorage;
-use crate::volume::error::VolumeError;
-use crate::volume::removal::ReceivedRemovals;
+use crate::blocking::Blocking;
 
 /// Why a fetch failed.
 #[derive(Debug, thiserror::Error)]
@@ -113,11 +114,13 @@ pub(crate) async fn fetch(
         }
         Err(_) => {}
     }
+
     // A spool of a member that had yet to purge may have purged content, so none is left lying.
     if done.is_ok() && !spool::list(&volume.repo().unfinished_dir()).is_empty() {
         let own = volume.clone();
-        let _next_time = tokio::task::spawn_blocking(move || discard_overtaken_spools(&own)).await;
+        let _next_time = tasks::spawn_blocking(move || discard_overtaken_spools(&own)).await;
     }
+
     let is_stalled = |it: &&FetchError| !(it.is_interruption() && under_way.pack.has_advanced());
     let failure = done.as_ref().err().filter(is_stalled);
     let failure = failure.map(|error| (under_way.from, error.to_string()));
@@ -133,7 +136,8 @@ pub(crate) async fn fetch(
 
 /// Removes the spools whose heads have arrived in another way. Blocking.
 fn discard_overtaken_spools(volume: &Volume) {
-    let (_lease, view) = (volume.repo().lease(), volume.view());
+    let _lease = volume.repo().lease();
+    let view = volume.view();
     for path in spool::list(&volume.repo().unfinished_dir()) {
         let is_known = |it: &HeadAnnouncement| {
             view.contains(&[Dot {
@@ -155,20 +159,22 @@ async fn fetch_into(
     want: Vec<WantedHead>,
     under_way: &Arc<FetchHandle>,
 ) -> Result<(), FetchError> {
-    let (v, noted) = (Arc::clone(volume), Arc::clone(under_way));
-    let rest = tokio::task::spawn_blocking(move || admit_inline_packs(&v, want, &noted))
+    let v = Arc::clone(volume);
+    let noted = Arc::clone(under_way);
+    let rest = tasks::spawn_blocking(move || admit_inline_packs(&v, want, &noted))
         .await
         .map_err(|e| FetchError::Node(e.to_string()))??;
     if rest.is_empty() {
         return Ok(());
     }
+
     let fetch = PeerFetch {
         service: service.clone(),
         volume: volume.clone(),
         under_way: under_way.clone(),
         purpose: FetchPurpose::Admit,
     };
-    let work = tokio::task::spawn_blocking(move || fetch.run(rest));
+    let work = tasks::spawn_blocking(move || fetch.run(rest));
     work.await.map_err(|e| FetchError::Node(e.to_string()))?
 }
 
@@ -186,7 +192,7 @@ fn admit_inline_packs(
             rest.push(head);
             continue;
         };
-        match store_inline_pack(volume, pack, (&head, FetchPurpose::Admit)) {
+        match store_inline_pack(volume, pack, &head, FetchPurpose::Admit) {
             Ok(judged) => {
                 here.extend(judged.valid);
                 under_way.record_false_announcements(judged.refuted);
@@ -208,7 +214,8 @@ fn admit_inline_packs(
 fn store_inline_pack(
     volume: &Volume,
     pack: Vec<u8>,
-    (head, purpose): (&HeadAnnouncement, FetchPurpose),
+    head: &HeadAnnouncement,
+    purpose: FetchPurpose,
 ) -> Result<VerifiedHeads, FetchError> {
     let repo = &**volume.repo();
     if repo.has(&head.id).unwrap_or(false) {
@@ -266,8 +273,7 @@ impl ReplicationService {
     pub(crate) fn store_unannounced_packs(volume: &Volume, packs: &[(OrderedHead, bytes::Bytes)]) {
         for (head, pack) in packs {
             let head = describe_unsigned(volume, head);
-            if let Err(error) =
-                store_inline_pack(volume, pack.to_vec(), (&head, FetchPurpose::Store))
+            if let Err(error) = store_inline_pack(volume, pack.to_vec(), &head, FetchPurpose::Store)
             {
                 return tracing::debug!(%error, "cannot use the pack of a proposal");
             }
@@ -278,7 +284,8 @@ impl ReplicationService {
     pub(crate) fn fetch_unannounced(
         self: &Arc<Self>,
         volume: &Arc<Volume>,
-        (from, heads): (NodeId, &[OrderedHead]),
+        from: NodeId,
+        heads: &[OrderedHead],
     ) -> CommandResult<()> {
         let describe = |head| describe_unsigned(volume, head);
         let is_missing = |it: &&OrderedHead| !volume.repo().has(&it.id).unwrap_or(false);
@@ -286,7 +293,9 @@ impl ReplicationService {
         if want.is_empty() {
             return Ok(());
         }
-        let (service, under_way) = (self.clone(), Arc::new(FetchHandle::new(from)));
+
+        let service = self.clone();
+        let under_way = Arc::new(FetchHandle::new(from));
         let watch = Handle::current().spawn(under_way.clone().cancel_if_silent());
         let fetch = PeerFetch {
             service,
@@ -299,9 +308,10 @@ impl ReplicationService {
         let done = fetch.begin(&want, HaveSet::new(view.head_ids(), view.seen()), None);
         watch.abort();
         done.map_err(CommandError::failed)?;
-        match heads.iter().any(|it| is_missing(&it)) {
-            true => Err(CommandError::failed(FetchError::NotHere)),
-            false => Ok(()),
+        if heads.iter().any(|head| is_missing(&head)) {
+            Err(CommandError::failed(FetchError::NotHere))
+        } else {
+            Ok(())
         }
     }
 }
@@ -317,7 +327,8 @@ struct PeerFetch {
 impl PeerFetch {
     /// Fetches the closure of the wanted heads and admits the heads.
     fn run(&self, mut want: Vec<HeadAnnouncement>) -> Result<(), FetchError> {
-        let (repo, peer) = (self.volume.repo(), self.under_way.from);
+        let repo = self.volume.repo();
+        let peer = self.under_way.from;
         let can_resume = self
             .service
             .members
@@ -334,7 +345,7 @@ impl PeerFetch {
                 self.service.members.may_write(it.node) || want.contains(it)
             };
             if !heads.iter().all(is_valid)
-                || heads.iter().all(|it| repo.has(&it.id).unwrap_or(false))
+                || heads.iter().all(|head| repo.has(&head.id).unwrap_or(false))
             {
                 spool.discard();
             } else if can_resume {
@@ -355,21 +366,20 @@ impl PeerFetch {
         // has not received the same cuts. A request that names less gets more.
         let nothing = (!self.volume.removals()?.is_empty()).then(HaveSet::default);
         let mut fallbacks = have.without_seen().into_iter().chain(nothing);
-        let begin = |have, uses_held_bases| {
-            let terms = StreamTerms {
-                uses_held_bases,
-                resume: None,
-                segments: None,
-            };
-            self.begin(&want, have, can_resume.then_some(terms))
+
+        let mut terms = StreamTerms {
+            uses_held_bases: true,
+            resume: None,
+            segments: None,
         };
-        let mut done = begin(have, true);
+        let mut done = self.begin(&want, have, can_resume.then_some(terms));
         while let Some(error) = done.as_ref().err().filter(|it| it.is_incomplete_response())
             && let Some(have) = fallbacks.next()
         {
             tracing::debug!(%error, "incomplete response; asking for more");
             self.under_way.reset();
-            done = begin(have, false);
+            terms.uses_held_bases = false;
+            done = self.begin(&want, have, can_resume.then_some(terms));
         }
         done
     }
@@ -388,7 +398,8 @@ impl PeerFetch {
             want: want.iter().map(|it| oid_to_bytes(&it.id)).collect(),
             have,
         };
-        let (peer, (inbox, read_from)) = (self.under_way.from, SegmentInbox::open());
+        let peer = self.under_way.from;
+        let (inbox, read_from) = SegmentInbox::open();
         let is_wide = terms.is_some() && peers.may_outgrow_a_stream(peer);
         let segments = is_wide.then_some(inbox.token);
         self.under_way.expect_segments(is_wide.then_some(inbox));
@@ -423,7 +434,8 @@ impl PeerFetch {
         let (ids, mut answer) = self.ask(want, have.clone(), terms)?;
         let repo = &**self.volume.repo();
         let _lease = repo.lease();
-        let (heads, is_missing) = exchange::match_offered_heads(repo, &ids, want)?;
+        let exchange::MatchedHeads { heads, is_missing } =
+            exchange::match_offered_heads(repo, &ids, want)?;
         if !is_missing {
             return self.admit(exchange::verify_heads(repo, self.volume.cache(), &heads)?);
         }
@@ -483,7 +495,8 @@ impl PeerFetch {
     ) -> Result<(), FetchError> {
         let pack = stream::receive(
             self.volume.repo(),
-            (header, answer),
+            header,
+            answer,
             &mut spool,
             &self.under_way.pack,
         );
@@ -499,7 +512,8 @@ impl PeerFetch {
 
     /// Stores a pack that completes the closure of `heads`, and admits the heads.
     fn store(&self, pack: QuarantinedPack, heads: &[&HeadAnnouncement]) -> Result<(), FetchError> {
-        let (volume, repo) = (&self.volume, self.volume.repo());
+        let volume = &self.volume;
+        let repo = self.volume.repo();
         self.under_way.mark_received();
         let judged = exchange::verify_heads(&pack.layered_over(repo), volume.cache(), heads)?;
         let removals = self

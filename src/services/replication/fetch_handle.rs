@@ -11,21 +11,21 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 use std::time::Instant;
 
+use cellfs_base::id::NodeId;
+use cellfs_base::sync::lock;
+use cellfs_base::timeouts;
+use cellfs_control::readiness::SyncProgress;
+use cellfs_network::peers::{RecvStream, SendStream};
+use cellfs_network::replicator::HeadAnnouncement;
+use cellfs_storage::git::incoming::PackProgress;
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 use super::segments::{SegmentHeader, SegmentInbox};
-use crate::base::id::NodeId;
-use crate::base::sync::lock;
-use crate::base::timeouts;
-use crate::control::readiness::SyncProgress;
-use crate::network::peers::{RecvStream, SendStream};
-use crate::network::replicator::HeadAnnouncement;
-use crate::storage::git::incoming::PackProgress;
 
 /// A running fetch, shared by the fetch task, the replicator task and status requests.
 #[derive(Debug)]
-pub(crate) struct FetchHandle {
+pub struct FetchHandle {
     /// The peer serving the fetch.
     pub(crate) from: NodeId,
     /// Progress of the incoming pack.
@@ -41,6 +41,12 @@ pub(crate) struct FetchHandle {
     false_announcements: Mutex<Vec<HeadAnnouncement>>,
     /// Takes the segments of the latest request's response.
     segments: Mutex<Option<SegmentInbox>>,
+}
+
+/// An estimate of the rest of a fetch.
+pub(crate) struct FetchEstimate {
+    pub(crate) bytes_left: u64,
+    pub(crate) bytes_per_second: u64,
 }
 
 impl FetchHandle {
@@ -66,12 +72,15 @@ impl FetchHandle {
     /// Passes a member's segment to the fetch that awaits it, if there is one.
     pub(crate) fn deliver_segment<'a>(
         fetches: impl Iterator<Item = &'a Arc<Self>>,
-        (peer, header): (NodeId, SegmentHeader),
-        (segment, mut reply): (RecvStream, SendStream),
+        peer: NodeId,
+        header: SegmentHeader,
+        segment: RecvStream,
+        mut reply: SendStream,
     ) {
         for fetch in fetches.filter(|it| it.from == peer) {
-            if let Some(inbox) =
-                (lock(&fetch.segments).as_ref()).filter(|it| it.token == header.token)
+            if let Some(inbox) = lock(&fetch.segments)
+                .as_ref()
+                .filter(|it| it.token == header.token)
             {
                 return inbox.deliver(header, (segment, Box::new(move || reply.finish())));
             }
@@ -144,10 +153,13 @@ impl FetchHandle {
     }
 
     /// Estimates the bytes that have yet to arrive, and how many do in a second.
-    pub(crate) fn bytes_left_and_rate(&self) -> (u64, u64) {
+    pub(crate) fn estimate_rest(&self) -> FetchEstimate {
         let (arrived, left) = self.pack.bytes();
         let ms = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
-        (left, arrived.saturating_mul(1000) / ms.max(1))
+        FetchEstimate {
+            bytes_left: left,
+            bytes_per_second: arrived.saturating_mul(1000) / ms.max(1),
+        }
     }
 
     /// Returns whether records have been arriving for longer than a fetch that fails at once takes.
@@ -156,7 +168,7 @@ impl FetchHandle {
     }
 
     /// Returns the progress for `cellfs status`.
-    pub(crate) fn progress(&self) -> SyncProgress {
+    pub fn progress(&self) -> SyncProgress {
         let (objects_done, objects_total) = self.pack.objects();
         SyncProgress {
             objects_done,

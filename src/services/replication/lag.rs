@@ -5,11 +5,12 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use cellfs_base::id::NodeId;
+use cellfs_model::record::commit;
+use cellfs_network::replicator::{GOSSIPED_HEADS_MAX, HeadAnnouncement};
+use cellfs_volume::history::view::View;
+
 use super::{GOSSIP_KEY, ReplicationService, decode_gossiped_heads};
-use crate::base::id::NodeId;
-use crate::model::record::commit;
-use crate::network::replicator::{GOSSIPED_HEADS_MAX, HeadAnnouncement};
-use crate::volume::view::View;
 
 impl ReplicationService {
     /// Returns the missing commits over all volumes. Peers with an unknown lag have no entry.
@@ -19,7 +20,8 @@ impl ReplicationService {
         states.retain(|node, state| *node != self.members.id() && !state.is_empty());
         let mut lags: BTreeMap<NodeId, u64> = states.keys().map(|node| (*node, 0)).collect();
         for volume in self.volumes.all() {
-            let (key, view) = (format!("{GOSSIP_KEY}{}", volume.name()), volume.view());
+            let key = format!("{GOSSIP_KEY}{}", volume.name());
+            let view = volume.view();
             // Most peers report the same heads.
             let mut by_report = HashMap::new();
             lags.retain(|node, total| {

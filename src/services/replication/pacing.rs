@@ -5,8 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::base::id::VolumeName;
-use crate::network::replicator::machine::ReplicationEffect;
+use cellfs_base::id::VolumeName;
+use cellfs_network::replicator::machine::ReplicationEffect;
 
 const PAUSE_MS: u64 = 40;
 
@@ -83,9 +83,10 @@ impl AnnouncementPacer {
 
 #[cfg(test)]
 mod tests {
+    use cellfs_base::id::{BranchId, NodeId, Oid};
+    use cellfs_network::replicator::HeadAnnouncement;
+
     use super::*;
-    use crate::base::id::{BranchId, NodeId, Oid};
-    use crate::network::replicator::HeadAnnouncement;
 
     fn announce(seq: u64) -> ReplicationEffect {
         let head = HeadAnnouncement {

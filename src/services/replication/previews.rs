@@ -3,11 +3,12 @@
 //! A preview has its own first byte. A node that does not know the byte forwards the message and
 //! ignores it. The flood proves that a member signed the message. Threads: any; nothing blocks.
 
+use cellfs_base::id::{NodeId, VolumeName};
+use cellfs_network::peers::ANNOUNCE_BYTES_MAX;
+use cellfs_storage::chunk::patch::PATCHES_BYTES_MAX;
+use cellfs_volume::inodes::preview_table::FilePreview;
+
 use super::ReplicationService;
-use crate::base::id::{NodeId, VolumeName};
-use crate::network::peers::ANNOUNCE_BYTES_MAX;
-use crate::storage::chunk::patch::PATCHES_BYTES_MAX;
-use crate::volume::preview_table::FilePreview;
 
 /// The first byte of the payload. Head announcements start with 1.
 const KIND_PREVIEW: u8 = 2;

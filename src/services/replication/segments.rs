@@ -14,14 +14,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use cellfs_base::id::NodeId;
+use cellfs_base::timeouts;
+use cellfs_network::peers::{PeerNetwork, RecvStream, SendStream, limit_silence};
+use cellfs_network::request::{PeerRequest, RequestKind, RequestStreams};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
 use tokio::sync::mpsc;
-
-use crate::base::id::NodeId;
-use crate::base::timeouts;
-use crate::network::peers::{PeerNetwork, RecvStream, SendStream, limit_silence};
-use crate::network::request::{PeerRequest, RequestKind, RequestStreams};
 
 const SEGMENT_BYTES: u64 = 1 << 20;
 /// A smaller congestion window does not fill the window of one stream.
@@ -109,6 +108,7 @@ impl SegmentSender {
         {
             let _end = limit_silence(timeouts::TRANSFER, oldest.read(&mut [0])).await??;
         }
+
         let segment = peers.open(self.peer, &self.next).await?;
         self.next.index += 1;
         segment
@@ -169,7 +169,8 @@ impl<R: AsyncRead + Unpin> AsyncRead for SegmentReader<R> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let (this, room) = (&mut *self, buffer.remaining());
+        let this = &mut *self;
+        let room = buffer.remaining();
         loop {
             ready!(Pin::new(&mut this.current).poll_read(context, buffer))?;
             if room == 0 || buffer.remaining() < room {
@@ -191,7 +192,8 @@ impl<R: AsyncRead + Unpin> AsyncRead for SegmentReader<R> {
                 }
                 this.early.insert(index, segment);
             };
-            (this.current, this.acknowledge) = (next, Some(acknowledge));
+            this.current = next;
+            this.acknowledge = Some(acknowledge);
             this.next_index += 1;
         }
     }
@@ -209,7 +211,7 @@ mod tests {
             token: 9,
             index: 300,
         };
-        crate::network::request::assert_request_bytes(&header, &[b"\x22\x09\xac\x02"]);
+        cellfs_network::request::assert_request_bytes(&header, &[b"\x22\x09\xac\x02"]);
     }
 
     #[test]
@@ -224,7 +226,8 @@ mod tests {
         let mut reader = read_from(&b"a"[..]);
         let acknowledged = Arc::new(AtomicU64::new(0));
         let deliver = |index, bytes: &'static [u8]| {
-            let (token, count) = (inbox.token, acknowledged.clone());
+            let token = inbox.token;
+            let count = acknowledged.clone();
             let acknowledge = move || {
                 count.fetch_add(1, Ordering::Relaxed);
             };

@@ -6,6 +6,18 @@ use std::io::Write;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use cellfs_base::compression::CompressionEffort;
+use cellfs_base::id::{NodeId, Oid};
+use cellfs_base::sync::lock;
+use cellfs_base::tasks;
+use cellfs_network::peers::{PeerNetwork, SendStream};
+use cellfs_network::replicator::exchange;
+use cellfs_network::replicator::stream::SendPlan;
+use cellfs_network::request::{JsonText, RequestStreams, RequestTable};
+use cellfs_network::transfer::PRIORITY_BELOW_READERS;
+use cellfs_storage::git::incoming;
+use cellfs_storage::git::incoming::IncomingError;
+use cellfs_volume::Volume;
 use tokio::io::AsyncWriteExt;
 use tokio::runtime::Handle;
 
@@ -14,17 +26,6 @@ use super::fetch_handle::FetchHandle;
 use super::segments::{SegmentHeader, SegmentSender};
 use super::traffic::own_backlog;
 use super::wire::{BacklogRequest, ClosureRequest, StreamRequest, StreamTerms, write_ids};
-use crate::base::compression::CompressionEffort;
-use crate::base::id::{NodeId, Oid};
-use crate::base::sync::lock;
-use crate::network::peers::{PeerNetwork, SendStream};
-use crate::network::replicator::exchange;
-use crate::network::replicator::stream::SendPlan;
-use crate::network::request::{JsonText, RequestStreams, RequestTable};
-use crate::network::transfer::PRIORITY_BELOW_READERS;
-use crate::storage::git::incoming;
-use crate::storage::git::incoming::IncomingError;
-use crate::volume::Volume;
 
 /// A longer response yields to the chunks for which a program waits.
 const PROMPT_BYTES_MAX: usize = 256 << 10;
@@ -79,12 +80,12 @@ impl Write for ResponseWriter<'_> {
 impl ReplicationService {
     pub(crate) fn serve_requests(self: &Arc<Self>, table: &mut RequestTable) {
         table.serve_streams(self, |this, peer, request: ClosureRequest, streams| {
-            this.serve_objects(peer, (request, None), streams)
+            this.serve_objects(peer, request, None, streams)
         });
         table.serve_streams(
             self,
             |this, peer, StreamRequest(request, terms), streams| {
-                this.serve_objects(peer, (request, Some(terms)), streams)
+                this.serve_objects(peer, request, Some(terms), streams)
             },
         );
         table.serve_streams(
@@ -92,8 +93,10 @@ impl ReplicationService {
             |this, peer, header: SegmentHeader, streams| async move {
                 FetchHandle::deliver_segment(
                     this.fetches().values(),
-                    (peer, header),
-                    (streams.from, streams.to),
+                    peer,
+                    header,
+                    streams.from,
+                    streams.to,
                 );
                 io::Result::Ok(())
             },
@@ -108,11 +111,12 @@ impl ReplicationService {
     async fn serve_objects(
         self: Arc<Self>,
         peer: NodeId,
-        asked: (ClosureRequest, Option<StreamTerms>),
+        request: ClosureRequest,
+        terms: Option<StreamTerms>,
         streams: RequestStreams,
     ) -> io::Result<()> {
-        let work = move || serve(&self, peer, asked, streams.to);
-        let objects = tokio::task::spawn_blocking(work).await??;
+        let work = move || serve(&self, peer, request, terms, streams.to);
+        let objects = tasks::spawn_blocking(work).await??;
         tracing::debug!(peer = %peer.short(), objects, "served");
         Ok(())
     }
@@ -122,7 +126,8 @@ impl ReplicationService {
 fn serve(
     service: &ReplicationService,
     peer: NodeId,
-    (request, terms): (ClosureRequest, Option<StreamTerms>),
+    request: ClosureRequest,
+    terms: Option<StreamTerms>,
     reply: SendStream,
 ) -> io::Result<u32> {
     let segments = terms.and_then(|it| Some(SegmentSender::new(peer, it.segments?)));
@@ -134,7 +139,7 @@ fn serve(
     let mut to = io::BufWriter::with_capacity(64 << 10, writer);
     let want: Vec<Oid> = request.want.iter().map(|it| Oid::from(*it)).collect();
     let volume = service.volumes.get(&request.volume);
-    let want = (volume.as_ref()).map_or_else(Vec::new, |it| {
+    let want = volume.as_ref().map_or_else(Vec::new, |it| {
         // Only a voter asks for a proposal, which can predate a cut or a purge.
         let (proposed, others): (Vec<Oid>, Vec<Oid>) =
             want.iter().partition(|id| it.ordered().is_proposed(id));
@@ -146,7 +151,7 @@ fn serve(
     let mut sent = 0;
     if let Some(volume) = volume.filter(|_| !want.is_empty()) {
         let prunes = volume.repo().prune_count();
-        let outcome = send_objects((service, peer), &volume, (&want, &request, terms), &mut to);
+        let outcome = send_objects(service, peer, &volume, &want, &request, terms, &mut to);
         let warning = match &outcome {
             // After a prune during the request, the peer asks again.
             Err(IncomingError::Objects(cause)) if prunes == volume.repo().prune_count() => {
@@ -163,12 +168,16 @@ fn serve(
 }
 
 fn send_objects(
-    (service, peer): (&ReplicationService, NodeId),
+    service: &ReplicationService,
+    peer: NodeId,
     volume: &Volume,
-    (want, request, terms): (&[Oid], &ClosureRequest, Option<StreamTerms>),
+    want: &[Oid],
+    request: &ClosureRequest,
+    terms: Option<StreamTerms>,
     to: &mut dyn Write,
 ) -> Result<u32, IncomingError> {
-    let (repo, prunes) = (&**volume.repo(), volume.repo().prune_count());
+    let repo = &**volume.repo();
+    let prunes = volume.repo().prune_count();
     let withheld = volume
         .remover()
         .withheld_blobs()
@@ -182,7 +191,9 @@ fn send_objects(
     let history = (service.members.id(), volume.name(), prunes, withheld.len());
     let key = postcard::to_stdvec(&(history, heads, &request.have, terms.uses_held_bases));
     let key = blake3::hash(&key.map_err(io::Error::other)?);
-    let kept = (lock(&KEPT_PLANS).iter()).find_map(|it| (it.0 == key).then(|| it.1.clone()));
+    let kept = lock(&KEPT_PLANS)
+        .iter()
+        .find_map(|(kept_key, plan)| (*kept_key == key).then(|| plan.clone()));
     let plan = match kept {
         Some(plan) => plan,
         None => {
@@ -197,11 +208,14 @@ fn send_objects(
         }
     };
     let effort = || {
-        (service.members.peers()).map_or(CompressionEffort::Low, |it| it.compression_effort(peer))
+        service
+            .members
+            .peers()
+            .map_or(CompressionEffort::Low, |it| it.compression_effort(peer))
     };
     let sent = plan.send(repo, terms.resume, &effort, to);
     if !matches!(sent, Err(IncomingError::Io(_))) {
-        lock(&KEPT_PLANS).retain(|it| it.0 != key);
+        lock(&KEPT_PLANS).retain(|(kept_key, _)| *kept_key != key);
     }
     sent
 }

@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 
+use cellfs_base::path::VolumePath;
+use cellfs_network::peers::PeerEvent;
+use cellfs_network::test_kit::wait_until;
+use cellfs_volume::fs::by_path::{self, EditRequest, NewContent, PathChange, PathEdit};
 use tokio::sync::{Mutex, mpsc};
 
 use super::driver::{self, ReplicatorInputs};
 use super::{GOSSIP_KEY, decode_gossiped_heads};
-use crate::base::path::VolumePath;
-use crate::fs::by_path::{self, EditRequest, NewContent, PathChange, PathEdit};
-use crate::network::peers::PeerEvent;
-use crate::network::test_kit::wait_until;
-use crate::services::blocking::Blocking;
-use crate::services::test_kit::TestServices;
+use crate::blocking::Blocking;
+use crate::test_kit::TestServices;
 
 #[tokio::test]
 async fn after_a_panic_the_job_announces_what_was_committed_meanwhile() {
@@ -24,7 +24,9 @@ async fn after_a_panic_the_job_announces_what_was_committed_meanwhile() {
         has_run: false,
     }));
     let run = move |it| driver::run(it, inputs.clone());
-    (services.jobs).spawn_for("replication", &services.replication, run);
+    services
+        .jobs
+        .spawn_for("replication", &services.replication, run);
     let commit = async |name: &str| {
         let change = PathChange {
             path: VolumePath::new(name.as_bytes()).unwrap(),
@@ -46,7 +48,7 @@ async fn after_a_panic_the_job_announces_what_was_committed_meanwhile() {
         let peers = services.members.require_peers().unwrap();
         let value = peers.own_state(&format!("{GOSSIP_KEY}cell"));
         let heads = decode_gossiped_heads(&value.unwrap_or_default());
-        heads.iter().map(|it| it.id).eq([head])
+        heads.iter().map(|head| head.id).eq([head])
     };
     let before = commit("before").await;
     wait_until("the first head", || gossips(before)).await;

@@ -9,11 +9,12 @@ use std::path::Path;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use cellfs_base::durable;
+use cellfs_base::id::{NodeId, VolumeName};
+use cellfs_base::sync::lock;
+
 use super::ReplicationService;
 use super::reports::{Backlog, PeerStatus};
-use crate::base::durable;
-use crate::base::id::{NodeId, VolumeName};
-use crate::base::sync::lock;
 
 const PAUSED_FILE: &str = "paused";
 /// Fetches and downloads that bring nothing for this long turn the health yellow.
@@ -36,7 +37,7 @@ impl FetchStalls {
         now: Instant,
     ) {
         let mut stalls = lock(&self.0);
-        let since = stalls.remove(volume).map_or(now, |it| it.0);
+        let since = stalls.remove(volume).map_or(now, |(since, ..)| since);
         stalls.extend(failure.map(|(peer, why)| (volume.clone(), (since, peer, why))));
     }
 
@@ -48,7 +49,7 @@ impl FetchStalls {
 }
 
 /// Returns whether the node of a state directory is paused.
-pub(crate) fn was_paused(state: &Path) -> bool {
+pub fn was_paused(state: &Path) -> bool {
     state.join(PAUSED_FILE).exists()
 }
 
@@ -78,15 +79,17 @@ pub(crate) fn own_backlog(service: &ReplicationService) -> Option<Backlog> {
         more_may_follow: false,
         stall: None,
     };
-    let behind: Vec<VolumeName> = (lock(&service.state.behind).iter())
-        .filter(|it| *it.1 > 0)
-        .map(|it| it.0.clone())
+    let behind: Vec<VolumeName> = lock(&service.state.behind)
+        .iter()
+        .filter(|(_, count)| **count > 0)
+        .map(|(volume, _)| volume.clone())
         .collect();
-    let (fetches, connected) = (service.fetches().clone(), service.members.connected());
+    let fetches = service.fetches().clone();
+    let connected = service.members.connected();
     for fetch in fetches.values() {
-        let (left, rate) = fetch.bytes_left_and_rate();
-        backlog.bytes_left = backlog.bytes_left.saturating_add(left);
-        backlog.rate = backlog.rate.saturating_add(rate);
+        let rest = fetch.estimate_rest();
+        backlog.bytes_left = backlog.bytes_left.saturating_add(rest.bytes_left);
+        backlog.rate = backlog.rate.saturating_add(rest.bytes_per_second);
     }
     backlog.stall = behind.iter().find_map(|volume| {
         let (peer, why) = service.state.fetch_stalls.find(volume, Instant::now())?;
@@ -98,7 +101,10 @@ pub(crate) fn own_backlog(service: &ReplicationService) -> Option<Backlog> {
             )
         })
     });
-    if let Some((_, why)) = downloads.stall.filter(|it| it.0 >= STALL_TIME) {
+    if let Some((_, why)) = downloads
+        .stall
+        .filter(|(duration, _)| *duration >= STALL_TIME)
+    {
         let stall = format!("no part of a large file has arrived for over five minutes: {why}");
         backlog.stall.get_or_insert(stall);
     }
@@ -120,8 +126,10 @@ mod tests {
 
     #[test]
     fn stall_counts_from_the_first_failure_after_progress() {
-        let (stalls, start) = (FetchStalls::default(), Instant::now());
-        let (volume, peer) = ("cell".parse().unwrap(), NodeId([1; 32]));
+        let stalls = FetchStalls::default();
+        let start = Instant::now();
+        let volume = "cell".parse().unwrap();
+        let peer = NodeId([1; 32]);
         let at = |seconds| start + Duration::from_secs(seconds);
         stalls.note(&volume, Some((peer, "silent".to_owned())), at(0));
         stalls.note(&volume, Some((peer, "invalid".to_owned())), at(200));

@@ -2,20 +2,20 @@
 //!
 //! The response to a [`ClosureRequest`] is `count u32 le | the requested ids that the peer has`,
 //! followed by a pack unless the count is zero. A [`StreamRequest`] gets a
-//! [`crate::network::replicator::stream`] in place of the pack.
+//! [`cellfs_network::replicator::stream`] in place of the pack.
 
 use std::io::{self, Read, Write};
 use std::time::Duration;
 
+use cellfs_base::id::{Oid, VolumeName};
+use cellfs_base::timeouts;
+use cellfs_network::replicator::exchange::HaveSet;
+use cellfs_network::replicator::stream::ResumePoint;
+use cellfs_network::request::{JsonText, LIST_BYTES_MAX, PeerRequest, RequestKind, RequestStreams};
 use serde::{Deserialize, Serialize};
 
 use super::reports::Backlog;
 use super::segments::ResponseToken;
-use crate::base::id::{Oid, VolumeName};
-use crate::base::timeouts;
-use crate::network::replicator::exchange::HaveSet;
-use crate::network::replicator::stream::ResumePoint;
-use crate::network::request::{JsonText, LIST_BYTES_MAX, PeerRequest, RequestKind, RequestStreams};
 
 /// Requests the objects that `want` reaches and `have` does not.
 #[derive(Debug, Serialize, Deserialize)]
@@ -75,7 +75,8 @@ pub(super) fn write_ids(to: &mut dyn Write, ids: &[Oid]) -> io::Result<()> {
 
 /// Reads up to `most` ids, as [`write_ids`] writes them.
 pub(super) fn read_ids(from: &mut dyn Read, most: usize) -> io::Result<Vec<Oid>> {
-    let (mut count, mut id) = ([0; 4], [0; 20]);
+    let mut count = [0; 4];
+    let mut id = [0; 20];
     from.read_exact(&mut count)?;
     let count = u32::from_le_bytes(count) as usize;
     if count > most {
@@ -88,14 +89,16 @@ pub(super) fn read_ids(from: &mut dyn Read, most: usize) -> io::Result<Vec<Oid>>
 
 #[cfg(test)]
 mod tests {
+    use cellfs_base::id::BranchId;
+    use cellfs_network::request::{assert_answer_bytes, assert_request_bytes};
+
     use super::*;
-    use crate::base::id::BranchId;
-    use crate::network::request::{assert_answer_bytes, assert_request_bytes};
 
     #[test]
     fn released_requests_keep_their_bytes() {
         let have = HaveSet::new([Oid::from([8; 20])], vec![(BranchId(5), 6)]);
-        let (volume, want) = ("cell".parse().unwrap(), vec![[7; 20]]);
+        let volume = "cell".parse().unwrap();
+        let want = vec![[7; 20]];
         let closure = ClosureRequest { volume, want, have };
         let body = [&b"\x04cell\x01"[..], &[7; 20], &[1], &[8; 20], &[1, 5, 6]].concat();
         assert_request_bytes(&closure, &[&[2], &body]);
@@ -108,7 +111,8 @@ mod tests {
             &StreamRequest(closure, terms),
             &[&[32], &body, &[1, 0, 1, 9]],
         );
-        let (ids, mut bytes) = ([Oid::from([7; 20])], Vec::new());
+        let ids = [Oid::from([7; 20])];
+        let mut bytes = Vec::new();
         write_ids(&mut bytes, &ids).unwrap();
         assert_eq!(bytes, [&[1, 0, 0, 0][..], &[7; 20]].concat());
         assert_eq!(read_ids(&mut &bytes[..], 1).unwrap(), ids);

@@ -7,18 +7,18 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use cellfs_base::commit_time::{ArrivalLog, CLOCK_WARNING_PREFIX};
+use cellfs_base::id::NodeId;
+use cellfs_base::sync::lock;
+use cellfs_base::{clock, jobs, timeouts};
+use cellfs_network::peers::PeerEvent;
+use cellfs_network::request::{PeerRequest, RequestKind};
+use cellfs_volume::Volume;
 use serde::{Deserialize, Serialize};
 
-use crate::base::commit_time::{ArrivalLog, CLOCK_WARNING_PREFIX};
-use crate::base::id::NodeId;
-use crate::base::sync::lock;
-use crate::base::{clock, jobs, timeouts};
-use crate::network::peers::PeerEvent;
-use crate::network::request::{PeerRequest, RequestKind};
-use crate::services::blocking::Blocking;
-use crate::services::members::MemberService;
-use crate::services::volumes::VolumeService;
-use crate::volume::Volume;
+use crate::blocking::Blocking;
+use crate::members::MemberService;
+use crate::volumes::VolumeService;
 
 /// The interval of the jobs of retention. A volume is quiet if its view has not changed for one tick.
 pub(super) const TICK: Duration = Duration::from_secs(10);
@@ -30,13 +30,33 @@ const STEP_MS: u64 = 30_000;
 /// How long a node without connected members distrusts its clock after a leap.
 const LEAP_DOUBT_MS: u64 = 86_400_000;
 
+/// How the only member of a cell treats its clock after a leap forward.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LoneClock {
+    /// The clock counts as right, as it does for a command.
+    Trusted,
+    /// The clock may be wrong, so automatic work waits.
+    Doubted,
+}
+
+/// Why a node saves the times of its commits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SaveOccasion {
+    /// The regular interval has passed.
+    Tick,
+    /// The node stops, so it also records the last reading of its clock.
+    Shutdown,
+}
+
 /// Watches the clocks on which retention depends.
-pub(crate) struct ClockWatch {
+pub struct ClockWatch {
     pub(crate) members: Arc<MemberService>,
     pub(crate) volumes: Arc<VolumeService>,
     /// The members whose clocks are off, and by how many seconds.
     pub(crate) skews: Mutex<BTreeMap<NodeId, i64>>,
 }
+
+cellfs_base::opaque_debug!(ClockWatch);
 
 /// Formats a difference for people, such as `5 years`.
 fn describe_span(seconds: u64) -> String {
@@ -60,7 +80,8 @@ impl PeerRequest for ClockRequest {
 impl ClockWatch {
     /// Watches the clocks until the node stops.
     pub(crate) async fn watch(self: Arc<Self>) {
-        let (mut before, mut measured) = ((Instant::now(), clock::now_ms()), BTreeMap::new());
+        let mut before = (Instant::now(), clock::now_ms());
+        let mut measured = BTreeMap::new();
         loop {
             tokio::time::sleep(TICK).await;
             let (then, then_ms) = std::mem::replace(&mut before, (Instant::now(), clock::now_ms()));
@@ -74,7 +95,7 @@ impl ClockWatch {
             self.measure_after_steps(&mut measured).await;
             let saved = self.blocking(|this| {
                 this.share_skews();
-                this.save_times(false);
+                this.save_times(SaveOccasion::Tick);
                 Ok(())
             });
             jobs::try_round("cannot save the times of commits", saved).await;
@@ -96,19 +117,20 @@ impl ClockWatch {
         }
         for (peer, skew_ms) in self.read_clock(due.keys().copied().collect()).await {
             let mut skews = lock(&self.skews);
-            match (skew_ms / 1000).unsigned_abs() > SKEW_S_MAX {
-                true => skews.insert(peer, skew_ms / 1000),
-                false => skews.remove(&peer),
+            if (skew_ms / 1000).unsigned_abs() > SKEW_S_MAX {
+                skews.insert(peer, skew_ms / 1000)
+            } else {
+                skews.remove(&peer)
             };
             measured.extend(due.remove_entry(&peer));
         }
     }
 
     /// Makes the times of all volumes durable. Blocking.
-    pub(crate) fn save_times(&self, is_stopping: bool) {
+    pub fn save_times(&self, occasion: SaveOccasion) {
         for volume in self.volumes.all() {
             let times = volume.commit_times();
-            if is_stopping {
+            if occasion == SaveOccasion::Shutdown {
                 times.update(ArrivalLog::record_last_reading);
             }
             if let Err(error) = volume.repo().save_commit_times() {
@@ -143,7 +165,7 @@ impl ClockWatch {
     /// Returns the warnings of `cellfs status` about clocks.
     pub(crate) fn list_warnings(&self) -> Vec<String> {
         let skews = lock(&self.skews).clone();
-        let describe = |member: crate::network::peers::MemberInfo| {
+        let describe = |member: cellfs_network::peers::MemberInfo| {
             let seconds = *skews.get(&member.node)?;
             Some(format!(
                 "{CLOCK_WARNING_PREFIX}node {} ({}) {} {} {} the clock of this node; set both by NTP",
@@ -155,22 +177,33 @@ impl ClockWatch {
             ))
         };
         let members = self.members.others().into_iter().filter_map(describe);
-        let leap = (self.volumes.all().iter()).find_map(|it| self.check_own_clock(it, false).err());
+        let leap = self
+            .volumes
+            .all()
+            .iter()
+            .find_map(|volume| self.check_own_clock(volume, LoneClock::Doubted).err());
         members.chain(leap).collect()
     }
 
     /// Fails if this node's clock has just leapt forward, and no member is connected to contradict the clock. The only
     /// member of a cell still obeys a command.
-    pub(crate) fn check_own_clock(&self, volume: &Volume, is_command: bool) -> Result<(), String> {
+    pub(crate) fn check_own_clock(
+        &self,
+        volume: &Volume,
+        lone_clock: LoneClock,
+    ) -> Result<(), String> {
         let leap_ms = volume.repo().commit_times().read(ArrivalLog::leap_ms);
         let age_ms = leap_ms.and_then(|ms| clock::now_ms().checked_sub(ms));
         if age_ms.is_none_or(|ms| ms >= LEAP_DOUBT_MS) || !self.members.connected().is_empty() {
             return Ok(());
         }
-        let remedy = match (self.members.others().is_empty(), is_command) {
-            (true, true) => return Ok(()),
-            (true, false) => "run cellfs node gc",
-            (false, _) => "start another member",
+
+        let remedy = if !self.members.others().is_empty() {
+            "start another member"
+        } else if lone_clock == LoneClock::Doubted {
+            "run cellfs node gc"
+        } else {
+            return Ok(());
         };
         Err(format!(
             "{CLOCK_WARNING_PREFIX}this node has moved forward by more than a year, so nothing expires \
@@ -184,14 +217,17 @@ impl ClockWatch {
         let now_ms = clock::now_ms();
         let skew = |ms: u64| i64::try_from(i128::from(ms) - i128::from(now_ms)).ok();
         let answers = answers.into_iter();
-        (answers.filter_map(|(peer, ms)| Some((peer, skew(ms?)?)))).collect()
+        answers
+            .filter_map(|(peer, ms)| Some((peer, skew(ms?)?)))
+            .collect()
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use cellfs_network::request::{assert_answer_bytes, assert_request_bytes};
+
     use super::*;
-    use crate::network::request::{assert_answer_bytes, assert_request_bytes};
 
     #[test]
     fn released_requests_keep_their_bytes() {

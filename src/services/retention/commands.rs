@@ -7,6 +7,15 @@ mod loss;
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
+use cellfs_base::id::VolumeName;
+use cellfs_base::path::VolumePath;
+use cellfs_base::retention_policy::RetentionPolicy;
+use cellfs_control::command;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_control::table::CommandTable;
+use cellfs_model::lifetime::KeepReason;
+use cellfs_volume::removal::HistoryRule;
+use cellfs_volume::{Volume, VolumeResult};
 use serde::{Deserialize, Serialize};
 
 use super::RetentionService;
@@ -14,17 +23,8 @@ use super::reports::{
     ContentAmount, KeptContent, PolicyLoss, PurgeReport, RetentionReport, VolumeGcReport,
 };
 use super::survey::{ContentSurvey, SurveyedContent};
-use crate::base::id::VolumeName;
-use crate::base::path::VolumePath;
-use crate::base::retention_policy::RetentionPolicy;
-use crate::control::command;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::control::table::CommandTable;
-use crate::model::lifetime::KeepReason;
-use crate::services::blocking::Blocking;
-use crate::services::inventory::policy::PolicySetting;
-use crate::volume::removal::HistoryRule;
-use crate::volume::{Volume, VolumeResult};
+use crate::blocking::Blocking;
+use crate::inventory::policy::PolicySetting;
 
 /// Limits of `--history-of`, which keep the setting small.
 const PATTERNS_MAX: usize = 16;
@@ -82,9 +82,16 @@ pub enum PolicyChange {
 pub struct GcCommand;
 command!(GcCommand, "gc" => Vec<VolumeGcReport>, NO_TIMEOUT);
 
-/// Returns the name of a reason in JSON, and its description for people.
-fn describe(reason: KeepReason) -> (&'static str, &'static str) {
-    match reason {
+/// The words for a reason to keep content.
+struct ReasonWording {
+    /// The name in JSON.
+    name: &'static str,
+    /// The description for people.
+    description: &'static str,
+}
+
+fn describe(reason: KeepReason) -> ReasonWording {
+    let (name, description) = match reason {
         KeepReason::Current => ("current", "current versions"),
         KeepReason::Object => ("object", "content stored by id"),
         KeepReason::Ref => ("ref", "other branches and tags"),
@@ -101,7 +108,8 @@ fn describe(reason: KeepReason) -> (&'static str, &'static str) {
         ),
         KeepReason::UnknownOrigin => ("unknown-origin", "content that no commit names"),
         KeepReason::AbsentMember(_) => ("absent-member", "versions last seen by the absent node"),
-    }
+    };
+    ReasonWording { name, description }
 }
 
 fn check_history(policy: &RetentionPolicy, patterns: Option<&[String]>) -> CommandResult<()> {
@@ -160,18 +168,19 @@ impl RetentionService {
         };
         let rule = match request.change {
             None => self.inventory.stored_history_rule(volume.name()),
-            Some(_) => {
-                (setting.zip(request.history.clone())).map(|(it, ref_patterns)| HistoryRule {
+            Some(_) => setting
+                .zip(request.history.clone())
+                .map(|(it, ref_patterns)| HistoryRule {
                     policy: it.policy,
                     ref_patterns,
-                })
-            }
+                }),
         };
         let loss = match (request.change, setting) {
             (None, _) => None,
             (Some(_), None) => Some(PolicyLoss::default()),
             (Some(_), Some(setting)) => {
-                let (volume, rule) = (volume.clone(), rule.clone());
+                let volume = volume.clone();
+                let rule = rule.clone();
                 let measure =
                     move |this: &Arc<Self>| this.measure_loss(&volume, setting, rule.as_ref());
                 Some(self.blocking(measure).await?)
@@ -188,9 +197,10 @@ impl RetentionService {
         self.blocking(move |this| {
             this.presence.observe_members();
             let connected = this.members.connected();
-            let survey = match request.dry_run {
-                true => this.surveyor.survey(&volume, setting, &connected)?,
-                false => this.surveyor.survey_stored_policy(&volume, &connected)?,
+            let survey = if request.dry_run {
+                this.surveyor.survey(&volume, setting, &connected)?
+            } else {
+                this.surveyor.survey_stored_policy(&volume, &connected)?
             };
             let mut report = RetentionReport {
                 volume: volume.name().to_string(),
@@ -230,7 +240,7 @@ impl RetentionService {
         };
         for (reason, contents) in &groups {
             let Some(reason) = *reason else { continue };
-            let (name, description) = describe(reason);
+            let ReasonWording { name, description } = describe(reason);
             report.kept.push(KeptContent {
                 reason: name.to_owned(),
                 description: description.to_owned(),

@@ -11,19 +11,19 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cellfs_base::id::{NodeId, VolumeName};
+use cellfs_base::stamp::Dot;
+use cellfs_base::timeouts;
+use cellfs_control::failure::CommandResult;
+use cellfs_model::lifetime::KeepReason;
+use cellfs_network::request::{LIST_BYTES_MAX, PeerRequest, RequestKind};
+use cellfs_storage::chunk::Sha256;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use super::expiry::ExpiryService;
 use super::survey::ContentSurvey;
-use crate::base::id::{NodeId, VolumeName};
-use crate::base::stamp::Dot;
-use crate::base::timeouts;
-use crate::control::failure::CommandResult;
-use crate::model::lifetime::KeepReason;
-use crate::network::request::{LIST_BYTES_MAX, PeerRequest, RequestKind};
-use crate::services::blocking::Blocking;
-use crate::storage::chunk::Sha256;
+use crate::blocking::Blocking;
 
 /// The most files in one request, which has at most 1 MiB.
 const FILES_MAX: usize = 16_384;
@@ -97,12 +97,13 @@ impl ExpiryService {
         members: &[NodeId],
         files: &mut Vec<Sha256>,
     ) -> Option<String> {
-        let (mut needed, mut blocked) = (HashSet::new(), None);
+        let mut needed = HashSet::new();
+        let mut blocked = None;
         for batch in files.chunks(FILES_MAX) {
             let request = &ConsentRequest {
                 volume: survey.volume.clone(),
                 heads: survey.view.head_dots(),
-                files: batch.iter().map(|it| it.0).collect(),
+                files: batch.iter().map(|sha256| sha256.0).collect(),
             };
             for (peer, answer) in self.members.call_each(members.to_vec(), request).await {
                 let answer = match answer {
@@ -121,20 +122,22 @@ impl ExpiryService {
                 needed.extend(flagged.map(|(sha256, _)| *sha256));
             }
         }
-        files.retain(|it| !needed.contains(it));
+        files.retain(|file| !needed.contains(file));
         blocked
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use cellfs_base::id::BranchId;
+    use cellfs_network::request::{assert_answer_bytes, assert_request_bytes};
+
     use super::*;
-    use crate::base::id::BranchId;
-    use crate::network::request::{assert_answer_bytes, assert_request_bytes};
 
     #[test]
     fn released_requests_keep_their_bytes() {
-        let (volume, files) = ("cell".parse().unwrap(), vec![[8; 32]]);
+        let volume = "cell".parse().unwrap();
+        let files = vec![[8; 32]];
         let heads = vec![Dot {
             branch: BranchId(5),
             seq: 6,

@@ -11,24 +11,25 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::clocks::{ClockWatch, TICK};
+use cellfs_base::id::Oid;
+use cellfs_base::{clock, jobs};
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_network::transfer::TransferService;
+use cellfs_storage::chunk::Sha256;
+use cellfs_volume::removal::expire::ExpiryOrder;
+use cellfs_volume::{Volume, VolumeResult};
+
+use super::clocks::{ClockWatch, LoneClock, TICK};
 use super::presence::PresenceTracker;
 use super::reports::{ContentAmount, ExpiryReport};
 use super::survey::{ContentSurvey, ContentSurveyor};
-use crate::base::id::Oid;
-use crate::base::{clock, jobs};
-use crate::control::failure::{CommandError, CommandResult};
-use crate::network::transfer::TransferService;
-use crate::services::blocking::Blocking;
-use crate::services::copies::pass_trigger::PassTrigger;
-use crate::services::copies::placement::PlacementService;
-use crate::services::inventory::{InventoryItem, InventoryService};
-use crate::services::members::MemberService;
-use crate::services::settings::SettingsService;
-use crate::services::volumes::VolumeService;
-use crate::storage::chunk::Sha256;
-use crate::volume::expire::ExpiryOrder;
-use crate::volume::{Volume, VolumeResult};
+use crate::blocking::Blocking;
+use crate::copies::pass_trigger::PassTrigger;
+use crate::copies::placement::PlacementService;
+use crate::inventory::{InventoryItem, InventoryService};
+use crate::members::MemberService;
+use crate::settings::SettingsService;
+use crate::volumes::VolumeService;
 
 /// The longest pause between two passes, also on a volume that is never quiet.
 const PAUSE_MAX: Duration = Duration::from_secs(600);
@@ -57,8 +58,10 @@ pub(crate) struct ExpiryService {
 /// When the next automatic pass of a volume is due.
 #[derive(Debug)]
 struct PassSchedule {
-    /// The heads and the digest of the settings at the last tick.
-    inputs: (Vec<Oid>, u128),
+    /// The heads at the last tick.
+    heads: Vec<Oid>,
+    /// The digest of the settings at the last tick.
+    settings_digest: u128,
     last_pass: Instant,
     pause: Duration,
     /// Why the last pass left expired content.
@@ -68,7 +71,8 @@ struct PassSchedule {
 impl PassSchedule {
     fn new(now: Instant) -> Self {
         Self {
-            inputs: (Vec::new(), 0),
+            heads: Vec::new(),
+            settings_digest: 0,
             last_pass: now,
             pause: Duration::ZERO,
             blocked: None,
@@ -76,9 +80,12 @@ impl PassSchedule {
     }
 
     /// Takes the heads and the digest of the settings at a tick.
-    fn is_due(&mut self, inputs: (Vec<Oid>, u128), now: Instant) -> bool {
+    fn is_due(&mut self, heads: Vec<Oid>, settings_digest: u128, now: Instant) -> bool {
         // A pass over a changing view is wasted: the members lack its newest commits.
-        let is_quiet = std::mem::replace(&mut self.inputs, inputs) == self.inputs;
+        let is_quiet = self.heads == heads && self.settings_digest == settings_digest;
+        self.heads = heads;
+        self.settings_digest = settings_digest;
+
         if !is_quiet {
             self.pause = Duration::ZERO;
         }
@@ -87,9 +94,10 @@ impl PassSchedule {
 
     fn note_pass(&mut self, survey_time: Duration, is_blocked: bool, now: Instant) {
         // A blocked pass asks all members in vain, so such passes become rarer.
-        let backoff = match is_blocked {
-            true => self.pause.saturating_mul(2).max(TICK),
-            false => Duration::ZERO,
+        let backoff = if is_blocked {
+            self.pause.saturating_mul(2).max(TICK)
+        } else {
+            Duration::ZERO
         };
         self.pause = (survey_time * PAUSE_PER_SURVEY).max(backoff).min(PAUSE_MAX);
         self.last_pass = now;
@@ -120,12 +128,16 @@ impl ExpiryService {
 
     async fn run_pass_if_due(self: &Arc<Self>, volume: &Arc<Volume>, schedule: &mut PassSchedule) {
         let heads = volume.view().heads.iter().map(|head| head.id).collect();
-        let inputs = (heads, self.settings.current().digest());
+        let settings_digest = self.settings.current().digest();
 
-        if !schedule.is_due(inputs, Instant::now()) {
+        if !schedule.is_due(heads, settings_digest, Instant::now()) {
             return;
         }
-        if self.clocks.check_own_clock(volume, false).is_err() {
+        if self
+            .clocks
+            .check_own_clock(volume, LoneClock::Doubted)
+            .is_err()
+        {
             return;
         }
         let (blocked, survey_time) = match jobs::round(self.timed_pass(volume)).await {
@@ -154,7 +166,7 @@ impl ExpiryService {
             Ok(())
         })
         .await?;
-        match self.clocks.check_own_clock(volume, true) {
+        match self.clocks.check_own_clock(volume, LoneClock::Trusted) {
             Ok(()) => Ok(self.timed_pass(volume).await?.0),
             Err(why) => Ok(ExpiryReport {
                 blocked: Some(why),
@@ -170,14 +182,17 @@ impl ExpiryService {
     ) -> CommandResult<(ExpiryReport, Duration)> {
         let _pass = self.pass.lock().await;
         volume.forget_uploads_before(clock::now_ms().saturating_sub(UPLOADS_KEPT_MS));
-        let (began, asked) = (Instant::now(), self.members.connected());
+        let began = Instant::now();
+        let asked = self.members.connected();
         let members = asked.clone();
-        let survey =
-            (self.surveyor).blocking_with(volume, move |it, v| it.survey_if_needed(v, &members));
+        let survey = self
+            .surveyor
+            .blocking_with(volume, move |it, v| it.survey_if_needed(v, &members));
         let Some(survey) = survey.await? else {
             return Ok((ExpiryReport::default(), Duration::ZERO));
         };
-        let (mut files, survey_time) = (survey.deletable.clone(), began.elapsed());
+        let mut files = survey.deletable.clone();
+        let survey_time = began.elapsed();
         let blocked = self.ask_for_consent(&survey, &asked, &mut files).await;
         let mut report = ExpiryReport {
             blocked,
@@ -210,7 +225,7 @@ impl ExpiryService {
         report: &mut ExpiryReport,
     ) -> VolumeResult<()> {
         let heads_of = |files: &[Sha256]| -> Vec<Oid> {
-            let contents = files.iter().filter_map(|it| survey.contents.get(it));
+            let contents = files.iter().filter_map(|file| survey.contents.get(file));
             contents.flat_map(|it| &it.heads).copied().collect()
         };
         let chunks = volume.chunks()?;
@@ -238,6 +253,7 @@ impl ExpiryService {
             self.transfers.unkeep(volume.name(), deleted);
             self.passes.request_pass();
         }
+
         // A crash may have interrupted the compaction of an earlier pass.
         if survey.has_expired_content() {
             volume.compact_chunk_packs()?;
@@ -256,9 +272,9 @@ fn log_deletions(
 ) {
     for (sha256, content) in files
         .iter()
-        .filter_map(|it| survey.contents.get_key_value(it))
+        .filter_map(|file| survey.contents.get_key_value(file))
     {
-        if let Some(head) = content.heads.iter().find(|it| deleted.contains(*it)) {
+        if let Some(head) = content.heads.iter().find(|head| deleted.contains(*head)) {
             let item = InventoryItem {
                 file: content.file,
                 deleted: content.deleted.clone(),
@@ -280,9 +296,9 @@ mod tests {
     fn a_changing_volume_gets_a_pass_only_after_the_longest_pause() {
         let start = Instant::now();
         let mut schedule = PassSchedule::new(start);
-        assert!(!schedule.is_due((Vec::new(), 1), start + TICK));
-        assert!(!schedule.is_due((Vec::new(), 2), start + PAUSE_MAX - TICK));
-        assert!(schedule.is_due((Vec::new(), 3), start + PAUSE_MAX));
+        assert!(!schedule.is_due(Vec::new(), 1, start + TICK));
+        assert!(!schedule.is_due(Vec::new(), 2, start + PAUSE_MAX - TICK));
+        assert!(schedule.is_due(Vec::new(), 3, start + PAUSE_MAX));
     }
 
     #[test]
@@ -294,11 +310,8 @@ mod tests {
             schedule.pause.as_secs()
         });
         assert_eq!(pauses, [10, 20, 40, 80, 160, 320, 600, 600]);
-        assert!(!schedule.is_due((Vec::new(), 0), now + TICK));
-        assert!(
-            !schedule.is_due((Vec::new(), 1), now + TICK),
-            "not quiet yet"
-        );
-        assert!(schedule.is_due((Vec::new(), 1), now + 2 * TICK));
+        assert!(!schedule.is_due(Vec::new(), 0, now + TICK));
+        assert!(!schedule.is_due(Vec::new(), 1, now + TICK), "not quiet yet");
+        assert!(schedule.is_due(Vec::new(), 1, now + 2 * TICK));
     }
 }

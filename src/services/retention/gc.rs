@@ -3,13 +3,14 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_storage::git::gc;
+use cellfs_storage::git::gc::RepoSize;
+use cellfs_volume::Volume;
+
 use super::RetentionService;
 use super::reports::{ExpiryReport, RepoSizeReport, VolumeGcReport};
-use crate::control::failure::{CommandError, CommandResult};
-use crate::services::blocking::Blocking;
-use crate::storage::git::gc;
-use crate::storage::git::gc::RepoSize;
-use crate::volume::Volume;
+use crate::blocking::Blocking;
 
 fn compact_repository(
     v: &Volume,

@@ -8,28 +8,29 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::clocks::{ClockWatch, TICK};
+use cellfs_base::id::VolumeName;
+use cellfs_base::sync::lock;
+use cellfs_base::{clock, jobs};
+use cellfs_control::failure::CommandResult;
+use cellfs_model::lifetime::{VersionVector, contains};
+use cellfs_storage::git::gc;
+use cellfs_volume::removal::{CutPlan, HistoryRule};
+use cellfs_volume::{Volume, VolumeResult};
+
+use super::clocks::{ClockWatch, LoneClock, TICK};
 use super::inquiry::CutInquiry;
 use super::local_history::{RETRY_PAUSE_MAX, cut_pause};
 use super::majority;
 use super::prune::RepositoryPruner;
 use super::reports::HistoryReport;
-use crate::base::id::VolumeName;
-use crate::base::sync::lock;
-use crate::base::{clock, jobs};
-use crate::control::failure::CommandResult;
-use crate::model::lifetime::{VersionVector, contains};
-use crate::services::blocking::Blocking;
-use crate::services::inventory::InventoryService;
-use crate::services::members::MemberService;
-use crate::services::mirrors;
-use crate::services::mirrors::{MirrorService, positions};
-use crate::services::roles::RoleService;
-use crate::services::settings::SettingsService;
-use crate::services::volumes::VolumeService;
-use crate::storage::git::gc;
-use crate::volume::removal::{CutPlan, HistoryRule};
-use crate::volume::{Volume, VolumeResult};
+use crate::blocking::Blocking;
+use crate::inventory::InventoryService;
+use crate::members::MemberService;
+use crate::mirrors;
+use crate::mirrors::{MirrorService, positions};
+use crate::roles::RoleService;
+use crate::settings::SettingsService;
+use crate::volumes::VolumeService;
 
 /// The pause after a look at the history is at least this many times as long as the look.
 const PAUSE_PER_PLAN: u32 = 20;
@@ -61,7 +62,8 @@ impl HistoryCutter {
     async fn plan_cut(
         self: &Arc<Self>,
         volume: &Arc<Volume>,
-        (rule, now_ms): (&HistoryRule, u64),
+        rule: &HistoryRule,
+        now_ms: u64,
         limits: Vec<VersionVector>,
     ) -> CommandResult<CutPlan> {
         let rule = rule.clone();
@@ -76,21 +78,23 @@ impl HistoryCutter {
     async fn agree_on_cut(
         self: &Arc<Self>,
         volume: &Arc<Volume>,
-        (rule, now_ms): (HistoryRule, u64),
+        rule: HistoryRule,
+        now_ms: u64,
         mut plan: CutPlan,
     ) -> CommandResult<Result<CutPlan, String>> {
         let may_ask = majority::check(&self.members, &self.members.connected())
-            .and_then(|()| self.clocks.check_own_clock(volume, true));
+            .and_then(|()| self.clocks.check_own_clock(volume, LoneClock::Trusted));
         if let Err(why) = may_ask {
             return Ok(Err(why));
         }
+
         // Commits reach the members at different times, so each member has a horizon of its own.
         let limits = self.inquiry.ask_for_expired_commits(volume.name()).await;
         let points = &plan.cut.points;
         let is_passed = |limit: &_| points.iter().any(|point| !contains(limit, &point.stamp));
-        if let Some(&(member, _)) = limits.iter().find(|it| is_passed(&it.1)) {
-            let limits: Vec<_> = limits.into_iter().map(|it| it.1).collect();
-            plan = self.plan_cut(volume, (&rule, now_ms), limits).await?;
+        if let Some(&(member, _)) = limits.iter().find(|(_, limit)| is_passed(limit)) {
+            let limits: Vec<_> = limits.into_iter().map(|(_, limit)| limit).collect();
+            plan = self.plan_cut(volume, &rule, now_ms, limits).await?;
             if !plan.is_new {
                 return Ok(Err(format!(
                     "node {} has not had the old commits for the whole period, or has another policy, \
@@ -99,12 +103,17 @@ impl HistoryCutter {
                 )));
             }
         }
+
         let times = volume.repo().commit_times();
-        let dates = plan.cut.points.iter().map(|it| times.time_of(it.stamp).ms);
+        let dates = plan
+            .cut
+            .points
+            .iter()
+            .map(|point| times.time_of(point.stamp).ms);
         let point_ms = dates.max().unwrap_or(0);
         let answer = self
             .inquiry
-            .ask_to_cut((volume.name(), &rule), point_ms, now_ms)
+            .ask_to_cut(volume.name(), &rule, point_ms, now_ms)
             .await;
         Ok(answer.map(|()| plan))
     }
@@ -121,10 +130,14 @@ impl HistoryCutter {
                     self.cut_if_due(&volume, schedule).await;
                 }
                 // A new cut or purge is pruned at once, even while an earlier failure backs off.
-                if !is_tick || schedule.next_prune.is_none_or(|it| it.0 <= Instant::now()) {
+                if !is_tick
+                    || schedule
+                        .next_prune
+                        .is_none_or(|(due, _)| due <= Instant::now())
+                {
                     let pause = schedule
                         .next_prune
-                        .map_or(TICK, |it| (it.1 * 2).min(RETRY_PAUSE_MAX));
+                        .map_or(TICK, |(_, pause)| (pause * 2).min(RETRY_PAUSE_MAX));
                     let failure = format!("volume {}", volume.name());
                     let failed = jobs::try_round(&failure, self.pruner.remove_objects(&volume))
                         .await
@@ -147,14 +160,20 @@ impl HistoryCutter {
                 && self.members.may_write(*node)
                 && self.roles.hosts_volume(*node, volume.name())
         };
-        let is_waiting =
-            (schedule.next_cut.as_ref()).is_some_and(|it| it.0 == rule && it.1 > Instant::now());
+        let is_waiting = schedule
+            .next_cut
+            .as_ref()
+            .is_some_and(|(planned_rule, due)| *planned_rule == rule && *due > Instant::now());
         if is_waiting
             || self.members.connected().iter().any(goes_first)
-            || self.clocks.check_own_clock(volume, false).is_err()
+            || self
+                .clocks
+                .check_own_clock(volume, LoneClock::Doubted)
+                .is_err()
         {
             return;
         }
+
         let began = Instant::now();
         let why = self
             .cut_history(volume)
@@ -184,12 +203,13 @@ impl HistoryCutter {
         };
         let settings = self.settings.current();
         let now_ms = clock::now_ms();
-        let plan = self.plan_cut(volume, (&rule, now_ms), Vec::new()).await?;
+        let plan = self.plan_cut(volume, &rule, now_ms, Vec::new()).await?;
         let held = positions::describe_holds(&plan.held_by);
         if !plan.is_new {
             return Ok(held);
         }
-        let plan = match self.agree_on_cut(volume, (rule, now_ms), plan).await? {
+
+        let plan = match self.agree_on_cut(volume, rule, now_ms, plan).await? {
             Ok(plan) => plan,
             Err(refusal) => return Ok(Some(refusal)),
         };
@@ -197,6 +217,7 @@ impl HistoryCutter {
         if let Some(why) = mirrors::consent::find_change(&self.mirrors, &settings) {
             return Ok(Some(why));
         }
+
         let commits = plan.expired_commits;
         let committed = self.blocking_with(volume, move |_, it| Ok(it.commit_cut(&plan)?));
         if committed.await? {

@@ -7,24 +7,24 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use cellfs_base::id::{NodeId, VolumeName};
+use cellfs_base::retention_policy::RetentionPolicy;
+use cellfs_base::{clock, timeouts};
+use cellfs_control::failure::CommandResult;
+use cellfs_model::lifetime::VersionVector;
+use cellfs_network::request::{LIST_BYTES_MAX, NAME_BYTES_MAX, PeerRequest, RequestKind};
+use cellfs_volume::removal::HistoryRule;
 use serde::{Deserialize, Serialize};
 
 use super::clocks::ClockWatch;
 use super::majority;
 use super::presence::PresenceTracker;
-use crate::base::id::{NodeId, VolumeName};
-use crate::base::retention_policy::RetentionPolicy;
-use crate::base::{clock, timeouts};
-use crate::control::failure::CommandResult;
-use crate::model::lifetime::VersionVector;
-use crate::network::request::{LIST_BYTES_MAX, NAME_BYTES_MAX, PeerRequest, RequestKind};
-use crate::services::blocking::Blocking;
-use crate::services::inventory::InventoryService;
-use crate::services::members::MemberService;
-use crate::services::mirrors::MirrorService;
-use crate::services::mirrors::consent::allows_cut;
-use crate::services::volumes::VolumeService;
-use crate::volume::removal::HistoryRule;
+use crate::blocking::Blocking;
+use crate::inventory::InventoryService;
+use crate::members::MemberService;
+use crate::mirrors::MirrorService;
+use crate::mirrors::consent::allows_cut;
+use crate::volumes::VolumeService;
 
 /// Asks and answers whether old commits may go.
 pub(crate) struct CutInquiry {
@@ -114,19 +114,21 @@ impl CutInquiry {
         peer: NodeId,
         cut: CutRequest,
     ) -> CommandResult<bool> {
-        let (volume, point_ms) = (&cut.volume, cut.point_ms);
+        let volume = &cut.volume;
+        let point_ms = cut.point_ms;
         let rule = self.inventory.stored_history_rule(volume);
         let Some(rule) = rule.filter(|it| cut.is_allowed_by(it, clock::now_ms())) else {
             return Ok(false);
         };
-        Ok(allows_cut(&self.mirrors, peer, (volume, rule), point_ms).await)
+        Ok(allows_cut(&self.mirrors, peer, volume, rule, point_ms).await)
     }
 
     /// Asks whether commits up to `point_ms` may go under `rule` at `now_ms`. Fails with the reason
     /// unless all connected members agree, and are a majority.
     pub(crate) async fn ask_to_cut(
         &self,
-        (volume, rule): (&VolumeName, &HistoryRule),
+        volume: &VolumeName,
+        rule: &HistoryRule,
         point_ms: u64,
         now_ms: u64,
     ) -> Result<(), String> {
@@ -141,20 +143,21 @@ impl CutInquiry {
             .members
             .call_each(self.members.connected(), &inquiry)
             .await;
-        if let Some(&(peer, answer)) = answers.iter().find(|it| it.1 != Some(true)) {
+        if let Some(&(peer, answer)) = answers.iter().find(|(_, answer)| *answer != Some(true)) {
             let why = match answer {
                 Some(_) => "has another policy, or a clock that is behind",
                 None => self.presence.explain_silence(peer),
             };
             return Err(format!("node {} {why}", self.members.name_of(peer)));
         }
+
         // The answers may have taken long, and a user may have changed the policy meanwhile.
         if self.inventory.stored_history_rule(volume).as_ref() != Some(rule) {
             return Err("the policy has changed".to_owned());
         }
         majority::check(
             &self.members,
-            &Vec::from_iter(answers.iter().map(|it| it.0)),
+            &Vec::from_iter(answers.iter().map(|(member, _)| *member)),
         )
     }
 
@@ -163,17 +166,21 @@ impl CutInquiry {
         &self,
         volume: &VolumeName,
     ) -> Vec<(NodeId, VersionVector)> {
-        let (members, request) = (self.members.connected(), ExpiredRequest(volume.clone()));
+        let members = self.members.connected();
+        let request = ExpiredRequest(volume.clone());
         let answers = self.members.call_each(members, &request).await.into_iter();
-        (answers.filter_map(|(peer, answer)| Some((peer, answer??)))).collect()
+        answers
+            .filter_map(|(peer, answer)| Some((peer, answer??)))
+            .collect()
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use cellfs_base::id::BranchId;
+    use cellfs_network::request::{assert_answer_bytes, assert_request_bytes};
+
     use super::*;
-    use crate::base::id::BranchId;
-    use crate::network::request::{assert_answer_bytes, assert_request_bytes};
 
     #[test]
     fn released_requests_keep_their_bytes() {

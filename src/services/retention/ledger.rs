@@ -9,13 +9,12 @@
 
 use std::collections::BTreeMap;
 
+use cellfs_base::format;
+use cellfs_base::id::{NodeId, VolumeName};
+use cellfs_base::stamp::Dot;
+use cellfs_base::state_file::StateFormat;
+use cellfs_model::lifetime::{AbsentMember, VersionVector};
 use serde::{Deserialize, Serialize};
-
-use crate::base::format;
-use crate::base::id::{NodeId, VolumeName};
-use crate::base::stamp::Dot;
-use crate::base::state_file::StateFormat;
-use crate::model::lifetime::{AbsentMember, VersionVector};
 
 const FILE_FORMAT: StateFormat = StateFormat::new(format::RETENTION);
 
@@ -139,7 +138,9 @@ impl RetentionLedger {
     /// Returns whether a member was ever seen with a release that has retention.
     #[must_use]
     pub fn has_support(&self, node: &NodeId) -> bool {
-        (self.members.get(node)).is_some_and(|it| it.supports_retention)
+        self.members
+            .get(node)
+            .is_some_and(|it| it.supports_retention)
     }
 
     /// Records all heads of a member. This node's view must contain the heads.
@@ -162,7 +163,10 @@ impl RetentionLedger {
         node: NodeId,
         vector_of: impl FnOnce(&HeadIds) -> Option<VersionVector>,
     ) -> AbsentMember {
-        let heads = (self.volumes.get(volume)).and_then(|it| it.member_heads.get(&node));
+        let heads = self
+            .volumes
+            .get(volume)
+            .and_then(|it| it.member_heads.get(&node));
         let presence = self.members.get(&node).filter(|it| it.is_absent);
         AbsentMember {
             node,
@@ -175,13 +179,18 @@ impl RetentionLedger {
     #[must_use]
     pub fn late_arrivals(&self, volume: &VolumeName) -> BTreeMap<Dot, u64> {
         let ledger = self.volumes.get(volume);
-        (ledger.map(|it| it.late_arrivals.clone())).unwrap_or_default()
+        ledger
+            .map(|it| it.late_arrivals.clone())
+            .unwrap_or_default()
     }
 
     /// Returns the times of the uploads that no commit names yet, by SHA-256.
     #[must_use]
     pub fn uploads(&self, volume: &VolumeName) -> BTreeMap<[u8; 32], u64> {
-        (self.volumes.get(volume).map(|it| it.uploads.clone())).unwrap_or_default()
+        self.volumes
+            .get(volume)
+            .map(|it| it.uploads.clone())
+            .unwrap_or_default()
     }
 
     /// Replaces the uploads that no commit names yet.

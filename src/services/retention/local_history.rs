@@ -6,13 +6,14 @@
 
 use std::time::{Duration, Instant};
 
-use super::clocks::TICK;
+use cellfs_base::clock;
+use cellfs_base::id::VolumeName;
+use cellfs_base::sync::lock;
+use cellfs_volume::Volume;
+use cellfs_volume::removal::HistoryRule;
+
+use super::clocks::{LoneClock, TICK};
 use super::inquiry::{CutInquiry, LastReview};
-use crate::base::clock;
-use crate::base::id::VolumeName;
-use crate::base::sync::lock;
-use crate::volume::Volume;
-use crate::volume::removal::HistoryRule;
 
 /// This node's clock may be this far ahead of the members that confirm it.
 const CLOCK_MARGIN_MS: u64 = 300_000;
@@ -29,10 +30,8 @@ pub(crate) fn cut_pause(rule: &HistoryRule) -> Duration {
 impl CutInquiry {
     /// Returns whether the policy, the connected members or the time may release more commits by now.
     pub(crate) fn is_review_due(&self, volume: &VolumeName) -> bool {
-        let (rule, members) = (
-            self.inventory.stored_history_rule(volume),
-            self.members.connected(),
-        );
+        let rule = self.inventory.stored_history_rule(volume);
+        let members = self.members.connected();
         let reviews = lock(&self.reviews);
         reviews.get(volume).is_none_or(|last| {
             last.rule != rule || last.members < members.len() || last.at.elapsed() >= last.pause
@@ -42,17 +41,22 @@ impl CutInquiry {
     /// Returns the rule by which commits may leave this node's disk, if the members confirm that rule
     /// and this node's clock. Schedules the next review.
     pub(crate) async fn confirmed_rule(&self, volume: &Volume) -> Option<HistoryRule> {
-        let (name, members) = (volume.name(), self.members.connected().len());
+        let name = volume.name();
+        let members = self.members.connected().len();
         let rule = self.inventory.stored_history_rule(name);
-        let (mut confirmed, mut pause) = (None, Duration::MAX);
+        let mut confirmed = None;
+        let mut pause = Duration::MAX;
         if let Some(rule) = &rule {
             // Members whose clocks are a little behind must not refuse forever.
             let now_ms = clock::now_ms().saturating_sub(CLOCK_MARGIN_MS);
             let answer = self
-                .ask_to_cut((name, rule), rule.policy.horizon_ms(now_ms), now_ms)
+                .ask_to_cut(name, rule, rule.policy.horizon_ms(now_ms), now_ms)
                 .await;
-            match answer.and_then(|()| self.clocks.check_own_clock(volume, true)) {
-                Ok(()) => (confirmed, pause) = (Some(rule.clone()), cut_pause(rule)),
+            match answer.and_then(|()| self.clocks.check_own_clock(volume, LoneClock::Trusted)) {
+                Ok(()) => {
+                    confirmed = Some(rule.clone());
+                    pause = cut_pause(rule);
+                }
                 Err(why) => {
                     tracing::info!(volume = %name, "cut commits stay on this node for now: {why}");
                     let last = lock(&self.reviews).get(name).map(|it| it.pause);
@@ -61,6 +65,7 @@ impl CutInquiry {
                 }
             }
         }
+
         let review = LastReview {
             rule,
             members,

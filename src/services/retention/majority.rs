@@ -1,7 +1,8 @@
 //! Counts whether enough members stand behind a removal of history. Threads: any.
 
-use crate::base::id::NodeId;
-use crate::services::members::MemberService;
+use cellfs_base::id::NodeId;
+
+use crate::members::MemberService;
 
 /// The most absent members that a message names.
 const NAMED_MAX: usize = 5;
@@ -10,8 +11,9 @@ const NAMED_MAX: usize = 5;
 pub(crate) fn check(members: &MemberService, others: &[NodeId]) -> Result<(), String> {
     let mut writers = members.current();
     writers.retain(|it| !it.read_only);
-    let absent =
-        (writers.iter()).filter(|it| it.node != members.id() && !others.contains(&it.node));
+    let absent = writers
+        .iter()
+        .filter(|it| it.node != members.id() && !others.contains(&it.node));
     let (nodes, names): (Vec<_>, Vec<_>) = absent.map(|it| (it.node, it.name.as_str())).unzip();
     count(writers.len(), &names, || members.argument_for(nodes[0]))
 }

@@ -11,24 +11,24 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use cellfs_base::config::NodeOptions;
+use cellfs_base::id::NodeId;
+use cellfs_base::sync::lock;
+use cellfs_base::{clock, durable, jobs};
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_model::record::commit;
+use cellfs_network::peers::{MemberInfo, MemberState, PeerEvent};
+use cellfs_network::replicator::GOSSIPED_HEADS_MAX;
+use cellfs_volume::Volume;
+use cellfs_volume::history::view::View;
 use tokio::sync::Notify;
 
 use super::ledger::{HeadIds, RetentionLedger, SaveUrgency};
-use crate::base::config::NodeOptions;
-use crate::base::id::NodeId;
-use crate::base::sync::lock;
-use crate::base::{clock, durable, jobs};
-use crate::control::failure::{CommandError, CommandResult};
-use crate::model::record::commit;
-use crate::network::peers::{MemberInfo, MemberState, PeerEvent};
-use crate::network::replicator::GOSSIPED_HEADS_MAX;
-use crate::services::blocking::Blocking;
-use crate::services::members::MemberService;
-use crate::services::replication;
-use crate::services::replication::decode_gossiped_heads;
-use crate::services::volumes::VolumeService;
-use crate::volume::Volume;
-use crate::volume::view::View;
+use crate::blocking::Blocking;
+use crate::members::MemberService;
+use crate::replication;
+use crate::replication::decode_gossiped_heads;
+use crate::volumes::VolumeService;
 
 const GOSSIP_KEY: &str = "retention";
 /// The most meetings in a gossip value, which has at most 4 KiB.
@@ -49,12 +49,14 @@ const GOSSIP_POLL: Duration = Duration::from_millis(50);
 type GossipStates = BTreeMap<NodeId, BTreeMap<String, String>>;
 
 /// Keeps track of the members that cannot be asked, and of their releases.
-pub(crate) struct PresenceTracker {
+pub struct PresenceTracker {
     pub(crate) options: Arc<NodeOptions>,
     pub(crate) members: Arc<MemberService>,
     pub(crate) volumes: Arc<VolumeService>,
     pub(crate) ledger: LedgerStore,
 }
+
+cellfs_base::opaque_debug!(PresenceTracker);
 
 /// The ledger and its file.
 #[derive(Debug)]
@@ -91,9 +93,10 @@ impl LedgerStore {
     /// Saves changes of at least the given urgency. After a failure the next call tries again.
     pub(crate) fn save(&self, least: SaveUrgency) {
         let mut saved = lock(&self.saved);
-        let least = match saved.elapsed() < SAVE_INTERVAL {
-            true => least,
-            false => SaveUrgency::Later,
+        let least = if saved.elapsed() < SAVE_INTERVAL {
+            least
+        } else {
+            SaveUrgency::Later
         };
         let bytes = {
             let mut ledger = self.lock();
@@ -121,11 +124,11 @@ fn contained_heads(view: &View, gossiped: &str) -> Option<HeadIds> {
     let dot_of = |id| Some(commit::decode(&*view.stage, id).ok()?.head.stamp.dot());
     let dots: Vec<_> = heads
         .iter()
-        .map(|it| dot_of(&it.id))
+        .map(|head| dot_of(&head.id))
         .collect::<Option<_>>()?;
     let ids = heads
         .iter()
-        .filter_map(|it| it.id.as_slice().try_into().ok());
+        .filter_map(|head| head.id.as_slice().try_into().ok());
     view.contains(&dots).then(|| ids.collect())
 }
 
@@ -184,7 +187,8 @@ impl PresenceTracker {
         let store = &self.ledger;
         let _observing = lock(&store.observing);
         // One snapshot gives the meetings and the heads, so no head counts before an older meeting.
-        let (members, states) = (self.members.others(), peers.states());
+        let members = self.members.others();
+        let states = peers.states();
         self.note_presence(&members, &states);
         self.remember_releases();
         self.gossip_meetings();
@@ -195,18 +199,22 @@ impl PresenceTracker {
     }
 
     /// Observes the members a last time and saves the whole ledger. Blocking.
-    pub(crate) fn save_retention_ledger(&self) {
+    pub fn save_retention_ledger(&self) {
         self.observe_members();
         self.ledger.save(SaveUrgency::Later);
     }
 
     fn note_presence(&self, members: &[MemberInfo], states: &GossipStates) {
-        let by_short_id: HashMap<_, _> =
-            (members.iter().map(|it| (it.node.short(), it.node))).collect();
+        let by_short_id: HashMap<_, _> = members
+            .iter()
+            .map(|member| (member.node.short(), member.node))
+            .collect();
         // Stamps run ahead of this node's clock if the clock of any author does.
         let views: Vec<_> = self.volumes.all().iter().map(|it| it.view()).collect();
         let stamps = views.iter().flat_map(|view| view.heads.iter());
-        let now_ms = (stamps.map(|head| head.stamp.hlc.wall_ms())).fold(clock::now_ms(), u64::max);
+        let now_ms = stamps
+            .map(|head| head.stamp.hlc.wall_ms())
+            .fold(clock::now_ms(), u64::max);
         // With equal times, the members of a large cell need not gossip each other's again. A later time keeps more.
         let is_large = self.members.peers().is_some_and(|it| it.is_large_cell());
         let now_ms = now_ms
@@ -235,7 +243,8 @@ impl PresenceTracker {
 
     fn note_heads(&self, volume: &Volume, members: &[MemberInfo], states: &GossipStates) {
         let key = format!("{}{}", replication::GOSSIP_KEY, volume.name());
-        let (store, view) = (&self.ledger, volume.view());
+        let store = &self.ledger;
+        let view = volume.view();
         // Most members gossip the same heads.
         let mut by_value = HashMap::new();
         for member in members {
@@ -244,7 +253,9 @@ impl PresenceTracker {
             };
             let heads = by_value.entry(value);
             if let Some(heads) = heads.or_insert_with(|| contained_heads(&view, value)) {
-                (store.lock()).note_heads(volume.name(), member.node, heads.clone());
+                store
+                    .lock()
+                    .note_heads(volume.name(), member.node, heads.clone());
             }
         }
     }
@@ -259,9 +270,10 @@ impl PresenceTracker {
 
     /// Says why a member has not answered a request about retention.
     pub(super) fn explain_silence(&self, peer: NodeId) -> &'static str {
-        match self.supports_retention(peer) {
-            true => "does not answer",
-            false => "runs a release without retention; upgrade that node",
+        if self.supports_retention(peer) {
+            "does not answer"
+        } else {
+            "runs a release without retention; upgrade that node"
         }
     }
 

@@ -7,47 +7,53 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
+use cellfs_base::clock;
+use cellfs_base::sync::lock;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_model::record::local_history::LocalHistory;
+use cellfs_model::record::removal::HistoryRemovals;
+use cellfs_volume::removal::HistoryRule;
+use cellfs_volume::{Volume, VolumeResult};
+
 use super::inquiry::CutInquiry;
 use super::purge::erase::PurgeEraser;
-use crate::base::clock;
-use crate::base::sync::lock;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::model::record::local_history::LocalHistory;
-use crate::model::record::removal::HistoryRemovals;
-use crate::services::blocking::Blocking;
-use crate::services::copies::keep::KeepService;
-use crate::services::copies::placement::PlacementService;
-use crate::services::copies::scan_queue::ScanQueue;
-use crate::services::inventory::InventoryService;
-use crate::services::volumes::content_disk::ContentDisk;
-use crate::volume::removal::HistoryRule;
-use crate::volume::{Volume, VolumeResult};
+use crate::blocking::Blocking;
+use crate::copies::keep::KeepService;
+use crate::copies::placement::PlacementService;
+use crate::copies::scan_queue::ScanQueue;
+use crate::inventory::InventoryService;
+use crate::volumes::content_disk::ContentDisk;
 
 /// Prunes the repositories after cuts and purges.
-pub(crate) struct RepositoryPruner {
+pub struct RepositoryPruner {
     pub(crate) inventory: Arc<InventoryService>,
     pub(crate) keep: Arc<KeepService>,
     pub(crate) placement: Arc<PlacementService>,
     pub(crate) scans: Arc<ScanQueue>,
     pub(crate) inquiry: Arc<CutInquiry>,
     pub(crate) eraser: Arc<PurgeEraser>,
-    pub(crate) state: PruneState,
+    pub state: PruneState,
 }
+
+cellfs_base::opaque_debug!(RepositoryPruner);
 
 /// What the pruner remembers.
 #[derive(Debug, Default)]
-pub(crate) struct PruneState {
+pub struct PruneState {
     /// Held while objects are removed after a cut or purge.
     removal: tokio::sync::Mutex<()>,
     pub(super) removals_changed: tokio::sync::Notify,
     /// Set once a volume has a cut or a purge. The first release cannot receive such a volume.
-    pub(crate) has_removals: Arc<AtomicBool>,
+    pub has_removals: Arc<AtomicBool>,
 }
 
 /// Tells the user how to finish the purges that have missed versions in the local history.
 fn warn_of_unfinished_purges(volume: &Volume, removals: &HistoryRemovals) {
     let notes = volume.remover().local_history().unfinished_purges;
-    let unfinished = removals.purges.iter().find(|it| notes.contains(&it.0.to));
+    let unfinished = removals
+        .purges
+        .iter()
+        .find(|(note, _)| notes.contains(&note.to));
     let warning = unfinished.map(|(_, order)| {
         format!(
             "this node keeps commits that the other nodes have cut, with versions of the purged \
@@ -88,24 +94,24 @@ impl RepositoryPruner {
                 error.what
             ))
         });
-        let warning =
-            removed
-                .as_ref()
-                .err()
-                .map(|error| match volume.remover().has_applied_purges() {
-                    true => error.what.clone(),
-                    false => format!(
-                        "{}. Until then, git, HTTP and SFTP clients must use another node",
-                        error.what
-                    ),
-                });
+        let warning = removed.as_ref().err().map(|error| {
+            if volume.remover().has_applied_purges() {
+                error.what.clone()
+            } else {
+                format!(
+                    "{}. Until then, git, HTTP and SFTP clients must use another node",
+                    error.what
+                )
+            }
+        });
         volume.warnings().set("prune", warning);
         removed
     }
 
     async fn prune_if_needed(self: &Arc<Self>, volume: &Arc<Volume>) -> CommandResult<()> {
         let inspected = self.blocking_with(volume, |_, volume| {
-            let (is_needed, removals) = (volume.needs_prune()?, volume.removals()?);
+            let is_needed = volume.needs_prune()?;
+            let removals = volume.removals()?;
             warn_of_unfinished_purges(volume, &removals);
             Ok((is_needed, removals, volume.remover().local_history()))
         });
@@ -114,14 +120,16 @@ impl RepositoryPruner {
         if !is_needed && (local.is_empty() || !self.inquiry.is_review_due(volume.name())) {
             return Ok(());
         }
+
         // Without a cut no commit may go, so the members need not confirm a rule.
-        let rule = match removals.points.is_empty() {
-            true => None,
-            false => self.inquiry.confirmed_rule(volume).await,
+        let rule = if removals.points.is_empty() {
+            None
+        } else {
+            self.inquiry.confirmed_rule(volume).await
         };
         let unchanged = (!is_needed).then_some(local);
         let pruned = self.blocking_with(volume, move |this, volume| {
-            Ok(this.prune_by_rule(volume, (removals, rule.as_ref()), unchanged)?)
+            Ok(this.prune_by_rule(volume, removals, rule.as_ref(), unchanged)?)
         });
         pruned.await
     }
@@ -130,7 +138,8 @@ impl RepositoryPruner {
     fn prune_by_rule(
         &self,
         volume: &Arc<Volume>,
-        (removals, rule): (Arc<HistoryRemovals>, Option<&HistoryRule>),
+        removals: Arc<HistoryRemovals>,
+        rule: Option<&HistoryRule>,
         unchanged: Option<LocalHistory>,
     ) -> VolumeResult<()> {
         let spared = volume
@@ -153,6 +162,7 @@ impl RepositoryPruner {
             index.save(volume)?;
             *slot = index;
         }
+
         let began = Instant::now();
         if volume.prune(removals.clone(), known, &spared)? {
             tracing::info!(volume = %volume.name(), took = ?began.elapsed(), spared = local.commits, "pruned the repository");

@@ -3,13 +3,23 @@
 //! Threads: the runtime, with disk access on blocking threads.
 
 pub(crate) mod erase;
-pub(crate) mod progress;
+pub mod progress;
 mod releases;
 mod small_objects;
 pub(crate) mod wire;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+
+use cellfs_base::cid::Cid;
+use cellfs_base::path::VolumePath;
+use cellfs_base::{calendar, clock};
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_model::history::HistoryError;
+use cellfs_network::peers::MemberState;
+use cellfs_volume::Volume;
+use cellfs_volume::fs::history_tip;
+use cellfs_volume::removal::{PurgePlan, PurgeSelection};
 
 use self::erase::PurgeEraser;
 use self::progress::{LISTED_MAX, NAMED_MAX, PurgeTracker};
@@ -18,22 +28,13 @@ use super::commands::PurgeCommand;
 use super::presence::PresenceTracker;
 use super::prune::RepositoryPruner;
 use super::reports::{PurgeOtherPath, PurgeReport, PurgeVersionReport};
-use crate::base::cid::Cid;
-use crate::base::path::VolumePath;
-use crate::base::{calendar, clock};
-use crate::control::failure::{CommandError, CommandResult};
-use crate::fs::history_tip;
-use crate::model::history::HistoryError;
-use crate::network::peers::MemberState;
-use crate::services::blocking::Blocking;
-use crate::services::members::MemberService;
-use crate::services::mirrors::MirrorService;
-use crate::services::objects::ObjectService;
-use crate::services::replication::ReplicationService;
-use crate::services::volumes::VolumeService;
-use crate::services::volumes::content_disk::ContentDisk;
-use crate::volume::Volume;
-use crate::volume::removal::{PurgePlan, PurgeSelection};
+use crate::blocking::Blocking;
+use crate::members::MemberService;
+use crate::mirrors::MirrorService;
+use crate::objects::ObjectService;
+use crate::replication::ReplicationService;
+use crate::volumes::VolumeService;
+use crate::volumes::content_disk::ContentDisk;
 
 /// Plans, checks and records purges.
 pub(crate) struct PurgeService {
@@ -50,7 +51,11 @@ pub(crate) struct PurgeService {
 
 /// Identifies the content of a plan, so that a confirmation applies to what the user has seen.
 fn fingerprint(plan: &PurgePlan) -> String {
-    let mut parts: Vec<&[u8]> = plan.versions.iter().map(|it| it.blob.as_slice()).collect();
+    let mut parts: Vec<&[u8]> = plan
+        .versions
+        .iter()
+        .map(|version| version.blob.as_slice())
+        .collect();
     parts.extend(plan.other_paths.keys().flat_map(|it| [it.as_bytes(), &[0]]));
     blake3::hash(&parts.concat()).to_hex()[..16].to_owned()
 }
@@ -87,7 +92,7 @@ fn describe_plan(plan: &PurgePlan, report: &mut PurgeReport) -> CommandResult<()
         .hint("purge fewer files at a time")
     })?;
     let listed = plan.versions.iter().rev().take(LISTED_MAX).rev();
-    let describe = |it: &crate::volume::removal::PurgedVersion| PurgeVersionReport {
+    let describe = |it: &cellfs_volume::removal::PurgedVersion| PurgeVersionReport {
         path: it.path.clone(),
         time: it.time_ms / 1000,
         blob: it.blob.to_string(),
@@ -125,9 +130,11 @@ impl PurgeService {
             return Ok(report);
         };
         self.members.refuse_if_read_only()?;
-        crate::base::git_program::require_git()?;
+        cellfs_base::git_program::require_git()?;
         if request.accept {
-            let accepted = (self.tracker).blocking_with(&volume, move |it, v| it.accept(v, &path));
+            let accepted = self
+                .tracker
+                .blocking_with(&volume, move |it, v| it.accept(v, &path));
             report.purges = self.tracker.list_purges(&volume, &accepted.await?).await?;
             return Ok(report);
         }
@@ -145,6 +152,7 @@ impl PurgeService {
             return Err(CommandError::failed(what)
                 .hint("first remove the mirror: cellfs mirror remove URL"));
         }
+
         // An object that was just added on another node counts too.
         self.objects.catch_up_with_catalogs().await;
         let planned = self.blocking_with(&volume, move |this, v| {
@@ -166,7 +174,7 @@ impl PurgeService {
         let mut report = planned.await?;
         if !report.dry_run {
             let removals = volume.removals()?;
-            let mut notes = removals.purges.iter().map(|it| &it.0);
+            let mut notes = removals.purges.iter().map(|(note, _)| note);
             let latest = notes
                 .find(|it| removals.extended_by(it).is_none())
                 .map(|it| it.to);
@@ -209,6 +217,7 @@ impl PurgeService {
                 path, time_ms, entry.kind, entry.blob,
             ));
         }
+
         let parse = |text: &String| {
             let time = calendar::parse(text, i64::try_from(clock::now_ms()).unwrap_or(i64::MAX));
             time.map(|(begin, _)| u64::try_from(begin).unwrap_or(0))
@@ -219,7 +228,9 @@ impl PurgeService {
         };
         let before_ms = request.before.as_ref().map(parse).transpose()?;
         if let Some(ms) = before_ms {
-            (self.volumes.history(volume)).check_time(&history_tip(&volume.view()), ms)?;
+            self.volumes
+                .history(volume)
+                .check_time(&history_tip(&volume.view()), ms)?;
         }
         Ok(PurgeSelection::Versions(path, before_ms))
     }
@@ -243,6 +254,7 @@ impl PurgeService {
                 CommandError::failed(format!("nothing to purge: {path} has no {which}")).hint(hint),
             );
         }
+
         // With a time, the plan spares all current content, so sharing does no harm.
         if let Some(other) = plan.shared_with.first().filter(|_| !has_time) {
             let more = match plan.shared_with.len() - 1 {
@@ -274,14 +286,15 @@ impl PurgeService {
             .await?;
         let is_behind = self.replication.behind(volume.name()) > 0;
         let mut members = self.members.others();
-        members.retain(|it| {
-            !it.read_only
-                && (is_behind || it.state != MemberState::Alive)
-                && !self.presence.is_upgraded(it, &stored)
+        members.retain(|member| {
+            !member.read_only
+                && (is_behind || member.state != MemberState::Alive)
+                && !self.presence.is_upgraded(member, &stored)
         });
         if members.is_empty() {
             return Ok(());
         }
+
         let names: Vec<_> = members.into_iter().map(|member| member.name).collect();
         let what = format!(
             "nothing was purged: these members were last seen with release {EARLIER_VERSION} and may \

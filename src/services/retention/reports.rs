@@ -1,10 +1,10 @@
 //! The reports of `cellfs volume retention`, `purge` and `gc`.
 
+use cellfs_base::path::VolumePath;
+use cellfs_base::retention_policy::RetentionPolicy;
 use serde::{Deserialize, Serialize};
 
-use crate::base::path::VolumePath;
-use crate::base::retention_policy::RetentionPolicy;
-use crate::services::mirrors::commands::MirrorHold;
+use crate::mirrors::commands::MirrorHold;
 
 /// The result of compacting a volume's repository.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

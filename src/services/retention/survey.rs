@@ -5,28 +5,29 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
+use cellfs_base::clock;
+use cellfs_base::id::{FileId, NodeId, Oid, VolumeName};
+use cellfs_base::retention_policy::RetentionPolicy;
+use cellfs_base::stamp::Stamp;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_model::evidence::ContentEvidence;
+use cellfs_model::lifetime::{CatalogChange, ContentFacts, KeepReason, RetentionJudge};
+use cellfs_storage::chunk::Sha256;
+use cellfs_volume::history::view::View;
+use cellfs_volume::removal::versions::{ContentHistory, DeletedFile, VersionIndex};
+use cellfs_volume::{Volume, VolumeResult};
+
 use super::ledger::SaveUrgency;
 use super::presence::PresenceTracker;
-use crate::base::clock;
-use crate::base::id::{FileId, NodeId, Oid, VolumeName};
-use crate::base::retention_policy::RetentionPolicy;
-use crate::base::stamp::Stamp;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::model::evidence::ContentEvidence;
-use crate::model::lifetime::{CatalogChange, ContentFacts, KeepReason, RetentionJudge};
-use crate::services::copies::keep::KeepService;
-use crate::services::copies::promises::book::PromiseBook;
-use crate::services::inventory::InventoryService;
-use crate::services::inventory::kinds::{ContentKind, SnapshotJudge, classify};
-use crate::services::inventory::policy::PolicySetting;
-use crate::services::members::MemberService;
-use crate::services::objects::ObjectService;
-use crate::services::objects::catalog::ObjectFate;
-use crate::services::volumes::VolumeService;
-use crate::storage::chunk::Sha256;
-use crate::volume::versions::{ContentHistory, DeletedFile, VersionIndex};
-use crate::volume::view::View;
-use crate::volume::{Volume, VolumeResult};
+use crate::copies::keep::KeepService;
+use crate::copies::promises::book::PromiseBook;
+use crate::inventory::InventoryService;
+use crate::inventory::kinds::{ContentKind, SnapshotJudge, classify};
+use crate::inventory::policy::PolicySetting;
+use crate::members::MemberService;
+use crate::objects::ObjectService;
+use crate::objects::catalog::ObjectFate;
+use crate::volumes::VolumeService;
 
 /// Judges which large content this node has a reason to keep.
 pub(crate) struct ContentSurveyor {
@@ -77,7 +78,9 @@ impl ContentSurvey {
 
     /// Returns the manifest heads of the content that the policy itself no longer keeps.
     fn expired_heads(&self) -> HashSet<Oid> {
-        let expired = (self.contents.values())
+        let expired = self
+            .contents
+            .values()
             .filter(|it| matches!(it.reason, None | Some(KeepReason::AbsentMember(_))));
         expired.flat_map(|it| &it.heads).copied().collect()
     }
@@ -93,9 +96,12 @@ impl PolicySetting {
 /// Returns the files whose current version is to be kept here and has not arrived completely.
 fn incomplete_files(volume: &Volume, index: &VersionIndex) -> HashSet<FileId> {
     let is_incomplete = |head: &Oid| {
-        !volume.is_retained(head)
-            && !volume.is_cached_only(head)
-            && !volume.missing_chunks(head, 1).is_ok_and(|it| it.is_empty())
+        !volume.large_files().is_retained(head)
+            && !volume.large_files().is_cached_only(head)
+            && !volume
+                .large_files()
+                .missing_chunks(head, 1)
+                .is_ok_and(|it| it.is_empty())
     };
     let mut files = HashSet::new();
     for content in index.contents().values() {
@@ -109,7 +115,7 @@ fn incomplete_files(volume: &Volume, index: &VersionIndex) -> HashSet<FileId> {
 }
 
 impl ContentSurveyor {
-    /// Updates what [`Volume::has_expired`] answers. Returns whether the volume has a policy.
+    /// Updates what `LargeFiles::has_expired` answers. Returns whether the volume has a policy.
     pub(crate) fn refresh_expired(&self, volume: &Arc<Volume>) -> CommandResult<bool> {
         let survey = self.survey_if_needed(volume, &self.members.connected())?;
         Ok(survey.is_some_and(|it| it.policy.is_some()))
@@ -125,9 +131,11 @@ impl ContentSurveyor {
         if self.inventory.stored_policy(volume.name()).is_none()
             || volume.is_waiting_for_space()
             || self.volumes.large_file_index(volume)?.is_empty()
-                && volume.retained_files().is_empty()
+                && volume.large_files().retained_files().is_empty()
         {
-            volume.set_expired(volume.view(), HashSet::new());
+            volume
+                .large_files()
+                .set_expired(volume.view(), HashSet::new());
             return Ok(None);
         }
         self.survey_stored_policy(volume, asked).map(Some)
@@ -140,9 +148,14 @@ impl ContentSurveyor {
         asked: &[NodeId],
     ) -> CommandResult<ContentSurvey> {
         let mut survey = self.survey(volume, self.inventory.stored_policy(volume.name()), asked)?;
-        volume.set_expired(survey.view.clone(), survey.expired_heads());
-        let (store, uploads) = (&self.presence.ledger, &mut survey.pending_uploads);
-        (store.lock()).set_uploads(volume.name(), std::mem::take(uploads));
+        volume
+            .large_files()
+            .set_expired(survey.view.clone(), survey.expired_heads());
+        let store = &self.presence.ledger;
+        let uploads = &mut survey.pending_uploads;
+        store
+            .lock()
+            .set_uploads(volume.name(), std::mem::take(uploads));
         // The volume forgets uploads at a restart, and only the ledger protects the uploads afterwards.
         store.save(SaveUrgency::Now);
         Ok(survey)
@@ -172,7 +185,8 @@ impl ContentSurveyor {
         asked: &[NodeId],
     ) -> VolumeResult<ContentSurvey> {
         // The time comes first: whatever happens during the survey is then newer than the verdict.
-        let (decided_ms, view) = (clock::now_ms(), volume.view());
+        let decided_ms = clock::now_ms();
+        let view = volume.view();
         // The scan takes the cached mark off content that has returned to the view.
         self.keep.scan_now(volume)?;
         index.update(volume, &view)?;
@@ -195,14 +209,15 @@ impl ContentSurveyor {
             .large_file_index(volume)
             .map_err(std::io::Error::other)?;
         // An interrupted write or download can leave a copy that the index lacks.
-        let retained = volume.retained_files().into_iter();
-        let retained = retained.filter_map(|it| Some((volume.manifest_head(&it).ok()?.sha256, it)));
+        let retained = volume.large_files().retained_files().into_iter();
+        let retained = retained
+            .filter_map(|it| Some((volume.large_files().manifest_head(&it).ok()?.sha256, it)));
         for (sha256, head) in files.heads_by_sha256().into_iter().chain(retained) {
             heads.entry(sha256).or_default().insert(head);
         }
-        let basis = (survey.policy, decided_ms);
-        let judge = self.deletion_judge((volume, &survey.view), basis, asked);
-        self.judge_contents(volume, index, (&judge, heads), &mut survey)?;
+
+        let judge = self.deletion_judge(volume, &survey.view, survey.policy, decided_ms, asked);
+        self.judge_contents(volume, index, &judge, heads, &mut survey)?;
         // A member that is dropping its copy relies on this node's copy, even if the content has expired here.
         let promises = self.promise_book.lock_promises();
         let deletable = survey.contents.iter().filter(|(_, it)| {
@@ -217,11 +232,14 @@ impl ContentSurveyor {
         &self,
         volume: &Volume,
         index: &mut VersionIndex,
-        (judge, mut heads): (&RetentionJudge, HashMap<Sha256, BTreeSet<Oid>>),
+        judge: &RetentionJudge,
+        mut heads: HashMap<Sha256, BTreeSet<Oid>>,
         survey: &mut ContentSurvey,
     ) -> VolumeResult<()> {
-        let (refs, chunks) = (index.ref_contents(volume, judge)?, volume.chunks()?);
-        let (in_use, incomplete) = (volume.contents_in_use(), incomplete_files(volume, index));
+        let refs = index.ref_contents(volume, judge)?;
+        let chunks = volume.chunks()?;
+        let in_use = volume.contents_in_use();
+        let incomplete = incomplete_files(volume, index);
         let earlier_uploads = self.presence.ledger.lock().uploads(volume.name());
         let recent_uploads = volume.recent_uploads();
         let snapshot_judge = SnapshotJudge::new(survey.policy, survey.decided_ms);
@@ -247,13 +265,14 @@ impl ContentSurveyor {
             };
             let evidence = ContentEvidence {
                 facts,
-                is_in_use: heads.iter().any(|it| in_use.contains(it)),
+                is_in_use: heads.iter().any(|head| in_use.contains(head)),
                 lacks_successor: files.any(|it| incomplete.contains(it)),
                 ..shared
             };
-            let (kind, reason) = classify(&evidence, (judge, &snapshot_judge));
+            let (kind, reason) = classify(&evidence, judge, &snapshot_judge);
             let is_stored = heads.iter().any(|head| {
-                !volume.is_cached_only(head) || chunks.container_head(sha256) == Some(*head)
+                !volume.large_files().is_cached_only(head)
+                    || chunks.container_head(sha256) == Some(*head)
             });
             if let Some(ms) = judge
                 .pending_upload_ms(&evidence.facts)

@@ -2,15 +2,16 @@
 
 mod world;
 
-use self::world::{RetentionMutant, RetentionWorld};
-use super::ledger::RetentionLedger;
-use crate::base::commit_time::{ArrivingCommit, CommitTimes};
-use crate::base::id::{BranchId, NodeId};
-use crate::base::retention_policy::RetentionPolicy;
-use crate::base::stamp::{Hlc, Stamp};
-use crate::model::lifetime::{
+use cellfs_base::commit_time::{ArrivingCommit, CommitTimes};
+use cellfs_base::id::{BranchId, NodeId};
+use cellfs_base::retention_policy::RetentionPolicy;
+use cellfs_base::stamp::{Hlc, Stamp};
+use cellfs_model::lifetime::{
     CatalogChange, ContentFacts, KeepReason, RetentionJudge, VersionLifetime,
 };
+
+use self::world::{RetentionMutant, RetentionWorld};
+use super::ledger::RetentionLedger;
 
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
@@ -98,7 +99,8 @@ fn period_counts_from_the_arrival_of_a_removal_whatever_its_stamp() {
         ..RetentionPolicy::default()
     };
     for removed_ms in [DAY_MS + 1, 100 * DAY_MS, 2000 * DAY_MS] {
-        let (written, removed) = (stamp(1, 1, DAY_MS), stamp(2, 1, removed_ms));
+        let written = stamp(1, 1, DAY_MS);
+        let removed = stamp(2, 1, removed_ms);
         let times = CommitTimes::default();
         for (stamp, now_ms) in [(written, DAY_MS), (removed, 100 * DAY_MS)] {
             let commit = ArrivingCommit {
@@ -123,7 +125,8 @@ fn period_counts_from_the_arrival_of_a_removal_whatever_its_stamp() {
 
 #[test]
 fn damaged_ledger_is_not_read() {
-    let (mut ledger, node) = (RetentionLedger::default(), NodeId([7; 32]));
+    let mut ledger = RetentionLedger::default();
+    let node = NodeId([7; 32]);
     ledger.note_absent(node, 5);
     let bytes = ledger.encode();
     let read = RetentionLedger::decode(&bytes).unwrap();

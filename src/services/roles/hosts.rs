@@ -4,13 +4,13 @@
 //! opens it there. The node is then a *guest*: it follows the commits and fetches the large files that
 //! are read, but it owns no copies and counts for no consistency level. Threads: any.
 
+use cellfs_base::id::{NodeId, VolumeName};
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_network::peers::MemberInfo;
 use serde::{Deserialize, Serialize};
 
 use super::{RoleService, tags};
-use crate::base::id::{NodeId, VolumeName};
-use crate::control::failure::{CommandError, CommandResult};
-use crate::network::peers::MemberInfo;
-use crate::services::members::find_member;
+use crate::members::find_member;
 
 pub(crate) const SETTING_PREFIX: &str = "hosts/";
 /// A removed volume has a setting below this prefix, and no hosts.
@@ -19,11 +19,11 @@ pub(crate) const REMOVED_PREFIX: &str = "removed-volumes/";
 /// The value of a volume's setting, as JSON.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct VolumeHosts {
+pub struct VolumeHosts {
     nodes: Vec<String>,
     tags: Vec<String>,
     /// Whether there may be no guests.
-    pub(crate) private: bool,
+    pub private: bool,
 }
 
 impl VolumeHosts {
@@ -57,7 +57,7 @@ pub(crate) fn require_reachable_host(
 
 impl RoleService {
     /// Returns the selection of a volume's hosts, or `None` if all nodes are hosts.
-    pub(crate) fn volume_hosts(&self, volume: &VolumeName) -> Option<VolumeHosts> {
+    pub fn volume_hosts(&self, volume: &VolumeName) -> Option<VolumeHosts> {
         serde_json::from_slice(
             self.settings
                 .current()
@@ -74,7 +74,8 @@ impl RoleService {
             .is_some()
     }
 
-    pub(crate) fn is_removed(&self, volume: &VolumeName) -> bool {
+    /// Returns whether the cell's settings mark a volume as removed.
+    pub fn is_removed(&self, volume: &VolumeName) -> bool {
         let key = format!("{REMOVED_PREFIX}{volume}");
         self.settings.current().get(&key).is_some()
     }
@@ -85,9 +86,10 @@ impl RoleService {
             return false;
         }
         self.volume_hosts(volume).is_none_or(|hosts| {
-            let tags = match node == self.members.id() {
-                true => self.tags.own().into_iter().collect(),
-                false => self.facts_of(node).unwrap_or_default().tags,
+            let tags = if node == self.members.id() {
+                self.tags.own().into_iter().collect()
+            } else {
+                self.facts_of(node).unwrap_or_default().tags
             };
             hosts.includes(node, &tags)
         })
@@ -101,7 +103,7 @@ impl RoleService {
     }
 
     /// Returns the names of a volume's hosts, or `None` if all nodes are hosts.
-    pub(crate) fn host_names(&self, volume: &VolumeName) -> Option<Vec<String>> {
+    pub fn host_names(&self, volume: &VolumeName) -> Option<Vec<String>> {
         self.volume_hosts(volume)?;
         let mut names: Vec<_> = self
             .hosts_of(volume)

@@ -7,11 +7,10 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Mutex;
 
+use cellfs_base::sync::lock;
+use cellfs_base::{durable, text_file};
+use cellfs_control::failure::{CommandError, CommandResult};
 use tokio::sync::Notify;
-
-use crate::base::sync::lock;
-use crate::base::{durable, text_file};
-use crate::control::failure::{CommandError, CommandResult};
 
 /// Gossip key for a node's tags.
 pub(crate) const KEY: &str = "tags";
@@ -67,7 +66,8 @@ impl NodeTags {
         if let Some(why) = own.iter().find_map(|t| validation_error(t)) {
             return Err(io::Error::other(format!("{}: {why}", path.display())));
         }
-        let (own, changed) = (Mutex::new(own), Notify::new());
+        let own = Mutex::new(own);
+        let changed = Notify::new();
         Ok(Self { path, own, changed })
     }
 

@@ -1,18 +1,21 @@
 //! Tests of the choice of a volume's hosts, and of drains.
 
+use cellfs_base::config::KeepPolicy;
+
 use super::hosts::SETTING_PREFIX;
 use super::{COPIES_SETTING, node_setting};
-use crate::base::config::KeepPolicy;
-use crate::services::test_kit::TestServices;
+use crate::test_kit::TestServices;
 
 #[tokio::test]
 async fn a_tag_makes_a_node_a_host_and_a_private_volume_stays_closed_without_it() {
     let services = TestServices::new().await;
-    let (roles, id) = (&services.roles, services.members.id());
+    let roles = &services.roles;
+    let id = services.members.id();
     let volume = "video".parse().unwrap();
     assert!(roles.hosts_volume(id, &volume), "all nodes by default");
     let hosts = roles.parse_hosts(&["tag:ssd".to_owned()], true).unwrap();
-    let (key, value) = (format!("{SETTING_PREFIX}video"), serde_json::to_vec(&hosts));
+    let key = format!("{SETTING_PREFIX}video");
+    let value = serde_json::to_vec(&hosts);
     services.settings.set(&key, value.ok()).await.unwrap();
     assert!(!roles.hosts_volume(id, &volume));
     let refusal = services.volumes.open(&volume).err().unwrap();
@@ -24,7 +27,8 @@ async fn a_tag_makes_a_node_a_host_and_a_private_volume_stays_closed_without_it(
 #[tokio::test]
 async fn the_drain_of_an_earlier_membership_does_not_count() {
     let services = TestServices::new().await;
-    let (roles, id) = (&services.roles, services.members.id());
+    let roles = &services.roles;
+    let id = services.members.id();
     let key = node_setting("draining", id);
     services
         .settings

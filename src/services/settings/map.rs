@@ -13,13 +13,12 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
+use cellfs_base::format;
+use cellfs_base::id::NodeId;
+use cellfs_base::state_file::StateFormat;
+use cellfs_network::peers::{NodeKey, verify};
+use cellfs_network::replicated_set::ReplicatedSet;
 use serde::{Deserialize, Serialize};
-
-use crate::base::format;
-use crate::base::id::NodeId;
-use crate::base::state_file::StateFormat;
-use crate::network::peers::{NodeKey, verify};
-use crate::network::replicated_set::ReplicatedSet;
 
 const FILE_FORMAT: StateFormat = StateFormat::new(format::SETTINGS);
 /// Longest key.

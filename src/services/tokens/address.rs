@@ -6,7 +6,7 @@
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
-use crate::control::failure::{CommandError, CommandResult};
+use cellfs_control::failure::{CommandError, CommandResult};
 
 /// Returns `host:port` for a URL. `open` is true if remote machines may use the port.
 pub(crate) fn authority(listen: SocketAddr, open: bool, own: &[SocketAddr]) -> String {
@@ -53,6 +53,7 @@ pub(crate) fn parse_host(host: &str, port: u16) -> CommandResult<String> {
     if let Ok(at) = host.parse::<SocketAddr>() {
         return Ok(at.to_string());
     }
+
     let (name, at) = match host.split_once(':') {
         Some((name, at)) => (name, at.parse::<u16>().map_err(|_| wrong())?),
         None => (host, port),

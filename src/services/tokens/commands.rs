@@ -2,19 +2,19 @@
 
 use std::sync::Arc;
 
+use cellfs_base::access::{AccessGrant, AccessRights};
+use cellfs_base::id::VolumeName;
+use cellfs_base::path::VolumePath;
+use cellfs_control::command;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_control::table::CommandTable;
+use cellfs_model::record::git_tree;
+use cellfs_network::peers::MemberInfo;
 use serde::{Deserialize, Serialize};
 
 use super::named::{TokenRecord, format_secret, hash_secret, list_tokens, token_key};
 use super::{TokenService, address, now_s, random_bytes};
-use crate::base::access::{AccessGrant, AccessRights};
-use crate::base::id::VolumeName;
-use crate::base::path::VolumePath;
-use crate::control::command;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::control::table::CommandTable;
-use crate::model::record::git_tree;
-use crate::network::peers::MemberInfo;
-use crate::services::blocking::Blocking;
+use crate::blocking::Blocking;
 
 /// The parameters of a git URL.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -187,9 +187,10 @@ impl TokenService {
             ..TokenResponse::default()
         };
         for member in unconfirmed {
-            match self.members.predates_settings(member.node) {
-                true => response.outdated.push(member.name),
-                false => response.unreached.push(member.name),
+            if self.members.predates_settings(member.node) {
+                response.outdated.push(member.name);
+            } else {
+                response.unreached.push(member.name);
             }
         }
         response
@@ -240,7 +241,8 @@ impl TokenService {
         })
     }
 
-    pub(crate) fn url(
+    /// Returns the URL of a volume for git clients.
+    pub fn url(
         &self,
         volume: &VolumeName,
         write: bool,
@@ -254,13 +256,15 @@ impl TokenService {
         let credentials = format!("cell:{token}");
         let base = match (host, &self.options.proxy.public_url) {
             (None, Some(public)) => public.with_credentials(&credentials),
-            _ => (self.base_url(host)?).replacen("://", &format!("://{credentials}@"), 1),
+            _ => self
+                .base_url(host)?
+                .replacen("://", &format!("://{credentials}@"), 1),
         };
         Ok(format!("{base}/{}.git", self.volumes.name_of(volume)))
     }
 
     /// Returns the start of the URLs that reach this node, without a slash at the end.
-    pub(crate) fn base_url(&self, host: Option<&str>) -> CommandResult<String> {
+    pub fn base_url(&self, host: Option<&str>) -> CommandResult<String> {
         if let (None, Some(public)) = (host, &self.options.proxy.public_url) {
             return Ok(public.to_string());
         }

@@ -5,13 +5,13 @@
 
 use std::collections::HashMap;
 
+use cellfs_base::access::{AccessGrant, AccessRights};
+use cellfs_base::format;
+use cellfs_base::id::{NodeId, VolumeName};
+use cellfs_base::path::VolumePath;
 use serde::{Deserialize, Serialize};
 
-use crate::base::access::{AccessGrant, AccessRights};
-use crate::base::format;
-use crate::base::id::{NodeId, VolumeName};
-use crate::base::path::VolumePath;
-use crate::services::settings::map::CellSettings;
+use crate::settings::map::CellSettings;
 
 const KEY_PREFIX: &str = "token/";
 /// The start of every secret, so that secret scanners can recognize a token.

@@ -5,20 +5,20 @@
 
 use std::sync::Arc;
 
+use cellfs_base::access::{AccessGrant, AccessRights};
+use cellfs_base::format;
+use cellfs_base::ssh_key::{self, SshPublicKey};
+use cellfs_control::command;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_control::table::CommandTable;
+use cellfs_network::peers::NodeKey;
 use russh::keys::PrivateKey;
 use russh::keys::ssh_key::private::Ed25519Keypair;
 use serde::{Deserialize, Serialize};
 
 use super::named::{TokenHash, list_tokens};
 use super::{TokenService, now_s};
-use crate::base::access::{AccessGrant, AccessRights};
-use crate::base::format;
-use crate::base::ssh_key::{self, SshPublicKey};
-use crate::control::command;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::control::table::CommandTable;
-use crate::network::peers::NodeKey;
-use crate::services::settings::map::SettingEntry;
+use crate::settings::map::SettingEntry;
 
 const KEY_PREFIX: &str = "ssh-key/";
 
@@ -116,7 +116,8 @@ impl TokenService {
             },
         );
         table.add(self, |this, ListSshKeysCommand| async move {
-            let (keys, unreached) = (this.list_keys(), Vec::new());
+            let keys = this.list_keys();
+            let unreached = Vec::new();
             Ok(SshKeyReport { keys, unreached })
         });
         table.add(self, |this, HostKeyCommand| async move {
@@ -130,7 +131,7 @@ impl TokenService {
     }
 
     /// Returns the text that stands for a token in the session of a client that has proved a key.
-    pub(crate) fn issue_credential(&self, fingerprint: &str) -> String {
+    pub fn issue_credential(&self, fingerprint: &str) -> String {
         format!("{}.{fingerprint}", self.sign_fingerprint(fingerprint))
     }
 
@@ -147,18 +148,20 @@ impl TokenService {
     }
 
     pub(super) fn authorize_key(&self, fingerprint: &str) -> Option<AccessGrant> {
-        let (settings, key) = (self.settings.current(), setting_key(fingerprint));
+        let settings = self.settings.current();
+        let key = setting_key(fingerprint);
         if let Some(entry) = settings.entries(&key).find(|it| it.key == key) {
             let record =
                 SshKeyRecord::of(entry).filter(|_| self.is_trusted_creator(entry.author))?;
             return self.authorize_named(&record.token);
         }
+
         let own = self
             .options
             .ssh
             .keys
             .iter()
-            .find(|it| it.fingerprint == fingerprint)?;
+            .find(|key| key.fingerprint == fingerprint)?;
         let is_name = AccessGrant::check_name(&own.comment).is_ok();
         let name = if is_name {
             &own.comment
@@ -172,7 +175,7 @@ impl TokenService {
     }
 
     /// Lists the keys of the tokens, and then the node's own.
-    pub(crate) fn list_keys(&self) -> Vec<SshKeySummary> {
+    pub fn list_keys(&self) -> Vec<SshKeySummary> {
         let settings = self.settings.current();
         let attached = settings.entries(KEY_PREFIX).filter_map(SshKeyRecord::of);
         let attached = attached.map(|record| (record.key, Some(record.token_name)));
@@ -213,6 +216,7 @@ impl TokenService {
                 );
             }
         }
+
         let mut report = SshKeyReport::default();
         for key in keys {
             let record = SshKeyRecord {
@@ -262,11 +266,12 @@ impl TokenService {
 
 #[cfg(test)]
 mod tests {
+    use cellfs_base::path::VolumePath;
+    use testkit::ssh_key::{FINGERPRINT, KEY};
+
     use super::*;
-    use crate::base::path::VolumePath;
-    use crate::base::ssh_key::sample::{FINGERPRINT, KEY};
-    use crate::services::test_kit::TestServices;
-    use crate::services::tokens::named::{TokenRecord, token_key};
+    use crate::test_kit::TestServices;
+    use crate::tokens::named::{TokenRecord, token_key};
 
     #[tokio::test]
     async fn a_key_has_the_rights_of_its_token_until_either_is_revoked() {
@@ -281,11 +286,13 @@ mod tests {
                 created: 0,
                 expires: None,
             };
-            let (key, value) = (token_key("anna"), Some(record.encode()));
+            let key = token_key("anna");
+            let value = Some(record.encode());
             services.settings.set(&key, value).await.unwrap();
         };
         let add = async || {
-            let (token, text) = ("anna".to_owned(), KEY.to_owned());
+            let token = "anna".to_owned();
+            let text = KEY.to_owned();
             tokens.add_keys(AddSshKeysCommand { token, text }).await
         };
         let credential = tokens.issue_credential(FINGERPRINT);

@@ -2,16 +2,18 @@
 //!
 //! The functions block on the repository. A failed check never fails the command.
 
+use cellfs_base::sync::lock;
+use cellfs_volume::Volume;
+use cellfs_volume::rules::attribute_scan::{WARNINGS_MAX, check_merge_encoding};
+
 use super::VolumeService;
 use super::reports::ConflictReport;
-use crate::base::sync::lock;
-use crate::volume::Volume;
-use crate::volume::attribute_scan::{WARNINGS_MAX, check_merge_encoding};
 
 impl VolumeService {
     /// Describes the mistakes in the `.gitattributes` files of a volume.
     pub(crate) fn attribute_warnings(&self, volume: &Volume) -> Vec<String> {
-        let (name, view) = (volume.name(), volume.view());
+        let name = volume.name();
+        let view = volume.view();
         let mut scanners = lock(&self.state.attribute_scanners);
         let found = scanners.entry(name.clone()).or_default().scan(&view);
         let found =

@@ -3,22 +3,22 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use cellfs_base::id::VolumeName;
+use cellfs_base::path::VolumePath;
+use cellfs_base::ref_name::{BRANCHES, TAGS};
+use cellfs_base::stamp::Stamp;
+use cellfs_control::command;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_control::table::CommandTable;
+use cellfs_volume::Volume;
 use serde::{Deserialize, Serialize};
 
 use super::VolumeService;
 use super::reports::{
     ConflictReport, IgnoreReport, VersionReport, VolumeHostsReport, VolumeSummary,
 };
-use crate::base::id::VolumeName;
-use crate::base::path::VolumePath;
-use crate::base::ref_name::{BRANCHES, TAGS};
-use crate::base::stamp::Stamp;
-use crate::control::command;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::control::table::CommandTable;
-use crate::services::blocking::Blocking;
-use crate::services::roles::hosts::{SETTING_PREFIX, require_reachable_host};
-use crate::volume::Volume;
+use crate::blocking::Blocking;
+use crate::roles::hosts::{SETTING_PREFIX, require_reachable_host};
 
 /// A path in a volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -224,7 +224,8 @@ pub(crate) fn ref_conflicts(volume: &Volume) -> CommandResult<Vec<ConflictReport
     };
     let mut conflicts = BTreeMap::new();
     for (name, entry) in table.conflicts() {
-        let (copy, pushed_as) = (version(name, entry.stamp), &entry.pushed_as);
+        let copy = version(name, entry.stamp);
+        let pushed_as = &entry.pushed_as;
         let conflict = conflicts
             .entry(pushed_as)
             .or_insert_with(|| ConflictReport {

@@ -9,15 +9,14 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
+use cellfs_base::durable;
+use cellfs_base::id::{NodeId, VolumeName};
+use cellfs_base::readable::format_bytes;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_volume::VolumeResult;
+use cellfs_volume::journal;
+use cellfs_volume::large::content_dir::{self, LINK};
 use serde::{Deserialize, Serialize};
-
-use crate::base::durable;
-use crate::base::id::{NodeId, VolumeName};
-use crate::base::readable::format_bytes;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::storage::journal;
-use crate::volume::VolumeResult;
-use crate::volume::content_dir::{self, LINK};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 
@@ -61,7 +60,7 @@ fn require_writable(dir: &Path) -> CommandResult<()> {
 
 /// The second disk of the node with this state directory.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ContentDisk<'a>(pub(crate) &'a Path);
+pub struct ContentDisk<'a>(pub &'a Path);
 
 impl ContentDisk<'_> {
     fn link(self) -> PathBuf {
@@ -82,7 +81,7 @@ impl ContentDisk<'_> {
     }
 
     /// Returns `None` for a node without a second disk.
-    pub(crate) fn status(self) -> Option<ContentDiskStatus> {
+    pub fn status(self) -> Option<ContentDiskStatus> {
         let place = fs::read_link(self.link()).ok()?;
         let dir = place.parent()?.to_owned();
         let missing = !self.link().is_dir()
@@ -90,10 +89,10 @@ impl ContentDisk<'_> {
                 .list_volumes()
                 .iter()
                 .any(|it| content_dir::is_displaced(it));
-        let free_bytes = crate::base::disk_space::measure(&self.link())
+        let free_bytes = cellfs_base::disk_space::measure(&self.link())
             .ok()
             .filter(|_| !missing)
-            .map(|it| it.0);
+            .map(|(free, _)| free);
         Some(ContentDiskStatus {
             dir,
             place,
@@ -148,7 +147,7 @@ impl ContentDisk<'_> {
     }
 
     /// Applies the flag before any volume is open, and moves their content to the disk if it is there.
-    pub(crate) fn prepare(
+    pub fn prepare(
         self,
         flag: Option<&Path>,
         node: NodeId,
@@ -200,14 +199,15 @@ impl ContentDisk<'_> {
             symlink(Path::new("../..").join(LINK).join(name), dir.join(LINK))?;
             durable::sync_dir(dir)?;
         }
-        match is_present {
-            true => content_dir::move_content(dir, progress),
-            false => Ok(()),
+        if is_present {
+            content_dir::move_content(dir, progress)
+        } else {
+            Ok(())
         }
     }
 
     /// Deletes what a deleted volume has on the disk.
     pub(crate) fn remove_volume(self, id: &VolumeName) -> io::Result<()> {
-        crate::base::io_error::ignore_not_found(fs::remove_dir_all(self.link().join(id.as_str())))
+        cellfs_base::io_error::ignore_not_found(fs::remove_dir_all(self.link().join(id.as_str())))
     }
 }

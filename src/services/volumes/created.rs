@@ -10,13 +10,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cellfs_base::id::VolumeName;
+use cellfs_base::jobs;
+use cellfs_control::failure::CommandResult;
 use tokio::time::sleep;
 
 use super::VolumeService;
-use crate::base::id::VolumeName;
-use crate::base::jobs;
-use crate::control::failure::CommandResult;
-use crate::services::blocking::Blocking;
+use crate::blocking::Blocking;
 
 const SETTING_PREFIX: &str = "volumes/";
 /// Pause before a volume that could not be created is tried again.
@@ -76,13 +76,14 @@ impl VolumeService {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::services::roles::hosts;
-    use crate::services::test_kit::TestServices;
+    use crate::roles::hosts;
+    use crate::test_kit::TestServices;
 
     #[tokio::test]
     async fn a_created_volume_is_due_only_on_its_hosts() {
         let services = TestServices::new().await;
-        let (volumes, roles) = (&services.volumes, &services.roles);
+        let volumes = &services.volumes;
+        let roles = &services.roles;
         let [plain, video]: [VolumeName; 2] = ["plain", "video"].map(|it| it.parse().unwrap());
         let choice = roles.parse_hosts(&["tag:ssd".to_owned()], false).unwrap();
         let key = format!("{}video", hosts::SETTING_PREFIX);

@@ -8,14 +8,13 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use cellfs_base::git_program::git_program;
+use cellfs_base::io_error::ignore_not_found;
+use cellfs_storage::git::repo::BareRepo;
 use rustix::process::{DumpableBehavior, dumpable_behavior};
 
-use crate::base::git_program::git_program;
-use crate::base::io_error::ignore_not_found;
-use crate::storage::git::repo::BareRepo;
-
 /// The hooks that git runs during a push.
-pub(crate) const HOOK_NAMES: [&str; 2] = ["pre-receive", "proc-receive"];
+pub const HOOK_NAMES: [&str; 2] = ["pre-receive", "proc-receive"];
 
 /// File of our settings, included by the repository's `config`.
 const SETTINGS_NAME: &str = "cellfs.config";
@@ -82,7 +81,7 @@ pub enum RepoError {
 }
 
 /// Builds a git command with a clean environment.
-pub(crate) fn git() -> Command {
+pub fn git() -> Command {
     let mut command = Command::new(git_program());
     command
         .env_clear()
@@ -115,7 +114,7 @@ pub(crate) fn running_program(cellfs: &Path) -> PathBuf {
 
 /// Fills `dir` with the hooks of the gateway's pushes. They are links to the running program, so git
 /// can run them even if `dir` is on a `noexec` mount.
-pub(crate) fn link_hooks(dir: &Path, cellfs: &Path) -> std::io::Result<()> {
+pub fn link_hooks(dir: &Path, cellfs: &Path) -> std::io::Result<()> {
     std::fs::create_dir_all(dir)?;
     HOOK_NAMES.into_iter().try_for_each(|name| {
         ignore_not_found(std::fs::remove_file(dir.join(name)))?;
@@ -161,6 +160,7 @@ pub fn configure(path: &Path, cellfs: &Path) -> Result<(), RepoError> {
             settings += &format!("\t{fault} = warn\n");
         }
     }
+
     let mut changed = write_if_changed(&path.join(SETTINGS_NAME), settings.as_bytes(), 0o644)?;
     let config = path.join("config");
     let text = std::fs::read_to_string(&config).map_err(io(&config))?;
@@ -169,6 +169,7 @@ pub fn configure(path: &Path, cellfs: &Path) -> Result<(), RepoError> {
         let with = format!("{}\n[include]\n\tpath = {SETTINGS_NAME}\n", text.trim_end());
         changed |= write_if_changed(&config, with.as_bytes(), 0o644)?;
     }
+
     let hooks = path.join("hooks");
     std::fs::create_dir_all(&hooks).map_err(io(&hooks))?;
     // These hooks refuse a push that bypasses the gateway.
@@ -209,9 +210,12 @@ pub fn sweep(path: &Path) -> Result<(), RepoError> {
                 continue;
             }
             let file = entry.path();
-            let removed = entry.file_type().and_then(|t| match t.is_dir() {
-                true => std::fs::remove_dir_all(&file),
-                false => std::fs::remove_file(&file),
+            let removed = entry.file_type().and_then(|t| {
+                if t.is_dir() {
+                    std::fs::remove_dir_all(&file)
+                } else {
+                    std::fs::remove_file(&file)
+                }
             });
             match removed {
                 // An orphaned git process may be cleaning up concurrently.

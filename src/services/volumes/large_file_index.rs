@@ -25,22 +25,21 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use cellfs_base::id::Oid;
+use cellfs_base::limit::JOURNALED_COMMIT_BYTES_MAX;
+use cellfs_base::record_file::RecordFile;
+use cellfs_base::sync::lock;
+use cellfs_base::{durable, format};
+use cellfs_storage::chunk::manifest;
+use cellfs_storage::chunk::manifest::{HEAD_BYTES, ManifestHead, ManifestNodeKind, NODE_BYTES_MAX};
+use cellfs_storage::chunk::store::{ChunkError, ChunkStore};
+use cellfs_storage::chunk::{ChunkedFile, Sha256};
+use cellfs_storage::git::objects::{GitObject, ObjectError, ObjectKind, ObjectStore, id_of};
+use cellfs_storage::git::pack;
+use cellfs_volume::Volume;
+use cellfs_volume::error::VolumeError;
+use cellfs_volume::history::chain::{self, CommitStorage};
 use tempfile::TempPath;
-
-use crate::base::id::Oid;
-use crate::base::limit::JOURNALED_COMMIT_BYTES_MAX;
-use crate::base::record_file::RecordFile;
-use crate::base::sync::lock;
-use crate::base::{durable, format};
-use crate::storage::chunk::manifest;
-use crate::storage::chunk::manifest::{HEAD_BYTES, ManifestHead, ManifestNodeKind, NODE_BYTES_MAX};
-use crate::storage::chunk::store::{ChunkError, ChunkStore};
-use crate::storage::chunk::{ChunkedFile, Sha256};
-use crate::storage::git::objects::{GitObject, ObjectError, ObjectKind, ObjectStore, id_of};
-use crate::storage::git::pack;
-use crate::volume::Volume;
-use crate::volume::chain::{self, CommitStorage};
-use crate::volume::error::VolumeError;
 
 const MAGIC: [u8; 8] = [
     b'c',
@@ -55,22 +54,27 @@ const MAGIC: [u8; 8] = [
 
 /// An error storing or reading a large file.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum LargeFileIndexError {
+pub enum LargeFileIndexError {
+    /// The chunk store has failed.
     #[error("chunk store: {0}")]
     Chunks(#[from] ChunkError),
+    /// An operation on the volume has failed.
     #[error("the volume: {0}")]
     Volume(#[from] VolumeError),
+    /// A manifest cannot be read.
     #[error("a manifest cannot be read: {0}")]
     Manifest(#[from] manifest::ManifestReadError<ObjectError>),
+    /// The named file operation has failed.
     #[error("could not {0}: {1}")]
     Io(&'static str, #[source] io::Error),
+    /// The content does not have the expected SHA-256.
     #[error("the content does not match SHA-256 {0}")]
     HashMismatch(Sha256),
 }
 
 impl LargeFileIndexError {
     /// Returns whether the disk is full or the quota is exceeded.
-    pub(crate) fn is_full(&self) -> bool {
+    pub fn is_full(&self) -> bool {
         match self {
             Self::Chunks(e) => matches!(e, ChunkError::Full),
             Self::Volume(e) => e.is_full(),
@@ -89,9 +93,12 @@ fn failed(what: &'static str) -> impl Fn(io::Error) -> LargeFileIndexError {
 
 /// How much of a large file is stored locally, with the file's total length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum LocalAvailability {
+pub enum LocalAvailability {
+    /// This node has all chunks.
     Complete(u64),
+    /// This node has a manifest, but lacks chunks.
     Partial(u64),
+    /// This node knows no manifest of the file.
     Unknown,
 }
 
@@ -158,14 +165,14 @@ impl ManifestHeadLog {
 
 /// Maps SHA-256 hashes to the manifests of a volume's large files.
 #[derive(Debug)]
-pub(crate) struct LargeFileIndex {
+pub struct LargeFileIndex {
     volume: Arc<Volume>,
     chunks: Arc<ChunkStore>,
     heads: Mutex<ManifestHeadLog>,
 }
 
 /// Returns the volume's git-lfs directory.
-pub(crate) fn lfs_dir(volume: &Volume) -> PathBuf {
+pub fn lfs_dir(volume: &Volume) -> PathBuf {
     volume.dir().join("lfs")
 }
 
@@ -219,7 +226,7 @@ impl LargeFileIndex {
         &self,
         heads: impl Iterator<Item = Oid>,
     ) -> Result<(), LargeFileIndexError> {
-        let heads = heads.map(|id| Ok(self.volume.manifest_head(&id)?));
+        let heads = heads.map(|id| Ok(self.volume.large_files().manifest_head(&id)?));
         let heads: Vec<ManifestHead> = heads.collect::<Result<_, LargeFileIndexError>>()?;
         self.heads().add(heads).map_err(failed("index manifests"))
     }
@@ -247,7 +254,7 @@ impl LargeFileIndex {
 
     /// Returns how much of a file is stored locally. Checks every chunk if the file has no complete
     /// container.
-    pub(crate) fn find(&self, sha256: &Sha256) -> Result<LocalAvailability, LargeFileIndexError> {
+    pub fn find(&self, sha256: &Sha256) -> Result<LocalAvailability, LargeFileIndexError> {
         let Some(head) = self.select_manifest(sha256)? else {
             return Ok(LocalAvailability::Unknown);
         };
@@ -265,7 +272,7 @@ impl LargeFileIndex {
         let found = self
             .chunks
             .container_matching(&head.sha256, &head_id(head))?;
-        Ok(found.is_some_and(|(_, is_whole)| is_whole))
+        Ok(found.is_some_and(|container| container.is_complete))
     }
 
     fn has_all_chunks(&self, head: &ManifestHead) -> Result<bool, LargeFileIndexError> {
@@ -279,11 +286,7 @@ impl LargeFileIndex {
     }
 
     /// Verifies an upload against `sha256` and stores the upload durably.
-    pub(crate) fn store_upload(
-        &self,
-        sha256: &Sha256,
-        path: TempPath,
-    ) -> Result<(), LargeFileIndexError> {
+    pub fn store_upload(&self, sha256: &Sha256, path: TempPath) -> Result<(), LargeFileIndexError> {
         // Store the upload even if the hash is indexed: the existing entry may be a member's false
         // claim.
         let file = File::open(&path).map_err(failed("read an upload"))?;
@@ -302,11 +305,12 @@ impl LargeFileIndex {
     ) -> Result<ManifestHead, LargeFileIndexError> {
         let _lease = self.volume.repo().lease();
         let head = self.store_manifest(chunked_file)?;
-        let _eviction_guard = self.volume.block_eviction();
+        let _eviction_guard = self.volume.large_files().block_eviction();
         self.volume.note_upload(head.sha256);
         self.insert_verified(head)?;
         self.mark_retained(&head)?;
-        self.chunks.adopt(&path, chunked_file, true)?;
+        let as_container = true;
+        self.chunks.adopt(&path, chunked_file, as_container)?;
         // The file was renamed. Do not unlink the old name, since a new upload may use the name by
         // now.
         let _moved = path.keep();
@@ -316,7 +320,7 @@ impl LargeFileIndex {
     /// Marks an added file as retained, because no peer has promised to keep a copy.
     fn mark_retained(&self, head: &ManifestHead) -> Result<(), LargeFileIndexError> {
         let id = id_of(ObjectKind::Blob, &head.encode());
-        Ok(self.volume.mark_retained(&id)?)
+        Ok(self.volume.large_files().mark_retained(&id)?)
     }
 
     /// Durably writes the manifest's missing objects to the repository.

@@ -2,17 +2,18 @@
 //!
 //! All functions block.
 
+use cellfs_base::name::EntryName;
+use cellfs_base::path::VolumePath;
+use cellfs_control::failure::CommandResult;
+use cellfs_model::history::HistoryResult;
+use cellfs_model::history::snapshot::{SnapshotDirId, VolumeSnapshot};
+use cellfs_volume::LocalEntry;
+use cellfs_volume::Volume;
+use cellfs_volume::fs::history_tip;
+
 use super::VolumeService;
 use super::commands::IgnoreCommand;
 use super::reports::{IgnoreReport, IgnoreSuggestion};
-use crate::base::name::EntryName;
-use crate::base::path::VolumePath;
-use crate::control::failure::CommandResult;
-use crate::fs::history_tip;
-use crate::model::history::HistoryResult;
-use crate::model::history::snapshot::{SnapshotDirId, VolumeSnapshot};
-use crate::volume::LocalEntry;
-use crate::volume::Volume;
 
 /// The most paths in an answer.
 const PATHS_MAX: usize = 200;
@@ -43,7 +44,9 @@ fn measure(
     path: VolumePath,
     dir: SnapshotDirId,
 ) -> HistoryResult<IgnoreSuggestion> {
-    let (mut dirs, mut files, mut bytes) = (vec![dir], 0, 0_u64);
+    let mut dirs = vec![dir];
+    let mut files = 0;
+    let mut bytes = 0_u64;
     while let Some(dir) = dirs.pop() {
         for entry in snapshot.list(&dir)? {
             files += u64::from(entry.dir.is_none());
@@ -55,16 +58,23 @@ fn measure(
 }
 
 fn suggest(snapshot: &VolumeSnapshot) -> HistoryResult<Vec<IgnoreSuggestion>> {
-    let (mut dirs, mut found) = (vec![(VolumePath::default(), snapshot.root())], Vec::new());
+    let mut dirs = vec![(VolumePath::default(), snapshot.root())];
+    let mut found = Vec::new();
     while let Some((path, dir)) = dirs.pop() {
         let entries = snapshot.list(&dir)?;
-        let is_marked = || entries.iter().any(|it| is_one_of(&MARKER_FILES, &it.name));
+        let is_marked = || {
+            entries
+                .iter()
+                .any(|entry| is_one_of(&MARKER_FILES, &entry.name))
+        };
         let name = path.names().pop();
         if name.is_some_and(|name| is_one_of(&GENERATED_NAMES, &name) || is_marked()) {
             found.push(measure(snapshot, path, dir)?);
         } else {
             dirs.extend(
-                (entries.into_iter()).filter_map(|it| Some((path.join(&it.name), it.dir?))),
+                entries
+                    .into_iter()
+                    .filter_map(|entry| Some((path.join(&entry.name), entry.dir?))),
             );
         }
     }
@@ -79,7 +89,7 @@ pub(crate) fn local_ancestor(
     path: &VolumePath,
 ) -> CommandResult<Option<VolumePath>> {
     let entries = volume.local_entries()?;
-    let mut paths = entries.into_iter().filter_map(|it| it.path);
+    let mut paths = entries.into_iter().filter_map(|entry| entry.path);
     Ok(paths.find(|local| path.starts_with(local)))
 }
 
@@ -97,7 +107,8 @@ pub(crate) fn summarize(volume: &Volume) -> (u64, Vec<String>) {
             );
         }
     };
-    let (shown, orphans): (Vec<_>, Vec<_>) = entries.into_iter().partition(|it| it.path.is_some());
+    let (shown, orphans): (Vec<_>, Vec<_>) =
+        entries.into_iter().partition(|entry| entry.path.is_some());
     let hiding = shown.iter().filter(|it| it.hides_replicated);
     let hiding = hiding.filter_map(|it| it.path.as_ref()).map(|path| {
         format!(
@@ -127,7 +138,7 @@ impl VolumeService {
             report.suggestions = suggest(&self.history(&volume).current_snapshot(&now))?;
         } else {
             let entries = volume.local_entries()?;
-            report.local = entries.into_iter().filter_map(|it| it.path).collect();
+            report.local = entries.into_iter().filter_map(|entry| entry.path).collect();
         }
         let count = report.local.len() + report.suggestions.len();
         report.more = count.saturating_sub(PATHS_MAX) as u64;

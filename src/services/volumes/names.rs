@@ -8,12 +8,12 @@
 
 use std::sync::Arc;
 
+use cellfs_base::id::VolumeName;
+use cellfs_control::command;
+use cellfs_control::failure::{CommandError, CommandResult};
 use serde::{Deserialize, Serialize};
 
 use super::VolumeService;
-use crate::base::id::VolumeName;
-use crate::control::command;
-use crate::control::failure::{CommandError, CommandResult};
 
 const SETTING_PREFIX: &str = "volume-names/";
 
@@ -51,11 +51,11 @@ impl VolumeService {
     }
 
     /// Returns the id of the volume that users mean by a name. An unknown name is its own id.
-    pub(crate) fn id_of(&self, name: VolumeName) -> VolumeName {
+    pub fn id_of(&self, name: VolumeName) -> VolumeName {
         let settings = self.settings.current();
         let renamed = settings
             .list(SETTING_PREFIX)
-            .filter(|it| it.1 == name.as_str().as_bytes());
+            .filter(|(_, value)| *value == name.as_str().as_bytes());
         let mut ids = renamed.filter_map(|(id, _)| id.parse().ok());
         match ids.find(|id| !self.roles.is_removed(id) || self.get(id).is_some()) {
             Some(id) if !self.exists(&name) => id,
@@ -67,11 +67,13 @@ impl VolumeService {
     pub(crate) fn name_of(&self, id: &VolumeName) -> VolumeName {
         let given = self.roles.setting_text(&format!("{SETTING_PREFIX}{id}"));
         let given = given.and_then(|it| it.parse::<VolumeName>().ok());
-        (given.filter(|name| self.id_of(name.clone()) == *id)).unwrap_or_else(|| id.clone())
+        given
+            .filter(|name| self.id_of(name.clone()) == *id)
+            .unwrap_or_else(|| id.clone())
     }
 
     /// Returns the id of the volume with which the node was started.
-    pub(crate) fn default_id(&self) -> VolumeName {
+    pub fn default_id(&self) -> VolumeName {
         self.id_of(self.options.volume.clone())
     }
 
@@ -127,6 +129,7 @@ impl VolumeService {
             return Err(CommandError::failed(format!("there is no volume {id}"))
                 .hint("list the volumes: cellfs volume list"));
         }
+
         let owner = self.id_of(name.clone());
         if owner != id && self.exists(&owner) {
             let what = match self.name_of(&owner) {
@@ -155,8 +158,8 @@ impl VolumeService {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::services::roles::hosts::REMOVED_PREFIX;
-    use crate::services::test_kit::TestServices;
+    use crate::roles::hosts::REMOVED_PREFIX;
+    use crate::test_kit::TestServices;
 
     #[tokio::test]
     async fn each_volume_stays_reachable_whatever_names_were_given_at_once() {

@@ -6,21 +6,21 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use cellfs_base::id::{NodeId, Oid, VolumeName};
+use cellfs_base::stamp::Dot;
+use cellfs_base::timeouts;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_network::peers::limit_silence;
+use cellfs_network::request::{
+    LIST_BYTES_MAX, NAME_BYTES_MAX, PeerRequest, RequestError, RequestKind, RequestTable,
+};
+use cellfs_volume::{ServedCommits, Volume};
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 use tokio::time::sleep;
 
 use super::VolumeService;
-use crate::base::id::{NodeId, Oid, VolumeName};
-use crate::base::stamp::Dot;
-use crate::base::timeouts;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::network::peers::limit_silence;
-use crate::network::request::{
-    LIST_BYTES_MAX, NAME_BYTES_MAX, PeerRequest, RequestError, RequestKind, RequestTable,
-};
-use crate::services::blocking::Blocking;
-use crate::volume::{ServedCommits, Volume};
+use crate::blocking::Blocking;
 
 /// The number of members that are asked in turn.
 const PUBLISHERS_MAX: usize = 3;
@@ -111,13 +111,14 @@ impl VolumeService {
 
     /// Points the default branch at the view, for a git client. A read-only member gets the commit
     /// that this may need from a writing member, or else serves the newest commit that it has.
-    pub(crate) async fn publish_main(self: &Arc<Self>, volume: &Arc<Volume>) -> CommandResult<()> {
+    pub async fn publish_main(self: &Arc<Self>, volume: &Arc<Volume>) -> CommandResult<()> {
         let publish = || {
             let volume = volume.clone();
             self.blocking(move |node| {
-                let is_final = match node.members.is_read_only {
-                    true => volume.publish_without_commit(),
-                    false => volume.publish_main().map(|_| true),
+                let is_final = if node.members.is_read_only {
+                    volume.publish_without_commit()
+                } else {
+                    volume.publish_main().map(|_| true)
                 };
                 is_final.map_err(CommandError::failed)
             })
@@ -125,6 +126,7 @@ impl VolumeService {
         if publish().await? {
             return Ok(());
         }
+
         let peers = self.members.require_peers()?;
         let mut writers = peers.connected();
         writers.retain(|(node, _)| peers.may_write(*node));
@@ -177,9 +179,10 @@ impl VolumeService {
 
 #[cfg(test)]
 mod tests {
+    use cellfs_base::id::BranchId;
+    use cellfs_network::request::{assert_answer_bytes, assert_request_bytes};
+
     use super::*;
-    use crate::base::id::BranchId;
-    use crate::network::request::{assert_answer_bytes, assert_request_bytes};
 
     #[test]
     fn the_question_for_served_commits_keeps_its_bytes() {

@@ -2,10 +2,9 @@
 
 use std::path::PathBuf;
 
+use cellfs_base::id::VolumeName;
+use cellfs_base::path::VolumePath;
 use serde::{Deserialize, Serialize};
-
-use crate::base::id::VolumeName;
-use crate::base::path::VolumePath;
 
 /// A mounted folder.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

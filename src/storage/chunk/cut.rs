@@ -23,11 +23,12 @@ use fastcdc::v2020::{Normalization, select_masks};
 use rustix::fs::SeekFrom;
 use rustix::io::Errno;
 
-pub(crate) use self::growing::GrowingFileChunker;
+pub use self::growing::GrowingFileChunker;
+use cellfs_base::sha256::Sha256Hasher;
+
 use self::prefix_hashes::ResumingHasher;
 use super::{CHUNK_BYTES_MAX, CHUNK_BYTES_MIN, CHUNK_BYTES_TARGET};
 use super::{ChunkId, ChunkRef, ChunkedFile, FILE_BYTES_MAX, Sha256};
-use crate::base::sha256::Sha256Hasher;
 
 /// Bytes per read.
 const BLOCK_BYTES: usize = 2 << 20;
@@ -255,8 +256,10 @@ pub fn chunk_file_into(file: &File, on_chunk: &mut ChunkCallback<'_>) -> io::Res
 /// # Errors
 /// Fails if `on_chunk` fails.
 pub fn chunk_bytes_into(bytes: &[u8], on_chunk: &mut ChunkCallback<'_>) -> io::Result<ChunkedFile> {
-    let (mut chunks, mut hash) = (Vec::new(), Sha256Hasher::default());
-    CdcChunker::standard().split_chunks(bytes, true, &mut chunks, on_chunk)?;
+    let mut chunks = Vec::new();
+    let mut hash = Sha256Hasher::default();
+    let is_last = true;
+    CdcChunker::standard().split_chunks(bytes, is_last, &mut chunks, on_chunk)?;
     hash.update(bytes);
     Ok(ChunkedFile {
         len: bytes.len() as u64,
@@ -284,7 +287,7 @@ fn chunk_file_with(
             made: 0,
             back: blocks,
         };
-        let chunks = read_chunks(chunker, (file, len), &mut blocks, &to_hasher, on_chunk);
+        let chunks = read_chunks(chunker, file, len, &mut blocks, &to_hasher, on_chunk);
         // Closing the channels ends the SHA-256 thread, also after a read error.
         drop(to_hasher);
         drop(blocks);
@@ -299,7 +302,8 @@ fn chunk_file_with(
 
 fn read_chunks(
     chunker: &CdcChunker,
-    (file, len): (&File, u64),
+    file: &File,
+    len: u64,
     blocks: &mut ReadBufferPool,
     to_hasher: &SyncSender<HasherInput>,
     on_chunk: &mut ChunkCallback<'_>,
@@ -310,7 +314,8 @@ fn read_chunks(
     let mut rest: Vec<u8> = Vec::new();
     // The hashing thread stops at cuts, except after a hole: then it has this much of `rest`.
     let mut hashed = 0;
-    let (mut prefix, mut in_prefix) = (blake3::Hasher::new(), 0);
+    let mut prefix = blake3::Hasher::new();
+    let mut in_prefix = 0;
     let mut at = 0;
     let mut extents = ExtentScanner::new(file, len);
     while at < len {
@@ -490,7 +495,9 @@ fn rechunk_file_with(
     let mut zeros = None;
     let mut extents = ExtentScanner::new(file, len);
     let mut out = Vec::with_capacity(old.len());
-    let (mut at, mut olds, mut old_at) = (0, old.iter().peekable(), 0);
+    let mut at = 0;
+    let mut olds = old.iter().peekable();
+    let mut old_at = 0;
     while at < len {
         while let Some(passed) = olds.next_if(|_| old_at < at) {
             old_at += u64::from(passed.len);

@@ -22,11 +22,12 @@ use std::sync::Arc;
 
 pub use walk::{ManifestCursor, PositionedChunk, chunk_at, diff, iter_chunks, read};
 
+use cellfs_base::format;
+use cellfs_base::id::Oid;
+
 use super::{
     CHUNK_BYTES_MAX, CHUNK_BYTES_MIN, ChunkRef, ChunkedFile, FILE_BYTES_MAX, Sha256, take,
 };
-use crate::base::format;
-use crate::base::id::Oid;
 
 /// Minimum entries per node, except for the last node of a level.
 const ENTRIES_MIN: usize = 16;
@@ -161,20 +162,31 @@ fn parse_hex<const N: usize>(bytes: &mut &[u8], end: u8) -> Option<u64> {
     })
 }
 
-/// Parses the name of a tree entry into the index, the byte total and the chunk total.
-fn parse_name(name: &mut &[u8]) -> Option<(u64, u64, u64)> {
-    let (index, bytes) = (parse_hex::<4>(name, b'-')?, parse_hex::<12>(name, b'-')?);
-    Some((index, bytes, parse_hex::<8>(name, 0)?))
+/// The totals of the content below a node of a manifest.
+struct ManifestSums {
+    bytes: u64,
+    chunks: u64,
+}
+
+/// Parses the name of a tree entry into the index and the totals.
+fn parse_name(name: &mut &[u8]) -> Option<(u64, ManifestSums)> {
+    let index = parse_hex::<4>(name, b'-')?;
+    let bytes = parse_hex::<12>(name, b'-')?;
+    let chunks = parse_hex::<8>(name, 0)?;
+    Some((index, ManifestSums { bytes, chunks }))
 }
 
 impl ManifestEntries {
-    fn sums(&self) -> (u64, u64) {
+    fn sums(&self) -> ManifestSums {
         match self {
-            Self::Chunks(p) => (p.iter().map(|p| u64::from(p.len)).sum(), p.len() as u64),
-            Self::Children(c) => (
-                c.iter().map(|c| c.bytes).sum(),
-                c.iter().map(|c| u64::from(c.chunks)).sum(),
-            ),
+            Self::Chunks(chunks) => ManifestSums {
+                bytes: chunks.iter().map(|chunk| u64::from(chunk.len)).sum(),
+                chunks: chunks.len() as u64,
+            },
+            Self::Children(children) => ManifestSums {
+                bytes: children.iter().map(|child| child.bytes).sum(),
+                chunks: children.iter().map(|child| u64::from(child.chunks)).sum(),
+            },
         }
     }
 
@@ -228,6 +240,7 @@ impl ManifestEntries {
         if !allowed.contains(&count) {
             return Err(InvalidManifest::Size(bytes.len()));
         }
+
         // Accept only the boundaries chosen by `write`, so a node has a single valid encoding.
         if position != ManifestNodePosition::Top {
             let cut = (ENTRIES_MIN..count).find(|n| is_boundary(entries.entry_hash(n - 1)));
@@ -248,6 +261,7 @@ impl ManifestEntries {
         if *version != format::MANIFESTS {
             return Err(InvalidManifest::Version(*version));
         }
+
         let count = body.len() / ChunkRef::BYTES;
         if !body.len().is_multiple_of(ChunkRef::BYTES) || count > ENTRIES_MAX {
             return Err(size);
@@ -279,12 +293,13 @@ impl ManifestEntries {
         if !bytes.len().is_multiple_of(size) || count > ENTRIES_MAX {
             return Err(InvalidManifest::Size(bytes.len()));
         }
+
         let mut out = Vec::with_capacity(count);
         for (n, entry) in bytes.chunks_exact(size).enumerate() {
             let rest = entry.strip_prefix(mode);
             let mut rest = rest.ok_or(InvalidManifest::Level(level))?;
             let bad = InvalidManifest::Name(n);
-            let (index, bytes, chunks) = parse_name(&mut rest).ok_or(bad)?;
+            let (index, ManifestSums { bytes, chunks }) = parse_name(&mut rest).ok_or(bad)?;
             let id = Oid::from(*take::<20>(&mut rest).ok_or(bad)?);
             if index != n as u64 {
                 return Err(bad);
@@ -314,6 +329,7 @@ pub fn parse_head(bytes: &[u8]) -> Result<ManifestHead, InvalidManifest> {
     if version != format::MANIFESTS {
         return Err(InvalidManifest::Version(version));
     }
+
     let [level] = *take(&mut rest).ok_or(size)?;
     let len = u64::from_le_bytes(*take(&mut rest).ok_or(size)?);
     let sha256 = Sha256(*take(&mut rest).ok_or(size)?);
@@ -375,6 +391,7 @@ pub fn write<E>(
         let entries = ManifestEntries::Chunks(chunks.to_vec());
         children.push(write_node(0, entries, put)?);
     }
+
     let mut level = 1;
     while children.len() > TOP_ENTRIES_MAX {
         let mut above = Vec::new();
@@ -385,6 +402,7 @@ pub fn write<E>(
         children = above;
         level += 1;
     }
+
     let top = write_node(level, ManifestEntries::Children(children), put)?.id;
     let head = ManifestHead {
         len: file.len,
@@ -411,12 +429,12 @@ pub fn top_id(file: &ChunkedFile) -> Oid {
 fn head_and_top_ids(file: &ChunkedFile) -> (Oid, Oid) {
     let mut put = |kind, bytes: Vec<u8>| {
         let kind = match kind {
-            ManifestNodeKind::Blob => gix::object::Kind::Blob,
-            ManifestNodeKind::Tree => gix::object::Kind::Tree,
+            ManifestNodeKind::Blob => gix_object::Kind::Blob,
+            ManifestNodeKind::Tree => gix_object::Kind::Tree,
         };
         // Hashing fails only on a detected SHA-1 collision attack. Such content gets the null id.
-        let id = gix::objs::compute_hash(gix::hash::Kind::Sha1, kind, &bytes);
-        Ok::<_, Infallible>(id.unwrap_or_else(|_| Oid::null(gix::hash::Kind::Sha1)))
+        let id = gix_object::compute_hash(gix_hash::Kind::Sha1, kind, &bytes);
+        Ok::<_, Infallible>(id.unwrap_or_else(|_| Oid::null(gix_hash::Kind::Sha1)))
     };
     let Ok(ids) = write(file, &mut put);
     ids
@@ -427,7 +445,7 @@ fn write_node<E>(
     entries: ManifestEntries,
     put: &mut dyn FnMut(ManifestNodeKind, Vec<u8>) -> Result<Oid, E>,
 ) -> Result<ManifestChild, E> {
-    let (bytes, chunks) = entries.sums();
+    let ManifestSums { bytes, chunks } = entries.sums();
     let id = put(kind(level), entries.encode(level))?;
     Ok(ManifestChild {
         id,

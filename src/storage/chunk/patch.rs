@@ -10,10 +10,10 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::sync::Mutex;
 
+use cellfs_base::sync::lock;
 use serde::{Deserialize, Serialize};
 
 use super::{ChunkId, ChunkRef};
-use crate::base::sync::lock;
 
 /// Maximum total of `BytePatch::cost` for one file.
 pub const PATCHES_BYTES_MAX: usize = 48 << 10;
@@ -85,7 +85,8 @@ fn compare_blocks(old: &[u8], new: &[u8], at: u64, patches: &mut Vec<BytePatch>)
 /// # Errors
 /// Fails on an I/O error, if the file is shorter than `old`, or if `should_continue` returns false.
 pub fn find_patches(
-    (file, searched): (&File, &[Range<u64>]),
+    file: &File,
+    searched: &[Range<u64>],
     old: &[ChunkRef],
     read_old: &(dyn Fn(&ChunkRef) -> io::Result<Vec<u8>> + Sync),
     should_continue: &(dyn Fn() -> bool + Sync),
@@ -113,7 +114,8 @@ pub fn find_patches(
     };
     let threads = std::thread::available_parallelism().map_or(1, NonZeroUsize::get);
     std::thread::scope(|scope| {
-        let (mut at, mut searches) = (0, Vec::new());
+        let mut at = 0;
+        let mut searches = Vec::new();
         for part in old.chunks(old.len().div_ceil(threads.min(THREADS_MAX)).max(1)) {
             let thread = std::thread::Builder::new().name("cellfs-patches".to_owned());
             searches.push(thread.spawn_scoped(scope, move || search(at, part))?);
@@ -141,7 +143,8 @@ mod tests {
             (from, len) in (0..1000usize, 0..1000usize),
         ) {
             let old = vec![7; 1000];
-            let (mut new, mut patches) = (old.clone(), Vec::new());
+            let mut new = old.clone();
+            let mut patches = Vec::new();
             for (at, byte) in edits {
                 new[at] = byte;
             }

@@ -43,8 +43,9 @@ mod tests {
     use std::io::Write;
     use std::process::{Command, Stdio};
 
+    use cellfs_base::id::Oid;
+
     use super::*;
-    use crate::base::id::Oid;
 
     const OID: &str = "4d7a214614ab2935c943f9e0ff69d22eadbb8f32b1258daaa5e2ca24d17e2393";
 

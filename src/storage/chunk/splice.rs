@@ -51,7 +51,8 @@ fn hash(block: &[u8]) -> u64 {
 
 /// Weight of a block's first byte in the rolling hash.
 const FIRST_BYTE_WEIGHT: u64 = {
-    let (mut power, mut n) = (1u64, 1);
+    let mut power = 1u64;
+    let mut n = 1;
     while n < BLOCK {
         power = power.wrapping_mul(HASH_MULTIPLIER);
         n += 1;
@@ -139,13 +140,17 @@ pub fn encode_against_all(base: &[u8], chunk: &[u8], max_len: usize) -> Option<V
     let mut out = Vec::new();
     // `encoded` is the length of the chunk prefix already written. `next` is the base offset after
     // the last match.
-    let (mut encoded, mut next) = (0, 0);
+    let mut encoded = 0;
+    let mut next = 0;
     let mut at = 0;
     let mut rolled: Option<u64> = None;
     while at < chunk.len() {
         let rest = chunk.get(at..)?;
         let here = next + (at - encoded);
-        let is_same = |n| (rest.get(..n)).is_some_and(|it| base.get(here..here + n) == Some(it));
+        let is_same = |n| {
+            rest.get(..n)
+                .is_some_and(|it| base.get(here..here + n) == Some(it))
+        };
         let found = if is_same(8) && is_same(CONTINUED_MATCH_MIN) {
             Some(here)
         } else {
@@ -168,7 +173,9 @@ pub fn encode_against_all(base: &[u8], chunk: &[u8], max_len: usize) -> Option<V
         let literal = chunk.get(encoded..at - back)?;
         write_step(&mut out, literal, from - back, back + count);
         at += count;
-        (encoded, next, rolled) = (at, from + count, None);
+        encoded = at;
+        next = from + count;
+        rolled = None;
         if out.len() > max_len {
             return None;
         }
@@ -204,7 +211,9 @@ pub fn apply_and_report(
     let mut left = splice;
     while out.len() < len {
         let mut number = || take_u32(&mut left).map(|n| n as usize).ok_or(SHORT);
-        let (new, from, count) = (number()?, number()?, number()?);
+        let new = number()?;
+        let from = number()?;
+        let count = number()?;
         let new = left.split_off(..new).ok_or(SHORT)?;
         let end = from.checked_add(count).ok_or(LONG)?;
         let taken = base

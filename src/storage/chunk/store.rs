@@ -45,13 +45,15 @@ use container::ChunkContainer;
 pub use flush::AdoptOutcome;
 pub use maintenance::ContainerEviction;
 use pack::{ChunkIndexRecord, ChunkPack};
+pub use read::OpenedContainer;
 pub use salvage::ChunkSalvager;
 
+use cellfs_base::descriptors::cache_capacity;
+use cellfs_base::durable;
+use cellfs_base::io_error::is_disk_full;
+use cellfs_base::sync::lock;
+
 use super::{CHUNK_BYTES_MAX, ChunkId, Sha256};
-use crate::base::descriptors::cache_capacity;
-use crate::base::durable;
-use crate::base::io_error::is_disk_full;
-use crate::base::sync::lock;
 
 /// Maximum size of a pack.
 const PACK_BYTES_MAX: u64 = 256 << 20;
@@ -87,9 +89,12 @@ pub enum ChunkError {
 }
 
 fn io_error(what: &'static str) -> impl Fn(io::Error) -> ChunkError {
-    move |e| match is_disk_full(&e) {
-        true => ChunkError::Full,
-        false => ChunkError::Io(what, e),
+    move |e| {
+        if is_disk_full(&e) {
+            ChunkError::Full
+        } else {
+            ChunkError::Io(what, e)
+        }
     }
 }
 
@@ -198,7 +203,7 @@ impl ChunkTable {
     }
 
     /// Marks a container chunk as present or absent.
-    fn mark(&mut self, slot: u32, index: u32, is_present: bool) {
+    fn set_present(&mut self, slot: u32, index: u32, is_present: bool) {
         if let Some(c) = self.containers.get_mut(&slot) {
             c.set(index, is_present);
             c.pending.push((index, is_present));
@@ -207,7 +212,7 @@ impl ChunkTable {
 
     /// Marks a container chunk as present. Reads use it unless the store has another copy.
     fn mark_filled(&mut self, slot: u32, index: u32, id: ChunkId) {
-        self.mark(slot, index, true);
+        self.set_present(slot, index, true);
         if !self.holds(&id) {
             self.set_location(id, Some(ChunkLocation::Container { slot, index }));
         }
@@ -286,7 +291,7 @@ pub struct ChunkStoreStats {
     pub container_bytes: u64,
 }
 
-/// The chunk store of a volume. See [`crate::storage::chunk::store`].
+/// The chunk store of a volume. See [`crate::chunk::store`].
 #[derive(Debug)]
 pub struct ChunkStore {
     dir: PathBuf,
@@ -388,6 +393,7 @@ impl ChunkStore {
         if !fits || ChunkId::of(bytes) != *id {
             return Err(ChunkError::Mismatch(*id));
         }
+
         let frame = pack::FRAME_HEADER_BYTES + bytes.len() as u64;
         let mut t = self.table();
         if t.opens_pack(frame, self.pack_bytes_max)
@@ -397,6 +403,7 @@ impl ChunkStore {
             self.flush()?;
             t = self.table();
         }
+
         // A concurrent call may have stored the chunk while the table was unlocked.
         if t.holds(id) {
             return Ok(false);
@@ -511,7 +518,7 @@ impl ChunkStore {
         self.damage.fetch_add(1, Ordering::Relaxed);
         let mut t = self.table();
         if let ChunkLocation::Container { slot, index } = location {
-            t.mark(slot, index, false);
+            t.set_present(slot, index, false);
         }
         if !t.is_at(id, location) {
             return;
@@ -552,6 +559,7 @@ fn read_table(dir: &Path, pack_bytes_max: u64) -> io::Result<ChunkTable> {
             }
         }
     }
+
     let containers = container::open_all(dir)?;
     // A killed process may also have left directory entries unsynced.
     for sub in ["packs", "containers"] {

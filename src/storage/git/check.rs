@@ -1,8 +1,9 @@
 //! Validates received objects so every repository passes `git fsck --strict`.
 
+use cellfs_base::id::Oid;
+
 use super::links;
 use super::objects::{ObjectError, ObjectKind};
-use crate::base::id::Oid;
 
 /// Checks the format of an object.
 ///

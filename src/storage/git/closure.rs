@@ -15,10 +15,11 @@ use self::commit_walk::MissingCommitWalk;
 pub use self::similar::find_similar;
 use self::similar::{DEPTH_MAX, FILES_PER_DIRECTORY_MAX, SavedFile};
 pub use self::verify::{verify, verify_around};
+use cellfs_base::id::Oid;
+
 use super::id_filter::IdFilter;
 use super::links::{CommitLinks, TreeCursor, parse_commit, parse_tag, parse_tree};
 use super::objects::{CutStore, GitObject, ObjectError, ObjectKind, ObjectStore, RemovedObjects};
-use crate::base::id::Oid;
 
 /// The entries of the peer's trees that are searched for each entry of a directory at a new path.
 const SEARCHED_PER_NEW_ENTRY: usize = 200;
@@ -103,20 +104,22 @@ pub fn missing_with_predecessors(
     let mut scratch = Vec::new();
     for id in have {
         if let Some(c) = peel(objs, *id, &mut scratch)? {
-            walk.push(c, true)?;
+            walk.push_theirs(c)?;
         }
     }
+
     let known_tags: HashSet<Oid> = scratch.into_iter().collect();
     let mut tags = Vec::new();
     let mut plain = Vec::new();
     for id in want {
         let c = peel(objs, *id, &mut tags)?.ok_or(ObjectError::Missing(*id))?;
         if find_kind(objs, &c)? == Some(ObjectKind::Commit) {
-            walk.push(c, false)?;
+            walk.push_wanted(c)?;
         } else if !have.contains(id) {
             plain.push(c);
         }
     }
+
     let commits = walk.run()?;
     let mut trees = MissingTreeWalk::default();
     let ours: HashSet<Oid> = commits.iter().copied().collect();
@@ -138,7 +141,12 @@ pub fn missing_with_predecessors(
         if l.is_shallow {
             bases.extend(walk.spare_bases(have)?.into_iter().map(|tree| (tree, true)));
         }
-        their_roots.extend(bases.iter().filter(|it| it.1).map(|it| it.0));
+        their_roots.extend(
+            bases
+                .iter()
+                .filter(|(_, is_theirs)| *is_theirs)
+                .map(|(tree, _)| *tree),
+        );
         trees.compare(objs, l.tree, &bases, l.parents.first().copied())?;
     }
     for id in plain {
@@ -210,7 +218,7 @@ impl MissingTreeWalk {
             }
             self.listed.push(new);
             self.predecessors
-                .extend(bases.first().map(|it| (new, it.0)));
+                .extend(bases.first().map(|(base, _)| (new, *base)));
             let mut old = Vec::new();
             for (base, theirs) in &bases {
                 let data = objs.get(base, ObjectKind::Tree)?;
@@ -220,32 +228,38 @@ impl MissingTreeWalk {
                 old.push(data);
             }
             let mut cursors: Vec<_> = old.iter().map(|it| TreeCursor(it)).collect();
-            let (mut changed, mut before) = (Vec::new(), Vec::new());
+            let mut changed = Vec::new();
+            let mut before = Vec::new();
             self.placed_trees.extend(bases.is_empty().then_some(new));
             let data = objs.get(&new, ObjectKind::Tree)?;
             for entry in parse_tree(&new, &data) {
                 let entry = entry?;
-                let (id, kind) = (entry.id, entry.kind);
+                let id = entry.id;
+                let kind = entry.kind;
                 if kind == ObjectKind::Commit {
                     continue;
                 }
                 self.placed_entries += usize::from(bases.is_empty());
                 before.clear();
                 for (cursor, (_, theirs)) in cursors.iter_mut().zip(&bases) {
-                    let found = cursor.seek(&entry).filter(|it| it.1 == kind);
-                    before.extend(found.map(|it| (it.0, *theirs)));
+                    let found = cursor
+                        .seek(&entry)
+                        .filter(|(_, old_kind)| *old_kind == kind);
+                    before.extend(found.map(|(old_id, _)| (old_id, *theirs)));
                 }
-                if before.iter().any(|it| it.0 == id) {
+                if before.iter().any(|(old_id, _)| *old_id == id) {
                     continue;
                 }
-                let (name, mut before) = (entry.name.to_vec(), before.iter().copied());
+                let name = entry.name.to_vec();
+                let mut before = before.iter().copied();
                 if kind == ObjectKind::Tree {
                     let trees: Vec<_> = before.collect();
                     let above = path.as_ref().filter(|it| it.len() < DEPTH_MAX);
                     stack.push((id, trees, above.map(|it| [&it[..], &[name]].concat())));
                 } else if self.seen.insert(id) {
                     self.listed.push(id);
-                    self.predecessors.extend(before.next().map(|it| (id, it.0)));
+                    self.predecessors
+                        .extend(before.next().map(|(old_id, _)| (id, old_id)));
                     changed.push((id, name));
                 }
             }
@@ -282,8 +296,8 @@ impl MissingTreeWalk {
         let moved = self.placed_trees.iter().filter(|id| self.old.contains(*id));
         let mut queue: VecDeque<Oid> = moved.copied().chain(their_roots).collect();
         let placed: HashSet<Oid> = self.placed_trees.iter().copied().collect();
-        let (mut budget, mut visited) =
-            (self.placed_entries * SEARCHED_PER_NEW_ENTRY, HashSet::new());
+        let mut budget = self.placed_entries * SEARCHED_PER_NEW_ENTRY;
+        let mut visited = HashSet::new();
         while budget > 0
             && let Some(tree) = queue.pop_front()
         {
@@ -348,7 +362,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
-    use crate::storage::git::objects::MemoryStore;
+    use crate::git::objects::MemoryStore;
 
     fn blob(m: &MemoryStore, s: &str) -> Oid {
         m.put(ObjectKind::Blob, s.as_bytes().to_vec()).unwrap()
@@ -375,7 +389,9 @@ mod tests {
     #[test]
     fn lists_changed_objects_but_not_moved_blobs() {
         let m = MemoryStore::default();
-        let (a, b, c) = (blob(&m, "a"), blob(&m, "b"), blob(&m, "c"));
+        let a = blob(&m, "a");
+        let b = blob(&m, "b");
+        let c = blob(&m, "c");
         let sub = tree(&m, &[("100644", "x", a)]);
         let t1 = tree(&m, &[("40000", "d", sub), ("100644", "f", b)]);
         let c1 = commit(&m, t1, &[], 1);
@@ -400,8 +416,10 @@ mod tests {
     #[test]
     fn a_missing_entry_is_found_in_every_version_of_a_history() {
         let mut random = fastrand::Rng::with_seed(1);
-        let (all, names) = (MemoryStore::default(), ["a", "a.b", "a0", "b", "c"]);
-        let (mut blobs, mut commits) = (vec![blob(&all, "first"); names.len()], Vec::new());
+        let all = MemoryStore::default();
+        let names = ["a", "a.b", "a0", "b", "c"];
+        let mut blobs = vec![blob(&all, "first"); names.len()];
+        let mut commits = Vec::new();
         for step in 0..30 {
             blobs[random.usize(..names.len())] = blob(&all, &random.u8(..12).to_string());
             let files: Vec<_> = names
@@ -415,10 +433,13 @@ mod tests {
             );
             commits.push(commit(&all, root, commits.last().copied().as_slice(), step));
         }
-        let (held, head) = (MemoryStore::default(), [commits[29]]);
+
+        let held = MemoryStore::default();
+        let head = [commits[29]];
         for id in missing(&all, &[commits[3]], &[]).unwrap() {
             held.insert(id, all.staged(&id).unwrap());
         }
+
         let mut new = BTreeSet::from_iter(missing(&all, &head, &[commits[3]]).unwrap());
         new.retain(|id| !held.has(id).unwrap());
         assert_eq!(
@@ -446,12 +467,11 @@ mod tests {
             let entries: Vec<_> = entries.iter().map(|it| ("40000", it.0, it.1)).collect();
             tree(&m, &entries)
         };
-        let (photo, note) = (blob(&m, "photo"), blob(&m, "note"));
+        let photo = blob(&m, "photo");
+        let note = blob(&m, "note");
         let album = tree(&m, &[("100644", "p", photo)]);
-        let (year, extended) = (
-            dir(&[("album", album)]),
-            tree(&m, &[("100644", "n", note), ("100644", "p", photo)]),
-        );
+        let year = dir(&[("album", album)]);
+        let extended = tree(&m, &[("100644", "n", note), ("100644", "p", photo)]);
         let before = commit(&m, dir(&[("a", year)]), &[], 1);
         for (root, further) in [
             (dir(&[("renamed", year)]), vec![]),
@@ -470,7 +490,8 @@ mod tests {
     fn reverted_tree_is_complete_despite_clock_skew() {
         let m = MemoryStore::default();
         let t = |a: &str, b: &str| {
-            let (a, b) = (blob(&m, a), blob(&m, b));
+            let a = blob(&m, a);
+            let b = blob(&m, b);
             tree(&m, &[("100644", "a", a), ("100644", "b", b)])
         };
         let c1 = commit(&m, t("old", "1"), &[], 5);

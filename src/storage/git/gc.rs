@@ -12,12 +12,13 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use cellfs_base::durable;
+
 use super::repack::{
     discard_partial_packs, git, list_indexes, open_index, redundant_packs, remove, run,
     run_at_low_priority,
 };
 use super::repo::BareRepo;
-use crate::base::durable;
 
 /// Disk usage of a repository's objects.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -47,6 +48,7 @@ pub fn size(repo: &Path) -> io::Result<RepoSize> {
             Err(e) => return Err(e),
         }
     }
+
     let mut dirs = vec![repo.join("objects")];
     while let Some(dir) = dirs.pop() {
         let is_loose = dir.file_name().is_some_and(|n| n.len() == 2);
@@ -186,9 +188,10 @@ fn has_loose(repo: &Path) -> io::Result<bool> {
 
 #[cfg(test)]
 mod tests {
+    use cellfs_base::id::Oid;
+
     use super::*;
-    use crate::base::id::Oid;
-    use crate::storage::git::objects::{ObjectKind, ObjectStore};
+    use crate::git::objects::{ObjectKind, ObjectStore};
 
     /// Stores `n` versions of a text as unreachable blobs.
     fn texts(repo: &BareRepo, n: u32) -> Vec<(Oid, Vec<u8>)> {
@@ -238,7 +241,7 @@ mod tests {
         let loose = dir.path().join("loose");
         fs::write(&loose, b"loose").unwrap();
         run(git(repo.path()).args(["hash-object", "-w"]).arg(&loose)).unwrap();
-        let id = crate::storage::git::objects::id_of(ObjectKind::Blob, b"loose");
+        let id = crate::git::objects::id_of(ObjectKind::Blob, b"loose");
         all.push((id, b"loose".to_vec()));
         repo.refresh();
         let (before, after) = gc(&repo).unwrap();

@@ -1,6 +1,6 @@
 //! A quick test of whether an id can be in a set, for passes over all entries of a wide tree.
 
-use crate::base::id::Oid;
+use cellfs_base::id::Oid;
 
 /// One bit for each value of an id's first two bytes.
 pub struct IdFilter([u64; 1024]);
@@ -29,8 +29,4 @@ impl FromIterator<Oid> for IdFilter {
     }
 }
 
-impl std::fmt::Debug for IdFilter {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("IdFilter").finish_non_exhaustive()
-    }
-}
+cellfs_base::opaque_debug!(IdFilter);

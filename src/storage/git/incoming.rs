@@ -11,7 +11,7 @@ use std::io::{self, BufRead, BufReader, Read, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use flate2::{Decompress, FlushDecompress, Status};
-use gix::hash::Kind::Sha1;
+use gix_hash::Kind::Sha1;
 use gix_pack::data::Entry;
 
 pub use self::builder::QuarantineBuilder;
@@ -21,10 +21,11 @@ use super::objects::{
     GitObject, MemoryStore, ObjectError, ObjectKind, ObjectStore, RemovedObjects,
 };
 pub use super::pack::SharedRange;
+use cellfs_base::id::Oid;
+use cellfs_base::limit::OBJECT_BYTES_MAX;
+
 use super::pack::{self, EntryEncoder, PackWriter, WrittenPack, whole_header};
 use super::repo::BareRepo;
-use crate::base::id::Oid;
-use crate::base::limit::OBJECT_BYTES_MAX;
 
 /// Larger blobs are hashed while streaming instead of being inflated into memory.
 const BUFFERED_BLOB_BYTES_MAX: u64 = 1 << 20;
@@ -122,29 +123,35 @@ impl PackProgress {
         self.bytes().0 > 0
     }
 
-    pub(crate) fn expect_bytes(&self, bytes: u64) {
-        (self.expected_bytes).store(self.bytes().0.saturating_add(bytes), Ordering::Relaxed);
+    /// Records that about `bytes` more bytes will arrive.
+    pub fn expect_bytes(&self, bytes: u64) {
+        self.expected_bytes
+            .store(self.bytes().0.saturating_add(bytes), Ordering::Relaxed);
     }
 
-    pub(crate) fn count_bytes(&self, bytes: usize) {
+    /// Adds to the number of bytes that have arrived.
+    pub fn count_bytes(&self, bytes: usize) {
         self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
     /// Resets the object counts.
-    pub(crate) fn reset(&self) {
+    pub fn reset(&self) {
         self.done.store(0, Ordering::Relaxed);
         self.total.store(0, Ordering::Relaxed);
     }
 
-    pub(crate) fn set_total(&self, total: u32) {
+    /// Sets the number of objects in the pack.
+    pub fn set_total(&self, total: u32) {
         self.total.store(total.into(), Ordering::Relaxed);
     }
 
-    pub(crate) fn set_done(&self, done: u32) {
+    /// Sets the number of objects that have arrived.
+    pub fn set_done(&self, done: u32) {
         self.done.store(done.into(), Ordering::Relaxed);
     }
 
-    pub(crate) fn count_object(&self) {
+    /// Counts one more object as arrived.
+    pub fn count_object(&self) {
         self.done.fetch_add(1, Ordering::Relaxed);
     }
 }
@@ -209,14 +216,14 @@ pub fn parse(bytes: &[u8]) -> Result<InMemoryPack, IncomingError> {
 /// Parses a pack stream, and computes its checksum on the way.
 struct PackStreamReader<R> {
     inner: BufReader<R>,
-    hash: gix::hash::Hasher,
+    hash: gix_hash::Hasher,
 }
 
 impl<R: Read> PackStreamReader<R> {
     fn new(from: R) -> Self {
         Self {
             inner: BufReader::with_capacity(64 << 10, from),
-            hash: gix::hash::hasher(Sha1),
+            hash: gix_hash::hasher(Sha1),
         }
     }
 
@@ -236,7 +243,9 @@ impl<R: Read> PackStreamReader<R> {
         mut writer: Option<&mut PackWriter>,
         progress: &PackProgress,
     ) -> Result<(BTreeSet<Oid>, MemoryStore), IncomingError> {
-        let (mut ids, objects, mut entry) = (BTreeSet::new(), MemoryStore::default(), Vec::new());
+        let mut ids = BTreeSet::new();
+        let objects = MemoryStore::default();
+        let mut entry = Vec::new();
         for _ in 0..count {
             let (id, kept) = self.read_object(&mut entry, writer.is_none())?;
             if let Some(writer) = &mut writer {
@@ -253,6 +262,7 @@ impl<R: Read> PackStreamReader<R> {
             }
             progress.count_object();
         }
+
         let ours = self.hash.try_finalize().map_err(format_error)?;
         let mut theirs = [0; 20];
         self.inner.read_exact(&mut theirs)?;
@@ -298,7 +308,7 @@ impl<R: Read> PackStreamReader<R> {
         let (kind, size) = self.read_header(entry)?;
         entry.clear();
         whole_header(kind).write_to(size, entry)?;
-        let mut hash = gix::hash::hasher(Sha1);
+        let mut hash = gix_hash::hasher(Sha1);
         hash.update(format!("{kind} {size}\0").as_bytes());
         let keep = kind != ObjectKind::Blob || size <= BUFFERED_BLOB_BYTES_MAX || keeps_large_blobs;
         let mut kept = Vec::new();
@@ -309,7 +319,8 @@ impl<R: Read> PackStreamReader<R> {
             if input.is_empty() {
                 return Err(format_error("truncated object"));
             }
-            let (before_in, before_out) = (z.total_in(), z.total_out());
+            let before_in = z.total_in();
+            let before_out = z.total_out();
             let status = z.decompress(input, &mut out, FlushDecompress::None);
             let status = status.map_err(format_error)?;
             let used = usize::try_from(z.total_in() - before_in).unwrap_or(0);
@@ -362,7 +373,9 @@ impl ObjectStore for QuarantineView<'_> {
         let Some(pack) = self.pack.filter(|_| self.ids.contains(id)) else {
             return self.held.find(id);
         };
-        (pack.pack.read(id)).map_err(|e| ObjectError::store("reading received objects", e))
+        pack.pack
+            .read(id)
+            .map_err(|e| ObjectError::store("reading received objects", e))
     }
 
     fn has(&self, id: &Oid) -> Result<bool, ObjectError> {
@@ -497,7 +510,9 @@ pub fn list_to_send(
     let mut objects = closure::missing_with_predecessors(held, want, have, removed)?;
     let is_erased = |id: &Oid| removed.blobs.contains(id) && matches!(held.has(id), Ok(false));
     objects.ids.retain(|id| !is_erased(id) && !is_withheld(id));
-    (objects.predecessors).retain(|_, id| !removed.blobs.contains(id) && !is_withheld(id));
+    objects
+        .predecessors
+        .retain(|_, id| !removed.blobs.contains(id) && !is_withheld(id));
     Ok(objects)
 }
 
@@ -511,9 +526,10 @@ pub fn send_listed(
     to: &mut dyn Write,
 ) -> Result<u32, IncomingError> {
     let count = u32::try_from(ids.len()).map_err(|_| format_error("too many objects"))?;
-    let mut out = gix::hash::io::Write::new(to, Sha1);
+    let mut out = gix_hash::io::Write::new(to, Sha1);
     out.write_all(&pack::encode_header(count))?;
-    let (mut encoder, mut entry) = (EntryEncoder::new(), Vec::new());
+    let mut encoder = EntryEncoder::new();
+    let mut entry = Vec::new();
     for id in ids {
         let object = held.find(id)?.ok_or(ObjectError::Missing(*id))?;
         entry.clear();

@@ -5,8 +5,9 @@
 
 use std::cmp::Ordering;
 
+use cellfs_base::id::Oid;
+
 use super::objects::{ObjectError, ObjectKind, split_mode};
-use crate::base::id::Oid;
 
 /// The commit fields needed for a history walk.
 #[derive(Debug, Clone)]
@@ -38,7 +39,8 @@ impl TreeLink<'_> {
             None => it.kind.is_tree().then_some(b'/'),
             byte => byte.copied(),
         };
-        (self.name[..common].cmp(&other.name[..common]))
+        self.name[..common]
+            .cmp(&other.name[..common])
             .then_with(|| next(self).cmp(&next(other)))
             .then_with(|| self.name.len().cmp(&other.name.len()))
     }

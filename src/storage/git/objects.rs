@@ -5,11 +5,11 @@ mod removal;
 use std::collections::HashMap;
 use std::sync::{Arc, RwLock};
 
-pub use gix::object::Kind as ObjectKind;
+pub use gix_object::Kind as ObjectKind;
 pub use removal::{CutStore, RedactedStore, RemovedObjects};
 
-use crate::base::id::Oid;
-use crate::base::sync::{read_lock, write_lock};
+use cellfs_base::id::Oid;
+use cellfs_base::sync::{read_lock, write_lock};
 
 /// The kind and content of a git object, without the header.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -61,7 +61,8 @@ pub enum ObjectError {
 
 impl ObjectError {
     pub(crate) fn malformed(id: &Oid, expected: &'static str, why: impl ToString) -> Self {
-        let (id, why) = (*id, why.to_string());
+        let id = *id;
+        let why = why.to_string();
         Self::Malformed { id, expected, why }
     }
 
@@ -137,8 +138,8 @@ impl std::fmt::Debug for dyn ObjectStore + '_ {
 pub fn id_of(kind: ObjectKind, data: &[u8]) -> Oid {
     // Hashing fails only on a detected SHA-1 collision attack. Such content gets the null id,
     // unused by valid objects.
-    gix::objs::compute_hash(gix::hash::Kind::Sha1, kind, data)
-        .unwrap_or_else(|_| Oid::null(gix::hash::Kind::Sha1))
+    gix_object::compute_hash(gix_hash::Kind::Sha1, kind, data)
+        .unwrap_or_else(|_| Oid::null(gix_hash::Kind::Sha1))
 }
 
 /// Parses the mode of a tree entry as git does: `100664` and `0100644` both mean `100644`.
@@ -177,11 +178,7 @@ pub struct MemoryStore {
     base: Option<Arc<dyn ObjectStore>>,
 }
 
-impl std::fmt::Debug for MemoryStore {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("MemoryStore").finish_non_exhaustive()
-    }
-}
+cellfs_base::opaque_debug!(MemoryStore);
 
 impl MemoryStore {
     /// Creates an empty staging store. Reads fall through to `base`; writes stay in memory.
@@ -261,7 +258,9 @@ impl ObjectStore for MemoryStore {
     }
 
     fn hides_parent(&self, child: &Oid, parent: &Oid) -> bool {
-        (self.base.as_ref()).is_some_and(|base| base.hides_parent(child, parent))
+        self.base
+            .as_ref()
+            .is_some_and(|base| base.hides_parent(child, parent))
     }
 }
 

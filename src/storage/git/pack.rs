@@ -18,16 +18,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use flate2::bufread::ZlibDecoder;
 use flate2::{Compress, Compression, FlushCompress, Status};
-use gix::hash::Kind::Sha1;
-use gix::hash::io::Write as HashingWriter;
+use gix_hash::Kind::Sha1;
+use gix_hash::io::Write as HashingWriter;
 use gix_pack::data::entry::Header;
 use gix_pack::data::{Entry, Version};
 use tempfile::TempPath;
 
 pub use self::delta::SharedRange;
+use cellfs_base::id::Oid;
+use cellfs_base::io_error::ignore_not_found;
+
 use super::objects::{GitObject, ObjectKind, id_of};
-use crate::base::id::Oid;
-use crate::base::io_error::ignore_not_found;
 
 /// The offset of the first entry.
 pub(super) const HEADER_BYTES: u64 = 12;
@@ -185,7 +186,8 @@ impl PackWriter {
         id: Oid,
         kind: ObjectKind,
         data: &[u8],
-        (position, shared): (usize, &[SharedRange]),
+        position: usize,
+        shared: &[SharedRange],
     ) -> io::Result<()> {
         if data.len() < DELTA_OBJECT_BYTES_MIN {
             return self.add_with_id(id, kind, data);
@@ -196,14 +198,16 @@ impl PackWriter {
             Some(base) => (base.kind, base.object_len, base.depth + 1),
             None => {
                 self.out.flush()?;
-                let (kind, len, _) = read_entry_header(self.out.inner.get_ref(), base_offset)?;
-                (kind, usize::try_from(len).map_err(io::Error::other)?, 1)
+                let WholeEntryHeader { kind, size, .. } =
+                    read_entry_header(self.out.inner.get_ref(), base_offset)?;
+                (kind, usize::try_from(size).map_err(io::Error::other)?, 1)
             }
         };
         // A delta has the kind of its base.
         if base_kind != kind || depth > DELTA_DEPTH_MAX {
             return self.add_with_id(id, kind, data);
         }
+
         let instructions = delta::encode(base_len, data, shared);
         let base_distance = self.offset - base_offset;
         let header = Header::OfsDelta { base_distance };
@@ -261,7 +265,8 @@ impl PackWriter {
     /// # Errors
     /// Fails on I/O errors or if the object count differs from the declared count.
     pub fn close(mut self) -> io::Result<WrittenPack> {
-        let (announced, added) = (self.announced, self.entries.len());
+        let announced = self.announced;
+        let added = self.entries.len();
         if added != announced as usize {
             let why = format!("pack header declares {announced} objects, but {added} were added");
             return Err(io::Error::other(why));
@@ -338,7 +343,8 @@ impl SyncedPack {
     /// durable. A retry must write a new pack.
     pub fn install(self, pack_dir: &Path) -> io::Result<()> {
         let to = |ext: &str| pack_dir.join(format!("{}.{ext}", self.name));
-        let (pack, idx) = (to("pack"), to("idx"));
+        let pack = to("pack");
+        let idx = to("idx");
         // An identical pack may already be installed and must survive a failure here.
         let known = idx.exists();
         let persist = |from: TempPath, to: &Path| from.persist(to).map_err(|e| e.error);
@@ -372,17 +378,30 @@ impl Read for PackOffsetReader<'_> {
     }
 }
 
+/// The header of a pack entry that is not a delta.
+pub(super) struct WholeEntryHeader {
+    pub(super) kind: ObjectKind,
+    /// The size of the inflated object, in bytes.
+    pub(super) size: u64,
+    /// The offset of the compressed data in the pack.
+    pub(super) at: u64,
+}
+
 /// Returns the kind, size and zlib stream offset of a pack entry.
 ///
 /// # Errors
 /// Fails on I/O errors or if the entry is truncated or a delta.
-pub(super) fn read_entry_header(file: &File, offset: u64) -> io::Result<(ObjectKind, u64, u64)> {
+pub(super) fn read_entry_header(file: &File, offset: u64) -> io::Result<WholeEntryHeader> {
     let mut head = [0; 16];
     let n = PackOffsetReader { file, at: offset }.read(&mut head)?;
     let entry = Entry::from_bytes(&head[..n], offset, Sha1).map_err(io::Error::other)?;
     let is_delta = || io::Error::other("pack entry is a delta or has an unknown type");
     let kind = entry.header.as_kind().ok_or_else(is_delta)?;
-    Ok((kind, entry.decompressed_size, entry.data_offset))
+    Ok(WholeEntryHeader {
+        kind,
+        size: entry.decompressed_size,
+        at: entry.data_offset,
+    })
 }
 
 /// Reads an object from a pack.
@@ -390,7 +409,7 @@ pub(super) fn read_entry_header(file: &File, offset: u64) -> io::Result<(ObjectK
 /// # Errors
 /// Fails on I/O errors or if the entry is corrupt or a delta.
 pub(super) fn read_entry(file: &File, offset: u64) -> io::Result<(ObjectKind, Vec<u8>)> {
-    let (kind, size, at) = read_entry_header(file, offset)?;
+    let WholeEntryHeader { kind, size, at } = read_entry_header(file, offset)?;
     // A damaged header can name a size for which an allocation would abort the process.
     let mut data = Vec::new();
     data.try_reserve_exact(usize::try_from(size).map_err(io::Error::other)?)?;
@@ -451,7 +470,8 @@ fn remove(path: &Path) -> io::Result<()> {
 /// Fails if the object count exceeds the limit of the pack format.
 pub fn encode(objects: &[(Oid, GitObject)]) -> io::Result<Vec<u8>> {
     let count = u32::try_from(objects.len()).map_err(io::Error::other)?;
-    let (mut out, mut encoder) = (encode_header(count).to_vec(), EntryEncoder::new());
+    let mut out = encode_header(count).to_vec();
+    let mut encoder = EntryEncoder::new();
     for (_, object) in objects {
         encoder.append(whole_header(object.kind), &object.data, &mut out)?;
     }
@@ -476,7 +496,7 @@ pub(super) fn whole_header(kind: ObjectKind) -> Header {
 
 /// Returns the hash that follows `bytes` at the end of a pack or an index.
 pub(super) fn checksum(bytes: &[u8]) -> io::Result<Oid> {
-    let mut hasher = gix::hash::hasher(Sha1);
+    let mut hasher = gix_hash::hasher(Sha1);
     hasher.update(bytes);
     hasher.try_finalize().map_err(io::Error::other)
 }
@@ -514,11 +534,9 @@ impl EntryEncoder {
         };
         loop {
             let done = usize::try_from(zlib.total_in()).map_err(io::Error::other)?;
-            let (rest, start, before) = (
-                data.get(done..).unwrap_or_default(),
-                out.len(),
-                zlib.total_out(),
-            );
+            let rest = data.get(done..).unwrap_or_default();
+            let start = out.len();
+            let before = zlib.total_out();
             // `compress_vec` would clear all spare capacity, which is that of the largest entry so far.
             out.resize(start + (rest.len() + 256).min(ZLIB_STEP_BYTES), 0);
             let status = zlib.compress(rest, &mut out[start..], FlushCompress::Finish);
@@ -548,6 +566,7 @@ fn write_index(path: &Path, entries: &[PackIndexEntry], pack: &Oid) -> io::Resul
     for e in entries.iter() {
         b.extend_from_slice(&e.crc32.to_be_bytes());
     }
+
     // Offsets of 2 GiB and above go into a separate table of 64-bit values.
     let mut far = Vec::new();
     for e in entries.iter() {
@@ -576,7 +595,7 @@ mod tests {
     #[test]
     fn git_accepts_our_packs() {
         let dir = tempfile::tempdir().unwrap();
-        let repo = crate::storage::git::repo::BareRepo::create(&dir.path().join("r")).unwrap();
+        let repo = crate::git::repo::BareRepo::create(&dir.path().join("r")).unwrap();
         let mut w = PackWriter::create(&repo.incoming_dir(), 3).unwrap();
         let blob = w.add(ObjectKind::Blob, b"hello\n").unwrap();
         let big: Vec<u8> = (0..300_000u32).flat_map(|n| n.to_le_bytes()).collect();
@@ -592,7 +611,7 @@ mod tests {
             .output()
             .unwrap();
         assert!(out.status.success(), "{out:?}");
-        use crate::storage::git::objects::ObjectStore;
+        use crate::git::objects::ObjectStore;
         assert_eq!(
             repo.get(&blob, ObjectKind::Blob).unwrap().as_slice(),
             b"hello\n"
@@ -602,7 +621,7 @@ mod tests {
     #[test]
     fn failed_install_cleans_up_and_keeps_existing_packs() {
         let dir = tempfile::tempdir().unwrap();
-        let repo = crate::storage::git::repo::BareRepo::create(&dir.path().join("r")).unwrap();
+        let repo = crate::git::repo::BareRepo::create(&dir.path().join("r")).unwrap();
         let synced = |data: &[u8]| {
             let mut w = PackWriter::create(&repo.incoming_dir(), 1).unwrap();
             w.add(ObjectKind::Blob, data).unwrap();
@@ -631,7 +650,7 @@ mod tests {
     #[test]
     fn a_short_pack_is_refused_and_a_sweep_clears_leftovers() {
         let dir = tempfile::tempdir().unwrap();
-        let repo = crate::storage::git::repo::BareRepo::create(&dir.path().join("r")).unwrap();
+        let repo = crate::git::repo::BareRepo::create(&dir.path().join("r")).unwrap();
         let w = PackWriter::create(&repo.incoming_dir(), 1).unwrap();
         assert!(w.finish().is_err());
         let lone = repo.pack_dir().join("pack-0000.pack");

@@ -11,12 +11,13 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::MutexGuard;
 
+use cellfs_base::durable;
+use cellfs_base::id::Oid;
+use cellfs_base::io_error::ignore_not_found;
+
 use super::gc::{install_packs, pack_objects};
 use super::repack::{git, run_at_low_priority, stdout_or_error};
 use super::repo::{BareRepo, PrunePermit};
-use crate::base::durable;
-use crate::base::id::Oid;
-use crate::base::io_error::ignore_not_found;
 
 const INTENT_FILE: &str = "pruning";
 /// git groups objects for its delta search by the last bytes of their names.
@@ -43,14 +44,16 @@ impl ObjectList {
         let format = "--batch-check=%(objectsize:disk) %(rest)";
         let out = self.feed(git(repo.path()).args(["cat-file", "--buffer", format]))?;
         let size = |line: &str| {
-            let (size, _) = line.split_once(' ').filter(|it| it.1 != "missing")?;
+            let (size, _) = line
+                .split_once(' ')
+                .filter(|(_, rest)| *rest != "missing")?;
             size.parse::<u64>().ok()
         };
         Ok(out.lines().filter_map(size).sum())
     }
 
     fn feed(&self, command: &mut Command) -> io::Result<String> {
-        crate::base::git_program::require_git()?;
+        cellfs_base::git_program::require_git()?;
         let command = command.stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.stderr(Stdio::piped()).spawn()?;
         let mut input = child.stdin.take().ok_or(io::ErrorKind::BrokenPipe)?;
@@ -90,9 +93,10 @@ impl KeptPacks {
     ) -> io::Result<()> {
         let scratch = tempfile::tempdir_in(repo.incoming_dir())?;
         let pack = || objects.feed(&mut pack_objects(repo, scratch.path(), &[]));
-        let output = match in_background {
-            true => run_at_low_priority(pack)?,
-            false => pack(),
+        let output = if in_background {
+            run_at_low_priority(pack)?
+        } else {
+            pack()
         };
         self.0.extend(install_packs(repo, scratch.path(), output)?);
         Ok(())
@@ -142,7 +146,7 @@ pub(super) fn finish(repo: &Path) -> io::Result<()> {
         list => list?,
     };
     let objects = repo.join("objects");
-    let mut files: Vec<PathBuf> = list.lines().map(|it| objects.join(it)).collect();
+    let mut files: Vec<PathBuf> = list.lines().map(|line| objects.join(line)).collect();
     // Readers find a pack through its index.
     files.sort_by_key(|file| file.extension().is_none_or(|it| it != "idx"));
     let mut dirs = BTreeSet::new();
@@ -160,7 +164,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::storage::git::objects::{ObjectKind, ObjectStore};
+    use crate::git::objects::{ObjectKind, ObjectStore};
 
     fn repo_with_blobs(dir: &Path) -> (BareRepo, [Oid; 3]) {
         let repo = BareRepo::create(&dir.join("r")).unwrap();
@@ -174,7 +178,8 @@ mod tests {
         let (repo, ids) = repo_with_blobs(dir.path());
         // Fill the cache of decoded objects.
         repo.get(&ids[1], ObjectKind::Blob).unwrap();
-        let (mut list, mut packs) = (ObjectList::default(), KeptPacks::default());
+        let mut list = ObjectList::default();
+        let mut packs = KeptPacks::default();
         list.push(&ids[0], b"a name\nwith a break");
         assert!((1..100).contains(&list.disk_bytes(&repo).unwrap()));
         packs.add(&repo, &list, false).unwrap();

@@ -13,16 +13,16 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
+use cellfs_base::durable;
+use cellfs_base::git_program::require_git;
+use cellfs_base::id::Oid;
+use cellfs_base::io_error::ignore_not_found;
+use cellfs_base::sync::lock;
 use rustix::process::{Pid, Signal, kill_process_group};
 
 use super::objects::ObjectStore;
 use super::pack::PackWriter;
 use super::repo::BareRepo;
-use crate::base::durable;
-use crate::base::git_program::require_git;
-use crate::base::id::Oid;
-use crate::base::io_error::ignore_not_found;
-use crate::base::sync::lock;
 
 /// A higher pack count triggers a repack.
 pub const REPACK_THRESHOLD: usize = 200;
@@ -53,7 +53,8 @@ pub(super) struct RewriteCount {
 impl RewriteCount {
     pub(super) fn count_pack(&mut self, objects: usize, bytes: u64) {
         if objects <= REWRITE_OBJECTS_MAX {
-            (self.packs, self.bytes) = (self.packs.saturating_add(1), self.bytes + bytes);
+            self.packs = self.packs.saturating_add(1);
+            self.bytes += bytes;
         }
     }
 }
@@ -103,12 +104,13 @@ pub fn repack(repo: &BareRepo) -> io::Result<()> {
     if require_git().is_err() {
         return merge_small_packs(repo);
     }
-    let old = match run_at_low_priority(|| merge_packs(path, true))?? {
+    let old = match run_at_low_priority(|| merge_packs(path, DeltaSearch::Full))?? {
         Some(old) => old,
         None if count_packs(path)? <= LOW_PRIORITY_PACKS_MAX => {
-            run_at_low_priority(|| merge_packs(path, false))??.unwrap_or_default()
+            run_at_low_priority(|| merge_packs(path, DeltaSearch::SmallObjectsOnly))??
+                .unwrap_or_default()
         }
-        None => merge_packs(path, false)?.unwrap_or_default(),
+        None => merge_packs(path, DeltaSearch::SmallObjectsOnly)?.unwrap_or_default(),
     };
     repo.replace_packs(|| old.iter().try_for_each(|p| remove(p)))
 }
@@ -124,6 +126,7 @@ fn merge_small_packs(repo: &BareRepo) -> io::Result<()> {
     if small.len() < SMALL_PACKS_MIN {
         return Ok(());
     }
+
     let mut ids = BTreeSet::new();
     for index in &small {
         ids.extend(open_index(index)?.iter().map(|entry| entry.oid));
@@ -138,6 +141,7 @@ fn merge_small_packs(repo: &BareRepo) -> io::Result<()> {
             return Err(io::Error::other(format!("object {id} is damaged")));
         }
     }
+
     let before = list_indexes(repo.path())?;
     writer.finish()?.install(&repo.pack_dir())?;
     // A merged pack that equals one of the small ones has that pack's name, and is not new.
@@ -168,7 +172,7 @@ pub(super) fn run_at_low_priority<T: Send>(work: impl FnOnce() -> T + Send) -> i
 
 /// Builds a single-threaded git command ignoring system and user configuration.
 pub(super) fn git(repo: &Path) -> Command {
-    let mut c = Command::new(crate::base::git_program::git_program());
+    let mut c = Command::new(cellfs_base::git_program::git_program());
     c.env_clear()
         .env("PATH", std::env::var_os("PATH").unwrap_or_default())
         .env("GIT_CONFIG_NOSYSTEM", "1")
@@ -231,14 +235,23 @@ fn remove_temp_files(path: &Path, pid: u32) -> io::Result<()> {
     Ok(())
 }
 
+/// How hard git searches for deltas while it merges packs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum DeltaSearch {
+    Full,
+    SmallObjectsOnly,
+}
+
 /// Durably writes the merged packs and returns the index paths of the now redundant packs. Returns
 /// `None` if the delta search was abandoned.
-fn merge_packs(path: &Path, with_deltas: bool) -> io::Result<Option<Vec<PathBuf>>> {
+fn merge_packs(path: &Path, search: DeltaSearch) -> io::Result<Option<Vec<PathBuf>>> {
+    let with_deltas = search == DeltaSearch::Full;
     let backlog_is_small = || count_packs(path).map_or(true, |n| n <= DELTA_SEARCH_PACKS_MAX);
     let should_continue = || !with_deltas || backlog_is_small();
     if !should_continue() {
         return Ok(None);
     }
+
     let before = list_indexes(path)?;
     let mut git = git(path);
     git.args(["-c", "core.multiPackIndex=false"]);
@@ -302,7 +315,7 @@ pub(super) fn remove(index: &Path) -> io::Result<()> {
 type GitPackIndex = gix_pack::index::File<gix_pack::MMap>;
 
 pub(super) fn open_index(path: &Path) -> io::Result<GitPackIndex> {
-    GitPackIndex::at(path, gix::hash::Kind::Sha1).map_err(io::Error::other)
+    GitPackIndex::at(path, gix_hash::Kind::Sha1).map_err(io::Error::other)
 }
 
 fn is_within(old: &GitPackIndex, new: &[GitPackIndex]) -> bool {
@@ -313,7 +326,7 @@ fn is_within(old: &GitPackIndex, new: &[GitPackIndex]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::git::objects::{ObjectKind, ObjectStore};
+    use crate::git::objects::{ObjectKind, ObjectStore};
 
     #[test]
     fn versions_of_a_growing_file_become_deltas_long_before_packs_are_many() {
@@ -324,13 +337,11 @@ mod tests {
         for version in 0..8 {
             assert!(!has_many_rewrites(&repo));
             log.push(version);
-            let (kind, data) = (ObjectKind::Blob, std::sync::Arc::new(log.clone()));
-            let id = crate::storage::git::objects::id_of(kind, &data);
-            repo.flush(vec![(
-                id,
-                crate::storage::git::objects::GitObject { kind, data },
-            )])
-            .unwrap();
+            let kind = ObjectKind::Blob;
+            let data = std::sync::Arc::new(log.clone());
+            let id = crate::git::objects::id_of(kind, &data);
+            repo.flush(vec![(id, crate::git::objects::GitObject { kind, data })])
+                .unwrap();
         }
         assert!(has_many_rewrites(&repo));
         repack(&repo).unwrap();
@@ -388,7 +399,7 @@ mod tests {
             ));
         };
         (0..=DELTA_SEARCH_PACKS_MAX).for_each(&mut put);
-        let late = merge_packs(repo.path(), true).unwrap();
+        let late = merge_packs(repo.path(), DeltaSearch::Full).unwrap();
         assert_eq!(late, None, "there are too many to look for deltas");
         std::thread::scope(|s| {
             let rolled = s.spawn(|| repack(&repo));
@@ -419,11 +430,14 @@ mod tests {
         let ids: Vec<_> = (0..20).map(put).collect();
         // After the refresh no pack is open, and gix knows only the small packs.
         repo.refresh();
-        let old = merge_packs(repo.path(), true).unwrap().unwrap();
+        let old = merge_packs(repo.path(), DeltaSearch::Full)
+            .unwrap()
+            .unwrap();
         assert!(old.len() > 10);
         let (go, gone) = std::sync::mpsc::channel();
         std::thread::scope(|s| {
-            let (ids, repo) = (&ids, &repo);
+            let ids = &ids;
+            let repo = &repo;
             let reader = s.spawn(move || {
                 gone.recv().unwrap();
                 for (n, id) in (0..20).zip(ids) {

@@ -10,7 +10,10 @@ use std::path::{Path, PathBuf};
 use std::sync::{Condvar, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
-use gix::hash::Kind::Sha1;
+use cellfs_base::id::Oid;
+use cellfs_base::sync::lock;
+use cellfs_base::{clock, durable};
+use gix_hash::Kind::Sha1;
 use gix_pack::Bundle;
 use gix_pack::cache::lru::MemoryCappedHashmap;
 use gix_pack::cache::{DecodeEntry, Never};
@@ -19,9 +22,6 @@ use super::objects::{GitObject, ObjectError, ObjectKind, ObjectStore, id_of};
 use super::pack::PackWriter;
 use super::repack::{git, list_indexes, open_index, remove, run};
 use super::repo::BareRepo;
-use crate::base::id::Oid;
-use crate::base::sync::lock;
-use crate::base::{clock, durable};
 
 /// The bytes hashed between two calls of a check's `pause`.
 const STEP_BYTES: u64 = 1 << 20;
@@ -63,7 +63,8 @@ impl DamageAlarm {
         state.unreadable.push(*id);
         listener();
         drop(
-            (self.answered).wait_timeout_while(state, REPAIR_WAIT, |it| it.unreadable.contains(id)),
+            self.answered
+                .wait_timeout_while(state, REPAIR_WAIT, |it| it.unreadable.contains(id)),
         );
         let result = retry().ok();
         if result.is_none() {
@@ -134,7 +135,8 @@ fn has_checksum(path: &Path, pause: &mut dyn FnMut(u64)) -> io::Result<bool> {
     let Some(mut left) = file.metadata()?.len().checked_sub(20) else {
         return Ok(false);
     };
-    let (mut hasher, mut bytes) = (gix::hash::hasher(Sha1), Vec::new());
+    let mut hasher = gix_hash::hasher(Sha1);
+    let mut bytes = Vec::new();
     while left > 0 {
         let step = left.min(STEP_BYTES);
         bytes.resize(usize::try_from(step).unwrap_or_default(), 0);
@@ -178,12 +180,13 @@ fn find_in_other_packs(repo: &BareRepo, except: &Path, id: &Oid) -> Option<GitOb
         read_object(&Bundle { pack, index }, id, &mut Never)
     };
     let packs = list_packs(repo).ok()?;
-    packs.iter().filter(|it| *it != except).find_map(read)
+    packs.iter().filter(|pack| *pack != except).find_map(read)
 }
 
 /// Reads an object from one pack, without checking its hash.
 fn read_object(bundle: &Bundle, id: &Oid, cache: &mut dyn DecodeEntry) -> Option<GitObject> {
-    let (mut data, mut inflate) = (Vec::new(), gix::zlib::Inflate::default());
+    let mut data = Vec::new();
+    let mut inflate = gix_zlib::Inflate::default();
     let (found, _) = bundle.find(id, &mut data, &mut inflate, cache).ok()??;
     Some(GitObject::new(found.kind, found.data.to_vec()))
 }
@@ -238,6 +241,7 @@ pub fn repair_pack(
         };
         writer.add_with_id(*id, object.kind, &object.data)?;
     }
+
     // A pack is named after its checksum. Without this blob, the new pack could get the old name.
     let old_name = index_path.file_stem().unwrap_or_default();
     let note = format!("replaces {old_name:?} at {}\n", clock::now_ns());
@@ -250,7 +254,7 @@ pub fn repair_pack(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::git::objects::ObjectStore;
+    use crate::git::objects::ObjectStore;
 
     #[test]
     fn damage_anywhere_is_found_and_repaired_or_left_alone() {

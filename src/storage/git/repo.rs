@@ -10,7 +10,10 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, RwLock};
 
-use gix::odb::store::init::{Options, Slots};
+use cellfs_base::durable;
+use cellfs_base::id::Oid;
+use cellfs_base::sync::{lock, read_lock, write_lock};
+use gix_odb::store::init::{Options, Slots};
 use gix_pack::Find;
 use gix_pack::cache::lru::MemoryCappedHashmap;
 
@@ -18,9 +21,6 @@ use super::objects::{GitObject, ObjectError, ObjectKind, ObjectStore};
 use super::pack::{PackWriter, SyncedPack, read_entry, read_entry_header, sweep};
 use super::salvage::ObjectSalvager;
 use super::tail::{HeldBacklog, HeldObjects};
-use crate::base::durable;
-use crate::base::id::Oid;
-use crate::base::sync::{lock, read_lock, write_lock};
 
 mod cache;
 mod leases;
@@ -32,7 +32,7 @@ mod times;
 pub use leases::{ObjectLease, PrunePermit};
 pub use removal::StoredHistory;
 
-type OdbHandle = gix::odb::Cache<gix::odb::store::Handle<Arc<gix::odb::Store>>>;
+type OdbHandle = gix_odb::Cache<gix_odb::store::Handle<Arc<gix_odb::Store>>>;
 
 /// Maximum number of open packs. gix fixes the limit when opening the store.
 const PACKS_MAX: u16 = 8192;
@@ -45,7 +45,7 @@ const DELTA_CACHE_BYTES: usize = 16 << 20;
 /// The bare git repository of a volume.
 pub struct BareRepo {
     path: PathBuf,
-    store: Arc<gix::odb::Store>,
+    store: Arc<gix_odb::Store>,
     idle: Mutex<OdbHandlePool>,
     recent: Mutex<cache::ObjectCache>,
     unscanned: RwLock<UnscannedPacks>,
@@ -147,9 +147,9 @@ impl BareRepo {
             slots: Slots::Given(PACKS_MAX),
             ..Options::default()
         };
-        let store = gix::odb::Store::at_opts(
+        let store = gix_odb::Store::at_opts(
             path.join("objects"),
-            gix::hash::Kind::Sha1,
+            gix_hash::Kind::Sha1,
             &mut std::iter::empty(),
             options,
         )?;
@@ -213,7 +213,7 @@ impl BareRepo {
         (generation, idle.unwrap_or_else(made))
     }
 
-    fn release_handle(&self, (generation, h): (u64, OdbHandle)) {
+    fn release_handle(&self, generation: u64, h: OdbHandle) {
         let mut idle = lock(&self.idle);
         if idle.generation == generation {
             idle.handles.push(h);
@@ -274,7 +274,8 @@ impl BareRepo {
     /// Returns the error of a run that no prune overlapped.
     pub fn read_across_prunes<T, E>(&self, read: impl Fn() -> Result<T, E>) -> Result<T, E> {
         loop {
-            let (before, result) = (self.prune_count(), read());
+            let before = self.prune_count();
+            let result = read();
             if result.is_ok() || self.prune_count() == before {
                 return result;
             }
@@ -295,7 +296,7 @@ impl BareRepo {
         loop {
             let (before, h) = self.acquire_handle();
             let found = lookup(&h);
-            self.release_handle((before, h));
+            self.release_handle(before, h);
             if matches!(found, Ok(Some(_))) || self.scan_generation() == before {
                 return found;
             }
@@ -316,7 +317,8 @@ impl BareRepo {
     pub fn install(&self, pack: SyncedPack) -> io::Result<()> {
         let file = Arc::new(File::open(pack.path())?);
         let offsets: Vec<(Oid, u64)> = pack.offsets().collect();
-        let (is_whole, bytes) = (pack.is_whole, pack.bytes);
+        let is_whole = pack.is_whole;
+        let bytes = pack.bytes;
         if let Err(e) = pack.install(&self.pack_dir()) {
             // A concurrent scan may have seen the pack before the rollback.
             self.refresh();
@@ -357,12 +359,13 @@ impl BareRepo {
             return Ok(o.data.len() as u64);
         }
         if let Some((file, at)) = self.find_unscanned(id) {
-            let (_, size, _) = read_entry_header(&file, at)
+            let header = read_entry_header(&file, at)
                 .map_err(|e| ObjectError::store("reading a header", e))?;
-            return Ok(size);
+            return Ok(header.size);
         }
+
         let found = self.search_packs(|h| {
-            let header = gix::odb::Header::try_header(h, id);
+            let header = gix_odb::Header::try_header(h, id);
             header.map_err(|e| ObjectError::store("reading a header", e))
         })?;
         match found {
@@ -438,9 +441,9 @@ impl BareRepo {
     }
 
     /// Returns whether an object is a blob, if possible without reading the object.
-    pub(crate) fn is_blob(&self, id: &Oid) -> Result<bool, ObjectError> {
+    pub fn is_blob(&self, id: &Oid) -> Result<bool, ObjectError> {
         let header =
-            self.search_packs(|h| Ok(gix::odb::Header::try_header(h, id).ok().flatten()))?;
+            self.search_packs(|h| Ok(gix_odb::Header::try_header(h, id).ok().flatten()))?;
         Ok(match header {
             Some(header) => header.kind() == ObjectKind::Blob,
             None => self.get(id, ObjectKind::Blob).is_ok(),
@@ -460,6 +463,7 @@ impl BareRepo {
                 found => Ok(found),
             };
         }
+
         let prune_count = self.prune_count();
         let Some((kind, data)) = self.read_packed(id)? else {
             return self.check_missing(id).map(|()| None);
@@ -547,7 +551,8 @@ mod tests {
             let fresh = BareRepo::open(&path).unwrap();
             std::thread::scope(|s| {
                 for n in 0..6 {
-                    let (ids, fresh) = (&ids, &fresh);
+                    let ids = &ids;
+                    let fresh = &fresh;
                     let look = move || {
                         let all = ids.iter().cycle().skip(n * 7).take(ids.len());
                         all.filter(|id| !fresh.has(id).unwrap()).count()

@@ -13,15 +13,15 @@ use std::io::{self, BufReader, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
+use cellfs_base::bytes_lru::BytesLru;
+use cellfs_base::id::Oid;
+use cellfs_base::sync::lock;
 use flate2::bufread::ZlibDecoder;
 use gix_pack::data::Entry;
 use gix_pack::data::entry::Header;
 
 use super::objects::{GitObject, ObjectError, ObjectKind, id_of};
 use super::pack::{self, PackOffsetReader, delta};
-use crate::base::bytes_lru::BytesLru;
-use crate::base::id::Oid;
-use crate::base::sync::lock;
 
 /// git writes no longer chain of deltas.
 const DELTA_DEPTH_MAX: usize = 4096;
@@ -45,8 +45,16 @@ struct SalvagedPack {
     offsets: Vec<(Oid, u64)>,
 }
 
-/// Returns the header and the inflated data of a pack entry, and the offset of the next entry.
-fn read_pack_entry(file: &File, at: u64) -> Option<(Header, Vec<u8>, u64)> {
+/// A pack entry with its inflated data.
+struct InflatedEntry {
+    header: Header,
+    data: Vec<u8>,
+    /// The offset of the next entry.
+    next: u64,
+}
+
+/// Reads the pack entry at an offset. Returns `None` if the entry is damaged.
+fn read_pack_entry(file: &File, at: u64) -> Option<InflatedEntry> {
     let mut from = BufReader::new(PackOffsetReader { file, at });
     let entry = Entry::from_read(&mut from, at, 20).ok()?;
     let size = entry.decompressed_size;
@@ -55,7 +63,11 @@ fn read_pack_entry(file: &File, at: u64) -> Option<(Header, Vec<u8>, u64)> {
     let mut inflated = ZlibDecoder::new(&mut from).take(size.saturating_add(1));
     inflated.read_to_end(&mut data).ok()?;
     let next = from.get_ref().at - from.buffer().len() as u64;
-    (data.len() as u64 == size).then_some((entry.header, data, next))
+    (data.len() as u64 == size).then_some(InflatedEntry {
+        header: entry.header,
+        data,
+        next,
+    })
 }
 
 /// Parses an index of version 2, without checking the checksum.
@@ -114,7 +126,9 @@ impl ObjectSalvager {
         };
         // A listing during a repack can miss both the old and the new pack, so list until nothing
         // new appears. Opening comes before indexing, to keep each round short.
-        let (mut known, mut opened, mut quiet_rounds) = (BTreeSet::new(), Vec::new(), 0);
+        let mut known = BTreeSet::new();
+        let mut opened = Vec::new();
+        let mut quiet_rounds = 0;
         while quiet_rounds < 2 {
             quiet_rounds += 1;
             for entry in fs::read_dir(salvager.objects_dir.join("pack"))? {
@@ -147,10 +161,12 @@ impl ObjectSalvager {
 
     /// Adds the objects up to the first damaged entry of a pack to its offsets.
     fn rebuild_index(&self, pack: &mut SalvagedPack) {
-        let (mut unnamed, mut at) = (Vec::new(), pack::HEADER_BYTES);
-        while let Some((_, _, next)) = read_pack_entry(&pack.file, at) {
+        let mut unnamed = Vec::new();
+        let mut at = pack::HEADER_BYTES;
+        while let Some(InflatedEntry { next, .. }) = read_pack_entry(&pack.file, at) {
             unnamed.push(std::mem::replace(&mut at, next));
         }
+
         // A delta that names its base by id becomes readable in the round after the base.
         loop {
             pack.offsets.sort_unstable();
@@ -171,7 +187,8 @@ impl ObjectSalvager {
     /// Reads the object at an offset, without checking its hash.
     fn read_packed(&self, pack: &SalvagedPack, mut at: u64) -> Option<GitObject> {
         let remember = |at, kind, data: Vec<u8>| {
-            let (weight, object) = (data.len() + 128, GitObject::new(kind, data));
+            let weight = data.len() + 128;
+            let object = GitObject::new(kind, data);
             lock(&self.cache).put((pack.number, at), object.clone(), weight);
             object
         };
@@ -180,7 +197,7 @@ impl ObjectSalvager {
             if let Some(cached) = lock(&self.cache).get(&(pack.number, at)) {
                 break cached.clone();
             }
-            let (header, data, _) = read_pack_entry(&pack.file, at)?;
+            let InflatedEntry { header, data, .. } = read_pack_entry(&pack.file, at)?;
             let base = match header {
                 Header::OfsDelta { base_distance } => at.checked_sub(base_distance)?,
                 Header::RefDelta { base_id } => pack.offsets_of(base_id).next()?,
@@ -219,10 +236,12 @@ impl ObjectSalvager {
                 None => is_damaged = true,
             }
         }
+
         let why = "it is damaged on the disk";
-        match is_damaged {
-            true => Err(ObjectError::malformed(id, "readable", why)),
-            false => Ok(None),
+        if is_damaged {
+            Err(ObjectError::malformed(id, "readable", why))
+        } else {
+            Ok(None)
         }
     }
 

@@ -10,8 +10,9 @@
 use std::collections::{HashMap, VecDeque};
 use std::time::Instant;
 
+use cellfs_base::id::Oid;
+
 use super::objects::GitObject;
-use crate::base::id::Oid;
 
 /// Journaled objects not yet written to a pack.
 #[derive(Debug, Default)]
@@ -93,10 +94,11 @@ impl HeldObjects {
 
 #[cfg(test)]
 mod tests {
+    use cellfs_base::id::Oid;
+
     use super::super::objects::{GitObject, ObjectKind, ObjectStore, id_of};
     use super::super::repack::count_packs;
     use super::super::repo::BareRepo;
-    use crate::base::id::Oid;
 
     fn blob(n: u8) -> (Oid, GitObject) {
         let data = vec![n; 100];
@@ -115,6 +117,7 @@ mod tests {
             repo.hold(vec![blob(n), blob(n + 1)], || Ok::<_, ()>(u64::from(n) + 7))
                 .unwrap();
         }
+
         let w = repo.held_backlog().unwrap();
         assert_eq!((w.entry, w.bytes), (7, 2100));
         assert_eq!(count_packs(repo.path()).unwrap(), 0);

@@ -7,24 +7,25 @@
 use std::cell::Cell;
 use std::collections::{BTreeSet, HashSet};
 
+use cellfs_base::id::{FileId, Oid};
+use cellfs_base::name::EntryName;
+use cellfs_base::stamp::Dot;
+use cellfs_model::merge::pushed_tree::have_same_files;
+use cellfs_model::merge::view::{EXPORT_HEADER, IDS_HEADER, MERGE_HEADER, dot_of};
+use cellfs_model::merge::{escape, visible};
+use cellfs_model::record::commit_graph::GraphCache;
+use cellfs_model::record::git_commit::{self, GitCommit};
+use cellfs_model::record::model::FileKind;
+use cellfs_model::record::state::RecordState;
+use cellfs_model::record::{RecordResult, RecordStore, commit, git_tree};
+use cellfs_storage::git::objects::ObjectStore;
+use cellfs_storage::git::repo::BareRepo;
+
 use super::index::{ExportIndex, ExportStatus, ExportedCommit};
 use super::tree::{ExportFindings, ParentTree, TreeExport};
 use super::{KEEPS_TRAILER, REFRESH_MESSAGE, REPLACEMENT_MESSAGE, read_pointer};
-use crate::base::id::{FileId, Oid};
-use crate::base::name::EntryName;
-use crate::base::stamp::Dot;
-use crate::model::merge::pushed_tree::have_same_files;
-use crate::model::merge::view::{EXPORT_HEADER, IDS_HEADER, MERGE_HEADER, dot_of};
-use crate::model::merge::{escape, visible};
-use crate::model::record::commit_graph::GraphCache;
-use crate::model::record::git_commit::{self, GitCommit};
-use crate::model::record::model::FileKind;
-use crate::model::record::state::RecordState;
-use crate::model::record::{RecordResult, RecordStore, commit, git_tree};
-use crate::storage::git::objects::ObjectStore;
-use crate::storage::git::repo::BareRepo;
-use crate::volume::ancestry::RecordFinder;
-use crate::volume::view::HeadInfo;
+use crate::history::ancestry::RecordFinder;
+use crate::history::view::HeadInfo;
 
 /// The value of [`EXPORT_HEADER`] in a rewritten commit, which is never rewritten again.
 pub(super) const REWRITTEN: &[u8] = b"done";
@@ -73,11 +74,13 @@ impl CommitExporter {
     pub(super) fn read(&mut self, from: ExportSource<'_>, id: Oid) -> RecordResult<ExportInput> {
         let objects = from.src.objs;
         let commit = git_commit::read(objects, &id)?;
-        let (mut state, mut predecessors, mut replacement) = (None, Vec::new(), None);
+        let mut state = None;
+        let mut predecessors = Vec::new();
+        let mut replacement = None;
         if is_folder_commit(&commit) {
             predecessors.clone_from(&commit.parents);
             if let Some(dot) = dot_of(&commit)
-                && let Some(record) = self.find_record(from, (dot, id))?
+                && let Some(record) = self.find_record(from, dot, id)?
             {
                 state = Some(record.state);
                 replacement = named_replacement(&commit).filter(|id| record.tips.contains(id));
@@ -99,10 +102,11 @@ impl CommitExporter {
     fn find_record(
         &mut self,
         from: ExportSource<'_>,
-        key: (Dot, Oid),
+        dot: Dot,
+        content: Oid,
     ) -> RecordResult<Option<commit::RecordCommit>> {
         self.records.add_heads(from.heads);
-        self.records.find(from.src.objs, key, |it| {
+        self.records.find(from.src.objs, (dot, content), |it| {
             Some((it.head.stamp.dot(), it.head.content?))
         })
     }
@@ -118,11 +122,13 @@ impl CommitExporter {
         from: ExportSource<'_>,
         input: &ExportInput,
     ) -> RecordResult<ExportedCommit> {
-        let (id, commit) = (input.id, &input.commit);
+        let id = input.id;
+        let commit = &input.commit;
         let unchanged = |status| Ok(ExportedCommit { id, status });
         if !is_folder_commit(commit) {
             return unchanged(ExportStatus::Pushed);
         }
+
         // A pusher's state borrows the dot of another commit. To the pusher, the state is the pushed commit, which is
         // the state's parent.
         let is_recorded = |dot| from.heads.iter().any(|head| head.has_seen(dot));
@@ -134,6 +140,7 @@ impl CommitExporter {
                 ..self.exported(*pushed)
             });
         }
+
         let status_of = |id: &Oid| self.exported(*id).status;
         let follows = |status| input.predecessors.iter().any(|p| status_of(p) == status);
         let was_withholding = follows(ExportStatus::Withholding);
@@ -144,23 +151,27 @@ impl CommitExporter {
             return unchanged(ExportStatus::Legacy);
         }
         if let Some(id) = input.replacement {
-            let status = match was_withholding {
-                true => ExportStatus::Withholding,
-                false => ExportStatus::Current,
+            let status = if was_withholding {
+                ExportStatus::Withholding
+            } else {
+                ExportStatus::Current
             };
             return Ok(ExportedCommit { id, status });
         }
+
         let is_refresh = commit.message.starts_with(REFRESH_MESSAGE.as_bytes());
         let (tree, findings) = self.export_tree(from, input, is_refresh)?;
-        let status = match findings.needs_refresh || (was_withholding && !is_refresh) {
-            true => ExportStatus::Withholding,
-            false => ExportStatus::Current,
+        let status = if findings.needs_refresh || (was_withholding && !is_refresh) {
+            ExportStatus::Withholding
+        } else {
+            ExportStatus::Current
         };
         let mut parents = BTreeSet::from_iter(commit.parents.iter().map(|p| self.exported(*p).id));
         parents.extend(kept_commit(commit).filter(|id| self.index.get(id).is_some()));
         if tree == commit.tree && parents == commit.parents.iter().copied().collect() {
             return unchanged(status);
         }
+
         let mut parents = Vec::from_iter(parents);
         if parents.len() > 1 {
             parents = self.graph.over(from.src.objs).independent(&parents)?;
@@ -184,7 +195,9 @@ impl CommitExporter {
             predecessors: vec![id],
             replacement: None,
         };
-        Ok(self.export_tree(from, &input, true)?.0 != input.commit.tree)
+        let is_refresh = true;
+        let (refreshed, _) = self.export_tree(from, &input, is_refresh)?;
+        Ok(refreshed != input.commit.tree)
     }
 
     fn export_tree(
@@ -203,12 +216,14 @@ impl CommitExporter {
             parents.push(ParentTree {
                 content: Some(git_commit::read(objects, &id)?.tree),
                 exported: Some(git_commit::read(objects, &exported.id)?.tree),
-                is_pushed: match input.commit.parents.contains(&id) {
-                    true => is_forced || was_pushed,
-                    false => !input.predecessors.contains(&id) && was_pushed,
+                is_pushed: if input.commit.parents.contains(&id) {
+                    is_forced || was_pushed
+                } else {
+                    !input.predecessors.contains(&id) && was_pushed
                 },
             });
         }
+
         let is_pushed = |id: &Oid| self.exported(*id).status == ExportStatus::Pushed;
         let clone_base = Cell::new(input.commit.parents.iter().copied().find(is_pushed));
         let export = TreeExport {
@@ -220,7 +235,9 @@ impl CommitExporter {
                 && parents.iter().any(|p| p.is_pushed),
             parents: &parents,
             is_refresh,
-            guards_misread_rules: (input.commit.header(EXPORT_HEADER))
+            guards_misread_rules: input
+                .commit
+                .header(EXPORT_HEADER)
                 .is_some_and(|it| it != FIRST_RULES),
             is_pointer: &|blob| Ok(read_pointer(from.repo, blob)?.is_some()),
             is_large: &|path| match &input.state {
@@ -257,7 +274,7 @@ impl CommitExporter {
 
 /// Whether a node made the commit. `git commit --amend` copies the headers but not the committer.
 pub(super) fn is_made_by_node(commit: &GitCommit) -> bool {
-    use gix::bstr::ByteSlice;
+    use bstr::ByteSlice;
     let committed_by = |address: &str| commit.committer.contains_str(address);
     (dot_of(commit).is_some() && committed_by("@cellfs>"))
         || (commit.header(MERGE_HEADER).is_some() && committed_by(git_commit::EMAIL))
@@ -270,7 +287,9 @@ pub(super) fn is_folder_commit(commit: &GitCommit) -> bool {
 
 /// Whether an exported commit may get another id, as long as no client is known to have the commit.
 pub(super) fn may_be_replaced(commit: &GitCommit) -> bool {
-    let has_current_rules = (commit.header(EXPORT_HEADER)).is_some_and(|it| it != FIRST_RULES);
+    let has_current_rules = commit
+        .header(EXPORT_HEADER)
+        .is_some_and(|it| it != FIRST_RULES);
     is_made_by_node(commit)
         && (has_current_rules || commit.header(MERGE_HEADER).is_some())
         && kept_commit(commit).is_none()
@@ -303,6 +322,7 @@ pub(super) fn rewrite(
     {
         return Ok(*parent);
     }
+
     let mut commit = GitCommit {
         tree,
         parents,
@@ -344,7 +364,8 @@ fn was_cloned(
 }
 
 fn is_large(src: RecordStore<'_>, state: &RecordState, path: &[u8]) -> RecordResult<bool> {
-    let (mut directories, mut kind) = (vec![FileId::ROOT], FileKind::Dir);
+    let mut directories = vec![FileId::ROOT];
+    let mut kind = FileKind::Dir;
     for name in path.split(|byte| *byte == b'/') {
         let Ok(name) = EntryName::new(escape::unescape(name)) else {
             return Ok(false);
@@ -352,7 +373,8 @@ fn is_large(src: RecordStore<'_>, state: &RecordState, path: &[u8]) -> RecordRes
         let Some(entry) = visible::lookup(src, state, &directories, &name)? else {
             return Ok(false);
         };
-        (directories, kind) = (entry.dirs, entry.kind);
+        directories = entry.dirs;
+        kind = entry.kind;
     }
     Ok(kind == FileKind::Large)
 }

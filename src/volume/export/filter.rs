@@ -7,17 +7,18 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
+use cellfs_base::id::Oid;
+use cellfs_base::path::VolumePath;
+use cellfs_model::merge::escape::unescape;
+use cellfs_model::record::git_commit;
+use cellfs_storage::git::objects::ObjectStore;
+
 use super::HistoryExport;
 use super::index::{ExportStatus, ExportedCommit};
 use super::listing::{self, TreeListing};
 use super::rules::DirectoryRules;
-use crate::base::id::Oid;
-use crate::base::path::VolumePath;
-use crate::model::merge::escape::unescape;
-use crate::model::record::git_commit;
-use crate::storage::git::objects::ObjectStore;
-use crate::volume::VolumeResult;
-use crate::volume::view::View;
+use crate::VolumeResult;
+use crate::history::view::View;
 
 /// One directory of one commit.
 struct FilteredDirectory {
@@ -72,17 +73,15 @@ pub struct CloneFilter {
     commits: Rc<[FilteredDirectory]>,
 }
 
-impl std::fmt::Debug for CloneFilter {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("CloneFilter").finish_non_exhaustive()
-    }
-}
+cellfs_base::opaque_debug!(CloneFilter);
 
 impl CloneFilter {
     /// Returns whether clones leave out an entry of the directory.
     #[must_use]
     pub fn hides(&self, name: &[u8], is_directory: bool) -> bool {
-        self.commits.iter().any(|it| it.hides(name, is_directory))
+        self.commits
+            .iter()
+            .any(|commit| commit.hides(name, is_directory))
     }
 
     /// Returns the filter of a subdirectory.
@@ -109,7 +108,9 @@ impl CloneFilter {
     /// # Errors
     /// Fails if a tree cannot be read.
     pub fn at(&self, path: &VolumePath) -> VolumeResult<Self> {
-        (path.names().iter()).try_fold(self.clone(), |dir, name| dir.enter(name.as_bytes()))
+        path.names()
+            .iter()
+            .try_fold(self.clone(), |dir, name| dir.enter(name.as_bytes()))
     }
 
     /// Returns whether clones leave out a path below the directory.
@@ -142,10 +143,12 @@ impl HistoryExport {
                 Some(it) if it.status != ExportStatus::Legacy => Some(tree_of(it.id)?),
                 _ => None,
             };
-            let (content, rules) = (tree_of(id)?, DirectoryRules::default());
+            let content = tree_of(id)?;
+            let rules = DirectoryRules::default();
             let root = FilteredDirectory::read(&*view.stage, content, exported, rules)?;
             commits.push(root);
         }
+
         let view = view.clone();
         Ok(CloneFilter {
             view,
@@ -154,7 +157,7 @@ impl HistoryExport {
     }
 
     /// Returns whether files whose `.gitignore` pattern was removed wait for a refresh commit.
-    pub(in crate::volume) fn is_withholding(&self) -> VolumeResult<bool> {
+    pub(crate) fn is_withholding(&self) -> VolumeResult<bool> {
         let view = self.store.view();
         for id in view.contents() {
             if self.export_of(&view, id)?.map(|it| it.status) == Some(ExportStatus::Withholding) {

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::model::merge_drivers::MergeDriver;
+use cellfs_model::merge_drivers::MergeDriver;
 
 const COMMENT: &[u8] =
     b"# cellfs adds the cellfs-generated lines to clones and removes them from pushes.";
@@ -45,6 +45,7 @@ pub(super) fn pattern(name: &[u8]) -> Vec<u8> {
     if !glob.iter().any(|byte| *byte <= b' ' || *byte == b'"') {
         return glob;
     }
+
     let mut quoted = vec![b'"'];
     for byte in glob {
         match byte {
@@ -58,7 +59,8 @@ pub(super) fn pattern(name: &[u8]) -> Vec<u8> {
 
 /// Separates the user's text from the generated lines.
 pub(super) fn split(file: &[u8]) -> (Vec<u8>, GeneratedLines) {
-    let (mut text, mut lines) = (Vec::new(), GeneratedLines::new());
+    let mut text = Vec::new();
+    let mut lines = GeneratedLines::new();
     for line in file.split_inclusive(|byte| *byte == b'\n') {
         let trimmed = line.trim_ascii_end();
         let parse = |kind: FilterOverride| Some((trimmed.strip_suffix(kind.suffix())?, kind));
@@ -85,7 +87,7 @@ pub fn merge_attribute_files(ours: &[u8], base: &[u8], theirs: &[u8]) -> Option<
     let text = MergeDriver::Text.merge(&ours.0, &base.0, &theirs.0)?;
     let mut lines = GeneratedLines::new();
     for pattern in ours.1.keys().chain(theirs.1.keys()) {
-        let [ours, base, theirs] = [&ours, &base, &theirs].map(|it| it.1.get(pattern));
+        let [ours, base, theirs] = [&ours, &base, &theirs].map(|(_, lines)| lines.get(pattern));
         let merged = if ours == base { theirs } else { ours };
         lines.extend(merged.map(|kind| (pattern.clone(), *kind)));
     }

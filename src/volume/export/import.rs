@@ -5,13 +5,14 @@
 
 use std::collections::BTreeSet;
 
+use cellfs_base::id::Oid;
+use cellfs_model::record::RecordResult;
+use cellfs_storage::chunk::pointer::parse_pointer;
+use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
+
 use super::generated;
 use super::listing::{self, ATTRIBUTES_FILE, ListedObject, TreeListing};
 use super::rules::DirectoryRules;
-use crate::base::id::Oid;
-use crate::model::record::RecordResult;
-use crate::storage::chunk::pointer::parse_pointer;
-use crate::storage::git::objects::{ObjectKind, ObjectStore};
 
 /// A directory whose import is in progress.
 struct ImportFrame {
@@ -74,7 +75,9 @@ impl ImportFrame {
         mut rules: DirectoryRules,
     ) -> RecordResult<Self> {
         let [content, exported, pushed] = trees.map(|tree| listing::read(objects, tree));
-        let (content, exported, pushed) = (content?, exported?, pushed?);
+        let content = content?;
+        let exported = exported?;
+        let pushed = pushed?;
         rules.load(objects, &pushed)?;
         let names = exported.keys().chain(pushed.keys());
         let remaining: BTreeSet<_> = names
@@ -116,6 +119,7 @@ impl ImportFrame {
             let link = pushed.take_if(|entry| entry.is_submodule());
             self.output.extend(link.map(|link| (copy, link)));
         }
+
         let imported = match pushed {
             Some(_) if pushed == exported || pushed == content => content,
             Some(entry) if entry.is_file() => {
@@ -129,7 +133,7 @@ impl ImportFrame {
             return Ok(());
         };
         // `git rm --cached` of an ignored file stops its export and leaves it in the folder.
-        let survives = exported.is_none() || (pushed.is_none() && self.rules.ignores(name, false));
+        let survives = exported.is_none() || (pushed.is_none() && self.rules.ignores_file(name));
         if survives && imported.is_none_or(|new| new.id != old.id) {
             let name = match listing::subtree(&self.pushed, name) {
                 Some(_) => listing::displaced_name(name, old.id),
@@ -167,6 +171,7 @@ impl ImportFrame {
                 ..pushed
             });
         }
+
         let conversion = self.rules.attributes(name).conversion;
         if normalized.is_none() && conversion.encoding.is_none() {
             return Ok(pushed);

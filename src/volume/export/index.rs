@@ -6,10 +6,10 @@
 use std::collections::HashMap;
 use std::path::PathBuf;
 
-use crate::base::id::Oid;
-use crate::base::record_file::RecordFile;
-use crate::model::record::removal::ExportSeed;
-use crate::storage::git::objects::ObjectStore;
+use cellfs_base::id::Oid;
+use cellfs_base::record_file::RecordFile;
+use cellfs_model::record::removal::ExportSeed;
+use cellfs_storage::git::objects::ObjectStore;
 
 /// Changes with the rules: an earlier release may have exported later commits by its own rules.
 const MAGIC: [u8; 8] = *b"cellfsX3";
@@ -18,7 +18,7 @@ type IndexRecord = [u8; 41];
 
 /// How the export treats a content commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::volume) enum ExportStatus {
+pub(crate) enum ExportStatus {
     /// A git client made or brought the commit, so it keeps its id.
     Pushed = 0,
     /// Clones may have the commit from a release without the export, so it keeps its id.
@@ -66,7 +66,8 @@ impl ExportIndex {
 
     /// Drops from the file the records whose commits are no longer stored.
     pub(super) fn compact(path: PathBuf, objects: &dyn ObjectStore) {
-        let (is_stored, mut kept) = (|id| objects.has(&id).unwrap_or(false), Vec::new());
+        let is_stored = |id| objects.has(&id).unwrap_or(false);
+        let mut kept = Vec::new();
         let file = open(path, |content, exported| {
             kept.extend(
                 (is_stored(content) && is_stored(exported.id)).then(|| encode(content, exported)),

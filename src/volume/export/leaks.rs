@@ -5,16 +5,17 @@
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
+use cellfs_base::id::Oid;
+use cellfs_model::record::commit_graph::CommitGraph;
+use cellfs_model::record::{RecordResult, git_commit};
+use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
+
 use super::commits::rewrite;
 use super::generated;
 use super::listing::{self, ATTRIBUTES_FILE, IGNORE_FILE, ListedObject, TreeListing};
 use super::rules::DirectoryRules;
 use super::tree::ExportFindings;
-use crate::base::id::Oid;
-use crate::model::record::commit_graph::CommitGraph;
-use crate::model::record::{RecordResult, git_commit};
-use crate::storage::git::objects::{ObjectKind, ObjectStore};
-use crate::volume::local::save_names::is_temporary_name;
+use crate::inodes::save_names::is_temporary_name;
 
 /// The number of random characters at the end of the names of rsync's temporary files.
 const RANDOM_SUFFIX_LEN: usize = 6;
@@ -70,6 +71,7 @@ impl LeakedFiles {
         for (name, parent) in changes.keys().filter_map(|path| path.split_last()) {
             children.entry(parent).or_default().push(name);
         }
+
         let mut leaks = Self::default();
         let mut stack = vec![NewestDirectory {
             path: Vec::new(),
@@ -89,7 +91,7 @@ impl LeakedFiles {
             for files in ignored.chunk_by(|a, b| a.commit == b.commit) {
                 // A file that is exported against its commit's own rules is tracked.
                 let own = read_rules(objects, files[0].commit, &dir.path)?;
-                for file in files.iter().filter(|it| !own.ignores(&it.name, false)) {
+                for file in files.iter().filter(|file| !own.ignores_file(&file.name)) {
                     leaks.insert(&dir.path, file);
                 }
             }
@@ -132,16 +134,28 @@ impl LeakedFiles {
             let commit = git_commit::read(graph.objs, id)?;
             let (tree, removed) = self.clean_tree(graph.objs, commit.tree)?;
             let copy_of = |id: &Oid| copies.get(id).copied().unwrap_or((*id, 0));
-            if removed == 0 && commit.parents.iter().all(|it| copy_of(it).0 == *it) {
+            if removed == 0
+                && commit
+                    .parents
+                    .iter()
+                    .all(|parent| copy_of(parent).0 == *parent)
+            {
                 continue;
             }
             // The message of a commit that adds, changes or deletes such a file contains the file's name.
             let findings = ExportFindings {
                 needs_refresh: false,
                 hidden_changed: self.adding_commits.contains(id)
-                    || commit.parents.iter().any(|it| copy_of(it).1 > removed),
+                    || commit
+                        .parents
+                        .iter()
+                        .any(|parent| copy_of(parent).1 > removed),
             };
-            let parents: BTreeSet<Oid> = commit.parents.iter().map(|it| copy_of(it).0).collect();
+            let parents: BTreeSet<Oid> = commit
+                .parents
+                .iter()
+                .map(|parent| copy_of(parent).0)
+                .collect();
             let mut parents = Vec::from_iter(parents);
             if parents.len() > 1 {
                 parents = graph.independent(&parents)?;
@@ -170,7 +184,8 @@ impl LeakedFiles {
             }
             let mut removed = self.remove_files(objects, &path, &mut entries)?;
             for key in &done {
-                let ((id, count), name) = (self.cleaned[key], &key.0[path.len()]);
+                let (id, count) = self.cleaned[key];
+                let name = &key.0[path.len()];
                 removed += count;
                 if id.is_empty_tree() {
                     entries.remove(name);
@@ -243,14 +258,21 @@ fn read_changes(
                 if name == IGNORE_FILE {
                     changed.last_with_rules = Some(tree);
                 }
-                if entry.is_submodule() || parents.iter().any(|it| it.get(&name) == Some(&entry)) {
+                if entry.is_submodule()
+                    || parents
+                        .iter()
+                        .any(|parent| parent.get(&name) == Some(&entry))
+                {
                     continue;
                 }
                 if entry.is_tree() {
-                    let trees = parents.iter().filter_map(|it| listing::subtree(it, &name));
+                    let trees = parents
+                        .iter()
+                        .filter_map(|parent| listing::subtree(parent, &name));
                     stack.push((join(&path, &name), entry.id, trees.collect()));
                 } else {
-                    let (blob, commit) = (entry.id, *id);
+                    let blob = entry.id;
+                    let commit = *id;
                     changed.added.push(AddedFile { name, blob, commit });
                 }
             }
@@ -268,12 +290,13 @@ fn select_ignored<'a>(
     exported: &TreeListing,
 ) -> RecordResult<Vec<&'a AddedFile>> {
     let is_absent = |name: &[u8]| exported.get(name).is_none_or(ListedObject::is_tree);
-    let is_hidden = |name: &[u8]| is_absent(name) && rules.ignores(name, false);
+    let is_hidden = |name: &[u8]| is_absent(name) && rules.ignores_file(name);
     let absent = added.iter().filter(|file| is_absent(&file.name));
     let (mut selected, others): (Vec<_>, Vec<_>) = absent.partition(|file| is_hidden(&file.name));
     if others.is_empty() {
         return Ok(selected);
     }
+
     // Many programs write a file under a temporary name, which no pattern matches.
     let hidden = content.iter().filter(|(name, _)| is_hidden(name));
     let hidden = hidden.filter_map(|(_, entry)| (!entry.is_tree()).then_some(entry.id));
@@ -296,7 +319,10 @@ fn final_names(name: &[u8]) -> Option<[&[u8]; 2]> {
     let (stem, random) = name.split_last_chunk::<RANDOM_SUFFIX_LEN>()?;
     let dotted = stem.strip_suffix(b".")?;
     let plain = dotted.strip_prefix(b".").filter(|it| !it.is_empty())?;
-    (random.iter().all(u8::is_ascii_alphanumeric)).then_some([plain, dotted])
+    random
+        .iter()
+        .all(u8::is_ascii_alphanumeric)
+        .then_some([plain, dotted])
 }
 
 /// Returns the rules of a directory in a commit.
@@ -306,10 +332,8 @@ fn read_rules(
     path: &[Vec<u8>],
 ) -> RecordResult<DirectoryRules> {
     let root = git_commit::read(objects, &commit)?.tree;
-    let (mut entries, mut rules) = (
-        listing::read(objects, Some(root))?,
-        DirectoryRules::default(),
-    );
+    let mut entries = listing::read(objects, Some(root))?;
+    let mut rules = DirectoryRules::default();
     rules.load(objects, &entries)?;
     for name in path {
         entries = listing::read(objects, listing::subtree(&entries, name))?;
@@ -321,15 +345,17 @@ fn read_rules(
 
 #[cfg(test)]
 mod tests {
+    use cellfs_model::record::commit_graph::GraphCache;
+    use cellfs_model::record::git_commit::GitCommit;
+    use cellfs_model::record::git_tree::FILE;
+    use cellfs_storage::git::objects::MemoryStore;
+
     use super::*;
-    use crate::model::record::commit_graph::GraphCache;
-    use crate::model::record::git_commit::GitCommit;
-    use crate::model::record::git_tree::FILE;
-    use crate::storage::git::objects::MemoryStore;
 
     /// Writes a tree from words of the form `PATH=CONTENT`.
     fn tree(objects: &MemoryStore, files: &str) -> Oid {
-        let (mut entries, mut below) = (TreeListing::new(), HashMap::<&str, String>::new());
+        let mut entries = TreeListing::new();
+        let mut below = HashMap::<&str, String>::new();
         for file in files.split_whitespace() {
             if let Some((dir, rest)) = file.split_once('/') {
                 below.entry(dir).or_default().extend([rest, " "]);
@@ -347,14 +373,17 @@ mod tests {
 
     /// Checks what becomes of a line of exported trees whose first commit is published.
     fn assert_cleaned(history: &[&str], hidden: &str, expected: &[&str]) {
-        let (objects, cache) = (MemoryStore::default(), GraphCache::default());
+        let objects = MemoryStore::default();
+        let cache = GraphCache::default();
         let mut commits = Vec::new();
         for files in history {
             let parents = Vec::from_iter(commits.first().copied());
             let commit = GitCommit::by_cellfs(tree(&objects, files), parents, 0, b"change\n");
             commits.insert(0, commit.put(&objects).unwrap());
         }
-        let (published, newest) = (commits.pop(), history[history.len() - 1]);
+
+        let published = commits.pop();
+        let newest = history[history.len() - 1];
         let content = tree(&objects, &format!("{newest} {hidden}"));
         let leaks = LeakedFiles::find(&objects, &commits, content, tree(&objects, newest)).unwrap();
         let graph = cache.over(&objects);
@@ -392,7 +421,8 @@ mod tests {
 
     #[test]
     fn a_directory_that_is_gone_is_judged_by_its_last_rules() {
-        let (old, new) = ("a=1 p/.gitignore=.env", "a=1 q/.gitignore=.env");
+        let old = "a=1 p/.gitignore=.env";
+        let new = "a=1 q/.gitignore=.env";
         let history = ["a=1", "a=1 p/.env=s", old, new];
         assert_cleaned(&history, "q/.env=s", &["a=1", old, new]);
     }

@@ -2,13 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use gix::bstr::ByteSlice;
-
-use crate::base::id::Oid;
-use crate::base::name::EntryName;
-use crate::model::record::git_tree::{self, GITLINK, TREE, TreeEntry};
-use crate::model::record::{RecordResult, conflict};
-use crate::storage::git::objects::{ObjectKind, ObjectStore};
+use bstr::ByteSlice;
+use cellfs_base::id::Oid;
+use cellfs_base::name::EntryName;
+use cellfs_model::record::git_tree::{self, GITLINK, TREE, TreeEntry};
+use cellfs_model::record::{RecordResult, conflict};
+use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 
 pub(super) const IGNORE_FILE: &[u8] = b".gitignore";
 pub(super) const ATTRIBUTES_FILE: &[u8] = b".gitattributes";

@@ -5,18 +5,19 @@
 
 use std::collections::{HashSet, VecDeque};
 
+use cellfs_base::id::Oid;
+use cellfs_model::record::git_tree::{self, GITLINK};
+use cellfs_model::record::{RecordResult, git_commit};
+use cellfs_storage::chunk::Sha256;
+use cellfs_storage::git::closure;
+use cellfs_storage::git::objects::{GitObject, ObjectError, ObjectKind, ObjectStore};
+use cellfs_storage::git::repo::BareRepo;
+
 use super::read_pointer;
-use crate::base::id::Oid;
-use crate::model::record::git_tree::{self, GITLINK};
-use crate::model::record::{RecordResult, git_commit};
-use crate::storage::chunk::Sha256;
-use crate::storage::git::closure;
-use crate::storage::git::objects::{GitObject, ObjectError, ObjectKind, ObjectStore};
-use crate::storage::git::repo::BareRepo;
 
 /// A partly finished walk. After an error the walk is incomplete and must be discarded.
 #[derive(Debug, Default)]
-pub(in crate::volume) struct ReachableObjects {
+pub(crate) struct ReachableObjects {
     tips: HashSet<Oid>,
     found: HashSet<Oid>,
     files: HashSet<Sha256>,
@@ -26,11 +27,7 @@ pub(in crate::volume) struct ReachableObjects {
 
 impl ReachableObjects {
     /// Moves the tips, and starts over if an old tip may have become unreachable.
-    pub(in crate::volume) fn set_tips(
-        &mut self,
-        repo: &BareRepo,
-        tips: HashSet<Oid>,
-    ) -> RecordResult<()> {
+    pub(crate) fn set_tips(&mut self, repo: &BareRepo, tips: HashSet<Oid>) -> RecordResult<()> {
         let mut lost: HashSet<Oid> = self.tips.difference(&tips).copied().collect();
         let mut queue: VecDeque<Oid> = tips.difference(&self.tips).copied().collect();
         let mut trees = Vec::new();
@@ -85,22 +82,19 @@ impl ReachableObjects {
     }
 
     /// Whether the walk has found an object so far. The answer is final for commits and tags.
-    pub(in crate::volume) fn has_found(&self, id: &Oid) -> bool {
+    pub(crate) fn has_found(&self, id: &Oid) -> bool {
         self.found.contains(id)
     }
 
     /// Finishes the walk, and returns the git-lfs files that reachable pointers name.
-    pub(in crate::volume) fn all_files(
-        &mut self,
-        repo: &BareRepo,
-    ) -> RecordResult<&HashSet<Sha256>> {
+    pub(crate) fn all_files(&mut self, repo: &BareRepo) -> RecordResult<&HashSet<Sha256>> {
         while self.read_blob_or_tree(repo)? {}
         Ok(&self.files)
     }
 
     /// Returns the git-lfs files that `tip` reaches and the tips of earlier calls do not. The walk
     /// answers no other query afterwards.
-    pub(in crate::volume) fn take_new_files(
+    pub(crate) fn take_new_files(
         &mut self,
         repo: &BareRepo,
         tip: Oid,
@@ -127,9 +121,10 @@ impl ReachableObjects {
         };
         for entry in git_tree::read(repo, &tree)? {
             if entry.mode != GITLINK && self.found.insert(entry.id) {
-                match entry.is_tree() {
-                    true => self.unread_trees.push(entry.id),
-                    false => self.unread_blobs.push_back(entry.id),
+                if entry.is_tree() {
+                    self.unread_trees.push(entry.id);
+                } else {
+                    self.unread_blobs.push_back(entry.id);
                 }
             }
         }

@@ -10,21 +10,21 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::rc::Rc;
 
-use gix::attrs::search::{MetadataCollection, Outcome};
-use gix::attrs::{Search, StateRef};
-use gix::bstr::ByteSlice;
-use gix::glob::Pattern;
-use gix::glob::pattern::Case;
+use bstr::ByteSlice;
+use cellfs_base::text_file::UTF8_BOM;
+use cellfs_model::record::RecordResult;
+use cellfs_storage::git::objects::ObjectStore;
+use gix_attributes::search::{MetadataCollection, Outcome};
+use gix_attributes::{Search, StateRef};
+use gix_glob::Pattern;
+use gix_glob::pattern::Case;
 
 use super::generated;
 use super::listing::{
     self, ATTRIBUTES_FILE, IGNORE_FILE, TreeListing, is_displaced, original_name,
 };
 use super::text::{TextConversion, TextMode};
-use crate::base::text_file::UTF8_BOM;
-use crate::model::record::RecordResult;
-use crate::storage::git::objects::ObjectStore;
-use crate::volume::ignore::text::{decode_rules, last_match};
+use crate::rules::ignore::text::{decode_rules, last_match};
 
 /// Paths with this attribute are exported even if `.gitignore` names them.
 const CLONE_IGNORED: &str = "clone-ignored";
@@ -83,8 +83,9 @@ impl IgnoreText {
     }
 
     fn patterns(&self) -> &[Pattern] {
-        let lines = || gix::ignore::parse(&self.text, false);
-        (self.patterns).get_or_init(|| lines().map(|line| line.0).collect())
+        let lines = || gix_ignore::parse(&self.text, false);
+        self.patterns
+            .get_or_init(|| lines().map(|line| line.0).collect())
     }
 }
 
@@ -106,6 +107,13 @@ pub(super) struct DirectoryRules {
     inside_withheld: bool,
 }
 
+/// How to read a `.gitignore` that git misreads.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PatternReading {
+    AsGit,
+    AsIntended,
+}
+
 impl DirectoryRules {
     /// Adds the directory's own rule files.
     pub(super) fn load(
@@ -120,6 +128,7 @@ impl DirectoryRules {
         if ignore.text.is_empty() && attributes.is_empty() {
             return Ok(());
         }
+
         let mut hasher = blake3::Hasher::new_keyed(&self.chain.fingerprint);
         for part in [&self.prefix, &ignore.text, &attributes] {
             hasher.update(&part.len().to_le_bytes()).update(part);
@@ -141,11 +150,12 @@ impl DirectoryRules {
 
     /// Returns the rules that a subdirectory inherits.
     pub(super) fn enter(&self, name: &[u8]) -> Self {
+        let is_directory = true;
         Self {
             chain: self.chain.clone(),
             prefix: [&self.prefix, name, b"/"].concat(),
-            inside_ignored: self.ignores(name, true),
-            inside_withheld: self.withholds(name, true),
+            inside_ignored: self.ignores(name, is_directory),
+            inside_withheld: self.withholds(name, is_directory),
         }
     }
 
@@ -159,36 +169,51 @@ impl DirectoryRules {
         [&self.prefix, name].concat()
     }
 
+    pub(super) fn ignores_file(&self, name: &[u8]) -> bool {
+        let is_directory = false;
+        self.ignores(name, is_directory)
+    }
+
+    pub(super) fn withholds_file(&self, name: &[u8]) -> bool {
+        let is_directory = false;
+        self.withholds(name, is_directory)
+    }
+
     /// Whether an entry is ignored. A conflict copy is as secret as its original.
     pub(super) fn ignores(&self, name: &[u8], is_directory: bool) -> bool {
-        let named =
-            self.inside_ignored || is_displaced(name) || self.names(name, is_directory, false);
+        let named = self.inside_ignored
+            || is_displaced(name)
+            || self.names(name, is_directory, PatternReading::AsGit);
         named && !self.attributes(name).clone_ignored
     }
 
     /// Whether a `.gitignore` that git misreads, or that nobody can read, may name an entry.
     pub(super) fn withholds(&self, name: &[u8], is_directory: bool) -> bool {
-        if self.chain.files.iter().all(|it| it.intended.is_none())
+        if self.chain.files.iter().all(|file| file.intended.is_none())
             || !self.inside_withheld && (name == IGNORE_FILE || name == ATTRIBUTES_FILE)
         {
             return false;
         }
-        let named = self.inside_withheld || self.names(name, is_directory, true);
+        let named =
+            self.inside_withheld || self.names(name, is_directory, PatternReading::AsIntended);
         named && !self.attributes(name).clone_ignored
     }
 
     /// Whether the patterns match an entry, or the entry of which it is a conflict copy.
-    fn names(&self, name: &[u8], is_directory: bool, as_intended: bool) -> bool {
-        let matches = |name: &[u8]| self.matches_ignore(name, is_directory, as_intended);
+    fn names(&self, name: &[u8], is_directory: bool, reading: PatternReading) -> bool {
+        let matches = |name: &[u8]| self.matches_ignore(name, is_directory, reading);
         matches(name) || original_name(name).is_some_and(|name| matches(&name))
     }
 
-    fn matches_ignore(&self, name: &[u8], is_directory: bool, as_intended: bool) -> bool {
+    fn matches_ignore(&self, name: &[u8], is_directory: bool, reading: PatternReading) -> bool {
         let path = self.path(name);
         // The last matching pattern of the deepest file decides.
         let verdict = self.chain.files.iter().rev().find_map(|files| {
             let relative = path.strip_prefix(files.prefix.as_slice())?;
-            let intended = files.intended.as_ref().filter(|_| as_intended);
+            let intended = files
+                .intended
+                .as_ref()
+                .filter(|_| reading == PatternReading::AsIntended);
             let patterns = intended.unwrap_or(&files.ignore).patterns();
             last_match(patterns, relative, is_directory)
         });
@@ -206,7 +231,8 @@ impl DirectoryRules {
         };
         let mut outcome = outcome.borrow_mut();
         outcome.reset();
-        let (path, case) = (self.path(name), Case::Sensitive);
+        let path = self.path(name);
+        let case = Case::Sensitive;
         search.pattern_matching_relative_path(path.as_bstr(), case, Some(false), &mut outcome);
         let mut states = outcome.iter_selected().map(|found| found.assignment.state);
         let [text, crlf, eol, encoding, filter, clone_ignored] =
@@ -269,7 +295,8 @@ fn attribute_matcher(chain: &[Rc<RuleFiles>]) -> Option<(Search, RefCell<Outcome
     let root = Path::new("/");
     for files in chain {
         let path = [&files.prefix, ATTRIBUTES_FILE].concat();
-        let (text, source) = (&files.attributes, root.join(OsStr::from_bytes(&path)));
+        let text = &files.attributes;
+        let source = root.join(OsStr::from_bytes(&path));
         let allow_macros = files.prefix.is_empty();
         search
             .add_patterns_buffer(text, source, Some(root), &mut collection, allow_macros)

@@ -1,9 +1,9 @@
 //! Converts line endings and encodings between the folder's bytes and git's, as gitattributes(5)
 //! describes. Bytes that are invalid in their declared encoding keep their encoding.
 
-use gix::bstr::ByteSlice;
-use gix::filter::plumbing::encoding::Encoding;
-use gix::filter::plumbing::eol::Stats;
+use bstr::ByteSlice;
+use gix_filter::encoding::Encoding;
+use gix_filter::eol::Stats;
 
 /// The `text` attribute.
 #[derive(Clone, Copy, Default, PartialEq)]
@@ -112,6 +112,7 @@ impl TextCharset {
                 }));
             }
         }
+
         let label = match name.as_str() {
             "LATIN1" | "ISO88591" | "L1" => return Some(Self::Latin1),
             "CP932" => "shift_jis",
@@ -171,9 +172,12 @@ fn decode_wide(bytes: &[u8], width: usize, big_endian: bool) -> Option<String> {
         return None;
     }
     let shift = |unit: u32, byte: &u8| unit << 8 | u32::from(*byte);
-    let units = bytes.chunks(width).map(|unit| match big_endian {
-        true => unit.iter().fold(0, shift),
-        false => unit.iter().rfold(0, shift),
+    let units = bytes.chunks(width).map(|unit| {
+        if big_endian {
+            unit.iter().fold(0, shift)
+        } else {
+            unit.iter().rfold(0, shift)
+        }
     });
     match width {
         2 => char::decode_utf16(units.filter_map(|unit| u16::try_from(unit).ok()))

@@ -4,13 +4,14 @@
 //! under unchanged rules, takes that parent's result, so the cost follows the change. The walk
 //! keeps its own stack because trees can be thousands of levels deep.
 
+use cellfs_base::id::Oid;
+use cellfs_model::record::RecordResult;
+use cellfs_model::record::git_tree::FILE;
+use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
+
 use super::generated::{self, FilterOverride, GeneratedLines};
 use super::listing::{self, ATTRIBUTES_FILE, IGNORE_FILE, ListedObject, TreeListing};
 use super::rules::DirectoryRules;
-use crate::base::id::Oid;
-use crate::model::record::RecordResult;
-use crate::model::record::git_tree::FILE;
-use crate::storage::git::objects::{ObjectKind, ObjectStore};
 
 /// A tree of an earlier commit in both forms.
 #[derive(Clone, Copy)]
@@ -144,6 +145,7 @@ impl TreeExport<'_> {
                 is_pushed: parent.is_pushed,
             });
         }
+
         let had_ignore_file = parents.iter().any(|p| p.content.contains_key(IGNORE_FILE));
         let mut frame = ExportFrame {
             name: Vec::new(),
@@ -156,7 +158,7 @@ impl TreeExport<'_> {
             lines: GeneratedLines::new(),
         };
         if let Some(entry) = frame.remaining.get(ATTRIBUTES_FILE) {
-            frame.hides_attributes = frame.rules.ignores(ATTRIBUTES_FILE, false)
+            frame.hides_attributes = frame.rules.ignores_file(ATTRIBUTES_FILE)
                 && !self.is_tracked(&frame, ATTRIBUTES_FILE, *entry)?;
         }
         Ok(frame)
@@ -249,6 +251,7 @@ impl TreeExport<'_> {
         if is_ignored {
             return Ok(!self.is_tracked(frame, name, entry)?);
         }
+
         // Files that clones have already stay, or unreadable rules would empty every clone.
         if is_withheld {
             return Ok(!parents().any(|p| p.exports_file(name)));
@@ -256,6 +259,7 @@ impl TreeExport<'_> {
         if self.is_refresh || name == ATTRIBUTES_FILE || parents().any(|p| p.exports_file(name)) {
             return Ok(false);
         }
+
         // `.gitignore` is briefly absent while an editor saves it and during `rm -r`. A hidden
         // file therefore stays hidden until a refresh, or such a commit would publish the file.
         let mut stays_hidden = false;
@@ -263,8 +267,7 @@ impl TreeExport<'_> {
             stays_hidden = true;
             // A client that removes `.gitignore` cannot know which files it would reveal.
             let is_blind = self.applies_push && frame.lost_ignore_file;
-            let was_named =
-                parent.rules.ignores(name, false) || parent.rules.withholds(name, false);
+            let was_named = parent.rules.ignores_file(name) || parent.rules.withholds_file(name);
             findings.needs_refresh |= !is_blind && was_named;
         }
         // A hidden file that loses its name in a conflict stays hidden as the copy.
@@ -281,10 +284,11 @@ impl TreeExport<'_> {
         entry: ListedObject,
     ) -> RecordResult<bool> {
         let parents = || frame.parents.iter();
-        let tracks = |p: &ParentDirectory| p.exports_file(name) && p.rules.ignores(name, false);
+        let tracks = |p: &ParentDirectory| p.exports_file(name) && p.rules.ignores_file(name);
         if !self.applies_push {
             return Ok(parents().any(tracks));
         }
+
         let Some(pushed) = parents().find(|p| p.is_pushed && p.exports_file(name)) else {
             return Ok(false);
         };
@@ -324,6 +328,7 @@ impl TreeExport<'_> {
         if !attributes.uses_lfs && !attributes.conversion.is_needed() {
             return Ok((entry.id, None));
         }
+
         // A pushed blob stays as the client made it, even if the client did not normalize it.
         let kept_blob = |p: &&ParentDirectory| {
             p.exported.get(name) == Some(&entry) && p.rules.attributes(name) == attributes
@@ -331,6 +336,7 @@ impl TreeExport<'_> {
         if let Some(parent) = holders().find(kept_blob) {
             return Ok((entry.id, parent.line(name)));
         }
+
         let bytes = attributes
             .conversion
             .to_git(&self.objects.get(&entry.id, ObjectKind::Blob)?);

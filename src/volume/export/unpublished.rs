@@ -9,18 +9,19 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
+use cellfs_base::id::Oid;
+use cellfs_model::merge::view::{EXPORT_HEADER, dot_of};
+use cellfs_model::record::commit_graph::CommitGraph;
+use cellfs_model::record::git_commit::{self, GitCommit};
+use cellfs_storage::git::closure::peeled_commit;
+use cellfs_storage::git::objects::{MemoryStore, ObjectStore};
+
 use super::commits::{REWRITTEN, is_folder_commit, is_made_by_node, may_be_replaced};
 use super::leaks::LeakedFiles;
 use super::{HistoryExport, KEEP_SERVED_MESSAGE, REPLACEMENT_MESSAGE};
-use crate::base::id::Oid;
-use crate::model::merge::view::{EXPORT_HEADER, dot_of};
-use crate::model::record::commit_graph::CommitGraph;
-use crate::model::record::git_commit::{self, GitCommit};
-use crate::storage::git::closure::peeled_commit;
-use crate::storage::git::objects::{MemoryStore, ObjectStore};
-use crate::volume::VolumeResult;
-use crate::volume::view::View;
-use crate::volume::writer::CommitWriter;
+use crate::VolumeResult;
+use crate::history::view::View;
+use crate::history::writer::CommitWriter;
 
 /// Asks the other members which exported commits their git clients may have.
 pub trait ServedCommits: Send + Sync + std::fmt::Debug {
@@ -30,7 +31,7 @@ pub trait ServedCommits: Send + Sync + std::fmt::Debug {
 }
 
 /// What must happen before git clients get an exported commit.
-pub(in crate::volume) enum LeakVerdict {
+pub(crate) enum LeakVerdict {
     /// No unpublished commit leaks a file.
     Clean,
     /// Files leak, unless other members have served these commits.
@@ -46,7 +47,7 @@ impl HistoryExport {
     }
 
     /// Returns the latest of `commits` that the other members may have served.
-    pub(in crate::volume) fn ask_members(&self, commits: &[Oid]) -> Vec<Oid> {
+    pub(crate) fn ask_members(&self, commits: &[Oid]) -> Vec<Oid> {
         let members = self.served_elsewhere.get();
         members.map(|it| it.among(commits)).unwrap_or_default()
     }
@@ -66,13 +67,15 @@ impl HistoryExport {
 
     /// Looks for leaked files in the history of the exported commit `tip`, by the view's rules. `served` is the answer
     /// of the other members, or `None` before the question.
-    pub(in crate::volume) fn judge_leaks(
+    pub(crate) fn judge_leaks(
         &self,
-        (view, stage): (&View, &MemoryStore),
+        view: &View,
+        stage: &MemoryStore,
         tip: Oid,
         served: Option<&[Oid]>,
     ) -> VolumeResult<LeakVerdict> {
-        let (graph, table) = (self.store.graph(stage), self.store.ref_table(view)?);
+        let graph = self.store.graph(stage);
+        let table = self.store.ref_table(view)?;
         let mut published = table.stored.pushed_commits();
         published.extend(self.store.shown_commit(view)?);
         if let Some(served) = served {
@@ -81,6 +84,7 @@ impl HistoryExport {
                 published.extend(peeled_commit(stage, entry.to)?);
             }
         }
+
         let mut published = stored_commits(graph, published)?;
         for id in graph.range(&[tip], &published)? {
             if self.repo.is_shallow(&id)
@@ -90,6 +94,7 @@ impl HistoryExport {
                 published.push(id);
             }
         }
+
         let commits = graph.range(&[tip], &published)?;
         let exported = git_commit::read(stage, &tip)?.tree;
         let leaks = LeakedFiles::find(stage, &commits, view.tree, exported)?;
@@ -101,13 +106,15 @@ impl HistoryExport {
     }
 
     /// Commits that the view's commit exports as `replacement`, whose objects are in `stage`.
-    pub(in crate::volume) fn replace(
+    pub(crate) fn replace(
         &self,
         writer: &mut dyn CommitWriter,
-        (view, stage): (&View, &MemoryStore),
+        view: &View,
+        stage: &MemoryStore,
         replacement: Oid,
     ) -> VolumeResult<()> {
-        let (mut next, context) = (writer.next_commit(view), self.store.commit_context());
+        let mut next = writer.next_commit(view);
+        let context = self.store.commit_context();
         let message = format!("{REPLACEMENT_MESSAGE}{replacement}\n");
         next.write_content(&context, stage, Vec::from_iter(view.commit), &message, &[])?;
         // The record commit carries the replacement to the other nodes, which then need not compute the replacement.
@@ -117,19 +124,21 @@ impl HistoryExport {
     }
 
     /// Makes `served` an ancestor of the exported history again, if a replacement has dropped `served`.
-    pub(in crate::volume) fn keep_served(
+    pub(crate) fn keep_served(
         &self,
         writer: &mut dyn CommitWriter,
         served: Oid,
     ) -> VolumeResult<()> {
         let view = self.store.view();
-        let (stage, Some(content)) = (view.new_stage(), view.commit) else {
+        let stage = view.new_stage();
+        let Some(content) = view.commit else {
             return Ok(());
         };
         let graph = self.store.graph(&stage);
         if !graph.is_commit(served)? {
             return Ok(());
         }
+
         let lost = graph.range(&[served], &self.head_commits(&view)?)?;
         if lost.is_empty() || !was_dropped_by_replacement(graph, content, served)? {
             return Ok(());
@@ -138,18 +147,21 @@ impl HistoryExport {
             writer.checkpoint(&view)?;
             writer.flush_held()?;
         }
+
         let tip = self.commit(content)?;
         // The merge of several heads is in the history of no single head.
         if graph.contains(tip, &[served])? {
             return Ok(());
         }
+
         let view = self.store.view();
         let stage = view.new_stage();
         let newest = git_commit::read(&stage, &tip)?;
-        let (parents, message) = (vec![tip, served], KEEP_SERVED_MESSAGE.as_bytes());
+        let parents = vec![tip, served];
+        let message = KEEP_SERVED_MESSAGE.as_bytes();
         let mut merge = GitCommit::by_cellfs(newest.tree, parents, newest.seconds(), message);
         merge.extra = vec![(EXPORT_HEADER.into(), REWRITTEN.to_vec())];
-        self.replace(writer, (&view, &stage), merge.put(&stage)?)
+        self.replace(writer, &view, &stage, merge.put(&stage)?)
     }
 }
 
@@ -181,6 +193,7 @@ fn was_dropped_by_replacement(
         }
         dots.extend(dot_of(&commit));
     }
+
     let mut has_replacement = false;
     for id in graph.range(&[content], &[served])? {
         let commit = git_commit::read(graph.objs, &id)?;

@@ -6,15 +6,16 @@
 use std::collections::HashSet;
 use std::sync::Mutex;
 
+use cellfs_base::id::Oid;
+use cellfs_base::sync::lock;
+use cellfs_model::record::{self, git_commit};
+use cellfs_storage::chunk::Sha256;
+use cellfs_storage::git::closure::peeled_commit;
+use cellfs_storage::git::objects::ObjectStore;
+
 use super::reachable::ReachableObjects;
 use super::{HistoryExport, listing, read_pointer};
-use crate::base::id::Oid;
-use crate::base::sync::lock;
-use crate::model::record::{self, git_commit};
-use crate::storage::chunk::Sha256;
-use crate::storage::git::closure::peeled_commit;
-use crate::storage::git::objects::ObjectStore;
-use crate::volume::VolumeResult;
+use crate::VolumeResult;
 
 impl HistoryExport {
     /// Returns those of `ids` that no branch, tag or other ref of a client reaches.
@@ -30,20 +31,14 @@ impl HistoryExport {
     }
 
     /// Returns those of `files` that no branch, tag or other ref of a client names.
-    pub(in crate::volume) fn invisible_files(
-        &self,
-        files: Vec<Sha256>,
-    ) -> VolumeResult<Vec<Sha256>> {
+    pub(crate) fn invisible_files(&self, files: Vec<Sha256>) -> VolumeResult<Vec<Sha256>> {
         self.select(&self.visible, self.visible_tips()?, files, |walk, file| {
             Ok(!walk.points_to(&self.repo, file)?)
         })
     }
 
     /// Returns those of `files` that the history names, inside or outside the export.
-    pub(in crate::volume) fn recorded_files(
-        &self,
-        files: Vec<Sha256>,
-    ) -> VolumeResult<Vec<Sha256>> {
+    pub(crate) fn recorded_files(&self, files: Vec<Sha256>) -> VolumeResult<Vec<Sha256>> {
         let heads = HashSet::from_iter(self.store.view().head_ids());
         self.select(&self.recorded, heads, files, |walk, file| {
             walk.points_to(&self.repo, file)
@@ -67,6 +62,7 @@ impl HistoryExport {
             let Some(tree) = tree_of(*want)? else { break };
             stack.push((tree, known));
         }
+
         let mut visited = HashSet::new();
         while let Some((tree, known)) = stack.pop() {
             let known = listing::read(objects, known)?;

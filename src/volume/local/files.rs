@@ -7,12 +7,12 @@ use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 
+use cellfs_base::sync::lock;
 use rustix::fs::{Mode, OFlags};
 
 use super::{LocalInodeTable, LocalParent, LocalTree, if_present, local_error};
-use crate::base::sync::lock;
-use crate::volume::VolumeResult;
-use crate::volume::inode::InodeNumber;
+use crate::VolumeResult;
+use crate::inodes::inode::InodeNumber;
 
 impl LocalTree {
     /// Counts an open handle, and returns the descriptor for the handle.
@@ -28,11 +28,21 @@ impl LocalTree {
         Ok(file)
     }
 
-    /// Returns a descriptor of a regular file.
+    /// Returns a descriptor for reading a regular file.
     ///
     /// # Errors
     /// See [`Self::open_handle`].
-    pub fn file(&self, ino: InodeNumber, write: bool) -> VolumeResult<Arc<File>> {
+    pub fn readable_file(&self, ino: InodeNumber) -> VolumeResult<Arc<File>> {
+        let write = false;
+        self.descriptor(&mut lock(&self.table), ino, write)
+    }
+
+    /// Returns a descriptor for writing a regular file.
+    ///
+    /// # Errors
+    /// See [`Self::open_handle`].
+    pub fn writable_file(&self, ino: InodeNumber) -> VolumeResult<Arc<File>> {
+        let write = true;
         self.descriptor(&mut lock(&self.table), ino, write)
     }
 
@@ -67,10 +77,12 @@ impl LocalTree {
         if inode.opens > 0 {
             return;
         }
+
         // Closing can free a large file, which must not happen under the lock.
         let descriptors = (inode.reader.take(), inode.writer.take());
         if std::mem::take(&mut inode.is_parked) {
-            let (path, stored_ino) = (self.parked_path(ino), inode.stored_ino);
+            let path = self.parked_path(ino);
+            let stored_ino = inode.stored_ino;
             let unlinked = fs::symlink_metadata(&path)
                 .and_then(|metadata| fs::remove_file(&path).map(|()| metadata.nlink()));
             match unlinked {
@@ -91,7 +103,9 @@ impl LocalTree {
     /// # Errors
     /// Fails on an I/O error.
     pub fn sync_file(&self, ino: InodeNumber) -> VolumeResult<()> {
-        let file = self.file(ino, true).or_else(|_| self.file(ino, false))?;
+        let file = self
+            .writable_file(ino)
+            .or_else(|_| self.readable_file(ino))?;
         file.sync_all().map_err(local_error)
     }
 

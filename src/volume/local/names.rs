@@ -8,17 +8,17 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown};
 use std::path::Path;
 use std::sync::Arc;
 
+use cellfs_base::durable;
+use cellfs_base::sync::{lock, write_lock};
+use cellfs_model::record::model::FileKind;
 use rustix::fs::{CWD, FileType, Mode, OFlags, RenameFlags};
 
 use super::{
     LocalInode, LocalInodeTable, LocalName, LocalParent, LocalStat, LocalTree, StagedFile,
     UNLINKED_DIR, if_present, local_error,
 };
-use crate::base::durable;
-use crate::base::sync::{lock, write_lock};
-use crate::model::record::model::FileKind;
-use crate::volume::VolumeResult;
-use crate::volume::inode::InodeNumber;
+use crate::VolumeResult;
+use crate::inodes::inode::InodeNumber;
 
 /// What to create.
 #[derive(Clone, Copy, Debug)]
@@ -84,9 +84,10 @@ impl NewLocalEntry<'_> {
 }
 
 fn remove_entry(path: &Path, is_dir: bool) -> io::Result<()> {
-    match is_dir {
-        true => fs::remove_dir(path),
-        false => fs::remove_file(path),
+    if is_dir {
+        fs::remove_dir(path)
+    } else {
+        fs::remove_file(path)
     }
 }
 
@@ -150,7 +151,8 @@ impl LocalTree {
     /// Fails with `Exists`, or on an I/O error.
     pub fn link(&self, ino: InodeNumber, name: &LocalName) -> VolumeResult<LocalStat> {
         let mut table = lock(&self.table);
-        let (from, to) = (self.inode_path(&table, ino)?, self.name_path(&table, name)?);
+        let from = self.inode_path(&table, ino)?;
+        let to = self.name_path(&table, name)?;
         let link = || fs::hard_link(from, &to).and_then(|()| fs::symlink_metadata(&to));
         let metadata = self.add_entry(name.parent, || link().map_err(local_error))?;
         Ok(table.add_lookup(name, metadata))
@@ -181,7 +183,8 @@ impl LocalTree {
         flags: RenameFlags,
     ) -> VolumeResult<[Option<InodeNumber>; 2]> {
         let mut table = lock(&self.table);
-        let (old, new) = (self.name_path(&table, from)?, self.name_path(&table, to)?);
+        let old = self.name_path(&table, from)?;
+        let new = self.name_path(&table, to)?;
         let moved = fs::symlink_metadata(&old).map_err(local_error)?;
         let target = if_present(fs::symlink_metadata(&new)).map_err(local_error)?;
         if let Some(target) = target.as_ref().filter(|_| flags.is_empty()) {
@@ -190,12 +193,16 @@ impl LocalTree {
             }
             self.park_if_open(&mut table, &new, target);
         }
+
         let rename = || rustix::fs::renameat_with(CWD, &old, CWD, &new, flags);
         self.add_entry(to.parent, || rename().map_err(local_error))?;
         self.remove_if_empty(from.parent);
-        let target = target.and_then(|target| match flags == RenameFlags::EXCHANGE {
-            true => table.move_name(&target, to, from),
-            false => table.remove_name(to, target),
+        let target = target.and_then(|target| {
+            if flags == RenameFlags::EXCHANGE {
+                table.move_name(&target, to, from)
+            } else {
+                table.remove_name(to, target)
+            }
         });
         Ok([table.move_name(&moved, from, to), target])
     }
@@ -220,6 +227,7 @@ impl LocalTree {
         if let Some(target) = target.as_ref().filter(|_| flags.is_empty()) {
             self.park_if_open(&mut table, &path, target);
         }
+
         let rename = || rustix::fs::renameat_with(CWD, &staged.path, CWD, &path, flags);
         self.add_entry(name.parent, || rename().map_err(local_error))?;
         let replaced = target.and_then(|target| table.remove_name(name, target));
@@ -282,7 +290,7 @@ impl LocalInodeTable {
     ) -> Option<InodeNumber> {
         let ino = *self.by_stored_ino.get(&metadata.ino())?;
         let names = &mut self.inodes.get_mut(&ino)?.names;
-        names.retain(|it| it != from && it != to);
+        names.retain(|name| name != from && name != to);
         names.push(to.clone());
         Some(ino)
     }

@@ -12,11 +12,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
+use cellfs_base::durable;
+
 use super::{LocalTree, UNLINKED_DIR, local_error};
-use crate::base::durable;
-use crate::volume::VolumeResult;
-use crate::volume::error::VolumeError;
-use crate::volume::inode::{InodeAttr, InodeContent};
+use crate::VolumeResult;
+use crate::error::VolumeError;
+use crate::inodes::inode::{InodeAttr, InodeContent};
 
 const COPY_STEP_BYTES: u32 = 1 << 20;
 
@@ -45,9 +46,10 @@ impl Drop for StagedFile {
 
 fn to_system_time(ns: i64) -> SystemTime {
     let distance = Duration::from_nanos(ns.unsigned_abs());
-    match ns < 0 {
-        true => SystemTime::UNIX_EPOCH - distance,
-        false => SystemTime::UNIX_EPOCH + distance,
+    if ns < 0 {
+        SystemTime::UNIX_EPOCH - distance
+    } else {
+        SystemTime::UNIX_EPOCH + distance
     }
 }
 
@@ -122,7 +124,8 @@ impl LocalTree {
         let path = dir.join(format!("staged-{number}"));
         let (generation, writes, is_shared) = match &source {
             InodeContent::Overlay(overlay) => {
-                let (generation, writes) = (overlay.prehash_generation(), overlay.write_count());
+                let generation = overlay.prehash_generation();
+                let writes = overlay.write_count();
                 // A frozen file is, or becomes, a container, which local writes must not change.
                 let is_shared = !overlay.needs_thaw()
                     && match fs::hard_link(overlay.path(), &path) {

@@ -3,54 +3,39 @@
 //! Invariant: a client's commit changes an ordered directory only as a proposal under its lease.
 //! Threads: the volume's.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::proposal::{ProposingStorage, ViewPair};
-use super::{CommitMode, scope};
-use crate::base::clock;
-use crate::base::id::{LeaseId, Oid};
-use crate::base::stamp::Stamp;
-use crate::model::lease::LeaseRefusal;
-use crate::storage::git::objects::{LayeredStore, MemoryStore};
-use crate::volume::VolumeResult;
-use crate::volume::chain::{self, CommitContext, JournalCoverage, PreparedCommit};
-use crate::volume::error::VolumeError;
-use crate::volume::reconcile::ChangeOrigin;
-use crate::volume::view::View;
-use crate::volume::worker::VolumeWorker;
+use cellfs_base::clock;
+use cellfs_base::id::Oid;
+use cellfs_base::stamp::Stamp;
+use cellfs_model::lease::LeaseRefusal;
+use cellfs_storage::git::objects::{LayeredStore, MemoryStore};
 
-impl CommitMode {
-    /// Returns the leases that a commit in this mode needs.
-    #[must_use]
-    pub fn leases(&self) -> BTreeSet<LeaseId> {
-        match self {
-            Self::Unchecked | Self::Ordinary => BTreeSet::new(),
-            Self::Within(lease) => BTreeSet::from([*lease]),
-            Self::Across(leases) => leases.clone(),
-        }
-    }
-}
+use super::CommitMode;
+use crate::VolumeResult;
+use crate::committing::worker::VolumeWorker;
+use crate::error::VolumeError;
+use crate::history::chain::{self, CommitContext, JournalCoverage, PreparedCommit};
+use crate::history::lease_scope;
+use crate::history::view::View;
+use crate::inodes::ordering::proposal::{ProposingStorage, ViewPair};
+use crate::receiving::reconcile::ChangeOrigin;
 
 impl VolumeWorker<'_> {
     /// Runs a job whose commits go where `mode` says.
-    pub(in crate::volume) fn in_mode<T>(
-        &mut self,
-        mode: CommitMode,
-        job: impl FnOnce(&mut Self) -> T,
-    ) -> T {
+    pub(crate) fn in_mode<T>(&mut self, mode: CommitMode, job: impl FnOnce(&mut Self) -> T) -> T {
         self.mode = mode;
         let output = job(self);
         self.mode = CommitMode::default();
         output
     }
 
-    pub(in crate::volume) fn is_proposing(&self) -> bool {
+    pub(crate) fn is_proposing(&self) -> bool {
         matches!(self.mode, CommitMode::Within(_) | CommitMode::Across(_))
     }
 
     /// Returns the view on which the running job's next commit builds.
-    pub(in crate::volume) fn base_view(&self) -> View {
+    pub(crate) fn base_view(&self) -> View {
         let table = self.volume.lock();
         match (&self.mode, &table.ordered.proposal) {
             (CommitMode::Across(_), Some(proposal)) => proposal.tip.clone(),
@@ -60,8 +45,9 @@ impl VolumeWorker<'_> {
     }
 
     /// Consumes the stamp for the running job's next commit. Also returns the number of allocated file ids.
-    pub(in crate::volume) fn take_stamp(&self, base: &View) -> (Stamp, u64) {
-        let (counters, now) = (&mut self.volume.lock().counters, clock::now_ms());
+    pub(crate) fn take_stamp(&self, base: &View) -> (Stamp, u64) {
+        let counters = &mut self.volume.lock().counters;
+        let now = clock::now_ms();
         if !self.is_proposing() {
             return counters.take_stamp(&base.heads, now);
         }
@@ -72,7 +58,7 @@ impl VolumeWorker<'_> {
     }
 
     /// Refuses a client's commit that breaks the rules of ordered directories.
-    pub(in crate::volume) fn check_order(
+    pub(crate) fn check_order(
         &self,
         base: &View,
         stage: &MemoryStore,
@@ -81,11 +67,9 @@ impl VolumeWorker<'_> {
         if self.mode == CommitMode::Unchecked {
             return Ok(());
         }
-        let (src, directories) = (
-            self.volume.store.source_of(stage),
-            self.volume.ordered().directories(),
-        );
-        let effects = scope::compare(src, [&base.state, &new.state], &directories)?;
+        let src = self.volume.store.source_of(stage);
+        let directories = self.volume.ordered().directories();
+        let effects = lease_scope::compare(src, [&base.state, &new.state], &directories)?;
         if let Some(path) = effects.displaced {
             return Err(VolumeError::BreaksOrder(format!(
                 "/{path} is an ordered directory, which cannot be moved or deleted; first run: cellfs order --off DIR"
@@ -100,6 +84,7 @@ impl VolumeWorker<'_> {
                  pull from the cell, merge, and push the result to the cell"
             )));
         }
+
         // An open file takes a new version in place, which would tear a transaction.
         let locked = self.volume.lock().locked_ordered_files();
         for id in locked {
@@ -111,20 +96,28 @@ impl VolumeWorker<'_> {
     }
 
     /// Adds a client's commit to the proposal.
-    pub(in crate::volume) fn propose(
+    pub(crate) fn propose(
         &mut self,
         base: &View,
         stage: &MemoryStore,
         new: PreparedCommit,
     ) -> VolumeResult<()> {
-        let (volume, leases) = (self.volume, self.mode.leases());
+        let volume = self.volume;
+        let leases = self.mode.leases();
         let table = volume.lock();
-        if (table.ordered.proposal.as_ref()).is_some_and(|it| !base.contains(&it.tip.head_dots())) {
+        if table
+            .ordered
+            .proposal
+            .as_ref()
+            .is_some_and(|it| !base.contains(&it.tip.head_dots()))
+        {
             return Err(VolumeError::Busy(
                 "an earlier change of an ordered directory waits for the voters",
             ));
         }
-        let terms = table.next_terms(&leases, matches!(self.mode, CommitMode::Across(_)));
+
+        let mut terms = table.next_terms(&leases);
+        terms.is_hidden = matches!(self.mode, CommitMode::Across(_));
         drop(table);
         let context = volume.store.commit_context();
         let disk = &ProposingStorage {
@@ -133,12 +126,14 @@ impl VolumeWorker<'_> {
         };
         let context = CommitContext { disk, ..context };
         let new = chain::make_durable(&context, base, stage, new, JournalCoverage::default())?;
-        let (mut table, mut stale) = (volume.lock(), Vec::new());
-        let before = table.extend_proposal(new, (terms.clone(), leases));
+        let mut table = volume.lock();
+        let mut stale = Vec::new();
+        let before = table.extend_proposal(new, terms.clone(), leases);
         let after = table.view.clone();
         let shown = volume.reconcile_views(
             &mut table,
-            (&before, &after),
+            &before,
+            &after,
             ChangeOrigin::Elsewhere,
             &mut stale,
         );
@@ -148,7 +143,7 @@ impl VolumeWorker<'_> {
     }
 
     /// Returns a new shared view together with the view that the folders are to show.
-    pub(in crate::volume) fn pair_views(&self, shared: &View) -> ViewPair {
+    pub(crate) fn pair_views(&self, shared: &View) -> ViewPair {
         let proposal = self.volume.lock().ordered.proposal.clone();
         let shown = proposal.map(|it| it.shown_view(&self.volume.store.commit_context(), shared));
         // The shared view must move in any case, because the commit is durable.
@@ -164,7 +159,7 @@ impl VolumeWorker<'_> {
 
     /// Sets the proposal aside if the next shared view has another node's change of the same directory. The keeper
     /// would find out a moment later, but the folders must not show a merge of the two changes.
-    pub(in crate::volume) fn set_aside_if_replaced(&mut self, shared: &View) {
+    pub(crate) fn set_aside_if_replaced(&mut self, shared: &View) {
         let volume = self.volume;
         let Some(proposal) = volume.lock().ordered.proposal.clone() else {
             return;
@@ -173,18 +168,15 @@ impl VolumeWorker<'_> {
         {
             return;
         }
+
         let mut check = || {
             let context = volume.store.commit_context();
-            let (old, new) = (
-                proposal.join(&context, &proposal.shared)?,
-                proposal.join(&context, shared)?,
-            );
+            let old = proposal.join(&context, &proposal.shared)?;
+            let new = proposal.join(&context, shared)?;
             let both = LayeredStore::new(Arc::clone(&old.stage) as _, Arc::clone(&new.stage) as _);
-            let (src, directories) = (
-                volume.store.source_of(&both),
-                volume.ordered().directories(),
-            );
-            let changed = scope::compare(src, [&old.state, &new.state], &directories)?.leases;
+            let src = volume.store.source_of(&both);
+            let directories = volume.ordered().directories();
+            let changed = lease_scope::compare(src, [&old.state, &new.state], &directories)?.leases;
             let lost = changed.intersection(&proposal.leases()).next().copied();
             lost.map_or(Ok(()), |lease| self.set_aside(lease))
         };
@@ -195,7 +187,7 @@ impl VolumeWorker<'_> {
 
     /// Admits heads. If the heads include proposed commits, tells the peers and the operations that wait for the
     /// voters.
-    pub(in crate::volume) fn admit_and_announce(&mut self, ids: &[Oid]) -> VolumeResult<()> {
+    pub(crate) fn admit_and_announce(&mut self, ids: &[Oid]) -> VolumeResult<()> {
         let volume = self.volume;
         let proposal = volume
             .lock()
@@ -208,10 +200,10 @@ impl VolumeWorker<'_> {
             return admitted;
         };
         let shared = volume.view();
-        commits.retain(|it| shared.contains(&[it.head.stamp.dot()]));
+        commits.retain(|commit| shared.contains(&[commit.head.stamp.dot()]));
         let is_single = commits.len() == 1;
         if let Some(last) = commits.pop() {
-            if shared.heads.iter().any(|it| it.id == last.head.id) {
+            if shared.heads.iter().any(|head| head.id == last.head.id) {
                 volume.listener.accepted(
                     volume.name(),
                     &last.head,

@@ -5,18 +5,19 @@
 
 use std::collections::BTreeSet;
 
-use super::scope::{LeaseResolver, directory_ids};
-use crate::base::id::LeaseId;
-use crate::base::path::VolumePath;
-use crate::model::lease::OrderedDirectory;
-use crate::model::merge::intent::IntentContext;
-use crate::model::record::model::FileKind;
-use crate::volume::error::VolumeError;
-use crate::volume::inode::InodeNumber;
-use crate::volume::inode_table::{CacheInvalidation, InodeTable};
-use crate::volume::worker::VolumeWorker;
-use crate::volume::writer::CommitWriter;
-use crate::volume::{Volume, VolumeResult};
+use cellfs_base::id::LeaseId;
+use cellfs_base::path::VolumePath;
+use cellfs_model::lease::OrderedDirectory;
+use cellfs_model::merge::intent::IntentContext;
+use cellfs_model::record::model::FileKind;
+
+use crate::committing::worker::VolumeWorker;
+use crate::error::VolumeError;
+use crate::history::lease_scope::{LeaseResolver, directory_ids};
+use crate::history::writer::CommitWriter;
+use crate::inodes::inode::InodeNumber;
+use crate::inodes::inode_table::{CacheInvalidation, InodeTable};
+use crate::{Volume, VolumeResult};
 
 /// How often the worker commits before giving up on a program that keeps writing.
 const COMMITS_MAX: usize = 4;
@@ -49,10 +50,8 @@ impl VolumeWorker<'_> {
         &mut self,
         directories: Vec<OrderedDirectory>,
     ) -> VolumeResult<()> {
-        let (volume, leases) = (
-            self.volume,
-            Vec::from_iter(directories.iter().map(|it| it.lease)),
-        );
+        let volume = self.volume;
+        let leases = Vec::from_iter(directories.iter().map(|it| it.lease));
         for _ in 0..COMMITS_MAX {
             let mut table = volume.lock();
             let mut unaccepted = table.uncommitted_leases();
@@ -65,9 +64,9 @@ impl VolumeWorker<'_> {
             let reassigned = list_reassigned(&table, &directories);
             let is_busy =
                 |ino| table.is_being_written(ino) || table.write_passthrough.contains(&ino);
-            if reassigned.iter().any(|it| is_busy(it.0)) {
+            if reassigned.iter().any(|(ino, _)| is_busy(*ino)) {
                 drop(table);
-                self.commit(true)?;
+                self.commit_all()?;
                 continue;
             }
             let mut stale = Vec::new();
@@ -112,6 +111,7 @@ pub(super) fn find_obstacle(volume: &Volume, path: &VolumePath) -> VolumeResult<
     if let Some(file) = inside {
         return Ok(Some(format!("a program has /{file} open")));
     }
+
     let view = table.view.clone();
     drop(table);
     let at = IntentContext {

@@ -6,41 +6,37 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cellfs_base::id::{LeaseId, NodeId, Oid};
+use cellfs_base::path::VolumePath;
+use cellfs_base::stamp::Dot;
+use cellfs_base::sync::{lock, write_lock};
+use cellfs_model::lease::registers::StoredAnswer;
+use cellfs_model::lease::{LeaseRefusal, OrderedDirectory, OrderedHead};
+use cellfs_model::merge::intent::IntentContext;
+use cellfs_model::record::model::FileKind;
+
+use super::CommitMode;
 use super::board::{BoardReservation, LeaseBoard, LeaseGuard};
 use super::directories::find_obstacle;
-use super::scope::directory_ids;
-use crate::base::id::{LeaseId, NodeId, Oid};
-use crate::base::path::VolumePath;
-use crate::base::stamp::Dot;
-use crate::base::sync::{lock, write_lock};
-use crate::model::lease::registers::StoredAnswer;
-use crate::model::lease::{LeaseRefusal, OrderedDirectory, OrderedHead};
-use crate::model::merge::intent::IntentContext;
-use crate::model::record::model::FileKind;
-use crate::volume::commit::CommitScope;
-use crate::volume::error::VolumeError;
-use crate::volume::view::HeadInfo;
-use crate::volume::worker::VolumeWorker;
-use crate::volume::{Volume, VolumeResult};
+use crate::committing::commit::CommitScope;
+use crate::committing::worker::VolumeWorker;
+use crate::error::VolumeError;
+use crate::history::lease_scope::directory_ids;
+use crate::history::view::HeadInfo;
+use crate::{Volume, VolumeResult};
 
 /// How long a change waits while programs on another node hold locks.
 const PATIENCE: Duration = Duration::from_secs(30);
 /// The most bytes of objects that are sent with a proposal. The voters fetch the objects of a larger proposal.
 const SENT_BYTES_MAX: usize = 512 << 10;
 
-/// On which branch a client's commit goes.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub enum CommitMode {
-    /// The node's own housekeeping. No lease holds the commit up.
-    #[default]
-    Unchecked,
-    /// The commit fails if it changes an ordered directory.
-    Ordinary,
-    /// The commit changes one ordered directory and nothing else. Further commits can build on the commit.
-    Within(LeaseId),
-    /// The commit may change these directories and other paths, so nothing may build on the commit before the voters
-    /// accept.
-    Across(BTreeSet<LeaseId>),
+/// Selects the files that [`OrderedVolume::flush`] commits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FlushScope {
+    /// Leaves out a file that is still being written, unless a name depends on the file.
+    ClosedFiles,
+    /// Includes the files that are still being written.
+    AllFiles,
 }
 
 /// The leases of one client operation.
@@ -85,7 +81,7 @@ impl From<&HeadInfo> for OrderedHead {
 
 /// The ordered directories of a volume.
 #[derive(Clone, Copy, Debug)]
-pub struct OrderedVolume<'a>(pub(in crate::volume) &'a Volume);
+pub struct OrderedVolume<'a>(pub(crate) &'a Volume);
 
 impl<'a> OrderedVolume<'a> {
     /// Returns the board of the leases.
@@ -97,22 +93,24 @@ impl<'a> OrderedVolume<'a> {
     /// Lists the ordered directories.
     #[must_use]
     pub fn directories(self) -> Vec<OrderedDirectory> {
-        match self.board().is_in_use() {
-            true => self.0.lock().ordered.directories.clone(),
-            false => Vec::new(),
+        if self.board().is_in_use() {
+            self.0.lock().ordered.directories.clone()
+        } else {
+            Vec::new()
         }
     }
 
     /// Lists the directories whose large files this node keeps as a voter.
     #[must_use]
     pub fn voted_paths(self) -> Vec<VolumePath> {
-        match self
+        if self
             .board()
             .is_voter
             .load(std::sync::atomic::Ordering::SeqCst)
         {
-            true => self.directories().into_iter().map(|it| it.path).collect(),
-            false => Vec::new(),
+            self.directories().into_iter().map(|it| it.path).collect()
+        } else {
+            Vec::new()
         }
     }
 
@@ -167,9 +165,16 @@ impl<'a> OrderedVolume<'a> {
     #[must_use]
     pub fn has_changes(self, lease: LeaseId) -> bool {
         let table = self.0.lock();
-        (table.committing.iter()).any(|it| table.lease_of(*it).ok() == Some(Some(lease)))
+        table
+            .committing
+            .iter()
+            .any(|it| table.lease_of(*it).ok() == Some(Some(lease)))
             || table.uncommitted_leases().contains(&lease)
-            || (table.ordered.proposal.as_ref()).is_some_and(|it| it.leases().contains(&lease))
+            || table
+                .ordered
+                .proposal
+                .as_ref()
+                .is_some_and(|it| it.leases().contains(&lease))
     }
 
     /// Returns whether an earlier run has proposed requests whose answers are lost. The voters must not accept such a
@@ -177,23 +182,25 @@ impl<'a> OrderedVolume<'a> {
     #[must_use]
     pub fn has_lost_answers(self) -> bool {
         let table = self.0.lock();
-        (table.ordered.proposal.as_ref())
+        table
+            .ordered
+            .proposal
+            .as_ref()
             .is_some_and(|it| it.is_inherited && it.record.terms.needs_answers)
     }
 
-    /// Commits the changes in ordered directories, and waits until the voters have accepted the changes. Without
-    /// `with_open_files`, a file that is still being written stays out, unless a name depends on the file.
+    /// Commits the changes in ordered directories, and waits until the voters have accepted the changes.
     ///
     /// # Errors
     /// See [`LeaseBoard::await_voters`]. Also fails if the commit does.
-    pub fn flush(self, withdrawals: u64, with_open_files: bool) -> VolumeResult<()> {
+    pub fn flush(self, withdrawals: u64, scope: FlushScope) -> VolumeResult<()> {
         let is_committed = {
             let table = self.0.lock();
             table.uncommitted_leases().is_empty() && !table.is_committing_ordered()
         };
         if !is_committed {
             self.0.run_on_worker(move |worker| {
-                if !with_open_files {
+                if scope == FlushScope::ClosedFiles {
                     worker.commit_ordered(CommitScope::Closed)?;
                     if worker
                         .volume
@@ -216,17 +223,21 @@ impl<'a> OrderedVolume<'a> {
     /// # Errors
     /// Fails if a lease cannot be had.
     pub fn enter(self, mode: CommitMode, patience: Duration) -> VolumeResult<OrderedAccess> {
-        let (board, deadline) = (self.board(), std::time::Instant::now() + patience);
+        let board = self.board();
+        let deadline = std::time::Instant::now() + patience;
         let leases = mode.leases();
         loop {
             // All nodes take leases in the same order, so no cycle of waiting nodes can form.
-            let guards = leases.iter().map(|it| board.enter(*it, patience));
-            let (mut reservation, guards) = (None, guards.collect::<VolumeResult<Vec<_>>>()?);
+            let guards = leases.iter().map(|lease| board.enter(*lease, patience));
+            let mut reservation = None;
+            let guards = guards.collect::<VolumeResult<Vec<_>>>()?;
             let withdrawals = board.withdrawal_count();
             if matches!(mode, CommitMode::Across(_)) {
                 reservation = board.reserve(u32::try_from(guards.len()).unwrap_or(u32::MAX));
                 match reservation {
-                    Some(_) => self.flush(withdrawals, true).map_err(refuse_unchanged)?,
+                    Some(_) => self
+                        .flush(withdrawals, FlushScope::AllFiles)
+                        .map_err(refuse_unchanged)?,
                     None if std::time::Instant::now() < deadline => continue,
                     None => return Err(LeaseRefusal::InUse("this node".to_owned()).into()),
                 }
@@ -241,7 +252,7 @@ impl<'a> OrderedVolume<'a> {
     }
 
     /// Runs a job that commits, with the leases of the directories that the commit may change.
-    pub(in crate::volume) fn commit_with<T: Send + 'static>(
+    pub(crate) fn commit_with<T: Send + 'static>(
         self,
         leases: BTreeSet<LeaseId>,
         job: impl FnOnce(&mut VolumeWorker<'_>) -> VolumeResult<T> + Send + 'static,
@@ -259,7 +270,7 @@ impl<'a> OrderedVolume<'a> {
     }
 
     /// Like [`Self::commit_with`], for a job that tells only by trying which directories it changes.
-    pub(in crate::volume) fn commit_anywhere<T: Send + 'static>(
+    pub(crate) fn commit_anywhere<T: Send + 'static>(
         self,
         job: impl FnOnce(&mut VolumeWorker<'_>) -> VolumeResult<T> + Clone + Send + 'static,
     ) -> VolumeResult<T> {
@@ -287,7 +298,7 @@ impl<'a> OrderedVolume<'a> {
                 self.board().answers(),
             )
         };
-        let leases = answers.iter().map(|it| it.lease).collect();
+        let leases = answers.iter().map(|answer| answer.lease).collect();
         let mut snapshot = ProposalSnapshot {
             leases,
             withdrawals,
@@ -299,7 +310,8 @@ impl<'a> OrderedVolume<'a> {
         };
         snapshot.leases.extend(proposal.leases());
         snapshot.head = proposal.tip.heads.first().map(OrderedHead::from);
-        let (shared, tip) = (&proposal.shared, &proposal.tip);
+        let shared = &proposal.shared;
+        let tip = &proposal.tip;
         let seen = tip
             .seen()
             .into_iter()
@@ -308,9 +320,9 @@ impl<'a> OrderedVolume<'a> {
         let packs = proposal
             .commits
             .iter()
-            .map(|it| Some(((&it.head).into(), it.pack.clone()?)));
+            .map(|commit| Some(((&commit.head).into(), commit.pack.clone()?)));
         let packs: Vec<(OrderedHead, Vec<u8>)> = packs.collect::<Option<_>>().unwrap_or_default();
-        if packs.iter().map(|it| it.1.len()).sum::<usize>() <= SENT_BYTES_MAX {
+        if packs.iter().map(|(_, pack)| pack.len()).sum::<usize>() <= SENT_BYTES_MAX {
             snapshot.packs = packs;
         }
         self.0
@@ -343,8 +355,11 @@ impl<'a> OrderedVolume<'a> {
     #[must_use]
     pub fn list_lost_lockers(self) -> BTreeSet<u32> {
         let table = self.0.lock();
-        let lost = table.locks.all().filter(|it| table.locks.are_lost(it.0));
-        lost.map(|it| it.1.pid).collect()
+        let lost = table
+            .locks
+            .all()
+            .filter(|(ino, _)| table.locks.are_lost(*ino));
+        lost.map(|(_, held)| held.pid).collect()
     }
 
     /// Keeps the objects of another node's proposal through prunes, until the same node proposes again.
@@ -353,7 +368,7 @@ impl<'a> OrderedVolume<'a> {
     }
 
     /// Lists the proposed commits that the repository must keep.
-    pub(in crate::volume) fn proposed_heads(self) -> Vec<Oid> {
+    pub(crate) fn proposed_heads(self) -> Vec<Oid> {
         let own = self
             .0
             .lock()

@@ -10,22 +10,24 @@ use std::io::{self, Write as _};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use super::proposal::PendingProposal;
-use crate::base::id::LeaseId;
-use crate::base::path::VolumePath;
-use crate::base::{calendar, clock, durable};
-use crate::model::merge::databases;
-use crate::model::merge::intent::IntentContext;
-use crate::model::record::model::FileKind;
-use crate::storage::git::objects::{ObjectKind, ObjectStore};
-use crate::storage::journal::JournalEntry;
-use crate::volume::commit::CommitScope;
-use crate::volume::error::if_present;
-use crate::volume::inode::VolumeInode;
-use crate::volume::inode_table::{CacheInvalidation, InodeTable};
-use crate::volume::reconcile::ChangeOrigin;
-use crate::volume::worker::VolumeWorker;
-use crate::volume::{Volume, VolumeResult};
+use cellfs_base::id::LeaseId;
+use cellfs_base::path::VolumePath;
+use cellfs_base::{calendar, clock, durable};
+use cellfs_model::merge::databases;
+use cellfs_model::merge::intent::IntentContext;
+use cellfs_model::record::model::FileKind;
+use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
+
+use crate::committing::commit::CommitScope;
+use crate::committing::worker::VolumeWorker;
+use crate::error::if_present;
+use crate::history::changes::ViewComparison;
+use crate::inodes::inode::VolumeInode;
+use crate::inodes::inode_table::{CacheInvalidation, InodeTable};
+use crate::inodes::ordering::proposal::PendingProposal;
+use crate::journal::JournalEntry;
+use crate::receiving::reconcile::ChangeOrigin;
+use crate::{Volume, VolumeResult};
 
 const DIRECTORY: &str = "set-aside";
 /// Lists the changed paths, beside the directory `files`.
@@ -54,10 +56,14 @@ pub fn has_content(volume_dir: &Path, path: &VolumePath) -> bool {
 /// Writes the files that a proposal has changed. Returns the new directory, if there are changes.
 fn export(volume: &Volume, proposal: &PendingProposal) -> VolumeResult<Option<PathBuf>> {
     let view = proposal.join(&volume.store.commit_context(), &proposal.shared)?;
-    let (changes, is_complete) = volume.changed_paths(&proposal.shared, &view, VolumePath::ROOT)?;
+    let ViewComparison {
+        differences: changes,
+        is_complete,
+    } = volume.changed_paths(&proposal.shared, &view, VolumePath::ROOT)?;
     if changes.is_empty() {
         return Ok(None);
     }
+
     let parent = volume.dir().join(DIRECTORY);
     let unfinished = parent.join(UNFINISHED);
     if_present(fs::remove_dir_all(&unfinished))?;
@@ -66,7 +72,8 @@ fn export(volume: &Volume, proposal: &PendingProposal) -> VolumeResult<Option<Pa
         src: volume.source(&view),
         state: &view.state,
     };
-    let (mut text, mut paths) = (String::new(), BTreeSet::new());
+    let mut text = String::new();
+    let mut paths = BTreeSet::new();
     for change in &changes {
         let _infallible = writeln!(text, "{} {}", change.change, change.path.for_shell());
         paths.insert(change.path.clone());
@@ -89,7 +96,12 @@ fn export(volume: &Volume, proposal: &PendingProposal) -> VolumeResult<Option<Pa
             continue;
         };
         // Content that this node lacks was only moved or copied, and the worker must not fetch.
-        if entry.kind == FileKind::Large && !volume.missing_chunks(&entry.blob, 1)?.is_empty() {
+        if entry.kind == FileKind::Large
+            && !volume
+                .large_files()
+                .missing_chunks(&entry.blob, 1)?
+                .is_empty()
+        {
             continue;
         }
         let to = unfinished
@@ -99,7 +111,7 @@ fn export(volume: &Volume, proposal: &PendingProposal) -> VolumeResult<Option<Pa
         durable::create_dirs(dir)?;
         let mut file = File::create(&to)?;
         match entry.kind {
-            FileKind::Large => drop(volume.fetch_and_copy(&entry.blob, &file)?),
+            FileKind::Large => drop(volume.large_files().fetch_and_copy(&entry.blob, &file)?),
             _ => file.write_all(&view.stage.get(&entry.blob, ObjectKind::Blob)?)?,
         }
         file.sync_all()?;
@@ -130,7 +142,9 @@ impl InodeTable {
             };
             let names = Vec::from_iter(inode.places().map(|(dir, name)| (dir, name.clone())));
             (inode.place, inode.other_names) = Default::default();
-            (inode.removed, inode.link_count, inode.dirty) = (true, 0, None);
+            inode.removed = true;
+            inode.link_count = 0;
+            inode.dirty = None;
             self.dirty.remove(&ino);
             self.by_id.retain(|_, bound| *bound != ino);
             self.ordered.revoked.insert(ino);
@@ -145,8 +159,9 @@ impl InodeTable {
 impl VolumeWorker<'_> {
     /// Ends the locks and the unaccepted changes under a lease that another node has had. The commits of a proposal
     /// build on each other, so the changes under the volume's other leases are set aside too.
-    pub(in crate::volume) fn set_aside(&mut self, lost: LeaseId) -> VolumeResult<()> {
-        let (volume, board) = (self.volume, self.volume.ordered().board());
+    pub(super) fn set_aside(&mut self, lost: LeaseId) -> VolumeResult<()> {
+        let volume = self.volume;
+        let board = self.volume.ordered().board();
         let (proposal, exported, mut table) = loop {
             self.commit_ordered(CommitScope::All)?;
             let proposal = volume.lock().ordered.proposal.clone();
@@ -163,7 +178,7 @@ impl VolumeWorker<'_> {
             proposal
                 .leases()
                 .into_iter()
-                .for_each(|it| board.lose_locks(it));
+                .for_each(|lease| board.lose_locks(lease));
             let exported = export(volume, &proposal)?;
             let journal = volume.journal();
             journal.sync(journal.append(&JournalEntry::Withdrawn)?)?;
@@ -174,7 +189,8 @@ impl VolumeWorker<'_> {
             drop(table);
             exported.map_or(Ok(()), fs::remove_dir_all)?;
         };
-        let (leases, mut stale) = (proposal.leases(), Vec::new());
+        let leases = proposal.leases();
+        let mut stale = Vec::new();
         board.withdraw();
         table.counters.begin_ordered_branch();
         let is_writer =
@@ -182,8 +198,13 @@ impl VolumeWorker<'_> {
         table.revoke(|_, inode| is_writer(inode), &mut stale);
         table.ordered.proposal = None;
         let before = std::mem::replace(&mut table.view, proposal.shared.clone());
-        let views = (&before, &proposal.shared);
-        let done = volume.reconcile_views(&mut table, views, ChangeOrigin::Elsewhere, &mut stale);
+        let done = volume.reconcile_views(
+            &mut table,
+            &before,
+            &proposal.shared,
+            ChangeOrigin::Elsewhere,
+            &mut stale,
+        );
         drop(table);
         volume.invalidate_mounts(None, stale);
         if let Some(path) = exported {

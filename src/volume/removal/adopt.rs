@@ -7,24 +7,26 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use cellfs_base::id::{BranchId, Oid};
+use cellfs_base::ref_name;
+use cellfs_model::record::RecordResult;
+use cellfs_model::record::change::RecordChange;
+use cellfs_model::record::commit::{self, has_seen, keep_tree};
+use cellfs_model::record::ref_markers::{CUT, PURGE_FINDINGS, PURGES, PUSHED};
+use cellfs_model::record::refs::{self, RefValue};
+use cellfs_model::record::removal::findings::UnlistedVersion;
+use cellfs_model::record::removal::{
+    CutPoint, HistoryCut, HistoryRemovals, PurgeOrder, put_note, stand_in,
+};
+use cellfs_storage::git::objects::{CutStore, ObjectStore, RedactedStore};
+
 use super::HistoryRemover;
 use super::kept::KeptHistory;
 use super::purge::ActivePurge;
-use crate::base::id::{BranchId, Oid};
-use crate::base::ref_name;
-use crate::model::record::RecordResult;
-use crate::model::record::change::RecordChange;
-use crate::model::record::commit::{self, has_seen, keep_tree};
-use crate::model::record::ref_markers::{CUT, PURGE_FINDINGS, PURGES, PUSHED};
-use crate::model::record::refs::{self, RefValue};
-use crate::model::record::removal::findings::UnlistedVersion;
-use crate::model::record::removal::{
-    CutPoint, HistoryCut, HistoryRemovals, PurgeOrder, put_note, stand_in,
-};
-use crate::storage::git::objects::{CutStore, ObjectStore, RedactedStore};
-use crate::volume::view::{HeadInfo, View};
-use crate::volume::writer::CommitWriter;
-use crate::volume::{VolumeResult, derive};
+use crate::VolumeResult;
+use crate::history::derive;
+use crate::history::view::{HeadInfo, View};
+use crate::history::writer::CommitWriter;
 
 /// What one commit adds to the removals.
 #[derive(Debug, Default)]
@@ -62,7 +64,8 @@ pub(super) fn late_heads<'a>(
 ) -> RecordResult<Vec<Oid>> {
     let mut late = Vec::new();
     for head in heads.filter(|head| !has_seen(examined, head.stamp.dot())) {
-        let (mut stack, mut visited) = (vec![head.id], BTreeSet::new());
+        let mut stack = vec![head.id];
+        let mut visited = BTreeSet::new();
         while let Some(id) = stack.pop() {
             let record = commit::decode(objs, &id)?;
             let dot = record.head.stamp.dot();
@@ -86,7 +89,7 @@ pub(super) fn heads_to_adopt(
     heads: &[HeadInfo],
     removals: &HistoryRemovals,
 ) -> RecordResult<Vec<Oid>> {
-    let behind = heads.iter().filter(|it| lacks_cut(it, removals));
+    let behind = heads.iter().filter(|head| lacks_cut(head, removals));
     late_heads(objs, behind, &removals.points, &removals.examined())
 }
 
@@ -100,7 +103,7 @@ pub(super) fn has_unexamined_push(
     for head in heads {
         let all = refs::get(objs, &head.state.refs)?.0.into_iter();
         let pushed = all.filter(|(name, _)| name == PUSHED || !ref_name::is_internal(name));
-        let mut values = pushed.flat_map(|it| it.1);
+        let mut values = pushed.flat_map(|(_, values)| values);
         if values.any(|it| !has_seen(examined, it.stamp.dot())) {
             return Ok(true);
         }
@@ -120,14 +123,17 @@ fn push_crosses_cut(
 }
 
 fn lacks_cut(head: &HeadInfo, removals: &HistoryRemovals) -> bool {
-    let mut notes = removals.cuts.iter().filter(|it| !it.1.points.is_empty());
-    notes.any(|it| !head.has_seen(it.0.stamp.dot()))
+    let mut notes = removals
+        .cuts
+        .iter()
+        .filter(|(_, cut)| !cut.points.is_empty());
+    notes.any(|(note, _)| !head.has_seen(note.stamp.dot()))
 }
 
 impl HistoryRemover {
     /// Admits heads with a commit, if the removals of some heads do not account for the others.
     /// Returns whether the heads are admitted.
-    pub(in crate::volume) fn admit_heads(
+    pub(crate) fn admit_heads(
         &self,
         writer: &mut dyn CommitWriter,
         ids: &[Oid],
@@ -135,18 +141,27 @@ impl HistoryRemover {
         let base = self.store.view();
         let arrived = derive::read_heads(self.store.source(&base), ids)?;
         // Equal refs mean equal notes. Almost every merge ends here.
-        if (arrived.iter()).all(|head| head.state.refs == base.state.refs) {
+        if arrived
+            .iter()
+            .all(|head| head.state.refs == base.state.refs)
+        {
             return Ok(false);
         }
+
         let merge_into = |view: &View| derive::frontier_of([&view.heads[..], &arrived].concat());
         let heads = merge_into(&base);
         let removals =
             HistoryRemovals::read(&*base.stage, heads.iter().map(|head| head.state.refs))?;
         // After the merge no head leads to these commits, but this node may still have to keep
         // them.
-        if (base.heads.iter()).any(|head| removals.stand_in(head.stamp.dot()).is_some()) {
+        if base
+            .heads
+            .iter()
+            .any(|head| removals.stand_in(head.stamp.dot()).is_some())
+        {
             self.add_former_heads(&base)?;
         }
+
         let find_late = |heads: &[HeadInfo]| heads_to_adopt(&*base.stage, heads, &removals);
         let is_informed = |head: &HeadInfo| head.unseen_purges(&removals).next().is_none();
         // Files that are still open count as commits without the purge.
@@ -155,6 +170,7 @@ impl HistoryRemover {
         if !writer.may_commit() {
             return Ok(false);
         }
+
         let endangered = self.find_endangered_versions(&base, &removals)?;
         if !brings_purge
             && endangered.is_empty()
@@ -164,8 +180,9 @@ impl HistoryRemover {
         {
             return Ok(false);
         }
+
         // The commit of the removal must cover the open files too. That changes the heads.
-        writer.commit(true)?;
+        writer.commit_all()?;
         let base = self.store.view();
         let heads = merge_into(&base);
         let late = find_late(&heads)?;
@@ -186,8 +203,11 @@ impl HistoryRemover {
             let cut = HistoryCut {
                 points: removals.points.clone(),
                 snapshots: removals.snapshots().into_iter().cloned().collect(),
-                ref_patterns: (removals.cuts.iter().find(|it| !it.1.points.is_empty()))
-                    .map(|it| it.1.ref_patterns.clone())
+                ref_patterns: removals
+                    .cuts
+                    .iter()
+                    .find(|(_, cut)| !cut.points.is_empty())
+                    .map(|(_, cut)| cut.ref_patterns.clone())
                     .unwrap_or_default(),
                 ..HistoryCut::default()
             };
@@ -208,7 +228,8 @@ impl HistoryRemover {
         let stage = view.new_stage();
         let table = self.store.ref_table(view)?;
         let mut next = writer.next_commit(view);
-        let (mut markers, time_ms) = (Vec::new(), next.stamp.hlc.wall_ms());
+        let mut markers = Vec::new();
+        let time_ms = next.stamp.hlc.wall_ms();
         let mut removed_objects = removals.objects.clone();
         if let Some(kept) = &work.cut {
             let tree = keep_tree(&stage, kept.blobs.clone(), kept.trees.clone())?;
@@ -217,8 +238,10 @@ impl HistoryRemover {
             markers.push(table.stored.replace_all(CUT, Some(note)));
             removed_objects = Arc::new(kept.removed_objects(removals));
         }
+
         let mut effects = self.examine_late_heads(view, removals)?;
-        let (mut order, mut findings) = (effects.extension, effects.findings);
+        let mut order = effects.extension;
+        let mut findings = effects.findings;
         if let Some(mut own) = work.order {
             effects.purges.push(ActivePurge::of(&own));
             // A commit gives a ref one value, so the user's purge takes the extension in.
@@ -232,6 +255,7 @@ impl HistoryRemover {
         if !order.blobs.is_empty() {
             markers.push(add_note(&stage, PURGES, &order, time_ms)?);
         }
+
         // Even empty findings tell this purge from one of release 0.1.0.
         if !order.blobs.is_empty() || !findings.versions.is_empty() {
             markers.push(add_note(&stage, PURGE_FINDINGS, &findings, time_ms)?);
@@ -244,6 +268,7 @@ impl HistoryRemover {
         if lineage.is_empty() || !table.stored.values(PUSHED).iter().all(is_known) {
             lineage = view.heads.iter().collect();
         }
+
         let mut parents: Vec<Oid> = lineage.iter().filter_map(|head| head.content).collect();
         let purges = effects.purges;
         if !purges.is_empty() {
@@ -258,9 +283,10 @@ impl HistoryRemover {
             markers.extend(rewritten.ref_changes);
         }
         if view.commit.is_some() && (!purges.is_empty() || lineage.len() < view.heads.len()) {
-            let message = match purges.is_empty() {
-                true => "merge changes from before the retention period",
-                false => "purge content",
+            let message = if purges.is_empty() {
+                "merge changes from before the retention period"
+            } else {
+                "purge content"
             };
             self.store
                 .merge_content(&stage, &mut next, parents, message)?;

@@ -6,23 +6,24 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
+use cellfs_base::id::Oid;
+use cellfs_base::retention_policy::RetentionPolicy;
+use cellfs_base::stamp::Stamp;
+use cellfs_model::cut_point::{CommitOutline, ancestry, choose_point, commit_dates, state_before};
+use cellfs_model::lifetime::{VersionVector, contains};
+use cellfs_model::record::commit;
+use cellfs_model::record::removal::{
+    CutPoint, HistoryCut, HistoryRemovals, KeptSnapshot, latest_points,
+};
+
 use super::HistoryRemover;
 use super::adopt::{RemovalCommit, has_unexamined_push, late_heads};
 use super::kept::{KeptHistory, RecordOutline, records_since, walk_records};
 use super::live::{LiveObjects, PurgedBlobs};
 use super::mirrored::MirrorPosition;
-use crate::base::id::Oid;
-use crate::base::retention_policy::RetentionPolicy;
-use crate::base::stamp::Stamp;
-use crate::model::cut_point::{CommitOutline, ancestry, choose_point, commit_dates, state_before};
-use crate::model::lifetime::{VersionVector, contains};
-use crate::model::record::commit;
-use crate::model::record::removal::{
-    CutPoint, HistoryCut, HistoryRemovals, KeptSnapshot, latest_points,
-};
-use crate::volume::VolumeResult;
-use crate::volume::view::View;
-use crate::volume::writer::CommitWriter;
+use crate::VolumeResult;
+use crate::history::view::View;
+use crate::history::writer::CommitWriter;
 
 /// The part of a policy that applies to commits and small files.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,7 +38,7 @@ pub struct HistoryRule {
 #[derive(Clone, Debug)]
 pub struct CutPlan {
     view: View,
-    pub(in crate::volume) removals: Arc<HistoryRemovals>,
+    pub(crate) removals: Arc<HistoryRemovals>,
     /// The points, the snapshots and the patterns of the cut.
     pub cut: HistoryCut,
     /// Whether the cut differs from the current cut in more than the notes of cuts.
@@ -60,7 +61,7 @@ pub struct HistoryUsage {
 }
 
 pub(super) fn outline(records: &[RecordOutline]) -> Vec<CommitOutline> {
-    let ids = records.iter().map(|it| it.id);
+    let ids = records.iter().map(|record| record.id);
     let positions: HashMap<Oid, usize> = ids.zip(0..).collect();
     let position = |id: &Oid| positions.get(id).copied();
     let outline = |record: &RecordOutline| CommitOutline {
@@ -83,13 +84,19 @@ pub(super) fn ends_at_midnight(snapshot: &KeptSnapshot, midnight_ms: u64) -> boo
 /// Returns the last state before each of `midnights`, latest first.
 fn choose_snapshots(
     removals: &HistoryRemovals,
-    (records, history): (&[RecordOutline], &[CommitOutline]),
+    records: &[RecordOutline],
+    history: &[CommitOutline],
     midnights: impl Iterator<Item = u64>,
     time_of: impl Fn(Stamp) -> u64,
 ) -> Vec<KeptSnapshot> {
-    let complete_from_ms = removals.points.iter().map(|it| time_of(it.stamp)).max();
+    let complete_from_ms = removals
+        .points
+        .iter()
+        .map(|point| time_of(point.stamp))
+        .max();
     let dates = commit_dates(history, time_of);
-    let (existing, mut kept) = (removals.snapshots(), BTreeSet::<KeptSnapshot>::new());
+    let existing = removals.snapshots();
+    let mut kept = BTreeSet::<KeptSnapshot>::new();
     for time_ms in midnights {
         let shows = |it: &KeptSnapshot| ends_at_midnight(it, time_ms);
         if kept.iter().any(shows) {
@@ -115,12 +122,13 @@ impl HistoryRemover {
     /// # Errors
     /// Fails if the history cannot be read.
     pub fn expired_commits(&self, rule: &HistoryRule, now_ms: u64) -> VolumeResult<VersionVector> {
-        let (view, times) = (self.store.view(), self.store.commit_times());
+        let view = self.store.view();
+        let times = self.store.commit_times();
         let horizon_ms = rule.policy.horizon_ms(now_ms);
         let heads = view.head_ids();
         let has_expired = |stamp: &Stamp| times.time_of(*stamp).arrived_ms <= horizon_ms;
         let mut vectors = Vec::new();
-        for record in walk_records(&*view.stage, heads, has_expired)?.1 {
+        for record in walk_records(&*view.stage, heads, has_expired)?.ends {
             vectors.push(commit::decode(&*view.stage, &record.id)?.head.seen);
         }
         let joined = commit::join_seen(vectors.iter().map(Vec::as_slice));
@@ -129,32 +137,37 @@ impl HistoryRemover {
 
     /// Finds the cut of `view` that `rule` asks for at `now_ms`, and that passes none of `mirrors`.
     /// The point lies within each of `limits`: the [`Self::expired_commits`] of other members.
-    pub(in crate::volume) fn plan_cut(
+    pub(super) fn plan_cut(
         &self,
-        (view, removals): (View, Arc<HistoryRemovals>),
+        view: View,
+        removals: Arc<HistoryRemovals>,
         rule: &HistoryRule,
         now_ms: u64,
         mirrors: &[MirrorPosition],
         limits: &[VersionVector],
     ) -> VolumeResult<CutPlan> {
-        let (records, _) = records_since(&view, &removals.points)?;
-        let (history, times) = (outline(&records), self.store.commit_times());
+        let records = records_since(&view, &removals.points)?.passed;
+        let history = outline(&records);
+        let times = self.store.commit_times();
         // Age counts from the arrival on this node, so an author's wrong clock cannot expire a
         // commit. A commit that another member still keeps never expires here.
         let arrivals = commit_dates(&history, |stamp| {
-            match limits.iter().all(|it| contains(it, &stamp)) {
-                true => times.time_of(stamp).arrived_ms,
-                false => u64::MAX,
+            if limits.iter().all(|it| contains(it, &stamp)) {
+                times.time_of(stamp).arrived_ms
+            } else {
+                u64::MAX
             }
         });
-        let (mut points, mut expired_commits) = (removals.points.clone(), 0);
+        let mut points = removals.points.clone();
+        let mut expired_commits = 0;
         let wanted = choose_point(&history, &arrivals, rule.policy.horizon_ms(now_ms));
         let (point, held_by) =
-            self.limit_to_mirrors((&view, &removals), (&records, &history), wanted, mirrors)?;
+            self.limit_to_mirrors(&view, &removals, &records, &history, wanted, mirrors)?;
         if let Some(at) = point
             && self.differs_from_points(&view, &removals, &records[at])?
         {
-            let (commit, stamp) = (records[at].id, records[at].stamp);
+            let commit = records[at].id;
+            let stamp = records[at].stamp;
             let seen = commit::decode(&*view.stage, &commit)?.head.seen;
             points.push(CutPoint {
                 commit,
@@ -169,14 +182,21 @@ impl HistoryRemover {
 
         // Snapshots follow the dates that users see, not the arrivals.
         let time_of = |stamp| times.time_of(stamp).ms;
-        let until_ms = points.iter().map(|it| time_of(it.stamp)).max().unwrap_or(0);
+        let until_ms = points
+            .iter()
+            .map(|point| time_of(point.stamp))
+            .max()
+            .unwrap_or(0);
         let midnights = midnights(&rule.policy, now_ms).into_iter();
         let midnights = midnights.filter(|ms| *ms <= until_ms);
-        let snapshots = choose_snapshots(&removals, (&records, &history), midnights, time_of);
-        let mut notes = removals.cuts.iter().filter(|it| !it.1.points.is_empty());
+        let snapshots = choose_snapshots(&removals, &records, &history, midnights, time_of);
+        let mut notes = removals
+            .cuts
+            .iter()
+            .filter(|(_, cut)| !cut.points.is_empty());
         let is_new = points != removals.points
             || !snapshots.iter().eq(removals.snapshots())
-            || notes.any(|it| it.1.ref_patterns != rule.ref_patterns);
+            || notes.any(|(_, cut)| cut.ref_patterns != rule.ref_patterns);
         let ref_patterns = rule.ref_patterns.clone();
         Ok(CutPlan {
             cut: HistoryCut {
@@ -213,22 +233,24 @@ impl HistoryRemover {
     }
 
     /// Works out the history that a plan keeps. Reads the whole kept history.
-    pub(in crate::volume) fn complete_plan(&self, plan: &CutPlan) -> VolumeResult<KeptHistory> {
+    pub(super) fn complete_plan(&self, plan: &CutPlan) -> VolumeResult<KeptHistory> {
         self.find_kept_history(&plan.view, &plan.removals, plan.cut.clone())
     }
 
     /// Commits a cut that was planned for the removals `planned`. Returns `false` if the plan is
     /// outdated.
-    pub(in crate::volume) fn commit_cut(
+    pub(super) fn commit_cut(
         &self,
         writer: &mut dyn CommitWriter,
         planned: &HistoryRemovals,
         mut kept: KeptHistory,
     ) -> VolumeResult<bool> {
-        writer.commit(false)?;
-        let (view, removals) = (self.store.view(), self.removals()?);
-        let (objs, cut) = (&*view.stage, &kept.cut);
-        let notes = |of: &HistoryRemovals| Vec::from_iter(of.cuts.iter().map(|it| it.0.to));
+        writer.commit_closed()?;
+        let view = self.store.view();
+        let removals = self.removals()?;
+        let objs = &*view.stage;
+        let cut = &kept.cut;
+        let notes = |of: &HistoryRemovals| Vec::from_iter(of.cuts.iter().map(|(note, _)| note.to));
         // The new note replaces all other notes, so the plan must have known every current note. A head that builds on
         // a commit before the point needs the older commit.
         if notes(&removals) != notes(planned)
@@ -236,6 +258,7 @@ impl HistoryRemover {
         {
             return Ok(false);
         }
+
         // Folder commits since the plan only extend the kept history, but a push can reach further back.
         if has_unexamined_push(objs, &view.heads, &cut.examined)? {
             kept = self.find_kept_history(&view, &removals, kept.cut)?;
@@ -249,12 +272,9 @@ impl HistoryRemover {
     }
 
     /// Measures what the repository keeps under a plan. Every object must be in a pack.
-    pub(in crate::volume) fn measure(
-        &self,
-        plan: &CutPlan,
-        kept: KeptHistory,
-    ) -> VolumeResult<HistoryUsage> {
-        let (objs, mut removed) = (&*plan.view.stage, kept.removed_objects(&plan.removals));
+    pub(crate) fn measure(&self, plan: &CutPlan, kept: KeptHistory) -> VolumeResult<HistoryUsage> {
+        let objs = &*plan.view.stage;
+        let mut removed = kept.removed_objects(&plan.removals);
         // The first walk stops at these edges, so the second walk finds the objects that only refs need.
         removed.edges.extend(&kept.ref_edges);
         let mut live = LiveObjects::new(self.repo.clone(), Arc::new(removed));
@@ -262,7 +282,7 @@ impl HistoryRemover {
         let roots = heads.chain(kept.blobs).chain(kept.trees);
         live.add(objs, roots, PurgedBlobs::Skip)?;
         let kept_bytes = live.take_list().disk_bytes(&self.repo)?;
-        let roots = kept.ref_edges.iter().map(|it| it.1);
+        let roots = kept.ref_edges.iter().map(|(_, to)| *to);
         live.add(objs, roots, PurgedBlobs::Skip)?;
         let ref_bytes = live.take_list().disk_bytes(&self.repo)?;
         Ok(HistoryUsage {

@@ -6,30 +6,30 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 
-use gix::glob::wildmatch;
+use cellfs_base::id::Oid;
+use cellfs_base::ref_name::{self, BRANCHES, TAGS};
+use cellfs_base::stamp::Stamp;
+use cellfs_model::record::cache::TrieCache;
+use cellfs_model::record::commit::{self, RecordCommit};
+use cellfs_model::record::commit_graph::GraphCache;
+use cellfs_model::record::model::{FileKind, Record};
+use cellfs_model::record::ref_markers::{CUT, DEFAULT, PUSHED, PUSHED_STATE};
+use cellfs_model::record::refs::{self, VolumeRefs};
+use cellfs_model::record::removal::{
+    AbsentParent, CutPoint, ExportSeed, HistoryCut, HistoryRemovals, stand_in,
+};
+use cellfs_model::record::state::RecordState;
+use cellfs_model::record::{RecordResult, RecordStore, git_commit, trie};
+use cellfs_storage::chunk::manifest;
+use cellfs_storage::git::closure::peeled_commit;
+use cellfs_storage::git::objects::{ObjectKind, ObjectStore, RemovedObjects};
+use gix_glob::wildmatch;
 
 use super::HistoryRemover;
 use super::live::{LiveObjects, PurgedBlobs};
-use crate::base::id::Oid;
-use crate::base::ref_name::{self, BRANCHES, TAGS};
-use crate::base::stamp::Stamp;
-use crate::model::record::cache::TrieCache;
-use crate::model::record::commit::{self, RecordCommit};
-use crate::model::record::commit_graph::GraphCache;
-use crate::model::record::model::{FileKind, Record};
-use crate::model::record::ref_markers::{CUT, DEFAULT, PUSHED, PUSHED_STATE};
-use crate::model::record::refs::{self, VolumeRefs};
-use crate::model::record::removal::{
-    AbsentParent, CutPoint, ExportSeed, HistoryCut, HistoryRemovals, stand_in,
-};
-use crate::model::record::state::RecordState;
-use crate::model::record::{RecordResult, RecordStore, git_commit, trie};
-use crate::storage::chunk::manifest;
-use crate::storage::git::closure::peeled_commit;
-use crate::storage::git::objects::{ObjectKind, ObjectStore, RemovedObjects};
-use crate::volume::VolumeResult;
-use crate::volume::export::ExportStatus;
-use crate::volume::view::View;
+use crate::VolumeResult;
+use crate::export::ExportStatus;
+use crate::history::view::View;
 
 /// Cache size for trie nodes during a walk over all states.
 pub(super) const NODES_BYTES_MAX: usize = 8 << 20;
@@ -46,15 +46,24 @@ pub(super) struct RecordOutline {
     lacks_parents: bool,
 }
 
+/// What a commit holds apart from the notes of cuts.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct StateWithoutCuts {
+    ids: Oid,
+    content: Option<Oid>,
+    refs: VolumeRefs,
+}
+
 impl RecordOutline {
     /// Returns a key that is equal for commits that differ only in the notes of cuts.
-    pub(super) fn without_cuts(
-        &self,
-        src: RecordStore<'_>,
-    ) -> RecordResult<(Oid, Option<Oid>, VolumeRefs)> {
+    pub(super) fn without_cuts(&self, src: RecordStore<'_>) -> RecordResult<StateWithoutCuts> {
         let mut refs = self.state.refs(src)?;
         refs.0.remove(CUT);
-        Ok((self.state.ids, self.content, refs))
+        Ok(StateWithoutCuts {
+            ids: self.state.ids,
+            content: self.content,
+            refs,
+        })
     }
 }
 
@@ -72,14 +81,23 @@ impl From<RecordCommit> for RecordOutline {
     }
 }
 
-/// Walks back from `tips` to the commits for which `ends` holds. Returns the commits passed on the way, in ascending
-/// stamp order, and the ending commits.
+/// The commits that a walk back through the history has met.
+pub(super) struct RecordWalk {
+    /// In ascending stamp order.
+    pub(super) passed: Vec<RecordOutline>,
+    /// The commits at which the walk stopped.
+    pub(super) ends: Vec<RecordOutline>,
+}
+
+/// Walks back from `tips` to the commits for which `ends` holds.
 pub(super) fn walk_records(
     objs: &dyn ObjectStore,
     mut tips: Vec<Oid>,
     ends: impl Fn(&Stamp) -> bool,
-) -> RecordResult<(Vec<RecordOutline>, Vec<RecordOutline>)> {
-    let (mut inside, mut outside, mut visited) = (Vec::new(), Vec::new(), HashSet::new());
+) -> RecordResult<RecordWalk> {
+    let mut inside = Vec::new();
+    let mut outside = Vec::new();
+    let mut visited = HashSet::new();
     while let Some(id) = tips.pop() {
         if !visited.insert(id) {
             continue;
@@ -92,16 +110,17 @@ pub(super) fn walk_records(
             inside.push(record);
         }
     }
+
     // Stamps respect causality, so this order has parents before their children.
     inside.sort_by_key(|record: &RecordOutline| record.stamp);
-    Ok((inside, outside))
+    Ok(RecordWalk {
+        passed: inside,
+        ends: outside,
+    })
 }
 
 /// Walks the records of a view back to a cut.
-pub(super) fn records_since(
-    view: &View,
-    points: &[CutPoint],
-) -> RecordResult<(Vec<RecordOutline>, Vec<RecordOutline>)> {
+pub(super) fn records_since(view: &View, points: &[CutPoint]) -> RecordResult<RecordWalk> {
     let mut tips = view.head_ids();
     tips.extend(points.iter().map(|point| point.commit));
     let is_cut = |stamp: &Stamp| stand_in(points, stamp.dot()).is_some();
@@ -110,8 +129,8 @@ pub(super) fn records_since(
 
 /// A cut, with the objects that the cut's note must keep reachable.
 #[derive(Debug, Clone)]
-pub(in crate::volume) struct KeptHistory {
-    pub(in crate::volume) cut: HistoryCut,
+pub(crate) struct KeptHistory {
+    pub(crate) cut: HistoryCut,
     /// Blobs that only records name. The commits that kept the blobs reachable are cut off.
     pub(super) blobs: BTreeSet<Oid>,
     /// The manifests of the large files among `blobs`.
@@ -124,9 +143,13 @@ impl KeptHistory {
     /// Returns the commits that the note has as parents.
     pub(super) fn anchors(&self) -> BTreeSet<Oid> {
         let cut = &self.cut;
-        let snapshots = cut.snapshots.iter().flat_map(|it| &it.commits).copied();
+        let snapshots = cut
+            .snapshots
+            .iter()
+            .flat_map(|snapshot| &snapshot.commits)
+            .copied();
         let exports = cut.exports.iter().map(|seed| seed.exported);
-        let points = cut.points.iter().map(|it| it.commit);
+        let points = cut.points.iter().map(|point| point.commit);
         points.chain(snapshots).chain(exports).collect()
     }
 
@@ -158,7 +181,9 @@ fn is_named(patterns: &[String], name: &str) -> bool {
     let matches = |pattern: &str, name: &str| {
         wildmatch(pattern.into(), name.into(), wildmatch::Mode::empty())
     };
-    (patterns.iter()).any(|it| matches(it, name) || short.is_some_and(|short| matches(it, short)))
+    patterns
+        .iter()
+        .any(|pattern| matches(pattern, name) || short.is_some_and(|short| matches(pattern, short)))
 }
 
 impl KeptRoots {
@@ -214,9 +239,12 @@ impl HistoryRemover {
         mut cut: HistoryCut,
     ) -> VolumeResult<KeptHistory> {
         let objs = &removals.cut_store(&*view.stage);
-        let (records, old_parents) = records_since(view, &cut.points)?;
+        let RecordWalk {
+            passed: records,
+            ends: old_parents,
+        } = records_since(view, &cut.points)?;
         let mut snapshots = Vec::new();
-        for id in cut.snapshots.iter().flat_map(|it| &it.commits) {
+        for id in cut.snapshots.iter().flat_map(|snapshot| &snapshot.commits) {
             snapshots.push(RecordOutline::from(commit::decode(objs, id)?));
         }
         let mut roots = self.find_roots(view, objs, &cut, [&records, &snapshots, &old_parents])?;
@@ -241,7 +269,8 @@ impl HistoryRemover {
         // Branches and tags that no pattern names keep their whole history.
         let complete = graph.range(&Vec::from_iter(roots.complete.drain()), &[])?;
         let for_refs: HashSet<Oid> = complete.into_iter().filter(|id| kept.insert(*id)).collect();
-        let (mut absent, mut ref_edges) = (BTreeSet::new(), Vec::new());
+        let mut absent = BTreeSet::new();
+        let mut ref_edges = Vec::new();
         for &child in &kept {
             for parent in git_commit::read_exact(objs, &child)?.parents {
                 // An edge stays cut, because some node may have pruned behind the edge.
@@ -252,7 +281,8 @@ impl HistoryRemover {
                 }
             }
         }
-        (cut.absent, cut.examined) = (absent.into_iter().collect(), view.seen());
+        cut.absent = absent.into_iter().collect();
+        cut.examined = view.seen();
         let mut history = KeptHistory {
             cut,
             blobs: BTreeSet::new(),
@@ -273,7 +303,8 @@ impl HistoryRemover {
         cut: &HistoryCut,
         [records, snapshots, old_parents]: [&[RecordOutline]; 3],
     ) -> VolumeResult<KeptRoots> {
-        let (mut roots, mut ref_blobs) = (KeptRoots::default(), BTreeMap::new());
+        let mut roots = KeptRoots::default();
+        let mut ref_blobs = BTreeMap::new();
         // Nodes merge with the content commit, and clones have the exported form.
         let both_forms = |record: &RecordOutline| match record.content {
             Some(id) => VolumeResult::Ok(vec![id, self.export.commit_in(&view.heads, id)?]),
@@ -295,7 +326,7 @@ impl HistoryRemover {
             roots.single.extend(both_forms(record)?);
         }
         for content in old_parents.iter().filter_map(|it| it.content) {
-            let exported = self.export.known(content)?.map(|it| it.0);
+            let exported = self.export.known(content)?.map(|(exported, _)| exported);
             roots.expired.extend([content].into_iter().chain(exported));
         }
         for (blob, is_point) in ref_blobs {
@@ -316,7 +347,9 @@ impl HistoryRemover {
         for content in contents {
             let known = self.export.known(content)?;
             // A pushed commit is exported unchanged, so any node can compute the exported form.
-            let Some((exported, status)) = known.filter(|it| it.1 != ExportStatus::Pushed) else {
+            let Some((exported, status)) =
+                known.filter(|(_, status)| *status != ExportStatus::Pushed)
+            else {
                 continue;
             };
             let parents = git_commit::read_exact(&*view.stage, &content)?.parents;
@@ -381,7 +414,10 @@ pub(super) fn visit_contents(
     let mut before = trie::empty::<Record>(src)?;
     for state in states {
         src.visit_changed([before, state.ids], |_, _, record| {
-            (record.into_iter().flat_map(contents_of)).try_for_each(&mut visit)
+            record
+                .into_iter()
+                .flat_map(contents_of)
+                .try_for_each(&mut visit)
         })?;
         before = state.ids;
     }
@@ -391,6 +427,10 @@ pub(super) fn visit_contents(
 /// Lists the content of all versions of a record, and of their merged text.
 pub(super) fn contents_of(record: &Record) -> impl Iterator<Item = (FileKind, Oid)> {
     let versions = record.all_versions().map(|it| (it.kind, it.blob));
-    let text = (record.derived.text.iter()).map(|text| (FileKind::File, text.blob));
+    let text = record
+        .derived
+        .text
+        .iter()
+        .map(|text| (FileKind::File, text.blob));
     versions.chain(text).filter(|(kind, _)| kind.has_bytes())
 }

@@ -6,16 +6,16 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use crate::base::id::Oid;
-use crate::model::record::commit::{self, is_record_commit};
-use crate::model::record::git_tree::{self, GITLINK};
-use crate::model::record::model::FileKind;
-use crate::model::record::{RecordResult, git_commit};
-use crate::storage::chunk::manifest;
-use crate::storage::git::closure;
-use crate::storage::git::objects::{ObjectError, ObjectKind, ObjectStore, RemovedObjects};
-use crate::storage::git::prune::ObjectList;
-use crate::storage::git::repo::BareRepo;
+use cellfs_base::id::Oid;
+use cellfs_model::record::commit::{self, is_record_commit};
+use cellfs_model::record::git_tree::{self, GITLINK};
+use cellfs_model::record::model::FileKind;
+use cellfs_model::record::{RecordResult, git_commit};
+use cellfs_storage::chunk::manifest;
+use cellfs_storage::git::closure;
+use cellfs_storage::git::objects::{ObjectError, ObjectKind, ObjectStore, RemovedObjects};
+use cellfs_storage::git::prune::ObjectList;
+use cellfs_storage::git::repo::BareRepo;
 
 /// Whether a walk keeps the purged blobs that it meets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,12 +45,14 @@ pub(super) struct LiveObjects {
 /// A purged file can have the same bytes as a node of the records, so their trees keep all blobs.
 fn policy_for_tree(
     objs: &dyn ObjectStore,
-    (id, commit): (Oid, &git_commit::GitCommit),
+    id: Oid,
+    commit: &git_commit::GitCommit,
     otherwise: PurgedBlobs,
 ) -> PurgedBlobs {
-    match is_record_commit(commit) && commit::decode(objs, &id).is_ok() {
-        true => PurgedBlobs::Keep,
-        false => otherwise,
+    if is_record_commit(commit) && commit::decode(objs, &id).is_ok() {
+        PurgedBlobs::Keep
+    } else {
+        otherwise
     }
 }
 
@@ -100,7 +102,8 @@ impl LiveObjects {
     pub(super) fn add_content(
         &mut self,
         objs: &dyn ObjectStore,
-        (kind, blob): (FileKind, Oid),
+        kind: FileKind,
+        blob: Oid,
         purged: PurgedBlobs,
     ) -> RecordResult<()> {
         let is_skipped = purged == PurgedBlobs::Skip && self.removed.blobs.contains(&blob);
@@ -125,8 +128,9 @@ impl LiveObjects {
         self.list.push(&id, b"");
         let repo = self.repo.clone();
         let commit = git_commit::read_exact(&*repo, &id)?;
-        let purged = policy_for_tree(&*repo, (id, &commit), PurgedBlobs::Skip);
-        (self.cut_edges).extend(commit.parents.iter().map(|parent| (id, *parent)));
+        let purged = policy_for_tree(&*repo, id, &commit, PurgedBlobs::Skip);
+        self.cut_edges
+            .extend(commit.parents.iter().map(|parent| (id, *parent)));
         self.add(&*repo, [commit.tree], purged)
     }
 
@@ -165,12 +169,13 @@ impl LiveObjects {
                 }
                 ObjectKind::Commit => {
                     let commit = git_commit::read_exact(objs, &id)?;
-                    let for_tree = policy_for_tree(objs, (id, &commit), purged);
+                    let for_tree = policy_for_tree(objs, id, &commit, purged);
                     for parent in commit.parents {
                         let is_cut = self.removed.edges.contains(&(id, parent));
-                        match is_cut || objs.hides_parent(&id, &parent) {
-                            true => self.cut_edges.push((id, parent)),
-                            false => children.push(parent),
+                        if is_cut || objs.hides_parent(&id, &parent) {
+                            self.cut_edges.push((id, parent));
+                        } else {
+                            children.push(parent);
                         }
                     }
                     stack.extend(children.drain(..).map(|id| unnamed(id, purged)));

@@ -8,21 +8,22 @@
 
 use std::collections::{BTreeSet, HashSet};
 
+use cellfs_base::id::Oid;
+use cellfs_base::path::VolumePath;
+use cellfs_model::cut_point::{commit_dates, state_before, superseded};
+use cellfs_model::record::commit_graph::GraphCache;
+use cellfs_model::record::local_history::LocalHistory;
+use cellfs_model::record::removal::{HistoryRemovals, KeptSnapshot, PurgeScope};
+use cellfs_model::record::{RecordResult, commit, git_commit};
+use cellfs_storage::git::objects::ObjectStore;
+use cellfs_storage::git::repo::StoredHistory;
+
 use super::HistoryRemover;
 use super::cut::{HistoryRule, ends_at_midnight, midnights, outline};
 use super::kept::{RecordOutline, visit_contents, walk_records};
 use super::live::{LiveObjects, PurgedBlobs};
 use super::select::{FoundContents, add_blobs_at};
-use crate::base::id::Oid;
-use crate::base::path::VolumePath;
-use crate::model::cut_point::{commit_dates, state_before, superseded};
-use crate::model::record::commit_graph::GraphCache;
-use crate::model::record::local_history::LocalHistory;
-use crate::model::record::removal::{HistoryRemovals, KeptSnapshot, PurgeScope};
-use crate::model::record::{RecordResult, commit, git_commit};
-use crate::storage::git::objects::ObjectStore;
-use crate::storage::git::repo::StoredHistory;
-use crate::volume::VolumeResult;
+use crate::VolumeResult;
 
 /// The commits that a prune spares.
 #[derive(Debug, Default)]
@@ -40,7 +41,8 @@ fn independent_heads(objs: &dyn ObjectStore, heads: Vec<Oid>) -> RecordResult<Ve
     let all = heads.iter().map(|id| commit::decode(objs, id));
     let all = all.collect::<RecordResult<Vec<_>>>()?;
     let independent = all.iter().filter(|it| {
-        !(all.iter()).any(|other| other.id != it.id && other.head.has_seen(it.head.stamp.dot()))
+        !all.iter()
+            .any(|other| other.id != it.id && other.head.has_seen(it.head.stamp.dot()))
     });
     Ok(independent.map(|it| it.id).collect())
 }
@@ -75,19 +77,22 @@ impl HistoryRemover {
             return Ok(LocalHistoryPlan::default());
         }
         // This store follows parents across the cut, as far as the parents are on the disk.
-        let (objs, before) = (&StoredHistory(&self.repo), self.local_history());
+        let objs = &StoredHistory(&self.repo);
+        let before = self.local_history();
         let mut tips = self.store.view().head_ids();
         tips.extend(removals.points.iter().map(|point| point.commit));
         tips.extend(self.former_heads().iter().chain(&before.tips));
         tips.retain(|id| !matches!(objs.has(id), Ok(false)));
-        let (records, _) = walk_records(objs, tips, |_| false)?;
-        let (history, times) = (outline(&records), self.store.commit_times());
+        let records = walk_records(objs, tips, |_| false)?.passed;
+        let history = outline(&records);
+        let times = self.store.commit_times();
 
         let horizon_ms = rule.map(|it| it.policy.horizon_ms(now_ms));
         let has_expired =
             |stamp| horizon_ms.is_some_and(|ms| times.time_of(stamp).arrived_ms <= ms);
         let is_superseded = superseded(&history, has_expired);
-        let (mut spared, mut released) = (Vec::new(), Vec::new());
+        let mut spared = Vec::new();
+        let mut released = Vec::new();
         for (at, record) in records.iter().enumerate() {
             // The commits between an earlier head and the cut point may never have come here.
             match removals.stand_in(record.stamp.dot()) {
@@ -122,13 +127,16 @@ impl HistoryRemover {
         if !spared.is_empty() {
             commits.extend(graph.range(&commits_of(&spared), &commits_of(&released))?);
         }
-        let ids = local.snapshots.iter().flat_map(|it| it.commits.clone());
+        let ids = local
+            .snapshots
+            .iter()
+            .flat_map(|snapshot| snapshot.commits.clone());
         let ids = commits_of(&spared).into_iter().chain(ids);
         let records = ids.map(|id| commit::decode(objs, &id).map(RecordOutline::from));
         let mut records = records.collect::<RecordResult<Vec<_>>>()?;
         records.sort_by_key(|record| record.stamp);
-        commits.extend(records.iter().filter_map(|it| it.content));
-        commits.extend(records.iter().map(|it| it.id));
+        commits.extend(records.iter().filter_map(|record| record.content));
+        commits.extend(records.iter().map(|record| record.id));
         Ok(LocalHistoryPlan {
             history: local,
             records,
@@ -145,9 +153,10 @@ impl HistoryRemover {
         rule: Option<&HistoryRule>,
         now_ms: u64,
     ) -> VolumeResult<Vec<KeptSnapshot>> {
-        let (objs, shared) = (&StoredHistory(&self.repo), removals.snapshots());
+        let objs = &StoredHistory(&self.repo);
+        let shared = removals.snapshots();
         // A note replaces the earlier notes, and can drop the earlier snapshots.
-        let earlier = HistoryRemovals::read(objs, records.iter().map(|it| it.state.refs))?;
+        let earlier = HistoryRemovals::read(objs, records.iter().map(|record| record.state.refs))?;
         let mut known: BTreeSet<KeptSnapshot> = earlier.snapshots().into_iter().cloned().collect();
         known.extend(before.snapshots);
         let is_gone = |id: &Oid| matches!(objs.has(id), Ok(false));
@@ -155,7 +164,8 @@ impl HistoryRemover {
         let Some(HistoryRule { policy, .. }) = rule else {
             return Ok(known.into_iter().rev().collect());
         };
-        let (history, times) = (outline(records), self.store.commit_times());
+        let history = outline(records);
+        let times = self.store.commit_times();
         let dates = commit_dates(&history, |stamp| times.time_of(stamp).ms);
         let cut_ms = self.complete_from_ms(removals);
         let mut kept = BTreeSet::<KeptSnapshot>::new();
@@ -169,7 +179,9 @@ impl HistoryRemover {
             if let Some(snapshot) = known.iter().find(ends_day) {
                 kept.insert(snapshot.clone());
             } else if let Some(state) = state_before(&history, &dates, midnight_ms)
-                && (state.heads.iter())
+                && state
+                    .heads
+                    .iter()
                     .any(|at| removals.stand_in(records[*at].stamp.dot()).is_some())
             {
                 let heads = state.heads.iter().map(|at| records[*at].id).collect();
@@ -195,9 +207,10 @@ impl HistoryRemover {
         for id in &plan.commits {
             live.add_without_parents(*id)?;
         }
-        let (objs, states) = (&*self.repo, plan.records.iter().map(|it| it.state));
-        Ok(visit_contents(objs, states, |it| {
-            live.add_content(objs, it, PurgedBlobs::Skip)
+        let objs = &*self.repo;
+        let states = plan.records.iter().map(|record| record.state);
+        Ok(visit_contents(objs, states, |(kind, blob)| {
+            live.add_content(objs, kind, blob, PurgedBlobs::Skip)
         })?)
     }
 
@@ -209,20 +222,23 @@ impl HistoryRemover {
         plan: &LocalHistoryPlan,
         live: &LiveObjects,
     ) -> VolumeResult<Vec<Oid>> {
-        let (objs, times, mut unfinished) = (&*self.repo, self.store.commit_times(), Vec::new());
+        let objs = &*self.repo;
+        let times = self.store.commit_times();
+        let mut unfinished = Vec::new();
         let is_missed = |id: &Oid| !removals.objects.blobs.contains(id) && !live.contains(id);
         for (note, order) in &removals.purges {
             let Some(PurgeScope { path, before_ms }) = &order.scope else {
                 continue;
             };
-            let (path, mut visited) = (VolumePath::new(path).unwrap_or_default(), HashSet::new());
+            let path = VolumePath::new(path).unwrap_or_default();
+            let mut visited = HashSet::new();
             let mut found = FoundContents::default();
             for record in &plan.records {
                 let is_in_scope = record.stamp < note.stamp
                     && before_ms.is_none_or(|ms| times.time_of(record.stamp).ms < ms);
                 if let Some(content) = record.content.filter(|_| is_in_scope) {
                     let tree = git_commit::read(objs, &content)?.tree;
-                    add_blobs_at(objs, (tree, 0), &path, &mut visited, &mut found)?;
+                    add_blobs_at(objs, tree, 0, &path, &mut visited, &mut found)?;
                 }
             }
             unfinished.extend(found.0.keys().any(is_missed).then_some(note.to));

@@ -9,15 +9,16 @@
 
 use std::collections::HashSet;
 
+use cellfs_base::id::Oid;
+use cellfs_model::cut_point::{CommitOutline, ancestry};
+use cellfs_model::record::RecordResult;
+use cellfs_model::record::commit_graph::{CommitGraph, GraphCache};
+use cellfs_model::record::removal::HistoryRemovals;
+
 use super::HistoryRemover;
 use super::kept::RecordOutline;
-use crate::base::id::Oid;
-use crate::model::cut_point::{CommitOutline, ancestry};
-use crate::model::record::RecordResult;
-use crate::model::record::commit_graph::{CommitGraph, GraphCache};
-use crate::model::record::removal::HistoryRemovals;
-use crate::volume::VolumeResult;
-use crate::volume::view::View;
+use crate::VolumeResult;
+use crate::history::view::View;
 
 /// What a node knows of the server of one mirror.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -34,17 +35,16 @@ pub struct MirrorPosition {
     pub is_in_step: bool,
 }
 
-/// The records since the last cut, in both of their forms.
-type RecordHistory<'a> = (&'a [RecordOutline], &'a [CommitOutline]);
-
 /// Returns the commits at which a cut would remove something that the server's branch needs.
 fn commits_past(
     graph: CommitGraph<'_>,
-    (tips, exports): (&[Oid], &[Oid]),
+    tips: &[Oid],
+    exports: &[Oid],
     server: Oid,
     pushes: bool,
 ) -> RecordResult<HashSet<Oid>> {
-    let (mut needed, mut past) = (HashSet::from([server]), HashSet::new());
+    let mut needed = HashSet::from([server]);
+    let mut past = HashSet::new();
     // A push sends each unsent commit with its parents, so those parents must stay too.
     if pushes {
         for unsent in graph.range(tips, &[server])? {
@@ -54,7 +54,10 @@ fn commits_past(
     }
     for id in graph.range(exports, &[])?.into_iter().rev() {
         let parents = graph.node(id)?.parents;
-        if (parents.iter()).any(|it| needed.contains(it) || past.contains(it)) {
+        if parents
+            .iter()
+            .any(|parent| needed.contains(parent) || past.contains(parent))
+        {
             past.insert(id);
         }
     }
@@ -66,7 +69,8 @@ fn commits_past(
 fn flag_passing(
     graph: CommitGraph<'_>,
     history: &[CommitOutline],
-    (tips, exports): (&[Oid], &[Option<Oid>]),
+    tips: &[Oid],
+    exports: &[Option<Oid>],
     mirror: &MirrorPosition,
 ) -> RecordResult<Vec<bool>> {
     let server = match mirror.commit {
@@ -74,7 +78,7 @@ fn flag_passing(
         _ => return Ok(vec![true; history.len()]),
     };
     let all: Vec<Oid> = exports.iter().flatten().copied().collect();
-    let past = commits_past(graph, (tips, &all), server, mirror.pushes)?;
+    let past = commits_past(graph, tips, &all, server, mirror.pushes)?;
     // Later records with the same export can have tags that the server lacks. An absent member may
     // lack those records, and a cut at one of them would disown what that member has pushed.
     let stops_at_first = mirror.pushes && !mirror.is_in_step;
@@ -106,8 +110,10 @@ impl HistoryRemover {
     /// an earlier state in this way.
     pub(super) fn limit_to_mirrors(
         &self,
-        (view, removals): (&View, &HistoryRemovals),
-        (records, history): RecordHistory<'_>,
+        view: &View,
+        removals: &HistoryRemovals,
+        records: &[RecordOutline],
+        history: &[CommitOutline],
         wanted: Option<usize>,
         mirrors: &[MirrorPosition],
     ) -> VolumeResult<(Option<usize>, Vec<MirrorPosition>)> {
@@ -115,20 +121,28 @@ impl HistoryRemover {
             return Ok((wanted, Vec::new()));
         };
         let export = |content| self.export.commit_in(&view.heads, content);
-        let exports = records.iter().map(|it| it.content.map(export).transpose());
+        let exports = records
+            .iter()
+            .map(|record| record.content.map(export).transpose());
         let exports = exports.collect::<VolumeResult<Vec<_>>>()?;
         let tips = self.export.head_commits(view)?;
         // Until the prune, the repository has more history than the branch.
-        let (objs, cache) = (removals.cut_store(&*view.stage), GraphCache::default());
+        let objs = removals.cut_store(&*view.stage);
+        let cache = GraphCache::default();
         let graph = cache.over(&objs);
-        let (mut passing, mut holding) = (vec![false; history.len()], Vec::new());
+        let mut passing = vec![false; history.len()];
+        let mut holding = Vec::new();
         for mirror in mirrors {
-            let flags = flag_passing(graph, history, (&tips, &exports), mirror)?;
+            let flags = flag_passing(graph, history, &tips, &exports, mirror)?;
             holding.extend(flags[wanted].then(|| mirror.clone()));
-            (passing.iter_mut().zip(flags)).for_each(|(all, one)| *all |= one);
+            passing
+                .iter_mut()
+                .zip(flags)
+                .for_each(|(all, one)| *all |= one);
         }
+
         let point = retreat(history, &passing, wanted);
-        if !self.keeps_other_states(view, (records, history), point, wanted)? {
+        if !self.keeps_other_states(view, records, history, point, wanted)? {
             holding.clear();
         }
         Ok((point, holding))
@@ -138,14 +152,16 @@ impl HistoryRemover {
     fn keeps_other_states(
         &self,
         view: &View,
-        (records, history): RecordHistory<'_>,
+        records: &[RecordOutline],
+        history: &[CommitOutline],
         point: Option<usize>,
         wanted: usize,
     ) -> VolumeResult<bool> {
         let state_of = |record: &RecordOutline| record.without_cuts(self.store.source(view));
         let removed_by =
             |point: Option<usize>| ancestry(history, point.map_or(&[], |at| &history[at].parents));
-        let (expired, removed) = (removed_by(Some(wanted)), removed_by(point));
+        let expired = removed_by(Some(wanted));
+        let removed = removed_by(point);
         let latest = state_of(&records[wanted])?;
         for at in (0..records.len()).filter(|at| expired[*at] && !removed[*at]) {
             if state_of(&records[at])? != latest {
@@ -158,11 +174,12 @@ impl HistoryRemover {
 
 #[cfg(test)]
 mod tests {
+    use cellfs_base::stamp::Stamp;
+    use cellfs_model::record::git_commit::{EMAIL, GitCommit, NAME, identity};
+    use cellfs_model::record::git_tree;
+    use cellfs_storage::git::objects::MemoryStore;
+
     use super::*;
-    use crate::base::stamp::Stamp;
-    use crate::model::record::git_commit::{EMAIL, GitCommit, NAME, identity};
-    use crate::model::record::git_tree;
-    use crate::storage::git::objects::MemoryStore;
 
     /// A history in which each record exports a commit of its own, with the same parents.
     struct TestHistory {
@@ -173,7 +190,8 @@ mod tests {
 
     impl TestHistory {
         fn new(parents: &[Vec<usize>]) -> Self {
-            let (objs, mut exports) = (MemoryStore::default(), Vec::<Option<Oid>>::new());
+            let objs = MemoryStore::default();
+            let mut exports = Vec::<Option<Oid>>::new();
             for (n, parents) in parents.iter().enumerate() {
                 let commit = GitCommit {
                     tree: git_tree::put(&objs, Vec::new()).unwrap(),
@@ -185,6 +203,7 @@ mod tests {
                 };
                 exports.push(Some(commit.put(&objs).unwrap()));
             }
+
             let outline = |parents: &Vec<usize>| CommitOutline {
                 stamp: Stamp::default(),
                 parents: parents.clone(),
@@ -208,8 +227,8 @@ mod tests {
             let cache = GraphCache::default();
             let graph = cache.over(&self.objs);
             let last = self.records.len() - 1;
-            let commits = (self.exports[last].as_slice(), &self.exports[..]);
-            let flags = flag_passing(graph, &self.records, commits, &mirror).unwrap();
+            let tips = self.exports[last].as_slice();
+            let flags = flag_passing(graph, &self.records, tips, &self.exports, &mirror).unwrap();
             retreat(&self.records, &flags, last)
         }
     }
@@ -247,16 +266,20 @@ mod tests {
                     .collect()
             };
             let history = TestHistory::new(&(0..20).map(&mut parents_of).collect::<Vec<_>>());
-            let (records, server, pushes) = (&history.records, random.usize(..20), random.bool());
+            let records = &history.records;
+            let server = random.usize(..20);
+            let pushes = random.bool();
             let Some(point) = history.point(Some(server), pushes, true) else {
                 continue;
             };
             let removed = ancestry(records, &records[point].parents);
             cuts += usize::from(removed.contains(&true));
             assert!(!removed[server], "seed {seed}");
-            let (on_branch, sent) = (ancestry(records, &[19]), ancestry(records, &[server]));
+            let on_branch = ancestry(records, &[19]);
+            let sent = ancestry(records, &[server]);
             for at in (0..20).filter(|at| pushes && on_branch[*at] && !sent[*at]) {
-                let loses = removed[at] || records[at].parents.iter().any(|it| removed[*it]);
+                let loses =
+                    removed[at] || records[at].parents.iter().any(|parent| removed[*parent]);
                 assert!(!loses, "seed {seed}");
             }
         }

@@ -4,29 +4,30 @@
 //! on the worker while no lease exists, so that the view and the inode table name every needed
 //! object. It marks what is new, and deletes the rest.
 //!
-//! `src/volume/pruning.rs` runs the phases. Threads: any that may block, and the worker.
+//! `src/volume/removal/pruning.rs` runs the phases. Threads: any that may block, and the worker.
 
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cellfs_base::id::Oid;
+use cellfs_base::sync::lock;
+use cellfs_model::record::commit;
+use cellfs_model::record::local_history::LocalHistory;
+use cellfs_model::record::model::FileKind;
+use cellfs_model::record::removal::HistoryRemovals;
+use cellfs_model::record::state::{MULTI_VERSION, read_list};
+use cellfs_storage::git::objects::ObjectStore;
+use cellfs_storage::git::prune::KeptPacks;
+use cellfs_storage::git::repo::PrunePermit;
+
 use super::kept::contents_of;
 use super::live::{LiveObjects, PurgedBlobs};
 use super::local_history::LocalHistoryPlan;
 use super::{HistoryRemover, PRUNED_FILE, write_ids};
-use crate::base::id::Oid;
-use crate::base::sync::lock;
-use crate::model::record::commit;
-use crate::model::record::local_history::LocalHistory;
-use crate::model::record::model::FileKind;
-use crate::model::record::removal::HistoryRemovals;
-use crate::model::record::state::{MULTI_VERSION, read_list};
-use crate::storage::git::objects::ObjectStore;
-use crate::storage::git::prune::KeptPacks;
-use crate::storage::git::repo::PrunePermit;
-use crate::volume::VolumeResult;
-use crate::volume::error::{VolumeError, if_present};
-use crate::volume::view::{HeadInfo, View};
+use crate::VolumeResult;
+use crate::error::{VolumeError, if_present};
+use crate::history::view::{HeadInfo, View};
 
 /// New fetches and pushes wait this long for the running ones, before the prune steps back.
 const LEASE_WAIT: Duration = Duration::from_secs(1);
@@ -34,13 +35,18 @@ const LEASE_WAIT: Duration = Duration::from_secs(1);
 const LEASE_PAUSE: Duration = Duration::from_secs(3);
 const LEASE_ATTEMPTS: u32 = 15;
 
-/// Content that the inode table names, and whether the content is needed even if it was purged.
-pub(in crate::volume) type UsedContent = ((FileKind, Oid), bool);
+/// Content that the inode table names.
+pub(crate) struct UsedContent {
+    pub(super) kind: FileKind,
+    pub(super) blob: Oid,
+    /// The content must stay even if it was purged.
+    pub(super) is_needed: bool,
+}
 
 /// A prune between its first marks and its end.
-pub(in crate::volume) struct RunningPrune {
+pub(crate) struct RunningPrune {
     remover: Arc<HistoryRemover>,
-    pub(in crate::volume) removals: Arc<HistoryRemovals>,
+    pub(crate) removals: Arc<HistoryRemovals>,
     live: LiveObjects,
     packs: KeptPacks,
     local: LocalHistory,
@@ -50,7 +56,7 @@ pub(in crate::volume) struct RunningPrune {
 
 impl HistoryRemover {
     /// Returns whether the repository has objects that a cut or purge removes.
-    pub(in crate::volume) fn needs_prune(
+    pub(super) fn needs_prune(
         &self,
         used: impl FnOnce() -> Vec<UsedContent>,
     ) -> VolumeResult<bool> {
@@ -62,10 +68,11 @@ impl HistoryRemover {
         if is_new {
             return Ok(true);
         }
+
         let mut leftovers = self.purged_leftovers(&removals)?;
         if !leftovers.is_empty() {
             // An open file keeps its content through a prune, so a prune would change nothing.
-            for ((_, blob), _) in used().iter().filter(|it| it.1) {
+            for UsedContent { blob, .. } in used().iter().filter(|content| content.is_needed) {
                 leftovers.remove(blob);
             }
         }
@@ -83,17 +90,13 @@ impl HistoryRemover {
     }
 
     /// Returns whether `view` has exactly `removals`, and no head still waits for a purge.
-    pub(in crate::volume) fn may_prune(
-        &self,
-        view: &View,
-        removals: &HistoryRemovals,
-    ) -> VolumeResult<bool> {
+    pub(super) fn may_prune(&self, view: &View, removals: &HistoryRemovals) -> VolumeResult<bool> {
         let is_informed = |head: &HeadInfo| head.unseen_purges(removals).next().is_none();
         Ok(self.removals()?.notes().eq(removals.notes()) && view.heads.iter().all(is_informed))
     }
 
     /// Marks the history of `view`, the manifests `large`, and the commits that `spared` keeps.
-    pub(in crate::volume) fn begin_prune(
+    pub(super) fn begin_prune(
         self: &Arc<Self>,
         view: &View,
         removals: Arc<HistoryRemovals>,
@@ -143,28 +146,30 @@ impl HistoryRemover {
         large: &[Oid],
         live: &mut LiveObjects,
     ) -> VolumeResult<Vec<Oid>> {
-        let (repo, tips) = (&*self.repo, self.mark_visible(view, live)?);
+        let repo = &*self.repo;
+        let tips = self.mark_visible(view, live)?;
         for head in view.heads.iter() {
             let values = head.state.ref_values(self.store.source_of(repo))?;
             live.add(repo, values.into_iter().chain([head.id]), PurgedBlobs::Skip)?;
         }
         // Stored chunks are useless without their manifests, even if no commit names those.
         for &head in large {
-            live.add_content(repo, (FileKind::Large, head), PurgedBlobs::Keep)?;
+            live.add_content(repo, FileKind::Large, head, PurgedBlobs::Keep)?;
         }
         Ok(tips)
     }
 
     /// Marks the merged view, parts of which exist only in memory.
     fn mark_view(&self, view: &View, live: &mut LiveObjects) -> VolumeResult<()> {
-        let (src, state) = (self.store.source(view), view.state);
+        let src = self.store.source(view);
+        let state = view.state;
         let roots = [view.tree, state.ids, state.names, state.refs];
         live.add(src.objs, roots, PurgedBlobs::Keep)?;
         live.add(src.objs, view.commit, PurgedBlobs::Skip)?;
         // The inputs of merged text are in no tree.
         for id in read_list(src, &state, MULTI_VERSION)? {
-            for content in state.record(src, id)?.iter().flat_map(contents_of) {
-                live.add_content(src.objs, content, PurgedBlobs::Keep)?;
+            for (kind, blob) in state.record(src, id)?.iter().flat_map(contents_of) {
+                live.add_content(src.objs, kind, blob, PurgedBlobs::Keep)?;
             }
         }
         Ok(())
@@ -173,17 +178,17 @@ impl HistoryRemover {
 
 impl RunningPrune {
     /// Returns whether an object stays.
-    pub(in crate::volume) fn keeps(&self, id: &Oid) -> bool {
+    pub(crate) fn keeps(&self, id: &Oid) -> bool {
         self.live.contains(id)
     }
 
     /// Returns the purged blobs that have no use left in the history.
-    pub(in crate::volume) fn erased_blobs(&self) -> HashSet<Oid> {
+    pub(super) fn erased_blobs(&self) -> HashSet<Oid> {
         &self.removals.objects.blobs - &self.rewritten
     }
 
     /// Ends the first phase: packs the marked objects, and waits until no lease exists.
-    pub(in crate::volume) fn pack(&mut self) -> VolumeResult<PrunePermit> {
+    pub(crate) fn pack(&mut self) -> VolumeResult<PrunePermit> {
         let repo = &self.remover.repo;
         // Clients wait for a purge, but not for a cut.
         let has_time = self.remover.has_applied_purges();
@@ -201,26 +206,34 @@ impl RunningPrune {
 
     /// Marks what is new in `view`, and what the inode table uses. Returns the commits that clients
     /// see of the view, the best one first.
-    pub(in crate::volume) fn mark_rest(
+    pub(super) fn mark_rest(
         &mut self,
         view: &View,
         large: &[Oid],
         used: impl FnOnce() -> Vec<UsedContent>,
     ) -> VolumeResult<Vec<Oid>> {
-        let (remover, live) = (&self.remover, &mut self.live);
+        let remover = &self.remover;
+        let live = &mut self.live;
         let mut tips = remover.mark_history(view, large, live)?;
         remover.mark_view(view, live)?;
         // Open files are marked afterwards: content that only they keep is not written again, and a
         // later prune must remove it.
         let purged = self.removals.objects.blobs.iter().copied();
         self.rewritten = purged.filter(|id| live.contains(id)).collect();
-        for (content, is_needed) in used() {
-            let purged = match is_needed {
-                true => PurgedBlobs::Keep,
-                false => PurgedBlobs::Skip,
+        for UsedContent {
+            kind,
+            blob,
+            is_needed,
+        } in used()
+        {
+            let purged = if is_needed {
+                PurgedBlobs::Keep
+            } else {
+                PurgedBlobs::Skip
             };
-            live.add_content(&*view.stage, content, purged)?;
+            live.add_content(&*view.stage, kind, blob, purged)?;
         }
+
         // A clone may have the merge of the heads, which no head reaches.
         let is_stored = |id: &Oid| remover.repo.has(id).unwrap_or(false);
         let merge = view.commit.filter(|_| view.heads.len() > 1);
@@ -232,7 +245,7 @@ impl RunningPrune {
     }
 
     /// Marks commits that wait for the voters, and that no head reaches yet.
-    pub(in crate::volume) fn mark_proposals(&mut self, heads: &[Oid]) -> VolumeResult<()> {
+    pub(super) fn mark_proposals(&mut self, heads: &[Oid]) -> VolumeResult<()> {
         let repo = &*self.remover.repo;
         for id in heads {
             if let Ok(head) = commit::decode(repo, id) {
@@ -245,7 +258,7 @@ impl RunningPrune {
     }
 
     /// Packs what [`Self::mark_rest`] has marked.
-    pub(in crate::volume) fn pack_rest(&mut self) -> VolumeResult<()> {
+    pub(super) fn pack_rest(&mut self) -> VolumeResult<()> {
         let repo = &self.remover.repo;
         self.packs.add(repo, &self.live.take_list(), false)?;
         if !self.removals.purges.is_empty() {
@@ -255,8 +268,9 @@ impl RunningPrune {
     }
 
     /// Deletes every unmarked object. Even after an error, some objects may be gone.
-    pub(in crate::volume) fn delete(&mut self, permit: &PrunePermit) -> std::io::Result<()> {
-        let (remover, packs) = (&self.remover, std::mem::take(&mut self.packs));
+    pub(crate) fn delete(&mut self, permit: &PrunePermit) -> std::io::Result<()> {
+        let remover = &self.remover;
+        let packs = std::mem::take(&mut self.packs);
         let delete = || packs.remove_others(&remover.repo, self.live.shallow_commits(), permit);
         let deleted = remover.export.while_pruning(delete);
         remover.store.forget_commit_graph();
@@ -264,12 +278,13 @@ impl RunningPrune {
     }
 
     /// Records the prune as done. This comes last, so that a crash repeats the prune.
-    pub(in crate::volume) fn finish(self) -> VolumeResult<()> {
+    pub(crate) fn finish(self) -> VolumeResult<()> {
         self.local.save(self.remover.repo.path())?;
         let pruned = self.removals.notes().map(|note| note.to).collect();
         write_ids(&self.remover.store.dir.join(PRUNED_FILE), &pruned)?;
         let mut done = lock(&self.remover.progress);
-        (done.pruned, done.rewritten) = (pruned, self.rewritten);
+        done.pruned = pruned;
+        done.rewritten = self.rewritten;
         Ok(())
     }
 }

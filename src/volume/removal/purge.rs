@@ -11,33 +11,34 @@ pub(super) mod places;
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
+use cellfs_base::id::{FileId, Oid};
+use cellfs_base::path::VolumePath;
+use cellfs_base::sha256::Sha256Hasher;
+use cellfs_base::stamp::Dot;
+use cellfs_model::merge::visible;
+use cellfs_model::record::change::RecordChange;
+use cellfs_model::record::commit_graph::GraphCache;
+use cellfs_model::record::git_commit::{self, GitCommit};
+use cellfs_model::record::model::{FileKind, Record};
+use cellfs_model::record::ref_markers::{PUSHED, PUSHED_STATE, REPLACED, note_replaced};
+use cellfs_model::record::removal::findings::UnlistedVersion;
+use cellfs_model::record::removal::{HistoryRemovals, PurgeOrder, PurgeScope};
+use cellfs_model::record::state::{RecordState, link_list, read_list};
+use cellfs_model::record::{RecordResult, RecordStore, git_tree};
+use cellfs_storage::chunk::manifest::ManifestHead;
+use cellfs_storage::chunk::{Sha256, pointer};
+use cellfs_storage::git::objects::{MemoryStore, ObjectKind, ObjectStore, id_of};
+
 use self::places::{PlacedBlob, added_by};
 use super::adopt::RemovalCommit;
 use super::kept::contents_of;
 use super::rewrite::HistoryFilter;
 use super::select::{FoundContents, PurgeSearch, add_blobs_at, path_of};
 use super::{HistoryRemover, git_blob};
-use crate::base::id::{FileId, Oid};
-use crate::base::path::VolumePath;
-use crate::base::sha256::Sha256Hasher;
-use crate::base::stamp::Dot;
-use crate::model::merge::visible;
-use crate::model::record::change::RecordChange;
-use crate::model::record::commit_graph::GraphCache;
-use crate::model::record::git_commit::{self, GitCommit};
-use crate::model::record::model::{FileKind, Record};
-use crate::model::record::ref_markers::{PUSHED, PUSHED_STATE, REPLACED, note_replaced};
-use crate::model::record::removal::findings::UnlistedVersion;
-use crate::model::record::removal::{HistoryRemovals, PurgeOrder, PurgeScope};
-use crate::model::record::state::{RecordState, link_list, read_list};
-use crate::model::record::{RecordResult, RecordStore, git_tree};
-use crate::storage::chunk::manifest::ManifestHead;
-use crate::storage::chunk::{Sha256, pointer};
-use crate::storage::git::objects::{MemoryStore, ObjectKind, ObjectStore, id_of};
-use crate::volume::VolumeResult;
-use crate::volume::chain::PreparedCommit;
-use crate::volume::view::{HeadInfo, View};
-use crate::volume::writer::CommitWriter;
+use crate::VolumeResult;
+use crate::history::chain::PreparedCommit;
+use crate::history::view::{HeadInfo, View};
+use crate::history::writer::CommitWriter;
 
 /// What a user asks to purge.
 #[derive(Clone, Debug)]
@@ -84,7 +85,7 @@ pub struct PurgePlan {
 impl PurgePlan {
     /// Lists the SHA-256 of all content to remove, in every form.
     pub fn hashes(&self) -> impl Iterator<Item = Sha256> {
-        self.order.large.iter().map(|it| Sha256(it.0))
+        self.order.large.iter().map(|(sha256, _)| Sha256(*sha256))
     }
 }
 
@@ -120,7 +121,7 @@ pub(super) fn content_hash(objs: &dyn ObjectStore, blob: &Oid) -> RecordResult<(
 }
 
 /// Returns the id of the git-lfs pointer to content.
-pub(super) fn pointer_id((sha256, len): (Sha256, u64)) -> Oid {
+pub(super) fn pointer_id(sha256: Sha256, len: u64) -> Oid {
     // A pointer names no manifest.
     let head = ManifestHead {
         len,
@@ -191,6 +192,7 @@ fn drop_versions(
         let is_doomed = doomed.contains(&git_blob(src.objs, version.kind, version.blob)?);
         content.extend(is_doomed.then(|| version.stamp.dot()));
     }
+
     // The other side of a conflict has no purged content, and keeps the file.
     if !content.is_empty() && content.len() < record.content.len() {
         return Ok(vec![RecordChange::Drop {
@@ -199,6 +201,7 @@ fn drop_versions(
             location: Vec::new(),
         }]);
     }
+
     // A remaining hard link would bring the content back from an old commit.
     let mut changes = Vec::new();
     for link in read_list(src, state, link_list(record.id))? {
@@ -210,11 +213,9 @@ fn drop_versions(
 
 impl HistoryRemover {
     /// Lists what a purge would remove from the view.
-    pub(in crate::volume) fn plan_purge(
-        &self,
-        selection: &PurgeSelection,
-    ) -> VolumeResult<PurgePlan> {
-        let (view, removals) = (self.store.view(), self.removals()?);
+    pub(super) fn plan_purge(&self, selection: &PurgeSelection) -> VolumeResult<PurgePlan> {
+        let view = self.store.view();
+        let removals = self.removals()?;
         let mut plan = self.select_content(&view, &removals, selection)?;
         // The rewrite runs only to count the effects, and the new objects are thrown away.
         let scratch = view.new_stage();
@@ -222,19 +223,21 @@ impl HistoryRemover {
         let purges = [ActivePurge::of(&plan.order)];
         let rewritten =
             self.rewrite_history(&view, &objs, &purges, &Vec::from_iter(view.heads.iter()))?;
-        (plan.rewritten_commits, plan.rewritten_refs) = (rewritten.commits, rewritten.ref_names);
+        plan.rewritten_commits = rewritten.commits;
+        plan.rewritten_refs = rewritten.ref_names;
         Ok(plan)
     }
 
     /// Commits a plan. Returns `false` if the selection has other content by now.
-    pub(in crate::volume) fn commit_purge(
+    pub(super) fn commit_purge(
         &self,
         writer: &mut dyn CommitWriter,
         selection: &PurgeSelection,
         plan: &PurgePlan,
     ) -> VolumeResult<bool> {
-        writer.commit(true)?;
-        let (view, removals) = (self.store.view(), self.removals()?);
+        writer.commit_all()?;
+        let view = self.store.view();
+        let removals = self.removals()?;
         // A purge cannot be undone, so the purge removes only the content that the user has confirmed.
         let now = self.select_content(&view, &removals, selection)?;
         if now.order != plan.order
@@ -243,6 +246,7 @@ impl HistoryRemover {
         {
             return Ok(false);
         }
+
         let work = RemovalCommit {
             order: Some(now.order),
             ..RemovalCommit::default()
@@ -252,12 +256,12 @@ impl HistoryRemover {
     }
 
     /// Commits that a user has accepted versions which stay after a purge.
-    pub(in crate::volume) fn commit_acceptance(
+    pub(super) fn commit_acceptance(
         &self,
         writer: &mut dyn CommitWriter,
         versions: BTreeSet<UnlistedVersion>,
     ) -> VolumeResult<()> {
-        writer.commit(true)?;
+        writer.commit_all()?;
         let work = RemovalCommit {
             versions,
             ..RemovalCommit::default()
@@ -271,8 +275,10 @@ impl HistoryRemover {
         removals: &HistoryRemovals,
         selection: &PurgeSelection,
     ) -> VolumeResult<PurgePlan> {
-        let (search, objs) = (PurgeSearch::new(self, view, &[])?, &*view.stage);
-        let (mut found, mut plan) = (FoundContents::default(), PurgePlan::default());
+        let search = PurgeSearch::new(self, view, &[])?;
+        let objs = &*view.stage;
+        let mut found = FoundContents::default();
+        let mut plan = PurgePlan::default();
         let (target, before_ms) = match selection {
             PurgeSelection::Versions(path, before_ms) => {
                 found = search.versions_of(removals, path)?;
@@ -293,7 +299,8 @@ impl HistoryRemover {
         let mut forms = search.other_forms(&wanted)?;
         wanted.extend(forms.keys());
         let is_whole = matches!(selection, PurgeSelection::Versions(_, None));
-        let (src, mut current) = (self.store.source(view), HashSet::new());
+        let src = self.store.source(view);
+        let mut current = HashSet::new();
         for (record, mut blobs) in records_with(src, &view.state, &|id| wanted.contains(id))? {
             current.extend(blobs.iter().copied());
             blobs.retain(|id| is_whole || found.0.contains_key(id));
@@ -307,6 +314,7 @@ impl HistoryRemover {
                 }
             }
         }
+
         // A purge of old versions must not change the folder, so content that is still in use
         // stays.
         if before_ms.is_some() && !current.is_empty() {
@@ -325,10 +333,11 @@ impl HistoryRemover {
                 is_current: current.contains(id),
             });
         }
+
         // Another form of a version is purged with the version, and is not listed a second time.
         plan.versions
-            .retain(|it| it.is_current || !forms.contains_key(&it.blob));
-        plan.versions.sort_by_key(|it| it.time_ms);
+            .retain(|version| version.is_current || !forms.contains_key(&version.blob));
+        plan.versions.sort_by_key(|version| version.time_ms);
         for id in forms.keys().filter(|id| !found.0.contains_key(*id)) {
             plan.order.add(*id, content_hash(objs, id)?.0.0);
         }
@@ -343,7 +352,8 @@ impl HistoryRemover {
         order: &PurgeOrder,
         target: &VolumePath,
     ) -> VolumeResult<BTreeMap<VolumePath, Option<String>>> {
-        let (view, wanted) = (search.view, order.blobs.iter().copied().collect());
+        let view = search.view;
+        let wanted = order.blobs.iter().copied().collect();
         let mut places = added_by(&self.trace_blobs(view, search.commit_ids(), &wanted)?);
         places.retain(|(path, _)| !path.starts_with(target));
         let mut paths = BTreeMap::new();
@@ -366,21 +376,23 @@ impl HistoryRemover {
         target: &VolumePath,
         before_ms: Option<u64>,
     ) -> VolumeResult<()> {
-        let (objs, mut spared) = (&*view.stage, FoundContents::default());
+        let objs = &*view.stage;
+        let mut spared = FoundContents::default();
         // With a time, the content that clones have now stays, even if the folder has another form of the content.
         for content in view.contents().filter(|_| before_ms.is_some()) {
             let tree = git_commit::read(objs, &self.export.commit_in(&view.heads, content)?)?.tree;
             let mut exported = FoundContents::default();
-            add_blobs_at(objs, (tree, 0), target, &mut HashSet::new(), &mut exported)?;
+            add_blobs_at(objs, tree, 0, target, &mut HashSet::new(), &mut exported)?;
             // The records decide about content that the folder or a head has in the same form. A head
             // that has yet to see an edit still has the earlier version.
             for tree in [view.tree, git_commit::read(objs, &content)?.tree] {
-                add_blobs_at(objs, (tree, 0), target, &mut HashSet::new(), &mut spared)?;
+                add_blobs_at(objs, tree, 0, target, &mut HashSet::new(), &mut spared)?;
             }
             found
                 .0
                 .retain(|id, _| !exported.0.contains_key(id) || spared.0.contains_key(id));
         }
+
         let empty = id_of(ObjectKind::Blob, b"");
         found.0.retain(|id, it| {
             *id != empty
@@ -397,14 +409,15 @@ impl HistoryRemover {
         record: &Record,
         blobs: &HashSet<Oid>,
     ) -> RecordResult<Vec<[VolumePath; 2]>> {
-        let (src, mut paths) = (self.store.source(view), Vec::new());
+        let src = self.store.source(view);
+        let mut paths = Vec::new();
         for place in view.state.name_entries(src, record)? {
             let dir = path_of(src, &view.state, place.parent)?;
             let ids = visible::unified_dir_ids(src, &view.state, place.parent)?;
             for entry in visible::entries_for_name(src, &view.state, &ids, &place.name)? {
                 let has_content =
                     entry.merged || blobs.contains(&git_blob(src.objs, entry.kind, entry.blob)?);
-                if has_content && entry.versions.iter().any(|it| it.id == record.id) {
+                if has_content && entry.versions.iter().any(|version| version.id == record.id) {
                     paths.push([dir.join(&entry.name), dir.join(&place.name)]);
                 }
             }
@@ -422,7 +435,7 @@ impl HistoryRemover {
         next: &mut PreparedCommit,
     ) -> VolumeResult<()> {
         let src = self.store.source_of(stage);
-        let is_purged = |id: &Oid| purges.iter().any(|it| it.blobs.contains(id));
+        let is_purged = |id: &Oid| purges.iter().any(|purge| purge.blobs.contains(id));
         let mut changes = Vec::new();
         for (record, blobs) in records_with(src, &view.state, &is_purged)? {
             let mut doomed = HashSet::new();
@@ -470,8 +483,11 @@ impl HistoryRemover {
                 Entry::Occupied(slot) => slot.into_mut().rewrite(id),
             }
         };
-        let (table, mut out) = (self.store.ref_table(view)?, RewrittenHistory::default());
-        let (mut tips, mut is_changed, mut updates) = (Vec::new(), false, BTreeMap::new());
+        let table = self.store.ref_table(view)?;
+        let mut out = RewrittenHistory::default();
+        let mut tips = Vec::new();
+        let mut is_changed = false;
+        let mut updates = BTreeMap::new();
         for head in lineage {
             let Some(content) = head.content else {
                 continue;
@@ -513,7 +529,7 @@ fn join_tips(objs: &dyn ObjectStore, tips: Vec<Oid>) -> RecordResult<Oid> {
     }
     let commits = tips.iter().map(|id| git_commit::read(objs, id));
     let commits = commits.collect::<RecordResult<Vec<_>>>()?;
-    let (tree, seconds) = match commits.iter().max_by_key(|it| it.seconds()) {
+    let (tree, seconds) = match commits.iter().max_by_key(|commit| commit.seconds()) {
         Some(latest) => (latest.tree, latest.seconds()),
         None => (git_tree::put(objs, Vec::new())?, 0),
     };

@@ -6,26 +6,28 @@ use std::collections::{BTreeSet, HashSet};
 use std::path::Path;
 use std::sync::Arc;
 
+use cellfs_base::clock;
+use cellfs_base::id::Oid;
+use cellfs_base::path::VolumePath;
+use cellfs_model::merge::ref_table::RefTable;
+use cellfs_model::record::change::RecordChange;
+use cellfs_model::record::commit::has_seen;
+use cellfs_model::record::commit_graph::GraphCache;
+use cellfs_model::record::model::{FileKind, Record};
+use cellfs_model::record::ref_markers::CUT;
+use cellfs_model::record::removal::{AbsentParent, HistoryCut, HistoryRemovals};
+use cellfs_model::record::{RecordStore, git_commit};
+use cellfs_storage::git::closure::peeled_commit;
+use cellfs_storage::git::objects::{ObjectError, ObjectStore, RemovedObjects};
+use cellfs_storage::git::repack::find_in_packs;
+
 use super::adopt::{add_note, heads_to_adopt};
 use super::purge::places::{compare_trees, is_within};
 use super::{HistoryRemover, git_blob};
-use crate::base::clock;
-use crate::base::id::Oid;
-use crate::base::path::VolumePath;
-use crate::model::merge::ref_table::RefTable;
-use crate::model::record::change::RecordChange;
-use crate::model::record::commit::has_seen;
-use crate::model::record::commit_graph::GraphCache;
-use crate::model::record::model::{FileKind, Record};
-use crate::model::record::ref_markers::CUT;
-use crate::model::record::removal::{AbsentParent, HistoryCut, HistoryRemovals};
-use crate::model::record::{RecordStore, git_commit};
-use crate::storage::git::closure::peeled_commit;
-use crate::storage::git::objects::{ObjectError, ObjectStore, RemovedObjects};
-use crate::storage::git::repack::find_in_packs;
-use crate::volume::error::VolumeError;
-use crate::volume::view::{HeadInfo, View};
-use crate::volume::{VolumeResult, derive};
+use crate::VolumeResult;
+use crate::error::VolumeError;
+use crate::history::derive;
+use crate::history::view::{HeadInfo, View};
 
 /// The removals that apply to received heads.
 #[derive(Debug, Default)]
@@ -48,7 +50,8 @@ impl HistoryRemover {
         objs: &dyn ObjectStore,
         ids: &[Oid],
     ) -> VolumeResult<ReceivedRemovals> {
-        let (view, own) = (self.store.view(), self.removals()?);
+        let view = self.store.view();
+        let own = self.removals()?;
         let mut heads = derive::frontier_of(derive::read_heads(self.store.source_of(objs), ids)?);
         heads.retain(|head| !view.contains(&[head.stamp.dot()]));
         let mut received = ReceivedRemovals {
@@ -56,9 +59,10 @@ impl HistoryRemover {
             predates_cut: false,
         };
         for head in &heads {
-            let theirs = match head.state.refs == view.state.refs {
-                true => own.clone(),
-                false => Arc::new(HistoryRemovals::read(objs, [head.state.refs])?),
+            let theirs = if head.state.refs == view.state.refs {
+                own.clone()
+            } else {
+                Arc::new(HistoryRemovals::read(objs, [head.state.refs])?)
             };
             // If each side lacks a note of the other, one of them has to go first.
             if theirs.notes().all(|it| view.contains(&[it.stamp.dot()])) {
@@ -100,7 +104,8 @@ impl HistoryRemover {
         head: &HeadInfo,
         purged: &HashSet<Oid>,
     ) -> VolumeResult<()> {
-        let (src, seen) = (RecordStore::new(objs, &self.store.cache), view.seen());
+        let src = RecordStore::new(objs, &self.store.cache);
+        let seen = view.seen();
         let mut check = |record: &Record| {
             let versions = record.content.iter();
             for version in versions.filter(|it| !has_seen(&seen, it.stamp.dot())) {
@@ -124,7 +129,8 @@ impl HistoryRemover {
     /// purge can lack objects, so the peer has to ask for a later head.
     #[must_use]
     pub fn servable_heads(&self, want: &[Oid]) -> Vec<Oid> {
-        let (view, removals) = (self.store.view(), self.removals().unwrap_or_default());
+        let view = self.store.view();
+        let removals = self.removals().unwrap_or_default();
         let is_informed =
             |head: HeadInfo| removals.notes().all(|note| head.has_seen(note.stamp.dot()));
         let is_whole = |id: Oid| {
@@ -149,16 +155,18 @@ impl HistoryRemover {
 
     /// Returns a purged blob that the commits up to `tip` would bring back into a branch or tag.
     /// Unlike [`Self::find_purged_in`], this also finds commits that the repository has already.
-    pub(in crate::volume) fn find_purged_below(
+    pub(crate) fn find_purged_below(
         &self,
         view: &View,
         table: &RefTable,
         tip: Oid,
     ) -> VolumeResult<Option<Oid>> {
-        let (objs, removals) = (&*view.stage, self.removals()?);
+        let objs = &*view.stage;
+        let removals = self.removals()?;
         if removals.purges.is_empty() {
             return Ok(None);
         }
+
         let Some(tip) = peeled_commit(objs, tip)? else {
             return Ok(None);
         };
@@ -166,10 +174,15 @@ impl HistoryRemover {
         for entry in table.visible.values() {
             shown.extend(peeled_commit(objs, entry.to)?);
         }
+
         // Content that stays for the sake of another path must not return to the purged path.
         let mut closed = Vec::new();
         for (_, _, kept) in removals.kept_versions() {
-            for (_, order) in removals.purges.iter().filter(|it| it.0.to == kept.purge) {
+            for (_, order) in removals
+                .purges
+                .iter()
+                .filter(|(note, _)| note.to == kept.purge)
+            {
                 closed.push((VolumePath::new(&order.label)?, kept.blob));
             }
         }
@@ -189,7 +202,7 @@ impl HistoryRemover {
             for (path, blob) in added {
                 let is_closed = closed
                     .iter()
-                    .any(|it| it.1 == blob && is_within(&path, &it.0));
+                    .any(|(target, kept)| *kept == blob && is_within(&path, target));
                 if is_closed || self.check_not_purged(FileKind::File, blob).is_err() {
                     return Ok(Some(blob));
                 }
@@ -209,7 +222,7 @@ impl HistoryRemover {
     }
 
     /// Returns the change that excuses the missing parents in the history of pushed objects.
-    pub(in crate::volume) fn excuse_missing_parents(
+    pub(crate) fn excuse_missing_parents(
         &self,
         view: &View,
         stage: &dyn ObjectStore,
@@ -220,9 +233,11 @@ impl HistoryRemover {
             return Ok(None);
         }
         let tips = pushed.filter_map(|id| peeled_commit(stage, id).transpose());
-        let (tips, mut absent) = (tips.collect::<Result<Vec<_>, _>>()?, BTreeSet::new());
+        let tips = tips.collect::<Result<Vec<_>, _>>()?;
+        let mut absent = BTreeSet::new();
         // Until the prune, the repository has more history than the branch.
-        let (objs, cache) = (removals.cut_store(stage), GraphCache::default());
+        let objs = removals.cut_store(stage);
+        let cache = GraphCache::default();
         let graph = cache.over(&objs);
         for id in graph.range(&tips, view.commit.as_slice())? {
             if self.repo.is_shallow(&id) {
@@ -236,6 +251,7 @@ impl HistoryRemover {
         if absent.is_empty() {
             return Ok(None);
         }
+
         let cut = HistoryCut {
             absent: absent.into_iter().collect(),
             ..HistoryCut::default()

@@ -5,16 +5,16 @@
 
 use std::collections::{HashMap, HashSet};
 
-use gix::bstr::ByteSlice;
+use bstr::ByteSlice;
+use cellfs_base::id::Oid;
+use cellfs_base::name::EntryName;
+use cellfs_base::path::VolumePath;
+use cellfs_model::record::git_tree::{self, TreeEntry};
+use cellfs_model::record::{RecordResult, git_commit};
+use cellfs_storage::git::closure;
+use cellfs_storage::git::objects::{GitObject, ObjectError, ObjectKind, ObjectStore};
 
 use super::purge::places::PlacedBlob;
-use crate::base::id::Oid;
-use crate::base::name::EntryName;
-use crate::base::path::VolumePath;
-use crate::model::record::git_tree::{self, TreeEntry};
-use crate::model::record::{RecordResult, git_commit};
-use crate::storage::git::closure;
-use crate::storage::git::objects::{GitObject, ObjectError, ObjectKind, ObjectStore};
 
 /// Headers that would be false in a rewritten commit: signatures, and the links to records.
 const DROPPED_HEADERS: [&[u8]; 5] = [b"tree ", b"parent ", b"gpgsig", b"mergetag ", b"cellfs-"];
@@ -71,14 +71,17 @@ impl<'a> HistoryFilter<'a> {
 
     /// Returns the new form of the tree at `dir`. `results` must have the tree.
     fn rewrite_dir(&mut self, dir: VolumePath, tree: Oid) -> RecordResult<Option<Oid>> {
-        let (plain, key) = (self.results[&tree], (dir, tree));
+        let plain = self.results[&tree];
+        let key = (dir, tree);
         if plain == Some(tree) || !self.spared_dirs.contains(&key.0) {
             return Ok(plain);
         }
         if let Some(result) = self.placed_results.get(&key) {
             return Ok(*result);
         }
-        let (entries, mut left) = (git_tree::read(self.objs, &tree)?, Vec::new());
+
+        let entries = git_tree::read(self.objs, &tree)?;
+        let mut left = Vec::new();
         for entry in &entries {
             let new = match EntryName::new(entry.name.clone()).map(|name| key.0.join(&name)) {
                 Ok(path) if entry.is_tree() => self.rewrite_dir(path, entry.id)?,
@@ -90,9 +93,11 @@ impl<'a> HistoryFilter<'a> {
                 ..entry.clone()
             }));
         }
-        let result = match left == entries {
-            true => Some(tree),
-            false => self.put_unless_empty(left)?,
+
+        let result = if left == entries {
+            Some(tree)
+        } else {
+            self.put_unless_empty(left)?
         };
         self.placed_results.insert(key, result);
         Ok(result)
@@ -110,15 +115,24 @@ impl<'a> HistoryFilter<'a> {
             let object = self.objs.find(&id)?.ok_or(ObjectError::Missing(id))?;
             let children = self.children(id, &object)?;
             let open = stack.len();
-            stack.extend(children.iter().filter(|it| !self.results.contains_key(*it)));
+            stack.extend(
+                children
+                    .iter()
+                    .filter(|child| !self.results.contains_key(*child)),
+            );
             if stack.len() == open {
-                let mut new: Vec<_> = children.iter().map(|it| self.results[it]).collect();
+                let mut new: Vec<_> = children.iter().map(|child| self.results[child]).collect();
                 if object.kind == ObjectKind::Commit {
                     new[0] = self.rewrite_dir(VolumePath::default(), children[0])?;
                 }
-                let result = match children.iter().zip(&new).all(|it| Some(*it.0) == *it.1) {
-                    true => Some(id),
-                    false => self.build(id, &object, &new)?,
+                let result = if children
+                    .iter()
+                    .zip(&new)
+                    .all(|(old, new)| Some(*old) == *new)
+                {
+                    Some(id)
+                } else {
+                    self.build(id, &object, &new)?
                 };
                 self.results.insert(id, result);
             }
@@ -188,7 +202,8 @@ impl<'a> HistoryFilter<'a> {
 
 fn without_dropped_headers(commit: &[u8]) -> Vec<u8> {
     let (headers, message) = commit.split_at(commit.find("\n\n").map_or(commit.len(), |at| at + 1));
-    let (mut out, mut is_dropped) = (Vec::new(), false);
+    let mut out = Vec::new();
+    let mut is_dropped = false;
     for line in headers.lines_with_terminator() {
         // A line that starts with a space continues the header before it.
         if !line.starts_with(b" ") {
@@ -203,9 +218,10 @@ fn without_dropped_headers(commit: &[u8]) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
+    use cellfs_model::record::git_tree::{FILE, TREE};
+    use cellfs_storage::git::objects::MemoryStore;
+
     use super::*;
-    use crate::model::record::git_tree::{FILE, TREE};
-    use crate::storage::git::objects::MemoryStore;
 
     #[test]
     fn later_commits_and_tags_lose_the_blob_and_their_signatures() {

@@ -5,27 +5,28 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
+use cellfs_base::commit_time::CommitTimes;
+use cellfs_base::id::{FileId, Oid};
+use cellfs_base::name::EntryName;
+use cellfs_base::path::VolumePath;
+use cellfs_base::stamp::Stamp;
+use cellfs_model::record::cache::TrieCache;
+use cellfs_model::record::commit::{self, has_seen, join_seen};
+use cellfs_model::record::commit_graph::GraphCache;
+use cellfs_model::record::git_tree::{self, GITLINK};
+use cellfs_model::record::model::{FileKind, Record};
+use cellfs_model::record::removal::HistoryRemovals;
+use cellfs_model::record::state::RecordState;
+use cellfs_model::record::{RecordResult, RecordStore, git_commit, trie};
+use cellfs_storage::git::closure::peeled_commit;
+use cellfs_storage::git::objects::{ObjectKind, ObjectStore, id_of};
+
 use super::kept::{NODES_BYTES_MAX, contents_of, walk_records};
 use super::purge::{content_hash, pointer_id};
 use super::{HistoryRemover, git_blob};
-use crate::base::commit_time::CommitTimes;
-use crate::base::id::{FileId, Oid};
-use crate::base::name::EntryName;
-use crate::base::path::VolumePath;
-use crate::base::stamp::Stamp;
-use crate::model::record::cache::TrieCache;
-use crate::model::record::commit::{self, has_seen, join_seen};
-use crate::model::record::commit_graph::GraphCache;
-use crate::model::record::git_tree::{self, GITLINK};
-use crate::model::record::model::{FileKind, Record};
-use crate::model::record::removal::HistoryRemovals;
-use crate::model::record::state::RecordState;
-use crate::model::record::{RecordResult, RecordStore, git_commit, trie};
-use crate::storage::git::closure::peeled_commit;
-use crate::storage::git::objects::{ObjectKind, ObjectStore, id_of};
-use crate::volume::VolumeResult;
-use crate::volume::paths::place_in_state;
-use crate::volume::view::{HeadInfo, View};
+use crate::VolumeResult;
+use crate::history::paths::place_in_state;
+use crate::history::view::{HeadInfo, View};
 
 /// Where and when one piece of content was first seen.
 #[derive(Clone, Debug)]
@@ -54,7 +55,8 @@ pub(super) fn path_of(
     state: &RecordState,
     mut dir: FileId,
 ) -> RecordResult<VolumePath> {
-    let (mut names, mut visited) = (Vec::new(), HashSet::new());
+    let mut names = Vec::new();
+    let mut visited = HashSet::new();
     while visited.insert(dir)
         && let Some((parent, name)) = place_in_state(src, state, dir)?
     {
@@ -71,7 +73,7 @@ struct RecordSearch<'a> {
     target: &'a VolumePath,
     times: &'a CommitTimes,
     /// Versions with these dots are not selected.
-    known: Vec<(crate::base::id::BranchId, u64)>,
+    known: Vec<(cellfs_base::id::BranchId, u64)>,
     /// The versions of each file that the file has not yet had at the target.
     elsewhere: HashMap<FileId, Vec<(u64, FileKind, Oid)>>,
     /// The files that have been at the target.
@@ -81,7 +83,8 @@ struct RecordSearch<'a> {
 
 impl RecordSearch<'_> {
     fn compare(&mut self, before: Oid, state: &RecordState) -> RecordResult<()> {
-        let (src, mut places) = (self.src, Vec::new());
+        let src = self.src;
+        let mut places = Vec::new();
         src.visit_changed([before, state.ids], |id, old, record| {
             let Some(record) = record else { return Ok(()) };
             let is_new = |stamp: &Stamp| !has_seen(&self.known, stamp.dot());
@@ -147,7 +150,8 @@ impl RecordSearch<'_> {
 /// Adds the blobs at or below `target` in a tree, skipping the subtrees in `visited`.
 pub(super) fn add_blobs_at(
     objs: &dyn ObjectStore,
-    (tree, time_ms): (Oid, u64),
+    tree: Oid,
+    time_ms: u64,
     target: &VolumePath,
     visited: &mut HashSet<Oid>,
     found: &mut FoundContents,
@@ -212,7 +216,7 @@ impl<'a> PurgeSearch<'a> {
 
     /// Lists the examined commits with files.
     pub(super) fn commit_ids(&self) -> impl Iterator<Item = Oid> {
-        self.commits.iter().map(|it| it.0)
+        self.commits.iter().map(|(id, ..)| *id)
     }
 
     /// Finds the content that `target` has had.
@@ -221,11 +225,12 @@ impl<'a> PurgeSearch<'a> {
         removals: &HistoryRemovals,
         target: &VolumePath,
     ) -> VolumeResult<FoundContents> {
-        let (mut found, mut visited) = (self.search_records(removals, target)?.0, HashSet::new());
+        let mut found = self.search_records(removals, target)?.0;
+        let mut visited = HashSet::new();
         // Pushed commits and other branches have no records.
         let objs = &*self.view.stage;
         for (_, tree, time_ms) in &self.commits {
-            add_blobs_at(objs, (*tree, *time_ms), target, &mut visited, &mut found)?;
+            add_blobs_at(objs, *tree, *time_ms, target, &mut visited, &mut found)?;
         }
         Ok(found)
     }
@@ -236,7 +241,8 @@ impl<'a> PurgeSearch<'a> {
         removals: &HistoryRemovals,
         target: &VolumePath,
     ) -> VolumeResult<(FoundContents, HashSet<FileId>)> {
-        let (objs, cache) = (&*self.view.stage, TrieCache::new(NODES_BYTES_MAX));
+        let objs = &*self.view.stage;
+        let cache = TrieCache::new(NODES_BYTES_MAX);
         let mut search = RecordSearch {
             src: RecordStore::new(objs, &cache),
             target,
@@ -248,14 +254,21 @@ impl<'a> PurgeSearch<'a> {
         };
         let mut tips = self.view.head_ids();
         tips.extend(self.remover.local_history().roots());
-        tips.extend(removals.snapshots().iter().flat_map(|it| &it.commits));
-        let (records, _) = walk_records(objs, tips, |stamp| has_seen(&search.known, stamp.dot()))?;
+        tips.extend(
+            removals
+                .snapshots()
+                .iter()
+                .flat_map(|snapshot| &snapshot.commits),
+        );
+        let records =
+            walk_records(objs, tips, |stamp| has_seen(&search.known, stamp.dot()))?.passed;
         let empty = trie::empty::<Record>(search.src)?;
         for record in &records {
             let parent = record.frontier.first().map(|id| commit::state_of(objs, id));
             let before = parent.transpose()?.map_or(empty, |it| it.ids);
             search.compare(before, &record.state)?;
         }
+
         // The view can have merged text that no commit has.
         if let Some(head) = self.view.heads.first() {
             search.compare(head.state.ids, &self.view.state)?;
@@ -266,17 +279,24 @@ impl<'a> PurgeSearch<'a> {
     /// Returns the blobs that stand for the same content as `originals`, each with its original. Such blobs are git-lfs
     /// pointers, and the forms that clones have in place of an original, such as text with other line endings.
     pub(super) fn other_forms(&self, originals: &HashSet<Oid>) -> VolumeResult<BTreeMap<Oid, Oid>> {
-        let (objs, mut forms, mut visited) = (&*self.view.stage, BTreeMap::new(), HashSet::new());
+        let objs = &*self.view.stage;
+        let mut forms = BTreeMap::new();
+        let mut visited = HashSet::new();
         for id in originals {
             if objs.has(id)? {
-                let pointer = pointer_id(content_hash(objs, id)?);
+                let (sha256, len) = content_hash(objs, id)?;
+                let pointer = pointer_id(sha256, len);
                 if pointer != *id && objs.has(&pointer)? {
                     forms.insert(pointer, *id);
                 }
             }
         }
         for (id, tree, _) in &self.commits {
-            let Some((exported, _)) = self.remover.export.known(*id)?.filter(|it| it.0 != *id)
+            let Some((exported, _)) = self
+                .remover
+                .export
+                .known(*id)?
+                .filter(|(exported, _)| exported != id)
             else {
                 continue;
             };

@@ -1,4 +1,4 @@
-//! Starts, calls and ends the process of [`crate::base::event_helper`].
+//! Starts, calls and ends the process of [`cellfs_base::event_helper`].
 //!
 //! Invariant: the script knows the helper's process id from before the first request until the
 //! helper has exited. Threads: `fuse-events` and a restart; never a thread that answers requests.
@@ -12,9 +12,10 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use crate::base::event_helper::HelperRequest;
-use crate::base::sync::lock;
-use crate::interfaces::fuse::script::ReplayScript;
+use cellfs_base::event_helper::HelperRequest;
+use cellfs_base::sync::lock;
+
+use crate::fuse::script::ReplayScript;
 
 /// A helper that takes longer for one call is replaced.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);

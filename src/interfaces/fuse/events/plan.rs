@@ -6,9 +6,10 @@
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
 
+use cellfs_model::record::model::FileKind;
+use cellfs_volume::inodes::name_change::{NameChange, NamedFile};
+
 use super::ChangeBatch;
-use crate::model::record::model::FileKind;
-use crate::volume::name_change::{NameChange, NamedFile};
 
 /// What happened at the name of a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,7 +33,9 @@ pub(super) fn plan_events(
 ) -> Vec<(&NameChange, WatchEvent<'_>)> {
     let replaced = || batch.values().filter(|c| c.before != c.after);
     let mut arrivals: HashMap<_, _> = replaced().filter_map(|c| Some((c.after?.id, c))).collect();
-    let (mut events, mut removals, mut moved) = (Vec::new(), Vec::new(), HashSet::new());
+    let mut events = Vec::new();
+    let mut removals = Vec::new();
+    let mut moved = HashSet::new();
     let mut vacated = HashSet::new();
     for change in replaced() {
         let Some(before) = change.before else {

@@ -10,17 +10,17 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
+use cellfs_base::event_helper::{HelperCall, HelperPath, HelperRequest};
+use cellfs_base::name::EntryName;
+use cellfs_model::record::model::FileKind;
+use cellfs_volume::fs::VolumeFs;
+use cellfs_volume::inodes::inode::{InodeNumber, ROOT_INO};
+use cellfs_volume::inodes::name_change::NameChange;
 use fuser::{INodeNo, Notifier};
 
 use super::plan::{WatchEvent, has_kind, plan_events};
 use super::{ChangeBatch, WatchEvents};
-use crate::base::event_helper::{HelperCall, HelperPath, HelperRequest};
-use crate::base::name::EntryName;
-use crate::fs::VolumeFs;
-use crate::interfaces::fuse::script::{NameKey, ScriptedEntry};
-use crate::model::record::model::FileKind;
-use crate::volume::inode::{InodeNumber, ROOT_INO};
-use crate::volume::name_change::NameChange;
+use crate::fuse::script::{NameKey, ScriptedEntry};
 
 /// A call fails if another program's lookup puts the real entry in its way.
 const ATTEMPTS: usize = 4;
@@ -66,6 +66,7 @@ impl<'a> EventReplayer<'a> {
         if watched.is_empty() {
             return self.events.helper.stop(&self.events.script);
         }
+
         let former = |(key, c): (&NameKey, &NameChange)| Some((c.old_ino?, key.clone()));
         self.former_names = batch.iter().filter_map(former).collect();
         for (ino, key) in &self.former_names {
@@ -73,6 +74,7 @@ impl<'a> EventReplayer<'a> {
                 self.watched_at.entry(key.clone()).or_default().insert(*ino);
             }
         }
+
         let depth = |c: &NameChange| {
             let path = self.path_to(c, &mut Vec::new());
             path.map_or(0, |path| path.dirs.len())
@@ -113,9 +115,10 @@ impl<'a> EventReplayer<'a> {
             _ if !is_watched => Ok(()),
             WatchEvent::Removed => self.raise_removal(change, inodes),
             WatchEvent::Created => {
-                let call = match has_kind(change.after, FileKind::Dir) {
-                    true => HelperCall::CreateDir,
-                    false => HelperCall::CreateFile,
+                let call = if has_kind(change.after, FileKind::Dir) {
+                    HelperCall::CreateDir
+                } else {
+                    HelperCall::CreateFile
                 };
                 self.call_on(change, &call, ScriptedEntry::Absent).map(drop)
             }
@@ -143,9 +146,10 @@ impl<'a> EventReplayer<'a> {
     }
 
     fn raise_removal(&self, change: &NameChange, inodes: BTreeSet<InodeNumber>) -> io::Result<()> {
-        let call = match has_kind(change.before, FileKind::Dir) {
-            true => HelperCall::RemoveDir,
-            false => HelperCall::RemoveFile,
+        let call = if has_kind(change.before, FileKind::Dir) {
+            HelperCall::RemoveDir
+        } else {
+            HelperCall::RemoveFile
         };
         let mut is_raised = false;
         // The kernel marks a removed inode as dead, so only an inode that is gone for good will do.
@@ -174,7 +178,7 @@ impl<'a> EventReplayer<'a> {
         let placeholder = ScriptedEntry::Placeholder(FileKind::File);
         if targets.is_empty() {
             // Opening a program for writing would make its start fail with ETXTBSY.
-            let is_program = |stat: crate::fs::InodeStat| {
+            let is_program = |stat: cellfs_volume::fs::InodeStat| {
                 stat.kind == FileKind::File && stat.attr.mode & 0o111 != 0
             };
             targets.push(current.is_some_and(is_program).then_some(placeholder));
@@ -236,6 +240,7 @@ impl<'a> EventReplayer<'a> {
             }
             tracing::debug!(?request.call, name = %change.name, ?answer, "an inotify event was not raised");
         }
+
         // If a program has just created the old name, the kernel moved that file's entry instead.
         if matches!(request.call, HelperCall::MoveTo(_)) && !has_kind(change.before, FileKind::Dir)
         {
@@ -255,7 +260,8 @@ impl<'a> EventReplayer<'a> {
 
     /// Returns the path of a change, and scripts the directories on it that the batch removed.
     fn path_to(&self, change: &NameChange, names: &mut ScriptedNames) -> Option<HelperPath> {
-        let (mut dirs, mut dir) = (Vec::new(), change.dir);
+        let mut dirs = Vec::new();
+        let mut dir = change.dir;
         while dir != ROOT_INO && dirs.len() < DEPTH_MAX {
             let (parent, name) = self.fs.place_of(dir).or_else(|| {
                 // The directory's removal or move may still wait for the next batch.
@@ -281,8 +287,9 @@ fn key_of(change: &NameChange) -> NameKey {
 }
 
 fn placeholder_for(change: &NameChange) -> ScriptedEntry {
-    match has_kind(change.before, FileKind::Dir) {
-        true => ScriptedEntry::Placeholder(FileKind::Dir),
-        false => ScriptedEntry::Placeholder(FileKind::File),
+    if has_kind(change.before, FileKind::Dir) {
+        ScriptedEntry::Placeholder(FileKind::Dir)
+    } else {
+        ScriptedEntry::Placeholder(FileKind::File)
     }
 }

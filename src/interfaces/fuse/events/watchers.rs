@@ -5,10 +5,9 @@ use std::collections::HashSet;
 use std::fs;
 use std::path::Path;
 
+use cellfs_base::mount_table;
+use cellfs_volume::inodes::inode::InodeNumber;
 use rustix::fs::{Dir, Mode, OFlags};
-
-use crate::base::mount_table;
-use crate::volume::inode::InodeNumber;
 
 /// Returns the kernel's internal device number of the topmost mount at `dir`.
 pub(super) fn device_of(dir: &Path) -> Option<u64> {

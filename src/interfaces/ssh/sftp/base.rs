@@ -2,9 +2,10 @@
 //!
 //! Invariant: only a client that has replaced the whole file replaces a version that it has not seen.
 
+use cellfs_base::precondition::RequestConditions;
+use cellfs_volume::fs::by_path::{PathEdit, WriteAttributes};
+
 use super::tree::require_absence;
-use crate::base::precondition::RequestConditions;
-use crate::fs::by_path::{PathEdit, WriteAttributes};
 
 /// The version of a file that a draft began with, and what has happened to the draft since.
 #[derive(Clone, Debug, Default)]

@@ -7,15 +7,15 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
+use cellfs_base::precondition::RequestConditions;
+use cellfs_services::files::{FileDraft, StoredContent};
+use cellfs_volume::fs::by_path::WriteAttributes;
 use tokio::sync::Semaphore;
 
 use super::base::DraftBase;
-use super::open_file::{OpenSftpFile, set_saved_attributes, to_write_attributes};
+use super::open_file::{AfterSave, OpenSftpFile, set_saved_attributes, to_write_attributes};
 use super::tree::{SftpPath, SftpTree, UMASK, require_absence};
 use super::wire::{SftpAttributes, SftpFailure, SftpResult, open_flag};
-use crate::base::precondition::RequestConditions;
-use crate::fs::by_path::WriteAttributes;
-use crate::services::files::{FileDraft, StoredContent};
 
 /// The most handles of one session.
 pub(super) const HANDLES_MAX: usize = 256;
@@ -71,7 +71,7 @@ impl HandleTable {
         let mut files = self.files.iter();
         files
             .find(|(_, it)| it.is_shared && it.path.as_ref() == Some(path))
-            .map(|it| *it.0)
+            .map(|(key, _)| *key)
     }
 
     /// Returns a handle's file and flags.
@@ -90,12 +90,13 @@ impl HandleTable {
     /// Describes the draft at a path, if the draft has unsaved changes.
     pub(super) fn describe_unsaved(&self, path: &SftpPath) -> Option<SftpAttributes> {
         self.list_unsaved()
-            .find(|it| it.0 == path)
-            .map(|it| it.1.describe())
+            .find(|(unsaved, _)| *unsaved == path)
+            .map(|(_, file)| file.describe())
     }
 
     pub(super) fn has_unsaved_below(&self, dir: &SftpPath) -> bool {
-        self.list_unsaved().any(|it| it.0.0.starts_with(&dir.0))
+        self.list_unsaved()
+            .any(|(path, _)| path.0.starts_with(&dir.0))
     }
 
     pub(super) fn open_directory(&mut self, path: SftpPath) -> SftpResult<u32> {
@@ -109,11 +110,13 @@ impl HandleTable {
     pub(super) async fn open_file(
         &mut self,
         tree: &SftpTree<'_>,
-        (path, found): (SftpPath, Option<SftpAttributes>),
+        path: SftpPath,
+        found: Option<SftpAttributes>,
         flags: u32,
         asked: &SftpAttributes,
     ) -> SftpResult<u32> {
-        let (has, handle) = (|flag| flags & flag != 0, self.take_number()?);
+        let has = |flag| flags & flag != 0;
+        let handle = self.take_number()?;
         match found {
             None if !has(open_flag::CREATE) => return Err(SftpFailure::not_found()),
             Some(_) if has(open_flag::CREATE) && has(open_flag::EXCLUSIVE) => {
@@ -124,12 +127,14 @@ impl HandleTable {
             }
             _ => {}
         }
+
         let key = self.find_shared(&path).unwrap_or(handle);
         if !self.files.get(&key).is_some_and(|it| it.is_unsaved) {
             let (content, tag) = match found {
-                Some(_) if !has(open_flag::TRUNCATE) => {
-                    tree.open(&path).await.map(|it| (it.0, Some(it.1)))?
-                }
+                Some(_) if !has(open_flag::TRUNCATE) => tree
+                    .open(&path)
+                    .await
+                    .map(|(content, tag)| (content, Some(tag)))?,
                 _ => (StoredContent::default(), None),
             };
             let may_append =
@@ -169,7 +174,7 @@ impl HandleTable {
             }
             if has(open_flag::EXCLUSIVE) && found.is_none() && tree.is_ordered(&file.opened_at) {
                 // The name is a lock there, so the open itself must decide which client gets the name.
-                file.save(tree, true).await?;
+                file.save(tree, AfterSave::StayOpen).await?;
             }
             self.files.insert(key, file);
         } else if let Some(file) = self
@@ -191,9 +196,10 @@ impl HandleTable {
             .0
             .on_disk(move |draft| draft.read(at, len))
             .await?;
-        match bytes.is_empty() && len > 0 {
-            true => Err(SftpFailure::end_of_file()),
-            false => Ok(bytes),
+        if bytes.is_empty() && len > 0 {
+            Err(SftpFailure::end_of_file())
+        } else {
+            Ok(bytes)
         }
     }
 
@@ -215,7 +221,7 @@ impl HandleTable {
     }
 
     pub(super) async fn sync(&mut self, tree: &SftpTree<'_>, handle: &[u8]) -> SftpResult<()> {
-        self.file(handle)?.0.save(tree, true).await
+        self.file(handle)?.0.save(tree, AfterSave::StayOpen).await
     }
 
     pub(super) async fn save_path(
@@ -227,7 +233,7 @@ impl HandleTable {
             .find_shared(path)
             .and_then(|key| self.files.get_mut(&key))
         {
-            Some(file) => file.save(tree, true).await,
+            Some(file) => file.save(tree, AfterSave::StayOpen).await,
             None => Ok(()),
         }
     }
@@ -244,7 +250,12 @@ impl HandleTable {
         let stays_open = others.any(|it| matches!(it, SftpHandle::File(other, _) if *other == key));
         let saved = match self.files.get_mut(&key) {
             Some(file) if flags & open_flag::WRITE != 0 || !stays_open => {
-                file.save(tree, stays_open).await
+                let after = if stays_open {
+                    AfterSave::StayOpen
+                } else {
+                    AfterSave::Close
+                };
+                file.save(tree, after).await
             }
             _ => Ok(()),
         };
@@ -283,7 +294,8 @@ impl HandleTable {
     pub(super) async fn set_attributes_by_path(
         &mut self,
         tree: &SftpTree<'_>,
-        (path, found): (SftpPath, SftpAttributes),
+        path: SftpPath,
+        found: SftpAttributes,
         asked: SftpAttributes,
     ) -> SftpResult<()> {
         let unsaved = self
@@ -295,9 +307,10 @@ impl HandleTable {
         if asked.size.is_none() {
             return set_saved_attributes(tree, &path, to_write_attributes(&asked)?).await;
         }
+
         // A new size is new content.
         let opened = self
-            .open_file(tree, (path, Some(found)), open_flag::WRITE, &asked)
+            .open_file(tree, path, Some(found), open_flag::WRITE, &asked)
             .await;
         let handle = opened?.to_be_bytes();
         let changed = self.set_attributes(tree, &handle, asked).await;
@@ -314,12 +327,10 @@ impl HandleTable {
         let Some(SftpHandle::Directory(dir, after)) = self.handles.get(&handle) else {
             return Err(unknown_handle());
         };
-        let (dir, after) = (
-            dir.clone(),
-            after.clone().ok_or_else(SftpFailure::end_of_file)?,
-        );
+        let dir = dir.clone();
+        let after = after.clone().ok_or_else(SftpFailure::end_of_file)?;
         let mut entries = std::collections::BTreeMap::from_iter(tree.list(&dir, &after).await?);
-        let last = entries.last_key_value().map(|it| it.0.clone());
+        let last = entries.last_key_value().map(|(name, _)| name.clone());
         for (path, file) in self.list_unsaved() {
             if let Some([name]) = path.0.strip_prefix(dir.0.as_slice())
                 && name.as_bytes() > after.as_slice()
@@ -332,9 +343,10 @@ impl HandleTable {
         }
         self.handles
             .insert(handle, SftpHandle::Directory(dir, last));
-        match entries.is_empty() {
-            true => Err(SftpFailure::end_of_file()),
-            false => Ok(entries.into_iter().collect()),
+        if entries.is_empty() {
+            Err(SftpFailure::end_of_file())
+        } else {
+            Ok(entries.into_iter().collect())
         }
     }
 

@@ -5,16 +5,17 @@
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
+use cellfs_base::precondition::RequestConditions;
+use cellfs_base::sync::lock;
+use cellfs_base::tasks;
+use cellfs_services::files::{FileDraft, FilesResult, StoredContent};
+use cellfs_services::tokens::now_s;
+use cellfs_volume::fs::by_path::{CLIENT_MODE_BITS, PathEdit, WriteAttributes};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::base::DraftBase;
 use super::tree::{SftpPath, SftpTree};
 use super::wire::{SftpAttributes, SftpFailure, SftpResult};
-use crate::base::precondition::RequestConditions;
-use crate::base::sync::lock;
-use crate::fs::by_path::{CLIENT_MODE_BITS, PathEdit, WriteAttributes};
-use crate::services::files::{FileDraft, FilesResult, StoredContent};
-use crate::services::tokens::now_s;
 
 /// An append becomes a conflict after other clients have come first this often.
 const APPEND_ATTEMPTS_MAX: usize = 1000;
@@ -57,9 +58,22 @@ pub(super) fn to_write_attributes(asked: &SftpAttributes) -> SftpResult<WriteAtt
     })
 }
 
+/// What becomes of a file once its draft is committed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum AfterSave {
+    /// The draft begins again from the committed content.
+    StayOpen,
+    /// No handle needs the draft any more.
+    Close,
+}
+
 impl OpenSftpFile {
     pub(super) fn describe(&self) -> SftpAttributes {
-        let mode = (self.attributes.mode.map(|it| libc::S_IFREG | it)).or(self.found.mode);
+        let mode = self
+            .attributes
+            .mode
+            .map(|it| libc::S_IFREG | it)
+            .or(self.found.mode);
         let written = || {
             if self.is_unsaved {
                 now_s()
@@ -84,7 +98,7 @@ impl OpenSftpFile {
     ) -> SftpResult<T> {
         self.failure.clone().map_or(Ok(()), Err)?;
         let draft = self.draft.clone();
-        let done = tokio::task::spawn_blocking(move || work(&mut lock(&draft))).await;
+        let done = tasks::spawn_blocking(move || work(&mut lock(&draft))).await;
         Ok(done.map_err(SftpFailure::failed)??)
     }
 
@@ -103,7 +117,8 @@ impl OpenSftpFile {
             self.on_disk(work).await
         }
         .await;
-        (self.is_unsaved, self.attributes.modified_ns) = (true, None);
+        self.is_unsaved = true;
+        self.attributes.modified_ns = None;
         self.note_failure(done)
     }
 
@@ -137,7 +152,10 @@ impl OpenSftpFile {
     /// Begins the draft again from the volume's current content.
     async fn reload(&mut self, tree: &SftpTree<'_>, path: &SftpPath) -> SftpResult<()> {
         let (content, tag) = match tree.find(path).await? {
-            Some(_) => tree.open(path).await.map(|it| (it.0, Some(it.1)))?,
+            Some(_) => tree
+                .open(path)
+                .await
+                .map(|(content, tag)| (content, Some(tag)))?,
             None => Default::default(),
         };
         self.base = DraftBase::new(tag, content.size(), true);
@@ -151,7 +169,7 @@ impl OpenSftpFile {
         let asked = std::mem::take(&mut self.conditions);
         let mut attempts = 0;
         loop {
-            let change = self.base.plan_commit(attributes.clone(), asked.clone());
+            let (edit, conditions) = self.base.plan_commit(attributes.clone(), asked.clone());
             let appended_from = self.base.appended_from();
             let (appended, body) = self
                 .on_disk(move |draft| {
@@ -159,7 +177,7 @@ impl OpenSftpFile {
                     Ok((appended.transpose()?, draft.finish()?))
                 })
                 .await?;
-            let appended = match (tree.change(path, change, body).await, appended) {
+            let appended = match (tree.change(path, edit, conditions, body).await, appended) {
                 (Err(failure), Some(appended)) if failure.is_outdated => appended,
                 (outcome, _) => return outcome,
             };
@@ -175,13 +193,15 @@ impl OpenSftpFile {
     /// After a failure, the draft gives its disk space back.
     fn note_failure(&mut self, outcome: SftpResult<()>) -> SftpResult<()> {
         outcome.inspect_err(|failure| {
-            (self.failure, self.is_unsaved, self.is_shared) = (Some(failure.clone()), false, false);
+            self.failure = Some(failure.clone());
+            self.is_unsaved = false;
+            self.is_shared = false;
             *lock(&self.draft) = FileDraft::default();
         })
     }
 
-    /// Commits the draft. With `stays_open`, the draft then begins again from the committed content.
-    pub(super) async fn save(&mut self, tree: &SftpTree<'_>, stays_open: bool) -> SftpResult<()> {
+    /// Commits the draft.
+    pub(super) async fn save(&mut self, tree: &SftpTree<'_>, after: AfterSave) -> SftpResult<()> {
         self.failure.clone().map_or(Ok(()), Err)?;
         let Some(path) = self.path.clone().filter(|_| self.is_unsaved) else {
             return Ok(());
@@ -190,9 +210,10 @@ impl OpenSftpFile {
         let mut saved = self.commit(tree, &path).await;
         if let Err(failure) = &saved {
             // sshfs tells the calling program nothing about a failed close.
-            let (path, why) = (path.to_bytes(), failure.message());
+            let path = path.to_bytes();
+            let why = failure.message();
             tracing::warn!(path = ?String::from_utf8_lossy(&path), why, "an SFTP upload is not stored");
-        } else if stays_open {
+        } else if after == AfterSave::StayOpen {
             saved = self.reload(tree, &path).await;
         }
         self.is_unsaved = false;
@@ -225,8 +246,9 @@ pub(super) async fn set_saved_attributes(
     path: &SftpPath,
     attributes: WriteAttributes,
 ) -> SftpResult<()> {
-    match attributes == WriteAttributes::default() {
-        true => Ok(()),
-        false => tree.edit(path, PathEdit::SetAttributes(attributes)).await,
+    if attributes == WriteAttributes::default() {
+        Ok(())
+    } else {
+        tree.edit(path, PathEdit::SetAttributes(attributes)).await
     }
 }

@@ -5,20 +5,28 @@
 
 use std::time::Duration;
 
-use super::wire::{SftpAttributes, SftpFailure, SftpResult};
-use crate::base::access::{AccessGrant, AccessRights};
-use crate::base::consistency::{ConsistencyDemand, ConsistencyLevel};
-use crate::base::id::VolumeName;
-use crate::base::limit::PATH_BYTES_MAX;
-use crate::base::listing::ListingQuery;
-use crate::base::name::EntryName;
-use crate::base::path::VolumePath;
-use crate::base::precondition::RequestConditions;
-use crate::fs::by_path::{PathChange, PathEdit, PathRefusal, WriteAttributes};
-use crate::services::files::{
+use cellfs_base::access::{AccessGrant, AccessRights};
+use cellfs_base::consistency::{ConsistencyDemand, ConsistencyLevel};
+use cellfs_base::id::VolumeName;
+use cellfs_base::limit::PATH_BYTES_MAX;
+use cellfs_base::listing::ListingQuery;
+use cellfs_base::name::EntryName;
+use cellfs_base::path::VolumePath;
+use cellfs_base::precondition::RequestConditions;
+use cellfs_services::files::{
     ClientCredentials, Files, FilesCall, FilesError, PathContents, ReadTarget, ReceivedBody,
     StoredContent, WriteOperation,
 };
+use cellfs_volume::fs::by_path::{PathChange, PathEdit, PathRefusal, WriteAttributes};
+
+use super::wire::{SftpAttributes, SftpFailure, SftpResult};
+
+/// What to do with a symbolic link at the end of a path.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum FinalLink {
+    Follow,
+    Keep,
+}
 
 /// The most links in one path, as on Linux.
 const LINKS_MAX: usize = 40;
@@ -46,9 +54,10 @@ impl SftpPath {
                     .push(EntryName::new(name).map_err(SftpFailure::malformed)?),
             }
         }
-        match self.to_bytes().len() > PATH_BYTES_MAX {
-            true => Err(SftpFailure::malformed("the path is too long")),
-            false => Ok(self),
+        if self.to_bytes().len() > PATH_BYTES_MAX {
+            Err(SftpFailure::malformed("the path is too long"))
+        } else {
+            Ok(self)
         }
     }
 
@@ -135,15 +144,16 @@ impl<'a> SftpTree<'a> {
         }
     }
 
-    /// Follows the links in a path, and with `follows_last` also a link at its end. Returns the path
+    /// Follows the links in a path. `final_link` decides on a link at its end. Returns the path
     /// and what is there. Fails unless the directory of the last name exists.
     pub(super) async fn resolve(
         &self,
         mut path: SftpPath,
-        follows_last: bool,
+        final_link: FinalLink,
     ) -> SftpResult<(SftpPath, Option<SftpAttributes>)> {
         for _ in 0..=LINKS_MAX {
-            let (mut present, mut rest) = (path.clone(), Vec::new());
+            let mut present = path.clone();
+            let mut rest = Vec::new();
             let found = loop {
                 match self.find(&present).await? {
                     Some(found) => break found,
@@ -151,7 +161,7 @@ impl<'a> SftpTree<'a> {
                 }
             };
             match rest.len() {
-                _ if found.is_link() && (follows_last || !rest.is_empty()) => {}
+                _ if found.is_link() && (final_link == FinalLink::Follow || !rest.is_empty()) => {}
                 0 => return Ok((path, Some(found))),
                 1 if found.is_directory() => return Ok((path, None)),
                 _ => return Err(SftpFailure::not_found()),
@@ -209,7 +219,7 @@ impl<'a> SftpTree<'a> {
             let volumes = self.files.list_volumes(&self.credentials)?;
             names = volumes
                 .into_iter()
-                .map(|it| String::from(self.files.volume_name(&it)).into())
+                .map(|volume| String::from(self.files.volume_name(&volume)).into())
                 .collect();
         } else if names.is_empty() {
             let PathContents::Directory(page) = self.read(dir, after.to_vec()).await? else {
@@ -225,6 +235,7 @@ impl<'a> SftpTree<'a> {
                 })
                 .collect());
         }
+
         let mut entries = Vec::new();
         for name in names
             .into_iter()
@@ -275,7 +286,8 @@ impl<'a> SftpTree<'a> {
     pub(super) async fn change(
         &self,
         path: &SftpPath,
-        (edit, conditions): (PathEdit, RequestConditions),
+        edit: PathEdit,
+        conditions: RequestConditions,
         mut body: ReceivedBody,
     ) -> SftpResult<()> {
         let (mut call, path) = self.begin_call(path)?;
@@ -291,7 +303,8 @@ impl<'a> SftpTree<'a> {
     pub(super) async fn edit(&self, path: &SftpPath, edit: PathEdit) -> SftpResult<()> {
         self.change(
             path,
-            (edit, RequestConditions::default()),
+            edit,
+            RequestConditions::default(),
             ReceivedBody::default(),
         )
         .await
@@ -313,7 +326,7 @@ impl<'a> SftpTree<'a> {
             ..WriteAttributes::default()
         });
         // Programs use a new directory as a lock.
-        self.change(path, (edit, require_absence()), ReceivedBody::default())
+        self.change(path, edit, require_absence(), ReceivedBody::default())
             .await
     }
 
@@ -342,14 +355,16 @@ impl<'a> SftpTree<'a> {
                 "nothing can be renamed into another volume: copy it",
             ));
         }
+
         let to = self.begin_call(to)?.1;
-        let edit = match overwrites {
-            true => PathEdit::Rename(to),
-            false => PathEdit::Transfer {
+        let edit = if overwrites {
+            PathEdit::Rename(to)
+        } else {
+            PathEdit::Transfer {
                 to,
                 is_copy: false,
                 overwrites,
-            },
+            }
         };
         self.edit(from, edit).await
     }

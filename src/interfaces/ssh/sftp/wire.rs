@@ -3,11 +3,10 @@
 //! The crate `russh-sftp` takes names for UTF-8 and replaces other bytes, which would name another file.
 
 use bytes::{Buf, BufMut, Bytes};
-
-use crate::base::listing::EntryDescription;
-use crate::base::volume_limits::LimitRefusal;
-use crate::fs::by_path::PathRefusal;
-use crate::services::files::FilesError;
+use cellfs_base::listing::EntryDescription;
+use cellfs_base::volume_limits::LimitRefusal;
+use cellfs_services::files::FilesError;
+use cellfs_volume::fs::by_path::PathRefusal;
 
 /// The longest packet and the longest content in one, as for OpenSSH.
 pub(super) const PACKET_BYTES_MAX: usize = 256 << 10;
@@ -88,7 +87,8 @@ impl SftpFailure {
 
     /// Returns a line for standard error, because OpenSSH's clients show only the code.
     pub(super) fn explain(&self) -> Option<String> {
-        (self.needs_explanation).then(|| format!("cellfs: {}\r\n", self.message.trim_end()))
+        self.needs_explanation
+            .then(|| format!("cellfs: {}\r\n", self.message.trim_end()))
     }
 
     pub(super) fn end_of_file() -> Self {
@@ -230,11 +230,9 @@ impl SftpAttributes {
         let permissions = String::from_iter("rwxrwxrwx".chars().enumerate().map(bit));
         let time =
             jiff::Timestamp::from_second(self.modified.unwrap_or(0).into()).unwrap_or_default();
-        let (kind, size, day) = (
-            char::from(kind),
-            self.size.unwrap_or(0),
-            time.strftime("%b %e  %Y"),
-        );
+        let kind = char::from(kind);
+        let size = self.size.unwrap_or(0);
+        let day = time.strftime("%b %e  %Y");
         format!("{kind}{permissions}    1 cellfs   cellfs   {size:>10} {day} ")
     }
 }
@@ -304,8 +302,11 @@ pub(super) enum SftpAnswer {
 impl SftpAnswer {
     /// Returns the fields of `statvfs`. A volume has no limit of files.
     pub(super) fn describe_disk(free_bytes: u64, bytes: u64) -> Self {
-        let (block, files, name_bytes) = (4096, u32::MAX.into(), 255);
-        let (blocks, free) = (bytes / block, free_bytes / block);
+        let block = 4096;
+        let files = u32::MAX.into();
+        let name_bytes = 255;
+        let blocks = bytes / block;
+        let free = free_bytes / block;
         Self::Numbers(vec![
             block, block, blocks, free, free, files, files, files, 0, 0, name_bytes,
         ])
@@ -374,7 +375,8 @@ pub(super) fn encode(mut id: u32, answer: SftpResult<SftpAnswer>) -> Bytes {
             201
         }
     };
-    let (length, mut head) = (packet.len() - 4, packet.as_mut_slice());
+    let length = packet.len() - 4;
+    let mut head = packet.as_mut_slice();
     put_length(&mut head, length);
     head.put_u8(kind);
     head.put_u32(id);

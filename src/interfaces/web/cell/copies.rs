@@ -2,18 +2,18 @@
 
 use std::str::FromStr;
 
+use cellfs_base::copy_number::CopyNumber;
+use cellfs_base::readable::{format_bytes, format_count, format_seconds};
+use cellfs_services::copies::commands::{LayoutChange, LayoutCommand};
+use cellfs_services::copies::reports::{FileTotal, LayoutReport};
 use maud::{Markup, html};
 
 use super::frame;
-use crate::base::copy_number::CopyNumber;
-use crate::base::readable::{format_bytes, format_count, format_seconds};
-use crate::interfaces::web::address::PageAddress;
-use crate::interfaces::web::error::{PageError, PageResult};
-use crate::interfaces::web::layout::{ActionOutcome, MainTab, PageView};
-use crate::interfaces::web::request::PageRequest;
-use crate::interfaces::web::widgets::{badge, name, sentence, unreached};
-use crate::services::copies::commands::{LayoutChange, LayoutCommand};
-use crate::services::copies::reports::{FileTotal, LayoutReport};
+use crate::web::address::PageAddress;
+use crate::web::error::{PageError, PageResult};
+use crate::web::layout::{ActionOutcome, MainTab, PageView};
+use crate::web::request::PageRequest;
+use crate::web::widgets::{badge, name, sentence, unreached};
 
 fn describe_number(number: CopyNumber) -> String {
     match number.count() {
@@ -33,20 +33,19 @@ fn describe_total(total: FileTotal) -> String {
     }
 }
 
-async fn run_layout(
-    request: &PageRequest,
-    copies: Option<CopyNumber>,
-    plan: bool,
-) -> PageResult<LayoutReport> {
+fn layout_command(copies: Option<CopyNumber>) -> LayoutCommand {
     let change = LayoutChange {
         copies,
         ..LayoutChange::default()
     };
-    request.run(LayoutCommand { change, plan }).await
+    LayoutCommand {
+        change,
+        plan: false,
+    }
 }
 
 fn chosen_number(request: &PageRequest) -> PageResult<CopyNumber> {
-    let number = request.parsed(("copies", "copies"), CopyNumber::from_str)?;
+    let number = request.parsed("copies", "copies", CopyNumber::from_str)?;
     number.ok_or_else(|| PageError::invalid("choose a number of copies"))
 }
 
@@ -76,7 +75,7 @@ fn node_table(report: &LayoutReport) -> Markup {
 }
 
 pub(crate) async fn show(request: &PageRequest) -> PageResult<PageView> {
-    let report = run_layout(request, None, false).await?;
+    let report = request.run(layout_command(None)).await?;
     let current = report.status.number;
     let most = u8::try_from(report.nodes.len())
         .unwrap_or(u8::MAX)
@@ -103,8 +102,13 @@ pub(crate) async fn show(request: &PageRequest) -> PageResult<PageView> {
 
 pub(crate) async fn ask(request: &PageRequest) -> PageResult<PageView> {
     let number = chosen_number(request)?;
-    let report = run_layout(request, Some(number), true).await?;
-    let (plan, status) = (report.plan.unwrap_or_default(), &report.status);
+    let command = LayoutCommand {
+        plan: true,
+        ..layout_command(Some(number))
+    };
+    let report = request.run(command).await?;
+    let plan = report.plan.unwrap_or_default();
+    let status = &report.status;
     let fields = html! {
         p { "The cell will keep " strong { (describe_number(number)) } " of each large file." }
         @if number == CopyNumber::Count(1) { p.notice.yellow { "With one copy, a broken disk loses files for good." } }
@@ -115,20 +119,22 @@ pub(crate) async fn ask(request: &PageRequest) -> PageResult<PageView> {
             @if status.unplaceable.files > 0 { li { "Too few nodes can take copies of " (describe_total(status.unplaceable)) "." } }
         }
     };
-    let submit = (
-        PageAddress::new("set-copies").with("copies", number.to_string()),
-        html! { button.primary { "Apply" } },
-    );
+    let action = PageAddress::new("set-copies").with("copies", number.to_string());
+    let button = html! { button.primary { "Apply" } };
     Ok(PageView::question(
-        (MainTab::Cell, "Change the number of copies?"),
+        MainTab::Cell,
+        "Change the number of copies?",
         &fields,
-        submit,
+        action,
+        button,
         &PageAddress::new("copies"),
     ))
 }
 
 pub(crate) async fn apply(request: &PageRequest) -> PageResult<ActionOutcome> {
-    let report = run_layout(request, Some(chosen_number(request)?), false).await?;
+    let report = request
+        .run(layout_command(Some(chosen_number(request)?)))
+        .await?;
     let message = html! {
         p { "The cell is now set to keep " (describe_number(report.status.number)) " of each large file." }
         (unreached(&report.unreached, "They get the change when they connect."))

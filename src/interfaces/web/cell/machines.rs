@@ -1,28 +1,34 @@
 //! The members of the cell, inviting a machine, and admitting one by its pairing code.
 
+use cellfs_base::duration;
+use cellfs_base::readable::format_bytes;
+use cellfs_base::readable::format_seconds;
+use cellfs_services::health::commands::StatusCommand;
+use cellfs_services::health::reports::NodeStatus;
+use cellfs_services::members::commands::{
+    AdmitCommand, InviteCommand, MembersCommand, ReadOnlyInviteCommand,
+};
+use cellfs_services::ordering::reports::OrderingStatus;
 use maud::{Markup, html};
 
 use super::frame;
-use crate::base::duration;
-use crate::base::readable::format_bytes;
-use crate::base::readable::format_seconds;
-use crate::interfaces::web::address::PageAddress;
-use crate::interfaces::web::error::PageResult;
-use crate::interfaces::web::layout::{ActionOutcome, MainTab, PageView};
-use crate::interfaces::web::request::PageRequest;
-use crate::interfaces::web::widgets::{badge, copyable, name, names, time};
-use crate::services::health::commands::StatusCommand;
-use crate::services::health::reports::NodeStatus;
-use crate::services::members::commands::{
-    AdmitCommand, InviteCommand, MembersCommand, ReadOnlyInviteCommand,
-};
-use crate::services::ordering::reports::OrderingStatus;
+use crate::web::address::PageAddress;
+use crate::web::error::PageResult;
+use crate::web::layout::{ActionOutcome, MainTab, PageView};
+use crate::web::request::PageRequest;
+use crate::web::widgets::{badge, copyable, name, names, time};
 
 const DAY_S: u64 = 86_400;
 
 pub(crate) async fn show(request: &PageRequest) -> PageResult<PageView> {
     let mut members = request.run(MembersCommand).await?;
-    members.sort_by_key(|it| (it.state != "pending", it.state != "member", it.name.clone()));
+    members.sort_by_key(|member| {
+        (
+            member.state != "pending",
+            member.state != "member",
+            member.name.clone(),
+        )
+    });
     let status = request.run(StatusCommand).await?;
     let content = html! {
         div.columns {
@@ -76,7 +82,7 @@ fn describe_storage(status: &NodeStatus) -> Markup {
         status
             .volumes
             .iter()
-            .filter_map(|it| Some((&it.name, it.limits.as_ref()?))),
+            .filter_map(|volume| Some((&volume.name, volume.limits.as_ref()?))),
     );
     html! {
         @if !limited.is_empty() || status.content_disk.is_some() {
@@ -125,19 +131,20 @@ fn describe_ordering(ordering: &OrderingStatus) -> Markup {
 
 pub(crate) async fn invite(request: &PageRequest) -> PageResult<ActionOutcome> {
     let expires_s = request
-        .parsed(("expires", "validity"), duration::parse)?
+        .parsed("expires", "validity", duration::parse)?
         .unwrap_or(DAY_S);
     let command = InviteCommand {
         uses: 1,
         expires_s,
         only_token: false,
     };
-    let (ticket, outdated) = match request.fields.has("read-only") {
-        true => request
+    let (ticket, outdated) = if request.fields.has("read-only") {
+        request
             .run(ReadOnlyInviteCommand(command))
             .await
-            .map(|it| (it.ticket, it.outdated))?,
-        false => (request.run(command).await?, Vec::new()),
+            .map(|it| (it.ticket, it.outdated))?
+    } else {
+        (request.run(command).await?, Vec::new())
     };
     let message = html! {
         p { strong { "Install cellfs on the new machine, and run this there:" } }
@@ -155,14 +162,14 @@ pub(crate) fn ask_admit(request: &PageRequest) -> PageResult<PageView> {
         p.pairing { (name(&code)) }
         p.muted { "A member can read and change all files." }
     };
-    let submit = (
-        PageAddress::new("admit").with("code", code),
-        html! { button.primary { "Admit" } },
-    );
+    let action = PageAddress::new("admit").with("code", code);
+    let button = html! { button.primary { "Admit" } };
     Ok(PageView::question(
-        (MainTab::Cell, "Admit this machine?"),
+        MainTab::Cell,
+        "Admit this machine?",
         &fields,
-        submit,
+        action,
+        button,
         &PageAddress::new("cell"),
     ))
 }

@@ -1,17 +1,17 @@
 //! Listing, adding and removing the mirrors on other git servers.
 
+use cellfs_base::secret_text::SecretText;
+use cellfs_services::health::commands::StatusCommand;
+use cellfs_services::mirrors::commands::{AddMirrorCommand, MirrorStatus, RemoveMirrorCommand};
 use hyper::StatusCode;
 use maud::{Markup, html};
 
 use super::{frame, volume_options};
-use crate::base::secret_text::SecretText;
-use crate::interfaces::web::address::PageAddress;
-use crate::interfaces::web::error::{PageError, PageResult};
-use crate::interfaces::web::layout::{ActionOutcome, MainTab, PageView};
-use crate::interfaces::web::request::PageRequest;
-use crate::interfaces::web::widgets::{badge, copyable, name, sentence, unreached};
-use crate::services::health::commands::StatusCommand;
-use crate::services::mirrors::commands::{AddMirrorCommand, MirrorStatus, RemoveMirrorCommand};
+use crate::web::address::PageAddress;
+use crate::web::error::{PageError, PageResult};
+use crate::web::layout::{ActionOutcome, MainTab, PageView};
+use crate::web::request::PageRequest;
+use crate::web::widgets::{badge, copyable, name, sentence, unreached};
 
 /// Each direction with its value in the form, whether it pulls and pushes, and its label.
 const DIRECTIONS: [(&str, (bool, bool), &str); 3] = [
@@ -68,7 +68,7 @@ fn row(mirror: &MirrorStatus) -> Markup {
 pub(crate) async fn add(request: &PageRequest) -> PageResult<ActionOutcome> {
     let direction = DIRECTIONS
         .iter()
-        .find(|it| it.0.as_bytes() == request.fields.bytes("direction"));
+        .find(|(value, ..)| value.as_bytes() == request.fields.bytes("direction"));
     let (pull, push) = direction
         .ok_or_else(|| PageError::invalid("choose where the changes go"))?
         .1;
@@ -95,22 +95,20 @@ pub(crate) async fn add(request: &PageRequest) -> PageResult<ActionOutcome> {
 }
 
 pub(crate) async fn ask_remove(request: &PageRequest) -> PageResult<PageView> {
-    let (id, mirrors) = (
-        request.required("id")?,
-        request.run(StatusCommand).await?.mirrors,
-    );
-    let mirror = mirrors.iter().find(|it| it.id == id);
+    let id = request.required("id")?;
+    let mirrors = request.run(StatusCommand).await?.mirrors;
+    let mirror = mirrors.iter().find(|mirror| mirror.id == id);
     let mirror =
         mirror.ok_or_else(|| PageError::new(StatusCode::NOT_FOUND, "there is no such mirror"))?;
     let fields = html! { p { "The cell stops mirroring " strong { (name(&mirror.url)) } ". Both sides keep what they have." } };
-    let submit = (
-        PageAddress::new("remove-mirror").with("id", id),
-        html! { button.danger { "Remove" } },
-    );
+    let action = PageAddress::new("remove-mirror").with("id", id);
+    let button = html! { button.danger { "Remove" } };
     Ok(PageView::question(
-        (MainTab::Cell, "Remove this mirror?"),
+        MainTab::Cell,
+        "Remove this mirror?",
         &fields,
-        submit,
+        action,
+        button,
         &PageAddress::new("mirrors"),
     ))
 }

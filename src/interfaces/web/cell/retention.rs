@@ -2,19 +2,19 @@
 
 use std::str::FromStr;
 
+use cellfs_base::duration;
+use cellfs_base::readable::{format_bytes, format_count};
+use cellfs_base::retention_policy::RetentionPolicy;
+use cellfs_services::retention::commands::{PolicyChange, RetentionCommand};
+use cellfs_services::retention::reports::{PolicyLoss, RetentionReport};
 use maud::{Markup, html};
 
 use super::frame;
-use crate::base::duration;
-use crate::base::readable::{format_bytes, format_count};
-use crate::base::retention_policy::RetentionPolicy;
-use crate::interfaces::web::address::PageAddress;
-use crate::interfaces::web::error::PageResult;
-use crate::interfaces::web::layout::{ActionOutcome, MainTab, PageView};
-use crate::interfaces::web::request::PageRequest;
-use crate::interfaces::web::widgets::{name, sentence, unreached, volume_choice};
-use crate::services::retention::commands::{PolicyChange, RetentionCommand};
-use crate::services::retention::reports::{PolicyLoss, RetentionReport};
+use crate::web::address::PageAddress;
+use crate::web::error::PageResult;
+use crate::web::layout::{ActionOutcome, MainTab, PageView};
+use crate::web::request::PageRequest;
+use crate::web::widgets::{name, sentence, unreached, volume_choice};
 
 /// The fields of the form, which the question passes on.
 const FIELDS: [&str; 6] = ["volume", "all", "within", "daily", "monthly", "history"];
@@ -28,7 +28,7 @@ fn format_period(seconds: u64) -> String {
     ]
     .into_iter();
     let (size, one, many) = units
-        .find(|it| seconds.is_multiple_of(it.0))
+        .find(|(unit, ..)| seconds.is_multiple_of(*unit))
         .unwrap_or((1, "second", "seconds"));
     format_count(seconds / size, one, many)
 }
@@ -84,8 +84,8 @@ fn list_losses(loss: PolicyLoss) -> Vec<String> {
     ];
     parts
         .into_iter()
-        .filter(|it| it.0 > 0)
-        .map(|it| it.1)
+        .filter(|(count, _)| *count > 0)
+        .map(|(_, text)| text)
         .collect()
 }
 
@@ -101,18 +101,17 @@ async fn current_report(request: &PageRequest) -> PageResult<RetentionReport> {
         .await
 }
 
-async fn run_change(request: &PageRequest, dry_run: bool) -> PageResult<RetentionReport> {
-    let (mut change, mut history) = (PolicyChange::KeepAll, None);
+async fn read_command(request: &PageRequest) -> PageResult<RetentionCommand> {
+    let mut change = PolicyChange::KeepAll;
+    let mut history = None;
     if !request.fields.has("all") {
         change = PolicyChange::Set(RetentionPolicy {
             keep_within: request
-                .parsed(("within", "every version"), duration::parse_period)?
+                .parsed("within", "every version", duration::parse_period)?
                 .unwrap_or(0),
-            keep_daily: request
-                .parsed(("daily", "days"), u32::from_str)?
-                .unwrap_or(0),
+            keep_daily: request.parsed("daily", "days", u32::from_str)?.unwrap_or(0),
             keep_monthly: request
-                .parsed(("monthly", "months"), u32::from_str)?
+                .parsed("monthly", "months", u32::from_str)?
                 .unwrap_or(0),
         });
         if request.fields.has("history") {
@@ -126,15 +125,15 @@ async fn run_change(request: &PageRequest, dry_run: bool) -> PageResult<Retentio
             );
         }
     }
-    let (volume, change) = (Some(request.volume()?), Some(change));
-    request
-        .run(RetentionCommand {
-            volume,
-            change,
-            history,
-            dry_run,
-        })
-        .await
+
+    let volume = Some(request.volume()?);
+    let change = Some(change);
+    Ok(RetentionCommand {
+        volume,
+        change,
+        history,
+        dry_run: false,
+    })
 }
 
 pub(crate) async fn show(request: &PageRequest) -> PageResult<PageView> {
@@ -177,7 +176,11 @@ pub(crate) async fn show(request: &PageRequest) -> PageResult<PageView> {
 }
 
 pub(crate) async fn ask(request: &PageRequest) -> PageResult<PageView> {
-    let report = run_change(request, true).await?;
+    let command = RetentionCommand {
+        dry_run: true,
+        ..read_command(request).await?
+    };
+    let report = request.run(command).await?;
     let losses = list_losses(report.loss.unwrap_or_default());
     let fields = html! {
         (describe_policy(&report))
@@ -196,15 +199,18 @@ pub(crate) async fn ask(request: &PageRequest) -> PageResult<PageView> {
     let button = html! { button.(if losses.is_empty() { "primary" } else { "danger" }) { "Set the policy" } };
     let back = PageAddress::new("retention").with("volume", &report.volume);
     Ok(PageView::question(
-        (MainTab::Cell, "Set this retention policy?"),
+        MainTab::Cell,
+        "Set this retention policy?",
         &fields,
-        (action, button),
+        action,
+        button,
         &back,
     ))
 }
 
 pub(crate) async fn apply(request: &PageRequest) -> PageResult<ActionOutcome> {
-    let report = run_change(request, false).await?;
+    let command = read_command(request).await?;
+    let report = request.run(command).await?;
     let message = html! {
         p { "The policy is set." }
         (unreached(&report.unreached, "They get the policy when they connect."))

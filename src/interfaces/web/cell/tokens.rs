@@ -1,19 +1,19 @@
 //! Listing, creating and revoking the tokens of the cell.
 
+use cellfs_base::access::AccessRights;
+use cellfs_base::duration;
+use cellfs_base::path::VolumePath;
+use cellfs_services::tokens::commands::{
+    ListTokensCommand, NewTokenCommand, RevokeTokenCommand, TokenSummary,
+};
 use maud::{Markup, html};
 
 use super::{frame, volume_options};
-use crate::base::access::AccessRights;
-use crate::base::duration;
-use crate::base::path::VolumePath;
-use crate::interfaces::web::address::PageAddress;
-use crate::interfaces::web::error::{PageError, PageResult};
-use crate::interfaces::web::layout::{ActionOutcome, MainTab, PageView};
-use crate::interfaces::web::request::PageRequest;
-use crate::interfaces::web::widgets::{badge, copyable, name, time, unreached};
-use crate::services::tokens::commands::{
-    ListTokensCommand, NewTokenCommand, RevokeTokenCommand, TokenSummary,
-};
+use crate::web::address::PageAddress;
+use crate::web::error::{PageError, PageResult};
+use crate::web::layout::{ActionOutcome, MainTab, PageView};
+use crate::web::request::PageRequest;
+use crate::web::widgets::{badge, copyable, name, time, unreached};
 
 /// Each level with its value in the form and its label.
 const RIGHTS: [(AccessRights, &str, &str); 3] = [
@@ -71,7 +71,7 @@ fn row(token: &TokenSummary) -> Markup {
 pub(crate) async fn create(request: &PageRequest) -> PageResult<ActionOutcome> {
     let rights = RIGHTS
         .iter()
-        .find(|it| it.1.as_bytes() == request.fields.bytes("rights"));
+        .find(|(_, value, ..)| value.as_bytes() == request.fields.bytes("rights"));
     let all_volumes = request.fields.bytes("volume") == b"*";
     let created = request.run(NewTokenCommand {
         name: request.required("name")?,
@@ -82,7 +82,7 @@ pub(crate) async fn create(request: &PageRequest) -> PageResult<ActionOutcome> {
         all_volumes,
         // An empty path must not widen the token to the whole volume.
         path: VolumePath::new(request.required("path")?.as_bytes()).map_err(PageError::invalid)?,
-        expires_s: request.parsed(("expires", "validity"), duration::parse)?,
+        expires_s: request.parsed("expires", "validity", duration::parse)?,
     });
     let created = created.await?;
     let message = html! {
@@ -98,14 +98,14 @@ pub(crate) async fn create(request: &PageRequest) -> PageResult<ActionOutcome> {
 pub(crate) fn ask_revoke(request: &PageRequest) -> PageResult<PageView> {
     let token = request.required("name")?;
     let fields = html! { p { "Every program, browser and SSH key that uses " strong { (name(&token)) } " loses its access. This cannot be undone." } };
-    let submit = (
-        PageAddress::new("revoke").with("name", token),
-        html! { button.danger { "Revoke" } },
-    );
+    let action = PageAddress::new("revoke").with("name", token);
+    let button = html! { button.danger { "Revoke" } };
     Ok(PageView::question(
-        (MainTab::Cell, "Revoke this token?"),
+        MainTab::Cell,
+        "Revoke this token?",
         &fields,
-        submit,
+        action,
+        button,
         &PageAddress::new("tokens"),
     ))
 }

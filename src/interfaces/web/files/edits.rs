@@ -3,16 +3,16 @@
 //! Invariant: a form carries the tag of the entry that its question showed, and the change fails if
 //! the entry has another tag by then. Nothing replaces an existing entry.
 
+use cellfs_base::path::VolumePath;
+use cellfs_base::readable::format_bytes;
+use cellfs_services::files::ReceivedBody;
+use cellfs_volume::fs::by_path::{PathEdit, WriteAttributes};
 use maud::html;
 
-use crate::base::path::VolumePath;
-use crate::base::readable::format_bytes;
-use crate::fs::by_path::{PathEdit, WriteAttributes};
-use crate::interfaces::web::error::{PageError, PageResult};
-use crate::interfaces::web::layout::{ActionOutcome, MainTab, PageView};
-use crate::interfaces::web::request::VolumePlace;
-use crate::interfaces::web::widgets::name;
-use crate::services::files::ReceivedBody;
+use crate::web::error::{PageError, PageResult};
+use crate::web::layout::{ActionOutcome, MainTab, PageView};
+use crate::web::request::VolumePlace;
+use crate::web::widgets::name;
 
 fn typed_name<'a>(place: &VolumePlace<'a>) -> PageResult<&'a [u8]> {
     place.request.required("name")?;
@@ -23,14 +23,14 @@ pub(crate) fn ask_new_folder(place: &VolumePlace<'_>) -> PageView {
     let fields = html! {
         label { span { "Name of the folder in " (name(place.name())) } input name="name" required autofocus autocomplete="off"; }
     };
-    let submit = (
-        place.link("new-folder"),
-        html! { button.primary { "Create" } },
-    );
+    let action = place.link("new-folder");
+    let button = html! { button.primary { "Create" } };
     PageView::question(
-        (MainTab::Files, "New folder"),
+        MainTab::Files,
+        "New folder",
         &fields,
-        submit,
+        action,
+        button,
         &place.link("files"),
     )
 }
@@ -60,15 +60,15 @@ pub(crate) async fn ask_rename(place: &VolumePlace<'_>) -> PageResult<PageView> 
         }
         p.muted { "To move it, give the whole path, such as " code { "/archive/notes.txt" } "." }
     };
-    let submit = (
-        place.link("rename").with("seen", entry.etag),
-        html! { button.primary { "Rename" } },
-    );
+    let action = place.link("rename").with("seen", entry.etag);
+    let button = html! { button.primary { "Rename" } };
     let back = place.parent_or_self().link("files");
     Ok(PageView::question(
-        (MainTab::Files, "Rename"),
+        MainTab::Files,
+        "Rename",
         &fields,
-        submit,
+        action,
+        button,
         &back,
     ))
 }
@@ -87,6 +87,7 @@ pub(crate) async fn rename(place: &VolumePlace<'_>) -> PageResult<ActionOutcome>
     if target.path == place.path {
         return Err(PageError::invalid("that is the present name"));
     }
+
     let edit = PathEdit::Transfer {
         to: target.path.clone(),
         is_copy: false,
@@ -119,24 +120,22 @@ pub(crate) async fn ask_delete(place: &VolumePlace<'_>) -> PageResult<PageView> 
     } else {
         "Delete this file?"
     };
-    let submit = (
-        place.link("delete").with("seen", entry.etag),
-        html! { button.danger { "Delete" } },
-    );
+    let action = place.link("delete").with("seen", entry.etag);
+    let button = html! { button.danger { "Delete" } };
     let back = place.parent_or_self().link("files");
     Ok(PageView::question(
-        (MainTab::Files, title),
+        MainTab::Files,
+        title,
         &fields,
-        submit,
+        action,
+        button,
         &back,
     ))
 }
 
 pub(crate) async fn delete(place: &VolumePlace<'_>) -> PageResult<ActionOutcome> {
-    let (edit, seen) = (
-        PathEdit::Delete { is_recursive: true },
-        place.request.required("seen")?,
-    );
+    let edit = PathEdit::Delete { is_recursive: true };
+    let seen = place.request.required("seen")?;
     place
         .change(edit, Some(seen), &mut ReceivedBody::default())
         .await?;

@@ -1,17 +1,17 @@
 //! The page of one file: its content, its attributes, and the nodes that have it.
 
+use cellfs_base::listing::EntryDescription;
+use cellfs_base::readable::format_bytes;
+use cellfs_services::files::StoredContent;
+use cellfs_services::levels::reports::LocateReport;
 use maud::{Markup, html};
 
 use super::past_notice;
 use super::preview::ShownContent;
-use crate::base::listing::EntryDescription;
-use crate::base::readable::format_bytes;
-use crate::interfaces::web::error::PageResult;
-use crate::interfaces::web::layout::{MainTab, PageView};
-use crate::interfaces::web::request::VolumePlace;
-use crate::interfaces::web::widgets::{PageIcon, badge, breadcrumbs, icon, name, sentence, time};
-use crate::services::files::StoredContent;
-use crate::services::levels::reports::LocateReport;
+use crate::web::error::PageResult;
+use crate::web::layout::{MainTab, PageView};
+use crate::web::request::VolumePlace;
+use crate::web::widgets::{PageIcon, badge, breadcrumbs, icon, name, sentence, time};
 
 pub(super) async fn show(
     place: &VolumePlace<'_>,
@@ -19,7 +19,7 @@ pub(super) async fn show(
     file: &EntryDescription,
     content: StoredContent,
 ) -> PageResult<PageView> {
-    let preview = ShownContent::new((place, at), file, content).await;
+    let preview = ShownContent::new(place, at, file, content).await;
     let files = &place.request.gateway.files;
     let located = match at {
         None => Some(files.locate(&mut place.call(), place.path.clone()).await?),

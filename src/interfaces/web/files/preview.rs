@@ -5,17 +5,18 @@
 
 use std::time::Duration;
 
+use cellfs_base::listing::{EntryDescription, ListingQuery};
+use cellfs_base::readable::format_bytes;
+use cellfs_base::tasks;
+use cellfs_base::text_file;
+use cellfs_services::files::{PathContents, StoredContent};
 use maud::{Markup, html};
 
-use crate::base::listing::{EntryDescription, ListingQuery};
-use crate::base::readable::format_bytes;
-use crate::base::text_file;
-use crate::interfaces::api::{is_utf8_text, media_type_of};
-use crate::interfaces::web::error::{PageError, PageResult};
-use crate::interfaces::web::request::VolumePlace;
-use crate::interfaces::web::text_diff::TextComparison;
-use crate::interfaces::web::widgets::{name, visible_text};
-use crate::services::files::{PathContents, StoredContent};
+use crate::api::{is_utf8_text, media_type_of};
+use crate::web::error::{PageError, PageResult};
+use crate::web::request::VolumePlace;
+use crate::web::text_diff::TextComparison;
+use crate::web::widgets::{name, visible_text};
 
 /// The most bytes of a text that a page shows.
 const SHOWN_BYTES_MAX: usize = 256 << 10;
@@ -49,11 +50,13 @@ pub(crate) enum ShownContent {
 
 impl ShownContent {
     pub(super) async fn new(
-        (place, at): (&VolumePlace<'_>, Option<&str>),
+        place: &VolumePlace<'_>,
+        at: Option<&str>,
         description: &EntryDescription,
         content: StoredContent,
     ) -> Self {
-        let (size, is_link) = (description.size, description.kind == "link");
+        let size = description.size;
+        let is_link = description.kind == "link";
         Self::Other(match content {
             StoredContent::Buffered(target) if is_link => {
                 html! { p.remark { "A symbolic link to " (name(&target)) } }
@@ -74,7 +77,7 @@ impl ShownContent {
             StoredContent::Streamed(mut reader) => {
                 let len =
                     usize::try_from(size).map_or(SHOWN_BYTES_MAX, |it| it.min(SHOWN_BYTES_MAX));
-                let read = tokio::task::spawn_blocking(move || reader.read(0, len));
+                let read = tasks::spawn_blocking(move || reader.read(0, len));
                 match tokio::time::timeout(FETCH_PATIENCE, read).await {
                     Ok(Ok(Ok(start))) if is_utf8_text(&start, size) => text_markup(
                         &String::from_utf8_lossy(&start),
@@ -94,7 +97,7 @@ impl ShownContent {
                 description,
                 content,
                 ..
-            }) => Self::new((place, at), &description, content).await,
+            }) => Self::new(place, at, &description, content).await,
             Ok(PathContents::Directory(_)) => Self::Other(html! { p.remark { "A folder" } }),
             Err(error) => {
                 Self::Other(html! { p.remark { "Not shown: " (name(error.to_string())) } })
@@ -107,8 +110,9 @@ impl ShownContent {
         let (Self::Text(old), Self::Text(new)) = (self, new) else {
             return Ok(None);
         };
-        let (old, new) = (old.clone(), new.clone());
-        let task = tokio::task::spawn_blocking(move || TextComparison::new(&old, &new));
+        let old = old.clone();
+        let new = new.clone();
+        let task = tasks::spawn_blocking(move || TextComparison::new(&old, &new));
         let failed = |error| PageError::new(hyper::StatusCode::INTERNAL_SERVER_ERROR, error);
         task.await.map(Some).map_err(failed)
     }

@@ -3,12 +3,13 @@
 
 use std::time::{Duration, Instant};
 
+use cellfs_base::listing::{EntryDescription, ListingQuery, PageEntry};
+use cellfs_base::path::VolumePath;
+use cellfs_services::files::PathContents;
+
 use super::{FolderRows, PAGE_ENTRIES};
-use crate::base::listing::{EntryDescription, ListingQuery, PageEntry};
-use crate::base::path::VolumePath;
-use crate::interfaces::web::error::{PageError, PageResult};
-use crate::interfaces::web::request::VolumePlace;
-use crate::services::files::PathContents;
+use crate::web::error::{PageError, PageResult};
+use crate::web::request::VolumePlace;
 
 /// No further batch begins after this time.
 const SEARCH_TIME: Duration = Duration::from_secs(3);
@@ -17,7 +18,8 @@ const BATCH_ENTRIES: usize = 10_000;
 /// Returns the ends of the parts of `path` whose last name contains `wanted`, which is in lower
 /// case. The directories that `previous` lies in have been reported already.
 fn matching_ends(path: &[u8], previous: &[u8], wanted: &str) -> Vec<usize> {
-    let (mut ends, mut start) = (Vec::new(), 0);
+    let mut ends = Vec::new();
+    let mut start = 0;
     for name in path.split(|byte| *byte == b'/') {
         let end = start + name.len();
         let is_known = path
@@ -42,7 +44,9 @@ pub(super) async fn find_names(
     wanted: &str,
     mut after: Vec<u8>,
 ) -> PageResult<FolderRows> {
-    let (wanted, started, mut entries) = (wanted.to_lowercase(), Instant::now(), Vec::new());
+    let wanted = wanted.to_lowercase();
+    let started = Instant::now();
+    let mut entries = Vec::new();
     loop {
         let query = ListingQuery {
             after: after.clone(),

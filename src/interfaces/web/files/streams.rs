@@ -8,21 +8,23 @@ use hyper::{Request, Response, header};
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 
 use super::preview::picture_type;
-use crate::interfaces::api::OCTET_STREAM;
-use crate::interfaces::http::{HttpPeer, ResponseBody, send_while, set_header};
-use crate::interfaces::web::address::escape;
-use crate::interfaces::web::error::{PageError, PageResult};
-use crate::interfaces::web::request::PageRequest;
-use crate::interfaces::web::widgets::visible_text;
+use crate::api::OCTET_STREAM;
+use crate::http::{HttpPeer, ResponseBody, send_while, set_header};
+use crate::web::address::escape;
+use crate::web::error::{PageError, PageResult};
+use crate::web::request::PageRequest;
+use crate::web::widgets::visible_text;
 
 async fn ask_api(
     request: &PageRequest,
-    (mut sent, peer): (Request<Incoming>, HttpPeer),
+    mut sent: Request<Incoming>,
+    peer: HttpPeer,
     target: &str,
 ) -> PageResult<Response<ResponseBody>> {
     *sent.uri_mut() = target.parse().map_err(PageError::invalid)?;
     sent.extensions_mut().insert(request.credentials());
-    let (gateway, session) = (request.gateway.clone(), request.session.clone());
+    let gateway = request.gateway.clone();
+    let session = request.session.clone();
     let mut response = gateway.api.call(sent, peer).await;
     response.headers_mut().remove(header::WWW_AUTHENTICATE);
     Ok(send_while(response, move || {
@@ -35,7 +37,7 @@ pub(crate) async fn events(
     sent: Request<Incoming>,
     peer: HttpPeer,
 ) -> PageResult<Response<ResponseBody>> {
-    ask_api(request, (sent, peer), "/v1/events").await
+    ask_api(request, sent, peer, "/v1/events").await
 }
 
 pub(crate) async fn download(
@@ -43,18 +45,20 @@ pub(crate) async fn download(
     sent: Request<Incoming>,
     peer: HttpPeer,
 ) -> PageResult<Response<ResponseBody>> {
-    let (place, at) = (request.place()?, request.fields.text("at"));
+    let place = request.place()?;
+    let at = request.fields.text("at");
     if place.stat(at.as_deref()).await?.kind == "directory" {
         return Err(PageError::invalid("a folder cannot be downloaded")
             .hint("open it, and download its files"));
     }
+
     let mut target = format!(
         "/v1/files/{}/{}",
         place.volume,
         escape(place.path.as_bytes())
     );
     target.extend(at.map(|at| format!("?at={}", escape(at.as_bytes()))));
-    let mut response = ask_api(request, (sent, peer), &target).await?;
+    let mut response = ask_api(request, sent, peer, &target).await?;
     if response.status().is_success() {
         let name = visible_text(&place.name());
         let name = percent_encode(name.as_bytes(), NON_ALPHANUMERIC);

@@ -7,18 +7,19 @@ use std::io;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use cellfs_base::tasks;
+use cellfs_services::files::{FilesError, UploadSource};
+use cellfs_volume::fs::by_path::{PathEdit, WriteAttributes};
 use hyper::body::Incoming;
 use hyper::{HeaderMap, Response, StatusCode, header};
 use maud::{Markup, html};
 
-use crate::fs::by_path::{PathEdit, WriteAttributes};
-use crate::interfaces::api::form::{FormDecoder, FormError};
-use crate::interfaces::http::{self, ResponseBody, drain_body, next_buffer};
-use crate::interfaces::web::error::PageResult;
-use crate::interfaces::web::layout::{ActionOutcome, is_from_script};
-use crate::interfaces::web::request::{PageRequest, VolumePlace};
-use crate::interfaces::web::widgets::{PageIcon, icon, name};
-use crate::services::files::{FilesError, UploadSource};
+use crate::api::form::{FormDecoder, FormError};
+use crate::http::{self, ResponseBody, drain_body, next_buffer};
+use crate::web::error::PageResult;
+use crate::web::layout::{ActionOutcome, is_from_script};
+use crate::web::request::{PageRequest, VolumePlace};
+use crate::web::widgets::{PageIcon, icon, name};
 
 pub(super) fn form(folder: &VolumePlace<'_>) -> Markup {
     html! {
@@ -50,7 +51,7 @@ impl UploadSource for UploadedForm {
             return Ok(self.start.take());
         }
         let decoded = match next_buffer(&mut self.body).await? {
-            Some(buffer) => self.decoder.decode(&buffer).map(Some),
+            Some(buffer) => self.decoder.decode(buffer).map(Some),
             None => self.decoder.finish().map(|()| None),
         };
         decoded.map_err(io::Error::other)
@@ -74,7 +75,8 @@ impl UploadedForm {
     }
 
     async fn store<'a>(&mut self, request: &'a PageRequest) -> PageResult<VolumePlace<'a>> {
-        let (folder, own_name) = (request.place()?, self.read_name().await?);
+        let folder = request.place()?;
+        let own_name = self.read_name().await?;
         // The script names the file itself, because a form garbles quotes and line breaks.
         let target = folder.below(match request.fields.bytes("name") {
             [] => own_name.as_bytes(),
@@ -104,11 +106,12 @@ pub(crate) async fn receive(
     };
     let stored = form.store(request).await;
     // A browser that is still sending would miss a refusal if the connection closed.
-    tokio::spawn(drain_body(form.body));
+    tasks::spawn(drain_body(form.body));
     let file = stored?;
     let next = file.parent_or_self().link("files");
-    Ok(match is_from_script(headers) {
-        true => ActionOutcome { next, notice: None },
-        false => ActionOutcome::done(next, &html! { "Uploaded " (name(file.name())) "." }),
+    Ok(if is_from_script(headers) {
+        ActionOutcome { next, notice: None }
+    } else {
+        ActionOutcome::done(next, &html! { "Uploaded " (name(file.name())) "." })
     })
 }

@@ -1,16 +1,16 @@
 //! The page of one version: how each of its files differs from the version before.
 
+use cellfs_base::readable::format_count;
+use cellfs_services::events::reports::ChangedPath;
 use hyper::StatusCode;
 use maud::{Markup, html};
 
 use super::{change_badge, describe_versions};
-use crate::base::readable::format_count;
-use crate::interfaces::web::error::{PageError, PageResult};
-use crate::interfaces::web::files::preview::ShownContent;
-use crate::interfaces::web::layout::{MainTab, PageView};
-use crate::interfaces::web::request::VolumePlace;
-use crate::interfaces::web::widgets::{name, time};
-use crate::services::events::reports::ChangedPath;
+use crate::web::error::{PageError, PageResult};
+use crate::web::files::preview::ShownContent;
+use crate::web::layout::{MainTab, PageView};
+use crate::web::request::VolumePlace;
+use crate::web::widgets::{name, time};
 
 /// The files whose differences stand on the page. Further files get a link to their own page.
 const COMPARED_MAX: usize = 20;
@@ -31,8 +31,9 @@ pub(crate) async fn show(place: &VolumePlace<'_>) -> PageResult<PageView> {
     let mut sections = Vec::new();
     for path in compared {
         let file = place.with_path(path.path.clone());
-        sections.push(compare(&file, path, (changes.before.as_deref(), &id)).await?);
+        sections.push(compare(&file, path, changes.before.as_deref(), &id).await?);
     }
+
     let body = html! {
         header.title {
             div {
@@ -62,7 +63,8 @@ pub(crate) async fn show(place: &VolumePlace<'_>) -> PageResult<PageView> {
 async fn compare(
     file: &VolumePlace<'_>,
     path: &ChangedPath,
-    (before, id): (Option<&str>, &str),
+    before: Option<&str>,
+    id: &str,
 ) -> PageResult<Markup> {
     let has_content = path.kind != "directory" && path.change != "attributes";
     let before = before.filter(|_| has_content && path.change != "created");
@@ -76,6 +78,7 @@ async fn compare(
             *version = ShownContent::load(file, at).await;
         }
     }
+
     let [old, new] = &versions;
     let comparison = old.compare(new).await?;
     Ok(html! {

@@ -2,23 +2,23 @@
 
 use std::str::FromStr;
 
+use cellfs_base::readable::format_bytes;
+use cellfs_services::history::commands::DeletedFilesCommand;
+use cellfs_services::history::reports::RestorableFile;
 use maud::{Markup, html};
 
 use super::heading;
-use crate::base::readable::format_bytes;
-use crate::interfaces::web::error::PageResult;
-use crate::interfaces::web::layout::{MainTab, PageView};
-use crate::interfaces::web::request::VolumePlace;
-use crate::interfaces::web::widgets::{PageIcon, badge, empty_state, name, time, visible_text};
-use crate::services::history::commands::DeletedFilesCommand;
-use crate::services::history::reports::RestorableFile;
+use crate::web::error::PageResult;
+use crate::web::layout::{MainTab, PageView};
+use crate::web::request::VolumePlace;
+use crate::web::widgets::{PageIcon, badge, empty_state, name, time, visible_text};
 
 const FIRST_ROWS: u32 = 100;
 const ROWS_MAX: u32 = 1_600;
 
 pub(crate) async fn show(place: &VolumePlace<'_>) -> PageResult<PageView> {
     let request = place.request;
-    let limit = request.parsed(("rows", "rows"), u32::from_str)?;
+    let limit = request.parsed("rows", "rows", u32::from_str)?;
     let limit = limit.unwrap_or(FIRST_ROWS).clamp(1, ROWS_MAX);
     let deleted = request.run(DeletedFilesCommand {
         volume: Some(place.volume.clone()),
@@ -34,6 +34,7 @@ pub(crate) async fn show(place: &VolumePlace<'_>) -> PageResult<PageView> {
             rows.push(row(&former, file));
         }
     }
+
     let folder = deleted
         .directory
         .as_ref()
@@ -67,7 +68,8 @@ pub(crate) async fn show(place: &VolumePlace<'_>) -> PageResult<PageView> {
 }
 
 fn row(place: &VolumePlace<'_>, file: &RestorableFile) -> Markup {
-    let (at, is_gone) = (Some(file.revision.as_str()), file.obstacle().is_some());
+    let at = Some(file.revision.as_str());
+    let is_gone = file.obstacle().is_some();
     let shown = name(file.path.as_bytes());
     html! {
         tr {

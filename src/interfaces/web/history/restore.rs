@@ -8,17 +8,18 @@ use std::io;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use cellfs_base::listing::ListingQuery;
+use cellfs_base::readable::format_count;
+use cellfs_base::tasks;
+use cellfs_services::files::{PathContents, StoredContent, UploadSource};
+use cellfs_services::history::commands::RestoreCommand;
+use cellfs_volume::fs::by_path::{PathEdit, WriteAttributes};
 use maud::html;
 
-use crate::base::listing::ListingQuery;
-use crate::base::readable::format_count;
-use crate::fs::by_path::{PathEdit, WriteAttributes};
-use crate::interfaces::web::error::{PageError, PageResult};
-use crate::interfaces::web::layout::{ActionOutcome, MainTab, PageView};
-use crate::interfaces::web::request::VolumePlace;
-use crate::interfaces::web::widgets::{name, revision};
-use crate::services::files::{PathContents, StoredContent, UploadSource};
-use crate::services::history::commands::RestoreCommand;
+use crate::web::error::{PageError, PageResult};
+use crate::web::layout::{ActionOutcome, MainTab, PageView};
+use crate::web::request::VolumePlace;
+use crate::web::widgets::{name, revision};
 
 const READ_BYTES: usize = 512 << 10;
 const SKIPPED_LINES_MAX: usize = 20;
@@ -34,6 +35,7 @@ pub(crate) async fn ask(place: &VolumePlace<'_>) -> PageResult<PageView> {
     if is_folder && !place.request.is_owner() {
         return Err(refuse_folder());
     }
+
     let present = place.find(None).await?;
     let shown = if place.path.is_root() {
         place.name()
@@ -59,32 +61,35 @@ pub(crate) async fn ask(place: &VolumePlace<'_>) -> PageResult<PageView> {
     } else {
         "Restore this file?"
     };
-    let submit = (action, html! { button.primary { "Restore" } });
+    let button = html! { button.primary { "Restore" } };
     Ok(PageView::question(
-        (MainTab::History, title),
+        MainTab::History,
+        title,
         &fields,
-        submit,
+        action,
+        button,
         &place.link("files").at(Some(&at)),
     ))
 }
 
 pub(crate) async fn apply(place: &VolumePlace<'_>) -> PageResult<ActionOutcome> {
     let request = place.request;
-    let (at, seen) = (request.required("at")?, request.fields.text("seen"));
+    let at = request.required("at")?;
+    let seen = request.fields.text("seen");
     if place.find(None).await?.map(|it| it.etag) != seen {
         return Ok(ActionOutcome {
             next: place.link("restore").at(Some(&at)),
             notice: None,
         });
     }
-    let (next, restored) = (
-        place.link("files"),
-        html! { "Restored " (name(place.name())) "." },
-    );
+
+    let next = place.link("files");
+    let restored = html! { "Restored " (name(place.name())) "." };
     if !request.is_owner() {
         copy_from_past(place, &at, seen).await?;
         return Ok(ActionOutcome::done(next, &restored));
     }
+
     let report = request
         .run(RestoreCommand {
             of: place.to_command(),
@@ -126,12 +131,11 @@ impl UploadSource for PastContent {
             StoredContent::Buffered(bytes) => Ok(Some(bytes).filter(|it| !it.is_empty())),
             StoredContent::Streamed(reader) if offset >= reader.len() => Ok(None),
             StoredContent::Streamed(mut reader) => {
-                let read =
-                    tokio::task::spawn_blocking(move || (reader.read(offset, READ_BYTES), reader));
+                let read = tasks::spawn_blocking(move || (reader.read(offset, READ_BYTES), reader));
                 let (bytes, reader) = read.await?;
                 let bytes = bytes?;
-                (self.content, self.offset) =
-                    (StoredContent::Streamed(reader), offset + bytes.len() as u64);
+                self.content = StoredContent::Streamed(reader);
+                self.offset = offset + bytes.len() as u64;
                 Ok(Some(bytes))
             }
         }

@@ -1,9 +1,9 @@
 //! Draws the charts of traffic and disk use as SVG. Pure.
 
+use cellfs_base::readable::{format_bytes, format_seconds};
 use maud::{Markup, html};
 
 use super::usage::UsageSample;
-use crate::base::readable::{format_bytes, format_seconds};
 
 /// The size of the drawing, which the style sheet stretches.
 const WIDTH: u64 = 600;
@@ -16,7 +16,10 @@ const RATE_TOP_MIN: u64 = 64 << 10;
 const DISK_RANGE_MIN: u64 = 256 << 20;
 
 /// A time in milliseconds, and a value.
-type ChartPoint = (u64, u64);
+struct ChartPoint {
+    time_ms: u64,
+    value: u64,
+}
 
 /// Returns the bytes per second between the samples, as steps.
 fn rates(samples: &[UsageSample], total: impl Fn(&UsageSample) -> u64) -> Vec<ChartPoint> {
@@ -26,7 +29,10 @@ fn rates(samples: &[UsageSample], total: impl Fn(&UsageSample) -> u64) -> Vec<Ch
         .flat_map(|(a, b)| {
             let bytes = total(b).saturating_sub(total(a));
             let rate = bytes.saturating_mul(1000) / b.time_ms.saturating_sub(a.time_ms).max(1);
-            [(a.time_ms, rate), (b.time_ms, rate)]
+            [a.time_ms, b.time_ms].map(|time_ms| ChartPoint {
+                time_ms,
+                value: rate,
+            })
         });
     steps.collect()
 }
@@ -35,10 +41,16 @@ fn rates(samples: &[UsageSample], total: impl Fn(&UsageSample) -> u64) -> Vec<Ch
 fn plot(
     label: &str,
     series: &[(&str, &[ChartPoint])],
-    (bottom, top): (u64, u64),
+    bottom: u64,
+    top: u64,
     unit: &str,
 ) -> Markup {
-    let times = || series.iter().flat_map(|it| it.1).map(|it| it.0);
+    let times = || {
+        series
+            .iter()
+            .flat_map(|&(_, points)| points)
+            .map(|point| point.time_ms)
+    };
     let end = times().max().unwrap_or(0);
     let span = (end - times().min().unwrap_or(0)).max(SPAN_MIN_MS);
     let x = |time: u64| WIDTH - (end - time) * WIDTH / span;
@@ -50,8 +62,8 @@ fn plot(
                 path.grid d={ @for level in [0, HEIGHT / 2, HEIGHT] { "M0 " (level) "H" (WIDTH) } } {}
                 @for (class, points) in series {
                     @if let Some(first) = points.first() {
-                        @let line: String = points.iter().map(|it| format!("{},{} ", x(it.0), y(it.1))).collect();
-                        polygon.(class) points={ (x(first.0)) "," (HEIGHT) " " (line) (WIDTH) "," (HEIGHT) } {}
+                        @let line: String = points.iter().map(|point| format!("{},{} ", x(point.time_ms), y(point.value))).collect();
+                        polygon.(class) points={ (x(first.time_ms)) "," (HEIGHT) " " (line) (WIDTH) "," (HEIGHT) } {}
                         polyline.(class) points=(line) {}
                     }
                 }
@@ -62,16 +74,14 @@ fn plot(
 }
 
 pub(super) fn traffic(samples: &[UsageSample]) -> Markup {
-    let (received, sent) = (
-        rates(samples, |it| it.received),
-        rates(samples, |it| it.sent),
-    );
+    let received = rates(samples, |it| it.received);
+    let sent = rates(samples, |it| it.sent);
     let top = received
         .iter()
         .chain(&sent)
-        .map(|it| it.1)
+        .map(|point| point.value)
         .fold(RATE_TOP_MIN, u64::max);
-    let latest = |points: &[ChartPoint]| format_bytes(points.last().map_or(0, |it| it.1));
+    let latest = |points: &[ChartPoint]| format_bytes(points.last().map_or(0, |point| point.value));
     html! {
         header {
             h2 { "Traffic with other nodes" }
@@ -80,17 +90,23 @@ pub(super) fn traffic(samples: &[UsageSample]) -> Markup {
                 span.second { "Out " (latest(&sent)) "/s" }
             }
         }
-        (plot("Traffic over time", &[("first", &received), ("second", &sent)], (0, top), "/s"))
+        (plot("Traffic over time", &[("first", &received), ("second", &sent)], 0, top, "/s"))
     }
 }
 
 pub(super) fn disk(samples: &[UsageSample]) -> Markup {
     let used: Vec<_> = samples
         .iter()
-        .filter_map(|it| Some((it.time_ms, it.disk?.0)))
+        .filter_map(|sample| {
+            Some(ChartPoint {
+                time_ms: sample.time_ms,
+                value: sample.disk?.0,
+            })
+        })
         .collect();
-    let values = || used.iter().map(|it| it.1);
-    let (least, most) = (values().min().unwrap_or(0), values().max().unwrap_or(0));
+    let values = || used.iter().map(|point| point.value);
+    let least = values().min().unwrap_or(0);
+    let most = values().max().unwrap_or(0);
     let margin = (most - least).max(DISK_RANGE_MIN) / 2;
     html! {
         header {
@@ -99,7 +115,7 @@ pub(super) fn disk(samples: &[UsageSample]) -> Markup {
                 p.legend { span.first { (format_bytes(used)) " of " (format_bytes(total)) " in use" } }
             }
         }
-        (plot("Disk use over time", &[("first", &used)], (least.saturating_sub(margin), most + margin), ""))
+        (plot("Disk use over time", &[("first", &used)], least.saturating_sub(margin), most + margin, ""))
     }
 }
 

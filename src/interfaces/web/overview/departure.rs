@@ -6,17 +6,18 @@
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use cellfs_base::readable::format_count;
+use cellfs_base::sync::lock;
+use cellfs_base::tasks;
+use cellfs_control::failure::CommandResult;
+use cellfs_control::table::CommandTable;
+use cellfs_services::handover::commands::LossesCommand;
+use cellfs_services::handover::reports::LossReport;
+use cellfs_services::health::reports::{NodeStatus, TrafficReport};
 use maud::{Markup, html};
 
-use crate::base::readable::format_count;
-use crate::base::sync::lock;
-use crate::control::failure::CommandResult;
-use crate::control::table::CommandTable;
-use crate::interfaces::web::request::PageRequest;
-use crate::interfaces::web::widgets::{PageIcon, icon, name, names, sentence};
-use crate::services::handover::commands::LossesCommand;
-use crate::services::handover::reports::LossReport;
-use crate::services::health::reports::{NodeStatus, TrafficReport};
+use crate::web::request::PageRequest;
+use crate::web::widgets::{PageIcon, icon, name, names, sentence};
 
 /// How long a page waits for a running check.
 const PATIENCE: Duration = Duration::from_secs(1);
@@ -50,11 +51,13 @@ impl DepartureCheck {
         commands: Arc<CommandTable>,
         situation: Vec<String>,
     ) -> Option<CommandResult<LossReport>> {
-        let is_due = (lock(&self.last).as_ref())
+        let is_due = lock(&self.last)
+            .as_ref()
             .is_none_or(|it| it.situation != situation || it.next_check <= Instant::now());
         if is_due && let Ok(turn) = self.running.clone().try_lock_owned() {
-            let (this, situation) = (self.clone(), situation.clone());
-            tokio::spawn(async move {
+            let this = self.clone();
+            let situation = situation.clone();
+            tasks::spawn(async move {
                 let started = Instant::now();
                 let report = commands.call(LossesCommand { node: None }).await;
                 let next_check = Instant::now() + rest_after(started.elapsed());
@@ -66,6 +69,7 @@ impl DepartureCheck {
                 drop(turn);
             });
         }
+
         let _ = tokio::time::timeout(PATIENCE, self.running.lock()).await;
         let last = lock(&self.last);
         last.as_ref()
@@ -95,18 +99,19 @@ pub(super) async fn describe(
             html! { "No other machine has these files. " a href="cell" { "Add a machine" } };
         return verdict("gray", "This is the only node", &details);
     }
-    if let unsaved @ 1.. = status.volumes.iter().map(|it| it.dirty).sum() {
+    if let unsaved @ 1.. = status.volumes.iter().map(|volume| volume.dirty).sum() {
         let files = format_count(unsaved, "file is", "files are");
         return not_yet(html! { (files) " still being written." });
     }
+
     let (online, away): (Vec<_>, Vec<_>) = status
         .peers
         .iter()
-        .partition(|it| it.state != "unreachable");
+        .partition(|peer| peer.state != "unreachable");
     let heads = status
         .volumes
         .iter()
-        .flat_map(|it| &it.heads)
+        .flat_map(|volume| &volume.heads)
         .map(|it| &it.id);
     let situation = heads
         .chain(online.iter().map(|it| &it.node))
@@ -145,6 +150,7 @@ pub(super) async fn describe(
             }
         });
     }
+
     let away: Vec<_> = away.iter().map(|it| it.name.clone()).collect();
     let details = html! {
         p { "Other nodes have everything that " (name(&status.name)) " shares, so you can close the lid or shut down." }

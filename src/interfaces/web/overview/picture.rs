@@ -2,18 +2,18 @@
 
 use std::f64::consts::{PI, TAU};
 
+use cellfs_services::health::reports::NodeStatus;
 use maud::{Markup, html};
 
 use super::peer_state;
-use crate::interfaces::web::widgets::visible_text;
-use crate::services::health::reports::NodeStatus;
+use crate::web::widgets::visible_text;
 
 /// More peers would overlap. The table lists them all.
 const PEERS_MAX: usize = 10;
 const LABEL_CHARS_MAX: usize = 13;
 const RADIUS_X: f64 = 150.0;
 
-fn draw_node(name: &str, color: &str, (x, y): (f64, f64)) -> Markup {
+fn draw_node(name: &str, color: &str, x: f64, y: f64) -> Markup {
     let mut label = visible_text(name.as_bytes());
     if let Some((end, _)) = label.char_indices().nth(LABEL_CHARS_MAX) {
         label.replace_range(end.., "…");
@@ -38,16 +38,18 @@ pub(super) fn draw(status: &NodeStatus) -> Markup {
         let forwarder = peer
             .via
             .last()
-            .and_then(|id| peers.iter().position(|it| it.node == *id));
+            .and_then(|id| peers.iter().position(|peer| peer.node == *id));
         let class = match peer.path.as_deref() {
             None => "absent",
             Some("forwarded" | "on-demand") => "indirect",
             Some(_) => "direct",
         };
-        let ((x0, y0), (x, y)) = (forwarder.map_or((0.0, 0.0), position), position(index));
+        let (x0, y0) = forwarder.map_or((0.0, 0.0), position);
+        let (x, y) = position(index);
         // A forwarded path bends, because a straight line may cross this node.
         let bend = if forwarder.is_some() { -80.0 } else { 0.0 };
-        let (x1, y1) = (f64::midpoint(x0, x), f64::midpoint(y0, y) + bend);
+        let x1 = f64::midpoint(x0, x);
+        let y1 = f64::midpoint(y0, y) + bend;
         (
             class,
             format!("M{x0:.0} {y0:.0}Q{x1:.0} {y1:.0} {x:.0} {y:.0}"),
@@ -58,9 +60,10 @@ pub(super) fn draw(status: &NodeStatus) -> Markup {
         svg.picture viewBox=(view) role="img" aria-label="This node and its paths to the other nodes" {
             @for (class, line) in edges { path.edge.(class) d=(line) {} }
             @for (index, peer) in peers.iter().enumerate() {
-                (draw_node(&peer.name, peer_state(peer).0, position(index)))
+                @let (x, y) = position(index);
+                (draw_node(&peer.name, peer_state(peer).color, x, y))
             }
-            (draw_node(&status.name, "own", (0.0, 0.0)))
+            (draw_node(&status.name, "own", 0.0, 0.0))
         }
         p.legend.paths {
             span.direct { "Direct" } span.indirect { "Indirect" } span.absent { "No connection" }

@@ -4,10 +4,10 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::base::sync::lock;
-use crate::base::{clock, jobs};
-use crate::services::blocking::Blocking;
-use crate::services::members::MemberService;
+use cellfs_base::sync::lock;
+use cellfs_base::{clock, jobs};
+use cellfs_services::blocking::Blocking;
+use cellfs_services::members::MemberService;
 
 const KEPT_MS: u64 = 3_600_000;
 /// The time between samples while nobody looks at the charts.
@@ -59,20 +59,22 @@ impl UsageHistory {
             ..UsageSample::default()
         };
         if let Some(peers) = self.members.peers() {
-            for (received, sent) in peers
+            for traffic in peers
                 .members()
                 .iter()
-                .filter_map(|it| peers.traffic_bytes(it.node))
+                .filter_map(|member| peers.traffic_bytes(member.node))
             {
-                (new.received, new.sent) = (new.received + received, new.sent + sent);
+                new.received += traffic.received;
+                new.sent += traffic.sent;
             }
         }
+
         let mut samples = lock(&self.samples);
         new.time_ms = clock::now_ms();
         // After the clock was set back, samples lie in the future.
-        samples.retain(|it| {
+        samples.retain(|sample| {
             new.time_ms
-                .checked_sub(it.time_ms)
+                .checked_sub(sample.time_ms)
                 .is_some_and(|age| age <= KEPT_MS)
         });
         if samples

@@ -3,18 +3,19 @@
 //! A write through any name changes the file. An unlink removes only the given name, and removing
 //! the last name deletes the file.
 
+use cellfs_base::id::FileId;
+use cellfs_base::stamp::Dot;
+
 use super::{
     EntryTarget, IntentContext, TypedBlob, create, create_from, dots_of, drop_or_unlink,
     drop_versions, files_of, mark_copy, mark_remaining_copies, mark_sibling_copies, move_record,
     primary_version, relocate, remove_entry, write_versions,
 };
-use crate::base::id::FileId;
-use crate::base::stamp::Dot;
-use crate::model::merge::visible;
-use crate::model::merge::visible::{EntryRole, VersionRef, VisibleEntry};
-use crate::model::record::RecordResult;
-use crate::model::record::change::{PENDING_DOT, RecordChange};
-use crate::model::record::model::{FileKind, NO_BLOB, Record};
+use crate::merge::visible;
+use crate::merge::visible::{EntryRole, VersionRef, VisibleEntry};
+use crate::record::RecordResult;
+use crate::record::change::{PENDING_DOT, RecordChange};
+use crate::record::model::{FileKind, NO_BLOB, Record};
 
 /// Creates a hard link with the id `fresh`. If the source is an older version shown as a conflict
 /// copy, the source first becomes a new file with the id `own`.
@@ -25,7 +26,8 @@ pub fn link(
     ctx: IntentContext<'_>,
     visible: &VisibleEntry,
     target: EntryTarget<'_>,
-    (fresh, own): (FileId, FileId),
+    fresh: FileId,
+    own: FileId,
 ) -> RecordResult<Vec<RecordChange>> {
     let mut out = Vec::new();
     let file = match primary_version(ctx, visible)? {
@@ -93,7 +95,10 @@ fn remove_link(
     visible: &VisibleEntry,
     all: &[VersionRef],
 ) -> RecordResult<Vec<RecordChange>> {
-    let file = (visible.versions.first()).map_or(Ok(None), |v| ctx.record(v.id))?;
+    let file = visible
+        .versions
+        .first()
+        .map_or(Ok(None), |v| ctx.record(v.id))?;
     let mut out = Vec::new();
     let stay = match &file {
         Some(file) => copies_at_last_name(ctx, visible, file.id, all)?,
@@ -172,6 +177,7 @@ pub(super) fn remove_name(
     if visible.role == EntryRole::Main {
         return unlink(ctx, &visible.versions);
     }
+
     // The file lost a name conflict, but hard links still need the latest version.
     let (latest, older): (Vec<VersionRef>, Vec<VersionRef>) =
         visible.versions.iter().partition(|v| v.is_latest);

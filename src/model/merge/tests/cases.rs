@@ -12,14 +12,15 @@ mod names;
 
 use std::collections::BTreeSet;
 
+use cellfs_base::id::{FileId, Oid};
+
 use super::world::MergeTestWorld;
-use crate::base::id::{FileId, Oid};
-use crate::model::merge::join::join;
-use crate::model::merge::project::project;
-use crate::model::merge::visible::{EntryRole, VisibleEntry, lookup};
-use crate::model::record::git_tree;
-use crate::model::record::model::FileKind;
-use crate::model::record::state::RecordState;
+use crate::merge::join::join;
+use crate::merge::project::project;
+use crate::merge::visible::{EntryRole, VisibleEntry, lookup};
+use crate::record::git_tree;
+use crate::record::model::FileKind;
+use crate::record::state::RecordState;
 
 /// Starts a history with a single commit.
 fn start(acts: &[&str]) -> (MergeTestWorld, usize) {

@@ -2,20 +2,21 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use cellfs_base::id::{BranchId, FileId, Oid};
+use cellfs_base::stamp::{Dot, Hlc, Stamp};
+use cellfs_storage::git::objects::{GitObject, MemoryStore, ObjectError, ObjectKind, ObjectStore};
+
 use super::world::name;
-use crate::base::id::{BranchId, FileId, Oid};
-use crate::base::stamp::{Dot, Hlc, Stamp};
-use crate::model::merge::diff::diff;
-use crate::model::merge::join::{MergeHead, join};
-use crate::model::merge::project::project;
-use crate::model::merge::visible::{list, lookup};
-use crate::model::record::cache::TrieCache;
-use crate::model::record::change::{MetadataUpdate, RecordChange, apply};
-use crate::model::record::draft::DotResolver;
-use crate::model::record::model::FileKind;
-use crate::model::record::state::RecordState;
-use crate::model::record::{RecordResult, RecordStore};
-use crate::storage::git::objects::{GitObject, MemoryStore, ObjectError, ObjectKind, ObjectStore};
+use crate::merge::diff::diff;
+use crate::merge::join::{MergeHead, join};
+use crate::merge::project::project;
+use crate::merge::visible::{list, lookup};
+use crate::record::cache::TrieCache;
+use crate::record::change::{MetadataUpdate, RecordChange, apply};
+use crate::record::draft::DotResolver;
+use crate::record::model::FileKind;
+use crate::record::state::RecordState;
+use crate::record::{RecordResult, RecordStore};
 
 /// Resolves no dots, which is enough for the first state of a volume.
 struct EmptyDotResolver;
@@ -68,7 +69,7 @@ fn stamp(branch: u64, seq: u64) -> Stamp {
 /// Returns changes creating `dirs` directories with `each` files per directory.
 fn create_changes(objs: &dyn ObjectStore, dirs: u64, each: u64) -> Vec<RecordChange> {
     let blob = objs.put(ObjectKind::Blob, b"x".to_vec()).expect("memory");
-    let null = Oid::null(gix::hash::Kind::Sha1);
+    let null = Oid::null(gix_hash::Kind::Sha1);
     let mut out = Vec::new();
     for d in 0..dirs {
         let dir = file(d * (each + 1));

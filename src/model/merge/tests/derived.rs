@@ -2,21 +2,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use cellfs_base::id::{BranchId, FileId, Oid};
+use cellfs_base::name::EntryName;
+use cellfs_base::stamp::{Hlc, Stamp};
+
 use super::history::{HistoryFlavour, RandomHistory, TextListing, disk_of};
 use super::laws::for_all;
 use super::world::MergeTestWorld;
-use crate::base::id::{BranchId, FileId, Oid};
-use crate::base::name::EntryName;
-use crate::base::stamp::{Hlc, Stamp};
-use crate::model::merge::diff::diff;
-use crate::model::merge::git_import::{PushedCommit, import_commit};
-use crate::model::merge::project::project;
-use crate::model::merge::unrecorded::UnrecordedCommits;
-use crate::model::merge::visible::{EntryRole, VisibleEntry};
-use crate::model::record::change::apply;
-use crate::model::record::git_tree;
-use crate::model::record::model::FileKind;
-use crate::model::record::state::RecordState;
+use crate::merge::diff::diff;
+use crate::merge::git_import::{PushedCommit, import_commit};
+use crate::merge::project::project;
+use crate::merge::unrecorded::UnrecordedCommits;
+use crate::merge::visible::{EntryRole, VisibleEntry};
+use crate::record::change::apply;
+use crate::record::git_tree;
+use crate::record::model::FileKind;
+use crate::record::state::RecordState;
 
 /// Samples states of a history, including merges of several heads.
 fn states(h: &mut RandomHistory, sets: &[Vec<usize>]) -> Vec<RecordState> {
@@ -62,7 +63,8 @@ fn incremental_projection_matches_full_projection() {
             for (a, old) in states.iter().zip(&trees) {
                 for (b, new) in states.iter().zip(&trees) {
                     let tree = project(w.src(), Some((a, *old)), b).expect("projects");
-                    let (is, want) = (files(w, tree), files(w, *new));
+                    let is = files(w, tree);
+                    let want = files(w, *new);
                     assert!(
                         tree == *new,
                         "seed {seed}: {is:?} for {want:?} from {:?}\n{}",
@@ -92,7 +94,7 @@ fn unified_if_placed(w: &MergeTestWorld, state: &RecordState, dir: FileId) -> Ve
     if dir != FileId::ROOT && record.and_then(|r| r.name_entry()).is_none() {
         return Vec::new();
     }
-    let group = crate::model::merge::visible::unified_dir_ids(w.src(), state, dir).expect("reads");
+    let group = crate::merge::visible::unified_dir_ids(w.src(), state, dir).expect("reads");
     if group.first() == Some(&dir) {
         group
     } else {
@@ -108,7 +110,8 @@ fn differences_turn_one_listing_into_the_other() {
             let w = &h.world;
             for a in &states {
                 for b in &states {
-                    let (before, after) = (listing(w, a), listing(w, b));
+                    let before = listing(w, a);
+                    let after = listing(w, b);
                     let mut patched = before.clone();
                     let all = diff(w.src(), a, b, &|_| true).expect("reads");
                     // A filtered diff reports only the known directories.
@@ -162,7 +165,8 @@ fn imported_commit_projects_to_the_pushed_tree() {
                     let tree = project(w.src(), None, &state).expect("projects");
                     all += 1;
                     exact += usize::from(tree == pushed.tree);
-                    let (made, wanted_files) = (files(w, tree), files(w, pushed.tree));
+                    let made = files(w, tree);
+                    let wanted_files = files(w, pushed.tree);
                     let copies = w.tree(base).values().any(|s| s.role != EntryRole::Main);
                     // Changed attributes can change the merge result of multi-version files.
                     let rules = |tree| {
@@ -201,8 +205,8 @@ fn trees_follow_modes_links_and_refused_names() {
     let o = w.act(0, &[o], 2, &["+/d/git~1=y"]);
     let state = w.state(&[o]);
     let run = &w.tree(&state)["/run"];
-    let mode = crate::model::record::change::MetadataUpdate::SetMode(0o700);
-    let changes = crate::model::merge::intent::set_fields(run, &[mode]);
+    let mode = crate::record::change::MetadataUpdate::SetMode(0o700);
+    let changes = crate::merge::intent::set_fields(run, &[mode]);
     let c = w.commit(0, &[o], 3, "chmod", &changes);
     let tree = project(w.src(), None, &w.state(&[c])).expect("projects");
     let entries = git_tree::read(&w.objs, &tree).expect("a tree");

@@ -94,6 +94,7 @@ fn attributes_of_the_merged_tree_decide_how_files_merge() {
         assert_eq!(at(&w, set, "/p"), some("v2\n", &["v1\n"]));
         assert_eq!(at(&w, set, "/d/p"), some("v1\nv2\n", &[]));
     }
+
     // Moving a directory or editing the attributes changes the driver.
     let d = w.act(4, &[s, c], 6, &["/d>/e"]);
     assert_eq!(at(&w, &[d], "/e/p"), some("v2\n", &["v1\n"]));

@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use testkit::SeededRng;
 
 use super::world::{MergeTestWorld, name};
-use crate::model::merge::intent::is_plain_file;
-use crate::model::merge::visible::{EntryRole, VisibleEntry};
-use crate::model::record::change::RecordChange;
-use crate::model::record::conflict;
-use crate::model::record::model::FileKind;
-use crate::model::record::state::RecordState;
+use crate::merge::intent::is_plain_file;
+use crate::merge::visible::{EntryRole, VisibleEntry};
+use crate::record::change::RecordChange;
+use crate::record::conflict;
+use crate::record::model::FileKind;
+use crate::record::state::RecordState;
 
 /// Returns one of the choices. Draws a number even if there is none, as the regression seeds expect.
 fn pick<T: Clone>(rng: &mut SeededRng, choices: &[T]) -> Option<T> {
@@ -189,7 +189,8 @@ impl RandomHistory {
         } else {
             new_text(&mut self.rng, &disk[&path], step, flavour.has_texts())
         };
-        let (w, temporary) = (&mut self.world, format!("{path}~"));
+        let w = &mut self.world;
+        let temporary = format!("{path}~");
         let changes = w.create(&state, &temporary, Some(&text));
         let created = w.commit(
             node,

@@ -3,18 +3,19 @@
 
 use std::collections::BTreeSet;
 
+use cellfs_base::id::{FileId, Oid};
+
 use super::history::{HistoryFlavour, RandomHistory, TextListing, WEIGHTS, disk_of};
 use super::world::{MergeTestWorld, name};
-use crate::base::id::{FileId, Oid};
-use crate::model::merge::join::join;
-use crate::model::merge::visible::{EntryRole, list, lookup};
-use crate::model::record::conflict;
-use crate::model::record::model::{FileKind, Record};
-use crate::model::record::state::{
+use crate::merge::join::join;
+use crate::merge::visible::{EntryRole, list, lookup};
+use crate::record::conflict;
+use crate::record::model::{FileKind, Record};
+use crate::record::state::{
     DISPLACED, MULTI_VERSION, NameEntry, RecordState, list_entry, read_list,
 };
-use crate::model::record::trie;
-use crate::model::record::trie::TrieEdit;
+use crate::record::trie;
+use crate::record::trie::TrieEdit;
 
 fn histories(default: u64) -> u64 {
     let set = std::env::var("CELLFS_HISTORIES").ok();
@@ -123,8 +124,10 @@ fn checkpoint_commit_changes_nothing() {
                 heads.push(h.world.checkpoint(9, &sealed, time));
                 let w = &h.world;
                 let again = w.state(&heads);
-                let (a, b) = (w.tree(&state), w.tree(&again));
-                let (a, b) = (disk_of(w, &a), disk_of(w, &b));
+                let a = w.tree(&state);
+                let b = w.tree(&again);
+                let a = disk_of(w, &a);
+                let b = disk_of(w, &b);
                 law!(
                     h,
                     a == b,
@@ -176,7 +179,8 @@ fn no_write_is_lost_and_deletes_persist() {
                     .iter()
                     .flat_map(|c| w.ancestors[*c].iter().copied())
                     .collect();
-                let (mut strong, mut weak) = (BTreeSet::new(), BTreeSet::new());
+                let mut strong = BTreeSet::new();
+                let mut weak = BTreeSet::new();
                 for c in &past {
                     for (id, blob, wrote) in &w.written[*c] {
                         let ended = past.iter().any(|k| {
@@ -198,7 +202,7 @@ fn no_write_is_lost_and_deletes_persist() {
                     lost.is_empty(),
                     "seed {seed} heads {set:?} lost {lost:?}"
                 );
-                let null = Oid::null(gix::hash::Kind::Sha1);
+                let null = Oid::null(gix_hash::Kind::Sha1);
                 if shown.iter().any(|b| *b != null && !weak.contains(b)) {
                     back += 1;
                 }
@@ -231,7 +235,8 @@ fn commit_yields_the_listing_its_author_expects() {
         for_all(50, texts, |h, _, seed| {
             for (commit, disk) in &h.expected {
                 let seen = h.world.disk(&[*commit]);
-                let (a, b) = (outline(&seen), outline(disk));
+                let a = outline(&seen);
+                let b = outline(disk);
                 law!(
                     h,
                     a == b,
@@ -386,7 +391,10 @@ fn random_histories_have_every_kind_of_step() {
 #[test]
 fn random_histories_cover_conflicts() {
     // The properties are meaningful only if the histories contain conflicts.
-    let (mut copies, mut merged, mut standing_in, mut fallen_back) = (0, 0, 0, 0);
+    let mut copies = 0;
+    let mut merged = 0;
+    let mut standing_in = 0;
+    let mut fallen_back = 0;
     for texts in [false, true] {
         for_all(50, texts, |h, sets, _| {
             let w = &h.world;
@@ -402,6 +410,7 @@ fn random_histories_cover_conflicts() {
             }
         });
     }
+
     let count = usize::try_from(histories(50)).expect("small");
     let all = [copies, merged, standing_in, fallen_back];
     assert!(

@@ -1,8 +1,9 @@
 //! Merge tests for hard links.
 
+use cellfs_base::id::FileId;
+
 use super::world::MergeTestWorld;
-use crate::base::id::FileId;
-use crate::model::merge::visible::VisibleEntry;
+use crate::merge::visible::VisibleEntry;
 
 /// Returns the paths with the content `text`.
 fn paths(w: &MergeTestWorld, commits: &[usize], text: &str) -> Vec<String> {

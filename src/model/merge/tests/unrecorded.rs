@@ -1,8 +1,9 @@
 //! Tests content commits arriving before the matching records.
 
+use cellfs_base::id::Oid;
+
 use super::world::MergeTestWorld;
-use crate::base::id::Oid;
-use crate::model::record::commit::{UnrecordedCommit, join_unrecorded};
+use crate::record::commit::{UnrecordedCommit, join_unrecorded};
 
 /// Builds a commit writing `/p=v1`, and a commit writing `/p=v1 and more` that knows the first
 /// commit by content only.

@@ -2,22 +2,23 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::base::id::{BranchId, FileId, NodeId, Oid};
-use crate::base::name::EntryName;
-use crate::base::stamp::{Dot, Hlc, Stamp};
-use crate::model::merge::intent;
-use crate::model::merge::intent::{EntryTarget, IntentContext};
-use crate::model::merge::join::{MergeHead, join};
-use crate::model::merge::visible::{EntryRole, VersionRef, VisibleEntry, list};
-use crate::model::record::cache::TrieCache;
-use crate::model::record::change::{MetadataUpdate, RecordChange, apply};
-use crate::model::record::commit;
-use crate::model::record::commit::{NewRecordCommit, join_seen};
-use crate::model::record::draft::DotResolver;
-use crate::model::record::model::FileKind;
-use crate::model::record::state::RecordState;
-use crate::model::record::{RecordResult, RecordStore};
-use crate::storage::git::objects::{MemoryStore, ObjectKind, ObjectStore};
+use cellfs_base::id::{BranchId, FileId, NodeId, Oid};
+use cellfs_base::name::EntryName;
+use cellfs_base::stamp::{Dot, Hlc, Stamp};
+use cellfs_storage::git::objects::{MemoryStore, ObjectKind, ObjectStore};
+
+use crate::merge::intent;
+use crate::merge::intent::{EntryTarget, IntentContext};
+use crate::merge::join::{MergeHead, join};
+use crate::merge::visible::{EntryRole, VersionRef, VisibleEntry, list};
+use crate::record::cache::TrieCache;
+use crate::record::change::{MetadataUpdate, RecordChange, apply};
+use crate::record::commit;
+use crate::record::commit::{NewRecordCommit, join_seen};
+use crate::record::draft::DotResolver;
+use crate::record::model::FileKind;
+use crate::record::state::RecordState;
+use crate::record::{RecordResult, RecordStore};
 
 /// An in-memory volume history. Commits are addressed by index.
 #[derive(Default)]
@@ -166,12 +167,13 @@ impl MergeTestWorld {
                 _ => None,
             })
             .collect();
-        let rows = crate::model::record::trie::differing::<crate::model::record::model::Record>(
+        let rows = crate::record::trie::differing::<crate::record::model::Record>(
             self.src(),
             &[before.ids, after.ids],
         );
         for (id, row) in rows.expect("memory") {
-            let (old, new) = (row[0].clone(), row[1].clone());
+            let old = row[0].clone();
+            let new = row[1].clone();
             let new_content = new.as_ref().map_or(&[][..], |r| r.visible_versions());
             // Include hidden versions, because any operation on the file removes hidden versions.
             let hidden = old.as_ref().filter(|_| !new_content.is_empty());
@@ -261,7 +263,7 @@ impl MergeTestWorld {
         let dirs = self.dirs(state, dir);
         let bytes = match text {
             Some(text) => (FileKind::File, self.blob(text)),
-            None => (FileKind::Dir, Oid::null(gix::hash::Kind::Sha1)),
+            None => (FileKind::Dir, Oid::null(gix_hash::Kind::Sha1)),
         };
         let target = EntryTarget {
             dirs: &dirs,
@@ -330,7 +332,8 @@ impl MergeTestWorld {
 
     /// Returns the changes for creating a hard link.
     pub(super) fn link(&mut self, state: &RecordState, from: &str, to: &str) -> Vec<RecordChange> {
-        let ids = (self.fresh(), self.fresh());
+        let fresh = self.fresh();
+        let own = self.fresh();
         let tree = self.tree(state);
         let (dir, last) = split(to);
         let dirs = self.dirs(state, dir);
@@ -338,18 +341,20 @@ impl MergeTestWorld {
             dirs: &dirs,
             name: &last,
         };
-        intent::link(self.intent_context(state), &tree[from], target, ids).expect("reads")
+        intent::link(self.intent_context(state), &tree[from], target, fresh, own).expect("reads")
     }
 
-    /// Returns the changes that a mount commits for a save-by-rename; see `src/fs/save.rs`.
+    /// Returns the changes that a mount commits for a save-by-rename; see `src/volume/fs/save.rs`.
     pub(super) fn save(&mut self, state: &RecordState, from: &str, to: &str) -> Vec<RecordChange> {
         let tree = self.tree(state);
-        let (new, old) = (&tree[from], &tree[to]);
+        let new = &tree[from];
+        let old = &tree[to];
         if !(intent::is_plain_file(new) && intent::is_plain_file(old)) {
             return self.rename(state, from, to);
         }
-        let (fresh, ctx) = (self.fresh(), self.intent_context(state));
-        let written = intent::write_over(ctx, (old.id(), old), (new.kind, new.blob), fresh);
+        let fresh = self.fresh();
+        let ctx = self.intent_context(state);
+        let written = intent::write_over(ctx, old.id(), old, (new.kind, new.blob), fresh);
         [intent::delete(ctx, new), written]
             .map(|it| it.expect("reads"))
             .concat()
@@ -408,6 +413,7 @@ impl MergeTestWorld {
         if let Some((from, to)) = act.split_once("~~") {
             return self.link(state, from, to);
         }
+
         let rest = &act[1..];
         match (&act[..1], rest.split_once('=')) {
             ("+", Some((path, text))) => self.create(state, path, Some(text)),

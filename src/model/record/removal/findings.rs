@@ -6,12 +6,12 @@
 
 use std::collections::{BTreeSet, HashSet};
 
+use cellfs_base::id::Oid;
 use serde::{Deserialize, Serialize};
 
 use super::{HistoryRemovals, oid_list};
-use crate::base::id::Oid;
-use crate::model::record::model::oid_bytes;
-use crate::model::record::refs::RefValue;
+use crate::record::model::oid_bytes;
+use crate::record::refs::RefValue;
 
 /// What became of a version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -41,7 +41,7 @@ pub struct UnlistedVersion {
     pub fate: UnlistedFate,
 }
 
-/// The content of a note in [`crate::model::record::ref_markers::PURGE_FINDINGS`]. Every commit that adds
+/// The content of a note in [`crate::record::ref_markers::PURGE_FINDINGS`]. Every commit that adds
 /// a purge adds such a note too, except in release 0.1.0.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PurgeFindings {
@@ -58,8 +58,11 @@ impl HistoryRemovals {
     /// Returns the findings in the commit of a purge. A purge of release 0.1.0 has no findings.
     #[must_use]
     pub fn findings_beside(&self, purge: &RefValue) -> Option<&PurgeFindings> {
-        let found = self.findings.iter().find(|it| it.0.stamp == purge.stamp);
-        found.map(|it| &it.1)
+        let found = self
+            .findings
+            .iter()
+            .find(|(note, _)| note.stamp == purge.stamp);
+        found.map(|(_, findings)| findings)
     }
 
     /// Returns the purges that a purge extends, or `None` if a user made the purge.
@@ -74,7 +77,7 @@ impl HistoryRemovals {
     pub fn with_extensions(&self, purge: Oid) -> BTreeSet<Oid> {
         let extends =
             |note: &&RefValue| self.extended_by(note).is_some_and(|it| it.contains(&purge));
-        let notes = self.purges.iter().map(|it| &it.0).filter(extends);
+        let notes = self.purges.iter().map(|(note, _)| note).filter(extends);
         notes.map(|note| note.to).chain([purge]).collect()
     }
 
@@ -100,7 +103,7 @@ impl HistoryRemovals {
             let versions = findings.versions.iter();
             versions.map(move |version| (note, findings.node.as_str(), version))
         });
-        all.filter(move |it| it.2.fate == fate)
+        all.filter(move |(_, _, version)| version.fate == fate)
     }
 
     /// Like [`Self::unlisted`], for the kept versions that no later purge has removed.
@@ -114,15 +117,17 @@ impl HistoryRemovals {
     #[must_use]
     pub fn spared_blobs(&self) -> HashSet<Oid> {
         let recent = self.kept_versions();
-        let recent = recent.filter(|it| self.stand_in(it.0.stamp.dot()).is_none());
-        let blobs = recent.map(|it| it.2.blob);
+        let recent = recent.filter(|(note, ..)| self.stand_in(note.stamp.dot()).is_none());
+        let blobs = recent.map(|(_, _, version)| version.blob);
         blobs.filter(|id| self.objects.blobs.contains(id)).collect()
     }
 
     /// Returns the path and the blob of each version that a user has accepted for a purge.
     #[must_use]
     pub fn accepted_versions(&self, purge: Oid) -> HashSet<(&[u8], Oid)> {
-        let accepted = self.unlisted(UnlistedFate::Accepted).map(|it| it.2);
+        let accepted = self
+            .unlisted(UnlistedFate::Accepted)
+            .map(|(_, _, version)| version);
         let own = accepted.filter(|it| it.purge == purge);
         own.map(|it| (it.path.as_slice(), it.blob)).collect()
     }
@@ -131,18 +136,22 @@ impl HistoryRemovals {
         if !self.objects.blobs.contains(&blob) {
             return None;
         }
-        let mut later = self.purges.iter().filter(|it| it.0.stamp > finding.stamp);
-        let found = later.find(|it| it.1.blobs.contains(&blob));
-        found.map(|it| it.0.to)
+        let mut later = self
+            .purges
+            .iter()
+            .filter(|(note, _)| note.stamp > finding.stamp);
+        let found = later.find(|(_, order)| order.blobs.contains(&blob));
+        found.map(|(note, _)| note.to)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use cellfs_base::id::BranchId;
+    use cellfs_base::stamp::{Hlc, Stamp};
+
     use super::*;
-    use crate::base::id::BranchId;
-    use crate::base::stamp::{Hlc, Stamp};
-    use crate::model::record::removal::PurgeOrder;
+    use crate::record::removal::PurgeOrder;
 
     fn id(n: u8) -> Oid {
         Oid::from([n; 20])

@@ -4,12 +4,11 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::base::id::Oid;
-use crate::model::record::trie::key::TrieKey;
-use crate::model::record::trie::{
-    TrieBranch, TrieEntry, TrieLeaf, TrieLink, TrieNode, load, load_root,
-};
-use crate::model::record::{RecordResult, RecordStore};
+use cellfs_base::id::Oid;
+
+use crate::record::trie::key::TrieKey;
+use crate::record::trie::{TrieBranch, TrieEntry, TrieLeaf, TrieLink, TrieNode, load, load_root};
+use crate::record::{RecordResult, RecordStore};
 
 /// The part of a trie below the current key prefix.
 #[derive(Clone)]
@@ -72,6 +71,7 @@ fn walk<T: TrieEntry>(
     if !parts.iter().any(|p| matches!(p, TrieDiffPart::Branch(..))) {
         return compare(&parts, f);
     }
+
     let mut below: Vec<Vec<TrieDiffPart<T>>> = (0..8).map(|_| Vec::new()).collect();
     for p in parts {
         for (row, p) in below.iter_mut().zip(split_by_digit(p, depth)) {
@@ -139,6 +139,7 @@ fn compare<T: TrieEntry>(
         }
         return Ok(());
     }
+
     let mut rows: BTreeMap<(TrieKey, &T::Id), Vec<LeafEntryRef<'_, T>>> = BTreeMap::new();
     for (n, p) in parts.iter().enumerate() {
         let TrieDiffPart::Leaf(leaf, picked) = p else {
@@ -189,6 +190,7 @@ fn emit_row<T: TrieEntry>(
     if row.windows(2).all(|w| matches!(w, [a, b] if alike(a, b))) {
         return Ok(());
     }
+
     // Most heads share the same entry, so decode distinct encodings only once.
     let first_alike = |cell| row.iter().position(|other| alike(other, cell));
     let mut values: Vec<Option<Cow<'_, T>>> = Vec::with_capacity(row.len());
@@ -196,6 +198,7 @@ fn emit_row<T: TrieEntry>(
         let first = cell.filter(|_| first_alike(cell) == Some(n));
         values.push(first.map(|(leaf, i)| leaf.entry(i)).transpose()?);
     }
+
     let value_of = |cell| values[first_alike(cell)?].as_deref();
     let row_of: Vec<Option<&T>> = row.iter().map(value_of).collect();
     if row_of.windows(2).all(|w| matches!(w, [a, b] if a == b)) {

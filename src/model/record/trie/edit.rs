@@ -1,12 +1,13 @@
 //! Applies batches of insertions, replacements and removals, rewriting only the affected nodes.
 
-use crate::base::id::Oid;
-use crate::model::record::trie::key::{DIGITS, TrieKey};
-use crate::model::record::trie::leaf::TrieLeafItem;
-use crate::model::record::trie::{
+use cellfs_base::id::Oid;
+
+use crate::record::trie::key::{DIGITS, TrieKey};
+use crate::record::trie::leaf::TrieLeafItem;
+use crate::record::trie::{
     LEAF_MAX, TrieBranch, TrieEntry, TrieLink, TrieNode, load, load_root, put_branch, put_leaf,
 };
-use crate::model::record::{RecordResult, RecordStore};
+use crate::record::{RecordResult, RecordStore};
 
 /// An edit of a trie.
 #[derive(Clone, Debug)]
@@ -185,7 +186,8 @@ fn build<T: TrieEntry>(
     entries: Vec<(TrieKey, TrieLeafItem<T>)>,
     depth: usize,
 ) -> Option<MutableTrieNode<T>> {
-    let (first, last) = (entries.first()?.0, entries.last()?.0);
+    let first = entries.first()?.0;
+    let last = entries.last()?.0;
     let shared = first.common_digits(&last, depth);
     let at = depth + shared;
     if entries.len() <= LEAF_MAX || at >= DIGITS {
@@ -220,6 +222,7 @@ fn shrink<T: TrieEntry>(
         }
         return Ok(Some(child));
     }
+
     let is_branch = |child: &MutableTrieNode<T>| match child {
         MutableTrieNode::Stored(link) => link.is_tree,
         work => matches!(work, MutableTrieNode::Branch(..)),
@@ -227,6 +230,7 @@ fn shrink<T: TrieEntry>(
     if children.iter().flatten().any(|k| is_branch(k)) {
         return Ok(Some(MutableTrieNode::Branch(skip, children)));
     }
+
     // The children (at most eight) are leaves. Collapse the branch if the entries fit in a single
     // leaf.
     let mut all = Vec::new();

@@ -1,7 +1,7 @@
 //! Keys: 192 bits, read as 64 octal digits.
 
-use crate::base::id::FileId;
-use crate::base::name::EntryName;
+use cellfs_base::id::FileId;
+use cellfs_base::name::EntryName;
 
 /// Digits of a key.
 pub const DIGITS: usize = 64;

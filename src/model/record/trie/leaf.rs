@@ -8,10 +8,11 @@ use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::sync::Arc;
 
-use crate::base::id::Oid;
-use crate::model::record::trie::key::TrieKey;
-use crate::model::record::trie::{LEAF_VERSION, TrieEntry};
-use crate::model::record::{RecordError, RecordResult};
+use cellfs_base::id::Oid;
+
+use crate::record::trie::key::TrieKey;
+use crate::record::trie::{LEAF_VERSION, TrieEntry};
+use crate::record::{RecordError, RecordResult};
 
 /// An encoded leaf with an index of the entries.
 #[derive(Debug)]
@@ -32,6 +33,7 @@ impl<T: TrieEntry> TrieLeaf<T> {
         if *version != LEAF_VERSION {
             return Err(bad("another version of cellfs wrote it, in another format"));
         }
+
         let (count, mut rest): (usize, _) =
             postcard::take_from_bytes(body).map_err(|e| bad(&e.to_string()))?;
         // A forged count must not cause a large allocation.

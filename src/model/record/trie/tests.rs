@@ -2,19 +2,19 @@
 
 use std::collections::BTreeMap;
 
+use cellfs_base::id::{FileId, Oid};
+use cellfs_base::name::EntryName;
+use cellfs_storage::git::objects::{MemoryStore, ObjectKind, ObjectStore};
 use proptest::collection::vec;
 use proptest::prelude::{ProptestConfig, any, prop_oneof, proptest};
 use proptest::strategy::{Just, Strategy};
 
 use super::{TrieEdit, TrieEntry, TrieNode, edit, empty, get, load_root, visit, visit_differing};
-use crate::base::id::{FileId, Oid};
-use crate::base::name::EntryName;
-use crate::model::record::cache::TrieCache;
-use crate::model::record::model::Record;
-use crate::model::record::state::{NameEntry, RecordState};
-use crate::model::record::trie::key::TrieKey;
-use crate::model::record::{RecordResult, RecordStore, refs};
-use crate::storage::git::objects::{MemoryStore, ObjectKind, ObjectStore};
+use crate::record::cache::TrieCache;
+use crate::record::model::Record;
+use crate::record::state::{NameEntry, RecordState};
+use crate::record::trie::key::TrieKey;
+use crate::record::{RecordResult, RecordStore, refs};
 
 /// An entry id and the corresponding entry of every trie.
 type TrieDiffRow<T> = (<T as TrieEntry>::Id, Vec<Option<T>>);
@@ -34,8 +34,8 @@ pub(crate) fn differing<T: TrieEntry>(
 
 fn record(branch: u64, n: u64, mode: u32) -> Record {
     let mut r = Record::new(FileId { branch, n });
-    r.fields.mode = Some(crate::model::record::model::LwwRegister {
-        stamp: crate::base::stamp::Stamp::default(),
+    r.fields.mode = Some(crate::record::model::LwwRegister {
+        stamp: cellfs_base::stamp::Stamp::default(),
         value: mode,
     });
     r
@@ -67,7 +67,8 @@ proptest! {
     fn root_id_is_independent_of_edit_history(
         steps in vec(vec((ids(), 0_u32..3), 1..120), 1..8),
     ) {
-        let (objs, cache) = (MemoryStore::default(), TrieCache::default());
+        let objs = MemoryStore::default();
+        let cache = TrieCache::default();
         let src = RecordStore::new(&objs, &cache);
         let mut model: BTreeMap<FileId, Record> = BTreeMap::new();
         let mut root = empty::<Record>(src).expect("memory");
@@ -100,7 +101,8 @@ proptest! {
             ids.sort_unstable();
             ids.dedup();
             for id in ids {
-                let (x, y) = (then.get(&id).cloned(), model.get(&id).cloned());
+                let x = then.get(&id).cloned();
+                let y = model.get(&id).cloned();
                 if x != y {
                     expected.push((id, vec![x, y]));
                 }
@@ -119,7 +121,8 @@ proptest! {
     fn removing_everything_leaves_the_empty_trie(
         some in vec(ids(), 1..300),
     ) {
-        let (objs, cache) = (MemoryStore::default(), TrieCache::default());
+        let objs = MemoryStore::default();
+        let cache = TrieCache::default();
         let src = RecordStore::new(&objs, &cache);
         let puts = some.iter().map(|(b, n)| TrieEdit::Put(record(*b, *n, 1))).collect();
         let root = build(src, puts);
@@ -137,7 +140,8 @@ fn name(i: usize) -> EntryName {
 
 #[test]
 fn name_trie_supports_listing_and_lookup() {
-    let (objs, cache) = (MemoryStore::default(), TrieCache::default());
+    let objs = MemoryStore::default();
+    let cache = TrieCache::default();
     let src = RecordStore::new(&objs, &cache);
     let dir = |n| FileId { branch: 3, n };
     let mut edits = Vec::new();
@@ -151,6 +155,7 @@ fn name_trie_supports_listing_and_lookup() {
             },
         }));
     }
+
     let names = edit(src, empty::<NameEntry>(src).expect("memory"), edits).expect("memory");
     let state = RecordState {
         names,
@@ -171,7 +176,8 @@ fn name_trie_supports_listing_and_lookup() {
 
 #[test]
 fn batching_does_not_change_the_result() {
-    let (objs, cache) = (MemoryStore::default(), TrieCache::default());
+    let objs = MemoryStore::default();
+    let cache = TrieCache::default();
     let src = RecordStore::new(&objs, &cache);
     let empty = empty::<Record>(src).expect("memory");
     let count = 40_000;
@@ -195,7 +201,8 @@ fn batching_does_not_change_the_result() {
 
 #[test]
 fn many_files_at_one_name_share_one_leaf() {
-    let (objs, cache) = (MemoryStore::default(), TrieCache::default());
+    let objs = MemoryStore::default();
+    let cache = TrieCache::default();
     let src = RecordStore::new(&objs, &cache);
     let at = |n| NameEntry {
         parent: FileId::ROOT,
@@ -222,7 +229,8 @@ fn many_files_at_one_name_share_one_leaf() {
 
 #[test]
 fn corrupt_nodes_never_panic() {
-    let (objs, cache) = (MemoryStore::default(), TrieCache::default());
+    let objs = MemoryStore::default();
+    let cache = TrieCache::default();
     let src = RecordStore::new(&objs, &cache);
     let records: Vec<TrieEdit<Record>> = (0..70)
         .map(|n| TrieEdit::Put(record(1, n * 999, 1)))

@@ -1,8 +1,8 @@
 //! Tests for admission and for the reasons of refusals.
 
 use super::*;
-use crate::network::peers::error::PeerRefusal;
-use crate::network::peers::hello::PROTOCOL_VERSION;
+use crate::peers::error::PeerRefusal;
+use crate::peers::links::hello::PROTOCOL_VERSION;
 
 pub(super) fn refusal(result: Result<CellMembership, PeersError>) -> PeerRefusal {
     match result {
@@ -112,10 +112,8 @@ async fn a_ticket_is_redeemed_by_its_issuer_while_the_issuer_is_reachable() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_wrong_node_learns_nothing_from_a_ticket() {
     // A node of a different cell cannot prove the token.
-    let (a, x) = (
-        PeerTestNode::found("a").await,
-        PeerTestNode::found("x").await,
-    );
+    let a = PeerTestNode::found("a").await;
+    let x = PeerTestNode::found("x").await;
     let mut ticket = a.ticket(1).await;
     ticket.nodes = vec![NodeAddr {
         node: x.id(),
@@ -138,12 +136,10 @@ async fn a_wrong_node_learns_nothing_from_a_ticket() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_of_another_cell_is_refused() {
-    let (a, x) = (
-        PeerTestNode::found("a").await,
-        PeerTestNode::found("x").await,
-    );
+    let a = PeerTestNode::found("a").await;
+    let x = PeerTestNode::found("x").await;
     // x believes that a is a member of its cell.
-    let cert = cell::certificate(&x.config.key, x.peers.cell(), a.id(), "a").unwrap();
+    let cert = membership::cell::certificate(&x.config.key, x.peers.cell(), a.id(), "a").unwrap();
     x.peers.core.add_statements(vec![cert], None);
     x.peers
         .core
@@ -266,6 +262,7 @@ async fn forgotten_node_and_its_later_invitees_are_refused() {
         n.peers.set_blocked(b.id(), false);
         b.peers.set_blocked(n.id(), false);
     }
+
     let told = |n: &PeerTestNode, why: PeerRefusal| {
         n.saw(move |e| matches!(e, PeerEvent::Refused { reason, .. } if *reason == why)) > 0
     };
@@ -323,7 +320,8 @@ async fn node_joins_by_pairing_code() {
     let confirm: ConfirmPairing =
         Box::new(move |code| Box::pin(async move { shown.send(code).is_ok() }));
     let joining = tokio::spawn({
-        let (c, host) = (c.clone(), host.clone());
+        let c = c.clone();
+        let host = host.clone();
         async move { CellMembership::join_with_code(&c, &host, confirm).await }
     });
     let code = show.await.unwrap();

@@ -1,14 +1,13 @@
 //! Tests for bulk connections: authentication, stream semantics and failures.
 
+use cellfs_gossip::transport::tls::TlsIdentity;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
 
 use super::*;
-use crate::gossip::transport::tls::TlsIdentity;
-use crate::network::peers::bulk_connections::{ALPN_BULK, SERVED_MAX};
-use crate::network::peers::key::random;
-use crate::network::peers::transport::CloseReason;
+use crate::peers::connections::bulk_connections::{ALPN_BULK, SERVED_MAX};
+use crate::peers::membership::key::random;
 
 /// Restarts the node until its port number is also free for TCP.
 async fn with_tcp(mut node: PeerTestNode) -> PeerTestNode {
@@ -22,27 +21,23 @@ async fn with_tcp(mut node: PeerTestNode) -> PeerTestNode {
 async fn two() -> (PeerTestNode, PeerTestNode) {
     let a = with_tcp(PeerTestNode::found("a").await).await;
     let b = with_tcp(PeerTestNode::join("b", &a.ticket(1).await).await).await;
-    until_linked_for_good(&a, &b).await;
+    until("link", || a.has_link(&b) && b.has_link(&a)).await;
     (a, b)
 }
 
-/// Waits for the link that the smaller id has dialled. Both nodes dial, and that link would replace
-/// the other one in the middle of a request.
-async fn until_linked_for_good(a: &PeerTestNode, b: &PeerTestNode) {
-    let is_final = |from: &PeerTestNode, to: &PeerTestNode| {
-        from.peers.core.link(to.id()).is_some_and(|link| {
-            let is_final = link.conn.is_dialler() == (from.id() < to.id());
-            if !is_final {
-                link.conn.close(CloseReason::Duplicate);
-            }
-            is_final
-        })
-    };
-    until("link", || is_final(a, b) && is_final(b, a)).await;
+/// Like [`two`], for tests that count the connections of a pool. Each link has a pool of its own.
+async fn two_with_one_pool() -> (PeerTestNode, PeerTestNode) {
+    let a = with_tcp(PeerTestNode::found("a").await).await;
+    let b = with_tcp(PeerTestNode::join_unlisted("b", &a.ticket(1).await).await).await;
+    until("link", || a.has_link(&b) && b.has_link(&a)).await;
+    (a, b)
 }
 
+/// Both directions of a request, as the network opens them.
+type OpenedStreams = (SendStream, RecvStream);
+
 /// Opens a request on a bulk connection.
-async fn open_bulk(from: &PeerTestNode, to: &PeerTestNode) -> (SendStream, RecvStream) {
+async fn open_bulk(from: &PeerTestNode, to: &PeerTestNode) -> OpenedStreams {
     let opened = async {
         loop {
             let (mut send, recv) = from.peers.open_bulk_stream(to.id(), true).await.unwrap();
@@ -56,14 +51,12 @@ async fn open_bulk(from: &PeerTestNode, to: &PeerTestNode) -> (SendStream, RecvS
     within(opened).await.expect("a lane")
 }
 
-async fn round_trip(
-    mut streams: (SendStream, RecvStream),
-    bytes: &[u8],
-) -> std::io::Result<Vec<u8>> {
-    streams.0.write_all(bytes).await?;
-    streams.0.finish();
+async fn round_trip(streams: OpenedStreams, bytes: &[u8]) -> std::io::Result<Vec<u8>> {
+    let (mut send, mut recv) = streams;
+    send.write_all(bytes).await?;
+    send.finish();
     let mut answer = Vec::new();
-    streams.1.read_to_end(&mut answer).await?;
+    recv.read_to_end(&mut answer).await?;
     answer.reverse();
     Ok(answer)
 }
@@ -76,7 +69,7 @@ fn served(at: &PeerTestNode, of: &PeerTestNode) -> usize {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bulk_requests_behave_like_link_requests() {
-    let (a, b) = two().await;
+    let (a, b) = two_with_one_pool().await;
     let large: Vec<u8> = (0..3_000_000_u32).flat_map(u32::to_le_bytes).collect();
     for (from, to) in [(&a, &b), (&b, &a)] {
         for len in [0, 1, 131_067, 131_068, 131_069, 262_140, large.len()] {
@@ -86,9 +79,11 @@ async fn bulk_requests_behave_like_link_requests() {
         // The server attributes the connection to the right member.
         assert!(served(to, from) > 0);
     }
+
     // Requests beyond the pool size wait for a free connection.
     let all = (0..40_u8).map(|n| {
-        let (a, b) = (&a, &b);
+        let a = &a;
+        let b = &b;
         async move {
             let opened = a.peers.open_bulk_stream(b.id(), false).await.unwrap();
             assert!(opened.1.is_bulk());
@@ -132,7 +127,7 @@ async fn aborted_exchange_fails_without_affecting_later_requests() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn suspending_closes_idle_and_busy_connections_until_the_next_dial() {
-    let (a, b) = two().await;
+    let (a, b) = two_with_one_pool().await;
     let busy = open_bulk(&a, &b).await;
     until("a full pool", || served(&b, &a) == SERVED_MAX / 2).await;
     until("closed", || {
@@ -159,8 +154,9 @@ async fn bulk_connections_close_with_the_link() {
         until("cut", || !a.has_link(&b) && !b.has_link(&a)).await;
         assert!(from.peers.open_bulk_stream(to.id(), false).await.is_none());
         a.peers.set_blocked(b.id(), false);
-        until_linked_for_good(&a, &b).await;
+        until("link", || a.has_link(&b) && b.has_link(&a)).await;
     }
+
     let (mut send, mut recv) = open_bulk(&b, &a).await;
     send.write_all(&[1; 300_000]).await.unwrap();
     a.peers.forget(b.id(), Vec::new()).await.unwrap();

@@ -174,8 +174,10 @@ async fn a_link_whose_task_panics_is_replaced() {
     let a = PeerTestNode::found("a").await;
     let b = PeerTestNode::join("b", &a.ticket(1).await).await;
     until("link", || a.has_link(&b) && b.has_link(&a)).await;
-    let (core, link) = (a.peers.core.clone(), a.peers.core.link(b.id()).unwrap());
-    let (old, guard) = (link.serial, dial::LinkGuard(core.clone(), link));
+    let core = a.peers.core.clone();
+    let link = a.peers.core.link(b.id()).unwrap();
+    let old = link.serial;
+    let guard = dial::LinkGuard(core.clone(), link);
     let task = tokio::spawn(async move {
         let _guard = guard;
         panic!("a fault in the task of a link");

@@ -1,9 +1,10 @@
 //! A member forwards only what comes from members.
 
+use cellfs_base::sync::lock;
+
 use super::*;
-use crate::base::sync::lock;
-use crate::network::peers::route::HopId;
-use crate::network::peers::transport::ALPN_PEER;
+use crate::peers::connections::transport::ALPN_PEER;
+use crate::peers::routing::route::HopId;
 
 const PACKET: [u8; 6] = *b"packet";
 
@@ -17,10 +18,8 @@ fn make_datagram(route: &[NodeId]) -> bytes::Bytes {
 async fn packets_of_strangers_and_of_forgotten_members_are_not_forwarded() {
     let middle = PeerTestNode::found("middle").await;
     let ticket = middle.ticket(3).await;
-    let (a, b) = (
-        PeerTestNode::join("a", &ticket).await,
-        PeerTestNode::join("b", &ticket).await,
-    );
+    let a = PeerTestNode::join("a", &ticket).await;
+    let b = PeerTestNode::join("b", &ticket).await;
     let former = PeerTestNode::join("former", &ticket).await;
     until("the links", || middle.peers.connected().len() == 3).await;
     former.peers.shutdown().await;
@@ -31,14 +30,10 @@ async fn packets_of_strangers_and_of_forgotten_members_are_not_forwarded() {
     .await;
     let link = a.peers.core.link(middle.id()).unwrap();
 
-    let (any, at) = (
-        "127.0.0.1:0".parse().unwrap(),
-        [middle.peers.core.transport.local_addr()],
-    );
-    let (outsiders, mut kept) = (
-        [NodeKey::generate().unwrap(), former.config.key.clone()],
-        Vec::new(),
-    );
+    let any = "127.0.0.1:0".parse().unwrap();
+    let at = [middle.peers.core.transport.local_addr()];
+    let outsiders = [NodeKey::generate().unwrap(), former.config.key.clone()];
+    let mut kept = Vec::new();
     for key in &outsiders {
         let transport = QuicTransport::bind(key, any).await.unwrap();
         let conn = transport

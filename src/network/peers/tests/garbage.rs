@@ -3,8 +3,8 @@
 use tokio::net::UdpSocket;
 
 use super::*;
-use crate::network::peers::key::{random, random_below};
-use crate::network::peers::transport::{ALPN_JOIN, ALPN_PEER};
+use crate::peers::connections::transport::{ALPN_JOIN, ALPN_PEER};
+use crate::peers::membership::key::{random, random_below};
 
 const DATAGRAMS: usize = 10_000;
 /// Number of full, mutually authenticated TLS handshakes.
@@ -117,6 +117,7 @@ async fn garbage_from_a_member_does_not_disrupt_the_cell() {
         send.finish();
         link.send_gossip(bytes::Bytes::from(noise.to_vec()));
     }
+
     let (mut send, mut recv) = link.conn.open_bi().await.unwrap();
     send.write_all(&[9; 100]).await.unwrap();
     let mut answer = Vec::new();

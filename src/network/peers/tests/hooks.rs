@@ -3,11 +3,13 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use crate::base::id::NodeId;
-use crate::base::sync::lock;
-use crate::network::peers::link::PeerLink;
-use crate::network::peers::transport::CloseReason;
-use crate::network::peers::{PeerNetwork, bulk_serve};
+use cellfs_base::id::NodeId;
+use cellfs_base::sync::lock;
+
+use crate::peers::PeerNetwork;
+use crate::peers::connections::transport::CloseReason;
+use crate::peers::links::bulk_serve;
+use crate::peers::links::link::PeerLink;
 
 impl PeerNetwork {
     /// Returns the bound UDP address.
@@ -17,7 +19,7 @@ impl PeerNetwork {
 
     /// Returns the total bytes sent to a member.
     pub(crate) fn sent(&self, to: NodeId) -> u64 {
-        self.traffic_bytes(to).map_or(0, |(_, sent)| sent)
+        self.traffic_bytes(to).map_or(0, |traffic| traffic.sent)
     }
 
     /// Blocks or unblocks connections to a node, to simulate a partition.

@@ -7,7 +7,8 @@ async fn start_cell(count: u32) -> Vec<PeerTestNode> {
     let start = async |name: &str, ticket: Option<&InviteTicket>| {
         let dir = TempDir::new().unwrap();
         let mut config = config(&dir, name);
-        (config.small_cell_members_max, config.link_idle_max) = (4, Duration::from_millis(200));
+        config.small_cell_members_max = 4;
+        config.link_idle_max = Duration::from_millis(200);
         let cell = match ticket {
             Some(ticket) => CellMembership::join_with_ticket(&config, &ticket.to_string()).await,
             None => CellMembership::found(&config.key, dir.path(), name),
@@ -29,9 +30,15 @@ async fn wait_for_rings(nodes: &[PeerTestNode]) {
             .map(PeerTestNode::id)
             .filter(|it| *it != node.id())
             .collect();
-        let linked: BTreeSet<_> = node.peers.core.links().iter().map(|it| it.node).collect();
+        let linked: BTreeSet<_> = node
+            .peers
+            .core
+            .links()
+            .iter()
+            .map(|link| link.node)
+            .collect();
         node.peers.connected().len() == others.len()
-            && linked == mesh::choose_neighbours(node.id(), &others)
+            && linked == routing::mesh::choose_neighbours(node.id(), &others)
     };
     until("all are connected, and linked only on the rings", || {
         nodes.iter().all(is_settled)
@@ -39,7 +46,7 @@ async fn wait_for_rings(nodes: &[PeerTestNode]) {
     .await;
 }
 
-async fn finish_request((mut send, mut recv): (SendStream, RecvStream)) {
+async fn finish_request(mut send: SendStream, mut recv: RecvStream) {
     send.write_all(b"abc").await.unwrap();
     send.finish();
     let mut answer = Vec::new();
@@ -51,8 +58,12 @@ async fn finish_request((mut send, mut recv): (SendStream, RecvStream)) {
 async fn a_request_makes_a_link_that_ends_unnoticed_and_the_dead_are_noticed() {
     let mut nodes = start_cell(16).await;
     wait_for_rings(&nodes).await;
-    let (asker, far) = (&nodes[5], nodes[5].peers.list_on_demand());
-    let far: Vec<_> = nodes.iter().filter(|it| far.contains(&it.id())).collect();
+    let asker = &nodes[5];
+    let far = nodes[5].peers.list_on_demand();
+    let far: Vec<_> = nodes
+        .iter()
+        .filter(|node| far.contains(&node.id()))
+        .collect();
     assert!(far.len() >= 7);
     let members = asker.peers.members();
     assert_eq!(
@@ -69,7 +80,8 @@ async fn a_request_makes_a_link_that_ends_unnoticed_and_the_dead_are_noticed() {
     let exchanges = far[1..].iter().zip(0..).map(async |(other, number)| {
         for round in 0..8 {
             let ask = async |from: &PeerTestNode, to: &PeerTestNode| {
-                finish_request(from.peers.open_stream(to.id()).await.unwrap()).await;
+                let (send, recv) = from.peers.open_stream(to.id()).await.unwrap();
+                finish_request(send, recv).await;
             };
             match round % 3 {
                 0 => _ = tokio::join!(ask(asker, other), ask(other, asker)),
@@ -80,7 +92,8 @@ async fn a_request_makes_a_link_that_ends_unnoticed_and_the_dead_are_noticed() {
         }
     });
     futures::future::join_all(exchanges).await;
-    finish_request(silent).await;
+    let (send, recv) = silent;
+    finish_request(send, recv).await;
     wait_for_rings(&nodes).await;
     assert!(
         !lock(&asker.events)

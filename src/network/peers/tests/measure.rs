@@ -29,7 +29,8 @@ async fn latencies_of_a_small_cell() {
     println!("found and start: {:?}", start.elapsed());
     let ticket = a.ticket(100).await;
     let mut nodes = vec![a];
-    let (mut joins, mut meshes) = (Vec::new(), Vec::new());
+    let mut joins = Vec::new();
+    let mut meshes = Vec::new();
     for n in 1..12 {
         let start = Instant::now();
         let node = PeerTestNode::join(&format!("n{n}"), &ticket).await;
@@ -44,7 +45,9 @@ async fn latencies_of_a_small_cell() {
     }
     print_percentiles("join with ticket, start included", joins);
     print_percentiles("then linked to all", meshes);
-    let (mut floods, mut states, mut asks) = (Vec::new(), Vec::new(), Vec::new());
+    let mut floods = Vec::new();
+    let mut states = Vec::new();
+    let mut asks = Vec::new();
     for n in 0..50_u8 {
         let from = &nodes[usize::from(n) % nodes.len()];
         let others = || nodes.iter().filter(|o| o.id() != from.id());

@@ -72,15 +72,14 @@ async fn a_node_that_stops_is_lost_and_comes_back() {
     .await;
     b.peers.shutdown().await;
     until("down", || {
-        a.saw(|e| matches!(e, PeerEvent::Down { node } if *node == id)) > 0
+        a.saw(|e| matches!(e, PeerEvent::Down { node } if *node == id)) == 1
     })
     .await;
-    // A heartbeat that is processed after the end of the link revives the node for a moment.
     until("lost", || {
-        a.saw(|e| matches!(e, PeerEvent::Lost { node } if *node == id)) > 0
-            && a.state_of(id) == Some(MemberState::Unreachable)
+        a.saw(|e| matches!(e, PeerEvent::Lost { node } if *node == id)) == 1
     })
     .await;
+    assert_eq!(a.state_of(id), Some(MemberState::Unreachable));
     assert!(
         a.saw(|e| matches!(e, PeerEvent::Left { .. })) == 0,
         "it stays a member"

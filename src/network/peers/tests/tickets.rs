@@ -19,7 +19,8 @@ fn through(ticket: &InviteTicket, member: &PeerTestNode) -> String {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn another_member_enforces_the_terms_of_a_ticket_while_the_issuer_is_down() {
     let issuer = PeerTestNode::found("issuer").await;
-    let (once, revoked) = (issuer.ticket(1).await, issuer.ticket(1).await);
+    let once = issuer.ticket(1).await;
+    let revoked = issuer.ticket(1).await;
     let expired = issuer.peers.invite(1, Duration::ZERO).await.unwrap();
     let member = PeerTestNode::join("member", &issuer.ticket(1).await).await;
     until("verifiers stored", || {

@@ -1,7 +1,7 @@
 //! Tests of the choice of heads and peers for fetches.
 
 use super::*;
-use crate::network::replicator::volume_heads::{SILENT_MS_MAX, WANTED_OF_BRANCH_MAX};
+use crate::replicator::volume_heads::{SILENT_MS_MAX, WANTED_OF_BRANCH_MAX};
 
 /// A cell whose members are the nodes up to a number.
 struct MembersUpTo(u8);
@@ -55,7 +55,9 @@ fn connected_to(peers: &[u8]) -> ReplicationMachine {
 
 /// Lets a peer announce a commit of node 2.
 fn announce(m: &mut ReplicationMachine, peer: u8, seq: u64, now: u64) -> Vec<ReplicationEffect> {
-    let (from, head, pack) = (node(peer), head(2, 7, seq), None);
+    let from = node(peer);
+    let head = head(2, 7, seq);
+    let pack = None;
     step(m, ReplicationEvent::Announced { from, head, pack }, now)
 }
 
@@ -181,7 +183,8 @@ fn silent_fetch_is_cancelled_but_slow_fetch_continues() {
 #[test]
 fn heads_of_former_members_are_not_wanted() {
     let m = &mut connected_to(&[]);
-    let (from, heads) = (node(2), vec![head(2, 7, 1), head(3, 8, 5)]);
+    let from = node(2);
+    let heads = vec![head(2, 7, 1), head(3, 8, 5)];
     step(m, ReplicationEvent::Gossiped { from, heads }, 0);
     assert_eq!(m.behind(&volume()), 2);
     m.handle(

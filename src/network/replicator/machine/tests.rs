@@ -36,7 +36,8 @@ fn up(m: &mut ReplicationMachine, peers: &[u8]) {
 }
 
 fn gossiped(m: &mut ReplicationMachine, from: u8, head: HeadAnnouncement) {
-    let (from, heads) = (NodeId([from; 32]), vec![head]);
+    let from = NodeId([from; 32]);
+    let heads = vec![head];
     m.handle(
         ReplicationEvent::Gossiped { from, heads },
         &TwoMemberCell,
@@ -123,16 +124,21 @@ impl MembershipOracle for LargeCell {
 #[test]
 fn a_large_cell_dials_only_for_a_restricted_volume_and_never_blindly() {
     for (is_restricted, expected) in [(false, &[3, 4][..]), (true, &[2, 3, 4])] {
-        let (mut m, cell) = (ReplicationMachine::new(1), LargeCell(is_restricted));
+        let mut m = ReplicationMachine::new(1);
+        let cell = LargeCell(is_restricted);
         up(&mut m, &Vec::from_iter(2..99));
-        let (from, head, pack) = (NodeId([2; 32]), head(2, 1), None);
+        let from = NodeId([2; 32]);
+        let head = head(2, 1);
+        let pack = None;
         let mut next = Some(ReplicationEvent::Announced { from, head, pack });
         let mut asked = Vec::new();
         for now in (0..2000).step_by(10) {
             for effect in m.handle(next.take().unwrap_or(ReplicationEvent::Tick), &cell, now) {
                 if let ReplicationEffect::Fetch { fetch, from, .. } = effect {
                     asked.push(from.0[0]);
-                    let (shown, ok, refuted) = (None, false, Vec::new());
+                    let shown = None;
+                    let ok = false;
+                    let refuted = Vec::new();
                     next = Some(ReplicationEvent::Fetched {
                         fetch,
                         shown,
@@ -171,7 +177,8 @@ fn announcement_without_a_member_signature_is_ignored() {
     let mut forged = head(2, 1);
     forged.signature = vec![1; 32];
     for head in [forged, head(3, 1)] {
-        let (from, pack) = (NodeId([2; 32]), Some(vec![0; 9]));
+        let from = NodeId([2; 32]);
+        let pack = Some(vec![0; 9]);
         m.handle(
             ReplicationEvent::Announced {
                 from,
@@ -191,7 +198,8 @@ fn announcement_without_a_member_signature_is_ignored() {
         );
     }
     assert_eq!((m.behind(&volume), m.inline_packs.len()), (0, 0));
-    let (from, head) = (NodeId([2; 32]), head(2, 1));
+    let from = NodeId([2; 32]);
+    let head = head(2, 1);
     m.handle(
         ReplicationEvent::Announced {
             from,

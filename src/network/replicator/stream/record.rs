@@ -18,10 +18,10 @@
 use std::io::{self, Read};
 use std::sync::Arc;
 
-use crate::base::id::Oid;
-use crate::storage::chunk::splice;
-use crate::storage::git::incoming::{IncomingError, SharedRange, size_max};
-use crate::storage::git::objects::{GitObject, ObjectKind};
+use cellfs_base::id::Oid;
+use cellfs_storage::chunk::splice;
+use cellfs_storage::git::incoming::{IncomingError, SharedRange, size_max};
+use cellfs_storage::git::objects::{GitObject, ObjectKind};
 
 /// The largest object that is sent as a delta, or used as a base.
 const DELTA_OBJECT_BYTES_MAX: usize = 64 << 20;
@@ -109,13 +109,17 @@ fn apply_delta(
         let len = len.and_then(|it| usize::try_from(it).ok().filter(|it| may_be_delta(*it)));
         len.ok_or_else(|| invalid("a delta has an invalid length"))
     };
-    let (beginning, end, middle) = (read_len()?, read_len()?, read_len()?);
+    let beginning = read_len()?;
+    let end = read_len()?;
+    let middle = read_len()?;
     if beginning + end > base.len() || !may_be_delta(beginning + middle + end) {
         return Err(invalid("a delta does not fit its base"));
     }
+
     let old = &base[beginning..base.len() - end];
     let range = |at, from, len| SharedRange { at, from, len };
-    let (mut shared, spliced) = (vec![range(0, 0, beginning)], delta.len() != middle);
+    let mut shared = vec![range(0, 0, beginning)];
+    let spliced = delta.len() != middle;
     let report = |at, copied: std::ops::Range<usize>| {
         let from = beginning + copied.start;
         shared.push(range(beginning + at, from, copied.len()));
@@ -133,12 +137,12 @@ fn apply_delta(
 pub(super) fn encode(object: &GitObject, base: Option<(DeltaBase, &[u8])>, out: &mut Vec<u8>) {
     let kind = (0u8..)
         .zip(KINDS)
-        .find(|it| it.1 == object.kind)
-        .map_or(0, |it| it.0);
-    let base = base.filter(|it| may_be_delta(it.1.len().max(object.data.len())));
+        .find(|(_, kind)| *kind == object.kind)
+        .map_or(0, |(tag, _)| tag);
+    let base = base.filter(|(_, data)| may_be_delta(data.len().max(object.data.len())));
     let delta = base.and_then(|(place, base)| Some((place, encode_delta(base, &object.data)?)));
     let mut head = vec![kind];
-    match delta.as_ref().map(|it| it.0) {
+    match delta.as_ref().map(|(place, _)| *place) {
         None => head[0] |= WHOLE << 2,
         Some(DeltaBase::Earlier(distance)) => {
             head[0] |= EARLIER << 2;
@@ -149,34 +153,49 @@ pub(super) fn encode(object: &GitObject, base: Option<(DeltaBase, &[u8])>, out: 
             head.extend_from_slice(id.as_slice());
         }
     }
-    let rest = delta.as_ref().map_or(&object.data[..], |it| &it.1);
+    let rest = delta.as_ref().map_or(&object.data[..], |(_, bytes)| bytes);
     write_number((head.len() + rest.len()) as u64, out);
     out.extend_from_slice(&head);
     out.extend_from_slice(rest);
 }
 
-/// Reads the length and the tag of a record. Returns the kind, the form and the length of the rest.
-fn read_head(from: &mut impl Read) -> Result<(ObjectKind, u8, u64), IncomingError> {
+/// The start of a record.
+struct StreamRecordHead {
+    kind: ObjectKind,
+    /// Whether the object is whole, or which kind of base its delta has.
+    form: u8,
+    /// The length of the rest of the record, in bytes.
+    len: u64,
+}
+
+/// Reads the length and the tag of a record.
+fn read_head(from: &mut impl Read) -> Result<StreamRecordHead, IncomingError> {
     let len = read_number(from)?.checked_sub(1);
     let len = len.ok_or_else(|| invalid("an empty record"))?;
     let tag = read_byte(from)?;
     let kind = KINDS[usize::from(tag & 3)];
-    match len <= size_max(kind) {
-        true => Ok((kind, tag >> 2, len)),
-        false => Err(invalid(&format!("an object of {len} bytes"))),
+    if len <= size_max(kind) {
+        Ok(StreamRecordHead {
+            kind,
+            form: tag >> 2,
+            len,
+        })
+    } else {
+        Err(invalid(&format!("an object of {len} bytes")))
     }
 }
 
 fn require_all(read: u64, len: u64) -> io::Result<()> {
-    match read == len {
-        true => Ok(()),
-        false => Err(io::ErrorKind::UnexpectedEof.into()),
+    if read == len {
+        Ok(())
+    } else {
+        Err(io::ErrorKind::UnexpectedEof.into())
     }
 }
 
 /// Reads past a record.
 pub(super) fn skip(from: &mut impl Read) -> Result<(), IncomingError> {
-    let (_, _, len) = read_head(from)?;
+    let len = read_head(from)?.len;
     let skipped = io::copy(&mut from.take(len), &mut io::sink())?;
     Ok(require_all(skipped, len)?)
 }
@@ -195,12 +214,14 @@ pub(super) fn decode(
     from: &mut impl Read,
     read_base: impl FnOnce(DeltaBase) -> Result<Arc<Vec<u8>>, IncomingError>,
 ) -> Result<DecodedRecord, IncomingError> {
-    let ((kind, form, len), mut body) = (read_head(from)?, Vec::new());
+    let StreamRecordHead { kind, form, len } = read_head(from)?;
+    let mut body = Vec::new();
     require_all(from.take(len).read_to_end(&mut body)? as u64, len)?;
     let mut rest = &body[..];
     let base = match form {
         WHOLE => {
-            let (data, base) = (body, None);
+            let data = body;
+            let base = None;
             return Ok(DecodedRecord { kind, data, base });
         }
         EARLIER => {
@@ -227,7 +248,9 @@ mod tests {
     use super::*;
 
     fn encode_blob(base: &[u8], data: &[u8]) -> Vec<u8> {
-        let (kind, data, mut out) = (ObjectKind::Blob, Arc::new(data.to_vec()), Vec::new());
+        let kind = ObjectKind::Blob;
+        let data = Arc::new(data.to_vec());
+        let mut out = Vec::new();
         encode(
             &GitObject { kind, data },
             Some((DeltaBase::Earlier(1), base)),

@@ -12,15 +12,15 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use cellfs_base::format;
+use cellfs_base::id::NodeId;
+use cellfs_storage::git::incoming::PackProgress;
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 
 use super::{ResumePoint, StreamHeader, StreamPosition, record};
-use crate::base::format;
-use crate::base::id::NodeId;
-use crate::network::replicator::HeadAnnouncement;
-use crate::network::replicator::exchange::HaveSet;
-use crate::storage::git::incoming::PackProgress;
+use crate::replicator::HeadAnnouncement;
+use crate::replicator::exchange::HaveSet;
 
 /// Received records are written after this time, or at this size.
 const SAVE_INTERVAL: Duration = Duration::from_millis(300);
@@ -69,7 +69,7 @@ pub fn list(dir: &Path) -> Vec<PathBuf> {
         .filter_map(|it| Some((it.metadata().ok()?.len(), it.path())))
         .collect();
     all.sort_unstable();
-    all.into_iter().rev().map(|it| it.1).collect()
+    all.into_iter().rev().map(|(_, path)| path).collect()
 }
 
 fn remove(path: &Path) {
@@ -111,18 +111,23 @@ impl FetchSpool {
     fn read(path: &Path) -> io::Result<Self> {
         let file = File::options().read(true).write(true).open(path)?;
         flock(&file, FlockOperation::LockExclusive)?;
-        let (metadata, mut reader, mut head) = (file.metadata()?, BufReader::new(&file), [0; 5]);
+        let metadata = file.metadata()?;
+        let mut reader = BufReader::new(&file);
+        let mut head = [0; 5];
         reader.read_exact(&mut head)?;
         let [version, len @ ..] = head;
         let len = u32::from_le_bytes(len);
         if metadata.nlink() == 0 || version != format::UNFINISHED || len > FETCH_BYTES_MAX {
             return Err(io::ErrorKind::InvalidData.into());
         }
+
         let mut bytes = vec![0; len as usize];
         reader.read_exact(&mut bytes)?;
         let fetch = postcard::from_bytes(&bytes).map_err(io::Error::other)?;
-        let (records_start, end) = (u64::from(len) + 5, metadata.len());
-        let (mut partial_start, mut records) = (records_start, 0u32);
+        let records_start = u64::from(len) + 5;
+        let end = metadata.len();
+        let mut partial_start = records_start;
+        let mut records = 0u32;
         loop {
             let mut counted = (&mut reader).take(u64::MAX);
             let Ok(len) = record::read_number(&mut counted) else {
@@ -133,8 +138,10 @@ impl FetchSpool {
                 break;
             }
             reader.seek_relative(i64::try_from(len).map_err(io::Error::other)?)?;
-            (partial_start, records) = (next, records + 1);
+            partial_start = next;
+            records += 1;
         }
+
         let bytes = end - partial_start;
         Ok(Self {
             path: path.to_owned(),
@@ -221,7 +228,8 @@ impl FetchSpool {
         let len = u32::try_from(fetch.len()).map_err(io::Error::other)?;
         let head = [&[format::UNFINISHED][..], &len.to_le_bytes(), &fetch].concat();
         file.write_all_at(&head, 0)?;
-        (self.records_start, self.partial_start) = (head.len() as u64, head.len() as u64);
+        self.records_start = head.len() as u64;
+        self.partial_start = head.len() as u64;
         self.end = self.records_start;
         Ok(file)
     }
@@ -263,7 +271,8 @@ impl<R> SpoolingReader<'_, R> {
 impl<R: Read> Read for SpoolingReader<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let read = self.from.read(buffer);
-        let (len, spool) = (*read.as_ref().unwrap_or(&0), &mut *self.spool);
+        let len = *read.as_ref().unwrap_or(&0);
+        let spool = &mut *self.spool;
         self.progress.count_bytes(len);
         spool.unsaved.extend_from_slice(&buffer[..len]);
         let has_ended = len == 0 && !buffer.is_empty();

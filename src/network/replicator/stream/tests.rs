@@ -1,13 +1,13 @@
 //! Streams between two repositories, with interruptions at any byte.
 
+use cellfs_base::id::NodeId;
+use cellfs_storage::git::incoming;
+use cellfs_storage::git::objects::{ObjectKind, RemovedObjects};
 use proptest::prelude::*;
 
 use super::spool::SpooledFetch;
 use super::*;
-use crate::base::id::NodeId;
-use crate::network::replicator::exchange::HaveSet;
-use crate::storage::git::incoming;
-use crate::storage::git::objects::{ObjectKind, RemovedObjects};
+use crate::replicator::exchange::HaveSet;
 
 struct TwoRepos {
     _dir: tempfile::TempDir,
@@ -24,7 +24,8 @@ impl TwoRepos {
         let dir = tempfile::tempdir().unwrap();
         let [sender, receiver] =
             ["a", "b"].map(|it| BareRepo::create(&dir.path().join(it)).unwrap());
-        let (mut file, mut commits) = (vec![0; FILE_BYTES], Vec::<Oid>::new());
+        let mut file = vec![0; FILE_BYTES];
+        let mut commits = Vec::<Oid>::new();
         blake3::Hasher::new().finalize_xof().fill(&mut file);
         for version in 0..versions {
             file.extend(format!("line {version}\n").bytes());
@@ -48,7 +49,8 @@ impl TwoRepos {
     }
 
     fn plan(&self, want: usize, have: &[Oid], uses_held_bases: bool) -> SendPlan {
-        let (want, removed) = ([self.commits[want]], RemovedObjects::default());
+        let want = [self.commits[want]];
+        let removed = RemovedObjects::default();
         let missing = incoming::list_to_send(&self.sender, &want, have, &removed, &|_| false);
         SendPlan::new(&self.sender, &missing.unwrap(), uses_held_bases)
     }
@@ -63,14 +65,13 @@ impl TwoRepos {
         let earlier = spool::list(&dir)
             .first()
             .and_then(|it| FetchSpool::open(it));
-        let (resume, mut sent) = (
-            earlier.as_ref().map(|it| it.resume_point().unwrap()),
-            Vec::new(),
-        );
+        let resume = earlier.as_ref().map(|it| it.resume_point().unwrap());
+        let mut sent = Vec::new();
         plan.send(&self.sender, resume, &|| CompressionEffort::Low, &mut sent)
             .unwrap();
         let mut rest = &sent[..];
-        let (header, mut body) = (StreamHeader::read(&mut rest).unwrap(), rest.to_vec());
+        let header = StreamHeader::read(&mut rest).unwrap();
+        let mut body = rest.to_vec();
         link(&mut body);
         let fetch = SpooledFetch {
             peer: NodeId([1; 32]),
@@ -82,7 +83,8 @@ impl TwoRepos {
         let mut spool = earlier.unwrap_or_else(|| FetchSpool::new(&dir, fetch));
         let received = receive(
             &self.receiver,
-            (&header, &body[..]),
+            &header,
+            &body[..],
             &mut spool,
             &PackProgress::default(),
         );
@@ -153,7 +155,8 @@ proptest! {
     #[test]
     fn interruptions_waste_at_most_a_block_each(cuts in proptest::collection::vec(0usize..220_000, 1..5)) {
         let repos = TwoRepos::new(8);
-        let (plan, mut total) = (repos.plan(7, &[], true), 0);
+        let plan = repos.plan(7, &[], true);
+        let mut total = 0;
         for (attempt, cut) in cuts.into_iter().chain([usize::MAX]).enumerate() {
             let (bytes, received) = repos.attempt(&plan, |it| it.truncate(cut));
             total += bytes;

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use crate::network::transfer::scheduler::StallReason;
+use crate::transfer::scheduler::StallReason;
 
 /// A stall that no file has shown for this long has ended. Longer than the delay before a file's next turn.
 const FORGOTTEN_AFTER_MS: u64 = 2 * super::RETRY_DELAY_MS + 30_000;
@@ -24,13 +24,16 @@ impl StallClock {
         mut causes: impl Iterator<Item = StallReason>,
         now: u64,
     ) -> Option<(Duration, StallReason)> {
-        let earlier = self.0.filter(|it| now <= it.1 + FORGOTTEN_AFTER_MS);
+        let earlier = self
+            .0
+            .filter(|(_, last_seen, _)| now <= *last_seen + FORGOTTEN_AFTER_MS);
         let cause =
             causes.find(|it| matches!(it, StallReason::Disk | StallReason::HoldersSuspended));
         self.0 = cause.map_or(earlier, |why| {
-            Some((earlier.map_or(now, |it| it.0), now, why))
+            Some((earlier.map_or(now, |(since, ..)| since), now, why))
         });
-        (self.0).map(|(since, latest, why)| (Duration::from_millis(latest - since), why))
+        self.0
+            .map(|(since, latest, why)| (Duration::from_millis(latest - since), why))
     }
 }
 
@@ -43,7 +46,9 @@ mod tests {
     fn stall_outlasts_short_gaps_and_ends_with_progress() {
         let mut clock = StallClock::default();
         let seconds = |clock: &mut StallClock, cause: Option<StallReason>, now: u64| {
-            (clock.observe(cause.into_iter(), now * 1000)).map(|it| it.0.as_secs())
+            clock
+                .observe(cause.into_iter(), now * 1000)
+                .map(|it| it.0.as_secs())
         };
         assert_eq!(seconds(&mut clock, Some(NoHolder), 0), None);
         assert_eq!(seconds(&mut clock, Some(Disk), 10), Some(0));

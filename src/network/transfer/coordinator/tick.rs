@@ -5,14 +5,15 @@ use std::collections::{BTreeSet, HashSet};
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
+use cellfs_base::id::{NodeId, VolumeName};
+use cellfs_base::sync::lock;
+
 use super::{
     FLUSH_AFTER, FLUSH_BYTES, IDLE_TIMEOUT_MS, TransferCoordinator, describe_stall, refuse,
 };
-use crate::base::id::{NodeId, VolumeName};
-use crate::base::sync::lock;
-use crate::network::peers::PeerNetwork;
-use crate::network::transfer::scheduler::{DownloadId, SchedulerInput};
-use crate::network::transfer::{DownloadStatus, FileDownloadStatus, TransferMessage};
+use crate::peers::PeerNetwork;
+use crate::transfer::scheduler::{DownloadId, SchedulerInput};
+use crate::transfer::{DownloadStatus, FileDownloadStatus, TransferMessage};
 
 impl TransferCoordinator<'_> {
     pub(super) fn tick(&mut self) {
@@ -23,6 +24,7 @@ impl TransferCoordinator<'_> {
             self.peers_due = Instant::now() + peers.gathering_time() / 2;
             self.follow_peers(&peers);
         }
+
         let alive = std::mem::take(&mut *lock(&self.shared.alive));
         for peer in alive {
             self.dispatch(SchedulerInput::Alive(peer));
@@ -66,7 +68,8 @@ impl TransferCoordinator<'_> {
 
     /// Starts the time again for the readers of files that `peer` is asked for, because it is sending.
     fn extend_waits(&mut self, peer: NodeId) {
-        let (files, now) = (self.scheduler.files_requested_from(peer), self.now());
+        let files = self.scheduler.files_requested_from(peer);
+        let now = self.now();
         for waiting in self.waiting.values().filter(|it| files.contains(&it.file)) {
             let silence_max = waiting.fetch.silence_max;
             *lock(&waiting.fetch.deadline) = Instant::now() + silence_max;
@@ -115,7 +118,8 @@ impl TransferCoordinator<'_> {
             let is_old = u.since.is_some_and(|s| s.elapsed() >= FLUSH_AFTER);
             if u.flushing.is_none() && (is_old || u.bytes >= FLUSH_BYTES) {
                 u.flushing = Some(std::mem::take(&mut u.ids));
-                (u.bytes, u.since) = (0, None);
+                u.bytes = 0;
+                u.since = None;
                 due.push(volume.clone());
             }
         }
@@ -179,6 +183,7 @@ impl TransferCoordinator<'_> {
                 ));
             }
         }
+
         let stall = self.stall.observe(causes.into_iter(), now);
         let stall = stall.filter(|_| !self.orders.wanted.is_empty());
         s.stall = stall.map(|(time, why)| (time, describe_stall(why)));

@@ -7,17 +7,18 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use cellfs_base::compression;
+use cellfs_base::sync::{lock, read_lock};
+use cellfs_base::tasks;
+use cellfs_storage::chunk::ChunkRef;
 use tokio::io::AsyncReadExt;
 use tokio::time::{Instant, timeout_at};
 
 use super::{ChunkDownload, interrupted};
-use crate::base::compression;
-use crate::base::sync::{lock, read_lock};
-use crate::network::peers::RecvStream;
-use crate::network::transfer::TransferContext;
-use crate::network::transfer::scheduler::ChunkFailure;
-use crate::network::transfer::wire::{ABSENT, BUSY, DeltaHeader, GIVEN, PACKED, SPLICED};
-use crate::storage::chunk::ChunkRef;
+use crate::peers::RecvStream;
+use crate::transfer::TransferContext;
+use crate::transfer::scheduler::ChunkFailure;
+use crate::transfer::wire::{ABSENT, BUSY, DeltaHeader, GIVEN, PACKED, SPLICED};
 
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -43,10 +44,12 @@ impl ChunkRest {
     /// Returns the chunk, or as much of its beginning as has arrived. Blocking.
     pub(super) fn into_content(self, chunk_len: u32) -> Vec<u8> {
         let mut content = self.beginning;
-        match self.is_compressed {
-            true => compression::decompress_prefix(&self.body, chunk_len as usize, &mut content),
-            false if content.is_empty() => return self.body,
-            false => content.extend_from_slice(&self.body),
+        if self.is_compressed {
+            compression::decompress_prefix(&self.body, chunk_len as usize, &mut content);
+        } else if content.is_empty() {
+            return self.body;
+        } else {
+            content.extend_from_slice(&self.body);
         }
         content
     }
@@ -58,18 +61,22 @@ pub(super) async fn read_beginning(
     of: &ChunkDownload,
     can_resume: bool,
 ) -> Option<Vec<u8>> {
-    let (chunks, chunk) = (shared.storage.chunks(&of.entry.name.0)?, of.chunk);
+    let chunks = shared.storage.chunks(&of.entry.name.0)?;
+    let chunk = of.chunk;
     if !can_resume || !chunks.partial.has(&chunk.id) {
         return None;
     }
-    let read = tokio::task::spawn_blocking(move || chunks.partial.read(&chunk.id));
+    let read = tasks::spawn_blocking(move || chunks.partial.read(&chunk.id));
     read.await.ok().filter(|it| it.len() <= chunk.len as usize)
 }
 
 async fn save(shared: &Arc<TransferContext>, of: &ChunkDownload, rest: ChunkRest) {
-    let (shared, name, chunk) = (shared.clone(), of.entry.name.clone(), of.chunk);
+    let shared = shared.clone();
+    let name = of.entry.name.clone();
+    let chunk = of.chunk;
     let work = move || {
-        let (chunks, discarded) = (shared.storage.chunks(&name.0), read_lock(&shared.discarded));
+        let chunks = shared.storage.chunks(&name.0);
+        let discarded = read_lock(&shared.discarded);
         match chunks.filter(|it| !it.has(&chunk.id) && !discarded.contains(&name)) {
             Some(chunks) => chunks
                 .partial
@@ -77,7 +84,7 @@ async fn save(shared: &Arc<TransferContext>, of: &ChunkDownload, rest: ChunkRest
             None => Ok(()),
         }
     };
-    if let Ok(Err(error)) = tokio::task::spawn_blocking(work).await {
+    if let Ok(Err(error)) = tasks::spawn_blocking(work).await {
         tracing::debug!(%error, "cannot save the beginning of a chunk");
     }
 }
@@ -86,10 +93,13 @@ async fn save(shared: &Arc<TransferContext>, of: &ChunkDownload, rest: ChunkRest
 async fn read_body(
     shared: &Arc<TransferContext>,
     of: &ChunkDownload,
-    (answer, len): (&mut RecvStream, usize),
+    answer: &mut RecvStream,
+    len: usize,
     to_save: impl Fn(&[u8]) -> ChunkRest,
 ) -> io::Result<Vec<u8>> {
-    let (mut body, mut filled, mut saved) = (vec![0; len], 0, 0);
+    let mut body = vec![0; len];
+    let mut filled = 0;
+    let mut saved = 0;
     let mut save_at = Instant::now() + SAVE_INTERVAL;
     while filled < len {
         let failure = match timeout_at(save_at, answer.read(&mut body[filled..])).await {
@@ -109,9 +119,12 @@ async fn read_body(
             if saved < filled && filled < len {
                 save(shared, of, to_save(&body[..filled])).await;
             }
-            (saved, save_at) = (filled, Instant::now() + SAVE_INTERVAL);
+            saved = filled;
+            save_at = Instant::now() + SAVE_INTERVAL;
         }
-        failure.map_or(Ok(()), Err)?;
+        if let Some(error) = failure {
+            return Err(error);
+        }
     }
     Ok(body)
 }
@@ -120,7 +133,8 @@ async fn read_body(
 pub(super) async fn read_response(
     shared: &Arc<TransferContext>,
     of: &ChunkDownload,
-    (bases, beginning): (&[ChunkRef], Vec<u8>),
+    bases: &[ChunkRef],
+    beginning: Vec<u8>,
     mut answer: RecvStream,
 ) -> Result<ReceivedChunk, ChunkFailure> {
     let cut = |error: io::Error| interrupted(of.task.peer, &error);
@@ -128,22 +142,23 @@ pub(super) async fn read_response(
     let received = match answer.read_u8().await.map_err(cut)? {
         status @ (GIVEN | PACKED) => {
             let is_compressed = status == PACKED;
-            let len = match is_compressed {
-                true => answer.read_u32_le().await.map_err(cut)? as usize,
-                false => missing_len,
+            let len = if is_compressed {
+                answer.read_u32_le().await.map_err(cut)? as usize
+            } else {
+                missing_len
             };
             if len > missing_len {
                 return Err(ChunkFailure::Corrupt);
             }
             if !bases.is_empty() {
-                of.entry.delta_bases.record_outcome(false);
+                of.entry.delta_bases.record_miss();
             }
             let so_far = |body: &[u8]| ChunkRest {
                 beginning: beginning.clone(),
                 body: body.to_vec(),
                 is_compressed,
             };
-            let body = read_body(shared, of, (&mut answer, len), so_far)
+            let body = read_body(shared, of, &mut answer, len, so_far)
                 .await
                 .map_err(cut)?;
             ReceivedChunk::Rest(ChunkRest {
@@ -159,10 +174,10 @@ pub(super) async fn read_response(
                 tracing::debug!(peer = %of.task.peer.short(), %error, "invalid chunk response");
                 ChunkFailure::Corrupt
             })?;
-            let body = (&mut answer, head.len as usize);
-            let splice = read_body(shared, of, body, |_| ChunkRest::default());
+            let len = head.len as usize;
+            let splice = read_body(shared, of, &mut answer, len, |_| ChunkRest::default());
             let splice = splice.await.map_err(cut)?;
-            of.entry.delta_bases.record_outcome(true);
+            of.entry.delta_bases.record_use();
             let used = (0..bases.len()).filter(|n| head.used >> n & 1 == 1);
             let bases = used.map(|n| bases[n]).collect();
             ReceivedChunk::Spliced { bases, splice }

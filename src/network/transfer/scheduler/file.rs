@@ -6,9 +6,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use cellfs_base::id::NodeId;
+
 use super::chunk_set::{ChunkAvailability, ChunkSet};
 use super::search::HolderSearch;
-use crate::base::id::NodeId;
 
 /// Initial interval between availability queries. Doubles up to the maximum while the answer is
 /// unchanged.
@@ -213,8 +214,10 @@ impl ScheduledFile {
         }
         self.requested.remove(chunk);
         self.faults = 0;
-        (self.search.microdoublings, self.search.asked) = (0, 0);
-        (self.stuck_since, self.stuck_reported) = (None, false);
+        self.search.microdoublings = 0;
+        self.search.asked = 0;
+        self.stuck_since = None;
+        self.stuck_reported = false;
         self.left = self.left.saturating_sub(self.len_of(chunk).into());
         true
     }
@@ -248,7 +251,8 @@ impl ScheduledFile {
         let holder = self.holders.get(&peer)?;
         let len = self.missing.len().max(1);
         let from = random % len;
-        let (words, first) = (self.missing.words(), from as usize / 64);
+        let words = self.missing.words();
+        let first = from as usize / 64;
         let behind = u64::MAX << (from % 64);
         let mut best: Option<(u16, u32)> = None;
         // The scan wraps around, so the first word is visited twice: high bits first, low bits
@@ -278,6 +282,7 @@ impl ScheduledFile {
                 break;
             }
         }
+
         let (common, chunk) = best?;
         let most = (len / 64).clamp(1, RUN_MAX);
         let as_rare = |n: &u32| {

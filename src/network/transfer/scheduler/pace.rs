@@ -49,10 +49,12 @@ impl DownloadPacer {
             (self.allowance + earned(elapsed)).min(earned(BURST_MS))
         });
         if !self.pace.is_yielding && now >= self.reader_until_ms {
-            (self.time_credit, self.is_resting) = (0, false);
+            self.time_credit = 0;
+            self.is_resting = false;
             return;
         }
-        let (least, most) = (-OVERRUN_MS_MAX * TIME_PARTS, RUN_MS * TIME_PARTS);
+        let least = -OVERRUN_MS_MAX * TIME_PARTS;
+        let most = RUN_MS * TIME_PARTS;
         let gain = 1 - TIME_PARTS * i64::from(self.has_requests || !self.is_resting);
         let change = gain.saturating_mul(i64::try_from(elapsed).unwrap_or(i64::MAX));
         self.time_credit = self.time_credit.saturating_add(change).clamp(least, most);
@@ -78,12 +80,14 @@ mod tests {
             pace: DownloadPace { rate, is_yielding },
             ..DownloadPacer::default()
         };
-        let (mut sent, mut arrival) = (0, 0);
+        let mut sent = 0;
+        let mut arrival = 0;
         for now in 0..1_200_000 {
             pacer.refill(now);
             if arrival <= now && pacer.is_open() {
                 pacer.spend(100_000);
-                (sent, arrival) = (sent + 1, now + chunk_ms);
+                sent += 1;
+                arrival = now + chunk_ms;
             }
             pacer.has_requests = arrival > now;
         }

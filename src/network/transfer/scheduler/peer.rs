@@ -176,6 +176,7 @@ impl ScheduledPeer {
             self.round = (now, 0);
             self.window_sample = (now, 0);
         }
+
         let request = OutstandingRequest {
             at: now,
             len,
@@ -224,7 +225,8 @@ impl ScheduledPeer {
         let took = now.saturating_sub(self.window_sample.0);
         if took >= ROUND_MS && self.window_sample.1 >= self.window() {
             self.probe_window(self.window_sample.1 * 1000 / took);
-            (self.window_sample, self.is_full) = ((now, 0), false);
+            self.window_sample = (now, 0);
+            self.is_full = false;
         }
     }
 
@@ -239,7 +241,8 @@ impl ScheduledPeer {
             Some((before, 0)) => self.probe = Some((before, 1)),
             Some((before, _)) if rate * 100 < before * PROBE_GAIN_PERCENT => {
                 self.probed_window = (self.probed_window / 2).max(WINDOW_BYTES_MIN);
-                (self.probe, self.rounds) = (None, 0);
+                self.probe = None;
+                self.rounds = 0;
             }
             None if self.rounds < PROBE_INTERVAL_ROUNDS => {}
             _ if self.window() >= WINDOW_BYTES_MAX => self.probe = None,
@@ -253,7 +256,8 @@ impl ScheduledPeer {
     fn reset_estimates(&mut self) {
         self.rates.clear();
         self.probed_window = WINDOW_BYTES_MIN;
-        (self.probe, self.rounds) = (None, PROBE_INTERVAL_ROUNDS);
+        self.probe = None;
+        self.rounds = PROBE_INTERVAL_ROUNDS;
     }
 
     /// Records a query's response time as a round-trip sample.

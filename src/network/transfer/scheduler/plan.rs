@@ -1,11 +1,12 @@
 //! Assigns chunk requests to peers, and handles timeouts.
 
+use cellfs_base::timeouts;
+
 use super::peer::ScheduledPeer;
 use super::{
     ChunkScheduler, ChunkTask, DownloadId, IN_FLIGHT_BYTES_MAX, NodeId, QUERY_FILES_MAX,
     RequestClass, ScheduledFile, SchedulerOutput, StallReason, URGENT_BYTES_MAX,
 };
-use crate::base::timeouts;
 
 /// Number of a reader's chunks requested as urgent at a time. The reader's further chunks are
 /// treated as read-ahead.
@@ -59,6 +60,7 @@ impl ChunkScheduler {
                 }
             }
         }
+
         // Backoffs may have expired, so reconsider every peer.
         self.clear_exhausted();
         self.expedite_queries(now);
@@ -81,6 +83,7 @@ impl ChunkScheduler {
                 p.suspend(now, SILENT_MS);
             }
         }
+
         let has_idle_holder = |(file, chunk): (DownloadId, u32)| {
             let mut idle = self.peers.iter().filter(|(_, p)| p.is_idle(now));
             idle.any(|(peer, _)| self.files.get(&file).is_some_and(|f| f.holds(*peer, chunk)))
@@ -216,6 +219,7 @@ impl ChunkScheduler {
             }
             return;
         }
+
         let ahead = p.ahead_of(&request);
         if ahead == 0 {
             // The peer is already sending the chunk.
@@ -224,6 +228,7 @@ impl ChunkScheduler {
             }
             return;
         }
+
         // The request is queued with a lower priority. Reissue it as urgent if that is clearly faster.
         let will_take = p.transfer_ms(ahead + u64::from(request.len));
         if let Some(best) = self.fastest_peer(file, chunk, urgent, None, now)
@@ -266,6 +271,7 @@ impl ChunkScheduler {
         if self.in_flight + u64::from(len) > most {
             return None;
         }
+
         let may = self.peers.iter().filter(|(n, p)| {
             Some(**n) != except
                 && p.is_available(now)
@@ -409,7 +415,8 @@ impl ChunkScheduler {
                 continue;
             };
             let Some(why) = why else {
-                (f.stuck_since, f.stuck_reported) = (None, false);
+                f.stuck_since = None;
+                f.stuck_reported = false;
                 continue;
             };
             let since = *f.stuck_since.get_or_insert(now);
@@ -429,12 +436,16 @@ impl ChunkScheduler {
         if up.peek().is_none() {
             return Some(StallReason::NoPeer);
         }
+
         let is_unknown = |peer: &NodeId| {
-            (f.holders.get(peer)).map_or_else(|| !self.unlinked.contains(peer), |it| !it.is_known)
+            f.holders
+                .get(peer)
+                .map_or_else(|| !self.unlinked.contains(peer), |it| !it.is_known)
         };
-        let lack = match up.clone().any(|(peer, _)| is_unknown(peer)) {
-            true => StallReason::Unanswered,
-            false => StallReason::NoHolder,
+        let lack = if up.clone().any(|(peer, _)| is_unknown(peer)) {
+            StallReason::Unanswered
+        } else {
+            StallReason::NoHolder
         };
         let mut holders = up.filter(|(n, _)| f.can_supply(**n)).peekable();
         if holders.peek().is_none() {

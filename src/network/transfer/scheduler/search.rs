@@ -50,7 +50,7 @@ impl ChunkScheduler {
                 let linked = file
                     .holders
                     .iter_mut()
-                    .filter(|it| !self.unlinked.contains(it.0));
+                    .filter(|&(peer, _)| !self.unlinked.contains(peer));
                 linked.for_each(|(_, holder)| holder.next = holder.next.min(now));
             }
             let peers = self.unlinked.iter().cycle().skip(first);
@@ -74,14 +74,21 @@ impl ChunkScheduler {
         if awaited.any(|chunk| !file.holders.values().any(|it| it.held.has(chunk))) {
             return Some(READER_DOUBLING_MS);
         }
-        let mut ready = self.peers.iter().filter(|it| it.1.is_available(now));
+
+        let mut ready = self
+            .peers
+            .iter()
+            .filter(|(_, state)| state.is_available(now));
         let mut holders = file.holders.values();
-        let awaits_answer = (holders.clone()).any(|it| it.asked_at.is_some() && !it.is_known);
-        let doubling_ms = match holders.any(|it| matches!(it.held, ChunkAvailability::Some(_))) {
-            true => SPREADING_DOUBLING_MS,
-            false => DOUBLING_MS,
+        let awaits_answer = holders
+            .clone()
+            .any(|it| it.asked_at.is_some() && !it.is_known);
+        let doubling_ms = if holders.any(|it| matches!(it.held, ChunkAvailability::Some(_))) {
+            SPREADING_DOUBLING_MS
+        } else {
+            DOUBLING_MS
         };
-        let starves = file.keep && !ready.any(|it| file.can_supply(*it.0));
+        let starves = file.keep && !ready.any(|(peer, _)| file.can_supply(*peer));
         (starves && !awaits_answer).then_some(doubling_ms)
     }
 
@@ -119,7 +126,9 @@ mod tests {
         let peers: Vec<_> = (0..200).map(|it| NodeId([it; 32])).collect();
         scheduler.set_unlinked(peers[1..].iter().copied().collect());
         let mut inputs: Vec<_> = peers.iter().copied().map(SchedulerInput::Up).collect();
-        let (file, lens, missing) = (1, [1000; 9].into(), only_chunk(0));
+        let file = 1;
+        let lens = [1000; 9].into();
+        let missing = only_chunk(0);
         inputs.push(SchedulerInput::Open {
             file,
             lens,
@@ -156,10 +165,8 @@ mod tests {
 
     #[test]
     fn only_a_starving_file_asks_peers_without_a_link() {
-        let (whole, nothing) = (
-            Some(&ChunkAvailability::Whole),
-            Some(&ChunkAvailability::Nothing),
-        );
+        let whole = Some(&ChunkAvailability::Whole);
+        let nothing = Some(&ChunkAvailability::Nothing);
         assert_eq!(count_queried(whole, true, 7_000), 1);
         assert_eq!(count_queried(nothing, false, 4_900), 1);
         assert_eq!(count_queried(nothing, false, 17_000), 8);
@@ -171,8 +178,12 @@ mod tests {
     fn a_peer_that_has_not_answered_is_not_said_to_lack_the_content() {
         use super::super::StallReason;
 
-        let (mut scheduler, peer, file) = (ChunkScheduler::new(7), NodeId([1; 32]), 1);
-        let (lens, missing, keep) = ([1000; 9].into(), only_chunk(0), true);
+        let mut scheduler = ChunkScheduler::new(7);
+        let peer = NodeId([1; 32]);
+        let file = 1;
+        let lens = [1000; 9].into();
+        let missing = only_chunk(0);
+        let keep = true;
         scheduler.handle(SchedulerInput::Up(peer), 0);
         scheduler.handle(
             SchedulerInput::Open {

@@ -7,8 +7,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use cellfs_base::id::NodeId;
+
 use super::RequestClass;
-use crate::base::id::NodeId;
 
 /// Maximum number of concurrent uploads. An upload holds a chunk in memory.
 pub(crate) const SERVED_MAX: usize = 16;
@@ -51,7 +52,7 @@ impl UploadQueue {
     /// Removes a queued request.
     pub(crate) fn withdraw(&mut self, peer: NodeId, ticket: UploadTicket) {
         if let Some(queue) = self.peers.get_mut(&peer) {
-            queue.waiting.retain(|it| it.1 != ticket);
+            queue.waiting.retain(|(_, waiting)| *waiting != ticket);
         }
         self.remove_if_idle(peer);
     }

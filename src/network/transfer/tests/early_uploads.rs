@@ -1,9 +1,10 @@
 //! Tests of uploads before the commit.
 
+use cellfs_storage::chunk::manifest::PositionedChunk;
+
 use super::*;
-use crate::network::request::assert_request_bytes;
-use crate::network::transfer::early::{EarlyChunks, send};
-use crate::storage::chunk::manifest::PositionedChunk;
+use crate::request::assert_request_bytes;
+use crate::transfer::early::{EarlyChunks, send};
 
 async fn connect_pair() -> (TransferTestNode, TransferTestNode) {
     let a = TransferTestNode::found("a").await;
@@ -13,10 +14,11 @@ async fn connect_pair() -> (TransferTestNode, TransferTestNode) {
 }
 
 async fn upload(from: &TransferTestNode, bytes: &[u8]) {
-    let (path, mut at) = (from.dir.path().join("written"), 0);
+    let path = from.dir.path().join("written");
+    let mut at = 0;
     std::fs::write(&path, bytes).unwrap();
     let chunks = (0..).zip(chunked_file_of(from.dir.path(), bytes).chunks);
-    let place = |(index, chunk): (u32, crate::storage::chunk::ChunkRef)| {
+    let place = |(index, chunk): (u32, cellfs_storage::chunk::ChunkRef)| {
         let end = at + u64::from(chunk.len);
         let at = std::mem::replace(&mut at, end);
         PositionedChunk { index, at, chunk }
@@ -25,7 +27,10 @@ async fn upload(from: &TransferTestNode, bytes: &[u8]) {
     steps.try_send(chunks.map(place).collect()).unwrap();
     drop(steps);
     let file = Arc::new(File::open(path).unwrap());
-    (from.transfers.clone().upload_early(volume(), file, hashed)).await;
+    from.transfers
+        .clone()
+        .upload_early(volume(), file, hashed)
+        .await;
 }
 
 fn count_nameless_files(node: &TransferTestNode) -> usize {
@@ -96,7 +101,8 @@ async fn a_commit_ends_the_upload() {
 async fn wrong_requests_are_refused() {
     let (a, b) = connect_pair().await;
     let ask = async |name: &str, upload, at, chunks: &[([u8; 32], u32)], bytes: &[u8]| {
-        let (volume, chunks) = (name.parse().unwrap(), chunks.to_vec());
+        let volume = name.parse().unwrap();
+        let chunks = chunks.to_vec();
         let request = EarlyChunks {
             volume,
             upload,

@@ -3,11 +3,11 @@
 use testkit::{SeededRng, noise};
 
 use super::*;
-use crate::network::frame;
-use crate::network::request::encode_request;
-use crate::network::test_kit::TestMember;
-use crate::network::transfer::scheduler::RequestClass;
-use crate::network::transfer::wire::AvailabilityQuery;
+use crate::frame;
+use crate::request::encode_request;
+use crate::test_kit::TestMember;
+use crate::transfer::scheduler::RequestClass;
+use crate::transfer::wire::AvailabilityQuery;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn download_resumes_after_either_side_is_killed() {
@@ -20,7 +20,8 @@ async fn download_resumes_after_either_side_is_killed() {
     let head = b.add_manifest(&chunked_file);
     let mut rng = SeededRng::new(12_345);
     let mut came = 0;
-    let (mut of_a, mut of_b) = (0, 0);
+    let mut of_a = 0;
+    let mut of_b = 0;
     let mut unflushed = 0;
     b.keep(head).await;
     for _ in 0..12 {
@@ -73,7 +74,8 @@ async fn download_survives_broken_bulk_connections() {
     let head = b.add_manifest(&chunked_file);
     a.wait_connected(&b).await;
     b.keep(head).await;
-    let (mut over_tcp, mut breaks) = (0, 0);
+    let mut over_tcp = 0;
+    let mut breaks = 0;
     while b.container(&chunked_file).is_none() {
         let lacks = b.missing_chunks(&chunked_file);
         until("some more", || {
@@ -157,6 +159,7 @@ async fn peer_that_starts_lying_is_suspended() {
         n.add_manifest(&chunked_file);
         n.wait_connected(&d).await;
     }
+
     let head = d.add_manifest(&chunked_file);
     d.keep(head).await;
     // Urgent requests can reach the lying peer too.
@@ -198,7 +201,8 @@ async fn chunk_under_way_is_not_stored_after_a_discard() {
     let file = chunked_file_of(b.dir.path(), &bytes);
     b.add_chunks(&bytes, &file, |_| true);
     b.add_manifest(&file);
-    let (head, transfers) = (a.add_manifest(&file), a.transfers.clone());
+    let head = a.add_manifest(&file);
+    let transfers = a.transfers.clone();
     a.keep(head).await;
     until("a request", || b.asked.load(Ordering::Relaxed) == 1).await;
     let discard = move || transfers.discard(&volume(), vec![head]);
@@ -212,7 +216,8 @@ async fn chunk_under_way_is_not_stored_after_a_discard() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn malformed_requests_are_ignored() {
-    let (node, mut table) = (TransferTestNode::found("a").await, RequestTable::default());
+    let node = TransferTestNode::found("a").await;
+    let mut table = RequestTable::default();
     node.transfers.serve_requests(&mut table);
     let a = TestMember::found(table).await;
     let b = a.admit(RequestTable::default()).await;
@@ -254,7 +259,8 @@ async fn slow_chunk_survives_interruptions_and_a_restart_while_its_reader_waits(
     let file = chunked_file_of(b.dir.path(), &bytes);
     b.add_chunks(&bytes, &file, |_| true);
     b.add_manifest(&file);
-    let (head, chunk) = (a.add_manifest(&file), file.chunks[0].id);
+    let head = a.add_manifest(&file);
+    let chunk = file.chunks[0].id;
     a.keep(head).await;
     until("a beginning", || a.storage.chunks.partial.has(&chunk)).await;
     a = a.kill_and_start().await;
@@ -276,7 +282,8 @@ async fn wrong_beginning_of_a_chunk_is_not_held_against_the_peer() {
     let file = chunked_file_of(b.dir.path(), text.as_bytes());
     b.add_chunks(text.as_bytes(), &file, |_| true);
     b.add_manifest(&file);
-    let (head, chunk) = (a.add_manifest(&file), file.chunks[0].id);
+    let head = a.add_manifest(&file);
+    let chunk = file.chunks[0].id;
     a.storage.chunks.partial.save(&chunk, b"rot").unwrap();
     a.wait_connected(&b).await;
     // A peer that sends wrong bytes is not asked again for 30 s.

@@ -3,8 +3,8 @@
 use testkit::noise;
 
 use super::*;
-use crate::network::transfer::delta_bases::DeltaBases;
-use crate::network::transfer::entry::read_head;
+use crate::transfer::delta_bases::DeltaBases;
+use crate::transfer::entry::read_head;
 
 /// Measures throughput against two baselines: a file copy and plain TCP.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -31,7 +31,8 @@ async fn a_large_file_over_loopback() {
     eprintln!("transfer{:7.0} MB/s, {pieces} pieces", rate(took));
     eprintln!("        asked {} times", a.asked.load(Ordering::Relaxed));
     // Baseline: copy and sync the file.
-    let (from, to) = (a.dir.path().join("from"), b.dir.path().join("to"));
+    let from = a.dir.path().join("from");
+    let to = b.dir.path().join("to");
     std::fs::write(&from, &bytes).unwrap();
     let began = Instant::now();
     let mut out = File::create(&to).unwrap();
@@ -85,7 +86,7 @@ fn small_changes_anywhere() {
     };
     let parts = |bytes: &[u8], chunked_file: &ChunkedFile| -> BTreeMap<ChunkId, Vec<u8>> {
         let mut rest = bytes;
-        let part = |p: &crate::storage::chunk::ChunkRef| {
+        let part = |p: &cellfs_storage::chunk::ChunkRef| {
             let (part, behind) = rest.split_at(p.len as usize);
             rest = behind;
             (p.id, part.to_vec())
@@ -96,7 +97,9 @@ fn small_changes_anywhere() {
     let (was, from) = list(&old);
     let here = parts(&old, &was);
     for kind in ["overwritten", "put in", "taken out"] {
-        let (mut all, mut pieces, mut whole) = (Vec::new(), 0, 0);
+        let mut all = Vec::new();
+        let mut pieces = 0;
+        let mut whole = 0;
         for n in 0..200_u64 {
             let place = noise(50 + n, 8).try_into().map(u64::from_le_bytes).unwrap();
             let at = usize::try_from(place % ((16 << 20) - 5000)).unwrap();
@@ -108,7 +111,8 @@ fn small_changes_anywhere() {
             }
             let (is, to) = list(&new);
             let likes = DeltaBases::find(&objects, &from, &to).unwrap();
-            let (mut sent, mut at) = (0, 0);
+            let mut sent = 0;
+            let mut at = 0;
             let there = parts(&new, &is);
             for p in &is.chunks {
                 let range = at..at + u64::from(p.len);
@@ -128,7 +132,8 @@ fn small_changes_anywhere() {
         }
         all.sort_unstable();
         let mean = all.iter().sum::<usize>() / all.len();
-        let (max, count) = (all[all.len() - 1], all.len());
+        let max = all[all.len() - 1];
+        let count = all.len();
         eprintln!(
             "{count} times 4 KiB {kind}: {pieces} pieces, {whole} whole; {mean} bytes in the mean, {max} at most"
         );

@@ -27,7 +27,8 @@ async fn read_ahead_grows_for_sequential_reads() {
     a.add_manifest(&chunked_file);
     let head = b.add_manifest(&chunked_file);
     // Like a mount, fetch only the missing chunks.
-    let (mut stops, mut at) = (0, 0);
+    let mut stops = 0;
+    let mut at = 0;
     for piece in &chunked_file.chunks {
         let end = at + u64::from(piece.len);
         if !b.storage.chunks.has(&piece.id) {

@@ -9,9 +9,12 @@ use super::*;
 /// Returns the disk usage of a directory.
 fn disk_usage(dir: &Path) -> u64 {
     let all = std::fs::read_dir(dir).unwrap().map(|e| e.unwrap().path());
-    let each = all.map(|p| match p.is_dir() {
-        true => disk_usage(&p),
-        false => p.metadata().map_or(0, |m| m.blocks() * 512),
+    let each = all.map(|p| {
+        if p.is_dir() {
+            disk_usage(&p)
+        } else {
+            p.metadata().map_or(0, |m| m.blocks() * 512)
+        }
     });
     each.sum()
 }
@@ -32,6 +35,7 @@ async fn grow_file(
         let head = b.add_manifest(&chunked_file);
         all.push((chunked_file, head));
     }
+
     // Chunking happens first: a pause between versions would turn the earlier one into a container.
     let mut previous = None;
     for (chunked_file, head) in &all {
@@ -49,7 +53,8 @@ async fn successive_versions_store_only_changes() {
     a.wait_connected(&b).await;
     let bytes = noise(120, 20 << 20);
     let all = grow_file(&a, &b, &bytes, 8 << 20, 1 << 20).await;
-    let (first, last) = (&all[0].0, &all[all.len() - 1].0);
+    let first = &all[0].0;
+    let last = &all[all.len() - 1].0;
     // Every version is complete and adds up to two unique chunks at the end.
     let most = (20 + 2 * all.len() as u64 + 8) << 20;
     let chunks = b.dir.path().join("chunks");
@@ -83,6 +88,7 @@ async fn concurrent_versions_share_downloaded_chunks() {
         let head = b.add_manifest(&chunked_file);
         all.push((chunked_file, head));
     }
+
     let mut over = None;
     for (_, head) in &all {
         b.keep_over(*head, over.replace(*head)).await;
@@ -108,7 +114,8 @@ async fn unwanted_version_does_not_become_a_container() {
     let bytes = noise(121, 10 << 20);
     let all = grow_file(&a, &b, &bytes, 8 << 20, 1 << 20).await;
     let (last, head) = &all[all.len() - 1];
-    let (t, head) = (b.transfers.clone(), *head);
+    let t = b.transfers.clone();
+    let head = *head;
     let work = move || t.unkeep(&volume(), vec![head]);
     tokio::task::spawn_blocking(work).await.unwrap();
     tokio::time::sleep(Duration::from_secs(2)).await;

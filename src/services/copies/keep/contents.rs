@@ -3,11 +3,12 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use cellfs_base::id::Oid;
+
 use super::rules::KeepBasis;
-use crate::base::id::Oid;
-use crate::services::copies::rules::claims::KeepStance;
-use crate::services::copies::rules::{PlacedContent, object_slot};
-use crate::services::objects::catalog::CatalogEntry;
+use crate::copies::rules::claims::KeepStance;
+use crate::copies::rules::{PlacedContent, object_slot};
+use crate::objects::catalog::CatalogEntry;
 
 /// Why content is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

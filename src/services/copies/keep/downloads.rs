@@ -7,18 +7,18 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cellfs_base::id::Oid;
+use cellfs_base::readable::{format_bytes, format_count};
+use cellfs_base::sync::lock;
+use cellfs_network::transfer::{DownloadPace, DownloadPurpose};
+use cellfs_storage::chunk::Sha256;
+use cellfs_volume::{Volume, VolumeResult};
 use futures::future::join_all;
 use tokio::runtime::Handle;
 
 use super::KeepService;
 use super::contents::{ItemKind, StoredItem};
-use crate::base::id::Oid;
-use crate::base::readable::{format_bytes, format_count};
-use crate::base::sync::lock;
-use crate::network::transfer::{DownloadPace, DownloadPurpose};
-use crate::services::copies::rules::claims::ContentKey;
-use crate::storage::chunk::Sha256;
-use crate::volume::{Volume, VolumeResult};
+use crate::copies::rules::claims::ContentKey;
 
 /// The most paced downloads. The transfer service runs 16, so new files always find a place.
 const PACED_MAX: usize = 12;
@@ -107,7 +107,8 @@ impl DownloadQueue {
     fn take_startable(&mut self) -> Vec<MissingCopy> {
         let mut paced = self.running.values().filter(|it| !it.copy.is_new).count();
         let mut slots: HashSet<u16> = self.running.values().map(|it| it.copy.item.slot).collect();
-        let (mut taken, mut postponed) = (Vec::new(), Vec::new());
+        let mut taken = Vec::new();
+        let mut postponed = Vec::new();
         while self.running.len() + taken.len() < RUNNING_MAX
             && self
                 .waiting
@@ -192,8 +193,10 @@ impl KeepService {
 
     /// Ends the bookkeeping of a download, and with `cancel` the download itself. Blocking.
     fn end_download(&self, running: &RunningCopy, cancel: bool) -> VolumeResult<()> {
-        let (volume, head) = (&running.copy.volume, running.head);
-        let (_scan_guard, state) = (self.scans.exclude_scans(), self.keep_state(volume)?);
+        let volume = &running.copy.volume;
+        let head = running.head;
+        let _scan_guard = self.scans.exclude_scans();
+        let state = self.keep_state(volume)?;
         let is_kept_by_rule = {
             let mut state = lock(&state);
             state.arriving.remove(&head);
@@ -235,25 +238,30 @@ impl KeepService {
         if std::mem::replace(&mut queue.pace, pace) != pace {
             self.transfers.set_pace(pace);
         }
+
         let is_rested = |_: &_, (at, _): &mut (Instant, usize)| at.elapsed() >= RETRY_PAUSE;
         if queue.stalled.extract_if(is_rested).count() > 0 {
             self.passes.request_pass();
         }
         let status = self.transfers.status();
         *lock(&self.state.download_rate) = queue.measure_rate(status.bytes_done);
-        let is_any_healthy = (status.downloads.iter()).any(|it| it.rate > 0 && it.stuck.is_none());
+        let is_any_healthy = status
+            .downloads
+            .iter()
+            .any(|it| it.rate > 0 && it.stuck.is_none());
         for key in queue.running.keys().copied().collect::<Vec<_>>() {
             let Some(running) = queue.running.get_mut(&key) else {
                 continue;
             };
-            let (volume, head) = (&running.copy.volume, running.head);
+            let volume = &running.copy.volume;
+            let head = running.head;
             let download = status.downloads.iter().find(|it| it.head == head);
             // A download that waits for a place behind healthy ones is not stalled.
             if download.map_or(is_any_healthy, |it| it.stuck.is_none()) {
                 running.alive = Instant::now();
             }
             let is_stalled = running.alive.elapsed() > STALL_TIMEOUT;
-            let is_done = (volume.is_retained(&head) || is_stalled)
+            let is_done = (volume.large_files().is_retained(&head) || is_stalled)
                 && self.retain_if_complete(volume, head)?;
             if (is_done || is_stalled)
                 && let Some(running) = queue.running.remove(&key)
@@ -293,10 +301,11 @@ impl KeepService {
         }
         for batch in started.chunk_by(|a, b| Arc::ptr_eq(&a.copy.volume, &b.copy.volume)) {
             let heads: Vec<Oid> = batch.iter().map(|it| it.head).collect();
-            batch[0].copy.volume.unmark_cached(&heads)?;
+            batch[0].copy.volume.large_files().unmark_cached(&heads)?;
         }
         for running in started {
-            let (copy, head) = (&running.copy, running.head);
+            let copy = &running.copy;
+            let head = running.head;
             // The cache, or other versions, may have all the chunks already.
             if self.retain_if_complete(&copy.volume, head)? {
                 continue;
@@ -319,8 +328,8 @@ impl KeepService {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::services::copies::keep::contents::test_item;
-    use crate::services::test_kit::TestServices;
+    use crate::copies::keep::contents::test_item;
+    use crate::test_kit::TestServices;
 
     /// Returns a missing copy of content `n`, which is also its slot.
     fn missing(services: &TestServices, n: u8, kind: ItemKind, copies: usize) -> MissingCopy {
@@ -335,12 +344,13 @@ mod tests {
     }
 
     fn numbers<'a>(copies: impl IntoIterator<Item = &'a MissingCopy>) -> Vec<u8> {
-        copies.into_iter().map(|it| it.item.sha256[0]).collect()
+        copies.into_iter().map(|copy| copy.item.sha256[0]).collect()
     }
 
     #[tokio::test]
     async fn new_content_comes_first_and_then_the_fewest_copies() {
-        let (services, mut queue) = (TestServices::new().await, DownloadQueue::default());
+        let services = TestServices::new().await;
+        let mut queue = DownloadQueue::default();
         let file = |n, copies| missing(&services, n, ItemKind::File, copies);
         let old = missing(&services, 5, ItemKind::OldVersion, 1);
         let new = MissingCopy {
@@ -353,7 +363,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_stalled_download_waits_until_another_node_has_a_copy() {
-        let (services, mut queue) = (TestServices::new().await, DownloadQueue::default());
+        let services = TestServices::new().await;
+        let mut queue = DownloadQueue::default();
         let file = |copies| missing(&services, 1, ItemKind::File, copies);
         queue.note_stall(&file(1));
         queue.set_waiting(vec![file(1)]);
@@ -378,7 +389,8 @@ mod tests {
 
     #[tokio::test]
     async fn the_old_versions_of_a_slot_start_one_by_one() {
-        let (services, mut queue) = (TestServices::new().await, DownloadQueue::default());
+        let services = TestServices::new().await;
+        let mut queue = DownloadQueue::default();
         let version = |(n, slot)| {
             let mut copy = missing(&services, n, ItemKind::OldVersion, 1);
             copy.item.slot = slot;

@@ -5,15 +5,16 @@
 
 use std::sync::Arc;
 
+use cellfs_base::config::KeepPolicy;
+use cellfs_base::copy_number::CopyNumber;
+use cellfs_base::id::Oid;
+use cellfs_base::sync::lock;
+use cellfs_volume::{Volume, VolumeResult};
+
 use super::KeepService;
 use super::contents::{OldVersions, StoredItem, StoredItems};
 use super::rules::KeepBasis;
-use crate::base::config::KeepPolicy;
-use crate::base::copy_number::CopyNumber;
-use crate::base::id::Oid;
-use crate::base::sync::lock;
-use crate::services::objects::catalog::{CatalogEntry, ObjectFate};
-use crate::volume::{Volume, VolumeResult};
+use crate::objects::catalog::{CatalogEntry, ObjectFate};
 
 impl KeepService {
     pub(crate) fn live_object(
@@ -31,7 +32,8 @@ impl KeepService {
         file: &StoredItem,
         basis: KeepBasis,
     ) -> VolumeResult<StoredItem> {
-        let (mut file, number) = (file.clone(), basis.number.count());
+        let mut file = file.clone();
+        let number = basis.number.count();
         let is_lower = file.copies.is_some() && file.copies < number;
         if is_lower && self.live_object(volume, &file.sha256)?.is_some() {
             file.copies = number;
@@ -65,7 +67,8 @@ impl KeepService {
         if basis.number == CopyNumber::All {
             return Ok(None);
         }
-        let entry = self.live_object(volume, &volume.manifest_head(head)?.sha256.0)?;
+        let entry =
+            self.live_object(volume, &volume.large_files().manifest_head(head)?.sha256.0)?;
         Ok(entry.map(|entry| StoredItem::of_object(&entry, Some(*head), basis)))
     }
 
@@ -76,7 +79,8 @@ impl KeepService {
         sha256: [u8; 32],
     ) -> VolumeResult<Option<StoredItem>> {
         let head = self.objects.object_head(volume, sha256)?;
-        let (basis, (files, _)) = (self.keep_basis(volume.name()), self.scanned_items(volume)?);
+        let basis = self.keep_basis(volume.name());
+        let (files, _) = self.scanned_items(volume)?;
         if let Some(file) = head.and_then(|head| files.get(&head)) {
             return Ok(Some(self.merge_with_object(volume, file, basis)?));
         }
@@ -92,7 +96,8 @@ impl KeepService {
     pub(crate) fn visit_items(
         &self,
         volume: &Arc<Volume>,
-        (files, basis): (&StoredItems, KeepBasis),
+        files: &StoredItems,
+        basis: KeepBasis,
         old: &OldVersions,
         mut visit: impl FnMut(&StoredItem),
     ) -> VolumeResult<()> {

@@ -6,20 +6,20 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cellfs_base::config::KeepPolicy;
+use cellfs_base::copy_number::CopyNumber;
+use cellfs_base::id::VolumeName;
+use cellfs_base::jobs;
+use cellfs_network::feed::FeedCursor;
+use cellfs_storage::chunk::Sha256;
+use cellfs_volume::VolumeResult;
 use futures::StreamExt;
 use tokio::time::sleep;
 
 use super::KeepService;
-use crate::base::config::KeepPolicy;
-use crate::base::copy_number::CopyNumber;
-use crate::base::id::VolumeName;
-use crate::base::jobs;
-use crate::network::feed::FeedCursor;
-use crate::services::blocking::Blocking;
-use crate::services::objects::GOSSIP_KEY;
-use crate::services::objects::catalog::{CatalogEntry, ObjectFate};
-use crate::storage::chunk::Sha256;
-use crate::volume::VolumeResult;
+use crate::blocking::Blocking;
+use crate::objects::GOSSIP_KEY;
+use crate::objects::catalog::{CatalogEntry, ObjectFate};
 
 /// Prefix of a gossip key for each volume with objects. A volume without commits is not announced
 /// in any other way.
@@ -33,7 +33,8 @@ impl KeepService {
     /// Runs until the node stops.
     pub(crate) async fn fetch_objects(self: Arc<Self>) {
         // Only the bounds of the pages with unfinished work are kept, so memory does not follow the catalog.
-        let (mut examined, mut wanted) = (FeedCursor::default(), Vec::<Range<FeedCursor>>::new());
+        let mut examined = FeedCursor::default();
+        let mut wanted = Vec::<Range<FeedCursor>>::new();
         // Without a number of copies, this job fetches the objects. With one, the placement does.
         let fetches_objects =
             || self.roles.cell_copies() == CopyNumber::All && !self.roles.is_going();
@@ -81,7 +82,8 @@ impl KeepService {
         };
         let mut is_complete = true;
         for volume in self.volumes.all() {
-            let (name, catalog) = (volume.name(), &self.objects.catalog);
+            let name = volume.name();
+            let catalog = &self.objects.catalog;
             let key = format!("{VOLUME_KEY_PREFIX}{name}");
             if volume.view().heads.is_empty()
                 && peers.own_state(&key).is_none()
@@ -99,7 +101,11 @@ impl KeepService {
                     && self.roles.hosts_volume(self.members.id(), &name)
                 {
                     is_complete &= self.volumes.follows(&name, peer)
-                        && (self.volumes.blocking(move |it| it.open(&name)).await).is_ok();
+                        && self
+                            .volumes
+                            .blocking(move |it| it.open(&name))
+                            .await
+                            .is_ok();
                     self.passes.request_pass();
                 }
             }
@@ -120,10 +126,13 @@ impl KeepService {
         else {
             return false;
         };
-        entries.retain(|it| it.fate != ObjectFate::Deleted);
+        entries.retain(|entry| entry.fate != ObjectFate::Deleted);
         let volumes = &self.volumes.all();
         let request = |entry: CatalogEntry| async move {
-            let volume = volumes.iter().find(|it| entry.is_in(it.name()))?.clone();
+            let volume = volumes
+                .iter()
+                .find(|volume| entry.is_in(volume.name()))?
+                .clone();
             if self
                 .objects
                 .catalog
@@ -138,9 +147,9 @@ impl KeepService {
             learned.await.ok()?;
             let start = move |this: &Arc<Self>| -> VolumeResult<()> {
                 let head = this.objects.object_head(&volume, entry.sha256)?;
-                if let Some(head) = head.filter(|head| !volume.is_retained(head)) {
+                if let Some(head) = head.filter(|head| !volume.large_files().is_retained(head)) {
                     // An earlier deletion of the object has left the mark.
-                    volume.unmark_cached(&[head])?;
+                    volume.large_files().unmark_cached(&[head])?;
                     this.transfers.keep(volume.name(), vec![(head, None)]);
                 }
                 Ok(())
@@ -151,7 +160,9 @@ impl KeepService {
             .map(request)
             .buffer_unordered(CONCURRENCY);
         attempts
-            .fold(true, |all, it| std::future::ready(all && it.is_some()))
+            .fold(true, |all, outcome| {
+                std::future::ready(all && outcome.is_some())
+            })
             .await
     }
 }

@@ -7,18 +7,19 @@
 use std::cmp::Reverse;
 use std::sync::Arc;
 
+use cellfs_base::config::KeepPolicy;
+use cellfs_base::copy_number::CopyNumber;
+use cellfs_base::id::Oid;
+use cellfs_base::sync::lock;
+use cellfs_volume::history::paths::ViewPathResolver;
+use cellfs_volume::{Volume, VolumeResult};
+
 use super::KeepService;
 use super::contents::{ItemKind, OldVersions, StoredItem, StoredItems};
 use super::rules::KeepBasis;
 use super::state::FileRule;
-use crate::base::config::KeepPolicy;
-use crate::base::copy_number::CopyNumber;
-use crate::base::id::Oid;
-use crate::base::sync::lock;
-use crate::services::copies::rules::claims::KeepStance;
-use crate::services::copies::rules::{object_slot, slot_of};
-use crate::volume::paths::ViewPathResolver;
-use crate::volume::{Volume, VolumeResult};
+use crate::copies::rules::claims::KeepStance;
+use crate::copies::rules::{object_slot, slot_of};
 
 /// Returns what a node's own rules say about an old version, given what they say about its file.
 fn stance_on_old_version(basis: KeepBasis, of_file: KeepStance) -> KeepStance {
@@ -49,10 +50,11 @@ impl KeepService {
     pub(crate) fn update_old_versions(
         &self,
         volume: &Arc<Volume>,
-        scanned: (&StoredItems, KeepBasis),
+        files: &StoredItems,
+        basis: KeepBasis,
     ) -> Arc<OldVersions> {
         let name = volume.name();
-        match self.list_old_versions(volume, scanned) {
+        match self.list_old_versions(volume, files, basis) {
             Ok(list) => drop(lock(&self.state.old_versions).insert(name.clone(), list)),
             Err(error) => tracing::warn!(volume = %name, %error, "cannot list the old versions"),
         }
@@ -63,24 +65,27 @@ impl KeepService {
     pub(crate) fn list_old_versions(
         &self,
         volume: &Arc<Volume>,
-        (files, basis): (&StoredItems, KeepBasis),
+        files: &StoredItems,
+        basis: KeepBasis,
     ) -> VolumeResult<Arc<OldVersions>> {
         let known = self.known_old_versions(volume);
         // Until its recovery is stored, a volume has a view whose commits are not on the disk.
         if volume.is_waiting_for_space() {
             return Ok(known);
         }
+
         let mut kept = self
             .inventory
             .kept_versions(volume, |head| files.contains_key(head))?;
         kept.sort_unstable_by_key(|it| (it.file, Reverse(it.removed), it.sha256));
-        let (view, mut list) = (volume.view(), OldVersions::default());
+        let view = volume.view();
+        let mut list = OldVersions::default();
         let mut paths = ViewPathResolver::new(volume, &view);
         // A version counts with the bytes that it adds to its successor. The last list has most figures.
         let measure = |head: Oid, successor: Option<Oid>| match (known.find(&head), successor) {
             (Some(known), _) if known.previous == successor => Ok(known.len),
-            (_, Some(successor)) => volume.bytes_lacking_in(&head, &successor),
-            (_, None) => volume.manifest_head(&head).map(|it| it.len),
+            (_, Some(successor)) => volume.large_files().bytes_lacking_in(&head, &successor),
+            (_, None) => volume.large_files().manifest_head(&head).map(|it| it.len),
         };
         for versions in kept.chunk_by(|a, b| a.file == b.file) {
             let (rule, mut successor) = match versions[0].file {

@@ -3,22 +3,24 @@
 //! A small version is a git blob and has no chunks, so a log that grows past the threshold would cross
 //! the link once more. Threads: any that may block.
 
-use crate::base::id::Oid;
-use crate::storage::chunk::ChunkId;
-use crate::storage::git::objects::{ObjectKind, ObjectStore};
-use crate::volume::{Volume, VolumeResult};
+use cellfs_base::id::Oid;
+use cellfs_storage::chunk::ChunkId;
+use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
+use cellfs_volume::{Volume, VolumeResult};
 
 /// Enough for a blob of 4 MiB, even in chunks of the smallest size.
 const CHUNKS_MAX: usize = 1024;
 
 /// Stores the missing chunks of `head` that `blob` has, at the same offset or moved by the growth.
 pub(super) fn store_shared_chunks(volume: &Volume, head: &Oid, blob: &Oid) -> VolumeResult<()> {
-    let (old, chunks) = (volume.repo().get(blob, ObjectKind::Blob)?, volume.chunks()?);
+    let old = volume.repo().get(blob, ObjectKind::Blob)?;
+    let chunks = volume.chunks()?;
     let growth = volume
+        .large_files()
         .manifest_head(head)?
         .len
         .saturating_sub(old.len() as u64);
-    for place in volume.missing_chunks(head, CHUNKS_MAX)? {
+    for place in volume.large_files().missing_chunks(head, CHUNKS_MAX)? {
         let offsets = [Some(place.at), place.at.checked_sub(growth)];
         let read = |at| {
             old.get(usize::try_from(at).ok()?..)?

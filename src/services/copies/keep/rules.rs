@@ -10,14 +10,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::base::config::KeepPolicy;
-use crate::base::copy_number::CopyNumber;
-use crate::base::format;
-use crate::base::path::VolumePath;
-use crate::base::state_file::StateFormat;
-use crate::services::copies::rules::claims::KeepStance;
-use crate::volume::VolumeResult;
-use crate::volume::paths::{ViewPathResolver, is_below};
+use cellfs_base::config::KeepPolicy;
+use cellfs_base::copy_number::CopyNumber;
+use cellfs_base::format;
+use cellfs_base::path::VolumePath;
+use cellfs_base::state_file::StateFormat;
+use cellfs_volume::VolumeResult;
+use cellfs_volume::history::paths::{ViewPathResolver, is_below};
+
+use crate::copies::rules::claims::KeepStance;
 
 const FILE_FORMAT: StateFormat = StateFormat::new(format::PINS).migrating(convert_version_1);
 /// Maximum number of rules per volume.
@@ -38,20 +39,44 @@ pub(crate) struct KeepBasis {
 impl KeepBasis {
     /// Returns what the node's own rules say about content that no pin or tag can name.
     pub(crate) fn stance_without_path(self) -> KeepStance {
-        match self.keep == KeepPolicy::All && !self.is_draining {
-            true => KeepStance::Keeps,
-            false => KeepStance::Neutral,
+        if self.keep == KeepPolicy::All && !self.is_draining {
+            KeepStance::Keeps
+        } else {
+            KeepStance::Neutral
         }
     }
 }
 
 /// The pin rules of a volume.
 #[derive(Debug, Default)]
-pub(crate) struct PinRules {
+pub struct PinRules {
     path: PathBuf,
     by_path: BTreeMap<Vec<u8>, bool>,
     /// The ordered directories for which this node votes. They outrank all rules, and are not stored.
     pub(super) voted: Vec<VolumePath>,
+}
+
+/// What this node's own rules say about a file.
+#[derive(Debug)]
+pub(crate) struct KeepVerdict {
+    pub(crate) is_kept: bool,
+    pub(crate) reason: KeepRuleReason,
+}
+
+impl KeepVerdict {
+    fn kept(reason: KeepRuleReason) -> Self {
+        Self {
+            is_kept: true,
+            reason,
+        }
+    }
+
+    fn not_kept(reason: KeepRuleReason) -> Self {
+        Self {
+            is_kept: false,
+            reason,
+        }
+    }
 }
 
 /// Why a file is or is not retained locally.
@@ -71,12 +96,12 @@ pub(crate) enum KeepRuleReason {
 
 impl PinRules {
     /// Returns the path of the file in a volume's directory.
-    pub(crate) fn path_in(volume: &Path) -> PathBuf {
+    pub fn path_in(volume: &Path) -> PathBuf {
         volume.join("pins")
     }
 
     /// Returns whether a release that knows format `version` can read the file at `path`.
-    pub(crate) fn is_readable_by(version: u64, path: &Path) -> bool {
+    pub fn is_readable_by(version: u64, path: &Path) -> bool {
         let bytes = std::fs::read(path).unwrap_or_default();
         version >= u64::from(format::PINS) || bytes.first() != Some(&format::PINS)
     }
@@ -140,24 +165,27 @@ impl PinRules {
         tags: &BTreeSet<String>,
         path: &[u8],
         places: &mut ViewPathResolver<'_>,
-    ) -> VolumeResult<(bool, KeepRuleReason)> {
+    ) -> VolumeResult<KeepVerdict> {
         if self.voted.iter().any(|it| is_below(path, it.as_bytes())) {
-            return Ok((true, KeepRuleReason::Voter));
+            return Ok(KeepVerdict::kept(KeepRuleReason::Voter));
         }
         if keep != KeepPolicy::None
-            && let Some((above, kept)) = self.longest_match(path)
+            && let Some((above, is_kept)) = self.longest_match(path)
         {
-            return Ok((kept, KeepRuleReason::Rule(above.to_vec())));
+            let reason = KeepRuleReason::Rule(above.to_vec());
+            return Ok(KeepVerdict { is_kept, reason });
         }
         Ok(match keep {
-            KeepPolicy::All | KeepPolicy::Share => (true, KeepRuleReason::Keep(keep)),
-            KeepPolicy::Pinned | KeepPolicy::None => (false, KeepRuleReason::Keep(keep)),
+            KeepPolicy::All | KeepPolicy::Share => KeepVerdict::kept(KeepRuleReason::Keep(keep)),
+            KeepPolicy::Pinned | KeepPolicy::None => {
+                KeepVerdict::not_kept(KeepRuleReason::Keep(keep))
+            }
             KeepPolicy::Tagged => {
                 let rules = places.attribute(path, ATTRIBUTE)?;
                 let ours = rules.as_deref().into_iter().flat_map(|s| s.split(','));
                 match ours.map(str::trim).find(|t| tags.contains(*t)) {
-                    Some(tag) => (true, KeepRuleReason::Tag(tag.to_owned())),
-                    None => (false, KeepRuleReason::NoTag(rules)),
+                    Some(tag) => KeepVerdict::kept(KeepRuleReason::Tag(tag.to_owned())),
+                    None => KeepVerdict::not_kept(KeepRuleReason::NoTag(rules)),
                 }
             }
         })

@@ -8,17 +8,19 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
-use super::rules::KeepRuleReason;
+use cellfs_base::id::{FileId, Oid};
+use cellfs_base::jobs;
+use cellfs_base::sync::lock;
+use cellfs_base::tasks;
+use cellfs_volume::history::paths::ViewPathResolver;
+use cellfs_volume::large::LargeFileChanges;
+use cellfs_volume::removal::versions::DeletedFile;
+use cellfs_volume::{Volume, VolumeResult};
+
+use super::rules::KeepVerdict;
 use super::state::FileRule;
 use super::{KeepService, outgrown};
-use crate::base::id::{FileId, Oid};
-use crate::base::jobs;
-use crate::base::sync::lock;
-use crate::services::blocking::Blocking;
-use crate::volume::large::LargeFileChanges;
-use crate::volume::paths::ViewPathResolver;
-use crate::volume::versions::DeletedFile;
-use crate::volume::{Volume, VolumeResult};
+use crate::blocking::Blocking;
 
 /// Delay before retrying a failed scan.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -37,7 +39,7 @@ impl KeepService {
                 let failure = format!("volume {name}: cannot scan the large files; retrying");
                 if jobs::try_round(&failure, scan).await.is_none() {
                     let scans = self.scans.clone();
-                    tokio::spawn(async move {
+                    tasks::spawn(async move {
                         tokio::time::sleep(RETRY_DELAY).await;
                         scans.request(&name);
                     });
@@ -72,7 +74,7 @@ impl KeepService {
         state.rules.set(path, kept)?;
         state.is_stale = true;
         if !state.is_tracking() {
-            v.reset_large_file_changes();
+            v.large_files().reset_large_file_changes();
         }
         drop(state);
         self.scan_now(v)
@@ -88,13 +90,14 @@ impl KeepService {
     }
 
     fn update_keep_basis(&self, v: &Volume, needs_items: bool) -> VolumeResult<bool> {
-        let (state, basis) = (self.keep_state(v)?, self.keep_basis(v.name()));
+        let state = self.keep_state(v)?;
+        let basis = self.keep_basis(v.name());
         let voted = if basis.is_draining {
             Vec::new()
         } else {
             v.ordered().voted_paths()
         };
-        Ok(lock(&state).adopt_basis((basis, voted), needs_items))
+        Ok(lock(&state).adopt_basis(basis, voted, needs_items))
     }
 
     /// Scans a volume immediately. Blocking.
@@ -102,11 +105,21 @@ impl KeepService {
         self.scan_locked(v, &lock(&self.scans.scan_lock))
     }
 
+    /// Like [`Self::scan_now`], and describes the files even if none has a number.
+    pub(crate) fn scan_with_items(&self, volume: &Arc<Volume>) -> VolumeResult<()> {
+        let needs_items = true;
+        self.scan_with_new_basis(volume, needs_items)
+    }
+
     /// Like [`Self::scan_now`]. With `needs_items`, describes the files even if none has a number.
-    pub(crate) fn scan_with_items(&self, v: &Arc<Volume>, needs_items: bool) -> VolumeResult<()> {
+    pub(crate) fn scan_with_new_basis(
+        &self,
+        v: &Arc<Volume>,
+        needs_items: bool,
+    ) -> VolumeResult<()> {
         let guard = self.scans.exclude_scans();
         if self.update_keep_basis(v, needs_items)? {
-            v.reset_large_file_changes();
+            v.large_files().reset_large_file_changes();
         }
         self.scan_locked(v, &guard)
     }
@@ -117,15 +130,15 @@ impl KeepService {
         v: &Arc<Volume>,
         _guard: &MutexGuard<'_, ()>,
     ) -> VolumeResult<()> {
-        let mut found = v.take_large_file_changes()?;
+        let mut found = v.large_files().take_large_file_changes()?;
         if self.update_keep_basis(v, found.mentions_copies)? {
-            v.reset_large_file_changes();
-            found = v.take_large_file_changes()?;
+            v.large_files().reset_large_file_changes();
+            found = v.large_files().take_large_file_changes()?;
         }
         // The changes are consumed, so after an error or a panic the next scan must visit every file.
         let done = catch_unwind(AssertUnwindSafe(|| self.apply_keep_plan(v, &found)));
         if !matches!(done, Ok(Ok(()))) {
-            v.reset_large_file_changes();
+            v.large_files().reset_large_file_changes();
         }
         done.unwrap_or_else(|panic| resume_unwind(panic))
     }
@@ -142,28 +155,32 @@ impl KeepService {
         }
         drop(state);
         // git-lfs requests files by the SHA-256 in the pointer.
-        let (index, heads) = (
-            self.volumes.large_file_index(v),
-            m.added.iter().map(|m| m.head),
-        );
+        let index = self.volumes.large_file_index(v);
+        let heads = m.added.iter().map(|m| m.head);
         if let Err(e) = index.and_then(|it| it.insert_heads(heads)) {
             tracing::warn!(volume = %v.name(), error = %e, "cannot index large files for git-lfs");
         }
+
         let back: Vec<Oid> = w.wanted.iter().map(|(h, _)| *h).collect();
-        v.unmark_cached(&back)?;
+        v.large_files().unmark_cached(&back)?;
         let found: HashMap<Oid, bool> = m.added.iter().map(|m| (m.head, m.is_incomplete)).collect();
-        let (mut incomplete, mut whole) = (Vec::new(), Vec::new());
+        let mut incomplete = Vec::new();
+        let mut whole = Vec::new();
         for (head, over) in w.wanted {
             let lacks = match found.get(&head) {
                 Some(lacks) => *lacks,
-                None => !v.missing_chunks(&head, 1)?.is_empty(),
+                None => !v.large_files().missing_chunks(&head, 1)?.is_empty(),
             };
-            match lacks {
-                true => incomplete.push((head, over)),
-                false => whole.push(head),
+            if lacks {
+                incomplete.push((head, over));
+            } else {
+                whole.push(head);
             }
         }
-        let outgrown: HashMap<Oid, Oid> = (m.added.iter())
+
+        let outgrown: HashMap<Oid, Oid> = m
+            .added
+            .iter()
             .filter_map(|it| Some((it.head, it.outgrows?)))
             .collect();
         for (head, _) in &incomplete {
@@ -173,9 +190,10 @@ impl KeepService {
                 tracing::debug!(%head, %error, "cannot use the file's small version");
             }
         }
+
         let found = m.added.iter().filter(|m| !m.is_incomplete);
         whole.extend(found.map(|m| m.head));
-        v.mark_retained_unless_cached(&whole)?;
+        v.large_files().mark_retained_unless_cached(&whole)?;
         if !incomplete.is_empty() {
             self.transfers.keep(v.name(), incomplete);
         }
@@ -223,7 +241,7 @@ impl KeepService {
         v: &Volume,
         path: &[u8],
         places: &mut ViewPathResolver<'_>,
-    ) -> VolumeResult<(bool, KeepRuleReason)> {
+    ) -> VolumeResult<KeepVerdict> {
         let state = self.keep_state(v)?;
         let tags = self.roles.tags.own();
         let state = lock(&state);

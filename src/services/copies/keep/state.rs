@@ -11,19 +11,20 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Instant;
 
+use cellfs_base::config::KeepPolicy;
+use cellfs_base::copy_number::CopyNumber;
+use cellfs_base::id::{FileId, Oid};
+use cellfs_base::path::VolumePath;
+use cellfs_volume::history::paths::ViewPathResolver;
+use cellfs_volume::large::LargeFileChanges;
+use cellfs_volume::{Volume, VolumeResult};
+
 use super::contents::{ItemKind, StoredItem, StoredItems};
-use super::rules::{KeepBasis, KeepRuleReason, PinRules};
-use crate::base::config::KeepPolicy;
-use crate::base::copy_number::CopyNumber;
-use crate::base::id::{FileId, Oid};
-use crate::base::path::VolumePath;
-use crate::services::copies::rules::claims::KeepStance;
-use crate::services::copies::rules::slot_of;
-use crate::services::roles::tags;
-use crate::services::roles::tags::NodeTags;
-use crate::volume::large::LargeFileChanges;
-use crate::volume::paths::ViewPathResolver;
-use crate::volume::{Volume, VolumeResult};
+use super::rules::{KeepBasis, KeepRuleReason, KeepVerdict, PinRules};
+use crate::copies::rules::claims::KeepStance;
+use crate::copies::rules::slot_of;
+use crate::roles::tags;
+use crate::roles::tags::NodeTags;
 
 /// What a file's attributes and this node's own rules say about the file's copies.
 #[derive(Clone, Debug, Default)]
@@ -45,12 +46,12 @@ impl FileRule {
 
     pub(super) fn new(
         basis: KeepBasis,
-        (is_wanted, reason): &(bool, KeepRuleReason),
+        verdict: &KeepVerdict,
         number: Option<CopyNumber>,
         tags: Option<String>,
     ) -> Self {
         Self {
-            stance: match (is_wanted, reason) {
+            stance: match (verdict.is_kept, &verdict.reason) {
                 (false, KeepRuleReason::Rule(_)) => KeepStance::Declines,
                 (false, _) | (_, KeepRuleReason::Keep(KeepPolicy::Share)) => KeepStance::Neutral,
                 (true, _) if basis.is_draining => KeepStance::Neutral,
@@ -154,8 +155,8 @@ impl KeepState {
         let holders = self
             .holders
             .range((head, None)..)
-            .take_while(move |it| it.0 == head);
-        holders.filter_map(|it| Some((it.1?, self.files.get(&it.1?)?)))
+            .take_while(move |(held, _)| *held == head);
+        holders.filter_map(|&(_, file)| Some((file?, self.files.get(&file?)?)))
     }
 
     /// Describes one version. Of several files with equal content, the first gives the slot.
@@ -164,7 +165,12 @@ impl KeepState {
         let mut holders = self.holders_of(head);
         let (id, file) = holders.next()?;
         let known = self.items.get(&head).map(|it| (it.sha256, it.len));
-        let read = || volume.manifest_head(&head).map(|it| (it.sha256.0, it.len));
+        let read = || {
+            volume
+                .large_files()
+                .manifest_head(&head)
+                .map(|it| (it.sha256.0, it.len))
+        };
         let (sha256, len) = known.or_else(|| read().ok())?;
         let mut item = StoredItem {
             sha256,
@@ -229,14 +235,16 @@ impl KeepState {
     /// were not tracked before. `needs_items` starts the tracking without a number for the cell.
     pub(super) fn adopt_basis(
         &mut self,
-        (basis, voted): (KeepBasis, Vec<VolumePath>),
+        basis: KeepBasis,
+        voted: Vec<VolumePath>,
         needs_items: bool,
     ) -> bool {
         let is_placed = self.is_placed || needs_items || basis.number != CopyNumber::All;
         let is_changed =
             (self.basis, self.is_placed, &self.rules.voted) != (basis, is_placed, &voted);
         self.rules.voted = voted;
-        (self.basis, self.is_placed) = (basis, is_placed);
+        self.basis = basis;
+        self.is_placed = is_placed;
         self.is_stale |= is_changed;
         is_changed && !self.is_tracking()
     }
@@ -261,12 +269,13 @@ impl KeepState {
         for (id, heads) in &m.files {
             // The file no longer holds on to deleted or replaced versions.
             let before = self.files.remove(id).unwrap_or_default();
-            let is_base = |head: &&Oid| !heads.contains(head) && v.is_retained(head);
+            let is_base = |head: &&Oid| !heads.contains(head) && v.large_files().is_retained(head);
             let base = before.heads.iter().find(is_base).copied();
             for head in &before.heads {
                 self.holders.remove(&(*head, Some(*id)));
             }
-            self.holders.extend(heads.iter().map(|it| (*it, Some(*id))));
+            self.holders
+                .extend(heads.iter().map(|head| (*head, Some(*id))));
             changed.extend(before.heads);
             if !heads.is_empty() {
                 let file = TrackedFile {
@@ -282,7 +291,8 @@ impl KeepState {
         if std::mem::take(&mut self.is_stale) || m.paths_changed {
             ids.extend(self.files.keys());
         }
-        let (tags, view) = (tags.own(), v.view());
+        let tags = tags.own();
+        let view = v.view();
         let mut places = ViewPathResolver::new(v, &view);
         for id in ids {
             self.evaluate_file(id, &tags, &mut places)?;
@@ -297,7 +307,7 @@ impl KeepState {
         }
 
         for head in changed {
-            if self.holders_of(head).any(|it| it.1.is_wanted) {
+            if self.holders_of(head).any(|(_, file)| file.is_wanted) {
                 out.wanted.push((head, over.get(&head).copied().flatten()));
             } else if !self.arriving.contains(&head)
                 && (!self.keeps_old_versions() || self.holders_of(head).next().is_some())
@@ -319,14 +329,18 @@ impl KeepState {
             return Ok(());
         };
         let Some(path) = places.path(id)? else {
-            (file.is_wanted, file.rule.stance) = (false, KeepStance::Neutral);
+            file.is_wanted = false;
+            file.rule.stance = KeepStance::Neutral;
             return Ok(());
         };
-        let verdict = (self.rules).evaluate(self.basis.keep, own_tags, &path, places)?;
-        file.is_wanted = verdict.0;
+        let verdict = self
+            .rules
+            .evaluate(self.basis.keep, own_tags, &path, places)?;
+        file.is_wanted = verdict.is_kept;
         if !self.is_placed {
             return Ok(());
         }
+
         let (number, written_ms) = places.copy_number(id, &path)?;
         let tags = places.attribute(&path, "keep")?;
         file.rule = FileRule::new(self.basis, &verdict, number, tags);

@@ -2,26 +2,27 @@
 
 use std::sync::Arc;
 
-use super::PlacementService;
+use cellfs_base::cid::Cid;
+use cellfs_base::copy_number::CopyNumber;
+use cellfs_base::id::{NodeId, Oid};
+use cellfs_base::path::VolumePath;
+use cellfs_base::readable::format_count;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_model::record::model::FileKind;
+use cellfs_volume::Volume;
+use cellfs_volume::fs::history_tip;
+
 use super::facts::{CellSnapshot, MemberSnapshot, SettingChanges};
-use crate::base::cid::Cid;
-use crate::base::copy_number::CopyNumber;
-use crate::base::id::{NodeId, Oid};
-use crate::base::path::VolumePath;
-use crate::base::readable::format_count;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::fs::history_tip;
-use crate::model::record::model::FileKind;
-use crate::services::blocking::Blocking;
-use crate::services::copies::commands::{LayoutChange, PlannedNode};
-use crate::services::copies::reports::{LayoutReport, SlotReport};
-use crate::services::copies::rules::NodeCondition;
-use crate::services::copies::rules::layout::{CellLayout, LayoutNode, StorageRole};
-use crate::services::members::find_member;
-use crate::services::objects::commands::ObjectQuery;
-use crate::services::roles::{COPIES_SETTING, HEAL_AFTER_SETTING, NodeFacts, node_setting};
-use crate::services::volumes::commands::PathRequest;
-use crate::volume::Volume;
+use super::{LayoutAction, PlacementService};
+use crate::blocking::Blocking;
+use crate::copies::commands::{LayoutChange, PlannedNode};
+use crate::copies::reports::{LayoutReport, SlotReport};
+use crate::copies::rules::NodeCondition;
+use crate::copies::rules::layout::{CellLayout, LayoutNode, StorageRole};
+use crate::members::find_member;
+use crate::objects::commands::ObjectQuery;
+use crate::roles::{COPIES_SETTING, HEAL_AFTER_SETTING, NodeFacts, node_setting};
+use crate::volumes::commands::PathRequest;
 
 /// Translates a change into settings.
 fn settings_of(change: &LayoutChange, node: NodeId, drain_mark: Option<String>) -> SettingChanges {
@@ -49,7 +50,7 @@ fn settings_of(change: &LayoutChange, node: NodeId, drain_mark: Option<String>) 
 fn add_planned_nodes(cell: &mut CellSnapshot, planned: &[PlannedNode]) {
     let mut nodes = cell.layout.nodes().to_vec();
     // Several nodes that are all on one machine are a trial, which the new node will join there.
-    let is_trial = nodes.len() > 1 && nodes.iter().all(|it| it.machine == nodes[0].machine);
+    let is_trial = nodes.len() > 1 && nodes.iter().all(|node| node.machine == nodes[0].machine);
     for (number, node) in (1..).zip(planned) {
         let name = format!("(new {number})");
         let machine = if is_trial { &nodes[0].machine } else { &name }.clone();
@@ -82,10 +83,11 @@ fn add_planned_nodes(cell: &mut CellSnapshot, planned: &[PlannedNode]) {
 
 impl PlacementService {
     /// Ends the drain that this node has left behind when it left the cell.
-    pub(crate) async fn end_former_drain(self: &Arc<Self>) -> CommandResult<()> {
-        match self.roles.is_draining(self.members.id()) && !self.members.is_read_only {
-            true => self.set_own_drain(false).await,
-            false => Ok(()),
+    pub async fn end_former_drain(self: &Arc<Self>) -> CommandResult<()> {
+        if self.roles.is_draining(self.members.id()) && !self.members.is_read_only {
+            self.set_own_drain(false).await
+        } else {
+            Ok(())
         }
     }
 
@@ -95,14 +97,17 @@ impl PlacementService {
             draining: Some(is_draining),
             ..LayoutChange::default()
         };
-        self.change_layout(change, false).await.map(drop)
+        self.change_layout(change, LayoutAction::Apply)
+            .await
+            .map(drop)
     }
 
     pub(crate) async fn change_layout(
         self: &Arc<Self>,
         change: LayoutChange,
-        is_plan: bool,
+        action: LayoutAction,
     ) -> CommandResult<LayoutReport> {
+        let is_plan = action == LayoutAction::Plan;
         let peers = self.members.require_peers()?;
         let subject = match &change.node {
             Some(name) => find_member(peers, name)?,
@@ -113,6 +118,7 @@ impl PlacementService {
         if !peers.is_member(subject) {
             return refuse("is not a member of the cell", "cellfs node list");
         }
+
         let is_about_node =
             change.weight.is_some() || change.zone.is_some() || change.draining == Some(true);
         if is_about_node && !peers.may_write(subject) {
@@ -193,7 +199,7 @@ impl PlacementService {
         drop(volume.settled_view(&request.path));
         volume.flush_held()?;
         let head = self.large_file_at(&volume, &request.path);
-        self.keep.scan_with_items(&volume, true)?;
+        self.keep.scan_with_items(&volume)?;
         let item = head.map(|head| self.keep.item_by_head(&volume, &head));
         let item = item.transpose()?.flatten().ok_or_else(|| {
             CommandError::failed(format!("there is no large file at /{}", request.path))
@@ -208,9 +214,10 @@ impl PlacementService {
             let what = "a git object has no slot: it is on every node of its volume";
             return Err(CommandError::failed(what));
         };
-        self.keep.scan_with_items(&volume, true)?;
+        self.keep.scan_with_items(&volume)?;
         let item = self.keep.item_by_sha256(&volume, sha256)?.ok_or_else(|| {
-            let (name, id) = (volume.name(), query.id);
+            let name = volume.name();
+            let id = query.id;
             let what = format!("volume {name} has no object or current large file {id}");
             CommandError::failed(what).hint("cellfs object list")
         })?;

@@ -10,22 +10,22 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
+use cellfs_base::config::NodeOptions;
+use cellfs_base::id::Oid;
+use cellfs_base::jobs;
+use cellfs_base::sync::lock;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_storage::chunk::{PACKED_BYTES_MAX, Sha256};
+use cellfs_volume::large::evict::KnownFilesFn;
+use cellfs_volume::{Volume, VolumeResult};
 use futures::future::join_all;
 use tokio::sync::Notify;
 
-use crate::base::config::NodeOptions;
-use crate::base::id::Oid;
-use crate::base::jobs;
-use crate::base::sync::lock;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::services::blocking::Blocking;
-use crate::services::copies::keep::KeepService;
-use crate::services::copies::pass_trigger::PassTrigger;
-use crate::services::copies::promises::{DropTerms, PromiseService};
-use crate::services::volumes::VolumeService;
-use crate::storage::chunk::{PACKED_BYTES_MAX, Sha256};
-use crate::volume::evict::KnownFilesFn;
-use crate::volume::{Volume, VolumeResult};
+use crate::blocking::Blocking;
+use crate::copies::keep::KeepService;
+use crate::copies::pass_trigger::PassTrigger;
+use crate::copies::promises::{DropTerms, PromiseService};
+use crate::volumes::VolumeService;
 
 /// Interval between eviction passes. A pass also runs when a file becomes unwanted.
 const PASS_INTERVAL: Duration = Duration::from_secs(20);
@@ -96,10 +96,12 @@ impl EvictionService {
         let note = |what, error: CommandError| {
             jobs::note_error(format!("volume {}: cannot {what}", v.name()), error);
         };
-        let (volume, began) = (v.clone(), Instant::now());
+        let volume = v.clone();
+        let began = Instant::now();
         let unwanted = self.blocking(move |this| Ok(this.list_unwanted(&volume)?));
         let unwanted = unwanted.await.map_err(|e| note("list unwanted files", e));
-        let (unwanted, listing) = (unwanted.unwrap_or_default(), began.elapsed());
+        let unwanted = unwanted.unwrap_or_default();
+        let listing = began.elapsed();
         for some in unwanted.chunks(CONCURRENT_DROPS.max(unwanted.len() / 16)) {
             let (dropped, refused) = self.drop_each(v, some).await;
             refused.keys().for_each(|head| self.back_off(v, *head));
@@ -109,6 +111,7 @@ impl EvictionService {
                 note("delete the content of dropped files", error);
             }
         }
+
         let volume = v.clone();
         let freed = self.blocking(move |this| Ok(this.free_cache(&volume, 0)?));
         if let Err(error) = freed.await {
@@ -120,7 +123,8 @@ impl EvictionService {
 
     /// Returns the files that are dropped, and the reason for each of the others.
     async fn drop_each(&self, v: &Arc<Volume>, heads: &[Oid]) -> (Vec<Oid>, HashMap<Oid, String>) {
-        let (mut dropped, mut refused) = (Vec::new(), HashMap::new());
+        let mut dropped = Vec::new();
+        let mut refused = HashMap::new();
         let drop_copy = |head: &Oid| self.promises.drop_copy(v, *head, None);
         for some in heads.chunks(CONCURRENT_DROPS) {
             for (head, outcome) in some.iter().zip(join_all(some.iter().map(drop_copy)).await) {
@@ -150,12 +154,13 @@ impl EvictionService {
         let mut all = shown;
         if !keeps_old_versions {
             all.extend((known_files(&self.volumes, v)?)());
-            all.extend(v.retained_files());
+            all.extend(v.large_files().retained_files());
         }
+
         let mut out = Vec::new();
         let mut incomplete = Vec::new();
         for head in all {
-            if wanted.contains(&head) || v.is_cached_only(&head) {
+            if wanted.contains(&head) || v.large_files().is_cached_only(&head) {
                 lock(&state).drop_retries.remove(&head);
                 continue;
             }
@@ -166,7 +171,9 @@ impl EvictionService {
                 continue;
             }
             // Dropping a damaged copy needs promises, like dropping a complete copy.
-            if v.is_retained(&head) || v.missing_chunks(&head, 1)?.is_empty() {
+            if v.large_files().is_retained(&head)
+                || v.large_files().missing_chunks(&head, 1)?.is_empty()
+            {
                 out.push(head);
             } else {
                 incomplete.push(head);
@@ -194,8 +201,8 @@ impl EvictionService {
             return Ok(0);
         }
         let mut named: HashMap<Sha256, (Oid, u64)> = HashMap::new();
-        for head in v.cached_only_files() {
-            match v.manifest_head(&head) {
+        for head in v.large_files().cached_only_files() {
+            match v.large_files().manifest_head(&head) {
                 Ok(manifest) => drop(named.insert(manifest.sha256, (head, manifest.len))),
                 Err(error) => {
                     tracing::debug!(%head, %error, "cannot read the manifest of a cached file");
@@ -205,18 +212,21 @@ impl EvictionService {
         if named.is_empty() {
             return Ok(0);
         }
+
         let mut by_use: BTreeMap<(SystemTime, Sha256), (Oid, u64)> = BTreeMap::new();
         for c in v.chunks()?.containers() {
             if let Some((head, _)) = named.remove(&c.sha256) {
                 by_use.insert((c.last_used, c.sha256), (head, c.bytes));
             }
         }
+
         // Packs have no access time, so their files go first.
         for (sha256, (head, len)) in named {
-            if len <= PACKED_BYTES_MAX && v.missing_chunks(&head, 1)?.is_empty() {
+            if len <= PACKED_BYTES_MAX && v.large_files().missing_chunks(&head, 1)?.is_empty() {
                 by_use.insert((SystemTime::UNIX_EPOCH, sha256), (head, len));
             }
         }
+
         let cached: u64 = by_use.values().map(|(_, bytes)| *bytes).sum();
         let limit = self.options.cache_bytes.unwrap_or(u64::MAX);
         let excess = cached.saturating_sub(limit).max(shortfall);
@@ -225,7 +235,8 @@ impl EvictionService {
         let mut oldest = by_use.into_values().peekable();
         // Each eviction reads all manifests, so files go in batches. Open files stay.
         while freed < excess && oldest.peek().is_some() {
-            let (mut batch, mut planned) = (HashMap::new(), freed);
+            let mut batch = HashMap::new();
+            let mut planned = freed;
             while planned < excess
                 && let Some((head, bytes)) = oldest.next()
             {
@@ -243,7 +254,7 @@ impl EvictionService {
     fn free_packs(&self, v: &Arc<Volume>, mut dropped: Vec<Oid>) -> VolumeResult<()> {
         let chunks = v.chunks()?;
         let mut fault = Ok(());
-        dropped.retain(|head| match v.manifest_head(head) {
+        dropped.retain(|head| match v.large_files().manifest_head(head) {
             Ok(h) => {
                 h.len > PACKED_BYTES_MAX && !matches!(chunks.container(&h.sha256), Ok(Some(_)))
             }
@@ -265,15 +276,18 @@ impl EvictionService {
         v: &Arc<Volume>,
         mut heads: Vec<Oid>,
     ) -> CommandResult<HashMap<Oid, String>> {
-        let uncached: Vec<Oid> = heads.extract_if(.., |it| !v.is_cached_only(it)).collect();
+        let uncached: Vec<Oid> = heads
+            .extract_if(.., |it| !v.large_files().is_cached_only(it))
+            .collect();
         let (dropped, mut refused) = self.drop_each(v, &uncached).await;
         heads.extend(dropped);
-        let (volume, cached) = (v.clone(), heads.clone());
+        let volume = v.clone();
+        let cached = heads.clone();
         let gone = self
             .volumes
             .blocking(move |it| Ok(volume.evict(cached, &known_files(it, &volume)?)?));
         let gone: HashSet<Oid> = gone.await?.into_iter().collect();
-        let open = heads.into_iter().filter(|it| !gone.contains(it));
+        let open = heads.into_iter().filter(|head| !gone.contains(head));
         refused.extend(open.map(|it| {
             (
                 it,
@@ -297,15 +311,19 @@ impl EvictionService {
         let mut taken: Vec<SurplusCopy> = Vec::new();
         while taken.len() < count {
             let is_alike = |it: &mut SurplusCopy| {
-                (taken.first()).is_none_or(|first| Arc::ptr_eq(&first.volume, &it.volume))
+                taken
+                    .first()
+                    .is_none_or(|first| Arc::ptr_eq(&first.volume, &it.volume))
             };
             let Some(copy) = lock(&self.surplus.copies).pop_if(is_alike) else {
                 break;
             };
-            let (head, state) = (&copy.head, self.keep.keep_state(&copy.volume)?);
+            let head = &copy.head;
+            let state = self.keep.keep_state(&copy.volume)?;
             let state = lock(&state);
             // A pin or a removed number may be newer than the pass.
-            let is_surplus = !state.is_beyond_layout(head) && copy.volume.is_retained(head);
+            let is_surplus =
+                !state.is_beyond_layout(head) && copy.volume.large_files().is_retained(head);
             if is_surplus && !state.is_backing_off(head) {
                 taken.push(copy);
             }
@@ -319,9 +337,10 @@ impl EvictionService {
         loop {
             let batch = self.blocking(|this| Ok(this.take_surplus()?)).await?;
             let is_last = batch.is_empty();
-            let attempts = batch
-                .iter()
-                .map(|it| (self.promises).drop_copy(&it.volume, it.head, Some(it.terms.clone())));
+            let attempts = batch.iter().map(|it| {
+                self.promises
+                    .drop_copy(&it.volume, it.head, Some(it.terms.clone()))
+            });
             let outcomes = join_all(attempts).await;
             for (copy, outcome) in batch.into_iter().zip(outcomes) {
                 match outcome {
@@ -334,9 +353,8 @@ impl EvictionService {
                 .last()
                 .map(|it| self.keep.scanned_items(&it.volume))
                 .transpose()?;
-            if is_last
-                || dropped.len() >= DELETED_AT_ONCE.max(known.map_or(0, |it| it.0.len() / 16))
-            {
+            let known_count = known.map_or(0, |(items, _)| items.len());
+            if is_last || dropped.len() >= DELETED_AT_ONCE.max(known_count / 16) {
                 let copies = std::mem::take(&mut dropped);
                 let deleted = self.blocking(move |this| Ok(this.delete_dropped(&copies)?));
                 deleted.await?;
@@ -354,9 +372,10 @@ impl EvictionService {
             let [mut deleted, mut cached] = [Vec::new(), Vec::new()];
             for copy in batch {
                 lock(&state).drop_retries.remove(&copy.head);
-                match copy.stays_cached {
-                    true => cached.push(copy.head),
-                    false => deleted.push(copy.head),
+                if copy.stays_cached {
+                    cached.push(copy.head);
+                } else {
+                    deleted.push(copy.head);
                 }
             }
             self.free_packs(volume, cached)?;

@@ -6,24 +6,24 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cellfs_base::id::NodeId;
+use cellfs_base::sync::lock;
+use cellfs_base::{jobs, timeouts};
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_network::feed::{FeedCursor, FeedReader};
+use cellfs_network::peers::limit_silence;
+use cellfs_network::request::{PeerRequest, RequestKind, RequestTable};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use super::PlacementService;
-use crate::base::id::NodeId;
-use crate::base::sync::lock;
-use crate::base::{jobs, timeouts};
-use crate::control::failure::{CommandError, CommandResult};
-use crate::network::feed::{FeedCursor, FeedReader};
-use crate::network::peers::limit_silence;
-use crate::network::request::{PeerRequest, RequestKind, RequestTable};
-use crate::services::blocking::Blocking;
-use crate::services::copies::keep::contents::ItemKind;
-use crate::services::copies::pass_trigger::CLAIMS_KEY;
-use crate::services::copies::rules::claims::{
+use crate::blocking::Blocking;
+use crate::copies::keep::contents::ItemKind;
+use crate::copies::pass_trigger::CLAIMS_KEY;
+use crate::copies::rules::claims::{
     ClaimMap, ClaimPage, ContentKey, CopyClaim, KeepStance, MemberClaims,
 };
-use crate::services::roles::{FACTS_KEY, tags};
+use crate::roles::{FACTS_KEY, tags};
 
 /// The pause before a failed request is repeated, and the least pause between two surveys.
 const RETRY_PAUSE: Duration = Duration::from_secs(3);
@@ -62,7 +62,8 @@ impl FeedReader for ClaimReader<'_> {
     }
 
     async fn request_page(&self, peer: NodeId, cursor: FeedCursor) -> CommandResult<ClaimPage> {
-        let (members, waits) = (&self.service.members, self.waits);
+        let members = &self.service.members;
+        let waits = self.waits;
         let page = members.call(peer, &ClaimRequest { cursor, waits }).await;
         page.map_err(CommandError::failed)?
             .ok_or_else(|| CommandError::failed("the member is starting"))
@@ -91,6 +92,15 @@ impl FeedReader for ClaimReader<'_> {
     }
 }
 
+/// Which connected members to ask for their claims.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ClaimSources {
+    /// The members whose gossip shows news.
+    WithNews,
+    /// All members that have claims.
+    All,
+}
+
 impl PlacementService {
     /// Reads the claims of members whenever they change.
     pub(super) async fn follow_members(self: Arc<Self>) {
@@ -100,7 +110,7 @@ impl PlacementService {
                 () = self.passes.claims_changed.notified() => {}
                 () = sleep(RETRY_PAUSE), if has_failed => {}
             }
-            has_failed = !jobs::round(self.read_member_claims(false)).await;
+            has_failed = !jobs::round(self.read_member_claims(ClaimSources::WithNews)).await;
         }
     }
 
@@ -127,8 +137,10 @@ impl PlacementService {
     /// Reads the members' latest claims without waiting for gossip.
     pub(crate) async fn refresh_claims(self: &Arc<Self>) {
         if self.passes.is_active() {
-            let both =
-                futures::future::join(self.read_member_claims(true), self.passes.await_pass());
+            let both = futures::future::join(
+                self.read_member_claims(ClaimSources::All),
+                self.passes.await_pass(),
+            );
             let _stale_otherwise = limit_silence(timeouts::PROMPT_ANSWER, both).await;
         }
     }
@@ -148,16 +160,17 @@ impl PlacementService {
 
     /// Catches up with the connected members whose gossip shows news, or with all that have claims.
     /// Returns whether all of them have answered.
-    async fn read_member_claims(self: &Arc<Self>, asks_all: bool) -> bool {
+    async fn read_member_claims(self: &Arc<Self>, sources: ClaimSources) -> bool {
         let Some(peers) = self.members.peers() else {
             return false;
         };
         lock(&self.state.member_claims).retain(|node, _| peers.is_member(*node));
-        let (service, waits) = (self, asks_all);
+        let service = self;
+        let waits = sources == ClaimSources::All;
         let reader = ClaimReader { service, waits };
-        if asks_all {
+        if sources == ClaimSources::All {
             let placing = peers.values_of_connected_writers(FACTS_KEY).into_iter();
-            let placing = placing.map(|it| it.0).collect();
+            let placing = placing.map(|(member, _)| member).collect();
             return reader.catch_up_with_all(placing).await;
         }
         let ends = peers.values_of_connected_writers(CLAIMS_KEY);
@@ -165,7 +178,8 @@ impl PlacementService {
     }
 
     async fn survey_member(self: &Arc<Self>, peer: NodeId) -> CommandResult<()> {
-        let (peers, cell) = (self.members.require_peers()?, self.cell_snapshot()?);
+        let peers = self.members.require_peers()?;
+        let cell = self.cell_snapshot()?;
         let policy = peers.state_value(peer, tags::KEY_KEEPS).unwrap_or_default();
         let own_tags = tags::parse(&peers.state_value(peer, tags::KEY).unwrap_or_default());
         let mut claims = ClaimMap::new();
@@ -186,9 +200,10 @@ impl PlacementService {
                 let is_tagged = policy == "tagged"
                     && item.kind == ItemKind::File
                     && item.tags.iter().any(|tag| own_tags.contains(tag));
-                let stance = match policy == "all" || is_tagged {
-                    true => KeepStance::Keeps,
-                    false => KeepStance::Neutral,
+                let stance = if policy == "all" || is_tagged {
+                    KeepStance::Keeps
+                } else {
+                    KeepStance::Neutral
                 };
                 let is_held = status.retained;
                 if is_held {
@@ -196,6 +211,7 @@ impl PlacementService {
                 }
             }
         }
+
         let mut known = lock(&self.state.member_claims);
         if known.get(&peer).and_then(MemberClaims::current).as_deref() != Some(&claims) {
             known.insert(peer, MemberClaims::from_survey(claims));
@@ -207,13 +223,15 @@ impl PlacementService {
 
 #[cfg(test)]
 mod tests {
+    use cellfs_network::request::{assert_answer_bytes, assert_request_bytes};
+
     use super::*;
-    use crate::network::request::{assert_answer_bytes, assert_request_bytes};
-    use crate::services::copies::rules::claims::ClaimLog;
+    use crate::copies::rules::claims::ClaimLog;
 
     #[test]
     fn released_requests_keep_their_bytes() {
-        let (mut log, key) = (ClaimLog::new(9), ContentKey::new(&[0; 32], &[0; 32]));
+        let mut log = ClaimLog::new(9);
+        let key = ContentKey::new(&[0; 32], &[0; 32]);
         log.replace(
             [(
                 key,
@@ -224,7 +242,8 @@ mod tests {
             )]
             .into(),
         );
-        let (cursor, waits) = (log.end(), true);
+        let cursor = log.end();
+        let waits = true;
         assert_request_bytes(&ClaimRequest { cursor, waits }, &[b"\x0c\x09\x01\x01"]);
         let page = log.page_after(FeedCursor::default());
         assert_answer_bytes::<ClaimRequest>(

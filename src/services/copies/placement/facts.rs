@@ -7,24 +7,25 @@ use std::collections::BTreeMap;
 use std::str::FromStr;
 use std::sync::Arc;
 
+use cellfs_base::copy_number::CopyNumber;
+use cellfs_base::id::{NodeId, VolumeName};
+use cellfs_base::sync::lock;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_network::peers::{MemberInfo, MemberState};
+use cellfs_volume::Volume;
+
 use super::PlacementService;
-use crate::base::copy_number::CopyNumber;
-use crate::base::id::{NodeId, VolumeName};
-use crate::base::sync::lock;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::network::peers::{MemberInfo, MemberState};
-use crate::services::copies::keep::contents::StoredItem;
-use crate::services::copies::pass_trigger::ROOM_KEY;
-use crate::services::copies::rules::NodeCondition;
-use crate::services::copies::rules::claims::{
+use crate::copies::keep::contents::StoredItem;
+use crate::copies::pass_trigger::ROOM_KEY;
+use crate::copies::rules::NodeCondition;
+use crate::copies::rules::claims::{
     ClaimLog, ClaimMap, ContentKey, CopyClaim, KeepStance, MemberClaims,
 };
-use crate::services::copies::rules::layout::{CellLayout, LayoutNode, StorageRole};
-use crate::services::roles::{
+use crate::copies::rules::layout::{CellLayout, LayoutNode, StorageRole};
+use crate::roles::{
     COPIES_SETTING, FACTS_KEY, HEAL_AFTER_SETTING, NodeFacts, machine_fingerprint, node_setting,
     tags,
 };
-use crate::volume::Volume;
 
 /// The default of `heal-after`, in seconds.
 const HEAL_AFTER_S: u64 = 1800;
@@ -105,6 +106,13 @@ fn parse_or<T: FromStr>(setting: Option<String>, default: T) -> T {
     setting.and_then(|it| it.parse().ok()).unwrap_or(default)
 }
 
+/// The state of a member and of its disk.
+struct ObservedMember {
+    member: MemberSnapshot,
+    /// Whether the member is under its disk reserve.
+    is_full: bool,
+}
+
 impl PlacementService {
     /// Gossips the node's tags and `--keep` policy.
     pub(crate) fn publish_tags(&self) -> CommandResult<()> {
@@ -118,7 +126,8 @@ impl PlacementService {
 
     /// Gossips this node's facts.
     fn gossip_own_facts(&self) -> CommandResult<()> {
-        let (peers, share) = (self.members.require_peers()?, &self.options.share);
+        let peers = self.members.require_peers()?;
+        let share = &self.options.share;
         let disk = self.members.measure_disk().map_or(0, |(_, total)| total);
         // Some file systems report a size that varies with their use, which must not move data.
         let earlier = self.roles.facts_of(self.members.id());
@@ -156,9 +165,11 @@ impl PlacementService {
             None => self.roles.setting_text(key),
         };
         let heal_after_s = parse_or(setting(HEAL_AFTER_SETTING), HEAL_AFTER_S);
-        let (mut nodes, mut members, mut conditions) = (Vec::new(), Vec::new(), Vec::new());
+        let mut nodes = Vec::new();
+        let mut members = Vec::new();
+        let mut conditions = Vec::new();
         for info in self.members.current() {
-            let (member, is_full) = self.observe_member(&info)?;
+            let ObservedMember { member, is_full } = self.observe_member(&info)?;
             let own_setting = |field| setting(&node_setting(field, info.node));
             let facts = member.facts.clone().unwrap_or_default();
             nodes.push(LayoutNode {
@@ -191,9 +202,10 @@ impl PlacementService {
         let own =
             own.ok_or_else(|| CommandError::failed("this node is not a member of the cell"))?;
         let mut cached = lock(&self.state.layout);
-        let layout = match cached.nodes() == nodes {
-            true => cached.clone(),
-            false => Arc::new(CellLayout::new(nodes)),
+        let layout = if cached.nodes() == nodes {
+            cached.clone()
+        } else {
+            Arc::new(CellLayout::new(nodes))
         };
         // A planned layout must not displace the rankings of the real one.
         if changes.is_empty() {
@@ -211,25 +223,31 @@ impl PlacementService {
     }
 
     /// Returns the state of a member, and whether it is under its disk reserve.
-    fn observe_member(&self, info: &MemberInfo) -> CommandResult<(MemberSnapshot, bool)> {
-        let (peers, state) = (self.members.require_peers()?, &self.state);
+    fn observe_member(&self, info: &MemberInfo) -> CommandResult<ObservedMember> {
+        let peers = self.members.require_peers()?;
+        let state = &self.state;
         let is_us = info.node == self.members.id();
-        let gossiped = |key| match is_us {
-            true => peers.own_state(key),
-            false => peers.state_value(info.node, key),
+        let gossiped = |key| {
+            if is_us {
+                peers.own_state(key)
+            } else {
+                peers.state_value(info.node, key)
+            }
         };
         let now_ms = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
         let is_present = info.state != MemberState::Unreachable;
         // Only a running placement looks often enough to see every return.
-        let absent_ms = match self.passes.is_active() {
-            true => lock(&state.absences).observe(info.node, is_present, now_ms),
-            false => (!is_present).then_some(0),
+        let absent_ms = if self.passes.is_active() {
+            lock(&state.absences).observe(info.node, is_present, now_ms)
+        } else {
+            (!is_present).then_some(0)
         };
-        let claims = match is_us {
-            true => lock(&state.own_claims).as_ref().map(ClaimLog::current),
-            false => lock(&state.member_claims)
+        let claims = if is_us {
+            lock(&state.own_claims).as_ref().map(ClaimLog::current)
+        } else {
+            lock(&state.member_claims)
                 .get(&info.node)
-                .and_then(MemberClaims::current),
+                .and_then(MemberClaims::current)
         };
         let member = MemberSnapshot {
             name: info.name.clone(),
@@ -239,7 +257,8 @@ impl PlacementService {
             absent_s: absent_ms.map(|ms| ms / 1000),
             claims,
         };
-        Ok((member, gossiped(ROOM_KEY).as_deref() == Some("full")))
+        let is_full = gossiped(ROOM_KEY).as_deref() == Some("full");
+        Ok(ObservedMember { member, is_full })
     }
 
     /// Applies a snapshot to a volume, which only some nodes may host.

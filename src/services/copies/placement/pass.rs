@@ -9,25 +9,25 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use cellfs_base::id::{Oid, VolumeName};
+use cellfs_base::sync::lock;
+use cellfs_base::{clock, jobs};
+use cellfs_control::failure::CommandResult;
+use cellfs_model::record::state::RecordState;
+use cellfs_volume::{Volume, VolumeResult};
 use tokio::time::timeout;
 
 use super::facts::CellSnapshot;
 use super::planner::{PassOutcome, SlotOrder, VolumePlanner};
 use super::{PassSummary, PlacementService};
-use crate::base::id::{Oid, VolumeName};
-use crate::base::sync::lock;
-use crate::base::{clock, jobs};
-use crate::control::failure::CommandResult;
-use crate::model::record::state::RecordState;
-use crate::services::blocking::Blocking;
-use crate::services::copies::keep::downloads::DownloadQueue;
-use crate::services::copies::pass_trigger::{CLAIMS_KEY, ROOM_KEY};
-use crate::services::copies::rules::NodeCondition;
-use crate::services::copies::rules::claims::ClaimLog;
-use crate::services::copies::rules::layout::CellLayout;
-use crate::services::copies::rules::plan::PlacementPass;
-use crate::services::copies::rules::tally::PlacementTally;
-use crate::volume::{Volume, VolumeResult};
+use crate::blocking::Blocking;
+use crate::copies::keep::downloads::DownloadQueue;
+use crate::copies::pass_trigger::{CLAIMS_KEY, ROOM_KEY};
+use crate::copies::rules::NodeCondition;
+use crate::copies::rules::claims::ClaimLog;
+use crate::copies::rules::layout::CellLayout;
+use crate::copies::rules::plan::PlacementPass;
+use crate::copies::rules::tally::PlacementTally;
 
 /// The interval for looking at the disk and at absent members.
 const IDLE_TICK: Duration = Duration::from_secs(2);
@@ -51,6 +51,31 @@ const EVICTION_INTERVAL: Duration = Duration::from_secs(30);
 /// People count as working for this long after a change on any node.
 const BUSY_TIME: Duration = Duration::from_secs(3);
 
+/// The room on the disk that takes large files, in bytes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PlacementRoom {
+    pub(crate) free: u64,
+    /// The space that copies must leave free.
+    pub(crate) reserve: u64,
+}
+
+/// What the states of the volumes show about recent writes.
+struct RecentWrites {
+    /// Whether a ref has changed since the last look.
+    has_push: bool,
+    /// Whether people count as working.
+    is_busy: bool,
+}
+
+/// The damage that the last check found in a volume.
+#[derive(Debug)]
+struct KnownDamage {
+    /// The store's count of damaged chunks.
+    chunk_count: u64,
+    /// The retained copies that lacked chunks.
+    copies: HashSet<Oid>,
+}
+
 /// What one pass leaves for the next.
 #[derive(Debug, Default)]
 struct PassMemory {
@@ -62,8 +87,7 @@ struct PassMemory {
     reshuffled_ms: u64,
     /// The free space at the last pass, if that pass declined copies.
     declined_at_free: Option<u64>,
-    /// By volume: the count of damaged chunks at the last check, and the copies that lacked chunks.
-    damage: BTreeMap<VolumeName, (u64, HashSet<Oid>)>,
+    damage: BTreeMap<VolumeName, KnownDamage>,
     /// The state of each volume, and when a file or a ref last changed.
     last_change: Option<(Vec<RecordState>, Instant)>,
     last_eviction: Option<Instant>,
@@ -71,16 +95,30 @@ struct PassMemory {
 
 impl PassMemory {
     /// Takes the state of each volume. Returns whether a ref has changed, and whether people work.
-    fn notice_writes(&mut self, states: Vec<RecordState>) -> (bool, bool) {
-        let (known, since) =
-            (self.last_change).get_or_insert_with(|| (states.clone(), Instant::now()));
+    fn notice_writes(&mut self, states: Vec<RecordState>) -> RecentWrites {
+        let (known, since) = self
+            .last_change
+            .get_or_insert_with(|| (states.clone(), Instant::now()));
         // A push can name content that no file has.
-        let has_push = !(known.iter().map(|it| it.refs)).eq(states.iter().map(|it| it.refs));
+        let has_push = !known
+            .iter()
+            .map(|state| state.refs)
+            .eq(states.iter().map(|state| state.refs));
         // Commits that change nothing, such as those that cover a forgotten node, are nobody's work.
-        if has_push || !(known.iter().map(|it| it.ids)).eq(states.iter().map(|it| it.ids)) {
-            (*known, *since) = (states, Instant::now());
+        if has_push
+            || !known
+                .iter()
+                .map(|state| state.ids)
+                .eq(states.iter().map(|state| state.ids))
+        {
+            *known = states;
+            *since = Instant::now();
         }
-        (has_push, since.elapsed() < BUSY_TIME)
+
+        RecentWrites {
+            has_push,
+            is_busy: since.elapsed() < BUSY_TIME,
+        }
     }
 
     /// Returns whether the layout or a node's condition has changed since the last call.
@@ -95,7 +133,10 @@ impl PassMemory {
         // A link that comes or goes needs a pass, but gives no content other owners.
         let owner_input = |it: &NodeCondition| (it.is_lost, it.is_full);
         let has_same_owners = before.as_ref().is_some_and(|(_, known)| {
-            (known.iter().map(owner_input)).eq(conditions.iter().map(owner_input))
+            known
+                .iter()
+                .map(owner_input)
+                .eq(conditions.iter().map(owner_input))
         });
         if !has_same_owners {
             self.reshuffled_ms = now_ms;
@@ -114,6 +155,7 @@ impl PlacementService {
         while !passes.is_active() {
             passes.wake.notified().await;
         }
+
         let state = Arc::<Mutex<(PassMemory, DownloadQueue)>>::default();
         loop {
             let step = async {
@@ -125,7 +167,11 @@ impl PlacementService {
                     tracing::debug!(%error, "cannot enter this node into the layout");
                 }
                 let state = state.clone();
-                let pause = self.blocking(move |this| this.step(&mut lock(&state)));
+                let pause = self.blocking(move |this| {
+                    let mut state = lock(&state);
+                    let (memory, downloads) = &mut *state;
+                    this.step(memory, downloads)
+                });
                 pause.await
             };
             let pause = jobs::try_round("cannot place copies; retrying", step).await;
@@ -139,12 +185,15 @@ impl PlacementService {
     /// Runs a pass if one is due, and advances the downloads. Returns the time until the next step.
     fn step(
         &self,
-        (memory, downloads): &mut (PassMemory, DownloadQueue),
+        memory: &mut PassMemory,
+        downloads: &mut DownloadQueue,
     ) -> CommandResult<Duration> {
-        let (is_due, is_running) = (&self.passes.is_pass_due, &self.passes.is_pass_running);
+        let is_due = &self.passes.is_pass_due;
+        let is_running = &self.passes.is_pass_running;
         if self.notice_changes(memory, &self.cell_snapshot()?) {
             is_due.store(true, Ordering::SeqCst);
         }
+
         // The first reading of the history would make the pause after the first pass far too long.
         if memory.next_pass.is_none() {
             self.keep.read_histories();
@@ -155,7 +204,8 @@ impl PlacementService {
             memory.next_pass = Some(began + IDLE_TICK);
             is_running.store(true, Ordering::SeqCst);
             // Claims that arrived since the first snapshot have not left a request for a pass.
-            let done = (self.cell_snapshot())
+            let done = self
+                .cell_snapshot()
                 .and_then(|cell| Ok(self.run_pass(&cell, memory, downloads)?));
             is_running.store(false, Ordering::SeqCst);
             done?;
@@ -163,9 +213,10 @@ impl PlacementService {
             memory.next_pass = Some(Instant::now() + pause);
         }
         self.keep.advance_downloads(downloads)?;
-        let tick = match downloads.is_empty() {
-            true => IDLE_TICK,
-            false => BUSY_TICK,
+        let tick = if downloads.is_empty() {
+            IDLE_TICK
+        } else {
+            BUSY_TICK
         };
         let next_pass = memory.next_pass.filter(|_| is_due.load(Ordering::SeqCst));
         let until_pass = next_pass.map(|at| at.saturating_duration_since(Instant::now()));
@@ -173,10 +224,11 @@ impl PlacementService {
     }
 
     /// Returns the free bytes and the disk reserve.
-    pub(crate) fn measure_room(&self) -> io::Result<(u64, u64)> {
+    pub(crate) fn measure_room(&self) -> io::Result<PlacementRoom> {
         let (free, total) = self.members.measure_disk()?;
         let default = RESERVE_BYTES_MAX.min(total / 50);
-        Ok((free, self.options.share.disk_reserve.unwrap_or(default)))
+        let reserve = self.options.share.disk_reserve.unwrap_or(default);
+        Ok(PlacementRoom { free, reserve })
     }
 
     /// Deletes about `bytes` of cached content, which is worth less than any copy.
@@ -189,7 +241,10 @@ impl PlacementService {
 
     /// Gossips whether the disk is under its reserve. Returns the free bytes.
     fn report_room(&self, memory: &mut PassMemory) -> VolumeResult<u64> {
-        let (mut free, mut reserve) = self.measure_room()?;
+        let PlacementRoom {
+            mut free,
+            mut reserve,
+        } = self.measure_room()?;
         let Some(peers) = self.members.peers() else {
             return Ok(free);
         };
@@ -198,11 +253,14 @@ impl PlacementService {
             // Free space that hovers at the reserve must not change the owners again and again.
             reserve = reserve.saturating_add(reserve / 20);
         }
-        let is_due = (memory.last_eviction).is_none_or(|at| at.elapsed() > EVICTION_INTERVAL);
+
+        let is_due = memory
+            .last_eviction
+            .is_none_or(|at| at.elapsed() > EVICTION_INTERVAL);
         if free < reserve && (is_due || !was_full) {
             memory.last_eviction = Some(Instant::now());
             self.make_room(reserve - free)?;
-            free = self.measure_room()?.0;
+            free = self.measure_room()?.free;
         }
         if was_full != (free < reserve) {
             let text = if was_full { "ok" } else { "full" };
@@ -215,16 +273,22 @@ impl PlacementService {
     /// Looks for the changes that send no signal. Returns whether a pass is due.
     fn notice_changes(&self, memory: &mut PassMemory, cell: &CellSnapshot) -> bool {
         let volumes = self.volumes.all();
-        let states = volumes.iter().map(|it| it.view().state).collect();
-        let (has_push, is_busy) = memory.notice_writes(states);
+        let states = volumes.iter().map(|volume| volume.view().state).collect();
+        let RecentWrites { has_push, is_busy } = memory.notice_writes(states);
         self.passes.is_busy.store(is_busy, Ordering::Relaxed);
         let free = self.report_room(memory);
         let free = free.inspect_err(|error| tracing::warn!(%error, "cannot make room on the disk"));
-        let has_room = (free.ok().zip(memory.declined_at_free))
+        let has_room = free
+            .ok()
+            .zip(memory.declined_at_free)
             .is_some_and(|(now, then)| now > then + ROOM_STEP_BYTES);
         let has_damage = volumes.iter().any(|volume| {
-            let known = memory.damage.get(volume.name()).map_or(0, |it| it.0);
-            volume.has_chunks() && volume.chunks().is_ok_and(|it| it.damaged_count() != known)
+            let known = memory
+                .damage
+                .get(volume.name())
+                .map_or(0, |damage| damage.chunk_count);
+            volume.large_files().has_chunks()
+                && volume.chunks().is_ok_and(|it| it.damaged_count() != known)
         });
         let is_repeat = memory.repeat_at.is_some_and(|at| at <= Instant::now());
         let has_new_cell = memory.notice_cell(&cell.layout, &cell.conditions, clock::now_ms());
@@ -246,7 +310,7 @@ impl PlacementService {
         }
         memory.declined_at_free = match outcome.declined_bytes {
             0 => None,
-            _ => Some(self.measure_room()?.0),
+            _ => Some(self.measure_room()?.free),
         };
         let state = &self.state;
         let run = getrandom::u64().unwrap_or_else(|_| clock::now_ms());
@@ -263,6 +327,7 @@ impl PlacementService {
                 .set_state(CLAIMS_KEY, &end)
                 .map_err(io::Error::other)?;
         }
+
         let is_spreading = outcome.tally.current.under.files > outcome.overdue;
         *lock(&state.summary) = Some(PassSummary {
             overdue: outcome.overdue,
@@ -278,6 +343,7 @@ impl PlacementService {
             memory.repeat_at = Some(self.started + SETTLE_TIME);
             return Ok(());
         }
+
         // No signal comes when the pause after a refused drop ends, or when new content is overdue.
         if !outcome.surplus.is_empty() || is_spreading {
             memory.repeat_at = Some(Instant::now() + REPEAT_INTERVAL);
@@ -292,7 +358,7 @@ impl PlacementService {
         memory: &mut PassMemory,
         downloads: &DownloadQueue,
     ) -> VolumeResult<PassOutcome> {
-        let (free, reserve) = self.measure_room()?;
+        let PlacementRoom { free, reserve } = self.measure_room()?;
         // All volumes are on one disk, so each gets the room that the earlier ones have left.
         let mut room =
             free.saturating_sub(reserve.saturating_add(self.keep.bytes_to_come(downloads)));
@@ -306,7 +372,10 @@ impl PlacementService {
             let (files, basis) = self.keep.scanned_items(&volume)?;
             // No count equals this one, so the first pass looks at all copies.
             let damage = memory.damage.entry(volume.name().clone());
-            let damage = damage.or_insert_with(|| (u64::MAX, HashSet::new()));
+            let damage = damage.or_insert_with(|| KnownDamage {
+                chunk_count: u64::MAX,
+                copies: HashSet::new(),
+            });
             update_damage(&volume, damage)?;
             let placement = self.volume_placement(cell, volume.name());
             let pass = PlacementPass {
@@ -317,20 +386,21 @@ impl PlacementService {
                 room,
                 declined_bytes: 0,
             };
-            let old = self.keep.update_old_versions(&volume, (&files, basis));
+            let old = self.keep.update_old_versions(&volume, &files, basis);
             let mut planner = VolumePlanner {
                 volume: &volume,
                 placement: &placement,
                 pass,
                 downloads,
-                damaged: &damage.1,
+                damaged: &damage.copies,
                 now_ms,
                 reshuffled_ms: memory.reshuffled_ms,
                 outcome: &mut outcome,
                 slots: SlotOrder::default(),
                 unmarked: Vec::new(),
             };
-            (self.keep).visit_items(&volume, (&files, basis), &old, |it| planner.plan(it))?;
+            self.keep
+                .visit_items(&volume, &files, basis, &old, |it| planner.plan(it))?;
             let (room_left, unmarked) = planner.finish();
             self.keep.settle_unmarked(&volume, unmarked)?;
             room = room_left;
@@ -340,16 +410,23 @@ impl PlacementService {
 }
 
 /// Updates the retained copies that lack chunks. Looks at all copies only after new damage.
-fn update_damage(volume: &Volume, (count, damaged): &mut (u64, HashSet<Oid>)) -> VolumeResult<()> {
-    let found = match volume.has_chunks() {
-        true => volume.chunks()?.damaged_count(),
-        false => 0,
+fn update_damage(volume: &Volume, damage: &mut KnownDamage) -> VolumeResult<()> {
+    let found = if volume.large_files().has_chunks() {
+        volume.chunks()?.damaged_count()
+    } else {
+        0
     };
-    if std::mem::replace(count, found) != found {
-        damaged.extend(volume.retained_files());
+    if damage.chunk_count != found {
+        damage.chunk_count = found;
+        damage.copies.extend(volume.large_files().retained_files());
     }
-    damaged.retain(|head| {
-        volume.is_retained(head) && !volume.missing_chunks(head, 1).is_ok_and(|it| it.is_empty())
+
+    damage.copies.retain(|head| {
+        volume.large_files().is_retained(head)
+            && !volume
+                .large_files()
+                .missing_chunks(head, 1)
+                .is_ok_and(|it| it.is_empty())
     });
     Ok(())
 }
@@ -360,7 +437,8 @@ mod tests {
 
     #[test]
     fn only_a_change_of_the_owners_makes_content_old() {
-        let (mut memory, layout) = (PassMemory::default(), Arc::<CellLayout>::default());
+        let mut memory = PassMemory::default();
+        let layout = Arc::<CellLayout>::default();
         let mut notice = |condition, now_ms| {
             let is_due = memory.notice_cell(&layout, &[condition], now_ms);
             (is_due, memory.reshuffled_ms)

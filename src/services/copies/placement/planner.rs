@@ -3,16 +3,17 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
+use cellfs_base::id::Oid;
+use cellfs_volume::Volume;
+
 use super::eviction::SurplusCopy;
 use super::facts::VolumePlacement;
-use crate::base::id::Oid;
-use crate::services::copies::keep::contents::{ItemKind, StoredItem};
-use crate::services::copies::keep::downloads::{DownloadQueue, MissingCopy};
-use crate::services::copies::promises::DropTerms;
-use crate::services::copies::rules::claims::{ClaimMap, CopyClaim, KeepStance};
-use crate::services::copies::rules::plan::{LocalCopy, PlacementAction, PlacementPass};
-use crate::services::copies::rules::tally::PlacementTally;
-use crate::volume::Volume;
+use crate::copies::keep::contents::{ItemKind, StoredItem};
+use crate::copies::keep::downloads::{DownloadQueue, MissingCopy};
+use crate::copies::promises::DropTerms;
+use crate::copies::rules::claims::{ClaimMap, CopyClaim, KeepStance};
+use crate::copies::rules::plan::{LocalCopy, PlacementAction, PlacementPass};
+use crate::copies::rules::tally::PlacementTally;
 
 /// The most drops, and downloads of each urgency, that a pass queues. Later passes queue the rest.
 const QUEUED_MAX: usize = 16_384;
@@ -65,11 +66,13 @@ impl VolumePlanner<'_> {
         let Some(content) = item.placed() else {
             return;
         };
-        let (key, mut claims) = (self.placement.key_of(item), self.placement.claims_of(item));
-        let (own, is_old) = (self.pass.own, item.kind == ItemKind::OldVersion);
+        let key = self.placement.key_of(item);
+        let mut claims = self.placement.claims_of(item);
+        let own = self.pass.own;
+        let is_old = item.kind == ItemKind::OldVersion;
         let local = match item.head {
             Some(head) if self.damaged.contains(&head) => LocalCopy::Damaged,
-            Some(head) if self.volume.is_retained(&head) => LocalCopy::Complete,
+            Some(head) if self.volume.large_files().is_retained(&head) => LocalCopy::Complete,
             _ if self.downloads.is_running(key) => LocalCopy::Arriving,
             _ => LocalCopy::Absent,
         };
@@ -79,13 +82,17 @@ impl VolumePlanner<'_> {
             stance: item.stance,
         };
         // Nobody may ever have kept an old version, so the lack of any copy is no fault.
-        if is_old && local == LocalCopy::Absent && !claims.iter().any(|it| it.is_held) {
-            let owners = (self.pass.layout).owners(&content, self.pass.conditions, &claims);
+        if is_old && local == LocalCopy::Absent && !claims.iter().any(|claim| claim.is_held) {
+            let owners = self
+                .pass
+                .layout
+                .owners(&content, self.pass.conditions, &claims);
             if !owners.contains(&own) {
                 self.note_unmarked(item);
             }
             return;
         }
+
         let (action, owners) = self.pass.plan(&content, local, &mut claims);
         let tally = &mut self.outcome.tally;
         let copies = tally.add(&content, is_old, &owners, self.pass.conditions, &claims);
@@ -93,6 +100,7 @@ impl VolumePlanner<'_> {
         if claims[own] != CopyClaim::default() {
             self.outcome.claims.insert(key, claims[own]);
         }
+
         let is_overdue = !is_old
             && copies < content.copies.into()
             && item.written_ms.abs_diff(self.now_ms) > SPREAD_TIME_MS;
@@ -130,7 +138,8 @@ impl VolumePlanner<'_> {
 
     /// Returns the room that is left, and the unmarked content.
     pub(super) fn finish(self) -> (u64, Vec<Oid>) {
-        let (leaving, surplus) = (self.slots.leaving, self.slots.surplus.into_iter());
+        let leaving = self.slots.leaving;
+        let surplus = self.slots.surplus.into_iter();
         let ready = surplus.filter(|(slot, _)| slot.is_none_or(|it| !leaving.contains(&it)));
         self.outcome.surplus.extend(ready.map(|(_, copy)| copy));
         let declined = &mut self.outcome.declined_bytes;
@@ -144,7 +153,7 @@ impl VolumePlanner<'_> {
 
     fn is_cached(&self, item: &StoredItem) -> bool {
         item.head
-            .is_some_and(|head| self.volume.is_cached_only(&head))
+            .is_some_and(|head| self.volume.large_files().is_cached_only(&head))
     }
 
     fn note_unmarked(&mut self, item: &StoredItem) {
@@ -155,7 +164,8 @@ impl VolumePlanner<'_> {
 
     /// `copies` is the number of copies on connected nodes.
     fn queue_download(&mut self, item: &StoredItem, copies: usize) {
-        let (key, is_new) = (self.placement.key_of(item), self.is_new(item));
+        let key = self.placement.key_of(item);
+        let is_new = self.is_new(item);
         let (urgency, may_start) = match item.kind {
             ItemKind::File => {
                 // A file that no connected node has must not hold up its old versions.

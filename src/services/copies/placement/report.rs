@@ -2,23 +2,24 @@
 
 use std::sync::Arc;
 
+use cellfs_base::copy_number::CopyNumber;
+use cellfs_base::id::Oid;
+use cellfs_base::readable::{format_bytes, format_count, format_seconds};
+use cellfs_base::sync::lock;
+use cellfs_base::{calendar, clock};
+use cellfs_control::failure::CommandResult;
+use cellfs_volume::{Volume, VolumeResult};
+
 use super::PlacementService;
 use super::facts::{CellSnapshot, MemberSnapshot};
-use crate::base::copy_number::CopyNumber;
-use crate::base::id::Oid;
-use crate::base::readable::{format_bytes, format_count, format_seconds};
-use crate::base::sync::lock;
-use crate::base::{calendar, clock};
-use crate::control::failure::CommandResult;
-use crate::services::copies::keep::contents::{ItemKind, StoredItem};
-use crate::services::copies::reports::{
+use crate::copies::keep::contents::{ItemKind, StoredItem};
+use crate::copies::reports::{
     CopiesStatus, FileTotal, LayoutEntry, LayoutPlan, SlotOwner, SlotReport,
 };
-use crate::services::copies::rules::claims::CopyClaim;
-use crate::services::copies::rules::layout::StorageRole;
-use crate::services::copies::rules::tally::{NodeLoad, PlacementTally};
-use crate::services::members::member_argument;
-use crate::volume::{Volume, VolumeResult};
+use crate::copies::rules::claims::CopyClaim;
+use crate::copies::rules::layout::StorageRole;
+use crate::copies::rules::tally::{NodeLoad, PlacementTally};
+use crate::members::member_argument;
 
 /// The rate that a plan assumes for a node without `--rebalance-rate`: about a gigabit link.
 const ASSUMED_RATE: u64 = 100 << 20;
@@ -31,15 +32,31 @@ fn sum_loads(tally: &PlacementTally, part: fn(&NodeLoad) -> FileTotal) -> FileTo
     })
 }
 
+/// The two forms of the noun for what a total counts.
+#[derive(Clone, Copy)]
+struct CountedNoun {
+    singular: &'static str,
+    plural: &'static str,
+}
+
 /// Formats a total as `3 files (12.0 MiB)`, with other nouns if given.
-fn describe_total(total: FileTotal, (singular, plural): (&str, &str)) -> String {
-    let count = format_count(total.files, singular, plural);
+fn describe_total(total: FileTotal, noun: CountedNoun) -> String {
+    let count = format_count(total.files, noun.singular, noun.plural);
     format!("{count} ({})", format_bytes(total.bytes))
 }
 
-const FILES: (&str, &str) = ("file", "files");
-const OLD_VERSIONS: (&str, &str) = ("old version", "old versions");
-const COPIES: (&str, &str) = ("copy", "copies");
+const FILES: CountedNoun = CountedNoun {
+    singular: "file",
+    plural: "files",
+};
+const OLD_VERSIONS: CountedNoun = CountedNoun {
+    singular: "old version",
+    plural: "old versions",
+};
+const COPIES: CountedNoun = CountedNoun {
+    singular: "copy",
+    plural: "copies",
+};
 const UNDER: &str = "under their number of copies on connected nodes";
 const SURPLUS: &str = "surplus until the owners have confirmed theirs";
 const NO_NUMBER: &str =
@@ -47,7 +64,8 @@ const NO_NUMBER: &str =
 
 impl CellSnapshot {
     fn state_of(&self, at: usize) -> &'static str {
-        let (member, condition) = (&self.members[at], self.conditions[at]);
+        let member = &self.members[at];
+        let condition = self.conditions[at];
         match () {
             () if member.is_read_only => "read-only",
             () if self.layout.nodes()[at].is_draining => "draining",
@@ -62,14 +80,16 @@ impl CellSnapshot {
     /// Returns the word that selects a node in a suggested command.
     fn argument_for(&self, at: usize) -> String {
         let nodes = self.layout.nodes();
-        let names = self.members.iter().map(|it| it.name.as_str());
-        member_argument(nodes[at].id, nodes.iter().map(|it| it.id).zip(names))
+        let names = self.members.iter().map(|member| member.name.as_str());
+        member_argument(nodes[at].id, nodes.iter().map(|node| node.id).zip(names))
     }
 
     /// Explains a node's state, unless the node is simply active.
     fn describe_node(&self, at: usize, load: &NodeLoad) -> Option<String> {
         let member = &self.members[at];
-        let (name, absent_s, claims) = (&member.name, member.absent_s, &member.claims);
+        let name = &member.name;
+        let absent_s = member.absent_s;
+        let claims = &member.claims;
         let away = format_seconds(absent_s.unwrap_or(0));
         Some(match self.state_of(at) {
             "draining" if absent_s.is_some() => {
@@ -111,7 +131,8 @@ impl CellSnapshot {
     }
 
     pub(super) fn summarize(&self, tally: &PlacementTally) -> CopiesStatus {
-        let (current, old) = (tally.current, tally.old);
+        let current = tally.current;
+        let old = tally.old;
         let mut notes = vec![self.describe_current(tally)];
         let old_versions = describe_total(old.all, OLD_VERSIONS);
         notes.extend((old.all.files > 0).then(|| match old.under.files {
@@ -154,7 +175,8 @@ impl CellSnapshot {
 
     /// Says whether the files and objects have their number of copies.
     fn describe_current(&self, tally: &PlacementTally) -> String {
-        let (all, under) = (tally.current.all, tally.current.under);
+        let all = tally.current.all;
+        let under = tally.current.under;
         let content = describe_total(all, FILES);
         match (all.files, under.files) {
             _ if self.number == CopyNumber::All && tally.is_empty() => NO_NUMBER.to_owned(),
@@ -166,7 +188,8 @@ impl CellSnapshot {
 
     pub(crate) fn list_nodes(&self, tally: &PlacementTally) -> Vec<LayoutEntry> {
         let describe = |(at, load): (usize, &NodeLoad)| {
-            let (node, member) = (&self.layout.nodes()[at], &self.members[at]);
+            let node = &self.layout.nodes()[at];
+            let member = &self.members[at];
             let keeps = member.facts.as_ref().map_or(&member.keeps, |it| &it.keep);
             let is_known = member.claims.is_some() || at == self.own || load.held.files > 0;
             LayoutEntry {
@@ -193,7 +216,9 @@ impl CellSnapshot {
     pub(crate) fn estimate(&self, tally: &PlacementTally) -> LayoutPlan {
         let seconds = |(load, member): (&NodeLoad, &MemberSnapshot)| {
             let rate = member.facts.as_ref().and_then(|it| it.rate);
-            (load.incoming.bytes).div_ceil(rate.unwrap_or(ASSUMED_RATE).max(1))
+            load.incoming
+                .bytes
+                .div_ceil(rate.unwrap_or(ASSUMED_RATE).max(1))
         };
         let slowest = tally.nodes.iter().zip(&self.members).map(seconds).max();
         LayoutPlan {
@@ -216,10 +241,12 @@ impl CellSnapshot {
         let holders = (0..claims.len()).filter(|at| claims[*at].is_held && is_connected(at));
         let number = format_count(copies.into(), "copy", "copies");
         let held = holders.clone().count();
-        let mut parts = vec![match owners.iter().any(is_unheard) {
-            true => format!("{number}, still being counted"),
-            false => format!("{held} of {number} on connected nodes"),
-        }];
+        let count = if owners.iter().any(is_unheard) {
+            format!("{number}, still being counted")
+        } else {
+            format!("{held} of {number} on connected nodes")
+        };
+        let mut parts = vec![count];
         let mut name = |what: &str, nodes: &[usize]| {
             let names: Vec<&str> = nodes.iter().map(|at| &*self.members[*at].name).collect();
             if !names.is_empty() {
@@ -246,18 +273,17 @@ impl PlacementService {
         let mut tally = PlacementTally::new(cell.members.len());
         for volume in self.volumes.all() {
             let needs_items = cell.number != CopyNumber::All;
-            self.keep.scan_with_items(&volume, needs_items)?;
+            self.keep.scan_with_new_basis(&volume, needs_items)?;
             let (current, mut basis) = self.keep.scanned_items(&volume)?;
             let has_number = basis.number != CopyNumber::All;
             // The scan knows only the real number, and a plan may assume another.
-            let files = match std::mem::replace(&mut basis.number, cell.number) == cell.number {
-                true => current.clone(),
-                false => Arc::new(
-                    lock(&*self.keep.keep_state(&volume)?).items_under(&volume, cell.number),
-                ),
+            let files = if std::mem::replace(&mut basis.number, cell.number) == cell.number {
+                current.clone()
+            } else {
+                Arc::new(lock(&*self.keep.keep_state(&volume)?).items_under(&volume, cell.number))
             };
             let placement = self.volume_placement(cell, volume.name());
-            let old = self.keep.list_old_versions(&volume, (&files, basis))?;
+            let old = self.keep.list_old_versions(&volume, &files, basis)?;
             let claimed_old = self.keep.known_old_versions(&volume);
             let count = |item: &StoredItem| {
                 let Some(content) = item.placed() else {
@@ -266,8 +292,10 @@ impl PlacementService {
                 let mut claims = placement.claims_of(item);
                 let is_old = item.kind == ItemKind::OldVersion;
                 let claimed = |head| current.get(&head).or_else(|| claimed_old.find(&head));
-                let is_claimed =
-                    (item.head.and_then(claimed)).map_or(has_number, |it| it.copies.is_some());
+                let is_claimed = item
+                    .head
+                    .and_then(claimed)
+                    .map_or(has_number, |it| it.copies.is_some());
                 if !is_claimed {
                     // Nobody makes claims about content without a number. It is on all nodes that keep everything.
                     for (at, claim) in claims.iter_mut().enumerate() {
@@ -275,16 +303,17 @@ impl PlacementService {
                     }
                 }
                 if !is_claimed || is_old || cell.members[cell.own].claims.is_none() {
-                    claims[cell.own].is_held =
-                        item.head.is_some_and(|head| volume.is_retained(&head));
+                    claims[cell.own].is_held = item
+                        .head
+                        .is_some_and(|head| volume.large_files().is_retained(&head));
                 }
-                if is_old && !claims.iter().any(|it| it.is_held) {
+                if is_old && !claims.iter().any(|claim| claim.is_held) {
                     return;
                 }
                 let owners = cell.layout.owners(&content, &placement.conditions, &claims);
                 tally.add(&content, is_old, &owners, &placement.conditions, &claims);
             };
-            (self.keep).visit_items(&volume, (&files, basis), &old, count)?;
+            self.keep.visit_items(&volume, &files, basis, &old, count)?;
         }
         Ok(tally)
     }
@@ -296,12 +325,13 @@ impl PlacementService {
         if cell.number == CopyNumber::All && summary.tally.is_empty() {
             return None;
         }
+
         // Members may have come or gone since the pass.
         let load_of = |id| {
-            let at = summary.layout.nodes().iter().position(|it| it.id == id);
+            let at = summary.layout.nodes().iter().position(|node| node.id == id);
             at.map(|at| summary.tally.nodes[at]).unwrap_or_default()
         };
-        let nodes = cell.layout.nodes().iter().map(|it| load_of(it.id));
+        let nodes = cell.layout.nodes().iter().map(|node| load_of(node.id));
         let tally = PlacementTally {
             nodes: nodes.collect(),
             ..summary.tally
@@ -334,7 +364,8 @@ impl PlacementService {
             let seconds = left.bytes.div_ceil(rate.max(1));
             let end = (clock::now_ms() / 1000).saturating_add(seconds);
             let end = calendar::format_utc(i64::try_from(end).unwrap_or(0));
-            let (rate, time) = (format_bytes(rate), format_seconds(seconds));
+            let rate = format_bytes(rate);
+            let time = format_seconds(seconds);
             note += &format!(" at {rate}/s; done in about {time}, at {end}");
             status.seconds_left = Some(seconds);
         }

@@ -3,20 +3,21 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
+use cellfs_base::copy_number::CopyNumber;
+use cellfs_base::id::{NodeId, Oid};
+
 use super::facts::{CellSnapshot, MemberSnapshot, VolumePlacement};
 use super::planner::{PassOutcome, SlotOrder, VolumePlanner};
-use crate::base::copy_number::CopyNumber;
-use crate::base::id::{NodeId, Oid};
-use crate::services::copies::keep::contents::ItemKind::{File, Object, OldVersion};
-use crate::services::copies::keep::contents::{StoredItem, test_item};
-use crate::services::copies::keep::downloads::DownloadQueue;
-use crate::services::copies::rules::NodeCondition;
-use crate::services::copies::rules::claims::{ClaimMap, CopyClaim, KeepStance};
-use crate::services::copies::rules::layout::{CellLayout, LayoutNode, StorageRole};
-use crate::services::copies::rules::plan::PlacementPass;
-use crate::services::copies::rules::tally::PlacementTally;
-use crate::services::roles::NodeFacts;
-use crate::services::test_kit::TestServices;
+use crate::copies::keep::contents::ItemKind::{File, Object, OldVersion};
+use crate::copies::keep::contents::{StoredItem, test_item};
+use crate::copies::keep::downloads::DownloadQueue;
+use crate::copies::rules::NodeCondition;
+use crate::copies::rules::claims::{ClaimMap, CopyClaim, KeepStance};
+use crate::copies::rules::layout::{CellLayout, LayoutNode, StorageRole};
+use crate::copies::rules::plan::PlacementPass;
+use crate::copies::rules::tally::PlacementTally;
+use crate::roles::NodeFacts;
+use crate::test_kit::TestServices;
 
 const OWN: usize = 0;
 const OTHER: usize = 1;
@@ -31,9 +32,10 @@ const RESHUFFLED_MS: u64 = 1_000_000;
 fn cell(owner: usize) -> CellSnapshot {
     let node = |n: u8| LayoutNode {
         id: NodeId([n; 32]),
-        role: match usize::from(n) == owner {
-            true => StorageRole::Share,
-            false => StorageRole::Voluntary,
+        role: if usize::from(n) == owner {
+            StorageRole::Share
+        } else {
+            StorageRole::Voluntary
         },
         weight: 1,
         zone: None,
@@ -66,12 +68,14 @@ fn cell(owner: usize) -> CellSnapshot {
 /// Plans a pass with room for two items. Each item comes with the nodes that hold it. Returns the
 /// outcome, and the content that is to be marked.
 async fn plan(owner: usize, items: &[(StoredItem, &[usize])]) -> (PassOutcome, Vec<Oid>) {
-    let (services, mut cell) = (TestServices::new().await, cell(owner));
+    let services = TestServices::new().await;
+    let mut cell = cell(owner);
     let volume = services.open_volume();
     let mut claims = ClaimMap::new();
     for (item, holders) in items {
         if holders.contains(&OWN) {
             volume
+                .large_files()
                 .mark_retained_unless_cached(item.head.as_slice())
                 .unwrap();
         }
@@ -83,10 +87,8 @@ async fn plan(owner: usize, items: &[(StoredItem, &[usize])]) -> (PassOutcome, V
         tally: PlacementTally::new(2),
         ..PassOutcome::default()
     };
-    let (placement, downloads) = (
-        VolumePlacement::new(&cell, volume.name()),
-        DownloadQueue::default(),
-    );
+    let placement = VolumePlacement::new(&cell, volume.name());
+    let downloads = DownloadQueue::default();
     let damaged = HashSet::new();
     let mut planner = VolumePlanner {
         volume: &volume,
@@ -147,7 +149,8 @@ async fn an_owner_fetches_what_fits_and_declines_the_rest() {
 
 #[tokio::test]
 async fn an_old_version_waits_for_its_file_unless_nobody_has_the_file() {
-    let (file, old) = (test_item(1, 7, File), test_item(2, 7, OldVersion));
+    let file = test_item(1, 7, File);
+    let old = test_item(2, 7, OldVersion);
     let (outcome, _) = plan(OWN, &[(file.clone(), &[OTHER]), (old.clone(), &[OTHER])]).await;
     assert_eq!(fetched(&outcome), [1]);
     let (outcome, _) = plan(OWN, &[(file, &[]), (old, &[OTHER])]).await;
@@ -156,7 +159,8 @@ async fn an_old_version_waits_for_its_file_unless_nobody_has_the_file() {
 
 #[tokio::test]
 async fn a_surplus_file_stays_until_the_owner_has_its_old_versions() {
-    let (file, old) = (test_item(1, 7, File), test_item(2, 7, OldVersion));
+    let file = test_item(1, 7, File);
+    let old = test_item(2, 7, OldVersion);
     let (outcome, _) = plan(
         OTHER,
         &[(file.clone(), &[OWN, OTHER]), (old.clone(), &[OWN])],
@@ -217,7 +221,8 @@ async fn the_status_names_what_is_missing_and_what_moves() {
 
 #[test]
 fn an_owner_without_claims_is_not_said_to_lack_its_copy() {
-    let (mut cell, claims) = (cell(OTHER), [CopyClaim::default(); 2]);
+    let mut cell = cell(OTHER);
+    let claims = [CopyClaim::default(); 2];
     assert_eq!(
         cell.describe_copies(1, &[OTHER], &claims),
         "0 of 1 copy on connected nodes; owned by other; still to reach other"

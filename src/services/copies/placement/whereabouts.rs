@@ -6,30 +6,30 @@
 
 use std::sync::Arc;
 
+use cellfs_base::cid::Cid;
+use cellfs_base::config::KeepPolicy;
+use cellfs_base::id::{NodeId, Oid};
+use cellfs_base::limit::LARGE_FILE_THRESHOLD;
+use cellfs_base::path::VolumePath;
+use cellfs_base::readable::format_bytes;
+use cellfs_base::sync::lock;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_network::peers::{MemberInfo, MemberState};
+use cellfs_volume::Volume;
+use cellfs_volume::history::paths::{LargeFileAtPath, ViewPathResolver};
 use futures::future::join_all;
 
 use super::PlacementService;
-use crate::base::cid::Cid;
-use crate::base::config::KeepPolicy;
-use crate::base::id::{NodeId, Oid};
-use crate::base::limit::LARGE_FILE_THRESHOLD;
-use crate::base::path::VolumePath;
-use crate::base::readable::format_bytes;
-use crate::base::sync::lock;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::network::peers::{MemberInfo, MemberState};
-use crate::services::blocking::Blocking;
-use crate::services::copies::commands::{PinCommand, TagsCommand};
-use crate::services::copies::keep::rules::KeepRuleReason;
-use crate::services::copies::promises::wire::CopyStatus;
-use crate::services::copies::reports::{
+use crate::blocking::Blocking;
+use crate::copies::commands::{PinCommand, TagsCommand};
+use crate::copies::keep::rules::{KeepRuleReason, KeepVerdict};
+use crate::copies::promises::wire::CopyStatus;
+use crate::copies::reports::{
     DeferredDrop, FileHolder, FilePlacement, MemberTags, PinReport, PlacementReport,
 };
-use crate::services::roles::tags;
-use crate::services::volumes::commands::PathRequest;
-use crate::services::volumes::local_paths::local_ancestor;
-use crate::volume::Volume;
-use crate::volume::paths::{LargeFileAtPath, ViewPathResolver};
+use crate::roles::tags;
+use crate::volumes::commands::PathRequest;
+use crate::volumes::local_paths::local_ancestor;
 
 /// Maximum number of files per response.
 const FILES_MAX: usize = 200;
@@ -61,9 +61,10 @@ impl KeepRuleReason {
 
 /// Formats a path for display.
 fn display_path(path: &VolumePath) -> String {
-    match path.is_root() {
-        true => "the whole volume".to_owned(),
-        false => path.to_string(),
+    if path.is_root() {
+        "the whole volume".to_owned()
+    } else {
+        path.to_string()
     }
 }
 
@@ -103,7 +104,8 @@ impl PlacementService {
         what: PathRequest,
     ) -> CommandResult<PlacementReport> {
         let v = self.volumes.require(what.volume)?;
-        let (volume, path) = (v.clone(), what.path.clone());
+        let volume = v.clone();
+        let path = what.path.clone();
         let mut out = PlacementReport::default();
         let local = self.blocking(move |_| local_ancestor(&volume, &path));
         if let Some(local) = local.await? {
@@ -121,12 +123,13 @@ impl PlacementService {
         });
         let (files, count) = local.await?;
         out.more = (count - files.len()) as u64;
-        let (connected, ours) = (self.members.connected(), self.members.id().to_string());
+        let connected = self.members.connected();
+        let ours = self.members.id().to_string();
         let out_of_reach = self
             .members
             .others()
             .into_iter()
-            .filter(|it| !connected.contains(&it.node));
+            .filter(|other| !connected.contains(&other.node));
         out.silent = out_of_reach.map(|it| it.name).collect();
         for (head, mut file) in files {
             let key = (v.name().clone(), head);
@@ -156,25 +159,26 @@ impl PlacementService {
         p: &LargeFileAtPath,
     ) -> CommandResult<FilePlacement> {
         let head = p.head;
-        let list = v.manifest_head(&head)?;
+        let list = v.large_files().manifest_head(&head)?;
         let view = v.view();
         let paths = &mut ViewPathResolver::new(v, &view);
-        let (kept, reason) = self.keep.evaluate_keep_rules(v, &p.path, paths)?;
+        let KeepVerdict { is_kept, reason } = self.keep.evaluate_keep_rules(v, &p.path, paths)?;
         let owns = self.owns_item(v, self.keep.item_by_head(v, &head)?.as_ref());
         let is_host = self.roles.hosts_volume(self.members.id(), v.name());
-        let fixed = |kept, because: &str| (kept, because.to_owned());
+
+        let kept_since = |because: &str| (true, because.to_owned());
+        let not_kept_since = |because: &str| (false, because.to_owned());
         let (kept, because) = match (owns, reason) {
-            (Some(false), _) if self.roles.is_going() => fixed(false, "this node is draining"),
-            (Some(true), BY_SHARE) => fixed(true, "the layout makes this node an owner"),
-            (Some(false), BY_SHARE) => fixed(false, "the layout gives it to other nodes"),
+            (Some(false), _) if self.roles.is_going() => not_kept_since("this node is draining"),
+            (Some(true), BY_SHARE) => kept_since("the layout makes this node an owner"),
+            (Some(false), BY_SHARE) => not_kept_since("the layout gives it to other nodes"),
             (_, KeepRuleReason::Keep(_)) if !is_host => {
-                fixed(false, "this node does not host the volume")
+                not_kept_since("this node does not host the volume")
             }
-            (None, BY_SHARE) => fixed(
-                true,
-                "no number of copies is set, so every node keeps everything",
-            ),
-            (owns, reason) => (owns.unwrap_or(kept), reason.describe()),
+            (None, BY_SHARE) => {
+                kept_since("no number of copies is set, so every node keeps everything")
+            }
+            (owns, reason) => (owns.unwrap_or(is_kept), reason.describe()),
         };
         let status = self.promises.local_copy_status(&(v.name().clone(), head));
         let status =
@@ -200,7 +204,10 @@ impl PlacementService {
             return Err(CommandError::failed("this node runs with --keep none")
                 .hint("start it with --keep pinned to pin files"));
         }
-        let (volume, path, kept) = (v.clone(), what.path.clone(), what.kept);
+
+        let volume = v.clone();
+        let path = what.path.clone();
+        let kept = what.kept;
         let files = self.blocking(move |this| {
             let files = match files_at(&volume, &path) {
                 // A rule also applies to future files, so the path need not hold a large file yet.
@@ -246,11 +253,19 @@ impl PlacementService {
         heads.dedup();
         let stays = self.eviction.drop_files(v, heads).await?;
         let is_voter = !v.ordered().voted_paths().is_empty();
+        let why_wanted = if is_voter {
+            "this node keeps it as a voter of an ordered directory, or for another file with the same bytes"
+        } else {
+            "another file with the same bytes is kept here"
+        };
+
         for p in files {
-            let why = p.heads.iter().find_map(|h| match wanted.contains(h) {
-                true if is_voter => Some("this node keeps it as a voter of an ordered directory, or for another file with the same bytes".to_owned()),
-true => Some("another file with the same bytes is kept here".to_owned()),
-                false => stays.get(h).cloned(),
+            let why = p.heads.iter().find_map(|head| {
+                if wanted.contains(head) {
+                    Some(why_wanted.to_owned())
+                } else {
+                    stays.get(head).cloned()
+                }
             });
             let Some(why) = why else { continue };
             if out.stays.len() < REFUSALS_MAX {
@@ -277,16 +292,18 @@ true => Some("another file with the same bytes is kept here".to_owned()),
             })
             .await?;
         }
+
         let states = peers.states();
         let describe = |member: MemberInfo| {
             let gossiped = |key| states.get(&member.node)?.get(key).cloned();
             let us = member.state == MemberState::Us;
-            let (keeps, own_tags) = match us {
-                true => (
+            let (keeps, own_tags) = if us {
+                (
                     Some(self.roles.shown_keep_policy().to_string()),
                     Some(self.roles.tags.to_gossip()),
-                ),
-                false => (gossiped(tags::KEY_KEEPS), gossiped(tags::KEY)),
+                )
+            } else {
+                (gossiped(tags::KEY_KEEPS), gossiped(tags::KEY))
             };
             MemberTags {
                 node: member.node.to_string(),

@@ -9,13 +9,14 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use cellfs_base::format;
+use cellfs_base::id::{NodeId, Oid, VolumeName};
+use cellfs_base::state_file::{StateFileError, StateFormat};
+use cellfs_base::sync::lock;
+use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
 use super::machine::{CopyInput, CopyOutput, PromiseMachine, PromiseTable};
-use crate::base::format;
-use crate::base::id::{NodeId, Oid, VolumeName};
-use crate::base::state_file::{StateFileError, StateFormat};
-use crate::base::sync::lock;
 
 /// Version 1 has the same postcard after its version byte, and no checksum.
 const FILE_FORMAT: StateFormat =
@@ -27,11 +28,20 @@ const VERIFIED_MAX: usize = 4096;
 /// Identifies a large file by volume and manifest head.
 pub(crate) type CopyKey = (VolumeName, Oid);
 type StoredPromises = PromiseTable<CopyKey>;
-type PromiseRecord = (VolumeName, [u8; 20], [u8; 32], u64);
+
+/// A promise as the file stores it. The order of the fields is part of the format.
+#[derive(Serialize, Deserialize)]
+struct PromiseRecord {
+    volume: VolumeName,
+    head: [u8; 20],
+    /// The member that has received the promise.
+    node: [u8; 32],
+    attempt: u64,
+}
 
 /// The promise state machine with persistence and a verification cache.
 #[derive(Debug)]
-pub(crate) struct PromiseBook {
+pub struct PromiseBook {
     path: PathBuf,
     pub(super) machine: Mutex<PromiseMachine<CopyKey>>,
     verified: Mutex<HashMap<CopyKey, Instant>>,
@@ -42,7 +52,7 @@ pub(crate) struct PromiseBook {
 
 impl PromiseBook {
     /// Returns the path of the file in a state directory.
-    pub(crate) fn path_in(state: &Path) -> PathBuf {
+    pub fn path_in(state: &Path) -> PathBuf {
         state.join("promises")
     }
 
@@ -137,9 +147,11 @@ fn load_promises(path: &Path) -> io::Result<StoredPromises> {
         io::Error::new(error.kind(), format!("{}: {error}{fix}", path.display()))
     })?;
     let mut promises = StoredPromises::new();
-    for (volume, head, node, attempt) in records.unwrap_or_default() {
-        let of_file = promises.entry((volume, Oid::from(head))).or_default();
-        of_file.insert(NodeId(node), attempt);
+    for record in records.unwrap_or_default() {
+        let of_file = promises
+            .entry((record.volume, Oid::from(record.head)))
+            .or_default();
+        of_file.insert(NodeId(record.node), record.attempt);
     }
     Ok(promises)
 }
@@ -149,7 +161,12 @@ fn save_promises(path: &Path, promises: &StoredPromises) -> io::Result<()> {
     for ((volume, head), of_file) in promises {
         let head = <[u8; 20]>::try_from(head.as_slice()).map_err(io::Error::other)?;
         for (node, attempt) in of_file {
-            records.push((volume.clone(), head, node.0, *attempt));
+            records.push(PromiseRecord {
+                volume: volume.clone(),
+                head,
+                node: node.0,
+                attempt: *attempt,
+            });
         }
     }
     FILE_FORMAT.write(path, &records)

@@ -44,7 +44,7 @@ mod tests;
 
 use std::collections::BTreeMap;
 
-use crate::base::id::NodeId;
+use cellfs_base::id::NodeId;
 
 /// The local node's promises, as file to peer to attempt number. Persisted by the caller.
 pub type PromiseTable<F> = BTreeMap<F, BTreeMap<NodeId, u64>>;
@@ -264,7 +264,7 @@ impl<F: Ord + Clone> PromiseMachine<F> {
                 peers,
                 until,
             } => {
-                let replies = peers.into_iter().map(|it| (it, PromiseReply::Pending));
+                let replies = peers.into_iter().map(|peer| (peer, PromiseReply::Pending));
                 let new_attempt = DropAttempt {
                     number: attempt,
                     wanted: wanted.max(1),
@@ -325,6 +325,7 @@ impl<F: Ord + Clone> PromiseMachine<F> {
             out.push(CopyOutput::Kept { file, attempt, why });
             return;
         }
+
         // Invalidate running checks: the copy may be gone before a check completes.
         for (of, is_valid) in &mut self.checks {
             *is_valid &= of.file != file;
@@ -340,13 +341,16 @@ impl<F: Ord + Clone> PromiseMachine<F> {
         if running_check == Some(&true) {
             return;
         }
+
         let existing = self.promised_attempt(&of);
         let has_capacity = self.checks.len() < CHECKS_MAX
             && (self.promises_len < PROMISES_MAX || existing.is_some());
         if self.has_attempt(&of.file) || running_check.is_some() || !has_capacity {
-            out.push(CopyOutput::Answer(of, false));
+            let promised = false;
+            out.push(CopyOutput::Answer(of, promised));
             return;
         }
+
         // The old attempt has probably ended, and the release was lost.
         if let Some(old) = existing.filter(|old| *old != of.attempt)
             && self.is_inquiry_due(&of.file, of.peer, INQUIRE_SOON_MS, now)
@@ -408,7 +412,8 @@ impl<F: Ord + Clone> PromiseMachine<F> {
         let Some(a) = self.attempts.get_mut(file).filter(|a| !a.is_approved) else {
             return;
         };
-        let (attempt, promised) = (a.number, a.count(PromiseReply::Yes));
+        let attempt = a.number;
+        let promised = a.count(PromiseReply::Yes);
         if now > a.until || promised.saturating_add(a.count(PromiseReply::Pending)) < a.wanted {
             out.push(CopyOutput::Kept {
                 file: file.clone(),
@@ -464,6 +469,7 @@ impl<F: Ord + Clone> PromiseMachine<F> {
         for file in asked {
             self.decide(&file, now, out);
         }
+
         let promised = self
             .promises
             .iter()

@@ -6,13 +6,13 @@
 use std::marker::PhantomData;
 use std::time::Duration;
 
+use cellfs_base::id::VolumeName;
+use cellfs_base::timeouts;
+use cellfs_network::replicator::exchange::oid_to_bytes;
+use cellfs_network::request::{NAME_BYTES_MAX, PeerRequest, RequestKind};
 use serde::{Deserialize, Serialize};
 
 use super::book::CopyKey;
-use crate::base::id::VolumeName;
-use crate::base::timeouts;
-use crate::network::replicator::exchange::oid_to_bytes;
-use crate::network::request::{NAME_BYTES_MAX, PeerRequest, RequestKind};
 
 /// A request about a copy. `A` is the answer: the caller knows which one, and the server has [`CopyAnswer`].
 #[derive(Debug, Serialize, Deserialize)]
@@ -29,7 +29,8 @@ pub(super) struct CopyRequest<A> {
 
 impl<A> CopyRequest<A> {
     pub(super) fn new(file: &CopyKey, attempt: u64, kind: CopyRequestKind) -> Self {
-        let (volume, head) = (file.0.clone(), oid_to_bytes(&file.1));
+        let volume = file.0.clone();
+        let head = oid_to_bytes(&file.1);
         Self {
             volume,
             head,
@@ -83,9 +84,10 @@ pub(crate) struct CopyStatus {
 
 #[cfg(test)]
 mod tests {
+    use cellfs_base::id::Oid;
+    use cellfs_network::request::{assert_answer_bytes, assert_request_bytes};
+
     use super::*;
-    use crate::base::id::Oid;
-    use crate::network::request::{assert_answer_bytes, assert_request_bytes};
 
     #[test]
     fn released_requests_keep_their_bytes() {

@@ -6,10 +6,10 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use cellfs_network::feed::{FeedCursor, FeedLog, FeedPage};
 use serde::{Deserialize, Serialize};
 
 use super::leading_word;
-use crate::network::feed::{FeedCursor, FeedLog, FeedPage};
 
 /// The most claims in a page, which keeps an encoded page under 1 MiB.
 const PAGE_CLAIMS_MAX: usize = 65_536;
@@ -86,9 +86,13 @@ impl ClaimLog {
             self.current = Arc::default();
         }
         let withdrawn = self.current.keys().filter(|key| !claims.contains_key(key));
-        (self.changes).append(withdrawn.map(|key| (*key, CopyClaim::default())));
-        let changed = (claims.iter()).filter(|(key, claim)| self.current.get(key) != Some(claim));
-        (self.changes).append(changed.map(|(key, claim)| (*key, *claim)));
+        self.changes
+            .append(withdrawn.map(|key| (*key, CopyClaim::default())));
+        let changed = claims
+            .iter()
+            .filter(|(key, claim)| self.current.get(key) != Some(claim));
+        self.changes
+            .append(changed.map(|(key, claim)| (*key, *claim)));
         self.current = Arc::new(claims);
     }
 

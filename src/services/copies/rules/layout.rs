@@ -6,10 +6,11 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
+use cellfs_base::id::NodeId;
+use cellfs_base::sync::lock;
+
 use super::claims::{CopyClaim, KeepStance};
 use super::{NodeCondition, PlacedContent, leading_word, mix};
-use crate::base::id::NodeId;
-use crate::base::sync::lock;
 
 /// How a node takes part in the layout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -137,7 +138,8 @@ impl CellLayout {
         claims: &[CopyClaim],
     ) -> Vec<usize> {
         let is_usable = |at: usize| {
-            let (condition, claim) = (conditions[at], claims[at]);
+            let condition = conditions[at];
+            let claim = claims[at];
             !(self.nodes[at].is_draining || condition.is_lost || condition.is_excluded)
                 && claim.stance != KeepStance::Declines
                 && (claim.is_held || !condition.is_full)
@@ -162,7 +164,8 @@ impl CellLayout {
                         continue;
                     }
                     let collides = |owner: &usize| {
-                        let (ours, theirs) = (self.domains[at], self.domains[*owner]);
+                        let ours = self.domains[at];
+                        let theirs = self.domains[*owner];
                         *owner == at || distinct.iter().any(|kind| ours[*kind] == theirs[*kind])
                     };
                     if is_usable(at) && !owners.iter().any(collides) {

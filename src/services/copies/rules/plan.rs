@@ -1,9 +1,10 @@
 //! One node's next action for each piece of content.
 
+use cellfs_base::id::NodeId;
+
 use super::claims::{CopyClaim, KeepStance};
 use super::layout::CellLayout;
 use super::{NodeCondition, PlacedContent};
-use crate::base::id::NodeId;
 
 /// The state of the planning node's own copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,6 +79,7 @@ impl PlacementPass<'_> {
                 owners = self.layout.owners(content, self.conditions, claims);
             }
         }
+
         let action = match (by_rule || owners.contains(&self.own), local) {
             (true, LocalCopy::Complete) => PlacementAction::Keep,
             (true, _) => PlacementAction::Fetch,
@@ -103,9 +105,10 @@ impl PlacementPass<'_> {
             .filter(may_ask)
             .map(|at| self.layout.nodes()[at].id)
             .collect();
-        match peers.len() < promises as usize {
-            true => PlacementAction::AwaitOwners,
-            false => PlacementAction::Drop { promises, peers },
+        if peers.len() < promises as usize {
+            PlacementAction::AwaitOwners
+        } else {
+            PlacementAction::Drop { promises, peers }
         }
     }
 }

@@ -2,13 +2,17 @@
 
 use super::claims::CopyClaim;
 use super::{NodeCondition, PlacedContent};
-use crate::services::copies::reports::FileTotal;
+use crate::copies::reports::FileTotal;
 
 impl FileTotal {
+    fn add_file(&mut self, len: u64) {
+        self.files += 1;
+        self.bytes = self.bytes.saturating_add(len);
+    }
+
     fn add_if(&mut self, condition: bool, len: u64) {
         if condition {
-            self.files += 1;
-            self.bytes = self.bytes.saturating_add(len);
+            self.add_file(len);
         }
     }
 }
@@ -75,10 +79,12 @@ impl PlacementTally {
         conditions: &[NodeCondition],
         claims: &[CopyClaim],
     ) -> usize {
-        let (len, copies) = (content.len, usize::from(content.copies));
+        let len = content.len;
+        let copies = usize::from(content.copies);
         let mut reachable = 0;
         for (at, load) in self.nodes.iter_mut().enumerate() {
-            let (is_held, is_owner) = (claims[at].is_held, owners.contains(&at));
+            let is_held = claims[at].is_held;
+            let is_owner = owners.contains(&at);
             reachable += usize::from(is_held && conditions[at].is_connected);
             load.held.add_if(is_held, len);
             load.owned.add_if(is_owner, len);
@@ -86,11 +92,13 @@ impl PlacementTally {
             load.surplus
                 .add_if(is_held && !is_owner && conditions[at].is_connected, len);
         }
-        let health = match is_old {
-            true => &mut self.old,
-            false => &mut self.current,
+
+        let health = if is_old {
+            &mut self.old
+        } else {
+            &mut self.current
         };
-        health.all.add_if(true, len);
+        health.all.add_file(len);
         health.under.add_if(reachable < copies, len);
         health.unavailable.add_if(reachable == 0, len);
         health.unplaceable.add_if(owners.len() < copies, len);

@@ -5,10 +5,11 @@
 mod balance;
 mod world;
 
+use cellfs_base::id::NodeId;
+
 use super::claims::{ClaimLog, ClaimMap, ContentKey, CopyClaim, MemberClaims};
 use super::layout::{LayoutNode, StorageRole};
 use super::mix;
-use crate::base::id::NodeId;
 use world::{PlacementMutant, simulate};
 
 fn share_node(number: u64, weight: u64) -> LayoutNode {
@@ -67,13 +68,16 @@ fn a_member_sees_old_claims_until_a_new_run_is_complete() {
     };
     let claims =
         |keys: std::ops::Range<u64>| -> ClaimMap { keys.map(|n| (content_key(n), held)).collect() };
-    let (mut log, mut member) = (ClaimLog::new(1), MemberClaims::default());
+    let mut log = ClaimLog::new(1);
+    let mut member = MemberClaims::default();
     for start in (0..5000).step_by(500) {
         log.replace(claims(start..start + 600));
         assert!(!member.apply(log.page_after(member.cursor())));
         assert_eq!(member.current(), Some(log.current()));
     }
-    let (before, mut restarted) = (member.current(), ClaimLog::new(99));
+
+    let before = member.current();
+    let mut restarted = ClaimLog::new(99);
     restarted.replace(claims(10_000..80_000));
     assert!(member.apply(restarted.page_after(member.cursor())));
     assert_eq!(member.current(), before);

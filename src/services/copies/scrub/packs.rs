@@ -8,16 +8,16 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use cellfs_base::id::{Oid, VolumeName};
+use cellfs_base::jobs;
+use cellfs_base::readable::format_count;
+use cellfs_base::sync::lock;
+use cellfs_storage::git::repair;
+use cellfs_volume::Volume;
 use tokio::runtime::Handle;
 
 use super::{PackScrubState, PackScrubber, STEP_INTERVAL, ScrubService, step_bytes};
-use crate::base::id::{Oid, VolumeName};
-use crate::base::jobs;
-use crate::base::readable::format_count;
-use crate::base::sync::lock;
-use crate::services::blocking::Blocking;
-use crate::storage::git::repair;
-use crate::volume::Volume;
+use crate::blocking::Blocking;
 
 /// The most bytes per second that the background check reads.
 const RATE: f64 = 16e6;
@@ -35,6 +35,15 @@ impl PackScrubber {
         let mut all = lock(&self.volumes);
         work(all.entry(volume.name().clone()).or_default())
     }
+}
+
+/// How fast a pack is checked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum PackCheckSpeed {
+    /// Without pauses, because a reader or a command waits.
+    Full,
+    /// With pauses, in the background.
+    Paced,
 }
 
 impl ScrubService {
@@ -64,13 +73,17 @@ impl ScrubService {
 
     fn repair_for_readers(&self, volume: &Arc<Volume>) {
         let mut counts = PackCheckCounts::default();
-        (volume.repo()).answer_readers(|index| self.check_pack(volume, index, false, &mut counts));
+        volume.repo().answer_readers(|index| {
+            self.check_pack(volume, index, PackCheckSpeed::Full, &mut counts);
+        });
     }
 
     /// Retries failed repairs, and checks as many further packs as the allowance covers.
     fn check_next_packs(&self, volume: &Arc<Volume>) {
         let mut packs = repair::list_packs(volume.repo()).unwrap_or_default();
-        let files = (packs.iter()).filter_map(|it| it.with_extension("pack").metadata().ok());
+        let files = packs
+            .iter()
+            .filter_map(|pack| pack.with_extension("pack").metadata().ok());
         let earned = i64::try_from(step_bytes(files.map(|it| it.len()).sum())).unwrap_or(0);
         let (allowance, damaged) = self.packs.with_state(volume, |state| {
             // A random start keeps a node that restarts often from checking the same packs.
@@ -92,17 +105,19 @@ impl ScrubService {
             if left(&counts) <= 0 || self.stop.is_cancelled() {
                 break;
             }
-            self.check_pack(volume, index, true, &mut counts);
-            (self.packs).with_state(volume, |state| state.position = Some(index.clone()));
+            self.check_pack(volume, index, PackCheckSpeed::Paced, &mut counts);
+            self.packs
+                .with_state(volume, |state| state.position = Some(index.clone()));
         }
-        (self.packs).with_state(volume, |state| state.allowance = left(&counts));
+        self.packs
+            .with_state(volume, |state| state.allowance = left(&counts));
     }
 
     /// Checks and repairs all packs of a volume at full speed. Blocking.
     pub(crate) fn check_all_packs(&self, volume: &Arc<Volume>) -> std::io::Result<PackCheckCounts> {
         let mut counts = PackCheckCounts::default();
         for index in repair::list_packs(volume.repo())? {
-            self.check_pack(volume, &index, false, &mut counts);
+            self.check_pack(volume, &index, PackCheckSpeed::Full, &mut counts);
         }
         Ok(counts)
     }
@@ -111,12 +126,12 @@ impl ScrubService {
         &self,
         volume: &Arc<Volume>,
         index: &Path,
-        is_paced: bool,
+        speed: PackCheckSpeed,
         counts: &mut PackCheckCounts,
     ) {
         let mut pause = |bytes: u64| {
             counts.bytes += bytes;
-            if is_paced && !self.stop.is_cancelled() {
+            if speed == PackCheckSpeed::Paced && !self.stop.is_cancelled() {
                 std::thread::sleep(Duration::from_secs_f64(bytes as f64 / RATE));
             }
         };
@@ -170,11 +185,25 @@ impl ScrubService {
                     "volume {name}: found and repaired {packs} of small files and history"
                 ));
             }
-            let chunks = volume.has_chunks().then(|| volume.chunks().ok()).flatten();
+            let chunks = volume
+                .large_files()
+                .has_chunks()
+                .then(|| volume.chunks().ok())
+                .flatten();
             if let Some(found @ 1..) = chunks.map(|chunks| chunks.damaged_count()) {
-                let is_damaged =
-                    |head: &&Oid| !volume.missing_chunks(head, 1).is_ok_and(|it| it.is_empty());
-                let outcome = match volume.retained_files().iter().filter(is_damaged).count() {
+                let is_damaged = |head: &&Oid| {
+                    !volume
+                        .large_files()
+                        .missing_chunks(head, 1)
+                        .is_ok_and(|it| it.is_empty())
+                };
+                let outcome = match volume
+                    .large_files()
+                    .retained_files()
+                    .iter()
+                    .filter(is_damaged)
+                    .count()
+                {
                     0 => "every file kept here is whole again".to_owned(),
                     count => format!(
                         "still to repair: {}",

@@ -20,21 +20,20 @@ fn path(text: &str) -> VolumePath {
 /// Runs 30 turns to their end. `joins_late` lets node 0 meet the others only at some step, before
 /// which it opens no turn and is not asked. Returns how often a turn had to ask again.
 fn run(seed: u64, joins_late: bool) -> usize {
-    let (mut random, volume) = (
-        fastrand::Rng::with_seed(seed),
-        "cell".parse::<VolumeName>().unwrap(),
-    );
-    let (count, joins_at) = (
-        random.u8(2..5),
-        usize::from(joins_late) * random.usize(..100),
-    );
+    let mut random = fastrand::Rng::with_seed(seed);
+    let volume = "cell".parse::<VolumeName>().unwrap();
+    let count = random.u8(2..5);
+    let joins_at = usize::from(joins_late) * random.usize(..100);
     let mut tables: Vec<_> = (0..count).map(|_| TurnTable::default()).collect();
-    let (mut turns, mut unopened, mut repeats) = (Vec::<SimulatedTurn>::new(), 30, 0);
+    let mut turns = Vec::<SimulatedTurn>::new();
+    let mut unopened = 30;
+    let mut repeats = 0;
     for step in 0..100_000 {
         let first = u8::from(step < joins_at);
         let others = |node| (first..count).filter(|it| *it != node).collect();
         if unopened > 0 && (turns.is_empty() || random.u8(..6) == 0) {
-            let (node, path) = (random.u8(first..count), path(PATHS[random.usize(..4)]));
+            let node = random.u8(first..count);
+            let path = path(PATHS[random.usize(..4)]);
             let ticket = tables[usize::from(node)].open(volume.clone(), path.clone());
             turns.push(SimulatedTurn {
                 node,
@@ -56,19 +55,22 @@ fn run(seed: u64, joins_late: bool) -> usize {
         if turn.is_judging {
             tables[own].close(turns.remove(at).ticket);
         } else if let Some(host) = turn.unasked.pop() {
-            let theirs = (turn.ticket, NodeId([turn.node; 32]));
+            let peer = NodeId([turn.node; 32]);
             let table = &mut tables[usize::from(host)];
-            turn.is_refused |= !table.grant(NodeId([host; 32]), theirs, (&volume, &turn.path));
+            turn.is_refused |=
+                !table.grant(NodeId([host; 32]), turn.ticket, peer, &volume, &turn.path);
         } else if !turn.is_refused && tables[own].begin_judging(turn.ticket) {
             turn.is_judging = true;
-            let (node, path) = (turn.node, turn.path.clone());
+            let node = turn.node;
+            let path = turn.path.clone();
             for other in turns.iter().filter(|it| it.is_judging && it.node != node) {
                 let overlaps = other.path.starts_with(&path) || path.starts_with(&other.path);
                 assert!(!overlaps, "seed {seed}: two nodes judge /{path}");
             }
         } else {
             tables[own].begin_asking(turn.ticket);
-            (turn.unasked, turn.is_refused) = (others(turn.node), false);
+            turn.unasked = others(turn.node);
+            turn.is_refused = false;
             repeats += 1;
         }
     }
@@ -88,7 +90,7 @@ fn turns_for_other_paths_and_volumes_do_not_wait() {
     let ticket = table.open(cell.clone(), path("a/1"));
     assert!(table.begin_judging(ticket));
     let mut grants =
-        |volume, at| table.grant(NodeId([1; 32]), (0, NodeId([2; 32])), (volume, &path(at)));
+        |volume, at| table.grant(NodeId([1; 32]), 0, NodeId([2; 32]), volume, &path(at));
     let asked = [
         (&cell, "a/10"),
         (&other, "a/1"),

@@ -43,9 +43,10 @@ proptest! {
         });
         let mut tally = ReplicaTally::new(level, &members, 2);
         for (node, item, stores) in steps {
-            match stores {
-                true => stored[node][item] = true,
-                false => tally.record(members[node], &answer(&stored, node)),
+            if stores {
+                stored[node][item] = true;
+            } else {
+                tally.record(members[node], &answer(&stored, node));
             }
             prop_assert!(!tally.is_reached() || holds(&stored));
         }
@@ -139,6 +140,7 @@ fn owners_spread_evenly_and_only_the_keys_of_a_lost_node_move() {
         let without: Vec<_> = ranked.into_iter().filter(|n| n.0 != [4; 32]).collect();
         assert_eq!(rank_owners(&volume, &key.to_le_bytes(), reversed), without);
     }
-    let (least, most) = (load.values().min().unwrap(), load.values().max().unwrap());
+    let least = load.values().min().unwrap();
+    let most = load.values().max().unwrap();
     assert!(load.len() == 5 && most * 2 < least * 3, "{load:?}");
 }

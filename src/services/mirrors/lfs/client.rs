@@ -11,6 +11,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use cellfs_base::content::ContentReader;
+use cellfs_base::tasks;
 use reqwest::header::{self, HeaderMap, HeaderName, HeaderValue};
 use reqwest::{Body, Client, Method, RequestBuilder, Response, StatusCode, Url};
 use serde::Deserialize;
@@ -23,9 +25,8 @@ use tokio::time::timeout;
 use super::gaps::{ContentGap, LfsFailure};
 use super::pointers::LfsPointer;
 use super::{connection, ssh};
-use crate::base::content::ContentReader;
-use crate::services::mirrors::address::MirrorAddress;
-use crate::services::mirrors::http_trace::RETRY_AFTER_MAX;
+use crate::mirrors::address::MirrorAddress;
+use crate::mirrors::http_trace::RETRY_AFTER_MAX;
 
 /// The most content that is read at once.
 pub(super) const PIECE_BYTES: usize = 256 << 10;
@@ -114,7 +115,10 @@ impl LfsEndpoint {
                 linked.url.set_path(given.path());
                 linked.url.set_query(given.query());
             } else if linked.url.origin() == self.url.origin() && !has_signature(&linked.url) {
-                (linked.headers.entry(header::AUTHORIZATION)).or_insert_with(|| ours.clone());
+                linked
+                    .headers
+                    .entry(header::AUTHORIZATION)
+                    .or_insert_with(|| ours.clone());
             }
         }
         self.check_encryption(linked)
@@ -124,24 +128,27 @@ impl LfsEndpoint {
     fn redirect(&self, location: &str) -> Result<Self, ContentGap> {
         let invalid = |_| ContentGap::Refused("a redirect that is not valid".to_owned());
         let url = self.url.join(location).map_err(invalid)?;
-        let headers = match url.origin() == self.url.origin() {
-            true => self.headers.clone(),
-            false => HeaderMap::new(),
+        let headers = if url.origin() == self.url.origin() {
+            self.headers.clone()
+        } else {
+            HeaderMap::new()
         };
         self.check_encryption(Self { url, headers })
     }
 
     fn check_encryption(&self, next: Self) -> Result<Self, ContentGap> {
-        match self.url.scheme() == "https" && next.url.scheme() != "https" {
-            true => Err(ContentGap::Refused("a link without TLS".to_owned())),
-            false => Ok(next),
+        if self.url.scheme() == "https" && next.url.scheme() != "https" {
+            Err(ContentGap::Refused("a link without TLS".to_owned()))
+        } else {
+            Ok(next)
         }
     }
 }
 
 /// Returns whether a link is signed for an object store, which refuses further credentials.
 fn has_signature(url: &Url) -> bool {
-    (url.query_pairs()).any(|(name, _)| name.to_ascii_lowercase().ends_with("signature"))
+    url.query_pairs()
+        .any(|(name, _)| name.to_ascii_lowercase().ends_with("signature"))
 }
 
 /// Returns how many of the first pointers form a batch.
@@ -226,8 +233,7 @@ fn stream_content(content: Box<dyn ContentReader>, signals: Arc<UploadSignals>) 
             if at >= content.len() {
                 return io::Result::Ok(None);
             }
-            let read =
-                tokio::task::spawn_blocking(move || (content.read(at, PIECE_BYTES), content));
+            let read = tasks::spawn_blocking(move || (content.read(at, PIECE_BYTES), content));
             let (piece, content) = read.await?;
             let piece: Bytes = piece.inspect_err(|error| {
                 signals.read_error.get_or_init(|| error.to_string());
@@ -273,7 +279,7 @@ impl LfsClient {
             .map_err(|_| ContentGap::NoService("the answer is not a git-lfs batch".to_owned()))?;
         let plan = |pointer: &LfsPointer| {
             let oid = pointer.sha256.to_string();
-            let entry = answer.objects.iter().find(|it| it.oid == oid);
+            let entry = answer.objects.iter().find(|object| object.oid == oid);
             Some((
                 *pointer,
                 self.read_entry(&api, direction, entry).transpose()?,
@@ -294,6 +300,7 @@ impl LfsClient {
             let why = format!("{} {}", error["code"], self.quote(error));
             return Err(ContentGap::Refused(why));
         }
+
         let link = |name: &str| Some(api.resolve(entry.actions.as_ref()?.get(name)?));
         match (link(direction.name()).transpose()?, direction) {
             (Some(content), _) => {
@@ -316,6 +323,7 @@ impl LfsClient {
         if !transfer.content.headers.contains_key(header::CONTENT_TYPE) {
             request = request.header(header::CONTENT_TYPE, "application/octet-stream");
         }
+
         let request = request.header(header::CONTENT_LENGTH, pointer.len);
         let body = stream_content(content, signals.clone());
         let mut sending = std::pin::pin!(request.body(body).send());
@@ -331,6 +339,7 @@ impl LfsClient {
             tracing::warn!(error, file = %pointer.sha256, "cannot read a large file for a mirror");
             return Err(ContentGap::Unreachable.into());
         }
+
         let response = sent.map_err(connection_failure)?;
         self.check_transfer(response).await?;
         if let Some(verify) = &transfer.verify {
@@ -347,7 +356,8 @@ impl LfsClient {
         pointer: LfsPointer,
         file: &NamedTempFile,
     ) -> Result<(), LfsFailure> {
-        let (mut endpoint, mut redirects) = (transfer.content.clone(), 0);
+        let mut endpoint = transfer.content.clone();
+        let mut redirects = 0;
         let mut response = loop {
             let request = self.request(Method::GET, &endpoint).await?;
             let response = await_server(request.send()).await?;
@@ -363,7 +373,8 @@ impl LfsClient {
             redirects += 1;
         };
         let file = file.as_file().try_clone().map_err(LfsFailure::stop_round)?;
-        let (mut file, mut len) = (tokio::fs::File::from_std(file), 0);
+        let mut file = tokio::fs::File::from_std(file);
+        let mut len = 0;
         while len <= pointer.len
             && let Some(piece) = await_server(response.chunk()).await?
         {
@@ -373,9 +384,10 @@ impl LfsClient {
                 .map_err(LfsFailure::stop_round)?;
         }
         file.flush().await.map_err(LfsFailure::stop_round)?;
-        match len == pointer.len {
-            true => Ok(()),
-            false => Err(ContentGap::Refused("content of another length".to_owned()).into()),
+        if len == pointer.len {
+            Ok(())
+        } else {
+            Err(ContentGap::Refused("content of another length".to_owned()).into())
         }
     }
 
@@ -401,7 +413,7 @@ impl LfsClient {
         to: &LfsEndpoint,
     ) -> Result<RequestBuilder, LfsFailure> {
         let build = || async {
-            let built = tokio::task::spawn_blocking(connection::new_client).await;
+            let built = tasks::spawn_blocking(connection::new_client).await;
             built.map_err(LfsFailure::stop_round)?.map_err(|error| {
                 LfsFailure::stop_round(format!("check GIT_SSL_CAINFO and the proxies: {error}"))
             })
@@ -450,12 +462,14 @@ impl LfsClient {
         if let Some(pause) = pause {
             self.retry_after_s.store(pause.as_secs(), Ordering::Relaxed);
         }
+
         let answer = read_answer(response).await.unwrap_or_default();
         let words = self.quote(&serde_json::from_slice(&answer).unwrap_or_default());
         let why = format!("{status} {words}").trim_end().to_owned();
-        Err(match pause.is_some() || is_transient(status) {
-            true => LfsFailure::stop_round(format!("the server answers {why}")),
-            false => gap(why).into(),
+        Err(if pause.is_some() || is_transient(status) {
+            LfsFailure::stop_round(format!("the server answers {why}"))
+        } else {
+            gap(why).into()
         })
     }
 
@@ -475,8 +489,9 @@ fn describe_object(pointer: &LfsPointer) -> Value {
 
 #[cfg(test)]
 mod tests {
+    use cellfs_storage::chunk::Sha256;
+
     use super::*;
-    use crate::storage::chunk::Sha256;
 
     fn link(href: &str, credentials: Option<&str>) -> LfsLink {
         let header = credentials.map(|it| [("authorization".to_owned(), it.to_owned())].into());
@@ -518,7 +533,15 @@ mod tests {
 
     #[test]
     fn a_batch_is_bounded_and_never_empty() {
-        let files = |len, count| vec![LfsPointer::from((Sha256([0; 32]), len)); count];
+        let files = |len, count| {
+            vec![
+                LfsPointer {
+                    sha256: Sha256([0; 32]),
+                    len
+                };
+                count
+            ]
+        };
         assert_eq!(batch_len(&files(1, 250)), 100);
         assert_eq!(batch_len(&files(100 << 20, 9)), 3);
         assert_eq!(batch_len(&files(u64::MAX, 2)), 1);

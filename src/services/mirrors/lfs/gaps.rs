@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, HashSet};
 
+use cellfs_control::failure::CommandError;
+
 use super::pointers::LfsPointer;
-use crate::control::failure::CommandError;
-use crate::services::mirrors::remote::MirrorError;
+use crate::mirrors::remote::MirrorError;
 
 /// Why one side lacks the content of a pointer. The most urgent cause comes first.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -71,17 +72,20 @@ impl ContentGaps {
 
     /// Forgets the old versions that the cell has deleted, which no server needs to have.
     pub(super) fn forget_deleted_versions(&mut self, current: &HashSet<LfsPointer>) {
-        (self.0).retain(|it, gap| *gap != ContentGap::Lost || current.contains(it));
+        self.0
+            .retain(|it, gap| *gap != ContentGap::Lost || current.contains(it));
     }
 
     /// Returns whether a member has yet to deliver one of the `current` files.
     pub(super) fn awaits_member(&self, current: &HashSet<LfsPointer>) -> bool {
-        (self.0.iter()).any(|(it, gap)| *gap == ContentGap::Unreachable && current.contains(it))
+        self.0
+            .iter()
+            .any(|(it, gap)| *gap == ContentGap::Unreachable && current.contains(it))
     }
 
     /// Counts the gaps at a `place`, and explains the most urgent one.
     pub(super) fn describe(&self, place: &str) -> Option<String> {
-        let (pointer, gap) = self.0.iter().min_by_key(|it| it.1)?;
+        let (pointer, gap) = self.0.iter().min_by_key(|&(_, gap)| gap)?;
         let file = format!("sha256:{}", pointer.sha256);
         let cause = match gap {
             ContentGap::Unreachable => {
@@ -118,12 +122,16 @@ impl IntoIterator for ContentGaps {
 
 #[cfg(test)]
 mod tests {
+    use cellfs_storage::chunk::Sha256;
+
     use super::*;
-    use crate::storage::chunk::Sha256;
 
     #[test]
     fn only_a_current_file_that_a_member_may_have_fails_the_round() {
-        let [old, new] = [1, 2].map(|byte| LfsPointer::from((Sha256([byte; 32]), 5)));
+        let [old, new] = [1, 2].map(|byte| LfsPointer {
+            sha256: Sha256([byte; 32]),
+            len: 5,
+        });
         let mut gaps = ContentGaps::default();
         assert_eq!(gaps.describe("here"), None);
         gaps.extend([

@@ -7,14 +7,15 @@ use std::io::{self, BufRead, BufReader, Seek, Write};
 use std::process::Stdio;
 use std::sync::Arc;
 
-use crate::base::id::Oid;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::services::blocking::Blocking;
-use crate::services::volumes::git_setup;
-use crate::storage::chunk::Sha256;
-use crate::storage::chunk::pointer::parse_pointer;
-use crate::storage::git::objects::{ObjectError, ObjectKind, ObjectStore};
-use crate::volume::Volume;
+use cellfs_base::id::Oid;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_storage::chunk::Sha256;
+use cellfs_storage::chunk::pointer::parse_pointer;
+use cellfs_storage::git::objects::{ObjectError, ObjectKind, ObjectStore};
+use cellfs_volume::Volume;
+
+use crate::blocking::Blocking;
+use crate::volumes::git_setup;
 
 /// Selects the blobs that are short enough for a pointer, which has at most 144 bytes.
 const SHORT_BLOBS: &str = "--filter=combine:object:type=blob+blob:limit=145";
@@ -24,12 +25,6 @@ const SHORT_BLOBS: &str = "--filter=combine:object:type=blob+blob:limit=145";
 pub(super) struct LfsPointer {
     pub(super) sha256: Sha256,
     pub(super) len: u64,
-}
-
-impl From<(Sha256, u64)> for LfsPointer {
-    fn from((sha256, len): (Sha256, u64)) -> Self {
-        Self { sha256, len }
-    }
 }
 
 /// Returns the pointers that the history of `tips` adds to the history of `known`.
@@ -44,6 +39,7 @@ pub(super) async fn in_history(
     if revisions.is_empty() {
         return Ok(HashSet::new());
     }
+
     let list = move |volume: &Arc<Volume>| {
         // A cut or a purge may have removed a known commit.
         let stored = known
@@ -117,7 +113,9 @@ fn read_pointers(
     let mut found = HashSet::new();
     for blob in blobs {
         match volume.repo().get(&blob?, ObjectKind::Blob) {
-            Ok(text) => found.extend(parse_pointer(&text).map(LfsPointer::from)),
+            Ok(text) => {
+                found.extend(parse_pointer(&text).map(|(sha256, len)| LfsPointer { sha256, len }));
+            }
             Err(ObjectError::Purged(_)) => {}
             Err(error) => return Err(CommandError::failed(error)),
         }

@@ -5,12 +5,12 @@
 use std::process::Stdio;
 use std::time::Duration;
 
+use cellfs_base::process_group::OwnedProcessGroup;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
 use super::client::{LfsDirection, LfsLink, excerpt};
 use super::gaps::{ContentGap, LfsFailure};
-use crate::base::process_group::OwnedProcessGroup;
-use crate::services::mirrors::address::SshTarget;
+use crate::mirrors::address::SshTarget;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const OUTPUT_BYTES_MAX: u64 = 64 << 10;
@@ -21,9 +21,10 @@ const SSH_FAILED: i32 = 255;
 fn arguments(target: &SshTarget, direction: LfsDirection) -> Vec<String> {
     // Some servers split the command at spaces and know no quotes.
     let is_plain = |c: char| c.is_alphanumeric() || "/._~+=,-%".contains(c);
-    let path = match target.path.chars().all(is_plain) {
-        true => target.path.clone(),
-        false => format!("'{}'", target.path.replace('\'', r"'\''")),
+    let path = if target.path.chars().all(is_plain) {
+        target.path.clone()
+    } else {
+        format!("'{}'", target.path.replace('\'', r"'\''"))
     };
     let mut words = vec![
         "-oBatchMode=yes".to_owned(),
@@ -53,8 +54,11 @@ pub(super) async fn authenticate(
         .stderr(Stdio::piped());
     let group = OwnedProcessGroup::new().map_err(failed)?;
     group.adopt(&mut command);
-    let mut child = (tokio::process::Command::from(command).spawn()).map_err(failed)?;
-    let (output, errors) = (read(child.stdout.take()), read(child.stderr.take()));
+    let mut child = tokio::process::Command::from(command)
+        .spawn()
+        .map_err(failed)?;
+    let output = read(child.stdout.take());
+    let errors = read(child.stderr.take());
     let finished = async { tokio::try_join!(output, errors, child.wait()) };
     let finished = tokio::time::timeout(TIMEOUT, finished).await;
     let finished = finished.map_err(|_| LfsFailure::stop_round("ssh does not answer"))?;
@@ -80,7 +84,7 @@ async fn read(pipe: Option<impl AsyncRead + Unpin>) -> std::io::Result<Vec<u8>> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::services::mirrors::address::MirrorAddress;
+    use crate::mirrors::address::MirrorAddress;
 
     #[test]
     fn the_command_names_the_path_that_git_names() {

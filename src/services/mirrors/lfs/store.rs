@@ -8,21 +8,21 @@ use std::io::Write;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use cellfs_base::content::ContentReader;
+use cellfs_base::id::Oid;
+use cellfs_control::failure::CommandResult;
+use cellfs_network::peers::MemberState;
+use cellfs_volume::Volume;
 use tempfile::NamedTempFile;
 
 use super::client::{LfsDirection, PIECE_BYTES};
 use super::gaps::{ContentGap, LfsFailure};
 use super::pointers::LfsPointer;
-use crate::base::content::ContentReader;
-use crate::base::id::Oid;
-use crate::control::failure::CommandResult;
-use crate::network::peers::MemberState;
-use crate::services::blocking::Blocking;
-use crate::services::mirrors::MirrorService;
-use crate::services::volumes::large_file_index::{
+use crate::blocking::Blocking;
+use crate::mirrors::MirrorService;
+use crate::volumes::large_file_index::{
     LargeFileIndex, LargeFileIndexError, LocalAvailability, head_id,
 };
-use crate::volume::Volume;
 
 /// After this many files that no member delivered, the round stops waiting for members. The files
 /// come in random order, so a later round gets further.
@@ -83,7 +83,8 @@ impl MirrorContentStore {
         &self,
         pointer: LfsPointer,
     ) -> Result<Box<dyn ContentReader>, LfsFailure> {
-        let (members, sha256) = (&self.service.members, pointer.sha256);
+        let members = &self.service.members;
+        let sha256 = pointer.sha256;
         let may_fetch = members.has_connected_peers()
             && self.failed_fetches.load(Ordering::Relaxed) < FAILED_FETCHES_MAX;
         let mut found = self.find(pointer).await?;
@@ -98,6 +99,7 @@ impl MirrorContentStore {
             }
             found = self.find(pointer).await?;
         }
+
         let is_local = found == LocalAvailability::Complete(pointer.len);
         if !is_local && found != LocalAvailability::Partial(pointer.len) {
             return Err(ContentGap::NeverStored.into());
@@ -105,9 +107,10 @@ impl MirrorContentStore {
         let open = self.index.blocking(move |index| {
             // A member that does not deliver is noticed before the request begins.
             let is_delivered = |head| may_fetch && index.probe_peers(&head).is_ok();
-            match is_local || index.head(&sha256).is_some_and(is_delivered) {
-                true => Ok(index.source(&sha256, may_fetch)?),
-                false => Ok(None),
+            if is_local || index.head(&sha256).is_some_and(is_delivered) {
+                Ok(index.source(&sha256, may_fetch)?)
+            } else {
+                Ok(None)
             }
         });
         if let Some(content) = open.await? {
@@ -117,9 +120,10 @@ impl MirrorContentStore {
         let others = members.peers().map(|it| it.members()).unwrap_or_default();
         let may_have =
             |it: &MemberState| matches!(it, MemberState::Alive | MemberState::Unreachable);
-        match others.iter().any(|member| may_have(&member.state)) {
-            true => Err(ContentGap::Unreachable.into()),
-            false => Err(ContentGap::Lost.into()),
+        if others.iter().any(|member| may_have(&member.state)) {
+            Err(ContentGap::Unreachable.into())
+        } else {
+            Err(ContentGap::Lost.into())
         }
     }
 
@@ -174,6 +178,7 @@ fn index_history(
     if unknown.is_empty() {
         return Ok(());
     }
+
     let heads: Vec<Oid> = service.inventory.with_version_index(volume, |versions| {
         versions.update(volume, &volume.view())?;
         let named = unknown
@@ -184,7 +189,7 @@ fn index_history(
     // A cut removes the manifests of old versions.
     let stored = heads
         .into_iter()
-        .filter(|it| volume.manifest_head(it).is_ok());
+        .filter(|head| volume.large_files().manifest_head(head).is_ok());
     Ok(index.insert_heads(stored)?)
 }
 
@@ -195,7 +200,10 @@ fn is_stored(index: &LargeFileIndex, pointer: LfsPointer) -> CommandResult<bool>
 /// Returns whether the retention policy has given up content that this node no longer has.
 fn is_expired(index: &LargeFileIndex, volume: &Volume, pointer: LfsPointer) -> CommandResult<bool> {
     let head = index.head(&pointer.sha256);
-    Ok(head.is_some_and(|it| volume.has_expired(&head_id(&it))) && !is_stored(index, pointer)?)
+    Ok(
+        head.is_some_and(|it| volume.large_files().has_expired(&head_id(&it)))
+            && !is_stored(index, pointer)?,
+    )
 }
 
 /// Joins the chunks of a file, because the volume promotes only pointers to containers.
@@ -207,14 +215,16 @@ fn copy_into_container(
     let container = volume.chunks()?.container(&pointer.sha256);
     if container
         .map_err(LargeFileIndexError::from)?
-        .is_some_and(|(_, is_whole)| is_whole)
+        .is_some_and(|container| container.is_complete)
     {
         return Ok(());
     }
-    let Some(mut content) = index.source(&pointer.sha256, false)? else {
+
+    let Some(mut content) = index.local_source(&pointer.sha256)? else {
         return Ok(());
     };
-    let (mut file, mut at) = (index.create_temp_file()?, 0);
+    let mut file = index.create_temp_file()?;
+    let mut at = 0;
     while at < content.len() {
         let piece = content.read(at, PIECE_BYTES)?;
         file.write_all(&piece)?;

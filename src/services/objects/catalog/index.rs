@@ -33,9 +33,12 @@ fn text_of(key: u64) -> Vec<u8> {
 
 /// Returns a key below which every id sorts before `text`.
 pub(super) fn first_key_from(text: &[u8]) -> u64 {
-    let raise = |key: u64, bit: u32| match *text_of(key | 1 << bit) <= *text {
-        true => key | 1 << bit,
-        false => key,
+    let raise = |key: u64, bit: u32| {
+        if *text_of(key | 1 << bit) <= *text {
+            key | 1 << bit
+        } else {
+            key
+        }
     };
     (0..KEY_BITS).rev().fold(0, raise)
 }
@@ -79,15 +82,17 @@ impl CatalogIndex {
 
 #[cfg(test)]
 mod tests {
+    use cellfs_base::cid::Cid;
+
     use super::*;
-    use crate::base::cid::Cid;
 
     #[test]
     fn a_key_is_the_start_of_the_id() {
         let mut random = fastrand::Rng::with_seed(1);
         for _ in 0..1000 {
             let sha256 = std::array::from_fn(|_| random.u8(..));
-            let (id, key) = (Cid::File(sha256).to_string(), key_of(&sha256));
+            let id = Cid::File(sha256).to_string();
+            let key = key_of(&sha256);
             assert!(id.as_bytes().starts_with(&text_of(key)), "{id}");
             assert_eq!(first_key_from(id.as_bytes()), key);
             assert!(first_key_from(&id.as_bytes()[..random.usize(..20)]) <= key);

@@ -1,13 +1,14 @@
 //! Tests with valid, truncated and forged requests and responses.
 
+use cellfs_base::limit::VOLUME_NAME_BYTES_MAX;
+use cellfs_storage::chunk::manifest::ManifestNodeKind;
+use cellfs_storage::chunk::{ChunkId, ChunkRef, ChunkedFile};
+use cellfs_storage::git::objects::MemoryStore;
+use cellfs_volume::VolumeStart;
+use cellfs_volume::history::view::HeadInfo;
+use cellfs_volume::{AuthorIdentity, CommitListener};
+
 use super::*;
-use crate::base::limit::VOLUME_NAME_BYTES_MAX;
-use crate::storage::chunk::manifest::ManifestNodeKind;
-use crate::storage::chunk::{ChunkId, ChunkRef, ChunkedFile};
-use crate::storage::git::objects::MemoryStore;
-use crate::volume::VolumeStart;
-use crate::volume::view::HeadInfo;
-use crate::volume::{AuthorIdentity, CommitListener};
 
 struct NullFindListener;
 
@@ -130,9 +131,10 @@ fn truncated_or_corrupt_manifest_is_rejected() {
 
 #[test]
 fn released_request_keeps_its_bytes() {
-    let (volume, id) = ("cell".parse().unwrap(), Cid::File([0; 32]));
+    let volume = "cell".parse().unwrap();
+    let id = Cid::File([0; 32]);
     let text = format!("bafkrei{}", "a".repeat(52));
     let pieces = [b"\x05\x04cell\x3b", text.as_bytes()];
-    crate::network::request::assert_request_bytes(&FindRequest { volume, id }, &pieces);
+    cellfs_network::request::assert_request_bytes(&FindRequest { volume, id }, &pieces);
     assert_eq!([ABSENT, GIVEN], [0, 1]);
 }

@@ -6,17 +6,18 @@
 
 use std::sync::Arc;
 
-use crate::base::clock;
-use crate::control::failure::CommandResult;
-use crate::model::lifetime::KeepReason;
-use crate::model::record::removal::KeptSnapshot;
-use crate::services::inventory::policy::PolicySetting;
-use crate::services::retention::RetentionService;
-use crate::services::retention::reports::PolicyLoss;
-use crate::storage::chunk::manifest;
-use crate::storage::git::objects::{ObjectKind, ObjectStore};
-use crate::volume::removal::HistoryRule;
-use crate::volume::{Volume, VolumeResult};
+use cellfs_base::clock;
+use cellfs_control::failure::CommandResult;
+use cellfs_model::lifetime::KeepReason;
+use cellfs_model::record::removal::KeptSnapshot;
+use cellfs_storage::chunk::manifest;
+use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
+use cellfs_volume::removal::HistoryRule;
+use cellfs_volume::{Volume, VolumeResult};
+
+use crate::inventory::policy::PolicySetting;
+use crate::retention::RetentionService;
+use crate::retention::reports::PolicyLoss;
 
 fn is_kept(reason: Option<KeepReason>) -> bool {
     use KeepReason::{AbsentMember, InUse, SuccessorMissing};
@@ -48,8 +49,11 @@ fn add_history(
         ),
     };
     loss.commits = plan.expired_commits.saturating_sub(expired_before);
-    let point_ms =
-        (plan.cut.points.first()).map_or(0, |it| volume.commit_times().time_of(it.stamp).ms);
+    let point_ms = plan
+        .cut
+        .points
+        .first()
+        .map_or(0, |it| volume.commit_times().time_of(it.stamp).ms);
     let is_lost = |old: &&KeptSnapshot| {
         let mut kept = plan.cut.snapshots.iter();
         old.from_ms < point_ms && !kept.any(|it| it.commits == old.commits)
@@ -57,7 +61,7 @@ fn add_history(
     loss.snapshots = kept_before.iter().filter(is_lost).count() as u64;
 
     let named_before = old.map(|it| it.ref_patterns.clone()).unwrap_or_default();
-    if (new.ref_patterns.iter()).any(|it| !named_before.contains(it)) {
+    if new.ref_patterns.iter().any(|it| !named_before.contains(it)) {
         let mut without = plan.clone();
         without.cut.ref_patterns = named_before;
         let total = |plan| {
@@ -78,7 +82,8 @@ impl RetentionService {
         setting: PolicySetting,
         rule: Option<&HistoryRule>,
     ) -> CommandResult<PolicyLoss> {
-        let (name, connected) = (volume.name(), self.members.connected());
+        let name = volume.name();
+        let connected = self.members.connected();
         // In this order, a version that expires between the two surveys does not count.
         let new = self.surveyor.survey(volume, Some(setting), &connected)?;
         let old = self
@@ -95,8 +100,9 @@ impl RetentionService {
                 let read = |head| volume.repo().get(head, ObjectKind::Blob).ok();
                 let mut heads = content.heads.iter().filter_map(read);
                 loss.versions += 1;
-                loss.bytes +=
-                    (heads.find_map(|it| manifest::parse_head(&it).ok())).map_or(0, |it| it.len);
+                loss.bytes += heads
+                    .find_map(|it| manifest::parse_head(&it).ok())
+                    .map_or(0, |it| it.len);
             }
         }
         if let Some(rule) = rule {

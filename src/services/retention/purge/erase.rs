@@ -7,21 +7,22 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::sync::{Arc, Mutex};
 
-use crate::base::id::Oid;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::model::record::refs::RefValue;
-use crate::model::record::removal::PurgeOrder;
-use crate::network::transfer::TransferService;
-use crate::services::copies::placement::PlacementService;
-use crate::services::inventory::InventoryService;
-use crate::services::inventory::kinds::ContentKind;
-use crate::services::objects::ObjectService;
-use crate::services::objects::catalog::ObjectFate;
-use crate::services::retention::survey::{ContentSurveyor, SurveyedContent};
-use crate::storage::chunk::Sha256;
-use crate::storage::git::objects::{ObjectKind, id_of};
-use crate::volume::expire::ExpiryOrder;
-use crate::volume::{Volume, VolumeResult};
+use cellfs_base::id::Oid;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_model::record::refs::RefValue;
+use cellfs_model::record::removal::PurgeOrder;
+use cellfs_network::transfer::TransferService;
+use cellfs_storage::chunk::Sha256;
+use cellfs_storage::git::objects::{ObjectKind, id_of};
+use cellfs_volume::removal::expire::ExpiryOrder;
+use cellfs_volume::{Volume, VolumeResult};
+
+use crate::copies::placement::PlacementService;
+use crate::inventory::InventoryService;
+use crate::inventory::kinds::ContentKind;
+use crate::objects::ObjectService;
+use crate::objects::catalog::ObjectFate;
+use crate::retention::survey::{ContentSurveyor, SurveyedContent};
 
 /// How long content that a client is adding may wait for its entry in the catalog.
 const ADDITION_MS_MAX: u64 = 60_000;
@@ -80,7 +81,7 @@ impl PurgeEraser {
         let entries = order
             .large
             .iter()
-            .map(|it| self.objects.catalog.entry(volume.name(), &it.0));
+            .map(|(sha256, _)| self.objects.catalog.entry(volume.name(), sha256));
         let text: String = entries
             .collect::<io::Result<Vec<_>>>()?
             .into_iter()
@@ -88,9 +89,10 @@ impl PurgeEraser {
             .filter(|entry| entry.fate == ObjectFate::Deleted)
             .map(|entry| format!("{} {}\n", Sha256(entry.sha256), entry.time_ms))
             .collect();
-        Ok(match text.is_empty() {
-            true => note,
-            false => id_of(ObjectKind::Blob, format!("{note}\n{text}").as_bytes()),
+        Ok(if text.is_empty() {
+            note
+        } else {
+            id_of(ObjectKind::Blob, format!("{note}\n{text}").as_bytes())
         })
     }
 
@@ -115,7 +117,7 @@ impl PurgeEraser {
         if volume.remover().has_applied_purges() {
             let objects = self.find_small_objects(volume, &removals, ObjectSearch::KnownObjects);
             let objects = objects?;
-            for object in objects.iter().filter(|it| it.is_deleted) {
+            for object in objects.iter().filter(|object| object.is_deleted) {
                 due.entry(object.purge).or_default().push(object.sha256);
             }
         }
@@ -123,8 +125,9 @@ impl PurgeEraser {
             due.entry(note).or_default();
         }
         for (note, files) in due {
-            if let Some((note, order)) = removals.purges.iter().find(|it| it.0.to == note) {
-                self.erase_for(volume, (note, order), files)?;
+            if let Some((note, order)) = removals.purges.iter().find(|(known, _)| known.to == note)
+            {
+                self.erase_for(volume, note, order, files)?;
             }
         }
         Ok(())
@@ -133,12 +136,13 @@ impl PurgeEraser {
     fn erase_for(
         &self,
         volume: &Arc<Volume>,
-        (note, purge): (&RefValue, &PurgeOrder),
+        note: &RefValue,
+        purge: &PurgeOrder,
         mut files: Vec<Sha256>,
     ) -> CommandResult<()> {
         let receipt = self.receipt(volume, note.to, purge)?;
         let uploads = volume.recent_uploads();
-        let began_ms = crate::base::clock::now_ms();
+        let began_ms = cellfs_base::clock::now_ms();
         // `cellfs object add` stores the content before the catalog protects it.
         let is_being_added = |sha256: &Sha256| {
             let entry = self.objects.catalog.entry(volume.name(), &sha256.0);
@@ -153,6 +157,7 @@ impl PurgeEraser {
         if files.iter().any(is_being_added) {
             return Ok(());
         }
+
         let survey =
             self.surveyor
                 .survey(volume, self.inventory.stored_policy(volume.name()), &[])?;
@@ -163,7 +168,7 @@ impl PurgeEraser {
                 })?);
             }
             let mut doomed = BTreeSet::new();
-            for content in files.iter().filter_map(|it| survey.contents.get(it)) {
+            for content in files.iter().filter_map(|file| survey.contents.get(file)) {
                 if !is_needed(volume, content)? {
                     doomed.extend(content.heads.iter().copied());
                 }
@@ -197,7 +202,7 @@ impl PurgeEraser {
             }
             // An interrupted download may hold a part of a purged chunk.
             self.transfers.discard_early_files(volume.name());
-            if volume.has_chunks() {
+            if volume.large_files().has_chunks() {
                 volume.chunks()?.partial.clear()?;
             }
             // The marks come last, so that a crash repeats the deletion.

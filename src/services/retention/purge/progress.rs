@@ -7,29 +7,29 @@ use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use cellfs_base::cid::Cid;
+use cellfs_base::id::{NodeId, Oid, VolumeName};
+use cellfs_base::path::VolumePath;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_control::readiness::ReadinessReporter;
+use cellfs_model::record::removal::HistoryRemovals;
+use cellfs_model::record::removal::findings::{UnlistedFate, UnlistedVersion};
+use cellfs_network::replicator::exchange::oid_to_bytes;
+use cellfs_storage::chunk::Sha256;
+use cellfs_volume::ordered::set_aside;
+use cellfs_volume::removal::PurgeProgress;
+use cellfs_volume::{Volume, VolumeResult};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::erase::{ObjectSearch, PurgeEraser};
 use super::small_objects::PurgedObject;
-use super::wire::{PurgeList, PurgesRequest, StoresRequest};
-use crate::base::cid::Cid;
-use crate::base::id::{NodeId, Oid, VolumeName};
-use crate::base::path::VolumePath;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::control::readiness::ReadinessReporter;
-use crate::model::record::removal::HistoryRemovals;
-use crate::model::record::removal::findings::{UnlistedFate, UnlistedVersion};
-use crate::network::replicator::exchange::oid_to_bytes;
-use crate::services::blocking::Blocking;
-use crate::services::members::MemberService;
-use crate::services::retention::prune::RepositoryPruner;
-use crate::services::retention::reports::{ListedPurge, PurgeNodeState, UnlistedVersionReport};
-use crate::services::volumes::VolumeService;
-use crate::storage::chunk::Sha256;
-use crate::volume::ordered::set_aside;
-use crate::volume::removal::PurgeProgress;
-use crate::volume::{Volume, VolumeResult};
+use super::wire::{KnownPurge, PurgeList, PurgesRequest, StoresRequest};
+use crate::blocking::Blocking;
+use crate::members::MemberService;
+use crate::retention::prune::RepositoryPruner;
+use crate::retention::reports::{ListedPurge, PurgeNodeState, UnlistedVersionReport};
+use crate::volumes::VolumeService;
 
 /// How long the command waits for members on which only open or large files remain.
 const LEFTOVER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -45,13 +45,15 @@ const COMPLETION_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(20);
 
 /// Tells how far this node and the other members are with each purge.
-pub(crate) struct PurgeTracker {
+pub struct PurgeTracker {
     pub(crate) stop: CancellationToken,
     pub(crate) members: Arc<MemberService>,
     pub(crate) volumes: Arc<VolumeService>,
     pub(crate) eraser: Arc<PurgeEraser>,
     pub(crate) pruner: Arc<RepositoryPruner>,
 }
+
+cellfs_base::opaque_debug!(PurgeTracker);
 
 /// A version or an object that a purge did not list.
 struct UnlistedContent {
@@ -87,8 +89,8 @@ impl UnlistedContent {
 pub(crate) fn progress_in(list: &PurgeList, volume: &VolumeName, note: Oid) -> PurgeProgress {
     let found = list
         .iter()
-        .find(|it| it.0 == *volume && it.1 == oid_to_bytes(&note));
-    found.map_or(PurgeProgress::Pending, |it| it.2)
+        .find(|purge| purge.volume == *volume && purge.note == oid_to_bytes(&note));
+    found.map_or(PurgeProgress::Pending, |purge| purge.progress)
 }
 
 /// Returns the word for a member's state. `is_behind` says that the member lacks a note.
@@ -107,13 +109,14 @@ impl PurgeTracker {
     fn find_unlisted(
         &self,
         volume: &Volume,
-        (removals, small_objects): (&HistoryRemovals, &[PurgedObject]),
+        removals: &HistoryRemovals,
+        small_objects: &[PurgedObject],
         purge: Oid,
     ) -> Vec<UnlistedContent> {
         let versions = removals
             .kept_versions()
             .chain(removals.unlisted(UnlistedFate::Removed));
-        let versions = versions.filter(|it| it.2.purge == purge);
+        let versions = versions.filter(|(_, _, version)| version.purge == purge);
         let mut all: Vec<_> = versions
             .map(|(_, name, version)| UnlistedContent {
                 version: version.clone(),
@@ -121,18 +124,28 @@ impl PurgeTracker {
                 node: Some(name.to_owned()),
             })
             .collect();
-        let (notes, mut hashes) = (removals.with_extensions(purge), HashSet::new());
-        let orders = removals.purges.iter().filter(|it| notes.contains(&it.0.to));
+        let notes = removals.with_extensions(purge);
+        let mut hashes = HashSet::new();
+        let orders = removals
+            .purges
+            .iter()
+            .filter(|(note, _)| notes.contains(&note.to));
         // The oldest note comes first, so that an extension does not change the blob of an object.
-        let hashed = (orders.rev().flat_map(|it| &it.1.large)).filter_map(|(sha256, blob)| {
-            // An entry that cannot be read holds the purge.
-            let bytes = self
-                .eraser
-                .object_len(volume, &Sha256(*sha256))
-                .unwrap_or(Some(0))?;
-            Some((*sha256, Oid::from(*blob), bytes))
-        });
-        let small = (small_objects.iter()).filter(|it| it.purge == purge && !it.is_deleted);
+        let hashed =
+            orders
+                .rev()
+                .flat_map(|(_, order)| &order.large)
+                .filter_map(|(sha256, blob)| {
+                    // An entry that cannot be read holds the purge.
+                    let bytes = self
+                        .eraser
+                        .object_len(volume, &Sha256(*sha256))
+                        .unwrap_or(Some(0))?;
+                    Some((*sha256, Oid::from(*blob), bytes))
+                });
+        let small = small_objects
+            .iter()
+            .filter(|it| it.purge == purge && !it.is_deleted);
         for (sha256, blob, bytes) in hashed.chain(small.map(|it| (it.sha256.0, it.blob, it.len))) {
             if hashes.insert(sha256) {
                 let version = UnlistedVersion {
@@ -149,6 +162,7 @@ impl PurgeTracker {
                 });
             }
         }
+
         let accepted = removals.accepted_versions(purge);
         for it in &mut all {
             if it.is_held() && accepted.contains(&(it.version.path.as_slice(), it.version.blob)) {
@@ -165,14 +179,17 @@ impl PurgeTracker {
         if self.eraser.note_deleted_objects(volume)? {
             self.pruner.note_removals();
         }
-        let (mut all, removals) = (volume.remover().purge_progress()?, volume.removals()?);
+        let mut all = volume.remover().purge_progress()?;
+        let removals = volume.removals()?;
         // Only the user may delete changes that were set aside.
         for (note, order) in &removals.purges {
             if VolumePath::new(&order.label)
                 .is_ok_and(|it| set_aside::has_content(volume.dir(), &it))
             {
-                let own = all.iter_mut().filter(|it| it.0 == note.to);
-                own.for_each(|it| it.1 = it.1.min(PurgeProgress::Pruned));
+                let own = all.iter_mut().filter(|(id, _)| *id == note.to);
+                for (_, progress) in own {
+                    *progress = (*progress).min(PurgeProgress::Pruned);
+                }
             }
         }
         Ok(all)
@@ -183,7 +200,11 @@ impl PurgeTracker {
         let mut all = Vec::new();
         for volume in self.volumes.all() {
             for (note, progress) in self.progress_on_disk(&volume)? {
-                all.push((volume.name().clone(), oid_to_bytes(&note), progress));
+                all.push(KnownPurge {
+                    volume: volume.name().clone(),
+                    note: oid_to_bytes(&note),
+                    progress,
+                });
             }
         }
         Ok(all)
@@ -191,26 +212,28 @@ impl PurgeTracker {
 
     /// Returns the progress that this node reports to other members. A purge's progress includes the extensions and the
     /// content that holds the purge, because the asking member may not know of either yet. Blocking.
-    pub(in crate::services::retention) fn overall_progress(
+    pub(in crate::retention) fn overall_progress(
         &self,
         volume: &Arc<Volume>,
     ) -> VolumeResult<Vec<(Oid, PurgeProgress)>> {
-        let (notes, removals) = (self.progress_on_disk(volume)?, volume.removals()?);
+        let notes = self.progress_on_disk(volume)?;
+        let removals = volume.removals()?;
         let objects = self
             .eraser
             .find_small_objects(volume, &removals, ObjectSearch::Complete)?;
-        if objects.iter().any(|it| it.is_deleted) {
+        if objects.iter().any(|object| object.is_deleted) {
             self.pruner.note_removals();
         }
+
         // Read after the search, which misses an object as soon as its deletion has begun.
         let uncompacted = volume.remover().uncompacted_purges();
         let of_part = |part: Oid| {
-            let found = notes.iter().find(|it| it.0 == part);
-            found.map_or(PurgeProgress::Pending, |it| it.1)
+            let found = notes.iter().find(|(note, _)| *note == part);
+            found.map_or(PurgeProgress::Pending, |(_, progress)| *progress)
         };
         let combine = |&(note, own): &(Oid, PurgeProgress)| {
             let mut purges = removals.purges.iter();
-            if purges.any(|it| it.0.to == note && removals.extended_by(&it.0).is_some()) {
+            if purges.any(|(known, _)| known.to == note && removals.extended_by(known).is_some()) {
                 return (note, own);
             }
             let mut least = removals
@@ -219,10 +242,12 @@ impl PurgeTracker {
                 .map(of_part)
                 .fold(own, Ord::min);
             if self
-                .find_unlisted(volume, (&removals, &objects), note)
+                .find_unlisted(volume, &removals, &objects, note)
                 .iter()
                 .any(UnlistedContent::is_held)
-                || objects.iter().any(|it| it.purge == note && it.is_deleted)
+                || objects
+                    .iter()
+                    .any(|object| object.purge == note && object.is_deleted)
                 || uncompacted.contains(&note)
             {
                 least = least.min(PurgeProgress::Pruned);
@@ -248,7 +273,7 @@ impl PurgeTracker {
             let is_named = VolumePath::new(&order.label).is_ok_and(|it| it.starts_with(path));
             if is_named && removals.extended_by(note).is_none() {
                 let unlisted = self
-                    .find_unlisted(volume, (&removals, &objects), note.to)
+                    .find_unlisted(volume, &removals, &objects, note.to)
                     .into_iter();
                 versions.extend(unlisted.filter(UnlistedContent::is_held).map(|it| {
                     UnlistedVersion {
@@ -266,7 +291,7 @@ impl PurgeTracker {
             );
             return Err(CommandError::failed(what).hint(hint));
         }
-        let purges: BTreeSet<Oid> = versions.iter().map(|it| it.purge).collect();
+        let purges: BTreeSet<Oid> = versions.iter().map(|version| version.purge).collect();
         volume.commit_acceptance(versions)?;
         Ok(purges.into_iter().collect())
     }
@@ -281,8 +306,8 @@ impl PurgeTracker {
         let mut last_change = (PurgeProgress::Pending, Instant::now());
         loop {
             let mut answers = self.ask_for_purges().await;
-            answers.retain(|it| !unaffected.contains(&it.0));
-            let lists = answers.iter().filter_map(|it| it.1.as_ref());
+            answers.retain(|(member, _)| !unaffected.contains(member));
+            let lists = answers.iter().filter_map(|(_, list)| list.as_ref());
             let least = lists
                 .flat_map(|list| {
                     awaited
@@ -316,9 +341,11 @@ impl PurgeTracker {
         let unaffected = self.members_without(volume.name()).await;
         let mut answers = self.ask_members(volume.name(), &unaffected, awaited).await;
         answers.push((self.members.id(), Some(self.own_purges().await?)));
-        let (volume, awaited) = (volume.clone(), awaited.to_vec());
+        let volume = volume.clone();
+        let awaited = awaited.to_vec();
         let describe = move |this: &Arc<Self>| {
-            let (name, removals) = (volume.name(), volume.removals()?);
+            let name = volume.name();
+            let removals = volume.removals()?;
             let objects =
                 this.eraser
                     .find_small_objects(&volume, &removals, ObjectSearch::Complete);
@@ -327,19 +354,23 @@ impl PurgeTracker {
             let known: HashSet<_> = removals
                 .purges
                 .iter()
-                .map(|it| oid_to_bytes(&it.0.to))
+                .map(|(note, _)| oid_to_bytes(&note.to))
                 .collect();
-            let mut told = answers.iter().filter_map(|it| it.1.as_ref()).flatten();
-            let is_behind = told.any(|it| it.0 == *name && !known.contains(&it.1));
+            let mut told = answers
+                .iter()
+                .filter_map(|(_, list)| list.as_ref())
+                .flatten();
+            let is_behind = told.any(|purge| purge.volume == *name && !known.contains(&purge.note));
             let mut members = this.members.current();
-            members.retain(|it| !unaffected.contains(&it.node));
-            let (mut purges, mut room) = (Vec::new(), NAMED_MAX);
+            members.retain(|member| !unaffected.contains(&member.node));
+            let mut purges = Vec::new();
+            let mut room = NAMED_MAX;
             for (note, order) in &removals.purges {
                 let is_wanted = awaited.is_empty() || awaited.contains(&note.to);
                 if !is_wanted || removals.extended_by(note).is_some() {
                     continue;
                 }
-                let unlisted = this.find_unlisted(&volume, (&removals, &objects), note.to);
+                let unlisted = this.find_unlisted(&volume, &removals, &objects, note.to);
                 let is_held = unlisted.iter().any(UnlistedContent::is_held);
                 // A held purge needs the user, so no limit hides the purge.
                 if purges.len() >= LISTED_MAX && !is_held {
@@ -347,7 +378,8 @@ impl PurgeTracker {
                 }
                 let parts = removals.parts_of(note.to);
                 let state_of = |member: NodeId| {
-                    let list = answers.iter().find(|it| it.0 == member)?.1.as_ref()?;
+                    let (_, list) = answers.iter().find(|(peer, _)| *peer == member)?;
+                    let list = list.as_ref()?;
                     let least = parts
                         .iter()
                         .map(|part| progress_in(list, name, *part))
@@ -360,7 +392,8 @@ impl PurgeTracker {
                     name: member.name.clone(),
                     state: state_of(member.node).unwrap_or("away").to_owned(),
                 });
-                let (total, shown) = (unlisted.len(), room.max(1));
+                let total = unlisted.len();
+                let shown = room.max(1);
                 room = room.saturating_sub(total);
                 purges.push(ListedPurge {
                     path: VolumePath::new(&order.label).unwrap_or_default(),
@@ -384,8 +417,10 @@ impl PurgeTracker {
             let mut all = Vec::new();
             for volume in this.volumes.all() {
                 let purges = this.overall_progress(&volume)?.into_iter();
-                all.extend(purges.map(|(note, progress)| {
-                    (volume.name().clone(), oid_to_bytes(&note), progress)
+                all.extend(purges.map(|(note, progress)| KnownPurge {
+                    volume: volume.name().clone(),
+                    note: oid_to_bytes(&note),
+                    progress,
                 }));
             }
             Ok(all)
@@ -402,14 +437,17 @@ impl PurgeTracker {
 
     /// Returns the connected members that have nothing of a volume.
     pub(crate) async fn members_without(&self, volume: &VolumeName) -> Vec<NodeId> {
-        let (members, request) = (self.members.connected(), StoresRequest(volume.clone()));
+        let members = self.members.connected();
+        let request = StoresRequest(volume.clone());
         let answers = self.members.call_each(members, &request).await;
-        let without = answers.into_iter().filter(|it| it.1 == Some(false));
-        without.map(|it| it.0).collect()
+        let without = answers
+            .into_iter()
+            .filter(|(_, stores)| *stores == Some(false));
+        without.map(|(member, _)| member).collect()
     }
 
     /// Applies the purges that the members have made while this node was off.
-    pub(crate) async fn catch_up_on_purges(self: &Arc<Self>, readiness: &ReadinessReporter) {
+    pub async fn catch_up_on_purges(self: &Arc<Self>, readiness: &ReadinessReporter) {
         let began = Instant::now();
         while self.members.connected().is_empty()
             && !self.members.others().is_empty()
@@ -417,15 +455,16 @@ impl PurgeTracker {
         {
             sleep(POLL).await;
         }
+
         let answers = self.ask_for_purges().await.into_iter();
-        let mut wanted: PurgeList = answers.filter_map(|it| it.1).flatten().collect();
-        wanted.retain(|it| self.volumes.get(&it.0).is_some());
+        let mut wanted: PurgeList = answers.filter_map(|(_, list)| list).flatten().collect();
+        wanted.retain(|purge| self.volumes.get(&purge.volume).is_some());
         loop {
             // A purge that waits for a user's decision must not hold up the start.
             let own = self.blocking(|this| this.progress_on_all_disks());
             let own = own.await.unwrap_or_default();
-            let is_done = |it: &(VolumeName, [u8; 20], _)| {
-                progress_in(&own, &it.0, Oid::from(it.1)) == PurgeProgress::Done
+            let is_done = |purge: &KnownPurge| {
+                progress_in(&own, &purge.volume, Oid::from(purge.note)) == PurgeProgress::Done
             };
             // A volume that cannot prune, as on a full disk, has said so in a warning.
             let has_failed = |name: &VolumeName| {
@@ -433,8 +472,8 @@ impl PurgeTracker {
                     .get(name)
                     .is_some_and(|it| it.warnings().has("prune") || it.is_waiting_for_space())
             };
-            let mut open = wanted.iter().chain(&own).filter(|it| !is_done(it));
-            let Some((name, ..)) = open.next() else {
+            let mut open = wanted.iter().chain(&own).filter(|purge| !is_done(purge));
+            let Some(KnownPurge { volume: name, .. }) = open.next() else {
                 return;
             };
             if has_failed(name) || began.elapsed() > COMPLETION_TIMEOUT || self.stop.is_cancelled()
@@ -449,7 +488,7 @@ impl PurgeTracker {
 }
 
 /// Waits until the volume has applied its purges. The error says why the volume cannot serve clients yet.
-pub(crate) async fn wait_until_purged(volume: &Volume, timeout: Duration) -> Result<(), String> {
+pub async fn wait_until_purged(volume: &Volume, timeout: Duration) -> Result<(), String> {
     let deadline = Instant::now() + timeout;
     while !volume.remover().has_applied_purges() {
         if Instant::now() >= deadline {
@@ -481,7 +520,11 @@ mod tests {
     #[test]
     fn a_member_that_does_not_list_a_purge_has_not_begun_it() {
         let [volume, other]: [VolumeName; 2] = ["cell", "other"].map(|it| it.parse().unwrap());
-        let list = vec![(volume.clone(), [1; 20], PurgeProgress::Done)];
+        let list = vec![KnownPurge {
+            volume: volume.clone(),
+            note: [1; 20],
+            progress: PurgeProgress::Done,
+        }];
         let progress = |volume, byte| progress_in(&list, volume, Oid::from([byte; 20]));
         assert_eq!(progress(&volume, 1), PurgeProgress::Done);
         assert_eq!(progress(&volume, 2), PurgeProgress::Pending);

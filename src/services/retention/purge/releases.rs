@@ -6,10 +6,11 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use crate::base::durable;
-use crate::network::peers::MemberInfo;
-use crate::services::members::state_keys::VERSION_KEY;
-use crate::services::retention::presence::PresenceTracker;
+use cellfs_base::durable;
+use cellfs_network::peers::MemberInfo;
+
+use crate::members::state_keys::VERSION_KEY;
+use crate::retention::presence::PresenceTracker;
 
 /// Both earlier releases report this version.
 pub(super) const EARLIER_VERSION: &str = "0.1.0";
@@ -33,9 +34,12 @@ impl PresenceTracker {
     }
 
     /// Stores which members are upgraded, for the times when they are away. Blocking.
-    pub(in crate::services::retention) fn remember_releases(&self) {
-        let (stored, members) = (self.load_releases(), self.members.others());
-        let upgraded = members.iter().filter(|it| self.is_upgraded(it, &stored));
+    pub(in crate::retention) fn remember_releases(&self) {
+        let stored = self.load_releases();
+        let members = self.members.others();
+        let upgraded = members
+            .iter()
+            .filter(|member| self.is_upgraded(member, &stored));
         let upgraded: BTreeSet<String> = upgraded.map(|it| it.node.to_string()).collect();
         if upgraded != stored {
             let text: String = upgraded.iter().map(|id| format!("{id}\n")).collect();

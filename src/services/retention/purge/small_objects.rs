@@ -6,16 +6,17 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
+use cellfs_base::id::Oid;
+use cellfs_base::limit::OBJECT_BYTES_MAX;
+use cellfs_base::sync::lock;
+use cellfs_model::record::refs::RefValue;
+use cellfs_model::record::removal::{HistoryRemovals, PurgeOrder};
+use cellfs_network::feed::FeedCursor;
+use cellfs_storage::chunk::Sha256;
+use cellfs_volume::{Volume, VolumeResult};
+
 use super::erase::{ObjectSearch, PurgeEraser};
-use crate::base::id::Oid;
-use crate::base::limit::OBJECT_BYTES_MAX;
-use crate::base::sync::lock;
-use crate::model::record::refs::RefValue;
-use crate::model::record::removal::{HistoryRemovals, PurgeOrder};
-use crate::network::feed::FeedCursor;
-use crate::services::objects::catalog::{CatalogEntry, ObjectFate};
-use crate::storage::chunk::Sha256;
-use crate::volume::{Volume, VolumeResult};
+use crate::objects::catalog::{CatalogEntry, ObjectFate};
 
 /// An object with purged content on this node's disk.
 #[derive(Debug)]
@@ -38,7 +39,11 @@ fn blobs_without_hash(
     if removals.findings_beside(note).is_some() {
         return HashSet::new();
     }
-    let hashed: HashSet<Oid> = order.large.iter().map(|it| Oid::from(it.1)).collect();
+    let hashed: HashSet<Oid> = order
+        .large
+        .iter()
+        .map(|(_, blob)| Oid::from(*blob))
+        .collect();
     let blobs = order.blobs.iter().copied();
     blobs.filter(|it| !hashed.contains(it)).collect()
 }
@@ -56,11 +61,13 @@ impl PurgeEraser {
         if known.is_none() && search == ObjectSearch::KnownObjects || entry.len > OBJECT_BYTES_MAX {
             return Ok(None);
         }
+
         let Some(head) = self.objects.object_head(volume, entry.sha256)? else {
             return Ok(None);
         };
         // A deletion can take the manifest too.
         if !volume
+            .large_files()
             .missing_chunks(&head, 1)
             .is_ok_and(|it| it.is_empty())
         {
@@ -84,11 +91,14 @@ impl PurgeEraser {
                 purges_by_blob.entry(blob).or_default().push(note.to);
             }
         }
-        let (mut found, mut cursor) = (Vec::new(), FeedCursor::default());
+
+        let mut found = Vec::new();
+        let mut cursor = FeedCursor::default();
         let mut has_more = !purges_by_blob.is_empty();
         while has_more {
             let page = self.objects.catalog.page_after(cursor)?;
-            (cursor, has_more) = (page.next, page.has_more);
+            cursor = page.next;
+            has_more = page.has_more;
             for entry in &page.entries {
                 if self.objects.catalog.entry(volume.name(), &entry.sha256)? != Some(*entry) {
                     continue;

@@ -4,15 +4,23 @@
 
 use std::time::Duration;
 
+use cellfs_base::id::VolumeName;
+use cellfs_base::timeouts;
+use cellfs_network::request::{NAME_BYTES_MAX, PeerRequest, RequestKind};
+use cellfs_volume::removal::PurgeProgress;
 use serde::{Deserialize, Serialize};
 
-use crate::base::id::VolumeName;
-use crate::base::timeouts;
-use crate::network::request::{NAME_BYTES_MAX, PeerRequest, RequestKind};
-use crate::volume::removal::PurgeProgress;
+/// A node's progress with one purge.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct KnownPurge {
+    pub(crate) volume: VolumeName,
+    /// The id of the purge's note.
+    pub(crate) note: [u8; 20],
+    pub(crate) progress: PurgeProgress,
+}
 
-/// The purges that a node knows, each with the volume, the note and the node's progress.
-pub(crate) type PurgeList = Vec<(VolumeName, [u8; 20], PurgeProgress)>;
+/// The purges that a node knows.
+pub(crate) type PurgeList = Vec<KnownPurge>;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct PurgesRequest;
@@ -38,14 +46,19 @@ impl PeerRequest for StoresRequest {
 
 #[cfg(test)]
 mod tests {
+    use cellfs_network::request::{assert_answer_bytes, assert_request_bytes};
+
     use super::*;
-    use crate::network::request::{assert_answer_bytes, assert_request_bytes};
 
     #[test]
     fn released_requests_keep_their_bytes() {
         let volume = || "cell".parse::<VolumeName>().unwrap();
         assert_request_bytes(&PurgesRequest, &[b"\x12\0"]);
-        let purges = vec![(volume(), [7; 20], PurgeProgress::Pruned)];
+        let purges = vec![KnownPurge {
+            volume: volume(),
+            note: [7; 20],
+            progress: PurgeProgress::Pruned,
+        }];
         assert_answer_bytes::<PurgesRequest>(purges, &[b"\x01\x04cell", &[7; 20], &[1]]);
         assert_request_bytes(&StoresRequest(volume()), &[b"\x12\x02\x04cell"]);
         assert_answer_bytes::<StoresRequest>(false, &[&[0]]);

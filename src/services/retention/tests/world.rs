@@ -6,17 +6,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use cellfs_base::commit_time::CommitTimes;
+use cellfs_base::id::{BranchId, NodeId, VolumeName};
+use cellfs_base::retention_policy::RetentionPolicy;
+use cellfs_base::stamp::Stamp;
+use cellfs_model::lifetime::{
+    ContentFacts, RetentionJudge, VersionLifetime, VersionVector, contains,
+};
 use testkit::SeededRng;
 
 use super::{DAY_MS, HOUR_MS, stamp};
-use crate::base::commit_time::CommitTimes;
-use crate::base::id::{BranchId, NodeId, VolumeName};
-use crate::base::retention_policy::RetentionPolicy;
-use crate::base::stamp::Stamp;
-use crate::model::lifetime::{
-    ContentFacts, RetentionJudge, VersionLifetime, VersionVector, contains,
-};
-use crate::services::retention::ledger::{RetentionLedger, SaveUrgency};
+use crate::retention::ledger::{RetentionLedger, SaveUrgency};
 
 const NODES: usize = 4;
 const STEPS: usize = 400;
@@ -73,7 +73,9 @@ fn node_id(index: usize) -> NodeId {
 }
 
 fn includes(larger: &VersionVector, smaller: &VersionVector) -> bool {
-    (smaller.iter()).all(|(branch, seq)| larger.get(branch) >= Some(seq))
+    smaller
+        .iter()
+        .all(|(branch, seq)| larger.get(branch) >= Some(seq))
 }
 
 impl SimulatedFile {
@@ -127,7 +129,8 @@ impl RetentionWorld {
 
     fn step(&mut self) -> Result<(), String> {
         self.now_ms += 1 + self.below(60) as u64 * HOUR_MS / 60;
-        let (node, other) = (self.below(NODES), self.below(NODES));
+        let node = self.below(NODES);
+        let other = self.below(NODES);
         let seen = &self.nodes[node].seen;
         let shown = (0..self.files.len()).filter(|it| self.files[*it].is_shown(seen));
         let shown: Vec<usize> = shown.collect();
@@ -210,7 +213,9 @@ impl RetentionWorld {
                 let mut head = [0; 20];
                 head[..8].copy_from_slice(&(self.heads.len() as u64).to_le_bytes());
                 self.heads.push(theirs);
-                (self.nodes[node].ledger).note_heads(&self.volume, node_id(other), vec![head]);
+                self.nodes[node]
+                    .ledger
+                    .note_heads(&self.volume, node_id(other), vec![head]);
             }
         }
         self.save_urgent_changes(node);
@@ -227,17 +232,19 @@ impl RetentionWorld {
     /// Returns the content that a node has a reason to keep.
     fn survey(&mut self, node: usize) -> BTreeSet<usize> {
         self.observe(node);
-        let (seen, volume) = (self.nodes[node].seen.clone(), self.volume.clone());
+        let seen = self.nodes[node].seen.clone();
+        let volume = self.volume.clone();
         let known = self
             .files
             .iter()
-            .filter_map(|it| Some((it.content, it.lifetime(&seen)?)));
+            .filter_map(|file| Some((file.content, file.lifetime(&seen)?)));
         let known: Vec<_> = known.collect();
         let times = self.nodes[node].times.clone();
         let vector = Vec::from_iter(seen);
         times.update(|log| log.record(&[], &vector, self.now_ms, false));
 
-        let (ledger, connected) = (&self.nodes[node].ledger, self.connected(node));
+        let ledger = &self.nodes[node].ledger;
+        let connected = self.connected(node);
         let vector_of = |ids: &Vec<[u8; 20]>| {
             let index = u64::from_le_bytes(*ids.first()?.first_chunk()?);
             self.heads.get(usize::try_from(index).ok()?).cloned()
@@ -245,9 +252,10 @@ impl RetentionWorld {
         let absent = (0..NODES).filter(|it| *it != node && !connected.contains(it));
         let absent = absent.filter(|_| !self.is(RetentionMutant::IgnoresAbsentMembers));
         let absent = absent.map(|it| ledger.absent_member(&volume, node_id(it), vector_of));
-        let times = match self.is(RetentionMutant::IgnoresLateArrivals) {
-            true => CommitTimes::default(),
-            false => times,
+        let times = if self.is(RetentionMutant::IgnoresLateArrivals) {
+            CommitTimes::default()
+        } else {
+            times
         };
         let judge = RetentionJudge::new(Some(POLICY), self.now_ms, absent.collect(), times);
 
@@ -294,7 +302,7 @@ impl RetentionWorld {
     }
 
     fn is_shown_anywhere(&self, content: usize) -> bool {
-        let mut files = self.files.iter().filter(|it| it.content == content);
+        let mut files = self.files.iter().filter(|file| file.content == content);
         files.any(|file| self.nodes.iter().any(|node| file.is_shown(&node.seen)))
     }
 
@@ -309,11 +317,12 @@ impl RetentionWorld {
         }
         let stored = self.nodes.iter().flat_map(|node| node.stored.keys());
         let stored: BTreeSet<usize> = stored.copied().collect();
-        let mut shown: BTreeSet<usize> = self.files.iter().map(|it| it.content).collect();
+        let mut shown: BTreeSet<usize> = self.files.iter().map(|file| file.content).collect();
         shown.retain(|content| self.is_shown_anywhere(*content));
-        match stored == shown {
-            true => Ok(()),
-            false => Err(format!("stored {stored:?}, but shown {shown:?}")),
+        if stored == shown {
+            Ok(())
+        } else {
+            Err(format!("stored {stored:?}, but shown {shown:?}"))
         }
     }
 }

@@ -32,7 +32,8 @@ proptest! {
         {
             let before = nodes.clone();
             if action < 2 {
-                let (name, value) = (target.to_string(), (action == 0).then(|| vec![serial]));
+                let name = target.to_string();
+                let value = (action == 0).then(|| vec![serial]);
                 nodes[node].set(&name, value.clone(), &key(node), clock).unwrap();
                 prop_assert_eq!(nodes[node].get(&name), value.as_deref());
             } else {
@@ -57,7 +58,8 @@ proptest! {
 
 #[test]
 fn an_entry_needs_a_signature_and_a_writer() {
-    let (writer, reader) = (key(1), key(2));
+    let writer = key(1);
+    let reader = key(2);
     let may_write = |node| node == writer.node();
     let signed = |cell, author| {
         let mut settings = CellSettings::new(cell);
@@ -82,7 +84,8 @@ fn an_entry_needs_a_signature_and_a_writer() {
 
 #[test]
 fn deletion_works_at_every_limit_and_damage_is_noticed() {
-    let (mut settings, signer) = (CellSettings::new(CELL), key(1));
+    let mut settings = CellSettings::new(CELL);
+    let signer = key(1);
     let mut set = |name: &str, len: Option<usize>, clock| {
         settings.set(name, len.map(|len| vec![0; len]), &signer, clock)
     };

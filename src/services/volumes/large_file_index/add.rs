@@ -9,17 +9,17 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
+use cellfs_base::content::ContentReader;
+use cellfs_base::durable;
+use cellfs_base::limit::LARGE_FILE_THRESHOLD;
+use cellfs_base::sha256::Sha256Hasher;
+use cellfs_storage::chunk::manifest::ManifestHead;
+use cellfs_storage::chunk::{ChunkedFile, Sha256, manifest};
+use cellfs_volume::Volume;
 use tempfile::{NamedTempFile, TempPath};
 
 use super::source::ChunkedSource;
 use super::{LargeFileIndex, LargeFileIndexError, chunker, failed, head_id};
-use crate::base::content::ContentReader;
-use crate::base::durable;
-use crate::base::limit::LARGE_FILE_THRESHOLD;
-use crate::base::sha256::Sha256Hasher;
-use crate::storage::chunk::manifest::ManifestHead;
-use crate::storage::chunk::{ChunkedFile, Sha256, manifest};
-use crate::volume::Volume;
 
 /// How much of a file is stored locally, in chunks and bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,7 +78,7 @@ impl LargeFileIndex {
         let file = File::open(&path).map_err(failed("read the received file"))?;
         let _lease = self.volume.repo().lease();
         let head = self.store_manifest(chunked_file)?;
-        let _eviction_guard = self.volume.block_eviction();
+        let _eviction_guard = self.volume.large_files().block_eviction();
         self.volume.note_upload(head.sha256);
         self.insert_verified(head)?;
         self.mark_retained(&head)?;
@@ -128,9 +128,10 @@ impl LargeFileIndex {
     /// Fetches the first missing chunk, to confirm that a peer can serve the file.
     pub(crate) fn probe_peers(&self, head: &ManifestHead) -> Result<(), LargeFileIndexError> {
         let id = head_id(head);
-        match self.volume.missing_chunks(&id, 1)?.first() {
+        match self.volume.large_files().missing_chunks(&id, 1)?.first() {
             Some(p) => Ok(self
                 .volume
+                .large_files()
                 .fetch_range(&id, p.at..p.at + u64::from(p.chunk.len))?),
             None => Ok(()),
         }
@@ -143,13 +144,15 @@ impl LargeFileIndex {
         head: &ManifestHead,
     ) -> Result<(), LargeFileIndexError> {
         let mut bytes = ChunkedSource::new(self.clone(), head);
-        let (mut hash, mut at) = (Sha256Hasher::default(), 0);
+        let mut hash = Sha256Hasher::default();
+        let mut at = 0;
         while at < head.len {
             let some = bytes.read(at, usize::MAX);
             let some = some.map_err(failed("fetch and read the whole file"))?;
             hash.update(&some);
             at += some.len() as u64;
         }
+
         let hash_matches = Sha256(hash.finish()) == head.sha256;
         self.record_verdict(head, hash_matches);
         if !hash_matches {

@@ -11,8 +11,8 @@ use std::io;
 use std::sync::Mutex;
 use std::sync::mpsc::{SyncSender, sync_channel};
 
-use crate::base::sync::lock;
-use crate::storage::chunk::{ChunkedFile, cut};
+use cellfs_base::sync::lock;
+use cellfs_storage::chunk::{ChunkedFile, cut};
 
 struct ChunkingJob {
     file: File,

@@ -10,14 +10,14 @@ use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cellfs_base::content::ContentReader;
+use cellfs_base::id::Oid;
+use cellfs_storage::chunk::manifest::{ManifestCursor, ManifestHead, PositionedChunk};
+use cellfs_storage::chunk::{ChunkId, Sha256};
+use cellfs_volume::inodes::blobs::read_at;
 
 use super::verify::VerifyingSource;
 use super::{LargeFileIndex, LargeFileIndexError, head_id};
-use crate::base::content::ContentReader;
-use crate::base::id::Oid;
-use crate::storage::chunk::manifest::{ManifestCursor, ManifestHead, PositionedChunk};
-use crate::storage::chunk::{ChunkId, Sha256};
-use crate::volume::blobs::read_at;
 
 /// Reads a large file from its container. A writer can take the container's file over, so the reader goes
 /// on chunk by chunk once the container is gone.
@@ -75,7 +75,8 @@ impl ChunkedSource {
     }
 
     fn read_former_container(&self, place: &PositionedChunk) -> Option<Vec<u8>> {
-        let (file, len) = (self.former_container.as_ref()?, place.chunk.len.into());
+        let file = self.former_container.as_ref()?;
+        let len = place.chunk.len.into();
         let bytes = read_at(file, place.at, len).ok()?;
         (ChunkId::of(&bytes) == place.chunk.id).then_some(bytes)
     }
@@ -106,7 +107,10 @@ impl ContentReader for ChunkedSource {
                 Some(bytes) => bytes,
                 None => {
                     // The client waits for this chunk alone. Read-ahead fetches the next ones.
-                    let fetched = index.volume.fetch_range(&self.head, place.at..place.end());
+                    let fetched = index
+                        .volume
+                        .large_files()
+                        .fetch_range(&self.head, place.at..place.end());
                     fetched.map_err(io::Error::other)?;
                     read()?.unwrap_or_default()
                 }
@@ -114,7 +118,8 @@ impl ContentReader for ChunkedSource {
             if bytes.len() != place.chunk.len as usize {
                 return Err(io::Error::other("a chunk was removed during the read"));
             }
-            (self.at, self.chunk) = (place.at, bytes.into());
+            self.at = place.at;
+            self.chunk = bytes.into();
         }
         let buffered = self.buffered(at).ok_or(io::ErrorKind::UnexpectedEof)?;
         let n = buffered.len().min(max_bytes);
@@ -129,8 +134,17 @@ impl LargeFileIndex {
         VerifyingSource::wrap_if_unverified(self, head, pieces)
     }
 
+    /// Opens a large file if this node has all of its content.
+    pub(crate) fn local_source(
+        self: &Arc<Self>,
+        sha256: &Sha256,
+    ) -> Result<Option<Box<dyn ContentReader>>, LargeFileIndexError> {
+        let may_wait = false;
+        self.source(sha256, may_wait)
+    }
+
     /// Opens a large file. An incomplete file is opened only if `may_wait` allows fetching.
-    pub(crate) fn source(
+    pub fn source(
         self: &Arc<Self>,
         sha256: &Sha256,
         may_wait: bool,
@@ -139,7 +153,8 @@ impl LargeFileIndex {
             return Ok(None);
         };
         if let Some(number) = self.chunks.container_number(sha256)
-            && let Some((file, true)) = self.chunks.container_matching(sha256, &head_id(&head))?
+            && let Some(container) = self.chunks.container_matching(sha256, &head_id(&head))?
+            && let Some(file) = container.into_complete()
         {
             let file = Arc::new(file);
             let chunks = ChunkedSource {

@@ -5,15 +5,15 @@ mod forged;
 use std::os::unix::fs::FileExt;
 use std::process::Command;
 
+use cellfs_base::id::{NodeId, VolumeName};
+use cellfs_storage::chunk::cut;
+use cellfs_volume::VolumeStart;
+use cellfs_volume::history::view::HeadInfo;
+use cellfs_volume::{AuthorIdentity, CommitListener};
 use sha2::Digest;
 use testkit::fresh_noise;
 
 use super::*;
-use crate::base::id::{NodeId, VolumeName};
-use crate::storage::chunk::cut;
-use crate::volume::VolumeStart;
-use crate::volume::view::HeadInfo;
-use crate::volume::{AuthorIdentity, CommitListener};
 
 struct NullIndexListener;
 
@@ -67,7 +67,7 @@ fn upload(index: &LargeFileIndex, bytes: &[u8]) -> Sha256 {
 
 /// Reads a whole file, `step` bytes at a time.
 fn read(index: &Arc<LargeFileIndex>, sha256: &Sha256, step: usize) -> Vec<u8> {
-    let mut source = index.source(sha256, false).unwrap().expect("it is here");
+    let mut source = index.local_source(sha256).unwrap().expect("it is here");
     let mut out = Vec::new();
     while (out.len() as u64) < source.len() {
         let piece = source.read(out.len() as u64, step).unwrap();
@@ -121,7 +121,7 @@ fn upload_reads_back_and_matches_its_manifest() {
     assert_eq!(uploads(&index), 0);
     let absent = sha256_of(b"absent");
     assert_eq!(index.find(&absent).unwrap(), LocalAvailability::Unknown);
-    assert!(index.source(&absent, false).unwrap().is_none());
+    assert!(index.local_source(&absent).unwrap().is_none());
     index.volume.stop().unwrap();
 }
 
@@ -143,7 +143,8 @@ fn file_without_container_reads_from_chunks() {
     for step in [65_536, 10_000_000] {
         assert!(read(&index, &sha256, step) == bytes);
     }
-    let mut source = index.source(&sha256, false).unwrap().unwrap();
+
+    let mut source = index.local_source(&sha256).unwrap().unwrap();
     for at in [7_000_000, 0, 3_999_999, 4_000_000, 5_000_000, 4_000_001, 1] {
         let piece = source.read(at as u64, 1_000).unwrap();
         assert!(piece[..] == bytes[at..at + piece.len()], "{at}");
@@ -166,7 +167,7 @@ fn partial_file_is_reported_and_can_be_reuploaded() {
         index.find(&sha256).unwrap(),
         LocalAvailability::Partial(3_000_000)
     );
-    assert!(index.source(&sha256, false).unwrap().is_none());
+    assert!(index.local_source(&sha256).unwrap().is_none());
     upload(&index, &bytes);
     assert!(read(&index, &sha256, 65_536) == bytes);
     index.volume.stop().unwrap();
@@ -178,7 +179,7 @@ fn reading_a_removed_chunk_fails() {
     let bytes = fresh_noise(3_000_000);
     let sha256 = upload(&index, &bytes);
     index.chunks.evict(&sha256, &mut |_| true).unwrap();
-    let mut source = index.source(&sha256, false).unwrap().unwrap();
+    let mut source = index.local_source(&sha256).unwrap().unwrap();
     source.read(0, 10).unwrap();
     let head = index.head(&sha256).unwrap();
     let chunked_file =
@@ -235,6 +236,7 @@ fn upload_and_manifest_survive_a_crash() {
             LocalAvailability::Complete(len)
         );
     }
+
     // Garbage collection keeps unreferenced manifests.
     index.volume.gc().unwrap();
     let head = index.head(&sparse.sha256).unwrap();
@@ -261,6 +263,7 @@ fn torn_index_is_truncated_and_unknown_version_is_rejected() {
         heads.add([head(n)]).unwrap();
         heads.add([head(n)]).unwrap();
     }
+
     let whole = std::fs::read(&path).unwrap();
     assert_eq!(whole.len(), 8 + 3 * RECORD_BYTES);
     for cut in 8..whole.len() {
@@ -328,6 +331,7 @@ fn added_files_are_deduplicated_and_small_files_use_packs() {
         assert_eq!(part.local_bytes, bytes.len() as u64);
         assert_eq!(part.local_chunks, part.chunks);
     }
+
     // git-lfs finds added files by the same hashes.
     assert_eq!(
         index.find(&sha256_of(&files[2])).unwrap(),
@@ -338,7 +342,8 @@ fn added_files_are_deduplicated_and_small_files_use_packs() {
 #[test]
 fn manifest_with_wrong_sha256_is_not_indexed() {
     let (_dir, index) = setup();
-    let (bytes, claimed) = (fresh_noise(300_000), sha256_of(b"another file"));
+    let bytes = fresh_noise(300_000);
+    let claimed = sha256_of(b"another file");
     let (sha256, _) = add(&index, &bytes).unwrap();
     let truth = index.head(&sha256).unwrap();
     let lie = ManifestHead {
@@ -360,8 +365,11 @@ fn a_download_outlives_its_container_even_if_a_writer_takes_the_file() {
         let (_dir, index) = setup();
         let bytes = fresh_noise(3 << 20);
         let sha256 = upload(&index, &bytes);
-        let mut source = index.source(&sha256, false).unwrap().unwrap();
-        let path = (index.volume.dir()).join(format!("chunks/containers/{sha256}.data"));
+        let mut source = index.local_source(&sha256).unwrap().unwrap();
+        let path = index
+            .volume
+            .dir()
+            .join(format!("chunks/containers/{sha256}.data"));
         let file = File::options().write(true).open(path).unwrap();
         index.chunks.evict(&sha256, &mut |_| keeps_chunks).unwrap();
         if keeps_chunks {

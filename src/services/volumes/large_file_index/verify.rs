@@ -12,15 +12,15 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cellfs_base::content::ContentReader;
+use cellfs_base::id::Oid;
+use cellfs_base::sha256::Sha256Hasher;
+use cellfs_storage::chunk::Sha256;
+use cellfs_storage::chunk::manifest;
+use cellfs_storage::chunk::manifest::ManifestHead;
+use cellfs_storage::chunk::store::ChunkError;
 
 use super::{LargeFileIndex, LargeFileIndexError, LocalAvailability, failed, head_id};
-use crate::base::content::ContentReader;
-use crate::base::id::Oid;
-use crate::base::sha256::Sha256Hasher;
-use crate::storage::chunk::Sha256;
-use crate::storage::chunk::manifest;
-use crate::storage::chunk::manifest::ManifestHead;
-use crate::storage::chunk::store::ChunkError;
 
 impl LargeFileIndex {
     /// Durably indexes a manifest whose content was verified.
@@ -42,7 +42,8 @@ impl LargeFileIndex {
             heads.verified.insert(head.sha256, *head);
             return;
         }
-        let (file, list) = (head.sha256, head_id(head));
+        let file = head.sha256;
+        let list = head_id(head);
         tracing::warn!(%file, %list, "manifest does not match its claimed SHA-256");
         heads.refuted.insert(*head);
         if let Some(candidates) = heads.known.get_mut(&file) {
@@ -66,7 +67,7 @@ impl LargeFileIndex {
         // The manifest of a very recent commit may not be indexed yet.
         if let Some(list) = self.chunks.container_head(sha256)
             && !candidates.iter().any(|h| head_id(h) == list)
-            && let Ok(head) = self.volume.manifest_head(&list)
+            && let Ok(head) = self.volume.large_files().manifest_head(&list)
             && !self.heads().refuted.contains(&head)
         {
             candidates.push(head);
@@ -111,14 +112,14 @@ impl LargeFileIndex {
     /// Like [`LargeFileIndex::find`], for deciding whether a client may skip an upload. Hashes
     /// unverified content within the `hash_bytes` budget, and reports a file that stays unverified
     /// as unknown.
-    pub(crate) fn find_verified(
+    pub fn find_verified(
         &self,
         sha256: &Sha256,
         hash_bytes: &mut u64,
     ) -> Result<LocalAvailability, LargeFileIndexError> {
         {
             // The client's push will rely on the content, even if the content has expired.
-            let _eviction_guard = self.volume.block_eviction();
+            let _eviction_guard = self.volume.large_files().block_eviction();
             self.volume.note_upload(*sha256);
         }
         while let Some(head) = self.select_manifest(sha256)? {

@@ -8,11 +8,18 @@ use std::io;
 use std::os::unix::fs::FileExt;
 
 use super::{BLOCK_BYTES, CdcChunker, ResumingHasher};
-use crate::storage::chunk::{ChunkRef, ChunkedFile, Sha256};
+use crate::chunk::{ChunkRef, ChunkedFile, Sha256};
+
+/// Where a block lies in its file. The end of the last block also ends a chunk.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum BlockPosition {
+    Inner,
+    Last,
+}
 
 /// The chunks and the SHA-256 state of a file up to its last certain boundary.
 #[derive(Debug, Default)]
-pub(crate) struct GrowingFileChunker {
+pub struct GrowingFileChunker {
     chunks: Vec<ChunkRef>,
     hash: ResumingHasher,
     /// The hash of the chunks' ids, which names the content for [`ResumingHasher`].
@@ -24,29 +31,34 @@ pub(crate) struct GrowingFileChunker {
 
 impl GrowingFileChunker {
     /// Returns how many bytes have been read.
-    pub(crate) fn covered(&self) -> u64 {
+    pub fn covered(&self) -> u64 {
         self.covered
     }
 
     /// Returns the chunks up to the last certain boundary.
-    pub(crate) fn chunks(&self) -> &[ChunkRef] {
+    pub fn chunks(&self) -> &[ChunkRef] {
         &self.chunks
     }
 
     /// Takes note that the first `len` bytes of the file are final.
-    pub(crate) fn advance(&mut self, file: &File, len: u64) -> io::Result<()> {
+    pub fn advance(&mut self, file: &File, len: u64) -> io::Result<()> {
         let mut block = Vec::new();
         // The blocks are those of `chunk_file`, so that it can resume the SHA-256 of a later version.
         while self.covered + BLOCK_BYTES as u64 <= len {
-            self.split(file, &mut block, self.covered + BLOCK_BYTES as u64, false)?;
+            self.split(
+                file,
+                &mut block,
+                self.covered + BLOCK_BYTES as u64,
+                BlockPosition::Inner,
+            )?;
         }
         Ok(())
     }
 
     /// Returns the result for the complete file, which has `len` bytes.
-    pub(crate) fn finish(mut self, file: &File, len: u64) -> io::Result<ChunkedFile> {
+    pub fn finish(mut self, file: &File, len: u64) -> io::Result<ChunkedFile> {
         self.advance(file, len)?;
-        self.split(file, &mut Vec::new(), len, true)?;
+        self.split(file, &mut Vec::new(), len, BlockPosition::Last)?;
         Ok(ChunkedFile {
             len,
             sha256: Sha256(self.hash.state.finish()),
@@ -60,9 +72,10 @@ impl GrowingFileChunker {
         file: &File,
         block: &mut Vec<u8>,
         end: u64,
-        is_last: bool,
+        position: BlockPosition,
     ) -> io::Result<()> {
-        let (known, count) = (block.len(), self.chunks.len());
+        let known = block.len();
+        let count = self.chunks.len();
         block.resize(
             usize::try_from(end - self.boundary).map_err(io::Error::other)?,
             0,
@@ -70,7 +83,7 @@ impl GrowingFileChunker {
         file.read_exact_at(&mut block[known..], self.boundary + known as u64)?;
         let rest = CdcChunker::standard().split_chunks(
             block,
-            is_last,
+            position == BlockPosition::Last,
             &mut self.chunks,
             &mut |_, _| Ok(()),
         )?;
@@ -83,7 +96,8 @@ impl GrowingFileChunker {
                 .append_block(&block[..cut], self.prefix.finalize());
         }
         block.drain(..cut);
-        (self.boundary, self.covered) = (self.boundary + cut as u64, end);
+        self.boundary += cut as u64;
+        self.covered = end;
         Ok(())
     }
 }

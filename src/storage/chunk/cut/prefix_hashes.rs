@@ -9,10 +9,9 @@
 use std::num::NonZeroUsize;
 use std::sync::{LazyLock, Mutex};
 
+use cellfs_base::sha256::Sha256Hasher;
+use cellfs_base::sync::lock;
 use lru::LruCache;
-
-use crate::base::sha256::Sha256Hasher;
-use crate::base::sync::lock;
 
 /// Number of cached states, of about 300 bytes each. A state covers a block of 2 MiB.
 const STATES_MAX: NonZeroUsize = NonZeroUsize::new(16_384).expect("not zero");

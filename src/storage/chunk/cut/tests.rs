@@ -110,7 +110,8 @@ fn short_file_has_one_chunk_and_empty_file_has_none() {
 
 #[test]
 fn holes_and_written_zeros_give_maximum_size_chunks() {
-    let (head, tail) = (noise(3, 100_000), noise(4, 700_000));
+    let head = noise(3, 100_000);
+    let tail = noise(4, 700_000);
     let gap = (9 << 20) + 12_345;
     let mut all = head.clone();
     all.resize(head.len() + gap, 0);
@@ -120,10 +121,8 @@ fn holes_and_written_zeros_give_maximum_size_chunks() {
     sparse
         .write_all_at(&tail, (head.len() + gap) as u64)
         .unwrap();
-    let (real, hole) = (
-        chunk_file(&file_of(&all)).unwrap(),
-        chunk_file(&sparse).unwrap(),
-    );
+    let real = chunk_file(&file_of(&all)).unwrap();
+    let hole = chunk_file(&sparse).unwrap();
     assert_eq!(real, hole);
     assert_eq!(real.chunks, reference_chunks(&CdcChunker::standard(), &all));
     assert_eq!(sha256(&sparse).unwrap(), real.sha256);
@@ -155,7 +154,7 @@ fn oversized_or_shrinking_file_is_an_error() {
     };
     let f = file_of(&noise(5, 1000));
     let (give, _parts) = sync_channel(9);
-    let got = read_chunks(&small(), (&f, 2000), &mut blocks, &give, &mut |_, _| Ok(()));
+    let got = read_chunks(&small(), &f, 2000, &mut blocks, &give, &mut |_, _| Ok(()));
     assert_eq!(got.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
 }
 
@@ -344,7 +343,8 @@ fn a_growing_file_gets_the_chunks_of_the_whole_file() {
     {
         let mut bytes = noise(seed as u64, len);
         bytes[len / 2..len - len / 4].fill(0);
-        let (mut file, mut chunker) = (file_of(&[]), GrowingFileChunker::default());
+        let mut file = file_of(&[]);
+        let mut chunker = GrowingFileChunker::default();
         let mut written = 0;
         for piece in bytes.chunks(261_120) {
             file.write_all(piece).unwrap();

@@ -9,7 +9,7 @@ use proptest::prelude::*;
 
 use super::walk::ManifestDiff;
 use super::*;
-use crate::storage::chunk::ChunkId;
+use crate::chunk::ChunkId;
 
 /// An in-memory object store with a log of reads.
 #[derive(Default)]
@@ -20,10 +20,10 @@ struct Nodes {
 
 fn name(kind: ManifestNodeKind, bytes: &[u8]) -> Oid {
     let kind = match kind {
-        ManifestNodeKind::Blob => gix::object::Kind::Blob,
-        ManifestNodeKind::Tree => gix::object::Kind::Tree,
+        ManifestNodeKind::Blob => gix_object::Kind::Blob,
+        ManifestNodeKind::Tree => gix_object::Kind::Tree,
     };
-    gix::objs::compute_hash(gix::hash::Kind::Sha1, kind, bytes).unwrap()
+    gix_object::compute_hash(gix_hash::Kind::Sha1, kind, bytes).unwrap()
 }
 
 type Got = Result<Arc<Vec<u8>>, ()>;
@@ -202,7 +202,7 @@ fn tree_shape_is_stable() {
     let id = name(ManifestNodeKind::Blob, &head.encode());
     assert_eq!(id.to_string(), "e0f9f87862a65f85de807181a2f006ce6077777e");
     let empty = Nodes::default().write(&chunked_file(Vec::new()));
-    let tree = gix::ObjectId::empty_tree(gix::hash::Kind::Sha1);
+    let tree = gix_hash::ObjectId::empty_tree(gix_hash::Kind::Sha1);
     assert_eq!((empty.level, empty.top), (1, tree));
 }
 
@@ -266,6 +266,7 @@ fn manifest_is_reachable_and_passes_git_fsck() {
             head.top
         );
     }
+
     let tree = git(dir, &["mktree"], tree.as_bytes());
     let commit = git(dir, &["commit-tree", "-m", "all", &tree], b"");
     git(dir, &["update-ref", "refs/heads/main", &commit], b"");
@@ -284,7 +285,9 @@ fn small_edit_adds_few_nodes() {
     nodes.write(&chunked_file(base.clone()));
     let whole: usize = nodes.all.values().map(|(_, b)| zlib(b)).sum();
     assert!((110_000..140_000).contains(&whole), "{whole}");
-    let (mut most, mut sum, mut plain) = (0, 0, 0);
+    let mut most = 0;
+    let mut sum = 0;
+    let mut plain = 0;
     for n in 0..64 {
         let mut edited = base.clone();
         edited[n * 51 + 7] = piece(1_000_000 + n as u64);
@@ -377,6 +380,7 @@ fn error_after(n: usize, change: impl FnOnce(&mut ManifestHead, &mut Vec<u8>)) -
         let id = id.strip_prefix(&[0]).unwrap_or(&id[..20]);
         path.push(Oid::try_from(id).unwrap());
     }
+
     let (kind, mut bytes) = nodes.all[&path[n]].clone();
     change(&mut head, &mut bytes);
     nodes.all.insert(path[n], (kind, bytes));
@@ -522,8 +526,10 @@ proptest! {
             }
         }
         let mut nodes = Nodes::default();
-        let (old, new) = (chunked_file(old), chunked_file(new));
-        let (old_head, new_head) = (nodes.write(&old), nodes.write(&new));
+        let old = chunked_file(old);
+        let new = chunked_file(new);
+        let old_head = nodes.write(&old);
+        let new_head = nodes.write(&new);
         prop_assert_eq!(&read(&new_head, &mut nodes.get()).unwrap(), &new);
         let got = all(&mut diff(&old_head, &new_head, &mut nodes.get()).unwrap(), &nodes);
         let mut at = 0;
@@ -614,7 +620,8 @@ fn measure_large_manifests() {
             head.level + 1
         );
         let mut edited = s.clone();
-        let (mut sum, mut plain) = (0, 0);
+        let mut sum = 0;
+        let mut plain = 0;
         for k in 0..5u64 {
             let at = usize::try_from(n / 5 * k + n / 11).unwrap();
             let was = std::mem::replace(&mut edited.chunks[at], piece(9_000_000 + k));

@@ -7,12 +7,13 @@
 use std::collections::HashSet;
 use std::vec;
 
+use cellfs_base::id::Oid;
+
 use super::{
     InvalidManifest, ManifestChild, ManifestEntries, ManifestHead, ManifestNodeLoader,
-    ManifestNodePosition, ManifestReadError, kind,
+    ManifestNodePosition, ManifestReadError, ManifestSums, kind,
 };
-use crate::base::id::Oid;
-use crate::storage::chunk::{ChunkRef, ChunkedFile};
+use crate::chunk::{ChunkRef, ChunkedFile};
 
 /// A chunk with a position in a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,7 +47,9 @@ struct PositionedManifestNode {
 impl PositionedManifestNode {
     /// The head does not state the number of chunks, so the top tree has the count 0.
     fn top(head: &ManifestHead) -> Self {
-        let (id, bytes, chunks) = (head.top, head.len, 0);
+        let id = head.top;
+        let bytes = head.len;
+        let chunks = 0;
         Self {
             child: ManifestChild { id, bytes, chunks },
             index: 0,
@@ -73,7 +76,7 @@ impl PositionedManifestNode {
         let bytes = get(&child.id, kind(self.level)).map_err(ManifestReadError::Get)?;
         let bad = |e| ManifestReadError::Bad(child.id, e);
         let entries = ManifestEntries::decode(self.level, &bytes, self.position).map_err(bad)?;
-        let (sum, chunks) = entries.sums();
+        let ManifestSums { bytes: sum, chunks } = entries.sums();
         if sum != child.bytes {
             return Err(bad(InvalidManifest::Sum(sum, child.bytes)));
         }
@@ -109,7 +112,8 @@ enum ManifestStep {
 impl ManifestFrame {
     /// Returns the next entry, or `None` at the end of the node.
     fn peek(&self) -> Option<ManifestStep> {
-        let (index, at) = (self.index, self.at);
+        let index = self.index;
+        let at = self.at;
         let children = match &self.entries {
             ManifestEntries::Children(children) => children,
             ManifestEntries::Chunks(chunks) => {
@@ -124,9 +128,10 @@ impl ManifestFrame {
             index,
             at,
             level: self.node.level - 1,
-            position: match is_last {
-                true => ManifestNodePosition::Last,
-                false => ManifestNodePosition::Inner,
+            position: if is_last {
+                ManifestNodePosition::Last
+            } else {
+                ManifestNodePosition::Inner
             },
         }))
     }
@@ -148,8 +153,13 @@ impl ManifestFrame {
 
     /// Moves to the entry containing `offset`, clamped to the start or end of the node.
     fn seek(&mut self, offset: u64) {
-        (self.next, self.index, self.at) = (0, self.node.index, self.node.at);
-        while (self.next_totals()).is_some_and(|(bytes, _)| self.at + bytes <= offset) {
+        self.next = 0;
+        self.index = self.node.index;
+        self.at = self.node.at;
+        while self
+            .next_totals()
+            .is_some_and(|(bytes, _)| self.at + bytes <= offset)
+        {
             self.skip();
         }
     }
@@ -335,26 +345,31 @@ pub fn diff<E>(
     new: &ManifestHead,
     get: &mut ManifestNodeLoader<E>,
 ) -> Result<ManifestDiff, ManifestReadError<E>> {
-    let (mut new_nodes, mut old_nodes) = (Vec::new(), Vec::new());
+    let mut new_nodes = Vec::new();
+    let mut old_nodes = Vec::new();
     if (old.top, old.level) != (new.top, new.level) {
         new_nodes = load_children(&[PositionedManifestNode::top(new)], get)?;
         old_nodes = load_children(&[PositionedManifestNode::top(old)], get)?;
     }
+
     // Descend in the taller tree until the levels match, then drop shared nodes level by level.
-    let (mut new_level, mut old_level) = (new.level - 1, old.level - 1);
+    let mut new_level = new.level - 1;
+    let mut old_level = old.level - 1;
     loop {
         if new_level == old_level {
             let ids = |s: &[PositionedManifestNode]| {
                 s.iter().map(|s| s.child.id).collect::<HashSet<Oid>>()
             };
-            let (has, wanted) = (ids(&old_nodes), ids(&new_nodes));
+            let has = ids(&old_nodes);
+            let wanted = ids(&new_nodes);
             new_nodes.retain(|s| !has.contains(&s.child.id));
             old_nodes.retain(|s| !wanted.contains(&s.child.id));
             if new_level == 0 {
                 break;
             }
         }
-        let (new_is, old_is) = (new_level, old_level);
+        let new_is = new_level;
+        let old_is = old_level;
         if new_is >= old_is {
             new_nodes = load_children(&new_nodes, get)?;
             new_level -= 1;

@@ -3,7 +3,7 @@
 //! Invariant: every chunk is checked against its id on the way, and a damaged chunk is left out.
 
 use super::{ChunkError, ChunkStore};
-use crate::storage::chunk::{ChunkId, ChunkRef, Sha256};
+use crate::chunk::{ChunkId, ChunkRef, Sha256};
 
 impl ChunkStore {
     fn read_if_intact(&self, id: &ChunkId) -> Result<Option<Vec<u8>>, ChunkError> {
@@ -19,16 +19,24 @@ impl ChunkStore {
     /// Fails on I/O errors. A repetition skips what has arrived.
     pub fn absorb(&self, other: &Self, progress: &mut dyn FnMut(u64)) -> Result<(), ChunkError> {
         let mut bytes = 0;
-        let containers: Vec<(Sha256, Vec<ChunkRef>)> = (other.table().containers.values())
+        let containers: Vec<(Sha256, Vec<ChunkRef>)> = other
+            .table()
+            .containers
+            .values()
             .filter(|it| it.is_complete() && !it.is_lent)
-            .map(|it| (it.sha256, it.chunks.iter().map(|it| it.0).collect()))
+            .map(|it| {
+                (
+                    it.sha256,
+                    it.chunks.iter().map(|(chunk, _)| *chunk).collect(),
+                )
+            })
             .collect();
         for (sha256, chunks) in containers {
             if !self.create_container(sha256, &chunks)? {
                 continue;
             }
             for (index, chunk) in (0..).zip(&chunks) {
-                let (.., is_present) = self.locate_in_container(&sha256, index)?;
+                let is_present = self.locate_in_container(&sha256, index)?.is_present;
                 if !is_present && let Some(content) = other.read_if_intact(&chunk.id)? {
                     self.fill(&sha256, index, &content)?;
                 }
@@ -36,8 +44,9 @@ impl ChunkStore {
                 progress(bytes);
             }
         }
+
         let ids = Vec::from_iter(other.table().chunks.keys().copied());
-        for id in ids.iter().filter(|it| !self.has(it)) {
+        for id in ids.iter().filter(|id| !self.has(id)) {
             if let Some(content) = other.read_if_intact(id)? {
                 self.put(id, &content)?;
                 bytes += content.len() as u64;

@@ -10,10 +10,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use cellfs_base::id::Oid;
+use cellfs_base::{crc, format};
+
 use super::disk;
-use crate::base::id::Oid;
-use crate::base::{crc, format};
-use crate::storage::chunk::{
+use crate::chunk::{
     CHUNK_BYTES_MAX, ChunkId, ChunkRef, ChunkedFile, FILE_BYTES_MAX, Sha256, take, take_u32,
 };
 
@@ -21,6 +22,13 @@ const MAGIC: &[u8; 8] = b"cellfsC1";
 const _: () = assert!(MAGIC[7] == b'0' + format::CHUNKS);
 const HEAD_BYTES: usize = 52;
 const MARK_BYTES: usize = 16;
+
+/// Which chunks a new sidecar marks as present.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum InitialPresence {
+    NoChunks,
+    AllChunks,
+}
 
 /// A sidecar record marking a range of chunks as present or absent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -189,7 +197,8 @@ impl ChunkContainer {
 
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         let mut head = bytes.strip_prefix(MAGIC.as_slice())?;
-        let (len, sha256) = (u64::from_le_bytes(*take(&mut head)?), take(&mut head)?);
+        let len = u64::from_le_bytes(*take(&mut head)?);
+        let sha256 = take(&mut head)?;
         let count = take_u32(&mut head)? as usize;
         let end = count
             .checked_mul(ChunkRef::BYTES)?
@@ -201,6 +210,7 @@ impl ChunkContainer {
         if !is_valid_chunk_list(&chunks, len) {
             return None;
         }
+
         let mut c = Self::new(Sha256(*sha256), &chunks);
         c.sidecar_len = end as u64;
         let marks = marks.chunks(MARK_BYTES);
@@ -211,11 +221,14 @@ impl ChunkContainer {
         Some(c)
     }
 
-    /// Writes and syncs a temporary sidecar, with every chunk marked present if `all` is set. Takes
-    /// effect with [`Self::publish_sidecar`].
-    pub(super) fn write_sidecar(&mut self, dir: &Path, all: bool) -> io::Result<()> {
+    /// Writes and syncs a temporary sidecar. Takes effect with [`Self::publish_sidecar`].
+    pub(super) fn write_sidecar(
+        &mut self,
+        dir: &Path,
+        presence: InitialPresence,
+    ) -> io::Result<()> {
         let mut bytes = self.encode();
-        if all {
+        if presence == InitialPresence::AllChunks {
             let m = PresenceMark {
                 from: 0,
                 count: self.total(),
@@ -224,6 +237,7 @@ impl ChunkContainer {
             bytes.extend_from_slice(&encode_marks(&[m]));
             self.apply(m);
         }
+
         let beside = sidecar_path(dir, &self.sha256).with_extension("new");
         let done = disk::create(&beside).and_then(|file| {
             disk::write(&beside, &file, &bytes, 0)?;
@@ -290,7 +304,8 @@ pub(super) fn open_all(dir: &Path) -> io::Result<Vec<ChunkContainer>> {
         let Ok(sha256) = stem.parse::<Sha256>() else {
             continue;
         };
-        let (data, sidecar) = (data_path(dir, &sha256), sidecar_path(dir, &sha256));
+        let data = data_path(dir, &sha256);
+        let sidecar = sidecar_path(dir, &sha256);
         let has = |kind: &str| kinds.iter().any(|k| k == kind);
         if has("new") {
             disk::remove(&sidecar.with_extension("new"))?;

@@ -1,7 +1,7 @@
 //! Wraps the chunk store's disk mutations, so tests can check ordering, inject failures and
 //! simulate power loss.
 //!
-//! Invariant: [`crate::storage::chunk::store`] writes, renames and removes files only through this module.
+//! Invariant: [`crate::chunk::store`] writes, renames and removes files only through this module.
 //! Threads: any.
 
 use std::fs::{self, File};
@@ -15,8 +15,8 @@ use rustix::io::Errno;
 
 #[cfg(test)]
 use super::tests::tape::{self, ChunkDiskOp};
-use crate::base::durable;
-use crate::base::io_error::ignore_not_found;
+use cellfs_base::durable;
+use cellfs_base::io_error::ignore_not_found;
 
 /// Creates or truncates a file.
 pub(super) fn create(path: &Path) -> io::Result<File> {
@@ -53,7 +53,8 @@ pub(super) fn open(path: &Path) -> io::Result<File> {
 
 /// Reads the bytes of a chunk, without verification.
 pub(super) fn read(path: &Path, at: u64, len: u32) -> io::Result<Vec<u8>> {
-    let (file, mut bytes) = (File::open(path)?, vec![0; len as usize]);
+    let file = File::open(path)?;
+    let mut bytes = vec![0; len as usize];
     file.read_exact_at(&mut bytes, at)?;
     Ok(bytes)
 }

@@ -5,13 +5,24 @@ use std::io;
 use std::path::Path;
 use std::sync::{Arc, MutexGuard};
 
-use super::container::{self, ChunkContainer};
+use cellfs_base::descriptors::cache_capacity;
+
+use super::container::{self, ChunkContainer, InitialPresence};
 use super::pack::ChunkIndexRecord;
 use super::{
     ChunkError, ChunkLocation, ChunkStore, ChunkTable, OPEN_FILES_MAX, disk, io_error, pack,
 };
-use crate::base::descriptors::cache_capacity;
-use crate::storage::chunk::{ChunkId, ChunkRef, ChunkedFile, Sha256};
+use crate::chunk::{ChunkId, ChunkRef, ChunkedFile, Sha256};
+
+/// The place of a chunk in a container.
+pub(super) struct ContainerPlace {
+    /// The container's slot in the table.
+    pub(super) slot: u32,
+    pub(super) chunk: ChunkRef,
+    /// The chunk's offset in the file.
+    pub(super) at: u64,
+    pub(super) is_present: bool,
+}
 
 /// The result of [`ChunkStore::adopt`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -64,7 +75,8 @@ impl ChunkStore {
     pub(super) fn flush_locked(&self, _guard: &MutexGuard<'_, ()>) -> Result<(), ChunkError> {
         let io = io_error("make chunks durable");
         let t = self.table();
-        let (packs, containers) = (pending_pack_flushes(&t), pending_container_flushes(&t));
+        let packs = pending_pack_flushes(&t);
+        let containers = pending_container_flushes(&t);
         let needs_dir_sync = t.packs.values().any(|p| p.needs_dir_sync);
         drop(t);
         if needs_dir_sync {
@@ -74,6 +86,7 @@ impl ChunkStore {
                 t.packs.entry(w.n).and_modify(|p| p.needs_dir_sync = false);
             }
         }
+
         // Flush the remaining files after a failure, and report the first error.
         let mut result = Ok(());
         for w in packs {
@@ -113,7 +126,8 @@ impl ChunkStore {
         t.active = t.active.filter(|a| *a != n);
         let Some(p) = t.packs.get_mut(&n) else { return };
         p.end = p.durable;
-        let (durable, file) = (p.durable, p.file.take());
+        let durable = p.durable;
+        let file = p.file.take();
         let is_durable = |r: &ChunkIndexRecord| u64::from(r.at) < durable;
         let (kept, lost): (Vec<_>, Vec<_>) = p.pending.drain(..).partition(is_durable);
         p.pending = kept;
@@ -159,7 +173,11 @@ impl ChunkStore {
         for (index, _) in filled {
             c.set(index, false);
             let location = ChunkLocation::Container { slot, index };
-            lost.extend(c.chunks.get(index as usize).map(|it| (it.0.id, location)));
+            lost.extend(
+                c.chunks
+                    .get(index as usize)
+                    .map(|(chunk, _)| (chunk.id, location)),
+            );
         }
         t.drop_copies(lost);
     }
@@ -199,11 +217,12 @@ impl ChunkStore {
         if !container::is_valid_chunk_list(chunks, c.len) {
             return Err(ChunkError::ManifestMismatch(sha256));
         }
+
         let data = container::data_path(&self.dir, &sha256);
         // Unlink instead of truncating: a leftover file may be hard-linked to a file still being
         // written.
         let done = disk::remove(&data).and_then(|()| {
-            c.write_sidecar(&self.dir, false)?;
+            c.write_sidecar(&self.dir, InitialPresence::NoChunks)?;
             c.publish_sidecar(&self.dir)?;
             if let Some((file, _)) = &begun {
                 // The marks follow a sync, which also covers the length.
@@ -221,6 +240,7 @@ impl ChunkStore {
             let _cleanup = (disk::remove(&data), disk::remove(&sidecar));
             return Err(io_error("create a container")(e));
         }
+
         let (file, present) = begun.unzip();
         c.file = file.map(Arc::new);
         let mut t = self.table();
@@ -247,7 +267,12 @@ impl ChunkStore {
     /// # Errors
     /// Fails on I/O errors, an unknown container or index, or a hash mismatch.
     pub fn fill(&self, sha256: &Sha256, index: u32, bytes: &[u8]) -> Result<(), ChunkError> {
-        let (slot, chunk, at, is_present) = self.locate_in_container(sha256, index)?;
+        let ContainerPlace {
+            slot,
+            chunk,
+            at,
+            is_present,
+        } = self.locate_in_container(sha256, index)?;
         // Verify even if present: the caller may have a different chunk list for the same SHA-256.
         if bytes.len() != chunk.len as usize || ChunkId::of(bytes) != chunk.id {
             return Err(ChunkError::Mismatch(chunk.id));
@@ -255,7 +280,7 @@ impl ChunkStore {
         if is_present {
             return Ok(());
         }
-        self.fill_verified(sha256, slot, index, (&chunk, at), bytes)
+        self.fill_verified(sha256, slot, index, &chunk, at, bytes)
     }
 
     /// Fills a container chunk from a copy elsewhere in the store. Returns `false` if the store has
@@ -264,7 +289,12 @@ impl ChunkStore {
     /// # Errors
     /// Fails on I/O errors, an unknown container or index, or a damaged copy.
     pub fn fill_from_store(&self, sha256: &Sha256, index: u32) -> Result<bool, ChunkError> {
-        let (slot, chunk, at, is_present) = self.locate_in_container(sha256, index)?;
+        let ContainerPlace {
+            slot,
+            chunk,
+            at,
+            is_present,
+        } = self.locate_in_container(sha256, index)?;
         if is_present {
             return Ok(true);
         }
@@ -274,22 +304,27 @@ impl ChunkStore {
         if bytes.len() != chunk.len as usize {
             return Err(ChunkError::Mismatch(chunk.id));
         }
-        self.fill_verified(sha256, slot, index, (&chunk, at), &bytes)?;
+        self.fill_verified(sha256, slot, index, &chunk, at, &bytes)?;
         Ok(true)
     }
 
-    /// Returns the container slot, chunk, file offset and presence flag for a chunk index.
+    /// Returns the place of the chunk with an index in a file's container.
     pub(super) fn locate_in_container(
         &self,
         sha256: &Sha256,
         index: u32,
-    ) -> Result<(u32, ChunkRef, u64, bool), ChunkError> {
+    ) -> Result<ContainerPlace, ChunkError> {
         let absent = || ChunkError::NoSuchContainer(*sha256, index);
         let t = self.table();
         let found = t.container_of(sha256).filter(|(_, c)| !c.evicting);
         let (slot, c) = found.ok_or_else(absent)?;
         let (chunk, at) = c.chunks.get(index as usize).copied().ok_or_else(absent)?;
-        Ok((slot, chunk, at, c.has(index)))
+        Ok(ContainerPlace {
+            slot,
+            chunk,
+            at,
+            is_present: c.has(index),
+        })
     }
 
     /// Writes verified bytes into a container.
@@ -298,7 +333,8 @@ impl ChunkStore {
         sha256: &Sha256,
         slot: u32,
         index: u32,
-        (chunk, at): (&ChunkRef, u64),
+        chunk: &ChunkRef,
+        at: u64,
         bytes: &[u8],
     ) -> Result<(), ChunkError> {
         let absent = || ChunkError::NoSuchContainer(*sha256, index);
@@ -340,6 +376,7 @@ impl ChunkStore {
             let e = io::Error::other("a concurrent sync failed");
             return Err(io_error("fill a container")(e));
         }
+
         // A concurrent flush may have dropped the descriptor. The next flush must sync the file
         // again.
         c.file = Some(file);
@@ -352,7 +389,9 @@ impl ChunkStore {
     fn is_stored(&self, chunked: &ChunkedFile, as_container: bool) -> bool {
         // A container filled from a peer's manifest may hold different content under the same
         // SHA-256.
-        let is_complete = (self.table().container_of(&chunked.sha256))
+        let is_complete = self
+            .table()
+            .container_of(&chunked.sha256)
             .is_some_and(|(_, c)| c.is_complete() && c.has_chunk_list(&chunked.chunks));
         is_complete || (!as_container && self.missing_chunks(&chunked.chunks, 1).is_empty())
     }
@@ -392,7 +431,9 @@ impl ChunkStore {
         }
         disk::sync(path, &file).map_err(&io)?;
         let guard = self.lock_maintenance();
-        let found = (self.table().container_of(&chunked.sha256))
+        let found = self
+            .table()
+            .container_of(&chunked.sha256)
             .map(|(slot, c)| (slot, c.has_chunk_list(&chunked.chunks)));
         if let Some((slot, true)) = found {
             self.complete_container(path, slot, &chunked.sha256)
@@ -413,6 +454,7 @@ impl ChunkStore {
             // A rename between two names of one file leaves both.
             disk::remove(path)?;
         }
+
         let mut t = self.table();
         t.containers.entry(slot).and_modify(|c| c.is_lent = false);
         let Some(c) = t.containers.get(&slot) else {
@@ -443,7 +485,8 @@ impl ChunkStore {
         let data = container::data_path(&self.dir, &sha256);
         let sidecar = container::sidecar_path(&self.dir, &sha256);
         // Write the sidecar first, so a full disk fails before any destructive step.
-        c.write_sidecar(&self.dir, true).map_err(&io)?;
+        c.write_sidecar(&self.dir, InitialPresence::AllChunks)
+            .map_err(&io)?;
         if replaces_existing {
             match self.evict_locked(guard, &sha256, None, &mut |_| true) {
                 Ok(gone) if gone.lost.is_empty() => {}
@@ -457,6 +500,7 @@ impl ChunkStore {
                 }
             }
         }
+
         // Left behind by an eviction that failed to delete the file.
         if data.exists() {
             self.remove_files(&sha256).map_err(&io)?;

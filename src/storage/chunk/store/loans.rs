@@ -11,21 +11,25 @@ use std::fs::{self, File, Metadata};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 
+use cellfs_base::id::Oid;
+
 use super::container::{data_path, loan_path};
 use super::{ChunkError, ChunkLocation, ChunkStore, disk, io_error};
-use crate::base::id::Oid;
-use crate::storage::chunk::Sha256;
+use crate::chunk::Sha256;
 
 impl ChunkStore {
     /// Returns whether a writer has, or had, the container of a file.
     #[must_use]
     pub fn is_lent(&self, sha256: &Sha256) -> bool {
-        (self.table().container_of(sha256)).is_some_and(|(_, c)| c.is_lent)
+        self.table()
+            .container_of(sha256)
+            .is_some_and(|(_, c)| c.is_lent)
     }
 
     fn list_lent(&self) -> Vec<Sha256> {
         let t = &mut *self.table();
-        (t.lent).retain(|slot| t.containers.get(slot).is_some_and(|c| c.is_lent));
+        t.lent
+            .retain(|slot| t.containers.get(slot).is_some_and(|c| c.is_lent));
         let lent = t.lent.iter().filter_map(|slot| t.containers.get(slot));
         lent.map(|c| c.sha256).collect()
     }
@@ -49,6 +53,7 @@ impl ChunkStore {
         if metadata.nlink() != 2 || !self.is_data_file(sha256, &metadata) {
             return Ok(false);
         }
+
         let mut t = self.table();
         let is_fit = t.container_of(sha256).filter(|(_, c)| {
             c.is_complete() && c.pending.is_empty() && c.head.as_ref() == Some(head)
@@ -64,7 +69,10 @@ impl ChunkStore {
         let marked = disk::create(&loan_path(&self.dir, sha256))
             .and_then(|_| disk::sync_dir(&self.dir.join("containers")));
         if marked.is_err() {
-            (self.table().containers.entry(slot)).and_modify(|c| c.is_lent = false);
+            self.table()
+                .containers
+                .entry(slot)
+                .and_modify(|c| c.is_lent = false);
         }
         marked.map(|()| true).map_err(io)
     }
@@ -80,6 +88,7 @@ impl ChunkStore {
             // The container has been evicted or replaced, so the file is the writer's alone.
             return Ok(());
         }
+
         let t = self.table();
         let found = t.container_of(sha256).filter(|(_, c)| c.is_lent);
         let (slot, c) = found.ok_or_else(|| io(io::ErrorKind::ResourceBusy.into()))?;
@@ -97,7 +106,7 @@ impl ChunkStore {
         self.flush_locked(&guard)?;
         let mut t = self.table();
         for index in indexes {
-            t.mark(slot, *index, false);
+            t.set_present(slot, *index, false);
         }
         t.drop_copies(copies);
         drop(t);
@@ -155,7 +164,10 @@ impl ChunkStore {
             disk::remove(&loan_path(&self.dir, sha256))
         };
         erase().map_err(io_error("erase released chunks"))?;
-        (self.table().containers.entry(slot)).and_modify(|c| c.is_lent = false);
+        self.table()
+            .containers
+            .entry(slot)
+            .and_modify(|c| c.is_lent = false);
         drop(guard);
         for (index, _) in absent {
             self.fill_from_store(sha256, index)?;

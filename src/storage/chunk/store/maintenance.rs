@@ -4,12 +4,13 @@ use std::collections::{BTreeMap, HashSet};
 use std::io;
 use std::sync::MutexGuard;
 
+use cellfs_base::id::Oid;
+use cellfs_base::sync::lock;
+
 use super::container::{self, data_path, sidecar_path};
 use super::read::is_zero_chunk;
 use super::{ChunkError, ChunkLocation, ChunkStore, disk, io_error, is_damage, pack};
-use crate::base::id::Oid;
-use crate::base::sync::lock;
-use crate::storage::chunk::{ChunkId, Sha256};
+use crate::chunk::{ChunkId, Sha256};
 
 /// The result of evicting a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -61,7 +62,9 @@ impl ScrubCursor {
 
     fn parse(text: &str) -> Option<Self> {
         let mut words = text.strip_suffix('\n')?.split(' ');
-        let (kind, which, at) = (words.next()?, words.next()?, words.next()?.parse().ok()?);
+        let kind = words.next()?;
+        let which = words.next()?;
+        let at = words.next()?.parse().ok()?;
         match kind {
             "pack" => Some(Self::Pack(which.parse().ok()?, at)),
             "container" => Some(Self::Container(which.parse().ok()?, at)),
@@ -117,8 +120,9 @@ impl ChunkStore {
         keep: &mut dyn FnMut(&ChunkId) -> bool,
     ) -> Result<ContainerEviction, ChunkError> {
         let mut t = self.table();
-        let found =
-            (t.container_of(sha256)).filter(|(_, c)| head.is_none() || c.head.as_ref() == head);
+        let found = t
+            .container_of(sha256)
+            .filter(|(_, c)| head.is_none() || c.head.as_ref() == head);
         let (slot, c) = found.ok_or(ChunkError::NoSuchContainer(*sha256, 0))?;
         let is_read_here = |index, id| t.is_at(&id, ChunkLocation::Container { slot, index });
         let read_here = c.present().filter(|(index, id)| is_read_here(*index, *id));
@@ -256,7 +260,9 @@ impl ChunkStore {
         while !dead.is_empty() {
             // Work in batches to bound disk usage: add packs until the live data exceeds half a
             // pack.
-            let (mut batch, mut live, mut bytes) = (Vec::new(), Vec::new(), 0);
+            let mut batch = Vec::new();
+            let mut live = Vec::new();
+            let mut bytes = 0;
             while bytes <= self.pack_bytes_max / 2
                 && let Some((n, mut chunks)) = dead.pop_first()
             {
@@ -402,7 +408,11 @@ impl ChunkStore {
 
     /// Returns the live chunks of a pack in offset order, using the pack index if complete.
     fn pack_scrub_items(&self, n: u32) -> Vec<ScrubItem> {
-        let state = (self.table().packs.get(&n)).map(|p| (p.index_len, p.pending.clone()));
+        let state = self
+            .table()
+            .packs
+            .get(&n)
+            .map(|p| (p.index_len, p.pending.clone()));
         let Some((listed, mut records)) = state else {
             return Vec::new();
         };
@@ -450,16 +460,20 @@ impl ChunkStore {
             Err(e) if !is_damage(&e) && e.raw_os_error() != Some(libc::EIO) => return Err(e),
             _ => {}
         }
+
         // A concurrently moved or removed chunk is not damaged.
         let is_there = match d.location {
             ChunkLocation::Pack { .. } => self.table().is_at(&d.id, d.location),
-            ChunkLocation::Container { slot, index } => {
-                (self.table().containers.get(&slot)).is_some_and(|c| c.has(index))
-            }
+            ChunkLocation::Container { slot, index } => self
+                .table()
+                .containers
+                .get(&slot)
+                .is_some_and(|c| c.has(index)),
         };
         if is_there {
             self.discard_damaged(&d.id, d.location);
-            let (id, container) = (d.id, d.container);
+            let id = d.id;
+            let container = d.container;
             out.damaged.push(DamagedChunk { id, container });
         }
         Ok(())

@@ -8,7 +8,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 
 use super::{ChunkError, ChunkLocation, ChunkStore, container, io_error, is_damage, read};
-use crate::storage::chunk::{ChunkId, ChunkedFile};
+use crate::chunk::{ChunkId, ChunkedFile};
 
 /// Returns whether a stored copy differs from the right bytes, or cannot be read.
 fn is_damaged(stored: io::Result<Vec<u8>>, bytes: &[u8]) -> Result<bool, ChunkError> {
@@ -46,7 +46,8 @@ impl ChunkStore {
     /// # Errors
     /// Fails on I/O errors, or if `file` does not match `chunked`.
     pub fn mend_from(&self, file: &File, chunked: &ChunkedFile) -> Result<(), ChunkError> {
-        let (mut end, damaged_before) = (0, self.damaged_count());
+        let mut end = 0;
+        let damaged_before = self.damaged_count();
         for (index, chunk) in (0u32..).zip(&chunked.chunks) {
             let at = end;
             end += u64::from(chunk.len);
@@ -54,11 +55,16 @@ impl ChunkStore {
                 continue;
             }
             let mut bytes = vec![0; chunk.len as usize];
-            (file.read_exact_at(&mut bytes, at)).map_err(io_error("read a file to store"))?;
+            file.read_exact_at(&mut bytes, at)
+                .map_err(io_error("read a file to store"))?;
             // Readers use the file's own container, whichever copy the table names.
             let own = self.locate_in_container(&chunked.sha256, index).ok();
-            let own = own.filter(|it| (it.1, it.2, it.3) == (*chunk, at, true));
-            let own = own.map(|(slot, ..)| ChunkLocation::Container { slot, index });
+            let own =
+                own.filter(|place| place.chunk == *chunk && place.at == at && place.is_present);
+            let own = own.map(|place| ChunkLocation::Container {
+                slot: place.slot,
+                index,
+            });
             let read_own = || container::read(&self.dir, &chunked.sha256, at, chunk.len);
             if let Some(location) = own
                 && is_damaged(read_own(), &bytes)?
@@ -70,9 +76,10 @@ impl ChunkStore {
                 self.put_or_mend(&chunk.id, &bytes)?;
             }
         }
-        match self.damaged_count() == damaged_before {
-            true => Ok(()),
-            false => self.flush(),
+        if self.damaged_count() == damaged_before {
+            Ok(())
+        } else {
+            self.flush()
         }
     }
 

@@ -9,10 +9,11 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use cellfs_base::io_error::ignore_not_found;
+use cellfs_base::{crc, format};
+
 use super::{ChunkLocation, disk};
-use crate::base::io_error::ignore_not_found;
-use crate::base::{crc, format};
-use crate::storage::chunk::{CHUNK_BYTES_MAX, ChunkId, ChunkRef, take, take_u32};
+use crate::chunk::{CHUNK_BYTES_MAX, ChunkId, ChunkRef, take, take_u32};
 
 pub(super) const PACK_MAGIC: &[u8; 8] = b"cellfsP1";
 pub(super) const INDEX_MAGIC: &[u8; 8] = b"cellfsI1";
@@ -49,7 +50,8 @@ impl ChunkIndexRecord {
     }
 
     pub(super) fn location(&self, pack: u32) -> ChunkLocation {
-        let (at, len) = (self.at, self.len);
+        let at = self.at;
+        let len = self.len;
         ChunkLocation::Pack { pack, at, len }
     }
 
@@ -61,7 +63,9 @@ impl ChunkIndexRecord {
 
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         let body = &mut crc::verify_record(bytes)?;
-        let (id, at, len) = (take(body)?, take_u32(body)?, take_u32(body)?);
+        let id = take(body)?;
+        let at = take_u32(body)?;
+        let len = take_u32(body)?;
         let r = Self {
             id: ChunkId(*id),
             at,
@@ -146,7 +150,8 @@ pub(super) fn list_packs(dir: &Path) -> io::Result<Vec<u32>> {
 
 /// Creates an empty pack with an index.
 pub(super) fn create(dir: &Path, n: u32) -> io::Result<ChunkPack> {
-    let (path, index) = (pack_path(dir, n), index_path(dir, n));
+    let path = pack_path(dir, n);
+    let index = index_path(dir, n);
     let made = disk::create(&path).and_then(|file| {
         disk::write(&path, &file, PACK_MAGIC, 0)?;
         let index_file = disk::create(&index)?;
@@ -175,13 +180,15 @@ pub(super) fn create(dir: &Path, n: u32) -> io::Result<ChunkPack> {
 /// frames. Reads only the index and the unindexed tail. Returns `None` if the magic number is
 /// wrong.
 pub(super) fn open(dir: &Path, n: u32) -> io::Result<Option<(ChunkPack, Vec<ChunkIndexRecord>)>> {
-    let (path, index) = (pack_path(dir, n), index_path(dir, n));
+    let path = pack_path(dir, n);
+    let index = index_path(dir, n);
     let file = disk::open(&path)?;
     let size = file.metadata()?.len();
     let mut magic = [0; 8];
     if size < 8 || file.read_exact_at(&mut magic, 0).is_err() || magic != *PACK_MAGIC {
         return Ok(None);
     }
+
     let bytes = ignore_not_found(fs::read(&index))?;
     // The records after a truncation of the pack are dropped, because new frames reuse the offsets.
     let mut records: Vec<_> = decode_index(&bytes)
@@ -203,6 +210,7 @@ pub(super) fn open(dir: &Path, n: u32) -> io::Result<Option<(ChunkPack, Vec<Chun
         // A killed process may have left the index unsynced.
         disk::sync(&index, &index_file)?;
     }
+
     // Recover the frames written after the last flush.
     pack.end = pack.durable;
     let mut bytes = vec![0; CHUNK_BYTES_MAX as usize];

@@ -10,9 +10,10 @@ use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::Mutex;
 
-use crate::base::io_error::ignore_not_found;
-use crate::base::sync::lock;
-use crate::storage::chunk::{CHUNK_BYTES_MAX, ChunkId};
+use cellfs_base::io_error::ignore_not_found;
+use cellfs_base::sync::lock;
+
+use crate::chunk::{CHUNK_BYTES_MAX, ChunkId};
 
 /// Beyond this count, the oldest beginning goes.
 const PARTIAL_CHUNKS_MAX: usize = 64;
@@ -43,7 +44,8 @@ impl PartialChunks {
     /// Returns the beginning of a chunk, which is empty if there is none.
     #[must_use]
     pub fn read(&self, id: &ChunkId) -> Vec<u8> {
-        let (file, mut bytes) = (File::open(self.dir.join(id.to_string())), Vec::new());
+        let file = File::open(self.dir.join(id.to_string()));
+        let mut bytes = Vec::new();
         let read = file.and_then(|it| it.take(CHUNK_BYTES_MAX.into()).read_to_end(&mut bytes));
         read.map_or_else(|_| Vec::new(), |_| bytes)
     }
@@ -53,7 +55,8 @@ impl PartialChunks {
     /// # Errors
     /// Fails on an I/O error.
     pub fn save(&self, id: &ChunkId, bytes: &[u8]) -> io::Result<()> {
-        let (name, mut names) = (id.to_string(), lock(&self.names));
+        let name = id.to_string();
+        let mut names = lock(&self.names);
         // Not the parents: they are missing only if the volume has been removed.
         if !self.dir.is_dir() {
             fs::create_dir(&self.dir)?;
@@ -66,13 +69,16 @@ impl PartialChunks {
         }
         file.write_all_at(bytes, 0)?;
         let excess = names.len().saturating_sub(PARTIAL_CHUNKS_MAX);
-        (names.drain(..excess)).try_for_each(|name| fs::remove_file(self.dir.join(name)))
+        names
+            .drain(..excess)
+            .try_for_each(|name| fs::remove_file(self.dir.join(name)))
     }
 
     /// Removes the beginning of a chunk, if there is one.
     pub fn remove(&self, id: &ChunkId) {
         if self.has(id) {
-            let (name, mut names) = (id.to_string(), lock(&self.names));
+            let name = id.to_string();
+            let mut names = lock(&self.names);
             names.retain(|it| *it != name);
             let _found_again_at_the_next_start = fs::remove_file(self.dir.join(name));
         }
@@ -97,7 +103,8 @@ mod tests {
     fn beginnings_outlast_a_restart_and_stay_few() {
         let dir = tempfile::tempdir().unwrap();
         let open = || PartialChunks::open(dir.path().join("partial"));
-        let (first, id) = (open(), |n: u8| ChunkId([n; 32]));
+        let first = open();
+        let id = |n: u8| ChunkId([n; 32]);
         for n in 0..70 {
             first.save(&id(n), b"begin").unwrap();
         }

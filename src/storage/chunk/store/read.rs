@@ -8,11 +8,12 @@ use std::os::unix::fs::FileExt;
 use std::sync::LazyLock;
 use std::time::SystemTime;
 
+use cellfs_base::id::Oid;
+
 use super::container::{self, ChunkContainer};
 use super::{ChunkError, ChunkStore, disk, io_error};
-use crate::base::id::Oid;
-use crate::storage::chunk::manifest;
-use crate::storage::chunk::{CHUNK_BYTES_MAX, ChunkId, ChunkRef, Sha256};
+use crate::chunk::manifest;
+use crate::chunk::{CHUNK_BYTES_MAX, ChunkId, ChunkRef, Sha256};
 
 /// Maximum number of lookups per acquisition of the table lock.
 const LOOKUP_BATCH: usize = 4096;
@@ -23,6 +24,23 @@ static ZERO_CHUNK_ID: LazyLock<ChunkId> =
 /// Returns whether `id` is the maximum-size zero chunk used for holes.
 pub(super) fn is_zero_chunk(id: &ChunkId) -> bool {
     *id == *ZERO_CHUNK_ID
+}
+
+/// A container that is open for reading.
+#[derive(Debug)]
+pub struct OpenedContainer {
+    /// The container's data, with each chunk at its offset in the large file.
+    pub file: File,
+    /// Whether all chunks were present when the container was opened.
+    pub is_complete: bool,
+}
+
+impl OpenedContainer {
+    /// Returns the file, unless it lacks chunks.
+    #[must_use]
+    pub fn into_complete(self) -> Option<File> {
+        self.is_complete.then_some(self.file)
+    }
 }
 
 /// Size and last use of a container, for eviction decisions.
@@ -44,7 +62,7 @@ impl ChunkStore {
     ///
     /// # Errors
     /// Fails on I/O errors.
-    pub fn container(&self, sha256: &Sha256) -> Result<Option<(File, bool)>, ChunkError> {
+    pub fn container(&self, sha256: &Sha256) -> Result<Option<OpenedContainer>, ChunkError> {
         self.open_container(sha256, |_| true)
     }
 
@@ -57,7 +75,7 @@ impl ChunkStore {
         &self,
         sha256: &Sha256,
         head: &Oid,
-    ) -> Result<Option<(File, bool)>, ChunkError> {
+    ) -> Result<Option<OpenedContainer>, ChunkError> {
         self.cache_head_id(sha256);
         self.open_container(sha256, |c| c.head == Some(*head))
     }
@@ -81,7 +99,8 @@ impl ChunkStore {
     /// Returns whether a complete or partial container with the given chunk list exists.
     #[must_use]
     pub fn has_container(&self, sha256: &Sha256, chunks: &[ChunkRef]) -> bool {
-        (self.table().container_of(sha256))
+        self.table()
+            .container_of(sha256)
             .is_some_and(|(_, c)| !c.evicting && !c.is_lent && c.has_chunk_list(chunks))
     }
 
@@ -101,7 +120,7 @@ impl ChunkStore {
         &self,
         sha256: &Sha256,
         accept: impl Fn(&ChunkContainer) -> bool,
-    ) -> Result<Option<(File, bool)>, ChunkError> {
+    ) -> Result<Option<OpenedContainer>, ChunkError> {
         let t = self.table();
         let found = t.container_of(sha256);
         let Some((_, c)) = found.filter(|(_, c)| !c.evicting && accept(c)) else {
@@ -116,7 +135,7 @@ impl ChunkStore {
         if let Err(e) = disk::touch(&container::sidecar_path(&self.dir, sha256)) {
             tracing::debug!(%sha256, error = %e, "cannot update the last-use time of a container");
         }
-        Ok(Some((file, is_complete)))
+        Ok(Some(OpenedContainer { file, is_complete }))
     }
 
     /// Lists complete and partial containers in arbitrary order. Costs a `stat` per container.

@@ -15,8 +15,8 @@ use super::container::{self, ChunkContainer};
 use super::disk;
 use super::pack::{self, ChunkIndexRecord};
 use super::read::is_zero_chunk;
-use crate::storage::chunk::manifest::PositionedChunk;
-use crate::storage::chunk::{CHUNK_BYTES_MAX, ChunkId, ChunkRef, Sha256};
+use crate::chunk::manifest::PositionedChunk;
+use crate::chunk::{CHUNK_BYTES_MAX, ChunkId, ChunkRef, Sha256};
 
 /// The chunks of a volume. See the module documentation.
 #[derive(Debug)]
@@ -51,7 +51,8 @@ fn list_pack(path: &Path) -> Vec<(ChunkId, u64)> {
         file.as_ref()?.read_exact_at(&mut header, at).ok()?;
         pack::decode_frame_header(&header)
     };
-    let (mut chunks, mut at) = (Vec::new(), pack::PACK_MAGIC.len() as u64);
+    let mut chunks = Vec::new();
+    let mut at = pack::PACK_MAGIC.len() as u64;
     for record in indexed.iter().map(Some).chain([None]) {
         while record.is_none_or(|record| at < u64::from(record.at))
             && let Some((id, len)) = read_frame(at)
@@ -86,7 +87,9 @@ impl ChunkPlaces {
                 _ => continue,
             };
             let file = places.files.len();
-            (places.copies).extend(chunks.into_iter().map(|(id, at)| (id, file, at)));
+            places
+                .copies
+                .extend(chunks.into_iter().map(|(id, at)| (id, file, at)));
             places.files.push(path);
         }
         places.copies.sort_unstable();

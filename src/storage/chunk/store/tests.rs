@@ -15,8 +15,8 @@ use testkit::noise;
 
 use super::maintenance::DamagedChunk;
 use super::*;
-use crate::storage::chunk::cut;
-use crate::storage::chunk::{ChunkRef, ChunkedFile};
+use crate::chunk::cut;
+use crate::chunk::{ChunkRef, ChunkedFile};
 
 /// Returns a small chunk with content determined by `n`.
 pub(super) fn chunk(n: u64) -> (ChunkId, Vec<u8>) {
@@ -71,7 +71,7 @@ fn adopt(c: &ChunkStore, ns: &[u64]) -> Result<Sha256, ChunkError> {
 }
 
 fn content(c: &ChunkStore, sha256: &Sha256) -> Option<(Vec<u8>, bool)> {
-    let (file, is_complete) = c.container(sha256).unwrap()?;
+    let OpenedContainer { file, is_complete } = c.container(sha256).unwrap()?;
     let mut bytes = vec![0; usize::try_from(file.metadata().unwrap().len()).unwrap()];
     file.read_exact_at(&mut bytes, 0).unwrap();
     Some((bytes, is_complete))
@@ -119,6 +119,7 @@ fn mismatched_bytes_are_rejected() {
         assert!(matches!(got, Err(ChunkError::Mismatch(i)) if i == id));
         assert!(!c.has(&id));
     }
+
     let (chunked, _) = file_of(&[1, 2]);
     c.create_container(chunked.sha256, &chunked.chunks).unwrap();
     let got = c.fill(&chunked.sha256, 0, &bytes);
@@ -171,7 +172,7 @@ fn adopt_does_not_copy_the_file() {
     fs::write(&path, &bytes).unwrap();
     let inode = fs::metadata(&path).unwrap().ino();
     c.adopt(&path, &chunked, true).unwrap();
-    let (file, is_complete) = c.container(&chunked.sha256).unwrap().unwrap();
+    let OpenedContainer { file, is_complete } = c.container(&chunked.sha256).unwrap().unwrap();
     assert!(is_complete);
     assert_eq!(file.metadata().unwrap().ino(), inode);
     // Adopting the same content again adds no container.
@@ -288,6 +289,7 @@ fn damage_is_detected_removed_and_repairable() {
     for n in 0..20 {
         c.put(&chunk(n).0, &chunk(n).1).unwrap();
     }
+
     let sha256 = adopt(&c, &[30, 31, 32]).unwrap();
     c.flush().unwrap();
     let Some(ChunkLocation::Pack { pack, at, .. }) = c.table().chunks.get(&chunk(4).0).copied()
@@ -298,7 +300,9 @@ fn damage_is_detected_removed_and_repairable() {
     let data = container::data_path(dir.path(), &sha256);
     flip(&data, chunk(30).1.len() as u64 + 5);
     // Scrub in steps with restarts in between. Every chunk must be read exactly once.
-    let (mut wrong, mut bytes, mut rounds) = (Vec::new(), 0, 0);
+    let mut wrong = Vec::new();
+    let mut bytes = 0;
+    let mut rounds = 0;
     let mut c = c;
     while rounds == 0 {
         let got = c.scrub(1500).unwrap();
@@ -309,6 +313,7 @@ fn damage_is_detected_removed_and_repairable() {
         c.flush().unwrap();
         c = open(dir.path());
     }
+
     let all: u64 = (0..20).chain(30..33).map(|n| chunk(n).1.len() as u64).sum();
     assert_eq!(bytes, all);
     let want = [(4, None), (31, Some(sha256))].map(|(n, container)| DamagedChunk {
@@ -378,7 +383,8 @@ enum FileCorruption {
 }
 
 fn harm() -> impl Strategy<Value = FileCorruption> {
-    let (file, at) = (any::<usize>(), any::<usize>());
+    let file = any::<usize>();
+    let at = any::<usize>();
     prop_oneof![
         4 => (file, at).prop_map(|(f, a)| FileCorruption::Flip(f, a)),
         2 => (file, at).prop_map(|(f, a)| FileCorruption::Cut(f, a)),
@@ -458,7 +464,8 @@ enum ChunkStoreAction {
 }
 
 fn act() -> impl Strategy<Value = ChunkStoreAction> {
-    let (n, f) = (0..24u64, 0..4u8);
+    let n = 0..24u64;
+    let f = 0..4u8;
     prop_oneof![
         6 => n.clone().prop_map(ChunkStoreAction::Put),
         2 => prop::collection::vec(n, 1..8).prop_map(ChunkStoreAction::Remove),
@@ -768,6 +775,7 @@ fn large_files_and_versions_are_deduplicated() {
         let got = disk_bytes(dir.path());
         assert!(got < one, "{got} bytes with a container");
     }
+
     // Add a new version and evict the old container, keeping the old chunks.
     bytes[50 << 20..][..4096].copy_from_slice(&noise(2, 4096));
     let next = bring(&bytes);

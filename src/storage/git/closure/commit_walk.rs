@@ -7,10 +7,11 @@ use std::cmp::Reverse;
 use std::collections::hash_map::Entry;
 use std::collections::{BinaryHeap, HashMap, HashSet, VecDeque};
 
+use cellfs_base::id::Oid;
+
 use super::{find_kind, read_links};
-use crate::base::id::Oid;
-use crate::storage::git::links::CommitLinks;
-use crate::storage::git::objects::{ObjectError, ObjectKind, ObjectStore};
+use crate::git::links::CommitLinks;
+use crate::git::objects::{ObjectError, ObjectKind, ObjectStore};
 
 /// The trees of the peer with which a commit that has lost a parent is compared.
 const SPARE_BASES_MAX: usize = 8;
@@ -45,8 +46,18 @@ impl<'a> MissingCommitWalk<'a> {
         }
     }
 
+    /// Queues a commit that the peer has.
+    pub(super) fn push_theirs(&mut self, id: Oid) -> Result<(), ObjectError> {
+        self.push(id, true)
+    }
+
+    /// Queues a commit that the peer wants.
+    pub(super) fn push_wanted(&mut self, id: Oid) -> Result<(), ObjectError> {
+        self.push(id, false)
+    }
+
     /// Queues a commit. If the peer has the commit, the ancestors visited earlier are marked as the peer's too.
-    pub(super) fn push(&mut self, id: Oid, is_theirs: bool) -> Result<(), ObjectError> {
+    fn push(&mut self, id: Oid, is_theirs: bool) -> Result<(), ObjectError> {
         if let Entry::Vacant(unread) = self.links.entry(id) {
             if find_kind(self.objs, &id)?.is_some_and(|it| it != ObjectKind::Commit) {
                 return Ok(());
@@ -87,7 +98,8 @@ impl<'a> MissingCommitWalk<'a> {
 
     /// Returns the commits reachable from the wanted commits but not from the peer's commits.
     pub(super) fn run(&mut self) -> Result<Vec<Oid>, ObjectError> {
-        let (mut ours, mut steps) = (Vec::new(), 0);
+        let mut ours = Vec::new();
+        let mut steps = 0;
         while !self.open.is_empty() {
             steps += 1;
             let next = match steps % STEPS_PER_TURN {
@@ -136,7 +148,9 @@ impl<'a> MissingCommitWalk<'a> {
                 out.push(id);
             } else if visited.insert(id) {
                 stack.push((id, true));
-                let new = (self.parents_of(&id).iter())
+                let new = self
+                    .parents_of(&id)
+                    .iter()
                     .filter(|p| ours.contains(*p) && !visited.contains(*p));
                 stack.extend(new.map(|p| (*p, false)));
             }
@@ -149,7 +163,7 @@ impl<'a> MissingCommitWalk<'a> {
 mod tests {
     use super::super::tests::commit;
     use super::*;
-    use crate::storage::git::objects::MemoryStore;
+    use crate::git::objects::MemoryStore;
 
     /// Returns the listed commits, and how many commits were read.
     fn walk(store: &MemoryStore, want: Oid, have: Oid) -> (HashSet<Oid>, usize) {
@@ -161,9 +175,11 @@ mod tests {
 
     #[test]
     fn wrong_clocks_do_not_lengthen_the_walk() {
-        let (store, mut random) = (MemoryStore::default(), fastrand::Rng::with_seed(1));
+        let store = MemoryStore::default();
+        let mut random = fastrand::Rng::with_seed(1);
         let tree = store.put(ObjectKind::Tree, Vec::new()).unwrap();
-        let (mut chain, mut base) = (Vec::new(), 0);
+        let mut chain = Vec::new();
+        let mut base = 0;
         for step in 0..4000 {
             if random.usize(..200) == 0 {
                 base = random.u64(..3) * 1_000_000;
@@ -181,7 +197,8 @@ mod tests {
     #[test]
     fn no_commit_is_left_out_whatever_the_times() {
         for seed in 0..50 {
-            let (store, mut random) = (MemoryStore::default(), fastrand::Rng::with_seed(seed));
+            let store = MemoryStore::default();
+            let mut random = fastrand::Rng::with_seed(seed);
             let tree = store.put(ObjectKind::Tree, Vec::new()).unwrap();
             let mut all: Vec<(Oid, HashSet<Oid>)> = Vec::new();
             for _ in 0..100 {
@@ -192,7 +209,8 @@ mod tests {
                 let ancestors = parents.iter().flat_map(|it| it.1.clone()).chain([id]);
                 all.push((id, ancestors.collect()));
             }
-            let (want, have) = (&all[random.usize(..100)], &all[random.usize(..100)]);
+            let want = &all[random.usize(..100)];
+            let have = &all[random.usize(..100)];
             let (listed, _) = walk(&store, want.0, have.0);
             assert!(listed.is_superset(&(&want.1 - &have.1)), "seed {seed}");
             assert!(listed.is_subset(&want.1), "seed {seed}");

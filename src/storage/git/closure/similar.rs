@@ -8,12 +8,12 @@
 
 use std::collections::HashMap;
 
-use gix::bstr::ByteSlice;
+use bstr::ByteSlice;
+use cellfs_base::id::Oid;
 
 use super::{MissingObjects, TreeEntryMap, read_entries, read_links};
-use crate::base::id::Oid;
-use crate::storage::git::objects::{ObjectKind, ObjectStore};
-use crate::storage::git::repo::BareRepo;
+use crate::git::objects::{ObjectKind, ObjectStore};
+use crate::git::repo::BareRepo;
 
 /// A commit with more changed files in one directory is no save.
 pub(super) const FILES_PER_DIRECTORY_MAX: usize = 4;
@@ -42,7 +42,8 @@ pub(super) struct SavedFile {
 /// Returns bases that are better than the `predecessors`. An unreadable object only costs a base.
 #[must_use]
 pub fn find_similar(repo: &BareRepo, missing: &MissingObjects) -> HashMap<Oid, Oid> {
-    let (mut found, mut misses) = (HashMap::new(), 0);
+    let mut found = HashMap::new();
+    let mut misses = 0;
     let size = |id: &Oid| repo.size(id).unwrap_or(0);
     for file in &missing.saved_files {
         let len = size(&file.blob);
@@ -62,7 +63,8 @@ pub fn find_similar(repo: &BareRepo, missing: &MissingObjects) -> HashMap<Oid, O
 
 fn read_directory(repo: &BareRepo, root: Oid, path: &[Vec<u8>]) -> Option<TreeEntryMap> {
     let top = read_entries(repo, &root).ok()?;
-    (path.iter()).try_fold(top, |dir, name| read_entries(repo, &dir.get(name)?.0).ok())
+    path.iter()
+        .try_fold(top, |dir, name| read_entries(repo, &dir.get(name)?.0).ok())
 }
 
 fn find_base(repo: &BareRepo, file: &SavedFile, len: u64) -> Option<Oid> {
@@ -79,39 +81,46 @@ fn find_base(repo: &BareRepo, file: &SavedFile, len: u64) -> Option<Oid> {
     // A temporary name often begins like the real one, so the nearest names come first.
     let after = before.split_off(name);
     let count = usize::try_from(len / BYTES_PER_NEIGHBOR / 2).ok()?;
-    let nearest = (before.into_values().rev().take(count)).chain(after.into_values().take(count));
+    let nearest = before
+        .into_values()
+        .rev()
+        .take(count)
+        .chain(after.into_values().take(count));
     let mut neighbors: Vec<_> = nearest.filter_map(with_size_gap).collect();
-    neighbors.sort_by_key(|it| it.0);
+    neighbors.sort_by_key(|(size_gap, _)| *size_gap);
     neighbors.truncate(COMPARED_NEIGHBORS);
-    let earlier = (commits.take(EARLIER_COMMITS))
+    let earlier = commits
+        .take(EARLIER_COMMITS)
         .filter_map(|commit| with_size_gap(*read_directory(repo, commit.tree, path)?.get(name)?));
     let mut candidates = neighbors
         .into_iter()
         .chain(earlier)
-        .map(|it| it.1)
+        .map(|(_, id)| id)
         .peekable();
     candidates.peek()?;
     let content = repo.get(&file.blob, ObjectKind::Blob).ok()?;
     let samples = [1, 2, 3].map(|it| &content[content.len() / 4 * it..][..SAMPLE_BYTES]);
     candidates.find(|id| {
         let other = repo.get(id, ObjectKind::Blob).unwrap_or_default();
-        samples.iter().filter(|it| other.contains_str(it)).count() >= 2
+        samples
+            .iter()
+            .filter(|sample| other.contains_str(sample))
+            .count()
+            >= 2
     })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::git::closure::missing_with_predecessors;
-    use crate::storage::git::objects::{RemovedObjects, id_of};
+    use crate::git::closure::missing_with_predecessors;
+    use crate::git::objects::{RemovedObjects, id_of};
 
     /// Commits each state of a directory. Returns the base found for the last entry of the last state.
     fn base_after(states: &[&[(&str, &[u8])]]) -> Option<Oid> {
         let dir = tempfile::tempdir().unwrap();
-        let (repo, mut commits) = (
-            BareRepo::create(&dir.path().join("r")).unwrap(),
-            Vec::<Oid>::new(),
-        );
+        let repo = BareRepo::create(&dir.path().join("r")).unwrap();
+        let mut commits = Vec::<Oid>::new();
         let put = |kind, bytes: Vec<u8>| repo.put(kind, bytes).unwrap();
         for files in states {
             let entries = files.iter().flat_map(|(name, bytes)| {
@@ -128,6 +137,7 @@ mod tests {
             let text = format!("tree {tree}\n{parent}author {who}\ncommitter {who}\n\nm\n");
             commits.push(put(ObjectKind::Commit, text.into()));
         }
+
         let (have, want) = commits.split_at(commits.len() - 1);
         let missing =
             missing_with_predecessors(&repo, want, have, &RemovedObjects::default()).unwrap();
@@ -139,7 +149,9 @@ mod tests {
     fn old_version_is_found_however_the_file_was_saved() {
         let mut noise = vec![0; 100_000];
         blake3::Hasher::new().finalize_xof().fill(&mut noise);
-        let (old, other, new) = (&noise[..50_000], &noise[50_010..], &noise[10..50_000]);
+        let old = &noise[..50_000];
+        let other = &noise[50_010..];
+        let new = &noise[10..50_000];
         let base = Some(id_of(ObjectKind::Blob, old));
         let start = &[("a", other), ("text", old)];
         assert_eq!(

@@ -5,15 +5,20 @@
 
 use std::collections::{BTreeSet, HashSet};
 
-use super::read_links;
-use crate::base::id::Oid;
-use crate::storage::git::links::{TreeCursor, parse_tag, parse_tree};
-use crate::storage::git::objects::{
-    GitObject, ObjectError, ObjectKind, ObjectStore, RemovedObjects,
-};
+use cellfs_base::id::Oid;
 
-/// An object, the kind that its referrer declares, and for a tree what was at its path before.
-type PendingObject = (Oid, Option<ObjectKind>, Option<Oid>);
+use super::read_links;
+use crate::git::links::{TreeCursor, parse_tag, parse_tree};
+use crate::git::objects::{GitObject, ObjectError, ObjectKind, ObjectStore, RemovedObjects};
+
+/// An object that awaits its check.
+struct PendingObject {
+    id: Oid,
+    /// The kind that the referrer declares.
+    expected: Option<ObjectKind>,
+    /// For a tree, the tree that was at its path before.
+    earlier: Option<Oid>,
+}
 
 /// Checks connectivity: every object reachable from `want` or `new` must be in `new` or `held`.
 ///
@@ -43,11 +48,23 @@ pub fn verify_around(
     new: &BTreeSet<Oid>,
     removed: &RemovedObjects,
 ) -> Result<BTreeSet<Oid>, ObjectError> {
-    let (mut shallow, mut seen, mut queued_trees) =
-        (BTreeSet::new(), HashSet::new(), HashSet::new());
+    let mut shallow = BTreeSet::new();
+    let mut seen = HashSet::new();
+    let mut queued_trees = HashSet::new();
     let roots = new.iter().chain(want);
-    let mut stack: Vec<PendingObject> = roots.map(|id| (*id, None, None)).collect();
-    while let Some((id, expected, earlier)) = stack.pop() {
+    let mut stack: Vec<PendingObject> = roots
+        .map(|id| PendingObject {
+            id: *id,
+            expected: None,
+            earlier: None,
+        })
+        .collect();
+    while let Some(PendingObject {
+        id,
+        expected,
+        earlier,
+    }) = stack.pop()
+    {
         let is_done = expected.is_none() && queued_trees.contains(&id);
         if is_done || !seen.insert((id, expected)) {
             continue;
@@ -71,17 +88,21 @@ pub fn verify_around(
             ObjectKind::Blob => {}
             ObjectKind::Tag => {
                 let (target, kind) = parse_tag(&id, &o.data)?;
-                stack.push((target, Some(kind), None));
+                stack.push(PendingObject {
+                    id: target,
+                    expected: Some(kind),
+                    earlier: None,
+                });
             }
             ObjectKind::Commit => {
                 let l = read_links(objs, &id)?;
                 let first_parent = l.parents.first().and_then(|it| read_links(objs, it).ok());
                 // The parents are pushed last, so that their trees are checked first.
-                stack.push((
-                    l.tree,
-                    Some(ObjectKind::Tree),
-                    first_parent.map(|it| it.tree),
-                ));
+                stack.push(PendingObject {
+                    id: l.tree,
+                    expected: Some(ObjectKind::Tree),
+                    earlier: first_parent.map(|it| it.tree),
+                });
                 for parent in l.parents {
                     if removed.edges.contains(&(id, parent))
                         && !new.contains(&parent)
@@ -89,13 +110,17 @@ pub fn verify_around(
                     {
                         shallow.insert(id);
                     } else {
-                        stack.push((parent, Some(ObjectKind::Commit), None));
+                        stack.push(PendingObject {
+                            id: parent,
+                            expected: Some(ObjectKind::Commit),
+                            earlier: None,
+                        });
                     }
                 }
             }
             ObjectKind::Tree => {
                 let earlier = earlier.filter(|it| !new.contains(it) || queued_trees.contains(it));
-                queue_entries(objs, (&id, &o), earlier, &mut stack)?;
+                queue_entries(objs, &id, &o, earlier, &mut stack)?;
                 queued_trees.insert(id);
             }
         }
@@ -106,7 +131,8 @@ pub fn verify_around(
 /// Queues the entries of a tree that its `earlier` version lacks.
 fn queue_entries(
     objs: &dyn ObjectStore,
-    (id, tree): (&Oid, &GitObject),
+    id: &Oid,
+    tree: &GitObject,
     earlier: Option<Oid>,
     stack: &mut Vec<PendingObject>,
 ) -> Result<(), ObjectError> {
@@ -118,10 +144,14 @@ fn queue_entries(
         let entry = entry?;
         let before = cursor
             .seek(&entry)
-            .filter(|it| it.1 == entry.kind)
-            .map(|it| it.0);
+            .filter(|(_, kind)| *kind == entry.kind)
+            .map(|(id, _)| id);
         if entry.kind != ObjectKind::Commit && before != Some(entry.id) {
-            stack.push((entry.id, Some(entry.kind), before));
+            stack.push(PendingObject {
+                id: entry.id,
+                expected: Some(entry.kind),
+                earlier: before,
+            });
         }
     }
     Ok(())

@@ -6,13 +6,14 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use cellfs_base::bytes_lru::BytesLru;
+use cellfs_base::id::Oid;
+
 use super::{BUFFERED_BLOB_BYTES_MAX, IncomingError, QuarantinedPack, check_count, format_error};
-use crate::base::bytes_lru::BytesLru;
-use crate::base::id::Oid;
-use crate::storage::git::check;
-use crate::storage::git::objects::{GitObject, MemoryStore, ObjectKind, id_of};
-use crate::storage::git::pack::{PackWriter, SharedRange};
-use crate::storage::git::repo::BareRepo;
+use crate::git::check;
+use crate::git::objects::{GitObject, MemoryStore, ObjectKind, id_of};
+use crate::git::pack::{PackWriter, SharedRange};
+use crate::git::repo::BareRepo;
 
 /// Further trees, commits and tags are read from the pack again.
 const KEPT_STRUCTURE_BYTES_MAX: usize = if cfg!(test) { 4 << 10 } else { 64 << 20 };
@@ -57,7 +58,8 @@ impl QuarantineBuilder {
         data: Vec<u8>,
         delta: Option<(u32, &[SharedRange])>,
     ) -> Result<(), IncomingError> {
-        let (id, position) = (id_of(kind, &data), self.ids.len());
+        let id = id_of(kind, &data);
+        let position = self.ids.len();
         if id.is_null() || !self.ids.insert(id) {
             return Err(format_error("duplicate or colliding object"));
         }
@@ -67,10 +69,12 @@ impl QuarantineBuilder {
         match delta
             .and_then(|(distance, shared)| Some((position.checked_sub(distance as usize)?, shared)))
         {
-            Some(base) => self.writer.add_similar(id, kind, &data, base)?,
+            Some((base, shared)) => self.writer.add_similar(id, kind, &data, base, shared)?,
             None => self.writer.add_with_id(id, kind, &data)?,
         }
-        let (len, data) = (data.len(), Arc::new(data));
+
+        let len = data.len();
+        let data = Arc::new(data);
         if kind != ObjectKind::Blob && self.structure_bytes + len <= KEPT_STRUCTURE_BYTES_MAX {
             self.structure_bytes += len;
             self.structure.insert(id, GitObject { kind, data });
@@ -79,6 +83,7 @@ impl QuarantineBuilder {
         if kind != ObjectKind::Blob {
             self.spilled.insert(id);
         }
+
         // A whole object is read back quickly.
         if delta.is_some() {
             self.recent

@@ -3,8 +3,9 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
+use cellfs_base::id::Oid;
+
 use super::{GitObject, ObjectError, ObjectKind, ObjectStore};
-use crate::base::id::Oid;
 
 /// The objects that other objects may name although no node has to store them.
 #[derive(Debug, Default, Clone)]

@@ -5,7 +5,7 @@
 
 use std::io;
 
-use crate::base::limit::OBJECT_BYTES_MAX;
+use cellfs_base::limit::OBJECT_BYTES_MAX;
 
 /// The most literal bytes in one instruction.
 const INSERTED_BYTES_MAX: usize = 0x7f;
@@ -42,7 +42,8 @@ fn write_insertion(bytes: &[u8], out: &mut Vec<u8>) {
 
 /// Encodes an object. `shared` is in the order of the object, and does not overlap there.
 pub(super) fn encode(base_len: usize, object: &[u8], shared: &[SharedRange]) -> Vec<u8> {
-    let (mut out, mut done) = (Vec::new(), 0);
+    let mut out = Vec::new();
+    let mut done = 0;
     write_size(base_len, &mut out);
     write_size(object.len(), &mut out);
     for range in shared {
@@ -60,7 +61,7 @@ pub(super) fn encode(base_len: usize, object: &[u8], shared: &[SharedRange]) -> 
 }
 
 /// Reconstructs an object.
-pub(in crate::storage::git) fn apply(base: &[u8], delta: &[u8]) -> io::Result<Vec<u8>> {
+pub(in crate::git) fn apply(base: &[u8], delta: &[u8]) -> io::Result<Vec<u8>> {
     try_apply(base, delta).ok_or_else(|| io::Error::other("a delta in a pack is damaged"))
 }
 
@@ -70,10 +71,12 @@ fn try_apply(base: &[u8], mut delta: &[u8]) -> Option<Vec<u8>> {
         let digits = delta.split_off(..=last)?.iter().rev();
         Some(digits.fold(0, |size, it| size << 7 | usize::from(it & 0x7f)))
     };
-    let (base_len, len) = (read_size()?, read_size()?);
+    let base_len = read_size()?;
+    let len = read_size()?;
     if base_len != base.len() || len as u64 > OBJECT_BYTES_MAX {
         return None;
     }
+
     let mut out = Vec::with_capacity(len.min(base.len() + delta.len()));
     while let Some(&flags) = delta.split_off_first() {
         let mut read_number = |bits: std::ops::Range<u8>| {
@@ -114,7 +117,8 @@ mod tests {
             base in vec(any::<u8>(), 300..400),
             parts in vec((vec(any::<u8>(), 0..300), 0usize..150, 0usize..150), 0..5),
         ) {
-            let (mut object, mut shared) = (Vec::new(), Vec::new());
+            let mut object = Vec::new();
+            let mut shared = Vec::new();
             for (inserted, from, len) in parts {
                 object.extend(inserted);
                 shared.push(SharedRange { at: object.len(), from, len });
@@ -133,7 +137,9 @@ mod tests {
     #[test]
     fn long_copy_is_split() {
         let base: Vec<u8> = (0..=250).cycle().take(COPIED_BYTES_MAX + 1000).collect();
-        let (at, from, len) = (0, 1, base.len() - 1);
+        let at = 0;
+        let from = 1;
+        let len = base.len() - 1;
         let delta = encode(base.len(), &base[1..], &[SharedRange { at, from, len }]);
         assert!(delta.len() < 30 && apply(&base, &delta).unwrap() == base[1..]);
     }

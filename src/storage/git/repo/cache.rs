@@ -1,8 +1,9 @@
 //! The cache of decoded objects.
 
-use crate::base::bytes_lru::BytesLru;
-use crate::base::id::Oid;
-use crate::storage::git::objects::GitObject;
+use cellfs_base::bytes_lru::BytesLru;
+use cellfs_base::id::Oid;
+
+use crate::git::objects::GitObject;
 
 /// Largest object in the cache of small objects.
 const SMALL_OBJECT_BYTES_MAX: usize = 64 << 10;

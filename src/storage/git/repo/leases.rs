@@ -6,8 +6,9 @@
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
+use cellfs_base::sync::lock;
+
 use super::BareRepo;
-use crate::base::sync::lock;
 
 #[derive(Debug, Default)]
 struct LeaseCounts {
@@ -48,7 +49,9 @@ impl BareRepo {
     #[must_use]
     pub fn lease(&self) -> ObjectLease {
         let table = &self.leases;
-        let counts = (table.changed).wait_while(lock(&table.counts), |it| it.is_excluded);
+        let counts = table
+            .changed
+            .wait_while(lock(&table.counts), |it| it.is_excluded);
         counts.unwrap_or_else(PoisonError::into_inner).leases += 1;
         ObjectLease(table.clone())
     }
@@ -61,8 +64,9 @@ impl BareRepo {
             return None;
         }
         let permit = PrunePermit(table.clone());
-        let wait =
-            (table.changed).wait_timeout_while(lock(&table.counts), timeout, |it| it.leases > 0);
+        let wait = table
+            .changed
+            .wait_timeout_while(lock(&table.counts), timeout, |it| it.leases > 0);
         let leases = wait.unwrap_or_else(PoisonError::into_inner).0.leases;
         (leases == 0).then_some(permit)
     }

@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeSet, HashSet};
 
+use cellfs_base::id::Oid;
+use cellfs_base::sync::read_lock;
+
 use super::BareRepo;
-use crate::base::id::Oid;
-use crate::base::sync::read_lock;
-use crate::storage::git::objects::ObjectError;
+use crate::git::objects::ObjectError;
 
 /// Shorter prefixes match too many objects.
 const PREFIX_DIGITS_MIN: usize = 4;
@@ -16,7 +17,7 @@ impl BareRepo {
     /// # Errors
     /// Fails if the store cannot be read.
     pub fn find_by_prefix(&self, hex: &str) -> Result<Vec<Oid>, ObjectError> {
-        let prefix = gix::hash::Prefix::from_hex(&hex.to_ascii_lowercase()).ok();
+        let prefix = gix_hash::Prefix::from_hex(&hex.to_ascii_lowercase()).ok();
         let Some(prefix) = prefix.filter(|_| hex.len() >= PREFIX_DIGITS_MIN) else {
             return Ok(Vec::new());
         };
@@ -32,6 +33,7 @@ impl BareRepo {
             out.extend(self.salvaged_ids().filter(|id| fits(&id)));
             return Ok(out.into_iter().collect());
         }
+
         let found = self.search_packs(|h| {
             let mut all = HashSet::new();
             h.lookup_prefix(prefix, Some(&mut all))
@@ -46,7 +48,7 @@ impl BareRepo {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::git::objects::{MemoryStore, ObjectKind, ObjectStore};
+    use crate::git::objects::{MemoryStore, ObjectKind, ObjectStore};
 
     #[test]
     fn prefix_lookup_finds_held_and_packed_objects() {

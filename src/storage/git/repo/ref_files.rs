@@ -4,9 +4,10 @@ use std::fs;
 use std::io::{self, ErrorKind, Write};
 use std::path::Path;
 
+use cellfs_base::durable;
+use cellfs_base::id::Oid;
+
 use super::BareRepo;
-use crate::base::durable;
-use crate::base::id::Oid;
 
 impl BareRepo {
     /// Sets or removes a ref file. Refs are a projection of the head records, so they are
@@ -61,7 +62,8 @@ impl BareRepo {
     /// # Errors
     /// If the file system fails.
     pub fn set_head(&self, branch: &str) -> io::Result<()> {
-        let (path, text) = (self.path.join("HEAD"), format!("ref: {branch}\n"));
+        let path = self.path.join("HEAD");
+        let text = format!("ref: {branch}\n");
         if fs::read(&path).is_ok_and(|old| old == text.as_bytes()) {
             return Ok(());
         }

@@ -8,14 +8,13 @@ use std::io;
 use std::path::Path;
 use std::sync::{Arc, Mutex, RwLock};
 
+use cellfs_base::durable;
+use cellfs_base::id::Oid;
+use cellfs_base::io_error::ignore_not_found;
+use cellfs_base::sync::{lock, read_lock, write_lock};
+
 use super::BareRepo;
-use crate::base::durable;
-use crate::base::id::Oid;
-use crate::base::io_error::ignore_not_found;
-use crate::base::sync::{lock, read_lock, write_lock};
-use crate::storage::git::objects::{
-    GitObject, ObjectError, ObjectKind, ObjectStore, RemovedObjects,
-};
+use crate::git::objects::{GitObject, ObjectError, ObjectKind, ObjectStore, RemovedObjects};
 
 const SHALLOW_FILE: &str = "shallow";
 
@@ -92,7 +91,7 @@ impl BareRepo {
         self.edit_shallow(|all| all.extend(commits))
     }
 
-    pub(in crate::storage::git) fn edit_shallow(
+    pub(in crate::git) fn edit_shallow(
         &self,
         edit: impl FnOnce(&mut HashSet<Oid>),
     ) -> io::Result<()> {
@@ -102,6 +101,7 @@ impl BareRepo {
         if all == *read_lock(&self.removed.shallow) {
             return Ok(());
         }
+
         let path = self.path.join(SHALLOW_FILE);
         if all.is_empty() {
             // For git, an empty file still marks a shallow repository.
@@ -127,9 +127,10 @@ impl BareRepo {
 
     /// Fails if an object that the repository lacks was purged.
     pub(super) fn check_missing(&self, id: &Oid) -> Result<(), ObjectError> {
-        match self.declared_removed().blobs.contains(id) {
-            true => Err(ObjectError::Purged(*id)),
-            false => Ok(()),
+        if self.declared_removed().blobs.contains(id) {
+            Err(ObjectError::Purged(*id))
+        } else {
+            Ok(())
         }
     }
 }

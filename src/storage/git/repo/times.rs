@@ -7,10 +7,11 @@ use std::io;
 use std::path::Path;
 use std::sync::Mutex;
 
+use cellfs_base::commit_time::{ARRIVAL_BYTES, CommitTimes};
+use cellfs_base::record_file::RecordFile;
+use cellfs_base::sync::lock;
+
 use super::BareRepo;
-use crate::base::commit_time::{ARRIVAL_BYTES, CommitTimes};
-use crate::base::record_file::RecordFile;
-use crate::base::sync::lock;
 
 const TIMES_FILE: &str = "cellfs-times";
 const MAGIC: [u8; 8] = *b"cellfsT1";
@@ -24,7 +25,8 @@ pub(super) struct RepoTimes {
 
 impl RepoTimes {
     pub(super) fn load(repo: &Path) -> Self {
-        let (times, path) = (CommitTimes::default(), repo.join(TIMES_FILE));
+        let times = CommitTimes::default();
+        let path = repo.join(TIMES_FILE);
         let file = times.update(|log| RecordFile::open(path, MAGIC, |record| log.load(record)));
         if let Err(error) = &file {
             tracing::warn!(%error, "ignoring the recorded times of commits");
@@ -59,9 +61,10 @@ impl BareRepo {
         };
         let saved = usize::try_from(file.records()).unwrap_or(usize::MAX);
         let records = self.commit_times().update(|log| log.seal(saved));
-        match records.is_empty() {
-            true => Ok(()),
-            false => file.append(&records),
+        if records.is_empty() {
+            Ok(())
+        } else {
+            file.append(&records)
         }
     }
 }

@@ -4,19 +4,20 @@
 
 use std::collections::BTreeSet;
 
-use crate::base::id::Oid;
-use crate::base::path::VolumePath;
-use crate::base::stamp::Stamp;
-use crate::base::sync::lock;
-use crate::model::lifetime::VersionLifetime;
-use crate::model::record::model::FileKind;
-use crate::model::record::removal::PurgeScope;
-use crate::storage::chunk::Sha256;
-use crate::storage::git::objects::ObjectStore;
-use crate::volume::VolumeResult;
-use crate::volume::removal::select::PurgeSearch;
-use crate::volume::removal::{HistoryRemover, UNCOMPACTED_FILE, git_blob, write_ids};
-use crate::volume::versions::VersionIndex;
+use cellfs_base::id::Oid;
+use cellfs_base::path::VolumePath;
+use cellfs_base::stamp::Stamp;
+use cellfs_base::sync::lock;
+use cellfs_model::lifetime::VersionLifetime;
+use cellfs_model::record::model::FileKind;
+use cellfs_model::record::removal::PurgeScope;
+use cellfs_storage::chunk::Sha256;
+use cellfs_storage::git::objects::ObjectStore;
+
+use crate::VolumeResult;
+use crate::removal::select::PurgeSearch;
+use crate::removal::versions::VersionIndex;
+use crate::removal::{HistoryRemover, UNCOMPACTED_FILE, git_blob, write_ids};
 
 impl HistoryRemover {
     /// Returns the large versions in `scope` whose commits are cut off. No purge can list them, but
@@ -29,10 +30,12 @@ impl HistoryRemover {
         index: &VersionIndex,
         scope: &PurgeScope,
     ) -> VolumeResult<Vec<Sha256>> {
-        let (view, removals) = (self.store.view(), self.removals()?);
+        let view = self.store.view();
+        let removals = self.removals()?;
         if removals.points.is_empty() || index.contents().is_empty() {
             return Ok(Vec::new());
         }
+
         let search = PurgeSearch::new(self, &view, &[])?;
         let (_, files) = search.search_records(&removals, &VolumePath::new(&scope.path)?)?;
         let times = self.store.commit_times();
@@ -81,9 +84,10 @@ impl HistoryRemover {
     /// Fails on an I/O error.
     pub fn set_uncompacted(&self, note: Oid, is_uncompacted: bool) -> VolumeResult<()> {
         let mut notes = self.uncompacted_purges();
-        let is_changed = match is_uncompacted {
-            true => notes.insert(note),
-            false => notes.remove(&note),
+        let is_changed = if is_uncompacted {
+            notes.insert(note)
+        } else {
+            notes.remove(&note)
         };
         if is_changed {
             write_ids(&self.store.dir.join(UNCOMPACTED_FILE), &notes)?;

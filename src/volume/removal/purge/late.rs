@@ -6,32 +6,33 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
+use cellfs_base::id::{FileId, Oid};
+use cellfs_base::path::VolumePath;
+use cellfs_model::record::commit::{has_seen, join_seen};
+use cellfs_model::record::commit_graph::GraphCache;
+use cellfs_model::record::refs::RefValue;
+use cellfs_model::record::removal::findings::{PurgeFindings, UnlistedFate, UnlistedVersion};
+use cellfs_model::record::removal::{HistoryRemovals, PurgeOrder};
+use cellfs_storage::git::objects::ObjectStore;
+
 use super::places::{PlacedBlob, added_by, find_other_names, is_within};
 use super::{ActivePurge, content_hash, has_content, records_with};
-use crate::base::id::{FileId, Oid};
-use crate::base::path::VolumePath;
-use crate::model::record::commit::{has_seen, join_seen};
-use crate::model::record::commit_graph::GraphCache;
-use crate::model::record::refs::RefValue;
-use crate::model::record::removal::findings::{PurgeFindings, UnlistedFate, UnlistedVersion};
-use crate::model::record::removal::{HistoryRemovals, PurgeOrder};
-use crate::storage::git::objects::ObjectStore;
-use crate::volume::VolumeResult;
-use crate::volume::removal::kept::walk_records;
-use crate::volume::removal::select::{FoundContent, FoundContents, PurgeSearch};
-use crate::volume::removal::{HistoryRemover, git_blob};
-use crate::volume::view::{HeadInfo, View};
+use crate::VolumeResult;
+use crate::history::view::{HeadInfo, View};
+use crate::removal::kept::walk_records;
+use crate::removal::select::{FoundContent, FoundContents, PurgeSearch};
+use crate::removal::{HistoryRemover, git_blob};
 
 /// The most paths that are named for content which stays anyway.
 const NAMED_PATHS_MAX: usize = 10;
 
 /// The effects of a view's purges on the heads that have not seen the purges.
 #[derive(Debug, Default)]
-pub(in crate::volume::removal) struct LateEffects {
-    pub(in crate::volume::removal) purges: Vec<ActivePurge>,
+pub(in crate::removal) struct LateEffects {
+    pub(in crate::removal) purges: Vec<ActivePurge>,
     /// The further content to erase.
-    pub(in crate::volume::removal) extension: PurgeOrder,
-    pub(in crate::volume::removal) findings: PurgeFindings,
+    pub(in crate::removal) extension: PurgeOrder,
+    pub(in crate::removal) findings: PurgeFindings,
 }
 
 /// Which unlisted versions a purge may remove from the purged path.
@@ -97,26 +98,31 @@ fn reach_of(removals: &HistoryRemovals, note: &RefValue, order: &PurgeOrder) -> 
 
 impl HistoryRemover {
     /// Examines the heads that have not seen some purge of the view.
-    pub(in crate::volume::removal) fn examine_late_heads(
+    pub(in crate::removal) fn examine_late_heads(
         &self,
         view: &View,
         removals: &HistoryRemovals,
     ) -> VolumeResult<LateEffects> {
         let is_informed = |head: &HeadInfo, note: &RefValue| head.has_seen(note.stamp.dot());
         let mut open: Vec<_> = removals.purges.iter().collect();
-        open.retain(|it| !view.heads.iter().all(|head| is_informed(head, &it.0)));
+        open.retain(|(note, _)| !view.heads.iter().all(|head| is_informed(head, note)));
         let mut whole_paths = Vec::new();
         for (note, order) in &open {
             if reach_of(removals, note, order) == PurgeReach::WholePath {
                 whole_paths.push(VolumePath::new(&order.label)?);
             }
         }
+
         let mut effects = LateEffects::default();
         for (note, order) in open {
             let roots = removals.extended_by(note).cloned();
             let roots = roots.unwrap_or_else(|| [note.to].into());
             let mut targets = whole_paths.clone();
-            for (_, root) in removals.purges.iter().filter(|it| roots.contains(&it.0.to)) {
+            for (_, root) in removals
+                .purges
+                .iter()
+                .filter(|(note, _)| roots.contains(&note.to))
+            {
                 targets.push(VolumePath::new(&root.label)?);
             }
             let informed = view.heads.iter().filter(|head| is_informed(head, note));
@@ -139,12 +145,13 @@ impl HistoryRemover {
 
     /// Returns the versions that new purges of release 0.1.0 would take from other paths of `view`. Release 0.1.0 lists
     /// no such path.
-    pub(in crate::volume::removal) fn find_endangered_versions(
+    pub(in crate::removal) fn find_endangered_versions(
         &self,
         view: &View,
         arrived: &HistoryRemovals,
     ) -> VolumeResult<BTreeSet<UnlistedVersion>> {
-        let (objs, mut versions) = (&*view.stage, BTreeSet::new());
+        let objs = &*view.stage;
+        let mut versions = BTreeSet::new();
         for (note, order) in &arrived.purges {
             if view.contains(&[note.stamp.dot()]) || arrived.findings_beside(note).is_some() {
                 continue;
@@ -160,7 +167,7 @@ impl HistoryRemover {
             let commits = self.trace_blobs(view, search.commit_ids(), &wanted)?;
             // Release 0.1.0 does list a file's content under the file's earlier names.
             let names = find_other_names(&commits, is_target);
-            let names: BTreeSet<_> = names.into_iter().map(|it| it.0).collect();
+            let names: BTreeSet<_> = names.into_iter().map(|(path, _)| path).collect();
             for (path, blob) in added_by(&commits) {
                 if !is_target(&path) && !names.contains(&path) {
                     versions.insert(UnlistedVersion {
@@ -188,9 +195,12 @@ impl LateExamination<'_> {
         order: &PurgeOrder,
         whole_paths: &[VolumePath],
     ) -> VolumeResult<()> {
-        let (remover, view, informed) = (self.remover, self.view, self.active.informed.clone());
+        let remover = self.remover;
+        let view = self.view;
+        let informed = self.active.informed.clone();
         let search = PurgeSearch::new(remover, view, &informed)?;
-        let (target, mut found) = (VolumePath::new(&order.label)?, FoundContents::default());
+        let target = VolumePath::new(&order.label)?;
+        let mut found = FoundContents::default();
         if self.reach != PurgeReach::Extension {
             found = search.versions_of(removals, &target)?;
             remover.narrow(view, &mut found, &target, None)?;
@@ -210,7 +220,8 @@ impl LateExamination<'_> {
                 self.active.spared.insert(place);
             }
         }
-        let (nowhere, count) = (BlobPlaces::default(), self.effects.extension.blobs.len());
+        let nowhere = BlobPlaces::default();
+        let count = self.effects.extension.blobs.len();
         let places_of = |id: &Oid| places.get(id).unwrap_or(&nowhere);
         for id in &order.blobs {
             self.judge_listed(*id, places_of(id))?;
@@ -241,8 +252,11 @@ impl LateExamination<'_> {
         wanted: &HashSet<Oid>,
         has_unlisted: bool,
     ) -> VolumeResult<BTreeMap<Oid, BlobPlaces>> {
-        let (remover, view, informed) = (self.remover, self.view, &self.active.informed);
-        let (objs, src) = (&*view.stage, remover.store.source(view));
+        let remover = self.remover;
+        let view = self.view;
+        let informed = &self.active.informed;
+        let objs = &*view.stage;
+        let src = remover.store.source(view);
         let seen = join_seen(informed.iter().map(|head| head.seen.as_slice()));
         let mut places: BTreeMap<Oid, BlobPlaces> = BTreeMap::new();
         for (record, blobs) in records_with(src, &view.state, &|id| wanted.contains(id))? {
@@ -269,7 +283,7 @@ impl LateExamination<'_> {
         let cache = GraphCache::default();
         let graph = cache.over(objs);
         let heads = view.head_ids();
-        let (_, shared) = walk_records(objs, heads, |stamp| has_seen(&seen, stamp.dot()))?;
+        let shared = walk_records(objs, heads, |stamp| has_seen(&seen, stamp.dot()))?.ends;
         let shared: Vec<Oid> = shared.iter().map(|record| record.id).collect();
         let informed: Vec<Oid> = informed.iter().map(|head| head.id).collect();
         let cut: HashSet<Oid> = graph.range(&shared, &informed)?.into_iter().collect();
@@ -347,7 +361,7 @@ impl LateExamination<'_> {
             if stays && !self.is_target(path) {
                 self.active.spared.insert((path.clone(), blob));
             }
-            self.report(path, blob, stays)?;
+            self.report(path, blob, fate_of(stays))?;
         }
         Ok(())
     }
@@ -362,7 +376,8 @@ impl LateExamination<'_> {
         if self.is_written_again(places) {
             return Ok(());
         }
-        let has_target = |paths: &BTreeSet<VolumePath>| paths.iter().any(|it| self.is_target(it));
+        let has_target =
+            |paths: &BTreeSet<VolumePath>| paths.iter().any(|path| self.is_target(path));
         let is_inherited = has_target(&places.cut) && places.current.is_empty();
         match self.reach {
             PurgeReach::WholePath => self.remove(blob, Some(&content.path), places),
@@ -374,7 +389,7 @@ impl LateExamination<'_> {
             _ => {
                 let shown = places.current.iter().flat_map(|it| &it.paths);
                 let shown = shown.map(|[shown, _]| shown).find(|it| self.is_target(it));
-                self.report(shown.unwrap_or(&content.path), blob, true)
+                self.report(shown.unwrap_or(&content.path), blob, UnlistedFate::Kept)
             }
         }
     }
@@ -395,6 +410,7 @@ impl LateExamination<'_> {
             }
             others.extend(outside);
         }
+
         let unknown = places.late.iter().chain(&places.cut);
         others.extend(unknown.filter(|path| self.is_other_file(path, places)));
         others.extend(&places.known);
@@ -402,13 +418,15 @@ impl LateExamination<'_> {
         let spared = others.iter().map(|path| ((*path).clone(), blob));
         self.active.spared.extend(spared);
         for path in others.iter().take(NAMED_PATHS_MAX) {
-            self.report(path, blob, true)?;
+            self.report(path, blob, UnlistedFate::Kept)?;
         }
+
         // A blob is erased everywhere or nowhere, so a single other path keeps the blob on the disk.
         if others.is_empty() {
             let sha256 = content_hash(&*self.view.stage, &blob)?.0;
             self.effects.extension.add(blob, sha256.0);
         }
+
         let Some(path) = path else { return Ok(()) };
         // A file stays at the purged path if the file was moved there, or has a hard link elsewhere.
         let stays = places.current.iter().any(|file| {
@@ -417,28 +435,34 @@ impl LateExamination<'_> {
         });
         let own = places.late.iter().filter(|it| !others.contains(it));
         for path in own.chain([path]) {
-            self.report(path, blob, stays)?;
+            self.report(path, blob, fate_of(stays))?;
         }
         Ok(())
     }
 
-    fn report(&mut self, path: &VolumePath, blob: Oid, stays: bool) -> VolumeResult<()> {
+    fn report(&mut self, path: &VolumePath, blob: Oid, fate: UnlistedFate) -> VolumeResult<()> {
         let objs = &*self.view.stage;
-        let bytes = match objs.has(&blob)? {
-            true => content_hash(objs, &blob)?.1,
-            false => 0,
+        let bytes = if objs.has(&blob)? {
+            content_hash(objs, &blob)?.1
+        } else {
+            0
         };
         let versions = self.roots.iter().map(|purge| UnlistedVersion {
             purge: *purge,
             path: path.as_bytes().to_vec(),
             blob,
             bytes,
-            fate: match stays {
-                true => UnlistedFate::Kept,
-                false => UnlistedFate::Removed,
-            },
+            fate,
         });
         self.effects.findings.versions.extend(versions);
         Ok(())
+    }
+}
+
+fn fate_of(stays: bool) -> UnlistedFate {
+    if stays {
+        UnlistedFate::Kept
+    } else {
+        UnlistedFate::Removed
     }
 }

@@ -3,26 +3,27 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
-use crate::base::id::Oid;
-use crate::base::name::EntryName;
-use crate::base::path::VolumePath;
-use crate::model::record::git_tree::{self, GITLINK};
-use crate::model::record::{RecordResult, conflict, git_commit};
-use crate::storage::git::objects::ObjectStore;
-use crate::volume::VolumeResult;
-use crate::volume::removal::HistoryRemover;
-use crate::volume::view::View;
+use cellfs_base::id::Oid;
+use cellfs_base::name::EntryName;
+use cellfs_base::path::VolumePath;
+use cellfs_model::record::git_tree::{self, GITLINK};
+use cellfs_model::record::{RecordResult, conflict, git_commit};
+use cellfs_storage::git::objects::ObjectStore;
+
+use crate::VolumeResult;
+use crate::history::view::View;
+use crate::removal::HistoryRemover;
 
 /// A pushed commit can repeat a directory so often that the commit has more paths than memory holds.
 const DIRECTORY_REPEATS_MAX: u32 = 10_000;
 
 /// A blob at a path.
-pub(in crate::volume::removal) type PlacedBlob = (VolumePath, Oid);
+pub(in crate::removal) type PlacedBlob = (VolumePath, Oid);
 
 /// The changes of one commit to the wanted blobs.
 #[derive(Debug, Default)]
-pub(in crate::volume::removal) struct BlobChanges {
-    pub(in crate::volume::removal) added: Vec<PlacedBlob>,
+pub(in crate::removal) struct BlobChanges {
+    pub(in crate::removal) added: Vec<PlacedBlob>,
     /// The path has other content afterwards.
     replaced: Vec<PlacedBlob>,
     /// The path has no file afterwards.
@@ -30,9 +31,9 @@ pub(in crate::volume::removal) struct BlobChanges {
 }
 
 /// Returns whether a path is at or below `target`, or is a conflict copy of `target`.
-pub(in crate::volume::removal) fn is_within(path: &VolumePath, target: &VolumePath) -> bool {
+pub(in crate::removal) fn is_within(path: &VolumePath, target: &VolumePath) -> bool {
     let original = |name: EntryName| {
-        let plain = conflict::parse(&name).and_then(|it| EntryName::new(it.0).ok());
+        let plain = conflict::parse(&name).and_then(|(original, ..)| EntryName::new(original).ok());
         plain.unwrap_or(name)
     };
     path.starts_with(target) || {
@@ -42,13 +43,14 @@ pub(in crate::volume::removal) fn is_within(path: &VolumePath, target: &VolumePa
 }
 
 /// Compares two trees. Without `old`, every wanted blob of `new` counts as added.
-pub(in crate::volume::removal) fn compare_trees(
+pub(in crate::removal) fn compare_trees(
     objs: &dyn ObjectStore,
     old: Option<Oid>,
     new: Oid,
     wanted: &HashSet<Oid>,
 ) -> RecordResult<BlobChanges> {
-    let (mut changes, mut repeats) = (BlobChanges::default(), HashMap::new());
+    let mut changes = BlobChanges::default();
+    let mut repeats = HashMap::new();
     let mut stack = vec![(VolumePath::default(), [old, Some(new)])];
     while let Some((dir, trees)) = stack.pop() {
         let count = repeats.entry(trees).or_insert(0_u32);
@@ -86,7 +88,11 @@ pub(in crate::volume::removal) fn compare_trees(
 
 /// Returns every place that the commits add.
 pub(super) fn added_by(commits: &[BlobChanges]) -> BTreeSet<PlacedBlob> {
-    commits.iter().flat_map(|it| &it.added).cloned().collect()
+    commits
+        .iter()
+        .flat_map(|commit| &commit.added)
+        .cloned()
+        .collect()
 }
 
 /// Returns the places outside a purged path that are only other names of the purged files. There are two cases: a file
@@ -96,20 +102,28 @@ pub(super) fn find_other_names(
     commits: &[BlobChanges],
     is_purged: impl Fn(&VolumePath) -> bool,
 ) -> BTreeSet<PlacedBlob> {
-    let deleted: HashSet<&PlacedBlob> = commits.iter().flat_map(|it| &it.deleted).collect();
+    let deleted: HashSet<&PlacedBlob> = commits.iter().flat_map(|commit| &commit.deleted).collect();
     let mut names = BTreeSet::new();
     loop {
         let count = names.len();
         for commit in commits {
             let is_own = |place: &&PlacedBlob| is_purged(&place.0) || names.contains(*place);
             let arrived = commit.added.iter().filter(is_own);
-            let arrived: HashSet<Oid> = arrived.map(|it| it.1).collect();
+            let arrived: HashSet<Oid> = arrived.map(|(_, blob)| *blob).collect();
             let left = commit.deleted.iter().chain(&commit.replaced);
-            let left: HashSet<Oid> = left.filter(|it| is_purged(&it.0)).map(|it| it.1).collect();
-            let sources = commit.deleted.iter().filter(|it| arrived.contains(&it.1));
+            let left: HashSet<Oid> = left
+                .filter(|(path, _)| is_purged(path))
+                .map(|(_, blob)| *blob)
+                .collect();
+            let sources = commit
+                .deleted
+                .iter()
+                .filter(|(_, blob)| arrived.contains(blob));
             let backups = commit.added.iter();
-            let backups = backups.filter(|it| left.contains(&it.1) && deleted.contains(it));
-            let found = sources.chain(backups).filter(|it| !is_purged(&it.0));
+            let backups = backups
+                .filter(|(_, blob)| left.contains(blob))
+                .filter(|place| deleted.contains(place));
+            let found = sources.chain(backups).filter(|(path, _)| !is_purged(path));
             names.extend(found.cloned());
         }
         if names.len() == count {
@@ -126,9 +140,10 @@ impl HistoryRemover {
         commits: impl IntoIterator<Item = Oid>,
         wanted: &HashSet<Oid>,
     ) -> VolumeResult<Vec<BlobChanges>> {
-        let (objs, mut all) = (&*view.stage, Vec::new());
+        let objs = &*view.stage;
+        let mut all = Vec::new();
         for content in commits {
-            let exported = self.export.known(content)?.map(|it| it.0);
+            let exported = self.export.known(content)?.map(|(exported, _)| exported);
             for id in std::iter::once(content).chain(exported.filter(|id| *id != content)) {
                 let commit = git_commit::read(objs, &id)?;
                 if commit.is_internal() {
@@ -152,9 +167,11 @@ impl HistoryRemover {
         view: &View,
         wanted: &HashSet<Oid>,
     ) -> VolumeResult<BTreeMap<PlacedBlob, String>> {
-        let (objs, mut places, mut previous) = (&*view.stage, BTreeMap::new(), None);
+        let objs = &*view.stage;
+        let mut places = BTreeMap::new();
+        let mut previous = None;
         for (name, entry) in &self.store.ref_table(view)?.visible {
-            let Some(tip) = crate::storage::git::closure::peeled_commit(objs, entry.to)? else {
+            let Some(tip) = cellfs_storage::git::closure::peeled_commit(objs, entry.to)? else {
                 continue;
             };
             let tree = git_commit::read(objs, &tip)?.tree;

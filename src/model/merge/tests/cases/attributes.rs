@@ -1,8 +1,8 @@
 //! Kinds of files, modes, times and extended attributes.
 
 use super::{assert_listing, start};
-use crate::model::merge::project::mode_of;
-use crate::model::record::model::FileKind;
+use crate::merge::project::mode_of;
+use crate::record::model::FileKind;
 
 /// The later entry wins the name, and the entries keep the original types.
 #[test]

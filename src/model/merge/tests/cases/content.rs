@@ -1,14 +1,16 @@
 //! Concurrent edits, creates and deletes of a file.
 
-use super::{assert_listing, listing, start};
-use crate::base::id::Oid;
-use crate::model::merge::join::join;
-use crate::model::merge::tests::world::MergeTestWorld;
-use crate::model::record::RecordStore;
-use crate::model::record::cache::TrieCache;
-use crate::storage::git::objects::{GitObject, MemoryStore, ObjectError, ObjectKind, ObjectStore};
 use std::collections::BTreeSet;
 use std::sync::Mutex;
+
+use cellfs_base::id::Oid;
+use cellfs_storage::git::objects::{GitObject, MemoryStore, ObjectError, ObjectKind, ObjectStore};
+
+use super::{assert_listing, listing, start};
+use crate::merge::join::join;
+use crate::merge::tests::world::MergeTestWorld;
+use crate::record::RecordStore;
+use crate::record::cache::TrieCache;
 
 #[test]
 fn identical_edits_and_creates_do_not_conflict() {
@@ -186,6 +188,7 @@ fn write_and_truncation_conflict() {
         let empty = ["/x = ", "/x.conflict-e6241b38 = 01234, copy of x"];
         assert_listing(&mut w, &[a, c], &empty);
     }
+
     // Truncating a text at a line boundary is an ordinary line edit.
     let (mut w, o) = start(&["+/x=1\n2\n3\n4\n5\n"]);
     let a = w.act(1, &[o], 2, &["=/x=1\n2\n3\n"]);
@@ -278,6 +281,7 @@ fn merge_fails_if_any_needed_object_is_missing() {
     for id in asked {
         assert!(merge(&w, Some(id)).0.is_err(), "{id} was not missed");
     }
+
     let expected = [
         "/.gitattributes = t merge=union\n",
         "/e/",

@@ -2,8 +2,8 @@
 
 use super::world::{UploadBehavior, id};
 use super::*;
-use crate::network::transfer::scheduler::chunk_set::{ChunkAvailability, ChunkSet};
-use crate::network::transfer::scheduler::{
+use crate::transfer::scheduler::chunk_set::{ChunkAvailability, ChunkSet};
+use crate::transfer::scheduler::{
     ChunkScheduler, ChunkTask, QUERY_FILES_MAX, READERS_MAX, SchedulerInput, SchedulerOutput,
     StallReason,
 };
@@ -59,7 +59,7 @@ fn a_reader_does_not_wait_for_a_peer_that_fell_silent() {
     w.nodes[0].behavior = UploadBehavior::Silent(SECOND);
     for k in 0..10 {
         let chunk = 5 + u32::try_from(k).unwrap() * 30;
-        w.need_at(1100 * MS + k * 400 * MS, n, 0, (chunk, chunk + 1), 0);
+        w.need_at(1100 * MS + k * 400 * MS, n, 0, chunk..chunk + 1, 0);
     }
     w.begin();
     assert!(w.run(100 * SECOND));
@@ -135,7 +135,8 @@ fn state_and_requests_are_bounded() {
     let mut s = ChunkScheduler::new(1);
     let lens: std::sync::Arc<[u32]> = vec![100_000; 64].into();
     for file in 0..300 {
-        let (lens, missing) = (lens.clone(), ChunkSet::all(64));
+        let lens = lens.clone();
+        let missing = ChunkSet::all(64);
         s.handle(
             SchedulerInput::Open {
                 file,
@@ -146,6 +147,7 @@ fn state_and_requests_are_bounded() {
             0,
         );
     }
+
     let mut asked = 0;
     let mut question = |out: Vec<SchedulerOutput>| {
         for o in out {
@@ -173,7 +175,8 @@ fn state_and_requests_are_bounded() {
         }
     }
     for reader in 0..READERS_MAX as u64 + 20 {
-        let (chunks, ahead) = (0..64, 0..0);
+        let chunks = 0..64;
+        let ahead = 0..0;
         let need = SchedulerInput::Need {
             reader,
             file: reader % 64,
@@ -183,8 +186,9 @@ fn state_and_requests_are_bounded() {
         };
         question(s.handle(need, 3));
     }
-    let most = crate::network::transfer::scheduler::IN_FLIGHT_BYTES_MAX
-        + crate::network::transfer::scheduler::URGENT_BYTES_MAX;
+
+    let most = crate::transfer::scheduler::IN_FLIGHT_BYTES_MAX
+        + crate::transfer::scheduler::URGENT_BYTES_MAX;
     assert!(s.in_flight <= most && asked > 0);
     // Dropping the files clears the requests.
     for file in 0..300 {
@@ -197,7 +201,8 @@ fn state_and_requests_are_bounded() {
 #[expect(clippy::reversed_empty_ranges, reason = "that is what is strange")]
 fn invalid_inputs_are_ignored() {
     let mut s = ChunkScheduler::new(1);
-    let (peer, file) = (id(1), 5);
+    let peer = id(1);
+    let file = 5;
     for input in [
         SchedulerInput::Ended(
             ChunkTask {
@@ -265,6 +270,7 @@ fn invalid_inputs_are_ignored() {
     ] {
         s.handle(input, 1000);
     }
+
     let all = s.handle(
         SchedulerInput::Availability {
             peer,
@@ -284,7 +290,8 @@ fn invalid_inputs_are_ignored() {
 #[test]
 fn progress_distinguishes_wire_bytes_from_chunk_bytes() {
     let mut s = ChunkScheduler::new(1);
-    let (peer, file) = (id(1), 5);
+    let peer = id(1);
+    let file = 5;
     let lens = vec![300_000; 3].into();
     let missing = ChunkSet::all(3);
     s.handle(SchedulerInput::Up(peer), 0);
@@ -320,7 +327,8 @@ fn progress_distinguishes_wire_bytes_from_chunk_bytes() {
 /// the position among the outstanding requests. Returns the first request and the cancelled ones.
 fn cancelled_by_slow_peer(pick: impl Fn(u64) -> usize) -> (u32, Vec<u32>) {
     let mut s = ChunkScheduler::new(1);
-    let (peer, file) = (id(1), 5);
+    let peer = id(1);
+    let file = 5;
     let open = SchedulerInput::Open {
         file,
         lens: vec![250_000; 40].into(),
@@ -331,7 +339,9 @@ fn cancelled_by_slow_peer(pick: impl Fn(u64) -> usize) -> (u32, Vec<u32>) {
     s.handle(open, 0);
     let held = ChunkAvailability::Whole;
     let mut out = s.handle(SchedulerInput::Availability { peer, file, held }, 10);
-    let (mut first, mut outstanding, mut cancelled) = (None, Vec::new(), Vec::new());
+    let mut first = None;
+    let mut outstanding = Vec::new();
+    let mut cancelled = Vec::new();
     for second in 1..=300 {
         for output in out.drain(..) {
             match output {

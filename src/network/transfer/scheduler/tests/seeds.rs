@@ -5,7 +5,7 @@ use testkit::SeededRng;
 
 use super::world::UploadBehavior;
 use super::*;
-use crate::network::transfer::scheduler::chunk_set::ChunkSet;
+use crate::transfer::scheduler::chunk_set::ChunkSet;
 
 fn env_number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
@@ -25,6 +25,7 @@ fn world_of(seed: u64) -> SchedulerSim {
         }
         w.file(lens);
     }
+
     let files: Vec<u64> = w.files.keys().copied().collect();
     let speed = |c: &mut SeededRng| [500, 3_000, 25_000][c.below(3)];
     // The first node has every file and never crashes.
@@ -73,7 +74,8 @@ fn plan_faults(w: &mut SchedulerSim, c: &mut SeededRng) {
     for _ in 0..c.below(30) {
         let at = c.below(20 * SECOND);
         let back = at + c.below(5 * SECOND);
-        let (a, b) = (any(c), any(c));
+        let a = any(c);
+        let b = any(c);
         if a != b {
             w.cut_at(at, a, b);
             w.link_at(back, a, b);
@@ -98,8 +100,9 @@ fn plan_faults(w: &mut SchedulerSim, c: &mut SeededRng) {
         let pieces = w.files[&f].len() as u64;
         let first = u32::try_from(c.below(pieces)).unwrap();
         let end = first + 1 + u32::try_from(c.below(pieces - u64::from(first))).unwrap();
-        w.need_at(c.below(25 * SECOND), n, f, (first, end), 4);
+        w.need_at(c.below(25 * SECOND), n, f, first..end, 4);
     }
+
     // Finally, restart and connect every node.
     let end = 26 * SECOND;
     for n in 0..w.nodes.len() {

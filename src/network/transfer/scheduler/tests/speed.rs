@@ -30,7 +30,8 @@ fn download_time(holders: usize, latency: u64) -> u64 {
 #[test]
 fn four_holders_more_than_triple_the_speed() {
     for latency in [MS / 2, 20 * MS, 75 * MS] {
-        let (one, four) = (download_time(1, latency), download_time(4, latency));
+        let one = download_time(1, latency);
+        let four = download_time(4, latency);
         let times = one * 100 / four;
         assert!(times >= 320, "{times} % at {latency} us: {one} and {four}");
     }
@@ -89,7 +90,7 @@ fn urgent_chunks_overtake_background_chunks() {
     for k in 0..40 {
         let at = SECOND + k * 150 * MS;
         let chunk = u32::try_from(w.rng.below(GIB as u64 - 2)).unwrap();
-        w.need_at(at, n, 0, (chunk, chunk + 2), 0);
+        w.need_at(at, n, 0, chunk..chunk + 2, 0);
     }
     w.begin();
     assert!(w.run(1000 * SECOND));
@@ -97,7 +98,8 @@ fn urgent_chunks_overtake_background_chunks() {
     waited.sort_unstable();
     assert_eq!(waited.len(), 40);
     // A round trip takes 40 ms, and two chunks take up to 42 ms.
-    let (half, most) = (waited[20], waited[39]);
+    let half = waited[20];
+    let most = waited[39];
     assert!(
         half <= 3 * 2 * latency,
         "{half} us in the middle: {waited:?}"
@@ -113,7 +115,7 @@ fn sequential_reader_rarely_waits() {
     w.reads_only(n, 0);
     let mut at = 0;
     for part in 0..40 {
-        w.need_at(part * 300 * MS, n, 0, (at, at + 10), 20);
+        w.need_at(part * 300 * MS, n, 0, at..at + 10, 20);
         at += 10;
     }
     w.run(60 * SECOND);
@@ -154,12 +156,13 @@ fn rarest_chunks_are_requested_first() {
     w.seed_file(first, file);
     for _ in 0..3 {
         let n = w.node(1_000, 1_000_000);
-        let mut most = crate::network::transfer::scheduler::chunk_set::ChunkSet::all(256);
+        let mut most = crate::transfer::scheduler::chunk_set::ChunkSet::all(256);
         for r in rare {
             most.remove(r);
         }
         w.seed_chunks(n, file, most);
     }
+
     let n = w.node(1_000, 1_000_000);
     w.nodes[n].wants.insert(file);
     w.begin();

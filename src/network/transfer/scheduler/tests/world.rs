@@ -8,12 +8,12 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
 use std::sync::Arc;
 
+use cellfs_base::id::NodeId;
 use testkit::SeededRng;
 
-use crate::base::id::NodeId;
-use crate::network::transfer::scheduler::chunk_set::{ChunkAvailability, ChunkSet};
-use crate::network::transfer::scheduler::upload_queue::UploadTicket;
-use crate::network::transfer::scheduler::{
+use crate::transfer::scheduler::chunk_set::{ChunkAvailability, ChunkSet};
+use crate::transfer::scheduler::upload_queue::UploadTicket;
+use crate::transfer::scheduler::{
     ChunkFailure, ChunkScheduler, ChunkTask, DownloadId, READERS_MAX, ReaderId, RequestClass,
     SchedulerInput, StallReason,
 };
@@ -255,7 +255,7 @@ impl SchedulerSim {
         at: u64,
         n: usize,
         file: DownloadId,
-        chunks: (u32, u32),
+        chunks: std::ops::Range<u32>,
         ahead: u32,
     ) {
         self.order += 1;
@@ -265,7 +265,7 @@ impl SchedulerSim {
             n,
             n,
             0,
-            SchedulerSimEventKind::Need(reader, file, chunks.0, chunks.1, ahead),
+            SchedulerSimEventKind::Need(reader, file, chunks.start, chunks.end, ahead),
         );
     }
 
@@ -306,6 +306,7 @@ impl SchedulerSim {
                 },
             );
         }
+
         let at = self.now + self.rng.below(TICK_US);
         self.push(at, n, n, life, SchedulerSimEventKind::Tick);
         self.push(
@@ -394,6 +395,7 @@ impl SchedulerSim {
         if over_conn && self.conn(e.to, e.from) != (e.conn, true) {
             return;
         }
+
         let own = matches!(
             e.kind,
             SchedulerSimEventKind::Tick
@@ -403,7 +405,10 @@ impl SchedulerSim {
         if own && self.nodes[e.to].life != e.conn {
             return;
         }
-        let (n, from, late) = (e.to, e.from, self.now + self.latency);
+
+        let n = e.to;
+        let from = e.from;
+        let late = self.now + self.latency;
         match e.kind {
             SchedulerSimEventKind::Tick => {
                 self.dispatch(n, SchedulerInput::Tick);
@@ -568,6 +573,7 @@ impl SchedulerSim {
             self.fail(n, from, file, chunk, ChunkFailure::Disk);
             return;
         }
+
         let len = u64::from(self.files[&file][chunk as usize]);
         let count = u32::try_from(self.files[&file].len()).unwrap();
         let node = &mut self.nodes[n];

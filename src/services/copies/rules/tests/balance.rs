@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use cellfs_base::id::NodeId;
+
 use super::share_node;
-use crate::base::id::NodeId;
-use crate::services::copies::rules::claims::{CopyClaim, KeepStance};
-use crate::services::copies::rules::layout::{CellLayout, LayoutNode, StorageRole};
-use crate::services::copies::rules::{NodeCondition, PlacedContent, SLOTS, object_slot, slot_of};
+use crate::copies::rules::claims::{CopyClaim, KeepStance};
+use crate::copies::rules::layout::{CellLayout, LayoutNode, StorageRole};
+use crate::copies::rules::{NodeCondition, PlacedContent, SLOTS, object_slot, slot_of};
 
 /// Returns the owners of every slot.
 fn assign(
@@ -51,10 +52,8 @@ fn new_nodes_get_their_weight_and_nothing_else_moves() {
         (&[1, 2, 2, 1, 3], 4, 2),
     ] {
         let nodes = with_weights(weights);
-        let (before, after) = (
-            assign(&nodes[..old], copies, &[], &[]),
-            assign(&nodes, copies, &[], &[]),
-        );
+        let before = assign(&nodes[..old], copies, &[], &[]);
+        let after = assign(&nodes, copies, &[], &[]);
         for (before, after) in before.iter().zip(&after) {
             assert_eq!(BTreeSet::from_iter(after).len(), usize::from(copies));
             let is_old = |id: &&NodeId| nodes[..old].iter().any(|it| it.id == **id);
@@ -76,7 +75,8 @@ fn new_nodes_get_their_weight_and_nothing_else_moves() {
 fn zones_also_count_on_a_single_machine() {
     let mut nodes = with_weights(&[1; 3]);
     for (node, zone) in nodes.iter_mut().zip(["a", "a", "b"]) {
-        (node.zone, node.machine) = (Some(zone.to_owned()), "one".to_owned());
+        node.zone = Some(zone.to_owned());
+        node.machine = "one".to_owned();
     }
     let all = assign(&nodes, 2, &[], &[]);
     assert!(all.iter().all(|owners| owners.contains(&nodes[2].id)));
@@ -90,11 +90,12 @@ fn copies_go_to_distinct_zones_then_to_distinct_machines() {
             .iter_mut()
             .zip([("a", 1), ("a", 1), ("a", 1), ("a", 2), ("b", 3), ("b", 3)])
     {
-        (node.zone, node.machine) = (Some(zone.to_owned()), machine.to_string());
+        node.zone = Some(zone.to_owned());
+        node.machine = machine.to_string();
     }
     for (copies, zones, machines) in [(2, 2, 2), (3, 2, 3), (4, 2, 3), (9, 2, 3)] {
         for owners in assign(&nodes, copies, &[], &[]) {
-            let owning = nodes.iter().filter(|it| owners.contains(&it.id));
+            let owning = nodes.iter().filter(|node| owners.contains(&node.id));
             assert_eq!(owning.clone().count(), usize::from(copies).min(6));
             assert_eq!(
                 BTreeSet::from_iter(owning.clone().map(|it| &it.zone)).len(),
@@ -115,12 +116,11 @@ fn copies_go_to_distinct_zones_then_to_distinct_machines() {
 fn nodes_with_rules_of_their_own_count_and_tags_rank_first() {
     let mut nodes = with_weights(&[1; 7]);
     let tags = ["berlin".to_owned()];
-    (nodes[0].role, nodes[1].role, nodes[2].role) = (
-        StorageRole::Voluntary,
-        StorageRole::All,
-        StorageRole::Tagged,
-    );
-    (nodes[2].tags, nodes[5].tags) = (tags.to_vec(), tags.to_vec());
+    nodes[0].role = StorageRole::Voluntary;
+    nodes[1].role = StorageRole::All;
+    nodes[2].role = StorageRole::Tagged;
+    nodes[2].tags = tags.to_vec();
+    nodes[5].tags = tags.to_vec();
     let pin = CopyClaim {
         is_held: true,
         stance: KeepStance::Keeps,

@@ -7,17 +7,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use cellfs_base::id::NodeId;
+
 use super::{content_key, share_node};
-use crate::base::id::NodeId;
-use crate::services::copies::promises::machine::{
-    CopyInput, CopyOutput, PeerAttempt, PromiseMachine,
-};
-use crate::services::copies::rules::claims::{
-    ClaimLog, ClaimMap, CopyClaim, KeepStance, MemberClaims,
-};
-use crate::services::copies::rules::layout::{CellLayout, LayoutNode, StorageRole};
-use crate::services::copies::rules::plan::{LocalCopy, PlacementAction, PlacementPass};
-use crate::services::copies::rules::{AbsenceTimer, NodeCondition, PlacedContent, mix, slot_of};
+use crate::copies::promises::machine::{CopyInput, CopyOutput, PeerAttempt, PromiseMachine};
+use crate::copies::rules::claims::{ClaimLog, ClaimMap, CopyClaim, KeepStance, MemberClaims};
+use crate::copies::rules::layout::{CellLayout, LayoutNode, StorageRole};
+use crate::copies::rules::plan::{LocalCopy, PlacementAction, PlacementPass};
+use crate::copies::rules::{AbsenceTimer, NodeCondition, PlacedContent, mix, slot_of};
 
 const FILES: u64 = 6;
 const ROUND_MS: u64 = 10_000;
@@ -95,9 +92,10 @@ pub(super) fn simulate(seed: u64, mutant: Option<PlacementMutant>) -> SimResult 
         world.nodes[victim].side = u64::from(round * ROUND_MS < HEAL_AFTER_MS);
         world.run_round()?;
     }
-    match world.moves == before {
-        true => Ok(()),
-        false => Err("a short absence moved data".to_owned()),
+    if world.moves == before {
+        Ok(())
+    } else {
+        Err("a short absence moved data".to_owned())
     }
 }
 
@@ -141,9 +139,11 @@ impl PlacementWorld {
             };
             world.nodes.push(node);
         }
+
         // A file starts on its writer, or on all nodes as in a cell that had no number so far.
         for file in 0..FILES {
-            let (writer, is_everywhere) = (world.pick_node(), world.below(2) == 0);
+            let writer = world.pick_node();
+            let is_everywhere = world.below(2) == 0;
             for (at, node) in world.nodes.iter_mut().enumerate() {
                 node.disk
                     .extend((at == writer || is_everywhere).then_some(file));
@@ -170,16 +170,21 @@ impl PlacementWorld {
     }
 
     fn reaches(&self, from: usize, to: usize) -> bool {
-        let (from, to) = (&self.nodes[from], &self.nodes[to]);
+        let from = &self.nodes[from];
+        let to = &self.nodes[to];
         from.is_up && to.is_up && from.side == to.side
     }
 
     fn position(&self, id: NodeId) -> usize {
-        self.nodes.iter().position(|it| it.base.id == id).unwrap()
+        self.nodes
+            .iter()
+            .position(|node| node.base.id == id)
+            .unwrap()
     }
 
     fn inject_fault(&mut self) {
-        let (at, other) = (self.pick_node(), self.pick_node());
+        let at = self.pick_node();
+        let other = self.pick_node();
         match self.below(16) {
             0 | 1 => self.nodes[at].is_up = false,
             2..=4 if !self.nodes[at].is_up => self.restart(at),
@@ -203,7 +208,7 @@ impl PlacementWorld {
                         .enumerate()
                         .any(|(n, it)| n != at && it.disk.contains(file))
                 };
-                let dead = self.nodes.iter().filter(|it| it.is_dead).count();
+                let dead = self.nodes.iter().filter(|node| node.is_dead).count();
                 if dead < 2 && self.nodes[at].disk.iter().all(is_elsewhere) {
                     self.kill(at);
                 }
@@ -217,7 +222,8 @@ impl PlacementWorld {
         let is_relied_on = !self.nodes[at].promises.promises().is_empty();
         if !is_relied_on {
             let node = &mut self.nodes[at];
-            (node.is_up, node.is_dead) = (false, true);
+            node.is_up = false;
+            node.is_dead = true;
             node.disk.clear();
         }
     }
@@ -239,13 +245,14 @@ impl PlacementWorld {
             if !self.nodes[at].is_up {
                 self.restart(at);
             }
-            (self.nodes[at].side, self.nodes[at].lies) = (0, false);
+            self.nodes[at].side = 0;
+            self.nodes[at].lies = false;
             // Only `cellfs node forget` ends the promises made to a dead node.
             let dead: Vec<_> = self
                 .nodes
                 .iter()
-                .filter(|it| it.is_dead)
-                .map(|it| it.base.id)
+                .filter(|node| node.is_dead)
+                .map(|node| node.base.id)
                 .collect();
             for id in dead {
                 self.nodes[at]
@@ -335,6 +342,7 @@ impl PlacementWorld {
         if self.nodes[at].layout.nodes() != nodes {
             self.nodes[at].layout = Arc::new(CellLayout::new(nodes));
         }
+
         let heal_after = match self.mutant {
             Some(PlacementMutant::HealsAtOnce) => 0,
             Some(PlacementMutant::NeverHeals) => u64::MAX,
@@ -342,7 +350,8 @@ impl PlacementWorld {
         };
         let count = self.nodes.len();
         let condition = |other: usize| {
-            let (is_connected, id) = (self.reaches(at, other), self.nodes[other].base.id);
+            let is_connected = self.reaches(at, other);
+            let id = self.nodes[other].base.id;
             let is_full = self.nodes[other].disk.len() as u64 > self.nodes[other].capacity;
             let absence = self.nodes[at].absences.observe(id, is_connected, self.now);
             NodeCondition {
@@ -378,7 +387,8 @@ impl PlacementWorld {
         };
         let mut published = ClaimMap::new();
         for file in 0..FILES {
-            let (key, node) = (content_key(file), &self.nodes[at]);
+            let key = content_key(file);
+            let node = &self.nodes[at];
             let claim =
                 |it: &Option<Arc<ClaimMap>>| it.as_ref().and_then(|it| it.get(&key).copied());
             let mut claims: Vec<CopyClaim> = known
@@ -438,7 +448,8 @@ impl PlacementWorld {
                     return self.drop_copy(at, file);
                 }
                 let wanted = promises - u32::from(self.is(PlacementMutant::OnePromiseLess));
-                let (attempt, until) = (self.below(u64::MAX), self.now + 2 * ROUND_MS);
+                let attempt = self.below(u64::MAX);
+                let until = self.now + 2 * ROUND_MS;
                 return self.feed(
                     at,
                     CopyInput::StartDrop {
@@ -461,7 +472,7 @@ impl PlacementWorld {
         match self
             .nodes
             .iter()
-            .filter(|it| it.disk.contains(&file))
+            .filter(|node| node.disk.contains(&file))
             .count()
         {
             left if left < self.copies.into() => {
@@ -588,10 +599,12 @@ impl PlacementWorld {
         let Some(first) = alive.first() else {
             return Ok(());
         };
-        let (layout, copies) = (self.layout_nodes(*first), usize::from(self.copies));
+        let layout = self.layout_nodes(*first);
+        let copies = usize::from(self.copies);
         if alive.iter().any(|at| self.layout_nodes(*at) != layout) {
             return Err("the layouts differ".to_owned());
         }
+
         let zone = |at: &usize| {
             layout[*at]
                 .zone

@@ -32,12 +32,14 @@ fn store_content(
             .create_container(chunked_file.sha256, &chunked_file.chunks);
         begun.unwrap();
     }
+
     let mut at = 0;
     for (n, p) in (0..).zip(&chunked_file.chunks) {
         let piece = &bytes[at..at + p.len as usize];
-        match in_container {
-            true => index.chunks.fill(&chunked_file.sha256, n, piece).unwrap(),
-            false => drop(index.chunks.put(&p.id, piece).unwrap()),
+        if in_container {
+            index.chunks.fill(&chunked_file.sha256, n, piece).unwrap();
+        } else {
+            index.chunks.put(&p.id, piece).unwrap();
         }
         at += piece.len();
     }
@@ -45,7 +47,7 @@ fn store_content(
 }
 
 fn try_read(index: &Arc<LargeFileIndex>, sha256: &Sha256) -> io::Result<Vec<u8>> {
-    let mut source = index.source(sha256, false).unwrap().expect("it is here");
+    let mut source = index.local_source(sha256).unwrap().expect("it is here");
     // Probe the first byte, as the gateway does.
     source.read(0, 1)?;
     let mut out = Vec::new();
@@ -59,7 +61,8 @@ fn try_read(index: &Arc<LargeFileIndex>, sha256: &Sha256) -> io::Result<Vec<u8>>
 fn genuine_manifest_wins_in_either_order() {
     for true_first in [false, true] {
         let (dir, index) = setup();
-        let (truth, lie) = (fresh_noise(3_000_000), fresh_noise(2_000_000));
+        let truth = fresh_noise(3_000_000);
+        let lie = fresh_noise(2_000_000);
         let sha256 = sha256_of(&truth);
         let mut all = [(&lie, true), (&truth, false)];
         if true_first {
@@ -90,7 +93,7 @@ fn forged_file_fails_at_the_last_read_and_is_unindexed() {
         store_content(&index, &chunked_file, &lie, in_container);
         assert!(try_read(&index, &sha256).is_err(), "{in_container}");
         assert_eq!(index.find(&sha256).unwrap(), LocalAvailability::Unknown);
-        assert!(index.source(&sha256, false).unwrap().is_none());
+        assert!(index.local_source(&sha256).unwrap().is_none());
         // The next scan of the folder finds the manifest again.
         index.insert_heads([id].into_iter()).unwrap();
         assert_eq!(index.find(&sha256).unwrap(), LocalAvailability::Unknown);
@@ -101,7 +104,8 @@ fn forged_file_fails_at_the_last_read_and_is_unindexed() {
 #[test]
 fn upload_replaces_a_forged_file() {
     let (dir, index) = setup();
-    let (truth, lie) = (fresh_noise(3_000_000), fresh_noise(3_000_000));
+    let truth = fresh_noise(3_000_000);
+    let lie = fresh_noise(3_000_000);
     let sha256 = sha256_of(&truth);
     let (chunked_file, _) = claim(&index, sha256, &lie);
     store_content(&index, &chunked_file, &lie, true);
@@ -121,11 +125,9 @@ fn upload_replaces_a_forged_file() {
 #[test]
 fn upload_is_skipped_only_for_verified_files() {
     let (_dir, index) = setup();
-    let (truth, lie, part) = (
-        fresh_noise(2_000_000),
-        fresh_noise(2_000_000),
-        fresh_noise(2_000_000),
-    );
+    let truth = fresh_noise(2_000_000);
+    let lie = fresh_noise(2_000_000);
+    let part = fresh_noise(2_000_000);
     let said = sha256_of(b"what it is not");
     for (sha256, bytes) in [(sha256_of(&truth), &truth), (said, &lie)] {
         let (chunked_file, _) = claim(&index, sha256, bytes);

@@ -10,7 +10,7 @@ use testkit::SeededRng;
 
 use super::tape::{self, ChunkDiskOp};
 use super::*;
-use crate::storage::chunk::manifest;
+use crate::chunk::manifest;
 
 #[derive(Debug, Default, Clone)]
 struct SimulatedFile {
@@ -155,6 +155,7 @@ fn run_workload(dir: &Path) -> (Vec<ChunkDiskOp>, Vec<(usize, DurableSet)>) {
             say(&p);
         }
     }
+
     let first = adopt(&c, &[20, 21, 1]);
     p.chunks.extend((0..14).chain([20, 21]));
     p.files.insert(vec![20, 21, 1]);
@@ -223,7 +224,8 @@ fn run_workload(dir: &Path) -> (Vec<ChunkDiskOp>, Vec<(usize, DurableSet)>) {
     adopt(&c, &[29, 30, 31]);
     p.chunks.extend([29, 30, 31]);
     say(&p);
-    let (data, link) = (container::data_path(dir, &lent.sha256), dir.join("link"));
+    let data = container::data_path(dir, &lent.sha256);
+    let link = dir.join("link");
     fs::hard_link(&data, &link).unwrap();
     let file = disk::open(&link).unwrap();
     assert!((c.lend(&lent.sha256, &manifest::head_id(&lent), &file)).unwrap());
@@ -267,7 +269,7 @@ fn check(dir: &Path, p: &DurableSet, what: &str) {
         // A lookup by SHA-256 alone could return the false container.
         let head = manifest::head_id(&chunked_file);
         let got = c.container_matching(&chunked_file.sha256, &head).unwrap();
-        let is_complete = got.is_some_and(|(file, is_complete)| {
+        let is_complete = got.is_some_and(|OpenedContainer { file, is_complete }| {
             if is_complete {
                 let mut all = vec![0; bytes.len()];
                 FileExt::read_exact_at(&file, &mut all, 0).unwrap();
@@ -277,6 +279,7 @@ fn check(dir: &Path, p: &DurableSet, what: &str) {
         });
         assert!(is_complete || !p.files.contains(&ns), "{what}: {ns:?}");
     }
+
     // Every chunk can be stored and read after recovery.
     for n in 0..34 {
         c.put(&chunk(n).0, &chunk(n).1).unwrap();

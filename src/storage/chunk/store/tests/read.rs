@@ -39,6 +39,7 @@ fn file_is_assembled_from_packs_and_containers() {
         c.copy_chunk(piece, at, &to).unwrap();
         at += u64::from(piece.len);
     }
+
     let mut got = Vec::new();
     io::Read::read_to_end(&mut to, &mut got).unwrap();
     assert!(got == bytes);

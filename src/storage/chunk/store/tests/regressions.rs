@@ -104,7 +104,8 @@ fn compaction_needs_bounded_extra_space() {
         .collect();
     tape::record();
     c.remove(&most).unwrap();
-    let (mut extra, mut extra_most) = (0, 0);
+    let mut extra = 0;
+    let mut extra_most = 0;
     for op in tape::stop() {
         match op {
             ChunkDiskOp::Write(path, _, b) if path.extension().is_some_and(|e| e == "pack") => {
@@ -135,7 +136,7 @@ fn filled_zeros_stay_a_hole() {
         c.fill(&sha256, n, &zeros).unwrap();
     }
     c.flush().unwrap();
-    let (file, is_complete) = c.container(&sha256).unwrap().unwrap();
+    let OpenedContainer { file, is_complete } = c.container(&sha256).unwrap().unwrap();
     assert!(is_complete);
     assert!(file.metadata().unwrap().blocks() * 512 < 100_000);
     // Filling zeros also overwrites damaged data.

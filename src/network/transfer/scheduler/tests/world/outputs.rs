@@ -1,8 +1,8 @@
 //! Feeds inputs to a simulated node, checks its outputs, and turns them into events.
 
 use super::{SchedulerSim, SchedulerSimEventKind, index};
-use crate::network::transfer::scheduler::chunk_set::ChunkSet;
-use crate::network::transfer::scheduler::{
+use crate::transfer::scheduler::chunk_set::ChunkSet;
+use crate::transfer::scheduler::{
     ChunkTask, IN_FLIGHT_BYTES_MAX, RequestClass, SchedulerInput, SchedulerOutput,
     URGENT_BYTES_MAX, peer,
 };

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use super::{SchedulerSim, SchedulerSimEventKind, SimUpload, SimUploadQueue, UploadBehavior};
-use crate::network::transfer::scheduler::{DownloadId, RequestClass};
+use crate::transfer::scheduler::{DownloadId, RequestClass};
 
 /// Bytes sent before the uplink is rescheduled.
 const QUANTUM: u32 = 64 << 10;
@@ -65,7 +65,10 @@ impl SchedulerSim {
         let part = QUANTUM.min(len - s.sent);
         s.sent += part;
         node.stats.sent += u64::from(part);
-        let (client, file, piece, is_all) = (s.client, s.file, s.chunk, s.sent == len);
+        let client = s.client;
+        let file = s.file;
+        let piece = s.chunk;
+        let is_all = s.sent == len;
         let lies = match node.behavior {
             UploadBehavior::Lies(n) => self.rng.one_in(n),
             _ => false,

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use crate::base::id::NodeId;
-use crate::services::copies::promises::machine::{
+use cellfs_base::id::NodeId;
+
+use crate::copies::promises::machine::{
     ATTEMPTS_MAX, CHECKS_MAX, CopyInput, CopyOutput, DropRefusal, INQUIRE_MS, INQUIRIES_MAX,
     PROMISES_MAX, PeerAttempt, PromiseMachine, PromiseTable,
 };
@@ -356,6 +357,7 @@ fn attempts_are_limited_per_file_and_in_total() {
         assert_eq!(start_drop(&mut m, file, 3, 1, &[1]).len(), 1);
         assert!(m.has_attempt(&file));
     }
+
     let out = start_drop(&mut m, 99, 4, 1, &[1]);
     let why = DropRefusal::TooMany;
     let too_many = CopyOutput::Kept {

@@ -92,6 +92,7 @@ fn concurrent_drops_keep_the_last_copy() {
         assert_eq!(seen.left, [1], "seed {seed}");
         add(&mut all, &seen);
     }
+
     // Check that the seeds cover the interesting cases.
     if count >= 2000 {
         assert_eq!(all.dropped, count);

@@ -6,10 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 
+use cellfs_base::id::NodeId;
 use testkit::SeededRng;
 
-use crate::base::id::NodeId;
-use crate::services::copies::promises::machine::{
+use crate::copies::promises::machine::{
     CopyInput, CopyOutput, PeerAttempt, PromiseMachine, PromiseTable,
 };
 
@@ -196,7 +196,8 @@ impl PromiseSim {
             ..
         } = self.plan;
         for _ in 0..cuts {
-            let (a, b) = (self.rng.below(nodes), self.rng.below(nodes));
+            let a = self.rng.below(nodes);
+            let b = self.rng.below(nodes);
             let at = self.rng.below(storm);
             let back = at + self.rng.below(storm);
             let both = self.rng.one_in(2);
@@ -273,6 +274,7 @@ impl PromiseSim {
                 break;
             }
         }
+
         let on = |n: &PromiseSimNode| (0..self.plan.files).any(|f| n.copies.has_attempt(&f));
         let who: Vec<_> = self
             .members()
@@ -374,7 +376,8 @@ impl PromiseSim {
                 let n = &mut self.nodes[node];
                 if n.is_up && n.run == run {
                     if version > n.disk_version {
-                        (n.disk, n.disk_version) = (promises, version);
+                        n.disk = promises;
+                        n.disk_version = version;
                     }
                     self.execute(node, rest);
                 }
@@ -644,6 +647,7 @@ impl PromiseSim {
         if !may || (n.copies.has_attempt(&file) && !self.rng.one_in(4)) {
             return;
         }
+
         let mut peers: Vec<NodeId> = (0..self.plan.nodes)
             .filter(|o| !n.knows_gone.contains(o))
             .map(id)
@@ -653,6 +657,7 @@ impl PromiseSim {
         } else {
             peers.retain(|p| *p != id(node));
         }
+
         let input = CopyInput::StartDrop {
             file,
             attempt: self.rng.below(u64::MAX),

@@ -1,0 +1,139 @@
+//! Background clients that follow a node's events, and curl for single requests.
+
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+
+use serde_json::Value;
+
+use super::{RunningNode, SOON, program, run, wait_until};
+
+/// A process whose output goes to files. Dropping the value kills the process.
+#[derive(Debug)]
+pub(crate) struct BackgroundProcess {
+    pub(crate) child: Child,
+    output: PathBuf,
+}
+
+impl BackgroundProcess {
+    /// Starts a command. Standard output and standard error both go to `output`.
+    pub(crate) fn spawn(command: &mut Command, output: PathBuf) -> Self {
+        let file = File::create(&output).expect("an output file");
+        let errors = file.try_clone().expect("a descriptor");
+        command.stdin(Stdio::null()).stdout(file).stderr(errors);
+        let child = command.spawn().expect("it starts");
+        Self { child, output }
+    }
+
+    /// Starts `cellfs watch --json`.
+    pub(crate) fn watch(state: &Path, args: &[&str], output: PathBuf) -> Self {
+        let mut command = Command::new(program());
+        command.args(["watch", "--json"]).args(args);
+        Self::spawn(command.env("CELLFS_STATE", state), output)
+    }
+
+    pub(crate) fn output(&self) -> String {
+        std::fs::read_to_string(&self.output).unwrap_or_default()
+    }
+
+    pub(crate) fn wait_for_output(&self, text: &str) {
+        let complain = || format!("no {text:?} in:\n{}", self.output());
+        wait_until(SOON, || self.output().contains(text), complain);
+    }
+
+    /// Returns the complete events so far, from JSON lines or from server-sent events.
+    pub(crate) fn events(&self) -> Vec<Value> {
+        parse_events(&self.output())
+    }
+
+    /// Waits for an event whose [`summary`] is `expected`.
+    pub(crate) fn wait_for_event(&self, expected: &str) -> Value {
+        let find = || {
+            self.events()
+                .into_iter()
+                .find(|event| summary(event) == expected)
+        };
+        let complain = || format!("no {expected:?} in:\n{}", self.output());
+        wait_until(SOON, || find().is_some(), complain);
+        find().expect("found before")
+    }
+
+    pub(crate) fn wait_for_exit(&mut self) {
+        let has_ended = || self.child.try_wait().expect("a child").is_some();
+        wait_until(SOON, has_ended, || "the process still runs".to_owned());
+    }
+}
+
+impl Drop for BackgroundProcess {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+pub(crate) fn parse_events(text: &str) -> Vec<Value> {
+    let lines = text.lines().map(|line| line.trim_start_matches("data: "));
+    lines.flat_map(serde_json::from_str).collect()
+}
+
+/// Shortens an event to words such as `version n1 created:a` or `member-lost n3`.
+pub(crate) fn summary(event: &Value) -> String {
+    let text = |value: &Value| {
+        value
+            .as_str()
+            .map_or_else(|| value.to_string(), str::to_owned)
+    };
+    let list = |key: &str| event[key].as_array().cloned().unwrap_or_default();
+    let mut words = vec![text(&event["type"])];
+    words.extend(event.get("name").map(text));
+    for path in list("paths") {
+        words.push(format!("{}:{}", text(&path["change"]), text(&path["path"])));
+    }
+    words.extend(list("refs").iter().map(text));
+    words.extend(list("conflicts").iter().map(|it| text(&it["path"])));
+    words.join(" ")
+}
+
+/// Returns a curl command for a route of a node, in the node's network namespace.
+pub(crate) fn curl_route(node: &RunningNode, route: &str) -> Command {
+    let mut command = Command::new("nsenter");
+    command
+        .arg(format!("--net=/proc/{}/ns/net", node.pid()))
+        .args(["curl", "-q", "--silent", "--no-buffer", "--noproxy", "*"])
+        .arg(format!("http://{}{route}", node.status().listen));
+    command
+}
+
+/// Returns the status and the body of a request.
+pub(crate) fn fetch_route(node: &RunningNode, route: &str, args: &[&str]) -> (u16, String) {
+    let mut command = curl_route(node, route);
+    let output = run(command.args(args).args(["-m", "90", "-w", "%{http_code}"]));
+    let (body, status) = output.split_at(output.len() - 3);
+    (status.parse().expect("a status"), body.to_owned())
+}
+
+/// Returns the `Authorization` header for the token of `cellfs url`.
+pub(crate) fn url_token_header(node: &RunningNode, flags: &[&str]) -> String {
+    let url = node.cli(&[&["url"], flags].concat());
+    let token = url.split([':', '@']).nth(2).expect("a token");
+    format!("Authorization: Bearer {token}")
+}
+
+/// Waits until `cellfs status --check` has a color and exactly the given codes.
+pub(crate) fn wait_for_health(node: &RunningNode, color: &str, codes: &[&str]) {
+    let check = || node.try_cli(&["status", "--check", "--json"]);
+    let exit_code = [("green", 0), ("yellow", 6), ("red", 7)];
+    let exit_code = exit_code.iter().find(|it| it.0 == color).map(|it| it.1);
+    let matches = || {
+        let output = check();
+        let report: Value = serde_json::from_slice(&output.stdout).expect("JSON");
+        let reasons = report["reasons"].as_array().expect("a list").iter();
+        let mut found: Vec<_> = reasons.filter_map(|it| it["code"].as_str()).collect();
+        // The disk of the test machine may really be low.
+        found.retain(|code| *code != "disk-low" || codes.contains(code));
+        found.dedup();
+        let is_color = report["status"] == color && output.status.code() == exit_code;
+        found == codes && (is_color || codes.is_empty() && report["status"] == "yellow")
+    };
+    wait_until(SOON, matches, || format!("not {color}: {:?}", check()));
+}

@@ -1,0 +1,77 @@
+//! Polling for conditions. A time limit here only ends a hang.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use super::RunningNode;
+
+/// Waits until `condition` holds. On timeout, panics with the message from `otherwise`.
+pub(crate) fn wait_until(
+    within: Duration,
+    mut what: impl FnMut() -> bool,
+    otherwise: impl FnOnce() -> String,
+) -> Duration {
+    let begin = Instant::now();
+    loop {
+        let poll = Instant::now();
+        if what() {
+            return begin.elapsed();
+        }
+        assert!(
+            begin.elapsed() < within,
+            "not within {within:?}: {}",
+            otherwise()
+        );
+        // An expensive condition must leave CPU time to the nodes that it waits for.
+        let pause = poll
+            .elapsed()
+            .clamp(Duration::from_millis(10), Duration::from_millis(250));
+        std::thread::sleep(pause);
+    }
+}
+
+/// Waits until the nodes show the same commit of a volume, with nothing left to commit or fetch.
+pub(crate) fn wait_converged(nodes: &[&RunningNode], volume: &str, within: Duration) -> Duration {
+    let mut last = Vec::new();
+    let mut agreed_before = false;
+    let begin = Instant::now();
+    loop {
+        last.clear();
+        last.extend(nodes.iter().map(|n| n.volume(volume)));
+        // A commit that changes only empty directories or metadata leaves the view's id as it is.
+        let heads =
+            |at: usize| -> BTreeSet<_> { last[at].heads.iter().map(|head| &head.id).collect() };
+        let same = last.iter().enumerate().all(|(at, v)| {
+            v.view.is_some()
+                && v.view == last[0].view
+                && heads(at) == heads(0)
+                && v.dirty == 0
+                && v.behind == 0
+        });
+        // One pass is no snapshot: the first node may change while the last is queried.
+        if same && agreed_before {
+            return begin.elapsed();
+        }
+        agreed_before = same;
+        assert!(
+            same || begin.elapsed() < within,
+            "no agreement within {within:?}:\n{}",
+            last.iter()
+                .zip(nodes)
+                .map(|(v, n)| format!(
+                    "{}: view {:?} dirty {} behind {} heads {:?}",
+                    n.name(),
+                    v.view,
+                    v.dirty,
+                    v.behind,
+                    v.heads
+                        .iter()
+                        .map(|h| (&h.node[..6], h.seq, &h.id[..8]))
+                        .collect::<Vec<_>>()
+                ))
+                .collect::<Vec<_>>()
+                .join("\n")
+        );
+        std::thread::sleep(Duration::from_millis(30));
+    }
+}

@@ -1,0 +1,306 @@
+//! The `cellfs` command: parses arguments, sends requests and prints results.
+//!
+//! Commands block, have no async runtime, and reach the node through [`cellfs_control::client`].
+//! Only `mount` and `serve` can start a node. The [`NodeRunner`] passed by `main` then runs in the
+//! same process (`-f`) or in a background child. Results go to standard output, and everything else
+//! to standard error.
+//!
+//! This file and `nouns.rs` list the commands. The arguments, the call and the output of a command share a file,
+//! which is named after the manual's page or the command.
+
+mod args;
+mod atomic_file;
+mod configuration;
+mod conflicts;
+mod copies;
+mod deleted;
+mod doctor;
+mod eval;
+mod export;
+mod help;
+mod history;
+mod hook;
+mod ignore;
+mod import;
+mod info;
+mod kv;
+mod large_files;
+mod leave;
+mod levels;
+mod limits;
+mod logging;
+mod maintenance;
+mod members;
+mod messages;
+mod mirrors;
+mod mount_helper;
+mod mount_point;
+mod nouns;
+mod objects;
+mod order;
+mod output;
+mod paths;
+mod purge;
+mod restart;
+mod retention;
+mod secret;
+mod shell_files;
+mod spellings;
+mod ssh;
+mod start;
+mod start_flags;
+mod startup_screen;
+mod status;
+mod tokens;
+mod traffic;
+mod umount;
+mod version;
+mod volume_paths;
+mod volumes;
+mod watch;
+mod web;
+
+use std::ffi::OsString;
+use std::io::Write;
+use std::process::{Command, ExitCode};
+
+use cellfs_base::pasted;
+use cellfs_control::failure::{CommandError, CommandExitCode, CommandResult};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+
+use output::Tone;
+use start::ProcessContext;
+pub use start::{NodeRunner, RespawnFn};
+use volume_paths::PathArgs;
+
+/// One folder on every machine, with its whole history
+#[derive(Debug, Parser)]
+#[command(name = "cellfs", version, max_term_width = 100)]
+struct CliArgs {
+    #[command(subcommand)]
+    verb: CliCommand,
+}
+
+/// Returns the description of all commands, with the grouped help page.
+fn build_program() -> clap::Command {
+    help::with_overview(CliArgs::command())
+}
+
+#[derive(Debug, Subcommand)]
+enum CliCommand {
+    /// Mount the shared folder; start a node if none runs
+    #[command(after_help = help::MOUNT_EXAMPLES)]
+    Mount(start::MountArgs),
+    /// Print a ticket with which another machine joins
+    #[command(after_help = help::INVITE_EXAMPLES)]
+    Invite(members::InviteArgs),
+    /// Say whether everything is up to date, and what needs attention
+    Status(status::StatusArgs),
+    /// Open the web page: files, history, conflicts and settings
+    Web(web::WebArgs),
+    /// Unmount a folder
+    Umount(umount::UmountArgs),
+    /// Run a node without a folder
+    Serve(configuration::NodeArgs),
+    /// Explain a file: its last change, and which nodes have it
+    Info(info::InfoArgs),
+    /// Wait until your changes are on the other nodes
+    Sync(levels::SyncArgs),
+    /// Make the locks in a directory hold across all nodes
+    Order(order::OrderArgs),
+    /// List the changes of a folder or a file, newest first
+    Log(history::LogArgs),
+    /// Show what has changed in a file or directory
+    #[command(after_help = help::DIFF_EXAMPLES)]
+    Diff(history::DiffArgs),
+    /// List deleted files that can be brought back
+    Deleted(deleted::DeletedArgs),
+    /// Bring back a deleted file, or an earlier version
+    #[command(after_help = help::RESTORE_EXAMPLES)]
+    Restore(history::RestoreArgs),
+    /// List files that were changed on two nodes at once
+    Conflicts(conflicts::ConflictsArgs),
+    /// Keep one version of such a file
+    #[command(after_help = help::RESOLVE_EXAMPLES)]
+    Resolve(conflicts::ResolveArgs),
+    /// Machines: list, admit, forget, pause, restart, stop
+    #[command(subcommand)]
+    Node(nouns::NodeSubcommand),
+    /// Separate folders: create, remove, export, git URL, retention
+    #[command(subcommand)]
+    Volume(nouns::VolumeNounSubcommand),
+    /// Large files: the number of copies, pin, drop
+    Copies(nouns::CopiesArgs),
+    /// Access for programs, by HTTP and git: create, list, remove
+    #[command(subcommand)]
+    Token(tokens::TokenSubcommand),
+    /// Content by id, outside the folder: add, get, list, remove
+    #[command(subcommand)]
+    Object(objects::ObjectSubcommand),
+    /// Keys and messages for scripts: kv, send, receive
+    #[command(subcommand)]
+    Gossip(nouns::GossipSubcommand),
+    /// Check the machine and the network, and name the fixes
+    Doctor(doctor::DoctorArgs),
+    /// Keep a volume in step with a git repository on a server
+    #[command(subcommand)]
+    Mirror(mirrors::MirrorSubcommand),
+    /// Manage the keys for git and SFTP over SSH
+    #[command(subcommand)]
+    Ssh(ssh::SshSubcommand),
+    /// Print the version of cellfs and of its formats
+    Version(version::VersionArgs),
+    /// Print the completion script for a shell
+    Completions(shell_files::CompletionsArgs),
+    /// Write the manual pages of all commands
+    ManualPages(shell_files::ManualPagesArgs),
+    /// List the exit codes of all commands
+    ExitCodes,
+    /// Show the owner of a path, and its version on each node; see also `cellfs info`
+    #[command(hide = true)]
+    Locate(PathArgs),
+    /// Show which nodes store large files; see also `cellfs info`
+    #[command(hide = true)]
+    Where(PathArgs),
+    /// Explain why large files are or are not stored on this node; see also `cellfs info`
+    #[command(hide = true)]
+    Why(PathArgs),
+    /// Show the slot and the owners of a large file or an object; see also `cellfs info`
+    #[command(hide = true)]
+    Slot(copies::SlotArgs),
+    /// Run by git during a push
+    #[command(hide = true)]
+    Hook(hook::HookArgs),
+}
+
+impl CliCommand {
+    fn run(self, process: ProcessContext<'_>) -> CommandResult<()> {
+        match self {
+            Self::Mount(a) => start::mount(a, process),
+            Self::Invite(a) => members::invite(&a),
+            Self::Status(a) => status::run(&a),
+            Self::Web(a) => web::run(&a),
+            Self::Umount(a) => umount::run(&a),
+            Self::Serve(a) => start::serve(&a, process),
+            Self::Info(a) => info::run(&a),
+            Self::Sync(a) => levels::sync(&a),
+            Self::Order(a) => order::run(a),
+            Self::Log(a) => history::log(&a),
+            Self::Diff(a) => history::diff(&a),
+            Self::Deleted(a) => deleted::run(&a),
+            Self::Restore(a) => history::restore(&a),
+            Self::Conflicts(a) => conflicts::list(&a),
+            Self::Resolve(a) => conflicts::resolve(&a),
+            Self::Node(a) => a.run(),
+            Self::Volume(a) => a.run(),
+            Self::Copies(a) => a.run(),
+            Self::Token(a) => tokens::run(a),
+            Self::Object(a) => objects::run(a),
+            Self::Gossip(a) => a.run(),
+            Self::Doctor(a) => doctor::run(&a),
+            Self::Mirror(a) => mirrors::run(a),
+            Self::Ssh(a) => ssh::run(a),
+            Self::Version(a) => version::run(&a),
+            Self::Completions(a) => shell_files::print_completions(&a, CliArgs::command()),
+            Self::ManualPages(a) => shell_files::write_manual_pages(&a, CliArgs::command()),
+            Self::ExitCodes => help::print_exit_codes(),
+            Self::Locate(a) => levels::locate(&a),
+            Self::Where(a) => large_files::whereabouts(&a),
+            Self::Why(a) => large_files::why(&a),
+            Self::Slot(a) => copies::slot(&a),
+            Self::Hook(a) => hook::run(&a),
+        }
+    }
+}
+
+/// Runs the command line, whose first word is the program's name.
+pub fn main(args: impl IntoIterator<Item = OsString>, daemon: NodeRunner<'_>) -> ExitCode {
+    let code = main_with(args, daemon, &|args| {
+        let mut command = Command::new(std::env::current_exe()?);
+        command.args(args);
+        Ok(command)
+    });
+    ExitCode::from(code.number())
+}
+
+/// Like [`main`], with a custom way to spawn a background node.
+pub fn main_with(
+    args: impl IntoIterator<Item = OsString>,
+    daemon: NodeRunner<'_>,
+    respawn: RespawnFn<'_>,
+) -> CommandExitCode {
+    let mut words: Vec<OsString> = args.into_iter().collect();
+    if let Some(line) = hook::command_line(&words) {
+        words = line;
+    } else if mount_helper::is_mount_helper(&words) {
+        words = match mount_helper::command_line(&words) {
+            Ok(Some(words)) => words,
+            Ok(None) => return CommandExitCode::Ok,
+            Err(failure) => return print_error(&start::redact(failure)),
+        };
+    }
+
+    let program = build_program();
+    let words = match spellings::respell(words, &program) {
+        Ok(words) => words,
+        Err(failure) => return print_error(&failure),
+    };
+    let matches = program.try_get_matches_from(&words);
+    let parsed = match matches.and_then(|it| CliArgs::from_arg_matches(&it)) {
+        Ok(parsed) => parsed,
+        Err(e) => return print_clap_message(&e),
+    };
+    let process = ProcessContext {
+        args: words.get(1..).unwrap_or_default(),
+        daemon,
+        respawn,
+    };
+    match start::catch_panic(|| parsed.verb.run(process)) {
+        Ok(()) => CommandExitCode::Ok,
+        Err(failure) => print_error(&failure),
+    }
+}
+
+/// Prints an error and the hint to standard error, and returns the exit code. A broken pipe prints
+/// nothing.
+fn print_error(failure: &CommandError) -> CommandExitCode {
+    if failure.code != CommandExitCode::BrokenPipe {
+        let mut err = std::io::stderr().lock();
+        let _ = writeln!(err, "{} {}", Tone::Bad.for_stderr("Error:"), failure.what);
+        if let Some(hint) = &failure.hint {
+            let _ = writeln!(err, "{} {hint}", Tone::Notice.for_stderr("Hint:"));
+        }
+    }
+    failure.code
+}
+
+/// Prints help and version to standard output, and usage errors to standard error.
+fn print_clap_message(e: &clap::Error) -> CommandExitCode {
+    let text = e.render().to_string();
+    if e.use_stderr() {
+        // A ticket that was pasted with a space arrives as an unexpected argument.
+        let text = match pasted::redact(&text) {
+            same if same == text => same,
+            redacted => {
+                redacted + "Hint: put a ticket after --join, in quotes if it contains a space\n"
+            }
+        };
+        let reworded = text.strip_prefix("error: ").map(|t| format!("Error: {t}"));
+        let text = reworded.unwrap_or(text);
+        let _ = write!(std::io::stderr(), "{text}");
+        CommandExitCode::Usage
+    } else {
+        let _ = write!(std::io::stdout(), "{text}");
+        CommandExitCode::Ok
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_command_line_is_sound() {
+        build_program().debug_assert();
+    }
+}

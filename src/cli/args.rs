@@ -1,0 +1,103 @@
+//! The arguments that many commands share: the node to ask, the volume, and `--json`.
+
+use std::path::{Path, PathBuf};
+
+use cellfs_base::cid::Cid;
+use cellfs_base::config::paths::{ROOT_STATE, default_state, expand_home};
+use cellfs_base::id::VolumeName;
+use cellfs_control::Command;
+use cellfs_control::client::ControlClient;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_services::objects::commands::ObjectQuery;
+use clap::Args;
+use serde::Serialize;
+
+use super::output::print_json;
+
+#[derive(Clone, Debug, Args)]
+pub(super) struct StateArgs {
+    /// State directory of the node [default: /var/lib/cellfs for root, else
+    /// ~/.local/state/cellfs]
+    #[arg(long, value_name = "DIR", env = "CELLFS_STATE")]
+    pub(super) state: Option<PathBuf>,
+}
+
+impl StateArgs {
+    pub(super) fn dir(&self) -> PathBuf {
+        let dir = self.state.clone().unwrap_or_else(default_state);
+        let dir = expand_home(dir.clone()).unwrap_or(dir);
+        std::path::absolute(&dir).unwrap_or(dir)
+    }
+
+    pub(super) fn connect(&self) -> CommandResult<ControlClient> {
+        let dir = self.dir();
+        ControlClient::connect(&dir).map_err(|failure| {
+            // An ordinary user cannot look into root's state directory.
+            let belongs_to_root = self.state.is_none() && !dir.join("cell").exists();
+            if belongs_to_root && dir != Path::new(ROOT_STATE) && Path::new(ROOT_STATE).is_dir() {
+                failure.hint(format!(
+                    "root has a node on this machine, in {ROOT_STATE}; run the command with sudo"
+                ))
+            } else {
+                failure
+            }
+        })
+    }
+
+    /// Sends a command on a new connection. The node closes one that idles, as during a question.
+    pub(super) fn call<C: Command<Stream = ()>>(&self, command: &C) -> CommandResult<C::Answer> {
+        self.connect()?.call(command)
+    }
+}
+
+#[derive(Debug, Args)]
+pub(super) struct OutputArgs {
+    /// Print JSON
+    #[arg(long)]
+    pub(super) json: bool,
+    #[command(flatten)]
+    pub(super) state: StateArgs,
+}
+
+impl OutputArgs {
+    pub(super) fn connect(&self) -> CommandResult<ControlClient> {
+        self.state.connect()
+    }
+
+    pub(super) fn call<C: Command<Stream = ()>>(&self, command: &C) -> CommandResult<C::Answer> {
+        self.state.call(command)
+    }
+
+    /// Prints a report as JSON if `--json` is given, and otherwise with `as_text`.
+    pub(super) fn print<R: Serialize>(
+        &self,
+        report: &R,
+        as_text: impl FnOnce(&R) -> CommandResult<()>,
+    ) -> CommandResult<()> {
+        if self.json {
+            print_json(report)
+        } else {
+            as_text(report)
+        }
+    }
+}
+
+#[derive(Debug, Args)]
+pub(super) struct VolumeArgs {
+    /// Volume [default: the node's volume]
+    #[arg(long, value_name = "NAME", env = "CELLFS_VOLUME")]
+    volume: Option<String>,
+}
+
+impl VolumeArgs {
+    pub(super) fn name(&self) -> CommandResult<Option<VolumeName>> {
+        let name = self.volume.as_deref().map(str::parse).transpose();
+        name.map_err(|e| CommandError::usage(format!("--volume: {e}")))
+    }
+
+    /// Names content of the volume by its id.
+    pub(super) fn object(&self, id: Cid) -> CommandResult<ObjectQuery> {
+        let volume = self.name()?;
+        Ok(ObjectQuery { volume, id })
+    }
+}

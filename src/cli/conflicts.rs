@@ -1,0 +1,337 @@
+//! The commands `conflicts`, `resolve` and `merges`.
+
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::{fs, io};
+
+use cellfs_base::readable::format_bytes;
+use cellfs_base::text_file;
+use cellfs_control::client::ControlClient;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_services::history::commands::{
+    CheckoutCommand, ConflictsCommand, MergesCommand, RequestedResolution, ResolveCommand,
+};
+use cellfs_services::history::reports::{ChangeReport, ConflictCheckout};
+use cellfs_services::members::commands::MembersCommand;
+use cellfs_services::volumes::commands::PathRequest;
+use cellfs_services::volumes::reports::{ConflictReport, VersionReport};
+use clap::Args;
+
+use super::args::{OutputArgs, StateArgs, VolumeArgs};
+use super::history::{ScratchDirGuard, print_change};
+use super::output::{
+    TextTable, format_time, print_json, print_line, print_note, sanitize, short_id,
+};
+use super::volume_paths::{resolve_path, resolve_target, select_volume, to_volume_path};
+
+/// The conflict markers used while editing.
+const MARKS: [&str; 3] = ["<<<<<<< ", "=======", ">>>>>>> "];
+
+#[derive(Debug, Args)]
+pub(super) struct ConflictsArgs {
+    /// List only conflicts at or below this path [default: all]
+    #[arg(value_name = "DIR")]
+    below: Option<PathBuf>,
+    #[command(flatten)]
+    volume: VolumeArgs,
+    #[command(flatten)]
+    show: OutputArgs,
+}
+
+fn author_label(v: &VersionReport) -> String {
+    match v.name.as_str() {
+        "" => short_id(&v.node),
+        name => format!("{name} ({})", short_id(&v.node)),
+    }
+}
+
+pub(super) fn list(args: &ConflictsArgs) -> CommandResult<()> {
+    let mut client = args.show.connect()?;
+    let mut what = ConflictsCommand {
+        volume: select_volume(&mut client, &args.volume)?,
+        ..ConflictsCommand::default()
+    };
+    if let Some(below) = &args.below {
+        let of = resolve_path(&mut client, below, &args.volume)?;
+        what.volume = of.volume;
+        what.below = of.path;
+    }
+
+    let mut all: Vec<ConflictReport> = Vec::new();
+    let mut warnings = Vec::new();
+    let mut set_aside = BTreeSet::new();
+    loop {
+        what.skip = all.len() as u64;
+        let some = client.call(&what)?;
+        let end = some.conflicts.is_empty();
+        all.extend(some.conflicts);
+        warnings.extend(some.warnings);
+        set_aside.extend(some.set_aside);
+        if end || all.len() as u64 >= some.total {
+            break;
+        }
+    }
+    if args.show.json {
+        let mut report = serde_json::json!({ "conflicts": all });
+        if !warnings.is_empty() {
+            report["warnings"] = warnings.into();
+        }
+        if !set_aside.is_empty() {
+            report["set_aside"] = set_aside.iter().map(|it| it.to_string_lossy()).collect();
+        }
+        return print_json(&report);
+    }
+
+    // Standard output stays empty without conflicts, because scripts test for that.
+    for warning in &warnings {
+        print_note(format!("warning: {warning}"));
+    }
+    for dir in &set_aside {
+        print_line(format!("set aside: {}", dir.display()))?;
+    }
+    if !set_aside.is_empty() {
+        print_note(
+            "The voters of an ordered directory never accepted these changes. Copy what you need from there, then remove the directory",
+        );
+        if all.is_empty() {
+            return Ok(());
+        }
+    }
+
+    let mut rows = Vec::new();
+    for conflict in &all {
+        rows.push(match &conflict.main {
+            Some(main) => ("main", &main.path, Some(main)),
+            None => ("gone", &conflict.path, None),
+        });
+        for copy in &conflict.copies {
+            rows.push(("copy", &copy.path, Some(copy)));
+        }
+    }
+    TextTable::new(&rows)
+        .column("", |(role, ..)| role)
+        .column("PATH", |(_, path, _)| path)
+        .optional("FROM", |(.., version)| version.map(author_label))
+        .optional("WRITTEN", |(.., version)| {
+            version.map(|it| format_time(it.time))
+        })
+        .optional("SIZE", |(.., version)| {
+            version.map(|it| format_bytes(it.size))
+        })
+        .print_or("There are no conflicts.")?;
+    if !all.is_empty() {
+        print_note(
+            "To keep one version: cellfs resolve PATH --take NODE. To combine them: cellfs resolve PATH --edit",
+        );
+    }
+    Ok(())
+}
+
+#[derive(Debug, Args)]
+#[command(group = clap::ArgGroup::new("choice").args(["take", "edit"]).required(true))]
+pub(super) struct ResolveArgs {
+    /// The file: a path in a mounted folder, or relative to the root of --volume
+    path: PathBuf,
+    /// Version to keep: the name of the node that wrote it, a conflict copy's name or path, or main for
+    /// the version at the path
+    #[arg(long, value_name = "NODE|COPY|main")]
+    take: Option<PathBuf>,
+    /// Merge the versions in $EDITOR
+    #[arg(long)]
+    edit: bool,
+    #[command(flatten)]
+    volume: VolumeArgs,
+    #[command(flatten)]
+    show: OutputArgs,
+}
+
+pub(super) fn resolve(args: &ResolveArgs) -> CommandResult<()> {
+    let mut client = args.show.connect()?;
+    let of = resolve_target(&mut client, &args.path, &args.volume)?;
+    let done = match &args.take {
+        Some(take) => {
+            let members = client.call(&MembersCommand)?;
+            let names: Vec<_> = members.iter().map(|member| member.name.as_str()).collect();
+            let take = parse_take(take, &names)?;
+            client.call(&ResolveCommand {
+                take,
+                of,
+                seen: Vec::new(),
+            })?
+        }
+        None => edit(client, &args.show.state, of)?,
+    };
+    args.show.print(&done, |it| print_change(it, "resolved"))
+}
+
+fn parse_take(text: &Path, node_names: &[&str]) -> CommandResult<RequestedResolution> {
+    if text.as_os_str() == "main" {
+        return Ok(RequestedResolution::Main);
+    }
+    let named = text.to_str().filter(|it| node_names.contains(it));
+    if let Some(node) = named.or_else(|| text.to_str()?.strip_prefix("node:")) {
+        return Ok(RequestedResolution::Node(node.to_owned()));
+    }
+    // The file name alone identifies a conflict copy.
+    let name = text.file_name().unwrap_or_default();
+    to_volume_path(Path::new(name)).map(RequestedResolution::Copy)
+}
+
+fn edit(
+    mut client: ControlClient,
+    state: &StateArgs,
+    of: PathRequest,
+) -> CommandResult<ChangeReport> {
+    let c = client.call(&CheckoutCommand(of.clone()))?;
+    // The node closes an idle connection, and editing can take any time.
+    drop(client);
+    let scratch = ScratchDirGuard(c.dir.clone());
+    let fail = |e: io::Error| CommandError::failed(format!("{}: {e}", c.result.display()));
+    let before = merge_with_markers(&c)?;
+    fs::write(&c.result, &before).map_err(fail)?;
+    let editor = ["VISUAL", "EDITOR"]
+        .iter()
+        .find_map(|v| std::env::var_os(v).filter(|e| !e.is_empty()))
+        .unwrap_or_else(|| OsString::from("vi"));
+    // Like git, allow arguments in the editor variable.
+    let status = Command::new("sh")
+        .args(["-c", "exec $0 \"$@\""])
+        .arg(&editor)
+        .arg(&c.result)
+        .status()
+        .map_err(|e| CommandError::failed(format!("no editor: {e}")).hint("set EDITOR"))?;
+    if !status.success() {
+        let what = format!("the editor ended with {status}; nothing was changed");
+        return Err(CommandError::failed(what).hint("set EDITOR to the editor that you use"));
+    }
+
+    let after = fs::read(&c.result).map_err(fail)?;
+    let [first, _, last] = MARKS;
+    let marked = |line: &str| line.starts_with(first) || line.starts_with(last);
+    if before == after {
+        let failure = CommandError::failed("nothing was edited, so nothing was changed");
+        return Err(failure.hint("take a version as it is: cellfs resolve PATH --take main"));
+    }
+
+    let done = if text_file::decode(&after).lines().any(marked) {
+        let failure = CommandError::failed("the text still contains conflict markers");
+        Err(failure.hint("remove the markers: cellfs resolve PATH --edit"))
+    } else {
+        let file = c.result;
+        let seen = c.seen;
+        let take = RequestedResolution::Edited { file, seen };
+        state.call(&ResolveCommand {
+            of,
+            take,
+            seen: Vec::new(),
+        })
+    };
+    done.map_err(|mut failure| {
+        // The user's edits must outlive a failure.
+        failure.what += &format!("; your text is in {}", scratch.0.join("result").display());
+        std::mem::forget(scratch);
+        failure
+    })
+}
+
+/// Combines the versions into a text with conflict markers. With two versions, common lines appear
+/// once.
+fn merge_with_markers(c: &ConflictCheckout) -> CommandResult<Vec<u8>> {
+    let all = c.conflict.main.iter().chain(&c.conflict.copies);
+    let mut texts = Vec::new();
+    for (v, file) in all.zip(&c.files) {
+        let text =
+            fs::read(file).map_err(|e| CommandError::failed(format!("{}: {e}", file.display())))?;
+        if v.kind != "file" || text.contains(&0) {
+            let hint = "take one of the versions as it is: cellfs resolve PATH --take COPY";
+            return Err(CommandError::failed(format!("{} is not a text file", v.path)).hint(hint));
+        }
+        let label = format!("{}: {}, {}", v.path, author_label(v), format_time(v.time));
+        texts.push((sanitize(&label), file, text));
+    }
+    if let [(a, one, _), (b, other, _)] = texts.as_slice() {
+        let merged = Command::new("git")
+            .args(["merge-file", "-p", "-q", "-L", a, "-L", "", "-L", b])
+            .args([one.as_path(), Path::new("/dev/null"), other.as_path()])
+            .stdin(Stdio::null())
+            .output();
+        // Exit codes up to 127 count conflicts. Higher codes are errors.
+        if let Ok(out) = merged
+            && out.status.code().is_some_and(|n| (0..=127).contains(&n))
+        {
+            return Ok(out.stdout);
+        }
+    }
+
+    let [first, _, last] = MARKS;
+    let mut out = Vec::new();
+    for (label, _, text) in texts {
+        out.extend_from_slice(format!("{first}{label}\n").as_bytes());
+        out.extend_from_slice(&text);
+        if !text.ends_with(b"\n") {
+            out.push(b'\n');
+        }
+        out.extend_from_slice(format!("{last}{label}\n").as_bytes());
+    }
+    Ok(out)
+}
+
+#[derive(Debug, Args)]
+pub(super) struct MergesArgs {
+    /// Maximum number of merges
+    #[arg(short = 'n', long, value_name = "N", default_value_t = 20)]
+    limit: u32,
+    #[command(flatten)]
+    volume: VolumeArgs,
+    #[command(flatten)]
+    show: OutputArgs,
+}
+
+pub(super) fn merges(args: &MergesArgs) -> CommandResult<()> {
+    let mut client = args.show.connect()?;
+    let volume = select_volume(&mut client, &args.volume)?;
+    let limit = args.limit;
+    let found = client.call(&MergesCommand { volume, limit })?;
+    if args.show.json {
+        return print_json(&found);
+    }
+    for m in &found.merges {
+        let time = format_time(m.time);
+        print_line(format!("{time}  {:<9}  {}", m.what, m.path))?;
+        for side in &m.sides {
+            let who = if side.name.is_empty() {
+                &short_id(&side.node)
+            } else {
+                &side.name
+            };
+            let time = format_time(side.time);
+            print_line(format!("    {who} of {time}: {}", side.undo))?;
+        }
+    }
+    if found.merges.is_empty() {
+        print_note("No concurrent changes were merged.");
+    }
+    if !found.complete {
+        print_note("older history was not searched");
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    #[test]
+    fn versions_are_named_in_three_ways() {
+        let take = |t: &str| parse_take(Path::new(t), &["n1"]).expect("a version");
+        assert_eq!(take("n1"), take("node:n1"));
+        assert_eq!(take("main"), RequestedResolution::Main);
+        assert_eq!(take("node:n1"), RequestedResolution::Node("n1".to_owned()));
+        let copy = to_volume_path(Path::new("f.conflict-01234567")).expect("a name");
+        assert_eq!(
+            take("/mnt/cell/d/f.conflict-01234567"),
+            RequestedResolution::Copy(copy)
+        );
+    }
+}

@@ -1,0 +1,127 @@
+//! The command `deleted`, which lists deleted files and ends with the command that restores.
+
+use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
+
+use cellfs_base::path::VolumePath;
+use cellfs_base::readable::{format_bytes, format_count};
+use cellfs_control::failure::CommandResult;
+use cellfs_services::health::commands::StatusCommand;
+use cellfs_services::history::commands::DeletedFilesCommand;
+use cellfs_services::history::reports::{DeletedFiles, RestorableFile};
+use cellfs_services::volumes::reports::MountStatus;
+use clap::Args;
+
+use super::args::{OutputArgs, VolumeArgs};
+use super::output::{TextTable, format_time, or_text, print_json, print_line, print_note};
+use super::paths::quoted;
+use super::volume_paths::{resolve_path, select_volume};
+
+#[derive(Debug, Args)]
+pub(super) struct DeletedArgs {
+    /// Only files that were at or below this path: a path in a mounted folder, or relative to the
+    /// root of --volume
+    path: Option<PathBuf>,
+    /// Only files deleted since this time: yesterday, 2d, 10min, 2026-11-21
+    #[arg(long, value_name = "TIME")]
+    since: Option<String>,
+    /// Maximum number of files
+    #[arg(short = 'n', long, value_name = "N", default_value_t = 50)]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..))]
+    limit: u32,
+    #[command(flatten)]
+    volume: VolumeArgs,
+    #[command(flatten)]
+    show: OutputArgs,
+}
+
+pub(super) fn run(args: &DeletedArgs) -> CommandResult<()> {
+    let mut client = args.show.connect()?;
+    let mut request = DeletedFilesCommand {
+        volume: select_volume(&mut client, &args.volume)?,
+        below: VolumePath::default(),
+        since: args.since.clone(),
+        limit: args.limit,
+    };
+    if let Some(path) = &args.path {
+        let of = resolve_path(&mut client, path, &args.volume)?;
+        request.volume = of.volume;
+        request.below = of.path;
+    }
+
+    let deleted = client.call(&request)?;
+    if args.show.json {
+        return print_json(&deleted);
+    }
+    if deleted.files.is_empty() {
+        let place = if request.below.is_root() {
+            format!("volume {}", deleted.volume)
+        } else {
+            request.below.to_string()
+        };
+        let since = or_text(args.since.as_ref().map(|_| " in that period"), "");
+        print_note(format!("No files were deleted from {place}{since}."));
+        return Ok(());
+    }
+    print_table(&deleted)?;
+    let mounts = client.call(&StatusCommand)?.mounts;
+    print_restore_commands(args, &deleted, &mounts)
+}
+
+fn print_table(deleted: &DeletedFiles) -> CommandResult<()> {
+    let describe = |it: &RestorableFile| match it.obstacle() {
+        Some(why) => format!("{} ({why})", it.path),
+        None => it.path.to_string(),
+    };
+    TextTable::new(&deleted.files)
+        .column("DELETED", |it| format_time(it.time))
+        .column("BY", |it| {
+            if it.name.is_empty() {
+                "unknown"
+            } else {
+                it.name.as_str()
+            }
+        })
+        .column("SIZE", |it| or_text(it.size.map(format_bytes), "unknown"))
+        .column("PATH", describe)
+        .print()?;
+    print_line("")?;
+    if deleted.more {
+        let count = format_count(deleted.files.len() as u64, "file", "files");
+        print_line(format!(
+            "The list stops after {count}. To see others, name a directory or raise --limit."
+        ))?;
+    }
+    Ok(())
+}
+
+fn print_restore_commands(
+    args: &DeletedArgs,
+    deleted: &DeletedFiles,
+    mounts: &[MountStatus],
+) -> CommandResult<()> {
+    let Some(file) = deleted.files.iter().find(|file| file.obstacle().is_none()) else {
+        return print_line(
+            "Nothing in this list can be restored: no connected node has the content.",
+        );
+    };
+    let folder = mounts.iter().find(|mount| mount.volume == deleted.volume);
+    let print_command = |path: &VolumePath| {
+        let mut words =
+            match folder.and_then(|it| VolumePath::new(it.dir.as_os_str().as_bytes()).ok()) {
+                Some(dir) => format!("/{}/{}", dir.for_shell(), path.for_shell()),
+                None => format!("{} --volume {}", path.for_shell(), deleted.volume),
+            };
+        let state = args.show.state.state.as_deref();
+        if state.is_some_and(|it| std::env::var_os("CELLFS_STATE").is_none_or(|set| set != it)) {
+            words += &format!(" --state {}", quoted(&args.show.state.dir()));
+        }
+        print_line(format!("  cellfs restore {words}"))
+    };
+    if let Some(dir) = &deleted.directory {
+        print_line(format!("To bring back the whole directory {}:", dir.path))?;
+        print_command(&dir.path)?;
+    }
+    print_line(format!("To bring back {}:", file.path))?;
+    print_command(&file.path)
+}

@@ -1,0 +1,108 @@
+//! `cellfs volume export`: the arguments, the progress and the report. [`cellfs_interfaces::extraction`] does the work.
+
+use std::io::{self, IsTerminal, Write};
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use cellfs_base::readable::{format_bytes, format_count};
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_interfaces::extraction;
+use cellfs_interfaces::extraction::{ExtractionOptions, ExtractionProgress, ExtractionRemark};
+use clap::Args;
+
+use super::args::{OutputArgs, VolumeArgs};
+use super::output::{CLEAR_LINE, or_text, print_json, print_note, print_raw};
+use super::paths::quoted;
+
+const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
+/// The pause between lines of progress in a log.
+const LOG_INTERVAL: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Args)]
+pub(super) struct ExportArgs {
+    /// New or empty directory for the files
+    #[arg(value_name = "DIR")]
+    dir: PathBuf,
+    /// Export this time, commit, branch or tag, without local paths [default: what the folder shows]
+    #[arg(long, value_name = "REVISION")]
+    at: Option<String>,
+    #[command(flatten)]
+    volume: VolumeArgs,
+    #[command(flatten)]
+    show: OutputArgs,
+}
+
+pub(super) fn run(args: &ExportArgs) -> CommandResult<()> {
+    let options = ExtractionOptions {
+        state: &args.show.state.dir(),
+        dir: &args.dir,
+        volume: args.volume.name()?,
+        at: args.at.as_deref(),
+    };
+    let is_terminal = io::stderr().is_terminal();
+    let mut due = Instant::now();
+    let report = extraction::extract(&options, &mut |progress: ExtractionProgress| {
+        if Instant::now() < due {
+            return;
+        }
+        let (start, end, pause) = if is_terminal {
+            (CLEAR_LINE, "", REDRAW_INTERVAL)
+        } else {
+            ("", "\n", LOG_INTERVAL)
+        };
+        due = Instant::now() + pause;
+        let done = progress.entries;
+        let total = progress.total;
+        let bytes = format_bytes(progress.bytes);
+        let text = format!("exporting: {done} of {total} entries, {bytes}");
+        let _ = write!(io::stderr(), "{start}{text}{end}");
+    });
+    if is_terminal {
+        let _ = write!(io::stderr(), "{CLEAR_LINE}");
+    }
+
+    let report = report?;
+    if args.show.json {
+        print_json(&report)?;
+    } else {
+        let part = or_text(report.problems.first().map(|_| "a part of "), "");
+        print_raw(format!(
+            "exported {part}volume {} to {}: {}, {}, {}",
+            report.volume,
+            quoted(&args.dir),
+            format_count(report.files, "file", "files"),
+            format_count(report.directories, "directory", "directories"),
+            format_bytes(report.bytes)
+        ))?;
+        for (label, remarks) in [("note", &report.notes), ("problem", &report.problems)] {
+            for remark in remarks {
+                print_note(describe(label, remark));
+            }
+        }
+    }
+
+    let what = match report.problems.len() {
+        0 => return Ok(()),
+        1 => "the export is incomplete: 1 problem is listed".to_owned(),
+        count => format!("the export is incomplete: {count} problems are listed"),
+    };
+    Err(CommandError::failed(what).hint(
+        "a running node fetches missing content from other members; or export on another node, or \
+         an earlier state with --at",
+    ))
+}
+
+fn describe(label: &str, remark: &ExtractionRemark) -> String {
+    let path = remark.path.as_ref().map(|path| {
+        if path.is_root() {
+            ".: ".to_owned()
+        } else {
+            format!("{}: ", path.for_shell())
+        }
+    });
+    let place = remark.saved_as.as_ref();
+    let place = place.map(|place| format!(" (saved as {})", place.for_shell()));
+    let path = path.unwrap_or_default();
+    let place = place.unwrap_or_default();
+    format!("{label}: {path}{}{place}", remark.reason)
+}

@@ -1,0 +1,91 @@
+//! The page of `cellfs --help`, the examples of single commands, and `cellfs exit-codes`.
+
+use cellfs_control::failure::{CommandExitCode, CommandResult};
+use clap::Command;
+
+use super::output::print_line;
+
+/// The commands that the page describes. It only names the others.
+const GROUPS: [(&str, &[&str]); 3] = [
+    (
+        "First steps",
+        &["mount", "invite", "status", "web", "umount", "serve"],
+    ),
+    (
+        "Files",
+        &[
+            "info",
+            "sync",
+            "order",
+            "log",
+            "diff",
+            "deleted",
+            "restore",
+            "conflicts",
+            "resolve",
+        ],
+    ),
+    (
+        "The cell",
+        &[
+            "node", "volume", "copies", "token", "object", "gossip", "doctor",
+        ],
+    ),
+];
+
+const FIRST_EXAMPLES: &str = "  cellfs mount ~/cell                 Start a cell on this machine
+  cellfs mount ~/cell --join TICKET   Get the same folder on another one";
+
+pub(super) const MOUNT_EXAMPLES: &str = "Examples:
+  cellfs mount ~/cell                 Start a cell, or mount it again
+  cellfs mount ~/cell --join TICKET   Join with the ticket of `cellfs invite`
+  cellfs mount ~/cell --keep pinned   Fetch large files only when they are read or pinned";
+
+pub(super) const INVITE_EXAMPLES: &str = "On the other machine, install cellfs and run:
+  mkdir ~/cell && cellfs mount ~/cell --join TICKET";
+
+pub(super) const DIFF_EXAMPLES: &str = "Examples:
+  cellfs diff notes.txt                         The last change
+  cellfs diff yesterday notes.txt               All changes since this time yesterday
+  cellfs diff 2026-11-20 2026-11-21 notes.txt   From the end of one day to the end of the next";
+
+pub(super) const RESTORE_EXAMPLES: &str = "Examples:
+  cellfs deleted                            List the deleted files
+  cellfs restore notes.txt                  Bring one back
+  cellfs restore notes.txt --at yesterday   Return to the version of this time yesterday";
+
+pub(super) const RESOLVE_EXAMPLES: &str = "Examples:
+  cellfs resolve notes.txt --take laptop   Keep the version that the node laptop wrote
+  cellfs resolve notes.txt --edit          Combine the versions in an editor";
+
+/// Replaces the program's flat list of commands with groups.
+pub(super) fn with_overview(program: Command) -> Command {
+    let mut page = format!("{{about}}\n\n{FIRST_EXAMPLES}\n");
+    for (heading, names) in GROUPS {
+        page += &format!("\n{heading}:\n");
+        for command in names
+            .iter()
+            .filter_map(|name| program.find_subcommand(name))
+        {
+            let about = command.get_about().map(ToString::to_string);
+            page += &format!(
+                "  {:<11}{}\n",
+                command.get_name(),
+                about.unwrap_or_default()
+            );
+        }
+    }
+
+    let shown = program.get_subcommands().filter(|it| !it.is_hide_set());
+    let mut others: Vec<_> = shown.map(Command::get_name).collect();
+    others.retain(|name| GROUPS.iter().all(|(_, names)| !names.contains(name)));
+    page += &format!("\nAlso: {}\n", others.join(", "));
+    page += "Details: cellfs COMMAND --help, or man cellfs. Most commands take --json.\n";
+    program.help_template(page)
+}
+
+pub(super) fn print_exit_codes() -> CommandResult<()> {
+    CommandExitCode::TABLE
+        .iter()
+        .try_for_each(|(code, meaning)| print_line(format!("{:<3} {meaning}", code.number())))
+}

@@ -1,0 +1,294 @@
+//! The commands `log`, `diff` and `restore`.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use cellfs_base::commit_time::CLOCK_WARNING_PREFIX;
+use cellfs_base::git_program::install_hint;
+use cellfs_base::readable::format_count;
+use cellfs_base::{calendar, clock};
+use cellfs_control::client::ControlClient;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_services::health::commands::StatusCommand;
+use cellfs_services::history::commands::{
+    DiffCommand, LogCommand, RestoreCommand, RestoreDeletedCommand,
+};
+use cellfs_services::history::reports::{ChangeReport, LogEntry, SkippedPath};
+use cellfs_services::volumes::commands::PathRequest;
+use clap::Args;
+
+use super::args::{OutputArgs, StateArgs, VolumeArgs};
+use super::output::{
+    TextTable, format_time, print_all, print_json_list, print_line, print_note, short_id,
+    shows_colours,
+};
+use super::paths::quoted;
+use super::volume_paths::{resolve_path, resolve_target, select_volume};
+
+#[derive(Debug, Args)]
+pub(super) struct LogArgs {
+    /// File (followed across renames) or directory: a path in a mounted folder, or relative to the
+    /// root of --volume
+    path: Option<PathBuf>,
+    /// Maximum number of entries
+    #[arg(short = 'n', long, value_name = "N", default_value_t = 50)]
+    limit: u32,
+    #[command(flatten)]
+    volume: VolumeArgs,
+    #[command(flatten)]
+    show: OutputArgs,
+}
+
+pub(super) fn log(args: &LogArgs) -> CommandResult<()> {
+    let mut client = args.show.connect()?;
+    let mut what = LogCommand {
+        volume: select_volume(&mut client, &args.volume)?,
+        path: None,
+        limit: args.limit,
+    };
+    if let Some(path) = &args.path {
+        let of = resolve_path(&mut client, path, &args.volume)?;
+        what.volume = of.volume;
+        what.path = Some(of.path);
+    }
+
+    let entries = client.call(&what)?;
+    if args.show.json {
+        return print_json_list("log", &entries);
+    }
+    let mut table = TextTable::new(&entries)
+        .column("COMMIT", |it| short_id(&it.id))
+        .column("TIME", |it| format_time(it.time))
+        .column("AUTHOR", |it| &it.author);
+    if entries.iter().any(|entry| entry.path.is_some()) {
+        table = table.optional("PATH", |it| it.path.as_ref());
+    }
+
+    let describe = |it: &LogEntry| match (it.expired, it.purged) {
+        (true, _) => format!("{} (older than the retention policy)", it.summary),
+        (_, true) => format!("{} (purged)", it.summary),
+        _ => it.summary.clone(),
+    };
+    table
+        .column("WHAT", describe)
+        .print_or("Nothing has been written yet.")
+}
+
+pub(super) fn print_change(done: &ChangeReport, verb: &str) -> CommandResult<()> {
+    let path = if done.path.is_root() {
+        "the whole folder".to_owned()
+    } else {
+        done.path.to_string()
+    };
+    match &done.commit {
+        Some(c) => print_line(format!("{verb} {path}: commit {}", short_id(c))),
+        None => print_line(format!("{path} is unchanged")),
+    }
+}
+
+/// Removes the node's temporary directory on drop.
+pub(super) struct ScratchDirGuard(pub(super) PathBuf);
+
+impl Drop for ScratchDirGuard {
+    fn drop(&mut self) {
+        if let Err(e) = fs::remove_dir_all(&self.0) {
+            print_note(format!("{}: {e}", self.0.display()));
+        }
+    }
+}
+
+/// Prints the node's warnings about clocks if one of `revisions` is a time, and says if it is not a local time.
+pub(super) fn warn_of_clocks<'a>(
+    client: &mut ControlClient,
+    revisions: impl IntoIterator<Item = &'a String>,
+) -> CommandResult<()> {
+    let now_ms = clock::now_ns() / 1_000_000;
+    let mut has_time = false;
+    for text in revisions {
+        let Some((_, last_ms)) = calendar::parse(text, now_ms) else {
+            continue;
+        };
+        has_time = true;
+        let local = format_time(last_ms / 1000);
+        if calendar::lacks_zone(text) && !local.ends_with('Z') {
+            print_note(format!(
+                "Note: {text} has no time zone, so it means UTC, which is {local} here."
+            ));
+        }
+    }
+    if has_time {
+        for warning in client.call(&StatusCommand)?.warnings {
+            if warning.starts_with(CLOCK_WARNING_PREFIX) {
+                print_note(format!("warning: times may be wrong: {warning}"));
+            }
+        }
+    }
+    Ok(())
+}
+
+#[derive(Debug, Args)]
+#[command(override_usage = "cellfs diff [OPTIONS] [FROM [TO]] <PATH>")]
+pub(super) struct DiffArgs {
+    /// A file or directory, after up to two states: a time, commit, branch or tag, such as yesterday, 10min,
+    /// 2026-11-21T10:00+01:00 or 1a2b3c4d
+    #[arg(value_name = "PATH", required = true, num_args = 1..=3)]
+    words: Vec<PathBuf>,
+    #[command(flatten)]
+    volume: VolumeArgs,
+    #[command(flatten)]
+    state: StateArgs,
+}
+
+pub(super) fn diff(args: &DiffArgs) -> CommandResult<()> {
+    let (path, states) = args
+        .words
+        .split_last()
+        .ok_or_else(|| CommandError::usage("name a path"))?;
+    let states: Vec<_> = states
+        .iter()
+        .map(|it| it.to_string_lossy().into_owned())
+        .collect();
+    let mut client = args.state.connect()?;
+    let of = resolve_path(&mut client, path, &args.volume)?;
+    warn_of_clocks(&mut client, &states)?;
+    let command = match states.as_slice() {
+        [a, b] => DiffCommand {
+            of,
+            a: a.clone(),
+            b: b.clone(),
+        },
+        [a] => DiffCommand {
+            of,
+            a: a.clone(),
+            b: "0s".to_owned(),
+        },
+        _ => find_last_change(&mut client, of)?,
+    };
+    let compared = client.call(&command)?;
+    let _scratch = ScratchDirGuard(compared.dir.clone());
+    if compared.paths.is_empty() {
+        print_note("The content is the same in both states.");
+    }
+    print_diff(&compared.dir)
+}
+
+/// Returns the comparison of the commits before and after the last change of a path's content.
+fn find_last_change(client: &mut ControlClient, of: PathRequest) -> CommandResult<DiffCommand> {
+    let mut log = client.call(&LogCommand {
+        volume: of.volume.clone(),
+        path: Some(of.path.clone()),
+        limit: LogCommand::default_limit(),
+    })?;
+    let is_metadata = |what: &String| matches!(what.as_str(), "moved" | "mode" | "owner" | "time");
+    log.retain(|it| !it.id.is_empty() && (it.what.is_empty() || !it.what.iter().all(is_metadata)));
+    match log.as_slice() {
+        [after, before, ..] => Ok(DiffCommand {
+            of,
+            a: before.id.clone(),
+            b: after.id.clone(),
+        }),
+        _ => Err(CommandError::failed(format!(
+            "the history has no earlier version of /{}",
+            of.path
+        ))
+        .hint("cellfs log PATH lists the changes")),
+    }
+}
+
+/// Compares the directories `a` and `b` in `dir`. Given single paths, git would follow links.
+fn print_diff(dir: &Path) -> CommandResult<()> {
+    for side in ["a", "b"] {
+        fs::create_dir_all(dir.join(side))?;
+    }
+    let color = if shows_colours(&io::stdout()) {
+        "--color=always"
+    } else {
+        "--color=never"
+    };
+    let mut child = Command::new("git")
+        .args(["--no-pager", "diff", "--no-index", "--no-prefix"])
+        .args(["--no-ext-diff", "--no-renames", color, "--", "a", "b"])
+        .current_dir(dir)
+        .env("GIT_CONFIG_NOSYSTEM", "1")
+        .env("GIT_CONFIG_GLOBAL", "/dev/null")
+        .env("GIT_CEILING_DIRECTORIES", dir)
+        .stdin(Stdio::null())
+        // git does not report a failed write, so this program prints the output.
+        .stdout(Stdio::piped())
+        .spawn()
+        .map_err(|e| {
+            CommandError::failed(format!("git cannot be run: {e}")).hint(install_hint())
+        })?;
+    let printed = child.stdout.take().map_or(Ok(()), print_all);
+    let status = child.wait()?;
+    printed?;
+    match status.code() {
+        // Exit code 1 means the files differ.
+        Some(0 | 1) => Ok(()),
+        _ => Err(CommandError::failed(format!(
+            "git diff ended with {status}"
+        ))),
+    }
+}
+
+#[derive(Debug, Args)]
+pub(super) struct RestoreArgs {
+    /// File or directory: a path in a mounted folder, or relative to the root of --volume
+    path: PathBuf,
+    /// State to restore: yesterday, 10min, 2026-11-21T10:00+01:00, a commit, a branch or a tag
+    /// [default: the last state of a deleted file or directory]
+    #[arg(long, value_name = "TIME|COMMIT")]
+    at: Option<String>,
+    #[command(flatten)]
+    volume: VolumeArgs,
+    #[command(flatten)]
+    show: OutputArgs,
+}
+
+pub(super) fn restore(args: &RestoreArgs) -> CommandResult<()> {
+    let mut client = args.show.connect()?;
+    let of = resolve_target(&mut client, &args.path, &args.volume)?;
+    warn_of_clocks(&mut client, &args.at)?;
+    let done = match args.at.clone() {
+        Some(at) => client.call(&RestoreCommand { of, at })?,
+        None => client.call(&RestoreDeletedCommand(of))?,
+    };
+    args.show.print(&done, |done| print_restored(args, done))?;
+    let Some(first) = done.skipped.first() else {
+        return Ok(());
+    };
+    for SkippedPath { path, reason } in &done.skipped {
+        print_note(format!("not restored: {path}: {}", reason.describe()));
+    }
+
+    let count = done.skipped.len() as u64 + done.more_skipped;
+    let count = format_count(count, "file", "files");
+    let unlisted = match done.more_skipped {
+        0 => "",
+        _ => "; restore one directory at a time to list them all",
+    };
+    let what = format!("everything else is restored, but not {count}{unlisted}");
+    Err(CommandError::failed(what).hint(first.reason.hint()))
+}
+
+fn print_restored(args: &RestoreArgs, done: &ChangeReport) -> CommandResult<()> {
+    if let Some(at) = &args.at
+        && done.commit.is_none()
+        && done.skipped.is_empty()
+    {
+        let path = quoted(&args.path);
+        return print_line(format!("{path} is as it was at {at}"));
+    }
+    print_change(done, "restored")?;
+    let made = done.made;
+    let changed = done.changed;
+    let removed = done.removed;
+    match made + changed + removed {
+        0 | 1 => Ok(()),
+        _ => print_line(format!(
+            "{made} came back, {changed} changed, {removed} removed"
+        )),
+    }
+}

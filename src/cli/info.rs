@@ -1,0 +1,259 @@
+//! `cellfs info`: gathers what several commands know about a path or an object, and explains it.
+
+use std::path::PathBuf;
+
+use cellfs_base::path::VolumePath;
+use cellfs_base::readable::{format_bytes, format_count};
+use cellfs_control::client::ControlClient;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_services::copies::commands::WhereCommand;
+use cellfs_services::copies::reports::{FilePlacement, PlacementReport};
+use cellfs_services::health::commands::StatusCommand;
+use cellfs_services::history::commands::{ConflictsCommand, DeletedFilesCommand, LogCommand};
+use cellfs_services::history::reports::{ConflictPage, LogEntry};
+use cellfs_services::levels::commands::{LocateCommand, StatPathCommand};
+use cellfs_services::levels::reports::{LocateReport, LocatedVersion, PathFacts};
+use cellfs_services::volumes::commands::PathRequest;
+use clap::Args;
+use serde::Serialize;
+
+use super::args::{OutputArgs, VolumeArgs};
+use super::output::{TextTable, Tone, format_time, or_text, print_line, print_omitted};
+use super::paths::quoted;
+use super::volume_paths::resolve_path;
+use super::{copies, large_files};
+
+#[derive(Debug, Args)]
+pub(super) struct InfoArgs {
+    /// File or directory: a path in a mounted folder, or relative to the root of --volume. Or the id of an object
+    #[arg(default_value = ".")]
+    path: PathBuf,
+    #[command(flatten)]
+    volume: VolumeArgs,
+    #[command(flatten)]
+    show: OutputArgs,
+}
+
+#[derive(Debug, Default, Serialize)]
+struct PathInfo {
+    path: VolumePath,
+    #[serde(flatten)]
+    facts: PathFacts,
+    /// This node's version.
+    version: Option<String>,
+    changed: Option<LogEntry>,
+    #[serde(flatten)]
+    conflicts: PathConflicts,
+    /// The version on each node. Absent for a directory.
+    locate: Option<LocateReport>,
+    /// Absent without large files.
+    large: Option<PlacementReport>,
+}
+
+#[derive(Debug, Default, Serialize)]
+struct PathConflicts {
+    conflicts: u64,
+    conflict_copies: Vec<VolumePath>,
+}
+
+impl From<ConflictPage> for PathConflicts {
+    fn from(page: ConflictPage) -> Self {
+        let copies = page
+            .conflicts
+            .into_iter()
+            .flat_map(|conflict| conflict.copies);
+        Self {
+            conflicts: page.total,
+            conflict_copies: copies.map(|it| it.path).collect(),
+        }
+    }
+}
+
+/// Returns why a deleted file cannot be restored, if the node knows of a reason.
+fn find_obstacle(client: &mut ControlClient, of: PathRequest) -> Option<&'static str> {
+    let list = DeletedFilesCommand {
+        volume: of.volume,
+        below: of.path,
+        since: None,
+        limit: 1,
+    };
+    let files = client.call(&list).ok()?.files;
+    files
+        .iter()
+        .find(|file| file.path == list.below)?
+        .obstacle()
+}
+
+pub(super) fn run(args: &InfoArgs) -> CommandResult<()> {
+    let id = args.path.to_str().and_then(|text| text.parse().ok());
+    if let Some(id) = id.filter(|_| args.path.symlink_metadata().is_err()) {
+        return copies::print_object_slot(args.volume.object(id)?, &args.show);
+    }
+    let mut client = args.show.connect()?;
+    let of = resolve_path(&mut client, &args.path, &args.volume)?;
+    let info = gather(&mut client, of.clone())?;
+    if info.facts.kind == "absent" && info.conflicts.conflicts == 0 {
+        let path = quoted(&args.path);
+        let failure = CommandError::failed(format!("{path} does not exist"));
+        return Err(match &info.changed {
+            Some(last) => failure.hint(match find_obstacle(&mut client, of) {
+                Some(why) => format!("{}; its content is {why}", describe_change(last)),
+                None => format!(
+                    "{}; to bring it back: cellfs restore {path}",
+                    describe_change(last)
+                ),
+            }),
+            None => failure.hint("cellfs deleted lists the files that can be restored"),
+        });
+    }
+    args.show.print(&info, print_info)
+}
+
+fn gather(client: &mut ControlClient, of: PathRequest) -> CommandResult<PathInfo> {
+    let volume = of.volume.clone();
+    let path = of.path.clone();
+    let mut info = PathInfo {
+        path: path.clone(),
+        facts: client.call(&StatPathCommand(of.clone()))?,
+        ..PathInfo::default()
+    };
+    if info.facts.local.is_some() {
+        return Ok(info);
+    }
+
+    let last = LogCommand {
+        volume: volume.clone(),
+        path: Some(path.clone()),
+        limit: 1,
+    };
+    // A conflict copy has no history of its own, and a directory has none without git.
+    info.changed = client.call(&last).ok().and_then(|mut it| it.pop());
+    info.conflicts = client
+        .call(&ConflictsCommand {
+            volume,
+            below: path,
+            skip: 0,
+        })?
+        .into();
+    if !matches!(info.facts.kind.as_str(), "directory" | "absent") {
+        let report = client.call(&LocateCommand(of.clone()))?;
+        let own = client.call(&StatusCommand)?.node;
+        info.version = report
+            .nodes
+            .iter()
+            .find(|node| node.node == own)
+            .and_then(|it| it.version.clone());
+        info.locate = Some(report);
+    }
+    if info.facts.large_files > 0 {
+        info.large = Some(client.call(&WhereCommand(of))?);
+    }
+    Ok(info)
+}
+
+fn describe_change(last: &LogEntry) -> String {
+    format!(
+        "{} by {} at {}",
+        last.summary,
+        last.author,
+        format_time(last.time)
+    )
+}
+
+fn print_info(info: &PathInfo) -> CommandResult<()> {
+    let facts = &info.facts;
+    let name = if info.path.is_root() {
+        "The folder".to_owned()
+    } else {
+        info.path.to_string()
+    };
+    if let Some(local) = &facts.local {
+        return large_files::print_local(local);
+    }
+    print_line(match (facts.size, facts.kind.as_str()) {
+        (Some(size), _) => format!("{name} is a file of {}.", format_bytes(size)),
+        (_, "directory") => match facts.large_files {
+            0 => format!("{name} is a directory without large files."),
+            count => format!(
+                "{name} is a directory with {}.",
+                format_count(count, "large file", "large files")
+            ),
+        },
+        (_, "symlink") => format!("{name} is a symbolic link."),
+        (_, "absent") => format!("{name} is deleted, but was edited elsewhere."),
+        _ => format!("{name} is a special file."),
+    })?;
+    if let count @ 1.. = info.conflicts.conflicts {
+        let label = format_count(count, "conflict", "conflicts");
+        Tone::Notice.print(&label, " to resolve; see: cellfs conflicts")?;
+    }
+
+    let file = info
+        .large
+        .iter()
+        .flat_map(|it| &it.files)
+        .find(|it| it.path == info.path);
+    let leader = info.locate.as_ref().and_then(|report| {
+        let is_leader = |it: &&LocatedVersion| Some(&it.node) == report.owner.as_ref();
+        Some(report.nodes.iter().find(is_leader)?.name.clone())
+    });
+    let rows = [
+        ("Last change", info.changed.as_ref().map(describe_change)),
+        ("Version", info.version.clone()),
+        ("On this node", file.map(describe_keeping)),
+        (
+            "Copies",
+            file.and_then(|it| Some(it.placement.as_ref()?.summary.clone())),
+        ),
+        (
+            "Leader",
+            leader.filter(|_| info.locate.iter().any(|it| it.nodes.len() > 1)),
+        ),
+    ];
+    let rows: Vec<_> = rows
+        .into_iter()
+        .filter_map(|(label, text)| Some((label, text?)))
+        .collect();
+    let table = TextTable::new(&rows).column("", |(label, _)| label);
+    table.column("", |(_, text)| text).print_as_section()?;
+    match (&info.locate, &info.large) {
+        (Some(report), _) => TextTable::new(&report.nodes)
+            .column("NODE", |it| &it.name)
+            .column("HAS", |it| describe_copy(it, info, report, file))
+            .print_as_section(),
+        (None, Some(large)) => {
+            large_files::tabulate(large).print_as_section()?;
+            print_omitted(large.more, "more")
+        }
+        (None, None) => Ok(()),
+    }
+}
+
+fn describe_keeping(file: &FilePlacement) -> String {
+    let kept = if file.kept { "kept" } else { "not required" };
+    let coming = or_text(file.coming.as_ref().map(|it| format!("; {it}")), "");
+    format!("{kept}, because {}{coming}", file.because)
+}
+
+fn describe_copy(
+    node: &LocatedVersion,
+    info: &PathInfo,
+    report: &LocateReport,
+    file: Option<&FilePlacement>,
+) -> String {
+    let holder = file.and_then(|file| {
+        Some((
+            file.nodes.iter().find(|it| it.node == node.node)?,
+            file.length,
+        ))
+    });
+    match (&node.version, holder) {
+        _ if !node.reachable => "unknown: it does not answer".to_owned(),
+        (None, _) => "no such file".to_owned(),
+        (version, _) if *version != info.version => "another version".to_owned(),
+        (_, Some((it, length))) if it.bytes < length => format!("{} of it", format_bytes(it.bytes)),
+        (_, Some((it, _))) if !it.keeps => "this version, in its cache".to_owned(),
+        _ if report.holders.contains(&node.node) => "this version".to_owned(),
+        _ => "only the name; it fetches the content when needed".to_owned(),
+    }
+}

@@ -1,0 +1,180 @@
+//! The commands about the large files of this node: `where`, `why`, `pin`, `unpin`, `drop` and `tags`.
+
+use cellfs_base::path::VolumePath;
+use cellfs_base::readable::{format_bytes, format_count};
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_services::copies::commands::{PinCommand, TagsCommand, WhereCommand};
+use cellfs_services::copies::reports::{FilePlacement, PinReport, PlacementReport};
+use cellfs_services::volumes::commands::PathRequest;
+use clap::Args;
+
+use super::args::OutputArgs;
+use super::output::{
+    TextTable, or_text, print_json, print_json_list, print_line, print_names, print_omitted,
+    short_id,
+};
+use super::volume_paths::{PathArgs, resolve_path, resolve_target};
+
+fn query_placement(args: &PathArgs) -> CommandResult<PlacementReport> {
+    let mut client = args.show.connect()?;
+    let what = resolve_path(&mut client, &args.path, &args.volume)?;
+    client.call(&WhereCommand(what))
+}
+
+pub(super) fn print_local(local: &VolumePath) -> CommandResult<()> {
+    print_line(format!(
+        "{local} stays on this node: a .cellfsignore matched when it was created. It is neither \
+         committed nor sent."
+    ))
+}
+
+fn print_notes(report: &PlacementReport) -> CommandResult<()> {
+    report.local.iter().try_for_each(print_local)?;
+    print_omitted(report.more, "more")?;
+    print_names("unreachable", &report.silent)
+}
+
+/// Formats the amount stored per node.
+fn describe_holders(file: &FilePlacement) -> Option<String> {
+    let part = |bytes: u64| {
+        if bytes == file.length {
+            "all".to_owned()
+        } else {
+            format!("{} of {}", format_bytes(bytes), format_bytes(file.length))
+        }
+    };
+    let how = |keeps: bool| if keeps { "" } else { ", not kept" };
+    let each = file
+        .nodes
+        .iter()
+        .map(|h| format!("{} ({}{})", h.name, part(h.bytes), how(h.keeps)));
+    each.reduce(|all, next| format!("{all}, {next}"))
+}
+
+pub(super) fn tabulate(report: &PlacementReport) -> TextTable<'_, FilePlacement> {
+    TextTable::new(&report.files)
+        .column("FILE", |it| &it.path)
+        .column("SIZE", |it| format_bytes(it.length))
+        .column("NODES", |it| {
+            or_text(describe_holders(it), "no reachable node")
+        })
+}
+
+pub(super) fn whereabouts(args: &PathArgs) -> CommandResult<()> {
+    let report = query_placement(args)?;
+    if args.show.json {
+        return print_json(&report);
+    }
+    tabulate(&report).print()?;
+    for file in &report.files {
+        if let Some(placement) = &file.placement {
+            print_line(format!("{}: {}", file.path, placement.summary))?;
+        }
+    }
+    print_notes(&report)
+}
+
+pub(super) fn why(args: &PathArgs) -> CommandResult<()> {
+    let report = query_placement(args)?;
+    if args.show.json {
+        return print_json(&report);
+    }
+    for f in &report.files {
+        print_line(&f.path)?;
+        let kept = if f.kept { "is" } else { "is not" };
+        print_line(format!("  it {kept} to be kept here: {}", f.because))?;
+        if let Some(placement) = &f.placement {
+            print_line(format!("  {}", placement.summary))?;
+        }
+        match &f.coming {
+            None => print_line("  all of it is here")?,
+            Some(how) => print_line(format!("  not all of it is here; {how}"))?,
+        }
+        match describe_holders(f) {
+            None => print_line("  no connected node has any of its content")?,
+            Some(holders) => print_line(format!("  stored on: {holders}"))?,
+        }
+    }
+    print_notes(&report)
+}
+
+/// Sets the rule for a path, and prints how much of its content is here.
+fn set_rule(args: &PathArgs, kept: Option<bool>) -> CommandResult<PinReport> {
+    let mut client = args.show.connect()?;
+    let PathRequest { volume, path } = resolve_target(&mut client, &args.path, &args.volume)?;
+    let report = client.call(&PinCommand { volume, path, kept })?;
+    args.show.print(&report, |it| {
+        if it.files == 0 {
+            let path = args.path.display();
+            return print_line(format!(
+                "There is no large file at {path} now; the rule applies to those that come."
+            ));
+        }
+        let files = format_count(it.files, "large file", "large files");
+        let here = format_bytes(it.bytes_here);
+        let all = format_bytes(it.bytes);
+        print_line(format!("{files}, {here} of {all} here"))
+    })?;
+    Ok(report)
+}
+
+pub(super) fn pin(args: &PathArgs) -> CommandResult<()> {
+    set_rule(args, Some(true)).map(|_report| ())
+}
+
+pub(super) fn unpin(args: &PathArgs) -> CommandResult<()> {
+    set_rule(args, None).map(|_report| ())
+}
+
+pub(super) fn drop(args: &PathArgs) -> CommandResult<()> {
+    let p = set_rule(args, Some(false))?;
+    if p.stays.is_empty() {
+        return Ok(());
+    }
+    let count = p.stays.len() as u64 + p.stays_more;
+    if !args.show.json {
+        for it in &p.stays {
+            print_line(format!("stays: {}: {}", it.path, it.why))?;
+        }
+        print_omitted(p.stays_more, "more")?;
+    }
+    let what = format!(
+        "{} on this node for now",
+        format_count(count, "file stays", "files stay")
+    );
+    Err(CommandError::failed(what).hint(
+        "the node drops them automatically once that is safe; to keep them: cellfs copies pin PATH",
+    ))
+}
+
+#[derive(Debug, Args)]
+pub(super) struct TagsArgs {
+    /// Replace this node's tags
+    #[arg(
+        long,
+        value_name = "TAG,TAG",
+        value_delimiter = ',',
+        conflicts_with = "clear"
+    )]
+    set: Vec<String>,
+    /// Remove this node's tags
+    #[arg(long)]
+    clear: bool,
+    #[command(flatten)]
+    show: OutputArgs,
+}
+
+pub(super) fn tags(args: TagsArgs) -> CommandResult<()> {
+    let set = (args.clear || !args.set.is_empty()).then_some(args.set);
+    let nodes = args.show.call(&TagsCommand { set })?;
+    if args.show.json {
+        return print_json_list("nodes", &nodes);
+    }
+    TextTable::new(&nodes)
+        .column("NODE", |it| short_id(&it.node))
+        .column("NAME", |it| &it.name)
+        .column("KEEPS", |it| &it.keeps)
+        .column("TAGS", |it| it.tags.join(", "))
+        .optional("", |it| it.us.then_some("this node"))
+        .print()
+}

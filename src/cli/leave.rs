@@ -1,0 +1,219 @@
+//! The commands `leave` and `forget`, and the progress of a handover, which `drain` shows too.
+
+use std::io::{self, IsTerminal};
+use std::sync::mpsc::{RecvTimeoutError, sync_channel};
+use std::time::Duration;
+
+use cellfs_base::readable::{format_bytes, format_count};
+use cellfs_control::failure::{CommandError, CommandExitCode, CommandResult};
+use cellfs_services::handover::commands::{
+    CutOffCommand, ForgetCommand, HandoverCommand, LeaveCommand, LossesCommand,
+};
+use cellfs_services::handover::leave::LAST_MEMBER;
+use cellfs_services::handover::reports::HandoverProgress;
+use cellfs_services::health::commands::StatusCommand;
+use cellfs_services::members::commands::MembersCommand;
+use cellfs_services::members::secret::HasSecretCommand;
+use clap::Args;
+
+use super::args::StateArgs;
+use super::output::{confirm, print_line, print_note};
+use super::umount::stop_node;
+
+/// The time between two lines of progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Asks a question on the terminal, and fails unless the answer is yes.
+fn require_yes(question: &str, otherwise: &str) -> CommandResult<()> {
+    if confirm(question) {
+        Ok(())
+    } else {
+        Err(CommandError::failed(format!("not confirmed; {otherwise}")))
+    }
+}
+
+fn describe_progress(progress: Option<&HandoverProgress>) -> String {
+    let Some(progress) = progress else {
+        return "waiting for the node to answer".to_owned();
+    };
+    let volumes = format_count(progress.volumes, "volume", "volumes");
+    let copies = format_count(progress.files, "copy", "copies");
+    let bytes = format_bytes(progress.bytes);
+    let mut line = match (progress.files, progress.volumes) {
+        (0, 0) => "checking what is left".to_owned(),
+        (0, _) => format!("handing over the commits of {volumes}"),
+        _ => format!("handing over: {copies} ({bytes}) left"),
+    };
+    if let Some(obstacle) = progress.obstacles.first() {
+        line += &format!("; waiting for {obstacle}");
+    }
+    line
+}
+
+/// Runs `wait`, and meanwhile prints the progress of a node's handover.
+pub(super) fn show_progress_during<T>(
+    state: &StateArgs,
+    node: Option<String>,
+    wait: impl FnOnce() -> CommandResult<T>,
+) -> CommandResult<T> {
+    let (running, ended) = sync_channel::<()>(0);
+    let state = state.clone();
+    let question = HandoverCommand { node };
+    // The command does not wait for this thread, whose question may wait for a silent node.
+    std::thread::spawn(move || {
+        let has_ended = |within| ended.recv_timeout(within) != Err(RecvTimeoutError::Timeout);
+        while !has_ended(PROGRESS_INTERVAL) {
+            if let Ok(progress) = state.call(&question)
+                && !has_ended(Duration::ZERO)
+            {
+                print_note(describe_progress(progress.as_ref()));
+            }
+        }
+    });
+    let result = wait();
+    drop(running);
+    result
+}
+
+/// Prints what only a node has. Returns whether anything is lost with it.
+fn print_losses(state: &StateArgs, node: Option<String>) -> CommandResult<bool> {
+    let report = match state.call(&LossesCommand { node }) {
+        Err(failure) if failure.code == CommandExitCode::Usage => {
+            print_note("Warning: the running node is too old to list the content that is lost");
+            return Ok(false);
+        }
+        report => report?,
+    };
+    if !report.lost.is_empty() {
+        let name = &report.name;
+        print_note(format!(
+            "Warning: this content is lost with {name}, because no other reachable member has it:"
+        ));
+    }
+    for line in &report.lost {
+        print_note(format!("  {line}"));
+    }
+    if report.more > 0 {
+        print_note(format!("  and {} more", report.more));
+    }
+    for line in &report.doubts {
+        print_note(format!("Note: {line}"));
+    }
+    Ok(!report.lost.is_empty())
+}
+
+/// Prints the members that are reached only through a node. Returns whether there are any.
+fn print_cut_off(state: &StateArgs, node: Option<String>) -> bool {
+    let subject = node.clone().unwrap_or_else(|| "this node".to_owned());
+    // A node of an earlier release does not know the question, and forwards nothing.
+    let names = state.call(&CutOffCommand { node }).unwrap_or_default();
+    if !names.is_empty() {
+        print_note(format!(
+            "Warning: the only path to {} leads through {subject}, so the cell falls apart. \
+             To prevent that, add a member that both sides reach",
+            names.join(", ")
+        ));
+    }
+    !names.is_empty()
+}
+
+#[derive(Debug, Args)]
+pub(super) struct ForgetArgs {
+    /// The node's id, id prefix or name
+    node: String,
+    /// Do not ask, even if content is lost with the node
+    #[arg(short, long)]
+    yes: bool,
+    /// Forget a voter even if the others cannot replace it; `cellfs order --recover` must follow
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    state: StateArgs,
+}
+
+/// Removes another node. On a terminal, asks first if content or a path is lost with it.
+pub(super) fn forget(args: ForgetArgs) -> CommandResult<()> {
+    let ForgetArgs {
+        node,
+        yes,
+        force,
+        state,
+    } = args;
+    let loses_content = print_losses(&state, Some(node.clone()))?;
+    let loses_path = print_cut_off(&state, Some(node.clone()));
+    if (loses_content || loses_path) && !yes && io::stdin().is_terminal() {
+        require_yes("Forget the node anyway?", "the node is still a member")?;
+    }
+
+    let member = state.call(&ForgetCommand { node, force })?;
+    // A node of an earlier release does not know the question.
+    if state.call(&HasSecretCommand).unwrap_or(false) {
+        print_note(
+            "Warning: whoever holds the cell's secret can join again as a new node. To prevent that: \
+             cellfs node secret replace",
+        );
+    }
+    print_line(format!("forgot {} ({})", member.node, member.name))
+}
+
+#[derive(Debug, Args)]
+pub(super) struct LeaveArgs {
+    /// Leave at once, even as the last member; lists the content that is lost
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    state: StateArgs,
+}
+
+/// Leaves the cell. On a terminal, the last member asks first.
+pub(super) fn leave(args: &LeaveArgs) -> CommandResult<()> {
+    let state = &args.state;
+    let dir = args.state.dir();
+    let mut force = args.force;
+    let members = state.call(&MembersCommand)?;
+    let is_last = members.iter().filter(|m| m.state == "member").count() == 1;
+    if is_last && !force && io::stdin().is_terminal() {
+        let question = format!("Warning: {LAST_MEMBER}.\nEnd the cell?");
+        require_yes(&question, "this node is still a member")?;
+        force = true;
+    }
+    if print_cut_off(state, None) && !force && io::stdin().is_terminal() {
+        require_yes("Leave anyway?", "this node is still a member")?;
+    }
+    if force && !is_last {
+        // A node that is no member, or is broken, must still be able to go.
+        if let Err(failure) = print_losses(state, None) {
+            print_note(format!(
+                "Warning: cannot list the content that is lost: {failure}"
+            ));
+        }
+    } else if !force {
+        // This fails on a running node of an earlier release, which would leave content behind.
+        state.call(&HandoverCommand { node: None })?;
+    }
+
+    let local_paths = state.call(&StatusCommand)?.volumes;
+    let local_paths: u64 = local_paths.iter().map(|it| it.local).sum();
+    stop_node(state, |client| {
+        if force {
+            client.call(&LeaveCommand { force })
+        } else {
+            show_progress_during(state, None, || client.call(&LeaveCommand { force }))
+        }
+    })?;
+    if local_paths > 0 && !force {
+        print_note(format!(
+            "no other member has this node's {}; `cellfs volume export` copies them out of {}",
+            format_count(local_paths, "local path", "local paths"),
+            dir.display()
+        ));
+    }
+    if is_last {
+        print_note(format!(
+            "the last member left, so the cell has ended. To start a new cell with the same files, \
+             remove {} and mount again",
+            dir.join("cell").display()
+        ));
+    }
+    Ok(())
+}

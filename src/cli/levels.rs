@@ -1,0 +1,138 @@
+//! The commands `sync` and `locate`, and the sentences about consistency levels.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use cellfs_base::consistency::{ConsistencyDemand, ConsistencyLevel, parse_timeout};
+use cellfs_base::path::VolumePath;
+use cellfs_base::readable::format_count;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_services::levels::commands::{CountHostsCommand, LocateCommand, SyncCommand};
+use cellfs_services::levels::reports::ReplicaReport;
+use clap::Args;
+
+use super::args::{OutputArgs, VolumeArgs};
+use super::output::{TextTable, print_json, print_line, print_note, sanitize, short_id};
+use super::paths::quoted;
+use super::volume_paths::{PathArgs, resolve_path};
+
+#[derive(Debug, Args)]
+pub(super) struct SyncArgs {
+    /// File or directory whose large files must arrive too [default: the whole volume]
+    path: Option<PathBuf>,
+    /// The nodes that must have the writes on disk: a number, quorum or all
+    #[arg(long, alias = "on", value_name = "LEVEL", default_value = "all", value_parser = parse_level)]
+    level: ConsistencyLevel,
+    /// Give up after this long; the writes stay and go on spreading
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = parse_timeout)]
+    timeout: Duration,
+    #[command(flatten)]
+    volume: VolumeArgs,
+    #[command(flatten)]
+    show: OutputArgs,
+}
+
+/// Parses `--level`. People often try the name of a node.
+pub(super) fn parse_level(text: &str) -> Result<ConsistencyLevel, String> {
+    ConsistencyLevel::parse_for_folder(text).map_err(|why| {
+        format!(
+            "{why}.\nHint: a level counts nodes and names none. To wait for one other node: --level 2. \
+             To see whether a certain node has a file: cellfs info PATH"
+        )
+    })
+}
+
+pub(super) fn sync(args: &SyncArgs) -> CommandResult<()> {
+    let mut client = args.show.connect()?;
+    let path = args.path.as_deref().unwrap_or_else(|| Path::new("."));
+    let mut of = resolve_path(&mut client, path, &args.volume)?;
+    if args.path.is_none() {
+        // The current directory only selects the volume.
+        of.path = VolumePath::default();
+    }
+
+    let demand = ConsistencyDemand {
+        level: args.level,
+        timeout: args.timeout,
+    };
+    // A node of an older release does not know this command.
+    let hosts = client.call(&CountHostsCommand(of.clone())).unwrap_or(0);
+    let mut shown = String::new();
+    let report = client.call_with_progress(&SyncCommand { of, demand }, |progress| {
+        let line = describe_progress(progress);
+        if line != shown {
+            print_note(&line);
+            shown = line;
+        }
+    })?;
+    if args.show.json {
+        print_json(&report)?;
+    } else if report.reached {
+        let nodes = format_count(report.nodes as u64, "node", "nodes");
+        print_line(format!("durable on {} of {nodes}", report.durable))?;
+    }
+    if report.nodes < hosts && !args.show.json {
+        print_note(format!(
+            "Small files go to all {hosts} nodes. This counts only the nodes that are to keep a large file, \
+             and its other copies stay until those have it. See: cellfs info {}",
+            quoted(path)
+        ));
+    }
+
+    let hint = if report.lacking.is_empty() {
+        "waiting does not help: ask for a lower --level, or for more copies"
+    } else {
+        "run the command again, or with a longer --timeout; cellfs status shows the nodes"
+    };
+    require_level(&report, hint)
+}
+
+/// Fails with `hint` unless the level is reached.
+pub(super) fn require_level(report: &ReplicaReport, hint: &str) -> CommandResult<()> {
+    if report.reached {
+        return Ok(());
+    }
+    let shortfall = report.describe_shortfall();
+    let lacking = report.describe_lacking();
+    Err(CommandError::failed(sanitize(&format!("{shortfall}: {lacking}"))).hint(hint))
+}
+
+pub(super) fn describe_progress(progress: Option<&ReplicaReport>) -> String {
+    match progress {
+        None => "committing the writes".to_owned(),
+        Some(it) => format!(
+            "durable on {} of {}, waiting for {}: {}",
+            it.durable,
+            it.nodes,
+            it.required,
+            it.describe_lacking()
+        ),
+    }
+}
+
+pub(super) fn locate(args: &PathArgs) -> CommandResult<()> {
+    let mut client = args.show.connect()?;
+    let of = resolve_path(&mut client, &args.path, &args.volume)?;
+    let report = client.call(&LocateCommand(of))?;
+    if args.show.json {
+        return print_json(&report);
+    }
+
+    let is_owner = |node| report.owner.as_ref() == Some(node);
+    TextTable::new(&report.nodes)
+        .column("NODE", |it| short_id(&it.node))
+        .column("NAME", |it| &it.name)
+        .optional("ROLE", |it| is_owner(&it.node).then_some("owner"))
+        .column("CONTENT", |it| match (it.reachable, &it.version) {
+            (false, _) => "unreachable",
+            (true, None) => "absent",
+            (true, Some(_)) if report.holders.contains(&it.node) => "complete",
+            (true, Some(_)) => "incomplete",
+        })
+        .optional("VERSION", |it| it.version.as_ref())
+        .print()?;
+    report
+        .placement
+        .iter()
+        .try_for_each(|it| print_line(&it.summary))
+}

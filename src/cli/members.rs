@@ -1,0 +1,89 @@
+//! The commands `members`, `invite` and `admit`.
+
+use cellfs_base::duration;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_services::members::commands::{
+    AdmitCommand, InviteCommand, MembersCommand, ReadOnlyInviteCommand,
+};
+use clap::Args;
+
+use super::args::{OutputArgs, StateArgs};
+use super::output::{TextTable, format_time, note_names, print_json_list, print_line, short_id};
+
+pub(super) fn list(args: &OutputArgs) -> CommandResult<()> {
+    let members = args.call(&MembersCommand)?;
+    if args.json {
+        return print_json_list("members", &members);
+    }
+    TextTable::new(&members)
+        .column("NODE", |it| short_id(&it.node))
+        .column("NAME", |it| &it.name)
+        .column("STATE", |it| match (it.read_only, it.surplus) {
+            (true, true) => format!("{} (read-only, surplus)", it.state),
+            (true, false) => format!("{} (read-only)", it.state),
+            (false, true) => format!("{} (surplus)", it.state),
+            (false, false) => it.state.clone(),
+        })
+        .optional("SINCE", |it| (it.since != 0).then(|| format_time(it.since)))
+        .optional("ADDRESS", |it| it.addr.as_ref())
+        .optional("CODE", |it| it.code.as_ref())
+        .print()?;
+    for member in members.iter().filter(|m| m.surplus) {
+        print_line(format!(
+            "{} joined with a ticket that was already used up; to remove the node: cellfs node forget {}",
+            member.name,
+            short_id(&member.node)
+        ))?;
+    }
+    Ok(())
+}
+
+#[derive(Debug, Args)]
+pub(super) struct InviteArgs {
+    /// How many nodes may join with the ticket
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
+    uses: u32,
+    /// Lifetime of the ticket: 30s, 10m, 24h, 7d
+    #[arg(long, value_name = "DURATION", default_value = "24h")]
+    expires: String,
+    /// Print only the token, for `--join HOST --token TOKEN`
+    #[arg(long)]
+    token: bool,
+    /// Admit the nodes as members that can read everything and change nothing
+    #[arg(long)]
+    read_only: bool,
+    #[command(flatten)]
+    state: StateArgs,
+}
+
+pub(super) fn invite(args: &InviteArgs) -> CommandResult<()> {
+    let expires_s = duration::parse(&args.expires).map_err(|why| {
+        CommandError::usage(format!("--expires {}: {why}", args.expires))
+            .hint("for example: --expires 30m, --expires 24h, --expires 7d")
+    })?;
+    let request = InviteCommand {
+        uses: args.uses,
+        expires_s,
+        only_token: args.token,
+    };
+    if !args.read_only {
+        return print_line(args.state.call(&request)?);
+    }
+    let issued = args.state.call(&ReadOnlyInviteCommand(request))?;
+    let title = "these members refuse connections of read-only members until they are upgraded";
+    note_names(title, &issued.outdated);
+    print_line(issued.ticket)
+}
+
+#[derive(Debug, Args)]
+pub(super) struct AdmitArgs {
+    /// The pairing code shown by `cellfs node list`
+    code: String,
+    #[command(flatten)]
+    state: StateArgs,
+}
+
+pub(super) fn admit(args: AdmitArgs) -> CommandResult<()> {
+    let member = args.state.call(&AdmitCommand { code: args.code })?;
+    print_line(format!("admitted {} ({})", member.node, member.name))
+}

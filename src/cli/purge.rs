@@ -1,0 +1,202 @@
+//! The command `cellfs volume purge`.
+
+use std::path::PathBuf;
+
+use cellfs_base::readable::format_bytes;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_services::retention::commands::PurgeCommand;
+use cellfs_services::retention::reports::{ListedPurge, PurgeReport};
+use clap::Args;
+
+use super::args::{OutputArgs, VolumeArgs};
+use super::history::warn_of_clocks;
+use super::output::{
+    TextTable, confirm, format_time, print_json, print_line, print_omitted, print_raw, sanitize,
+    short_id,
+};
+use super::volume_paths::resolve_target;
+
+#[derive(Debug, Args)]
+pub(super) struct PurgeArgs {
+    /// File or directory: a path in a mounted folder, or relative to the root of --volume. Without
+    /// it, lists the earlier purges and the nodes that have done them
+    path: Option<PathBuf>,
+    /// Only versions that were written before this time and are no longer current
+    #[arg(long, value_name = "TIME", requires = "path")]
+    before: Option<String>,
+    /// Only the version that the file had at this commit or time
+    #[arg(
+        long,
+        value_name = "TIME|COMMIT",
+        requires = "path",
+        conflicts_with = "before"
+    )]
+    at: Option<String>,
+    /// Do not ask
+    #[arg(short, long, requires = "path")]
+    yes: bool,
+    /// List what would be removed, and remove nothing
+    #[arg(long, requires = "path", conflicts_with = "yes")]
+    dry_run: bool,
+    /// Keep the versions and objects that hold the earlier purges of this path, so that those are
+    /// done. Removes nothing
+    #[arg(long, requires = "path", conflicts_with_all = ["before", "at", "dry_run"])]
+    accept: bool,
+    #[command(flatten)]
+    volume: VolumeArgs,
+    #[command(flatten)]
+    show: OutputArgs,
+}
+
+pub(super) fn run(args: &PurgeArgs) -> CommandResult<()> {
+    let removes = args.path.is_some() && !args.dry_run && !args.accept;
+    let asks = removes && !args.yes;
+    if asks && args.show.json {
+        return Err(CommandError::usage("--json cannot ask for a confirmation")
+            .hint("add --dry-run or --yes"));
+    }
+
+    let mut client = args.show.connect()?;
+    warn_of_clocks(&mut client, args.before.iter().chain(&args.at))?;
+    let mut request = PurgeCommand {
+        volume: args.volume.name()?,
+        before: args.before.clone(),
+        at: args.at.clone(),
+        // The list comes before the removal, also with `--yes`.
+        dry_run: args.dry_run || removes && !args.show.json,
+        accept: args.accept,
+        ..PurgeCommand::default()
+    };
+    if let Some(path) = &args.path {
+        let of = resolve_target(&mut client, path, &args.volume)?;
+        request.volume = of.volume;
+        request.path = Some(of.path);
+    }
+
+    let mut report = client.call(&request)?;
+    if args.show.json {
+        return print_json(&report);
+    }
+    if args.path.is_some() {
+        print_selection(&report)?;
+    }
+    if removes {
+        if asks && !confirm("Remove this content from every node, for good?") {
+            return Err(CommandError::failed("nothing was purged").hint("answer y, or add --yes"));
+        }
+        request.dry_run = false;
+        request.fingerprint = Some(report.fingerprint);
+        report = args.show.call(&request)?;
+    }
+    if args.path.is_none() && report.purges.is_empty() {
+        return print_line(format!("volume {} has no purges", report.volume));
+    }
+    print_progress(&report)
+}
+
+fn print_selection(report: &PurgeReport) -> CommandResult<()> {
+    TextTable::new(&report.versions)
+        .column("PATH", |it| &it.path)
+        .column("WRITTEN", |it| format_time(it.time))
+        .column("SIZE", |it| format_bytes(it.bytes))
+        .column("BLOB", |it| short_id(&it.blob))
+        .optional("", |it| it.current.then_some("current: the file goes too"))
+        .print()?;
+    let omitted = report.total.saturating_sub(report.versions.len() as u64);
+    print_omitted(
+        omitted,
+        if omitted == 1 {
+            "earlier version"
+        } else {
+            "earlier versions"
+        },
+    )?;
+    for other in &report.other_paths {
+        let mut place = match &other.ref_name {
+            Some(name) => format!("in {name} and in the history"),
+            None => "in the history".to_owned(),
+        };
+        if other.files > 1 {
+            place = format!("{} files {place}", other.files);
+        }
+        print_line(format!("loses this content too: {} ({place})", other.path))?;
+    }
+    for path in &report.kept_paths {
+        print_line(format!("stays, because it is current: {path}"))?;
+    }
+    if !report.rewritten_refs.is_empty() {
+        let count = report.rewritten_commits;
+        let refs = report.rewritten_refs.join(", ");
+        print_line(format!(
+            "commits that get new ids: {count}, in {refs}. Replace existing clones"
+        ))?;
+    }
+    Ok(())
+}
+
+fn print_progress(report: &PurgeReport) -> CommandResult<()> {
+    let mut rows = Vec::new();
+    for purge in &report.purges {
+        rows.extend(purge.nodes.iter().map(|node| (purge, node)));
+    }
+    TextTable::new(&rows)
+        .column("PURGED", |(purge, _)| &purge.path)
+        .column("TIME", |(purge, _)| format_time(purge.time))
+        .column("NODE", |(_, node)| &node.name)
+        .column("STATE", |(_, node)| match node.state.as_str() {
+            "away" => "away: does it when it returns, unless it has already",
+            "in-use" => {
+                "waits until programs close the file, and copies that were set aside are removed"
+            }
+            "held" => "held: content stays, see below",
+            other => other,
+        })
+        .print()?;
+    report
+        .purges
+        .iter()
+        .try_for_each(|purge| print_unlisted(&report.volume, purge))
+}
+
+/// Prints what a purge met without having listed it, and the commands that end a hold.
+fn print_unlisted(volume: &str, purge: &ListedPurge) -> CommandResult<()> {
+    if purge.unlisted.is_empty() {
+        return Ok(());
+    }
+    let path = sanitize(&purge.path.for_shell());
+    print_raw(format!("\nThe purge of {path} did not list:"))?;
+    TextTable::new(&purge.unlisted)
+        .column("PATH", |it| match &it.path {
+            Some(path) => path.to_string(),
+            None => format!("object {}", it.object.as_deref().unwrap_or_default()),
+        })
+        .column("SIZE", |it| format_bytes(it.bytes))
+        .column("BLOB", |it| short_id(&it.blob))
+        .optional("FOUND ON", |it| it.node.as_ref())
+        .column("", |it| match it.state.as_str() {
+            "held" => "stays",
+            "accepted" => "stays, accepted",
+            other => other,
+        })
+        .print()?;
+    let listed = purge.unlisted.len() as u64;
+    print_omitted(purge.unlisted_total.saturating_sub(listed), "more")?;
+    let held = || purge.unlisted.iter().filter(|it| it.state == "held");
+    if held().any(|it| it.path.is_some()) {
+        print_line(format!(
+            "To remove what stays, edit or delete those files and run: \
+             cellfs volume purge {path} --before 0s --volume {volume}"
+        ))?;
+    }
+    if held().any(|it| it.object.is_some()) {
+        print_line(format!(
+            "To remove an object: cellfs object remove ID --volume {volume}"
+        ))?;
+    }
+    if held().next().is_some() {
+        print_line(format!(
+            "To keep what stays: cellfs volume purge {path} --accept --volume {volume}"
+        ))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,52 @@
+//! `cellfs node restart`: replaces the running node with this program, and waits for the successor.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use cellfs_base::container::log_hint;
+use cellfs_base::readable::format_count;
+use cellfs_control::client::ControlClient;
+use cellfs_control::failure::{CommandError, CommandExitCode, CommandResult};
+use cellfs_control::lock::StateLock;
+use cellfs_services::health::commands::StatusCommand;
+use cellfs_services::health::reports::NodeStatus;
+use cellfs_services::lifecycle::RestartCommand;
+
+use super::args::OutputArgs;
+use super::output::{print_json, print_line};
+
+/// Time allowed for the successor to answer.
+const START_TIMEOUT: Duration = Duration::from_secs(120);
+/// Time allowed for the successor to lock the state directory again.
+const RELOCK_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(super) fn run(args: &OutputArgs) -> CommandResult<()> {
+    let program = std::env::current_exe()?;
+    args.call(&RestartCommand { program })?;
+    let status = wait_for_successor(&args.state.dir())?;
+    if args.json {
+        return print_json(&status);
+    }
+    let folders = format_count(status.mounts.len() as u64, "folder", "folders");
+    print_line(format!("cellfs {} serves {folders}", status.version))
+}
+
+fn wait_for_successor(state: &Path) -> CommandResult<NodeStatus> {
+    let began = Instant::now();
+    let mut last_locked = began;
+    let what = "the node ended, and the new one did not come up";
+    let mut failure = CommandError::new(CommandExitCode::Unreachable, what).hint(log_hint(state));
+    while began.elapsed() < START_TIMEOUT {
+        std::thread::sleep(Duration::from_millis(20));
+        let client = ControlClient::try_connect(state).transpose();
+        match client.map(|client| client?.call(&StatusCommand)) {
+            Some(Ok(status)) => return Ok(status),
+            Some(Err(error)) => failure = error,
+            None if StateLock::is_held(state) => {}
+            None if last_locked.elapsed() > RELOCK_TIMEOUT => break,
+            None => continue,
+        }
+        last_locked = Instant::now();
+    }
+    Err(failure)
+}

@@ -1,0 +1,22 @@
+//! The command `cellfs node secret replace`.
+
+use cellfs_control::failure::CommandResult;
+use cellfs_services::members::secret::ReplaceSecretCommand;
+use clap::Subcommand;
+
+use super::args::OutputArgs;
+use super::output::{note_names, print_line, print_note};
+
+#[derive(Debug, Subcommand)]
+pub(super) enum SecretSubcommand {
+    /// Void the cell's secret and print a new one; the members stay
+    Replace(OutputArgs),
+}
+
+pub(super) fn run(SecretSubcommand::Replace(args): SecretSubcommand) -> CommandResult<()> {
+    let replacement = args.call(&ReplaceSecretCommand)?;
+    let title = "these members accept the old secret until they reconnect";
+    note_names(title, &replacement.unreached);
+    print_note("put the new secret into the settings of all nodes; it is not shown again");
+    args.print(&replacement, |it| print_line(&it.secret.0))
+}

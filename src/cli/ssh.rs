@@ -1,0 +1,135 @@
+//! The commands of `cellfs ssh`: the keys of clients, the host key, and the two that sshd runs.
+
+use std::io::Read;
+use std::path::{Path, PathBuf};
+
+use cellfs_base::ssh_key::SshPublicKey;
+use cellfs_base::text_file;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_interfaces::ssh::forced;
+use cellfs_services::tokens::ssh_keys::{
+    AddSshKeysCommand, HostKeyCommand, ListSshKeysCommand, RemoveSshKeyCommand, SshKeyReport,
+};
+use clap::Subcommand;
+
+use super::args::OutputArgs;
+use super::output::{TextTable, note_names, or_text, print_line};
+use super::paths::{lexical, quoted};
+
+#[derive(Debug, Subcommand)]
+pub(super) enum SshSubcommand {
+    /// Give public keys the rights of a token, on all nodes
+    AddKey {
+        /// The token's name
+        token: String,
+        /// File with a public key on each line, or - for standard input
+        file: PathBuf,
+        #[command(flatten)]
+        show: OutputArgs,
+    },
+    /// Make all nodes refuse a public key
+    RemoveKey {
+        /// The key's fingerprint, as `cellfs ssh keys` shows it
+        fingerprint: String,
+        #[command(flatten)]
+        show: OutputArgs,
+    },
+    /// List the public keys
+    Keys(OutputArgs),
+    /// Print the fingerprint of this node's host key
+    Fingerprint(OutputArgs),
+    /// Print this node's host key, for known_hosts
+    HostKey(OutputArgs),
+    /// Print the keys with their forced commands, for AuthorizedKeysCommand of sshd
+    AuthorizedKeys {
+        /// The node's --ssh-socket
+        socket: PathBuf,
+    },
+    /// Run by sshd as the forced command of a key
+    #[command(hide = true)]
+    Session {
+        socket: PathBuf,
+        fingerprint: String,
+    },
+}
+
+pub(super) fn run(command: SshSubcommand) -> CommandResult<()> {
+    match command {
+        SshSubcommand::AddKey { token, file, show } => {
+            let text = read_keys(&file)?;
+            print_change(
+                "added",
+                &show.call(&AddSshKeysCommand { token, text })?,
+                &show,
+            )
+        }
+        SshSubcommand::RemoveKey { fingerprint, show } => print_change(
+            "removed",
+            &show.call(&RemoveSshKeyCommand { fingerprint })?,
+            &show,
+        ),
+        SshSubcommand::Keys(show) => show.print(&show.call(&ListSshKeysCommand)?, print_keys),
+        SshSubcommand::Fingerprint(show) => show.print(&show.call(&HostKeyCommand)?, |it| {
+            print_line(&it.fingerprint)
+        }),
+        SshSubcommand::HostKey(show) => {
+            show.print(&show.call(&HostKeyCommand)?, |it| print_line(&it.key))
+        }
+        SshSubcommand::AuthorizedKeys { socket } => print_authorized_keys(&lexical(&socket)),
+        SshSubcommand::Session {
+            socket,
+            fingerprint,
+        } => forced::run_session(&socket, fingerprint),
+    }
+}
+
+/// Checks the keys here, so that a private key goes nowhere.
+fn read_keys(file: &Path) -> CommandResult<String> {
+    let mut bytes = Vec::new();
+    let text = if file == Path::new("-") {
+        std::io::stdin()
+            .take(1 << 20)
+            .read_to_end(&mut bytes)
+            .map(|_| text_file::decode(&bytes))
+    } else {
+        text_file::read(file)
+    };
+    let text = text.map_err(|e| CommandError::failed(format!("{}: {e}", file.display())))?;
+    let invalid = |why| CommandError::usage(format!("{}: {why}", file.display()));
+    SshPublicKey::parse_all(&text).map_err(invalid)?;
+    Ok(text)
+}
+
+fn print_change(verb: &str, report: &SshKeyReport, show: &OutputArgs) -> CommandResult<()> {
+    note_names(
+        "these members get the change when they reconnect",
+        &report.unreached,
+    );
+    show.print(report, |report| {
+        let mut keys = report.keys.iter();
+        keys.try_for_each(|it| {
+            print_line(format!("{verb} {} {}", it.key.fingerprint, it.key.comment).trim_end())
+        })
+    })
+}
+
+fn print_keys(report: &SshKeyReport) -> CommandResult<()> {
+    TextTable::new(&report.keys)
+        .column("FINGERPRINT", |it| &it.key.fingerprint)
+        .column("TOKEN", |it| or_text(it.token.as_ref(), "(--ssh-key)"))
+        .column("STATE", |it| if it.valid { "valid" } else { "void" })
+        .column("COMMENT", |it| &it.key.comment)
+        .print_or("There are no keys. To add one: cellfs ssh add-key TOKEN FILE")
+}
+
+fn print_authorized_keys(socket: &Path) -> CommandResult<()> {
+    let program = quoted(&std::env::current_exe()?);
+    let path = quoted(socket);
+    let command = format!("{program} ssh session {path}").replace('"', "\\\"");
+    let mut keys = forced::list_keys(socket)?.into_iter();
+    keys.try_for_each(|forced::AcceptedSshKey { fingerprint, text }| {
+        print_line(format!(
+            "restrict,command=\"{command} {fingerprint}\" {text}"
+        ))
+    })
+}

@@ -1,0 +1,244 @@
+//! Terminal output and prompts while a node starts.
+
+use std::collections::VecDeque;
+use std::io::{self, IsTerminal, Write};
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+use cellfs_base::config::VOLUME;
+use cellfs_base::readable::format_bytes;
+use cellfs_base::sync::lock;
+use cellfs_control::failure::CommandResult;
+use cellfs_control::readiness::{ReadyInfo, StartupEvent, StartupListener, SyncProgress};
+
+use super::output::{
+    CLEAR_LINE, Tone, confirm, or_text, print_line, print_note, print_raw, sanitize,
+};
+use super::paths::quoted;
+
+/// Delay before showing progress.
+const INITIAL_DELAY: Duration = Duration::from_millis(250);
+/// The averaging window for the rate.
+const RATE_WINDOW: Duration = Duration::from_secs(4);
+/// Minimum time between redraws.
+const REDRAW_INTERVAL: Duration = Duration::from_millis(34);
+
+/// Shows startup events to the user. Draws progress only on a terminal.
+#[derive(Debug)]
+pub(super) struct StartupScreen {
+    /// Whether the output goes to a log, which other people may read and which is kept for long.
+    is_logged: bool,
+    begin: Instant,
+    drawn: Mutex<Option<Instant>>,
+    meter: Mutex<RateMeter>,
+}
+
+/// Measures bytes per second over a sliding window.
+#[derive(Debug, Default)]
+struct RateMeter(VecDeque<(Instant, u64)>);
+
+impl RateMeter {
+    /// Records the byte total. Returns the rate once time has passed since the first sample.
+    fn record(&mut self, now: Instant, bytes: u64) -> Option<u64> {
+        if self.0.back().is_some_and(|(_, b)| *b > bytes) {
+            // A lower total means a new fetch has started.
+            self.0.clear();
+        }
+        while self.0.len() > 1 && self.0.front().is_some_and(|(t, _)| now - *t > RATE_WINDOW) {
+            self.0.pop_front();
+        }
+        if self
+            .0
+            .back()
+            .is_none_or(|(t, _)| now - *t >= RATE_WINDOW / 16)
+        {
+            self.0.push_back((now, bytes));
+        }
+        let (first, before) = *self.0.front()?;
+        let ms = u64::try_from((now - first).as_millis()).ok()?;
+        (bytes - before).saturating_mul(1000).checked_div(ms)
+    }
+}
+
+impl StartupScreen {
+    pub(super) fn new() -> Self {
+        Self {
+            is_logged: false,
+            begin: Instant::now(),
+            drawn: Mutex::new(None),
+            meter: Mutex::default(),
+        }
+    }
+
+    pub(super) fn for_foreground_node() -> Self {
+        Self {
+            is_logged: !io::stdout().is_terminal(),
+            ..Self::new()
+        }
+    }
+
+    fn draw(&self, p: &SyncProgress) {
+        let mut drawn = lock(&self.drawn);
+        let rate = lock(&self.meter).record(Instant::now(), p.bytes_done);
+        let due = drawn.map_or(self.begin + INITIAL_DELAY, |d| d + REDRAW_INTERVAL);
+        if Instant::now() < due || !io::stderr().is_terminal() {
+            return;
+        }
+        *drawn = Some(Instant::now());
+        let text = describe_fetch(p, rate);
+        let _ = write!(io::stderr(), "{CLEAR_LINE}syncing: {text}");
+    }
+
+    /// Erases the progress line before further output.
+    fn clear(&self) {
+        if lock(&self.drawn).take().is_some() {
+            let _ = write!(io::stderr(), "{CLEAR_LINE}");
+        }
+    }
+}
+
+/// Formats a fetch's progress. `rate` is in bytes per second.
+pub(super) fn describe_fetch(p: &SyncProgress, rate: Option<u64>) -> String {
+    let done = p.objects_done.min(p.objects_total);
+    let Some(percent) = (done * 100).checked_div(p.objects_total) else {
+        return "waiting for the object count".to_owned();
+    };
+    let rate = rate.map_or_else(String::new, |r| format!(", {}/s", format_bytes(r)));
+    let total = p.objects_total;
+    let bytes = format_bytes(p.bytes_done);
+    format!("{percent}%, {done} of {total} objects, {bytes}{rate}")
+}
+
+impl StartupListener for StartupScreen {
+    fn notify(&self, event: &StartupEvent) {
+        if let StartupEvent::Sync(progress) = event {
+            return self.draw(progress);
+        }
+        self.clear();
+        match event {
+            StartupEvent::Note { text } => print_note(text),
+            StartupEvent::Ready(ready) if self.is_logged => {
+                print_note(
+                    "this output is no terminal, so it has no ticket and no token; `cellfs invite` and `cellfs volume url` print them",
+                );
+                _ = print_ready_info(&remove_secrets(ready));
+            }
+            StartupEvent::Ready(ready) => _ = print_ready_info(ready),
+            // The command prints a failure on exit.
+            _ => {}
+        }
+    }
+
+    fn confirm_code(&self, code: &str) -> Option<bool> {
+        self.clear();
+        if !io::stdin().is_terminal() {
+            // The refusal that follows shows the code.
+            return None;
+        }
+        print_note(format!("pairing code: {code}"));
+        print_note(
+            "`cellfs node list` on a node of the cell must show the same code; let this node in \
+             there with: cellfs node admit CODE",
+        );
+        Some(confirm("The same code there?"))
+    }
+}
+
+fn remove_secrets(ready: &ReadyInfo) -> ReadyInfo {
+    let remove_credentials = |url: &str| {
+        let (scheme, rest) = url.split_once("://")?;
+        Some(format!("{scheme}://{}", rest.rsplit('@').next()?))
+    };
+    ReadyInfo {
+        join: None,
+        url: ready.url.as_deref().and_then(remove_credentials),
+        ..ready.clone()
+    }
+}
+
+/// Returns the command with which another machine gets the same folder.
+fn describe_join(ready: &ReadyInfo) -> Option<String> {
+    let dir = or_text(ready.dir.as_deref().map(quoted), "DIR");
+    let volume = ready
+        .url
+        .as_deref()
+        .and_then(|it| it.rsplit('/').next()?.strip_suffix(".git"));
+    let flag = or_text(
+        volume
+            .filter(|it| *it != VOLUME)
+            .map(|it| format!(" --volume {it}")),
+        "",
+    );
+    Some(format!(
+        "cellfs mount {dir}{flag} --join {}",
+        ready.join.as_ref()?
+    ))
+}
+
+/// Says on a terminal what has happened and what to do next. Scripts get labelled lines: the node id, the
+/// join command and, last, the git URL.
+pub(super) fn print_ready_info(ready: &ReadyInfo) -> CommandResult<()> {
+    let join = describe_join(ready);
+    if !io::stdout().is_terminal() {
+        print_line(format!("node {}", ready.node))?;
+        join.iter()
+            .try_for_each(|it| print_raw(format!("join {it}")))?;
+        return ready
+            .url
+            .iter()
+            .try_for_each(|it| print_line(format!("git {it}")));
+    }
+    match &ready.dir {
+        Some(dir) => Tone::Good.print("Mounted", &format!(" {}.", dir.display()))?,
+        None => Tone::Good.print("The node is running.", "")?,
+    }
+    if let Some(join) = join {
+        print_raw(format!(
+            "\nTo get the same folder on another machine, run there:\n  {join}"
+        ))?;
+    }
+    if let Some(url) = &ready.url {
+        print_raw(format!(
+            "\nTo clone it with git:\n  git clone {}",
+            sanitize(url)
+        ))?;
+    }
+    print_raw("\nTo see how things stand: cellfs status, or cellfs web")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn progress_is_one_short_line() {
+        let mut p = SyncProgress {
+            objects_done: 50,
+            objects_total: 200,
+            bytes_done: 12_345_678,
+            from: String::new(),
+        };
+        assert_eq!(
+            describe_fetch(&p, Some(345_000)),
+            "25%, 50 of 200 objects, 11.8 MiB, 336.9 KiB/s"
+        );
+        p.objects_total = 0;
+        assert_eq!(describe_fetch(&p, None), "waiting for the object count");
+    }
+
+    #[test]
+    fn rate_covers_only_the_recent_window() {
+        let mut meter = RateMeter::default();
+        let begin = Instant::now();
+        let at = |ms| begin + Duration::from_millis(ms);
+        assert_eq!(meter.record(at(0), 0), None);
+        assert_eq!(meter.record(at(1_000), 1_000_000), Some(1_000_000));
+        for s in 2..=60 {
+            meter.record(at(s * 1_000), 1_000_000 + (s - 1) * 5_000);
+        }
+        let rate = meter.record(at(61_000), 1_300_000).expect("a rate");
+        assert!((4_900..5_100).contains(&rate), "{rate}");
+        assert!(meter.0.len() < 40);
+        assert_eq!(meter.record(at(62_000), 10), None, "another fetch");
+    }
+}

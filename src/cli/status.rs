@@ -1,0 +1,340 @@
+//! `cellfs status`, with its flags `--check`, `--follow` and `--jobs`.
+
+mod follow;
+
+use std::fmt::Display;
+use std::path::PathBuf;
+
+use cellfs_base::clock;
+use cellfs_base::jobs::JobReport;
+use cellfs_base::readable::{format_bytes, format_count};
+use cellfs_control::client::ControlClient;
+use cellfs_control::failure::{CommandError, CommandExitCode, CommandResult};
+use cellfs_services::handover::reports::HealthColor;
+use cellfs_services::health::commands::{HealthCommand, StatusCommand, TrafficCommand};
+use cellfs_services::health::reports::{HealthReport, NodeStatus, TrafficReport, VolumeStatus};
+use cellfs_services::health::summary::summarize;
+use cellfs_services::history::commands::ConflictsCommand;
+use cellfs_services::replication::reports::PeerStatus;
+use clap::Args;
+
+use super::args::OutputArgs;
+use super::mirrors::print_mirrors;
+use super::order::print_ordering;
+use super::output::{
+    TextTable, Tone, format_time, or_text, print_json, print_json_list, print_line, short_id,
+};
+use super::paths::quoted;
+use super::startup_screen::describe_fetch;
+use super::traffic::{describe_backlogs, describe_limits};
+use super::volumes::VolumeNames;
+
+#[derive(Debug, Args)]
+pub(super) struct StatusArgs {
+    /// Show the transfers in both directions until they are complete
+    #[arg(short, long, conflicts_with = "json")]
+    follow: bool,
+    /// Print green, yellow or red with the reasons, and exit with 0, 6 or 7
+    #[arg(long, conflicts_with = "follow")]
+    check: bool,
+    /// List the background jobs with their state, last run and last error
+    #[arg(long, conflicts_with_all = ["follow", "check"])]
+    jobs: bool,
+    /// Also show ids, addresses and the state of each volume
+    #[arg(short, long)]
+    verbose: bool,
+    /// Catches a guess
+    #[arg(hide = true)]
+    path: Option<PathBuf>,
+    #[command(flatten)]
+    show: OutputArgs,
+}
+
+pub(super) fn run(args: &StatusArgs) -> CommandResult<()> {
+    if let Some(path) = &args.path {
+        let hint = format!("for one file or directory: cellfs info {}", quoted(path));
+        return Err(CommandError::usage("status describes the whole node").hint(hint));
+    }
+    let mut client = args.show.connect()?;
+    if args.follow {
+        return follow::follow(client);
+    }
+    if args.check {
+        return print_health(&client.call(&HealthCommand)?, args.show.json);
+    }
+
+    let status = client.call(&StatusCommand)?;
+    if args.jobs {
+        return print_jobs(&status.jobs, args.show.json);
+    }
+    if args.show.json {
+        return print_json(&status);
+    }
+
+    // A node of an earlier release does not know the command.
+    let traffic = client.call(&TrafficCommand::Progress).unwrap_or_default();
+    let summary = summarize(&status, &traffic, clock::now_ms() / 1000);
+    let tone = if summary.is_settled {
+        Tone::Good
+    } else {
+        Tone::Notice
+    };
+    tone.print(&format!("{}.", summary.sentence), "")?;
+    print_conflicts(&mut client, &status)?;
+    print_problems(&status)?;
+    print_transfers(&status, &traffic)?;
+    if args.verbose {
+        print_internals(&status)?;
+    }
+    print_tables(&status, &VolumeNames::ask(&mut client), args.verbose)
+}
+
+fn print_fact(label: &str, text: impl Display) -> CommandResult<()> {
+    print_line(format!("{label}: {text}"))
+}
+
+fn print_conflicts(client: &mut ControlClient, status: &NodeStatus) -> CommandResult<()> {
+    for VolumeStatus { name, .. } in &status.volumes {
+        let count_only = ConflictsCommand {
+            volume: name.parse().ok(),
+            skip: u64::MAX,
+            ..ConflictsCommand::default()
+        };
+        let flag = match status.volumes.len() {
+            1 => String::new(),
+            _ => format!(" --volume {name}"),
+        };
+        match client.call(&count_only).map(|page| page.total) {
+            Ok(0) => {}
+            Ok(total) => {
+                let count = format_count(total, "conflict", "conflicts");
+                Tone::Notice.print(&count, &format!(" to resolve; see: cellfs conflicts{flag}"))?;
+            }
+            Err(why) => warn(&format!("volume {name}: cannot count the conflicts: {why}"))?,
+        }
+    }
+    Ok(())
+}
+
+fn warn(text: &str) -> CommandResult<()> {
+    Tone::Notice.print("Warning: ", text)
+}
+
+fn print_problems(status: &NodeStatus) -> CommandResult<()> {
+    for volume in status
+        .volumes
+        .iter()
+        .filter(|volume| volume.journal != "ok")
+    {
+        warn(&format!(
+            "volume {}: the journal is {}",
+            volume.name, volume.journal
+        ))?;
+    }
+    status.warnings.iter().try_for_each(|it| warn(it))?;
+    status
+        .repairs
+        .iter()
+        .try_for_each(|it| print_fact("Repair", it))?;
+    let mut notes = status.copies.iter().flat_map(|copy| &copy.notes);
+    notes.try_for_each(|it| print_fact("Copies", it))?;
+    for VolumeStatus { name, local, .. } in status.volumes.iter().filter(|volume| volume.local > 0)
+    {
+        let paths = format_count(*local, "path stays", "paths stay");
+        print_fact(
+            "Local",
+            format!("volume {name}: {paths} on this node; see: cellfs volume ignore"),
+        )?;
+    }
+    Ok(())
+}
+
+fn print_transfers(status: &NodeStatus, traffic: &TrafficReport) -> CommandResult<()> {
+    if traffic.limits.upload.or(traffic.limits.download).is_some() {
+        print_fact("Limits", describe_limits(traffic.limits))?;
+    }
+    describe_backlogs(traffic)
+        .iter()
+        .try_for_each(|it| print_fact("Transfer", it))?;
+    for volume in &status.volumes {
+        if let Some(fetch) = &volume.sync {
+            let what = describe_fetch(fetch, None);
+            let from = name_peer(&fetch.from, status);
+            print_fact(
+                "Transfer",
+                format!("volume {} from {from}: {what}", volume.name),
+            )?;
+        }
+    }
+    let mut stuck = status.transfer.iter().flat_map(|it| &it.stuck);
+    stuck.try_for_each(|why| warn(why))
+}
+
+fn name_peer(node: &str, status: &NodeStatus) -> String {
+    let peer = status.peers.iter().find(|peer| peer.node == node);
+    peer.map_or_else(|| short_id(node), |it| it.name.clone())
+}
+
+fn print_internals(status: &NodeStatus) -> CommandResult<()> {
+    let facts = [
+        ("node", format!("{} ({})", status.node, status.name)),
+        ("cell", status.cell.clone()),
+        ("listen", status.listen.clone()),
+        (
+            "process",
+            format!("{}, cellfs {}", status.pid, status.version),
+        ),
+        ("state", status.state.display().to_string()),
+        (
+            "disk",
+            or_text(status.free_bytes.map(format_bytes), "?") + " free",
+        ),
+    ];
+    let table = TextTable::new(&facts).column("", |(label, _)| label);
+    table.column("", |(_, text)| text).print_as_section()?;
+    TextTable::new(&status.volumes)
+        .column("VOLUME", |it| &it.name)
+        .column("VIEW", |it| or_text(it.view.as_deref().map(short_id), "-"))
+        .column("HEADS", |it| it.heads.len())
+        .column("DIRTY", |it| it.dirty)
+        .column("TO FETCH", |it| it.behind)
+        .column("JOURNAL", |it| &it.journal)
+        .print_as_section()
+}
+
+fn print_tables(status: &NodeStatus, names: &VolumeNames, is_verbose: bool) -> CommandResult<()> {
+    let mut peers = status.peers.clone();
+    peers.retain(|peer| is_verbose || !matches!(peer.state.as_str(), "left" | "forgotten"));
+    let mut table = TextTable::new(&peers)
+        .column("NODE", |it| &it.name)
+        .column("STATE", |it| match it.state.as_str() {
+            // The node has not yet noticed that the peer is gone, or hears of it only through others.
+            "alive" if it.path.is_none() => "not connected",
+            "alive" => "reachable",
+            other => other,
+        })
+        .column("COMMITS", |it| match it.lag {
+            None => "?".to_owned(),
+            Some(0) => "has all".to_owned(),
+            Some(lag) => format!("lacks {lag}"),
+        })
+        .optional("PATH", |it| describe_path(it, &status.peers))
+        .optional("ROUND TRIP", |it| it.rtt_ms.map(|ms| format!("{ms} ms")));
+    if is_verbose {
+        table = table
+            .column("ID", |it| short_id(&it.node))
+            .optional("ADDRESS", |it| it.addr.as_ref())
+            .column("FREE", |it| or_text(it.free_bytes.map(format_bytes), "?"))
+            .column("VERSION", |it| or_text(it.version.as_ref(), "?"));
+    }
+    table.print_as_section()?;
+    let describe_mode = |read_only| if read_only { "read-only" } else { "read-write" };
+    TextTable::new(&status.mounts)
+        .column("FOLDER", |it| it.dir.display())
+        .column("VOLUME", |it| names.of(&it.volume))
+        .column("", |it| describe_mode(it.read_only))
+        .print_as_section()?;
+    let limited = Vec::from_iter(
+        status
+            .volumes
+            .iter()
+            .filter_map(|volume| Some((&volume.name, volume.limits.as_ref()?))),
+    );
+    TextTable::new(&limited)
+        .column("VOLUME", |(volume, _)| names.of(volume))
+        .column("QUOTA", |(_, limits)| limits.describe_use())
+        .column(
+            "PROTECTED",
+            |(_, limits)| if limits.protected { "yes" } else { "no" },
+        )
+        .print_as_section()?;
+    TextTable::new(status.content_disk.as_slice())
+        .column("CONTENT DISK", |it| it.dir.display())
+        .column("FREE", |it| {
+            or_text(it.free_bytes.map(format_bytes), "missing")
+        })
+        .print_as_section()?;
+    if let Some(ordering) = &status.ordering {
+        print_line("")?;
+        print_ordering(ordering)?;
+    }
+    if status.mirrors.is_empty() {
+        return Ok(());
+    }
+    print_line("")?;
+    print_mirrors(&status.mirrors, names)
+}
+
+/// Returns the way to a peer, or when it was last connected.
+pub(super) fn describe_path(peer: &PeerStatus, all: &[PeerStatus]) -> Option<String> {
+    let name_of = |id: &String| Some(all.iter().find(|it| it.node == *id)?.name.as_str());
+    let via: Vec<_> = peer.via.iter().filter_map(name_of).collect();
+    Some(match peer.path.as_deref() {
+        None => format!("last seen {}", format_time(peer.last_seen?)),
+        Some(_) if !via.is_empty() => format!("through {}", via.join(", ")),
+        Some("local") => "local network".to_owned(),
+        Some("on-demand") => "on demand".to_owned(),
+        Some("tcp") => "TCP".to_owned(),
+        Some(other) => other.to_owned(),
+    })
+}
+
+fn print_jobs(jobs: &[JobReport], json: bool) -> CommandResult<()> {
+    // Every node that reports its jobs has some.
+    if jobs.is_empty() {
+        let failure = CommandError::usage("the running node is too old to report its jobs");
+        return Err(failure.hint("upgrade it to this program: cellfs node restart"));
+    }
+    if json {
+        return print_json_list("jobs", jobs);
+    }
+
+    let describe_error = |job: &JobReport| {
+        let time = job.last_error_time?;
+        let error = job.last_error.as_ref()?;
+        Some(format!("{}: {error}", format_time(time)))
+    };
+    TextTable::new(jobs)
+        .column("JOB", |it| &it.name)
+        .column("STATE", |it| it.state)
+        .column("LAST RUN", |it| or_text(it.last_run.map(format_time), "-"))
+        .column("ERRORS", |it| it.errors)
+        .column("PANICS", |it| it.panics)
+        .optional("LAST ERROR", describe_error)
+        .print()
+}
+
+/// Prints the health, and fails with the exit code of its color unless it is green.
+fn print_health(report: &HealthReport, json: bool) -> CommandResult<()> {
+    let color = report.status.name();
+    if json {
+        print_json(report)?;
+    } else {
+        tone_of(report.status).print(color, "")?;
+        for reason in &report.reasons {
+            tone_of(reason.status).print("  - ", &reason.message)?;
+        }
+    }
+    exit_with(report.status, "the node is")
+}
+
+pub(super) fn tone_of(color: HealthColor) -> Tone {
+    match color {
+        HealthColor::Green => Tone::Good,
+        HealthColor::Yellow => Tone::Notice,
+        HealthColor::Red => Tone::Bad,
+    }
+}
+
+/// Fails with the exit code of a color, unless it is green. The message is `subject` and the color.
+pub(super) fn exit_with(color: HealthColor, subject: &str) -> CommandResult<()> {
+    let code = match color {
+        HealthColor::Green => return Ok(()),
+        HealthColor::Yellow => CommandExitCode::Yellow,
+        HealthColor::Red => CommandExitCode::Red,
+    };
+    Err(CommandError::new(
+        code,
+        format!("{subject} {}", color.name()),
+    ))
+}

@@ -1,0 +1,167 @@
+//! The commands `cellfs token create`, `list` and `revoke`.
+
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStrExt;
+
+use cellfs_base::access::{AccessGrant, AccessRights};
+use cellfs_base::duration;
+use cellfs_base::path::VolumePath;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_services::tokens::commands::{
+    ListTokensCommand, NewTokenCommand, RevokeTokenCommand, TokenResponse, TokenSummary,
+};
+use clap::{Args, Subcommand, ValueEnum};
+use serde_json::json;
+
+use super::args::{OutputArgs, VolumeArgs};
+use super::output::{
+    TextTable, format_time, or_text, print_json, print_json_list, print_line, print_note,
+};
+
+#[derive(Debug, Subcommand)]
+pub(super) enum TokenSubcommand {
+    /// Create a token for HTTP, git and git-lfs on all nodes, and print it once
+    Create(NewTokenArgs),
+    /// List the tokens, without their secrets
+    List(OutputArgs),
+    /// Revoke a token on all nodes
+    #[command(aliases = ["revoke", "rm", "delete"])]
+    Remove {
+        /// The token's name
+        name: String,
+        #[command(flatten)]
+        show: OutputArgs,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(super) struct NewTokenArgs {
+    /// A name for the token, shown as the author of its writes
+    name: String,
+    /// What the token may do; admin may also force-push the default branch and break git-lfs locks
+    #[arg(long, default_value = "read", ignore_case = true)]
+    rights: AccessRightsArg,
+    #[command(flatten)]
+    volume: VolumeArgs,
+    /// Make the token valid for every volume, instead of --volume
+    #[arg(long)]
+    all_volumes: bool,
+    /// Confine the token to this file or directory, given from the root of the volume
+    #[arg(long, default_value = "/")]
+    path: OsString,
+    /// Lifetime of the token: 10m, 24h, 30d, never
+    #[arg(long, value_name = "DURATION", default_value = "never")]
+    expires: String,
+    #[command(flatten)]
+    show: OutputArgs,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum AccessRightsArg {
+    Read,
+    Write,
+    Admin,
+}
+
+impl NewTokenArgs {
+    fn to_command(&self) -> CommandResult<NewTokenCommand> {
+        AccessGrant::check_name(&self.name).map_err(CommandError::usage)?;
+        let volume = self.volume.name()?;
+        if self.all_volumes && volume.is_some() {
+            return Err(CommandError::usage("--all-volumes contradicts --volume")
+                .hint("leave out --volume, and unset CELLFS_VOLUME"));
+        }
+
+        // An unset shell variable must not widen the token to the whole volume.
+        if self.path.is_empty() {
+            return Err(CommandError::usage("--path is empty").hint("the whole volume is --path /"));
+        }
+        let path = VolumePath::new(self.path.as_bytes()).map_err(|why| {
+            CommandError::usage(format!("--path: {why}")).hint("for example: --path /docs")
+        })?;
+        let expires = (self.expires != "never").then(|| duration::parse(&self.expires));
+        let expires_s = expires.transpose().map_err(|why| {
+            CommandError::usage(format!("--expires {}: {why}", self.expires))
+                .hint("for example: --expires 30d, --expires never")
+        })?;
+        Ok(NewTokenCommand {
+            name: self.name.clone(),
+            rights: match self.rights {
+                AccessRightsArg::Read => AccessRights::Read,
+                AccessRightsArg::Write => AccessRights::Write,
+                AccessRightsArg::Admin => AccessRights::Admin,
+            },
+            volume,
+            all_volumes: self.all_volumes,
+            path,
+            expires_s,
+        })
+    }
+}
+
+pub(super) fn run(command: TokenSubcommand) -> CommandResult<()> {
+    match command {
+        TokenSubcommand::Create(args) => create(&args),
+        TokenSubcommand::List(show) => list(&show),
+        TokenSubcommand::Remove { name, show } => revoke(name, &show),
+    }
+}
+
+fn changed_token(response: &TokenResponse) -> CommandResult<&TokenSummary> {
+    let token = response.tokens.first();
+    token.ok_or_else(|| CommandError::bug("the node's response names no token"))
+}
+
+fn create(args: &NewTokenArgs) -> CommandResult<()> {
+    let response = args.show.call(&args.to_command()?)?;
+    let token = changed_token(&response)?;
+    if response.is_scope_missing {
+        let volume = or_text(token.volume.as_ref(), "*");
+        print_note(format!("volume {volume} has no /{} yet", token.path));
+    }
+    let consequence = "the token works there after they reconnect";
+    note_members(&response.unreached, consequence);
+    note_members(&response.outdated, "the token works there after an upgrade");
+    if args.show.json {
+        let mut value = json!(token);
+        value["token"] = json!(response.secret);
+        value["unreached"] = json!(response.unreached);
+        return print_json(&value);
+    }
+    print_line(response.secret.unwrap_or_default())
+}
+
+fn revoke(name: String, show: &OutputArgs) -> CommandResult<()> {
+    let response = show.call(&RevokeTokenCommand { name })?;
+    let name = &changed_token(&response)?.name;
+    let consequence = "they accept the token until they reconnect";
+    note_members(&response.unreached, consequence);
+    let report = json!({ "name": name, "unreached": response.unreached });
+    show.print(&report, |_| print_line(format!("revoked {name}")))
+}
+
+fn note_members(names: &[String], consequence: &str) {
+    if !names.is_empty() {
+        let names = names.join(", ");
+        print_note(format!("not confirmed by {names}: {consequence}"));
+    }
+}
+
+fn list(show: &OutputArgs) -> CommandResult<()> {
+    let tokens = show.call(&ListTokensCommand)?.tokens;
+    if show.json {
+        return print_json_list("tokens", &tokens);
+    }
+    TextTable::new(&tokens)
+        .column("NAME", |it| &it.name)
+        .column("RIGHTS", |it| format!("{:?}", it.rights).to_lowercase())
+        .column("VOLUME", |it| {
+            or_text(it.volume_name.as_ref().or(it.volume.as_ref()), "*")
+        })
+        .column("PATH", |it| format!("/{}", it.path))
+        .column("EXPIRES", |it| {
+            or_text(it.expires.map(format_time), "never")
+        })
+        .column("STATE", |it| &it.state)
+        .print_or("There are no tokens. To make one: cellfs token create NAME")
+}

@@ -1,0 +1,171 @@
+//! Finds the volume and the path from its root for a path on the command line.
+
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use cellfs_base::id::VolumeName;
+use cellfs_base::path::VolumePath;
+use cellfs_control::client::ControlClient;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_services::health::commands::StatusCommand;
+use cellfs_services::volumes::commands::PathRequest;
+use cellfs_services::volumes::reports::MountStatus;
+use clap::Args;
+
+use super::args::{OutputArgs, VolumeArgs};
+use super::paths::{lexical, quoted};
+
+#[derive(Debug, Args)]
+pub(super) struct PathArgs {
+    /// File or directory: a path in a mounted folder, or relative to the root of --volume
+    pub(super) path: PathBuf,
+    #[command(flatten)]
+    pub(super) volume: VolumeArgs,
+    #[command(flatten)]
+    pub(super) show: OutputArgs,
+}
+
+/// Converts a path to a volume path.
+pub(super) fn to_volume_path(path: &Path) -> CommandResult<VolumePath> {
+    VolumePath::new(path.as_os_str().as_bytes())
+        .map_err(|e| CommandError::usage(format!("{}: {e}", path.display())))
+}
+
+/// Makes a path absolute, and follows the symbolic links in its existing directories. Like the
+/// kernel, follows a link at the last name only if a slash comes after it.
+fn follow_directory_links(path: &Path) -> PathBuf {
+    let words = lexical(path);
+    let names_directory = path.as_os_str().as_bytes().ends_with(b"/");
+    let resolve = |dir: &Path| {
+        let mut real = dir.canonicalize().ok()?;
+        let rest = words.strip_prefix(dir).ok()?;
+        real.is_dir().then(|| {
+            real.extend(rest);
+            real
+        })
+    };
+    let mut dirs = words.ancestors().skip(usize::from(!names_directory));
+    dirs.find_map(resolve).unwrap_or_else(|| words.clone())
+}
+
+/// Maps a path in a mounted folder to the volume and the path from the volume's root. A relative
+/// path outside any mount is taken as relative to the root.
+fn in_volume(
+    path: &Path,
+    mounts: &[MountStatus],
+) -> CommandResult<(Option<VolumeName>, VolumePath)> {
+    let words = lexical(path);
+    for candidate in [follow_directory_links(path), words] {
+        let inside = mounts
+            .iter()
+            .filter_map(|m| Some((m, candidate.strip_prefix(&m.dir).ok()?)))
+            .max_by_key(|(m, _)| m.dir.as_os_str().len());
+        if let Some((mount, rest)) = inside {
+            return Ok((mount.volume.parse().ok(), to_volume_path(rest)?));
+        }
+    }
+    if path.is_absolute() {
+        let what = format!("{} is in no mounted folder", path.display());
+        return Err(CommandError::failed(what).hint("cellfs status lists the mounted folders; with --volume NAME, give the path without its first /"));
+    }
+    Ok((None, to_volume_path(path)?))
+}
+
+/// Resolves a command-line path. With `--volume`, a relative path starts at the volume's root.
+pub(super) fn resolve_path(
+    client: &mut ControlClient,
+    path: &Path,
+    volume: &VolumeArgs,
+) -> CommandResult<PathRequest> {
+    let named = volume.name()?;
+    let (mounted, path) = if named.is_some() && path.is_relative() {
+        (None, to_volume_path(path)?)
+    } else {
+        in_volume(path, &client.call(&StatusCommand)?.mounts)?
+    };
+    let volume = mounted.or(named);
+    Ok(PathRequest { volume, path })
+}
+
+/// Returns the volume for a command without a path: that of `--volume`, or else of the current directory.
+pub(super) fn select_volume(
+    client: &mut ControlClient,
+    volume: &VolumeArgs,
+) -> CommandResult<Option<VolumeName>> {
+    Ok(resolve_path(client, Path::new("."), volume)?.volume)
+}
+
+/// Like [`resolve_path`], for a command that changes or removes content. Refuses a relative path
+/// that names something outside every folder, because the volume's path of that name is another one.
+pub(super) fn resolve_target(
+    client: &mut ControlClient,
+    path: &Path,
+    volume: &VolumeArgs,
+) -> CommandResult<PathRequest> {
+    let of = resolve_path(client, path, volume)?;
+    if of.volume.is_none() && path.symlink_metadata().is_ok() {
+        let what = format!("{} is in no mounted folder", quoted(&lexical(path)));
+        return Err(CommandError::failed(what).hint(
+            "name a path in a folder, or add --volume NAME for the path from that volume's root",
+        ));
+    }
+    Ok(of)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn paths_in_mounts_are_named_from_the_volumes_root() {
+        let mount = |dir: &str, volume: &str| MountStatus {
+            dir: dir.into(),
+            volume: volume.to_owned(),
+            read_only: false,
+        };
+        let mounts = [mount("/mnt/cell", "cell"), mount("/mnt/cell/x", "inner")];
+        let find = |p: &str| {
+            let (volume, path) = in_volume(Path::new(p), &mounts)?;
+            Ok::<_, CommandError>((volume.map(String::from), path.to_string()))
+        };
+        let cell = Some("cell".to_owned());
+        let inner = Some("inner".to_owned());
+        assert_eq!(
+            find("/mnt/cell/a/../b").expect("inside"),
+            (cell.clone(), "b".to_owned())
+        );
+        assert_eq!(find("/mnt/cell").expect("itself"), (cell, String::new()));
+        assert_eq!(
+            find("/mnt/cell/x/y").expect("inside"),
+            (inner, "y".to_owned())
+        );
+        assert_eq!(find("src/a").expect("relative"), (None, "src/a".to_owned()));
+        assert!(find("/etc/passwd").is_err());
+        assert!(find("../x/../../y").is_err());
+    }
+
+    #[test]
+    fn symbolic_links_to_directories_are_followed_within_mounts() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let top = dir.path().canonicalize().expect("a real path");
+        std::fs::create_dir(top.join("real")).expect("a directory");
+        for (target, name) in [("real", "cur"), ("/", "out")] {
+            std::os::unix::fs::symlink(target, top.join(name)).expect("a link");
+        }
+
+        let mounts = [MountStatus {
+            dir: top.clone(),
+            volume: "cell".to_owned(),
+            read_only: false,
+        }];
+        for (given, expected) in [
+            ("cur", "cur"),
+            ("cur/", "real"),
+            ("cur/gone/file", "real/gone/file"),
+            ("out/gone", "out/gone"),
+        ] {
+            let (_, path) = in_volume(&top.join(given), &mounts).expect("inside");
+            assert_eq!(path.to_string(), expected);
+        }
+    }
+}

@@ -1,0 +1,309 @@
+//! `cellfs volume export`: writes a volume as plain files, from the state directory alone.
+//!
+//! The extraction runs in the command's process, with or without a node. `plan` lists the entries,
+//! `content` reads their bytes, and `target` creates them. A running node only commits its
+//! pending writes first, and supplies the content that the disk lacks (`node_link`).
+//!
+//! Invariants: the extraction writes nothing to the state directory. A file gets its name only when it
+//! is complete, and all stored content is verified by its hash. Whatever is missing from the result
+//! is in [`ExtractionReport::problems`]. Threads: the caller's.
+
+mod content;
+mod node_link;
+mod plan;
+mod target;
+
+use std::collections::HashMap;
+use std::path::Path;
+use std::{fs, io};
+
+use cellfs_base::config;
+use cellfs_base::descriptors;
+use cellfs_base::id::VolumeName;
+use cellfs_base::path::VolumePath;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_model::history::VolumeHistory;
+use cellfs_volume::fs::history_tip;
+use cellfs_volume::recovery::offline::OfflineVolume;
+use serde::Serialize;
+
+use self::content::{ContentFailure, ExtractionContentReader};
+use self::node_link::RunningNodeLink;
+use self::plan::{ExtractionItem, ItemContent, RescueNames, plan_items};
+use self::target::{ExtractionTarget, is_out_of_space};
+
+/// What to extract, and where.
+#[derive(Debug)]
+pub struct ExtractionOptions<'a> {
+    /// The state directory.
+    pub state: &'a Path,
+    /// The directory to fill. Must be absent or empty.
+    pub dir: &'a Path,
+    /// The volume, or `None` for the node's own.
+    pub volume: Option<VolumeName>,
+    /// The revision, or `None` for what the folder shows.
+    pub at: Option<&'a str>,
+}
+
+/// How far an extraction has come.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct ExtractionProgress {
+    /// The entries that are finished, directories included.
+    pub entries: usize,
+    /// All entries.
+    pub total: usize,
+    /// The bytes of content so far.
+    pub bytes: u64,
+}
+
+/// Something that the extraction lacks, or has in an unusual place.
+#[derive(Debug, Serialize)]
+pub struct ExtractionRemark {
+    /// The path in the volume, if the remark concerns one.
+    pub path: Option<VolumePath>,
+    /// What happened.
+    pub reason: String,
+    /// Where the extraction has what remains of the content.
+    pub saved_as: Option<VolumePath>,
+}
+
+impl ExtractionRemark {
+    fn new(path: Option<&VolumePath>, reason: impl ToString) -> Self {
+        Self {
+            path: path.cloned(),
+            reason: reason.to_string(),
+            saved_as: None,
+        }
+    }
+}
+
+/// The result of an extraction.
+#[derive(Debug, Default, Serialize)]
+pub struct ExtractionReport {
+    /// The name of the volume.
+    pub volume: String,
+    /// The entries written, other than directories.
+    pub files: u64,
+    /// The directories written, without the top one.
+    pub directories: u64,
+    /// The size of the regular files written. Hard links count once.
+    pub bytes: u64,
+    /// What could not be read or written. The extraction is whole only if this list is empty.
+    pub problems: Vec<ExtractionRemark>,
+    /// What else the user should know.
+    pub notes: Vec<ExtractionRemark>,
+}
+
+impl ExtractionReport {
+    fn add_problem(&mut self, path: Option<&VolumePath>, reason: impl ToString) {
+        self.problems.push(ExtractionRemark::new(path, reason));
+    }
+
+    fn add_note(&mut self, reason: impl ToString) {
+        self.notes.push(ExtractionRemark::new(None, reason));
+    }
+}
+
+/// Extracts a volume, and calls `show` after each step.
+///
+/// # Errors
+/// Fails if the extraction cannot start, or if the target runs out of space. Damage is no error.
+pub fn extract(
+    options: &ExtractionOptions<'_>,
+    show: &mut dyn FnMut(ExtractionProgress),
+) -> CommandResult<ExtractionReport> {
+    descriptors::raise_limit();
+    let volumes = list_volumes(options.state)?;
+    let dir = target::check_destination(options.dir, options.state)?;
+    let mut report = ExtractionReport::default();
+    let node = RunningNodeLink::connect(options.state, options.volume.clone());
+    let node = node.unwrap_or_else(|why| {
+        report.add_note(format!("reading without the node: {why}"));
+        None
+    });
+    let named = options.volume.as_ref();
+    let name = node.as_ref().map(|node| &node.volume).or(named);
+    let name = choose_volume(name, &volumes)?;
+    if named.is_none() && volumes.len() > 1 {
+        let others = volumes.iter().filter(|volume| **volume != name);
+        let note = format!("other volumes need their own export: {}", join(others));
+        report.add_note(note);
+    }
+    report.volume = name.to_string();
+
+    // After the commit, the journal has only writes that came later than this command.
+    let is_committed = node.as_ref().is_some_and(RunningNodeLink::commit_writes);
+    let volume_dir = options.state.join("volumes").join(name.as_str());
+    let volume = OfflineVolume::read(&volume_dir, !is_committed).map_err(|error| {
+        CommandError::failed(format!("cannot read {}: {error}", volume_dir.display()))
+            .hint("export on another node, or from a backup of the state directory")
+    })?;
+    let damage = volume
+        .damage
+        .iter()
+        .map(|it| ExtractionRemark::new(None, it));
+    report.problems.extend(damage);
+    if volume.torn_bytes > 0 && node.is_none() {
+        let note = "the journal ends in an incomplete entry, as after a crash during a write";
+        report.add_note(note);
+    }
+
+    let history = VolumeHistory::new(volume.repo.clone());
+    let now = history_tip(&volume.view);
+    let snapshot = match options.at {
+        Some(revision) => history.snapshot_at(&now, revision)?,
+        None => history.current_snapshot(&now),
+    };
+    let is_past = options.at.is_some();
+    let (items, names) = plan_items(&volume, &volume_dir, &snapshot, is_past, &mut report);
+    let cannot_write = |error| {
+        CommandError::failed(format!("cannot write to {}: {error}", dir.display()))
+            .hint("remove the incomplete export, and use a writable disk with enough space")
+    };
+    let run = ExtractionRun {
+        reader: ExtractionContentReader::new(&volume_dir, snapshot, node),
+        target: ExtractionTarget::create(&dir).map_err(cannot_write)?,
+        progress: ExtractionProgress::default(),
+        names,
+        report,
+        show,
+    };
+    run.write_all(&items).map_err(cannot_write)
+}
+
+fn join<'a>(names: impl Iterator<Item = &'a VolumeName>) -> String {
+    Vec::from_iter(names.map(VolumeName::as_str)).join(", ")
+}
+
+fn list_volumes(state: &Path) -> CommandResult<Vec<VolumeName>> {
+    let entries = fs::read_dir(state.join("volumes")).map_err(|error| {
+        let state = state.display();
+        let what = format!("cannot read the volumes of state {state}: {error}");
+        CommandError::failed(what).hint(match error.kind() {
+            io::ErrorKind::PermissionDenied => "run the command as the user who runs the node",
+            _ => "name the node's state directory: --state DIR",
+        })
+    })?;
+    let names = entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
+    let mut names: Vec<VolumeName> = names.collect();
+    names.sort();
+    Ok(names)
+}
+
+/// Returns the named volume, or else the only volume, or else the default volume.
+fn choose_volume(named: Option<&VolumeName>, all: &[VolumeName]) -> CommandResult<VolumeName> {
+    let wanted = match (named, all) {
+        (Some(name), _) | (None, [name]) => name.as_str(),
+        (None, _) => config::VOLUME,
+    };
+    let found = all.iter().find(|name| name.as_str() == wanted);
+    found.cloned().ok_or_else(|| {
+        let error = CommandError::failed(format!("the state directory has no volume {wanted}"));
+        match all {
+            [] => error.hint("name the node's state directory: --state DIR"),
+            _ => error.hint(format!("choose with --volume from: {}", join(all.iter()))),
+        }
+    })
+}
+
+/// Writes the items of a plan.
+struct ExtractionRun<'a> {
+    reader: ExtractionContentReader,
+    target: ExtractionTarget,
+    names: RescueNames,
+    report: ExtractionReport,
+    progress: ExtractionProgress,
+    show: &'a mut dyn FnMut(ExtractionProgress),
+}
+
+impl ExtractionRun<'_> {
+    fn write_all(mut self, items: &[ExtractionItem]) -> io::Result<ExtractionReport> {
+        self.progress.total = items.len();
+        let mut first_names = HashMap::new();
+        let mut dirs = Vec::new();
+        for item in items {
+            (self.show)(self.progress);
+            self.progress.entries += 1;
+            let first_name = item.identity.and_then(|it| first_names.get(&it).copied());
+            match self.write(item, first_name) {
+                Ok(()) if matches!(item.content, ItemContent::Directory) => dirs.push(item),
+                Ok(()) => {
+                    self.report.files += 1;
+                    if let Some(identity) = item.identity {
+                        first_names.entry(identity).or_insert(&item.path);
+                    }
+                }
+                Err(ContentFailure::Write(error)) if is_out_of_space(&error) => return Err(error),
+                Err(failure) => self.report_failure(item, failure),
+            }
+        }
+
+        // Directories come last and from the inside out: creating an entry changes the time of its
+        // directory, inherits a default ACL, and needs the permission to write.
+        for dir in dirs.iter().rev() {
+            self.target.set_attributes(&dir.path, &dir.attributes);
+            self.report.directories += u64::from(!dir.path.is_root());
+        }
+        (self.show)(self.progress);
+        self.target.finish(&mut self.report)?;
+        Ok(self.report)
+    }
+
+    fn write(
+        &mut self,
+        item: &ExtractionItem,
+        first_name: Option<&VolumePath>,
+    ) -> Result<(), ContentFailure> {
+        let path = &item.path;
+        if path.starts_with(&self.names.dir) {
+            self.target.ensure_directory(&self.names.dir)?;
+        }
+        if let Some(first_name) = first_name {
+            let Err(error) = self.target.link(first_name, path) else {
+                return Ok(());
+            };
+            let reason = format!("written as a copy, because a hard link failed: {error}");
+            self.report.add_problem(Some(path), reason);
+        }
+        match &item.content {
+            ItemContent::Directory => return Ok(self.target.create_directory(path)?),
+            ItemContent::Special(kind, device) => self.target.create_node(path, *kind, *device)?,
+            ItemContent::Symlink(source) => {
+                let text = self.reader.read_link(source)?;
+                self.target.create_symlink(path, &text)?;
+            }
+            ItemContent::File(source) => {
+                let file = self.target.begin_file()?;
+                let progress = &mut self.progress;
+                let show = &mut *self.show;
+                let written = self.reader.copy(source, &file, &mut |bytes| {
+                    progress.bytes += bytes;
+                    show(*progress);
+                });
+                if matches!(written, Err(ContentFailure::Write(_))) {
+                    self.target.discard_file();
+                }
+                let len = written?;
+                self.target.name_file(path)?;
+                self.report.bytes += len;
+            }
+        }
+        self.target.set_attributes(path, &item.attributes);
+        Ok(())
+    }
+
+    fn report_failure(&mut self, item: &ExtractionItem, failure: ContentFailure) {
+        let mut problem = ExtractionRemark::new(Some(&item.path), &failure);
+        if matches!(failure, ContentFailure::Partial(_)) {
+            let name = item.path.names().pop();
+            let place = self
+                .names
+                .allocate(name.as_ref().map_or(&[][..], |it| it.as_bytes()));
+            let kept = self.target.ensure_directory(&self.names.dir);
+            let kept = kept.and_then(|()| self.target.name_file(&place));
+            problem.saved_as = kept.is_ok().then_some(place);
+        }
+        self.target.discard_file();
+        self.report.problems.push(problem);
+    }
+}

@@ -1,0 +1,45 @@
+//! The state that all threads of a mount share.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Arc, Mutex, OnceLock};
+
+use cellfs_base::consistency::ConsistencyLevel;
+use cellfs_volume::fs::ReaddirEntry;
+
+use super::{backing, busy_poll, events, gate, locks, mount_state, releases, wait};
+
+/// State shared between the adapter and the mount handle, and carried over in a restart in place.
+#[derive(Debug, Default)]
+pub(super) struct SharedMountState {
+    pub(super) events: Arc<events::WatchEvents>,
+    pub(super) gate: gate::RequestGate,
+    pub(super) activity: releases::WorkerActivity,
+    pub(super) device: busy_poll::DeviceFd,
+    pub(super) backings: backing::BackingRegistry,
+    pub(super) waiters: wait::DeferredRequestPool,
+    /// Serves uncached appends, which wait for the kernel but never for the network.
+    pub(super) appenders: wait::DeferredRequestPool,
+    /// Serves the `fsync` requests that wait for other nodes.
+    pub(super) syncers: wait::DeferredRequestPool,
+    /// Serves the changes that wait for the lease of an ordered directory.
+    pub(super) lease_waiters: wait::DeferredRequestPool,
+    pub(super) lock_waiters: locks::LockWaiters,
+    /// An older release made the mount, so the kernel keeps its locks to itself.
+    pub(super) hides_locks: AtomicBool,
+    /// The mount option `level`.
+    pub(super) sync_level: ConsistencyLevel,
+    /// The mount option `dirsync`, which no remount changes.
+    pub(super) syncs_directories: bool,
+    pub(super) mount: mount_state::MountState,
+    /// The node runs with `--read-only`, which no remount lifts.
+    pub(super) is_node_read_only: bool,
+    /// Notifier for prefilling the page cache.
+    pub(super) pages: OnceLock<fuser::Notifier>,
+    /// The listings of the open directories, by handle.
+    pub(super) listings: Mutex<HashMap<u64, Arc<Vec<ReaddirEntry>>>>,
+    /// Counter for allocating directory handles.
+    pub(super) handles: AtomicU64,
+    /// The capability flags offered by the kernel.
+    pub(super) offered: AtomicU64,
+}

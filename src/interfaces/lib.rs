@@ -1,0 +1,13 @@
+//! The ways into a node: the folder ([`fuse`]), the TCP port ([`http`]) with the HTTP `api`, the `web`
+//! page, [`git`] and [`lfs`], the `ssh` server, and the [`extraction`] of files from a state directory.
+//!
+//! An interface translates between its protocol and the services. It decides nothing itself.
+
+pub mod api;
+pub mod extraction;
+pub mod fuse;
+pub mod git;
+pub mod http;
+pub mod lfs;
+pub mod ssh;
+pub mod web;

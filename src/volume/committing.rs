@@ -1,0 +1,15 @@
+//! Turns the writes of mounts and clients into commits, on the worker thread of the volume.
+
+pub(crate) mod apply_changes;
+pub(crate) mod clients;
+pub(crate) mod commit;
+pub(crate) mod compare;
+pub mod databases;
+pub mod journal_trim;
+pub(crate) mod level_wait;
+pub(crate) mod mode;
+pub(crate) mod passthrough;
+pub(crate) mod prehash;
+pub(crate) mod separation;
+pub(crate) mod settle;
+pub(crate) mod worker;

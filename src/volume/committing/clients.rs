@@ -1,0 +1,93 @@
+//! Flushes and commits for clients that work by path, without a mount.
+//!
+//! [`super::settle`] makes the writes of the mounts visible to such clients. Threads: any that may
+//! block.
+
+use std::time::Duration;
+
+use cellfs_base::clock;
+use cellfs_base::path::VolumePath;
+
+use super::apply_changes::ChangeMaker;
+use crate::history::threshold::ThresholdResolver;
+use crate::history::view::View;
+use crate::history::writer::CommitWriter;
+use crate::{Volume, VolumeResult};
+
+const RUNNING_SAVE_POLL: Duration = Duration::from_millis(2);
+
+impl Volume {
+    /// Like [`Volume::flush_all`], but new files outside `path` go on waiting, and a save that
+    /// is running at this instant can finish first.
+    ///
+    /// # Errors
+    /// Fails on an object store or journal error.
+    pub fn flush_path(&self, path: &VolumePath) -> VolumeResult<()> {
+        let mut table = self.lock();
+        // Files that are created from here on are no part of this flush.
+        let wanted = table.waiting_below(path);
+        while wanted
+            .iter()
+            .any(|ino| table.is_running_save(*ino, clock::now_ms()))
+        {
+            drop(table);
+            std::thread::sleep(RUNNING_SAVE_POLL);
+            table = self.lock();
+        }
+        for ino in wanted {
+            table.waiting.end(ino);
+        }
+        table.waiting.last_flush_ms = clock::now_ms();
+        drop(table);
+        let withdrawals = self.leases.withdrawal_count();
+        super::databases::await_transactions(self);
+        self.run_on_worker(|worker| {
+            worker.commit_open_files()?;
+            worker.flush_held()
+        })??;
+        if self.ordered().leases_around(path).is_empty() {
+            Ok(())
+        } else {
+            self.leases.await_voters(withdrawals)
+        }
+    }
+
+    /// Returns for each path the size above which a file there is stored in chunks. Reads each
+    /// directory once, however many of the paths it has.
+    ///
+    /// # Errors
+    /// Fails if a `.gitattributes` file cannot be read.
+    pub fn large_thresholds(&self, paths: &[&VolumePath]) -> VolumeResult<Vec<u64>> {
+        let view = self.view();
+        let mut resolver = ThresholdResolver::new(self.source(&view), &view, &[]);
+        let mut thresholds = Vec::new();
+        for path in paths {
+            let threshold = resolver.threshold_at(&path.names())?;
+            thresholds.push(threshold.unwrap_or_else(|| self.large.threshold()));
+        }
+        Ok(thresholds)
+    }
+
+    /// Like [`Volume::apply_changes`], with a token's name as the author. Returns the resulting view,
+    /// which is durable even if nothing changed.
+    ///
+    /// # Errors
+    /// See [`Volume::apply_changes`].
+    pub fn apply_client_changes<T: Send + 'static, E: Send + 'static>(
+        &self,
+        author: String,
+        mode: super::mode::CommitMode,
+        make: impl ChangeMaker<T, E> + Send + 'static,
+    ) -> VolumeResult<Result<(T, View), E>> {
+        let done = self.run_on_worker(move |w| {
+            w.commit_prehashed()?;
+            w.in_mode(mode, |w| {
+                let made = w.commit_changes(Some(author), make)?;
+                VolumeResult::Ok(made.map(|(output, _)| (output, w.base_view())))
+            })
+        })??;
+        self.journal.sync(self.journal.last())?;
+        self.wait_for_invalidations();
+        Ok(done)
+    }
+}

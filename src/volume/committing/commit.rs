@@ -1,0 +1,505 @@
+//! Group commit: writes pending changes as a single pack, followed by a head record.
+//!
+//! There are three steps. [`take_batch`] snapshots the inode table under the lock, without writing
+//! file content. [`write_batch`] creates the objects and makes the pack and the head record
+//! durable. [`mark_committed`] updates the table. A failed batch is retried unchanged before any
+//! further work.
+
+mod snapshot;
+
+pub(crate) use snapshot::{CommitBranch, take_batch};
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::mem::{Discriminant, discriminant};
+use std::sync::Arc;
+
+use cellfs_base::id::{FileId, Oid};
+use cellfs_base::name::EntryName;
+use cellfs_base::stamp::{Dot, Stamp};
+use cellfs_model::merge::intent::{self, IntentContext};
+use cellfs_model::merge::visible::{self, VisibleEntry};
+use cellfs_model::record::change::{MetadataUpdate as Field, PENDING_DOT, RecordChange};
+use cellfs_model::record::model::{FileKind, Record};
+use cellfs_model::record::state::RecordState;
+use cellfs_model::record::{RecordStore, conflict};
+use cellfs_storage::chunk::ChunkedFile;
+use cellfs_storage::git::objects::ObjectStore;
+
+use crate::VolumeResult;
+use crate::history::chain::{self, CommitContext, CommitRequest, DurableCommit};
+use crate::history::paths::new_place;
+use crate::history::threshold::ThresholdResolver;
+use crate::history::view::View;
+use crate::inodes::inode::{ChildEntry, InodeContent, InodeNumber, VolumeInode};
+use crate::inodes::inode_table::InodeTable;
+
+/// Delay in milliseconds after which a dirty file is committed even if still open.
+const OPEN_COMMIT_MS: u64 = 1_000;
+/// The delay grows by `OPEN_COMMIT_MS` per this many bytes of file size, up to a minute.
+const OPEN_COMMIT_BYTES: u64 = 64 << 20;
+const OPEN_COMMIT_MS_MAX: u64 = 60_000;
+
+/// The versions that a write replaces.
+#[derive(Debug)]
+pub(crate) enum WriteBase {
+    /// No version: the commit creates the file.
+    Nothing,
+    /// The entry as the writer saw it.
+    Shown(Box<VisibleEntry>),
+    /// The versions with the given dots. Recovery has no further information.
+    Dots(Vec<Dot>),
+}
+
+/// A file's new content in a batch.
+#[derive(Debug)]
+pub(crate) struct WrittenFile {
+    pub(crate) ino: InodeNumber,
+    pub(crate) id: FileId,
+    /// A spare id, used if the content becomes a separate file.
+    pub(crate) spare_id: FileId,
+    /// The write went to a conflict copy, which becomes a separate file with `spare_id`.
+    pub(crate) splits_off: bool,
+    pub(crate) base: WriteBase,
+    pub(crate) kind: FileKind,
+    pub(crate) data: InodeContent,
+    /// The prehash result of a large file that may still be changing. The chunks are already in the
+    /// store.
+    pub(crate) prehashed: Option<Arc<ChunkedFile>>,
+    pub(crate) mtime: i64,
+}
+
+impl WrittenFile {
+    /// Returns the id of the file that gets the content.
+    fn committed_id(&self) -> FileId {
+        if self.splits_off {
+            self.spare_id
+        } else {
+            self.id
+        }
+    }
+}
+
+/// A snapshot of the changes and file contents for a single commit.
+#[derive(Debug, Default)]
+pub(crate) struct CommitBatch {
+    pub(crate) stamp: Stamp,
+    pub(crate) births: u64,
+    pub(crate) upto: u64,
+    pub(crate) held: BTreeSet<FileId>,
+    pub held_entries: BTreeSet<u64>,
+    pub(crate) changes: Vec<RecordChange>,
+    pub(crate) written: Vec<WrittenFile>,
+    /// A remote version took over the name of a file during a local write, so the whole view
+    /// must be compared with the table after the batch.
+    pub(crate) detached: bool,
+    /// For a batch of changes in ordered directories, their leases.
+    pub(crate) leases: BTreeSet<cellfs_base::id::LeaseId>,
+}
+
+impl CommitBatch {
+    /// Leaves out the content of new files that were deleted since the batch failed. It may be what fills the disk.
+    pub(super) fn empty_deleted_files(&mut self, table: &InodeTable) {
+        for file in &mut self.written {
+            let is_deleted = table
+                .inodes
+                .get(&file.ino)
+                .is_some_and(|it| it.removed && it.opens == 0);
+            if is_deleted && matches!(file.base, WriteBase::Nothing) && file.data.is_in_overlay() {
+                file.data = InodeContent::Memory(Arc::default());
+                file.prehashed = None;
+            }
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.changes.is_empty() && self.written.is_empty()
+    }
+}
+
+/// Selects the dirty files included in a commit. No scope includes a [waiting](crate::inodes::waiting)
+/// file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum CommitScope {
+    /// Closed files, except for large files still waiting to be prehashed.
+    Prehashed,
+    /// Every closed file.
+    Closed,
+    /// Every dirty file, even if open for writing.
+    All,
+}
+
+/// Returns whether an inode's uncommitted writes are due for a commit.
+pub(crate) fn is_due(i: &VolumeInode, now_ms: u64) -> bool {
+    let Some(d) = i.dirty else { return false };
+    // A commit reads the whole file, so larger files are committed less often.
+    let wait = OPEN_COMMIT_MS.saturating_mul(1 + i.data.len() / OPEN_COMMIT_BYTES);
+    let old = now_ms.saturating_sub(d.since_ms) >= wait.min(OPEN_COMMIT_MS_MAX);
+    d.flushed || i.writers == 0 || old
+}
+
+/// Returns the names where a file's location before or after the commit differs from the location
+/// in `changes`, because of a concurrent remote change.
+fn find_diverged_names(
+    src: RecordStore<'_>,
+    base: &RecordState,
+    state: &RecordState,
+    changes: &[RecordChange],
+) -> VolumeResult<Vec<(FileId, EntryName)>> {
+    let mut last: HashMap<FileId, Option<(FileId, &EntryName)>> = HashMap::new();
+    let mut first: HashMap<FileId, Option<(FileId, &EntryName)>> = HashMap::new();
+    let mut out = Vec::new();
+    for c in changes {
+        let prev = match c {
+            RecordChange::Move { prev, .. } => prev.as_ref().map(|(dir, name)| (*dir, name)),
+            _ => None,
+        };
+        if let RecordChange::Move { id, .. } = c {
+            first.entry(*id).or_insert(prev);
+        }
+        // The change started from a different name than the previous change assigned. For example,
+        // a remote rename moved the file while the earlier change was held back.
+        if let RecordChange::Move { id, .. } | RecordChange::Drop { id, .. } = c
+            && let Some(Some((dir, name))) = last.get(id)
+            && Some((*dir, *name)) != prev
+        {
+            out.push((*dir, (*name).clone()));
+        }
+        if let RecordChange::Drop { id, .. } = c {
+            last.insert(*id, None);
+        }
+        last.extend(new_place(c).map(|(id, place)| (id, Some(place))));
+    }
+    for (id, wanted) in last {
+        let record = state.record(src, id)?;
+        let place = record.as_ref().and_then(Record::name_entry);
+        let found = place.as_ref().map(|p| (p.parent, &p.name));
+        // A hard link to a deleted file is not shown.
+        let file = match record.as_ref().and_then(|r| r.kind()?.link_target()) {
+            Some(file) => state.record(src, file)?.is_some_and(|f| f.is_visible()),
+            None => true,
+        };
+        if found != wanted || !file {
+            let both = found.into_iter().chain(wanted);
+            out.extend(both.map(|(dir, name)| (dir, name.clone())));
+        }
+        // The file also leaves the name recorded in the base state.
+        if let Some(prev) = first.get(&id) {
+            let was = base.record(src, id)?.and_then(|r| r.name_entry());
+            let at = was.as_ref().map(|p| (p.parent, &p.name));
+            let left = at.filter(|_| at != *prev && at != wanted);
+            out.extend(left.map(|(dir, name)| (dir, name.clone())));
+        }
+    }
+    Ok(out)
+}
+
+/// Returns whether several versions compete for the file's name. `dirs` caches directory lookups
+/// across calls.
+fn is_contested(
+    src: RecordStore<'_>,
+    state: &RecordState,
+    id: FileId,
+    dirs: &mut visible::UnifiedDirCache,
+) -> VolumeResult<bool> {
+    let Some(record) = state.record(src, id)? else {
+        return Ok(false);
+    };
+    if record.has_multiple_versions() || record.derived.links > 0 {
+        return Ok(true);
+    }
+
+    // Conflict copies can move between a file's hard links.
+    if let Some(id) = record.kind().and_then(FileKind::link_target)
+        && let Some(file) = state.record(src, id)?
+        && file.has_multiple_versions()
+    {
+        return Ok(true);
+    }
+
+    let Some(place) = record.name_entry() else {
+        return Ok(false);
+    };
+    // A file named like a conflict copy forces the real conflict copy to use a longer name.
+    if conflict::parse(&place.name).is_some() {
+        return Ok(true);
+    }
+
+    let mut files = 0;
+    for dir in dirs.ids(src, state, place.parent)? {
+        files += state.files_at(src, dir, &place.name)?.len();
+    }
+    Ok(files > 1)
+}
+
+/// Drops files created and deleted within the batch, and keeps only the last value of every field.
+fn coalesce_changes(mut changes: Vec<RecordChange>) -> Vec<RecordChange> {
+    let mut born = HashSet::new();
+    let mut gone = HashSet::new();
+    for c in &changes {
+        match c {
+            RecordChange::Create { id, .. } => {
+                born.insert(*id);
+            }
+            RecordChange::Drop { id, content, .. }
+                if born.contains(id) && content.contains(&PENDING_DOT) =>
+            {
+                gone.insert(*id);
+            }
+            _ => {}
+        }
+    }
+
+    let mut gone_links = HashMap::new();
+    let mut last = HashMap::new();
+    for (n, c) in changes.iter().enumerate() {
+        match c {
+            RecordChange::Create { id, kind, .. } if gone.contains(id) => {
+                gone_links.extend(kind.link_target().map(|file| (*id, file)));
+            }
+            RecordChange::Field { id, field } => drop(last.insert((*id, name_of(field)), n)),
+            _ => {}
+        }
+    }
+
+    let is_kept = |n: usize| match (changes[..n].last(), &changes[n]) {
+        (_, RecordChange::Field { id, field }) if last[&(*id, name_of(field))] != n => false,
+        // Drop the `Unlink` of a hard link that was never committed. The journal has such an
+        // `Unlink` if a crash interrupted the commit creating the link.
+        (Some(RecordChange::Drop { id, .. }), RecordChange::Unlink { id: file, .. })
+            if gone_links.get(id) == Some(file) =>
+        {
+            false
+        }
+        (_, change) => change.id().is_none_or(|id| !gone.contains(&id)),
+    };
+    let mut verdicts = Vec::from_iter((0..changes.len()).map(is_kept)).into_iter();
+    changes.retain(|_| verdicts.next() == Some(true));
+    changes
+}
+
+/// Returns a field's discriminant, plus the name for an extended attribute.
+fn name_of(field: &Field) -> (Discriminant<Field>, &[u8]) {
+    match field {
+        Field::SetXattr { name, .. } => (discriminant(field), name),
+        _ => (discriminant(field), &[]),
+    }
+}
+
+/// The result of a written batch.
+#[derive(Debug)]
+pub(crate) struct BatchResult {
+    pub(crate) durable: DurableCommit,
+    /// Some file has several versions, so the conflict copies may have changed.
+    pub(crate) contested: bool,
+    /// Names where the new state differs from the outcome expected by the changes.
+    pub(super) diverged_names: Vec<(FileId, EntryName)>,
+    blobs: CommittedBlobs,
+}
+
+/// The kind and object id of the content committed for every written inode.
+pub(crate) type CommittedBlobs = HashMap<InodeNumber, (FileKind, Oid)>;
+
+/// Stores file content for a commit: in the stage or, for a large file, in the chunk store. The
+/// number is the large-file threshold set for the file's path, if any.
+pub(crate) type StoreContentFn<'a> = dyn Fn(
+        &dyn ObjectStore,
+        FileKind,
+        Option<u64>,
+        &InodeContent,
+        Option<&ChunkedFile>,
+    ) -> VolumeResult<(FileKind, Oid)>
+    + 'a;
+
+/// Commits the batch durably on top of `base`. `keep` stores the content of every written file.
+/// `pin` receives the resulting blobs before the head record is written.
+pub(crate) fn write_batch(
+    context: &CommitContext<'_>,
+    base: &View,
+    batch: &CommitBatch,
+    keep: &StoreContentFn<'_>,
+    pin: &dyn Fn(&CommittedBlobs) -> VolumeResult<()>,
+) -> VolumeResult<BatchResult> {
+    let stage = base.new_stage();
+    let src = context.source(&stage);
+    let mut blobs = HashMap::new();
+    let mut by_id = HashMap::new();
+    let mut thresholds = ThresholdResolver::new(src, base, &batch.changes);
+    for w in &batch.written {
+        let above = match w.kind {
+            FileKind::File => thresholds.threshold_for(w.id)?,
+            _ => None,
+        };
+        let blob = keep(&stage, w.kind, above, &w.data, w.prehashed.as_deref())?;
+        blobs.insert(w.ino, blob);
+        by_id.insert(w.id, (blob, matches!(w.base, WriteBase::Nothing)));
+    }
+
+    // A new file's blob id is known only now, so fill in the creating change.
+    let mut changes = batch.changes.clone();
+    for c in &mut changes {
+        if let RecordChange::Create { id, kind, blob, .. } = c
+            && let Some((b, true)) = by_id.get(id)
+        {
+            (*kind, *blob) = *b;
+        }
+    }
+
+    let sight = IntentContext {
+        src,
+        state: &base.state,
+    };
+    for w in &batch.written {
+        let (kind, blob) = blobs[&w.ino];
+        match &w.base {
+            WriteBase::Nothing => {}
+            WriteBase::Shown(s) => changes.extend(if w.splits_off {
+                intent::write_as_new_file(sight, s, (kind, blob), w.spare_id)?
+            } else {
+                intent::write_over(sight, w.id, s, (kind, blob), w.spare_id)?
+            }),
+            WriteBase::Dots(base) => changes.push(RecordChange::Write {
+                id: w.id,
+                base: base.clone(),
+                kind,
+                blob,
+            }),
+        }
+        let id = w.committed_id();
+        let set = |field| RecordChange::Field { id, field };
+        changes.push(set(Field::SetMtime(w.mtime)));
+        if let (true, WriteBase::Shown(s)) = (w.splits_off, &w.base) {
+            changes.extend(intent::attributes_of(s).into_iter().map(set));
+        }
+    }
+
+    let changes = coalesce_changes(changes);
+    let request = CommitRequest {
+        stamp: batch.stamp,
+        births: batch.births,
+        changes: &changes,
+        message: &commit_message(batch, base.state == RecordState::empty(src)?),
+    };
+    let prepared = chain::prepare_commit(context, base, &stage, &request)?;
+    // A conflict before or after the commit can change names outside the batch.
+    let mut contested = false;
+    let born: BTreeSet<FileId> = changes
+        .iter()
+        .filter(|c| matches!(c, RecordChange::Create { .. }))
+        .filter_map(RecordChange::id)
+        .collect();
+    let ids: BTreeSet<FileId> = changes.iter().filter_map(RecordChange::id).collect();
+    for state in [&base.state, &prepared.state] {
+        let mut dirs = visible::UnifiedDirCache::default();
+        for id in &ids {
+            let is_here = *state != base.state || !born.contains(id);
+            if !contested && is_here {
+                contested = is_contested(src, state, *id, &mut dirs)?;
+            }
+        }
+    }
+
+    let coverage = chain::JournalCoverage {
+        upto: batch.upto,
+        held: batch.held.iter().copied().collect(),
+    };
+    let new_state = prepared.state;
+    pin(&blobs)?;
+    let durable = chain::make_durable(context, base, &stage, prepared, coverage)?;
+    Ok(BatchResult {
+        durable,
+        contested,
+        diverged_names: find_diverged_names(src, &base.state, &new_state, &changes)?,
+        blobs,
+    })
+}
+
+fn commit_message(batch: &CommitBatch, is_first: bool) -> String {
+    let placed = batch.changes.iter().filter_map(new_place);
+    let mut names = Vec::from_iter(placed.map(|(_, (_, name))| name.to_string()));
+    names.extend(batch.written.iter().filter_map(|w| match &w.base {
+        WriteBase::Shown(s) => Some(s.name.to_string()),
+        _ => None,
+    }));
+    names.dedup();
+    match names.as_slice() {
+        [] if is_first => "create the folder\n".to_owned(),
+        [] if batch
+            .changes
+            .iter()
+            .any(|change| matches!(change, RecordChange::Drop { .. })) =>
+        {
+            "delete\n".to_owned()
+        }
+        [] => "change metadata\n".to_owned(),
+        [one] => format!("{one}\n"),
+        [first, rest @ ..] => format!("{first} and {} more\n", rest.len()),
+    }
+}
+
+/// Updates the inode table after a batch has become durable. The caller moves the view.
+pub(super) fn mark_committed(table: &mut InodeTable, batch: &CommitBatch, done: &BatchResult) {
+    table.has_batch_in_flight = false;
+    for w in &batch.written {
+        // Record the blob only on inodes that still represent the committed file and version.
+        let Some(blob) = done.blobs.get(&w.ino) else {
+            continue;
+        };
+        let id = w.committed_id();
+        // A different inode may have taken over the file id.
+        for ino in std::iter::once(w.ino).chain(table.by_id.get(&id).copied()) {
+            let has_it = |i: &&mut VolumeInode| {
+                let version = i.shown.versions.first();
+                i.id() == id && version.is_some_and(|v| v.content == batch.stamp.dot())
+            };
+            if let Some(i) = table.inodes.get_mut(&ino).filter(has_it) {
+                (i.shown.kind, i.shown.blob) = *blob;
+            }
+        }
+    }
+    for (dir, name) in &done.diverged_names {
+        if let Some(ino) = table.by_id.get(dir) {
+            table.stale.insert((*ino, name.clone()));
+        }
+    }
+
+    // The view now contains the committed names, so the table need not override the view.
+    let is_committed = |n: &u64, _: &mut _| !batch.held_entries.contains(n);
+    let committed = Vec::from_iter(table.overrides.extract_if(..=batch.upto, is_committed));
+    for (n, names) in committed {
+        for (dir, name) in names {
+            mark_name_committed(table, n, dir, &name);
+        }
+    }
+    table.committing_blobs.clear();
+    let all = std::mem::take(&mut table.committing);
+    for w in &batch.written {
+        if let Some((_, blob)) = done.blobs.get(&w.ino) {
+            table.free_buffer_after_commit(w.ino, &w.data, *blob);
+        }
+    }
+    for ino in all {
+        table.drop_if_idle(ino);
+    }
+    let inodes = &table.inodes;
+    table
+        .writing
+        .retain(|_, i| inodes.get(i).is_some_and(|i| i.dirty.is_some()));
+}
+
+fn mark_name_committed(table: &mut InodeTable, n: u64, dir: InodeNumber, name: &EntryName) {
+    let Some(d) = table.inodes.get_mut(&dir) else {
+        return;
+    };
+    let idle = match d.children.get_mut(name) {
+        Some(ChildEntry::Bound { ino, since }) if *since == n => {
+            *since = 0;
+            *ino
+        }
+        Some(ChildEntry::Absent { since }) if *since == n => {
+            d.children.remove(name);
+            dir
+        }
+        _ => return,
+    };
+    table.drop_if_idle(idle);
+}

@@ -1,0 +1,360 @@
+//! Hashes large files in the background, ahead of the commit.
+//!
+//! Chunking reads the whole file, at 1 to 2 GiB per second. To avoid delaying small files, a
+//! background commit takes only large files that are already hashed. A thread hashes one file at a
+//! time:
+//!
+//! - A file that becomes a container in place is frozen and then hashed ([`crate::large::containers`]).
+//! - A file that may still change has the chunks copied into the store while hashing. Writes since
+//!   the start of hashing belong to the next commit, and are journaled as such before the current
+//!   commit ([`Volume::carry_over_writes`]).
+//!
+//! Between these tasks, the thread hashes new files while they are written ([`crate::inodes::append_hash`]).
+//! When idle, the thread converts unused overlay files to containers and removes duplicate chunks
+//! from packs. An explicit commit of closed files hashes on the worker instead, and the caller
+//! waits.
+//!
+//! Invariant: at most one prehash thread runs per volume, and the thread ends before the volume
+//! stops.
+
+use std::fs::File;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use cellfs_base::clock;
+use cellfs_storage::chunk::ChunkedFile;
+
+use super::commit::is_due;
+use super::compare::ComparisonUrgency;
+use crate::inodes::inode::{DirtyState, InodeContent, InodeNumber, VolumeInode};
+use crate::inodes::inode_table::{InodeTable, null_oid};
+use crate::inodes::overlay_file::OverlayFile;
+use crate::journal::JournalPatch;
+use crate::large::hash_overlay;
+use crate::{Volume, VolumeResult};
+
+/// Minimum size of a file for prehashing.
+const PREHASH_BYTES_MIN: u64 = if cfg!(test) { 30_000 } else { 32 << 20 };
+
+/// How long the thread follows a writer before it looks for other tasks.
+const FOLLOW_FOR: Duration = Duration::from_millis(200);
+/// No writer is followed this long after a commit, so that further edits have the processors.
+const QUIET_AFTER_COMMIT: Duration = Duration::from_millis(300);
+/// The thread stops following after so many polls without new bytes.
+const FOLLOW_POLLS: u32 = 8;
+const FOLLOW_POLL_INTERVAL: Duration = Duration::from_millis(4);
+
+/// Handle of the prehash thread, if started.
+#[derive(Debug, Default)]
+pub(crate) struct PrehashThread {
+    thread: Option<JoinHandle<()>>,
+    /// Tells the thread to stop early.
+    cancelled: Arc<AtomicBool>,
+    /// Set before the thread wakes the worker, which may run before the thread has ended.
+    is_done: Arc<AtomicBool>,
+    /// The time of the worker's last commit.
+    pub(super) committed_at: Option<Instant>,
+}
+
+impl PrehashThread {
+    fn is_running(&self) -> bool {
+        !self.is_done.load(Ordering::Acquire)
+            && self.thread.as_ref().is_some_and(|t| !t.is_finished())
+    }
+
+    /// Waits for the thread to finish.
+    #[cfg(any(test, feature = "test-kit"))]
+    pub(crate) fn wait(&mut self) {
+        if let Some(Err(e)) = self.thread.take().map(JoinHandle::join) {
+            std::panic::resume_unwind(e);
+        }
+    }
+
+    /// Cancels the current task and joins the thread.
+    pub(super) fn cancel(&mut self) {
+        self.cancelled.store(true, Ordering::Relaxed);
+        if let Some(Err(_)) = self.thread.take().map(JoinHandle::join) {
+            tracing::error!("the prehash thread panicked");
+        }
+        self.cancelled.store(false, Ordering::Relaxed);
+    }
+}
+
+/// A task for the prehash thread.
+#[derive(Debug)]
+enum PrehashTask {
+    /// Hash an inode's overlay file for a commit, at the given generation.
+    Commit(InodeNumber, Arc<OverlayFile>, u64),
+    /// Passed-through files to compare with their commits.
+    Compare(Vec<InodeNumber>),
+    /// Hash what a program has written so far. The flag is set if the file may yet become local.
+    Follow(FollowTask),
+    /// Convert an idle overlay file to a container.
+    Container(InodeNumber),
+    /// Remove chunks from packs that containers also hold.
+    Packs,
+}
+
+impl PrehashThread {
+    /// Starts the next background task, unless a task is running. The thread wakes the worker when
+    /// done.
+    pub(super) fn prehash_large_files(&mut self, volume: &Arc<Volume>) {
+        if self.is_running() {
+            return;
+        }
+        let may_follow = self
+            .committed_at
+            .is_none_or(|it| it.elapsed() >= QUIET_AFTER_COMMIT);
+        let Some(next) = volume.next_prehash_task(may_follow) else {
+            return;
+        };
+        // Joins the previous thread, which has no work left.
+        self.cancel();
+        self.is_done = Arc::default();
+        let volume = volume.clone();
+        let cancelled = self.cancelled.clone();
+        let is_done = self.is_done.clone();
+        let of = match &next {
+            PrehashTask::Commit(_, s, generation) => Some((s.clone(), *generation)),
+            _ => None,
+        };
+        let spawned = std::thread::Builder::new()
+            .name("vol-prehash".to_owned())
+            .spawn(move || {
+                let should_continue = || !cancelled.load(Ordering::Relaxed);
+                match next {
+                    PrehashTask::Commit(ino, s, generation) => {
+                        volume.send_preview(ino, &should_continue);
+                        volume.prehash_file(&s, generation, &should_continue);
+                    }
+                    PrehashTask::Compare(inos) => {
+                        volume.compare_with_commits(&inos, &should_continue);
+                    }
+                    PrehashTask::Follow(task) => follow_writer(&volume, task, &should_continue),
+                    PrehashTask::Container(ino) => volume.convert_or_warn(ino, &should_continue),
+                    PrehashTask::Packs => volume.large_files().reclaim_or_warn(),
+                }
+                is_done.store(true, Ordering::Release);
+                volume.wake();
+            });
+        match spawned {
+            Ok(t) => self.thread = Some(t),
+            // The commit hashes the file instead.
+            Err(e) => {
+                tracing::warn!(error = %e, "cannot start the prehash thread");
+                if let Some((s, generation)) = of {
+                    s.finish_prehash(generation, None);
+                }
+            }
+        }
+    }
+}
+
+/// A file to hash behind its writer.
+#[derive(Debug)]
+struct FollowTask {
+    overlay: Arc<OverlayFile>,
+    /// The file may never be committed, so peers must not get its chunks.
+    may_stay_local: bool,
+}
+
+/// A file that must be hashed before its commit.
+pub(super) struct PrehashNeed<'a> {
+    overlay: &'a Arc<OverlayFile>,
+    /// The file becomes a container in place.
+    in_place: bool,
+}
+
+fn follow_writer(volume: &Volume, task: FollowTask, should_continue: &dyn Fn() -> bool) {
+    let FollowTask {
+        overlay: s,
+        may_stay_local,
+    } = task;
+    let began = Instant::now();
+    let mut idle_polls = 0;
+    while idle_polls < FOLLOW_POLLS && began.elapsed() < FOLLOW_FOR && should_continue() {
+        if !s.appends.is_behind() {
+            idle_polls += 1;
+            std::thread::sleep(FOLLOW_POLL_INTERVAL);
+            continue;
+        }
+        idle_polls = 0;
+        let step = |file: Arc<File>| {
+            s.appends.step(&file, &|hashed| {
+                if !may_stay_local {
+                    volume
+                        .listener
+                        .began_large_file(volume.name(), file.clone(), hashed);
+                }
+            })
+        };
+        if let Err(error) = s.file().and_then(step) {
+            tracing::debug!(%error, "cannot hash a file while it is written");
+            return s.appends.discard();
+        }
+    }
+}
+
+impl Volume {
+    /// If the inode needs prehashing, returns the overlay file and whether the file becomes a
+    /// container in place.
+    pub(super) fn needs_prehash<'a>(&self, i: &'a VolumeInode) -> Option<PrehashNeed<'a>> {
+        let s = i.data.overlay()?;
+        let is_large =
+            || i.data.len() >= PREHASH_BYTES_MIN && self.large.is_large(i.kind, None, &i.data);
+        if !is_large() || s.container_id().is_some() {
+            return None;
+        }
+        let in_place = i.writers == 0 && self.large.qualifies_as_container(i.kind, &i.data);
+        let is_hashed = if in_place {
+            s.is_prehash_current()
+        } else {
+            s.is_prehash_finished()
+        };
+        (!is_hashed).then_some(PrehashNeed {
+            overlay: s,
+            in_place,
+        })
+    }
+
+    /// Picks the most urgent task.
+    fn next_prehash_task(&self, may_follow: bool) -> Option<PrehashTask> {
+        if let Some(task) = self.begin_next_prehash() {
+            return Some(task);
+        }
+        let due = self.due_comparisons(ComparisonUrgency::Background);
+        if !due.is_empty() {
+            return Some(PrehashTask::Compare(due));
+        }
+        if may_follow && let Some(written) = self.find_file_to_follow() {
+            return Some(PrehashTask::Follow(written));
+        }
+
+        let container = self
+            .large
+            .next_container_candidate()
+            .map(PrehashTask::Container);
+        container.or_else(|| {
+            self.large
+                .take_duplicates_flag()
+                .then_some(PrehashTask::Packs)
+        })
+    }
+
+    /// Returns a file that is being written in order, and would become a container if it were closed.
+    fn find_file_to_follow(&self) -> Option<FollowTask> {
+        let table = self.lock();
+        let mut written = table.dirty.iter().filter_map(|ino| table.inodes.get(ino));
+        written.find_map(|i| {
+            let s = i
+                .data
+                .overlay()
+                .filter(|s| i.writers > 0 && s.appends.is_behind())?;
+            let is_followed =
+                s.len() >= PREHASH_BYTES_MIN && self.large.qualifies_as_container(i.kind, &i.data);
+            is_followed.then(|| FollowTask {
+                overlay: s.clone(),
+                may_stay_local: i.removed || table.waiting.contains(i.ino),
+            })
+        })
+    }
+
+    fn begin_next_prehash(&self) -> Option<PrehashTask> {
+        let mut table = self.lock();
+        let now = clock::now_ms();
+        let due: Vec<InodeNumber> = {
+            let waits = table.dirty.iter().filter_map(|ino| table.inodes.get(ino));
+            let due = waits.filter(|i| is_due(i, now) && self.needs_prehash(i).is_some());
+            // Hashing would put the chunks of a waiting file into the store.
+            let due = due.filter(|i| !table.waiting.holds(i.ino, Instant::now()));
+            due.map(|i| i.ino).collect()
+        };
+        due.into_iter().find_map(|ino| {
+            // Account for earlier passthrough writes now, since the hash will include the writes.
+            table.detect_writes(ino);
+            let PrehashNeed {
+                overlay: s,
+                in_place,
+            } = self.needs_prehash(table.inodes.get(&ino)?)?;
+            if in_place && !s.try_freeze() {
+                return None;
+            }
+            Some(PrehashTask::Commit(ino, s.clone(), s.begin_prehash()?))
+        })
+    }
+
+    /// The commit skips a file whose chunks are all stored, so those are compared here.
+    fn hash_and_mend(
+        &self,
+        s: &OverlayFile,
+        should_continue: &dyn Fn() -> bool,
+    ) -> VolumeResult<ChunkedFile> {
+        let chunked_file = hash_overlay(s, should_continue)?;
+        self.chunks()?.mend_from(&*s.file()?, &chunked_file)?;
+        Ok(chunked_file)
+    }
+
+    fn prehash_file(
+        &self,
+        s: &Arc<OverlayFile>,
+        generation: u64,
+        should_continue: &dyn Fn() -> bool,
+    ) {
+        let sync = || {
+            if let Err(e) = self.sync_overlay(s) {
+                tracing::error!(error = %e, "cannot sync a large file");
+            }
+        };
+        let found = std::thread::scope(|scope| {
+            // Overlap the fsync with hashing.
+            scope.spawn(sync);
+            if s.is_frozen() {
+                self.hash_and_mend(s, should_continue)
+            } else {
+                self.large.store_chunks(s, should_continue)
+            }
+        });
+        let found = found.map_err(|e| tracing::warn!(error = %e, "cannot prehash a large file"));
+        // Sync data written in the meantime, so the fsync during the commit is quick.
+        if should_continue() {
+            sync();
+        }
+        s.finish_prehash(generation, found.ok());
+    }
+
+    /// Keeps an inode dirty when a commit takes the prehashed content and newer writes exist.
+    /// Returns false if journaling fails; the file must then be hashed again.
+    pub(super) fn carry_over_writes(
+        &self,
+        table: &mut InodeTable,
+        ino: InodeNumber,
+        wrote: DirtyState,
+    ) -> bool {
+        let mut again = || -> VolumeResult<()> {
+            let i = table.inode(ino)?;
+            let id = i.id();
+            // A passthrough file is already bound in the journal.
+            if let (InodeContent::Overlay(s), false) = (&i.data, i.is_write_passthrough()) {
+                let s = s.clone();
+                let open = i.open_patch(null_oid());
+                let file = s.number;
+                self.log(table, vec![open, JournalPatch::Overlay { id, file }])?;
+                s.mark_journaled();
+            }
+            let after_entry = table.last_taken_entry;
+            table.inode_mut(ino)?.dirty = Some(DirtyState {
+                since_ms: clock::now_ms(),
+                after_entry,
+                ..wrote
+            });
+            table.dirty.insert(ino);
+            table.writing.insert(id, ino);
+            Ok(())
+        };
+        let done = again();
+        done.map_err(|e| tracing::warn!(error = %e, "cannot journal later writes; hashing the large file again"))
+            .is_ok()
+    }
+}

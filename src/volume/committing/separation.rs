@@ -1,0 +1,245 @@
+//! Commits the plans of [`cellfs_model::merge::separate`]: finds the files to examine, and supplies the files' history
+//! and content.
+//!
+//! Invariant: after a merge, the separation is committed before the inode table moves, so this
+//! node's mounts never show the joined file. Threads: the volume's, without the lock.
+
+use std::collections::BTreeSet;
+
+use cellfs_base::clock;
+use cellfs_base::id::{FileId, Oid};
+use cellfs_base::stamp::{Dot, Stamp};
+use cellfs_model::merge::databases::{self, PairingPlan};
+use cellfs_model::merge::intent::{IntentContext, TypedBlob};
+use cellfs_model::merge::separate::{SeparationContext, SeparationPlan, writes_and_moves};
+use cellfs_model::merge::similarity::{self, WriteMethod};
+use cellfs_model::merge::visible::UnifiedDirCache;
+use cellfs_model::record::RecordResult;
+use cellfs_model::record::change::RecordChange;
+use cellfs_model::record::commit::{RecordCommit, has_seen};
+use cellfs_model::record::model::Record;
+use cellfs_model::record::model::{FileKind, FileLocation, FileVersion};
+use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
+
+use super::commit::{CommitBatch, WriteBase};
+use crate::history::ancestry::RecordFinder;
+use crate::history::chain::{self, CommitRequest, DurableCommit};
+use crate::history::lease_scope::LeaseResolver;
+use crate::history::paths::ParentAndName;
+use crate::history::view::View;
+use crate::inodes::blobs::copy_range;
+use crate::{Volume, VolumeResult};
+
+/// Files are compared by their first bytes up to this length, and longer files by their chunks.
+const COMPARED_BYTES_MAX: u32 = 4 << 20;
+
+impl Volume {
+    /// Separates the documents that `view` joins and `base` did not. Returns the commit, if any.
+    pub(super) fn separate_after_merge(
+        &self,
+        base: &View,
+        view: &View,
+    ) -> VolumeResult<Option<DurableCommit>> {
+        let seen = base.seen();
+        let is_known = |stamp: Stamp| has_seen(&seen, stamp.dot());
+        let meets_here =
+            |(c, l): &(&FileVersion, &FileLocation)| match (is_known(c.stamp), is_known(l.stamp)) {
+                (true, true) => false,
+                // A node that catches up does not revise the files that other nodes joined long ago.
+                (false, false) => !view
+                    .heads
+                    .iter()
+                    .any(|h| has_seen(&h.seen, c.stamp.dot()) && has_seen(&h.seen, l.stamp.dot())),
+                _ => true,
+            };
+        let mut records = Vec::new();
+        let mut databases = BTreeSet::new();
+        // A sidecar that the base has had all along can meet a newer database too.
+        for head in view
+            .heads
+            .iter()
+            .filter(|head| view.heads.len() > 1 && !base.heads.contains(head))
+        {
+            self.source(view).visit_changed(
+                [head.state.ids, view.state.ids],
+                |_, _, record: Option<&Record>| {
+                    databases.extend(record.and_then(database_of));
+                    Ok(())
+                },
+            )?;
+        }
+        self.store
+            .visit_changed_records(Some(base), view, |_, _, record| {
+                let joined = record.filter(|r| writes_and_moves(r).any(|pair| meets_here(&pair)));
+                records.extend(joined.cloned());
+                databases.extend(record.and_then(database_of));
+            })?;
+        let mut plan = self.begin_separation(view);
+        for record in &records {
+            for (written, moved) in writes_and_moves(record).filter(meets_here) {
+                if plan.add_joined(record, written, moved)? {
+                    break;
+                }
+            }
+        }
+        self.commit_separation(view, plan.into_changes(), databases)
+    }
+
+    /// Separates the writes of `batch` to files that another node moved while the files were open.
+    pub(super) fn separate_after_commit(
+        &self,
+        batch: &CommitBatch,
+        view: &View,
+    ) -> VolumeResult<Option<DurableCommit>> {
+        let mut plan = self.begin_separation(view);
+        let mut databases = BTreeSet::new();
+        for written in &batch.written {
+            if let Some(place) = view.state.name_entry(self.source(view), written.id)? {
+                let name = databases::database_name(&place.name).unwrap_or(place.name);
+                databases.insert((place.parent, name));
+            }
+            if let WriteBase::Shown(opened) = &written.base {
+                plan.add_local_write(opened, batch.stamp.dot())?;
+            }
+        }
+        self.commit_separation(view, plan.into_changes(), databases)
+    }
+
+    fn begin_separation<'a>(&'a self, view: &'a View) -> SeparationPlan<'a, VolumeEvidence<'a>> {
+        let (at, evidence) = self.gather_evidence(view);
+        SeparationPlan::new(at, evidence)
+    }
+
+    fn gather_evidence<'a>(&'a self, view: &'a View) -> (IntentContext<'a>, VolumeEvidence<'a>) {
+        let mut records = RecordFinder::default();
+        records.add_heads(&view.heads);
+        let volume = self;
+        let src = self.source(view);
+        let state = &view.state;
+        (
+            IntentContext { src, state },
+            VolumeEvidence { volume, records },
+        )
+    }
+
+    /// Plans the moves of the sidecars that stand beside another version of one of `databases`.
+    fn pair_databases(
+        &self,
+        view: &View,
+        databases: BTreeSet<ParentAndName>,
+    ) -> VolumeResult<Vec<RecordChange>> {
+        let (at, evidence) = self.gather_evidence(view);
+        let mut plan = PairingPlan::new(at, evidence);
+        let mut unified = UnifiedDirCache::default();
+        let mut seen = BTreeSet::new();
+        let mut leases = LeaseResolver::new(at, &self.ordered().directories())?;
+        for (dir, name) in databases {
+            let dirs = unified.ids(at.src, at.state, dir)?;
+            if leases.lease_of_directory(dir)?.is_none()
+                && seen.insert((dirs.clone(), name.clone()))
+            {
+                plan.add(&dirs, &name)?;
+            }
+        }
+        Ok(plan.into_changes())
+    }
+
+    fn commit_separation(
+        &self,
+        view: &View,
+        mut changes: Vec<RecordChange>,
+        databases: BTreeSet<ParentAndName>,
+    ) -> VolumeResult<Option<DurableCommit>> {
+        let message = if changes.is_empty() {
+            "keep each database with its own journal\n"
+        } else {
+            "keep a moved file and the file written at its old name\n"
+        };
+        if !databases.is_empty() {
+            changes.extend(self.pair_databases(view, databases)?);
+        }
+
+        let changes = &changes;
+        // The members that wrote the two files run the separation too.
+        if changes.is_empty() || self.require_commits().is_err() {
+            return Ok(None);
+        }
+
+        let mut table = self.lock();
+        let (stamp, births) = table.counters.take_stamp(&view.heads, clock::now_ms());
+        let request = CommitRequest {
+            stamp,
+            births,
+            changes,
+            message,
+        };
+        let reach = chain::JournalCoverage::of(table.last_committed.as_ref());
+        drop(table);
+        let stage = view.new_stage();
+        let context = self.store.commit_context();
+        let prepared = chain::prepare_commit(&context, view, &stage, &request)?;
+        chain::make_durable(&context, view, &stage, prepared, reach).map(Some)
+    }
+}
+
+/// Returns the directory and the name of the database that a sidecar stands beside.
+fn database_of(record: &Record) -> Option<ParentAndName> {
+    let place = record.visible_location()?;
+    Some((place.parent, databases::database_name(&place.name)?))
+}
+
+/// Reads history and content for one plan. All lookups share a single walk back from the heads.
+struct VolumeEvidence<'a> {
+    volume: &'a Volume,
+    records: RecordFinder<Dot>,
+}
+
+impl VolumeEvidence<'_> {
+    fn compare(&self, old: TypedBlob, new: TypedBlob, method: WriteMethod) -> VolumeResult<bool> {
+        let (old_kind, old_blob) = old;
+        let (new_kind, new_blob) = new;
+        if self.is_long(old_kind, old_blob)? && self.is_long(new_kind, new_blob)? {
+            let chunks = |head: Oid| self.volume.large_files().list_chunks(&head);
+            return Ok(similarity::is_chunked_edit(
+                &chunks(old_blob)?,
+                &chunks(new_blob)?,
+            ));
+        }
+        let old = self.read_start(old_kind, old_blob)?;
+        let new = self.read_start(new_kind, new_blob)?;
+        Ok(similarity::is_edit(&old, &new, method))
+    }
+
+    fn is_long(&self, kind: FileKind, blob: Oid) -> VolumeResult<bool> {
+        Ok(kind == FileKind::Large
+            && self.volume.large_files().manifest_head(&blob)?.len > u64::from(COMPARED_BYTES_MAX))
+    }
+
+    fn read_start(&self, kind: FileKind, blob: Oid) -> VolumeResult<Vec<u8>> {
+        if kind == FileKind::Large {
+            return self
+                .volume
+                .large_files()
+                .read_large(&blob, 0, COMPARED_BYTES_MAX);
+        }
+        let bytes = self.volume.repo.get(&blob, ObjectKind::Blob)?;
+        Ok(copy_range(&bytes, 0, COMPARED_BYTES_MAX))
+    }
+}
+
+impl SeparationContext for VolumeEvidence<'_> {
+    fn find_commit(&mut self, dot: Dot) -> RecordResult<Option<RecordCommit>> {
+        let dot_of = |commit: &RecordCommit| Some(commit.head.stamp.dot());
+        self.records.find(&*self.volume.repo, dot, dot_of)
+    }
+
+    fn is_edit(&mut self, old: TypedBlob, new: TypedBlob, method: WriteMethod) -> Option<bool> {
+        // The writer's node has the new content, and decides after learning of the move.
+        let log = |error| tracing::debug!(%error, "cannot compare the versions of a moved file");
+        self.compare(old, new, method).map_err(log).ok()
+    }
+
+    fn mint_id(&mut self) -> FileId {
+        self.volume.lock().allocate_file_id()
+    }
+}

@@ -1,0 +1,76 @@
+//! Atomic exchange of two names (`RENAME_EXCHANGE`).
+
+use cellfs_base::clock;
+use cellfs_base::name::EntryName;
+use cellfs_model::record::model::FileKind;
+use rustix::fs::RenameFlags;
+
+use super::names::{created_file_id, is_inside};
+use super::patches::from_changes;
+use super::{FolderName, FsResult, RawFolderName, VolumeFs, save};
+use crate::error::VolumeError;
+use crate::inodes::inode::ChildEntry;
+
+impl VolumeFs {
+    /// Swaps the names of two files or directories.
+    ///
+    /// # Errors
+    /// Fails with `NotFound` if either name is missing, `Invalid` if the entries are nested,
+    /// `ReadOnly`, or a journal error.
+    pub fn exchange(&self, from: RawFolderName<'_>, to: RawFolderName<'_>) -> FsResult<()> {
+        let old = EntryName::new(from.name)?;
+        let new = EntryName::new(to.name)?;
+        let from = FolderName::new(from.dir, &old);
+        let to = FolderName::new(to.dir, &new);
+
+        self.check_name_writable(from.dir, from.name)?;
+        self.check_name_writable(to.dir, to.name)?;
+        self.check_movable(from)?;
+        self.check_movable(to)?;
+        self.check_same_order(from.dir, to.dir)?;
+        if self.local_rename(from, to, RenameFlags::EXCHANGE)? {
+            return Ok(());
+        }
+        let before = [self.resolve(from)?, self.resolve(to)?];
+        let mut table = self.lock_names(&[from, to])?;
+        let one = self.require_as_primary(&mut table, from)?;
+        let other = self.require_as_primary(&mut table, to)?;
+        if one == other {
+            return Ok(());
+        }
+        if is_inside(&table, to.dir, one) || is_inside(&table, from.dir, other) {
+            return Err(VolumeError::Invalid("a directory cannot move into itself"));
+        }
+        self.volume.limits().require_unprotected(to.name)?;
+        let now = clock::now_ns();
+        let forth = self.move_changes(&mut table, one, None, to)?;
+        let back = self.move_changes(&mut table, other, None, from)?;
+        let split_ids = [created_file_id(&forth), created_file_id(&back)];
+        let patches = from_changes([forth, back].concat());
+        let since = self.log_name_change(&mut table, patches, &[from.dir, to.dir], now)?;
+        let moves = [(one, from.dir, to), (other, to.dir, from)];
+        for (ino, _, FolderName { dir, name }) in moves.into_iter().rev() {
+            table.set_child(dir, name.clone(), ChildEntry::Bound { ino, since });
+        }
+        for (ino, old_dir, FolderName { dir, name }) in moves {
+            table.mark_moved(ino, dir, name.clone(), now);
+            table.waiting.end(ino);
+            if table.inode(ino)?.kind == FileKind::Dir {
+                table.inode_mut(old_dir)?.subdirs.adjust(-1);
+                table.inode_mut(dir)?.subdirs.adjust(1);
+            }
+        }
+        for (ino, id) in [one, other].into_iter().zip(split_ids) {
+            if let Some(id) = id {
+                save::split_off_file(&mut table, ino, id)?;
+            }
+        }
+        let notices = [
+            self.name_notice(&table, from, Some(one), Some(other)),
+            self.name_notice(&table, to, Some(other), Some(one)),
+        ];
+        let is_outdated = before != [Some(one), Some(other)];
+        self.names_changed(table, [from, to], notices, now, is_outdated);
+        Ok(())
+    }
+}

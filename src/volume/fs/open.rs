@@ -1,0 +1,364 @@
+//! Opening and closing regular files, and choosing between cached and passthrough I/O.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use cellfs_base::descriptors;
+use cellfs_base::limit::SMALL_FILE_BYTES_MAX;
+use cellfs_model::record::model::FileKind;
+
+use super::data::{PreparedOverlay, mark_flushed};
+use super::{FsResult, VolumeFs, xattr};
+use crate::Volume;
+use crate::error::VolumeError;
+use crate::inodes::inode::{InodeContent, InodeNumber, PageCacheState, VolumeInode};
+use crate::inodes::inode_table::InodeTable;
+use crate::inodes::overlay_file::OverlayFile;
+use crate::large::in_place::IN_PLACE_BYTES_MIN;
+
+/// Readers use passthrough above this file size. For smaller files the page cache is just as fast.
+const PASSTHROUGH_READ_MIN: u64 = 1 << 20;
+/// Size limit for prefilling the page cache. A larger file may be read only in part, and prefilling
+/// holds the table lock.
+const PREFILL_BYTES_MAX: u64 = 64 << 10;
+
+/// How an open file is read and written.
+#[derive(Debug, Clone)]
+pub enum OpenMode {
+    /// Through the daemon, keeping the page cache.
+    Cached,
+    /// Through the daemon, after dropping the outdated page cache.
+    DropCache,
+    /// Through the daemon without caching, because some handles use passthrough.
+    Uncached,
+    /// Content generated for the given handle. The inode's size does not apply.
+    Generated(u64),
+    /// Directly on the overlay file.
+    Passthrough(Arc<OverlayFile>),
+    /// Mappings use the overlay file, but writes go through the node, which removes set-id bits.
+    Supervised(Arc<OverlayFile>),
+}
+
+/// The access requested when opening a file.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct OpenAccess {
+    /// The handle may write.
+    pub write: bool,
+    /// The caller is unlikely to truncate the file.
+    pub keeps_content: bool,
+    /// The mount supports passthrough.
+    pub passthrough: bool,
+}
+
+impl VolumeFs {
+    /// Implements [`VolumeFs::open_with_access`] for the inode table.
+    pub(super) fn table_open(
+        &self,
+        ino: InodeNumber,
+        mut access: OpenAccess,
+    ) -> FsResult<OpenMode> {
+        let mut ready = PreparedOverlay::default();
+        loop {
+            let mut table = self.volume.lock();
+            if access.write && table.awaits_commit(ino) {
+                drop(table);
+                self.volume.await_previewed_commit(ino)?;
+                continue;
+            }
+            access.passthrough &= table.lease_of(ino)?.is_none();
+            let i = table.inode_mut(ino)?;
+            if i.kind == FileKind::Dir {
+                return Err(VolumeError::IsDir);
+            }
+            // The kernel opens pipes, sockets and devices by itself.
+            if !i.kind.has_bytes() {
+                return Err(VolumeError::Invalid("cannot open a special file"));
+            }
+            if access.write {
+                self.volume.limits().check_overwrite(i)?;
+            }
+            match self.choose_open_strategy(i, access, &ready) {
+                OpenStrategy::Cached => {
+                    count_open(i, access.write);
+                    return Ok(match (i.passthrough.is_some(), i.pages) {
+                        (true, _) => OpenMode::Uncached,
+                        (false, PageCacheState::Old) => OpenMode::DropCache,
+                        (false, PageCacheState::None | PageCacheState::Current) => OpenMode::Cached,
+                    });
+                }
+                OpenStrategy::Passthrough(s) => {
+                    let is_supervised = access.write && self.must_see_writes(i);
+                    let entry = self.open_passthrough(&mut table, ino, access.write, &s)?;
+                    drop(table);
+                    if let Some(n) = entry
+                        && let Err(e) = self.volume.journal().sync(n)
+                    {
+                        self.release(ino, access.write);
+                        return Err(e.into());
+                    }
+                    return Ok(if is_supervised {
+                        OpenMode::Supervised(s)
+                    } else {
+                        OpenMode::Passthrough(s)
+                    });
+                }
+                OpenStrategy::Prepare => {
+                    let data = i.data.clone();
+                    // The kernel answers EIO if one inode is opened in two ways.
+                    let has_no_fallback = i.passthrough.is_some() && i.opens > 0;
+                    drop(table);
+                    if !access.write && self.volume.is_remote_log(ino) {
+                        access.passthrough = false;
+                        continue;
+                    }
+                    // Fall back to I/O through the daemon, for example on a full disk.
+                    if let Err(e) = self.prepare_passthrough(data, access.write, &mut ready) {
+                        if has_no_fallback || matches!(e, VolumeError::Interrupted) {
+                            return Err(e);
+                        }
+                        tracing::debug!(ino, error = %e, "opening without passthrough");
+                        access.passthrough = false;
+                    }
+                }
+            }
+        }
+    }
+
+    /// Passes a small file's content to `store_in_cache` on the first open, to save a read request.
+    /// The callback runs under the table lock, so the content cannot change, and must not wait for
+    /// any user of the volume.
+    pub fn prefill_page_cache(&self, ino: InodeNumber, store_in_cache: impl FnOnce(&[u8])) {
+        let wanted = |i: &VolumeInode| match i.data {
+            InodeContent::Blob { id, len, chunked } => {
+                let is_small = !chunked && (1..=PREFILL_BYTES_MAX).contains(&len);
+                // A second handle could have a read in flight, holding the page lock.
+                let is_first = i.pages == PageCacheState::None && i.opens == 1;
+                (is_small && is_first).then_some(id)
+            }
+            _ => None,
+        };
+        let data = {
+            let table = self.volume.lock();
+            let i = table.inodes.get(&ino);
+            i.and_then(|i| Some((wanted(i)?, i.data.clone())))
+        };
+        // Ignore errors here: the actual read reports the error.
+        if let Some((id, data)) = data
+            && let Ok(bytes) = self.volume.read(&data, 0, u32::MAX)
+        {
+            let mut table = self.volume.lock();
+            if let Ok(i) = table.inode_mut(ino)
+                && wanted(i) == Some(id)
+            {
+                i.pages = PageCacheState::Current;
+                store_in_cache(&bytes);
+            }
+        }
+    }
+
+    /// A write must clear set-id bits and capabilities, and stay within a quota.
+    fn must_see_writes(&self, i: &VolumeInode) -> bool {
+        xattr::is_privileged(i) || self.volume.limits().current().quota.is_some()
+    }
+
+    /// Chooses between cached and passthrough I/O. The choice is fixed while the file is open.
+    fn choose_open_strategy(
+        &self,
+        i: &VolumeInode,
+        access: OpenAccess,
+        ready: &PreparedOverlay,
+    ) -> OpenStrategy {
+        let is_open = i.opens > 0;
+
+        let passthrough = access.passthrough && !(access.write && self.must_see_writes(i));
+        let plain = i.kind == FileKind::File && !(i.removed && i.passthrough.is_none());
+        let is_bound = i
+            .passthrough
+            .as_ref()
+            .is_some_and(|binding| binding.writable);
+        let use_overlay = |s: &Arc<OverlayFile>| {
+            let is_ready = !access.write || !s.needs_thaw() && (is_bound || ready.is_synced(s));
+            if is_ready {
+                OpenStrategy::Passthrough(s.clone())
+            } else {
+                OpenStrategy::Prepare
+            }
+        };
+        let use_copy = |copy: Option<&Arc<OverlayFile>>, is_worthwhile: bool| match copy {
+            Some(s) => OpenStrategy::Passthrough(s.clone()),
+            None if is_worthwhile => OpenStrategy::Prepare,
+            None => OpenStrategy::Cached,
+        };
+        match (&i.data, &i.passthrough) {
+            (InodeContent::Overlay(s), Some(_)) if access.passthrough => use_overlay(s),
+            (_, Some(_)) => OpenStrategy::Cached,
+            _ if is_open || !plain || !passthrough => OpenStrategy::Cached,
+            // Passthrough would need all of the file, where this writer may change little or truncate.
+            (InodeContent::Overlay(s), None)
+                if access.write
+                    && !access.keeps_content
+                    && s.is_container()
+                    && s.len() >= IN_PLACE_BYTES_MIN =>
+            {
+                OpenStrategy::Cached
+            }
+            (InodeContent::Overlay(s), None) => use_overlay(s),
+            (InodeContent::Blob { id, len, chunked }, None) => {
+                let large = if access.write {
+                    *len > SMALL_FILE_BYTES_MAX
+                } else {
+                    *len > PASSTHROUGH_READ_MIN
+                };
+                // Do not copy the old content for a caller that is about to truncate.
+                let is_there = if *chunked {
+                    !access.write && descriptors::may_pin()
+                } else {
+                    self.volume.has_cache_file(id)
+                };
+                let copy = ready.copy_of(&i.data);
+                let copy = copy.filter(|s| !(access.write && s.is_frozen()));
+                use_copy(copy, large && (access.keeps_content || is_there))
+            }
+            // The content is a merge result that is not in the store.
+            (InodeContent::Memory(m), None) if access.write && i.dirty.is_none() && !i.is_new => {
+                let large = m.len() as u64 > SMALL_FILE_BYTES_MAX;
+                use_copy(ready.copy_of(&i.data), large && access.keeps_content)
+            }
+            _ => OpenStrategy::Cached,
+        }
+    }
+
+    /// Creates, thaws or syncs the overlay file for passthrough. Slow, so runs without the table
+    /// lock.
+    fn prepare_passthrough(
+        &self,
+        data: InodeContent,
+        write: bool,
+        ready: &mut PreparedOverlay,
+    ) -> FsResult<()> {
+        let s = match &data {
+            InodeContent::Overlay(s) => {
+                if write && s.needs_thaw() {
+                    self.volume.thaw_overlay(s)?;
+                }
+                s.clone()
+            }
+            InodeContent::Blob { id, chunked, .. } if !chunked => {
+                self.volume.move_cache_to_overlay(id)?
+            }
+            InodeContent::Blob { id, .. } if !write => {
+                let why = "passthrough on a container that is incomplete or in use";
+                let found = self.volume.claim_container(id)?;
+                found.ok_or(VolumeError::Unsupported(why))?
+            }
+            InodeContent::Blob { .. } | InodeContent::Memory(_) => {
+                self.volume.copy_to_overlay(&data)?
+            }
+            InodeContent::None | InodeContent::Preview(_) => return Ok(()),
+        };
+        if !matches!(data, InodeContent::Overlay(_)) {
+            ready.copy = Some((data, s.clone()));
+        }
+        if write {
+            self.volume.sync_overlay(&s)?;
+            ready.synced = Some(s);
+        }
+        Ok(())
+    }
+
+    /// Registers a passthrough handle. For a writer, returns the journal entry to sync before
+    /// replying.
+    fn open_passthrough(
+        &self,
+        table: &mut InodeTable,
+        ino: InodeNumber,
+        write: bool,
+        s: &Arc<OverlayFile>,
+    ) -> FsResult<Option<u64>> {
+        if table.inode(ino)?.passthrough.is_none() {
+            Volume::begin_passthrough(table, ino, s.clone())?;
+        }
+        if write && let Err(e) = self.volume.bind_passthrough(table, ino) {
+            if table.inode(ino)?.opens == 0 {
+                self.volume.end_read_passthrough(table, ino);
+            }
+            return Err(e);
+        }
+        let i = table.inode_mut(ino)?;
+        count_open(i, write);
+        Ok(i.passthrough.as_ref().filter(|_| write).map(|d| d.entry))
+    }
+
+    /// Whether a write needs a copy of a large file first.
+    #[must_use]
+    pub fn is_chunked(&self, ino: InodeNumber) -> bool {
+        self.test_inode(ino, |i| i.data.manifest().is_some())
+    }
+
+    /// Whether a program may have the file open for writing through passthrough.
+    #[must_use]
+    pub fn has_passthrough_writer(&self, ino: InodeNumber) -> bool {
+        let table = self.volume.lock();
+        self.is_local(ino)
+            || table
+                .inodes
+                .get(&ino)
+                .is_some_and(|i| i.is_write_passthrough() && i.writers > 0)
+    }
+
+    /// Closes a handle after the last descriptor referring to the handle is gone.
+    pub fn release(&self, ino: InodeNumber, write: bool) {
+        let mut table = self.volume.lock();
+        // The kernel reports a close late, often during the rename that makes the file local.
+        if self.is_local(ino) {
+            drop(table);
+            return self.local_release(ino, write);
+        }
+
+        let mut ready = false;
+        table.detect_writes(ino);
+        if let Some(i) = table.inodes.get_mut(&ino) {
+            i.opens = i.opens.saturating_sub(1);
+            i.writers = i.writers.saturating_sub(u32::from(write));
+            let last = i.opens == 0;
+            let has_closed_writes = write && i.dirty.is_some();
+            // A shell closes a duplicate descriptor before writing, so only the last close means
+            // that the writer is done.
+            ready = i.writers == 0 && mark_flushed(&mut table, ino).unwrap_or(false);
+            if has_closed_writes {
+                table.finished.note(ino);
+            }
+            if ready {
+                table.waiting.note_close(ino, Instant::now());
+            }
+            if last {
+                self.volume.end_read_passthrough(&mut table, ino);
+                // Keep the buffer of an earlier view's merge result, which is not on disk.
+                let blob = table.inode(ino).map(|i| i.shown.blob);
+                if blob.is_ok_and(|b| self.volume.is_stored(&b).unwrap_or(false)) {
+                    table.free_buffer_after_close(ino);
+                }
+            }
+        }
+        table.drop_if_idle(ino);
+        drop(table);
+        if ready {
+            self.volume.wake();
+        }
+    }
+}
+
+fn count_open(i: &mut VolumeInode, write: bool) {
+    i.opens += 1;
+    i.writers += u32::from(write);
+}
+
+#[derive(Debug)]
+enum OpenStrategy {
+    /// Serve I/O through the daemon.
+    Cached,
+    /// Use passthrough on the overlay file.
+    Passthrough(Arc<OverlayFile>),
+    /// Create or sync an overlay file, then decide again.
+    Prepare,
+}

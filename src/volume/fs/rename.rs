@@ -1,0 +1,279 @@
+//! `rename` in four steps: find the inodes, check the request, write the journal, update the table.
+//!
+//! Invariant: all steps after the first run under one hold of the table's lock, and the table
+//! changes only after the journal has the entry. Threads: any number of FUSE workers.
+
+use cellfs_base::clock;
+use cellfs_base::id::FileId;
+use cellfs_base::name::EntryName;
+use cellfs_model::merge::visible::VisibleEntry;
+use cellfs_model::record::model::FileKind;
+use rustix::fs::RenameFlags;
+
+use super::local_save::RULE_FILES;
+use super::names::{RenameMode, created_file_id, is_inside};
+use super::patches::from_changes;
+use super::{FolderName, FsResult, RawFolderName, VolumeFs, save};
+use crate::Volume;
+use crate::error::VolumeError;
+use crate::inodes::inode::{ChildEntry, InodeNumber, VolumeInode};
+use crate::inodes::inode_table::InodeTable;
+use crate::journal::JournalPatch;
+
+/// What the new name showed when the request arrived, before any wait for a commit.
+#[derive(Default)]
+struct TargetAtRequest {
+    file: Option<(InodeNumber, FileId)>,
+    /// Set only if another inode of that file has uncommitted content.
+    shown: Option<VisibleEntry>,
+}
+
+/// The names and inodes of one rename.
+struct RenameOperands<'a> {
+    from: FolderName<'a>,
+    to: FolderName<'a>,
+    moved: InodeNumber,
+    /// The inode that loses the new name.
+    target: Option<InodeNumber>,
+    /// An inode that came to the new name during the wait, and stays as a conflict copy.
+    latecomer: Option<InodeNumber>,
+}
+
+/// What a rename means for the identity of the moved file.
+enum RenameEffect {
+    /// An editor's save: the moved inode continues `file`, as a version written over `over`.
+    Save {
+        file: InodeNumber,
+        over: Box<VisibleEntry>,
+    },
+    /// A plain move. A moved conflict copy becomes the file `new_id`.
+    Move { new_id: Option<FileId> },
+}
+
+impl VolumeFs {
+    /// Renames a file or directory.
+    ///
+    /// # Errors
+    /// Fails like POSIX `rename`.
+    pub fn rename(
+        &self,
+        from: RawFolderName<'_>,
+        to: RawFolderName<'_>,
+        mode: RenameMode,
+    ) -> FsResult<()> {
+        let old = EntryName::new(from.name)?;
+        let new = EntryName::new(to.name)?;
+        let from = FolderName::new(from.dir, &old);
+        let to = FolderName::new(to.dir, &new);
+
+        self.check_name_writable(from.dir, from.name)?;
+        self.check_name_writable(to.dir, to.name)?;
+        self.check_movable(from)?;
+        self.check_movable(to)?;
+        self.check_same_order(from.dir, to.dir)?;
+        let flags = match mode {
+            RenameMode::Replace => RenameFlags::empty(),
+            RenameMode::NoReplace => RenameFlags::NOREPLACE,
+        };
+        if self.local_rename(from, to, flags)? {
+            return Ok(());
+        }
+        let seen = self.target_at_request(to)?;
+        let source = self.resolve(from)?;
+        let mut table = self.lock_names(&[to, from])?;
+        let op = self.find_operands(&mut table, from, to, mode, &seen)?;
+        if op.target == Some(op.moved) {
+            return Ok(());
+        }
+        self.check_rename(&table, &op, mode)?;
+        let now = clock::now_ns();
+        let (effect, patches) = self.plan_rename(&mut table, &op, seen)?;
+        let mut dirs = vec![from.dir, to.dir];
+        dirs.dedup();
+        let entry = self.log_name_change(&mut table, patches, &dirs, now)?;
+        let notices = [
+            self.name_notice(&table, op.from, Some(op.moved), None),
+            self.name_notice(&table, op.to, op.target, Some(op.moved)),
+        ];
+        self.apply_rename(&mut table, &op, effect, entry, now)?;
+        let is_outdated = source != Some(op.moved);
+        self.names_changed(table, [from, to], notices, now, is_outdated);
+        Ok(())
+    }
+
+    fn target_at_request(&self, at: FolderName<'_>) -> FsResult<TargetAtRequest> {
+        let FolderName { dir, name } = at;
+        let mut table = self.volume.lock();
+        let Some(ino) = table.child(self.volume.cx(), dir, name)? else {
+            return Ok(TargetAtRequest::default());
+        };
+        let inode = table.inode(ino)?;
+        let has_other_writer =
+            table.other_writer(ino).is_some() && table.is_metadata_committed(ino);
+        Ok(TargetAtRequest {
+            file: Some((ino, inode.id())),
+            shown: has_other_writer.then(|| inode.shown.clone()),
+        })
+    }
+
+    fn find_operands<'a>(
+        &self,
+        table: &mut InodeTable,
+        from: FolderName<'a>,
+        to: FolderName<'a>,
+        mode: RenameMode,
+        seen: &TargetAtRequest,
+    ) -> FsResult<RenameOperands<'a>> {
+        let target = self.resolve_as_primary(table, to)?;
+        let moved = self.require_as_primary(table, from)?;
+        if table.inode(to.dir)?.removed {
+            return Err(VolumeError::NotFound);
+        }
+
+        // Local writes keep the inode, so a new inode means another file or a remote version. A
+        // directory has no content to lose, and a save is merged with a remote version.
+        let is_unseen = |t: &VolumeInode| {
+            let is_saved_over = |id| id == t.id() && save::is_editor_save(table, moved, t.ino);
+            t.kind != FileKind::Dir
+                && seen
+                    .file
+                    .is_none_or(|(ino, id)| ino != t.ino && !is_saved_over(id))
+        };
+        let replaced = target.filter(|t| mode == RenameMode::Replace && *t != moved);
+        let latecomer = replaced.filter(|t| table.inodes.get(t).is_none_or(is_unseen));
+        Ok(RenameOperands {
+            from,
+            to,
+            moved,
+            target: target.filter(|_| latecomer.is_none()),
+            latecomer,
+        })
+    }
+
+    fn check_rename(
+        &self,
+        table: &InodeTable,
+        op: &RenameOperands<'_>,
+        mode: RenameMode,
+    ) -> FsResult<()> {
+        if op.target.is_some() && mode == RenameMode::NoReplace {
+            return Err(VolumeError::Exists);
+        }
+        let is_dir = table.inode(op.moved)?.kind == FileKind::Dir;
+        if is_dir && is_inside(table, op.to.dir, op.moved) {
+            return Err(VolumeError::Invalid("a directory cannot move into itself"));
+        }
+
+        let limits = self.volume.limits();
+        limits.check_move(table, table.inode(op.moved)?)?;
+        // An editor would go on to write a new file under the old name.
+        if limits.current().is_protected
+            && save::is_backup_name(op.from.name.as_bytes(), op.to.name.as_bytes())
+        {
+            limits.require_unprotected(op.from.name)?;
+        }
+
+        let Some(target) = op.target else {
+            return Ok(());
+        };
+        limits.check_overwrite(table.inode(target)?)?;
+        match (is_dir, table.inode(target)?.kind == FileKind::Dir) {
+            (true, false) => Err(VolumeError::NotDir),
+            (false, true) => Err(VolumeError::IsDir),
+            (true, true) if !table.list(self.volume.cx(), target)?.is_empty() => {
+                Err(VolumeError::NotEmpty)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn plan_rename(
+        &self,
+        table: &mut InodeTable,
+        op: &RenameOperands<'_>,
+        seen: TargetAtRequest,
+    ) -> FsResult<(RenameEffect, Vec<JournalPatch>)> {
+        let is_save = |t: &InodeNumber| save::is_editor_save(table, op.moved, *t);
+        let Some(file) = op.target.filter(is_save) else {
+            let changes = self.move_changes(table, op.moved, op.target, op.to)?;
+            let new_id = created_file_id(&changes);
+            return Ok((RenameEffect::Move { new_id }, from_changes(changes)));
+        };
+        let over = Box::new(version_saved_over(table, file, op.to, seen)?);
+        let mut patches = self.save_patches(table, op.moved, file, &over)?;
+        // Further passthrough writes to the replaced inode are discarded.
+        patches.extend(Volume::take_unbind_patch(table, file));
+        Ok((RenameEffect::Save { file, over }, patches))
+    }
+
+    fn apply_rename(
+        &self,
+        table: &mut InodeTable,
+        op: &RenameOperands<'_>,
+        effect: RenameEffect,
+        since: u64,
+        now: i64,
+    ) -> FsResult<()> {
+        let from = op.from.dir;
+        let old = op.from.name;
+        let to = op.to.dir;
+        let new = op.to.name;
+        let ino = op.moved;
+        if let Some(latecomer) = op.latecomer {
+            table.inode_mut(latecomer)?.unbind(to, new);
+            table.stale.insert((to, new.clone()));
+        }
+
+        // The change of a replaced file must not wait together with the moved file.
+        let replaces_shared = op.target.is_some_and(|it| !table.waiting.contains(it));
+        let is_save = matches!(effect, RenameEffect::Save { .. });
+        if replaces_shared || is_save || RULE_FILES.contains(&new.as_bytes()) {
+            table.waiting.end(ino);
+        }
+        match effect {
+            RenameEffect::Save { file, over } => save::take_over(table, ino, file, *over, now)?,
+            RenameEffect::Move { new_id } => {
+                match op.target {
+                    Some(target) => table.mark_removed(target, now),
+                    None => save::note_vacated_name(&self.volume, table, ino, op.from, Some(op.to)),
+                }
+                table.mark_moved(ino, to, new.clone(), now);
+                if let Some(id) = new_id {
+                    save::split_off_file(table, ino, id)?;
+                }
+            }
+        }
+        table.set_child(from, old.clone(), ChildEntry::Absent { since });
+        table.set_child(to, new.clone(), ChildEntry::Bound { ino, since });
+        if table.inode(ino)?.kind == FileKind::Dir {
+            table.inode_mut(from)?.subdirs.adjust(-1);
+            if op.target.is_none() {
+                table.inode_mut(to)?.subdirs.adjust(1);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the version that a save replaces. A version committed during the wait is not replaced,
+/// because the editor has not seen it: the two versions are merged.
+fn version_saved_over(
+    table: &mut InodeTable,
+    file: InodeNumber,
+    at: FolderName<'_>,
+    seen: TargetAtRequest,
+) -> FsResult<VisibleEntry> {
+    let FolderName { dir, name } = at;
+    let now = &table.inode(file)?.shown;
+    let earlier = seen.shown.or_else(|| {
+        let (before, _) = seen.file.filter(|(before, _)| *before != file)?;
+        Some(table.inodes.get(&before)?.shown.clone())
+    });
+    match earlier.filter(|e| e.id() == now.id() && e.versions != now.versions) {
+        Some(over) => {
+            table.stale.insert((dir, name.clone()));
+            Ok(over)
+        }
+        None => Ok(now.clone()),
+    }
+}

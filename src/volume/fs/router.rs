@@ -1,0 +1,279 @@
+//! Routes each operation to the inode table, to the virtual `.cellfs` directory, or to the paths
+//! that stay on this node.
+//!
+//! Invariant: only this module tells `.cellfs` apart. Every change passes
+//! [`VolumeFs::check_inode_writable`] or [`VolumeFs::check_name_writable`], or uses a handle whose
+//! open did. Threads: any.
+
+use std::collections::BTreeMap;
+use std::os::unix::ffi::OsStringExt;
+
+use cellfs_base::name::EntryName;
+use cellfs_model::record::model::XattrName;
+
+use self::InodeRoute::{Local, Table, Virtual};
+use super::holes::seek_without_holes;
+use super::{
+    FsResult, InodeStat, OpenAccess, OpenMode, ReaddirEntry, SeekTarget, VolumeFs, snapshot_dir,
+};
+use crate::error::VolumeError;
+use crate::inodes::inode::InodeNumber;
+use crate::local::{LocalParent, is_local_inode};
+
+/// The part of a folder that serves an inode.
+enum InodeRoute<'a> {
+    /// The volume's current files.
+    Table,
+    /// The paths that stay on this node.
+    Local,
+    /// The read-only `.cellfs` directory.
+    Virtual(&'a snapshot_dir::SnapshotDir),
+}
+
+impl VolumeFs {
+    fn route(&self, ino: InodeNumber) -> InodeRoute<'_> {
+        if snapshot_dir::is_snapshot_inode(ino) {
+            Virtual(&self.snapshot_dir)
+        } else if self.is_local(ino) {
+            Local
+        } else {
+            Table
+        }
+    }
+
+    /// Returns whether an inode is a local file or directory.
+    #[must_use]
+    pub fn is_local(&self, ino: InodeNumber) -> bool {
+        self.volume.local().contains(ino)
+    }
+
+    /// Runs an operation, and runs it again if a rename has moved the inode from the table to the
+    /// local tree meanwhile; see [`super::local_save`].
+    pub(super) fn with_rerouting<T>(
+        &self,
+        ino: InodeNumber,
+        operation: impl Fn() -> FsResult<T>,
+    ) -> FsResult<T> {
+        match operation() {
+            Err(VolumeError::Stale) if !is_local_inode(ino) && self.is_local(ino) => operation(),
+            done => done,
+        }
+    }
+
+    /// Like [`Self::check_writable`], and also rejects inodes under `.cellfs`.
+    pub(super) fn check_inode_writable(&self, ino: InodeNumber) -> FsResult<()> {
+        match self.route(ino) {
+            Virtual(_) => Err(VolumeError::ReadOnly),
+            Table | Local => self.check_writable(),
+        }
+    }
+
+    /// Like [`Self::check_inode_writable`], for a name in a directory.
+    pub(super) fn check_name_writable(&self, dir: InodeNumber, name: &EntryName) -> FsResult<()> {
+        if snapshot_dir::is_snapshot_dir_name(dir, name.as_bytes()) {
+            return Err(VolumeError::ReadOnly);
+        }
+        self.check_inode_writable(dir)
+    }
+
+    /// Returns an inode's extended attributes as programs see them.
+    pub(super) fn all_xattrs(&self, ino: InodeNumber) -> FsResult<BTreeMap<XattrName, Vec<u8>>> {
+        self.with_rerouting(ino, || match self.route(ino) {
+            Virtual(tree) => tree.xattrs(ino),
+            Local => Ok(BTreeMap::new()),
+            Table => self.table_xattrs(ino),
+        })
+    }
+
+    /// Returns an inode's attributes.
+    ///
+    /// # Errors
+    /// Fails with `ESTALE` if the inode does not exist.
+    pub fn getattr(&self, ino: InodeNumber) -> FsResult<InodeStat> {
+        self.with_rerouting(ino, || match self.route(ino) {
+            Virtual(tree) => tree.getattr(ino),
+            Local => self.local_getattr(ino),
+            Table => self.table_getattr(ino),
+        })
+    }
+
+    /// Looks up a name and increments the inode's lookup count. Returns `None` if the name does not
+    /// exist.
+    ///
+    /// # Errors
+    /// Fails with `NotDir`, or on an object store error.
+    pub fn lookup(&self, dir: InodeNumber, name: &[u8]) -> FsResult<Option<InodeStat>> {
+        match self.route(dir) {
+            Virtual(tree) => tree.lookup(dir, name),
+            Table if snapshot_dir::is_snapshot_dir_name(dir, name) => {
+                self.snapshot_dir.getattr(snapshot_dir::TOP).map(Some)
+            }
+            Local => self.local_lookup(dir, name),
+            Table => match self.local_lookup(dir, name)? {
+                None => self.table_lookup(dir, name),
+                local => Ok(local),
+            },
+        }
+    }
+
+    /// Returns whether the kernel may cache a directory's entries until invalidated. Snapshots are
+    /// immutable, but a relative name such as `at/10min` resolves differently over time.
+    #[must_use]
+    pub fn may_cache_entries(&self, dir: InodeNumber) -> bool {
+        dir != snapshot_dir::AT
+    }
+
+    /// Drops `n` kernel references to an inode.
+    pub fn forget(&self, ino: InodeNumber, n: u64) {
+        match self.route(ino) {
+            Virtual(tree) => tree.forget(ino),
+            Local => self.volume.local().forget(ino, n),
+            Table => {
+                let mut table = self.volume.lock();
+                // A rename may have made the file local before the lock was free.
+                if self.is_local(ino) {
+                    self.volume.local().forget(ino, n);
+                } else {
+                    table.forget(ino, n);
+                }
+            }
+        }
+    }
+
+    /// Returns the target of a symbolic link.
+    ///
+    /// # Errors
+    /// Fails with `Invalid` if the inode is not a symbolic link, or on an object store error.
+    pub fn readlink(&self, ino: InodeNumber) -> FsResult<Vec<u8>> {
+        match self.route(ino) {
+            Virtual(tree) => tree.readlink(ino),
+            Local => self.volume.local().with_path(ino, |path| {
+                Ok(path.read_link()?.into_os_string().into_vec())
+            }),
+            Table => self.table_readlink(ino),
+        }
+    }
+
+    /// Lists a directory, sorted by cookie, without `.` and `..`.
+    ///
+    /// # Errors
+    /// Fails with `NotDir`, or on an object store error.
+    pub fn list(&self, dir: InodeNumber) -> FsResult<Vec<ReaddirEntry>> {
+        let mut entries = match self.route(dir) {
+            Virtual(tree) => return tree.list(dir),
+            Local => Vec::new(),
+            Table => self.table_list(dir)?,
+        };
+        entries.retain(|entry| !snapshot_dir::is_snapshot_dir_name(dir, entry.name.as_bytes()));
+        self.add_local_entries(dir, &mut entries)?;
+        Ok(entries)
+    }
+
+    /// Returns a directory's parent.
+    ///
+    /// # Errors
+    /// Fails with `ESTALE` if the inode does not exist.
+    pub fn parent(&self, dir: InodeNumber) -> FsResult<InodeNumber> {
+        match self.route(dir) {
+            Virtual(tree) => tree.parent(dir),
+            Local => match self.volume.local().parent_of(dir) {
+                Some(LocalParent::Local(parent)) => Ok(parent),
+                Some(LocalParent::Replicated(id)) => {
+                    let parent = self.volume.lock().by_id.get(&id).copied();
+                    parent.ok_or(VolumeError::Stale)
+                }
+                None => Err(VolumeError::Stale),
+            },
+            Table => self.table_parent(dir),
+        }
+    }
+
+    /// Opens a file, using passthrough if allowed and worthwhile.
+    ///
+    /// # Errors
+    /// Fails with `IsDir` or `ReadOnly`, for a stale inode, or on a journal error.
+    pub fn open_with_access(&self, ino: InodeNumber, access: OpenAccess) -> FsResult<OpenMode> {
+        if access.write {
+            self.check_inode_writable(ino)?;
+        }
+        self.with_rerouting(ino, || match self.route(ino) {
+            Virtual(tree) => tree.open(ino),
+            // An earlier handle may have written past the page cache.
+            Local => self
+                .open_local(ino, access.write)
+                .map(|_| OpenMode::DropCache),
+            Table => self.table_open(ino, access),
+        })
+    }
+
+    /// Like [`VolumeFs::release`], using a handle from [`VolumeFs::open_with_access`].
+    pub fn release_handle(&self, ino: InodeNumber, handle: u64, write: bool) {
+        match self.route(ino) {
+            Virtual(tree) => tree.release(ino, handle),
+            Local => self.local_release(ino, write),
+            Table => self.release(ino, write),
+        }
+    }
+
+    /// Like [`VolumeFs::read`], using a handle from [`VolumeFs::open_with_access`].
+    ///
+    /// # Errors
+    /// See [`VolumeFs::read`].
+    pub fn read_handle(
+        &self,
+        ino: InodeNumber,
+        handle: u64,
+        at: u64,
+        len: u32,
+    ) -> FsResult<Vec<u8>> {
+        self.with_rerouting(ino, || match self.route(ino) {
+            Virtual(tree) => tree.read(ino, handle, at, len),
+            Local => self.local_read(ino, at, len),
+            Table => self.read(ino, at, len),
+        })
+    }
+
+    /// Returns whether reading or changing a file may block on fetching content from peers.
+    #[must_use]
+    pub fn may_need_fetch(&self, ino: InodeNumber) -> bool {
+        self.volume.large_files().has_fetcher()
+            && match self.route(ino) {
+                Virtual(tree) => tree.may_need_fetch(ino),
+                Local => false,
+                Table => self.table_may_wait(ino),
+            }
+    }
+
+    /// Makes a file durable.
+    ///
+    /// # Errors
+    /// Fails on a journal or I/O error.
+    pub fn fsync(&self, ino: InodeNumber) -> FsResult<()> {
+        self.with_rerouting(ino, || match self.route(ino) {
+            Virtual(_) => Ok(()),
+            // The journal may hold the creation of the directory above the file.
+            Local => self
+                .volume
+                .local()
+                .sync_file(ino)
+                .and_then(|()| self.fsync_dir()),
+            // Writes with passthrough cannot be refused, so the check follows the sync.
+            Table => self
+                .table_fsync(ino)
+                .and_then(|()| self.volume.check_not_sealed()),
+        })
+    }
+
+    /// Returns the offset of the next data region or hole at or after `at`.
+    ///
+    /// # Errors
+    /// Fails with `PastEnd` if `at` is not inside the file or no data follows, with `IsDir`, or for
+    /// a stale inode.
+    pub fn seek(&self, ino: InodeNumber, handle: u64, what: SeekTarget, at: u64) -> FsResult<u64> {
+        self.with_rerouting(ino, || match self.route(ino) {
+            Virtual(tree) => seek_without_holes(what, at, tree.len(ino, handle)?),
+            Local => self.local_seek(ino, what, at),
+            Table => self.table_seek(ino, what, at),
+        })
+    }
+}

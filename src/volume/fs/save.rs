@@ -1,0 +1,394 @@
+//! Recognizes editor saves: renaming a temporary file over the original, or renaming or removing
+//! the original and then creating a new file under the same name.
+//!
+//! A saved file keeps the original id, so concurrent remote edits merge as with an in-place write.
+//! The new inode takes over the id, and later writes through the inode go to the original file. A
+//! backup becomes a separate file. The result does not depend on commits between the steps.
+//!
+//! The commit of a save is an [`intent::delete`] of the temporary file and an [`intent::write_over`]
+//! of the original. The merge laws and the simulator save with the same functions.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use cellfs_base::clock;
+use cellfs_base::id::{FileId, Oid};
+use cellfs_base::limit::SMALL_FILE_BYTES_MAX;
+use cellfs_base::name::EntryName;
+use cellfs_base::stamp::Dot;
+use cellfs_model::merge::intent;
+use cellfs_model::merge::similarity::is_text;
+use cellfs_model::merge::visible::{EntryRole, VisibleEntry};
+use cellfs_model::record::change::{MetadataUpdate as Field, PENDING_DOT, RecordChange};
+use cellfs_model::record::model::FileKind;
+
+use super::patches::{from_changes, initial_fields, pending_version, replace_content, set_fields};
+use super::{FolderName, FsResult, VolumeFs};
+use crate::Volume;
+use crate::error::VolumeError;
+use crate::inodes::inode::{DirtyState, InodeContent, InodeNumber, VolumeInode};
+use crate::inodes::inode_table::{InodeTable, VacatedName, null_oid};
+use crate::inodes::overlay_file::OverlayFile;
+use crate::journal::JournalPatch;
+
+/// Maximum age of a file that counts as an editor's temporary file.
+pub(super) const TEMP_FILE_AGE_MS_MAX: u64 = 60_000;
+/// How long a vacated name waits for an editor's new file. The time alone decides nothing: see
+/// [`is_backup_name`], [`VolumeFs::is_mergeable`] and [`cellfs_model::merge::separate`].
+const RESUME_MS: u64 = 10_000;
+
+/// A removed file above this length is not merged, so continuing its identity gains nothing.
+const MERGEABLE_BYTES_MAX: u64 = 1 << 20;
+/// Words that editors and tools add to the name of a backup.
+const BACKUP_WORDS: [&str; 8] = ["bak", "backup", "old", "orig", "save", "swp", "temp", "tmp"];
+
+/// Returns whether `to` is `name` with the mark of a backup. The same name in another directory, a
+/// rotated log and a name with a date are all the document's new name.
+pub(super) fn is_backup_name(name: &[u8], to: &[u8]) -> bool {
+    let Some(start) = to.windows(name.len()).position(|part| part == name) else {
+        return false;
+    };
+    let (prefix, rest) = to.split_at(start);
+    let suffix = rest.strip_prefix(name).unwrap_or(rest);
+    let is_backup_word = |word: &[u8]| {
+        BACKUP_WORDS
+            .iter()
+            .any(|w| word.eq_ignore_ascii_case(w.as_bytes()))
+    };
+    let mut words = suffix.split(|byte| !byte.is_ascii_alphabetic());
+    matches!(prefix.first(), Some(b'.' | b'#' | b'~'))
+        || suffix.contains(&b'~')
+        || words.any(is_backup_word)
+}
+
+pub(super) fn is_plain(i: &VolumeInode) -> bool {
+    intent::is_plain_file(&i.shown) && !i.has_other_names() && !i.removed
+}
+
+/// Returns whether renaming `new` over `old` is an editor save.
+pub(super) fn is_editor_save(table: &InodeTable, new: InodeNumber, old: InodeNumber) -> bool {
+    let (Some(n), Some(o)) = (table.inodes.get(&new), table.inodes.get(&old)) else {
+        return false;
+    };
+    let young =
+        n.created_ms > 0 && clock::now_ms().saturating_sub(n.created_ms) <= TEMP_FILE_AGE_MS_MAX;
+    // An uncommitted new file cannot have remote edits, so the id is not worth keeping.
+    let known = !o.is_new && o.shown.versions.iter().all(|v| v.content != PENDING_DOT);
+    let large = matches!(n.data, InodeContent::Blob { len, chunked, .. } if chunked || len > SMALL_FILE_BYTES_MAX);
+    // In an ordered directory nothing is merged, and other nodes must see a new file.
+    o.lease.is_none()
+        && is_plain(n)
+        && is_plain(o)
+        && young
+        && known
+        && !(large && o.dirty.is_some())
+}
+
+/// Returns the manifest head of a frozen overlay file, if known.
+fn head_of(table: &InodeTable, i: &VolumeInode, s: &OverlayFile) -> Option<Oid> {
+    let is_clean = i.dirty.is_none() && !i.is_new && !table.committing.contains(&i.ino);
+    if s.is_frozen() && is_clean && i.shown.kind == FileKind::Large {
+        return Some(i.shown.blob);
+    }
+    s.container_id().map(|(_, head)| head)
+}
+
+impl VolumeFs {
+    /// Returns the patches that delete `new` and write the content and attributes of `new` to
+    /// `old`, on top of `base`.
+    pub(super) fn save_patches(
+        &self,
+        table: &InodeTable,
+        new: InodeNumber,
+        old: InodeNumber,
+        over: &VisibleEntry,
+    ) -> FsResult<Vec<JournalPatch>> {
+        let n = table.inode(new)?;
+        let o = table.inode(old)?;
+        let id = o.id();
+        let mut patches = from_changes(self.drop_changes(table, new)?);
+        let mtime = n.attr.mtime;
+        let open = |kind, blob| JournalPatch::Open {
+            id,
+            base: over.versions.iter().map(|v| v.content).collect(),
+            kind,
+            blob,
+        };
+        // The journal has writes to the old content. Supersede the writes with the actual bytes
+        // rather than a blob id.
+        let data = match &n.data {
+            InodeContent::Blob { .. } if o.dirty.is_some() => {
+                let bytes = self.volume.read(&n.data, 0, u32::MAX)?;
+                InodeContent::Memory(Arc::new(bytes))
+            }
+            other => other.clone(),
+        };
+        match &data {
+            InodeContent::None => {}
+            // Only a file that was created through a mount can be an editor's temporary file.
+            InodeContent::Preview(_) => return Err(VolumeError::Stale),
+            InodeContent::Blob { id, chunked, .. } => {
+                let kind = if *chunked { FileKind::Large } else { o.kind };
+                patches.push(open(kind, *id));
+            }
+            InodeContent::Overlay(s) => match head_of(table, n, s) {
+                // A container may have no path in the overlay directory, so use the manifest.
+                Some(head) if self.volume.is_stored(&head)? => {
+                    patches.push(open(FileKind::Large, head));
+                }
+                _ => {
+                    patches.push(open(o.kind, null_oid()));
+                    patches.push(JournalPatch::Overlay { id, file: s.number });
+                }
+            },
+            InodeContent::Memory(bytes) => {
+                patches.push(open(o.kind, null_oid()));
+                patches.extend(replace_content(id, bytes, mtime));
+            }
+        }
+
+        let mut fields = vec![Field::SetMode(n.attr.mode), Field::SetMtime(mtime)];
+        let changed = |old: Option<u32>, new: Option<u32>, default| {
+            Some(new.unwrap_or(default)).filter(|new| *new != old.unwrap_or(default))
+        };
+        fields.extend(changed(o.attr.uid, n.attr.uid, self.owner.uid).map(Field::SetUid));
+        fields.extend(changed(o.attr.gid, n.attr.gid, self.owner.gid).map(Field::SetGid));
+        fields.extend(Field::diff_xattrs(&o.shown.xattrs, &n.shown.xattrs));
+        patches.extend(set_fields(id, fields));
+        Ok(patches)
+    }
+}
+
+/// Gives inode `new` the file id and name of `old`, with `shown` as the base versions.
+pub(super) fn take_over(
+    table: &mut InodeTable,
+    new: InodeNumber,
+    old: InodeNumber,
+    shown: VisibleEntry,
+    now: i64,
+) -> FsResult<()> {
+    let o = table.inode(old)?;
+    let place = o.place.clone();
+    let id = o.id();
+    let before = o.previous_versions.clone();
+    table.mark_removed(old, now);
+    let taken = table.last_taken_entry;
+    let i = table.inode_mut(new)?;
+    let was = i.id();
+    let dirty = i.dirty.unwrap_or_else(|| DirtyState::new(taken));
+    i.previous_versions = before;
+    let xattrs = std::mem::take(&mut i.shown.xattrs);
+    i.shown = shown;
+    i.shown.xattrs = xattrs;
+    i.place = place;
+    i.is_new = false;
+    i.attr.ctime = now;
+    i.dirty = Some(DirtyState {
+        flushed: i.writers == 0 || dirty.flushed,
+        ..dirty.after_write()
+    });
+    table.dirty.insert(new);
+    table.touched.insert(new);
+    table.by_id.remove(&was);
+    table.by_id.insert(id, new);
+    table.writing.insert(id, new);
+    Ok(())
+}
+
+/// A plan to continue a file that recently vacated a name, instead of creating a new file.
+#[derive(Debug, Clone)]
+pub(super) struct ResumedFile {
+    /// The file.
+    pub(super) id: FileId,
+    /// The file's last view entry.
+    pub(super) shown: VisibleEntry,
+    /// The backup's inode and new file id, if the original was renamed.
+    pub(super) backup: Option<(InodeNumber, FileId)>,
+    /// The patches to journal.
+    pub(super) patches: Vec<JournalPatch>,
+}
+
+/// Remembers that a file is vacating a name, by an unlink or a rename to `to`.
+pub(super) fn note_vacated_name(
+    volume: &Volume,
+    table: &mut InodeTable,
+    ino: InodeNumber,
+    at: FolderName<'_>,
+    to: Option<FolderName<'_>>,
+) {
+    let Some(i) = table.inodes.get(&ino) else {
+        return;
+    };
+    let known = !i.is_new && !table.touched.contains(&ino);
+    // A rename counts as a backup only if the new name contains the old name, as in `name~`.
+    let is_backup = to.is_none_or(|to| is_backup_name(at.name.as_bytes(), to.name.as_bytes()));
+    let key = (at.dir, at.name.clone());
+    if known && is_backup && is_plain(i) && i.dirty.is_none() {
+        let record = table.view.state.record(volume.source(&table.view), i.id());
+        let changed = record.ok().flatten().and_then(|r| r.fields.last_change());
+        let vacated = VacatedName {
+            shown: i.shown.clone(),
+            moved: to.map(|to| (to.dir, to.name.clone())),
+            at_ms: clock::now_ms(),
+            attributes_set: changed.map(|stamp| stamp.dot()),
+            len: i.data.len(),
+        };
+        table.vacated.put(key, vacated);
+    } else {
+        table.vacated.pop(&key);
+    }
+}
+
+impl VolumeFs {
+    /// Returns the file to continue if the name was vacated recently, as happens when an editor
+    /// saves.
+    pub(super) fn find_resumable_file(
+        &self,
+        table: &mut InodeTable,
+        dir: InodeNumber,
+        name: &EntryName,
+    ) -> FsResult<Option<ResumedFile>> {
+        let Some(vacated) = table.vacated.pop(&(dir, name.clone())) else {
+            return Ok(None);
+        };
+        let id = vacated.shown.id();
+        if clock::now_ms().saturating_sub(vacated.at_ms) > RESUME_MS {
+            return Ok(None);
+        }
+        if vacated.moved.is_none() && !self.is_mergeable(&vacated) {
+            return Ok(None);
+        }
+
+        // The old file is still being written, or now has a different name.
+        if table.writer_of(id).is_some() || self.has_name_elsewhere(table, &vacated)? {
+            return Ok(None);
+        }
+        // Content dots come first: if the file must be revived, the content's commit provides the
+        // record.
+        let mut base: Vec<Dot> = vacated.shown.versions.iter().map(|v| v.content).collect();
+        base.extend(vacated.shown.versions.iter().map(|v| v.location));
+        base.extend(vacated.attributes_set);
+        base.push(PENDING_DOT);
+        let mut patches = Vec::new();
+        let mut backup = None;
+        // The backup gets a new id, which frees the original id for the recreated file.
+        if let Some((to, to_name)) = &vacated.moved {
+            let Some(ino) = table.child(self.volume.cx(), *to, to_name)? else {
+                return Ok(None);
+            };
+            let i = table.inode(ino)?;
+            let stored = !i.shown.blob.is_null() && self.volume.is_stored(&i.shown.blob)?;
+            let same = i.id() == id && i.shown.blob == vacated.shown.blob;
+            if !is_plain(i) || i.dirty.is_some() || i.writers > 0 || !stored || !same {
+                return Ok(None);
+            }
+            base.extend(i.shown.versions.iter().map(|v| v.location));
+            let shown = i.shown.clone();
+            let attr = i.attr;
+            let copy = table.allocate_file_id();
+            patches.push(JournalPatch::Meta(RecordChange::Create {
+                id: copy,
+                parent: shown.parents.first().copied().unwrap_or(FileId::ROOT),
+                name: shown.name.clone(),
+                kind: shown.kind,
+                blob: shown.blob,
+            }));
+            patches.extend(set_fields(copy, initial_fields(attr, &shown.xattrs)));
+            backup = Some((ino, copy));
+        }
+        patches.push(JournalPatch::Meta(RecordChange::Move {
+            id,
+            base,
+            parent: table.inode(dir)?.id(),
+            name: name.clone(),
+            prev: None,
+        }));
+        patches.push(JournalPatch::Open {
+            id,
+            base: vacated.shown.versions.iter().map(|v| v.content).collect(),
+            kind: FileKind::File,
+            blob: null_oid(),
+        });
+        // A newly created file has no extended attributes.
+        let ended = Field::diff_xattrs(&vacated.shown.xattrs, &BTreeMap::new());
+        patches.extend(set_fields(id, ended));
+        Ok(Some(ResumedFile {
+            id,
+            shown: vacated.shown,
+            backup,
+            patches,
+        }))
+    }
+
+    /// Returns whether a removed file was text. A photo at a removed photo's name is another photo.
+    fn is_mergeable(&self, vacated: &VacatedName) -> bool {
+        let data = InodeContent::Blob {
+            id: vacated.shown.blob,
+            len: vacated.len,
+            chunked: false,
+        };
+        vacated.shown.kind == FileKind::File
+            && vacated.len <= MERGEABLE_BYTES_MAX
+            // Merged text and the content of a running commit are not in the store yet.
+            && self.volume.read(&data, 0, u32::MAX).ok().is_none_or(|bytes| is_text(&bytes))
+    }
+
+    /// Returns whether the file was renamed remotely or has hard links. A file created under the
+    /// old name is then unrelated.
+    fn has_name_elsewhere(&self, table: &InodeTable, vacated: &VacatedName) -> FsResult<bool> {
+        let src = self.volume.source(&table.view);
+        let state = &table.view.state;
+        let Some(record) = state.record(src, vacated.shown.id())? else {
+            return Ok(false);
+        };
+        let Some(now) = record.name_entry() else {
+            return Ok(record.is_visible());
+        };
+        let was = vacated.shown.parents.contains(&now.parent) && vacated.shown.name == now.name;
+        let is_moved = |(dir, name): &(InodeNumber, EntryName)| {
+            let dir = table.inodes.get(dir);
+            dir.is_some_and(|d| d.shown.dirs.contains(&now.parent)) && *name == now.name
+        };
+        let known = was || vacated.moved.as_ref().is_some_and(is_moved);
+        Ok(!known || record.derived.links > 0)
+    }
+}
+
+/// Turns an inode into a new, separate file with the current content.
+pub(super) fn split_off_file(table: &mut InodeTable, ino: InodeNumber, id: FileId) -> FsResult<()> {
+    let i = table.inode_mut(ino)?;
+    let was = i.id();
+    i.shown.versions = vec![pending_version(id)];
+    i.shown.role = EntryRole::Main;
+    i.shown.merged = false;
+    i.previous_versions.clear();
+    i.is_new = true;
+    table.touched.insert(ino);
+    if table.by_id.get(&was) == Some(&ino) {
+        table.by_id.remove(&was);
+    }
+    table.by_id.insert(id, ino);
+    Ok(())
+}
+
+/// Gives a new inode the resumed file's identity, and splits off the backup.
+pub(super) fn resume(table: &mut InodeTable, ino: InodeNumber, r: ResumedFile) -> FsResult<()> {
+    if let Some((aside, id)) = r.backup {
+        split_off_file(table, aside, id)?;
+    }
+    let i = table.inode_mut(ino)?;
+    let name = i.shown.name.clone();
+    let parents = i.shown.parents.clone();
+    i.shown = VisibleEntry {
+        name,
+        parents,
+        xattrs: BTreeMap::new(),
+        ..r.shown
+    };
+    for v in &mut i.shown.versions {
+        v.location = PENDING_DOT;
+    }
+    i.is_new = false;
+    table.by_id.insert(r.id, ino);
+    Ok(())
+}

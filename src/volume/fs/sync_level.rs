@@ -1,0 +1,100 @@
+//! Makes `fsync` wait for other nodes, as the mount option or the attribute `level` asks.
+//!
+//! Rules are read through the inode table, so a `.gitattributes` applies as soon as it is written.
+//! Threads: the lookup runs on the adapter's threads, and the wait on a thread that may block.
+
+use std::time::Instant;
+
+use cellfs_base::consistency::ConsistencyLevel;
+use cellfs_base::name::EntryName;
+use cellfs_base::path::VolumePath;
+use cellfs_model::merge_drivers::BYTES_MAX;
+use cellfs_model::merge_drivers::attributes;
+use cellfs_model::merge_drivers::attributes::FILE_NAME;
+use cellfs_model::record::model::FileKind;
+
+use super::{FsResult, VolumeFs};
+use crate::inodes::inode::{InodeNumber, ROOT_INO};
+
+const ATTRIBUTE: &str = "level";
+
+/// An `fsync` that has yet to reach other nodes.
+#[derive(Debug)]
+pub struct PendingSync {
+    ino: InodeNumber,
+    /// The path whose large file must arrive too. `None` for a directory.
+    file: Option<VolumePath>,
+    level: ConsistencyLevel,
+}
+
+impl VolumeFs {
+    /// Returns the wait that an `fsync` of the inode needs after the local sync, if any. The
+    /// attribute outranks the mount's level.
+    ///
+    /// # Errors
+    /// Fails if a `.gitattributes` file cannot be read.
+    pub fn pending_sync(
+        &self,
+        ino: InodeNumber,
+        mount_level: ConsistencyLevel,
+    ) -> FsResult<Option<PendingSync>> {
+        let rules_name = EntryName::new(FILE_NAME)?;
+        let mut table = self.volume.lock();
+        let Some(inode) = table.inodes.get(&ino).filter(|it| !it.removed) else {
+            return Ok(None);
+        };
+        // Like the local file that it replaces, such a file is synced to this disk only.
+        if table.waiting.is_for_local_name(ino) {
+            return Ok(None);
+        }
+
+        let is_dir = inode.kind == FileKind::Dir;
+        let mut names = table.path_of(ino);
+        let path = VolumePath::from_names(&names);
+        if is_dir {
+            // A directory has the level of the entries that no pattern singles out.
+            names.push(EntryName::new("\u{1}")?);
+        }
+
+        let mut dir = Some(ROOT_INO);
+        let mut sources = Vec::new();
+        for (depth, name) in names.iter().enumerate() {
+            let Some(at) = dir else { break };
+            if let Some(rules) = table.child(self.volume.cx(), at, &rules_name)? {
+                let inode = table.inode(rules)?;
+                if inode.kind == FileKind::File && inode.data.len() <= BYTES_MAX as u64 {
+                    sources.push((VolumePath::from_names(&names[..depth]), inode.data.clone()));
+                }
+                table.drop_if_idle(rules);
+            }
+            dir = table.bound_inode(at, name);
+        }
+        drop(table);
+        let mut files = Vec::new();
+        for (dir, content) in sources {
+            let bytes = self.volume.read(&content, 0, u32::MAX)?;
+            files.push((dir.as_bytes().to_vec(), bytes));
+        }
+
+        let mentions_level = |text: &[u8]| text.windows(6).any(|word| word == b"level=");
+        let value = if files.iter().any(|(_, text)| mentions_level(text)) {
+            attributes::value(&files, VolumePath::from_names(&names).as_bytes(), ATTRIBUTE)
+        } else {
+            None
+        };
+        let level = value.and_then(|text| ConsistencyLevel::parse_for_folder(&text).ok());
+        let level = level.unwrap_or(mount_level);
+        let file = (!is_dir).then_some(path);
+        Ok(level.waits().then_some(PendingSync { ino, file, level }))
+    }
+
+    /// Commits the synced writes, and waits until enough nodes have them on disk.
+    ///
+    /// # Errors
+    /// Fails if the level is not reached by `deadline`. The writes stay and go on spreading.
+    pub fn finish_sync(&self, sync: &PendingSync, deadline: Instant) -> FsResult<()> {
+        self.volume.commit_synced(sync.ino)?;
+        self.volume
+            .wait_for_level(sync.file.as_ref(), sync.level, deadline)
+    }
+}

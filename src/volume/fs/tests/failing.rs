@@ -1,0 +1,303 @@
+//! Tests of temporarily failing commits and of damaged journals.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use cellfs_base::clock;
+use cellfs_base::id::FileId;
+use cellfs_model::record::change::{MetadataUpdate, RecordChange};
+use cellfs_storage::git::objects::{GitObject, MemoryStore, ObjectStore};
+
+use super::*;
+use crate::VolumeResult;
+use crate::history::chain::{self, CommitContext, CommitRequest, CommitStorage, JournalCoverage};
+use crate::journal::{JournalEntry, JournalError};
+
+/// Guard that makes commits fail if a pack file is needed.
+pub(super) struct BrokenPackDir(Arc<Volume>);
+
+impl BrokenPackDir {
+    pub(super) fn disk(v: &Arc<Volume>) -> Self {
+        let dir = v.repo().pack_dir();
+        std::fs::rename(&dir, dir.with_extension("away")).unwrap();
+        Self(v.clone())
+    }
+}
+
+impl Drop for BrokenPackDir {
+    fn drop(&mut self) {
+        let dir = self.0.repo().pack_dir();
+        std::fs::rename(dir.with_extension("away"), &dir).unwrap();
+    }
+}
+
+fn large(letter: &str, len: usize) -> String {
+    letter.repeat(len)
+}
+
+fn rename(f: &VolumeFs, from: &str, to: &str) {
+    let place = RawFolderName::new(ROOT_INO, from.as_bytes());
+    f.rename(
+        place,
+        RawFolderName::new(ROOT_INO, to.as_bytes()),
+        RenameMode::Replace,
+    )
+    .unwrap();
+}
+
+#[test]
+fn a_save_while_commits_fail_makes_no_copy() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path().join("v");
+    let v = volume(&dir, 1);
+    let f = fs(&v);
+    put(&f, "large", &large("a", 300_000));
+    v.flush_all().unwrap();
+    let broken = BrokenPackDir::disk(&v);
+    put(&f, "large", &large("b", 200_000));
+    v.flush_all().unwrap_err();
+    put(&f, "new", &large("c", 180_000));
+    v.flush_all().unwrap_err();
+    rename(&f, "new", "large");
+    v.flush_all().unwrap_err();
+    put(&f, "large", &large("d", 150_000));
+    drop(broken);
+    v.flush_all().unwrap();
+    let names: Vec<_> = tree_contents(&f).into_keys().collect();
+    assert_eq!(names, ["/large"]);
+    assert_eq!(get(&f, "large"), large("d", 150_000));
+}
+
+#[test]
+fn rewriting_identical_content_causes_no_conflict() {
+    for len in [10, 200_000] {
+        let dir = tempfile::tempdir().unwrap();
+        let v = volume(&dir.path().join("v"), 1);
+        let f = fs(&v);
+        put(&f, "file", &large("a", len));
+        v.flush_all().unwrap();
+        for letter in ["a", "b", "b", "c"] {
+            put(&f, "file", &large(letter, len));
+            v.flush_all().unwrap();
+            let names: Vec<_> = tree_contents(&f).into_keys().collect();
+            assert_eq!(names, ["/file"], "{letter} {len}");
+        }
+        put(&f, "file", &large("c", len));
+        v.flush_all().unwrap();
+        put(&f, "new", &large("d", len));
+        rename(&f, "new", "file");
+        v.flush_all().unwrap();
+        let names: Vec<_> = tree_contents(&f).into_keys().collect();
+        assert_eq!(names, ["/file"], "{len}");
+    }
+}
+
+#[test]
+fn retried_commit_with_newer_bytes_causes_no_conflict() {
+    let dir = tempfile::tempdir().unwrap();
+    let v = volume(&dir.path().join("v"), 1);
+    let f = fs(&v);
+    put(&f, "file", &large("a", 200_000));
+    v.flush_all().unwrap();
+    let broken = BrokenPackDir::disk(&v);
+    put(&f, "file", &large("b", 200_000));
+    v.flush_all().unwrap_err();
+    // The write goes to the same overlay file, so the retried commit includes the write.
+    let ino = walk(&f, "file");
+    f.open(ino, true, false).unwrap();
+    f.write(ino, 0, b"later").unwrap();
+    f.release(ino, true);
+    drop(broken);
+    v.flush_all().unwrap();
+    put(&f, "new", &large("c", 180_000));
+    rename(&f, "new", "file");
+    v.flush_all().unwrap();
+    let names: Vec<_> = tree_contents(&f).into_keys().collect();
+    assert_eq!(names, ["/file"]);
+}
+
+#[test]
+fn truncate_to_zero_is_a_single_journal_entry() {
+    let dir = tempfile::tempdir().unwrap();
+    let v = volume(&dir.path().join("v"), 1);
+    let f = fs(&v);
+    put(&f, "file", "text");
+    v.flush_all().unwrap();
+    let ino = walk(&f, "file");
+    v.while_quiescent({
+        let v = v.clone();
+        move || {
+            let before = v.journal().last();
+            f.open(ino, true, true).unwrap();
+            assert_eq!(v.journal().last(), before + 1);
+            f.release(ino, true);
+        }
+    })
+    .unwrap();
+    v.stop().unwrap();
+}
+
+#[test]
+fn nothing_is_written_once_the_journal_is_poisoned() {
+    let dir = tempfile::tempdir().unwrap();
+    let v = volume(&dir.path().join("v"), 1);
+    let f = fs(&v);
+    put(&f, "large", &large("a", 200_000));
+    let ino = walk(&f, "large");
+    f.open(ino, true, false).unwrap();
+    f.write(ino, 0, b"before").unwrap();
+    v.journal().poison("a test");
+    // The write must fail even though overlay writes bypass the journal.
+    let refused = f.write(ino, 0, b"after!").unwrap_err();
+    assert!(refused.to_string().contains("poisoned"), "{refused}");
+    let set = SetAttr {
+        size: Some(5),
+        ..SetAttr::default()
+    };
+    f.setattr(ino, set).unwrap_err();
+    f.fsync(ino).unwrap_err();
+    assert!(get(&f, "large").starts_with("before"));
+    assert_eq!(get(&f, "large").len(), 200_000);
+    v.stop().unwrap_err();
+}
+
+/// Storage that reports a full disk on the first attempt to append a head record.
+struct FullOnce<'a>(&'a Volume, AtomicBool);
+
+impl CommitStorage for FullOnce<'_> {
+    fn hold(&self, pack: Vec<u8>, objects: Vec<(Oid, GitObject)>) -> VolumeResult<()> {
+        CommitStorage::hold(self.0.store(), pack, objects)
+    }
+
+    fn flush(&self, objects: Vec<(Oid, GitObject)>) -> VolumeResult<()> {
+        CommitStorage::flush(self.0.store(), objects)
+    }
+
+    fn append(&self, entry: &JournalEntry) -> VolumeResult<u64> {
+        if matches!(entry, JournalEntry::Committed(_)) && !self.1.swap(true, Ordering::Relaxed) {
+            return Err(JournalError::Full.into());
+        }
+        self.0.store().append(entry)
+    }
+
+    fn last(&self) -> u64 {
+        CommitStorage::last(self.0.store())
+    }
+
+    fn sync(&self, number: u64) -> VolumeResult<()> {
+        CommitStorage::sync(self.0.store(), number)
+    }
+}
+
+#[test]
+fn commit_is_retried_after_head_record_hits_full_disk() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path().join("v");
+    let v = volume(&dir, 1);
+    put(&fs(&v), "file", "text");
+    v.flush_all().unwrap();
+    let base = v.view();
+    let disk = FullOnce(&v, AtomicBool::new(false));
+    let context = CommitContext {
+        disk: &disk,
+        ..v.store().commit_context()
+    };
+    let stamp = {
+        let mut table = v.lock();
+        let stamp = table.counters.peek_stamp(clock::now_ms());
+        table.counters.consume_stamp(stamp);
+        stamp
+    };
+    let changes = [RecordChange::Field {
+        id: FileId::ROOT,
+        field: MetadataUpdate::SetMtime(7),
+    }];
+    let make = || {
+        let stage = MemoryStore::over(base.stage.clone());
+        let request = CommitRequest {
+            stamp,
+            births: 1,
+            changes: &changes,
+            message: "tried",
+        };
+        let prepared = chain::prepare_commit(&context, &base, &stage, &request)?;
+        let coverage = JournalCoverage {
+            upto: v.journal().last(),
+            held: Vec::new(),
+        };
+        chain::make_durable(&context, &base, &stage, prepared, coverage)
+    };
+    make().unwrap_err();
+    let head = make().unwrap().head.id;
+    let v = crash(&v, &dir, 1);
+    assert_eq!(get(&fs(&v), "file"), "text");
+    assert!(v.repo().has(&head).unwrap());
+    v.stop().unwrap();
+}
+
+#[test]
+fn journal_damage_is_reported_and_reverts_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path().join("v");
+    let v = volume(&dir, 1);
+    let f = fs(&v);
+    for text in ["first", "second", "third"] {
+        put(&f, "file", text);
+        put(&f, text, text);
+        v.flush_all().unwrap();
+    }
+    put(&f, "late", "late");
+    v.stop().unwrap();
+    let journal = dir.join("journal");
+    // Use the first segment: damage at the very end looks like a torn write.
+    let segments = std::fs::read_dir(&journal).unwrap();
+    let segment = segments.map(Result::unwrap).min_by_key(|e| e.file_name());
+    let segment = segment.unwrap();
+    let whole = std::fs::read(segment.path()).unwrap();
+    // Corrupt offsets spread over the segment.
+    let written = whole.len() - whole.iter().rev().take_while(|b| **b == 0).count();
+    for part in 0..12 {
+        let at = 8 + (written - 9) * part / 12;
+        let copy = dir.with_extension(format!("{part}"));
+        let done = Command::new("cp").arg("-a").args([&dir, &copy]).status();
+        assert!(done.unwrap().success());
+        let mut bytes = whole.clone();
+        bytes[at] ^= 4;
+        std::fs::write(copy.join("journal").join(segment.file_name()), &bytes).unwrap();
+        let v = volume(&copy, 1);
+        let told = v
+            .journal_damage()
+            .unwrap_or_else(|| panic!("{at} of {written}"));
+        assert!(told.contains("is damaged at byte"), "{told}");
+        let f = fs(&v);
+        assert_eq!(get(&f, "file"), "third", "{at}");
+        for text in ["first", "second", "third"] {
+            assert_eq!(get(&f, text), text, "{at}");
+        }
+        let names: Vec<_> = tree_contents(&f).into_keys().collect();
+        assert!(
+            names.iter().all(|n| !n.contains("conflict")),
+            "{at}: {names:?}"
+        );
+        let kept = copy.join("journal/damaged").join(segment.file_name());
+        assert_eq!(std::fs::read(kept).unwrap(), bytes);
+        put(&f, "file", "fourth");
+        let v = crash(&v, &copy, 1);
+        assert_eq!(v.journal_damage(), None);
+        assert_eq!(get(&fs(&v), "file"), "fourth");
+        v.stop().unwrap();
+    }
+}
+
+/// The next process would rely on entries that may exist only in the page cache.
+#[test]
+fn poisoned_journal_prevents_handover() {
+    let dir = tempfile::tempdir().unwrap();
+    let v = volume(dir.path(), 1);
+    put(&fs(&v), "f", "text");
+    v.flush_all().unwrap();
+    drop(v.freeze().unwrap());
+    v.journal().poison("a test says so");
+    let e = v.freeze().expect_err("it is poisoned").to_string();
+    assert!(e.contains("a test says so"), "{e}");
+    assert_eq!(get(&fs(&v), "f"), "text");
+}

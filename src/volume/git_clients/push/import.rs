@@ -1,0 +1,189 @@
+//! Turns a commit pushed to the default branch into records and into the next content commit.
+
+use cellfs_base::id::{BranchId, Oid};
+use cellfs_base::stamp::Stamp;
+use cellfs_model::merge::git_import::{self, ImportedChanges};
+use cellfs_model::merge::retarget::retarget;
+use cellfs_model::merge::unrecorded::UnrecordedCommits;
+use cellfs_model::record::change::RecordChange;
+use cellfs_model::record::commit::UnrecordedCommit;
+use cellfs_model::record::model::FileKind;
+use cellfs_model::record::ref_markers::{PUSHED, PUSHED_STATE, REPLACED, note_replaced};
+use cellfs_model::record::{commit as record_commit, git_commit};
+use cellfs_storage::git::objects::MemoryStore;
+
+use super::ReceiverSession;
+use crate::VolumeResult;
+use crate::error::VolumeError;
+use crate::history::chain::PreparedCommit;
+use crate::history::view::View;
+
+/// The message of a content commit that joins a push with the folder's commits.
+pub(super) const MERGE_MESSAGE: &str = "merge a push";
+
+/// An accepted update of the default branch.
+pub(super) struct BranchUpdate {
+    /// The pushed commit.
+    pub(super) commit: Oid,
+    /// The state that the pusher knew. The push means the difference to this state.
+    pub(super) base: View,
+    /// Commits of other nodes that the pusher brought before their records arrived.
+    pub(super) ahead: UnrecordedCommits,
+    /// Whether the commit replaces the branch's history.
+    pub(super) forced: bool,
+}
+
+impl ReceiverSession<'_> {
+    /// Applies the update to `next`, which starts as a commit without changes on `view`.
+    /// Adds the changes of the marker refs to `markers`.
+    pub(super) fn import(
+        &self,
+        update: &BranchUpdate,
+        view: &View,
+        stage: &MemoryStore,
+        next: &mut PreparedCommit,
+        markers: &mut Vec<RecordChange>,
+    ) -> VolumeResult<()> {
+        let ImportedChanges {
+            mut changes,
+            refused,
+        } = self.file_changes(update, view, stage)?;
+        if let Some(path) = refused.first() {
+            return Err(VolumeError::PushedName(
+                String::from_utf8_lossy(path).into(),
+            ));
+        }
+        let large_files = self.resolve_lfs_pointers(stage, &mut changes)?;
+        next.apply(&self.store.commit_context(), view, stage, &changes)?;
+        next.unrecorded.clone_from(&update.ahead.commits);
+        let mut parents = vec![update.commit];
+        if !update.forced {
+            parents.extend(view.contents());
+        }
+        self.store
+            .merge_content(stage, next, parents, MERGE_MESSAGE)?;
+
+        let mut pusher_state = None;
+        if next.content != Some(update.commit) {
+            next.keep_blobs(view, stage, &changes)?;
+            if update.base.state != view.state {
+                pusher_state = Some(self.store_pusher_state(
+                    update,
+                    view,
+                    stage,
+                    &changes,
+                    next.stamp,
+                    next.content,
+                )?);
+            }
+        } else {
+            next.keep_blobs(view, stage, &large_files)?;
+        }
+        let refs = &self.store.ref_table(view)?.stored;
+        markers.push(refs.replace_all(PUSHED, Some(update.commit)));
+        markers.push(refs.replace_all(PUSHED_STATE, pusher_state));
+        if update.forced {
+            let note = note_replaced(self.store.graph(stage), refs, view.commit, update.commit)?;
+            markers.push(refs.replace_all(REPLACED, Some(note)));
+        }
+        Ok(())
+    }
+
+    /// Turns the git-lfs pointers whose content this node has into large files, so that no folder
+    /// ever shows such a pointer. Returns the affected changes. Their blob in the tree stays the same.
+    fn resolve_lfs_pointers(
+        &self,
+        stage: &MemoryStore,
+        changes: &mut [RecordChange],
+    ) -> VolumeResult<Vec<RecordChange>> {
+        let mut resolved = Vec::new();
+        for change in changes {
+            if let RecordChange::Create { kind, blob, .. } | RecordChange::Write { kind, blob, .. } =
+                change
+                && *kind == FileKind::File
+                && let Some(head) = self.writer.resolve_lfs_pointer(stage, blob)?
+            {
+                *kind = FileKind::Large;
+                *blob = head;
+                resolved.push(change.clone());
+            }
+        }
+        Ok(resolved)
+    }
+
+    /// Returns what the pusher changed, as changes that apply to both the base and `view`.
+    pub(super) fn file_changes(
+        &self,
+        update: &BranchUpdate,
+        view: &View,
+        stage: &MemoryStore,
+    ) -> VolumeResult<ImportedChanges> {
+        stage.absorb(&update.base.stage);
+        let src = self.store.source_of(stage);
+        let tree = git_commit::read(stage, &update.commit)?.tree;
+        let tree = self.export.import_tree(stage, &update.base, tree)?;
+        let pushed = git_import::PushedCommit {
+            base: &update.base.state,
+            base_tree: update.base.tree,
+            commit: update.commit,
+            tree,
+            current: &view.state,
+            unrecorded: &update.ahead,
+        };
+        let intended = git_import::import_commit(src, pushed)?;
+        let changes = retarget(src, &update.base.state, &view.state, intended.changes)?;
+        Ok(ImportedChanges {
+            changes,
+            ..intended
+        })
+    }
+
+    /// Stores the base with the pushed changes alone, as the base of the pusher's next push.
+    ///
+    /// The result has the form of a record commit but is never a head. Its versions have the same
+    /// dots as the versions in the real commit `stamp`.
+    pub(super) fn store_pusher_state(
+        &self,
+        update: &BranchUpdate,
+        view: &View,
+        stage: &MemoryStore,
+        changes: &[RecordChange],
+        stamp: Stamp,
+        content: Option<Oid>,
+    ) -> VolumeResult<Oid> {
+        let mut alone = PreparedCommit::checkpoint(&update.base, stamp, 0);
+        alone.apply(&self.store.commit_context(), view, stage, changes)?;
+        self.store
+            .merge_content(stage, &mut alone, vec![update.commit], MERGE_MESSAGE)?;
+        // Under the real dot, the state would claim to have seen the folder writes before the
+        // push. Real branch ids are odd, so the even neighbor is free.
+        let branch = BranchId(stamp.branch.0 & !1);
+        let seen = record_commit::join_seen([&update.base.seen()[..], &[(branch, stamp.seq)]]);
+        // Listing the pushes as carried makes a join drop the versions that later pushes replaced.
+        let push = content.map(|content| UnrecordedCommit {
+            dot: stamp.dot(),
+            content,
+        });
+        let earlier = update.base.heads.iter().map(|head| &head.unrecorded[..]);
+        let carried = record_commit::join_unrecorded(
+            earlier.chain([push.as_slice(), &update.ahead.commits]),
+            &seen,
+        );
+        let head = record_commit::RecordHeader {
+            stamp: Stamp { branch, ..stamp },
+            node: self.store.author.node,
+            content: alone.content,
+            files_created: 0,
+            seen,
+            unrecorded: carried,
+            frontier: 0,
+        };
+        let new = record_commit::NewRecordCommit {
+            head,
+            state: alone.state,
+            frontier: update.base.head_ids(),
+            tips: Vec::new(),
+        };
+        Ok(record_commit::encode(stage, new)?)
+    }
+}

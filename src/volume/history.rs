@@ -1,0 +1,14 @@
+//! The stored history of a volume: its commits, the view that they add up to, and the paths in that view.
+
+pub(crate) mod ancestry;
+pub mod chain;
+pub mod changes;
+pub mod counters;
+pub mod derive;
+pub(crate) mod lease_scope;
+pub mod paths;
+pub mod store;
+pub(crate) mod threshold;
+pub mod view;
+pub(crate) mod warnings;
+pub(crate) mod writer;

@@ -1,0 +1,299 @@
+//! Resolves file paths and `.gitattributes` values, for path-based rules.
+//!
+//! Invariant: results depend only on the view. Threads: any.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use cellfs_base::copy_number::{COPIES_ATTRIBUTE, COPIES_XATTR, CopyNumber};
+use cellfs_base::id::{FileId, Oid};
+use cellfs_base::name::EntryName;
+use cellfs_base::path::VolumePath;
+use cellfs_model::merge_drivers::BYTES_MAX;
+use cellfs_model::merge_drivers::attributes::{self, FILE_NAME, GitAttributesFile};
+use cellfs_model::record::change::RecordChange;
+use cellfs_model::record::model::{FileKind, Record};
+use cellfs_model::record::state::RecordState;
+use cellfs_model::record::{RecordResult, RecordStore, git_tree};
+use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
+
+use super::store::VolumeStore;
+use super::view::View;
+use crate::{Volume, VolumeResult};
+
+/// Files nested deeper than this limit are treated as having no path.
+const DEPTH_MAX: usize = 4096;
+
+/// Resolves paths and attributes in a view, with a per-directory cache.
+#[derive(Debug)]
+pub struct ViewPathResolver<'a> {
+    store: &'a VolumeStore,
+    view: &'a View,
+    dirs: HashMap<FileId, Option<Arc<Vec<u8>>>>,
+    files: HashMap<Vec<u8>, Option<Arc<Vec<u8>>>>,
+}
+
+impl<'a> ViewPathResolver<'a> {
+    /// Creates a resolver for `view`.
+    #[must_use]
+    pub fn new(volume: &'a Volume, view: &'a View) -> Self {
+        Self {
+            store: &volume.store,
+            view,
+            dirs: HashMap::from([(FileId::ROOT, Some(Arc::default()))]),
+            files: HashMap::new(),
+        }
+    }
+
+    /// Returns a file's path from the root without a leading slash, or `None` if the file has no
+    /// name.
+    ///
+    /// # Errors
+    /// Fails on an object store error.
+    pub fn path(&mut self, id: FileId) -> VolumeResult<Option<Arc<Vec<u8>>>> {
+        let src = self.store.source(self.view);
+        let mut below = Vec::new();
+        let mut at = id;
+        let mut path = loop {
+            if let Some(known) = self.dirs.get(&at) {
+                break known.clone();
+            }
+            let place = place_in_state(src, &self.view.state, at)?;
+            let Some((parent, name)) = place.filter(|_| below.len() < DEPTH_MAX) else {
+                break None;
+            };
+            below.push((at, name));
+            at = parent;
+        };
+        while let Some((id, name)) = below.pop() {
+            path = path.map(|p| {
+                let mut longer = p.as_ref().clone();
+                if !longer.is_empty() {
+                    longer.push(b'/');
+                }
+                longer.extend_from_slice(name.as_bytes());
+                Arc::new(longer)
+            });
+            if !below.is_empty() {
+                self.dirs.insert(id, path.clone());
+            }
+        }
+        Ok(path)
+    }
+
+    /// Returns the number of copies that a file's extended attribute or path sets, and the time of
+    /// the file's latest version in milliseconds. An invalid number counts as none.
+    ///
+    /// # Errors
+    /// Fails on an object store error.
+    pub fn copy_number(
+        &mut self,
+        id: FileId,
+        path: &[u8],
+    ) -> VolumeResult<(Option<CopyNumber>, u64)> {
+        let Some(record) = self.view.state.record(self.store.source(self.view), id)? else {
+            return Ok((None, 0));
+        };
+        let times = self.store.repo.commit_times();
+        let stamps = record.all_versions().map(|it| it.stamp);
+        let written_ms = stamps.map(|stamp| times.time_of(stamp).ms).max();
+        let number = self.copy_number_at(path, own_copy_number(&record))?;
+        Ok((number, written_ms.unwrap_or(0)))
+    }
+
+    /// Returns a file's `own` number of copies, or else the number that its path sets.
+    ///
+    /// # Errors
+    /// Fails on an object store error.
+    pub fn copy_number_at(
+        &mut self,
+        path: &[u8],
+        own: Option<CopyNumber>,
+    ) -> VolumeResult<Option<CopyNumber>> {
+        if own.is_some() {
+            return Ok(own);
+        }
+        let text = self.attribute(path, COPIES_ATTRIBUTE)?;
+        Ok(text.and_then(|text| text.parse().ok()))
+    }
+
+    /// Returns the large files at or below `path`, sorted by path. Scans the whole volume. `path`
+    /// has no leading or trailing slash, and is empty for the root.
+    ///
+    /// # Errors
+    /// Fails on an object store error.
+    pub fn large_files_below(&mut self, path: &[u8]) -> VolumeResult<Vec<LargeFileAtPath>> {
+        let mut files = Vec::new();
+        self.store
+            .visit_changed_records(None, self.view, |id, _, record| {
+                let heads = manifest_heads(record);
+                let shown = record.and_then(Record::kind);
+                if let (Some(FileKind::Large), Some(head)) = (shown, heads.first().copied()) {
+                    files.push((id, head, heads));
+                }
+            })?;
+
+        let mut out = Vec::new();
+        for (id, head, heads) in files {
+            if let Some(p) = self.path(id)?
+                && is_below(&p, path)
+            {
+                let path = p.as_ref().clone();
+                out.push(LargeFileAtPath {
+                    id,
+                    path,
+                    head,
+                    heads,
+                });
+            }
+        }
+        out.sort_by(|a, b| a.path.cmp(&b.path));
+        Ok(out)
+    }
+
+    /// Returns the value of a git attribute for a path.
+    ///
+    /// # Errors
+    /// Fails on an object store error.
+    pub fn attribute(&mut self, path: &[u8], name: &str) -> VolumeResult<Option<String>> {
+        let mut files: Vec<GitAttributesFile> = Vec::new();
+        let ends = path.iter().enumerate().filter(|(_, b)| **b == b'/');
+        let dirs = std::iter::once(0).chain(ends.map(|(n, _)| n));
+        for end in dirs {
+            let dir = path.get(..end).unwrap_or_default();
+            if !self.files.contains_key(dir) {
+                let found = attributes_in(&*self.view.stage, &self.view.tree, dir)?;
+                self.files.insert(dir.to_vec(), found);
+            }
+            if let Some(bytes) = &self.files[dir] {
+                files.push((dir.to_vec(), bytes.as_ref().clone()));
+            }
+        }
+        Ok(attributes::value(&files, path, name))
+    }
+}
+
+/// Returns the number of copies in a file's extended attribute.
+pub(crate) fn own_copy_number(record: &Record) -> Option<CopyNumber> {
+    let value = record.fields.xattrs.get(COPIES_XATTR)?.value.as_ref()?;
+    str::from_utf8(value).ok()?.parse().ok()
+}
+
+/// A file's directory, and its name there.
+pub(crate) type ParentAndName = (FileId, EntryName);
+
+/// Returns where a state has a file.
+pub(crate) fn place_in_state(
+    src: RecordStore<'_>,
+    state: &RecordState,
+    id: FileId,
+) -> RecordResult<Option<ParentAndName>> {
+    let entry = state.record(src, id)?.and_then(|it| it.name_entry());
+    Ok(entry.map(|it| (it.parent, it.name)))
+}
+
+/// Returns the file that a change creates or moves, with its new directory and name.
+pub(crate) fn new_place(change: &RecordChange) -> Option<(FileId, (FileId, &EntryName))> {
+    match change {
+        RecordChange::Create {
+            id, parent, name, ..
+        }
+        | RecordChange::Move {
+            id, parent, name, ..
+        } => Some((*id, (*parent, name))),
+        _ => None,
+    }
+}
+
+/// Returns the names on the way from the root to a file, or `None` if `place_of` leads to no root.
+pub(crate) fn names_from_root(
+    mut id: FileId,
+    place_of: impl Fn(FileId) -> RecordResult<Option<ParentAndName>>,
+) -> RecordResult<Option<Vec<EntryName>>> {
+    let mut names = Vec::new();
+    while id != FileId::ROOT {
+        let Some((parent, name)) = place_of(id)?.filter(|_| names.len() < DEPTH_MAX) else {
+            return Ok(None);
+        };
+        names.push(name);
+        id = parent;
+    }
+    names.reverse();
+    Ok(Some(names))
+}
+
+/// Like [`ViewPathResolver::path`], for one file in any state of the history.
+pub(crate) fn path_in_state(
+    src: RecordStore<'_>,
+    state: &RecordState,
+    id: FileId,
+) -> RecordResult<Option<Vec<u8>>> {
+    let names = names_from_root(id, |id| place_in_state(src, state, id))?;
+    Ok(names.map(|names| VolumePath::from_names(&names).as_bytes().to_vec()))
+}
+
+/// Returns the content of a directory's `.gitattributes`, if present.
+pub(super) fn attributes_in(
+    objs: &dyn ObjectStore,
+    root: &Oid,
+    dir: &[u8],
+) -> VolumeResult<Option<Arc<Vec<u8>>>> {
+    let names = dir.split(|b| *b == b'/').filter(|n| !n.is_empty());
+    let found = git_tree::find_path(objs, *root, names.chain([FILE_NAME.as_bytes()]))?;
+    let Some((_, id)) = found.filter(|(mode, _)| *mode != git_tree::TREE) else {
+        return Ok(None);
+    };
+    let bytes = objs.get(&id, ObjectKind::Blob)?;
+    Ok(Some(bytes).filter(|b| b.len() <= BYTES_MAX))
+}
+
+/// A large file at a path.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LargeFileAtPath {
+    /// The file.
+    pub id: FileId,
+    /// The path from the root, without a leading slash.
+    pub path: Vec<u8>,
+    /// The manifest head of the visible version.
+    pub head: Oid,
+    /// The manifest heads of every version.
+    pub heads: Vec<Oid>,
+}
+
+/// Returns whether `path` equals or is inside `above`. An empty `above` is the root.
+#[must_use]
+pub fn is_below(path: &[u8], above: &[u8]) -> bool {
+    above.is_empty()
+        || path
+            .strip_prefix(above)
+            .is_some_and(|rest| rest.is_empty() || rest.starts_with(b"/"))
+}
+
+/// Returns the manifest heads of a record's large versions, starting with the visible version.
+pub(crate) fn manifest_heads(record: Option<&Record>) -> Vec<Oid> {
+    let all = record.into_iter().flat_map(Record::all_versions);
+    let large = all.filter(|c| c.kind == FileKind::Large);
+    large.map(|c| c.blob).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::is_below;
+
+    #[test]
+    fn is_below_compares_whole_components() {
+        for (path, above, is) in [
+            ("a/b", "a", true),
+            ("a", "a", true),
+            ("ab", "a", false),
+            ("a", "a/b", false),
+            ("a", "", true),
+        ] {
+            assert_eq!(
+                is_below(path.as_bytes(), above.as_bytes()),
+                is,
+                "{path} {above}"
+            );
+        }
+    }
+}

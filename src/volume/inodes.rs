@@ -1,0 +1,24 @@
+//! The state behind the mounts: inodes, their names, locks and leases, and content that awaits a commit.
+//!
+//! The types of all fields of the inode table are here or in `history`, even if only a later module acts on them.
+
+pub(crate) mod append_hash;
+pub mod blobs;
+pub(crate) mod container_loan;
+pub(crate) mod database_table;
+pub mod entry_class;
+pub(crate) mod finished_writes;
+pub(crate) mod growth_checks;
+pub mod inode;
+pub mod inode_table;
+pub mod locks;
+pub mod name_change;
+pub(crate) mod names;
+pub(crate) mod ordering;
+pub mod overlay_file;
+pub mod preview_table;
+pub(crate) mod save_names;
+pub mod size_holds;
+pub(crate) mod submodule;
+pub(crate) mod waiting;
+pub(crate) mod write_detector;

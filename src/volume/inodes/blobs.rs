@@ -1,0 +1,408 @@
+//! Reads file content and manages overlay files. Small blobs are cached in memory, and larger blobs
+//! as files under `cache/`.
+//!
+//! Invariants: `cache/` can be emptied at any time while the node is stopped. An overlay file is
+//! deleted only after the last reference is dropped and the journal is synced. An overlay file
+//! still referenced at shutdown stays for the next start.
+
+use std::collections::{BTreeMap, HashSet};
+use std::fs::{self, File};
+use std::io::Write;
+use std::num::NonZeroUsize;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::time::Duration;
+
+use cellfs_base::descriptors::{cache_capacity, open_with_eviction};
+use cellfs_base::id::Oid;
+use cellfs_base::sync::lock;
+use cellfs_model::record::model::FileKind;
+use cellfs_storage::chunk::PACKED_BYTES_MAX;
+use cellfs_storage::chunk::patch;
+use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
+use lru::LruCache;
+
+use super::inode::{InodeContent, InodeNumber, VolumeInode};
+use super::inode_table::InodeTable;
+use super::overlay_file::OverlayFile;
+use crate::{Volume, VolumeResult};
+
+/// Blobs above this size are read from a cache file.
+const LARGE_BYTES: u64 = 1 << 20;
+/// Limits on the number and total size of cache files. The newest file stays regardless of size.
+const OPEN_MAX: usize = 64;
+const CACHED_BYTES_MAX: u64 = 8 << 30;
+/// Limits on how many closed, committed files keep an overlay file, and for how long. Keeping the
+/// overlay file saves a copy when a file is rewritten repeatedly.
+pub(crate) const OVERLAYS_KEPT_MAX: usize = 32;
+pub(crate) const OVERLAY_KEPT: Duration = Duration::from_secs(5);
+/// Number of blobs of up to `LARGE_BYTES` cached in memory: at most 32 MiB in total.
+const MEMORY_MAX: NonZeroUsize = NonZeroUsize::new(32).expect("not zero");
+
+/// How much of a large file is read at a time.
+const READ_BYTES: u32 = 1 << 20;
+
+/// The blob caches and the registry of overlay files. See the module documentation.
+#[derive(Debug)]
+pub struct BlobCache {
+    dir: PathBuf,
+    open: Mutex<LruCache<Oid, (Arc<File>, u64)>>,
+    memory: Mutex<LruCache<Oid, Arc<Vec<u8>>>>,
+    /// The overlay files of the current run that exist on disk.
+    overlays: Mutex<BTreeMap<u64, Weak<OverlayFile>>>,
+    /// Overlay files of an earlier run that surviving programs may still write to. No inode refers
+    /// to an orphan.
+    pub(crate) orphans: Mutex<Vec<(PathBuf, File)>>,
+}
+
+impl BlobCache {
+    /// Creates an empty cache in `dir`, deleting any old cache files.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn new(dir: &Path) -> std::io::Result<Self> {
+        fs::create_dir_all(dir)?;
+        // Keep the directory itself: recreating a directory can fail on a full disk.
+        for e in fs::read_dir(dir)? {
+            fs::remove_file(e?.path())?;
+        }
+
+        Ok(Self {
+            dir: dir.to_owned(),
+            open: Mutex::new(descriptor_cache(OPEN_MAX)),
+            memory: Mutex::new(LruCache::new(MEMORY_MAX)),
+            overlays: Mutex::default(),
+            orphans: Mutex::default(),
+        })
+    }
+}
+
+/// Returns a cache for up to `wanted` open files, or fewer if descriptors are scarce.
+pub(crate) fn descriptor_cache<T>(wanted: usize) -> LruCache<Oid, T> {
+    LruCache::new(NonZeroUsize::new(cache_capacity(wanted)).unwrap_or(NonZeroUsize::MIN))
+}
+
+pub(crate) fn copy_range(bytes: &[u8], at: u64, len: u32) -> Vec<u8> {
+    let at = usize::try_from(at).unwrap_or(usize::MAX).min(bytes.len());
+    let end = at.saturating_add(len as usize).min(bytes.len());
+    bytes.get(at..end).unwrap_or_default().to_vec()
+}
+
+/// Reads `len` bytes at the offset `at`, or fewer if the file ends earlier.
+///
+/// # Errors
+/// Fails on an I/O error.
+pub fn read_at(file: &File, at: u64, len: u64) -> VolumeResult<Vec<u8>> {
+    let mut buf = vec![0; usize::try_from(len).map_err(std::io::Error::other)?];
+    let mut done = 0;
+    while let Some(unfilled) = buf.get_mut(done..)
+        && !unfilled.is_empty()
+    {
+        let n =
+            rustix::io::retry_on_intr(|| rustix::io::pread(file, &mut *unfilled, at + done as u64))
+                .map_err(std::io::Error::from)?;
+        if n == 0 {
+            break;
+        }
+        done += n;
+    }
+    buf.truncate(done);
+    Ok(buf)
+}
+
+impl Volume {
+    /// Reads up to `len` bytes at offset `at`.
+    ///
+    /// # Errors
+    /// Fails on an object store or I/O error.
+    pub fn read(&self, data: &InodeContent, at: u64, len: u32) -> VolumeResult<Vec<u8>> {
+        let size = data.len();
+        let want = u64::from(len).min(size.saturating_sub(at));
+        match data {
+            InodeContent::None => Ok(Vec::new()),
+            InodeContent::Memory(v) => Ok(copy_range(v, at, len)),
+            InodeContent::Overlay(s) => read_at(&*s.file()?, at, want),
+            InodeContent::Preview(preview) => {
+                let mut bytes = self.large.read_large(&preview.base_head, at, len)?;
+                patch::apply(&preview.patches, at, &mut bytes);
+                Ok(bytes)
+            }
+            InodeContent::Blob { id, chunked, .. } if *chunked => {
+                self.large.read_large(id, at, len)
+            }
+            InodeContent::Blob { id, len: size, .. } if *size > LARGE_BYTES => {
+                read_at(&*self.open_cache_file(id)?, at, want)
+            }
+            InodeContent::Blob { id, .. } => {
+                let cached = lock(&self.blobs.memory).get(id).cloned();
+                if let Some(bytes) = cached {
+                    return Ok(copy_range(&bytes, at, len));
+                }
+                let bytes = self.repo.get(id, ObjectKind::Blob)?;
+                lock(&self.blobs.memory).put(*id, bytes.clone());
+                Ok(copy_range(&bytes, at, len))
+            }
+        }
+    }
+
+    /// Returns the git id that the content of a large file would have as a small file.
+    ///
+    /// # Errors
+    /// Fails if this node does not have all of the content.
+    pub fn hash_as_blob(&self, head: &Oid) -> VolumeResult<Oid> {
+        let len = self.large.manifest_head(head)?.len;
+        let mut hasher = gix_hash::hasher(gix_hash::Kind::Sha1);
+        hasher.update(&gix_object::encode::loose_header(ObjectKind::Blob, len));
+        for at in (0..len).step_by(READ_BYTES as usize) {
+            hasher.update(&self.large.read_large(head, at, READ_BYTES)?);
+        }
+        // As in `id_of`, a detected collision attack gives the null id.
+        Ok(hasher
+            .try_finalize()
+            .unwrap_or_else(|_| Oid::null(gix_hash::Kind::Sha1)))
+    }
+
+    fn lock_cache_files(&self) -> MutexGuard<'_, LruCache<Oid, (Arc<File>, u64)>> {
+        lock(&self.blobs.open)
+    }
+
+    /// Returns the cache file of a blob, creating the file if needed.
+    fn open_cache_file(&self, id: &Oid) -> VolumeResult<Arc<File>> {
+        if let Some((f, _)) = self.lock_cache_files().get(id) {
+            return Ok(f.clone());
+        }
+        let path = self.blobs.dir.join(id.to_string());
+        let bytes = self.repo.get(id, ObjectKind::Blob)?;
+        let mut t = tempfile::NamedTempFile::new_in(&self.blobs.dir)?;
+        t.write_all(&bytes)?;
+        let mut all = self.lock_cache_files();
+        if let Some((f, _)) = all.get(id) {
+            return Ok(f.clone());
+        }
+        t.persist(&path).map_err(|e| e.error)?;
+        self.register_cache_file(&mut all, *id, &path, bytes.len() as u64)
+    }
+
+    /// Registers a cache file and evicts the least recently used files over the limits.
+    fn register_cache_file(
+        &self,
+        all: &mut LruCache<Oid, (Arc<File>, u64)>,
+        id: Oid,
+        path: &Path,
+        len: u64,
+    ) -> VolumeResult<Arc<File>> {
+        let f = Arc::new(File::open(path)?);
+        let pushed_out = all.push(id, (f.clone(), len)).map(|(old, _)| old);
+        let mut gone = Vec::from_iter(pushed_out.filter(|old| *old != id));
+        let mut sum: u64 = all.iter().map(|(_, (_, len))| len).sum();
+        while sum > CACHED_BYTES_MAX
+            && all.len() > 1
+            && let Some((old, (_, len))) = all.pop_lru()
+        {
+            sum -= len;
+            gone.push(old);
+        }
+        for old in gone {
+            // Current readers keep a valid descriptor.
+            fs::remove_file(self.blobs.dir.join(old.to_string()))?;
+        }
+        Ok(f)
+    }
+
+    /// Drops blobs from the caches in memory and on the disk.
+    pub(crate) fn drop_cached_blobs(&self, ids: &HashSet<Oid>) -> VolumeResult<()> {
+        for id in ids {
+            lock(&self.blobs.memory).pop(id);
+            if self.lock_cache_files().pop(id).is_some() {
+                fs::remove_file(self.blobs.dir.join(id.to_string()))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether a blob has a cache file.
+    pub(crate) fn has_cache_file(&self, id: &Oid) -> bool {
+        self.lock_cache_files().contains(id)
+    }
+
+    /// Turns a blob's cache file into an overlay file, owned by a single inode.
+    pub(crate) fn move_cache_to_overlay(&self, id: &Oid) -> VolumeResult<Arc<OverlayFile>> {
+        self.open_cache_file(id)?;
+        let from = self.blobs.dir.join(id.to_string());
+        let number = self.next_overlay_number();
+        let mut all = self.lock_cache_files();
+        let moved = all.pop(id).is_some() && fs::rename(&from, self.overlay_path(number)).is_ok();
+        drop(all);
+        if !moved {
+            // A concurrent caller took the cache file first.
+            let bytes = self.repo.get(id, ObjectKind::Blob)?;
+            let overlay = OverlayFile::create(&self.overlay_dir(), number)?;
+            (&*overlay.writer()?).write_all(&bytes)?;
+            return Ok(self.adopt_overlay(overlay));
+        }
+        Ok(self.adopt_overlay(OverlayFile::open(&self.overlay_dir(), number)?))
+    }
+
+    fn adopt_overlay(&self, overlay: OverlayFile) -> Arc<OverlayFile> {
+        let overlay = Arc::new(overlay);
+        self.register_overlay(&overlay);
+        overlay
+    }
+
+    /// Registers an overlay file for deletion after the last reference is dropped.
+    pub(crate) fn register_overlay(&self, overlay: &Arc<OverlayFile>) {
+        let weak = Arc::downgrade(overlay);
+        self.overlays().insert(overlay.number, weak);
+    }
+
+    /// Turns an overlay file without writers into the cache file of blob `id`.
+    fn move_overlay_to_cache(&self, s: &OverlayFile, id: Oid) -> VolumeResult<()> {
+        let path = self.blobs.dir.join(id.to_string());
+        let len = s.len();
+        let mut all = self.lock_cache_files();
+        if len <= LARGE_BYTES || all.contains(&id) || s.loan().is_some() {
+            return Ok(());
+        }
+        s.move_to(&path)?;
+        self.overlays().remove(&s.number);
+        self.register_cache_file(&mut all, id, &path, len)?;
+        Ok(())
+    }
+
+    /// Returns whether an object is in the repository.
+    pub(crate) fn is_stored(&self, id: &Oid) -> VolumeResult<bool> {
+        Ok(self.repo.has(id)?)
+    }
+
+    /// Copies `data` into a new overlay file, without syncing.
+    pub(crate) fn copy_to_overlay(&self, data: &InodeContent) -> VolumeResult<Arc<OverlayFile>> {
+        let number = self.next_overlay_number();
+        let overlay = self.adopt_overlay(OverlayFile::create(&self.overlay_dir(), number)?);
+        let to = overlay.writer()?;
+        if let Some(head) = data.manifest() {
+            self.large.fetch_and_copy(&head, &to)?;
+            for patch in data.preview().iter().flat_map(|preview| &preview.patches) {
+                to.write_all_at(&patch.bytes, patch.at)?;
+            }
+            overlay.set_derived();
+            return Ok(overlay);
+        }
+
+        let mut at = 0;
+        loop {
+            let bytes = self.read(data, at, 1 << 20)?;
+            if bytes.is_empty() {
+                break;
+            }
+            (&*to).write_all(&bytes)?;
+            at += bytes.len() as u64;
+        }
+        Ok(overlay)
+    }
+
+    /// Reads a file's whole content for a commit.
+    ///
+    /// # Errors
+    /// Fails on an object store or I/O error.
+    pub(crate) fn snapshot(&self, data: &InodeContent) -> VolumeResult<Vec<u8>> {
+        if let InodeContent::Overlay(s) = data
+            && s.is_watched()
+        {
+            s.begin_snapshot()?;
+        }
+        self.read(data, 0, u32::MAX)
+    }
+
+    pub(crate) fn overlay_path(&self, number: u64) -> PathBuf {
+        self.overlay_dir().join(number.to_string())
+    }
+
+    fn overlays(&self) -> MutexGuard<'_, BTreeMap<u64, Weak<OverlayFile>>> {
+        lock(&self.blobs.overlays)
+    }
+
+    /// Syncs an overlay file and the overlay directory.
+    pub(crate) fn sync_overlay(&self, s: &OverlayFile) -> VolumeResult<()> {
+        // Open the directory first: a failed open can be retried, but a failed fsync poisons the
+        // journal.
+        let file = s.file()?;
+        let dir = open_with_eviction(|| File::open(self.overlay_dir()))?;
+        if let Err(e) = file.sync_data().and_then(|()| dir.sync_all()) {
+            self.journal
+                .poison(&format!("an fsync of an overlay file failed: {e}"));
+            return Err(e.into());
+        }
+        Ok(())
+    }
+
+    /// Deletes unreferenced overlay files. Syncs the journal first, so the entries that supersede
+    /// the files are durable.
+    pub(crate) fn sweep_overlays(&self) {
+        let left: Vec<u64> = {
+            let all = self.overlays();
+            let dead = all.iter().filter(|(_, s)| s.strong_count() == 0);
+            dead.map(|(n, _)| *n).collect()
+        };
+        if left.is_empty() {
+            return;
+        }
+        if let Err(e) = self.journal.sync(self.journal.last()) {
+            tracing::warn!(error = %e, "cannot sync the journal; keeping unused overlay files");
+            return;
+        }
+        for number in left {
+            self.overlays().remove(&number);
+            if let Err(e) = fs::remove_file(self.overlay_path(number)) {
+                tracing::warn!(error = %e, number, "cannot delete an overlay file");
+            }
+        }
+        self.large.restore_returned_containers();
+    }
+
+    /// Returns whether a file is closed and fully committed.
+    pub(crate) fn is_clean(table: &InodeTable, ino: InodeNumber) -> bool {
+        let is_clean = |i: &VolumeInode| {
+            let idle = i.opens == 0 && i.passthrough.is_none();
+            i.dirty.is_none() && !i.is_new && idle && !i.removed && !i.shown.blob.is_null()
+        };
+        table.inodes.get(&ino).is_some_and(is_clean) && !table.committing.contains(&ino)
+    }
+
+    /// Releases the overlay file of a closed, fully committed file.
+    pub(crate) fn release_overlay_if_clean(&self, table: &mut InodeTable, ino: InodeNumber) {
+        if !Self::is_clean(table, ino) {
+            return;
+        }
+        let Some(i) = table.inodes.get_mut(&ino) else {
+            return;
+        };
+        let Some(s) = i.data.overlay().filter(|s| !s.has_reservation()).cloned() else {
+            return;
+        };
+        let id = i.shown.blob;
+        let len = s.len();
+        let chunked = i.shown.kind == FileKind::Large;
+        if chunked && len <= PACKED_BYTES_MAX {
+            self.large.forget_superseded(ino);
+        } else if chunked && !s.is_frozen() {
+            self.large.queue_container_candidate(ino);
+            return;
+        }
+        if chunked && self.large.manifest_head(&id).is_ok() {
+            i.data = InodeContent::Blob { id, len, chunked };
+            return;
+        }
+        if !self.repo.has(&id).unwrap_or(false) {
+            // The blob is a merge result and exists only in the view's stage.
+            if let Some(o) = table.view.stage.staged(&id) {
+                i.data = InodeContent::Memory(o.data);
+            }
+            return;
+        }
+        i.data = InodeContent::Blob { id, len, chunked };
+        if let Err(e) = self.move_overlay_to_cache(&s, id) {
+            tracing::warn!(error = %e, "cannot move an overlay file to the cache");
+        }
+    }
+}

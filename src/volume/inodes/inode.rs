@@ -1,0 +1,535 @@
+//! In-memory inodes: the per-file state behind a mount.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use cellfs_base::clock;
+use cellfs_base::id::{FileId, Oid};
+use cellfs_base::name::EntryName;
+use cellfs_base::stamp::Dot;
+use cellfs_model::merge::visible::{EntryRole, VersionRef, VisibleEntry};
+use cellfs_model::record::model::{FileKind, oid_bytes};
+use serde::{Deserialize, Serialize};
+
+use super::overlay_file::OverlayFile;
+use super::preview_table::FilePreview;
+use crate::journal::JournalPatch;
+
+/// An inode number as seen by the kernel. Never reused while the node runs.
+pub type InodeNumber = u64;
+
+/// The root directory's number, fixed by FUSE.
+pub const ROOT_INO: InodeNumber = 1;
+
+/// Times and permissions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InodeAttr {
+    /// Permission bits.
+    pub mode: u32,
+    /// Owner; `None`: the owner of the mount.
+    pub uid: Option<u32>,
+    /// Group; `None`: the group of the mount.
+    pub gid: Option<u32>,
+    /// Modification time, nanoseconds since 1970.
+    pub mtime: i64,
+    /// Change time: local.
+    pub ctime: i64,
+    /// Access time: local, set only by `utimensat`.
+    pub atime: i64,
+}
+
+/// The location of the content of a regular file or symlink.
+#[derive(Debug, Clone, Default)]
+pub enum InodeContent {
+    /// No content, as for a directory.
+    #[default]
+    None,
+    /// In the store.
+    Blob {
+        /// The id of the blob or manifest head.
+        id: Oid,
+        /// File size in bytes.
+        len: u64,
+        /// Whether `id` is a manifest head rather than a plain blob.
+        chunked: bool,
+    },
+    /// In memory. Uncommitted writes are also in the journal.
+    Memory(Arc<Vec<u8>>),
+    /// In an overlay file.
+    Overlay(Arc<OverlayFile>),
+    /// A large file in the store, with a change that a peer has not committed yet.
+    Preview(Arc<FilePreview>),
+}
+
+impl InodeContent {
+    /// Returns the stored content of a version of the given kind.
+    pub(crate) fn stored(kind: FileKind, id: Oid, len: u64) -> Self {
+        let chunked = kind == FileKind::Large;
+        Self::Blob { id, len, chunked }
+    }
+
+    /// Size in bytes.
+    #[must_use]
+    pub fn len(&self) -> u64 {
+        match self {
+            Self::None => 0,
+            Self::Blob { len, .. } => *len,
+            Self::Memory(v) => v.len() as u64,
+            Self::Overlay(s) => s.len(),
+            Self::Preview(preview) => preview.len,
+        }
+    }
+
+    /// Returns the preview, if the content is one.
+    #[must_use]
+    pub fn preview(&self) -> Option<&Arc<FilePreview>> {
+        match self {
+            Self::Preview(preview) => Some(preview),
+            _ => None,
+        }
+    }
+
+    /// Returns the manifest head of the large file from which the content is read.
+    #[must_use]
+    pub fn manifest(&self) -> Option<Oid> {
+        match self {
+            Self::Blob { id, chunked, .. } if *chunked => Some(*id),
+            Self::Preview(preview) => Some(preview.base_head),
+            _ => None,
+        }
+    }
+
+    /// Returns the overlay file, if the content is in one.
+    pub(crate) fn overlay(&self) -> Option<&Arc<OverlayFile>> {
+        match self {
+            Self::Overlay(file) => Some(file),
+            _ => None,
+        }
+    }
+
+    /// Returns whether the content is in an overlay file.
+    #[must_use]
+    pub fn is_in_overlay(&self) -> bool {
+        matches!(self, Self::Overlay(_))
+    }
+
+    /// Whether there are no bytes.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+}
+
+/// A directory entry in the inode table, which takes precedence over the view.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ChildEntry {
+    /// The name refers to an inode.
+    Bound {
+        /// The inode.
+        ino: InodeNumber,
+        /// Number of the uncommitted journal entry that created the name, or 0 if the view has the
+        /// name.
+        since: u64,
+    },
+    /// The name was removed locally, and the removal is not committed yet.
+    Absent {
+        /// Number of the journal entry that removed the name.
+        since: u64,
+    },
+}
+
+impl ChildEntry {
+    /// Returns the number of the uncommitted journal entry, or 0 if the name matches the view.
+    #[must_use]
+    pub fn since(self) -> u64 {
+        match self {
+            Self::Bound { since, .. } | Self::Absent { since } => since,
+        }
+    }
+}
+
+/// Tracks an inode's uncommitted writes.
+#[derive(Debug, Clone, Copy)]
+pub struct DirtyState {
+    /// Time of the first uncommitted write, in milliseconds since 1970.
+    pub since_ms: u64,
+    /// The journal entries for the writes come after this entry number.
+    pub after_entry: u64,
+    /// The file was closed or fsynced after the last write, and is ready to commit.
+    pub flushed: bool,
+    /// The file was fsynced while dirty, so the synced content must not be lost.
+    pub synced: bool,
+    /// Write counter, used to detect concurrent writes.
+    pub generation: u64,
+}
+
+impl DirtyState {
+    /// Returns the state before the first write. `after_entry` is the last journal entry taken by a
+    /// commit.
+    #[must_use]
+    pub fn new(after_entry: u64) -> Self {
+        Self {
+            since_ms: clock::now_ms(),
+            after_entry,
+            flushed: false,
+            synced: false,
+            generation: 0,
+        }
+    }
+
+    /// Returns the state after a further write.
+    #[must_use]
+    pub fn after_write(self) -> Self {
+        Self {
+            flushed: false,
+            generation: self.generation + 1,
+            ..self
+        }
+    }
+}
+
+/// A hard link of an inode, in addition to the primary name.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct OtherName {
+    /// The directory.
+    pub dir: InodeNumber,
+    /// The entry name.
+    pub name: EntryName,
+    /// The file ids of the directory; a merged directory has several.
+    pub parents: Vec<FileId>,
+    /// Whether the entry owns the name or is shown as a conflict copy.
+    pub role: EntryRole,
+    /// The link records for the name. Empty if the file's own record holds the name.
+    pub link: Vec<VersionRef>,
+}
+
+/// The cached number of subdirectories of a directory.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SubdirCount {
+    /// The directory has not been listed since the last remote change.
+    #[default]
+    Unknown,
+    /// The exact count.
+    Count(u32),
+}
+
+impl SubdirCount {
+    /// Adjusts a known count after a subdirectory is added or removed.
+    pub fn adjust(&mut self, by: i32) {
+        if let Self::Count(n) = self {
+            *self = n.checked_add_signed(by).map_or(Self::Unknown, Self::Count);
+        }
+    }
+}
+
+/// The journaled baseline of a writable passthrough file.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PassthroughBinding {
+    /// The file.
+    pub id: FileId,
+    /// The versions that the content is based on.
+    pub base: Vec<Dot>,
+    /// The committed kind, which determines how `blob` is computed.
+    pub kind: FileKind,
+    /// The id of the committed blob or manifest head.
+    #[serde(with = "oid_bytes")]
+    pub blob: Oid,
+}
+
+/// State of an inode whose reads and writes go straight to the overlay file. Lasts while the file
+/// is open or a mapping may still exist.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct PassthroughState {
+    /// A program may write to the overlay file.
+    pub writable: bool,
+    /// The binding last written to the journal, if any.
+    pub binding: Option<PassthroughBinding>,
+    /// Number of the journal entry that must be durable before the first write.
+    pub entry: u64,
+}
+
+/// State of the kernel's page cache for a file.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PageCacheState {
+    /// Empty: the file was never opened.
+    #[default]
+    None,
+    /// Any cached pages are up to date.
+    Current,
+    /// Cached pages may be outdated.
+    Old,
+}
+
+/// Maximum number of previous versions remembered per inode.
+const PREVIOUS_VERSIONS_MAX: usize = 8;
+
+/// A file as known to the mounts. Serialized for the next process by [`crate::recovery::restart`].
+#[derive(Debug, Serialize, Deserialize)]
+pub struct VolumeInode {
+    /// The inode number.
+    pub ino: InodeNumber,
+    /// The file type.
+    pub kind: FileKind,
+    /// The view entry: ids, versions and primary name. [`cellfs_base::stamp::Dot::default`] is a
+    /// placeholder for the dot of the next commit.
+    pub shown: VisibleEntry,
+    /// Earlier versions that may still be in the view, oldest first.
+    pub previous_versions: Vec<VersionRef>,
+    /// Times and permissions.
+    pub attr: InodeAttr,
+    /// The directory and primary name described by [`Self::shown`], or `None` if no name is bound.
+    pub place: Option<(InodeNumber, EntryName)>,
+    /// Further hard links that have been looked up.
+    pub other_names: Vec<OtherName>,
+    /// Link count, including names not looked up. 0 once the inode is unlinked or superseded.
+    pub link_count: u32,
+    /// For a directory, the number of subdirectories.
+    pub subdirs: SubdirCount,
+    /// The content.
+    #[serde(skip)]
+    pub data: InodeContent,
+    /// Set while programs may have passthrough access to the overlay file.
+    pub passthrough: Option<Box<PassthroughState>>,
+    /// State of the kernel's page cache.
+    pub pages: PageCacheState,
+    /// In an ordered directory, the lease that a change needs.
+    #[serde(skip)]
+    pub lease: Option<cellfs_base::id::LeaseId>,
+    /// Set while the content has uncommitted writes.
+    #[serde(skip)]
+    pub dirty: Option<DirtyState>,
+    /// Created locally and not committed yet.
+    pub is_new: bool,
+    /// Unlinked locally. Further writes are discarded at the last close.
+    pub removed: bool,
+    /// Time of creation through a mount, in milliseconds since 1970, or 0 for a file from the view.
+    pub created_ms: u64,
+    /// FUSE lookup count, summed over the mounts.
+    pub lookups: u64,
+    /// Open handles.
+    pub opens: u32,
+    /// Open handles that may write.
+    pub writers: u32,
+    /// For a directory, the entries known to the kernel or changed since the last commit.
+    pub children: HashMap<EntryName, ChildEntry>,
+}
+
+impl VolumeInode {
+    /// Returns an unused inode for a view entry, without a name and without content.
+    #[must_use]
+    pub fn new(ino: InodeNumber, shown: VisibleEntry) -> Self {
+        Self {
+            ino,
+            kind: shown.kind.posix_kind(),
+            attr: attr_of(&shown),
+            shown,
+            previous_versions: Vec::new(),
+            place: None,
+            other_names: Vec::new(),
+            link_count: 1,
+            subdirs: SubdirCount::Unknown,
+            data: InodeContent::None,
+            passthrough: None,
+            pages: PageCacheState::None,
+            lease: None,
+            dirty: None,
+            is_new: false,
+            removed: false,
+            created_ms: 0,
+            lookups: 0,
+            opens: 0,
+            writers: 0,
+            children: HashMap::new(),
+        }
+    }
+
+    /// Returns the file id. A merged directory uses the smallest id.
+    #[must_use]
+    pub fn id(&self) -> FileId {
+        self.shown.id()
+    }
+
+    /// Returns the journal patch that precedes the first write. `blob` is the initial content, or
+    /// null for an empty file.
+    #[must_use]
+    pub fn open_patch(&self, blob: Oid) -> JournalPatch {
+        JournalPatch::Open {
+            id: self.id(),
+            base: self.shown.versions.iter().map(|v| v.content).collect(),
+            // The kind tells recovery whether `blob` is a manifest head.
+            kind: if blob.is_null() {
+                self.kind
+            } else {
+                self.shown.kind
+            },
+            blob,
+        }
+    }
+
+    /// Saves the current versions before the content or the location changes.
+    pub fn remember_versions(&mut self) {
+        for v in &self.shown.versions {
+            if !self.previous_versions.contains(v) {
+                self.previous_versions.reserve_exact(1);
+                self.previous_versions.push(*v);
+            }
+        }
+        let over = self
+            .previous_versions
+            .len()
+            .saturating_sub(PREVIOUS_VERSIONS_MAX);
+        self.previous_versions.drain(..over);
+    }
+
+    /// Makes the given hard link the primary name, on which operations act.
+    pub fn set_primary_name(&mut self, dir: InodeNumber, name: &EntryName) {
+        let Some(at) = self.find_other(dir, name) else {
+            return;
+        };
+        let new = self.other_names.swap_remove(at);
+        if let Some((dir, name)) = self.place.take() {
+            self.other_names.push(OtherName {
+                dir,
+                name,
+                parents: std::mem::take(&mut self.shown.parents),
+                role: std::mem::replace(&mut self.shown.role, EntryRole::Main),
+                link: std::mem::take(&mut self.shown.link_records),
+            });
+        }
+        self.assign_primary_name(new);
+    }
+
+    /// Returns whether the file has further hard links, in the view or only locally. A name removed
+    /// from the view stays bound during a write.
+    #[must_use]
+    pub fn has_other_names(&self) -> bool {
+        self.link_count > 1 || !self.other_names.is_empty()
+    }
+
+    fn find_other(&self, dir: InodeNumber, name: &EntryName) -> Option<usize> {
+        let is = |o: &OtherName| o.dir == dir && o.name == *name;
+        self.other_names.iter().position(is)
+    }
+
+    fn assign_primary_name(&mut self, new: OtherName) {
+        self.shown.name = new.name.clone();
+        self.shown.parents = new.parents;
+        self.shown.role = new.role;
+        self.shown.link_records = new.link;
+        self.place = Some((new.dir, new.name));
+    }
+
+    /// Removes a name. If the name was primary, promotes a remaining known name.
+    pub fn unbind(&mut self, dir: InodeNumber, name: &EntryName) {
+        if let Some(at) = self.find_other(dir, name) {
+            self.other_names.swap_remove(at);
+        } else if matches!(&self.place, Some((d, n)) if *d == dir && n == name) {
+            self.place = None;
+            if let Some(next) = self.other_names.pop() {
+                self.assign_primary_name(next);
+            }
+        }
+    }
+
+    /// Iterates over the known names.
+    pub fn places(&self) -> impl Iterator<Item = (InodeNumber, &EntryName)> {
+        let first = self.place.iter().map(|(d, n)| (*d, n));
+        first.chain(self.other_names.iter().map(|o| (o.dir, &o.name)))
+    }
+
+    /// Iterates over the dots of the inode's versions and link records.
+    pub fn dots_mut(&mut self) -> impl Iterator<Item = &mut Dot> {
+        let links = self.other_names.iter_mut().flat_map(|o| &mut o.link);
+        let own = self
+            .shown
+            .versions
+            .iter_mut()
+            .chain(&mut self.shown.link_records);
+        own.chain(links)
+            .flat_map(|v| [&mut v.content, &mut v.location])
+    }
+
+    /// Returns whether programs can write to the overlay file without a FUSE request.
+    #[must_use]
+    pub fn is_write_passthrough(&self) -> bool {
+        self.passthrough.as_ref().is_some_and(|d| d.writable)
+    }
+
+    /// Returns whether the inode is unreferenced and can be dropped without losing data.
+    #[must_use]
+    pub fn is_idle(&self) -> bool {
+        self.lookups == 0
+            && self.opens == 0
+            && self.passthrough.is_none()
+            && self.ino != ROOT_INO
+            && self.children.is_empty()
+            && (self.removed || (self.dirty.is_none() && !self.is_new))
+    }
+}
+
+/// Inodes by number. The inodes are boxed because up to half of a hash map's slots are unused.
+#[derive(Debug, Default)]
+pub struct InodeMap(HashMap<InodeNumber, Box<VolumeInode>>);
+
+impl InodeMap {
+    /// Returns the inode with number `ino`.
+    #[must_use]
+    pub fn get(&self, ino: &InodeNumber) -> Option<&VolumeInode> {
+        self.0.get(ino).map(|i| &**i)
+    }
+
+    /// Returns the inode with number `ino` for modification.
+    pub fn get_mut(&mut self, ino: &InodeNumber) -> Option<&mut VolumeInode> {
+        self.0.get_mut(ino).map(|i| &mut **i)
+    }
+
+    /// Returns whether inode `ino` exists.
+    #[must_use]
+    pub fn contains_key(&self, ino: &InodeNumber) -> bool {
+        self.0.contains_key(ino)
+    }
+
+    /// Inserts an inode, replacing any inode with the same number.
+    pub fn insert(&mut self, ino: InodeNumber, mut inode: VolumeInode) {
+        inode.shown.versions.shrink_to_fit();
+        self.0.insert(ino, Box::new(inode));
+    }
+
+    /// Removes and returns an inode.
+    pub fn remove(&mut self, ino: &InodeNumber) -> Option<VolumeInode> {
+        self.0.remove(ino).map(|i| *i)
+    }
+
+    /// Iterates over the inodes for modification, in arbitrary order.
+    pub fn values_mut(&mut self) -> impl Iterator<Item = &mut VolumeInode> {
+        self.0.values_mut().map(|i| &mut **i)
+    }
+
+    /// Iterates over the inodes in arbitrary order.
+    pub fn values(&self) -> impl Iterator<Item = &VolumeInode> {
+        self.0.values().map(|i| &**i)
+    }
+}
+
+#[cfg(test)]
+impl std::ops::Index<&InodeNumber> for InodeMap {
+    type Output = VolumeInode;
+
+    fn index(&self, ino: &InodeNumber) -> &VolumeInode {
+        &self.0[ino]
+    }
+}
+
+// Size matters: the table holds every inode that the kernel has cached.
+const _: () = assert!(size_of::<VolumeInode>() <= 640);
+
+pub(super) fn attr_of(s: &VisibleEntry) -> InodeAttr {
+    InodeAttr {
+        mode: s.mode,
+        uid: s.uid,
+        gid: s.gid,
+        mtime: s.mtime,
+        ctime: s.mtime,
+        atime: s.mtime,
+    }
+}

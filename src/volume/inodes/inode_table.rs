@@ -1,0 +1,612 @@
+//! The inode table behind the mounts: inodes, names that differ from the view, and uncommitted
+//! changes.
+//!
+//! Invariant: a mount shows the view plus the names and content recorded in the table. An inode's
+//! content changes only by writes through a mount and by remote appends; any other remote version
+//! gets a new inode. A single mutex in [`crate::Volume`] guards the table and is never held while
+//! waiting for the kernel, an fsync or the network.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::num::NonZeroUsize;
+use std::sync::Arc;
+
+use cellfs_base::id::LeaseId;
+use cellfs_base::id::{FileId, Oid};
+use cellfs_base::name::EntryName;
+use cellfs_base::stamp::Dot;
+use cellfs_model::merge::visible::{EntryRole, VisibleEntry, default_mode};
+use cellfs_model::record::cache::TrieCache;
+use cellfs_model::record::change::RecordChange;
+use cellfs_model::record::model::{FileKind, oid_bytes};
+use cellfs_storage::git::objects::{ObjectKind, id_of};
+use cellfs_storage::git::repo::BareRepo;
+use lru::LruCache;
+use serde::{Deserialize, Serialize};
+
+use super::finished_writes::FinishedWrites;
+use super::growth_checks::GrowthChecks;
+use super::inode::{ChildEntry, InodeContent, InodeMap, InodeNumber, ROOT_INO, VolumeInode};
+use super::name_change::NameChange;
+use super::overlay_file::OverlayFile;
+use super::preview_table::PreviewTable;
+use crate::error::VolumeError;
+use crate::history::counters::BranchCounters;
+use crate::history::view::View;
+use crate::inodes::waiting::WaitingFiles;
+
+/// The stores that lookups read, in addition to the inode table.
+#[derive(Debug, Clone, Copy)]
+pub struct LookupContext<'a> {
+    /// The repository.
+    pub repo: &'a BareRepo,
+    /// Decoded records.
+    pub cache: &'a TrieCache,
+}
+
+/// A kernel cache entry that must be invalidated.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum CacheInvalidation {
+    /// A directory entry.
+    Entry {
+        /// The directory.
+        dir: InodeNumber,
+        /// The entry name.
+        name: EntryName,
+    },
+    /// Times and permissions of an inode.
+    Attr {
+        /// The inode.
+        ino: InodeNumber,
+    },
+    /// Times and permissions, and the bytes of a file or the listing of a directory.
+    Content {
+        /// The inode.
+        ino: InodeNumber,
+    },
+    /// The end of a file that grew on another node; see [`super::size_holds`].
+    Grown {
+        /// The inode.
+        ino: InodeNumber,
+        /// The new length.
+        len: u64,
+        /// Cached content before this offset is still valid.
+        from: u64,
+    },
+    /// Nothing to invalidate, but programs that watch the name must get an event.
+    Changed(Box<NameChange>),
+}
+
+impl CacheInvalidation {
+    /// Wraps a change for watchers.
+    #[must_use]
+    pub fn changed(change: NameChange) -> Self {
+        Self::Changed(Box::new(change))
+    }
+}
+
+/// An uncommitted change and the journal entry that holds the change.
+#[derive(Debug, Clone)]
+pub struct PendingChange {
+    /// Number of the journal entry.
+    pub entry: u64,
+    /// The change.
+    pub change: RecordChange,
+    /// The lease, if the change is in an ordered directory.
+    pub lease: Option<LeaseId>,
+}
+
+/// An entry in a directory listing.
+#[derive(Debug)]
+pub struct ListedEntry {
+    /// The name.
+    pub name: EntryName,
+    /// The file type.
+    pub kind: FileKind,
+    /// The inode, if the name is bound.
+    pub ino: Option<InodeNumber>,
+    /// The view entry, if the name is not bound.
+    pub shown: Option<VisibleEntry>,
+}
+
+/// The inodes and uncommitted changes of a volume. See the module documentation.
+#[derive(Debug)]
+pub struct InodeTable {
+    /// What the folders show: the shared view, and the commits that wait for the voters.
+    pub view: View,
+    /// Inodes by number.
+    pub inodes: InodeMap,
+    /// The inode for a file id, while the inode is bound or can be rebound.
+    pub by_id: HashMap<FileId, InodeNumber>,
+    /// Metadata changes for the next commit, in order.
+    pub pending: Vec<PendingChange>,
+    /// Inodes with uncommitted writes.
+    pub dirty: BTreeSet<InodeNumber>,
+    /// The dirty inodes whose commit waits for a rename to a local name.
+    pub(crate) waiting: WaitingFiles,
+    /// The dirty inodes with writes that clients must see.
+    pub(crate) finished: FinishedWrites,
+    /// Number of the last journal entry when the latest commit started.
+    pub last_taken_entry: u64,
+    /// A batch was taken and is not in the view yet.
+    pub has_batch_in_flight: bool,
+    /// Inodes in the commit in progress.
+    pub committing: BTreeSet<InodeNumber>,
+    /// Inodes open for passthrough writes.
+    pub write_passthrough: BTreeSet<InodeNumber>,
+    /// Inodes with content in the commit in progress, with the kind and object id once computed.
+    pub committing_blobs: HashMap<InodeNumber, Option<(FileKind, Oid)>>,
+    /// The inode through which a file was last written. Superseded versions and conflict copies
+    /// share the file's id, but only one inode per id may have uncommitted content.
+    pub writing: HashMap<FileId, InodeNumber>,
+    /// Files whose content a pending change sets. The same commit takes no further content for the
+    /// files.
+    pub rewritten: HashSet<FileId>,
+    /// Inodes with uncommitted name or attribute changes. The inodes may hold placeholder dots.
+    pub touched: HashSet<InodeNumber>,
+    /// Names that differ from the view, keyed by the journal entry of the change.
+    pub overrides: BTreeMap<u64, Vec<(InodeNumber, EntryName)>>,
+    /// Names that changed remotely during a local write and still need reconciling.
+    pub stale: HashSet<(InodeNumber, EntryName)>,
+    /// Counters of the current run's branch.
+    pub counters: BranchCounters,
+    /// The last head record in the journal.
+    pub last_committed: Option<crate::journal::HeadRecord>,
+    /// The state that the root's attributes were read from.
+    pub root_attr_state: Option<cellfs_model::record::state::RecordState>,
+    /// Names recently vacated by an unlink or a rename.
+    pub vacated: LruCache<(InodeNumber, EntryName), VacatedName>,
+    /// Inodes forgotten by the kernel whose numbers or times cannot be derived from the view.
+    pub(crate) forgotten: LruCache<FileId, ForgottenInode>,
+    pub(crate) next_ino: InodeNumber,
+    pub(crate) growth: GrowthChecks,
+    pub(crate) previews: PreviewTable,
+    /// The locks of programs.
+    pub locks: super::locks::LockTable,
+    pub(crate) databases: super::database_table::DatabaseTable,
+    pub(crate) ordered: super::ordering::OrderedState,
+}
+
+/// The file that last occupied a vacated name.
+#[derive(Debug, Clone)]
+pub struct VacatedName {
+    /// The file's view entry.
+    pub shown: VisibleEntry,
+    /// The rename destination, or `None` if the file was unlinked.
+    pub moved: Option<(InodeNumber, EntryName)>,
+    /// When, in milliseconds since 1970.
+    pub at_ms: u64,
+    /// The last commit that changed the mode, the owner or an extended attribute.
+    pub attributes_set: Option<Dot>,
+    /// The length of the file.
+    pub len: u64,
+}
+
+/// Local-only attributes of an inode that the kernel has forgotten. The kernel evicts inodes at
+/// will, and programs must not notice.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct ForgottenInode {
+    /// The inode number.
+    pub(super) ino: InodeNumber,
+    /// The content at eviction. Different content gets a different inode.
+    #[serde(with = "oid_bytes")]
+    blob: Oid,
+    /// Access time.
+    pub(super) atime: i64,
+    /// Change time.
+    pub(super) ctime: i64,
+}
+
+/// Maximum number of `ForgottenInode` entries, at about 100 bytes per entry.
+const FORGOTTEN_MAX: NonZeroUsize = NonZeroUsize::new(1 << 18).expect("not 0");
+
+/// Start of the sequentially allocated inode numbers. Lower numbers are hashes.
+pub(crate) const FIRST_FRESH: InodeNumber = 1 << 63;
+
+/// Maximum number of remembered vacated names.
+const VACATED_MAX: NonZeroUsize = NonZeroUsize::new(256).expect("256");
+
+impl InodeTable {
+    /// Creates a table with only the root inode.
+    #[must_use]
+    pub fn new(view: View, counters: BranchCounters) -> Self {
+        let mut table = Self {
+            view,
+            inodes: InodeMap::default(),
+            by_id: HashMap::new(),
+            pending: Vec::new(),
+            dirty: BTreeSet::new(),
+            waiting: WaitingFiles::default(),
+            finished: FinishedWrites::default(),
+            last_taken_entry: 0,
+            has_batch_in_flight: false,
+            committing: BTreeSet::new(),
+            write_passthrough: BTreeSet::new(),
+            committing_blobs: HashMap::new(),
+            writing: HashMap::new(),
+            rewritten: HashSet::new(),
+            touched: HashSet::new(),
+            overrides: BTreeMap::new(),
+            stale: HashSet::new(),
+            counters,
+            last_committed: None,
+            root_attr_state: None,
+            vacated: LruCache::new(VACATED_MAX),
+            forgotten: LruCache::unbounded(),
+            next_ino: FIRST_FRESH,
+            growth: GrowthChecks::default(),
+            previews: PreviewTable::default(),
+            locks: Default::default(),
+            databases: Default::default(),
+            ordered: Default::default(),
+        };
+        table.inodes.insert(ROOT_INO, root_inode());
+        table.by_id.insert(FileId::ROOT, ROOT_INO);
+        table
+    }
+
+    /// Returns a lower bound on the numbers of journal entries with uncommitted changes.
+    pub(crate) fn first_uncommitted_entry(&self) -> u64 {
+        if !self.committing.is_empty() {
+            return 0;
+        }
+        let bytes = self.dirty.iter().filter_map(|i| self.inodes.get(i)?.dirty);
+        let bytes = bytes.map(|d| d.after_entry + 1).min();
+        let changes = self.pending.iter().map(|p| p.entry).min();
+        bytes.into_iter().chain(changes).min().unwrap_or(u64::MAX)
+    }
+
+    /// Allocates an unused inode number.
+    pub fn fresh_ino(&mut self) -> InodeNumber {
+        self.next_ino += 1;
+        self.next_ino
+    }
+
+    /// Returns the inode number for a view entry: stable across lookups, and different for a new
+    /// version.
+    pub(super) fn ino_for(&mut self, s: &VisibleEntry) -> InodeNumber {
+        let ino = stable_ino(s);
+        if self.inodes.contains_key(&ino) {
+            return self.fresh_ino();
+        }
+        ino
+    }
+
+    /// Takes the number, atime and ctime of a forgotten inode, if the content is unchanged.
+    pub(super) fn take_forgotten(&mut self, s: &VisibleEntry) -> Option<ForgottenInode> {
+        let f = self.forgotten.pop(&s.id())?;
+        let matches = f.blob == s.blob && !self.inodes.contains_key(&f.ino);
+        matches.then_some(f)
+    }
+
+    fn save_forgotten(&mut self, gone: &VolumeInode) {
+        let times = [gone.attr.atime, gone.attr.ctime];
+        let is_derivable = gone.ino < FIRST_FRESH && times == [gone.attr.mtime; 2];
+        if gone.removed || gone.place.is_none() || is_derivable || gone.data.preview().is_some() {
+            return;
+        }
+        while self.forgotten.len() >= FORGOTTEN_MAX.get() {
+            self.forgotten.pop_lru();
+        }
+        let f = ForgottenInode {
+            ino: gone.ino,
+            blob: gone.shown.blob,
+            atime: gone.attr.atime,
+            ctime: gone.attr.ctime,
+        };
+        self.forgotten.put(gone.id(), f);
+    }
+
+    /// Allocates an id for a new file.
+    pub fn allocate_file_id(&mut self) -> FileId {
+        self.counters.allocate_file_id()
+    }
+
+    /// Returns the inode for a number received from the kernel.
+    ///
+    /// # Errors
+    /// Fails with `ESTALE` if the inode does not exist.
+    pub fn inode(&self, ino: InodeNumber) -> Result<&VolumeInode, VolumeError> {
+        self.inodes.get(&ino).ok_or(VolumeError::Stale)
+    }
+
+    /// Returns an inode for modification.
+    ///
+    /// # Errors
+    /// Fails with `ESTALE` if the inode does not exist.
+    pub fn inode_mut(&mut self, ino: InodeNumber) -> Result<&mut VolumeInode, VolumeError> {
+        self.inodes.get_mut(&ino).ok_or(VolumeError::Stale)
+    }
+
+    /// Returns the overlay file of an inode, if it has one.
+    pub(crate) fn overlay_of(&self, ino: InodeNumber) -> Option<&Arc<OverlayFile>> {
+        self.inodes.get(&ino)?.data.overlay()
+    }
+
+    /// Marks a name as differing from the view since a journal entry.
+    pub fn set_child(&mut self, dir: InodeNumber, name: EntryName, child: ChildEntry) {
+        let names = self.overrides.entry(child.since()).or_default();
+        names.push((dir, name.clone()));
+        if let Some(d) = self.inodes.get_mut(&dir) {
+            d.children.insert(name, child);
+        }
+    }
+
+    /// Records changes of a journal entry for the next commit.
+    pub fn queue_changes(
+        &mut self,
+        entry: u64,
+        lease: Option<LeaseId>,
+        changes: Vec<RecordChange>,
+    ) {
+        for change in changes {
+            if let RecordChange::Write { id, .. } = &change {
+                self.rewritten.insert(*id);
+            }
+            self.pending.push(PendingChange {
+                entry,
+                change,
+                lease,
+            });
+        }
+    }
+
+    /// Drops `n` kernel references to an inode.
+    pub fn forget(&mut self, ino: InodeNumber, n: u64) {
+        if let Some(i) = self.inodes.get_mut(&ino) {
+            i.lookups = i.lookups.saturating_sub(n);
+        }
+        self.drop_if_idle(ino);
+    }
+
+    /// Frees the in-memory content of a closed, committed file. The caller must have checked that
+    /// the content equals the inode's blob.
+    fn free_buffer(&mut self, ino: InodeNumber) {
+        if let Some(i) = self.inodes.get_mut(&ino) && let InodeContent::Memory(bytes) = &i.data
+&& i.dirty.is_none() && !i.is_new && !i.removed && i.opens == 0 && !self.committing.contains(&ino)
+// A merge result exists only in the view's stage and cannot be reread from the store.
+&& self.view.stage.staged(&i.shown.blob).is_none()
+        {
+            i.data = InodeContent::stored(i.shown.kind, i.shown.blob, bytes.len() as u64);
+        }
+    }
+
+    /// Frees an inode's buffer if the buffer is still `written`, which was committed as `blob`.
+    pub(crate) fn free_buffer_after_commit(
+        &mut self,
+        ino: InodeNumber,
+        written: &InodeContent,
+        blob: Oid,
+    ) {
+        if let Some(i) = self.inodes.get(&ino).filter(|i| i.shown.blob == blob)
+            && let (InodeContent::Memory(now), InodeContent::Memory(then)) = (&i.data, written)
+            && Arc::ptr_eq(now, then)
+        {
+            self.free_buffer(ino);
+        }
+    }
+
+    /// Frees the buffer of a file that was committed while still open.
+    pub fn free_buffer_after_close(&mut self, ino: InodeNumber) {
+        if let Some(i) = self.inodes.get(&ino)
+            && let InodeContent::Memory(bytes) = &i.data
+            && i.dirty.is_none()
+            && i.opens == 0
+            && self.view.stage.staged(&i.shown.blob).is_none()
+            && id_of(ObjectKind::Blob, bytes) == i.shown.blob
+        {
+            self.free_buffer(ino);
+        }
+    }
+
+    /// Removes an idle inode, then any ancestors that become idle.
+    pub fn drop_if_idle(&mut self, ino: InodeNumber) {
+        let mut at = ino;
+        while let Some(i) = self.inodes.get(&at) {
+            let bound_by_journal = i.places().any(|(d, n)| {
+                let c = self.inodes.get(&d).and_then(|d| d.children.get(n));
+                c.is_some_and(|c| c.since() > 0)
+            });
+            let busy = self.committing.contains(&at) || self.touched.contains(&at);
+            if !i.is_idle() || bound_by_journal || busy {
+                return;
+            }
+            let id = i.id();
+            let Some(gone) = self.inodes.remove(&at) else {
+                return;
+            };
+            if self.by_id.get(&id) == Some(&at) {
+                self.by_id.remove(&id);
+            }
+            self.save_forgotten(&gone);
+            self.ordered.revoked.remove(&at);
+            for o in &gone.other_names {
+                self.remove_child(o.dir, &o.name, at);
+                self.drop_if_idle(o.dir);
+            }
+            let Some((dir, name)) = gone.place else {
+                return;
+            };
+            self.remove_child(dir, &name, at);
+            at = dir;
+        }
+    }
+
+    /// Removes a directory's cached entry if the entry refers to inode `to`.
+    pub(crate) fn remove_child(&mut self, dir: InodeNumber, name: &EntryName, to: InodeNumber) {
+        if let Some(d) = self.inodes.get_mut(&dir)
+            && matches!(d.children.get(name), Some(ChildEntry::Bound { ino, .. }) if *ino == to)
+        {
+            d.children.remove(name);
+        }
+    }
+
+    /// Replaces the placeholder dots of touched inodes with the commit's dot.
+    pub fn resolve_placeholder_dots(&mut self, dot: Dot) {
+        for ino in std::mem::take(&mut self.touched) {
+            if let Some(i) = self.inodes.get_mut(&ino) {
+                for d in i.dots_mut().filter(|d| **d == Dot::default()) {
+                    *d = dot;
+                }
+            }
+        }
+    }
+
+    /// Returns whether the view includes an inode's creation, names and attributes.
+    #[must_use]
+    pub fn is_metadata_committed(&self, ino: InodeNumber) -> bool {
+        let born = self.inodes.get(&ino).is_some_and(|i| i.is_new);
+        !born && !self.committing.contains(&ino) && !self.touched.contains(&ino)
+    }
+
+    /// Returns a different inode of the same file with uncommitted content, if any.
+    #[must_use]
+    pub fn other_writer(&self, ino: InodeNumber) -> Option<InodeNumber> {
+        let id = self.inodes.get(&ino)?.id();
+        self.writer_of(id).filter(|other| *other != ino)
+    }
+
+    /// Returns the inode that holds a file's uncommitted next version, if any.
+    #[must_use]
+    pub fn writer_of(&self, id: FileId) -> Option<InodeNumber> {
+        let ino = *self.writing.get(&id)?;
+        let i = self.inodes.get(&ino)?;
+        let waits = i.dirty.is_some() || self.committing.contains(&ino);
+        (waits && i.id() == id && !i.removed).then_some(ino)
+    }
+
+    pub(crate) fn is_being_written(&self, ino: InodeNumber) -> bool {
+        let is_unsettled = |i: &VolumeInode| (i.dirty.is_some() || i.is_new) && !i.removed;
+        let unsettled = self.inodes.get(&ino).is_some_and(is_unsettled);
+        unsettled || self.committing.contains(&ino) || self.touched.contains(&ino)
+    }
+
+    /// Updates a directory's times after an entry is added or removed.
+    pub fn touch_dir(&mut self, dir: InodeNumber, now: i64) {
+        if let Some(d) = self.inodes.get_mut(&dir) {
+            d.attr.mtime = now;
+            d.attr.ctime = now;
+            self.touched.insert(dir);
+        }
+    }
+
+    /// Records a local unlink of an inode's primary name. After the last name is gone, the content
+    /// stays only for open handles.
+    pub fn mark_removed(&mut self, ino: InodeNumber, now: i64) {
+        if let Some(i) = self.inodes.get_mut(&ino) {
+            if i.has_other_names() {
+                if let Some((dir, name)) = i.place.clone() {
+                    i.unbind(dir, &name);
+                }
+                i.link_count = i.link_count.saturating_sub(1).max(1);
+                i.attr.ctime = now;
+                self.touched.insert(ino);
+                return;
+            }
+            i.removed = true;
+            i.link_count = 0;
+            i.place = None;
+            i.dirty = None;
+            i.attr.ctime = now;
+        }
+        self.dirty.remove(&ino);
+        self.drop_if_idle(ino);
+    }
+
+    /// Records a local rename of an inode.
+    pub fn mark_moved(&mut self, ino: InodeNumber, dir: InodeNumber, name: EntryName, now: i64) {
+        let parents = self.inodes.get(&dir).map(|d| d.shown.dirs.clone());
+        let Some(i) = self.inodes.get_mut(&ino) else {
+            return;
+        };
+        i.remember_versions();
+        i.place = Some((dir, name.clone()));
+        i.attr.ctime = now;
+        i.shown.name = name;
+        i.shown.role = EntryRole::Main;
+        i.shown.parents = parents.unwrap_or_default();
+        // The entry may have combined several files or links. A rename keeps only the first.
+        let first = i.shown.versions.first().map(|v| v.id);
+        i.shown.versions.retain(|v| Some(v.id) == first);
+        i.shown.link_records.truncate(1);
+        let moved = match i.shown.link_records.as_mut_slice() {
+            [] => i.shown.versions.as_mut_slice(),
+            link => link,
+        };
+        for v in moved {
+            v.location = Dot::default();
+        }
+        self.touched.insert(ino);
+    }
+
+    /// Returns the number of files with uncommitted changes.
+    #[must_use]
+    pub fn dirty_count(&self) -> usize {
+        let mut all: BTreeSet<FileId> = self.pending.iter().filter_map(|p| p.change.id()).collect();
+        let inos = self.dirty.iter().chain(&self.committing);
+        all.extend(inos.filter_map(|i| Some(self.inodes.get(i)?.id())));
+        all.len()
+            + self
+                .ordered
+                .proposal
+                .as_ref()
+                .map_or(0, |it| it.commits.len())
+    }
+}
+
+/// Derives an inode number from a directory's id, or from a file's id and versions. The upper half
+/// of the range is reserved for [`InodeTable::fresh_ino`].
+#[must_use]
+pub fn stable_ino(s: &VisibleEntry) -> InodeNumber {
+    let mut h = blake3::Hasher::new();
+    match s.dirs.first() {
+        Some(d) => {
+            h.update(&d.as_u128().to_le_bytes());
+        }
+        None => {
+            for v in &s.versions {
+                h.update(&v.id.as_u128().to_le_bytes());
+                h.update(&v.content.branch.0.to_le_bytes());
+                h.update(&v.content.seq.to_le_bytes());
+            }
+        }
+    }
+    let mut b = [0; 8];
+    h.finalize_xof().fill(&mut b);
+    (u64::from_le_bytes(b) >> 1).max(ROOT_INO + 1)
+}
+
+fn root_inode() -> VolumeInode {
+    let shown = VisibleEntry {
+        name: EntryName::new(b"root").expect("the literal is a valid entry name"),
+        role: EntryRole::Main,
+        dirs: vec![FileId::ROOT],
+        kind: FileKind::Dir,
+        blob: null_oid(),
+        mode: default_mode(FileKind::Dir),
+        mtime: 0,
+        uid: None,
+        gid: None,
+        parents: Vec::new(),
+        versions: Vec::new(),
+        merged: false,
+        link_records: Vec::new(),
+        links: 0,
+        xattrs: BTreeMap::new(),
+    };
+    VolumeInode {
+        lookups: 1,
+        ..VolumeInode::new(ROOT_INO, shown)
+    }
+}
+
+/// Returns the null object id, which means no content.
+#[must_use]
+pub fn null_oid() -> Oid {
+    Oid::null(gix_hash::Kind::Sha1)
+}
+
+/// Wraps bytes as in-memory inode content.
+#[must_use]
+pub fn memory(bytes: Vec<u8>) -> InodeContent {
+    InodeContent::Memory(Arc::new(bytes))
+}

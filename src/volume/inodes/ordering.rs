@@ -1,0 +1,125 @@
+//! What the inode table knows about ordered directories: which inodes need a lease, and the pending proposal.
+//!
+//! Lock order: the inode table, then the board. Threads: any, under the lock of the inode table.
+
+use std::collections::{BTreeSet, HashSet};
+use std::sync::{Arc, Mutex};
+
+use cellfs_base::id::{FileId, LeaseId};
+use cellfs_base::name::EntryName;
+use cellfs_base::path::VolumePath;
+use cellfs_base::sync::lock;
+use cellfs_model::lease::{LeaseRefusal, OrderedDirectory};
+use cellfs_model::record::model::FileKind;
+
+use crate::error::VolumeError;
+use crate::history::store::ViewSource;
+use crate::history::view::View;
+use crate::inodes::inode::{InodeNumber, ROOT_INO, VolumeInode};
+use crate::inodes::inode_table::InodeTable;
+
+pub mod board;
+pub(crate) mod proposal;
+
+/// The part of the inode table that concerns ordered directories.
+#[derive(Debug, Default)]
+pub(crate) struct OrderedState {
+    pub(crate) board: Arc<board::LeaseBoard>,
+    /// No directory lies in another.
+    pub(crate) directories: Vec<OrderedDirectory>,
+    pub(crate) proposal: Option<proposal::PendingProposal>,
+    /// Open files whose writes were set aside. Every further request fails.
+    pub(crate) revoked: HashSet<InodeNumber>,
+}
+
+impl InodeTable {
+    /// Returns the view without the commits that the voters have yet to accept.
+    #[must_use]
+    pub fn shared_view(&self) -> &View {
+        self.ordered
+            .proposal
+            .as_ref()
+            .map_or(&self.view, |it| &it.shared)
+    }
+
+    /// Returns the lease that changes of an inode need.
+    ///
+    /// # Errors
+    /// Fails if the inode's writes were set aside.
+    pub fn lease_of(&self, ino: InodeNumber) -> Result<Option<LeaseId>, VolumeError> {
+        if self.ordered.revoked.contains(&ino) {
+            return Err(LeaseRefusal::SetAside.into());
+        }
+        Ok(self.inodes.get(&ino).and_then(|it| it.lease))
+    }
+
+    /// Returns the lease of an entry that has, or is to get, a name in a directory.
+    pub(crate) fn lease_at(
+        &self,
+        dir: InodeNumber,
+        name: &EntryName,
+        kind: FileKind,
+    ) -> Option<LeaseId> {
+        let inherited = self.inodes.get(&dir)?.lease;
+        if inherited.is_some() || kind != FileKind::Dir || self.ordered.directories.is_empty() {
+            return inherited;
+        }
+        let path = self.path_in_folder(dir)?.join(name);
+        let found = self.ordered.directories.iter().find(|it| it.path == path);
+        found.map(|it| it.lease)
+    }
+
+    /// Returns whether a name is an ordered directory, or a directory above an ordered directory.
+    pub(crate) fn leads_to_ordered(&self, dir: InodeNumber, name: &EntryName) -> bool {
+        let directories = &self.ordered.directories;
+        let path = || Some(self.path_in_folder(dir)?.join(name));
+        !directories.is_empty()
+            && path().is_some_and(|path| directories.iter().any(|it| it.path.starts_with(&path)))
+    }
+
+    /// Returns the path of an inode, unless the inode or an ancestor has lost its name.
+    pub(crate) fn path_in_folder(&self, ino: InodeNumber) -> Option<VolumePath> {
+        let names = self.path_of(ino);
+        let mut at = ino;
+        for _ in &names {
+            at = self.inodes.get(&at)?.place.as_ref()?.0;
+        }
+        (at == ROOT_INO).then(|| VolumePath::from_names(&names))
+    }
+
+    /// Returns the first lease that any of the files has.
+    pub(crate) fn lease_of_files(&self, mut ids: impl Iterator<Item = FileId>) -> Option<LeaseId> {
+        if self.ordered.directories.is_empty() {
+            return None;
+        }
+        ids.find_map(|id| self.inodes.get(self.by_id.get(&id)?)?.lease)
+    }
+
+    /// Returns the leases whose directories have changes that no commit has taken.
+    pub(crate) fn uncommitted_leases(&self) -> BTreeSet<LeaseId> {
+        if self.ordered.directories.is_empty() {
+            return BTreeSet::new();
+        }
+        let written = self
+            .dirty
+            .iter()
+            .filter_map(|ino| self.inodes.get(ino)?.lease);
+        written
+            .chain(self.pending.iter().filter_map(|it| it.lease))
+            .collect()
+    }
+
+    /// Returns whether a commit of changes in ordered directories is being written.
+    pub(crate) fn is_committing_ordered(&self) -> bool {
+        let is_ordered = |it: &VolumeInode| it.lease.is_some();
+        self.committing
+            .iter()
+            .any(|ino| self.inodes.get(ino).is_some_and(is_ordered))
+    }
+}
+
+impl ViewSource for Mutex<InodeTable> {
+    fn current_view(&self) -> View {
+        lock(self).shared_view().clone()
+    }
+}

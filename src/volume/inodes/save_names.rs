@@ -1,0 +1,119 @@
+//! Recognizes the names that programs give to the extra files of a save. All functions are pure.
+
+use bstr::ByteSlice;
+
+/// The prefix and suffix that editors put around a document's name for a backup, a lock, an undo
+/// history or unsaved changes.
+const COMPANION_MARKS: [(&str, &str); 8] = [
+    ("", "~"),
+    ("", ".un~"),
+    ("", ".save"),
+    ("", ".kate-swp"),
+    ("", "___jb_tmp___"),
+    ("", "___jb_old___"),
+    ("#", "#"),
+    (".#", ""),
+];
+
+/// Programs hide an extra file behind a dot, unless the document's name has the dot already.
+fn with_and_without_dot(name: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::once(name).chain(name.strip_prefix(b"."))
+}
+
+/// Returns the names of the documents for which an editor would create the file `name`.
+pub(crate) fn companion_originals(name: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let marked = COMPANION_MARKS.iter().filter_map(move |(prefix, suffix)| {
+        name.strip_prefix(prefix.as_bytes())?
+            .strip_suffix(suffix.as_bytes())
+    });
+    // vim counts down from `.swp` for further swap files, and tests the directory with `.swx`.
+    let swapped = match name {
+        [original @ .., b'.', b's', b'w', b'g'..=b'p' | b'x'] => Some(original),
+        _ => None,
+    };
+    marked.chain(swapped).flat_map(with_and_without_dot)
+}
+
+/// Returns whether a word looks like the part of a name that `mkstemp` fills in.
+fn is_random(word: &[u8]) -> bool {
+    let is_odd_pair = |pair: &[u8]| {
+        matches!(
+            pair,
+            [b'a'..=b'z', b'A'..=b'Z']
+                | [b'A'..=b'Z', b'A'..=b'Z', b'a'..=b'z']
+                | [b'0'..=b'9', b'a'..=b'z' | b'A'..=b'Z']
+        )
+    };
+    word.iter().all(u8::is_ascii_alphanumeric)
+        && word.windows(2).chain(word.windows(3)).any(is_odd_pair)
+}
+
+/// Returns whether a name is of the kind that a program makes up for one save, and never uses again.
+pub(crate) fn is_generated_name(name: &[u8]) -> bool {
+    match (name.rsplit_once_str("."), name) {
+        (Some((_, extension)), _) => {
+            extension.starts_with(b"goutputstream-")
+                || (6..=10).contains(&extension.len()) && is_random(extension)
+        }
+        (None, [b's', b'e', b'd', random @ ..]) => random.len() == 6,
+        (None, [b't', b'm', b'p', random @ ..]) => random.len() >= 6,
+        // `perl -i`
+        (None, _) => name.len() == 8 && is_random(name),
+    }
+}
+
+/// Returns whether a name is of the kind that programs choose for a file that they will rename.
+pub(crate) fn is_temporary_name(name: &[u8]) -> bool {
+    let mut extensions = name.split(|byte| *byte == b'.').skip(1);
+    is_generated_name(name)
+        || name == b"tmp"
+        || name.ends_with(b".new")
+        || name.ends_with(b".temp")
+        || extensions.any(|it| it.starts_with(b"tmp") && it != b"tmpl")
+}
+
+/// Returns the names that a temporary file such as `.env.tmp` may be meant for.
+pub(crate) fn temporary_originals(name: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let end = if is_temporary_name(name) {
+        name.len()
+    } else {
+        0
+    };
+    let dots = (1..end).filter(move |at| name[*at] == b'.');
+    dots.flat_map(move |at| with_and_without_dot(&name[..at]))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_of_editors_lead_to_their_document() {
+        let leads_to = |name: &str, original: &str| {
+            companion_originals(name.as_bytes()).any(|it| it == original.as_bytes())
+        };
+        for name in ".env~ .env.swp .env.swo ..env.swp .env.un~ #.env# .#.env".split(' ') {
+            assert!(leads_to(name, ".env"), "{name}");
+        }
+        assert!(leads_to(".key.pem.swp", "key.pem"));
+        for name in [".env", ".env.example", ".env.swf", ".env.local"] {
+            assert!(!leads_to(name, ".env"), "{name}");
+        }
+    }
+
+    #[test]
+    fn temporary_names_differ_from_documents() {
+        let temporary = "sedAb3xYz tmpq_1x9abc tmp.Xa81LmnOpq .env.tmp .env.new .env.tmp.412 \
+                         .env.k3JdQa XXa1bQrT .tmpAbCdEf .goutputstream-4Q2ZK1";
+        for name in temporary.split_whitespace() {
+            assert!(is_temporary_name(name.as_bytes()), "{name}");
+        }
+        let documents = "notes.txt new new.txt .env.sample .env.example Makefile README \
+                         page.tmpl data.sqlite3 tmpl.html sedan";
+        for name in documents.split_whitespace() {
+            assert!(!is_temporary_name(name.as_bytes()), "{name}");
+        }
+        assert!(temporary_originals(b".key.pem.k3JdQa").any(|it| it == b"key.pem"));
+        assert_eq!(temporary_originals(b".env.example").count(), 0);
+    }
+}

@@ -1,0 +1,218 @@
+//! Keeps a new file out of commits for a moment, because a rename may still make the file local.
+//!
+//! A waiting file is in the journal like any other, so `fsync` and recovery work as usual. The file
+//! is neither committed nor hashed. Whoever asks for the file by a command or over HTTP ends the wait.
+//!
+//! Invariant: a waiting file shares no uncommitted name change with a file that does not wait, so
+//! the wait delays nothing else. Threads: any, under the lock of the inode table.
+
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+use cellfs_base::name::EntryName;
+use cellfs_base::path::VolumePath;
+
+use super::save_names::is_temporary_name;
+use crate::inodes::inode::InodeNumber;
+use crate::inodes::inode_table::InodeTable;
+
+/// Leaves the worker time to start the commit within one second.
+const WAIT: Duration = Duration::from_millis(950);
+/// A flush lets a file with a temporary name reach this age, at which a quick save is over.
+const RUNNING_SAVE_MS: u64 = 200;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum WaitPhase {
+    /// The creator is still writing. An open file is not due before this deadline anyway.
+    Writing(Instant),
+    /// The file's first `fsync`, or its rename to a local name, is running.
+    Paused,
+    /// The file was closed or synced, and is committed at this deadline.
+    Finished(Instant),
+}
+
+#[derive(Clone, Copy, Debug)]
+struct FileWait {
+    phase: WaitPhase,
+    /// The name is derived from a local name, like `.env.tmp`.
+    is_for_local_name: bool,
+}
+
+/// The new files whose commit waits. Pure: callers pass in the time.
+#[derive(Debug, Default)]
+pub(crate) struct WaitingFiles {
+    files: HashMap<InodeNumber, FileWait>,
+    /// When a user last asked for all writes to be committed, in milliseconds since 1970.
+    pub(crate) last_flush_ms: u64,
+}
+
+impl WaitingFiles {
+    /// Starts the wait of a file that was just created.
+    pub(crate) fn begin(&mut self, ino: InodeNumber, is_for_local_name: bool, now: Instant) {
+        let wait = FileWait {
+            phase: WaitPhase::Writing(now + WAIT),
+            is_for_local_name,
+        };
+        self.files.insert(ino, wait);
+    }
+
+    /// Returns whether a file must stay out of a commit at `now`.
+    pub(crate) fn holds(&self, ino: InodeNumber, now: Instant) -> bool {
+        self.files.get(&ino).is_some_and(|wait| match wait.phase {
+            WaitPhase::Writing(deadline) | WaitPhase::Finished(deadline) => now < deadline,
+            WaitPhase::Paused => true,
+        })
+    }
+
+    /// Returns whether a file has waited and is still in no commit.
+    pub(crate) fn contains(&self, ino: InodeNumber) -> bool {
+        self.files.contains_key(&ino)
+    }
+
+    /// Returns whether a waiting file is evidently the next version of a local file.
+    pub(crate) fn is_for_local_name(&self, ino: InodeNumber) -> bool {
+        self.files.get(&ino).is_some_and(|it| it.is_for_local_name)
+    }
+
+    /// Counts the wait from the first close, so that a long write does not use the wait up.
+    pub(crate) fn note_close(&mut self, ino: InodeNumber, now: Instant) {
+        if self.pause_if_writing(ino) {
+            self.resume(ino, now);
+        }
+    }
+
+    /// Like [`Self::pause`], but only before the first close or `fsync`. Returns whether it paused.
+    pub(crate) fn pause_if_writing(&mut self, ino: InodeNumber) -> bool {
+        let phase = self.files.get(&ino).map(|wait| wait.phase);
+        let is_writing = matches!(phase, Some(WaitPhase::Writing(_)));
+        if is_writing {
+            self.pause(ino);
+        }
+        is_writing
+    }
+
+    /// Holds a waiting file until [`Self::resume`].
+    pub(crate) fn pause(&mut self, ino: InodeNumber) {
+        if let Some(wait) = self.files.get_mut(&ino) {
+            wait.phase = WaitPhase::Paused;
+        }
+    }
+
+    /// Starts the final period of a paused wait.
+    pub(crate) fn resume(&mut self, ino: InodeNumber, now: Instant) {
+        if let Some(wait) = self.files.get_mut(&ino) {
+            wait.phase = WaitPhase::Finished(now + WAIT);
+        }
+    }
+
+    /// Lets the next commit take a file.
+    pub(crate) fn end(&mut self, ino: InodeNumber) {
+        self.files.remove(&ino);
+    }
+
+    /// Lets the next commit take every file.
+    pub(crate) fn end_all(&mut self, now_ms: u64) {
+        self.files.clear();
+        self.last_flush_ms = now_ms;
+    }
+
+    /// Ends the waits that are over at `now`, and those of files without uncommitted content.
+    pub(crate) fn expire(&mut self, now: Instant, is_dirty: impl Fn(&InodeNumber) -> bool) {
+        self.files.retain(|ino, wait| {
+            is_dirty(ino) && !matches!(wait.phase, WaitPhase::Finished(deadline) if deadline <= now)
+        });
+    }
+
+    /// Returns when the next finished file is due.
+    pub(crate) fn next_deadline(&self) -> Option<Instant> {
+        let deadlines = self.files.values().filter_map(|wait| match wait.phase {
+            WaitPhase::Finished(deadline) => Some(deadline),
+            WaitPhase::Writing(_) | WaitPhase::Paused => None,
+        });
+        deadlines.min()
+    }
+}
+
+impl InodeTable {
+    fn end_waits(&mut self, is_wanted: impl Fn(&[EntryName], &FileWait) -> bool) {
+        let mut files = std::mem::take(&mut self.waiting.files);
+        files.retain(|ino, wait| !is_wanted(&self.path_of(*ino), wait));
+        self.waiting.files = files;
+    }
+
+    /// Returns whether a program is probably about to rename a waiting file.
+    pub(crate) fn is_running_save(&self, ino: InodeNumber, now_ms: u64) -> bool {
+        let inode = self.inodes.get(&ino).filter(|_| self.waiting.contains(ino));
+        inode.is_some_and(|inode| {
+            !inode.removed
+                && now_ms.abs_diff(inode.created_ms) < RUNNING_SAVE_MS
+                && is_temporary_name(inode.shown.name.as_bytes())
+        })
+    }
+
+    /// Returns the waiting files at or below `path`.
+    pub(crate) fn waiting_below(&self, path: &VolumePath) -> Vec<InodeNumber> {
+        let top = path.names();
+        let files = self.waiting.files.keys().copied();
+        files
+            .filter(|ino| self.path_of(*ino).starts_with(&top))
+            .collect()
+    }
+
+    /// Ends the waits of the files that a client of `path` expects to find. A client of a directory
+    /// sits out the waits of its temporary files.
+    pub(crate) fn end_waits_for_client(&mut self, path: &VolumePath) {
+        let top = path.names();
+        self.end_waits(|names, _| match names.strip_prefix(top.as_slice()) {
+            Some([.., name]) => !is_temporary_name(name.as_bytes()),
+            Some([]) => true,
+            None => false,
+        });
+    }
+
+    /// Ends the waits that an `fsync` of a file or directory promises to other nodes.
+    pub(crate) fn end_waits_for_fsync(&mut self, ino: InodeNumber) {
+        let synced = self.path_of(ino);
+        self.end_waits(|names, wait| {
+            let below = names.strip_prefix(synced.as_slice());
+            !wait.is_for_local_name && below.is_some_and(|below| below.len() <= 1)
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_wait_counts_from_the_first_close_and_never_restarts() {
+        let mut waiting = WaitingFiles::default();
+        let start = Instant::now();
+        let at = |ms| start + Duration::from_millis(ms);
+        waiting.begin(7, false, at(0));
+        assert!(waiting.holds(7, at(900)) && !waiting.holds(8, at(0)));
+        assert!(!waiting.holds(7, at(1000)), "an open file is not delayed");
+        waiting.expire(at(5000), |_| true);
+        waiting.note_close(7, at(5000));
+        waiting.note_close(7, at(5800));
+        assert!(!waiting.pause_if_writing(7));
+        assert!(waiting.holds(7, at(5900)) && !waiting.holds(7, at(6000)));
+        assert_eq!(waiting.next_deadline(), Some(at(5950)));
+        waiting.expire(at(6000), |_| true);
+        assert_eq!(waiting.next_deadline(), None);
+    }
+
+    #[test]
+    fn a_slow_fsync_does_not_use_up_the_wait() {
+        let mut waiting = WaitingFiles::default();
+        let start = Instant::now();
+        let at = |ms| start + Duration::from_millis(ms);
+        waiting.begin(7, false, at(0));
+        assert!(waiting.pause_if_writing(7));
+        waiting.note_close(7, at(10));
+        waiting.expire(at(3000), |_| true);
+        assert!(waiting.holds(7, at(3000)));
+        waiting.resume(7, at(3000));
+        assert!(waiting.holds(7, at(3900)) && !waiting.holds(7, at(4000)));
+    }
+}

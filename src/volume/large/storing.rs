@@ -1,0 +1,154 @@
+//! Stores the content of a written file for a commit: as a blob, in packs, or as a container.
+//!
+//! These steps read blobs and create overlay files, so they need the whole volume. Each `threshold`
+//! is the large-file threshold set for the file's path, if any. Threads: the worker, and recovery.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use cellfs_base::id::Oid;
+use cellfs_base::limit::FILE_BYTES_MAX;
+use cellfs_base::sync::lock;
+use cellfs_model::record::model::FileKind;
+use cellfs_storage::chunk::{ChunkedFile, PACKED_BYTES_MAX, cut};
+use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
+
+use super::{hash_overlay, put_manifest};
+use crate::error::VolumeError;
+use crate::inodes::inode::InodeContent;
+use crate::inodes::overlay_file::OverlayFile;
+use crate::{Volume, VolumeResult};
+
+impl Volume {
+    /// Stores content for the next commit, in the stage or in the chunk store. Returns the kind and
+    /// the object id.
+    ///
+    /// # Errors
+    /// Fails on an I/O or store error. The call can be retried.
+    pub(crate) fn store_content(
+        &self,
+        stage: &dyn ObjectStore,
+        kind: FileKind,
+        threshold: Option<u64>,
+        data: &InodeContent,
+        prehashed: Option<&ChunkedFile>,
+    ) -> VolumeResult<(FileKind, Oid)> {
+        match data {
+            InodeContent::Blob { id, chunked, .. } if *chunked => {
+                return Ok((FileKind::Large, *id));
+            }
+            InodeContent::Overlay(_) | InodeContent::Memory(_)
+                if self.large.is_large(kind, threshold, data) && data.len() <= PACKED_BYTES_MAX =>
+            {
+                return Ok((
+                    FileKind::Large,
+                    self.large.store_packed(stage, &self.snapshot(data)?)?,
+                ));
+            }
+            InodeContent::Overlay(overlay) if self.large.is_large(kind, threshold, data) => {
+                return Ok((
+                    FileKind::Large,
+                    self.store_and_retain(stage, overlay, prehashed)?,
+                ));
+            }
+            // Large content can be in memory, for example after a merge.
+            InodeContent::Memory(_) if self.large.is_large(kind, threshold, data) => {
+                let overlay = self.copy_to_overlay(data)?;
+                return Ok((
+                    FileKind::Large,
+                    self.store_and_retain(stage, &overlay, None)?,
+                ));
+            }
+            _ => {}
+        }
+        if data.len() > FILE_BYTES_MAX {
+            return Err(VolumeError::TooLarge(FILE_BYTES_MAX));
+        }
+
+        let id = stage.put(ObjectKind::Blob, self.snapshot(data)?)?;
+        // The stage drops content that the repository has, even if that copy has rotted.
+        if !matches!(data, InodeContent::Blob { .. }) && self.repo.is_unreadable(&id) {
+            self.repo.add_spare_blob(&self.snapshot(data)?)?;
+        }
+        Ok((kind, id))
+    }
+
+    /// Stores a large file and marks the file as retained, even if cached-only before: no peer has
+    /// promised to keep a local write.
+    fn store_and_retain(
+        &self,
+        stage: &dyn ObjectStore,
+        overlay: &Arc<OverlayFile>,
+        prehashed: Option<&ChunkedFile>,
+    ) -> VolumeResult<Oid> {
+        let head = self.put_large(stage, overlay, prehashed)?;
+        self.large.mark_retained(&head)?;
+        Ok(head)
+    }
+
+    fn put_large(
+        &self,
+        stage: &dyn ObjectStore,
+        overlay: &Arc<OverlayFile>,
+        prehashed: Option<&ChunkedFile>,
+    ) -> VolumeResult<Oid> {
+        // Eviction may have removed shared chunks since the prehash.
+        if let Some(chunked_file) = prehashed
+            && self
+                .chunks()?
+                .missing_chunks(&chunked_file.chunks, 1)
+                .is_empty()
+        {
+            return Ok(put_manifest(stage, chunked_file)?);
+        }
+        if let Some((_, head)) = overlay.container_id()
+            && self.repo.has(&head)?
+        {
+            return Ok(head);
+        }
+        if overlay.is_frozen() {
+            let generation = overlay.prehash_generation();
+            let chunked_file = match overlay.prehash_result() {
+                Some(known) => known,
+                None => Arc::new(hash_overlay(overlay, &|| true)?),
+            };
+            match self.make_container(overlay, generation, &chunked_file) {
+                Ok(true) => {
+                    self.large.has_duplicates.store(true, Ordering::Relaxed);
+                    return Ok(put_manifest(stage, &chunked_file)?);
+                }
+                Ok(false) => {}
+                Err(e) if e.is_full() => return Err(e),
+                Err(e) => {
+                    tracing::warn!(error = %e, "cannot create a container; storing the large file in packs");
+                }
+            }
+        }
+        Ok(put_manifest(
+            stage,
+            &self.large.store_chunks(overlay, &|| true)?,
+        )?)
+    }
+
+    /// Like `store_content`, for a full disk: computes the object id but leaves large content in
+    /// the overlay file.
+    pub(crate) fn store_provisionally(
+        &self,
+        stage: &dyn ObjectStore,
+        kind: FileKind,
+        threshold: Option<u64>,
+        data: &InodeContent,
+    ) -> VolumeResult<(FileKind, Oid)> {
+        let overlay = match data {
+            InodeContent::Overlay(overlay) if self.large.is_large(kind, threshold, data) => overlay,
+            // There is no disk space for an overlay file to chunk.
+            InodeContent::Memory(bytes) => {
+                return Ok((kind, stage.put(ObjectKind::Blob, bytes.as_ref().clone())?));
+            }
+            _ => return self.store_content(stage, kind, threshold, data, None),
+        };
+        let head = put_manifest(stage, &cut::chunk_file(&*overlay.file()?)?)?;
+        lock(&self.large.provisional).insert(head, overlay.clone());
+        Ok((FileKind::Large, head))
+    }
+}

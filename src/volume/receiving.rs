@@ -1,0 +1,8 @@
+//! Moves the inode table and the mounts to a new view, and shows the previews of other nodes.
+//!
+//! The worker calls this module after it has admitted heads or made a commit.
+
+pub(crate) mod growth;
+pub(crate) mod preview;
+pub(crate) mod reconcile;
+pub(crate) mod refresh;

@@ -1,0 +1,7 @@
+//! Opens what an earlier process has left: after a stop, a crash or a restart, or on a full disk.
+
+pub(crate) mod disk_full;
+pub mod offline;
+pub mod recover;
+pub mod restart;
+pub(crate) mod startup;

@@ -1,0 +1,61 @@
+//! Recovers a volume when it is opened: at once ([`super::recover`]), or when the disk has space
+//! again ([`super::disk_full`]). Threads: the one that opens the volume, before the worker starts.
+
+use std::sync::Arc;
+
+use cellfs_base::clock;
+
+use super::disk_full;
+use super::recover::temporary::keep_temporary_files_local;
+use super::recover::{PreviousRunState, finish, read_head_refs, restore_objects};
+use crate::error::VolumeError;
+use crate::journal::RecoveredJournal;
+use crate::{Volume, VolumeResult};
+
+/// Recovers a volume from the journal. On a full disk, defers the steps that need space.
+pub(crate) fn recover(volume: &Volume, found: RecoveredJournal) -> VolumeResult<()> {
+    if found.torn_bytes > 0 {
+        tracing::info!(
+            bytes = found.torn_bytes,
+            "truncated an incomplete entry at the end of the journal"
+        );
+    }
+    if let Some(d) = &found.damage {
+        tracing::error!(volume = %volume.name(), "{d}");
+        volume.journal_damage.get_or_init(|| d.to_string());
+    }
+
+    let mut left = PreviousRunState {
+        refs: read_head_refs(volume.repo.path()),
+        overlay: volume.overlay_dir(),
+        len_max: volume.large_files().file_bytes_max(),
+        now_ns: clock::now_ns(),
+        recovered: found,
+    };
+    restore_objects(volume, &left.recovered)?;
+    // A node must start on a full disk too.
+    if let Err(error) = keep_temporary_files_local(volume, &mut left) {
+        tracing::warn!(volume = %volume.name(), %error, "cannot keep the temporary files of an interrupted save on this node");
+    }
+
+    let waits_for_space = |e: &VolumeError| {
+        let waits = e.is_full() && left.recovered.damage.is_none();
+        if waits {
+            tracing::error!(volume = %volume.name(), error = %e, "the disk is full; the volume rejects writes until space is freed");
+        }
+        waits
+    };
+    let (done, counters) = match left.commit(volume) {
+        Err(e) if waits_for_space(&e) => return disk_full::recover_in_memory(volume, left),
+        done => done?,
+    };
+    done.install(&mut volume.lock(), counters);
+    volume.removals()?;
+    match finish(volume, &left, done.recovered_files) {
+        Err(e) if waits_for_space(&e) => {
+            disk_full::defer_recovery(volume, disk_full::DeferredRecovery::Cleanup(Arc::new(left)));
+            Ok(())
+        }
+        done => done,
+    }
+}

@@ -1,0 +1,266 @@
+//! Runs the cuts, purges and prunes of [`crate::removal`] in the volume: on the right thread, and
+//! together with the journal, the inode table and the caches, which also hold removed content.
+//!
+//! Invariant: in a prune the journal loses its old entries first, because recovery would store their
+//! objects again. Threads: any that may block, and the worker.
+
+use std::collections::{BTreeSet, HashSet};
+use std::sync::Arc;
+
+use cellfs_base::id::Oid;
+use cellfs_model::lifetime::VersionVector;
+use cellfs_model::record::model::FileKind;
+use cellfs_model::record::removal::HistoryRemovals;
+use cellfs_model::record::removal::findings::UnlistedVersion;
+use cellfs_storage::git::prune;
+use cellfs_storage::git::repo::PrunePermit;
+
+use super::{
+    CutPlan, HistoryRule, HistoryUsage, LocalHistoryPlan, MirrorPosition, PurgePlan,
+    PurgeSelection, RunningPrune, UsedContent, git_blob,
+};
+use crate::committing::worker::VolumeWorker;
+use crate::error::VolumeError;
+use crate::history::view::View;
+use crate::history::writer::CommitWriter;
+use crate::inodes::inode::InodeContent;
+use crate::large::evict::KnownFilesFn;
+use crate::{Volume, VolumeResult};
+
+impl Volume {
+    /// Returns the cuts and purges of the view.
+    ///
+    /// # Errors
+    /// Fails if a note cannot be read.
+    pub fn removals(&self) -> VolumeResult<Arc<HistoryRemovals>> {
+        self.remover.removals()
+    }
+
+    /// Finds the cut that `rule` asks for at `now_ms`, and that passes none of `mirrors`. The point
+    /// lies within each of `limits`: the expired commits of other members.
+    ///
+    /// # Errors
+    /// Fails if the history cannot be read.
+    pub fn plan_cut(
+        &self,
+        rule: &HistoryRule,
+        now_ms: u64,
+        mirrors: &[MirrorPosition],
+        limits: &[VersionVector],
+    ) -> VolumeResult<CutPlan> {
+        // Only on the worker do the view and the removals belong together.
+        let (view, removals) = self.run_on_worker(|it| (it.volume.view(), it.volume.removals()))?;
+        self.remover
+            .plan_cut(view, removals?, rule, now_ms, mirrors, limits)
+    }
+
+    /// Measures what the repository keeps under a plan.
+    ///
+    /// # Errors
+    /// Fails if the history cannot be read.
+    pub fn measure_history(&self, plan: &CutPlan) -> VolumeResult<HistoryUsage> {
+        let kept = self.remover.complete_plan(plan)?;
+        self.flush_held()?;
+        self.remover.measure(plan, kept)
+    }
+
+    /// Commits a plan. Returns `false` if the plan removes nothing or is outdated.
+    ///
+    /// # Errors
+    /// Fails on an object store or journal error, without any effect.
+    pub fn commit_cut(&self, plan: &CutPlan) -> VolumeResult<bool> {
+        let kept = self.remover.complete_plan(plan)?;
+        let planned = plan.removals.clone();
+        if kept.cut.absent.is_empty() || kept.cut.points.is_empty() {
+            return Ok(false);
+        }
+        self.run_on_worker(move |worker| worker.volume.remover.commit_cut(worker, &planned, kept))?
+    }
+
+    /// Commits all writes, and lists what a purge would remove.
+    ///
+    /// # Errors
+    /// Fails if the history cannot be read.
+    pub fn plan_purge(&self, selection: &PurgeSelection) -> VolumeResult<PurgePlan> {
+        self.flush_all()?;
+        self.remover.plan_purge(selection)
+    }
+
+    /// Commits a plan. Returns `false` if the selection has other content by now.
+    ///
+    /// # Errors
+    /// Fails on an object store or journal error, without any effect.
+    pub fn commit_purge(&self, selection: PurgeSelection, plan: PurgePlan) -> VolumeResult<bool> {
+        let commit =
+            move |it: &mut VolumeWorker<'_>| it.volume.remover.commit_purge(it, &selection, &plan);
+        // Nodes apply a purge as it arrives, so it cannot wait for the voters.
+        let done = self.ordered().commit_with(BTreeSet::new(), commit).map_err(|error| match error {
+            VolumeError::NeedsLeases(_) => VolumeError::BreaksOrder(
+                "the purge would remove a current file of an ordered directory; delete or replace that file first".to_owned(),
+            ),
+            other => other,
+        });
+        self.wait_for_invalidations();
+        done
+    }
+
+    /// Commits that a user has accepted versions which stay after a purge.
+    ///
+    /// # Errors
+    /// Fails on an object store or journal error, without any effect.
+    pub fn commit_acceptance(&self, versions: BTreeSet<UnlistedVersion>) -> VolumeResult<()> {
+        self.run_on_worker(|worker| worker.volume.remover.commit_acceptance(worker, versions))?
+    }
+
+    /// Returns whether the repository has objects that a cut or purge removes.
+    ///
+    /// # Errors
+    /// Fails if the repository cannot be read.
+    pub fn needs_prune(&self) -> VolumeResult<bool> {
+        self.remover.needs_prune(|| self.used_contents())
+    }
+
+    /// Prunes for `removals`, which the view had, and keeps the commits of `spared`. `known` lists
+    /// the manifests of all stored large files. Returns `false` if the view has other removals by
+    /// now, or waits for a commit that applies a purge.
+    ///
+    /// # Errors
+    /// Fails on an I/O or git error, or with [`VolumeError::Busy`]. Nothing needed is lost.
+    pub fn prune(
+        &self,
+        removals: Arc<HistoryRemovals>,
+        known: KnownFilesFn,
+        spared: &LocalHistoryPlan,
+    ) -> VolumeResult<bool> {
+        let _no_repack = prune::lock(&self.repo);
+        let expected = removals.clone();
+        let begin = self.run_on_worker(move |worker| worker.begin_prune_phase(&expected))??;
+        let Some((view, journal_start)) = begin else {
+            return Ok(false);
+        };
+        let large = [known(), self.large.retained_files()].concat();
+        let mut prune = self.remover.begin_prune(&view, removals, &large, spared)?;
+        self.flush_held()?;
+        let permit = prune.pack()?;
+        self.run_on_worker(move |it| it.finish_prune(prune, journal_start, &known, &permit))?
+    }
+
+    /// Lists the content that the inode table names. A later commit can need that of open files.
+    fn used_contents(&self) -> Vec<UsedContent> {
+        let table = self.lock();
+        let mut used = Vec::new();
+        for inode in table.inodes.values() {
+            let is_needed = inode.opens > 0 || inode.dirty.is_some();
+            used.push(UsedContent {
+                kind: inode.shown.kind,
+                blob: inode.shown.blob,
+                is_needed,
+            });
+            if let InodeContent::Blob { id, chunked, .. } = inode.data {
+                let kind = if chunked {
+                    FileKind::Large
+                } else {
+                    FileKind::File
+                };
+                used.push(UsedContent {
+                    kind,
+                    blob: id,
+                    is_needed,
+                });
+            }
+        }
+
+        // An editor's save can continue the file that has just left a name.
+        let vacated = table.vacated.iter().map(|(_, it)| &it.shown);
+        used.extend(vacated.map(|shown| UsedContent {
+            kind: shown.kind,
+            blob: shown.blob,
+            is_needed: false,
+        }));
+        let pending = table.pending.iter().map(|it| &it.change);
+        used.extend(pending.filter_map(|it| {
+            Some(UsedContent {
+                kind: it.kind()?,
+                blob: it.blob()?,
+                is_needed: true,
+            })
+        }));
+        used
+    }
+
+    /// Detaches closed files with purged content from their overlay files.
+    fn release_purged_overlays(&self, purged: &HashSet<Oid>) -> VolumeResult<()> {
+        let mut table = self.lock();
+        for inode in table.inodes.values_mut() {
+            let is_closed =
+                inode.opens == 0 && inode.dirty.is_none() && inode.passthrough.is_none();
+            let kind = inode.shown.kind;
+            let id = inode.shown.blob;
+            if is_closed
+                && inode.data.is_in_overlay()
+                && purged.contains(&git_blob(&*self.repo, kind, id)?)
+            {
+                inode.data = InodeContent::stored(kind, id, inode.data.len());
+            }
+        }
+        Ok(())
+    }
+}
+
+impl VolumeWorker<'_> {
+    /// Commits everything and starts a new journal segment. Returns the view and the segment's
+    /// first entry, or `None` if the view is not ready for a prune for `removals`.
+    fn begin_prune_phase(
+        &mut self,
+        removals: &HistoryRemovals,
+    ) -> VolumeResult<Option<(View, u64)>> {
+        self.commit_all()?;
+        self.flush_held()?;
+        let volume = self.volume;
+        let view = self.volume.view();
+        if volume.is_waiting_for_space() || !volume.remover.may_prune(&view, removals)? {
+            return Ok(None);
+        }
+        let start = self.rotate_journal(&view)?;
+        Ok(Some((view, start)))
+    }
+
+    /// `journal_start` is the first journal entry that is younger than the prune.
+    fn finish_prune(
+        &mut self,
+        mut prune: RunningPrune,
+        journal_start: u64,
+        known: &KnownFilesFn,
+        permit: &PrunePermit,
+    ) -> VolumeResult<bool> {
+        let Some((view, _)) = self.begin_prune_phase(&prune.removals)? else {
+            return Ok(false);
+        };
+        let volume = self.volume;
+        if volume.journal.first() < journal_start {
+            let why = "the journal has writes that are not committed yet";
+            return Err(VolumeError::Busy(why));
+        }
+
+        let large = [known(), volume.large_files().retained_files()].concat();
+        let tips = prune.mark_rest(&view, &large, || volume.used_contents())?;
+        prune.mark_proposals(&volume.ordered().proposed_heads())?;
+        self.flush_held()?;
+        prune.pack_rest()?;
+        volume
+            .ref_files
+            .settle(&view, &tips, |id| prune.keeps(id))?;
+        // A failed deletion may have removed some objects, so the caches go in any case.
+        let deleted = prune.delete(permit);
+        volume
+            .large_files()
+            .forget_reported_view(|id| prune.keeps(id));
+        volume.pushes.forget_pruned(&prune.removals)?;
+        deleted?;
+        let erased = prune.erased_blobs();
+        volume.release_purged_overlays(&erased)?;
+        volume.sweep_overlays();
+        volume.drop_cached_blobs(&erased)?;
+        prune.finish().map(|()| true)
+    }
+}

@@ -1,0 +1,516 @@
+//! An index of the large content that a volume's history names, with the lifetime of each version.
+//!
+//! Content is identified by its SHA-256, because git-lfs pointers name no manifest. The index lives
+//! in memory. The first update reads every record commit, and later updates only the new commits.
+//! Before a prune removes commits, the file `lifetimes` saves what they tell.
+//!
+//! Invariant: after an error the index is incomplete and must be discarded. Threads: any that may
+//! block.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::sync::Arc;
+
+use cellfs_base::copy_number::CopyNumber;
+use cellfs_base::id::{FileId, Oid};
+use cellfs_base::stamp::Stamp;
+use cellfs_base::state_file::StateFormat;
+use cellfs_base::{format, ref_name};
+use cellfs_model::evidence::ContentEvidence;
+use cellfs_model::lifetime::{ContentFacts, RetentionJudge, VersionLifetime};
+use cellfs_model::record::cache::TrieCache;
+use cellfs_model::record::commit::{self, RecordCommit};
+use cellfs_model::record::model::{FileKind, Record};
+use cellfs_model::record::ref_markers::{CUT, PURGES, PUSHED_STATE};
+use cellfs_model::record::state::RecordState;
+use cellfs_model::record::{RecordResult, RecordStore, git_commit};
+use cellfs_storage::chunk::{Sha256, manifest};
+use cellfs_storage::git::closure;
+use cellfs_storage::git::objects::{ObjectError, ObjectKind, ObjectStore};
+use serde::{Deserialize, Serialize};
+
+use super::snapshot_contents::SnapshotContents;
+use crate::error::VolumeError;
+use crate::export::reachable::ReachableObjects;
+use crate::export::read_pointer;
+use crate::history::paths::{own_copy_number, path_in_state};
+use crate::history::view::View;
+use crate::{Volume, VolumeResult};
+
+/// Cache size for trie nodes during an update.
+const NODES_BYTES_MAX: usize = 4 << 20;
+const LIFETIMES_FILE: &str = "lifetimes";
+const LIFETIMES_FORMAT: StateFormat = StateFormat::new(format::REMOVALS);
+
+/// The history of one piece of content.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct ContentHistory {
+    /// The manifest heads under which records have the content.
+    #[serde(with = "cellfs_model::record::removal::oid_list")]
+    pub heads: BTreeSet<Oid>,
+    /// The lifetime of the content in each file.
+    pub files: BTreeMap<FileId, VersionLifetime>,
+    /// The first push that brought a pointer to the content, as a lifetime of one commit.
+    pushed: Option<VersionLifetime>,
+}
+
+impl ContentHistory {
+    /// Returns the lifetimes in files. Content that no file ever had lives only at its first push.
+    #[must_use]
+    pub fn lifetimes(&self) -> Vec<&VersionLifetime> {
+        let pushed = self.pushed.iter().filter(|_| self.files.is_empty());
+        self.files.values().chain(pushed).collect()
+    }
+
+    /// Returns the file that has the content or had it last, and the commit that took it from there.
+    #[must_use]
+    pub fn last_file(&self) -> Option<(FileId, Option<Stamp>)> {
+        let files = self.files.iter();
+        let (_, removed, id) = files
+            .map(|(id, it)| (it.is_current, it.removed.iter().max(), *id))
+            .max()?;
+        Some((id, removed.copied()))
+    }
+}
+
+/// What decided the number of copies of a large file when the file was deleted.
+#[derive(Debug)]
+pub struct DeletedFile {
+    /// The deleting commit.
+    stamp: Stamp,
+    /// The last path.
+    pub path: Vec<u8>,
+    /// The number in the file's extended attribute.
+    pub number: Option<CopyNumber>,
+}
+
+/// The content that refs reach.
+#[derive(Debug)]
+pub struct RefContents {
+    /// Reached by a branch or tag other than the default branch.
+    pub current: HashSet<Sha256>,
+    /// Reached by a former value of such a ref that is still kept.
+    pub former: HashSet<Sha256>,
+}
+
+/// See the module documentation.
+#[derive(Debug, Default)]
+pub struct VersionIndex {
+    view: Option<View>,
+    /// The repository's count of prunes when the index began.
+    prunes: u64,
+    contents: HashMap<Sha256, ContentHistory>,
+    deleted_files: HashMap<FileId, Arc<DeletedFile>>,
+    /// The lifetimes of the values of branches and tags.
+    ref_values: HashMap<Oid, VersionLifetime>,
+    first_push: Option<Stamp>,
+    first_file_change: Option<Stamp>,
+    all_pushes: ReachableObjects,
+    current_refs: ReachableObjects,
+    /// The trees of the branches and tags, without their history.
+    ref_tips: ReachableObjects,
+    former_refs: ReachableObjects,
+    snapshots: SnapshotContents,
+}
+
+/// Returns the large content in a record, each with its manifest head unless it is a pointer.
+pub(super) fn large_contents(
+    volume: &Volume,
+    objects: &dyn ObjectStore,
+    record: Option<&Record>,
+) -> RecordResult<BTreeSet<(Sha256, Option<Oid>)>> {
+    let mut found = BTreeSet::new();
+    for version in record.into_iter().flat_map(Record::all_versions) {
+        match version.kind {
+            FileKind::Large => {
+                let head = manifest::parse_head(&objects.get(&version.blob, ObjectKind::Blob)?);
+                found.extend(head.ok().map(|head| (head.sha256, Some(version.blob))));
+            }
+            FileKind::File => {
+                found.extend(read_pointer(&volume.repo, &version.blob)?.map(|it| (it, None)));
+            }
+            _ => {}
+        }
+    }
+    Ok(found)
+}
+
+/// Visits the large content of the files that differ between two views: first the content in
+/// `before` with `false`, then the content in `view` with `true`.
+pub(super) fn visit_large_contents(
+    volume: &Volume,
+    before: Option<&View>,
+    view: &View,
+    visit: &mut dyn FnMut(FileId, (Sha256, Option<Oid>), bool),
+) -> VolumeResult<()> {
+    let mut result = Ok(());
+    volume
+        .store
+        .visit_changed_records(before, view, |id, old, new| {
+            for (record, is_in_view) in [(old, false), (new, true)] {
+                match large_contents(volume, &*view.stage, record) {
+                    Ok(found) => found.into_iter().for_each(|it| visit(id, it, is_in_view)),
+                    Err(error) => result = Err(error),
+                }
+            }
+        })?;
+    Ok(result?)
+}
+
+/// A value of a ref.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct RefTip {
+    id: Oid,
+    /// Whether the ref is a branch or tag.
+    is_public: bool,
+}
+
+/// Returns the values of a state's refs.
+fn ref_values(src: RecordStore<'_>, state: &RecordState) -> RecordResult<BTreeSet<RefTip>> {
+    let mut found = BTreeSet::new();
+    for (name, values) in state.refs(src)?.0 {
+        if ![PUSHED_STATE, CUT, PURGES].contains(&name.as_str()) {
+            found.extend(values.iter().map(|value| RefTip {
+                id: value.to,
+                is_public: !ref_name::is_internal(&name),
+            }));
+        }
+    }
+    Ok(found)
+}
+
+fn keep_earliest(slot: &mut Option<Stamp>, stamp: Stamp) {
+    *slot = Some(slot.map_or(stamp, |known| known.min(stamp)));
+}
+
+impl VersionIndex {
+    /// Brings the index up to `view`, which must contain the view of the previous update.
+    ///
+    /// # Errors
+    /// Fails if the history cannot be read.
+    pub fn update(&mut self, volume: &Volume, view: &View) -> VolumeResult<()> {
+        if self.view.is_none() || self.prunes != volume.repo.prune_count() {
+            *self = Self::load(volume);
+        }
+        let before = self.view.replace(view.clone());
+        let known = before.as_ref().map(View::seen).unwrap_or_default();
+        let cache = TrieCache::new(NODES_BYTES_MAX);
+        let src = RecordStore::new(&*view.stage, &cache);
+        let mut queue = view.head_ids();
+        queue.extend(volume.remover.former_heads());
+        let mut visited: HashSet<Oid> = queue.iter().copied().collect();
+        let mut pushes = BTreeSet::new();
+        while let Some(id) = queue.pop() {
+            let commit = commit::decode(src.objs, &id)?;
+            if commit::has_seen(&known, commit.head.stamp.dot()) {
+                continue;
+            }
+            let parents = commit
+                .frontier
+                .iter()
+                .map(|id| commit::state_of(src.objs, id));
+            let mut parents = parents.collect::<RecordResult<Vec<_>>>()?;
+            if parents.is_empty() {
+                parents.push(RecordState::empty(src)?);
+            }
+            self.add_file_changes(volume, src, &commit, &parents)?;
+            self.add_ref_changes(src, &commit, &parents, &mut pushes)?;
+            queue.extend(commit.frontier.iter().filter(|id| visited.insert(**id)));
+        }
+        for (stamp, tip) in pushes {
+            for sha256 in self.all_pushes.take_new_files(&volume.repo, tip)? {
+                let pushed = &mut self.contents.entry(sha256).or_default().pushed;
+                pushed.get_or_insert_with(|| VersionLifetime {
+                    written: vec![stamp],
+                    removed: vec![stamp],
+                    is_current: false,
+                });
+            }
+        }
+        visit_large_contents(
+            volume,
+            before.as_ref(),
+            view,
+            &mut |id, (sha256, head), is_current| {
+                self.lifetime_mut(id, sha256, head).is_current = is_current;
+            },
+        )?;
+        let removals = volume.removals()?;
+        for lifetime in self.lifetimes_mut().filter(|_| !removals.points.is_empty()) {
+            // This node was away during the cut, and never gets the commit that removed the version.
+            let written = lifetime.written.iter();
+            let stand_ins: Option<Vec<_>> = written.map(|it| removals.stand_in(it.dot())).collect();
+            if let Some(points) =
+                stand_ins.filter(|_| !lifetime.is_current && lifetime.removed.is_empty())
+            {
+                lifetime
+                    .removed
+                    .extend(points.iter().map(|point| point.stamp).max());
+            }
+        }
+
+        // A node that joined after the cut knows these versions from nowhere else.
+        for version in self.snapshots.update(volume, src, &removals.snapshots())? {
+            let (sha256, head) = version.content;
+            let lifetime = self.lifetime_mut(version.file, sha256, head);
+            if lifetime.written.is_empty() && lifetime.removed.is_empty() {
+                lifetime.written.push(version.stamp);
+                lifetime.removed.push(version.stamp);
+            }
+            if let Some((path, number)) = version.place {
+                self.note_deletion(version.file, version.stamp, path, number);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns what the history says of a piece of content. All nodes with this view agree on it.
+    #[must_use]
+    pub fn evidence(
+        &self,
+        volume: &Volume,
+        refs: &RefContents,
+        sha256: &Sha256,
+    ) -> ContentEvidence<'_> {
+        let history = self.contents.get(sha256);
+        ContentEvidence {
+            facts: ContentFacts {
+                lifetimes: history.map(ContentHistory::lifetimes).unwrap_or_default(),
+                ..ContentFacts::default()
+            },
+            has_manifest: history.is_some_and(|it| !it.heads.is_empty()),
+            snapshots: self.snapshots.spans(sha256),
+            is_in_ref: refs.current.contains(sha256),
+            is_in_former_ref: refs.former.contains(sha256),
+            is_in_use: false,
+            lacks_successor: false,
+            is_purged: matches!(
+                volume.remover.check_large_not_purged(sha256),
+                Err(VolumeError::Purged)
+            ),
+        }
+    }
+
+    /// Returns the content that branches and tags reach now. Needs no update.
+    ///
+    /// # Errors
+    /// Fails if the repository cannot be read.
+    pub fn current_ref_contents(&mut self, volume: &Volume) -> VolumeResult<HashSet<Sha256>> {
+        let refs = volume.store.ref_table(&volume.view())?;
+        let tips = refs.visible.values().map(|it| it.to).collect();
+        self.current_refs.set_tips(&volume.repo, tips)?;
+        Ok(self.current_refs.all_files(&volume.repo)?.clone())
+    }
+
+    /// Like [`Self::current_ref_contents`], without the history of the branches and tags.
+    ///
+    /// # Errors
+    /// Fails if the repository cannot be read.
+    pub fn ref_tip_contents(&mut self, volume: &Volume) -> VolumeResult<HashSet<Sha256>> {
+        let mut trees = HashSet::new();
+        for value in volume.store.ref_table(&volume.view())?.visible.values() {
+            trees.insert(match closure::peeled_commit(&*volume.repo, value.to) {
+                Ok(Some(commit)) => git_commit::read(&*volume.repo, &commit)?.tree,
+                // The walk handles a tag of a tree or a blob, which may be purged.
+                Ok(None) | Err(ObjectError::Purged(_)) => value.to,
+                Err(error) => return Err(error.into()),
+            });
+        }
+        self.ref_tips.set_tips(&volume.repo, trees)?;
+        Ok(self.ref_tips.all_files(&volume.repo)?.clone())
+    }
+
+    /// Starts from the saved lifetimes. Without them, content that only removed commits name stays.
+    fn load(volume: &Volume) -> Self {
+        let prunes = volume.repo.prune_count();
+        let saved: Vec<([u8; 32], ContentHistory)> =
+            LIFETIMES_FORMAT.read_or_default(&volume.dir().join(LIFETIMES_FILE));
+        let mut contents = HashMap::new();
+        for (sha256, mut history) in saved {
+            // A prune keeps the manifests of all content that the node stores.
+            let had_heads = !history.heads.is_empty();
+            history
+                .heads
+                .retain(|head| volume.repo.has(head).unwrap_or(false));
+            for lifetime in history.files.values_mut() {
+                lifetime.is_current = false;
+            }
+            if !had_heads || !history.heads.is_empty() {
+                contents.insert(Sha256(sha256), history);
+            }
+        }
+        Self {
+            contents,
+            prunes,
+            ..Self::default()
+        }
+    }
+
+    /// Durably saves the lifetimes, so that they outlast the commits that they come from.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn save(&mut self, volume: &Volume) -> VolumeResult<()> {
+        for lifetime in self.lifetimes_mut() {
+            for stamps in [&mut lifetime.written, &mut lifetime.removed] {
+                stamps.sort_unstable();
+                stamps.dedup();
+            }
+        }
+        let all = Vec::from_iter(self.contents.iter().map(|(sha256, it)| (sha256.0, it)));
+        Ok(LIFETIMES_FORMAT.write(&volume.dir().join(LIFETIMES_FILE), &all)?)
+    }
+
+    fn lifetimes_mut(&mut self) -> impl Iterator<Item = &mut VersionLifetime> {
+        self.contents
+            .values_mut()
+            .flat_map(|it| it.files.values_mut())
+    }
+
+    /// Remembers the last path and number of copies of a file, unless a later deletion is known.
+    fn note_deletion(
+        &mut self,
+        id: FileId,
+        stamp: Stamp,
+        path: Vec<u8>,
+        number: Option<CopyNumber>,
+    ) {
+        if self
+            .deleted_files
+            .get(&id)
+            .is_none_or(|it| it.stamp < stamp)
+        {
+            let deleted = DeletedFile {
+                stamp,
+                path,
+                number,
+            };
+            self.deleted_files.insert(id, Arc::new(deleted));
+        }
+    }
+
+    fn lifetime_mut(
+        &mut self,
+        file: FileId,
+        sha256: Sha256,
+        head: Option<Oid>,
+    ) -> &mut VersionLifetime {
+        let content = self.contents.entry(sha256).or_default();
+        content.heads.extend(head);
+        content.files.entry(file).or_default()
+    }
+
+    fn add_file_changes(
+        &mut self,
+        volume: &Volume,
+        src: RecordStore<'_>,
+        commit: &RecordCommit,
+        parents: &[RecordState],
+    ) -> RecordResult<()> {
+        let stamp = commit.head.stamp;
+        for parent in parents {
+            src.visit_changed([parent.ids, commit.state.ids], |id, old, now| {
+                keep_earliest(&mut self.first_file_change, stamp);
+                let before = large_contents(volume, src.objs, old)?;
+                let after = large_contents(volume, src.objs, now)?;
+                for &(sha256, head) in after.difference(&before) {
+                    self.lifetime_mut(id, sha256, head).written.push(stamp);
+                }
+                for &(sha256, head) in before.difference(&after) {
+                    self.lifetime_mut(id, sha256, head).removed.push(stamp);
+                }
+                if let Some(record) = old
+                    && !before.is_empty()
+                    && now.is_none_or(|it| it.name_entry().is_none())
+                    && let Some(path) = path_in_state(src, parent, id)?
+                {
+                    self.note_deletion(id, stamp, path, own_copy_number(record));
+                }
+                Ok(())
+            })?;
+        }
+        Ok(())
+    }
+
+    fn add_ref_changes(
+        &mut self,
+        src: RecordStore<'_>,
+        commit: &RecordCommit,
+        parents: &[RecordState],
+        pushes: &mut BTreeSet<(Stamp, Oid)>,
+    ) -> RecordResult<()> {
+        let stamp = commit.head.stamp;
+        for parent in parents
+            .iter()
+            .filter(|parent| parent.refs != commit.state.refs)
+        {
+            keep_earliest(&mut self.first_push, stamp);
+            let before = ref_values(src, parent)?;
+            let after = ref_values(src, &commit.state)?;
+            for tip in after.difference(&before) {
+                pushes.insert((stamp, tip.id));
+                if tip.is_public {
+                    self.ref_values
+                        .entry(tip.id)
+                        .or_default()
+                        .written
+                        .push(stamp);
+                }
+            }
+            for tip in before.difference(&after).filter(|tip| tip.is_public) {
+                self.ref_values
+                    .entry(tip.id)
+                    .or_default()
+                    .removed
+                    .push(stamp);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the history of each piece of content that a commit names.
+    #[must_use]
+    pub fn contents(&self) -> &HashMap<Sha256, ContentHistory> {
+        &self.contents
+    }
+
+    /// Describes the latest deletion of a large file, unless the deleting commit was cut away.
+    #[must_use]
+    pub fn deleted_file(&self, id: FileId) -> Option<Arc<DeletedFile>> {
+        self.deleted_files.get(&id).cloned()
+    }
+
+    /// Returns whether a git push came before any write to the folder.
+    #[must_use]
+    pub fn began_with_push(&self) -> bool {
+        self.first_push
+            .is_some_and(|push| self.first_file_change.is_none_or(|it| push <= it))
+    }
+
+    /// Returns the content that refs reach in the view of the last update. `judge` selects the
+    /// former values that still count.
+    ///
+    /// # Errors
+    /// Fails if the history cannot be read.
+    pub fn ref_contents(
+        &mut self,
+        volume: &Volume,
+        judge: &RetentionJudge,
+    ) -> VolumeResult<RefContents> {
+        let mut tips = HashSet::new();
+        if let Some(view) = &self.view {
+            let refs = volume.store.ref_table(view)?;
+            tips.extend(refs.visible.values().map(|it| it.to));
+        }
+        self.current_refs.set_tips(&volume.repo, tips)?;
+        // Most former values are ancestors of current values, and need no walk of their own.
+        let former = self.ref_values.iter().filter(|(tip, lifetime)| {
+            !self.current_refs.has_found(tip) && judge.judge_version(lifetime).is_some()
+        });
+        let former = former.map(|(tip, _)| *tip).collect();
+        self.former_refs.set_tips(&volume.repo, former)?;
+        Ok(RefContents {
+            current: self.current_refs.all_files(&volume.repo)?.clone(),
+            former: self.former_refs.all_files(&volume.repo)?.clone(),
+        })
+    }
+}

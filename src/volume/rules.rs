@@ -1,0 +1,7 @@
+//! The rules for what this node may write: ignore files, attributes, quotas and protection.
+
+pub(crate) mod attribute_lint;
+pub mod attribute_scan;
+pub(crate) mod ignore;
+pub mod limits;
+pub(crate) mod read_only;

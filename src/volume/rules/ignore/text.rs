@@ -1,0 +1,210 @@
+//! Reads the text of a `.cellfsignore` or `.gitignore` in the forms in which editors save it, and
+//! describes what cannot be read. All functions are pure.
+//!
+//! Invariant: [`decode_rules`] borrows exactly if git reads the file as its author means it. Ids of
+//! exported commits depend on the result, so a change needs a new `cellfs-export` value.
+
+use std::borrow::Cow;
+
+use bstr::ByteSlice;
+use cellfs_base::text_file::{self, UTF8_BOM};
+use cellfs_storage::chunk::pointer::parse_pointer;
+use gix_filter::encoding::WINDOWS_1252;
+use gix_glob::pattern::Case;
+use gix_glob::{Pattern, wildmatch};
+
+use super::FILE_BYTES_MAX;
+
+/// DOS programs end a file with Ctrl-Z.
+const END_OF_FILE: u8 = 0x1a;
+
+/// Why the patterns of a file are unknown.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum UnreadableRules {
+    #[error("the file is not entirely UTF-8 or entirely UTF-16")]
+    Encoding,
+    #[error("the file is stored as a large file or a git-lfs pointer")]
+    Pointer,
+}
+
+/// Returns the patterns of a file as bytes that git's parser reads correctly.
+pub(crate) fn decode_rules(bytes: &[u8]) -> Result<Cow<'_, [u8]>, UnreadableRules> {
+    if parse_pointer(bytes).is_some() {
+        return Err(UnreadableRules::Pointer);
+    }
+    if text_file::is_utf16(bytes) {
+        let text = text_file::decode(bytes);
+        // `echo >>` appends bytes that would pass for Chinese characters.
+        let has_narrow_end = bytes.len() % 2 == 1 || matches!(bytes, [.., 1..=255, b'\n']);
+        return if has_narrow_end || text.contains(['\0', char::REPLACEMENT_CHARACTER]) {
+            Err(UnreadableRules::Encoding)
+        } else {
+            Ok(Cow::Owned(text.into_bytes()))
+        };
+    }
+    if bytes.contains(&0) {
+        return Err(UnreadableRules::Encoding);
+    }
+    if bytes.is_ascii() && bytes.find_byteset([b'\r', END_OF_FILE]).is_none() {
+        return Ok(Cow::Borrowed(bytes));
+    }
+
+    let whole = bytes.strip_prefix(UTF8_BOM).unwrap_or(bytes);
+    let mut text = Vec::new();
+    let mut is_changed = whole.last() == Some(&END_OF_FILE);
+    for line in whole.strip_suffix(&[END_OF_FILE]).unwrap_or(whole).lines() {
+        // macOS names the icon of a folder `Icon\r`, and the usual templates ignore that name.
+        let names_icon = line.find_iter("\r").count() == 1
+            && (line.ends_with(b"Icon\r") || line.contains_str("[\r]"));
+        is_changed |= !names_icon && line.contains(&b'\r');
+        for part in line.split(|byte| *byte == b'\r' && !names_icon) {
+            // Concatenated files have byte-order marks in the middle.
+            is_changed |= part.starts_with(UTF8_BOM);
+            let pattern = part.strip_prefix(UTF8_BOM).unwrap_or(part);
+            text.extend_from_slice(pattern);
+            text.extend_from_slice(b"\r\n");
+            // The bytes still match a name in the same encoding, but most names are UTF-8.
+            if !pattern.starts_with(b"#") && pattern.to_str().is_err() {
+                is_changed = true;
+                text.extend(WINDOWS_1252.decode_without_bom_handling(pattern).0.bytes());
+                text.extend_from_slice(b"\r\n");
+            }
+        }
+    }
+    Ok(if is_changed {
+        Cow::Owned(text)
+    } else {
+        Cow::Borrowed(bytes)
+    })
+}
+
+/// Returns the last pattern of one rule file that matches `path`, relative to the file's directory.
+pub(crate) fn last_match<'a>(
+    patterns: &'a [Pattern],
+    path: &[u8],
+    is_dir: bool,
+) -> Option<&'a Pattern> {
+    let basename = path.rfind_byte(b'/').map(|slash| slash + 1);
+    let case = Case::Sensitive;
+    let mode = wildmatch::Mode::NO_MATCH_SLASH_LITERAL;
+    patterns.iter().rfind(|it| {
+        it.matches_repo_relative_path(path.as_bstr(), basename, Some(is_dir), case, mode)
+    })
+}
+
+/// Describes what keeps a committed `.gitignore` from working as in git.
+pub(crate) fn check_gitignore(bytes: &[u8]) -> Option<String> {
+    match decode_rules(bytes) {
+        Ok(Cow::Borrowed(_)) => None,
+        Ok(Cow::Owned(_)) => Some(
+            "git misreads the file, so clones lack only the new files that it names; save it as \
+             UTF-8 with LF or CRLF line ends"
+                .to_owned(),
+        ),
+        Err(why) => Some(format!(
+            "clones lack all new files in and below its directory, because {why}; write the file \
+             again in the folder, as UTF-8 of at most 100 MiB"
+        )),
+    }
+}
+
+/// Describes the first mistake in a committed `.cellfsignore`.
+pub(crate) fn check_cellfsignore(bytes: &[u8]) -> Option<String> {
+    const REFUSED: &str = "nothing can be created in or below its directory";
+    let large_len = parse_pointer(bytes).map(|(_, len)| len);
+    if large_len.unwrap_or(bytes.len() as u64) > u64::from(FILE_BYTES_MAX) {
+        return Some(format!(
+            "{REFUSED}, because the file is larger than 1 MiB; shorten it"
+        ));
+    }
+
+    let text = match decode_rules(bytes) {
+        Ok(text) => text,
+        Err(why @ UnreadableRules::Pointer) => {
+            return Some(format!(
+                "{why}; on a node without its content, {REFUSED}; write the file again in the folder"
+            ));
+        }
+        Err(why) => return Some(format!("{REFUSED}, because {why}; save it as UTF-8")),
+    };
+    let text = text.strip_prefix(UTF8_BOM).unwrap_or(&text);
+    text.lines().find_map(|line| {
+        let mistake = check_pattern(line)?;
+        Some(format!("`{:.100}`: {mistake}", line.to_str_lossy()))
+    })
+}
+
+fn check_pattern(line: &[u8]) -> Option<&'static str> {
+    if line.trim_ascii().is_empty() || line.trim_ascii().starts_with(b"#") {
+        return None;
+    }
+    let Ok(text) = line.to_str() else {
+        return Some(
+            "the pattern is not UTF-8, and is read as Windows-1252; save the file as UTF-8",
+        );
+    };
+    let mut after_backslashes = text.split('\\').skip(1);
+    if text.contains(['\u{a0}', '\u{200b}', '\u{feff}']) {
+        Some("the pattern has a non-breaking space or an invisible character; remove it")
+    } else if text.starts_with([' ', '\t']) || text.trim_end_matches(' ').ends_with('\t') {
+        Some("the space or tab at the edge of the line is part of the pattern; remove it")
+    } else if after_backslashes
+        .any(|rest| rest.is_empty() || rest.starts_with(char::is_alphanumeric))
+    {
+        Some("a backslash does not separate directories; write /")
+    } else {
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn utf16(text: &str, unit: fn(u16) -> [u8; 2]) -> Vec<u8> {
+        text.encode_utf16().flat_map(unit).collect()
+    }
+
+    #[test]
+    fn every_form_gives_the_same_patterns() {
+        for bytes in [
+            b"*.env\rb\xc3\xbcro/\r".to_vec(),
+            b"*.env\r\r\nb\xc3\xbcro/\x1a".to_vec(),
+            b"# a\r*.env\n\xef\xbb\xbfb\xc3\xbcro/\n".to_vec(),
+            b"*.env\r\nb\xfcro/\r\n".to_vec(),
+            utf16("\u{feff}*.env\r\nbüro/\r\n", u16::to_le_bytes),
+            utf16("*.env\rbüro/", u16::to_be_bytes),
+        ] {
+            let text = decode_rules(&bytes).unwrap();
+            for pattern in ["*.env", "büro/"] {
+                assert!(text.lines().any(|it| it == pattern.as_bytes()), "{bytes:?}");
+            }
+            assert!(check_gitignore(&bytes).is_some());
+        }
+    }
+
+    #[test]
+    fn files_that_git_reads_correctly_stay_unchanged() {
+        for bytes in [
+            &b"\xef\xbb\xbf*.env\r\nb\xc3\xbcro/\r\n"[..],
+            b"# caf\xe9\nIcon\r\r\nIcon[\r]\n",
+            b"",
+        ] {
+            assert!(matches!(decode_rules(bytes), Ok(Cow::Borrowed(_))));
+            assert_eq!(check_cellfsignore(bytes), None);
+        }
+    }
+
+    #[test]
+    fn mixed_encodings_are_not_guessed() {
+        let wide = utf16("\u{feff}a\r\n", u16::to_le_bytes);
+        for bytes in [
+            [&wide[..], b"*.env\n"].concat(),
+            [b"*.env\n", &wide[2..]].concat(),
+            b"\xff\xfe\0\0a\0\0\0".to_vec(),
+        ] {
+            assert_eq!(decode_rules(&bytes), Err(UnreadableRules::Encoding));
+            assert!(check_cellfsignore(&bytes).unwrap().contains("UTF-8"));
+        }
+    }
+}

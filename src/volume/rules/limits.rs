@@ -1,0 +1,202 @@
+//! Enforces a volume's quota and protection on this node's own changes. Commits of other nodes always merge.
+//!
+//! A change in a folder is checked under the lock of the inode table, before the change reaches the journal. A client's
+//! commit is checked on the worker. `usage` counts the bytes, and `protection` has the other rules.
+//!
+//! Lock order: `counted`, the inode table, `meter`. Threads: any that may block.
+
+mod protection;
+mod usage;
+
+use std::sync::{Arc, Mutex, OnceLock};
+
+use cellfs_base::sync::lock;
+use cellfs_base::volume_limits::{LimitRefusal, VolumeLimits};
+use cellfs_storage::git::objects::MemoryStore;
+
+use self::usage::{CountedView, QuotaMeter};
+use crate::history::chain::PreparedCommit;
+use crate::history::view::View;
+use crate::inodes::inode::InodeNumber;
+use crate::{Volume, VolumeError, VolumeResult};
+
+/// Gives a volume the facts that only the node knows. The methods run under locks, and must not block.
+pub trait LimitSource: Send + Sync {
+    /// Returns the limits of this moment.
+    fn limits(&self) -> VolumeLimits;
+
+    /// Returns the total length of the volume's objects.
+    fn object_bytes(&self) -> u64;
+}
+
+/// A volume's state for its limits.
+#[derive(Default)]
+pub(crate) struct LimitState {
+    source: OnceLock<Box<dyn LimitSource>>,
+    counted: Mutex<Option<CountedView>>,
+    meter: Arc<Mutex<QuotaMeter>>,
+}
+
+/// Keeps room free for some content until the content counts by itself.
+#[derive(Debug)]
+pub struct QuotaReservation(Arc<Mutex<QuotaMeter>>, u64);
+
+impl Drop for QuotaReservation {
+    fn drop(&mut self) {
+        lock(&self.0).release(self.1);
+    }
+}
+
+/// The limits of a volume.
+#[derive(Clone, Copy, Debug)]
+pub struct LimitedVolume<'a>(pub(crate) &'a Volume);
+
+/// The quota of a volume and its unused part.
+#[derive(Clone, Copy, Debug)]
+pub struct QuotaRoom {
+    /// The quota in bytes.
+    pub quota: u64,
+    /// The bytes that still fit.
+    pub free: u64,
+}
+
+impl<'a> LimitedVolume<'a> {
+    fn state(self) -> &'a LimitState {
+        &self.0.limits
+    }
+
+    /// Sets where the limits come from. Only the first call has an effect.
+    pub fn set_source(self, source: Box<dyn LimitSource>) {
+        self.state().source.get_or_init(|| source);
+    }
+
+    /// Returns the limits of this moment.
+    #[must_use]
+    pub fn current(self) -> VolumeLimits {
+        self.state()
+            .source
+            .get()
+            .map(|it| it.limits())
+            .unwrap_or_default()
+    }
+
+    fn object_bytes(self) -> u64 {
+        self.state().source.get().map_or(0, |it| it.object_bytes())
+    }
+
+    /// Returns the bytes that count for the quota, including uncommitted writes.
+    ///
+    /// # Errors
+    /// Fails if the view cannot be read.
+    pub fn count_usage(self) -> VolumeResult<u64> {
+        usage::recount(self.0)?;
+        let objects = self.object_bytes();
+        Ok(lock(&self.state().meter).used(objects))
+    }
+
+    /// Returns the quota and the bytes that still fit, if there is a quota.
+    ///
+    /// # Errors
+    /// See [`Self::count_usage`].
+    pub fn measure_room(self) -> VolumeResult<Option<QuotaRoom>> {
+        let measure = |quota: u64| {
+            let free = quota.saturating_sub(self.count_usage()?);
+            Ok(QuotaRoom { quota, free })
+        };
+        self.current().quota.map(measure).transpose()
+    }
+
+    /// Notes that the view has changed by more than the charged bytes.
+    pub(crate) fn note_foreign_change(self) {
+        lock(&self.state().meter).is_stale = true;
+    }
+
+    /// Counts the growth of a file in a folder. The caller holds the table's lock, within [`Self::with_room`].
+    pub(crate) fn charge(
+        self,
+        ino: InodeNumber,
+        growth: impl FnOnce() -> u64,
+    ) -> Result<(), LimitRefusal> {
+        let quota = self.current().quota;
+        let (bytes, objects) = quota.map_or((0, 0), |_| (growth(), self.object_bytes()));
+        lock(&self.state().meter).charge(ino, bytes, quota, objects)
+    }
+
+    /// Notes a truncation, so that saving a file that is no longer than before works in a full volume.
+    pub(crate) fn credit(self, ino: InodeNumber, bytes: u64) {
+        if bytes > 0 && self.current().quota.is_some() {
+            lock(&self.state().meter).credit(ino, bytes);
+        }
+    }
+
+    /// Like [`Self::charge`], but only checks.
+    pub(crate) fn require_room(self, bytes: u64) -> Result<(), LimitRefusal> {
+        let quota = self.current().quota;
+        let objects = self.object_bytes();
+        lock(&self.state().meter).check(bytes, quota, objects)
+    }
+
+    /// Runs an operation that needs room. Charges err on the high side, so a refusal is checked by an
+    /// exact count, which includes the latest deletions. Not for the worker.
+    pub(crate) fn with_room<T>(self, operation: impl Fn() -> VolumeResult<T>) -> VolumeResult<T> {
+        if self.current().quota.is_some() && lock(&self.state().meter).is_stale {
+            usage::recount(self.0)?;
+        }
+        match operation() {
+            Err(VolumeError::Limit(LimitRefusal::OverQuota(_))) => {
+                let _the_count_is_only_higher_without = self.0.commit_now();
+                usage::recount(self.0)?;
+                operation()
+            }
+            done => done,
+        }
+    }
+
+    fn try_reserve(self, bytes: u64) -> VolumeResult<QuotaReservation> {
+        let quota = self.current().quota;
+        let objects = self.object_bytes();
+        lock(&self.state().meter).reserve(bytes, quota, objects)?;
+        Ok(QuotaReservation(self.state().meter.clone(), bytes))
+    }
+
+    /// Sets room aside for content that does not come through a folder. Not for the worker.
+    ///
+    /// # Errors
+    /// Fails if the content does not fit.
+    pub fn reserve(self, bytes: u64) -> VolumeResult<QuotaReservation> {
+        self.with_room(|| self.try_reserve(bytes))
+    }
+
+    /// Fails for a protected volume. `name` says what would be deleted or changed.
+    ///
+    /// # Errors
+    /// See above.
+    pub fn require_unprotected(self, name: impl ToString) -> Result<(), LimitRefusal> {
+        if self.current().is_protected {
+            Err(LimitRefusal::Protected(name.to_string()))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Refuses a client's commit that breaks a limit. The result must live until the commit is in the view.
+    pub(crate) fn check_commit(
+        self,
+        base: &View,
+        stage: &MemoryStore,
+        new: &PreparedCommit,
+    ) -> VolumeResult<QuotaReservation> {
+        let limits = self.current();
+        let states = [&base.state, &new.state];
+        let src = self.0.store.source_of(stage);
+        if limits.is_protected {
+            protection::check_states(self.0, src, states)?;
+        }
+        let mut growth = 0;
+        if limits.quota.is_some() {
+            growth = usage::measure_growth(self.0, src, states.map(|it| it.ids))?.max(0);
+            usage::recount(self.0)?;
+        }
+        self.try_reserve(u64::try_from(growth).unwrap_or(u64::MAX))
+    }
+}

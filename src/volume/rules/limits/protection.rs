@@ -1,0 +1,102 @@
+//! The rules of a protected volume: content never changes, and only a new entry can be renamed.
+//!
+//! An empty file has nothing to protect, so a program can create a file and then write the content.
+
+use cellfs_base::clock;
+use cellfs_base::volume_limits::LimitRefusal;
+use cellfs_model::record::RecordStore;
+use cellfs_model::record::model::{FileKind, FileVersion, Record};
+use cellfs_model::record::state::RecordState;
+
+use super::LimitedVolume;
+use super::usage::describe_content;
+use crate::inodes::inode::VolumeInode;
+use crate::inodes::inode_table::InodeTable;
+use crate::{Volume, VolumeResult};
+
+/// For this long after its last write, a temporary file can get its final name.
+const NEW_FOR_MS: u64 = 60_000;
+
+fn is_recent(time_ms: u64) -> bool {
+    time_ms.abs_diff(clock::now_ms()) <= NEW_FOR_MS
+}
+
+impl LimitedVolume<'_> {
+    /// Fails if the inode's content must not be overwritten or replaced.
+    pub(crate) fn check_overwrite(self, inode: &VolumeInode) -> Result<(), LimitRefusal> {
+        if inode.kind == FileKind::File && inode.data.is_empty() {
+            Ok(())
+        } else {
+            self.require_unprotected(&inode.shown.name)
+        }
+    }
+
+    /// Fails if the inode must keep its name.
+    pub(crate) fn check_move(self, table: &InodeTable, inode: &VolumeInode) -> VolumeResult<()> {
+        let Err(refusal) = self.require_unprotected(&inode.shown.name) else {
+            return Ok(());
+        };
+        let is_uncommitted =
+            inode.writers > 0 || inode.dirty.is_some() || table.committing.contains(&inode.ino);
+        let record = table
+            .view
+            .state
+            .record(self.0.source(&table.view), inode.id())?;
+        let mut versions = record.iter().flat_map(Record::visible_versions);
+        if is_uncommitted
+            || is_recent(inode.created_ms)
+            || versions.any(|it| is_recent(it.stamp.hlc.wall_ms()))
+        {
+            Ok(())
+        } else {
+            Err(refusal.into())
+        }
+    }
+}
+
+/// Fails unless the state `after` keeps the content and the names of the state `before`.
+pub(super) fn check_states(
+    volume: &Volume,
+    src: RecordStore<'_>,
+    [before, after]: [&RecordState; 2],
+) -> VolumeResult<()> {
+    let describe = |it: &FileVersion| describe_content(volume, src.objs, it.kind, &it.blob);
+    // A git-lfs pointer becomes a large file when its content arrives.
+    let keeps = |new: &FileVersion, old: &FileVersion| {
+        (new.kind, new.blob) == (old.kind, old.blob)
+            || describe(old)
+                .1
+                .is_some_and(|it| describe(new).1 == Some(it))
+    };
+    let is_empty = |it: &FileVersion| {
+        it.kind == FileKind::File && volume.repo.size(&it.blob).is_ok_and(|it| it == 0)
+    };
+    let is_new = |it: &FileVersion| is_recent(volume.commit_times().time_of(it.stamp).ms);
+    let mut broken = None;
+    src.visit_changed([before.ids, after.ids], |_, old: Option<&Record>, new| {
+        let Some(old) = old.filter(|it| it.is_visible() && broken.is_none()) else {
+            return Ok(());
+        };
+        let names = before.name_entries(src, old)?;
+        let versions = old.visible_versions();
+        let mut is_kept = false;
+        if let Some(new) = new.filter(|it| it.is_visible()) {
+            let new_names = after.name_entries(src, new)?;
+            let is_renamed = new_names.len() >= names.len() && versions.iter().all(is_new);
+            let has_content = |old| new.visible_versions().iter().any(|new| keeps(new, old));
+            is_kept = versions
+                .iter()
+                .all(|version| has_content(version) || is_empty(version))
+                && (is_renamed || names.iter().all(|name| new_names.contains(name)));
+        }
+        if !is_kept {
+            broken = Some(
+                names
+                    .first()
+                    .map_or_else(|| "a hard link".to_owned(), |it| it.name.to_string()),
+            );
+        }
+        Ok(())
+    })?;
+    broken.map_or(Ok(()), |name| Err(LimitRefusal::Protected(name).into()))
+}
