@@ -175,11 +175,11 @@ async fn measure<C: Contender>() -> Result<[f64; 4]> {
     sleep(IDLE).await;
     let idle = rate_since(start)?;
     let start = (loopback_bytes()?, Instant::now());
-let mut times = Vec::new();
+    let mut times = Vec::new();
     for update in 1..=UPDATES {
         let author = update * 7 % NODES;
-let value = update.to_string();
-let begun = Instant::now();
+        let value = update.to_string();
+        let begun = Instant::now();
         nodes[usize::from(author)].set(&value).await?;
         wait_for_all(&nodes, author, &value).await?;
         times.push(begun.elapsed().as_secs_f64() * 1e3);
