@@ -79,6 +79,8 @@ fn check_merge_after_crash(mode: &str, last_statements: &str, expected: &str) {
         &second.at("app.db"),
         "delete from t; insert into t values('other', 1); vacuum",
     );
+    // A merge with a half-committed transaction would be another case: both sides would have a log.
+    second.wait_committed();
     let first = first.start();
     wait_converged(&[&first, &second], "cell", SOON);
     for node in [&first, &second] {
