@@ -69,7 +69,7 @@ fn small_edits() {
     }
     let kept = size(&path).expect("a size");
     let begin = Instant::now();
-    let (_, small) = gc(&b.repo).expect("small");
+    let small = gc(&b.repo).expect("small").after;
     let took = begin.elapsed().as_secs_f64();
     let each = |bytes: u64| bytes.saturating_sub(empty.bytes) / edits;
     println!("{edits} commits of one line each, {FILES} files");

@@ -52,11 +52,11 @@ cellfs_base::opaque_debug!(NodeInner);
 impl NodeInner {
     /// Mounts a volume on a directory and waits until the mount responds. Blocking.
     fn mount(&self, dir: &Path, volume: &VolumeName, options: MountOptions) -> CommandResult<()> {
-        if self.members.is_leaving() {
+        if self.cell.members.is_leaving() {
             return Err(CommandError::failed("this node is leaving the cell"));
         }
-        let open = || self.volumes.open(volume);
+        let open = || self.cell.volumes.open(volume);
         self.folders
-            .mount(dir, options, self.options.read_only, open)
+            .mount(dir, options, self.cell.options.read_only, open)
     }
 }

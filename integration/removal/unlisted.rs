@@ -109,7 +109,9 @@ fn named(cell: &LocalCell) -> [String; 2] {
     let removals = cell.nodes[0].removals().expect("removals");
     let kept: Vec<_> = removals.kept_versions().collect();
     [kept, removals.unlisted(UnlistedFate::Removed).collect()].map(|all| {
-        let paths = all.iter().map(|it| String::from_utf8_lossy(&it.2.path));
+        let paths = all
+            .iter()
+            .map(|it| String::from_utf8_lossy(&it.version.path));
         Vec::from_iter(BTreeSet::from_iter(paths)).join(" ")
     })
 }
@@ -233,7 +235,7 @@ fn later_versions_of_a_returning_node_outlast_a_purge_of_earlier_versions() {
     );
     let removals = cell.nodes[0].removals().expect("removals");
     assert_eq!(
-        BTreeSet::from_iter(removals.kept_versions().map(|it| it.2.blob)),
+        BTreeSet::from_iter(removals.kept_versions().map(|it| it.version.blob)),
         edits
             .map(|text| id_of(ObjectKind::Blob, text.as_bytes()))
             .into()

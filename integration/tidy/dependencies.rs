@@ -3,14 +3,14 @@
 use super::source_tree::{assert_no_problems, project_files, read, sources, strip_comments};
 
 /// Maximum number of packages in the lock file: today's count plus 2 %.
-const PACKAGES_MAX: usize = 640;
+const PACKAGES_MAX: usize = 627;
 
 #[test]
 fn package_count_stays_below_the_limit() {
-    let count = read("Cargo.lock").matches("[[package]]").count();
+    let count = read("Cargo.lock").matches("\nsource = ").count();
     assert!(
         count <= PACKAGES_MAX,
-        "Cargo.lock has {count} packages, over {PACKAGES_MAX}: remove a dependency, or raise the \
+        "Cargo.lock has {count} outside packages, over {PACKAGES_MAX}: remove a dependency, or raise the \
          limit and give the reason in the commit"
     );
 }
@@ -50,7 +50,8 @@ fn check_manifest(manifest: &str, code: &str) -> Vec<String> {
             if needs_comment && !previous.starts_with("# ") {
                 problems.push(format!("no comment explains {name}"));
             }
-            if !code.contains(&format!("{}::", name.replace('-', "_"))) {
+            let path = name.replace('-', "_");
+            if !code.contains(&format!("{path}::")) && !code.contains(&format!("use {path} as ")) {
                 problems.push(format!("no code uses {name}"));
             }
         }

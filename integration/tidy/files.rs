@@ -8,6 +8,7 @@ const LINES_MAX: usize = 800;
 
 /// The entries of the project root.
 const TOP_LEVEL: &[&str] = &[
+    ".cargo",
     ".ci",
     ".config",
     ".dockerignore",

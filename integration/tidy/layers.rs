@@ -157,7 +157,6 @@ const LIMITS: &[ImportLimit] = &[
             "services",
         ],
     ),
-    limit("interfaces::http", &["control"]),
     limit(
         "interfaces::api",
         &[
@@ -236,7 +235,7 @@ impl ModuleOrder {
 
 impl ImportLimit {
     fn check(&self, files: &[SourceFile], problems: &mut Vec<String>) {
-        assert_module_exists(self.module);
+        assert_module_exists(files, self.module);
         let allowed = [&["base", self.module], self.allowed].concat();
         for file in files {
             if !is_within(&module_path(&file.path), self.module) {
@@ -254,9 +253,9 @@ impl ImportLimit {
     }
 }
 
-fn assert_module_exists(module: &str) {
-    let path = format!("src/{}.rs", module.replace("::", "/"));
-    assert!(project_root().join(&path).exists(), "{path} does not exist");
+fn assert_module_exists(files: &[SourceFile], module: &str) {
+    let exists = files.iter().any(|file| module_path(&file.path) == module);
+    assert!(exists, "{module} does not exist");
 }
 
 fn is_within(path: &str, module: &str) -> bool {
@@ -321,9 +320,11 @@ fn use_trees_are_expanded() {
     assert_eq!(imports(text), ["a::b", "a::c::d", "a::c::e", "f::G::new"]);
 }
 
-/// Returns the module of a file, such as `storage::git`.
+/// Returns the module of a file, such as `storage::git`. The crates of the services count as one.
 fn module_path(file: &str) -> String {
-    file.trim_start_matches("src/")
+    file.replace("services/cell/", "services/")
+        .replace("services/replicas/", "services/")
+        .trim_start_matches("src/")
         .trim_end_matches("/lib.rs")
         .trim_end_matches(".rs")
         .replace('/', "::")
@@ -351,6 +352,8 @@ fn absolute_imports(file: &SourceFile) -> Vec<String> {
     // The names of metrics and log targets begin like crates, and stand in quotes.
     code = code
         .replace("\"cellfs_", "\"")
+        .replace("cellfs_services_cell", "cellfs_services")
+        .replace("cellfs_services_replicas", "cellfs_services")
         .replace("cellfs_", "crate::");
 
     let mut paths = imports(&code);
@@ -382,7 +385,7 @@ fn modules_import_only_allowed_lower_modules() {
     let mut problems = Vec::new();
     for order in ORDERS {
         for module in order.modules {
-            assert_module_exists(&format!("{}::{module}", order.parent));
+            assert_module_exists(&files, &format!("{}::{module}", order.parent));
         }
         for file in &files {
             order.check(file, &mut problems);

@@ -140,17 +140,32 @@ fn parse_relative(text: &str) -> Option<i64> {
     i64::try_from(seconds).ok()?.checked_mul(1_000)
 }
 
-/// Parses a time and returns the first and last millisecond (since 1970) of the period.
+/// The period that a time names, such as a whole day for a date.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TimePeriod {
+    /// The first millisecond, counted from 1970.
+    pub first_ms: i64,
+    /// The last millisecond, which belongs to the period.
+    pub last_ms: i64,
+}
+
+/// Parses a time and returns the period that it names.
 ///
 /// Accepts `2026-11-21`, `2026-11-21T10:00` with optional RFC 3339 seconds, fraction and zone, and
 /// times relative to `now` such as `10min`, `1h ago` or `yesterday`. Returns `None` for invalid text.
 #[must_use]
-pub fn parse(text: &str, now: i64) -> Option<(i64, i64)> {
+pub fn parse(text: &str, now: i64) -> Option<TimePeriod> {
     if let Some(span) = parse_relative(text) {
-        return now.checked_sub(span).map(|at| (at, at));
+        return now.checked_sub(span).map(|at| TimePeriod {
+            first_ms: at,
+            last_ms: at,
+        });
     }
     let NamedPeriod { start_ms, span_ms } = parse_absolute(text.trim())?;
-    Some((start_ms, start_ms + span_ms - 1))
+    Some(TimePeriod {
+        first_ms: start_ms,
+        last_ms: start_ms + span_ms - 1,
+    })
 }
 
 #[cfg(test)]
@@ -170,7 +185,10 @@ mod tests {
         for s in [0, 951_827_696, -1, 1_795_247_703, 4_102_444_799] {
             assert_eq!(
                 parse(&format_utc(s), 0),
-                Some((s * 1000, s * 1000 + 999)),
+                Some(TimePeriod {
+                    first_ms: s * 1000,
+                    last_ms: s * 1000 + 999
+                }),
                 "{s}"
             );
         }
@@ -184,7 +202,10 @@ mod tests {
             (1_782_900_000, "2026-07-01 12:00:00+02:00"),
         ] {
             assert_eq!(format_in(seconds, &zone), text);
-            assert_eq!(parse(text, 0).map(|it| it.0), Some(seconds * 1000));
+            assert_eq!(
+                parse(text, 0).map(|period| period.first_ms),
+                Some(seconds * 1000)
+            );
             assert!(!lacks_zone(text) && lacks_zone(&text[..16]) && lacks_zone(&text[..10]));
         }
         assert_eq!(format_in(i64::MAX, &zone), format_utc(i64::MAX));
@@ -210,7 +231,11 @@ mod tests {
             ("1.5 Hours ago", ten - 5_400_000),
             ("999999w", ten - 999_999 * 604_800_000),
         ] {
-            assert_eq!(parse(text, ten).map(|t| t.1), Some(at), "{text}");
+            assert_eq!(
+                parse(text, ten).map(|period| period.last_ms),
+                Some(at),
+                "{text}"
+            );
         }
         for text in [
             "",

@@ -11,13 +11,22 @@ const WARNING_SECONDS: i64 = 14 * 86_400;
 const VERSION_TAG: u8 = 0xa0;
 const UTC_TIME_TAG: u8 = 0x17;
 
+/// The period in which a certificate is valid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CertificateValidity {
+    /// The first valid second since 1970.
+    pub first: i64,
+    /// The last valid second since 1970.
+    pub last: i64,
+}
+
 /// What the HTTP port reports about the certificate that it serves.
 #[derive(Clone, Debug, Default)]
 pub struct CertificateState {
     /// The file of the certificate.
     pub path: PathBuf,
-    /// The first and the last valid second since 1970.
-    pub validity: Option<(i64, i64)>,
+    /// When the certificate is valid.
+    pub validity: Option<CertificateValidity>,
     /// Why the present files cannot replace the served certificate.
     pub reload_failure: Option<String>,
 }
@@ -25,12 +34,16 @@ pub struct CertificateState {
 impl CertificateState {
     /// Returns the code and the message of each problem at the time `now`.
     pub fn list_problems(&self, now: i64) -> Vec<(&'static str, String)> {
-        let dated = self.validity.and_then(|(first, last)| match now {
-            _ if now > last => Some(("certificate-expired", "expired at", last)),
-            _ if now < first => Some(("certificate-unusable", "is not valid before", first)),
-            _ if now > last - WARNING_SECONDS => Some(("certificate-expiring", "expires at", last)),
-            _ => None,
-        });
+        let dated = self
+            .validity
+            .and_then(|CertificateValidity { first, last }| match now {
+                _ if now > last => Some(("certificate-expired", "expired at", last)),
+                _ if now < first => Some(("certificate-unusable", "is not valid before", first)),
+                _ if now > last - WARNING_SECONDS => {
+                    Some(("certificate-expiring", "expires at", last))
+                }
+                _ => None,
+            });
         let dated = dated.map(|(code, what, time)| {
             let time = format_utc(time);
             let path = self.path.display();
@@ -46,13 +59,16 @@ impl CertificateState {
 }
 
 /// Returns the first and the last valid second of a certificate in DER.
-pub fn parse_validity(mut der: &[u8]) -> Option<(i64, i64)> {
+pub fn parse_validity(mut der: &[u8]) -> Option<CertificateValidity> {
     let (_, mut certificate) = take_value(&mut der)?;
     let (_, mut fields) = take_value(&mut certificate)?;
     // The version is optional. The serial number, the algorithm and the issuer follow.
     let skipped = 3 + usize::from(fields.first() == Some(&VERSION_TAG));
     let (_, mut validity) = std::iter::from_fn(|| take_value(&mut fields)).nth(skipped)?;
-    Some((take_time(&mut validity)?, take_time(&mut validity)?))
+    Some(CertificateValidity {
+        first: take_time(&mut validity)?,
+        last: take_time(&mut validity)?,
+    })
 }
 
 /// Removes the first value from `der`, and returns its tag and content.
@@ -92,7 +108,13 @@ mod tests {
     fn validity_is_read_in_both_time_formats() {
         let der = b"\x30\x81\x2c\x30\x2a\xa0\x00\x02\x00\x30\x00\x30\x00\
                     \x30\x20\x17\x0d700102000000Z\x18\x0f99991231235959Z";
-        assert_eq!(parse_validity(der), Some((86_400, 253_402_300_799)));
+        assert_eq!(
+            parse_validity(der),
+            Some(CertificateValidity {
+                first: 86_400,
+                last: 253_402_300_799
+            })
+        );
         assert!((0..der.len()).all(|len| parse_validity(&der[..len]).is_none()));
     }
 
@@ -100,7 +122,7 @@ mod tests {
     fn certificate_is_a_problem_outside_and_near_the_end_of_its_validity() {
         let last = 10 * WARNING_SECONDS;
         let state = CertificateState {
-            validity: Some((5, last)),
+            validity: Some(CertificateValidity { first: 5, last }),
             ..CertificateState::default()
         };
         for (now, code) in [

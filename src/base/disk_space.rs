@@ -10,14 +10,26 @@ const LOW_BYTES_MAX: u64 = 10 << 30;
 /// Smaller changes are never reported.
 const STEP_BYTES_MIN: u64 = 64 << 20;
 
+/// The exact free space and size of a disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DiskMeasurement {
+    /// The bytes that the node may still write.
+    pub free_bytes: u64,
+    /// The size of the disk.
+    pub total_bytes: u64,
+}
+
 /// Returns the free and the total bytes of the disk with a path. Blocking.
 ///
 /// # Errors
 /// Fails if the path leads nowhere.
-pub fn measure(path: &std::path::Path) -> std::io::Result<(u64, u64)> {
+pub fn measure(path: &std::path::Path) -> std::io::Result<DiskMeasurement> {
     let disk = rustix::fs::statvfs(path)?;
     let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
-    Ok((bytes(disk.f_bavail), bytes(disk.f_blocks)))
+    Ok(DiskMeasurement {
+        free_bytes: bytes(disk.f_bavail),
+        total_bytes: bytes(disk.f_blocks),
+    })
 }
 
 /// The reported state of a node's disk.

@@ -96,7 +96,7 @@ mod tests {
 
     #[test]
     fn days_and_months_count_back_from_the_horizon() {
-        let now = calendar::parse("2024-03-12T09:00:00Z", 0).unwrap().0;
+        let now = calendar::parse("2024-03-12T09:00:00Z", 0).unwrap().first_ms;
         let policy = RetentionPolicy {
             keep_within: 10 * DAY_S,
             keep_daily: 3,

@@ -107,7 +107,7 @@ pub(super) fn warn_of_clocks<'a>(
     let now_ms = clock::now_ns() / 1_000_000;
     let mut has_time = false;
     for text in revisions {
-        let Some((_, last_ms)) = calendar::parse(text, now_ms) else {
+        let Some(calendar::TimePeriod { last_ms, .. }) = calendar::parse(text, now_ms) else {
             continue;
         };
         has_time = true;

@@ -27,11 +27,13 @@ pub(super) struct RateArgs {
 }
 
 pub(super) fn pause(args: &OutputArgs) -> CommandResult<()> {
-    args.print(&args.call(&TrafficCommand::Pause(true))?, print_pause)
+    let is_paused = true;
+    args.print(&args.call(&TrafficCommand::Pause(is_paused))?, print_pause)
 }
 
 pub(super) fn resume(args: &OutputArgs) -> CommandResult<()> {
-    args.print(&args.call(&TrafficCommand::Pause(false))?, print_pause)
+    let is_paused = false;
+    args.print(&args.call(&TrafficCommand::Pause(is_paused))?, print_pause)
 }
 
 fn print_pause(report: &TrafficReport) -> CommandResult<()> {

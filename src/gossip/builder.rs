@@ -32,7 +32,7 @@ pub struct NodeBuilder {
     seeds: SeedSource,
     state: BTreeMap<String, String>,
     config: GossipConfig,
-    reproducible: Option<(u64, u64)>,
+    reproducible: Option<GossipStart>,
 }
 
 impl fmt::Debug for NodeBuilder {
@@ -111,7 +111,10 @@ impl NodeBuilder {
     /// Replaces the system's randomness and clock, for simulations. Each start needs its own
     /// `random_seed`, and a restart needs a higher `generation`.
     pub fn reproducible(mut self, random_seed: u64, generation: u64) -> Self {
-        self.reproducible = Some((random_seed, generation));
+        self.reproducible = Some(GossipStart {
+            random_seed,
+            generation,
+        });
         self
     }
 
@@ -158,7 +161,10 @@ impl NodeBuilder {
             return Err(GossipError::Settings(problem));
         }
 
-        let (random_seed, generation) = self.reproducible.unwrap_or_else(system_start);
+        let GossipStart {
+            random_seed,
+            generation,
+        } = self.reproducible.unwrap_or_else(system_start);
         let setup = ProtocolSetup {
             identity: MemberIdentity {
                 name: self.name.unwrap_or_else(|| addr.to_string()).into(),
@@ -175,11 +181,21 @@ impl NodeBuilder {
     }
 }
 
+/// The values that differ from one start of a node to the next.
+#[derive(Clone, Copy)]
+struct GossipStart {
+    random_seed: u64,
+    generation: u64,
+}
+
 /// Returns a random seed, and the time in milliseconds as the generation.
-fn system_start() -> (u64, u64) {
+fn system_start() -> GossipStart {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
     let ms = u64::try_from(now.unwrap_or_default().as_millis()).unwrap_or(u64::MAX);
     // The standard library keys each hasher from the operating system's randomness.
     let random_seed = std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), ms);
-    (random_seed, ms)
+    GossipStart {
+        random_seed,
+        generation: ms,
+    }
 }

@@ -74,13 +74,13 @@ impl ApiGateway {
     /// Creates a gateway that passes unrelated requests to `fallback`. The volumes must be open.
     pub fn start(fallback: Arc<dyn HttpGateway>, services: &Services) -> Arc<Self> {
         let gateway = Arc::new(Self {
-            options: services.options.clone(),
+            options: services.cell.options.clone(),
             files: services.files.clone(),
-            events: services.events.clone(),
+            events: services.cell.events.clone(),
             health: services.health.clone(),
             mirrors: services.mirrors.clone(),
             fallback,
-            node_header: services.members.id().to_string().try_into().ok(),
+            node_header: services.cell.members.id().to_string().try_into().ok(),
             downloads: Arc::new(Semaphore::new(answers::DOWNLOADS_MAX)),
             event_streams: Arc::new(Semaphore::new(events::STREAMS_MAX)),
             large_batches: Semaphore::new(batch::LARGE_BATCHES_MAX),
@@ -137,16 +137,17 @@ impl ApiGateway {
         }
         request.query = QueryParameters::parse(query, parameters)?;
         request.rest = route.rest_of(path).unwrap_or_default().to_owned();
+        // The boxes keep this future small, which every read of a file allocates and moves.
         match route.handler {
-            ApiHandler::Batch => self.serve_batch(request).await,
-            ApiHandler::Events => self.stream_events(request).await,
-            ApiHandler::Health => self.report_health(request).await,
-            ApiHandler::Hooks => self.receive_webhook(request).await,
-            ApiHandler::Metrics => self.report_metrics(request).await,
+            ApiHandler::Batch => Box::pin(self.serve_batch(request)).await,
+            ApiHandler::Events => Box::pin(self.stream_events(request)).await,
+            ApiHandler::Health => Box::pin(self.report_health(request)).await,
+            ApiHandler::Hooks => Box::pin(self.receive_webhook(request)).await,
+            ApiHandler::Metrics => Box::pin(self.report_metrics(request)).await,
             ApiHandler::OpenApi => Ok(build_response(StatusCode::OK, "application/json", OPENAPI)),
             ApiHandler::Files => self.serve_files(request).await,
-            ApiHandler::Locate => self.serve_locate(request).await,
-            ApiHandler::Objects => self.serve_objects(request).await,
+            ApiHandler::Locate => Box::pin(self.serve_locate(request)).await,
+            ApiHandler::Objects => Box::pin(self.serve_objects(request)).await,
         }
     }
 }
@@ -169,8 +170,7 @@ impl HttpGateway for ApiGateway {
             // The answer of a leader names the leader.
             let named = response.headers_mut().entry(answers::NODE_HEADER);
             named.or_insert_with(|| node.clone());
-            let millis = started.elapsed().as_secs_f64() * 1e3;
-            answers::add_timing(&mut response, "total", millis);
+            answers::add_timing(&mut response, "total", started.elapsed());
         }
         let route = route.map_or("other", |route| route.template);
         let label = OperationLabel::Http(route, method, response.status().as_u16());

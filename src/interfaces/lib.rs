@@ -7,7 +7,8 @@ pub mod api;
 pub mod extraction;
 pub mod fuse;
 pub mod git;
-pub mod http;
 pub mod lfs;
 pub mod ssh;
 pub mod web;
+
+pub use cellfs_interfaces_http as http;

@@ -87,8 +87,8 @@ impl SshGateway {
     /// Creates a gateway that passes git requests to `site`.
     pub fn new(services: &Services, site: HttpSite) -> Self {
         Self {
-            tokens: services.tokens.clone(),
-            members: services.members.clone(),
+            tokens: services.cell.tokens.clone(),
+            members: services.cell.members.clone(),
             files: services.files.clone(),
             site: Arc::new(site),
             sessions: Semaphore::new(SESSIONS_MAX),

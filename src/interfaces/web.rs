@@ -90,16 +90,19 @@ impl WebGateway {
         mut commands: CommandTable,
     ) -> Self {
         let sessions = Arc::<SessionTable>::default();
-        link::serve_command(&mut commands, &sessions, &services.tokens);
-        let usage = Arc::new(UsageHistory::new(services.members.clone()));
-        services.jobs.spawn_for("charts", &usage, UsageHistory::run);
+        link::serve_command(&mut commands, &sessions, &services.cell.tokens);
+        let usage = Arc::new(UsageHistory::new(services.cell.members.clone()));
+        services
+            .cell
+            .jobs
+            .spawn_for("charts", &usage, UsageHistory::run);
         Self {
             commands: Arc::new(commands),
             api,
-            options: services.options.clone(),
+            options: services.cell.options.clone(),
             files: services.files.clone(),
-            events: services.events.clone(),
-            tokens: services.tokens.clone(),
+            events: services.cell.events.clone(),
+            tokens: services.cell.tokens.clone(),
             sessions,
             usage,
             departure: Arc::default(),
@@ -164,7 +167,7 @@ impl HttpGateway for WebGateway {
         };
         let started = Instant::now();
         let is_change = request.method() == Method::POST;
-        let served = self.serve(&rest, request, peer).await;
+        let served = Box::pin(self.serve(&rest, request, peer)).await;
         let mut response = served.unwrap_or_else(|it: PageError| layout::bare_error(&it));
         policy::protect(&mut response);
         let method = if is_change { "POST" } else { "GET" };

@@ -180,7 +180,7 @@ impl RetentionJudge {
         let Some(horizon_ms) = self.horizon_ms else {
             return Some(KeepReason::NoPolicy);
         };
-        let (start_ms, end_ms) = self.period_ms(lifetime);
+        let CurrentPeriod { start_ms, end_ms } = self.current_period(lifetime);
         // A midnight ends a day whose last state has the commits before that midnight.
         let spans_any = |midnights: &[u64]| {
             let latest = midnights.get(midnights.partition_point(|ms| *ms > end_ms));
@@ -220,7 +220,7 @@ impl RetentionJudge {
     }
 
     /// Returns the widest period in which a version was current, here or on its author's node.
-    fn period_ms(&self, lifetime: &VersionLifetime) -> (u64, u64) {
+    fn current_period(&self, lifetime: &VersionLifetime) -> CurrentPeriod {
         let stamps = || lifetime.written.iter().chain(&lifetime.removed);
         let times: Vec<_> = stamps().map(|it| self.times.time_of(*it)).collect();
         let start_ms = times.iter().map(|it| it.earliest_ms).min().unwrap_or(0);
@@ -235,6 +235,15 @@ impl RetentionJudge {
         });
         let late = stamps().filter_map(|it| self.late_arrivals.get(&it.dot()).copied());
         let end_ms = ends.chain(late.filter(|ms| *ms <= self.now_ms)).max();
-        (start_ms, end_ms.unwrap_or(0))
+        CurrentPeriod {
+            start_ms,
+            end_ms: end_ms.unwrap_or(0),
+        }
     }
+}
+
+/// The period in which a version was current.
+struct CurrentPeriod {
+    start_ms: u64,
+    end_ms: u64,
 }

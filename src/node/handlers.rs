@@ -32,21 +32,21 @@ pub(super) struct NodeHandlers(pub(super) Arc<NodeInner>);
 impl NodeInner {
     /// Collects the details printed when a folder is mounted.
     pub(super) async fn ready_info(&self, dir: Option<PathBuf>, volume: &VolumeName) -> ReadyInfo {
-        let ticket = match self.members.peers() {
+        let ticket = match self.cell.members.peers() {
             Some(p) => p.default_invite(DAY, DAY / 2).await.ok(),
             None => None,
         };
         ReadyInfo {
-            node: self.members.id().to_string(),
+            node: self.cell.members.id().to_string(),
             join: ticket.map(|t| t.to_string()),
-            url: self.tokens.url(volume, false, None).ok(),
+            url: self.cell.tokens.read_url(volume, None).ok(),
             dir,
         }
     }
 
     /// Waits for the end of the start. Returns false if the node shuts down instead.
     async fn wait_for_start(&self) -> bool {
-        let started = self.stop.run_until_cancelled(self.startup.cancelled());
+        let started = self.cell.stop.run_until_cancelled(self.startup.cancelled());
         started.await.is_some()
     }
 
@@ -55,21 +55,27 @@ impl NodeInner {
         if !self.wait_for_start().await {
             return Err(ending_error());
         }
-        self.leaders.step_down().await;
-        self.ordering.step_down_or_warn(IdleLeases::Keep).await;
+        self.replicas.leaders.step_down().await;
+        self.replicas
+            .ordering
+            .step_down_or_warn(IdleLeases::Keep)
+            .await;
         let prepared = self.blocking(move |n| n.prepare_restart(command.program));
         let prepared = prepared.await;
-        if !self.stop.is_cancelled() {
-            self.leaders.resume();
+        if !self.cell.stop.is_cancelled() {
+            self.replicas.leaders.resume();
         }
         prepared
     }
 
     async fn shut_down(self: Arc<Self>, _: ShutdownCommand) -> CommandResult<()> {
-        self.leaders.step_down().await;
-        self.ordering.step_down_or_warn(IdleLeases::Release).await;
+        self.replicas.leaders.step_down().await;
+        self.replicas
+            .ordering
+            .step_down_or_warn(IdleLeases::Release)
+            .await;
         let pending = lock(&self.pending_restart);
-        self.stop.cancel();
+        self.cell.stop.cancel();
         pending.is_none().then_some(()).ok_or_else(ending_error)
     }
 
@@ -79,7 +85,9 @@ impl NodeInner {
             let failure = CommandError::failed("the node is shutting down");
             return Err(failure.hint("run the command again; it then starts a new node"));
         }
-        let volume = command.volume.unwrap_or_else(|| self.volumes.default_id());
+        let volume = command
+            .volume
+            .unwrap_or_else(|| self.cell.volumes.default_id());
         let dir = command.dir.clone();
         let name = volume.clone();
         let mut options = command.options;
@@ -108,6 +116,7 @@ pub(super) fn command_table(node: &Arc<NodeInner>) -> CommandTable {
 impl NodeEndpoints for NodeHandlers {
     fn node(&self) -> serde_json::Value {
         self.0
+            .cell
             .members
             .peers()
             .and_then(|p| serde_json::to_value(p.node_info()).ok())
@@ -122,7 +131,7 @@ impl NodeEndpoints for NodeHandlers {
     }
 
     fn access(&self, token: &str) -> Option<AccessGrant> {
-        self.0.tokens.authorize(token)
+        self.0.cell.tokens.authorize(token)
     }
 }
 
@@ -133,7 +142,7 @@ impl BulkConnectionHandler for NodeHandlers {
     }
 
     async fn accept_bulk(&self, begun: StartHandshake<TcpStream>) {
-        if let Some(peers) = self.0.members.peers() {
+        if let Some(peers) = self.0.cell.members.peers() {
             peers.accept_bulk(begun).await;
         }
     }

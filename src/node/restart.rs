@@ -241,9 +241,9 @@ impl NodeInner {
             return Ok(());
         }
         let is_limited = |it: &Arc<Volume>| it.limits().current() != VolumeLimits::default();
-        let (feature, hint) = if ContentDisk(&self.options.state).status().is_some() {
+        let (feature, hint) = if ContentDisk(&self.cell.options.state).status().is_some() {
             ("a second disk", "use release 0.2.0 or later on this node")
-        } else if self.volumes.all().iter().any(is_limited) {
+        } else if self.cell.volumes.all().iter().any(is_limited) {
             (
                 "quotas and protected volumes",
                 "first run cellfs volume quota none and cellfs volume protect --off for each volume",
@@ -261,22 +261,26 @@ impl NodeInner {
         let version = ask_version(&program)?;
         self.check_storage_features(&program, &version["disk"])?;
         if version["checks_settings"] == true {
-            check_settings(&program, &self.options, !self.folders.list().is_empty())?;
+            check_settings(
+                &program,
+                &self.cell.options,
+                !self.folders.list().is_empty(),
+            )?;
         }
 
         let check_files = || {
-            let volumes = self.volumes.all();
+            let volumes = self.cell.volumes.all();
             let dirs: Vec<_> = volumes
                 .iter()
                 .map(|volume| volume.dir().to_owned())
                 .collect();
-            check_state_files(&program, &version["disk"], &self.options.state, &dirs)
+            check_state_files(&program, &version["disk"], &self.cell.options.state, &dirs)
         };
         check_files()?;
         self.folders.prune_dead_mounts();
         let mounts = lock(&self.folders.mounts);
         // Checked under the lock, because a concurrent restart holds the lock until it has succeeded.
-        if self.members.is_leaving() || self.stop.is_cancelled() {
+        if self.cell.members.is_leaving() || self.cell.stop.is_cancelled() {
             return Err(ending_error());
         }
         if !mounts.iter().all(FuseMount::can_be_handed_over) {
@@ -288,6 +292,7 @@ impl NodeInner {
 
         // An older release would answer every lock with "not implemented", and write without a lease.
         let has_ordered = self
+            .cell
             .volumes
             .all()
             .iter()
@@ -317,7 +322,7 @@ impl NodeInner {
         }
 
         let mut volumes = Vec::new();
-        for v in self.volumes.all() {
+        for v in self.cell.volumes.all() {
             volumes.push(v.freeze().map_err(|e| {
                 CommandError::failed(format!(
                     "volume {}: cannot commit pending writes: {e}",
@@ -330,7 +335,7 @@ impl NodeInner {
         // Pausing can take long, and a promise or a pin made meanwhile converts its file.
         check_files()?;
         let mut pending = lock(&self.pending_restart);
-        if self.stop.is_cancelled() {
+        if self.cell.stop.is_cancelled() {
             return Err(ending_error());
         }
 
@@ -346,8 +351,9 @@ impl NodeInner {
         }
 
         let record = NodeRestartState {
-            listen: self.options.listen,
+            listen: self.cell.options.listen,
             volumes: self
+                .cell
                 .volumes
                 .all()
                 .iter()
@@ -357,7 +363,7 @@ impl NodeInner {
             devices: devices.clone(),
         };
         let bytes = record.encode().map_err(CommandError::bug)?;
-        std::fs::write(self.options.state.join(RESTART_FILE), bytes).map_err(failed)?;
+        std::fs::write(self.cell.options.state.join(RESTART_FILE), bytes).map_err(failed)?;
         // The restart state is complete: keep the mounts paused when the guard drops.
         paused.0.clear();
         let next = PendingRestart {
@@ -366,7 +372,7 @@ impl NodeInner {
             _volumes: volumes,
         };
         *pending = Some(next);
-        self.stop.cancel();
+        self.cell.stop.cancel();
         Ok(())
     }
 
@@ -374,7 +380,7 @@ impl NodeInner {
     pub(super) fn take_over_mounts(&self) {
         let InheritedMounts { all, mut devices } = { std::mem::take(&mut *lock(&self.inherited)) };
         let all = Vec::from_iter(all.into_iter().map(|(name, handed)| {
-            let volume = self.volumes.open(&name);
+            let volume = self.cell.volumes.open(&name);
             let id = self.folders.next_mount_number();
             volume
                 .iter()
@@ -385,8 +391,9 @@ impl NodeInner {
             let Some(device) = devices.remove(&handed.device) else {
                 continue;
             };
-            let done = volume
-                .and_then(|v| FuseMount::take_over(v, id, &handed, device, self.options.read_only));
+            let done = volume.and_then(|v| {
+                FuseMount::take_over(v, id, &handed, device, self.cell.options.read_only)
+            });
             match done {
                 Ok(m) => {
                     let mut mounts = lock(&self.folders.mounts);

@@ -117,10 +117,16 @@ async fn serve(
         folders: folders.clone(),
         inherited_volumes: inherited.volumes,
     })?;
-    config.jobs = services.jobs.clone();
+    config.jobs = services.cell.jobs.clone();
     config.refuses_first_release = services.retention.pruner.state.has_removals.clone();
-    services.ordering.group.refuse_old_releases();
-    config.needs_ordering = services.ordering.group.state.refuses_old_releases.clone();
+    services.replicas.ordering.group.refuse_old_releases();
+    config.needs_ordering = services
+        .replicas
+        .ordering
+        .group
+        .state
+        .refuses_old_releases
+        .clone();
     let node = Arc::new(NodeInner {
         services,
         folders,
@@ -151,9 +157,12 @@ async fn serve(
     let is_refused = result
         .as_ref()
         .is_err_and(|it| it.code == CommandExitCode::Refused);
-    if is_refused && origin == MembershipOrigin::SelfAdmitted && node.members.others().is_empty() {
+    if is_refused
+        && origin == MembershipOrigin::SelfAdmitted
+        && node.cell.members.others().is_empty()
+    {
         // The next start, with the right secret, must not find the membership of the wrong one.
-        std::fs::remove_dir_all(node.options.state.join("cell"))?;
+        std::fs::remove_dir_all(node.cell.options.state.join("cell"))?;
     }
     result
 }
@@ -198,7 +207,7 @@ impl HttpPort {
 
 /// Applies `--join` on a node that was a member before this start.
 async fn reconnect_at_start(node: &NodeInner, readiness: &ReadinessReporter) -> CommandResult<()> {
-    match node.members.reconnect(&node.options.join).await {
+    match node.cell.members.reconnect(&node.cell.options.join).await {
         Ok(notes) => notes.into_iter().for_each(|note| readiness.note(note)),
         // After `cellfs node restart` programs are using the folders, so the node must keep running.
         Err(failure) if cellfs_control::restart::takes_over() => readiness.note(failure.what),
@@ -216,8 +225,8 @@ async fn start_services(
     origin: MembershipOrigin,
     readiness: &ReadinessReporter,
 ) -> CommandResult<()> {
-    let dir = node.options.dir.clone();
-    let volume = node.options.volume.clone();
+    let dir = node.cell.options.dir.clone();
+    let volume = node.cell.options.volume.clone();
     node.history.clear_scratch();
     let first_volume = match origin {
         MembershipOrigin::Founded => Some(volume.clone()),
@@ -226,13 +235,17 @@ async fn start_services(
         MembershipOrigin::Loaded | MembershipOrigin::Joined => None,
     };
     if let Some(first_volume) = first_volume
-        && let Err(failure) = node.inventory.store_default_policy(&first_volume).await
+        && let Err(failure) = node
+            .cell
+            .inventory
+            .store_default_policy(&first_volume)
+            .await
     {
         readiness.note(format!("old versions are kept forever: {}", failure.what));
     }
     if origin == MembershipOrigin::Joined && volume.as_str() != cellfs_base::config::VOLUME {
         // Only the settings tell that a name is a volume's new one, or that of a removed volume.
-        node.settings.await_arrival(FIRST_SYNC_TIMEOUT).await;
+        node.cell.settings.await_arrival(FIRST_SYNC_TIMEOUT).await;
     }
 
     let volume = open_all(node).await?;
@@ -242,7 +255,7 @@ async fn start_services(
         Ok(())
     })
     .await?;
-    for v in node.volumes.all() {
+    for v in node.cell.volumes.all() {
         if v.is_waiting_for_space() {
             readiness.note(format!(
                 "volume {}: the disk is full: reads work, but nothing is written until there is \
@@ -254,20 +267,24 @@ async fn start_services(
 
     let exe = std::env::current_exe().map_err(CommandError::bug)?;
     let repositories = Arc::new(GitBackend {
-        tokens: node.tokens.clone(),
-        members: node.members.clone(),
-        volumes: node.volumes.clone(),
-        approval: node.approval.clone(),
+        tokens: node.cell.tokens.clone(),
+        members: node.cell.members.clone(),
+        volumes: node.cell.volumes.clone(),
+        approval: node.cell.approval.clone(),
     });
     let large_files = Arc::new(LfsBackend {
-        tokens: node.tokens.clone(),
-        members: node.members.clone(),
-        volumes: node.volumes.clone(),
-        objects: node.objects.clone(),
-        ordering: node.ordering.clone(),
+        tokens: node.cell.tokens.clone(),
+        members: node.cell.members.clone(),
+        volumes: node.cell.volumes.clone(),
+        objects: node.cell.objects.clone(),
+        ordering: node.replicas.ordering.clone(),
     });
-    let git = GitGateway::open(repositories, &node.options.state.join("git-door"), &exe)
-        .map_err(|e| CommandError::failed(format!("cannot start the git gateway: {e}")))?;
+    let git = GitGateway::open(
+        repositories,
+        &node.cell.options.state.join("git-door"),
+        &exe,
+    )
+    .map_err(|e| CommandError::failed(format!("cannot start the git gateway: {e}")))?;
     let lfs = Arc::new(LfsGateway::new(Arc::new(git), large_files));
     let api = ApiGateway::start(lfs, node);
     let web = WebGateway::start(api, node, command_table(node));
@@ -275,7 +292,7 @@ async fn start_services(
     node.start_volume_jobs();
     // After `cellfs node restart` the node has missed nothing, and programs are using the folders.
     let was_off = origin != MembershipOrigin::Joined && !cellfs_control::restart::takes_over();
-    if was_off && node.options.join.is_empty() {
+    if was_off && node.cell.options.join.is_empty() {
         node.retention.tracker.catch_up_on_purges(readiness).await;
     }
 
@@ -284,48 +301,48 @@ async fn start_services(
         gateway: Arc::new(web),
         bulk_connections: Some(Arc::new(NodeHandlers(node.clone()))),
         tls: port.tls.as_ref().map(|it| it.server_config()).transpose()?,
-        plain_http: node.options.plain_http,
-        proxy: node.options.proxy.clone(),
+        plain_http: node.cell.options.plain_http,
+        proxy: node.cell.options.proxy.clone(),
     };
     if let Some(certificate) = port.tls {
-        certificate.start_reloading(&node.jobs, node.health.certificate.clone());
+        certificate.start_reloading(&node.cell.jobs, node.health.certificate.clone());
     }
-    ssh.serve(SshGateway::new(node, site.clone()), &node.jobs);
+    ssh.serve(SshGateway::new(node, site.clone()), &node.cell.jobs);
     serve_http(node, port.listener, site);
     node.start_mirrors();
     let control = ControlServer::bind(lock)
         .map_err(|e| CommandError::failed(format!("control socket: {e}")))?;
     let control = Arc::new(control);
-    let stop = node.stop.clone();
-    node.jobs.spawn("control", move || {
+    let stop = node.cell.stop.clone();
+    node.cell.jobs.spawn("control", move || {
         control.clone().run(table.clone(), stop.clone())
     });
     if origin == MembershipOrigin::Joined {
         first_sync(node, &volume, readiness).await;
-        if let Err(failure) = node.placement.end_former_drain().await {
+        if let Err(failure) = node.replicas.placement.end_former_drain().await {
             readiness.note(format!("this node still drains: {}", failure.what));
         }
     } else {
         reconnect_at_start(node, readiness).await?;
-        if was_off && !node.options.join.is_empty() {
+        if was_off && !node.cell.options.join.is_empty() {
             node.retention.tracker.catch_up_on_purges(readiness).await;
         }
         if origin == MembershipOrigin::SelfAdmitted
             && dir.is_some()
-            && node.members.has_connected_peers()
+            && node.cell.members.has_connected_peers()
         {
             first_sync(node, &volume, readiness).await;
         }
     }
-    node.checkout.start(&node.jobs).await?;
+    node.checkout.start(&node.cell.jobs).await?;
     if let Some(dir) = dir.clone() {
         let v = volume.clone();
-        node.blocking(move |n| n.mount(&dir, &v, n.options.mount))
+        node.blocking(move |n| n.mount(&dir, &v, n.cell.options.mount))
             .await?;
     }
 
-    let name = &node.options.name;
-    let listen = node.options.listen;
+    let name = &node.cell.options.name;
+    let listen = node.cell.options.listen;
     tracing::info!(name, %listen, version = env!("CARGO_PKG_VERSION"), "the node has started");
     readiness.ready(node.ready_info(dir, &volume).await);
     Ok(())
@@ -334,9 +351,9 @@ async fn start_services(
 /// Serves the TCP port as a job.
 fn serve_http(node: &NodeInner, listener: tokio::net::TcpListener, site: HttpSite) {
     let mut listener = Some(listener);
-    let address = node.options.listen;
-    let stop = node.stop.clone();
-    node.jobs.spawn("http", move || {
+    let address = node.cell.options.listen;
+    let stop = node.cell.stop.clone();
+    node.cell.jobs.spawn("http", move || {
         let listener = listener.take();
         let site = site.clone();
         let stop = stop.clone();
@@ -368,7 +385,10 @@ async fn restart_if_requested(
         tracing::debug!("timed out notifying peers");
     }
     match lock(&node.pending_restart).take() {
-        Some(next) => Err(restart::exec_successor(&next, &node.options.started_in)),
+        Some(next) => Err(restart::exec_successor(
+            &next,
+            &node.cell.options.started_in,
+        )),
         None => Ok(()),
     }
 }
@@ -384,9 +404,9 @@ async fn wait_for_final_answers(node: &NodeInner) {
 
 /// Opens the volumes on disk and the volume to mount. Returns the id of the latter.
 async fn open_all(node: &Arc<NodeInner>) -> CommandResult<VolumeName> {
-    let dir = node.volumes.dir();
+    let dir = node.cell.volumes.dir();
     cellfs_base::durable::create_dirs(&dir)?;
-    let mut names = vec![node.volumes.default_id()];
+    let mut names = vec![node.cell.volumes.default_id()];
     for e in std::fs::read_dir(&dir)? {
         let name = e?.file_name();
         if let Some(n) = name.to_str().and_then(|n| n.parse::<VolumeName>().ok()) {
@@ -395,37 +415,38 @@ async fn open_all(node: &Arc<NodeInner>) -> CommandResult<VolumeName> {
     }
     for name in names {
         // `cellfs status` reports a volume that does not open. Only mounting that volume fails.
-        if let Err(failure) = node.blocking(move |n| n.volumes.open(&name)).await {
+        if let Err(failure) = node.blocking(move |n| n.cell.volumes.open(&name)).await {
             tracing::error!("{}", failure.what);
         }
     }
-    Ok(node.volumes.default_id())
+    Ok(node.cell.volumes.default_id())
 }
 
 /// Waits for the initial sync, so the folder is not empty when mounted.
 async fn first_sync(node: &Arc<NodeInner>, volume: &VolumeName, readiness: &ReadinessReporter) {
     let began = Instant::now();
     let mut has_asked = false;
-    while began.elapsed() < FIRST_SYNC_TIMEOUT && !node.stop.is_cancelled() {
+    while began.elapsed() < FIRST_SYNC_TIMEOUT && !node.cell.stop.is_cancelled() {
         let shown = node
+            .cell
             .volumes
             .get(volume)
             .is_some_and(|v| !v.view().heads.is_empty());
-        let behind = node.replication.behind(volume);
+        let behind = node.replicas.replication.behind(volume);
         if behind == 0 && (shown || began.elapsed() > FIRST_HEAD_TIMEOUT) {
             return;
         }
-        if behind == 0 && !has_asked && node.members.has_connected_peers() {
+        if behind == 0 && !has_asked && node.cell.members.has_connected_peers() {
             has_asked = true;
-            if node.levels.is_empty_everywhere(volume).await {
+            if node.replicas.levels.is_empty_everywhere(volume).await {
                 return;
             }
         }
-        let fetch = node.replication.fetches().get(volume).cloned();
+        let fetch = node.replicas.replication.fetches().get(volume).cloned();
         readiness.sync(fetch.map(|f| f.progress()).unwrap_or_default());
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    if !node.stop.is_cancelled() {
+    if !node.cell.stop.is_cancelled() {
         readiness.note(format!(
             "the initial sync is incomplete after {} s and continues in the background: cellfs \
              status",
@@ -451,9 +472,9 @@ impl ShutdownSignals {
         tokio::select! {
             _ = self.term.recv() => tracing::info!("received SIGTERM"),
             _ = self.int.recv() => tracing::info!("interrupted"),
-            () = node.stop.cancelled() => return tracing::info!("shutdown requested"),
+            () = node.cell.stop.cancelled() => return tracing::info!("shutdown requested"),
         }
-        node.leaders.step_down().await;
+        node.replicas.leaders.step_down().await;
     }
 }
 
@@ -464,9 +485,12 @@ async fn drain(node: &Arc<NodeInner>, peers: &Arc<PeerNetwork>) {
         Ok(())
     });
     let _the_commits_matter_more = tokio::time::timeout(DRAIN_TIMEOUT, unmounted).await;
-    node.ordering.step_down_or_warn(IdleLeases::Release).await;
+    node.replicas
+        .ordering
+        .step_down_or_warn(IdleLeases::Release)
+        .await;
     let work = node.blocking(|n| {
-        for v in n.volumes.all() {
+        for v in n.cell.volumes.all() {
             if let Err(e) = v.stop() {
                 tracing::error!(volume = %v.name(), error = %e, "cannot commit pending writes; they remain in the journal");
             }
@@ -480,7 +504,7 @@ async fn drain(node: &Arc<NodeInner>, peers: &Arc<PeerNetwork>) {
     }
     // Give the last announcements time to leave before closing connections.
     tokio::time::sleep(Duration::from_millis(200)).await;
-    node.stop.cancel();
+    node.cell.stop.cancel();
 
     peers.shutdown().await;
 }

@@ -215,7 +215,7 @@ impl Files {
         let subject = target.subject();
         let grant = self.admit_read(call, subject).await?;
         match self.find_leader(call, &grant, &[subject], None).await? {
-            Some(leader) => leader.read(call, target).await,
+            Some(leader) => Box::pin(leader.read(call, target)).await,
             None => {
                 self.prepare_to_lead(&call.volume, call.demand, subject)
                     .await?;

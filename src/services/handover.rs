@@ -15,6 +15,8 @@ pub mod leave;
 pub(crate) mod losses;
 pub(crate) mod pass;
 pub mod reports;
+#[cfg(test)]
+mod rule_tests;
 pub mod rules;
 pub mod search;
 pub(crate) mod survivors;

@@ -1,33 +1,23 @@
 //! The features of a node. Each folder has one feature's rules, jobs, requests and commands.
+//! The lower services are in the crates `cell` and `replicas`, and other layers reach them through this crate.
 //!
 //! Invariant: a service holds only the handles that it needs, so a test can build it without a node.
 
-pub mod approval;
-pub mod blocking;
 pub(crate) mod checkout;
-pub mod copies;
-pub mod events;
 pub mod files;
 pub mod handover;
 pub mod health;
 pub mod history;
-pub(crate) mod inventory;
-pub(crate) mod leaders;
-pub mod levels;
-pub mod lifecycle;
-pub mod limits;
-pub mod members;
-pub mod messages;
 pub mod mirrors;
-pub mod objects;
-pub mod ordering;
-pub mod replication;
 pub mod retention;
-pub(crate) mod roles;
-pub(crate) mod settings;
 #[cfg(test)]
 mod test_kit;
-pub mod tokens;
 pub mod volume_removal;
-pub mod volumes;
 pub mod wiring;
+
+pub use cellfs_services_cell::{
+    approval, blocking, events, lifecycle, limits, members, messages, objects, tokens, volumes,
+};
+use cellfs_services_cell::{inventory, roles, settings};
+use cellfs_services_replicas::leaders;
+pub use cellfs_services_replicas::{copies, levels, ordering, replication};

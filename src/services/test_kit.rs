@@ -4,27 +4,12 @@
 use std::ops::Deref;
 use std::sync::Arc;
 
-use cellfs_base::config::ConfigLayer;
-use cellfs_network::peers::{CellMembership, PeerNetwork};
-use cellfs_network::test_kit::loopback_config;
-use cellfs_volume::Volume;
+use cellfs_services_cell::test_kit::OnlyMember;
 use tempfile::TempDir;
 use tokio::sync::mpsc::Receiver;
 
 use crate::replication::ReplicatorMessage;
-use crate::volumes::MountedFolders;
-use crate::volumes::reports::MountStatus;
-use crate::wiring::{ServiceInputs, Services};
-
-struct NoFolders;
-
-impl MountedFolders for NoFolders {
-    fn list(&self) -> Vec<MountStatus> {
-        Vec::new()
-    }
-
-    fn unmount_all(&self) {}
-}
+use crate::wiring::Services;
 
 /// The services on a temporary state directory. The member is called `only`.
 pub(crate) struct TestServices {
@@ -44,40 +29,11 @@ impl Deref for TestServices {
 
 impl TestServices {
     pub(crate) async fn new() -> Self {
-        Self::with_membership(false).await
-    }
-
-    pub(crate) async fn read_only() -> Self {
-        Self::with_membership(true).await
-    }
-
-    /// Opens the node's volume. That blocks, which the thread of an async test may not.
-    pub(crate) fn open_volume(&self) -> Arc<Volume> {
-        let open = || self.volumes.open(&self.options.volume).unwrap();
-        std::thread::scope(|scope| scope.spawn(open).join().unwrap())
-    }
-
-    async fn with_membership(is_read_only_member: bool) -> Self {
-        let dir = TempDir::new().unwrap();
-        let config = loopback_config(&dir, "only");
-        let cell = CellMembership::found(&config.key, dir.path(), "only").unwrap();
-        let layer = ConfigLayer {
-            state: Some(dir.path().to_owned()),
-            name: Some("only".to_owned()),
-            ..ConfigLayer::default()
-        };
-        let inputs = ServiceInputs {
-            options: layer.options(None).unwrap(),
-            key: config.key.clone(),
-            cell: cell.id(),
-            is_read_only_member,
-            folders: Arc::new(NoFolders),
-            inherited_volumes: Default::default(),
-        };
-        let (services, queue) = Services::open(inputs).unwrap();
-        let requests = Arc::new(services.request_table());
-        let (peers, _events) = PeerNetwork::start(config, cell, requests).await.unwrap();
-        services.members.connect(peers);
+        let member = OnlyMember::found();
+        let (services, queue) = Services::open(member.inputs()).unwrap();
+        let dir = member
+            .connect(&services.cell, services.request_table())
+            .await;
         Self {
             services,
             replicator_queue: Some(queue),

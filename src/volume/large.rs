@@ -250,7 +250,7 @@ pub(crate) fn put_manifest(
     chunked_file: &ChunkedFile,
 ) -> Result<Oid, ObjectError> {
     let mut put = |kind, bytes| stage.put(object_kind(kind), bytes);
-    Ok(manifest::write(chunked_file, &mut put)?.0)
+    Ok(manifest::write(chunked_file, &mut put)?.head)
 }
 
 /// Reads a manifest node.

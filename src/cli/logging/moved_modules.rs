@@ -43,6 +43,7 @@ const MOVED_AFTER_0_2: &[(&str, &str)] = &[
     ("interfaces", "cellfs_interfaces"),
     ("interfaces::cli", "cellfs::cli"),
     ("interfaces::export", "cellfs_interfaces::extraction"),
+    ("interfaces::http", "cellfs_interfaces_http"),
     ("model", "cellfs_model"),
     ("network", "cellfs_network"),
     ("network::peers::admit", "cellfs_network::peers::joining::admit"),
@@ -64,6 +65,19 @@ const MOVED_AFTER_0_2: &[(&str, &str)] = &[
     ("network::peers::tunnel", "cellfs_network::peers::connections::tunnel"),
     ("network::peers::verifier_sync", "cellfs_network::peers::joining::verifier_sync"),
     ("services", "cellfs_services"),
+    ("services::approval", "cellfs_services_cell::approval"),
+    ("services::copies", "cellfs_services_replicas::copies"),
+    ("services::events", "cellfs_services_cell::events"),
+    ("services::leaders", "cellfs_services_replicas::leaders"),
+    ("services::levels", "cellfs_services_replicas::levels"),
+    ("services::members", "cellfs_services_cell::members"),
+    ("services::messages", "cellfs_services_cell::messages"),
+    ("services::objects", "cellfs_services_cell::objects"),
+    ("services::ordering", "cellfs_services_replicas::ordering"),
+    ("services::replication", "cellfs_services_replicas::replication"),
+    ("services::settings", "cellfs_services_cell::settings"),
+    ("services::tokens", "cellfs_services_cell::tokens"),
+    ("services::volumes", "cellfs_services_cell::volumes"),
     ("storage", "cellfs_storage"),
     ("storage::journal", "cellfs_volume::journal"),
     ("volume", "cellfs_volume"),
@@ -166,7 +180,7 @@ mod tests {
         });
         with_filter("cellfs::node=debug,cellfs::node::mirrors=off", || {
             assert!(enabled!(target: "cellfs::node::start", Level::DEBUG));
-            assert!(enabled!(target: "cellfs_services::events", Level::DEBUG));
+            assert!(enabled!(target: "cellfs_services_cell::events", Level::DEBUG));
             assert!(!enabled!(target: "cellfs_services::mirrors", Level::ERROR));
         });
     }
@@ -181,7 +195,7 @@ mod tests {
     #[test]
     fn filters_of_release_0_2_0_select_the_crates() {
         with_filter("warn,cellfs=debug", || {
-            assert!(enabled!(target: "cellfs_services::events", Level::DEBUG));
+            assert!(enabled!(target: "cellfs_services_cell::events", Level::DEBUG));
             assert!(!enabled!(target: "iroh", Level::INFO));
         });
         with_filter("cellfs::volume::worker=debug,cellfs::fs=info", || {
@@ -198,7 +212,12 @@ mod tests {
     fn target_exists(target: &str) -> bool {
         let module = target["cellfs".len()..].trim_start_matches([':', '_']);
         let source = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-        let path = source.join(module.replace("::", "/"));
+        let path = source.join(
+            module
+                .replace("services_", "services/")
+                .replace("interfaces_", "interfaces/")
+                .replace("::", "/"),
+        );
         path.is_dir() || path.with_extension("rs").exists()
     }
 

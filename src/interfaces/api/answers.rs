@@ -65,13 +65,15 @@ pub(super) fn set_replicas(response: &mut Response<ResponseBody>, report: &Repli
 }
 
 /// Adds a duration to the header `Server-Timing`, unless the header has it.
-pub(super) fn add_timing(response: &mut Response<ResponseBody>, name: &str, millis: f64) {
+pub(super) fn add_timing(response: &mut Response<ResponseBody>, name: &str, time: Duration) {
     let earlier = response.headers().get(TIMING_HEADER);
     let earlier = earlier.and_then(|value| value.to_str().ok());
     // An old leader has timed the request itself.
     if !earlier.is_some_and(|text| text.contains(name)) {
         let earlier = earlier.map(|text| format!("{text}, ")).unwrap_or_default();
-        let value = format_args!("{earlier}{name};dur={millis:.2}");
+        let millis = time.as_millis();
+        let hundredths = time.subsec_micros() % 1000 / 10;
+        let value = format_args!("{earlier}{name};dur={millis}.{hundredths:02}");
         set_header(response, TIMING_HEADER, value);
     }
 }
@@ -84,7 +86,7 @@ impl ApiGateway {
         head: ContentHead<'_>,
         content: StoredContent,
     ) -> ApiResponse {
-        let etag = format!("\"{}\"", head.etag);
+        let etag = ["\"", head.etag, "\""].concat();
         let len = content.size();
         let verdict = parse_conditions(&request.headers).evaluate(Some((head.etag, head.modified)));
         let range = requested_range(&request.method, &request.headers, &etag, len);
@@ -157,15 +159,22 @@ impl ApiGateway {
             set_header(&mut response, header::CONTENT_TYPE, text_type);
         }
 
-        let headers = response.headers_mut();
-        headers.insert(header::CONTENT_LENGTH, len.into());
+        http::insert_header(&mut response, header::CONTENT_LENGTH, len.into());
         // A page among the files must not run with the credentials that a browser has for the node.
-        for (name, value) in [
-            (header::ACCEPT_RANGES, "bytes"),
-            (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
-            (header::CONTENT_SECURITY_POLICY, "sandbox"),
-        ] {
-            headers.insert(name, HeaderValue::from_static(value));
+        for (name, value) in const {
+            [
+                (header::ACCEPT_RANGES, HeaderValue::from_static("bytes")),
+                (
+                    header::X_CONTENT_TYPE_OPTIONS,
+                    HeaderValue::from_static("nosniff"),
+                ),
+                (
+                    header::CONTENT_SECURITY_POLICY,
+                    HeaderValue::from_static("sandbox"),
+                ),
+            ]
+        } {
+            http::insert_header(&mut response, name, value);
         }
         Ok(response)
     }
@@ -298,7 +307,6 @@ pub(super) fn report_write(
     let mut response = http::json(status, &body);
     set_version(&mut response, receipt.version.as_deref());
     set_replicas(&mut response, report);
-    let waited = receipt.waited.as_secs_f64() * 1e3;
-    add_timing(&mut response, "replicate", waited);
+    add_timing(&mut response, "replicate", receipt.waited);
     response
 }

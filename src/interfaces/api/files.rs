@@ -118,11 +118,10 @@ impl ApiGateway {
         path: &VolumePath,
         parsed: ApiResult<(FilesAction, ConsistencyDemand)>,
     ) -> ApiResponse {
-        let credentials = request.credentials();
         if parsed.is_err() {
             // Here too, a refusal of access outranks a malformed parameter.
             self.files
-                .check_scope(&credentials, request.rights(), &volume, [path])?;
+                .check_scope(&request.credentials(), request.rights(), &volume, [path])?;
         }
 
         let (action, demand) = parsed?;
@@ -130,14 +129,14 @@ impl ApiGateway {
         let result = match action {
             FilesAction::Read(target) => self.read(request, &mut call, target).await,
             FilesAction::Write(operation, named) => {
-                let receipt = self.files.write(&mut call, operation, request).await;
+                let receipt = Box::pin(self.files.write(&mut call, operation, request)).await;
                 receipt
                     .map(|it| answers::receipt(it, named))
                     .map_err(|it| request.explain(it))
             }
         };
         if let Some(leader) = call.old_leader {
-            return old_nodes::pass_on(&request.head, leader).await;
+            return Box::pin(old_nodes::pass_on(&request.head, leader)).await;
         }
 
         let mut response = result.unwrap_or_else(ApiError::into_response);

@@ -20,6 +20,8 @@ use super::form::{FormDecoder, FormError};
 use super::query::QueryParameters;
 use crate::http::{HttpPeer, drain_body, next_buffer, request_token};
 
+const REQUEST_ID_HEADER: header::HeaderName = header::HeaderName::from_static("idempotency-key");
+
 /// A request whose method and parameter names suit its route.
 pub(super) struct ApiRequest {
     pub(super) head: Parts,
@@ -65,7 +67,7 @@ impl ApiRequest {
         let mut call = FilesCall::new(self.credentials(), volume, demand);
         call.is_plain_read =
             self.query.bytes("consistency").is_some() && demand.level == ConsistencyLevel::Lazy;
-        let id = self.head.headers.get("idempotency-key");
+        let id = self.head.headers.get(REQUEST_ID_HEADER);
         call.request_id = id
             .map(|it| data_encoding::HEXLOWER.encode(it.as_bytes()))
             .filter(|it| !it.is_empty());

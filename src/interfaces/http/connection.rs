@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use cellfs_base::operation_span;
 use cellfs_base::tasks::OPERATION_TARGET;
+use futures::future::BoxFuture;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -71,20 +72,22 @@ pub(super) async fn serve(
 }
 
 /// Serves a connection that another gateway of this process has made, and whose client is protected.
-pub(crate) async fn serve_in_process(stream: tokio::io::DuplexStream, site: Arc<HttpSite>) {
+pub fn serve_in_process(
+    stream: tokio::io::DuplexStream,
+    site: Arc<HttpSite>,
+) -> BoxFuture<'static, ()> {
     let addr = SocketAddr::from(([0, 0, 0, 0], 0));
     let secure = true;
-    http(
+    Box::pin(http(
         stream,
         HttpPeer { addr, secure },
         site,
         CancellationToken::new(),
-    )
-    .await;
+    ))
 }
 
 /// Returns the settings of a server, which bound the time and size of a request's head.
-pub(crate) fn server_builder() -> http1::Builder {
+pub fn server_builder() -> http1::Builder {
     let mut builder = http1::Builder::new();
     builder
         .timer(TokioTimer::new())

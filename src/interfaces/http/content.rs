@@ -19,9 +19,9 @@ use tokio::time::{Instant, timeout};
 use super::reply::{ResponseBody, stream};
 
 /// A client idle for this long counts as disconnected.
-pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(300);
+pub const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 /// Number of buffers queued between disk and network.
-pub(crate) const QUEUED_BUFFERS: usize = 4;
+pub const QUEUED_BUFFERS: usize = 4;
 /// A buffer waits this long for the next one, before all but its last bytes are sent.
 const PROMPT_READ_TIME: Duration = Duration::from_millis(20);
 /// Those last bytes are sent one by one while the next read lasts.
@@ -32,7 +32,7 @@ const LINGER: Duration = Duration::from_secs(120);
 const LINGER_BYTES: u64 = 64 << 20;
 
 /// Returns a body with the bytes in `range`. `slot` is released when the reading ends.
-pub(crate) fn stream_range(
+pub fn stream_range(
     source: Box<dyn ContentReader>,
     range: Range<u64>,
     buffer_bytes: usize,
@@ -102,7 +102,7 @@ async fn send_range(
 ///
 /// # Errors
 /// Fails if the connection breaks, and with `TimedOut` if the client stalls.
-pub(crate) async fn next_buffer(body: &mut Incoming) -> io::Result<Option<Bytes>> {
+pub async fn next_buffer(body: &mut Incoming) -> io::Result<Option<Bytes>> {
     let frame = timeout(STALL_TIMEOUT, body.frame()).await?;
     let frame = frame.transpose().map_err(io::Error::other)?;
     Ok(frame.map(|frame| frame.into_data().unwrap_or_default()))
@@ -110,7 +110,7 @@ pub(crate) async fn next_buffer(body: &mut Incoming) -> io::Result<Option<Bytes>
 
 /// Drains a rejected upload for a limited time. A client still sending would miss the error if the
 /// connection closed.
-pub(crate) async fn drain_body(mut body: Incoming) {
+pub async fn drain_body(mut body: Incoming) {
     let end = Instant::now() + LINGER;
     let mut drained = 0;
     while drained <= LINGER_BYTES

@@ -1,7 +1,9 @@
 //! Reads the headers that reverse proxies add to a request. Pure.
 
 use hyper::HeaderMap;
-use hyper::header::FORWARDED;
+use hyper::header::{FORWARDED, HeaderName};
+
+const PROTOCOL_HEADER: HeaderName = HeaderName::from_static("x-forwarded-proto");
 
 /// Returns whether a request has passed a proxy, so that its true origin can be anywhere.
 pub(super) fn is_forwarded(headers: &HeaderMap) -> bool {
@@ -12,9 +14,9 @@ pub(super) fn is_forwarded(headers: &HeaderMap) -> bool {
 
 /// Returns whether the client has used TLS towards the first proxy, if the headers tell.
 pub(super) fn client_uses_tls(headers: &HeaderMap) -> Option<bool> {
-    let first_hop = |name: &str| headers.get(name)?.to_str().ok()?.split(',').next();
-    let scheme = first_hop("x-forwarded-proto").or_else(|| {
-        let pairs = first_hop(FORWARDED.as_str())?.split(';');
+    let first_hop = |name: HeaderName| headers.get(name)?.to_str().ok()?.split(',').next();
+    let scheme = first_hop(PROTOCOL_HEADER).or_else(|| {
+        let pairs = first_hop(FORWARDED)?.split(';');
         let mut pairs = pairs.filter_map(|pair| pair.trim().split_once('='));
         let (_, protocol) = pairs.find(|(key, _)| key.eq_ignore_ascii_case("proto"))?;
         Some(protocol)

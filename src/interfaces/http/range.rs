@@ -11,7 +11,7 @@ use super::reply::{ResponseBody, set_header};
 
 /// The part of an object to send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum RequestedRange {
+pub enum RequestedRange {
     /// The whole object: the header is absent or unsupported.
     All,
     /// Start offset and exclusive end offset.
@@ -22,7 +22,7 @@ pub(crate) enum RequestedRange {
 
 impl RequestedRange {
     /// Returns the bytes to send of content with `len` bytes.
-    pub(crate) fn bytes(self, len: u64) -> Option<Range<u64>> {
+    pub fn bytes(self, len: u64) -> Option<Range<u64>> {
         match self {
             Self::All => Some(0..len),
             Self::Part(from, to) => Some(from..to),
@@ -31,7 +31,7 @@ impl RequestedRange {
     }
 
     /// Gives a response the status and the `Content-Range` of a range.
-    pub(crate) fn describe(self, response: &mut Response<ResponseBody>, len: u64) {
+    pub fn describe(self, response: &mut Response<ResponseBody>, len: u64) {
         let (status, part) = match self {
             Self::All => return,
             Self::Part(from, to) => (StatusCode::PARTIAL_CONTENT, format!("{from}-{}", to - 1)),
@@ -44,12 +44,16 @@ impl RequestedRange {
 }
 
 /// Splits a list of entity tags, and removes their quotes.
-pub(crate) fn parse_tags(list: &str) -> impl Iterator<Item = String> {
+pub fn parse_tags(list: &str) -> impl Iterator<Item = String> {
     list.split(',').map(|tag| tag.trim().replace('"', ""))
 }
 
 /// Reads the conditional headers. A malformed date is ignored, as RFC 9110 demands.
-pub(crate) fn parse_conditions(headers: &HeaderMap) -> RequestConditions {
+pub fn parse_conditions(headers: &HeaderMap) -> RequestConditions {
+    if !headers.keys().any(|name| name.as_str().starts_with("if-")) {
+        return RequestConditions::default();
+    }
+
     let tags = |name: HeaderName| {
         let values = headers.get_all(&name).iter();
         let lists = values.map(|value| value.to_str().unwrap_or_default());
@@ -69,7 +73,7 @@ pub(crate) fn parse_conditions(headers: &HeaderMap) -> RequestConditions {
 }
 
 /// Returns the requested range, or the whole object if `If-Range` does not match the quoted `tag`.
-pub(crate) fn requested_range(
+pub fn requested_range(
     method: &Method,
     headers: &HeaderMap,
     tag: &str,

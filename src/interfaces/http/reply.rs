@@ -1,7 +1,7 @@
 //! Builds HTTP responses, and parses credentials and percent escapes.
 
 use std::fmt::Display;
-use std::io;
+use std::io::{self, Write};
 
 use bytes::Bytes;
 use data_encoding::BASE64;
@@ -14,33 +14,35 @@ use hyper::{Response, StatusCode};
 
 /// Maximum length of a client's display name.
 const NAME_BYTES_MAX: usize = 100;
+/// Room for the headers of a file, so that building a response grows no table.
+const USUAL_HEADERS: usize = 16;
+/// Room for an id or a date in a header.
+const USUAL_HEADER_BYTES: usize = 128;
 
 /// The challenge that makes git and git-lfs send their credentials.
-pub(crate) const BASIC_CHALLENGE: &str = "Basic realm=\"cellfs\", charset=\"UTF-8\"";
+pub const BASIC_CHALLENGE: &str = "Basic realm=\"cellfs\", charset=\"UTF-8\"";
 
 /// A buffered or streamed response body.
 pub type ResponseBody = UnsyncBoxBody<Bytes, io::Error>;
 
 /// Builds a streamed body. A stream error aborts the connection.
-pub(crate) fn stream(
-    buffers: impl Stream<Item = io::Result<Bytes>> + Send + 'static,
-) -> ResponseBody {
+pub fn stream(buffers: impl Stream<Item = io::Result<Bytes>> + Send + 'static) -> ResponseBody {
     use futures::StreamExt;
     StreamBody::new(buffers.map(|p| p.map(Frame::data))).boxed_unsync()
 }
 
 /// Builds a plain text response.
-pub(crate) fn text(status: StatusCode, body: impl Into<String>) -> Response<ResponseBody> {
+pub fn text(status: StatusCode, body: impl Into<String>) -> Response<ResponseBody> {
     build_response(status, "text/plain; charset=utf-8", body.into())
 }
 
 /// Builds a JSON response.
-pub(crate) fn json(status: StatusCode, value: &serde_json::Value) -> Response<ResponseBody> {
+pub fn json(status: StatusCode, value: &serde_json::Value) -> Response<ResponseBody> {
     build_response(status, "application/json", format!("{value}\n"))
 }
 
 /// Builds a 401 response with a Basic challenge.
-pub(crate) fn unauthorized() -> Response<ResponseBody> {
+pub fn unauthorized() -> Response<ResponseBody> {
     let mut r = text(
         StatusCode::UNAUTHORIZED,
         "a token is needed, and must not be expired or revoked: `cellfs token create NAME` on a \
@@ -51,35 +53,53 @@ pub(crate) fn unauthorized() -> Response<ResponseBody> {
 }
 
 /// Sets a header, unless the value is not valid in a header.
-pub(crate) fn set_header(
+pub fn set_header(response: &mut Response<ResponseBody>, name: HeaderName, value: impl Display) {
+    set_displayed_header(response, name, &value);
+}
+
+fn set_displayed_header(
     response: &mut Response<ResponseBody>,
     name: HeaderName,
-    value: impl Display,
+    value: &dyn Display,
 ) {
-    if let Ok(value) = HeaderValue::try_from(value.to_string()) {
-        response.headers_mut().insert(name, value);
+    let mut text = Vec::with_capacity(USUAL_HEADER_BYTES);
+    if write!(text, "{value}").is_ok()
+        && let Ok(value) = HeaderValue::from_bytes(&text)
+    {
+        insert_header(response, name, value);
     }
 }
 
+/// Sets a header whose value needs no formatting.
+pub fn insert_header(response: &mut Response<ResponseBody>, name: HeaderName, value: HeaderValue) {
+    response.headers_mut().insert(name, value);
+}
+
 /// Adds the `Allow` header that a 405 response must have.
-pub(crate) fn with_allow(
-    mut response: Response<ResponseBody>,
-    methods: &str,
-) -> Response<ResponseBody> {
+pub fn with_allow(mut response: Response<ResponseBody>, methods: &str) -> Response<ResponseBody> {
     set_header(&mut response, header::ALLOW, methods);
     response
 }
 
 /// Builds a response with the media type `kind`.
-pub(crate) fn build_response(
+pub fn build_response(
     status: StatusCode,
     kind: &'static str,
     body: impl Into<Bytes>,
 ) -> Response<ResponseBody> {
-    let body = Full::new(body.into()).map_err(|never| match never {});
+    build_buffered_response(status, kind, body.into())
+}
+
+fn build_buffered_response(
+    status: StatusCode,
+    kind: &'static str,
+    body: Bytes,
+) -> Response<ResponseBody> {
+    let body = Full::new(body).map_err(|never| match never {});
     let mut r = Response::new(body.boxed_unsync());
     *r.status_mut() = status;
     let h = r.headers_mut();
+    h.reserve(USUAL_HEADERS);
     h.insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
     h.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
     r
@@ -87,16 +107,17 @@ pub(crate) fn build_response(
 
 /// The credentials of an `Authorization` header.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct HttpCredentials {
+pub struct HttpCredentials {
     /// The display name `NAME` of a Basic user `cell+NAME`.
-    pub(crate) name: Option<String>,
+    pub name: Option<String>,
     /// The Bearer token or the Basic password.
-    pub(crate) token: String,
+    pub token: String,
 }
 
 /// Parses a Bearer token, or Basic credentials of any user. Only the token determines access.
-pub(crate) fn parse_credentials(headers: &HeaderMap) -> Option<HttpCredentials> {
-    let value = headers.get(header::AUTHORIZATION)?.to_str().ok()?;
+pub fn parse_credentials(headers: &HeaderMap) -> Option<HttpCredentials> {
+    let value = headers.get(header::AUTHORIZATION)?.as_bytes();
+    let value = str::from_utf8(value).ok().filter(|text| text.is_ascii())?;
     let (scheme, rest) = value.split_once(' ')?;
     let (name, token) = if scheme.eq_ignore_ascii_case("bearer") {
         (None, rest.trim().to_owned())
@@ -121,12 +142,15 @@ fn is_name(name: &str) -> bool {
 }
 
 /// Returns the token parsed by [`parse_credentials`].
-pub(crate) fn request_token(headers: &HeaderMap) -> Option<String> {
+pub fn request_token(headers: &HeaderMap) -> Option<String> {
     parse_credentials(headers).map(|credentials| credentials.token)
 }
 
 /// Decodes percent escapes. A malformed escape gives `None`, because a guess could name another file.
-pub(crate) fn decode_escapes(text: &str) -> Option<Vec<u8>> {
+pub fn decode_escapes(text: &str) -> Option<Vec<u8>> {
+    if !text.contains('%') {
+        return Some(text.into());
+    }
     let is_hex = |digits: &[u8; 2]| digits.iter().all(u8::is_ascii_hexdigit);
     let mut escapes = text.split('%').skip(1);
     let is_valid = escapes.all(|rest| rest.as_bytes().first_chunk().is_some_and(is_hex));

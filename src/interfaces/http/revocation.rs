@@ -33,7 +33,7 @@ pub(super) fn guard(
 }
 
 /// Breaks a response off as soon as `is_valid` returns false.
-pub(crate) fn send_while(
+pub fn send_while(
     response: Response<ResponseBody>,
     is_valid: impl Fn() -> bool + Send + 'static,
 ) -> Response<ResponseBody> {

@@ -220,10 +220,10 @@ impl SftpSession<'_> {
             b"statvfs@openssh.com" | b"fstatvfs@openssh.com" => {
                 let members = self.gateway.members.clone();
                 let measured = tasks::spawn_blocking(move || members.measure_disk()).await;
-                let (free, size) = measured
+                let disk = measured
                     .map_err(SftpFailure::failed)?
                     .map_err(SftpFailure::failed)?;
-                return Ok(SftpAnswer::describe_disk(free, size));
+                return Ok(SftpAnswer::describe_disk(disk.free_bytes, disk.total_bytes));
             }
             _ => return Err(SftpFailure::unsupported()),
         }

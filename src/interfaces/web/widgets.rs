@@ -71,7 +71,7 @@ pub(super) fn time(seconds: impl TryInto<i64>) -> Markup {
 /// Renders a revision: a time as such, and a version by the start of its id.
 pub(super) fn revision(at: &str) -> Markup {
     match cellfs_base::calendar::parse(at, cellfs_base::clock::now_ns() / 1_000_000) {
-        Some((start_ms, _)) => time(start_ms / 1000),
+        Some(period) => time(period.first_ms / 1000),
         None => html! { "version " code { (name(format!("{at:.8}"))) } },
     }
 }

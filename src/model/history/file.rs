@@ -252,7 +252,7 @@ impl VolumeHistory {
         t.restored_at = (what == ["restored"]).then_some(out.len());
         let id = self.display_id(step)?;
         let (author, message) = match self.client_author_and_subject(id) {
-            Some((author, message)) => (author, Some(message)),
+            Some(client) => (client.author, Some(client.subject)),
             None => (self.node_name(step), None),
         };
         out.push(FileHistoryEvent {

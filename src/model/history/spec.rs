@@ -59,12 +59,12 @@ impl VolumeHistory {
         }
 
         let ms = i64::try_from(clock::now_ms()).unwrap_or(i64::MAX);
-        if let Some((begin, last)) = calendar::parse(spec, ms) {
+        if let Some(period) = calendar::parse(spec, ms) {
             // Check only the start: today's date ends in the future.
-            if begin > ms {
+            if period.first_ms > ms {
                 return Err(HistoryError::Future(spec.to_owned()));
             }
-            return self.at_time(now, last);
+            return self.at_time(now, period.last_ms);
         }
 
         let ids = self.commits_starting(now, spec)?;

@@ -49,6 +49,12 @@ impl HistoryWalk<'_> {
     }
 }
 
+/// What a git client or an HTTP client says about its commit.
+pub(super) struct ClientAttribution {
+    pub(super) author: String,
+    pub(super) subject: String,
+}
+
 impl VolumeHistory {
     pub(super) fn walk(&self, heads: &[Oid]) -> HistoryResult<HistoryWalk<'_>> {
         let mut walk = HistoryWalk {
@@ -73,7 +79,7 @@ impl VolumeHistory {
     }
 
     /// Returns the author and subject of a content commit from a git client or an HTTP client.
-    pub(super) fn client_author_and_subject(&self, content: Oid) -> Option<(String, String)> {
+    pub(super) fn client_author_and_subject(&self, content: Oid) -> Option<ClientAttribution> {
         let c = git_commit::read(&*self.repo, &content).ok()?;
         let ours = dot_of(&c).is_some() || c.header(MERGE_HEADER).is_some();
         let author = c.author_name();
@@ -83,7 +89,10 @@ impl VolumeHistory {
         if ours && !is_token || self.load_commit(&content).is_ok() {
             return None;
         }
-        Some((author, c.subject()))
+        Some(ClientAttribution {
+            author,
+            subject: c.subject(),
+        })
     }
 
     /// Returns the id shown to users: the content commit, or the record commit if a parent has the

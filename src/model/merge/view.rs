@@ -12,6 +12,7 @@ use cellfs_base::limit;
 use cellfs_base::name::EntryName;
 use cellfs_base::stamp::{Dot, Hlc, Stamp};
 use cellfs_storage::git::objects::ObjectStore;
+use serde::{Deserialize, Serialize};
 
 use crate::record::change::RecordChange;
 use crate::record::git_commit;
@@ -149,13 +150,23 @@ pub fn location_hash(parent: FileId, name: &EntryName) -> u32 {
     u32::from_be_bytes(out)
 }
 
-/// Location hash, file number, and the branch if different from the commit's branch.
-type IdsHeaderEntry = (u32, u64, Option<u64>);
+/// A placed file in the header of a commit. The order of the fields is part of the format.
+#[derive(Serialize, Deserialize)]
+struct IdsHeaderEntry {
+    location_hash: u32,
+    file_number: u64,
+    /// The file's branch, if different from the commit's branch.
+    branch: Option<u64>,
+}
 
 fn encode_ids(branch: BranchId, placed: &[(u32, FileId)]) -> RecordResult<Vec<u8>> {
     let ids: Vec<IdsHeaderEntry> = placed
         .iter()
-        .map(|(hash, id)| (*hash, id.n, (id.branch != branch.0).then_some(id.branch)))
+        .map(|(hash, id)| IdsHeaderEntry {
+            location_hash: *hash,
+            file_number: id.n,
+            branch: (id.branch != branch.0).then_some(id.branch),
+        })
         .collect();
     let bytes = postcard::to_stdvec(&ids).map_err(RecordError::Encode)?;
     Ok(data_encoding::BASE64_NOPAD.encode(&bytes).into_bytes())
@@ -170,9 +181,10 @@ pub fn ids_of(commit: &GitCommit) -> Vec<(u32, FileId)> {
     };
     let bytes = data_encoding::BASE64_NOPAD.decode(text);
     let ids: Option<Vec<IdsHeaderEntry>> = bytes.ok().and_then(|b| postcard::from_bytes(&b).ok());
-    let id = |(hash, n, branch): IdsHeaderEntry| {
-        let branch = branch.unwrap_or(dot.branch.0);
-        (hash, FileId { branch, n })
+    let id = |entry: IdsHeaderEntry| {
+        let branch = entry.branch.unwrap_or(dot.branch.0);
+        let n = entry.file_number;
+        (entry.location_hash, FileId { branch, n })
     };
     ids.unwrap_or_default().into_iter().map(id).collect()
 }

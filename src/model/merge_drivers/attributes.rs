@@ -15,8 +15,14 @@ use super::{BYTES_MAX, MergeDriver};
 /// The name of attribute files.
 pub const FILE_NAME: &str = ".gitattributes";
 
-/// A `.gitattributes` file: directory path (without leading or trailing slash) and content.
-pub type GitAttributesFile = (Vec<u8>, Vec<u8>);
+/// A `.gitattributes` file.
+#[derive(Clone, Debug)]
+pub struct GitAttributesFile {
+    /// The path of the file's directory, without a leading or trailing slash.
+    pub dir: Vec<u8>,
+    /// The content of the file.
+    pub bytes: Vec<u8>,
+}
 
 /// Returns the merge driver for `path`, given without a leading slash. `files` starts at the root,
 /// and later files take precedence.
@@ -68,14 +74,15 @@ fn match_patterns<T>(
     search
         .add_patterns_buffer(macros, source, None, &mut collection, true)
         .ok()?;
-    for (dir, bytes) in files.iter().filter(|(_, bytes)| bytes.len() <= BYTES_MAX) {
+    for file in files.iter().filter(|file| file.bytes.len() <= BYTES_MAX) {
         // The paths serve only for matching and are never opened.
         let root = PathBuf::from("/");
-        let dir = root.join(OsStr::from_bytes(dir));
+        let dir = root.join(OsStr::from_bytes(&file.dir));
         let source = dir.join(FILE_NAME);
         // git accepts macros only in the top-level file.
         let at_top = dir == root;
-        let added = search.add_patterns_buffer(bytes, source, Some(&root), &mut collection, at_top);
+        let added =
+            search.add_patterns_buffer(&file.bytes, source, Some(&root), &mut collection, at_top);
         if added.is_err() {
             tracing::warn!(dir = %dir.display(), "ignoring invalid .gitattributes file");
         }

@@ -4,7 +4,7 @@ use proptest::prelude::{ProptestConfig, any, prop_oneof, proptest};
 use proptest::strategy::{Just, Strategy};
 use testkit::SeededRng;
 
-use super::attributes::driver;
+use super::attributes::{GitAttributesFile, driver};
 use super::{BYTES_MAX, MergeDriver, NAMES};
 
 /// Merges `a` and `b`, checking that success does not depend on the order of the sides.
@@ -209,8 +209,13 @@ fn yaml_merges_by_keys_and_keeps_comments() {
 
 #[test]
 fn attributes_select_the_driver_like_git() {
-    let root = |text: &str| vec![(Vec::new(), text.as_bytes().to_vec())];
-    let named = |files: &[(Vec<u8>, Vec<u8>)], path: &str| driver(files, path.as_bytes());
+    let root = |text: &str| {
+        vec![GitAttributesFile {
+            dir: Vec::new(),
+            bytes: text.as_bytes().to_vec(),
+        }]
+    };
+    let named = |files: &[GitAttributesFile], path: &str| driver(files, path.as_bytes());
     for (rules, path, expected) in [
         ("", "a", MergeDriver::Text),
         ("* merge=union\n", "d/a", MergeDriver::Union),
@@ -239,7 +244,10 @@ fn attributes_select_the_driver_like_git() {
     }
 
     let mut files = root("* merge=union\n[attr]m merge=lww\n");
-    files.push((b"d".to_vec(), b"a merge=json\n/b merge=toml\n".to_vec()));
+    files.push(GitAttributesFile {
+        dir: b"d".to_vec(),
+        bytes: b"a merge=json\n/b merge=toml\n".to_vec(),
+    });
     assert_eq!(named(&files, "d/a"), MergeDriver::Json);
     assert_eq!(named(&files, "d/e/a"), MergeDriver::Json);
     assert_eq!(named(&files, "d/b"), MergeDriver::Toml);
@@ -300,7 +308,7 @@ proptest! {
         for name in NAMES {
             let _any = MergeDriver::from_name(name).merge(&a, &base, &b);
         }
-        let _any = driver(&[(b"d".to_vec(), a)], &b);
+        let _any = driver(&[GitAttributesFile { dir: b"d".to_vec(), bytes: a }], &b);
     }
 }
 

@@ -133,12 +133,18 @@ impl ChangeApplier<'_> {
         stamp == self.stamp || base.contains(&stamp.dot())
     }
 
-    /// Returns the dots that the versions and the locations of a file had before re-assertion.
-    fn former_dots_of(&self, id: FileId) -> (&[Dot], &[Dot]) {
-        match self.former_dots.get(&id) {
-            Some(former) => (&former.content, &former.location),
-            None => (&[], &[]),
-        }
+    /// Returns the dots that the versions of a file had before re-assertion.
+    fn former_content_dots(&self, id: FileId) -> &[Dot] {
+        self.former_dots
+            .get(&id)
+            .map_or(&[], |former| &former.content)
+    }
+
+    /// Returns the dots that the locations of a file had before re-assertion.
+    fn former_location_dots(&self, id: FileId) -> &[Dot] {
+        self.former_dots
+            .get(&id)
+            .map_or(&[], |former| &former.location)
     }
 
     /// Returns the dot of the commit if a change means a part of the commit by `dot`.
@@ -267,7 +273,8 @@ impl ChangeApplier<'_> {
             dots.contains(&at.dot())
                 || (at == self.stamp && dots.iter().any(|d| is_own_dot(*d, former)))
         };
-        let (former_content, former_location) = self.former_dots_of(id);
+        let former_content = self.former_content_dots(id);
+        let former_location = self.former_location_dots(id);
         record
             .content
             .retain(|c| !is_named(c.stamp, content, former_content));
@@ -306,7 +313,8 @@ impl ChangeApplier<'_> {
             let both = dots.iter().flat_map(|d| [*d, self.resolve(*d, former)]);
             both.filter(|d| *d != PENDING_DOT).collect()
         };
-        let (former_content, former_location) = self.former_dots_of(id);
+        let former_content = self.former_content_dots(id);
+        let former_location = self.former_location_dots(id);
         let content = named(content, former_content);
         let location = named(location, former_location);
         for c in &mut record.content {
@@ -355,7 +363,8 @@ impl ChangeApplier<'_> {
         if record.content.is_empty() || record.location.is_empty() {
             self.assert_with_ancestors(id)?;
         }
-        let (former_content, former_location) = self.former_dots_of(id);
+        let former_content = self.former_content_dots(id);
+        let former_location = self.former_location_dots(id);
         let content = self.resolve(content, former_content);
         let intended = location == PENDING_DOT;
         let location = self.resolve(location, former_location);

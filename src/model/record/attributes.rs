@@ -13,7 +13,7 @@ use cellfs_base::stamp::Stamp;
 use cellfs_storage::git::objects::ObjectKind;
 
 use crate::merge_drivers::attributes;
-use crate::merge_drivers::attributes::FILE_NAME;
+use crate::merge_drivers::attributes::{FILE_NAME, GitAttributesFile};
 use crate::merge_drivers::{BYTES_MAX, MergeDriver};
 use crate::record::RecordResult;
 use crate::record::draft::StateDraft;
@@ -51,7 +51,10 @@ impl StateDraft<'_> {
         let mut path: Vec<u8> = Vec::new();
         for name in &names {
             if let Some(bytes) = self.attributes_in(&dirs)? {
-                files.push((path.clone(), bytes.to_vec()));
+                files.push(GitAttributesFile {
+                    dir: path.clone(),
+                    bytes: bytes.to_vec(),
+                });
             }
             path = git_tree::join_path(&path, name.as_bytes());
             dirs = self.dirs_at(&dirs, name)?;

@@ -119,7 +119,7 @@ fn apply_edits(data: &[u8], edits: GitTreeEdits) -> Option<Vec<u8>> {
     edits.keys().for_each(|name| is_edited[place(name)] = true);
     while !rest.is_empty() {
         let entry = rest;
-        let (mode, name, _) = next(&mut rest)?;
+        let RawTreeEntry { mode, name, .. } = next(&mut rest)?;
         let entry = entry.get(..entry.len() - rest.len())?;
         let is_tree = mode == TREE;
         while let Some(e) = fresh.next_if(|e| order(&e.name, e.is_tree(), name, is_tree).is_lt()) {
@@ -154,12 +154,12 @@ pub fn find(objs: &dyn ObjectStore, id: &Oid, name: &[u8]) -> RecordResult<Optio
     let data = objs.get(id, ObjectKind::Tree)?;
     let mut rest = data.as_slice();
     while !rest.is_empty() {
-        let (mode, found, oid) = next(&mut rest).ok_or_else(|| malformed(id))?;
-        if found == name {
-            return Ok(Some(TreeEntry::new(mode, name, oid)));
+        let entry = next(&mut rest).ok_or_else(|| malformed(id))?;
+        if entry.name == name {
+            return Ok(Some(TreeEntry::new(entry.mode, name, entry.id)));
         }
         let as_tree = true;
-        if order(found, mode == TREE, name, as_tree).is_gt() {
+        if order(entry.name, entry.mode == TREE, name, as_tree).is_gt() {
             break;
         }
     }
@@ -191,19 +191,30 @@ pub fn find_path<'a>(
 pub fn parse(mut data: &[u8]) -> Option<Vec<TreeEntry>> {
     let mut entries = Vec::new();
     while !data.is_empty() {
-        let (mode, name, id) = next(&mut data)?;
+        let RawTreeEntry { mode, name, id } = next(&mut data)?;
         entries.push(TreeEntry::new(mode, name, id));
     }
     Some(entries)
 }
 
+/// An entry that borrows its name from the encoded tree.
+struct RawTreeEntry<'a> {
+    mode: u32,
+    name: &'a [u8],
+    id: Oid,
+}
+
 #[inline]
-fn next<'a>(data: &mut &'a [u8]) -> Option<(u32, &'a [u8], Oid)> {
+fn next<'a>(data: &mut &'a [u8]) -> Option<RawTreeEntry<'a>> {
     let (mode, rest) = split_mode(data)?;
     let (name, rest) = rest.split_at(rest.iter().position(|b| matches!(b, 0 | b'/'))?);
     let (id, rest) = rest.strip_prefix(&[0])?.split_first_chunk::<20>()?;
     *data = rest;
-    (!name.is_empty()).then_some((mode, name, Oid::from(*id)))
+    (!name.is_empty()).then_some(RawTreeEntry {
+        mode,
+        name,
+        id: Oid::from(*id),
+    })
 }
 
 /// Sorts and encodes `entries`.

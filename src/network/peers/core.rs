@@ -289,7 +289,7 @@ impl PeerContext {
         self.unsaved.notify_one();
         self.emit_membership_changes(&before, &after);
         lock(&self.flood).retain(|n| matches!(after.get(&n), Some(MemberStatus::Member { .. })));
-        for link in self.links() {
+        for link in self.links_with_duplicates() {
             match after.get(&link.node) {
                 Some(MemberStatus::Member { .. }) => {}
                 Some(MemberStatus::Forgotten { .. }) => link.conn.refuse(&PeerRefusal::Forgotten),
@@ -308,14 +308,7 @@ impl PeerContext {
     ) {
         let was_member =
             |node: &NodeId| matches!(before.get(node), Some(MemberStatus::Member { .. }));
-        let left = |node, graceful, reason: &str| {
-            let reason = reason.to_owned();
-            self.events.emit(PeerEvent::Left {
-                node,
-                graceful,
-                reason,
-            });
-        };
+
         for (node, status) in after {
             match (status, was_member(node)) {
                 (MemberStatus::Member { name, .. }, false) => {
@@ -323,14 +316,30 @@ impl PeerContext {
                     let name = name.clone();
                     self.events.emit(PeerEvent::Joined { node, name });
                 }
-                (MemberStatus::Left { .. }, true) => left(*node, true, "it left the cell"),
-                (MemberStatus::Forgotten { .. }, true) => left(*node, false, "it was forgotten"),
+                (MemberStatus::Left { .. }, true) => {
+                    self.events.emit(PeerEvent::Left {
+                        node: *node,
+                        graceful: true,
+                        reason: "it left the cell".to_owned(),
+                    });
+                }
+                (MemberStatus::Forgotten { .. }, true) => {
+                    self.events.emit(PeerEvent::Left {
+                        node: *node,
+                        graceful: false,
+                        reason: "it was forgotten".to_owned(),
+                    });
+                }
                 _ => {}
             }
         }
         for node in before.keys().filter(|it| !after.contains_key(it)) {
             if was_member(node) {
-                left(*node, false, "it was admitted by a forgotten node");
+                self.events.emit(PeerEvent::Left {
+                    node: *node,
+                    graceful: false,
+                    reason: "it was admitted by a forgotten node".to_owned(),
+                });
             }
         }
     }
@@ -397,6 +406,13 @@ impl PeerContext {
     /// Returns the current links.
     pub(crate) fn links(&self) -> Vec<Arc<PeerLink>> {
         lock(&self.links).values().cloned().collect()
+    }
+
+    /// Also returns the duplicates that finish their requests. One can outlive its node's link.
+    fn links_with_duplicates(&self) -> Vec<Arc<PeerLink>> {
+        let links = lock(&self.links);
+        let duplicates = lock(&self.duplicates);
+        links.values().chain(&*duplicates).cloned().collect()
     }
 
     /// The link to a node.
@@ -559,7 +575,7 @@ impl PeerContext {
     /// Ends all links and makes no new ones, or makes them again.
     pub(crate) fn set_paused(&self, is_paused: bool) {
         self.is_paused.store(is_paused, Ordering::SeqCst);
-        for link in self.links().iter().filter(|_| is_paused) {
+        for link in self.links_with_duplicates().iter().filter(|_| is_paused) {
             link.conn.close(CloseReason::Shutdown);
         }
         self.notify_changed();

@@ -294,7 +294,10 @@ impl TransferCoordinator<'_> {
             && self.orders.paced.remove(&name)
             && let Some(file) = self.files.get(&name).copied()
         {
-            self.dispatch(SchedulerInput::Paced(file, false));
+            self.dispatch(SchedulerInput::Paced {
+                file,
+                is_paced: false,
+            });
         }
     }
 
@@ -340,7 +343,7 @@ impl TransferCoordinator<'_> {
             if let Some(o) = self.open.get_mut(&file) {
                 o.keep = false;
             }
-            self.dispatch(SchedulerInput::Keep(file, false));
+            self.dispatch(SchedulerInput::Keep { file, keep: false });
         }
     }
 
@@ -448,7 +451,7 @@ impl TransferCoordinator<'_> {
             keep,
         });
         if is_paced {
-            self.dispatch(SchedulerInput::Paced(file, true));
+            self.dispatch(SchedulerInput::Paced { file, is_paced });
         }
         for w in waiters {
             self.register_reader(file, w);

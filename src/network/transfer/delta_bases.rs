@@ -212,7 +212,7 @@ mod tests {
             };
             objs.put(kind, bytes)
         };
-        let (head, _) = manifest::write(&chunked_file, &mut put).unwrap();
+        let head = manifest::write(&chunked_file, &mut put).unwrap().head;
         let bytes = objs.get(&head, ObjectKind::Blob).unwrap();
         manifest::parse_head(&bytes).unwrap()
     }

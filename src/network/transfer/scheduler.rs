@@ -108,9 +108,19 @@ pub(crate) enum SchedulerInput {
         keep: bool,
     },
     /// Turns the background download of a file on or off.
-    Keep(DownloadId, bool),
+    Keep {
+        /// The file.
+        file: DownloadId,
+        /// Whether to download the file in the background.
+        keep: bool,
+    },
     /// Subjects the background download of a file to the pace, or frees the download.
-    Paced(DownloadId, bool),
+    Paced {
+        /// The file.
+        file: DownloadId,
+        /// Whether the pace limits the download.
+        is_paced: bool,
+    },
     /// Sets the limits of paced downloads.
     Pace(DownloadPace),
     /// Removes a file and its readers.
@@ -279,13 +289,13 @@ impl ChunkScheduler {
                 missing,
                 keep,
             } => self.open(file, lens, missing, keep, now, &mut out),
-            SchedulerInput::Keep(file, keep) => {
+            SchedulerInput::Keep { file, keep } => {
                 if let Some(f) = self.files.get_mut(&file) {
                     f.keep = keep;
                     self.clear_exhausted();
                 }
             }
-            SchedulerInput::Paced(file, is_paced) => {
+            SchedulerInput::Paced { file, is_paced } => {
                 if let Some(f) = self.files.get_mut(&file) {
                     f.is_paced = is_paced;
                 }

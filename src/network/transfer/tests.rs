@@ -298,7 +298,7 @@ impl TransferTestNode {
             };
             self.storage.objects.put(kind, bytes)
         };
-        manifest::write(chunked_file, &mut put).unwrap().0
+        manifest::write(chunked_file, &mut put).unwrap().head
     }
 
     /// Durably stores the selected chunks of a file.

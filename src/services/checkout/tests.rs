@@ -100,9 +100,9 @@ fn follow_changes(services: &TestServices, seed: u64) {
     let home = tempfile::tempdir().unwrap();
     let outside = tempfile::tempdir().unwrap();
     let name: VolumeName = format!("v{seed}").parse().unwrap();
-    let volume = services.volumes.open(&name).unwrap();
+    let volume = services.cell.volumes.open(&name).unwrap();
     let top = home.path().join(name.as_str());
-    let history = services.volumes.history(&volume);
+    let history = services.cell.volumes.history(&volume);
     let open = || {
         let directory = CheckoutDirectory::open(home.path(), NodeId([1; 32]), [].iter());
         (

@@ -393,8 +393,7 @@ impl FilesBackend for Arc<FilesStore> {
         let is_hidden = self.on_disk(move |store| {
             let reader = store.open_reader(&volume, &path, None, visibility)?;
             // Another member may have a file or a directory where this node has nothing.
-            Ok(reader.find(&path)?.is_none()
-                && (reader.hides(&path, false)? || reader.hides(&path, true)?))
+            Ok(reader.find(&path)?.is_none() && reader.hides_file_or_directory(&path)?)
         });
         if is_hidden.await? {
             report.holders.clear();

@@ -8,15 +8,15 @@ async fn the_last_member_stays_and_keeps_taking_writes() {
     let services = TestServices::new().await;
     let refusal = services.handover.leaving.leave(false).await.unwrap_err();
     assert!(refusal.hint.unwrap().contains("--force"));
-    assert!(services.members.takes_writes() && !services.roles.is_going());
-    assert!(!services.stop.is_cancelled());
+    assert!(services.cell.members.takes_writes() && !services.cell.roles.is_going());
+    assert!(!services.cell.stop.is_cancelled());
 }
 
 #[tokio::test]
 async fn a_forced_leave_refuses_writes_and_stops_the_node() {
     let services = TestServices::new().await;
     services.handover.leaving.leave(true).await.unwrap();
-    assert!(!services.members.takes_writes() && services.stop.is_cancelled());
+    assert!(!services.cell.members.takes_writes() && services.cell.stop.is_cancelled());
 }
 
 #[test]

@@ -45,11 +45,11 @@ impl HealthService {
         page.add("node_info", "The node's identity and release.", &labels, 1);
         let help = "Warnings in cellfs status.";
         page.add("warnings", help, &[], status.warnings.len());
-        if let Ok((free, total)) = self.members.measure_disk() {
+        if let Ok(disk) = self.members.measure_disk() {
             let help = "Free space on the disk of the state directory, or of --content-dir.";
-            page.add("disk_free_bytes", help, &[], free);
+            page.add("disk_free_bytes", help, &[], disk.free_bytes);
             let help = "Size of the disk of the state directory, or of --content-dir.";
-            page.add("disk_size_bytes", help, &[], total);
+            page.add("disk_size_bytes", help, &[], disk.total_bytes);
         }
         for mirror in &status.mirrors {
             let labels = [("mirror", mirror.id.as_str()), ("volume", &mirror.volume)];

@@ -26,7 +26,7 @@ async fn a_panic_of_a_job_turns_the_health_red_until_the_job_works_again() {
     let work = Arc::new(Semaphore::new(0));
     let mut starts = 0;
     let offered = work.clone();
-    services.jobs.spawn("fragile", move || {
+    services.cell.jobs.spawn("fragile", move || {
         starts += 1;
         let work = offered.clone();
         let starts = starts;
@@ -37,7 +37,7 @@ async fn a_panic_of_a_job_turns_the_health_red_until_the_job_works_again() {
             }
         }
     });
-    let job = || services.jobs.reports().remove(0);
+    let job = || services.cell.jobs.reports().remove(0);
     wait_until("the panic", || job().panics == 1).await;
     assert_eq!(judge(&services).await, (2, vec!["job-failed".to_owned()]));
     wait_until("the restart", || job().state == JobState::Recovering).await;
@@ -62,10 +62,15 @@ async fn a_panic_of_a_job_turns_the_health_red_until_the_job_works_again() {
 #[tokio::test]
 async fn the_worst_reason_comes_first() {
     let services = TestServices::new().await;
-    services.members.require_peers().unwrap().set_paused(true);
+    services
+        .cell
+        .members
+        .require_peers()
+        .unwrap()
+        .set_paused(true);
     assert_eq!(judge(&services).await, (1, vec!["paused".to_owned()]));
     let failure = ("broken".parse().unwrap(), "cannot be opened".to_owned());
-    services.volumes.open_failures().extend([failure]);
+    services.cell.volumes.open_failures().extend([failure]);
     let (color, codes) = judge(&services).await;
     assert_eq!((color, codes.join(" ").as_str()), (2, "writes-fail paused"));
 }

@@ -37,11 +37,11 @@ const ANSWER_PATIENCE: Duration = Duration::from_secs(5);
 /// Returns the start of a time, in milliseconds since 1970.
 fn parse_since(text: &str) -> CommandResult<u64> {
     let now_ms = i64::try_from(clock::now_ms()).unwrap_or(i64::MAX);
-    let (start_ms, _) = calendar::parse(text, now_ms).ok_or_else(|| {
+    let period = calendar::parse(text, now_ms).ok_or_else(|| {
         CommandError::usage(format!("{text:?} is not a time"))
             .hint("give an age such as 2d, or a date such as 2026-11-21")
     })?;
-    Ok(u64::try_from(start_ms).unwrap_or(0))
+    Ok(u64::try_from(period.first_ms).unwrap_or(0))
 }
 
 impl HistoryService {

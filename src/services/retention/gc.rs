@@ -21,11 +21,12 @@ fn compact_repository(
     let done = v
         .gc()
         .map_err(|e| CommandError::failed(format!("volume {}: {e}", v.name())))?;
-    let [before, after] = [pruned_from.unwrap_or(done.0), done.1].map(|s| RepoSizeReport {
-        packs: s.packs,
-        objects: s.objects,
-        bytes: s.bytes,
-    });
+    let [before, after] =
+        [pruned_from.unwrap_or(done.before), done.after].map(|s| RepoSizeReport {
+            packs: s.packs,
+            objects: s.objects,
+            bytes: s.bytes,
+        });
     Ok(VolumeGcReport {
         volume: v.name().to_string(),
         before,

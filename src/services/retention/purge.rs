@@ -220,7 +220,7 @@ impl PurgeService {
 
         let parse = |text: &String| {
             let time = calendar::parse(text, i64::try_from(clock::now_ms()).unwrap_or(i64::MAX));
-            time.map(|(begin, _)| u64::try_from(begin).unwrap_or(0))
+            time.map(|period| u64::try_from(period.first_ms).unwrap_or(0))
                 .ok_or_else(|| {
                     CommandError::usage(format!("{text:?} is not a time"))
                         .hint("times are like 2026-11-21T10:00 (UTC) or 10min")

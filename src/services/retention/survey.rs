@@ -86,13 +86,6 @@ impl ContentSurvey {
     }
 }
 
-impl PolicySetting {
-    /// Returns the policy, unless the policy is the default and the volume began as a git repository.
-    pub(crate) fn policy_for(self, index: &VersionIndex) -> Option<RetentionPolicy> {
-        (!(self.is_default && index.began_with_push())).then_some(self.policy)
-    }
-}
-
 /// Returns the files whose current version is to be kept here and has not arrived completely.
 fn incomplete_files(volume: &Volume, index: &VersionIndex) -> HashSet<FileId> {
     let is_incomplete = |head: &Oid| {

@@ -377,6 +377,15 @@ fn split_into_nodes<T>(entries: &[T], ends: impl Fn(&T) -> bool) -> Vec<&[T]> {
     out
 }
 
+/// The ids of a written manifest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ManifestIds {
+    /// The id of the head.
+    pub head: Oid,
+    /// The id of the top tree.
+    pub top: Oid,
+}
+
 /// Writes the manifest of a file and returns the ids of the head and the top tree. `put` stores (or
 /// only hashes) a node and returns the id. The head is written last.
 ///
@@ -385,7 +394,7 @@ fn split_into_nodes<T>(entries: &[T], ends: impl Fn(&T) -> bool) -> Vec<&[T]> {
 pub fn write<E>(
     file: &ChunkedFile,
     put: &mut dyn FnMut(ManifestNodeKind, Vec<u8>) -> Result<Oid, E>,
-) -> Result<(Oid, Oid), E> {
+) -> Result<ManifestIds, E> {
     let mut children = Vec::new();
     for chunks in split_into_nodes(&file.chunks, |p| is_boundary(&p.id.0)) {
         let entries = ManifestEntries::Chunks(chunks.to_vec());
@@ -410,23 +419,26 @@ pub fn write<E>(
         top,
         level,
     };
-    Ok((put(ManifestNodeKind::Blob, head.encode())?, top))
+    Ok(ManifestIds {
+        head: put(ManifestNodeKind::Blob, head.encode())?,
+        top,
+    })
 }
 
 /// Computes the id of the head [`write()`] would write. The id uniquely identifies chunks, length
 /// and SHA-256.
 #[must_use]
 pub fn head_id(file: &ChunkedFile) -> Oid {
-    head_and_top_ids(file).0
+    head_and_top_ids(file).head
 }
 
 /// Computes the id of the top tree, which identifies the chunks and ignores the SHA-256.
 #[must_use]
 pub fn top_id(file: &ChunkedFile) -> Oid {
-    head_and_top_ids(file).1
+    head_and_top_ids(file).top
 }
 
-fn head_and_top_ids(file: &ChunkedFile) -> (Oid, Oid) {
+fn head_and_top_ids(file: &ChunkedFile) -> ManifestIds {
     let mut put = |kind, bytes: Vec<u8>| {
         let kind = match kind {
             ManifestNodeKind::Blob => gix_object::Kind::Blob,

@@ -31,6 +31,15 @@ pub struct RepoSize {
     pub bytes: u64,
 }
 
+/// The size of a repository before and after [`gc`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct GcSizes {
+    /// The size before compaction.
+    pub before: RepoSize,
+    /// The size after compaction.
+    pub after: RepoSize,
+}
+
 /// Measures a repository.
 ///
 /// # Errors
@@ -76,7 +85,7 @@ pub fn size(repo: &Path) -> io::Result<RepoSize> {
 ///
 /// # Errors
 /// Fails on I/O or git errors, without losing objects.
-pub fn gc(repo: &BareRepo) -> io::Result<(RepoSize, RepoSize)> {
+pub fn gc(repo: &BareRepo) -> io::Result<GcSizes> {
     let _guard = repo.lock_packing();
     run_at_low_priority(|| {
         let before = size(repo.path())?;
@@ -92,7 +101,10 @@ pub fn gc(repo: &BareRepo) -> io::Result<(RepoSize, RepoSize)> {
             durable::sync_dir(&repo.pack_dir())
         })?;
         write_commit_graph(repo, scratch.path())?;
-        Ok((before, size(repo.path())?))
+        Ok(GcSizes {
+            before,
+            after: size(repo.path())?,
+        })
     })?
 }
 
@@ -244,7 +256,7 @@ mod tests {
         let id = crate::git::objects::id_of(ObjectKind::Blob, b"loose");
         all.push((id, b"loose".to_vec()));
         repo.refresh();
-        let (before, after) = gc(&repo).unwrap();
+        let GcSizes { before, after } = gc(&repo).unwrap();
         assert_eq!((before.packs, before.objects), (60, 61));
         assert_eq!((after.packs, after.objects), (1, 61));
         assert!(after.bytes < before.bytes / 4, "{before:?} {after:?}");
@@ -252,7 +264,10 @@ mod tests {
         assert!(repo.path().join("objects/info/commit-graph").exists());
         assert_eq!(fs::read_dir(repo.incoming_dir()).unwrap().count(), 0);
         verify(&repo, &all);
-        let (again, same) = gc(&repo).unwrap();
+        let GcSizes {
+            before: again,
+            after: same,
+        } = gc(&repo).unwrap();
         assert_eq!((again.objects, same.packs, same.objects), (61, 1, 61));
         verify(&repo, &all);
     }

@@ -91,6 +91,24 @@ fn check_count(count: u32) -> Result<u32, IncomingError> {
     }
 }
 
+/// The progress of a pack in objects.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ObjectProgress {
+    /// The objects that have arrived.
+    pub done: u64,
+    /// All objects of the pack, or 0 until known.
+    pub total: u64,
+}
+
+/// The progress of a stream's records in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ByteProgress {
+    /// The bytes that have arrived.
+    pub arrived: u64,
+    /// An estimate of the rest.
+    pub left: u64,
+}
+
 /// Counts received objects for progress reporting.
 #[derive(Debug, Default)]
 pub struct PackProgress {
@@ -102,31 +120,35 @@ pub struct PackProgress {
 }
 
 impl PackProgress {
-    /// Returns the received and total object counts. The total is 0 until known.
+    /// Returns the received and total object counts.
     #[must_use]
-    pub fn objects(&self) -> (u64, u64) {
+    pub fn objects(&self) -> ObjectProgress {
         let done = self.done.load(Ordering::Relaxed);
-        (done, self.total.load(Ordering::Relaxed))
+        let total = self.total.load(Ordering::Relaxed);
+        ObjectProgress { done, total }
     }
 
     /// Returns the bytes of records that have arrived, and an estimate of the rest.
     #[must_use]
-    pub fn bytes(&self) -> (u64, u64) {
+    pub fn bytes(&self) -> ByteProgress {
         let arrived = self.bytes.load(Ordering::Relaxed);
         let expected = self.expected_bytes.load(Ordering::Relaxed);
-        (arrived, expected.saturating_sub(arrived))
+        let left = expected.saturating_sub(arrived);
+        ByteProgress { arrived, left }
     }
 
     /// Returns whether anything has arrived that a later fetch need not repeat.
     #[must_use]
     pub fn has_advanced(&self) -> bool {
-        self.bytes().0 > 0
+        self.bytes().arrived > 0
     }
 
     /// Records that about `bytes` more bytes will arrive.
     pub fn expect_bytes(&self, bytes: u64) {
-        self.expected_bytes
-            .store(self.bytes().0.saturating_add(bytes), Ordering::Relaxed);
+        self.expected_bytes.store(
+            self.bytes().arrived.saturating_add(bytes),
+            Ordering::Relaxed,
+        );
     }
 
     /// Adds to the number of bytes that have arrived.
@@ -579,7 +601,7 @@ mod tests {
         assert_eq!(send(&a, &[c], &[], &mut stream).unwrap(), 3);
         let progress = PackProgress::default();
         let i = receive_with_progress(&b, stream.as_slice(), &progress).unwrap();
-        assert_eq!(progress.objects(), (3, 3));
+        assert_eq!(progress.objects(), ObjectProgress { done: 3, total: 3 });
         assert!(
             !b.has(&c).unwrap(),
             "nothing is visible before it is admitted"

@@ -4,7 +4,7 @@ use cellfs_base::id::{FileId, Oid};
 use cellfs_base::path::VolumePath;
 use cellfs_model::merge::view::TOKEN_TRAILER;
 use cellfs_model::record::change::RecordChange;
-use cellfs_storage::git::gc::{self, RepoSize};
+use cellfs_storage::git::gc::{self, GcSizes};
 use cellfs_storage::git::objects::MemoryStore;
 
 use super::worker::{VolumeWorker, reply_to};
@@ -91,7 +91,7 @@ impl Volume {
     ///
     /// # Errors
     /// Fails on an object store or git error. No data is lost.
-    pub fn gc(&self) -> VolumeResult<(RepoSize, RepoSize)> {
+    pub fn gc(&self) -> VolumeResult<GcSizes> {
         self.flush_held()?;
         Ok(gc::gc(self.repo())?)
     }

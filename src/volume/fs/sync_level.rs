@@ -10,7 +10,7 @@ use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
 use cellfs_model::merge_drivers::BYTES_MAX;
 use cellfs_model::merge_drivers::attributes;
-use cellfs_model::merge_drivers::attributes::FILE_NAME;
+use cellfs_model::merge_drivers::attributes::{FILE_NAME, GitAttributesFile};
 use cellfs_model::record::model::FileKind;
 
 use super::{FsResult, VolumeFs};
@@ -73,11 +73,14 @@ impl VolumeFs {
         let mut files = Vec::new();
         for (dir, content) in sources {
             let bytes = self.volume.read(&content, 0, u32::MAX)?;
-            files.push((dir.as_bytes().to_vec(), bytes));
+            files.push(GitAttributesFile {
+                dir: dir.as_bytes().to_vec(),
+                bytes,
+            });
         }
 
         let mentions_level = |text: &[u8]| text.windows(6).any(|word| word == b"level=");
-        let value = if files.iter().any(|(_, text)| mentions_level(text)) {
+        let value = if files.iter().any(|file| mentions_level(&file.bytes)) {
             attributes::value(&files, VolumePath::from_names(&names).as_bytes(), ATTRIBUTE)
         } else {
             None

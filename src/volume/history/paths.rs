@@ -166,7 +166,10 @@ impl<'a> ViewPathResolver<'a> {
                 self.files.insert(dir.to_vec(), found);
             }
             if let Some(bytes) = &self.files[dir] {
-                files.push((dir.to_vec(), bytes.as_ref().clone()));
+                files.push(GitAttributesFile {
+                    dir: dir.to_vec(),
+                    bytes: bytes.as_ref().clone(),
+                });
             }
         }
         Ok(attributes::value(&files, path, name))

@@ -66,7 +66,10 @@ impl<'a> ThresholdResolver<'a> {
         let mut path = Vec::new();
         for name in names {
             if let Some(bytes) = self.relevant_attributes(&path)? {
-                files.push((path.clone(), bytes));
+                files.push(GitAttributesFile {
+                    dir: path.clone(),
+                    bytes,
+                });
             }
             if !path.is_empty() {
                 path.push(b'/');

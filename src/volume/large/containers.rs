@@ -230,9 +230,12 @@ impl Volume {
         let link = s.path().with_extension("link");
         if_present(fs::remove_file(&link))?;
         fs::hard_link(s.path(), &link)?;
-        let adopted = chunks.adopt(&link, chunked_file, true).inspect_err(|_| {
-            let _first_error_counts = fs::remove_file(&link);
-        })?;
+        let as_container = true;
+        let adopted = chunks
+            .adopt(&link, chunked_file, as_container)
+            .inspect_err(|_| {
+                let _first_error_counts = fs::remove_file(&link);
+            })?;
         // If the store already had the content, the overlay file was not linked.
         if adopted == AdoptOutcome::Container {
             let head = manifest::head_id(chunked_file);

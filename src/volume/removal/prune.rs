@@ -260,7 +260,9 @@ impl RunningPrune {
     /// Packs what [`Self::mark_rest`] has marked.
     pub(super) fn pack_rest(&mut self) -> VolumeResult<()> {
         let repo = &self.remover.repo;
-        self.packs.add(repo, &self.live.take_list(), false)?;
+        let in_background = false;
+        self.packs
+            .add(repo, &self.live.take_list(), in_background)?;
         if !self.removals.purges.is_empty() {
             repo.excuse_purged_blobs()?;
         }

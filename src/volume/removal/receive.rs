@@ -177,7 +177,7 @@ impl HistoryRemover {
 
         // Content that stays for the sake of another path must not return to the purged path.
         let mut closed = Vec::new();
-        for (_, _, kept) in removals.kept_versions() {
+        for kept in removals.kept_versions().map(|noted| noted.version) {
             for (_, order) in removals
                 .purges
                 .iter()

@@ -55,7 +55,10 @@ impl UsageHistory {
     pub(super) fn sample(&self) -> Vec<UsageSample> {
         let disk = self.members.measure_disk().ok();
         let mut new = UsageSample {
-            disk: disk.map(|(free, total)| (total.saturating_sub(free), total)),
+            disk: disk.map(|disk| {
+                let used_bytes = disk.total_bytes.saturating_sub(disk.free_bytes);
+                (used_bytes, disk.total_bytes)
+            }),
             ..UsageSample::default()
         };
         if let Some(peers) = self.members.peers() {

@@ -54,6 +54,17 @@ pub struct PurgeFindings {
     pub versions: BTreeSet<UnlistedVersion>,
 }
 
+/// An unlisted version with the note that reports it.
+#[derive(Clone, Copy, Debug)]
+pub struct NotedVersion<'a> {
+    /// The note with the findings.
+    pub note: &'a RefValue,
+    /// The name of the node that wrote the note.
+    pub author: &'a str,
+    /// The version that the node found.
+    pub version: &'a UnlistedVersion,
+}
+
 impl HistoryRemovals {
     /// Returns the findings in the commit of a purge. A purge of release 0.1.0 has no findings.
     #[must_use]
@@ -86,7 +97,7 @@ impl HistoryRemovals {
     #[must_use]
     pub fn parts_of(&self, purge: Oid) -> BTreeSet<Oid> {
         let mut parts = self.with_extensions(purge);
-        for (note, _, version) in self.unlisted(UnlistedFate::Kept) {
+        for NotedVersion { note, version, .. } in self.unlisted(UnlistedFate::Kept) {
             if version.purge == purge {
                 parts.extend(self.later_purge_of(note, version.blob));
             }
@@ -95,21 +106,25 @@ impl HistoryRemovals {
     }
 
     /// Lists the versions with a fate, each with its note and the name of the note's author.
-    pub fn unlisted(
-        &self,
-        fate: UnlistedFate,
-    ) -> impl Iterator<Item = (&RefValue, &str, &UnlistedVersion)> {
+    pub fn unlisted(&self, fate: UnlistedFate) -> impl Iterator<Item = NotedVersion<'_>> {
         let all = self.findings.iter().flat_map(|(note, findings)| {
             let versions = findings.versions.iter();
-            versions.map(move |version| (note, findings.node.as_str(), version))
+            versions.map(move |version| NotedVersion {
+                note,
+                author: findings.node.as_str(),
+                version,
+            })
         });
-        all.filter(move |(_, _, version)| version.fate == fate)
+        all.filter(move |noted| noted.version.fate == fate)
     }
 
     /// Like [`Self::unlisted`], for the kept versions that no later purge has removed.
-    pub fn kept_versions(&self) -> impl Iterator<Item = (&RefValue, &str, &UnlistedVersion)> {
+    pub fn kept_versions(&self) -> impl Iterator<Item = NotedVersion<'_>> {
         let kept = self.unlisted(UnlistedFate::Kept);
-        kept.filter(|(note, _, version)| self.later_purge_of(note, version.blob).is_none())
+        kept.filter(|noted| {
+            self.later_purge_of(noted.note, noted.version.blob)
+                .is_none()
+        })
     }
 
     /// Returns the purged blobs that every node stores for the sake of kept versions. From the next
@@ -117,8 +132,8 @@ impl HistoryRemovals {
     #[must_use]
     pub fn spared_blobs(&self) -> HashSet<Oid> {
         let recent = self.kept_versions();
-        let recent = recent.filter(|(note, ..)| self.stand_in(note.stamp.dot()).is_none());
-        let blobs = recent.map(|(_, _, version)| version.blob);
+        let recent = recent.filter(|noted| self.stand_in(noted.note.stamp.dot()).is_none());
+        let blobs = recent.map(|noted| noted.version.blob);
         blobs.filter(|id| self.objects.blobs.contains(id)).collect()
     }
 
@@ -127,7 +142,7 @@ impl HistoryRemovals {
     pub fn accepted_versions(&self, purge: Oid) -> HashSet<(&[u8], Oid)> {
         let accepted = self
             .unlisted(UnlistedFate::Accepted)
-            .map(|(_, _, version)| version);
+            .map(|noted| noted.version);
         let own = accepted.filter(|it| it.purge == purge);
         own.map(|it| (it.path.as_slice(), it.blob)).collect()
     }

@@ -258,13 +258,15 @@ pub(crate) fn all_pending(core: &PeerContext) -> Vec<PendingAdmission> {
             name: waiting.name,
         })
         .collect();
-    for (member, key, text) in core
+    for gossiped in core
         .gossip
         .with_prefix(crate::peers::spreading::gossip::KEY_PENDING)
     {
-        let joiner = key.parse::<NodeId>().ok();
+        let member = gossiped.node;
+        let joiner = gossiped.key_suffix.parse::<NodeId>().ok();
         if let Some(joiner) = joiner
-            && let Some(pending::GossipedJoiner { code, addr, name }) = pending::from_text(&text)
+            && let Some(pending::GossipedJoiner { code, addr, name }) =
+                pending::from_text(&gossiped.value)
         {
             all.push(PendingAdmission {
                 joiner,

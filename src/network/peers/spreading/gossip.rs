@@ -194,8 +194,8 @@ impl GossipState {
         found
     }
 
-    /// Returns (node, key suffix, value) for the live remote nodes' keys starting with `prefix`.
-    pub(crate) fn with_prefix(&self, prefix: &str) -> Vec<(NodeId, String, String)> {
+    /// Returns the values of the live remote nodes' keys starting with `prefix`.
+    pub(crate) fn with_prefix(&self, prefix: &str) -> Vec<PrefixedValue> {
         let seen = lock(&self.seen);
         let alive = lock(&self.alive);
         let values = seen
@@ -203,7 +203,13 @@ impl GossipState {
             .filter(|(n, _)| alive.contains(n))
             .flat_map(|(n, s)| s.values.iter().map(|(k, v)| (*n, k, v)));
         values
-            .filter_map(|(n, k, v)| Some((n, k.strip_prefix(prefix)?.to_owned(), v.clone())))
+            .filter_map(|(node, key, value)| {
+                Some(PrefixedValue {
+                    node,
+                    key_suffix: key.strip_prefix(prefix)?.to_owned(),
+                    value: value.clone(),
+                })
+            })
             .collect()
     }
 
@@ -211,4 +217,12 @@ impl GossipState {
     pub(crate) fn is_alive(&self, node: NodeId) -> bool {
         lock(&self.alive).contains(&node)
     }
+}
+
+/// A gossiped value, found by the prefix of its key.
+#[derive(Debug)]
+pub(crate) struct PrefixedValue {
+    pub(crate) node: NodeId,
+    pub(crate) key_suffix: String,
+    pub(crate) value: String,
 }

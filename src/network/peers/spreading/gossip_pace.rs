@@ -90,7 +90,12 @@ impl GossipPace {
 }
 
 /// The generation of a node's start, and the heartbeat counter within that generation.
-type HeartbeatCount = (u64, u64);
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct HeartbeatCount {
+    /// Comes first, so that a restart outranks any counter.
+    pub(crate) generation: u64,
+    pub(crate) counter: u64,
+}
 
 /// The newest known heartbeat of a node.
 #[derive(Debug, Default)]
@@ -209,12 +214,16 @@ mod tests {
         let node = NodeId([1; 32]);
         let now = Instant::now();
         let mut log = HeartbeatLog::default();
-        log.record(node, (1, 0), now);
+        let heartbeat = |counter| HeartbeatCount {
+            generation: 1,
+            counter,
+        };
+        log.record(node, heartbeat(0), now);
         log.note_alive(&BTreeSet::from([node]), links + 1);
 
         (1..=10).find(|count| {
             log.note_alive(&BTreeSet::new(), links);
-            log.record(node, (1, *count), now);
+            log.record(node, heartbeat(*count), now);
             log.recent(now, INTERVAL, 2).next().is_some()
         })
     }

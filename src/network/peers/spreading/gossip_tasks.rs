@@ -28,7 +28,7 @@ use tokio::time::{sleep, sleep_until};
 use super::gossip::{
     KEY_ADDRS, KEY_LEAVING, KEY_LINKS, KEY_PENDING, RESERVED_PREFIX, synthetic_addr,
 };
-use super::gossip_pace::{GossipPace, HeartbeatLog, PUSH_PEERS};
+use super::gossip_pace::{GossipPace, HeartbeatCount, HeartbeatLog, PUSH_PEERS};
 use super::large_cell;
 use crate::peers::core::PeerContext;
 use crate::peers::events::PeerEvent;
@@ -404,7 +404,11 @@ fn live_members(
     let now = Instant::now();
     for (id, state) in chitchat.node_states() {
         if let Some(node) = directory.get(&id.gossip_advertise_addr) {
-            heartbeats.record(*node, (id.generation_id, state.heartbeat().into()), now);
+            let count = HeartbeatCount {
+                generation: id.generation_id,
+                counter: state.heartbeat().into(),
+            };
+            heartbeats.record(*node, count, now);
         }
     }
 

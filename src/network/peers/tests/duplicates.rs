@@ -75,6 +75,21 @@ async fn a_pause_ends_the_requests_on_a_replaced_link() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pause_ends_a_duplicate_that_has_outlived_its_link() {
+    let [a, b] = link_from_larger_id().await;
+    let (_send, mut recv) = b.peers.open_stream(a.id()).await.unwrap();
+    replace_link(&a, &b).await;
+
+    // A large cell sets an idle link aside like this.
+    let link = a.peers.core.link(b.id()).unwrap();
+    assert!(a.peers.core.unregister_link(&link));
+
+    a.peers.set_paused(true);
+    let read = within(recv.read_to_end(&mut Vec::new())).await;
+    assert!(read.expect("the request ends").is_err());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_link_stays_if_the_peer_closes_a_duplicate_at_once_like_an_older_release() {
     let [a, b] = link_from_larger_id().await;
     let ours = a.peers.core.link(b.id()).unwrap();

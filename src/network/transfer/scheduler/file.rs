@@ -247,7 +247,7 @@ impl ScheduledFile {
 
     /// Picks the rarest unrequested chunk held by `peer`, breaking ties randomly. Returns the index
     /// and the length of the run of equally rare chunks starting there.
-    pub(super) fn rarest(&self, peer: NodeId, random: u32) -> Option<(u32, u32)> {
+    pub(super) fn rarest(&self, peer: NodeId, random: u32) -> Option<RarestRun> {
         let holder = self.holders.get(&peer)?;
         let len = self.missing.len().max(1);
         let from = random % len;
@@ -289,6 +289,15 @@ impl ScheduledFile {
             self.needs_request(*n) && holder.held.has(*n) && self.holder_count(*n) == common
         };
         let end = (chunk..len.min(chunk + most)).take_while(as_rare).count();
-        Some((chunk, u32::try_from(end).unwrap_or(1)))
+        Some(RarestRun {
+            first_chunk: chunk,
+            count: u32::try_from(end).unwrap_or(1),
+        })
     }
+}
+
+/// Consecutive chunks that are equally rare.
+pub(super) struct RarestRun {
+    pub(super) first_chunk: u32,
+    pub(super) count: u32,
 }

@@ -337,8 +337,8 @@ impl ChunkScheduler {
         let found = current_run.or_else(|| {
             let mut kept = self.files.iter().filter(|(_, f)| is_due(f));
             kept.find_map(|(file, f)| {
-                let (chunk, count) = f.rarest(peer, random)?;
-                Some((*file, chunk, count))
+                let run = f.rarest(peer, random)?;
+                Some((*file, run.first_chunk, run.count))
             })
         });
         let Some((file, chunk, left)) = found else {

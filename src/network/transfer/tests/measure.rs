@@ -81,7 +81,7 @@ fn small_changes_anywhere() {
             };
             objects.put(kind, bytes)
         };
-        let head = manifest::write(&chunked_file, &mut put).unwrap().0;
+        let head = manifest::write(&chunked_file, &mut put).unwrap().head;
         (chunked_file, read_head(&objects, &head).unwrap())
     };
     let parts = |bytes: &[u8], chunked_file: &ChunkedFile| -> BTreeMap<ChunkId, Vec<u8>> {

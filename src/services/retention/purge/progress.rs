@@ -116,12 +116,12 @@ impl PurgeTracker {
         let versions = removals
             .kept_versions()
             .chain(removals.unlisted(UnlistedFate::Removed));
-        let versions = versions.filter(|(_, _, version)| version.purge == purge);
+        let versions = versions.filter(|noted| noted.version.purge == purge);
         let mut all: Vec<_> = versions
-            .map(|(_, name, version)| UnlistedContent {
-                version: version.clone(),
+            .map(|noted| UnlistedContent {
+                version: noted.version.clone(),
                 object: None,
-                node: Some(name.to_owned()),
+                node: Some(noted.author.to_owned()),
             })
             .collect();
         let notes = removals.with_extensions(purge);

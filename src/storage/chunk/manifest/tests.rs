@@ -36,7 +36,7 @@ impl Nodes {
             self.all.insert(id, (kind, bytes));
             Ok::<_, ()>(id)
         };
-        let (id, top) = write(s, &mut put).unwrap();
+        let ManifestIds { head: id, top } = write(s, &mut put).unwrap();
         let (kind, bytes) = &self.all[&id];
         assert_eq!(*kind, ManifestNodeKind::Blob);
         let head = parse_head(bytes).unwrap();

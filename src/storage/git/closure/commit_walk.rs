@@ -48,12 +48,14 @@ impl<'a> MissingCommitWalk<'a> {
 
     /// Queues a commit that the peer has.
     pub(super) fn push_theirs(&mut self, id: Oid) -> Result<(), ObjectError> {
-        self.push(id, true)
+        let is_theirs = true;
+        self.push(id, is_theirs)
     }
 
     /// Queues a commit that the peer wants.
     pub(super) fn push_wanted(&mut self, id: Oid) -> Result<(), ObjectError> {
-        self.push(id, false)
+        let is_theirs = false;
+        self.push(id, is_theirs)
     }
 
     /// Queues a commit. If the peer has the commit, the ancestors visited earlier are marked as the peer's too.

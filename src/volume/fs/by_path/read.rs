@@ -152,6 +152,19 @@ impl PathReader {
         Ok(verdict.transpose()?.unwrap_or(false))
     }
 
+    /// Returns whether [`Self::hides`] holds for a file or for a directory at `path`.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
+    pub fn hides_file_or_directory(&self, path: &VolumePath) -> PathResult<bool> {
+        for is_directory in [false, true] {
+            if self.hides(path, is_directory)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// Returns an entry's type, size and version.
     ///
     /// # Errors

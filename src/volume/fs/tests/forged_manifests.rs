@@ -45,7 +45,7 @@ fn forge(v: &Volume, name: &str, content: &[u8], as_of: Sha256) -> Oid {
             ManifestNodeKind::Blob => stage.put(ObjectKind::Blob, data),
             ManifestNodeKind::Tree => stage.put(ObjectKind::Tree, data),
         };
-        let (head, _) = list::write(&chunked_file, &mut put)?;
+        let head = list::write(&chunked_file, &mut put)?.head;
         let born = RecordChange::Create {
             id: mint(),
             parent: FileId::ROOT,

@@ -214,7 +214,7 @@ impl LateExamination<'_> {
         wanted.extend(forms.keys());
 
         let places = self.locate(&search, &wanted, wanted.len() > self.active.blobs.len())?;
-        for (_, _, kept) in removals.kept_versions() {
+        for kept in removals.kept_versions().map(|noted| noted.version) {
             let place = (VolumePath::new(&kept.path)?, kept.blob);
             if self.roots.contains(&kept.purge) && !self.is_target(&place.0) {
                 self.active.spared.insert(place);

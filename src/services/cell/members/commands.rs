@@ -1,0 +1,174 @@
+//! Declares and serves `cellfs invite`, `members`, `admit` and `--join` on a running node.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use cellfs_control::command;
+use cellfs_control::failure::CommandResult;
+use cellfs_control::table::CommandTable;
+use cellfs_network::peers;
+use cellfs_network::peers::MemberState;
+use serde::{Deserialize, Serialize};
+
+use super::MemberService;
+
+/// The parameters of a new ticket.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InviteCommand {
+    /// The number of nodes allowed to join.
+    pub uses: u32,
+    /// The lifetime in seconds.
+    pub expires_s: u64,
+    /// Return only the token, for use with `--join HOST`.
+    #[serde(default)]
+    pub only_token: bool,
+}
+command!(InviteCommand, "invite" => String);
+
+/// A current, former or pending member.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemberEntry {
+    /// The node's id.
+    pub node: String,
+    /// The node's name.
+    pub name: String,
+    /// `member`, `pending`, `left`, `forgotten`.
+    pub state: String,
+    /// The pairing code of a pending node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub code: Option<String>,
+    /// The node's address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub addr: Option<String>,
+    /// Unix time of the last membership change, or 0 for a pending node.
+    #[serde(default)]
+    pub since: i64,
+    /// Whether the member joined with a ticket that was used more often than it allows.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub surplus: bool,
+    /// Whether the member may only read.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub read_only: bool,
+}
+
+/// A ticket for read-only members.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadOnlyTicket {
+    /// The ticket line, or only the token.
+    pub ticket: String,
+    /// The names of the members whose release refuses connections of read-only members.
+    pub outdated: Vec<String>,
+}
+
+/// Issues a ticket for read-only members. An older node would ignore a field of
+/// [`InviteCommand`], and would issue a ticket with full rights.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ReadOnlyInviteCommand(pub InviteCommand);
+command!(ReadOnlyInviteCommand, "invite-read-only" => ReadOnlyTicket);
+
+/// Lists the members and the pending joiners.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct MembersCommand;
+command!(MembersCommand, "members" => Vec<MemberEntry>);
+
+/// Admits a pending node.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct AdmitCommand {
+    /// The node's pairing code.
+    pub code: String,
+}
+command!(AdmitCommand, "admit" => MemberEntry);
+
+/// Connects to members at new addresses. The answer is a list of notes for the user.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ReconnectCommand {
+    /// The values of `--join`.
+    pub join: Vec<String>,
+}
+command!(ReconnectCommand, "reconnect" => Vec<String>);
+
+impl MemberService {
+    pub(crate) fn serve_commands(self: &Arc<Self>, table: &mut CommandTable) {
+        self.serve_secret_commands(table);
+        table.add(self, |this, command: InviteCommand| async move {
+            let expires = Duration::from_secs(command.expires_s);
+            let peers = this.require_peers()?;
+            let ticket = peers.invite(command.uses, expires).await?;
+            Ok(if command.only_token {
+                ticket.token.to_string()
+            } else {
+                ticket.to_string()
+            })
+        });
+        table.add(self, |this, ReadOnlyInviteCommand(invite)| async move {
+            this.invite_read_only(invite).await
+        });
+        table.add(self, |this, MembersCommand| async move {
+            let members = this.require_peers()?.members();
+            Ok(members.into_iter().map(member_info).collect())
+        });
+        table.add(self, |this, AdmitCommand { code }| async move {
+            let peers = this.require_peers()?;
+            let node = peers.admit(&code).await?;
+            let found = peers.members().into_iter().find(|m| m.node == node);
+            Ok(found.map(member_info).unwrap_or_default())
+        });
+        table.add(self, |this, ReconnectCommand { join }| async move {
+            this.reconnect(&join).await
+        });
+    }
+
+    pub(crate) async fn invite_read_only(
+        &self,
+        what: InviteCommand,
+    ) -> CommandResult<ReadOnlyTicket> {
+        let peers = self.require_peers()?;
+        let expires = Duration::from_secs(what.expires_s);
+        let ticket = peers.invite_read_only(what.uses, expires).await?;
+        let mut outdated = peers.members();
+        outdated.retain(|m| peers.is_member(m.node) && self.predates_settings(m.node));
+        Ok(ReadOnlyTicket {
+            ticket: if what.only_token {
+                ticket.token.to_string()
+            } else {
+                ticket.to_string()
+            },
+            outdated: outdated.into_iter().map(|member| member.name).collect(),
+        })
+    }
+}
+
+/// Returns the word for a member's state.
+pub fn state_name(m: &peers::MemberInfo) -> &'static str {
+    match &m.state {
+        MemberState::Us => "us",
+        MemberState::Alive if m.connected => "connected",
+        MemberState::Alive => "alive",
+        MemberState::Unreachable => "unreachable",
+        MemberState::Left => "left",
+        MemberState::Forgotten => "forgotten",
+        MemberState::Pending { .. } => "pending",
+    }
+}
+
+/// Describes a member for `cellfs node list`.
+pub fn member_info(m: peers::MemberInfo) -> MemberEntry {
+    let state = match &m.state {
+        MemberState::Us | MemberState::Alive | MemberState::Unreachable => "member",
+        _ => state_name(&m),
+    };
+    let code = match &m.state {
+        MemberState::Pending { code, .. } => Some(code.clone()),
+        _ => None,
+    };
+    MemberEntry {
+        node: m.node.to_string(),
+        state: state.to_owned(),
+        name: m.name,
+        code,
+        addr: m.addr.map(|a| a.to_string()),
+        surplus: m.surplus,
+        read_only: m.read_only,
+        since: i64::try_from(m.since_ms / 1000).unwrap_or(0),
+    }
+}

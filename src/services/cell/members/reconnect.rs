@@ -1,0 +1,235 @@
+//! Handles `--join` on a node that is already a member: the values are addresses of other members.
+//!
+//! The certificate admits the node, so no ticket is spent, and an expired ticket works too. A member must be able to
+//! start offline, so unreachable addresses are retried by a background task. Only a refusal that waiting cannot cure
+//! fails the command.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use cellfs_base::cell_secret::CellSecret;
+use cellfs_base::id::NodeId;
+use cellfs_base::sync::lock;
+use cellfs_base::tasks;
+use cellfs_base::timeouts;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_network::peers::{
+    MemberState, NodeAddr, PeerNetwork, PeerRefusal, PeersError, fetch_node_info,
+};
+use futures::stream::{FuturesUnordered, StreamExt};
+
+use super::MemberService;
+use super::join_target::JoinTarget;
+use super::seek::{REPLACED_SECRET, seek_members};
+
+/// The first pause of the background task; the pause doubles up to [`RETRY_PAUSE_MAX`].
+const RETRY_PAUSE_MIN: Duration = Duration::from_secs(1);
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(10);
+/// The pause grows further for a member that stays away. The member's regular dialler keeps trying too.
+const ABSENT_PAUSE_MAX: Duration = Duration::from_secs(120);
+
+/// One node to contact.
+#[derive(Clone)]
+pub(super) enum ContactAddress {
+    Node(NodeAddr),
+    /// Resolved at each attempt, because the name may point to a new address.
+    Host(String),
+}
+
+impl MemberService {
+    /// Contacts the members that `join` names, and returns notes for the user.
+    pub async fn reconnect(&self, join: &[String]) -> CommandResult<Vec<String>> {
+        let peers = self.require_peers()?;
+        let (targets, failures) = JoinTarget::parse_all(join);
+        if targets
+            .iter()
+            .filter_map(JoinTarget::ticket)
+            .any(|t| t.cell != peers.cell())
+        {
+            return Err(self.other_cell_failure());
+        }
+
+        let mut notes: Vec<String> = failures.into_iter().map(|f| f.what).collect();
+        let addresses = contact_addresses(targets);
+        self.retry_in_background(peers, addresses.clone());
+        let mut attempts: FuturesUnordered<_> =
+            addresses.iter().map(|a| contact(peers, a)).collect();
+        let mut errors = Vec::new();
+        let has_secret = self.options.secret.is_some();
+        let standing = if has_secret {
+            "this node is a member"
+        } else {
+            "this node is already a member"
+        };
+        while let Some(outcome) = attempts.next().await {
+            match outcome {
+                Ok(node) if node == peers.node() => {}
+                Ok(node) => {
+                    notes.push(format!("{standing}; connected to node {}", node.short()));
+                    return Ok(notes);
+                }
+                Err(error) => errors.push(error),
+            }
+        }
+        for error in errors {
+            match error {
+                // An old address in the configuration must not stop a node that has found its cell.
+                PeersError::Refused(PeerRefusal::OtherCell)
+                    if peers.connected().is_empty()
+                        && (!has_secret || self.others().is_empty()) =>
+                {
+                    return Err(self.other_cell_failure());
+                }
+                PeersError::Refused(PeerRefusal::VoidCertificate) if has_secret => {
+                    let cell = self.options.state.join("cell");
+                    return Err(CommandError::refused(REPLACED_SECRET).hint(format!(
+                        "remove {}, and start with the secret that `cellfs node secret replace` printed last; the files are kept",
+                        cell.display()
+                    )));
+                }
+                PeersError::Refused(
+                    why @ (PeerRefusal::Forgotten
+                    | PeerRefusal::VoidCertificate
+                    | PeerRefusal::Left),
+                ) => {
+                    return Err(CommandError::refused(why).hint(format!(
+                        "stop the node, remove node.key and cell/ from {}, and repeat this command; the files are kept",
+                        self.options.state.display()
+                    )));
+                }
+                _ => notes.push(format!("{standing} and retries in the background: {error}")),
+            }
+        }
+        Ok(notes)
+    }
+
+    /// Warns in `cellfs status` about members that refuse this node, once for each reason.
+    pub fn refusal_warnings(&self) -> Vec<String> {
+        let mut refusals: Vec<_> = self
+            .peers()
+            .into_iter()
+            .flat_map(|p| p.refusals())
+            .collect();
+        refusals.sort_by_cached_key(|(_, why)| why.to_string());
+        refusals.dedup_by(|a, b| a.1 == b.1);
+        refusals
+            .iter()
+            // `read_only_warnings` explains these refusals.
+            .filter(|(_, why)| !(self.is_read_only && *why == PeerRefusal::NotMember))
+            .map(|(node, why)| format!("node {} refuses the connection: {why}", node.short()))
+            .chain(self.host_warnings.list())
+            .collect()
+    }
+
+    fn describe_new_start(&self) -> String {
+        let cell = self.options.state.join("cell");
+        format!(
+            "correct the secret, and remove {} if it exists; the files are kept",
+            cell.display()
+        )
+    }
+
+    fn other_cell_failure(&self) -> CommandError {
+        if self.options.secret.is_some() {
+            let what =
+                "the node that --join names has another secret, or belongs to a cell without one";
+            return CommandError::refused(what).hint(self.describe_new_start());
+        }
+        CommandError::failed(format!(
+            "--join names another cell than the one in {}",
+            self.options.state.display()
+        ))
+        .hint("use another state directory with --state DIR, or first run `cellfs node leave`")
+    }
+
+    /// Replaces the background task, so that repeated commands do not add up.
+    fn retry_in_background(&self, peers: &Arc<PeerNetwork>, addresses: Vec<ContactAddress>) {
+        let peers = peers.clone();
+        let stop = self.stop.child_token();
+        let guard = stop.clone().drop_guard();
+        *lock(&self.reconnecting) = Some(guard);
+        let has_strangers = matches!(self.options.secret, Some(CellSecret::Chosen(_)));
+        let warnings = self.host_warnings.clone();
+        warnings.clear();
+        tasks::spawn(async move {
+            let peers = &peers;
+            let warnings = &warnings;
+            let retries = addresses.iter().map(|address| async move {
+                match address {
+                    ContactAddress::Host(host) if has_strangers => {
+                        seek_members(peers, host, warnings).await;
+                    }
+                    _ => keep_contact(peers, address).await,
+                }
+            });
+            let retries = futures::future::join_all(retries);
+            stop.run_until_cancelled(retries).await;
+        });
+    }
+}
+
+fn contact_addresses(targets: Vec<JoinTarget>) -> Vec<ContactAddress> {
+    let mut addresses = Vec::new();
+    for target in targets {
+        match target {
+            JoinTarget::Ticket(ticket) => {
+                addresses.extend(ticket.nodes.into_iter().map(ContactAddress::Node));
+            }
+            JoinTarget::Host(host) => addresses.push(ContactAddress::Host(host)),
+        }
+    }
+    addresses
+}
+
+/// Connects to the node at an address and returns the node's id, which can be this node's own id.
+pub(super) async fn contact(
+    peers: &PeerNetwork,
+    address: &ContactAddress,
+) -> Result<NodeId, PeersError> {
+    let to = match address {
+        ContactAddress::Node(to) => to.clone(),
+        ContactAddress::Host(host) => {
+            let found = fetch_node_info(host, peers.tcp_proxy(), timeouts::DIAL).await?;
+            NodeAddr {
+                node: found.node,
+                addrs: found.addrs,
+            }
+        }
+    };
+    if to.node != peers.node() {
+        peers.connect(&to).await?;
+    }
+    Ok(to.node)
+}
+
+/// Contacts an address whenever the member that may be there has no connection.
+async fn keep_contact(peers: &PeerNetwork, address: &ContactAddress) {
+    let mut expected = match address {
+        ContactAddress::Node(to) => Some(to.node).filter(|node| peers.is_member(*node)),
+        ContactAddress::Host(_) => None,
+    };
+    let mut pause = RETRY_PAUSE_MIN;
+    let mut missing_since = None;
+    loop {
+        tokio::time::sleep(pause).await;
+        pause = (2 * pause).min(RETRY_PAUSE_MAX);
+        let is_missing = match expected {
+            Some(node) => {
+                peers.is_member(node) && peers.connected().iter().all(|(n, _)| *n != node)
+            }
+            None => peers.members().iter().any(|m| {
+                !m.connected && matches!(m.state, MemberState::Alive | MemberState::Unreachable)
+            }),
+        };
+        missing_since = missing_since.filter(|_| is_missing);
+        if is_missing && !peers.is_paused() {
+            let missing_for = missing_since.get_or_insert_with(Instant::now).elapsed();
+            pause = pause.max((missing_for / 10).min(ABSENT_PAUSE_MAX));
+            match contact(peers, address).await {
+                Ok(node) if node == peers.node() => return,
+                Ok(node) => expected = Some(node),
+                Err(error) => tracing::debug!(%error, "an address of --join does not answer"),
+            }
+        }
+    }
+}

@@ -1,0 +1,591 @@
+//! The catalog of objects: which ids were added to a volume, and which were deleted.
+//!
+//! For each id the latest entry wins. A deletion stays as an entry, so an absent node cannot bring
+//! the object back. Members copy each other's entries in the order of arrival ([`super::spread`]).
+//!
+//! The entries stay in the file. Memory has only an [`index`].
+//!
+//! Invariant: an entry is durable before any lookup returns the entry. Threads: any that may block.
+//!
+//! The file `objects` holds `cellfsO1`, then 69-byte records: 16 bytes of the BLAKE3 of the volume's
+//! name, the SHA-256, the length and the time (u64, little-endian), the fate, and a CRC-32.
+
+mod index;
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::path::PathBuf;
+use std::sync::{Mutex, OnceLock, RwLock};
+
+use cellfs_base::cid::Cid;
+use cellfs_base::id::VolumeName;
+use cellfs_base::listing::ListingQuery;
+use cellfs_base::record_file::{RecordFile, read_records};
+use cellfs_base::sync::{lock, read_lock, write_lock};
+use cellfs_base::{clock, format};
+use cellfs_network::feed::{FeedCursor, FeedPage};
+use serde::{Deserialize, Serialize};
+
+use self::index::{CatalogIndex, CatalogSlot, POSITIONS_MAX, first_key_from, key_of};
+
+const MAGIC: &[u8; 8] = b"cellfsO1";
+const _: () = assert!(MAGIC[7] == b'0' + format::OBJECTS);
+const RECORD_BYTES: usize = 65;
+/// The most entries in a page for a member.
+const PAGE_ENTRIES_MAX: usize = 8192;
+/// The most entries in a batch, which also fit one line of the control socket.
+const BATCH_ENTRIES_MAX: usize = 2048;
+/// The most ids in the catalog, including deleted ids.
+const IDS_MAX: usize = 10_000_000;
+
+/// Stands for a volume's name, which would more than double the size of an entry.
+type VolumeKey = [u8; 16];
+
+/// What is to become of an object. At equal times the later variant wins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum ObjectFate {
+    /// Written by release 0.1.0, whose nodes do not fetch such content without a number of copies.
+    /// Later releases treat it like `Replicated`.
+    Stored,
+    /// Without a number of copies, every node that keeps everything fetches the content.
+    Replicated,
+    /// The object has been deleted.
+    Deleted,
+}
+
+/// The latest change of one object.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CatalogEntry {
+    volume: VolumeKey,
+    /// The hash of the object's content.
+    pub sha256: [u8; 32],
+    /// The object's length in bytes.
+    pub len: u64,
+    /// The time of the change, in milliseconds since 1970.
+    pub time_ms: u64,
+    /// Whether the object is stored or deleted.
+    pub fate: ObjectFate,
+}
+
+fn volume_key(name: &VolumeName) -> VolumeKey {
+    let mut key = [0; 16];
+    let mut hasher = blake3::Hasher::new();
+    let hasher = hasher.update(name.as_str().as_bytes());
+    hasher.finalize_xof().fill(&mut key);
+    key
+}
+
+impl CatalogEntry {
+    /// Returns whether this entry is `other` or wins over `other`.
+    pub fn supersedes_or_equals(&self, other: &Self) -> bool {
+        (self.time_ms, self.fate, self.len) >= (other.time_ms, other.fate, other.len)
+    }
+
+    /// Returns whether the entry belongs to the volume.
+    pub fn is_in(&self, volume: &VolumeName) -> bool {
+        self.volume == volume_key(volume)
+    }
+
+    fn live_bytes(&self) -> u128 {
+        if self.fate == ObjectFate::Deleted {
+            0
+        } else {
+            self.len.into()
+        }
+    }
+
+    fn slot_at(&self, position: u64) -> CatalogSlot {
+        CatalogSlot::new(
+            key_of(&self.sha256),
+            position,
+            self.fate == ObjectFate::Deleted,
+        )
+    }
+
+    fn encode(&self) -> [u8; RECORD_BYTES] {
+        let len = self.len.to_le_bytes();
+        let time = self.time_ms.to_le_bytes();
+        let parts: [&[u8]; 5] = [&self.volume, &self.sha256, &len, &time, &[self.fate as u8]];
+        parts.concat().try_into().expect("the parts fill a record")
+    }
+
+    fn decode(record: &[u8; RECORD_BYTES]) -> Option<Self> {
+        let (volume, rest) = record.split_first_chunk()?;
+        let (sha256, rest) = rest.split_first_chunk()?;
+        let (len, rest) = rest.split_first_chunk()?;
+        let (time, fate) = rest.split_first_chunk()?;
+        let fates = [
+            ObjectFate::Stored,
+            ObjectFate::Replicated,
+            ObjectFate::Deleted,
+        ];
+        Some(Self {
+            volume: *volume,
+            sha256: *sha256,
+            len: u64::from_le_bytes(*len),
+            time_ms: u64::from_le_bytes(*time),
+            fate: *fates.get(usize::from(*fate.first()?))?,
+        })
+    }
+}
+
+/// An entry, and its place in the index.
+type IndexedEntry = (CatalogSlot, CatalogEntry);
+
+#[derive(Debug, Default)]
+struct CatalogTable {
+    volumes: BTreeMap<VolumeKey, CatalogIndex>,
+    /// The records in the file, including replaced ones. They are the feed.
+    records: usize,
+}
+
+/// A page of a volume's objects, ordered by id.
+#[derive(Debug, Default, PartialEq)]
+pub struct CatalogListing {
+    /// The entries of this page.
+    pub entries: Vec<CatalogEntry>,
+    /// Whether another page follows.
+    pub has_more: bool,
+}
+
+/// See the module documentation.
+#[derive(Debug)]
+pub struct ObjectCatalog {
+    /// Held for the whole of a change, before `table`.
+    file: Mutex<RecordFile<RECORD_BYTES>>,
+    path: PathBuf,
+    /// Opened by the first read. From its first record on, the file is never replaced.
+    reader: OnceLock<File>,
+    run: u64,
+    table: RwLock<CatalogTable>,
+}
+
+impl ObjectCatalog {
+    pub(crate) fn open(path: PathBuf) -> io::Result<Self> {
+        let run = getrandom::u64().map_err(|error| io::Error::other(error.to_string()))?;
+        let mut found = BTreeMap::<VolumeKey, (Vec<CatalogSlot>, u128)>::new();
+        let mut position = 0;
+        let file = RecordFile::open(path.clone(), *MAGIC, |record| {
+            let entry = CatalogEntry::decode(record).filter(|_| position < POSITIONS_MAX)?;
+            let (slots, bytes) = found.entry(entry.volume).or_default();
+            slots.push(entry.slot_at(position));
+            *bytes += entry.live_bytes();
+            position += 1;
+            Some(())
+        })?;
+        let mut table = CatalogTable {
+            records: usize::try_from(position).map_err(io::Error::other)?,
+            ..CatalogTable::default()
+        };
+        let file = Mutex::new(file);
+        let reader = OnceLock::new();
+        let catalog = Self {
+            file,
+            path,
+            reader,
+            run,
+            table: RwLock::default(),
+        };
+        for (volume, (slots, bytes)) in found {
+            table
+                .volumes
+                .insert(volume, catalog.build_index(slots, bytes)?);
+        }
+        *write_lock(&catalog.table) = table;
+        Ok(catalog)
+    }
+
+    /// Leaves out the replaced ones among the records of a volume, whose lengths add up to `bytes`.
+    fn build_index(
+        &self,
+        mut slots: Vec<CatalogSlot>,
+        mut bytes: u128,
+    ) -> io::Result<CatalogIndex> {
+        slots.sort_unstable();
+        let mut replaced = Vec::new();
+        for alike in slots
+            .chunk_by(|a, b| a.key() == b.key())
+            .filter(|it| it.len() > 1)
+        {
+            let mut latest = BTreeMap::<[u8; 32], IndexedEntry>::new();
+            for slot in alike {
+                let mut loser = (*slot, self.read_slot(*slot)?);
+                let Some(known) = latest.get_mut(&loser.1.sha256) else {
+                    latest.insert(loser.1.sha256, loser);
+                    continue;
+                };
+                if !known.1.supersedes_or_equals(&loser.1) {
+                    std::mem::swap(known, &mut loser);
+                }
+                bytes -= loser.1.live_bytes();
+                replaced.push(loser.0);
+            }
+        }
+        replaced.sort_unstable();
+        slots.retain(|it| replaced.binary_search(it).is_err());
+        Ok(CatalogIndex {
+            slots: slots.into_iter().collect(),
+            bytes,
+        })
+    }
+
+    fn read(&self, position: u64, count: usize) -> io::Result<Vec<CatalogEntry>> {
+        let read = || {
+            let file = match self.reader.get() {
+                Some(file) => file,
+                None => File::open(&self.path).map(|it| self.reader.get_or_init(|| it))?,
+            };
+            let entries = read_records(file, position, count)?
+                .iter()
+                .map(CatalogEntry::decode)
+                .collect::<Option<_>>();
+            entries.ok_or_else(|| io::Error::other("a record is invalid"))
+        };
+        match count {
+            0 => Ok(Vec::new()),
+            _ => read().map_err(|error: io::Error| {
+                io::Error::other(format!("cannot read {}: {error}", self.path.display()))
+            }),
+        }
+    }
+
+    fn read_slot(&self, slot: CatalogSlot) -> io::Result<CatalogEntry> {
+        self.read(slot.position(), 1)?
+            .pop()
+            .ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
+    }
+
+    fn find(&self, volume: &VolumeKey, sha256: &[u8; 32]) -> io::Result<Option<IndexedEntry>> {
+        let key = key_of(sha256);
+        let table = read_lock(&self.table);
+        let later = table
+            .volumes
+            .get(volume)
+            .into_iter()
+            .flat_map(|it| it.slots_from(key));
+        for slot in later.take_while(|it| it.key() == key) {
+            let entry = self.read_slot(slot)?;
+            if entry.sha256 == *sha256 {
+                return Ok(Some((slot, entry)));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the latest entry of an object, which may be its deletion.
+    pub fn entry(
+        &self,
+        volume: &VolumeName,
+        sha256: &[u8; 32],
+    ) -> io::Result<Option<CatalogEntry>> {
+        Ok(self
+            .find(&volume_key(volume), sha256)?
+            .map(|(_, entry)| entry))
+    }
+
+    /// Returns the total length of a volume's objects. Reads nothing from the disk.
+    pub(crate) fn total_bytes(&self, volume: &VolumeName) -> u64 {
+        let bytes = read_lock(&self.table)
+            .volumes
+            .get(&volume_key(volume))
+            .map_or(0, |it| it.bytes);
+        u64::try_from(bytes).unwrap_or(u64::MAX)
+    }
+
+    /// Returns whether the catalog has an object of the volume.
+    pub fn has_objects(&self, volume: &VolumeName) -> bool {
+        let table = read_lock(&self.table);
+        table
+            .volumes
+            .get(&volume_key(volume))
+            .is_some_and(|it| it.slots.iter().any(|it| !it.is_deleted()))
+    }
+
+    /// Records a change made on this node. The change outranks every entry known here.
+    pub(crate) fn record(
+        &self,
+        volume: &VolumeName,
+        sha256: [u8; 32],
+        len: u64,
+        fate: ObjectFate,
+    ) -> io::Result<CatalogEntry> {
+        let mut file = lock(&self.file);
+        let known = self.entry(volume, &sha256)?;
+
+        let entry = CatalogEntry {
+            volume: volume_key(volume),
+            sha256,
+            len,
+            time_ms: clock::now_ms().max(known.map_or(0, |it| it.time_ms.saturating_add(1))),
+            fate,
+        };
+        self.append(&mut file, vec![entry])?;
+        Ok(entry)
+    }
+
+    /// Adds those of a member's entries that are newer than the known ones.
+    pub(crate) fn merge(&self, entries: Vec<CatalogEntry>) -> io::Result<()> {
+        self.append(&mut lock(&self.file), entries)
+    }
+
+    fn append(
+        &self,
+        file: &mut RecordFile<RECORD_BYTES>,
+        entries: Vec<CatalogEntry>,
+    ) -> io::Result<()> {
+        // Each id with its new entry, and with the entry that this replaces.
+        let mut news = BTreeMap::<_, (CatalogEntry, Option<IndexedEntry>)>::new();
+        for entry in entries {
+            let known = self.find(&entry.volume, &entry.sha256)?;
+            if known.is_none_or(|(_, known)| !known.supersedes_or_equals(&entry)) {
+                let (latest, _) = news
+                    .entry((entry.volume, entry.sha256))
+                    .or_insert((entry, known));
+                if entry.supersedes_or_equals(latest) {
+                    *latest = entry;
+                }
+            }
+        }
+        if news.is_empty() {
+            return Ok(());
+        }
+
+        let ids: usize = read_lock(&self.table)
+            .volumes
+            .values()
+            .map(|it| it.slots.len())
+            .sum();
+        let first = file.records();
+        let new_ids = news
+            .values()
+            .filter(|(_, replaced)| replaced.is_none())
+            .count();
+        if ids + new_ids > IDS_MAX || first + news.len() as u64 > POSITIONS_MAX {
+            return Err(io::Error::other(format!(
+                "the cell has reached the limit of {IDS_MAX} objects"
+            )));
+        }
+        file.append(&Vec::from_iter(
+            news.values().map(|(entry, _)| entry.encode()),
+        ))?;
+        let mut table = write_lock(&self.table);
+        table.records += news.len();
+        for (position, (entry, replaced)) in (first..).zip(news.into_values()) {
+            let index = table.volumes.entry(entry.volume).or_default();
+            if let Some((slot, old)) = replaced {
+                index.slots.remove(&slot);
+                index.bytes -= old.live_bytes();
+            }
+            index.slots.insert(entry.slot_at(position));
+            index.bytes += entry.live_bytes();
+        }
+        Ok(())
+    }
+
+    /// Returns the position after the last entry.
+    pub fn end(&self) -> FeedCursor {
+        FeedCursor::new(self.run, read_lock(&self.table).records)
+    }
+
+    /// Returns where the page after a cursor ends. A cursor of another run starts at the beginning.
+    pub fn end_of_page(&self, cursor: FeedCursor) -> FeedCursor {
+        let end = cursor
+            .position_in(self.run)
+            .saturating_add(PAGE_ENTRIES_MAX);
+        FeedCursor::new(self.run, end.min(read_lock(&self.table).records))
+    }
+
+    /// Returns the entries from a cursor to its [`Self::end_of_page`].
+    pub fn read_page(&self, page: Range<FeedCursor>) -> io::Result<Vec<CatalogEntry>> {
+        let [start, end] = [page.start, page.end].map(|it| it.position_in(self.run));
+        self.read(start as u64, end.saturating_sub(start))
+    }
+
+    /// Returns the entries after a cursor.
+    pub fn page_after(&self, cursor: FeedCursor) -> io::Result<FeedPage<CatalogEntry>> {
+        let next = self.end_of_page(cursor);
+        Ok(FeedPage {
+            entries: self.read_page(cursor..next)?,
+            next,
+            has_more: next != self.end(),
+        })
+    }
+
+    /// Returns the next objects of a volume by id. The batch is empty after the last object.
+    pub fn batch_after(
+        &self,
+        volume: &VolumeName,
+        after: Option<[u8; 32]>,
+    ) -> io::Result<Vec<CatalogEntry>> {
+        let after = after.map(|it| Cid::File(it).to_string().into_bytes());
+        let query = ListingQuery {
+            after: after.unwrap_or_default(),
+            limit: BATCH_ENTRIES_MAX,
+            ..ListingQuery::default()
+        };
+        Ok(self.list(volume, &query)?.entries)
+    }
+
+    /// Returns a page of a volume's objects by id, and whether more follow.
+    pub fn list(&self, volume: &VolumeName, query: &ListingQuery) -> io::Result<CatalogListing> {
+        let table = read_lock(&self.table);
+        let mut page = BTreeMap::new();
+        let Some(index) = table.volumes.get(&volume_key(volume)) else {
+            return Ok(CatalogListing::default());
+        };
+        let start = first_key_from(std::cmp::max(&query.prefix, &query.after));
+        let mut last_key = None;
+        let mut is_past_prefix = false;
+        for slot in index.slots_from(start).filter(|it| !it.is_deleted()) {
+            // Ids with one key come in any order, so the page can end only between two keys.
+            if last_key.replace(slot.key()) != Some(slot.key())
+                && (is_past_prefix || page.len() > query.limit)
+            {
+                break;
+            }
+            let entry = self.read_slot(slot)?;
+            let id = Cid::File(entry.sha256).to_string().into_bytes();
+            if !id.starts_with(&query.prefix) {
+                is_past_prefix |= id > query.prefix;
+            } else if id > query.after {
+                page.insert(id, entry);
+            }
+        }
+        let has_more = page.len() > query.limit;
+        let entries = page.into_values().take(query.limit).collect();
+        Ok(CatalogListing { entries, has_more })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ids_with_a_common_start_are_found_listed_and_counted() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut random = fastrand::Rng::with_seed(1);
+        let volume = "cell".parse().unwrap();
+        let open = || ObjectCatalog::open(dir.path().join("objects")).unwrap();
+        let mut catalog = open();
+        let mut model = BTreeMap::<String, CatalogEntry>::new();
+        for round in 0..40 {
+            let draw = |_| {
+                let mut sha256 = [random.u8(..4) << 6; 32];
+                sha256[6] = random.u8(..16) << 4;
+                let fate = [ObjectFate::Replicated, ObjectFate::Deleted][random.usize(..2)];
+                CatalogEntry {
+                    volume: volume_key(&volume),
+                    sha256,
+                    len: random.u64(..100),
+                    time_ms: random.u64(..=round),
+                    fate,
+                }
+            };
+            let entries = Vec::from_iter((0..10).map(draw));
+            for entry in &entries {
+                let known = model
+                    .entry(Cid::File(entry.sha256).to_string())
+                    .or_insert(*entry);
+                if entry.supersedes_or_equals(known) {
+                    *known = *entry;
+                }
+            }
+            catalog.merge(entries).unwrap();
+            if round % 3 == 0 {
+                catalog = open();
+            }
+            for entry in model.values() {
+                assert_eq!(catalog.entry(&volume, &entry.sha256).unwrap(), Some(*entry));
+            }
+            assert_eq!(
+                u128::from(catalog.total_bytes(&volume)),
+                model.values().map(CatalogEntry::live_bytes).sum::<u128>()
+            );
+            let mut start = || {
+                model.keys().nth(random.usize(..model.len())).unwrap()[..random.usize(..20)]
+                    .to_owned()
+            };
+            let prefix = start();
+            let after = start();
+            let live = model.iter().filter(|(id, it)| {
+                id.starts_with(&prefix) && **id > after && it.fate != ObjectFate::Deleted
+            });
+            let live = Vec::from_iter(live.map(|it| *it.1));
+            let query = ListingQuery {
+                prefix: prefix.into(),
+                after: after.into(),
+                limit: 3,
+                ..ListingQuery::default()
+            };
+            assert_eq!(
+                catalog.list(&volume, &query).unwrap(),
+                CatalogListing {
+                    entries: live.iter().take(3).copied().collect(),
+                    has_more: live.len() > 3
+                }
+            );
+        }
+    }
+
+    #[test]
+    fn a_record_that_rots_is_an_error_and_no_absence() {
+        let dir = tempfile::tempdir().unwrap();
+        let volume = "cell".parse().unwrap();
+        let path = dir.path().join("objects");
+        let catalog = ObjectCatalog::open(path.clone()).unwrap();
+        catalog
+            .record(&volume, [1; 32], 1, ObjectFate::Replicated)
+            .unwrap();
+        std::fs::write(path, [0; 100]).unwrap();
+        assert!(catalog.entry(&volume, &[1; 32]).is_err());
+    }
+
+    #[test]
+    fn deletion_outlasts_a_restart_and_a_stale_member() {
+        let dir = tempfile::tempdir().unwrap();
+        let open = |name| ObjectCatalog::open(dir.path().join(name)).unwrap();
+        let copy = |from: &ObjectCatalog, to: &ObjectCatalog| {
+            to.merge(from.page_after(FeedCursor::default()).unwrap().entries)
+                .unwrap();
+        };
+        let volume: VolumeName = "cell".parse().unwrap();
+        let query = ListingQuery {
+            limit: 10,
+            ..ListingQuery::default()
+        };
+        let lengths = |it: &ObjectCatalog| -> Vec<u64> {
+            it.list(&volume, &query)
+                .unwrap()
+                .entries
+                .iter()
+                .map(|entry| entry.len)
+                .collect()
+        };
+        let a = open("a");
+        let stale = open("b");
+        for n in [1, 2] {
+            a.record(&volume, [n; 32], n.into(), ObjectFate::Stored)
+                .unwrap();
+        }
+        a.record(&"other".parse().unwrap(), [3; 32], 3, ObjectFate::Stored)
+            .unwrap();
+        copy(&a, &stale);
+        a.record(&volume, [1; 32], 1, ObjectFate::Deleted).unwrap();
+        let before_restart = a.end();
+        let a = open("a");
+        copy(&stale, &a);
+        assert_eq!((lengths(&a), lengths(&stale)), (vec![2], vec![1, 2]));
+        stale
+            .merge(a.page_after(before_restart).unwrap().entries)
+            .unwrap();
+        assert_eq!(lengths(&stale), [2]);
+        stale
+            .record(&volume, [1; 32], 1, ObjectFate::Stored)
+            .unwrap();
+        copy(&stale, &a);
+        assert_eq!(lengths(&a), [1, 2]);
+    }
+}

@@ -1,0 +1,319 @@
+//! Stores the cell's settings and sends them to the members.
+//!
+//! The settings are a replicated set, which a node only pushes. An offer begins with the sender's digest,
+//! so that a receiver with the same settings need not list their ids.
+//!
+//! Invariant: a change is on disk before it is acknowledged. Readers take a snapshot and never wait
+//! for the disk.
+
+pub mod map;
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use cellfs_base::id::NodeId;
+use cellfs_base::sync::lock;
+use cellfs_base::{clock, durable, timeouts};
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_network::peers::{MemberInfo, MemberState, limit_silence};
+use cellfs_network::replicated_set::{
+    OfferFormat, OfferOutcome, OfferPace, ReplicatedSet, SetReplica,
+};
+use cellfs_network::request::{PeerRequest, RequestKind, RequestStreams, RequestTable};
+use serde::{Deserialize, Serialize};
+use tokio::sync::{Notify, watch};
+
+use self::map::{CellSettings, SettingEntry, TOTAL_BYTES_MAX};
+use crate::blocking::Blocking;
+use crate::members::MemberService;
+use crate::members::state_keys::SETTINGS_KEY;
+
+const OFFER: OfferFormat = OfferFormat {
+    items_prefix: &[],
+    frame_bytes_max: TOTAL_BYTES_MAX,
+};
+
+/// Begins an offer with the sender's digest.
+#[derive(Debug, Serialize, Deserialize)]
+struct SettingsOffer(u128);
+
+impl PeerRequest for SettingsOffer {
+    type Answer = RequestStreams;
+    const KIND: RequestKind = RequestKind::Settings;
+    const BYTES_MAX: usize = 19;
+    const TIMEOUT: Duration = timeouts::SETTINGS_EXCHANGE;
+    const SERVED_MAX: usize = 8;
+}
+
+/// Stores and spreads the cell's settings.
+pub struct SettingsService {
+    pub(crate) members: Arc<MemberService>,
+    pub(crate) store: SettingsStore,
+}
+
+cellfs_base::opaque_debug!(SettingsService);
+
+/// The node's copy of the settings.
+#[derive(Debug)]
+pub(crate) struct SettingsStore {
+    path: PathBuf,
+    current: watch::Sender<Arc<CellSettings>>,
+    /// The digest of the file's content. Held while the settings are changed and saved.
+    saved: Mutex<u128>,
+    changed: Notify,
+}
+
+impl SettingsStore {
+    /// Loads the settings of `cell` from the state directory.
+    pub(crate) fn open(state_dir: &Path, cell: NodeId) -> CommandResult<Self> {
+        let path = state_dir.join("cell/settings");
+        let loaded = match std::fs::read(&path) {
+            Ok(bytes) => CellSettings::decode(&bytes, cell).map_err(io::Error::other),
+            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(CellSettings::new(cell)),
+            Err(e) => Err(e),
+        };
+        let settings = loaded.map_err(|e| {
+            CommandError::failed(format!("cannot read {}: {e}", path.display()))
+                .hint("remove the file; the other members send the cell's settings again")
+        })?;
+        Ok(Self {
+            path,
+            saved: Mutex::new(settings.digest()),
+            current: watch::Sender::new(Arc::new(settings)),
+            changed: Notify::new(),
+        })
+    }
+
+    fn save(&self, saved: &mut u128, settings: &CellSettings) -> CommandResult<()> {
+        if *saved != settings.digest() {
+            durable::replace(&self.path, &settings.encode(), 0o600).map_err(|e| {
+                CommandError::failed(format!("cannot write {}: {e}", self.path.display()))
+            })?;
+            *saved = settings.digest();
+        }
+        Ok(())
+    }
+
+    fn publish(&self, settings: CellSettings) {
+        self.current.send_if_modified(|current| {
+            let is_changed = current.digest() != settings.digest();
+            if is_changed {
+                *current = Arc::new(settings);
+                self.changed.notify_one();
+            }
+            is_changed
+        });
+    }
+}
+
+impl SettingsService {
+    /// Returns a snapshot of the cell's settings. Does not block.
+    pub fn current(&self) -> Arc<CellSettings> {
+        self.store.current.borrow().clone()
+    }
+
+    /// Returns a receiver that sees every later state of the settings.
+    pub fn watch(&self) -> watch::Receiver<Arc<CellSettings>> {
+        self.store.current.subscribe()
+    }
+
+    /// Waits until this node has the same settings as a connected member, or learns that the member has none.
+    pub async fn await_arrival(&self, limit: Duration) {
+        let has_arrived = |node| {
+            let theirs = self
+                .members
+                .peers()
+                .and_then(|it| it.state_value(node, SETTINGS_KEY));
+            theirs.map_or_else(
+                || self.members.predates_inventory(node),
+                |it| it == self.current().gossiped_digest(),
+            )
+        };
+        let arrival = async {
+            while !self.members.connected().into_iter().any(has_arrived) {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        };
+        let _perhaps_late = tokio::time::timeout(limit, arrival).await;
+    }
+
+    /// Sets or deletes a key durably, and sends the change to the connected members. Returns the
+    /// members that have not confirmed the change; they get it later.
+    ///
+    /// # Errors
+    /// Fails if this node may not write, a limit is exceeded, or the disk fails.
+    pub async fn set(
+        self: &Arc<Self>,
+        key: &str,
+        value: Option<Vec<u8>>,
+    ) -> CommandResult<Vec<MemberInfo>> {
+        self.update(key, |_| Ok(value)).await
+    }
+
+    /// Like [`Self::set`], with a value that depends on the current value. No other change
+    /// on this node comes between reading and writing.
+    pub async fn update(
+        self: &Arc<Self>,
+        key: &str,
+        update: impl FnOnce(Option<&[u8]>) -> CommandResult<Option<Vec<u8>>> + Send + 'static,
+    ) -> CommandResult<Vec<MemberInfo>> {
+        self.members.require_writer()?;
+        let key = key.to_owned();
+        self.blocking(move |this| {
+            let mut saved = lock(&this.store.saved);
+            let mut next = CellSettings::clone(&this.current());
+            let value = update(next.get(&key))?;
+            next.set(&key, value, &this.members.key, clock::now_ms())
+                .map_err(CommandError::failed)?;
+            this.store.save(&mut saved, &next)?;
+            this.store.publish(next);
+            Ok(())
+        })
+        .await?;
+        self.spread().await
+    }
+
+    /// Gives a key a value that loses against every change that any member makes or has made.
+    pub(crate) async fn set_default(
+        self: &Arc<Self>,
+        key: String,
+        value: Vec<u8>,
+    ) -> CommandResult<()> {
+        self.blocking(move |this| {
+            let mut saved = lock(&this.store.saved);
+            let mut next = CellSettings::clone(&this.current());
+            if !next.has_entry(&key) {
+                let oldest_ms = 0;
+                next.set(&key, Some(value), &this.members.key, oldest_ms)
+                    .map_err(CommandError::failed)?;
+                this.store.save(&mut saved, &next)?;
+                this.store.publish(next);
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    /// Offers the settings to all connected members. Returns the members that did not confirm.
+    pub async fn spread(&self) -> CommandResult<Vec<MemberInfo>> {
+        let mut others = self.members.require_peers()?.members();
+        others.retain(|m| matches!(m.state, MemberState::Alive | MemberState::Unreachable));
+        let offers = others.into_iter().map(|member| async move {
+            let offered = limit_silence(timeouts::CONFIRMATION, self.send_to(member.node)).await;
+            (!offered.unwrap_or(false)).then_some(member)
+        });
+        let unconfirmed = futures::future::join_all(offers).await;
+        Ok(unconfirmed.into_iter().flatten().collect())
+    }
+
+    /// Sends a member the entries that it lacks. Returns whether the member has stored all of them.
+    pub async fn send_to(&self, peer: NodeId) -> bool {
+        let exchange = async {
+            let peers = self.members.peers()?;
+            let settings = self.current();
+            let streams = peers
+                .open(peer, &SettingsOffer(settings.digest()))
+                .await
+                .ok()?;
+            let select = |ids: &_| {
+                let mut missing = settings.missing_from(ids);
+                missing.retain(|entry| !entry.is_secret() || peers.may_write(peer));
+                missing
+            };
+            OFFER.send(streams.to, streams.from, select).await.ok()
+        };
+        limit_silence(SettingsOffer::TIMEOUT, exchange).await == Ok(Some(true))
+    }
+
+    pub(crate) fn serve_requests(self: &Arc<Self>, table: &mut RequestTable) {
+        table.serve_streams(self, Self::receive_offer);
+    }
+
+    async fn receive_offer(
+        self: Arc<Self>,
+        peer: NodeId,
+        SettingsOffer(digest): SettingsOffer,
+        streams: RequestStreams,
+    ) -> io::Result<()> {
+        let settings = self.current();
+        // Equal settings that are not on the disk yet must not be confirmed.
+        let is_saved = self.store.saved.try_lock().is_ok_and(|it| *it == digest);
+        let ids = (!is_saved || settings.digest() != digest).then(|| settings.ids());
+        let store = |entries| async move {
+            let merged = self.blocking(move |this| this.merge(entries, peer)).await;
+            merged
+                .inspect_err(|error| tracing::warn!("{error}"))
+                .unwrap_or(false)
+        };
+        let exchange = OFFER.receive(streams.to, streams.from, ids, store);
+        limit_silence(SettingsOffer::TIMEOUT, exchange).await?
+    }
+
+    /// Merges a member's entries. Returns whether all entries are stored now. Blocking.
+    fn merge(&self, entries: Vec<SettingEntry>, sender: NodeId) -> CommandResult<bool> {
+        let peers = self.members.require_peers()?;
+        let mut saved = lock(&self.store.saved);
+        let mut next = CellSettings::clone(&self.current());
+        let refused = next.merge(entries, sender, |node| peers.may_write(node));
+        let stored = self.store.save(&mut saved, &next);
+        // A revocation must take effect even on a full disk. The sender repeats its offer.
+        self.store.publish(next);
+        stored.map(|()| refused == 0)
+    }
+}
+
+impl SetReplica for SettingsService {
+    const GOSSIP_KEY: &'static str = SETTINGS_KEY;
+    // A revoked token must stop working everywhere at once.
+    const PACE: OfferPace = OfferPace {
+        settle: Duration::ZERO,
+        retry: Duration::from_secs(5),
+        fan_out: usize::MAX,
+    };
+
+    fn digest(&self) -> String {
+        self.current().gossiped_digest()
+    }
+
+    fn offers_to_new_links(&self) -> bool {
+        self.current().digest() != 0
+    }
+
+    async fn offer(&self, peer: NodeId) -> OfferOutcome {
+        if self.send_to(peer).await {
+            OfferOutcome::Stored
+        } else {
+            OfferOutcome::Failed
+        }
+    }
+
+    async fn changed(&self) {
+        self.store.changed.notified().await;
+    }
+}
+
+/// Keeps the members' settings in step with this node's, until the node stops.
+pub(crate) async fn run(service: Arc<SettingsService>) {
+    if let Some(peers) = service.members.peers() {
+        peers.replicate_set(&*service).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cellfs_network::replicated_set::assert_offer_bytes;
+    use cellfs_network::request::assert_request_bytes;
+
+    use super::*;
+
+    #[test]
+    fn released_requests_keep_their_bytes() {
+        assert_request_bytes(&SettingsOffer(300), &[b"\x07\xac\x02"]);
+        assert_request_bytes(&SettingsOffer(u128::MAX), &[&[7], &[0xff; 18], &[3]]);
+        let ids = [&b"\x01\x01"[..], &[8; 16]].concat();
+        let entries = [&b"\x01\x01k\x01\x01v"[..], &[9; 32], b"\x05\x02\xaa\xbb"].concat();
+        assert_offer_bytes::<[u8; 16], SettingEntry>(OFFER, [8; 16], &ids, &entries);
+    }
+}

@@ -1,0 +1,38 @@
+//! Reports mistakes in `.gitattributes` files in `cellfs status` and `cellfs conflicts`.
+//!
+//! The functions block on the repository. A failed check never fails the command.
+
+use cellfs_base::sync::lock;
+use cellfs_volume::Volume;
+use cellfs_volume::rules::attribute_scan::{WARNINGS_MAX, check_merge_encoding};
+
+use super::VolumeService;
+use super::reports::ConflictReport;
+
+impl VolumeService {
+    /// Describes the mistakes in the `.gitattributes` files of a volume.
+    pub fn attribute_warnings(&self, volume: &Volume) -> Vec<String> {
+        let name = volume.name();
+        let view = volume.view();
+        let mut scanners = lock(&self.state.attribute_scanners);
+        let found = scanners.entry(name.clone()).or_default().scan(&view);
+        let found =
+            found.inspect_err(|error| tracing::debug!(%error, "cannot check .gitattributes"));
+        found
+            .iter()
+            .flatten()
+            .map(|warning| format!("volume {name}: {warning}"))
+            .collect()
+    }
+
+    /// Describes the mistakes and file encodings that can be the cause of conflicts.
+    pub fn conflict_warnings(&self, volume: &Volume, conflicts: &[ConflictReport]) -> Vec<String> {
+        let mut warnings = self.attribute_warnings(volume);
+        for conflict in conflicts.iter().take(WARNINGS_MAX) {
+            if let Ok(Some(why)) = check_merge_encoding(volume, conflict.path.as_bytes()) {
+                warnings.push(format!("{}: {why}", conflict.path));
+            }
+        }
+        warnings
+    }
+}

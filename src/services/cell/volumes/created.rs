@@ -1,0 +1,98 @@
+//! Opens each created volume on the nodes that are to store it.
+//!
+//! Commits announce their volume, but a new volume has none. The setting `volumes/NAME` therefore
+//! records the creation, and reaches the members that are away or join later.
+//!
+//! Invariant: the setting is written after the choice of hosts, so no member has it without that
+//! choice. Tasks: one job, which sleeps until the settings or this node's tags change.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use cellfs_base::id::VolumeName;
+use cellfs_base::jobs;
+use cellfs_control::failure::CommandResult;
+use tokio::time::sleep;
+
+use super::VolumeService;
+use crate::blocking::Blocking;
+
+const SETTING_PREFIX: &str = "volumes/";
+/// Pause before a volume that could not be created is tried again.
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+
+impl VolumeService {
+    /// Tells the members that a volume exists. Returns false if they have been told before.
+    pub async fn record_creation(&self, name: &VolumeName) -> CommandResult<bool> {
+        let key = format!("{SETTING_PREFIX}{name}");
+        let is_new = self.settings.current().get(&key).is_none();
+        if is_new {
+            self.settings.set(&key, Some(Vec::new())).await?;
+        }
+        Ok(is_new)
+    }
+
+    /// Returns whether the settings name a volume.
+    pub(super) fn is_created(&self, id: &VolumeName) -> bool {
+        let key = format!("{SETTING_PREFIX}{id}");
+        self.settings.current().get(&key).is_some() || self.roles.volume_hosts(id).is_some()
+    }
+
+    /// Returns the created volumes that this node is to store, and has not opened.
+    fn list_unopened(&self) -> BTreeSet<VolumeName> {
+        let settings = self.settings.current();
+        let created = settings.list(SETTING_PREFIX);
+        let mut names: BTreeSet<_> = created.filter_map(|(name, _)| name.parse().ok()).collect();
+        // Release 0.1.0 records only the choice of hosts.
+        names.extend(self.roles.restricted_volumes());
+        names.retain(|name| {
+            let is_damaged = self.open_failures().contains_key(name);
+            !is_damaged && self.get(name).is_none() && self.stores(name)
+        });
+        names
+    }
+
+    /// Runs until the node stops.
+    pub(super) async fn open_created(self: Arc<Self>) {
+        let mut settings = self.settings.watch();
+        loop {
+            let mut has_failed = false;
+            for name in self.list_unopened() {
+                let failure = format!("cannot create volume {name}");
+                let open = self.blocking(move |this| this.open(&name));
+                has_failed |= jobs::try_round(&failure, open).await.is_none();
+            }
+            jobs::note_run();
+            tokio::select! {
+                Ok(()) = settings.changed() => {}
+                () = self.roles.tags.changed.notified() => {}
+                () = sleep(RETRY_INTERVAL), if has_failed => {}
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::roles::hosts;
+    use crate::test_kit::TestCellServices;
+
+    #[tokio::test]
+    async fn a_created_volume_is_due_only_on_its_hosts() {
+        let services = TestCellServices::new().await;
+        let volumes = &services.volumes;
+        let roles = &services.roles;
+        let [plain, video]: [VolumeName; 2] = ["plain", "video"].map(|it| it.parse().unwrap());
+        let choice = roles.parse_hosts(&["tag:ssd".to_owned()], false).unwrap();
+        let key = format!("{}video", hosts::SETTING_PREFIX);
+        let value = serde_json::to_vec(&choice).ok();
+        services.settings.set(&key, value).await.unwrap();
+        assert!(volumes.record_creation(&plain).await.unwrap());
+        assert!(!volumes.record_creation(&plain).await.unwrap());
+        assert_eq!(volumes.list_unopened(), [plain.clone()].into());
+        roles.tags.set(vec!["ssd".to_owned()]).unwrap();
+        assert_eq!(volumes.list_unopened(), [plain, video].into());
+    }
+}

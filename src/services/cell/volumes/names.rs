@@ -1,0 +1,188 @@
+//! The names that users give to volumes.
+//!
+//! A volume's first name is its *id*, under which it is stored, announced and signed. The setting
+//! `volume-names/ID` gives it another name. No data moves, so a rename is safe on nodes that are away.
+//!
+//! Invariant: a volume can always be reached by its id, even if another volume has taken that name at
+//! the same time. Threads: any.
+
+use std::sync::Arc;
+
+use cellfs_base::id::VolumeName;
+use cellfs_control::command;
+use cellfs_control::failure::{CommandError, CommandResult};
+use serde::{Deserialize, Serialize};
+
+use super::VolumeService;
+
+const SETTING_PREFIX: &str = "volume-names/";
+
+/// Gives a volume another name.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct RenameVolumeCommand {
+    /// The volume.
+    pub volume: VolumeName,
+    /// The new name.
+    pub name: VolumeName,
+}
+command!(RenameVolumeCommand, "rename-volume" => RenameReport, NO_TIMEOUT);
+
+/// The result of `cellfs volume rename`.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct RenameReport {
+    /// The volume's first name, which keeps working.
+    pub id: VolumeName,
+    /// The new name.
+    pub name: VolumeName,
+    /// The members that learn of the name when they return.
+    pub unconfirmed: Vec<String>,
+}
+
+impl VolumeService {
+    /// Returns whether a volume with this id is here, or was created and not removed.
+    pub(crate) fn exists(&self, id: &VolumeName) -> bool {
+        self.get(id).is_some()
+            || !self.roles.is_removed(id) && self.is_created(id)
+            || self.open_failures().contains_key(id)
+    }
+
+    pub(crate) fn is_removed(&self, id: &VolumeName) -> bool {
+        self.roles.is_removed(id)
+    }
+
+    /// Returns the id of the volume that users mean by a name. An unknown name is its own id.
+    pub fn id_of(&self, name: VolumeName) -> VolumeName {
+        let settings = self.settings.current();
+        let renamed = settings
+            .list(SETTING_PREFIX)
+            .filter(|(_, value)| *value == name.as_str().as_bytes());
+        let mut ids = renamed.filter_map(|(id, _)| id.parse().ok());
+        match ids.find(|id| !self.roles.is_removed(id) || self.get(id).is_some()) {
+            Some(id) if !self.exists(&name) => id,
+            _ => name,
+        }
+    }
+
+    /// Returns the name that users know a volume by.
+    pub fn name_of(&self, id: &VolumeName) -> VolumeName {
+        let given = self.roles.setting_text(&format!("{SETTING_PREFIX}{id}"));
+        let given = given.and_then(|it| it.parse::<VolumeName>().ok());
+        given
+            .filter(|name| self.id_of(name.clone()) == *id)
+            .unwrap_or_else(|| id.clone())
+    }
+
+    /// Returns the id of the volume with which the node was started.
+    pub fn default_id(&self) -> VolumeName {
+        self.id_of(self.options.volume.clone())
+    }
+
+    /// Returns the id for a volume that is to be created. The id of a removed volume is never used again,
+    /// because a node that was away would bring the old commits back.
+    pub(super) async fn choose_id(&self, name: VolumeName) -> CommandResult<VolumeName> {
+        let id = self.id_of(name.clone());
+        if !self.roles.is_removed(&id) {
+            return Ok(id);
+        }
+        if self.get(&id).is_some() {
+            let what = format!("this node still has the removed volume {name}");
+            return Err(CommandError::failed(what)
+                .hint(format!("delete it first: cellfs volume remove {name}")));
+        }
+        self.require_current_members("use the name of a removed volume")?;
+        let mut ids = (2..).map_while(|number| format!("{name}.{number}").parse().ok());
+        let id = ids.find(|id| {
+            !self.exists(id) && !self.roles.is_removed(id) && self.id_of(id.clone()) == *id
+        });
+        let id = id.ok_or_else(|| {
+            CommandError::usage(format!(
+                "the name {name} cannot be used again: choose a shorter one"
+            ))
+        })?;
+        let key = format!("{SETTING_PREFIX}{id}");
+        self.settings
+            .set(&key, Some(String::from(name).into()))
+            .await?;
+        Ok(id)
+    }
+
+    /// Fails if a member would not know of removed and renamed volumes.
+    pub fn require_current_members(&self, action: &str) -> CommandResult<()> {
+        let mut old = self.members.others();
+        old.retain(|it| self.members.predates_inventory(it.node));
+        if old.is_empty() {
+            return Ok(());
+        }
+        let names = Vec::from_iter(old.into_iter().map(|it| it.name)).join(", ");
+        let what = format!("cannot {action} while these nodes run an older release: {names}");
+        Err(CommandError::refused(what).hint("upgrade them, and try again"))
+    }
+
+    pub(super) async fn rename(
+        self: Arc<Self>,
+        command: RenameVolumeCommand,
+    ) -> CommandResult<RenameReport> {
+        let RenameVolumeCommand { volume: id, name } = command;
+        self.members.refuse_if_read_only()?;
+        self.refuse_if_removed(&id)?;
+        if !self.exists(&id) {
+            return Err(CommandError::failed(format!("there is no volume {id}"))
+                .hint("list the volumes: cellfs volume list"));
+        }
+
+        let owner = self.id_of(name.clone());
+        if owner != id && self.exists(&owner) {
+            let what = match self.name_of(&owner) {
+                known_as if known_as == name => format!("there is already a volume {name}"),
+                known_as => {
+                    format!("{name} is the first name of volume {known_as}, and still leads to it")
+                }
+            };
+            return Err(CommandError::failed(what).hint("choose another name"));
+        }
+        self.require_current_members("rename a volume")?;
+        let value = (name != id).then(|| name.as_str().into());
+        let unconfirmed = self
+            .settings
+            .set(&format!("{SETTING_PREFIX}{id}"), value)
+            .await?;
+        let unconfirmed = unconfirmed.into_iter().map(|it| it.name).collect();
+        Ok(RenameReport {
+            id,
+            name,
+            unconfirmed,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::roles::hosts::REMOVED_PREFIX;
+    use crate::test_kit::TestCellServices;
+
+    #[tokio::test]
+    async fn each_volume_stays_reachable_whatever_names_were_given_at_once() {
+        let services = TestCellServices::new().await;
+        let volumes = &services.volumes;
+        let name = |text: &str| text.parse::<VolumeName>().unwrap();
+        let set = |key: String, value: &'static str| {
+            let settings = services.settings.clone();
+            async move { settings.set(&key, Some(value.into())).await.unwrap() }
+        };
+        let shown = || ["a", "b"].map(|id| volumes.name_of(&name(id)).to_string());
+        for id in ["a", "b"] {
+            volumes.record_creation(&name(id)).await.unwrap();
+            set(format!("{SETTING_PREFIX}{id}"), "new").await;
+        }
+        assert_eq!(shown(), ["new", "b"]);
+        assert_eq!(volumes.id_of(name("a")), name("a"));
+        set(format!("{REMOVED_PREFIX}a"), "{}").await;
+        assert_eq!(volumes.id_of(name("new")), name("b"));
+        assert_eq!(volumes.choose_id(name("a")).await.unwrap(), name("a.2"));
+        assert_eq!(volumes.id_of(name("a")), name("a.2"));
+        volumes.record_creation(&name("new")).await.unwrap();
+        assert_eq!(shown(), ["a", "b"]);
+        assert_eq!(volumes.id_of(name("new")), name("new"));
+    }
+}

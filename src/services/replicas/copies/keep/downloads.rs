@@ -1,0 +1,408 @@
+//! Fetches the copies that the layout gives this node.
+//!
+//! New content is fetched at once. Content that only moves or heals is fetched a few files at a
+//! time, those with the fewest copies first, at the pace of `--rebalance-rate`. Old versions come last.
+
+use std::collections::{HashMap, HashSet, VecDeque};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use cellfs_base::id::Oid;
+use cellfs_base::readable::{format_bytes, format_count};
+use cellfs_base::sync::lock;
+use cellfs_network::transfer::{DownloadPace, DownloadPurpose};
+use cellfs_storage::chunk::Sha256;
+use cellfs_volume::{Volume, VolumeResult};
+use futures::future::join_all;
+use tokio::runtime::Handle;
+
+use super::KeepService;
+use super::contents::{ItemKind, StoredItem};
+use crate::copies::rules::claims::ContentKey;
+
+/// The most paced downloads. The transfer service runs 16, so new files always find a place.
+const PACED_MAX: usize = 12;
+/// The most downloads of both kinds.
+const RUNNING_MAX: usize = 64;
+/// A download that has had no source for this long makes way for others.
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// The pause before a stalled download is tried again, unless a node has claimed a copy since.
+const RETRY_PAUSE: Duration = Duration::from_secs(30);
+/// The period over which the rate of downloads is measured.
+const RATE_PERIOD: Duration = Duration::from_secs(15);
+
+/// A copy that this node is to fetch.
+#[derive(Debug)]
+pub(crate) struct MissingCopy {
+    pub(crate) volume: Arc<Volume>,
+    pub(crate) key: ContentKey,
+    pub(crate) item: StoredItem,
+    /// The copies on connected nodes.
+    pub(crate) copies: usize,
+    pub(crate) is_new: bool,
+}
+
+#[derive(Debug)]
+struct RunningCopy {
+    copy: MissingCopy,
+    head: Oid,
+    /// When the download last had a source.
+    alive: Instant,
+}
+
+/// The downloads that the passes have asked for.
+#[derive(Debug, Default)]
+pub(crate) struct DownloadQueue {
+    waiting: VecDeque<MissingCopy>,
+    running: HashMap<ContentKey, RunningCopy>,
+    /// When a download stalled, and how many copies were known then.
+    stalled: HashMap<ContentKey, (Instant, usize)>,
+    pace: DownloadPace,
+    /// The bytes received since the node started, at some recent times.
+    received: VecDeque<(Instant, u64)>,
+}
+
+impl DownloadQueue {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.waiting.is_empty() && self.running.is_empty()
+    }
+
+    pub(crate) fn is_running(&self, key: ContentKey) -> bool {
+        self.running.contains_key(&key)
+    }
+
+    /// Returns the mean rate over the last seconds, which include the pauses of paced downloads.
+    fn measure_rate(&mut self, received: u64) -> Option<u64> {
+        let is_idle = self.is_empty();
+        self.received
+            .retain(|(at, _)| at.elapsed() < RATE_PERIOD && !is_idle);
+        self.received.push_back((Instant::now(), received));
+        let (at, before) = self.received.front()?;
+        let ms = u64::try_from(at.elapsed().as_millis())
+            .ok()
+            .filter(|ms| *ms >= 1000)?;
+        Some(received.saturating_sub(*before) * 1000 / ms).filter(|rate| *rate > 0)
+    }
+
+    /// Replaces the waiting downloads, and puts them into the order of their urgency.
+    fn set_waiting(&mut self, mut missing: Vec<MissingCopy>) {
+        missing.retain(|it| {
+            // A new copy on a connected node is a reason to try again at once.
+            let stall = self.stalled.get(&it.key);
+            stall.is_none_or(|(_, copies)| it.copies > *copies) && !self.is_running(it.key)
+        });
+        // Content without a known copy comes last: only a cache may still have its chunks.
+        missing.sort_by_key(|it| match it.item.kind {
+            ItemKind::OldVersion => (true, true, usize::MAX),
+            _ => (!it.is_new, it.copies == 0, it.copies),
+        });
+        self.waiting = missing.into();
+    }
+
+    fn note_stall(&mut self, copy: &MissingCopy) {
+        self.stalled.insert(copy.key, (Instant::now(), copy.copies));
+    }
+
+    /// Takes the waiting downloads that may start.
+    fn take_startable(&mut self) -> Vec<MissingCopy> {
+        let mut paced = self.running.values().filter(|it| !it.copy.is_new).count();
+        let mut slots: HashSet<u16> = self.running.values().map(|it| it.copy.item.slot).collect();
+        let mut taken = Vec::new();
+        let mut postponed = Vec::new();
+        while self.running.len() + taken.len() < RUNNING_MAX
+            && self
+                .waiting
+                .front()
+                .is_some_and(|it| it.is_new || paced < PACED_MAX)
+            && let Some(copy) = self.waiting.pop_front()
+        {
+            // An old version waits for its successor, and then needs only the chunks that differ.
+            if !slots.insert(copy.item.slot) && copy.item.kind == ItemKind::OldVersion {
+                postponed.push(copy);
+                continue;
+            }
+            paced += usize::from(!copy.is_new);
+            taken.push(copy);
+        }
+        for copy in postponed.into_iter().rev() {
+            self.waiting.push_front(copy);
+        }
+        taken
+    }
+}
+
+impl KeepService {
+    /// Returns the disk space that the running downloads still need.
+    pub(crate) fn bytes_to_come(&self, queue: &DownloadQueue) -> u64 {
+        let downloads = self.transfers.status().downloads;
+        let left = |it: &RunningCopy| {
+            let download = downloads.iter().find(|file| file.head == it.head);
+            download.map_or(it.copy.item.len, |file| file.left)
+        };
+        let all = queue.running.values().map(left);
+        all.fold(0, u64::saturating_add)
+    }
+
+    /// Returns the bytes that the unfinished downloads have received.
+    pub(crate) fn bytes_arrived(&self) -> u64 {
+        let downloads = self.transfers.status().downloads.into_iter();
+        downloads.map(|it| it.total.saturating_sub(it.left)).sum()
+    }
+
+    /// Says how the missing content of a file arrives.
+    pub(crate) fn describe_download(&self, v: &Volume, head: &Oid, kept: bool) -> String {
+        let s = self.transfers.status();
+        let mut all = s.downloads.iter();
+        match all.find(|it| it.volume == *v.name() && it.head == *head) {
+            Some(download) => match &download.stuck {
+                Some(why) => format!("download stalled: {why}"),
+                None if download.rate > 0 => {
+                    let [left, total, rate] =
+                        [download.left, download.total, download.rate].map(format_bytes);
+                    format!("downloading: {left} of {total} left, {rate}/s")
+                }
+                None => "download requested".to_owned(),
+            },
+            None if kept => format!(
+                "queued for download; the queue holds {}",
+                format_count(s.waiting, "file", "files")
+            ),
+            None => "content is fetched when it is read".to_owned(),
+        }
+    }
+
+    /// Gives a state to content that a reader has fetched. A complete copy may be the last one, so
+    /// it goes only with promises. Blocking.
+    pub(crate) fn settle_unmarked(
+        &self,
+        volume: &Arc<Volume>,
+        heads: Vec<Oid>,
+    ) -> VolumeResult<()> {
+        let mut incomplete = Vec::new();
+        for head in heads {
+            if !self.retain_if_complete(volume, head)? {
+                incomplete.push(head);
+            }
+        }
+        if incomplete.is_empty() {
+            return Ok(());
+        }
+        self.transfers.unkeep(volume.name(), incomplete.clone());
+        self.mark_incomplete_as_cached(volume, &incomplete)
+    }
+
+    /// Ends the bookkeeping of a download, and with `cancel` the download itself. Blocking.
+    fn end_download(&self, running: &RunningCopy, cancel: bool) -> VolumeResult<()> {
+        let volume = &running.copy.volume;
+        let head = running.head;
+        let _scan_guard = self.scans.exclude_scans();
+        let state = self.keep_state(volume)?;
+        let is_kept_by_rule = {
+            let mut state = lock(&state);
+            state.arriving.remove(&head);
+            state.is_beyond_layout(&head)
+        };
+        // A scan may want the same download for a rule of this node.
+        if cancel && !is_kept_by_rule {
+            self.transfers.unkeep(volume.name(), vec![head]);
+            self.mark_incomplete_as_cached(volume, &[head])?;
+        }
+        Ok(())
+    }
+
+    /// Replaces the queue with the outcome of a pass. Blocking.
+    pub(crate) fn replace_downloads(
+        &self,
+        queue: &mut DownloadQueue,
+        missing: Vec<MissingCopy>,
+    ) -> VolumeResult<()> {
+        let wanted: HashSet<ContentKey> = missing.iter().map(|it| it.key).collect();
+        let unwanted = queue.running.extract_if(|key, _| !wanted.contains(key));
+        for (_, running) in unwanted.collect::<Vec<_>>() {
+            // A version that was replaced meanwhile goes on arriving: the next one needs its chunks.
+            let now = self.item_by_head(&running.copy.volume, &running.head)?;
+            let is_replaced = running.copy.item.kind == ItemKind::File
+                && now.is_none_or(|it| it.kind == ItemKind::OldVersion);
+            self.end_download(&running, !is_replaced)?;
+        }
+        queue.set_waiting(missing);
+        Ok(())
+    }
+
+    /// Ends finished and stalled downloads, and starts waiting ones. Blocking.
+    pub(crate) fn advance_downloads(&self, queue: &mut DownloadQueue) -> VolumeResult<()> {
+        let pace = DownloadPace {
+            rate: self.options.share.rebalance_rate,
+            is_yielding: !queue.is_empty() && self.passes.is_busy(),
+        };
+        if std::mem::replace(&mut queue.pace, pace) != pace {
+            self.transfers.set_pace(pace);
+        }
+
+        let is_rested = |_: &_, (at, _): &mut (Instant, usize)| at.elapsed() >= RETRY_PAUSE;
+        if queue.stalled.extract_if(is_rested).count() > 0 {
+            self.passes.request_pass();
+        }
+        let status = self.transfers.status();
+        *lock(&self.state.download_rate) = queue.measure_rate(status.bytes_done);
+        let is_any_healthy = status
+            .downloads
+            .iter()
+            .any(|it| it.rate > 0 && it.stuck.is_none());
+        for key in queue.running.keys().copied().collect::<Vec<_>>() {
+            let Some(running) = queue.running.get_mut(&key) else {
+                continue;
+            };
+            let volume = &running.copy.volume;
+            let head = running.head;
+            let download = status.downloads.iter().find(|it| it.head == head);
+            // A download that waits for a place behind healthy ones is not stalled.
+            if download.map_or(is_any_healthy, |it| it.stuck.is_none()) {
+                running.alive = Instant::now();
+            }
+            let is_stalled = running.alive.elapsed() > STALL_TIMEOUT;
+            let is_done = (volume.large_files().is_retained(&head) || is_stalled)
+                && self.retain_if_complete(volume, head)?;
+            if (is_done || is_stalled)
+                && let Some(running) = queue.running.remove(&key)
+            {
+                if !is_done {
+                    queue.note_stall(&running.copy);
+                }
+                self.end_download(&running, !is_done)?;
+            }
+        }
+        self.start_downloads(queue)
+    }
+
+    fn start_downloads(&self, queue: &mut DownloadQueue) -> VolumeResult<()> {
+        if self.members.connected().is_empty() {
+            // Each attempt would only stall. The next link brings a new pass.
+            queue.waiting.clear();
+        }
+        let starting = queue.take_startable();
+        let unknown = starting.iter().filter(|it| it.item.head.is_none());
+        // A failure shows below, as a manifest that is still unknown.
+        let lookups = unknown.map(|it| {
+            self.objects
+                .learn_manifest(&it.volume, Sha256(it.item.sha256))
+        });
+        Handle::current().block_on(join_all(lookups));
+        // A scan would cancel the downloads as unwanted before they are noted as arriving.
+        let _scan_guard = (!starting.is_empty()).then(|| self.scans.exclude_scans());
+        let mut started = Vec::new();
+        for copy in starting {
+            let learned = self.objects.object_head(&copy.volume, copy.item.sha256)?;
+            let alive = Instant::now();
+            match copy.item.head.or(learned) {
+                Some(head) => started.push(RunningCopy { copy, head, alive }),
+                None => queue.note_stall(&copy),
+            }
+        }
+        for batch in started.chunk_by(|a, b| Arc::ptr_eq(&a.copy.volume, &b.copy.volume)) {
+            let heads: Vec<Oid> = batch.iter().map(|it| it.head).collect();
+            batch[0].copy.volume.large_files().unmark_cached(&heads)?;
+        }
+        for running in started {
+            let copy = &running.copy;
+            let head = running.head;
+            // The cache, or other versions, may have all the chunks already.
+            if self.retain_if_complete(&copy.volume, head)? {
+                continue;
+            }
+            let state = self.keep_state(&copy.volume)?;
+            lock(&state).arriving.insert(head);
+            let files = vec![(head, copy.item.previous)];
+            let purpose = match copy.item.kind {
+                ItemKind::OldVersion => DownloadPurpose::OldVersion,
+                _ if copy.is_new => DownloadPurpose::NewContent,
+                _ => DownloadPurpose::Rebalance,
+            };
+            self.transfers.keep_for(purpose, copy.volume.name(), files);
+            queue.running.insert(copy.key, running);
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::copies::keep::contents::test_item;
+    use crate::test_kit::TestReplicaServices;
+
+    /// Returns a missing copy of content `n`, which is also its slot.
+    fn missing(
+        services: &TestReplicaServices,
+        n: u8,
+        kind: ItemKind,
+        copies: usize,
+    ) -> MissingCopy {
+        let item = test_item(n, n.into(), kind);
+        MissingCopy {
+            volume: services.cell.open_volume(),
+            key: ContentKey::new(&[0; 32], &item.sha256),
+            item,
+            copies,
+            is_new: false,
+        }
+    }
+
+    fn numbers<'a>(copies: impl IntoIterator<Item = &'a MissingCopy>) -> Vec<u8> {
+        copies.into_iter().map(|copy| copy.item.sha256[0]).collect()
+    }
+
+    #[tokio::test]
+    async fn new_content_comes_first_and_then_the_fewest_copies() {
+        let services = TestReplicaServices::new().await;
+        let mut queue = DownloadQueue::default();
+        let file = |n, copies| missing(&services, n, ItemKind::File, copies);
+        let old = missing(&services, 5, ItemKind::OldVersion, 1);
+        let new = MissingCopy {
+            is_new: true,
+            ..file(1, 3)
+        };
+        queue.set_waiting(vec![old, file(4, 0), file(3, 2), file(2, 1), new]);
+        assert_eq!(numbers(&queue.take_startable()), [1, 2, 3, 4, 5]);
+    }
+
+    #[tokio::test]
+    async fn a_stalled_download_waits_until_another_node_has_a_copy() {
+        let services = TestReplicaServices::new().await;
+        let mut queue = DownloadQueue::default();
+        let file = |copies| missing(&services, 1, ItemKind::File, copies);
+        queue.note_stall(&file(1));
+        queue.set_waiting(vec![file(1)]);
+        assert!(queue.is_empty());
+        queue.set_waiting(vec![file(2)]);
+        assert!(!queue.is_empty());
+    }
+
+    #[tokio::test]
+    async fn only_new_content_exceeds_the_limit_of_paced_downloads() {
+        let services = TestReplicaServices::new().await;
+        for (is_new, started) in [(false, PACED_MAX), (true, RUNNING_MAX)] {
+            let copy = |n| MissingCopy {
+                is_new,
+                ..missing(&services, n, ItemKind::File, 1)
+            };
+            let mut queue = DownloadQueue::default();
+            queue.set_waiting((0..100).map(copy).collect());
+            assert_eq!(queue.take_startable().len(), started);
+        }
+    }
+
+    #[tokio::test]
+    async fn the_old_versions_of_a_slot_start_one_by_one() {
+        let services = TestReplicaServices::new().await;
+        let mut queue = DownloadQueue::default();
+        let version = |(n, slot)| {
+            let mut copy = missing(&services, n, ItemKind::OldVersion, 1);
+            copy.item.slot = slot;
+            copy
+        };
+        queue.set_waiting([(1, 7), (2, 7), (3, 8), (4, 7)].map(version).into());
+        assert_eq!(numbers(&queue.take_startable()), [1, 3]);
+        assert_eq!(numbers(&queue.waiting), [2, 4]);
+    }
+}

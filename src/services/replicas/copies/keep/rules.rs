@@ -1,0 +1,327 @@
+//! Pin rules: the paths whose large files are retained locally.
+//!
+//! A rule pins or excludes a path and everything below the path. The rule with the longest matching
+//! path wins. Without a matching rule, `--keep` decides. Invariant: a rule is durable before the
+//! command is acknowledged. Threads: any.
+//!
+//! A volume's `pins` file is a state file of the rules by path.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use cellfs_base::config::KeepPolicy;
+use cellfs_base::copy_number::CopyNumber;
+use cellfs_base::format;
+use cellfs_base::path::VolumePath;
+use cellfs_base::state_file::StateFormat;
+use cellfs_volume::VolumeResult;
+use cellfs_volume::history::paths::{ViewPathResolver, is_below};
+
+use crate::copies::rules::claims::KeepStance;
+
+const FILE_FORMAT: StateFormat = StateFormat::new(format::PINS).migrating(convert_version_1);
+/// Maximum number of rules per volume.
+const RULES_MAX: usize = 10_000;
+/// The `.gitattributes` attribute listing the node tags a file is retained for.
+const ATTRIBUTE: &str = "keep";
+
+/// What the decisions depend on, beside the view, the pin rules and the tags.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct KeepBasis {
+    /// The node's policy in this volume.
+    pub(crate) keep: KeepPolicy,
+    /// The cell's number of copies.
+    pub(crate) number: CopyNumber,
+    pub(crate) is_draining: bool,
+}
+
+impl KeepBasis {
+    /// Returns what the node's own rules say about content that no pin or tag can name.
+    pub(crate) fn stance_without_path(self) -> KeepStance {
+        if self.keep == KeepPolicy::All && !self.is_draining {
+            KeepStance::Keeps
+        } else {
+            KeepStance::Neutral
+        }
+    }
+}
+
+/// The pin rules of a volume.
+#[derive(Debug, Default)]
+pub struct PinRules {
+    path: PathBuf,
+    by_path: BTreeMap<Vec<u8>, bool>,
+    /// The ordered directories for which this node votes. They outrank all rules, and are not stored.
+    pub(super) voted: Vec<VolumePath>,
+}
+
+/// What this node's own rules say about a file.
+#[derive(Debug)]
+pub(crate) struct KeepVerdict {
+    pub(crate) is_kept: bool,
+    pub(crate) reason: KeepRuleReason,
+}
+
+impl KeepVerdict {
+    fn kept(reason: KeepRuleReason) -> Self {
+        Self {
+            is_kept: true,
+            reason,
+        }
+    }
+
+    fn not_kept(reason: KeepRuleReason) -> Self {
+        Self {
+            is_kept: false,
+            reason,
+        }
+    }
+}
+
+/// Why a file is or is not retained locally.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum KeepRuleReason {
+    /// A rule pins or excludes the given path.
+    Rule(Vec<u8>),
+    /// The file lies in an ordered directory, and the node votes.
+    Voter,
+    /// The file's `keep` attribute lists the given tag of the node.
+    Tag(String),
+    /// No tag of the node matches. Holds the file's `keep` attribute, if set.
+    NoTag(Option<String>),
+    /// The `--keep` default applies.
+    Keep(KeepPolicy),
+}
+
+/// A pinned or dropped path.
+#[derive(Debug, PartialEq, Eq)]
+struct PinRule<'a> {
+    path: &'a [u8],
+    is_kept: bool,
+}
+
+impl PinRules {
+    /// Returns the path of the file in a volume's directory.
+    pub fn path_in(volume: &Path) -> PathBuf {
+        volume.join("pins")
+    }
+
+    /// Returns whether a release that knows format `version` can read the file at `path`.
+    pub fn is_readable_by(version: u64, path: &Path) -> bool {
+        let bytes = std::fs::read(path).unwrap_or_default();
+        version >= u64::from(format::PINS) || bytes.first() != Some(&format::PINS)
+    }
+
+    pub(crate) fn open(path: &Path) -> io::Result<Self> {
+        let name = |error: io::Error| {
+            let remedy = match error.kind() {
+                io::ErrorKind::InvalidData => {
+                    "; remove the file, and repeat each `cellfs copies pin` and `cellfs copies drop`"
+                }
+                _ => "",
+            };
+            io::Error::new(error.kind(), format!("{}: {error}{remedy}", path.display()))
+        };
+        Ok(Self {
+            by_path: FILE_FORMAT.read(path).map_err(name)?.unwrap_or_default(),
+            path: path.to_owned(),
+            voted: Vec::new(),
+        })
+    }
+
+    /// Returns whether there are no rules.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.by_path.is_empty()
+    }
+
+    /// Durably pins a path, excludes the path or, with `None`, removes the rule.
+    pub(crate) fn set(&mut self, path: &[u8], kept: Option<bool>) -> io::Result<()> {
+        let mut rules = self.by_path.clone();
+        match kept {
+            Some(kept) => {
+                // The new rule replaces the rules below the path.
+                rules.retain(|p, _| !is_below(p, path));
+                rules.insert(path.to_vec(), kept);
+            }
+            None => drop(rules.remove(path)),
+        }
+        if rules == self.by_path {
+            return Ok(());
+        }
+        if rules.len() > RULES_MAX {
+            let why = format!("a volume can have at most {RULES_MAX} pinned or dropped paths");
+            return Err(io::Error::other(why));
+        }
+        FILE_FORMAT.write(&self.path, &rules)?;
+        self.by_path = rules;
+        Ok(())
+    }
+
+    /// Returns the rule with the longest path matching `path`.
+    fn longest_match(&self, path: &[u8]) -> Option<PinRule<'_>> {
+        let all = self.by_path.iter().map(|(above, is_kept)| PinRule {
+            path: &above[..],
+            is_kept: *is_kept,
+        });
+        let matching = all.filter(|rule| is_below(path, rule.path));
+        matching.max_by_key(|rule| rule.path.len())
+    }
+
+    /// Returns whether the file at `path` is to be retained, and the reason.
+    pub(crate) fn evaluate(
+        &self,
+        keep: KeepPolicy,
+        tags: &BTreeSet<String>,
+        path: &[u8],
+        places: &mut ViewPathResolver<'_>,
+    ) -> VolumeResult<KeepVerdict> {
+        if self.voted.iter().any(|it| is_below(path, it.as_bytes())) {
+            return Ok(KeepVerdict::kept(KeepRuleReason::Voter));
+        }
+        if keep != KeepPolicy::None
+            && let Some(rule) = self.longest_match(path)
+        {
+            let reason = KeepRuleReason::Rule(rule.path.to_vec());
+            let is_kept = rule.is_kept;
+            return Ok(KeepVerdict { is_kept, reason });
+        }
+        Ok(match keep {
+            KeepPolicy::All | KeepPolicy::Share => KeepVerdict::kept(KeepRuleReason::Keep(keep)),
+            KeepPolicy::Pinned | KeepPolicy::None => {
+                KeepVerdict::not_kept(KeepRuleReason::Keep(keep))
+            }
+            KeepPolicy::Tagged => {
+                let rules = places.attribute(path, ATTRIBUTE)?;
+                let ours = rules.as_deref().into_iter().flat_map(|s| s.split(','));
+                match ours.map(str::trim).find(|t| tags.contains(*t)) {
+                    Some(tag) => KeepVerdict::kept(KeepRuleReason::Tag(tag.to_owned())),
+                    None => KeepVerdict::not_kept(KeepRuleReason::NoTag(rules)),
+                }
+            }
+        })
+    }
+}
+
+/// Version 1 holds `cellfsP1` and then for each rule `+` or `-`, the path and a zero byte.
+fn convert_version_1(bytes: &[u8]) -> Option<Vec<u8>> {
+    let records = bytes.strip_prefix(b"cellfsP1")?;
+    let mut rules = BTreeMap::new();
+    for record in records.split_inclusive(|byte| *byte == 0) {
+        let [sign @ (b'+' | b'-'), path @ .., 0] = record else {
+            return None;
+        };
+        rules.insert(path, *sign == b'+');
+    }
+    postcard::to_stdvec(&rules).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn longest_rule_wins_and_rules_persist() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("pins");
+        let mut r = PinRules::open(&path).unwrap();
+        assert!(r.is_empty() && !path.exists());
+        r.set(b"media", Some(false)).unwrap();
+        r.set(b"media/now", Some(true)).unwrap();
+        let r = PinRules::open(&path).unwrap();
+        for (path, rules) in [
+            ("media/a", Some(false)),
+            ("media/now/b", Some(true)),
+            ("media/now", Some(true)),
+            ("mediaeval", None),
+        ] {
+            assert_eq!(
+                r.longest_match(path.as_bytes()).map(|rule| rule.is_kept),
+                rules,
+                "{path}"
+            );
+        }
+    }
+
+    #[test]
+    fn new_rule_replaces_rules_below_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("pins");
+        let mut r = PinRules::open(&path).unwrap();
+        r.set(b"a/b", Some(true)).unwrap();
+        r.set(b"ab", Some(true)).unwrap();
+        r.set(b"a", Some(false)).unwrap();
+        assert_eq!(
+            r.longest_match(b"a/b/c"),
+            Some(PinRule {
+                path: b"a",
+                is_kept: false
+            })
+        );
+        assert_eq!(
+            r.longest_match(b"ab"),
+            Some(PinRule {
+                path: b"ab",
+                is_kept: true
+            })
+        );
+        r.set(b"a", None).unwrap();
+        assert_eq!(PinRules::open(&path).unwrap().longest_match(b"a/b/c"), None);
+        r.set(b"", Some(true)).unwrap();
+        assert_eq!(
+            r.longest_match(b"x"),
+            Some(PinRule {
+                path: b"",
+                is_kept: true
+            }),
+            "the root is above all"
+        );
+    }
+
+    #[test]
+    fn malformed_pins_file_is_an_error() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("pins");
+        for bytes in [&b"cellfsP9"[..], b"cellfsP1*a\0", b"cellfsP1+a", b"x"] {
+            std::fs::write(&path, bytes).unwrap();
+            assert!(PinRules::open(&path).is_err(), "{bytes:?}");
+        }
+    }
+
+    #[test]
+    fn version_1_is_read_and_the_next_write_converts_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = PinRules::path_in(dir.path());
+        std::fs::write(&path, b"cellfsP1").unwrap();
+        assert!(PinRules::open(&path).unwrap().is_empty());
+        std::fs::write(&path, b"cellfsP1-\0+a/\xff\0").unwrap();
+        assert!(PinRules::is_readable_by(1, &path));
+        let mut converted = PinRules::open(&path).unwrap();
+        converted.set(b"b", Some(true)).unwrap();
+        assert!(!PinRules::is_readable_by(1, &path) && PinRules::is_readable_by(2, &path));
+        assert_eq!(std::fs::read(&path).unwrap()[0], 2);
+        let rules = [(&b""[..], false), (&b"a/\xff"[..], true), (&b"b"[..], true)];
+        let rules = BTreeMap::from(rules.map(|(path, kept)| (path.to_vec(), kept)));
+        assert_eq!(PinRules::open(&path).unwrap().by_path, rules);
+    }
+
+    #[test]
+    fn a_damaged_file_is_an_error_that_names_the_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = PinRules::path_in(dir.path());
+        PinRules::open(&path)
+            .unwrap()
+            .set(b"a", Some(true))
+            .unwrap();
+        let intact = std::fs::read(&path).unwrap();
+        for at in 0..intact.len() {
+            let mut changed = intact.clone();
+            changed[at] ^= 1;
+            for damaged in [&changed[..], &intact[..at]] {
+                std::fs::write(&path, damaged).unwrap();
+                let error = PinRules::open(&path).unwrap_err().to_string();
+                assert!(error.contains(path.to_str().unwrap()), "{error}");
+            }
+        }
+    }
+}

@@ -1,0 +1,174 @@
+//! Periodically verifies large-file content on disk and fetches damaged chunks again from peers.
+//!
+//! Invariant: a damaged chunk is marked as missing before the repair starts, so the node never
+//! advertises the chunk. Tasks: a single task, reading in small steps on a blocking thread.
+
+mod packs;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use cellfs_base::id::VolumeName;
+use cellfs_base::jobs;
+use cellfs_base::jobs::Jobs;
+use cellfs_control::failure::CommandResult;
+use cellfs_volume::{Volume, VolumeResult};
+use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
+
+use super::keep::KeepService;
+use super::pass_trigger::PassTrigger;
+use super::reports::VolumeScrubReport;
+use crate::blocking::Blocking;
+use crate::objects::ObjectService;
+use crate::volumes::VolumeService;
+
+/// Interval between scrub steps.
+const STEP_INTERVAL: Duration = Duration::from_secs(60);
+/// Target duration of a full pass, subject to `STEP_BYTES_RANGE`.
+const FULL_PASS: Duration = Duration::from_secs(30 * 24 * 3600);
+/// Minimum and maximum bytes per background step.
+const STEP_BYTES_RANGE: (u64, u64) = (4 << 20, 1 << 30);
+/// Bytes per step of `cellfs node scrub`.
+const STEP_BYTES: u64 = 64 << 20;
+
+/// Verifies chunks and packs, and repairs them from other nodes.
+pub struct ScrubService {
+    pub(crate) stop: CancellationToken,
+    pub(crate) volumes: Arc<VolumeService>,
+    pub(crate) objects: Arc<ObjectService>,
+    pub(crate) keep: Arc<KeepService>,
+    pub(crate) passes: Arc<PassTrigger>,
+    pub(crate) packs: PackScrubber,
+}
+
+cellfs_base::opaque_debug!(ScrubService);
+
+/// The state of the checks of all volumes.
+#[derive(Debug, Default)]
+pub(crate) struct PackScrubber {
+    volumes: Mutex<BTreeMap<VolumeName, PackScrubState>>,
+    /// Signalled when a read has hit a damaged object.
+    pub(crate) read_failed: Arc<Notify>,
+}
+
+/// What the checks of one volume have found.
+#[derive(Debug, Default)]
+struct PackScrubState {
+    /// The last pack that the background check has read.
+    position: Option<PathBuf>,
+    /// The bytes that the background check may read. Negative after a large pack.
+    allowance: i64,
+    repaired: u64,
+    /// The packs that are still damaged, with the reason.
+    damaged: BTreeMap<PathBuf, String>,
+}
+
+/// Returns the bytes that a background step reads of a store with `total` bytes.
+fn step_bytes(total: u64) -> u64 {
+    let (least, most) = STEP_BYTES_RANGE;
+    (total.saturating_mul(STEP_INTERVAL.as_secs()) / FULL_PASS.as_secs()).clamp(least, most)
+}
+
+/// Starts the jobs that verify and repair.
+pub(crate) fn start(service: &Arc<ScrubService>, jobs: &Jobs) {
+    jobs.spawn_for("scrub-chunks", service, check_chunks);
+    jobs.spawn_for("scrub-packs", service, ScrubService::check_packs);
+    jobs.spawn_for("repair-packs", service, ScrubService::repair_packs);
+}
+
+async fn check_chunks(service: Arc<ScrubService>) {
+    // The damage count per volume at the previous step, including damage found by ordinary reads.
+    let mut found: BTreeMap<VolumeName, u64> = BTreeMap::new();
+    loop {
+        tokio::time::sleep(STEP_INTERVAL).await;
+        for v in service.volumes.all() {
+            let before = found.get(v.name()).copied().unwrap_or(0);
+            let volume = v.clone();
+            let done = service.blocking(move |this| Ok(this.scrub_step(&volume, before)?));
+            match jobs::round(done).await {
+                Ok(damage) => drop(found.insert(v.name().clone(), damage)),
+                Err(e) => jobs::note_error(format!("volume {}: scrub step failed", v.name()), e),
+            }
+        }
+    }
+}
+
+/// The result of reading all chunks of a volume.
+#[derive(Default)]
+struct ChunkCheckCounts {
+    bytes: u64,
+    /// The number of damaged chunks.
+    damaged: u64,
+}
+
+impl ScrubService {
+    /// Runs a scrub step. Returns the damage count since the volume was opened.
+    fn scrub_step(&self, v: &Arc<Volume>, before: u64) -> VolumeResult<u64> {
+        if !v.large_files().has_chunks() {
+            return Ok(before);
+        }
+        let chunks = v.chunks()?;
+        let stats = chunks.stats();
+        let done = chunks.scrub(step_bytes(stats.live_bytes + stats.container_bytes));
+        let damage = chunks.damaged_count();
+        if damage != before {
+            self.repair(v)?;
+        }
+        done?;
+        Ok(damage)
+    }
+
+    /// Starts fetching the missing chunks of wanted files.
+    fn repair(&self, v: &Arc<Volume>) -> VolumeResult<()> {
+        self.passes.request_pass();
+        v.large_files().reset_large_file_changes();
+        self.keep.scan_now(v)
+    }
+
+    /// Verifies the content of every volume. Blocking.
+    pub(crate) fn scrub_all(&self) -> CommandResult<Vec<VolumeScrubReport>> {
+        let volumes = self.volumes.all();
+        volumes.iter().map(|v| Ok(self.scrub_volume(v)?)).collect()
+    }
+
+    fn scrub_volume(&self, v: &Arc<Volume>) -> VolumeResult<VolumeScrubReport> {
+        let begin = Instant::now();
+        // Packs come first, because they hold the manifests.
+        let packs = self.check_all_packs(v)?;
+        let ChunkCheckCounts { bytes, damaged } = if v.large_files().has_chunks() {
+            self.scrub_chunks(v)?
+        } else {
+            ChunkCheckCounts::default()
+        };
+        Ok(VolumeScrubReport {
+            volume: v.name().to_string(),
+            bytes: bytes + packs.bytes,
+            damaged,
+            damaged_packs: packs.damaged,
+            repaired_packs: packs.repaired,
+            seconds: begin.elapsed().as_secs_f64(),
+        })
+    }
+
+    /// Returns the bytes read and the number of damaged chunks.
+    fn scrub_chunks(&self, v: &Arc<Volume>) -> VolumeResult<ChunkCheckCounts> {
+        let chunks = v.chunks()?;
+        let before = chunks.damaged_count();
+        let mut bytes = 0;
+        let mut rounds = 0;
+        // The scrub cursor may be anywhere, so finish the current pass and then run a full pass.
+        while rounds < 2 {
+            let some = chunks.scrub(STEP_BYTES)?;
+            bytes += some.bytes;
+            rounds += u32::from(some.pass_complete);
+        }
+        let damaged = chunks.damaged_count() - before;
+        if damaged > 0 {
+            self.repair(v)?;
+        }
+        Ok(ChunkCheckCounts { bytes, damaged })
+    }
+}

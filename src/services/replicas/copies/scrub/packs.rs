@@ -1,0 +1,221 @@
+//! Verifies the git packs, which hold small files and history, and repairs them from other nodes.
+//!
+//! Tasks: one reads a little of each volume every minute. Another repairs at once the packs in which
+//! a read has failed. Both work on blocking threads.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use cellfs_base::id::{Oid, VolumeName};
+use cellfs_base::jobs;
+use cellfs_base::readable::format_count;
+use cellfs_base::sync::lock;
+use cellfs_storage::git::repair;
+use cellfs_volume::Volume;
+use tokio::runtime::Handle;
+
+use super::{PackScrubState, PackScrubber, STEP_INTERVAL, ScrubService, step_bytes};
+use crate::blocking::Blocking;
+
+/// The most bytes per second that the background check reads.
+const RATE: f64 = 16e6;
+
+/// The outcome of checking some packs.
+#[derive(Debug, Default)]
+pub struct PackCheckCounts {
+    pub(crate) bytes: u64,
+    pub damaged: u64,
+    pub repaired: u64,
+}
+
+impl PackScrubber {
+    fn with_state<T>(&self, volume: &Volume, work: impl FnOnce(&mut PackScrubState) -> T) -> T {
+        let mut all = lock(&self.volumes);
+        work(all.entry(volume.name().clone()).or_default())
+    }
+}
+
+/// How fast a pack is checked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum PackCheckSpeed {
+    /// Without pauses, because a reader or a command waits.
+    Full,
+    /// With pauses, in the background.
+    Paced,
+}
+
+impl ScrubService {
+    /// The job that checks some packs every minute.
+    pub(super) async fn check_packs(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(STEP_INTERVAL).await;
+            self.for_each_volume(Self::check_next_packs).await;
+        }
+    }
+
+    /// The job that repairs the packs in which a read has failed.
+    pub(super) async fn repair_packs(self: Arc<Self>) {
+        loop {
+            self.packs.read_failed.notified().await;
+            self.for_each_volume(Self::repair_for_readers).await;
+        }
+    }
+
+    async fn for_each_volume(self: &Arc<Self>, work: fn(&Self, &Arc<Volume>)) {
+        let all = self.blocking(move |this| {
+            this.volumes.all().iter().for_each(|it| work(this, it));
+            Ok(())
+        });
+        jobs::try_round("cannot verify the packs", all).await;
+    }
+
+    fn repair_for_readers(&self, volume: &Arc<Volume>) {
+        let mut counts = PackCheckCounts::default();
+        volume.repo().answer_readers(|index| {
+            self.check_pack(volume, index, PackCheckSpeed::Full, &mut counts);
+        });
+    }
+
+    /// Retries failed repairs, and checks as many further packs as the allowance covers.
+    fn check_next_packs(&self, volume: &Arc<Volume>) {
+        let mut packs = repair::list_packs(volume.repo()).unwrap_or_default();
+        let files = packs
+            .iter()
+            .filter_map(|pack| pack.with_extension("pack").metadata().ok());
+        let earned = i64::try_from(step_bytes(files.map(|it| it.len()).sum())).unwrap_or(0);
+        let (allowance, damaged) = self.packs.with_state(volume, |state| {
+            // A random start keeps a node that restarts often from checking the same packs.
+            let next = match &state.position {
+                Some(last) => packs.partition_point(|index| index <= last),
+                None => getrandom::u32().unwrap_or(0) as usize % packs.len().max(1),
+            };
+            packs.rotate_left(next);
+            state.damaged.retain(|index, _| packs.contains(index));
+            let damaged: BTreeSet<PathBuf> = state.damaged.keys().cloned().collect();
+            (state.allowance.min(0) + earned, damaged)
+        });
+        let mut counts = PackCheckCounts::default();
+        let left = |counts: &PackCheckCounts| allowance.saturating_sub_unsigned(counts.bytes);
+        for index in &damaged {
+            self.try_repair(volume, index);
+        }
+        for index in packs.iter().filter(|index| !damaged.contains(*index)) {
+            if left(&counts) <= 0 || self.stop.is_cancelled() {
+                break;
+            }
+            self.check_pack(volume, index, PackCheckSpeed::Paced, &mut counts);
+            self.packs
+                .with_state(volume, |state| state.position = Some(index.clone()));
+        }
+        self.packs
+            .with_state(volume, |state| state.allowance = left(&counts));
+    }
+
+    /// Checks and repairs all packs of a volume at full speed. Blocking.
+    pub fn check_all_packs(&self, volume: &Arc<Volume>) -> std::io::Result<PackCheckCounts> {
+        let mut counts = PackCheckCounts::default();
+        for index in repair::list_packs(volume.repo())? {
+            self.check_pack(volume, &index, PackCheckSpeed::Full, &mut counts);
+        }
+        Ok(counts)
+    }
+
+    fn check_pack(
+        &self,
+        volume: &Arc<Volume>,
+        index: &Path,
+        speed: PackCheckSpeed,
+        counts: &mut PackCheckCounts,
+    ) {
+        let mut pause = |bytes: u64| {
+            counts.bytes += bytes;
+            if speed == PackCheckSpeed::Paced && !self.stop.is_cancelled() {
+                std::thread::sleep(Duration::from_secs_f64(bytes as f64 / RATE));
+            }
+        };
+        match repair::is_damaged(index, &mut pause) {
+            Ok(false) => {}
+            Ok(true) => {
+                counts.damaged += 1;
+                counts.repaired += u64::from(self.try_repair(volume, index));
+            }
+            Err(error) => tracing::warn!(pack = %index.display(), %error, "cannot verify a pack"),
+        }
+    }
+
+    fn try_repair(&self, volume: &Arc<Volume>, index: &Path) -> bool {
+        let mut fetch =
+            |id: &Oid| Handle::current().block_on(self.objects.fetch_git_object(volume, *id));
+        let outcome = repair::repair_pack(volume.repo(), index, &mut fetch);
+        self.packs.with_state(volume, |state| match &outcome {
+            Ok(()) => {
+                tracing::warn!(pack = %index.display(), "replaced a damaged pack");
+                state.damaged.remove(index);
+                state.repaired += 1;
+            }
+            Err(error) => drop(state.damaged.insert(index.to_owned(), error.to_string())),
+        });
+        outcome.is_ok()
+    }
+
+    /// Describes the packs that are damaged and could not be repaired.
+    pub fn describe_damaged_packs(&self) -> Vec<String> {
+        let volumes = lock(&self.packs.volumes);
+        let describe = |(name, state): (&VolumeName, &PackScrubState)| {
+            let packs = format_count(state.damaged.len() as u64, "damaged pack", "damaged packs");
+            let why = state.damaged.values().next()?;
+            Some(format!(
+                "volume {name}: cannot repair {packs} yet ({why}); start a node that has the volume"
+            ))
+        };
+        volumes.iter().filter_map(describe).collect()
+    }
+
+    /// Describes the damage found since the node started. Blocking.
+    pub fn describe_repairs(&self) -> Vec<String> {
+        let mut lines = self.describe_damaged_packs();
+        for volume in self.volumes.all() {
+            let name = volume.name();
+            let repaired = self.packs.with_state(&volume, |state| state.repaired);
+            if repaired > 0 {
+                let packs = format_count(repaired, "damaged pack", "damaged packs");
+                lines.push(format!(
+                    "volume {name}: found and repaired {packs} of small files and history"
+                ));
+            }
+            let chunks = volume
+                .large_files()
+                .has_chunks()
+                .then(|| volume.chunks().ok())
+                .flatten();
+            if let Some(found @ 1..) = chunks.map(|chunks| chunks.damaged_count()) {
+                let is_damaged = |head: &&Oid| {
+                    !volume
+                        .large_files()
+                        .missing_chunks(head, 1)
+                        .is_ok_and(|it| it.is_empty())
+                };
+                let outcome = match volume
+                    .large_files()
+                    .retained_files()
+                    .iter()
+                    .filter(is_damaged)
+                    .count()
+                {
+                    0 => "every file kept here is whole again".to_owned(),
+                    count => format!(
+                        "still to repair: {}",
+                        format_count(count as u64, "file", "files")
+                    ),
+                };
+                let chunks = format_count(found, "damaged chunk", "damaged chunks");
+                lines.push(format!(
+                    "volume {name}: found {chunks} of large files; {outcome}"
+                ));
+            }
+        }
+        lines
+    }
+}

@@ -1,0 +1,90 @@
+//! Consistency levels on a running node: asks members to confirm writes and to name versions.
+//!
+//! `confirm` waits until a write is durable on enough nodes, `versions` brings newer versions
+//! here before a read, `sync` serves the command, and `answer` is the side of the asked member.
+//! `counting` does the counting, and `creation` waits for a new volume.
+//!
+//! Invariants: no wait outlasts its deadline, and giving up changes nothing. Threads: the runtime,
+//! with disk access on blocking threads.
+
+mod answer;
+pub mod commands;
+pub(crate) mod confirm;
+pub mod counting;
+mod creation;
+mod objects;
+pub mod reports;
+mod stat;
+mod sync;
+mod versions;
+pub mod wire;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use cellfs_base::id::NodeId;
+use cellfs_network::peers::MemberInfo;
+use cellfs_network::request::RequestError;
+use cellfs_network::transfer::TransferService;
+use tokio_util::sync::CancellationToken;
+
+use self::reports::LackingNode;
+use crate::copies::keep::KeepService;
+use crate::copies::pass_trigger::PassTrigger;
+use crate::copies::placement::PlacementService;
+use crate::inventory::InventoryService;
+use crate::members::MemberService;
+use crate::objects::ObjectService;
+use crate::roles::RoleService;
+use crate::volumes::VolumeService;
+
+/// Pause before a member is asked again after a failure.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The most nodes that a report names.
+const NAMED_MAX: usize = 32;
+
+const REASON_SILENT: &str = "no answer yet";
+const REASON_BEHIND: &str = "still receiving";
+
+/// Waits until writes have reached their level, and answers the members that wait.
+pub struct LevelService {
+    pub(crate) stop: CancellationToken,
+    pub(crate) members: Arc<MemberService>,
+    pub(crate) roles: Arc<RoleService>,
+    pub(crate) volumes: Arc<VolumeService>,
+    pub(crate) objects: Arc<ObjectService>,
+    pub(crate) inventory: Arc<InventoryService>,
+    pub(crate) keep: Arc<KeepService>,
+    pub(crate) placement: Arc<PlacementService>,
+    pub(crate) transfers: TransferService,
+    pub(crate) passes: Arc<PassTrigger>,
+}
+
+cellfs_base::opaque_debug!(LevelService);
+
+/// Words a failed request for the report of a level.
+fn describe_failure(error: RequestError) -> &'static str {
+    match error {
+        RequestError::Unreachable => "not connected",
+        RequestError::Silent => REASON_SILENT,
+        RequestError::Refused | RequestError::Malformed => {
+            "refuses the request; upgrade it if it runs an older cellfs"
+        }
+    }
+}
+
+/// Lists the members for which `reason` gives one.
+fn name_lacking(
+    members: &[MemberInfo],
+    reason: impl Fn(NodeId) -> Option<&'static str>,
+) -> Vec<LackingNode> {
+    let describe = |member: &MemberInfo| {
+        Some(LackingNode {
+            reason: reason(member.node)?.to_owned(),
+            node: member.node.to_string(),
+            name: member.name.clone(),
+        })
+    };
+    let lacking = members.iter().filter_map(describe);
+    lacking.take(NAMED_MAX).collect()
+}

@@ -1,0 +1,70 @@
+//! Serves `cellfs volume create`, and waits until the connected hosts have opened a new volume.
+//!
+//! A client can then use the volume through any of them at once. Threads: the runtime.
+
+use std::sync::Arc;
+
+use cellfs_base::id::{NodeId, VolumeName};
+use cellfs_base::timeouts;
+use cellfs_control::failure::CommandResult;
+use futures::future::join_all;
+use tokio::time::timeout;
+
+use super::LevelService;
+use super::counting::ReplicaState;
+use super::wire::{ReplicaClaim, ReplicaItem, VersionRequest};
+use crate::volumes::commands::CreateVolumeCommand;
+use crate::volumes::reports::VolumeHostsReport;
+
+impl LevelService {
+    pub(super) async fn create_volume(
+        self: Arc<Self>,
+        command: CreateVolumeCommand,
+    ) -> CommandResult<VolumeHostsReport> {
+        let name = command.name;
+        let nodes = &command.nodes;
+        let mut report = self
+            .volumes
+            .create_volume(name, nodes, command.private)
+            .await?;
+        self.await_hosts(&report.name).await;
+        report.name = self.volumes.name_of(&report.name);
+        Ok(report)
+    }
+
+    /// Returns whether some members are connected, and each says that a volume has no commit.
+    pub async fn is_empty_everywhere(&self, volume: &VolumeName) -> bool {
+        let request = &VersionRequest {
+            volume: volume.clone(),
+            path: Vec::new(),
+        };
+        let ask = |host| async move {
+            let version = timeout(timeouts::PROMPT_ANSWER, self.members.call(host, request)).await;
+            matches!(version, Ok(Ok(it)) if it.heads.is_empty())
+                && self.roles.hosts_volume(host, volume)
+        };
+        let answers = join_all(self.members.connected().into_iter().map(ask)).await;
+        !answers.is_empty() && !answers.contains(&false)
+    }
+
+    /// Waits briefly until the connected hosts have a volume. Slower hosts open the volume later.
+    pub async fn await_hosts(&self, volume: &VolumeName) {
+        let claim = &ReplicaClaim {
+            volume: volume.clone(),
+            heads: Vec::new(),
+            items: vec![ReplicaItem::Commits],
+        };
+        let ask = |host: NodeId| async move {
+            // The host delays this answer for a second.
+            let is_pending = |states: Vec<ReplicaState>| states == [ReplicaState::Pending];
+            while self.members.call(host, claim).await.is_ok_and(is_pending) {}
+        };
+        let mut hosts = self.members.connected();
+        // Release 0.1.0 opens a volume only with its first commit or object.
+        hosts.retain(|it| {
+            self.roles.hosts_volume(*it, volume) && !self.members.predates_inventory(*it)
+        });
+        let asked = join_all(hosts.into_iter().map(ask));
+        let _opened_later = timeout(timeouts::CONFIRMATION, asked).await;
+    }
+}

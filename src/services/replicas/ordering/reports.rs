@@ -1,0 +1,197 @@
+//! What `cellfs order`, `cellfs status` and the web page say about ordered directories.
+
+use cellfs_base::path::VolumePath;
+use cellfs_volume::Volume;
+use cellfs_volume::committing::databases;
+use cellfs_volume::ordered::set_aside;
+use serde::{Deserialize, Serialize};
+
+use super::OrderingService;
+use super::config::OrderingConfig;
+use super::setup::RECOVER_HINT;
+
+/// The ordered directories of a cell, and their voters.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct OrderingStatus {
+    /// The directories.
+    pub directories: Vec<OrderedDirectoryStatus>,
+    /// The voters.
+    pub voters: Vec<VoterStatus>,
+    /// Whether this node reaches a majority of the voters.
+    pub has_majority: bool,
+}
+
+/// One ordered directory.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct OrderedDirectoryStatus {
+    /// The name of the volume.
+    pub volume: String,
+    /// The path in the volume. Empty if the whole volume is ordered.
+    pub path: VolumePath,
+    /// The name of the node that holds the lease, as far as this node knows.
+    pub holder: Option<String>,
+}
+
+/// One voter.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct VoterStatus {
+    /// The node's id.
+    pub node: String,
+    /// The node's name.
+    pub name: String,
+    /// Whether the voter is this node, or is connected to this node.
+    pub connected: bool,
+}
+
+impl OrderingStatus {
+    /// Names the voters, and marks the disconnected voters.
+    #[must_use]
+    pub fn describe_voters(&self) -> String {
+        let describe = |it: &VoterStatus| {
+            if it.connected {
+                it.name.clone()
+            } else {
+                format!("{} (not connected)", it.name)
+            }
+        };
+        Vec::from_iter(self.voters.iter().map(describe)).join(", ")
+    }
+}
+
+impl OrderingService {
+    /// Returns the status without asking other nodes, or `None` if no directory is ordered.
+    pub fn status(&self) -> Option<OrderingStatus> {
+        let config = self.config()?;
+        let reachable = self.group.reachable();
+        let voter = |node: cellfs_base::id::NodeId| VoterStatus {
+            node: node.to_string(),
+            name: self.members.name_of(node),
+            connected: reachable.contains(&node),
+        };
+        let mut voters = Vec::from_iter(self.group.voters(&config).all().into_iter().map(voter));
+        voters.sort_by(|a, b| a.name.cmp(&b.name));
+        let listed = config
+            .directories
+            .iter()
+            .filter(|(volume, _)| !self.roles.is_removed(volume));
+        let directories = listed.map(|(volume, directory)| OrderedDirectoryStatus {
+            volume: self.volumes.name_of(volume).to_string(),
+            path: directory.path.clone(),
+            holder: self
+                .keeper(directory.lease)
+                .and_then(|it| it.known_holder())
+                .map(|it| self.members.name_of(it)),
+        });
+        let has_majority = self.group.describe_absence(&config).is_none();
+        Some(OrderingStatus {
+            directories: directories.collect(),
+            voters,
+            has_majority,
+        })
+        .filter(|it| !it.directories.is_empty())
+    }
+
+    /// Lists the problems that keep locks and changes from working on this node. Blocking.
+    pub fn list_troubles(&self) -> Vec<String> {
+        let Some(config) = self.config() else {
+            return Vec::new();
+        };
+        let absence = self.group.describe_absence(&config);
+        let mut all = Vec::from_iter(absence.map(|why| {
+            format!("ordered directories take no locks and changes: {why}. {RECOVER_HINT}")
+        }));
+        let failure = self.group.voter_failure(&config);
+        all.extend(
+            failure.map(|why| format!("this node cannot vote for the ordered directories: {why}")),
+        );
+        all.extend(self.list_lost_locks(&config));
+        for folder in self.folders.list_without_locks() {
+            if config
+                .directories
+                .iter()
+                .any(|(volume, _)| volume.as_str() == folder.volume)
+            {
+                let dir = folder.dir.display();
+                all.push(format!(
+                    "an older release has mounted {dir}, so files in its ordered directories cannot be opened or locked; \
+                     run cellfs umount {dir}, and mount it again"
+                ));
+            }
+        }
+        all
+    }
+
+    fn list_lost_locks(&self, config: &OrderingConfig) -> Vec<String> {
+        let describe = |lease| {
+            let keeper = self
+                .keeper(lease)
+                .filter(|it| it.inspect(|it, _| it.lost_locks > 0) == Some(true))?;
+            let pids = Vec::from_iter(
+                keeper
+                    .volume
+                    .ordered()
+                    .list_lost_lockers()
+                    .iter()
+                    .map(u32::to_string),
+            );
+            Some(format!(
+                "another node took /{} while a program held a lock there, so changes fail until it lets go; end process {}",
+                keeper.directory.path,
+                pids.join(", ")
+            ))
+        };
+        config.leases().into_iter().filter_map(describe).collect()
+    }
+
+    /// Lists the warnings about the databases and the changes of a volume. Blocking.
+    pub fn list_warnings(&self, volume: &Volume) -> Vec<String> {
+        let name = self.volumes.name_of(volume.name());
+        let folder = self
+            .folders
+            .list()
+            .into_iter()
+            .find(|it| it.volume == volume.name().as_str());
+        let shared = databases::list_shared(volume).into_iter().map(|(path, other)| {
+            let mut names = path.names();
+            names.pop();
+            let dir = VolumePath::from_names(&names);
+            let dir = match &folder {
+                Some(folder) => cellfs_base::path::quote_for_shell(&folder.dir.join(dir.to_string())),
+                None if dir.is_root() => format!("--volume {name} ."),
+None => format!("--volume {name} {}", dir.for_shell()),
+            };
+            format!(
+                "volume {name}: this node and {} both write the database {path}, but its locks hold on one node only, \
+                 so their transactions conflict. To share it safely, close it and run: cellfs order {dir}",
+                self.members.name_of(other)
+            )
+        });
+        let count = set_aside::list(volume.dir()).len();
+        let aside = (count > 0).then(|| {
+            format!("volume {name}: unaccepted changes of an ordered directory were set aside; see: cellfs conflicts")
+        });
+        shared
+            .chain(aside)
+            .chain(self.describe_local_paths(volume))
+            .collect()
+    }
+
+    /// Warns of local paths in ordered directories. Blocking.
+    pub(super) fn describe_local_paths(&self, volume: &Volume) -> Option<String> {
+        let directories = Some(volume.ordered().directories()).filter(|it| !it.is_empty())?;
+        let mut paths = volume
+            .local_entries()
+            .ok()?
+            .into_iter()
+            .filter_map(|it| it.path);
+        let path = paths.find(|path| directories.iter().any(|it| path.starts_with(&it.path)))?;
+        Some(format!(
+            "volume {}: /{path} lies in an ordered directory but is local, so its name and locks hold on this node only; \
+                 cellfs volume ignore lists all local paths",
+            self.volumes.name_of(volume.name())
+        ))
+    }
+}

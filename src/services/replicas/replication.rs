@@ -1,0 +1,128 @@
+//! Announces the commits of this node, and fetches those of the others. `driver` runs the state machine.
+
+mod announcements;
+pub mod driver;
+mod fetch;
+mod fetch_handle;
+mod lag;
+mod pacing;
+mod previews;
+pub mod reports;
+mod segments;
+mod serve;
+#[cfg(test)]
+mod tests;
+pub mod traffic;
+pub mod wire;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use cellfs_base::id::VolumeName;
+use cellfs_base::sync::lock;
+use cellfs_network::replicator::HeadAnnouncement;
+use cellfs_network::transfer::TransferService;
+use cellfs_volume::history::view::HeadInfo;
+use serde::Serialize;
+use tokio::sync::mpsc;
+
+use self::fetch_handle::FetchHandle;
+use self::traffic::FetchStalls;
+use crate::copies::scan_queue::ScanQueue;
+use crate::members::MemberService;
+use crate::messages::MessageService;
+use crate::roles::RoleService;
+use crate::volumes::VolumeService;
+
+/// Capacity of the replicator's queue. Senders block when the queue is full.
+pub const QUEUE_CAPACITY: usize = 1024;
+/// Prefix of the gossip keys holding a volume's heads.
+pub const GOSSIP_KEY: &str = "h/";
+/// Format version of flooded and gossiped head announcements. Previews use the next number.
+const VERSION: u8 = 1;
+
+/// Announces the commits of this node, and fetches those of the others.
+pub struct ReplicationService {
+    pub(crate) members: Arc<MemberService>,
+    pub(crate) roles: Arc<RoleService>,
+    pub(crate) volumes: Arc<VolumeService>,
+    pub(crate) messages: Arc<MessageService>,
+    pub(crate) transfers: TransferService,
+    pub(crate) scans: Arc<ScanQueue>,
+    /// The way to the replicator.
+    pub queue: mpsc::Sender<ReplicatorMessage>,
+    pub(crate) state: FetchTable,
+}
+
+cellfs_base::opaque_debug!(ReplicationService);
+
+/// What the node is fetching, per volume.
+#[derive(Debug, Default)]
+pub(crate) struct FetchTable {
+    /// The number of announced heads that the node lacks.
+    behind: Mutex<BTreeMap<VolumeName, usize>>,
+    fetches: Mutex<BTreeMap<VolumeName, Arc<FetchHandle>>>,
+    fetch_stalls: FetchStalls,
+}
+
+/// A message from the node to the replicator task.
+#[derive(Debug)]
+pub enum ReplicatorMessage {
+    /// A local commit is durable. Includes the pack, if small.
+    Committed(VolumeName, HeadInfo, Option<Vec<u8>>),
+    /// The same for a commit that the voters have accepted, and so have stored already.
+    Accepted(VolumeName, HeadInfo, Option<Vec<u8>>),
+    /// A volume was opened, or has further heads of this node. Includes the announcements of the last run.
+    Opened(VolumeName, Vec<HeadAnnouncement>),
+    /// A volume was removed, and is not on this node.
+    Removed(VolumeName),
+    /// A fetch ended.
+    Fetched {
+        /// The volume of the fetch.
+        volume: VolumeName,
+        /// The number that the replicator gave the fetch.
+        number: u64,
+        /// The fetch that has ended.
+        fetch: Arc<FetchHandle>,
+        /// Whether the fetch has succeeded.
+        ok: bool,
+    },
+}
+
+/// Decodes the head announcements in a gossip value.
+pub fn decode_gossiped_heads(value: &str) -> Vec<HeadAnnouncement> {
+    let bytes = data_encoding::BASE64.decode(value.as_bytes());
+    let heads = bytes.ok().and_then(|b| decode::<Vec<HeadAnnouncement>>(&b));
+    heads.unwrap_or_default()
+}
+
+fn encode<T: Serialize>(value: &T) -> Option<Vec<u8>> {
+    postcard::to_extend(value, vec![VERSION]).ok()
+}
+
+fn decode<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+    let (version, rest) = bytes.split_first()?;
+    if *version != VERSION {
+        return None;
+    }
+    postcard::from_bytes(rest).ok()
+}
+
+impl ReplicationService {
+    /// Queues a message for the replicator. Blocks while the queue is full.
+    pub fn send(&self, message: ReplicatorMessage) {
+        if self.queue.blocking_send(message).is_err() {
+            tracing::debug!("a message is dropped: the replicator has stopped");
+        }
+    }
+
+    /// Returns the number of announced heads of a volume that this node lacks.
+    pub fn behind(&self, volume: &VolumeName) -> usize {
+        lock(&self.state.behind).get(volume).copied().unwrap_or(0)
+    }
+
+    /// Locks the table of running fetches.
+    pub fn fetches(&self) -> MutexGuard<'_, BTreeMap<VolumeName, Arc<FetchHandle>>> {
+        lock(&self.state.fetches)
+    }
+}

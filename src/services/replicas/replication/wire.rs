@@ -1,0 +1,123 @@
+//! The requests for git objects, and for what a member has yet to download.
+//!
+//! The response to a [`ClosureRequest`] is `count u32 le | the requested ids that the peer has`,
+//! followed by a pack unless the count is zero. A [`StreamRequest`] gets a
+//! [`cellfs_network::replicator::stream`] in place of the pack.
+
+use std::io::{self, Read, Write};
+use std::time::Duration;
+
+use cellfs_base::id::{Oid, VolumeName};
+use cellfs_base::timeouts;
+use cellfs_network::replicator::exchange::HaveSet;
+use cellfs_network::replicator::stream::ResumePoint;
+use cellfs_network::request::{JsonText, LIST_BYTES_MAX, PeerRequest, RequestKind, RequestStreams};
+use serde::{Deserialize, Serialize};
+
+use super::reports::Backlog;
+use super::segments::ResponseToken;
+
+/// Requests the objects that `want` reaches and `have` does not.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct ClosureRequest {
+    pub(super) volume: VolumeName,
+    pub(super) want: Vec<[u8; 20]>,
+    pub(super) have: HaveSet,
+}
+
+impl PeerRequest for ClosureRequest {
+    type Answer = RequestStreams;
+    const KIND: RequestKind = RequestKind::ObjectPack;
+    const BYTES_MAX: usize = LIST_BYTES_MAX;
+    const TIMEOUT: Duration = timeouts::TRANSFER;
+    const SERVED_MAX: usize = 8;
+}
+
+/// Like [`ClosureRequest`], with deltas and compression. Release 0.1.0 does not know this request.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct StreamRequest(pub(super) ClosureRequest, pub(super) StreamTerms);
+
+impl PeerRequest for StreamRequest {
+    type Answer = RequestStreams;
+    const KIND: RequestKind = RequestKind::ObjectStream;
+    const BYTES_MAX: usize = LIST_BYTES_MAX;
+    const TIMEOUT: Duration = timeouts::TRANSFER;
+    const SERVED_MAX: usize = 8;
+}
+
+/// What a request for a stream adds to a [`ClosureRequest`].
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct StreamTerms {
+    /// Whether deltas may rely on objects that the requester has.
+    pub(super) uses_held_bases: bool,
+    pub(super) resume: Option<ResumePoint>,
+    /// Set if the response may continue in [`super::segments`].
+    pub(super) segments: Option<ResponseToken>,
+}
+
+/// Asks what the member has yet to download. Release 0.1.0 does not know this request.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct BacklogRequest;
+
+impl PeerRequest for BacklogRequest {
+    type Answer = JsonText<Option<Backlog>>;
+    const KIND: RequestKind = RequestKind::Backlog;
+    const BYTES_MAX: usize = 0;
+    const TIMEOUT: Duration = timeouts::PROMPT_ANSWER;
+}
+
+/// Writes the ids with which a response begins.
+pub(super) fn write_ids(to: &mut dyn Write, ids: &[Oid]) -> io::Result<()> {
+    let count = u32::try_from(ids.len()).map_err(io::Error::other)?;
+    to.write_all(&count.to_le_bytes())?;
+    ids.iter().try_for_each(|id| to.write_all(id.as_slice()))
+}
+
+/// Reads up to `most` ids, as [`write_ids`] writes them.
+pub(super) fn read_ids(from: &mut dyn Read, most: usize) -> io::Result<Vec<Oid>> {
+    let mut count = [0; 4];
+    let mut id = [0; 20];
+    from.read_exact(&mut count)?;
+    let count = u32::from_le_bytes(count) as usize;
+    if count > most {
+        return Err(io::Error::other("invalid response length"));
+    }
+    (0..count)
+        .map(|_| from.read_exact(&mut id).map(|()| Oid::from(id)))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use cellfs_base::id::BranchId;
+    use cellfs_network::request::{assert_answer_bytes, assert_request_bytes};
+
+    use super::*;
+
+    #[test]
+    fn released_requests_keep_their_bytes() {
+        let have = HaveSet::new([Oid::from([8; 20])], vec![(BranchId(5), 6)]);
+        let volume = "cell".parse().unwrap();
+        let want = vec![[7; 20]];
+        let closure = ClosureRequest { volume, want, have };
+        let body = [&b"\x04cell\x01"[..], &[7; 20], &[1], &[8; 20], &[1, 5, 6]].concat();
+        assert_request_bytes(&closure, &[&[2], &body]);
+        let terms = StreamTerms {
+            uses_held_bases: true,
+            resume: None,
+            segments: Some(9),
+        };
+        assert_request_bytes(
+            &StreamRequest(closure, terms),
+            &[&[32], &body, &[1, 0, 1, 9]],
+        );
+        let ids = [Oid::from([7; 20])];
+        let mut bytes = Vec::new();
+        write_ids(&mut bytes, &ids).unwrap();
+        assert_eq!(bytes, [&[1, 0, 0, 0][..], &[7; 20]].concat());
+        assert_eq!(read_ids(&mut &bytes[..], 1).unwrap(), ids);
+        assert!(read_ids(&mut &bytes[..], 0).is_err());
+        assert_request_bytes(&BacklogRequest, &[b"\x1e\x06"]);
+        assert_answer_bytes::<BacklogRequest>(JsonText(None), &[b"\x01\x04null"]);
+    }
+}
