@@ -12,7 +12,7 @@ program=${1:?usage: $0 PROGRAM COPY} copy=${2:?usage: $0 PROGRAM COPY}
 address() { nm "$program" | awk -v name="sha256_block_data_order_$1\$" '$3 ~ name { print "0x" $1 }'; }
 from=$(address hw) to=$(address avx)
 if [ -z "$from" ] || [ -z "$to" ]; then
-    echo "$program does not have ring's x86-64 routines for SHA-256" >&2
+    echo "$program has no symbols, or does not have ring's x86-64 routines for SHA-256" >&2
     exit 1
 fi
 read -r _ _ _ text_address _ text_offset _ < <(objdump -h "$program" | grep ' \.text ')

@@ -160,6 +160,8 @@ if wanted files || wanted large || wanted no-sha; then
     done
 
     if wanted no-sha; then
+        # The script finds the routines by their names.
+        cargo build --release --locked --quiet --config 'profile.release.package.cellfs.strip="debuginfo"'
         benches/without-sha.sh "$target/release/cellfs" "$target/cellfs-without-sha"
         machine
         # The first two variables affect Syncthing. rsync does not use SHA-256.
