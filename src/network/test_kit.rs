@@ -16,6 +16,8 @@ pub fn loopback_config(dir: &TempDir, name: &str) -> PeerConfig {
     let listen = "127.0.0.1:0".parse().unwrap();
     let mut config = PeerConfig::new(key, dir.path().to_path_buf(), listen, name);
     config.gossip_interval = Duration::from_millis(100);
+    // On a busy machine, even loopback has a long round trip.
+    config.bulk_round_trip_max = Duration::MAX;
     config.reach.uses_mdns = false;
     config
 }

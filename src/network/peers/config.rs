@@ -44,6 +44,9 @@ pub struct PeerConfig {
     pub small_cell_members_max: usize,
     /// A link that a large cell has made on demand ends after this much time without use.
     pub link_idle_max: Duration,
+    /// A member with a longer round trip gets no bulk connections, because each idles for a round trip
+    /// per request.
+    pub bulk_round_trip_max: Duration,
     /// While set, nodes of the first release are refused and told to upgrade.
     pub refuses_first_release: Arc<AtomicBool>,
     /// Set while the cell has ordered directories or limits of volumes, which an older release would ignore.
@@ -74,6 +77,7 @@ impl PeerConfig {
             knows_ordering: true,
             small_cell_members_max: SMALL_CELL_MEMBERS_MAX,
             link_idle_max: Duration::from_secs(30),
+            bulk_round_trip_max: Duration::from_millis(10),
         }
     }
 }

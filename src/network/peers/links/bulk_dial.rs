@@ -17,9 +17,6 @@ use crate::peers::connections::bulk_connections::{ALPN_BULK, BulkPool, DIALLED_M
 use crate::peers::core::PeerContext;
 use crate::peers::joining::ticket::distinct_addrs;
 
-/// Members with a longer round-trip time are reached over the link, because a bulk connection idles
-/// for a round trip per request.
-const RTT_MAX: Duration = Duration::from_millis(10);
 /// The longest pause.
 const PAUSE_MAX: Duration = Duration::from_secs(300);
 
@@ -68,7 +65,8 @@ impl BulkPool {
             if !may || ours.try_at > Some(Instant::now()) {
                 return;
             }
-            if link.conn.rtt().is_none_or(|rtt| rtt > RTT_MAX) {
+            let round_trip_max = core.config.bulk_round_trip_max;
+            if link.conn.rtt().is_none_or(|rtt| rtt > round_trip_max) {
                 ours.try_at = Some(Instant::now() + PAUSE_MIN);
                 return;
             }
