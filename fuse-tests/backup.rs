@@ -188,7 +188,7 @@ fn running_node_fetches_what_its_disk_lacks() {
         .lines()
     {
         let file = File::options().write(true).open(a.state().join(path));
-        file.and_then(|it| it.write_all_at(b"damage", 1 << 20))
+        file.and_then(|file| file.write_all_at(b"damage", 1 << 20))
             .expect("written");
     }
     assert_whole(&export(a.state(), &lab.path("repaired"), &[]));

@@ -9,7 +9,7 @@ use testkit::noise;
 use crate::harness::{SOON, TestCluster, git, wait_until};
 
 fn wait_for(path: &Path, bytes: &[u8]) {
-    let has_bytes = || fs::read(path).is_ok_and(|it| it == bytes);
+    let has_bytes = || fs::read(path).is_ok_and(|read| read == bytes);
     wait_until(SOON, has_bytes, || {
         format!("{} is outdated", path.display())
     });
@@ -52,8 +52,8 @@ fn a_checkout_follows_the_cell_and_rewrites_only_what_has_changed() {
     wait_for(&out.join("new/pushed"), b"pushed");
 
     // An open file keeps its inode from being used again.
-    let before =
-        ["dir/large", "dir/kept", "edited"].map(|it| fs::File::open(top.join(it)).expect("open"));
+    let before = ["dir/large", "dir/kept", "edited"]
+        .map(|name| fs::File::open(top.join(name)).expect("open"));
     let node = node.kill();
     writer.write("edited", &large[1]);
     fs::set_permissions(writer.at("dir/kept"), fs::Permissions::from_mode(0o750)).expect("changed");
@@ -64,10 +64,10 @@ fn a_checkout_follows_the_cell_and_rewrites_only_what_has_changed() {
     wait_for(&top.join("last"), b"last");
     let metadata = before
         .each_ref()
-        .map(|it| it.metadata().expect("attributes"));
+        .map(|file| file.metadata().expect("attributes"));
     assert_eq!(metadata.each_ref().map(MetadataExt::nlink), [1, 1, 0]);
     assert_eq!(
-        metadata.each_ref().map(|it| it.mode() & 0o777),
+        metadata.each_ref().map(|metadata| metadata.mode() & 0o777),
         [0o444, 0o550, 0o444]
     );
     assert!(!top.join("gone").exists());

@@ -13,7 +13,7 @@ fn a_node_in_the_foreground_logs_no_ticket_and_no_token() {
     let tokens = std::fs::read_to_string(node.state().join("tokens")).expect("tokens");
     let log = node.log();
     assert!(
-        !log.contains("cellfs1") && !tokens.lines().any(|it| log.contains(it)),
+        !log.contains("cellfs1") && !tokens.lines().any(|token| log.contains(token)),
         "{log}"
     );
 }

@@ -211,11 +211,14 @@ fn two_nodes_that_leave_at_once_do_not_rely_on_each_other() {
     a.write("film.bin", &bytes);
     a.cli(&["sync"]);
     let outputs = std::thread::scope(|scope| {
-        let leaves =
-            [a.state(), b.state()].map(|it| scope.spawn(move || harness::cellfs(it, &["leave"])));
-        leaves.map(|it| it.join().expect("ended"))
+        let leaves = [a.state(), b.state()]
+            .map(|state| scope.spawn(move || harness::cellfs(state, &["leave"])));
+        leaves.map(|leave| leave.join().expect("ended"))
     });
-    assert!(outputs.iter().any(|it| !it.status.success()), "{outputs:?}");
+    assert!(
+        outputs.iter().any(|output| !output.status.success()),
+        "{outputs:?}"
+    );
     assert!(fs::read(c.at("film.bin")).expect("read") == bytes);
 }
 
@@ -227,7 +230,7 @@ fn damage(dir: &Path, bytes: &[u8]) -> bool {
         if path.is_dir() {
             is_damaged |= damage(&path, bytes);
         } else if let Ok(stored) = fs::read(&path)
-            && let Some(at) = stored.windows(32).position(|it| *it == bytes[..32])
+            && let Some(at) = stored.windows(32).position(|window| *window == bytes[..32])
         {
             let file = fs::OpenOptions::new()
                 .write(true)
@@ -243,8 +246,8 @@ fn damage(dir: &Path, bytes: &[u8]) -> bool {
 fn damage_largest_pack(packs: &Path) {
     let packs = fs::read_dir(packs)
         .expect("listed")
-        .map(|it| it.expect("an entry").path());
-    let largest = packs.max_by_key(|it| it.metadata().expect("there").len());
+        .map(|entry| entry.expect("an entry").path());
+    let largest = packs.max_by_key(|path| path.metadata().expect("there").len());
     let pack = fs::OpenOptions::new()
         .write(true)
         .open(largest.expect("a pack"));
@@ -351,7 +354,7 @@ fn restore_from_a_git_commit_leaves_what_git_does_not_know() {
     a.write("d/added", "later");
     a.cli(&["restore", "d", "--volume", "cell", "--at", "side"]);
     let names = fs::read_dir(a.at("d")).expect("listed").flatten();
-    let mut names: Vec<_> = names.map(|it| it.file_name()).collect();
+    let mut names: Vec<_> = names.map(|entry| entry.file_name()).collect();
     names.sort_unstable();
     assert_eq!(names, [".env", "empty", "film.bin", "private"]);
     let mode = fs::metadata(a.at("d/private")).expect("there").mode();
@@ -443,7 +446,7 @@ fn a_node_that_leaves_acknowledges_no_write_that_stays_behind() {
     });
     a.cli(&["leave"]);
     let acknowledged = writer.join().expect("ended");
-    let len = || fs::read(b.at("log.bin")).map_or(0, |it| it.len() as u64);
+    let len = || fs::read(b.at("log.bin")).map_or(0, |bytes| bytes.len() as u64);
     wait_until(
         SOON,
         || len() >= acknowledged,
@@ -604,7 +607,7 @@ fn ids_of_the_log_still_restore_the_whole_folder_after_a_purge() {
     let log = a.cli(&["log"]);
     let line = log
         .lines()
-        .rfind(|it| it.ends_with(" film.bin"))
+        .rfind(|line| line.ends_with(" film.bin"))
         .expect("listed");
     a.cli(&["restore", "--volume", "cell", ".", "--at", &line[..10]]);
     assert!(a.has("hidden", "kept") && a.has(".gitattributes", "*.bin large=1K\n"));

@@ -131,7 +131,7 @@ fn diff_shows_a_change_of_type_and_reports_lost_output() {
     a.wait_committed();
     let args = ["diff", &before, "main", a.dir().to_str().expect("UTF-8")];
     let text = a.cli(&args);
-    let count = |line| text.lines().filter(|it| *it == line).count();
+    let count = |line| text.lines().filter(|shown| *shown == line).count();
     let lines = ["-file", "+inner", "--- /dev/null", "+++ /dev/null"];
     assert_eq!(lines.map(count), [1, 2, 2, 2], "{text}");
 

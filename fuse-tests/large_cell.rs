@@ -28,7 +28,7 @@ fn wait_for_keepers(nodes: &[RunningNode], path: &str, count: usize) -> Vec<usiz
     let has_count = || {
         let file = where_file(&nodes[0], path);
         keepers = (0..nodes.len())
-            .filter(|it| copy_on_node(&file, &nodes[*it]).0)
+            .filter(|index| copy_on_node(&file, &nodes[*index]).0)
             .collect();
         keepers.len() == count
     };
@@ -45,7 +45,7 @@ fn levels_copies_drains_and_purges_reach_members_without_a_link() {
 
     nodes[20].write("secret", "a password");
     nodes[20].cli(&["sync", "--on", "all", "--timeout", "90s"]);
-    assert!(nodes.iter().all(|it| it.has("secret", "a password")));
+    assert!(nodes.iter().all(|node| node.has("secret", "a password")));
     let header = url_token_header(&nodes[7], &[]);
     let route = "/v1/files/cell/secret?consistency=leader";
     let answer = fetch_route(&nodes[7], route, &["-H", &header]);
@@ -65,7 +65,11 @@ fn levels_copies_drains_and_purges_reach_members_without_a_link() {
         201
     );
     let view_of = |index: usize| nodes[index].volume("few").view;
-    let have_it = || [11, 21, 31].iter().all(|it| view_of(*it) == view_of(1));
+    let have_it = || {
+        [11, 21, 31]
+            .iter()
+            .all(|index| view_of(*index) == view_of(1))
+    };
     wait_until(SOON, have_it, || nodes[11].log());
 
     nodes[0].cli(&["replicas", "2"]);
@@ -89,7 +93,7 @@ fn levels_copies_drains_and_purges_reach_members_without_a_link() {
     let is_done = || {
         let report: PurgeReport = serde_json::from_str(&list()).expect("JSON");
         let states = report.purges.iter().flat_map(|purge| &purge.nodes);
-        states.filter(|it| it.state == "done").count() == nodes.len()
+        states.filter(|node| node.state == "done").count() == nodes.len()
     };
     wait_until(2 * SOON, is_done, list);
 }

@@ -47,7 +47,7 @@ fn settle(node: &RunningNode, copies: u64) -> LayoutReport {
             .iter()
             .filter(|node| node.connected)
             .filter_map(|node| node.held);
-        held.map(|it| it.files).sum::<u64>() == copies
+        held.map(|held| held.files).sum::<u64>() == copies
             && report.status.moving.files + report.status.under.files == 0
     };
     wait_until(LONG, is_settled, || node.cli(&["layout"]));
@@ -97,7 +97,7 @@ fn copies_follow_nodes_that_join_die_and_leave() {
         before
             .nodes
             .iter()
-            .all(|it| entry(&after, &it.name).share.files <= it.share.files)
+            .all(|node| entry(&after, &node.name).share.files <= node.share.files)
     );
 
     drop(nodes.pop().expect("four").stop());
@@ -209,7 +209,7 @@ fn rules_full_disks_and_objects_decide_the_owners() {
     set_copies(b"2").expect("a valid number");
     let report = settle(thin, 10);
     for name in ["full", "none"] {
-        assert_eq!(entry(&report, name).held.map(|it| it.files), Some(0));
+        assert_eq!(entry(&report, name).held.map(|held| held.files), Some(0));
     }
     for ((path, bytes), copies) in files.iter().zip([2, 2, 1]) {
         wait_for_same(&nodes, path, bytes);
@@ -219,7 +219,7 @@ fn rules_full_disks_and_objects_decide_the_owners() {
     let by_id: SlotReport = json(&nodes[2], &["slot", &file.id.to_string()]);
     assert_eq!(
         file.placement
-            .map(|it| (it.slot, it.owners[0].node.clone())),
+            .map(|slot| (slot.slot, slot.owners[0].node.clone())),
         Some((by_id.slot, by_id.owners[0].node.clone()))
     );
 
@@ -289,7 +289,7 @@ fn a_volume_stays_on_its_hosts_until_a_guest_mounts_it() {
     other.cli(&on_guest.each_ref().map(String::as_str));
     wait_until(
         LONG,
-        || fs::read(at_guest.join("film")).is_ok_and(|it| it == film),
+        || fs::read(at_guest.join("film")).is_ok_and(|bytes| bytes == film),
         || other.log(),
     );
     assert!(
@@ -311,9 +311,9 @@ fn a_damaged_small_file_is_repaired_while_it_is_read() {
     let damage = || {
         let paths = fs::read_dir(&packs)
             .expect("listed")
-            .map(|it| it.expect("an entry").path());
+            .map(|entry| entry.expect("an entry").path());
         let largest = paths
-            .max_by_key(|it| it.metadata().expect("there").len())
+            .max_by_key(|path| path.metadata().expect("there").len())
             .expect("a pack");
         fs::set_permissions(&largest, fs::Permissions::from_mode(0o600)).expect("writable");
         let pack = fs::File::options()

@@ -51,7 +51,7 @@ fn a_quota_refuses_growth_and_never_deletion() {
     assert_eq!([used(a), used(b)], [7 * MIB; 2]);
     let disk = rustix::fs::statvfs(b.dir()).expect("statvfs");
     assert_eq!(
-        [disk.f_blocks, disk.f_bavail].map(|it| (it * disk.f_frsize) >> 20),
+        [disk.f_blocks, disk.f_bavail].map(|blocks| (blocks * disk.f_frsize) >> 20),
         [10, 3]
     );
 

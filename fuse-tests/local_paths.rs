@@ -123,7 +123,7 @@ fn only_a_save_moves_an_entry_to_the_other_side() {
             fs::rename(a.at(from), a.at(to)),
             fs::hard_link(a.at(from), a.at(to)),
         ];
-        let kinds = errors.map(|it| it.expect_err("refused").kind());
+        let kinds = errors.map(|result| result.expect_err("refused").kind());
         assert_eq!(kinds, [ErrorKind::CrossesDevices; 2], "{from} {to}");
     }
     // `mv` copies across the border. cargo makes `target` by renaming a temporary directory.

@@ -21,7 +21,7 @@ fn commit(node: &RunningNode, path: &str, bytes: &[u8]) {
 }
 
 fn wait_for_bytes(node: &RunningNode, path: &str, bytes: &[u8]) {
-    let is_equal = || fs::read(node.at(path)).is_ok_and(|it| it == bytes);
+    let is_equal = || fs::read(node.at(path)).is_ok_and(|read| read == bytes);
     wait_until(SOON, is_equal, || {
         path.to_owned() + &node.cli(&["mirror", "list"])
     });
@@ -224,7 +224,8 @@ fn ssh_names_the_server_of_the_content() {
     );
     let path = std::env::var("PATH").expect("a PATH");
     let path = format!("PATH={}:{path}", programs.display());
-    let [source, copy] = ["source", "copy"].map(|it| lab.node(it).under(["env", &path]).start());
+    let [source, copy] =
+        ["source", "copy"].map(|name| lab.node(name).under(["env", &path]).start());
 
     let bytes = noise(1, LARGE);
     commit(&source, "film.bin", &bytes);

@@ -322,7 +322,7 @@ fn state_directory_and_port_are_exclusive() {
 fn simultaneous_mounts_share_one_node_and_never_stack() {
     let lab = TestCluster::new();
     let state = lab.path("state");
-    let dirs = ["a", "b"].map(|it| lab.mount_point(it));
+    let dirs = ["a", "b"].map(|name| lab.mount_point(name));
     let mount = |dir: &Path| {
         let dir = dir.to_str().expect("UTF-8");
         cellfs(&state, &["mount", dir, "--listen", "127.0.0.1:0"])
@@ -333,11 +333,17 @@ fn simultaneous_mounts_share_one_node_and_never_stack() {
         let all = [0, 1, 0, 1, 0, 1]
             .map(|at| &dirs[at])
             .map(|dir| scope.spawn(|| mount(dir)));
-        all.map(|it| it.join().expect("no panic"))
+        all.map(|thread| thread.join().expect("no panic"))
     });
     lab.adopt(&state);
-    assert_eq!(succeeded.iter().filter(|it| **it).count(), 2);
-    assert!(dirs.iter().all(|it| is_mounted(it)));
+    assert_eq!(
+        succeeded
+            .iter()
+            .filter(|has_succeeded| **has_succeeded)
+            .count(),
+        2
+    );
+    assert!(dirs.iter().all(|dir| is_mounted(dir)));
     assert!(cellfs(&state, &["umount", "--all"]).status.success());
-    assert!(!dirs.iter().any(|it| is_mounted(it)));
+    assert!(!dirs.iter().any(|dir| is_mounted(dir)));
 }

@@ -46,7 +46,7 @@ impl OpenConnection {
         let head: Vec<_> = head.take_while(|line| !line.is_empty()).collect();
         let len = head
             .iter()
-            .find_map(|it| it.strip_prefix("content-length: "));
+            .find_map(|line| line.strip_prefix("content-length: "));
         let mut body = vec![0; len.expect("a length").parse().expect("a number")];
         self.stream.read_exact(&mut body).expect("a body");
         String::from_utf8(body).expect("text")

@@ -208,9 +208,12 @@ fn concurrent_restarts_keep_the_folder() {
     for _ in 0..5 {
         let outputs = std::thread::scope(|scope| {
             let commands = [(); 3].map(|()| scope.spawn(|| cellfs(state, &["restart"])));
-            commands.map(|it| it.join().expect("no panic"))
+            commands.map(|thread| thread.join().expect("no panic"))
         });
-        assert!(outputs.iter().any(|it| it.status.success()), "{outputs:?}");
+        assert!(
+            outputs.iter().any(|output| output.status.success()),
+            "{outputs:?}"
+        );
         log.write_all(b"x").expect("written");
     }
     drop(log);

@@ -44,8 +44,8 @@ fn retention(node: &RunningNode, flags: &[&str]) -> RetentionReport {
 /// Returns the number of versions that the node keeps for a reason.
 fn kept(node: &RunningNode, reason: &str) -> u64 {
     let all = retention(node, &[]).kept.into_iter();
-    let matching = all.filter(|it| it.reason == reason);
-    matching.map(|it| it.amount.versions).sum()
+    let matching = all.filter(|kept| kept.reason == reason);
+    matching.map(|kept| kept.amount.versions).sum()
 }
 
 fn gc(node: &RunningNode) -> ExpiryReport {
@@ -129,7 +129,7 @@ fn disk_use_returns_to_one_version_and_then_to_nothing() {
     wait_until(SOON, without_gc, || b.cli(&["retention"]));
     eprintln!(
         "one version of {len} bytes: {:?}",
-        [&a, &b].map(|it| disk_use(it.state()))
+        [&a, &b].map(|node| disk_use(node.state()))
     );
     let nodes = [a, b];
     wait_for_same(&nodes, "film", &content);
@@ -147,7 +147,7 @@ fn disk_use_returns_to_one_version_and_then_to_nothing() {
     }
     eprintln!(
         "no version: {:?}",
-        nodes.each_ref().map(|it| disk_use(it.state()))
+        nodes.each_ref().map(|node| disk_use(node.state()))
     );
 }
 
@@ -175,7 +175,7 @@ fn history_commands_name_the_policy_and_kept_versions_still_restore() {
     assert_eq!(kept(&node, "daily"), 1);
     free_expired(&node);
     let log = file_log(&node, "a.bin");
-    let expired: Vec<_> = log.iter().filter(|it| it.expired).collect();
+    let expired: Vec<_> = log.iter().filter(|entry| entry.expired).collect();
     assert_eq!(expired.len(), 1, "{log:?}");
     assert!(
         node.cli(&["log", "--volume", "cell", "a.bin"])
@@ -233,7 +233,7 @@ fn node_that_was_away_longer_than_the_policy_loses_nothing_and_revives_nothing()
 
     let a = days_later(a, 3);
     free_expired(&a);
-    assert!(file_log(&a, "unseen.bin").iter().any(|it| it.expired));
+    assert!(file_log(&a, "unseen.bin").iter().any(|entry| entry.expired));
     assert_eq!(kept(&a, "absent-member"), 2);
     // A member that is known to support retention does not prevent a change while it is away.
     assert_eq!(retention(&a, &["--keep-within", "2d"]).unreached, ["b"]);
@@ -253,7 +253,7 @@ fn node_that_was_away_longer_than_the_policy_loses_nothing_and_revives_nothing()
     assert!(
         file_log(&nodes[0], "deleted.bin")
             .iter()
-            .any(|it| it.expired)
+            .any(|entry| entry.expired)
     );
     wait_for_copy(&nodes[0], "new-name.bin", &nodes[0], true);
 }
@@ -420,7 +420,11 @@ fn data_of_the_first_release_keeps_everything_until_it_gets_a_policy() {
     wait_for_expiry(&node);
     free_expired(&node);
     let log = file_log(&node, "file.bin");
-    assert_eq!(log.iter().filter(|it| it.expired).count(), 2, "{log:?}");
+    assert_eq!(
+        log.iter().filter(|entry| entry.expired).count(),
+        2,
+        "{log:?}"
+    );
     assert_eq!(node.read("file.bin"), "three\n".repeat(1000));
     assert_eq!(
         node.cli(&[

@@ -64,7 +64,10 @@ fn content_moves_to_the_second_disk_and_is_not_claimed_without_it() {
         assert!(fs::read(node.at(path)).expect("read") == bytes, "{path}");
     }
     assert!(disk_use(&disk) >= 24 << 20);
-    assert_eq!(node.status().content_disk.map(|it| it.missing), Some(false));
+    assert_eq!(
+        node.status().content_disk.map(|disk| disk.missing),
+        Some(false)
+    );
 }
 
 #[needs::fuse]
@@ -111,7 +114,7 @@ fn a_new_disk_takes_the_place_of_a_lost_one() {
     let warnings = node.status().warnings.concat();
     let name = warnings
         .split(' ')
-        .find(|it| it.starts_with("cellfs-") && !it.contains('/'));
+        .find(|word| word.starts_with("cellfs-") && !word.contains('/'));
     fs::create_dir(new.join(name.expect("the directory to create"))).expect("created");
     drop(node.stop());
     let node = start();

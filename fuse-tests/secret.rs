@@ -47,7 +47,7 @@ fn nodes_with_one_command_line_form_one_cell_in_any_order() {
     let last = last.stop();
     let first = node(0).start();
     first.write("first", "0");
-    let [last, second] = [last.spawn(), node(1).spawn()].map(|it| it.ready());
+    let [last, second] = [last.spawn(), node(1).spawn()].map(|node| node.ready());
     for node in [&first, &second, &last] {
         wait_connected(node, 2);
         node.wait_for("first", "0");

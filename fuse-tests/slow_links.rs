@@ -26,7 +26,7 @@ fn sent_bytes(node: &RunningNode) -> usize {
     let line = page
         .lines()
         .find(|line| line.starts_with("cellfs_member_sent_bytes_total{"));
-    let bytes = line.and_then(|it| it.rsplit(' ').next()?.parse().ok());
+    let bytes = line.and_then(|line| line.rsplit(' ').next()?.parse().ok());
     bytes.expect("a count")
 }
 
@@ -117,7 +117,7 @@ fn edits_and_text_cost_few_bytes() {
     growing.extend([7; 2000]);
     let append = || {
         let file = fs::File::options().append(true).open(a.at("growing"));
-        file.and_then(|mut it| it.write_all(&[7; 2000]))
+        file.and_then(|mut file| file.write_all(&[7; 2000]))
             .expect("appended");
     };
     assert!(count("growing", &growing, &append) < growing.len() / 3);

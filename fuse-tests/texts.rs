@@ -51,8 +51,8 @@ fn mask(text: &str, home: &Path) -> String {
         .args([&snapshot_path("masks.sed"), copy.path()]));
     let mut lines: Vec<&str> = masked.lines().collect();
     for block in lines.split_mut(|line| line.is_empty()) {
-        if block.first().is_some_and(|it| it.starts_with("NODE ")) {
-            let rows = block.iter().take_while(|it| it.contains("  ")).count();
+        if block.first().is_some_and(|line| line.starts_with("NODE ")) {
+            let rows = block.iter().take_while(|line| line.contains("  ")).count();
             block[1..rows].sort_unstable();
         }
     }
@@ -124,7 +124,7 @@ fn the_session_runs_every_command() {
 fn the_help_page_fits_a_screen() {
     let page = run(Command::new(program()).env_clear().arg("--help"));
     assert!(
-        page.lines().count() <= 36 && page.lines().all(|it| it.len() <= 80),
+        page.lines().count() <= 36 && page.lines().all(|line| line.len() <= 80),
         "{page}"
     );
     assert_snapshot("help.txt", &format!("{}\n", page.trim_end()));

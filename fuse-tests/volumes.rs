@@ -15,8 +15,8 @@ fn has_volume(node: &RunningNode, id: &str) -> bool {
 fn wait_until_freed(node: &RunningNode, id: &str) {
     let list_remains = || -> Vec<PathBuf> {
         let open = fs::read_dir(format!("/proc/{}/fd", node.pid())).expect("a process");
-        let open = open.filter_map(|it| fs::read_link(it.ok()?.path()).ok());
-        let open = open.filter(|it| it.to_string_lossy().contains(&format!("/{id}/")));
+        let open = open.filter_map(|entry| fs::read_link(entry.ok()?.path()).ok());
+        let open = open.filter(|target| target.to_string_lossy().contains(&format!("/{id}/")));
         open.chain(has_volume(node, id).then(|| id.into()))
             .collect()
     };
@@ -126,7 +126,7 @@ fn a_removal_frees_every_disk_and_spares_changes_that_it_has_not_seen() {
     a.cli(&mount);
     let names = fs::read_dir(&dir)
         .unwrap()
-        .map(|it| it.unwrap().file_name());
+        .map(|entry| entry.unwrap().file_name());
     assert_eq!(Vec::from_iter(names), ["new"]);
     assert!(refusal(&a, &["volume", "remove", "old", "--yes"]).contains("is mounted"));
     b.cli(&["node", "leave"]);
@@ -200,7 +200,7 @@ fn a_deleted_tree_comes_back_without_a_revision_and_the_log_tells_the_story() {
                 .as_array()
                 .unwrap()
                 .iter()
-                .map(|it| it["path"].to_string()),
+                .map(|file| file["path"].to_string()),
         )
     };
     let mut deleted = list_deleted();

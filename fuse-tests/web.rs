@@ -17,7 +17,7 @@ fn page_works_in_a_browser() {
     let flag = ["--content-dir".as_ref(), disk.as_os_str()];
     let laptop = lab.node("laptop").args(flag).start();
     let ticket = laptop.invite(2);
-    let [desktop, server] = ["desktop", "server"].map(|it| lab.node(it).join(&ticket).start());
+    let [desktop, server] = ["desktop", "server"].map(|name| lab.node(name).join(&ticket).start());
     let nodes = [&laptop, &desktop, &server];
     for dir in ["docs", "hostile", "many"] {
         fs::create_dir(laptop.at(dir)).unwrap();

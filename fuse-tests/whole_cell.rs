@@ -168,7 +168,7 @@ fn read_seconds(variable: &str, default: usize) -> Duration {
 fn run_sequence(title: &str, steps: &[Step], setup: SequenceSetup) -> Result<RunReport, String> {
     let place = setup
         .link
-        .map(|it| format!(" over link {}", it.profile.name));
+        .map(|link| format!(" over link {}", link.profile.name));
     let title = format!("{title}{}", place.unwrap_or_default());
     let began = Instant::now();
     let mut report = run_steps(steps, setup, true);
@@ -199,7 +199,7 @@ fn run_sequence(title: &str, steps: &[Step], setup: SequenceSetup) -> Result<Run
         let deadline = Instant::now() + budget;
         let fails_alike = |steps: &[Step]| {
             let violation = run_steps(steps, setup, false).violation;
-            violation.is_some_and(|it| it.kind == kind)
+            violation.is_some_and(|violation| violation.kind == kind)
         };
         let short = shrink::shorten(report.taken, fails_alike, || Instant::now() < deadline);
         eprintln!("{title}: {kind}; shortened to\n{}", replay(&short));

@@ -36,7 +36,7 @@ fn beside_rsync_and_syncthing() {
         .map(|p| tree.join(p).symlink_metadata().map_or(0, |m| m.len()))
         .sum();
     println!("{files} files, {:.1} MB", bytes as f64 / 1e6);
-    let mut all = Vec::from_iter(programs().map(|it| cellfs(&lab, it, &tree)));
+    let mut all = Vec::from_iter(programs().map(|program| cellfs(&lab, program, &tree)));
     all.extend(rsync(&lab, &tree));
     all.extend(syncthing(&lab, &tree));
     print!("{}", table(&all));

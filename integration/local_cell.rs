@@ -133,7 +133,7 @@ impl LocalCell {
         let offered = from.view().heads;
         let new = offered
             .iter()
-            .filter(|it| !view.contains(&[it.stamp.dot()]));
+            .filter(|offer| !view.contains(&[offer.stamp.dot()]));
         let want: Vec<Oid> = new.map(|head| head.id).collect();
         let src = RecordStore::new(&**from.repo(), from.cache());
         let wanted = offered.iter().filter(|head| want.contains(&head.id));
@@ -185,7 +185,7 @@ impl LocalCell {
     }
 
     pub(crate) fn folder(&self, node: usize) -> VolumeFs {
-        VolumeFs::new(self.nodes[node].clone(), 1, false, ROOT_USER)
+        VolumeFs::new(self.nodes[node].clone(), 1, ROOT_USER)
     }
 
     /// Writes a file through the folder, or removes the file and the directory that this empties.
@@ -214,7 +214,7 @@ impl LocalCell {
                     ino
                 }
                 None => {
-                    fs.create(dir, name.as_bytes(), 0o644, ROOT_USER, true)
+                    fs.create(dir, name.as_bytes(), 0o644, ROOT_USER)
                         .expect("create")
                         .ino
                 }

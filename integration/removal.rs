@@ -115,7 +115,7 @@ impl RemovalRun {
     }
 
     fn remove_lines(&mut self, text: Option<&String>) {
-        for line in text.into_iter().flat_map(|it| lines_of(it)) {
+        for line in text.into_iter().flat_map(|text| lines_of(text)) {
             self.lines.required.remove(&line);
             self.lines.removed.insert(line);
         }
@@ -125,7 +125,12 @@ impl RemovalRun {
     fn add_line(&mut self, node: usize, path: &str) {
         let line = self.new_line();
         let removals = self.cell.nodes[node].removals().expect("removals");
-        let is_known = |dot: &Dot| removals.purges.iter().any(|it| it.0.stamp.dot() == *dot);
+        let is_known = |dot: &Dot| {
+            removals
+                .purges
+                .iter()
+                .any(|purge| purge.0.stamp.dot() == *dot)
+        };
         if path.starts_with(SECRET) {
             self.lines.exposed.insert(line.clone());
         }
@@ -173,7 +178,7 @@ impl RemovalRun {
 
     fn rename(&mut self, node: usize) {
         let is_movable = |path: &str| !path.contains('/') && !path.starts_with(SECRET);
-        if let Some((path, text)) = self.pick_file(node).filter(|it| is_movable(&it.0)) {
+        if let Some((path, text)) = self.pick_file(node).filter(|file| is_movable(&file.0)) {
             let new = format!("moved-{}", self.times.len());
             self.note(node, format!("rename {path} to {new}"));
             self.lines.carried.extend(lines_of(&text));
@@ -294,7 +299,8 @@ impl RemovalRun {
         };
         let mut files = self.cell.commit_files(Some(base));
         let line = self.new_line();
-        let is_purged = |text: &String| lines_of(text).any(|it| self.lines.exposed.contains(&it));
+        let is_purged =
+            |text: &String| lines_of(text).any(|line| self.lines.exposed.contains(&line));
         // The gateway refuses a push that has purged content.
         if !self.purges.is_empty() && files.values().any(is_purged) {
             return;
@@ -387,7 +393,7 @@ impl RemovalRun {
 
     fn check_lines(&self, files: &FileTexts) {
         let model = &self.lines;
-        let shown = BTreeSet::from_iter(files.values().flat_map(|it| lines_of(it)));
+        let shown = BTreeSet::from_iter(files.values().flat_map(|text| lines_of(text)));
         let forbidden = &(&model.removed - &model.carried) | &model.purged;
         assert_eq!(&model.required - &shown, BTreeSet::new(), "lost: {files:?}");
         assert_eq!(&shown & &forbidden, BTreeSet::new(), "came back: {files:?}");
@@ -398,7 +404,7 @@ impl RemovalRun {
         git::fsck(repo.path());
         let all = git::try_git(repo.path(), &["cat-file", "--batch-all-objects", "--batch"]);
         let stored: HashSet<String> = lines_of(&String::from_utf8_lossy(&all.stdout)).collect();
-        let kept = self.lines.purged.iter().find(|it| stored.contains(*it));
+        let kept = self.lines.purged.iter().find(|line| stored.contains(*line));
         assert_eq!(kept, None, "node {node} stores purged content");
         let refs = visible_refs(repo);
         // Every object of a clone must be there.
@@ -410,9 +416,9 @@ impl RemovalRun {
                 .expect("a commit")
                 .tree;
             let entries = git_tree::read(&**repo, &tree).expect("a tree").into_iter();
-            let mut blobs = entries.filter_map(|it| repo.get(&it.id, ObjectKind::Blob).ok());
+            let mut blobs = entries.filter_map(|entry| repo.get(&entry.id, ObjectKind::Blob).ok());
             assert!(
-                blobs.any(|it| it.starts_with(line.as_bytes())),
+                blobs.any(|blob| blob.starts_with(line.as_bytes())),
                 "{name} lacks {line}"
             );
         }

@@ -246,7 +246,7 @@ pub fn main_with(
         Err(failure) => return print_error(&failure),
     };
     let matches = program.try_get_matches_from(&words);
-    let parsed = match matches.and_then(|it| CliArgs::from_arg_matches(&it)) {
+    let parsed = match matches.and_then(|matches| CliArgs::from_arg_matches(&matches)) {
         Ok(parsed) => parsed,
         Err(e) => return print_clap_message(&e),
     };

@@ -48,14 +48,19 @@ fn damage_is_reported_and_spares_the_other_files() {
         let found = found.map_or_else(BTreeMap::new, |_| contents(&lab.path("out")));
         let case = format!("{} at {offset}: {report}", path.display());
         assert!(
-            found.iter().all(|it| whole.get(it.0) == Some(it.1)),
+            found
+                .iter()
+                .all(|entry| whole.get(entry.0) == Some(entry.1)),
             "{case}"
         );
         let problems = report["problems"].as_array().expect("a list");
         for missing in whole.keys().filter(|name| !found.contains_key(*name)) {
             let covers = |path: &str| Path::new(missing).starts_with(path);
             let mut named = problems.iter().map(|problem| problem["path"].as_str());
-            assert!(named.any(|it| it.is_none_or(covers)), "{missing}, {case}");
+            assert!(
+                named.any(|name| name.is_none_or(covers)),
+                "{missing}, {case}"
+            );
         }
         let rescued = fs::read(lab.path("out/cellfs-rescued/1-large")).ok();
         fs::write(path, original).expect("written");

@@ -102,7 +102,11 @@ fn kubo_survives_a_lost_node_and_frees_its_space() {
     shell(verify);
     nodes[0].cli(&["node", "forget", "--force", "n3"]);
     assert_eq!(await_two_copies(&nodes[0], blocks).len(), 2);
-    assert!(nodes.iter().all(|it| chunk_bytes(it) >> 20 >= mib as u64));
+    assert!(
+        nodes
+            .iter()
+            .all(|node| chunk_bytes(node) >> 20 >= mib as u64)
+    );
 
     shell(collect);
     for node in &nodes {

@@ -93,7 +93,7 @@ fn history_survives_the_replacement_of_every_node_and_still_expires() {
         let is_deleted = || {
             node.cli(&["gc"]);
             let report: RetentionReport = json(node, &["retention"]);
-            let kept = report.kept.iter().map(|it| it.amount.versions);
+            let kept = report.kept.iter().map(|kept| kept.amount.versions);
             (kept.sum::<u64>(), report.expired.versions) == (2, 0)
         };
         wait_until(LONG, is_deleted, || node.cli(&["retention"]));

@@ -69,83 +69,89 @@ const BOTH: [&str; 2] = ["--pull", "--push"];
 #[needs::fuse]
 #[test]
 fn a_pull_follows_a_rollback_and_its_reversal_and_keeps_the_cells_work() {
-    let it = MirrorLab::start();
-    let good = commit_file(&it.work, "release", "good");
-    let bad = commit_file(&it.work, "release", "bad");
-    it.force(&bad);
-    it.round(&["--pull"], "ok", "");
-    it.node.write("folder", "1");
-    it.node.wait_committed();
+    let mirror_lab = MirrorLab::start();
+    let good = commit_file(&mirror_lab.work, "release", "good");
+    let bad = commit_file(&mirror_lab.work, "release", "bad");
+    mirror_lab.force(&bad);
+    mirror_lab.round(&["--pull"], "ok", "");
+    mirror_lab.node.write("folder", "1");
+    mirror_lab.node.wait_committed();
     for (commit, text) in [(&good, "good"), (&bad, "bad")] {
-        it.force(commit);
-        it.node.wait_for("release", text);
-        assert!(it.node.has("folder", "1"));
+        mirror_lab.force(commit);
+        mirror_lab.node.wait_for("release", text);
+        assert!(mirror_lab.node.has("folder", "1"));
     }
 
-    let insider = it.clone_cell("insider");
+    let insider = mirror_lab.clone_cell("insider");
     commit_file(&insider, "pushed", "1");
     git(&insider, &["push", "-q"]);
-    it.force(&good);
-    it.node.wait_for("release", "good");
-    assert!(it.node.has("folder", "1") && it.node.has("pushed", "1"));
-    assert!(!git(&it.clone_cell("later"), &["rev-list", "HEAD"]).contains(&bad));
-    fsck(&it.node.repo("cell"));
+    mirror_lab.force(&good);
+    mirror_lab.node.wait_for("release", "good");
+    assert!(mirror_lab.node.has("folder", "1") && mirror_lab.node.has("pushed", "1"));
+    assert!(!git(&mirror_lab.clone_cell("later"), &["rev-list", "HEAD"]).contains(&bad));
+    fsck(&mirror_lab.node.repo("cell"));
 }
 
 #[needs::fuse]
 #[test]
 fn a_removed_secret_stays_away_and_dropped_writes_need_a_decision() {
-    let it = MirrorLab::start();
-    let clean = commit_file(&it.work, "code", "1");
-    it.force(&commit_file(&it.work, "secret", "1"));
-    let id = it.round(&BOTH, "ok", "");
-    assert!(!it.node.try_cli(&["mirror", "accept", &id]).status.success());
-    it.force(&clean);
-    it.round(&BOTH, "ok", "");
-    assert!(!it.node.at("secret").exists());
-    it.node.write("own", "1");
-    it.wait_for_server("main:own");
-    assert!(!git(&it.server, &["log", "--name-only", "main"]).contains("secret"));
-    wait_for_mirror(&it.node, "ok", "");
+    let mirror_lab = MirrorLab::start();
+    let clean = commit_file(&mirror_lab.work, "code", "1");
+    mirror_lab.force(&commit_file(&mirror_lab.work, "secret", "1"));
+    let id = mirror_lab.round(&BOTH, "ok", "");
+    assert!(
+        !mirror_lab
+            .node
+            .try_cli(&["mirror", "accept", &id])
+            .status
+            .success()
+    );
+    mirror_lab.force(&clean);
+    mirror_lab.round(&BOTH, "ok", "");
+    assert!(!mirror_lab.node.at("secret").exists());
+    mirror_lab.node.write("own", "1");
+    mirror_lab.wait_for_server("main:own");
+    assert!(!git(&mirror_lab.server, &["log", "--name-only", "main"]).contains("secret"));
+    wait_for_mirror(&mirror_lab.node, "ok", "");
 
     // The server is restored from a backup, and gets a new commit.
-    git(&it.work, &["reset", "-q", "--hard", &clean]);
-    let restored = commit_file(&it.work, "newer", "1");
-    it.force(&restored);
-    it.round(&BOTH, "failing", &format!("cellfs mirror overrule {id}"));
-    assert_eq!(rev(&it.server, "main").as_ref(), Some(&restored));
-    it.node.cli(&["mirror", "overrule", &id]);
-    wait_for_mirror(&it.node, "ok", "");
-    assert!(rev(&it.server, "main:own").is_some() && it.node.has("newer", "1"));
+    git(&mirror_lab.work, &["reset", "-q", "--hard", &clean]);
+    let restored = commit_file(&mirror_lab.work, "newer", "1");
+    mirror_lab.force(&restored);
+    mirror_lab.round(&BOTH, "failing", &format!("cellfs mirror overrule {id}"));
+    assert_eq!(rev(&mirror_lab.server, "main").as_ref(), Some(&restored));
+    mirror_lab.node.cli(&["mirror", "overrule", &id]);
+    wait_for_mirror(&mirror_lab.node, "ok", "");
+    assert!(rev(&mirror_lab.server, "main:own").is_some() && mirror_lab.node.has("newer", "1"));
 
     // A decision applies once, and a mirror that only pushes stops as well.
-    it.force(&restored);
-    it.round(
+    mirror_lab.force(&restored);
+    mirror_lab.round(
         &["--push"],
         "failing",
         &format!("cellfs mirror accept {id}"),
     );
-    it.node.write("unsent", "1");
-    it.node.cli(&["mirror", "accept", &id]);
-    it.wait_for_server("main:unsent");
-    assert!(rev(&it.server, "main:own").is_none() && !it.node.at("own").exists());
+    mirror_lab.node.write("unsent", "1");
+    mirror_lab.node.cli(&["mirror", "accept", &id]);
+    mirror_lab.wait_for_server("main:unsent");
+    assert!(rev(&mirror_lab.server, "main:own").is_none() && !mirror_lab.node.at("own").exists());
 }
 
 #[needs::fuse]
 #[test]
 fn bad_tags_stop_neither_the_branch_nor_other_tags() {
-    let it = MirrorLab::start();
-    let first = commit_file(&it.work, "a", "1");
-    it.force(&first);
+    let mirror_lab = MirrorLab::start();
+    let first = commit_file(&mirror_lab.work, "a", "1");
+    mirror_lab.force(&first);
     let latin1 = OsStr::from_bytes(b"refs/tags/caf\xe9");
-    fs::write(it.server.join(latin1), format!("{first}\n")).expect("written");
-    let hook = it.server.join("hooks/pre-receive");
-    fs::create_dir_all(it.server.join("hooks")).expect("created");
+    fs::write(mirror_lab.server.join(latin1), format!("{first}\n")).expect("written");
+    let hook = mirror_lab.server.join("hooks/pre-receive");
+    fs::create_dir_all(mirror_lab.server.join("hooks")).expect("created");
     fs::write(&hook, "#!/bin/sh\n! grep protected\n").expect("written");
     fs::set_permissions(&hook, fs::Permissions::from_mode(0o755)).expect("executable");
-    it.round(&BOTH, "incomplete", r"refs/tags/caf\xe9");
+    mirror_lab.round(&BOTH, "incomplete", r"refs/tags/caf\xe9");
 
-    let insider = it.clone_cell("insider");
+    let insider = mirror_lab.clone_cell("insider");
     assert_eq!(git(&insider, &["tag"]), "");
     commit_file(&insider, "b", "1");
     let tags = ["HEAD:refs/tags/protected", "HEAD:refs/tags/v1"];
@@ -153,23 +159,27 @@ fn bad_tags_stop_neither_the_branch_nor_other_tags() {
         &insider,
         &[&["push", "-q", "origin", "HEAD"], &tags[..]].concat(),
     );
-    wait_for_mirror(&it.node, "incomplete", "server lacks refs/tags/protected");
-    assert!(rev(&it.server, "main:b").is_some() && rev(&it.server, "v1").is_some());
+    wait_for_mirror(
+        &mirror_lab.node,
+        "incomplete",
+        "server lacks refs/tags/protected",
+    );
+    assert!(rev(&mirror_lab.server, "main:b").is_some() && rev(&mirror_lab.server, "v1").is_some());
 }
 
 #[needs::fuse]
 #[test]
 fn a_merge_follows_the_attributes() {
-    let it = MirrorLab::start();
-    fs::create_dir(it.work.join("d")).expect("created");
-    commit_file(&it.work, "d/.gitattributes", "log merge=union\n");
-    it.force(&commit_file(&it.work, "d/log", "first\n"));
-    it.round(&["--pull"], "ok", "");
-    let insider = it.clone_cell("insider");
+    let mirror_lab = MirrorLab::start();
+    fs::create_dir(mirror_lab.work.join("d")).expect("created");
+    commit_file(&mirror_lab.work, "d/.gitattributes", "log merge=union\n");
+    mirror_lab.force(&commit_file(&mirror_lab.work, "d/log", "first\n"));
+    mirror_lab.round(&["--pull"], "ok", "");
+    let insider = mirror_lab.clone_cell("insider");
     commit_file(&insider, "d/log", "first\ncell\n");
     assert!(try_git(&insider, &["push", "-q"]).status.success());
-    it.force(&commit_file(&it.work, "d/log", "first\nserver\n"));
-    it.node.wait_for("d/log", "first\ncell\nserver\n");
+    mirror_lab.force(&commit_file(&mirror_lab.work, "d/log", "first\nserver\n"));
+    mirror_lab.node.wait_for("d/log", "first\ncell\nserver\n");
 }
 
 #[needs::fuse]
@@ -207,35 +217,35 @@ fn only_a_host_of_the_volume_works_and_all_nodes_obey_retry_after() {
 #[needs::fuse]
 #[test]
 fn a_merge_has_the_drivers_of_cellfs_and_overlooks_generated_lines() {
-    let it = MirrorLab::start();
-    commit_file(&it.work, ".gitattributes", "*.json merge=json\n");
-    it.force(&commit_file(&it.work, "c.json", r#"{"a":1,"b":1}"#));
-    it.round(&["--pull"], "ok", "");
-    fs::write(it.node.at("large"), testkit::noise(1, 5 << 20)).expect("written");
-    let insider = it.clone_cell("insider");
+    let mirror_lab = MirrorLab::start();
+    commit_file(&mirror_lab.work, ".gitattributes", "*.json merge=json\n");
+    mirror_lab.force(&commit_file(&mirror_lab.work, "c.json", r#"{"a":1,"b":1}"#));
+    mirror_lab.round(&["--pull"], "ok", "");
+    fs::write(mirror_lab.node.at("large"), testkit::noise(1, 5 << 20)).expect("written");
+    let insider = mirror_lab.clone_cell("insider");
     commit_file(&insider, "c.json", r#"{"a":1,"b":2}"#);
     git(&insider, &["push", "-q"]);
     let rules = "*.json merge=json\n*.md text\n";
-    commit_file(&it.work, ".gitattributes", rules);
-    it.force(&commit_file(&it.work, "c.json", r#"{"a":2,"b":1}"#));
-    it.node.wait_for(".gitattributes", rules);
-    it.node.wait_for("c.json", r#"{"a": 2, "b": 2}"#);
+    commit_file(&mirror_lab.work, ".gitattributes", rules);
+    mirror_lab.force(&commit_file(&mirror_lab.work, "c.json", r#"{"a":2,"b":1}"#));
+    mirror_lab.node.wait_for(".gitattributes", rules);
+    mirror_lab.node.wait_for("c.json", r#"{"a": 2, "b": 2}"#);
 }
 
 #[needs::fuse]
 #[test]
 fn a_tag_does_not_bring_a_removed_secret_back() {
-    let it = MirrorLab::start();
-    let clean = commit_file(&it.work, "code", "1");
-    it.force(&commit_file(&it.work, "secret", "1"));
-    git(&it.work, &["tag", "-am", "one", "v1"]);
-    git(&it.work, &["push", "-q", &it.url, "v1"]);
-    it.round(&BOTH, "ok", "");
+    let mirror_lab = MirrorLab::start();
+    let clean = commit_file(&mirror_lab.work, "code", "1");
+    mirror_lab.force(&commit_file(&mirror_lab.work, "secret", "1"));
+    git(&mirror_lab.work, &["tag", "-am", "one", "v1"]);
+    git(&mirror_lab.work, &["push", "-q", &mirror_lab.url, "v1"]);
+    mirror_lab.round(&BOTH, "ok", "");
     let rollback = format!("{clean}:refs/heads/main");
     git(
-        &it.work,
-        &["push", "-qf", "--atomic", &it.url, &rollback, ":v1"],
+        &mirror_lab.work,
+        &["push", "-qf", "--atomic", &mirror_lab.url, &rollback, ":v1"],
     );
-    it.round(&BOTH, "incomplete", "a forced push has dropped");
-    assert!(rev(&it.server, "v1").is_none() && !it.node.at("secret").exists());
+    mirror_lab.round(&BOTH, "incomplete", "a forced push has dropped");
+    assert!(rev(&mirror_lab.server, "v1").is_none() && !mirror_lab.node.at("secret").exists());
 }

@@ -67,21 +67,24 @@ fn locks_and_names_are_exclusive_across_nodes() {
         };
         let [first, second] = std::thread::scope(|scope| {
             [a, b]
-                .map(|it| scope.spawn(move || race(it)))
-                .map(|it| it.join().expect("it ends"))
+                .map(|node| scope.spawn(move || race(node)))
+                .map(|thread| thread.join().expect("it ends"))
         });
-        assert_eq!(first, second.map(|it| !it));
+        assert_eq!(first, second.map(|is_locked| !is_locked));
         fs::rename(path(a, "file"), path(a, "moved")).expect("renamed");
         let again = fs::rename(path(b, "file"), path(b, "other"));
-        assert_eq!(again.map_err(|it| it.kind()), Err(ErrorKind::NotFound));
+        assert_eq!(
+            again.map_err(|error| error.kind()),
+            Err(ErrorKind::NotFound)
+        );
     }
     let outside = fs::rename(a.at("db/file"), a.at("file"));
     assert_eq!(
-        outside.map_err(|it| it.kind()),
+        outside.map_err(|error| error.kind()),
         Err(ErrorKind::CrossesDevices)
     );
     assert_eq!(
-        fs::rename(a.at("db"), a.at("moved")).map_err(|it| it.kind()),
+        fs::rename(a.at("db"), a.at("moved")).map_err(|error| error.kind()),
         Err(ErrorKind::ResourceBusy)
     );
 }
@@ -93,7 +96,7 @@ fn open_connections_share_a_database_and_a_dead_program_frees_it() {
     let nodes = ordered_cell(&lab, 2);
     sqlite(&nodes[0].at("db/app.db"), "create table t(x)");
     nodes[0].cli(&["sync"]);
-    let mut sessions = [0, 1].map(|it| SqliteSession::open(&nodes[it].at("db/app.db")));
+    let mut sessions = [0, 1].map(|index| SqliteSession::open(&nodes[index].at("db/app.db")));
     for count in 1..=10 {
         let counted = sessions[count % 2]
             .ask("insert into t values(randomblob(3000)); select count(*) from t");
@@ -118,12 +121,12 @@ fn a_replaced_holder_sets_its_changes_aside() {
     let b = &nodes[1];
     a.write("db/file", "accepted");
     let held = lock(&a.at("db/file"));
-    nodes[1..].iter().for_each(|it| it.signal(Signal::STOP));
+    nodes[1..].iter().for_each(|node| node.signal(Signal::STOP));
     held.write_all_at(b"unaccepted", 0).expect("written");
     a.write("plain", "other paths stay writable");
     assert!(held.sync_all().is_err());
     assert_eq!(
-        fs::create_dir(a.at("db/new")).map_err(|it| it.kind()),
+        fs::create_dir(a.at("db/new")).map_err(|error| error.kind()),
         Err(ErrorKind::ReadOnlyFilesystem)
     );
     assert_eq!(
@@ -131,7 +134,7 @@ fn a_replaced_holder_sets_its_changes_aside() {
         Err(Errno::NOLCK)
     );
     a.signal(Signal::STOP);
-    nodes[1..].iter().for_each(|it| it.signal(Signal::CONT));
+    nodes[1..].iter().for_each(|node| node.signal(Signal::CONT));
     wait_until(
         SOON,
         || fs::write(b.at("db/file"), "successor").is_ok(),

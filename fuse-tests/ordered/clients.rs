@@ -60,9 +60,11 @@ impl WorkloadClient {
 
     fn records(&self) -> Vec<Value> {
         let text = std::fs::read_to_string(&self.log).unwrap_or_default();
-        let whole = text.split_inclusive('\n').filter(|it| it.ends_with('\n'));
+        let whole = text
+            .split_inclusive('\n')
+            .filter(|line| line.ends_with('\n'));
         whole
-            .map(|it| serde_json::from_str(it).expect("JSON"))
+            .map(|line| serde_json::from_str(line).expect("JSON"))
             .collect()
     }
 
@@ -72,7 +74,7 @@ impl WorkloadClient {
             let changes = self.requests().into_iter().filter(|request| {
                 request.has_succeeded() && request.kind != super::history::RequestKind::Read
             });
-            return changes.map(|it| it.value).collect();
+            return changes.map(|change| change.value).collect();
         }
         let value = |record: Value| {
             assert!(

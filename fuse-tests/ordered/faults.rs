@@ -185,7 +185,7 @@ impl FaultyCell {
             let stored = match workload {
                 "counter" => {
                     let count: u64 = node.read("counter/counter").parse().expect("a number");
-                    (1..=count).map(|it| format!("{it}\n")).collect()
+                    (1..=count).map(|number| format!("{number}\n")).collect()
                 }
                 "git" => {
                     git::git(&directory, &["fsck", "--no-dangling"]);
@@ -266,7 +266,9 @@ fn workloads_lose_nothing_under_faults() {
     let mut cell = FaultyCell::start(testkit::read_seed("CELLFS_TEST_ORDERED_SEED"), duration);
     let running = RunFile::create(&cell.lab);
     let start = |node| {
-        WORKLOADS.map(|it| WorkloadClient::start(&cell.lab, &cell.net, node, it, "registers"))
+        WORKLOADS.map(|workload| {
+            WorkloadClient::start(&cell.lab, &cell.net, node, workload, "registers")
+        })
     };
     let mut clients = Vec::from_iter(cell.nodes.iter().flat_map(start));
     wait_for_progress(&clients);
@@ -293,7 +295,7 @@ fn workloads_lose_nothing_under_faults() {
         let log = node.log();
         // A full disk can cut an append short, and the next start reports the rest.
         let log = log.replace("ignoring the damaged end of a file", "");
-        let is_alarming = |it: &&str| it.contains("panicked") || it.contains("damaged");
+        let is_alarming = |line: &&str| line.contains("panicked") || line.contains("damaged");
         assert_eq!(log.lines().find(is_alarming), None);
     }
 }
@@ -323,10 +325,12 @@ fn the_checker_rejects_the_level_leader_during_a_partition() {
     let is_rejected = || {
         let latest = clients
             .iter()
-            .map(|it| it.requests().last().map_or(0, |it| it.key))
+            .map(|client| client.requests().last().map_or(0, |request| request.key))
             .min();
         find_violation(&Vec::from_iter(
-            history().into_iter().filter(|it| Some(it.key) < latest),
+            history()
+                .into_iter()
+                .filter(|request| Some(request.key) < latest),
         ))
         .is_some()
     };

@@ -70,7 +70,7 @@ impl Model for RegisterModel {
 /// Returns the requests to the first register whose history is not linearizable.
 pub(super) fn find_violation(history: &[RegisterRequest]) -> Option<Vec<RegisterRequest>> {
     let mut registers = BTreeMap::<u64, Vec<RegisterRequest>>::new();
-    for request in history.iter().filter(|it| !it.is_void()) {
+    for request in history.iter().filter(|request| !request.is_void()) {
         registers
             .entry(request.key)
             .or_default()
@@ -95,11 +95,11 @@ pub(super) fn find_violation(history: &[RegisterRequest]) -> Option<Vec<Register
         // Each request without an outcome doubles the search. Those whose value nobody has read can come last.
         let is_read = |value: &String| {
             all.iter()
-                .any(|it| it.kind == RequestKind::Read && it.value == *value)
+                .any(|request| request.kind == RequestKind::Read && request.value == *value)
         };
         let mut likely = all
             .iter()
-            .filter(|it| it.has_outcome() || is_read(&it.value));
+            .filter(|request| request.has_outcome() || is_read(&request.value));
         !is_linearizable(&mut likely) && !is_linearizable(&mut all.iter())
     })
 }

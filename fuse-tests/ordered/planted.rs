@@ -77,7 +77,7 @@ fn simulate(seed: u64, mistake: Option<Mistake>) -> Vec<RegisterRequest> {
             });
             *fence = voters.state().fence;
             if mistake != Some(Mistake::NewHolderKeepsItsOldContent) {
-                *content = state.accepted.first().map(|it| it.dot.seq.to_string());
+                *content = state.accepted.first().map(|head| head.dot.seq.to_string());
             }
             continue;
         }

@@ -28,8 +28,8 @@ fn a_lock_holds_when_another_node_changes_the_file_and_across_a_restart() {
 fn read_versions(node: &RunningNode) -> Vec<String> {
     let names = std::fs::read_dir(node.dir())
         .expect("read")
-        .map(|it| it.expect("read").file_name());
-    let mut names = Vec::from_iter(names.map(|it| it.into_string().expect("text")));
+        .map(|entry| entry.expect("read").file_name());
+    let mut names = Vec::from_iter(names.map(|name| name.into_string().expect("text")));
     names.retain(|name| name.ends_with(".db"));
     let scratch = tempfile::tempdir().expect("a directory");
     // Opening a database in the folder would recover it, and so change what the next node shows.
@@ -177,8 +177,8 @@ fn two_logs_of_one_database_get_a_database_each() {
         node.wait_committed();
         node.stop()
     };
-    let stopped = Vec::from_iter(stopped.into_iter().map(|it| write_alone(it.start())));
-    let nodes = Vec::from_iter(stopped.into_iter().map(|it| it.start()));
+    let stopped = Vec::from_iter(stopped.into_iter().map(|node| write_alone(node.start())));
+    let nodes = Vec::from_iter(stopped.into_iter().map(|node| node.start()));
     wait_converged(&[&nodes[0], &nodes[1]], "cell", SOON);
     for node in &nodes {
         assert_eq!(read_versions(node), ["n1", "n2"]);

@@ -76,7 +76,7 @@ fn a_lost_majority_refuses_changes_until_it_is_recovered() {
     assert_eq!(last.read("db/file"), "accepted");
     last.write("db/file", "recovered");
 
-    let returned = Vec::from_iter(lost.into_iter().map(|it| it.start()));
+    let returned = Vec::from_iter(lost.into_iter().map(|node| node.start()));
     for node in &returned {
         let health = || format!("{:?}", node.try_cli(&["status", "--check", "--json"]));
         wait_until(SOON, || health().contains("not-a-member"), health);
@@ -94,9 +94,12 @@ fn voters_keep_large_files_whatever_their_rules_say() {
     let lab = TestCluster::new();
     let first = lab.first("n1");
     let ticket = first.invite(2);
-    let mut nodes = Vec::from(
-        ["n2", "n3"].map(|it| lab.node(it).join(&ticket).args(["--keep", "none"]).start()),
-    );
+    let mut nodes = Vec::from(["n2", "n3"].map(|name| {
+        lab.node(name)
+            .join(&ticket)
+            .args(["--keep", "none"])
+            .start()
+    }));
     nodes.push(first);
     wait_connected(&nodes);
     order(&nodes[2], "db", &[]);

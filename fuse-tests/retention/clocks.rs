@@ -43,7 +43,7 @@ fn restore<'a>(path: &'a str, when: &'a str) -> [&'a str; 6] {
 
 fn clock_warnings(node: &RunningNode) -> String {
     let all = node.status().warnings.into_iter();
-    all.filter(|it| it.contains("clock")).collect()
+    all.filter(|warning| warning.contains("clock")).collect()
 }
 
 #[needs::fuse]
@@ -107,13 +107,14 @@ fn node_keeps_what_others_have_cut_too_early_until_its_own_period_ends() {
     wait_until(SOON, || a.log().contains("pruned"), || a.log());
     gc(&a);
 
-    assert!(volume_log(&a).iter().any(|it| it.id == first));
-    assert!(file_log(&a, "notes").iter().any(|it| it.id == first));
+    assert!(volume_log(&a).iter().any(|entry| entry.id == first));
+    assert!(file_log(&a, "notes").iter().any(|entry| entry.id == first));
     for when in [&first, &then] {
         assert_eq!(a.read(&format!(".cellfs/at/{when}/notes")), "first version");
     }
     git::fsck(&a.repo("cell"));
-    let [ours, theirs] = [&a, &b].map(|it| git(&clone(&lab, it, it.name()), &["rev-list", "HEAD"]));
+    let [ours, theirs] =
+        [&a, &b].map(|node| git(&clone(&lab, node, node.name()), &["rev-list", "HEAD"]));
     assert_eq!(ours, theirs);
 
     // A purge on another node cannot list the old password.
@@ -122,7 +123,7 @@ fn node_keeps_what_others_have_cut_too_early_until_its_own_period_ends() {
         let listing = node.cli(&["purge", "--json"]);
         let report: PurgeReport = serde_json::from_str(&listing).expect("JSON");
         let mut nodes = report.purges.iter().flat_map(|purge| &purge.nodes);
-        nodes.all(|it| it.state == "done")
+        nodes.all(|node| node.state == "done")
     };
     b.try_cli(&purge);
     let is_told = || {
@@ -175,7 +176,7 @@ fn times_stay_right_after_a_commit_from_the_future() {
     );
     for node in [&a, &b] {
         let log = [volume_log(node), file_log(node, "note")].concat();
-        let is_recent = |it: &LogEntry| (0..600).contains(&(now_s() - it.time));
+        let is_recent = |entry: &LogEntry| (0..600).contains(&(now_s() - entry.time));
         assert!(log.iter().all(is_recent), "{log:?}");
         let path = format!(".cellfs/at/{then}/config");
         assert_eq!(node.read(&path), "second password");

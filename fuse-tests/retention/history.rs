@@ -193,7 +193,7 @@ fn new_clones_work_after_a_cut_and_an_old_clone_is_told_what_to_do() {
         git(&four, &["show", "origin/side:deleted"]),
         "first version"
     );
-    let [ours, theirs] = [&four, &old].map(|it| git(it, &["rev-list", "origin/rescued"]));
+    let [ours, theirs] = [&four, &old].map(|clone| git(clone, &["rev-list", "origin/rescued"]));
     assert_eq!(ours, theirs);
     [&a, &b, &c]
         .iter()
@@ -276,7 +276,7 @@ fn node_that_returns_after_a_cut_keeps_its_edits_and_revives_nothing() {
     for dir in [a.dir(), b.dir(), &early, &clone(&lab, &b, "late")] {
         let files = fs::read_dir(dir).expect("listed").flatten();
         let texts: String = files
-            .filter_map(|it| fs::read_to_string(it.path()).ok())
+            .filter_map(|file| fs::read_to_string(file.path()).ok())
             .collect();
         assert!(
             texts.contains("one\n") && texts.contains("five\n") && !texts.contains("deleted"),

@@ -39,7 +39,7 @@ fn has_secret(bytes: &[u8]) -> bool {
     let is_in = |bytes: &[u8]| {
         bytes
             .windows(SECRET.len())
-            .any(|it| it == SECRET.as_bytes())
+            .any(|window| window == SECRET.as_bytes())
     };
     let is_header =
         |at: &usize| bytes[*at] == 0x78 && (0x7800 + u16::from(bytes[at + 1])) % 31 == 0;
@@ -57,10 +57,12 @@ fn has_secret(bytes: &[u8]) -> bool {
 fn files_with_secret(path: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(path).into_iter().flatten().flatten();
     let mut found: Vec<_> = entries
-        .flat_map(|it| files_with_secret(&it.path()))
+        .flat_map(|entry| files_with_secret(&entry.path()))
         .collect();
     // The hooks are links to the program.
-    let is_file = path.symlink_metadata().is_ok_and(|it| it.is_file());
+    let is_file = path
+        .symlink_metadata()
+        .is_ok_and(|metadata| metadata.is_file());
     if is_file && fs::read(path).is_ok_and(|bytes| has_secret(&bytes)) {
         found.push(path.to_owned());
     }
@@ -198,7 +200,10 @@ fn purge_of_earlier_versions_keeps_the_file_and_other_files() {
     assert_eq!(purge(&a, &["config", "--at", &log[2].id, "--yes"]).total, 1);
     assert_purged(&b);
     assert!(stores(&b, "third") && b.has("config", "current"));
-    let purged: Vec<bool> = file_log(&b, "config").iter().map(|it| it.purged).collect();
+    let purged: Vec<bool> = file_log(&b, "config")
+        .iter()
+        .map(|entry| entry.purged)
+        .collect();
     assert_eq!(purged, [false, false, true, false]);
     let (code, message) = failure(
         &b,

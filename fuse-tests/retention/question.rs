@@ -59,19 +59,19 @@ fn terminal_is_asked_before_versions_expire_and_a_script_is_told() {
     assert_goes_ahead(&node, "--keep-within 1d");
 
     assert_asks(&node, "--keep-daily 7 --json", "y\n", loss, 0);
-    assert_eq!(policy().map(|it| it.keep_daily), Some(7));
+    assert_eq!(policy().map(|policy| policy.keep_daily), Some(7));
     // The version has expired already.
     assert_goes_ahead(&node, "--keep-daily 6");
     assert_goes_ahead(&node, "--keep-all");
     assert_goes_ahead(&node, "--keep-daily 5 --yes");
-    assert_eq!(policy().map(|it| it.keep_daily), Some(5));
+    assert_eq!(policy().map(|policy| policy.keep_daily), Some(5));
 
     node.cli(&["retention", "--keep-all"]);
     commit(&node, "other.bin", fresh_noise(7000));
     commit(&node, "other.bin", fresh_noise(8000));
     let printed = node.cli(&["retention", "--keep-daily", "4"]);
     assert!(printed.contains("previous policy kept"), "{printed}");
-    assert_eq!(policy().map(|it| it.keep_daily), Some(4));
+    assert_eq!(policy().map(|policy| policy.keep_daily), Some(4));
     let help = node.cli(&["retention", "--help"]);
     assert!(help.contains("omitted flags keep nothing"), "{help}");
 }
@@ -93,7 +93,7 @@ fn terminal_is_asked_before_commits_or_snapshots_expire() {
         gc(&node);
         retention(&node, &[])
             .history
-            .is_some_and(|it| it.complete_from.is_some())
+            .is_some_and(|history| history.complete_from.is_some())
     };
     wait_until(SOON, is_cut, || node.cli(&["gc"]));
     assert_goes_ahead(&node, daily);

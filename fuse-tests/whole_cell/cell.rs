@@ -59,7 +59,7 @@ pub(super) struct Reply {
 impl From<Output> for Reply {
     fn from(output: Output) -> Self {
         Self {
-            code: output.status.code().filter(|it| *it != 128 + 9),
+            code: output.status.code().filter(|code| *code != 128 + 9),
             stdout: output.stdout,
             stderr: output.stderr,
         }
@@ -164,7 +164,7 @@ impl Cell {
             Some(_) => TestNetwork::bare(MACHINES + 1, false),
             None => TestNetwork::bridge(MACHINES + 1),
         };
-        let relay = link.map(|it| LinkRelay::start(&net, MACHINES + 1, it));
+        let relay = link.map(|link| LinkRelay::start(&net, MACHINES + 1, link));
         let lab = TestCluster::with_timeout(Duration::from_secs(1800));
         let machine = |node| Machine {
             setup: net.node(&lab, node).args(["--plain-http"]),
@@ -176,7 +176,9 @@ impl Cell {
         };
         let mut cell = Self {
             ledger: Ledger::new(),
-            machines: (1..=MACHINES).map(|it| (it, machine(it))).collect(),
+            machines: (1..=MACHINES)
+                .map(|number| (number, machine(number)))
+                .collect(),
             mirror: None,
             days_passed: 0,
             has_layout: false,
@@ -223,14 +225,16 @@ impl Cell {
 
     pub(super) fn running(&self) -> Vec<Node> {
         let members = self.members().into_iter();
-        members.filter(|it| self.is_running(*it)).collect()
+        members.filter(|member| self.is_running(*member)).collect()
     }
 
     /// Returns the running members on the node's side of the network cut, with the node itself.
     pub(super) fn reachable_from(&self, node: Node) -> Vec<Node> {
-        let side = |it: Node| self.machines[&it].is_cut_off;
+        let side = |member: Node| self.machines[&member].is_cut_off;
         let running = self.running().into_iter();
-        running.filter(|it| side(*it) == side(node)).collect()
+        running
+            .filter(|member| side(*member) == side(node))
+            .collect()
     }
 
     pub(super) fn apply_expiry(&mut self) {
@@ -240,7 +244,7 @@ impl Cell {
 
     /// Makes the network follow [`Machine::is_cut_off`]. Both sides reach the mirror's server.
     pub(super) fn apply_network_cut(&self) {
-        let side = |it: Node| self.machines.get(&it).map(|it| it.is_cut_off);
+        let side = |member: Node| self.machines.get(&member).map(|machine| machine.is_cut_off);
         let is_cut = |a: Node, b| {
             let is_far = self.is_chain && a.abs_diff(b) > 1;
             side(a).zip(side(b)).is_some_and(|(a, b)| is_far || a != b)
@@ -373,15 +377,15 @@ impl Cell {
     pub(super) fn status(&self, node: Node) -> (Value, Value) {
         let status = self.run(node, &["status", "--json"]).json();
         let mut volumes = items(&status["volumes"]).iter();
-        let volume = volumes.find(|it| it["name"] == "cell").cloned();
+        let volume = volumes.find(|volume| volume["name"] == "cell").cloned();
         (status, volume.unwrap_or_default())
     }
 
     /// Returns the names of the peers that a node shows in one of the given states.
     pub(super) fn list_peers(status: &Value, states: &[&str]) -> BTreeSet<String> {
         let peers = items(&status["peers"]).iter();
-        let peers = peers.filter(|peer| states.iter().any(|it| peer["state"] == *it));
-        let names = peers.filter_map(|it| it["name"].as_str());
+        let peers = peers.filter(|peer| states.iter().any(|state| peer["state"] == *state));
+        let names = peers.filter_map(|peer| peer["name"].as_str());
         names.map(str::to_owned).collect()
     }
 
@@ -397,7 +401,7 @@ impl Cell {
         }
         let heads = items(&volume["heads"])
             .iter()
-            .filter_map(|it| it["id"].as_str());
+            .filter_map(|head| head["id"].as_str());
         self.heads.extend(heads.map(str::to_owned));
         Ok(())
     }
@@ -428,14 +432,14 @@ impl Cell {
         let mut pending = vec![String::new()];
         while let Some(directory) = pending.pop() {
             let entries = fs::read_dir(top.join(&directory)).into_iter().flatten();
-            for name in entries.flatten().map(|it| it.file_name()) {
+            for name in entries.flatten().map(|entry| entry.file_name()) {
                 let path = format!("{directory}{}", name.to_string_lossy());
                 match fs::metadata(top.join(&path)) {
                     _ if path.starts_with('.') => {}
-                    Ok(it) if it.is_dir() => pending.push(format!("{path}/")),
-                    Ok(it) => {
-                        let content = self.ledger.contents.find_by_length(it.len());
-                        listing.extend(content.map(|it| (path, it)));
+                    Ok(metadata) if metadata.is_dir() => pending.push(format!("{path}/")),
+                    Ok(metadata) => {
+                        let content = self.ledger.contents.find_by_length(metadata.len());
+                        listing.extend(content.map(|content| (path, content)));
                     }
                     Err(_) => {}
                 }
@@ -451,7 +455,9 @@ impl Cell {
     /// Lists each commit of the node's log with its files, newest first.
     pub(super) fn list_history(&self, node: Node) -> Vec<(String, Listing)> {
         let log = self.run(node, &["log", "--json", "-n", "1000"]).json();
-        let ids = items(&log["log"]).iter().filter_map(|it| it["id"].as_str());
+        let ids = items(&log["log"])
+            .iter()
+            .filter_map(|entry| entry["id"].as_str());
         ids.map(|id| self.list_commit(node, id)).collect()
     }
 
@@ -477,7 +483,7 @@ impl Drop for Cell {
         for process in self
             .machines
             .values_mut()
-            .filter_map(|it| it.process.take())
+            .filter_map(|machine| machine.process.take())
         {
             process.kill();
         }

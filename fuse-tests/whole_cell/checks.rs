@@ -36,13 +36,14 @@ pub(super) fn find_missing(
     copies: usize,
 ) -> Option<ContentId> {
     let all = &cell.ledger.contents;
-    let (large, small): (Vec<ContentId>, _) = contents.iter().partition(|it| all.is_large(**it));
+    let (large, small): (Vec<ContentId>, _) =
+        contents.iter().partition(|content| all.is_large(**content));
     for (mut missing, time) in [(large, RESCAN_TIME), (small, PACKING_TIME)] {
         let mut look = || {
             if !missing.is_empty() {
                 let scans: Vec<_> = nodes.iter().map(|node| cell.scan(*node)).collect();
-                let count = |id| scans.iter().filter(|it| it.has_all_of(id, all)).count();
-                missing.retain(|it: &ContentId| count(*it) < copies);
+                let count = |id| scans.iter().filter(|scan| scan.has_all_of(id, all)).count();
+                missing.retain(|content: &ContentId| count(*content) < copies);
             }
             missing.is_empty()
         };
@@ -56,12 +57,18 @@ pub(super) fn find_missing(
 
 /// Checks that the disks of `nodes` have everything that the cell owes. `kind` begins the violation.
 pub(super) fn check_disks(cell: &Cell, nodes: &[Node], kind: &str, said: &str) -> StepResult {
-    let shared = || cell.ledger.kept().filter(|it| it.place != Place::Local);
-    let contents: Vec<_> = shared().map(|it| it.content).collect();
+    let shared = || {
+        cell.ledger
+            .kept()
+            .filter(|version| version.place != Place::Local)
+    };
+    let contents: Vec<_> = shared().map(|version| version.content).collect();
     let Some(missing) = find_missing(cell, &contents, nodes, 1) else {
         return Ok(());
     };
-    let version = shared().find(|it| it.content == missing).expect("listed");
+    let version = shared()
+        .find(|version| version.content == missing)
+        .expect("listed");
     violate(
         &format!("{kind} {}", cell.ledger.classify(version)),
         format!("{} is on no disk of {nodes:?}. {said}", describe(version)),
@@ -71,8 +78,11 @@ pub(super) fn check_disks(cell: &Cell, nodes: &[Node], kind: &str, said: &str) -
 /// Checks property 3 if the node shows all purges as done. Returns whether it does.
 pub(super) fn check_purges(cell: &Cell, node: Node) -> StepResult<bool> {
     let purges = cell.ledger.purges.iter();
-    let purges = purges.filter(|it| it.known_by.contains(&node));
-    let purged: Vec<_> = purges.flat_map(|it| &it.must_vanish).copied().collect();
+    let purges = purges.filter(|purge| purge.known_by.contains(&node));
+    let purged: Vec<_> = purges
+        .flat_map(|purge| &purge.must_vanish)
+        .copied()
+        .collect();
     if purged.is_empty() {
         return Ok(true);
     }
@@ -80,9 +90,9 @@ pub(super) fn check_purges(cell: &Cell, node: Node) -> StepResult<bool> {
     let states = || {
         items(&report["purges"])
             .iter()
-            .flat_map(|it| items(&it["nodes"]))
+            .flat_map(|purge| items(&purge["nodes"]))
     };
-    if states().next().is_none() || states().any(|it| it["state"] != "done") {
+    if states().next().is_none() || states().any(|node| node["state"] != "done") {
         return Ok(false);
     }
     for member in cell.members() {
@@ -94,12 +104,16 @@ pub(super) fn check_purges(cell: &Cell, node: Node) -> StepResult<bool> {
         let time = cell.mirror.as_ref().map_or(Duration::ZERO, |_| PATIENCE);
         let is_clean = eventually(time, || {
             let scan = cell.scan(member);
-            found = purged.iter().copied().find(|it| scan.has_part_of(*it));
+            found = purged
+                .iter()
+                .copied()
+                .find(|content| scan.has_part_of(*content));
             found.is_none()
         });
         if let (false, Some(content)) = (is_clean, found) {
             let mut versions = cell.ledger.versions.iter();
-            let includes = |it: &&Version| cell.ledger.contents.includes(it.content, content);
+            let includes =
+                |version: &&Version| cell.ledger.contents.includes(version.content, content);
             let latest = versions.rfind(includes).expect("a version");
             let kind = match latest.place {
                 Place::Object(_) => "purged content stays in an object",
@@ -116,11 +130,15 @@ pub(super) fn check_purges(cell: &Cell, node: Node) -> StepResult<bool> {
 
 /// Checks that no node has the content of another node's local file.
 fn check_local_files(cell: &Cell) -> StepResult {
-    let local = || cell.ledger.kept().filter(|it| it.place == Place::Local);
+    let local = || {
+        cell.ledger
+            .kept()
+            .filter(|version| version.place == Place::Local)
+    };
     for node in cell.members() {
-        let mut foreign = local().filter(|it| it.author != node).peekable();
+        let mut foreign = local().filter(|version| version.author != node).peekable();
         let scan = foreign.peek().map(|_| cell.scan(node)).unwrap_or_default();
-        if let Some(version) = foreign.find(|it| scan.has_part_of(it.content)) {
+        if let Some(version) = foreign.find(|version| scan.has_part_of(version.content)) {
             let evidence = format!("n{node} has {}", describe(version));
             return violate("a local file reached another node", evidence);
         }
@@ -143,7 +161,7 @@ fn check_jobs(cell: &Cell, node: Node) -> StepResult {
     let runs = |name: &&str| {
         items(jobs)
             .iter()
-            .any(|it| it["name"] == *name && it["panics"] == 0)
+            .any(|job| job["name"] == *name && job["panics"] == 0)
     };
     match names.into_iter().find(|name| !runs(name)) {
         Some(name) => violate(
@@ -158,30 +176,34 @@ fn check_jobs(cell: &Cell, node: Node) -> StepResult {
 fn read_agreement(cell: &Cell, node: Node) -> Option<Value> {
     let (status, volume) = cell.status(node);
     let connected = Cell::list_peers(&status, &["connected"]);
-    let is_connected = |it: &Node| *it == node || connected.contains(&name_of(*it));
+    let is_connected = |member: &Node| *member == node || connected.contains(&name_of(*member));
     let is_idle = volume["dirty"] == 0 && volume["behind"] == 0;
     if !is_idle || !cell.members().iter().all(is_connected) {
         return None;
     }
     let mut agreement = vec![volume["view"].clone()];
     let mut versions = cell.ledger.versions.iter();
-    if versions.any(|it| matches!(it.place, Place::Object(_))) {
+    if versions.any(|version| matches!(version.place, Place::Object(_))) {
         let list = cell.run(node, &["object", "list", "--json"]).json();
-        agreement.extend(items(&list["objects"]).iter().map(|it| it["id"].clone()));
+        agreement.extend(
+            items(&list["objects"])
+                .iter()
+                .map(|object| object["id"].clone()),
+        );
     }
     Some(agreement.into())
 }
 
 /// Heals the network, starts all members, waits until they agree, and checks the disks.
 pub(super) fn settle(cell: &mut Cell) -> StepResult {
-    if cell.machines.values().any(|it| it.is_cut_off) {
+    if cell.machines.values().any(|machine| machine.is_cut_off) {
         cell.machines
             .values_mut()
-            .for_each(|it| it.is_cut_off = false);
+            .for_each(|machine| machine.is_cut_off = false);
         cell.net.heal();
     }
     let members = cell.members();
-    members.iter().try_for_each(|it| cell.start(*it))?;
+    members.iter().try_for_each(|member| cell.start(*member))?;
     let mut policy = None;
     let agrees = eventually(2 * SOON, || {
         let Some(first) = read_agreement(cell, members[0]) else {
@@ -189,10 +211,10 @@ pub(super) fn settle(cell: &mut Cell) -> StepResult {
         };
         // The first node is asked again at the end, because one round is no snapshot.
         let mut others = members.iter().rev();
-        others.all(|it| read_agreement(cell, *it).as_ref() == Some(&first)) && {
+        others.all(|other| read_agreement(cell, *other).as_ref() == Some(&first)) && {
             policy = read_policy(cell, members[0]);
             let mut others = members[1..].iter();
-            policy.is_some() && others.all(|it| read_policy(cell, *it) == policy)
+            policy.is_some() && others.all(|other| read_policy(cell, *other) == policy)
         }
     });
     let Some(policy) = policy.filter(|_| agrees) else {
@@ -202,15 +224,17 @@ pub(super) fn settle(cell: &mut Cell) -> StepResult {
         let evidence = statuses.collect::<Vec<_>>().join("\n");
         return violate("the nodes do not converge", evidence);
     };
-    members.iter().try_for_each(|it| check_jobs(cell, *it))?;
+    members
+        .iter()
+        .try_for_each(|member| check_jobs(cell, *member))?;
     cell.ledger.settle(policy);
     cell.has_new_number = false;
     resolve_doubts(cell);
     // A later policy or purge may end a duty, so losses are not left to the end of the sequence.
     check_disks(cell, &members, "the cell lost", "")?;
     // Reading a large file or an object would make a further copy.
-    check_readable(cell, |it| {
-        matches!(it.place, Place::Folder(_)) && !cell.ledger.travels_apart(it)
+    check_readable(cell, |version| {
+        matches!(version.place, Place::Folder(_)) && !cell.ledger.travels_apart(version)
     })?;
     check_local_files(cell)?;
     check_purges(cell, members[0]).map(drop)
@@ -218,7 +242,7 @@ pub(super) fn settle(cell: &mut Cell) -> StepResult {
 
 /// Renews the duty for each doubtful version that a member can read from its own disk.
 fn resolve_doubts(cell: &mut Cell) {
-    let is_doubtful = |it: &Version| it.duty == Duty::Doubtful;
+    let is_doubtful = |version: &Version| version.duty == Duty::Doubtful;
     for node in cell.members() {
         if !cell.ledger.versions.iter().any(is_doubtful) {
             return;
@@ -256,8 +280,8 @@ impl Reader {
     fn locate(&mut self, cell: &Cell, version: &Version, path: &str) -> Option<String> {
         let find = |listing: &Listing| {
             let mut files = listing.iter();
-            let found = files.find(|it| is_below(it.0, path) && *it.1 == version.content);
-            found.map(|it| it.0.clone())
+            let found = files.find(|file| is_below(file.0, path) && *file.1 == version.content);
+            found.map(|file| file.0.clone())
         };
         if !version.is_replaced {
             return find(&cell.list_folder(self.node));
@@ -334,13 +358,13 @@ impl Reader {
 fn check_readable(cell: &Cell, is_selected: impl Fn(&Version) -> bool) -> StepResult {
     let members = cell.members();
     let mut readers: Vec<_> = members.iter().map(|member| Reader::new(*member)).collect();
-    for version in cell.ledger.kept().filter(|it| is_selected(it)) {
+    for version in cell.ledger.kept().filter(|version| is_selected(version)) {
         // One member reads each version, and the members take turns. Only some have a restricted one.
         let turn = members[version.content % members.len()];
-        let may_read = |it: &&mut Reader| match version.place {
-            Place::Local => it.node == version.author,
+        let may_read = |reader: &&mut Reader| match version.place {
+            Place::Local => reader.node == version.author,
             Place::Restricted(_) => true,
-            _ => it.node == turn,
+            _ => reader.node == turn,
         };
         let mut error = String::new();
         let is_read = eventually(READ_TIME, || {
@@ -362,12 +386,12 @@ fn check_readable(cell: &Cell, is_selected: impl Fn(&Version) -> bool) -> StepRe
 /// Checks that objects spread as large files do: without a layout, to every node that keeps any.
 fn check_objects_spread(cell: &Cell) -> StepResult {
     let mut keepers = cell.members();
-    keepers.retain(|it| cell.machines[it].keep != "none" && !cell.has_layout);
+    keepers.retain(|keeper| cell.machines[keeper].keep != "none" && !cell.has_layout);
     let objects = cell
         .ledger
         .kept()
-        .filter(|it| matches!(it.place, Place::Object(_)));
-    let objects: Vec<_> = objects.map(|it| it.content).collect();
+        .filter(|version| matches!(version.place, Place::Object(_)));
+    let objects: Vec<_> = objects.map(|version| version.content).collect();
     let mut missing = None;
     eventually(SOON, || {
         missing = find_missing(cell, &objects, &keepers, keepers.len());
@@ -384,8 +408,10 @@ fn check_stopped_nodes(cell: &mut Cell) -> StepResult {
     for node in cell.members() {
         cell.stop(node)?;
         let volumes = std::fs::read_dir(cell.state(node).join("volumes")).expect("volumes");
-        let volumes = volumes.flatten().filter(|it| it.file_name() != ".uploads");
-        for repository in volumes.map(|it| it.path().join("git")) {
+        let volumes = volumes
+            .flatten()
+            .filter(|entry| entry.file_name() != ".uploads");
+        for repository in volumes.map(|entry| entry.path().join("git")) {
             if let Err(panic) = catch_unwind(|| git::fsck(&repository)) {
                 let said = panic.downcast_ref::<String>().cloned();
                 return violate("git fsck fails", said.unwrap_or_default());

@@ -46,7 +46,10 @@ impl Contents {
 
     /// Returns whether `id` contains the markers of `other`.
     pub(super) fn includes(&self, id: ContentId, other: ContentId) -> bool {
-        id == other || self.0[id].base.is_some_and(|it| self.includes(it, other))
+        id == other
+            || self.0[id]
+                .base
+                .is_some_and(|base| self.includes(base, other))
     }
 
     pub(super) fn length(&self, id: ContentId) -> usize {
@@ -65,7 +68,10 @@ impl Contents {
     pub(super) fn bytes(&self, id: ContentId) -> Vec<u8> {
         let marker = |piece: usize| format!("{MARKER_PREFIX}{id}-{piece}-");
         if !self.is_large(id) {
-            let mut bytes = self.0[id].base.map(|it| self.bytes(it)).unwrap_or_default();
+            let mut bytes = self.0[id]
+                .base
+                .map(|base| self.bytes(base))
+                .unwrap_or_default();
             bytes.extend(marker(0).bytes());
             bytes.resize(self.length(id) - 1, b'.');
             bytes.push(b'\n');

@@ -32,7 +32,7 @@ impl DiskScan {
             .expect("sh starts");
         let mut scan = Self::default();
         for line in String::from_utf8_lossy(&output.stdout).lines() {
-            let mut numbers = line.split('-').filter_map(|it| it.parse().ok());
+            let mut numbers = line.split('-').filter_map(|number| number.parse().ok());
             if let (Some(content), Some(piece)) = (numbers.next(), numbers.next()) {
                 scan.0.entry(content).or_default().insert(piece);
             }

@@ -80,12 +80,12 @@ fn fill_in(template: &str, variables: &[(&str, String)], rng: &mut Rng) -> Strin
     };
     let kind = STEP_KINDS
         .iter()
-        .find(|it| it.name == name)
+        .find(|kind| kind.name == name)
         .expect("a step");
     let mut text = name.to_owned();
     for parameter in kind.parameters {
         let word = words.next().unwrap_or("?");
-        let value = match variables.iter().find(|it| it.0 == word) {
+        let value = match variables.iter().find(|variable| variable.0 == word) {
             Some((_, value)) => value.clone(),
             None if word == "?" => rng.choice(parameter.values()).expect("a value"),
             None => word.to_owned(),
@@ -133,10 +133,13 @@ pub(super) fn generate_motif(index: usize) -> Vec<Step> {
 
 pub(super) fn generate(seed: u64) -> Vec<Step> {
     let rng = &mut Rng::with_seed(seed);
-    let mut features: BTreeSet<_> = STEP_KINDS.iter().map(|it| it.feature).collect();
-    features.retain(|it| *it == "files" || rng.u8(..3) == 0);
+    let mut features: BTreeSet<_> = STEP_KINDS.iter().map(|kind| kind.feature).collect();
+    features.retain(|feature| *feature == "files" || rng.u8(..3) == 0);
     let mut names = Vec::new();
-    for kind in STEP_KINDS.iter().filter(|it| features.contains(it.feature)) {
+    for kind in STEP_KINDS
+        .iter()
+        .filter(|kind| features.contains(kind.feature))
+    {
         // Most steps need files to work on.
         names.extend(vec![kind.name; if kind.name == "write" { 4 } else { 1 }]);
     }
@@ -157,8 +160,8 @@ pub(super) fn generate(seed: u64) -> Vec<Step> {
         }
         steps.extend((0..rng.u8(1..=4)).map(|_| random_step(rng)));
         // Under a short policy, the cell would owe little for the rest of the sequence.
-        let policy = steps.iter().rfind(|it| it.starts_with("policy"));
-        if policy.is_some_and(|it| it.contains("second")) {
+        let policy = steps.iter().rfind(|step| step.starts_with("policy"));
+        if policy.is_some_and(|policy| policy.contains("second")) {
             steps.extend(expand(
                 "| policy ? all | policy ? month | policy ? month+history",
                 rng,
@@ -170,12 +173,12 @@ pub(super) fn generate(seed: u64) -> Vec<Step> {
 
 #[test]
 fn seeds_reach_every_kind_of_step_and_can_be_replayed() {
-    let mut unused: BTreeSet<_> = STEP_KINDS.iter().map(|it| it.name).collect();
+    let mut unused: BTreeSet<_> = STEP_KINDS.iter().map(|kind| kind.name).collect();
     for seed in 0..300 {
         let text = format_steps(&generate(seed));
         assert_eq!(text, format_steps(&generate(seed)));
         assert_eq!(text, format_steps(&parse_steps(&text).expect("steps")));
-        unused.retain(|name| !text.split([' ', ';']).any(|it| it == *name));
+        unused.retain(|name| !text.split([' ', ';']).any(|word| word == *name));
     }
     assert_eq!(unused, BTreeSet::new());
 }

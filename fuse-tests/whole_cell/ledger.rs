@@ -43,7 +43,9 @@ impl Place {
 /// Returns whether `path` is `top`, is inside `top`, or is a conflict copy of `top`.
 pub(super) fn is_below(path: &str, top: &str) -> bool {
     let rest = path.strip_prefix(top);
-    rest.is_some_and(|it| it.is_empty() || it.starts_with('/') || it.starts_with(".conflict"))
+    rest.is_some_and(|rest| {
+        rest.is_empty() || rest.starts_with('/') || rest.starts_with(".conflict")
+    })
 }
 
 /// What the cell owes for a version.
@@ -204,7 +206,7 @@ impl Ledger {
             let contents = &self.contents;
             purge
                 .must_vanish
-                .retain(|it| !contents.includes(content, *it));
+                .retain(|vanishing| !contents.includes(content, *vanishing));
             purges_seen.extend(purge.known_by.contains(&author).then_some(index));
         }
         self.versions.push(Version {
@@ -305,11 +307,12 @@ impl Ledger {
             let is_large = self.contents.is_large(version.content);
             let may_expire = |policies: &BTreeSet<Policy>, is_clock_ahead| {
                 let mut policies = policies.iter();
-                policies.any(|it| it.may_expire(version, is_large, is_clock_ahead))
+                policies.any(|policy| policy.may_expire(version, is_large, is_clock_ahead))
             };
             // A node with a wrong clock or an outdated policy may delete its own chunks. Only a
             // majority of such nodes may take a version from the others.
-            let is_misled = |it: &&Node| may_expire(&self.beliefs[*it], self.clock_error(**it) > 0);
+            let is_misled =
+                |member: &&Node| may_expire(&self.beliefs[*member], self.clock_error(**member) > 0);
             let misled = running.iter().filter(is_misled).count();
             let majority = 2 - usize::from(self.had_sole_member || self.members.len() == 1);
             let is_gone = may_expire(&self.newest_policies, false)
@@ -351,18 +354,21 @@ impl Ledger {
     ) {
         // Listed text may stay in a later version that the node saw and did not list, and in a copy
         // at another place that the node could not know.
-        let may_stay_in = |it: &Version| {
-            if listed.contains(&it.content) {
-                !it.place.is_below(path) && !it.known_by.contains(&node)
+        let may_stay_in = |version: &Version| {
+            if listed.contains(&version.content) {
+                !version.place.is_below(path) && !version.known_by.contains(&node)
             } else {
-                let is_unseen = !it.known_by.contains(&node) && !may_have_seen(it.content);
-                !(it.place.is_below(path) && it.duty == Duty::Keep && is_unseen)
+                let is_unseen =
+                    !version.known_by.contains(&node) && !may_have_seen(version.content);
+                !(version.place.is_below(path) && version.duty == Duty::Keep && is_unseen)
             }
         };
         let mut must_vanish = listed.clone();
         must_vanish.retain(|content| {
             let mut versions = self.versions.iter();
-            !versions.any(|it| self.contents.includes(it.content, *content) && may_stay_in(it))
+            !versions.any(|version| {
+                self.contents.includes(version.content, *content) && may_stay_in(version)
+            })
         });
         let purge = Purge {
             path: path.to_owned(),
@@ -372,10 +378,10 @@ impl Ledger {
             must_vanish,
         };
         let index = self.purges.len();
-        self.release(|it| {
+        self.release(|version| {
             let is_named =
-                purge.listed.contains(&it.content) && it.place.path().is_some_and(&named);
-            is_named || Self::covers(index, &purge, it)
+                purge.listed.contains(&version.content) && version.place.path().is_some_and(&named);
+            is_named || Self::covers(index, &purge, version)
         });
         self.purges.push(purge);
     }
@@ -397,13 +403,15 @@ impl Ledger {
     pub(super) fn dismiss(&mut self, node: Node) {
         self.members.remove(&node);
         self.had_sole_member |= self.members.len() == 1;
-        self.release(|it| it.place == Place::Local && it.author == node);
+        self.release(|version| version.place == Place::Local && version.author == node);
         self.clear_knowledge(node, |_| false);
     }
 
     fn clear_knowledge(&mut self, node: Node, survives: impl Fn(usize) -> bool) {
         for (index, version) in self.versions.iter_mut().enumerate() {
-            version.known_by.retain(|it| *it != node || survives(index));
+            version
+                .known_by
+                .retain(|member| *member != node || survives(index));
         }
         for purge in &mut self.purges {
             purge.known_by.remove(&node);
@@ -419,7 +427,7 @@ impl Ledger {
         survives: impl Fn(usize) -> bool,
     ) {
         self.clear_knowledge(node, &survives);
-        for index in (0..self.versions.len()).filter(|it| !survives(*it)) {
+        for index in (0..self.versions.len()).filter(|index| !survives(*index)) {
             let version = &self.versions[index];
             let had_copy = was_on_disk(version.content);
             let is_restricted = matches!(version.place, Place::Restricted(_));

@@ -25,7 +25,7 @@ pub(super) fn shorten<T: Clone>(
 
 #[test]
 fn only_the_steps_that_the_failure_needs_remain() {
-    let fails = |steps: &[u32]| [3, 4, 17].iter().all(|it| steps.contains(it));
+    let fails = |steps: &[u32]| [3, 4, 17].iter().all(|step| steps.contains(step));
     assert_eq!(shorten((0..30).collect(), fails, || true), [3, 4, 17]);
     assert_eq!(shorten((0..30).collect(), fails, || false).len(), 30);
 }

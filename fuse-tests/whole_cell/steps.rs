@@ -190,12 +190,18 @@ impl Step {
     fn parse(text: &str) -> Result<Self, String> {
         let mut words = text.split_whitespace();
         let name = words.next().unwrap_or_default();
-        let kind = STEP_KINDS.iter().find(|it| it.name == name);
+        let kind = STEP_KINDS.iter().find(|kind| kind.name == name);
         let kind = kind.ok_or_else(|| format!("no step is called {name:?}"))?;
         let arguments: Vec<_> = words.map(str::to_owned).collect();
-        let values: Vec<_> = kind.parameters.iter().map(|it| it.values()).collect();
+        let values: Vec<_> = kind
+            .parameters
+            .iter()
+            .map(|parameter| parameter.values())
+            .collect();
         let mut pairs = values.iter().zip(&arguments);
-        if arguments.len() != values.len() || !pairs.all(|(values, it)| values.contains(it)) {
+        if arguments.len() != values.len()
+            || !pairs.all(|(values, argument)| values.contains(argument))
+        {
             return Err(format!("{text:?} needs one of each of {values:?}"));
         }
         Ok(Self { kind, arguments })
@@ -218,7 +224,9 @@ impl Step {
                 Member => cell.members(),
                 Machine | Word(_) => continue,
             };
-            let next = able.iter().find(|it| **it >= self.node(index));
+            let next = able
+                .iter()
+                .find(|candidate| **candidate >= self.node(index));
             step.arguments[index] = name_of(*next.or_else(|| able.first())?);
         }
         Some(step)
@@ -232,13 +240,15 @@ impl Step {
 impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.kind.name)?;
-        self.arguments.iter().try_for_each(|it| write!(f, " {it}"))
+        self.arguments
+            .iter()
+            .try_for_each(|argument| write!(f, " {argument}"))
     }
 }
 
 /// Parses steps that semicolons separate.
 pub(super) fn parse_steps(text: &str) -> Result<Vec<Step>, String> {
-    let steps = text.split(';').filter(|it| !it.trim().is_empty());
+    let steps = text.split(';').filter(|step| !step.trim().is_empty());
     steps.map(Step::parse).collect()
 }
 

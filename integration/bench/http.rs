@@ -86,7 +86,7 @@ fn put_latency(client: &CurlClient, query: &str) -> f64 {
         assert!(head[0].starts_with("HTTP/1.1 20"), "{head:?}");
         let len = head
             .iter()
-            .find_map(|it| it.strip_prefix("content-length: ")?.parse().ok());
+            .find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
         stream
             .read_exact(&mut vec![0; len.expect("a length")])
             .expect("a body");
@@ -107,7 +107,7 @@ fn requests_per_second(client: &CurlClient) -> f64 {
     let rate = report.split_once("Requests/sec:").expect("a rate").1;
     rate.split_whitespace()
         .next()
-        .and_then(|it| it.parse().ok())
+        .and_then(|number| number.parse().ok())
         .expect("a number")
 }
 
@@ -149,7 +149,8 @@ fn beside_nginx() {
     );
     let compare = |what: &str, measure: &dyn Fn(&CurlClient) -> f64| {
         let pairs = [(); 3].map(|()| [measure(&ours), measure(&theirs)]);
-        let [ours, theirs] = [0, 1].map(|side| median(pairs.iter().map(|it| it[side]).collect()));
+        let [ours, theirs] =
+            [0, 1].map(|side| median(pairs.iter().map(|pair| pair[side]).collect()));
         println!("{what:<44}{ours:>10.0}{theirs:>10.0}{:>8.2}", ours / theirs);
     };
     for client in [&ours, &theirs] {
@@ -168,10 +169,12 @@ fn beside_nginx() {
         std::io::copy(&mut random, &mut File::create(&file).expect("created")).expect("copied");
         throughput(client, Some(&file), mib, syncs)
     };
-    compare(&format!("PUT of {mib} MiB, MB/s"), &|it| put(it, false));
-    compare("the same until it is on disk", &|it| put(it, true));
-    compare(&format!("GET of {mib} MiB, MB/s"), &|it| {
-        throughput(it, None, mib, false)
+    compare(&format!("PUT of {mib} MiB, MB/s"), &|server| {
+        put(server, false)
+    });
+    compare("the same until it is on disk", &|server| put(server, true));
+    compare(&format!("GET of {mib} MiB, MB/s"), &|server| {
+        throughput(server, None, mib, false)
     });
     println!("peak memory of the node: {} MiB", a.memory_mib().1);
 
@@ -189,6 +192,6 @@ fn beside_nginx() {
     let cell = lab.cell(3);
     let member = CurlClient::writer(&cell[0]);
     let [quorum, all] =
-        ["quorum", "all"].map(|it| put_latency(&member, &format!("?consistency={it}")));
+        ["quorum", "all"].map(|level| put_latency(&member, &format!("?consistency={level}")));
     println!("4 KiB on three nodes, median ms: quorum {quorum:.2}, all {all:.2}");
 }

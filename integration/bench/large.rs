@@ -77,7 +77,7 @@ fn a_large_file_beside_rsync_and_syncthing() {
     let file = lab.path("large");
     make(&file, mib);
     println!("one file of {mib} MiB without repetition, and {CHANGE} bytes in the middle of it");
-    let mut all = Vec::from_iter(programs().map(|it| by_cellfs(&lab, it, &file)));
+    let mut all = Vec::from_iter(programs().map(|program| by_cellfs(&lab, program, &file)));
     all.extend(by_rsync(&lab, &file));
     all.extend(by_syncthing(&lab, &file));
     println!(

@@ -36,7 +36,7 @@ fn run_matrix(running: &[CurlClient], round: &str) {
             let path = format!("{dir}/{path}");
             let holders = running
                 .iter()
-                .filter(|it| it.get(&path).status == status)
+                .filter(|node| node.get(&path).status == status)
                 .count();
             let confirmed = reply
                 .header("cellfs-replicas")

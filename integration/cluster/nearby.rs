@@ -49,7 +49,7 @@ fn members_meet_again_after_all_addresses_change_and_tell_strangers_nothing() {
     let set_addresses = |network: Option<&str>| {
         for n in 1..=3 {
             let ns = net.name(n);
-            let add = network.map(|it| format!("ip -n {ns} addr add {it}.{n}/24 dev eth0"));
+            let add = network.map(|prefix| format!("ip -n {ns} addr add {prefix}.{n}/24 dev eth0"));
             sh(&format!(
                 "ip -n {ns} addr flush dev eth0; {}",
                 add.unwrap_or_default()
@@ -142,11 +142,11 @@ fn the_doctor_names_a_taken_port_and_an_unusable_state_directory() {
         assert!(
             findings
                 .iter()
-                .all(|it| it["status"] == "green" || it["fix"].is_string())
+                .all(|finding| finding["status"] == "green" || finding["fix"].is_string())
         );
         findings
             .iter()
-            .find(|it| it["check"] == check)
+            .find(|finding| finding["check"] == check)
             .expect("the check")["status"]
             .clone()
     };

@@ -68,7 +68,7 @@ fn a_partition_shows_in_events_health_and_metrics() {
         let events = client.events().into_iter();
         let versions = events.filter(|event| event["type"] == "version");
         let mut all: Vec<_> = versions
-            .map(|it| format!("{} {}", it["new"], summary(&it)))
+            .map(|version| format!("{} {}", version["new"], summary(&version)))
             .collect();
         all.sort();
         all
@@ -92,7 +92,7 @@ fn a_partition_shows_in_events_health_and_metrics() {
     assert_eq!(BTreeSet::from_iter(&all).len(), all.len());
     assert!(
         all.iter()
-            .any(|it| it.contains("version n3") && it.contains("created:far"))
+            .any(|line| line.contains("version n3") && line.contains("created:far"))
     );
     assert_eq!(near.output().matches(r#""type":"conflict""#).count(), 1);
 

@@ -82,14 +82,14 @@ pub(super) fn path_to(node: &RunningNode, name: &str) -> String {
         peers
             .iter()
             .find(|peer| peer.node == *id)
-            .map(|it| it.name.clone())
+            .map(|peer| peer.name.clone())
     };
     let peer = peers.iter().find(|peer| peer.name == name);
-    let words = peer.map(|it| {
-        it.path
+    let words = peer.map(|peer| {
+        peer.path
             .iter()
             .cloned()
-            .chain(it.via.iter().filter_map(name_of))
+            .chain(peer.via.iter().filter_map(name_of))
     });
     words.into_iter().flatten().collect::<Vec<_>>().join(" ")
 }
@@ -125,7 +125,7 @@ fn sync_and_heal(a: &RunningNode, b: &RunningNode) {
             let file = copies::where_file(a, "healed");
             [a, b]
                 .iter()
-                .filter(|it| copies::copy_on_node(&file, it).0)
+                .filter(|node| copies::copy_on_node(&file, node).0)
                 .count()
                 == count
         };
@@ -290,7 +290,7 @@ fn a_large_file_obeys_the_rate_of_a_forwarder_and_survives_its_death() {
     let _server = server.kill().start();
     wait_until(
         SOON,
-        || fs::read(b.at("large")).is_ok_and(|it| it == large),
+        || fs::read(b.at("large")).is_ok_and(|read| read == large),
         || b.cli(&["status"]),
     );
     sync_and_heal(&a, &b);
@@ -417,7 +417,9 @@ fn a_laptop_joins_and_works_through_an_http_proxy() {
     let refused = by_ticket.args(wrong).spawn();
     let log = refused.log_path();
     assert_eq!(refused.wait_for_exit(), Some(1));
-    assert!(fs::read_to_string(log).is_ok_and(|it| it.contains("check its address and password")));
+    assert!(
+        fs::read_to_string(log).is_ok_and(|text| text.contains("check its address and password"))
+    );
     let laptop = laptop
         .args(["--tcp-proxy", "http://ann:secret@192.168.1.1:3128"])
         .start();

@@ -108,7 +108,7 @@ fn parallel_writes_keep_their_authors_and_survive_a_kill() {
         let setup = node.kill();
         let written = writers
             .into_iter()
-            .flat_map(|it| it.join().expect("no panic"));
+            .flat_map(|writer| writer.join().expect("no panic"));
         (setup, Vec::from_iter(written))
     });
     let node = setup.start();

@@ -117,7 +117,7 @@ impl CurlClient {
 
 impl CurlReply {
     fn parse(output: &[u8]) -> Self {
-        let end = output.windows(4).position(|it| it == b"\r\n\r\n");
+        let end = output.windows(4).position(|window| window == b"\r\n\r\n");
         let (head, body) = output.split_at(end.expect("a head") + 4);
         let head = String::from_utf8_lossy(head).into_owned();
         match head[9..12].parse().expect("a status") {

@@ -203,7 +203,9 @@ fn names_pass_unchanged_and_bad_requests_change_nothing() {
     ];
     for (encoded, name) in names {
         let replies = [client.put(encoded, name).expect(201), client.get(encoded)];
-        assert!(replies[1].body == name && replies.iter().all(|it| !it.head.contains("Marker")));
+        assert!(
+            replies[1].body == name && replies.iter().all(|reply| !reply.head.contains("Marker"))
+        );
         assert_eq!(
             fs::read(a.at(OsStr::from_bytes(name))).expect("written"),
             name

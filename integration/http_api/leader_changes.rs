@@ -44,7 +44,7 @@ fn increment_until_over(client: &CurlClient, ledger: &CounterLedger) {
             &[&condition],
             Some(next.as_bytes()),
         );
-        match reply.map(|it| it.status) {
+        match reply.map(|reply| reply.status) {
             Some(200) => ledger.acknowledged.fetch_add(1, SeqCst),
             Some(412) => 0,
             _ => ledger.unknown.fetch_add(1, SeqCst),
@@ -74,7 +74,7 @@ fn no_increment_is_lost_while_nodes_restart_and_join() {
         for client in clients.iter().chain(&clients) {
             scope.spawn(|| increment_until_over(client, ledger));
         }
-        for round in (0..).take_while(|it| *it < 6 || began.elapsed().as_secs() < seconds) {
+        for round in (0..).take_while(|round| *round < 6 || began.elapsed().as_secs() < seconds) {
             await_progress();
             if round == 3 {
                 nodes.push(lab.node("n4").join(&nodes[0].invite(1)).start());
@@ -93,7 +93,8 @@ fn no_increment_is_lost_while_nodes_restart_and_join() {
         .get("counter?consistency=all&timeout=60s")
         .expect(200);
     let value: u64 = last.text().parse().expect("a number");
-    let [least, unknown] = [&ledger.acknowledged, &ledger.unknown].map(|it| it.load(SeqCst));
+    let [least, unknown] =
+        [&ledger.acknowledged, &ledger.unknown].map(|counter| counter.load(SeqCst));
     eprintln!("{least} acknowledged, {unknown} without an answer, the counter is at {value}");
     assert!((least..=least + unknown).contains(&value));
     let names = std::fs::read_dir(nodes[0].dir()).expect("listed").count();

@@ -44,16 +44,16 @@ fn pages_are_sorted_complete_and_stable_under_writes() {
     assert_eq!(list("recursive&limit=10000"), files);
     assert_eq!(
         list("recursive&limit=1&prefix=a"),
-        select(&|it| it.starts_with('a'))
+        select(&|name| name.starts_with('a'))
     );
     for bound in ["a", "a.", "a/", "a/y", "a/y/z", "wide/10", "zz"] {
         assert_eq!(
             list(&format!("recursive&prefix={bound}")),
-            select(&|it| it.starts_with(bound))
+            select(&|name| name.starts_with(bound))
         );
         assert_eq!(
             list(&format!("recursive&after={bound}")),
-            select(&|it| it > bound)
+            select(&|name| name > bound)
         );
     }
     assert_eq!(

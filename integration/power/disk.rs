@@ -186,7 +186,7 @@ impl DiskModel {
     /// Records the start of a call.
     pub(crate) fn began(&mut self, index: usize, c: &TracedCall) {
         let path = c.args.first().and_then(|a| a.path.as_deref());
-        let nodes = match (c.name.as_str(), path.and_then(|it| self.find(it))) {
+        let nodes = match (c.name.as_str(), path.and_then(|path| self.find(path))) {
             ("fsync" | "fdatasync", Some(n)) => n..n + 1,
             ("syncfs", Some(_)) => 0..self.nodes.len(),
             _ => return,

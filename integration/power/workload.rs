@@ -59,7 +59,7 @@ pub(crate) fn open(dir: &Path, node: u8) -> Result<Arc<Volume>, String> {
 }
 
 pub(crate) fn mount(v: &Arc<Volume>) -> VolumeFs {
-    VolumeFs::new(v.clone(), 1, false, ME)
+    VolumeFs::new(v.clone(), 1, ME)
 }
 
 /// The extended attribute used by the workload.
@@ -208,11 +208,7 @@ impl WorkloadRun {
     fn create(&self, path: &str) -> InodeNumber {
         let (dir, name) = self.place(path);
         self.intend(path, Some(b""));
-        let ino = self
-            .f
-            .create(dir, name, 0o644, ME, true)
-            .expect("created")
-            .ino;
+        let ino = self.f.create(dir, name, 0o644, ME).expect("created").ino;
         self.done();
         ino
     }

@@ -100,7 +100,7 @@ fn copies(cell: &LocalCell, text: &str) -> usize {
     let id = id_of(ObjectKind::Blob, text.as_bytes());
     let nodes = cell.nodes.iter();
     nodes
-        .filter(|it| it.repo().has(&id).expect("readable"))
+        .filter(|node| node.repo().has(&id).expect("readable"))
         .count()
 }
 
@@ -111,7 +111,7 @@ fn named(cell: &LocalCell) -> [String; 2] {
     [kept, removals.unlisted(UnlistedFate::Removed).collect()].map(|all| {
         let paths = all
             .iter()
-            .map(|it| String::from_utf8_lossy(&it.version.path));
+            .map(|kept| String::from_utf8_lossy(&kept.version.path));
         Vec::from_iter(BTreeSet::from_iter(paths)).join(" ")
     })
 }
@@ -142,7 +142,7 @@ fn whole_path_loses_the_versions_of_a_returning_node_and_lists_them() {
     let expected = [("key", "replacement\n"), ("readme", "readme\n")];
     assert_eq!(cell.folder_files(0), texts(&expected));
     assert_eq!(
-        [SECRET, "edited\n", "saved\n"].map(|it| copies(&cell, it)),
+        [SECRET, "edited\n", "saved\n"].map(|text| copies(&cell, text)),
         [0; 3]
     );
     assert_eq!(named(&cell), ["", "key temporary"]);
@@ -164,7 +164,7 @@ fn other_paths_keep_content_that_a_returning_node_also_put_at_the_purged_path() 
     let expected = [("draft", "current\n"), ("readme", "readme\n")];
     assert_eq!(cell.folder_files(0), texts(&expected));
     assert_eq!(
-        ["known\n", "earlier\n", SECRET].map(|it| copies(&cell, it)),
+        ["known\n", "earlier\n", SECRET].map(|text| copies(&cell, text)),
         [2, 2, 0]
     );
     assert_eq!(named(&cell), ["draft notes", "key"]);
@@ -228,14 +228,14 @@ fn later_versions_of_a_returning_node_outlast_a_purge_of_earlier_versions() {
     cell.write(0, "key", Some("clean\n"));
     purge(&cell, 0, "key", Some(now_ms() + 60_000));
     reunite(&cell);
-    assert!(cell.folder_files(0).values().any(|it| it == edits[1]));
+    assert!(cell.folder_files(0).values().any(|text| text == edits[1]));
     assert_eq!(
-        [SECRET, edits[0], edits[1]].map(|it| copies(&cell, it)),
+        [SECRET, edits[0], edits[1]].map(|text| copies(&cell, text)),
         [0, 2, 2]
     );
     let removals = cell.nodes[0].removals().expect("removals");
     assert_eq!(
-        BTreeSet::from_iter(removals.kept_versions().map(|it| it.version.blob)),
+        BTreeSet::from_iter(removals.kept_versions().map(|kept| kept.version.blob)),
         edits
             .map(|text| id_of(ObjectKind::Blob, text.as_bytes()))
             .into()

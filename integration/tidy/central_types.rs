@@ -58,7 +58,7 @@ fn the_node_only_starts_and_stops() {
     let node = files
         .iter()
         .filter(|file| file.path.starts_with("src/node"));
-    let lines: usize = node.map(|it| it.text.lines().count()).sum();
+    let lines: usize = node.map(|file| file.text.lines().count()).sum();
     assert!(
         lines < NODE_LINES_MAX,
         "{lines} lines; move a feature to `services`"

@@ -1,4 +1,5 @@
-//! Checks that statements are plain: one binding for each `let`, and no tuple as a parameter.
+//! Checks that statements are plain: one binding for each `let`, no tuple as a parameter, and a name
+//! for each closure's parameter.
 
 use super::source_tree::{assert_no_problems, is_identifier_char, sources};
 
@@ -27,6 +28,12 @@ fn has_tuple_parameter(line: &str) -> bool {
     }
 }
 
+fn has_unnamed_parameter(line: &str) -> bool {
+    line.split('|')
+        .skip(1)
+        .any(|text| text.trim_start_matches('&').split(':').next() == Some("it"))
+}
+
 #[test]
 fn compressed_statements_are_recognized() {
     assert!(is_paired_let("let (a, mut b) = (1, 2);"));
@@ -34,6 +41,8 @@ fn compressed_statements_are_recognized() {
     assert!(has_tuple_parameter("fn f(&self, (a, b): (u8, u8)) {"));
     assert!(has_tuple_parameter("(a, b): &mut (u8, u8),"));
     assert!(!has_tuple_parameter("fn f(a: u8) -> (u8, u8) {"));
+    assert!(has_unnamed_parameter(&format!("a.map(|{0}| {0}.b)", "it")));
+    assert!(!has_unnamed_parameter("a.map(|item| item.b)"));
 }
 
 #[test]
@@ -43,6 +52,12 @@ fn statements_are_plain() {
         for (number, line) in (1..).zip(file.text.lines().map(str::trim)) {
             if is_paired_let(line) {
                 problems.push(format!("{}:{number}: use a `let` for each name", file.path));
+            }
+            if has_unnamed_parameter(line) {
+                problems.push(format!(
+                    "{}:{number}: name the closure's parameter",
+                    file.path
+                ));
             }
             if has_tuple_parameter(line) {
                 problems.push(format!(

@@ -31,7 +31,7 @@ pub fn format_local(seconds: i64) -> String {
 }
 
 fn format_in(seconds: i64, zone: &TimeZone) -> String {
-    let time = Timestamp::from_second(seconds).map(|it| it.to_zoned(zone.clone()));
+    let time = Timestamp::from_second(seconds).map(|instant| instant.to_zoned(zone.clone()));
     match time {
         Ok(time) if time.offset() != Offset::UTC && time.offset().seconds() % 60 == 0 => {
             time.strftime("%F %T%:z").to_string()

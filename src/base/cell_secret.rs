@@ -46,7 +46,9 @@ impl CellSecret {
     /// Says what is wrong, without repeating the text.
     pub fn parse(text: &str) -> Result<Self, &'static str> {
         let text = text.trim();
-        if text.contains(|it: char| it.is_control() || it == char::REPLACEMENT_CHARACTER) {
+        if text.contains(|character: char| {
+            character.is_control() || character == char::REPLACEMENT_CHARACTER
+        }) {
             return Err("a secret is one line of UTF-8 text");
         }
         if text.to_ascii_lowercase().contains(ISSUED_PREFIX) {

@@ -131,7 +131,10 @@ mod tests {
             (last, Some("certificate-expiring")),
             (last + 1, Some("certificate-expired")),
         ] {
-            assert_eq!(state.list_problems(now).first().map(|it| it.0), code);
+            assert_eq!(
+                state.list_problems(now).first().map(|problem| problem.0),
+                code
+            );
         }
     }
 }

@@ -65,7 +65,7 @@ impl CompressionEffort {
         let mut samples = starts
             .into_iter()
             .map(|at| &bytes[at..bytes.len().min(at + SAMPLE_BYTES)]);
-        let is_promising = samples.any(|it| shrink(Self::Low, it).is_some());
+        let is_promising = samples.any(|sample| shrink(Self::Low, sample).is_some());
         is_promising.then(|| shrink(self, bytes))?
     }
 }
@@ -84,7 +84,8 @@ pub fn decompress_stream(from: impl BufRead) -> io::Result<impl Read> {
 /// ends the output like the end of the input.
 pub fn decompress_prefix(frame: &[u8], len_max: usize, out: &mut Vec<u8>) {
     let room = len_max.saturating_sub(out.len()) as u64;
-    let _kept_so_far = decompress_stream(frame).and_then(|it| it.take(room).read_to_end(out));
+    let _kept_so_far =
+        decompress_stream(frame).and_then(|decoder| decoder.take(room).read_to_end(out));
 }
 
 #[cfg(test)]

@@ -88,16 +88,24 @@ pub struct PooledFile {
 }
 
 impl PooledFile {
-    /// Refers to a file that is opened on first use: write-only if `write`, else read-only.
+    /// Refers to a file that is opened read-only on first use.
     #[must_use]
-    pub fn new(path: PathBuf, write: bool) -> Self {
+    pub fn for_reading(path: PathBuf) -> Self {
         static NEXT_KEY: AtomicU64 = AtomicU64::new(0);
         Self {
             key: NEXT_KEY.fetch_add(1, Ordering::Relaxed),
             path,
-            write,
+            write: false,
             pinned: OnceLock::new(),
         }
+    }
+
+    /// Refers to a file that is opened write-only on first use.
+    #[must_use]
+    pub fn for_writing(path: PathBuf) -> Self {
+        let mut file = Self::for_reading(path);
+        file.write = true;
+        file
     }
 
     /// Returns the path by which the file is reopened.

@@ -334,7 +334,7 @@ mod tests {
             .chain([("restarting", 3); 4])
             .chain([("recovering", 3); 2])
             .chain([("idle", 3)]);
-        let expected: Vec<_> = expected.map(|it| (it.0.to_owned(), it.1)).collect();
+        let expected: Vec<_> = expected.map(|job| (job.0.to_owned(), job.1)).collect();
         assert_eq!(seen, expected);
         let report = only_report(&jobs);
         assert_eq!(report.last_error.as_deref(), Some("panic: start 2"));

@@ -47,7 +47,9 @@ pub fn mounts_on(dir: &Path) -> Vec<MountEntry> {
 /// Returns the topmost mount on a directory, if that mount is a cellfs folder.
 #[must_use]
 pub fn folder_on(dir: &Path) -> Option<MountEntry> {
-    mounts_on(dir).pop().filter(|it| it.fs_type == FS_TYPE)
+    mounts_on(dir)
+        .pop()
+        .filter(|mount| mount.fs_type == FS_TYPE)
 }
 
 fn parse(table: &[u8]) -> Vec<MountEntry> {

@@ -95,7 +95,8 @@ mod tests {
                 unmodified_since: since,
                 modified_since: since,
             };
-            let verdicts = [Some(("v1", Some(10))), None].map(|it| conditions.evaluate(it));
+            let verdicts =
+                [Some(("v1", Some(10))), None].map(|current| conditions.evaluate(current));
             assert_eq!(verdicts, [present, missing], "{conditions:?}");
         }
     }

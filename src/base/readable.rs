@@ -54,7 +54,7 @@ mod tests {
     fn long_lists_of_names_are_cut() {
         let lists = ["", "a", "a b", "a b c d", "a b c d e"];
         assert_eq!(
-            lists.map(|it| format_names(it.split_whitespace())),
+            lists.map(|list| format_names(list.split_whitespace())),
             ["", "a", "a and b", "a, b, c and d", "a, b, c and 2 others"]
         );
     }

@@ -58,7 +58,7 @@ impl<const N: usize> RecordFile<N> {
             while offset_of::<N>(records + 1) <= len {
                 reader.read_exact(&mut frame)?;
                 if crc::verify_record(&frame)
-                    .and_then(|it| load(it.try_into().ok()?))
+                    .and_then(|body| load(body.try_into().ok()?))
                     .is_none()
                 {
                     break;
@@ -147,7 +147,7 @@ pub fn read_records<const N: usize>(
     file.read_exact_at(&mut bytes, offset_of::<N>(position))?;
     let records = bytes
         .chunks(N + CHECKSUM_BYTES)
-        .map(|it| crc::verify_record(it)?.try_into().ok());
+        .map(|frame| crc::verify_record(frame)?.try_into().ok());
     records
         .collect::<Option<_>>()
         .ok_or_else(|| io::Error::other("a record is damaged"))

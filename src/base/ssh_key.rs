@@ -71,7 +71,7 @@ impl SshPublicKey {
         if parsed
             .key_data()
             .rsa()
-            .is_some_and(|it| it.key_size() < RSA_BITS_MIN)
+            .is_some_and(|key| key.key_size() < RSA_BITS_MIN)
         {
             return Err("an RSA key needs at least 2048 bits");
         }

@@ -80,7 +80,8 @@ mod tests {
 
     #[test]
     fn dials_of_a_join_grow_and_alternate_with_short_ones() {
-        let seconds = [0, 1, 2, 3, 4, 5, 7, 9, u32::MAX].map(|it| join_dial(it).as_secs());
+        let seconds =
+            [0, 1, 2, 3, 4, 5, 7, 9, u32::MAX].map(|attempt| join_dial(attempt).as_secs());
         assert_eq!(seconds, [3, 6, 3, 12, 3, 24, 48, 48, 48]);
     }
 }

@@ -79,7 +79,10 @@ pub(super) fn list(args: &ConflictsArgs) -> CommandResult<()> {
             report["warnings"] = warnings.into();
         }
         if !set_aside.is_empty() {
-            report["set_aside"] = set_aside.iter().map(|it| it.to_string_lossy()).collect();
+            report["set_aside"] = set_aside
+                .iter()
+                .map(|path| path.to_string_lossy())
+                .collect();
         }
         return print_json(&report);
     }
@@ -115,10 +118,10 @@ pub(super) fn list(args: &ConflictsArgs) -> CommandResult<()> {
         .column("PATH", |(_, path, _)| path)
         .optional("FROM", |(.., version)| version.map(author_label))
         .optional("WRITTEN", |(.., version)| {
-            version.map(|it| format_time(it.time))
+            version.map(|version| format_time(version.time))
         })
         .optional("SIZE", |(.., version)| {
-            version.map(|it| format_bytes(it.size))
+            version.map(|version| format_bytes(version.size))
         })
         .print_or("There are no conflicts.")?;
     if !all.is_empty() {
@@ -163,14 +166,15 @@ pub(super) fn resolve(args: &ResolveArgs) -> CommandResult<()> {
         }
         None => edit(client, &args.show.state, of)?,
     };
-    args.show.print(&done, |it| print_change(it, "resolved"))
+    args.show
+        .print(&done, |change| print_change(change, "resolved"))
 }
 
 fn parse_take(text: &Path, node_names: &[&str]) -> CommandResult<RequestedResolution> {
     if text.as_os_str() == "main" {
         return Ok(RequestedResolution::Main);
     }
-    let named = text.to_str().filter(|it| node_names.contains(it));
+    let named = text.to_str().filter(|name| node_names.contains(name));
     if let Some(node) = named.or_else(|| text.to_str()?.strip_prefix("node:")) {
         return Ok(RequestedResolution::Node(node.to_owned()));
     }

@@ -169,19 +169,19 @@ fn print_report(report: &LayoutReport) -> CommandResult<()> {
     let amount = |total: FileTotal| format_bytes(total.bytes);
     print_line("")?;
     let mut table = TextTable::new(&report.nodes)
-        .column("NODE", |it| short_id(&it.node))
-        .column("NAME", |it| &it.name)
-        .column("STATE", |it| &it.state)
-        .column("KEEPS", |it| &it.keeps)
-        .optional("ZONE", |it| it.zone.as_ref())
-        .optional("WEIGHT", |it| it.weight.map(format_bytes));
+        .column("NODE", |row| short_id(&row.node))
+        .column("NAME", |row| &row.name)
+        .column("STATE", |row| &row.state)
+        .column("KEEPS", |row| &row.keeps)
+        .optional("ZONE", |row| row.zone.as_ref())
+        .optional("WEIGHT", |row| row.weight.map(format_bytes));
     // Nodes count only the content that has a number of copies.
     if report.status.number != CopyNumber::All || all_shares > 0.0 {
         table = table
-            .column("USED", |it| or_text(it.held.map(amount), "?"))
-            .column("SHARE", |it| percent(it.share.bytes))
-            .column("TO FETCH", |it| amount(it.incoming))
-            .column("TO DROP", |it| amount(it.surplus));
+            .column("USED", |row| or_text(row.held.map(amount), "?"))
+            .column("SHARE", |row| percent(row.share.bytes))
+            .column("TO FETCH", |row| amount(row.incoming))
+            .column("TO DROP", |row| amount(row.surplus));
     }
     table.print()?;
     print_line("")?;
@@ -216,9 +216,9 @@ fn print_slot(report: &SlotReport) -> CommandResult<()> {
     print_line(format!("slot {}: {}", report.slot, report.summary))?;
     let describe_copy = |holds| if holds { "held" } else { "missing" };
     TextTable::new(&report.owners)
-        .column("OWNER", |it| short_id(&it.node))
-        .column("NAME", |it| &it.name)
-        .optional("ZONE", |it| it.zone.as_ref())
-        .optional("COPY", |it| it.holds.map(describe_copy))
+        .column("OWNER", |row| short_id(&row.node))
+        .column("NAME", |row| &row.name)
+        .optional("ZONE", |row| row.zone.as_ref())
+        .optional("COPY", |row| row.holds.map(describe_copy))
         .print()
 }

@@ -69,20 +69,20 @@ pub(super) fn run(args: &DeletedArgs) -> CommandResult<()> {
 }
 
 fn print_table(deleted: &DeletedFiles) -> CommandResult<()> {
-    let describe = |it: &RestorableFile| match it.obstacle() {
-        Some(why) => format!("{} ({why})", it.path),
-        None => it.path.to_string(),
+    let describe = |file: &RestorableFile| match file.obstacle() {
+        Some(why) => format!("{} ({why})", file.path),
+        None => file.path.to_string(),
     };
     TextTable::new(&deleted.files)
-        .column("DELETED", |it| format_time(it.time))
-        .column("BY", |it| {
-            if it.name.is_empty() {
+        .column("DELETED", |row| format_time(row.time))
+        .column("BY", |row| {
+            if row.name.is_empty() {
                 "unknown"
             } else {
-                it.name.as_str()
+                row.name.as_str()
             }
         })
-        .column("SIZE", |it| or_text(it.size.map(format_bytes), "unknown"))
+        .column("SIZE", |row| or_text(row.size.map(format_bytes), "unknown"))
         .column("PATH", describe)
         .print()?;
     print_line("")?;
@@ -107,13 +107,16 @@ fn print_restore_commands(
     };
     let folder = mounts.iter().find(|mount| mount.volume == deleted.volume);
     let print_command = |path: &VolumePath| {
-        let mut words =
-            match folder.and_then(|it| VolumePath::new(it.dir.as_os_str().as_bytes()).ok()) {
-                Some(dir) => format!("/{}/{}", dir.for_shell(), path.for_shell()),
-                None => format!("{} --volume {}", path.for_shell(), deleted.volume),
-            };
+        let mut words = match folder
+            .and_then(|folder| VolumePath::new(folder.dir.as_os_str().as_bytes()).ok())
+        {
+            Some(dir) => format!("/{}/{}", dir.for_shell(), path.for_shell()),
+            None => format!("{} --volume {}", path.for_shell(), deleted.volume),
+        };
         let state = args.show.state.state.as_deref();
-        if state.is_some_and(|it| std::env::var_os("CELLFS_STATE").is_none_or(|set| set != it)) {
+        if state
+            .is_some_and(|state| std::env::var_os("CELLFS_STATE").is_none_or(|set| set != state))
+        {
             words += &format!(" --state {}", quoted(&args.show.state.dir()));
         }
         print_line(format!("  cellfs restore {words}"))

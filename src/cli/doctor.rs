@@ -82,7 +82,9 @@ struct DoctorReport {
 pub(super) fn run(args: &DoctorArgs) -> CommandResult<()> {
     let state = args.show.state.dir();
     let node = ControlClient::try_connect(&state).and_then(|client| {
-        let ask = |mut it: ControlClient| Ok((it.call(&StatusCommand)?, it.call(&HealthCommand)?));
+        let ask = |mut client: ControlClient| {
+            Ok((client.call(&StatusCommand)?, client.call(&HealthCommand)?))
+        };
         client.map(ask).transpose()
     });
     let status = node
@@ -96,9 +98,9 @@ pub(super) fn run(args: &DoctorArgs) -> CommandResult<()> {
         machine::check_disk(&state),
     ];
     let second = status
-        .and_then(|it| it.content_disk.as_ref())
-        .filter(|it| !it.missing);
-    findings.extend(second.map(|it| machine::check_disk(&it.place)));
+        .and_then(|status| status.content_disk.as_ref())
+        .filter(|disk| !disk.missing);
+    findings.extend(second.map(|disk| machine::check_disk(&disk.place)));
     findings.extend(machine::check_clock(status));
     match &node {
         Ok(Some((status, health))) => {
@@ -125,7 +127,7 @@ pub(super) fn run(args: &DoctorArgs) -> CommandResult<()> {
 
     let status = findings
         .iter()
-        .map(|it| it.status)
+        .map(|finding| finding.status)
         .max()
         .unwrap_or(HealthColor::Green);
     args.show
@@ -148,7 +150,7 @@ fn list_other_troubles(status: &NodeStatus, health: &HealthReport) -> Vec<Findin
         .iter()
         .filter(|reason| reason.code != "member-unreachable");
     let mut findings: Vec<_> = reasons
-        .map(|it| Finding::of_node("node", it.status, &it.message))
+        .map(|reason| Finding::of_node("node", reason.status, &reason.message))
         .collect();
     let is_new = |text: &&String| {
         !text.starts_with(CLOCK_WARNING_PREFIX)
@@ -158,7 +160,7 @@ fn list_other_troubles(status: &NodeStatus, health: &HealthReport) -> Vec<Findin
                 .all(|reason| !reason.message.contains(*text))
     };
     let warnings = status.warnings.iter().filter(is_new);
-    findings.extend(warnings.map(|it| Finding::of_node("node", HealthColor::Yellow, it)));
+    findings.extend(warnings.map(|warning| Finding::of_node("node", HealthColor::Yellow, warning)));
     findings
 }
 

@@ -76,7 +76,9 @@ pub(super) fn with_overview(program: Command) -> Command {
         }
     }
 
-    let shown = program.get_subcommands().filter(|it| !it.is_hide_set());
+    let shown = program
+        .get_subcommands()
+        .filter(|command| !command.is_hide_set());
     let mut others: Vec<_> = shown.map(Command::get_name).collect();
     others.retain(|name| GROUPS.iter().all(|(_, names)| !names.contains(name)));
     page += &format!("\nAlso: {}\n", others.join(", "));

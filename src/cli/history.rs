@@ -59,17 +59,17 @@ pub(super) fn log(args: &LogArgs) -> CommandResult<()> {
         return print_json_list("log", &entries);
     }
     let mut table = TextTable::new(&entries)
-        .column("COMMIT", |it| short_id(&it.id))
-        .column("TIME", |it| format_time(it.time))
-        .column("AUTHOR", |it| &it.author);
+        .column("COMMIT", |row| short_id(&row.id))
+        .column("TIME", |row| format_time(row.time))
+        .column("AUTHOR", |row| &row.author);
     if entries.iter().any(|entry| entry.path.is_some()) {
-        table = table.optional("PATH", |it| it.path.as_ref());
+        table = table.optional("PATH", |row| row.path.as_ref());
     }
 
-    let describe = |it: &LogEntry| match (it.expired, it.purged) {
-        (true, _) => format!("{} (older than the retention policy)", it.summary),
-        (_, true) => format!("{} (purged)", it.summary),
-        _ => it.summary.clone(),
+    let describe = |entry: &LogEntry| match (entry.expired, entry.purged) {
+        (true, _) => format!("{} (older than the retention policy)", entry.summary),
+        (_, true) => format!("{} (purged)", entry.summary),
+        _ => entry.summary.clone(),
     };
     table
         .column("WHAT", describe)
@@ -148,7 +148,7 @@ pub(super) fn diff(args: &DiffArgs) -> CommandResult<()> {
         .ok_or_else(|| CommandError::usage("name a path"))?;
     let states: Vec<_> = states
         .iter()
-        .map(|it| it.to_string_lossy().into_owned())
+        .map(|state| state.to_string_lossy().into_owned())
         .collect();
     let mut client = args.state.connect()?;
     let of = resolve_path(&mut client, path, &args.volume)?;
@@ -182,7 +182,9 @@ fn find_last_change(client: &mut ControlClient, of: PathRequest) -> CommandResul
         limit: LogCommand::default_limit(),
     })?;
     let is_metadata = |what: &String| matches!(what.as_str(), "moved" | "mode" | "owner" | "time");
-    log.retain(|it| !it.id.is_empty() && (it.what.is_empty() || !it.what.iter().all(is_metadata)));
+    log.retain(|entry| {
+        !entry.id.is_empty() && (entry.what.is_empty() || !entry.what.iter().all(is_metadata))
+    });
     match log.as_slice() {
         [after, before, ..] => Ok(DiffCommand {
             of,

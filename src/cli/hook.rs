@@ -35,7 +35,7 @@ enum HookName {
 /// Returns the command line that is meant if git has run the program under the name of a hook.
 pub(super) fn command_line(words: &[OsString]) -> Option<Vec<OsString>> {
     let name = Path::new(words.first()?).file_name()?;
-    let name = HOOK_NAMES.into_iter().find(|it| name == *it)?;
+    let name = HOOK_NAMES.into_iter().find(|hook| name == *hook)?;
     Some(["cellfs", "hook", name].map(OsString::from).into())
 }
 

@@ -28,9 +28,9 @@ pub(super) fn run(args: &IgnoreArgs) -> CommandResult<()> {
     }
     report.local.iter().try_for_each(print_line)?;
     TextTable::new(&report.suggestions)
-        .column("DIRECTORY", |it| &it.path)
-        .column("FILES", |it| it.files)
-        .column("SIZE", |it| format_bytes(it.bytes))
+        .column("DIRECTORY", |row| &row.path)
+        .column("FILES", |row| row.files)
+        .column("SIZE", |row| format_bytes(row.bytes))
         .print()?;
     print_omitted(report.more, "more")?;
     match (suggest, report.suggestions.is_empty()) {

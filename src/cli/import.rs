@@ -137,7 +137,7 @@ fn retain_stored(known: &mut ImportedFiles, args: &ImportArgs) -> CommandResult<
             Err(failure) if failure.code == CommandExitCode::Usage => return Ok(()),
             page => page?,
         };
-        after = page.objects.last().map(|it| it.id);
+        after = page.objects.last().map(|object| object.id);
         stored.extend(page.objects.iter().map(|object| object.id));
         if !page.more {
             known.retain(|_, (id, _)| stored.contains(id));
@@ -273,7 +273,10 @@ impl ImportUploader<'_> {
 
     fn add(&mut self, path: &Path) -> CommandResult<(Cid, ImportFingerprint)> {
         let mut file = objects::open(path)?;
-        let fingerprint = |file: &File| file.metadata().map(|it| ImportFingerprint::of(&it));
+        let fingerprint = |file: &File| {
+            file.metadata()
+                .map(|metadata| ImportFingerprint::of(&metadata))
+        };
         let before = fingerprint(&file)?;
         let volume = self.args.volume.name()?;
         let mut client = match self.client.take() {

@@ -64,7 +64,7 @@ impl From<ConflictPage> for PathConflicts {
             .flat_map(|conflict| conflict.copies);
         Self {
             conflicts: page.total,
-            conflict_copies: copies.map(|it| it.path).collect(),
+            conflict_copies: copies.map(|copy| copy.path).collect(),
         }
     }
 }
@@ -127,7 +127,10 @@ fn gather(client: &mut ControlClient, of: PathRequest) -> CommandResult<PathInfo
         limit: 1,
     };
     // A conflict copy has no history of its own, and a directory has none without git.
-    info.changed = client.call(&last).ok().and_then(|mut it| it.pop());
+    info.changed = client
+        .call(&last)
+        .ok()
+        .and_then(|mut entries| entries.pop());
     info.conflicts = client
         .call(&ConflictsCommand {
             volume,
@@ -142,7 +145,7 @@ fn gather(client: &mut ControlClient, of: PathRequest) -> CommandResult<PathInfo
             .nodes
             .iter()
             .find(|node| node.node == own)
-            .and_then(|it| it.version.clone());
+            .and_then(|node| node.version.clone());
         info.locate = Some(report);
     }
     if info.facts.large_files > 0 {
@@ -191,10 +194,10 @@ fn print_info(info: &PathInfo) -> CommandResult<()> {
     let file = info
         .large
         .iter()
-        .flat_map(|it| &it.files)
-        .find(|it| it.path == info.path);
+        .flat_map(|large| &large.files)
+        .find(|file| file.path == info.path);
     let leader = info.locate.as_ref().and_then(|report| {
-        let is_leader = |it: &&LocatedVersion| Some(&it.node) == report.owner.as_ref();
+        let is_leader = |node: &&LocatedVersion| Some(&node.node) == report.owner.as_ref();
         Some(report.nodes.iter().find(is_leader)?.name.clone())
     });
     let rows = [
@@ -203,11 +206,11 @@ fn print_info(info: &PathInfo) -> CommandResult<()> {
         ("On this node", file.map(describe_keeping)),
         (
             "Copies",
-            file.and_then(|it| Some(it.placement.as_ref()?.summary.clone())),
+            file.and_then(|file| Some(file.placement.as_ref()?.summary.clone())),
         ),
         (
             "Leader",
-            leader.filter(|_| info.locate.iter().any(|it| it.nodes.len() > 1)),
+            leader.filter(|_| info.locate.iter().any(|report| report.nodes.len() > 1)),
         ),
     ];
     let rows: Vec<_> = rows
@@ -218,8 +221,8 @@ fn print_info(info: &PathInfo) -> CommandResult<()> {
     table.column("", |(_, text)| text).print_as_section()?;
     match (&info.locate, &info.large) {
         (Some(report), _) => TextTable::new(&report.nodes)
-            .column("NODE", |it| &it.name)
-            .column("HAS", |it| describe_copy(it, info, report, file))
+            .column("NODE", |row| &row.name)
+            .column("HAS", |row| describe_copy(row, info, report, file))
             .print_as_section(),
         (None, Some(large)) => {
             large_files::tabulate(large).print_as_section()?;
@@ -231,7 +234,7 @@ fn print_info(info: &PathInfo) -> CommandResult<()> {
 
 fn describe_keeping(file: &FilePlacement) -> String {
     let kept = if file.kept { "kept" } else { "not required" };
-    let coming = or_text(file.coming.as_ref().map(|it| format!("; {it}")), "");
+    let coming = or_text(file.coming.as_ref().map(|coming| format!("; {coming}")), "");
     format!("{kept}, because {}{coming}", file.because)
 }
 
@@ -243,7 +246,7 @@ fn describe_copy(
 ) -> String {
     let holder = file.and_then(|file| {
         Some((
-            file.nodes.iter().find(|it| it.node == node.node)?,
+            file.nodes.iter().find(|holder| holder.node == node.node)?,
             file.length,
         ))
     });
@@ -251,8 +254,10 @@ fn describe_copy(
         _ if !node.reachable => "unknown: it does not answer".to_owned(),
         (None, _) => "no such file".to_owned(),
         (version, _) if *version != info.version => "another version".to_owned(),
-        (_, Some((it, length))) if it.bytes < length => format!("{} of it", format_bytes(it.bytes)),
-        (_, Some((it, _))) if !it.keeps => "this version, in its cache".to_owned(),
+        (_, Some((holder, length))) if holder.bytes < length => {
+            format!("{} of it", format_bytes(holder.bytes))
+        }
+        (_, Some((holder, _))) if !holder.keeps => "this version, in its cache".to_owned(),
         _ if report.holders.contains(&node.node) => "this version".to_owned(),
         _ => "only the name; it fetches the content when needed".to_owned(),
     }

@@ -53,10 +53,10 @@ fn describe_holders(file: &FilePlacement) -> Option<String> {
 
 pub(super) fn tabulate(report: &PlacementReport) -> TextTable<'_, FilePlacement> {
     TextTable::new(&report.files)
-        .column("FILE", |it| &it.path)
-        .column("SIZE", |it| format_bytes(it.length))
-        .column("NODES", |it| {
-            or_text(describe_holders(it), "no reachable node")
+        .column("FILE", |row| &row.path)
+        .column("SIZE", |row| format_bytes(row.length))
+        .column("NODES", |row| {
+            or_text(describe_holders(row), "no reachable node")
         })
 }
 
@@ -103,16 +103,16 @@ fn set_rule(args: &PathArgs, kept: Option<bool>) -> CommandResult<PinReport> {
     let mut client = args.show.connect()?;
     let PathRequest { volume, path } = resolve_target(&mut client, &args.path, &args.volume)?;
     let report = client.call(&PinCommand { volume, path, kept })?;
-    args.show.print(&report, |it| {
-        if it.files == 0 {
+    args.show.print(&report, |report| {
+        if report.files == 0 {
             let path = args.path.display();
             return print_line(format!(
                 "There is no large file at {path} now; the rule applies to those that come."
             ));
         }
-        let files = format_count(it.files, "large file", "large files");
-        let here = format_bytes(it.bytes_here);
-        let all = format_bytes(it.bytes);
+        let files = format_count(report.files, "large file", "large files");
+        let here = format_bytes(report.bytes_here);
+        let all = format_bytes(report.bytes);
         print_line(format!("{files}, {here} of {all} here"))
     })?;
     Ok(report)
@@ -133,8 +133,8 @@ pub(super) fn drop(args: &PathArgs) -> CommandResult<()> {
     }
     let count = p.stays.len() as u64 + p.stays_more;
     if !args.show.json {
-        for it in &p.stays {
-            print_line(format!("stays: {}: {}", it.path, it.why))?;
+        for file in &p.stays {
+            print_line(format!("stays: {}: {}", file.path, file.why))?;
         }
         print_omitted(p.stays_more, "more")?;
     }
@@ -171,10 +171,10 @@ pub(super) fn tags(args: TagsArgs) -> CommandResult<()> {
         return print_json_list("nodes", &nodes);
     }
     TextTable::new(&nodes)
-        .column("NODE", |it| short_id(&it.node))
-        .column("NAME", |it| &it.name)
-        .column("KEEPS", |it| &it.keeps)
-        .column("TAGS", |it| it.tags.join(", "))
-        .optional("", |it| it.us.then_some("this node"))
+        .column("NODE", |row| short_id(&row.node))
+        .column("NAME", |row| &row.name)
+        .column("KEEPS", |row| &row.keeps)
+        .column("TAGS", |row| row.tags.join(", "))
+        .optional("", |row| row.us.then_some("this node"))
         .print()
 }

@@ -193,7 +193,7 @@ pub(super) fn leave(args: &LeaveArgs) -> CommandResult<()> {
     }
 
     let local_paths = state.call(&StatusCommand)?.volumes;
-    let local_paths: u64 = local_paths.iter().map(|it| it.local).sum();
+    let local_paths: u64 = local_paths.iter().map(|entry| entry.local).sum();
     stop_node(state, |client| {
         if force {
             client.call(&LeaveCommand { force })

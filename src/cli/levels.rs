@@ -100,12 +100,12 @@ pub(super) fn require_level(report: &ReplicaReport, hint: &str) -> CommandResult
 pub(super) fn describe_progress(progress: Option<&ReplicaReport>) -> String {
     match progress {
         None => "committing the writes".to_owned(),
-        Some(it) => format!(
+        Some(reached) => format!(
             "durable on {} of {}, waiting for {}: {}",
-            it.durable,
-            it.nodes,
-            it.required,
-            it.describe_lacking()
+            reached.durable,
+            reached.nodes,
+            reached.required,
+            reached.describe_lacking()
         ),
     }
 }
@@ -120,19 +120,19 @@ pub(super) fn locate(args: &PathArgs) -> CommandResult<()> {
 
     let is_owner = |node| report.owner.as_ref() == Some(node);
     TextTable::new(&report.nodes)
-        .column("NODE", |it| short_id(&it.node))
-        .column("NAME", |it| &it.name)
-        .optional("ROLE", |it| is_owner(&it.node).then_some("owner"))
-        .column("CONTENT", |it| match (it.reachable, &it.version) {
+        .column("NODE", |row| short_id(&row.node))
+        .column("NAME", |row| &row.name)
+        .optional("ROLE", |row| is_owner(&row.node).then_some("owner"))
+        .column("CONTENT", |row| match (row.reachable, &row.version) {
             (false, _) => "unreachable",
             (true, None) => "absent",
-            (true, Some(_)) if report.holders.contains(&it.node) => "complete",
+            (true, Some(_)) if report.holders.contains(&row.node) => "complete",
             (true, Some(_)) => "incomplete",
         })
-        .optional("VERSION", |it| it.version.as_ref())
+        .optional("VERSION", |row| row.version.as_ref())
         .print()?;
     report
         .placement
         .iter()
-        .try_for_each(|it| print_line(&it.summary))
+        .try_for_each(|placement| print_line(&placement.summary))
 }

@@ -61,16 +61,16 @@ fn run(change: Option<LimitChange>, volume: &VolumeArgs, show: &OutputArgs) -> C
             "These nodes keep the earlier limits until they are back: {names}"
         ));
     }
-    show.print(&report, |it| {
-        let protection = if it.status.protected {
+    show.print(&report, |report| {
+        let protection = if report.status.protected {
             "protected"
         } else {
             "not protected"
         };
         print_line(format!(
             "volume {}: {}; {protection}",
-            it.volume,
-            it.status.describe_use()
+            report.volume,
+            report.status.describe_use()
         ))
     })
 }

@@ -18,17 +18,19 @@ pub(super) fn gc(args: &OutputArgs) -> CommandResult<()> {
     let change = |before: u64, after: u64| format!("{before} -> {after}");
     let names = VolumeNames::ask(&mut args.connect()?);
     TextTable::new(&done)
-        .column("VOLUME", |it| names.of(&it.volume))
-        .column("PACKS", |it| change(it.before.packs, it.after.packs))
-        .column("OBJECTS", |it| change(it.before.objects, it.after.objects))
-        .column("SIZE", |it| {
-            [it.before.bytes, it.after.bytes]
+        .column("VOLUME", |row| names.of(&row.volume))
+        .column("PACKS", |row| change(row.before.packs, row.after.packs))
+        .column("OBJECTS", |row| {
+            change(row.before.objects, row.after.objects)
+        })
+        .column("SIZE", |row| {
+            [row.before.bytes, row.after.bytes]
                 .map(format_bytes)
                 .join(" -> ")
         })
-        .column("SECONDS", |it| format!("{:.1}", it.seconds))
-        .column("LARGE FILES FREED", |it| {
-            format_bytes(it.expiry.freed.bytes)
+        .column("SECONDS", |row| format!("{:.1}", row.seconds))
+        .column("LARGE FILES FREED", |row| {
+            format_bytes(row.expiry.freed.bytes)
         })
         .print()?;
     for VolumeGcReport { volume, expiry, .. } in &done {
@@ -48,17 +50,17 @@ pub(super) fn scrub(args: &OutputArgs) -> CommandResult<()> {
     }
     let names = VolumeNames::ask(&mut args.connect()?);
     TextTable::new(&done)
-        .column("VOLUME", |it| names.of(&it.volume))
-        .column("SIZE", |it| format_bytes(it.bytes))
-        .column("SECONDS", |it| format!("{:.1}", it.seconds))
-        .column("DAMAGED", |it| match it.damaged {
-            0 if it.damaged_packs > 0 => "packs".to_owned(),
+        .column("VOLUME", |row| names.of(&row.volume))
+        .column("SIZE", |row| format_bytes(row.bytes))
+        .column("SECONDS", |row| format!("{:.1}", row.seconds))
+        .column("DAMAGED", |row| match row.damaged {
+            0 if row.damaged_packs > 0 => "packs".to_owned(),
             0 => "nothing".to_owned(),
             1 => "1 chunk, which is fetched again".to_owned(),
             n => format!("{n} chunks, which are fetched again"),
         })
         .print()?;
-    for report in done.iter().filter(|it| it.damaged_packs > 0) {
+    for report in done.iter().filter(|report| report.damaged_packs > 0) {
         print_line(format!(
             "volume {}: damaged packs of small files and history: {} found, {} repaired",
             report.volume, report.damaged_packs, report.repaired_packs

@@ -16,17 +16,19 @@ pub(super) fn list(args: &OutputArgs) -> CommandResult<()> {
         return print_json_list("members", &members);
     }
     TextTable::new(&members)
-        .column("NODE", |it| short_id(&it.node))
-        .column("NAME", |it| &it.name)
-        .column("STATE", |it| match (it.read_only, it.surplus) {
-            (true, true) => format!("{} (read-only, surplus)", it.state),
-            (true, false) => format!("{} (read-only)", it.state),
-            (false, true) => format!("{} (surplus)", it.state),
-            (false, false) => it.state.clone(),
+        .column("NODE", |row| short_id(&row.node))
+        .column("NAME", |row| &row.name)
+        .column("STATE", |row| match (row.read_only, row.surplus) {
+            (true, true) => format!("{} (read-only, surplus)", row.state),
+            (true, false) => format!("{} (read-only)", row.state),
+            (false, true) => format!("{} (surplus)", row.state),
+            (false, false) => row.state.clone(),
         })
-        .optional("SINCE", |it| (it.since != 0).then(|| format_time(it.since)))
-        .optional("ADDRESS", |it| it.addr.as_ref())
-        .optional("CODE", |it| it.code.as_ref())
+        .optional("SINCE", |row| {
+            (row.since != 0).then(|| format_time(row.since))
+        })
+        .optional("ADDRESS", |row| row.addr.as_ref())
+        .optional("CODE", |row| row.code.as_ref())
         .print()?;
     for member in members.iter().filter(|m| m.surplus) {
         print_line(format!(

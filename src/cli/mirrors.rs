@@ -77,14 +77,15 @@ pub(super) fn run(command: MirrorSubcommand) -> CommandResult<()> {
     match command {
         MirrorSubcommand::Add(args) => {
             let change = args.show.call(&add_command(&args)?)?;
-            args.show.print(&change, |it| print_change(it, "added"))
+            args.show
+                .print(&change, |change| print_change(change, "added"))
         }
         MirrorSubcommand::Accept(args) => resolve(args, ForcedPushChoice::Accept),
         MirrorSubcommand::Overrule(args) => resolve(args, ForcedPushChoice::Overrule),
         MirrorSubcommand::Remove { mirror, show } => {
             let mirror = SecretText(mirror);
             let change = show.call(&RemoveMirrorCommand { mirror })?;
-            show.print(&change, |it| print_change(it, "removed"))
+            show.print(&change, |change| print_change(change, "removed"))
         }
         MirrorSubcommand::List(show) => {
             let mirrors = show.call(&StatusCommand)?.mirrors;
@@ -113,7 +114,8 @@ fn resolve(args: ResolveMirrorArgs, choice: ForcedPushChoice) -> CommandResult<(
     } else {
         "overruling the forced push on"
     };
-    args.show.print(&change, |it| print_change(it, verb))
+    args.show
+        .print(&change, |change| print_change(change, verb))
 }
 
 fn read_first_line(input: impl Read) -> io::Result<SecretText> {
@@ -164,17 +166,17 @@ fn print_change(change: &MirrorChange, verb: &str) -> CommandResult<()> {
 /// Prints a table of mirrors, followed by their messages.
 pub(super) fn print_mirrors(mirrors: &[MirrorStatus], names: &VolumeNames) -> CommandResult<()> {
     TextTable::new(mirrors)
-        .column("MIRROR", |it| &it.id)
-        .column("VOLUME", |it| names.of(&it.volume))
-        .column("DIRECTION", |it| match (it.pull, it.push) {
+        .column("MIRROR", |row| &row.id)
+        .column("VOLUME", |row| names.of(&row.volume))
+        .column("DIRECTION", |row| match (row.pull, row.push) {
             (true, true) => "pull,push",
             (true, false) => "pull",
             (false, _) => "push",
         })
-        .column("STATE", |it| &it.state)
-        .optional("NODE", |it| it.node.as_ref())
-        .optional("COMMIT", |it| it.commit.as_deref().map(short_id))
-        .column("URL", |it| &it.url)
+        .column("STATE", |row| &row.state)
+        .optional("NODE", |row| row.node.as_ref())
+        .optional("COMMIT", |row| row.commit.as_deref().map(short_id))
+        .column("URL", |row| &row.url)
         .print_or("There are no mirrors. To add one: cellfs mirror add URL --push")?;
     for mirror in mirrors {
         if let Some(message) = &mirror.message {

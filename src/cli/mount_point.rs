@@ -115,7 +115,7 @@ pub(super) fn remount(dir: &Path, options: MountOptions) -> CommandResult<()> {
 /// Fails if the folder that a running node has just mounted lacks a safeguard. A node of an older
 /// release ignores the options that it does not know.
 pub(super) fn check_safeguards(dir: &Path, wanted: MountOptions) -> CommandResult<()> {
-    let mounted = mount_table::folder_on(dir).map_or(wanted, |it| it.options);
+    let mounted = mount_table::folder_on(dir).map_or(wanted, |mount| mount.options);
     let missing = wanted.safeguards_missing_from(mounted).join(",");
     if missing.is_empty() {
         return Ok(());

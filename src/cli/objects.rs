@@ -365,7 +365,7 @@ fn stat(args: &StatArgs) -> CommandResult<()> {
     let what = args.volume.object(args.id)?;
     let o = args.show.call(&StatObjectCommand(what.clone()))?;
     let mut chunks: Vec<ObjectChunk> = Vec::new();
-    while let offset = chunks.last().map_or(0, |it| it.offset + it.length)
+    while let offset = chunks.last().map_or(0, |chunk| chunk.offset + chunk.length)
         && args.chunks
         && offset < o.length
     {
@@ -406,9 +406,9 @@ fn stat(args: &StatArgs) -> CommandResult<()> {
     let table = TextTable::new(&rows).column("", |(label, _)| label);
     table.column("", |(_, text)| text).print()?;
     TextTable::new(&chunks)
-        .column("OFFSET", |it| it.offset)
-        .column("LENGTH", |it| it.length)
-        .column("BLAKE3", |it| &it.blake3)
-        .column("HERE", |it| if it.here { "yes" } else { "no" })
+        .column("OFFSET", |row| row.offset)
+        .column("LENGTH", |row| row.length)
+        .column("BLAKE3", |row| &row.blake3)
+        .column("HERE", |row| if row.here { "yes" } else { "no" })
         .print_as_section()
 }

@@ -43,20 +43,20 @@ pub(super) fn run(args: OrderArgs) -> CommandResult<()> {
         change,
         voters: args.voters,
     })?;
-    args.show.print(&report, |it: &OrderReport| {
-        for warning in &it.warnings {
+    args.show.print(&report, |report: &OrderReport| {
+        for warning in &report.warnings {
             print_note(format!("warning: {warning}"));
         }
-        print_ordering(&it.status)
+        print_ordering(&report.status)
     })
 }
 
 /// Prints the ordered directories and the voters.
 pub(super) fn print_ordering(status: &OrderingStatus) -> CommandResult<()> {
     TextTable::new(&status.directories)
-        .column("ORDERED", |it| format!("/{}", it.path))
-        .column("VOLUME", |it| &it.volume)
-        .column("HOLDER", |it| or_text(it.holder.as_ref(), "-"))
+        .column("ORDERED", |row| format!("/{}", row.path))
+        .column("VOLUME", |row| &row.volume)
+        .column("HOLDER", |row| or_text(row.holder.as_ref(), "-"))
         .print_or("No directory is ordered.")?;
     if status.voters.is_empty() {
         Ok(())

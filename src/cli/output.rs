@@ -52,8 +52,8 @@ impl Tone {
 /// Returns whether a stream is a terminal whose user has not switched colours off.
 pub(super) fn shows_colours(stream: &impl IsTerminal) -> bool {
     stream.is_terminal()
-        && std::env::var_os("NO_COLOR").is_none_or(|it| it.is_empty())
-        && std::env::var_os("TERM").is_none_or(|it| it != "dumb")
+        && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
+        && std::env::var_os("TERM").is_none_or(|value| value != "dumb")
 }
 
 /// Prints a line as it is.
@@ -156,7 +156,11 @@ impl<'a, R> TextTable<'a, R> {
     pub(super) fn column<D: Display>(mut self, heading: &str, cell: impl Fn(&'a R) -> D) -> Self {
         let mut cells = vec![heading.to_owned()];
         cells.extend(self.rows.iter().map(|row| sanitize(&cell(row).to_string())));
-        let width = cells.iter().map(|it| it.chars().count()).max().unwrap_or(0);
+        let width = cells
+            .iter()
+            .map(|cell| cell.chars().count())
+            .max()
+            .unwrap_or(0);
         for (line, cell) in self.lines.iter_mut().zip(cells) {
             *line += &format!("{cell:<width$}  ");
         }
@@ -234,8 +238,8 @@ mod tests {
         let rows = [("a", Some("bcd")), ("\x1b[31mlong", None)];
         let table = |x, y| {
             TextTable::new(&rows)
-                .column(x, |it| it.0)
-                .optional(y, |it| it.1)
+                .column(x, |row| row.0)
+                .optional(y, |row| row.1)
         };
         assert_eq!(
             table("X", "Y").render(),

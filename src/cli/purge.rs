@@ -96,11 +96,13 @@ pub(super) fn run(args: &PurgeArgs) -> CommandResult<()> {
 
 fn print_selection(report: &PurgeReport) -> CommandResult<()> {
     TextTable::new(&report.versions)
-        .column("PATH", |it| &it.path)
-        .column("WRITTEN", |it| format_time(it.time))
-        .column("SIZE", |it| format_bytes(it.bytes))
-        .column("BLOB", |it| short_id(&it.blob))
-        .optional("", |it| it.current.then_some("current: the file goes too"))
+        .column("PATH", |row| &row.path)
+        .column("WRITTEN", |row| format_time(row.time))
+        .column("SIZE", |row| format_bytes(row.bytes))
+        .column("BLOB", |row| short_id(&row.blob))
+        .optional("", |row| {
+            row.current.then_some("current: the file goes too")
+        })
         .print()?;
     let omitted = report.total.saturating_sub(report.versions.len() as u64);
     print_omitted(
@@ -166,14 +168,14 @@ fn print_unlisted(volume: &str, purge: &ListedPurge) -> CommandResult<()> {
     let path = sanitize(&purge.path.for_shell());
     print_raw(format!("\nThe purge of {path} did not list:"))?;
     TextTable::new(&purge.unlisted)
-        .column("PATH", |it| match &it.path {
+        .column("PATH", |row| match &row.path {
             Some(path) => path.to_string(),
-            None => format!("object {}", it.object.as_deref().unwrap_or_default()),
+            None => format!("object {}", row.object.as_deref().unwrap_or_default()),
         })
-        .column("SIZE", |it| format_bytes(it.bytes))
-        .column("BLOB", |it| short_id(&it.blob))
-        .optional("FOUND ON", |it| it.node.as_ref())
-        .column("", |it| match it.state.as_str() {
+        .column("SIZE", |row| format_bytes(row.bytes))
+        .column("BLOB", |row| short_id(&row.blob))
+        .optional("FOUND ON", |row| row.node.as_ref())
+        .column("", |row| match row.state.as_str() {
             "held" => "stays",
             "accepted" => "stays, accepted",
             other => other,
@@ -181,14 +183,19 @@ fn print_unlisted(volume: &str, purge: &ListedPurge) -> CommandResult<()> {
         .print()?;
     let listed = purge.unlisted.len() as u64;
     print_omitted(purge.unlisted_total.saturating_sub(listed), "more")?;
-    let held = || purge.unlisted.iter().filter(|it| it.state == "held");
-    if held().any(|it| it.path.is_some()) {
+    let held = || {
+        purge
+            .unlisted
+            .iter()
+            .filter(|version| version.state == "held")
+    };
+    if held().any(|version| version.path.is_some()) {
         print_line(format!(
             "To remove what stays, edit or delete those files and run: \
              cellfs volume purge {path} --before 0s --volume {volume}"
         ))?;
     }
-    if held().any(|it| it.object.is_some()) {
+    if held().any(|version| version.object.is_some()) {
         print_line(format!(
             "To remove an object: cellfs object remove ID --volume {volume}"
         ))?;

@@ -122,7 +122,10 @@ fn confirm_loss(trial: &RetentionReport) -> CommandResult<()> {
     let loss = trial.loss.unwrap_or_else(|| PolicyLoss {
         versions: trial.expired.versions,
         bytes: trial.expired.bytes,
-        commits: trial.history.as_ref().map_or(0, |it| it.expired_commits),
+        commits: trial
+            .history
+            .as_ref()
+            .map_or(0, |history| history.expired_commits),
         ..PolicyLoss::default()
     });
     let Some(loss) = describe_loss(&loss) else {
@@ -143,7 +146,7 @@ fn confirm_loss(trial: &RetentionReport) -> CommandResult<()> {
 fn print_report(report: &RetentionReport) -> CommandResult<()> {
     let mut policy = report
         .policy
-        .map_or_else(|| "--keep-all".to_owned(), |it| it.to_string());
+        .map_or_else(|| "--keep-all".to_owned(), |policy| policy.to_string());
     if let Some(history) = &report.history {
         policy += " --history";
         for pattern in &history.refs {
@@ -184,7 +187,11 @@ fn print_report(report: &RetentionReport) -> CommandResult<()> {
     let mut parts = Vec::from_iter(
         (versions > 0).then(|| format!("{bytes} in {}", count(versions, "version"))),
     );
-    if let Some(history) = report.history.as_ref().filter(|it| it.expired_commits > 0) {
+    if let Some(history) = report
+        .history
+        .as_ref()
+        .filter(|history| history.expired_commits > 0)
+    {
         let bytes = format_bytes(history.expired_bytes);
         let commits = history.expired_commits;
         parts.push(format!("about {bytes} in {}", count(commits, "commit")));
@@ -196,11 +203,15 @@ fn print_report(report: &RetentionReport) -> CommandResult<()> {
         (_, true) => format!("would free {amount}"),
         (_, false) => format!("to free: {amount}, once the node is quiet or with: cellfs node gc"),
     })?;
-    if let Some(from) = report.history.as_ref().and_then(|it| it.complete_from) {
+    if let Some(from) = report
+        .history
+        .as_ref()
+        .and_then(|history| history.complete_from)
+    {
         let from = format_time(from);
         print_line(format!("the history is complete from {from}"))?;
     }
-    for hold in report.history.iter().flat_map(|it| &it.held_by) {
+    for hold in report.history.iter().flat_map(|history| &history.held_by) {
         print_line(hold)?;
     }
     let title = "these members get the policy when they connect";

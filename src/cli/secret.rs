@@ -18,5 +18,7 @@ pub(super) fn run(SecretSubcommand::Replace(args): SecretSubcommand) -> CommandR
     let title = "these members accept the old secret until they reconnect";
     note_names(title, &replacement.unreached);
     print_note("put the new secret into the settings of all nodes; it is not shown again");
-    args.print(&replacement, |it| print_line(&it.secret.0))
+    args.print(&replacement, |replacement| {
+        print_line(&replacement.secret.0)
+    })
 }

@@ -69,11 +69,11 @@ const HINTS: [(&str, &str); 2] = [
 /// Fails with a hint for a word that people often guess.
 pub(super) fn respell(mut words: Vec<OsString>, program: &Command) -> CommandResult<Vec<OsString>> {
     let mut state = take_state(&mut words, 1);
-    let first = 1 + usize::from(words.get(1).is_some_and(|it| it == "help"));
+    let first = 1 + usize::from(words.get(1).is_some_and(|word| word == "help"));
     let starts_with = |words: &[OsString], text: &str| {
         text.split(' ')
             .zip(first..)
-            .all(|(word, at)| words.get(at).is_some_and(|it| it == word))
+            .all(|(word, at)| words.get(at).is_some_and(|given| given == word))
     };
     if let Some((word, hint)) = HINTS.iter().find(|&&(typed, _)| starts_with(&words, typed)) {
         return Err(CommandError::usage(format!("there is no command {word}")).hint(hint));
@@ -88,7 +88,7 @@ pub(super) fn respell(mut words: Vec<OsString>, program: &Command) -> CommandRes
 
     let mut command = program;
     let mut at = 1;
-    while let Some(inner) = words.get(at).and_then(|it| command.find_subcommand(it)) {
+    while let Some(inner) = words.get(at).and_then(|word| command.find_subcommand(word)) {
         command = inner;
         at += 1;
         if command.has_subcommands() {
@@ -105,7 +105,7 @@ pub(super) fn respell(mut words: Vec<OsString>, program: &Command) -> CommandRes
 
 /// Removes the flag `--state` with its value, if it stands at the index.
 fn take_state(words: &mut Vec<OsString>, at: usize) -> Vec<OsString> {
-    match words.get(at).map(|it| it.as_encoded_bytes()) {
+    match words.get(at).map(|word| word.as_encoded_bytes()) {
         Some(b"--state") if words.len() > at + 1 => words.drain(at..at + 2).collect(),
         Some(word) if word.starts_with(b"--state=") => vec![words.remove(at)],
         _ => Vec::new(),
@@ -130,7 +130,7 @@ mod tests {
             assert!(program.find_subcommand(old).is_none(), "{old}");
             let found = new
                 .split(' ')
-                .try_fold(&program, |it, word| it.find_subcommand(word));
+                .try_fold(&program, |parent, word| parent.find_subcommand(word));
             assert!(found.is_some(), "{new}");
         }
     }

@@ -69,12 +69,12 @@ pub(super) fn run(command: SshSubcommand) -> CommandResult<()> {
             &show,
         ),
         SshSubcommand::Keys(show) => show.print(&show.call(&ListSshKeysCommand)?, print_keys),
-        SshSubcommand::Fingerprint(show) => show.print(&show.call(&HostKeyCommand)?, |it| {
-            print_line(&it.fingerprint)
+        SshSubcommand::Fingerprint(show) => show.print(&show.call(&HostKeyCommand)?, |host_key| {
+            print_line(&host_key.fingerprint)
         }),
-        SshSubcommand::HostKey(show) => {
-            show.print(&show.call(&HostKeyCommand)?, |it| print_line(&it.key))
-        }
+        SshSubcommand::HostKey(show) => show.print(&show.call(&HostKeyCommand)?, |host_key| {
+            print_line(&host_key.key)
+        }),
         SshSubcommand::AuthorizedKeys { socket } => print_authorized_keys(&lexical(&socket)),
         SshSubcommand::Session {
             socket,
@@ -107,18 +107,18 @@ fn print_change(verb: &str, report: &SshKeyReport, show: &OutputArgs) -> Command
     );
     show.print(report, |report| {
         let mut keys = report.keys.iter();
-        keys.try_for_each(|it| {
-            print_line(format!("{verb} {} {}", it.key.fingerprint, it.key.comment).trim_end())
+        keys.try_for_each(|entry| {
+            print_line(format!("{verb} {} {}", entry.key.fingerprint, entry.key.comment).trim_end())
         })
     })
 }
 
 fn print_keys(report: &SshKeyReport) -> CommandResult<()> {
     TextTable::new(&report.keys)
-        .column("FINGERPRINT", |it| &it.key.fingerprint)
-        .column("TOKEN", |it| or_text(it.token.as_ref(), "(--ssh-key)"))
-        .column("STATE", |it| if it.valid { "valid" } else { "void" })
-        .column("COMMENT", |it| &it.key.comment)
+        .column("FINGERPRINT", |row| &row.key.fingerprint)
+        .column("TOKEN", |row| or_text(row.token.as_ref(), "(--ssh-key)"))
+        .column("STATE", |row| if row.valid { "valid" } else { "void" })
+        .column("COMMENT", |row| &row.key.comment)
         .print_or("There are no keys. To add one: cellfs ssh add-key TOKEN FILE")
 }
 

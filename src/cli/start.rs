@@ -206,7 +206,8 @@ fn reconnect_running_node(options: &NodeOptions) -> CommandResult<bool> {
         return Ok(false);
     };
     let name = options.volume.as_str();
-    let is_meant = |it: &VolumeSummary| it.name == mount.volume && it.shown_name() == name;
+    let is_meant =
+        |volume: &VolumeSummary| volume.name == mount.volume && volume.shown_name() == name;
     Ok(mount.volume == name || client.call(&ListVolumesCommand)?.iter().any(is_meant))
 }
 

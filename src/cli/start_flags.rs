@@ -62,10 +62,10 @@ impl RememberedFlags {
         if self.next == self.stored {
             return Ok(());
         }
-        let keep = self.next.keep.map(|it| it.to_string());
+        let keep = self.next.keep.map(|keep| keep.to_string());
         let mut table = toml::Table::new();
         for (key, value) in [("name", self.next.name.clone()), ("keep", keep)] {
-            table.extend(value.map(|it| (key.to_owned(), toml::Value::String(it))));
+            table.extend(value.map(|text| (key.to_owned(), toml::Value::String(text))));
         }
         durable::replace(&self.path, table.to_string().as_bytes(), 0o600)
     }

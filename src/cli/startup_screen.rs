@@ -162,11 +162,11 @@ fn describe_join(ready: &ReadyInfo) -> Option<String> {
     let volume = ready
         .url
         .as_deref()
-        .and_then(|it| it.rsplit('/').next()?.strip_suffix(".git"));
+        .and_then(|url| url.rsplit('/').next()?.strip_suffix(".git"));
     let flag = or_text(
         volume
-            .filter(|it| *it != VOLUME)
-            .map(|it| format!(" --volume {it}")),
+            .filter(|name| *name != VOLUME)
+            .map(|name| format!(" --volume {name}")),
         "",
     );
     Some(format!(
@@ -182,11 +182,11 @@ pub(super) fn print_ready_info(ready: &ReadyInfo) -> CommandResult<()> {
     if !io::stdout().is_terminal() {
         print_line(format!("node {}", ready.node))?;
         join.iter()
-            .try_for_each(|it| print_raw(format!("join {it}")))?;
+            .try_for_each(|ticket| print_raw(format!("join {ticket}")))?;
         return ready
             .url
             .iter()
-            .try_for_each(|it| print_line(format!("git {it}")));
+            .try_for_each(|url| print_line(format!("git {url}")));
     }
     match &ready.dir {
         Some(dir) => Tone::Good.print("Mounted", &format!(" {}.", dir.display()))?,

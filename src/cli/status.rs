@@ -131,13 +131,16 @@ fn print_problems(status: &NodeStatus) -> CommandResult<()> {
             volume.name, volume.journal
         ))?;
     }
-    status.warnings.iter().try_for_each(|it| warn(it))?;
+    status
+        .warnings
+        .iter()
+        .try_for_each(|warning| warn(warning))?;
     status
         .repairs
         .iter()
-        .try_for_each(|it| print_fact("Repair", it))?;
+        .try_for_each(|repair| print_fact("Repair", repair))?;
     let mut notes = status.copies.iter().flat_map(|copy| &copy.notes);
-    notes.try_for_each(|it| print_fact("Copies", it))?;
+    notes.try_for_each(|note| print_fact("Copies", note))?;
     for VolumeStatus { name, local, .. } in status.volumes.iter().filter(|volume| volume.local > 0)
     {
         let paths = format_count(*local, "path stays", "paths stay");
@@ -155,7 +158,7 @@ fn print_transfers(status: &NodeStatus, traffic: &TrafficReport) -> CommandResul
     }
     describe_backlogs(traffic)
         .iter()
-        .try_for_each(|it| print_fact("Transfer", it))?;
+        .try_for_each(|backlog| print_fact("Transfer", backlog))?;
     for volume in &status.volumes {
         if let Some(fetch) = &volume.sync {
             let what = describe_fetch(fetch, None);
@@ -166,13 +169,13 @@ fn print_transfers(status: &NodeStatus, traffic: &TrafficReport) -> CommandResul
             )?;
         }
     }
-    let mut stuck = status.transfer.iter().flat_map(|it| &it.stuck);
+    let mut stuck = status.transfer.iter().flat_map(|transfer| &transfer.stuck);
     stuck.try_for_each(|why| warn(why))
 }
 
 fn name_peer(node: &str, status: &NodeStatus) -> String {
     let peer = status.peers.iter().find(|peer| peer.node == node);
-    peer.map_or_else(|| short_id(node), |it| it.name.clone())
+    peer.map_or_else(|| short_id(node), |peer| peer.name.clone())
 }
 
 fn print_internals(status: &NodeStatus) -> CommandResult<()> {
@@ -193,12 +196,14 @@ fn print_internals(status: &NodeStatus) -> CommandResult<()> {
     let table = TextTable::new(&facts).column("", |(label, _)| label);
     table.column("", |(_, text)| text).print_as_section()?;
     TextTable::new(&status.volumes)
-        .column("VOLUME", |it| &it.name)
-        .column("VIEW", |it| or_text(it.view.as_deref().map(short_id), "-"))
-        .column("HEADS", |it| it.heads.len())
-        .column("DIRTY", |it| it.dirty)
-        .column("TO FETCH", |it| it.behind)
-        .column("JOURNAL", |it| &it.journal)
+        .column("VOLUME", |row| &row.name)
+        .column("VIEW", |row| {
+            or_text(row.view.as_deref().map(short_id), "-")
+        })
+        .column("HEADS", |row| row.heads.len())
+        .column("DIRTY", |row| row.dirty)
+        .column("TO FETCH", |row| row.behind)
+        .column("JOURNAL", |row| &row.journal)
         .print_as_section()
 }
 
@@ -206,33 +211,33 @@ fn print_tables(status: &NodeStatus, names: &VolumeNames, is_verbose: bool) -> C
     let mut peers = status.peers.clone();
     peers.retain(|peer| is_verbose || !matches!(peer.state.as_str(), "left" | "forgotten"));
     let mut table = TextTable::new(&peers)
-        .column("NODE", |it| &it.name)
-        .column("STATE", |it| match it.state.as_str() {
+        .column("NODE", |row| &row.name)
+        .column("STATE", |row| match row.state.as_str() {
             // The node has not yet noticed that the peer is gone, or hears of it only through others.
-            "alive" if it.path.is_none() => "not connected",
+            "alive" if row.path.is_none() => "not connected",
             "alive" => "reachable",
             other => other,
         })
-        .column("COMMITS", |it| match it.lag {
+        .column("COMMITS", |row| match row.lag {
             None => "?".to_owned(),
             Some(0) => "has all".to_owned(),
             Some(lag) => format!("lacks {lag}"),
         })
-        .optional("PATH", |it| describe_path(it, &status.peers))
-        .optional("ROUND TRIP", |it| it.rtt_ms.map(|ms| format!("{ms} ms")));
+        .optional("PATH", |row| describe_path(row, &status.peers))
+        .optional("ROUND TRIP", |row| row.rtt_ms.map(|ms| format!("{ms} ms")));
     if is_verbose {
         table = table
-            .column("ID", |it| short_id(&it.node))
-            .optional("ADDRESS", |it| it.addr.as_ref())
-            .column("FREE", |it| or_text(it.free_bytes.map(format_bytes), "?"))
-            .column("VERSION", |it| or_text(it.version.as_ref(), "?"));
+            .column("ID", |row| short_id(&row.node))
+            .optional("ADDRESS", |row| row.addr.as_ref())
+            .column("FREE", |row| or_text(row.free_bytes.map(format_bytes), "?"))
+            .column("VERSION", |row| or_text(row.version.as_ref(), "?"));
     }
     table.print_as_section()?;
     let describe_mode = |read_only| if read_only { "read-only" } else { "read-write" };
     TextTable::new(&status.mounts)
-        .column("FOLDER", |it| it.dir.display())
-        .column("VOLUME", |it| names.of(&it.volume))
-        .column("", |it| describe_mode(it.read_only))
+        .column("FOLDER", |row| row.dir.display())
+        .column("VOLUME", |row| names.of(&row.volume))
+        .column("", |row| describe_mode(row.read_only))
         .print_as_section()?;
     let limited = Vec::from_iter(
         status
@@ -249,9 +254,9 @@ fn print_tables(status: &NodeStatus, names: &VolumeNames, is_verbose: bool) -> C
         )
         .print_as_section()?;
     TextTable::new(status.content_disk.as_slice())
-        .column("CONTENT DISK", |it| it.dir.display())
-        .column("FREE", |it| {
-            or_text(it.free_bytes.map(format_bytes), "missing")
+        .column("CONTENT DISK", |row| row.dir.display())
+        .column("FREE", |row| {
+            or_text(row.free_bytes.map(format_bytes), "missing")
         })
         .print_as_section()?;
     if let Some(ordering) = &status.ordering {
@@ -267,7 +272,7 @@ fn print_tables(status: &NodeStatus, names: &VolumeNames, is_verbose: bool) -> C
 
 /// Returns the way to a peer, or when it was last connected.
 pub(super) fn describe_path(peer: &PeerStatus, all: &[PeerStatus]) -> Option<String> {
-    let name_of = |id: &String| Some(all.iter().find(|it| it.node == *id)?.name.as_str());
+    let name_of = |id: &String| Some(all.iter().find(|other| other.node == *id)?.name.as_str());
     let via: Vec<_> = peer.via.iter().filter_map(name_of).collect();
     Some(match peer.path.as_deref() {
         None => format!("last seen {}", format_time(peer.last_seen?)),
@@ -295,11 +300,13 @@ fn print_jobs(jobs: &[JobReport], json: bool) -> CommandResult<()> {
         Some(format!("{}: {error}", format_time(time)))
     };
     TextTable::new(jobs)
-        .column("JOB", |it| &it.name)
-        .column("STATE", |it| it.state)
-        .column("LAST RUN", |it| or_text(it.last_run.map(format_time), "-"))
-        .column("ERRORS", |it| it.errors)
-        .column("PANICS", |it| it.panics)
+        .column("JOB", |row| &row.name)
+        .column("STATE", |row| row.state)
+        .column("LAST RUN", |row| {
+            or_text(row.last_run.map(format_time), "-")
+        })
+        .column("ERRORS", |row| row.errors)
+        .column("PANICS", |row| row.panics)
         .optional("LAST ERROR", describe_error)
         .print()
 }

@@ -153,15 +153,15 @@ fn list(show: &OutputArgs) -> CommandResult<()> {
         return print_json_list("tokens", &tokens);
     }
     TextTable::new(&tokens)
-        .column("NAME", |it| &it.name)
-        .column("RIGHTS", |it| format!("{:?}", it.rights).to_lowercase())
-        .column("VOLUME", |it| {
-            or_text(it.volume_name.as_ref().or(it.volume.as_ref()), "*")
+        .column("NAME", |row| &row.name)
+        .column("RIGHTS", |row| format!("{:?}", row.rights).to_lowercase())
+        .column("VOLUME", |row| {
+            or_text(row.volume_name.as_ref().or(row.volume.as_ref()), "*")
         })
-        .column("PATH", |it| format!("/{}", it.path))
-        .column("EXPIRES", |it| {
-            or_text(it.expires.map(format_time), "never")
+        .column("PATH", |row| format!("/{}", row.path))
+        .column("EXPIRES", |row| {
+            or_text(row.expires.map(format_time), "never")
         })
-        .column("STATE", |it| &it.state)
+        .column("STATE", |row| &row.state)
         .print_or("There are no tokens. To make one: cellfs token create NAME")
 }

@@ -62,12 +62,13 @@ pub(super) fn rate(args: &RateArgs) -> CommandResult<()> {
     if limits != old {
         report = client.call(&TrafficCommand::Limit(limits))?;
     }
-    let as_text = |it: &TrafficReport| print_line(describe_limits(it.limits));
+    let as_text = |report: &TrafficReport| print_line(describe_limits(report.limits));
     args.show.print(&report, as_text)
 }
 
 pub(super) fn describe_limits(limits: RateLimits) -> String {
-    let describe = |rate: Option<u64>| or_text(rate.map(|it| format_bytes(it) + "/s"), "no limit");
+    let describe =
+        |rate: Option<u64>| or_text(rate.map(|rate| format_bytes(rate) + "/s"), "no limit");
     let upload = describe(limits.upload);
     let download = describe(limits.download);
     let scope = match (limits.upload.or(limits.download), limits.limit_local) {
@@ -102,12 +103,15 @@ fn describe_backlog(backlog: &Backlog) -> String {
 /// Returns a sentence for this node and for each connected member that lacks something.
 pub(super) fn describe_backlogs(report: &TrafficReport) -> Vec<String> {
     let lacks = |name: &str, backlog| format!("{name} lacks {}", describe_backlog(backlog));
-    let own = report.receiving.iter().map(|it| lacks("this node", it));
-    let members = report.sending.iter().map(|it| {
-        if it.silent {
-            format!("{} does not answer", it.name)
+    let own = report
+        .receiving
+        .iter()
+        .map(|backlog| lacks("this node", backlog));
+    let members = report.sending.iter().map(|lacking| {
+        if lacking.silent {
+            format!("{} does not answer", lacking.name)
         } else {
-            lacks(&it.name, &it.backlog)
+            lacks(&lacking.name, &lacking.backlog)
         }
     });
     own.chain(members).collect()

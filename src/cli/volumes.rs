@@ -81,19 +81,19 @@ fn list(show: &OutputArgs) -> CommandResult<()> {
     };
     TextTable::new(&volumes)
         .column("VOLUME", VolumeSummary::shown_name)
-        .optional("ID", |it| it.renamed_to.as_ref().map(|_| &it.name))
-        .optional("DEFAULT BRANCH", |it| it.default_branch.as_ref())
-        .column("VIEW", |it| match (&it.error, &it.view) {
+        .optional("ID", |row| row.renamed_to.as_ref().map(|_| &row.name))
+        .optional("DEFAULT BRANCH", |row| row.default_branch.as_ref())
+        .column("VIEW", |row| match (&row.error, &row.view) {
             (Some(error), _) => error.clone(),
             (None, Some(view)) => format!("{view:.12}"),
-            (None, None) if it.default_branch.is_some() => "empty".to_owned(),
+            (None, None) if row.default_branch.is_some() => "empty".to_owned(),
             (None, None) => "not here".to_owned(),
         })
-        .optional("", |it| {
-            if it.removed {
+        .optional("", |row| {
+            if row.removed {
                 Some("removed; see cellfs status".to_owned())
             } else {
-                it.nodes.as_deref().map(describe_hosts)
+                row.nodes.as_deref().map(describe_hosts)
             }
         })
         .print()
@@ -161,13 +161,13 @@ fn rename(args: RenameArgs) -> CommandResult<()> {
     let name = args.new_name;
     let report = args.show.call(&RenameVolumeCommand { volume, name })?;
     note_unconfirmed(&report.unconfirmed);
-    args.show.print(&report, |it| {
-        let id = (it.id != it.name)
-            .then(|| format!(" Its id, {}, keeps working in URLs and scripts.", it.id));
+    args.show.print(&report, |report| {
+        let id = (report.id != report.name)
+            .then(|| format!(" Its id, {}, keeps working in URLs and scripts.", report.id));
         print_line(format!(
             "Volume {} is now called {}.{}",
             args.name,
-            it.name,
+            report.name,
             id.unwrap_or_default()
         ))
     })
@@ -222,11 +222,11 @@ fn remove(args: &RemoveVolumeArgs) -> CommandResult<()> {
         dry_run: false,
     })?;
     note_unconfirmed(&report.unconfirmed);
-    args.show.print(&report, |it| {
+    args.show.print(&report, |report| {
         print_line(format!(
             "Removed volume {}, which took {} here. {OTHERS_MAY_KEEP}",
-            it.name,
-            format_bytes(it.bytes)
+            report.name,
+            format_bytes(report.bytes)
         ))
     })
 }

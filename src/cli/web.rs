@@ -66,7 +66,7 @@ fn describe_access(link: &WebLink) -> String {
 
 /// A browser must not run as root, which is the user under `sudo`.
 fn has_desktop() -> bool {
-    let is_set = |name| std::env::var_os(name).is_some_and(|it| !it.is_empty());
+    let is_set = |name| std::env::var_os(name).is_some_and(|value| !value.is_empty());
     (is_set("DISPLAY") || is_set("WAYLAND_DISPLAY")) && !rustix::process::geteuid().is_root()
 }
 

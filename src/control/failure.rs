@@ -63,7 +63,9 @@ impl From<u8> for CommandExitCode {
     /// Maps an unknown number, for example from a newer node, to `Failed`.
     fn from(n: u8) -> Self {
         let mut codes = Self::TABLE.into_iter().map(|(code, _)| code);
-        codes.find(|it| it.number() == n).unwrap_or(Self::Failed)
+        codes
+            .find(|code| code.number() == n)
+            .unwrap_or(Self::Failed)
     }
 }
 

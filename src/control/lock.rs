@@ -77,7 +77,7 @@ impl StateLock {
             .mode(0o600)
             .open(dir.join("lock"))
             .map_err(io)?;
-        if !lock_exclusively(&file).map_err(|it| io(it.into()))? {
+        if !lock_exclusively(&file).map_err(|errno| io(errno.into()))? {
             let dir = dir.to_owned();
             let pid = read_pid(&mut file);
             return Err(StateLockError::InUse { dir, pid });
@@ -102,7 +102,7 @@ impl StateLock {
     /// Returns whether a process holds the lock. It may not have written its id yet.
     #[must_use]
     pub fn is_held(dir: &Path) -> bool {
-        File::open(dir.join("lock")).is_ok_and(|it| has_owner(&it))
+        File::open(dir.join("lock")).is_ok_and(|file| has_owner(&file))
     }
 
     /// Returns the id of the process holding the lock, if any.

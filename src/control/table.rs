@@ -81,7 +81,7 @@ impl CommandTable {
         };
         for (key, value) in fields {
             let name = value.as_str().filter(|_| key == "volume");
-            match name.and_then(|it| it.parse().ok()) {
+            match name.and_then(|name| name.parse().ok()) {
                 Some(name) => *value = id_of(name).as_str().into(),
                 None => self.resolve_volumes(value),
             }

@@ -82,7 +82,11 @@ impl WatchedStream {
             if !is_timeout(&result) {
                 return result;
             }
-            if self.silence_max.is_some_and(|it| began.elapsed() >= it) || self.is_node_frozen() {
+            if self
+                .silence_max
+                .is_some_and(|limit| began.elapsed() >= limit)
+                || self.is_node_frozen()
+            {
                 let why = format!("no response in {} s", began.elapsed().as_secs());
                 return Err(io::Error::new(TimedOut, why));
             }

@@ -35,7 +35,9 @@ use self::replies::ReplyOutbox;
 use crate::config::GossipConfig;
 use crate::event::{EventQueues, GossipMetrics};
 use crate::hash::hash_bytes;
-use crate::router::{BroadcastId, BroadcastPayload, BroadcastRouter, RouterMessage, RouterTiming};
+use crate::router::{
+    BroadcastId, BroadcastPayload, BroadcastRouter, RouterMessage, RouterTiming, StatusKind,
+};
 use crate::table::{DeltaBatch, MemberDelta, RecordIdentity, StateTable};
 
 /// Failure detectors and timers are checked this often in each heartbeat interval.
@@ -422,7 +424,7 @@ impl GossipProtocol {
 
     /// Asks the neighbours to acknowledge all broadcasts now.
     pub(crate) fn flush(&mut self, now: Duration) {
-        self.router.send_statuses(true, now);
+        self.router.send_statuses(StatusKind::Question, now);
     }
 
     /// Returns whether every neighbour has heard of all broadcasts, and all replies have arrived.

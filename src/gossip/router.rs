@@ -107,6 +107,13 @@ pub(crate) struct LinkStatus {
     wants_answer: bool,
 }
 
+/// Whether a status asks the neighbour for a status in return.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum StatusKind {
+    Report,
+    Question,
+}
+
 impl LinkStatus {
     /// Returns whether the sender waits for a status in return.
     pub(crate) fn needs_answer(&self) -> bool {
@@ -230,7 +237,7 @@ impl BroadcastRouter {
         for &peer in neighbors {
             if !self.links.contains_key(&peer) {
                 self.links.entry(peer).or_default().created = now;
-                self.send_status(peer, true, now);
+                self.send_status(peer, StatusKind::Question, now);
             }
         }
         if let Some(tree) = &mut self.tree
@@ -287,7 +294,7 @@ impl BroadcastRouter {
         self.log.push(payload.clone(), holders, now);
         self.log.expire(now, self.timing.retention);
         if self.log.weight_from(self.round_position) >= ANNOUNCE_WEIGHT {
-            self.send_statuses(true, now);
+            self.send_statuses(StatusKind::Question, now);
         } else if self.tree.is_some() {
             self.next_status = self.next_status.min(now + self.timing.fetch_after / 2);
         }
@@ -344,11 +351,16 @@ impl BroadcastRouter {
         if let (Some(tree), Some(beacon)) = (&mut self.tree, status.beacon)
             && tree.hear(peer, beacon)
         {
-            self.send_statuses(false, now);
+            self.send_statuses(StatusKind::Report, now);
         } else if status.wants_answer || is_first {
             // The first status opens the log to the neighbour.
             let has_news = is_first && self.log.start() < self.log.end();
-            self.send_status(peer, has_news, now);
+            let kind = if has_news {
+                StatusKind::Question
+            } else {
+                StatusKind::Report
+            };
+            self.send_status(peer, kind, now);
         }
     }
 
@@ -411,7 +423,7 @@ impl BroadcastRouter {
     pub(crate) fn tick(&mut self, now: Duration) {
         if now >= self.next_status {
             self.log.expire(now, self.timing.retention);
-            self.send_statuses(false, now);
+            self.send_statuses(StatusKind::Report, now);
         }
         let mut fetches: BTreeMap<u64, Vec<BroadcastId>> = BTreeMap::new();
         while let Some(&(at, id)) = self.fetches.front() {
@@ -438,7 +450,7 @@ impl BroadcastRouter {
     }
 
     /// Sends a status to every neighbour.
-    pub(crate) fn send_statuses(&mut self, wants_answer: bool, now: Duration) {
+    pub(crate) fn send_statuses(&mut self, kind: StatusKind, now: Duration) {
         let interval = self.timing.interval;
         let is_active = now < self.active_until;
         self.round_position = self.log.end();
@@ -459,11 +471,11 @@ impl BroadcastRouter {
             _ => now + interval,
         };
         for peer in self.links.keys().copied().collect::<Vec<_>>() {
-            self.send_status(peer, wants_answer, now);
+            self.send_status(peer, kind, now);
         }
     }
 
-    fn send_status(&mut self, peer: u64, wants_answer: bool, now: Duration) {
+    fn send_status(&mut self, peer: u64, kind: StatusKind, now: Duration) {
         let is_graft = self.parent() == Some(peer);
         let Some(link) = self.links.get_mut(&peer) else {
             return;
@@ -503,7 +515,7 @@ impl BroadcastRouter {
             offset: start - link.acknowledged,
             length: link.announced - start,
             ids,
-            wants_answer,
+            wants_answer: kind == StatusKind::Question,
         };
         self.outbox.push((peer, RouterMessage::Status(status)));
     }

@@ -141,7 +141,7 @@ pub fn extract(
     let damage = volume
         .damage
         .iter()
-        .map(|it| ExtractionRemark::new(None, it));
+        .map(|damage| ExtractionRemark::new(None, damage));
     report.problems.extend(damage);
     if volume.torn_bytes > 0 && node.is_none() {
         let note = "the journal ends in an incomplete entry, as after a crash during a write";
@@ -224,7 +224,9 @@ impl ExtractionRun<'_> {
         for item in items {
             (self.show)(self.progress);
             self.progress.entries += 1;
-            let first_name = item.identity.and_then(|it| first_names.get(&it).copied());
+            let first_name = item
+                .identity
+                .and_then(|identity| first_names.get(&identity).copied());
             match self.write(item, first_name) {
                 Ok(()) if matches!(item.content, ItemContent::Directory) => dirs.push(item),
                 Ok(()) => {
@@ -298,7 +300,7 @@ impl ExtractionRun<'_> {
             let name = item.path.names().pop();
             let place = self
                 .names
-                .allocate(name.as_ref().map_or(&[][..], |it| it.as_bytes()));
+                .allocate(name.as_ref().map_or(&[][..], |name| name.as_bytes()));
             let kept = self.target.ensure_directory(&self.names.dir);
             let kept = kept.and_then(|()| self.target.name_file(&place));
             problem.saved_as = kept.is_ok().then_some(place);

@@ -188,10 +188,12 @@ impl SshListeners {
     pub fn serve(self, gateway: SshGateway, jobs: &Jobs) {
         let gateway = Arc::new(gateway);
         if let Some(server) = self.server.map(Arc::new) {
-            jobs.spawn_for("ssh", &gateway, move |it| server.clone().run(it));
+            jobs.spawn_for("ssh", &gateway, move |gateway| server.clone().run(gateway));
         }
         if let Some(socket) = self.socket.map(Arc::new) {
-            jobs.spawn_for("ssh-socket", &gateway, move |it| socket.clone().run(it));
+            jobs.spawn_for("ssh-socket", &gateway, move |gateway| {
+                socket.clone().run(gateway)
+            });
         }
     }
 }

@@ -143,7 +143,8 @@ impl WebGateway {
         }
 
         let session = self.sessions.find(key, policy::cookies(request.headers()));
-        let signed_in = session.and_then(|it| Some((self.tokens.authorize(&it.token)?, it)));
+        let signed_in =
+            session.and_then(|session| Some((self.tokens.authorize(&session.token)?, session)));
         let Some((grant, session)) = signed_in else {
             return sign_in::show(self, key, &fields);
         };
@@ -158,7 +159,8 @@ impl HttpGateway for WebGateway {
         let path = request.uri().path();
         let Some(rest) = path.strip_prefix(PREFIX).map(str::to_owned) else {
             let accepted = request.headers().get(header::ACCEPT);
-            let is_browser = accepted.is_some_and(|it| it.as_bytes().starts_with(b"text/html"));
+            let is_browser =
+                accepted.is_some_and(|value| value.as_bytes().starts_with(b"text/html"));
             return if path == "/" && is_browser {
                 layout::redirect(format!(".{PREFIX}{NO_KEY}/"))
             } else {
@@ -168,7 +170,7 @@ impl HttpGateway for WebGateway {
         let started = Instant::now();
         let is_change = request.method() == Method::POST;
         let served = Box::pin(self.serve(&rest, request, peer)).await;
-        let mut response = served.unwrap_or_else(|it: PageError| layout::bare_error(&it));
+        let mut response = served.unwrap_or_else(|error: PageError| layout::bare_error(&error));
         policy::protect(&mut response);
         let method = if is_change { "POST" } else { "GET" };
         let label = OperationLabel::Http("/-/{page}", method, response.status().as_u16());

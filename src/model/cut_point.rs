@@ -33,7 +33,7 @@ pub fn ancestry(history: &[CommitOutline], tips: &[usize]) -> Vec<bool> {
 #[must_use]
 pub fn superseded(history: &[CommitOutline], has_expired: impl Fn(Stamp) -> bool) -> Vec<bool> {
     let mut flags = vec![false; history.len()];
-    for commit in history.iter().filter(|it| has_expired(it.stamp)) {
+    for commit in history.iter().filter(|commit| has_expired(commit.stamp)) {
         commit.parents.iter().for_each(|at| flags[*at] = true);
     }
     flags

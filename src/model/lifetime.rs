@@ -132,7 +132,7 @@ impl RetentionJudge {
     ) -> Self {
         Self {
             now_ms,
-            horizon_ms: policy.map(|it| it.horizon_ms(now_ms)),
+            horizon_ms: policy.map(|policy| policy.horizon_ms(now_ms)),
             day_ends_ms: policy.unwrap_or_default().day_ends_ms(now_ms),
             month_ends_ms: policy.unwrap_or_default().month_ends_ms(now_ms),
             absent,
@@ -151,7 +151,7 @@ impl RetentionJudge {
     /// Returns the reason to keep content, or `None` if the content has expired.
     #[must_use]
     pub fn judge_content(&self, facts: &ContentFacts<'_>) -> Option<KeepReason> {
-        let is_object = facts.object.is_some_and(|it| !it.is_deletion);
+        let is_object = facts.object.is_some_and(|object| !object.is_deletion);
         let is_awaited = self.pending_upload_ms(facts).is_some_and(|ms| {
             ms.saturating_add(UPLOAD_GRACE_MS) > self.now_ms || Some(ms) > self.horizon_ms
         });
@@ -195,8 +195,8 @@ impl RetentionJudge {
         } else if spans_any(&self.month_ends_ms) {
             Some(KeepReason::Monthly)
         } else {
-            let member = self.absent.iter().find(|it| it.may_show(lifetime));
-            member.map(|it| KeepReason::AbsentMember(it.node))
+            let member = self.absent.iter().find(|member| member.may_show(lifetime));
+            member.map(|member| KeepReason::AbsentMember(member.node))
         }
     }
 
@@ -212,9 +212,9 @@ impl RetentionJudge {
             .iter()
             .flat_map(|lifetime| &lifetime.written);
         // An entry of the catalog that is dated in the future can be of any age.
-        let cataloged = facts.object.map(|it| it.time_ms);
+        let cataloged = facts.object.map(|object| object.time_ms);
         let mut uses = written
-            .map(|it| self.times.time_of(*it).earliest_ms)
+            .map(|stamp| self.times.time_of(*stamp).earliest_ms)
             .chain(cataloged.filter(|ms| *ms <= self.now_ms));
         (!uses.any(|ms| ms >= uploaded_ms)).then_some(uploaded_ms)
     }
@@ -222,18 +222,20 @@ impl RetentionJudge {
     /// Returns the widest period in which a version was current, here or on its author's node.
     fn current_period(&self, lifetime: &VersionLifetime) -> CurrentPeriod {
         let stamps = || lifetime.written.iter().chain(&lifetime.removed);
-        let times: Vec<_> = stamps().map(|it| self.times.time_of(*it)).collect();
-        let start_ms = times.iter().map(|it| it.earliest_ms).min().unwrap_or(0);
+        let times: Vec<_> = stamps().map(|stamp| self.times.time_of(*stamp)).collect();
+        let start_ms = times.iter().map(|time| time.earliest_ms).min().unwrap_or(0);
         // A version that arrived together with its removal was never current on this node.
-        let was_shown = times.iter().any(|it| it.arrived_ms != times[0].arrived_ms);
-        let ends = times.iter().map(|it| {
+        let was_shown = times
+            .iter()
+            .any(|time| time.arrived_ms != times[0].arrived_ms);
+        let ends = times.iter().map(|time| {
             if was_shown {
-                it.arrived_ms
+                time.arrived_ms
             } else {
-                it.latest_ms
+                time.latest_ms
             }
         });
-        let late = stamps().filter_map(|it| self.late_arrivals.get(&it.dot()).copied());
+        let late = stamps().filter_map(|stamp| self.late_arrivals.get(&stamp.dot()).copied());
         let end_ms = ends.chain(late.filter(|ms| *ms <= self.now_ms)).max();
         CurrentPeriod {
             start_ms,

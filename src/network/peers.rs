@@ -219,13 +219,18 @@ impl PeerNetwork {
     #[must_use]
     pub fn can_resume(&self, peer: NodeId) -> bool {
         let link = self.core.link(peer);
-        link.map_or_else(|| self.core.demand.is_available(peer), |it| it.can_resume)
+        link.map_or_else(
+            || self.core.demand.is_available(peer),
+            |link| link.can_resume,
+        )
     }
 
     /// Returns whether a member has a link, and knows neither ordered directories nor limits of volumes.
     #[must_use]
     pub fn is_linked_to_older_release(&self, peer: NodeId) -> bool {
-        self.core.link(peer).is_some_and(|it| !it.knows_ordering)
+        self.core
+            .link(peer)
+            .is_some_and(|link| !link.knows_ordering)
     }
 
     /// Returns how hard to compress for a member, by the present speed of the link.

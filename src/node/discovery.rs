@@ -47,7 +47,7 @@ pub(super) async fn find_targets(
 
     // A token fits only one cell, and tells the others nothing. A pairing code is made with a single member.
     let members = match &cells[..] {
-        _ if options.token.is_some() => cells.iter().flat_map(|it| &it.members).collect(),
+        _ if options.token.is_some() => cells.iter().flat_map(|cell| &cell.members).collect(),
         [cell] => Vec::from_iter(cell.members.first()),
         _ => {
             let what = format!("{} cells nearby accept discovery", cells.len());

@@ -240,7 +240,8 @@ impl NodeInner {
         if !formats["content-dir"].is_null() {
             return Ok(());
         }
-        let is_limited = |it: &Arc<Volume>| it.limits().current() != VolumeLimits::default();
+        let is_limited =
+            |volume: &Arc<Volume>| volume.limits().current() != VolumeLimits::default();
         let (feature, hint) = if ContentDisk(&self.cell.options.state).status().is_some() {
             ("a second disk", "use release 0.2.0 or later on this node")
         } else if self.cell.volumes.all().iter().any(is_limited) {
@@ -296,7 +297,7 @@ impl NodeInner {
             .volumes
             .all()
             .iter()
-            .any(|it| !it.ordered().directories().is_empty());
+            .any(|volume| !volume.ordered().directories().is_empty());
         if version["disk"]["ordering"].is_null()
             && (has_ordered || mounts.iter().any(FuseMount::sees_locks))
         {
@@ -384,7 +385,7 @@ impl NodeInner {
             let id = self.folders.next_mount_number();
             volume
                 .iter()
-                .for_each(|it| FuseMount::restore_locks(it, id, &handed));
+                .for_each(|volume| FuseMount::restore_locks(volume, id, &handed));
             (volume, id, handed)
         }));
         for (volume, id, handed) in all {

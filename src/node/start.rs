@@ -101,7 +101,7 @@ async fn serve(
         .reach
         .advertise
         .iter_mut()
-        .filter(|it| it.port() == 0)
+        .filter(|addr| addr.port() == 0)
     {
         addr.set_port(bound.port());
     }
@@ -156,7 +156,7 @@ async fn serve(
 
     let is_refused = result
         .as_ref()
-        .is_err_and(|it| it.code == CommandExitCode::Refused);
+        .is_err_and(|error| error.code == CommandExitCode::Refused);
     if is_refused
         && origin == MembershipOrigin::SelfAdmitted
         && node.cell.members.others().is_empty()
@@ -180,7 +180,7 @@ fn use_content_disk(
     } else if flag.is_some() && disk.status().is_none() {
         readiness.note("--content-dir applies once the node is stopped and started again");
     }
-    if let Some(why) = disk.status().and_then(|it| it.describe_absence()) {
+    if let Some(why) = disk.status().and_then(|status| status.describe_absence()) {
         tracing::error!("{why}");
         readiness.note(why);
         options.keep = KeepPolicy::None;
@@ -300,7 +300,11 @@ async fn start_services(
         endpoints: Arc::new(NodeHandlers(node.clone())),
         gateway: Arc::new(web),
         bulk_connections: Some(Arc::new(NodeHandlers(node.clone()))),
-        tls: port.tls.as_ref().map(|it| it.server_config()).transpose()?,
+        tls: port
+            .tls
+            .as_ref()
+            .map(|tls| tls.server_config())
+            .transpose()?,
         plain_http: node.cell.options.plain_http,
         proxy: node.cell.options.proxy.clone(),
     };

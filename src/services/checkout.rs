@@ -136,8 +136,8 @@ impl CheckoutService {
         let mut failures = Vec::new();
         let mut next = None;
         let open = self.volumes.all();
-        let is_open = |it: &VolumeCheckout| open.iter().any(|volume| it.is_of(volume));
-        state.volumes.retain(|_, it| is_open(it));
+        let is_open = |tree: &VolumeCheckout| open.iter().any(|volume| tree.is_of(volume));
+        state.volumes.retain(|_, tree| is_open(tree));
         for volume in open {
             let name = volume.name().clone();
             let create = || VolumeCheckout::new(volume.clone(), self.volumes.history(&volume));

@@ -69,10 +69,12 @@ impl HandoverService {
     }
 
     pub(crate) fn serve_requests(self: &Arc<Self>, table: &mut RequestTable) {
-        table.serve(self, |this, peer, it: HoldingsRequest| async move {
-            let verifies = it.verifies && this.members.may_write(peer);
+        table.serve(self, |this, peer, request: HoldingsRequest| async move {
+            let verifies = request.verifies && this.members.may_write(peer);
             let list = move |this: &Arc<Self>| {
-                Ok(this.holdings.list_own(&it.volume, &it.contents, verifies))
+                Ok(this
+                    .holdings
+                    .list_own(&request.volume, &request.contents, verifies))
             };
             this.blocking(list).await
         });
@@ -80,9 +82,9 @@ impl HandoverService {
             let answer = this.taker.take_content(peer, offer).await;
             CommandResult::Ok(answer.unwrap_or_else(|error| TakeAnswer::Refused(error.what)))
         });
-        table.serve(self, |this, peer, it: CommitsRequest| async move {
+        table.serve(self, |this, peer, request: CommitsRequest| async move {
             this.taker
-                .confirm_commits(peer, it.volume, it.heads, it.verifies)
+                .confirm_commits(peer, request.volume, request.heads, request.verifies)
                 .await
         });
         table.serve(self, |this, _, HandoverRequest| async move {

@@ -104,11 +104,12 @@ impl HealthService {
 
     async fn stall_reasons(self: &Arc<Self>) -> CommandResult<Vec<HealthReason>> {
         let members =
-            traffic::member_backlogs(self, |it| may_be_receiving(&self.replication, it)).await?;
+            traffic::member_backlogs(self, |name| may_be_receiving(&self.replication, name))
+                .await?;
         let theirs = members.into_iter().filter_map(|member| {
             Some(format!("member {}: {}", member.name, member.backlog.stall?))
         });
-        let own = own_backlog(&self.replication).and_then(|it| it.stall);
+        let own = own_backlog(&self.replication).and_then(|backlog| backlog.stall);
         Ok(own
             .into_iter()
             .chain(theirs)
@@ -129,8 +130,8 @@ impl HealthService {
         if own_disk.is_some_and(|disk| disk.free_bytes < FULL_BELOW_BYTES) {
             let second = ContentDisk(&self.options.state).status();
             let second =
-                second.filter(|it| it.free_bytes.is_some_and(|free| free < FULL_BELOW_BYTES));
-            let dir = second.map_or_else(|| self.options.state.clone(), |it| it.dir);
+                second.filter(|disk| disk.free_bytes.is_some_and(|free| free < FULL_BELOW_BYTES));
+            let dir = second.map_or_else(|| self.options.state.clone(), |disk| disk.dir);
             failures.push(format!(
                 "the disk of {} is full; free some space",
                 dir.display()
@@ -160,7 +161,7 @@ impl HealthService {
                 .map(|why| reason(Yellow, "ordering-blocked", why)),
         );
         let absence = ContentDisk(&self.options.state).require_presence().err();
-        reasons.extend(absence.map(|it| reason(Yellow, "content-disk-missing", it.what)));
+        reasons.extend(absence.map(|absence| reason(Yellow, "content-disk-missing", absence.what)));
         let damaged = self.scrub.describe_damaged_packs().into_iter();
         reasons.extend(damaged.map(|why| reason(Yellow, "pack-damaged", why)));
         if let count @ 1.. = self.placement.count_overdue() {
@@ -171,7 +172,11 @@ impl HealthService {
         }
 
         let downloads = self.transfers.status().downloads;
-        if let count @ 1.. = downloads.iter().filter(|it| it.stuck.is_some()).count() {
+        if let count @ 1.. = downloads
+            .iter()
+            .filter(|download| download.stuck.is_some())
+            .count()
+        {
             let message = format!(
                 "large files that this node should keep and cannot download: {count}; see: cellfs status"
             );

@@ -144,7 +144,7 @@ impl ConfiguredMirror {
         if !setting
             .branch
             .iter()
-            .all(|it| is_valid(it) && it.len() < 256)
+            .all(|branch| is_valid(branch) && branch.len() < 256)
         {
             return Err("--branch is not a valid branch name");
         }
@@ -153,7 +153,7 @@ impl ConfiguredMirror {
         }
         if setting
             .interval_s
-            .is_some_and(|it| !(1..=INTERVAL_S_MAX).contains(&it))
+            .is_some_and(|seconds| !(1..=INTERVAL_S_MAX).contains(&seconds))
         {
             return Err("--interval must be between 1 second and 30 days");
         }
@@ -186,8 +186,10 @@ impl MirrorService {
     pub fn webhook_secrets(&self, volume: &VolumeName) -> Vec<(String, SecretText)> {
         let mirrors = self.configured_mirrors().into_iter();
         let id = self.volumes.id_of(volume.clone());
-        let pulled = mirrors.filter(|it| it.setting.pull && it.setting.volume == id);
-        pulled.map(|it| (it.id, it.setting.secret)).collect()
+        let pulled = mirrors.filter(|mirror| mirror.setting.pull && mirror.setting.volume == id);
+        pulled
+            .map(|mirror| (mirror.id, mirror.setting.secret))
+            .collect()
     }
 
     /// Makes the mirror's worker pull, after a webhook.
@@ -212,7 +214,7 @@ impl MirrorService {
     pub(crate) fn has_mirror(&self, volume: &VolumeName) -> bool {
         self.configured_mirrors()
             .iter()
-            .any(|it| it.setting.volume == *volume)
+            .any(|mirror| mirror.setting.volume == *volume)
     }
 
     fn gossiped(&self, node: NodeId, key: &str) -> Option<String> {
@@ -262,7 +264,7 @@ impl MirrorService {
         let able = members.iter().map(|member| member.node).filter(is_able);
         let is_failing = |node| {
             self.mirror_report(node, mirror)
-                .is_some_and(|it| it.is_failing)
+                .is_some_and(|report| report.is_failing)
         };
         choose_workers(&mirror.id, able.collect(), is_failing)
     }

@@ -88,11 +88,11 @@ impl RetentionService {
         table.serve(&self.clocks, |_, _, ClockRequest| async {
             CommandResult::Ok(clock::now_ms())
         });
-        table.serve(&self.tracker, |it, _, PurgesRequest| async move {
-            it.own_purges().await
+        table.serve(&self.tracker, |tracker, _, PurgesRequest| async move {
+            tracker.own_purges().await
         });
-        table.serve(&self.volumes, |it, _, StoresRequest(name)| async move {
-            CommandResult::Ok(it.stores(&name))
+        table.serve(&self.volumes, |volumes, _, StoresRequest(name)| async move {
+            CommandResult::Ok(volumes.stores(&name))
         });
     }
 }

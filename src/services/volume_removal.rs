@@ -128,7 +128,7 @@ impl VolumeRemover {
             .folders
             .list()
             .iter()
-            .find(|it| it.volume == id.as_str())
+            .find(|folder| folder.volume == id.as_str())
         {
             let what = format!("volume {name} is mounted on {}", mount.dir.display());
             return Err(CommandError::failed(what).hint(format!(
@@ -169,8 +169,11 @@ impl VolumeRemover {
     /// Returns whether this node stores large content that no commit and no object names.
     fn has_loose_uploads(&self, volume: &Arc<Volume>) -> CommandResult<bool> {
         let survey = self.surveyor.survey(volume, None, &[])?;
-        let mut stored = survey.contents.values().filter(|it| it.is_stored);
-        Ok(stored.any(|it| matches!(it.kind, ContentKind::Upload | ContentKind::Unnamed)))
+        let mut stored = survey.contents.values().filter(|content| content.is_stored);
+        Ok(
+            stored
+                .any(|content| matches!(content.kind, ContentKind::Upload | ContentKind::Unnamed)),
+        )
     }
 
     /// Deletes an open volume unless the node must keep the volume. Returns whether the volume is deleted. Blocking.
@@ -182,19 +185,19 @@ impl VolumeRemover {
             serde_json::from_slice(value.unwrap_or_default()).unwrap_or_default();
         let is_remover = given_up.removers.contains(&self.members.id());
         let uploads = volume.recent_uploads();
-        let has_own_files = |it: &Volume| {
-            !it.local().is_empty()
-                || it.kept_aside().is_some()
-                || !cellfs_volume::ordered::set_aside::list(it.dir()).is_empty()
-                || it.recent_uploads() != uploads
+        let has_own_files = |volume: &Volume| {
+            !volume.local().is_empty()
+                || volume.kept_aside().is_some()
+                || !cellfs_volume::ordered::set_aside::list(volume.dir()).is_empty()
+                || volume.recent_uploads() != uploads
         };
-        let may_go = |it: &Volume| {
+        let may_go = |volume: &Volume| {
             self.check_unused(id).is_ok()
-                && it.dirty() == 0
-                && (is_remover || !has_own_files(it))
+                && volume.dirty() == 0
+                && (is_remover || !has_own_files(volume))
                 && self
-                    .read_content(it)
-                    .is_ok_and(|it| it.is_within(&given_up))
+                    .read_content(volume)
+                    .is_ok_and(|content| content.is_within(&given_up))
         };
         Ok(may_go(volume)
             && (is_remover || !self.has_loose_uploads(volume)?)
@@ -272,7 +275,7 @@ impl VolumeRemover {
                 .roles
                 .hosts_of(&id)
                 .into_iter()
-                .map(|it| it.name),
+                .map(|host| host.name),
         );
         nodes.sort();
         let mut report = VolumeRemovalReport {
@@ -288,7 +291,7 @@ impl VolumeRemover {
 
         let extend = move |earlier: Option<&[u8]>| {
             let earlier: Option<VolumeContent> =
-                earlier.and_then(|it| serde_json::from_slice(it).ok());
+                earlier.and_then(|bytes| serde_json::from_slice(bytes).ok());
             let earlier = earlier.unwrap_or_default();
             content.commits.extend(earlier.commits);
             content.removers.extend(earlier.removers);
@@ -300,7 +303,7 @@ impl VolumeRemover {
             .settings
             .update(&format!("{REMOVED_PREFIX}{id}"), extend)
             .await?;
-        report.unconfirmed = unconfirmed.into_iter().map(|it| it.name).collect();
+        report.unconfirmed = unconfirmed.into_iter().map(|member| member.name).collect();
         report.removed = self.blocking(move |this| this.delete_here(&id)).await?;
         if !report.removed {
             let name = report.name;
@@ -350,8 +353,8 @@ fn measure_directory(dir: &std::path::Path) -> u64 {
     use std::os::unix::fs::MetadataExt;
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let measure = |entry: std::fs::DirEntry| match entry.metadata() {
-        Ok(it) if it.is_dir() => measure_directory(&entry.path()),
-        other => other.map_or(0, |it| it.blocks() * 512),
+        Ok(metadata) if metadata.is_dir() => measure_directory(&entry.path()),
+        other => other.map_or(0, |metadata| metadata.blocks() * 512),
     };
     entries.map(measure).sum()
 }

@@ -304,8 +304,8 @@ impl Services {
         let jobs = self.cell.jobs.clone();
         self.cell
             .jobs
-            .spawn_for("mirrors", &self.mirrors, move |it| {
-                mirrors::run(it, jobs.clone())
+            .spawn_for("mirrors", &self.mirrors, move |service| {
+                mirrors::run(service, jobs.clone())
             });
     }
 
@@ -415,7 +415,7 @@ impl CommitListener for CommitForwarder {
             .cell
             .volumes
             .get(volume)
-            .is_some_and(|it| it.view().heads.len() > 1)
+            .is_some_and(|volume| volume.view().heads.len() > 1)
         {
             replication.send(ReplicatorMessage::Opened(volume.clone(), Vec::new()));
         }

@@ -107,7 +107,12 @@ impl HistoryExport {
 
     /// Returns the exported form of a commit, if the export has reached the commit.
     pub(crate) fn known(&self, content: Oid) -> VolumeResult<Option<(Oid, ExportStatus)>> {
-        self.with_exporter(|exporter| Ok(exporter.index.get(&content).map(|it| (it.id, it.status))))
+        self.with_exporter(|exporter| {
+            Ok(exporter
+                .index
+                .get(&content)
+                .map(|exported| (exported.id, exported.status)))
+        })
     }
 
     /// Runs `remove`, which deletes objects, while no export runs, and forgets what was deleted.

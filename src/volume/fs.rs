@@ -199,21 +199,23 @@ pub struct VolumeFs {
 }
 
 impl VolumeFs {
-    /// A mount of `volume`, whose files without a recorded owner belong to `owner`.
+    /// A writable mount of `volume`, whose files without a recorded owner belong to `owner`.
     #[must_use]
-    pub fn new(
-        volume: Arc<Volume>,
-        mount: MountId,
-        read_only: bool,
-        owner: CallerCredentials,
-    ) -> Self {
+    pub fn new(volume: Arc<Volume>, mount: MountId, owner: CallerCredentials) -> Self {
         Self {
             snapshot_dir: Arc::new(snapshot_dir::SnapshotDir::new(volume.clone(), owner)),
             volume,
             mount,
-            read_only,
+            read_only: false,
             owner,
         }
+    }
+
+    /// Makes the mount refuse every change.
+    #[must_use]
+    pub fn into_read_only(mut self) -> Self {
+        self.read_only = true;
+        self
     }
 
     /// Returns the mounted volume.

@@ -276,13 +276,13 @@ fn malformed(id: Oid, why: impl ToString) -> ObjectError {
 
 /// Returns whether the change of a record can affect the paths or attributes of further files.
 fn affects_other_paths([was, now]: [Option<&Record>; 2]) -> bool {
-    let place = |record: Option<&Record>| record.map(|it| (it.name_entry(), it.kind()));
+    let place = |record: Option<&Record>| record.map(|record| (record.name_entry(), record.kind()));
     [was, now].into_iter().flatten().any(|record| {
         let is_dir = record.content.iter().any(|c| c.kind == FileKind::Dir);
         // The files of a new or a deleted directory have changes of their own.
         is_dir
             && was.is_some()
-            && now.is_some_and(|it| it.name_entry().is_some())
+            && now.is_some_and(|record| record.name_entry().is_some())
             && place(was) != place(now)
             || record.name_entry().is_some_and(|p| is_attributes_file(&p))
     })
@@ -402,7 +402,8 @@ impl LargeFiles {
         self.store
             .visit_changed_records(reported.as_ref(), &view, |id, old, new| {
                 changes.paths_changed |= affects_other_paths([old, new]);
-                changes.mentions_copies |= new.is_some_and(|it| sets_copies(&*view.stage, it));
+                changes.mentions_copies |=
+                    new.is_some_and(|record| sets_copies(&*view.stage, record));
                 let [was, now] = [old, new].map(manifest_heads);
                 if !was.is_empty() || !now.is_empty() {
                     changes.files.push((id, now.clone()));
@@ -410,8 +411,11 @@ impl LargeFiles {
                 for head in now {
                     let over = was.first().filter(|_| !was.contains(&head)).copied();
                     let of = heads.entry(head).or_default();
-                    let small =
-                        old.and_then(|it| it.all_versions().find(|it| it.kind == FileKind::File));
+                    let small = old.and_then(|record| {
+                        record
+                            .all_versions()
+                            .find(|version| version.kind == FileKind::File)
+                    });
                     *of = [of[0].or(over), of[1].or_else(|| Some(small?.blob))];
                 }
             })?;
@@ -455,7 +459,7 @@ impl LargeFiles {
             && let Some(file) = container.into_complete()
         {
             cut::chunk_file(&file)?
-        } else if let Some(bytes) = fetcher.and_then(|it| it.read_local(&sha256)) {
+        } else if let Some(bytes) = fetcher.and_then(|fetcher| fetcher.read_local(&sha256)) {
             chunks.flush()?;
             cut::chunk_bytes_into(&bytes, &mut |_, _| Ok(()))?
         } else {

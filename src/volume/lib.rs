@@ -489,7 +489,7 @@ impl Volume {
         let lease = table.lease_of_files(patches.iter().filter_map(JournalPatch::id));
         if let Some(lease) = lease {
             // The directory became ordered after the request had been let in.
-            if self.leases.inspect(lease, |it, _| it.uses) == Some(0) {
+            if self.leases.inspect(lease, |tenure, _| tenure.uses) == Some(0) {
                 return Err(
                     LeaseRefusal::Unavailable("its ordering has just begun".to_owned()).into(),
                 );

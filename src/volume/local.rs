@@ -197,8 +197,8 @@ impl LocalInodeTable {
         let unused = self
             .inodes
             .get(&ino)
-            .filter(|it| it.lookups == 0 && it.opens == 0);
-        if let Some(stored_ino) = unused.map(|it| it.stored_ino) {
+            .filter(|inode| inode.lookups == 0 && inode.opens == 0);
+        if let Some(stored_ino) = unused.map(|inode| inode.stored_ino) {
             self.inodes.remove(&ino);
             if !is_local_inode(ino) {
                 write_lock(&self.adopted).remove(&ino);
@@ -223,7 +223,7 @@ impl LocalTree {
             let saved = if_present(fs::read(root.join(RESTART_FILE)))?;
             table = saved
                 .filter(|_| is_restart)
-                .and_then(|it| postcard::from_bytes(&it).ok());
+                .and_then(|bytes| postcard::from_bytes(&bytes).ok());
             if_present(fs::remove_file(root.join(RESTART_FILE)))?;
             if table.is_none() {
                 if_present(fs::remove_dir_all(root.join(UNLINKED_DIR)))?;

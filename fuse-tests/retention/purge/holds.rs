@@ -18,7 +18,7 @@ fn wait_for_state(node: &RunningNode, state: &str) {
     let is_reached = || {
         let purges = purge(node, &[]).purges;
         let mut nodes = purges.iter().flat_map(|purge| &purge.nodes);
-        nodes.all(|it| it.state == state)
+        nodes.all(|node| node.state == state)
     };
     wait_until(SOON, is_reached, || node.cli(&["purge"]));
 }
@@ -190,7 +190,7 @@ fn node_that_joined_after_a_cut_deletes_the_chunks_of_a_snapshot() {
     assert!(
         retention(&a, &[])
             .history
-            .is_some_and(|it| it.complete_from.is_some())
+            .is_some_and(|history| history.complete_from.is_some())
     );
     let b = days_later(lab.node("b").join(&a.invite(1)), 5);
     b.wait_for("other", "later");

@@ -44,7 +44,7 @@ pub(super) fn upload(cell: &mut Cell, step: &Step) -> StepResult {
         .attempt(node, Place::Folder(path.to_owned()), content);
     let make_directory = path
         .split_once('/')
-        .map(|it| format!("-mkdir cell/{}\n", it.0));
+        .map(|parts| format!("-mkdir cell/{}\n", parts.0));
     let batch = format!(
         "{}put {} cell/{path}\n",
         make_directory.unwrap_or_default(),
@@ -76,7 +76,7 @@ pub(super) fn check_out(cell: &mut Cell, step: &Step) -> StepResult {
         let checkout = cell.list(&dir.join("cell"));
         let mut small = folder
             .iter()
-            .filter(|it| !cell.ledger.contents.is_large(*it.1));
+            .filter(|file| !cell.ledger.contents.is_large(*file.1));
         let is_current = small.all(|(path, content)| checkout.get(path) == Some(content))
             && checkout.keys().all(|path| folder.contains_key(path));
         listings = (folder, checkout);

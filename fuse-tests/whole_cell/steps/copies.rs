@@ -24,7 +24,7 @@ pub(super) fn check_level(cell: &mut Cell, by: &str, id: ContentId, report: &Val
     let is_owed = cell
         .ledger
         .kept()
-        .any(|it| it.content == id && !it.is_replaced);
+        .any(|version| version.content == id && !version.is_replaced);
     // A lower number that is still spreading lets nodes drop the copies that they just confirmed.
     if !is_owed || cell.has_new_number && cell.ledger.contents.is_large(id) {
         return Ok(());
@@ -58,7 +58,7 @@ pub(super) fn sync(cell: &mut Cell, step: &Step) -> StepResult {
     let shown = cell.list_folder(node).get(path).copied();
     let reply = cell.run(node, &[&args[..], &["--json"]].concat());
     reply.accept()?;
-    match shown.filter(|it| cell.list_folder(node).get(path) == Some(it)) {
+    match shown.filter(|shown| cell.list_folder(node).get(path) == Some(shown)) {
         Some(content) => check_level(cell, "sync", content, &reply.json()),
         None => Ok(()),
     }
@@ -94,14 +94,17 @@ pub(super) fn drop_file(cell: &mut Cell, step: &Step) -> StepResult {
 /// Returns the current files and objects that `node` knows and that no disk of `holders` has.
 pub(super) fn list_out_of_reach(cell: &Cell, node: Node, holders: &[Node]) -> Vec<Version> {
     // A copy that moves between two disks can escape one round of scans.
-    let scans = holders.iter().chain(holders).map(|it| cell.scan(*it));
+    let scans = holders
+        .iter()
+        .chain(holders)
+        .map(|holder| cell.scan(*holder));
     let scans: Vec<_> = scans.collect();
-    let is_out_of_reach = |it: &&Version| {
-        matches!(it.place, Place::Folder(_) | Place::Object(_))
-            && !it.is_replaced
-            && it.known_by.contains(&node)
-            && cell.ledger.travels_apart(it)
-            && !scans.iter().any(|scan| scan.has_part_of(it.content))
+    let is_out_of_reach = |version: &&Version| {
+        matches!(version.place, Place::Folder(_) | Place::Object(_))
+            && !version.is_replaced
+            && version.known_by.contains(&node)
+            && cell.ledger.travels_apart(version)
+            && !scans.iter().any(|scan| scan.has_part_of(version.content))
     };
     cell.ledger
         .kept()
@@ -169,8 +172,8 @@ pub(super) fn remove_volume(cell: &mut Cell, step: &Step) -> StepResult {
     let reply = cell.run(node, &["volume", "remove", &name, "--yes", "--json"]);
     reply.accept()?;
     let report = reply.json();
-    let has_confirmed = |it: &Node| {
-        let is_listed = |list: &str| items(&report[list]).contains(&name_of(*it).into());
+    let has_confirmed = |member: &Node| {
+        let is_listed = |list: &str| items(&report[list]).contains(&name_of(*member).into());
         is_listed("nodes") && !is_listed("unconfirmed")
     };
     for node in cell.running().into_iter().filter(has_confirmed) {

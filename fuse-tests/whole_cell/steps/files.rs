@@ -225,20 +225,21 @@ pub(super) fn add_object(cell: &mut Cell, step: &Step) -> StepResult {
 pub(super) fn add_file(cell: &mut Cell, step: &Step) -> StepResult {
     let content = read(cell, step.node(0), step.word(1))?;
     // Clocks would decide between a second addition and a concurrent removal.
-    let is_same = |it: &Version| it.content == content && matches!(it.place, Place::Object(_));
+    let is_same =
+        |version: &Version| version.content == content && matches!(version.place, Place::Object(_));
     require(!cell.ledger.versions.iter().any(is_same))?;
     store_object(cell, step.node(0), content, "command")
 }
 
 /// Removes the oldest object.
 pub(super) fn remove_object(cell: &mut Cell, step: &Step) -> StepResult {
-    let id = cell.ledger.kept().find_map(|it| match &it.place {
+    let id = cell.ledger.kept().find_map(|version| match &version.place {
         Place::Object(id) => Some(id.clone()),
         _ => None,
     });
     let id = id.ok_or(Interruption::Skipped)?;
     cell.ledger
-        .release(|it| it.place == Place::Object(id.clone()));
+        .release(|version| version.place == Place::Object(id.clone()));
     let reply = cell.run(step.node(0), &["object", "rm", &id]);
     reply.accept().map(drop)
 }
@@ -258,11 +259,11 @@ pub(super) fn write_local(cell: &mut Cell, step: &Step) -> StepResult {
 pub(super) fn sed_local(cell: &mut Cell, step: &Step) -> StepResult {
     let node = step.node(0);
     let base = read(cell, node, LOCAL_FILE)?;
-    let is_own = |it: &Version| it.place == Place::Local && it.author == node;
+    let is_own = |version: &Version| version.place == Place::Local && version.author == node;
     let was_secret = cell
         .ledger
         .kept()
-        .any(|it| is_own(it) && it.content == base);
+        .any(|version| is_own(version) && version.content == base);
     let contents = &mut cell.ledger.contents;
     let content = contents.extend(base);
     let line = contents.bytes(content).split_off(contents.length(base));

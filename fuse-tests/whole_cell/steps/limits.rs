@@ -14,7 +14,7 @@ pub(super) fn set_quota(cell: &mut Cell, step: &Step) -> StepResult {
     let file = File::options()
         .write(true)
         .open(cell.path(node, ".cellfsignore"));
-    if is_full && file.is_ok_and(|it| it.set_len(1000).is_ok()) {
+    if is_full && file.is_ok_and(|file| file.set_len(1000).is_ok()) {
         violate("a file grows past the quota", format!("n{node}"))
     } else {
         Ok(())

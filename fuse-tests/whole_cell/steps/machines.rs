@@ -29,8 +29,11 @@ pub(super) fn kill(cell: &mut Cell, step: &Step) -> StepResult {
 
 /// Stops all other members, and then starts this one.
 pub(super) fn run_only(cell: &mut Cell, step: &Step) -> StepResult {
-    let mut others = cell.running().into_iter().filter(|it| *it != step.node(0));
-    others.try_for_each(|it| cell.stop(it))?;
+    let mut others = cell
+        .running()
+        .into_iter()
+        .filter(|other| *other != step.node(0));
+    others.try_for_each(|other| cell.stop(other))?;
     cell.start(step.node(0))
 }
 
@@ -100,7 +103,7 @@ pub(super) fn back_up(cell: &mut Cell, step: &Step) -> StepResult {
 pub(super) fn lose_disk(cell: &mut Cell, node: Node, survive: impl Fn(usize) -> bool) {
     let scan = cell.scan(node);
     cell.ledger
-        .lose_disk(node, |it| scan.has_part_of(it), survive);
+        .lose_disk(node, |content| scan.has_part_of(content), survive);
     cell.has_new_number = true;
     if let Some(server) = &mut cell.mirror {
         // The server may have commits that only this disk had.
@@ -117,8 +120,8 @@ pub(super) fn restore_backup(cell: &mut Cell, step: &Step) -> StepResult {
     // A scan also finds dropped chunks that await compaction, so a backup vouches only for small files.
     let ledger = &cell.ledger;
     let mut survivors = backup.versions;
-    survivors.retain(|it| !ledger.travels_apart(&ledger.versions[*it]));
-    lose_disk(cell, node, |it| survivors.contains(&it));
+    survivors.retain(|index| !ledger.travels_apart(&ledger.versions[*index]));
+    lose_disk(cell, node, |index| survivors.contains(&index));
     replace_directory(&backup.directory, cell.state(node));
     cell.ledger.admit(node, backup.beliefs);
     cell.start(node)

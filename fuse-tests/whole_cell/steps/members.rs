@@ -15,7 +15,7 @@ pub(super) fn join(cell: &mut Cell, step: &Step) -> StepResult {
     let node = step.node(0);
     let mut hosts = cell.running().into_iter();
     // A ticket expires by its issuer's clock.
-    let host = hosts.find(|it| cell.ledger.clock_error(*it) == 0);
+    let host = hosts.find(|host| cell.ledger.clock_error(*host) == 0);
     let host = host.ok_or(Interruption::Skipped)?;
     let returns = cell.machines[&node].has_left
         && Cell::list_peers(&cell.status(host).0, &["left"]).contains(&name_of(node));
@@ -69,16 +69,18 @@ pub(super) fn cancel_drain(cell: &mut Cell, step: &Step) -> StepResult {
 
 /// Lets the nodes of the step leave at the same time.
 pub(super) fn leave(cell: &mut Cell, step: &Step) -> StepResult {
-    let mut nodes: Vec<_> = (0..step.arguments.len()).map(|it| step.node(it)).collect();
+    let mut nodes: Vec<_> = (0..step.arguments.len())
+        .map(|index| step.node(index))
+        .collect();
     nodes.dedup();
     require(cell.members().len() > nodes.len())?;
-    let spawn = |it: &Node| {
-        cell.command(*it, &["leave"], cell.add_link_time(PATIENCE))
+    let spawn = |member: &Node| {
+        cell.command(*member, &["leave"], cell.add_link_time(PATIENCE))
             .spawn()
             .expect("started")
     };
     let commands: Vec<_> = nodes.iter().map(spawn).collect();
-    let wait = |it: Child| Reply::from(it.wait_with_output().expect("a child"));
+    let wait = |child: Child| Reply::from(child.wait_with_output().expect("a child"));
     let replies: Vec<_> = commands.into_iter().map(wait).collect();
     let mut departures = 0;
     for (node, reply) in nodes.into_iter().zip(&replies) {
@@ -106,7 +108,9 @@ pub(super) fn leave(cell: &mut Cell, step: &Step) -> StepResult {
         let said: Vec<_> = replies.iter().map(Reply::text).collect();
         check_disks(cell, &cell.members(), kind, &said.join(" / "))?;
     }
-    replies.iter().try_for_each(|it| it.accept().map(drop))
+    replies
+        .iter()
+        .try_for_each(|reply| reply.accept().map(drop))
 }
 
 /// Restarts a node that was killed while it tried to leave. Returns whether it had left by then.
@@ -137,17 +141,21 @@ fn finish_removal(
     by: &str,
     said: &str,
 ) -> StepResult {
-    let is_named = |it: &&Version| match &it.place {
+    let is_named = |version: &&Version| match &version.place {
         Place::Folder(name) | Place::Object(name) => said.contains(name),
         _ => true,
     };
     let others = list_others(cell, node);
-    let is_gone = |it: &&Version| {
+    let is_gone = |version: &&Version| {
         !others
             .iter()
-            .any(|other| cell.scan(*other).has_part_of(it.content))
+            .any(|other| cell.scan(*other).has_part_of(version.content))
     };
-    if let Some(version) = lost.iter().filter(|it| !is_named(it)).find(is_gone) {
+    if let Some(version) = lost
+        .iter()
+        .filter(|version| !is_named(version))
+        .find(is_gone)
+    {
         let kind = format!(
             "{by} is silent about losing {}",
             cell.ledger.classify(version)
@@ -164,7 +172,7 @@ pub(super) fn force_leave(cell: &mut Cell, step: &Step) -> StepResult {
     require(cell.members().len() > 1)?;
     let mut lost = list_sole_copies(cell, node, node);
     let scan = cell.scan(node);
-    lost.retain(|it| scan.has_all_of(it.content, &cell.ledger.contents));
+    lost.retain(|version| scan.has_all_of(version.content, &cell.ledger.contents));
     let reply = cell.run(node, &["leave", "--force"]);
     if !reply.is_ok() {
         return violate("leave --force fails", reply.text());
@@ -181,7 +189,7 @@ pub(super) fn forget(cell: &mut Cell, step: &Step) -> StepResult {
     let known = Cell::list_peers(&cell.status(host).0, &["connected", "alive", "unreachable"]);
     let knows_all = list_others(cell, host)
         .iter()
-        .all(|it| known.contains(&name_of(*it)));
+        .all(|other| known.contains(&name_of(*other)));
     require(host != node && knows_all)?;
     cell.kill(node);
     let lost = list_sole_copies(cell, host, node);

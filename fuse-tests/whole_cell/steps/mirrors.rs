@@ -68,7 +68,9 @@ pub(super) fn add(cell: &mut Cell, step: &Step) -> StepResult {
         eventually(cell.add_link_time(PATIENCE), || {
             let list = cell.run(node, &["mirror", "list", "--json"]).json();
             let first = items(&list["mirrors"]).first();
-            state = first.map(|it| it["state"].to_string()).unwrap_or_default();
+            state = first
+                .map(|mirror| mirror["state"].to_string())
+                .unwrap_or_default();
             !state.contains("waiting")
         });
     }
@@ -118,7 +120,7 @@ fn push_as_colleague(cell: &mut Cell) -> StepResult<(PathBuf, String)> {
 /// Lets a colleague push a file, and take the commit back by force once the folder shows the file.
 pub(super) fn roll_back(cell: &mut Cell, step: &Step) -> StepResult {
     let node = step.node(0);
-    let is_pulling = |it: &MirrorServer| it.pulls && it.must_follow;
+    let is_pulling = |mirror: &MirrorServer| mirror.pulls && mirror.must_follow;
     require(cell.mirror.as_ref().is_some_and(is_pulling))?;
     require(cell.reachable_from(node) == cell.running())?;
     let (clone, name) = push_as_colleague(cell)?;
@@ -143,7 +145,11 @@ pub(super) fn roll_back(cell: &mut Cell, step: &Step) -> StepResult {
 
 /// Checks that a new commit of a settled cell reaches the server.
 pub(in crate::whole_cell) fn check_mirror_follows(cell: &mut Cell) -> StepResult {
-    if !cell.mirror.as_ref().is_some_and(|it| it.must_follow) {
+    if !cell
+        .mirror
+        .as_ref()
+        .is_some_and(|mirror| mirror.must_follow)
+    {
         return Ok(());
     }
     let node = cell.members()[0];

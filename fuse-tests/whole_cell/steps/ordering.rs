@@ -30,18 +30,18 @@ pub(super) fn write_voted(cell: &mut Cell, step: &Step) -> StepResult {
     let list = |key: &str, field: &str| -> Vec<String> {
         let items = crate::whole_cell::cell::items(&report[key]).iter();
         items
-            .filter_map(|it| it[field].as_str())
+            .filter_map(|item| item[field].as_str())
             .map(str::to_owned)
             .collect()
     };
     super::require(
         list("directories", "path")
             .iter()
-            .any(|it| path.starts_with(&format!("{it}/"))),
+            .any(|directory| path.starts_with(&format!("{directory}/"))),
     )?;
     let voters: Vec<Node> = list("voters", "name")
         .iter()
-        .filter_map(|it| it[1..].parse().ok())
+        .filter_map(|name| name[1..].parse().ok())
         .collect();
     let content = files::create_content(cell, "large");
     files::commit(cell, node, path, content)?;

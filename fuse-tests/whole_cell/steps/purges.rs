@@ -17,12 +17,12 @@ fn list_due(cell: &Cell, node: Node, path: &str, is_whole: bool) -> Vec<Version>
         let twins = ledger
             .versions
             .iter()
-            .filter(|it| it.content == version.content);
+            .filter(|other| other.content == version.content);
         let is_past = version.is_replaced
             && version.has_true_time
             && ledger.clock_error(node) == 0
-            && !folder.values().any(|it| *it == version.content);
-        matches!(&version.place, Place::Folder(it) if is_below(it, path))
+            && !folder.values().any(|content| *content == version.content);
+        matches!(&version.place, Place::Folder(written) if is_below(written, path))
             && version.known_by.contains(&node)
             && twins.count() == 1
             && (is_whole || is_past)
@@ -34,7 +34,12 @@ pub(super) fn purge(cell: &mut Cell, step: &Step) -> StepResult {
     let node = step.node(0);
     let path = step.word(1);
     let mode = step.word(2);
-    let is_at_path = |it: &Version| it.place.path().is_some_and(|it| is_below(it, path));
+    let is_at_path = |version: &Version| {
+        version
+            .place
+            .path()
+            .is_some_and(|known| is_below(known, path))
+    };
     require(cell.ledger.versions.iter().any(is_at_path))?;
     let argument = cell.argument(node, path);
     let mut args = vec!["purge", &argument, "--yes", "--json"];
@@ -54,18 +59,20 @@ pub(super) fn purge(cell: &mut Cell, step: &Step) -> StepResult {
     let report = reply.json();
     let finds_nothing = said.contains("nothing to purge");
     let refusals = ["nothing was purged", "has a mirror"];
-    if !reply.is_ok() && refusals.iter().any(|it| said.contains(it)) {
+    if !reply.is_ok() && refusals.iter().any(|refusal| said.contains(refusal)) {
         return reply.accept().map(drop);
     }
     // After any other error the purge may have been recorded, with an unknown list.
     let lengths = items(&report["versions"])
         .iter()
-        .filter_map(|it| it["bytes"].as_u64());
+        .filter_map(|version| version["bytes"].as_u64());
     let contents = &cell.ledger.contents;
     let listed: BTreeSet<_> = lengths
-        .filter_map(|it| contents.find_by_length(it))
+        .filter_map(|length| contents.find_by_length(length))
         .collect();
-    let unlisted = due.iter().find(|it| !listed.contains(&it.content));
+    let unlisted = due
+        .iter()
+        .find(|version| !listed.contains(&version.content));
     let claims_all = (reply.is_ok() || finds_nothing) && !doubts_times(&reply);
     if let Some(version) = unlisted.filter(|_| claims_all) {
         let kind = format!("purge {mode} misses a version");
@@ -84,11 +91,11 @@ pub(super) fn purge(cell: &mut Cell, step: &Step) -> StepResult {
         .map(|other| cell.scan(*other))
         .collect();
     let may_have_seen = |content| {
-        folder.values().any(|it| *it == content)
+        folder.values().any(|shown| *shown == content)
             || scans
                 .iter()
                 .chain([&scan])
-                .any(|it| it.has_part_of(content))
+                .any(|scan| scan.has_part_of(content))
     };
     let is_named = |other: &str| said.contains(&format!("{other}\""));
     let is_whole = mode == "whole" || !report.is_object();

@@ -24,12 +24,16 @@ pub(super) fn list_earlier(cell: &Cell, node: Node, file: &str) -> Vec<(String, 
     let shown = cell.list_folder(node).get(file).copied();
     let commits = cell.list_history(node).into_iter();
     let versions = commits.filter_map(|(id, files)| Some((id, *files.get(file)?)));
-    versions.filter(|it| Some(it.1) != shown).collect()
+    versions
+        .filter(|version| Some(version.1) != shown)
+        .collect()
 }
 
 fn is_owed(cell: &Cell, path: &str, content: ContentId) -> bool {
     let mut kept = cell.ledger.kept();
-    kept.any(|it| it.content == content && it.place == Place::Folder(path.to_owned()))
+    kept.any(|version| {
+        version.content == content && version.place == Place::Folder(path.to_owned())
+    })
 }
 
 /// Runs `restore`, records what it changed, and returns the folder afterwards.
@@ -38,7 +42,7 @@ fn run_restore(cell: &mut Cell, node: Node, top: &str, at: &str) -> StepResult<(
     let before = cell.list_folder(node);
     let reply = cell.run(node, &["restore", &cell.argument(node, top), "--at", at]);
     let after = cell.list_folder(node);
-    let is_changed = |it: &&String| is_below(it, top) && before.get(*it) != after.get(*it);
+    let is_changed = |path: &&String| is_below(path, top) && before.get(*path) != after.get(*path);
     for path in before.keys().filter(is_changed) {
         cell.ledger.replace(node, path);
     }
@@ -84,7 +88,11 @@ pub(super) fn restore(cell: &mut Cell, step: &Step) -> StepResult {
         && !cell.ledger.contents.is_large(content);
     let (reply, after) = run_restore(cell, node, top, &revision)?;
     // A cut can remove the commit meanwhile, and keep the version in a later one.
-    let is_listed = || cell.list_history(node).iter().any(|it| it.0 == revision);
+    let is_listed = || {
+        cell.list_history(node)
+            .iter()
+            .any(|entry| entry.0 == revision)
+    };
     if must_return && after.get(file) != Some(&content) && is_listed() {
         let evidence = format!("{file} lacks content {content}. {}", reply.text());
         return violate("restore leaves out a file that the node has", evidence);
@@ -125,7 +133,7 @@ pub(super) fn export(cell: &mut Cell, step: &Step) -> StepResult {
     let is_stopped = !cell.is_running(node);
     let state_before = is_stopped.then(|| describe_tree(cell.state(node)));
     let reply = cell.run_briefly(node, &["export", &target.display().to_string()]);
-    if state_before.is_some_and(|it| it != describe_tree(cell.state(node))) {
+    if state_before.is_some_and(|before| before != describe_tree(cell.state(node))) {
         return violate("export changes the state directory", reply.text());
     }
     if reply.code.is_none() {
@@ -133,18 +141,21 @@ pub(super) fn export(cell: &mut Cell, step: &Step) -> StepResult {
     }
     let exported = cell.list(&target);
     let contents = &cell.ledger.contents;
-    let known = cell.ledger.kept().filter(|it| it.known_by.contains(&node));
-    for version in known.filter(|it| !it.is_replaced) {
+    let known = cell
+        .ledger
+        .kept()
+        .filter(|version| version.known_by.contains(&node));
+    for version in known.filter(|version| !version.is_replaced) {
         let has_content = |path: &str| {
             let bytes = fs::read(target.join(path));
-            bytes.is_ok_and(|it| it.starts_with(&contents.bytes(version.content)))
+            bytes.is_ok_and(|bytes| bytes.starts_with(&contents.bytes(version.content)))
         };
         let is_right = match &version.place {
             Place::Folder(path) => {
                 let is_reported = !reply.is_ok() && reply.text().contains(path);
                 exported
                     .keys()
-                    .any(|it| is_below(it, path) && has_content(it))
+                    .any(|name| is_below(name, path) && has_content(name))
                     || is_reported && contents.is_large(version.content)
             }
             Place::Local if is_stopped => has_content(LOCAL_FILE),

@@ -51,7 +51,7 @@ pub(super) fn set_policy(cell: &mut Cell, step: &Step) -> StepResult {
     cell.run(node, &args).accept()?;
     if is_newest {
         let mut informed = cell.running();
-        informed.retain(|it| read_policy(cell, *it) == Some(policy));
+        informed.retain(|member| read_policy(cell, *member) == Some(policy));
         cell.ledger.confirm_policy(policy, &informed);
     }
     Ok(())
@@ -70,7 +70,7 @@ pub(super) fn pass_month(cell: &mut Cell, _: &Step) -> StepResult {
         .all(|member| cell.ledger.clock_error(*member) == 0);
     require(has_right_clocks && cell.days_passed < 2 * MONTH_DAYS)?;
     settle(cell)?;
-    members.iter().try_for_each(|it| cell.stop(*it))?;
+    members.iter().try_for_each(|member| cell.stop(*member))?;
     cell.days_passed += MONTH_DAYS;
     cell.ledger.pass_month();
     settle(cell)

@@ -52,8 +52,9 @@ pub(crate) fn add_mirror(node: &RunningNode, args: &[&str]) -> String {
 /// Waits until the only mirror has a state and a message that contains `text`.
 pub(crate) fn wait_for_mirror(node: &RunningNode, state: &str, text: &str) -> MirrorStatus {
     let current = || node.status().mirrors.pop().unwrap_or_default();
-    let fits =
-        |it: &MirrorStatus| it.state == state && it.message.as_deref().unwrap_or("").contains(text);
+    let fits = |mirror: &MirrorStatus| {
+        mirror.state == state && mirror.message.as_deref().unwrap_or("").contains(text)
+    };
     let mut last = MirrorStatus::default();
     let look = || {
         last = current();

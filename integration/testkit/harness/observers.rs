@@ -90,7 +90,11 @@ pub(crate) fn summary(event: &Value) -> String {
         words.push(format!("{}:{}", text(&path["change"]), text(&path["path"])));
     }
     words.extend(list("refs").iter().map(text));
-    words.extend(list("conflicts").iter().map(|it| text(&it["path"])));
+    words.extend(
+        list("conflicts")
+            .iter()
+            .map(|conflict| text(&conflict["path"])),
+    );
     words.join(" ")
 }
 
@@ -123,12 +127,17 @@ pub(crate) fn url_token_header(node: &RunningNode, flags: &[&str]) -> String {
 pub(crate) fn wait_for_health(node: &RunningNode, color: &str, codes: &[&str]) {
     let check = || node.try_cli(&["status", "--check", "--json"]);
     let exit_code = [("green", 0), ("yellow", 6), ("red", 7)];
-    let exit_code = exit_code.iter().find(|it| it.0 == color).map(|it| it.1);
+    let exit_code = exit_code
+        .iter()
+        .find(|pair| pair.0 == color)
+        .map(|pair| pair.1);
     let matches = || {
         let output = check();
         let report: Value = serde_json::from_slice(&output.stdout).expect("JSON");
         let reasons = report["reasons"].as_array().expect("a list").iter();
-        let mut found: Vec<_> = reasons.filter_map(|it| it["code"].as_str()).collect();
+        let mut found: Vec<_> = reasons
+            .filter_map(|reason| reason["code"].as_str())
+            .collect();
         // The disk of the test machine may really be low.
         found.retain(|code| *code != "disk-low" || codes.contains(code));
         found.dedup();

@@ -194,9 +194,9 @@ fn count(dir: &Path) -> usize {
 /// Returns the bytes that a directory takes on the disk.
 pub(crate) fn disk_use(path: &Path) -> u64 {
     // The node may remove files during the walk.
-    let own = std::fs::symlink_metadata(path).map_or(0, |it| it.blocks() * 512);
+    let own = std::fs::symlink_metadata(path).map_or(0, |metadata| metadata.blocks() * 512);
     let entries = std::fs::read_dir(path).into_iter().flatten().flatten();
-    own + entries.map(|it| disk_use(&it.path())).sum::<u64>()
+    own + entries.map(|entry| disk_use(&entry.path())).sum::<u64>()
 }
 
 /// Returns the bytes that a node's chunks of the volume `cell` take on the disk.

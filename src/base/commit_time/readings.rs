@@ -102,7 +102,9 @@ impl ClockReadings {
             let was_ahead = ms > next_ms.saturating_add(STEP_MS);
             // A clock that ran through the earlier readings by itself had been set back correctly.
             let jump_ms = next_ms.saturating_sub(ms);
-            let was_behind = self.setbacks(at, ms, next_ms).any(|it| it / 2 <= jump_ms);
+            let was_behind = self
+                .setbacks(at, ms, next_ms)
+                .any(|setback| setback / 2 <= jump_ms);
             match wrong.last_mut() {
                 _ if !was_ahead && !was_behind => next_ms = ms.min(next_ms),
                 Some(range) if range.start == at + 1 => range.start = at,
@@ -126,7 +128,7 @@ impl ClockReadings {
     pub(super) fn bounds(&self, at: usize) -> ReadingBounds {
         match self
             .wrong
-            .get(self.wrong.partition_point(|it| it.end <= at))
+            .get(self.wrong.partition_point(|range| range.end <= at))
         {
             Some(range) if range.contains(&at) => self.bounds_of_wrong(range),
             _ => ReadingBounds {
@@ -141,7 +143,7 @@ impl ClockReadings {
     pub(super) fn correct(&self, ms: u64, now_ms: u64) -> u64 {
         let showed_it = |range: &&Range<usize>| {
             let values = &self.values[(*range).clone()];
-            values.iter().any(|it| *it <= ms) && values.iter().any(|it| *it >= ms)
+            values.iter().any(|value| *value <= ms) && values.iter().any(|value| *value >= ms)
         };
         let periods = self.wrong.iter().filter(showed_it);
         let ends = periods.map(|range| self.bounds_of_wrong(range).latest_ms);

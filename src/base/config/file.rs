@@ -67,7 +67,7 @@ pub(super) fn read(path: &Path) -> Result<ConfigLayer, ConfigError> {
         .parse()
         .map_err(|e| syntax(explain_syntax(&text, &e)))?;
     let is_known = |key: &str| KEYS.contains(&key) || key == "copies";
-    if let Some(key) = table.keys().find(|it| !is_known(it)) {
+    if let Some(key) = table.keys().find(|key| !is_known(key)) {
         return Err(ConfigError::UnknownKey {
             path: path.to_owned(),
             key: key.clone(),
@@ -139,7 +139,7 @@ fn normalize_value(key: &str, value: &mut toml::Value) -> Result<(), String> {
 fn holds_secret(source: &ConfigLayer) -> bool {
     let is_ticket = |j: &str| j.starts_with(pasted::TICKET_PREFIX) || pasted::is_secret(j);
     let join = source.join.clone().map(Vec::from).unwrap_or_default();
-    source.token.is_some() || source.secret.is_some() || join.iter().any(|it| is_ticket(it))
+    source.token.is_some() || source.secret.is_some() || join.iter().any(|join| is_ticket(join))
 }
 
 #[cfg(test)]

@@ -57,9 +57,12 @@ impl PublicUrl {
         };
         let consists_of = |text: &str, signs: &str| {
             text.chars()
-                .all(|it| it.is_ascii_alphanumeric() || signs.contains(it))
+                .all(|character| character.is_ascii_alphanumeric() || signs.contains(character))
         };
-        let is_host = match host.strip_prefix('[').and_then(|it| it.strip_suffix(']')) {
+        let is_host = match host
+            .strip_prefix('[')
+            .and_then(|rest| rest.strip_suffix(']'))
+        {
             Some(address) => address.parse::<Ipv6Addr>().is_ok(),
             None => !host.is_empty() && consists_of(host, "-._"),
         };

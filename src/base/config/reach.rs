@@ -67,8 +67,8 @@ impl TcpProxy {
         let is_name = !name.is_empty()
             && name
                 .chars()
-                .all(|it| it.is_ascii_alphanumeric() || "-._".contains(it));
-        let has_port = port.parse::<u16>().is_ok_and(|it| it > 0) && !port.starts_with('+');
+                .all(|character| character.is_ascii_alphanumeric() || "-._".contains(character));
+        let has_port = port.parse::<u16>().is_ok_and(|port| port > 0) && !port.starts_with('+');
         let is_valid =
             has_port && (is_name || host.parse::<SocketAddr>().is_ok()) && !rest.contains("://");
         let credentials = percent_decode_str(credentials).decode_utf8().ok()?;
@@ -94,13 +94,16 @@ impl ReachOptions {
             }
         };
         let listed = layer.advertise.clone().map(Vec::from).unwrap_or_default();
-        let addrs = listed.iter().flat_map(|it| it.split(',')).map(str::trim);
+        let addrs = listed
+            .iter()
+            .flat_map(|list| list.split(','))
+            .map(str::trim);
         let rate = parse_option("--forward-rate", &layer.forward_rate, parse_rate_limit)?;
         let proxy = layer
             .tcp_proxy
             .as_ref()
             .map(|proxy| proxy.0.trim())
-            .filter(|it| !it.is_empty());
+            .filter(|proxy| !proxy.is_empty());
         let parse_proxy = |url: &str| {
             // What stands before the host may be a password.
             let shown = url.rsplit('@').next().unwrap_or_default();
@@ -134,7 +137,7 @@ impl ReachOptions {
             maps_port: layer.port_mapping.unwrap_or(false),
             tcp_proxy: proxy.map(parse_proxy).transpose()?,
             advertise: addrs
-                .filter(|it| !it.is_empty())
+                .filter(|addrs| !addrs.is_empty())
                 .map(parse_addr)
                 .collect::<Result<_, _>>()?,
             forwards: layer.forward.unwrap_or(true),
@@ -155,7 +158,7 @@ mod tests {
                 tcp_proxy,
                 ..ConfigLayer::default()
             })
-            .map(|it| it.tcp_proxy)
+            .map(|options| options.tcp_proxy)
         };
         let proxy = parse("http://ann:p%40ss@[::1]:3128/").unwrap().unwrap();
         assert_eq!(

@@ -37,10 +37,10 @@ impl SshOptions {
         let socket = layer.ssh_socket.clone();
         Ok(Self {
             listen: listen
-                .map(|it| parse_listen("--ssh-listen", it, SSH_PORT))
+                .map(|address| parse_listen("--ssh-listen", address, SSH_PORT))
                 .transpose()?,
             socket: socket
-                .map(|it| resolve_path("--ssh-socket", it))
+                .map(|path| resolve_path("--ssh-socket", path))
                 .transpose()?,
             keys,
         })

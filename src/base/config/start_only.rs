@@ -163,7 +163,7 @@ mod tests {
         let for_one_folder = ["volume", "state", "read-only", "options"];
         let with_another_flag = ["secret-file", "ssh-key-file", "tls-key"];
         let mut expected = [&for_joining[..], &for_one_folder, &with_another_flag].concat();
-        expected.sort_by_key(|key| KEYS.iter().position(|it| it == key));
+        expected.sort_by_key(|key| KEYS.iter().position(|known| known == key));
         assert_eq!(others, expected);
     }
 }

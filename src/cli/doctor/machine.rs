@@ -24,12 +24,12 @@ const EARLIEST_TIME_MS: u64 = 1_767_225_600_000;
 
 /// A node without FUSE still serves, so no finding here is red.
 pub(super) fn check_fuse(node: Option<&NodeStatus>) -> Finding {
-    if node.is_some_and(|it| !it.mounts.is_empty()) {
+    if node.is_some_and(|node| !node.mounts.is_empty()) {
         return Finding::green("fuse", "the node has mounted its folder");
     }
     let is_root = rustix::process::geteuid().is_root();
     let may_mount =
-        || capabilities(None).is_ok_and(|it| it.effective.contains(CapabilitySet::SYS_ADMIN));
+        || capabilities(None).is_ok_and(|sets| sets.effective.contains(CapabilitySet::SYS_ADMIN));
     let (trouble, fix) = match File::options().read(true).write(true).open("/dev/fuse") {
         Err(error) => (
             format!("/dev/fuse: {error}"),
@@ -50,7 +50,7 @@ pub(super) fn check_fuse(node: Option<&NodeStatus>) -> Finding {
             );
         }
     };
-    if node.is_some_and(|it| it.checkout.is_some()) {
+    if node.is_some_and(|node| node.checkout.is_some()) {
         return Finding::green("fuse", "the node keeps a checkout, and needs no FUSE");
     }
 
@@ -79,7 +79,7 @@ pub(super) fn check_git() -> Finding {
         .output();
     let version = output
         .ok()
-        .and_then(|it| parse_git_version(&String::from_utf8_lossy(&it.stdout)));
+        .and_then(|output| parse_git_version(&String::from_utf8_lossy(&output.stdout)));
     let (major, minor) = GIT_VERSION_MIN;
     match version {
         Some(found) if found >= GIT_VERSION_MIN => {
@@ -99,7 +99,7 @@ pub(super) fn check_git() -> Finding {
 
 pub(super) fn check_disk(state: &Path) -> Finding {
     // A node makes its state directory when it starts.
-    let existing = state.ancestors().find(|it| it.exists()).unwrap_or(state);
+    let existing = state.ancestors().find(|dir| dir.exists()).unwrap_or(state);
     let writable = access(existing.join("."), Access::WRITE_OK | Access::EXEC_OK);
     let disk = match writable.and_then(|()| statvfs(existing)) {
         Ok(disk) => disk,
@@ -124,10 +124,10 @@ pub(super) fn check_disk(state: &Path) -> Finding {
 pub(super) fn check_clock(node: Option<&NodeStatus>) -> Vec<Finding> {
     let warnings = node
         .iter()
-        .flat_map(|it| &it.warnings)
-        .filter(|it| it.starts_with(CLOCK_WARNING_PREFIX));
+        .flat_map(|node| &node.warnings)
+        .filter(|warning| warning.starts_with(CLOCK_WARNING_PREFIX));
     let mut findings: Vec<_> = warnings
-        .map(|it| Finding::of_node("clock", HealthColor::Yellow, it))
+        .map(|warning| Finding::of_node("clock", HealthColor::Yellow, warning))
         .collect();
     if clock::now_ms() < EARLIEST_TIME_MS {
         let fix = "set it by NTP, for example: timedatectl set-ntp true";
@@ -138,11 +138,12 @@ pub(super) fn check_clock(node: Option<&NodeStatus>) -> Vec<Finding> {
         ));
     }
     if findings.is_empty() {
-        let message = if node.is_some_and(|it| it.peers.iter().any(|peer| peer.rtt_ms.is_some())) {
-            "within five minutes of the members' clocks"
-        } else {
-            "the date is plausible; no member is connected to compare with"
-        };
+        let message =
+            if node.is_some_and(|node| node.peers.iter().any(|peer| peer.rtt_ms.is_some())) {
+                "within five minutes of the members' clocks"
+            } else {
+                "the date is plausible; no member is connected to compare with"
+            };
         findings.push(Finding::green("clock", message));
     }
     findings
@@ -158,7 +159,9 @@ mod tests {
             parse_git_version("git version 2.100.1.windows.1\n"),
             Some((2, 100))
         );
-        assert!(parse_git_version("git version 2.9\n").is_some_and(|it| it < GIT_VERSION_MIN));
+        assert!(
+            parse_git_version("git version 2.9\n").is_some_and(|version| version < GIT_VERSION_MIN)
+        );
         assert_eq!(parse_git_version("git version two"), None);
     }
 }

@@ -41,7 +41,8 @@ pub(super) fn check_free_ports(listen: SocketAddr) -> [Finding; 2] {
 }
 
 pub(super) fn check_running_node(node: &NodeStatus) -> Vec<Finding> {
-    let is_member = |it: &&PeerStatus| matches!(&*it.state, "connected" | "alive" | "unreachable");
+    let is_member =
+        |peer: &&PeerStatus| matches!(&*peer.state, "connected" | "alive" | "unreachable");
     let members: Vec<_> = node.peers.iter().filter(is_member).collect();
     let mut findings = Vec::new();
     if let Ok(listen) = node.listen.parse() {
@@ -57,8 +58,9 @@ pub(super) fn check_running_node(node: &NodeStatus) -> Vec<Finding> {
                 .iter()
                 .map(|peer| scope.spawn(|| check_member(peer, node)))
                 .collect();
-            findings.extend(checks.into_iter().map(|it| {
-                it.join()
+            findings.extend(checks.into_iter().map(|check| {
+                check
+                    .join()
                     .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
             }));
         });
@@ -77,10 +79,16 @@ fn check_udp(listen: SocketAddr, members: &[&PeerStatus]) -> Finding {
     let count = |paths: &[&str]| {
         members
             .iter()
-            .filter(|it| it.path.as_deref().is_some_and(|it| paths.contains(&it)))
+            .filter(|member| {
+                member
+                    .path
+                    .as_deref()
+                    .is_some_and(|path| paths.contains(&path))
+            })
             .count()
     };
-    let is_elsewhere = |it: &&PeerStatus| parse_addr(it).is_some_and(|it| !it.ip().is_loopback());
+    let is_elsewhere =
+        |text: &&PeerStatus| parse_addr(text).is_some_and(|addr| !addr.ip().is_loopback());
     if listen.ip().is_loopback() && members.iter().any(is_elsewhere) {
         let message = format!("the node listens on {listen}, which no other machine can reach");
         return Finding::yellow(
@@ -172,7 +180,7 @@ fn check_member(peer: &PeerStatus, node: &NodeStatus) -> Finding {
         None if peer.state == "connected" => {
             Finding::green("member", format!("{name}: connected{round_trip}"))
         }
-        None => match probe_tcp(addr).map_err(|it| it.kind()) {
+        None => match probe_tcp(addr).map_err(|error| error.kind()) {
             Ok(()) => yellow(
                 &format!("{addr} answers, but makes no link"),
                 "run `cellfs doctor` there; one of the two may be paused, or another program has that address",

@@ -34,7 +34,10 @@ impl AwaitedMembers {
     fn describe_interrupted(&mut self, status: &NodeStatus, report: &TrafficReport) -> Vec<String> {
         let mut parts = Vec::new();
         for peer in &status.peers {
-            let is_listed = report.sending.iter().any(|it| it.name == peer.name);
+            let is_listed = report
+                .sending
+                .iter()
+                .any(|lacking| lacking.name == peer.name);
             let is_unfinished = match peer.state.as_str() {
                 "connected" => is_listed,
                 // The member is reached through others, or its link has only just broken.

@@ -105,7 +105,10 @@ impl ApiGateway {
             }
         };
         set_header(&mut response, header::ETAG, etag);
-        if let Some(modified) = head.modified.and_then(|it| u64::try_from(it).ok()) {
+        if let Some(modified) = head
+            .modified
+            .and_then(|seconds| u64::try_from(seconds).ok())
+        {
             // A leader's clock may be ahead of this one, and hyper's own `Date` may lag.
             let now = clock::now_ms() / 1000;
             let date = |seconds| HttpDate::from(UNIX_EPOCH + Duration::from_secs(seconds));
@@ -207,7 +210,7 @@ async fn holds_utf8(content: &mut StoredContent) -> ApiResult<bool> {
     let (start, back) = match std::mem::take(content) {
         StoredContent::Buffered(bytes) => (Ok(bytes.clone()), StoredContent::Buffered(bytes)),
         StoredContent::Streamed(mut source) => {
-            let max_len = usize::try_from(len).map_or(SAMPLE_BYTES, |it| it.min(SAMPLE_BYTES));
+            let max_len = usize::try_from(len).map_or(SAMPLE_BYTES, |len| len.min(SAMPLE_BYTES));
             let read = move || (source.read(0, max_len), StoredContent::Streamed(source));
             tasks::spawn_blocking(read)
                 .await
@@ -250,7 +253,12 @@ pub(super) fn listing(request: &ApiRequest, page: &ListingPage) -> ApiResponse {
         "next_url": next_url,
     });
     if request.query.flag("keys-only")? {
-        body["keys"] = json!(page.entries.iter().map(|it| &it.name).collect::<Vec<_>>());
+        body["keys"] = json!(
+            page.entries
+                .iter()
+                .map(|entry| &entry.name)
+                .collect::<Vec<_>>()
+        );
     } else {
         body["entries"] = json!(page.entries);
     }

@@ -180,7 +180,7 @@ fn parse_batch(body: &[u8]) -> ApiResult<(Vec<PathChange>, BatchContents)> {
     let mut changes = Vec::new();
     let mut contents = Vec::new();
     for (index, json) in batch.changes.into_iter().enumerate() {
-        let (change, content) = BatchChange::parse(json).map_err(|it| it.in_change(index))?;
+        let (change, content) = BatchChange::parse(json).map_err(|error| error.in_change(index))?;
         changes.push(change);
         contents.extend(content.into_iter().flat_map(|bytes| [Some(bytes), None]));
     }
@@ -197,28 +197,30 @@ fn find_culprit(error: &FilesError, changes: &[PathChange]) -> Option<usize> {
     let refusal = match error {
         FilesError::Path(refusal) => refusal,
         FilesError::OutOfScope(_, scope) => {
-            return all.position(|change| names(change, &|it| !it.starts_with(scope)));
+            return all.position(|change| names(change, &|named| !named.starts_with(scope)));
         }
         _ => return None,
     };
     match refusal {
-        P::ConditionFailed(path, tag) => {
-            all.position(|it| it.path == *path && !it.conditions.permit_write(tag.as_deref()))
-        }
+        P::ConditionFailed(path, tag) => all.position(|change| {
+            change.path == *path && !change.conditions.permit_write(tag.as_deref())
+        }),
         // The path is a file, which some change takes for a directory.
         P::NotDirectory(path) => all.position(|change| {
             let is_mkdir = matches!(change.edit, PathEdit::MakeDirectory(_));
-            names(change, &|it| {
-                it.starts_with(path) && (is_mkdir || it != path)
+            names(change, &|named| {
+                named.starts_with(path) && (is_mkdir || named != path)
             })
         }),
         P::Exists(path) => all.position(|change| change.destination() == Some(path)),
-        P::Overlap(path) => all.rposition(|change| names(change, &|it| it == path)),
+        P::Overlap(path) => all.rposition(|change| names(change, &|named| named == path)),
         P::NotFound(path) | P::NotEmpty(path) | P::IntoItself(path) | P::TooManyEntries(path) => {
-            all.position(|it| it.path == *path && !matches!(it.edit, PathEdit::Write(_)))
+            all.position(|change| {
+                change.path == *path && !matches!(change.edit, PathEdit::Write(_))
+            })
         }
         P::IsDirectory(path) | P::Reserved(path) | P::InvalidAttributes(path, _) => {
-            all.position(|change| names(change, &|it| it == path))
+            all.position(|change| names(change, &|named| named == path))
         }
     }
 }

@@ -131,8 +131,8 @@ impl ApiGateway {
             FilesAction::Write(operation, named) => {
                 let receipt = Box::pin(self.files.write(&mut call, operation, request)).await;
                 receipt
-                    .map(|it| answers::receipt(it, named))
-                    .map_err(|it| request.explain(it))
+                    .map(|receipt| answers::receipt(receipt, named))
+                    .map_err(|error| request.explain(error))
             }
         };
         if let Some(leader) = call.old_leader {

@@ -77,7 +77,9 @@ impl WebhookProof {
         // The comparison of BLAKE3 hashes takes constant time.
         let is_equal = |a: &[u8], b: &[u8]| blake3::hash(a) == blake3::hash(b);
         match self {
-            Self::Signature(given) => signatures.iter().any(|it| is_equal(it.as_ref(), given)),
+            Self::Signature(given) => signatures
+                .iter()
+                .any(|signature| is_equal(signature.as_ref(), given)),
             Self::Secret(given) => is_equal(secret.as_bytes(), given),
         }
     }
@@ -96,7 +98,7 @@ struct PayloadSigner {
 
 impl PayloadSigner {
     fn new<'a>(secrets: impl Iterator<Item = &'a str>) -> Self {
-        let keys = secrets.map(|it| hmac::Key::new(hmac::HMAC_SHA256, it.as_bytes()));
+        let keys = secrets.map(|secret| hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes()));
         let body: Vec<_> = keys.map(|key| hmac::Context::with_key(&key)).collect();
         Self {
             form_field: body.clone(),
@@ -107,13 +109,17 @@ impl PayloadSigner {
     }
 
     fn update(&mut self, bytes: &[u8]) {
-        self.body.iter_mut().for_each(|it| it.update(bytes));
+        self.body
+            .iter_mut()
+            .for_each(|context| context.update(bytes));
         let Some(expected) = self.form_start else {
             return;
         };
         let (start, field) = bytes.split_at(expected.len().min(bytes.len()));
         self.form_start = expected.strip_prefix(start);
-        let spaced = field.iter().map(|&it| if it == b'+' { b' ' } else { it });
+        let spaced = field
+            .iter()
+            .map(|&byte| if byte == b'+' { b' ' } else { byte });
         self.undecoded.extend(spaced);
         let len = self.undecoded.len();
         let open_escape = (len.saturating_sub(2)..len).find(|at| self.undecoded[*at] == b'%');
@@ -121,7 +127,7 @@ impl PayloadSigner {
         let decoded: Vec<u8> = percent_decode(&complete).collect();
         self.form_field
             .iter_mut()
-            .for_each(|it| it.update(&decoded));
+            .for_each(|context| context.update(&decoded));
     }
 
     /// Returns the valid signatures for each secret.
@@ -141,7 +147,7 @@ impl PayloadSigner {
 fn is_pull_event(headers: &HeaderMap) -> bool {
     let verdict = PULL_EVENTS.iter().find_map(|(header, events)| {
         let event = headers.get(*header)?;
-        Some(events.iter().any(|it| event == it))
+        Some(events.iter().any(|known| event == known))
     });
     verdict.unwrap_or(true)
 }
@@ -224,7 +230,7 @@ mod tests {
     fn headers(pairs: &[(&'static str, &str)]) -> HeaderMap {
         let parsed = pairs
             .iter()
-            .map(|(name, it)| (name.parse().unwrap(), it.parse().unwrap()));
+            .map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
         parsed.collect()
     }
 

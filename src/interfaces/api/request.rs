@@ -69,8 +69,8 @@ impl ApiRequest {
             self.query.bytes("consistency").is_some() && demand.level == ConsistencyLevel::Lazy;
         let id = self.head.headers.get(REQUEST_ID_HEADER);
         call.request_id = id
-            .map(|it| data_encoding::HEXLOWER.encode(it.as_bytes()))
-            .filter(|it| !it.is_empty());
+            .map(|id| data_encoding::HEXLOWER.encode(id.as_bytes()))
+            .filter(|id| !id.is_empty());
         call
     }
 
@@ -78,12 +78,12 @@ impl ApiRequest {
     /// the form that the page submits.
     pub(super) fn check_origin(&self) -> ApiResult<()> {
         let headers = &self.head.headers;
-        let is_basic = |it: &[u8]| it.to_ascii_lowercase().starts_with(b"basic");
+        let is_basic = |value: &[u8]| value.to_ascii_lowercase().starts_with(b"basic");
         if !self.is_read()
             && headers.contains_key(header::ORIGIN)
             && headers
                 .get(header::AUTHORIZATION)
-                .is_some_and(|it| is_basic(it.as_bytes()))
+                .is_some_and(|value| is_basic(value.as_bytes()))
         {
             let error = "a web page cannot write with Basic credentials";
             let hint = "send `Authorization: Bearer TOKEN`";
@@ -98,7 +98,7 @@ impl ApiRequest {
         let headers = &self.head.headers;
         if headers
             .get(header::CONTENT_ENCODING)
-            .is_some_and(|it| it != "identity")
+            .is_some_and(|encoding| encoding != "identity")
         {
             let hint = "send it without Content-Encoding";
             return Err(ApiError::encoded("the body is encoded", hint));

@@ -159,7 +159,8 @@ mod tests {
         for (path, item) in api["paths"].as_object().expect("paths") {
             let shared = item["parameters"].as_array().into_iter().flatten();
             let methods = item.as_object().expect("a path item").iter();
-            for (method, operation) in methods.filter(|(_, it)| it.get("responses").is_some()) {
+            for (method, operation) in methods.filter(|(_, entry)| entry.get("responses").is_some())
+            {
                 let parameters = operation["parameters"].as_array().into_iter().flatten();
                 let names = parameters
                     .chain(shared.clone())

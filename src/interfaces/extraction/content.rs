@@ -98,7 +98,7 @@ impl Write for SparseFileWriter<'_> {
 /// Copies a plain file, up to the length that the file has at the start.
 fn copy_plain(from: &File, to: &mut SparseFileWriter<'_>) -> Result<(), ContentFailure> {
     let len = from.metadata().map_err(unreadable)?.len();
-    let step = |left: u64| usize::try_from(left).map_or(COPY_BYTES, |it| it.min(COPY_BYTES));
+    let step = |left: u64| usize::try_from(left).map_or(COPY_BYTES, |left| left.min(COPY_BYTES));
     let mut buffer = vec![0; step(len)];
     let mut failure = None;
     while to.at < len {
@@ -311,7 +311,9 @@ impl ExtractionContentReader {
         let is_intact = |head: &&ManifestHead| {
             let mut load = |id: &Oid, _| {
                 let object = self.snapshot.stage().find(id)?;
-                object.map(|it| it.data).ok_or(ObjectError::Missing(*id))
+                object
+                    .map(|object| object.data)
+                    .ok_or(ObjectError::Missing(*id))
             };
             manifest::read(head, &mut load).is_ok()
         };

@@ -44,7 +44,7 @@ impl RunningNodeLink {
         let ask = move || {
             let client = ControlClient::try_connect(&dir)?;
             let request = DefaultBranchCommand { volume, branch };
-            client.map(|mut it| it.call(&request)).transpose()
+            client.map(|mut client| client.call(&request)).transpose()
         };
         std::thread::spawn(move || drop(sender.send(ask())));
         let answer = answer.recv_timeout(FIRST_ANSWER_TIMEOUT);

@@ -156,14 +156,16 @@ pub(super) fn plan_items(
     };
     let numbered = (2..u64::MAX).map(|number| format!("{RESCUE_DIR}-{number}"));
     let candidates = [RESCUE_DIR.to_owned()].into_iter().chain(numbered);
-    let mut candidates = candidates.filter_map(|it| VolumePath::new(it.as_bytes()).ok());
+    let mut candidates =
+        candidates.filter_map(|candidate| VolumePath::new(candidate.as_bytes()).ok());
     let rescue_dir = candidates.find(is_free);
     let names = RescueNames {
         dir: rescue_dir.expect("a directory lacks some name"),
         count: 0,
     };
     let mut planner = ExtractionPlanner {
-        default_owner: fs::metadata(dir).map_or((0, 0), |it| (it.uid(), it.gid())),
+        default_owner: fs::metadata(dir)
+            .map_or((0, 0), |metadata| (metadata.uid(), metadata.gid())),
         local_dirs: BTreeSet::new(),
         unvisited: Vec::new(),
         items: Vec::new(),
@@ -184,7 +186,9 @@ impl ExtractionPlanner<'_> {
         if !self.is_past {
             let stored = self.list_stored(&self.dir.join("local"), None).into_iter();
             // Only the directories that are named after a file id have a dot.
-            self.local_dirs = stored.filter(|it| name_of(it).contains(&b'.')).collect();
+            self.local_dirs = stored
+                .filter(|entry| name_of(entry).contains(&b'.'))
+                .collect();
         }
 
         let root = VolumePath::default();
@@ -278,7 +282,7 @@ impl ExtractionPlanner<'_> {
         if self.is_current
             && entry
                 .id
-                .is_some_and(|it| self.volume.incomplete_files.contains(&it))
+                .is_some_and(|id| self.volume.incomplete_files.contains(&id))
         {
             let reason = "the content that its last writes need is lost; --at exports old versions";
             let problem = ExtractionRemark::new(Some(path), reason);
@@ -359,7 +363,9 @@ impl ExtractionPlanner<'_> {
             self.list_damaged(path, dir)
         });
         let replicated = replicated.into_iter().map(Box::new);
-        children.extend(replicated.map(|it| (it.name.clone(), UnvisitedEntry::Replicated(it))));
+        children.extend(
+            replicated.map(|entry| (entry.name.clone(), UnvisitedEntry::Replicated(entry))),
+        );
         let mut taken = BTreeSet::new();
         let mut queued = Vec::new();
         for (name, entry) in children {
@@ -385,12 +391,12 @@ impl ExtractionPlanner<'_> {
             }
             self.snapshot.list(&tree).ok()
         };
-        let mut names: BTreeMap<_, _> = self.indexed_names(dir).map(|it| (it, None)).collect();
+        let mut names: BTreeMap<_, _> = self.indexed_names(dir).map(|name| (name, None)).collect();
         names.extend(
             in_git()
                 .into_iter()
                 .flatten()
-                .map(|it| (it.name.clone(), Some(it))),
+                .map(|entry| (entry.name.clone(), Some(entry))),
         );
         let entries = names.into_iter().filter_map(|(name, plain)| {
             let reason = match (self.snapshot.lookup(dir, &name), &plain) {

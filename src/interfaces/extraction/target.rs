@@ -57,9 +57,13 @@ pub(super) fn check_destination(given: &Path, state: &Path) -> CommandResult<Pat
         .and_then(|dir| resolve(&dir))
         .map_err(unusable)?;
     // Inodes also reveal a second mount of the state directory.
-    let inode = |path: &Path| fs::metadata(path).ok().map(|it| (it.dev(), it.ino()));
+    let inode = |path: &Path| {
+        fs::metadata(path)
+            .ok()
+            .map(|metadata| (metadata.dev(), metadata.ino()))
+    };
     let mut ancestors = dir.ancestors().filter_map(inode);
-    if ancestors.any(|it| Some(it) == inode(state)) {
+    if ancestors.any(|ancestor| Some(ancestor) == inode(state)) {
         let what = format!("{shown} is inside the state directory");
         return Err(CommandError::usage(what).hint(hint));
     }

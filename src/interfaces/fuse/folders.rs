@@ -96,7 +96,7 @@ impl MountedFolders for FolderTable {
     fn list_without_locks(&self) -> Vec<MountStatus> {
         lock(&self.mounts)
             .iter()
-            .filter(|it| !it.sees_locks())
+            .filter(|mount| !mount.sees_locks())
             .map(describe)
             .collect()
     }

@@ -73,8 +73,9 @@ impl WaitList {
                 return request.attempt.lock.family == LockFamily::Range;
             }
             if seen.insert(owner) {
-                let waits = |it: &&WaitingLock| {
-                    it.attempt.lock.owner == owner && it.attempt.lock.family == LockFamily::Range
+                let waits = |waiter: &&WaitingLock| {
+                    waiter.attempt.lock.owner == owner
+                        && waiter.attempt.lock.family == LockFamily::Range
                 };
                 stack.extend(
                     self.requests
@@ -202,10 +203,10 @@ impl FuseAdapter {
                 }
             }
             (Ok(LockProgress::Excluded(locks)), LockReply::Query(reply)) => match locks.first() {
-                Some(it) if it.is_exclusive => {
-                    reply.locked(it.start, it.end, libc::F_WRLCK, it.pid);
+                Some(held) if held.is_exclusive => {
+                    reply.locked(held.start, held.end, libc::F_WRLCK, held.pid);
                 }
-                Some(it) => reply.locked(it.start, it.end, libc::F_RDLCK, it.pid),
+                Some(held) => reply.locked(held.start, held.end, libc::F_RDLCK, held.pid),
                 None => reply.locked(0, 0, libc::F_UNLCK, 0),
             },
             (Ok(LockProgress::Excluded(_)), LockReply::Try(reply)) => {

@@ -72,14 +72,17 @@ mod handed_options {
     use cellfs_base::mount_options::MountOptions;
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-    pub(super) fn serialize<S: Serializer>(it: &MountOptions, to: S) -> Result<S::Ok, S::Error> {
+    pub(super) fn serialize<S: Serializer>(
+        options: &MountOptions,
+        to: S,
+    ) -> Result<S::Ok, S::Error> {
         [
-            it.read_only,
-            it.no_exec,
-            it.no_atime,
-            it.no_dir_atime,
-            it.sync,
-            it.allow_other,
+            options.read_only,
+            options.no_exec,
+            options.no_atime,
+            options.no_dir_atime,
+            options.sync,
+            options.allow_other,
         ]
         .serialize(to)
     }
@@ -164,7 +167,7 @@ impl FuseMount {
     ) -> CommandResult<Self> {
         let dir = saved.dir.as_path();
         let mut options = saved.options;
-        options.dir_sync = mount_table::folder_on(dir).is_some_and(|it| it.options.dir_sync);
+        options.dir_sync = mount_table::folder_on(dir).is_some_and(|mount| mount.options.dir_sync);
         let refused = |e: io::Error| refused(dir, &e);
         let (adapter, config) = adapter(volume, id, options, is_node_read_only);
         let shared = &adapter.shared;
@@ -196,7 +199,7 @@ impl FuseMount {
         let kernel = session.notifier();
         let events = &shared.events;
         let invalidator = KernelInvalidator::start(kernel, volume.clone(), id, events.clone())?;
-        let reader = VolumeFs::new(volume.clone(), id, true, mount_owner());
+        let reader = VolumeFs::new(volume.clone(), id, mount_owner()).into_read_only();
         events.start(reader, dir, session.notifier())?;
         let _it_is_set_once = shared.pages.set(session.notifier());
         volume.watch(id, Arc::new(invalidator));
@@ -330,7 +333,7 @@ fn refused(dir: &Path, e: &io::Error) -> CommandError {
 }
 
 fn locks_of(volume: &Arc<Volume>, id: MountId) -> VolumeFs {
-    VolumeFs::new(volume.clone(), id, true, mount_owner())
+    VolumeFs::new(volume.clone(), id, mount_owner()).into_read_only()
 }
 
 fn mount_owner() -> CallerCredentials {
@@ -350,7 +353,10 @@ fn adapter(
 ) -> (FuseAdapter, Config) {
     let owner = mount_owner();
     // The kernel enforces `ro`, and a remount can lift it without telling the node.
-    let fs = VolumeFs::new(volume, id, is_node_read_only, owner);
+    let mut fs = VolumeFs::new(volume, id, owner);
+    if is_node_read_only {
+        fs = fs.into_read_only();
+    }
     let shared = Arc::new(SharedMountState {
         is_node_read_only,
         sync_level: options.level,

@@ -165,7 +165,7 @@ impl FuseAdapter {
             if this.fs.is_ordered(dir.0) {
                 this.ordered_open_flags(dir.0)?;
             }
-            this.dir_sync(&[dir], this.fs.create(dir.0, &name, mode, caller, true))
+            this.dir_sync(&[dir], this.fs.create(dir.0, &name, mode, caller))
         };
         self.change_names(
             thread,

@@ -53,7 +53,7 @@ impl FuseAdapter {
         fetched: Option<u64>,
         answer: impl FnOnce(&Self, FsResult<()>) + Send + 'static,
     ) {
-        let may_fetch = fetched.is_some_and(|it| self.fs.may_need_fetch(it));
+        let may_fetch = fetched.is_some_and(|ino| self.fs.may_need_fetch(ino));
         match self.fs.lease_of(ino) {
             Err(error) => answer(self, Err(error)),
             Ok(None) if may_fetch => self.defer(&self.shared.waiters, thread, answer),
@@ -137,7 +137,7 @@ impl FuseAdapter {
                 let done = admitted.and_then(|()| {
                     let guard = guard.map_or_else(
                         || this.fs.use_lease_to_create(dir, new_name.as_deref()),
-                        |it| Ok(Some(it)),
+                        |name| Ok(Some(name)),
                     )?;
                     let withdrawals = this.fs.withdrawal_count();
                     this.fs.check_current(dir)?;
@@ -203,7 +203,7 @@ impl FuseAdapter {
             let is_lost = self
                 .fs
                 .lease_of(ino)
-                .map(|it| it.is_some() && self.fs.withdrawal_count() != withdrawals);
+                .map(|lease| lease.is_some() && self.fs.withdrawal_count() != withdrawals);
             let done = is_lost.and_then(|is_lost| {
                 if is_lost {
                     Err(LeaseRefusal::SetAside.into())

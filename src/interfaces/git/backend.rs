@@ -124,7 +124,10 @@ impl GitHost for GitBackend {
         if !create {
             return Err(GitRefusal::NotFound(name));
         }
-        let volume = self.volumes.blocking(move |it| it.open(&name)).await;
+        let volume = self
+            .volumes
+            .blocking(move |volumes| volumes.open(&name))
+            .await;
         Ok(volume.map_err(failed)?.repo().path().to_owned())
     }
 
@@ -138,19 +141,25 @@ impl GitHost for GitBackend {
         name: &VolumeName,
         fetch: UploadPackRequest,
     ) -> GitResult<FetchVerdict> {
-        self.with_volume(name, move |it| screen_fetch(it, &fetch))
+        self.with_volume(name, move |volume| screen_fetch(volume, &fetch))
             .await
     }
 
     async fn advertise_for_push(&self, name: &VolumeName) -> GitResult<Option<PushAdvertisement>> {
-        match self.with_volume(name, |it| it.advertise_for_push()).await {
+        match self
+            .with_volume(name, |volume| volume.advertise_for_push())
+            .await
+        {
             Err(GitRefusal::NotFound(_)) => Ok(None),
             shown => shown.map(Some),
         }
     }
 
     async fn note_fetch(&self, name: &VolumeName, fetch: FetchReport) {
-        if let Err(error) = self.with_volume(name, |it| it.note_fetch(fetch)).await {
+        if let Err(error) = self
+            .with_volume(name, |volume| volume.note_fetch(fetch))
+            .await
+        {
             tracing::warn!(volume = %name, %error, "cannot note the position of a git client");
         }
     }
@@ -182,7 +191,7 @@ impl GitHost for GitBackend {
             .await
             .map_err(|e| e.to_string())?;
         if let Some(dir) = quarantine.map(Path::to_owned) {
-            let found = self.with_volume(name, move |it| it.remover().find_purged_in(&dir));
+            let found = self.with_volume(name, move |volume| volume.remover().find_purged_in(&dir));
             if let Some(blob) = found.await.map_err(|e| e.to_string())? {
                 return Err(format!(
                     "this push would bring back content that was purged (blob {blob}). \

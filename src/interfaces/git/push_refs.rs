@@ -101,7 +101,8 @@ pub(super) fn report_fetch(
                 window.drain(..window.len().saturating_sub(PACK_SIGNATURE.len()));
                 window.extend_from_slice(bytes);
                 let mut parts = window.windows(PACK_SIGNATURE.len());
-                if let Some(report) = pending.take_if(|_| parts.any(|it| it == PACK_SIGNATURE)) {
+                if let Some(report) = pending.take_if(|_| parts.any(|part| part == PACK_SIGNATURE))
+                {
                     host.note_fetch(&volume, report).await;
                 }
             }

@@ -33,10 +33,15 @@ pub(super) fn find_fault(version: Version, headers: &HeaderMap) -> Option<Framin
 
     let lists = headers.get_all(TRANSFER_ENCODING).iter();
     let codings = lists.flat_map(|list| list.as_bytes().split(|byte| *byte == b','));
-    let codings = codings.map(<[u8]>::trim_ascii).filter(|it| !it.is_empty());
+    let codings = codings
+        .map(<[u8]>::trim_ascii)
+        .filter(|coding| !coding.is_empty());
     let codings: Vec<_> = codings.collect();
     let hint = "send the plain content, with Content-Length or `Transfer-Encoding: chunked`";
-    if !codings.iter().all(|it| it.eq_ignore_ascii_case(b"chunked")) {
+    if !codings
+        .iter()
+        .all(|coding| coding.eq_ignore_ascii_case(b"chunked"))
+    {
         let error = "the only supported transfer coding is chunked";
         return fault(StatusCode::NOT_IMPLEMENTED, error, hint);
     }
@@ -49,8 +54,8 @@ pub(super) fn find_fault(version: Version, headers: &HeaderMap) -> Option<Framin
 
 /// An empty value is valid, and stands for a target without a host.
 fn is_host(value: &HeaderValue) -> bool {
-    let is_host_and_port = |it: Authority| {
-        let rest = it.as_str().strip_prefix(it.host());
+    let is_host_and_port = |authority: Authority| {
+        let rest = authority.as_str().strip_prefix(authority.host());
         let port = rest.map(|rest| rest.strip_prefix(':').unwrap_or(rest));
         port.is_some_and(|port| port.bytes().all(|byte| byte.is_ascii_digit()))
     };
@@ -80,11 +85,11 @@ mod tests {
             ),
         ] {
             let mut headers = HeaderMap::new();
-            for (name, value) in fields.split('|').filter_map(|it| it.split_once('=')) {
+            for (name, value) in fields.split('|').filter_map(|field| field.split_once('=')) {
                 headers.append(name, value.parse().unwrap());
             }
             let fault = find_fault(Version::HTTP_11, &headers);
-            assert_eq!(fault.map(|it| it.status.as_u16()), status, "{fields}");
+            assert_eq!(fault.map(|fault| fault.status.as_u16()), status, "{fields}");
         }
         assert!(find_fault(Version::HTTP_10, &HeaderMap::new()).is_none());
     }

@@ -79,7 +79,9 @@ pub fn requested_range(
     tag: &str,
     len: u64,
 ) -> RequestedRange {
-    let etag_matches = headers.get(header::IF_RANGE).is_none_or(|it| it == tag);
+    let etag_matches = headers
+        .get(header::IF_RANGE)
+        .is_none_or(|value| value == tag);
     let range = headers.get(header::RANGE).and_then(|r| r.to_str().ok());
     match range {
         Some(range) if etag_matches && method == Method::GET => parse_range(range, len),

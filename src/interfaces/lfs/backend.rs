@@ -135,7 +135,7 @@ impl LfsHost for LfsBackend {
         let volume = match self.volume(name) {
             Err(LfsRefusal::NotFound(_)) if create => {
                 let n = name.clone();
-                let made = self.volumes.blocking(move |it| it.open(&n)).await;
+                let made = self.volumes.blocking(move |volumes| volumes.open(&n)).await;
                 made.map_err(failed)?
             }
             found => found?,

@@ -55,7 +55,10 @@ impl LfsCall<'_> {
         let params: LfsLockRequest = read_json_body(request).await?;
         let owner = self.name.clone();
         let since = clock::now_ns() / 1_000_000_000;
-        let (id, lock) = match self.ordered_locks().filter(|it| it.covers(&params.path)) {
+        let (id, lock) = match self
+            .ordered_locks()
+            .filter(|locks| locks.covers(&params.path))
+        {
             Some(ordered) => {
                 // A lock from before the directory was ordered stays in the table.
                 let path = params.path.clone();
@@ -105,9 +108,9 @@ impl LfsCall<'_> {
         let filter = parse_filter(uri.query().unwrap_or_default())?;
         let from = filter.from;
         let limit = page_size(filter.limit);
-        let ordered = self.ordered_locks().filter(|it| {
+        let ordered = self.ordered_locks().filter(|locks| {
             filter.id.is_none_or(|id| id >= FIRST_PATH_LOCK_ID)
-                && filter.path.as_ref().is_none_or(|path| it.covers(path))
+                && filter.path.as_ref().is_none_or(|path| locks.covers(path))
         });
         let is_wanted = move |id: u64, lock: &LfsLock| {
             filter.id.is_none_or(|want| want == id)

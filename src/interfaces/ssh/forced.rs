@@ -65,7 +65,7 @@ impl ForcedCommandSocket {
     fn create(path: &Path) -> io::Result<Self> {
         let is_other_file = path
             .symlink_metadata()
-            .is_ok_and(|it| !it.file_type().is_socket());
+            .is_ok_and(|metadata| !metadata.file_type().is_socket());
         if is_other_file || BlockingStream::connect(path).is_ok() {
             return Err(io::ErrorKind::AddrInUse.into());
         }
@@ -108,8 +108,12 @@ async fn serve(gateway: Arc<SshGateway>, stream: UnixStream) -> io::Result<()> {
         Some(request) => gateway.run(&request, Box::pin(input), &mut output).await,
         // Without a request, the command asks for the keys.
         None => {
-            let keys = gateway.tokens.list_keys().into_iter().filter(|it| it.valid);
-            let lines = keys.map(|it| format!("{} {}\n", it.key.fingerprint, it.key.key));
+            let keys = gateway
+                .tokens
+                .list_keys()
+                .into_iter()
+                .filter(|entry| entry.valid);
+            let lines = keys.map(|entry| format!("{} {}\n", entry.key.fingerprint, entry.key.key));
             output.send(String::from_iter(lines).into()).await
         }
     };

@@ -46,7 +46,8 @@ pub(super) async fn serve(
             SshGitService::Push => "git-receive-pack",
             SshGitService::Archive => "git-upload-archive",
         },
-        is_v2: service == SshGitService::Fetch && protocol.split(':').any(|it| it == "version=2"),
+        is_v2: service == SshGitService::Fetch
+            && protocol.split(':').any(|option| option == "version=2"),
         output,
     };
     if service != SshGitService::Archive {
@@ -70,7 +71,7 @@ pub(super) async fn serve(
 
 /// Reads the lines up to a flush, with the flush. Returns `None` if the client has finished.
 async fn read_request(input: &mut SessionInput) -> io::Result<Option<Vec<u8>>> {
-    let Some(first) = PktLine::read(input).await?.filter(|it| !it.is_flush()) else {
+    let Some(first) = PktLine::read(input).await?.filter(|line| !line.is_flush()) else {
         return Ok(None);
     };
     let mut request = first.0.to_vec();
@@ -127,7 +128,10 @@ impl GitConversation<'_> {
     }
 
     async fn push(&mut self, mut input: SessionInput) -> io::Result<()> {
-        let Some(first) = PktLine::read(&mut input).await?.filter(|it| !it.is_flush()) else {
+        let Some(first) = PktLine::read(&mut input)
+            .await?
+            .filter(|line| !line.is_flush())
+        else {
             return Ok(());
         };
         // git finds the end of the pack itself, and answers while the input is still open.
@@ -182,7 +186,7 @@ fn remove_no_done(first: PktLine) -> io::Result<Bytes> {
     let text = first.text();
     let Some(at) = text
         .windows(CAPABILITY.len())
-        .position(|it| it == CAPABILITY)
+        .position(|window| window == CAPABILITY)
     else {
         return Ok(first.0);
     };

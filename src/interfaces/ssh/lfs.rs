@@ -109,7 +109,8 @@ fn describe_lock(lock: &Value) -> [(&'static str, &str); 3] {
     let path = &lock["path"];
     let time = &lock["locked_at"];
     let owner = &lock["owner"]["name"];
-    [("path", path), ("locked-at", time), ("ownername", owner)].map(|(key, it)| (key, as_text(it)))
+    [("path", path), ("locked-at", time), ("ownername", owner)]
+        .map(|(key, value)| (key, as_text(value)))
 }
 
 impl TransferAnswer {
@@ -147,7 +148,7 @@ impl TransferAnswer {
         let write_all = |out: &mut Vec<u8>, lines: &[String]| {
             lines
                 .iter()
-                .try_for_each(|it| pkt::write(out, format!("{it}\n").as_bytes()))
+                .try_for_each(|line| pkt::write(out, format!("{line}\n").as_bytes()))
         };
         write_all(&mut out, &self.arguments)?;
         out.extend(DELIMITER);
@@ -213,7 +214,7 @@ impl TransferSession<'_> {
             Method::GET
         };
         let head = self.bridge.begin(method, &format!("info/lfs/{route}"));
-        let body = whole_body(body.map(|it| it.to_string()).unwrap_or_default());
+        let body = whole_body(body.map(|body| body.to_string()).unwrap_or_default());
         self.bridge
             .send(head.header(header::CONTENT_TYPE, "application/json"), body)
             .await
@@ -269,7 +270,7 @@ impl TransferSession<'_> {
         let operation = if self.is_upload { "upload" } else { "download" };
         let objects = lines.iter().map(|line| {
             let mut words = line.split(' ');
-            json!({ "oid": words.next(), "size": words.next().and_then(|it| it.parse::<i64>().ok()) })
+            json!({ "oid": words.next(), "size": words.next().and_then(|word| word.parse::<i64>().ok()) })
         });
         let body = json!({
             "operation": operation,
@@ -302,7 +303,7 @@ impl TransferSession<'_> {
         answer.arguments.extend(
             value["next_cursor"]
                 .as_str()
-                .map(|it| format!("next-cursor={it}")),
+                .map(|cursor| format!("next-cursor={cursor}")),
         );
         for lock in as_list(&value["locks"]) {
             let id = as_text(&lock["id"]);
@@ -333,7 +334,7 @@ impl TransferSession<'_> {
         let size = response
             .headers()
             .get(header::CONTENT_LENGTH)
-            .and_then(|it| it.to_str().ok());
+            .and_then(|value| value.to_str().ok());
         let mut answer = TransferAnswer::new(StatusCode::OK, None);
         answer
             .arguments

@@ -319,7 +319,7 @@ impl Handler for SshConnection {
             git_protocol: String::new(),
         };
         // russh does not report the closing of a channel that this side has closed first.
-        self.channels.retain(|_, it| !it.closed.is_cancelled());
+        self.channels.retain(|_, open| !open.closed.is_cancelled());
         self.channels.insert(id, open);
         reply.accept().await;
         Ok(())

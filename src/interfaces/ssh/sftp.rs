@@ -70,7 +70,9 @@ pub(super) async fn serve(
         let answer = session.answer(kind, packet).await;
         let explanation = answer.as_ref().err().and_then(SftpFailure::explain);
         // Many writes are under way when the first one fails.
-        if let Some(line) = explanation.filter(|it| explained.as_ref() != Some(it)) {
+        if let Some(line) =
+            explanation.filter(|explanation| explained.as_ref() != Some(explanation))
+        {
             let _ = output.send_error(line.clone().into()).await;
             explained = Some(line);
         }
@@ -215,7 +217,7 @@ impl SftpSession<'_> {
                     DATA_BYTES_MAX,
                     handles::HANDLES_MAX,
                 ];
-                return Ok(SftpAnswer::Numbers(limits.map(|it| it as u64).into()));
+                return Ok(SftpAnswer::Numbers(limits.map(|limit| limit as u64).into()));
             }
             b"statvfs@openssh.com" | b"fstatvfs@openssh.com" => {
                 let members = self.gateway.members.clone();
@@ -289,7 +291,9 @@ impl SftpSession<'_> {
         if taken.is_some() && !overwrites {
             return Err(SftpFailure::failed("the new name exists"));
         }
-        if taken.is_some_and(|it| it.is_directory()) && self.handles.has_unsaved_below(&to) {
+        if taken.is_some_and(|attributes| attributes.is_directory())
+            && self.handles.has_unsaved_below(&to)
+        {
             return Err(SftpFailure::failed("the directory is not empty"));
         }
         self.handles.save_path(&self.tree, &from).await?;

@@ -64,7 +64,7 @@ impl FormFields {
         let decode = |part: Option<&[u8]>| {
             let bytes = part.unwrap_or_default().iter();
             let spaced: Vec<u8> = bytes
-                .map(|it| if *it == b'+' { b' ' } else { *it })
+                .map(|byte| if *byte == b'+' { b' ' } else { *byte })
                 .collect();
             percent_decode(&spaced).collect()
         };
@@ -88,7 +88,7 @@ impl FormFields {
     /// Returns a value without the spaces around it, unless nothing remains.
     pub(super) fn text(&self, name: &str) -> Option<String> {
         let text = String::from_utf8_lossy(self.bytes(name));
-        Some(text.trim().to_owned()).filter(|it| !it.is_empty())
+        Some(text.trim().to_owned()).filter(|trimmed| !trimmed.is_empty())
     }
 
     pub(super) fn has(&self, name: &str) -> bool {

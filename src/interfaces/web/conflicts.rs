@@ -218,7 +218,7 @@ pub(super) async fn resolve(place: &VolumePlace<'_>) -> PageResult<ActionOutcome
         .ok_or_else(changed)?;
     let tags = read_tags(place, conflict).await;
     let tags = tags
-        .filter(|it| fingerprint(it).as_bytes() == request.fields.bytes("seen"))
+        .filter(|tag| fingerprint(tag).as_bytes() == request.fields.bytes("seen"))
         .ok_or_else(changed)?;
     let versions = versions_of(conflict);
     let chosen = versions

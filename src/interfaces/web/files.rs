@@ -114,13 +114,13 @@ struct FolderRows {
 impl FolderRows {
     fn of_listing(mut page: ListingPage) -> Self {
         let last = page.entries.last().filter(|_| page.has_more);
-        let next = last.map(|it| it.name.as_bytes().to_vec());
+        let next = last.map(|entry| entry.name.as_bytes().to_vec());
         // Across pages, only the order of the service is free of gaps.
         if next.is_none() {
-            page.entries.sort_by_cached_key(|it| {
+            page.entries.sort_by_cached_key(|entry| {
                 (
-                    it.description.kind != "directory",
-                    it.name.to_string().to_lowercase(),
+                    entry.description.kind != "directory",
+                    entry.name.to_string().to_lowercase(),
                 )
             });
         }

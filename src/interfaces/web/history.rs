@@ -99,7 +99,7 @@ pub(super) async fn show(place: &VolumePlace<'_>) -> PageResult<PageView> {
     let path_then = |entry: &LogEntry| entry.path.clone().unwrap_or_else(|| place.path.clone());
     let versions = log
         .iter()
-        .map(|it| (it.id.clone(), path_then(it)))
+        .map(|entry| (entry.id.clone(), path_then(entry)))
         .collect();
     let mut entries: Vec<_> = log
         .iter()
@@ -138,7 +138,7 @@ fn timeline_entry(
     entry: &LogEntry,
     changes: Option<&VersionChanges>,
 ) -> Markup {
-    let paths = changes.map_or(&[][..], |it| &it.paths);
+    let paths = changes.map_or(&[][..], |changes| &changes.paths);
     // The files of a new or deleted directory say more than the directory.
     let has_files = paths.iter().any(|path| path.kind != "directory");
     let paths: Vec<_> = paths
@@ -146,16 +146,16 @@ fn timeline_entry(
         .filter(|path| !has_files || path.kind != "directory")
         .collect();
     let is_gone = entry.expired || entry.purged;
-    let is_deletion = entry.what.iter().any(|it| it == "deleted");
+    let is_deletion = entry.what.iter().any(|what| what == "deleted");
     html! {
         li {
-            div.when { (time(entry.time)) span.muted { (name(changes.map_or(&entry.author, |it| &it.author))) } }
+            div.when { (time(entry.time)) span.muted { (name(changes.map_or(&entry.author, |changes| &changes.author))) } }
             ul.paths {
                 @for path in paths.iter().take(NAMED_PATHS_MAX) {
                     li { (change_badge(path)) a href=(place.with_path(path.path.clone()).link("history")) { (name(path.path.as_bytes())) } }
                 }
                 @if let more @ 1.. = paths.len().saturating_sub(NAMED_PATHS_MAX) {
-                    li.muted { "and " @if changes.is_some_and(|it| it.is_truncated) { "over " } (more) " more" }
+                    li.muted { "and " @if changes.is_some_and(|changes| changes.is_truncated) { "over " } (more) " more" }
                 }
                 @if changes.is_none() { li { (name(&entry.summary)) } }
                 @if is_gone && !entry.id.is_empty() { li.muted { "The content of this version is no longer kept." } }

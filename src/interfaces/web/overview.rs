@@ -41,7 +41,11 @@ pub(super) async fn show(request: &PageRequest) -> PageResult<PageView> {
     } else {
         None
     };
-    let samples = request.gateway.usage.blocking(|it| Ok(it.sample())).await?;
+    let samples = request
+        .gateway
+        .usage
+        .blocking(|usage| Ok(usage.sample()))
+        .await?;
     let body = html! {
         section #health.card.hero data-live { (headline(&summary, &health, &status)) }
         div.columns {
@@ -168,7 +172,10 @@ fn describe_backlog(backlog: &Backlog) -> String {
 
 fn describe_lack(peer: &PeerStatus, traffic: &TrafficReport) -> String {
     match (
-        traffic.sending.iter().find(|it| it.name == peer.name),
+        traffic
+            .sending
+            .iter()
+            .find(|lacking| lacking.name == peer.name),
         peer.lag,
     ) {
         (Some(member), _) if member.silent => "Unknown: it does not answer".to_owned(),
@@ -214,7 +221,7 @@ fn transfer(title: &Markup, key: &str, backlog: &Backlog) -> Markup {
     let seconds = backlog
         .bytes_left
         .checked_div(backlog.rate)
-        .filter(|it| *it > 0);
+        .filter(|seconds| *seconds > 0);
     html! {
         li {
             label {
@@ -232,7 +239,11 @@ fn transfer(title: &Markup, key: &str, backlog: &Backlog) -> Markup {
 }
 
 fn transfers(status: &NodeStatus, traffic: &TrafficReport) -> Markup {
-    let sending: Vec<_> = traffic.sending.iter().filter(|it| !it.silent).collect();
+    let sending: Vec<_> = traffic
+        .sending
+        .iter()
+        .filter(|lacking| !lacking.silent)
+        .collect();
     html! {
         h2 { "Transfers" }
         @if traffic.paused {
@@ -247,6 +258,6 @@ fn transfers(status: &NodeStatus, traffic: &TrafficReport) -> Markup {
                 }
             }
         }
-        @for why in status.transfer.iter().flat_map(|it| &it.stuck) { p { (sentence(why)) } }
+        @for why in status.transfer.iter().flat_map(|transfer| &transfer.stuck) { p { (sentence(why)) } }
     }
 }

@@ -28,8 +28,8 @@ pub(super) fn set_cookie(secret: Option<&str>, is_secure: bool) -> String {
 pub(super) fn cookies(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
     let lists = headers.get_all(header::COOKIE).iter();
     let pairs = lists.flat_map(|list| list.as_bytes().split(|byte| *byte == b';'));
-    pairs.filter_map(|it| {
-        it.trim_ascii()
+    pairs.filter_map(|pair| {
+        pair.trim_ascii()
             .strip_prefix(COOKIE_NAME.as_bytes())?
             .strip_prefix(b"=")
     })
@@ -37,7 +37,7 @@ pub(super) fn cookies(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
 
 /// Refuses a change unless the browser says that it comes from this page.
 pub(super) fn check_origin(headers: &HeaderMap, public: Option<&PublicUrl>) -> PageResult<()> {
-    let text = |name| headers.get(name).and_then(|it| it.to_str().ok());
+    let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
     let is_own = |origin: &str| {
         let is_public = |url: &PublicUrl| format!("{url}/").starts_with(&format!("{origin}/"));
         origin
@@ -79,7 +79,7 @@ mod tests {
     fn headers(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
         let pairs = pairs
             .iter()
-            .map(|it| (it.0.parse().unwrap(), it.1.parse().unwrap()));
+            .map(|pair| (pair.0.parse().unwrap(), pair.1.parse().unwrap()));
         pairs.collect()
     }
 

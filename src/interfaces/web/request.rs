@@ -178,7 +178,7 @@ impl VolumePlace<'_> {
     /// Returns the last part of the path, or the volume's name for the root.
     pub(super) fn name(&self) -> Vec<u8> {
         let last = self.path.as_bytes().rsplit(|byte| *byte == b'/').next();
-        last.filter(|it| !it.is_empty()).map_or_else(
+        last.filter(|name| !name.is_empty()).map_or_else(
             || self.request.volume_name(&self.volume).into(),
             <[u8]>::to_vec,
         )

@@ -95,7 +95,7 @@ impl SessionTable {
     }
 
     pub(super) fn has_link(&self, secret: &[u8]) -> bool {
-        lock(&self.links).iter().any(|it| it.matches(secret))
+        lock(&self.links).iter().any(|link| link.matches(secret))
     }
 
     /// Uses a link up, and returns whether it was valid.
@@ -110,11 +110,13 @@ impl SessionTable {
         let (cookie, secret) = IssuedSecret::new(SESSION_LIFETIME)?;
         let mut sessions = lock(&self.sessions);
         sessions.retain(|session| session.cookie.is_current());
-        make_room(&mut sessions, SESSIONS_PER_TOKEN_MAX, |it| {
-            it.is_owner == is_owner && it.token == token
+        make_room(&mut sessions, SESSIONS_PER_TOKEN_MAX, |session| {
+            session.is_owner == is_owner && session.token == token
         });
         if !is_owner {
-            make_room(&mut sessions, TOKEN_SESSIONS_MAX, |it| !it.is_owner);
+            make_room(&mut sessions, TOKEN_SESSIONS_MAX, |session| {
+                !session.is_owner
+            });
         }
         sessions.push(Arc::new(WebSession {
             key: blake3::hash(key.as_bytes()),
@@ -138,17 +140,21 @@ impl SessionTable {
             .iter()
             .filter(|session| session.key == key)
             .collect();
-        let found = cookies.find_map(|shown| with_key.iter().find(|it| it.cookie.matches(shown)));
-        found.map(|it| Arc::clone(it))
+        let found = cookies.find_map(|shown| {
+            with_key
+                .iter()
+                .find(|session| session.cookie.matches(shown))
+        });
+        found.map(|session| Arc::clone(session))
     }
 
     pub(super) fn is_open(&self, session: &Arc<WebSession>) -> bool {
         let sessions = lock(&self.sessions);
-        session.cookie.is_current() && sessions.iter().any(|it| Arc::ptr_eq(it, session))
+        session.cookie.is_current() && sessions.iter().any(|known| Arc::ptr_eq(known, session))
     }
 
     pub(super) fn end(&self, session: &Arc<WebSession>) {
-        lock(&self.sessions).retain(|it| !Arc::ptr_eq(it, session));
+        lock(&self.sessions).retain(|known| !Arc::ptr_eq(known, session));
     }
 }
 

@@ -28,7 +28,7 @@ pub(super) fn show(
     let link = fields.text("link");
     if let Some(link) = link
         .as_ref()
-        .filter(|it| gateway.sessions.has_link(it.as_bytes()))
+        .filter(|link| gateway.sessions.has_link(link.as_bytes()))
     {
         let form = html! {
             h1 { "Welcome" }

@@ -49,9 +49,9 @@ impl TextComparison {
         let diff = diff_with_slider_heuristics(Algorithm::Histogram, &input);
         let old_line = |index: usize| shorten(input.interner[input.before[index]]);
         let new_line = |index: usize| shorten(input.interner[input.after[index]]);
-        let hunks = diff
-            .hunks()
-            .map(|it| [it.before, it.after].map(|range| range.start as usize..range.end as usize));
+        let hunks = diff.hunks().map(|hunk| {
+            [hunk.before, hunk.after].map(|range| range.start as usize..range.end as usize)
+        });
         // An empty hunk at the end brings the equal lines after the last difference.
         let end = [input.before.len(), input.after.len()].map(|len| len..len);
         let mut rows = Vec::new();
@@ -97,7 +97,7 @@ impl TextComparison {
                             span.number { (if side == Some(DiffSide::Old) { old } else { new }) }
                             span.line { (line) }
                         },
-                        DiffRow::Only(owner, number, line) => @if side.is_none_or(|it| it == *owner) {
+                        DiffRow::Only(owner, number, line) => @if side.is_none_or(|side| side == *owner) {
                             div {
                                 span.number { (number) }
                                 @match (side, owner) {

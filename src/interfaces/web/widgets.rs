@@ -56,7 +56,7 @@ pub(super) fn sentence(message: &str) -> Markup {
     }
     let has_pairs = text.matches('`').count().is_multiple_of(2);
     html! {
-        @for (index, part) in text.split(|it| has_pairs && it == '`').enumerate() {
+        @for (index, part) in text.split(|character| has_pairs && character == '`').enumerate() {
             @if index.is_multiple_of(2) { (part) } @else { code { (part) } }
         }
     }
@@ -119,7 +119,7 @@ pub(super) fn volume_choice(request: &PageRequest, page: &'static str) -> PageRe
     let all = &request.volumes()?;
     let current = &request.volume()?;
     Ok(html! {
-        @if all.iter().any(|it| it != current) {
+        @if all.iter().any(|volume| volume != current) {
             nav.volumes aria-label="Volumes" {
                 span.muted { "Volume" }
                 @for volume in all {

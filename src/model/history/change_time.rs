@@ -36,11 +36,18 @@ pub fn change_time(
             };
             stamps.extend(record.visible_location().map(|location| location.stamp));
             if entry.kind != FileKind::Dir {
-                stamps.extend(record.visible_versions().iter().map(|it| it.stamp));
+                stamps.extend(
+                    record
+                        .visible_versions()
+                        .iter()
+                        .map(|version| version.stamp),
+                );
             }
         }
         dirs = entry.dirs;
     }
-    let arrivals = stamps.into_iter().map(|it| times.time_of(it).arrived_ms);
+    let arrivals = stamps
+        .into_iter()
+        .map(|stamp| times.time_of(stamp).arrived_ms);
     Ok(arrivals.max().and_then(|ms| i64::try_from(ms / 1000).ok()))
 }

@@ -158,7 +158,9 @@ impl CommitStep {
 }
 
 fn has_name(src: RecordStore<'_>, state: &RecordState, id: FileId) -> HistoryResult<bool> {
-    Ok(state.record(src, id)?.is_some_and(|it| it.is_visible()))
+    Ok(state
+        .record(src, id)?
+        .is_some_and(|record| record.is_visible()))
 }
 
 /// Returns whether an entry at or below a path was created, written or moved between two states.
@@ -173,7 +175,7 @@ fn has_writes(
         &Record,
     >]| {
         if let [old, Some(new)] = row
-            && old.is_none_or(|it| it.content != new.content || it.location != new.location)
+            && old.is_none_or(|old| old.content != new.content || old.location != new.location)
         {
             written.extend(new.name_entry());
         }
@@ -230,7 +232,7 @@ impl VolumeHistory {
         })?;
         // The order of the commits differs from that of their times after a wrong clock.
         list.files.sort_by_key(|file| Reverse(file.time));
-        let first = list.files.first().map(|it| &it.path);
+        let first = list.files.first().map(|file| &file.path);
         let holders = directories
             .into_iter()
             .filter(|(dir, _)| first.is_some_and(|file| file.starts_with(dir)));
@@ -310,7 +312,7 @@ impl VolumeHistory {
             .iter()
             .find(|snapshot| snapshot.stamp < commit.stamp);
         let parents = if commit.lacks_parents && commit.frontier.is_empty() {
-            Vec::from_iter(earlier.map(|it| it.id))
+            Vec::from_iter(earlier.map(|commit| commit.id))
         } else {
             commit.frontier.clone()
         };
@@ -342,7 +344,7 @@ impl VolumeHistory {
                     && began_ms.saturating_sub(self.time_of(parent.stamp).ms)
                         <= REMOVAL_PAUSE_MAX_MS
             });
-            let Some(earlier) = own.map(|it| self.step_of(it, &[])).transpose()?.flatten() else {
+            let Some(earlier) = own.map(|own| self.step_of(own, &[])).transpose()?.flatten() else {
                 return Ok(first);
             };
             // An earlier state would lack what this node has written, or has merged since.

@@ -54,7 +54,7 @@ pub enum HistoryError {
     #[error(
         "that time is older than the retention policy: the history is complete from {}{}",
         calendar::format_utc(*.from),
-        snapshot.map(|it| format!(", and the snapshot before that time is from {}", calendar::format_utc(it))).unwrap_or_default()
+        snapshot.map(|snapshot| format!(", and the snapshot before that time is from {}", calendar::format_utc(snapshot))).unwrap_or_default()
     )]
     Expired {
         /// The time of the cut, in seconds since 1970.

@@ -57,7 +57,7 @@ impl VolumeHistory {
     pub fn complete_from(&self, now: &HistoryTip) -> HistoryResult<Option<i64>> {
         let Some(id) = self.local_history().oldest else {
             let from = now.removals()?.complete_from(self.repo.commit_times());
-            return Ok(from.map(|it| it.seconds()));
+            return Ok(from.map(|from| from.seconds()));
         };
         let oldest = self.load_commit(&id)?;
         Ok(oldest
@@ -87,13 +87,16 @@ impl VolumeHistory {
         let removals = now.removals()?;
         let local = self.local_history();
         let all = all_snapshots(&removals, &local).into_iter();
-        let latest = all.filter_map(|it| it.commits.first());
+        let latest = all.filter_map(|snapshot| snapshot.commits.first());
         latest.map(|id| self.load_commit(id)).collect()
     }
 
     /// Walks the history, and then the local history and the kept snapshots.
     pub(super) fn walk_with_snapshots(&self, now: &HistoryTip) -> HistoryResult<HistoryWalk<'_>> {
-        let snapshots = self.kept_snapshots(now)?.into_iter().map(|it| it.id);
+        let snapshots = self
+            .kept_snapshots(now)?
+            .into_iter()
+            .map(|snapshot| snapshot.id);
         let mut tips = self.all_tips(now);
         tips.extend(snapshots);
         self.walk(&tips)
@@ -108,7 +111,7 @@ impl VolumeHistory {
         let removals = now.removals()?;
         let Some(cut) = removals
             .complete_from(self.repo.commit_times())
-            .filter(|it| at_ms < it.ms)
+            .filter(|start| at_ms < start.ms)
         else {
             return Ok(None);
         };
@@ -130,7 +133,7 @@ impl VolumeHistory {
         let mut earlier = snapshots
             .into_iter()
             .filter(|snapshot| snapshot.from_ms <= at_ms);
-        if let Some(kept) = earlier.clone().find(|it| at_ms < it.until_ms) {
+        if let Some(kept) = earlier.clone().find(|snapshot| at_ms < snapshot.until_ms) {
             return self.merged_snapshot(&kept.commits).map(Some);
         }
 
@@ -141,7 +144,7 @@ impl VolumeHistory {
         match self.complete_from(now)? {
             Some(from) => Err(HistoryError::Expired {
                 from,
-                snapshot: earlier.next().map(|it| seconds(it.from_ms)),
+                snapshot: earlier.next().map(|snapshot| seconds(snapshot.from_ms)),
             }),
             // The local history reaches back to the first commit.
             None => Err(HistoryError::BeforeFirst { first }),

@@ -153,7 +153,7 @@ impl VolumeHistory {
                 for track in &mut tracks {
                     let found = file_at(src, &step.state, track.id)?;
                     track.absent |= found.is_none();
-                    wanted.extend(found.into_iter().flat_map(|it| it.dots));
+                    wanted.extend(found.into_iter().flat_map(|entry| entry.dots));
                 }
             }
             let named = wanted.contains(&step.stamp.dot());
@@ -208,13 +208,14 @@ impl VolumeHistory {
         let was = before.iter().flatten().next();
         let version = after
             .as_ref()
-            .and_then(|it| it.record.visible_versions().first());
-        let content = version.map(|it| (it.kind, it.blob));
+            .and_then(|after| after.record.visible_versions().first());
+        let content = version.map(|version| (version.kind, version.blob));
         let (what, path, from) = match &after {
             Some(current)
                 if step.lacks_parents
-                    && version
-                        .is_some_and(|it| it.stamp != step.stamp || !it.replaces.is_empty()) =>
+                    && version.is_some_and(|version| {
+                        version.stamp != step.stamp || !version.replaces.is_empty()
+                    }) =>
             {
                 wanted.extend(&current.dots);
                 t.absent = false;
@@ -234,7 +235,8 @@ impl VolumeHistory {
             Some(current) if none_had => {
                 t.absent = true;
                 wanted.extend(&current.dots);
-                let born = t.is_from_branch_of(step) && last_births.is_some_and(|it| t.id.n > it);
+                let born =
+                    t.is_from_branch_of(step) && last_births.is_some_and(|last| t.id.n > last);
                 t.done |= born;
                 let what = if born { "created" } else { "restored" };
                 (vec![what], current.path.clone(), None)
@@ -357,5 +359,5 @@ fn is_set<T: PartialEq>(
         .iter()
         .filter_map(|parent| field(&parent.record.fields));
     field(fields)
-        .is_some_and(|now| now.stamp.dot() == own && before.all(|it| it.value != now.value))
+        .is_some_and(|now| now.stamp.dot() == own && before.all(|before| before.value != now.value))
 }

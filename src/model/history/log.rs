@@ -30,14 +30,14 @@ impl VolumeHistory {
         let commit = git_commit::read(&*self.repo, id)?;
         if commit.header(MERGE_HEADER).is_none() {
             let time = time_of_content(&commit, self.repo.commit_times());
-            return Ok(time.map(|it| it.seconds()));
+            return Ok(time.map(|time| time.seconds()));
         }
         // A derived merge copies the date of its latest parent.
         let mut latest = None;
         for parent in &commit.parents {
             let parent = git_commit::read(&*self.repo, parent)?;
             let time = time_of_content(&parent, self.repo.commit_times());
-            let seconds = time.map_or_else(|| parent.seconds(), |it| it.seconds());
+            let seconds = time.map_or_else(|| parent.seconds(), |time| time.seconds());
             latest = latest.max(Some(seconds));
         }
         Ok(latest)

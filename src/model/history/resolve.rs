@@ -164,7 +164,11 @@ impl VolumeHistory {
         let chosen = self.find_chosen(now, &claimed, take)?;
         let main = claimed.shown.iter().find(|s| s.role == EntryRole::Main);
         let is_dir = main.is_some_and(|m| m.kind == FileKind::Dir);
-        if is_dir && chosen.as_ref().is_none_or(|it| it.role != EntryRole::Main) {
+        if is_dir
+            && chosen
+                .as_ref()
+                .is_none_or(|entry| entry.role != EntryRole::Main)
+        {
             return Err(HistoryError::IsDirectory(path.clone()));
         }
 

@@ -421,7 +421,7 @@ impl VolumeSnapshot {
         };
         let dirs = visible::unified_dir_ids(src, &state, place.parent)?;
         let mut all = visible::entries_for_name(src, &state, &dirs, &place.name)?.into_iter();
-        Ok(all.find(|it| it.id() == id).map(SnapshotEntry::from))
+        Ok(all.find(|entry| entry.id() == id).map(SnapshotEntry::from))
     }
 }
 

@@ -208,7 +208,9 @@ impl VolumeHistory {
                 return Ok(Some(id));
             }
             let mut kept = self.kept_snapshots(now)?.into_iter();
-            return Ok(kept.find(|it| it.content == Some(content)).map(|it| it.id));
+            return Ok(kept
+                .find(|snapshot| snapshot.content == Some(content))
+                .map(|snapshot| snapshot.id));
         }
 
         // The commit has no dot, so search for the importing commit. Clocks differ, so time cannot
@@ -225,8 +227,9 @@ impl VolumeHistory {
         while let Some(step) = walk.next()? {
             // A purge rewrites commits without their dots, and keeps their authors and messages.
             if let Some(id) = step.content.filter(|_| may_be_rewritten)
-                && git_commit::read(&*now.stage, &id).is_ok_and(|it| {
-                    dot_of(&it).is_some() && (&it.author, &it.message) == (&c.author, &c.message)
+                && git_commit::read(&*now.stage, &id).is_ok_and(|commit| {
+                    dot_of(&commit).is_some()
+                        && (&commit.author, &commit.message) == (&c.author, &c.message)
                 })
             {
                 originals.insert(id, step.id);

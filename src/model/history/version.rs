@@ -42,7 +42,9 @@ impl SnapshotEntry {
 pub fn parse_tag(text: &str) -> Option<Vec<Dot>> {
     let (dots, content) = text.trim_matches('"').split_once('_')?;
     let parse_dot = |dot: &str| {
-        let (branch, seq) = dot.split_once('-').filter(|(it, _)| it.len() == 16)?;
+        let (branch, seq) = dot
+            .split_once('-')
+            .filter(|(branch, _)| branch.len() == 16)?;
         Some(Dot {
             branch: BranchId(u64::from_str_radix(branch, 16).ok()?),
             seq: seq.parse().ok()?,

@@ -131,14 +131,16 @@ impl DirectoryRegister {
 
     fn accept(&mut self, head: OrderedHead) {
         // A delayed command must not undo a later command under the same fencing number.
-        let is_later = |it: &OrderedHead| it.dot.branch == head.dot.branch && it.dot > head.dot;
+        let is_later = |accepted: &OrderedHead| {
+            accepted.dot.branch == head.dot.branch && accepted.dot > head.dot
+        };
         if !self.state.accepted.iter().any(is_later) {
             self.state.accepted = vec![head];
         }
     }
 
     fn keep_answer(&mut self, answer: StoredAnswer) {
-        if self.answers.iter().any(|it| it.key == answer.key) {
+        if self.answers.iter().any(|known| known.key == answer.key) {
             return;
         }
         self.answer_bytes += answer.text.len();
@@ -175,7 +177,7 @@ impl LeaseRegisters {
     /// Returns the state of a lease.
     #[must_use]
     pub fn state(&self, lease: LeaseId) -> Option<&LeaseState> {
-        self.0.get(&lease).map(|it| &it.state)
+        self.0.get(&lease).map(|register| &register.state)
     }
 
     /// Returns the answer to an earlier request.
@@ -190,7 +192,10 @@ impl LeaseRegisters {
 
     /// Lists the git-lfs locks of a directory by id.
     pub fn path_locks(&self, lease: LeaseId) -> impl Iterator<Item = (&u64, &PathLock)> {
-        self.0.get(&lease).into_iter().flat_map(|it| &it.path_locks)
+        self.0
+            .get(&lease)
+            .into_iter()
+            .flat_map(|register| &register.path_locks)
     }
 
     fn fenced(&mut self, held: FencedLease) -> Option<&mut DirectoryRegister> {
@@ -222,7 +227,9 @@ impl LeaseRegisters {
                 node,
                 renewal,
             } => match self.0.get_mut(&lease) {
-                Some(it) if it.state.renewal == renewal => it.grant(Some(node), index),
+                Some(register) if register.state.renewal == renewal => {
+                    register.grant(Some(node), index)
+                }
                 _ => stale(lease),
             },
             LeaseCommand::Accept {
@@ -246,9 +253,9 @@ impl LeaseRegisters {
             }
             LeaseCommand::HandOver(held, to) => self
                 .fenced(held)
-                .map_or_else(|| stale(held.0), |it| it.grant(to, index)),
+                .map_or_else(|| stale(held.0), |register| register.grant(to, index)),
             LeaseCommand::Remove(held) => match self.fenced(held) {
-                Some(it) if !it.path_locks.is_empty() => LeaseOutcome::TooManyLocks,
+                Some(register) if !register.path_locks.is_empty() => LeaseOutcome::TooManyLocks,
                 Some(_) => {
                     self.0.remove(&held.0);
                     LeaseOutcome::Done
@@ -258,9 +265,11 @@ impl LeaseRegisters {
             LeaseCommand::LockPath(lease, lock) => self
                 .0
                 .get_mut(&lease)
-                .map_or_else(|| stale(lease), |it| it.lock_path(lock, index)),
+                .map_or_else(|| stale(lease), |register| register.lock_path(lock, index)),
             LeaseCommand::UnlockPath(lease, id) => {
-                self.0.get_mut(&lease).map(|it| it.path_locks.remove(&id));
+                self.0
+                    .get_mut(&lease)
+                    .map(|register| register.path_locks.remove(&id));
                 LeaseOutcome::Done
             }
         }

@@ -112,14 +112,15 @@ impl LeaseTenure {
     /// Returns the fencing number, if this node believes that it holds the lease.
     #[must_use]
     pub fn fence(&self) -> Option<u64> {
-        self.held.map(|it| it.fence)
+        self.held.map(|held| held.fence)
     }
 
     /// Returns whether the view has the accepted commit, and no other node can have the lease.
     #[must_use]
     pub fn is_usable(&self, now: Duration) -> bool {
-        self.held
-            .is_some_and(|it| it.phase != TenurePhase::Closed && now < it.renewed_at + USABLE_TIME)
+        self.held.is_some_and(|held| {
+            held.phase != TenurePhase::Closed && now < held.renewed_at + USABLE_TIME
+        })
     }
 
     /// Returns since when another node has been waiting.
@@ -142,7 +143,7 @@ impl LeaseTenure {
         let Some(TenurePhase::Open {
             owed_below,
             kept_until,
-        }) = self.held.map(|it| it.phase)
+        }) = self.held.map(|held| held.phase)
         else {
             return false;
         };
@@ -155,7 +156,7 @@ impl LeaseTenure {
         let is_paused = now.saturating_sub(since).as_millis() % LOCK_PAUSE.1.as_millis()
             < LOCK_PAUSE.0.as_millis();
         now < kept_until
-            || ticket.is_some_and(|it| it < owed_below)
+            || ticket.is_some_and(|ticket| ticket < owed_below)
             || self.locks > 0 && (purpose == LeasePurpose::Work || !is_paused)
     }
 
@@ -193,7 +194,7 @@ impl LeaseTenure {
 
     /// Lets requests in. `took` is the time spent on getting the grant and the accepted commit.
     pub fn open(&mut self, took: Duration, now: Duration) {
-        let owed_below = self.waiting.last().map_or(0, |it| it + 1);
+        let owed_below = self.waiting.last().map_or(0, |last| last + 1);
         let kept_until = now + took.clamp(TENURE.0, TENURE.1);
         if let Some(held) = &mut self.held {
             held.phase = TenurePhase::Open {
@@ -214,14 +215,14 @@ impl LeaseTenure {
 
     /// Records a renewal that was asked for at `asked_at`.
     pub fn renew(&mut self, fence: u64, asked_at: Duration) {
-        if let Some(held) = self.held.as_mut().filter(|it| it.fence == fence) {
+        if let Some(held) = self.held.as_mut().filter(|held| held.fence == fence) {
             held.renewed_at = held.renewed_at.max(asked_at);
         }
     }
 
     /// Gives up the grant with this fencing number. The locks count again if the lease is resumed.
     pub fn lose(&mut self, fence: u64) {
-        self.held.take_if(|it| it.fence == fence);
+        self.held.take_if(|held| held.fence == fence);
     }
 
     /// Records that another node has had the lease.
@@ -258,7 +259,10 @@ impl LeaseTenure {
                 owed_below,
                 kept_until,
             } if is_recalled && self.uses + self.locks == 0 => {
-                let is_owed = self.waiting.first().is_some_and(|it| *it < owed_below);
+                let is_owed = self
+                    .waiting
+                    .first()
+                    .is_some_and(|ticket| *ticket < owed_below);
                 // A request that is kept out for another reason must not hold the lease for good.
                 let until = kept_until + if is_owed { TENURE.1 } else { Duration::ZERO };
                 if now < until {

@@ -93,7 +93,7 @@ fn writes_of(state: &LeaseState) -> WriteSet {
     state
         .accepted
         .first()
-        .map_or(0, |it| it.dot.seq.try_into().unwrap())
+        .map_or(0, |head| head.dot.seq.try_into().unwrap())
 }
 
 impl ModelCell {
@@ -102,7 +102,7 @@ impl ModelCell {
     }
 
     fn send(&mut self, node: usize, command: LeaseCommand) {
-        if self.sent.iter().all(|it| it.0 != command) {
+        if self.sent.iter().all(|sent| sent.0 != command) {
             self.sent.push((command.clone(), 0));
         }
         self.nodes[node].awaited = Some((command, self.now));
@@ -142,7 +142,11 @@ impl LeaseModel {
         cell.has_forked |= writes_of(&before) & !writes_of(cell.state()) != 0;
         cell.sent[at].1 += 1;
         for node in &mut cell.nodes {
-            if node.awaited.as_ref().is_some_and(|it| it.0 == sent) {
+            if node
+                .awaited
+                .as_ref()
+                .is_some_and(|awaited| awaited.0 == sent)
+            {
                 node.answer = Some(outcome.clone());
             }
         }
@@ -199,7 +203,7 @@ impl LeaseModel {
             }
             (LeaseCommand::Accept { leases, commit, .. }, LeaseOutcome::Done) => {
                 node.tenure.renew(leases[0].1, asked_at);
-                let writes = commit.map_or(0, |it| it.0.dot.seq.try_into().unwrap());
+                let writes = commit.map_or(0, |commit| commit.0.dot.seq.try_into().unwrap());
                 cell.acknowledged |= writes;
                 node.has_changes &= node.writes != writes;
             }
@@ -253,7 +257,12 @@ impl Model for LeaseModel {
                 (node.awaited.is_some(), GiveUp(at)),
                 (is_holder, Crash(at)),
             ];
-            steps.extend(possible.into_iter().filter(|it| it.0).map(|it| it.1));
+            steps.extend(
+                possible
+                    .into_iter()
+                    .filter(|choice| choice.0)
+                    .map(|choice| choice.1),
+            );
         }
     }
 
@@ -424,7 +433,9 @@ fn the_first_answer_stays_until_newer_ones_push_it_out() {
             },
             |_| true,
         );
-        registers.answer(LEASE, [0; 16]).map(|it| it.text.clone())
+        registers
+            .answer(LEASE, [0; 16])
+            .map(|answer| answer.text.clone())
     };
     assert_eq!(store(0, "first".into()).unwrap(), "first");
     assert_eq!(store(0, "second".into()).unwrap(), "first");

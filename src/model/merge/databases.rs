@@ -34,7 +34,7 @@ pub fn sidecar_names(database: &EntryName) -> impl Iterator<Item = EntryName> {
 pub fn database_name(sidecar: &EntryName) -> Option<EntryName> {
     let stem = SUFFIXES
         .iter()
-        .find_map(|it| sidecar.as_bytes().strip_suffix(*it))?;
+        .find_map(|suffix| sidecar.as_bytes().strip_suffix(*suffix))?;
     EntryName::new(stem).ok()
 }
 
@@ -74,7 +74,7 @@ impl<'a, C: SeparationContext> PairingPlan<'a, C> {
 
     fn entries(&self, dirs: &[FileId], name: &EntryName) -> RecordResult<Vec<VisibleEntry>> {
         let mut all = visible::entries_for_name(self.at.src, self.at.state, dirs, name)?;
-        all.retain(|it| it.kind.posix_kind() == FileKind::File && !it.has_other_names());
+        all.retain(|entry| entry.kind.posix_kind() == FileKind::File && !entry.has_other_names());
         Ok(all)
     }
 
@@ -98,7 +98,7 @@ impl<'a, C: SeparationContext> PairingPlan<'a, C> {
         let count = self.changes.len();
         if databases
             .first()
-            .is_none_or(|it| it.role != EntryRole::Main)
+            .is_none_or(|database| database.role != EntryRole::Main)
         {
             return Ok(());
         }
@@ -127,7 +127,7 @@ impl<'a, C: SeparationContext> PairingPlan<'a, C> {
                 let to = EntryName::new([owner.as_bytes(), suffix].concat());
                 if let Some(to) = to
                     .ok()
-                    .filter(|it| suffix != SHARED_MEMORY && !moved.contains(it))
+                    .filter(|name| suffix != SHARED_MEMORY && !moved.contains(name))
                 {
                     self.place(dirs, &to, &sidecar)?;
                     moved.push(to);
@@ -151,7 +151,7 @@ impl<'a, C: SeparationContext> PairingPlan<'a, C> {
         let versions = self
             .at
             .record(sidecar.id())?
-            .map(|it| it.content)
+            .map(|record| record.content)
             .unwrap_or_default();
         let Some(version) = versions
             .into_iter()
@@ -163,7 +163,7 @@ impl<'a, C: SeparationContext> PairingPlan<'a, C> {
         let sharing = |dots: &[Dot]| {
             databases
                 .iter()
-                .position(|it| dots_of(it).any(|it| dots.contains(&it)))
+                .position(|database| dots_of(database).any(|dot| dots.contains(&dot)))
         };
         let found = sharing(&own).or_else(|| sharing(&version.replaces));
         if found == Some(0)
@@ -187,17 +187,20 @@ impl<'a, C: SeparationContext> PairingPlan<'a, C> {
                 || self
                     .context
                     .find_commit(dot)?
-                    .is_none_or(|it| it.head.has_seen(version.stamp.dot()));
+                    .is_none_or(|commit| commit.head.has_seen(version.stamp.dot()));
             if is_known {
                 return Ok(None);
             }
         }
 
         let then = visible::lookup(self.at.src, &commit.state, &main.parents, &main.name)?;
-        let Some(mut then) = then.filter(|it| it.kind.posix_kind() == FileKind::File) else {
+        let Some(mut then) = then.filter(|entry| entry.kind.posix_kind() == FileKind::File) else {
             return Ok(None);
         };
-        if let Some(at) = databases.iter().position(|it| it.blob == then.blob) {
+        if let Some(at) = databases
+            .iter()
+            .position(|database| database.blob == then.blob)
+        {
             return Ok((at > 0).then(|| databases[at].name.clone()));
         }
         then.name = conflict::name(&main.name, &then.blob.to_string()[..conflict::HEX_DIGITS]);
@@ -284,7 +287,10 @@ impl<'a, C: SeparationContext> PairingPlan<'a, C> {
         for entry in entries.iter().filter(|entry| entry.role == EntryRole::Main) {
             if let Some(copy) = database_name(&entry.name)
                 && conflict::parse(&copy).is_some_and(|(original, ..)| original == name.as_bytes())
-                && entries.iter().chain(current).all(|it| it.name != copy)
+                && entries
+                    .iter()
+                    .chain(current)
+                    .all(|entry| entry.name != copy)
                 && intent::is_plain_file(entry)
             {
                 self.remove(entry)?;

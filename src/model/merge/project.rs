@@ -169,7 +169,8 @@ impl TreeProjector<'_> {
         for name in names.iter().rev() {
             group = visible::dirs_at(self.src, old, &group, name)?;
             let name = escape(self.src, name.as_bytes(), FileKind::Dir, &NO_BLOB)?;
-            let entry = tree.map_or(Ok(None), |it| git_tree::find(self.src.objs, &it, &name))?;
+            let entry =
+                tree.map_or(Ok(None), |tree| git_tree::find(self.src.objs, &tree, &name))?;
             tree = entry.filter(TreeEntry::is_tree).map(|e| e.id);
         }
         Ok((group == dirs).then_some(tree))

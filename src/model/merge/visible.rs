@@ -49,13 +49,31 @@ pub struct VersionRef {
     pub is_latest: bool,
 }
 
+/// The place of a version among the concurrent versions of its file.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum VersionAge {
+    Latest,
+    Earlier,
+}
+
+impl VersionAge {
+    /// Returns the age of a record's visible version, given that the latest is listed first.
+    fn at_index(index: usize) -> Self {
+        if index == 0 {
+            Self::Latest
+        } else {
+            Self::Earlier
+        }
+    }
+}
+
 impl VersionRef {
-    fn new(id: FileId, version: &FileVersion, location: Dot, is_latest: bool) -> Self {
+    fn new(id: FileId, version: &FileVersion, location: Dot, age: VersionAge) -> Self {
         Self {
             id,
             content: version.stamp.dot(),
             location,
-            is_latest,
+            is_latest: age == VersionAge::Latest,
         }
     }
 }
@@ -292,10 +310,10 @@ struct NameCandidate {
 }
 
 impl NameCandidate {
-    fn new(id: FileId, version: &FileVersion, placed: Stamp, is_latest: bool) -> Self {
+    fn new(id: FileId, version: &FileVersion, placed: Stamp, age: VersionAge) -> Self {
         Self {
             rank: (version.stamp.max(placed), version.stamp, id),
-            version: VersionRef::new(id, version, placed.dot(), is_latest),
+            version: VersionRef::new(id, version, placed.dot(), age),
             marked: version.copy_at.contains(&placed.dot()),
             merged: false,
         }
@@ -380,7 +398,8 @@ impl<'a> NameGroup<'a> {
         };
         for (i, c) in record.visible_versions().iter().enumerate() {
             let merged = record.merged_blob(c);
-            let mut candidate = NameCandidate::new(record.id, c, place.stamp, i == 0);
+            let mut candidate =
+                NameCandidate::new(record.id, c, place.stamp, VersionAge::at_index(i));
             candidate.merged = merged.is_some();
             let key = (c.kind, merged.unwrap_or(c.blob));
             self.candidates.entry(key).or_default().push(candidate);
@@ -403,7 +422,7 @@ impl<'a> NameGroup<'a> {
             return Ok(());
         }
 
-        let link = NameCandidate::new(record.id, own, place.stamp, true);
+        let link = NameCandidate::new(record.id, own, place.stamp, VersionAge::Latest);
         let key = (FileKind::Link(target), NO_BLOB);
         self.candidates.entry(key).or_default().push(link);
         let is_beside = |c: &FileVersion| c.blob != first.blob && file.merged_blob(c).is_none();
@@ -415,7 +434,7 @@ impl<'a> NameGroup<'a> {
                 let copy = NameCandidate {
                     rank: (c.stamp, c.stamp, target),
                     marked: true,
-                    ..NameCandidate::new(target, c, place.stamp, false)
+                    ..NameCandidate::new(target, c, place.stamp, VersionAge::Earlier)
                 };
                 let key = (c.kind, c.blob);
                 self.candidates.entry(key).or_default().push(copy);
@@ -436,7 +455,7 @@ impl<'a> NameGroup<'a> {
         for record in of_dirs {
             if let ([c, ..], Some(location)) = (record.visible_versions(), record.location_dot()) {
                 latest = latest.max(c.stamp);
-                versions.push(VersionRef::new(record.id, c, location, true));
+                versions.push(VersionRef::new(record.id, c, location, VersionAge::Latest));
             }
         }
         versions.sort_unstable();
@@ -524,7 +543,8 @@ impl<'a> NameGroup<'a> {
         let location = file.location_dot().unwrap_or_default();
         let all = file.visible_versions().iter().enumerate();
         let same = all.filter(|(_, c)| blob_of(c) == blob);
-        let versions = same.map(|(i, c)| VersionRef::new(file.id, c, location, i == 0));
+        let versions =
+            same.map(|(i, c)| VersionRef::new(file.id, c, location, VersionAge::at_index(i)));
         let mut entry = self.entry((first.kind, blob), versions.collect(), first.stamp);
         entry.merged = file.derived.text.as_ref().is_some_and(|t| t.blob == blob);
         let here = u32::try_from(links.len()).unwrap_or(u32::MAX);

@@ -31,7 +31,8 @@ pub(super) fn fastest_algorithm(base: &[u8], sides: [&[u8]; 2]) -> Algorithm {
 }
 
 fn algorithms_agree(pair: &LinePair<'_>) -> bool {
-    let [one, other] = [Algorithm::Histogram, Algorithm::Myers].map(|it| Diff::compute(it, pair));
+    let [one, other] =
+        [Algorithm::Histogram, Algorithm::Myers].map(|algorithm| Diff::compute(algorithm, pair));
     one.hunks().eq(other.hunks())
 }
 

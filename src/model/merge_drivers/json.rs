@@ -59,7 +59,7 @@ impl JsonNodeKind<'_> {
             Self::Scalar(text) => hash_of(text),
             Self::List(items) => items
                 .iter()
-                .fold(0, |sum, it| hash_of((sum, it.fingerprint))),
+                .fold(0, |sum, item| hash_of((sum, item.fingerprint))),
             // Addition ignores the order of the members.
             Self::Object(members) => members
                 .iter()

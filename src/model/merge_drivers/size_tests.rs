@@ -111,10 +111,10 @@ fn merge_keys_by_insertion([base, a, b]: [&[String]; 3]) -> Vec<String> {
     out.retain(|key| b.contains(key) || !base.contains(key));
     let mut at = 0;
     for key in b {
-        if let Some(found) = out.iter().position(|it| it == key) {
+        if let Some(found) = out.iter().position(|line| line == key) {
             at = found + 1;
         } else if !base.contains(key) {
-            let is_new = |it: &&String| !base.contains(it) && !b.contains(it);
+            let is_new = |line: &&String| !base.contains(line) && !b.contains(line);
             at += out[at..].iter().take_while(is_new).count();
             out.insert(at, key.clone());
             at += 1;

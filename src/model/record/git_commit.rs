@@ -45,7 +45,7 @@ impl GitCommit {
     /// Returns whether a node has made the commit for writes to its folder.
     #[must_use]
     pub fn is_by_node(&self) -> bool {
-        self.author == self.committer && self.author.windows(8).any(|it| it == b"@cellfs>")
+        self.author == self.committer && self.author.windows(8).any(|window| window == b"@cellfs>")
     }
 
     /// Returns the name of the author, without the address.

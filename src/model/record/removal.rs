@@ -100,7 +100,7 @@ pub struct HistoryCut {
 impl HistoryCut {
     /// Lists [`Self::absent`] as pairs of child and parent.
     pub fn edges(&self) -> impl Iterator<Item = (Oid, Oid)> {
-        self.absent.iter().map(|it| (it.child, it.parent))
+        self.absent.iter().map(|edge| (edge.child, edge.parent))
     }
 }
 

@@ -142,7 +142,10 @@ impl Record {
     pub fn all_versions(&self) -> impl Iterator<Item = &FileVersion> {
         let derived = &self.derived.content;
         let is_derived = |blob| derived.iter().any(|version| version.blob == blob);
-        let hidden = self.content.iter().filter(move |it| !is_derived(it.blob));
+        let hidden = self
+            .content
+            .iter()
+            .filter(move |version| !is_derived(version.blob));
         derived.iter().chain(hidden)
     }
 

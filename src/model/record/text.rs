@@ -111,7 +111,9 @@ impl StateDraft<'_> {
             states.push(commit::state_of(self.src.objs, &point.commit)?);
         }
         for state in states {
-            if let Some(text) = state.record(self.src, id)?.and_then(|it| it.derived.text)
+            if let Some(text) = state
+                .record(self.src, id)?
+                .and_then(|record| record.derived.text)
                 && text.versions == versions
                 && !removals.objects.blobs.contains(&text.blob)
             {
@@ -194,7 +196,10 @@ impl StateDraft<'_> {
         [a, base, b]: [Oid; 3],
     ) -> RecordResult<Option<Oid>> {
         // The result must not depend on whether this node has erased the content yet.
-        let purged = self.dots.removals()?.map(|it| &it.objects.blobs);
+        let purged = self
+            .dots
+            .removals()?
+            .map(|removals| &removals.objects.blobs);
         if purged.is_some_and(|purged| [a, base, b].iter().any(|id| purged.contains(id))) {
             return Ok(None);
         }

@@ -333,7 +333,7 @@ impl PeerContext {
                 _ => {}
             }
         }
-        for node in before.keys().filter(|it| !after.contains_key(it)) {
+        for node in before.keys().filter(|node| !after.contains_key(node)) {
             if was_member(node) {
                 self.events.emit(PeerEvent::Left {
                     node: *node,
@@ -527,7 +527,7 @@ impl PeerContext {
         let mut links = lock(&self.links);
         let is_current = links
             .get(&link.node)
-            .is_some_and(|it| Arc::ptr_eq(it, link));
+            .is_some_and(|current| Arc::ptr_eq(current, link));
         if is_current {
             lock(&self.tried).insert(link.node);
             links.remove(&link.node);
@@ -659,7 +659,10 @@ impl PeerContext {
         let mut nodes = vec![NodeAddr { node, addrs }];
         for node in others {
             let addrs = self.addrs_of(node);
-            if nodes.len() < most && !addrs.is_empty() && nodes.iter().all(|it| it.node != node) {
+            if nodes.len() < most
+                && !addrs.is_empty()
+                && nodes.iter().all(|other| other.node != node)
+            {
                 nodes.push(NodeAddr { node, addrs });
             }
         }
@@ -673,7 +676,10 @@ impl PeerContext {
         seen: Option<SocketAddr>,
         advertised: &[SocketAddr],
     ) {
-        let usable = seen.iter().chain(advertised).filter(|it| it.port() != 0);
+        let usable = seen
+            .iter()
+            .chain(advertised)
+            .filter(|addr| addr.port() != 0);
         let addrs = distinct_addrs(usable, ADDRS_MAX);
         if addrs.is_empty() {
             return;

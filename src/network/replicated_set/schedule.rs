@@ -95,13 +95,18 @@ impl OfferSchedule {
 
         // The longest wait goes first, so members that never converge cannot use up the fan-out.
         repairs.sort_unstable();
-        let is_recent = |it: &&LastOffer| it.digest == self.digest && now < it.at + self.pace.retry;
+        let is_recent = |attempt: &&LastOffer| {
+            attempt.digest == self.digest && now < attempt.at + self.pace.retry
+        };
         let fan_out = self
             .pace
             .fan_out
             .saturating_sub(self.last.values().filter(is_recent).count());
         due.extend(repairs.into_iter().take(fan_out).map(|(_, link)| link));
-        let running = self.last.values().filter(|it| it.outcome.is_none());
+        let running = self
+            .last
+            .values()
+            .filter(|attempt| attempt.outcome.is_none());
         due.truncate(RUNNING_MAX.saturating_sub(running.count()));
         for &link in &due {
             self.note(link, None, now);

@@ -22,7 +22,7 @@ pub fn assert_offer_bytes<Id, Item>(
     Id: Eq + Hash + Serialize + DeserializeOwned,
     Item: Serialize + DeserializeOwned,
 {
-    let framed = |it: &[u8]| [&u32::try_from(it.len()).unwrap().to_le_bytes(), it].concat();
+    let framed = |body: &[u8]| [&u32::try_from(body.len()).unwrap().to_le_bytes(), body].concat();
     let back = [framed(ids_frame), framed(&[1])].concat();
     let forth = framed(items_frame);
     let mut answered = Vec::new();

@@ -44,7 +44,8 @@ fn offer_times(pace: OfferPace, gossiped: Option<&str>, outcome: OfferOutcome) -
         let digest = if *second < 33 { "a" } else { "b" };
         let now = start + SECOND * *second;
         let due = schedule.start_due(digest.to_owned(), true, &links, now);
-        due.iter().for_each(|it| schedule.finish(*it, outcome, now));
+        due.iter()
+            .for_each(|member| schedule.finish(*member, outcome, now));
         !due.is_empty()
     };
     (0..60).filter(gets_offer).collect()
@@ -66,7 +67,9 @@ fn outcome_and_gossip_decide_about_repetitions() {
 #[test]
 fn offers_are_bounded_and_take_turns() {
     let start = Instant::now();
-    let links: BTreeMap<_, _> = (0..10).map(|it| (it, Some("other".to_owned()))).collect();
+    let links: BTreeMap<_, _> = (0..10)
+        .map(|member| (member, Some("other".to_owned())))
+        .collect();
     let own = || "own".to_owned();
     let mut eager = OfferSchedule::new(EAGER, start);
     assert_eq!(eager.start_due(own(), true, &links, start).len(), 8);
@@ -89,7 +92,7 @@ impl ReplicatedSet for BTreeSet<u32> {
     type Item = u32;
 
     fn items(&self) -> impl Iterator<Item = (u32, &u32)> {
-        self.iter().map(|it| (*it, it))
+        self.iter().map(|member| (*member, member))
     }
 
     fn gossiped_digest(&self) -> String {
@@ -136,8 +139,10 @@ impl SimulatedCell {
     }
 
     fn run_offers(&mut self, member: usize, has_faults: bool) -> usize {
-        let before = member.checked_sub(1).map(|it| (self.links[it], it));
-        let after = self.links.get(member).map(|it| (*it, member + 1));
+        let before = member
+            .checked_sub(1)
+            .map(|previous| (self.links[previous], previous));
+        let after = self.links.get(member).map(|link| (*link, member + 1));
         let peers: BTreeMap<_, _> = before.into_iter().chain(after).collect();
         let gossip = peers
             .iter()
@@ -184,7 +189,7 @@ fn cells_converge_after_faults_and_then_stay_quiet() {
         let offers: [usize; 3] = [run(100, true), run(200, false), run(100, false)];
         assert!(offers[0] > 0 && offers[2] == 0, "seed {seed}: {offers:?}");
         assert!(
-            cell.sets.iter().all(|it| *it == cell.sets[0]),
+            cell.sets.iter().all(|set| *set == cell.sets[0]),
             "seed {seed}"
         );
     }

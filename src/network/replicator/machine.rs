@@ -368,7 +368,7 @@ impl ReplicationMachine {
             let volume = self.volumes.get(&f.volume);
             if propagation.confirmed_by.len() < enough
                 && now >= at
-                && let Some(head) = volume.and_then(|it| it.announcement(&id))
+                && let Some(head) = volume.and_then(|volume| volume.announcement(&id))
             {
                 let pause = (2 * pause).min(REPEAT_MS_MAX);
                 propagation.next_repeat = (now + pause, pause);

@@ -168,14 +168,17 @@ impl SendPlan {
         to: &mut dyn Write,
     ) -> Result<u32, IncomingError> {
         let count = u32::try_from(self.objects.len()).map_err(io::Error::other)?;
-        let resume = resume.filter(|it| it.plan == self.digest && it.position.records <= count);
-        let mut start = resume.map(|it| it.position).unwrap_or_default();
+        let resume =
+            resume.filter(|resume| resume.plan == self.digest && resume.position.records <= count);
+        let mut start = resume.map(|resume| resume.position).unwrap_or_default();
         let mut pending = Vec::new();
         self.encode_record(held, start.records, &mut pending)?;
         let known = usize::try_from(start.bytes)
             .ok()
             .and_then(|len| pending.get(..len));
-        match known.filter(|it| resume.is_some_and(|point| point.checksum == crc32fast::hash(it))) {
+        match known.filter(|checksum| {
+            resume.is_some_and(|point| point.checksum == crc32fast::hash(checksum))
+        }) {
             Some(known) => drop(pending.drain(..known.len())),
             None => start.bytes = 0,
         }

@@ -190,7 +190,7 @@ impl VolumeReplicationState {
         let current = self
             .announcements
             .values()
-            .filter(|it| self.is_current_head(it));
+            .filter(|announcement| self.is_current_head(announcement));
         let heads: Vec<HeadAnnouncement> = current.take(GOSSIPED_HEADS_MAX).cloned().collect();
         if heads == self.gossiped || heads.is_empty() {
             return None;

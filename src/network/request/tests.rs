@@ -74,9 +74,14 @@ impl Service {
     }
 }
 
-async fn echo(_: Arc<Service>, _: NodeId, _: Streamed, mut it: RequestStreams) -> io::Result<()> {
-    tokio::io::copy(&mut it.from, &mut it.to).await?;
-    it.to.shutdown().await
+async fn echo(
+    _: Arc<Service>,
+    _: NodeId,
+    _: Streamed,
+    mut streams: RequestStreams,
+) -> io::Result<()> {
+    tokio::io::copy(&mut streams.from, &mut streams.to).await?;
+    streams.to.shutdown().await
 }
 
 async fn trickle(
@@ -96,11 +101,17 @@ async fn trickle(
 async fn start() -> (TestMember, TestMember, Arc<Service>) {
     let service = Arc::new(Service::default());
     let mut table = RequestTable::default();
-    table.serve(&service, |it, _, Bare(order)| it.obey(order));
-    table.serve(&service, |it, _, Sibling(_)| it.obey(double("other")));
-    table.serve(&service, |it, _, WithLength(order)| it.obey(order));
-    table.serve(&service, |it, _, WithHeartbeats(order)| it.obey(order));
-    table.serve(&service, |it, _, Hasty(order)| it.obey(order));
+    table.serve(&service, |service, _, Bare(order)| service.obey(order));
+    table.serve(&service, |service, _, Sibling(_)| {
+        service.obey(double("other"))
+    });
+    table.serve(&service, |service, _, WithLength(order)| {
+        service.obey(order)
+    });
+    table.serve(&service, |service, _, WithHeartbeats(order)| {
+        service.obey(order)
+    });
+    table.serve(&service, |service, _, Hasty(order)| service.obey(order));
     table.serve_streams(&service, echo);
     table.serve_streams(&service, trickle);
     let server = TestMember::found(table).await;
@@ -136,7 +147,7 @@ fn two_types_cannot_share_a_kind() {
     let service = Arc::new(Service::default());
     let mut table = RequestTable::default();
     table.serve_streams(&service, trickle);
-    table.serve(&service, |it, _, Trickled(order)| it.obey(order));
+    table.serve(&service, |service, _, Trickled(order)| service.obey(order));
 }
 
 #[tokio::test]

@@ -252,7 +252,7 @@ impl TransferCoordinator<'_> {
             }
             SchedulerOutput::Request(task, class) => {
                 self.abort(task);
-                if let Some(entry) = self.open.get(&task.file).map(|it| it.entry.clone()) {
+                if let Some(entry) = self.open.get(&task.file).map(|open| open.entry.clone()) {
                     let work = download::download_chunk(self.shared.clone(), task, entry, class);
                     self.tasks.insert(task, tasks::spawn(work).abort_handle());
                 }
@@ -542,7 +542,8 @@ impl TransferCoordinator<'_> {
         let deadline = now + u64::try_from(left.as_millis()).unwrap_or(u64::MAX / 2);
         let number = self.next_id();
         let readers: Vec<ReaderId> = parts.iter().map(|_| self.next_id()).collect();
-        self.readers.extend(readers.iter().map(|it| (*it, number)));
+        self.readers
+            .extend(readers.iter().map(|reader| (*reader, number)));
         let waiting = BlockedRead {
             file,
             readers: readers.iter().copied().collect(),

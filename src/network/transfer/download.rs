@@ -73,7 +73,7 @@ pub(super) async fn query_availability(
             .collect();
         let query = AvailabilityQuery { volume, heads };
         let mut answer = send_request(peers, peer, ChunkRoute::Link, &query).await?;
-        let count = |it: &Arc<DownloadEntry>| u32::try_from(it.chunks.len()).unwrap_or(0);
+        let count = |entry: &Arc<DownloadEntry>| u32::try_from(entry.chunks.len()).unwrap_or(0);
         let counts: Vec<u32> = entries.iter().map(count).collect();
         let most = counts.iter().copied().map(availability_bytes_max).sum();
         let bytes = frame::read_rest(&mut answer, most).await?;
@@ -176,7 +176,7 @@ async fn request_chunk(
         let beginning = response::read_beginning(shared, of, can_resume).await;
         let bases = if beginning.is_some() { &[] } else { bases };
         let beginning = beginning.unwrap_or_default();
-        let base_ids: Vec<_> = bases.iter().map(|it| it.id).collect();
+        let base_ids: Vec<_> = bases.iter().map(|base| base.id).collect();
         let request = ChunkRequest::new(of.entry.name.0.clone(), of.class, of.chunk.id, &base_ids);
         let peer = of.task.peer;
         let answer = match u32::try_from(beginning.len()).ok().filter(|_| can_resume) {
@@ -239,7 +239,8 @@ async fn store_received(
     let work = tasks::spawn_blocking(move || {
         let chunks = shared.storage.chunks(&of.entry.name.0);
         let chunks = chunks.ok_or(StoreChunkError::Failed(ChunkFailure::Disk))?;
-        let is_resumed = matches!(&received, ReceivedChunk::Rest(it) if !it.beginning.is_empty());
+        let is_resumed =
+            matches!(&received, ReceivedChunk::Rest(rest) if !rest.beginning.is_empty());
         let (received, bytes) = match received {
             ReceivedChunk::Rest(rest) => (rest.body.len(), rest.into_content(of.chunk.len)),
             ReceivedChunk::Spliced { bases, splice } => {

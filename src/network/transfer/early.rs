@@ -123,7 +123,7 @@ impl TransferService {
 
     /// Deletes what has arrived of a volume's files that are in no commit.
     pub fn discard_early_files(&self, volume: &VolumeName) {
-        lock(&self.shared.early.files).retain(|_, it| it.volume != *volume);
+        lock(&self.shared.early.files).retain(|_, spool| spool.volume != *volume);
     }
 }
 
@@ -161,7 +161,7 @@ async fn upload(
     let describe = |chunks: &[PositionedChunk]| EarlyChunks {
         volume: volume.clone(),
         upload,
-        at: chunks.first().map_or(0, |it| it.at),
+        at: chunks.first().map_or(0, |chunk| chunk.at),
         chunks: Vec::from_iter(
             chunks
                 .iter()
@@ -200,7 +200,8 @@ async fn upload(
         Ok(())
     };
     let later = stream::poll_fn(|context| hashed.poll_recv(context));
-    let steps = stream::iter([first]).chain(later.take_while(|it| std::future::ready(is_new(it))));
+    let steps =
+        stream::iter([first]).chain(later.take_while(|chunk| std::future::ready(is_new(chunk))));
     let mut requests = steps.flat_map(split_into_requests).boxed();
     // The first request goes alone, so a slow link carries little.
     if let Some(chunks) = requests.next().await {
@@ -254,7 +255,12 @@ async fn receive(
     request: EarlyChunks,
     RequestStreams { mut to, mut from }: RequestStreams,
 ) -> io::Result<()> {
-    if !request.is_valid() || !shared.peers.get().is_some_and(|it| it.may_write(peer)) {
+    if !request.is_valid()
+        || !shared
+            .peers
+            .get()
+            .is_some_and(|peers| peers.may_write(peer))
+    {
         return Err(frame::malformed("the early chunks are not acceptable"));
     }
     let mut bytes = vec![0; request.len()];
@@ -277,7 +283,7 @@ async fn receive(
             for_work.begin_early_file(key, request.volume)
         } else {
             let file = lock(&for_work.early.files).get(&key).cloned();
-            file.map_or(Ok(false), |it| it.write(&request, &bytes))
+            file.map_or(Ok(false), |spool| spool.write(&request, &bytes))
         }
     });
     let goes_on = work.await??;
@@ -292,7 +298,7 @@ async fn receive(
 async fn delete_when_idle(shared: Arc<TransferContext>, key: EarlyUploadKey) {
     let files = &shared.early.files;
     let deadline = || Some(lock(&lock(files).get(&key)?.written).1 + IDLE_MAX);
-    while let Some(deadline) = deadline().filter(|it| *it > Instant::now()) {
+    while let Some(deadline) = deadline().filter(|deadline| *deadline > Instant::now()) {
         tokio::time::sleep_until(deadline.into()).await;
     }
     // Closing the file frees its blocks, which takes time.
@@ -353,7 +359,11 @@ impl EarlyFile {
     /// Returns whether no chunk was written over another, which only a faulty member does.
     fn has_disjoint_chunks(&self) -> bool {
         let written = &lock(&self.written).0;
-        let mut ranges = Vec::from_iter(written.iter().map(|(at, it)| (*at, u64::from(it.len))));
+        let mut ranges = Vec::from_iter(
+            written
+                .iter()
+                .map(|(at, chunk)| (*at, u64::from(chunk.len))),
+        );
         ranges.sort_unstable();
         ranges.is_sorted_by(|a, b| a.0 + a.1 <= b.0)
     }
@@ -392,9 +402,10 @@ impl TransferContext {
         entry: &DownloadEntry,
     ) -> Result<bool, ChunkError> {
         let volume = &entry.name.0;
-        let is_match = |it: &EarlyFile| it.volume == *volume && it.find_present(entry).is_some();
+        let is_match =
+            |spool: &EarlyFile| spool.volume == *volume && spool.find_present(entry).is_some();
         let found = lock(&self.early.files)
-            .extract_if(|_, it| is_match(it))
+            .extract_if(|_, spool| is_match(spool))
             .next();
         let Some((_, early)) = found else {
             return Ok(false);

@@ -348,7 +348,7 @@ impl ChunkScheduler {
     /// Returns the files of which a peer has yet to send requested chunks.
     #[must_use]
     pub(crate) fn files_requested_from(&self, peer: NodeId) -> BTreeSet<DownloadId> {
-        self.tasks_of(peer).iter().map(|it| it.file).collect()
+        self.tasks_of(peer).iter().map(|task| task.file).collect()
     }
 
     /// Moves the time at which a reader gives up.
@@ -603,7 +603,10 @@ impl ChunkScheduler {
     /// Returns why nothing of a file is requested, whether or not a reader still waits for it.
     #[must_use]
     pub(crate) fn explain_stall(&self, file: DownloadId, now: u64) -> Option<StallReason> {
-        let idle = self.files.get(&file).filter(|it| it.requested.is_empty())?;
+        let idle = self
+            .files
+            .get(&file)
+            .filter(|file| file.requested.is_empty())?;
         self.stall_reason(idle, now)
     }
 

@@ -116,7 +116,7 @@ impl TestChunkServer {
         table.serve_streams(self, Self::serve_chunk);
         table.serve_streams(self, Self::send_endlessly);
         self.transfers
-            .serve_early_uploads(&mut table, Box::new(|it| *it == volume()));
+            .serve_early_uploads(&mut table, Box::new(|name| *name == volume()));
         table
     }
 

@@ -223,7 +223,10 @@ pub(super) async fn serve_chunk(
     let class = ask.class();
     let is_limited = class == RequestClass::Background
         && offset.unwrap_or(0) == 0
-        && shared.peers.get().is_some_and(|it| it.is_large_cell());
+        && shared
+            .peers
+            .get()
+            .is_some_and(|peers| peers.is_large_cell());
     let may_send = || !is_limited || lock(&shared.uploads.repeats).admit(id, Instant::now());
     let Some(slot) = shared
         .uploads
@@ -236,7 +239,7 @@ pub(super) async fn serve_chunk(
         return Ok(());
     };
     let chunks = shared.storage.chunks(&ask.volume);
-    let find = move || chunks.and_then(|it| Some((read(&it, &id)?, it)));
+    let find = move || chunks.and_then(|store| Some((read(&store, &id)?, store)));
     let found = tasks::spawn_blocking(find).await?;
     let start = offset.unwrap_or(0) as usize;
     let (head, body, skipped) = match found.filter(|(bytes, ..)| start <= bytes.len()) {

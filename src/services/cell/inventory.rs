@@ -68,7 +68,7 @@ impl InventoryItem {
             kind,
             sha256,
             head: head.filter(|_| manifest.is_some()),
-            len: manifest.map(|it| it.len),
+            len: manifest.map(|manifest| manifest.len),
             file: None,
             deleted: None,
             object: None,
@@ -86,7 +86,7 @@ impl InventoryItem {
         let view = volume.view();
         let path = self.file.and_then(|(id, _)| {
             let current = ViewPathResolver::new(volume, &view).path(id).ok()?;
-            let last = self.deleted.as_ref().map(|it| &it.path);
+            let last = self.deleted.as_ref().map(|deleted| &deleted.path);
             VolumePath::new(current.as_deref().or(last)?).ok()
         });
         let name = match (path, self.kind) {
@@ -138,7 +138,7 @@ pub fn list_pathless_writes(
         if item.kind.rules().is_synced
             && item
                 .head
-                .is_some_and(|it| volume.large_files().is_retained(&it))
+                .is_some_and(|head| volume.large_files().is_retained(&head))
         {
             items.push(item);
         }

@@ -24,7 +24,7 @@ use crate::volumes::VolumeService;
 pub const SETTING_PREFIX: &str = "volume-limits/";
 
 fn setting_keys(volume: &VolumeName) -> [String; 2] {
-    ["quota", "protected"].map(|it| format!("{SETTING_PREFIX}{volume}/{it}"))
+    ["quota", "protected"].map(|name| format!("{SETTING_PREFIX}{volume}/{name}"))
 }
 
 /// What [`LimitsCommand`] changes.
@@ -87,7 +87,7 @@ impl LimitsStatus {
     /// Warns of a volume that takes no more content.
     #[must_use]
     pub fn describe_excess(&self, name: &VolumeName) -> Option<String> {
-        let quota = self.quota.filter(|it| self.used >= Some(*it))?;
+        let quota = self.quota.filter(|quota| self.used >= Some(*quota))?;
         let hint = LimitRefusal::OverQuota(quota).hint();
         Some(format!(
             "volume {name} is full, with {}; {hint}",
@@ -121,9 +121,9 @@ struct SettingLimits {
 impl LimitSource for SettingLimits {
     fn limits(&self) -> VolumeLimits {
         let settings = self.settings.current();
-        let [quota, protected] = self.keys.each_ref().map(|it| settings.get(it));
+        let [quota, protected] = self.keys.each_ref().map(|key| settings.get(key));
         VolumeLimits {
-            quota: quota.and_then(|it| std::str::from_utf8(it).ok()?.parse().ok()),
+            quota: quota.and_then(|value| std::str::from_utf8(value).ok()?.parse().ok()),
             is_protected: protected.is_some(),
         }
     }
@@ -131,7 +131,7 @@ impl LimitSource for SettingLimits {
     fn object_bytes(&self) -> u64 {
         self.objects
             .upgrade()
-            .map_or(0, |it| it.catalog.total_bytes(&self.volume))
+            .map_or(0, |objects| objects.catalog.total_bytes(&self.volume))
     }
 }
 
@@ -164,11 +164,11 @@ impl LimitService {
     fn require_current_writers(&self) -> CommandResult<()> {
         let peers = self.members.require_peers()?;
         let mut old = self.members.others();
-        old.retain(|it| !it.read_only && peers.is_linked_to_older_release(it.node));
+        old.retain(|member| !member.read_only && peers.is_linked_to_older_release(member.node));
         if old.is_empty() {
             return Ok(());
         }
-        let names = Vec::from_iter(old.into_iter().map(|it| it.name)).join(", ");
+        let names = Vec::from_iter(old.into_iter().map(|member| member.name)).join(", ");
         let what =
             format!("these nodes run an older release, which would ignore the limit: {names}");
         Err(CommandError::refused(what).hint("upgrade them, and try again"))
@@ -180,7 +180,7 @@ impl LimitService {
         let mut unconfirmed = Vec::new();
         if let Some(change) = command.change {
             let (key, value) = match change {
-                LimitChange::Quota(bytes) => (quota_key, bytes.map(|it| it.to_string())),
+                LimitChange::Quota(bytes) => (quota_key, bytes.map(|bytes| bytes.to_string())),
                 LimitChange::Protected(is_on) => (protected_key, is_on.then(|| "yes".to_owned())),
             };
             if value.is_some() {
@@ -198,7 +198,7 @@ impl LimitService {
             volume.limits().count_usage()
         };
         let used = self
-            .blocking_with(&volume, move |_, it| Ok(count(it)?))
+            .blocking_with(&volume, move |_, volume| Ok(count(volume)?))
             .await?;
         let VolumeLimits {
             quota,
@@ -211,7 +211,7 @@ impl LimitService {
                 used: Some(used),
                 protected: is_protected,
             },
-            unconfirmed: unconfirmed.into_iter().map(|it| it.name).collect(),
+            unconfirmed: unconfirmed.into_iter().map(|member| member.name).collect(),
         })
     }
 }

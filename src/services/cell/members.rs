@@ -68,7 +68,7 @@ impl MemberService {
     ) -> Self {
         let secret = options.secret.as_ref();
         Self {
-            secret_key: secret.map(|it| NodeKey::from_seed(it.derive_seed()).node()),
+            secret_key: secret.map(|secret| NodeKey::from_seed(secret.derive_seed()).node()),
             options,
             stop,
             key,
@@ -227,7 +227,7 @@ impl MemberService {
     /// Returns whether a member runs release 0.1.0, which knows no questions about content.
     pub fn predates_inventory(&self, peer: NodeId) -> bool {
         let mut members = self.current().into_iter();
-        members.any(|it| it.node == peer && it.version.as_deref() == Some("0.1.0"))
+        members.any(|member| member.node == peer && member.version.as_deref() == Some("0.1.0"))
     }
 
     /// Returns the free and the total bytes of the disk that takes the content of large files. Blocking.
@@ -242,7 +242,7 @@ impl MemberService {
     /// See [`PeerNetwork::gathering_time`].
     pub fn gathering_time(&self) -> Duration {
         self.peers()
-            .map(|it| it.gathering_time())
+            .map(|peers| peers.gathering_time())
             .unwrap_or_default()
     }
 

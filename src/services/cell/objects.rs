@@ -150,13 +150,13 @@ impl ObjectService {
         mut visit: impl FnMut(CatalogEntry, Option<Oid>),
     ) -> VolumeResult<()> {
         let mut batch = self.catalog.batch_after(volume.name(), None)?;
-        while let Some(last) = batch.last().map(|it| it.sha256) {
+        while let Some(last) = batch.last().map(|entry| entry.sha256) {
             let index = self.volumes.large_file_index(volume);
             let index = index.map_err(io::Error::other)?;
             for entry in batch {
                 visit(
                     entry,
-                    index.head(&Sha256(entry.sha256)).map(|it| head_id(&it)),
+                    index.head(&Sha256(entry.sha256)).map(|head| head_id(&head)),
                 );
             }
             batch = self.catalog.batch_after(volume.name(), Some(last))?;

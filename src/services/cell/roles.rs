@@ -133,8 +133,8 @@ impl RoleService {
         let keep = self
             .members
             .peers()
-            .and_then(|it| it.state_value(node, tags::KEY_KEEPS));
-        keep.is_none_or(|it| ["all", "share"].contains(&it.as_str()))
+            .and_then(|peers| peers.state_value(node, tags::KEY_KEEPS));
+        keep.is_none_or(|keep| ["all", "share"].contains(&keep.as_str()))
             && self.hosts_volume(node, volume)
     }
 
@@ -164,7 +164,7 @@ impl RoleService {
             .members
             .current()
             .into_iter()
-            .find(|it| it.node == node)?;
+            .find(|member| member.node == node)?;
         Some(member.since_ms.to_string())
     }
 
@@ -185,7 +185,7 @@ impl RoleService {
         let has = |key| {
             self.members
                 .peers()
-                .is_some_and(|it| it.state_value(node, key).is_some())
+                .is_some_and(|peers| peers.state_value(node, key).is_some())
         };
         node != self.members.id() && has(tags::KEY_KEEPS) && !has(FACTS_KEY)
     }

@@ -125,10 +125,10 @@ impl SettingsService {
             let theirs = self
                 .members
                 .peers()
-                .and_then(|it| it.state_value(node, SETTINGS_KEY));
+                .and_then(|peers| peers.state_value(node, SETTINGS_KEY));
             theirs.map_or_else(
                 || self.members.predates_inventory(node),
-                |it| it == self.current().gossiped_digest(),
+                |digest| digest == self.current().gossiped_digest(),
             )
         };
         let arrival = async {
@@ -239,7 +239,11 @@ impl SettingsService {
     ) -> io::Result<()> {
         let settings = self.current();
         // Equal settings that are not on the disk yet must not be confirmed.
-        let is_saved = self.store.saved.try_lock().is_ok_and(|it| *it == digest);
+        let is_saved = self
+            .store
+            .saved
+            .try_lock()
+            .is_ok_and(|saved| *saved == digest);
         let ids = (!is_saved || settings.digest() != digest).then(|| settings.ids());
         let store = |entries| async move {
             let merged = self.blocking(move |this| this.merge(entries, peer)).await;

@@ -235,7 +235,7 @@ impl VolumeService {
         // An index of a closed volume would outlive it, and create its directory again.
         if !self
             .get(volume.name())
-            .is_some_and(|it| Arc::ptr_eq(&it, volume))
+            .is_some_and(|open| Arc::ptr_eq(&open, volume))
         {
             return Err(VolumeError::Stopped.into());
         }
@@ -301,8 +301,10 @@ impl VolumeService {
         let theirs = self
             .members
             .peers()
-            .and_then(|it| it.state_value(peer, SETTINGS_KEY));
-        if theirs.is_some_and(|it| it != format!("{:032x}", self.settings.current().digest())) {
+            .and_then(|peers| peers.state_value(peer, SETTINGS_KEY));
+        if theirs
+            .is_some_and(|digest| digest != format!("{:032x}", self.settings.current().digest()))
+        {
             let mut announced = lock(&self.state.announced);
             if announced.len() < VOLUMES_MAX
                 && announced
@@ -332,7 +334,7 @@ impl VolumeService {
     /// Returns a warning for each removed volume that is still here.
     pub fn describe_removed(&self) -> Vec<String> {
         let mut kept = self.all();
-        kept.retain(|it| self.roles.is_removed(it.name()));
+        kept.retain(|volume| self.roles.is_removed(volume.name()));
         let describe = |name| {
             format!(
                 "volume {name} was removed, and is no longer synced. This node keeps it, because it is in use, or has \
@@ -340,7 +342,7 @@ impl VolumeService {
             )
         };
         kept.iter()
-            .map(|it| describe(self.name_of(it.name())))
+            .map(|volume| describe(self.name_of(volume.name())))
             .collect()
     }
 

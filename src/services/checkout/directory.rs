@@ -65,10 +65,12 @@ impl CheckoutDirectory {
         // A checkout inside a folder would copy its own files without end.
         let folders = mount_table::read().into_iter().flatten();
         let folders = folders
-            .filter(|it| it.fs_type == mount_table::FS_TYPE)
-            .map(|it| it.dir);
+            .filter(|mount| mount.fs_type == mount_table::FS_TYPE)
+            .map(|mount| mount.dir);
         let mut forbidden = folders.chain(others.cloned());
-        if let Some(other) = forbidden.find(|it| dir.starts_with(it) || it.starts_with(dir)) {
+        if let Some(other) =
+            forbidden.find(|other| dir.starts_with(other) || other.starts_with(dir))
+        {
             return Err(refuse(&format_args!("it overlaps {}", other.display())));
         }
         Self::claim(dir, cell).map_err(|error| refuse(&error))
@@ -79,8 +81,8 @@ impl CheckoutDirectory {
         durable::create_dirs(dir)?;
         let dir = dir.canonicalize()?;
         let own_dir = dir.join(OWN_DIR);
-        let mut names = fs::read_dir(&dir)?.map(|entry| entry.map(|it| it.file_name()));
-        if !own_dir.exists() && names.any(|name| !name.is_ok_and(|it| it == "lost+found")) {
+        let mut names = fs::read_dir(&dir)?.map(|entry| entry.map(|entry| entry.file_name()));
+        if !own_dir.exists() && names.any(|name| !name.is_ok_and(|name| name == "lost+found")) {
             return Err(io::Error::other("the directory has other files"));
         }
         durable::create_dirs_with_mode(&own_dir, 0o700)?;

@@ -70,7 +70,7 @@ impl<'a> DiskEntry<'a> {
             _ => FileType::RegularFile,
         };
         self.stat
-            .is_some_and(|it| FileType::from_raw_mode(it.st_mode) == wanted)
+            .is_some_and(|stat| FileType::from_raw_mode(stat.st_mode) == wanted)
     }
 
     /// Opens a regular file that has this length.
@@ -116,7 +116,7 @@ impl<'a> DiskEntry<'a> {
             self.remove(out)?;
             fs::mkdirat(self.dir, &self.name, Mode::RWXU)?;
         }
-        if self.stat.is_none_or(|it| it.st_mode & 0o7777 != mode) {
+        if self.stat.is_none_or(|stat| stat.st_mode & 0o7777 != mode) {
             fs::chmodat(
                 self.dir,
                 &self.name,
@@ -137,11 +137,11 @@ impl<'a> DiskEntry<'a> {
         let mut present = Vec::new();
         let is_read = match entry.kind {
             FileKind::Symlink => fs::readlinkat(self.dir, &self.name, Vec::new())
-                .map(|it| present = it.into_bytes())
+                .map(|target| present = target.into_bytes())
                 .is_ok(),
             _ => self
                 .open_if_sized(bytes.len() as u64)
-                .is_some_and(|mut it| it.read_to_end(&mut present).is_ok()),
+                .is_some_and(|mut file| file.read_to_end(&mut present).is_ok()),
         };
         if is_read && present == bytes {
             return self.set_attributes(out, entry, entry.blob);
@@ -184,15 +184,18 @@ impl<'a> DiskEntry<'a> {
         entry: &SnapshotEntry,
         content: Oid,
     ) -> io::Result<()> {
-        let is_right = self.stat.is_some_and(|it| {
-            let mtime = i128::from(it.st_mtime) * 1_000_000_000 + i128::from(it.st_mtime_nsec);
+        let is_right = self.stat.is_some_and(|stat| {
+            let mtime = i128::from(stat.st_mtime) * 1_000_000_000 + i128::from(stat.st_mtime_nsec);
             let has_mode =
-                entry.kind == FileKind::Symlink || it.st_mode & 0o7777 == choose_mode(entry);
+                entry.kind == FileKind::Symlink || stat.st_mode & 0o7777 == choose_mode(entry);
             has_mode && mtime == i128::from(entry.mtime)
         });
         if !is_right {
             apply_attributes(self.dir, &self.name, entry)?;
-        } else if self.stat.is_some_and(|it| out.is_verified(&it, &content)) {
+        } else if self
+            .stat
+            .is_some_and(|stat| out.is_verified(&stat, &content))
+        {
             return Ok(());
         }
         self.mark_verified(out, content)

@@ -130,7 +130,7 @@ fn follow_changes(services: &TestServices, seed: u64) {
             if top
                 .join("b")
                 .symlink_metadata()
-                .is_ok_and(|it| it.is_file())
+                .is_ok_and(|metadata| metadata.is_file())
             {
                 fs::remove_file(top.join("b")).unwrap();
                 fs::write(top.join("b"), "?").unwrap();

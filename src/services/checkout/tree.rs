@@ -138,7 +138,7 @@ impl VolumeCheckout {
     /// Returns the entry that the checkout is to have at a path.
     fn find(&self, path: &VolumePath) -> io::Result<Option<SnapshotEntry>> {
         let entry = self.snapshot()?.find(path).map_err(io::Error::other)?;
-        Ok(entry.filter(|it| it.kind == FileKind::Dir || it.kind.has_bytes()))
+        Ok(entry.filter(|entry| entry.kind == FileKind::Dir || entry.kind.has_bytes()))
     }
 
     fn locate<'a>(
@@ -188,14 +188,14 @@ impl VolumeCheckout {
                 let is_deep = is_deep || is_new || self.failed.contains_key(path);
                 if let Some(id) = entry.dir.as_ref().filter(|_| is_deep) {
                     let listed = self.snapshot()?.list(id).map_err(io::Error::other)?;
-                    below.extend(listed.into_iter().map(|it| it.name));
+                    below.extend(listed.into_iter().map(|entry| entry.name));
                     below.extend(found.list_names()?);
                 }
             }
             Some(entry)
                 if found
                     .stat
-                    .is_some_and(|it| out.is_verified(&it, &entry.blob))
+                    .is_some_and(|stat| out.is_verified(&stat, &entry.blob))
                     && found.has_type(entry.kind) =>
             {
                 found.set_attributes(out, &entry, entry.blob)?;
@@ -224,7 +224,7 @@ impl VolumeCheckout {
             let later = self
                 .waiting
                 .range(&self.last_copy..)
-                .find(|it| **it != self.last_copy);
+                .find(|path| **path != self.last_copy);
             self.last_copy = later.or_else(|| self.waiting.first())?.clone();
             let path = self.waiting.take(&self.last_copy)?;
             match self.prepare_copy(out, &path) {
@@ -240,7 +240,10 @@ impl VolumeCheckout {
         out: &CheckoutDirectory,
         path: &VolumePath,
     ) -> io::Result<Option<LargeFileCopy>> {
-        let Some(entry) = self.find(path)?.filter(|it| it.kind == FileKind::Large) else {
+        let Some(entry) = self
+            .find(path)?
+            .filter(|entry| entry.kind == FileKind::Large)
+        else {
             return Ok(None);
         };
         let head = self
@@ -272,7 +275,10 @@ impl VolumeCheckout {
         let id = copy.manifest.0;
         let root = out.root.clone();
         let installed = result.and_then(|()| {
-            let Some(entry) = self.find(&path)?.filter(|it| it.kind == FileKind::Large) else {
+            let Some(entry) = self
+                .find(&path)?
+                .filter(|entry| entry.kind == FileKind::Large)
+            else {
                 return Ok(false);
             };
             self.volume
@@ -282,7 +288,9 @@ impl VolumeCheckout {
             let mut found = self.locate(&root, &mut trail, &path)?;
             match copy.candidate {
                 // The name may have gone to another file meanwhile.
-                Some(file) if found.stat.map(|it| it.st_ino) != Some(fs::fstat(&file)?.st_ino) => {
+                Some(file)
+                    if found.stat.map(|stat| stat.st_ino) != Some(fs::fstat(&file)?.st_ino) =>
+                {
                     return Ok(false);
                 }
                 Some(_) => found.set_attributes(out, &entry, id)?,

@@ -284,11 +284,13 @@ mod tests {
     fn only_a_file_that_was_written_in_order_comes_with_chunks() {
         type LastStep = fn(&mut FileDraft) -> FilesResult<()>;
         let steps: [(bool, LastStep); 5] = [
-            (true, |it| it.write(it.size(), b"end")),
-            (true, |it| it.set_size(it.size())),
-            (false, |it| it.write(5, b"again")),
-            (false, |it| it.write(it.size() + 1, b"after a hole")),
-            (false, |it| it.set_size(1000)),
+            (true, |draft| draft.write(draft.size(), b"end")),
+            (true, |draft| draft.set_size(draft.size())),
+            (false, |draft| draft.write(5, b"again")),
+            (false, |draft| {
+                draft.write(draft.size() + 1, b"after a hole")
+            }),
+            (false, |draft| draft.set_size(1000)),
         ];
         for (has_chunks, step) in steps {
             let mut draft = FileDraft::default();

@@ -51,7 +51,7 @@ impl HotFileCache {
         let mut files = lock(&self.0);
         let file = files
             .get(key)
-            .filter(|it| it.heads.as_ptr() == Arc::as_ptr(&view.heads))?;
+            .filter(|file| file.heads.as_ptr() == Arc::as_ptr(&view.heads))?;
         Some(PathContents::File {
             description: file.description.clone(),
             version: file.version.clone(),

@@ -130,7 +130,10 @@ impl Files {
         }
         let grant = forward_grant(call, grant);
         // Any node can judge safely, so the first path alone chooses the leader of a batch.
-        let key = subjects.first().map(|it| it.key()).unwrap_or_default();
+        let key = subjects
+            .first()
+            .map(|subject| subject.key())
+            .unwrap_or_default();
         for owner in rank_owners(&call.volume, &key, self.backend.hosts(&call.volume)) {
             match self.backend.offer(owner, &grant).await {
                 ForwardOutcome::LeadsHere => break,

@@ -161,7 +161,7 @@ impl LeaderLink {
     pub(super) async fn send_bodies(&mut self, bodies: &[ReceivedBody]) -> io::Result<()> {
         for body in bodies {
             let mut pieces = body.replay()?;
-            while let Some(piece) = pieces.try_next().await?.filter(|it| !it.is_empty()) {
+            while let Some(piece) = pieces.try_next().await?.filter(|piece| !piece.is_empty()) {
                 self.send(piece).await?;
             }
             self.send(Bytes::new()).await?;
@@ -201,7 +201,9 @@ impl LeaderLink {
                 let read = move || (reader.read(start, max_len), reader);
                 let piece;
                 (piece, reader) = tasks::spawn_blocking(read).await?;
-                start = piece.as_ref().map_or(end, |it| start + it.len() as u64);
+                start = piece
+                    .as_ref()
+                    .map_or(end, |piece| start + piece.len() as u64);
                 self.send(piece.map_err(|error| error.to_string())).await?;
             }
         }
@@ -265,7 +267,7 @@ impl LeaderContent {
             // An error ends the range. Pieces that were asked for in vain are skipped.
             self.asked.start = piece
                 .as_ref()
-                .map_or(self.asked.end, |it| start + it.len() as u64);
+                .map_or(self.asked.end, |piece| start + piece.len() as u64);
             if start == at {
                 let piece = piece.map_err(io::Error::other)?;
                 return Ok(piece.slice(..max_len.min(piece.len())));

@@ -40,7 +40,7 @@ fn check_conditions(
     exists: bool,
 ) -> FilesResult<()> {
     let id = id.map(|id| id.to_string()).unwrap_or_default();
-    if conditions.is_none_or(|it| it.permit_write(exists.then_some(id.as_str()))) {
+    if conditions.is_none_or(|conditions| conditions.permit_write(exists.then_some(id.as_str()))) {
         return Ok(());
     }
     let name = VolumePath::new(id.as_bytes()).unwrap_or_default();
@@ -168,7 +168,7 @@ impl FilesStore {
         let index = self.objects.open_large_file_index(&volume);
         let into = volume.clone();
         let index = index.await?;
-        let add = move |it: &Self| Ok(index.add_expecting(it.spool(&into, body)?, expected)?);
+        let add = move |store: &Self| Ok(index.add_expecting(store.spool(&into, body)?, expected)?);
         let head = self.on_disk(add).await?;
         let id = Cid::File(head.sha256.0);
         let _changing = self.object_changes.lock().await;

@@ -96,7 +96,7 @@ impl FilesStore {
         let mut answer = identified.transpose()?;
         let _claim = answer
             .as_ref()
-            .map(|it| board.claim_request(it.key))
+            .map(|answer| board.claim_request(answer.key))
             .transpose()?;
         let access = volume
             .ordered()
@@ -111,12 +111,15 @@ impl FilesStore {
         let (done, has_answer) = {
             let _together = read_lock(&board.answering);
             let done = self.commit(grant, name, batch, demand.level, access.mode.clone());
-            let text = answer_of(&done).and_then(|it| serde_json::to_string(&it).ok());
+            let text = answer_of(&done).and_then(|answer| serde_json::to_string(&answer).ok());
             let stored = answer
                 .take()
                 .zip(text)
                 .map(|(request, text)| StoredAnswer { text, ..request });
-            (done, stored.map(|it| board.add_answer(it)).is_some())
+            (
+                done,
+                stored.map(|answer| board.add_answer(answer)).is_some(),
+            )
         };
         drop(access);
         if answer_of(&done).is_some() {
@@ -124,7 +127,7 @@ impl FilesStore {
         }
 
         // Without a commit or an answer, the voters have not yet said that this node is still the holder.
-        let has_committed = done.as_ref().is_ok_and(|it| it.has_committed);
+        let has_committed = done.as_ref().is_ok_and(|done| done.has_committed);
         if answer_of(&done).is_some() && !has_committed && !has_answer {
             Handle::current().block_on(self.ordering.confirm_holding(leases))?;
         }

@@ -117,7 +117,7 @@ impl FilesStore {
         let is_large = batch
             .iter()
             .zip(&thresholds)
-            .any(|((_, body), it)| body.size() > *it);
+            .any(|((_, body), limit)| body.size() > *limit);
         if is_large && volume.limits().current() != Default::default() {
             let room = self.find_room(&volume, batch.iter().map(|(change, _)| change))?;
             room.take(batch.iter().map(|(_, body)| body.size()).sum())?;
@@ -142,9 +142,9 @@ impl FilesStore {
             is_confined: !grant.path.is_root(),
         };
         // A directory that exists already needs no commit.
-        let has_committed = request.changes.iter().any(|it| {
+        let has_committed = request.changes.iter().any(|change| {
             !matches!(
-                it.0.edit,
+                change.0.edit,
                 PathEdit::MakeDirectory(_) | PathEdit::SetAttributes(_)
             )
         });

@@ -89,7 +89,7 @@ impl DraftSpool {
     pub(super) fn read(&self, at: u64, len: usize) -> io::Result<Bytes> {
         match self {
             Self::Memory(bytes) => {
-                let rest = bytes.get(to_index(at)?..).and_then(|it| it.get(..len));
+                let rest = bytes.get(to_index(at)?..).and_then(|rest| rest.get(..len));
                 Ok(Bytes::copy_from_slice(
                     rest.ok_or(io::ErrorKind::UnexpectedEof)?,
                 ))
@@ -144,7 +144,7 @@ impl DraftSpool {
             Self::Memory(bytes) => return Ok(ReceivedBody::Buffered(bytes)),
             Self::File(spool) => *spool,
         };
-        let chunks = chunker.map(|it| it.finish(file.as_file(), len));
+        let chunks = chunker.map(|chunker| chunker.finish(file.as_file(), len));
         Ok(match chunks.transpose()? {
             Some(chunks) => ReceivedBody::Chunked(file.into_temp_path(), chunks),
             None => ReceivedBody::Spooled(file.into_temp_path(), len),
@@ -166,6 +166,6 @@ impl SpoolFile {
         }
         self.chunker
             .as_mut()
-            .map_or(Ok(()), |it| it.advance(file, end))
+            .map_or(Ok(()), |chunker| chunker.advance(file, end))
     }
 }

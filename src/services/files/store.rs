@@ -73,7 +73,7 @@ fn creates_volume(operation: &WriteOperation) -> bool {
     let WriteOperation::Paths(changes) = operation else {
         return false;
     };
-    matches!(&changes[..], [it] if it.path.is_root() && matches!(it.edit, PathEdit::MakeDirectory(_)))
+    matches!(&changes[..], [only] if only.path.is_root() && matches!(only.edit, PathEdit::MakeDirectory(_)))
 }
 
 impl FilesStore {
@@ -112,8 +112,8 @@ impl FilesStore {
             return Err(FilesError::NoVolume(name.clone()));
         }
         let hosts = self.roles.hosts_of(name);
-        let is_reachable = hosts.iter().any(|it| it.connected);
-        let mut names: Vec<_> = hosts.into_iter().map(|it| it.name).collect();
+        let is_reachable = hosts.iter().any(|host| host.connected);
+        let mut names: Vec<_> = hosts.into_iter().map(|host| host.name).collect();
         names.sort();
         Err(if is_reachable {
             FilesError::VolumeElsewhere(name.clone(), names)
@@ -179,7 +179,12 @@ impl FilesBackend for Arc<FilesStore> {
     }
 
     fn list_volumes(&self) -> Vec<VolumeName> {
-        Vec::from_iter(self.volumes.all().iter().map(|it| it.name().clone()))
+        Vec::from_iter(
+            self.volumes
+                .all()
+                .iter()
+                .map(|volume| volume.name().clone()),
+        )
     }
 
     fn volume_id(&self, name: VolumeName) -> VolumeName {
@@ -236,7 +241,7 @@ impl FilesBackend for Arc<FilesStore> {
             return Ok(levels.catch_up(volume, path, level, deadline).await?);
         }
         let hosts = self.roles.hosts_of(volume);
-        let copy = |it| self.objects.copy_catalog(it);
+        let copy = |volume| self.objects.copy_catalog(volume);
         Ok(levels
             .with_enough_members(hosts, level, deadline, copy)
             .await)
@@ -247,9 +252,10 @@ impl FilesBackend for Arc<FilesStore> {
         let mut writes = all.to_vec();
         writes.retain(|change| change.edit.has_content());
         let check = move |store: &FilesStore| {
-            writes.iter().try_for_each(|it| {
-                let reader = store.open_reader(&volume, &it.path, None, PathVisibility::Folder)?;
-                Ok(reader.check_write(it)?)
+            writes.iter().try_for_each(|write| {
+                let reader =
+                    store.open_reader(&volume, &write.path, None, PathVisibility::Folder)?;
+                Ok(reader.check_write(write)?)
             })
         };
         self.on_disk(check).await
@@ -263,7 +269,7 @@ impl FilesBackend for Arc<FilesStore> {
         let limited = self
             .volumes
             .get(volume)
-            .filter(|it| it.limits().current() != Default::default());
+            .filter(|volume| volume.limits().current() != Default::default());
         let Some(volume) = limited else {
             return Ok(UploadRoom::default());
         };
@@ -279,20 +285,24 @@ impl FilesBackend for Arc<FilesStore> {
             .await
     }
 
-    async fn approve(&self, mut it: WriteProposal, body: Option<&ReceivedBody>) -> FilesResult<()> {
+    async fn approve(
+        &self,
+        mut proposal: WriteProposal,
+        body: Option<&ReceivedBody>,
+    ) -> FilesResult<()> {
         if self.options.before_accept.is_none() {
             return Ok(());
         }
         // A short body gets a file of its own, which must outlive the command.
         let copy;
-        it.size = body.map(ReceivedBody::size);
-        it.content = match body {
+        proposal.size = body.map(ReceivedBody::size);
+        proposal.content = match body {
             None => None,
             Some(ReceivedBody::Spooled(path, _) | ReceivedBody::Chunked(path, _)) => {
                 Some(path.to_path_buf())
             }
             Some(ReceivedBody::Buffered(bytes)) => {
-                let volume = it.volume.clone();
+                let volume = proposal.volume.clone();
                 let bytes = bytes.clone();
                 copy = self
                     .on_disk(move |store| store.write_temp_file(&volume, &bytes))
@@ -301,14 +311,14 @@ impl FilesBackend for Arc<FilesStore> {
             }
         };
         self.approval
-            .before_accept(&it)
+            .before_accept(&proposal)
             .await
             .map_err(FilesError::NotApproved)
     }
 
     fn hosts(&self, volume: &VolumeName) -> Vec<NodeId> {
         let hosts = self.roles.hosts_of(volume);
-        hosts.iter().map(|it| it.node).collect()
+        hosts.iter().map(|host| host.node).collect()
     }
 
     fn is_fit_to_lead(&self, volume: &VolumeName) -> bool {
@@ -424,13 +434,13 @@ impl FilesBackend for Arc<FilesStore> {
                 let volume = volume.clone();
                 let batch = changes.into_iter().zip(bodies).collect();
                 // The commit goes on if the client disconnects, and the turn must last as long.
-                let commit = move |it: &FilesStore| {
+                let commit = move |store: &FilesStore| {
                     let _turn = turn;
                     match mode {
                         CommitMode::Ordinary => {
-                            it.commit(&grant, &volume, batch, demand.level, mode)
+                            store.commit(&grant, &volume, batch, demand.level, mode)
                         }
-                        _ => it.commit_ordered(&grant, &volume, demand, batch, request_id, mode),
+                        _ => store.commit_ordered(&grant, &volume, demand, batch, request_id, mode),
                     }
                 };
                 self.on_disk(commit).await?

@@ -127,11 +127,15 @@ impl FilesBackend for FakeBackend {
         Ok(NamedTempFile::new()?)
     }
 
-    async fn approve(&self, it: WriteProposal, body: Option<&ReceivedBody>) -> FilesResult<()> {
+    async fn approve(
+        &self,
+        proposal: WriteProposal,
+        body: Option<&ReceivedBody>,
+    ) -> FilesResult<()> {
         self.is_revoked.store(self.revokes, Ordering::SeqCst);
-        let path = it.path.unwrap_or_default();
+        let path = proposal.path.unwrap_or_default();
         let size = body.map(ReceivedBody::size);
-        self.note(format!("approve {} /{path} {size:?}", it.action))
+        self.note(format!("approve {} /{path} {size:?}", proposal.action))
     }
 
     fn hosts(&self, _: &VolumeName) -> Vec<NodeId> {
@@ -301,7 +305,9 @@ impl TestService {
         operation: WriteOperation,
         contents: &[Bytes],
     ) -> FilesResult<Vec<WrittenEntry>> {
-        let buffers = contents.iter().flat_map(|it| [Some(it.clone()), None]);
+        let buffers = contents
+            .iter()
+            .flat_map(|content| [Some(content.clone()), None]);
         let mut source = FakeSource(buffers.collect(), self.log.clone());
         Ok(self
             .files
@@ -374,7 +380,7 @@ fn led_by(owner: NodeId) -> String {
     let leads = |key: &String| rank_owners(&volume(), key.as_bytes(), vec![SENDER, LEADER])[0];
     (0..)
         .map(|n| format!("k{n}"))
-        .find(|it| leads(it) == owner)
+        .find(|key| leads(key) == owner)
         .unwrap()
 }
 
@@ -661,7 +667,7 @@ async fn the_next_owner_leads_if_the_first_takes_no_writes() {
         ["offer 2", "offer 1", "write as write"]
     );
     assert_eq!(call.leader, None);
-    let mixed = batch([SENDER, LEADER].map(|it| rename(&led_by(it), "x")));
+    let mixed = batch([SENDER, LEADER].map(|leader| rename(&led_by(leader), "x")));
     assert!(sender.write(call, mixed, &[]).await.is_ok());
 }
 
@@ -700,7 +706,10 @@ async fn an_old_leader_is_handed_over_only_after_the_checks() {
         TestService::new(old("")).put(passed, "a").await,
         Err(FilesError::LeaderTooOld)
     );
-    assert_eq!(passed.old_leader.as_ref().map(|it| it.body.size()), Some(3));
+    assert_eq!(
+        passed.old_leader.as_ref().map(|passed| passed.body.size()),
+        Some(3)
+    );
 }
 
 #[tokio::test]
@@ -709,10 +718,10 @@ async fn an_offer_falls_back_to_the_request_of_release_0_1_0() {
         _: Arc<()>,
         _: NodeId,
         _: ForwardHttp,
-        mut it: RequestStreams,
+        mut streams: RequestStreams,
     ) -> io::Result<()> {
-        it.to.write_u8(ACCEPTED).await?;
-        it.to.shutdown().await
+        streams.to.write_u8(ACCEPTED).await?;
+        streams.to.shutdown().await
     }
     let grant = ForwardedGrant {
         name: "n".into(),

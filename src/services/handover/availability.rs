@@ -108,7 +108,7 @@ impl AvailabilityCheck {
             .volumes
             .all()
             .into_iter()
-            .filter(|it| !it.is_waiting_for_space())
+            .filter(|volume| !volume.is_waiting_for_space())
         {
             let began = Instant::now();
             let own = volume.clone();
@@ -151,8 +151,8 @@ impl AvailabilityCheck {
         let deadline = Instant::now() + SEARCH_TIMEOUT;
         let downloads = self.transfers.status().downloads.into_iter();
         let arriving: HashSet<_> = downloads
-            .filter(|it| it.stuck.is_none())
-            .map(|it| it.head)
+            .filter(|download| download.stuck.is_none())
+            .map(|download| download.head)
             .collect();
         for batch in search
             .begin(lacking.keys().copied(), connected)
@@ -171,10 +171,10 @@ impl AvailabilityCheck {
             let columns = join_all(asks.collect::<Vec<_>>()).await;
             for (at, name) in batch.iter().enumerate() {
                 let answer = |(peer, column): (&NodeId, &Vec<holdings::MemberHoldings>)| {
-                    (*peer, column.get(at).and_then(|it| it.first()?.1))
+                    (*peer, column.get(at).and_then(|answers| answers.first()?.1))
                 };
                 let answers: Vec<_> = connected.iter().zip(&columns).map(answer).collect();
-                let is_arriving = name.head().is_some_and(|it| arriving.contains(&it));
+                let is_arriving = name.head().is_some_and(|head| arriving.contains(&head));
                 let wanted = if is_arriving || !lacking[name].0.kind.rules().spreads_by_itself {
                     1
                 } else {
@@ -193,7 +193,7 @@ impl AvailabilityCheck {
         let hosts = self.roles.hosts_of(volume.name());
         let is_host_away = hosts
             .iter()
-            .any(|it| it.node != self.members.id() && !connected.contains(&it.node));
+            .any(|host| host.node != self.members.id() && !connected.contains(&host.node));
         let mut found = VolumeAvailability::default();
         for (name, safety) in search.results() {
             let item = &lacking[name].0;
@@ -217,8 +217,8 @@ impl AvailabilityCheck {
     /// Asks a host about a volume that this node does not store.
     async fn search_foreign_volume(&self, name: VolumeName) -> Option<String> {
         let hosts = self.roles.hosts_of(&name);
-        let Some(host) = hosts.iter().find(|it| it.connected) else {
-            let names: Vec<_> = hosts.iter().map(|it| it.name.as_str()).collect();
+        let Some(host) = hosts.iter().find(|host| host.connected) else {
+            let names: Vec<_> = hosts.iter().map(|host| host.name.as_str()).collect();
             let message = format!(
                 "volume {name} is only on unreachable nodes: {}",
                 names.join(", ")
@@ -236,8 +236,8 @@ impl AvailabilityCheck {
     /// Returns the reasons for the health that concern content, in all volumes of the cell.
     pub(crate) async fn list_reasons(self: &Arc<Self>) -> CommandResult<Vec<HealthReason>> {
         let mut foreign = self.roles.restricted_volumes();
-        foreign.retain(|it| {
-            self.volumes.get(it).is_none() && !self.roles.hosts_volume(self.members.id(), it)
+        foreign.retain(|name| {
+            self.volumes.get(name).is_none() && !self.roles.hosts_volume(self.members.id(), name)
         });
         let foreign = join_all(
             foreign
@@ -274,13 +274,13 @@ impl AvailabilityCheck {
         };
         let red = red
             .into_iter()
-            .map(|it| reason(HealthColor::Red, "content-unavailable", it));
+            .map(|message| reason(HealthColor::Red, "content-unavailable", message));
         let yellow = yellow
             .into_iter()
-            .map(|it| reason(HealthColor::Yellow, "copy-missing", it));
+            .map(|message| reason(HealthColor::Yellow, "copy-missing", message));
         let failures = failures
             .into_iter()
-            .map(|it| reason(HealthColor::Red, "state-unreadable", it));
+            .map(|message| reason(HealthColor::Red, "state-unreadable", message));
         Ok(failures.chain(red).chain(yellow).collect())
     }
 }

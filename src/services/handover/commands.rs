@@ -83,7 +83,10 @@ impl HandoverService {
         table.add(self, |this, CutOffCommand { node }| async move {
             let peers = this.members.require_peers()?;
             let cut_off = peers.list_cut_off_without(this.find_subject(node)?);
-            Ok(cut_off.iter().map(|it| this.members.name_of(*it)).collect())
+            Ok(cut_off
+                .iter()
+                .map(|member| this.members.name_of(*member))
+                .collect())
         });
         table.add(self, |this, AwaitDrainCommand { node }| async move {
             let subject = this.find_subject(Some(node))?;

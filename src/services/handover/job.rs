@@ -113,7 +113,7 @@ impl ContentGiver {
         let mut linked = Vec::new();
         loop {
             let before = std::mem::replace(&mut linked, self.members.connected());
-            if before.iter().any(|it| !linked.contains(it)) {
+            if before.iter().any(|member| !linked.contains(member)) {
                 wait.note_lost_link();
             }
             if subject != self.members.id() && self.members.predates_inventory(subject) {
@@ -128,7 +128,9 @@ impl ContentGiver {
                 return Err("the drain was cancelled, or the node is no longer a member".to_owned());
             }
             let now_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
-            let passes = status.as_ref().map(|it| (it.passes_begun, it.finished));
+            let passes = status
+                .as_ref()
+                .map(|status| (status.passes_begun, status.finished));
             match (wait.observe(passes, now_ms), status) {
                 (WaitVerdict::Done, _) => return Ok(()),
                 (WaitVerdict::Wait, _) => sleep(POLL_INTERVAL).await,

@@ -64,9 +64,9 @@ impl LastCopyGuard {
     /// Searches if a member has gone since the last complete search. Returns whether nothing is left to do.
     async fn search_after_departures(self: &Arc<Self>) -> CommandResult<bool> {
         let members = self.members.require_peers()?.members().into_iter();
-        let departed =
-            members.filter(|it| matches!(it.state, MemberState::Left | MemberState::Forgotten));
-        let departed: BTreeSet<String> = departed.map(|it| it.node.to_string()).collect();
+        let departed = members
+            .filter(|member| matches!(member.state, MemberState::Left | MemberState::Forgotten));
+        let departed: BTreeSet<String> = departed.map(|member| member.node.to_string()).collect();
         // An unreadable file only costs a search.
         let load = |this: &Arc<Self>| {
             Ok(std::fs::read_to_string(this.departures_file()).unwrap_or_default())
@@ -119,7 +119,7 @@ impl LastCopyGuard {
             .others()
             .into_iter()
             .filter(|other| other.connected);
-        let members: Vec<_> = members.map(|it| it.node).collect();
+        let members: Vec<_> = members.map(|member| member.node).collect();
         let names: Vec<_> = cached.iter().map(ContentName::of).collect();
         let answers = self
             .holdings

@@ -123,7 +123,7 @@ impl LeaveService {
                     this.volumes
                         .all()
                         .iter()
-                        .for_each(|it| it.set_sealed(false));
+                        .for_each(|volume| volume.set_sealed(false));
                     this.members.set_leaving(false);
                 }
             }
@@ -150,7 +150,7 @@ impl LeaveService {
             self.ordering
                 .step_down(IdleLeases::Release)
                 .await
-                .map_err(|it| it.hint(format!("try again when they do; {FORCE_HINT}")))?;
+                .map_err(|error| error.hint(format!("try again when they do; {FORCE_HINT}")))?;
             self.hand_over(HandoverGoal::NothingLeft).await?;
             self.require_successor()?;
             self.hand_over_settings().await?;
@@ -192,19 +192,19 @@ impl LeaveService {
                 .settings
                 .current()
                 .entries("")
-                .any(|it| it.author == self.members.id())
+                .any(|entry| entry.author == self.members.id())
         {
             let unconfirmed = self.settings.spread().await?;
             let mut writers = self.members.others();
-            writers.retain(|it| !it.read_only);
+            writers.retain(|writer| !writer.read_only);
             if writers
                 .iter()
-                .any(|it| unconfirmed.iter().all(|other| other.node != it.node))
+                .any(|writer| unconfirmed.iter().all(|other| other.node != writer.node))
             {
                 break;
             }
             if began.elapsed() > SETTINGS_TIMEOUT {
-                let names: Vec<_> = writers.into_iter().map(|it| it.name).collect();
+                let names: Vec<_> = writers.into_iter().map(|writer| writer.name).collect();
                 let what = format!(
                     "no other member confirms this node's changes to tokens and other settings: no answer from {}",
                     names.join(", ")

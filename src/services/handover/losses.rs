@@ -41,7 +41,7 @@ pub(crate) struct LossFinder {
 
 /// Names what never leaves a node. Blocking.
 fn describe_local_paths(volume: &Volume) -> Option<String> {
-    let local = volume.local_entries().map_or(0, |it| it.len());
+    let local = volume.local_entries().map_or(0, |entries| entries.len());
     let count = local
         + volume.kept_aside().map_or(0, |(_, count)| count)
         + cellfs_volume::ordered::set_aside::list(volume.dir()).len();
@@ -78,9 +78,9 @@ impl LossFinder {
             }
         };
         let mut away = self.members.others();
-        away.retain(|it| !it.connected && it.node != subject);
+        away.retain(|member| !member.connected && member.node != subject);
         if !away.is_empty() && !report.lost.is_empty() {
-            let names: Vec<_> = away.into_iter().map(|it| it.name).collect();
+            let names: Vec<_> = away.into_iter().map(|member| member.name).collect();
             report.doubts.push(format!(
                 "these unreachable members may have copies: {}",
                 names.join(", ")
@@ -100,7 +100,7 @@ impl LossFinder {
         let gossip = self
             .members
             .peers()
-            .and_then(|it| it.states().remove(&subject));
+            .and_then(|peers| peers.states().remove(&subject));
         for (key, text) in gossip.unwrap_or_default() {
             let heads = key
                 .starts_with(GOSSIP_KEY)
@@ -130,7 +130,7 @@ impl LossFinder {
                 .roles
                 .hosts_of(&name)
                 .iter()
-                .filter(|it| it.node != subject)
+                .filter(|host| host.node != subject)
             {
                 if found.is_none() && host.connected {
                     let query = LossesRequest(subject, Some(name.clone()));

@@ -29,8 +29,11 @@ fn a_handover_relies_only_on_enough_members_that_stay() {
             })
             .collect();
         let of = |id: &NodeId| candidates[usize::from(id.0[0])];
-        let keeps = |it: &HandoverCandidate| !it.is_going && it.holding == Some(Retained);
-        let takes = |it: &HandoverCandidate| !it.is_going && it.may_take && it.holding.is_some();
+        let keeps =
+            |member: &HandoverCandidate| !member.is_going && member.holding == Some(Retained);
+        let takes = |member: &HandoverCandidate| {
+            !member.is_going && member.may_take && member.holding.is_some()
+        };
         let keepers = candidates
             .iter()
             .filter(|candidate| keeps(candidate))
@@ -115,7 +118,10 @@ fn content_is_searched_again_when_its_keeper_disconnects() {
     }
     assert_eq!(search.begin(0..10_000, &[a, b]).len(), 256);
     assert_eq!(search.begin(0..10_000, &[a])[0], 7_777);
-    assert_eq!(search.results().filter(|it| it.1.is_none()).count(), 1);
+    assert_eq!(
+        search.results().filter(|result| result.1.is_none()).count(),
+        1
+    );
 }
 
 #[test]

@@ -52,26 +52,26 @@ pub enum HandoverStep {
 pub fn next_step(candidates: &[HandoverCandidate], needed: usize) -> HandoverStep {
     let staying = candidates.iter().filter(|candidate| !candidate.is_going);
     let (holders, mut takers): (Vec<&HandoverCandidate>, Vec<_>) =
-        staying.partition(|it| it.holding == Some(CopyHolding::Retained));
+        staying.partition(|member| member.holding == Some(CopyHolding::Retained));
     let Some(lacking @ 1..) = needed.checked_sub(holders.len()) else {
         return HandoverStep::Promise(holders.iter().map(|holder| holder.node).collect());
     };
-    takers.retain(|it| it.may_take);
+    takers.retain(|taker| taker.may_take);
     // A cached copy needs no transfer, and a member that cannot be asked comes last. Without
     // the base, a member would fetch and store the whole version instead of the difference.
-    takers.sort_by_key(|it| std::cmp::Reverse((it.holding, it.has_base)));
+    takers.sort_by_key(|taker| std::cmp::Reverse((taker.holding, taker.has_base)));
     let Some(chosen) = takers.get(..lacking) else {
         // A member that is away may have a copy, whatever its rules say.
         let away = candidates
             .iter()
             .find(|candidate| candidate.holding.is_none() && !candidate.is_going);
-        return HandoverStep::Blocked(away.map_or(HandoverObstacle::NoTaker, |it| {
-            HandoverObstacle::TakerAway(it.node)
+        return HandoverStep::Blocked(away.map_or(HandoverObstacle::NoTaker, |taker| {
+            HandoverObstacle::TakerAway(taker.node)
         }));
     };
-    match chosen.iter().find(|it| it.holding.is_none()) {
+    match chosen.iter().find(|taker| taker.holding.is_none()) {
         Some(away) => HandoverStep::Blocked(HandoverObstacle::TakerAway(away.node)),
-        None => HandoverStep::Offer(chosen.iter().map(|it| it.node).collect()),
+        None => HandoverStep::Offer(chosen.iter().map(|taker| taker.node).collect()),
     }
 }
 
@@ -166,7 +166,9 @@ impl HandoverWait {
             None => Some(PassEnd::Delayed),
             Some((begun, finished)) => {
                 // After a restart, the node counts from the beginning.
-                let earlier = self.earlier_passes.map_or(begun, |it| it.min(begun));
+                let earlier = self
+                    .earlier_passes
+                    .map_or(begun, |earlier| earlier.min(begun));
                 self.earlier_passes = Some(earlier);
                 finished
                     .filter(|(number, _)| *number > earlier)

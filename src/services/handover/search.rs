@@ -41,7 +41,7 @@ impl ContentSafety {
             .chain([Some(own)]);
         if keepers.len() >= wanted {
             Self::Kept(keepers)
-        } else if holdings.all(|it| it == Some(CopyHolding::Incomplete)) {
+        } else if holdings.all(|holding| holding == Some(CopyHolding::Incomplete)) {
             Self::Unavailable
         } else {
             Self::Scarce
@@ -70,7 +70,7 @@ impl<K: Ord + Clone> CopySearch<K> {
     pub fn begin(&mut self, lacking: impl IntoIterator<Item = K>, connected: &[NodeId]) -> Vec<K> {
         let mut before = std::mem::take(&mut self.results);
         let is_valid = |(_, safety): &(u64, ContentSafety)| match safety {
-            ContentSafety::Kept(keepers) => keepers.iter().all(|it| connected.contains(it)),
+            ContentSafety::Kept(keepers) => keepers.iter().all(|keeper| connected.contains(keeper)),
             ContentSafety::Unavailable | ContentSafety::Scarce => true,
         };
         for key in lacking {
@@ -80,7 +80,7 @@ impl<K: Ord + Clone> CopySearch<K> {
         self.round += 1;
         let urgency = |result: &Option<(u64, ContentSafety)>| {
             let result = result.as_ref();
-            result.map(|(round, it)| (matches!(it, ContentSafety::Kept(_)), *round))
+            result.map(|(round, safety)| (matches!(safety, ContentSafety::Kept(_)), *round))
         };
         let mut due: Vec<_> = self
             .results

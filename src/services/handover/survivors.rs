@@ -69,7 +69,10 @@ impl SurvivorFinder {
             .surveyor
             .survey(volume, setting, &self.members.connected())?;
         visit_objects(&self.inventory, volume, &mut |item| {
-            let kind = survey.contents.get(&item.sha256).map(|it| it.kind);
+            let kind = survey
+                .contents
+                .get(&item.sha256)
+                .map(|content| content.kind);
             items.extend((kind != Some(ContentKind::File)).then_some(item));
         })?;
         for (sha256, content) in survey.contents {
@@ -105,7 +108,7 @@ impl SurvivorFinder {
     pub(crate) fn describe_local_history(&self, volume: &Volume) -> Option<String> {
         let local = volume.remover().local_history();
         let rule = self.inventory.stored_history_rule(volume.name());
-        let horizon_ms = rule.map(|it| it.policy.horizon_ms(clock::now_ms()));
+        let horizon_ms = rule.map(|rule| rule.policy.horizon_ms(clock::now_ms()));
         let cut = volume
             .removals()
             .ok()

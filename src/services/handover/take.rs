@@ -74,7 +74,7 @@ impl ContentTaker {
         let find = || async {
             self.volumes
                 .get(&name)
-                .filter(|it| it.view().contains(&heads))
+                .filter(|volume| volume.view().contains(&heads))
         };
         while has_catalog && Instant::now() < end {
             let Some(volume) = self.volumes.check_or_wait(find()).await else {
@@ -104,7 +104,7 @@ impl ContentTaker {
             .replication
             .fetches()
             .get(&name)
-            .map(|it| it.progress().bytes_done);
+            .map(|fetch| fetch.progress().bytes_done);
         Ok(CommitHolding::Fetching(received.unwrap_or(0)))
     }
 
@@ -121,9 +121,9 @@ impl ContentTaker {
         let name = offer.content;
         let known = self
             .holdings
-            .blocking_with(&volume, move |it, v| Ok(it.find_head(v, &name)));
+            .blocking_with(&volume, move |this, v| Ok(this.find_head(v, &name)));
         let object = self.objects.catalog.entry(volume.name(), &name.sha256)?;
-        let is_object = object.is_some_and(|it| it.fate != ObjectFate::Deleted);
+        let is_object = object.is_some_and(|object| object.fate != ObjectFate::Deleted);
         if known.await?.is_none() {
             if !is_object && !self.members.may_write(peer) {
                 return Err(CommandError::failed(
@@ -135,14 +135,14 @@ impl ContentTaker {
                 .await?;
         }
 
-        let head = self.blocking_with(&volume, move |it, v| {
-            it.start_download(v, &offer, is_object)
+        let head = self.blocking_with(&volume, move |this, v| {
+            this.start_download(v, &offer, is_object)
         });
         let head = head.await?;
         let end = Instant::now() + LONG_POLL;
         let check = || async {
-            let kept = self.blocking_with(&volume, move |this, it| {
-                Ok(this.placement.retain_if_complete(it, head)?)
+            let kept = self.blocking_with(&volume, move |this, volume| {
+                Ok(this.placement.retain_if_complete(volume, head)?)
             });
             let kept = kept.await;
             (kept != Ok(false) || Instant::now() >= end).then_some(kept)
@@ -176,9 +176,12 @@ impl ContentTaker {
             }
             let is_complete = own_holding(volume, &head) != CopyHolding::Incomplete;
             let mut running = self.transfers.status().downloads.into_iter();
-            if !is_complete && !running.any(|it| it.head == head) {
+            if !is_complete && !running.any(|download| download.head == head) {
                 let missing = volume.large_files().missing_chunks(&head, usize::MAX)?;
-                let bytes: u64 = missing.iter().map(|it| u64::from(it.chunk.len)).sum();
+                let bytes: u64 = missing
+                    .iter()
+                    .map(|missing| u64::from(missing.chunk.len))
+                    .sum();
                 let room = self.placement.measure_room()?;
                 if bytes > room.free.saturating_sub(room.reserve) {
                     return Ok(false);
@@ -186,7 +189,7 @@ impl ContentTaker {
             }
             let index = self.volumes.large_file_index(volume);
             index
-                .and_then(|it| it.insert_heads([head].into_iter()))
+                .and_then(|index| index.insert_heads([head].into_iter()))
                 .map_err(std::io::Error::other)?;
             if offer.is_upload {
                 let _eviction_guard = volume.large_files().block_eviction();
@@ -202,7 +205,7 @@ impl ContentTaker {
                 let base = offer
                     .base
                     .map(Oid::from)
-                    .filter(|it| volume.large_files().is_retained(it));
+                    .filter(|base| volume.large_files().is_retained(base));
                 self.transfers
                     .keep_for(purpose, volume.name(), vec![(head, base)]);
             }

@@ -76,8 +76,8 @@ impl HealthService {
     pub fn current_status(&self) -> NodeStatus {
         let peers = self.members.peers();
         let lags = self.replication.peer_lags();
-        let all = peers.map(|it| it.members()).unwrap_or_default();
-        let states = peers.map(|it| it.states()).unwrap_or_default();
+        let all = peers.map(|peers| peers.members()).unwrap_or_default();
+        let states = peers.map(|peers| peers.states()).unwrap_or_default();
         let free_bytes = self.events.report_disk_space().map(|disk| disk.free_bytes);
         let mut warnings = self.warnings();
         warnings.extend(self.members.refusal_warnings());
@@ -86,7 +86,11 @@ impl HealthService {
         warnings.extend(self.describe_drain());
         warnings.extend(self.ordering.list_troubles());
         let content_disk = ContentDisk(&self.options.state).status();
-        warnings.extend(content_disk.as_ref().and_then(|it| it.describe_absence()));
+        warnings.extend(
+            content_disk
+                .as_ref()
+                .and_then(|disk| disk.describe_absence()),
+        );
         warnings.extend(self.checkout.list_failures());
         warnings.extend(self.members.describe_replaced_secret());
         warnings.extend(cellfs_base::git_program::describe_absence());
@@ -96,7 +100,7 @@ impl HealthService {
                 .map(|(_, problem)| problem),
         );
         warnings.extend(peers.iter().flat_map(|peer| peer.describe_reach_failures()));
-        let is_paused = peers.is_some_and(|it| it.is_paused());
+        let is_paused = peers.is_some_and(|peers| peers.is_paused());
         warnings.extend(is_paused.then(|| PAUSE_WARNING.to_owned()));
         let mut volumes = Vec::new();
         for volume in self.volumes.all() {
@@ -110,9 +114,11 @@ impl HealthService {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             name: self.options.name.clone(),
             listen: self.options.listen.to_string(),
-            ssh_listen: self.options.ssh.listen.map(|it| it.to_string()),
+            ssh_listen: self.options.ssh.listen.map(|addr| addr.to_string()),
             checkout: self.options.checkout.clone(),
-            cell: peers.map(|it| it.cell().to_string()).unwrap_or_default(),
+            cell: peers
+                .map(|peers| peers.cell().to_string())
+                .unwrap_or_default(),
             state: self.options.state.clone(),
             free_bytes,
             mirrors: self.mirrors.mirror_statuses(),
@@ -141,7 +147,7 @@ impl HealthService {
         warnings.extend(
             limits
                 .as_ref()
-                .and_then(|it| it.describe_excess(&self.volumes.name_of(v.name()))),
+                .and_then(|limits| limits.describe_excess(&self.volumes.name_of(v.name()))),
         );
         let behind = self.replication.behind(v.name()) as u64;
         VolumeStatus {

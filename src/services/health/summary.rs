@@ -61,21 +61,24 @@ fn describe_work(status: &NodeStatus, traffic: &TrafficReport) -> Option<String>
         return Some("Paused: changes stay on this node".to_owned());
     }
 
-    let lacking = || traffic.sending.iter().filter(|it| !it.silent);
+    let lacking = || traffic.sending.iter().filter(|member| !member.silent);
     if lacking().next().is_some() {
-        let names = format_names(lacking().map(|it| &it.name));
+        let names = format_names(lacking().map(|member| &member.name));
         let BacklogWording { amount, end } =
-            describe_backlogs(&lacking().map(|it| &it.backlog).collect::<Vec<_>>());
+            describe_backlogs(&lacking().map(|member| &member.backlog).collect::<Vec<_>>());
         return Some(format!("Sending {amount} to {names}{end}"));
     }
     if let Some(backlog) = &traffic.receiving {
         let BacklogWording { amount, end } = describe_backlogs(&[backlog]);
-        let stuck = status.transfer.as_ref().and_then(|it| it.stuck.first());
+        let stuck = status
+            .transfer
+            .as_ref()
+            .and_then(|transfer| transfer.stuck.first());
         return Some(match stuck.filter(|_| backlog.rate == 0) {
             // The text begins with the ids of the volume and the file.
             Some(why) => format!(
                 "Waiting for {amount}: {}",
-                why.split_once(": ").map_or(&**why, |it| it.1)
+                why.split_once(": ").map_or(&**why, |parts| parts.1)
             ),
             None => format!("Receiving {amount}{end}"),
         });
@@ -98,19 +101,21 @@ struct BacklogWording {
 fn describe_backlogs(all: &[&Backlog]) -> BacklogWording {
     let bytes = all
         .iter()
-        .fold(0, |sum, it| it.bytes_left.saturating_add(sum));
+        .fold(0, |sum, backlog| backlog.bytes_left.saturating_add(sum));
     let is_partial = all
         .iter()
-        .any(|it| it.more_may_follow || it.files_waiting > 0);
+        .any(|backlog| backlog.more_may_follow || backlog.files_waiting > 0);
     let amount = match (bytes, is_partial) {
         (0, _) => "the latest changes".to_owned(),
         (_, true) => format!("at least {}", format_bytes(bytes)),
         (_, false) => format_bytes(bytes),
     };
-    let seconds = |it: &&Backlog| Some(it.bytes_left.checked_div(it.rate)?.max(1));
+    let seconds = |backlog: &&Backlog| Some(backlog.bytes_left.checked_div(backlog.rate)?.max(1));
     let seconds: Option<Vec<u64>> = all.iter().map(seconds).collect();
-    let end = match seconds.and_then(|it| it.into_iter().max()) {
-        _ if all.iter().any(|it| it.stall.is_some()) => ", but the transfer has stalled".to_owned(),
+    let end = match seconds.and_then(|times| times.into_iter().max()) {
+        _ if all.iter().any(|backlog| backlog.stall.is_some()) => {
+            ", but the transfer has stalled".to_owned()
+        }
         Some(seconds) if bytes > 0 => {
             let bound = if is_partial { "at least" } else { "about" };
             format!(", {bound} {} left", format_seconds(seconds))
@@ -129,7 +134,7 @@ struct StatusHeadline {
 
 /// Describes a node without transfers.
 fn describe_rest(status: &NodeStatus, traffic: &TrafficReport, now: u64) -> StatusHeadline {
-    let is_member = |it: &&PeerStatus| !matches!(it.state.as_str(), "left" | "forgotten");
+    let is_member = |peer: &&PeerStatus| !matches!(peer.state.as_str(), "left" | "forgotten");
     let members: Vec<_> = status.peers.iter().filter(is_member).collect();
     if members.is_empty() {
         return StatusHeadline {
@@ -139,7 +144,10 @@ fn describe_rest(status: &NodeStatus, traffic: &TrafficReport, now: u64) -> Stat
     }
 
     let is_current = |peer: &&PeerStatus| {
-        let is_silent = traffic.sending.iter().any(|it| it.name == peer.name);
+        let is_silent = traffic
+            .sending
+            .iter()
+            .any(|lacking| lacking.name == peer.name);
         peer.path.is_some() && peer.lag == Some(0) && !is_silent
     };
     let (current, others): (Vec<&PeerStatus>, Vec<_>) =
@@ -147,23 +155,28 @@ fn describe_rest(status: &NodeStatus, traffic: &TrafficReport, now: u64) -> Stat
     let (unsure, away): (Vec<&PeerStatus>, Vec<_>) =
         others.iter().partition(|other| other.path.is_some());
     let mut clauses = vec![match current.len() {
-        0 if members.iter().all(|it| it.lag > Some(0)) => {
+        0 if members.iter().all(|peer| peer.lag > Some(0)) => {
             "The latest changes are only on this node".to_owned()
         }
         0 => "No other node is known to be up to date".to_owned(),
         count => format!("Up to date on {} of {} nodes", count + 1, members.len() + 1),
     }];
     if !unsure.is_empty() {
-        let names = format_names(unsure.iter().map(|it| &it.name));
+        let names = format_names(unsure.iter().map(|peer| &peer.name));
         clauses.push(format!("waiting for word from {names}"));
     }
     clauses.extend(match away.as_slice() {
         [] => None,
-        [peer] => Some(match peer.last_seen.map(|it| now.saturating_sub(it)) {
-            Some(ago) => format!("{} was last seen {} ago", peer.name, format_seconds(ago)),
-            None => format!("{} is not connected", peer.name),
-        }),
-        many => Some(format_names(many.iter().map(|it| &it.name)) + " are not connected"),
+        [peer] => Some(
+            match peer
+                .last_seen
+                .map(|last_seen| now.saturating_sub(last_seen))
+            {
+                Some(ago) => format!("{} was last seen {} ago", peer.name, format_seconds(ago)),
+                None => format!("{} is not connected", peer.name),
+            },
+        ),
+        many => Some(format_names(many.iter().map(|peer| &peer.name)) + " are not connected"),
     });
     StatusHeadline {
         sentence: clauses.join("; "),

@@ -12,7 +12,7 @@ use crate::test_kit::TestServices;
 async fn judge(services: &TestServices) -> (u8, Vec<String>) {
     let mut reasons = services.health.health().await.unwrap().reasons;
     reasons.retain(|reason| reason.code != "disk-low");
-    let color = reasons.first().map_or(0, |it| it.status as u8);
+    let color = reasons.first().map_or(0, |reason| reason.status as u8);
     (
         color,
         reasons.into_iter().map(|reason| reason.code).collect(),
@@ -55,7 +55,10 @@ async fn a_panic_of_a_job_turns_the_health_red_until_the_job_works_again() {
         r#"cellfs_job_state{name="fragile",state="idle"} 1"#,
         r#"cellfs_job_state{name="fragile",state="restarting"} 0"#,
     ] {
-        assert!(page.lines().any(|it| it == line), "{line} is not in {page}");
+        assert!(
+            page.lines().any(|shown| shown == line),
+            "{line} is not in {page}"
+        );
     }
 }
 

@@ -26,7 +26,11 @@ pub(crate) async fn member_backlogs(
         .await?;
     let connected = &service.members.connected();
     let ask = |peer: PeerStatus| async move {
-        let id = peer.node.parse().ok().filter(|it| connected.contains(it))?;
+        let id = peer
+            .node
+            .parse()
+            .ok()
+            .filter(|node| connected.contains(node))?;
         let answer = service.members.call(id, &BacklogRequest).await;
         let silent = matches!(answer, Err(RequestError::Silent));
         // The member may not know of the latest commit yet, or run an earlier release.

@@ -51,8 +51,8 @@ fn refuse_database_with_journal(
             let path = VolumePath::from_names(&names).join(&name);
             let sidecar = snapshot
                 .find(&path)?
-                .filter(|it| !it.name.as_bytes().ends_with(databases::SHARED_MEMORY));
-            if sidecar.is_some_and(|it| snapshot.size(&it).is_ok_and(|size| size > 0)) {
+                .filter(|entry| !entry.name.as_bytes().ends_with(databases::SHARED_MEMORY));
+            if sidecar.is_some_and(|sidecar| snapshot.size(&sidecar).is_ok_and(|size| size > 0)) {
                 let what = format!("{path} holds a part of the database {}", version.path);
                 return Err(CommandError::failed(what).hint(
                     "close the database, run `sqlite3 FILE 'pragma integrity_check'` on each version, and mv the one to keep",
@@ -151,7 +151,10 @@ impl HistoryService {
             let now = history_tip(view);
             let current = history.current_snapshot(&now);
             for (version, tag) in &what.seen {
-                if current.find(version)?.is_none_or(|it| it.tag() != *tag) {
+                if current
+                    .find(version)?
+                    .is_none_or(|entry| entry.tag() != *tag)
+                {
                     return Err(
                         CommandError::failed(format!("{version} has just been changed"))
                             .hint("nothing was done. Look at the conflict again"),

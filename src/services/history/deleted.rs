@@ -68,7 +68,7 @@ impl HistoryService {
             .files
             .iter()
             .filter(|file| file.content.0 == FileKind::Large);
-        let unavailable = self.find_unavailable(&volume, large.map(|it| it.content.1));
+        let unavailable = self.find_unavailable(&volume, large.map(|large| large.content.1));
         let names = self.members.names();
         let describe = |file: FileDeletion| {
             let refusal = volume.check_readable(file.content.0, file.content.1).err();
@@ -118,7 +118,7 @@ impl HistoryService {
                 && volume
                     .large_files()
                     .missing_chunks(head, 1)
-                    .is_ok_and(|it| !it.is_empty())
+                    .is_ok_and(|missing| !missing.is_empty())
         };
         let name = |head| {
             let sha256 = volume.large_files().manifest_head(&head).ok()?.sha256;

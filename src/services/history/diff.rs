@@ -104,7 +104,9 @@ impl HistoryService {
         let b = history.snapshot_at(&now, &what.b)?;
         let path = &what.of.path;
         let current = history.current_snapshot(&now).find(path)?;
-        let renamed = current.filter(|it| it.dir.is_none()).and_then(|it| it.id);
+        let renamed = current
+            .filter(|entry| entry.dir.is_none())
+            .and_then(|entry| entry.id);
         let find = |past: &VolumeSnapshot| match (past.find(path)?, renamed) {
             (None, Some(id)) => past.find_file(id),
             (found, _) => Ok(found),

@@ -152,7 +152,7 @@ impl RestorableContent {
             .changes
             .iter()
             .filter(|change| change.kind() == Some(FileKind::Large));
-        Ok(large.filter_map(|it| it.blob()).collect())
+        Ok(large.filter_map(|change| change.blob()).collect())
     }
 
     fn source<'a>(
@@ -181,7 +181,7 @@ impl RestorableContent {
         let mut stack = Vec::from_iter(
             start
                 .filter(|_| !keys.is_empty())
-                .map(|it| (top.clone(), it)),
+                .map(|entry| (top.clone(), entry)),
         );
         let mut skipped = Vec::new();
         while let Some((path, entry)) = stack.pop() {
@@ -192,7 +192,7 @@ impl RestorableContent {
                 .filter(|_| !keys.contains(&key_of(&entry)))
             {
                 let below = self.past.list(dir)?.into_iter().rev();
-                stack.extend(below.map(|it| (path.join(&it.name), it)));
+                stack.extend(below.map(|entry| (path.join(&entry.name), entry)));
             } else if keys.contains(&key_of(&entry)) {
                 let reason = self
                     .find_obstacle(&entry)
@@ -241,7 +241,9 @@ fn verify_large(
             .ask_members(volume, &lacking, HoldingCheck::Verify, &members);
         let mut answers = Handle::current().block_on(asking).into_iter();
         lacking.retain(|name| {
-            let is_held = answers.next().is_some_and(|it| holdings::is_held(&it));
+            let is_held = answers
+                .next()
+                .is_some_and(|answer| holdings::is_held(&answer));
             verdicts.extend(name.head().filter(|_| is_held).map(|head| (head, None)));
             !is_held
         });
@@ -264,11 +266,11 @@ fn refuse_filtered_tree(
     let commit = past
         .plain_commit()
         .map(|id| git_commit::read(&**volume.repo(), &id));
-    let is_filtered = commit.is_some_and(|it| it.is_ok_and(|it| it.is_by_node()));
+    let is_filtered = commit.is_some_and(|read| read.is_ok_and(|commit| commit.is_by_node()));
     if is_filtered
         && past
             .find(&request.of.path)?
-            .is_some_and(|it| it.dir.is_some())
+            .is_some_and(|entry| entry.dir.is_some())
     {
         let what = format!("{} shows the folder only as clones see it", request.at);
         return Err(CommandError::failed(what).hint("use a time, or an id from: cellfs log FILE"));
@@ -289,7 +291,7 @@ impl HistoryService {
         volume.flush_path(&path)?;
         // A git commit says nothing about the files that clones do not see, so those stay.
         let past = if past.plain_commit().is_some()
-            && past.find(&path)?.is_some_and(|it| it.dir.is_some())
+            && past.find(&path)?.is_some_and(|entry| entry.dir.is_some())
         {
             (past.map_tree(|stage, tree| volume.export().tree_as_in_folder(stage, tree)))?
         } else {
@@ -297,7 +299,7 @@ impl HistoryService {
         };
         let mut hidden = HashSet::new();
         let local_entries = volume.local_entries()?;
-        for local in local_entries.into_iter().filter_map(|it| it.path) {
+        for local in local_entries.into_iter().filter_map(|entry| entry.path) {
             if path.starts_with(&local) {
                 return Err(refusal(&path, &spec, SkipReason::Local));
             }
@@ -344,8 +346,8 @@ impl HistoryService {
             }
             let count = skipped.len();
             let mut bytes = 0;
-            skipped.retain(|it| {
-                bytes += it.path.as_bytes().len() + 32;
+            skipped.retain(|entry| {
+                bytes += entry.path.as_bytes().len() + 32;
                 bytes <= REPORTED_BYTES_MAX
             });
             let shown = if path.is_root() {
@@ -369,7 +371,7 @@ impl HistoryService {
         });
         let (report, commit) = made??;
         Ok(ChangeReport {
-            commit: commit.map(|it| it.to_string()),
+            commit: commit.map(|commit| commit.to_string()),
             ..report
         })
     }

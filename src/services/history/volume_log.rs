@@ -40,14 +40,14 @@ pub(crate) fn complete(
 
     let listed: HashSet<_> = entries.iter().map(|entry| entry.id.clone()).collect();
     let local = history.local_log(&now, path, limit.saturating_sub(entries.len()))?;
-    let local = local.into_iter().map(|it| LogEntry {
-        id: it.id.to_string(),
-        time: it.time,
-        author: it.author,
-        summary: it.subject,
+    let local = local.into_iter().map(|commit| LogEntry {
+        id: commit.id.to_string(),
+        time: commit.time,
+        author: commit.author,
+        summary: commit.subject,
         ..LogEntry::default()
     });
-    entries.extend(local.filter(|it| !listed.contains(&it.id)));
+    entries.extend(local.filter(|commit| !listed.contains(&commit.id)));
     entries.extend(history.complete_from(&now)?.map(cut_entry));
     for commit in history.kept_snapshots(&now)? {
         entries.push(LogEntry {
@@ -137,7 +137,8 @@ impl HistoryService {
         match self.blocking(move |this| this.file_log(&of)).await? {
             Some(entries) => Ok(entries),
             None => {
-                self.blocking_with(&v, |_, it| Ok(it.flush_held()?)).await?;
+                self.blocking_with(&v, |_, volume| Ok(volume.flush_held()?))
+                    .await?;
                 let mut entries = log(&v, what.path.clone(), what.limit).await?;
                 let limit = usize::try_from(what.limit).unwrap_or(usize::MAX);
                 let extend = move |this: &Arc<Self>| {
@@ -173,8 +174,10 @@ impl HistoryService {
             self.surveyor.refresh_expired(&v)?;
         }
 
-        let is_cut =
-            events.len() < limit && events.last().is_none_or(|it| !it.what.contains(&"created"));
+        let is_cut = events.len() < limit
+            && events
+                .last()
+                .is_none_or(|event| !event.what.contains(&"created"));
         let names = self.members.names();
         let entry = |e: cellfs_model::history::file::FileHistoryEvent| {
             let refusal = e

@@ -56,7 +56,10 @@ fn parse_host(text: &str) -> Option<(&str, Option<u16>)> {
         Some((host, port)) if is_word(port, "") => (host, Some(port.parse().ok()?)),
         _ => (text, None),
     };
-    match host.strip_prefix('[').and_then(|it| it.strip_suffix(']')) {
+    match host
+        .strip_prefix('[')
+        .and_then(|rest| rest.strip_suffix(']'))
+    {
         Some(address) => address
             .parse::<std::net::Ipv6Addr>()
             .ok()

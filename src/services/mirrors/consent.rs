@@ -41,7 +41,7 @@ pub(crate) async fn allows_cut(
     });
     plan.await.is_ok_and(|plan| {
         let mut allowed = plan.cut.points.iter();
-        plan.held_by.is_empty() || allowed.any(|it| point_ms <= it.stamp.hlc.wall_ms())
+        plan.held_by.is_empty() || allowed.any(|allowed| point_ms <= allowed.stamp.hlc.wall_ms())
     })
 }
 

@@ -44,5 +44,7 @@ pub fn merge_files(driver: &str, [ours, base, theirs]: &[PathBuf; 3]) -> io::Res
         ATTRIBUTES_DRIVER => merge_attribute_files(&a, &base, &b),
         name => MergeDriver::from_name(name).merge(&a, &base, &b),
     };
-    merged.map_or(Ok(false), |it| std::fs::write(ours, it).map(|()| true))
+    merged.map_or(Ok(false), |merged| {
+        std::fs::write(ours, merged).map(|()| true)
+    })
 }

@@ -106,7 +106,7 @@ impl<'a> ForcedPushGuard<'a> {
         };
         Ok(self
             .service
-            .blocking_with(volume, move |_, it| Ok(find(it)?))
+            .blocking_with(volume, move |_, volume| Ok(find(volume)?))
             .await?)
     }
 
@@ -140,13 +140,13 @@ impl<'a> ForcedPushGuard<'a> {
         };
         let found = self
             .service
-            .blocking_with(volume, move |_, it| Ok(inspect(it)?));
+            .blocking_with(volume, move |_, volume| Ok(inspect(volume)?));
         let (rewrite, seen, sent) = found.await?;
         self.tracker
-            .update(|it| {
-                it.seen = seen;
-                it.sent = sent;
-                it.incoming = None;
+            .update(|state| {
+                state.seen = seen;
+                state.sent = sent;
+                state.incoming = None;
             })
             .await;
         Ok(rewrite)
@@ -189,7 +189,7 @@ impl<'a> ForcedPushGuard<'a> {
                 replayed => replayed?,
             },
         };
-        self.tracker.update(|it| it.has_followed = true).await;
+        self.tracker.update(|state| state.has_followed = true).await;
         Ok(Some((Some(ours), new)))
     }
 
@@ -218,10 +218,10 @@ impl<'a> ForcedPushGuard<'a> {
     /// Notes that the volume has dealt with the server's commit.
     pub(super) async fn note_pulled(&mut self, tip: Oid) {
         let decided = u64::from(self.decision(tip).is_some());
-        let update = self.tracker.update(|it| {
-            it.seen = Some(tip);
-            it.incoming = None;
-            it.decisions = it.decisions.wrapping_add(decided);
+        let update = self.tracker.update(|state| {
+            state.seen = Some(tip);
+            state.incoming = None;
+            state.decisions = state.decisions.wrapping_add(decided);
         });
         update.await;
     }

@@ -21,7 +21,10 @@ impl<'a> TracedResponse<'a> {
         let received = |line: &'a str| Some(line.split_once("<= Recv header: ")?.1);
         for line in trace.lines().filter_map(received) {
             if line.starts_with("HTTP/") {
-                let status = line.split(' ').nth(1).and_then(|it| it.parse().ok());
+                let status = line
+                    .split(' ')
+                    .nth(1)
+                    .and_then(|status| status.parse().ok());
                 response.status = status.unwrap_or(0);
                 response.headers = Vec::new();
             } else {
@@ -40,7 +43,7 @@ impl<'a> TracedResponse<'a> {
     /// Returns the pause that a refusal asks for (RFC 9110, 10.2.3).
     pub(super) fn retry_after(&self, now: SystemTime) -> Option<Duration> {
         let value = self.header("retry-after").filter(|_| self.status >= 400)?;
-        let pause = if !value.is_empty() && value.bytes().all(|it| it.is_ascii_digit()) {
+        let pause = if !value.is_empty() && value.bytes().all(|byte| byte.is_ascii_digit()) {
             Duration::from_secs(value.parse().unwrap_or(u64::MAX))
         } else {
             // The server's own clock gives the right difference even if this node's clock is off.
@@ -48,7 +51,7 @@ impl<'a> TracedResponse<'a> {
             let sent = self.header("date").and_then(date).unwrap_or(now);
             date(value)?.duration_since(sent).ok()?
         };
-        Some(pause.min(RETRY_AFTER_MAX)).filter(|it| !it.is_zero())
+        Some(pause.min(RETRY_AFTER_MAX)).filter(|pause| !pause.is_zero())
     }
 
     /// Explains a redirect, which git does not follow.
@@ -100,7 +103,7 @@ mod tests {
             let header = format!("retry-after: {value}");
             let trace = trace(&[&status, sent, &header]);
             let pause = TracedResponse::parse(&trace).retry_after(SystemTime::now());
-            assert_eq!(pause.map(|it| it.as_secs()), seconds, "{value}");
+            assert_eq!(pause.map(|pause| pause.as_secs()), seconds, "{value}");
         }
     }
 
@@ -117,7 +120,7 @@ mod tests {
         ] {
             let trace = trace(&["HTTP/1.1 301 Moved", &format!("Location: {location}")]);
             let hint = TracedResponse::parse(&trace).explain_redirect(&address);
-            assert!(hint.is_some_and(|it| it.contains(shown) && !it.contains("secret")));
+            assert!(hint.is_some_and(|hint| hint.contains(shown) && !hint.contains("secret")));
         }
     }
 }

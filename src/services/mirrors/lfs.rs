@@ -156,11 +156,17 @@ impl LargeFileMirror {
 
         let shown = pointers::in_folder(volume).await?;
         gaps.retain(|pointer| shown.contains(pointer));
-        let untried = shown.iter().copied().filter(|it| !gaps.contains(it));
+        let untried = shown
+            .iter()
+            .copied()
+            .filter(|pointer| !gaps.contains(pointer));
         let untried: HashSet<LfsPointer> = untried.collect();
         let refused = self.transfer(volume, LfsDirection::Download, untried);
         gaps.extend(refused.await?);
-        let stored: Vec<_> = shown.into_iter().filter(|it| !gaps.contains(it)).collect();
+        let stored: Vec<_> = shown
+            .into_iter()
+            .filter(|pointer| !gaps.contains(pointer))
+            .collect();
         let has_changed = !stored.is_empty();
         if has_changed {
             let store = MirrorContentStore::open(&self.service, volume).await?;
@@ -209,7 +215,7 @@ impl LargeFileMirror {
                 Ok(planned) => planned,
                 Err(LfsFailure::Gap(gap)) => {
                     // The server refuses git-lfs as a whole.
-                    gaps.extend(rest.iter().map(|it| (*it, gap.clone())));
+                    gaps.extend(rest.iter().map(|pointer| (*pointer, gap.clone())));
                     break;
                 }
                 Err(LfsFailure::Round(error)) => return Err(error),

@@ -27,7 +27,7 @@ pub(super) fn last_success(
 ) -> Option<MirrorReport> {
     let workers = service.mirror_workers(mirror, &service.reachable_members());
     let report = service.mirror_report(*workers.first()?, mirror);
-    report.filter(|it| !it.is_failing)
+    report.filter(|report| !report.is_failing)
 }
 
 /// Stores the commit of a successful round. `None` stands for a server without the branch.
@@ -61,7 +61,7 @@ pub(crate) fn list(service: &MirrorService, volume: &VolumeName) -> Vec<MirrorPo
     let members = service
         .members
         .peers()
-        .map(|it| it.members())
+        .map(|peers| peers.members())
         .unwrap_or_default();
     let has_absent_writer = members
         .iter()
@@ -69,7 +69,7 @@ pub(crate) fn list(service: &MirrorService, volume: &VolumeName) -> Vec<MirrorPo
     let position = |mirror: ConfiguredMirror| {
         let success = last_success(service, &mirror);
         let is_in_step = success.is_some() && !has_absent_writer;
-        let commit = success.map_or_else(|| load(service, &mirror), |it| it.commit);
+        let commit = success.map_or_else(|| load(service, &mirror), |state| state.commit);
         MirrorPosition {
             url: mirror.address.to_string(),
             commit: commit.and_then(|hex| Oid::from_hex(hex.as_bytes()).ok()),
@@ -79,7 +79,7 @@ pub(crate) fn list(service: &MirrorService, volume: &VolumeName) -> Vec<MirrorPo
         }
     };
     let mirrors = service.configured_mirrors().into_iter();
-    let own = mirrors.filter(|it| it.setting.volume == *volume);
+    let own = mirrors.filter(|mirror| mirror.setting.volume == *volume);
     own.map(position).collect()
 }
 

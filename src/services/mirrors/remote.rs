@@ -333,7 +333,7 @@ impl MirrorRemote<'_> {
             let files = std::fs::read_dir(objects.path().join("pack"))?;
             for file in files.collect::<io::Result<Vec<_>>>()? {
                 let path = file.path();
-                if path.extension().is_some_and(|it| it == "idx") {
+                if path.extension().is_some_and(|extension| extension == "idx") {
                     // The index makes a pack visible, so the pack must be durable first.
                     for extension in ["pack", "idx"] {
                         let to = target.join(file.file_name()).with_extension(extension);
@@ -362,7 +362,7 @@ impl MirrorRemote<'_> {
         settings.extend(
             self.address
                 .authorization()
-                .map(|it| ("http.extraHeader", it)),
+                .map(|header| ("http.extraHeader", header)),
         );
         let mut command = git_setup::git();
         command

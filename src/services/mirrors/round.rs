@@ -137,7 +137,7 @@ impl<'a> MirrorRound<'a> {
 
         let commit = listed.refs.get(&branch).copied();
         self.describe_gaps(&volume, &local, &listed, commit).await?;
-        let is_on_server = |it: &PublishedRefs| !has_pulled && it.commit == commit;
+        let is_on_server = |report: &PublishedRefs| !has_pulled && report.commit == commit;
         let pushed = may_push.then_some(local);
         let pushed = pushed.or_else(|| last_pushed.filter(is_on_server));
         self.is_outdated |= pushed.is_none();
@@ -151,7 +151,10 @@ impl<'a> MirrorRound<'a> {
         let seconds = self.retry_after_s.swap(0, Ordering::Relaxed);
         if seconds > 0 {
             let end = clock::now_ms().saturating_add(seconds.saturating_mul(1000));
-            self.guard.tracker.update(|it| it.retry_at_ms = end).await;
+            self.guard
+                .tracker
+                .update(|state| state.retry_at_ms = end)
+                .await;
         }
     }
 
@@ -236,9 +239,9 @@ impl<'a> MirrorRound<'a> {
             listed.refs.insert(branch.to_owned(), ours);
             let tracker = &mut self.guard.tracker;
             tracker
-                .update(|it| {
-                    it.seen = new_commit;
-                    it.sent = new_commit;
+                .update(|state| {
+                    state.seen = new_commit;
+                    state.sent = new_commit;
                 })
                 .await;
         }
@@ -304,7 +307,7 @@ impl<'a> MirrorRound<'a> {
         let theirs = listed.tags();
         let mut gaps = Vec::new();
         if let Some(tip) = commit.filter(|_| !setting.push) {
-            let relation = self.with_volume(volume, move |it| it.relation_to(tip));
+            let relation = self.with_volume(volume, move |volume| volume.relation_to(tip));
             if matches!(relation.await?, UpstreamRelation::Replaced(_)) {
                 gaps.push(format!(
                     "the cell lacks the server's commit {tip}, because a forced push to the cell \
@@ -329,7 +332,8 @@ impl<'a> MirrorRound<'a> {
         }
         gaps.extend(self.large_files.report().await?);
         self.is_incomplete = !gaps.is_empty();
-        let differs = |(name, id): &(&String, &Oid)| theirs.get(*name).is_some_and(|it| it != *id);
+        let differs =
+            |(name, id): &(&String, &Oid)| theirs.get(*name).is_some_and(|theirs| theirs != *id);
         gaps.extend(local.tags.iter().filter(differs).map(|(name, _)| {
             format!("{name} has another value on the server; neither is changed")
         }));
@@ -353,7 +357,9 @@ impl<'a> MirrorRound<'a> {
         volume: &Arc<Volume>,
         work: impl FnOnce(&Volume) -> VolumeResult<T> + Send + 'static,
     ) -> Result<T, MirrorError> {
-        let done = self.service.blocking_with(volume, |_, it| Ok(work(it)?));
+        let done = self
+            .service
+            .blocking_with(volume, |_, volume| Ok(work(volume)?));
         Ok(done.await?)
     }
 
@@ -447,7 +453,8 @@ impl<'a> MirrorRound<'a> {
         if !missing.is_empty() {
             let objects = remote.fetch(&missing, local.commit).await?;
             let dir = objects.path().to_owned();
-            let purged = self.with_volume(volume, move |it| it.remover().find_purged_in(&dir));
+            let purged =
+                self.with_volume(volume, move |volume| volume.remover().find_purged_in(&dir));
             if let Some(blob) = purged.await? {
                 return Err(MirrorError(format!(
                     "the server's history has content that was purged (blob {blob}), so nothing \
@@ -471,7 +478,7 @@ impl<'a> MirrorRound<'a> {
             }));
         } else if let Some(mut tip) = tip {
             match self
-                .with_volume(volume, move |it| it.relation_to(tip))
+                .with_volume(volume, move |volume| volume.relation_to(tip))
                 .await?
             {
                 UpstreamRelation::Included => {}
@@ -508,7 +515,10 @@ impl<'a> MirrorRound<'a> {
         if self.service.members.is_leaving() {
             return Err(MirrorError("this node is leaving the cell".to_owned()));
         }
-        self.guard.tracker.update(|it| it.incoming = tip).await;
+        self.guard
+            .tracker
+            .update(|state| state.incoming = tip)
+            .await;
         let verdicts = self
             .with_volume(volume, |volume| {
                 let atomic = false;
@@ -538,7 +548,7 @@ impl<'a> MirrorRound<'a> {
         if let Some(ours) = local.commit.filter(|ours| theirs != Some(*ours)) {
             if let Some(theirs) = theirs {
                 match self
-                    .with_volume(volume, move |it| it.relation_to(theirs))
+                    .with_volume(volume, move |volume| volume.relation_to(theirs))
                     .await?
                 {
                     UpstreamRelation::Included => {}

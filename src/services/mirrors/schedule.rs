@@ -179,7 +179,7 @@ impl MirrorSchedule {
             .unsent_since
             .zip(self.interval_ms)
             .map(|(since, wait)| since + wait);
-        let push_at = deadline.map_or(0, |it| it.min(self.quiet_at));
+        let push_at = deadline.map_or(0, |deadline| deadline.min(self.quiet_at));
         let push_at = push_at.max(self.push_after);
         let due = match deadline {
             None => self.ask_at,
@@ -194,7 +194,7 @@ impl MirrorSchedule {
         let plan = RoundPlan {
             must_ask: self.ask_at <= now_ms,
             may_push: self.interval_ms.is_some() && push_at <= now_ms,
-            is_overdue: deadline.is_some_and(|it| it <= now_ms),
+            is_overdue: deadline.is_some_and(|deadline| deadline <= now_ms),
         };
         if plan.must_ask {
             self.ask_at = now_ms + self.poll_ms;
@@ -293,7 +293,7 @@ mod tests {
                 }
                 let up = ids.into_iter().filter(|node| is_up[index(*node)]).collect();
                 let workers = choose_workers("m", up, |node| is_failing[index(node)]);
-                prop_assert!(workers.len() < 2 || workers.iter().all(|it| is_failing[index(*it)]));
+                prop_assert!(workers.len() < 2 || workers.iter().all(|worker| is_failing[index(*worker)]));
                 for (at, node) in nodes.iter_mut().enumerate() {
                     node.handle(MirrorInput::Turn(workers.contains(&ids[at])), now);
                     if let MirrorStep::Run(plan) = node.next_step(now) {
@@ -311,7 +311,7 @@ mod tests {
                 }
             }
             prop_assert_eq!(mirrored, version);
-            prop_assert!(nodes.iter().any(|it| !it.is_behind() && it.ask_at == now + POLL_MS));
+            prop_assert!(nodes.iter().any(|schedule| !schedule.is_behind() && schedule.ask_at == now + POLL_MS));
         }
     }
 }

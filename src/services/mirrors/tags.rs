@@ -93,7 +93,7 @@ impl TagBatches {
             _ => {
                 refused
                     .0
-                    .extend(batch.pop_first().map(|it| (it, (now, why))));
+                    .extend(batch.pop_first().map(|name| (name, (now, why))));
                 self.refusals += 1;
             }
         }

@@ -104,8 +104,9 @@ async fn serve(
         settings.mark_unchanged();
         if setting.push {
             let name = setting.volume.clone();
-            let heads = service
-                .blocking(move |service| Ok(service.volumes.get(&name).map(|it| it.view().heads)));
+            let heads = service.blocking(move |service| {
+                Ok(service.volumes.get(&name).map(|volume| volume.view().heads))
+            });
             let heads = heads.await.ok().flatten();
             if std::mem::take(&mut round.is_outdated) || heads != last_heads {
                 last_heads = heads;
@@ -135,7 +136,10 @@ async fn serve(
                 schedule.handle(MirrorInput::Hooked, now_ms());
             }
             let other = service.mirror_report(member.node, &mirror);
-            if let Some(record) = other.and_then(|it| it.server).filter(|_| !member.read_only) {
+            if let Some(record) = other
+                .and_then(|other| other.server)
+                .filter(|_| !member.read_only)
+            {
                 round.guard.tracker.merge(record).await;
             }
         }
@@ -175,7 +179,7 @@ async fn run_round(
     };
     round.store_pause().await;
     let shorten = |text: String| {
-        let printable = text.chars().filter(|it| !it.is_control());
+        let printable = text.chars().filter(|character| !character.is_control());
         printable.take(MESSAGE_CHARS_MAX).collect()
     };
     let report = MirrorReport {
@@ -202,7 +206,7 @@ fn decline_unless_host(
     let is_old = |member: &MemberInfo| {
         service
             .gossiped(member.node, ABLE_KEY)
-            .is_some_and(|it| it != STOPS_CUTS)
+            .is_some_and(|ability| ability != STOPS_CUTS)
     };
     if !service.hosts_volume(service.members.id(), mirror) && members.iter().any(is_old) {
         let report = MirrorReport {

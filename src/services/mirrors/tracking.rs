@@ -78,17 +78,19 @@ fn read_record(service: &MirrorService, mirror: &ConfiguredMirror) -> ServerReco
     let since = mirror.setting.since();
     let bytes = fs::read(file_of(service, mirror)).unwrap_or_default();
     let stored = serde_json::from_slice::<ServerRecord>(&bytes).ok();
-    stored.filter(|it| it.since == since).unwrap_or_else(|| {
-        // Earlier releases stored only the server's commit.
-        let hex = positions::load(service, mirror).unwrap_or_default();
-        let seen = Oid::from_hex(hex.as_bytes()).ok();
-        ServerRecord {
-            since,
-            seen,
-            sent: seen.filter(|_| mirror.setting.push),
-            ..ServerRecord::default()
-        }
-    })
+    stored
+        .filter(|stored| stored.since == since)
+        .unwrap_or_else(|| {
+            // Earlier releases stored only the server's commit.
+            let hex = positions::load(service, mirror).unwrap_or_default();
+            let seen = Oid::from_hex(hex.as_bytes()).ok();
+            ServerRecord {
+                since,
+                seen,
+                sent: seen.filter(|_| mirror.setting.push),
+                ..ServerRecord::default()
+            }
+        })
 }
 
 impl ServerTracker {

@@ -30,8 +30,11 @@ pub(super) async fn check_against_cut(
     change: &mut MirrorChange,
 ) -> CommandResult<()> {
     let volume = service.volumes.get(&mirror.setting.volume);
-    let removals = service.blocking(move |_| Ok(volume.and_then(|it| it.removals().ok())));
-    if removals.await?.is_none_or(|it| it.points.is_empty()) {
+    let removals = service.blocking(move |_| Ok(volume.and_then(|volume| volume.removals().ok())));
+    if removals
+        .await?
+        .is_none_or(|removals| removals.points.is_empty())
+    {
         return Ok(());
     }
 

@@ -226,7 +226,7 @@ impl LeaderService {
         let has = self
             .volumes
             .get(volume)
-            .map_or(dots.is_empty(), |it| it.view().contains(dots));
+            .map_or(dots.is_empty(), |volume| volume.view().contains(dots));
         !has && self.members.connected().contains(&host)
     }
 
@@ -249,7 +249,9 @@ impl LeaderService {
         // Each arrival can change this node's entry, and so can change which commits count as news.
         loop {
             let own = self.key_state(volume.clone(), path.clone()).await?;
-            let mut news = states.iter().map(|(host, it)| (*host, it.news_for(&own)));
+            let mut news = states
+                .iter()
+                .map(|(host, state)| (*host, state.news_for(&own)));
             let Some((host, dots)) = news.find(|(_, dots)| !own.has_seen(dots)) else {
                 return Ok(true);
             };
@@ -276,14 +278,14 @@ impl LeaderService {
             .roles
             .hosts_of(volume)
             .iter()
-            .map(|it| it.node)
+            .map(|host| host.node)
             .collect();
-        hosts.retain(|it| *it != self.members.id());
-        while hosts.iter().any(|it| peers.awaits_first_dial(*it)) {
+        hosts.retain(|host| *host != self.members.id());
+        while hosts.iter().any(|host| peers.awaits_first_dial(*host)) {
             sleep(RETRY_PAUSE).await;
         }
         let connected = self.members.connected();
-        hosts.retain(|it| connected.contains(it));
+        hosts.retain(|host| connected.contains(host));
         hosts
     }
 
@@ -380,7 +382,7 @@ impl LeaderService {
             let state = this
                 .volumes
                 .get(&volume)
-                .map(|it| this.read_state(&it, &path));
+                .map(|open| this.read_state(&open, &path));
             Ok(state
                 .transpose()
                 .map_err(CommandError::failed)?
@@ -393,9 +395,9 @@ impl LeaderService {
         let history = self.volumes.history(volume);
         let reader = PathReader::open(volume, history, path, None, PathVisibility::Folder)?;
         let seen = reader.view.seen().into_iter();
-        let entry = reader.find(path)?.map(|it| match it.dir {
+        let entry = reader.find(path)?.map(|entry| match entry.dir {
             Some(_) => reader.view.head_dots(),
-            None => it.dots,
+            None => entry.dots,
         });
         Ok(KeyState {
             entry,
@@ -432,8 +434,8 @@ impl LeaderService {
                 sleep(RETRY_PAUSE).await;
             }
             let judged = lock(&self.state).judged.clone();
-            let volumes = judged.iter().filter_map(|it| self.volumes.get(it));
-            join_all(volumes.map(|it| self.hand_over_commits(it))).await;
+            let volumes = judged.iter().filter_map(|name| self.volumes.get(name));
+            join_all(volumes.map(|volume| self.hand_over_commits(volume))).await;
         };
         if timeout(STEP_DOWN_MAX, handover).await.is_err() {
             tracing::warn!(

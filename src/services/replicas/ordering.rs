@@ -112,7 +112,7 @@ impl OrderingService {
         );
         table.serve(self, |this, peer, request: wire::BeginRequest| async move {
             if this.members.may_write(peer) {
-                Ok(this.serve_begin(request).await.map_err(|it| it.what))
+                Ok(this.serve_begin(request).await.map_err(|error| error.what))
             } else {
                 Err("the member may not ask this")
             }
@@ -136,14 +136,14 @@ impl OrderingService {
         let voted = ordered.voted_paths();
         let is_voter = config
             .as_ref()
-            .is_some_and(|it| it.voters.contains(&self.members.id()));
+            .is_some_and(|config| config.voters.contains(&self.members.id()));
         ordered
             .board()
             .is_voter
             .store(is_voter, std::sync::atomic::Ordering::SeqCst);
         ordered.set_directories(
             config
-                .map(|it| it.directories_of(volume.name()))
+                .map(|config| config.directories_of(volume.name()))
                 .unwrap_or_default(),
         )?;
         if ordered.voted_paths() != voted {
@@ -156,7 +156,7 @@ impl OrderingService {
     async fn apply_config(self: &Arc<Self>) -> CommandResult<()> {
         let mut tasks = self.state.tasks.lock().await;
         while let Some(ended) = tasks.try_join_next() {
-            if let Some(panic) = ended.err().and_then(|it| it.try_into_panic().ok()) {
+            if let Some(panic) = ended.err().and_then(|error| error.try_into_panic().ok()) {
                 jobs::note_error(
                     "a task for an ordered directory has panicked",
                     format!("{panic:?}"),
@@ -165,7 +165,8 @@ impl OrderingService {
         }
         self.group.refuse_old_releases();
         let attach_all = |this: &Arc<Self>| {
-            let results = Vec::from_iter(this.volumes.all().iter().map(|it| this.attach(it)));
+            let results =
+                Vec::from_iter(this.volumes.all().iter().map(|volume| this.attach(volume)));
             Ok(results.into_iter().collect::<Result<(), _>>()?)
         };
         let attached = self.blocking(attach_all).await;

@@ -143,7 +143,7 @@ impl ReplicaServices {
     pub fn serve_requests(&self, table: &mut RequestTable) {
         self.transfers.serve_requests(table);
         let keep = Arc::downgrade(&self.keep);
-        let keeps_all = move |name: &_| keep.upgrade().is_some_and(|it| it.keeps_all(name));
+        let keeps_all = move |name: &_| keep.upgrade().is_some_and(|keep| keep.keeps_all(name));
         self.transfers
             .serve_early_uploads(table, Box::new(keeps_all));
         self.promises.serve_requests(table);

@@ -156,7 +156,7 @@ impl ClockWatch {
         let mut skews = lock(&self.skews).clone();
         skews
             .values_mut()
-            .for_each(|it| *it = it.saturating_mul(1000));
+            .for_each(|skew| *skew = skew.saturating_mul(1000));
         for volume in self.volumes.all() {
             volume.store().set_clock_skews(skews.clone());
         }

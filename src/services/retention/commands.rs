@@ -121,7 +121,7 @@ fn check_history(policy: &RetentionPolicy, patterns: Option<&[String]>) -> Comma
             if all.len() > PATTERNS_MAX
                 || all
                     .iter()
-                    .any(|it| !(1..=PATTERN_BYTES_MAX).contains(&it.len())) =>
+                    .any(|pattern| !(1..=PATTERN_BYTES_MAX).contains(&pattern.len())) =>
         {
             "a policy has at most 16 patterns, each of 1 to 100 bytes"
         }
@@ -170,8 +170,8 @@ impl RetentionService {
             None => self.inventory.stored_history_rule(volume.name()),
             Some(_) => setting
                 .zip(request.history.clone())
-                .map(|(it, ref_patterns)| HistoryRule {
-                    policy: it.policy,
+                .map(|(setting, ref_patterns)| HistoryRule {
+                    policy: setting.policy,
                     ref_patterns,
                 }),
         };
@@ -206,7 +206,7 @@ impl RetentionService {
                 volume: volume.name().to_string(),
                 policy: survey.policy,
                 dry_run: request.dry_run,
-                unreached: unreached.into_iter().map(|it| it.name).collect(),
+                unreached: unreached.into_iter().map(|member| member.name).collect(),
                 loss,
                 ..RetentionReport::default()
             };
@@ -226,12 +226,12 @@ impl RetentionService {
         report: &mut RetentionReport,
     ) -> VolumeResult<()> {
         let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for content in survey.contents.values().filter(|it| it.is_stored) {
+        for content in survey.contents.values().filter(|content| content.is_stored) {
             groups.entry(content.reason).or_default().push(content);
         }
         let mut counted = HashSet::new();
         let mut measure = |contents: &[&SurveyedContent]| -> VolumeResult<ContentAmount> {
-            let heads = contents.iter().flat_map(|it| &it.heads);
+            let heads = contents.iter().flat_map(|content| &content.heads);
             let sizes = heads.map(|head| volume.count_stored_bytes(head, &mut counted));
             Ok(ContentAmount {
                 versions: contents.len() as u64,

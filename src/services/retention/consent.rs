@@ -80,9 +80,10 @@ impl ExpiryService {
                 let reason = survey
                     .contents
                     .get(&Sha256(sha256))
-                    .and_then(|it| it.reason);
+                    .and_then(|content| content.reason);
                 // Every node keeps its own copy of content of unknown origin.
-                survey.policy.is_none() || reason.is_some_and(|it| it != KeepReason::UnknownOrigin)
+                survey.policy.is_none()
+                    || reason.is_some_and(|reason| reason != KeepReason::UnknownOrigin)
             };
             Ok(Some(request.files.into_iter().map(is_needed).collect()))
         })

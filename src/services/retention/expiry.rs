@@ -187,7 +187,7 @@ impl ExpiryService {
         let members = asked.clone();
         let survey = self
             .surveyor
-            .blocking_with(volume, move |it, v| it.survey_if_needed(v, &members));
+            .blocking_with(volume, move |this, v| this.survey_if_needed(v, &members));
         let Some(survey) = survey.await? else {
             return Ok((ExpiryReport::default(), Duration::ZERO));
         };
@@ -226,7 +226,10 @@ impl ExpiryService {
     ) -> VolumeResult<()> {
         let heads_of = |files: &[Sha256]| -> Vec<Oid> {
             let contents = files.iter().filter_map(|file| survey.contents.get(file));
-            contents.flat_map(|it| &it.heads).copied().collect()
+            contents
+                .flat_map(|content| &content.heads)
+                .copied()
+                .collect()
         };
         let chunks = volume.chunks()?;
         let disk_use = || {
@@ -236,7 +239,7 @@ impl ExpiryService {
         let before = disk_use();
         // The policy may have changed while the members were asked.
         if !files.is_empty() && self.inventory.stored_policy(volume.name()) == survey.setting {
-            let all_heads = survey.contents.values().flat_map(|it| &it.heads);
+            let all_heads = survey.contents.values().flat_map(|content| &content.heads);
             let order = ExpiryOrder {
                 view: survey.view.clone(),
                 decided_ms: survey.decided_ms,

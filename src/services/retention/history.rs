@@ -219,7 +219,7 @@ impl HistoryCutter {
         }
 
         let commits = plan.expired_commits;
-        let committed = self.blocking_with(volume, move |_, it| Ok(it.commit_cut(&plan)?));
+        let committed = self.blocking_with(volume, move |_, volume| Ok(volume.commit_cut(&plan)?));
         if committed.await? {
             tracing::info!(volume = %volume.name(), commits, "cut the history");
         }

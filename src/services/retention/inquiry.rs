@@ -117,7 +117,7 @@ impl CutInquiry {
         let volume = &cut.volume;
         let point_ms = cut.point_ms;
         let rule = self.inventory.stored_history_rule(volume);
-        let Some(rule) = rule.filter(|it| cut.is_allowed_by(it, clock::now_ms())) else {
+        let Some(rule) = rule.filter(|rule| cut.is_allowed_by(rule, clock::now_ms())) else {
             return Ok(false);
         };
         Ok(allows_cut(&self.mirrors, peer, volume, rule, point_ms).await)

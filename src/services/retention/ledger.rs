@@ -121,8 +121,13 @@ impl RetentionLedger {
     /// Returns the last meeting with each absent member, latest first.
     #[must_use]
     pub fn last_meetings(&self) -> Vec<(NodeId, u64)> {
-        let absent = self.members.iter().filter(|(_, it)| it.is_absent);
-        let mut meetings: Vec<_> = absent.map(|(node, it)| (*node, it.met_ms)).collect();
+        let absent = self
+            .members
+            .iter()
+            .filter(|(_, presence)| presence.is_absent);
+        let mut meetings: Vec<_> = absent
+            .map(|(node, presence)| (*node, presence.met_ms))
+            .collect();
         meetings.sort_by_key(|(_, met_ms)| std::cmp::Reverse(*met_ms));
         meetings
     }
@@ -140,7 +145,7 @@ impl RetentionLedger {
     pub fn has_support(&self, node: &NodeId) -> bool {
         self.members
             .get(node)
-            .is_some_and(|it| it.supports_retention)
+            .is_some_and(|presence| presence.supports_retention)
     }
 
     /// Records all heads of a member. This node's view must contain the heads.
@@ -166,12 +171,15 @@ impl RetentionLedger {
         let heads = self
             .volumes
             .get(volume)
-            .and_then(|it| it.member_heads.get(&node));
-        let presence = self.members.get(&node).filter(|it| it.is_absent);
+            .and_then(|ledger| ledger.member_heads.get(&node));
+        let presence = self
+            .members
+            .get(&node)
+            .filter(|presence| presence.is_absent);
         AbsentMember {
             node,
             seen: heads.and_then(vector_of).unwrap_or_default(),
-            met_ms: presence.map_or(u64::MAX, |it| it.met_ms),
+            met_ms: presence.map_or(u64::MAX, |presence| presence.met_ms),
         }
     }
 
@@ -180,7 +188,7 @@ impl RetentionLedger {
     pub fn late_arrivals(&self, volume: &VolumeName) -> BTreeMap<Dot, u64> {
         let ledger = self.volumes.get(volume);
         ledger
-            .map(|it| it.late_arrivals.clone())
+            .map(|ledger| ledger.late_arrivals.clone())
             .unwrap_or_default()
     }
 
@@ -189,7 +197,7 @@ impl RetentionLedger {
     pub fn uploads(&self, volume: &VolumeName) -> BTreeMap<[u8; 32], u64> {
         self.volumes
             .get(volume)
-            .map(|it| it.uploads.clone())
+            .map(|ledger| ledger.uploads.clone())
             .unwrap_or_default()
     }
 

@@ -59,9 +59,11 @@ impl CutInquiry {
                 }
                 Err(why) => {
                     tracing::info!(volume = %name, "cut commits stay on this node for now: {why}");
-                    let last = lock(&self.reviews).get(name).map(|it| it.pause);
-                    let last = last.filter(|it| *it <= RETRY_PAUSE_MAX);
-                    pause = last.map_or(TICK / 2, |it| (it * 2).clamp(TICK / 2, RETRY_PAUSE_MAX));
+                    let last = lock(&self.reviews).get(name).map(|review| review.pause);
+                    let last = last.filter(|pause| *pause <= RETRY_PAUSE_MAX);
+                    pause = last.map_or(TICK / 2, |pause| {
+                        (pause * 2).clamp(TICK / 2, RETRY_PAUSE_MAX)
+                    });
                 }
             }
         }

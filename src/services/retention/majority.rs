@@ -10,11 +10,13 @@ const NAMED_MAX: usize = 5;
 /// Fails unless this node and `others` are a majority of the members that may write.
 pub(crate) fn check(members: &MemberService, others: &[NodeId]) -> Result<(), String> {
     let mut writers = members.current();
-    writers.retain(|it| !it.read_only);
+    writers.retain(|writer| !writer.read_only);
     let absent = writers
         .iter()
-        .filter(|it| it.node != members.id() && !others.contains(&it.node));
-    let (nodes, names): (Vec<_>, Vec<_>) = absent.map(|it| (it.node, it.name.as_str())).unzip();
+        .filter(|writer| writer.node != members.id() && !others.contains(&writer.node));
+    let (nodes, names): (Vec<_>, Vec<_>) = absent
+        .map(|writer| (writer.node, writer.name.as_str()))
+        .unzip();
     count(writers.len(), &names, || members.argument_for(nodes[0]))
 }
 

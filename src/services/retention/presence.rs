@@ -210,13 +210,21 @@ impl PresenceTracker {
             .map(|member| (member.node.short(), member.node))
             .collect();
         // Stamps run ahead of this node's clock if the clock of any author does.
-        let views: Vec<_> = self.volumes.all().iter().map(|it| it.view()).collect();
+        let views: Vec<_> = self
+            .volumes
+            .all()
+            .iter()
+            .map(|volume| volume.view())
+            .collect();
         let stamps = views.iter().flat_map(|view| view.heads.iter());
         let now_ms = stamps
             .map(|head| head.stamp.hlc.wall_ms())
             .fold(clock::now_ms(), u64::max);
         // With equal times, the members of a large cell need not gossip each other's again. A later time keeps more.
-        let is_large = self.members.peers().is_some_and(|it| it.is_large_cell());
+        let is_large = self
+            .members
+            .peers()
+            .is_some_and(|peers| peers.is_large_cell());
         let now_ms = now_ms
             .checked_next_multiple_of(if is_large { MEETING_STEP_MS } else { 1 })
             .unwrap_or(u64::MAX);
@@ -229,7 +237,10 @@ impl PresenceTracker {
             }
         }
         for member in members {
-            let Some(value) = states.get(&member.node).and_then(|it| it.get(GOSSIP_KEY)) else {
+            let Some(value) = states
+                .get(&member.node)
+                .and_then(|state| state.get(GOSSIP_KEY))
+            else {
                 continue;
             };
             ledger.note_support(member.node);
@@ -248,7 +259,7 @@ impl PresenceTracker {
         // Most members gossip the same heads.
         let mut by_value = HashMap::new();
         for member in members {
-            let Some(value) = states.get(&member.node).and_then(|it| it.get(&key)) else {
+            let Some(value) = states.get(&member.node).and_then(|state| state.get(&key)) else {
                 continue;
             };
             let heads = by_value.entry(value);

@@ -146,9 +146,9 @@ impl RepositoryPruner {
             .remover()
             .plan_local_history(&removals, rule, clock::now_ms())?;
         let local = &spared.history;
-        if unchanged
-            .is_some_and(|it| (it.commits, &it.snapshots) == (local.commits, &local.snapshots))
-        {
+        if unchanged.is_some_and(|earlier| {
+            (earlier.commits, &earlier.snapshots) == (local.commits, &local.snapshots)
+        }) {
             return Ok(());
         }
         self.keep.scan_now(volume)?;

@@ -56,7 +56,11 @@ fn fingerprint(plan: &PurgePlan) -> String {
         .iter()
         .map(|version| version.blob.as_slice())
         .collect();
-    parts.extend(plan.other_paths.keys().flat_map(|it| [it.as_bytes(), &[0]]));
+    parts.extend(
+        plan.other_paths
+            .keys()
+            .flat_map(|path| [path.as_bytes(), &[0]]),
+    );
     blake3::hash(&parts.concat()).to_hex()[..16].to_owned()
 }
 
@@ -65,7 +69,7 @@ fn summarize_paths(
     paths: &BTreeMap<VolumePath, Option<String>>,
     most: usize,
 ) -> Option<Vec<PurgeOtherPath>> {
-    let deepest = paths.keys().map(|it| it.names().len()).max();
+    let deepest = paths.keys().map(|path| path.names().len()).max();
     (1..=deepest.unwrap_or(0).max(1)).rev().find_map(|depth| {
         let mut groups = BTreeMap::new();
         for (path, ref_name) in paths {
@@ -92,12 +96,12 @@ fn describe_plan(plan: &PurgePlan, report: &mut PurgeReport) -> CommandResult<()
         .hint("purge fewer files at a time")
     })?;
     let listed = plan.versions.iter().rev().take(LISTED_MAX).rev();
-    let describe = |it: &cellfs_volume::removal::PurgedVersion| PurgeVersionReport {
-        path: it.path.clone(),
-        time: it.time_ms / 1000,
-        blob: it.blob.to_string(),
-        bytes: it.bytes,
-        current: it.is_current,
+    let describe = |version: &cellfs_volume::removal::PurgedVersion| PurgeVersionReport {
+        path: version.path.clone(),
+        time: version.time_ms / 1000,
+        blob: version.blob.to_string(),
+        bytes: version.bytes,
+        current: version.is_current,
     };
     report.versions = listed.map(describe).collect();
     report.total = plan.versions.len() as u64;
@@ -134,7 +138,7 @@ impl PurgeService {
         if request.accept {
             let accepted = self
                 .tracker
-                .blocking_with(&volume, move |it, v| it.accept(v, &path));
+                .blocking_with(&volume, move |this, v| this.accept(v, &path));
             report.purges = self.tracker.list_purges(&volume, &accepted.await?).await?;
             return Ok(report);
         }
@@ -163,7 +167,7 @@ impl PurgeService {
             // The plan is made anew, so the fingerprint proves that it is the one the user has seen.
             let is_confirmed = request
                 .fingerprint
-                .is_none_or(|it| it == report.fingerprint);
+                .is_none_or(|fingerprint| fingerprint == report.fingerprint);
             if !(request.dry_run || is_confirmed && v.commit_purge(selection, plan)?) {
                 let what = format!("{path} was changed meanwhile, so nothing was purged");
                 return Err(CommandError::failed(what)
@@ -176,8 +180,8 @@ impl PurgeService {
             let removals = volume.removals()?;
             let mut notes = removals.purges.iter().map(|(note, _)| note);
             let latest = notes
-                .find(|it| removals.extended_by(it).is_none())
-                .map(|it| it.to);
+                .find(|note| removals.extended_by(note).is_none())
+                .map(|note| note.to);
             self.pruner.remove_objects(&volume).await.map_err(|error| {
                 error.hint("the purge is recorded, and the node tries again; `cellfs volume purge` shows its progress")
             })?;
@@ -317,7 +321,7 @@ mod tests {
         let paths = ["a", "d/e/1", "d/e/2", "d/f"].map(path).into();
         let summary = |most| {
             let entries = summarize_paths(&paths, most)?.into_iter();
-            let words = entries.map(|it| format!("{}:{}", it.path, it.files));
+            let words = entries.map(|entry| format!("{}:{}", entry.path, entry.files));
             Some(words.collect::<Vec<_>>().join(" "))
         };
         assert_eq!(summary(4).unwrap(), "a:1 d/e/1:1 d/e/2:1 d/f:1");

@@ -73,7 +73,9 @@ pub(crate) struct ContentSurvey {
 
 impl ContentSurvey {
     pub(crate) fn has_expired_content(&self) -> bool {
-        self.contents.values().any(|it| it.reason.is_none())
+        self.contents
+            .values()
+            .any(|content| content.reason.is_none())
     }
 
     /// Returns the manifest heads of the content that the policy itself no longer keeps.
@@ -81,8 +83,11 @@ impl ContentSurvey {
         let expired = self
             .contents
             .values()
-            .filter(|it| matches!(it.reason, None | Some(KeepReason::AbsentMember(_))));
-        expired.flat_map(|it| &it.heads).copied().collect()
+            .filter(|content| matches!(content.reason, None | Some(KeepReason::AbsentMember(_))));
+        expired
+            .flat_map(|content| &content.heads)
+            .copied()
+            .collect()
     }
 }
 
@@ -94,11 +99,11 @@ fn incomplete_files(volume: &Volume, index: &VersionIndex) -> HashSet<FileId> {
             && !volume
                 .large_files()
                 .missing_chunks(head, 1)
-                .is_ok_and(|it| it.is_empty())
+                .is_ok_and(|missing| missing.is_empty())
     };
     let mut files = HashSet::new();
     for content in index.contents().values() {
-        let current = content.files.iter().filter(|(_, it)| it.is_current);
+        let current = content.files.iter().filter(|(_, file)| file.is_current);
         let mut current = current.map(|(id, _)| *id).peekable();
         if current.peek().is_some() && content.heads.iter().any(is_incomplete) {
             files.extend(current);
@@ -111,7 +116,7 @@ impl ContentSurveyor {
     /// Updates what `LargeFiles::has_expired` answers. Returns whether the volume has a policy.
     pub(crate) fn refresh_expired(&self, volume: &Arc<Volume>) -> CommandResult<bool> {
         let survey = self.survey_if_needed(volume, &self.members.connected())?;
-        Ok(survey.is_some_and(|it| it.policy.is_some()))
+        Ok(survey.is_some_and(|survey| survey.policy.is_some()))
     }
 
     /// Like [`Self::survey_stored_policy`], but saves the walk over the history if nothing can expire.
@@ -188,14 +193,14 @@ impl ContentSurveyor {
             view,
             decided_ms,
             setting,
-            policy: setting.and_then(|it| it.policy_for(index)),
+            policy: setting.and_then(|setting| setting.policy_for(index)),
             contents: HashMap::new(),
             deletable: Vec::new(),
             pending_uploads: BTreeMap::new(),
         };
         let named = index.contents().iter();
         let mut heads: HashMap<_, _> = named
-            .map(|(sha256, it)| (*sha256, it.heads.clone()))
+            .map(|(sha256, content)| (*sha256, content.heads.clone()))
             .collect();
         let files = self
             .volumes
@@ -203,8 +208,9 @@ impl ContentSurveyor {
             .map_err(std::io::Error::other)?;
         // An interrupted write or download can leave a copy that the index lacks.
         let retained = volume.large_files().retained_files().into_iter();
-        let retained = retained
-            .filter_map(|it| Some((volume.large_files().manifest_head(&it).ok()?.sha256, it)));
+        let retained = retained.filter_map(|head| {
+            Some((volume.large_files().manifest_head(&head).ok()?.sha256, head))
+        });
         for (sha256, head) in files.heads_by_sha256().into_iter().chain(retained) {
             heads.entry(sha256).or_default().insert(head);
         }
@@ -213,9 +219,9 @@ impl ContentSurveyor {
         self.judge_contents(volume, index, &judge, heads, &mut survey)?;
         // A member that is dropping its copy relies on this node's copy, even if the content has expired here.
         let promises = self.promise_book.lock_promises();
-        let deletable = survey.contents.iter().filter(|(_, it)| {
+        let deletable = survey.contents.iter().filter(|(_, content)| {
             let is_promised = |head| promises.is_bound(volume.name(), head);
-            it.reason.is_none() && it.is_stored && !it.heads.iter().any(is_promised)
+            content.reason.is_none() && content.is_stored && !content.heads.iter().any(is_promised)
         });
         survey.deletable = deletable.map(|(sha256, _)| *sha256).collect();
         Ok(survey)
@@ -242,7 +248,7 @@ impl ContentSurveyor {
         }
         for (ref sha256, heads) in heads {
             let history = index.contents().get(sha256);
-            let mut files = history.into_iter().flat_map(|it| it.files.keys());
+            let mut files = history.into_iter().flat_map(|history| history.files.keys());
             let object = self.objects.catalog.entry(volume.name(), &sha256.0)?;
             let uploaded_ms = recent_uploads
                 .get(sha256)
@@ -259,7 +265,7 @@ impl ContentSurveyor {
             let evidence = ContentEvidence {
                 facts,
                 is_in_use: heads.iter().any(|head| in_use.contains(head)),
-                lacks_successor: files.any(|it| incomplete.contains(it)),
+                lacks_successor: files.any(|file| incomplete.contains(file)),
                 ..shared
             };
             let (kind, reason) = classify(&evidence, judge, &snapshot_judge);

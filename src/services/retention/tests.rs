@@ -30,7 +30,7 @@ fn judge_at(policy: Option<RetentionPolicy>, now_ms: u64) -> RetentionJudge {
 
 fn seeds() -> std::ops::Range<u64> {
     let count = std::env::var("CELLFS_TEST_RETENTION_SEEDS").ok();
-    0..count.and_then(|it| it.parse().ok()).unwrap_or(30)
+    0..count.and_then(|count| count.parse().ok()).unwrap_or(30)
 }
 
 #[test]

@@ -99,8 +99,8 @@ pub fn find_patches(
                 return Err(io::ErrorKind::Interrupted.into());
             }
             let end = at + u64::from(chunk.len);
-            let next = searched.get(searched.partition_point(|it| it.end <= at));
-            if next.is_some_and(|it| it.start < end) {
+            let next = searched.get(searched.partition_point(|range| range.end <= at));
+            if next.is_some_and(|range| range.start < end) {
                 bytes.resize(chunk.len as usize, 0);
                 file.read_exact_at(&mut bytes, at)?;
                 if ChunkId::of(&bytes) != chunk.id {

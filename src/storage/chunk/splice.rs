@@ -149,7 +149,7 @@ pub fn encode_against_all(base: &[u8], chunk: &[u8], max_len: usize) -> Option<V
         let here = next + (at - encoded);
         let is_same = |n| {
             rest.get(..n)
-                .is_some_and(|it| base.get(here..here + n) == Some(it))
+                .is_some_and(|start| base.get(here..here + n) == Some(start))
         };
         let found = if is_same(8) && is_same(CONTINUED_MATCH_MIN) {
             Some(here)

@@ -29,14 +29,17 @@ pub fn tree(id: &Oid, data: &[u8]) -> Result<(), ObjectError> {
     for entry in links::parse_tree(id, data) {
         let entry = entry?;
         let name = entry.name;
-        while prefixes.pop_if(|it| !name.starts_with(it)).is_some() {}
+        while prefixes
+            .pop_if(|prefix| !name.starts_with(prefix))
+            .is_some()
+        {}
         let why = if matches!(name, b"" | b"." | b"..") || name.contains(&b'/') {
             "an entry has an invalid file name"
         } else if name.eq_ignore_ascii_case(b".git") {
             "an entry is named '.git'"
         } else if entry.id.is_null() {
             "an entry has the null id"
-        } else if last.is_some_and(|it| it.order(&entry).is_ge()) {
+        } else if last.is_some_and(|last| last.order(&entry).is_ge()) {
             "its entries are out of order"
         } else if prefixes.last() == Some(&name) {
             "two entries have the same name"

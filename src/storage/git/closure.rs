@@ -74,7 +74,8 @@ pub fn missing(
     want: &[Oid],
     have: &[Oid],
 ) -> Result<Vec<Oid>, ObjectError> {
-    missing_with_predecessors(objs, want, have, &RemovedObjects::default()).map(|it| it.ids)
+    missing_with_predecessors(objs, want, have, &RemovedObjects::default())
+        .map(|missing| missing.ids)
 }
 
 /// The objects that a peer lacks.
@@ -195,9 +196,10 @@ type TreeEntryMap = BTreeMap<Vec<u8>, (Oid, ObjectKind)>;
 fn read_entries(objs: &dyn ObjectStore, id: &Oid) -> Result<TreeEntryMap, ObjectError> {
     let data = objs.get(id, ObjectKind::Tree)?;
     let entries = parse_tree(id, &data);
-    let stored = entries.filter(|it| !it.as_ref().is_ok_and(|it| it.kind.is_commit()));
+    let stored =
+        entries.filter(|parsed| !parsed.as_ref().is_ok_and(|entry| entry.kind.is_commit()));
     stored
-        .map(|it| it.map(|it| (it.name.to_vec(), (it.id, it.kind))))
+        .map(|parsed| parsed.map(|entry| (entry.name.to_vec(), (entry.id, entry.kind))))
         .collect()
 }
 
@@ -227,7 +229,7 @@ impl MissingTreeWalk {
                 }
                 old.push(data);
             }
-            let mut cursors: Vec<_> = old.iter().map(|it| TreeCursor(it)).collect();
+            let mut cursors: Vec<_> = old.iter().map(|tree| TreeCursor(tree)).collect();
             let mut changed = Vec::new();
             let mut before = Vec::new();
             self.placed_trees.extend(bases.is_empty().then_some(new));
@@ -254,8 +256,8 @@ impl MissingTreeWalk {
                 let mut before = before.iter().copied();
                 if kind == ObjectKind::Tree {
                     let trees: Vec<_> = before.collect();
-                    let above = path.as_ref().filter(|it| it.len() < DEPTH_MAX);
-                    stack.push((id, trees, above.map(|it| [&it[..], &[name]].concat())));
+                    let above = path.as_ref().filter(|path| path.len() < DEPTH_MAX);
+                    stack.push((id, trees, above.map(|above| [&above[..], &[name]].concat())));
                 } else if self.seen.insert(id) {
                     self.listed.push(id);
                     self.predecessors
@@ -425,7 +427,7 @@ mod tests {
             let files: Vec<_> = names
                 .iter()
                 .zip(&blobs)
-                .map(|it| ("100644", *it.0, *it.1))
+                .map(|pair| ("100644", *pair.0, *pair.1))
                 .collect();
             let root = tree(
                 &all,
@@ -455,8 +457,8 @@ mod tests {
         };
         check(&new).unwrap();
         for id in &new {
-            let fewer = new.iter().copied().filter(|it| it != id).collect();
-            assert!(matches!(check(&fewer), Err(ObjectError::Missing(it)) if it == *id));
+            let fewer = new.iter().copied().filter(|other| other != id).collect();
+            assert!(matches!(check(&fewer), Err(ObjectError::Missing(missing)) if missing == *id));
         }
     }
 
@@ -464,7 +466,10 @@ mod tests {
     fn moved_and_copied_directories_are_not_listed_again() {
         let m = MemoryStore::default();
         let dir = |entries: &[(&str, Oid)]| {
-            let entries: Vec<_> = entries.iter().map(|it| ("40000", it.0, it.1)).collect();
+            let entries: Vec<_> = entries
+                .iter()
+                .map(|entry| ("40000", entry.0, entry.1))
+                .collect();
             tree(&m, &entries)
         };
         let photo = blob(&m, "photo");

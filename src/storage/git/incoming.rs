@@ -312,7 +312,8 @@ impl<R: Read> PackStreamReader<R> {
             header.extend(self.read_hashed::<1>()?);
         }
         let entry = Entry::from_bytes(header, 0, Sha1).ok();
-        let whole = entry.and_then(|it| Some((it.header.as_kind()?, it.decompressed_size)));
+        let whole =
+            entry.and_then(|entry| Some((entry.header.as_kind()?, entry.decompressed_size)));
         let (kind, size) = whole.ok_or_else(|| format_error("deltas are not supported"))?;
         if size > size_max(kind) {
             return Err(format_error(format!("an object of {size} bytes")));
@@ -405,7 +406,7 @@ impl ObjectStore for QuarantineView<'_> {
     }
 
     fn may_be_non_blob(&self, id: &Oid) -> bool {
-        self.objects.staged(id).is_some() || self.pack.is_some_and(|it| it.spilled.contains(id))
+        self.objects.staged(id).is_some() || self.pack.is_some_and(|pack| pack.spilled.contains(id))
     }
 
     fn put(&self, _: ObjectKind, _: Vec<u8>) -> Result<Oid, ObjectError> {

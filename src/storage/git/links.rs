@@ -35,8 +35,8 @@ impl TreeLink<'_> {
     /// Compares entries in git's order, which sorts a directory as if its name ended in a slash.
     pub(super) fn order(&self, other: &TreeLink<'_>) -> Ordering {
         let common = self.name.len().min(other.name.len());
-        let next = |it: &TreeLink<'_>| match it.name.get(common) {
-            None => it.kind.is_tree().then_some(b'/'),
+        let next = |entry: &TreeLink<'_>| match entry.name.get(common) {
+            None => entry.kind.is_tree().then_some(b'/'),
             byte => byte.copied(),
         };
         self.name[..common]

@@ -148,7 +148,7 @@ pub(super) fn finish(repo: &Path) -> io::Result<()> {
     let objects = repo.join("objects");
     let mut files: Vec<PathBuf> = list.lines().map(|line| objects.join(line)).collect();
     // Readers find a pack through its index.
-    files.sort_by_key(|file| file.extension().is_none_or(|it| it != "idx"));
+    files.sort_by_key(|file| file.extension().is_none_or(|extension| extension != "idx"));
     let mut dirs = BTreeSet::new();
     for file in &files {
         ignore_not_found(fs::remove_file(file))?;
@@ -212,8 +212,10 @@ mod tests {
         let (repo, ids) = repo_with_blobs(dir.path());
         let files = fs::read_dir(repo.pack_dir())
             .unwrap()
-            .map(|it| it.unwrap().file_name());
-        let list: Vec<String> = files.map(|it| format!("pack/{}", it.display())).collect();
+            .map(|entry| entry.unwrap().file_name());
+        let list: Vec<String> = files
+            .map(|name| format!("pack/{}", name.display()))
+            .collect();
         fs::write(repo.path().join(INTENT_FILE), list.join("\n")).unwrap();
         fs::remove_file(repo.path().join("objects").join(&list[0])).unwrap();
         let reopened = BareRepo::open(repo.path()).unwrap();

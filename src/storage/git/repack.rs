@@ -121,7 +121,8 @@ fn merge_small_packs(repo: &BareRepo) -> io::Result<()> {
     let mut small = list_indexes(repo.path())?;
     small.retain(|index| {
         let pack = fs::metadata(index.with_extension("pack"));
-        pack.is_ok_and(|it| it.len() < SMALL_PACK_BYTES) && !index.with_extension("keep").exists()
+        pack.is_ok_and(|metadata| metadata.len() < SMALL_PACK_BYTES)
+            && !index.with_extension("keep").exists()
     });
     if small.len() < SMALL_PACKS_MIN {
         return Ok(());
@@ -346,7 +347,9 @@ mod tests {
         assert!(has_many_rewrites(&repo));
         repack(&repo).unwrap();
         let files = fs::read_dir(repo.pack_dir()).unwrap();
-        let bytes: u64 = files.map(|it| it.unwrap().metadata().unwrap().len()).sum();
+        let bytes: u64 = files
+            .map(|entry| entry.unwrap().metadata().unwrap().len())
+            .sum();
         assert!(bytes < 2 << 20 && !has_many_rewrites(&repo), "{bytes}");
     }
 

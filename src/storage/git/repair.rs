@@ -64,7 +64,7 @@ impl DamageAlarm {
         listener();
         drop(
             self.answered
-                .wait_timeout_while(state, REPAIR_WAIT, |it| it.unreadable.contains(id)),
+                .wait_timeout_while(state, REPAIR_WAIT, |state| state.unreadable.contains(id)),
         );
         let result = retry().ok();
         if result.is_none() {
@@ -172,7 +172,9 @@ pub fn is_damaged(index: &Path, pause: &mut dyn FnMut(u64)) -> io::Result<bool> 
 /// Returns an object from an intact pack other than `except`.
 fn find_in_other_packs(repo: &BareRepo, except: &Path, id: &Oid) -> Option<GitObject> {
     let read = |path: &PathBuf| {
-        let index = open_index(path).ok().filter(|it| it.lookup(id).is_some())?;
+        let index = open_index(path)
+            .ok()
+            .filter(|index| index.lookup(id).is_some())?;
         if is_damaged(path, &mut |_| ()).ok()? {
             return None;
         }
@@ -216,7 +218,10 @@ pub fn repair_pack(
             .arg(&pack_path))?;
         open_index(&rebuilt)?
     };
-    let mut entries: Vec<_> = index.iter().map(|it| (it.pack_offset, it.oid)).collect();
+    let mut entries: Vec<_> = index
+        .iter()
+        .map(|entry| (entry.pack_offset, entry.oid))
+        .collect();
     entries.sort_unstable();
     // The pack is mapped into memory, where a bad sector would kill the process.
     let is_readable = has_checksum(&pack_path, &mut |_| ()).is_ok();
@@ -260,11 +265,11 @@ mod tests {
     fn damage_anywhere_is_found_and_repaired_or_left_alone() {
         let blob = |n: u8| GitObject {
             kind: ObjectKind::Blob,
-            data: (0..=255).map(|it| it ^ n).collect::<Vec<u8>>().into(),
+            data: (0..=255).map(|byte| byte ^ n).collect::<Vec<u8>>().into(),
         };
         let objects: Vec<_> = (0..3)
             .map(blob)
-            .map(|it| (id_of(it.kind, &it.data), it))
+            .map(|object| (id_of(object.kind, &object.data), object))
             .collect();
         let cases = [
             ("pack", 1, 3),
@@ -293,7 +298,12 @@ mod tests {
             let mut fetched = 0;
             let mut fetch = |id: &Oid| {
                 fetched += 1;
-                Ok(objects.iter().find(|it| it.0 == *id).unwrap().1.clone())
+                Ok(objects
+                    .iter()
+                    .find(|object| object.0 == *id)
+                    .unwrap()
+                    .1
+                    .clone())
             };
             repair_pack(&repo, &index, &mut fetch).unwrap();
             assert_eq!(fetched, fetches, "{extension} at {offset}");

@@ -93,7 +93,9 @@ fn parse_index(index: &[u8]) -> Option<Vec<(Oid, u64)>> {
 
 fn is_intact_index(index: &[u8]) -> bool {
     let parts = index.split_last_chunk::<20>();
-    parts.is_some_and(|(body, sum)| pack::checksum(body).is_ok_and(|it| it == Oid::from(*sum)))
+    parts.is_some_and(|(body, sum)| {
+        pack::checksum(body).is_ok_and(|computed| computed == Oid::from(*sum))
+    })
 }
 
 fn read_loose(path: &Path) -> Option<GitObject> {
@@ -133,7 +135,9 @@ impl ObjectSalvager {
             quiet_rounds += 1;
             for entry in fs::read_dir(salvager.objects_dir.join("pack"))? {
                 let path = entry?.path();
-                if path.extension().is_none_or(|it| it != "pack") || !known.insert(path.clone()) {
+                if path.extension().is_none_or(|extension| extension != "pack")
+                    || !known.insert(path.clone())
+                {
                     continue;
                 }
                 match File::open(&path) {
@@ -174,7 +178,11 @@ impl ObjectSalvager {
             let mut named = Vec::new();
             unnamed.retain(|at| {
                 let object = self.read_packed(pack, *at);
-                named.extend(object.iter().map(|it| (id_of(it.kind, &it.data), *at)));
+                named.extend(
+                    object
+                        .iter()
+                        .map(|object| (id_of(object.kind, &object.data), *at)),
+                );
                 object.is_none()
             });
             if named.is_empty() {
@@ -231,7 +239,7 @@ impl ObjectSalvager {
         });
         let mut is_damaged = false;
         for copy in packed.chain(loose.flatten()) {
-            match copy.filter(|it| id_of(it.kind, &it.data) == *id) {
+            match copy.filter(|object| id_of(object.kind, &object.data) == *id) {
                 Some(object) => return Ok(Some(object)),
                 None => is_damaged = true,
             }

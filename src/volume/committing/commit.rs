@@ -103,7 +103,7 @@ impl CommitBatch {
             let is_deleted = table
                 .inodes
                 .get(&file.ino)
-                .is_some_and(|it| it.removed && it.opens == 0);
+                .is_some_and(|inode| inode.removed && inode.opens == 0);
             if is_deleted && matches!(file.base, WriteBase::Nothing) && file.data.is_in_overlay() {
                 file.data = InodeContent::Memory(Arc::default());
                 file.prehashed = None;

@@ -55,15 +55,15 @@ impl InodeTable {
         let inode = self
             .inodes
             .get(&ino)
-            .filter(|it| it.lease.is_none() && is_sqlite_lock(lock));
-        let Some((dir, name)) = inode.and_then(|it| it.place.clone()) else {
+            .filter(|inode| inode.lease.is_none() && is_sqlite_lock(lock));
+        let Some((dir, name)) = inode.and_then(|inode| inode.place.clone()) else {
             return;
         };
         let sidecars = self.sidecars_at(dir, &name);
         let ids = Vec::from_iter(
             sidecars
                 .iter()
-                .filter_map(|it| Some(self.inodes.get(it)?.id())),
+                .filter_map(|sidecar| Some(self.inodes.get(sidecar)?.id())),
         );
         let database = self
             .databases
@@ -97,7 +97,7 @@ impl InodeTable {
             || self
                 .members_of(ino, database)
                 .iter()
-                .any(|it| self.is_being_written(*it))
+                .any(|member| self.is_being_written(*member))
     }
 
     /// Returns the name of a database in use, if `name` is the database or one of its sidecars.
@@ -111,7 +111,7 @@ impl InodeTable {
                 self.databases
                     .open
                     .get(&ino)
-                    .is_some_and(|it| self.is_in_use(ino, it))
+                    .is_some_and(|database| self.is_in_use(ino, database))
             })
         };
         [Some(name.clone()), database_name(name)]
@@ -122,8 +122,10 @@ impl InodeTable {
 
     /// Returns whether the view's entry at a name belongs to another version of a database in use.
     pub(crate) fn is_foreign_sidecar(&self, dir: InodeNumber, name: &EntryName) -> bool {
-        let database = self.database_at(dir, name).filter(|it| it != name);
-        database.is_some_and(|it| self.stale.contains(&(dir, it)))
+        let database = self
+            .database_at(dir, name)
+            .filter(|database| database != name);
+        database.is_some_and(|database| self.stale.contains(&(dir, database)))
     }
 
     /// Returns whether a lock would make SQLite pair an outdated inode with a newer journal. An inode is outdated once
@@ -132,8 +134,8 @@ impl InodeTable {
         let inode = self
             .inodes
             .get(&ino)
-            .filter(|it| it.place.is_none() && !it.removed);
-        inode.is_some_and(|it| it.lease.is_none())
+            .filter(|inode| inode.place.is_none() && !inode.removed);
+        inode.is_some_and(|inode| inode.lease.is_none())
             && is_sqlite_lock(request)
             && self.locks.on(ino).is_empty()
     }
@@ -146,7 +148,7 @@ impl InodeTable {
             .iter()
             .filter(|(_, database)| database.paused_at.is_some());
         let mut sets = paused.map(|(ino, database)| self.members_of(*ino, database));
-        let is_writing = |it: &FileLock| it.is_exclusive && it.owner == request.owner;
+        let is_writing = |lock: &FileLock| lock.is_exclusive && lock.owner == request.owner;
         request.is_exclusive
             && request.family == LockFamily::Range
             && sets
@@ -163,12 +165,13 @@ impl InodeTable {
     pub fn awaits_unlock(&self) -> bool {
         let open = &self.databases.open;
         !open.is_empty()
-            && (!self.stale.is_empty() || open.values().any(|it| it.paused_at.is_some()))
+            && (!self.stale.is_empty()
+                || open.values().any(|database| database.paused_at.is_some()))
     }
 
     fn is_in_transaction(&self, members: &[InodeNumber]) -> bool {
         let mut locks = members.iter().flat_map(|member| self.locks.on(*member));
-        locks.any(|it| it.is_exclusive && it.family == LockFamily::Range)
+        locks.any(|lock| lock.is_exclusive && lock.family == LockFamily::Range)
     }
 
     /// Adds all or none of each database's written files to `ready`.
@@ -182,23 +185,28 @@ impl InodeTable {
         let mut open = std::mem::take(&mut self.databases.open);
         for (ino, database) in &mut open {
             let members = self.members_of(*ino, database);
-            members.iter().for_each(|it| _ = self.detect_writes(*it));
+            members
+                .iter()
+                .for_each(|member| _ = self.detect_writes(*member));
             let (written, unchanged): (Vec<_>, Vec<_>) = members
                 .iter()
                 .partition(|member| self.dirty.contains(member));
-            let mut changed = self.pending.iter().filter_map(|it| it.change.id());
+            let mut changed = self
+                .pending
+                .iter()
+                .filter_map(|pending| pending.change.id());
             let is_due = |ino: &InodeNumber| {
                 ready.contains(ino)
                     || self
                         .inodes
                         .get(ino)
-                        .is_some_and(|it| is_due(it, clock::now_ms()))
+                        .is_some_and(|inode| is_due(inode, clock::now_ms()))
             };
             let is_due =
                 written.iter().any(is_due) || changed.any(|id| database.sidecars.contains(&id));
-            let is_asked = written.iter().any(|it| self.finished.is_forced(*it))
+            let is_asked = written.iter().any(|file| self.finished.is_forced(*file))
                 || self.locks.on(*ino).is_empty()
-                    && self.inodes.get(ino).is_none_or(|it| it.opens == 0);
+                    && self.inodes.get(ino).is_none_or(|inode| inode.opens == 0);
             let is_taken = is_due
                 && (scope != CommitScope::Prehashed
                     || (is_asked || now >= database.rests_until) && {
@@ -206,24 +214,26 @@ impl InodeTable {
                         !self.is_in_transaction(&members) || now >= paused_at + TRANSACTION_PATIENCE
                     });
             if !is_taken {
-                ready.retain(|it| !written.contains(it));
+                ready.retain(|file| !written.contains(file));
                 plan.held.extend(&database.sidecars);
                 database.paused_at.take_if(|_| !is_due);
                 continue;
             }
             database.paused_at = Some(now);
             database.taken_at = Some(now);
-            let sidecars = members[1..].iter().filter_map(|it| self.inodes.get(it));
-            database.sidecars = sidecars.clone().map(|it| it.id()).collect();
+            let sidecars = members[1..]
+                .iter()
+                .filter_map(|sidecar| self.inodes.get(sidecar));
+            database.sidecars = sidecars.clone().map(|sidecar| sidecar.id()).collect();
             let has_journal = sidecars
                 .into_iter()
-                .any(|it| !it.shown.name.as_bytes().ends_with(SHARED_MEMORY));
+                .any(|sidecar| !sidecar.shown.name.as_bytes().ends_with(SHARED_MEMORY));
             if !written.is_empty() {
                 self.note_written(*ino);
                 plan.repeated
                     .extend(unchanged.into_iter().filter(|_| has_journal));
             }
-            written.iter().for_each(|it| self.waiting.end(*it));
+            written.iter().for_each(|file| self.waiting.end(*file));
             ready.extend(&written);
             plan.taken.extend(written);
         }
@@ -237,11 +247,11 @@ impl InodeTable {
         };
         let dots = inode.shown.versions.iter().map(|version| version.content);
         let earlier = dots
-            .filter(|it| it.branch != self.counters.branch && it.seq > 0)
+            .filter(|dot| dot.branch != self.counters.branch && dot.seq > 0)
             .max();
-        let stamp = earlier.map(|it| Stamp {
-            branch: it.branch,
-            seq: it.seq,
+        let stamp = earlier.map(|dot| Stamp {
+            branch: dot.branch,
+            seq: dot.seq,
             ..Stamp::default()
         });
         let known = self
@@ -271,7 +281,7 @@ impl InodeTable {
                 || self
                     .inodes
                     .get(ino)
-                    .is_some_and(|it| it.opens > 0 && it.place.is_some())
+                    .is_some_and(|inode| inode.opens > 0 && inode.place.is_some())
         });
         self.databases.open = open;
         if has_resumed {
@@ -316,7 +326,13 @@ pub(crate) fn await_transactions(volume: &Volume) {
 #[must_use]
 pub fn list_shared(volume: &Volume) -> Vec<(VolumePath, NodeId)> {
     let table = volume.lock();
-    let written = Vec::from_iter(table.databases.written.iter().map(|(id, it)| (*id, *it)));
+    let written = Vec::from_iter(
+        table
+            .databases
+            .written
+            .iter()
+            .map(|(id, stamp)| (*id, *stamp)),
+    );
     let view = table.shared_view().clone();
     let own_branch = table.counters.branch;
     drop(table);
@@ -329,19 +345,22 @@ pub fn list_shared(volume: &Volume) -> Vec<(VolumePath, NodeId)> {
         let rivals = view.state.files_at(src, place.parent, &place.name).ok()?;
         let records = rivals
             .into_iter()
-            .filter_map(|it| view.state.record(src, it).ok()?);
+            .filter_map(|rival| view.state.record(src, rival).ok()?);
         let stamps = records
-            .flat_map(|it| it.content)
-            .map(|it| it.stamp)
+            .flat_map(|record| record.content)
+            .map(|version| version.stamp)
             .chain(replaced);
         let heads = stamps
-            .filter(|it| it.branch != own_branch)
-            .filter_map(|it| volume.store.head_of(&view, it.dot()));
+            .filter(|stamp| stamp.branch != own_branch)
+            .filter_map(|stamp| volume.store.head_of(&view, stamp.dot()));
         let is_recent =
             |stamp| clock::now_ms() < volume.commit_times().time_of(stamp).ms + WRITER_MS;
-        let other = { heads }.find(|it| it.node != volume.node() && is_recent(it.stamp))?;
+        let other = { heads }.find(|head| head.node != volume.node() && is_recent(head.stamp))?;
         let path = VolumePath::new(&path_in_state(src, &view.state, id).ok()??).ok()?;
-        (!directories.iter().any(|it| path.starts_with(&it.path))).then_some((path, other.node))
+        (!directories
+            .iter()
+            .any(|directory| path.starts_with(&directory.path)))
+        .then_some((path, other.node))
     };
     written.into_iter().filter_map(describe).collect()
 }

@@ -27,7 +27,7 @@ impl VolumeWorker<'_> {
         // Read `last` first, so an entry appended between the two reads has a larger number.
         let last = self.volume.journal.last();
         let backlog = self.volume.repo.held_backlog();
-        let waiting = backlog.map_or(u64::MAX, |it| it.entry);
+        let waiting = backlog.map_or(u64::MAX, |backlog| backlog.entry);
         let table = self.volume.lock();
         // Keep the entries of uncommitted changes and unpacked objects. Also keep entries after
         // `last`, which may still land in the segment being closed.

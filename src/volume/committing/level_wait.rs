@@ -47,7 +47,7 @@ impl Volume {
                     table
                         .pending
                         .iter()
-                        .any(|it| it.change.id() == Some(inode.id()))
+                        .any(|pending| pending.change.id() == Some(inode.id()))
                 };
                 is_held || inode.dirty.is_some_and(|dirty| dirty.synced)
             };

@@ -219,8 +219,11 @@ impl Volume {
             })
         };
         let is_deleted = |i: &&VolumeInode| {
-            let binding = i.passthrough.as_ref().and_then(|it| it.binding.as_ref());
-            binding.is_some_and(|it| it.id == i.id() && ended(it.id))
+            let binding = i
+                .passthrough
+                .as_ref()
+                .and_then(|passthrough| passthrough.binding.as_ref());
+            binding.is_some_and(|binding| binding.id == i.id() && ended(binding.id))
         };
         let open = table
             .write_passthrough

@@ -106,7 +106,7 @@ impl PrehashThread {
         }
         let may_follow = self
             .committed_at
-            .is_none_or(|it| it.elapsed() >= QUIET_AFTER_COMMIT);
+            .is_none_or(|committed_at| committed_at.elapsed() >= QUIET_AFTER_COMMIT);
         let Some(next) = volume.next_prehash_task(may_follow) else {
             return;
         };

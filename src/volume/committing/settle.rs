@@ -153,7 +153,7 @@ impl Volume {
     fn learn_of_closes(&self, scope: &PathScope<'_>) -> VolumeResult<bool> {
         let table = self.lock();
         let written = table.written_files_in(scope);
-        let is_open = |ino| table.inodes.get(ino).is_some_and(|it| it.writers > 0);
+        let is_open = |ino| table.inodes.get(ino).is_some_and(|inode| inode.writers > 0);
         let has_open_file = written.iter().any(is_open);
         drop(table);
         let are_closes_known = !has_open_file || self.await_closes();
@@ -256,7 +256,7 @@ impl VolumeWorker<'_> {
             table
                 .inodes
                 .get(ino)
-                .is_some_and(|it| ids.contains(&it.id()))
+                .is_some_and(|inode| ids.contains(&inode.id()))
         };
         let forced = table.dirty.iter().copied().filter(is_forced).collect();
         table.finished.forced = forced;

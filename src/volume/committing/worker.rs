@@ -532,7 +532,7 @@ impl VolumeWorker<'_> {
 
     fn time_to_waiting_file(&self) -> Duration {
         let deadline = self.volume.lock().waiting.next_deadline();
-        let left = deadline.map(|it| it.saturating_duration_since(Instant::now()));
+        let left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
         left.map_or(Duration::MAX, |left| left.max(WAITING_FILES_EVERY))
     }
 

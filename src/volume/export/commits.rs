@@ -106,8 +106,8 @@ impl CommitExporter {
         content: Oid,
     ) -> RecordResult<Option<commit::RecordCommit>> {
         self.records.add_heads(from.heads);
-        self.records.find(from.src.objs, (dot, content), |it| {
-            Some((it.head.stamp.dot(), it.head.content?))
+        self.records.find(from.src.objs, (dot, content), |commit| {
+            Some((commit.head.stamp.dot(), commit.head.content?))
         })
     }
 
@@ -238,7 +238,7 @@ impl CommitExporter {
             guards_misread_rules: input
                 .commit
                 .header(EXPORT_HEADER)
-                .is_some_and(|it| it != FIRST_RULES),
+                .is_some_and(|rules| rules != FIRST_RULES),
             is_pointer: &|blob| Ok(read_pointer(from.repo, blob)?.is_some()),
             is_large: &|path| match &input.state {
                 Some(state) => is_large(from.src, state, path).map(Some),
@@ -289,7 +289,7 @@ pub(super) fn is_folder_commit(commit: &GitCommit) -> bool {
 pub(super) fn may_be_replaced(commit: &GitCommit) -> bool {
     let has_current_rules = commit
         .header(EXPORT_HEADER)
-        .is_some_and(|it| it != FIRST_RULES);
+        .is_some_and(|rules| rules != FIRST_RULES);
     is_made_by_node(commit)
         && (has_current_rules || commit.header(MERGE_HEADER).is_some())
         && kept_commit(commit).is_none()

@@ -37,7 +37,9 @@ impl FilteredDirectory {
     ) -> VolumeResult<Self> {
         let read = |tree| -> VolumeResult<TreeListing> {
             let entries = listing::read(objects, tree)?.into_iter();
-            Ok(entries.map(|(name, it)| (unescape(&name), it)).collect())
+            Ok(entries
+                .map(|(name, entry)| (unescape(&name), entry))
+                .collect())
         };
         let content = read(content)?;
         rules.load(objects, &content)?;
@@ -93,7 +95,9 @@ impl CloneFilter {
             FilteredDirectory::read(
                 &*self.view.stage,
                 listing::subtree(&dir.content, name),
-                dir.exported.as_ref().map(|it| listing::subtree(it, name)),
+                dir.exported
+                    .as_ref()
+                    .map(|listing| listing::subtree(listing, name)),
                 dir.rules.enter(name),
             )
         };
@@ -140,7 +144,9 @@ impl HistoryExport {
         let mut commits = Vec::new();
         for id in ids {
             let exported = match self.export_of(view, id)? {
-                Some(it) if it.status != ExportStatus::Legacy => Some(tree_of(it.id)?),
+                Some(exported) if exported.status != ExportStatus::Legacy => {
+                    Some(tree_of(exported.id)?)
+                }
                 _ => None,
             };
             let content = tree_of(id)?;
@@ -160,7 +166,9 @@ impl HistoryExport {
     pub(crate) fn is_withholding(&self) -> VolumeResult<bool> {
         let view = self.store.view();
         for id in view.contents() {
-            if self.export_of(&view, id)?.map(|it| it.status) == Some(ExportStatus::Withholding) {
+            if self.export_of(&view, id)?.map(|exported| exported.status)
+                == Some(ExportStatus::Withholding)
+            {
                 return Ok(true);
             }
         }
@@ -172,6 +180,6 @@ impl HistoryExport {
         if !self.repo.has(&id)? {
             return Ok(None);
         }
-        self.with_exporter(|it| self.export_history(it, &view.heads, id).map(Some))
+        self.with_exporter(|exporter| self.export_history(exporter, &view.heads, id).map(Some))
     }
 }

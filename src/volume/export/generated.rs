@@ -81,7 +81,7 @@ pub fn merge_attribute_files(ours: &[u8], base: &[u8], theirs: &[u8]) -> Option<
     let [ours, base, theirs] = [ours, base, theirs].map(|file| {
         // Generated lines have given an unfinished last line its line end.
         let (mut text, lines) = split(file);
-        text.extend(text.last().filter(|it| **it != b'\n').map(|_| b'\n'));
+        text.extend(text.last().filter(|byte| **byte != b'\n').map(|_| b'\n'));
         (text, lines)
     });
     let text = MergeDriver::Text.merge(&ours.0, &base.0, &theirs.0)?;

@@ -209,7 +209,7 @@ impl LeakedFiles {
         path: &[Vec<u8>],
         entries: &mut TreeListing,
     ) -> RecordResult<usize> {
-        let Some(files) = self.files.get(path).filter(|it| !it.is_empty()) else {
+        let Some(files) = self.files.get(path).filter(|paths| !paths.is_empty()) else {
             return Ok(0);
         };
         let mut patterns = HashSet::new();
@@ -251,7 +251,9 @@ fn read_changes(
         }
         let mut stack = vec![(DirectoryPath::new(), commit.tree, trees)];
         while let Some((path, tree, trees)) = stack.pop() {
-            let parents = trees.into_iter().map(|it| listing::read(objects, Some(it)));
+            let parents = trees
+                .into_iter()
+                .map(|tree| listing::read(objects, Some(tree)));
             let parents = parents.collect::<RecordResult<Vec<_>>>()?;
             let changed = changes.entry(path.clone()).or_default();
             for (name, entry) in listing::read(objects, Some(tree))? {
@@ -300,7 +302,9 @@ fn select_ignored<'a>(
     // Many programs write a file under a temporary name, which no pattern matches.
     let hidden = content.iter().filter(|(name, _)| is_hidden(name));
     let hidden = hidden.filter_map(|(_, entry)| (!entry.is_tree()).then_some(entry.id));
-    let blobs: HashSet<Oid> = hidden.chain(selected.iter().map(|it| it.blob)).collect();
+    let blobs: HashSet<Oid> = hidden
+        .chain(selected.iter().map(|version| version.blob))
+        .collect();
     for file in others {
         let is_copy =
             blobs.contains(&file.blob) && !objects.get(&file.blob, ObjectKind::Blob)?.is_empty();
@@ -318,7 +322,7 @@ fn select_ignored<'a>(
 fn final_names(name: &[u8]) -> Option<[&[u8]; 2]> {
     let (stem, random) = name.split_last_chunk::<RANDOM_SUFFIX_LEN>()?;
     let dotted = stem.strip_suffix(b".")?;
-    let plain = dotted.strip_prefix(b".").filter(|it| !it.is_empty())?;
+    let plain = dotted.strip_prefix(b".").filter(|rest| !rest.is_empty())?;
     random
         .iter()
         .all(u8::is_ascii_alphanumeric)
@@ -392,7 +396,10 @@ mod tests {
         assert_eq!(cleaned.last().copied(), published);
         let tree_of = |id: &Oid| git_commit::read(&objects, id).unwrap().tree;
         let actual: Vec<_> = cleaned.iter().rev().map(tree_of).collect();
-        let expected: Vec<_> = expected.iter().map(|it| tree(&objects, it)).collect();
+        let expected: Vec<_> = expected
+            .iter()
+            .map(|entries| tree(&objects, entries))
+            .collect();
         assert_eq!(actual, expected, "{history:?}");
     }
 

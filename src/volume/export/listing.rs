@@ -54,7 +54,10 @@ pub(super) fn write(objects: &dyn ObjectStore, entries: TreeListing) -> RecordRe
 }
 
 pub(super) fn subtree(entries: &TreeListing, name: &[u8]) -> Option<Oid> {
-    entries.get(name).filter(|it| it.is_tree()).map(|it| it.id)
+    entries
+        .get(name)
+        .filter(|entry| entry.is_tree())
+        .map(|entry| entry.id)
 }
 
 /// Reads a regular file; any other entry reads as empty.

@@ -68,7 +68,8 @@ impl ReachableObjects {
     }
 
     pub(super) fn contains(&mut self, repo: &BareRepo, id: &Oid) -> RecordResult<bool> {
-        let may_be_in_tree = |it: GitObject| matches!(it.kind, ObjectKind::Tree | ObjectKind::Blob);
+        let may_be_in_tree =
+            |object: GitObject| matches!(object.kind, ObjectKind::Tree | ObjectKind::Blob);
         if !self.found.contains(id) && repo.has(id)? && repo.find(id)?.is_some_and(may_be_in_tree) {
             while !self.found.contains(id) && self.read_tree(repo)? {}
         }

@@ -62,7 +62,11 @@ impl ParentDirectory {
     fn exports_file(&self, name: &[u8]) -> bool {
         let only_generated =
             name == ATTRIBUTES_FILE && self.attributes_text.is_empty() && !self.lines.is_empty();
-        !only_generated && self.exported.get(name).is_some_and(|it| !it.is_tree())
+        !only_generated
+            && self
+                .exported
+                .get(name)
+                .is_some_and(|entry| !entry.is_tree())
     }
 
     fn has(&self, name: &[u8], entry: ListedObject) -> bool {
@@ -230,7 +234,7 @@ impl TreeExport<'_> {
         let voters = parents().filter(|p| unchanged(p) || is_new_push(p));
         let mut results = voters.map(|p| p.exported.get(name));
         results
-            .all(|it| it == parent.exported.get(name))
+            .all(|result| result == parent.exported.get(name))
             .then_some(parent)
     }
 

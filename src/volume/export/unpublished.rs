@@ -49,7 +49,9 @@ impl HistoryExport {
     /// Returns the latest of `commits` that the other members may have served.
     pub(crate) fn ask_members(&self, commits: &[Oid]) -> Vec<Oid> {
         let members = self.served_elsewhere.get();
-        members.map(|it| it.among(commits)).unwrap_or_default()
+        members
+            .map(|member| member.among(commits))
+            .unwrap_or_default()
     }
 
     /// Returns the latest of `commits` that this node's default branch has shown to git clients.

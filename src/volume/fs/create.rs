@@ -101,7 +101,7 @@ impl VolumeFs {
         }
     }
 
-    /// Creates a regular file. With `open`, also opens the file for writing.
+    /// Creates a regular file, and opens the file for writing.
     ///
     /// # Errors
     /// See [`VolumeFs::mkdir`].
@@ -111,10 +111,9 @@ impl VolumeFs {
         name: &[u8],
         mode: u32,
         caller: CallerCredentials,
-        open: bool,
     ) -> FsResult<InodeStat> {
         let file = NewFolderEntry {
-            open,
+            open: true,
             ..NewFolderEntry::new(FileKind::File, mode)
         };
         self.create_entry(dir, name, file, caller)
@@ -216,7 +215,9 @@ impl VolumeFs {
         };
         let ino = add_inode(&mut table, id, shown, attr, bytes, open);
         // After a backup, the file is the next version of a replicated document.
-        let continues_document = resumed.as_ref().is_some_and(|it| it.backup.is_some());
+        let continues_document = resumed
+            .as_ref()
+            .is_some_and(|resumed| resumed.backup.is_some());
         if let Some(reason) = wait.filter(|_| !continues_document) {
             table
                 .waiting

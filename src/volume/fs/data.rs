@@ -188,7 +188,7 @@ impl VolumeFs {
             let is_first = needs_open_patch(i);
             let in_place = overwritten
                 .clone()
-                .filter(|it| i.passthrough.is_none() && fits_in_place(it, i.data.len()));
+                .filter(|range| i.passthrough.is_none() && fits_in_place(range, i.data.len()));
             let range = in_place.clone().unwrap_or(0..u64::MAX);
             match &i.data {
                 InodeContent::Overlay(s) if !s.allows_write(&range) => {

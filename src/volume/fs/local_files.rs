@@ -20,12 +20,12 @@ const SECOND_NS: i64 = 1_000_000_000;
 
 pub(super) fn kind_of(file_type: FileType, device: u32) -> FileKind {
     match file_type {
-        it if it.is_dir() => FileKind::Dir,
-        it if it.is_symlink() => FileKind::Symlink,
-        it if it.is_fifo() => FileKind::Fifo,
-        it if it.is_socket() => FileKind::Socket,
-        it if it.is_char_device() => FileKind::CharDevice(device),
-        it if it.is_block_device() => FileKind::BlockDevice(device),
+        file_type if file_type.is_dir() => FileKind::Dir,
+        file_type if file_type.is_symlink() => FileKind::Symlink,
+        file_type if file_type.is_fifo() => FileKind::Fifo,
+        file_type if file_type.is_socket() => FileKind::Socket,
+        file_type if file_type.is_char_device() => FileKind::CharDevice(device),
+        file_type if file_type.is_block_device() => FileKind::BlockDevice(device),
         _ => FileKind::File,
     }
 }
@@ -147,7 +147,7 @@ impl VolumeFs {
         bytes: &[u8],
     ) -> FsResult<u32> {
         let file = self.volume.local().writable_file(ino)?;
-        let at = at.map_or_else(|| file.metadata().map(|it| it.len()), Ok);
+        let at = at.map_or_else(|| file.metadata().map(|metadata| metadata.len()), Ok);
         let written = at.and_then(|at| file.write_at(bytes, at));
         self.announce_local_write(ino);
         u32::try_from(written.map_err(local_error)?).map_err(|_| VolumeError::Invalid("write size"))

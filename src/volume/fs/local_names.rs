@@ -41,7 +41,7 @@ impl VolumeFs {
         }
         let table = self.volume.lock();
         let inode = table.inodes.get(&dir);
-        inode.map_or_else(Vec::new, |it| local.parents_among(&it.shown.dirs))
+        inode.map_or_else(Vec::new, |inode| local.parents_among(&inode.shown.dirs))
     }
 
     /// Returns the local form of a name in a local directory, or of an existing local entry.
@@ -77,7 +77,7 @@ impl VolumeFs {
     fn new_local_name(&self, at: FolderName<'_>) -> FsResult<LocalName> {
         let FolderName { dir, name } = at;
         let table = self.volume.lock();
-        let inode = table.inode(dir).ok().filter(|it| !it.removed);
+        let inode = table.inode(dir).ok().filter(|inode| !inode.removed);
         let parent = LocalParent::Replicated(inode.ok_or(VolumeError::NotFound)?.id());
         let name = name.clone();
         Ok(LocalName { parent, name })

@@ -77,7 +77,7 @@ impl VolumeFs {
                     .volume
                     .local()
                     .peek(&local)?
-                    .is_some_and(|it| !it.is_dir()),
+                    .is_some_and(|metadata| !metadata.is_dir()),
                 // Unreadable rules have refused the new name already, unless it serves their repair.
                 None => {
                     self.volume

@@ -81,14 +81,18 @@ impl VolumeFs {
     /// Returns whether SQLite needs to map a file. SQLite uses such a file only under a lock.
     #[must_use]
     pub fn is_shared_memory(&self, ino: InodeNumber) -> bool {
-        self.test_inode(ino, |it| it.shown.name.as_bytes().ends_with(SHARED_MEMORY))
+        self.test_inode(ino, |inode| {
+            inode.shown.name.as_bytes().ends_with(SHARED_MEMORY)
+        })
     }
 
     /// Returns a guard if a lease can be used without waiting.
     #[must_use]
     pub fn try_use_lease(&self, lease: LeaseId) -> Option<LeaseGuard> {
         let board = self.volume.ordered().board();
-        let is_free = board.inspect(lease, |it, now| it.admits(LeasePurpose::Work, None, now))?;
+        let is_free = board.inspect(lease, |tenure, now| {
+            tenure.admits(LeasePurpose::Work, None, now)
+        })?;
         is_free.then(|| board.try_enter(lease, LeasePurpose::Work, &mut None).ok()?)?
     }
 
@@ -115,8 +119,11 @@ impl VolumeFs {
         self.check_writable()?;
         let name = name.map(EntryName::new).transpose()?;
         let has_arrived = || {
-            name.as_ref().is_some_and(|it| {
-                matches!(self.replicated_kind(FolderName::new(ino, it)), Ok(Some(_)))
+            name.as_ref().is_some_and(|name| {
+                matches!(
+                    self.replicated_kind(FolderName::new(ino, name)),
+                    Ok(Some(_))
+                )
             })
         };
         let deadline = clock::since_boot() + CHANGE_PATIENCE;
@@ -136,7 +143,8 @@ impl VolumeFs {
     /// # Errors
     /// Fails with `Stale`, or if the inode's writes were set aside.
     pub fn check_current(&self, ino: InodeNumber) -> FsResult<()> {
-        let is_gone = |it: &crate::inodes::inode::VolumeInode| it.place.is_none() && !it.removed;
+        let is_gone =
+            |inode: &crate::inodes::inode::VolumeInode| inode.place.is_none() && !inode.removed;
         if self.lease_of(ino)?.is_some() && ino != ROOT_INO && self.test_inode(ino, is_gone) {
             Err(VolumeError::Stale)
         } else {
@@ -174,14 +182,14 @@ impl VolumeFs {
     #[must_use]
     pub fn has_unaccepted_changes(&self, ino: InodeNumber) -> bool {
         let lease = self.lease_of(ino).ok().flatten();
-        lease.is_some_and(|it| self.volume.ordered().has_changes(it))
+        lease.is_some_and(|lease| self.volume.ordered().has_changes(lease))
     }
 
     /// Returns whether a file was only emptied so far. A shell closes a descriptor right after the truncation.
     #[must_use]
     pub fn is_only_truncated(&self, ino: InodeNumber) -> bool {
-        self.test_inode(ino, |it| {
-            it.dirty.is_some() && it.data.is_empty() && !it.is_new
+        self.test_inode(ino, |inode| {
+            inode.dirty.is_some() && inode.data.is_empty() && !inode.is_new
         })
     }
 
@@ -203,7 +211,8 @@ impl VolumeFs {
     /// Returns whether a reader holds a lock on the file, and so relies on the lease.
     #[must_use]
     pub fn reads_under_lock(&self, ino: InodeNumber, handle: u64, owner: Option<u64>) -> bool {
-        let is_own = |it: &FileLock| it.handle == (self.mount, handle) || Some(it.owner) == owner;
+        let is_own =
+            |lock: &FileLock| lock.handle == (self.mount, handle) || Some(lock.owner) == owner;
         self.volume.lock().locks.on(ino).iter().any(is_own)
     }
 
@@ -291,8 +300,8 @@ impl VolumeFs {
     /// Ends the `fcntl` locks of a process that closes a descriptor of the file.
     pub fn unlock_owner(&self, ino: InodeNumber, owner: u64) -> LockRelease {
         let mut table = self.volume.lock();
-        let release = table.locks.unlock_all(ino, |it| {
-            (it.family, it.owner) == (LockFamily::Range, owner)
+        let release = table.locks.unlock_all(ino, |lock| {
+            (lock.family, lock.owner) == (LockFamily::Range, owner)
         });
         self.finish_release(table, release)
     }
@@ -302,7 +311,7 @@ impl VolumeFs {
         let mut table = self.volume.lock();
         let release = table
             .locks
-            .unlock_all(ino, |it| it.handle == (self.mount, handle));
+            .unlock_all(ino, |lock| lock.handle == (self.mount, handle));
         self.finish_release(table, release);
     }
 

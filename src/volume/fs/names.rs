@@ -416,8 +416,13 @@ impl VolumeFs {
             let replaced = target.map(|t| table.inode(t)).transpose()?;
             let context = self.intent_context(table);
             let shown = &table.inode(ino)?.shown;
-            let mut out =
-                intent::rename(context, shown, place, replaced.map(|it| &it.shown), fresh)?;
+            let mut out = intent::rename(
+                context,
+                shown,
+                place,
+                replaced.map(|replaced| &replaced.shown),
+                fresh,
+            )?;
             if let Some(replaced) = replaced {
                 link::drop_content_with_last_name(replaced, &mut out);
             }

@@ -225,7 +225,9 @@ impl VolumeFs {
         }
 
         // The change of a replaced file must not wait together with the moved file.
-        let replaces_shared = op.target.is_some_and(|it| !table.waiting.contains(it));
+        let replaces_shared = op
+            .target
+            .is_some_and(|target| !table.waiting.contains(target));
         let is_save = matches!(effect, RenameEffect::Save { .. });
         if replaces_shared || is_save || RULE_FILES.contains(&new.as_bytes()) {
             table.waiting.end(ino);

@@ -40,7 +40,7 @@ impl VolumeFs {
     ) -> FsResult<Option<PendingSync>> {
         let rules_name = EntryName::new(FILE_NAME)?;
         let mut table = self.volume.lock();
-        let Some(inode) = table.inodes.get(&ino).filter(|it| !it.removed) else {
+        let Some(inode) = table.inodes.get(&ino).filter(|inode| !inode.removed) else {
             return Ok(None);
         };
         // Like the local file that it replaces, such a file is synced to this disk only.

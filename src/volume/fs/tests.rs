@@ -126,7 +126,7 @@ impl VolumeFs {
 const PUNCH: FallocateFlags = FallocateFlags::PUNCH_HOLE.union(FallocateFlags::KEEP_SIZE);
 
 fn fs(v: &Arc<Volume>) -> VolumeFs {
-    VolumeFs::new(v.clone(), 1, false, ME)
+    VolumeFs::new(v.clone(), 1, ME)
 }
 
 fn walk(f: &VolumeFs, path: &str) -> InodeNumber {
@@ -149,7 +149,7 @@ fn put(f: &VolumeFs, path: &str, text: &str) {
             f.open(s.ino, true, true).unwrap();
             s.ino
         }
-        None => f.create(dir, name.as_bytes(), 0o644, ME, true).unwrap().ino,
+        None => f.create(dir, name.as_bytes(), 0o644, ME).unwrap().ino,
     };
     f.write(ino, 0, text.as_bytes()).unwrap();
     f.release(ino, true);
@@ -351,9 +351,9 @@ fn recovery_restores_writes_up_to_the_crash() {
         )
         .unwrap();
         put(&f, "new", "new");
-        let open = f.create(ROOT_INO, b"open", 0o600, ME, true).unwrap().ino;
+        let open = f.create(ROOT_INO, b"open", 0o600, ME).unwrap().ino;
         f.write(open, 5, b"late").unwrap();
-        let big = f.create(ROOT_INO, b"big", 0o600, ME, true).unwrap().ino;
+        let big = f.create(ROOT_INO, b"big", 0o600, ME).unwrap().ino;
         f.write(big, 0, &vec![7; 200_000]).unwrap();
         f.write(big, 200_000, b"end").unwrap();
         f.fsync(big).unwrap();
@@ -596,7 +596,7 @@ fn errno_values_match_posix() {
         no(f.mkdir(ROOT_INO, &[b'x'; 256], 0, ME).map(|_| ())),
         libc::ENAMETOOLONG
     );
-    let ro = VolumeFs::new(v.clone(), 2, true, ME);
+    let ro = VolumeFs::new(v.clone(), 2, ME).into_read_only();
     assert_eq!(no(ro.unlink(ROOT_INO, b"f")), libc::EROFS);
     v.stop().unwrap();
 }

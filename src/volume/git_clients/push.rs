@@ -157,8 +157,8 @@ impl PushReceiver {
         let new = Vec::from_iter(others.iter().filter_map(|other| other.new));
         let known = view
             .contents()
-            .chain(table.visible.values().map(|it| it.to));
-        let have = Vec::from_iter(known.chain(default.iter().filter_map(|it| it.new)));
+            .chain(table.visible.values().map(|visible| visible.to));
+        let have = Vec::from_iter(known.chain(default.iter().filter_map(|update| update.new)));
         let mut bytes = 0;
         for id in cellfs_storage::git::closure::missing(repo, &new, &have)? {
             bytes += if repo.is_blob(&id)? {

@@ -198,7 +198,7 @@ impl Volume {
         let mut pointers = Vec::new();
         self.store
             .visit_changed_records(None, view, |id, _, record| {
-                if let Some([version]) = record.map(|it| &it.content[..])
+                if let Some([version]) = record.map(|record| &record.content[..])
                     && version.kind == FileKind::File
                 {
                     files.push(PointerFile {

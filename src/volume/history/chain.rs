@@ -429,7 +429,9 @@ fn store_objects(
     if objects.is_empty() {
         return Ok(None);
     }
-    let sizes = objects.iter().map(|(_, it)| (it.kind, it.data.len()));
+    let sizes = objects
+        .iter()
+        .map(|(_, object)| (object.kind, object.data.len()));
     let without_trees = sizes.clone().filter(|(kind, _)| !kind.is_tree());
     if without_trees.map(|(_, len)| len).sum::<usize>() > JOURNALED_COMMIT_BYTES_MAX
         || sizes.map(|(_, len)| len).sum::<usize>() > JOURNALED_BYTES_WITH_TREES_MAX
@@ -498,7 +500,7 @@ fn collect_unwritten(
         let Some(o) = stage.staged(&id).or_else(|| below.staged(&id)) else {
             continue;
         };
-        closure::children_among(&id, &o, |it| wanted.may_contain(it), &mut stack)?;
+        closure::children_among(&id, &o, |child| wanted.may_contain(child), &mut stack)?;
         out.push((id, o));
     }
     Ok((out, seen))

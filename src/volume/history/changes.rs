@@ -203,7 +203,9 @@ impl Volume {
         let accepts = |dir| scope.borrow_mut().accepts(dir);
         let names = diff::diff(src, &old.state, &new.state, &accepts)?.names;
         let mut scope = scope.into_inner();
-        scope.failure.take().map_or(Ok(()), Err)?;
+        if let Some(error) = scope.failure.take() {
+            return Err(error);
+        }
 
         let mut pairs = EntryPairs::new();
         let mut moved = Vec::new();

@@ -35,7 +35,7 @@ pub(crate) fn directory_ids(at: IntentContext<'_>, path: &VolumePath) -> RecordR
     }
     Ok(at
         .lookup_path(&path.names())?
-        .map(|it| it.dirs)
+        .map(|entry| entry.dirs)
         .unwrap_or_default())
 }
 
@@ -105,15 +105,16 @@ pub(crate) fn compare(
     src.visit_changed(
         [old.state.ids, new.state.ids],
         |_, old: Option<&Record>, new| {
-            let mut leases = old.map_or(Ok(Vec::new()), |it| before.leases_of(it))?;
-            leases.extend(new.map_or(Ok(Vec::new()), |it| after.leases_of(it))?);
-            let versions = |record: Option<&Record>| record.map_or(1, |it| it.content.len().max(1));
+            let mut leases = old.map_or(Ok(Vec::new()), |dirs| before.leases_of(dirs))?;
+            leases.extend(new.map_or(Ok(Vec::new()), |dirs| after.leases_of(dirs))?);
+            let versions =
+                |record: Option<&Record>| record.map_or(1, |record| record.content.len().max(1));
             if let Some(record) =
                 new.filter(|_| leases.iter().any(Option::is_some) && versions(new) > versions(old))
             {
                 let place = after.at.state.name_entry(src, record.id)?;
                 effects.conflicting = place
-                    .map(|it| it.name)
+                    .map(|place| place.name)
                     .or_else(|| effects.conflicting.take());
             }
             effects.leases.extend(leases.into_iter().flatten());

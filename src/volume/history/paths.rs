@@ -95,7 +95,7 @@ impl<'a> ViewPathResolver<'a> {
             return Ok((None, 0));
         };
         let times = self.store.repo.commit_times();
-        let stamps = record.all_versions().map(|it| it.stamp);
+        let stamps = record.all_versions().map(|version| version.stamp);
         let written_ms = stamps.map(|stamp| times.time_of(stamp).ms).max();
         let number = self.copy_number_at(path, own_copy_number(&record))?;
         Ok((number, written_ms.unwrap_or(0)))
@@ -191,8 +191,10 @@ pub(crate) fn place_in_state(
     state: &RecordState,
     id: FileId,
 ) -> RecordResult<Option<ParentAndName>> {
-    let entry = state.record(src, id)?.and_then(|it| it.name_entry());
-    Ok(entry.map(|it| (it.parent, it.name)))
+    let entry = state
+        .record(src, id)?
+        .and_then(|record| record.name_entry());
+    Ok(entry.map(|entry| (entry.parent, entry.name)))
 }
 
 /// Returns the file that a change creates or moves, with its new directory and name.

@@ -121,7 +121,7 @@ impl VolumeStore {
     /// Returns the node that made a commit in the history of a view.
     #[must_use]
     pub fn author_of(&self, view: &View, stamp: Stamp) -> Option<NodeId> {
-        self.head_of(view, stamp.dot()).map(|it| it.node)
+        self.head_of(view, stamp.dot()).map(|head| head.node)
     }
 
     /// Returns a commit in the history of a view.
@@ -135,7 +135,7 @@ impl VolumeStore {
             .ok()??;
         derive::read_head(self.source(view), id)
             .ok()
-            .filter(|it| it.stamp.dot() == dot)
+            .filter(|head| head.stamp.dot() == dot)
     }
 
     /// Visits the old and the new form of the records that differ between `before` and `view`, or
@@ -148,7 +148,7 @@ impl VolumeStore {
     ) -> VolumeResult<()> {
         let both = LayeredStore::new(before.unwrap_or(view).stage.clone(), view.stage.clone());
         let src = self.source_of(&both);
-        let was = before.map_or_else(|| trie::empty::<Record>(src), |it| Ok(it.state.ids))?;
+        let was = before.map_or_else(|| trie::empty::<Record>(src), |view| Ok(view.state.ids))?;
         Ok(src.visit_changed([was, view.state.ids], |id, old, new| {
             visit(id, old, new);
             Ok(())

@@ -51,7 +51,7 @@ impl ReportingChunker {
             PositionedChunk { index, at, chunk }
         }));
         self.reader
-            .take_if(|it| !new.is_empty() && it.try_send(new).is_err());
+            .take_if(|reader| !new.is_empty() && reader.try_send(new).is_err());
         Ok(())
     }
 }
@@ -96,7 +96,10 @@ impl AppendHasher {
     /// Returns whether enough has been written for a step.
     pub(crate) fn is_behind(&self) -> bool {
         let state = lock(&self.0);
-        let hashed = state.chunker.as_ref().map_or(0, |it| it.covered());
+        let hashed = state
+            .chunker
+            .as_ref()
+            .map_or(0, |chunker| chunker.covered());
         state.end.is_some_and(|end| end >= hashed + STEP_BYTES_MIN)
     }
 
@@ -144,7 +147,8 @@ impl AppendHasher {
         let chunker = state.chunker.take();
         Self::restart(&mut state, None);
         drop(state);
-        let Some(mut chunker) = chunker.filter(|it| is_whole && it.covered() >= len / 2) else {
+        let Some(mut chunker) = chunker.filter(|chunker| is_whole && chunker.covered() >= len / 2)
+        else {
             return Ok(None);
         };
         while len - chunker.covered() > STEP_BYTES {

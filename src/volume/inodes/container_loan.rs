@@ -46,7 +46,7 @@ impl ContainerLoan {
         if lock(&self.released).1 > self.chunks.len() / CHUNKS_PER_RELEASE {
             return Ok(false);
         }
-        let indexes = Vec::from_iter(self.list_unreleased(range).iter().map(|it| it.index));
+        let indexes = Vec::from_iter(self.list_unreleased(range).iter().map(|chunk| chunk.index));
         store.release(&self.sha256, &*file.file()?, &indexes)?;
         let (released, count) = &mut *lock(&self.released);
         released.extend(indexes);
@@ -56,17 +56,21 @@ impl ContainerLoan {
 
     /// Returns the chunks of a range that are not released yet.
     fn list_unreleased(&self, range: &Range<u64>) -> Vec<PositionedChunk> {
-        let first = self.chunks.partition_point(|it| it.end() <= range.start);
+        let first = self
+            .chunks
+            .partition_point(|chunk| chunk.end() <= range.start);
         let touched = self.chunks[first..]
             .iter()
-            .take_while(|it| it.at < range.end);
+            .take_while(|chunk| chunk.at < range.end);
         let released = lock(&self.released);
-        let unreleased = touched.filter(|it| !released.0.contains(&it.index));
+        let unreleased = touched.filter(|chunk| !released.0.contains(&chunk.index));
         unreleased.copied().collect()
     }
 
     pub(crate) fn allows(&self, range: &Range<u64>) -> bool {
-        self.chunks.last().is_some_and(|it| range.end <= it.end())
+        self.chunks
+            .last()
+            .is_some_and(|chunk| range.end <= chunk.end())
             && self.list_unreleased(range).is_empty()
     }
 
@@ -77,6 +81,6 @@ impl ContainerLoan {
             .0
             .iter()
             .filter_map(|index| self.chunks.get(*index as usize));
-        chunks.map(|it| it.at..it.end()).collect()
+        chunks.map(|chunk| chunk.at..chunk.end()).collect()
     }
 }

@@ -549,7 +549,7 @@ impl InodeTable {
                 .ordered
                 .proposal
                 .as_ref()
-                .map_or(0, |it| it.commits.len())
+                .map_or(0, |proposal| proposal.commits.len())
     }
 }
 

@@ -51,14 +51,14 @@ impl LockTable {
     /// Returns the locks on an inode.
     #[must_use]
     pub fn on(&self, ino: InodeNumber) -> &[FileLock] {
-        self.files.get(&ino).map_or(&[], |it| &it.ranges.0)
+        self.files.get(&ino).map_or(&[], |file| &file.ranges.0)
     }
 
     /// Lists all locks with their inodes.
     pub fn all(&self) -> impl Iterator<Item = (InodeNumber, &FileLock)> {
         self.files
             .iter()
-            .flat_map(|(ino, file)| file.ranges.0.iter().map(|it| (*ino, it)))
+            .flat_map(|(ino, file)| file.ranges.0.iter().map(|lock| (*ino, lock)))
     }
 
     pub(crate) fn is_under(&self, ino: InodeNumber, lease: LeaseId) -> bool {
@@ -70,15 +70,16 @@ impl LockTable {
     /// Returns whether the locks on an inode have stopped counting.
     #[must_use]
     pub fn are_lost(&self, ino: InodeNumber) -> bool {
-        let lease = self.files.get(&ino).and_then(|it| it.lease.as_ref());
+        let lease = self.files.get(&ino).and_then(|file| file.lease.as_ref());
         lease.is_some_and(|(_, guard)| !guard.is_intact())
     }
 
     /// Returns whether the owner or the process of a request holds a lock under a lease.
     #[must_use]
     pub fn has_holder(&self, lease: LeaseId, request: &FileLock) -> bool {
-        let is_same =
-            |it: &FileLock| it.owner == request.owner || it.pid == request.pid && it.pid != 0;
+        let is_same = |lock: &FileLock| {
+            lock.owner == request.owner || lock.pid == request.pid && lock.pid != 0
+        };
         self.files
             .iter()
             .any(|(ino, file)| self.is_under(*ino, lease) && file.ranges.0.iter().any(is_same))
@@ -102,7 +103,7 @@ impl LockTable {
         is_selected: impl Fn(&FileLock) -> bool,
     ) -> LockRelease {
         self.release(ino, |ranges| {
-            ranges.0.extract_if(.., |it| is_selected(it)).count() > 0
+            ranges.0.extract_if(.., |lock| is_selected(lock)).count() > 0
         })
     }
 
@@ -135,7 +136,9 @@ impl LockTable {
 
 /// Returns whether two inodes count as the same file for locks.
 fn are_versions(a: &VolumeInode, b: &VolumeInode) -> bool {
-    let counts = |it: &VolumeInode| !it.removed && it.lease.is_none() && it.kind == FileKind::File;
+    let counts = |inode: &VolumeInode| {
+        !inode.removed && inode.lease.is_none() && inode.kind == FileKind::File
+    };
     let are_main = a.shown.role == EntryRole::Main && b.shown.role == EntryRole::Main;
     let have_one_name = a.shown.name == b.shown.name
         && a.shown
@@ -156,7 +159,7 @@ impl InodeTable {
         request: &'a FileLock,
     ) -> impl Iterator<Item = &'a FileLock> {
         let inode = self.inodes.get(&ino);
-        let others: Vec<InodeNumber> = if inode.is_some_and(|it| it.place.is_none()) {
+        let others: Vec<InodeNumber> = if inode.is_some_and(|inode| inode.place.is_none()) {
             self.locks.files.keys().copied().collect()
         } else {
             self.locks.replaced.iter().copied().collect()
@@ -168,11 +171,14 @@ impl InodeTable {
                     .is_some_and(|(a, b)| are_versions(a, b))
         };
         // Each mount maps a separate copy of SQLite's shared memory, so only one mount may use the file.
-        let is_mapped = inode.is_some_and(|it| it.shown.name.as_bytes().ends_with(SHARED_MEMORY));
+        let is_mapped =
+            inode.is_some_and(|inode| inode.shown.name.as_bytes().ends_with(SHARED_MEMORY));
         let inodes = std::iter::once(ino).chain(others.into_iter().filter(is_version));
         inodes
-            .flat_map(|it| self.locks.on(it))
-            .filter(move |it| it.excludes(request) || is_mapped && it.handle.0 != request.handle.0)
+            .flat_map(|ino| self.locks.on(ino))
+            .filter(move |lock| {
+                lock.excludes(request) || is_mapped && lock.handle.0 != request.handle.0
+            })
     }
 
     /// Lists the files in ordered directories on which a program holds a lock.
@@ -192,14 +198,18 @@ impl InodeTable {
         let inode = self.inodes.get(&ino);
         let file = self.locks.files.entry(ino).or_default();
         if let Some(lease) = inode
-            .and_then(|it| it.lease)
+            .and_then(|inode| inode.lease)
             .filter(|_| file.lease.is_none())
         {
-            file.lease = self.ordered.board.guard_locks(lease).map(|it| (lease, it));
+            file.lease = self
+                .ordered
+                .board
+                .guard_locks(lease)
+                .map(|guard| (lease, guard));
         }
         let is_downgrade = file.ranges.is_downgraded_by(&lock);
         file.ranges.insert(lock);
-        if inode.is_some_and(|it| it.place.is_none()) {
+        if inode.is_some_and(|inode| inode.place.is_none()) {
             self.locks.note_replaced(ino);
         }
         self.note_database_lock(ino, &lock);

@@ -126,7 +126,7 @@ impl InodeTable {
         let mut out = BTreeMap::new();
         let entries = visible::list(src, &self.view.state, &d.shown.dirs)?;
         let entries = entries.into_iter().filter_map(in_folder);
-        for s in entries.filter(|it| !self.is_foreign_sidecar(dir, &it.name)) {
+        for s in entries.filter(|entry| !self.is_foreign_sidecar(dir, &entry.name)) {
             out.insert(s.name.clone(), (s.kind, None, Some(s)));
         }
 
@@ -134,7 +134,7 @@ impl InodeTable {
         for (name, child) in &d.children {
             if let ChildEntry::Bound { ino, .. } = child {
                 let bound = self.inodes.get(ino).map(|i| (i.kind, Some(*ino), None));
-                out.extend(bound.map(|it| (name.clone(), it)));
+                out.extend(bound.map(|ino| (name.clone(), ino)));
             } else {
                 out.remove(name);
             }

@@ -39,7 +39,7 @@ impl InodeTable {
         self.ordered
             .proposal
             .as_ref()
-            .map_or(&self.view, |it| &it.shared)
+            .map_or(&self.view, |proposal| &proposal.shared)
     }
 
     /// Returns the lease that changes of an inode need.
@@ -50,7 +50,7 @@ impl InodeTable {
         if self.ordered.revoked.contains(&ino) {
             return Err(LeaseRefusal::SetAside.into());
         }
-        Ok(self.inodes.get(&ino).and_then(|it| it.lease))
+        Ok(self.inodes.get(&ino).and_then(|inode| inode.lease))
     }
 
     /// Returns the lease of an entry that has, or is to get, a name in a directory.
@@ -65,8 +65,12 @@ impl InodeTable {
             return inherited;
         }
         let path = self.path_in_folder(dir)?.join(name);
-        let found = self.ordered.directories.iter().find(|it| it.path == path);
-        found.map(|it| it.lease)
+        let found = self
+            .ordered
+            .directories
+            .iter()
+            .find(|directory| directory.path == path);
+        found.map(|directory| directory.lease)
     }
 
     /// Returns whether a name is an ordered directory, or a directory above an ordered directory.
@@ -74,7 +78,11 @@ impl InodeTable {
         let directories = &self.ordered.directories;
         let path = || Some(self.path_in_folder(dir)?.join(name));
         !directories.is_empty()
-            && path().is_some_and(|path| directories.iter().any(|it| it.path.starts_with(&path)))
+            && path().is_some_and(|path| {
+                directories
+                    .iter()
+                    .any(|directory| directory.path.starts_with(&path))
+            })
     }
 
     /// Returns the path of an inode, unless the inode or an ancestor has lost its name.
@@ -105,13 +113,13 @@ impl InodeTable {
             .iter()
             .filter_map(|ino| self.inodes.get(ino)?.lease);
         written
-            .chain(self.pending.iter().filter_map(|it| it.lease))
+            .chain(self.pending.iter().filter_map(|pending| pending.lease))
             .collect()
     }
 
     /// Returns whether a commit of changes in ordered directories is being written.
     pub(crate) fn is_committing_ordered(&self) -> bool {
-        let is_ordered = |it: &VolumeInode| it.lease.is_some();
+        let is_ordered = |pending: &VolumeInode| pending.lease.is_some();
         self.committing
             .iter()
             .any(|ino| self.inodes.get(ino).is_some_and(is_ordered))

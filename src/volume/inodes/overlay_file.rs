@@ -117,8 +117,8 @@ impl OverlayFile {
     fn new(path: PathBuf, number: u64, state: FreezeState) -> Self {
         Self {
             number,
-            reader: PooledFile::new(path.clone(), false),
-            writer: PooledFile::new(path, true),
+            reader: PooledFile::for_reading(path.clone()),
+            writer: PooledFile::for_writing(path),
             detector: WriteDetector::default(),
             appends: AppendHasher::default(),
             reserved_end: AtomicU64::new(0),
@@ -167,7 +167,7 @@ impl OverlayFile {
     /// Returns whether a range may be written.
     #[must_use]
     pub fn allows_write(&self, range: &Range<u64>) -> bool {
-        !self.is_frozen() && self.loan().is_none_or(|it| it.allows(range))
+        !self.is_frozen() && self.loan().is_none_or(|loan| loan.allows(range))
     }
 
     pub(crate) fn loan(&self) -> Option<Arc<ContainerLoan>> {

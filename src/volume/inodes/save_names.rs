@@ -69,7 +69,7 @@ pub(crate) fn is_temporary_name(name: &[u8]) -> bool {
         || name == b"tmp"
         || name.ends_with(b".new")
         || name.ends_with(b".temp")
-        || extensions.any(|it| it.starts_with(b"tmp") && it != b"tmpl")
+        || extensions.any(|extension| extension.starts_with(b"tmp") && extension != b"tmpl")
 }
 
 /// Returns the names that a temporary file such as `.env.tmp` may be meant for.
@@ -90,7 +90,7 @@ mod tests {
     #[test]
     fn files_of_editors_lead_to_their_document() {
         let leads_to = |name: &str, original: &str| {
-            companion_originals(name.as_bytes()).any(|it| it == original.as_bytes())
+            companion_originals(name.as_bytes()).any(|candidate| candidate == original.as_bytes())
         };
         for name in ".env~ .env.swp .env.swo ..env.swp .env.un~ #.env# .#.env".split(' ') {
             assert!(leads_to(name, ".env"), "{name}");
@@ -113,7 +113,7 @@ mod tests {
         for name in documents.split_whitespace() {
             assert!(!is_temporary_name(name.as_bytes()), "{name}");
         }
-        assert!(temporary_originals(b".key.pem.k3JdQa").any(|it| it == b"key.pem"));
+        assert!(temporary_originals(b".key.pem.k3JdQa").any(|candidate| candidate == b"key.pem"));
         assert_eq!(temporary_originals(b".env.example").count(), 0);
     }
 }

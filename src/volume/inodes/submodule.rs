@@ -147,7 +147,11 @@ impl InodeTable {
             },
             _ => RecordChange::Drop {
                 id,
-                content: link.content.iter().map(|it| it.stamp.dot()).collect(),
+                content: link
+                    .content
+                    .iter()
+                    .map(|version| version.stamp.dot())
+                    .collect(),
                 location,
             },
         }))

@@ -71,7 +71,9 @@ impl WaitingFiles {
 
     /// Returns whether a waiting file is evidently the next version of a local file.
     pub(crate) fn is_for_local_name(&self, ino: InodeNumber) -> bool {
-        self.files.get(&ino).is_some_and(|it| it.is_for_local_name)
+        self.files
+            .get(&ino)
+            .is_some_and(|file| file.is_for_local_name)
     }
 
     /// Counts the wait from the first close, so that a long write does not use the wait up.

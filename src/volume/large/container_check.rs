@@ -58,10 +58,13 @@ pub(crate) fn verify(
 fn find_damaged(file: &File, chunks: &[PositionedChunk]) -> Vec<PositionedChunk> {
     let check = |part: &[PositionedChunk]| {
         let mut buffer = Vec::new();
-        let damaged = part.iter().filter(|it| !is_intact(file, it, &mut buffer));
+        let damaged = part
+            .iter()
+            .filter(|place| !is_intact(file, place, &mut buffer));
         Vec::from_iter(damaged.copied())
     };
-    let threads = std::thread::available_parallelism().map_or(1, |it| it.get().min(THREADS_MAX));
+    let threads =
+        std::thread::available_parallelism().map_or(1, |cores| cores.get().min(THREADS_MAX));
     let mut parts = chunks.chunks(chunks.len().div_ceil(threads).max(CHUNKS_PER_THREAD_MIN));
     let own = parts.next().unwrap_or_default();
     std::thread::scope(|scope| {
@@ -71,7 +74,7 @@ fn find_damaged(file: &File, chunks: &[PositionedChunk]) -> Vec<PositionedChunk>
             damaged.extend(
                 other
                     .join()
-                    .unwrap_or_else(|it| std::panic::resume_unwind(it)),
+                    .unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
             );
         }
         damaged
@@ -81,7 +84,9 @@ fn find_damaged(file: &File, chunks: &[PositionedChunk]) -> Vec<PositionedChunk>
 fn is_intact(file: &File, place: &PositionedChunk, buffer: &mut Vec<u8>) -> bool {
     let is_hole = || match seek(file, SeekFrom::Data(place.at)) {
         Ok(data) => data >= place.end(),
-        Err(Errno::NXIO) => file.metadata().is_ok_and(|it| it.len() >= place.end()),
+        Err(Errno::NXIO) => file
+            .metadata()
+            .is_ok_and(|metadata| metadata.len() >= place.end()),
         Err(_) => false,
     };
     if ChunkSalvager::is_hole(&place.chunk) && is_hole() {

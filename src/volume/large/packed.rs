@@ -48,7 +48,7 @@ impl LargeFiles {
         chunks.flush()?;
         // A failed flush of another thread drops chunks.
         let mut all = files.iter().flat_map(|(_, file)| &file.chunks);
-        if let Some(lost) = all.find(|it| !chunks.has(&it.id)) {
+        if let Some(lost) = all.find(|chunk| !chunks.has(&chunk.id)) {
             return Err(ChunkError::Missing(lost.id).into());
         }
         self.mark_all_retained(&Vec::from_iter(files.iter().map(|(head, _)| *head)))

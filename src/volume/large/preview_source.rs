@@ -74,7 +74,9 @@ impl Volume {
         };
         let is_wanted = || should_continue() && overlay.write_count() == writes;
         let whole = || std::iter::once(0..len).collect();
-        let searched = overlay.loan().map_or_else(whole, |it| it.list_released());
+        let searched = overlay
+            .loan()
+            .map_or_else(whole, |loan| loan.list_released());
         let patches = patch::find_patches(&content, &searched, &old, &read_old, &is_wanted)?;
         let Some(patches) = patches.filter(|patches| !patches.is_empty()) else {
             return Ok(None);

@@ -274,7 +274,7 @@ impl LocalInodeTable {
     fn remove_name(&mut self, name: &LocalName, metadata: Metadata) -> Option<InodeNumber> {
         let ino = *self.by_stored_ino.get(&metadata.ino())?;
         let inode = self.inodes.get_mut(&ino)?;
-        inode.names.retain(|it| it != name);
+        inode.names.retain(|other| other != name);
         if metadata.is_dir() || metadata.nlink() == 1 && !inode.is_parked {
             self.by_stored_ino.remove(&metadata.ino());
         }

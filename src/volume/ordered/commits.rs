@@ -109,7 +109,7 @@ impl VolumeWorker<'_> {
             .ordered
             .proposal
             .as_ref()
-            .is_some_and(|it| !base.contains(&it.tip.head_dots()))
+            .is_some_and(|proposal| !base.contains(&proposal.tip.head_dots()))
         {
             return Err(VolumeError::Busy(
                 "an earlier change of an ordered directory waits for the voters",
@@ -145,7 +145,8 @@ impl VolumeWorker<'_> {
     /// Returns a new shared view together with the view that the folders are to show.
     pub(crate) fn pair_views(&self, shared: &View) -> ViewPair {
         let proposal = self.volume.lock().ordered.proposal.clone();
-        let shown = proposal.map(|it| it.shown_view(&self.volume.store.commit_context(), shared));
+        let shown = proposal
+            .map(|proposal| proposal.shown_view(&self.volume.store.commit_context(), shared));
         // The shared view must move in any case, because the commit is durable.
         let shown = shown.unwrap_or_else(|| Ok(shared.clone())).unwrap_or_else(|error| {
             tracing::error!(%error, "cannot merge the changes of an ordered directory with the others");
@@ -194,7 +195,7 @@ impl VolumeWorker<'_> {
             .ordered
             .proposal
             .as_ref()
-            .map(|it| it.commits.clone());
+            .map(|proposal| proposal.commits.clone());
         let admitted = self.admit_heads(ids);
         let Some(mut commits) = proposal else {
             return admitted;

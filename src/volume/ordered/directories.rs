@@ -31,16 +31,16 @@ fn list_reassigned(
         let new = match table.path_in_folder(ino) {
             Some(path) => directories
                 .iter()
-                .find(|it| path.starts_with(&it.path))
-                .map(|it| it.lease),
-            None => old.filter(|old| directories.iter().any(|it| it.lease == *old)),
+                .find(|directory| path.starts_with(&directory.path))
+                .map(|directory| directory.lease),
+            None => old.filter(|old| directories.iter().any(|directory| directory.lease == *old)),
         };
         (new != old).then_some((ino, new))
     };
     table
         .inodes
         .values()
-        .filter_map(|it| reassign(it.ino, it.lease))
+        .filter_map(|inode| reassign(inode.ino, inode.lease))
         .collect()
 }
 
@@ -51,12 +51,18 @@ impl VolumeWorker<'_> {
         directories: Vec<OrderedDirectory>,
     ) -> VolumeResult<()> {
         let volume = self.volume;
-        let leases = Vec::from_iter(directories.iter().map(|it| it.lease));
+        let leases = Vec::from_iter(directories.iter().map(|directory| directory.lease));
         for _ in 0..COMMITS_MAX {
             let mut table = volume.lock();
             let mut unaccepted = table.uncommitted_leases();
-            unaccepted.extend(table.ordered.proposal.iter().flat_map(|it| it.leases()));
-            if let Some(ended) = unaccepted.into_iter().find(|it| !leases.contains(it)) {
+            unaccepted.extend(
+                table
+                    .ordered
+                    .proposal
+                    .iter()
+                    .flat_map(|proposal| proposal.leases()),
+            );
+            if let Some(ended) = unaccepted.into_iter().find(|lease| !leases.contains(lease)) {
                 drop(table);
                 self.set_aside(ended)?;
                 continue;
@@ -104,10 +110,10 @@ pub(super) fn find_obstacle(volume: &Volume, path: &VolumePath) -> VolumeResult<
     let open = table
         .inodes
         .values()
-        .filter(|it| it.opens > 0 || it.is_write_passthrough());
+        .filter(|inode| inode.opens > 0 || inode.is_write_passthrough());
     let inside = open
-        .filter_map(|it| table.path_in_folder(it.ino))
-        .find(|it| it.starts_with(path));
+        .filter_map(|inode| table.path_in_folder(inode.ino))
+        .find(|open_path| open_path.starts_with(path));
     if let Some(file) = inside {
         return Ok(Some(format!("a program has /{file} open")));
     }

@@ -108,7 +108,10 @@ impl<'a> OrderedVolume<'a> {
             .is_voter
             .load(std::sync::atomic::Ordering::SeqCst)
         {
-            self.directories().into_iter().map(|it| it.path).collect()
+            self.directories()
+                .into_iter()
+                .map(|directory| directory.path)
+                .collect()
         } else {
             Vec::new()
         }
@@ -120,8 +123,12 @@ impl<'a> OrderedVolume<'a> {
     /// Fails if changes in an affected directory cannot be committed.
     pub fn set_directories(self, directories: Vec<OrderedDirectory>) -> VolumeResult<()> {
         let table = self.0.lock();
-        let is_listed = |lease| directories.iter().any(|it| it.lease == lease);
-        let mut proposed = table.ordered.proposal.iter().flat_map(|it| it.leases());
+        let is_listed = |lease| directories.iter().any(|directory| directory.lease == lease);
+        let mut proposed = table
+            .ordered
+            .proposal
+            .iter()
+            .flat_map(|proposal| proposal.leases());
         if table.ordered.directories == directories && proposed.all(is_listed) {
             return Ok(());
         }
@@ -157,8 +164,10 @@ impl<'a> OrderedVolume<'a> {
     #[must_use]
     pub fn leases_around(self, path: &VolumePath) -> BTreeSet<LeaseId> {
         let all = self.directories().into_iter();
-        let related = all.filter(|it| it.path.starts_with(path) || path.starts_with(&it.path));
-        related.map(|it| it.lease).collect()
+        let related = all.filter(|directory| {
+            directory.path.starts_with(path) || path.starts_with(&directory.path)
+        });
+        related.map(|directory| directory.lease).collect()
     }
 
     /// Returns whether a directory has changes that the voters have not accepted.
@@ -168,13 +177,13 @@ impl<'a> OrderedVolume<'a> {
         table
             .committing
             .iter()
-            .any(|it| table.lease_of(*it).ok() == Some(Some(lease)))
+            .any(|ino| table.lease_of(*ino).ok() == Some(Some(lease)))
             || table.uncommitted_leases().contains(&lease)
             || table
                 .ordered
                 .proposal
                 .as_ref()
-                .is_some_and(|it| it.leases().contains(&lease))
+                .is_some_and(|proposal| proposal.leases().contains(&lease))
     }
 
     /// Returns whether an earlier run has proposed requests whose answers are lost. The voters must not accept such a
@@ -186,7 +195,7 @@ impl<'a> OrderedVolume<'a> {
             .ordered
             .proposal
             .as_ref()
-            .is_some_and(|it| it.is_inherited && it.record.terms.needs_answers)
+            .is_some_and(|proposal| proposal.is_inherited && proposal.record.terms.needs_answers)
     }
 
     /// Commits the changes in ordered directories, and waits until the voters have accepted the changes.
@@ -207,7 +216,7 @@ impl<'a> OrderedVolume<'a> {
                         .lock()
                         .pending
                         .iter()
-                        .all(|it| it.lease.is_none())
+                        .all(|pending| pending.lease.is_none())
                     {
                         return Ok(());
                     }
@@ -316,7 +325,7 @@ impl<'a> OrderedVolume<'a> {
             .seen()
             .into_iter()
             .map(|(branch, seq)| Dot { branch, seq });
-        snapshot.base = seen.filter(|it| shared.contains(&[*it])).collect();
+        snapshot.base = seen.filter(|dot| shared.contains(&[*dot])).collect();
         let packs = proposal
             .commits
             .iter()
@@ -328,10 +337,11 @@ impl<'a> OrderedVolume<'a> {
         self.0
             .store
             .visit_changed_records(Some(shared), tip, |_, _, record| {
-                let versions = record.iter().flat_map(|it| &it.content);
-                let new = versions
-                    .filter(|it| it.kind == FileKind::Large && !shared.contains(&[it.stamp.dot()]));
-                snapshot.large.extend(new.map(|it| it.blob));
+                let versions = record.iter().flat_map(|record| &record.content);
+                let new = versions.filter(|version| {
+                    version.kind == FileKind::Large && !shared.contains(&[version.stamp.dot()])
+                });
+                snapshot.large.extend(new.map(|version| version.blob));
             })?;
         Ok(Some(snapshot))
     }
@@ -375,7 +385,7 @@ impl<'a> OrderedVolume<'a> {
             .ordered
             .proposal
             .as_ref()
-            .map(|it| it.record.head.head);
+            .map(|proposal| proposal.record.head.head);
         lock(&self.0.proposals_of_others)
             .values()
             .copied()
@@ -387,8 +397,12 @@ impl<'a> OrderedVolume<'a> {
     #[must_use]
     pub fn is_proposed(self, id: &Oid) -> bool {
         let table = self.0.lock();
-        let mut commits = table.ordered.proposal.iter().flat_map(|it| &it.commits);
-        commits.any(|it| it.head.id == *id)
+        let mut commits = table
+            .ordered
+            .proposal
+            .iter()
+            .flat_map(|proposal| &proposal.commits);
+        commits.any(|commit| commit.head.id == *id)
     }
 }
 

@@ -42,15 +42,15 @@ pub fn list(volume_dir: &Path) -> Vec<PathBuf> {
         .into_iter()
         .flatten()
         .flatten();
-    let finished = entries.filter(|it| it.file_name() != UNFINISHED);
-    Vec::from_iter(BTreeSet::from_iter(finished.map(|it| it.path())))
+    let finished = entries.filter(|entry| entry.file_name() != UNFINISHED);
+    Vec::from_iter(BTreeSet::from_iter(finished.map(|entry| entry.path())))
 }
 
 /// Returns whether some changes that were set aside have content at or below `path`.
 #[must_use]
 pub fn has_content(volume_dir: &Path, path: &VolumePath) -> bool {
     let below = Path::new(FILES).join(std::ffi::OsStr::from_bytes(path.as_bytes()));
-    list(volume_dir).iter().any(|it| it.join(&below).exists())
+    list(volume_dir).iter().any(|dir| dir.join(&below).exists())
 }
 
 /// Writes the files that a proposal has changed. Returns the new directory, if there are changes.
@@ -92,7 +92,7 @@ fn export(volume: &Volume, proposal: &PendingProposal) -> VolumeResult<Option<Pa
     }
     for path in paths {
         let entry = at.lookup_path(&path.names())?;
-        let Some(entry) = entry.filter(|it| it.kind.posix_kind() == FileKind::File) else {
+        let Some(entry) = entry.filter(|entry| entry.kind.posix_kind() == FileKind::File) else {
             continue;
         };
         // Content that this node lacks was only moved or copied, and the worker must not fetch.
@@ -121,7 +121,7 @@ fn export(volume: &Volume, proposal: &PendingProposal) -> VolumeResult<Option<Pa
     let time = calendar::format_utc(clock::now_ns() / 1_000_000_000).replace(' ', "T");
     let names = (1..).map(|number| parent.join(format!("{}-{number}", time.replace(':', ""))));
     let done = { names }
-        .find(|it| !it.exists())
+        .find(|path| !path.exists())
         .ok_or_else(|| io::Error::other("no free name"))?;
     fs::rename(&unfinished, &done)?;
     durable::sync_dir(&parent)?;
@@ -135,8 +135,11 @@ impl InodeTable {
         is_selected: impl Fn(&Self, &VolumeInode) -> bool,
         stale: &mut Vec<CacheInvalidation>,
     ) {
-        let selected = self.inodes.values().filter(|it| is_selected(self, it));
-        for ino in Vec::from_iter(selected.map(|it| it.ino)) {
+        let selected = self
+            .inodes
+            .values()
+            .filter(|inode| is_selected(self, inode));
+        for ino in Vec::from_iter(selected.map(|inode| inode.ino)) {
             let Some(inode) = self.inodes.get_mut(&ino) else {
                 continue;
             };
@@ -165,14 +168,15 @@ impl VolumeWorker<'_> {
         let (proposal, exported, mut table) = loop {
             self.commit_ordered(CommitScope::All)?;
             let proposal = volume.lock().ordered.proposal.clone();
-            let Some(proposal) = proposal.filter(|it| it.leases().contains(&lost)) else {
+            let Some(proposal) = proposal.filter(|proposal| proposal.leases().contains(&lost))
+            else {
                 board.lose_locks(lost);
                 return Ok(());
             };
             // New operations stay out from here on, so only operations in progress can repeat the loop.
             for directory in volume.ordered().directories() {
-                board.update(directory.lease, |it, _| {
-                    it.fence().map(|fence| it.lose(fence))
+                board.update(directory.lease, |tenure, _| {
+                    tenure.fence().map(|fence| tenure.lose(fence))
                 });
             }
             proposal
@@ -193,8 +197,9 @@ impl VolumeWorker<'_> {
         let mut stale = Vec::new();
         board.withdraw();
         table.counters.begin_ordered_branch();
-        let is_writer =
-            |it: &VolumeInode| it.writers > 0 && it.lease.is_some_and(|it| leases.contains(&it));
+        let is_writer = |inode: &VolumeInode| {
+            inode.writers > 0 && inode.lease.is_some_and(|lease| leases.contains(&lease))
+        };
         table.revoke(|_, inode| is_writer(inode), &mut stale);
         table.ordered.proposal = None;
         let before = std::mem::replace(&mut table.view, proposal.shared.clone());

@@ -166,7 +166,7 @@ impl Volume {
 
 fn stays_a_directory(change: &ChangedName) -> bool {
     let is_dir =
-        |entry: &Option<VisibleEntry>| entry.as_ref().is_some_and(|it| !it.dirs.is_empty());
+        |entry: &Option<VisibleEntry>| entry.as_ref().is_some_and(|entry| !entry.dirs.is_empty());
     is_dir(&change.before) && is_dir(&change.after)
 }
 

@@ -33,7 +33,7 @@ pub(crate) fn refresh_content(
                 && table
                     .inodes
                     .get(ino)
-                    .is_some_and(|it| it.lease.is_some() && !it.removed)
+                    .is_some_and(|inode| inode.lease.is_some() && !inode.removed)
                 && !table.is_being_written(*ino)
                 && let [only] = record.visible_versions()
             {
@@ -71,13 +71,21 @@ pub(crate) fn follow_moves(
     let src = volume.source(&view);
     let state = &view.state;
     for (id, ino) in changed {
-        if ino == ROOT_INO || table.inodes.get(&ino).is_none_or(|it| it.place.is_some()) {
+        if ino == ROOT_INO
+            || table
+                .inodes
+                .get(&ino)
+                .is_none_or(|inode| inode.place.is_some())
+        {
             continue;
         }
         let places = state
             .record(src, id)?
-            .map(|it| state.name_entries(src, &it));
-        let Some(place) = places.transpose()?.and_then(|it| it.into_iter().next()) else {
+            .map(|record| state.name_entries(src, &record));
+        let Some(place) = places
+            .transpose()?
+            .and_then(|places| places.into_iter().next())
+        else {
             continue;
         };
         let Some(above) = names_from_root(place.parent, |id| place_in_state(src, state, id))?

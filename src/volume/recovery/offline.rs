@@ -208,7 +208,7 @@ impl OfflineVolume {
                 let records = RecordStore::new(&*self.view.stage, &cache);
                 Some(place_in_state(records, &self.view.state, id).ok()??.1)
             });
-            let name = name.map_or_else(|| id.to_string().into(), |it| it.as_bytes().to_vec());
+            let name = name.map_or_else(|| id.to_string().into(), |name| name.as_bytes().to_vec());
             self.unplaced_files.push((name, content));
         }
     }
@@ -216,7 +216,10 @@ impl OfflineVolume {
     /// Keeps the overlay files whose journal entries may be lost.
     fn collect_overlay_files(&mut self, dir: &Path, used: &BTreeSet<u64>) {
         for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
-            let number = entry.file_name().to_str().and_then(|it| it.parse().ok());
+            let number = entry
+                .file_name()
+                .to_str()
+                .and_then(|name| name.parse().ok());
             if let Some(number) = number.filter(|number| !used.contains(number))
                 && let Ok(file) = crate::inodes::overlay_file::OverlayFile::open(dir, number)
             {
@@ -251,7 +254,7 @@ impl OfflineVolume {
 fn read_journal(dir: &Path, has_commits: bool, damage: &mut Vec<String>) -> RecoveredJournal {
     let mut found = Journal::read(dir);
     for _ in 1..JOURNAL_READS {
-        if !found.as_ref().is_ok_and(|it| it.damage.is_none()) {
+        if !found.as_ref().is_ok_and(|segment| segment.damage.is_none()) {
             found = Journal::read(dir);
         }
     }
@@ -260,13 +263,13 @@ fn read_journal(dir: &Path, has_commits: bool, damage: &mut Vec<String>) -> Reco
         Ok(found) if found.entries.is_empty() && has_commits && found.damage.is_none() => {
             Some(format!("{} has lost its entries", dir.display()))
         }
-        Ok(found) => found.damage.as_ref().map(|it| {
+        Ok(found) => found.damage.as_ref().map(|damage| {
             format!(
                 "{} is damaged at byte {}; the {} operations after that are used only if a commit \
                  has them",
-                it.file.display(),
-                it.offset,
-                it.skipped_ops
+                damage.file.display(),
+                damage.offset,
+                damage.skipped_ops
             )
         }),
     });
@@ -293,7 +296,7 @@ fn last_logged_commit(entries: &NumberedEntries) -> Option<(BranchId, u64)> {
         _ => None,
     })?;
     let numbers = entries.iter().filter_map(|(_, entry)| match entry {
-        JournalEntry::Committed(it) if it.stamp.branch == branch => Some(it.stamp.seq),
+        JournalEntry::Committed(commit) if commit.stamp.branch == branch => Some(commit.stamp.seq),
         _ => None,
     });
     Some((branch, numbers.max().unwrap_or(0)))

@@ -102,11 +102,12 @@ pub fn replay(
     let view = derive::derive_view(context.objects.clone(), context.cache, heads)?;
     counters.observe_heads(&view.heads);
     let earlier = PendingProposal::recover(context, found.entries, &view)?;
-    let heads = view
-        .heads
-        .iter()
-        .chain(earlier.iter().flat_map(|it| it.tip.heads.iter()));
-    let seen = join_seen(heads.map(|it| it.seen.as_slice()));
+    let heads = view.heads.iter().chain(
+        earlier
+            .iter()
+            .flat_map(|proposal| proposal.tip.heads.iter()),
+    );
+    let seen = join_seen(heads.map(|head| head.seen.as_slice()));
     let mut tail = JournalTail::read(&*view.stage, &found, now_ns, &seen)?;
     let mut ordered = tail.split_off_ordered();
     let committed = tail.committed.take();
@@ -621,7 +622,7 @@ impl JournalTail {
                         field: MetadataUpdate::SetMtime(mtime),
                     } => {
                         let file = self.files.get_mut(id);
-                        if let Some(file) = file.filter(|it| !it.data.is_in_overlay()) {
+                        if let Some(file) = file.filter(|inode| !inode.data.is_in_overlay()) {
                             file.mtime = *mtime;
                         }
                     }

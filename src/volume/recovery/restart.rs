@@ -228,9 +228,10 @@ impl Volume {
         });
         let context = self.store.commit_context();
         let proposal = PendingProposal::recover(&context, &found.entries, &view)?;
-        let view = proposal
-            .as_ref()
-            .map_or_else(|| Ok(view.clone()), |it| it.shown_view(&context, &view))?;
+        let view = proposal.as_ref().map_or_else(
+            || Ok(view.clone()),
+            |proposal| proposal.shown_view(&context, &view),
+        )?;
         let mut table = self.lock();
         table.counters.observe_heads(&view.heads);
         table.inherit_proposal(proposal);
@@ -278,10 +279,13 @@ impl VolumeWorker<'_> {
         let table = self.volume.lock();
         let stays = |i: &&VolumeInode| i.opens > 0 || i.passthrough.is_some() || i.removed;
         let files = table.inodes.values().filter(stays);
-        let files = files.filter_map(|i| i.data.overlay().filter(|it| it.loan().is_some()));
+        let files =
+            files.filter_map(|i| i.data.overlay().filter(|overlay| overlay.loan().is_some()));
         let files: Vec<_> = files.cloned().collect();
         drop(table);
-        files.iter().try_for_each(|it| self.volume.thaw_overlay(it))
+        files
+            .iter()
+            .try_for_each(|ino| self.volume.thaw_overlay(ino))
     }
 
     fn write_table(&self) -> VolumeResult<()> {
@@ -302,7 +306,7 @@ impl VolumeWorker<'_> {
             .ordered
             .revoked
             .iter()
-            .all(|it| table.inodes.get(it).is_none_or(|it| it.opens == 0))
+            .all(|ino| table.inodes.get(ino).is_none_or(|inode| inode.opens == 0))
             || table.locks.all().any(|(ino, _)| table.locks.are_lost(ino))
         {
             return Err(VolumeError::Busy(

@@ -104,7 +104,7 @@ pub(super) fn has_unexamined_push(
         let all = refs::get(objs, &head.state.refs)?.0.into_iter();
         let pushed = all.filter(|(name, _)| name == PUSHED || !ref_name::is_internal(name));
         let mut values = pushed.flat_map(|(_, values)| values);
-        if values.any(|it| !has_seen(examined, it.stamp.dot())) {
+        if values.any(|value| !has_seen(examined, value.stamp.dot())) {
             return Ok(true);
         }
     }
@@ -264,7 +264,7 @@ impl HistoryRemover {
         // stay out of the branch. Pushed commits are people's own, and stay in.
         let mut lineage: Vec<&HeadInfo> = view.heads.iter().collect();
         lineage.retain(|head| !work.late.contains(&head.id));
-        let is_known = |push: &RefValue| lineage.iter().any(|it| it.has_seen(push.stamp.dot()));
+        let is_known = |push: &RefValue| lineage.iter().any(|head| head.has_seen(push.stamp.dot()));
         if lineage.is_empty() || !table.stored.values(PUSHED).iter().all(is_known) {
             lineage = view.heads.iter().collect();
         }

@@ -98,13 +98,19 @@ fn choose_snapshots(
     let existing = removals.snapshots();
     let mut kept = BTreeSet::<KeptSnapshot>::new();
     for time_ms in midnights {
-        let shows = |it: &KeptSnapshot| ends_at_midnight(it, time_ms);
+        let shows = |snapshot: &KeptSnapshot| ends_at_midnight(snapshot, time_ms);
         if kept.iter().any(shows) {
             continue;
         }
         // The commits before the current cut are gone, so only a snapshot can have this state.
         if Some(time_ms) <= complete_from_ms {
-            kept.extend(existing.iter().copied().find(|it| shows(it)).cloned());
+            kept.extend(
+                existing
+                    .iter()
+                    .copied()
+                    .find(|snapshot| shows(snapshot))
+                    .cloned(),
+            );
         } else if let Some(state) = state_before(history, &dates, time_ms) {
             kept.insert(KeptSnapshot {
                 from_ms: state.from_ms,
@@ -152,7 +158,7 @@ impl HistoryRemover {
         // Age counts from the arrival on this node, so an author's wrong clock cannot expire a
         // commit. A commit that another member still keeps never expires here.
         let arrivals = commit_dates(&history, |stamp| {
-            if limits.iter().all(|it| contains(it, &stamp)) {
+            if limits.iter().all(|limit| contains(limit, &stamp)) {
                 times.time_of(stamp).arrived_ms
             } else {
                 u64::MAX
@@ -177,7 +183,7 @@ impl HistoryRemover {
             // An earlier point stays if it is concurrent with the new point.
             points = latest_points(points);
             let expired = ancestry(&history, &history[at].parents);
-            expired_commits = expired.into_iter().filter(|it| *it).count() as u64;
+            expired_commits = expired.into_iter().filter(|expired| *expired).count() as u64;
         }
 
         // Snapshots follow the dates that users see, not the arrivals.

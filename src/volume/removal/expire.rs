@@ -97,9 +97,9 @@ impl Volume {
                 heads.extend((inode.shown.kind == FileKind::Large).then_some(inode.shown.blob));
             }
         }
-        let pending = table.pending.iter().map(|it| &it.change);
-        let pending = pending.filter(|it| it.kind() == Some(FileKind::Large));
-        heads.extend(pending.filter_map(|it| it.blob()));
+        let pending = table.pending.iter().map(|pending| &pending.change);
+        let pending = pending.filter(|change| change.kind() == Some(FileKind::Large));
+        heads.extend(pending.filter_map(|change| change.blob()));
         heads
     }
 
@@ -177,10 +177,13 @@ impl Volume {
         order: &ExpiryOrder,
         known: &KnownFilesFn,
     ) -> VolumeResult<Vec<Oid>> {
-        let mut unneeded: HashSet<ChunkId> =
-            batch.iter().flat_map(|it| &it.chunks).copied().collect();
+        let mut unneeded: HashSet<ChunkId> = batch
+            .iter()
+            .flat_map(|content| &content.chunks)
+            .copied()
+            .collect();
         // Files of other batches count as needed, because a later check may spare them.
-        let mut checked: BTreeSet<Oid> = batch.iter().map(|it| it.head).collect();
+        let mut checked: BTreeSet<Oid> = batch.iter().map(|content| content.head).collect();
         let others = [&order.all_heads[..], &known(), &self.large.retained_files()].concat();
         let walk = LargeFiles::for_each_valid_chunk;
         self.large
@@ -202,10 +205,14 @@ impl Volume {
                 needed.extend(head);
             })?;
             let uploads = v.recent_uploads().into_iter();
-            named.extend(uploads.filter_map(|(it, ms)| (ms >= order.decided_ms).then_some(it)));
-            let renamed = batch.iter().filter(|it| named.contains(&it.sha256));
-            needed.extend(renamed.map(|it| it.head));
-            batch.retain(|it| !needed.contains(&it.head));
+            named.extend(
+                uploads.filter_map(|(sha256, ms)| (ms >= order.decided_ms).then_some(sha256)),
+            );
+            let renamed = batch
+                .iter()
+                .filter(|content| named.contains(&content.sha256));
+            needed.extend(renamed.map(|content| content.head));
+            batch.retain(|content| !needed.contains(&content.head));
             for head in &needed {
                 walk(&v.large, head, &mut |chunk| _ = unneeded.remove(&chunk.id))?;
             }

@@ -177,7 +177,9 @@ struct KeptRoots {
 }
 
 fn is_named(patterns: &[String], name: &str) -> bool {
-    let short = [BRANCHES, TAGS].iter().find_map(|it| name.strip_prefix(it));
+    let short = [BRANCHES, TAGS]
+        .iter()
+        .find_map(|prefix| name.strip_prefix(prefix));
     let matches = |pattern: &str, name: &str| {
         wildmatch(pattern.into(), name.into(), wildmatch::Mode::empty())
     };
@@ -255,12 +257,13 @@ impl HistoryRemover {
         let mut kept = &roots.single | &roots.recent;
         kept.extend(&recent);
 
-        let old: HashSet<Oid> = old_parents.iter().map(|it| it.id).collect();
+        let old: HashSet<Oid> = old_parents.iter().map(|parent| parent.id).collect();
         // The export of these commits has no earlier commit to start from.
-        let is_oldest =
-            |it: &&RecordOutline| it.lacks_parents || it.frontier.iter().any(|id| old.contains(id));
+        let is_oldest = |head: &&RecordOutline| {
+            head.lacks_parents || head.frontier.iter().any(|id| old.contains(id))
+        };
         let oldest = records.iter().filter(is_oldest).chain(&snapshots);
-        let oldest: HashSet<Oid> = oldest.filter_map(|it| it.content).collect();
+        let oldest: HashSet<Oid> = oldest.filter_map(|head| head.content).collect();
         let contents = recent.iter().chain(&roots.recent).chain(&oldest);
         let contents = contents.copied().collect();
         cut.exports = self.find_export_seeds(view, contents, &oldest, &recent)?;
@@ -291,7 +294,7 @@ impl HistoryRemover {
         };
         roots
             .states
-            .extend(snapshots.iter().chain(&records).map(|it| it.state));
+            .extend(snapshots.iter().chain(&records).map(|head| head.state));
         self.add_named_blobs(view, removals, &roots.states, &mut history)?;
         Ok(history)
     }
@@ -325,7 +328,7 @@ impl HistoryRemover {
             roots.single.insert(record.id);
             roots.single.extend(both_forms(record)?);
         }
-        for content in old_parents.iter().filter_map(|it| it.content) {
+        for content in old_parents.iter().filter_map(|parent| parent.content) {
             let exported = self.export.known(content)?.map(|(exported, _)| exported);
             roots.expired.extend([content].into_iter().chain(exported));
         }
@@ -426,7 +429,9 @@ pub(super) fn visit_contents(
 
 /// Lists the content of all versions of a record, and of their merged text.
 pub(super) fn contents_of(record: &Record) -> impl Iterator<Item = (FileKind, Oid)> {
-    let versions = record.all_versions().map(|it| (it.kind, it.blob));
+    let versions = record
+        .all_versions()
+        .map(|version| (version.kind, version.blob));
     let text = record
         .derived
         .text

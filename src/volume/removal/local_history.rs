@@ -40,11 +40,11 @@ pub struct LocalHistoryPlan {
 fn independent_heads(objs: &dyn ObjectStore, heads: Vec<Oid>) -> RecordResult<Vec<Oid>> {
     let all = heads.iter().map(|id| commit::decode(objs, id));
     let all = all.collect::<RecordResult<Vec<_>>>()?;
-    let independent = all.iter().filter(|it| {
+    let independent = all.iter().filter(|head| {
         !all.iter()
-            .any(|other| other.id != it.id && other.head.has_seen(it.head.stamp.dot()))
+            .any(|other| other.id != head.id && other.head.has_seen(head.head.stamp.dot()))
     });
-    Ok(independent.map(|it| it.id).collect())
+    Ok(independent.map(|head| head.id).collect())
 }
 
 impl HistoryRemover {
@@ -59,7 +59,7 @@ impl HistoryRemover {
     pub fn complete_from_ms(&self, removals: &HistoryRemovals) -> Option<u64> {
         removals
             .complete_from(self.store.commit_times())
-            .map(|it| it.ms)
+            .map(|start| start.ms)
     }
 
     /// Finds the stored commits before the cut of `removals` that `rule` keeps at `now_ms`. Without a rule, all such
@@ -87,7 +87,7 @@ impl HistoryRemover {
         let history = outline(&records);
         let times = self.store.commit_times();
 
-        let horizon_ms = rule.map(|it| it.policy.horizon_ms(now_ms));
+        let horizon_ms = rule.map(|rule| rule.policy.horizon_ms(now_ms));
         let has_expired =
             |stamp| horizon_ms.is_some_and(|ms| times.time_of(stamp).arrived_ms <= ms);
         let is_superseded = superseded(&history, has_expired);
@@ -102,7 +102,7 @@ impl HistoryRemover {
             }
         }
         let shared = removals.snapshots();
-        let is_shared = |id: &Oid| shared.iter().any(|it| it.commits.contains(id));
+        let is_shared = |id: &Oid| shared.iter().any(|shared| shared.commits.contains(id));
         // The note keeps these commits for all nodes, so the commits are no local history.
         if spared.iter().all(|at| is_shared(&records[*at].id)) {
             spared.clear();
@@ -160,7 +160,9 @@ impl HistoryRemover {
         let mut known: BTreeSet<KeptSnapshot> = earlier.snapshots().into_iter().cloned().collect();
         known.extend(before.snapshots);
         let is_gone = |id: &Oid| matches!(objs.has(id), Ok(false));
-        known.retain(|it| !shared.contains(&it) && !it.commits.iter().any(is_gone));
+        known.retain(|snapshot| {
+            !shared.contains(&snapshot) && !snapshot.commits.iter().any(is_gone)
+        });
         let Some(HistoryRule { policy, .. }) = rule else {
             return Ok(known.into_iter().rev().collect());
         };
@@ -170,9 +172,13 @@ impl HistoryRemover {
         let cut_ms = self.complete_from_ms(removals);
         let mut kept = BTreeSet::<KeptSnapshot>::new();
         for midnight_ms in midnights(policy, now_ms) {
-            let ends_day = |it: &&KeptSnapshot| ends_at_midnight(it, midnight_ms);
+            let ends_day = |snapshot: &&KeptSnapshot| ends_at_midnight(snapshot, midnight_ms);
             if Some(midnight_ms) > cut_ms
-                || shared.iter().copied().chain(&kept).any(|it| ends_day(&it))
+                || shared
+                    .iter()
+                    .copied()
+                    .chain(&kept)
+                    .any(|snapshot| ends_day(&snapshot))
             {
                 continue;
             }

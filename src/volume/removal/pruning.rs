@@ -49,7 +49,8 @@ impl Volume {
         limits: &[VersionVector],
     ) -> VolumeResult<CutPlan> {
         // Only on the worker do the view and the removals belong together.
-        let (view, removals) = self.run_on_worker(|it| (it.volume.view(), it.volume.removals()))?;
+        let (view, removals) =
+            self.run_on_worker(|worker| (worker.volume.view(), worker.volume.removals()))?;
         self.remover
             .plan_cut(view, removals?, rule, now_ms, mirrors, limits)
     }
@@ -91,8 +92,12 @@ impl Volume {
     /// # Errors
     /// Fails on an object store or journal error, without any effect.
     pub fn commit_purge(&self, selection: PurgeSelection, plan: PurgePlan) -> VolumeResult<bool> {
-        let commit =
-            move |it: &mut VolumeWorker<'_>| it.volume.remover.commit_purge(it, &selection, &plan);
+        let commit = move |worker: &mut VolumeWorker<'_>| {
+            worker
+                .volume
+                .remover
+                .commit_purge(worker, &selection, &plan)
+        };
         // Nodes apply a purge as it arrives, so it cannot wait for the voters.
         let done = self.ordered().commit_with(BTreeSet::new(), commit).map_err(|error| match error {
             VolumeError::NeedsLeases(_) => VolumeError::BreaksOrder(
@@ -142,7 +147,9 @@ impl Volume {
         let mut prune = self.remover.begin_prune(&view, removals, &large, spared)?;
         self.flush_held()?;
         let permit = prune.pack()?;
-        self.run_on_worker(move |it| it.finish_prune(prune, journal_start, &known, &permit))?
+        self.run_on_worker(move |worker| {
+            worker.finish_prune(prune, journal_start, &known, &permit)
+        })?
     }
 
     /// Lists the content that the inode table names. A later commit can need that of open files.
@@ -171,17 +178,17 @@ impl Volume {
         }
 
         // An editor's save can continue the file that has just left a name.
-        let vacated = table.vacated.iter().map(|(_, it)| &it.shown);
+        let vacated = table.vacated.iter().map(|(_, vacated)| &vacated.shown);
         used.extend(vacated.map(|shown| UsedContent {
             kind: shown.kind,
             blob: shown.blob,
             is_needed: false,
         }));
-        let pending = table.pending.iter().map(|it| &it.change);
-        used.extend(pending.filter_map(|it| {
+        let pending = table.pending.iter().map(|pending| &pending.change);
+        used.extend(pending.filter_map(|change| {
             Some(UsedContent {
-                kind: it.kind()?,
-                blob: it.blob()?,
+                kind: change.kind()?,
+                blob: change.blob()?,
                 is_needed: true,
             })
         }));

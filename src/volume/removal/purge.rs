@@ -184,8 +184,16 @@ fn drop_versions(
 ) -> RecordResult<Vec<RecordChange>> {
     let drop_all = |record: &Record| RecordChange::Drop {
         id: record.id,
-        content: record.content.iter().map(|it| it.stamp.dot()).collect(),
-        location: record.location.iter().map(|it| it.stamp.dot()).collect(),
+        content: record
+            .content
+            .iter()
+            .map(|version| version.stamp.dot())
+            .collect(),
+        location: record
+            .location
+            .iter()
+            .map(|location| location.stamp.dot())
+            .collect(),
     };
     let mut content = Vec::new();
     for version in &record.content {
@@ -394,9 +402,9 @@ impl HistoryRemover {
         }
 
         let empty = id_of(ObjectKind::Blob, b"");
-        found.0.retain(|id, it| {
+        found.0.retain(|id, version| {
             *id != empty
-                && before_ms.is_none_or(|ms| it.time_ms < ms)
+                && before_ms.is_none_or(|ms| version.time_ms < ms)
                 && !matches!(objs.has(id), Ok(false))
         });
         Ok(())
@@ -470,13 +478,13 @@ impl HistoryRemover {
                 Entry::Vacant(slot) if slot.key().is_empty() => Ok(Some(id)),
                 Entry::Vacant(slot) => {
                     let all: Vec<_> = slot.key().iter().map(|at| &purges[*at]).collect();
-                    let blobs = all.iter().flat_map(|it| &it.blobs).copied().collect();
+                    let blobs = all.iter().flat_map(|purge| &purge.blobs).copied().collect();
                     // A place is spared only if every purge that lists the blob spares the place.
                     let is_spared = |place: &&PlacedBlob| {
-                        let mut listing = all.iter().filter(|it| it.blobs.contains(&place.1));
-                        listing.all(|it| it.spared.contains(*place))
+                        let mut listing = all.iter().filter(|purge| purge.blobs.contains(&place.1));
+                        listing.all(|purge| purge.spared.contains(*place))
                     };
-                    let spared = all.iter().flat_map(|it| &it.spared).filter(is_spared);
+                    let spared = all.iter().flat_map(|purge| &purge.spared).filter(is_spared);
                     let filter = HistoryFilter::new(objs, blobs).sparing(spared.cloned());
                     slot.insert(filter).rewrite(id)
                 }
@@ -501,7 +509,10 @@ impl HistoryRemover {
             let new = rewrite(entry.to, entry.stamp.dot())?;
             updates.extend((new != Some(entry.to)).then(|| (name.clone(), new)));
         }
-        out.commits = filters.values().map(|it| it.rewritten_commits).sum();
+        out.commits = filters
+            .values()
+            .map(|filter| filter.rewritten_commits)
+            .sum();
         out.ref_names = updates.keys().cloned().collect();
         let cache = GraphCache::default();
         let graph = cache.over(objs);

@@ -65,18 +65,21 @@ impl HistoryRemover {
                 Arc::new(HistoryRemovals::read(objs, [head.state.refs])?)
             };
             // If each side lacks a note of the other, one of them has to go first.
-            if theirs.notes().all(|it| view.contains(&[it.stamp.dot()])) {
+            if theirs
+                .notes()
+                .all(|note| view.contains(&[note.stamp.dot()]))
+            {
                 // The head may have purged content in new commits. Its author gets the purge from
                 // this node, applies it, and offers the result.
                 if head.unseen_purges(&own).next().is_some() {
                     return Err(VolumeError::PredatesPurge);
                 }
                 if own.notes().any(|note| !head.has_seen(note.stamp.dot())) {
-                    let all = view.heads.iter().chain([head]).map(|it| it.state.refs);
+                    let all = view.heads.iter().chain([head]).map(|head| head.state.refs);
                     let all = HistoryRemovals::read(objs, all)?;
                     let late = heads_to_adopt(objs, std::slice::from_ref(head), &all);
                     // A commit that cannot be read is one that the cut has removed.
-                    received.predates_cut |= !late.is_ok_and(|it| it.is_empty());
+                    received.predates_cut |= !late.is_ok_and(|late| late.is_empty());
                 }
             }
             // The sender may have pruned already, so the sender's notes excuse objects too.
@@ -89,7 +92,7 @@ impl HistoryRemover {
                 // The sender assumes that this node has the content of purges that the head lacks.
 
                 let mut purged = theirs.objects.blobs.clone();
-                purged.extend(head.unseen_purges(&own).flat_map(|it| &it.blobs));
+                purged.extend(head.unseen_purges(&own).flat_map(|purge| &purge.blobs));
                 self.check_new_versions(objs, &view, head, &purged)?;
             }
         }
@@ -108,7 +111,7 @@ impl HistoryRemover {
         let seen = view.seen();
         let mut check = |record: &Record| {
             let versions = record.content.iter();
-            for version in versions.filter(|it| !has_seen(&seen, it.stamp.dot())) {
+            for version in versions.filter(|version| !has_seen(&seen, version.stamp.dot())) {
                 let id = git_blob(objs, version.kind, version.blob)?;
                 if purged.contains(&id) && !objs.has(&id)? {
                     return Err(ObjectError::Missing(id).into());
@@ -242,8 +245,9 @@ impl HistoryRemover {
         for id in graph.range(&tips, view.commit.as_slice())? {
             if self.repo.is_shallow(&id) {
                 let parents = git_commit::read_exact(stage, &id)?.parents.into_iter();
-                let lost = parents.filter(|it| {
-                    stage.hides_parent(&id, it) && !removals.objects.edges.contains(&(id, *it))
+                let lost = parents.filter(|parent| {
+                    stage.hides_parent(&id, parent)
+                        && !removals.objects.edges.contains(&(id, *parent))
                 });
                 absent.extend(lost.map(|parent| AbsentParent { child: id, parent }));
             }

@@ -151,8 +151,9 @@ impl<'a> HistoryFilter<'a> {
             }
             ObjectKind::Tree => {
                 let entries = git_tree::read(self.objs, &id)?.into_iter();
-                let may_change = |it: &TreeEntry| it.is_tree() || self.blobs.contains(&it.id);
-                children.extend(entries.filter(may_change).map(|it| it.id));
+                let may_change =
+                    |entry: &TreeEntry| entry.is_tree() || self.blobs.contains(&entry.id);
+                children.extend(entries.filter(may_change).map(|entry| entry.id));
             }
             ObjectKind::Tag | ObjectKind::Blob => closure::children(&id, object, &mut children)?,
         }
@@ -191,8 +192,9 @@ impl<'a> HistoryFilter<'a> {
             }
             _ => {
                 let entries = git_tree::read(self.objs, &id)?.into_iter();
-                let left =
-                    entries.filter_map(|it| self.new_form(it.id).map(|id| TreeEntry { id, ..it }));
+                let left = entries.filter_map(|entry| {
+                    self.new_form(entry.id).map(|id| TreeEntry { id, ..entry })
+                });
                 return self.put_unless_empty(left.collect());
             }
         };

@@ -90,13 +90,13 @@ impl RecordSearch<'_> {
             let is_new = |stamp: &Stamp| !has_seen(&self.known, stamp.dot());
             let latest = record
                 .all_versions()
-                .map(|it| it.stamp)
+                .map(|version| version.stamp)
                 .filter(is_new)
                 .max();
             for (kind, blob) in contents_of(record) {
-                let own = record.all_versions().find(|it| it.blob == blob);
+                let own = record.all_versions().find(|version| version.blob == blob);
                 // Merged text has no stamp, and counts as old as the latest input.
-                if let Some(stamp) = own.map(|it| it.stamp).or(latest).filter(is_new) {
+                if let Some(stamp) = own.map(|version| version.stamp).or(latest).filter(is_new) {
                     let version = (self.times.time_of(stamp).ms, kind, blob);
                     self.elsewhere.entry(id).or_default().push(version);
                 }
@@ -104,7 +104,7 @@ impl RecordSearch<'_> {
             // The children of a new directory have changed records of their own.
 
             if record.kind() != Some(FileKind::Dir)
-                || old.is_some_and(|it| it.name_entry() != record.name_entry())
+                || old.is_some_and(|old| old.name_entry() != record.name_entry())
             {
                 places.extend(state.name_entries(src, record)?);
             }
@@ -123,7 +123,7 @@ impl RecordSearch<'_> {
             if !path.starts_with(self.target) && !self.target.starts_with(&path) {
                 continue;
             }
-            match state.record(src, id)?.and_then(|it| it.kind()) {
+            match state.record(src, id)?.and_then(|record| record.kind()) {
                 Some(FileKind::Dir) => {
                     let children = state.children(src, id)?.into_iter();
                     stack.extend(children.map(|(name, id)| (id, path.join(&name))));
@@ -265,7 +265,7 @@ impl<'a> PurgeSearch<'a> {
         let empty = trie::empty::<Record>(search.src)?;
         for record in &records {
             let parent = record.frontier.first().map(|id| commit::state_of(objs, id));
-            let before = parent.transpose()?.map_or(empty, |it| it.ids);
+            let before = parent.transpose()?.map_or(empty, |parent| parent.ids);
             search.compare(before, &record.state)?;
         }
 
@@ -306,10 +306,11 @@ impl<'a> PurgeSearch<'a> {
                     continue;
                 }
                 let others = git_tree::read(objs, &exported)?.into_iter();
-                let others: HashMap<_, _> = others.map(|it| (it.name.clone(), it)).collect();
+                let others: HashMap<_, _> =
+                    others.map(|entry| (entry.name.clone(), entry)).collect();
                 for entry in git_tree::read(objs, &content)? {
-                    let other = others.get(&entry.name).filter(|it| it.id != entry.id);
-                    match other.filter(|it| it.is_tree() == entry.is_tree()) {
+                    let other = others.get(&entry.name).filter(|other| other.id != entry.id);
+                    match other.filter(|other| other.is_tree() == entry.is_tree()) {
                         Some(other) if other.is_tree() => stack.push((entry.id, other.id)),
                         Some(other) if originals.contains(&entry.id) => {
                             _ = forms.insert(other.id, entry.id);

@@ -66,7 +66,7 @@ impl ContentHistory {
     pub fn last_file(&self) -> Option<(FileId, Option<Stamp>)> {
         let files = self.files.iter();
         let (_, removed, id) = files
-            .map(|(id, it)| (it.is_current, it.removed.iter().max(), *id))
+            .map(|(id, file)| (file.is_current, file.removed.iter().max(), *id))
             .max()?;
         Some((id, removed.copied()))
     }
@@ -126,7 +126,9 @@ pub(super) fn large_contents(
                 found.extend(head.ok().map(|head| (head.sha256, Some(version.blob))));
             }
             FileKind::File => {
-                found.extend(read_pointer(&volume.repo, &version.blob)?.map(|it| (it, None)));
+                found.extend(
+                    read_pointer(&volume.repo, &version.blob)?.map(|pointer| (pointer, None)),
+                );
             }
             _ => {}
         }
@@ -148,7 +150,9 @@ pub(super) fn visit_large_contents(
         .visit_changed_records(before, view, |id, old, new| {
             for (record, is_in_view) in [(old, false), (new, true)] {
                 match large_contents(volume, &*view.stage, record) {
-                    Ok(found) => found.into_iter().for_each(|it| visit(id, it, is_in_view)),
+                    Ok(found) => found
+                        .into_iter()
+                        .for_each(|content| visit(id, content, is_in_view)),
                     Err(error) => result = Err(error),
                 }
             }
@@ -238,7 +242,9 @@ impl VersionIndex {
         for lifetime in self.lifetimes_mut().filter(|_| !removals.points.is_empty()) {
             // This node was away during the cut, and never gets the commit that removed the version.
             let written = lifetime.written.iter();
-            let stand_ins: Option<Vec<_>> = written.map(|it| removals.stand_in(it.dot())).collect();
+            let stand_ins: Option<Vec<_>> = written
+                .map(|stamp| removals.stand_in(stamp.dot()))
+                .collect();
             if let Some(points) =
                 stand_ins.filter(|_| !lifetime.is_current && lifetime.removed.is_empty())
             {
@@ -277,7 +283,7 @@ impl VersionIndex {
                 lifetimes: history.map(ContentHistory::lifetimes).unwrap_or_default(),
                 ..ContentFacts::default()
             },
-            has_manifest: history.is_some_and(|it| !it.heads.is_empty()),
+            has_manifest: history.is_some_and(|history| !history.heads.is_empty()),
             snapshots: self.snapshots.spans(sha256),
             is_in_ref: refs.current.contains(sha256),
             is_in_former_ref: refs.former.contains(sha256),
@@ -296,7 +302,7 @@ impl VersionIndex {
     /// Fails if the repository cannot be read.
     pub fn current_ref_contents(&mut self, volume: &Volume) -> VolumeResult<HashSet<Sha256>> {
         let refs = volume.store.ref_table(&volume.view())?;
-        let tips = refs.visible.values().map(|it| it.to).collect();
+        let tips = refs.visible.values().map(|visible| visible.to).collect();
         self.current_refs.set_tips(&volume.repo, tips)?;
         Ok(self.current_refs.all_files(&volume.repo)?.clone())
     }
@@ -356,14 +362,18 @@ impl VersionIndex {
                 stamps.dedup();
             }
         }
-        let all = Vec::from_iter(self.contents.iter().map(|(sha256, it)| (sha256.0, it)));
+        let all = Vec::from_iter(
+            self.contents
+                .iter()
+                .map(|(sha256, history)| (sha256.0, history)),
+        );
         Ok(LIFETIMES_FORMAT.write(&volume.dir().join(LIFETIMES_FILE), &all)?)
     }
 
     fn lifetimes_mut(&mut self) -> impl Iterator<Item = &mut VersionLifetime> {
         self.contents
             .values_mut()
-            .flat_map(|it| it.files.values_mut())
+            .flat_map(|history| history.files.values_mut())
     }
 
     /// Remembers the last path and number of copies of a file, unless a later deletion is known.
@@ -377,7 +387,7 @@ impl VersionIndex {
         if self
             .deleted_files
             .get(&id)
-            .is_none_or(|it| it.stamp < stamp)
+            .is_none_or(|deleted| deleted.stamp < stamp)
         {
             let deleted = DeletedFile {
                 stamp,
@@ -420,7 +430,7 @@ impl VersionIndex {
                 }
                 if let Some(record) = old
                     && !before.is_empty()
-                    && now.is_none_or(|it| it.name_entry().is_none())
+                    && now.is_none_or(|record| record.name_entry().is_none())
                     && let Some(path) = path_in_state(src, parent, id)?
                 {
                     self.note_deletion(id, stamp, path, own_copy_number(record));
@@ -483,7 +493,7 @@ impl VersionIndex {
     #[must_use]
     pub fn began_with_push(&self) -> bool {
         self.first_push
-            .is_some_and(|push| self.first_file_change.is_none_or(|it| push <= it))
+            .is_some_and(|push| self.first_file_change.is_none_or(|first| push <= first))
     }
 
     /// Returns the content that refs reach in the view of the last update. `judge` selects the
@@ -499,7 +509,7 @@ impl VersionIndex {
         let mut tips = HashSet::new();
         if let Some(view) = &self.view {
             let refs = volume.store.ref_table(view)?;
-            tips.extend(refs.visible.values().map(|it| it.to));
+            tips.extend(refs.visible.values().map(|visible| visible.to));
         }
         self.current_refs.set_tips(&volume.repo, tips)?;
         // Most former values are ancestors of current values, and need no walk of their own.

@@ -77,7 +77,7 @@ fn is_ignored(files: &[IgnoreFile], names: &[EntryName], is_dir: bool) -> bool {
     (1..=names.len()).any(|len| {
         // The last matching pattern of the deepest file decides.
         let verdict = files.iter().find_map(|(depth, patterns)| {
-            let below = names.get(*depth..len).filter(|it| !it.is_empty())?;
+            let below = names.get(*depth..len).filter(|names| !names.is_empty())?;
             let path = VolumePath::from_names(below);
             last_match(patterns, path.as_bytes(), is_dir || len < names.len())
         });
@@ -149,7 +149,7 @@ impl Volume {
         let inode = table.inodes.get(table.by_id.get(&id)?)?;
         let is_committed = || {
             let record = table.view.state.record(self.source(&table.view), id);
-            record.is_ok_and(|it| it.is_some_and(|it| it.is_visible()))
+            record.is_ok_and(|read| read.is_some_and(|record| record.is_visible()))
         };
         let is_on_its_way = inode.is_new || table.committing.contains(&inode.ino);
         let is_shown = !inode.removed && (is_on_its_way || is_committed());
@@ -158,7 +158,7 @@ impl Volume {
 
     /// Copies or links replicated content into the local tree, where the content has no name yet.
     pub(crate) fn stage_local_file(&self, source: InodeContent) -> VolumeResult<StagedFile> {
-        if let Some(file) = source.overlay().filter(|it| it.loan().is_some()) {
+        if let Some(file) = source.overlay().filter(|overlay| overlay.loan().is_some()) {
             self.thaw_overlay(file)?;
         }
         self.local
@@ -172,7 +172,7 @@ impl Volume {
         let mut height = 0;
         while let Some(dir) = at {
             let found = self.ignore_files_in(&mut table, dir)?;
-            contents.extend(found.into_iter().map(|it| (height, it)));
+            contents.extend(found.into_iter().map(|patterns| (height, patterns)));
             at = table.inode(dir)?.place.as_ref().map(|(parent, _)| *parent);
             at = at.filter(|parent| table.inodes.contains_key(parent) && height < 4096);
             height += 1;

@@ -76,12 +76,15 @@ impl<'a> LimitedVolume<'a> {
         self.state()
             .source
             .get()
-            .map(|it| it.limits())
+            .map(|source| source.limits())
             .unwrap_or_default()
     }
 
     fn object_bytes(self) -> u64 {
-        self.state().source.get().map_or(0, |it| it.object_bytes())
+        self.state()
+            .source
+            .get()
+            .map_or(0, |source| source.object_bytes())
     }
 
     /// Returns the bytes that count for the quota, including uncommitted writes.
@@ -194,7 +197,7 @@ impl<'a> LimitedVolume<'a> {
         }
         let mut growth = 0;
         if limits.quota.is_some() {
-            growth = usage::measure_growth(self.0, src, states.map(|it| it.ids))?.max(0);
+            growth = usage::measure_growth(self.0, src, states.map(|state| state.ids))?.max(0);
             usage::recount(self.0)?;
         }
         self.try_reserve(u64::try_from(growth).unwrap_or(u64::MAX))

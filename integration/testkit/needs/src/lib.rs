@@ -36,7 +36,7 @@ fn skip_without(program: &str, test: TokenStream) -> TokenStream {
     let variable = |name| std::env::var_os(name).map(PathBuf::from);
     let cargo = variable("CARGO_HOME").or_else(|| Some(variable("HOME")?.join(".cargo")));
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let mut dirs = std::env::split_paths(&path).chain(cargo.map(|it| it.join("bin")));
+    let mut dirs = std::env::split_paths(&path).chain(cargo.map(|home| home.join("bin")));
     let is_missing = !dirs.any(|dir| dir.join(program).exists());
     skip_if(
         is_missing,

@@ -24,7 +24,7 @@ pub(super) fn watched_inodes(device: u64) -> HashSet<InodeNumber> {
     let own_program = fs::read_link("/proc/self/exe").ok();
     // Nodes watch nothing. On a machine with many, each would otherwise read the descriptors of all others.
     let may_watch = |pid: &u32| {
-        fs::read_link(format!("/proc/{pid}/exe")).is_ok_and(|it| Some(it) != own_program)
+        fs::read_link(format!("/proc/{pid}/exe")).is_ok_and(|program| Some(program) != own_program)
     };
     for pid in pids
         .filter(|pid| *pid != std::process::id())

@@ -17,9 +17,9 @@ pub(super) struct DraftBase {
 }
 
 impl DraftBase {
-    /// Describes a draft that began with `len` bytes of the version `tag`.
-    pub(super) fn new(tag: Option<String>, len: u64, may_append: bool) -> Self {
-        let appended_from = may_append.then_some(len);
+    /// Describes a draft that began with the version `tag`. If the draft is for appends, `appended_from`
+    /// is the length of that version.
+    pub(super) fn new(tag: Option<String>, appended_from: Option<u64>) -> Self {
         Self { tag, appended_from }
     }
 

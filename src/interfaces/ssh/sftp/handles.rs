@@ -70,7 +70,7 @@ impl HandleTable {
     fn find_shared(&self, path: &SftpPath) -> Option<u32> {
         let mut files = self.files.iter();
         files
-            .find(|(_, it)| it.is_shared && it.path.as_ref() == Some(path))
+            .find(|(_, file)| file.is_shared && file.path.as_ref() == Some(path))
             .map(|(key, _)| *key)
     }
 
@@ -83,7 +83,7 @@ impl HandleTable {
     }
 
     fn list_unsaved(&self) -> impl Iterator<Item = (&SftpPath, &OpenSftpFile)> {
-        let unsaved = self.files.values().filter(|it| it.is_unsaved);
+        let unsaved = self.files.values().filter(|file| file.is_unsaved);
         unsaved.filter_map(|file| Some((file.path.as_ref()?, file)))
     }
 
@@ -122,14 +122,14 @@ impl HandleTable {
             Some(_) if has(open_flag::CREATE) && has(open_flag::EXCLUSIVE) => {
                 return Err(SftpFailure::failed("the name exists"));
             }
-            Some(it) if it.is_directory() => {
+            Some(attributes) if attributes.is_directory() => {
                 return Err(SftpFailure::failed("this is a directory"));
             }
             _ => {}
         }
 
         let key = self.find_shared(&path).unwrap_or(handle);
-        if !self.files.get(&key).is_some_and(|it| it.is_unsaved) {
+        if !self.files.get(&key).is_some_and(|file| file.is_unsaved) {
             let (content, tag) = match found {
                 Some(_) if !has(open_flag::TRUNCATE) => tree
                     .open(&path)
@@ -143,14 +143,14 @@ impl HandleTable {
             let mut file = OpenSftpFile {
                 path: Some(path.clone()),
                 opened_at: path,
-                base: DraftBase::new(tag, content.size(), may_append),
+                base: DraftBase::new(tag, may_append.then_some(content.size())),
                 draft: Arc::new(Mutex::new(FileDraft::new(content))),
                 found: found.unwrap_or_default(),
                 attributes: WriteAttributes {
                     mode: asked
                         .mode
                         .filter(|_| found.is_none())
-                        .map(|it| it & 0o777 & !UMASK),
+                        .map(|mode| mode & 0o777 & !UMASK),
                     ..WriteAttributes::default()
                 },
                 conditions: if has(open_flag::EXCLUSIVE) && found.is_none() {
@@ -247,7 +247,8 @@ impl HandleTable {
             return Ok(());
         };
         let mut others = self.handles.values();
-        let stays_open = others.any(|it| matches!(it, SftpHandle::File(other, _) if *other == key));
+        let stays_open =
+            others.any(|handle| matches!(handle, SftpHandle::File(other, _) if *other == key));
         let saved = match self.files.get_mut(&key) {
             Some(file) if flags & open_flag::WRITE != 0 || !stays_open => {
                 let after = if stays_open {
@@ -301,7 +302,7 @@ impl HandleTable {
         let unsaved = self
             .find_shared(&path)
             .and_then(|key| self.files.get_mut(&key));
-        if let Some(file) = unsaved.filter(|it| it.is_unsaved) {
+        if let Some(file) = unsaved.filter(|file| file.is_unsaved) {
             return file.set_attributes(tree, asked).await;
         }
         if asked.size.is_none() {
@@ -353,13 +354,17 @@ impl HandleTable {
     /// Takes the name from the open files at a path. The files stay usable, and are never saved.
     pub(super) fn detach(&mut self, path: &SftpPath) {
         for file in self.files.values_mut() {
-            file.path.take_if(|it| it == path);
+            file.path.take_if(|old_path| old_path == path);
         }
     }
 
     pub(super) fn follow_rename(&mut self, from: &SftpPath, to: &SftpPath) {
         self.detach(to);
-        for path in self.files.values_mut().filter_map(|it| it.path.as_mut()) {
+        for path in self
+            .files
+            .values_mut()
+            .filter_map(|file| file.path.as_mut())
+        {
             if let Some(rest) = path.0.strip_prefix(from.0.as_slice()) {
                 path.0 = [to.0.as_slice(), rest].concat();
             }

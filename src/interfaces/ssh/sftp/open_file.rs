@@ -42,8 +42,10 @@ pub(super) struct OpenSftpFile {
 
 pub(super) fn to_write_attributes(asked: &SftpAttributes) -> SftpResult<WriteAttributes> {
     let mode = asked.mode.map(|mode| mode & 0o7777);
-    if asked.owner.is_some_and(|it| it != SftpAttributes::OWNER)
-        || mode.is_some_and(|it| it & !CLIENT_MODE_BITS != 0)
+    if asked
+        .owner
+        .is_some_and(|owner| owner != SftpAttributes::OWNER)
+        || mode.is_some_and(|mode| mode & !CLIENT_MODE_BITS != 0)
     {
         return Err(SftpFailure::denied(
             "SFTP cannot set an owner or a set-id bit",
@@ -72,7 +74,7 @@ impl OpenSftpFile {
         let mode = self
             .attributes
             .mode
-            .map(|it| libc::S_IFREG | it)
+            .map(|mode| libc::S_IFREG | mode)
             .or(self.found.mode);
         let written = || {
             if self.is_unsaved {
@@ -84,7 +86,7 @@ impl OpenSftpFile {
         let modified = self
             .attributes
             .modified_ns
-            .map_or_else(written, |it| it / 1_000_000_000);
+            .map_or_else(written, |nanoseconds| nanoseconds / 1_000_000_000);
         SftpAttributes::new(
             mode.unwrap_or(libc::S_IFREG | 0o644),
             lock(&self.draft).size(),
@@ -96,7 +98,7 @@ impl OpenSftpFile {
         &self,
         work: impl FnOnce(&mut FileDraft) -> FilesResult<T> + Send + 'static,
     ) -> SftpResult<T> {
-        self.failure.clone().map_or(Ok(()), Err)?;
+        self.check_not_failed()?;
         let draft = self.draft.clone();
         let done = tasks::spawn_blocking(move || work(&mut lock(&draft))).await;
         Ok(done.map_err(SftpFailure::failed)??)
@@ -158,7 +160,7 @@ impl OpenSftpFile {
                 .map(|(content, tag)| (content, Some(tag)))?,
             None => Default::default(),
         };
-        self.base = DraftBase::new(tag, content.size(), true);
+        self.base = DraftBase::new(tag, Some(content.size()));
         *lock(&self.draft) = FileDraft::new(content);
         Ok(())
     }
@@ -190,6 +192,14 @@ impl OpenSftpFile {
         }
     }
 
+    /// Repeats the failure of an earlier request on this file.
+    fn check_not_failed(&self) -> SftpResult<()> {
+        match &self.failure {
+            Some(failure) => Err(failure.clone()),
+            None => Ok(()),
+        }
+    }
+
     /// After a failure, the draft gives its disk space back.
     fn note_failure(&mut self, outcome: SftpResult<()>) -> SftpResult<()> {
         outcome.inspect_err(|failure| {
@@ -202,7 +212,7 @@ impl OpenSftpFile {
 
     /// Commits the draft.
     pub(super) async fn save(&mut self, tree: &SftpTree<'_>, after: AfterSave) -> SftpResult<()> {
-        self.failure.clone().map_or(Ok(()), Err)?;
+        self.check_not_failed()?;
         let Some(path) = self.path.clone().filter(|_| self.is_unsaved) else {
             return Ok(());
         };
@@ -233,7 +243,7 @@ impl OpenSftpFile {
             self.attributes.mode = attributes.mode.or(self.attributes.mode);
             self.attributes.modified_ns = attributes.modified_ns.or(self.attributes.modified_ns);
         } else if let Some(path) = &self.path {
-            self.failure.clone().map_or(Ok(()), Err)?;
+            self.check_not_failed()?;
             set_saved_attributes(tree, path, attributes).await?;
             self.found = tree.find(path).await?.unwrap_or(self.found);
         }

@@ -214,7 +214,10 @@ impl<'a> SftpTree<'a> {
         dir: &SftpPath,
         after: &[u8],
     ) -> SftpResult<Vec<(Vec<u8>, SftpAttributes)>> {
-        let mut names = Vec::from_iter(self.find_way_down(dir)?.map(|it| it.as_bytes().to_vec()));
+        let mut names = Vec::from_iter(
+            self.find_way_down(dir)?
+                .map(|name| name.as_bytes().to_vec()),
+        );
         if dir.0.is_empty() {
             let volumes = self.files.list_volumes(&self.credentials)?;
             names = volumes
@@ -227,10 +230,10 @@ impl<'a> SftpTree<'a> {
             };
             let entries = page.entries.iter();
             return Ok(entries
-                .map(|it| {
+                .map(|entry| {
                     (
-                        it.name.as_bytes().to_vec(),
-                        SftpAttributes::of(&it.description, it.mode),
+                        entry.name.as_bytes().to_vec(),
+                        SftpAttributes::of(&entry.description, entry.mode),
                     )
                 })
                 .collect());
@@ -247,7 +250,7 @@ impl<'a> SftpTree<'a> {
             entries.extend(
                 found
                     .unwrap_or_else(|_| Some(describe_passage()))
-                    .map(|it| (name, it)),
+                    .map(|attributes| (name, attributes)),
             );
         }
         Ok(entries)

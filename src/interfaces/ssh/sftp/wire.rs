@@ -132,10 +132,10 @@ impl From<FilesError> for SftpFailure {
             FilesError::Path(PathRefusal::NotFound(_) | PathRefusal::NotDirectory(_))
             | FilesError::NoVolume(_) => Self::missing(error),
             FilesError::ReadOnlyToken(hint) => Self::denied(format!("{error}: {hint}")),
-            FilesError::Limit(it @ LimitRefusal::Protected(_)) => {
-                Self::denied(format!("{it}; {}", it.hint()))
+            FilesError::Limit(refusal @ LimitRefusal::Protected(_)) => {
+                Self::denied(format!("{refusal}; {}", refusal.hint()))
             }
-            FilesError::Limit(it) => Self::failed(format!("{it}; {}", it.hint())),
+            FilesError::Limit(refusal) => Self::failed(format!("{refusal}; {}", refusal.hint())),
             FilesError::InvalidToken
             | FilesError::OutOfScope(..)
             | FilesError::ReadOnlyNode

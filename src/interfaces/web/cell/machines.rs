@@ -142,7 +142,7 @@ pub(crate) async fn invite(request: &PageRequest) -> PageResult<ActionOutcome> {
         request
             .run(ReadOnlyInviteCommand(command))
             .await
-            .map(|it| (it.ticket, it.outdated))?
+            .map(|invitation| (invitation.ticket, invitation.outdated))?
     } else {
         (request.run(command).await?, Vec::new())
     };

@@ -13,11 +13,33 @@ use crate::web::layout::{ActionOutcome, MainTab, PageView};
 use crate::web::request::PageRequest;
 use crate::web::widgets::{badge, copyable, name, sentence, unreached};
 
-/// Each direction with its value in the form, whether it pulls and pushes, and its label.
-const DIRECTIONS: [(&str, (bool, bool), &str); 3] = [
-    ("push", (false, true), "To the server"),
-    ("pull", (true, false), "From the server"),
-    ("both", (true, true), "Both ways"),
+/// A direction of a mirror, as the form offers it.
+struct DirectionChoice {
+    value: &'static str,
+    pull: bool,
+    push: bool,
+    label: &'static str,
+}
+
+const DIRECTIONS: [DirectionChoice; 3] = [
+    DirectionChoice {
+        value: "push",
+        pull: false,
+        push: true,
+        label: "To the server",
+    },
+    DirectionChoice {
+        value: "pull",
+        pull: true,
+        push: false,
+        label: "From the server",
+    },
+    DirectionChoice {
+        value: "both",
+        pull: true,
+        push: true,
+        label: "Both ways",
+    },
 ];
 
 pub(crate) async fn show(request: &PageRequest) -> PageResult<PageView> {
@@ -29,7 +51,7 @@ pub(crate) async fn show(request: &PageRequest) -> PageResult<PageView> {
             label { "Address of the repository" input name="url" required autocomplete="off" spellcheck="false" placeholder="https://USER:TOKEN@example.org/me/notes.git"; }
             div.fields {
                 label { "Volume" select name="volume" { (volume_options(request)?) } }
-                label { "Changes go" select name="direction" { @for (value, _, label) in DIRECTIONS { option value=(value) { (label) } } } }
+                label { "Changes go" select name="direction" { @for choice in DIRECTIONS { option value=(choice.value) { (choice.label) } } } }
                 label { "Branch there (optional)" input name="branch" autocomplete="off"; }
             }
             div.actions { button.primary { "Add the mirror" } }
@@ -54,12 +76,15 @@ fn row(mirror: &MirrorStatus) -> Markup {
         "incomplete" => ("yellow", "Incomplete"),
         _ => ("gray", "Waiting"),
     };
+    let direction = DIRECTIONS
+        .iter()
+        .find(|choice| choice.pull == mirror.pull && choice.push == mirror.push);
     html! {
         tr {
             th scope="row" { (name(&mirror.url)) @if let Some(why) = &mirror.message { p.muted { (sentence(why)) } } }
             td { (badge(color, state)) }
             td data-label="Volume" { (mirror.volume) }
-            td data-label="Changes go" { @for it in DIRECTIONS.iter().filter(|it| it.1 == (mirror.pull, mirror.push)) { (it.2) } }
+            td data-label="Changes go" { @if let Some(direction) = direction { (direction.label) } }
             td.end { a.button.small href=(PageAddress::new("remove-mirror").with("id", &mirror.id)) { "Remove" } }
         }
     }
@@ -68,15 +93,13 @@ fn row(mirror: &MirrorStatus) -> Markup {
 pub(crate) async fn add(request: &PageRequest) -> PageResult<ActionOutcome> {
     let direction = DIRECTIONS
         .iter()
-        .find(|(value, ..)| value.as_bytes() == request.fields.bytes("direction"));
-    let (pull, push) = direction
-        .ok_or_else(|| PageError::invalid("choose where the changes go"))?
-        .1;
+        .find(|choice| choice.value.as_bytes() == request.fields.bytes("direction"))
+        .ok_or_else(|| PageError::invalid("choose where the changes go"))?;
     let added = request.run(AddMirrorCommand {
         volume: Some(request.volume()?),
         url: SecretText(request.required("url")?),
-        pull,
-        push,
+        pull: direction.pull,
+        push: direction.push,
         branch: request.fields.text("branch"),
         secret: None,
         interval_s: None,

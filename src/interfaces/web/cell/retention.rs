@@ -51,7 +51,11 @@ fn describe_policy(report: &RetentionReport) -> Markup {
 
 /// Returns the bytes on this node that the policy does not keep.
 fn freed_bytes(report: &RetentionReport) -> u64 {
-    report.expired.bytes + report.history.as_ref().map_or(0, |it| it.expired_bytes)
+    report.expired.bytes
+        + report
+            .history
+            .as_ref()
+            .map_or(0, |history| history.expired_bytes)
 }
 
 fn list_losses(loss: PolicyLoss) -> Vec<String> {
@@ -120,7 +124,7 @@ async fn read_command(request: &PageRequest) -> PageResult<RetentionCommand> {
                 current_report(request)
                     .await?
                     .history
-                    .map(|it| it.refs)
+                    .map(|history| history.refs)
                     .unwrap_or_default(),
             );
         }
@@ -154,7 +158,7 @@ pub(crate) async fn show(request: &PageRequest) -> PageResult<PageView> {
                     @if let Some(history) = &report.history { li { "Commits and small files" span { (format_bytes(history.bytes)) } } }
                     li { "Expired, and freed once the node is quiet" span { (format_bytes(freed_bytes(&report))) } }
                 }
-                @for hold in report.history.iter().flat_map(|it| &it.held_by) { p { (sentence(&hold.to_string())) } }
+                @for hold in report.history.iter().flat_map(|history| &history.held_by) { p { (sentence(&hold.to_string())) } }
             }
             form.card.stacked method="get" action="set-retention" {
                 h2 { "Change the policy" }

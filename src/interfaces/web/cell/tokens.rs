@@ -57,9 +57,9 @@ fn row(token: &TokenSummary) -> Markup {
     html! {
         tr {
             th scope="row" { (name(&token.name)) @if token.state != "valid" { " " (badge("gray", &token.state)) } }
-            td data-label="Rights" { @for level in RIGHTS.iter().filter(|it| it.0 == token.rights) { (level.2) } }
+            td data-label="Rights" { @for level in RIGHTS.iter().filter(|rights| rights.0 == token.rights) { (level.2) } }
             td data-label="Covers" {
-                (token.volume_name.as_ref().map_or("All volumes", |it| it.as_str()))
+                (token.volume_name.as_ref().map_or("All volumes", |name| name.as_str()))
                 @if !token.path.is_root() { ", only /" (name(token.path.as_bytes())) }
             }
             td data-label="Expires" { @if let Some(expires) = token.expires { (time(expires)) } @else { "Never" } }

@@ -39,7 +39,7 @@ const PICTURE_TYPES: [&str; 8] = [
 ];
 
 pub(super) fn picture_type(place: &VolumePlace<'_>) -> Option<&'static str> {
-    Some(media_type_of(&place.path)).filter(|it| PICTURE_TYPES.contains(it))
+    Some(media_type_of(&place.path)).filter(|media_type| PICTURE_TYPES.contains(media_type))
 }
 
 /// The content of one version of a file.
@@ -76,7 +76,7 @@ impl ShownContent {
             }
             StoredContent::Streamed(mut reader) => {
                 let len =
-                    usize::try_from(size).map_or(SHOWN_BYTES_MAX, |it| it.min(SHOWN_BYTES_MAX));
+                    usize::try_from(size).map_or(SHOWN_BYTES_MAX, |size| size.min(SHOWN_BYTES_MAX));
                 let read = tasks::spawn_blocking(move || reader.read(0, len));
                 match tokio::time::timeout(FETCH_PATIENCE, read).await {
                     Ok(Ok(Ok(start))) if is_utf8_text(&start, size) => text_markup(

@@ -33,7 +33,7 @@ pub(super) fn form(folder: &VolumePlace<'_>) -> Markup {
 /// Answers with the tag of the entry that an upload would replace, or with nothing.
 pub(crate) async fn show_tag(request: &PageRequest) -> PageResult<Response<ResponseBody>> {
     let target = request.place()?.below(request.fields.bytes("name"))?;
-    let tag = target.find(None).await?.map(|it| it.etag);
+    let tag = target.find(None).await?.map(|found| found.etag);
     Ok(http::text(StatusCode::OK, tag.unwrap_or_default()))
 }
 
@@ -97,7 +97,7 @@ pub(crate) async fn receive(
 ) -> PageResult<ActionOutcome> {
     let media_type = headers
         .get(header::CONTENT_TYPE)
-        .and_then(|it| it.to_str().ok());
+        .and_then(|value| value.to_str().ok());
     let decoder = FormDecoder::for_media_type(media_type.unwrap_or_default())?;
     let mut form = UploadedForm {
         body,

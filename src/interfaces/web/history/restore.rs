@@ -55,7 +55,7 @@ pub(crate) async fn ask(place: &VolumePlace<'_>) -> PageResult<PageView> {
     let action = place
         .link("restore")
         .at(Some(&at))
-        .with("seen", present.map(|it| it.etag).unwrap_or_default());
+        .with("seen", present.map(|found| found.etag).unwrap_or_default());
     let title = if is_folder {
         "Restore this folder?"
     } else {
@@ -76,7 +76,7 @@ pub(crate) async fn apply(place: &VolumePlace<'_>) -> PageResult<ActionOutcome> 
     let request = place.request;
     let at = request.required("at")?;
     let seen = request.fields.text("seen");
-    if place.find(None).await?.map(|it| it.etag) != seen {
+    if place.find(None).await?.map(|found| found.etag) != seen {
         return Ok(ActionOutcome {
             next: place.link("restore").at(Some(&at)),
             notice: None,
@@ -128,7 +128,7 @@ impl UploadSource for PastContent {
     async fn next_buffer(&mut self) -> io::Result<Option<Bytes>> {
         let offset = self.offset;
         match std::mem::take(&mut self.content) {
-            StoredContent::Buffered(bytes) => Ok(Some(bytes).filter(|it| !it.is_empty())),
+            StoredContent::Buffered(bytes) => Ok(Some(bytes).filter(|bytes| !bytes.is_empty())),
             StoredContent::Streamed(reader) if offset >= reader.len() => Ok(None),
             StoredContent::Streamed(mut reader) => {
                 let read = tasks::spawn_blocking(move || (reader.read(offset, READ_BYTES), reader));

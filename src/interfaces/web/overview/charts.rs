@@ -74,8 +74,8 @@ fn plot(
 }
 
 pub(super) fn traffic(samples: &[UsageSample]) -> Markup {
-    let received = rates(samples, |it| it.received);
-    let sent = rates(samples, |it| it.sent);
+    let received = rates(samples, |sample| sample.received);
+    let sent = rates(samples, |sample| sample.sent);
     let top = received
         .iter()
         .chain(&sent)
@@ -111,7 +111,7 @@ pub(super) fn disk(samples: &[UsageSample]) -> Markup {
     html! {
         header {
             h2 { "Disk of this node" }
-            @if let Some((used, total)) = samples.last().and_then(|it| it.disk) {
+            @if let Some((used, total)) = samples.last().and_then(|sample| sample.disk) {
                 p.legend { span.first { (format_bytes(used)) " of " (format_bytes(total)) " in use" } }
             }
         }

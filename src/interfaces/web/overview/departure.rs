@@ -53,7 +53,7 @@ impl DepartureCheck {
     ) -> Option<CommandResult<LossReport>> {
         let is_due = lock(&self.last)
             .as_ref()
-            .is_none_or(|it| it.situation != situation || it.next_check <= Instant::now());
+            .is_none_or(|check| check.situation != situation || check.next_check <= Instant::now());
         if is_due && let Ok(turn) = self.running.clone().try_lock_owned() {
             let this = self.clone();
             let situation = situation.clone();
@@ -73,8 +73,8 @@ impl DepartureCheck {
         let _ = tokio::time::timeout(PATIENCE, self.running.lock()).await;
         let last = lock(&self.last);
         last.as_ref()
-            .filter(|it| it.situation == situation)
-            .map(|it| it.report.clone())
+            .filter(|check| check.situation == situation)
+            .map(|check| check.report.clone())
     }
 }
 
@@ -112,9 +112,9 @@ pub(super) async fn describe(
         .volumes
         .iter()
         .flat_map(|volume| &volume.heads)
-        .map(|it| &it.id);
+        .map(|head| &head.id);
     let situation = heads
-        .chain(online.iter().map(|it| &it.node))
+        .chain(online.iter().map(|peer| &peer.node))
         .cloned()
         .chain([traffic.sending.len().to_string()])
         .collect();
@@ -151,7 +151,7 @@ pub(super) async fn describe(
         });
     }
 
-    let away: Vec<_> = away.iter().map(|it| it.name.clone()).collect();
+    let away: Vec<_> = away.iter().map(|peer| peer.name.clone()).collect();
     let details = html! {
         p { "Other nodes have everything that " (name(&status.name)) " shares, so you can close the lid or shut down." }
         @if !away.is_empty() { p { (names(&away)) " can catch up from those nodes later." } }

@@ -44,7 +44,7 @@ impl UsageHistory {
         loop {
             jobs::try_round(
                 "cannot sample the traffic",
-                self.blocking(|it| Ok(it.sample())),
+                self.blocking(|usage| Ok(usage.sample())),
             )
             .await;
             tokio::time::sleep(IDLE_INTERVAL).await;

@@ -356,7 +356,7 @@ impl MergeTestWorld {
         let ctx = self.intent_context(state);
         let written = intent::write_over(ctx, old.id(), old, (new.kind, new.blob), fresh);
         [intent::delete(ctx, new), written]
-            .map(|it| it.expect("reads"))
+            .map(|changes| changes.expect("reads"))
             .concat()
     }
 

@@ -79,15 +79,19 @@ impl HistoryRemovals {
     /// Returns the purges that a purge extends, or `None` if a user made the purge.
     #[must_use]
     pub fn extended_by(&self, purge: &RefValue) -> Option<&BTreeSet<Oid>> {
-        let extended = self.findings_beside(purge).map(|it| &it.extends);
-        extended.filter(|it| !it.is_empty())
+        let extended = self
+            .findings_beside(purge)
+            .map(|findings| &findings.extends);
+        extended.filter(|extended| !extended.is_empty())
     }
 
     /// Returns a purge and its extensions.
     #[must_use]
     pub fn with_extensions(&self, purge: Oid) -> BTreeSet<Oid> {
-        let extends =
-            |note: &&RefValue| self.extended_by(note).is_some_and(|it| it.contains(&purge));
+        let extends = |note: &&RefValue| {
+            self.extended_by(note)
+                .is_some_and(|purges| purges.contains(&purge))
+        };
         let notes = self.purges.iter().map(|(note, _)| note).filter(extends);
         notes.map(|note| note.to).chain([purge]).collect()
     }
@@ -143,8 +147,9 @@ impl HistoryRemovals {
         let accepted = self
             .unlisted(UnlistedFate::Accepted)
             .map(|noted| noted.version);
-        let own = accepted.filter(|it| it.purge == purge);
-        own.map(|it| (it.path.as_slice(), it.blob)).collect()
+        let own = accepted.filter(|version| version.purge == purge);
+        own.map(|version| (version.path.as_slice(), version.blob))
+            .collect()
     }
 
     fn later_purge_of(&self, finding: &RefValue, blob: Oid) -> Option<Oid> {

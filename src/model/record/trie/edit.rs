@@ -115,7 +115,7 @@ fn apply<T: TrieEntry>(
         let slot = &mut children[usize::from(group[0].key.digit(at))];
         let child = slot
             .take()
-            .map_or(MutableTrieNode::Leaf(Vec::new()), |it| *it);
+            .map_or(MutableTrieNode::Leaf(Vec::new()), |digest| *digest);
         *slot = apply(src, child, at + 1, group)?.map(Box::new);
     }
     if edits.iter().any(|e| e.entry.is_none()) {
@@ -213,7 +213,8 @@ fn shrink<T: TrieEntry>(
     let at = depth + skip.len();
     // A single child replaces the branch.
     if children.iter().flatten().count() < 2 {
-        let Some((digit, child)) = (0..).zip(children).find_map(|(d, it)| Some((d, it?))) else {
+        let Some((digit, child)) = (0..).zip(children).find_map(|(d, slot)| Some((d, slot?)))
+        else {
             return Ok(None);
         };
         let mut child = open(src, *child, at + 1)?;

@@ -65,7 +65,7 @@ impl CongestionSigns {
         if is_longer || !is_steady || window > largest {
             self.plateau = (window, recent);
         }
-        self.new_shortest = self.new_shortest.map(|it| it.min(recent));
+        self.new_shortest = self.new_shortest.map(|shortest| shortest.min(recent));
         self.has_queue = recent > self.new_shortest.unwrap_or(shortest).mul_f64(QUEUE_FACTOR);
         is_longer
     }
@@ -97,7 +97,7 @@ impl ControllerFactory for TolerantCubicFactory {
 /// Returns whether the path of a controller carries only small packets.
 pub(super) fn is_black_hole(controller: Box<dyn Controller>) -> bool {
     let own = controller.into_any().downcast::<TolerantCubic>();
-    own.is_ok_and(|it| it.detector.is_black_hole())
+    own.is_ok_and(|own| own.detector.is_black_hole())
 }
 
 /// Returns Cubic in slow start.

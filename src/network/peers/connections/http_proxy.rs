@@ -19,7 +19,7 @@ pub(crate) async fn connect(proxy: &TcpProxy, target: &str) -> io::Result<TcpStr
         tunnel = tunnel.with_auth(header.parse().map_err(io::Error::other)?);
     }
     let stream = tunnel.call(parse(target)?).await.map_err(|error| {
-        let causes = std::iter::successors(error.source(), |it| (*it).source());
+        let causes = std::iter::successors(error.source(), |cause| (*cause).source());
         let cause = causes
             .last()
             .map_or_else(|| error.to_string(), ToString::to_string);

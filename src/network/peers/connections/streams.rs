@@ -21,7 +21,9 @@ use super::usage::{LinkUsage, LinkUse};
 fn poll_turn(throttle: &mut Option<StreamThrottle>, context: &mut Context<'_>) -> Poll<usize> {
     throttle
         .as_mut()
-        .map_or(Poll::Ready(usize::MAX), |it| it.poll_turn(context))
+        .map_or(Poll::Ready(usize::MAX), |throttle| {
+            throttle.poll_turn(context)
+        })
 }
 
 /// Returns the two halves of a request on a bulk connection.
@@ -108,7 +110,7 @@ impl AsyncWrite for SendStream {
         let buf = &buf[..buf.len().min(ready!(poll_turn(&mut self.throttle, cx)))];
         let polled = match &mut self.inner {
             SendStreamKind::Quic(inner) => AsyncWrite::poll_write(Pin::new(inner), cx, buf),
-            SendStreamKind::Bulk(exchange) => exchange.with(|it| it.poll_write(cx, buf)),
+            SendStreamKind::Bulk(exchange) => exchange.with(|stream| stream.poll_write(cx, buf)),
         };
         if let (Some(throttle), Poll::Ready(Ok(len))) = (&mut self.throttle, &polled) {
             throttle.count(*len);
@@ -129,7 +131,7 @@ impl AsyncWrite for SendStream {
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &mut self.inner {
             SendStreamKind::Quic(inner) => AsyncWrite::poll_flush(Pin::new(inner), cx),
-            SendStreamKind::Bulk(exchange) => exchange.with(|it| it.poll_flush(cx)),
+            SendStreamKind::Bulk(exchange) => exchange.with(|stream| stream.poll_flush(cx)),
         }
     }
 
@@ -204,7 +206,7 @@ impl AsyncRead for RecvStream {
         let piece = ready!(poll_turn(&mut self.throttle, cx));
         let mut read = |buf: &mut ReadBuf<'_>| match &mut self.inner {
             RecvStreamKind::Quic(inner) => AsyncRead::poll_read(Pin::new(inner), cx, buf),
-            RecvStreamKind::Bulk(exchange) => exchange.with(|it| it.poll_read(cx, buf)),
+            RecvStreamKind::Bulk(exchange) => exchange.with(|stream| stream.poll_read(cx, buf)),
         };
         let polled = if piece < buf.remaining() {
             let mut part = ReadBuf::new(buf.initialize_unfilled_to(piece));

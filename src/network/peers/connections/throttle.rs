@@ -184,7 +184,8 @@ mod tests {
             let mut stream = link.for_stream(direction);
             let mut left = 1_600_000 / streams;
             while left > 0 {
-                let piece = left.min(std::future::poll_fn(|it| stream.poll_turn(it)).await);
+                let piece =
+                    left.min(std::future::poll_fn(|context| stream.poll_turn(context)).await);
                 stream.count(piece);
                 left -= piece;
             }

@@ -250,7 +250,7 @@ impl QuicTransport {
     /// Returns the bound address.
     pub(crate) fn local_addr(&self) -> SocketAddr {
         let mut bound = self.endpoint.bound_sockets().into_iter();
-        let same_family = bound.find(|it| it.is_ipv4() == self.listen.is_ipv4());
+        let same_family = bound.find(|addr| addr.is_ipv4() == self.listen.is_ipv4());
         same_family.unwrap_or(self.listen)
     }
 
@@ -271,9 +271,9 @@ impl QuicTransport {
     pub(crate) async fn set_public_addrs(&self, mut addrs: Vec<SocketAddr>, most: usize) {
         let mut offered = self.public_addrs.lock().await;
         let known = self.endpoint.addr();
-        addrs.retain(|addr| offered.contains(addr) || known.ip_addrs().all(|it| it != addr));
+        addrs.retain(|addr| offered.contains(addr) || known.ip_addrs().all(|known| known != addr));
         addrs.truncate(most);
-        for gone in offered.iter().filter(|it| !addrs.contains(it)) {
+        for gone in offered.iter().filter(|addr| !addrs.contains(addr)) {
             self.endpoint.remove_external_addr(gone).await;
         }
         for new in addrs.iter().filter(|addr| !offered.contains(addr)) {
@@ -588,7 +588,7 @@ impl QuicConnection {
     pub(crate) fn is_in_black_hole(&self) -> bool {
         let paths = self.0.paths();
         let path = paths.iter().find(|path| path.is_selected() && path.is_ip());
-        path.and_then(|it| self.0.congestion_state(it.id()))
+        path.and_then(|path| self.0.congestion_state(path.id()))
             .is_some_and(congestion::is_black_hole)
     }
 

@@ -122,7 +122,7 @@ async fn by_token(
         let mut all = r.statuses().keys().copied();
         all.find(|n| name.names_issuer(*n) && r.may_write(*n))
     });
-    let link = OptionFuture::from(issuer.map(|it| demand::reach(core, it)));
+    let link = OptionFuture::from(issuer.map(|issuer| demand::reach(core, issuer)));
     let Some(Some(link)) = link.await else {
         return JoinResponse::refuse(PeerRefusal::IssuerUnreachable);
     };

@@ -91,7 +91,10 @@ impl InviteLedger {
         self.by_name
             .retain(|_, i| i.expires_s.saturating_add(REMEMBER_S) > now_s);
         while self.by_name.len() >= INVITES_MAX
-            && let Some((&oldest, _)) = self.by_name.iter().min_by_key(|(_, it)| it.expires_s)
+            && let Some((&oldest, _)) = self
+                .by_name
+                .iter()
+                .min_by_key(|(_, invite)| invite.expires_s)
         {
             self.by_name.remove(&oldest);
         }
@@ -106,15 +109,21 @@ impl InviteLedger {
 
     /// The terms of a ticket in the ledger; `issuer` is this node.
     pub(crate) fn terms(&self, name: &TokenName, issuer: NodeId) -> Option<TicketTerms> {
-        let it = self.by_name.get(name)?;
-        Some(TicketTerms::new(issuer, &it.token, it.uses, it.expires_s))
+        let invite = self.by_name.get(name)?;
+        Some(TicketTerms::new(
+            issuer,
+            &invite.token,
+            invite.uses,
+            invite.expires_s,
+        ))
     }
 
     /// The terms of all valid tickets that no node has used here.
     pub(crate) fn unused_terms(&self, issuer: NodeId, now_s: u64) -> Vec<TicketTerms> {
         let all = self.by_name.values();
-        let unused = all.filter(|it| it.redeemed_by.is_empty() && it.expires_s > now_s);
-        let terms = unused.map(|it| TicketTerms::new(issuer, &it.token, it.uses, it.expires_s));
+        let unused = all.filter(|invite| invite.redeemed_by.is_empty() && invite.expires_s > now_s);
+        let terms = unused
+            .map(|invite| TicketTerms::new(issuer, &invite.token, invite.uses, invite.expires_s));
         terms.collect()
     }
 

@@ -187,7 +187,7 @@ impl<'a> JoinClient<'a> {
         }
 
         let nodes = grant.nodes.into_iter().map(NodeAddr::bounded);
-        let mut book: AddressBook = nodes.map(|it| (it.node, it.addrs)).collect();
+        let mut book: AddressBook = nodes.map(|known| (known.node, known.addrs)).collect();
         // Put the address known to work first.
         let known = book.entry(from.node).or_default();
         known.retain(|a| !from.addrs.contains(a));
@@ -314,7 +314,7 @@ impl<'a> JoinClient<'a> {
         let expected = issuer_proof(&answer_key, &exporter, me, &answer.outcome);
         let grant = answer.outcome?;
         let proof = answer.proof;
-        if !proof.is_some_and(|it| constant_time_eq(&it, &expected)) {
+        if !proof.is_some_and(|proof| constant_time_eq(&proof, &expected)) {
             return Err(PeersError::ImpostorOrWrongNode(to.node.short()));
         }
         if cell.is_some_and(|c| c != grant.cell) {

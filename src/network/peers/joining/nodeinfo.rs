@@ -73,7 +73,7 @@ pub async fn fetch_node_info(
     let limit = 2 * dial_timeout;
     let mut ways = FuturesUnordered::new();
     ways.push(limit_time(limit, fetch(host).boxed()));
-    ways.extend(proxy.map(|it| limit_time(limit, fetch_through(it, host).boxed())));
+    ways.extend(proxy.map(|proxy| limit_time(limit, fetch_through(proxy, host).boxed())));
     let mut failures = Vec::new();
     while let Some(fetched) = ways.next().await {
         match fetched {

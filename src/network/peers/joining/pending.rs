@@ -120,7 +120,8 @@ impl PendingJoiners {
 
     /// Removes and returns the expired joiners.
     pub(crate) fn expire(&mut self) -> Vec<NodeId> {
-        let is_expired = |_: &NodeId, it: &mut PendingJoiner| it.since.elapsed() >= PENDING_TIME;
+        let is_expired =
+            |_: &NodeId, joiner: &mut PendingJoiner| joiner.since.elapsed() >= PENDING_TIME;
         self.0
             .extract_if(.., is_expired)
             .map(|(node, _)| node)

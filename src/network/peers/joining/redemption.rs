@@ -160,7 +160,10 @@ async fn admit_joiner(
 /// Collects the membership log and the addresses for a new member.
 pub(crate) fn grant(core: &PeerContext) -> JoinGrant {
     let (log, mut others): (_, Vec<_>) = core.with_log(|log| {
-        let statements = log.statements().map(|(_, it)| it.clone()).collect();
+        let statements = log
+            .statements()
+            .map(|(_, statement)| statement.clone())
+            .collect();
         (statements, log.statuses().keys().copied().collect())
     });
     others.sort_by_key(|node| core.link(*node).is_none());

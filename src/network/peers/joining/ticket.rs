@@ -162,7 +162,7 @@ pub(crate) fn distinct_addrs<'a>(
     let mut seen = HashSet::new();
     addrs
         .copied()
-        .filter(|it| seen.insert(*it))
+        .filter(|addr| seen.insert(*addr))
         .take(most)
         .collect()
 }

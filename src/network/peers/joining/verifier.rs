@@ -105,7 +105,10 @@ impl VerifierSet {
         self.0
             .retain(|_, v| v.terms.expires_s.saturating_add(KEEP_EXPIRED_S) > now_s);
         if self.0.len() > VERIFIERS_MAX {
-            let expiries = self.0.iter().map(|(name, it)| (it.terms.expires_s, *name));
+            let expiries = self
+                .0
+                .iter()
+                .map(|(name, verifier)| (verifier.terms.expires_s, *name));
             let mut by_expiry: Vec<_> = expiries.collect();
             by_expiry.sort_unstable();
             for (_, name) in by_expiry.iter().rev().skip(VERIFIERS_MAX) {

@@ -107,7 +107,7 @@ impl DemandState {
         }
         plan.failed.remove(&node);
         plan.demanded.remove(&node);
-        plan.lost.retain(|it| *it != node);
+        plan.lost.retain(|other| *other != node);
     }
 
     pub(crate) fn note_broken_link(&self, node: NodeId) {
@@ -243,15 +243,17 @@ pub(crate) fn update_plan(core: &PeerContext, last_probe: &mut Instant) -> bool 
     }
 
     let plan = &mut *lock(&core.demand.plan);
-    plan.failed.retain(|it| others.binary_search(it).is_ok());
+    plan.failed
+        .retain(|member| others.binary_search(member).is_ok());
     let demands = plan.demanded.len();
     plan.demanded.retain(|_, at| at.elapsed() < DEMAND_TIME);
-    let (failed, answering): (Vec<_>, Vec<_>) =
-        dialable.iter().partition(|it| plan.failed.contains(it));
+    let (failed, answering): (Vec<_>, Vec<_>) = dialable
+        .iter()
+        .partition(|member| plan.failed.contains(member));
     let mut wanted = mesh::choose_neighbours(core.me, &answering);
     wanted.extend(old.iter().chain(&plan.lost));
     let mut retried: Vec<NodeId> = failed;
-    retried.retain(|it| links.is_empty() || is_reached(it));
+    retried.retain(|member| links.is_empty() || is_reached(member));
     let turn = clock::now_ms() / 1000 / PLAN_INTERVAL.as_secs();
     wanted.extend(mesh::take_turn(&retried, RETRIED_MAX, turn));
     let reached_count = u32::try_from(others.len() - unreached.len() + 1).unwrap_or(u32::MAX);
@@ -259,7 +261,7 @@ pub(crate) fn update_plan(core: &PeerContext, last_probe: &mut Instant) -> bool 
         plan.demanded.len() != demands || plan.is_large != is_large || plan.wanted != wanted;
     if last_probe.elapsed() >= PROBE_PAUSE * reached_count {
         *last_probe = Instant::now();
-        dialable.retain(|it| !is_reached(it) && !wanted.contains(it));
+        dialable.retain(|member| !is_reached(member) && !wanted.contains(member));
         if let Some(node) = take_random(&mut dialable) {
             plan.demanded.insert(node, *last_probe);
             is_changed = true;
@@ -313,7 +315,7 @@ fn give_up_idle_links(
     }
 
     let mut unreached: BTreeSet<HopId> = others.iter().copied().map(HopId::of).collect();
-    for link in kept.iter().filter(|it| carries_routes(it)) {
+    for link in kept.iter().filter(|link| carries_routes(link)) {
         mesh::follow_links(HopId::of(link.node), lists, &mut unreached);
     }
     for link in idle {

@@ -154,7 +154,7 @@ pub(crate) async fn run_link(
 async fn await_replacement(core: &PeerContext, link: &Arc<PeerLink>) {
     let is_current = || {
         core.link(link.node)
-            .is_some_and(|it| Arc::ptr_eq(&it, link))
+            .is_some_and(|current| Arc::ptr_eq(&current, link))
     };
     let replaced = async {
         while is_current() {
@@ -253,9 +253,9 @@ pub(crate) async fn keep_dialling(core: Arc<PeerContext>, diallers: Arc<Mutex<Me
         tokio::select! {
             _ = changes.changed() => {}
             Some(ended) = tasks.join_next_with_id() => {
-                let id = ended.as_ref().map_or_else(task::JoinError::id, |it| it.0);
+                let id = ended.as_ref().map_or_else(task::JoinError::id, |ended| ended.0);
                 by_member.retain(|_, task| *task != id);
-                if let Some(panic) = ended.err().and_then(|it| it.try_into_panic().ok()) {
+                if let Some(panic) = ended.err().and_then(|error| error.try_into_panic().ok()) {
                     std::panic::resume_unwind(panic);
                 }
             }
@@ -317,7 +317,7 @@ pub(crate) fn addrs_to_dial(core: &PeerContext, node: NodeId) -> Option<Vec<Sock
     }
     let nearby = lock(&core.nearby).get(&node).cloned().unwrap_or_default();
     let addrs = distinct_addrs(nearby.iter().chain(&core.addrs_of(node)), usize::MAX);
-    Some(addrs).filter(|it| !it.is_empty())
+    Some(addrs).filter(|addrs| !addrs.is_empty())
 }
 
 /// Dials until there is a connection. Returns `None` if the member no longer needs one.

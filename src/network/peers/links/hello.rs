@@ -207,7 +207,7 @@ pub(crate) async fn write_preamble(send: &mut SendStream, version: u16) -> std::
 /// Reads the first frame and compares versions.
 pub(crate) async fn read_preamble(recv: &mut RecvStream, ours: u16) -> Result<(), HandshakeAbort> {
     let first = read_frame::<ProtocolPreamble>(recv, 64).await.ok();
-    let first = first.filter(|it| it.magic == MAGIC);
+    let first = first.filter(|hello| hello.magic == MAGIC);
     let first = first.ok_or(HandshakeAbort::Refuse(PeerRefusal::Malformed))?;
     if first.version != ours {
         // The fields are named from the receiver's point of view.
@@ -280,8 +280,11 @@ pub(crate) fn check_membership(
     }
 
     // The holder of a replaced secret could otherwise show a `Forget` of the node that replaced it.
-    let is_certificate =
-        |it: &SignedStatement| it.body().is_some_and(|it| it.certificate().is_some());
+    let is_certificate = |statement: &SignedStatement| {
+        statement
+            .body()
+            .is_some_and(|body| body.certificate().is_some())
+    };
     if !hello.chain.iter().all(is_certificate) {
         return Err(PeerRefusal::NotMember);
     }

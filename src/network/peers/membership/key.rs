@@ -136,7 +136,8 @@ impl SignedBytes {
 /// Random bytes from the system.
 pub(crate) fn random<const N: usize>() -> Result<[u8; N], PeersError> {
     let mut bytes = [0; N];
-    let filled = getrandom::fill(&mut bytes).map_err(|it| std::io::Error::other(it.to_string()));
+    let filled =
+        getrandom::fill(&mut bytes).map_err(|error| std::io::Error::other(error.to_string()));
     filled.map_err(|error| PeersError::file("read", Path::new("/dev/urandom"), error))?;
     Ok(bytes)
 }

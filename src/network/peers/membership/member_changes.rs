@@ -79,7 +79,9 @@ impl PeerNetwork {
         let mut invites = core.invites.lock().await;
         let is_unused = |(token, _): &(InviteToken, u64)| {
             let terms = invites.terms(&token.public(), core.me);
-            terms.is_some_and(|it| core.with_log(|log| log.ticket_users(it.serial()).is_empty()))
+            terms.is_some_and(|terms| {
+                core.with_log(|log| log.ticket_users(terms.serial()).is_empty())
+            })
         };
         let shown = invites.default_ticket(now_s.saturating_add(at_least.as_secs()));
         let (token, expires_s) = match shown.filter(is_unused) {
@@ -113,7 +115,7 @@ impl PeerNetwork {
     pub fn is_refused_as_forgotten(&self) -> bool {
         self.refusals()
             .into_values()
-            .any(|it| it == PeerRefusal::Forgotten)
+            .any(|refusal| refusal == PeerRefusal::Forgotten)
     }
 
     fn may_invite(&self) -> Result<(), PeersError> {

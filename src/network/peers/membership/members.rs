@@ -161,20 +161,21 @@ fn member_info(
         }
         MemberStatus::Member { name, since_ms, .. } => (name, since_ms, MemberState::Unreachable),
     };
-    let conn = link.as_ref().map(|it| &it.conn);
+    let conn = link.as_ref().map(|link| &link.conn);
     let (full_name, addr, version) = if is_us {
         let version = Some(env!("CARGO_PKG_VERSION").to_owned());
         let addr = core.own_addrs().first().copied();
         (Some(core.config.name.clone()), addr, version)
     } else {
-        let version = link.as_ref().map(|it| it.release.clone());
-        let addr = conn.and_then(|it| it.addr());
+        let version = link.as_ref().map(|link| link.release.clone());
+        let addr = conn.and_then(|conn| conn.addr());
         let addr = addr.or_else(|| core.addrs_of(node).first().copied());
         (core.gossip.value(node, KEY_NAME), addr, version)
     };
     // A certificate holds only the start of a long name.
-    let full_name =
-        full_name.filter(|it| it[..it.floor_char_boundary(NODE_NAME_BYTES_MAX)] == name);
+    let full_name = full_name.filter(|full_name| {
+        full_name[..full_name.floor_char_boundary(NODE_NAME_BYTES_MAX)] == name
+    });
     let last_seen_ms = lock(&core.last_seen_ms).get(&node).copied();
     MemberInfo {
         node,
@@ -185,10 +186,10 @@ fn member_info(
         port: core.addrs_of(node).last().map(SocketAddr::port),
         path: is_connected.then(|| {
             link.as_ref()
-                .map_or(PeerPath::OnDemand, |it| describe_path(core, it))
+                .map_or(PeerPath::OnDemand, |link| describe_path(core, link))
         }),
         last_seen_ms: last_seen_ms.filter(|_| !is_connected),
-        rtt_ms: conn.and_then(|it| Some(it.rtt()?.as_secs_f64() * 1000.0)),
+        rtt_ms: conn.and_then(|conn| Some(conn.rtt()?.as_secs_f64() * 1000.0)),
         version,
         since_ms,
         surplus,

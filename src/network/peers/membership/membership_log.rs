@@ -104,7 +104,7 @@ impl MembershipLog {
 
     /// Returns the public keys of all secrets with which a node can join.
     pub(crate) fn secret_keys(&self) -> Vec<NodeId> {
-        let issued = self.issued_secrets.iter().map(|it| it.key);
+        let issued = self.issued_secrets.iter().map(|secret| secret.key);
         issued
             .chain(self.has_chosen_secret.then_some(self.cell))
             .collect()
@@ -123,7 +123,7 @@ impl MembershipLog {
     /// Iterates over the current members.
     pub(crate) fn members(&self) -> impl Iterator<Item = NodeId> {
         let known = self.statuses.iter();
-        let members = known.filter(|it| matches!(it.1, MemberStatus::Member { .. }));
+        let members = known.filter(|entry| matches!(entry.1, MemberStatus::Member { .. }));
         members.map(|(node, _)| *node)
     }
 
@@ -372,7 +372,10 @@ impl MembershipLog {
         for (id, forget) in forgets {
             if evaluator.may_sign(forget.by, id) {
                 evaluator.forget(forget);
-                secrets.extend(SecretVerifier::from_note(&forget.heads).map(|it| (it.key, it)));
+                secrets.extend(
+                    SecretVerifier::from_note(&forget.heads)
+                        .map(|verifier| (verifier.key, verifier)),
+                );
             }
         }
         secrets.retain(|key, _| !evaluator.forgotten.contains_key(key));

@@ -70,7 +70,7 @@ impl CellMembership {
         let me = config.key.node();
         let id = root.node();
         // A node that has left keeps its log, which has the certificate that the departure ended.
-        let earlier = Self::read(&config.key, &config.state_dir)?.filter(|it| it.id() == id);
+        let earlier = Self::read(&config.key, &config.state_dir)?.filter(|key| key.id() == id);
         let mut cell = earlier.unwrap_or_else(|| Self {
             me,
             log: MembershipLog::new(id),
@@ -101,7 +101,7 @@ pub(crate) async fn redeem(
     let mut secrets = core
         .with_log(|log| log.issued_secrets().to_vec())
         .into_iter();
-    let Some(secret) = secrets.find(|it| key::verify(it.key, &challenge, signature)) else {
+    let Some(secret) = secrets.find(|secret| key::verify(secret.key, &challenge, signature)) else {
         return JoinResponse::refuse(PeerRefusal::TokenWrong);
     };
     let outcome = admit(core, joiner, request).await;

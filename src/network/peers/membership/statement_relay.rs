@@ -29,7 +29,11 @@ impl StatementRelay {
         statements: Vec<SignedStatement>,
         from: Option<NodeId>,
     ) {
-        let admits = |it: &SignedStatement| it.body().is_some_and(|it| it.certificate().is_some());
+        let admits = |statement: &SignedStatement| {
+            statement
+                .body()
+                .is_some_and(|body| body.certificate().is_some())
+        };
         let may_wait = core.demand.is_large() && statements.iter().all(admits);
         lock(&self.waiting).extend(statements.into_iter().map(|statement| (statement, from)));
         if may_wait {

@@ -113,7 +113,7 @@ pub(crate) fn publish(core: &PeerContext) {
 fn list_own_links(core: &PeerContext) -> LinkList {
     let members: Vec<NodeId> = core.with_log(|log| log.members().collect());
     let others = members.into_iter().filter(|member| *member != core.me);
-    let is_linked = |hop: &HopId| core.link_at(*hop).is_some_and(|it| carries_routes(&it));
+    let is_linked = |hop: &HopId| core.link_at(*hop).is_some_and(|link| carries_routes(&link));
     let (linked, unlinked) = others.map(HopId::of).partition(is_linked);
     LinkList::new(core.config.reach.forwards, linked, unlinked)
 }
@@ -123,12 +123,13 @@ pub(crate) fn list_cut_off_without(core: &PeerContext, node: NodeId) -> Vec<Node
     let mut lists = read_link_lists(core);
     lists.insert(HopId::of(core.me), list_own_links(core));
     let neighbours = core.links().into_iter().filter(|link| carries_routes(link));
-    let mut starts = std::iter::once(core.me).chain(neighbours.map(|it| it.node));
-    let Some(start) = starts.find(|it| *it != node && lists.contains_key(&HopId::of(*it))) else {
+    let mut starts = std::iter::once(core.me).chain(neighbours.map(|link| link.node));
+    let Some(start) = starts.find(|start| *start != node && lists.contains_key(&HopId::of(*start)))
+    else {
         return Vec::new();
     };
     let cut_off = mesh::find_cut_off(HopId::of(start), HopId::of(node), &lists);
-    let is_cut_off = |it: &NodeId| cut_off.contains(&HopId::of(*it));
+    let is_cut_off = |member: &NodeId| cut_off.contains(&HopId::of(*member));
     core.with_log(|log| log.members().filter(is_cut_off).collect())
 }
 
@@ -148,11 +149,11 @@ pub(crate) fn choose_route(core: &PeerContext, node: NodeId) -> bool {
     links.retain(|link| carries_routes(link));
     // A random order spreads the load, and lets the next dial avoid a forwarder whose gossip is outdated.
     let shuffled = std::iter::from_fn(|| take_random(&mut links));
-    let neighbours: Vec<_> = shuffled.map(|it| HopId::of(it.node)).collect();
+    let neighbours: Vec<_> = shuffled.map(|link| HopId::of(link.node)).collect();
     let to = HopId::of(node);
     let route = Route::find(HopId::of(core.me), to, &neighbours, &read_link_lists(core));
     route
-        .map(|it| core.forwarding.use_route(to, it, |_| ()))
+        .map(|route| core.forwarding.use_route(to, route, |_| ()))
         .is_some()
 }
 
@@ -160,20 +161,20 @@ pub(crate) fn choose_route(core: &PeerContext, node: NodeId) -> bool {
 pub(crate) fn list_forwarders(core: &PeerContext, node: NodeId) -> Vec<NodeId> {
     let route = lock(&core.forwarding.peers)
         .get(&HopId::of(node))
-        .map(|it| it.route.clone());
+        .map(|peer| peer.route.clone());
     let hops = route.iter().flat_map(Route::forwarders);
     core.with_log(|log| {
-        hops.filter_map(|it| Some(*it.find_in(log.statuses())?.0))
+        hops.filter_map(|hop| Some(*hop.find_in(log.statuses())?.0))
             .collect()
     })
 }
 
 fn send_datagrams(core: &PeerContext, to: HopId, datagrams: impl IntoIterator<Item = Bytes>) {
-    if let Some(link) = core.link_at(to).filter(|it| carries_routes(it)) {
+    if let Some(link) = core.link_at(to).filter(|link| carries_routes(link)) {
         link.usage.touch();
         datagrams
             .into_iter()
-            .for_each(|it| link.conn.send_datagram(it));
+            .for_each(|datagram| link.conn.send_datagram(datagram));
     }
 }
 

@@ -67,7 +67,7 @@ impl LinkList {
         } else {
             self.hops.iter().copied().collect()
         };
-        linked.retain(|it| members.remove(it));
+        linked.retain(|member| members.remove(member));
         linked
     }
 }
@@ -90,7 +90,9 @@ pub(crate) fn take_turn(members: &[NodeId], count: usize, turn: u64) -> Vec<Node
     let first = turn
         .wrapping_mul(count as u64)
         .checked_rem(members.len() as u64);
-    let first = first.and_then(|it| usize::try_from(it).ok()).unwrap_or(0);
+    let first = first
+        .and_then(|first| usize::try_from(first).ok())
+        .unwrap_or(0);
     let from_first = members[first..].iter().chain(&members[..first]);
     from_first.take(count).copied().collect()
 }
@@ -154,9 +156,11 @@ mod tests {
             let before = link_all(&members[1..]);
             for (member, chosen) in &links {
                 assert!((4..=8).contains(&chosen.len()), "seed {seed}");
-                assert!(chosen.iter().all(|it| links[it].contains(member)));
+                assert!(chosen.iter().all(|index| links[index].contains(member)));
             }
-            let moved = before.iter().filter(|(it, chosen)| links[it] != **chosen);
+            let moved = before
+                .iter()
+                .filter(|(member, chosen)| links[member] != **chosen);
             assert!(moved.count() <= 8, "seed {seed}");
         }
     }
@@ -188,9 +192,9 @@ mod tests {
             let members = make_members(&mut fastrand::Rng::with_seed(1), count);
             let turns = (77..)
                 .take(count.div_ceil(4))
-                .map(|it| take_turn(&members, 4, it));
+                .map(|round| take_turn(&members, 4, round));
             let turns: Vec<_> = turns.collect();
-            assert!(turns.iter().all(|it| it.len() == count.min(4)));
+            assert!(turns.iter().all(|turn| turn.len() == count.min(4)));
             assert_eq!(BTreeSet::from_iter(turns.concat()).len(), count);
             assert!(take_turn(&members, 4, u64::MAX).len() <= 4);
         }
@@ -205,8 +209,8 @@ mod tests {
             let text = LinkList::new(false, linked.into(), unlinked.into()).encode();
             let list = LinkList::decode(&text).unwrap();
             assert!(text.len() <= STATE_VALUE_BYTES_MAX && !list.forwards);
-            assert!(!unlinked.iter().any(|it| list.has(*it)));
-            assert_eq!(linked.iter().all(|it| list.has(*it)), count != 500);
+            assert!(!unlinked.iter().any(|hop| list.has(*hop)));
+            assert_eq!(linked.iter().all(|hop| list.has(*hop)), count != 500);
         }
         assert!(["", "f", "f+!", "é+é"].map(LinkList::decode) == [None, None, None, None]);
     }

@@ -49,7 +49,7 @@ fn recognize(name: &str, log: &MembershipLog) -> Option<NodeId> {
     log.members().find(|member| {
         log.certificates_of(*member)
             .iter()
-            .any(|it| make_name(nonce, it) == name)
+            .any(|certificate| make_name(nonce, certificate) == name)
     })
 }
 
@@ -88,8 +88,8 @@ impl MdnsSession {
         // The library stops asking once it has any address of a node, so no node may announce a useless one.
         let is_unused =
             move |ip: IpAddr| !is_usable(&ip) || !(listen.is_unspecified() || ip == listen);
-        daemon.disable_interface(IfKind::Predicate(IfPredicate::new(move |it| {
-            is_unused(it.ip())
+        daemon.disable_interface(IfKind::Predicate(IfPredicate::new(move |interface| {
+            is_unused(interface.ip())
         })))?;
         let events = daemon.browse(SERVICE_TYPE)?;
         Ok(Self { daemon, events })
@@ -162,7 +162,7 @@ pub(crate) async fn run(core: Arc<PeerContext>) {
 fn note_member(core: &PeerContext, service: &ResolvedService) {
     let name = service.fullname.split('.').next().unwrap_or_default();
     let member = core.with_log(|log| recognize(name, log));
-    if let Some(member) = member.filter(|it| *it != core.me) {
+    if let Some(member) = member.filter(|member| *member != core.me) {
         let addrs = list_addrs(service);
         if lock(&core.nearby).insert(member, addrs.clone()) != Some(addrs) {
             core.notify_changed();
@@ -184,7 +184,7 @@ pub struct NearbyCell {
 /// # Errors
 /// The message says why the machine cannot search.
 pub async fn find_nearby_cells(listen: IpAddr, time: Duration) -> Result<Vec<NearbyCell>, String> {
-    let session = MdnsSession::start(listen).map_err(|it| it.to_string())?;
+    let session = MdnsSession::start(listen).map_err(|error| error.to_string())?;
     let mut found = BTreeMap::new();
     let gather = async {
         while let Some(service) = session.next().await.filter(|_| found.len() < FOUND_MAX) {
@@ -206,7 +206,7 @@ pub async fn find_nearby_cells(listen: IpAddr, time: Duration) -> Result<Vec<Nea
             cells.entry(cell).or_default().push((name, *addr));
         }
     }
-    cells.values_mut().for_each(|it| it.sort());
+    cells.values_mut().for_each(|members| members.sort());
     Ok(cells
         .into_iter()
         .map(|(id, members)| NearbyCell { id, members })

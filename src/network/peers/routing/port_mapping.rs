@@ -95,7 +95,9 @@ pub(crate) async fn run(core: Arc<PeerContext>) {
 fn find_router(routes: &str) -> Option<Ipv4Addr> {
     let parse = |line: &str| match line.split_whitespace().collect::<Vec<_>>()[..] {
         [_, "00000000", router, _, _, _, metric, "00000000", ..] => {
-            let router = u32::from_str_radix(router, 16).ok().filter(|it| *it != 0)?;
+            let router = u32::from_str_radix(router, 16)
+                .ok()
+                .filter(|address| *address != 0)?;
             Some((
                 metric.parse::<u32>().ok()?,
                 Ipv4Addr::from(router.to_ne_bytes()),
@@ -147,7 +149,7 @@ async fn map_by_nat_pmp(
         natpmp::port_mapping(router.into(), protocol, inner, options)
     };
     let wish = last
-        .and_then(|it| NonZeroU16::new(it.port()))
+        .and_then(|addr| NonZeroU16::new(addr.port()))
         .unwrap_or(inner);
     let udp = map(InternetProtocol::Udp, wish).await?;
     let outer = udp.external_port();

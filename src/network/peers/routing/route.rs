@@ -68,9 +68,9 @@ impl Route {
         lists: &BTreeMap<HopId, LinkList>,
     ) -> Option<Self> {
         let mut unvisited: BTreeSet<HopId> = lists.keys().copied().collect();
-        unvisited.retain(|it| lists[it].forwards && ![me, to].contains(it));
-        let first = neighbours.iter().filter(|it| unvisited.remove(it));
-        let mut queue: VecDeque<Vec<HopId>> = first.map(|it| vec![me, *it]).collect();
+        unvisited.retain(|hop| lists[hop].forwards && ![me, to].contains(hop));
+        let first = neighbours.iter().filter(|hop| unvisited.remove(hop));
+        let mut queue: VecDeque<Vec<HopId>> = first.map(|hop| vec![me, *hop]).collect();
         while let Some(hops) = queue.pop_front() {
             let links = lists.get(hops.last()?)?;
             let extended = |next| [hops.as_slice(), &[next]].concat();
@@ -98,9 +98,9 @@ impl Route {
 
     /// Decides about a packet that `me` has got from `from`. Returns `None` if the route has no such step.
     pub(crate) fn step(&self, from: HopId, me: HopId) -> Option<RouteStep> {
-        let index = self.0.windows(2).position(|it| it == [from, me])?;
+        let index = self.0.windows(2).position(|pair| pair == [from, me])?;
         let next = self.0.get(index + 2);
-        Some(next.map_or(RouteStep::Deliver, |it| RouteStep::ForwardTo(*it)))
+        Some(next.map_or(RouteStep::Deliver, |hop| RouteStep::ForwardTo(*hop)))
     }
 
     /// Returns the one or two datagrams of a packet. `number` tells its pieces from those of its neighbours.
@@ -198,7 +198,7 @@ mod tests {
             let rng = &mut fastrand::Rng::with_seed(seed);
             let pairs = (0..9).flat_map(|a| (0..a).map(move |b| (b, a)));
             let links: BTreeSet<(u8, u8)> = pairs
-                .filter(|it| *it != (0, 1) && rng.u8(..4) == 0)
+                .filter(|pair| *pair != (0, 1) && rng.u8(..4) == 0)
                 .collect();
             let is_linked = |a: u8, b: u8| links.contains(&(a.min(b), a.max(b)));
             let forwarders: Vec<u8> = (0..9).filter(|_| rng.u8(..6) > 0).collect();
@@ -214,17 +214,17 @@ mod tests {
                     LinkList::new(forwarders.contains(&a), list(true), list(false)),
                 )
             };
-            let neighbours: Vec<_> = (1..9).filter(|it| is_linked(0, *it)).map(hop).collect();
+            let neighbours: Vec<_> = (1..9).filter(|node| is_linked(0, *node)).map(hop).collect();
             let route = Route::find(hop(0), hop(1), &neighbours, &(0..9).map(gossip).collect());
 
             let mut reached = vec![0];
             let shortest = (1..=FORWARDERS_MAX).find(|_| {
                 let is_next = |b: &u8| *b > 1 && reached.iter().any(|a| is_linked(*a, *b));
                 reached = forwarders.iter().copied().filter(is_next).collect();
-                reached.iter().any(|it| is_linked(*it, 1))
+                reached.iter().any(|node| is_linked(*node, 1))
             });
             assert_eq!(
-                route.as_ref().map(|it| it.forwarders().len()),
+                route.as_ref().map(|route| route.forwarders().len()),
                 shortest,
                 "seed {seed}"
             );
@@ -234,14 +234,14 @@ mod tests {
                     route
                         .0
                         .windows(2)
-                        .all(|it| is_linked(it[0].0[0], it[1].0[0])),
+                        .all(|pair| is_linked(pair[0].0[0], pair[1].0[0])),
                     "seed {seed}"
                 );
                 assert!(
                     route
                         .forwarders()
                         .iter()
-                        .all(|it| forwarders.contains(&it.0[0])),
+                        .all(|hop| forwarders.contains(&hop.0[0])),
                     "seed {seed}"
                 );
             }

@@ -42,7 +42,11 @@ impl PeerContext {
         // A large cell has few links, and may need each of them.
         if !self.demand.is_large() {
             let place = links.partition_point(|link| link.node < self.me);
-            let measure = |link: &PeerLink| link.conn.rtt().map_or(u128::MAX, |it| it.as_micros());
+            let measure = |link: &PeerLink| {
+                link.conn
+                    .rtt()
+                    .map_or(u128::MAX, |round_trip| round_trip.as_micros())
+            };
             let peers: Vec<_> = links
                 .into_iter()
                 .map(|link| (measure(&link), link))

@@ -399,7 +399,7 @@ fn live_members(
     let seen = lock(&core.gossip.seen);
     let leaving = |n: &NodeId| {
         seen.get(n)
-            .is_some_and(|it| it.values.contains_key(KEY_LEAVING))
+            .is_some_and(|state| state.values.contains_key(KEY_LEAVING))
     };
     let now = Instant::now();
     for (id, state) in chitchat.node_states() {
@@ -428,8 +428,8 @@ fn live_members(
 fn emit_changes(core: &PeerContext, changes: Vec<GossipChange>) {
     for GossipChange { node, key, value } in changes {
         if key == KEY_ADDRS {
-            let listed = value.iter().flat_map(|it| it.split(','));
-            let said: Vec<SocketAddr> = listed.filter_map(|it| it.parse().ok()).collect();
+            let listed = value.iter().flat_map(|value| value.split(','));
+            let said: Vec<SocketAddr> = listed.filter_map(|addr| addr.parse().ok()).collect();
             let seen = core.link(node).and_then(|l| l.conn.addr());
             core.record_addrs(node, seen, &said);
         } else if key == KEY_LINKS {

@@ -209,18 +209,18 @@ async fn version_mismatch_names_both_versions() {
 async fn an_older_release_is_refused_while_directories_are_ordered() {
     let a = PeerTestNode::found("a").await;
     let mut old = PeerTestNode::join("old", &a.ticket(1).await).await;
-    let needs_ordering = |it| {
+    let needs_ordering = |is_needed| {
         a.config
             .needs_ordering
-            .store(it, std::sync::atomic::Ordering::Relaxed);
+            .store(is_needed, std::sync::atomic::Ordering::Relaxed);
     };
     needs_ordering(true);
     old.config.knows_ordering = false;
     let old = old.restart().await;
     until("refused", || {
-        old.saw(|it| {
+        old.saw(|event| {
             matches!(
-                it,
+                event,
                 PeerEvent::Refused {
                     reason: PeerRefusal::Malformed,
                     ..

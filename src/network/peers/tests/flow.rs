@@ -183,6 +183,6 @@ async fn a_link_whose_task_panics_is_replaced() {
         panic!("a fault in the task of a link");
     });
     assert!(task.await.unwrap_err().is_panic());
-    assert!(core.link(b.id()).is_none_or(|it| it.serial != old));
+    assert!(core.link(b.id()).is_none_or(|link| link.serial != old));
     until("a new link", || a.has_link(&b) && b.has_link(&a)).await;
 }

@@ -10,7 +10,7 @@ const PACKET: [u8; 6] = *b"packet";
 
 fn make_datagram(route: &[NodeId]) -> bytes::Bytes {
     let header = [0, 0, u8::try_from(route.len()).unwrap()];
-    let hops = route.iter().flat_map(|it| HopId::of(*it).0);
+    let hops = route.iter().flat_map(|node| HopId::of(*node).0);
     header.into_iter().chain(hops).chain(PACKET).collect()
 }
 
@@ -52,8 +52,8 @@ async fn packets_of_strangers_and_of_forgotten_members_are_not_forwarded() {
     // The members may also forward packets of their own, while they dial each other.
     let list_senders = |node: &PeerTestNode| {
         let delivered = lock(&node.peers.core.forwarding.delivered);
-        let ours = delivered.iter().filter(|it| it.1 == PACKET);
-        Vec::from_iter(ours.map(|it| it.0))
+        let ours = delivered.iter().filter(|delivery| delivery.1 == PACKET);
+        Vec::from_iter(ours.map(|delivery| delivery.0))
     };
     until("the links of b", || {
         b.peers.core.link(middle.id()).is_some()

@@ -28,7 +28,7 @@ async fn wait_for_rings(nodes: &[PeerTestNode]) {
         let others: Vec<_> = nodes
             .iter()
             .map(PeerTestNode::id)
-            .filter(|it| *it != node.id())
+            .filter(|other| *other != node.id())
             .collect();
         let linked: BTreeSet<_> = node
             .peers
@@ -69,7 +69,7 @@ async fn a_request_makes_a_link_that_ends_unnoticed_and_the_dead_are_noticed() {
     assert_eq!(
         members
             .iter()
-            .filter(|it| it.connected && it.state == MemberState::Alive)
+            .filter(|member| member.connected && member.state == MemberState::Alive)
             .count(),
         15
     );
@@ -98,7 +98,7 @@ async fn a_request_makes_a_link_that_ends_unnoticed_and_the_dead_are_noticed() {
     assert!(
         !lock(&asker.events)
             .iter()
-            .any(|it| matches!(it, PeerEvent::Down { .. } | PeerEvent::Lost { .. }))
+            .any(|event| matches!(event, PeerEvent::Down { .. } | PeerEvent::Lost { .. }))
     );
 
     for node in nodes.split_off(12) {

@@ -113,7 +113,7 @@ impl MembershipOracle for LargeCell {
     }
 
     fn list_unlinked(&self) -> BTreeSet<NodeId> {
-        (5..99).chain([2]).map(|it| NodeId([it; 32])).collect()
+        (5..99).chain([2]).map(|byte| NodeId([byte; 32])).collect()
     }
 
     fn is_restricted(&self, _: &VolumeName) -> bool {
@@ -149,7 +149,7 @@ fn a_large_cell_dials_only_for_a_restricted_volume_and_never_blindly() {
             }
         }
         assert!(
-            asked.iter().filter(|it| **it != 2).count() <= 8,
+            asked.iter().filter(|byte| **byte != 2).count() <= 8,
             "{asked:?}"
         );
         assert_eq!(Vec::from_iter(BTreeSet::from_iter(asked)), expected);

@@ -85,12 +85,12 @@ pub(super) fn may_be_delta(len: usize) -> bool {
 fn encode_delta(base: &[u8], object: &[u8]) -> Option<Vec<u8>> {
     let beginning = splice::common_prefix_len(base, object);
     let end = splice::common_suffix_len(&base[beginning..], &object[beginning..]);
-    let [old, new] = [base, object].map(|it| &it[beginning..it.len() - end]);
+    let [old, new] = [base, object].map(|bytes| &bytes[beginning..bytes.len() - end]);
     let len_max = object.len() / 4 * 3;
     let is_long = old.len().min(new.len()) >= SPLICED_BYTES_MIN;
     let spliced = is_long.then(|| splice::encode_against_all(old, new, len_max.min(new.len() - 1)));
     let spliced = spliced.flatten();
-    let middle = Some(spliced.as_deref().unwrap_or(new)).filter(|it| it.len() <= len_max)?;
+    let middle = Some(spliced.as_deref().unwrap_or(new)).filter(|bytes| bytes.len() <= len_max)?;
     let mut delta = Vec::new();
     for len in [beginning, end, new.len()] {
         write_number(len as u64, &mut delta);
@@ -106,7 +106,11 @@ fn apply_delta(
 ) -> Result<(Vec<u8>, Vec<SharedRange>), IncomingError> {
     let mut read_len = || {
         let len = read_number(&mut delta).ok();
-        let len = len.and_then(|it| usize::try_from(it).ok().filter(|it| may_be_delta(*it)));
+        let len = len.and_then(|len| {
+            usize::try_from(len)
+                .ok()
+                .filter(|bytes| may_be_delta(*bytes))
+        });
         len.ok_or_else(|| invalid("a delta has an invalid length"))
     };
     let beginning = read_len()?;
@@ -126,7 +130,9 @@ fn apply_delta(
     };
     let len = u32::try_from(middle).unwrap_or(u32::MAX);
     let new = spliced.then(|| splice::apply_and_report(old, delta, len, report));
-    let new = new.transpose().map_err(|it| invalid(&it.to_string()))?;
+    let new = new
+        .transpose()
+        .map_err(|error| invalid(&error.to_string()))?;
     shared.push(range(beginning + middle, base.len() - end, end));
     let new = new.as_deref().unwrap_or(delta);
     let parts = [&base[..beginning], new, &base[base.len() - end..]];
@@ -226,7 +232,7 @@ pub(super) fn decode(
         }
         EARLIER => {
             let distance = read_number(&mut rest).ok();
-            distance.and_then(|it| Some(DeltaBase::Earlier(it.try_into().ok()?)))
+            distance.and_then(|distance| Some(DeltaBase::Earlier(distance.try_into().ok()?)))
         }
         HELD => rest.split_first_chunk::<20>().map(|(id, delta)| {
             rest = delta;
@@ -273,8 +279,8 @@ mod tests {
             let record = encode_blob(&base, &data);
             prop_assert!(record.len() < 900, "{}", record.len());
             let decoded = decode(&mut &record[..], |_| Ok(Arc::new(base.clone()))).unwrap();
-            for it in decoded.base.unwrap().1 {
-                prop_assert_eq!(&data[it.at..][..it.len], &base[it.from..][..it.len]);
+            for span in decoded.base.unwrap().1 {
+                prop_assert_eq!(&data[span.at..][..span.len], &base[span.from..][..span.len]);
             }
             prop_assert_eq!((decoded.kind, decoded.data), (ObjectKind::Blob, data));
         }

@@ -66,7 +66,7 @@ pub struct FetchSpool {
 pub fn list(dir: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let mut all: Vec<_> = entries
-        .filter_map(|it| Some((it.metadata().ok()?.len(), it.path())))
+        .filter_map(|entry| Some((entry.metadata().ok()?.len(), entry.path())))
         .collect();
     all.sort_unstable();
     all.into_iter().rev().map(|(_, path)| path).collect()

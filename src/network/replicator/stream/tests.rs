@@ -23,7 +23,7 @@ impl TwoRepos {
     fn new(versions: usize) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let [sender, receiver] =
-            ["a", "b"].map(|it| BareRepo::create(&dir.path().join(it)).unwrap());
+            ["a", "b"].map(|name| BareRepo::create(&dir.path().join(name)).unwrap());
         let mut file = vec![0; FILE_BYTES];
         let mut commits = Vec::<Oid>::new();
         blake3::Hasher::new().finalize_xof().fill(&mut file);
@@ -32,7 +32,7 @@ impl TwoRepos {
             let blob = sender.put(ObjectKind::Blob, file.clone()).unwrap();
             let tree = [b"100644 f\0", blob.as_slice()].concat();
             let tree = sender.put(ObjectKind::Tree, tree).unwrap();
-            let parent = commits.last().map(|it| format!("parent {it}\n"));
+            let parent = commits.last().map(|parent| format!("parent {parent}\n"));
             let who = format!("a <a@b> {version} +0000");
             let commit = format!(
                 "tree {tree}\n{}author {who}\ncommitter {who}\n\nm\n",
@@ -64,8 +64,8 @@ impl TwoRepos {
         let dir = self.receiver.unfinished_dir();
         let earlier = spool::list(&dir)
             .first()
-            .and_then(|it| FetchSpool::open(it));
-        let resume = earlier.as_ref().map(|it| it.resume_point().unwrap());
+            .and_then(|path| FetchSpool::open(path));
+        let resume = earlier.as_ref().map(|spool| spool.resume_point().unwrap());
         let mut sent = Vec::new();
         plan.send(&self.sender, resume, &|| CompressionEffort::Low, &mut sent)
             .unwrap();
@@ -109,7 +109,9 @@ fn history_costs_one_version_and_a_later_edit_costs_little() {
         "{bytes}"
     );
     let packs = std::fs::read_dir(repos.receiver.pack_dir()).unwrap();
-    let stored: u64 = packs.map(|it| it.unwrap().metadata().unwrap().len()).sum();
+    let stored: u64 = packs
+        .map(|entry| entry.unwrap().metadata().unwrap().len())
+        .sum();
     assert!(stored < 3 * FILE_BYTES as u64, "{stored}");
     let (bytes, pack) = repos.attempt(&repos.plan(50, &repos.commits[49..50], true), |_| {});
     assert!(repos.admit(pack.unwrap(), 50) && bytes < 300, "{bytes}");
@@ -138,7 +140,12 @@ fn damaged_spool_costs_bytes_and_no_correctness() {
     for damaged_from_end in [1, 50_000, 99_990] {
         let repos = TwoRepos::new(3);
         let plan = repos.plan(2, &[], true);
-        assert!(repos.attempt(&plan, |it| it.truncate(150_000)).1.is_err());
+        assert!(
+            repos
+                .attempt(&plan, |stream| stream.truncate(150_000))
+                .1
+                .is_err()
+        );
         let path = spool::list(&repos.receiver.unfinished_dir()).remove(0);
         let mut bytes = std::fs::read(&path).unwrap();
         let at = bytes.len() - damaged_from_end;
@@ -158,7 +165,7 @@ proptest! {
         let plan = repos.plan(7, &[], true);
         let mut total = 0;
         for (attempt, cut) in cuts.into_iter().chain([usize::MAX]).enumerate() {
-            let (bytes, received) = repos.attempt(&plan, |it| it.truncate(cut));
+            let (bytes, received) = repos.attempt(&plan, |stream| stream.truncate(cut));
             total += bytes;
             match received {
                 Ok(pack) => {
@@ -180,7 +187,7 @@ proptest! {
         let plan = repos.plan(2, &repos.commits[..1], true);
         let (_, received) = repos.attempt(&plan, |body| *at.get_mut(body) ^= flip);
         if received.is_ok_and(|pack| repos.admit(pack, 2)) {
-            prop_assert!(plan.objects.iter().all(|it| repos.receiver.has(&it.0).unwrap()));
+            prop_assert!(plan.objects.iter().all(|object| repos.receiver.has(&object.0).unwrap()));
         }
     }
 }

@@ -28,7 +28,7 @@ impl StallClock {
             .0
             .filter(|(_, last_seen, _)| now <= *last_seen + FORGOTTEN_AFTER_MS);
         let cause =
-            causes.find(|it| matches!(it, StallReason::Disk | StallReason::HoldersSuspended));
+            causes.find(|cause| matches!(cause, StallReason::Disk | StallReason::HoldersSuspended));
         self.0 = cause.map_or(earlier, |why| {
             Some((earlier.map_or(now, |(since, ..)| since), now, why))
         });
@@ -48,7 +48,7 @@ mod tests {
         let seconds = |clock: &mut StallClock, cause: Option<StallReason>, now: u64| {
             clock
                 .observe(cause.into_iter(), now * 1000)
-                .map(|it| it.0.as_secs())
+                .map(|stall| stall.0.as_secs())
         };
         assert_eq!(seconds(&mut clock, Some(NoHolder), 0), None);
         assert_eq!(seconds(&mut clock, Some(Disk), 10), Some(0));

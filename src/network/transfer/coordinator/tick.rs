@@ -70,7 +70,11 @@ impl TransferCoordinator<'_> {
     fn extend_waits(&mut self, peer: NodeId) {
         let files = self.scheduler.files_requested_from(peer);
         let now = self.now();
-        for waiting in self.waiting.values().filter(|it| files.contains(&it.file)) {
+        for waiting in self
+            .waiting
+            .values()
+            .filter(|reader| files.contains(&reader.file))
+        {
             let silence_max = waiting.fetch.silence_max;
             *lock(&waiting.fetch.deadline) = Instant::now() + silence_max;
             let silence_ms = u64::try_from(silence_max.as_millis()).unwrap_or(u64::MAX);
@@ -151,7 +155,7 @@ impl TransferCoordinator<'_> {
         let starting = self
             .loading
             .keys()
-            .filter(|it| self.orders.wanted.contains_key(it));
+            .filter(|key| self.orders.wanted.contains_key(key));
         let mut s = DownloadStatus {
             files: self.open.len() as u64,
             waiting: (self.queue.len() + starting.count()) as u64,

@@ -67,7 +67,9 @@ pub(super) async fn read_beginning(
         return None;
     }
     let read = tasks::spawn_blocking(move || chunks.partial.read(&chunk.id));
-    read.await.ok().filter(|it| it.len() <= chunk.len as usize)
+    read.await
+        .ok()
+        .filter(|bytes| bytes.len() <= chunk.len as usize)
 }
 
 async fn save(shared: &Arc<TransferContext>, of: &ChunkDownload, rest: ChunkRest) {
@@ -77,7 +79,7 @@ async fn save(shared: &Arc<TransferContext>, of: &ChunkDownload, rest: ChunkRest
     let work = move || {
         let chunks = shared.storage.chunks(&name.0);
         let discarded = read_lock(&shared.discarded);
-        match chunks.filter(|it| !it.has(&chunk.id) && !discarded.contains(&name)) {
+        match chunks.filter(|store| !store.has(&chunk.id) && !discarded.contains(&name)) {
             Some(chunks) => chunks
                 .partial
                 .save(&chunk.id, &rest.into_content(chunk.len)),

@@ -167,7 +167,7 @@ impl ScheduledPeer {
         let before =
             |a: &&OutstandingRequest| (a.class, a.number) < (request.class, request.number);
         let ahead = self.requests.values().filter(before);
-        ahead.map(|it| u64::from(it.len)).sum()
+        ahead.map(|chunk| u64::from(chunk.len)).sum()
     }
 
     pub(super) fn add_request(&mut self, task: ChunkTask, len: u32, class: RequestClass, now: u64) {

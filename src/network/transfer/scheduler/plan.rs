@@ -440,7 +440,7 @@ impl ChunkScheduler {
         let is_unknown = |peer: &NodeId| {
             f.holders
                 .get(peer)
-                .map_or_else(|| !self.unlinked.contains(peer), |it| !it.is_known)
+                .map_or_else(|| !self.unlinked.contains(peer), |holder| !holder.is_known)
         };
         let lack = if up.clone().any(|(peer, _)| is_unknown(peer)) {
             StallReason::Unanswered

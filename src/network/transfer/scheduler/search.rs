@@ -69,9 +69,9 @@ impl ChunkScheduler {
         let readers = self
             .readers
             .values()
-            .filter(|it| it.file == id && !it.is_ready);
-        let mut awaited = readers.filter_map(|it| file.missing.next(it.chunks.start));
-        if awaited.any(|chunk| !file.holders.values().any(|it| it.held.has(chunk))) {
+            .filter(|reader| reader.file == id && !reader.is_ready);
+        let mut awaited = readers.filter_map(|reader| file.missing.next(reader.chunks.start));
+        if awaited.any(|chunk| !file.holders.values().any(|holder| holder.held.has(chunk))) {
             return Some(READER_DOUBLING_MS);
         }
 
@@ -82,8 +82,9 @@ impl ChunkScheduler {
         let mut holders = file.holders.values();
         let awaits_answer = holders
             .clone()
-            .any(|it| it.asked_at.is_some() && !it.is_known);
-        let doubling_ms = if holders.any(|it| matches!(it.held, ChunkAvailability::Some(_))) {
+            .any(|holder| holder.asked_at.is_some() && !holder.is_known);
+        let doubling_ms = if holders.any(|holder| matches!(holder.held, ChunkAvailability::Some(_)))
+        {
             SPREADING_DOUBLING_MS
         } else {
             DOUBLING_MS
@@ -96,7 +97,7 @@ impl ChunkScheduler {
     pub(super) fn is_searching(&self, file: &ScheduledFile) -> bool {
         self.unlinked
             .iter()
-            .any(|it| !file.holders.contains_key(it))
+            .any(|member| !file.holders.contains_key(member))
     }
 }
 
@@ -123,7 +124,7 @@ mod tests {
     /// The download lacks chunk 0, and all peers give the same answer, if any.
     fn count_queried(answer: Option<&ChunkAvailability>, has_reader: bool, time_ms: u64) -> usize {
         let mut scheduler = ChunkScheduler::new(7);
-        let peers: Vec<_> = (0..200).map(|it| NodeId([it; 32])).collect();
+        let peers: Vec<_> = (0..200).map(|byte| NodeId([byte; 32])).collect();
         scheduler.set_unlinked(peers[1..].iter().copied().collect());
         let mut inputs: Vec<_> = peers.iter().copied().map(SchedulerInput::Up).collect();
         let file = 1;
@@ -194,7 +195,7 @@ mod tests {
             },
             0,
         );
-        let reason = |it: &ChunkScheduler| it.explain_stall(file, 10);
+        let reason = |scheduler: &ChunkScheduler| scheduler.explain_stall(file, 10);
         assert_eq!(reason(&scheduler), Some(StallReason::Unanswered));
         let held = ChunkAvailability::Nothing;
         scheduler.handle(SchedulerInput::Availability { peer, file, held }, 5);

@@ -89,10 +89,10 @@ impl UploadQueue {
         let eligible = self
             .peers
             .iter()
-            .filter(|(_, it)| it.served < SERVED_PER_PEER_MAX);
+            .filter(|(_, queue)| queue.served < SERVED_PER_PEER_MAX);
         // Pick the most urgent class, and break ties by round-robin order.
         let (.., peer) = eligible
-            .filter_map(|(n, it)| Some((it.waiting.first()?.0, Some(*n) <= self.last, *n)))
+            .filter_map(|(n, queue)| Some((queue.waiting.first()?.0, Some(*n) <= self.last, *n)))
             .min()?;
         let queue = self.peers.get_mut(&peer)?;
         let (_, ticket) = queue.waiting.pop_first()?;

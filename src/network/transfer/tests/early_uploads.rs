@@ -35,9 +35,9 @@ async fn upload(from: &TransferTestNode, bytes: &[u8]) {
 
 fn count_nameless_files(node: &TransferTestNode) -> usize {
     let open = std::fs::read_dir("/proc/self/fd").unwrap();
-    let open = open.filter_map(|it| std::fs::read_link(it.ok()?.path()).ok());
+    let open = open.filter_map(|entry| std::fs::read_link(entry.ok()?.path()).ok());
     let containers = node.dir.path().join("chunks/containers");
-    open.filter(|it| it.starts_with(&containers)).count()
+    open.filter(|path| path.starts_with(&containers)).count()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -22,6 +22,13 @@ const SEGMENTS: usize = 64;
 /// The file of the [`EventRuns`]. Earlier releases ignore the name, because it is no number.
 const RUNS_FILE: &str = ".runs";
 
+/// Whether a write of the active segment must reach the disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum SegmentWrite {
+    Cached,
+    Synced,
+}
+
 /// The log of one node.
 #[derive(Debug)]
 pub struct EventLog {
@@ -133,18 +140,18 @@ impl EventLog {
             }
             self.active.push(time, entries)?;
         }
-        self.write(false)
+        self.write(SegmentWrite::Cached)
     }
 
     fn start_segment(&mut self) -> io::Result<()> {
-        self.write(true)?;
+        self.write(SegmentWrite::Synced)?;
         let old = &self.active;
         let new = EventSegment::new(old.log, old.end, old.summary.clone())?;
         self.closed.push_back((old.first, old.bytes.len()));
         self.active = new;
         self.written = None;
         // The newest file on disk must never be deleted, because its header has the summary.
-        self.write(true)?;
+        self.write(SegmentWrite::Synced)?;
         while self.closed.iter().map(|(_, size)| size).sum::<usize>() > self.bytes_max
             && let Some((first, _)) = self.closed.pop_front()
         {
@@ -153,7 +160,8 @@ impl EventLog {
         Ok(())
     }
 
-    fn write(&mut self, must_sync: bool) -> io::Result<()> {
+    fn write(&mut self, mode: SegmentWrite) -> io::Result<()> {
+        let must_sync = mode == SegmentWrite::Synced;
         let bytes = &self.active.bytes;
         let end = Some(self.active.end);
         if self.written == Some(bytes.len()) && (!must_sync || self.durable_end == end) {
@@ -190,7 +198,7 @@ impl EventLog {
     /// # Errors
     /// Fails if the disk does.
     pub fn sync(&mut self) -> io::Result<EventCursor> {
-        self.write(true)?;
+        self.write(SegmentWrite::Synced)?;
         Ok(self.runs.cursor_at(self.active.end))
     }
 

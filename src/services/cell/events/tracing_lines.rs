@@ -42,8 +42,8 @@ fn trace_conflicts(service: &EventService, entry: &EventLogEntry) {
         return;
     };
     let volume = &event.volume;
-    for it in event.conflicts.iter().take(CONFLICT_LINES_MAX) {
-        tracing::info!(%volume, path = %it.path, copy = %it.copy, "a file has a conflict");
+    for conflict in event.conflicts.iter().take(CONFLICT_LINES_MAX) {
+        tracing::info!(%volume, path = %conflict.path, copy = %conflict.copy, "a file has a conflict");
     }
     if event.truncated || event.conflicts.len() > CONFLICT_LINES_MAX {
         tracing::info!(%volume, "more files may have conflicts; list them: cellfs conflicts");

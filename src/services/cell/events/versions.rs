@@ -47,7 +47,7 @@ impl EventService {
             return None;
         };
         let commit = commit::decode(&**volume.repo(), &record).ok();
-        let parents = commit.filter(|it| !it.lacks_parents())?.frontier;
+        let parents = commit.filter(|commit| !commit.lacks_parents())?.frontier;
         let entry = EventLogEntry::Version(VolumeTransition {
             volume: volume.name().clone(),
             old: LoggedHeads::new(&parents),

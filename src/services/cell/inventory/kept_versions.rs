@@ -55,7 +55,7 @@ impl InventoryService {
         let setting = self.stored_policy(volume.name());
         self.with_version_index(volume, |index| {
             index.update(volume, &volume.view())?;
-            let policy = setting.and_then(|it| it.policy_for(index));
+            let policy = setting.and_then(|setting| setting.policy_for(index));
             let judge = policy_judge(volume, policy);
             let refs = index.ref_contents(volume, &judge)?;
             let snapshot_judge = SnapshotJudge::new(policy, clock::now_ms());

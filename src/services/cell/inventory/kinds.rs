@@ -171,7 +171,7 @@ pub fn classify(
         other_reason: in_snapshots.chain(other_reasons).flatten().min(),
         ..facts.clone()
     });
-    let is_object = facts.object.is_some_and(|it| !it.is_deletion);
+    let is_object = facts.object.is_some_and(|object| !object.is_deletion);
     let kind = match reason {
         Some(KeepReason::Current) if *has_manifest => ContentKind::File,
         Some(KeepReason::Current) if !is_object => ContentKind::LfsFile,

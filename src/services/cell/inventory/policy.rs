@@ -65,7 +65,9 @@ impl InventoryService {
         setting: Option<PolicySetting>,
         history: Option<&[String]>,
     ) -> CommandResult<Vec<MemberInfo>> {
-        let value = setting.map(|it| encode_setting(it, history)).transpose()?;
+        let value = setting
+            .map(|setting| encode_setting(setting, history))
+            .transpose()?;
         self.settings.set(&setting_key(volume), value).await
     }
 

@@ -71,19 +71,28 @@ fn each_source_alone_makes_content_survive() {
         (in_history(&now), ContentKind::File),
         (in_history(&recent), ContentKind::OldVersion),
         (in_snapshot, ContentKind::OldVersion),
-        (with(&|it| it.facts.object = object), ContentKind::Object),
         (
-            with(&|it| it.facts.uploaded_ms = Some(NOW_MS)),
+            with(&|content| content.facts.object = object),
+            ContentKind::Object,
+        ),
+        (
+            with(&|content| content.facts.uploaded_ms = Some(NOW_MS)),
             ContentKind::Upload,
         ),
-        (with(&|it| it.is_in_ref = true), ContentKind::LfsFile),
         (
-            with(&|it| it.is_in_former_ref = true),
+            with(&|content| content.is_in_ref = true),
+            ContentKind::LfsFile,
+        ),
+        (
+            with(&|content| content.is_in_former_ref = true),
             ContentKind::OldVersion,
         ),
-        (with(&|it| it.is_in_use = true), ContentKind::Protected),
         (
-            with(&|it| it.lacks_successor = true),
+            with(&|content| content.is_in_use = true),
+            ContentKind::Protected,
+        ),
+        (
+            with(&|content| content.lacks_successor = true),
             ContentKind::Protected,
         ),
         (ContentEvidence::default(), ContentKind::Unnamed),

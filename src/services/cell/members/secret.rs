@@ -34,7 +34,7 @@ impl MemberService {
             this.require_writer()?;
             let secret = this.require_peers()?.replace_secret().await?;
             let unreached = this.others().into_iter().filter(|other| !other.connected);
-            let unreached = unreached.map(|it| it.name).collect();
+            let unreached = unreached.map(|member| member.name).collect();
             Ok(SecretReplacement { secret, unreached })
         });
         table.add(self, |this, HasSecretCommand| async move {

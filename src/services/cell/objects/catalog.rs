@@ -207,7 +207,7 @@ impl ObjectCatalog {
         let mut replaced = Vec::new();
         for alike in slots
             .chunk_by(|a, b| a.key() == b.key())
-            .filter(|it| it.len() > 1)
+            .filter(|group| group.len() > 1)
         {
             let mut latest = BTreeMap::<[u8; 32], IndexedEntry>::new();
             for slot in alike {
@@ -224,7 +224,7 @@ impl ObjectCatalog {
             }
         }
         replaced.sort_unstable();
-        slots.retain(|it| replaced.binary_search(it).is_err());
+        slots.retain(|slot| replaced.binary_search(slot).is_err());
         Ok(CatalogIndex {
             slots: slots.into_iter().collect(),
             bytes,
@@ -235,7 +235,7 @@ impl ObjectCatalog {
         let read = || {
             let file = match self.reader.get() {
                 Some(file) => file,
-                None => File::open(&self.path).map(|it| self.reader.get_or_init(|| it))?,
+                None => File::open(&self.path).map(|file| self.reader.get_or_init(|| file))?,
             };
             let entries = read_records(file, position, count)?
                 .iter()
@@ -264,8 +264,8 @@ impl ObjectCatalog {
             .volumes
             .get(volume)
             .into_iter()
-            .flat_map(|it| it.slots_from(key));
-        for slot in later.take_while(|it| it.key() == key) {
+            .flat_map(|index| index.slots_from(key));
+        for slot in later.take_while(|slot| slot.key() == key) {
             let entry = self.read_slot(slot)?;
             if entry.sha256 == *sha256 {
                 return Ok(Some((slot, entry)));
@@ -290,7 +290,7 @@ impl ObjectCatalog {
         let bytes = read_lock(&self.table)
             .volumes
             .get(&volume_key(volume))
-            .map_or(0, |it| it.bytes);
+            .map_or(0, |index| index.bytes);
         u64::try_from(bytes).unwrap_or(u64::MAX)
     }
 
@@ -300,7 +300,7 @@ impl ObjectCatalog {
         table
             .volumes
             .get(&volume_key(volume))
-            .is_some_and(|it| it.slots.iter().any(|it| !it.is_deleted()))
+            .is_some_and(|index| index.slots.iter().any(|slot| !slot.is_deleted()))
     }
 
     /// Records a change made on this node. The change outranks every entry known here.
@@ -318,7 +318,7 @@ impl ObjectCatalog {
             volume: volume_key(volume),
             sha256,
             len,
-            time_ms: clock::now_ms().max(known.map_or(0, |it| it.time_ms.saturating_add(1))),
+            time_ms: clock::now_ms().max(known.map_or(0, |entry| entry.time_ms.saturating_add(1))),
             fate,
         };
         self.append(&mut file, vec![entry])?;
@@ -355,7 +355,7 @@ impl ObjectCatalog {
         let ids: usize = read_lock(&self.table)
             .volumes
             .values()
-            .map(|it| it.slots.len())
+            .map(|index| index.slots.len())
             .sum();
         let first = file.records();
         let new_ids = news
@@ -399,7 +399,7 @@ impl ObjectCatalog {
 
     /// Returns the entries from a cursor to its [`Self::end_of_page`].
     pub fn read_page(&self, page: Range<FeedCursor>) -> io::Result<Vec<CatalogEntry>> {
-        let [start, end] = [page.start, page.end].map(|it| it.position_in(self.run));
+        let [start, end] = [page.start, page.end].map(|cursor| cursor.position_in(self.run));
         self.read(start as u64, end.saturating_sub(start))
     }
 
@@ -419,7 +419,7 @@ impl ObjectCatalog {
         volume: &VolumeName,
         after: Option<[u8; 32]>,
     ) -> io::Result<Vec<CatalogEntry>> {
-        let after = after.map(|it| Cid::File(it).to_string().into_bytes());
+        let after = after.map(|sha256| Cid::File(sha256).to_string().into_bytes());
         let query = ListingQuery {
             after: after.unwrap_or_default(),
             limit: BATCH_ENTRIES_MAX,
@@ -438,7 +438,7 @@ impl ObjectCatalog {
         let start = first_key_from(std::cmp::max(&query.prefix, &query.after));
         let mut last_key = None;
         let mut is_past_prefix = false;
-        for slot in index.slots_from(start).filter(|it| !it.is_deleted()) {
+        for slot in index.slots_from(start).filter(|slot| !slot.is_deleted()) {
             // Ids with one key come in any order, so the page can end only between two keys.
             if last_key.replace(slot.key()) != Some(slot.key())
                 && (is_past_prefix || page.len() > query.limit)
@@ -510,10 +510,10 @@ mod tests {
             };
             let prefix = start();
             let after = start();
-            let live = model.iter().filter(|(id, it)| {
-                id.starts_with(&prefix) && **id > after && it.fate != ObjectFate::Deleted
+            let live = model.iter().filter(|(id, entry)| {
+                id.starts_with(&prefix) && **id > after && entry.fate != ObjectFate::Deleted
             });
-            let live = Vec::from_iter(live.map(|it| *it.1));
+            let live = Vec::from_iter(live.map(|entry| *entry.1));
             let query = ListingQuery {
                 prefix: prefix.into(),
                 after: after.into(),
@@ -556,8 +556,9 @@ mod tests {
             limit: 10,
             ..ListingQuery::default()
         };
-        let lengths = |it: &ObjectCatalog| -> Vec<u64> {
-            it.list(&volume, &query)
+        let lengths = |catalog: &ObjectCatalog| -> Vec<u64> {
+            catalog
+                .list(&volume, &query)
                 .unwrap()
                 .entries
                 .iter()

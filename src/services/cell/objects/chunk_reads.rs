@@ -61,7 +61,9 @@ impl ObjectService {
 fn find_chunk(volume: &Volume, head: Oid, offset: u64) -> VolumeResult<Option<PositionedChunk>> {
     let mut load = |id: &Oid, _| {
         let object = volume.repo().find(id)?;
-        object.map(|it| it.data).ok_or(ObjectError::Missing(*id))
+        object
+            .map(|object| object.data)
+            .ok_or(ObjectError::Missing(*id))
     };
     manifest::chunk_at(
         &volume.large_files().manifest_head(&head)?,

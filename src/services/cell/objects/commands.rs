@@ -248,11 +248,11 @@ impl ObjectService {
         let (file, path) = upload.into_parts();
         let mut file = tokio::fs::File::from_std(file);
         let mut len = 0;
-        let room = self.blocking_with(&volume, |_, it| {
-            if it.limits().current().quota.is_some() {
-                it.settle(&[cellfs_base::path::VolumePath::ROOT])?;
+        let room = self.blocking_with(&volume, |_, volume| {
+            if volume.limits().current().quota.is_some() {
+                volume.settle(&[cellfs_base::path::VolumePath::ROOT])?;
             }
-            Ok(it.limits().measure_room()?)
+            Ok(volume.limits().measure_room()?)
         });
         let room = room.await?;
         while let Some(part) = bytes.next().await? {

@@ -382,7 +382,7 @@ fn write_response(
     match ask.id {
         Cid::File(sha256) => {
             let index = service.volumes.large_file_index(&volume);
-            let chosen = index.and_then(|it| it.select_manifest(&Sha256(sha256)));
+            let chosen = index.and_then(|index| index.select_manifest(&Sha256(sha256)));
             let Some(head) = chosen.map_err(io::Error::other)? else {
                 return to.write_all(&[ABSENT]);
             };

@@ -36,7 +36,7 @@ pub(super) async fn serve(
     _: NodeId,
     CatalogRequest(cursor): CatalogRequest,
 ) -> CommandResult<FeedPage<CatalogEntry>> {
-    let page = service.blocking(move |it| Ok(it.catalog.page_after(cursor)?));
+    let page = service.blocking(move |service| Ok(service.catalog.page_after(cursor)?));
     page.await
 }
 

@@ -43,11 +43,11 @@ pub(crate) fn require_reachable_host(
     if hosts.is_empty()
         || hosts
             .iter()
-            .any(|it| it.connected || it.node == service.members.id())
+            .any(|host| host.connected || host.node == service.members.id())
     {
         return Ok(());
     }
-    let names: Vec<_> = hosts.into_iter().map(|it| it.name).collect();
+    let names: Vec<_> = hosts.into_iter().map(|host| host.name).collect();
     let what = format!(
         "volume {volume} is only on unreachable nodes: {}",
         names.join(", ")
@@ -110,7 +110,7 @@ impl RoleService {
         let mut names: Vec<_> = self
             .hosts_of(volume)
             .into_iter()
-            .map(|it| it.name)
+            .map(|host| host.name)
             .collect();
         names.sort();
         Some(names)

@@ -75,7 +75,9 @@ impl SettingEntry {
     /// Whether the entry must be withheld from read-only members.
     #[must_use]
     pub fn is_secret(&self) -> bool {
-        SECRET_PREFIXES.iter().any(|it| self.key.starts_with(it))
+        SECRET_PREFIXES
+            .iter()
+            .any(|prefix| self.key.starts_with(prefix))
     }
 
     fn signed_bytes(&self, cell: NodeId) -> Vec<u8> {

@@ -37,9 +37,9 @@ impl SshKeyRecord {
         let (record, rest): (Self, _) = postcard::take_from_bytes(bytes).ok()?;
         // The key's text goes into sshd's list of keys, where it must stay one key without options.
         let parsed = SshPublicKey::parse_all(&record.key.key).ok()?;
-        let is_sound = matches!(&parsed[..], [it] if it.key == record.key.key
-            && it.fingerprint == record.key.fingerprint
-            && entry.key == setting_key(&it.fingerprint));
+        let is_sound = matches!(&parsed[..], [only] if only.key == record.key.key
+            && only.fingerprint == record.key.fingerprint
+            && entry.key == setting_key(&only.fingerprint));
         (rest.is_empty() && is_sound).then_some(record)
     }
 }
@@ -150,7 +150,7 @@ impl TokenService {
     pub(super) fn authorize_key(&self, fingerprint: &str) -> Option<AccessGrant> {
         let settings = self.settings.current();
         let key = setting_key(fingerprint);
-        if let Some(entry) = settings.entries(&key).find(|it| it.key == key) {
+        if let Some(entry) = settings.entries(&key).find(|entry| entry.key == key) {
             let record =
                 SshKeyRecord::of(entry).filter(|_| self.is_trusted_creator(entry.author))?;
             return self.authorize_named(&record.token);
@@ -196,16 +196,17 @@ impl TokenService {
             return Err(CommandError::usage("the file contains no key"));
         }
         let settings = self.settings.current();
-        let token = list_tokens(&settings).find(|it| {
-            let is_valid = !it.record.is_expired(now_s()) && self.is_trusted_creator(it.creator);
-            is_valid && it.grant.name == command.token
+        let token = list_tokens(&settings).find(|token| {
+            let is_valid =
+                !token.record.is_expired(now_s()) && self.is_trusted_creator(token.creator);
+            is_valid && token.grant.name == command.token
         });
         // The message does not repeat the argument, which may be a secret given by mistake.
         let token = token.ok_or_else(|| {
             CommandError::failed("this node knows no valid token with that name")
                 .hint("cellfs token create NAME --rights write --all-volumes")
         })?;
-        for known in self.list_keys().into_iter().filter(|it| it.valid) {
+        for known in self.list_keys().into_iter().filter(|entry| entry.valid) {
             let fingerprint = &known.key.fingerprint;
             if let Some(other) = known.token.filter(|name| *name != command.token)
                 && keys.iter().any(|key| key.fingerprint == *fingerprint)
@@ -240,7 +241,7 @@ impl TokenService {
         let known = self
             .list_keys()
             .into_iter()
-            .find(|it| it.key.fingerprint == fingerprint);
+            .find(|entry| entry.key.fingerprint == fingerprint);
         let mut key = known.ok_or_else(|| {
             CommandError::failed("this node knows no key with that fingerprint")
                 .hint("cellfs ssh keys")

@@ -90,7 +90,7 @@ impl VolumeService {
         );
         for name in self.roles.restricted_volumes() {
             let nodes = self.roles.host_names(&name);
-            match all.iter_mut().find(|it| it.name == name.as_str()) {
+            match all.iter_mut().find(|volume| volume.name == name.as_str()) {
                 Some(summary) => summary.nodes = nodes,
                 None => all.push(VolumeSummary {
                     name: name.to_string(),
@@ -102,7 +102,7 @@ impl VolumeService {
         for summary in &mut all {
             let id: VolumeName = summary.name.parse().map_err(CommandError::bug)?;
             summary.renamed_to = Some(self.name_of(&id))
-                .filter(|it| *it != id)
+                .filter(|name| *name != id)
                 .map(String::from);
             summary.removed = self.roles.is_removed(&id);
         }
@@ -151,7 +151,7 @@ impl VolumeService {
         if !selection.is_empty() {
             require_reachable_host(&self.roles, &name)?;
             let value = hosts
-                .map(|it| serde_json::to_vec(&it))
+                .map(|hosts| serde_json::to_vec(&hosts))
                 .transpose()
                 .map_err(CommandError::bug)?;
             self.settings
@@ -167,7 +167,7 @@ impl VolumeService {
             .roles
             .hosts_of(&name)
             .into_iter()
-            .map(|it| it.name)
+            .map(|host| host.name)
             .collect();
         nodes.sort();
         let private = self

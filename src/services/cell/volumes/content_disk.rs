@@ -72,12 +72,16 @@ impl ContentDisk<'_> {
             .into_iter()
             .flatten()
             .flatten();
-        let is_volume = |it: &fs::DirEntry| {
-            it.file_name()
+        let is_volume = |entry: &fs::DirEntry| {
+            entry
+                .file_name()
                 .to_str()
-                .is_some_and(|it| it.parse::<VolumeName>().is_ok())
+                .is_some_and(|name| name.parse::<VolumeName>().is_ok())
         };
-        entries.filter(is_volume).map(|it| it.path()).collect()
+        entries
+            .filter(is_volume)
+            .map(|entry| entry.path())
+            .collect()
     }
 
     /// Returns `None` for a node without a second disk.
@@ -88,7 +92,7 @@ impl ContentDisk<'_> {
             || self
                 .list_volumes()
                 .iter()
-                .any(|it| content_dir::is_displaced(it));
+                .any(|dir| content_dir::is_displaced(dir));
         let free_bytes = cellfs_base::disk_space::measure(&self.link())
             .ok()
             .filter(|_| !missing)
@@ -103,7 +107,7 @@ impl ContentDisk<'_> {
 
     /// Fails while the disk is missing, for work that must see all content.
     pub fn require_presence(self) -> CommandResult<()> {
-        let absence = self.status().and_then(|it| it.describe_absence());
+        let absence = self.status().and_then(|status| status.describe_absence());
         absence.map_or(Ok(()), |why| Err(CommandError::failed(why)))
     }
 

@@ -84,7 +84,7 @@ mod tests {
         let services = TestCellServices::new().await;
         let volumes = &services.volumes;
         let roles = &services.roles;
-        let [plain, video]: [VolumeName; 2] = ["plain", "video"].map(|it| it.parse().unwrap());
+        let [plain, video]: [VolumeName; 2] = ["plain", "video"].map(|name| name.parse().unwrap());
         let choice = roles.parse_hosts(&["tag:ssd".to_owned()], false).unwrap();
         let key = format!("{}video", hosts::SETTING_PREFIX);
         let value = serde_json::to_vec(&choice).ok();

@@ -36,7 +36,9 @@ const GENERATED_NAMES: [&str; 9] = [
 const MARKER_FILES: [&str; 2] = ["CACHEDIR.TAG", "pyvenv.cfg"];
 
 fn is_one_of(names: &[&str], name: &EntryName) -> bool {
-    names.iter().any(|it| it.as_bytes() == name.as_bytes())
+    names
+        .iter()
+        .any(|known| known.as_bytes() == name.as_bytes())
 }
 
 fn measure(
@@ -78,7 +80,9 @@ fn suggest(snapshot: &VolumeSnapshot) -> HistoryResult<Vec<IgnoreSuggestion>> {
             );
         }
     }
-    found.retain(|it| it.files >= SUGGESTED_SIZE.0 || it.bytes >= SUGGESTED_SIZE.1);
+    found.retain(|directory| {
+        directory.files >= SUGGESTED_SIZE.0 || directory.bytes >= SUGGESTED_SIZE.1
+    });
     found.sort_by(|a, b| b.bytes.cmp(&a.bytes).then_with(|| a.path.cmp(&b.path)));
     Ok(found)
 }
@@ -106,8 +110,8 @@ pub fn summarize(volume: &Volume) -> (u64, Vec<String>) {
     };
     let (shown, orphans): (Vec<_>, Vec<_>) =
         entries.into_iter().partition(|entry| entry.path.is_some());
-    let hiding = shown.iter().filter(|it| it.hides_replicated);
-    let hiding = hiding.filter_map(|it| it.path.as_ref()).map(|path| {
+    let hiding = shown.iter().filter(|entry| entry.hides_replicated);
+    let hiding = hiding.filter_map(|entry| entry.path.as_ref()).map(|path| {
         format!(
             "volume {name}: the local {path} hides a replicated entry of that name; remove or \
              rename the local one to see the other"

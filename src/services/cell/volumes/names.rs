@@ -66,7 +66,7 @@ impl VolumeService {
     /// Returns the name that users know a volume by.
     pub fn name_of(&self, id: &VolumeName) -> VolumeName {
         let given = self.roles.setting_text(&format!("{SETTING_PREFIX}{id}"));
-        let given = given.and_then(|it| it.parse::<VolumeName>().ok());
+        let given = given.and_then(|name| name.parse::<VolumeName>().ok());
         given
             .filter(|name| self.id_of(name.clone()) == *id)
             .unwrap_or_else(|| id.clone())
@@ -109,11 +109,11 @@ impl VolumeService {
     /// Fails if a member would not know of removed and renamed volumes.
     pub fn require_current_members(&self, action: &str) -> CommandResult<()> {
         let mut old = self.members.others();
-        old.retain(|it| self.members.predates_inventory(it.node));
+        old.retain(|member| self.members.predates_inventory(member.node));
         if old.is_empty() {
             return Ok(());
         }
-        let names = Vec::from_iter(old.into_iter().map(|it| it.name)).join(", ");
+        let names = Vec::from_iter(old.into_iter().map(|member| member.name)).join(", ");
         let what = format!("cannot {action} while these nodes run an older release: {names}");
         Err(CommandError::refused(what).hint("upgrade them, and try again"))
     }
@@ -146,7 +146,7 @@ impl VolumeService {
             .settings
             .set(&format!("{SETTING_PREFIX}{id}"), value)
             .await?;
-        let unconfirmed = unconfirmed.into_iter().map(|it| it.name).collect();
+        let unconfirmed = unconfirmed.into_iter().map(|member| member.name).collect();
         Ok(RenameReport {
             id,
             name,

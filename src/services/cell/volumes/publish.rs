@@ -75,7 +75,7 @@ impl ServedCommits for ServedCommitsSurvey {
         let Some(node) = self.volumes.upgrade() else {
             return Vec::new();
         };
-        let peers = node.members.peers().map(|it| it.connected());
+        let peers = node.members.peers().map(|peers| peers.connected());
         let peers = peers.into_iter().flatten().map(|(peer, _)| peer);
         let hosts = peers.filter(|peer| node.roles.hosts_volume(*peer, &self.volume));
         let mut served = Vec::new();

@@ -92,7 +92,7 @@ pub(super) struct LfsTransfer {
 impl LfsEndpoint {
     fn parse(link: &LfsLink) -> Option<Self> {
         let url = Url::parse(&link.href).ok();
-        let url = url.filter(|it| matches!(it.scheme(), "http" | "https"))?;
+        let url = url.filter(|url| matches!(url.scheme(), "http" | "https"))?;
         let mut headers = HeaderMap::new();
         for (name, value) in link.header.iter().flatten() {
             let name = HeaderName::try_from(name.as_str()).ok()?;
@@ -191,7 +191,7 @@ fn requested_pause(headers: &HeaderMap) -> Option<Duration> {
 
 fn connection_failure(error: reqwest::Error) -> LfsFailure {
     let error = error.without_url();
-    let causes = std::iter::successors(Some(&error as &dyn Error), |&it| it.source());
+    let causes = std::iter::successors(Some(&error as &dyn Error), |&cause| cause.source());
     let causes: Vec<String> = causes.map(ToString::to_string).collect();
     LfsFailure::stop_round(causes.join(": "))
 }
@@ -364,7 +364,7 @@ impl LfsClient {
             let location = response.headers().get(header::LOCATION);
             let may_follow = response.status().is_redirection() && redirects < REDIRECTS_MAX;
             match location
-                .and_then(|it| it.to_str().ok())
+                .and_then(|value| value.to_str().ok())
                 .filter(|_| may_follow)
             {
                 Some(location) => endpoint = endpoint.redirect(location)?,
@@ -395,7 +395,8 @@ impl LfsClient {
     async fn find_api(&self, direction: LfsDirection) -> Result<LfsEndpoint, LfsFailure> {
         let mut link = if let Some(href) = self.address.lfs_url() {
             let credentials = self.address.basic_credentials();
-            let header = credentials.map(|it| [("Authorization".to_owned(), it)].into());
+            let header =
+                credentials.map(|credentials| [("Authorization".to_owned(), credentials)].into());
             LfsLink { href, header }
         } else if let Some(target) = self.address.ssh_target() {
             ssh::authenticate(&target, direction).await?
@@ -494,7 +495,8 @@ mod tests {
     use super::*;
 
     fn link(href: &str, credentials: Option<&str>) -> LfsLink {
-        let header = credentials.map(|it| [("authorization".to_owned(), it.to_owned())].into());
+        let header = credentials
+            .map(|credentials| [("authorization".to_owned(), credentials.to_owned())].into());
         let href = href.to_owned();
         LfsLink { href, header }
     }
@@ -506,7 +508,7 @@ mod tests {
         let credentials = headers.get(header::AUTHORIZATION);
         format!(
             "{url} {}",
-            credentials.map_or("-", |it| it.to_str().unwrap())
+            credentials.map_or("-", |credentials| credentials.to_str().unwrap())
         )
     }
 

@@ -100,7 +100,11 @@ impl ServerCertVerifier for ListedCertificateVerifier {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        if self.listed.iter().any(|it| it[..] == certificate[..]) {
+        if self
+            .listed
+            .iter()
+            .any(|listed| listed[..] == certificate[..])
+        {
             verify_server_name(&ParsedCertificate::try_from(certificate)?, name)?;
             return Ok(ServerCertVerified::assertion());
         }

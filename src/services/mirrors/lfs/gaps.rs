@@ -73,14 +73,14 @@ impl ContentGaps {
     /// Forgets the old versions that the cell has deleted, which no server needs to have.
     pub(super) fn forget_deleted_versions(&mut self, current: &HashSet<LfsPointer>) {
         self.0
-            .retain(|it, gap| *gap != ContentGap::Lost || current.contains(it));
+            .retain(|pointer, gap| *gap != ContentGap::Lost || current.contains(pointer));
     }
 
     /// Returns whether a member has yet to deliver one of the `current` files.
     pub(super) fn awaits_member(&self, current: &HashSet<LfsPointer>) -> bool {
         self.0
             .iter()
-            .any(|(it, gap)| *gap == ContentGap::Unreachable && current.contains(it))
+            .any(|(pointer, gap)| *gap == ContentGap::Unreachable && current.contains(pointer))
     }
 
     /// Counts the gaps at a `place`, and explains the most urgent one.

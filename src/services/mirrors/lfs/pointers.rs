@@ -57,12 +57,16 @@ pub(super) async fn in_commit(
     commit: Option<Oid>,
 ) -> CommandResult<HashSet<LfsPointer>> {
     let trees = Vec::from_iter(commit.map(|id| format!("{id}^{{tree}}")));
-    volume.blocking(move |it| list_pointers(it, &trees)).await
+    volume
+        .blocking(move |volume| list_pointers(volume, &trees))
+        .await
 }
 
 /// Returns the pointers that the folder shows as text.
 pub(super) async fn in_folder(volume: &Arc<Volume>) -> CommandResult<HashSet<LfsPointer>> {
-    let read = |it: &Arc<Volume>| read_pointers(it, it.pointers_in_folder()?.into_iter().map(Ok));
+    let read = |volume: &Arc<Volume>| {
+        read_pointers(volume, volume.pointers_in_folder()?.into_iter().map(Ok))
+    };
     volume.blocking(read).await
 }
 

@@ -44,7 +44,7 @@ pub(super) async fn authenticate(
 ) -> Result<LfsLink, LfsFailure> {
     let failed = |error| LfsFailure::stop_round(format!("cannot run ssh: {error}"));
     let mut command = std::process::Command::new("ssh");
-    let inherited = ["PATH", "SSH_AUTH_SOCK"].map(|it| Some((it, std::env::var_os(it)?)));
+    let inherited = ["PATH", "SSH_AUTH_SOCK"].map(|name| Some((name, std::env::var_os(name)?)));
     command
         .env_clear()
         .envs(inherited.into_iter().flatten())

@@ -117,9 +117,12 @@ impl MirrorContentStore {
             return Ok(content);
         }
         self.failed_fetches.fetch_add(1, Ordering::Relaxed);
-        let others = members.peers().map(|it| it.members()).unwrap_or_default();
+        let others = members
+            .peers()
+            .map(|peers| peers.members())
+            .unwrap_or_default();
         let may_have =
-            |it: &MemberState| matches!(it, MemberState::Alive | MemberState::Unreachable);
+            |state: &MemberState| matches!(state, MemberState::Alive | MemberState::Unreachable);
         if others.iter().any(|member| may_have(&member.state)) {
             Err(ContentGap::Unreachable.into())
         } else {
@@ -133,7 +136,9 @@ impl MirrorContentStore {
     }
 
     pub(super) async fn create_temp_file(&self) -> CommandResult<NamedTempFile> {
-        self.index.blocking(|it| Ok(it.create_temp_file()?)).await
+        self.index
+            .blocking(|index| Ok(index.create_temp_file()?))
+            .await
     }
 
     /// Durably stores a download, if it has the pointer's hash.
@@ -173,7 +178,7 @@ fn index_history(
     volume: &Arc<Volume>,
     pointers: &HashSet<LfsPointer>,
 ) -> CommandResult<()> {
-    let is_unknown = |it: &&LfsPointer| index.head(&it.sha256).is_none();
+    let is_unknown = |pointer: &&LfsPointer| index.head(&pointer.sha256).is_none();
     let unknown: Vec<&LfsPointer> = pointers.iter().filter(is_unknown).collect();
     if unknown.is_empty() {
         return Ok(());
@@ -183,8 +188,8 @@ fn index_history(
         versions.update(volume, &volume.view())?;
         let named = unknown
             .iter()
-            .filter_map(|it| versions.contents().get(&it.sha256));
-        Ok(named.flat_map(|it| &it.heads).copied().collect())
+            .filter_map(|pointer| versions.contents().get(&pointer.sha256));
+        Ok(named.flat_map(|history| &history.heads).copied().collect())
     })?;
     // A cut removes the manifests of old versions.
     let stored = heads
@@ -201,7 +206,7 @@ fn is_stored(index: &LargeFileIndex, pointer: LfsPointer) -> CommandResult<bool>
 fn is_expired(index: &LargeFileIndex, volume: &Volume, pointer: LfsPointer) -> CommandResult<bool> {
     let head = index.head(&pointer.sha256);
     Ok(
-        head.is_some_and(|it| volume.large_files().has_expired(&head_id(&it)))
+        head.is_some_and(|head| volume.large_files().has_expired(&head_id(&head)))
             && !is_stored(index, pointer)?,
     )
 }

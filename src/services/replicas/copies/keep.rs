@@ -140,7 +140,7 @@ impl ContentFetcher for PeerContentFetcher {
         let mut bytes = Vec::new();
         while (bytes.len() as u64) < source.len().min(PACKED_BYTES_MAX) {
             let part = source.read(bytes.len() as u64, 1 << 20).ok();
-            bytes.extend_from_slice(&part.filter(|it| !it.is_empty())?);
+            bytes.extend_from_slice(&part.filter(|part| !part.is_empty())?);
         }
         Some(bytes)
     }
@@ -180,8 +180,11 @@ impl KeepService {
 
     /// Returns whether this node wants every large file of a volume. Blocking.
     pub(crate) fn keeps_all(&self, name: &VolumeName) -> bool {
-        let state = self.volumes.get(name).map(|it| self.keep_state(&it));
-        state.is_some_and(|it| it.is_ok_and(|it| lock(&it).wants_all()))
+        let state = self
+            .volumes
+            .get(name)
+            .map(|volume| self.keep_state(&volume));
+        state.is_some_and(|result| result.is_ok_and(|state| lock(&state).wants_all()))
     }
 
     pub(crate) fn keep_basis(&self, volume: &VolumeName) -> KeepBasis {

@@ -58,7 +58,7 @@ impl PassTrigger {
     pub(crate) async fn await_pass(&self) {
         let deadline = Instant::now() + PASS_WAIT;
         let flags = [&self.is_pass_due, &self.is_pass_running];
-        let is_pending = || flags.iter().any(|it| it.load(Ordering::SeqCst));
+        let is_pending = || flags.iter().any(|flag| flag.load(Ordering::SeqCst));
         while self.is_active() && is_pending() && Instant::now() < deadline {
             tokio::time::sleep(POLL_INTERVAL).await;
         }

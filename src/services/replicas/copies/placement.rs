@@ -134,7 +134,7 @@ impl PlacementService {
     /// Counts the files and objects that have had time to reach their number of copies, and have not.
     pub fn count_overdue(&self) -> u64 {
         let summary = lock(&self.state.summary);
-        summary.as_ref().map_or(0, |it| it.overdue)
+        summary.as_ref().map_or(0, |summary| summary.overdue)
     }
 
     /// See [`KeepService::retain_if_complete`].

@@ -138,7 +138,7 @@ impl PromiseService {
     async fn handle_copy_input(self: &Arc<Self>, input: CopyInput<CopyKey>) {
         let work = self.blocking(move |this| Ok(this.promise_book.handle(input)));
         match work.await {
-            Ok(outputs) => outputs.into_iter().for_each(|it| self.execute(it)),
+            Ok(outputs) => outputs.into_iter().for_each(|output| self.execute(output)),
             Err(e) => tracing::debug!(error = %e, "promise event dropped during shutdown"),
         }
     }
@@ -155,7 +155,7 @@ impl PromiseService {
             CopyOutput::Answer(of, yes) | CopyOutput::ReportAttempt(of, yes) => {
                 let waiter = lock(&self.waiting).peers.remove(&of);
                 // The requesting task may have timed out.
-                let _ = waiter.map(|it| it.send(yes));
+                let _ = waiter.map(|waiter| waiter.send(yes));
             }
             CopyOutput::Proceed { file, attempt } => {
                 drop(tasks::spawn(this.complete_drop(file, attempt)));
@@ -168,7 +168,7 @@ impl PromiseService {
     fn report_drop(&self, file: &CopyKey, outcome: Option<DropOutcome>) {
         let waiters = lock(&self.waiting).own.remove(file);
         for waiter in waiters.into_iter().flatten() {
-            let _ = outcome.map(|it| waiter.send(it));
+            let _ = outcome.map(|outcome| waiter.send(outcome));
         }
     }
 
@@ -295,7 +295,7 @@ impl PromiseService {
             Ok(this.keep.item_by_head(&volume, &head)?)
         });
         let item = item.await.map_err(|error| DropCopyError(error.what))?;
-        if let Some(number) = item.and_then(|it| it.copies)
+        if let Some(number) = item.and_then(|item| item.copies)
             && terms.counts_for_number
         {
             terms.promises = terms.promises.max(number.into());
@@ -364,7 +364,7 @@ impl PromiseService {
     pub async fn peer_copy_status(&self, peer: NodeId, file: &CopyKey) -> Option<CopyStatus> {
         let request = CopyRequest::<CopyStatus>::new(file, 0, CopyRequestKind::Status);
         let status = self.ask_briefly(peer, request).await;
-        status.filter(|it| it.stored <= it.len)
+        status.filter(|status| status.stored <= status.len)
     }
 
     /// Returns how much of a file is stored locally. Blocking.

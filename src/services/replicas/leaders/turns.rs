@@ -59,14 +59,14 @@ impl TurnTable {
     pub(super) fn begin_asking(&mut self, ticket: u64) {
         self.open
             .entry(ticket)
-            .and_modify(|it| it.phase = TurnPhase::Asking);
+            .and_modify(|turn| turn.phase = TurnPhase::Asking);
     }
 
     /// Returns whether the grants of the last round still hold. If so, the grants hold until the turn closes.
     pub(super) fn begin_judging(&mut self, ticket: u64) -> bool {
         let turn = self.open.get_mut(&ticket);
-        let turn = turn.filter(|it| it.phase == TurnPhase::Asking);
-        turn.map(|it| it.phase = TurnPhase::Judging).is_some()
+        let turn = turn.filter(|turn| turn.phase == TurnPhase::Asking);
+        turn.map(|turn| turn.phase = TurnPhase::Judging).is_some()
     }
 
     pub(super) fn close(&mut self, ticket: u64) {
@@ -74,7 +74,9 @@ impl TurnTable {
     }
 
     pub(super) fn is_judging(&self) -> bool {
-        self.open.values().any(|it| it.phase == TurnPhase::Judging)
+        self.open
+            .values()
+            .any(|turn| turn.phase == TurnPhase::Judging)
     }
 
     /// Returns whether this node, `own`, grants the turn that another node has with a ticket.
@@ -87,8 +89,8 @@ impl TurnTable {
         path: &VolumePath,
     ) -> bool {
         self.clock = self.clock.max(their_ticket.min(TICKET_MAX));
-        let overlaps = |it: &OpenTurn| {
-            it.volume == *volume && (it.path.starts_with(path) || path.starts_with(&it.path))
+        let overlaps = |turn: &OpenTurn| {
+            turn.volume == *volume && (turn.path.starts_with(path) || path.starts_with(&turn.path))
         };
         let rivals: Vec<_> = self
             .open

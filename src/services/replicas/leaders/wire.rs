@@ -41,7 +41,7 @@ impl KeyState {
         let covers = |dot: &Dot| {
             self.seen
                 .iter()
-                .any(|it| it.branch == dot.branch && it.seq >= dot.seq)
+                .any(|seen| seen.branch == dot.branch && seen.seq >= dot.seq)
         };
         dots.iter().all(covers)
     }

@@ -182,7 +182,7 @@ impl LevelService {
             }
             let path = VolumePath::new(path).ok();
             let successor = path.and_then(|path| self.placement.large_file_at(volume, &path));
-            match successor.filter(|it| *it != version) {
+            match successor.filter(|successor| *successor != version) {
                 Some(successor) => version = successor,
                 None => return Ok(None),
             }
@@ -265,15 +265,16 @@ impl LevelService {
         let reader = PathReader::open(volume, history, path, None, PathVisibility::Folder)?;
         let entry = reader.find(path)?;
         let is_complete = match &entry {
-            Some(it) if it.kind == FileKind::Large => {
-                volume.large_files().missing_chunks(&it.blob, 1)?.is_empty()
-            }
+            Some(entry) if entry.kind == FileKind::Large => volume
+                .large_files()
+                .missing_chunks(&entry.blob, 1)?
+                .is_empty(),
             other => other.is_some(),
         };
         Ok(PathVersion {
             heads: reader.view.head_dots(),
-            is_directory: entry.as_ref().is_some_and(|it| it.dir.is_some()),
-            tag: entry.map(|it| it.tag()),
+            is_directory: entry.as_ref().is_some_and(|entry| entry.dir.is_some()),
+            tag: entry.map(|entry| entry.tag()),
             is_complete,
             takes_writes: false,
         })

@@ -84,10 +84,10 @@ impl LevelService {
         let mut items = vec![ReplicaItem::Commits];
         if let Some(path) = path {
             match snapshot.find(path)? {
-                Some(it) if it.kind == FileKind::Large => {
-                    items = vec![large(path.as_bytes(), it.blob)];
+                Some(entry) if entry.kind == FileKind::Large => {
+                    items = vec![large(path.as_bytes(), entry.blob)];
                 }
-                Some(it) if it.kind == FileKind::Dir => {
+                Some(entry) if entry.kind == FileKind::Dir => {
                     let mut paths = ViewPathResolver::new(volume, view);
                     for file in paths.large_files_below(path.as_bytes())? {
                         items.extend(file.heads.iter().map(|head| large(&file.path, *head)));
@@ -139,7 +139,10 @@ impl LevelService {
             if !report.reached {
                 return report;
             }
-            if worst.as_ref().is_none_or(|it| report.durable < it.durable) {
+            if worst
+                .as_ref()
+                .is_none_or(|worst| report.durable < worst.durable)
+            {
                 worst = Some(report);
             }
         }
@@ -275,7 +278,7 @@ impl LevelService {
             let expect = |(item, owners): (&ReplicaItem, Option<Vec<NodeId>>)| ExpectedKeepers {
                 are_owners: owners.is_some(),
                 nodes: owners.unwrap_or_else(|| {
-                    let hosts = hosts.iter().map(|it| it.node);
+                    let hosts = hosts.iter().map(|host| host.node);
                     hosts.filter(|node| keeps(*node, item)).collect()
                 }),
             };
@@ -304,7 +307,7 @@ impl LevelService {
                 ReplicaItem::Object(entry) => self.keep.item_by_sha256(volume, entry.sha256),
                 ReplicaItem::LfsFile(sha256) => self.keep.item_by_sha256(volume, *sha256),
             };
-            Ok(item?.and_then(|it| placement.owners_of(&it)))
+            Ok(item?.and_then(|item| placement.owners_of(&item)))
         };
         items.iter().map(owners).collect()
     }

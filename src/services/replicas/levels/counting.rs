@@ -78,8 +78,8 @@ impl ReplicaTally {
 
     /// Judges a member that cannot answer by what the writer expects.
     pub fn record_absence(&mut self, node: NodeId) {
-        let assume = |it: &ExpectedKeepers| {
-            if it.nodes.contains(&node) {
+        let assume = |expected: &ExpectedKeepers| {
+            if expected.nodes.contains(&node) {
                 ReplicaState::Pending
             } else {
                 ReplicaState::NotKept
@@ -109,7 +109,7 @@ impl ReplicaTally {
             && self
                 .expected
                 .get(item)
-                .is_some_and(|it| it.are_owners && it.nodes.contains(&node))
+                .is_some_and(|expected| expected.are_owners && expected.nodes.contains(&node))
     }
 
     /// Returns each member's state of an item. While the layouts of the writer and a member differ,
@@ -134,7 +134,9 @@ impl ReplicaTally {
         for (node, state) in self.states_of(item) {
             match state {
                 ReplicaState::Durable => durable += 1,
-                ReplicaState::Pending if expected.is_none_or(|it| it.nodes.contains(&node)) => {
+                ReplicaState::Pending
+                    if expected.is_none_or(|expected| expected.nodes.contains(&node)) =>
+                {
                     pending += 1;
                 }
                 ReplicaState::Surplus => surplus += 1,
@@ -159,7 +161,7 @@ impl ReplicaTally {
     fn count_worst(&self, is_final: bool) -> ReplicaCount {
         let shortfall = |count: &ReplicaCount| count.required.saturating_sub(count.durable);
         let counts = (0..self.items).map(|item| self.count_item(item, is_final));
-        let worst = counts.max_by_key(|it| (shortfall(it), std::cmp::Reverse(it.durable)));
+        let worst = counts.max_by_key(|count| (shortfall(count), std::cmp::Reverse(count.durable)));
         worst.unwrap_or_else(|| self.count_item(0, is_final))
     }
 

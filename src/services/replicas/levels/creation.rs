@@ -40,7 +40,7 @@ impl LevelService {
         };
         let ask = |host| async move {
             let version = timeout(timeouts::PROMPT_ANSWER, self.members.call(host, request)).await;
-            matches!(version, Ok(Ok(it)) if it.heads.is_empty())
+            matches!(version, Ok(Ok(found)) if found.heads.is_empty())
                 && self.roles.hosts_volume(host, volume)
         };
         let answers = join_all(self.members.connected().into_iter().map(ask)).await;
@@ -61,8 +61,8 @@ impl LevelService {
         };
         let mut hosts = self.members.connected();
         // Release 0.1.0 opens a volume only with its first commit or object.
-        hosts.retain(|it| {
-            self.roles.hosts_volume(*it, volume) && !self.members.predates_inventory(*it)
+        hosts.retain(|host| {
+            self.roles.hosts_volume(*host, volume) && !self.members.predates_inventory(*host)
         });
         let asked = join_all(hosts.into_iter().map(ask));
         let _opened_later = timeout(timeouts::CONFIRMATION, asked).await;

@@ -31,7 +31,7 @@ impl ReplicaReport {
         let each = self
             .lacking
             .iter()
-            .map(|it| format!("{} ({})", it.name, it.reason));
+            .map(|node| format!("{} ({})", node.name, node.reason));
         if self.lacking.is_empty() {
             format!(
                 "only {} to keep it",

@@ -66,7 +66,7 @@ impl LevelService {
         attempt: impl Fn(NodeId) -> F,
     ) -> ReplicaReport {
         let ids = members.iter().map(|member| member.node);
-        let others = ids.filter(|it| *it != self.members.id());
+        let others = ids.filter(|member| *member != self.members.id());
         let open: BTreeMap<_, _> = others.clone().map(|node| (node, REASON_SILENT)).collect();
         let nodes = members.len().max(1);
         let open = &Mutex::new(open);
@@ -102,7 +102,7 @@ impl LevelService {
         path: &VolumePath,
     ) -> CommandResult<LocateReport> {
         let members = self.roles.hosts_of(volume).into_iter();
-        let mut names: BTreeMap<_, _> = members.map(|it| (it.node, it.name)).collect();
+        let mut names: BTreeMap<_, _> = members.map(|member| (member.node, member.name)).collect();
         let ranked = rank_owners(volume, path.as_bytes(), names.keys().copied().collect());
         let own = &self.path_version(volume.clone(), path.clone()).await?;
         let query = &VersionRequest {
@@ -122,7 +122,8 @@ impl LevelService {
         let file = path.clone();
         let placement = self.blocking(move |this| {
             let volume = this.volumes.get(&name);
-            let found = volume.and_then(|it| Some((this.placement.large_file_at(&it, &file)?, it)));
+            let found = volume
+                .and_then(|volume| Some((this.placement.large_file_at(&volume, &file)?, volume)));
             found.map_or(Ok(None), |(head, volume)| {
                 // The file may be newer than the last scan.
                 this.keep.scan_now(&volume)?;
@@ -136,17 +137,17 @@ impl LevelService {
         };
         for (node, answer) in ranked.into_iter().zip(answers) {
             let id = node.to_string();
-            if answer.as_ref().is_some_and(|it| it.takes_writes) {
+            if answer.as_ref().is_some_and(|answer| answer.takes_writes) {
                 report.owner.get_or_insert_with(|| id.clone());
             }
-            if answer.as_ref().is_some_and(|it| it.is_complete) {
+            if answer.as_ref().is_some_and(|answer| answer.is_complete) {
                 report.holders.push(id.clone());
             }
             report.nodes.push(LocatedVersion {
                 node: id,
                 name: names.remove(&node).unwrap_or_default(),
                 reachable: answer.is_some(),
-                version: answer.and_then(|it| it.tag),
+                version: answer.and_then(|answer| answer.tag),
             });
         }
         Ok(report)

@@ -54,14 +54,14 @@ impl OrderingService {
         volume: &VolumeName,
         paths: impl Iterator<Item = &'a VolumePath>,
     ) -> CommitMode {
-        let Some(directories) = self.config().map(|it| it.directories_of(volume)) else {
+        let Some(directories) = self.config().map(|config| config.directories_of(volume)) else {
             return CommitMode::Ordinary;
         };
         let lease_at = |path: &VolumePath| {
             directories
                 .iter()
-                .find(|it| path.starts_with(&it.path))
-                .map(|it| it.lease)
+                .find(|directory| path.starts_with(&directory.path))
+                .map(|directory| directory.lease)
         };
         let leases = BTreeSet::from_iter(paths.map(lease_at));
         match Vec::from_iter(leases.iter().copied())[..] {
@@ -86,9 +86,10 @@ impl OrderingService {
             let unfinished =
                 || LeaseRefusal::Unavailable("a `cellfs order` has not finished".to_owned());
             let (state, _) = state.ok_or_else(unfinished)?;
-            self.keeper(lease).inspect(|it| it.note_holder(&state));
+            self.keeper(lease)
+                .inspect(|tenure| tenure.note_holder(&state));
             let obtained = self.courier.obtain(volume, &state.accepted).await;
-            obtained.map_err(|it| LeaseRefusal::Unavailable(it.what))?;
+            obtained.map_err(|error| LeaseRefusal::Unavailable(error.what))?;
         }
         Ok(())
     }
@@ -118,8 +119,9 @@ impl OrderingService {
             .read(leases)
             .await
             .map_err(LeaseRefusal::Unavailable)?;
-        if states.iter().all(|it| {
-            it.as_ref()
+        if states.iter().all(|answer| {
+            answer
+                .as_ref()
                 .is_some_and(|(state, _)| state.holder == Some(self.members.id()))
         }) {
             Ok(())
@@ -132,7 +134,7 @@ impl OrderingService {
 
     fn holds(&self, lease: LeaseId) -> bool {
         self.keeper(lease)
-            .and_then(|it| it.inspect(|it, _| it.fence()))
+            .and_then(|keeper| keeper.inspect(|keeper, _| keeper.fence()))
             .flatten()
             .is_some()
     }
@@ -141,10 +143,10 @@ impl OrderingService {
     /// time, because the serving node always gets the lease first.
     pub async fn find_holder(&self, lease: LeaseId) -> ClientResult<Option<NodeId>> {
         let keeper = self.keeper(lease);
-        if keeper.as_ref().is_some_and(|it| it.take_doubt()) || self.holds(lease) {
+        if keeper.as_ref().is_some_and(|keeper| keeper.take_doubt()) || self.holds(lease) {
             return Ok(None);
         }
-        let mut holder = keeper.as_ref().and_then(|it| it.known_holder());
+        let mut holder = keeper.as_ref().and_then(|keeper| keeper.known_holder());
         if holder.is_none() {
             let state = self
                 .group
@@ -159,12 +161,12 @@ impl OrderingService {
                 .for_each(|(keeper, (state, _))| keeper.note_holder(state));
             holder = state.and_then(|(state, _)| state.holder);
         }
-        Ok(holder.filter(|it| self.members.connected().contains(it)))
+        Ok(holder.filter(|holder| self.members.connected().contains(holder)))
     }
 
     /// Makes this node serve the next write itself, which moves the lease here.
     pub fn doubt_holder(&self, lease: LeaseId) {
-        self.keeper(lease).inspect(|it| it.doubt_holder());
+        self.keeper(lease).inspect(|tenure| tenure.doubt_holder());
     }
 
     /// Returns the answer that the voters have for a request.
@@ -190,14 +192,17 @@ impl OrderingService {
     pub async fn list_path_locks(&self, volume: &VolumeName) -> ClientResult<Vec<ListedPathLock>> {
         let directories = self
             .config()
-            .map(|it| it.directories_of(volume))
+            .map(|config| config.directories_of(volume))
             .unwrap_or_default();
         if directories.is_empty() {
             return Ok(Vec::new());
         }
         match self
             .ask(GroupCall::ListPathLocks(
-                directories.iter().map(|it| it.lease).collect(),
+                directories
+                    .iter()
+                    .map(|directory| directory.lease)
+                    .collect(),
             ))
             .await?
         {
@@ -212,7 +217,7 @@ impl OrderingService {
         lease: LeaseId,
         mut lock: PathLock,
     ) -> ClientResult<PathLockOutcome> {
-        lock.nonce = random_number().map_err(|it| LeaseRefusal::Unavailable(it.what))?;
+        lock.nonce = random_number().map_err(|error| LeaseRefusal::Unavailable(error.what))?;
         match self
             .group
             .write(LeaseCommand::LockPath(lease, lock.clone()))

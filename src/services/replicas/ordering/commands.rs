@@ -62,7 +62,7 @@ impl OrderingService {
                     match state {
                         Some((state, _)) => drop(
                             this.keeper(directory.lease)
-                                .inspect(|it| it.note_holder(&state)),
+                                .inspect(|tenure| tenure.note_holder(&state)),
                         ),
                         None => warnings.push(format!(
                             "a command for /{} has not finished; run it again",
@@ -77,7 +77,7 @@ impl OrderingService {
                     this.volumes
                         .all()
                         .iter()
-                        .filter_map(|it| this.describe_local_paths(it)),
+                        .filter_map(|volume| this.describe_local_paths(volume)),
                 ))
             };
             warnings.extend(this.blocking(local).await?);
@@ -94,7 +94,7 @@ impl OrderingService {
         let peers = self.members.require_peers()?;
         let named = command.voters.iter().map(|voter| find_member(peers, voter));
         let named = named.collect::<CommandResult<std::collections::BTreeSet<NodeId>>>()?;
-        let voters = Some(Vec::from_iter(named)).filter(|it| !it.is_empty());
+        let voters = Some(Vec::from_iter(named)).filter(|voters| !voters.is_empty());
         if voters.is_none() && matches!(command.change, OrderChange::None) {
             return Ok(Vec::new());
         }
@@ -121,7 +121,10 @@ impl OrderingService {
                 let describe = |name| {
                     format!("{name} refuses changes in the directory until it is connected again")
                 };
-                return Ok(unaware.into_iter().map(|it| describe(it.name)).collect());
+                return Ok(unaware
+                    .into_iter()
+                    .map(|member| describe(member.name))
+                    .collect());
             }
         }
         Ok(Vec::new())

@@ -60,7 +60,7 @@ impl CommitCourier {
                 Ok(this
                     .store(peer, request)
                     .await
-                    .map_err(|it| it.what.chars().take(500).collect()))
+                    .map_err(|error| error.what.chars().take(500).collect()))
             } else {
                 Err("the member may not ask this")
             }
@@ -76,8 +76,13 @@ impl CommitCourier {
         let me = self.members.id();
         let request = &request;
         let ask = |voter| async move { (voter, self.members.call(voter, request).await) };
-        let mut asked =
-            FuturesUnordered::from_iter(voters.all().into_iter().filter(|it| *it != me).map(ask));
+        let mut asked = FuturesUnordered::from_iter(
+            voters
+                .all()
+                .into_iter()
+                .filter(|voter| *voter != me)
+                .map(ask),
+        );
         let mut stored = vec![me];
         let mut failures = Vec::new();
         while !voters.is_majority(&stored) {
@@ -129,7 +134,7 @@ impl CommitCourier {
         self.blocking_with(volume, move |this, volume| {
             let _no_prune = volume.repo().lease();
             ReplicationService::store_unannounced_packs(volume, &request.packs);
-            let is_here = |it: &OrderedHead| volume.repo().has(&it.id).unwrap_or(false);
+            let is_here = |head: &OrderedHead| volume.repo().has(&head.id).unwrap_or(false);
             if if_incomplete == IncompletePacks::GiveUp && !request.heads.iter().all(is_here) {
                 return Ok(false);
             }
@@ -188,7 +193,7 @@ impl CommitCourier {
     ) -> CommandResult<bool> {
         let view = volume.view();
         let mut missing = heads.to_vec();
-        missing.retain(|it| !view.contains(&[it.dot]));
+        missing.retain(|head| !view.contains(&[head.dot]));
         if missing.is_empty() {
             return Ok(true);
         }
@@ -196,7 +201,7 @@ impl CommitCourier {
             let _no_prune = volume.repo().lease();
             let stored = missing
                 .iter()
-                .map(|it| it.id)
+                .map(|head| head.id)
                 .filter(|id| volume.repo().has(id).unwrap_or(false));
             let stored = Vec::from_iter(stored);
             if !stored.is_empty() {
@@ -225,13 +230,13 @@ impl CommitCourier {
                 break;
             };
             let connected = self.members.connected();
-            let voters = self.group.config().map(|it| it.voters);
+            let voters = self.group.config().map(|config| config.voters);
             // The author would have announced the commits, so the voters come first.
             let sources = voters
                 .into_iter()
                 .flatten()
                 .chain(heads.iter().map(|head| head.node));
-            let mut sources = Vec::from_iter(sources.filter(|it| connected.contains(it)));
+            let mut sources = Vec::from_iter(sources.filter(|source| connected.contains(source)));
             sources.sort_by_key(|source| heads.iter().any(|head| head.node == *source));
             for source in sources {
                 let wanted = heads.to_vec();

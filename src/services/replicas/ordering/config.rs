@@ -71,8 +71,9 @@ pub(super) struct VoterSets(pub(super) Vec<Vec<NodeId>>);
 impl VoterSets {
     /// Returns whether `nodes` has more than half of each set.
     pub(super) fn is_majority(&self, nodes: &[NodeId]) -> bool {
-        let has_majority =
-            |set: &Vec<NodeId>| 2 * set.iter().filter(|it| nodes.contains(it)).count() > set.len();
+        let has_majority = |set: &Vec<NodeId>| {
+            2 * set.iter().filter(|voter| nodes.contains(voter)).count() > set.len()
+        };
         !self.0.is_empty() && self.0.iter().all(has_majority)
     }
 

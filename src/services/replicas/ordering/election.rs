@@ -54,7 +54,9 @@ impl ElectionTimer {
         let pause = LEADER_SILENCE + retry + 2 * Duration::from_millis(JITTER_MS);
         let patience = if has_leader { LEADER_SILENCE } else { retry };
         self.silence(now) >= patience + self.jitter
-            && self.behind_at.is_none_or(|it| now - it >= pause)
+            && self
+                .behind_at
+                .is_none_or(|behind_at| now - behind_at >= pause)
     }
 }
 

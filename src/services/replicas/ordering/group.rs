@@ -150,8 +150,8 @@ impl VoterGroup {
         let absent = voters
             .all()
             .into_iter()
-            .filter(|it| !reachable.contains(it));
-        let names = Vec::from_iter(absent.map(|it| self.members.name_of(it)));
+            .filter(|voter| !reachable.contains(voter));
+        let names = Vec::from_iter(absent.map(|voter| self.members.name_of(voter)));
         Some(format!(
             "no majority of the voters is connected; missing: {}",
             names.join(", ")
@@ -177,7 +177,7 @@ impl VoterGroup {
         if self
             .members
             .peers()
-            .is_some_and(|it| it.is_refused_as_forgotten())
+            .is_some_and(|peers| peers.is_refused_as_forgotten())
         {
             Err("the cell has forgotten this node".to_owned())
         } else {
@@ -194,7 +194,7 @@ impl VoterGroup {
             let absent_for = self
                 .hints(&config)
                 .lacks_majority_since
-                .map(|it| it.elapsed());
+                .map(|since| since.elapsed());
             let unlisted = self.is_unlisted_voter(&config).then(|| self.members.id());
             if absent_for > Some(ABSENCE_PATIENCE)
                 && unlisted.is_none()
@@ -210,12 +210,12 @@ impl VoterGroup {
                         .voters
                         .iter()
                         .chain(&unlisted)
-                        .filter(|it| reachable.contains(it)),
+                        .filter(|voter| reachable.contains(voter)),
                 );
                 turn += 1;
                 candidates
                     .get(turn % candidates.len().max(1))
-                    .map(|it| **it)
+                    .map(|voter| **voter)
             });
             let answer = match target {
                 Some(target) => {
@@ -281,7 +281,7 @@ impl VoterGroup {
                 if !this.members.may_write(peer) {
                     return Err("the member may not vote".to_owned());
                 }
-                if let Some(config) = this.config().filter(|it| it.group == group) {
+                if let Some(config) = this.config().filter(|config| config.group == group) {
                     this.hints(&config).is_needed = Some(true);
                 }
                 this.own_voter(group).await?.receive(message).await
@@ -313,13 +313,13 @@ impl VoterGroup {
     async fn own_voter(&self, group: u64) -> GroupResult<Arc<LocalVoter>> {
         self.require_membership()?;
         let mut voter = self.state.voter.lock().await;
-        if let Some(running) = voter.as_ref().filter(|it| it.group == group) {
+        if let Some(running) = voter.as_ref().filter(|voter| voter.group == group) {
             return Ok(running.clone());
         }
 
         let config = self
             .config()
-            .filter(|it| it.group == group && self.takes_part(it))
+            .filter(|config| config.group == group && self.takes_part(config))
             .ok_or("this node is no voter of the group")?;
         let failure = self.hints(&config).failure.clone();
         if let Some((why, _)) = failure.filter(|(_, failed_at)| failed_at.elapsed() < RESTART_PAUSE)
@@ -354,11 +354,18 @@ impl VoterGroup {
             settings.mark_unchanged();
             let config = self.config();
             let mut running = self.state.voter.lock().await;
-            let takes_part = config.as_ref().is_some_and(|it| self.takes_part(it));
+            let takes_part = config
+                .as_ref()
+                .is_some_and(|config| self.takes_part(config));
             let is_current = |voter: &LocalVoter| {
-                takes_part && config.as_ref().is_some_and(|it| it.group == voter.group)
+                takes_part
+                    && config
+                        .as_ref()
+                        .is_some_and(|config| config.group == voter.group)
             };
-            if let Some(ended) = running.take_if(|it| !is_current(it) || it.failure().is_some()) {
+            if let Some(ended) =
+                running.take_if(|voter| !is_current(voter) || voter.failure().is_some())
+            {
                 config
                     .iter()
                     .zip(ended.failure())

@@ -122,7 +122,7 @@ impl LeaseKeeper {
     pub(super) fn note_holder(&self, state: &LeaseState) {
         let mut memory = lock(&self.memory);
         if memory.holder.is_none_or(|(_, fence)| fence <= state.fence) {
-            memory.holder = state.holder.map(|it| (it, state.fence));
+            memory.holder = state.holder.map(|holder| (holder, state.fence));
         }
     }
 
@@ -145,8 +145,8 @@ impl LeaseKeeper {
             let mut stirred = pin!(self.board().stirred.notified());
             stirred.as_mut().enable();
             let moving = self.moving.lock().await;
-            let has_changes =
-                self.inspect(|it, _| it.fence().is_none()) == Some(true) && self.has_changes();
+            let has_changes = self.inspect(|tenure, _| tenure.fence().is_none()) == Some(true)
+                && self.has_changes();
             let duty = self.update(|tenure, now| {
                 let duty = tenure.next_duty(has_changes, now);
                 if matches!(duty, TenureDuty::HandOver(_)) {
@@ -170,8 +170,9 @@ impl LeaseKeeper {
                 TenureDuty::Wait(until) => {
                     drop(moving);
                     wanted_since = None;
-                    let left =
-                        until.map_or(IDLE_INTERVAL, |it| it.saturating_sub(clock::since_boot()));
+                    let left = until.map_or(IDLE_INTERVAL, |until| {
+                        until.saturating_sub(clock::since_boot())
+                    });
                     let _looked_at_again = timeout(left, stirred).await;
                     continue;
                 }
@@ -185,7 +186,7 @@ impl LeaseKeeper {
     }
 
     fn refuse(&self, why: String) {
-        if self.inspect(|it, _| it.fence().is_none()) == Some(true) && self.has_changes() {
+        if self.inspect(|tenure, _| tenure.fence().is_none()) == Some(true) && self.has_changes() {
             self.board().report_unconfirmed(why.clone());
         }
         self.board()
@@ -215,8 +216,8 @@ impl LeaseKeeper {
                 })
                 .await
             {
-                Ok(LeaseOutcome::Done) => drop(self.update(|it, _| it.renew(fence, now))),
-                Ok(_) => drop(self.update(|it, _| it.lose(fence))),
+                Ok(LeaseOutcome::Done) => drop(self.update(|tenure, _| tenure.renew(fence, now))),
+                Ok(_) => drop(self.update(|tenure, _| tenure.lose(fence))),
                 Err(why) => {
                     self.refuse(why);
                     sleep(RETRY_PAUSE).await;
@@ -230,7 +231,7 @@ impl LeaseKeeper {
         let me = self.members.id();
         let lease = self.directory.lease;
         if !self.members.may_write(me) || self.volume.is_waiting_for_space() {
-            self.update(|it, _| it.end_recall());
+            self.update(|tenure, _| tenure.end_recall());
             return Err(if self.volume.is_waiting_for_space() {
                 "the disk of this node is full".to_owned()
             } else {
@@ -238,7 +239,8 @@ impl LeaseKeeper {
             });
         }
 
-        let has_state = self.has_changes() || self.inspect(|it, _| it.locks > 0) == Some(true);
+        let has_state =
+            self.has_changes() || self.inspect(|tenure, _| tenure.locks > 0) == Some(true);
         let is_wanted = self.inspect(LeaseTenure::is_wanted) == Some(true);
         let known = lock(&self.memory)
             .holder
@@ -261,7 +263,7 @@ impl LeaseKeeper {
         match plan_acquisition(me, &state, age, has_state) {
             AcquisitionStep::SetAside => self.catch_up_and_set_aside(&state).await,
             _ if !is_wanted && state.holder != Some(me) => {
-                self.update(|it, _| it.end_recall());
+                self.update(|tenure, _| tenure.end_recall());
                 Ok(())
             }
             AcquisitionStep::Ask(holder) => {
@@ -343,7 +345,7 @@ impl LeaseKeeper {
 
     async fn adopt(self: &Arc<Self>, state: &LeaseState, asked_at: Duration) -> GroupResult<()> {
         self.note_holder(state);
-        self.update(|it, _| it.grant(state.fence, asked_at));
+        self.update(|tenure, _| tenure.grant(state.fence, asked_at));
         let granted_at = clock::since_boot();
         let mut done = self.catch_up(state).await;
         if done.is_ok() && self.volume.ordered().has_lost_answers() {
@@ -362,9 +364,9 @@ impl LeaseKeeper {
         let fence = request.lease.1;
         let (reply, mut answer) = oneshot::channel();
         if self
-            .inspect(|it, _| it.fence())
+            .inspect(|tenure, _| tenure.fence())
             .flatten()
-            .is_some_and(|it| it != fence)
+            .is_some_and(|held| held != fence)
         {
             return RecallAnswer::Later;
         }
@@ -426,13 +428,13 @@ impl LeaseKeeper {
         fence: u64,
         command: impl FnOnce() -> Option<LeaseCommand>,
     ) -> GroupResult<Option<LeaseOutcome>> {
-        let flushed = self.flush().await.map_err(|it| it.what);
+        let flushed = self.flush().await.map_err(|error| error.what);
         let Some(command) = flushed.as_ref().ok().and_then(|()| command()) else {
             self.update(|tenure, now| tenure.open(Duration::ZERO, now));
             return flushed.map(|()| None);
         };
         // If the answer gets lost, the voters name the holder later.
-        self.update(|it, _| it.lose(fence));
+        self.update(|tenure, _| tenure.lose(fence));
         self.group.write(command).await.map(Some)
     }
 
@@ -440,8 +442,8 @@ impl LeaseKeeper {
         let choose = || {
             let memory = lock(&self.memory);
             let now = clock::since_boot();
-            let is_waiting = |it: &LeaseClaimant| {
-                !it.reply.is_closed() || now < it.asked_at + WISH_TIME + RECALL_PATIENCE
+            let is_waiting = |waiter: &LeaseClaimant| {
+                !waiter.reply.is_closed() || now < waiter.asked_at + WISH_TIME + RECALL_PATIENCE
             };
             let waiting = memory
                 .claimants
@@ -455,7 +457,7 @@ impl LeaseKeeper {
             ))
         };
         let outcome = self.give_up(fence, choose).await;
-        self.update(|it, _| it.end_recall());
+        self.update(|tenure, _| tenure.end_recall());
         let claimants = std::mem::take(&mut lock(&self.memory).claimants);
         if let Some(LeaseOutcome::Granted(state)) = outcome? {
             self.note_holder(&state);
@@ -478,7 +480,9 @@ impl LeaseKeeper {
 
     pub(super) async fn step_down(self: &Arc<Self>, leases: IdleLeases) -> CommandResult<()> {
         self.flush().await?;
-        if leases == IdleLeases::Release && self.inspect(|it, _| it.fence()).flatten().is_some() {
+        if leases == IdleLeases::Release
+            && self.inspect(|tenure, _| tenure.fence()).flatten().is_some()
+        {
             let _moving = self.moving.lock().await;
             if let Some(fence) = self.close_if_idle() {
                 let release = || Some(LeaseCommand::HandOver((self.directory.lease, fence), None));

@@ -28,9 +28,9 @@ pub(super) struct LogFile {
 
 fn creation_time(path: &Path) -> io::Result<CreationTime> {
     let created = std::fs::metadata(path)?.created().ok();
-    let age = created.and_then(|it| it.duration_since(std::time::UNIX_EPOCH).ok());
+    let age = created.and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok());
     Ok(age
-        .and_then(|it| u64::try_from(it.as_nanos()).ok())
+        .and_then(|age| u64::try_from(age.as_nanos()).ok())
         .map_or(UNKNOWN, u64::to_le_bytes))
 }
 
@@ -80,7 +80,7 @@ impl LogFile {
         }
 
         let created = creation_time(path)?;
-        let original = Some(*noted).filter(|it| ![UNKNOWN, created].contains(it));
+        let original = Some(*noted).filter(|birth| ![UNKNOWN, created].contains(birth));
         let file = OpenOptions::new().append(true).open(path)?;
         file.set_len((bytes.len() - rest.len()) as u64)?;
         // After a failed sync of an earlier run, the records may be in the page cache alone.
@@ -147,7 +147,7 @@ mod tests {
         let second = first + HEADER_BYTES + records[0].len();
         let open = |bytes: &[u8]| {
             std::fs::write(&path, bytes).unwrap();
-            LogFile::open(&path).map(|it| it.1)
+            LogFile::open(&path).map(|opened| opened.1)
         };
         for len in second..whole.len() {
             assert_eq!(open(&whole[..len]).unwrap(), records[..1]);

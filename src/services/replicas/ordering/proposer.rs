@@ -54,10 +54,13 @@ pub(super) async fn run(courier: Arc<CommitCourier>, volume: Arc<Volume>) {
 async fn propose(courier: &Arc<CommitCourier>, volume: &Arc<Volume>) -> GroupResult<bool> {
     let board = volume.ordered().board();
     let group = &courier.group;
-    let snapshot = courier.blocking_with(volume, |_, it| {
-        Ok((it.ordered().snapshot()?, it.ordered().has_lost_answers()))
+    let snapshot = courier.blocking_with(volume, |_, volume| {
+        Ok((
+            volume.ordered().snapshot()?,
+            volume.ordered().has_lost_answers(),
+        ))
     });
-    let (Some(snapshot), false) = snapshot.await.map_err(|it| it.what)? else {
+    let (Some(snapshot), false) = snapshot.await.map_err(|error| error.what)? else {
         return Ok(false);
     };
     let Some(leases) = board.fences_for(&snapshot.leases, snapshot.withdrawals) else {
@@ -94,17 +97,17 @@ async fn propose(courier: &Arc<CommitCourier>, volume: &Arc<Volume>) -> GroupRes
     match group.write(accept).await? {
         LeaseOutcome::Done => {
             for (lease, fence) in leases {
-                board.update(lease, |it, _| it.renew(fence, asked_at));
+                board.update(lease, |tenure, _| tenure.renew(fence, asked_at));
             }
             courier
                 .admit(volume, snapshot.head.as_slice())
                 .await
-                .map_err(|it| it.what)?;
+                .map_err(|error| error.what)?;
             board.remove_answers(&answers);
         }
         LeaseOutcome::Stale(lost) => {
             for (lease, fence) in leases.into_iter().filter(|(lease, _)| lost.contains(lease)) {
-                board.update(lease, |it, _| it.lose(fence));
+                board.update(lease, |tenure, _| tenure.lose(fence));
             }
         }
         // The answer has named the new voters.

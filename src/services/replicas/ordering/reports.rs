@@ -50,11 +50,11 @@ impl OrderingStatus {
     /// Names the voters, and marks the disconnected voters.
     #[must_use]
     pub fn describe_voters(&self) -> String {
-        let describe = |it: &VoterStatus| {
-            if it.connected {
-                it.name.clone()
+        let describe = |voter: &VoterStatus| {
+            if voter.connected {
+                voter.name.clone()
             } else {
-                format!("{} (not connected)", it.name)
+                format!("{} (not connected)", voter.name)
             }
         };
         Vec::from_iter(self.voters.iter().map(describe)).join(", ")
@@ -82,8 +82,8 @@ impl OrderingService {
             path: directory.path.clone(),
             holder: self
                 .keeper(directory.lease)
-                .and_then(|it| it.known_holder())
-                .map(|it| self.members.name_of(it)),
+                .and_then(|keeper| keeper.known_holder())
+                .map(|holder| self.members.name_of(holder)),
         });
         let has_majority = self.group.describe_absence(&config).is_none();
         Some(OrderingStatus {
@@ -91,7 +91,7 @@ impl OrderingService {
             voters,
             has_majority,
         })
-        .filter(|it| !it.directories.is_empty())
+        .filter(|status| !status.directories.is_empty())
     }
 
     /// Lists the problems that keep locks and changes from working on this node. Blocking.
@@ -128,7 +128,7 @@ impl OrderingService {
         let describe = |lease| {
             let keeper = self
                 .keeper(lease)
-                .filter(|it| it.inspect(|it, _| it.lost_locks > 0) == Some(true))?;
+                .filter(|keeper| keeper.inspect(|keeper, _| keeper.lost_locks > 0) == Some(true))?;
             let pids = Vec::from_iter(
                 keeper
                     .volume
@@ -153,7 +153,7 @@ impl OrderingService {
             .folders
             .list()
             .into_iter()
-            .find(|it| it.volume == volume.name().as_str());
+            .find(|folder| folder.volume == volume.name().as_str());
         let shared = databases::list_shared(volume).into_iter().map(|(path, other)| {
             let mut names = path.names();
             names.pop();
@@ -181,13 +181,18 @@ None => format!("--volume {name} {}", dir.for_shell()),
 
     /// Warns of local paths in ordered directories. Blocking.
     pub(super) fn describe_local_paths(&self, volume: &Volume) -> Option<String> {
-        let directories = Some(volume.ordered().directories()).filter(|it| !it.is_empty())?;
+        let directories =
+            Some(volume.ordered().directories()).filter(|directories| !directories.is_empty())?;
         let mut paths = volume
             .local_entries()
             .ok()?
             .into_iter()
-            .filter_map(|it| it.path);
-        let path = paths.find(|path| directories.iter().any(|it| path.starts_with(&it.path)))?;
+            .filter_map(|entry| entry.path);
+        let path = paths.find(|path| {
+            directories
+                .iter()
+                .any(|directory| path.starts_with(&directory.path))
+        })?;
         Some(format!(
             "volume {}: /{path} lies in an ordered directory but is local, so its name and locks hold on this node only; \
                  cellfs volume ignore lists all local paths",

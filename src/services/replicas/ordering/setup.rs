@@ -63,7 +63,7 @@ impl OrderingService {
         if let Some((group, lease)) = request.expected {
             if !self
                 .config()
-                .is_some_and(|it| it.group == group && it.leases().contains(&lease))
+                .is_some_and(|config| config.group == group && config.leases().contains(&lease))
             {
                 return Err(CommandError::failed(
                     "another change of the ordered directories came between",
@@ -100,7 +100,7 @@ impl OrderingService {
                     Ok(self
                         .serve_begin(request.clone())
                         .await
-                        .map_err(|it| it.what))
+                        .map_err(|error| error.what))
                 } else {
                     self.members.call(node, request).await
                 };
@@ -123,7 +123,7 @@ impl OrderingService {
             }
         };
         let heads = futures::future::try_join_all(members.iter().map(ask)).await?;
-        let dots = Vec::from_iter(heads.iter().flatten().map(|it| it.dot));
+        let dots = Vec::from_iter(heads.iter().flatten().map(|head| head.dot));
         self.courier
             .await_commits(volume, &dots, timeouts::TRANSFER)
             .await
@@ -133,7 +133,7 @@ impl OrderingService {
         self.members
             .current()
             .into_iter()
-            .filter(|it| !it.read_only)
+            .filter(|member| !member.read_only)
             .collect()
     }
 
@@ -184,12 +184,12 @@ impl OrderingService {
         let config = self.config();
         let directories = config
             .as_ref()
-            .map(|it| it.directories_of(&name))
+            .map(|config| config.directories_of(&name))
             .unwrap_or_default();
-        let related = directories
-            .into_iter()
-            .find(|it| it.path.starts_with(&path) || path.starts_with(&it.path));
-        if let Some(other) = related.as_ref().filter(|it| it.path != path) {
+        let related = directories.into_iter().find(|directory| {
+            directory.path.starts_with(&path) || path.starts_with(&directory.path)
+        });
+        if let Some(other) = related.as_ref().filter(|directory| directory.path != path) {
             let what = format!(
                 "/{} is ordered already, and ordered directories cannot lie in each other",
                 other.path
@@ -202,7 +202,7 @@ impl OrderingService {
             Some(config) => {
                 let states = self
                     .group
-                    .read(related.iter().map(|it| it.lease).collect())
+                    .read(related.iter().map(|directory| directory.lease).collect())
                     .await;
                 if states
                     .map_err(without_majority)?
@@ -237,7 +237,7 @@ impl OrderingService {
                 volume == added_volume
                     && (other.path.starts_with(&added.path) || added.path.starts_with(&other.path))
             };
-            config.directories.retain(|it| *it != entry);
+            config.directories.retain(|directory| *directory != entry);
             if config.directories.iter().any(overlaps) {
                 return Err(
                     CommandError::failed("another node is ordering this directory")
@@ -252,12 +252,12 @@ impl OrderingService {
             Ok(Some(config))
         })
         .await?;
-        let group = self.config().map_or(0, |it| it.group);
+        let group = self.config().map_or(0, |config| config.group);
         let registered = self.register(&volume, &members, group, &directory).await;
         // If only the voters' answer is missing, a lease may exist, and the directory must stay listed.
         if registered
             .as_ref()
-            .is_err_and(|it| it.hint.as_deref() != Some(RECOVER_HINT))
+            .is_err_and(|error| error.hint.as_deref() != Some(RECOVER_HINT))
         {
             self.unlist(&directory).await?;
         }
@@ -321,9 +321,12 @@ impl OrderingService {
     ) -> CommandResult<Vec<MemberInfo>> {
         let directories = self
             .config()
-            .map(|it| it.directories_of(volume.name()))
+            .map(|config| config.directories_of(volume.name()))
             .unwrap_or_default();
-        let Some(directory) = directories.into_iter().find(|it| it.path == *path) else {
+        let Some(directory) = directories
+            .into_iter()
+            .find(|directory| directory.path == *path)
+        else {
             return Err(
                 CommandError::failed(format!("/{path} is not an ordered directory"))
                     .hint("list them: cellfs order"),
@@ -362,10 +365,10 @@ impl OrderingService {
             let keeper = self
                 .keeper(directory.lease)
                 .ok_or_else(|| CommandError::bug("the lease has no keeper"))?;
-            keeper.retire().await.map_err(|it| match it.hint {
-                Some(_) => it,
+            keeper.retire().await.map_err(|error| match error.hint {
+                Some(_) => error,
                 None => {
-                    it.hint("end the programs that hold locks there, and run the command again")
+                    error.hint("end the programs that hold locks there, and run the command again")
                 }
             })?;
         }

@@ -116,7 +116,7 @@ impl VoterLog {
                 && content
                     .entries
                     .get(&committed.index)
-                    .is_some_and(|it| it.log_id == committed)
+                    .is_some_and(|entry| entry.log_id == committed)
         };
         if is_caught_up {
             let file = self.file.clone();
@@ -158,7 +158,7 @@ impl RaftLogReader<LogTypes> for VoterLog {
         let mut bytes = 0;
         entries.retain(|entry| {
             let has_room = bytes < BYTES_MAX;
-            bytes += encode(entry).map_or(BYTES_MAX, |it| it.len());
+            bytes += encode(entry).map_or(BYTES_MAX, |bytes| bytes.len());
             has_room
         });
         Ok(entries)
@@ -220,7 +220,7 @@ impl RaftLogStorage<LogTypes> for VoterLog {
         on_disk(move || {
             lock(&file).replace(
                 &changes
-                    .map(|it| encode(&it))
+                    .map(|change| encode(&change))
                     .collect::<io::Result<Vec<_>>>()?,
             )
         })
@@ -323,7 +323,10 @@ impl RaftSnapshotBuilder<LogTypes> for VoterRegisters {
     async fn build_snapshot(&mut self) -> StorageResult<Snapshot<LogTypes>> {
         let snapshot = {
             let applied = lock(&self.applied);
-            let snapshot_id = applied.last.map(|it| it.to_string()).unwrap_or_default();
+            let snapshot_id = applied
+                .last
+                .map(|log_id| log_id.to_string())
+                .unwrap_or_default();
             let meta = SnapshotMeta {
                 last_log_id: applied.last,
                 last_membership: applied.membership.clone(),
@@ -401,7 +404,7 @@ pub(super) fn open(dir: &Path) -> io::Result<(VoterLog, VoterRegisters)> {
     content
         .vote
         .iter_mut()
-        .for_each(|it| it.committed &= !content.is_copy);
+        .for_each(|vote| vote.committed &= !content.is_copy);
     let path = dir.join("snapshot");
     let snapshot: Option<StoredSnapshot> = SNAPSHOT_FORMAT.read(&path)?;
     let applied = Arc::new(Mutex::new(AppliedState::from_snapshot(snapshot.as_ref())?));

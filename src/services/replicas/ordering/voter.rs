@@ -65,8 +65,8 @@ impl LocalVoter {
     ) -> Result<Self, String> {
         let opened = tasks::spawn_blocking(move || storage::open(&dir)).await;
         let (log, registers) = opened
-            .map_err(|it| it.to_string())?
-            .map_err(|it| it.to_string())?;
+            .map_err(|error| error.to_string())?
+            .map_err(|error| error.to_string())?;
         let settings = openraft::Config {
             heartbeat_interval: MESSAGE_MS,
             election_timeout_min: MESSAGE_MS + 1,
@@ -80,7 +80,7 @@ impl LocalVoter {
             max_in_snapshot_log_to_keep: 500,
             ..openraft::Config::default()
         };
-        let settings = Arc::new(settings.validate().map_err(|it| it.to_string())?);
+        let settings = Arc::new(settings.validate().map_err(|error| error.to_string())?);
         let me = members.id();
         let group = config.group;
         let timer = Arc::new(Mutex::new(ElectionTimer::new(
@@ -101,7 +101,7 @@ impl LocalVoter {
             registers.clone(),
         )
         .await;
-        let raft = raft.map_err(|it| it.to_string())?;
+        let raft = raft.map_err(|error| error.to_string())?;
         if config.founders.contains(&me) && !log.is_copy() {
             let founders = BTreeSet::from_iter(config.founders.iter().map(|node| VoterId(node.0)));
             let _refused_unless_the_log_is_empty = raft.initialize(founders).await;
@@ -147,7 +147,7 @@ impl LocalVoter {
         let links = self
             .members
             .peers()
-            .map(|it| it.connected())
+            .map(|peers| peers.connected())
             .unwrap_or_default();
         let voters = self.voters();
         let mut reachable = Vec::from_iter(links.iter().map(|(peer, _)| *peer));
@@ -197,24 +197,24 @@ impl LocalVoter {
 
     pub(super) async fn receive(&self, message: VoterMessage) -> Result<VoterAnswer, String> {
         let answer = match message {
-            VoterMessage::Append(it) => {
+            VoterMessage::Append(request) => {
                 // An earlier term's commit index can lag behind entries that this voter has confirmed.
-                let committed = it
+                let committed = request
                     .leader_commit
-                    .filter(|id| id.leader_id == it.vote.leader_id);
-                let answer = self.raft.append_entries(it).await;
+                    .filter(|id| id.leader_id == request.vote.leader_id);
+                let answer = self.raft.append_entries(request).await;
                 if let (Ok(AppendEntriesResponse::Success), Some(committed)) = (&answer, committed)
                 {
                     self.log
                         .note_committed(committed)
                         .await
-                        .map_err(|it| it.to_string())?;
+                        .map_err(|error| error.to_string())?;
                 }
                 answer.map(VoterAnswer::Append)
             }
             VoterMessage::Vote(_) if self.log.is_copy() => return Err(COPIED_LOG.to_owned()),
-            VoterMessage::Vote(it) => self.raft.vote(it).await.map(VoterAnswer::Vote),
-            VoterMessage::Snapshot(it) => match self.raft.install_snapshot(it).await {
+            VoterMessage::Vote(request) => self.raft.vote(request).await.map(VoterAnswer::Vote),
+            VoterMessage::Snapshot(request) => match self.raft.install_snapshot(request).await {
                 Err(RaftError::Fatal(fatal)) => Err(RaftError::Fatal(fatal)),
                 Err(RaftError::APIError(error)) => Ok(VoterAnswer::Snapshot(Err(error))),
                 Ok(answer) => Ok(VoterAnswer::Snapshot(Ok(answer))),
@@ -222,10 +222,10 @@ impl LocalVoter {
         };
         match &answer {
             Ok(VoterAnswer::Append(AppendEntriesResponse::HigherVote(_))) | Err(_) => {}
-            Ok(VoterAnswer::Vote(it)) if !it.vote_granted => {}
+            Ok(VoterAnswer::Vote(response)) if !response.vote_granted => {}
             Ok(_) => self.note_activity(),
         }
-        answer.map_err(|it| it.to_string())
+        answer.map_err(|error| error.to_string())
     }
 
     /// Serves a call if this voter leads a majority.
@@ -239,7 +239,7 @@ impl LocalVoter {
                     .borrow()
                     .current_leader
                     .map(|voter| NodeId(voter.0));
-                GroupAnswer::Elsewhere(leader.filter(|it| *it != self.members.id()))
+                GroupAnswer::Elsewhere(leader.filter(|leader| *leader != self.members.id()))
             }
         }
     }
@@ -261,10 +261,10 @@ impl LocalVoter {
         Some(match call {
             GroupCall::Write(_) | GroupCall::SetVoters(..) => return None,
             GroupCall::Read(leases) => {
-                let read = |it| {
+                let read = |lease| {
                     Some((
-                        registers.state(it)?.clone(),
-                        applied.age_of(it).min(age_max),
+                        registers.state(lease)?.clone(),
+                        applied.age_of(lease).min(age_max),
                     ))
                 };
                 GroupReply::States(leases.into_iter().map(read).collect())
@@ -298,7 +298,8 @@ impl LocalVoter {
             return GroupReply::Changed;
         } else if earlier.is_some() {
             return GroupReply::Changing(earlier);
-        } else if self.voters() != *from && self.voters().0.last().is_none_or(|it| it != voters) {
+        } else if self.voters() != *from && self.voters().0.last().is_none_or(|last| last != voters)
+        {
             return GroupReply::Changing(Some(
                 "another change of the voters came between".to_owned(),
             ));
@@ -402,7 +403,8 @@ impl RaftNetwork<LogTypes> for VoterLink {
         request: InstallSnapshotRequest<LogTypes>,
         _: RPCOption,
     ) -> Result<InstallSnapshotResponse<VoterId>, LinkError<InstallSnapshotError>> {
-        let refused = |it| RemoteError::new(VoterId(self.peer.0), RaftError::APIError(it)).into();
+        let refused =
+            |error| RemoteError::new(VoterId(self.peer.0), RaftError::APIError(error)).into();
         match self.send(VoterMessage::Snapshot(request)).await {
             Ok(VoterAnswer::Snapshot(answer)) => answer.map_err(refused),
             other => Err(unreachable(other.err())),

@@ -51,7 +51,9 @@ impl OrderingService {
                 CommandError::failed(format!("a cell has 1 to {VOTERS_MAX} voters")).hint(hint),
             );
         }
-        let checked = voters.iter().try_for_each(|it| self.can_vote(*it, volumes));
+        let checked = voters
+            .iter()
+            .try_for_each(|voter| self.can_vote(*voter, volumes));
         checked.map_err(|why| CommandError::failed(why).hint(hint))
     }
 
@@ -60,8 +62,10 @@ impl OrderingService {
         let all = [self.members.id()]
             .into_iter()
             .chain(self.members.connected());
-        all.filter(|it| self.can_vote(*it, volumes).is_ok() && !self.roles.is_draining(*it))
-            .collect()
+        all.filter(|voter| {
+            self.can_vote(*voter, volumes).is_ok() && !self.roles.is_draining(*voter)
+        })
+        .collect()
     }
 
     /// Returns three voters, or one voter in a smaller cell: two voters would both have to be up.
@@ -91,7 +95,7 @@ impl OrderingService {
             if let Some(volume) = self.volumes.get(name) {
                 self.courier.obtain(&volume, &state.accepted).await?;
             }
-            let base = state.accepted.iter().map(|it| it.dot).collect();
+            let base = state.accepted.iter().map(|head| head.dot).collect();
             let volume = name.clone();
             let heads = Vec::new();
             let packs = Vec::new();
@@ -116,8 +120,8 @@ impl OrderingService {
         self.edit_config(move |mut config| {
             config
                 .iter_mut()
-                .filter(|it| it.group == group)
-                .for_each(|it| it.voters.clone_from(&voters));
+                .filter(|config| config.group == group)
+                .for_each(|config| config.voters.clone_from(&voters));
             Ok(config)
         })
         .await
@@ -157,7 +161,7 @@ impl OrderingService {
                 GroupReply::Changed
                     if self
                         .config()
-                        .is_some_and(|it| self.group.voters(&it) == wanted) =>
+                        .is_some_and(|config| self.group.voters(&config) == wanted) =>
                 {
                     break;
                 }
@@ -179,7 +183,10 @@ impl OrderingService {
 
     /// If this node's voter runs without being listed, asks the log. Then lists the voter again, or stops the voter.
     pub(super) async fn settle_own_vote(self: &Arc<Self>) -> CommandResult<()> {
-        let Some(config) = self.config().filter(|it| self.group.is_unlisted_voter(it)) else {
+        let Some(config) = self
+            .config()
+            .filter(|config| self.group.is_unlisted_voter(config))
+        else {
             return Ok(());
         };
         match self.current_voters().await {
@@ -200,7 +207,7 @@ impl OrderingService {
             .map_err(without_majority)?;
         Ok(self
             .config()
-            .map(|it| self.group.voters(&it).all())
+            .map(|config| self.group.voters(&config).all())
             .unwrap_or_default())
     }
 
@@ -209,7 +216,10 @@ impl OrderingService {
     /// # Errors
     /// Fails without a majority, or if no node could vote afterwards.
     pub async fn replace_voter(self: &Arc<Self>, going: NodeId) -> CommandResult<()> {
-        let Some(config) = self.config().filter(|it| it.voters.contains(&going)) else {
+        let Some(config) = self
+            .config()
+            .filter(|config| config.voters.contains(&going))
+        else {
             return Ok(());
         };
         let _one_at_a_time = self.state.changing.lock().await;

@@ -236,7 +236,9 @@ impl ReplicationDriver<'_> {
     fn release_announcements(&mut self) {
         let effects = self.pacer.release(self.now());
         if let Some(peers) = self.service.members.peers() {
-            effects.into_iter().for_each(|it| self.execute(peers, it));
+            effects
+                .into_iter()
+                .for_each(|effect| self.execute(peers, effect));
         }
     }
 
@@ -286,8 +288,11 @@ impl ReplicationDriver<'_> {
             ReplicatorMessage::Removed(name) => {
                 self.pacer.forget(&name);
                 let key = format!("{GOSSIP_KEY}{name}");
-                if let Some(Err(error)) =
-                    self.service.members.peers().map(|it| it.delete_state(&key))
+                if let Some(Err(error)) = self
+                    .service
+                    .members
+                    .peers()
+                    .map(|peers| peers.delete_state(&key))
                 {
                     tracing::warn!(%error, "cannot withdraw the heads of a removed volume");
                 }
@@ -355,7 +360,11 @@ impl ReplicationDriver<'_> {
         match e {
             peers::PeerEvent::Up { node, .. } => {
                 self.dispatch(ReplicationEvent::Up(node));
-                let state = self.service.members.peers().map(|it| it.state_of(node));
+                let state = self
+                    .service
+                    .members
+                    .peers()
+                    .map(|peers| peers.state_of(node));
                 for (key, value) in state.unwrap_or_default() {
                     self.handle_gossip(node, &key, &value);
                 }

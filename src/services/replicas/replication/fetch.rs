@@ -121,7 +121,8 @@ pub(crate) async fn fetch(
         let _next_time = tasks::spawn_blocking(move || discard_overtaken_spools(&own)).await;
     }
 
-    let is_stalled = |it: &&FetchError| !(it.is_interruption() && under_way.pack.has_advanced());
+    let is_stalled =
+        |error: &&FetchError| !(error.is_interruption() && under_way.pack.has_advanced());
     let failure = done.as_ref().err().filter(is_stalled);
     let failure = failure.map(|error| (under_way.from, error.to_string()));
     service
@@ -139,14 +140,14 @@ fn discard_overtaken_spools(volume: &Volume) {
     let _lease = volume.repo().lease();
     let view = volume.view();
     for path in spool::list(&volume.repo().unfinished_dir()) {
-        let is_known = |it: &HeadAnnouncement| {
+        let is_known = |head: &HeadAnnouncement| {
             view.contains(&[Dot {
-                branch: it.branch,
-                seq: it.seq,
+                branch: head.branch,
+                seq: head.seq,
             }])
         };
         if let Some(spool) =
-            FetchSpool::open(&path).filter(|it| it.fetch.heads.iter().all(is_known))
+            FetchSpool::open(&path).filter(|spool| spool.fetch.heads.iter().all(is_known))
         {
             spool.discard();
         }
@@ -288,7 +289,7 @@ impl ReplicationService {
         heads: &[OrderedHead],
     ) -> CommandResult<()> {
         let describe = |head| describe_unsigned(volume, head);
-        let is_missing = |it: &&OrderedHead| !volume.repo().has(&it.id).unwrap_or(false);
+        let is_missing = |head: &&OrderedHead| !volume.repo().has(&head.id).unwrap_or(false);
         let want = Vec::from_iter(heads.iter().filter(is_missing).map(describe));
         if want.is_empty() {
             return Ok(());
@@ -333,7 +334,7 @@ impl PeerFetch {
             .service
             .members
             .peers()
-            .is_some_and(|it| it.can_resume(peer));
+            .is_some_and(|peers| peers.can_resume(peer));
         for path in spool::list(&repo.unfinished_dir()) {
             let _lease = repo.lease();
             let Some(spool) = FetchSpool::open(&path) else {
@@ -341,8 +342,8 @@ impl PeerFetch {
             };
             let heads = spool.fetch.heads.clone();
             // The heads of a member that was forgotten meanwhile may no longer count.
-            let is_valid = |it: &HeadAnnouncement| {
-                self.service.members.may_write(it.node) || want.contains(it)
+            let is_valid = |announcement: &HeadAnnouncement| {
+                self.service.members.may_write(announcement.node) || want.contains(announcement)
             };
             if !heads.iter().all(is_valid)
                 || heads.iter().all(|head| repo.has(&head.id).unwrap_or(false))
@@ -350,7 +351,7 @@ impl PeerFetch {
                 spool.discard();
             } else if can_resume {
                 match self.resume(spool) {
-                    Ok(()) => want.retain(|it| !heads.contains(it)),
+                    Ok(()) => want.retain(|head| !heads.contains(head)),
                     Err(error) if error.is_interruption() => return Err(error),
                     Err(error) => tracing::debug!(%error, "cannot finish an earlier fetch"),
                 }
@@ -373,7 +374,10 @@ impl PeerFetch {
             segments: None,
         };
         let mut done = self.begin(&want, have, can_resume.then_some(terms));
-        while let Some(error) = done.as_ref().err().filter(|it| it.is_incomplete_response())
+        while let Some(error) = done
+            .as_ref()
+            .err()
+            .filter(|error| error.is_incomplete_response())
             && let Some(have) = fallbacks.next()
         {
             tracing::debug!(%error, "incomplete response; asking for more");
@@ -395,7 +399,7 @@ impl PeerFetch {
         let peers = peers.ok_or_else(|| FetchError::Node("no peers yet".to_owned()))?;
         let request = ClosureRequest {
             volume: self.volume.name().clone(),
-            want: want.iter().map(|it| oid_to_bytes(&it.id)).collect(),
+            want: want.iter().map(|head| oid_to_bytes(&head.id)).collect(),
             have,
         };
         let peer = self.under_way.from;
@@ -404,7 +408,7 @@ impl PeerFetch {
         let segments = is_wide.then_some(inbox.token);
         self.under_way.expect_segments(is_wide.then_some(inbox));
         let open = async {
-            match terms.map(|it| StreamTerms { segments, ..it }) {
+            match terms.map(|terms| StreamTerms { segments, ..terms }) {
                 Some(terms) => peers.open(peer, &StreamRequest(request, terms)).await,
                 None => peers.open(peer, &request).await,
             }

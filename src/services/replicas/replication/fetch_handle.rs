@@ -77,10 +77,10 @@ impl FetchHandle {
         segment: RecvStream,
         mut reply: SendStream,
     ) {
-        for fetch in fetches.filter(|it| it.from == peer) {
+        for fetch in fetches.filter(|fetch| fetch.from == peer) {
             if let Some(inbox) = lock(&fetch.segments)
                 .as_ref()
-                .filter(|it| it.token == header.token)
+                .filter(|inbox| inbox.token == header.token)
             {
                 return inbox.deliver(header, (segment, Box::new(move || reply.finish())));
             }

@@ -38,7 +38,7 @@ impl AnnouncementPacer {
             ReplicationEffect::Gossip { volume, .. } => (volume.clone(), true),
             _ => return Some(effect),
         };
-        let is_pausing = self.began.is_some_and(|it| now < it + PAUSE_MS);
+        let is_pausing = self.began.is_some_and(|began| now < began + PAUSE_MS);
         let held = self.held.entry(volume).or_default();
         let slot = if is_gossip {
             &mut held.gossip
@@ -60,17 +60,19 @@ impl AnnouncementPacer {
         let is_holding = self
             .held
             .values()
-            .any(|it| it.announce.is_some() || it.gossip.is_some());
-        self.began.filter(|_| is_holding).map(|it| it + PAUSE_MS)
+            .any(|held| held.announce.is_some() || held.gossip.is_some());
+        self.began
+            .filter(|_| is_holding)
+            .map(|began| began + PAUSE_MS)
     }
 
     /// Takes the waiting effects. If an announcement was waiting, the next pause begins.
     pub(super) fn release(&mut self, now: u64) -> Vec<ReplicationEffect> {
-        if self.held.values().any(|it| it.announce.is_some()) {
+        if self.held.values().any(|held| held.announce.is_some()) {
             self.began = Some(now);
         }
         let held = std::mem::take(&mut self.held).into_values();
-        held.flat_map(|it| [it.announce, it.gossip])
+        held.flat_map(|held| [held.announce, held.gossip])
             .flatten()
             .collect()
     }

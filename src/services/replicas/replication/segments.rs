@@ -53,7 +53,7 @@ fn count_segments(congestion_window: u64) -> usize {
     }
     // Twice the window leaves room for it to grow.
     let count = usize::try_from(congestion_window / (SEGMENT_BYTES / 2) + 1);
-    count.map_or(UNREAD_SEGMENTS_MAX, |it| it.min(UNREAD_SEGMENTS_MAX))
+    count.map_or(UNREAD_SEGMENTS_MAX, |count| count.min(UNREAD_SEGMENTS_MAX))
 }
 
 /// The sender's state of a response that may continue in segments.
@@ -187,7 +187,7 @@ impl<R: AsyncRead + Unpin> AsyncRead for SegmentReader<R> {
                     return Poll::Ready(Ok(()));
                 };
                 let ahead = index.checked_sub(this.next_index);
-                if ahead.is_none_or(|it| it as usize >= UNREAD_SEGMENTS_MAX) {
+                if ahead.is_none_or(|ahead| ahead as usize >= UNREAD_SEGMENTS_MAX) {
                     return Poll::Ready(Err(io::Error::other("a segment is out of order")));
                 }
                 this.early.insert(index, segment);

@@ -130,20 +130,20 @@ fn serve(
     terms: Option<StreamTerms>,
     reply: SendStream,
 ) -> io::Result<u32> {
-    let segments = terms.and_then(|it| Some(SegmentSender::new(peer, it.segments?)));
+    let segments = terms.and_then(|terms| Some(SegmentSender::new(peer, terms.segments?)));
     let writer = ResponseWriter {
         stream: reply,
         written: 0,
-        segments: segments.zip(service.members.peers().map(|it| &**it)),
+        segments: segments.zip(service.members.peers().map(|peers| &**peers)),
     };
     let mut to = io::BufWriter::with_capacity(64 << 10, writer);
-    let want: Vec<Oid> = request.want.iter().map(|it| Oid::from(*it)).collect();
+    let want: Vec<Oid> = request.want.iter().map(|id| Oid::from(*id)).collect();
     let volume = service.volumes.get(&request.volume);
-    let want = volume.as_ref().map_or_else(Vec::new, |it| {
+    let want = volume.as_ref().map_or_else(Vec::new, |volume| {
         // Only a voter asks for a proposal, which can predate a cut or a purge.
         let (proposed, others): (Vec<Oid>, Vec<Oid>) =
-            want.iter().partition(|id| it.ordered().is_proposed(id));
-        [proposed, it.remover().servable_heads(&others)].concat()
+            want.iter().partition(|id| volume.ordered().is_proposed(id));
+        [proposed, volume.remover().servable_heads(&others)].concat()
     });
     write_ids(&mut to, &want)?;
     // Flush now to show liveness: enumerating the missing objects can be slow.
@@ -211,7 +211,9 @@ fn send_objects(
         service
             .members
             .peers()
-            .map_or(CompressionEffort::Low, |it| it.compression_effort(peer))
+            .map_or(CompressionEffort::Low, |peers| {
+                peers.compression_effort(peer)
+            })
     };
     let sent = plan.send(repo, terms.resume, &effort, to);
     if !matches!(sent, Err(IncomingError::Io(_))) {

@@ -23,7 +23,7 @@ async fn after_a_panic_the_job_announces_what_was_committed_meanwhile() {
         observe: Box::new(|_| panic!("a bug in an observer")),
         has_run: false,
     }));
-    let run = move |it| driver::run(it, inputs.clone());
+    let run = move |service| driver::run(service, inputs.clone());
     services
         .cell
         .jobs

@@ -94,7 +94,9 @@ pub fn own_backlog(service: &ReplicationService) -> Option<Backlog> {
     }
     backlog.stall = behind.iter().find_map(|volume| {
         let (peer, why) = service.state.fetch_stalls.find(volume, Instant::now())?;
-        let is_arriving = fetches.get(volume).is_some_and(|it| it.has_long_stream());
+        let is_arriving = fetches
+            .get(volume)
+            .is_some_and(|fetch| fetch.has_long_stream());
         (connected.contains(&peer) && !is_arriving).then(|| {
             let peer = service.members.name_of(peer);
             format!(

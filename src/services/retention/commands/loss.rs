@@ -53,21 +53,25 @@ fn add_history(
         .cut
         .points
         .first()
-        .map_or(0, |it| volume.commit_times().time_of(it.stamp).ms);
+        .map_or(0, |point| volume.commit_times().time_of(point.stamp).ms);
     let is_lost = |old: &&KeptSnapshot| {
         let mut kept = plan.cut.snapshots.iter();
-        old.from_ms < point_ms && !kept.any(|it| it.commits == old.commits)
+        old.from_ms < point_ms && !kept.any(|kept| kept.commits == old.commits)
     };
     loss.snapshots = kept_before.iter().filter(is_lost).count() as u64;
 
-    let named_before = old.map(|it| it.ref_patterns.clone()).unwrap_or_default();
-    if new.ref_patterns.iter().any(|it| !named_before.contains(it)) {
+    let named_before = old.map(|old| old.ref_patterns.clone()).unwrap_or_default();
+    if new
+        .ref_patterns
+        .iter()
+        .any(|pattern| !named_before.contains(pattern))
+    {
         let mut without = plan.clone();
         without.cut.ref_patterns = named_before;
         let total = |plan| {
             volume
                 .measure_history(plan)
-                .map(|it| it.kept_bytes + it.ref_bytes)
+                .map(|sizes| sizes.kept_bytes + sizes.ref_bytes)
         };
         loss.ref_bytes = total(&without)?.saturating_sub(total(&plan)?);
     }
@@ -95,14 +99,14 @@ impl RetentionService {
                 && old
                     .contents
                     .get(sha256)
-                    .is_some_and(|it| is_kept(it.reason))
+                    .is_some_and(|content| is_kept(content.reason))
             {
                 let read = |head| volume.repo().get(head, ObjectKind::Blob).ok();
                 let mut heads = content.heads.iter().filter_map(read);
                 loss.versions += 1;
                 loss.bytes += heads
-                    .find_map(|it| manifest::parse_head(&it).ok())
-                    .map_or(0, |it| it.len);
+                    .find_map(|head| manifest::parse_head(&head).ok())
+                    .map_or(0, |manifest| manifest.len);
             }
         }
         if let Some(rule) = rule {

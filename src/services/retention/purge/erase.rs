@@ -72,8 +72,8 @@ impl PurgeEraser {
     pub(crate) fn object_len(&self, volume: &Volume, sha256: &Sha256) -> io::Result<Option<u64>> {
         let entry = self.objects.catalog.entry(volume.name(), &sha256.0)?;
         Ok(entry
-            .filter(|it| it.fate != ObjectFate::Deleted)
-            .map(|it| it.len))
+            .filter(|entry| entry.fate != ObjectFate::Deleted)
+            .map(|entry| entry.len))
     }
 
     /// Identifies the deletion for a purge under the present state of the objects with its content.
@@ -149,7 +149,7 @@ impl PurgeEraser {
             let known_ms = entry
                 .ok()
                 .flatten()
-                .map_or(0, |it| it.time_ms)
+                .map_or(0, |entry| entry.time_ms)
                 .max(volume.commit_times().time_of(note.stamp).ms);
             let is_open = |ms: &u64| *ms > known_ms && began_ms.abs_diff(*ms) < ADDITION_MS_MAX;
             uploads.get(sha256).is_some_and(is_open)
@@ -163,8 +163,8 @@ impl PurgeEraser {
                 .survey(volume, self.inventory.stored_policy(volume.name()), &[])?;
         let erase = move || -> VolumeResult<()> {
             if let Some(scope) = &purge.scope {
-                files.extend(self.inventory.with_version_index(volume, |it| {
-                    volume.remover().cut_off_versions(it, scope)
+                files.extend(self.inventory.with_version_index(volume, |index| {
+                    volume.remover().cut_off_versions(index, scope)
                 })?);
             }
             let mut doomed = BTreeSet::new();
@@ -180,7 +180,7 @@ impl PurgeEraser {
                         survey
                             .contents
                             .into_values()
-                            .flat_map(|it| it.heads)
+                            .flat_map(|content| content.heads)
                             .collect(),
                     ),
                     view: survey.view,

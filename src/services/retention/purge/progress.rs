@@ -145,8 +145,10 @@ impl PurgeTracker {
                 });
         let small = small_objects
             .iter()
-            .filter(|it| it.purge == purge && !it.is_deleted);
-        for (sha256, blob, bytes) in hashed.chain(small.map(|it| (it.sha256.0, it.blob, it.len))) {
+            .filter(|object| object.purge == purge && !object.is_deleted);
+        for (sha256, blob, bytes) in
+            hashed.chain(small.map(|object| (object.sha256.0, object.blob, object.len)))
+        {
             if hashes.insert(sha256) {
                 let version = UnlistedVersion {
                     purge,
@@ -164,9 +166,11 @@ impl PurgeTracker {
         }
 
         let accepted = removals.accepted_versions(purge);
-        for it in &mut all {
-            if it.is_held() && accepted.contains(&(it.version.path.as_slice(), it.version.blob)) {
-                it.version.fate = UnlistedFate::Accepted;
+        for content in &mut all {
+            if content.is_held()
+                && accepted.contains(&(content.version.path.as_slice(), content.version.blob))
+            {
+                content.version.fate = UnlistedFate::Accepted;
             }
         }
         all.sort_by(|a, b| (!a.is_held(), &a.version).cmp(&(!b.is_held(), &b.version)));
@@ -184,7 +188,7 @@ impl PurgeTracker {
         // Only the user may delete changes that were set aside.
         for (note, order) in &removals.purges {
             if VolumePath::new(&order.label)
-                .is_ok_and(|it| set_aside::has_content(volume.dir(), &it))
+                .is_ok_and(|path| set_aside::has_content(volume.dir(), &path))
             {
                 let own = all.iter_mut().filter(|(id, _)| *id == note.to);
                 for (_, progress) in own {
@@ -270,15 +274,16 @@ impl PurgeTracker {
         let objects = objects?;
         let mut versions = BTreeSet::new();
         for (note, order) in &removals.purges {
-            let is_named = VolumePath::new(&order.label).is_ok_and(|it| it.starts_with(path));
+            let is_named =
+                VolumePath::new(&order.label).is_ok_and(|purged| purged.starts_with(path));
             if is_named && removals.extended_by(note).is_none() {
                 let unlisted = self
                     .find_unlisted(volume, &removals, &objects, note.to)
                     .into_iter();
-                versions.extend(unlisted.filter(UnlistedContent::is_held).map(|it| {
+                versions.extend(unlisted.filter(UnlistedContent::is_held).map(|content| {
                     UnlistedVersion {
                         fate: UnlistedFate::Accepted,
-                        ..it.version
+                        ..content.version
                     }
                 }));
             }
@@ -468,9 +473,9 @@ impl PurgeTracker {
             };
             // A volume that cannot prune, as on a full disk, has said so in a warning.
             let has_failed = |name: &VolumeName| {
-                self.volumes
-                    .get(name)
-                    .is_some_and(|it| it.warnings().has("prune") || it.is_waiting_for_space())
+                self.volumes.get(name).is_some_and(|volume| {
+                    volume.warnings().has("prune") || volume.is_waiting_for_space()
+                })
             };
             let mut open = wanted.iter().chain(&own).filter(|purge| !is_done(purge));
             let Some(KnownPurge { volume: name, .. }) = open.next() else {
@@ -510,7 +515,7 @@ mod tests {
     fn a_purge_is_done_only_if_nothing_is_pending_missing_or_held() {
         use PurgeProgress::{Done, Pending, Pruned};
         let states = |is_behind, is_held| {
-            [Pending, Pruned, Done].map(|it| name_state(it, is_behind, is_held))
+            [Pending, Pruned, Done].map(|progress| name_state(progress, is_behind, is_held))
         };
         assert_eq!(states(false, false), ["working", "in-use", "done"]);
         assert_eq!(states(false, true), ["working", "held", "held"]);
@@ -519,7 +524,7 @@ mod tests {
 
     #[test]
     fn a_member_that_does_not_list_a_purge_has_not_begun_it() {
-        let [volume, other]: [VolumeName; 2] = ["cell", "other"].map(|it| it.parse().unwrap());
+        let [volume, other]: [VolumeName; 2] = ["cell", "other"].map(|name| name.parse().unwrap());
         let list = vec![KnownPurge {
             volume: volume.clone(),
             note: [1; 20],

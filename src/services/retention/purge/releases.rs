@@ -40,7 +40,7 @@ impl PresenceTracker {
         let upgraded = members
             .iter()
             .filter(|member| self.is_upgraded(member, &stored));
-        let upgraded: BTreeSet<String> = upgraded.map(|it| it.node.to_string()).collect();
+        let upgraded: BTreeSet<String> = upgraded.map(|member| member.node.to_string()).collect();
         if upgraded != stored {
             let text: String = upgraded.iter().map(|id| format!("{id}\n")).collect();
             if let Err(error) = durable::replace(&self.releases_file(), text.as_bytes(), 0o600) {

@@ -45,7 +45,7 @@ fn blobs_without_hash(
         .map(|(_, blob)| Oid::from(*blob))
         .collect();
     let blobs = order.blobs.iter().copied();
-    blobs.filter(|it| !hashed.contains(it)).collect()
+    blobs.filter(|blob| !hashed.contains(blob)).collect()
 }
 
 impl PurgeEraser {
@@ -69,7 +69,7 @@ impl PurgeEraser {
         if !volume
             .large_files()
             .missing_chunks(&head, 1)
-            .is_ok_and(|it| it.is_empty())
+            .is_ok_and(|missing| missing.is_empty())
         {
             return Ok(None);
         }

@@ -80,7 +80,7 @@ fn includes(larger: &VersionVector, smaller: &VersionVector) -> bool {
 
 impl SimulatedFile {
     fn lifetime(&self, seen: &VersionVector) -> Option<VersionLifetime> {
-        let removed = self.removed.iter().filter(|it| contains(seen, it));
+        let removed = self.removed.iter().filter(|dot| contains(seen, dot));
         contains(seen, &self.written).then(|| VersionLifetime {
             written: vec![self.written],
             removed: removed.copied().collect(),
@@ -89,7 +89,7 @@ impl SimulatedFile {
     }
 
     fn is_shown(&self, seen: &VersionVector) -> bool {
-        contains(seen, &self.written) && !self.removed.iter().any(|it| contains(seen, it))
+        contains(seen, &self.written) && !self.removed.iter().any(|dot| contains(seen, dot))
     }
 }
 
@@ -122,7 +122,7 @@ impl RetentionWorld {
     fn connected(&self, node: usize) -> Vec<usize> {
         let is_near = |other: &usize| self.nodes[*other].network == self.nodes[node].network;
         (0..NODES)
-            .filter(|it| *it != node)
+            .filter(|other| *other != node)
             .filter(is_near)
             .collect()
     }
@@ -132,7 +132,7 @@ impl RetentionWorld {
         let node = self.below(NODES);
         let other = self.below(NODES);
         let seen = &self.nodes[node].seen;
-        let shown = (0..self.files.len()).filter(|it| self.files[*it].is_shown(seen));
+        let shown = (0..self.files.len()).filter(|index| self.files[*index].is_shown(seen));
         let shown: Vec<usize> = shown.collect();
         let file = shown.get(self.below(shown.len().max(1))).copied();
         match (self.below(20), file) {
@@ -148,8 +148,8 @@ impl RetentionWorld {
             (7..13, _) if self.connected(node).contains(&other) => self.fetch(node, other),
             (13..15, _) => {
                 self.nodes[node].network = self.below(3);
-                (0..NODES).for_each(|it| self.observe_presence(it));
-                (0..NODES).for_each(|it| self.observe(it));
+                (0..NODES).for_each(|node| self.observe_presence(node));
+                (0..NODES).for_each(|node| self.observe(node));
             }
             (15, _) => {
                 let node = &mut self.nodes[node];
@@ -189,7 +189,7 @@ impl RetentionWorld {
         let connected = self.connected(node);
         let misses_returns = self.is(RetentionMutant::MissesReturns);
         let ledger = &mut self.nodes[node].ledger;
-        for other in (0..NODES).filter(|it| *it != node) {
+        for other in (0..NODES).filter(|other| *other != node) {
             if !connected.contains(&other) {
                 ledger.note_absent(node_id(other), self.now_ms);
             } else if !misses_returns {
@@ -249,9 +249,9 @@ impl RetentionWorld {
             let index = u64::from_le_bytes(*ids.first()?.first_chunk()?);
             self.heads.get(usize::try_from(index).ok()?).cloned()
         };
-        let absent = (0..NODES).filter(|it| *it != node && !connected.contains(it));
+        let absent = (0..NODES).filter(|other| *other != node && !connected.contains(other));
         let absent = absent.filter(|_| !self.is(RetentionMutant::IgnoresAbsentMembers));
-        let absent = absent.map(|it| ledger.absent_member(&volume, node_id(it), vector_of));
+        let absent = absent.map(|other| ledger.absent_member(&volume, node_id(other), vector_of));
         let times = if self.is(RetentionMutant::IgnoresLateArrivals) {
             CommitTimes::default()
         } else {

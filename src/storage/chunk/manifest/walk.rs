@@ -139,8 +139,10 @@ impl ManifestFrame {
     /// Returns the bytes and the chunks below the next entry.
     fn next_totals(&self) -> Option<(u64, u32)> {
         match &self.entries {
-            ManifestEntries::Chunks(all) => all.get(self.next).map(|it| (it.len.into(), 1)),
-            ManifestEntries::Children(all) => all.get(self.next).map(|it| (it.bytes, it.chunks)),
+            ManifestEntries::Chunks(all) => all.get(self.next).map(|chunk| (chunk.len.into(), 1)),
+            ManifestEntries::Children(all) => {
+                all.get(self.next).map(|part| (part.bytes, part.chunks))
+            }
         }
     }
 

@@ -23,11 +23,11 @@ impl ChunkStore {
             .table()
             .containers
             .values()
-            .filter(|it| it.is_complete() && !it.is_lent)
-            .map(|it| {
+            .filter(|container| container.is_complete() && !container.is_lent)
+            .map(|container| {
                 (
-                    it.sha256,
-                    it.chunks.iter().map(|(chunk, _)| *chunk).collect(),
+                    container.sha256,
+                    container.chunks.iter().map(|(chunk, _)| *chunk).collect(),
                 )
             })
             .collect();

@@ -36,7 +36,7 @@ impl ChunkStore {
 
     fn is_data_file(&self, sha256: &Sha256, file: &Metadata) -> bool {
         let data = fs::metadata(data_path(&self.dir, sha256));
-        data.is_ok_and(|it| (it.dev(), it.ino()) == (file.dev(), file.ino()))
+        data.is_ok_and(|metadata| (metadata.dev(), metadata.ino()) == (file.dev(), file.ino()))
     }
 
     /// Lends the container with the manifest `head` to the writer who has it open as `file`.
@@ -136,7 +136,7 @@ impl ChunkStore {
     /// That erases what the writer has written, which a purge may have removed everywhere else.
     pub fn restore_returned_containers(&self) {
         let is_returned = |sha256: &Sha256| {
-            fs::metadata(data_path(&self.dir, sha256)).is_ok_and(|it| it.nlink() == 1)
+            fs::metadata(data_path(&self.dir, sha256)).is_ok_and(|metadata| metadata.nlink() == 1)
         };
         for sha256 in self.list_lent().into_iter().filter(is_returned) {
             if let Err(error) = self.restore_container(&sha256) {
@@ -152,7 +152,7 @@ impl ChunkStore {
             return Ok(());
         };
         let absent = (0u32..).zip(&c.chunks).filter(|(index, _)| !c.has(*index));
-        let absent: Vec<_> = absent.map(|(index, it)| (index, *it)).collect();
+        let absent: Vec<_> = absent.map(|(index, chunk)| (index, *chunk)).collect();
         drop(t);
         let erase = || {
             let path = data_path(&self.dir, sha256);

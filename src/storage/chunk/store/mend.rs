@@ -95,7 +95,11 @@ impl ChunkStore {
         }
         self.discard_damaged(id, location);
         if let ChunkLocation::Container { slot, index } = location {
-            let sha256 = self.table().containers.get(&slot).map(|it| it.sha256);
+            let sha256 = self
+                .table()
+                .containers
+                .get(&slot)
+                .map(|container| container.sha256);
             if sha256.is_some_and(|sha256| self.fill(&sha256, index, bytes).is_ok()) {
                 return Ok(());
             }

@@ -29,7 +29,7 @@ pub struct PartialChunks {
 impl PartialChunks {
     pub(super) fn open(dir: PathBuf) -> Self {
         let entries = fs::read_dir(&dir).into_iter().flatten().flatten();
-        let names = entries.filter_map(|it| it.file_name().into_string().ok());
+        let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
         let names = Mutex::new(names.collect());
         Self { dir, names }
     }
@@ -46,7 +46,7 @@ impl PartialChunks {
     pub fn read(&self, id: &ChunkId) -> Vec<u8> {
         let file = File::open(self.dir.join(id.to_string()));
         let mut bytes = Vec::new();
-        let read = file.and_then(|it| it.take(CHUNK_BYTES_MAX.into()).read_to_end(&mut bytes));
+        let read = file.and_then(|file| file.take(CHUNK_BYTES_MAX.into()).read_to_end(&mut bytes));
         read.map_or_else(|_| Vec::new(), |_| bytes)
     }
 
@@ -79,7 +79,7 @@ impl PartialChunks {
         if self.has(id) {
             let name = id.to_string();
             let mut names = lock(&self.names);
-            names.retain(|it| *it != name);
+            names.retain(|other| *other != name);
             let _found_again_at_the_next_start = fs::remove_file(self.dir.join(name));
         }
     }

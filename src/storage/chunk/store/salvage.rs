@@ -71,7 +71,7 @@ fn list_pack(path: &Path) -> Vec<(ChunkId, u64)> {
 fn list_container(data: &Path) -> Vec<(ChunkId, u64)> {
     let sidecar = fs::read(data.with_extension("pieces")).unwrap_or_default();
     let container = ChunkContainer::decode(&sidecar);
-    let chunks = container.into_iter().flat_map(|it| it.chunks);
+    let chunks = container.into_iter().flat_map(|container| container.chunks);
     chunks.map(|(chunk, at)| (chunk.id, at)).collect()
 }
 
@@ -81,7 +81,7 @@ impl ChunkPlaces {
         let dirs = ["packs", "containers", "lost"].map(|name| fs::read_dir(dir.join(name)));
         for path in dirs.into_iter().flatten().flatten().flatten() {
             let path = path.path();
-            let chunks = match path.extension().and_then(|it| it.to_str()) {
+            let chunks = match path.extension().and_then(|extension| extension.to_str()) {
                 Some("pack") => list_pack(&path),
                 Some("data") => list_container(&path),
                 _ => continue,

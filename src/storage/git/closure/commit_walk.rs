@@ -61,7 +61,7 @@ impl<'a> MissingCommitWalk<'a> {
     /// Queues a commit. If the peer has the commit, the ancestors visited earlier are marked as the peer's too.
     fn push(&mut self, id: Oid, is_theirs: bool) -> Result<(), ObjectError> {
         if let Entry::Vacant(unread) = self.links.entry(id) {
-            if find_kind(self.objs, &id)?.is_some_and(|it| it != ObjectKind::Commit) {
+            if find_kind(self.objs, &id)?.is_some_and(|kind| kind != ObjectKind::Commit) {
                 return Ok(());
             }
             let time = unread.insert(read_links(self.objs, &id)?).time;
@@ -81,7 +81,7 @@ impl<'a> MissingCommitWalk<'a> {
     }
 
     fn parents_of(&self, id: &Oid) -> &[Oid] {
-        self.links.get(id).map_or(&[], |it| &it.parents)
+        self.links.get(id).map_or(&[], |links| &links.parents)
     }
 
     fn visit(&mut self, id: Oid) -> Result<(), ObjectError> {
@@ -95,7 +95,7 @@ impl<'a> MissingCommitWalk<'a> {
     }
 
     fn pop_by_arrival(&mut self) -> Option<Oid> {
-        std::iter::from_fn(|| self.by_arrival.pop_front()).find(|it| !self.visited.contains(it))
+        std::iter::from_fn(|| self.by_arrival.pop_front()).find(|id| !self.visited.contains(id))
     }
 
     /// Returns the commits reachable from the wanted commits but not from the peer's commits.
@@ -112,16 +112,16 @@ impl<'a> MissingCommitWalk<'a> {
             ours.extend(self.open.contains(&id).then_some(id));
             self.visit(id)?;
         }
-        ours.retain(|it| !self.theirs.contains(it));
+        ours.retain(|id| !self.theirs.contains(id));
         self.check_against_theirs(&ours)?;
-        ours.retain(|it| !self.theirs.contains(it));
+        ours.retain(|id| !self.theirs.contains(id));
         Ok(ours)
     }
 
     /// Walks on through the peer's commits, which may still lead to some of `ours`.
     fn check_against_theirs(&mut self, ours: &[Oid]) -> Result<(), ObjectError> {
-        let times = ours.iter().filter_map(|it| self.links.get(it));
-        let oldest = times.map(|it| it.time).min().unwrap_or(i64::MAX);
+        let times = ours.iter().filter_map(|id| self.links.get(id));
+        let oldest = times.map(|links| links.time).min().unwrap_or(i64::MAX);
         for _ in 0..CHECKED_MIN + STEPS_PER_TURN * ours.len() {
             match self.by_time.pop() {
                 Some((time, _, Reverse(id))) if time >= oldest => self.visit(id)?,
@@ -206,9 +206,12 @@ mod tests {
             for _ in 0..100 {
                 let recent = all.iter().rev().take(6);
                 let parents = Vec::from_iter(recent.filter(|_| random.usize(..3) == 0));
-                let ids = Vec::from_iter(parents.iter().map(|it| it.0));
+                let ids = Vec::from_iter(parents.iter().map(|parent| parent.0));
                 let id = commit(&store, tree, &ids, random.u64(..1 << 30));
-                let ancestors = parents.iter().flat_map(|it| it.1.clone()).chain([id]);
+                let ancestors = parents
+                    .iter()
+                    .flat_map(|parent| parent.1.clone())
+                    .chain([id]);
                 all.push((id, ancestors.collect()));
             }
             let want = &all[random.usize(..100)];

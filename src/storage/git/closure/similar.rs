@@ -99,7 +99,7 @@ fn find_base(repo: &BareRepo, file: &SavedFile, len: u64) -> Option<Oid> {
         .peekable();
     candidates.peek()?;
     let content = repo.get(&file.blob, ObjectKind::Blob).ok()?;
-    let samples = [1, 2, 3].map(|it| &content[content.len() / 4 * it..][..SAMPLE_BYTES]);
+    let samples = [1, 2, 3].map(|quarter| &content[content.len() / 4 * quarter..][..SAMPLE_BYTES]);
     candidates.find(|id| {
         let other = repo.get(id, ObjectKind::Blob).unwrap_or_default();
         samples
@@ -131,7 +131,7 @@ mod tests {
             let tree = put(ObjectKind::Tree, [b"40000 d\0", inner.as_slice()].concat());
             let parent = commits
                 .last()
-                .map(|it| format!("parent {it}\n"))
+                .map(|parent| format!("parent {parent}\n"))
                 .unwrap_or_default();
             let who = format!("a <a@b> {} +0000", commits.len());
             let text = format!("tree {tree}\n{parent}author {who}\ncommitter {who}\n\nm\n");

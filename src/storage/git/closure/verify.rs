@@ -75,7 +75,7 @@ pub fn verify_around(
             }
             return Err(ObjectError::Missing(id));
         }
-        if expected.is_none_or(|it| it.is_blob()) && !objs.may_be_non_blob(&id) {
+        if expected.is_none_or(|kind| kind.is_blob()) && !objs.may_be_non_blob(&id) {
             // The blob was hashed on receipt and has no structure to check.
             continue;
         }
@@ -96,12 +96,15 @@ pub fn verify_around(
             }
             ObjectKind::Commit => {
                 let l = read_links(objs, &id)?;
-                let first_parent = l.parents.first().and_then(|it| read_links(objs, it).ok());
+                let first_parent = l
+                    .parents
+                    .first()
+                    .and_then(|parent| read_links(objs, parent).ok());
                 // The parents are pushed last, so that their trees are checked first.
                 stack.push(PendingObject {
                     id: l.tree,
                     expected: Some(ObjectKind::Tree),
-                    earlier: first_parent.map(|it| it.tree),
+                    earlier: first_parent.map(|links| links.tree),
                 });
                 for parent in l.parents {
                     if removed.edges.contains(&(id, parent))
@@ -119,7 +122,8 @@ pub fn verify_around(
                 }
             }
             ObjectKind::Tree => {
-                let earlier = earlier.filter(|it| !new.contains(it) || queued_trees.contains(it));
+                let earlier =
+                    earlier.filter(|tree| !new.contains(tree) || queued_trees.contains(tree));
                 queue_entries(objs, &id, &o, earlier, &mut stack)?;
                 queued_trees.insert(id);
             }
@@ -137,9 +141,9 @@ fn queue_entries(
     stack: &mut Vec<PendingObject>,
 ) -> Result<(), ObjectError> {
     // An unreadable version only costs time.
-    let read = |it: Oid| objs.get(&it, ObjectKind::Tree).ok();
+    let read = |tree: Oid| objs.get(&tree, ObjectKind::Tree).ok();
     let earlier = earlier.and_then(read);
-    let mut cursor = TreeCursor(earlier.as_ref().map_or(&[], |it| it));
+    let mut cursor = TreeCursor(earlier.as_ref().map_or(&[], |bytes| bytes));
     for entry in parse_tree(id, &tree.data) {
         let entry = entry?;
         let before = cursor

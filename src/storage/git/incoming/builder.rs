@@ -100,7 +100,7 @@ impl QuarantineBuilder {
         let position = self.ids.len().checked_sub(distance as usize);
         let found = position.and_then(|at| Some((at, self.writer.id_at(at)?)));
         let (position, id) = found.ok_or_else(|| format_error("a delta has no base"))?;
-        let kept = self.structure.staged(&id).map(|it| it.data);
+        let kept = self.structure.staged(&id).map(|object| object.data);
         match kept.or_else(|| self.recent.peek(&id).cloned()) {
             Some(data) => Ok(data),
             None => Ok(Arc::new(self.writer.read_back(position)?)),

@@ -67,9 +67,9 @@ pub(in crate::git) fn apply(base: &[u8], delta: &[u8]) -> io::Result<Vec<u8>> {
 
 fn try_apply(base: &[u8], mut delta: &[u8]) -> Option<Vec<u8>> {
     let mut read_size = || {
-        let last = delta.iter().take(5).position(|it| *it < 0x80)?;
+        let last = delta.iter().take(5).position(|byte| *byte < 0x80)?;
         let digits = delta.split_off(..=last)?.iter().rev();
-        Some(digits.fold(0, |size, it| size << 7 | usize::from(it & 0x7f)))
+        Some(digits.fold(0, |size, digit| size << 7 | usize::from(digit & 0x7f)))
     };
     let base_len = read_size()?;
     let len = read_size()?;
@@ -130,7 +130,7 @@ mod tests {
         #[test]
         fn damaged_delta_gives_an_error_or_the_declared_size(rest in vec(any::<u8>(), 0..12)) {
             let made = apply(b"base", &[&[4, 3], &rest[..]].concat());
-            prop_assert!(made.is_err() || made.is_ok_and(|it| it.len() == 3));
+            prop_assert!(made.is_err() || made.is_ok_and(|delta| delta.len() == 3));
         }
     }
 

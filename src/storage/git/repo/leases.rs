@@ -51,7 +51,7 @@ impl BareRepo {
         let table = &self.leases;
         let counts = table
             .changed
-            .wait_while(lock(&table.counts), |it| it.is_excluded);
+            .wait_while(lock(&table.counts), |counts| counts.is_excluded);
         counts.unwrap_or_else(PoisonError::into_inner).leases += 1;
         ObjectLease(table.clone())
     }
@@ -66,7 +66,7 @@ impl BareRepo {
         let permit = PrunePermit(table.clone());
         let wait = table
             .changed
-            .wait_timeout_while(lock(&table.counts), timeout, |it| it.leases > 0);
+            .wait_timeout_while(lock(&table.counts), timeout, |counts| counts.leases > 0);
         let leases = wait.unwrap_or_else(PoisonError::into_inner).0.leases;
         (leases == 0).then_some(permit)
     }

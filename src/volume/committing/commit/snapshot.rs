@@ -51,7 +51,10 @@ fn ready_inodes(
         if table.waiting.holds(*ino, instant) {
             return None;
         }
-        let i = table.inodes.get(ino).filter(|it| branch.takes(it.lease))?;
+        let i = table
+            .inodes
+            .get(ino)
+            .filter(|inode| branch.takes(inode.lease))?;
         // A pending change already sets the file's content. Passthrough writes made since go into
         // the following commit.
         let next = i.is_write_passthrough() && table.rewritten.contains(&i.id());
@@ -150,8 +153,11 @@ pub(crate) fn take_batch(
     };
     let mut held = files_held_back(table, &ready);
     held.extend(&databases.held);
-    let others = table.pending.iter().filter(|it| !branch.takes(it.lease));
-    held.extend(others.filter_map(|it| it.change.id()));
+    let others = table
+        .pending
+        .iter()
+        .filter(|pending| !branch.takes(pending.lease));
+    held.extend(others.filter_map(|pending| pending.change.id()));
     let mut leases = table.uncommitted_leases();
     leases.retain(|lease| branch.takes(Some(*lease)));
     let (changes, held_entries) = split_pending(table, &mut held);
@@ -299,7 +305,7 @@ fn repeat_version(table: &mut InodeTable, ino: InodeNumber, batch: &mut CommitBa
     };
     let id = inode.id();
     let content = inode.shown.content();
-    let is_written = |it: &RecordChange| it.id() == Some(id) && it.blob().is_some();
+    let is_written = |change: &RecordChange| change.id() == Some(id) && change.blob().is_some();
     let is_busy =
         has_other_writer || batch.held.contains(&id) || batch.changes.iter().any(is_written);
     if is_busy

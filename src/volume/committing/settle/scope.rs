@@ -39,7 +39,7 @@ impl<'a> PathScope<'a> {
         let prefix = [path, b"/"].concat();
         let from = (Bound::Included(prefix.as_slice()), Bound::Unbounded);
         let next = self.0.range::<&[u8], _>(from).next();
-        path.is_empty() || self.contains(path) || next.is_some_and(|it| it.starts_with(&prefix))
+        path.is_empty() || self.contains(path) || next.is_some_and(|name| name.starts_with(&prefix))
     }
 
     /// Returns whether the entry `name` of the directory `dir` can affect the operation.
@@ -104,7 +104,7 @@ impl InodeTable {
         let changed = self.committing.iter().chain(&self.touched);
         changed
             .filter_map(|ino| self.inodes.get(ino))
-            .any(|it| self.is_inode_in_scope(scope, it))
+            .any(|inode| self.is_inode_in_scope(scope, inode))
             || !self.entries_in_scope(scope).is_empty()
     }
 

@@ -241,9 +241,10 @@ impl<'a> EditPlanner<'a> {
 
     /// Returns whether a path is free, or the only name of a file with one version.
     fn is_plain(&mut self, path: &VolumePath) -> bool {
-        let is_plain = |it: VisibleEntry| intent::is_plain_file(&it) && it.versions.len() == 1;
+        let is_plain =
+            |entry: VisibleEntry| intent::is_plain_file(&entry) && entry.versions.len() == 1;
         let target = self.locate(path, MissingParents::GiveUp);
-        target.is_ok_and(|target| target.and_then(|it| it.entry).is_none_or(is_plain))
+        target.is_ok_and(|target| target.and_then(|target| target.entry).is_none_or(is_plain))
     }
 
     fn into_request<T>(mut self, mut messages: Vec<String>, output: T) -> ChangeRequest<T> {
@@ -275,7 +276,7 @@ impl<'a> EditPlanner<'a> {
             } = self.plan(&change, content)?;
             // Hard links and conflict copies give one file several paths.
             let planned = self.changes[start..].iter();
-            let altering = planned.filter(|it| !matches!(it, RecordChange::Field { .. }));
+            let altering = planned.filter(|change| !matches!(change, RecordChange::Field { .. }));
             let mut altered = altering.filter_map(RecordChange::id);
             if altered.any(|id| *alterers.entry(id).or_insert(index) != index) {
                 return Err(PathRefusal::Overlap(change.path).into());
@@ -321,7 +322,7 @@ impl<'a> EditPlanner<'a> {
             MissingParents::GiveUp
         };
         let target = self.locate(path, parents)?;
-        let source = target.as_ref().and_then(|it| it.entry.clone());
+        let source = target.as_ref().and_then(|target| target.entry.clone());
         let IntentContext { src, state } = self.context;
         let dated = || change_time(src, state, &self.times, path);
         change.check_conditions(source.clone().map(SnapshotEntry::from).as_ref(), dated)?;
@@ -452,8 +453,8 @@ impl<'a> EditPlanner<'a> {
         let xattrs = root.xattrs.into_iter();
         Ok(ParentAttributes {
             dirs: vec![FileId::ROOT],
-            owner: (root.uid.map(|it| it.value), root.gid.map(|it| it.value)),
-            mode: root.mode.map_or(0, |it| it.value),
+            owner: (root.uid.map(|uid| uid.value), root.gid.map(|gid| gid.value)),
+            mode: root.mode.map_or(0, |mode| mode.value),
             xattrs: xattrs.filter_map(|(k, v)| Some((k, v.value?))).collect(),
         })
     }
@@ -481,7 +482,7 @@ impl<'a> EditPlanner<'a> {
         }
 
         let entry = self.lookup(&parent.dirs, &name)?;
-        if entry.as_ref().map(|it| it.kind) == Some(FileKind::Gitlink) {
+        if entry.as_ref().map(|entry| entry.kind) == Some(FileKind::Gitlink) {
             return Err(PathRefusal::IsDirectory(path.clone()).into());
         }
         Ok(Some(EditTarget {
@@ -700,9 +701,10 @@ impl<'a> EditPlanner<'a> {
         }
 
         // Only conflict copies and hard links depend on what else the commit deletes.
-        let is_shared = |it: &&VisibleEntry| it.role != visible::EntryRole::Main || it.links > 0;
+        let is_shared =
+            |entry: &&VisibleEntry| entry.role != visible::EntryRole::Main || entry.links > 0;
         let shared = doomed.iter().filter(is_shared);
-        let versions: Vec<_> = shared.flat_map(|it| it.versions.clone()).collect();
+        let versions: Vec<_> = shared.flat_map(|entry| entry.versions.clone()).collect();
         for entry in doomed.iter().rev() {
             self.changes
                 .extend(intent::delete_in_batch(self.context, entry, &versions)?);

@@ -63,7 +63,7 @@ fn groupable_change(request: &EditRequest) -> Option<&PathChange> {
     let [(change, content)] = &request.changes[..] else {
         return None;
     };
-    let is_long = matches!(content, NewContent::Bytes(it) if it.len() > GROUPED_BYTES_MAX);
+    let is_long = matches!(content, NewContent::Bytes(bytes) if bytes.len() > GROUPED_BYTES_MAX);
     let is_simple = matches!(change.edit, PathEdit::Write(_) | PathEdit::Delete { .. });
     (is_simple && !is_long).then_some(change)
 }
@@ -153,18 +153,26 @@ impl EditQueue {
         let done = edit_group(volume, requests, key.1.clone());
         drop(lead);
         let turns: Vec<_> = match done {
-            Ok((verdicts, view)) => Vec::from_iter(verdicts.into_iter().map(|it| match it {
-                GroupVerdict::Alone(request) => EditTurn::Alone(request),
-                GroupVerdict::Planned(planned) => EditTurn::Done(planned.map(|it| EditOutcome {
-                    created: vec![it],
-                    view: view.clone(),
-                })),
-            })),
+            Ok((verdicts, view)) => {
+                Vec::from_iter(verdicts.into_iter().map(|verdict| match verdict {
+                    GroupVerdict::Alone(request) => EditTurn::Alone(request),
+                    GroupVerdict::Planned(planned) => {
+                        EditTurn::Done(planned.map(|is_created| EditOutcome {
+                            created: vec![is_created],
+                            view: view.clone(),
+                        }))
+                    }
+                }))
+            }
             Err(error) => {
                 let copies = (1..callers.len()).map(|_| error.duplicate());
                 let mut errors: Vec<_> = copies.collect();
                 errors.insert(0, error);
-                Vec::from_iter(errors.into_iter().map(|it| EditTurn::Done(Err(it.into()))))
+                Vec::from_iter(
+                    errors
+                        .into_iter()
+                        .map(|error| EditTurn::Done(Err(error.into()))),
+                )
             }
         };
         for (caller, turn) in callers.iter().zip(turns) {
@@ -203,8 +211,9 @@ mod tests {
             ("x", "a/bc"),
             ("x", "d"),
         ];
-        let mut waiting: VecDeque<_> = all.iter().map(|it| write(it.0, it.1)).collect();
-        let mut next = || Vec::from_iter(take_group(&mut waiting).into_iter().map(|it| it.1));
+        let mut waiting: VecDeque<_> = all.iter().map(|case| write(case.0, case.1)).collect();
+        let mut next =
+            || Vec::from_iter(take_group(&mut waiting).into_iter().map(|queued| queued.1));
         assert_eq!(next(), ["x:a/b", "x:a/bc", "x:d"]);
         assert_eq!(next(), ["y:c"]);
         assert_eq!(next(), ["x:a"]);

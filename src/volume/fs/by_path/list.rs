@@ -47,7 +47,11 @@ impl PathReader {
         let top = ListedDirectory {
             id: dir,
             prefix: Vec::new(),
-            filter: self.filter.as_ref().map(|it| it.at(path)).transpose()?,
+            filter: self
+                .filter
+                .as_ref()
+                .map(|filter| filter.at(path))
+                .transpose()?,
         };
         let mut page = ListingPage {
             version: self.version()?,
@@ -74,7 +78,10 @@ impl PathReader {
             if let Some(id) = entry.dir.clone()
                 && (query.is_recursive || query.prefix.starts_with(&prefix))
             {
-                let filter = dir.filter.as_ref().map(|it| it.enter(name.as_bytes()));
+                let filter = dir
+                    .filter
+                    .as_ref()
+                    .map(|filter| filter.enter(name.as_bytes()));
                 let inner = ListedDirectory {
                     id,
                     prefix: prefix.clone(),

@@ -134,7 +134,7 @@ impl PathReader {
     /// Fails if a directory is at the path or a condition does not hold.
     pub fn check_write(&self, change: &PathChange) -> PathResult<()> {
         let entry = self.find(&change.path)?;
-        if entry.as_ref().is_some_and(|it| it.dir.is_some()) {
+        if entry.as_ref().is_some_and(|entry| entry.dir.is_some()) {
             return Err(PathRefusal::IsDirectory(change.path.clone()).into());
         }
         change.check_conditions(entry.as_ref(), || self.snapshot.change_time(&change.path))
@@ -148,7 +148,7 @@ impl PathReader {
         let verdict = self
             .filter
             .as_ref()
-            .map(|it| it.hides_path(path, is_directory));
+            .map(|filter| filter.hides_path(path, is_directory));
         Ok(verdict.transpose()?.unwrap_or(false))
     }
 

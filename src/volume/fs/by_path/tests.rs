@@ -236,9 +236,9 @@ fn a_refusal_in_a_group_leaves_the_others_alone() {
         delete("d"),
         stale("a"),
     ];
-    let requests = changes.map(|it| request("token", it));
+    let requests = changes.map(|change| request("token", change));
     let (verdicts, _) = edit_group(&volume.0, requests.into(), CommitMode::Ordinary).unwrap();
-    let verdicts = verdicts.iter().map(|it| match it {
+    let verdicts = verdicts.iter().map(|verdict| match verdict {
         GroupVerdict::Planned(Ok(true)) => "created",
         GroupVerdict::Planned(Ok(false)) => "changed",
         GroupVerdict::Planned(Err(_)) => "refused",
@@ -281,7 +281,7 @@ fn waiting_writes_share_commits_and_one_of_two_rivals_wins() {
         release.send(()).unwrap();
         writers
             .into_iter()
-            .filter_map(|it| it.join().unwrap())
+            .filter_map(|writer| writer.join().unwrap())
             .collect()
     });
     let expected = Vec::from_iter(winners.iter().map(|n| format!("d/{}={n}", n / 2)));
@@ -297,7 +297,7 @@ fn changes_that_depend_on_each_other_are_refused() {
         gid: 0,
         umask: 0,
     };
-    let folder = VolumeFs::new(volume.0.clone(), 1, false, caller);
+    let folder = VolumeFs::new(volume.0.clone(), 1, caller);
     let a = folder.lookup(ROOT_INO, b"a").unwrap().unwrap().ino;
     folder.link(a, ROOT_INO, b"link").unwrap();
     for (batch, at) in [

@@ -102,7 +102,7 @@ fn large_attribute_sets_threshold_per_path() {
     }
 
     let sub = walk(&f, "sub");
-    let made = f.create(sub, b"y.big", 0o644, ME, true).unwrap();
+    let made = f.create(sub, b"y.big", 0o644, ME).unwrap();
     f.write(made.ino, 0, &noise(7, 200_000)).unwrap();
     f.release(made.ino, true);
     v.flush_all().unwrap();

@@ -78,8 +78,12 @@ impl ContainedFile {
     fn is_in_first_container(&self) -> bool {
         let ino = walk(&fs(&self.volume), "big");
         let data = self.volume.lock().inode(ino).unwrap().data.clone();
-        let container = self.container_path(0).metadata().map(|it| it.ino()).ok();
-        matches!(data, InodeContent::Overlay(it) if Some(it.metadata().unwrap().ino()) == container)
+        let container = self
+            .container_path(0)
+            .metadata()
+            .map(|metadata| metadata.ino())
+            .ok();
+        matches!(data, InodeContent::Overlay(overlay) if Some(overlay.metadata().unwrap().ino()) == container)
     }
 
     fn damage(&self, at: u64) {
@@ -262,7 +266,7 @@ fn random_changes_and_crashes_keep_every_version() {
                     let old = file.versions[0].1.clone();
                     let now = file.content.clone();
                     let parts = (0..).step_by(1 << 16).zip(old.chunks(1 << 16));
-                    for (at, part) in parts.filter(|(at, it)| !now[*at..].starts_with(it)) {
+                    for (at, part) in parts.filter(|(at, part)| !now[*at..].starts_with(part)) {
                         file.write(at, part);
                     }
                 }

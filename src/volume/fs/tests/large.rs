@@ -25,7 +25,7 @@ pub(super) fn put_bytes(f: &VolumeFs, name: &str, bytes: &[u8]) -> InodeNumber {
             s.ino
         }
         None => {
-            let made = f.create(ROOT_INO, name.as_bytes(), 0o644, ME, true);
+            let made = f.create(ROOT_INO, name.as_bytes(), 0o644, ME);
             made.unwrap().ino
         }
     };
@@ -162,7 +162,7 @@ fn growing_file_is_deduplicated_after_close() {
     let v = volume(dir.path(), 1);
     let f = fs(&v);
     let content = noise(22, LEN);
-    let made = f.create(ROOT_INO, b"log", 0o644, ME, true);
+    let made = f.create(ROOT_INO, b"log", 0o644, ME);
     let ino = made.unwrap().ino;
     for (n, part) in content.chunks(LEN / 3).enumerate() {
         f.write(ino, (n * (LEN / 3)) as u64, part).unwrap();
@@ -404,7 +404,7 @@ fn a_file_of_3_gib_takes_no_memory() {
     let v = volume(&home, 1);
     let f = fs(&v);
     let before = peak();
-    let made = f.create(ROOT_INO, b"big", 0o644, ME, true);
+    let made = f.create(ROOT_INO, b"big", 0o644, ME);
     let ino = made.unwrap().ino;
     let set = SetAttr {
         size: Some(LEN),
@@ -446,7 +446,7 @@ fn copy_of_large_file_shares_the_manifest() {
     v.flush_all().unwrap();
     let before = v.chunks().unwrap().stats();
     let copy = move |f: &VolumeFs, from, name: &str| {
-        let made = f.create(ROOT_INO, name.as_bytes(), 0o644, ME, true);
+        let made = f.create(ROOT_INO, name.as_bytes(), 0o644, ME);
         let to = made.unwrap().ino;
         let n = f.copy_range(from, 0, 0, to, 0, 1 << 40).unwrap();
         assert_eq!(n as usize, LEN);

@@ -64,7 +64,7 @@ fn unused_overlay_files_are_deleted() {
     wait_for_overlays(&v, 0);
     assert!(get(&f, "closed7") == large("a"));
     // A file truncated while open, and a file removed before the first commit.
-    let open = f.create(ROOT_INO, b"open", 0o644, ME, true).unwrap().ino;
+    let open = f.create(ROOT_INO, b"open", 0o644, ME).unwrap().ino;
     f.write(open, 0, large("b").as_bytes()).unwrap();
     v.flush_all().unwrap();
     f.open(open, true, true).unwrap();

@@ -131,7 +131,7 @@ fn holes_are_reported_after_the_last_writer_closes() {
     let dir = tempfile::tempdir().unwrap();
     let v = volume(dir.path(), 1);
     let f = fs(&v);
-    let ino = f.create(ROOT_INO, b"f", 0o600, ME, true).unwrap().ino;
+    let ino = f.create(ROOT_INO, b"f", 0o600, ME).unwrap().ino;
     f.write(ino, 4 * MIB, &[1; 4096]).unwrap();
     let set = SetAttr {
         size: Some(8 * MIB),
@@ -176,12 +176,12 @@ fn a_range_is_copied_within_files_and_between_them() {
     let v = volume(dir.path(), 1);
     let f = fs(&v);
     let bytes: Vec<u8> = (0..3_000_000u32).flat_map(u32::to_le_bytes).collect();
-    let from = f.create(ROOT_INO, b"from", 0o600, ME, true).unwrap().ino;
+    let from = f.create(ROOT_INO, b"from", 0o600, ME).unwrap().ino;
     for (i, piece) in bytes.chunks(1 << 20).enumerate() {
         f.write(from, (i as u64) << 20, piece).unwrap();
     }
 
-    let to = f.create(ROOT_INO, b"to", 0o600, ME, true).unwrap().ino;
+    let to = f.create(ROOT_INO, b"to", 0o600, ME).unwrap().ino;
     let all = bytes.len() as u64;
     let copied = f.copy_range(from, 0, 0, to, 7, all + 5).unwrap();
     assert_eq!(u64::from(copied), all);
@@ -237,7 +237,7 @@ fn seek_and_copy_see_passthrough_writes() {
     assert_eq!(seek(SeekTarget::Data, MIB), Ok(2 * MIB));
     assert_eq!(seek(SeekTarget::Data, 5 * MIB), Ok(6 * MIB));
     assert_eq!(seek(SeekTarget::Hole, 6 * MIB + 7), Err(libc::ENXIO));
-    let to = f.create(ROOT_INO, b"to", 0o600, ME, true).unwrap().ino;
+    let to = f.create(ROOT_INO, b"to", 0o600, ME).unwrap().ino;
     let all = f.copy_range(ino, 0, 0, to, 0, 10 * MIB).unwrap();
     assert_eq!(u64::from(all), 6 * MIB + 7);
     assert_eq!(f.copy_range(to, 0, 0, ino, 5 * MIB, 9).unwrap(), 9);
@@ -273,7 +273,7 @@ fn non_empty_file_reports_at_least_one_block() {
     let v = volume(dir.path(), 1);
     let f = fs(&v);
     for (name, size) in [(&b"one"[..], 1), (b"many", 1 << 20)] {
-        let ino = f.create(ROOT_INO, name, 0o600, ME, true).unwrap().ino;
+        let ino = f.create(ROOT_INO, name, 0o600, ME).unwrap().ino;
         assert_eq!(f.getattr(ino).unwrap().blocks, 0);
         let set = SetAttr {
             size: Some(size),

@@ -269,7 +269,7 @@ impl RacingEditor {
                 let seen = self.read(ino);
                 let all = self.change(&seen);
                 let tmp = EntryName::new(format!(".tmp-{}", self.name)).unwrap();
-                let new = f.create(ROOT_INO, tmp.as_bytes(), 0o644, ME, true);
+                let new = f.create(ROOT_INO, tmp.as_bytes(), 0o644, ME);
                 let new = new.unwrap_or_else(|e| {
                     eprintln!("{e}: {tmp} {}\n{:#?}", describe_root(&f.volume), self.log);
                     std::process::exit(1)

@@ -235,9 +235,7 @@ impl RandomOpsNode {
             n => names[choose(rng, n)].clone(),
         };
         let Some(ino) = k.lookup(&name) else {
-            let s = f
-                .create(ROOT_INO, name.as_bytes(), 0o644, ME, true)
-                .unwrap();
+            let s = f.create(ROOT_INO, name.as_bytes(), 0o644, ME).unwrap();
             k.forget_names(&[&name]);
             self.maybe_commit();
             f.write(s.ino, 0, b"1\n2\n3\n4\n5\n6\n").unwrap();

@@ -131,7 +131,10 @@ impl ReceiverSession<'_> {
         let mut recorded = known.to_vec();
         recorded.retain(|id| index.by_content.contains_key(id));
         let latest = self.store.graph(src.objs).independent(&recorded)?;
-        for id in latest.iter().filter_map(|it| index.by_content.get(it)) {
+        for id in latest
+            .iter()
+            .filter_map(|content| index.by_content.get(content))
+        {
             let head = derive::read_head(src, *id)?;
             parts.push((head.stamp.dot(), head));
         }

@@ -117,7 +117,11 @@ impl ClientPositions {
                 self.positions.remove(at);
             }
             let generation = graph.node(commit)?.generation;
-            let is_older = |id: &Oid| graph.node(*id).is_ok_and(|it| it.generation <= generation);
+            let is_older = |id: &Oid| {
+                graph
+                    .node(*id)
+                    .is_ok_and(|node| node.generation <= generation)
+            };
             let at = self.positions.partition_point(is_older);
             self.positions.insert(at, commit);
         }

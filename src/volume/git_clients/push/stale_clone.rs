@@ -26,7 +26,7 @@ impl ReceiverSession<'_> {
                 .any(|point| has_seen(&point.seen, dot))
         };
         let pushes = table.stored.values(PUSHED).iter();
-        let recent = pushes.filter(|it| !is_old(it.stamp.dot()));
+        let recent = pushes.filter(|push| !is_old(push.stamp.dot()));
         Ok(recent.map(|value| value.to).collect())
     }
 

@@ -61,7 +61,7 @@ impl VolumeStore {
         let own = time_of_content(commit, self.repo.commit_times());
         own.map_or_else(
             || date_ms.saturating_mul(1000).min(clock::now_ms()),
-            |it| it.ms,
+            |time| time.ms,
         )
     }
 

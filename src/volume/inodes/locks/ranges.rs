@@ -60,7 +60,7 @@ pub(super) struct LockRanges(pub Vec<FileLock>);
 impl LockRanges {
     /// Unlocks the range of `request` for the request's owner. Returns whether the owner had a lock there.
     pub(super) fn remove(&mut self, request: &FileLock) -> bool {
-        let is_hit = |it: &mut FileLock| it.has_owner_of(request) && it.overlaps(request);
+        let is_hit = |lock: &mut FileLock| lock.has_owner_of(request) && lock.overlaps(request);
         let hit = Vec::from_iter(self.0.extract_if(.., is_hit));
         for old in &hit {
             if old.start < request.start {
@@ -82,8 +82,9 @@ impl LockRanges {
     /// Returns whether `request` turns a part of an exclusive lock into a shared lock.
     #[must_use]
     pub(super) fn is_downgraded_by(&self, request: &FileLock) -> bool {
-        let is_hit =
-            |it: &FileLock| it.is_exclusive && it.has_owner_of(request) && it.overlaps(request);
+        let is_hit = |lock: &FileLock| {
+            lock.is_exclusive && lock.has_owner_of(request) && lock.overlaps(request)
+        };
         !request.is_exclusive && self.0.iter().any(is_hit)
     }
 
@@ -137,14 +138,14 @@ mod tests {
                 if mode == 0 {
                     ranges.remove(&request);
                 } else {
-                    prop_assert_eq!(ranges.0.iter().any(|it| it.excludes(&request)), is_excluded);
+                    prop_assert_eq!(ranges.0.iter().any(|lock| lock.excludes(&request)), is_excluded);
                     if is_excluded {
                         continue;
                     }
                     ranges.insert(request);
                 }
                 bytes[owner][span].fill(mode);
-                let runs = bytes.iter().flat_map(|it| it.chunk_by(|a, b| a == b));
+                let runs = bytes.iter().flat_map(|bytes| bytes.chunk_by(|a, b| a == b));
                 prop_assert_eq!(ranges.0.len(), runs.filter(|run| run[0] > 0).count());
             }
         }

@@ -122,7 +122,7 @@ impl LeaseGuard {
     pub fn is_intact(&self) -> bool {
         let state = self.board.lock();
         let slot = state.slots.get(&self.lease);
-        slot.is_none_or(|it| Some(it.generation) == self.lock_generation)
+        slot.is_none_or(|slot| Some(slot.generation) == self.lock_generation)
     }
 }
 
@@ -136,7 +136,9 @@ impl Drop for LeaseGuard {
         else {
             return;
         };
-        let is_lost = self.lock_generation.is_some_and(|it| it != *generation);
+        let is_lost = self
+            .lock_generation
+            .is_some_and(|current| current != *generation);
         match self.lock_generation {
             None => tenure.uses -= 1,
             Some(_) if is_lost => tenure.lost_locks -= 1,
@@ -272,7 +274,7 @@ impl LeaseBoard {
         if is_open
             && slot
                 .tenure
-                .admits(purpose, ticket.as_ref().map(|it| it.number), now)
+                .admits(purpose, ticket.as_ref().map(|ticket| ticket.number), now)
         {
             slot.tenure.begin_use(now);
             drop(guard);
@@ -370,7 +372,12 @@ impl LeaseBoard {
     pub(crate) fn lose_locks(&self, lease: LeaseId) {
         let mut state = self.lock();
         // The voters may never get these answers, so the answered requests must not succeed.
-        if state.answers.extract_if(.., |it| it.lease == lease).count() > 0 {
+        if state
+            .answers
+            .extract_if(.., |answer| answer.lease == lease)
+            .count()
+            > 0
+        {
             state.withdrawals += 1;
         }
         if let Some(slot) = state.slots.get_mut(&lease) {
@@ -379,7 +386,7 @@ impl LeaseBoard {
             slot.tenure
                 .fence()
                 .into_iter()
-                .for_each(|it| slot.tenure.lose(it));
+                .for_each(|fence| slot.tenure.lose(fence));
         }
         self.announce(state);
     }
@@ -394,7 +401,7 @@ impl LeaseBoard {
             self.lock()
                 .slots
                 .values()
-                .map(|it| it.tenure.uses)
+                .map(|slot| slot.tenure.uses)
                 .sum::<u32>()
         };
         self.poll(|| Ok((uses() <= own_uses).then_some(()))).ok()?;
@@ -411,7 +418,7 @@ impl LeaseBoard {
     pub fn await_change(&self, seen: u64, limit: Duration) {
         let waited = self
             .changed
-            .wait_timeout_while(self.lock(), limit, |it| it.changes == seen);
+            .wait_timeout_while(self.lock(), limit, |state| state.changes == seen);
         drop(waited.unwrap_or_else(PoisonError::into_inner));
     }
 
@@ -493,7 +500,7 @@ impl LeaseBoard {
     pub fn await_voters(&self, withdrawals: u64) -> VolumeResult<()> {
         let (commit, key, mut seen) = {
             let state = self.lock();
-            let key = state.answers.last().map(|it| it.key);
+            let key = state.answers.last().map(|answer| answer.key);
             (
                 state.proposed.last().copied(),
                 key,
@@ -505,7 +512,7 @@ impl LeaseBoard {
             if state.withdrawals != withdrawals {
                 return Err(LeaseRefusal::SetAside);
             }
-            let is_waiting = commit.is_some_and(|it| state.proposed.contains(&it))
+            let is_waiting = commit.is_some_and(|commit| state.proposed.contains(&commit))
                 || state.answers.iter().any(|answer| Some(answer.key) == key);
             if is_waiting {
                 state

@@ -131,7 +131,9 @@ impl InodeTable {
                 .retain(|commit| !shared.contains(&[commit.head.stamp.dot()]));
             proposal.shared = shared;
         }
-        self.ordered.proposal.take_if(|it| it.commits.is_empty());
+        self.ordered
+            .proposal
+            .take_if(|proposal| proposal.commits.is_empty());
         std::mem::replace(&mut self.view, shown)
     }
 
@@ -145,7 +147,7 @@ impl InodeTable {
         let shared = self.shared_view().clone();
         let before = self.view.clone();
         let earlier = self.ordered.proposal.take();
-        let mut commits = earlier.map(|it| it.commits).unwrap_or_default();
+        let mut commits = earlier.map(|proposal| proposal.commits).unwrap_or_default();
         self.ordered
             .board
             .add_proposed(new.head.stamp.dot(), terms.is_hidden);
@@ -175,7 +177,7 @@ impl InodeTable {
         self.ordered
             .proposal
             .as_ref()
-            .map(|it| JournalEntry::Proposed(it.record.clone()))
+            .map(|proposal| JournalEntry::Proposed(proposal.record.clone()))
     }
 
     /// Continues the proposal of an earlier run.

@@ -17,7 +17,7 @@ impl JournalTail {
         Self {
             changes: self
                 .changes
-                .extract_if(.., |it| is_ordered(it.id()))
+                .extract_if(.., |change| is_ordered(change.id()))
                 .collect(),
             files: self
                 .files
@@ -49,10 +49,13 @@ impl ProposalReplay<'_> {
         let context = self.context;
         let shared = self.shared;
         if let Some(mut batch) = tail.next_batch(counters, self.wall_ms) {
-            let base = proposal
-                .as_ref()
-                .map_or_else(|| Ok(shared.clone()), |it| it.join(context, shared))?;
-            let mut terms: ProposalTerms = proposal.map(|it| it.record.terms).unwrap_or_default();
+            let base = proposal.as_ref().map_or_else(
+                || Ok(shared.clone()),
+                |proposal| proposal.join(context, shared),
+            )?;
+            let mut terms: ProposalTerms = proposal
+                .map(|proposal| proposal.record.terms)
+                .unwrap_or_default();
             terms.leases.extend(tail.leases.values());
             terms.leases.sort_unstable();
             terms.leases.dedup();

@@ -63,7 +63,8 @@ fn may_replace_local_file(local: &LocalTree, temporary: &LocalName) -> bool {
     if is_generated_name(name) {
         return local.has_file_in(parent).unwrap_or(false);
     }
-    let mut originals = temporary_originals(name).filter_map(|it| EntryName::new(it).ok());
+    let mut originals =
+        temporary_originals(name).filter_map(|original| EntryName::new(original).ok());
     originals.any(|name| matches!(local.peek(&LocalName { parent, name }), Ok(Some(_))))
 }
 

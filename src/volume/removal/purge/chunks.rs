@@ -46,11 +46,13 @@ impl HistoryRemover {
         };
         let is_selected =
             |stamp: &Stamp| removals.stand_in(stamp.dot()).is_some() && is_early(*stamp);
-        let is_cut_off =
-            |it: &VersionLifetime| !it.is_current && it.written.iter().all(is_selected);
+        let is_cut_off = |version: &VersionLifetime| {
+            !version.is_current && version.written.iter().all(is_selected)
+        };
         let selected = index.contents().iter().filter(|(_, history)| {
             let mut uses = history.files.iter();
-            !history.files.is_empty() && uses.all(|(id, it)| files.contains(id) && is_cut_off(it))
+            !history.files.is_empty()
+                && uses.all(|(id, file)| files.contains(id) && is_cut_off(file))
         });
         Ok(selected.map(|(sha256, _)| *sha256).collect())
     }

@@ -227,7 +227,9 @@ impl LateExamination<'_> {
             self.judge_listed(*id, places_of(id))?;
         }
         for (id, content) in &found.0 {
-            let is_covered = whole_paths.iter().any(|it| is_within(&content.path, it));
+            let is_covered = whole_paths
+                .iter()
+                .any(|path| is_within(&content.path, path));
             if self.reach == PurgeReach::WholePath || !is_covered {
                 self.judge_unlisted(*id, content, places_of(id))?;
             }
@@ -267,7 +269,7 @@ impl LateExamination<'_> {
                 }
             }
             for blob in blobs {
-                let is_merged = record.derived.text.iter().any(|it| it.blob == blob);
+                let is_merged = record.derived.text.iter().any(|text| text.blob == blob);
                 let is_late = unseen.contains(&blob) || is_merged && !unseen.is_empty();
                 let file = CurrentFile {
                     id: record.id,
@@ -305,14 +307,14 @@ impl LateExamination<'_> {
                     field(places.entry(blob).or_default()).insert(path);
                 }
             };
-        add(added_by(&known), |it| &mut it.known);
-        add(added_by(&cut), |it| &mut it.cut);
-        add(late, |it| &mut it.late);
+        add(added_by(&known), |places| &mut places.known);
+        add(added_by(&cut), |places| &mut places.cut);
+        add(late, |places| &mut places.late);
         commits.extend(cut);
         let in_refs = remover.places_in_refs(view, wanted)?;
         let mut names = find_other_names(&commits, |path| self.is_target(path));
         names.retain(|place| !in_refs.contains_key(place));
-        add(names, |it| &mut it.other_names);
+        add(names, |places| &mut places.other_names);
         Ok(places)
     }
 
@@ -345,7 +347,7 @@ impl LateExamination<'_> {
             let stays = is_stored && self.is_other_file(path, places);
             fates.insert(path, stays);
         }
-        for file in places.current.iter().filter(|it| !it.is_settled) {
+        for file in places.current.iter().filter(|current| !current.is_settled) {
             let mut paths = self.paths_outside(file);
             // A purge of single versions says nothing about a write that the purge has not seen.
             if paths.is_empty() && file.is_late && self.reach != PurgeReach::WholePath {
@@ -387,8 +389,10 @@ impl LateExamination<'_> {
             // An old version that the purge did not select is no news to the user.
             _ if is_inherited && !has_target(&places.late) => Ok(()),
             _ => {
-                let shown = places.current.iter().flat_map(|it| &it.paths);
-                let shown = shown.map(|[shown, _]| shown).find(|it| self.is_target(it));
+                let shown = places.current.iter().flat_map(|current| &current.paths);
+                let shown = shown
+                    .map(|[shown, _]| shown)
+                    .find(|path| self.is_target(path));
                 self.report(shown.unwrap_or(&content.path), blob, UnlistedFate::Kept)
             }
         }
@@ -433,7 +437,7 @@ impl LateExamination<'_> {
             let outside = self.paths_outside(file).len();
             outside < file.paths.len() && (file.is_settled || outside > 0)
         });
-        let own = places.late.iter().filter(|it| !others.contains(it));
+        let own = places.late.iter().filter(|path| !others.contains(path));
         for path in own.chain([path]) {
             self.report(path, blob, fate_of(stays))?;
         }

@@ -150,8 +150,8 @@ impl HistoryRemover {
                     continue;
                 }
                 let parent = commit.parents.first().map(|id| git_commit::read(objs, id));
-                let base = parent.transpose()?.filter(|it| !it.is_internal());
-                let changes = compare_trees(objs, base.map(|it| it.tree), commit.tree, wanted)?;
+                let base = parent.transpose()?.filter(|parent| !parent.is_internal());
+                let changes = compare_trees(objs, base.map(|base| base.tree), commit.tree, wanted)?;
                 if changes.added.len() + changes.replaced.len() + changes.deleted.len() > 0 {
                     all.push(changes);
                 }
@@ -206,8 +206,8 @@ mod tests {
             changes
         };
         let commits: Vec<_> = commits.iter().map(parse).collect();
-        let names = find_other_names(&commits, |it| is_within(it, &path("key")));
-        names.iter().map(|it| it.0.to_string()).collect()
+        let names = find_other_names(&commits, |candidate| is_within(candidate, &path("key")));
+        names.iter().map(|name| name.0.to_string()).collect()
     }
 
     #[test]

@@ -87,8 +87,8 @@ pub(crate) fn last_match<'a>(
     let basename = path.rfind_byte(b'/').map(|slash| slash + 1);
     let case = Case::Sensitive;
     let mode = wildmatch::Mode::NO_MATCH_SLASH_LITERAL;
-    patterns.iter().rfind(|it| {
-        it.matches_repo_relative_path(path.as_bstr(), basename, Some(is_dir), case, mode)
+    patterns.iter().rfind(|candidate| {
+        candidate.matches_repo_relative_path(path.as_bstr(), basename, Some(is_dir), case, mode)
     })
 }
 
@@ -177,7 +177,10 @@ mod tests {
         ] {
             let text = decode_rules(&bytes).unwrap();
             for pattern in ["*.env", "büro/"] {
-                assert!(text.lines().any(|it| it == pattern.as_bytes()), "{bytes:?}");
+                assert!(
+                    text.lines().any(|line| line == pattern.as_bytes()),
+                    "{bytes:?}"
+                );
             }
             assert!(check_gitignore(&bytes).is_some());
         }

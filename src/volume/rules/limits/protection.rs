@@ -45,7 +45,7 @@ impl LimitedVolume<'_> {
         let mut versions = record.iter().flat_map(Record::visible_versions);
         if is_uncommitted
             || is_recent(inode.created_ms)
-            || versions.any(|it| is_recent(it.stamp.hlc.wall_ms()))
+            || versions.any(|version| is_recent(version.stamp.hlc.wall_ms()))
         {
             Ok(())
         } else {
@@ -60,27 +60,29 @@ pub(super) fn check_states(
     src: RecordStore<'_>,
     [before, after]: [&RecordState; 2],
 ) -> VolumeResult<()> {
-    let describe = |it: &FileVersion| describe_content(volume, src.objs, it.kind, &it.blob);
+    let describe =
+        |version: &FileVersion| describe_content(volume, src.objs, version.kind, &version.blob);
     // A git-lfs pointer becomes a large file when its content arrives.
     let keeps = |new: &FileVersion, old: &FileVersion| {
         (new.kind, new.blob) == (old.kind, old.blob)
             || describe(old)
                 .1
-                .is_some_and(|it| describe(new).1 == Some(it))
+                .is_some_and(|sha256| describe(new).1 == Some(sha256))
     };
-    let is_empty = |it: &FileVersion| {
-        it.kind == FileKind::File && volume.repo.size(&it.blob).is_ok_and(|it| it == 0)
+    let is_empty = |version: &FileVersion| {
+        version.kind == FileKind::File
+            && volume.repo.size(&version.blob).is_ok_and(|size| size == 0)
     };
-    let is_new = |it: &FileVersion| is_recent(volume.commit_times().time_of(it.stamp).ms);
+    let is_new = |version: &FileVersion| is_recent(volume.commit_times().time_of(version.stamp).ms);
     let mut broken = None;
     src.visit_changed([before.ids, after.ids], |_, old: Option<&Record>, new| {
-        let Some(old) = old.filter(|it| it.is_visible() && broken.is_none()) else {
+        let Some(old) = old.filter(|record| record.is_visible() && broken.is_none()) else {
             return Ok(());
         };
         let names = before.name_entries(src, old)?;
         let versions = old.visible_versions();
         let mut is_kept = false;
-        if let Some(new) = new.filter(|it| it.is_visible()) {
+        if let Some(new) = new.filter(|record| record.is_visible()) {
             let new_names = after.name_entries(src, new)?;
             let is_renamed = new_names.len() >= names.len() && versions.iter().all(is_new);
             let has_content = |old| new.visible_versions().iter().any(|new| keeps(new, old));
@@ -93,7 +95,7 @@ pub(super) fn check_states(
             broken = Some(
                 names
                     .first()
-                    .map_or_else(|| "a hard link".to_owned(), |it| it.name.to_string()),
+                    .map_or_else(|| "a hard link".to_owned(), |link| link.name.to_string()),
             );
         }
         Ok(())

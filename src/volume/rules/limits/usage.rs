@@ -58,7 +58,7 @@ impl QuotaMeter {
         quota: Option<u64>,
         objects: u64,
     ) -> Result<(), LimitRefusal> {
-        match quota.filter(|it| bytes > it.saturating_sub(self.used(objects))) {
+        match quota.filter(|quota| bytes > quota.saturating_sub(self.used(objects))) {
             Some(quota) => Err(LimitRefusal::OverQuota(quota)),
             None => Ok(()),
         }
@@ -87,7 +87,11 @@ impl QuotaMeter {
         quota: Option<u64>,
         objects: u64,
     ) -> Result<(), LimitRefusal> {
-        match self.credits.get_mut(&ino).filter(|it| **it >= bytes) {
+        match self
+            .credits
+            .get_mut(&ino)
+            .filter(|credit| **credit >= bytes)
+        {
             Some(credit) => *credit -= bytes,
             None => self.admit(bytes, quota, objects)?,
         }
@@ -136,13 +140,15 @@ pub(super) fn describe_content(
     let read = || objects.get(blob, ObjectKind::Blob).ok();
     let described = match kind {
         FileKind::Large => read()
-            .and_then(|it| manifest::parse_head(&it).ok())
-            .map(|it| (it.len, Some(it.sha256))),
+            .and_then(|bytes| manifest::parse_head(&bytes).ok())
+            .map(|manifest| (manifest.len, Some(manifest.sha256))),
         FileKind::File => match volume.repo.size(blob) {
             Ok(len) if !POINTER_BYTES.contains(&len) => Some((len, None)),
-            _ => read().map(|it| {
-                pointer::parse_pointer(&it)
-                    .map_or((it.len() as u64, None), |(sha256, len)| (len, Some(sha256)))
+            _ => read().map(|bytes| {
+                pointer::parse_pointer(&bytes)
+                    .map_or((bytes.len() as u64, None), |(sha256, len)| {
+                        (len, Some(sha256))
+                    })
             }),
         },
         _ => None,
@@ -152,17 +158,17 @@ pub(super) fn describe_content(
 
 /// Returns the bytes of a file and of its conflict copies.
 fn measure_record(volume: &Volume, objects: &dyn ObjectStore, record: Option<&Record>) -> i128 {
-    let Some(record) = record.filter(|it| it.is_visible()) else {
+    let Some(record) = record.filter(|record| record.is_visible()) else {
         return 0;
     };
     let merged = record.derived.text.as_deref();
     let unmerged = record
         .visible_versions()
         .iter()
-        .filter(|it| merged.is_none_or(|text| !text.versions.contains(&it.stamp.dot())));
+        .filter(|version| merged.is_none_or(|text| !text.versions.contains(&version.stamp.dot())));
     let contents = unmerged
-        .map(|it| (it.kind, it.blob))
-        .chain(merged.map(|it| (FileKind::File, it.blob)));
+        .map(|version| (version.kind, version.blob))
+        .chain(merged.map(|text| (FileKind::File, text.blob)));
     contents
         .map(|(kind, blob)| i128::from(describe_content(volume, objects, kind, &blob).0))
         .sum()
@@ -193,27 +199,27 @@ pub(super) fn recount(volume: &Volume) -> VolumeResult<()> {
         let uncommitted = table
             .committing
             .iter()
-            .filter(|it| !table.dirty.contains(it));
+            .filter(|ino| !table.dirty.contains(ino));
         let inodes = table
             .dirty
             .iter()
             .chain(uncommitted)
-            .filter_map(|it| table.inodes.get(it));
-        let files = inodes.filter(|it| it.kind == FileKind::File && !it.removed);
+            .filter_map(|ino| table.inodes.get(ino));
+        let files = inodes.filter(|inode| inode.kind == FileKind::File && !inode.removed);
         meter.is_stale = false;
         (
             table.view.clone(),
-            Vec::from_iter(files.map(|it| (it.id(), it.data.len()))),
+            Vec::from_iter(files.map(|inode| (inode.id(), inode.data.len()))),
             meter.charged,
         )
     };
-    let before = counted.take().filter(|it| it.prunes == prunes);
+    let before = counted.take().filter(|counted| counted.prunes == prunes);
     let count = || -> RecordResult<(i128, i128)> {
-        let earlier = before.as_ref().map_or(&view, |it| &it.view);
+        let earlier = before.as_ref().map_or(&view, |counted| &counted.view);
         let both = LayeredStore::new(earlier.stage.clone(), view.stage.clone());
         let src = volume.store.source_of(&both);
         let (ids, bytes) = match &before {
-            Some(it) => (it.view.state.ids, it.bytes),
+            Some(counted) => (counted.view.state.ids, counted.bytes),
             None => (trie::empty::<Record>(src)?, 0),
         };
         let mut unsaved = 0;
@@ -221,7 +227,7 @@ pub(super) fn recount(volume: &Volume) -> VolumeResult<()> {
             let record = view.state.record(src, id)?;
             let growth = i128::from(len) - measure_record(volume, src.objs, record.as_ref());
             // The inode stands for only one of several versions.
-            unsaved += if record.is_some_and(|it| it.has_multiple_versions()) {
+            unsaved += if record.is_some_and(|record| record.has_multiple_versions()) {
                 growth.max(0)
             } else {
                 growth

@@ -36,7 +36,7 @@ const HEAD_BYTES: usize = 4;
 pub(crate) fn tolerate_loss(socket: &TcpStream) {
     if socket
         .peer_addr()
-        .is_ok_and(|it| !it.ip().to_canonical().is_loopback())
+        .is_ok_and(|addr| !addr.ip().to_canonical().is_loopback())
         && let Err(error) = sockopt::set_tcp_congestion(socket, "bbr")
     {
         tracing::debug!(%error, "TCP keeps the kernel's congestion control");

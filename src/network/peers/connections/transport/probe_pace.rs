@@ -36,7 +36,7 @@ pub(super) fn encode_alpn(initial: Duration) -> Vec<u8> {
 pub(super) fn decode_alpn(alpn: &[u8]) -> Option<Duration> {
     let ms = std::str::from_utf8(alpn).ok()?.strip_prefix(ALPN_PREFIX)?;
     Some(Duration::from_millis(ms.parse().ok()?))
-        .filter(|it| (PROBED_ROUND_TRIP_MIN..=INITIAL_ROUND_TRIP_MAX).contains(it))
+        .filter(|round_trip| (PROBED_ROUND_TRIP_MIN..=INITIAL_ROUND_TRIP_MAX).contains(round_trip))
 }
 
 #[cfg(test)]
@@ -47,7 +47,7 @@ mod tests {
     fn only_a_distant_link_gets_a_second_handshake() {
         let choose = |ip: &str, ms| {
             choose_initial_round_trip(ip.parse().unwrap(), Duration::from_millis(ms))
-                .map(|it| it.as_millis())
+                .map(|round_trip| round_trip.as_millis())
         };
         let chosen = [2, 100, 600, 1500, 3200].map(|ms| choose("192.0.2.1", ms));
         assert_eq!(chosen, [None, Some(1200), Some(7200), Some(8000), None]);

@@ -12,7 +12,7 @@ struct TwoEndpoints {
 
 impl TwoEndpoints {
     async fn bind() -> Self {
-        let keys = [1, 2].map(|it| NodeKey::from_seed([it; 32]));
+        let keys = [1, 2].map(|seed| NodeKey::from_seed([seed; 32]));
         let any = (Ipv4Addr::LOCALHOST, 0).into();
         Self {
             dialler: QuicTransport::bind(&keys[0], any).await.unwrap(),

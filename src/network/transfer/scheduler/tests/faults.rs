@@ -347,7 +347,7 @@ fn cancelled_by_slow_peer(pick: impl Fn(u64) -> usize) -> (u32, Vec<u32>) {
             match output {
                 SchedulerOutput::Request(ChunkTask { chunk, .. }, _) => outstanding.push(chunk),
                 SchedulerOutput::Cancel(ChunkTask { chunk, .. }) => {
-                    outstanding.retain(|it| *it != chunk);
+                    outstanding.retain(|other| *other != chunk);
                     cancelled.push(chunk);
                 }
                 _ => {}

@@ -20,14 +20,14 @@ pub(super) const POSITIONS_MAX: u64 = 1 << POSITION_BITS;
 pub(super) fn key_of(sha256: &[u8; 32]) -> u64 {
     let bits = u64::from_be_bytes(sha256.as_chunks().0[0]) >> (64 - KEY_BITS);
     let rank = |shift: u32| (((bits >> shift) + FIRST_LETTER) % 32) << shift;
-    (0..6).map(|it| rank(5 * it)).sum::<u64>() | bits >> 30 << 30
+    (0..6).map(|place| rank(5 * place)).sum::<u64>() | bits >> 30 << 30
 }
 
 /// Returns the start of the ids with a key.
 fn text_of(key: u64) -> Vec<u8> {
-    let later = (0..6).rev().map(|it| (key >> (5 * it)) % 32);
+    let later = (0..6).rev().map(|place| (key >> (5 * place)) % 32);
     let ranks = [(key >> 30) + FIRST_LETTER].into_iter().chain(later);
-    let characters = ranks.filter_map(|it| SORTED_ALPHABET.get(usize::try_from(it).ok()?));
+    let characters = ranks.filter_map(|rank| SORTED_ALPHABET.get(usize::try_from(rank).ok()?));
     ID_PREFIX.iter().chain(characters).copied().collect()
 }
 
@@ -50,6 +50,11 @@ pub(super) struct CatalogSlot(u64);
 impl CatalogSlot {
     pub(super) fn new(key: u64, position: u64, is_deleted: bool) -> Self {
         Self(key << (POSITION_BITS + 1) | position << 1 | u64::from(is_deleted))
+    }
+
+    /// Returns the slot that sorts before all others with this key.
+    fn lowest_of(key: u64) -> Self {
+        Self(key << (POSITION_BITS + 1))
     }
 
     pub(super) fn key(self) -> u64 {
@@ -76,7 +81,7 @@ pub(super) struct CatalogIndex {
 impl CatalogIndex {
     /// Lists the slots from a key on.
     pub(super) fn slots_from(&self, key: u64) -> impl Iterator<Item = CatalogSlot> {
-        self.slots.range(CatalogSlot::new(key, 0, false)..).copied()
+        self.slots.range(CatalogSlot::lowest_of(key)..).copied()
     }
 }
 

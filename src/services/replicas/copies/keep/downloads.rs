@@ -86,15 +86,15 @@ impl DownloadQueue {
 
     /// Replaces the waiting downloads, and puts them into the order of their urgency.
     fn set_waiting(&mut self, mut missing: Vec<MissingCopy>) {
-        missing.retain(|it| {
+        missing.retain(|copy| {
             // A new copy on a connected node is a reason to try again at once.
-            let stall = self.stalled.get(&it.key);
-            stall.is_none_or(|(_, copies)| it.copies > *copies) && !self.is_running(it.key)
+            let stall = self.stalled.get(&copy.key);
+            stall.is_none_or(|(_, copies)| copy.copies > *copies) && !self.is_running(copy.key)
         });
         // Content without a known copy comes last: only a cache may still have its chunks.
-        missing.sort_by_key(|it| match it.item.kind {
+        missing.sort_by_key(|copy| match copy.item.kind {
             ItemKind::OldVersion => (true, true, usize::MAX),
-            _ => (!it.is_new, it.copies == 0, it.copies),
+            _ => (!copy.is_new, copy.copies == 0, copy.copies),
         });
         self.waiting = missing.into();
     }
@@ -105,15 +105,23 @@ impl DownloadQueue {
 
     /// Takes the waiting downloads that may start.
     fn take_startable(&mut self) -> Vec<MissingCopy> {
-        let mut paced = self.running.values().filter(|it| !it.copy.is_new).count();
-        let mut slots: HashSet<u16> = self.running.values().map(|it| it.copy.item.slot).collect();
+        let mut paced = self
+            .running
+            .values()
+            .filter(|download| !download.copy.is_new)
+            .count();
+        let mut slots: HashSet<u16> = self
+            .running
+            .values()
+            .map(|download| download.copy.item.slot)
+            .collect();
         let mut taken = Vec::new();
         let mut postponed = Vec::new();
         while self.running.len() + taken.len() < RUNNING_MAX
             && self
                 .waiting
                 .front()
-                .is_some_and(|it| it.is_new || paced < PACED_MAX)
+                .is_some_and(|copy| copy.is_new || paced < PACED_MAX)
             && let Some(copy) = self.waiting.pop_front()
         {
             // An old version waits for its successor, and then needs only the chunks that differ.
@@ -135,9 +143,9 @@ impl KeepService {
     /// Returns the disk space that the running downloads still need.
     pub(crate) fn bytes_to_come(&self, queue: &DownloadQueue) -> u64 {
         let downloads = self.transfers.status().downloads;
-        let left = |it: &RunningCopy| {
-            let download = downloads.iter().find(|file| file.head == it.head);
-            download.map_or(it.copy.item.len, |file| file.left)
+        let left = |copy: &RunningCopy| {
+            let download = downloads.iter().find(|file| file.head == copy.head);
+            download.map_or(copy.copy.item.len, |file| file.left)
         };
         let all = queue.running.values().map(left);
         all.fold(0, u64::saturating_add)
@@ -146,14 +154,16 @@ impl KeepService {
     /// Returns the bytes that the unfinished downloads have received.
     pub(crate) fn bytes_arrived(&self) -> u64 {
         let downloads = self.transfers.status().downloads.into_iter();
-        downloads.map(|it| it.total.saturating_sub(it.left)).sum()
+        downloads
+            .map(|download| download.total.saturating_sub(download.left))
+            .sum()
     }
 
     /// Says how the missing content of a file arrives.
     pub(crate) fn describe_download(&self, v: &Volume, head: &Oid, kept: bool) -> String {
         let s = self.transfers.status();
         let mut all = s.downloads.iter();
-        match all.find(|it| it.volume == *v.name() && it.head == *head) {
+        match all.find(|download| download.volume == *v.name() && download.head == *head) {
             Some(download) => match &download.stuck {
                 Some(why) => format!("download stalled: {why}"),
                 None if download.rate > 0 => {
@@ -216,13 +226,13 @@ impl KeepService {
         queue: &mut DownloadQueue,
         missing: Vec<MissingCopy>,
     ) -> VolumeResult<()> {
-        let wanted: HashSet<ContentKey> = missing.iter().map(|it| it.key).collect();
+        let wanted: HashSet<ContentKey> = missing.iter().map(|copy| copy.key).collect();
         let unwanted = queue.running.extract_if(|key, _| !wanted.contains(key));
         for (_, running) in unwanted.collect::<Vec<_>>() {
             // A version that was replaced meanwhile goes on arriving: the next one needs its chunks.
             let now = self.item_by_head(&running.copy.volume, &running.head)?;
             let is_replaced = running.copy.item.kind == ItemKind::File
-                && now.is_none_or(|it| it.kind == ItemKind::OldVersion);
+                && now.is_none_or(|item| item.kind == ItemKind::OldVersion);
             self.end_download(&running, !is_replaced)?;
         }
         queue.set_waiting(missing);
@@ -248,16 +258,19 @@ impl KeepService {
         let is_any_healthy = status
             .downloads
             .iter()
-            .any(|it| it.rate > 0 && it.stuck.is_none());
+            .any(|download| download.rate > 0 && download.stuck.is_none());
         for key in queue.running.keys().copied().collect::<Vec<_>>() {
             let Some(running) = queue.running.get_mut(&key) else {
                 continue;
             };
             let volume = &running.copy.volume;
             let head = running.head;
-            let download = status.downloads.iter().find(|it| it.head == head);
+            let download = status
+                .downloads
+                .iter()
+                .find(|download| download.head == head);
             // A download that waits for a place behind healthy ones is not stalled.
-            if download.map_or(is_any_healthy, |it| it.stuck.is_none()) {
+            if download.map_or(is_any_healthy, |download| download.stuck.is_none()) {
                 running.alive = Instant::now();
             }
             let is_stalled = running.alive.elapsed() > STALL_TIMEOUT;
@@ -281,11 +294,11 @@ impl KeepService {
             queue.waiting.clear();
         }
         let starting = queue.take_startable();
-        let unknown = starting.iter().filter(|it| it.item.head.is_none());
+        let unknown = starting.iter().filter(|copy| copy.item.head.is_none());
         // A failure shows below, as a manifest that is still unknown.
-        let lookups = unknown.map(|it| {
+        let lookups = unknown.map(|copy| {
             self.objects
-                .learn_manifest(&it.volume, Sha256(it.item.sha256))
+                .learn_manifest(&copy.volume, Sha256(copy.item.sha256))
         });
         Handle::current().block_on(join_all(lookups));
         // A scan would cancel the downloads as unwanted before they are noted as arriving.
@@ -300,7 +313,7 @@ impl KeepService {
             }
         }
         for batch in started.chunk_by(|a, b| Arc::ptr_eq(&a.copy.volume, &b.copy.volume)) {
-            let heads: Vec<Oid> = batch.iter().map(|it| it.head).collect();
+            let heads: Vec<Oid> = batch.iter().map(|download| download.head).collect();
             batch[0].copy.volume.large_files().unmark_cached(&heads)?;
         }
         for running in started {

@@ -97,8 +97,11 @@ impl KeepService {
         old: &OldVersions,
         mut visit: impl FnMut(&StoredItem),
     ) -> VolumeResult<()> {
-        let mut sorted: Vec<_> = files.values().filter(|it| it.copies.is_some()).collect();
-        sorted.sort_unstable_by_key(|it| (it.slot, it.head));
+        let mut sorted: Vec<_> = files
+            .values()
+            .filter(|file| file.copies.is_some())
+            .collect();
+        sorted.sort_unstable_by_key(|item| (item.slot, item.head));
         for file in sorted {
             visit(&self.merge_with_object(volume, file, basis)?);
         }

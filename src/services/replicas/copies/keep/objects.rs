@@ -103,7 +103,7 @@ impl KeepService {
                     is_complete &= self.volumes.follows(&name, peer)
                         && self
                             .volumes
-                            .blocking(move |it| it.open(&name))
+                            .blocking(move |volumes| volumes.open(&name))
                             .await
                             .is_ok();
                     self.passes.request_pass();
@@ -121,7 +121,7 @@ impl KeepService {
         let page = page.clone();
         let read = self
             .objects
-            .blocking(move |it| Ok(it.catalog.read_page(page)?));
+            .blocking(move |objects| Ok(objects.catalog.read_page(page)?));
         let Some(mut entries) = jobs::try_round("cannot read the object catalog", read).await
         else {
             return false;

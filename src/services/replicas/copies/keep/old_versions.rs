@@ -77,7 +77,9 @@ impl KeepService {
         let mut kept = self
             .inventory
             .kept_versions(volume, |head| files.contains_key(head))?;
-        kept.sort_unstable_by_key(|it| (it.file, Reverse(it.removed), it.sha256));
+        kept.sort_unstable_by_key(|version| {
+            (version.file, Reverse(version.removed), version.sha256)
+        });
         let view = volume.view();
         let mut list = OldVersions::default();
         let mut paths = ViewPathResolver::new(volume, &view);
@@ -85,7 +87,10 @@ impl KeepService {
         let measure = |head: Oid, successor: Option<Oid>| match (known.find(&head), successor) {
             (Some(known), _) if known.previous == successor => Ok(known.len),
             (_, Some(successor)) => volume.large_files().bytes_lacking_in(&head, &successor),
-            (_, None) => volume.large_files().manifest_head(&head).map(|it| it.len),
+            (_, None) => volume
+                .large_files()
+                .manifest_head(&head)
+                .map(|manifest| manifest.len),
         };
         for versions in kept.chunk_by(|a, b| a.file == b.file) {
             let (rule, mut successor) = match versions[0].file {

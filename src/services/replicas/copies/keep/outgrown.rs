@@ -27,7 +27,7 @@ pub(super) fn store_shared_chunks(volume: &Volume, head: &Oid, blob: &Oid) -> Vo
                 .get(..place.chunk.len as usize)
         };
         let mut candidates = offsets.into_iter().flatten().filter_map(read);
-        if let Some(bytes) = candidates.find(|it| ChunkId::of(it) == place.chunk.id) {
+        if let Some(bytes) = candidates.find(|bytes| ChunkId::of(bytes) == place.chunk.id) {
             chunks.put(&place.chunk.id, bytes)?;
         }
     }

@@ -176,7 +176,11 @@ impl PinRules {
         path: &[u8],
         places: &mut ViewPathResolver<'_>,
     ) -> VolumeResult<KeepVerdict> {
-        if self.voted.iter().any(|it| is_below(path, it.as_bytes())) {
+        if self
+            .voted
+            .iter()
+            .any(|directory| is_below(path, directory.as_bytes()))
+        {
             return Ok(KeepVerdict::kept(KeepRuleReason::Voter));
         }
         if keep != KeepPolicy::None

@@ -157,7 +157,7 @@ impl KeepService {
         // git-lfs requests files by the SHA-256 in the pointer.
         let index = self.volumes.large_file_index(v);
         let heads = m.added.iter().map(|m| m.head);
-        if let Err(e) = index.and_then(|it| it.insert_heads(heads)) {
+        if let Err(e) = index.and_then(|index| index.insert_heads(heads)) {
             tracing::warn!(volume = %v.name(), error = %e, "cannot index large files for git-lfs");
         }
 
@@ -181,7 +181,7 @@ impl KeepService {
         let outgrown: HashMap<Oid, Oid> = m
             .added
             .iter()
-            .filter_map(|it| Some((it.head, it.outgrows?)))
+            .filter_map(|added| Some((added.head, added.outgrows?)))
             .collect();
         for (head, _) in &incomplete {
             if let Some(blob) = outgrown.get(head)

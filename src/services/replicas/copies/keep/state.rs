@@ -164,12 +164,12 @@ impl KeepState {
         let copies_of = |file: &TrackedFile| file.rule.number.unwrap_or(number).count();
         let mut holders = self.holders_of(head);
         let (id, file) = holders.next()?;
-        let known = self.items.get(&head).map(|it| (it.sha256, it.len));
+        let known = self.items.get(&head).map(|item| (item.sha256, item.len));
         let read = || {
             volume
                 .large_files()
                 .manifest_head(&head)
-                .map(|it| (it.sha256.0, it.len))
+                .map(|manifest| (manifest.sha256.0, manifest.len))
         };
         let (sha256, len) = known.or_else(|| read().ok())?;
         let mut item = StoredItem {
@@ -218,7 +218,7 @@ impl KeepState {
     /// The placement must then neither drop the version nor cancel its download.
     pub(crate) fn is_beyond_layout(&self, head: &Oid) -> bool {
         let item = self.items.get(head);
-        item.is_some_and(|it| it.stance == KeepStance::Keeps || it.copies.is_none())
+        item.is_some_and(|item| item.stance == KeepStance::Keeps || item.copies.is_none())
     }
 
     pub(super) fn is_tracking(&self) -> bool {
@@ -296,7 +296,7 @@ impl KeepState {
         let mut places = ViewPathResolver::new(v, &view);
         for id in ids {
             self.evaluate_file(id, &tags, &mut places)?;
-            changed.extend(self.files.get(&id).into_iter().flat_map(|it| &it.heads));
+            changed.extend(self.files.get(&id).into_iter().flat_map(|file| &file.heads));
         }
         if changed.is_empty() {
             return Ok(out);

@@ -34,8 +34,8 @@ fn settings_of(change: &LayoutChange, node: NodeId, drain_mark: Option<String>) 
         let mark = drain_mark.filter(|_| is_draining);
         settings.insert(node_setting("draining", node), mark);
     }
-    let text = |number: Option<u64>| number.map(|it| it.to_string());
-    let copies = change.copies.map(|it| it.to_string());
+    let text = |number: Option<u64>| number.map(|number| number.to_string());
+    let copies = change.copies.map(|number| number.to_string());
     let values = [
         (COPIES_SETTING.to_owned(), copies),
         (HEAL_AFTER_SETTING.to_owned(), text(change.heal_after)),
@@ -142,7 +142,10 @@ impl PlacementService {
                 let value = value.clone().map(String::into_bytes);
                 unreached = self.settings.set(key, value).await?;
             }
-            if change.copies.is_some_and(|it| it != CopyNumber::All) {
+            if change
+                .copies
+                .is_some_and(|number| number != CopyNumber::All)
+            {
                 self.passes.activate();
             }
             self.refresh_claims().await;
@@ -161,7 +164,7 @@ impl PlacementService {
                 nodes: cell.list_nodes(&tally),
                 subject: subject.to_string(),
                 plan: is_plan.then(|| cell.estimate(&tally)),
-                unreached: unreached.into_iter().map(|it| it.name).collect(),
+                unreached: unreached.into_iter().map(|member| member.name).collect(),
             })
         })
         .await
@@ -172,7 +175,7 @@ impl PlacementService {
         let cell = self.cell_snapshot_after(settings)?;
         let after = self.tally_content(&cell)?;
         let mut loads = cell.layout.nodes().iter().zip(&after.nodes);
-        let holds_copies = loads.any(|(it, load)| it.id == node && load.held.files > 0);
+        let holds_copies = loads.any(|(member, load)| member.id == node && load.held.files > 0);
         let files = match (after.current.unplaceable.files, after.old.unplaceable.files) {
             _ if !holds_copies => return Ok(()),
             (0, 0) => return Ok(()),

@@ -166,7 +166,7 @@ impl EvictionService {
             }
             // A pass decides about content with a number, and knows which nodes to ask.
             let item = self.keep.item_by_head(v, &head).ok().flatten();
-            let is_placed = item.is_some_and(|it| it.copies.is_some());
+            let is_placed = item.is_some_and(|item| item.copies.is_some());
             if is_placed || lock(&state).is_backing_off(&head) {
                 continue;
             }
@@ -277,7 +277,7 @@ impl EvictionService {
         mut heads: Vec<Oid>,
     ) -> CommandResult<HashMap<Oid, String>> {
         let uncached: Vec<Oid> = heads
-            .extract_if(.., |it| !v.large_files().is_cached_only(it))
+            .extract_if(.., |head| !v.large_files().is_cached_only(head))
             .collect();
         let (dropped, mut refused) = self.drop_each(v, &uncached).await;
         heads.extend(dropped);
@@ -285,12 +285,12 @@ impl EvictionService {
         let cached = heads.clone();
         let gone = self
             .volumes
-            .blocking(move |it| Ok(volume.evict(cached, &known_files(it, &volume)?)?));
+            .blocking(move |volumes| Ok(volume.evict(cached, &known_files(volumes, &volume)?)?));
         let gone: HashSet<Oid> = gone.await?.into_iter().collect();
         let open = heads.into_iter().filter(|head| !gone.contains(head));
-        refused.extend(open.map(|it| {
+        refused.extend(open.map(|head| {
             (
-                it,
+                head,
                 "a program has it open, or had until a few seconds ago".to_owned(),
             )
         }));
@@ -310,10 +310,10 @@ impl EvictionService {
         let count = DROPS_AT_ONCE[usize::from(self.passes.is_busy())];
         let mut taken: Vec<SurplusCopy> = Vec::new();
         while taken.len() < count {
-            let is_alike = |it: &mut SurplusCopy| {
+            let is_alike = |eviction: &mut SurplusCopy| {
                 taken
                     .first()
-                    .is_none_or(|first| Arc::ptr_eq(&first.volume, &it.volume))
+                    .is_none_or(|first| Arc::ptr_eq(&first.volume, &eviction.volume))
             };
             let Some(copy) = lock(&self.surplus.copies).pop_if(is_alike) else {
                 break;
@@ -337,9 +337,12 @@ impl EvictionService {
         loop {
             let batch = self.blocking(|this| Ok(this.take_surplus()?)).await?;
             let is_last = batch.is_empty();
-            let attempts = batch.iter().map(|it| {
-                self.promises
-                    .drop_copy(&it.volume, it.head, Some(it.terms.clone()))
+            let attempts = batch.iter().map(|eviction| {
+                self.promises.drop_copy(
+                    &eviction.volume,
+                    eviction.head,
+                    Some(eviction.terms.clone()),
+                )
             });
             let outcomes = join_all(attempts).await;
             for (copy, outcome) in batch.into_iter().zip(outcomes) {
@@ -351,7 +354,7 @@ impl EvictionService {
             }
             let known = dropped
                 .last()
-                .map(|it| self.keep.scanned_items(&it.volume))
+                .map(|eviction| self.keep.scanned_items(&eviction.volume))
                 .transpose()?;
             let known_count = known.map_or(0, |(items, _)| items.len());
             if is_last || dropped.len() >= DELETED_AT_ONCE.max(known_count / 16) {
@@ -417,7 +420,7 @@ mod tests {
 
     #[test]
     fn retries_double_up_to_a_limit_and_vary_by_half() {
-        let range = |failures| [0, u32::MAX].map(|it| retry_delay(failures, it).as_secs());
+        let range = |failures| [0, u32::MAX].map(|jitter| retry_delay(failures, jitter).as_secs());
         assert_eq!([0, 1, 2].map(range), [[5, 15], [10, 30], [20, 60]]);
         assert_eq!(range(u32::MAX), [300, 900]);
     }

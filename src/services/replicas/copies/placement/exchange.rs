@@ -150,8 +150,8 @@ impl PlacementService {
             if waits {
                 this.passes.await_pass().await;
             }
-            let read = move |it: &Arc<Self>| {
-                let log = lock(&it.state.own_claims);
+            let read = move |service: &Arc<Self>| {
+                let log = lock(&service.state.own_claims);
                 Ok(log.as_ref().map(|log| log.page_after(cursor)))
             };
             this.blocking(read).await
@@ -187,7 +187,9 @@ impl PlacementService {
             let name = volume.name().clone();
             let placement = self.volume_placement(&cell, &name);
             let old = self.keep.known_old_versions(&volume);
-            let scanned = self.keep.blocking(move |it| Ok(it.scanned_items(&volume)?));
+            let scanned = self
+                .keep
+                .blocking(move |keep| Ok(keep.scanned_items(&volume)?));
             let (files, _) = scanned.await?;
             for item in files.values().chain(&old.items) {
                 let Some(head) = item.head.filter(|_| item.copies.is_some()) else {

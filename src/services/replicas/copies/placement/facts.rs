@@ -85,7 +85,9 @@ impl<'a> VolumePlacement<'a> {
         let key = self.key_of(item);
         let claim = |member: &MemberSnapshot| member.claims.as_ref()?.get(&key).copied();
         let members = self.cell.members.iter();
-        members.map(|it| claim(it).unwrap_or_default()).collect()
+        members
+            .map(|member| claim(member).unwrap_or_default())
+            .collect()
     }
 
     /// Returns whether the node at a position keeps the content that has no number of copies.
@@ -103,7 +105,9 @@ impl<'a> VolumePlacement<'a> {
 }
 
 fn parse_or<T: FromStr>(setting: Option<String>, default: T) -> T {
-    setting.and_then(|it| it.parse().ok()).unwrap_or(default)
+    setting
+        .and_then(|setting| setting.parse().ok())
+        .unwrap_or(default)
 }
 
 /// The state of a member and of its disk.
@@ -134,12 +138,12 @@ impl PlacementService {
             .map_or(0, |disk| disk.total_bytes);
         // Some file systems report a size that varies with their use, which must not move data.
         let earlier = self.roles.facts_of(self.members.id());
-        let steady = earlier.filter(|it| it.weight.abs_diff(disk) < disk / 10);
+        let steady = earlier.filter(|earlier| earlier.weight.abs_diff(disk) < disk / 10);
         let facts = NodeFacts {
             keep: self.options.keep.to_string(),
             weight: share
                 .weight
-                .unwrap_or_else(|| steady.map_or(disk, |it| it.weight)),
+                .unwrap_or_else(|| steady.map_or(disk, |steady| steady.weight)),
             zone: share.zone.clone(),
             machine: machine_fingerprint().to_owned(),
             tags: self.roles.tags.own().into_iter().collect(),
@@ -186,7 +190,7 @@ impl PlacementService {
                 weight: parse_or(own_setting("weight"), facts.weight),
                 zone: own_setting("zone").or(facts.zone),
                 machine: Some(facts.machine)
-                    .filter(|it| !it.is_empty())
+                    .filter(|machine| !machine.is_empty())
                     .unwrap_or_else(|| info.node.short()),
                 tags: facts.tags,
                 // The mark names the membership, so a node that joins again does not drain.
@@ -194,7 +198,9 @@ impl PlacementService {
             });
             conditions.push(NodeCondition {
                 is_connected: info.connected || info.state == MemberState::Us,
-                is_lost: member.absent_s.is_some_and(|it| it >= heal_after_s),
+                is_lost: member
+                    .absent_s
+                    .is_some_and(|absent_s| absent_s >= heal_after_s),
                 // Without its claims, a full node would seem to own nothing.
                 is_full: is_full && member.claims.is_some(),
                 is_excluded: info.read_only,

@@ -131,7 +131,7 @@ impl PassMemory {
         let before = self.cell.replace((layout.clone(), conditions.to_vec()));
         let before = before.filter(|(known, _)| known.nodes() == layout.nodes());
         // A link that comes or goes needs a pass, but gives no content other owners.
-        let owner_input = |it: &NodeCondition| (it.is_lost, it.is_full);
+        let owner_input = |member: &NodeCondition| (member.is_lost, member.is_full);
         let has_same_owners = before.as_ref().is_some_and(|(_, known)| {
             known
                 .iter()
@@ -291,7 +291,9 @@ impl PlacementService {
                 .get(volume.name())
                 .map_or(0, |damage| damage.chunk_count);
             volume.large_files().has_chunks()
-                && volume.chunks().is_ok_and(|it| it.damaged_count() != known)
+                && volume
+                    .chunks()
+                    .is_ok_and(|chunks| chunks.damaged_count() != known)
         });
         let is_repeat = memory.repeat_at.is_some_and(|at| at <= Instant::now());
         let has_new_cell = memory.notice_cell(&cell.layout, &cell.conditions, clock::now_ms());
@@ -403,7 +405,7 @@ impl PlacementService {
                 unmarked: Vec::new(),
             };
             self.keep
-                .visit_items(&volume, &files, basis, &old, |it| planner.plan(it))?;
+                .visit_items(&volume, &files, basis, &old, |item| planner.plan(item))?;
             let (room_left, unmarked) = planner.finish();
             self.keep.settle_unmarked(&volume, unmarked)?;
             room = room_left;
@@ -429,7 +431,7 @@ fn update_damage(volume: &Volume, damage: &mut KnownDamage) -> VolumeResult<()> 
             && !volume
                 .large_files()
                 .missing_chunks(head, 1)
-                .is_ok_and(|it| it.is_empty())
+                .is_ok_and(|missing| missing.is_empty())
     });
     Ok(())
 }

@@ -140,7 +140,7 @@ impl VolumePlanner<'_> {
     pub(super) fn finish(self) -> (u64, Vec<Oid>) {
         let leaving = self.slots.leaving;
         let surplus = self.slots.surplus.into_iter();
-        let ready = surplus.filter(|(slot, _)| slot.is_none_or(|it| !leaving.contains(&it)));
+        let ready = surplus.filter(|(slot, _)| slot.is_none_or(|slot| !leaving.contains(&slot)));
         self.outcome.surplus.extend(ready.map(|(_, copy)| copy));
         let declined = &mut self.outcome.declined_bytes;
         *declined = declined.saturating_add(self.pass.declined_bytes);

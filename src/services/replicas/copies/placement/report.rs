@@ -26,9 +26,9 @@ const ASSUMED_RATE: u64 = 100 << 20;
 
 fn sum_loads(tally: &PlacementTally, part: fn(&NodeLoad) -> FileTotal) -> FileTotal {
     let parts = tally.nodes.iter().map(part);
-    parts.fold(FileTotal::default(), |sum, it| FileTotal {
-        files: sum.files + it.files,
-        bytes: sum.bytes.saturating_add(it.bytes),
+    parts.fold(FileTotal::default(), |sum, part| FileTotal {
+        files: sum.files + part.files,
+        bytes: sum.bytes.saturating_add(part.bytes),
     })
 }
 
@@ -139,8 +139,8 @@ impl CellSnapshot {
             0 => format!("every old version has its number of copies: {old_versions}"),
             under => format!("{UNDER}: {under} of {old_versions}"),
         }));
-        let moving = sum_loads(tally, |it| it.incoming);
-        let surplus = sum_loads(tally, |it| it.surplus);
+        let moving = sum_loads(tally, |load| load.incoming);
+        let surplus = sum_loads(tally, |load| load.surplus);
         let mut note = |total: FileTotal, nouns, what: &str, advice: &str| {
             if total.files > 0 {
                 notes.push(format!("{what}: {}{advice}", describe_total(total, nouns)));
@@ -190,7 +190,10 @@ impl CellSnapshot {
         let describe = |(at, load): (usize, &NodeLoad)| {
             let node = &self.layout.nodes()[at];
             let member = &self.members[at];
-            let keeps = member.facts.as_ref().map_or(&member.keeps, |it| &it.keep);
+            let keeps = member
+                .facts
+                .as_ref()
+                .map_or(&member.keeps, |facts| &facts.keep);
             let is_known = member.claims.is_some() || at == self.own || load.held.files > 0;
             LayoutEntry {
                 node: node.id.to_string(),
@@ -215,14 +218,14 @@ impl CellSnapshot {
 
     pub(crate) fn estimate(&self, tally: &PlacementTally) -> LayoutPlan {
         let seconds = |(load, member): (&NodeLoad, &MemberSnapshot)| {
-            let rate = member.facts.as_ref().and_then(|it| it.rate);
+            let rate = member.facts.as_ref().and_then(|facts| facts.rate);
             load.incoming
                 .bytes
                 .div_ceil(rate.unwrap_or(ASSUMED_RATE).max(1))
         };
         let slowest = tally.nodes.iter().zip(&self.members).map(seconds).max();
         LayoutPlan {
-            bytes: sum_loads(tally, |it| it.incoming).bytes,
+            bytes: sum_loads(tally, |load| load.incoming).bytes,
             seconds: slowest.unwrap_or(0),
             assumed_rate: ASSUMED_RATE,
         }
@@ -295,7 +298,7 @@ impl PlacementService {
                 let is_claimed = item
                     .head
                     .and_then(claimed)
-                    .map_or(has_number, |it| it.copies.is_some());
+                    .map_or(has_number, |claim| claim.copies.is_some());
                 if !is_claimed {
                     // Nobody makes claims about content without a number. It is on all nodes that keep everything.
                     for (at, claim) in claims.iter_mut().enumerate() {

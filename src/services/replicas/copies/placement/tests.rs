@@ -124,14 +124,18 @@ fn written_now(item: StoredItem) -> StoredItem {
 }
 
 fn fetched(outcome: &PassOutcome) -> Vec<u8> {
-    outcome.missing.iter().map(|it| it.item.sha256[0]).collect()
+    outcome
+        .missing
+        .iter()
+        .map(|copy| copy.item.sha256[0])
+        .collect()
 }
 
 fn dropped(outcome: &PassOutcome) -> Vec<u8> {
     outcome
         .surplus
         .iter()
-        .map(|it| it.head.as_slice()[0])
+        .map(|copy| copy.head.as_slice()[0])
         .collect()
 }
 
@@ -143,7 +147,7 @@ async fn an_owner_fetches_what_fits_and_declines_the_rest() {
         (fetched(&outcome), outcome.declined_bytes),
         (vec![1, 2], 100)
     );
-    let stances: Vec<_> = outcome.claims.values().map(|it| it.stance).collect();
+    let stances: Vec<_> = outcome.claims.values().map(|claim| claim.stance).collect();
     assert_eq!(stances, [KeepStance::Declines]);
 }
 
@@ -179,8 +183,12 @@ async fn only_a_new_file_stays_in_the_cache_after_its_drop() {
         test_item(2, 2, File),
         written_now(test_item(3, 3, Object)),
     ];
-    let (outcome, _) = plan(OTHER, &items.map(|it| (it, &[OWN, OTHER][..]))).await;
-    let stays: Vec<_> = outcome.surplus.iter().map(|it| it.stays_cached).collect();
+    let (outcome, _) = plan(OTHER, &items.map(|item| (item, &[OWN, OTHER][..]))).await;
+    let stays: Vec<_> = outcome
+        .surplus
+        .iter()
+        .map(|copy| copy.stays_cached)
+        .collect();
     assert_eq!(stays, [true, false, false]);
 }
 
@@ -191,7 +199,7 @@ async fn neither_new_content_nor_an_old_version_without_copies_is_overdue() {
         test_item(2, 2, File),
         test_item(3, 3, OldVersion),
     ];
-    let (outcome, unmarked) = plan(OTHER, &items.map(|it| (it, &[][..]))).await;
+    let (outcome, unmarked) = plan(OTHER, &items.map(|item| (item, &[][..]))).await;
     assert_eq!((outcome.overdue, outcome.tally.current.under.files), (1, 2));
     assert_eq!((outcome.tally.old.all.files, unmarked.len()), (0, 3));
 }
@@ -248,6 +256,9 @@ fn advice_names_a_member_by_id_if_its_name_is_ambiguous() {
         cell.members[OTHER].name = name.to_owned();
         let notes = cell.summarize(&PlacementTally::new(2)).notes;
         let advice = format!("cellfs node forget {argument}");
-        assert!(notes.iter().any(|it| it.ends_with(&advice)), "{notes:?}");
+        assert!(
+            notes.iter().any(|note| note.ends_with(&advice)),
+            "{notes:?}"
+        );
     }
 }

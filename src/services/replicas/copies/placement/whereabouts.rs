@@ -117,7 +117,8 @@ impl PlacementService {
         let local = self.blocking(move |this| {
             let files = files_at(&volume, &what.path)?;
             this.keep.scan_now(&volume)?;
-            let describe = |it: &LargeFileAtPath| Ok((it.head, this.local_placement(&volume, it)?));
+            let describe =
+                |item: &LargeFileAtPath| Ok((item.head, this.local_placement(&volume, item)?));
             let first: CommandResult<Vec<_>> = files.iter().take(FILES_MAX).map(describe).collect();
             Ok((first?, files.len()))
         });
@@ -130,7 +131,7 @@ impl PlacementService {
             .others()
             .into_iter()
             .filter(|other| !connected.contains(&other.node));
-        out.silent = out_of_reach.map(|it| it.name).collect();
+        out.silent = out_of_reach.map(|member| member.name).collect();
         for (head, mut file) in files {
             let key = (v.name().clone(), head);
             let ask = |peer: &NodeId| self.promises.peer_copy_status(*peer, &key);

@@ -284,7 +284,7 @@ impl<F: Ord + Clone> PromiseMachine<F> {
             CopyInput::AttemptStatus(_, true) => {}
             CopyInput::Inquired(of) => {
                 let active = self.attempts.get(&of.file);
-                let is_active = active.is_some_and(|it| it.number == of.attempt);
+                let is_active = active.is_some_and(|attempt| attempt.number == of.attempt);
                 out.push(CopyOutput::ReportAttempt(of, is_active));
             }
             CopyInput::Gone(peer) => self.on_member_removed(peer, now, &mut out),

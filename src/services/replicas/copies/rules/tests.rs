@@ -32,7 +32,8 @@ fn content_key(number: u64) -> ContentKey {
 
 #[test]
 fn bad_luck_changes_nothing() {
-    let seeds = std::env::var("CELLFS_TEST_PLACEMENT_SEEDS").map_or(150, |it| it.parse().unwrap());
+    let seeds =
+        std::env::var("CELLFS_TEST_PLACEMENT_SEEDS").map_or(150, |seeds| seeds.parse().unwrap());
     for seed in 0..seeds {
         if let Err(why) = simulate(seed, None) {
             panic!("seed {seed}: {why}");

@@ -65,7 +65,10 @@ impl ScrubService {
 
     async fn for_each_volume(self: &Arc<Self>, work: fn(&Self, &Arc<Volume>)) {
         let all = self.blocking(move |this| {
-            this.volumes.all().iter().for_each(|it| work(this, it));
+            this.volumes
+                .all()
+                .iter()
+                .for_each(|volume| work(this, volume));
             Ok(())
         });
         jobs::try_round("cannot verify the packs", all).await;
@@ -84,7 +87,8 @@ impl ScrubService {
         let files = packs
             .iter()
             .filter_map(|pack| pack.with_extension("pack").metadata().ok());
-        let earned = i64::try_from(step_bytes(files.map(|it| it.len()).sum())).unwrap_or(0);
+        let earned =
+            i64::try_from(step_bytes(files.map(|metadata| metadata.len()).sum())).unwrap_or(0);
         let (allowance, damaged) = self.packs.with_state(volume, |state| {
             // A random start keeps a node that restarts often from checking the same packs.
             let next = match &state.position {
@@ -195,7 +199,7 @@ impl ScrubService {
                     !volume
                         .large_files()
                         .missing_chunks(head, 1)
-                        .is_ok_and(|it| it.is_empty())
+                        .is_ok_and(|missing| missing.is_empty())
                 };
                 let outcome = match volume
                     .large_files()

@@ -30,7 +30,7 @@ fn run(seed: u64, joins_late: bool) -> usize {
     let mut repeats = 0;
     for step in 0..100_000 {
         let first = u8::from(step < joins_at);
-        let others = |node| (first..count).filter(|it| *it != node).collect();
+        let others = |node| (first..count).filter(|other| *other != node).collect();
         if unopened > 0 && (turns.is_empty() || random.u8(..6) == 0) {
             let node = random.u8(first..count);
             let path = path(PATHS[random.usize(..4)]);
@@ -63,7 +63,10 @@ fn run(seed: u64, joins_late: bool) -> usize {
             turn.is_judging = true;
             let node = turn.node;
             let path = turn.path.clone();
-            for other in turns.iter().filter(|it| it.is_judging && it.node != node) {
+            for other in turns
+                .iter()
+                .filter(|turn| turn.is_judging && turn.node != node)
+            {
                 let overlaps = other.path.starts_with(&path) || path.starts_with(&other.path);
                 assert!(!overlaps, "seed {seed}: two nodes judge /{path}");
             }
@@ -85,7 +88,7 @@ fn no_two_nodes_judge_overlapping_paths_and_every_turn_comes() {
 
 #[test]
 fn turns_for_other_paths_and_volumes_do_not_wait() {
-    let [cell, other] = ["cell", "other"].map(|it| it.parse::<VolumeName>().unwrap());
+    let [cell, other] = ["cell", "other"].map(|name| name.parse::<VolumeName>().unwrap());
     let mut table = TurnTable::default();
     let ticket = table.open(cell.clone(), path("a/1"));
     assert!(table.begin_judging(ticket));

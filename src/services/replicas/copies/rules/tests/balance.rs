@@ -56,11 +56,14 @@ fn new_nodes_get_their_weight_and_nothing_else_moves() {
         let after = assign(&nodes, copies, &[], &[]);
         for (before, after) in before.iter().zip(&after) {
             assert_eq!(BTreeSet::from_iter(after).len(), usize::from(copies));
-            let is_old = |id: &&NodeId| nodes[..old].iter().any(|it| it.id == **id);
+            let is_old = |id: &&NodeId| nodes[..old].iter().any(|node| node.id == **id);
             assert!(after.iter().filter(is_old).all(|id| before.contains(id)));
         }
         for (node, weight) in nodes.iter().zip(weights) {
-            let load = after.iter().filter(|it| it.contains(&node.id)).count() as f64;
+            let load = after
+                .iter()
+                .filter(|owners| owners.contains(&node.id))
+                .count() as f64;
             let fair = f64::from(SLOTS) * f64::from(copies) * *weight as f64
                 / weights.iter().sum::<u64>() as f64;
             assert!(
@@ -98,11 +101,11 @@ fn copies_go_to_distinct_zones_then_to_distinct_machines() {
             let owning = nodes.iter().filter(|node| owners.contains(&node.id));
             assert_eq!(owning.clone().count(), usize::from(copies).min(6));
             assert_eq!(
-                BTreeSet::from_iter(owning.clone().map(|it| &it.zone)).len(),
+                BTreeSet::from_iter(owning.clone().map(|node| &node.zone)).len(),
                 zones
             );
             assert_eq!(
-                BTreeSet::from_iter(owning.map(|it| &it.machine)).len(),
+                BTreeSet::from_iter(owning.map(|node| &node.machine)).len(),
                 machines
             );
         }
@@ -129,15 +132,15 @@ fn nodes_with_rules_of_their_own_count_and_tags_rank_first() {
     assert!(
         assign(&nodes, 3, &tags, &[])
             .iter()
-            .all(|it| *it == ids(&[1, 2, 5]))
+            .all(|owners| *owners == ids(&[1, 2, 5]))
     );
     assert!(
         assign(&nodes, 2, &[], &[pin])
             .iter()
-            .all(|it| *it == ids(&[0, 1]))
+            .all(|owners| *owners == ids(&[0, 1]))
     );
-    let has_no_volunteer = |it: &Vec<NodeId>| {
-        it.len() == 3 && !it.contains(&nodes[0].id) && !it.contains(&nodes[2].id)
+    let has_no_volunteer = |owners: &Vec<NodeId>| {
+        owners.len() == 3 && !owners.contains(&nodes[0].id) && !owners.contains(&nodes[2].id)
     };
     assert!(assign(&nodes, 3, &[], &[]).iter().all(has_no_volunteer));
 }

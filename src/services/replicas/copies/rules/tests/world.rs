@@ -206,7 +206,7 @@ impl PlacementWorld {
                     self.nodes
                         .iter()
                         .enumerate()
-                        .any(|(n, it)| n != at && it.disk.contains(file))
+                        .any(|(n, other)| n != at && other.disk.contains(file))
                 };
                 let dead = self.nodes.iter().filter(|node| node.is_dead).count();
                 if dead < 2 && self.nodes[at].disk.iter().all(is_elsewhere) {
@@ -308,7 +308,7 @@ impl PlacementWorld {
     fn finish_downloads(&mut self, at: usize) {
         for file in self.nodes[at].arriving.clone() {
             let has_source = (0..self.nodes.len())
-                .any(|it| self.reaches(at, it) && self.nodes[it].disk.contains(&file));
+                .any(|other| self.reaches(at, other) && self.nodes[other].disk.contains(&file));
             if has_source && self.below(3) > 0 {
                 self.nodes[at].arriving.remove(&file);
                 self.nodes[at].disk.insert(file);
@@ -389,11 +389,12 @@ impl PlacementWorld {
         for file in 0..FILES {
             let key = content_key(file);
             let node = &self.nodes[at];
-            let claim =
-                |it: &Option<Arc<ClaimMap>>| it.as_ref().and_then(|it| it.get(&key).copied());
+            let claim = |known: &Option<Arc<ClaimMap>>| {
+                known.as_ref().and_then(|claims| claims.get(&key).copied())
+            };
             let mut claims: Vec<CopyClaim> = known
                 .iter()
-                .map(|it| claim(it).unwrap_or_default())
+                .map(|claims| claim(claims).unwrap_or_default())
                 .collect();
             claims[at].stance = if keeps_all {
                 KeepStance::Keeps
