@@ -1,6 +1,6 @@
 //! Lists the existing content, and the reasons to keep the content.
 //!
-//! [`kinds`] has the pure rules. [`policy`] stores the retention policy that the rules apply, and [`kept_versions`]
+//! [`kinds`] has the pure rules. [`policy`] stores the retention policy that the rules apply, and `kept_versions`
 //! lists the old versions that the policy keeps. This file lists the current content.
 //!
 //! Threads: any that may block.

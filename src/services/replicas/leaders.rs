@@ -2,7 +2,7 @@
 //!
 //! The order of the owners only tells where a request goes. Before answering, the node asks every reachable host of the
 //! volume for the host's state of the path, and waits for the missing commits. For a write, the same question asks for
-//! the [turn](turns), so no other node judges the path.
+//! the turn, so no other node judges the path.
 //!
 //! Invariant: nothing is remembered between requests that could make an answer wrong. Threads: the
 //! runtime, with disk access on blocking threads.

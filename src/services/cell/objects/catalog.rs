@@ -1,9 +1,9 @@
 //! The catalog of objects: which ids were added to a volume, and which were deleted.
 //!
 //! For each id the latest entry wins. A deletion stays as an entry, so an absent node cannot bring
-//! the object back. Members copy each other's entries in the order of arrival ([`super::spread`]).
+//! the object back. Members copy each other's entries in the order of arrival (`super::spread`).
 //!
-//! The entries stay in the file. Memory has only an [`index`].
+//! The entries stay in the file. Memory has only an `index`.
 //!
 //! Invariant: an entry is durable before any lookup returns the entry. Threads: any that may block.
 //!

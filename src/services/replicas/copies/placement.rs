@@ -137,7 +137,7 @@ impl PlacementService {
         summary.as_ref().map_or(0, |summary| summary.overdue)
     }
 
-    /// See [`KeepService::retain_if_complete`].
+    /// See `KeepService::retain_if_complete`.
     pub fn retain_if_complete(&self, volume: &Volume, head: Oid) -> VolumeResult<bool> {
         self.keep.retain_if_complete(volume, head)
     }

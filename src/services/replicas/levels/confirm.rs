@@ -103,7 +103,7 @@ impl LevelService {
         })
     }
 
-    /// Like [`Self::confirm`], for a write that this node has just made durable.
+    /// Like `Self::confirm`, for a write that this node has just made durable.
     pub async fn confirm_write(
         self: &Arc<Self>,
         claim: &ReplicaClaim,

@@ -94,7 +94,7 @@ impl OrderingService {
         Ok(())
     }
 
-    /// Like [`Self::catch_up`], and includes the files that programs on this node have written and closed.
+    /// Like `Self::catch_up`, and includes the files that programs on this node have written and closed.
     pub async fn prepare_read(
         self: &Arc<Self>,
         volume: &Arc<Volume>,

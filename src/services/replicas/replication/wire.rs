@@ -1,7 +1,7 @@
 //! The requests for git objects, and for what a member has yet to download.
 //!
-//! The response to a [`ClosureRequest`] is `count u32 le | the requested ids that the peer has`,
-//! followed by a pack unless the count is zero. A [`StreamRequest`] gets a
+//! The response to a `ClosureRequest` is `count u32 le | the requested ids that the peer has`,
+//! followed by a pack unless the count is zero. A `StreamRequest` gets a
 //! [`cellfs_network::replicator::stream`] in place of the pack.
 
 use std::io::{self, Read, Write};

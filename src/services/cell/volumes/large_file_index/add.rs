@@ -52,7 +52,7 @@ impl LargeFileIndex {
         Ok((head.sha256, head.len))
     }
 
-    /// Like [`Self::add`], but stores nothing if the SHA-256 differs from `expected`.
+    /// Like `Self::add`, but stores nothing if the SHA-256 differs from `expected`.
     pub fn add_expecting(
         &self,
         path: TempPath,
@@ -66,7 +66,7 @@ impl LargeFileIndex {
         self.add_chunked(path, &chunked_file)
     }
 
-    /// Like [`Self::add`], for a file whose chunks the node has computed itself.
+    /// Like `Self::add`, for a file whose chunks the node has computed itself.
     pub fn add_chunked(
         &self,
         path: TempPath,
