@@ -488,7 +488,7 @@ fn find_failure(seed: usize, mutant: Option<RemovalMutant>) -> Option<String> {
 #[test]
 fn cuts_and_purges_lose_nothing_and_revive_nothing() {
     let first = rounds("CELLFS_TEST_REMOVALS_SEED", 0);
-    let seeds = first..first + rounds("CELLFS_TEST_REMOVALS", 20);
+    let seeds = first..first + rounds("CELLFS_TEST_REMOVALS", 6);
     let fails = |seed: &usize| {
         find_failure(*seed, None)
             .inspect(|log| eprintln!("{log}\n"))

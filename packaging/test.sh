@@ -55,6 +55,7 @@ selection=()
 if [ "${1-}" = --full ]; then
     shift
     export CELLFS_TEST_CELL_SEQUENCES=${CELLFS_TEST_CELL_SEQUENCES:-3}
+    export CELLFS_TEST_REMOVALS=${CELLFS_TEST_REMOVALS:-20}
 fi
 
 export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}

@@ -32,10 +32,12 @@ fn the_hosts_own_server_runs_the_forced_command() {
     let key = host.home.join("key");
     let cellfs = program();
     // sshd runs a command for keys only from a directory of root, so `env` stands in front.
+    // The default key exchange would take half of the test's processor time.
     let config = format!(
         "ListenAddress 127.0.0.1:{port}\nHostKey {}\nPidFile none\nAuthorizedKeysFile none\n\
          AuthorizedKeysCommand /usr/bin/env {} ssh authorized-keys {socket}\nAuthorizedKeysCommandUser root\n\
-         AcceptEnv GIT_PROTOCOL\nSubsystem sftp internal-sftp\nMaxStartups 100\n",
+         AcceptEnv GIT_PROTOCOL\nSubsystem sftp internal-sftp\nMaxStartups 100\n\
+         KexAlgorithms curve25519-sha256\n",
         key.display(),
         cellfs.display(),
     );

@@ -154,15 +154,17 @@ fn simulation_catches_each_mutant_that_deletes_too_early() {
         DropsGossipedMeetings, IgnoresAbsentMembers, IgnoresLateArrivals, MissesReturns,
         SkipsConsent, TrustsUnfetchedHeads,
     };
-    for mutant in [
-        SkipsConsent,
-        IgnoresAbsentMembers,
-        MissesReturns,
-        DropsGossipedMeetings,
-        TrustsUnfetchedHeads,
-        IgnoresLateArrivals,
+    // The search for each mutant starts at a seed that is known to catch the mutant.
+    for (mutant, first_seed) in [
+        (SkipsConsent, 0),
+        (IgnoresAbsentMembers, 0),
+        (MissesReturns, 0),
+        (DropsGossipedMeetings, 30),
+        (TrustsUnfetchedHeads, 35),
+        (IgnoresLateArrivals, 1),
     ] {
-        let is_caught = (0..3000).any(|seed| RetentionWorld::run(seed, Some(mutant)).is_err());
+        let mut seeds = first_seed..first_seed + 3000;
+        let is_caught = seeds.any(|seed| RetentionWorld::run(seed, Some(mutant)).is_err());
         assert!(is_caught, "{mutant:?} went unnoticed");
     }
 }

@@ -626,19 +626,21 @@ mod tests {
         assert!(!b.has(&c).unwrap());
     }
 
-    proptest! {
-        #![proptest_config(ProptestConfig::with_cases(300))]
-        #[test]
-        fn damaged_streams_are_refused_without_a_panic(
-            at in any::<proptest::sample::Index>(), flip in 0u8..=255
-        ) {
-            let (_d, a, b) = two_repos();
-            let c = commit(&a, b"some text");
-            let mut s = Vec::new();
-            send(&a, &[c], &[], &mut s).unwrap();
-            let i = at.index(s.len());
-            if flip == 0 { s.truncate(i); } else { s[i] ^= flip; }
-            assert!(receive(&b, s.as_slice()).is_err());
-        }
+    #[test]
+    fn damaged_streams_are_refused_without_a_panic() {
+        let (_dir, sender, receiver) = two_repos();
+        let head = commit(&sender, b"some text");
+        let mut whole = Vec::new();
+        send(&sender, &[head], &[], &mut whole).unwrap();
+
+        proptest!(ProptestConfig::with_cases(300), |(at in 0..whole.len(), flip in any::<u8>())| {
+            let mut damaged = whole.clone();
+            if flip == 0 {
+                damaged.truncate(at);
+            } else {
+                damaged[at] ^= flip;
+            }
+            assert!(receive(&receiver, damaged.as_slice()).is_err());
+        });
     }
 }

@@ -43,21 +43,23 @@ fn bad_luck_changes_nothing() {
 
 #[test]
 fn the_checks_catch_every_mutant() {
-    for (mutant, expected) in [
-        (PlacementMutant::TrustsClaims, "a drop left"),
-        (PlacementMutant::OnePromiseLess, "a drop left"),
-        (PlacementMutant::PromisesUnread, "a drop left"),
-        (PlacementMutant::HealsAtOnce, "a short absence"),
-        (PlacementMutant::NeverHeals, "too few copies"),
-        (PlacementMutant::IgnoresReserve, "beyond its reserve"),
-        (PlacementMutant::HidesDeclines, "too few copies"),
-        (PlacementMutant::KeepsSurplus, "surplus"),
-        (PlacementMutant::IgnoresZones, "zones"),
-        (PlacementMutant::IgnoresDrain, "draining"),
+    // The search for each mutant starts at a seed that is known to catch the mutant.
+    for (mutant, expected, first_seed) in [
+        (PlacementMutant::TrustsClaims, "a drop left", 2),
+        (PlacementMutant::OnePromiseLess, "a drop left", 18),
+        (PlacementMutant::PromisesUnread, "a drop left", 7),
+        (PlacementMutant::HealsAtOnce, "a short absence", 0),
+        (PlacementMutant::NeverHeals, "too few copies", 1),
+        (PlacementMutant::IgnoresReserve, "beyond its reserve", 0),
+        (PlacementMutant::HidesDeclines, "too few copies", 60),
+        (PlacementMutant::KeepsSurplus, "surplus", 1),
+        (PlacementMutant::IgnoresZones, "zones", 12),
+        (PlacementMutant::IgnoresDrain, "draining", 810),
     ] {
         let is_caught =
             |seed| simulate(seed, Some(mutant)).is_err_and(|why| why.contains(expected));
-        assert!((0..1000).any(is_caught), "{mutant:?} survives");
+        let mut seeds = first_seed..first_seed + 1000;
+        assert!(seeds.any(is_caught), "{mutant:?} survives");
     }
 }
 
