@@ -642,5 +642,8 @@ mod tests {
             }
             assert!(receive(&receiver, damaged.as_slice()).is_err());
         });
+
+        // The damage caused each refusal, because the same receiver accepts the whole stream.
+        assert!(receive(&receiver, whole.as_slice()).is_ok());
     }
 }
