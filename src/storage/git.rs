@@ -11,6 +11,7 @@ pub mod gc;
 pub mod id_filter;
 pub mod incoming;
 mod links;
+pub mod object_files;
 pub mod objects;
 pub mod pack;
 pub mod prune;

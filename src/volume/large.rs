@@ -20,6 +20,7 @@ pub mod evict;
 pub(crate) mod fetch_content;
 pub(crate) mod in_place;
 pub mod large_file_list;
+mod local_reader;
 pub(crate) mod packed;
 pub(crate) mod preview_source;
 pub(crate) mod retained;

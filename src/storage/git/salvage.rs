@@ -9,22 +9,19 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::io::{self, BufReader, Read};
+use std::io::{self, BufReader};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
 use cellfs_base::bytes_lru::BytesLru;
 use cellfs_base::id::Oid;
 use cellfs_base::sync::lock;
-use flate2::bufread::ZlibDecoder;
-use gix_pack::data::Entry;
 use gix_pack::data::entry::Header;
 
-use super::objects::{GitObject, ObjectError, ObjectKind, id_of};
+use super::object_files::{DELTA_DEPTH_MAX, decode_loose, inflate_entry, parse_pack_index};
+use super::objects::{GitObject, ObjectError, id_of};
 use super::pack::{self, PackOffsetReader, delta};
 
-/// git writes no longer chain of deltas.
-const DELTA_DEPTH_MAX: usize = 4096;
 /// Memory for delta bases.
 const CACHE_BYTES: usize = 64 << 20;
 
@@ -56,39 +53,9 @@ struct InflatedEntry {
 /// Reads the pack entry at an offset. Returns `None` if the entry is damaged.
 fn read_pack_entry(file: &File, at: u64) -> Option<InflatedEntry> {
     let mut from = BufReader::new(PackOffsetReader { file, at });
-    let entry = Entry::from_read(&mut from, at, 20).ok()?;
-    let size = entry.decompressed_size;
-    // A damaged size must not decide how much memory is reserved.
-    let mut data = Vec::new();
-    let mut inflated = ZlibDecoder::new(&mut from).take(size.saturating_add(1));
-    inflated.read_to_end(&mut data).ok()?;
+    let (header, data) = inflate_entry(&mut from, at, u64::MAX)?;
     let next = from.get_ref().at - from.buffer().len() as u64;
-    (data.len() as u64 == size).then_some(InflatedEntry {
-        header: entry.header,
-        data,
-        next,
-    })
-}
-
-/// Parses an index of version 2, without checking the checksum.
-fn parse_index(index: &[u8]) -> Option<Vec<(Oid, u64)>> {
-    let (header, rest) = index.split_at_checked(8 + 256 * 4)?;
-    let count = u32::from_be_bytes(*header.last_chunk()?) as usize;
-    let (ids, rest) = rest.split_at_checked(count * 20)?;
-    let (offsets, wide) = rest.get(count * 4..)?.split_at_checked(count * 4)?;
-    let wide = wide.as_chunks::<8>().0;
-    let rows = ids.as_chunks::<20>().0.iter();
-    let rows = rows
-        .zip(offsets.as_chunks::<4>().0)
-        .filter_map(|(id, offset)| {
-            let offset = u32::from_be_bytes(*offset);
-            let offset = match offset.checked_sub(1 << 31) {
-                Some(row) => u64::from_be_bytes(*wide.get(row as usize)?),
-                None => offset.into(),
-            };
-            Some((Oid::from(*id), offset))
-        });
-    Some(rows.collect())
+    Some(InflatedEntry { header, data, next })
 }
 
 fn is_intact_index(index: &[u8]) -> bool {
@@ -99,12 +66,7 @@ fn is_intact_index(index: &[u8]) -> bool {
 }
 
 fn read_loose(path: &Path) -> Option<GitObject> {
-    let mut bytes = Vec::new();
-    let mut inflated = ZlibDecoder::new(BufReader::new(File::open(path).ok()?));
-    inflated.read_to_end(&mut bytes).ok()?;
-    let kind = ObjectKind::from_bytes(bytes.split(|byte| *byte == b' ').next()?).ok()?;
-    bytes.drain(..=bytes.iter().position(|byte| *byte == 0)?);
-    Some(GitObject::new(kind, bytes))
+    decode_loose(BufReader::new(File::open(path).ok()?), u64::MAX)
 }
 
 impl SalvagedPack {
@@ -153,7 +115,7 @@ impl ObjectSalvager {
             let mut pack = SalvagedPack {
                 number,
                 file,
-                offsets: parse_index(&index).unwrap_or_default(),
+                offsets: parse_pack_index(&index).unwrap_or_default(),
             };
             if !is_intact_index(&index) {
                 salvager.rebuild_index(&mut pack);

@@ -1,0 +1,197 @@
+//! Reads the files below one directory of a state, by relative paths such as `refs/heads/main`.
+//!
+//! Invariant: no read waits for the network. Threads: any.
+
+use std::sync::Arc;
+
+use cellfs_base::id::{FileId, Oid};
+use cellfs_base::name::EntryName;
+use cellfs_storage::git::objects::{ObjectError, ObjectKind};
+
+use crate::merge::intent::IntentContext;
+use crate::merge::visible::{self, EntryRole, VisibleEntry};
+use crate::record::model::FileKind;
+use crate::record::{RecordError, RecordResult};
+
+/// A longer file counts as unreadable. The index of a million files has about 100 MiB.
+const WHOLE_FILE_BYTES_MAX: u32 = 256 << 20;
+
+/// Reads the parts of large files that this node has.
+pub trait LargeFileReader {
+    /// Returns the length of the large file with the manifest `head`.
+    fn len(&self, head: &Oid) -> Option<u64>;
+
+    /// Returns up to `len` bytes from `offset`, or `None` if this node lacks some of them.
+    fn read(&self, head: &Oid, offset: u64, len: u32) -> Option<Vec<u8>>;
+}
+
+/// Why a file of a repository could not be read.
+#[derive(Debug)]
+pub(crate) enum RepositoryError {
+    /// The content of a large file is not on this node.
+    NotHere,
+    /// The state cannot be read.
+    Record(RecordError),
+}
+
+impl From<RecordError> for RepositoryError {
+    fn from(error: RecordError) -> Self {
+        Self::Record(error)
+    }
+}
+
+impl From<ObjectError> for RepositoryError {
+    fn from(error: ObjectError) -> Self {
+        Self::Record(error.into())
+    }
+}
+
+pub(crate) type RepositoryResult<T> = Result<T, RepositoryError>;
+
+/// Turns content that is not on this node into `None`.
+pub(crate) fn if_here<T>(result: RepositoryResult<T>) -> RecordResult<Option<T>> {
+    match result {
+        Ok(value) => Ok(Some(value)),
+        Err(RepositoryError::NotHere) => Ok(None),
+        Err(RepositoryError::Record(error)) => Err(error),
+    }
+}
+
+/// Returns the names of a path. The empty path has none.
+pub(crate) fn components(path: &[u8]) -> impl DoubleEndedIterator<Item = &[u8]> {
+    path.split(|byte| *byte == b'/')
+        .filter(|name| !name.is_empty())
+}
+
+/// Joins two paths, either of which may be empty.
+pub(crate) fn join_paths(first: &[u8], second: &[u8]) -> Vec<u8> {
+    if first.is_empty() || second.is_empty() {
+        return [first, second].concat();
+    }
+    [first, b"/", second].concat()
+}
+
+/// Returns the rest of a path that lies below the directory `dir`.
+pub(crate) fn strip_directory<'a>(path: &'a [u8], dir: &[u8]) -> Option<&'a [u8]> {
+    if dir.is_empty() {
+        return Some(path);
+    }
+    path.strip_prefix(dir)?.strip_prefix(b"/")
+}
+
+/// Splits a path into its directory and its last name.
+pub(crate) fn split_last_name(path: &[u8]) -> (&[u8], &[u8]) {
+    match path.iter().rposition(|byte| *byte == b'/') {
+        Some(slash) => (&path[..slash], &path[slash + 1..]),
+        None => (&[], path),
+    }
+}
+
+/// A directory of a state. A directory that does not exist reads as an empty one.
+#[derive(Clone)]
+pub(crate) struct StateDirectory<'a> {
+    pub(crate) at: IntentContext<'a>,
+    pub(crate) large: &'a dyn LargeFileReader,
+    /// The ids of the unified directory, or none if the directory does not exist.
+    pub(crate) dirs: Vec<FileId>,
+}
+
+impl<'a> StateDirectory<'a> {
+    /// Returns the root directory of a state.
+    pub(crate) fn root(at: IntentContext<'a>, large: &'a dyn LargeFileReader) -> Self {
+        let dirs = vec![FileId::ROOT];
+        Self { at, large, dirs }
+    }
+
+    /// Returns the directory with the ids `dirs` in the same state.
+    pub(crate) fn with_dirs(&self, dirs: Vec<FileId>) -> Self {
+        Self {
+            at: self.at,
+            large: self.large,
+            dirs,
+        }
+    }
+
+    pub(crate) fn subdirectory(&self, path: &[u8]) -> RecordResult<Self> {
+        let mut dirs = self.dirs.clone();
+        for name in components(path) {
+            dirs = match EntryName::new(name) {
+                Ok(name) => visible::dirs_at(self.at.src, self.at.state, &dirs, &name)?,
+                Err(_) => Vec::new(),
+            };
+        }
+        Ok(self.with_dirs(dirs))
+    }
+
+    /// Returns the file or directory at a path.
+    pub(crate) fn entry(&self, path: &[u8]) -> RecordResult<Option<VisibleEntry>> {
+        let (parent, name) = split_last_name(path);
+        let Ok(name) = EntryName::new(name) else {
+            return Ok(None);
+        };
+        let parent = self.subdirectory(parent)?;
+        let entry = visible::lookup(self.at.src, self.at.state, &parent.dirs, &name)?;
+        Ok(entry.filter(|entry| entry.role == EntryRole::Main))
+    }
+
+    /// Returns the entry at a path, unless it is a directory.
+    pub(crate) fn file(&self, path: &[u8]) -> RecordResult<Option<VisibleEntry>> {
+        let entry = self.entry(path)?;
+        Ok(entry.filter(|entry| entry.kind != FileKind::Dir))
+    }
+
+    /// Lists the entries that are no conflict copies.
+    pub(crate) fn list(&self) -> RecordResult<Vec<VisibleEntry>> {
+        let mut entries = self.at.list(&self.dirs)?;
+        entries.retain(|entry| entry.role == EntryRole::Main);
+        Ok(entries)
+    }
+
+    /// Lists the paths of all files and directories below the directory.
+    pub(crate) fn walk(&self) -> RecordResult<Vec<Vec<u8>>> {
+        let mut paths = Vec::new();
+        let mut pending = vec![(Vec::new(), self.dirs.clone())];
+        while let Some((dir_path, dirs)) = pending.pop() {
+            for entry in self.with_dirs(dirs).list()? {
+                let path = join_paths(&dir_path, entry.name.as_bytes());
+                if entry.kind == FileKind::Dir {
+                    pending.push((path.clone(), entry.dirs));
+                }
+                paths.push(path);
+            }
+        }
+        Ok(paths)
+    }
+
+    /// Returns the length of a file's content.
+    pub(crate) fn len_of(&self, entry: &VisibleEntry) -> RepositoryResult<u64> {
+        if entry.kind == FileKind::Large {
+            return self.large.len(&entry.blob).ok_or(RepositoryError::NotHere);
+        }
+        Ok(self.content_of(entry)?.len() as u64)
+    }
+
+    /// Returns the whole content of a file.
+    pub(crate) fn content_of(&self, entry: &VisibleEntry) -> RepositoryResult<Arc<Vec<u8>>> {
+        match entry.kind {
+            FileKind::File | FileKind::Symlink => {
+                Ok(self.at.src.objs.get(&entry.blob, ObjectKind::Blob)?)
+            }
+            FileKind::Large => {
+                let len = u32::try_from(self.len_of(entry)?).ok();
+                let len = len.filter(|len| *len <= WHOLE_FILE_BYTES_MAX);
+                let bytes = len.and_then(|len| self.large.read(&entry.blob, 0, len));
+                bytes.map(Arc::new).ok_or(RepositoryError::NotHere)
+            }
+            _ => Ok(Arc::default()),
+        }
+    }
+
+    /// Returns the content of the file at a path, or no bytes if there is no such file.
+    pub(crate) fn read(&self, path: &[u8]) -> RepositoryResult<Arc<Vec<u8>>> {
+        match self.file(path)? {
+            Some(entry) => self.content_of(&entry),
+            None => Ok(Arc::default()),
+        }
+    }
+}

@@ -1,0 +1,206 @@
+//! Finds git directories and their working trees in a state, by the rules of
+//! `gitrepository-layout(5)`.
+//!
+//! A *git directory* has a file `HEAD` and a directory `objects`. That covers `.git`, bare
+//! repositories and submodules. A *checkout* is the git directory itself or one of its
+//! `worktrees/NAME`: it has a `HEAD`, an index and a working tree. Threads: any.
+
+use std::collections::HashMap;
+
+use bstr::ByteSlice;
+use cellfs_base::id::FileId;
+
+use super::directory::{
+    StateDirectory, components, if_here, join_paths, split_last_name, strip_directory,
+};
+use crate::merge::visible::UnifiedDirCache;
+use crate::record::RecordResult;
+use crate::record::model::FileKind;
+
+/// The directory in a git directory that holds the checkouts of linked working trees.
+pub(crate) const LINKED_CHECKOUTS: &[u8] = b"worktrees";
+
+/// Returns whether git would use a file of this name as a lock, if it is in a git directory.
+#[must_use]
+pub fn is_lock_name(name: &[u8]) -> bool {
+    name.ends_with(b".lock") || name == b"gc.pid" || name == b"packed-refs.new"
+}
+
+impl StateDirectory<'_> {
+    pub(crate) fn is_git_directory(&self) -> RecordResult<bool> {
+        Ok(self.file(b"HEAD")?.is_some() && !self.subdirectory(b"objects")?.dirs.is_empty())
+    }
+}
+
+/// What [`RepositoryLayout`] knows about one directory.
+#[derive(Clone)]
+pub(crate) struct DirectoryPlace {
+    /// The path from the root of the volume.
+    pub(crate) path: Vec<u8>,
+    /// The ids of the unified directory.
+    pub(crate) dirs: Vec<FileId>,
+    /// The innermost git directory at or above the directory.
+    pub(crate) git_dir: Option<FileId>,
+}
+
+/// Answers questions about the repositories of one state, and remembers the directories it passes.
+pub(crate) struct RepositoryLayout<'a> {
+    pub(crate) root: StateDirectory<'a>,
+    unified: UnifiedDirCache,
+    places: HashMap<FileId, DirectoryPlace>,
+}
+
+impl<'a> RepositoryLayout<'a> {
+    pub(crate) fn new(root: StateDirectory<'a>) -> Self {
+        Self {
+            root,
+            unified: UnifiedDirCache::default(),
+            places: HashMap::new(),
+        }
+    }
+
+    /// Describes a directory. Returns `None` if the state does not show the directory.
+    pub(crate) fn place_of(&mut self, dir: FileId) -> RecordResult<Option<&DirectoryPlace>> {
+        let at = self.root.at;
+        let mut steps = Vec::new();
+        let mut current = dir;
+        while !self.places.contains_key(&current) {
+            if current == FileId::ROOT {
+                let place = self.describe(current, Vec::new(), None)?;
+                self.places.insert(current, place);
+                break;
+            }
+            let Some(entry) = at.state.name_entry(at.src, current)? else {
+                return Ok(None);
+            };
+            // Only a faulty peer sends a state with a cycle.
+            if steps.iter().any(|(id, _)| *id == current) {
+                return Ok(None);
+            }
+            steps.push((current, entry.name));
+            current = entry.parent;
+        }
+
+        for (id, name) in steps.into_iter().rev() {
+            let parent = &self.places[&current];
+            let path = join_paths(&parent.path, name.as_bytes());
+            let outer = parent.git_dir;
+            let place = self.describe(id, path, outer)?;
+            self.places.insert(id, place);
+            current = id;
+        }
+        Ok(self.places.get(&dir))
+    }
+
+    fn describe(
+        &mut self,
+        dir: FileId,
+        path: Vec<u8>,
+        outer_git_dir: Option<FileId>,
+    ) -> RecordResult<DirectoryPlace> {
+        let at = self.root.at;
+        let dirs = self.unified.ids(at.src, at.state, dir)?;
+        let is_git_dir = self.root.with_dirs(dirs.clone()).is_git_directory()?;
+        let git_dir = if is_git_dir {
+            dirs.first().copied()
+        } else {
+            outer_git_dir
+        };
+        Ok(DirectoryPlace {
+            path,
+            dirs,
+            git_dir,
+        })
+    }
+
+    /// Returns the path of a file or directory, if the state shows it.
+    pub(crate) fn path_of(&mut self, id: FileId) -> RecordResult<Option<Vec<u8>>> {
+        let at = self.root.at;
+        let Some(entry) = at.state.name_entry(at.src, id)? else {
+            return Ok(None);
+        };
+        let parent = self.place_of(entry.parent)?;
+        Ok(parent.map(|parent| join_paths(&parent.path, entry.name.as_bytes())))
+    }
+
+    /// Returns the path of the checkout that the entry `.git` of a directory stands for.
+    pub(crate) fn checkout_of(&self, working_tree: &[u8]) -> RecordResult<Option<Vec<u8>>> {
+        let path = join_paths(working_tree, b".git");
+        let Some(entry) = self.root.entry(&path)? else {
+            return Ok(None);
+        };
+        if entry.kind == FileKind::Dir {
+            return Ok(Some(path));
+        }
+
+        let text = if_here(self.root.content_of(&entry))?.unwrap_or_default();
+        let Some(target) = text.strip_prefix(b"gitdir: ") else {
+            return Ok(None);
+        };
+        for candidate in paths_in_volume(working_tree, target.trim_ascii()) {
+            if self.root.file(&join_paths(&candidate, b"HEAD"))?.is_some() {
+                return Ok(Some(candidate));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the path of a checkout's working tree, if the volume has it.
+    pub(crate) fn working_tree_of(&self, checkout: &[u8]) -> RecordResult<Option<Vec<u8>>> {
+        let (parent, name) = split_last_name(checkout);
+        if name == b".git" {
+            return Ok(Some(parent.to_vec()));
+        }
+
+        let dir = self.root.subdirectory(checkout)?;
+        let back_link = if_here(dir.read(b"gitdir"))?.unwrap_or_default();
+        let config = if_here(dir.read(b"config"))?.unwrap_or_default();
+        let linked = back_link.trim_ascii().strip_suffix(b"/.git");
+        let Some(target) = linked.or_else(|| configured_working_tree(&config)) else {
+            return Ok(None);
+        };
+        for candidate in paths_in_volume(checkout, target) {
+            if self.checkout_of(&candidate)?.as_deref() == Some(checkout) {
+                return Ok(Some(candidate));
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// Returns the value of `core.worktree`, in the form in which git writes it for a submodule.
+fn configured_working_tree(config: &[u8]) -> Option<&[u8]> {
+    let mut lines = config.lines().map(<[u8]>::trim_ascii);
+    let value = lines.find_map(|line| line.strip_prefix(b"worktree = "))?;
+    Some(value.trim_with(|character| character == '"'))
+}
+
+/// Lists the paths in the volume that `target` may mean, when a file in `dir` names it. An absolute
+/// path begins with some node's mount point, so each of its ends is a candidate, the longest first.
+fn paths_in_volume(dir: &[u8], target: &[u8]) -> Vec<Vec<u8>> {
+    if target.starts_with(b"/") {
+        let names = Vec::from_iter(components(target));
+        let ends = (0..=names.len()).map(|start| names[start..].join(&b'/'));
+        return ends.collect();
+    }
+
+    let mut names = Vec::from_iter(components(dir));
+    for name in components(target) {
+        match name {
+            b"." => {}
+            b".." if names.is_empty() => return Vec::new(),
+            b".." => names.truncate(names.len() - 1),
+            _ => names.push(name),
+        }
+    }
+    vec![names.join(&b'/')]
+}
+
+/// Splits a path in a git directory into the checkout that it belongs to, and the rest.
+pub(crate) fn split_checkout(path: &[u8]) -> (&[u8], &[u8]) {
+    let linked = strip_directory(path, LINKED_CHECKOUTS);
+    match linked.and_then(|rest| rest.split_once_str("/")) {
+        Some((_, rest)) => (&path[..path.len() - rest.len() - 1], rest),
+        None => (&[], path),
+    }
+}

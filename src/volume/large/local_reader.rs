@@ -1,0 +1,16 @@
+//! Lets the model read the parts of large files that are on this node's disk. Threads: any.
+
+use cellfs_base::id::Oid;
+use cellfs_model::merge::repository::directory::LargeFileReader;
+
+use super::LargeFiles;
+
+impl LargeFileReader for LargeFiles {
+    fn len(&self, head: &Oid) -> Option<u64> {
+        Some(self.manifest_head(head).ok()?.len)
+    }
+
+    fn read(&self, head: &Oid, offset: u64, len: u32) -> Option<Vec<u8>> {
+        self.read_large(head, offset, len).ok()
+    }
+}
