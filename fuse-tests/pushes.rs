@@ -176,3 +176,40 @@ fn volumes_that_the_first_release_broke_recover() {
     two.wait_gone("secret");
     assert_eq!(two.read("local"), "local\n");
 }
+
+#[needs::fuse]
+#[test]
+fn an_edit_follows_a_file_that_a_push_renames_and_edits() {
+    let lab = TestCluster::new();
+    let nodes = lab.cell(2);
+    let [a, b] = [&nodes[0], &nodes[1]];
+    let text = |word: &str| String::from_iter((0..40).map(|n| format!("{word} {n}\n")));
+    let edit = |word| text(word).replace(" 3\n", " of the laptop\n");
+    fs::create_dir(a.at("draft")).unwrap();
+    for word in ["kept", "replaced"] {
+        a.write(&format!("draft/{word}"), text(word));
+    }
+    a.cli(&["sync"]);
+    git(&lab.path(""), &["clone", &a.url("cell"), "clone"]);
+    let clone = lab.path("clone");
+
+    b.cli(&["node", "pause"]);
+    for word in ["kept", "replaced"] {
+        b.write(&format!("draft/{word}"), edit(word));
+    }
+    git(&clone, &["rm", "-r", "draft"]);
+    fs::create_dir(clone.join("final")).unwrap();
+    let pushed = text("kept").replace(" 30\n", " pushed\n");
+    fs::write(clone.join("final/renamed"), pushed).unwrap();
+    fs::write(clone.join("final/replaced"), text("another")).unwrap();
+    commit_all(&clone, "move");
+    git(&clone, &["push"]);
+    b.cli(&["node", "resume"]);
+
+    for node in &nodes {
+        node.wait_for("final/renamed", &edit("kept").replace(" 30\n", " pushed\n"));
+        node.wait_for("final/replaced", &text("another"));
+        node.wait_for("draft/replaced", &edit("replaced"));
+        node.wait_gone("draft/kept");
+    }
+}

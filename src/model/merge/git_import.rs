@@ -1,20 +1,23 @@
 //! Converts a commit pushed by a git client into record changes (merge rules 12 and 13).
 //!
 //! The importer compares the pushed tree with the content tree of the base state and treats every
-//! differing path as a user operation. A removed and an added path count as a move if the content
-//! matches uniquely.
+//! differing path as a user operation. A removed and an added path count as a move if git would
+//! call them a rename. New entries take the stored owner of their directory.
 //!
 //! New files get ids derived from the path, so nodes importing the same commit independently agree.
 //! The upper half is a hash of the directory path, keeping siblings close in the tries, with the
 //! top bit set. Random branch ids must have the top bit clear. The lower half is a hash of the name
 //! and, if the id is taken, of the commit id.
 
+mod renames;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::name::EntryName;
-use cellfs_storage::git::objects::{ObjectKind, id_of};
+use cellfs_storage::git::objects::{ObjectError, ObjectKind, id_of};
 
+use self::renames::RenameCandidate;
 use crate::merge::escape::{git_name, unescape};
 use crate::merge::intent;
 use crate::merge::intent::{EntryTarget, IntentContext};
@@ -75,13 +78,19 @@ pub fn import_commit(
         todo: Vec::new(),
         added: Vec::new(),
         removed: Vec::new(),
+        removed_paths: Vec::new(),
         rewritten: BTreeSet::new(),
         acted: Vec::new(),
         out: ImportedChanges::default(),
     };
+    let root = visible::root_fields(src, pushed.base)?;
     importer.todo.push(ImportTreePair {
         path: Vec::new(),
         dirs: vec![FileId::ROOT],
+        owner: InheritedOwner {
+            uid: root.uid.map(|uid| uid.value),
+            gid: root.gid.map(|gid| gid.value),
+        },
         old: Some(pushed.base_tree),
         new: pushed.tree,
     });
@@ -91,11 +100,34 @@ pub fn import_commit(
     importer.finish()
 }
 
+/// The stored owner and group that a new entry gets.
+#[derive(Clone, Copy)]
+struct InheritedOwner {
+    uid: Option<u32>,
+    gid: Option<u32>,
+}
+
+impl InheritedOwner {
+    fn of(entry: &VisibleEntry) -> Self {
+        Self {
+            uid: entry.uid,
+            gid: entry.gid,
+        }
+    }
+
+    fn changes(self, id: FileId) -> impl Iterator<Item = RecordChange> {
+        let uid = self.uid.map(MetadataUpdate::SetUid);
+        let fields = uid.into_iter().chain(self.gid.map(MetadataUpdate::SetGid));
+        fields.map(move |field| RecordChange::Field { id, field })
+    }
+}
+
 /// The old (optional) and new tree of a directory.
 struct ImportTreePair {
     path: Vec<u8>,
     /// The ids of the unified directory.
     dirs: Vec<FileId>,
+    owner: InheritedOwner,
     old: Option<Oid>,
     new: Oid,
 }
@@ -104,6 +136,7 @@ struct ImportTreePair {
 struct PushedNewFile {
     path: Vec<u8>,
     dirs: Vec<FileId>,
+    owner: InheritedOwner,
     name: EntryName,
     entry: TreeEntry,
 }
@@ -114,6 +147,8 @@ struct CommitImporter<'a> {
     todo: Vec<ImportTreePair>,
     added: Vec<PushedNewFile>,
     removed: Vec<VisibleEntry>,
+    /// The path of each entry in `removed`.
+    removed_paths: Vec<Vec<u8>>,
     /// Rewritten paths. Such paths need no re-assertion against unrecorded commits.
     rewritten: BTreeSet<Vec<u8>>,
     /// Entries rewritten, moved or deleted.
@@ -136,7 +171,7 @@ impl CommitImporter<'_> {
         }
         for (name, visible) in &seen {
             if old.contains_key(name) && !new.contains_key(name) {
-                self.remove_entry(visible)?;
+                self.remove_entry(&pair.path, visible)?;
             }
         }
         for (name, entry) in new {
@@ -163,16 +198,17 @@ impl CommitImporter<'_> {
         // A file that becomes a directory, or the reverse, is removed and created anew.
         let kept = visible.filter(|s| (s.kind == FileKind::Dir) == entry.is_tree());
         if let (Some(replaced), None) = (visible, kept) {
-            self.remove_entry(replaced)?;
+            self.remove_entry(&pair.path, replaced)?;
         }
         if entry.is_tree() {
             let dirs = match kept {
                 Some(dir) => dir.dirs.clone(),
-                None => vec![self.make_dir(&pair.dirs, &name, &path)?],
+                None => vec![self.make_dir(pair, &name, &path)?],
             };
             self.todo.push(ImportTreePair {
                 path,
                 dirs,
+                owner: kept.map_or(pair.owner, InheritedOwner::of),
                 old: was,
                 new: entry.id,
             });
@@ -182,6 +218,7 @@ impl CommitImporter<'_> {
             self.added.push(PushedNewFile {
                 path,
                 dirs: pair.dirs.clone(),
+                owner: pair.owner,
                 name,
                 entry,
             });
@@ -189,11 +226,27 @@ impl CommitImporter<'_> {
         Ok(())
     }
 
-    fn make_dir(&mut self, dirs: &[FileId], name: &EntryName, path: &[u8]) -> RecordResult<FileId> {
+    fn make_dir(
+        &mut self,
+        parent: &ImportTreePair,
+        name: &EntryName,
+        path: &[u8],
+    ) -> RecordResult<FileId> {
+        let dirs = &parent.dirs;
         let id = self.id_for_new(dirs, name, path)?;
-        let made = intent::create(EntryTarget { dirs, name }, id, (FileKind::Dir, NO_BLOB));
+        let target = EntryTarget { dirs, name };
+        let made = intent::create(target, id, (FileKind::Dir, NO_BLOB));
         self.out.changes.extend(made);
+        self.give_owner(target, id, parent.owner);
         Ok(id)
+    }
+
+    /// Sets the owner of an entry, unless another node has created it and its records are yet to come.
+    fn give_owner(&mut self, at: EntryTarget<'_>, id: FileId, owner: InheritedOwner) {
+        let mut unrecorded = self.pushed.unrecorded.ids(at.dirs, at.name);
+        if !unrecorded.any(|known| known == id) {
+            self.out.changes.extend(owner.changes(id));
+        }
     }
 
     fn rewrite(
@@ -225,6 +278,10 @@ impl CommitImporter<'_> {
         // Writing a conflict copy may create a new file, still without a mode.
         let added = intent::creates_file(&made);
         self.out.changes.extend(made);
+        if added {
+            let owner = InheritedOwner::of(visible);
+            self.out.changes.extend(owner.changes(fresh));
+        }
         if entry.mode != mode_of(visible) && kind.posix_kind() == FileKind::File {
             let field = set_mode(visible.mode, entry.mode);
             let changes = if added {
@@ -256,15 +313,19 @@ impl CommitImporter<'_> {
     }
 
     /// Removes an entry recursively. File deletions are deferred for move detection.
-    fn remove_entry(&mut self, visible: &VisibleEntry) -> RecordResult<()> {
+    fn remove_entry(&mut self, dir_path: &[u8], visible: &VisibleEntry) -> RecordResult<()> {
         let mut dirs = Vec::new();
-        let mut todo = vec![visible.clone()];
-        while let Some(s) = todo.pop() {
+        let path = git_tree::join_path(dir_path, visible.name.as_bytes());
+        let mut todo = vec![(path, visible.clone())];
+        while let Some((path, s)) = todo.pop() {
             if s.kind == FileKind::Dir {
-                todo.extend(self.ctx.list(&s.dirs)?);
+                for child in self.ctx.list(&s.dirs)? {
+                    todo.push((git_tree::join_path(&path, child.name.as_bytes()), child));
+                }
                 dirs.push(s);
             } else {
                 self.removed.push(s);
+                self.removed_paths.push(path);
             }
         }
         // Inner directories first.
@@ -361,6 +422,7 @@ impl CommitImporter<'_> {
         }
 
         let mut out = BTreeMap::new();
+        let mut taken = BTreeSet::new();
         // File ids in unrecorded commits identify moves exactly.
         let ids: BTreeMap<FileId, usize> = self
             .removed
@@ -371,7 +433,7 @@ impl CommitImporter<'_> {
         for new in &self.added {
             let mut known = self.pushed.unrecorded.ids(&new.dirs, &new.name);
             if let Some(i) = known.find_map(|id| ids.get(&id))
-                && !out.values().any(|other| other == i)
+                && taken.insert(*i)
             {
                 out.insert(new.path.clone(), *i);
             }
@@ -383,12 +445,47 @@ impl CommitImporter<'_> {
             let new = added.get(bytes).map(Vec::as_slice);
             if let ([i], Some([new])) = (removed.as_slice(), new)
                 && !out.contains_key(&new.path)
-                && !out.values().any(|other| other == i)
+                && taken.insert(*i)
             {
                 out.insert(new.path.clone(), *i);
             }
         }
+        out.extend(self.pair_similar_files(&out, &taken)?);
         Ok(out)
+    }
+
+    /// Finds the moves among the regular files that `moves` and `taken` leave over.
+    fn pair_similar_files(
+        &self,
+        moves: &BTreeMap<Vec<u8>, usize>,
+        taken: &BTreeSet<usize>,
+    ) -> RecordResult<Vec<(Vec<u8>, usize)>> {
+        // git sees only the pointer of a large file. An edit of a hard link would change other paths.
+        let mut indices = Vec::new();
+        let mut removed = Vec::new();
+        for (i, (old, path)) in self.removed.iter().zip(&self.removed_paths).enumerate() {
+            if old.kind == FileKind::File && intent::is_plain_file(old) && !taken.contains(&i) {
+                let blob = old.blob;
+                indices.push(i);
+                removed.push(RenameCandidate { path, blob });
+            }
+        }
+        let mut added = Vec::new();
+        for new in &self.added {
+            if new.entry.kind() == FileKind::File && !moves.contains_key(&new.path) {
+                let path = &new.path;
+                let blob = new.entry.id;
+                added.push(RenameCandidate { path, blob });
+            }
+        }
+
+        let read = |blob: &Oid| match self.ctx.src.objs.get(blob, ObjectKind::Blob) {
+            Err(ObjectError::Missing(_) | ObjectError::Purged(_)) => Ok(Default::default()),
+            bytes => bytes,
+        };
+        let pairs = renames::find_renames(&removed, &added, &read)?.into_iter();
+        let to_move = |(old, new): (usize, usize)| (added[new].path.to_vec(), indices[old]);
+        Ok(pairs.map(to_move).collect())
     }
 
     fn create_or_move(
@@ -419,6 +516,11 @@ impl CommitImporter<'_> {
         };
         let here = made.iter().find_map(is_here);
         self.out.changes.extend(made);
+        if let Some((id, _)) = here
+            && from.is_none_or(|moved| moved.uid.is_none() && moved.gid.is_none())
+        {
+            self.give_owner(target, id, new.owner);
+        }
         if let Some((id, mode)) = here
             && kind.posix_kind() == FileKind::File
             && (mode & 0o100 != 0) != (new.entry.mode == EXECUTABLE)

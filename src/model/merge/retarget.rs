@@ -10,7 +10,7 @@ use cellfs_base::stamp::Dot;
 use cellfs_storage::chunk::{manifest, pointer};
 use cellfs_storage::git::objects::{ObjectKind, id_of};
 
-use crate::record::change::RecordChange;
+use crate::record::change::{MetadataUpdate, RecordChange};
 use crate::record::model::{FileKind, FileVersion, NO_BLOB, Record};
 use crate::record::state::RecordState;
 use crate::record::{RecordResult, RecordStore};
@@ -105,6 +105,15 @@ fn recreate_directories(
         && now.name_entry(src, dir)?.is_none()
         && let Some(place) = base.name_entry(src, dir)?
     {
+        // The list is reversed below, so the attributes follow the creation.
+        let fields = base.record(src, dir)?.unwrap_or_default().fields;
+        let updates = [
+            fields.mode.map(|mode| MetadataUpdate::SetMode(mode.value)),
+            fields.uid.map(|uid| MetadataUpdate::SetUid(uid.value)),
+            fields.gid.map(|gid| MetadataUpdate::SetGid(gid.value)),
+        ];
+        let updates = updates.into_iter().flatten();
+        out.extend(updates.map(|field| RecordChange::Field { id: dir, field }));
         out.push(RecordChange::Create {
             id: dir,
             parent: place.parent,
