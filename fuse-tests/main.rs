@@ -42,6 +42,7 @@ mod mounts;
 mod operations;
 mod ordered;
 mod ordinary_user;
+mod owners;
 mod passthrough;
 mod posix;
 mod present;

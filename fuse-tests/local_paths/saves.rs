@@ -137,3 +137,95 @@ fn other_new_files_are_shared_and_a_slow_save_works() {
     );
     assert_no_secret(a);
 }
+
+#[needs::fuse]
+#[test]
+fn the_first_save_through_a_generated_name_sends_nothing() {
+    let lab = TestCluster::new();
+    let nodes = lab.cell(2);
+    nodes[0].write(".cellfsignore", ".env\n");
+    // Other commits pass while the temporary file waits.
+    shell(
+        nodes[0].dir(),
+        "mkdir app; t=$(mktemp -p app); echo SECRET >$t; sleep 2; echo 1 >other; mv $t app/.env
+         t=$(mktemp -p .); echo shared >$t; mv $t document",
+    );
+    nodes[1].wait_for("document", "shared\n");
+    assert_eq!(nodes[0].read("app/.env"), "SECRET\n");
+    settle(&nodes);
+    wait_for_paths(nodes[1].dir(), ".cellfsignore app document other");
+    nodes.iter().for_each(assert_no_secret);
+}
+
+#[needs::fuse]
+#[test]
+fn a_save_through_an_ignored_name_is_an_edit() {
+    let lab = TestCluster::new();
+    let nodes = lab.cell(2);
+    let [a, b] = [&nodes[0], &nodes[1]];
+    a.write(".cellfsignore", "*.tmp\n");
+    a.write("doc", "1\n2\n3\n4\n5\n");
+    a.cli(&["sync"]);
+    b.cli(&["node", "pause"]);
+    b.write("doc", "1\n2\n3\n4\nfive\n");
+    a.write("doc.tmp", "one\n2\n3\n4\n5\n");
+    fs::rename(a.at("doc.tmp"), a.at("doc")).expect("saved");
+    b.cli(&["node", "resume"]);
+    b.wait_for("doc", "one\n2\n3\n4\nfive\n");
+
+    // A refused rename leaves the local file as it was.
+    shell(
+        a.dir(),
+        "mkdir dir; touch dir/full; echo kept >dir.tmp; ln -s doc link.tmp",
+    );
+    fs::rename(a.at("dir.tmp"), a.at("dir")).expect_err("a directory");
+    assert_eq!(a.read("dir.tmp"), "kept\n");
+    fs::rename(a.at("link.tmp"), a.at("link")).expect("saved");
+    for round in 0..200 {
+        a.write("doc.tmp", format!("{round}"));
+        fs::rename(a.at("doc.tmp"), a.at("doc")).expect("saved");
+        assert_eq!(a.read("doc"), format!("{round}"));
+    }
+    b.wait_for("link", "199");
+    wait_for_paths(b.dir(), ".cellfsignore dir dir/full doc link");
+    assert_eq!(a.cli(&["ignore"]), "dir.tmp");
+}
+
+#[needs::fuse]
+#[test]
+fn an_ignored_temporary_file_stays_open_across_its_rename() {
+    let lab = TestCluster::new();
+    let mut node = lab.first("a");
+    node.write(".cellfsignore", "*.tmp\n");
+    // In memory, in an overlay file, and as a large file.
+    for lines in [1, 100_000, 1_000_000] {
+        let text = "text\n".repeat(lines);
+        let mut file = File::create_new(node.at("doc.tmp")).expect("created");
+        file.write_all(text.as_bytes()).expect("written");
+        file.sync_all().expect("synced");
+        node.cli(&["restart"]);
+        let ino = file.metadata().expect("known").ino();
+        fs::rename(node.at("doc.tmp"), node.at("doc")).expect("renamed");
+        file.write_all(b"after\n").expect("written");
+        let stat = fs::metadata(node.at("doc")).expect("present");
+        assert_eq!((stat.ino(), stat.nlink()), (ino, 1));
+        drop(file);
+        node = node.kill().start();
+        assert!(node.read("doc") == format!("{text}after\n"));
+        assert_eq!(paths(node.dir()), ".cellfsignore doc");
+        assert_eq!(
+            node.cli(&["ignore"])
+                .lines()
+                .filter(|line| line.contains("doc"))
+                .count(),
+            0
+        );
+    }
+
+    // A file that an earlier run has left behind is reused.
+    node.write("doc.tmp", "old");
+    node = node.kill().start();
+    node.write("doc.tmp", "new");
+    fs::rename(node.at("doc.tmp"), node.at("doc")).expect("renamed");
+    assert_eq!(node.read("doc"), "new");
+}

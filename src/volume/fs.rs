@@ -36,10 +36,12 @@ mod local_save;
 mod locks;
 mod names;
 mod open;
+mod owners;
 mod patches;
 mod rename;
 mod router;
 mod save;
+mod shared_save;
 mod snapshot_dir;
 mod sync_level;
 #[cfg(test)]
@@ -47,6 +49,7 @@ mod tests;
 mod watching;
 mod xattr;
 
+pub use crate::inodes::save_names::is_transient_path;
 pub use dir::ReaddirEntry;
 pub use errno::errno;
 pub use holes::SeekTarget;
@@ -323,14 +326,15 @@ impl VolumeFs {
 
         let mode = set.mode.map(|mode| mode & 0o7777);
         let mut fields = Vec::from_iter(mode.map(Field::SetMode));
-        fields.extend(set.uid.map(Field::SetUid));
-        fields.extend(set.gid.map(Field::SetGid));
+        let (uid, gid) = self.owner_to_store(&table, table.inode(ino)?, set);
+        fields.extend(uid.map(Field::SetUid));
+        fields.extend(gid.map(Field::SetGid));
         fields.extend(set.mtime.map(Field::SetMtime));
         self.log_fields(&mut table, ino, &fields)?;
         let a = &mut table.inode_mut(ino)?.attr;
         a.mode = mode.unwrap_or(a.mode);
-        a.uid = set.uid.or(a.uid);
-        a.gid = set.gid.or(a.gid);
+        a.uid = uid.or(a.uid);
+        a.gid = gid.or(a.gid);
         a.mtime = set.mtime.unwrap_or(a.mtime);
         a.atime = set.atime.unwrap_or(a.atime);
         a.ctime = clock::now_ns();

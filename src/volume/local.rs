@@ -10,6 +10,7 @@
 //! Threads: any. The lock is not held for reads, writes or syncs.
 
 mod files;
+mod leaving;
 mod names;
 mod staging;
 
@@ -25,6 +26,7 @@ use std::sync::{Arc, Mutex, RwLock};
 
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::leaving::LeavingFile;
 pub(crate) use self::names::AdoptedInode;
 pub use self::names::NewLocalEntry;
 use cellfs_base::id::FileId;
@@ -45,8 +47,8 @@ const UNLINKED_DIR: &str = "unlinked";
 /// The table for the next process, during a restart.
 const RESTART_FILE: &str = "handed";
 
-/// Returns whether an inode was local from the start. [`LocalTree::contains`] also knows the files
-/// that became local by a rename. Directories never do.
+/// Returns whether an inode is local for good. [`LocalTree::contains`] also knows the files that a
+/// rename has made local or may make replicated. Directories never change sides.
 #[must_use]
 pub fn is_local_inode(ino: InodeNumber) -> bool {
     ino & RANGE == RANGE
@@ -105,6 +107,18 @@ struct LocalInode {
     /// The attributes at the removal of the last known name.
     #[serde(skip)]
     last_metadata: Option<Box<Metadata>>,
+    /// How many of the handles are known not to write.
+    #[serde(skip)]
+    readers: u32,
+    /// Counts the changes of a file that may become replicated.
+    #[serde(skip)]
+    changes: u64,
+    /// This process has created the file, and no program has synced it.
+    #[serde(skip)]
+    is_unsynced: bool,
+    /// Handles from the time in the inode table may write without a request.
+    #[serde(skip)]
+    may_have_passthrough: bool,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -125,7 +139,7 @@ pub struct LocalTree {
     table: Mutex<LocalInodeTable>,
     /// The replicated directories that have local entries. Taken after any other lock.
     parents: RwLock<HashSet<FileId>>,
-    /// The inodes that kept their number from the inode table. Every request asks, so the set has a
+    /// The inodes that have their number from the inode table. Every request asks, so the set has a
     /// lock of its own, which is taken after any other lock.
     adopted: Arc<RwLock<HashSet<InodeNumber>>>,
     /// The number of files staged so far.
@@ -173,9 +187,19 @@ impl LocalInodeTable {
         self.inodes.get_mut(&ino).ok_or(VolumeError::Stale)
     }
 
-    /// Counts a kernel reference to the file at `name`.
-    fn add_lookup(&mut self, name: &LocalName, metadata: Metadata) -> LocalStat {
+    /// Counts a kernel reference to the file at `name`. A regular file or symbolic link that has no
+    /// inode yet gets `number`, if there is one.
+    fn add_lookup(
+        &mut self,
+        name: &LocalName,
+        metadata: Metadata,
+        number: Option<InodeNumber>,
+    ) -> LocalStat {
         let ino = *self.by_stored_ino.entry(metadata.ino()).or_insert_with(|| {
+            if let Some(number) = number.filter(|_| metadata.is_file() || metadata.is_symlink()) {
+                write_lock(&self.adopted).insert(number);
+                return number;
+            }
             // The disk reuses the number of a removed file before the kernel has forgotten it.
             let usual = local_inode_number(metadata.ino());
             if !self.inodes.contains_key(&usual) {
@@ -349,16 +373,21 @@ impl LocalTree {
         if_present(fs::symlink_metadata(self.name_path(&table, name)?)).map_err(local_error)
     }
 
-    /// Looks up a name, and counts a kernel reference.
+    /// Looks up a name, and counts a kernel reference. `number` is an unused number from the inode
+    /// table, for a file that may become replicated.
     ///
     /// # Errors
     /// Fails on an I/O error.
-    pub fn lookup(&self, name: &LocalName) -> VolumeResult<Option<LocalStat>> {
+    pub fn lookup(
+        &self,
+        name: &LocalName,
+        number: Option<InodeNumber>,
+    ) -> VolumeResult<Option<LocalStat>> {
         let mut table = lock(&self.table);
         let found = if_present(fs::symlink_metadata(self.name_path(&table, name)?));
         Ok(found
             .map_err(local_error)?
-            .map(|metadata| table.add_lookup(name, metadata)))
+            .map(|metadata| table.add_lookup(name, metadata, number)))
     }
 
     /// Drops `n` kernel references.

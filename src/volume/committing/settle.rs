@@ -205,6 +205,7 @@ impl Volume {
                 inode.dirty.is_some()
                     && (was_closed || is_finished(inode))
                     && !is_skipped
+                    && !table.waiting.is_long(*ino)
                     && inode.data.len() <= self.large.file_bytes_max()
             })
         });

@@ -11,7 +11,7 @@ use cellfs_model::merge::visible::{EntryRole, VisibleEntry};
 use cellfs_model::record::change::RecordChange;
 use cellfs_model::record::model::FileKind;
 
-use super::local_save::WaitReason;
+use super::local_save::is_private_mode;
 use super::patches::{initial_fields, pending_version, set_fields, write_bytes};
 use super::{CallerCredentials, FolderName, FsResult, InodeStat, VolumeFs, acl, attr_at, save};
 use crate::error::VolumeError;
@@ -20,6 +20,7 @@ use crate::inodes::inode::{
     VolumeInode,
 };
 use crate::inodes::inode_table::{CacheInvalidation, InodeTable, memory, null_oid};
+use crate::inodes::save_names::is_generated_name;
 use crate::journal::JournalPatch;
 
 /// An entry to create.
@@ -141,7 +142,7 @@ impl VolumeFs {
 
         let wait = match kind {
             FileKind::File if !self.is_ordered(dir) => {
-                self.wait_reason(FolderName::new(dir, &name))?
+                self.wait_reason(FolderName::new(dir, &name), mode)?
             }
             _ => None,
         };
@@ -161,8 +162,7 @@ impl VolumeFs {
         let inheritable = &parent_inode.shown.xattrs;
         let acl::InitialPermissions { mut mode, xattrs } =
             acl::inherit(inheritable, kind, mode & 0o7777, caller.umask);
-        let uid = (caller.uid != self.owner.uid).then_some(caller.uid);
-        let mut gid = (caller.gid != self.owner.gid).then_some(caller.gid);
+        let (uid, mut gid) = self.stored_owner(caller.uid, caller.gid, parent_inode);
         // New entries in a setgid directory inherit the directory's group.
         if parent_inode.attr.mode & libc::S_ISGID != 0 {
             gid = parent_inode.attr.gid;
@@ -196,32 +196,18 @@ impl VolumeFs {
         }
 
         let since = self.log_name_change(&mut table, patches, &[dir], now)?;
-        let shown = VisibleEntry {
-            name: name.clone(),
-            role: EntryRole::Main,
-            dirs: Vec::from_iter((kind == FileKind::Dir).then_some(id)),
-            kind,
-            blob: null_oid(),
-            mode,
-            mtime: now,
-            uid,
-            gid,
-            parents: table.inode(dir)?.shown.dirs.clone(),
-            versions: vec![pending_version(id)],
-            merged: false,
-            link_records: Vec::new(),
-            links: 0,
-            xattrs: BTreeMap::new(),
-        };
-        let ino = add_inode(&mut table, id, shown, attr, bytes, open);
+        let ino = table.fresh_ino();
+        let shown = new_entry(table.inode(dir)?, &name, id, kind, attr);
+        add_inode(&mut table, ino, shown, attr, bytes, open);
         // After a backup, the file is the next version of a replicated document.
         let continues_document = resumed
             .as_ref()
             .is_some_and(|resumed| resumed.backup.is_some());
         if let Some(reason) = wait.filter(|_| !continues_document) {
-            table
-                .waiting
-                .begin(ino, reason == WaitReason::ForLocalName, Instant::now());
+            table.waiting.begin(ino, reason, Instant::now());
+            if is_private_mode(new.mode) && is_generated_name(name.as_bytes()) {
+                table.waiting.prolong(ino, Instant::now());
+            }
             if !open {
                 table.waiting.note_close(ino, Instant::now());
             }
@@ -249,16 +235,43 @@ impl VolumeFs {
     }
 }
 
-/// Adds the inode of a new entry to the table.
-fn add_inode(
-    table: &mut InodeTable,
+/// Returns the entry of a file or directory that no commit has yet.
+pub(super) fn new_entry(
+    parent: &VolumeInode,
+    name: &EntryName,
     id: FileId,
+    kind: FileKind,
+    attr: InodeAttr,
+) -> VisibleEntry {
+    VisibleEntry {
+        name: name.clone(),
+        role: EntryRole::Main,
+        dirs: Vec::from_iter((kind == FileKind::Dir).then_some(id)),
+        kind,
+        blob: null_oid(),
+        mode: attr.mode,
+        mtime: attr.mtime,
+        uid: attr.uid,
+        gid: attr.gid,
+        parents: parent.shown.dirs.clone(),
+        versions: vec![pending_version(id)],
+        merged: false,
+        link_records: Vec::new(),
+        links: 0,
+        xattrs: BTreeMap::new(),
+    }
+}
+
+/// Adds the inode of a new entry to the table.
+pub(super) fn add_inode(
+    table: &mut InodeTable,
+    ino: InodeNumber,
     shown: VisibleEntry,
     attr: InodeAttr,
     bytes: &[u8],
     open: bool,
-) -> InodeNumber {
-    let ino = table.fresh_ino();
+) {
+    let id = shown.id();
     let kind = shown.kind;
     let dirty = kind.has_bytes().then(|| DirtyState {
         flushed: !open,
@@ -287,5 +300,4 @@ fn add_inode(
     if kind.has_bytes() {
         table.dirty.insert(ino);
     }
-    ino
 }

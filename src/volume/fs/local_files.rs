@@ -73,11 +73,22 @@ impl VolumeFs {
     }
 
     pub(super) fn local_release(&self, ino: InodeNumber, write: bool) {
-        self.volume.local().release_handle(ino);
+        let was_known = self.volume.local().release_handle(ino, write);
+        // The kernel reports a close late, often during the rename that makes the file replicated.
+        if !was_known && !self.is_local(ino) {
+            return self.release(ino, write);
+        }
         // The node has not seen the writes of a passthrough handle.
         if write {
             self.announce_local_write(ino);
         }
+    }
+
+    /// Fails with `Stale` if the file has become replicated, perhaps without the change.
+    fn finish_local_write(&self, ino: InodeNumber) -> FsResult<()> {
+        self.volume.local().count_change(ino)?;
+        self.announce_local_write(ino);
+        Ok(())
     }
 
     fn announce_local_write(&self, ino: InodeNumber) {
@@ -117,7 +128,7 @@ impl VolumeFs {
             }
             Ok(())
         })?;
-        self.announce_local_write(ino);
+        self.finish_local_write(ino)?;
         self.local_getattr(ino)
     }
 
@@ -149,7 +160,7 @@ impl VolumeFs {
         let file = self.volume.local().writable_file(ino)?;
         let at = at.map_or_else(|| file.metadata().map(|metadata| metadata.len()), Ok);
         let written = at.and_then(|at| file.write_at(bytes, at));
-        self.announce_local_write(ino);
+        self.finish_local_write(ino)?;
         u32::try_from(written.map_err(local_error)?).map_err(|_| VolumeError::Invalid("write size"))
     }
 
@@ -162,8 +173,7 @@ impl VolumeFs {
     ) -> FsResult<()> {
         let file = self.volume.local().writable_file(ino)?;
         rustix::fs::fallocate(&file, flags, at, len).map_err(local_error)?;
-        self.announce_local_write(ino);
-        Ok(())
+        self.finish_local_write(ino)
     }
 
     pub(super) fn local_seek(&self, ino: InodeNumber, what: SeekTarget, at: u64) -> FsResult<u64> {

@@ -2,8 +2,8 @@
 //!
 //! A name is local if its directory is local, if a local entry has the name already, or if the name
 //! is new and a `.cellfsignore` matches. An editor's swap file and backup follow their document.
-//! Only the save of a local file ([`super::local_save`]) moves an entry to the other side. Any other
-//! operation that would need that fails with `EXDEV`, as between two disks.
+//! Only a save ([`super::local_save`], [`super::shared_save`]) moves an entry to the other side. Any
+//! other operation that would need that fails with `EXDEV`, as between two disks.
 //!
 //! Invariant: a local entry hides a replicated entry of the same name. Threads: any.
 
@@ -127,7 +127,9 @@ impl VolumeFs {
     ) -> FsResult<Option<InodeStat>> {
         for parent in self.local_parents(dir) {
             let name = EntryName::new(name)?;
-            if let Some(stat) = self.volume.local().lookup(&LocalName { parent, name })? {
+            let name = LocalName { parent, name };
+            let number = self.number_for_sharing(&name);
+            if let Some(stat) = self.volume.local().lookup(&name, number)? {
                 return Ok(Some(to_inode_stat(&stat)));
             }
         }
@@ -207,7 +209,8 @@ impl VolumeFs {
             new.owner.1 = parent.gid;
             new.mode |= if is_dir { libc::S_ISGID } else { 0 };
         }
-        let stat = self.volume.local().create(&name, &new)?;
+        let number = self.number_for_sharing(&name);
+        let stat = self.volume.local().create(&name, &new, number)?;
         self.announce_local_change(at, &[]);
         Ok(Some(to_inode_stat(&stat)))
     }
@@ -290,7 +293,11 @@ impl VolumeFs {
         let target = match self.ignored_name(to, EntryClass::from_is_dir(is_dir))? {
             Some(target) => target,
             None if is_backup => self.new_local_name(to)?,
-            None => return Err(VolumeError::CrossesLocalBorder),
+            None => {
+                self.save_as_shared(&source, from, to, flags)?;
+                self.reveal_hidden_entry(from);
+                return Ok(true);
+            }
         };
         let replaced = match self.replicated_kind(to)? {
             Some(_) if local.peek(&target)?.is_some() => None,

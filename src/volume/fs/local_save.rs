@@ -1,6 +1,6 @@
 //! Lets a program save a local file by renaming a replicated temporary file to the local name.
 //!
-//! A new file beside a local file waits before its commit ([`crate::inodes::waiting`]). The
+//! A new file that may be such a file waits before its commit ([`crate::inodes::waiting`]). The
 //! rename moves the content into the local tree and deletes the replicated file, so a file that
 //! still waits reaches no commit. The inode keeps its number and its open handles.
 //!
@@ -22,6 +22,7 @@ use crate::inodes::entry_class::EntryClass;
 use crate::inodes::inode::{InodeAttr, InodeNumber, VolumeInode};
 use crate::inodes::inode_table::{CacheInvalidation, FIRST_FRESH};
 use crate::inodes::save_names::{is_temporary_name, temporary_originals};
+use crate::inodes::waiting::WaitReason;
 use crate::local::{AdoptedInode, LocalName, StagedFile, local_error};
 
 /// Up to this age, a file of any name counts as temporary.
@@ -31,13 +32,9 @@ const STAGING_ATTEMPTS_MAX: usize = 8;
 /// Other nodes need these files before the files that they govern, so they never wait.
 pub(super) const RULE_FILES: [&[u8]; 3] = [b".cellfsignore", b".gitignore", b".gitattributes"];
 
-/// Why the commit of a new file waits.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum WaitReason {
-    /// The directory has a local file.
-    BesideLocalFile,
-    /// The name is a temporary form of a local name, like `.env.tmp`.
-    ForLocalName,
+/// Returns whether a new file has the mode that `mkstemp` gives.
+pub(super) fn is_private_mode(mode: u32) -> bool {
+    mode & 0o777 == 0o600
 }
 
 /// Returns whether an inode can move to the local tree. Only a number from the counter is safe to
@@ -48,7 +45,11 @@ fn can_become_local(inode: &VolumeInode) -> bool {
 
 impl VolumeFs {
     /// Returns why a new replicated file at a name has to wait before its commit, if it has to.
-    pub(super) fn wait_reason(&self, at: FolderName<'_>) -> FsResult<Option<WaitReason>> {
+    pub(super) fn wait_reason(
+        &self,
+        at: FolderName<'_>,
+        mode: u32,
+    ) -> FsResult<Option<WaitReason>> {
         let FolderName { dir, name } = at;
         if RULE_FILES.contains(&name.as_bytes()) {
             return Ok(None);
@@ -61,7 +62,9 @@ impl VolumeFs {
                 return Ok(Some(WaitReason::BesideLocalFile));
             }
         }
-        Ok(None)
+        let looks_temporary = is_private_mode(mode) || is_temporary_name(name.as_bytes());
+        let may_become_local = looks_temporary && self.volume.has_ignore_rules(dir);
+        Ok(may_become_local.then_some(WaitReason::LooksTemporary))
     }
 
     /// Returns whether one of the names is a local file, or would be created as one.
@@ -220,6 +223,7 @@ impl VolumeFs {
             ino,
             lookups: inode.lookups,
             opens: inode.opens,
+            writers: inode.writers,
         };
         let replaced = self.volume.local().install(staged, target, flags, || {
             self.remove_name(&mut table, ino, at)?;

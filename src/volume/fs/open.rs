@@ -66,6 +66,9 @@ impl VolumeFs {
                 continue;
             }
             access.passthrough &= table.lease_of(ino)?.is_none();
+            if access.write {
+                table.waiting.note_writer(ino);
+            }
             let i = table.inode_mut(ino)?;
             if i.kind == FileKind::Dir {
                 return Err(VolumeError::IsDir);
@@ -319,7 +322,8 @@ impl VolumeFs {
         table.detect_writes(ino);
         if let Some(i) = table.inodes.get_mut(&ino) {
             i.opens = i.opens.saturating_sub(1);
-            i.writers = i.writers.saturating_sub(u32::from(write));
+            // A file that was local across a restart has all its handles counted as writers.
+            i.writers = i.writers.saturating_sub(u32::from(write)).min(i.opens);
             let last = i.opens == 0;
             let has_closed_writes = write && i.dirty.is_some();
             // A shell closes a duplicate descriptor before writing, so only the last close means

@@ -3,6 +3,8 @@
 //! Invariant: all steps after the first run under one hold of the table's lock, and the table
 //! changes only after the journal has the entry. Threads: any number of FUSE workers.
 
+use std::time::Instant;
+
 use cellfs_base::clock;
 use cellfs_base::id::FileId;
 use cellfs_base::name::EntryName;
@@ -17,19 +19,20 @@ use super::{FolderName, FsResult, RawFolderName, VolumeFs, save};
 use crate::Volume;
 use crate::error::VolumeError;
 use crate::inodes::inode::{ChildEntry, InodeNumber, VolumeInode};
-use crate::inodes::inode_table::InodeTable;
+use crate::inodes::inode_table::{CacheInvalidation, InodeTable};
+use crate::inodes::save_names::is_temporary_name;
 use crate::journal::JournalPatch;
 
 /// What the new name showed when the request arrived, before any wait for a commit.
 #[derive(Default)]
-struct TargetAtRequest {
+pub(super) struct TargetAtRequest {
     file: Option<(InodeNumber, FileId)>,
     /// Set only if another inode of that file has uncommitted content.
     shown: Option<VisibleEntry>,
 }
 
 /// The names and inodes of one rename.
-struct RenameOperands<'a> {
+pub(super) struct RenameOperands<'a> {
     from: FolderName<'a>,
     to: FolderName<'a>,
     moved: InodeNumber,
@@ -81,27 +84,49 @@ impl VolumeFs {
         let seen = self.target_at_request(to)?;
         let source = self.resolve(from)?;
         let mut table = self.lock_names(&[to, from])?;
-        let op = self.find_operands(&mut table, from, to, mode, &seen)?;
-        if op.target == Some(op.moved) {
+        let moved = self.require_as_primary(&mut table, from)?;
+        let op = self.find_operands(&mut table, [from, to], moved, mode, &seen)?;
+        if op.target == Some(moved) {
             return Ok(());
         }
         self.check_rename(&table, &op, mode)?;
+
         let now = clock::now_ns();
-        let (effect, patches) = self.plan_rename(&mut table, &op, seen)?;
-        let mut dirs = vec![from.dir, to.dir];
-        dirs.dedup();
-        let entry = self.log_name_change(&mut table, patches, &dirs, now)?;
-        let notices = [
-            self.name_notice(&table, op.from, Some(op.moved), None),
-            self.name_notice(&table, op.to, op.target, Some(op.moved)),
-        ];
-        self.apply_rename(&mut table, &op, effect, entry, now)?;
-        let is_outdated = source != Some(op.moved);
+        let notices = self.perform_rename(&mut table, &op, seen, Vec::new(), now)?;
+        if from.dir != to.dir
+            && let Err(error) = self.store_owner_after_move(&mut table, moved, to.dir)
+        {
+            tracing::warn!(%error, "cannot store the owner of a moved entry");
+        }
+        let is_outdated = source != Some(moved);
         self.names_changed(table, [from, to], notices, now, is_outdated);
         Ok(())
     }
 
-    fn target_at_request(&self, at: FolderName<'_>) -> FsResult<TargetAtRequest> {
+    /// Journals a checked rename in one entry with `patches`, and updates the table. Returns the
+    /// notices for watchers of other mounts.
+    pub(super) fn perform_rename(
+        &self,
+        table: &mut InodeTable,
+        op: &RenameOperands<'_>,
+        seen: TargetAtRequest,
+        mut patches: Vec<JournalPatch>,
+        now: i64,
+    ) -> FsResult<[Option<CacheInvalidation>; 2]> {
+        let (effect, planned) = self.plan_rename(table, op, seen)?;
+        patches.extend(planned);
+        let mut dirs = vec![op.from.dir, op.to.dir];
+        dirs.dedup();
+        let entry = self.log_name_change(table, patches, &dirs, now)?;
+        let notices = [
+            self.name_notice(table, op.from, Some(op.moved), None),
+            self.name_notice(table, op.to, op.target, Some(op.moved)),
+        ];
+        self.apply_rename(table, op, effect, entry, now)?;
+        Ok(notices)
+    }
+
+    pub(super) fn target_at_request(&self, at: FolderName<'_>) -> FsResult<TargetAtRequest> {
         let FolderName { dir, name } = at;
         let mut table = self.volume.lock();
         let Some(ino) = table.child(self.volume.cx(), dir, name)? else {
@@ -116,16 +141,15 @@ impl VolumeFs {
         })
     }
 
-    fn find_operands<'a>(
+    pub(super) fn find_operands<'a>(
         &self,
         table: &mut InodeTable,
-        from: FolderName<'a>,
-        to: FolderName<'a>,
+        [from, to]: [FolderName<'a>; 2],
+        moved: InodeNumber,
         mode: RenameMode,
         seen: &TargetAtRequest,
     ) -> FsResult<RenameOperands<'a>> {
         let target = self.resolve_as_primary(table, to)?;
-        let moved = self.require_as_primary(table, from)?;
         if table.inode(to.dir)?.removed {
             return Err(VolumeError::NotFound);
         }
@@ -150,7 +174,7 @@ impl VolumeFs {
         })
     }
 
-    fn check_rename(
+    pub(super) fn check_rename(
         &self,
         table: &InodeTable,
         op: &RenameOperands<'_>,
@@ -231,6 +255,8 @@ impl VolumeFs {
         let is_save = matches!(effect, RenameEffect::Save { .. });
         if replaces_shared || is_save || RULE_FILES.contains(&new.as_bytes()) {
             table.waiting.end(ino);
+        } else if !is_temporary_name(new.as_bytes()) {
+            table.waiting.note_final_name(ino, Instant::now());
         }
         match effect {
             RenameEffect::Save { file, over } => save::take_over(table, ino, file, *over, now)?,

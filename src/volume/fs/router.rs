@@ -47,15 +47,15 @@ impl VolumeFs {
         self.volume.local().contains(ino)
     }
 
-    /// Runs an operation, and runs it again if a rename has moved the inode from the table to the
-    /// local tree meanwhile; see [`super::local_save`].
+    /// Runs an operation, and runs it again if a rename may have moved the inode between the table
+    /// and the local tree meanwhile; see [`super::local_save`] and [`super::shared_save`].
     pub(super) fn with_rerouting<T>(
         &self,
         ino: InodeNumber,
         operation: impl Fn() -> FsResult<T>,
     ) -> FsResult<T> {
         match operation() {
-            Err(VolumeError::Stale) if !is_local_inode(ino) && self.is_local(ino) => operation(),
+            Err(VolumeError::Stale) if !is_local_inode(ino) => operation(),
             done => done,
         }
     }
@@ -127,10 +127,10 @@ impl VolumeFs {
     pub fn forget(&self, ino: InodeNumber, n: u64) {
         match self.route(ino) {
             Virtual(tree) => tree.forget(ino),
-            Local => self.volume.local().forget(ino, n),
-            Table => {
+            Local if is_local_inode(ino) => self.volume.local().forget(ino, n),
+            Local | Table => {
                 let mut table = self.volume.lock();
-                // A rename may have made the file local before the lock was free.
+                // A rename may have moved the file to the other side before the lock was free.
                 if self.is_local(ino) {
                     self.volume.local().forget(ino, n);
                 } else {
@@ -145,13 +145,13 @@ impl VolumeFs {
     /// # Errors
     /// Fails with `Invalid` if the inode is not a symbolic link, or on an object store error.
     pub fn readlink(&self, ino: InodeNumber) -> FsResult<Vec<u8>> {
-        match self.route(ino) {
+        self.with_rerouting(ino, || match self.route(ino) {
             Virtual(tree) => tree.readlink(ino),
             Local => self.volume.local().with_path(ino, |path| {
                 Ok(path.read_link()?.into_os_string().into_vec())
             }),
             Table => self.table_readlink(ino),
-        }
+        })
     }
 
     /// Lists a directory, sorted by cookie, without `.` and `..`.

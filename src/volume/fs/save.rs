@@ -22,6 +22,7 @@ use cellfs_model::merge::visible::{EntryRole, VisibleEntry};
 use cellfs_model::record::change::{MetadataUpdate as Field, PENDING_DOT, RecordChange};
 use cellfs_model::record::model::FileKind;
 
+use super::owners::changed_id;
 use super::patches::{from_changes, initial_fields, pending_version, replace_content, set_fields};
 use super::{FolderName, FsResult, VolumeFs};
 use crate::Volume;
@@ -148,11 +149,8 @@ impl VolumeFs {
         }
 
         let mut fields = vec![Field::SetMode(n.attr.mode), Field::SetMtime(mtime)];
-        let changed = |old: Option<u32>, new: Option<u32>, default| {
-            Some(new.unwrap_or(default)).filter(|new| *new != old.unwrap_or(default))
-        };
-        fields.extend(changed(o.attr.uid, n.attr.uid, self.owner.uid).map(Field::SetUid));
-        fields.extend(changed(o.attr.gid, n.attr.gid, self.owner.gid).map(Field::SetGid));
+        fields.extend(changed_id(o.attr.uid, n.attr.uid, self.owner.uid).map(Field::SetUid));
+        fields.extend(changed_id(o.attr.gid, n.attr.gid, self.owner.gid).map(Field::SetGid));
         fields.extend(Field::diff_xattrs(&o.shown.xattrs, &n.shown.xattrs));
         patches.extend(set_fields(id, fields));
         Ok(patches)

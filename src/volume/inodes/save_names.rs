@@ -1,6 +1,8 @@
 //! Recognizes the names that programs give to the extra files of a save. All functions are pure.
 
 use bstr::ByteSlice;
+use cellfs_base::path::VolumePath;
+use cellfs_model::merge::databases::database_name;
 
 /// The prefix and suffix that editors put around a document's name for a backup, a lock, an undo
 /// history or unsaved changes.
@@ -13,6 +15,19 @@ const COMPANION_MARKS: [(&str, &str); 8] = [
     ("", "___jb_old___"),
     ("#", "#"),
     (".#", ""),
+];
+
+/// Endings of files that get their real name when complete, beside those of temporary names.
+const UNFINISHED_SUFFIXES: [&str; 9] = [
+    ".lock",
+    ".part",
+    ".partial",
+    ".filepart",
+    ".crdownload",
+    ".download",
+    ".swap",
+    "~",
+    "___jb_tmp___",
 ];
 
 /// Programs hide an extra file behind a dot, unless the document's name has the dot already.
@@ -48,9 +63,25 @@ fn is_random(word: &[u8]) -> bool {
         && word.windows(2).chain(word.windows(3)).any(is_odd_pair)
 }
 
+/// Returns whether a name is the default of `mktemp` or of Python's `tempfile`, with any extension.
+fn is_default_template(name: &[u8]) -> bool {
+    let mut words = name.split(|byte| *byte == b'.');
+    let is_of_python = |byte: &u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_');
+    match (words.next(), words.next()) {
+        (Some(b"tmp"), Some(random)) => {
+            random.len() == 10 && random.iter().all(u8::is_ascii_alphanumeric)
+        }
+        (Some([b't', b'm', b'p', random @ ..]), _) => {
+            random.len() == 8 && random.iter().all(is_of_python)
+        }
+        _ => false,
+    }
+}
+
 /// Returns whether a name is of the kind that a program makes up for one save, and never uses again.
 pub(crate) fn is_generated_name(name: &[u8]) -> bool {
     match (name.rsplit_once_str("."), name) {
+        _ if is_default_template(name) => true,
         (Some((_, extension)), _) => {
             extension.starts_with(b"goutputstream-")
                 || (6..=10).contains(&extension.len()) && is_random(extension)
@@ -70,6 +101,35 @@ pub(crate) fn is_temporary_name(name: &[u8]) -> bool {
         || name.ends_with(b".new")
         || name.ends_with(b".temp")
         || extensions.any(|extension| extension.starts_with(b"tmp") && extension != b"tmpl")
+}
+
+/// Returns whether a file of this name is likely to be renamed to the name of a document.
+pub(crate) fn is_unfinished_name(name: &[u8]) -> bool {
+    is_temporary_name(name)
+        || name.starts_with(b"tmp")
+        || name.ends_with(b"tmp")
+        || name.ends_with(b".TMP")
+        || UNFINISHED_SUFFIXES
+            .iter()
+            .any(|suffix| name.ends_with_str(suffix))
+}
+
+/// Returns whether programs create and delete a file at this path in their ordinary work.
+#[must_use]
+pub fn is_transient_path(path: &VolumePath) -> bool {
+    let names = path.names();
+    let Some((name, dirs)) = names.split_last() else {
+        return false;
+    };
+    let bytes = name.as_bytes();
+    let is_in_git = dirs.iter().any(|dir| dir.as_bytes().ends_with(b".git"));
+    is_temporary_name(bytes)
+        || companion_originals(bytes).next().is_some()
+        || database_name(name).is_some()
+        || is_in_git && bytes.ends_with(b".lock")
+        || bytes.starts_with(b".~lock.")
+        // vim tests whether it may create files.
+        || bytes == b"4913"
 }
 
 /// Returns the names that a temporary file such as `.env.tmp` may be meant for.
@@ -104,7 +164,8 @@ mod tests {
     #[test]
     fn temporary_names_differ_from_documents() {
         let temporary = "sedAb3xYz tmpq_1x9abc tmp.Xa81LmnOpq .env.tmp .env.new .env.tmp.412 \
-                         .env.k3JdQa XXa1bQrT .tmpAbCdEf .goutputstream-4Q2ZK1";
+                         .env.k3JdQa XXa1bQrT .tmpAbCdEf .goutputstream-4Q2ZK1 \
+                         tmp.abcdefghij tmp.Xa81LmnOpq.json tmpq_1x9abc.json";
         for name in temporary.split_whitespace() {
             assert!(is_temporary_name(name.as_bytes()), "{name}");
         }

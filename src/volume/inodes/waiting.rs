@@ -18,6 +18,10 @@ use crate::inodes::inode_table::InodeTable;
 
 /// Leaves the worker time to start the commit within one second.
 const WAIT: Duration = Duration::from_millis(950);
+/// A script can take a while between `mktemp`, its write and its `mv`.
+const LONG_WAIT: Duration = Duration::from_secs(10);
+/// A long wait ends at this age of the file, even if a program goes on writing.
+const LONG_WAIT_MAX: Duration = Duration::from_secs(60);
 /// A flush lets a file with a temporary name reach this age, at which a quick save is over.
 const RUNNING_SAVE_MS: u64 = 200;
 
@@ -31,11 +35,23 @@ enum WaitPhase {
     Finished(Instant),
 }
 
+/// Why the commit of a new file waits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum WaitReason {
+    /// The directory has a local file.
+    BesideLocalFile,
+    /// The name is a temporary form of a local name, like `.env.tmp`.
+    ForLocalName,
+    /// The file looks temporary, and a `.cellfsignore` may match its next name.
+    LooksTemporary,
+}
+
 #[derive(Clone, Copy, Debug)]
 struct FileWait {
     phase: WaitPhase,
-    /// The name is derived from a local name, like `.env.tmp`.
-    is_for_local_name: bool,
+    reason: WaitReason,
+    /// The latest end of a long wait, which starts again at each close.
+    long_until: Option<Instant>,
 }
 
 /// The new files whose commit waits. Pure: callers pass in the time.
@@ -48,12 +64,49 @@ pub(crate) struct WaitingFiles {
 
 impl WaitingFiles {
     /// Starts the wait of a file that was just created.
-    pub(crate) fn begin(&mut self, ino: InodeNumber, is_for_local_name: bool, now: Instant) {
+    pub(crate) fn begin(&mut self, ino: InodeNumber, reason: WaitReason, now: Instant) {
         let wait = FileWait {
             phase: WaitPhase::Writing(now + WAIT),
-            is_for_local_name,
+            reason,
+            long_until: None,
         };
         self.files.insert(ino, wait);
+    }
+
+    /// Prolongs the wait that has just begun, for a file that almost certainly gets another name.
+    pub(crate) fn prolong(&mut self, ino: InodeNumber, now: Instant) {
+        if let Some(wait) = self.files.get_mut(&ino) {
+            wait.long_until = Some(now + LONG_WAIT_MAX);
+        }
+        self.note_writer(ino);
+    }
+
+    /// Returns whether a file has a long wait, which no client should sit out.
+    pub(crate) fn is_long(&self, ino: InodeNumber) -> bool {
+        let wait = self.files.get(&ino);
+        wait.is_some_and(|wait| wait.long_until.is_some())
+    }
+
+    /// Holds a file with a long wait while a program writes to it.
+    pub(crate) fn note_writer(&mut self, ino: InodeNumber) {
+        if let Some(wait) = self.files.get_mut(&ino)
+            && let Some(limit) = wait.long_until
+            && wait.phase != WaitPhase::Paused
+        {
+            wait.phase = WaitPhase::Writing(limit);
+        }
+    }
+
+    /// Ends the part of a wait that was owed to a temporary name.
+    pub(crate) fn note_final_name(&mut self, ino: InodeNumber, now: Instant) {
+        let Some(wait) = self.files.get_mut(&ino) else {
+            return;
+        };
+        if wait.reason == WaitReason::LooksTemporary {
+            self.end(ino);
+        } else if wait.long_until.take().is_some() {
+            self.resume(ino, now);
+        }
     }
 
     /// Returns whether a file must stay out of a commit at `now`.
@@ -73,7 +126,7 @@ impl WaitingFiles {
     pub(crate) fn is_for_local_name(&self, ino: InodeNumber) -> bool {
         self.files
             .get(&ino)
-            .is_some_and(|file| file.is_for_local_name)
+            .is_some_and(|file| file.reason == WaitReason::ForLocalName)
     }
 
     /// Counts the wait from the first close, so that a long write does not use the wait up.
@@ -103,7 +156,8 @@ impl WaitingFiles {
     /// Starts the final period of a paused wait.
     pub(crate) fn resume(&mut self, ino: InodeNumber, now: Instant) {
         if let Some(wait) = self.files.get_mut(&ino) {
-            wait.phase = WaitPhase::Finished(now + WAIT);
+            let long = wait.long_until.map(|limit| limit.min(now + LONG_WAIT));
+            wait.phase = WaitPhase::Finished(long.unwrap_or(now).max(now + WAIT));
         }
     }
 
@@ -177,7 +231,7 @@ impl InodeTable {
         let synced = self.path_of(ino);
         self.end_waits(|names, wait| {
             let below = names.strip_prefix(synced.as_slice());
-            !wait.is_for_local_name && below.is_some_and(|below| below.len() <= 1)
+            wait.reason != WaitReason::ForLocalName && below.is_some_and(|below| below.len() <= 1)
         });
     }
 }
@@ -191,7 +245,7 @@ mod tests {
         let mut waiting = WaitingFiles::default();
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
-        waiting.begin(7, false, at(0));
+        waiting.begin(7, WaitReason::BesideLocalFile, at(0));
         assert!(waiting.holds(7, at(900)) && !waiting.holds(8, at(0)));
         assert!(!waiting.holds(7, at(1000)), "an open file is not delayed");
         waiting.expire(at(5000), |_| true);
@@ -205,11 +259,30 @@ mod tests {
     }
 
     #[test]
+    fn a_long_wait_follows_the_writers_and_ends_with_the_rename() {
+        let mut waiting = WaitingFiles::default();
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        for ino in [7, 8] {
+            waiting.begin(ino, WaitReason::LooksTemporary, at(0));
+            waiting.prolong(ino, at(0));
+            waiting.note_close(ino, at(0));
+        }
+        assert!(waiting.holds(7, at(9)) && !waiting.holds(7, at(10)));
+        waiting.note_writer(7);
+        assert!(waiting.holds(7, at(59)) && !waiting.holds(7, at(60)));
+        waiting.note_close(7, at(55));
+        assert!(waiting.holds(7, at(59)) && !waiting.holds(7, at(60)));
+        waiting.note_final_name(8, at(1));
+        assert!(!waiting.holds(8, at(1)));
+    }
+
+    #[test]
     fn a_slow_fsync_does_not_use_up_the_wait() {
         let mut waiting = WaitingFiles::default();
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
-        waiting.begin(7, false, at(0));
+        waiting.begin(7, WaitReason::BesideLocalFile, at(0));
         assert!(waiting.pause_if_writing(7));
         waiting.note_close(7, at(10));
         waiting.expire(at(3000), |_| true);

@@ -24,6 +24,7 @@ impl LocalTree {
         let file = self.descriptor(&mut table, ino, write)?;
         let inode = table.inode_mut(ino)?;
         inode.opens += 1;
+        inode.readers += u32::from(!write);
         *inode.descriptor_mut(write) = Some(file.clone());
         Ok(file)
     }
@@ -46,7 +47,7 @@ impl LocalTree {
         self.descriptor(&mut lock(&self.table), ino, write)
     }
 
-    fn descriptor(
+    pub(super) fn descriptor(
         &self,
         table: &mut LocalInodeTable,
         ino: InodeNumber,
@@ -67,16 +68,19 @@ impl LocalTree {
         Ok(file)
     }
 
-    /// Ends a handle. The last handle of a file without names deletes the file.
-    pub fn release_handle(&self, ino: InodeNumber) {
+    /// Ends a handle. The last handle of a file without names deletes the file. Returns whether the
+    /// tree has the inode.
+    pub fn release_handle(&self, ino: InodeNumber, write: bool) -> bool {
         let mut table = lock(&self.table);
         let Some(inode) = table.inodes.get_mut(&ino) else {
-            return;
+            return false;
         };
         inode.opens = inode.opens.saturating_sub(1);
+        inode.readers = inode.readers.saturating_sub(u32::from(!write));
         if inode.opens > 0 {
-            return;
+            return true;
         }
+        inode.may_have_passthrough = false;
 
         // Closing can free a large file, which must not happen under the lock.
         let descriptors = (inode.reader.take(), inode.writer.take());
@@ -96,6 +100,7 @@ impl LocalTree {
         table.remove_if_unused(ino);
         drop(table);
         drop(descriptors);
+        true
     }
 
     /// Makes an open file durable.
@@ -106,7 +111,12 @@ impl LocalTree {
         let file = self
             .writable_file(ino)
             .or_else(|_| self.readable_file(ino))?;
-        file.sync_all().map_err(local_error)
+        file.sync_all().map_err(local_error)?;
+        let mut table = lock(&self.table);
+        let inode = table.inode_mut(ino)?;
+        inode.is_unsynced = false;
+        inode.changes += 1;
+        Ok(())
     }
 
     /// Makes the local entries of a directory durable.

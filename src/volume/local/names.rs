@@ -35,12 +35,13 @@ pub struct NewLocalEntry<'a> {
     pub open: bool,
 }
 
-/// The kernel's references to an inode that moves from the inode table to the local tree.
+/// The kernel's references to an inode that moves between the inode table and the local tree.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct AdoptedInode {
     pub(crate) ino: InodeNumber,
     pub(crate) lookups: u64,
     pub(crate) opens: u32,
+    pub(crate) writers: u32,
 }
 
 impl NewLocalEntry<'_> {
@@ -119,11 +120,16 @@ impl LocalTree {
         }
     }
 
-    /// Creates an entry, and counts a kernel reference.
+    /// Creates an entry, and counts a kernel reference. See [`Self::lookup`] for `number`.
     ///
     /// # Errors
     /// Fails with `Exists`, or on an I/O error.
-    pub fn create(&self, name: &LocalName, new: &NewLocalEntry<'_>) -> VolumeResult<LocalStat> {
+    pub fn create(
+        &self,
+        name: &LocalName,
+        new: &NewLocalEntry<'_>,
+        number: Option<InodeNumber>,
+    ) -> VolumeResult<LocalStat> {
         let mut table = lock(&self.table);
         let path = self.name_path(&table, name)?;
         let (file, metadata) = self.add_entry(name.parent, || {
@@ -135,9 +141,10 @@ impl LocalTree {
         })?;
         // A user may have deleted the earlier file of this number from the state directory.
         table.by_stored_ino.remove(&metadata.ino());
-        let stat = table.add_lookup(name, metadata);
+        let stat = table.add_lookup(name, metadata, number);
+        let inode = table.inode_mut(stat.ino)?;
+        inode.is_unsynced = true;
         if new.open {
-            let inode = table.inode_mut(stat.ino)?;
             inode.opens += 1;
             inode.writer = file.map(Arc::new);
             inode.reader.clone_from(&inode.writer);
@@ -155,7 +162,7 @@ impl LocalTree {
         let to = self.name_path(&table, name)?;
         let link = || fs::hard_link(from, &to).and_then(|()| fs::symlink_metadata(&to));
         let metadata = self.add_entry(name.parent, || link().map_err(local_error))?;
-        Ok(table.add_lookup(name, metadata))
+        Ok(table.add_lookup(name, metadata, None))
     }
 
     /// Removes a name. Returns the inode, if the kernel knows one.
@@ -240,6 +247,8 @@ impl LocalTree {
                 names: vec![name.clone()],
                 lookups: adopted.lookups,
                 opens: adopted.opens,
+                readers: adopted.opens.saturating_sub(adopted.writers),
+                may_have_passthrough: adopted.opens > 0 && staged.is_shared(),
                 reader: descriptor.clone(),
                 writer: descriptor,
                 ..LocalInode::default()

@@ -17,6 +17,7 @@ use std::sync::{Arc, LazyLock, Mutex};
 
 use bstr::ByteSlice;
 use cellfs_base::id::{FileId, Oid};
+use cellfs_base::limit::SMALL_FILE_BYTES_MAX;
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
 use cellfs_base::sync::lock;
@@ -30,8 +31,8 @@ use crate::error::VolumeError;
 use crate::history::paths::ViewPathResolver;
 use crate::inodes::entry_class::EntryClass;
 use crate::inodes::inode::{InodeContent, InodeNumber};
-use crate::inodes::inode_table::InodeTable;
-use crate::local::{LocalParent, StagedFile, local_error};
+use crate::inodes::inode_table::{InodeTable, memory};
+use crate::local::{LeavingFile, LocalParent, StagedFile, local_error};
 use crate::{Volume, VolumeResult};
 
 pub(super) const LOCAL_RULES_FILE: &str = ".cellfsignore";
@@ -165,18 +166,45 @@ impl Volume {
             .stage(source, &|content, at, len| self.read(content, at, len))
     }
 
-    fn match_rules(&self, dir: InodeNumber, name: &EntryName, is_dir: bool) -> VolumeResult<bool> {
-        let mut table = self.lock();
+    /// Copies a local file into content for the inode table. An overlay file is synced.
+    pub(crate) fn copy_local_file(&self, file: &LeavingFile) -> VolumeResult<InodeContent> {
+        if file.metadata.len() <= SMALL_FILE_BYTES_MAX {
+            return file.read().map(memory);
+        }
+        let copy = self.copy_to_overlay(&memory(Vec::new()))?;
+        file.copy_to(&*copy.writer()?)?;
+        self.sync_overlay(&copy)?;
+        Ok(InodeContent::Overlay(copy))
+    }
+
+    /// Returns whether any `.cellfsignore` applies to the replicated directory `dir`.
+    pub(crate) fn has_ignore_rules(&self, dir: InodeNumber) -> bool {
+        let found = self.ignore_files_above(&mut self.lock(), dir);
+        !found.is_ok_and(|files| files.is_empty())
+    }
+
+    /// Returns the rule files of `dir` and its ancestors, each with its number of levels above `dir`.
+    fn ignore_files_above(
+        &self,
+        table: &mut InodeTable,
+        dir: InodeNumber,
+    ) -> VolumeResult<Vec<(usize, InodeContent)>> {
         let mut contents = Vec::new();
         let mut at = Some(dir);
         let mut height = 0;
         while let Some(dir) = at {
-            let found = self.ignore_files_in(&mut table, dir)?;
+            let found = self.ignore_files_in(table, dir)?;
             contents.extend(found.into_iter().map(|patterns| (height, patterns)));
             at = table.inode(dir)?.place.as_ref().map(|(parent, _)| *parent);
             at = at.filter(|parent| table.inodes.contains_key(parent) && height < 4096);
             height += 1;
         }
+        Ok(contents)
+    }
+
+    fn match_rules(&self, dir: InodeNumber, name: &EntryName, is_dir: bool) -> VolumeResult<bool> {
+        let mut table = self.lock();
+        let contents = self.ignore_files_above(&mut table, dir)?;
         if contents.is_empty() {
             return Ok(false);
         }

@@ -1,0 +1,74 @@
+//! People can write what they put into their directories, whoever runs each node.
+
+use std::fs;
+use std::os::unix::fs::{MetadataExt, chown};
+
+use crate::harness::git::{commit_all, git};
+use crate::harness::{RunningNode, TestCluster, free_port};
+use crate::ordinary_user::{FuseDeviceGuard, USER, UnprivilegedUser};
+
+fn owner(node: &RunningNode, path: &str) -> (u32, u32) {
+    let stat = fs::metadata(node.at(path)).expect(path);
+    (stat.uid(), stat.gid())
+}
+
+#[needs::fuse]
+#[test]
+fn pushed_entries_belong_to_the_owner_of_their_directory() {
+    let lab = TestCluster::new();
+    let node = lab.first("a");
+    fs::create_dir(node.at("anna")).unwrap();
+    chown(node.at("anna"), Some(1000), Some(100)).unwrap();
+    node.write("anna/old", "old");
+    node.cli(&["sync"]);
+
+    git(&lab.path(""), &["clone", &node.url("cell"), "clone"]);
+    let clone = lab.path("clone");
+    fs::create_dir_all(clone.join("anna/sub")).unwrap();
+    for path in ["anna/old", "anna/new", "anna/sub/new", "top"] {
+        fs::write(clone.join(path), path).unwrap();
+    }
+    commit_all(&clone, "add");
+    git(&clone, &["push"]);
+    node.wait_for("anna/sub/new", "anna/sub/new");
+    for path in ["anna/new", "anna/sub", "anna/sub/new"] {
+        assert_eq!(owner(&node, path), (1000, 100), "{path}");
+    }
+    for path in ["anna/old", "top"] {
+        assert_eq!(owner(&node, path), (0, 0), "{path}");
+    }
+}
+
+#[needs::fuse]
+#[test]
+fn entries_of_a_users_node_follow_the_mount_except_in_her_directory() {
+    let _device = FuseDeviceGuard::open_to_all();
+    let lab = TestCluster::new();
+    let server = lab.first("server");
+    fs::create_dir(server.at("hers")).unwrap();
+    chown(server.at("hers"), Some(USER), Some(USER)).unwrap();
+    server.cli(&["sync"]);
+
+    let user = UnprivilegedUser::new(&lab);
+    user.sh("mkdir -p cell source/sub; echo text >source/sub/file");
+    let listen = format!("127.0.0.1:{}", free_port());
+    let ticket = server.cli(&["invite"]);
+    user.cellfs(&["mount", "cell", "--listen", &listen, "--join", &ticket]);
+    user.sh(
+        "for _ in $(seq 600); do [ -d cell/hers ] && break; sleep 0.1; done
+         cp -a source cell/copied; cp -a source cell/hers/copied
+         cp -r source cell/made; mv cell/made cell/hers/moved
+         chown $(id -u):$(id -g) cell/hers; echo done >cell/last",
+    );
+    server.wait_for("last", "done\n");
+    user.cellfs(&["sync"]);
+    user.cellfs(&["node", "stop"]);
+
+    for path in ["copied", "copied/sub/file", "last"] {
+        assert_eq!(owner(&server, path), (0, 0), "{path}");
+    }
+    for path in ["", "copied", "copied/sub/file", "moved", "moved/sub/file"] {
+        let path = format!("hers/{path}");
+        assert_eq!(owner(&server, &path), (USER, USER), "{path}");
+    }
+}

@@ -1,0 +1,99 @@
+//! Decides how the owner and the group of an entry are stored.
+//!
+//! An entry without a stored owner belongs to the owner of each mount, so people with different
+//! user ids can share it. The entries of a mount's owner therefore store none. The exception is a
+//! directory that stores that user's id: another node may run as root, and would show root as the
+//! owner of the new entries. Threads: any, under the lock of the inode table.
+
+use cellfs_model::record::change::MetadataUpdate as Field;
+use cellfs_model::record::model::FileKind;
+
+use super::{FsResult, SetAttr, VolumeFs};
+use crate::inodes::inode::{InodeNumber, VolumeInode};
+use crate::inodes::inode_table::InodeTable;
+
+/// A user id and a group id, each if there is one.
+pub(super) type StoredOwner = (Option<u32>, Option<u32>);
+
+/// Returns how a new entry stores a user or group id. Root can write without being the owner.
+fn stored_id(id: u32, of_mount: u32, of_directory: Option<u32>) -> Option<u32> {
+    let follows_directory = id != 0 && of_directory == Some(id);
+    (id != of_mount || follows_directory).then_some(id)
+}
+
+/// Returns the value that turns the stored id `old` into `new`, if the record has to change. A
+/// record cannot go back to having no id.
+pub(super) fn changed_id(old: Option<u32>, new: Option<u32>, of_mount: u32) -> Option<u32> {
+    let value = new.or_else(|| old.map(|_| of_mount));
+    value.filter(|_| value != old)
+}
+
+impl VolumeFs {
+    /// Returns how a new entry in `dir` stores its owner and group.
+    pub(super) fn stored_owner(&self, uid: u32, gid: u32, dir: &VolumeInode) -> StoredOwner {
+        let uid = stored_id(uid, self.owner.uid, dir.attr.uid);
+        let gid = stored_id(gid, self.owner.gid, dir.attr.gid);
+        (uid, gid)
+    }
+
+    /// Returns the ids that a `chown` has to store.
+    pub(super) fn owner_to_store(
+        &self,
+        table: &InodeTable,
+        inode: &VolumeInode,
+        set: SetAttr,
+    ) -> StoredOwner {
+        let place = inode.place.as_ref();
+        let dir = place.and_then(|(dir, _)| table.inodes.get(dir));
+        let dir = dir.unwrap_or(inode).attr;
+        let change = |id, old, of_mount, of_directory| {
+            changed_id(old, stored_id(id, of_mount, of_directory), of_mount)
+        };
+        let uid = set
+            .uid
+            .and_then(|id| change(id, inode.attr.uid, self.owner.uid, dir.uid));
+        let gid = set
+            .gid
+            .and_then(|id| change(id, inode.attr.gid, self.owner.gid, dir.gid));
+        (uid, gid)
+    }
+
+    /// Stores the owner of the entries that a rename has brought into `dir`, if a creation in `dir`
+    /// would store it. This mount shows the same owner afterwards.
+    pub(super) fn store_owner_after_move(
+        &self,
+        table: &mut InodeTable,
+        moved: InodeNumber,
+        dir: InodeNumber,
+    ) -> FsResult<()> {
+        let (Some(uid), gid) = self.stored_owner(self.owner.uid, self.owner.gid, table.inode(dir)?)
+        else {
+            return Ok(());
+        };
+        let mut todo = vec![moved];
+        while let Some(ino) = todo.pop() {
+            let Some(inode) = table.inodes.get(&ino) else {
+                continue;
+            };
+            if inode.attr.uid.is_some() {
+                table.drop_if_idle(ino);
+                continue;
+            }
+
+            let is_dir = inode.kind == FileKind::Dir;
+            let gid = inode.attr.gid.or(gid);
+            let mut fields = vec![Field::SetUid(uid)];
+            fields.extend(gid.map(Field::SetGid));
+            self.log_fields(table, ino, &fields)?;
+            let attr = &mut table.inode_mut(ino)?.attr;
+            attr.uid = Some(uid);
+            attr.gid = gid;
+            if is_dir {
+                for entry in table.list(self.volume.cx(), ino)? {
+                    todo.extend(table.child(self.volume.cx(), ino, &entry.name)?);
+                }
+            }
+        }
+        Ok(())
+    }
+}
