@@ -6,7 +6,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::Path;
 use std::process::{Command, Output};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
@@ -317,7 +317,7 @@ fn snapshots_are_read_only_directories() {
     let first = a.cell().view.expect("a commit");
     std::thread::sleep(Duration::from_millis(2_100));
     let big = "x".repeat(3 << 20);
-    let overwritten = std::time::Instant::now();
+    let overwritten = Instant::now();
     a.write("d/f", &big);
     a.wait_committed();
     let second = a.cell().view.expect("a commit");
@@ -491,4 +491,53 @@ fn git_refs_name_snapshots_and_reserved_name_is_rejected() {
     ok("git mv .cellfs own; git commit -qm renamed; git push -q origin main");
     a.wait_for("own/x", "x\n");
     assert_eq!(names(&a.at(".cellfs")), ["at", "conflicts"]);
+}
+
+#[needs::fuse]
+#[test]
+fn a_directory_returns_whole_or_the_command_names_the_rest() {
+    let lab = TestCluster::new();
+    let nodes = lab.cell(2);
+    let [a, b] = [&nodes[0], &nodes[1]];
+    let remove_in_two_steps = |dir: &str, between: &dyn Fn()| {
+        fs::create_dir(a.at(dir)).unwrap();
+        for name in ["early", "late", ".late.swp"] {
+            a.write(&format!("{dir}/{name}"), name);
+        }
+        a.cli(&["sync"]);
+        for name in ["early", ".late.swp"] {
+            fs::remove_file(a.at(format!("{dir}/{name}"))).unwrap();
+        }
+        a.cli(&["sync"]);
+        between();
+        fs::remove_dir_all(a.at(dir)).unwrap();
+        a.cli(&["sync"]);
+    };
+    let restore = |dir| a.try_cli(&["restore", dir, "--volume", "cell"]);
+
+    let began = Instant::now();
+    remove_in_two_steps("whole", &|| {
+        b.write("log", "elsewhere");
+        a.wait_for("log", "elsewhere");
+    });
+    // On a very slow machine, the pause makes two removals of it.
+    let is_one_removal = began.elapsed() < Duration::from_secs(10);
+    let is_complete = restore("whole").status.success();
+    assert!(is_complete || !is_one_removal);
+    assert_eq!(a.at("whole/early").exists(), is_complete);
+
+    remove_in_two_steps("split", &|| {
+        b.write("split/late", "edited");
+        a.wait_for("split/late", "edited");
+    });
+    let output = restore("split");
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(1));
+    assert!(
+        said.contains("not restored: split/early") && !said.contains("swp"),
+        "{said}"
+    );
+    assert_eq!(a.read("split/late"), "edited");
+    a.cli(&["restore", "split/early", "--volume", "cell"]);
+    assert_eq!(a.read("split/early"), "early");
 }

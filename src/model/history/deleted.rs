@@ -5,7 +5,7 @@
 //! the history is cut, a commit is compared with the kept snapshot before it.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use cellfs_base::id::{FileId, NodeId, Oid};
@@ -14,7 +14,7 @@ use cellfs_base::path::VolumePath;
 use cellfs_storage::git::objects::ObjectStore;
 
 use super::conflicts::path_of;
-use super::snapshot::{SnapshotEntry, VolumeSnapshot};
+use super::snapshot::{SnapshotDirId, SnapshotEntry, VolumeSnapshot};
 use super::{HistoryCommit, HistoryError, HistoryResult, HistoryTip, VolumeHistory};
 use crate::merge::visible;
 use crate::merge::visible::UnifiedDirCache;
@@ -24,6 +24,10 @@ use crate::record::{RecordStore, trie};
 
 /// The longest pause between two commits of one recursive removal.
 const REMOVAL_PAUSE_MAX_MS: u64 = 10_000;
+/// A deletion this close before a removal may have been a part of the removal.
+const DOUBTFUL_PAUSE_MAX_MS: u64 = 600_000;
+/// The search for such deletions ends at this number of files.
+const DOUBTFUL_FILES_MAX: usize = 100_000;
 
 /// Selects deleted files.
 #[derive(Clone, Debug)]
@@ -62,6 +66,15 @@ pub struct DeletionList {
     pub has_more: bool,
     /// The topmost deleted directory that held the first file, with its last revision.
     pub directory: Option<(VolumePath, String)>,
+}
+
+/// The result of [`VolumeHistory::last_state`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LastState {
+    /// The revision with the last version of the file or directory.
+    pub revision: String,
+    /// The files that were deleted from a directory shortly before that revision.
+    pub deleted_earlier: BTreeSet<VolumePath>,
 }
 
 /// A commit and the state before it.
@@ -170,11 +183,8 @@ fn has_writes(
     below: &VolumePath,
 ) -> HistoryResult<bool> {
     let mut written = Vec::new();
-    trie::visit_differing(src, &[before.ids, after.ids], &mut |_,
-                                                               row: &[Option<
-        &Record,
-    >]| {
-        if let [old, Some(new)] = row
+    src.visit_changed([before.ids, after.ids], |_, old: Option<&Record>, new| {
+        if let Some(new) = new
             && old.is_none_or(|old| old.content != new.content || old.location != new.location)
         {
             written.extend(new.name_entry());
@@ -188,6 +198,14 @@ fn has_writes(
         }
     }
     Ok(false)
+}
+
+/// Returns the ids of the directory at a path, or none.
+fn directory_ids(snapshot: &VolumeSnapshot, path: &VolumePath) -> HistoryResult<Vec<FileId>> {
+    Ok(match snapshot.find(path)?.and_then(|entry| entry.dir) {
+        Some(SnapshotDirId::Ids(ids)) => ids,
+        _ => Vec::new(),
+    })
 }
 
 impl VolumeHistory {
@@ -245,11 +263,17 @@ impl VolumeHistory {
         Ok(list)
     }
 
-    /// Returns the revision with the last version of a deleted file or directory.
+    /// Finds the last version of a deleted file or directory. `is_transient` selects the files that
+    /// programs delete in their ordinary work, and that nobody misses.
     ///
     /// # Errors
     /// Fails if the path exists, or if nothing was deleted at the path.
-    pub fn last_revision(&self, now: &HistoryTip, path: &VolumePath) -> HistoryResult<String> {
+    pub fn last_state(
+        &self,
+        now: &HistoryTip,
+        path: &VolumePath,
+        is_transient: &dyn Fn(&VolumePath) -> bool,
+    ) -> HistoryResult<LastState> {
         if self.current_snapshot(now).find(path)?.is_some() {
             return Err(HistoryError::NotDeleted(path.clone()));
         }
@@ -270,11 +294,19 @@ impl VolumeHistory {
             }
             Ok(found.is_none())
         })?;
-        match found {
-            Some((step, true)) => self.start_of_removal(step, path)?.revision(self),
-            Some((step, false)) => step.revision(self),
-            None => Err(HistoryError::NoDeletion(path.clone())),
+        let (last, is_dir) = found.ok_or_else(|| HistoryError::NoDeletion(path.clone()))?;
+        if !is_dir {
+            return Ok(LastState {
+                revision: last.revision(self)?,
+                deleted_earlier: BTreeSet::new(),
+            });
         }
+
+        let first = self.start_of_removal(last.clone(), path)?;
+        Ok(LastState {
+            revision: first.revision(self)?,
+            deleted_earlier: self.deleted_before(now, [&first, &last], path, is_transient)?,
+        })
     }
 
     /// Calls `visit` for the commits since a time that have changed a name, newest first, until
@@ -331,35 +363,86 @@ impl VolumeHistory {
     /// Goes back from the commit that has deleted a directory to the one that began to empty it.
     /// `rm -r` spans many commits, and the directory is almost empty before the last one.
     fn start_of_removal(&self, last: CommitStep, dir: &VolumePath) -> HistoryResult<CommitStep> {
+        let mut walk = self.walk(&last.commit.frontier)?;
         let mut first = last.clone();
         let mut step = last;
-        loop {
-            let mut parents = Vec::new();
-            for id in &step.commit.frontier {
-                parents.push(self.load_commit(id)?);
-            }
+        while let Some(commit) = walk.pop()? {
             let began_ms = self.time_of(first.commit.stamp).ms;
-            let own = parents.into_iter().find(|parent| {
-                parent.node == first.commit.node
-                    && began_ms.saturating_sub(self.time_of(parent.stamp).ms)
-                        <= REMOVAL_PAUSE_MAX_MS
-            });
-            let Some(earlier) = own.map(|own| self.step_of(own, &[])).transpose()?.flatten() else {
-                return Ok(first);
+            if began_ms.saturating_sub(self.time_of(commit.stamp).ms) > REMOVAL_PAUSE_MAX_MS {
+                continue;
+            }
+            // Commits of other nodes can lie between two commits of the removing node.
+            walk.push_parents(&commit)?;
+            if commit.node != first.commit.node {
+                continue;
+            }
+            let Some(earlier) = self.step_of(commit, &[])? else {
+                break;
             };
+
             // An earlier state would lack what this node has written, or has merged since.
             let old = earlier.before_state;
             let new = earlier.commit.state;
             if has_writes(earlier.source(self), [old, new], dir)?
                 || has_writes(step.source(self), [new, step.before_state], dir)?
             {
-                return Ok(first);
+                break;
             }
             if !earlier.vacated_names(self, dir)?.is_empty() {
                 first = earlier.clone();
             }
             step = earlier;
         }
+        Ok(first)
+    }
+
+    /// Returns the files that a directory lost shortly before its removal, which ran from the commit
+    /// `first` to `last`. A pause, a write or another node may have split one removal in two.
+    fn deleted_before(
+        &self,
+        now: &HistoryTip,
+        [first, last]: [&CommitStep; 2],
+        dir: &VolumePath,
+        is_transient: &dyn Fn(&VolumePath) -> bool,
+    ) -> HistoryResult<BTreeSet<VolumePath>> {
+        let ids = directory_ids(&first.before, dir)?;
+        let mut missed = BTreeSet::new();
+        let mut began_ms = self.time_of(first.commit.stamp).ms;
+        let mut walk = self.walk(&[last.commit.id])?;
+        while missed.len() < DOUBTFUL_FILES_MAX
+            && let Some(commit) = walk.pop()?
+        {
+            let time_ms = self.time_of(commit.stamp).ms;
+            if began_ms.saturating_sub(time_ms) > DOUBTFUL_PAUSE_MAX_MS {
+                continue;
+            }
+            walk.push_parents(&commit)?;
+            let step = self.step_of(commit, &[])?;
+            let Some(step) = step.filter(|step| step.before_state.names != step.commit.state.names)
+            else {
+                continue;
+            };
+            // An earlier directory of the same name is another directory.
+            let ids_then = directory_ids(&step.before, dir)?;
+            if !ids_then.iter().any(|id| ids.contains(id)) {
+                continue;
+            }
+
+            step.visit_deleted(self, dir, &mut |path, entry| {
+                let id = entry.id.unwrap_or_default();
+                let is_missed = entry.dir.is_none()
+                    && !is_transient(&path)
+                    && !has_name(first.source(self), &first.before_state, id)?
+                    && !has_name(self.source(&*now.stage), &now.state, id)?
+                    && first.before.find(&path)?.is_none();
+                if is_missed {
+                    missed.insert(path);
+                    began_ms = began_ms.min(time_ms);
+                }
+                Ok(true)
+            })?;
+        }
+        Ok(missed)
     }
 
     fn describe_deletion(

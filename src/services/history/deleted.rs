@@ -13,12 +13,15 @@ use cellfs_model::history::deleted::{DeletionQuery, FileDeletion};
 use cellfs_model::record::model::FileKind;
 use cellfs_volume::Volume;
 use cellfs_volume::error::VolumeError;
-use cellfs_volume::fs::history_tip;
+use cellfs_volume::fs::{history_tip, is_transient_path};
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 
 use super::commands::{DeletedFilesCommand, RestoreCommand};
-use super::reports::{ChangeReport, DeletedDirectory, DeletedFiles, RestorableFile};
+use super::reports::{
+    ChangeReport, DeletedDirectory, DeletedFiles, RestorableFile, SkipReason, SkippedPath,
+};
+use super::restore::shorten_to_fit;
 use super::{HistoryService, use_current_name};
 use crate::handover::holdings::{self, HoldingCheck};
 use crate::handover::wire::ContentName;
@@ -146,8 +149,17 @@ impl HistoryService {
         let volume = self.volumes.require(of.volume.clone())?;
         volume.flush_path(&of.path)?;
         let history = self.volumes.history(&volume);
-        let find = || history.last_revision(&history_tip(&volume.view()), &of.path);
-        let at = volume.repo().read_across_prunes(find)?;
-        self.restore(&RestoreCommand { of, at })
+        let find =
+            || history.last_state(&history_tip(&volume.view()), &of.path, &is_transient_path);
+        let last = volume.repo().read_across_prunes(find)?;
+        let at = last.revision;
+        let mut report = self.restore(&RestoreCommand { of, at })?;
+
+        let reason = SkipReason::DeletedEarlier;
+        let missed = last.deleted_earlier.into_iter();
+        let skipped = &mut report.skipped;
+        skipped.extend(missed.map(|path| SkippedPath { path, reason }));
+        report.more_skipped += shorten_to_fit(skipped);
+        Ok(report)
     }
 }

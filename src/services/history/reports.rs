@@ -173,6 +173,8 @@ pub enum SkipReason {
     Unavailable,
     /// A local entry has the path, and would hide the restored one on this node.
     Local,
+    /// The file was deleted shortly before the removal of its directory, perhaps on purpose.
+    DeletedEarlier,
 }
 
 impl SkipReason {
@@ -183,6 +185,7 @@ impl SkipReason {
             Self::Expired => "that version is older than the retention policy, and has expired",
             Self::Purged => "that version was purged",
             Self::Local => "a local entry has that path, and would hide the restored one",
+            Self::DeletedEarlier => "it was deleted shortly before the rest of the directory",
             Self::Unavailable => {
                 "no connected node has that version; it may have expired under an earlier policy"
             }
@@ -195,6 +198,9 @@ impl SkipReason {
         match self {
             Self::Expired | Self::Purged => "cellfs log FILE marks such versions",
             Self::Local => "copy the old version from .cellfs/at, or remove the local entry first",
+            Self::DeletedEarlier => {
+                "restore such a file by its path, or the directory with --at and an earlier time"
+            }
             Self::Unavailable => {
                 "if a node that had the version is off, start it; see: cellfs node list"
             }

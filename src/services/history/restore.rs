@@ -251,6 +251,17 @@ fn verify_large(
     verdicts
 }
 
+/// Cuts off the paths that do not fit a report, and returns their number.
+pub(super) fn shorten_to_fit(skipped: &mut Vec<SkippedPath>) -> u64 {
+    let count = skipped.len();
+    let mut bytes = 0;
+    skipped.retain(|entry| {
+        bytes += entry.path.as_bytes().len() + 32;
+        bytes <= REPORTED_BYTES_MAX
+    });
+    (count - skipped.len()) as u64
+}
+
 fn refusal(path: &VolumePath, spec: &str, reason: SkipReason) -> CommandError {
     let what = format!("cannot restore {path} as of {spec}: {}", reason.describe());
     CommandError::failed(what).hint(reason.hint())
@@ -344,12 +355,7 @@ impl HistoryService {
             {
                 return Err(refusal(&path, &spec, only.reason));
             }
-            let count = skipped.len();
-            let mut bytes = 0;
-            skipped.retain(|entry| {
-                bytes += entry.path.as_bytes().len() + 32;
-                bytes <= REPORTED_BYTES_MAX
-            });
+            let more_skipped = shorten_to_fit(&mut skipped);
             let shown = if path.is_root() {
                 "all".to_owned()
             } else {
@@ -363,7 +369,7 @@ impl HistoryService {
                     made: plan.made,
                     changed: plan.changed,
                     removed: plan.removed,
-                    more_skipped: (count - skipped.len()) as u64,
+                    more_skipped,
                     skipped,
                 },
                 changes: plan.changes,
