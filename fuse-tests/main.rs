@@ -65,6 +65,7 @@ mod system;
 mod texts;
 mod trouble;
 mod two_nodes;
+mod upgrade;
 mod volumes;
 mod watching;
 mod web;

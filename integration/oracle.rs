@@ -137,6 +137,7 @@ impl OracleMerger {
                 seen: join_seen(before.chain([&own[..]])),
                 unrecorded: Vec::new(),
                 frontier: 0,
+                rules: cellfs_base::format::MergeRules::LATEST,
             },
             state,
             frontier: on.iter().map(|h| h.commit).collect(),

@@ -103,6 +103,7 @@ const ORDERS: &[ModuleOrder] = &[
             "handover",
             "history",
             "checkout",
+            "rule_switch",
             "health",
             "wiring",
         ],

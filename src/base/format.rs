@@ -5,14 +5,15 @@
 pub const PEER_PROTOCOL: u16 = 2;
 /// The journal. Stored in the magic number.
 pub const JOURNAL: u8 = 1;
-/// Record commits. Stored as the first byte of the `head` blob.
-pub const RECORDS: u8 = 2;
+/// Record commits. Stored as the first byte of the `head` blob, which also names the commit's
+/// [`MergeRules`].
+pub const RECORDS: u8 = MERGE;
 /// Leaves of the record and name tries. Stored as the first byte.
 pub const TRIES: u8 = 2;
 /// Branches and tags of a volume. Stored as the first byte of the blob.
 pub const REFS: u8 = 1;
-/// The algorithm for deriving views. Stored in a header of derived commits.
-pub const MERGE: u8 = 2;
+/// The latest [`MergeRules`]. Stored in a header of derived commits.
+pub const MERGE: u8 = MergeRules::LATEST.number();
 /// Peer frames and membership files. Stored as the first byte.
 pub const CELL: u8 = 1;
 /// Chunk packs, indexes and containers. Stored in the magic numbers.
@@ -30,8 +31,9 @@ pub const COPY_STATES: u8 = 1;
 pub const OBJECTS: u8 = 1;
 /// Pinned and unpinned paths. Stored as the first byte of the file, except in version 1.
 pub const PINS: u8 = 2;
-/// Promises made to nodes dropping a copy. Stored as the first byte of the file.
-pub const PROMISES: u8 = 2;
+/// Promises made to nodes dropping a copy. Stored as the first byte of the file. A node writes
+/// version 2 until its cell has switched to the latest [`MergeRules`].
+pub const PROMISES: u8 = 3;
 /// Saved head announcements. Stored as the first byte of the file, except in version 1.
 pub const NOTICES: u8 = 2;
 /// The cell's settings. Stored as the first byte of the file.
@@ -55,6 +57,39 @@ pub const CONTENT_DIR: u8 = 1;
 pub const ORDERING: u8 = 1;
 /// The inode tables passed from a restarting node to the next process.
 pub const RESTART_STATE: u8 = 2;
+
+/// A version of the rules by which concurrent versions of a file merge. No result of a released
+/// version may ever change.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum MergeRules {
+    /// The rules of releases 0.1.0 and 0.2.0.
+    #[default]
+    V2,
+    /// Merged content has a time of its own, and drivers tell the items of a list apart.
+    V3,
+}
+
+impl MergeRules {
+    /// The rules of new cells.
+    pub const LATEST: Self = Self::V3;
+
+    /// Returns the number that commits store.
+    #[must_use]
+    pub const fn number(self) -> u8 {
+        match self {
+            Self::V2 => 2,
+            Self::V3 => 3,
+        }
+    }
+
+    /// Returns the rules with a number, if this release knows them.
+    #[must_use]
+    pub fn from_number(number: u8) -> Option<Self> {
+        [Self::V2, Self::V3]
+            .into_iter()
+            .find(|rules| rules.number() == number)
+    }
+}
 
 /// Names and versions of the on-disk formats.
 pub const DISK: [(&str, u8); 25] = [

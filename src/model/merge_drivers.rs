@@ -4,16 +4,24 @@
 //!
 //! Invariant: the result depends only on the input bytes. Drivers never panic and never read a
 //! clock, a setting or a file. A result contains the changes of both sides; without a result the
-//! versions are kept separately. Nodes of all releases must derive the same tree, so no result may
-//! ever change. Starts no threads.
+//! versions are kept separately. Nodes of all releases must derive the same tree, so no result of a
+//! released version of the [`MergeRules`] may ever change. Starts no threads.
 
 mod alignment;
 pub mod attributes;
 mod entries;
+#[cfg(test)]
+mod item_tests;
+mod items;
 mod json;
+mod json_source;
 mod lines;
+mod parsed;
+mod saved_form;
+mod sequence;
 #[cfg(test)]
 mod size_tests;
+mod structured;
 #[cfg(test)]
 mod tests;
 mod toml;
@@ -21,6 +29,8 @@ mod value;
 mod yaml;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use cellfs_base::format::MergeRules;
 
 /// Larger files are not merged.
 pub const BYTES_MAX: usize = 1 << 20;
@@ -69,16 +79,36 @@ impl MergeDriver {
         }
     }
 
+    /// Merges by the latest rules; see [`Self::merge_under`].
+    #[must_use]
+    pub fn merge(&self, a: &[u8], base: &[u8], b: &[u8]) -> Option<Vec<u8>> {
+        self.merge_under(MergeRules::LATEST, a, base, b)
+    }
+
     /// Merges `a` (the earlier side) and `b` against `base`. Returns `None` on conflict.
     /// [`MergeDriver::Lww`] needs no base and is handled by the caller.
     #[must_use]
-    pub fn merge(&self, a: &[u8], base: &[u8], b: &[u8]) -> Option<Vec<u8>> {
+    pub fn merge_under(
+        &self,
+        rules: MergeRules,
+        a: &[u8],
+        base: &[u8],
+        b: &[u8],
+    ) -> Option<Vec<u8>> {
         if ![a, base, b].into_iter().all(is_text) {
             return None;
         }
         // A parser bug would otherwise block the view on every node. Treat a panic as a
         // deterministic conflict.
-        let merged = catch_unwind(AssertUnwindSafe(|| match self {
+        let merged = catch_unwind(AssertUnwindSafe(|| match rules {
+            MergeRules::V2 => self.merge_v2(a, base, b),
+            MergeRules::V3 => self.merge_v3(a, base, b),
+        }));
+        merged.ok().flatten()
+    }
+
+    fn merge_v2(&self, a: &[u8], base: &[u8], b: &[u8]) -> Option<Vec<u8>> {
+        match self {
             Self::Text => lines::merge(a, base, b),
             Self::Union => lines::union(a, base, b),
             Self::Json => lines::merge(a, base, b)
@@ -91,8 +121,22 @@ impl MergeDriver {
                 .filter(|m| yaml::is_valid(m))
                 .or_else(|| entries::merge::<yaml::YamlFormat>(a, base, b)),
             Self::Lww | Self::Binary | Self::Unknown(_) => None,
-        }));
-        merged.ok().flatten()
+        }
+    }
+
+    fn merge_v3(&self, a: &[u8], base: &[u8], b: &[u8]) -> Option<Vec<u8>> {
+        let merge: saved_form::MergeFn = match self {
+            // As in git, the end of the last line is part of that line.
+            Self::Text => return saved_form::merge_plain([a, base, b], lines::merge),
+            Self::Union => lines::union,
+            Self::Json => structured::merge::<json_source::JsonFormat>,
+            Self::Toml => structured::merge::<toml::TomlFormat>,
+            Self::Yaml => structured::merge::<yaml::YamlFormat>,
+            Self::Lww | Self::Binary | Self::Unknown(_) => return None,
+        };
+        saved_form::merge_plain([a, base, b], |a, base, b| {
+            saved_form::merge_whole_lines([a, base, b], merge)
+        })
     }
 }
 

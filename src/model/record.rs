@@ -21,12 +21,14 @@ mod fill;
 pub mod git_commit;
 pub mod git_tree;
 pub mod local_history;
+pub(crate) mod merged_time;
 pub mod model;
 pub mod ref_markers;
 pub mod refs;
 pub mod removal;
 mod skip;
 pub mod state;
+mod temporary;
 mod text;
 pub mod trie;
 

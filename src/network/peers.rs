@@ -56,7 +56,7 @@ use self::core::PeerContext;
 use self::events::PeerEventSender;
 use self::joining::verifier_sync;
 use self::links::link::{LinkRequestKind, PeerLink};
-use self::links::{bulk_serve, demand, dial};
+use self::links::{bulk_serve, demand, dial, merge_rules};
 use self::membership::membership_log::MemberStatus;
 use self::membership::{members, statement_relay};
 use self::routing::{forwarding, nearby, port_mapping};
@@ -231,6 +231,17 @@ impl PeerNetwork {
         self.core
             .link(peer)
             .is_some_and(|link| !link.knows_ordering)
+    }
+
+    /// Returns whether a member knew the latest merge rules at its last handshake with this process.
+    #[must_use]
+    pub fn knew_latest_rules(&self, peer: NodeId) -> Option<bool> {
+        lock(&self.core.knows_rules).get(&peer).copied()
+    }
+
+    /// Ends the links to members that are too old. Called once the cell has switched its merge rules.
+    pub fn end_links_to_old_rules(&self) {
+        merge_rules::end_old_links(&self.core);
     }
 
     /// Returns how hard to compress for a member, by the present speed of the link.

@@ -270,6 +270,7 @@ impl NodeInner {
         }
 
         let check_files = || {
+            self.rule_switch.check_program(&program, &version["disk"])?;
             let volumes = self.cell.volumes.all();
             let dirs: Vec<_> = volumes
                 .iter()

@@ -69,6 +69,7 @@ pub struct HealthService {
     pub(crate) folders: Arc<dyn MountedFolders>,
     pub(crate) ordering: Arc<OrderingService>,
     pub(crate) jobs: Jobs,
+    pub(crate) rule_switch: Arc<crate::rule_switch::RuleSwitchService>,
     /// Set by the HTTP port if it has TLS.
     pub certificate: Arc<Mutex<CertificateState>>,
 }

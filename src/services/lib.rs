@@ -10,6 +10,7 @@ pub mod health;
 pub mod history;
 pub mod mirrors;
 pub mod retention;
+pub mod rule_switch;
 #[cfg(test)]
 mod test_kit;
 pub mod volume_removal;

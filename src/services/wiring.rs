@@ -56,6 +56,7 @@ use crate::retention::purge::PurgeService;
 use crate::retention::purge::erase::PurgeEraser;
 use crate::retention::purge::progress::PurgeTracker;
 use crate::retention::survey::ContentSurveyor;
+use crate::rule_switch::{RuleSwitchService, SwitchState};
 use crate::volume_removal::VolumeRemover;
 use crate::volumes::VolumeWiring;
 use crate::volumes::content_disk::ContentDisk;
@@ -81,6 +82,8 @@ pub struct Services {
     pub history: Arc<HistoryService>,
     /// The volumes as plain files.
     pub checkout: Arc<CheckoutService>,
+    /// The switch to the latest merge rules.
+    pub rule_switch: Arc<RuleSwitchService>,
     /// The node's status, health and metrics.
     pub health: Arc<HealthService>,
     /// The volumes that the previous process has handed over, until they are opened.
@@ -107,6 +110,7 @@ impl Services {
             CommandError::failed(format!("the node's promises cannot be read: {e}"))
         })?;
         let promise_book = Arc::new(promise_book);
+        let switch_state = SwitchState::load(&inputs.options, inputs.cell);
         let (queue, replicator) = mpsc::channel(replication::QUEUE_CAPACITY);
 
         let services = Arc::new_cyclic(|me: &Weak<Self>| {
@@ -218,9 +222,12 @@ impl Services {
             let checkout = service!(CheckoutService [
                 options, stop, members, volumes, events
             ] failures: Default::default());
+            let rule_switch = service!(RuleSwitchService [
+                options, members, volumes, promise_book
+            ] state: switch_state);
             let health = service!(HealthService [
                 options, members, roles, volumes, events, placement, scrub, replication, mirrors,
-                clocks, availability, checkout, transfers, folders, ordering, jobs
+                clocks, availability, checkout, transfers, folders, ordering, jobs, rule_switch
             ] certificate: Default::default());
             Self {
                 cell,
@@ -232,6 +239,7 @@ impl Services {
                 handover,
                 history,
                 checkout,
+                rule_switch,
                 health,
                 inherited_volumes,
                 runtime: Handle::current(),
@@ -284,6 +292,7 @@ impl Services {
             has_run: false,
         };
         let transfers = self.replicas.start(&self.cell, peers.clone(), inputs)?;
+        self.rule_switch.connect(&peers)?;
         self.cell.start(&peers)?;
         Ok(transfers)
     }
@@ -297,6 +306,9 @@ impl Services {
         self.replicas.start_volume_jobs(&self.cell.jobs);
         self.handover.start(&self.cell.jobs);
         self.retention.start(&self.cell.jobs);
+        self.cell
+            .jobs
+            .spawn_for("merge-rules", &self.rule_switch, RuleSwitchService::run);
     }
 
     /// Starts the mirrors, which must not push what a missed purge removes.
@@ -350,6 +362,9 @@ impl VolumeWiring for Services {
             start,
         )?;
         self.cell.limits.attach(&volume);
+        volume
+            .store()
+            .follow_switch(self.rule_switch.state.has_switched.clone());
         if let Err(error) = self.replicas.ordering.attach(&volume) {
             // A later attempt must not find the worker still writing the journal.
             volume.stop()?;

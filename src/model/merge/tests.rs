@@ -7,5 +7,7 @@ mod examples;
 mod history;
 mod laws;
 mod links;
+mod rule_versions;
+mod temporary;
 mod unrecorded;
 mod world;

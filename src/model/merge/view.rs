@@ -1,12 +1,13 @@
 //! Content commits: commits of local changes, and derived merge commits for a view of several
 //! heads.
 //!
-//! Invariant: a view commit depends only on the parent content commits and the tree, so every node
-//! computes the same id.
+//! Invariant: a view commit depends only on the parent content commits, the tree and the rules of
+//! the heads, so every node computes the same id.
 
 use std::collections::BTreeSet;
 
 use cellfs_base::commit_time::{CommitTime, CommitTimes};
+use cellfs_base::format::MergeRules;
 use cellfs_base::id::{BranchId, FileId, Oid};
 use cellfs_base::limit;
 use cellfs_base::name::EntryName;
@@ -23,9 +24,6 @@ use crate::record::{RecordError, RecordResult};
 pub const MERGE_HEADER: &str = "cellfs-merge";
 /// Starts the last line of a content commit whose author is a token, not the node.
 pub const TOKEN_TRAILER: &str = "Token: ";
-/// Version of the merge rules. Increment whenever any merge result changes.
-pub const MERGE_VERSION: &str = "2";
-const _: () = assert!(MERGE_VERSION.as_bytes()[0] == b'0' + cellfs_base::format::MERGE);
 /// Header linking a content commit to the record commit.
 pub const DOT_HEADER: &str = "cellfs-dot";
 
@@ -39,7 +37,8 @@ pub const EXPORT_HEADER: &str = "cellfs-export";
 const MERGE_MESSAGE: &[u8] = b"Merge\n";
 
 /// Returns the view commit for `contents`: `None` if empty, the commit itself if single, otherwise
-/// a new merge commit. `tree` is the projection of the merged state.
+/// a new merge commit. `tree` is the projection of the merged state, and `rules` are the latest
+/// rules of any head.
 ///
 /// # Errors
 /// Fails if a commit cannot be read or written.
@@ -47,6 +46,7 @@ pub fn view_commit(
     objs: &dyn ObjectStore,
     contents: &[Oid],
     tree: Oid,
+    rules: MergeRules,
 ) -> RecordResult<Option<Oid>> {
     let parents: BTreeSet<Oid> = contents.iter().copied().collect();
     if parents.len() < 2 {
@@ -57,7 +57,7 @@ pub fn view_commit(
         seconds = git_commit::read(objs, p)?.seconds().max(seconds);
     }
     let mut commit = GitCommit::by_cellfs(tree, Vec::from_iter(parents), seconds, MERGE_MESSAGE);
-    commit.extra = vec![(MERGE_HEADER.into(), MERGE_VERSION.into())];
+    commit.extra = vec![(MERGE_HEADER.into(), rules.number().to_string().into())];
     commit.put(objs).map(Some)
 }
 
@@ -248,17 +248,21 @@ mod tests {
         let named = ids_of(&git_commit::read(&objs, &made[2]).expect("a commit"));
         assert_eq!(named, [(7, id(5, 3)), (8, id(6, 1))]);
         let back: Vec<Oid> = made.iter().rev().chain(&made).copied().collect();
-        let one = view_commit(&objs, &made, tree)
+        let rules = MergeRules::V2;
+        let one = view_commit(&objs, &made, tree, rules)
             .expect("memory")
             .expect("a view");
-        assert_eq!(view_commit(&objs, &back, tree).expect("memory"), Some(one));
+        assert_eq!(
+            view_commit(&objs, &back, tree, rules).expect("memory"),
+            Some(one)
+        );
         let commit = git_commit::read(&objs, &one).expect("a commit");
         assert_eq!(commit.seconds(), 103);
-        assert_eq!(commit.header(MERGE_HEADER), Some(MERGE_VERSION.as_bytes()));
+        assert_eq!(commit.header(MERGE_HEADER), Some(&b"2"[..]));
         assert_eq!(
-            view_commit(&objs, &made[..1], tree).expect("memory"),
+            view_commit(&objs, &made[..1], tree, rules).expect("memory"),
             Some(made[0])
         );
-        assert_eq!(view_commit(&objs, &[], tree).expect("memory"), None);
+        assert_eq!(view_commit(&objs, &[], tree, rules).expect("memory"), None);
     }
 }

@@ -18,6 +18,7 @@ use cellfs_base::stamp::{Dot, Stamp};
 use serde::{Deserialize, Serialize};
 
 use crate::merge::join::join_fields;
+use crate::record::merged_time::default_mtime;
 use crate::record::model::{
     FileKind, FileMetadata, FileVersion, NO_BLOB, Record, TypedBlob, XattrName, oid_bytes,
 };
@@ -566,9 +567,9 @@ impl<'a> NameGroup<'a> {
             .clone()
             .map(|r| r.derived.links.saturating_sub(is_link(r)));
         let links = others.max().unwrap_or(0);
+        let merged_mtime = files.clone().filter_map(|r| r.merged_mtime(blob)).max();
         let fields = join_fields(files);
-        let written = i64::try_from(latest.hlc.wall_ms()).unwrap_or(0);
-        let written = written.saturating_mul(1_000_000);
+        let mtime = merged_mtime.or_else(|| fields.mtime.map(|f| f.value));
         VisibleEntry {
             name: self.name.clone(),
             role: EntryRole::Main,
@@ -579,7 +580,7 @@ impl<'a> NameGroup<'a> {
             mode: fields
                 .mode
                 .map_or_else(|| default_mode(kind), |f| f.value & 0o7777),
-            mtime: fields.mtime.map_or(written, |f| f.value),
+            mtime: mtime.unwrap_or_else(|| default_mtime(latest)),
             uid: fields.uid.map(|f| f.value),
             gid: fields.gid.map(|f| f.value),
             versions,

@@ -4,6 +4,7 @@
 //! verbatim from the changed side. The output is parsed again and accepted only if equal to the
 //! merge of the parsed values.
 
+use super::sequence;
 use super::value::{self, StructuredValue, changed_side, merge_keyed};
 
 /// A text format made of keyed entries. Invariant: concatenating a document's parts reproduces the
@@ -55,7 +56,8 @@ fn end_line(out: &mut String) {
     }
 }
 
-/// Performs a three-way merge by entries. Returns `None` on conflict.
+/// Performs a three-way merge by entries, under version 2 of the merge rules. Returns `None` on
+/// conflict.
 pub(super) fn merge<F: KeyedFormat>(a: &[u8], base: &[u8], b: &[u8]) -> Option<Vec<u8>> {
     let [a, base, b] = [a, base, b].map(std::str::from_utf8);
     let a = a.ok()?;
@@ -108,6 +110,49 @@ fn merge_entry(
         above: changed_side(Some(&was.above), &x.above, &y.above)?.clone(),
         own: changed_side(Some(&was.own), &x.own, &y.own)?.clone(),
         inner: Some(merge_lists(inner)?),
+    })
+}
+
+/// Merges the earlier side, the base and the later side. Parts that both sides have changed merge by
+/// line, so the caller must check the value of the result.
+pub(super) fn merge_documents([a, base, b]: [Option<KeyedDocument>; 3]) -> Option<String> {
+    let [a, base, b] = [a?, base?, b?];
+    let mut out = String::new();
+    let lists = [&base, &a, &b].map(|document| document.entries.as_slice());
+    for entry in merge_keyed(lists, |entry| &entry.key, merge_entry_by_lines)? {
+        entry.write(&mut out);
+    }
+    end_line(&mut out);
+    Some(out + &sequence::merge_lines([&a.tail, &base.tail, &b.tail])?)
+}
+
+fn merge_entry_by_lines(
+    was: Option<&DocumentEntry>,
+    x: &DocumentEntry,
+    y: &DocumentEntry,
+) -> Option<DocumentEntry> {
+    if let Some(changed) = changed_side(was, x, y) {
+        return Some(changed.clone());
+    }
+    let none = DocumentEntry::default();
+    let was = was.unwrap_or(&none);
+    let inner = match (&x.inner, &y.inner) {
+        (Some(left), Some(right)) => {
+            let lists = [was.inner.as_deref().unwrap_or_default(), left, right];
+            Some(merge_keyed(
+                lists,
+                |entry| &entry.key,
+                merge_entry_by_lines,
+            )?)
+        }
+        (None, None) => None,
+        _ => return None,
+    };
+    Some(DocumentEntry {
+        key: x.key.clone(),
+        above: sequence::merge_lines([&x.above, &was.above, &y.above])?,
+        own: sequence::merge_lines([&x.own, &was.own, &y.own])?,
+        inner,
     })
 }
 

@@ -1,4 +1,4 @@
-//! Merges JSON by object keys.
+//! Merges JSON by object keys, under version 2 of the merge rules.
 //!
 //! A value changed on a single side is copied byte for byte. An object or array changed on both
 //! sides is reformatted in the style of the earlier side: on a single line, or with an indented

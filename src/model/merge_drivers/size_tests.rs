@@ -32,6 +32,16 @@ fn wide_json_merges() {
 }
 
 #[test]
+fn long_json_list_with_a_change_of_every_item_merges() {
+    assert_merges(&MergeDriver::Json, |x, y| {
+        let items = repeat(10_000, |n| {
+            format!(", {{\"id\": {n}, \"a\": {x}, \"b\": {y}}}")
+        });
+        format!("[0{items}]")
+    });
+}
+
+#[test]
 fn deep_json_merges() {
     let keys = repeat(25_000, |n| format!("\"{n}\": 0, "));
     let open = "{\"k\": ".repeat(DEPTH_MAX - 1);

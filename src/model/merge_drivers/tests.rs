@@ -1,5 +1,6 @@
 //! Example and property tests for the merge drivers.
 
+use cellfs_base::format::MergeRules;
 use proptest::prelude::{ProptestConfig, any, prop_oneof, proptest};
 use proptest::strategy::{Just, Strategy};
 use testkit::SeededRng;
@@ -7,10 +8,23 @@ use testkit::SeededRng;
 use super::attributes::{GitAttributesFile, driver};
 use super::{BYTES_MAX, MergeDriver, NAMES};
 
-/// Merges `a` and `b`, checking that success does not depend on the order of the sides.
+/// Merges `a` and `b`, checking that all versions of the rules give the same result.
 fn merge_both_ways(name: &str, base: &str, a: &str, b: &str) -> Option<String> {
+    let [old, new] =
+        [MergeRules::V2, MergeRules::V3].map(|rules| merge_under(rules, name, [base, a, b]));
+    assert_eq!(old, new, "{name}: {base:?} {a:?} {b:?}");
+    new
+}
+
+/// Merges `a` and `b`, checking that success does not depend on the order of the sides.
+pub(super) fn merge_under(
+    rules: MergeRules,
+    name: &str,
+    [base, a, b]: [&str; 3],
+) -> Option<String> {
     let driver = MergeDriver::from_name(name);
-    let merge = |a: &str, b: &str| driver.merge(a.as_bytes(), base.as_bytes(), b.as_bytes());
+    let merge =
+        |a: &str, b: &str| driver.merge_under(rules, a.as_bytes(), base.as_bytes(), b.as_bytes());
     let one = merge(a, b);
     let other = merge(b, a);
     assert_eq!(
@@ -31,12 +45,19 @@ fn lines_apart_from_each_other_merge() {
     let a = "1a\n2\n3\n4\n5\n6\n7\n";
     let b = "1\n2\n3\n4\n5\n6\n7b\n";
     for name in NAMES {
-        let merged = merge_both_ways(name, base, a, b);
-        match name {
-            // `lww` and `binary` never merge, and the text is invalid JSON and TOML.
-            "lww" | "binary" | "json" | "toml" => assert_eq!(merged, None, "{name}"),
-            _ => assert_eq!(merged, some("1a\n2\n3\n4\n5\n6\n7b\n"), "{name}"),
-        }
+        let merged = some("1a\n2\n3\n4\n5\n6\n7b\n").filter(|_| !["lww", "binary"].contains(&name));
+        assert_eq!(
+            merge_under(MergeRules::V3, name, [base, a, b]),
+            merged,
+            "{name}"
+        );
+        // The text is invalid JSON and TOML.
+        let merged = merged.filter(|_| !["json", "toml"].contains(&name));
+        assert_eq!(
+            merge_under(MergeRules::V2, name, [base, a, b]),
+            merged,
+            "{name}"
+        );
     }
     assert_eq!(merge_both_ways("text", "o\n", "x\n", "y\n"), None);
     assert_eq!(merge_both_ways("text", "o\n", "x\0\n", "o\n"), None);
@@ -51,10 +72,12 @@ fn union_keeps_the_lines_of_both() {
         merge_both_ways("union", "o\n", "o\na\n", "o\nb\n"),
         some("o\na\nb\n")
     );
+    let open = ["o", "o\na", "o\nb"];
     assert_eq!(
-        merge_both_ways("union", "o", "o\na", "o\nb"),
+        merge_under(MergeRules::V2, "union", open),
         some("o\na\nb\n")
     );
+    assert_eq!(merge_under(MergeRules::V3, "union", open), some("o\na\nb"));
     assert_eq!(
         merge_both_ways("union", "o\n", "a\n", "b\n"),
         some("a\nb\n")
@@ -190,17 +213,13 @@ fn yaml_merges_by_keys_and_keeps_comments() {
         merge_both_ways("yaml", "a: 0\n", "a: 1\n", "a: \"1\"\n"),
         None
     );
-    // Anchors have non-local effects and prevent a merge.
+    let anchored = ["a: &x 1\nb: *x\n", "a: &x 2\nb: *x\n", "a: &x 1\nb: 3\n"];
+    assert_eq!(merge_under(MergeRules::V2, "yaml", anchored), None);
     assert_eq!(
-        merge_both_ways(
-            "yaml",
-            "a: &x 1\nb: *x\n",
-            "a: &x 2\nb: *x\n",
-            "a: &x 1\nb: 3\n"
-        ),
-        None
+        merge_under(MergeRules::V3, "yaml", anchored),
+        some("a: &x 2\nb: 3\n")
     );
-    // Lists are atomic.
+    // The same item changed twice.
     assert_eq!(
         merge_both_ways("yaml", "a:\n- 1\n", "a:\n- 2\n", "a:\n- 3\n"),
         None
@@ -291,8 +310,7 @@ proptest! {
             };
             // If a single side changed, the result must equal the changed side.
             for merged in [merge(&a, &base), merge(&base, &a)].into_iter().flatten() {
-                let ended = if name == "union" && !a.is_empty() && !a.ends_with('\n') { "\n" } else { "" };
-                assert_eq!(String::from_utf8_lossy(&merged), format!("{a}{ended}"), "{name}");
+                assert_eq!(String::from_utf8_lossy(&merged), a, "{name}");
             }
             if let Some(merged) = merge(&a, &b) {
                 let merged = String::from_utf8(merged).expect("text");
@@ -306,7 +324,9 @@ proptest! {
     #[test]
     fn arbitrary_bytes_never_panic(base in any::<Vec<u8>>(), a in any::<Vec<u8>>(), b in any::<Vec<u8>>()) {
         for name in NAMES {
-            let _any = MergeDriver::from_name(name).merge(&a, &base, &b);
+            for rules in [MergeRules::V2, MergeRules::V3] {
+                let _any = MergeDriver::from_name(name).merge_under(rules, &a, &base, &b);
+            }
         }
         let _any = driver(&[GitAttributesFile { dir: b"d".to_vec(), bytes: a }], &b);
     }

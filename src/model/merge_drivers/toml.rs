@@ -2,11 +2,13 @@
 
 use toml_edit::{Document as Parsed, Item, Table};
 
-use super::entries::{DocumentEntry, KeyedDocument, KeyedFormat, SourceLines};
+use super::entries::{self, DocumentEntry, KeyedDocument, KeyedFormat, SourceLines};
+use super::parsed::{ParsedKind, ParsedValue};
+use super::structured::StructuredFormat;
 use super::value::StructuredValue;
 
-/// The TOML format. Inline tables and arrays are atomic. Elements of an array of tables are keyed
-/// by index.
+/// The TOML format. The entries of an array of tables are keyed by index, which only the check of
+/// the merged value makes safe.
 pub(super) struct TomlFormat;
 
 /// Returns whether `text` is valid TOML.
@@ -52,6 +54,31 @@ impl KeyedFormat for TomlFormat {
     fn parse_value(text: &str) -> Option<StructuredValue> {
         Some(value_of(&::toml::Value::Table(text.parse().ok()?)))
     }
+}
+
+impl StructuredFormat for TomlFormat {
+    fn parse(text: &str) -> Option<ParsedValue> {
+        Some(parsed_value_of(&::toml::Value::Table(text.parse().ok()?)))
+    }
+
+    fn merge_source(texts: [&str; 3]) -> Option<String> {
+        entries::merge_documents(texts.map(Self::split_entries))
+    }
+}
+
+fn parsed_value_of(value: &::toml::Value) -> ParsedValue {
+    let kind = match value {
+        ::toml::Value::Table(table) => {
+            let members = table.iter().map(|(k, v)| (k.clone(), parsed_value_of(v)));
+            ParsedKind::Map(members.collect())
+        }
+        ::toml::Value::Array(items) => {
+            ParsedKind::List(items.iter().map(parsed_value_of).collect())
+        }
+        ::toml::Value::String(text) => ParsedKind::Text(text.clone()),
+        scalar => ParsedKind::Literal(format!("{}:{scalar}", scalar.type_str())),
+    };
+    kind.into()
 }
 
 /// The source span of a key-value pair or table header.

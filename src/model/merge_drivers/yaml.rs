@@ -1,13 +1,15 @@
 //! Merges YAML by the keys of block mappings.
 //!
-//! Supports a single document with a top-level block mapping. Sequences and flow mappings are
-//! atomic. Anchors, aliases and tags are unsupported because of non-local effects.
+//! An alias counts as a scalar with the anchor's name, so a change below an anchor is one change.
+//! Version 2 of the merge rules supports only a single document without anchors, aliases and tags.
 
 use std::collections::BTreeMap;
 
 use saphyr_parser::{Event, Parser, ScalarStyle, Span};
 
-use super::entries::{DocumentEntry, KeyedDocument, KeyedFormat, SourceLines};
+use super::entries::{self, DocumentEntry, KeyedDocument, KeyedFormat, SourceLines};
+use super::parsed::{ParsedKind, ParsedValue};
+use super::structured::StructuredFormat;
 use super::value::{DEPTH_MAX, StructuredValue};
 
 /// The YAML format.
@@ -37,6 +39,50 @@ impl KeyedFormat for YamlFormat {
     }
 }
 
+impl StructuredFormat for YamlFormat {
+    fn parse(text: &str) -> Option<ParsedValue> {
+        let documents = parse_documents(text, &Vec::from_iter(text.chars()))?;
+        let values = documents
+            .iter()
+            .map(|document| parsed_value_of(&document.root));
+        Some(ParsedKind::Documents(values.collect::<Option<_>>()?).into())
+    }
+
+    fn merge_source(texts: [&str; 3]) -> Option<String> {
+        entries::merge_documents(texts.map(split_documents))
+    }
+}
+
+/// Splits a text into one entry for each document, keyed by position.
+fn split_documents(text: &str) -> Option<KeyedDocument> {
+    let lines = SourceLines::new(text);
+    let mut entries = Vec::new();
+    let mut done = 0;
+    for document in parse_documents(text, &Vec::from_iter(text.chars()))? {
+        let start = done;
+        done = done.max(document.body);
+        let mut entry = DocumentEntry {
+            key: entries.len().to_string(),
+            above: lines.between(start, done),
+            ..DocumentEntry::default()
+        };
+        if let YamlNodeKind::Map(members) = &document.root.kind {
+            entry.inner = Some(split_mapping(&lines, members, &mut done)?);
+        }
+        entries.push(entry);
+    }
+    Some(KeyedDocument {
+        entries,
+        tail: lines.between(done, lines.len()),
+    })
+}
+
+struct YamlDocument {
+    /// The line after `---`, or 0 for a document without that mark.
+    body: usize,
+    root: YamlNode,
+}
+
 /// A YAML value with a source position. Lines are counted from 0.
 struct YamlNode {
     kind: YamlNodeKind,
@@ -55,21 +101,34 @@ enum YamlNodeKind {
     Map(Vec<(YamlNode, YamlNode)>),
 }
 
+/// Parses a single document without anchors, aliases and tags.
 fn parse(text: &str) -> Option<YamlNode> {
+    let [only] = <[_; 1]>::try_from(parse_documents(text, &[])?).ok()?;
+    Some(only.root)
+}
+
+/// Parses all documents. `chars` has the characters of the text, or none to refuse anchors, aliases
+/// and tags.
+fn parse_documents(text: &str, chars: &[char]) -> Option<Vec<YamlDocument>> {
     let events: Result<Vec<_>, _> = Parser::new_from_str(text).collect();
     let mut events = events
         .ok()?
         .into_iter()
         .filter(|(e, _)| !matches!(e, Event::Nothing | Event::StreamStart | Event::StreamEnd));
-    let (Event::DocumentStart(_), _) = events.next()? else {
-        return None;
-    };
-    let (event, span) = events.next()?;
-    let root = parse_node(event, span, &mut events, 0)?;
-    let (Event::DocumentEnd, _) = events.next()? else {
-        return None;
-    };
-    events.next().is_none().then_some(root)
+    let mut documents = Vec::new();
+    while let Some((start, mark)) = events.next() {
+        let Event::DocumentStart(is_explicit) = start else {
+            return None;
+        };
+        let (event, span) = events.next()?;
+        let root = parse_node(event, span, &mut events, chars, 0)?;
+        let (Event::DocumentEnd, _) = events.next()? else {
+            return None;
+        };
+        let body = if is_explicit { mark.start.line() } else { 0 };
+        documents.push(YamlDocument { body, root });
+    }
+    Some(documents)
 }
 
 /// Parses the value that starts with the given event.
@@ -77,27 +136,37 @@ fn parse_node<'a>(
     event: Event<'a>,
     span: Span,
     events: &mut impl Iterator<Item = (Event<'a>, Span)>,
+    chars: &[char],
     depth: usize,
 ) -> Option<YamlNode> {
-    if depth > DEPTH_MAX {
+    let is_bare = matches!(
+        event,
+        Event::Scalar(_, _, 0, None) | Event::SequenceStart(0, None) | Event::MappingStart(0, None)
+    );
+    if depth > DEPTH_MAX || (chars.is_empty() && !is_bare) {
         return None;
     }
     let mut end = line_after(&span);
     let (kind, is_block_text) = match event {
-        Event::Scalar(text, style, 0, None) => {
+        Event::Alias(_) => {
+            let name = String::from_iter(chars.get(span.start.index()..span.end.index())?);
+            (YamlNodeKind::Scalar(format!("alias:{name}")), false)
+        }
+        Event::Scalar(text, style, _, tag) => {
             let is_block_text = matches!(style, ScalarStyle::Literal | ScalarStyle::Folded);
             // "1" is a string and 1 is a number.
             let is_plain = style == ScalarStyle::Plain;
             let quoted = if is_plain { "plain" } else { "text" };
-            let scalar = YamlNodeKind::Scalar(format!("{quoted}:{text}"));
+            let tag = tag.map_or_else(String::new, |tag| format!("{}{} ", tag.handle, tag.suffix));
+            let scalar = YamlNodeKind::Scalar(format!("{quoted}:{tag}{text}"));
             (scalar, is_block_text)
         }
-        Event::SequenceStart(0, None) | Event::MappingStart(0, None) => {
+        Event::SequenceStart(..) | Event::MappingStart(..) => {
             let mut items: Vec<YamlNode> = Vec::new();
             let (closing, span) = loop {
                 match events.next()? {
                     last @ (Event::SequenceEnd | Event::MappingEnd, _) => break last,
-                    (first, span) => items.push(parse_node(first, span, events, depth + 1)?),
+                    (first, span) => items.push(parse_node(first, span, events, chars, depth + 1)?),
                 }
             };
             end = end.max(line_after(&span));
@@ -193,4 +262,40 @@ fn value_of(node: &YamlNode) -> Option<StructuredValue> {
             StructuredValue::Map(out)
         }
     })
+}
+
+/// Returns the kind of a scalar. A word is the same string with and without quotes.
+fn classify_scalar(scalar: &str) -> ParsedKind {
+    const WORDS: [&str; 9] = ["", "~", "null", "true", "false", "yes", "no", "on", "off"];
+    let is_literal = |text: &str| {
+        text.parse::<f64>().is_ok() || WORDS.iter().any(|word| text.eq_ignore_ascii_case(word))
+    };
+    match scalar.split_once(':') {
+        Some(("text", text)) => ParsedKind::Text(text.to_owned()),
+        Some(("plain", text)) if !is_literal(text) => ParsedKind::Text(text.to_owned()),
+        _ => ParsedKind::Literal(scalar.to_owned()),
+    }
+}
+
+fn parsed_value_of(node: &YamlNode) -> Option<ParsedValue> {
+    let parse_member = |key: &YamlNode, value| {
+        let YamlNodeKind::Scalar(key) = &key.kind else {
+            return None;
+        };
+        let (ParsedKind::Text(key) | ParsedKind::Literal(key)) = classify_scalar(key) else {
+            return None;
+        };
+        Some((key, parsed_value_of(value)?))
+    };
+    match &node.kind {
+        YamlNodeKind::Scalar(scalar) => Some(classify_scalar(scalar).into()),
+        YamlNodeKind::List(items) => {
+            let items = items.iter().map(parsed_value_of);
+            Some(ParsedKind::List(items.collect::<Option<_>>()?).into())
+        }
+        YamlNodeKind::Map(members) => {
+            let members = members.iter().map(|(key, value)| parse_member(key, value));
+            ParsedValue::map(members.collect::<Option<_>>()?)
+        }
+    }
 }

@@ -1,7 +1,8 @@
 //! Applies changes to a state. See [`crate::record::change`].
 //!
 //! Invariant: after a change, the visible parts of the file and of every ancestor directory are
-//! asserted instead of derived.
+//! asserted instead of derived. The change of a temporary file leaves the directories derived, so a
+//! deleted directory goes again with that file.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,9 +14,11 @@ use crate::record::change::{MetadataUpdate, PENDING_DOT, RecordChange};
 use crate::record::draft::{DotResolver, StateDraft};
 use crate::record::fill::orphan_location;
 use crate::record::model::{
-    DerivedParts, FileKind, FileLocation, FileMetadata, FileVersion, NO_BLOB, Record, TypedBlob,
+    DerivedParts, FileKind, FileLocation, FileMetadata, FileVersion, LwwRegister, NO_BLOB, Record,
+    TypedBlob,
 };
 use crate::record::state::RecordState;
+use crate::record::temporary::is_temporary;
 use crate::record::{RecordResult, RecordStore};
 
 /// Applies the `changes` of commit `stamp` and returns the new state.
@@ -51,7 +54,7 @@ pub fn apply(
 struct ChangeApplier<'a> {
     draft: StateDraft<'a>,
     stamp: Stamp,
-    /// Files already asserted, including ancestors.
+    /// Files already asserted.
     touched: BTreeSet<FileId>,
     /// Previous records of dropped directories.
     dropped: BTreeMap<FileId, Record>,
@@ -80,6 +83,12 @@ struct FormerDots {
 /// of that part before re-assertion.
 fn is_own_dot(dot: Dot, former: &[Dot]) -> bool {
     dot == PENDING_DOT || former.contains(&dot)
+}
+
+/// Returns the directory that a change of the file makes permanent.
+fn parent_to_assert(record: &Record) -> Option<FileId> {
+    let place = record.name_entry()?;
+    (!is_temporary(record.kind()?, &place.name)).then_some(place.parent)
 }
 
 impl ChangeApplier<'_> {
@@ -180,7 +189,9 @@ impl ChangeApplier<'_> {
         name: &EntryName,
         new: TypedBlob,
     ) -> RecordResult<()> {
-        self.assert_with_ancestors(parent)?;
+        if !is_temporary(new.0, name) {
+            self.assert_with_ancestors(parent)?;
+        }
         let mut record = self.draft.record_or_new(id)?;
         record.content.retain(|c| c.stamp != self.stamp);
         record.location.retain(|l| l.stamp != self.stamp);
@@ -194,6 +205,17 @@ impl ChangeApplier<'_> {
         self.revive_file(id, base)?;
         self.assert_with_ancestors(id)?;
         let mut record = self.draft.record_or_new(id)?;
+        // A rename writes merged content as a version, which must keep the time of the merge.
+        if let Some(value) = record.merged_mtime(new.1)
+            && record
+                .fields
+                .mtime
+                .is_none_or(|set| set.stamp != self.stamp)
+        {
+            let stamp = self.stamp;
+            record.fields.mtime = Some(LwwRegister { stamp, value });
+        }
+
         let mut over = base.to_vec();
         let own = record.content.iter().find(|c| c.stamp == self.stamp);
         over.extend(own.iter().flat_map(|c| &c.replaces));
@@ -231,7 +253,9 @@ impl ChangeApplier<'_> {
             self.assert_fallbacks()?;
             record = self.draft.record_or_new(id)?;
         }
-        self.assert_with_ancestors(parent)?;
+        if !record.kind().is_some_and(|kind| is_temporary(kind, name)) {
+            self.assert_with_ancestors(parent)?;
+        }
         record.location.retain(|l| !self.is_replaced(l.stamp, base));
         let location = self.new_location(parent, name);
         record.location.push(FileLocation { prev, ..location });
@@ -253,8 +277,8 @@ impl ChangeApplier<'_> {
         let Some(before) = self.draft.record(id)? else {
             return Ok(());
         };
-        if let Some(place) = before.name_entry() {
-            self.assert_with_ancestors(place.parent)?;
+        if let Some(parent) = parent_to_assert(&before) {
+            self.assert_with_ancestors(parent)?;
         }
 
         let is_dir = before.kind() == Some(FileKind::Dir);
@@ -427,8 +451,7 @@ impl ChangeApplier<'_> {
             let Some(mut record) = self.draft.record(id)? else {
                 return Ok(());
             };
-            let place = record.name_entry();
-            next = place.map(|p| p.parent);
+            next = parent_to_assert(&record);
             if record.derived == DerivedParts::default() {
                 continue;
             }
@@ -511,7 +534,7 @@ impl ChangeApplier<'_> {
                 continue;
             };
             if let (Some(l), Some(c)) = (then.visible_location(), then.visible_versions().first()) {
-                self.revive_directory(l.parent, *dot)?;
+                self.revive_directories(&then, *dot)?;
                 let over = vec![c.stamp.dot()];
                 record.content = vec![self.new_version((c.kind, c.blob), over)];
                 record.location = vec![self.new_location(l.parent, &l.name)];
@@ -527,8 +550,10 @@ impl ChangeApplier<'_> {
         self.draft.set(id, Some(record))
     }
 
-    fn revive_directory(&mut self, id: FileId, then: Dot) -> RecordResult<()> {
-        let mut next = id;
+    /// Brings back the directories above `file`, which is the file's record in the commit `then`.
+    fn revive_directories(&mut self, file: &Record, then: Dot) -> RecordResult<()> {
+        let is_permanent = parent_to_assert(file).is_some();
+        let mut next = file.name_entry().map_or(FileId::ROOT, |place| place.parent);
         while next != FileId::ROOT {
             if self.draft.name_entry(next)?.is_some() {
                 return Ok(());
@@ -540,8 +565,16 @@ impl ChangeApplier<'_> {
                 None => orphan_location(next, self.stamp, None),
             };
             let parent = location.parent;
-            record.content = vec![FileVersion::new(self.stamp, (FileKind::Dir, NO_BLOB))];
-            record.location = vec![location];
+            let version = FileVersion::new(self.stamp, (FileKind::Dir, NO_BLOB));
+            if is_permanent {
+                record.content = vec![version];
+                record.location = vec![location];
+            } else {
+                record.derived.content = vec![version];
+                record.derived.location = Some(Box::new(location));
+            }
+            // An earlier change may have found no record to assert.
+            self.touched.remove(&next);
             self.draft.set(next, Some(record))?;
             next = parent;
         }

@@ -9,6 +9,7 @@
 
 use std::collections::BTreeSet;
 
+use cellfs_base::format::MergeRules;
 use cellfs_base::id::{BranchId, NodeId, Oid};
 use cellfs_base::limit;
 use cellfs_base::stamp::{Dot, Stamp};
@@ -22,7 +23,6 @@ use crate::record::model::{maybe_oid_bytes, oid_bytes};
 use crate::record::state::RecordState;
 use crate::record::{RecordError, RecordResult};
 
-const VERSION: u8 = cellfs_base::format::RECORDS;
 const MESSAGE: &[u8] = b"record\n";
 const KEEP_MESSAGE: &[u8] = b"keep\n";
 /// The header of a keep-commit that has the author's clock, in milliseconds since 1970.
@@ -58,6 +58,10 @@ pub struct RecordHeader {
     pub unrecorded: Vec<UnrecordedCommit>,
     /// How many of the commit's parents are record commits.
     pub frontier: u32,
+    /// The rules under which the commit was written, never earlier than those of a parent. Stored
+    /// as the blob's first byte, so a release that lacks the rules cannot read the commit.
+    #[serde(skip)]
+    pub rules: MergeRules,
 }
 
 impl RecordHeader {
@@ -177,7 +181,7 @@ pub fn encode(objs: &dyn ObjectStore, new: NewRecordCommit) -> RecordResult<Oid>
         tips = vec![keep_chain(objs, &tips, seconds)?];
     }
 
-    let mut blob = vec![VERSION];
+    let mut blob = vec![head.rules.number()];
     blob.extend(postcard::to_stdvec(&head).map_err(RecordError::Encode)?);
     let mode = |id: &Oid| -> RecordResult<u32> {
         let is_tree = objs.find(id)?.is_some_and(|o| o.kind == ObjectKind::Tree);
@@ -321,16 +325,20 @@ pub fn decode(objs: &dyn ObjectStore, id: &Oid) -> RecordResult<RecordCommit> {
     let commit = read_exact(objs, id)?;
     let (state, head_id) = read_root_tree(objs, *id, &commit)?;
     let blob = objs.get(&head_id, ObjectKind::Blob)?;
-    let Some((&VERSION, body)) = blob.split_first() else {
+    let Some((version, body)) = blob.split_first() else {
+        return Err(bad("its head is empty"));
+    };
+    let Some(rules) = MergeRules::from_number(*version) else {
         return Err(bad(
             "another version of cellfs wrote it, in a format that this one does not read (see `cellfs version`)",
         ));
     };
-    let (head, rest): (RecordHeader, _) =
+    let (mut head, rest): (RecordHeader, _) =
         postcard::take_from_bytes(body).map_err(|_| bad("its head does not parse"))?;
     if !rest.is_empty() {
         return Err(bad("the head blob has trailing bytes"));
     }
+    head.rules = rules;
     check_head(&head).map_err(bad)?;
     let frontier_len = usize::try_from(head.frontier).unwrap_or(usize::MAX);
     let (frontier, others) = commit
@@ -401,6 +409,7 @@ mod tests {
                 seen: vec![(branch, 2)],
                 unrecorded: Vec::new(),
                 frontier: 0,
+                rules: MergeRules::LATEST,
             },
             state: RecordState::empty(RecordStore::new(objs, &TrieCache::default()))
                 .expect("memory"),
@@ -422,6 +431,7 @@ mod tests {
         assert!(back.frontier.is_sorted());
         assert_eq!(back.tips.len(), 2);
         assert_eq!(back.head.files_created, 3);
+        assert_eq!(back.head.rules, MergeRules::LATEST);
         assert_eq!(state_of(&objs, &id).expect("reads"), back.state);
         assert!(back.head.has_seen(back.head.stamp.dot()));
     }

@@ -12,7 +12,8 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-use cellfs_base::id::{FileId, Oid};
+use cellfs_base::format::MergeRules;
+use cellfs_base::id::{BranchId, FileId, Oid};
 use cellfs_base::name::EntryName;
 use cellfs_base::stamp::Dot;
 
@@ -44,6 +45,11 @@ pub trait DotResolver {
     fn removals(&self) -> RecordResult<Option<&HistoryRemovals>> {
         Ok(None)
     }
+
+    /// Returns the rules of a new commit on this history. No commit in the history has later rules.
+    fn rules(&self) -> MergeRules {
+        MergeRules::LATEST
+    }
 }
 
 /// A state under modification. See the module documentation.
@@ -54,7 +60,7 @@ pub(crate) struct StateDraft<'a> {
     pub(crate) merged_states: Vec<RecordState>,
     pub(crate) base: RecordState,
     /// The dot of the commit under construction. Resolves to the base state.
-    own: Option<Dot>,
+    pub(crate) own: Option<Dot>,
     records: BTreeMap<FileId, Option<Record>>,
     added: NameEntriesByParent,
     removed: NameEntriesByParent,
@@ -67,6 +73,8 @@ pub(crate) struct StateDraft<'a> {
     /// Number of cycle fallbacks per directory.
     pub(crate) fallbacks: BTreeMap<FileId, usize>,
     states: HashMap<Dot, Option<RecordState>>,
+    /// The rules of the commits that have been looked up, by branch and sequence number.
+    known_rules: HashMap<BranchId, BTreeMap<u64, MergeRules>>,
     /// Cached content of the merged `.gitattributes` files, keyed by directory ids.
     pub(crate) attributes: HashMap<Vec<FileId>, Option<Arc<Vec<u8>>>>,
     refs: Option<VolumeRefs>,
@@ -99,6 +107,7 @@ impl<'a> StateDraft<'a> {
             relinked: BTreeSet::new(),
             fallbacks: BTreeMap::new(),
             states: HashMap::new(),
+            known_rules: HashMap::new(),
             attributes: HashMap::new(),
             refs: None,
         })
@@ -211,6 +220,34 @@ impl<'a> StateDraft<'a> {
         };
         self.states.insert(dot, state);
         Ok(state)
+    }
+
+    /// Returns the rules under which the commit `dot` was written.
+    pub(crate) fn rules_at(&mut self, dot: Dot) -> RecordResult<MergeRules> {
+        let latest = self.dots.rules();
+        if self.own == Some(dot) || latest == MergeRules::V2 {
+            return Ok(latest);
+        }
+
+        // A lookup walks the history. Most are unnecessary, because a branch never goes back to
+        // earlier rules.
+        let known = self.known_rules.entry(dot.branch).or_default();
+        let before = known.range(..=dot.seq).next_back().map(|(_, rules)| *rules);
+        let after = known.range(dot.seq..).next().map(|(_, rules)| *rules);
+        let at_least = before.unwrap_or(MergeRules::V2);
+        if at_least == after.unwrap_or(latest) {
+            return Ok(at_least);
+        }
+
+        let Some(id) = self.dots.record_commit(dot)? else {
+            return Ok(latest);
+        };
+        let head = commit::decode(self.src.objs, &id)?.head;
+        // A commit that stands in for a cut one tells nothing about the branch.
+        if head.stamp.dot() == dot {
+            known.insert(dot.seq, head.rules);
+        }
+        Ok(head.rules)
     }
 
     /// Returns the record of a file at commit `dot`.

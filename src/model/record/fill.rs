@@ -214,7 +214,9 @@ impl StateDraft<'_> {
         let known = old.or(then.as_ref());
         record.fields = known.map(|r| r.fields.clone()).unwrap_or_default();
         record.derived.content = vec![FileVersion::new(stamp, (FileKind::Dir, NO_BLOB))];
-        let was = then.as_ref().and_then(Record::visible_location);
+        // The commit that revives a directory for a temporary file has no earlier state of it.
+        let revived = old.filter(|_| self.own == Some(stamp.dot()));
+        let was = then.as_ref().or(revived).and_then(Record::visible_location);
         let fell_back = self.fallbacks.contains_key(&id);
         record.derived.location = Some(Box::new(match was {
             Some(l) if !fell_back => FileLocation {

@@ -193,19 +193,69 @@ pub struct DerivedParts {
     /// Substitute for a missing location, or for a location causing a directory cycle.
     pub location: Option<Box<FileLocation>>,
     /// The result of merging concurrent versions without a conflict.
+    #[serde(with = "stored_text")]
     pub text: Option<Box<MergedText>>,
     /// Number of hard links to the file. See [`FileKind::Link`].
     pub links: u32,
 }
 
 /// The merged content of several versions.
-#[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct MergedText {
     /// The merged blob.
-    #[serde(with = "oid_bytes")]
     pub blob: Oid,
     /// Dots of the merged versions, latest first.
     pub versions: Vec<Dot>,
+    /// The latest modification time of the inputs, from which [`Self::mtime`] follows. `None` if
+    /// the file shows its field `mtime` instead.
+    pub inputs_mtime: Option<i64>,
+}
+
+/// The stored form of [`DerivedParts::text`].
+mod stored_text {
+    use cellfs_base::stamp::Dot;
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    use super::{MergedText, RawOid};
+
+    /// The first two variants have the bytes of an `Option`, as earlier releases store the field.
+    #[derive(Serialize, Deserialize)]
+    enum StoredText {
+        Absent,
+        Untimed(RawOid, Vec<Dot>),
+        Timed(RawOid, Vec<Dot>, i64),
+    }
+
+    pub(super) fn serialize<S: Serializer>(
+        text: &Option<Box<MergedText>>,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        let Some(text) = text else {
+            return StoredText::Absent.serialize(serializer);
+        };
+        let blob = RawOid(text.blob);
+        let versions = text.versions.clone();
+        let stored = match text.inputs_mtime {
+            None => StoredText::Untimed(blob, versions),
+            Some(time) => StoredText::Timed(blob, versions, time),
+        };
+        stored.serialize(serializer)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Option<Box<MergedText>>, D::Error> {
+        let (blob, versions, inputs_mtime) = match StoredText::deserialize(deserializer)? {
+            StoredText::Absent => return Ok(None),
+            StoredText::Untimed(blob, versions) => (blob, versions, None),
+            StoredText::Timed(blob, versions, time) => (blob, versions, Some(time)),
+        };
+        Ok(Some(Box::new(MergedText {
+            blob: blob.0,
+            versions,
+            inputs_mtime,
+        })))
+    }
 }
 
 /// Object ids as 20 raw bytes.

@@ -35,10 +35,7 @@ pub(super) fn record(data: &[u8]) -> Option<(FileId, usize)> {
     // Derived parts: versions, location, merged text and link count.
     at.list(RecordScanner::content)?;
     at.option(RecordScanner::location)?;
-    at.option(|s| {
-        s.raw(20)?;
-        s.list(|s| s.varints(2))
-    })?;
+    at.merged_text()?;
     at.varint()?;
     Some((id, data.len() - at.0.len()))
 }
@@ -99,6 +96,18 @@ impl<'a> RecordScanner<'a> {
             self.list(|s| s.varints(2))?;
         }
         Some(())
+    }
+
+    fn merged_text(&mut self) -> Option<()> {
+        let times = match self.0.split_off_first()? {
+            0 => return Some(()),
+            1 => 0,
+            2 => 1,
+            _ => return None,
+        };
+        self.raw(20)?;
+        self.list(|s| s.varints(2))?;
+        self.varints(times)
     }
 
     fn location(&mut self) -> Option<()> {
@@ -198,6 +207,7 @@ mod tests {
             r.derived.text = Some(Box::new(MergedText {
                 blob: Oid::from([9; 20]),
                 versions: dots(next()),
+                inputs_mtime: next().is_multiple_of(2).then(|| next().cast_signed()),
             }));
         }
         r.derived.links = u32::try_from(next() % 70_000).unwrap();

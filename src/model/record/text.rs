@@ -3,15 +3,20 @@
 //! Versions are folded in stamp order, using the driver selected by the merged tree's
 //! `.gitattributes`. The base of a step is the recursive merge of the latest common ancestor
 //! versions. If any step has no base or conflicts, the versions stay unmerged.
+//!
+//! The latest rules under which any of the versions was written apply (merge rule 16). The switch to
+//! new rules writes no version, and so changes no result.
 
 use std::collections::{BTreeMap, HashMap};
 
+use cellfs_base::format::MergeRules;
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::stamp::{Dot, Stamp};
 use cellfs_storage::git::objects::ObjectKind;
 
 use crate::merge_drivers::MergeDriver;
 use crate::record::draft::StateDraft;
+use crate::record::merged_time::ContentMerge;
 use crate::record::model::{FileKind, FileVersion, MergedText, Record};
 use crate::record::{RecordResult, commit};
 
@@ -38,9 +43,7 @@ impl StateDraft<'_> {
         let was = record.derived.text.take();
         let free = unmarked(&record);
         if free.windows(2).any(|pair| pair[0].blob != pair[1].blob) {
-            let versions = free.iter().map(|c| c.stamp.dot()).collect();
-            let blob = self.merge_versions(&record, free)?;
-            record.derived.text = blob.map(|blob| Box::new(MergedText { blob, versions }));
+            record.derived.text = self.merge_versions(&record, free)?.map(Box::new);
         }
         if record.derived.text == was {
             return Ok(());
@@ -53,10 +56,17 @@ impl StateDraft<'_> {
         &mut self,
         record: &Record,
         versions: Vec<FileVersion>,
-    ) -> RecordResult<Option<Oid>> {
+    ) -> RecordResult<Option<MergedText>> {
+        let dots: Vec<Dot> = versions.iter().map(|c| c.stamp.dot()).collect();
+        let text = |blob, inputs_mtime| MergedText {
+            blob,
+            versions: dots.clone(),
+            inputs_mtime,
+        };
         let driver = self.driver_of(record)?;
         match &driver {
-            MergeDriver::Lww => return Ok(versions.first().map(|v| v.blob)),
+            // The result is one writer's content, and keeps that writer's time.
+            MergeDriver::Lww => return Ok(versions.first().map(|v| text(v.blob, None))),
             MergeDriver::Binary => return Ok(None),
             MergeDriver::Unknown(name) => {
                 tracing::warn!(driver = name, id = %record.id, "no such merge driver: all versions are kept");
@@ -69,7 +79,34 @@ impl StateDraft<'_> {
             driver,
             results: HashMap::new(),
         };
-        self.fold(record.id, versions, &mut memo)
+        let rules = self.rules_of(&versions)?;
+        let Some(blob) = self.fold(record.id, versions, &mut memo)? else {
+            return Ok(None);
+        };
+
+        let mut inputs = Vec::new();
+        for state in std::iter::once(&self.base).chain(&self.merged_states) {
+            inputs.extend(state.record(self.src, record.id)?);
+        }
+        let merge = ContentMerge {
+            record,
+            versions: &dots,
+            inputs: &inputs,
+            own: self.own,
+            rules,
+        };
+        Ok(Some(text(blob, merge.inputs_mtime())))
+    }
+
+    /// Returns the rules by which `versions` merge.
+    fn rules_of(&mut self, versions: &[FileVersion]) -> RecordResult<MergeRules> {
+        let mut rules = MergeRules::V2;
+        for version in versions {
+            if rules < MergeRules::LATEST {
+                rules = rules.max(self.rules_at(version.stamp.dot())?);
+            }
+        }
+        Ok(rules)
     }
 
     /// Merges `versions` pairwise. The list must be sorted latest first.
@@ -129,6 +166,10 @@ impl StateDraft<'_> {
         versions: Vec<FileVersion>,
         memo: &mut TextMergeMemo,
     ) -> RecordResult<Option<Oid>> {
+        if let [only] = versions.as_slice() {
+            return Ok(Some(only.blob));
+        }
+        let rules = self.rules_of(&versions)?;
         let mut earliest_first = versions.into_iter().rev();
         let Some(first) = earliest_first.next() else {
             return Ok(None);
@@ -139,7 +180,8 @@ impl StateDraft<'_> {
             let bases = self.merge_bases(id, &folded, &next)?;
             if !bases.is_empty()
                 && let Some(base) = self.fold(id, bases, memo)?
-                && let Some(blob) = self.merge_bytes(&memo.driver, [merged, base, next.blob])?
+                && let Some(blob) =
+                    self.merge_bytes(&memo.driver, rules, [merged, base, next.blob])?
             {
                 merged = blob;
                 folded.push(next);
@@ -193,6 +235,7 @@ impl StateDraft<'_> {
     fn merge_bytes(
         &self,
         driver: &MergeDriver,
+        rules: MergeRules,
         [a, base, b]: [Oid; 3],
     ) -> RecordResult<Option<Oid>> {
         // The result must not depend on whether this node has erased the content yet.
@@ -205,7 +248,7 @@ impl StateDraft<'_> {
         }
         let objs = self.src.objs;
         let get = |id| objs.get(&id, ObjectKind::Blob);
-        let Some(merged) = driver.merge(&get(a)?, &get(base)?, &get(b)?) else {
+        let Some(merged) = driver.merge_under(rules, &get(a)?, &get(base)?, &get(b)?) else {
             return Ok(None);
         };
         Ok(Some(objs.put(ObjectKind::Blob, merged)?))

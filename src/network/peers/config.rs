@@ -40,6 +40,8 @@ pub struct PeerConfig {
     pub protocol: u16,
     /// Whether the node tells members that it respects ordered directories. False only in tests.
     pub knows_ordering: bool,
+    /// Whether the node tells members that it knows the latest merge rules. False only in tests.
+    pub knows_latest_rules: bool,
     /// A cell with more members keeps few links, and gossips with partial digests.
     pub small_cell_members_max: usize,
     /// A link that a large cell has made on demand ends after this much time without use.
@@ -51,6 +53,8 @@ pub struct PeerConfig {
     pub refuses_first_release: Arc<AtomicBool>,
     /// Set while the cell has ordered directories or limits of volumes, which an older release would ignore.
     pub needs_ordering: Arc<AtomicBool>,
+    /// Set once the cell has switched to the latest merge rules. A member's hello can set it too.
+    pub has_switched_rules: Arc<AtomicBool>,
     /// Supervises the tasks that live as long as the network.
     pub jobs: Jobs,
 }
@@ -72,9 +76,11 @@ impl PeerConfig {
             reach: ReachOptions::default(),
             refuses_first_release: Arc::default(),
             needs_ordering: Arc::default(),
+            has_switched_rules: Arc::default(),
             jobs: Jobs::default(),
             protocol: PROTOCOL_VERSION,
             knows_ordering: true,
+            knows_latest_rules: true,
             small_cell_members_max: SMALL_CELL_MEMBERS_MAX,
             link_idle_max: Duration::from_secs(30),
             bulk_round_trip_max: Duration::from_millis(10),

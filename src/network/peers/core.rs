@@ -37,6 +37,7 @@ use super::links::hello::{
     SCALABLE_MARK, check_membership,
 };
 use super::links::link::{LinkControlFrame, PeerLink};
+use super::links::merge_rules;
 use super::membership::cell::{self, AddressBook, CellMembership, CellPaths};
 use super::membership::files;
 use super::membership::key::NodeKey;
@@ -67,6 +68,8 @@ pub(crate) struct PeerContext {
     pub(crate) verifiers: Mutex<VerifierSet>,
     /// Why each member last refused this node; cleared when a link to that member comes up.
     pub(crate) refusals: Mutex<BTreeMap<NodeId, PeerRefusal>>,
+    /// Whether each member knew the latest merge rules at its last handshake.
+    pub(super) knows_rules: Mutex<BTreeMap<NodeId, bool>>,
     pub(crate) pending: Mutex<PendingJoiners>,
     pub(crate) events: PeerEventSender,
     pub(super) handler: Arc<dyn PeerRequestHandler>,
@@ -126,6 +129,7 @@ impl PeerContext {
             invites: tokio::sync::Mutex::new(InviteLedger::load(cell.paths.invites())?),
             verifiers: Mutex::new(verifiers.ok().flatten().unwrap_or_default()),
             refusals: Mutex::default(),
+            knows_rules: Mutex::default(),
             pending: Mutex::default(),
             events,
             handler,
@@ -594,6 +598,7 @@ impl PeerContext {
                 addrs: [
                     self.own_addrs(),
                     vec![SCALABLE_MARK, RESUME_MARK, ROUTES_MARK],
+                    self.config.rule_marks(),
                     Vec::from_iter(
                         self.config
                             .knows_ordering
@@ -615,6 +620,7 @@ impl PeerContext {
                     return Err(PeerRefusal::Busy);
                 }
                 self.with_log(|r| check_membership(r, node, hello))?;
+                merge_rules::check_hello(self, node, &hello.addrs)?;
                 let refuses = self.config.refuses_first_release.load(Ordering::Relaxed);
                 // That release shows this refusal as "install the same release of cellfs on both".
                 if refuses && !hello.addrs.contains(&SCALABLE_MARK)

@@ -91,6 +91,11 @@ pub enum PeerRefusal {
     /// The refusing node had an internal error.
     #[error("the other node could not store the admission; look at its log and try again")]
     Internal,
+    /// The refused node has switched to merge rules that a connected member lacks.
+    #[error(
+        "this node uses merge rules that some members of the cell are too old for; upgrade the members that `cellfs status` names on the other node"
+    )]
+    AwaitsUpgrade,
 }
 
 /// An error of the peer network.

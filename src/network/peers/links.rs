@@ -6,4 +6,5 @@ pub(crate) mod demand;
 pub(crate) mod dial;
 pub(crate) mod hello;
 pub(crate) mod link;
+pub(crate) mod merge_rules;
 pub(crate) mod session;

@@ -266,6 +266,7 @@ mod tests {
             seen: vec![(BranchId(1), 1)],
             unrecorded: Vec::new(),
             frontier: 0,
+            rules: cellfs_base::format::MergeRules::LATEST,
         };
         let new = commit::NewRecordCommit {
             head,
@@ -346,6 +347,7 @@ mod tests {
             seen: vec![(BranchId(1), 1)],
             unrecorded: Vec::new(),
             frontier: 0,
+            rules: cellfs_base::format::MergeRules::LATEST,
         };
         let new = commit::NewRecordCommit {
             head,

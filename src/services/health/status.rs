@@ -81,6 +81,7 @@ impl HealthService {
         let free_bytes = self.events.report_disk_space().map(|disk| disk.free_bytes);
         let mut warnings = self.warnings();
         warnings.extend(self.members.refusal_warnings());
+        warnings.extend(self.rule_switch.describe_old_members());
         warnings.extend(self.read_only_warnings());
         warnings.extend(self.events.failure());
         warnings.extend(self.describe_drain());

@@ -27,7 +27,7 @@ use cellfs_storage::git::objects::ObjectStore;
 
 use crate::VolumeResult;
 use crate::history::chain::{self, CommitContext, CommitRequest, DurableCommit};
-use crate::history::paths::new_place;
+use crate::history::paths::{find_vanished_dirs, new_place};
 use crate::history::threshold::ThresholdResolver;
 use crate::history::view::View;
 use crate::inodes::inode::{ChildEntry, InodeContent, InodeNumber, VolumeInode};
@@ -190,6 +190,7 @@ fn find_diverged_names(
             out.extend(left.map(|(dir, name)| (dir, name.clone())));
         }
     }
+    out.extend(find_vanished_dirs(src, base, state, changes)?);
     Ok(out)
 }
 

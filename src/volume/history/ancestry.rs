@@ -4,6 +4,7 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use std::hash::Hash;
 use std::sync::{Arc, OnceLock};
 
+use cellfs_base::format::MergeRules;
 use cellfs_base::id::Oid;
 use cellfs_base::stamp::Dot;
 use cellfs_model::record::RecordResult;
@@ -12,7 +13,7 @@ use cellfs_model::record::draft::DotResolver;
 use cellfs_model::record::removal::HistoryRemovals;
 use cellfs_storage::git::objects::ObjectStore;
 
-use super::view::HeadInfo;
+use super::view::{HeadInfo, rules_of};
 
 /// Finds record commits by a key, newest commits first. The search keeps its progress, so that
 /// repeated queries walk past every commit at most once.
@@ -70,6 +71,7 @@ pub(crate) struct HeadAncestry {
     /// The heads' blobs of refs, which name the removals.
     refs: Vec<Oid>,
     removals: OnceLock<HistoryRemovals>,
+    rules: MergeRules,
 }
 
 impl HeadAncestry {
@@ -79,11 +81,16 @@ impl HeadAncestry {
             heads: heads.iter().map(|h| h.id).collect(),
             refs: heads.iter().map(|h| h.state.refs).collect(),
             removals: OnceLock::new(),
+            rules: rules_of(heads).unwrap_or_default(),
         }
     }
 }
 
 impl DotResolver for HeadAncestry {
+    fn rules(&self) -> MergeRules {
+        self.rules
+    }
+
     fn removals(&self) -> RecordResult<Option<&HistoryRemovals>> {
         if self.removals.get().is_none() {
             let removals = HistoryRemovals::read(&*self.objects, self.refs.iter().copied())?;

@@ -9,6 +9,7 @@
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 
+use cellfs_base::format::MergeRules;
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::limit::{INLINE_PACK_BYTES_MAX, JOURNALED_COMMIT_BYTES_MAX};
 use cellfs_base::stamp::Stamp;
@@ -68,6 +69,11 @@ pub trait CommitStorage: Send + Sync {
     /// get the same answer.
     fn author_time_ms(&self, _stamp: Stamp) -> Option<u64> {
         None
+    }
+
+    /// Returns the merge rules of a commit without parents. Other commits inherit theirs.
+    fn first_rules(&self) -> MergeRules {
+        MergeRules::V2
     }
 }
 
@@ -129,6 +135,8 @@ pub struct PreparedCommit {
     pub unrecorded: Vec<UnrecordedCommit>,
     /// A keep-commit that references new blobs missing from the content tree, such as merge inputs.
     pub keep_commit: Option<Oid>,
+    /// The merge rules, or `None` for a commit without parents.
+    pub rules: Option<MergeRules>,
 }
 
 impl PreparedCommit {
@@ -145,6 +153,7 @@ impl PreparedCommit {
             tree: view.tree,
             unrecorded: Vec::new(),
             keep_commit: None,
+            rules: view.rules(),
         }
     }
 
@@ -342,6 +351,8 @@ pub fn make_durable(
         .transpose()?;
     let mut tips = peeled_commits(stage, &roots)?;
     tips.extend(s.keep_commit.into_iter().chain(author_time));
+    let rules = s.rules.max(base.rules());
+    let rules = rules.unwrap_or_else(|| context.disk.first_rules());
     let new = record_commit::NewRecordCommit {
         head: record_commit::RecordHeader {
             stamp: s.stamp,
@@ -351,6 +362,7 @@ pub fn make_durable(
             seen: seen.clone(),
             unrecorded: carried.clone(),
             frontier: 0,
+            rules,
         },
         state: s.state,
         frontier: base.head_ids(),
@@ -378,6 +390,7 @@ pub fn make_durable(
         seen: Arc::new(seen),
         unrecorded: Arc::new(carried),
         state: s.state,
+        rules,
     };
     let view = View {
         heads: Arc::new(vec![head.clone()]),

@@ -13,7 +13,7 @@ use cellfs_model::record::state::RecordState;
 use cellfs_model::record::{RecordStore, git_commit};
 use cellfs_storage::git::objects::{MemoryStore, ObjectStore};
 
-use super::view::{HeadInfo, View};
+use super::view::{HeadInfo, View, rules_of};
 use crate::VolumeResult;
 use crate::history::ancestry;
 
@@ -31,6 +31,7 @@ pub fn read_head(src: RecordStore<'_>, id: Oid) -> VolumeResult<HeadInfo> {
         seen: Arc::new(c.head.seen),
         unrecorded: Arc::new(c.head.unrecorded),
         state: c.state,
+        rules: c.head.rules,
     })
 }
 
@@ -145,7 +146,8 @@ pub(crate) fn derive_view_within(
     let mut contents: Vec<Oid> = heads.iter().filter_map(|h| h.content).collect();
     contents.sort_unstable();
     contents.dedup();
-    let commit = merge_view::view_commit(src.objs, &contents, tree)?;
+    let rules = rules_of(&heads).unwrap_or_default();
+    let commit = merge_view::view_commit(src.objs, &contents, tree, rules)?;
     Ok(View {
         heads: Arc::new(heads),
         state,

@@ -2,7 +2,7 @@
 //!
 //! Invariant: results depend only on the view. Threads: any.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use cellfs_base::copy_number::{COPIES_ATTRIBUTE, COPIES_XATTR, CopyNumber};
@@ -279,6 +279,38 @@ pub(crate) fn manifest_heads(record: Option<&Record>) -> Vec<Oid> {
     let all = record.into_iter().flat_map(Record::all_versions);
     let large = all.filter(|c| c.kind == FileKind::Large);
     large.map(|c| c.blob).collect()
+}
+
+/// Returns the names of the deleted directories that existed only for a file that `changes` remove
+/// or move. No change names such a directory, but `after` lacks it.
+pub(crate) fn find_vanished_dirs(
+    src: RecordStore<'_>,
+    before: &RecordState,
+    after: &RecordState,
+    changes: &[RecordChange],
+) -> RecordResult<Vec<(FileId, EntryName)>> {
+    let mut dirs = BTreeSet::new();
+    for change in changes {
+        if let RecordChange::Drop { id, .. }
+        | RecordChange::Move { id, .. }
+        | RecordChange::Unlink { id, .. } = change
+        {
+            dirs.extend(before.name_entry(src, *id)?.map(|place| place.parent));
+        }
+    }
+
+    let mut names = Vec::new();
+    while let Some(dir) = dirs.pop_first() {
+        if let Some(record) = before.record(src, dir)?
+            && !record.is_asserted()
+            && let Some(place) = record.name_entry()
+            && after.record(src, dir)?.is_none()
+        {
+            dirs.insert(place.parent);
+            names.push((place.parent, place.name));
+        }
+    }
+    Ok(names)
 }
 
 #[cfg(test)]

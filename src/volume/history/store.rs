@@ -7,8 +7,10 @@
 mod times;
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
 
+use cellfs_base::format::MergeRules;
 use cellfs_base::id::{FileId, NodeId, Oid, VolumeName};
 use cellfs_base::stamp::Stamp;
 use cellfs_base::sync::lock;
@@ -51,6 +53,9 @@ pub struct VolumeStore {
     /// The latest table of refs, with the id of the blob that the table was derived from.
     ref_table: Mutex<Option<(Oid, Arc<RefTable>)>>,
     arrivals: times::ArrivalWatch,
+    /// Set once the cell has switched to the latest merge rules. Absent during recovery, so that a
+    /// repeated recovery makes the same commit.
+    has_switched: OnceLock<Arc<AtomicBool>>,
 }
 
 impl VolumeStore {
@@ -74,7 +79,13 @@ impl VolumeStore {
             graph: GraphCache::default(),
             ref_table: Mutex::default(),
             arrivals: times::ArrivalWatch::default(),
+            has_switched: OnceLock::new(),
         }
+    }
+
+    /// Gives the volume's first commit the latest merge rules, if `has_switched` is set by then.
+    pub fn follow_switch(&self, has_switched: Arc<AtomicBool>) {
+        self.has_switched.get_or_init(|| has_switched);
     }
 
     pub(crate) fn view(&self) -> View {
@@ -210,5 +221,12 @@ impl CommitStorage for VolumeStore {
 
     fn author_time_ms(&self, stamp: Stamp) -> Option<u64> {
         self.own_commit_ms(stamp)
+    }
+
+    fn first_rules(&self) -> MergeRules {
+        match self.has_switched.get() {
+            Some(flag) if flag.load(Ordering::SeqCst) => MergeRules::LATEST,
+            _ => MergeRules::V2,
+        }
     }
 }

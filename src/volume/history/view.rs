@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use cellfs_base::format::MergeRules;
 use cellfs_base::id::{BranchId, NodeId, Oid};
 use cellfs_base::stamp::{Dot, Stamp};
 use cellfs_model::record::commit::{UnrecordedCommit, has_seen, join_seen};
@@ -26,6 +27,13 @@ pub struct HeadInfo {
     pub unrecorded: Arc<Vec<UnrecordedCommit>>,
     /// The head's records.
     pub state: RecordState,
+    /// The merge rules under which the head was written.
+    pub rules: MergeRules,
+}
+
+/// Returns the merge rules of a commit on `heads`, or `None` if there are no heads.
+pub(crate) fn rules_of(heads: &[HeadInfo]) -> Option<MergeRules> {
+    heads.iter().map(|head| head.rules).max()
 }
 
 impl HeadInfo {
@@ -68,6 +76,12 @@ impl View {
     /// Returns an empty stage for the objects of a commit on the view.
     pub(crate) fn new_stage(&self) -> MemoryStore {
         MemoryStore::over(self.stage.clone())
+    }
+
+    /// Returns the merge rules of a commit on the view, or `None` for a volume without commits.
+    #[must_use]
+    pub fn rules(&self) -> Option<MergeRules> {
+        rules_of(&self.heads)
     }
 
     /// Returns the record commits of the heads.

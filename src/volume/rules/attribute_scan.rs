@@ -153,6 +153,7 @@ pub fn check_merge_encoding(volume: &Volume, path: &[u8]) -> VolumeResult<Option
         return Ok(Some("UTF-16 text is not merged; save the file as UTF-8"));
     }
     let is_marked_json = bytes.starts_with(text_file::UTF8_BOM)
+        && view.rules() == Some(cellfs_base::format::MergeRules::V2)
         && ViewPathResolver::new(volume, &view)
             .attribute(path, "merge")?
             .as_deref()

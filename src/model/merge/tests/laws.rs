@@ -3,12 +3,13 @@
 
 use std::collections::BTreeSet;
 
+use cellfs_base::format::MergeRules;
 use cellfs_base::id::{FileId, Oid};
 
 use super::history::{HistoryFlavour, RandomHistory, TextListing, WEIGHTS, disk_of};
 use super::world::{MergeTestWorld, name};
 use crate::merge::join::join;
-use crate::merge::visible::{EntryRole, list, lookup};
+use crate::merge::visible::{EntryRole, VersionRef, VisibleEntry, list, lookup};
 use crate::record::conflict;
 use crate::record::model::{FileKind, Record};
 use crate::record::state::{
@@ -418,4 +419,66 @@ fn random_histories_cover_conflicts() {
         "{all:?}"
     );
     assert!(fallen_back > 0, "{all:?}");
+}
+
+#[test]
+fn the_switch_to_new_rules_changes_no_entry() {
+    for flavour in ALL {
+        for_all(30, flavour, |h, sets, seed| {
+            for set in sets {
+                let before = h.world.tree(&h.world.state(set));
+                // The other heads are concurrent with the switch.
+                let mut on = set.clone();
+                on.retain(|head| *head == set[0] || h.rng.percent(50));
+                let time = h.time_after(&on);
+                let switch = h.world.switch(9, &on, time);
+                let heads = [&set[..], &[switch]].concat();
+                let after = h.world.tree(&h.world.state(&heads));
+                law!(h, after == before, "seed {seed} heads {set:?} on {on:?}");
+            }
+        });
+    }
+}
+
+#[test]
+fn merged_content_is_later_than_each_input_under_the_new_rules_only() {
+    let second = |entry: &VisibleEntry| entry.mtime.div_euclid(1_000_000_000);
+    let mut counts = [0, 0];
+    for_all(150, HistoryFlavour::Texts, |h, sets, seed| {
+        let w = &h.world;
+        let is_new = |version: &VersionRef| {
+            let commit = w
+                .heads
+                .iter()
+                .position(|head| head.stamp.dot() == version.content);
+            w.rules[commit.expect("a known commit")] == MergeRules::LATEST
+        };
+        for set in sets {
+            let inputs = Vec::from_iter(set.iter().map(|head| w.tree(&w.state(&[*head]))));
+            for merged in w.tree(&w.state(set)).values().filter(|entry| entry.merged) {
+                let has_new_rules = merged.versions.iter().any(is_new);
+                counts[usize::from(has_new_rules)] += 1;
+                let all = inputs.iter().flat_map(|tree| tree.values());
+                for input in all.filter(|input| input.id() == merged.id()) {
+                    let is_part = |version: &VersionRef| {
+                        merged
+                            .versions
+                            .iter()
+                            .any(|own| own.content == version.content)
+                    };
+                    if input.versions.len() < merged.versions.len()
+                        && input.versions.iter().all(is_part)
+                    {
+                        let is_later = second(merged) > second(input);
+                        law!(
+                            h,
+                            is_later == has_new_rules,
+                            "seed {seed} {set:?}: {merged:?} {input:?}"
+                        );
+                    }
+                }
+            }
+        }
+    });
+    assert!(counts.iter().all(|count| *count > 5), "{counts:?}");
 }

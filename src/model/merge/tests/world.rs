@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use cellfs_base::format::MergeRules;
 use cellfs_base::id::{BranchId, FileId, NodeId, Oid};
 use cellfs_base::name::EntryName;
 use cellfs_base::stamp::{Dot, Hlc, Stamp};
@@ -30,6 +31,10 @@ pub(super) struct MergeTestWorld {
     dots: BTreeMap<Dot, Oid>,
     seqs: BTreeMap<BranchId, u64>,
     births: u64,
+    /// The rules of each commit.
+    pub(super) rules: Vec<MergeRules>,
+    /// Makes the next commit a switch to the latest rules. Other commits inherit their rules.
+    pub(super) switches: bool,
     /// The content commit referenced by new record commits.
     pub(super) content: Option<Oid>,
     /// A description per commit, for failure messages.
@@ -43,6 +48,19 @@ pub(super) struct MergeTestWorld {
 impl DotResolver for MergeTestWorld {
     fn record_commit(&self, dot: Dot) -> RecordResult<Option<Oid>> {
         Ok(self.dots.get(&dot).copied())
+    }
+}
+
+/// The history below a new commit with the given rules.
+struct CommitDots<'a>(&'a MergeTestWorld, MergeRules);
+
+impl DotResolver for CommitDots<'_> {
+    fn record_commit(&self, dot: Dot) -> RecordResult<Option<Oid>> {
+        self.0.record_commit(dot)
+    }
+
+    fn rules(&self) -> MergeRules {
+        self.1
     }
 }
 
@@ -108,7 +126,15 @@ impl MergeTestWorld {
             branch,
             seq,
         };
-        let state = apply(self.src(), self, &before, stamp, changes).expect("applies");
+        let inherited = parents.iter().map(|parent| self.rules[*parent]).max();
+        let rules = if std::mem::take(&mut self.switches) {
+            MergeRules::LATEST
+        } else {
+            inherited.unwrap_or_default()
+        };
+        self.rules.push(rules);
+        let dots = CommitDots(self, rules);
+        let state = apply(self.src(), &dots, &before, stamp, changes).expect("applies");
         let heads = self.heads(parents);
         let own = [(branch, seq)];
         let vectors = heads.iter().map(|h| h.seen.as_slice()).chain([&own[..]]);
@@ -121,6 +147,7 @@ impl MergeTestWorld {
             seen,
             unrecorded: Vec::new(),
             frontier: 0,
+            rules,
         };
         let new = NewRecordCommit {
             head,
@@ -139,7 +166,7 @@ impl MergeTestWorld {
         }
         self.ancestors.push(ancestors);
         self.notes.push(format!(
-            "c{index} <- {parents:?} at {time} node {node}: {note}"
+            "c{index} <- {parents:?} at {time} node {node} {rules:?}: {note}"
         ));
         self.account(&before, &state, stamp, changes);
         index
@@ -148,6 +175,12 @@ impl MergeTestWorld {
     /// Adds a checkpoint commit without changes.
     pub(super) fn checkpoint(&mut self, node: u64, parents: &[usize], time: u64) -> usize {
         self.commit(node, parents, time, "seal", &[])
+    }
+
+    /// Adds the commit that switches to the latest rules.
+    pub(super) fn switch(&mut self, node: u64, parents: &[usize], time: u64) -> usize {
+        self.switches = true;
+        self.commit(node, parents, time, "switch", &[])
     }
 
     /// Records the blobs written and removed by a commit.

@@ -103,6 +103,8 @@ async fn read_join_request(
     let mut request: JoinRequest = read_frame(&mut recv, REQUEST_BYTES_MAX)
         .await
         .map_err(|_| HandshakeAbort::Refuse(PeerRefusal::Malformed))?;
+    let known = core.config.check_rule_marks(&request.addrs);
+    known.map_err(HandshakeAbort::Refuse)?;
     request.addrs.truncate(ADDRS_MAX);
     let name = &mut request.name;
     name.truncate(name.floor_char_boundary(NODE_NAME_BYTES_MAX));

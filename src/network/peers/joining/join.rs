@@ -236,7 +236,12 @@ impl<'a> JoinClient<'a> {
         let request = JoinRequest {
             method,
             name: self.config.name.clone(),
-            addrs: [&[KNOWS_READ_ONLY], &self.config.reach.advertise[..]].concat(),
+            addrs: [
+                &[KNOWS_READ_ONLY],
+                &self.config.reach.advertise[..],
+                &self.config.rule_marks(),
+            ]
+            .concat(),
         };
         let exchange = async {
             let (mut send, mut recv) = conn.open_bi().await?;

@@ -236,6 +236,37 @@ async fn an_older_release_is_refused_while_directories_are_ordered() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_switch_of_the_merge_rules_spreads_and_refuses_older_releases() {
+    use std::sync::atomic::Ordering::SeqCst;
+
+    let refused = |node: &PeerTestNode, why: PeerRefusal| {
+        node.saw(|event| matches!(event, PeerEvent::Refused { reason, .. } if *reason == why)) > 0
+    };
+    let a = PeerTestNode::found("a").await;
+    let mut old = PeerTestNode::join("old", &a.ticket(1).await).await;
+    old.config.knows_latest_rules = false;
+    let old = old.restart().await;
+    until("known as old", || {
+        a.has_link(&old) && a.peers.knew_latest_rules(old.peers.node()) == Some(false)
+    })
+    .await;
+
+    // A machine that has switched alone must wait while the cell has a connected old member.
+    let mut late = PeerTestNode::join("late", &a.ticket(1).await).await;
+    late.config.has_switched_rules = std::sync::Arc::new(true.into());
+    let late = late.restart().await;
+    until("held off", || refused(&late, PeerRefusal::AwaitsUpgrade)).await;
+    assert!(!a.config.has_switched_rules.load(SeqCst));
+
+    old.peers.set_paused(true);
+    until("followed", || a.config.has_switched_rules.load(SeqCst)).await;
+    old.peers.set_paused(false);
+    let too_old = PeerRefusal::Version { theirs: 3, ours: 2 };
+    until("refused", || refused(&old, too_old.clone())).await;
+    assert!(!old.has_link(&a));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn forgotten_node_and_its_later_invitees_are_refused() {
     let a = PeerTestNode::found("a").await;
     let b = PeerTestNode::join("b", &a.ticket(1).await).await;

@@ -177,6 +177,7 @@ impl ReceiverSession<'_> {
             seen,
             unrecorded: carried,
             frontier: 0,
+            rules: view.rules().unwrap_or_default(),
         };
         let new = record_commit::NewRecordCommit {
             head,

@@ -6,6 +6,7 @@
 use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
@@ -20,7 +21,9 @@ use super::machine::{CopyInput, CopyOutput, PromiseMachine, PromiseTable};
 
 /// Version 1 has the same postcard after its version byte, and no checksum.
 const FILE_FORMAT: StateFormat =
-    StateFormat::new(format::PROMISES).migrating(|bytes| Some(bytes.strip_prefix(&[1])?.to_vec()));
+    StateFormat::new(2).migrating(|bytes| Some(bytes.strip_prefix(&[1])?.to_vec()));
+/// Differs only in the version. Every older release reads this file at its start, and refuses.
+const SWITCHED_FORMAT: StateFormat = StateFormat::new(format::PROMISES);
 /// How long a successful verification of a file stays valid.
 const VERIFIED_TTL: Duration = Duration::from_secs(6 * 3600);
 /// Maximum number of cached verification results.
@@ -48,6 +51,7 @@ pub struct PromiseBook {
     /// Signals that the machine has had an input, and may need ticks again.
     pub(super) handled: Notify,
     started: Instant,
+    refuses_older_releases: AtomicBool,
 }
 
 impl PromiseBook {
@@ -65,7 +69,23 @@ impl PromiseBook {
             verified: Mutex::default(),
             handled: Notify::new(),
             started: Instant::now(),
+            refuses_older_releases: AtomicBool::new(false),
         })
+    }
+
+    /// Stores the promises in a version with which no older release starts. Blocking.
+    pub fn refuse_older_releases(&self) -> io::Result<()> {
+        let machine = lock(&self.machine);
+        self.refuses_older_releases.store(true, Ordering::SeqCst);
+        save_promises(self.format(), &self.path, machine.promises())
+    }
+
+    fn format(&self) -> StateFormat {
+        if self.refuses_older_releases.load(Ordering::SeqCst) {
+            SWITCHED_FORMAT
+        } else {
+            FILE_FORMAT
+        }
     }
 
     /// Locks the promises.
@@ -91,7 +111,7 @@ impl PromiseBook {
         let mut out = machine.handle(input, self.now());
         self.handled.notify_one();
         if out.iter().any(|o| matches!(o, CopyOutput::Persist))
-            && let Err(e) = save_promises(&self.path, machine.promises())
+            && let Err(e) = save_promises(self.format(), &self.path, machine.promises())
         {
             tracing::warn!(error = %e, "cannot save promises; refusing the request");
             // Refuse, so no peer relies on the unsaved promise. A release or a later inquiry clears
@@ -140,7 +160,10 @@ impl PromiseGuard<'_> {
 }
 
 fn load_promises(path: &Path) -> io::Result<StoredPromises> {
-    let records: Option<Vec<PromiseRecord>> = FILE_FORMAT.read(path).map_err(|error| {
+    let stored = SWITCHED_FORMAT
+        .read(path)
+        .or_else(|_| FILE_FORMAT.read(path));
+    let records: Option<Vec<PromiseRecord>> = stored.map_err(|error| {
         let fix = match error.get_ref().and_then(|cause| cause.downcast_ref()) {
             Some(StateFileError::Damaged) => {
                 "; remove the file while no other node drops a copy or leaves, and start again"
@@ -159,7 +182,7 @@ fn load_promises(path: &Path) -> io::Result<StoredPromises> {
     Ok(promises)
 }
 
-fn save_promises(path: &Path, promises: &StoredPromises) -> io::Result<()> {
+fn save_promises(format: StateFormat, path: &Path, promises: &StoredPromises) -> io::Result<()> {
     let mut records: Vec<PromiseRecord> = Vec::new();
     for ((volume, head), of_file) in promises {
         let head = <[u8; 20]>::try_from(head.as_slice()).map_err(io::Error::other)?;
@@ -172,7 +195,7 @@ fn save_promises(path: &Path, promises: &StoredPromises) -> io::Result<()> {
             });
         }
     }
-    FILE_FORMAT.write(path, &records)
+    format.write(path, &records)
 }
 
 #[cfg(test)]
@@ -196,8 +219,11 @@ mod tests {
         let file: CopyKey = ("cell".parse().unwrap(), Oid::from([7_u8; 20]));
         let promises = StoredPromises::from([(file, BTreeMap::from([(NodeId([9; 32]), 300)]))]);
         assert_eq!(load_promises(&path).unwrap(), promises);
-        save_promises(&path, &promises).unwrap();
+        save_promises(FILE_FORMAT, &path, &promises).unwrap();
         assert_eq!(fs::read(&path).unwrap()[0], 2);
+        let book = PromiseBook::open(path.clone()).unwrap();
+        book.refuse_older_releases().unwrap();
+        assert_eq!(fs::read(&path).unwrap()[0], 3);
         assert_eq!(load_promises(&path).unwrap(), promises);
     }
 
@@ -206,7 +232,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = PromiseBook::path_in(dir.path());
         fs::write(&path, version_1()).unwrap();
-        save_promises(&path, &load_promises(&path).unwrap()).unwrap();
+        save_promises(FILE_FORMAT, &path, &load_promises(&path).unwrap()).unwrap();
         let intact = fs::read(&path).unwrap();
         for at in 0..intact.len() {
             let mut changed = intact.clone();

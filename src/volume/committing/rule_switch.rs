@@ -1,0 +1,33 @@
+//! Makes the commit that switches a volume to the latest merge rules.
+//!
+//! The commit is a checkpoint, so it has the state and the content commit of the view. Every later
+//! commit inherits its rules. Threads: any that may block.
+
+use cellfs_base::format::MergeRules;
+
+use crate::history::writer::CommitWriter;
+use crate::{Volume, VolumeResult};
+
+/// Returns whether the volume has commits, but none with the latest merge rules.
+#[must_use]
+pub fn is_due(volume: &Volume) -> bool {
+    let rules = volume.view().rules();
+    rules.is_some_and(|rules| rules < MergeRules::LATEST)
+}
+
+/// Makes the switch, if it is due. Older releases cannot read the volume afterwards.
+///
+/// # Errors
+/// Fails on a read-only member, and on an object store or journal error.
+pub fn commit(volume: &Volume) -> VolumeResult<()> {
+    volume.run_on_worker(|worker| {
+        worker.commit_prehashed()?;
+        if !is_due(worker.volume) {
+            return Ok(());
+        }
+        let view = worker.volume.view();
+        let mut switch = worker.next_commit(&view);
+        switch.rules = Some(MergeRules::LATEST);
+        worker.install(&view, &view.new_stage(), switch)
+    })?
+}
