@@ -256,7 +256,7 @@ impl RuleSwitchService {
             )
         } else {
             format!(
-                "the cell keeps its earlier merge rules, because these members were last seen with a release that is too old: {names}; \
+                "the cell keeps its earlier merge rules, because these members are too old, or have not been seen since their upgrade: {names}; \
                  upgrade cellfs there, or remove a member that is gone with cellfs node forget"
             )
         })

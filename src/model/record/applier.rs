@@ -4,7 +4,7 @@
 //! asserted instead of derived. The change of a temporary file leaves the directories derived, so a
 //! deleted directory goes again with that file.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use cellfs_base::id::FileId;
 use cellfs_base::name::EntryName;
@@ -19,7 +19,10 @@ use crate::record::model::{
 };
 use crate::record::state::RecordState;
 use crate::record::temporary::is_temporary;
-use crate::record::{RecordResult, RecordStore};
+use crate::record::{RecordResult, RecordStore, commit};
+
+/// How many commits a search for a directory that has just gone examines.
+const RECENT_COMMITS_MAX: usize = 64;
 
 /// Applies the `changes` of commit `stamp` and returns the new state.
 ///
@@ -189,9 +192,7 @@ impl ChangeApplier<'_> {
         name: &EntryName,
         new: TypedBlob,
     ) -> RecordResult<()> {
-        if !is_temporary(new.0, name) {
-            self.assert_with_ancestors(parent)?;
-        }
+        self.prepare_directory(parent, is_temporary(new.0, name))?;
         let mut record = self.draft.record_or_new(id)?;
         record.content.retain(|c| c.stamp != self.stamp);
         record.location.retain(|l| l.stamp != self.stamp);
@@ -253,9 +254,8 @@ impl ChangeApplier<'_> {
             self.assert_fallbacks()?;
             record = self.draft.record_or_new(id)?;
         }
-        if !record.kind().is_some_and(|kind| is_temporary(kind, name)) {
-            self.assert_with_ancestors(parent)?;
-        }
+        let is_temporary = record.kind().is_some_and(|kind| is_temporary(kind, name));
+        self.prepare_directory(parent, is_temporary)?;
         record.location.retain(|l| !self.is_replaced(l.stamp, base));
         let location = self.new_location(parent, name);
         record.location.push(FileLocation { prev, ..location });
@@ -441,6 +441,43 @@ impl ChangeApplier<'_> {
         Ok(())
     }
 
+    /// Makes sure that a directory is there for a new entry. The directory may have gone with its
+    /// last temporary file, after a program had placed the entry.
+    fn prepare_directory(&mut self, dir: FileId, is_temporary: bool) -> RecordResult<()> {
+        if !self.touched.contains(&dir)
+            && !self.dropped.contains_key(&dir)
+            && self.draft.record(dir)?.is_none()
+            && let Some(then) = self.find_recent_commit_with(dir)?
+        {
+            self.revive_directories(dir, then, is_temporary)?;
+        }
+        if is_temporary {
+            return Ok(());
+        }
+        self.assert_with_ancestors(dir)
+    }
+
+    /// Searches the author's previous commit and its nearest ancestors for a file.
+    fn find_recent_commit_with(&self, id: FileId) -> RecordResult<Option<Dot>> {
+        let src = self.draft.src;
+        let previous = Dot {
+            branch: self.stamp.branch,
+            seq: self.stamp.seq.saturating_sub(1),
+        };
+        let mut queue = VecDeque::from_iter(self.draft.dots.record_commit(previous)?);
+        for _ in 0..RECENT_COMMITS_MAX {
+            let Some(next) = queue.pop_front() else {
+                break;
+            };
+            let found = commit::decode(src.objs, &next)?;
+            if found.state.name_entry(src, id)?.is_some() {
+                return Ok(Some(found.head.stamp.dot()));
+            }
+            queue.extend(found.frontier);
+        }
+        Ok(None)
+    }
+
     /// Turns the derived parts of a file and of every ancestor into asserted parts.
     fn assert_with_ancestors(&mut self, id: FileId) -> RecordResult<()> {
         let mut next = Some(id);
@@ -534,7 +571,7 @@ impl ChangeApplier<'_> {
                 continue;
             };
             if let (Some(l), Some(c)) = (then.visible_location(), then.visible_versions().first()) {
-                self.revive_directories(&then, *dot)?;
+                self.revive_directories(l.parent, *dot, is_temporary(c.kind, &l.name))?;
                 let over = vec![c.stamp.dot()];
                 record.content = vec![self.new_version((c.kind, c.blob), over)];
                 record.location = vec![self.new_location(l.parent, &l.name)];
@@ -550,10 +587,15 @@ impl ChangeApplier<'_> {
         self.draft.set(id, Some(record))
     }
 
-    /// Brings back the directories above `file`, which is the file's record in the commit `then`.
-    fn revive_directories(&mut self, file: &Record, then: Dot) -> RecordResult<()> {
-        let is_permanent = parent_to_assert(file).is_some();
-        let mut next = file.name_entry().map_or(FileId::ROOT, |place| place.parent);
+    /// Brings back a directory and its ancestors from the commit `then`. For a temporary file, their
+    /// parts are only derived.
+    fn revive_directories(
+        &mut self,
+        dir: FileId,
+        then: Dot,
+        is_temporary: bool,
+    ) -> RecordResult<()> {
+        let mut next = dir;
         while next != FileId::ROOT {
             if self.draft.name_entry(next)?.is_some() {
                 return Ok(());
@@ -566,12 +608,13 @@ impl ChangeApplier<'_> {
             };
             let parent = location.parent;
             let version = FileVersion::new(self.stamp, (FileKind::Dir, NO_BLOB));
-            if is_permanent {
-                record.content = vec![version];
-                record.location = vec![location];
-            } else {
+            record.fields = was.map(|was| was.fields).unwrap_or_default();
+            if is_temporary {
                 record.derived.content = vec![version];
                 record.derived.location = Some(Box::new(location));
+            } else {
+                record.content = vec![version];
+                record.location = vec![location];
             }
             // An earlier change may have found no record to assert.
             self.touched.remove(&next);

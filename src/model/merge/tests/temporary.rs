@@ -74,3 +74,15 @@ fn a_document_makes_the_directory_permanent() {
         );
     }
 }
+
+#[test]
+fn a_file_that_was_created_while_the_directory_went_brings_it_back() {
+    let (mut w, base, removed) = remove_directory();
+    let written = w.act(2, &[base], 5, &["=/d/e/.f.swp=2"]);
+    let seen = w.state(&[written, removed]);
+    let closed = w.act(2, &[written, removed], 6, &["-/d/e/.f.swp"]);
+    let create = w.create(&seen, "/d/e/new", Some("new"));
+    let created = w.commit(2, &[closed], 7, "create on the earlier view", &create);
+    let paths = Vec::from_iter(w.disk(&[created]).into_keys());
+    assert_eq!(paths, ["/d", "/d/e", "/d/e/new"]);
+}

@@ -77,6 +77,12 @@ impl PromiseBook {
     pub fn refuse_older_releases(&self) -> io::Result<()> {
         let machine = lock(&self.machine);
         self.refuses_older_releases.store(true, Ordering::SeqCst);
+        if SWITCHED_FORMAT
+            .read::<Vec<PromiseRecord>>(&self.path)
+            .is_ok_and(|stored| stored.is_some())
+        {
+            return Ok(());
+        }
         save_promises(self.format(), &self.path, machine.promises())
     }
 
