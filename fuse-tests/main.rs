@@ -70,4 +70,5 @@ mod volumes;
 mod watching;
 mod web;
 mod whole_cell;
+mod working_trees;
 mod xattr;

@@ -10,13 +10,14 @@ use cellfs_base::readable::format_bytes;
 use cellfs_base::text_file;
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_services::health::commands::StatusCommand;
 use cellfs_services::history::commands::{
     CheckoutCommand, ConflictsCommand, MergesCommand, RequestedResolution, ResolveCommand,
 };
 use cellfs_services::history::reports::{ChangeReport, ConflictCheckout};
 use cellfs_services::members::commands::MembersCommand;
 use cellfs_services::volumes::commands::PathRequest;
-use cellfs_services::volumes::reports::{ConflictReport, VersionReport};
+use cellfs_services::volumes::reports::{ConflictReport, MountStatus, VersionReport};
 use clap::Args;
 
 use super::args::{OutputArgs, StateArgs, VolumeArgs};
@@ -40,9 +41,38 @@ pub(super) struct ConflictsArgs {
     show: OutputArgs,
 }
 
+/// Returns the command line for each conflict of a git repository, by the position of the conflict.
+fn git_commands(
+    client: &mut ControlClient,
+    volume: &str,
+    conflicts: &[ConflictReport],
+) -> CommandResult<Vec<(usize, String)>> {
+    if conflicts
+        .iter()
+        .all(|conflict| conflict.repository.is_none())
+    {
+        return Ok(Vec::new());
+    }
+    let mounts = client.call(&StatusCommand)?.mounts;
+    let shows_volume = |mount: &&MountStatus| mount.volume == volume;
+    let mount = mounts
+        .iter()
+        .filter(shows_volume)
+        .min_by_key(|mount| mount.read_only);
+    let top = mount.map_or(Path::new(""), |mount| &mount.dir);
+    let commands = conflicts
+        .iter()
+        .enumerate()
+        .filter_map(|(position, conflict)| {
+            Some((position, conflict.repository.as_ref()?.command_line(top)))
+        });
+    Ok(commands.collect())
+}
+
 fn author_label(v: &VersionReport) -> String {
     match v.name.as_str() {
         "" => short_id(&v.node),
+        name if v.node.is_empty() => name.to_owned(),
         name => format!("{name} ({})", short_id(&v.node)),
     }
 }
@@ -62,7 +92,7 @@ pub(super) fn list(args: &ConflictsArgs) -> CommandResult<()> {
     let mut all: Vec<ConflictReport> = Vec::new();
     let mut warnings = Vec::new();
     let mut set_aside = BTreeSet::new();
-    loop {
+    let volume = loop {
         what.skip = all.len() as u64;
         let some = client.call(&what)?;
         let end = some.conflicts.is_empty();
@@ -70,11 +100,15 @@ pub(super) fn list(args: &ConflictsArgs) -> CommandResult<()> {
         warnings.extend(some.warnings);
         set_aside.extend(some.set_aside);
         if end || all.len() as u64 >= some.total {
-            break;
+            break some.volume;
         }
-    }
+    };
+    let commands = git_commands(&mut client, &volume, &all)?;
     if args.show.json {
         let mut report = serde_json::json!({ "conflicts": all });
+        for (position, command) in commands {
+            report["conflicts"][position]["command"] = command.into();
+        }
         if !warnings.is_empty() {
             report["warnings"] = warnings.into();
         }
@@ -124,7 +158,10 @@ pub(super) fn list(args: &ConflictsArgs) -> CommandResult<()> {
             version.map(|version| format_bytes(version.size))
         })
         .print_or("There are no conflicts.")?;
-    if !all.is_empty() {
+    for (position, command) in &commands {
+        print_line(format!("To settle {}: {command}", all[*position].path))?;
+    }
+    if all.len() > commands.len() {
         print_note(
             "To keep one version: cellfs resolve PATH --take NODE. To combine them: cellfs resolve PATH --edit",
         );

@@ -128,7 +128,9 @@ impl Filesystem for FuseAdapter {
         let Some(reply) = script.lookup(&self.fs, req, parent.0, name, reply) else {
             return;
         };
-        let valid = if self.fs.may_cache_entries(parent.0) {
+        let valid = if self.fs.has_git_locks(parent.0) {
+            Duration::ZERO
+        } else if self.fs.may_cache_entries(parent.0) {
             FOREVER
         } else {
             SNAPSHOT_NAME_TTL

@@ -36,6 +36,7 @@ pub mod file;
 mod log;
 pub mod merges;
 mod paging;
+pub mod repositories;
 pub mod resolve;
 pub mod restore;
 pub mod snapshot;

@@ -10,6 +10,7 @@ pub(crate) mod level_wait;
 pub(crate) mod mode;
 pub(crate) mod passthrough;
 pub(crate) mod prehash;
+mod repositories;
 pub mod rule_switch;
 pub(crate) mod separation;
 pub(crate) mod settle;

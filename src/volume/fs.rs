@@ -28,6 +28,7 @@ mod data;
 mod dir;
 mod errno;
 mod exchange;
+mod git_locks;
 mod holes;
 mod link;
 mod local_files;

@@ -8,6 +8,7 @@ pub(crate) mod container_loan;
 pub(crate) mod database_table;
 pub mod entry_class;
 pub(crate) mod finished_writes;
+pub(crate) mod git_gate;
 pub(crate) mod growth_checks;
 pub mod inode;
 pub mod inode_table;

@@ -84,7 +84,7 @@ use history::warnings::VolumeWarnings;
 use history::writer::CommitWriter;
 use inodes::inode_table::{CacheInvalidation, InodeTable, LookupContext};
 use inodes::preview_table::FilePreview;
-use inodes::{blobs, size_holds};
+use inodes::{blobs, git_gate, size_holds};
 use large::{LargeFiles, content_dir};
 use recovery::{disk_full, startup};
 use removal::HistoryRemover;
@@ -216,6 +216,7 @@ pub struct Volume {
     invalidators: RwLock<BTreeMap<MountId, Arc<dyn CacheInvalidator>>>,
     close_sources: Mutex<Vec<Weak<dyn CloseSource>>>,
     size_holds: size_holds::SizeHolds,
+    git_gate: git_gate::GitGate,
     listener: Arc<dyn CommitListener>,
     level_waiter: OnceLock<Arc<dyn LevelWaiter>>,
     blobs: blobs::BlobCache,
@@ -318,6 +319,7 @@ impl Volume {
             invalidators: RwLock::default(),
             close_sources: Mutex::default(),
             size_holds: size_holds::SizeHolds::default(),
+            git_gate: git_gate::GitGate::default(),
             listener,
             level_waiter: OnceLock::new(),
             overlay_counter: AtomicU64::new(1),

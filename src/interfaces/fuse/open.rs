@@ -4,6 +4,7 @@
 //! FUSE workers and the threads of deferred requests.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use cellfs_volume::error::VolumeError;
 use cellfs_volume::fs::CallerCredentials;
@@ -165,7 +166,11 @@ impl FuseAdapter {
             if this.fs.is_ordered(dir.0) {
                 this.ordered_open_flags(dir.0)?;
             }
-            this.dir_sync(&[dir], this.fs.create(dir.0, &name, mode, caller))
+            let created = this.fs.create(dir.0, &name, mode, caller);
+            if created.is_ok() {
+                this.fs.note_creator(dir.0, &name, thread);
+            }
+            this.dir_sync(&[dir], created)
         };
         self.change_names(
             thread,
@@ -190,7 +195,12 @@ impl FuseAdapter {
                     // The creation is a change even if the program only reads.
                     let access = if s.is_ordered { libc::O_RDWR } else { flags };
                     let (handle, mode) = this.new_handle(s.ino, access).with(kind, mode);
-                    reply.created(&cache_time(&s), &attr(&s), GENERATION, handle, mode);
+                    let valid = if this.fs.has_git_locks(dir.0) {
+                        Duration::ZERO
+                    } else {
+                        cache_time(&s)
+                    };
+                    reply.created(&valid, &attr(&s), GENERATION, handle, mode);
                 }
                 // Another folder or node created the name first. ESTALE makes the kernel look it up.
                 Err(VolumeError::Exists) if !is_exclusive => reply.error(Errno::ESTALE),

@@ -4,6 +4,7 @@
 //! sees a conflict only if it may read every version, and settles it by renaming and deleting the
 //! copies, as it could through the API.
 
+use std::path::Path;
 use std::str::FromStr;
 
 use cellfs_base::readable::{format_bytes, format_count};
@@ -29,12 +30,12 @@ fn versions_of(conflict: &ConflictReport) -> Vec<&VersionReport> {
     conflict.main.iter().chain(&conflict.copies).collect()
 }
 
-/// Whether the versions are git branches or tags, which only git can settle.
+/// Whether the versions are git refs, which only git can settle.
 fn is_of_refs(conflict: &ConflictReport) -> bool {
     conflict
         .copies
         .iter()
-        .any(|copy| matches!(&*copy.kind, "branch" | "tag"))
+        .any(|copy| matches!(&*copy.kind, "branch" | "tag" | "ref"))
 }
 
 async fn list(place: &VolumePlace<'_>, skip: u64) -> PageResult<ConflictPage> {
@@ -164,6 +165,12 @@ async fn card(
             span.muted { (format_count(versions.len() as u64, "version", "versions")) }
         }
     };
+    if let Some(repository) = &conflict.repository {
+        return Ok(html! { section.card.flush { (title) div.remark {
+            p { "Several nodes worked in this repository at the same time. To settle that, run this at the top of the folder:" }
+            p { code { (repository.command_line(Path::new(""))) } }
+        } } });
+    }
     if is_of_refs(conflict) {
         return Ok(html! { section.card.flush { (title) div.remark {
             p { "Several nodes received different pushes under this name. Merge or delete these in a git clone:" }

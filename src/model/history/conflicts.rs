@@ -15,7 +15,9 @@ use cellfs_base::stamp::{Dot, Stamp};
 use cellfs_base::sync::lock;
 use serde::Serialize;
 
+use super::repositories::{self, RepositoryCommands};
 use super::{HistoryResult, HistoryTip, VolumeHistory};
+use crate::merge::intent::IntentContext;
 use crate::merge::visible;
 use crate::merge::visible::{EntryRole, VisibleEntry};
 use crate::record::RecordStore;
@@ -32,6 +34,9 @@ pub struct PathConflict {
     pub main: Option<PathConflictVersion>,
     /// The versions shown as conflict copies.
     pub copies: Vec<PathConflictVersion>,
+    /// For a git repository, whose copies are refs, the commands that settle them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub repository: Option<RepositoryCommands>,
 }
 
 /// A version involved in a conflict.
@@ -90,8 +95,15 @@ pub(super) fn path_of(
 /// The ids of a directory and a name in the directory.
 type NameInDirs = (Vec<FileId>, EntryName);
 
-/// Returns the names that may have conflict copies.
-fn candidates(src: RecordStore<'_>, state: &RecordState) -> HistoryResult<BTreeSet<NameInDirs>> {
+/// The places that may have a conflict.
+struct ConflictCandidates {
+    /// The names that may have conflict copies.
+    names: BTreeSet<NameInDirs>,
+    /// The directories that have a `HEAD`, and so may be git directories.
+    git_dirs: BTreeSet<FileId>,
+}
+
+fn candidates(src: RecordStore<'_>, state: &RecordState) -> HistoryResult<ConflictCandidates> {
     let mut found: BTreeSet<(FileId, EntryName)> = BTreeSet::new();
     trie::visit_all::<Record>(src, state.ids, &mut |r| {
         let Some(place) = r.visible_location() else {
@@ -105,7 +117,11 @@ fn candidates(src: RecordStore<'_>, state: &RecordState) -> HistoryResult<BTreeS
         }
     })?;
     let mut last: Option<NameEntry> = None;
+    let mut git_dirs = BTreeSet::new();
     trie::visit_all::<NameEntry>(src, state.names, &mut |p| {
+        if p.name.as_bytes() == b"HEAD" {
+            git_dirs.insert(p.parent);
+        }
         let same = |l: &NameEntry| l.parent == p.parent && l.name == p.name;
         if last.as_ref().is_some_and(same) {
             found.insert((p.parent, p.name.clone()));
@@ -133,7 +149,10 @@ fn candidates(src: RecordStore<'_>, state: &RecordState) -> HistoryResult<BTreeS
             }
         }
     }
-    Ok(out)
+    Ok(ConflictCandidates {
+        names: out,
+        git_dirs,
+    })
 }
 
 /// Returns the stamp of an entry's latest version.
@@ -219,6 +238,7 @@ impl ContestedName {
             path: self.path,
             main,
             copies,
+            repository: None,
         })
     }
 }
@@ -236,13 +256,21 @@ impl VolumeHistory {
         }
         let src = self.source(&*now.stage);
         let mut claimed = Vec::new();
-        for name in candidates(src, &now.state)? {
+        let found = candidates(src, &now.state)?;
+        for name in found.names {
             let c = ContestedName::read(src, &now.state, &name)?;
             if c.has_copies() {
                 claimed.push(c);
             }
         }
-        let all = Arc::new(self.describe_conflicts(now, claimed)?);
+        let mut all = self.describe_conflicts(now, claimed)?;
+        let state = &now.state;
+        all.extend(repositories::list_conflicts(
+            IntentContext { src, state },
+            found.git_dirs,
+        )?);
+        all.sort_by(|a, b| a.path.cmp(&b.path));
+        let all = Arc::new(all);
         *lock(&self.caches.conflicts) = Some((now.state, all.clone()));
         Ok(all)
     }

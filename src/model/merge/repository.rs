@@ -1,5 +1,252 @@
-//! Reads the git repositories that people keep in a folder.
+//! Keeps a git repository in the folder usable when two nodes change it at the same time.
+//!
+//! The join decides for every file separately, so it can pair one node's index with another node's
+//! branch. This module plans the ordinary changes that turn the joined files into a repository that
+//! git itself could have made. The join is unchanged. `docs/dev/repositories.md` states the rules.
+//!
+//! Invariants: a plan keeps every uncommitted edit, and every commit that a side has on a ref or in
+//! its stash. Nodes that can read the same large files plan the same content, whichever side is
+//! their own. Pure except for reading objects. Threads: any.
 
+mod ancestry;
+mod changed_paths;
+mod checkout;
 pub mod directory;
 pub(crate) mod index;
 pub mod layout;
+mod objects;
+mod other_files;
+mod patch;
+mod ref_merge;
+mod reflog;
+mod refs;
+mod reftable;
+pub mod saved_refs;
+mod sides;
+mod staged;
+mod working_files;
+
+use cellfs_base::id::FileId;
+
+use self::changed_paths::ChangedPaths;
+use self::checkout::CheckoutMerge;
+use self::directory::{LargeFileReader, RepositoryResult, StateDirectory, if_here};
+use self::patch::TreePatch;
+use self::ref_merge::RefMerge;
+use self::sides::{BOTH_SIDES, RepositorySide, RepositorySides, StateRoots};
+use super::intent::IntentContext;
+use super::join::MergeHead;
+use crate::record::change::RecordChange;
+use crate::record::draft::DotResolver;
+use crate::record::state::RecordState;
+use crate::record::{RecordResult, RecordStore};
+
+/// The message of a commit that holds a plan, and nothing that a person did.
+pub const REPAIR_MESSAGE: &str =
+    "keep a git repository whole\n\nTwo nodes changed the repository at the same time.\n";
+
+/// Plans the repair of the repositories in a joined state.
+#[derive(Clone, Copy)]
+pub struct RepositoryPlanner<'a> {
+    /// Has the objects of all states, and takes the new blobs.
+    pub src: RecordStore<'a>,
+    /// Finds the commits of both sides.
+    pub dots: &'a dyn DotResolver,
+    /// Reads packs and indexes that are large files.
+    pub large: &'a dyn LargeFileReader,
+    /// Returns an unused file id.
+    pub mint_id: &'a dyn Fn() -> FileId,
+}
+
+impl std::fmt::Debug for RepositoryPlanner<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("RepositoryPlanner").finish_non_exhaustive()
+    }
+}
+
+/// Two concurrent states, in which every repository is whole, and their join.
+#[derive(Clone, Copy, Debug)]
+pub struct JoinedStates {
+    /// The concurrent states.
+    pub sides: [RecordState; 2],
+    /// The state that the planned changes apply to.
+    pub merged: RecordState,
+}
+
+/// What decides between the two sides of a repository.
+#[derive(Clone, Copy, Debug)]
+enum MergeBasis {
+    /// The state that both sides began with.
+    Base {
+        state: RecordState,
+        /// No commit has this state. Each side has repaired the same commits by itself.
+        is_derived: bool,
+    },
+    /// This side has seen everything that people did on the other side.
+    Leader(RepositorySide),
+    /// The sides differ only in how they repaired the same work.
+    EitherSide,
+}
+
+impl RepositoryPlanner<'_> {
+    /// Plans the changes after the head `theirs` has been joined with the heads `ours`.
+    ///
+    /// # Errors
+    /// Fails if a state or a commit cannot be read.
+    pub fn plan_for_heads(
+        self,
+        ours: &[MergeHead],
+        theirs: &MergeHead,
+        states: &JoinedStates,
+    ) -> RecordResult<Vec<RecordChange>> {
+        self.plan(states, || ancestry::find_basis(self, ours, theirs))
+    }
+
+    /// Plans the changes for two states that both follow from `base`.
+    ///
+    /// # Errors
+    /// Fails if a state cannot be read.
+    pub fn plan_for_states(
+        self,
+        base: RecordState,
+        states: &JoinedStates,
+    ) -> RecordResult<Vec<RecordChange>> {
+        let basis = MergeBasis::Base {
+            state: base,
+            is_derived: false,
+        };
+        self.plan(states, || Ok(basis))
+    }
+
+    /// Calls `find_basis` only if both sides have changed the same git directory.
+    fn plan(
+        self,
+        states: &JoinedStates,
+        find_basis: impl FnOnce() -> RecordResult<MergeBasis>,
+    ) -> RecordResult<Vec<RecordChange>> {
+        let root = |state| {
+            let src = self.src;
+            StateDirectory::root(IntentContext { src, state }, self.large)
+        };
+        let sides = states.sides.each_ref().map(root);
+        let merged = root(&states.merged);
+        let Some(changed) = ChangedPaths::find(&sides, merged.clone())? else {
+            return Ok(Vec::new());
+        };
+        let basis = find_basis()?;
+        let base = match &basis {
+            MergeBasis::Base { state, .. } => root(state),
+            MergeBasis::Leader(_) | MergeBasis::EitherSide => merged.clone(),
+        };
+        let roots = StateRoots {
+            base,
+            sides,
+            merged,
+        };
+
+        let mut patch = TreePatch::default();
+        for repository in &changed.repositories {
+            let repo = RepositorySides::new(self, &roots, &changed, repository)?;
+            // If this node lacks an index, the node that wrote it plans instead.
+            if let Some(planned) = if_here(plan_repository(&repo, basis))? {
+                patch.extend(planned);
+            }
+        }
+        patch.into_changes(&roots, self.mint_id)
+    }
+}
+
+/// Returns whether two states differ inside a git directory.
+///
+/// # Errors
+/// Fails if a state cannot be read.
+pub fn differ_in_git_directory(
+    src: RecordStore<'_>,
+    large: &dyn LargeFileReader,
+    states: [&RecordState; 2],
+) -> RecordResult<bool> {
+    let roots = states.map(|state| StateDirectory::root(IntentContext { src, state }, large));
+    changed_paths::differ_in_git_directory(roots)
+}
+
+fn plan_repository(repo: &RepositorySides<'_>, basis: MergeBasis) -> RepositoryResult<TreePatch> {
+    let mut patch = TreePatch::default();
+    match basis {
+        MergeBasis::Leader(side) => take_whole(repo, side, &mut patch)?,
+        MergeBasis::EitherSide => take_whole(repo, repo.greater_side()?, &mut patch)?,
+        MergeBasis::Base { is_derived, .. } => combine(repo, is_derived, &mut patch)?,
+    }
+    Ok(patch)
+}
+
+/// Gives the git directory and its working trees the state that they have on one side.
+fn take_whole(
+    repo: &RepositorySides<'_>,
+    side: RepositorySide,
+    patch: &mut TreePatch,
+) -> RepositoryResult<()> {
+    repo.take_below(b"", side, patch)?;
+    for checkout in repo.checkouts()? {
+        working_files::take_all(repo, &checkout, side, patch)?;
+    }
+    Ok(())
+}
+
+/// Combines the work of both sides.
+fn combine(
+    repo: &RepositorySides<'_>,
+    is_base_derived: bool,
+    patch: &mut TreePatch,
+) -> RepositoryResult<()> {
+    for side in BOTH_SIDES {
+        if !repo.sides[side].is_git_directory()? {
+            return settle_removal(repo, b"", side, patch);
+        }
+    }
+
+    other_files::merge(repo, patch)?;
+    objects::keep_needed(repo, patch)?;
+    let mut refs = RefMerge::new(repo)?;
+    let mut winners = Vec::new();
+    for checkout in repo.checkouts()? {
+        match repo.sides_with_checkout(&checkout)?.as_slice() {
+            [] => {}
+            [only] if repo.base.subdirectory(&checkout)?.file(b"HEAD")?.is_some() => {
+                settle_removal(repo, &checkout, only.other(), patch)?;
+            }
+            [only] => checkout::hold_branches(&mut refs, &checkout, *only)?,
+            _ => {
+                let merge = CheckoutMerge::new(repo, &refs, &checkout)?;
+                let winner = merge.settle(&mut refs, is_base_derived, patch)?;
+                winners.push((checkout, winner));
+            }
+        }
+    }
+
+    // Both sides have the main checkout, and it comes first.
+    let main_winner = winners[0].1;
+    reflog::merge_stashes(repo, &mut refs, main_winner, patch)?;
+    refs.write(main_winner, patch)?;
+    reflog::merge_logs(repo, &refs, &winners, patch)
+}
+
+/// Decides about a git directory, or a linked checkout in it, that the side `remover` has removed.
+/// It comes back whole if the other side has worked in it, and otherwise goes entirely.
+fn settle_removal(
+    repo: &RepositorySides<'_>,
+    checkout: &[u8],
+    remover: RepositorySide,
+    patch: &mut TreePatch,
+) -> RepositoryResult<()> {
+    let keeper = remover.other();
+    if !repo.has_worked_below(checkout, keeper)? {
+        return Ok(repo.take_below(checkout, remover, patch)?);
+    }
+    repo.take_below(checkout, keeper, patch)?;
+    for restored in repo.checkouts()? {
+        if checkout.is_empty() || restored == checkout {
+            working_files::restore_tracked(repo, &restored, keeper, patch)?;
+        }
+    }
+    Ok(())
+}

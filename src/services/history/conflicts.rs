@@ -97,6 +97,7 @@ impl HistoryService {
             .take(CONFLICTS_MAX - out.len());
         out.extend(page.map(|c| with_current_names(c.clone(), &names)));
         Ok(ConflictPage {
+            volume: v.name().to_string(),
             warnings: if skip == 0 {
                 self.volumes.conflict_warnings(&v, &out)
             } else {

@@ -104,6 +104,9 @@ pub struct DeletedDirectory {
 /// A page of the conflict list.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConflictPage {
+    /// The volume's name.
+    #[serde(default)]
+    pub volume: String,
     /// The conflicts, sorted by path.
     pub conflicts: Vec<ConflictReport>,
     /// The total across pages.

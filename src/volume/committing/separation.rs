@@ -22,6 +22,7 @@ use cellfs_model::record::model::{FileKind, FileLocation, FileVersion};
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 
 use super::commit::{CommitBatch, WriteBase};
+use super::repositories::MeetingSides;
 use crate::history::ancestry::RecordFinder;
 use crate::history::chain::{self, CommitRequest, DurableCommit};
 use crate::history::lease_scope::LeaseResolver;
@@ -82,7 +83,8 @@ impl Volume {
                 }
             }
         }
-        self.commit_separation(view, plan.into_changes(), databases)
+        let meeting = MeetingSides::Merge(base.clone());
+        self.commit_separation(view, plan.into_changes(), databases, Some(meeting))
     }
 
     /// Separates the writes of `batch` to files that another node moved while the files were open.
@@ -102,7 +104,7 @@ impl Volume {
                 plan.add_local_write(opened, batch.stamp.dot())?;
             }
         }
-        self.commit_separation(view, plan.into_changes(), databases)
+        self.commit_separation(view, plan.into_changes(), databases, None)
     }
 
     fn begin_separation<'a>(&'a self, view: &'a View) -> SeparationPlan<'a, VolumeEvidence<'a>> {
@@ -149,14 +151,24 @@ impl Volume {
         view: &View,
         mut changes: Vec<RecordChange>,
         databases: BTreeSet<ParentAndName>,
+        meeting: Option<MeetingSides>,
     ) -> VolumeResult<Option<DurableCommit>> {
-        let message = if changes.is_empty() {
+        let mut message = if changes.is_empty() {
             "keep each database with its own journal\n"
         } else {
             "keep a moved file and the file written at its old name\n"
         };
         if !databases.is_empty() {
             changes.extend(self.pair_databases(view, databases)?);
+        }
+
+        let stage = view.new_stage();
+        if let Some(meeting) = &meeting {
+            let repairs = self.plan_repositories(meeting, view, &changes, &stage)?;
+            if !repairs.is_empty() {
+                message = cellfs_model::merge::repository::REPAIR_MESSAGE;
+            }
+            changes.extend(repairs);
         }
 
         let changes = &changes;
@@ -175,7 +187,6 @@ impl Volume {
         };
         let reach = chain::JournalCoverage::of(table.last_committed.as_ref());
         drop(table);
-        let stage = view.new_stage();
         let context = self.store.commit_context();
         let prepared = chain::prepare_commit(&context, view, &stage, &request)?;
         chain::make_durable(&context, view, &stage, prepared, reach).map(Some)

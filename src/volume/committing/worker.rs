@@ -22,6 +22,7 @@ use crate::history::chain::{self, JournalCoverage, PreparedCommit};
 use crate::history::view::View;
 use crate::history::writer::CommitWriter;
 use crate::inodes::blobs::{OVERLAY_KEPT, OVERLAYS_KEPT_MAX};
+use crate::inodes::git_gate::COMMAND_POLL_INTERVAL;
 use crate::inodes::inode::InodeNumber;
 use crate::inodes::ordering::proposal::ProposingStorage;
 use crate::receiving::reconcile::ChangeOrigin;
@@ -126,7 +127,8 @@ pub(crate) fn run(volume: &Arc<Volume>, inbox: &Receiver<WorkerRequest>) {
             sys::release_free_memory();
         }
         let began = Instant::now();
-        if matches!(work, Err(RecvTimeoutError::Timeout)) || w.is_flush_due() {
+        let is_idle = matches!(work, Err(RecvTimeoutError::Timeout));
+        if is_idle && !volume.git_gate.is_commit_waiting() || w.is_flush_due() {
             w.flush_held_or_warn();
         }
         match work {
@@ -135,6 +137,12 @@ pub(crate) fn run(volume: &Arc<Volume>, inbox: &Receiver<WorkerRequest>) {
                 volume.woken.store(false, Ordering::Release);
                 #[cfg(test)]
                 if volume.paused.load(Ordering::Acquire) {
+                    checked_at = Instant::now();
+                    continue;
+                }
+                if volume.git_gate.delays_commit() {
+                    // The flag keeps the command's writes from waking the worker each time.
+                    volume.woken.store(true, Ordering::Release);
                     checked_at = Instant::now();
                     continue;
                 }
@@ -452,8 +460,8 @@ impl VolumeWorker<'_> {
         woken.then_some(WorkerRequest::Wake)
     }
 
-    /// Admits remote heads and advances the view.
-    pub(crate) fn admit_heads(&mut self, ids: &[Oid]) -> VolumeResult<()> {
+    /// Adds remote heads to the view in one merge.
+    pub(super) fn merge_heads(&mut self, ids: &[Oid]) -> VolumeResult<()> {
         // Commit local changes on the old base before merging. Files still open or waiting for a
         // prehash remember the base versions.
         self.commit_prehashed()?;
@@ -512,6 +520,9 @@ impl VolumeWorker<'_> {
 
     /// How long to wait for work.
     fn idle_timeout(&self) -> Duration {
+        if self.volume.git_gate.is_commit_waiting() {
+            return COMMAND_POLL_INTERVAL;
+        }
         let shown = self.projected.heads == self.volume.lock().shared_view().heads;
         if self.flush_failed_at.is_some() {
             return RETRY_AFTER;

@@ -1,7 +1,8 @@
 //! Decides whether a name is local or replicated, and changes local names.
 //!
 //! A name is local if its directory is local, if a local entry has the name already, or if the name
-//! is new and a `.cellfsignore` matches. An editor's swap file and backup follow their document.
+//! is new and a `.cellfsignore` matches. An editor's swap file and backup follow their document, and
+//! git's [lock files](super::git_locks) are always local.
 //! Only a save ([`super::local_save`], [`super::shared_save`]) moves an entry to the other side. Any
 //! other operation that would need that fails with `EXDEV`, as between two disks.
 //!
@@ -67,7 +68,8 @@ impl VolumeFs {
         if let Some(name) = self.local_name(at)? {
             return Ok(Some(name));
         }
-        if !self.volume.ignores(dir, name, class)? {
+        let is_git_lock = !class.is_dir() && self.is_git_lock(at)?;
+        if !is_git_lock && !self.volume.ignores(dir, name, class)? {
             return Ok(None);
         }
         self.new_local_name(at).map(Some)
@@ -210,7 +212,8 @@ impl VolumeFs {
             new.mode |= if is_dir { libc::S_ISGID } else { 0 };
         }
         let number = self.number_for_sharing(&name);
-        let stat = self.volume.local().create(&name, &new, number)?;
+        let create = || self.volume.local().create(&name, &new, number);
+        let stat = self.create_through_git_gate(at, create)?;
         self.announce_local_change(at, &[]);
         Ok(Some(to_inode_stat(&stat)))
     }
@@ -244,6 +247,7 @@ impl VolumeFs {
             return Ok(false);
         };
         let removed = self.volume.local().remove(&name, is_dir)?;
+        self.volume.git_gate.release_lock(at.dir, at.name);
         self.announce_local_change(at, &[removed]);
         self.reveal_hidden_entry(at);
         Ok(true)
@@ -295,6 +299,7 @@ impl VolumeFs {
             None if is_backup => self.new_local_name(to)?,
             None => {
                 self.save_as_shared(&source, from, to, flags)?;
+                self.volume.git_gate.release_lock(from.dir, from.name);
                 self.reveal_hidden_entry(from);
                 return Ok(true);
             }
@@ -308,6 +313,7 @@ impl VolumeFs {
             replaced => replaced,
         };
         let inodes = local.rename(&source, &target, flags)?;
+        self.volume.git_gate.release_lock(from.dir, from.name);
         // The local entry hides the replicated file already, so the rename is complete either way.
         if replaced.is_some()
             && let Err(error) = self.table_remove(to, EntryClass::NonDirectory)

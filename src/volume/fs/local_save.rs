@@ -51,7 +51,8 @@ impl VolumeFs {
         mode: u32,
     ) -> FsResult<Option<WaitReason>> {
         let FolderName { dir, name } = at;
-        if RULE_FILES.contains(&name.as_bytes()) {
+        // The local files of a git directory are locks, and git's other files must not lag behind.
+        if RULE_FILES.contains(&name.as_bytes()) || self.has_git_locks(dir) {
             return Ok(None);
         }
         if self.is_any_local(dir, temporary_originals(name.as_bytes()))? {

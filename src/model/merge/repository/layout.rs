@@ -26,6 +26,22 @@ pub fn is_lock_name(name: &[u8]) -> bool {
     name.ends_with(b".lock") || name == b"gc.pid" || name == b"packed-refs.new"
 }
 
+/// Returns whether git takes locks below an entry of a git directory. Other programs keep their
+/// data there too, under any name.
+#[must_use]
+pub fn has_locks_below(name: &[u8]) -> bool {
+    const NAMES: [&[u8]; 7] = [
+        b"info",
+        b"logs",
+        b"objects",
+        b"refs",
+        b"reftable",
+        b"sequencer",
+        LINKED_CHECKOUTS,
+    ];
+    NAMES.contains(&name) || name.starts_with(b"rebase-")
+}
+
 impl StateDirectory<'_> {
     pub(crate) fn is_git_directory(&self) -> RecordResult<bool> {
         Ok(self.file(b"HEAD")?.is_some() && !self.subdirectory(b"objects")?.dirs.is_empty())

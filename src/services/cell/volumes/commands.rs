@@ -234,7 +234,7 @@ pub fn ref_conflicts(volume: &Volume) -> CommandResult<Vec<ConflictReport>> {
                     .visible
                     .get(pushed_as)
                     .map(|main| version(pushed_as, main.stamp)),
-                copies: Vec::new(),
+                ..ConflictReport::default()
             });
         conflict.copies.push(copy);
     }

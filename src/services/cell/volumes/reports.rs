@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use cellfs_base::id::VolumeName;
 use cellfs_base::path::VolumePath;
+use cellfs_model::history::repositories::RepositoryCommands;
 use serde::{Deserialize, Serialize};
 
 /// A mounted folder.
@@ -26,6 +27,9 @@ pub struct ConflictReport {
     pub main: Option<VersionReport>,
     /// The remaining versions, shown as conflict copies.
     pub copies: Vec<VersionReport>,
+    /// For a git repository in the folder, whose copies are refs, the commands that settle them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub repository: Option<RepositoryCommands>,
 }
 
 /// A version of a conflicted file.
@@ -33,7 +37,7 @@ pub struct ConflictReport {
 pub struct VersionReport {
     /// The path showing the version.
     pub path: VolumePath,
-    /// `file`, `link` or `directory`.
+    /// `file`, `link` or `directory`; for a git repository, `repository` or `ref`.
     pub kind: String,
     /// The author's node id. Empty if unknown.
     pub node: String,

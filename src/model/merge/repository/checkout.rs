@@ -1,0 +1,526 @@
+//! Chooses the side whose `HEAD`, index and unfinished operation a checkout keeps.
+//!
+//! The other side's staged changes join the index where git would let them. What remains of its
+//! work goes to [saved refs](super::saved_refs). Threads: any.
+
+use bstr::ByteSlice;
+
+use super::directory::{
+    RepositoryError, RepositoryResult, StateDirectory, components, if_here, join_paths,
+    split_last_name, strip_directory,
+};
+use super::index::GitIndex;
+use super::layout::split_checkout;
+use super::objects::{RepositoryObjects, parse_id};
+use super::patch::TreePatch;
+use super::ref_merge::RefMerge;
+use super::refs::{GitRefs, SYMBOLIC_PREFIX};
+use super::reftable::{REFTABLE_DIR, TABLE_LIST};
+use super::saved_refs;
+use super::sides::{BOTH_SIDES, RepositorySide, RepositorySides, for_both};
+use super::staged::{IndexTrees, StagedChanges};
+use super::working_files::{self, CheckoutOutcome};
+use crate::record::RecordResult;
+
+/// An operation is unfinished while one of these exists.
+const OPERATIONS: [&[u8]; 7] = [
+    b"BISECT_START",
+    b"CHERRY_PICK_HEAD",
+    b"MERGE_HEAD",
+    b"REVERT_HEAD",
+    b"rebase-apply",
+    b"rebase-merge",
+    b"sequencer",
+];
+/// These files name the branch that a rebase resets when it ends.
+const REBASED_BRANCHES: [&[u8]; 2] = [b"rebase-apply/head-name", b"rebase-merge/head-name"];
+/// These files name a stash with the edits that were uncommitted when an operation began.
+const AUTOSTASHES: [&[u8]; 3] = [
+    b"MERGE_AUTOSTASH",
+    b"rebase-apply/autostash",
+    b"rebase-merge/autostash",
+];
+
+/// Returns whether a path in a checkout holds the state of a merge, a rebase or a bisection.
+pub(super) fn is_operation_path(path: &[u8]) -> bool {
+    const OWN_REFS: [&[u8]; 3] = [b"refs/bisect", b"refs/rewritten", b"refs/worktree"];
+    let first = components(path).next().unwrap_or_default();
+    OPERATIONS.contains(&first)
+        || first.starts_with(b"MERGE_")
+        || first.starts_with(b"BISECT_")
+        || matches!(first, b"REBASE_HEAD" | b"SQUASH_MSG")
+        || OWN_REFS
+            .iter()
+            .any(|dir| path == *dir || strip_directory(path, dir).is_some())
+}
+
+/// Where a checkout stands.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct HeadPosition {
+    /// The value of `HEAD`.
+    head: Option<Vec<u8>>,
+    /// The commit that `HEAD` leads to. A new branch has none.
+    commit: Option<Vec<u8>>,
+}
+
+impl HeadPosition {
+    fn read(refs: &GitRefs<'_>, checkout: &[u8]) -> RepositoryResult<Self> {
+        let mut position = Self {
+            head: refs.head(checkout)?,
+            commit: None,
+        };
+        position.commit = match position.branch() {
+            Some(branch) => refs.value(branch)?,
+            None => position.head.clone(),
+        };
+        Ok(position)
+    }
+
+    fn branch(&self) -> Option<&[u8]> {
+        self.head.as_ref()?.strip_prefix(SYMBOLIC_PREFIX)
+    }
+}
+
+/// Lists the branches whose values the checkout relies on.
+fn branches_in_use(refs: &GitRefs<'_>, checkout: &[u8]) -> RepositoryResult<Vec<Vec<u8>>> {
+    let position = HeadPosition::read(refs, checkout)?;
+    let mut branches = Vec::from_iter(position.branch().map(<[u8]>::to_vec));
+    for path in REBASED_BRANCHES {
+        let text = refs.dir.read(&join_paths(checkout, path))?;
+        if text.starts_with(b"refs/") {
+            branches.push(text.trim_ascii().to_vec());
+        }
+    }
+    Ok(branches)
+}
+
+/// Lets the branches that a side's checkout relies on keep that side's values.
+pub(super) fn hold_branches(
+    refs: &mut RefMerge<'_, '_>,
+    checkout: &[u8],
+    side: RepositorySide,
+) -> RepositoryResult<()> {
+    for branch in branches_in_use(&refs.sides[side], checkout)? {
+        refs.hold(&branch, side);
+    }
+    Ok(())
+}
+
+/// What a side has done to the index. More certain work is greater.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum IndexActivity {
+    /// At most a refresh of the `stat` data.
+    None,
+    Unknown,
+    Changed,
+}
+
+/// The index of a checkout in one state.
+enum CheckoutIndex {
+    Parsed(GitIndex),
+    /// A split or damaged index.
+    Opaque,
+    /// A large file whose content is not on this node.
+    NotHere,
+}
+
+impl CheckoutIndex {
+    fn read(checkout: &StateDirectory<'_>) -> RecordResult<Self> {
+        Ok(match if_here(checkout.read(b"index"))? {
+            Some(bytes) => GitIndex::parse(&bytes).map_or(Self::Opaque, Self::Parsed),
+            None => Self::NotHere,
+        })
+    }
+
+    fn parsed(&self) -> Option<&GitIndex> {
+        match self {
+            Self::Parsed(index) => Some(index),
+            Self::Opaque | Self::NotHere => None,
+        }
+    }
+}
+
+/// A checkout on one side.
+struct SideCheckout<'a> {
+    dir: StateDirectory<'a>,
+    position: HeadPosition,
+    index: CheckoutIndex,
+    activity: IndexActivity,
+    /// The side has committed, switched, or taken a step of an operation.
+    has_moved: bool,
+    has_operation: bool,
+    /// When the side last moved, in nanoseconds since 1970.
+    moved_at: i64,
+    index_mtime: i64,
+}
+
+/// The merge of one checkout that both sides have.
+pub(super) struct CheckoutMerge<'a, 'b> {
+    repo: &'b RepositorySides<'a>,
+    path: &'b [u8],
+    base_position: HeadPosition,
+    base_index: CheckoutIndex,
+    sides: [SideCheckout<'a>; 2],
+}
+
+impl<'a, 'b> CheckoutMerge<'a, 'b> {
+    pub(super) fn new(
+        repo: &'b RepositorySides<'a>,
+        refs: &RefMerge<'_, '_>,
+        path: &'b [u8],
+    ) -> RepositoryResult<Self> {
+        let base_position = HeadPosition::read(&refs.base, path)?;
+        let base_index = CheckoutIndex::read(&repo.base.subdirectory(path)?)?;
+        let sides = for_both(|side| {
+            let dir = repo.sides[side].subdirectory(path)?;
+            let position = HeadPosition::read(&refs.sides[side], path)?;
+            let index = CheckoutIndex::read(&dir)?;
+            let mtime_of =
+                |name: &[u8]| RecordResult::Ok(dir.file(name)?.map_or(0, |entry| entry.mtime));
+            let mut has_operation = false;
+            for name in OPERATIONS {
+                has_operation |= dir.entry(name)?.is_some();
+            }
+            let moved_at = mtime_of(b"HEAD")?.max(mtime_of(b"logs/HEAD")?);
+            RepositoryResult::Ok(SideCheckout {
+                activity: index_activity(repo, path, side, [&base_index, &index])?,
+                has_moved: position != base_position || has_taken_step(repo, path, side)?,
+                has_operation,
+                moved_at: moved_at.max(mtime_of(TABLE_LIST)?),
+                index_mtime: mtime_of(b"index")?,
+                dir: dir.clone(),
+                position,
+                index,
+            })
+        })?;
+        Ok(Self {
+            repo,
+            path,
+            base_position,
+            base_index,
+            sides,
+        })
+    }
+
+    /// Plans the checkout and its working tree. Returns the side whose `HEAD` stays.
+    pub(super) fn settle(
+        &self,
+        refs: &mut RefMerge<'_, '_>,
+        is_base_derived: bool,
+        patch: &mut TreePatch,
+    ) -> RepositoryResult<RepositorySide> {
+        // The `HEAD` of a bare repository only names the default branch.
+        let has_index = for_both(|side| self.sides[side].dir.file(b"index"))? != [None, None];
+        if !has_index {
+            let head = join_paths(self.path, b"HEAD");
+            let heads = BOTH_SIDES.map(|side| &self.sides[side].position.head);
+            let changed = RepositorySide::merge(&&self.base_position.head, &heads);
+            let winner = changed.filter(|_| heads[0] != heads[1]);
+            let winner = winner.unwrap_or_else(|| self.preferred_side());
+            self.repo.take(&head, winner, patch)?;
+            return Ok(winner);
+        }
+
+        let winner = self.choose_winner(refs)?;
+        self.require_indexes(winner)?;
+        hold_branches(refs, self.path, winner)?;
+        self.take_state(winner, patch)?;
+        self.save_position(winner.other(), refs)?;
+        let staged = self.merge_staged(winner, refs, patch)?;
+
+        let [won, lost] = [winner, winner.other()].map(|side| &self.sides[side]);
+        let outcome = CheckoutOutcome {
+            winner,
+            base_index: self.base_index.parsed(),
+            indexes: self.sides.each_ref().map(|side| side.index.parsed()),
+            are_commits_equal: won.position.commit == lost.position.commit,
+            has_loser_moved: lost.has_moved,
+            loser_staged: &staged,
+            is_base_derived,
+        };
+        working_files::follow(self.repo, self.path, &outcome, patch)?;
+        Ok(winner)
+    }
+
+    fn preferred_side(&self) -> RepositorySide {
+        RepositorySide::greater(&self.sides.each_ref().map(|side| {
+            // An operation cannot be resumed from a saved ref, so it goes before a later commit.
+            let moved = side
+                .has_moved
+                .then_some((side.has_operation, side.moved_at));
+            (moved, side.activity, side.index_mtime, &side.position)
+        }))
+    }
+
+    fn choose_winner(&self, refs: &RefMerge<'_, '_>) -> RepositoryResult<RepositorySide> {
+        let can_stay = for_both(|side| {
+            let branches = branches_in_use(&refs.sides[side], self.path)?;
+            RepositoryResult::Ok(branches.iter().all(|branch| refs.can_hold(branch, side)))
+        })?;
+        let preferred = self.preferred_side();
+        // The other side has moved the branch on, so the preferred side's files do not match it.
+        let must_yield = !can_stay[preferred] && !self.sides[preferred].has_operation;
+        Ok(if must_yield && can_stay[preferred.other()] {
+            preferred.other()
+        } else {
+            preferred
+        })
+    }
+
+    /// Fails if the plan depends on an index that this node lacks.
+    fn require_indexes(&self, winner: RepositorySide) -> RepositoryResult<()> {
+        let [won, lost] = [winner, winner.other()].map(|side| &self.sides[side]);
+        let is_absent = |side: &SideCheckout<'_>| matches!(side.index, CheckoutIndex::NotHere);
+        let is_loser_idle = lost.activity == IndexActivity::None;
+        if !is_loser_idle && (is_absent(lost) || is_absent(won) && !won.has_moved) {
+            return Err(RepositoryError::NotHere);
+        }
+        Ok(())
+    }
+
+    fn take_state(&self, winner: RepositorySide, patch: &mut TreePatch) -> RecordResult<()> {
+        for (path, inner) in own_paths(self.repo, self.path) {
+            // The main checkout shares its reftable with all refs.
+            let is_own_table = !self.path.is_empty() && inner.starts_with(REFTABLE_DIR);
+            if matches!(inner, b"HEAD" | b"index") || is_operation_path(inner) || is_own_table {
+                self.repo.take(path, winner, patch)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the name of a saved ref for a side's work in this checkout.
+    fn saved_name(&self, side: RepositorySide, what: &[u8]) -> RecordResult<Vec<u8>> {
+        let names: [&[u8]; 4] = [b"HEAD", b"logs/HEAD", b"index", TABLE_LIST];
+        let paths = names.map(|name| join_paths(self.path, name));
+        let node = self
+            .repo
+            .author_of(side, &paths.each_ref().map(Vec::as_slice))?;
+        let what = match split_last_name(self.path).1 {
+            b"" => what.to_vec(),
+            linked => [what, b"-in-", linked].concat(),
+        };
+        Ok(saved_refs::name_for_work(&node, &what))
+    }
+
+    /// Saves the commits that only the loser's `HEAD` or operation refers to.
+    fn save_position(
+        &self,
+        loser: RepositorySide,
+        refs: &mut RefMerge<'_, '_>,
+    ) -> RepositoryResult<()> {
+        let [won, lost] = [loser.other(), loser].map(|side| &self.sides[side]);
+        if !lost.has_moved {
+            return Ok(());
+        }
+        if let (None, Some(commit)) = (lost.position.branch(), &lost.position.commit) {
+            let objects = &self.repo.objects[loser.other()];
+            let tip = won.position.commit.as_deref().unwrap_or_default();
+            if !objects.is_ancestor(commit, tip, None) {
+                refs.save(loser, self.saved_name(loser, b"detached")?, commit)?;
+            }
+        }
+
+        for path in AUTOSTASHES {
+            let text = lost.dir.read(path)?;
+            if !text.is_empty() && text != won.dir.read(path)? {
+                let id = text.trim_ascii();
+                let what = [
+                    saved_refs::STASH_PREFIX.as_bytes(),
+                    saved_refs::short_id(id),
+                ];
+                refs.save(loser, self.saved_name(loser, &what.concat())?, id)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns what the loser has staged since the base, or `None` if that cannot be told.
+    fn find_staged(&self, loser: RepositorySide) -> RepositoryResult<Option<StagedChanges>> {
+        let [won, lost] = [loser.other(), loser].map(|side| &self.sides[side]);
+        let is_at_base = lost.position.commit == self.base_position.commit;
+        if lost.activity == IndexActivity::None && is_at_base {
+            return Ok(Some(StagedChanges::new()));
+        }
+        let Some(index) = lost.index.parsed() else {
+            return Ok(None);
+        };
+
+        let since_head = || {
+            let head = match &lost.position.commit {
+                Some(commit) => Some(parse_id(commit)?),
+                None => None,
+            };
+            IndexTrees::new(index)?.changes_since(head, &self.repo.objects[loser])
+        };
+        if let Some(base) = self.base_index.parsed().filter(|_| is_at_base) {
+            let paths = base.differences(index);
+            let mut changes: StagedChanges = paths
+                .map(|path| (path.to_vec(), base.objects_at(path)))
+                .collect();
+            // To unstage a change means nothing once the winner has committed or left it.
+            if won.position.commit != lost.position.commit
+                && let Some(since_head) = since_head()
+            {
+                changes.retain(|path, _| since_head.contains_key(path));
+            }
+            return Ok(Some(changes));
+        }
+        if let Some(changes) = since_head() {
+            return Ok(Some(changes));
+        }
+
+        // The commit cannot be read. `git add` clears the index's tree, but a soft reset does not.
+        let log = lost.dir.read(b"logs/HEAD")?;
+        let last_step = log.lines().next_back().unwrap_or_default();
+        let is_fresh = index.knows_its_tree && !last_step.contains_str("\treset:");
+        Ok(is_fresh.then(StagedChanges::new))
+    }
+
+    /// Adds the loser's staged changes to the winner's index, and saves them if one does not fit.
+    /// Returns the changes.
+    fn merge_staged(
+        &self,
+        winner: RepositorySide,
+        refs: &mut RefMerge<'_, '_>,
+        patch: &mut TreePatch,
+    ) -> RepositoryResult<StagedChanges> {
+        let loser = winner.other();
+        let Some(staged) = self.find_staged(loser)? else {
+            self.save_index(loser, refs, patch)?;
+            return Ok(StagedChanges::new());
+        };
+        if staged.is_empty() {
+            return Ok(staged);
+        }
+
+        let [won, lost] = [winner, loser].map(|side| &self.sides[side]);
+        let has_own_operation = |side: &SideCheckout<'_>| side.has_moved && side.has_operation;
+        let mut is_complete = false;
+        if let (Some(own), Some(other)) = (won.index.parsed(), lost.index.parsed())
+            && !has_own_operation(won)
+            && !has_own_operation(lost)
+        {
+            let mut combined = own.clone();
+            is_complete = apply_staged(&mut combined, other, &staged);
+            if combined.differences(own).next().is_some() {
+                match combined.encode() {
+                    Some(bytes) => {
+                        let path = self.repo.full_path(&join_paths(self.path, b"index"));
+                        // An earlier time makes git distrust more `stat` data, never less.
+                        patch.set_bytes(path, bytes, won.index_mtime.min(lost.index_mtime));
+                    }
+                    None => is_complete = false,
+                }
+            }
+        }
+        if !is_complete {
+            self.save_index(loser, refs, patch)?;
+        }
+        Ok(staged)
+    }
+
+    /// Saves the loser's index as a commit, or else as a file beside the index.
+    fn save_index(
+        &self,
+        loser: RepositorySide,
+        refs: &mut RefMerge<'_, '_>,
+        patch: &mut TreePatch,
+    ) -> RepositoryResult<()> {
+        let lost = &self.sides[loser];
+        let name = self.saved_name(loser, b"staged")?;
+        let existing = RepositoryObjects::new(&self.repo.merged)?;
+        let commit = lost.index.parsed().and_then(|index| {
+            let parent = lost.position.commit.as_deref().and_then(parse_id);
+            let seconds = lost.index_mtime / 1_000_000_000;
+            IndexTrees::new(index)?.commit(parent, seconds, "Staged changes\n", &existing)
+        });
+        let Some((id, files)) = commit else {
+            let node = split_last_name(split_last_name(&name).0).1;
+            let copy = join_paths(self.path, &[b"index.from-", node].concat());
+            patch.set_entry(self.repo.full_path(&copy), lost.dir.file(b"index")?);
+            return Ok(());
+        };
+
+        for (path, bytes) in files {
+            let path = self.repo.full_path(&join_paths(b"objects", &path));
+            patch.set_bytes(path, bytes, lost.index_mtime);
+        }
+        refs.save(loser, name, id.to_string().as_bytes())
+    }
+}
+
+/// Lists the changed paths of a checkout, from the git directory and from the checkout.
+fn own_paths<'a>(
+    repo: &'a RepositorySides<'_>,
+    checkout: &'a [u8],
+) -> impl Iterator<Item = (&'a [u8], &'a [u8])> {
+    repo.changed_below(checkout).filter_map(move |path| {
+        let (owner, inner) = split_checkout(path);
+        (owner == checkout).then_some((path, inner))
+    })
+}
+
+/// Returns whether a side has begun, continued or ended an operation.
+fn has_taken_step(
+    repo: &RepositorySides<'_>,
+    checkout: &[u8],
+    side: RepositorySide,
+) -> RecordResult<bool> {
+    for (path, inner) in own_paths(repo, checkout) {
+        if is_operation_path(inner) && repo.versions(path)?.is_changed_by(side) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Compares the base's index with a side's.
+fn index_activity(
+    repo: &RepositorySides<'_>,
+    checkout: &[u8],
+    side: RepositorySide,
+    indexes: [&CheckoutIndex; 2],
+) -> RecordResult<IndexActivity> {
+    let versions = repo.versions(&join_paths(checkout, b"index"))?;
+    if !versions.is_changed_by(side) {
+        return Ok(IndexActivity::None);
+    }
+    Ok(match indexes {
+        [CheckoutIndex::Parsed(old), CheckoutIndex::Parsed(new)] => {
+            match old.differences(new).next() {
+                Some(_) => IndexActivity::Changed,
+                None => IndexActivity::None,
+            }
+        }
+        // To stage new content writes an object.
+        [_, CheckoutIndex::Opaque] if !repo.has_worked_below(b"objects", side)? => {
+            IndexActivity::None
+        }
+        _ => IndexActivity::Unknown,
+    })
+}
+
+/// Copies the `staged` paths of `other` into `index`, where `index` still has what they replace.
+/// Returns whether `index` then has all of them.
+fn apply_staged(index: &mut GitIndex, other: &GitIndex, staged: &StagedChanges) -> bool {
+    let (additions, removals): (Vec<_>, Vec<_>) = staged
+        .iter()
+        .partition(|(path, _)| other.paths.contains_key(*path));
+    let mut is_complete = true;
+    // A removal can make room for an addition.
+    for (path, before) in removals.into_iter().chain(additions) {
+        let current = index.objects_at(path);
+        if current == other.objects_at(path) {
+            continue;
+        }
+        if current != *before || index.has_obstacle(path) {
+            is_complete = false;
+        } else if let Some(entries) = other.paths.get(path) {
+            index.paths.insert(path.clone(), entries.clone());
+        } else {
+            index.paths.remove(path);
+        }
+    }
+    is_complete
+}

@@ -1,0 +1,207 @@
+//! Lets the tracked files of a working tree follow the `HEAD` that stays.
+//!
+//! Invariant: a plan replaces only content that a commit, an index or the other side has.
+//! Untracked files and uncommitted edits merge like any other file. Threads: any.
+
+use std::collections::BTreeSet;
+
+use super::directory::{StateDirectory, if_here, join_paths, split_last_name};
+use super::index::GitIndex;
+use super::patch::TreePatch;
+use super::sides::{PathVersions, RepositorySide, RepositorySides, WorkingTreeSides};
+use super::staged::StagedChanges;
+use crate::record::RecordResult;
+use crate::record::git_tree::{EXECUTABLE, GITLINK};
+use crate::record::model::FileKind;
+
+/// What the merge of a checkout has decided.
+pub(super) struct CheckoutOutcome<'a> {
+    pub(super) winner: RepositorySide,
+    pub(super) base_index: Option<&'a GitIndex>,
+    /// An index is `None` if it cannot be read.
+    pub(super) indexes: [Option<&'a GitIndex>; 2],
+    pub(super) are_commits_equal: bool,
+    pub(super) has_loser_moved: bool,
+    pub(super) loser_staged: &'a StagedChanges,
+    pub(super) is_base_derived: bool,
+}
+
+/// Returns whether git would list no unstaged change at a path.
+fn matches_index(index: &GitIndex, tree: &StateDirectory<'_>, path: &[u8]) -> RecordResult<bool> {
+    let entries = index.paths.get(path).map(Vec::as_slice);
+    let (staged, file) = match (entries, tree.file(path)?) {
+        (None, file) => return Ok(file.is_none()),
+        (Some([staged]), None) => return Ok(staged.object.skips_working_tree()),
+        (Some([staged]), Some(file)) => (staged, file),
+        _ => return Ok(false),
+    };
+    let object = &staged.object;
+    let is_executable = file.kind != FileKind::Symlink && file.mode & 0o100 != 0;
+    let has_mode = is_executable == (object.mode == EXECUTABLE);
+    if object.stage() != 0 || object.is_intent_to_add() || !has_mode {
+        return Ok(false);
+    }
+    if object.id == file.blob.as_slice() {
+        return Ok(true);
+    }
+
+    // A large file, and a file that git filters, has another id here than in git.
+    let len = if_here(tree.len_of(&file))?;
+    Ok(len.is_some_and(|len| staged.has_stat(file.mtime, len)))
+}
+
+impl CheckoutOutcome<'_> {
+    /// Returns whether some index has a file at the path.
+    fn is_tracked(&self, path: &[u8]) -> bool {
+        let indexes = self.indexes.iter().chain([&self.base_index]).flatten();
+        let mut entries = indexes.filter_map(|index| index.paths.get(path)).flatten();
+        entries.any(|entry| entry.object.mode != GITLINK)
+    }
+
+    /// Returns whether the loser's file only shows the commit that the loser was on.
+    fn is_replaceable(&self, tree: &WorkingTreeSides<'_>, path: &[u8]) -> RecordResult<bool> {
+        let loser = self.winner.other();
+        let Some(index) = self.indexes[loser].filter(|_| !self.are_commits_equal) else {
+            return Ok(false);
+        };
+        if self.loser_staged.contains_key(path) || !matches_index(index, &tree.sides[loser], path)?
+        {
+            return Ok(false);
+        }
+        if self.has_loser_moved {
+            return Ok(true);
+        }
+
+        // The loser may have undone an edit. That counts unless the winner has committed the edit.
+        match self.indexes[self.winner] {
+            Some(index) => matches_index(index, &tree.sides[self.winner], path),
+            None => Ok(false),
+        }
+    }
+}
+
+/// Plans the tracked files of a checkout.
+pub(super) fn follow(
+    repo: &RepositorySides<'_>,
+    checkout: &[u8],
+    outcome: &CheckoutOutcome<'_>,
+    patch: &mut TreePatch,
+) -> RecordResult<()> {
+    let Some(tree) = repo.working_tree(checkout)? else {
+        return Ok(());
+    };
+    let moved = BTreeSet::from_iter(tree.moves.iter().flatten().flatten());
+    let mut replaceable = BTreeSet::new();
+    for path in tree.changed.iter().filter(|path| outcome.is_tracked(path)) {
+        if outcome.is_replaceable(&tree, path)? {
+            replaceable.insert(path.as_slice());
+        } else if outcome.is_base_derived && !moved.contains(path) {
+            // Each side has written the same repair as a version of its own. Only a change of the
+            // content since then is an edit.
+            let mut versions = PathVersions::read(&tree.base, &tree.sides, path)?;
+            if let Some(side) = versions.merge() {
+                patch.set_entry(join_paths(&tree.path, path), versions.sides[side].take());
+            }
+        }
+    }
+
+    keep_moves_whole(&tree, outcome.winner, &mut replaceable);
+    for path in replaceable {
+        check_out(&tree, path, outcome.winner, patch)?;
+    }
+    Ok(())
+}
+
+/// The join lets the winner's edit follow the loser's move. The new path may therefore only be
+/// replaced if the old path gets the winner's file back, and the other way round.
+fn keep_moves_whole(
+    tree: &WorkingTreeSides<'_>,
+    winner: RepositorySide,
+    replaceable: &mut BTreeSet<&[u8]>,
+) {
+    let mut has_shrunk = true;
+    while has_shrunk {
+        has_shrunk = false;
+        for paths in &tree.moves {
+            let Some(loser_path) = paths[winner.other()].as_deref() else {
+                continue;
+            };
+            let winner_path = paths[winner].as_deref();
+            let is_whole = replaceable.contains(loser_path)
+                && winner_path.is_some_and(|path| replaceable.contains(path));
+            if !is_whole {
+                has_shrunk |= replaceable.remove(loser_path);
+                has_shrunk |= winner_path.is_some_and(|path| replaceable.remove(path));
+            }
+        }
+    }
+}
+
+/// Gives a path one side's file. Directories that the side lacks go if that empties them.
+fn check_out(
+    tree: &WorkingTreeSides<'_>,
+    path: &[u8],
+    side: RepositorySide,
+    patch: &mut TreePatch,
+) -> RecordResult<()> {
+    patch.check_out(join_paths(&tree.path, path), tree.sides[side].entry(path)?);
+    let mut dir = split_last_name(path).0;
+    while !dir.is_empty() && tree.sides[side].entry(dir)?.is_none() {
+        if tree.merged.file(dir)?.is_none() {
+            patch.set_entry(join_paths(&tree.path, dir), None);
+        }
+        dir = split_last_name(dir).0;
+    }
+    Ok(())
+}
+
+/// Gives the tracked files the content that they have on one side. The caller knows that the other
+/// side has no edits of its own.
+pub(super) fn take_all(
+    repo: &RepositorySides<'_>,
+    checkout: &[u8],
+    side: RepositorySide,
+    patch: &mut TreePatch,
+) -> RecordResult<()> {
+    let Some(tree) = repo.working_tree(checkout)? else {
+        return Ok(());
+    };
+    let mut indexes = Vec::new();
+    for dir in &repo.sides {
+        indexes.extend(read_index(dir, checkout)?);
+    }
+    for path in &tree.changed {
+        if indexes.iter().any(|index| index.paths.contains_key(path)) {
+            check_out(&tree, path, side, patch)?;
+        }
+    }
+    Ok(())
+}
+
+/// Brings back the tracked files of the side `keeper` that the other side has removed.
+pub(super) fn restore_tracked(
+    repo: &RepositorySides<'_>,
+    checkout: &[u8],
+    keeper: RepositorySide,
+    patch: &mut TreePatch,
+) -> RecordResult<()> {
+    let Some(tree) = repo.working_tree(checkout)? else {
+        return Ok(());
+    };
+    let index = read_index(&repo.sides[keeper], checkout)?;
+    let moved = BTreeSet::from_iter(tree.moves.iter().filter_map(|paths| paths[keeper].as_ref()));
+    for path in tree.changed.iter().filter(|path| !moved.contains(path)) {
+        let is_tracked = index
+            .as_ref()
+            .is_none_or(|index| index.paths.contains_key(path));
+        if (is_tracked || path == b".git") && tree.merged.entry(path)?.is_none() {
+            patch.set_entry(join_paths(&tree.path, path), tree.sides[keeper].file(path)?);
+        }
+    }
+    Ok(())
+}
+
+fn read_index(git_dir: &StateDirectory<'_>, checkout: &[u8]) -> RecordResult<Option<GitIndex>> {
+    let bytes = if_here(git_dir.read(&join_paths(checkout, b"index")))?;
+    Ok(bytes.and_then(|bytes| GitIndex::parse(&bytes)))
+}

@@ -1,0 +1,198 @@
+//! Supplies the states for the plans of [`cellfs_model::merge::repository`], and admits heads in the
+//! order that those plans need.
+//!
+//! Invariant: a merge that changes a git directory adds one head, and happens between two git
+//! commands. Threads: the volume's, without the lock.
+
+use std::sync::Arc;
+
+use cellfs_base::id::Oid;
+use cellfs_base::stamp::{Hlc, Stamp};
+use cellfs_model::merge::intent::IntentContext;
+use cellfs_model::merge::join::MergeHead;
+use cellfs_model::merge::repository::{self, JoinedStates, RepositoryPlanner};
+use cellfs_model::record::change::{self, PENDING_DOT, RecordChange};
+use cellfs_model::record::commit;
+use cellfs_model::record::state::RecordState;
+use cellfs_storage::git::objects::{LayeredStore, MemoryStore, ObjectKind, ObjectStore};
+
+use super::worker::VolumeWorker;
+use crate::history::ancestry::HeadAncestry;
+use crate::history::derive;
+use crate::history::lease_scope::LeaseResolver;
+use crate::history::view::View;
+use crate::history::writer::CommitWriter;
+use crate::{Volume, VolumeResult};
+
+/// Stands for the commit that is being planned.
+const PENDING_STAMP: Stamp = Stamp {
+    hlc: Hlc(u64::MAX),
+    branch: PENDING_DOT.branch,
+    seq: PENDING_DOT.seq,
+};
+
+/// The two sides whose repositories meet in a view.
+#[derive(Clone, Debug)]
+pub(super) enum MeetingSides {
+    /// A merge has added heads to this view.
+    Merge(View),
+    /// A commit has put writes to an older state of the folder on top of newer remote changes.
+    LateWrites {
+        /// What the folder showed before the writes.
+        base: View,
+        /// What the folder shows with the writes, and the remote state without them.
+        sides: [View; 2],
+    },
+}
+
+impl VolumeWorker<'_> {
+    /// Admits remote heads and advances the view.
+    pub(crate) fn admit_heads(&mut self, ids: &[Oid]) -> VolumeResult<()> {
+        let volume = self.volume;
+        let view = volume.view();
+        let mut heads = derive::read_heads(volume.source(&view), ids)?;
+        heads.retain(|head| !view.contains(&[head.stamp.dot()]));
+        let heads = derive::frontier_of(heads);
+
+        // Without git on this node, closing the gate is cheaper than to compare the states.
+        if heads.len() <= 1 && !volume.git_gate.is_used() {
+            let _closed = volume.git_gate.close();
+            return self.merge_heads(ids);
+        }
+        let mut changes_git = false;
+        for head in &heads {
+            let states = [&view.state, &head.state];
+            changes_git = changes_git
+                || repository::differ_in_git_directory(
+                    volume.source(&view),
+                    &volume.large,
+                    states,
+                )?;
+        }
+        if !changes_git {
+            return self.merge_heads(ids);
+        }
+
+        let _closed = volume.git_gate.close();
+        self.commit_closed()?;
+        for head in heads.iter().skip(1) {
+            self.merge_heads(&[head.id])?;
+        }
+        self.merge_heads(ids)
+    }
+}
+
+impl Volume {
+    /// Plans the changes that keep the repositories of `view` whole, to follow `earlier_changes` in
+    /// one commit. `stage` is that of the commit, and gets the new blobs.
+    pub(super) fn plan_repositories(
+        &self,
+        meeting: &MeetingSides,
+        view: &View,
+        earlier_changes: &[RecordChange],
+        stage: &MemoryStore,
+    ) -> VolumeResult<Vec<RecordChange>> {
+        let earlier: Vec<&View> = match meeting {
+            MeetingSides::Merge(_) if view.heads.len() < 2 => return Ok(Vec::new()),
+            MeetingSides::Merge(ours) => vec![ours],
+            MeetingSides::LateWrites { base, sides } => sides.iter().chain([base]).collect(),
+        };
+        let mut all: Arc<dyn ObjectStore> = view.stage.clone();
+        for other in earlier {
+            all = Arc::new(LayeredStore::new(other.stage.clone(), all));
+        }
+        let scratch = MemoryStore::over(all);
+        let dots = HeadAncestry::new(self.store.commit_context().objects, &view.heads);
+        let planner = RepositoryPlanner {
+            src: self.store.source_of(&scratch),
+            dots: &dots,
+            large: &self.large,
+            mint_id: &|| self.lock().allocate_file_id(),
+        };
+
+        let merged = if earlier_changes.is_empty() {
+            view.state
+        } else {
+            change::apply(
+                planner.src,
+                &dots,
+                &view.state,
+                PENDING_STAMP,
+                earlier_changes,
+            )?
+        };
+        let changes = match meeting {
+            MeetingSides::Merge(ours) => plan_merge(planner, ours, view, merged)?,
+            MeetingSides::LateWrites { base, sides } => {
+                let states = JoinedStates {
+                    sides: sides.each_ref().map(|side| side.state),
+                    merged,
+                };
+                planner.plan_for_states(base.state, &states)?
+            }
+        };
+        let at = IntentContext {
+            src: planner.src,
+            state: &merged,
+        };
+        if self.changes_ordered_directory(at, &changes)? {
+            return Ok(Vec::new());
+        }
+
+        for change in &changes {
+            let blob = change.blob().filter(|blob| !blob.is_null());
+            if let Some(blob) = blob
+                && !stage.has(&blob)?
+            {
+                let bytes = scratch.get(&blob, ObjectKind::Blob)?;
+                stage.put(ObjectKind::Blob, Arc::unwrap_or_clone(bytes))?;
+            }
+        }
+        Ok(changes)
+    }
+
+    /// Only the holder of its lease may change an ordered directory, where git's locks work anyway.
+    fn changes_ordered_directory(
+        &self,
+        at: IntentContext<'_>,
+        changes: &[RecordChange],
+    ) -> VolumeResult<bool> {
+        if changes.is_empty() {
+            return Ok(false);
+        }
+        let mut leases = LeaseResolver::new(at, &self.ordered().directories())?;
+        for change in changes {
+            let parent = match (change, change.id()) {
+                (RecordChange::Create { parent, .. }, _) => Some(*parent),
+                (_, Some(id)) => at.state.name_entry(at.src, id)?.map(|entry| entry.parent),
+                (_, None) => None,
+            };
+            if let Some(parent) = parent
+                && leases.lease_of_directory(parent)?.is_some()
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}
+
+fn plan_merge(
+    planner: RepositoryPlanner<'_>,
+    ours: &View,
+    view: &View,
+    merged: RecordState,
+) -> VolumeResult<Vec<RecordChange>> {
+    let added = view.heads.iter().filter(|head| !ours.heads.contains(head));
+    // Several heads arrive together only if none of them changes a git directory.
+    let [theirs] = Vec::from_iter(added)[..] else {
+        return Ok(Vec::new());
+    };
+    let read = |id: &Oid| commit::decode(planner.src.objs, id).map(|found| MergeHead::from(&found));
+    let our_heads: Result<Vec<_>, _> = ours.head_ids().iter().map(read).collect();
+    let states = JoinedStates {
+        sides: [ours.state, theirs.state],
+        merged,
+    };
+    Ok(planner.plan_for_heads(&our_heads?, &read(&theirs.id)?, &states)?)
+}
