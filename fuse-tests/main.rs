@@ -11,6 +11,7 @@ mod clones;
 mod confinement;
 mod conflicts;
 mod crash;
+mod databases;
 mod dead_mount;
 mod demo;
 mod departed;

@@ -45,7 +45,7 @@ fn refusal(node: &RunningNode, words: &[&str]) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
-fn assert_no_conflicts(node: &RunningNode) {
+pub(crate) fn assert_no_conflicts(node: &RunningNode) {
     let listed: serde_json::Value =
         serde_json::from_str(&node.cli(&["conflicts", "--json"])).expect("JSON");
     assert_eq!(
@@ -77,7 +77,7 @@ fn lock(path: &Path) -> File {
 }
 
 /// Runs statements with the stock `sqlite3`, and returns the output.
-fn sqlite(database: &Path, statements: &str) -> String {
+pub(crate) fn sqlite(database: &Path, statements: &str) -> String {
     let mut command = Command::new(tool("sqlite3"));
     command
         .args(["-cmd", ".timeout 60000"])
@@ -87,10 +87,10 @@ fn sqlite(database: &Path, statements: &str) -> String {
 }
 
 /// A `sqlite3` that keeps its connection open. Dropping it kills the program.
-struct SqliteSession(Child, BufReader<ChildStdout>);
+pub(crate) struct SqliteSession(Child, BufReader<ChildStdout>);
 
 impl SqliteSession {
-    fn open(database: &Path) -> Self {
+    pub(crate) fn open(database: &Path) -> Self {
         let mut command = Command::new(tool("sqlite3"));
         command
             .args(["-bail", "-cmd", ".timeout 60000"])
@@ -105,11 +105,17 @@ impl SqliteSession {
     }
 
     /// Runs statements that print one line, and returns it.
-    fn ask(&mut self, statements: &str) -> String {
+    pub(crate) fn ask(&mut self, statements: &str) -> String {
         writeln!(self.0.stdin.as_mut().expect("piped"), "{statements};").expect("it runs");
         let mut line = String::new();
         self.1.read_line(&mut line).expect("read");
         line.trim_end().to_owned()
+    }
+
+    /// Lets the program close its connection and end.
+    pub(crate) fn close(mut self) {
+        drop(self.0.stdin.take());
+        self.0.wait().expect("a child");
     }
 }
 

@@ -14,6 +14,7 @@ pub mod diff;
 pub mod escape;
 pub mod git_import;
 pub mod groups;
+pub mod idle;
 pub mod intent;
 pub mod join;
 pub mod project;

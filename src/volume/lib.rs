@@ -118,8 +118,10 @@ pub trait CacheInvalidator: Send + Sync {
     fn invalidate(&self, stale: &[CacheInvalidation]);
 
     /// Waits until the kernel has processed earlier invalidations, with a short timeout. Must not
-    /// be called while serving a kernel request or holding a lock.
-    fn wait_until_applied(&self) {}
+    /// be called while serving a kernel request or holding a lock. Returns false after the timeout.
+    fn wait_until_applied(&self) -> bool {
+        true
+    }
 }
 
 /// Callback through which a volume reports new local commits to the node.
@@ -662,9 +664,10 @@ impl Volume {
 
     /// Waits until every mount shows the current view; see
     /// [`CacheInvalidator::wait_until_applied`].
-    fn wait_for_invalidations(&self) {
+    fn wait_for_invalidations(&self) -> bool {
         let mounts = read_lock(&self.invalidators).clone();
-        mounts.values().for_each(|mount| mount.wait_until_applied());
+        let late = mounts.values().filter(|mount| !mount.wait_until_applied());
+        late.count() == 0
     }
 
     fn overlay_dir(&self) -> PathBuf {

@@ -132,10 +132,10 @@ impl CacheInvalidator for KernelInvalidator {
         self.0.more.notify_all();
     }
 
-    fn wait_until_applied(&self) {
+    fn wait_until_applied(&self) -> bool {
         let w = lock(&self.0.waiting);
         let waits = |w: &mut PendingInvalidations| !w.ended && (w.busy || !w.stale.is_empty());
         let waited = self.0.more.wait_timeout_while(w, APPLY_TIMEOUT, waits);
-        drop(waited.unwrap_or_else(PoisonError::into_inner));
+        !waited.unwrap_or_else(PoisonError::into_inner).1.timed_out()
     }
 }

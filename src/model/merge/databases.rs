@@ -12,6 +12,7 @@ use cellfs_base::name::EntryName;
 use cellfs_base::stamp::Dot;
 use cellfs_storage::git::objects::ObjectKind;
 
+use super::idle::YieldChanges;
 use super::intent::{self, EntryTarget, IntentContext};
 use super::separate::SeparationContext;
 use super::visible::{self, EntryRole, VisibleEntry};
@@ -51,6 +52,8 @@ pub struct PairingPlan<'a, C> {
     at: IntentContext<'a>,
     context: C,
     changes: Vec<RecordChange>,
+    /// The databases that get a log back.
+    recalled: Vec<FileId>,
 }
 
 fn dots_of(entry: &VisibleEntry) -> impl Iterator<Item = Dot> {
@@ -64,12 +67,16 @@ impl<'a, C: SeparationContext> PairingPlan<'a, C> {
             at,
             context,
             changes: Vec::new(),
+            recalled: Vec::new(),
         }
     }
 
     /// Returns the planned changes.
-    pub fn into_changes(self) -> Vec<RecordChange> {
-        self.changes
+    pub fn into_changes(self) -> YieldChanges {
+        YieldChanges {
+            changes: self.changes,
+            idle_files: self.recalled,
+        }
     }
 
     fn entries(&self, dirs: &[FileId], name: &EntryName) -> RecordResult<Vec<VisibleEntry>> {
@@ -95,6 +102,12 @@ impl<'a, C: SeparationContext> PairingPlan<'a, C> {
     /// If a state cannot be read.
     pub fn add(&mut self, dirs: &[FileId], name: &EntryName) -> RecordResult<()> {
         let mut databases = self.entries(dirs, name)?;
+        if let Some((original, _)) = conflict::parse(name)
+            && let Ok(original) = EntryName::new(original)
+        {
+            self.recall_logs(dirs, name, &original)?;
+        }
+
         let count = self.changes.len();
         if databases
             .first()
@@ -138,6 +151,60 @@ impl<'a, C: SeparationContext> PairingPlan<'a, C> {
             self.remove_orphans(dirs, name, &databases)?;
         }
         Ok(())
+    }
+
+    /// Moves the logs of the conflict copy `copy` back if their version has the name `original` after all. One node can
+    /// pair two versions while another node lets the later version [yield](super::idle).
+    fn recall_logs(
+        &mut self,
+        dirs: &[FileId],
+        copy: &EntryName,
+        original: &EntryName,
+    ) -> RecordResult<()> {
+        let IntentContext { src, state } = self.at;
+        let Some(main) = visible::lookup(src, state, dirs, original)? else {
+            return Ok(());
+        };
+        for (from, to) in sidecar_names(copy).zip(sidecar_names(original)) {
+            let Some(log) = visible::lookup(src, state, dirs, &from)? else {
+                continue;
+            };
+            let is_vacant = self.entries(dirs, &to)?.is_empty();
+            let is_orphan = visible::lookup(src, state, dirs, copy)?.is_none();
+            if !(is_vacant || is_orphan) || !self.was_committed_with(&main, &to, &log)? {
+                continue;
+            }
+            self.remove(&log)?;
+            if is_vacant && !self.recalled.contains(&main.id()) {
+                self.place(dirs, &to, &log)?;
+                // The new version ties the log to the database, so that both yield to a writer's next transaction.
+                let repeated = intent::write_versions(main.id(), &main.versions, main.content());
+                self.changes.push(repeated);
+                self.recalled.push(main.id());
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether the commit of a database wrote the content of `log` at the name `name`.
+    fn was_committed_with(
+        &mut self,
+        database: &VisibleEntry,
+        name: &EntryName,
+        log: &VisibleEntry,
+    ) -> RecordResult<bool> {
+        for dot in dots_of(database) {
+            let Some(commit) = self.context.find_commit(dot)? else {
+                continue;
+            };
+            let then =
+                visible::entries_for_name(self.at.src, &commit.state, &database.parents, name)?;
+            let mut same = then.iter().filter(|entry| entry.blob == log.blob);
+            if same.any(|entry| dots_of(entry).any(|other| other == dot)) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Returns the name of the database version that a sidecar belongs to. Returns `None` for the first version.

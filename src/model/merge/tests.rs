@@ -5,6 +5,7 @@ mod cost;
 mod derived;
 mod examples;
 mod history;
+mod idle;
 mod laws;
 mod links;
 mod rule_versions;

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::name::EntryName;
 use cellfs_base::stamp::{Dot, Stamp};
+use cellfs_model::merge::idle;
 use cellfs_model::merge::intent::{self, IntentContext};
 use cellfs_model::merge::visible::{self, VisibleEntry};
 use cellfs_model::record::change::{MetadataUpdate as Field, PENDING_DOT, RecordChange};
@@ -89,6 +90,8 @@ pub(crate) struct CommitBatch {
     pub held_entries: BTreeSet<u64>,
     pub(crate) changes: Vec<RecordChange>,
     pub(crate) written: Vec<WrittenFile>,
+    /// The databases that only readers have changed.
+    pub(crate) idle_databases: Vec<FileId>,
     /// A remote version took over the name of a file during a local write, so the whole view
     /// must be compared with the table after the batch.
     pub(crate) detached: bool,
@@ -380,7 +383,10 @@ pub(crate) fn write_batch(
         changes: &changes,
         message: &commit_message(batch, base.state == RecordState::empty(src)?),
     };
-    let prepared = chain::prepare_commit(context, base, &stage, &request)?;
+    let mut prepared = chain::prepare_commit(context, base, &stage, &request)?;
+    let mut idle_files = find_unchanged_saves(sight, batch, &blobs)?;
+    idle_files.extend(&batch.idle_databases);
+    prepared.keep_commit = idle::mark_idle(&stage, prepared.keep_commit, batch.stamp, &idle_files)?;
     // A conflict before or after the commit can change names outside the batch.
     let mut contested = false;
     let born: BTreeSet<FileId> = changes
@@ -412,6 +418,37 @@ pub(crate) fn write_batch(
         diverged_names: find_diverged_names(src, &base.state, &new_state, &changes)?,
         blobs,
     })
+}
+
+/// Returns the unchanged saves that other nodes could not recognize: a save of merged text, and a save through a backup
+/// name, which looks like a file that was deleted and brought back.
+fn find_unchanged_saves(
+    base: IntentContext<'_>,
+    batch: &CommitBatch,
+    blobs: &CommittedBlobs,
+) -> VolumeResult<Vec<FileId>> {
+    let mut recreated = HashSet::new();
+    let mut deleted = HashSet::new();
+    for change in &batch.changes {
+        match change {
+            RecordChange::Move { id, prev: None, .. } => _ = recreated.insert(*id),
+            RecordChange::Drop { id, .. } => _ = deleted.insert(*id),
+            _ => {}
+        }
+    }
+
+    let mut unchanged = Vec::new();
+    for file in &batch.written {
+        if let WriteBase::Shown(old) = &file.base
+            && (old.merged || recreated.contains(&file.id))
+            && blobs.get(&file.ino) == Some(&old.content())
+            && !deleted.contains(&file.id)
+            && base.record(file.id)?.is_some()
+        {
+            unchanged.push(file.id);
+        }
+    }
+    Ok(unchanged)
 }
 
 fn commit_message(batch: &CommitBatch, is_first: bool) -> String {

@@ -6,11 +6,13 @@
 //! - Commits take all files together and between two transactions. A new transaction waits meanwhile.
 //!   A transaction that outlasts `TRANSACTION_PATIENCE` is taken unfinished, together with its journal.
 //! - Each such commit gives all files a new version. [`cellfs_model::merge::databases`] pairs the files by version.
+//! - The commit is marked as idle if the programs have only read; `activity.rs` decides that.
 //!
 //! Ordered directories need no such handling. Threads: any, under the lock of the inode table.
 
+mod activity;
+
 use std::collections::BTreeSet;
-use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use cellfs_base::clock;
@@ -19,17 +21,16 @@ use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
 use cellfs_base::stamp::Stamp;
 use cellfs_model::merge::databases::{SHARED_MEMORY, database_name, sidecar_names};
+use cellfs_model::merge::visible::{self, VisibleEntry};
 
 use super::commit::{CommitScope, is_due};
-use crate::Volume;
 use crate::history::paths::path_in_state;
-use crate::inodes::database_table::OpenDatabase;
-use crate::inodes::inode::InodeNumber;
+use crate::inodes::database_table::{CatchUpStage, DatabaseActivity, OpenDatabase, is_sqlite_lock};
+use crate::inodes::inode::{InodeNumber, VolumeInode};
 use crate::inodes::inode_table::InodeTable;
 use crate::inodes::locks::{FileLock, LockFamily};
+use crate::{Volume, VolumeResult};
 
-/// The bytes of a database that SQLite locks, according to SQLite's file format.
-const LOCK_BYTES: Range<u64> = 0x4000_0000..0x4000_0200;
 /// A commit waits this long for a transaction to end. Some programs keep their lock for good.
 const TRANSACTION_PATIENCE: Duration = Duration::from_secs(5);
 /// How long a commit waits for a transaction to end if a command waits for the commit.
@@ -48,17 +49,20 @@ pub(crate) struct DatabasePlan {
     pub(crate) taken: BTreeSet<InodeNumber>,
     /// Unchanged files that get a new version.
     pub(crate) repeated: Vec<InodeNumber>,
+    /// The databases that only readers have changed.
+    pub(crate) idle: Vec<FileId>,
 }
 
 impl InodeTable {
     pub(crate) fn note_database_lock(&mut self, ino: InodeNumber, lock: &FileLock) {
-        let inode = self
-            .inodes
-            .get(&ino)
-            .filter(|inode| inode.lease.is_none() && is_sqlite_lock(lock));
+        let inode = self.inodes.get(&ino).filter(|inode| inode.lease.is_none());
         let Some((dir, name)) = inode.and_then(|inode| inode.place.clone()) else {
             return;
         };
+        if !is_sqlite_lock(lock) {
+            return self.note_checkpoint_lock(dir, &name, lock);
+        }
+
         let sidecars = self.sidecars_at(dir, &name);
         let ids = Vec::from_iter(
             sidecars
@@ -69,17 +73,11 @@ impl InodeTable {
             .databases
             .open
             .entry(ino)
-            .or_insert_with(|| OpenDatabase {
-                dir,
-                name: name.clone(),
-                paused_at: None,
-                taken_at: None,
-                rests_until: Instant::now(),
-                sidecars: BTreeSet::new(),
-            });
+            .or_insert_with(|| OpenDatabase::new(dir, name.clone()));
         database.dir = dir;
         database.name = name;
         database.sidecars.extend(ids);
+        self.note_write_lock(ino, lock);
     }
 
     fn sidecars_at(&self, dir: InodeNumber, database: &EntryName) -> Vec<InodeNumber> {
@@ -88,16 +86,42 @@ impl InodeTable {
             .collect()
     }
 
+    /// Returns whether the name of a database, and with it the sidecars, have gone to another version.
+    fn is_superseded(&self, ino: InodeNumber, database: &OpenDatabase) -> bool {
+        let is_replaced = |inode: &VolumeInode| inode.place.is_none() && !inode.removed;
+        let named = self.bound_inode(database.dir, &database.name);
+        named.is_some_and(|named| named != ino) || self.inodes.get(&ino).is_none_or(is_replaced)
+    }
+
     fn members_of(&self, ino: InodeNumber, database: &OpenDatabase) -> Vec<InodeNumber> {
+        if self.is_superseded(ino, database) {
+            return vec![ino];
+        }
         [vec![ino], self.sidecars_at(database.dir, &database.name)].concat()
     }
 
-    fn is_in_use(&self, ino: InodeNumber, database: &OpenDatabase) -> bool {
+    /// Returns whether a database has a lock or uncommitted changes. A commit lasts until its conflicts are settled.
+    pub(crate) fn is_database_busy(&self, ino: InodeNumber, database: &OpenDatabase) -> bool {
+        let has_uncommitted_name = |name: EntryName| {
+            let dir = self.inodes.get(&database.dir);
+            let child = dir.and_then(|dir| dir.children.get(&name));
+            child.is_some_and(|child| child.since() > 0)
+        };
         !self.locks.on(ino).is_empty()
+            || database.taken_at.is_some()
+            || database.activity.has_work
+            || database.progress.stage == CatchUpStage::DroppingPages
             || self
                 .members_of(ino, database)
                 .iter()
                 .any(|member| self.is_being_written(*member))
+            || !self.is_superseded(ino, database)
+                && sidecar_names(&database.name).any(has_uncommitted_name)
+    }
+
+    fn is_in_use(&self, ino: InodeNumber, database: &OpenDatabase) -> bool {
+        let is_open = || self.inodes.get(&ino).is_some_and(|inode| inode.opens > 0);
+        database.progress.is_held && is_open() || self.is_database_busy(ino, database)
     }
 
     /// Returns the name of a database in use, if `name` is the database or one of its sidecars.
@@ -213,7 +237,11 @@ impl InodeTable {
                         let paused_at = *database.paused_at.get_or_insert(now);
                         !self.is_in_transaction(&members) || now >= paused_at + TRANSACTION_PATIENCE
                     });
+            let is_in_transaction = self.is_in_transaction(&members);
             if !is_taken {
+                if !is_due && written.is_empty() && !is_in_transaction {
+                    database.activity = DatabaseActivity::default();
+                }
                 ready.retain(|file| !written.contains(file));
                 plan.held.extend(&database.sidecars);
                 database.paused_at.take_if(|_| !is_due);
@@ -228,10 +256,26 @@ impl InodeTable {
             let has_journal = sidecars
                 .into_iter()
                 .any(|sidecar| !sidecar.shown.name.as_bytes().ends_with(SHARED_MEMORY));
-            if !written.is_empty() {
+            let activity = self.review_activity(*ino, database);
+            // A transaction that is taken unfinished goes on into the next commit.
+            database.activity = if is_in_transaction {
+                activity
+            } else {
+                DatabaseActivity::default()
+            };
+            if activity.has_work {
                 self.note_written(*ino);
-                plan.repeated
-                    .extend(unchanged.into_iter().filter(|_| has_journal));
+            } else if !written.is_empty() {
+                plan.idle.extend(self.inodes.get(ino).map(VolumeInode::id));
+            }
+            // A transaction can end with nothing but the deletion of its journal.
+            let is_repeated = if written.is_empty() {
+                activity.has_work
+            } else {
+                has_journal
+            };
+            if is_repeated {
+                plan.repeated.extend(unchanged);
             }
             written.iter().for_each(|file| self.waiting.end(*file));
             ready.extend(&written);
@@ -275,7 +319,7 @@ impl InodeTable {
                 has_resumed = true;
             }
             let is_in_use = self.is_in_use(*ino, database);
-            is_idle |= !is_in_use;
+            is_idle |= !self.is_database_busy(*ino, database);
             has_resumed |= !is_in_use && database.paused_at.take().is_some();
             is_in_use
                 || self
@@ -289,12 +333,6 @@ impl InodeTable {
         }
         is_idle && !self.stale.is_empty()
     }
-}
-
-fn is_sqlite_lock(lock: &FileLock) -> bool {
-    lock.family == LockFamily::Range
-        && LOCK_BYTES.contains(&lock.start)
-        && LOCK_BYTES.contains(&lock.end)
 }
 
 /// Keeps new transactions from beginning, and gives running transactions a moment to end. A commit of all files must
@@ -322,6 +360,41 @@ pub(crate) fn await_transactions(volume: &Volume) {
     }
 }
 
+/// Lists the open databases that cannot show the work of another node until their programs close them.
+#[must_use]
+pub fn list_behind(volume: &Volume) -> Vec<VolumePath> {
+    let table = volume.lock();
+    let view = table.view.clone();
+    let mut waiting = Vec::new();
+    for (ino, database) in &table.databases.open {
+        if let Some(inode) = table.inodes.get(ino)
+            && !table.committing.contains(ino)
+            && table.stale.contains(&(database.dir, database.name.clone()))
+        {
+            let path = VolumePath::from_names(&table.path_of(*ino));
+            let mut shown = inode.shown.clone();
+            shown.versions.extend(&inode.previous_versions);
+            waiting.push((path, shown));
+        }
+    }
+    drop(table);
+
+    let src = volume.source(&view);
+    let is_behind = |shown: &VisibleEntry| -> VolumeResult<bool> {
+        let dots = Vec::from_iter(shown.versions.iter().map(|version| version.content));
+        let now = visible::lookup(src, &view.state, &shown.parents, &shown.name)?;
+        for version in now.into_iter().flat_map(|now| now.versions) {
+            let work = volume.find_last_work(&view, version.id, version.content, &dots)?;
+            if work.is_some() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    };
+    waiting.retain(|(_, shown)| is_behind(shown).unwrap_or(true));
+    waiting.into_iter().map(|(path, _)| path).collect()
+}
+
 /// Lists the databases outside ordered directories that this node and another node have lately written.
 #[must_use]
 pub fn list_shared(volume: &Volume) -> Vec<(VolumePath, NodeId)> {
@@ -346,13 +419,16 @@ pub fn list_shared(volume: &Volume) -> Vec<(VolumePath, NodeId)> {
         let records = rivals
             .into_iter()
             .filter_map(|rival| view.state.record(src, rival).ok()?);
-        let stamps = records
-            .flat_map(|record| record.content)
-            .map(|version| version.stamp)
-            .chain(replaced);
-        let heads = stamps
-            .filter(|stamp| stamp.branch != own_branch)
-            .filter_map(|stamp| volume.store.head_of(&view, stamp.dot()));
+        let versions = records.flat_map(|record| {
+            let versions = record.content.into_iter();
+            versions.map(move |version| (record.id, version.stamp))
+        });
+        // A reader's version stands for the transaction that it has read.
+        let heads = versions
+            .chain(replaced.map(|stamp| (id, stamp)))
+            .filter(|(_, stamp)| stamp.branch != own_branch)
+            .filter_map(|(id, stamp)| volume.find_last_work(&view, id, stamp.dot(), &[]).ok()?)
+            .filter_map(|dot| volume.store.head_of(&view, dot));
         let is_recent =
             |stamp| clock::now_ms() < volume.commit_times().time_of(stamp).ms + WRITER_MS;
         let other = { heads }.find(|head| head.node != volume.node() && is_recent(head.stamp))?;

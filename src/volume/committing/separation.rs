@@ -1,22 +1,26 @@
-//! Commits the plans of [`cellfs_model::merge::separate`]: finds the files to examine, and supplies the files' history
-//! and content.
+//! Commits the plans that correct a merge: finds the files to examine, and supplies the files' history and content.
 //!
-//! Invariant: after a merge, the separation is committed before the inode table moves, so this
-//! node's mounts never show the joined file. Threads: the volume's, without the lock.
+//! The plans run in order, and share one commit: [`cellfs_model::merge::separate`], [`cellfs_model::merge::idle`] and
+//! [`cellfs_model::merge::databases`].
+//!
+//! Invariant: after a merge, the correction is committed before the inode table moves, so this
+//! node's mounts never show the uncorrected files. Threads: the volume's, without the lock.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use cellfs_base::clock;
 use cellfs_base::id::{FileId, Oid};
-use cellfs_base::stamp::{Dot, Stamp};
+use cellfs_base::stamp::{Dot, Hlc, Stamp};
 use cellfs_model::merge::databases::{self, PairingPlan};
+use cellfs_model::merge::idle::{self, YieldChanges, YieldPlan};
 use cellfs_model::merge::intent::{IntentContext, TypedBlob};
 use cellfs_model::merge::separate::{SeparationContext, SeparationPlan, writes_and_moves};
 use cellfs_model::merge::similarity::{self, WriteMethod};
 use cellfs_model::merge::visible::UnifiedDirCache;
 use cellfs_model::record::RecordResult;
-use cellfs_model::record::change::RecordChange;
-use cellfs_model::record::commit::{RecordCommit, has_seen};
+use cellfs_model::record::change::{PENDING_DOT, RecordChange};
+use cellfs_model::record::commit::{self, RecordCommit, has_seen};
 use cellfs_model::record::model::Record;
 use cellfs_model::record::model::{FileKind, FileLocation, FileVersion};
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
@@ -24,7 +28,7 @@ use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 use super::commit::{CommitBatch, WriteBase};
 use super::repositories::MeetingSides;
 use crate::history::ancestry::RecordFinder;
-use crate::history::chain::{self, CommitRequest, DurableCommit};
+use crate::history::chain::{self, CommitRequest, DurableCommit, PreparedCommit};
 use crate::history::lease_scope::LeaseResolver;
 use crate::history::paths::ParentAndName;
 use crate::history::view::View;
@@ -33,6 +37,37 @@ use crate::{Volume, VolumeResult};
 
 /// Files are compared by their first bytes up to this length, and longer files by their chunks.
 const COMPARED_BYTES_MAX: u32 = 4 << 20;
+
+/// What a merge or a commit leaves to examine.
+#[derive(Debug, Default)]
+struct MergeFindings {
+    /// The commits whose states meet.
+    sides: Vec<Oid>,
+    /// The files that may have an idle version, or a rival at their name.
+    contested: BTreeSet<FileId>,
+    databases: BTreeSet<ParentAndName>,
+}
+
+impl MergeFindings {
+    /// Notes a record that a side has in the form `own`.
+    fn note_record(&mut self, own: Option<&Record>, merged: Option<&Record>) {
+        let Some(merged) = merged else {
+            return;
+        };
+        let database = database_of(merged);
+        let is_contested = match own {
+            // One commit can bring two versions, if a program had the file open.
+            Some(_) => merged.has_multiple_versions(),
+            // A deletion leaves the record as it is if a save has created the file again.
+            None => self.sides.len() > 1 && is_saved_by_creation(merged),
+        };
+        // A database must be judged before its logs follow a version that may yield.
+        if is_contested || database.is_some() {
+            self.contested.insert(merged.id);
+        }
+        self.databases.extend(database);
+    }
+}
 
 impl Volume {
     /// Separates the documents that `view` joins and `base` did not. Returns the commit, if any.
@@ -54,27 +89,40 @@ impl Volume {
                 _ => true,
             };
         let mut records = Vec::new();
-        let mut databases = BTreeSet::new();
+        let is_merge = view.heads.len() > 1;
+        let mut found = MergeFindings {
+            sides: view.head_ids(),
+            ..MergeFindings::default()
+        };
+        let mut lacked = Vec::new();
+        let mut arrived = Vec::new();
         // A sidecar that the base has had all along can meet a newer database too.
         for head in view
             .heads
             .iter()
-            .filter(|head| view.heads.len() > 1 && !base.heads.contains(head))
+            .filter(|head| is_merge && !base.heads.contains(head))
         {
             self.source(view).visit_changed(
                 [head.state.ids, view.state.ids],
-                |_, _, record: Option<&Record>| {
-                    databases.extend(record.and_then(database_of));
+                |id, own, record: Option<&Record>| {
+                    found.note_record(own, record);
+                    lacked.push(id);
                     Ok(())
                 },
             )?;
         }
         self.store
-            .visit_changed_records(Some(base), view, |_, _, record| {
+            .visit_changed_records(Some(base), view, |id, old, record| {
                 let joined = record.filter(|r| writes_and_moves(r).any(|pair| meets_here(&pair)));
                 records.extend(joined.cloned());
-                databases.extend(record.and_then(database_of));
+                found.note_record(old, record);
+                arrived.extend(is_merge.then_some(id));
             })?;
+        // Each list has one of any two files that meet at a name, so the shorter list suffices.
+        found
+            .contested
+            .extend(std::cmp::min_by_key(lacked, arrived, Vec::len));
+
         let mut plan = self.begin_separation(view);
         for record in &records {
             for (written, moved) in writes_and_moves(record).filter(meets_here) {
@@ -84,7 +132,7 @@ impl Volume {
             }
         }
         let meeting = MeetingSides::Merge(base.clone());
-        self.commit_separation(view, plan.into_changes(), databases, Some(meeting))
+        self.commit_separation(view, plan.into_changes(), found, Some(meeting))
     }
 
     /// Separates the writes of `batch` to files that another node moved while the files were open.
@@ -94,17 +142,30 @@ impl Volume {
         view: &View,
     ) -> VolumeResult<Option<DurableCommit>> {
         let mut plan = self.begin_separation(view);
-        let mut databases = BTreeSet::new();
+        let mut found = MergeFindings::default();
+        for head in view.heads.iter() {
+            found
+                .sides
+                .extend(commit::decode(&*self.repo, &head.id)?.frontier);
+        }
+        for change in batch
+            .changes
+            .iter()
+            .filter(|change| change.blob().is_some())
+        {
+            found.contested.extend(change.id());
+        }
         for written in &batch.written {
+            found.contested.insert(written.id);
             if let Some(place) = view.state.name_entry(self.source(view), written.id)? {
                 let name = databases::database_name(&place.name).unwrap_or(place.name);
-                databases.insert((place.parent, name));
+                found.databases.insert((place.parent, name));
             }
             if let WriteBase::Shown(opened) = &written.base {
                 plan.add_local_write(opened, batch.stamp.dot())?;
             }
         }
-        self.commit_separation(view, plan.into_changes(), databases, None)
+        self.commit_separation(view, plan.into_changes(), found, None)
     }
 
     fn begin_separation<'a>(&'a self, view: &'a View) -> SeparationPlan<'a, VolumeEvidence<'a>> {
@@ -124,12 +185,57 @@ impl Volume {
         )
     }
 
+    /// Plans the removal of the versions that did no work. Ordered directories have no concurrent versions.
+    fn yield_idle_versions(
+        &self,
+        view: &View,
+        found: &MergeFindings,
+        earlier_changes: &[RecordChange],
+    ) -> VolumeResult<YieldChanges> {
+        if found.contested.is_empty() {
+            return Ok(YieldChanges::default());
+        }
+        let (at, evidence) = self.gather_evidence(view);
+        let sides = found.sides.iter().map(|id| commit::decode(at.src.objs, id));
+        let sides = sides.collect::<RecordResult<_>>()?;
+        let mut plan = YieldPlan::new(at, evidence, sides, earlier_changes);
+        let mut leases = LeaseResolver::new(at, &self.ordered().directories())?;
+        for id in &found.contested {
+            if let Some(record) = at.record(*id)?
+                && leases.leases_of(&record)?.iter().all(Option::is_none)
+            {
+                plan.add_time(&record)?;
+                plan.add(&record)?;
+            }
+        }
+        Ok(plan.into_changes()?)
+    }
+
+    /// Returns the view as later plans must see it. The parts that `changes` write have the dot [`PENDING_DOT`] there.
+    fn preview_changes(&self, view: &View, changes: &[RecordChange]) -> VolumeResult<View> {
+        let stamp = Stamp {
+            hlc: Hlc(u64::MAX),
+            branch: PENDING_DOT.branch,
+            seq: PENDING_DOT.seq,
+        };
+        let stage = view.new_stage();
+        let mut next = PreparedCommit::checkpoint(view, stamp, 0);
+        if !changes.is_empty() {
+            next.apply_to_state(&self.store.commit_context(), view, &stage, changes)?;
+        }
+        Ok(View {
+            state: next.state,
+            stage: Arc::new(stage),
+            ..view.clone()
+        })
+    }
+
     /// Plans the moves of the sidecars that stand beside another version of one of `databases`.
     fn pair_databases(
         &self,
         view: &View,
         databases: BTreeSet<ParentAndName>,
-    ) -> VolumeResult<Vec<RecordChange>> {
+    ) -> VolumeResult<YieldChanges> {
         let (at, evidence) = self.gather_evidence(view);
         let mut plan = PairingPlan::new(at, evidence);
         let mut unified = UnifiedDirCache::default();
@@ -150,21 +256,29 @@ impl Volume {
         &self,
         view: &View,
         mut changes: Vec<RecordChange>,
-        databases: BTreeSet<ParentAndName>,
+        found: MergeFindings,
         meeting: Option<MeetingSides>,
     ) -> VolumeResult<Option<DurableCommit>> {
-        let mut message = if changes.is_empty() {
-            "keep each database with its own journal\n"
-        } else {
+        let yielded = self.yield_idle_versions(view, &found, &changes)?;
+        let mut message = if !changes.is_empty() {
             "keep a moved file and the file written at its old name\n"
+        } else if !yielded.changes.is_empty() {
+            "keep the side that did the work\n"
+        } else {
+            "keep each database with its own journal\n"
         };
-        if !databases.is_empty() {
-            changes.extend(self.pair_databases(view, databases)?);
+        let planned = self.preview_changes(view, &yielded.changes)?;
+        changes.extend(yielded.changes);
+        let mut idle_files = yielded.idle_files;
+        if !found.databases.is_empty() {
+            let paired = self.pair_databases(&planned, found.databases)?;
+            changes.extend(paired.changes);
+            idle_files.extend(paired.idle_files);
         }
 
-        let stage = view.new_stage();
+        let stage = &*planned.stage;
         if let Some(meeting) = &meeting {
-            let repairs = self.plan_repositories(meeting, view, &changes, &stage)?;
+            let repairs = self.plan_repositories(meeting, view, &changes, stage)?;
             if !repairs.is_empty() {
                 message = cellfs_model::merge::repository::REPAIR_MESSAGE;
             }
@@ -188,9 +302,31 @@ impl Volume {
         let reach = chain::JournalCoverage::of(table.last_committed.as_ref());
         drop(table);
         let context = self.store.commit_context();
-        let prepared = chain::prepare_commit(&context, view, &stage, &request)?;
-        chain::make_durable(&context, view, &stage, prepared, reach).map(Some)
+        let mut prepared = chain::prepare_commit(&context, view, stage, &request)?;
+        prepared.keep_commit = idle::mark_idle(stage, prepared.keep_commit, stamp, &idle_files)?;
+        chain::make_durable(&context, view, stage, prepared, reach).map(Some)
     }
+
+    /// See [`idle::find_last_work`].
+    pub(super) fn find_last_work(
+        &self,
+        view: &View,
+        id: FileId,
+        version: Dot,
+        known: &[Dot],
+    ) -> VolumeResult<Option<Dot>> {
+        let (at, evidence) = self.gather_evidence(view);
+        Ok(idle::find_last_work(at, evidence, id, version, known)?)
+    }
+}
+
+fn is_saved_by_creation(record: &Record) -> bool {
+    let is_placed = |version: &FileVersion| {
+        let mut places = record.location.iter();
+        places.any(|place| place.stamp == version.stamp)
+    };
+    let mut versions = record.content.iter();
+    versions.any(|version| !version.replaces.is_empty() && is_placed(version))
 }
 
 /// Returns the directory and the name of the database that a sidecar stands beside.

@@ -15,10 +15,12 @@ use cellfs_model::merge::databases::SHARED_MEMORY;
 use super::data::mark_flushed;
 use super::{FolderName, FsResult, VolumeFs};
 use crate::error::VolumeError;
+use crate::inodes::database_table::is_sqlite_lock;
 use crate::inodes::inode::{InodeNumber, ROOT_INO};
 use crate::inodes::locks::{FileLock, LockFamily, LockRelease};
 use crate::ordered::FlushScope;
 use crate::ordered::board::{LeaseGuard, LeaseTicket};
+use crate::receiving::open_databases;
 
 /// How long a change waits while programs on another node hold locks.
 const CHANGE_PATIENCE: Duration = Duration::from_secs(30);
@@ -33,6 +35,8 @@ pub struct LockAttempt {
     /// Whether the program only asks which lock is in the way.
     pub is_query: bool,
     ticket: Option<LeaseTicket>,
+    /// Whether the request has waited for its database to follow the view.
+    has_caught_up: bool,
 }
 
 impl LockAttempt {
@@ -44,6 +48,7 @@ impl LockAttempt {
             lock,
             is_query,
             ticket: None,
+            has_caught_up: false,
         }
     }
 }
@@ -281,6 +286,11 @@ impl VolumeFs {
             return Ok(LockProgress::Granted(release));
         } else if table.is_outdated_database(ino, &lock) {
             return Err(VolumeError::Stale);
+        } else if is_sqlite_lock(&lock)
+            && open_databases::must_catch_up(&self.volume, &mut table, ino, attempt.has_caught_up)?
+        {
+            attempt.has_caught_up = true;
+            return Ok(LockProgress::Pending);
         } else if table.must_pause(ino, &lock) {
             return Ok(LockProgress::Pending);
         } else if !table.locks.has_room(ino) {
@@ -338,6 +348,7 @@ impl VolumeFs {
                 },
             );
         }
+        open_databases::recognize_open_files(&self.volume, &mut table);
         self.volume.ordered().board().note_change();
     }
 

@@ -15,6 +15,7 @@ use crate::inodes::inode::{InodeContent, InodeNumber, PageCacheState, VolumeInod
 use crate::inodes::inode_table::InodeTable;
 use crate::inodes::overlay_file::OverlayFile;
 use crate::large::in_place::IN_PLACE_BYTES_MIN;
+use crate::receiving::open_databases;
 
 /// Readers use passthrough above this file size. For smaller files the page cache is just as fast.
 const PASSTHROUGH_READ_MIN: u64 = 1 << 20;
@@ -58,6 +59,7 @@ impl VolumeFs {
         mut access: OpenAccess,
     ) -> FsResult<OpenMode> {
         let mut ready = PreparedOverlay::default();
+        let mut is_examined = false;
         loop {
             let mut table = self.volume.lock();
             if access.write && table.awaits_commit(ino) {
@@ -79,8 +81,19 @@ impl VolumeFs {
             }
             if access.write {
                 self.volume.limits().check_overwrite(i)?;
+                open_databases::check_current(&self.volume, i)?;
             }
-            match self.choose_open_strategy(i, access, &ready) {
+            let strategy = self.choose_open_strategy(i, access, &ready);
+            if !is_examined && i.passthrough.is_none() && !matches!(strategy, OpenStrategy::Cached)
+            {
+                let data = i.data.clone();
+                drop(table);
+                is_examined = true;
+                access.passthrough =
+                    open_databases::may_pass_through(&self.volume, &data, access.write);
+                continue;
+            }
+            match strategy {
                 OpenStrategy::Cached => {
                     count_open(i, access.write);
                     return Ok(match (i.passthrough.is_some(), i.pages) {

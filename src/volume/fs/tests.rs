@@ -29,6 +29,7 @@ mod evict;
 mod failing;
 mod forged_manifests;
 mod identity;
+mod idle;
 mod in_place;
 mod invalidation;
 mod large;

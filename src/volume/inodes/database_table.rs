@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::num::NonZeroUsize;
+use std::ops::Range;
 use std::time::Instant;
 
 use cellfs_base::id::FileId;
@@ -10,8 +11,54 @@ use cellfs_base::stamp::Stamp;
 use lru::LruCache;
 
 use super::inode::InodeNumber;
+use super::locks::{FileLock, LockFamily};
+
+/// The bytes of a database that SQLite locks, according to SQLite's file format.
+const LOCK_BYTES: Range<u64> = 0x4000_0000..0x4000_0200;
 
 const WRITTEN_MAX: NonZeroUsize = NonZeroUsize::new(64).expect("not 0");
+
+/// Returns whether a lock is one of those that SQLite takes on a database.
+pub(crate) fn is_sqlite_lock(lock: &FileLock) -> bool {
+    lock.family == LockFamily::Range
+        && LOCK_BYTES.contains(&lock.start)
+        && LOCK_BYTES.contains(&lock.end)
+}
+
+/// What programs have done to a database since its last commit.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct DatabaseActivity {
+    /// A program may have written a transaction.
+    pub(crate) has_work: bool,
+    /// A program has locked the database while a log had content, and so may have applied the log.
+    pub(crate) applies_log: bool,
+    /// A program has begun a checkpoint, which may empty the write-ahead log.
+    pub(crate) has_checkpoint: bool,
+}
+
+/// The thread that prepares a database for the next transaction.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum CatchUpStage {
+    /// No thread runs.
+    #[default]
+    Idle,
+    /// The inode is to get the view's version.
+    Following,
+    /// The kernel is dropping the pages of the previous version.
+    DroppingPages,
+}
+
+/// How far the open inode of a database has followed the versions of other nodes.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct DatabaseProgress {
+    /// The inode cannot take the view's version yet, and keeps its name while it is open.
+    pub(crate) is_held: bool,
+    /// The kernel may still cache pages of an earlier version.
+    pub(crate) has_old_pages: bool,
+    /// The inode has taken a version with an unfinished transaction, and no finished transaction since.
+    pub(crate) has_met_journal: bool,
+    pub(crate) stage: CatchUpStage,
+}
 
 #[derive(Debug)]
 pub(crate) struct OpenDatabase {
@@ -24,6 +71,23 @@ pub(crate) struct OpenDatabase {
     pub(crate) rests_until: Instant,
     /// The journals and logs since the last commit. Their deletion must not be committed alone.
     pub(crate) sidecars: BTreeSet<FileId>,
+    pub(crate) activity: DatabaseActivity,
+    pub(crate) progress: DatabaseProgress,
+}
+
+impl OpenDatabase {
+    pub(crate) fn new(dir: InodeNumber, name: EntryName) -> Self {
+        Self {
+            dir,
+            name,
+            paused_at: None,
+            taken_at: None,
+            rests_until: Instant::now(),
+            sidecars: BTreeSet::new(),
+            activity: DatabaseActivity::default(),
+            progress: DatabaseProgress::default(),
+        }
+    }
 }
 
 /// The databases that programs on this node use.

@@ -17,7 +17,7 @@ use crate::history::view::View;
 use crate::inodes::inode::{ChildEntry, InodeNumber, ROOT_INO};
 use crate::inodes::inode_table::{CacheInvalidation, InodeTable};
 use crate::inodes::name_change::NameChange;
-use crate::receiving::refresh;
+use crate::receiving::{open_databases, refresh};
 use crate::{Volume, VolumeResult};
 
 /// Where the difference between two views comes from.
@@ -56,6 +56,11 @@ impl Volume {
             .collect();
         let old_entries = changes.names.iter().flat_map(|c| &c.before);
         let old_blobs: HashMap<_, _> = old_entries.map(|s| (s.id(), s.blob)).collect();
+        let shown = match origin {
+            ChangeOrigin::Mounts => to,
+            ChangeOrigin::Elsewhere => from,
+        };
+        open_databases::follow_view(self, table, &changes.names, &waiting, shown, stale)?;
         let mut dirs = BTreeSet::new();
         for c in &changes.names {
             let Some(&dir) = table.by_id.get(&c.dir).or_else(|| old_dirs.get(&c.dir)) else {

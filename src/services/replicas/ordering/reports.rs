@@ -169,11 +169,18 @@ None => format!("--volume {name} {}", dir.for_shell()),
                 self.members.name_of(other)
             )
         });
+        let behind = databases::list_behind(volume).into_iter().map(|path| {
+            format!(
+                "volume {name}: the database {path} is behind, because a program keeps it in use while another node \
+                 has changed it. To see the changes, close it in all programs and open it again"
+            )
+        });
         let count = set_aside::list(volume.dir()).len();
         let aside = (count > 0).then(|| {
             format!("volume {name}: unaccepted changes of an ordered directory were set aside; see: cellfs conflicts")
         });
         shared
+            .chain(behind)
             .chain(aside)
             .chain(self.describe_local_paths(volume))
             .collect()

@@ -170,6 +170,7 @@ pub(crate) fn take_batch(
         held_entries,
         changes,
         written: Vec::new(),
+        idle_databases: databases.idle,
         detached: false,
         leases,
     };

@@ -653,7 +653,7 @@ impl<'a> EditPlanner<'a> {
 
     /// Gives new content to a file, which keeps its attributes except for privileges.
     fn overwrite(&mut self, old: &VisibleEntry, content: TypedBlob) -> PathResult<FileId> {
-        // Equal content is a new version too, so that it outranks an earlier concurrent write.
+        // Equal content is a new version too, like an unchanged save in a folder.
         let written = intent::write_always(self.context, old, content, (self.allocate)())?;
         let written_file = written.iter().rfind(|change| change.blob().is_some());
         let id = written_file.and_then(RecordChange::id);

@@ -7,21 +7,21 @@ const LEASE: &str = "%PDF\0lease";
 const INVOICE: &str = "%PDF\0invoice";
 
 #[derive(Debug, Clone, Copy)]
-enum SaveStyle {
+pub(super) enum SaveStyle {
     InPlace,
     RenameOver,
     RemoveFirst,
     BackupFirst,
 }
 
-const STYLES: [SaveStyle; 4] = [
+pub(super) const STYLES: [SaveStyle; 4] = [
     SaveStyle::InPlace,
     SaveStyle::RenameOver,
     SaveStyle::RemoveFirst,
     SaveStyle::BackupFirst,
 ];
 
-fn with_two_nodes(test: impl FnOnce(&VolumeFs, &VolumeFs)) {
+pub(super) fn with_two_nodes(test: impl FnOnce(&VolumeFs, &VolumeFs)) {
     let dir = tempfile::tempdir().unwrap();
     let [a, b] = [1, 2].map(|n| volume(&dir.path().join(n.to_string()), n));
     test(&fs(&a), &fs(&b));
@@ -29,7 +29,7 @@ fn with_two_nodes(test: impl FnOnce(&VolumeFs, &VolumeFs)) {
     b.stop().unwrap();
 }
 
-fn meet(a: &VolumeFs, b: &VolumeFs) {
+pub(super) fn meet(a: &VolumeFs, b: &VolumeFs) {
     sync(a.volume(), b.volume());
 }
 
@@ -50,7 +50,7 @@ fn chmod(f: &VolumeFs, name: &str, mode: u32) {
     f.volume().flush_all().unwrap();
 }
 
-fn save(f: &VolumeFs, name: &str, text: &str, style: SaveStyle) {
+pub(super) fn save(f: &VolumeFs, name: &str, text: &str, style: SaveStyle) {
     match style {
         SaveStyle::InPlace => put(f, name, text),
         SaveStyle::RenameOver => {
@@ -73,7 +73,7 @@ fn save(f: &VolumeFs, name: &str, text: &str, style: SaveStyle) {
 }
 
 #[track_caller]
-fn assert_files(a: &VolumeFs, b: &VolumeFs, expected: &[(&str, &str)]) {
+pub(super) fn assert_files(a: &VolumeFs, b: &VolumeFs, expected: &[(&str, &str)]) {
     for f in [a, b] {
         let all = tree_contents(f);
         let files = all.iter().filter(|(_, file)| file.0 != FileKind::Dir);

@@ -1,0 +1,145 @@
+//! SQLite databases outside ordered directories, with readers and writers on several nodes.
+
+mod sequences;
+
+use crate::harness::{RunningNode, SOON, TestCluster, wait_converged, wait_until};
+use crate::ordered::{SqliteSession, assert_no_conflicts, sqlite};
+
+const COUNT: &str = "select count(*) from t";
+
+fn converge(nodes: &[RunningNode]) {
+    wait_converged(&Vec::from_iter(nodes), "cell", SOON);
+}
+
+fn create_database(node: &RunningNode, mode: &str, filler_kib: usize) {
+    let statements = format!(
+        "pragma journal_mode={mode}; create table t(x); create table filler(data);
+         insert into filler select randomblob(1000) from generate_series(1, {filler_kib})"
+    );
+    sqlite(&node.at("app.db"), &statements);
+}
+
+fn status_text(node: &RunningNode) -> String {
+    format!("{:?}", node.try_cli(&["status"]))
+}
+
+#[needs::fuse]
+#[test]
+fn a_reader_in_rollback_mode_sees_new_rows_in_its_next_transaction() {
+    let lab = TestCluster::new();
+    let nodes = lab.cell(2);
+    // The reader has made the database, which is a large file.
+    create_database(&nodes[1], "delete", 5000);
+    converge(&nodes);
+    let mut reader = SqliteSession::open(&nodes[1].at("app.db"));
+    let insert = || {
+        sqlite(
+            &nodes[0].at("app.db"),
+            "insert into t values(zeroblob(9000))",
+        );
+        converge(&nodes);
+    };
+    assert_eq!(reader.ask(COUNT), "0");
+    insert();
+    assert_eq!(reader.ask(&format!("begin; {COUNT}")), "1");
+    insert();
+    assert_eq!(reader.ask(COUNT), "1");
+    assert_eq!(reader.ask(&format!("commit; {COUNT}")), "2");
+    nodes[1].cli(&["node", "restart"]);
+    insert();
+    assert_eq!(reader.ask(COUNT), "3");
+
+    assert_eq!(
+        reader.ask(&format!("insert into t values(4); {COUNT}")),
+        "4"
+    );
+    converge(&nodes);
+    assert_eq!(sqlite(&nodes[0].at("app.db"), COUNT), "4");
+    assert_no_conflicts(&nodes[0]);
+}
+
+#[needs::fuse]
+#[test]
+fn a_reader_in_wal_mode_is_named_while_it_is_behind_and_yields_when_it_closes() {
+    let lab = TestCluster::new();
+    let nodes = lab.cell(2);
+    create_database(&nodes[0], "wal", 1);
+    let mut writer = SqliteSession::open(&nodes[0].at("app.db"));
+    assert_eq!(
+        writer.ask(&format!("insert into t values(1); {COUNT}")),
+        "1"
+    );
+    converge(&nodes);
+    let mut reader = SqliteSession::open(&nodes[1].at("app.db"));
+    assert_eq!(reader.ask(COUNT), "1");
+    converge(&nodes);
+    assert_eq!(
+        writer.ask(&format!("insert into t values(2); {COUNT}")),
+        "2"
+    );
+    converge(&nodes);
+    assert!(status_text(&nodes[1]).contains("app.db is behind"));
+
+    // The checkpoint rewrites the reader's database, later than the last transaction.
+    assert_eq!(reader.ask("pragma wal_checkpoint(truncate)"), "0|0|0");
+    reader.close();
+    converge(&nodes);
+    assert_eq!(sqlite(&nodes[1].at("app.db"), COUNT), "2");
+    converge(&nodes);
+    for node in &nodes {
+        assert_no_conflicts(node);
+        assert!(
+            !status_text(node).contains("app.db"),
+            "{}",
+            status_text(node)
+        );
+    }
+}
+
+/// The journal of a long transaction reaches the reader, which rolls the transaction back in its own folder.
+#[needs::fuse]
+#[test]
+fn a_readers_rollback_yields_to_the_end_of_the_transaction() {
+    let lab = TestCluster::new();
+    let nodes = lab.cell(2);
+    create_database(&nodes[0], "delete", 200);
+    converge(&nodes);
+    let mut reader = SqliteSession::open(&nodes[1].at("app.db"));
+    assert_eq!(reader.ask(COUNT), "0");
+    let mut writer = SqliteSession::open(&nodes[0].at("app.db"));
+    let spill = "pragma cache_size=5; begin; insert into t values(1); update filler set data=randomblob(1000)";
+    assert_eq!(writer.ask(&format!("{spill}; {COUNT}")), "1");
+    let has_journal = || nodes[1].at("app.db-journal").exists();
+    wait_until(SOON, has_journal, || "no journal arrives".to_owned());
+    converge(&nodes);
+
+    assert_eq!(reader.ask(COUNT), "0");
+    assert_eq!(writer.ask(&format!("commit; {COUNT}")), "1");
+    converge(&nodes);
+    assert_eq!(reader.ask(COUNT), "1");
+    assert_eq!(reader.ask("pragma integrity_check"), "ok");
+    assert_no_conflicts(&nodes[1]);
+}
+
+/// Both nodes have counted one transaction, so SQLite would take the other node's pages for its own.
+#[needs::fuse]
+#[test]
+fn a_connection_never_mixes_its_cache_with_a_concurrent_version() {
+    let lab = TestCluster::new();
+    let nodes = lab.cell(2);
+    create_database(&nodes[0], "delete", 1);
+    converge(&nodes);
+    let mut later = SqliteSession::open(&nodes[1].at("app.db"));
+    assert_eq!(
+        later.ask(&format!("begin; insert into t values(2); {COUNT}")),
+        "1"
+    );
+    let mut earlier = SqliteSession::open(&nodes[0].at("app.db"));
+    assert_eq!(earlier.ask("insert into t values(1); select x from t"), "1");
+    nodes[0].wait_committed();
+    assert_eq!(later.ask("commit; select x from t"), "2");
+    converge(&nodes);
+    assert_eq!(sqlite(&nodes[0].at("app.db"), "select x from t"), "2");
+    // The program ends at its first error, without an answer.
+    assert_eq!(earlier.ask("select x from t"), "");
+}

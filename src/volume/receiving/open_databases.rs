@@ -1,0 +1,390 @@
+//! Gives the open inode of a SQLite database the versions of other nodes, between two transactions.
+//!
+//! Elsewhere a remote version gets a new inode, which a connection would never see. A connection in rollback mode holds
+//! no lock between transactions, and checks its cache against the database's change counter when it begins the next.
+//! A connection in WAL mode holds a lock from its first transaction on, so its database waits until it is closed.
+//!
+//! Invariants: an inode changes only while it has no lock, and only to a version whose counter makes SQLite drop its
+//! cache. No lock is granted until the kernel has dropped the old pages. Threads: the volume's and the mounts', under
+//! the table's lock; `vol-database` while a lock waits.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use cellfs_base::name::EntryName;
+use cellfs_model::merge::databases::{SHARED_MEMORY, database_name, sidecar_names};
+use cellfs_model::merge::diff::ChangedName;
+use cellfs_model::merge::visible::{self, EntryRole, VisibleEntry};
+use cellfs_model::record::model::FileKind;
+
+use crate::error::VolumeError;
+use crate::history::view::View;
+use crate::inodes::database_table::{CatchUpStage, DatabaseProgress, OpenDatabase};
+use crate::inodes::inode::{InodeContent, InodeNumber, PageCacheState, VolumeInode};
+use crate::inodes::inode_table::{CacheInvalidation, InodeTable};
+use crate::inodes::name_change::NameChange;
+use crate::{Volume, VolumeResult};
+
+/// Every database consists of pages of a multiple of this size.
+const PAGE_BYTES_MIN: u64 = 512;
+const HEADER_BYTES: u32 = 40;
+const MAGIC: &[u8] = b"SQLite format 3\0";
+
+/// The start of a file that may be a database, according to SQLite's file format.
+#[derive(Debug)]
+struct DatabaseHeader(Vec<u8>);
+
+impl DatabaseHeader {
+    /// Reads the header without waiting for other nodes. Content that has no whole pages gets an empty header.
+    fn read(volume: &Volume, data: &InodeContent) -> VolumeResult<Self> {
+        if data.is_empty() || !data.len().is_multiple_of(PAGE_BYTES_MIN) {
+            return Ok(Self(Vec::new()));
+        }
+        volume.read(data, 0, HEADER_BYTES).map(Self)
+    }
+
+    /// Returns false for other files, and for an encrypted database.
+    fn has_magic(&self) -> bool {
+        self.0.starts_with(MAGIC)
+    }
+
+    fn is_in_wal_mode(&self) -> bool {
+        self.has_magic() && self.0.get(18) == Some(&2)
+    }
+
+    /// Returns the bytes that SQLite compares before it trusts its cache. They start with the change counter.
+    fn file_version(&self) -> &[u8] {
+        self.0.get(24..).unwrap_or_default()
+    }
+
+    /// Returns the change counter, which is big-endian.
+    fn counter(&self) -> &[u8] {
+        self.0.get(24..28).unwrap_or_default()
+    }
+
+    /// Returns whether every connection that has cached `old` or an earlier version notices the change. Two nodes that
+    /// write concurrently count alike, and a connection that mixed their pages would damage the database.
+    fn is_noticed_after(&self, old: &Self) -> bool {
+        if self.has_magic() {
+            self.counter() > old.counter()
+        } else {
+            !self.0.is_empty() && self.file_version() != old.file_version()
+        }
+    }
+}
+
+fn is_database(volume: &Volume, inode: &VolumeInode) -> bool {
+    inode.kind == FileKind::File
+        && inode.lease.is_none()
+        && DatabaseHeader::read(volume, &inode.data).is_ok_and(|header| header.has_magic())
+}
+
+/// Returns false for a database in rollback mode, because the backing file of an open inode cannot be exchanged. Call
+/// without the lock. A writer waits for absent content, as passthrough would.
+pub(crate) fn may_pass_through(volume: &Volume, data: &InodeContent, is_writer: bool) -> bool {
+    let read = || DatabaseHeader::read(volume, data);
+    let header = if is_writer {
+        volume.large.retry_with_fetch(read)
+    } else {
+        read()
+    };
+    !header.is_ok_and(|header| header.has_magic() && !header.is_in_wal_mode())
+}
+
+/// Refuses to open a database or a log that has just been replaced, and so would not match the other files. The kernel
+/// then looks the name up again.
+pub(crate) fn check_current(volume: &Volume, inode: &VolumeInode) -> VolumeResult<()> {
+    if inode.place.is_none()
+        && !inode.removed
+        && (database_name(&inode.shown.name).is_some() || is_database(volume, inode))
+    {
+        return Err(VolumeError::Stale);
+    }
+    Ok(())
+}
+
+/// Notes the databases that programs have kept open across a restart, whether or not they hold a lock.
+pub(crate) fn recognize_open_files(volume: &Volume, table: &mut InodeTable) {
+    let open = table.inodes.values().filter(|inode| inode.opens > 0);
+    for ino in Vec::from_iter(open.map(|inode| inode.ino)) {
+        recognize(volume, table, ino);
+    }
+}
+
+fn recognize(volume: &Volume, table: &mut InodeTable, ino: InodeNumber) {
+    if !table.databases.open.contains_key(&ino)
+        && let Some(inode) = table.inodes.get(&ino)
+        && let Some((dir, name)) = &inode.place
+        && is_database(volume, inode)
+    {
+        let database = OpenDatabase::new(*dir, name.clone());
+        table.databases.open.insert(ino, database);
+    }
+}
+
+/// Decides for each open database among the changed and the `waiting` names whether its files follow the table's view.
+/// Must run before any of those names is reconciled. The folder has shown the view `shown` so far.
+pub(super) fn follow_view(
+    volume: &Volume,
+    table: &mut InodeTable,
+    changed: &[ChangedName],
+    waiting: &[(InodeNumber, EntryName)],
+    shown: &View,
+    stale: &mut Vec<CacheInvalidation>,
+) -> VolumeResult<()> {
+    let changed_names = changed
+        .iter()
+        .filter_map(|change| Some((*table.by_id.get(&change.dir)?, &change.name)));
+    let mut open = BTreeSet::new();
+    for (dir, name) in changed_names.chain(waiting.iter().map(|(dir, name)| (*dir, name))) {
+        let database = database_name(name);
+        let ino = table.bound_inode(dir, database.as_ref().unwrap_or(name));
+        open.extend(ino.filter(|ino| table.inodes.get(ino).is_some_and(|inode| inode.opens > 0)));
+    }
+
+    for ino in open {
+        // SQLite opens a database for writing, and locks it later. Other readers keep the version that they opened.
+        if table.inode(ino)?.writers > 0 {
+            recognize(volume, table, ino);
+        }
+        let Some(database) = table.databases.open.get(&ino) else {
+            continue;
+        };
+        let place = (database.dir, database.name.clone());
+        let has_waited = waiting.contains(&place);
+        if !table.is_database_busy(ino, database) && follow_database(volume, table, ino)? {
+            stale.push(CacheInvalidation::Content { ino });
+            let events = NameChange::written_in_place(table.inode(ino)?).filter(|_| has_waited);
+            stale.extend(events.map(CacheInvalidation::changed));
+        }
+        if !has_waited {
+            keep_sidecars(volume, table, &place, shown)?;
+        }
+    }
+    Ok(())
+}
+
+/// Binds the sidecars of a database that begins to wait. The folder is about to hide the view's sidecars, and SQLite may
+/// not have looked its own up yet.
+fn keep_sidecars(
+    volume: &Volume,
+    table: &mut InodeTable,
+    place: &(InodeNumber, EntryName),
+    shown: &View,
+) -> VolumeResult<()> {
+    let (dir, name) = place;
+    if table.database_at(*dir, name).is_none() {
+        return Ok(());
+    }
+    for sidecar in sidecar_names(name) {
+        let parent = table.inode(*dir)?;
+        let src = volume.source(shown);
+        if !parent.children.contains_key(&sidecar)
+            && let Some(entry) = visible::lookup(src, &shown.state, &parent.shown.dirs, &sidecar)?
+        {
+            table.bind(volume.cx(), *dir, entry)?;
+        }
+    }
+    Ok(())
+}
+
+fn entry_in_view(
+    volume: &Volume,
+    table: &InodeTable,
+    dir: InodeNumber,
+    name: &EntryName,
+) -> VolumeResult<Option<VisibleEntry>> {
+    let view = &table.view;
+    let dirs = &table.inode(dir)?.shown.dirs;
+    Ok(visible::lookup(
+        volume.source(view),
+        &view.state,
+        dirs,
+        name,
+    )?)
+}
+
+/// Returns the view's version of an open database, if that differs from the inode's content.
+fn find_next_version(
+    volume: &Volume,
+    table: &InodeTable,
+    ino: InodeNumber,
+) -> VolumeResult<Option<VisibleEntry>> {
+    let inode = table.inode(ino)?;
+    let Some((dir, name)) = &inode.place else {
+        return Ok(None);
+    };
+    Ok(entry_in_view(volume, table, *dir, name)?.filter(|next| {
+        next.id() == inode.id()
+            && next.role == EntryRole::Main
+            && next.kind.posix_kind() == FileKind::File
+            && next.blob != inode.shown.blob
+            && inode.data.preview().is_none()
+    }))
+}
+
+/// Returns whether the view has a journal that SQLite would roll back. A journal that starts with a zero has ended.
+fn has_hot_journal(volume: &Volume, table: &InodeTable, ino: InodeNumber) -> VolumeResult<bool> {
+    for (dir, database) in table.inode(ino)?.places() {
+        for name in sidecar_names(database).filter(|name| !name.as_bytes().ends_with(SHARED_MEMORY))
+        {
+            if let Some(log) = entry_in_view(volume, table, dir, &name)? {
+                let start = volume.read(&table.data_of(volume.cx(), &log)?, 0, 1);
+                if !start.is_ok_and(|start| start.iter().all(|byte| *byte == 0)) {
+                    return Ok(true);
+                }
+            }
+        }
+    }
+    Ok(false)
+}
+
+fn update_progress(
+    table: &mut InodeTable,
+    ino: InodeNumber,
+    update: impl FnOnce(&mut DatabaseProgress),
+) {
+    if let Some(database) = table.databases.open.get_mut(&ino) {
+        update(&mut database.progress);
+    }
+}
+
+/// Gives an idle database the view's version, or lets it wait. Returns whether the inode has changed. An inode that does
+/// neither loses its name, like that of any other file.
+fn follow_database(
+    volume: &Volume,
+    table: &mut InodeTable,
+    ino: InodeNumber,
+) -> VolumeResult<bool> {
+    update_progress(table, ino, |progress| progress.is_held = false);
+    let Some(next) = find_next_version(volume, table, ino)? else {
+        return Ok(false);
+    };
+    let inode = table.inode(ino)?;
+    let Ok(old) = DatabaseHeader::read(volume, &inode.data) else {
+        return Ok(false);
+    };
+    if inode.passthrough.is_some() {
+        update_progress(table, ino, |progress| {
+            progress.is_held = old.is_in_wal_mode();
+        });
+        return Ok(false);
+    }
+    let data = table.data_of(volume.cx(), &next)?;
+    let new = match DatabaseHeader::read(volume, &data) {
+        Ok(new) => new,
+        Err(error) => {
+            let is_absent = matches!(error, VolumeError::ContentMissing { .. });
+            update_progress(table, ino, |progress| progress.is_held = is_absent);
+            return Ok(false);
+        }
+    };
+
+    // A journal takes the database back to its last finished transaction, which the counter already describes.
+    let has_journal = has_hot_journal(volume, table, ino)?;
+    let known = table.databases.open.get(&ino);
+    let has_met_journal = known.is_some_and(|database| database.progress.has_met_journal);
+    let is_rolled_back = (has_journal || has_met_journal) && new.counter() == old.counter();
+    // A connection in WAL mode that holds no lock has cached nothing.
+    if !(old.is_in_wal_mode() || new.is_noticed_after(&old) || is_rolled_back) {
+        return Ok(false);
+    }
+
+    let inode = table.inode_mut(ino)?;
+    inode.data = data;
+    inode.attr.mtime = next.mtime;
+    inode.attr.ctime = inode.attr.ctime.max(next.mtime);
+    inode.shown.kind = next.kind;
+    inode.shown.blob = next.blob;
+    inode.shown.merged = next.merged;
+    inode.shown.versions = next.versions;
+    inode.pages = PageCacheState::Old;
+    inode.created_ms = 0;
+    update_progress(table, ino, |progress| {
+        progress.has_old_pages = true;
+        progress.has_met_journal = has_journal || is_rolled_back;
+    });
+    Ok(true)
+}
+
+/// Returns whether a lock on a database has to wait, and starts the thread that ends the wait. A request waits for the
+/// view's version only once, so `has_caught_up` lets it read the older version that is at hand.
+pub(crate) fn must_catch_up(
+    volume: &Arc<Volume>,
+    table: &mut InodeTable,
+    ino: InodeNumber,
+    has_caught_up: bool,
+) -> VolumeResult<bool> {
+    let Some(database) = table.databases.open.get(&ino) else {
+        return Ok(false);
+    };
+    if database.progress.stage != CatchUpStage::Idle {
+        return Ok(true);
+    }
+    let is_behind = !has_caught_up
+        && !table.stale.is_empty()
+        && table.stale.contains(&(database.dir, database.name.clone()))
+        && table.inode(ino)?.passthrough.is_none()
+        && !table.is_database_busy(ino, database);
+    if !is_behind && !database.progress.has_old_pages {
+        return Ok(false);
+    }
+
+    let volume = volume.clone();
+    std::thread::Builder::new()
+        .name("vol-database".to_owned())
+        .spawn(move || {
+            if is_behind && let Err(error) = show_next_version(&volume, ino) {
+                tracing::debug!(ino, %error, "cannot show the next version of a database");
+            }
+            drop_old_pages(&volume, ino);
+        })?;
+    update_progress(table, ino, |progress| {
+        progress.stage = CatchUpStage::Following;
+    });
+    Ok(true)
+}
+
+fn show_next_version(volume: &Volume, ino: InodeNumber) -> VolumeResult<()> {
+    let table = volume.lock();
+    let next = find_next_version(volume, &table, ino)?;
+    let data = next.map(|next| table.data_of(volume.cx(), &next));
+    drop(table);
+    if let Some(data) = data.transpose()? {
+        volume
+            .large
+            .retry_with_fetch(|| DatabaseHeader::read(volume, &data))?;
+    }
+
+    volume.run_on_worker(|worker| {
+        let mut table = worker.volume.lock();
+        let mut stale = Vec::new();
+        let done = worker.volume.reconcile_waiting(&mut table, &mut stale);
+        drop(table);
+        worker.volume.invalidate_mounts(None, stale);
+        done
+    })?
+}
+
+/// Waits until the kernel has forgotten the old pages and the old names of the logs, and then lets locks go on.
+fn drop_old_pages(volume: &Volume, ino: InodeNumber) {
+    update_progress(&mut volume.lock(), ino, |progress| {
+        progress.stage = CatchUpStage::DroppingPages;
+    });
+    // The worker queues its invalidations after it has released the table, so they may not be queued yet.
+    let mut stale = vec![CacheInvalidation::Content { ino }];
+    if let Some(database) = volume.lock().databases.open.get(&ino) {
+        let dir = database.dir;
+        let names = sidecar_names(&database.name);
+        stale.extend(names.map(|name| CacheInvalidation::Entry { dir, name }));
+    }
+    volume.invalidate_mounts(None, stale);
+    while !volume.wait_for_invalidations() {}
+
+    let mut table = volume.lock();
+    update_progress(&mut table, ino, |progress| {
+        progress.has_old_pages = false;
+        progress.stage = CatchUpStage::Idle;
+    });
+    table.ordered.board.wake_locks();
+}
