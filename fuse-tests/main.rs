@@ -5,6 +5,7 @@
 
 mod access;
 mod acl;
+mod arrival;
 mod backup;
 mod checkout;
 mod clones;

@@ -48,6 +48,8 @@ pub const UNFINISHED: u8 = 1;
 pub const TOKENS: u8 = 1;
 /// The SSH keys of tokens. Stored as the first byte of a setting's value.
 pub const SSH_KEYS: u8 = 1;
+/// The earlier versions that a folder shows while content arrives. Stored as the first byte of the file.
+pub const HOLDS: u8 = 1;
 /// The index of a checkout. Stored as the first byte of the file.
 pub const CHECKOUT: u8 = 1;
 
@@ -92,7 +94,7 @@ impl MergeRules {
 }
 
 /// Names and versions of the on-disk formats.
-pub const DISK: [(&str, u8); 25] = [
+pub const DISK: [(&str, u8); 26] = [
     ("away", COPY_STATES),
     ("cell", CELL),
     ("checkout", CHECKOUT),
@@ -100,6 +102,7 @@ pub const DISK: [(&str, u8); 25] = [
     ("content-dir", CONTENT_DIR),
     ("gaps", REMOVALS),
     ("handed", RESTART_STATE),
+    ("holds", HOLDS),
     ("journal", JOURNAL),
     ("lfs-heads", LFS_HEADS),
     ("lfs-locks", LFS_LOCKS),

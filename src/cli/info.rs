@@ -12,7 +12,7 @@ use cellfs_services::health::commands::StatusCommand;
 use cellfs_services::history::commands::{ConflictsCommand, DeletedFilesCommand, LogCommand};
 use cellfs_services::history::reports::{ConflictPage, LogEntry};
 use cellfs_services::levels::commands::{LocateCommand, StatPathCommand};
-use cellfs_services::levels::reports::{LocateReport, LocatedVersion, PathFacts};
+use cellfs_services::levels::reports::{EarlierState, LocateReport, LocatedVersion, PathFacts};
 use cellfs_services::volumes::commands::PathRequest;
 use clap::Args;
 use serde::Serialize;
@@ -92,7 +92,8 @@ pub(super) fn run(args: &InfoArgs) -> CommandResult<()> {
     let mut client = args.show.connect()?;
     let of = resolve_path(&mut client, &args.path, &args.volume)?;
     let info = gather(&mut client, of.clone())?;
-    if info.facts.kind == "absent" && info.conflicts.conflicts == 0 {
+    let is_shown = info.conflicts.conflicts > 0 || info.facts.shown.is_some();
+    if info.facts.kind == "absent" && !is_shown {
         let path = quoted(&args.path);
         let failure = CommandError::failed(format!("{path} does not exist"));
         return Err(match &info.changed {
@@ -183,9 +184,13 @@ fn print_info(info: &PathInfo) -> CommandResult<()> {
             ),
         },
         (_, "symlink") => format!("{name} is a symbolic link."),
+        (_, "absent") if facts.shown.is_some() => format!("{name} is deleted."),
         (_, "absent") => format!("{name} is deleted, but was edited elsewhere."),
         _ => format!("{name} is a special file."),
     })?;
+    if let Some(shown) = facts.shown {
+        Tone::Notice.print(describe_earlier_state(shown), "")?;
+    }
     if let count @ 1.. = info.conflicts.conflicts {
         let label = format_count(count, "conflict", "conflicts");
         Tone::Notice.print(&label, " to resolve; see: cellfs conflicts")?;
@@ -229,6 +234,18 @@ fn print_info(info: &PathInfo) -> CommandResult<()> {
             print_omitted(large.more, "more")
         }
         (None, None) => Ok(()),
+    }
+}
+
+fn describe_earlier_state(shown: EarlierState) -> &'static str {
+    match shown {
+        EarlierState::LastCompleteVersion => {
+            "The folder shows the last complete version, because the newer version has not arrived \
+             and no connected node has it. An edit now makes a conflict."
+        }
+        EarlierState::EarlierGroup => {
+            "The folder shows the earlier state, until all files that belong with this one have arrived."
+        }
     }
 }
 

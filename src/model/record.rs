@@ -28,6 +28,7 @@ pub mod refs;
 pub mod removal;
 mod skip;
 pub mod state;
+pub mod substitute;
 mod temporary;
 mod text;
 pub mod trie;

@@ -5,6 +5,8 @@ pub(crate) mod clients;
 pub(crate) mod commit;
 pub(crate) mod compare;
 pub mod databases;
+mod git_objects;
+pub mod holds;
 pub mod journal_trim;
 pub(crate) mod level_wait;
 pub(crate) mod mode;

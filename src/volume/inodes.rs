@@ -10,6 +10,7 @@ pub mod entry_class;
 pub(crate) mod finished_writes;
 pub(crate) mod git_gate;
 pub(crate) mod growth_checks;
+pub(crate) mod hold_table;
 pub mod inode;
 pub mod inode_table;
 pub mod locks;

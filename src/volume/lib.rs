@@ -70,7 +70,7 @@ pub mod recovery;
 pub mod removal;
 pub mod rules;
 
-use committing::{databases, worker};
+use committing::{databases, holds, worker};
 use error::VolumeError;
 use export::HistoryExport;
 use git_clients::push::PushReceiver;
@@ -224,6 +224,7 @@ pub struct Volume {
     blobs: blobs::BlobCache,
     large: LargeFiles,
     expiry: expire::ExpiryState,
+    holds: holds::HoldState,
     ignore_cache: ignore::IgnoreCache,
     overlay_counter: AtomicU64,
     worker: Mutex<Option<JoinHandle<()>>>,
@@ -313,6 +314,7 @@ impl Volume {
             large: LargeFiles::open(store, content_dir, large_above)?,
             limits: limits::LimitState::default(),
             expiry: expire::ExpiryState::default(),
+            holds: holds::HoldState::default(),
             ignore_cache: ignore::IgnoreCache::default(),
             work,
             woken: AtomicBool::new(false),
@@ -341,6 +343,7 @@ impl Volume {
             }
         }
         volume.removals()?;
+        volume.holds().load(start);
         volume.pushes.load_positions();
         let me = volume.clone();
         let thread = std::thread::Builder::new().name(format!("vol-{}", volume.name()));
@@ -444,6 +447,12 @@ impl Volume {
     #[must_use]
     pub fn ordered(&self) -> ordered::OrderedVolume<'_> {
         ordered::OrderedVolume(self)
+    }
+
+    /// Returns what the folders keep showing while newer content has not arrived.
+    #[must_use]
+    pub fn holds(&self) -> holds::FolderHolds<'_> {
+        holds::FolderHolds(self)
     }
 
     /// Returns the warnings for `cellfs status`.

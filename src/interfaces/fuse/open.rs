@@ -99,11 +99,18 @@ impl FuseAdapter {
             access.keeps_content = !truncates.unwrap_or_else(|| self.fs.may_need_fetch(ino));
         }
 
-        let answer = move |this: &Self, admitted| match admitted {
-            Ok(()) => this.open_file(ino, flags, access, reply),
-            Err(e) => reply.error(fail("open", ino, &e)),
+        let needs_source = (!access.write || access.keeps_content)
+            && self.fs.volume().holds().replaceable_content(ino).is_some();
+        let answer = move |this: &Self, mut admitted: Result<(), VolumeError>| {
+            if needs_source && admitted.is_ok() {
+                admitted = this.fs.volume().holds().confirm_source(ino);
+            }
+            match admitted {
+                Ok(()) => this.open_file(ino, flags, access, reply),
+                Err(e) => reply.error(fail("open", ino, &e)),
+            }
         };
-        if access.write && self.fs.awaits_commit(ino) {
+        if needs_source || access.write && self.fs.awaits_commit(ino) {
             self.defer(&self.shared.waiters, thread, answer);
         } else if access.write && access.keeps_content && access.passthrough {
             self.run_or_defer(thread, ino, answer);

@@ -127,8 +127,7 @@ pub fn visit_objects(
     })
 }
 
-/// Lists the retained content that has no path in the folder and whose rules say `is_synced`. Reads no history of the
-/// folder.
+/// Lists the retained content that has no path in the folder and whose rules say `is_synced`.
 pub fn list_pathless_writes(
     service: &InventoryService,
     volume: &Arc<Volume>,
@@ -151,6 +150,21 @@ pub fn list_pathless_writes(
         if !head.is_some_and(|head| files.contains(&head)) {
             let item = InventoryItem::new(volume, ContentKind::LfsFile, sha256, head);
             add(item);
+        }
+    }
+
+    // Without other retained content, the history need not be read.
+    let retained = volume.large_files().retained_files();
+    if retained.iter().any(|head| !files.contains(head)) {
+        let old = service.kept_versions(volume, |head| files.contains(head))?;
+        for version in old.iter().filter(|version| version.file.is_some()) {
+            let kind = ContentKind::OldVersion;
+            add(InventoryItem::new(
+                volume,
+                kind,
+                version.sha256,
+                version.head,
+            ));
         }
     }
     Ok(items)

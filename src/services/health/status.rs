@@ -3,9 +3,11 @@
 use std::collections::BTreeMap;
 
 use cellfs_base::id::NodeId;
+use cellfs_base::readable::format_count;
 use cellfs_network::peers;
 use cellfs_network::peers::{MemberState, PeerPath, PeerRefusal};
 use cellfs_volume::Volume;
+use cellfs_volume::committing::holds::HeldPath;
 
 use super::HealthService;
 use super::reports::{HeadStatus, NodeStatus, TransferSource, TransferStatus, VolumeStatus};
@@ -16,12 +18,49 @@ use crate::replication::reports::PeerStatus;
 use crate::replication::traffic::PAUSE_WARNING;
 use crate::volumes::content_disk::ContentDisk;
 
+/// The most files that the status names for showing an earlier state.
+const HELD_PATHS_MAX: usize = 10;
+
 /// Returns whether the volume's root has an entry hidden by the virtual `.cellfs` directory.
 pub(crate) fn has_shadowed_entry(v: &Volume) -> bool {
     let view = v.view();
     let name = cellfs_base::name::SNAPSHOT_DIR_NAME;
     let found = cellfs_model::record::git_tree::find(&*view.stage, &view.tree, name);
     found.is_ok_and(|e| e.is_some())
+}
+
+/// Says where the folders show something earlier, because newer content has not arrived.
+fn describe_holds(volume: &Volume) -> Vec<String> {
+    let name = volume.name();
+    let held = match volume.holds().held_paths() {
+        Ok(held) => held,
+        Err(error) => {
+            return vec![format!(
+                "volume {name}: cannot list the held files: {error}"
+            )];
+        }
+    };
+    let describe = |HeldPath { path, is_group }: &HeldPath| {
+        if *is_group {
+            format!(
+                "volume {name}: {path} has not arrived, so the files that belong with it show their \
+                 earlier state"
+            )
+        } else {
+            format!(
+                "volume {name}: {path} shows its last complete version, because the newer version \
+                 has not arrived and no connected node has it; an edit now makes a conflict"
+            )
+        }
+    };
+    let mut lines: Vec<_> = held.iter().take(HELD_PATHS_MAX).map(describe).collect();
+    if let more @ 1.. = held.len().saturating_sub(HELD_PATHS_MAX) {
+        let files = format_count(more as u64, "more file waits", "more files wait");
+        lines.push(format!(
+            "volume {name}: {files} for newer content; see: cellfs info PATH"
+        ));
+    }
+    lines
 }
 
 pub(crate) fn peer_status(
@@ -107,6 +146,7 @@ impl HealthService {
         for volume in self.volumes.all() {
             warnings.extend(self.volumes.attribute_warnings(&volume));
             warnings.extend(self.ordering.list_warnings(&volume));
+            warnings.extend(describe_holds(&volume));
             volumes.push(self.volume_status(&volume, &mut warnings));
         }
         NodeStatus {

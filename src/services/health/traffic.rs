@@ -13,7 +13,7 @@ use super::commands::TrafficCommand;
 use super::reports::{MemberBacklog, TrafficReport};
 use crate::blocking::Blocking;
 use crate::replication::reports::{Backlog, PeerStatus};
-use crate::replication::traffic::{own_backlog, store_pause};
+use crate::replication::traffic::{full_backlog, store_pause};
 use crate::replication::wire::BacklogRequest;
 
 /// Asks the connected members for which `is_asked` holds. Lists those that lack something or are silent.
@@ -60,7 +60,7 @@ impl HealthService {
             TrafficCommand::Settings => {}
             TrafficCommand::Progress => {
                 report.sending = member_backlogs(self, |_| true).await?;
-                report.receiving = own_backlog(&self.replication);
+                report.receiving = full_backlog(&self.replication).await;
             }
             TrafficCommand::Pause(is_paused) => {
                 let store = move |this: &Arc<Self>| {

@@ -29,6 +29,7 @@ use cellfs_network::transfer::TransferService;
 use tokio_util::sync::CancellationToken;
 
 use self::reports::LackingNode;
+use crate::copies::holds::HoldReviewer;
 use crate::copies::keep::KeepService;
 use crate::copies::pass_trigger::PassTrigger;
 use crate::copies::placement::PlacementService;
@@ -58,6 +59,7 @@ pub struct LevelService {
     pub(crate) placement: Arc<PlacementService>,
     pub(crate) transfers: TransferService,
     pub(crate) passes: Arc<PassTrigger>,
+    pub(crate) holds: Arc<HoldReviewer>,
 }
 
 cellfs_base::opaque_debug!(LevelService);

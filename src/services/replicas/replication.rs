@@ -28,6 +28,7 @@ use tokio::sync::mpsc;
 
 use self::fetch_handle::FetchHandle;
 use self::traffic::FetchStalls;
+use crate::copies::old_downloads::OldVersionFetcher;
 use crate::copies::scan_queue::ScanQueue;
 use crate::members::MemberService;
 use crate::messages::MessageService;
@@ -49,6 +50,7 @@ pub struct ReplicationService {
     pub(crate) messages: Arc<MessageService>,
     pub(crate) transfers: TransferService,
     pub(crate) scans: Arc<ScanQueue>,
+    pub(crate) old_versions: Arc<OldVersionFetcher>,
     /// The way to the replicator.
     pub queue: mpsc::Sender<ReplicatorMessage>,
     pub(crate) state: FetchTable,

@@ -17,7 +17,9 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
+use crate::copies::holds::HoldReviewer;
 use crate::copies::keep::{KeepService, PeerContentFetcher, VolumeTransferStorage};
+use crate::copies::old_downloads::OldVersionFetcher;
 use crate::copies::pass_trigger::PassTrigger;
 use crate::copies::placement::PlacementService;
 use crate::copies::placement::eviction::EvictionService;
@@ -108,8 +110,14 @@ impl ReplicaServices {
         let scrub = service!(ScrubService [
             stop, volumes, objects, keep, passes
         ] packs: Default::default());
+        let holds = service!(HoldReviewer [
+            members, volumes, keep, placement, promises, transfers, passes
+        ]);
+        let old_versions = service!(OldVersionFetcher [
+            members, volumes, keep, promises, transfers, passes
+        ] state: Default::default());
         let replication = service!(ReplicationService [
-            members, roles, volumes, messages, transfers, scans
+            members, roles, volumes, messages, transfers, scans, old_versions
         ] queue, state: Default::default());
         let group = service!(VoterGroup [options, members, settings] state: Default::default());
         let courier = service!(CommitCourier [members, volumes, replication, group]);
@@ -118,7 +126,7 @@ impl ReplicaServices {
         ] state: Default::default());
         let levels = service!(LevelService [
             stop, members, roles, volumes, objects, inventory, keep, placement, transfers,
-            passes
+            passes, holds
         ]);
         let leaders = service!(LeaderService [
             members, roles, volumes
@@ -192,6 +200,9 @@ impl ReplicaServices {
     /// Starts the jobs that rely on all volumes being open.
     pub fn start_volume_jobs(&self, jobs: &Jobs) {
         placement::start(&self.placement, jobs);
+        self.levels.holds.start(jobs);
+        let old_versions = &self.replication.old_versions;
+        jobs.spawn_for("old-versions", old_versions, OldVersionFetcher::run);
         jobs.spawn_for("ordering", &self.ordering, OrderingService::run);
     }
 
@@ -208,6 +219,9 @@ impl ReplicaServices {
                 volume: name.clone(),
                 transfers: self.transfers.clone(),
             }));
+        let passes = self.passes.clone();
+        let request_review = move || passes.sources.request_review();
+        volume.holds().set_reviewer(Box::new(request_review));
         volume.set_level_waiter(Arc::new(SyncWaiter {
             levels: Arc::downgrade(&self.levels),
             volume: name.clone(),

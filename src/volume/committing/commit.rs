@@ -298,6 +298,8 @@ pub(crate) struct BatchResult {
     /// Names where the new state differs from the outcome expected by the changes.
     pub(super) diverged_names: Vec<(FileId, EntryName)>,
     blobs: CommittedBlobs,
+    /// All that the commit has changed.
+    pub(super) changes: Vec<RecordChange>,
 }
 
 /// The kind and object id of the content committed for every written inode.
@@ -417,6 +419,7 @@ pub(crate) fn write_batch(
         contested,
         diverged_names: find_diverged_names(src, &base.state, &new_state, &changes)?,
         blobs,
+        changes,
     })
 }
 

@@ -15,6 +15,8 @@ use cellfs_storage::git::repack::{REPACK_THRESHOLD, count_packs, has_many_rewrit
 
 use super::commit::{self, CommitBatch, CommitBranch, CommitScope, WriteBase};
 use super::compare::ComparisonUrgency;
+use super::git_objects::force_finished_objects;
+use super::holds::{self, HoldCause};
 use super::mode::CommitMode;
 use super::prehash::PrehashThread;
 use crate::error::VolumeError;
@@ -219,6 +221,7 @@ impl VolumeWorker<'_> {
         let done = self.commit_all().and_then(|()| self.flush_held());
         // The commit may have started the thread again.
         self.prehash.cancel();
+        self.save_holds();
         done
     }
 
@@ -255,7 +258,10 @@ impl VolumeWorker<'_> {
             self.commit_batch(b)?;
         }
         for _ in 0..FLUSH_COMMITS_MAX {
-            let batch = commit::take_batch(self.volume, &mut self.volume.lock(), what, branch);
+            let mut table = self.volume.lock();
+            force_finished_objects(self.volume, &mut table);
+            let batch = commit::take_batch(self.volume, &mut table, what, branch);
+            drop(table);
             if batch.is_empty() {
                 break;
             }
@@ -314,17 +320,19 @@ impl VolumeWorker<'_> {
         self.volume.convert_all_candidates(CONTAIN_WITHIN);
     }
 
-    fn commit_batch(&mut self, batch: CommitBatch) -> VolumeResult<()> {
+    fn commit_batch(&mut self, mut batch: CommitBatch) -> VolumeResult<()> {
         let _timer = OperationTimer::start(OperationLabel::Volume("commit"));
         let volume = self.volume;
         let table = self.volume.lock();
         let terms = (!batch.leases.is_empty()).then(|| table.next_terms(&batch.leases));
         let base = match (&terms, &table.ordered.proposal) {
             (Some(_), Some(hidden)) if hidden.record.terms.is_hidden => hidden.tip.clone(),
-            (Some(_), _) => table.view.clone(),
+            (Some(_), _) => table.unheld_view().clone(),
             (None, _) => table.shared_view().clone(),
         };
+        let held = table.shown_view();
         drop(table);
+        holds::restore_parents(volume, &held, &mut batch.changes);
         let keep = |stage: &dyn ObjectStore, kind, threshold, data: &_, prehashed: Option<&_>| {
             volume.store_content(stage, kind, threshold, data, prehashed)
         };
@@ -369,28 +377,31 @@ impl VolumeWorker<'_> {
             }
         }
 
-        let views = terms.is_none().then(|| self.pair_views(&done.durable.view));
-        let mut table = volume.lock();
-        let mut stale = Vec::new();
+        let cause = HoldCause::Writes(batch.stamp, &done.changes);
         let pack = done.durable.pack.take();
-        let before = match (views, terms.clone()) {
-            (Some(views), _) => {
-                table.last_committed = Some(done.durable.record.clone());
-                table.swap_views(views)
-            }
-            (None, terms) => {
-                let new = chain::DurableCommit {
-                    pack: pack.clone(),
-                    ..done.durable.clone()
-                };
-                table.extend_proposal(new, terms.unwrap_or_default(), batch.leases.clone())
-            }
+        let (mut table, before) = if let Some(terms) = terms.clone() {
+            let shown = self.hold_back(&done.durable.view, cause);
+            let new = chain::DurableCommit {
+                pack: pack.clone(),
+                ..done.durable.clone()
+            };
+            let mut table = volume.lock();
+            let before = table.extend_proposal(new, shown, terms, batch.leases.clone());
+            (table, before)
+        } else {
+            let views = self.pair_views_for(&done.durable.view, cause);
+            let mut table = volume.lock();
+            table.last_committed = Some(done.durable.record.clone());
+            let before = table.swap_views(views);
+            (table, before)
         };
+        let mut stale = Vec::new();
         commit::mark_committed(&mut table, &batch, &done);
         let new = &done.durable;
         let shown = table.view.clone();
-        // Without a conflict, the table shows the new view already.
-        let compare = batch.detached || done.contested || !table.stale.is_empty();
+        // Without a conflict or a hold, the table shows the new view already.
+        let was_held = held.holds.unheld.is_some();
+        let compare = batch.detached || done.contested || was_held || !table.stale.is_empty();
         if compare {
             volume.reconcile_views(
                 &mut table,
@@ -405,6 +416,7 @@ impl VolumeWorker<'_> {
             volume.listener.committed(volume.name(), &new.head, pack);
         }
         volume.invalidate_mounts(None, stale);
+        self.note_holds();
         self.trim_journal(&volume.view());
         if compare
             && terms.is_none()
@@ -498,6 +510,7 @@ impl VolumeWorker<'_> {
         )?;
         drop(table);
         self.volume.invalidate_mounts(None, stale);
+        self.note_holds();
         self.repack_if_needed();
         Ok(())
     }
@@ -613,6 +626,7 @@ impl VolumeWorker<'_> {
             .listener
             .committed(volume.name(), &new.head, new.pack);
         volume.invalidate_mounts(None, stale);
+        self.note_holds();
         shown
     }
 }

@@ -28,6 +28,7 @@ mod containers;
 mod evict;
 mod failing;
 mod forged_manifests;
+mod holds;
 mod identity;
 mod idle;
 mod in_place;

@@ -25,6 +25,7 @@ use serde::{Deserialize, Serialize};
 
 use super::finished_writes::FinishedWrites;
 use super::growth_checks::GrowthChecks;
+use super::hold_table::HoldTable;
 use super::inode::{ChildEntry, InodeContent, InodeMap, InodeNumber, ROOT_INO, VolumeInode};
 use super::name_change::NameChange;
 use super::overlay_file::OverlayFile;
@@ -111,8 +112,9 @@ pub struct ListedEntry {
 /// The inodes and uncommitted changes of a volume. See the module documentation.
 #[derive(Debug)]
 pub struct InodeTable {
-    /// What the folders show: the shared view, and the commits that wait for the voters.
+    /// What the folders show: the shared view, the commits that wait for the voters, and the holds.
     pub view: View,
+    pub(crate) holds: HoldTable,
     /// Inodes by number.
     pub inodes: InodeMap,
     /// The inode for a file id, while the inode is bound or can be rebound.
@@ -211,6 +213,7 @@ impl InodeTable {
     pub fn new(view: View, counters: BranchCounters) -> Self {
         let mut table = Self {
             view,
+            holds: HoldTable::default(),
             inodes: InodeMap::default(),
             by_id: HashMap::new(),
             pending: Vec::new(),

@@ -39,7 +39,7 @@ impl InodeTable {
         self.ordered
             .proposal
             .as_ref()
-            .map_or(&self.view, |proposal| &proposal.shared)
+            .map_or_else(|| self.unheld_view(), |proposal| &proposal.shared)
     }
 
     /// Returns the lease that changes of an inode need.

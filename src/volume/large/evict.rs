@@ -3,7 +3,7 @@
 //! Invariant: a chunk stays if any file that is not cached-only lists the chunk, even a file added
 //! during the eviction. The final check and the removal run on the worker, which excludes commits,
 //! and under the eviction lock, which excludes uploads ([`LargeFiles::block_eviction`]). Open files are
-//! not evicted.
+//! not evicted, nor are the earlier versions that the folders show or may have to show.
 //!
 //! Threads: any thread that may block, and the worker.
 
@@ -194,8 +194,13 @@ impl Volume {
                 &mut evictable,
                 LargeFiles::for_each_chunk,
             )?;
+            let held = BTreeSet::from_iter(v.holds().needed_heads());
+            for head in &held {
+                let mut spare = |chunk: ChunkRef| _ = evictable.remove(&chunk.id);
+                v.large_files().for_each_valid_chunk(head, &mut spare)?;
+            }
             let mut gone = Vec::new();
-            for g in batch {
+            for g in batch.into_iter().filter(|g| !held.contains(&g.head)) {
                 let remove = || v.large_files().remove_bytes(&g, &evictable);
                 if v.large_files().is_cached_only(&g.head)
                     && v.large_files().remove_unless_open(&g.sha256, remove)?

@@ -25,6 +25,16 @@ impl LargeFiles {
     /// # Errors
     /// Fails with [`VolumeError::FetchFailed`] if the range does not arrive.
     pub fn fetch_range(&self, head: &Oid, range: Range<u64>) -> VolumeResult<()> {
+        self.fetch_range_within(head, range, timeouts::READ)
+    }
+
+    /// Like [`Self::fetch_range`], but gives up after a silence of `silence_max`.
+    pub(crate) fn fetch_range_within(
+        &self,
+        head: &Oid,
+        range: Range<u64>,
+        silence_max: Duration,
+    ) -> VolumeResult<()> {
         let Some(fetcher) = self.fetcher.get() else {
             return Err(ContentUnavailable("the volume has no content fetcher".to_owned()).into());
         };
@@ -40,7 +50,7 @@ impl LargeFiles {
         let timeout = if has_expired {
             timeouts::EXPIRED_READ
         } else {
-            timeouts::READ
+            silence_max
         };
         let came = fetcher.fetch(*head, range, timeout);
         if came.is_err() && interrupt::is_requested() {

@@ -13,6 +13,7 @@ use cellfs_storage::git::objects::{LayeredStore, MemoryStore};
 
 use super::CommitMode;
 use crate::VolumeResult;
+use crate::committing::holds::HoldCause;
 use crate::committing::worker::VolumeWorker;
 use crate::error::VolumeError;
 use crate::history::chain::{self, CommitContext, JournalCoverage, PreparedCommit};
@@ -39,7 +40,7 @@ impl VolumeWorker<'_> {
         let table = self.volume.lock();
         match (&self.mode, &table.ordered.proposal) {
             (CommitMode::Across(_), Some(proposal)) => proposal.tip.clone(),
-            (CommitMode::Within(_), _) => table.view.clone(),
+            (CommitMode::Within(_), _) => table.unheld_view().clone(),
             _ => table.shared_view().clone(),
         }
     }
@@ -126,9 +127,10 @@ impl VolumeWorker<'_> {
         };
         let context = CommitContext { disk, ..context };
         let new = chain::make_durable(&context, base, stage, new, JournalCoverage::default())?;
+        let shown = self.hold_back(&new.view, HoldCause::Merge);
         let mut table = volume.lock();
         let mut stale = Vec::new();
-        let before = table.extend_proposal(new, terms.clone(), leases);
+        let before = table.extend_proposal(new, shown, terms.clone(), leases);
         let after = table.view.clone();
         let shown = volume.reconcile_views(
             &mut table,
@@ -139,22 +141,29 @@ impl VolumeWorker<'_> {
         );
         drop(table);
         volume.invalidate_mounts(None, stale);
+        self.note_holds();
         shown
     }
 
     /// Returns a new shared view together with the view that the folders are to show.
     pub(crate) fn pair_views(&self, shared: &View) -> ViewPair {
+        self.pair_views_for(shared, HoldCause::Merge)
+    }
+
+    pub(crate) fn pair_views_for(&self, shared: &View, cause: HoldCause<'_>) -> ViewPair {
         let proposal = self.volume.lock().ordered.proposal.clone();
         let shown = proposal
             .map(|proposal| proposal.shown_view(&self.volume.store.commit_context(), shared));
         // The shared view must move in any case, because the commit is durable.
         let shown = shown.unwrap_or_else(|| Ok(shared.clone())).unwrap_or_else(|error| {
             tracing::error!(%error, "cannot merge the changes of an ordered directory with the others");
-            self.volume.lock().view.clone()
+            self.volume.lock().unheld_view().clone()
         });
+        let shown = self.hold_back(&shown, cause);
         ViewPair {
             shared: shared.clone(),
-            shown,
+            shown: shown.view,
+            holds: shown.holds,
         }
     }
 

@@ -96,7 +96,7 @@ impl VolumeWorker<'_> {
             table.ordered.board.set_leases(&leases);
             drop(table);
             volume.invalidate_mounts(None, stale);
-            return Ok(());
+            return self.recheck_holds();
         }
         Err(VolumeError::Busy(
             "a program keeps writing in the directory",

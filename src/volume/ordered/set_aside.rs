@@ -19,6 +19,7 @@ use cellfs_model::record::model::FileKind;
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 
 use crate::committing::commit::CommitScope;
+use crate::committing::holds::HoldCause;
 use crate::committing::worker::VolumeWorker;
 use crate::error::if_present;
 use crate::history::changes::ViewComparison;
@@ -165,7 +166,7 @@ impl VolumeWorker<'_> {
     pub(super) fn set_aside(&mut self, lost: LeaseId) -> VolumeResult<()> {
         let volume = self.volume;
         let board = self.volume.ordered().board();
-        let (proposal, exported, mut table) = loop {
+        let (proposal, exported, shown, mut table) = loop {
             self.commit_ordered(CommitScope::All)?;
             let proposal = volume.lock().ordered.proposal.clone();
             let Some(proposal) = proposal.filter(|proposal| proposal.leases().contains(&lost))
@@ -186,9 +187,10 @@ impl VolumeWorker<'_> {
             let exported = export(volume, &proposal)?;
             let journal = volume.journal();
             journal.sync(journal.append(&JournalEntry::Withdrawn)?)?;
+            let shown = self.hold_back(&proposal.shared, HoldCause::Merge);
             let table = volume.lock();
             if table.uncommitted_leases().is_empty() {
-                break (proposal, exported, table);
+                break (proposal, exported, shown, table);
             }
             drop(table);
             exported.map_or(Ok(()), fs::remove_dir_all)?;
@@ -202,16 +204,18 @@ impl VolumeWorker<'_> {
         };
         table.revoke(|_, inode| is_writer(inode), &mut stale);
         table.ordered.proposal = None;
-        let before = std::mem::replace(&mut table.view, proposal.shared.clone());
+        let after = shown.view.clone();
+        let before = table.show(shown);
         let done = volume.reconcile_views(
             &mut table,
             &before,
-            &proposal.shared,
+            &after,
             ChangeOrigin::Elsewhere,
             &mut stale,
         );
         drop(table);
         volume.invalidate_mounts(None, stale);
+        self.note_holds();
         if let Some(path) = exported {
             tracing::warn!(volume = %volume.name(), path = %path.display(),
                 "another node took an ordered directory; this node's unaccepted changes are set aside");

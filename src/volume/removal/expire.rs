@@ -90,6 +90,7 @@ impl Volume {
         let live = holds.iter().filter(|(_, hold)| hold.strong_count() > 0);
         let mut heads: HashSet<Oid> = live.map(|(head, _)| *head).collect();
         drop(holds);
+        heads.extend(self.holds().needed_heads());
         let table = self.lock();
         for inode in table.inodes.values() {
             if inode.opens > 0 || inode.dirty.is_some() || table.committing.contains(&inode.ino) {

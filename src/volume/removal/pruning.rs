@@ -184,6 +184,12 @@ impl Volume {
             blob: shown.blob,
             is_needed: false,
         }));
+        let held = table.holds.contents(|_| true).into_iter();
+        used.extend(held.map(|(kind, blob)| UsedContent {
+            kind,
+            blob,
+            is_needed: false,
+        }));
         let pending = table.pending.iter().map(|pending| &pending.change);
         used.extend(pending.filter_map(|change| {
             Some(UsedContent {

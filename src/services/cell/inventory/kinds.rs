@@ -45,7 +45,7 @@ pub struct ContentRules {
     /// The health is red while no reachable node has the content. Of a branch or tag, only the tip
     /// counts.
     pub is_current: bool,
-    /// A node that keeps everything fetches the content without being asked.
+    /// A node of any release that keeps everything fetches the content without being asked.
     pub spreads_by_itself: bool,
     /// `cellfs sync` of the whole volume waits for the content.
     pub is_synced: bool,
@@ -71,7 +71,7 @@ impl ContentKind {
                     true,
                     "git-lfs file of a branch or tag",
                 ),
-                Self::OldVersion => (true, false, false, false, true, "old version"),
+                Self::OldVersion => (true, false, false, true, true, "old version"),
                 Self::Upload => (true, false, false, false, false, "git-lfs upload"),
                 Self::Protected => (true, false, false, false, false, "old version in use"),
                 Self::Unnamed => (true, false, false, false, false, "content without a name"),

@@ -23,6 +23,7 @@ use std::time::Duration;
 use cellfs_base::config::{KeepPolicy, NodeOptions};
 use cellfs_base::id::{Oid, VolumeName};
 use cellfs_base::sync::lock;
+use cellfs_base::{interrupt, timeouts};
 use cellfs_network::transfer::{TransferService, TransferStorage};
 use cellfs_storage::chunk::store::ChunkStore;
 use cellfs_storage::chunk::{PACKED_BYTES_MAX, Sha256};
@@ -89,6 +90,7 @@ impl TransferStorage for VolumeTransferStorage {
             tracing::warn!(%volume, %head, error = %e, "cannot mark the file as retained");
         }
         self.volumes.note_arrival();
+        self.passes.sources.request_review();
         self.passes.request_pass();
     }
 
@@ -128,9 +130,23 @@ impl ContentFetcher for PeerContentFetcher {
         {
             keep.scans.request(&self.volume);
         }
-        self.transfers
-            .download_range(&self.volume, head, range, silence_max)
-            .map_err(|e| ContentUnavailable(e.0))
+        let download = |silence_max| {
+            self.transfers
+                .download_range(&self.volume, head, range.clone(), silence_max)
+                .map_err(|e| ContentUnavailable(e.0))
+        };
+        let time_alone = || {
+            let keep = self.keep.upgrade()?;
+            keep.passes.sources.time_alone(&keep.members)
+        };
+        // All reads share one wait for a connection. A file manager reads each file of a directory.
+        if let Some(time) = time_alone() {
+            let outcome = download(silence_max.min(timeouts::READ.saturating_sub(time)));
+            if outcome.is_ok() || time_alone().is_some() || interrupt::is_requested() {
+                return outcome;
+            }
+        }
+        download(silence_max)
     }
 
     fn read_local(&self, sha256: &Sha256) -> Option<Vec<u8>> {

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use cellfs_network::peers::PeerEvent;
 use tokio::sync::Notify;
 
+use super::source_watch::SourceWatch;
 use crate::roles::FACTS_KEY;
 
 /// The gossip key of the end of a node's claims.
@@ -29,6 +30,7 @@ pub struct PassTrigger {
     /// Wakes the job for passes and downloads.
     pub(super) wake: Notify,
     pub(super) claims_changed: Notify,
+    pub(crate) sources: SourceWatch,
 }
 
 impl PassTrigger {
@@ -66,6 +68,7 @@ impl PassTrigger {
 
     /// Reacts to a change in the cell.
     pub fn observe(&self, event: &PeerEvent) {
+        self.sources.observe(event);
         let matters = match event {
             PeerEvent::Announce { .. } => false,
             PeerEvent::State { key, .. } => [FACTS_KEY, CLAIMS_KEY, ROOM_KEY].contains(&&**key),

@@ -16,8 +16,8 @@ pub mod book;
 pub mod machine;
 pub(crate) mod wire;
 
-use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -34,6 +34,8 @@ use cellfs_storage::chunk::manifest::{ManifestCursor, ManifestNodeKind};
 use cellfs_storage::chunk::store::ChunkError;
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 use cellfs_volume::{Volume, VolumeResult};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use serde::de::DeserializeOwned;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -48,6 +50,8 @@ use crate::roles::RoleService;
 use crate::volumes::VolumeService;
 
 const TICK: Duration = Duration::from_secs(1);
+/// The most files about which the members are asked at once.
+const INQUIRIES_AT_ONCE: usize = 8;
 
 /// Asks for and gives the promises on which the drop of a copy relies.
 pub struct PromiseService {
@@ -365,6 +369,32 @@ impl PromiseService {
         let request = CopyRequest::<CopyStatus>::new(file, 0, CopyRequestKind::Status);
         let status = self.ask_briefly(peer, request).await;
         status.filter(|status| status.stored <= status.len)
+    }
+
+    /// Returns those of `heads` of which one of `members` has all content.
+    pub(super) async fn find_obtainable(
+        &self,
+        volume: &Volume,
+        heads: &HashSet<Oid>,
+        members: &[NodeId],
+    ) -> HashSet<Oid> {
+        let find = |head: Oid| async move {
+            let file = (volume.name().clone(), head);
+            let mut asks = FuturesUnordered::new();
+            for member in members {
+                asks.push(self.peer_copy_status(*member, &file));
+            }
+            while let Some(status) = asks.next().await {
+                if status.is_some_and(|status| status.stored == status.len) {
+                    return Some(head);
+                }
+            }
+            None
+        };
+        let heads = Vec::from_iter(heads.iter().copied());
+        let answers = futures::stream::iter(heads).map(find);
+        let found: Vec<_> = answers.buffer_unordered(INQUIRIES_AT_ONCE).collect().await;
+        found.into_iter().flatten().collect()
     }
 
     /// Returns how much of a file is stored locally. Blocking.

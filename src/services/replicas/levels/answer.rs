@@ -3,6 +3,7 @@
 //! Invariant: an item is called durable only after the journal, and the chunk store if needed, have
 //! been synced with the item in them.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -131,6 +132,12 @@ impl LevelService {
             self.keep.scan_now(&volume)?;
         }
 
+        let is_pathless = |item: &ReplicaItem| matches!(item, ReplicaItem::LfsFile(_));
+        let mut unwanted = HashSet::new();
+        if claim.items.iter().any(is_pathless) && self.keep.keeps_all_objects(&volume) {
+            unwanted = self.keep.list_unwanted_old_versions(&volume)?;
+        }
+
         let mut paths = ViewPathResolver::new(&volume, &view);
         let state = |item: &ReplicaItem| match item {
             ReplicaItem::Commits => Ok(ReplicaState::Durable),
@@ -155,13 +162,19 @@ impl LevelService {
                     None if item.is_none() && self.roles.cell_copies() != CopyNumber::All => {
                         return Ok(ReplicaState::Pending);
                     }
-                    None => self.keep.keeps_all_objects(&volume),
+                    None => self.keep.keeps_all_objects(&volume) && !unwanted.contains(sha256),
                 };
                 let head = self.objects.object_head(&volume, *sha256)?;
                 self.content_state(&volume, head, is_kept)
             }
         };
-        claim.items.iter().map(state).collect()
+        let states = claim.items.iter().map(state).collect();
+
+        // The writer may rely on this node's folders showing what the node has confirmed.
+        if volume.holds().are_shown() {
+            self.holds.review(&volume)?;
+        }
+        states
     }
 
     /// Returns the item of a version. A replaced version has the owners of its successor. The

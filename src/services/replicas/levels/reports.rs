@@ -74,6 +74,19 @@ pub struct PathFacts {
     pub large_files: u64,
     /// The topmost local path that contains the path.
     pub local: Option<VolumePath>,
+    /// What the folder shows in place of the current state, whose content has not arrived.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shown: Option<EarlierState>,
+}
+
+/// What a folder shows at a path until newer content has arrived.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum EarlierState {
+    /// The last complete version of a large file.
+    LastCompleteVersion,
+    /// The earlier state of a database or a repository.
+    EarlierGroup,
 }
 
 /// The owner of a path, and the version on each member.

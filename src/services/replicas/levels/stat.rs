@@ -2,11 +2,12 @@
 
 use cellfs_control::failure::CommandResult;
 use cellfs_model::record::model::FileKind;
+use cellfs_volume::committing::holds::ShownMeanwhile;
 use cellfs_volume::fs::history_tip;
 use cellfs_volume::history::paths::ViewPathResolver;
 
 use super::LevelService;
-use super::reports::PathFacts;
+use super::reports::{EarlierState, PathFacts};
 use crate::volumes::commands::PathRequest;
 use crate::volumes::local_paths::local_ancestor;
 
@@ -14,8 +15,13 @@ impl LevelService {
     pub(super) fn stat_path(&self, of: PathRequest) -> CommandResult<PathFacts> {
         let volume = self.volumes.require(of.volume)?;
         let path = &of.path;
+        let shown = volume.holds().shown_at(path)?.map(|shown| match shown {
+            ShownMeanwhile::EarlierGroup => EarlierState::EarlierGroup,
+            _ => EarlierState::LastCompleteVersion,
+        });
         let facts = |kind: &str| PathFacts {
             kind: kind.to_owned(),
+            shown,
             ..PathFacts::default()
         };
         if let Some(local) = local_ancestor(&volume, path)? {

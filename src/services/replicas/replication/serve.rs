@@ -24,7 +24,7 @@ use tokio::runtime::Handle;
 use super::ReplicationService;
 use super::fetch_handle::FetchHandle;
 use super::segments::{SegmentHeader, SegmentSender};
-use super::traffic::own_backlog;
+use super::traffic::full_backlog;
 use super::wire::{BacklogRequest, ClosureRequest, StreamRequest, StreamTerms, write_ids};
 
 /// A longer response yields to the chunks for which a program waits.
@@ -102,9 +102,7 @@ impl ReplicationService {
             },
         );
         table.serve(self, |this, _, BacklogRequest| async move {
-            // The download of a new large file begins only with the scan.
-            let unscanned = this.scans.is_busy().then(Default::default);
-            io::Result::Ok(JsonText(own_backlog(&this).or(unscanned)))
+            io::Result::Ok(JsonText(full_backlog(&this).await))
         });
     }
 

@@ -116,6 +116,23 @@ pub fn own_backlog(service: &ReplicationService) -> Option<Backlog> {
     (is_busy || !behind.is_empty() && !connected.is_empty()).then_some(backlog)
 }
 
+/// Like [`own_backlog`], but also counts the old versions that this node has yet to fetch.
+pub async fn full_backlog(service: &ReplicationService) -> Option<Backlog> {
+    // The download of a new large file begins only with the scan.
+    let is_unscanned = service.scans.is_busy();
+    let old_versions = service.old_versions.count_awaited().await;
+    let backlog = own_backlog(service);
+    if backlog.is_none() && !is_unscanned && old_versions == Some(0) {
+        return None;
+    }
+
+    let mut backlog = backlog.unwrap_or_default();
+    // The transfers count the old versions whose download has begun.
+    let begun = service.transfers.status().files + backlog.files_waiting;
+    backlog.files_waiting += old_versions.unwrap_or(0).saturating_sub(begun);
+    Some(backlog)
+}
+
 /// Returns whether a member may be waiting for commits or content of this node.
 pub fn may_be_receiving(service: &ReplicationService, peer: &PeerStatus) -> bool {
     // A member repeats the requests of a stalled download.

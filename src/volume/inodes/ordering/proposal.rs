@@ -12,6 +12,7 @@ use crate::VolumeResult;
 use crate::history::chain::{CommitContext, CommitStorage, DurableCommit};
 use crate::history::derive;
 use crate::history::view::{HeadInfo, View};
+use crate::inodes::hold_table::{HoldTable, ShownView};
 use crate::inodes::inode_table::InodeTable;
 use crate::journal::{JournalEntry, ProposalRecord, ProposalTerms};
 
@@ -119,12 +120,19 @@ impl PendingProposal {
 pub(crate) struct ViewPair {
     pub(crate) shared: View,
     pub(crate) shown: View,
+    pub(crate) holds: HoldTable,
 }
 
 impl InodeTable {
     /// Moves to new views, and forgets the proposed commits that have become shared. Returns the view that
     /// the folders showed so far.
-    pub(crate) fn swap_views(&mut self, ViewPair { shared, shown }: ViewPair) -> View {
+    pub(crate) fn swap_views(&mut self, views: ViewPair) -> View {
+        let ViewPair {
+            shared,
+            shown,
+            holds,
+        } = views;
+        self.holds = holds;
         if let Some(proposal) = &mut self.ordered.proposal {
             proposal
                 .commits
@@ -137,10 +145,12 @@ impl InodeTable {
         std::mem::replace(&mut self.view, shown)
     }
 
-    /// Adds a durable commit to the proposal. Returns the view that the folders showed so far.
+    /// Adds a durable commit to the proposal, and shows `shown` unless the commit is hidden. Returns the view that
+    /// the folders showed so far.
     pub(crate) fn extend_proposal(
         &mut self,
         new: DurableCommit,
+        shown: ShownView,
         terms: ProposalTerms,
         leases: BTreeSet<LeaseId>,
     ) -> View {
@@ -157,7 +167,7 @@ impl InodeTable {
             leases,
         });
         if !terms.is_hidden {
-            self.view = new.view.clone();
+            self.show(shown);
         }
         self.ordered.proposal = Some(PendingProposal {
             shared,

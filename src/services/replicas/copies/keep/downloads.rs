@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use cellfs_base::id::Oid;
 use cellfs_base::readable::{format_bytes, format_count};
 use cellfs_base::sync::lock;
-use cellfs_network::transfer::{DownloadPace, DownloadPurpose};
+use cellfs_network::transfer::{DownloadPace, DownloadPurpose, FileDownloadStatus};
 use cellfs_storage::chunk::Sha256;
 use cellfs_volume::{Volume, VolumeResult};
 use futures::future::join_all;
@@ -30,6 +30,11 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_secs(30);
 /// The period over which the rate of downloads is measured.
 const RATE_PERIOD: Duration = Duration::from_secs(15);
+
+/// Returns whether a download lacks content and has a source.
+pub(crate) fn is_running(download: &FileDownloadStatus) -> bool {
+    download.left > 0 && download.stuck.is_none()
+}
 
 /// A copy that this node is to fetch.
 #[derive(Debug)]
@@ -213,11 +218,20 @@ impl KeepService {
             state.is_beyond_layout(&head)
         };
         // A scan may want the same download for a rule of this node.
-        if cancel && !is_kept_by_rule {
+        if cancel && !is_kept_by_rule && !self.has_returned(running)? {
             self.transfers.unkeep(volume.name(), vec![head]);
             self.mark_incomplete_as_cached(volume, &[head])?;
         }
         Ok(())
+    }
+
+    /// Returns whether an old version without a number of copies is a file's current version again.
+    fn has_returned(&self, running: &RunningCopy) -> VolumeResult<bool> {
+        if running.copy.item.copies.is_some() {
+            return Ok(false);
+        }
+        let files = self.inventory.state.current_files(&running.copy.volume)?;
+        Ok(files.iter().any(|(_, head)| *head == running.head))
     }
 
     /// Replaces the queue with the outcome of a pass. Blocking.
@@ -249,12 +263,18 @@ impl KeepService {
             self.transfers.set_pace(pace);
         }
 
+        let received = self.transfers.status().bytes_done;
+        *lock(&self.state.download_rate) = queue.measure_rate(received);
+        self.advance_queue(queue)
+    }
+
+    /// Like [`Self::advance_downloads`], but leaves the pace and the reported rate alone. Blocking.
+    pub(crate) fn advance_queue(&self, queue: &mut DownloadQueue) -> VolumeResult<()> {
         let is_rested = |_: &_, (at, _): &mut (Instant, usize)| at.elapsed() >= RETRY_PAUSE;
         if queue.stalled.extract_if(is_rested).count() > 0 {
             self.passes.request_pass();
         }
         let status = self.transfers.status();
-        *lock(&self.state.download_rate) = queue.measure_rate(status.bytes_done);
         let is_any_healthy = status
             .downloads
             .iter()

@@ -5,11 +5,12 @@
 //! of another branch, is placed like an object. All functions block.
 
 use std::cmp::Reverse;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use cellfs_base::config::KeepPolicy;
 use cellfs_base::copy_number::CopyNumber;
-use cellfs_base::id::Oid;
+use cellfs_base::id::{FileId, Oid};
 use cellfs_base::sync::lock;
 use cellfs_volume::history::paths::ViewPathResolver;
 use cellfs_volume::{Volume, VolumeResult};
@@ -59,6 +60,83 @@ impl KeepService {
             Err(error) => tracing::warn!(volume = %name, %error, "cannot list the old versions"),
         }
         self.known_old_versions(volume)
+    }
+
+    /// Lists the old versions that have no number of copies, and that this node's own rules keep. The
+    /// versions of a file follow each other, latest first.
+    pub(crate) fn list_wanted_old_versions(
+        &self,
+        volume: &Volume,
+    ) -> VolumeResult<Vec<StoredItem>> {
+        let basis = self.keep_basis(volume.name());
+        let keeps_old_versions = matches!(basis.keep, KeepPolicy::All | KeepPolicy::Share);
+        if !keeps_old_versions || volume.is_waiting_for_space() {
+            return Ok(Vec::new());
+        }
+        let files = self.inventory.state.current_files(volume)?;
+        let current: HashSet<Oid> = files.iter().map(|(_, head)| *head).collect();
+        let mut kept = self
+            .inventory
+            .kept_versions(volume, |head| current.contains(head))?;
+        kept.sort_unstable_by_key(|version| {
+            (version.file, Reverse(version.removed), version.sha256)
+        });
+
+        let successors: HashMap<FileId, Oid> = files.into_iter().rev().collect();
+        let view = volume.view();
+        let mut paths = ViewPathResolver::new(volume, &view);
+        let mut wanted = Vec::new();
+        for versions in kept.chunk_by(|a, b| a.file == b.file) {
+            let Some(id) = versions[0].file else {
+                continue;
+            };
+            let deleted = versions[0].deleted.as_deref();
+            let (rule, _) = self.rule_of_file(volume, id, deleted, &mut paths)?;
+            let path = paths.path(id)?;
+            let path = path.as_deref().or_else(|| Some(&deleted?.path));
+            let verdict = path.map(|path| self.evaluate_keep_rules(volume, path, &mut paths));
+            let is_kept = verdict.transpose()?.is_none_or(|verdict| verdict.is_kept);
+            if !is_kept || rule.number.unwrap_or(basis.number) != CopyNumber::All {
+                continue;
+            }
+
+            let mut successor = successors.get(&id).copied();
+            for version in versions.iter().filter(|version| version.head.is_some()) {
+                wanted.push(StoredItem {
+                    sha256: version.sha256.0,
+                    len: 0,
+                    slot: slot_of(id.branch, id.n),
+                    copies: None,
+                    tags: Arc::default(),
+                    stance: KeepStance::Keeps,
+                    written_ms: 0,
+                    head: version.head,
+                    previous: successor,
+                    kind: ItemKind::OldVersion,
+                });
+                successor = version.head;
+            }
+        }
+        Ok(wanted)
+    }
+
+    /// Returns the SHA-256 of the old versions of files that this node's own rules do not keep.
+    pub(crate) fn list_unwanted_old_versions(
+        &self,
+        volume: &Volume,
+    ) -> VolumeResult<HashSet<[u8; 32]>> {
+        if self.keeps_all(volume.name()) {
+            return Ok(HashSet::new());
+        }
+        let kept = self.inventory.kept_versions(volume, |_| false)?;
+        let of_files = kept
+            .iter()
+            .filter(|version| version.head.is_some() && version.file.is_some());
+        let mut unwanted: HashSet<_> = of_files.map(|version| version.sha256.0).collect();
+        for item in self.list_wanted_old_versions(volume)? {
+            unwanted.remove(&item.sha256);
+        }
+        Ok(unwanted)
     }
 
     /// Lists the old versions beside the current `files`.

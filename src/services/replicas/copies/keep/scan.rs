@@ -44,6 +44,7 @@ impl KeepService {
                         scans.request(&name);
                     });
                 }
+                self.passes.sources.old_versions_due.notify_one();
             }
             self.scans.requested.notified().await;
         }
@@ -77,6 +78,8 @@ impl KeepService {
             v.large_files().reset_large_file_changes();
         }
         drop(state);
+        self.passes.sources.request_review();
+        self.passes.sources.old_versions_due.notify_one();
         self.scan_now(v)
     }
 

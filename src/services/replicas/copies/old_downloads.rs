@@ -1,0 +1,277 @@
+//! Fetches the old versions that this node keeps, but has never seen as current ones.
+//!
+//! A scan finds only the versions of a view. The versions that a node wrote while it was apart arrive
+//! together with their successors, and no view here ever has them. Versions with a number of copies are
+//! the placement's.
+//!
+//! Invariant: a download starts only after a connected member has said that it has the version, so a
+//! lost version keeps no node waiting. Threads: the runtime, with disk access on blocking threads.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use cellfs_base::id::{NodeId, Oid, VolumeName};
+use cellfs_base::jobs;
+use cellfs_base::sync::lock;
+use cellfs_control::failure::CommandResult;
+use cellfs_model::record::model::FileKind;
+use cellfs_network::transfer::TransferService;
+use cellfs_volume::{Volume, VolumeResult};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use super::keep::KeepService;
+use super::keep::contents::StoredItem;
+use super::keep::downloads::{DownloadQueue, MissingCopy, is_running};
+use super::pass_trigger::PassTrigger;
+use super::promises::PromiseService;
+use super::rules::claims::ContentKey;
+use crate::blocking::Blocking;
+use crate::members::MemberService;
+use crate::volumes::VolumeService;
+
+/// The pause after a round is this many times as long as its list took, and at least `PAUSE_MIN`.
+const PAUSE_PER_LIST: u32 = 20;
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+/// How often running downloads are looked at.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Old versions wait at most this long for the downloads of current content.
+const YIELD_MAX: Duration = Duration::from_secs(60);
+/// The time until the members are asked again. It doubles while versions stay missing.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(600);
+/// How long a report waits for a list.
+const REPORT_PATIENCE: Duration = Duration::from_secs(2);
+
+/// Fetches the old versions that this node lacks.
+pub struct OldVersionFetcher {
+    pub(crate) members: Arc<MemberService>,
+    pub(crate) volumes: Arc<VolumeService>,
+    pub(crate) keep: Arc<KeepService>,
+    pub(crate) promises: Arc<PromiseService>,
+    pub(crate) transfers: TransferService,
+    pub(crate) passes: Arc<PassTrigger>,
+    pub(crate) state: OldVersionTables,
+}
+
+cellfs_base::opaque_debug!(OldVersionFetcher);
+
+/// What the job has found.
+#[derive(Debug, Default)]
+pub(crate) struct OldVersionTables {
+    /// For each volume, the heads of a view and the versions that were missing then.
+    lists: Mutex<BTreeMap<VolumeName, (Vec<Oid>, Vec<StoredItem>)>>,
+    answers: Mutex<SourceAnswers>,
+}
+
+/// Which versions some members have.
+#[derive(Debug, Default)]
+struct SourceAnswers {
+    members: Vec<NodeId>,
+    is_obtainable: HashMap<Oid, bool>,
+}
+
+impl OldVersionFetcher {
+    fn connected(&self) -> Vec<NodeId> {
+        let mut members = self.members.connected();
+        members.sort_unstable();
+        members
+    }
+
+    /// Returns the wanted versions that this node has not retained. Blocking.
+    fn list_missing(&self, volume: &Volume) -> VolumeResult<Vec<StoredItem>> {
+        let is_missing = |item: &StoredItem| {
+            let head = item.head.as_ref();
+            head.is_some_and(|head| !volume.large_files().is_retained(head))
+        };
+        let heads = volume.view().head_ids();
+        let known = lock(&self.state.lists).get(volume.name()).cloned();
+        let mut items = match known {
+            Some((listed_at, items)) if listed_at == heads => items,
+            _ => self.keep.list_wanted_old_versions(volume)?,
+        };
+        items.retain(is_missing);
+        lock(&self.state.lists).insert(volume.name().clone(), (heads, items.clone()));
+        Ok(items)
+    }
+
+    /// Returns how many old versions this node has yet to get from the connected members, or `None` if
+    /// the list takes too long.
+    pub async fn count_awaited(self: &Arc<Self>) -> Option<u64> {
+        let members = self.connected();
+        if members.is_empty() {
+            return Some(0);
+        }
+        let count = self.blocking(move |this| {
+            let mut count = 0;
+            for volume in this.volumes.all() {
+                // The job reports a history that cannot be read.
+                let missing = this.list_missing(&volume).unwrap_or_default();
+                let answers = lock(&this.state.answers);
+                let is_lost = |head: &Oid| {
+                    answers.members == members && answers.is_obtainable.get(head) == Some(&false)
+                };
+                let heads = missing.iter().filter_map(|item| item.head);
+                count += heads.filter(|head| !is_lost(head)).count() as u64;
+            }
+            Ok(count)
+        });
+        timeout(REPORT_PATIENCE, count).await.ok()?.ok()
+    }
+
+    /// The job. It runs a round after each change of a view, of the rules or of the connections.
+    pub(crate) async fn run(self: Arc<Self>) {
+        let queue = Arc::new(Mutex::new(DownloadQueue::default()));
+        let mut retry_delay = RETRY_DELAY;
+        let mut retry_at = Instant::now() + retry_delay;
+        loop {
+            let is_retry = retry_at <= Instant::now();
+            let round = self.run_round(&queue, is_retry);
+            let is_complete = jobs::try_round("cannot fetch old versions", round).await;
+            if is_complete == Some(true) {
+                self.passes.sources.old_versions_due.notified().await;
+                retry_delay = RETRY_DELAY;
+                retry_at = Instant::now() + retry_delay;
+                continue;
+            }
+
+            if is_retry {
+                retry_delay = (retry_delay * 2).min(RETRY_DELAY_MAX);
+                retry_at = Instant::now() + retry_delay;
+            }
+            let due = self.passes.sources.old_versions_due.notified();
+            let mut due = std::pin::pin!(timeout_at(retry_at, due));
+            while timeout(POLL_INTERVAL, &mut due).await.is_err() {
+                if !self.advance(&queue).await {
+                    let _due_anyway = due.await;
+                    break;
+                }
+            }
+        }
+    }
+
+    /// Renews the queue, and serves it during the pause that follows. Returns whether the next round can
+    /// wait for a change. With `asks_again`, earlier answers of the members do not count.
+    async fn run_round(
+        self: &Arc<Self>,
+        queue: &Arc<Mutex<DownloadQueue>>,
+        asks_again: bool,
+    ) -> CommandResult<bool> {
+        let members = self.connected();
+        let mut listing = Duration::ZERO;
+        let mut is_complete = true;
+        let mut copies = Vec::new();
+        // The rules or the policy may have changed, even if the views have not.
+        lock(&self.state.lists).clear();
+        let mut volumes = self.volumes.all();
+        volumes.retain(|_| !members.is_empty());
+        for volume in &volumes {
+            let began = Instant::now();
+            let list = self.blocking_with(volume, |this, volume| Ok(this.list_missing(volume)?));
+            let failure = format!("volume {}: cannot list the old versions", volume.name());
+            let missing = jobs::try_round(&failure, list).await;
+            listing += began.elapsed();
+            is_complete &= missing.as_ref().is_some_and(Vec::is_empty);
+            let missing = missing.unwrap_or_default();
+            copies.extend(
+                self.find_copies(volume, missing, &members, asks_again)
+                    .await,
+            );
+        }
+        if is_complete {
+            *lock(&self.state.answers) = SourceAnswers::default();
+        }
+        if !copies.is_empty() && lock(queue).is_empty() {
+            self.yield_to_current_content().await;
+        }
+
+        let replace = move |this: &Arc<Self>, queue: &Arc<Mutex<DownloadQueue>>| {
+            // A purge may have come while the members were asked.
+            copies.retain(|copy: &MissingCopy| {
+                let check = |head| copy.volume.check_readable(FileKind::Large, head);
+                copy.item.head.is_some_and(|head| check(head).is_ok())
+            });
+            Ok(this.keep.replace_downloads(&mut lock(queue), copies)?)
+        };
+        self.blocking_with(queue, replace).await?;
+
+        let rested_at = Instant::now() + (listing * PAUSE_PER_LIST).clamp(PAUSE_MIN, PAUSE_MAX);
+        while self.advance(queue).await && Instant::now() < rested_at {
+            sleep(POLL_INTERVAL).await;
+        }
+        tokio::time::sleep_until(rested_at).await;
+        Ok(is_complete)
+    }
+
+    /// Returns those of the missing versions that one of `members` has.
+    async fn find_copies(
+        &self,
+        volume: &Arc<Volume>,
+        missing: Vec<StoredItem>,
+        members: &[NodeId],
+        asks_again: bool,
+    ) -> Vec<MissingCopy> {
+        let unknown: HashSet<Oid> = {
+            let mut answers = lock(&self.state.answers);
+            if answers.members != members {
+                answers.members = members.to_vec();
+                answers.is_obtainable.clear();
+            }
+            let heads = missing.iter().filter_map(|item| item.head);
+            let is_unknown = |head: &Oid| asks_again || !answers.is_obtainable.contains_key(head);
+            heads.filter(is_unknown).collect()
+        };
+        let found = self
+            .promises
+            .find_obtainable(volume, &unknown, members)
+            .await;
+
+        let mut answers = lock(&self.state.answers);
+        let news = unknown.iter().map(|head| (*head, found.contains(head)));
+        answers.is_obtainable.extend(news);
+        let is_obtainable = |item: &StoredItem| {
+            let answer = item.head.and_then(|head| answers.is_obtainable.get(&head));
+            answer == Some(&true)
+        };
+        let volume_hash = *blake3::hash(volume.name().as_str().as_bytes()).as_bytes();
+        let describe = |item: StoredItem| MissingCopy {
+            volume: volume.clone(),
+            key: ContentKey::new(&volume_hash, &item.sha256),
+            item,
+            copies: 1,
+            is_new: false,
+        };
+        missing
+            .into_iter()
+            .filter(is_obtainable)
+            .map(describe)
+            .collect()
+    }
+
+    /// People wait for current content, and an old version then needs only the chunks that differ.
+    async fn yield_to_current_content(&self) {
+        let until = Instant::now() + YIELD_MAX;
+        let is_busy = || {
+            let status = self.transfers.status();
+            status.bytes_left > 0 && status.downloads.iter().any(is_running)
+        };
+        while is_busy() && Instant::now() < until {
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Ends and starts downloads. Returns whether any is left.
+    async fn advance(self: &Arc<Self>, queue: &Arc<Mutex<DownloadQueue>>) -> bool {
+        if lock(queue).is_empty() {
+            return false;
+        }
+        let advance = self.blocking_with(queue, |this, queue| {
+            let mut queue = lock(queue);
+            this.keep.advance_queue(&mut queue)?;
+            Ok(!queue.is_empty())
+        });
+        let is_busy = jobs::try_round("cannot fetch old versions", advance).await;
+        is_busy.unwrap_or(false)
+    }
+}

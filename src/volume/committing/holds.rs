@@ -1,0 +1,353 @@
+//! Keeps what the folders showed usable while the content of a newer state has not arrived.
+//!
+//! Names arrive with a commit, and the content of large files follows. Two rules bridge the gap:
+//!
+//! - `fallbacks`: a large file shows its last complete version while no connected node has the new one.
+//! - `groups`: files that belong together stay as they were until all that this node keeps has arrived.
+//!
+//! `plan` applies both to each new view, and `stored` carries the holds over a restart. The folders
+//! then show the view with some earlier records. A change of such a file names the dots of the earlier
+//! record, so it is concurrent with the state that has not arrived. Peers and clients see no hold.
+//!
+//! The volume knows which content is here. The node tells it the rest in a [review](FolderHolds::review).
+//! Threads: any that may block, and the worker.
+
+mod fallbacks;
+mod groups;
+mod plan;
+mod stored;
+
+use std::collections::HashSet;
+use std::sync::{Arc, Mutex, OnceLock};
+
+use cellfs_base::id::{FileId, Oid};
+use cellfs_base::path::VolumePath;
+use cellfs_base::timeouts;
+use cellfs_model::merge::intent::IntentContext;
+use cellfs_model::record::model::FileKind;
+
+pub(super) use self::groups::restore_parents;
+pub(crate) use self::plan::HoldCause;
+
+use self::fallbacks::FallbackUpdate;
+use self::plan::plan_shown_view;
+use super::worker::VolumeWorker;
+use crate::error::VolumeError;
+use crate::history::paths::path_in_state;
+use crate::history::view::View;
+use crate::history::writer::CommitWriter;
+use crate::inodes::hold_table::{FileFallback, HoldTable, ShownView};
+use crate::inodes::inode::InodeNumber;
+use crate::receiving::reconcile::ChangeOrigin;
+use crate::{Volume, VolumeResult, VolumeStart};
+
+/// The part of the holds that is not in the inode table.
+#[derive(Default)]
+pub(crate) struct HoldState {
+    /// Asks the node for a review. Without a reviewer no hold begins, because none would end.
+    request_review: OnceLock<Box<dyn Fn() + Send + Sync>>,
+    /// The holds that the file in the volume's directory has, if that is known.
+    saved: Mutex<Option<HoldTable>>,
+}
+
+/// The content of a current version that is not known to be on this node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct AwaitedContent {
+    /// The manifest head.
+    pub head: Oid,
+    /// What the folders show meanwhile.
+    pub shown: ShownMeanwhile,
+}
+
+/// What the folders show while content is awaited.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ShownMeanwhile {
+    /// The current version. A read fetches what it needs.
+    CurrentVersion,
+    /// The last complete version of the file.
+    EarlierVersion,
+    /// The earlier state of all files that belong together.
+    EarlierGroup,
+}
+
+/// What the node has found out about awaited content. Each set has manifest heads.
+#[derive(Clone, Debug, Default)]
+pub struct ContentOutlook {
+    /// No connected node has the content.
+    pub unobtainable: HashSet<Oid>,
+    /// A connected node has the content.
+    pub obtainable: HashSet<Oid>,
+    /// This node fetches the content only for readers, so no group waits for it.
+    pub not_kept: HashSet<Oid>,
+}
+
+/// A file for whose content the folders show something earlier.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HeldPath {
+    /// The path of the file whose content is absent.
+    pub path: VolumePath,
+    /// Whether the files that belong with this file are held too.
+    pub is_group: bool,
+}
+
+/// The holds of a volume. See the module documentation.
+#[derive(Clone, Copy, Debug)]
+pub struct FolderHolds<'a>(pub(crate) &'a Volume);
+
+impl FolderHolds<'_> {
+    /// Lets holds begin. `request_review` must not block. Only the first call has an effect.
+    pub fn set_reviewer(self, request_review: Box<dyn Fn() + Send + Sync>) {
+        self.0.holds.request_review.get_or_init(|| request_review)();
+    }
+
+    fn table(self) -> HoldTable {
+        self.0.lock().holds.clone()
+    }
+
+    /// Returns whether the folders show anything in place of the current state.
+    #[must_use]
+    pub fn are_shown(self) -> bool {
+        self.0.lock().holds.unheld.is_some()
+    }
+
+    /// Lists the content on which a hold or a fallback depends.
+    #[must_use]
+    pub fn awaited(self) -> Vec<AwaitedContent> {
+        let holds = self.table();
+        let of_files = holds.fallbacks.values().map(|fallback| AwaitedContent {
+            head: fallback.awaited.blob,
+            shown: match fallback.offered {
+                Some(_) => ShownMeanwhile::EarlierVersion,
+                None => ShownMeanwhile::CurrentVersion,
+            },
+        });
+        let of_groups = holds.groups.iter().flat_map(|hold| &hold.awaited);
+        let of_groups = of_groups.map(|(_, head)| AwaitedContent {
+            head: *head,
+            shown: ShownMeanwhile::EarlierGroup,
+        });
+        of_files.chain(of_groups).collect()
+    }
+
+    /// Ends the holds whose content has arrived, and applies an outlook. When this returns, the mounts
+    /// show the outcome.
+    ///
+    /// # Errors
+    /// Fails if the store cannot be read.
+    pub fn review(self, outlook: &ContentOutlook) -> VolumeResult<()> {
+        let volume = self.0;
+        let holds = self.table();
+        // The worker must not wait for the look at each file's chunks.
+        let updates = fallbacks::review(volume, &holds.fallbacks, outlook);
+        let may_move = |hold| groups::may_move(volume, hold, &outlook.not_kept);
+        let moves_group = holds.groups.iter().any(may_move);
+        if updates.is_empty() && !moves_group {
+            stored::save(volume);
+            return Ok(());
+        }
+
+        let not_kept = outlook.not_kept.clone();
+        volume.run_on_worker(move |worker| {
+            // A group moves as in a merge: between two git commands, and after the local writes.
+            let volume = worker.volume;
+            let _closed = moves_group.then(|| volume.git_gate.close());
+            if moves_group {
+                worker.commit_closed()?;
+            }
+            worker.revise_holds(updates, HoldCause::Review(&not_kept))
+        })??;
+        volume.wait_for_invalidations();
+        stored::save(volume);
+        Ok(())
+    }
+
+    /// Returns the manifest head of an inode's content if an earlier version can stand in for it.
+    #[must_use]
+    pub fn replaceable_content(self, ino: InodeNumber) -> Option<Oid> {
+        let table = self.0.lock();
+        let inode = table.inodes.get(&ino)?;
+        let head = table.holds.fallbacks.get(&inode.id())?.awaited.blob;
+        (inode.data.manifest() == Some(head)).then_some(head)
+    }
+
+    /// Prepares the open of a version that is still arriving. An open file cannot change to another
+    /// version, and a link can be dead for seconds before the node notices. So this waits for proof
+    /// that the content still comes.
+    ///
+    /// # Errors
+    /// Fails with `Stale` if the name shows the earlier version now. The kernel then looks the name up
+    /// again.
+    pub fn confirm_source(self, ino: InodeNumber) -> VolumeResult<()> {
+        let Some(head) = self.replaceable_content(ino) else {
+            return Ok(());
+        };
+        let large = self.0.large_files();
+        let Some(first) = large.missing_chunks(&head, 1)?.pop() else {
+            return Ok(());
+        };
+        match large.fetch_range_within(&head, first.at..first.end(), timeouts::REQUEST) {
+            Err(VolumeError::FetchFailed(_)) => {}
+            fetched => return fetched,
+        }
+
+        self.review(&ContentOutlook {
+            unobtainable: HashSet::from([head]),
+            ..ContentOutlook::default()
+        })?;
+        let is_replaced = |content: &AwaitedContent| {
+            content.head == head && content.shown == ShownMeanwhile::EarlierVersion
+        };
+        if self.awaited().iter().any(is_replaced) {
+            return Err(VolumeError::Stale);
+        }
+        Ok(())
+    }
+
+    /// Lists the files that show their last complete version, and one absent file of each held group.
+    ///
+    /// # Errors
+    /// Fails if the store cannot be read.
+    pub fn held_paths(self) -> VolumeResult<Vec<HeldPath>> {
+        let shown = self.0.lock().shown_view();
+        let holds = &shown.holds;
+        let groups = holds.groups.iter().filter_map(|hold| hold.awaited.first());
+        let groups = groups.map(|(id, _)| (*id, true));
+        let files = holds.fallbacks.keys().filter(|id| is_offered(holds, **id));
+
+        let view = shown.unheld();
+        let mut held = Vec::new();
+        for (id, is_group) in groups.chain(files.map(|id| (*id, false))) {
+            let path = path_in_state(self.0.source(view), &view.state, id)?;
+            let path = path.and_then(|path| VolumePath::new(&path).ok());
+            held.extend(path.map(|path| HeldPath { path, is_group }));
+        }
+        held.sort_by(|a, b| a.path.as_bytes().cmp(b.path.as_bytes()));
+        Ok(held)
+    }
+
+    /// Returns what the folders show at a path in place of the current state, if anything.
+    ///
+    /// # Errors
+    /// Fails if the store cannot be read.
+    pub fn shown_at(self, path: &VolumePath) -> VolumeResult<Option<ShownMeanwhile>> {
+        let shown = self.0.lock().shown_view();
+        for view in [&shown.view, shown.unheld()] {
+            let at = IntentContext {
+                src: self.0.source(view),
+                state: &view.state,
+            };
+            let Some(entry) = at.lookup_path(&path.names())? else {
+                continue;
+            };
+            if shown.holds.records.contains_key(&entry.id()) {
+                return Ok(Some(ShownMeanwhile::EarlierGroup));
+            }
+            if is_offered(&shown.holds, entry.id()) {
+                return Ok(Some(ShownMeanwhile::EarlierVersion));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Lists the large content that must stay on this node, because the folders show it or may have to.
+    #[must_use]
+    pub fn needed_heads(self) -> Vec<Oid> {
+        // A version that nobody fetches must not keep its predecessor on the disk for good.
+        let is_needed = |fallback: &FileFallback| {
+            let large = self.0.large_files();
+            fallback.offered.is_some() || !large.is_cached_only(&fallback.awaited.blob)
+        };
+        let contents = self.table().contents(is_needed).into_iter();
+        let large = contents.filter(|(kind, _)| *kind == FileKind::Large);
+        large.map(|(_, head)| head).collect()
+    }
+
+    /// Takes up the holds of the previous process. The worker must not run yet.
+    pub(crate) fn load(self, start: VolumeStart) {
+        // The view of a deferred recovery is provisional.
+        if self.0.is_waiting_for_space() {
+            return;
+        }
+        match stored::load(self.0, start) {
+            Ok(shown) => drop(self.0.lock().show(shown)),
+            Err(error) => {
+                tracing::warn!(volume = %self.0.name(), %error, "cannot restore the earlier versions that the folder showed");
+            }
+        }
+    }
+}
+
+fn is_offered(holds: &HoldTable, id: FileId) -> bool {
+    let fallback = holds.fallbacks.get(&id);
+    fallback.is_some_and(|fallback| fallback.offered.is_some()) && !holds.records.contains_key(&id)
+}
+
+/// Returns whether all content of a version is on this node. An unreadable manifest counts as absent.
+fn is_complete(volume: &Volume, kind: FileKind, blob: &Oid) -> bool {
+    let large = volume.large_files();
+    kind != FileKind::Large
+        || large.is_retained(blob)
+        || large
+            .missing_chunks(blob, 1)
+            .is_ok_and(|missing| missing.is_empty())
+}
+
+impl VolumeWorker<'_> {
+    /// Returns what the folders are to show when the view without holds becomes `target`.
+    pub(crate) fn hold_back(&self, target: &View, cause: HoldCause<'_>) -> ShownView {
+        let before = self.volume.lock().shown_view();
+        plan_shown_view(self.volume, &before, target, cause)
+    }
+
+    /// Follows each change of the view. Call without the lock.
+    pub(crate) fn note_holds(&self) {
+        let volume = self.volume;
+        let holds = volume.holds().table();
+        stored::save_groups(volume, &holds);
+        if !holds.is_empty()
+            && let Some(request_review) = volume.holds.request_review.get()
+        {
+            request_review();
+        }
+    }
+
+    /// Writes the holds for the next process.
+    pub(super) fn save_holds(&self) {
+        stored::save(self.volume);
+    }
+
+    /// Ends the holds in directories that have become ordered.
+    pub(crate) fn recheck_holds(&self) -> VolumeResult<()> {
+        let table = self.volume.lock();
+        let is_unaffected = table.holds.unheld.is_none() || table.ordered.directories.is_empty();
+        drop(table);
+        if is_unaffected {
+            return Ok(());
+        }
+        self.revise_holds(Vec::new(), HoldCause::Resume)
+    }
+
+    fn revise_holds(&self, updates: Vec<FallbackUpdate>, cause: HoldCause<'_>) -> VolumeResult<()> {
+        let volume = self.volume;
+        let mut current = volume.lock().shown_view();
+        for update in updates {
+            update.apply(Arc::make_mut(&mut current.holds.fallbacks));
+        }
+        let next = plan_shown_view(volume, &current, current.unheld(), cause);
+
+        let after = next.view.clone();
+        let mut stale = Vec::new();
+        let mut table = volume.lock();
+        let before = table.show(next);
+        let origin = ChangeOrigin::Elsewhere;
+        let done = if before.state == after.state {
+            Ok(())
+        } else {
+            volume.reconcile_views(&mut table, &before, &after, origin, &mut stale)
+        };
+        drop(table);
+        volume.invalidate_mounts(None, stale);
+        self.note_holds();
+        done
+    }
+}

@@ -1,0 +1,254 @@
+//! Carries the holds over a restart, in the file `holds` of the volume's directory.
+//!
+//! The file is never synced, so it can be older or newer than the journal, or damaged. Whatever does
+//! not fit the recovered view is dropped, and the folders then show the current state.
+//! Threads: any that may block, never under the table's lock.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use cellfs_base::format;
+use cellfs_base::id::{FileId, Oid};
+use cellfs_base::name::EntryName;
+use cellfs_base::state_file::StateFormat;
+use cellfs_base::sync::lock;
+use cellfs_model::merge::groups::FileGroup;
+use cellfs_model::record::commit;
+use cellfs_model::record::model::{FileKind, Record, oid_bytes};
+use serde::{Deserialize, Serialize};
+
+use super::ContentOutlook;
+use super::fallbacks;
+use super::plan::{HoldCause, NewPurges, substitute, try_plan, without_holds};
+use crate::error::if_present;
+use crate::history::view::View;
+use crate::inodes::hold_table::{FileFallback, GroupHold, HeldRecords, HoldTable, ShownView};
+use crate::{Volume, VolumeResult, VolumeStart};
+
+const FILE_FORMAT: StateFormat = StateFormat::new(format::HOLDS);
+/// Held groups are dropped if the view has more commits that the file does not know.
+const LATER_COMMITS_MAX: usize = 1024;
+
+#[derive(Debug, Serialize, Deserialize)]
+struct StoredHead(#[serde(with = "oid_bytes")] Oid);
+
+#[derive(Debug, Serialize, Deserialize)]
+struct StoredGroup {
+    /// The directory of a database, or a git directory.
+    dir: FileId,
+    database: Option<EntryName>,
+    members: BTreeSet<FileId>,
+}
+
+impl StoredGroup {
+    fn of(hold: &GroupHold) -> Self {
+        let (dir, database) = match &hold.group {
+            FileGroup::Database { dir, name } => (*dir, Some(name.clone())),
+            FileGroup::Repository { git_dir } => (*git_dir, None),
+        };
+        Self {
+            dir,
+            database,
+            members: hold.members.clone(),
+        }
+    }
+
+    /// The next plan finds what the hold awaits.
+    fn into_hold(self) -> GroupHold {
+        let dir = self.dir;
+        GroupHold {
+            group: match self.database {
+                Some(name) => FileGroup::Database { dir, name },
+                None => FileGroup::Repository { git_dir: dir },
+            },
+            members: self.members,
+            awaited: Vec::new(),
+            steps: Vec::new(),
+        }
+    }
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct StoredHolds {
+    fallbacks: BTreeMap<FileId, FileFallback>,
+    /// The heads of the view in which `records` stood.
+    heads: Vec<StoredHead>,
+    records: HeldRecords,
+    groups: Vec<StoredGroup>,
+}
+
+fn path_of(volume: &Volume) -> PathBuf {
+    volume.dir().join("holds")
+}
+
+/// Saves the holds if a group is held, or was. The members' records fit only one view, whereas
+/// fallbacks can wait for the next review.
+pub(super) fn save_groups(volume: &Volume, holds: &HoldTable) {
+    let has_none = |saved: &HoldTable| saved.groups.is_empty();
+    let had_none = lock(&volume.holds.saved).as_ref().is_some_and(has_none);
+    if !had_none || !has_none(holds) {
+        save(volume);
+    }
+}
+
+/// Writes the holds, unless the file has them.
+pub(super) fn save(volume: &Volume) {
+    let mut saved = lock(&volume.holds.saved);
+    let holds = volume.lock().holds.clone();
+    let is_same = |saved: &HoldTable| {
+        let has_no_groups = holds.groups.is_empty() && saved.groups.is_empty();
+        (has_no_groups || Arc::ptr_eq(&holds.records, &saved.records))
+            && (Arc::ptr_eq(&holds.fallbacks, &saved.fallbacks)
+                || holds.fallbacks == saved.fallbacks)
+    };
+    if saved.as_ref().is_some_and(is_same) {
+        return;
+    }
+    match write(volume, &holds) {
+        Ok(()) => *saved = Some(holds),
+        Err(error) => {
+            tracing::warn!(volume = %volume.name(), %error, "cannot save which earlier versions the folder shows");
+        }
+    }
+}
+
+fn write(volume: &Volume, holds: &HoldTable) -> io::Result<()> {
+    if holds.is_empty() {
+        return if_present(std::fs::remove_file(path_of(volume))).map(drop);
+    }
+    let heads = holds.unheld.iter().flat_map(View::head_ids);
+    let stored = StoredHolds {
+        fallbacks: holds.fallbacks.as_ref().clone(),
+        heads: heads.map(StoredHead).collect(),
+        records: holds.records.as_ref().clone(),
+        groups: holds.groups.iter().map(StoredGroup::of).collect(),
+    };
+    FILE_FORMAT.write_unsynced(&path_of(volume), &stored)
+}
+
+/// Returns what the folders are to show of the recovered view.
+pub(super) fn load(volume: &Volume, start: VolumeStart) -> VolumeResult<ShownView> {
+    let view = volume.lock().view.clone();
+    let stored: StoredHolds = FILE_FORMAT.read_or_default(&path_of(volume));
+    if stored.fallbacks.is_empty() && stored.records.is_empty() {
+        return Ok(without_holds(&view));
+    }
+    let mut holds = HoldTable {
+        fallbacks: Arc::new(stored.fallbacks),
+        ..HoldTable::default()
+    };
+    check_fallbacks(volume, &mut holds, &view, start)?;
+
+    let heads = Vec::from_iter(stored.heads.iter().map(|head| head.0));
+    let mut shown = view.clone();
+    match restore_records(volume, &view, &heads, stored.records) {
+        Ok(Some(restored)) => {
+            shown = restored;
+            let groups = stored.groups.into_iter().map(StoredGroup::into_hold);
+            holds.groups = Arc::new(groups.collect());
+        }
+        Ok(None) => {}
+        Err(error) => {
+            tracing::info!(volume = %volume.name(), %error, "the saved state of files that belong together is outdated");
+        }
+    }
+    holds.unheld = Some(view.clone());
+    let before = ShownView { view: shown, holds };
+    try_plan(volume, &before, &view, HoldCause::Resume)
+}
+
+/// Keeps the fallbacks that fit `view`.
+fn check_fallbacks(
+    volume: &Volume,
+    holds: &mut HoldTable,
+    view: &View,
+    start: VolumeStart,
+) -> VolumeResult<()> {
+    for (id, fallback) in holds.fallbacks.clone().iter() {
+        let record = view.state.record(volume.source(view), *id)?;
+        let current = record.as_ref().and_then(|r| r.visible_versions().first());
+        if current.is_none_or(|version| version.stamp != fallback.awaited.stamp) {
+            Arc::make_mut(&mut holds.fallbacks).remove(id);
+        }
+    }
+    fallbacks::drop_purged(holds, &NewPurges::between(volume, None, view)?);
+
+    // A node starts without a connection. After a takeover, the inodes show what was offered before.
+    if start == VolumeStart::Recover {
+        let awaited = holds.fallbacks.values();
+        let outlook = ContentOutlook {
+            unobtainable: awaited.map(|fallback| fallback.awaited.blob).collect(),
+            ..ContentOutlook::default()
+        };
+        for update in fallbacks::review(volume, &holds.fallbacks, &outlook) {
+            update.apply(Arc::make_mut(&mut holds.fallbacks));
+        }
+    }
+    Ok(())
+}
+
+/// Returns what the folders showed with `records` in the view of `heads`, unless that no longer fits
+/// the recovered `view`.
+fn restore_records(
+    volume: &Volume,
+    view: &View,
+    heads: &[Oid],
+    mut records: HeldRecords,
+) -> VolumeResult<Option<View>> {
+    if records.is_empty() {
+        return Ok(None);
+    }
+    let then = volume.view_of(heads)?;
+    let purges = NewPurges::between(volume, Some(&then), view)?;
+    if !view.contains(&then.head_dots()) || !purges.is_empty() {
+        return Ok(None);
+    }
+    let Some(changed_here) = find_own_changes(volume, &then, view)? else {
+        return Ok(None);
+    };
+
+    let is_directory = |record: &Record| record.kind() == Some(FileKind::Dir);
+    for id in changed_here {
+        match records.get(&id) {
+            None => drop(records.insert(id, view.state.record(volume.source(view), id)?)),
+            // A new entry changes the time of its directory.
+            Some(Some(record)) if is_directory(record) => {}
+            // The current record has the other node's changes too, and cannot be shown alone.
+            Some(_) => return Ok(None),
+        }
+    }
+    substitute(volume, &then, view, records).map(Some)
+}
+
+/// Returns the files that this node's commits have changed between two views, or `None` if the views
+/// are too far apart. Recovery makes such a commit from the writes that a crash has interrupted.
+fn find_own_changes(
+    volume: &Volume,
+    then: &View,
+    view: &View,
+) -> VolumeResult<Option<HashSet<FileId>>> {
+    let mut changed = HashSet::new();
+    let mut visited = HashSet::new();
+    let mut stack = view.head_ids();
+    while let Some(id) = stack.pop() {
+        let record = commit::decode(&*volume.repo, &id)?;
+        if then.contains(&[record.head.stamp.dot()]) || !visited.insert(id) {
+            continue;
+        }
+        if visited.len() > LATER_COMMITS_MAX {
+            return Ok(None);
+        }
+        if record.head.node == volume.node() {
+            let base = volume.view_of(&record.frontier)?;
+            let src = volume.source(&base);
+            src.visit_changed([base.state.ids, record.state.ids], |id, _, _| {
+                changed.insert(id);
+                Ok(())
+            })?;
+        }
+        stack.extend(record.frontier);
+    }
+    Ok(Some(changed))
+}
