@@ -14,6 +14,7 @@ use clap::Args;
 use super::args::{OutputArgs, VolumeArgs};
 use super::output::{TextTable, print_json, print_line, print_note, sanitize, short_id};
 use super::paths::quoted;
+use super::status::{ask_for_overview, describe_sole_copies};
 use super::volume_paths::{PathArgs, resolve_path};
 
 #[derive(Debug, Args)]
@@ -77,6 +78,11 @@ pub(super) fn sync(args: &SyncArgs) -> CommandResult<()> {
              and its other copies stay until those have it. See: cellfs info {}",
             quoted(path)
         ));
+        if report.reached && report.durable < 2 && args.path.is_none() {
+            for line in describe_sole_copies(&ask_for_overview(&mut client)?) {
+                print_note(format!("Only here: {line}"));
+            }
+        }
     }
 
     let hint = if report.lacking.is_empty() {

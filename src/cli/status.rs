@@ -11,8 +11,12 @@ use cellfs_base::readable::{format_bytes, format_count};
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandExitCode, CommandResult};
 use cellfs_services::handover::reports::HealthColor;
-use cellfs_services::health::commands::{HealthCommand, StatusCommand, TrafficCommand};
-use cellfs_services::health::reports::{HealthReport, NodeStatus, TrafficReport, VolumeStatus};
+use cellfs_services::health::commands::{
+    HealthCommand, OverviewCommand, StatusCommand, TrafficCommand,
+};
+use cellfs_services::health::reports::{
+    DepartureVerdict, HealthReport, NodeOverview, NodeStatus, TrafficReport, VolumeStatus,
+};
 use cellfs_services::health::summary::summarize;
 use cellfs_services::history::commands::ConflictsCommand;
 use cellfs_services::replication::reports::PeerStatus;
@@ -28,6 +32,9 @@ use super::paths::quoted;
 use super::startup_screen::describe_fetch;
 use super::traffic::{describe_backlogs, describe_limits};
 use super::volumes::VolumeNames;
+
+/// The most lines about content that only this node has.
+const SOLE_COPIES_MAX: usize = 4;
 
 #[derive(Debug, Args)]
 pub(super) struct StatusArgs {
@@ -63,30 +70,69 @@ pub(super) fn run(args: &StatusArgs) -> CommandResult<()> {
         return print_health(&client.call(&HealthCommand)?, args.show.json);
     }
 
-    let status = client.call(&StatusCommand)?;
     if args.jobs {
-        return print_jobs(&status.jobs, args.show.json);
+        return print_jobs(&client.call(&StatusCommand)?.jobs, args.show.json);
     }
     if args.show.json {
-        return print_json(&status);
+        return print_json(&client.call(&StatusCommand)?);
     }
 
-    // A node of an earlier release does not know the command.
-    let traffic = client.call(&TrafficCommand::Progress).unwrap_or_default();
-    let summary = summarize(&status, &traffic, clock::now_ms() / 1000);
+    let overview = ask_for_overview(&mut client)?;
+    let NodeOverview {
+        summary,
+        status,
+        traffic,
+        ..
+    } = &overview;
     let tone = if summary.is_settled {
         Tone::Good
     } else {
         Tone::Notice
     };
     tone.print(&format!("{}.", summary.sentence), "")?;
-    print_conflicts(&mut client, &status)?;
-    print_problems(&status)?;
-    print_transfers(&status, &traffic)?;
-    if args.verbose {
-        print_internals(&status)?;
+    print_conflicts(&mut client, status)?;
+    print_problems(status)?;
+    for line in describe_sole_copies(&overview) {
+        print_fact("Only here", line)?;
     }
-    print_tables(&status, &VolumeNames::ask(&mut client), args.verbose)
+    print_transfers(status, traffic)?;
+    if args.verbose {
+        print_internals(status)?;
+    }
+    print_tables(status, &VolumeNames::ask(&mut client), args.verbose)
+}
+
+/// Returns the node's answer to whether all is up to date.
+pub(super) fn ask_for_overview(client: &mut ControlClient) -> CommandResult<NodeOverview> {
+    let command = OverviewCommand {
+        counts_conflicts: false,
+    };
+    if let Ok(overview) = client.call(&command) {
+        return Ok(overview);
+    }
+    // A node of an earlier release does not know that command, and may not know the next one.
+    let traffic = client.call(&TrafficCommand::Progress).unwrap_or_default();
+    let status = client.call(&StatusCommand)?;
+    let now = clock::now_ms() / 1000;
+    Ok(summarize(status, traffic, DepartureVerdict::Checking, now))
+}
+
+/// Names what the connected nodes lack and are not fetching.
+pub(super) fn describe_sole_copies(overview: &NodeOverview) -> Vec<String> {
+    let is_connected = overview.status.members().any(|peer| peer.path.is_some());
+    let report = match &overview.departure {
+        DepartureVerdict::OnlyHere(report)
+            if is_connected && overview.traffic.sending.is_empty() =>
+        {
+            report
+        }
+        _ => return Vec::new(),
+    };
+    let mut lines = Vec::from_iter(report.lost.iter().take(SOLE_COPIES_MAX).cloned());
+    if let more @ 1.. = (report.lost.len() - lines.len()) as u64 + report.more {
+        lines.push(format!("{more} more"));
+    }
+    lines
 }
 
 fn print_fact(label: &str, text: impl Display) -> CommandResult<()> {

@@ -40,7 +40,7 @@ use hyper::{Method, Request, Response, StatusCode, header};
 
 use self::address::FormFields;
 use self::error::{PageError, PageResult};
-use self::overview::{DepartureCheck, UsageHistory};
+use self::overview::UsageHistory;
 use self::request::{PageRequest, read_form};
 use self::sessions::SessionTable;
 use crate::http::{self, HttpGateway, HttpPeer, ResponseBody, build_response};
@@ -77,7 +77,6 @@ pub struct WebGateway {
     tokens: Arc<TokenService>,
     sessions: Arc<SessionTable>,
     usage: Arc<UsageHistory>,
-    departure: Arc<DepartureCheck>,
 }
 
 cellfs_base::opaque_debug!(WebGateway);
@@ -105,7 +104,6 @@ impl WebGateway {
             tokens: services.cell.tokens.clone(),
             sessions,
             usage,
-            departure: Arc::default(),
         }
     }
 

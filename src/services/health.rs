@@ -4,6 +4,7 @@
 //! and why they lack commits.
 
 pub mod commands;
+pub(crate) mod departure;
 mod metrics;
 pub mod reports;
 mod status;
@@ -70,6 +71,7 @@ pub struct HealthService {
     pub(crate) ordering: Arc<OrderingService>,
     pub(crate) jobs: Jobs,
     pub(crate) rule_switch: Arc<crate::rule_switch::RuleSwitchService>,
+    pub(crate) departure: Arc<departure::DepartureCheck>,
     /// Set by the HTTP port if it has TLS.
     pub certificate: Arc<Mutex<CertificateState>>,
 }

@@ -41,6 +41,7 @@ use crate::handover::pass::ContentGiver;
 use crate::handover::survivors::SurvivorFinder;
 use crate::handover::take::ContentTaker;
 use crate::health::HealthService;
+use crate::health::departure::DepartureCheck;
 use crate::history::HistoryService;
 use crate::mirrors::MirrorService;
 use crate::replication::ReplicatorMessage;
@@ -228,7 +229,7 @@ impl Services {
             let health = service!(HealthService [
                 options, members, roles, volumes, events, placement, scrub, replication, mirrors,
                 clocks, availability, checkout, transfers, folders, ordering, jobs, rule_switch
-            ] certificate: Default::default());
+            ] departure: DepartureCheck::new(losses), certificate: Default::default());
             Self {
                 cell,
                 replicas,

@@ -6,15 +6,13 @@ use std::collections::BTreeMap;
 use std::io::{self, IsTerminal, Write};
 use std::time::Duration;
 
-use cellfs_base::clock;
 use cellfs_base::readable::{format_bytes, format_count, format_seconds};
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_services::health::commands::{StatusCommand, TrafficCommand};
-use cellfs_services::health::reports::{NodeStatus, TrafficReport, TransferStatus};
-use cellfs_services::health::summary::summarize;
+use cellfs_services::health::reports::{NodeOverview, NodeStatus, TrafficReport, TransferStatus};
 
-use super::name_peer;
+use super::{ask_for_overview, name_peer};
 use crate::cli::output::{CLEAR_LINE, print_line, sanitize};
 use crate::cli::traffic::describe_backlogs;
 
@@ -91,11 +89,17 @@ pub(super) fn follow(mut client: ControlClient) -> CommandResult<()> {
             parts.push("committing".to_owned());
         }
         idle_polls = if parts.is_empty() { idle_polls + 1 } else { 0 };
-        let text = match idle_polls {
-            0 => parts.join("; "),
-            _ => summarize(&status, &report, clock::now_ms() / 1000).sentence + ".",
-        };
         let is_end = idle_polls >= IDLE_POLLS;
+        let mut text = parts.join("; ");
+        let mut is_unconfirmed = false;
+        if is_end || is_terminal && idle_polls > 0 {
+            let NodeOverview {
+                summary, status, ..
+            } = ask_for_overview(&mut client)?;
+            text = summary.sentence + ".";
+            is_unconfirmed =
+                !summary.is_settled && status.members().all(|peer| peer.path.is_none());
+        }
         if is_terminal {
             let mut terminal = io::stdout().lock();
             let end = if is_end { "\n" } else { "" };
@@ -103,6 +107,12 @@ pub(super) fn follow(mut client: ControlClient) -> CommandResult<()> {
             let _closed = terminal.flush();
         } else if idle_polls == 0 || is_end {
             print_line(&text)?;
+        }
+        if is_end && is_unconfirmed {
+            let failure = CommandError::failed(
+                "no other node is connected, so none has confirmed this node's changes",
+            );
+            return Err(failure.hint("cellfs sync waits for the other nodes"));
         }
         if is_end {
             return Ok(());

@@ -8,15 +8,14 @@ mod usage;
 
 use maud::{Markup, html};
 
-pub(super) use self::departure::DepartureCheck;
 pub(super) use self::usage::UsageHistory;
 use cellfs_base::readable::{format_bytes, format_count, format_seconds};
 use cellfs_services::blocking::Blocking;
 use cellfs_services::handover::reports::HealthColor;
-use cellfs_services::health::commands::{
-    HealthCommand, StatusCommand, SummaryCommand, TrafficCommand,
+use cellfs_services::health::commands::{HealthCommand, OverviewCommand};
+use cellfs_services::health::reports::{
+    HealthReport, NodeOverview, NodeStatus, StatusSummary, TrafficReport,
 };
-use cellfs_services::health::reports::{HealthReport, NodeStatus, StatusSummary, TrafficReport};
 use cellfs_services::replication::reports::{Backlog, PeerStatus};
 
 use super::error::PageResult;
@@ -25,22 +24,24 @@ use super::request::PageRequest;
 use super::widgets::{PageIcon, badge, icon, name, sentence, time};
 
 pub(super) async fn show(request: &PageRequest) -> PageResult<PageView> {
-    let (summary, health, mut status, traffic) = futures::try_join!(
-        request.run(SummaryCommand),
-        request.run(HealthCommand),
-        request.run(StatusCommand),
-        request.run(TrafficCommand::Progress),
-    )?;
+    let command = OverviewCommand {
+        counts_conflicts: true,
+    };
+    let (overview, health) = futures::try_join!(request.run(command), request.run(HealthCommand))?;
+    let NodeOverview {
+        summary,
+        departure,
+        mut status,
+        traffic,
+    } = overview;
     status
         .peers
         .retain(|peer| !matches!(&*peer.state, "left" | "forgotten"));
     status.peers.sort_by(|a, b| a.name.cmp(&b.name));
     // The check names files, including those that a token may not see.
-    let departure = if request.is_owner() {
-        Some(departure::describe(request, &status, &traffic).await)
-    } else {
-        None
-    };
+    let departure = request
+        .is_owner()
+        .then(|| departure::describe(&departure, &status, &traffic));
     let samples = request
         .gateway
         .usage

@@ -152,6 +152,23 @@ impl LossFinder {
         subject: NodeId,
         only: Option<VolumeName>,
     ) -> CommandResult<LossReport> {
+        let commits_writes = true;
+        self.list_lost_items(subject, only, commits_writes).await
+    }
+
+    /// Lists what only this node has, apart from uncommitted writes. Disturbs no writer.
+    pub(crate) async fn list_sole_copies(self: &Arc<Self>) -> CommandResult<LossReport> {
+        let commits_writes = false;
+        self.list_lost_items(self.members.id(), None, commits_writes)
+            .await
+    }
+
+    async fn list_lost_items(
+        self: &Arc<Self>,
+        subject: NodeId,
+        only: Option<VolumeName>,
+        commits_writes: bool,
+    ) -> CommandResult<LossReport> {
         let mut report = LossReport::default();
         let is_own = subject == self.members.id();
         let mut others = self.members.connected();
@@ -165,7 +182,7 @@ impl LossFinder {
             .extend(self.volumes.open_failures().values().cloned());
         for volume in volumes {
             let listed = self.blocking_with(&volume, move |this, own| {
-                if is_own {
+                if is_own && commits_writes {
                     own.flush_path(&VolumePath::default())?;
                 }
                 let mut items = this.survivors.list_survivors(own)?;

@@ -10,7 +10,7 @@ use cellfs_control::table::CommandTable;
 use serde::{Deserialize, Serialize};
 
 use super::HealthService;
-use super::reports::{HealthReport, NodeStatus, StatusSummary, TrafficReport};
+use super::reports::{HealthReport, NodeOverview, NodeStatus, StatusSummary, TrafficReport};
 
 /// A request about the traffic with other nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,6 +37,14 @@ command!(StatusCommand, "status" => NodeStatus);
 pub struct SummaryCommand;
 command!(SummaryCommand, "summary" => StatusSummary);
 
+/// Like [`SummaryCommand`], with the reports behind the summary.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct OverviewCommand {
+    /// Whether the summary is to count the conflicts.
+    pub counts_conflicts: bool,
+}
+command!(OverviewCommand, "overview" => NodeOverview);
+
 /// Returns the settings that the node has read at its start, by flag.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct StartSettingsCommand;
@@ -55,8 +63,15 @@ impl HealthService {
             |this, HealthCommand| async move { this.health().await },
         );
         table.add(self, |this, SummaryCommand| async move {
-            this.summarize().await
+            let command = OverviewCommand {
+                counts_conflicts: true,
+            };
+            Ok(this.overview(command).await?.summary)
         });
+        table.add(
+            self,
+            |this, command| async move { this.overview(command).await },
+        );
         table.add_blocking(self, |this, StartSettingsCommand| {
             Ok(start_only::describe_all(&this.options))
         });

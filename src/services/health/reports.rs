@@ -8,7 +8,7 @@ use cellfs_control::readiness::SyncProgress;
 use serde::{Deserialize, Serialize};
 
 use crate::copies::reports::CopiesStatus;
-use crate::handover::reports::{HealthColor, HealthReason};
+use crate::handover::reports::{HealthColor, HealthReason, LossReport};
 use crate::limits::LimitsStatus;
 use crate::mirrors::commands::MirrorStatus;
 use crate::replication::reports::{Backlog, PeerStatus};
@@ -75,6 +75,14 @@ pub struct NodeStatus {
     /// The background jobs.
     #[serde(default)]
     pub jobs: Vec<JobReport>,
+}
+
+impl NodeStatus {
+    /// Lists the peers that are still members.
+    pub fn members(&self) -> impl Iterator<Item = &PeerStatus> {
+        let is_member = |peer: &&PeerStatus| !matches!(peer.state.as_str(), "left" | "forgotten");
+        self.peers.iter().filter(is_member)
+    }
 }
 
 /// The progress of large-file downloads.
@@ -159,6 +167,38 @@ pub struct StatusSummary {
     pub is_settled: bool,
     /// The conflicts in all volumes.
     pub conflicts: u64,
+}
+
+/// Whether the other nodes can do without this node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum DepartureVerdict {
+    /// The other nodes are being asked.
+    #[default]
+    Checking,
+    /// The cell has no other node.
+    OnlyNode,
+    /// This many files are still being written.
+    Unsaved(u64),
+    /// The check has failed, for this reason.
+    Unknown(String),
+    /// No connected node has what the report lists.
+    OnlyHere(LossReport),
+    /// Connected nodes have everything. The report can have doubts.
+    Safe(LossReport),
+}
+
+/// One answer to whether all is up to date, with the reports that it follows from.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeOverview {
+    /// The answer.
+    pub summary: StatusSummary,
+    /// Whether this node may be switched off.
+    pub departure: DepartureVerdict,
+    /// The node's state.
+    pub status: NodeStatus,
+    /// What this node and the connected members have yet to receive.
+    pub traffic: TrafficReport,
 }
 
 /// The health of a node.

@@ -1,7 +1,8 @@
-//! Says in one sentence whether the cell is up to date, for `cellfs status` and the web page.
+//! Says in one sentence whether the cell is up to date, for `cellfs status`, `--follow`, `sync` and the web page.
 //!
 //! Invariant: a member counts as up to date only while it is connected, has every commit of this node, and says that
-//! it waits for no content. The sentence is a pure function of two reports.
+//! it waits for no content. The sentence is a pure function of three reports, and never says "Up to date" while some
+//! content is known to be only on this node.
 
 use std::sync::Arc;
 
@@ -11,44 +12,65 @@ use cellfs_control::failure::CommandResult;
 use cellfs_volume::fs::history_tip;
 
 use super::HealthService;
-use super::commands::TrafficCommand;
-use super::reports::{NodeStatus, StatusSummary, TrafficReport};
+use super::commands::{OverviewCommand, TrafficCommand};
+use super::reports::{DepartureVerdict, NodeOverview, NodeStatus, StatusSummary, TrafficReport};
 use crate::blocking::Blocking;
 use crate::replication::reports::{Backlog, PeerStatus};
 use crate::volumes::commands::ref_conflicts;
 
 impl HealthService {
-    pub(super) async fn summarize(self: &Arc<Self>) -> CommandResult<StatusSummary> {
-        let traffic = self.control_traffic(TrafficCommand::Progress).await?;
-        self.blocking(move |this| {
-            let mut summary = summarize(&this.current_status(), &traffic, clock::now_ms() / 1000);
-            for volume in this.volumes.all() {
-                let history = this.volumes.history(&volume);
-                let files = history.conflicts(&history_tip(&volume.view()))?;
-                summary.conflicts += (files.len() + ref_conflicts(&volume)?.len()) as u64;
-            }
-            Ok(summary)
-        })
-        .await
+    pub(super) async fn overview(
+        self: &Arc<Self>,
+        command: OverviewCommand,
+    ) -> CommandResult<NodeOverview> {
+        let traffic = self.control_traffic(TrafficCommand::Progress).await;
+        // A node that is starting has no traffic yet.
+        let traffic = traffic.unwrap_or_default();
+        let status = self.blocking(|this| Ok(this.current_status())).await?;
+        let departure = self.departure.judge(&status, &traffic).await;
+        let mut overview = summarize(status, traffic, departure, clock::now_ms() / 1000);
+        if command.counts_conflicts {
+            overview.summary.conflicts = self.blocking(|this| this.count_conflicts()).await?;
+        }
+        Ok(overview)
+    }
+
+    /// Blocking.
+    fn count_conflicts(&self) -> CommandResult<u64> {
+        let mut count = 0;
+        for volume in self.volumes.all() {
+            let history = self.volumes.history(&volume);
+            let files = history.conflicts(&history_tip(&volume.view()))?;
+            count += (files.len() + ref_conflicts(&volume)?.len()) as u64;
+        }
+        Ok(count)
     }
 }
 
-/// Returns the summary without its conflicts. `now` is in seconds since 1970.
-pub fn summarize(status: &NodeStatus, traffic: &TrafficReport, now: u64) -> StatusSummary {
-    let StatusHeadline {
-        sentence,
-        is_settled,
-    } = match describe_work(status, traffic) {
+/// Adds the summary, without its conflicts, to the reports. `now` is in seconds since 1970.
+pub fn summarize(
+    status: NodeStatus,
+    traffic: TrafficReport,
+    departure: DepartureVerdict,
+    now: u64,
+) -> NodeOverview {
+    let headline = match describe_work(&status, &traffic) {
         Some(work) => StatusHeadline {
             sentence: work,
             is_settled: false,
         },
-        None => describe_rest(status, traffic, now),
+        None => describe_rest(&status, &traffic, &departure, now),
     };
-    StatusSummary {
-        sentence,
-        is_settled,
+    let summary = StatusSummary {
+        sentence: headline.sentence,
+        is_settled: headline.is_settled,
         conflicts: 0,
+    };
+    NodeOverview {
+        summary,
+        departure,
+        status,
+        traffic,
     }
 }
 
@@ -133,9 +155,13 @@ struct StatusHeadline {
 }
 
 /// Describes a node without transfers.
-fn describe_rest(status: &NodeStatus, traffic: &TrafficReport, now: u64) -> StatusHeadline {
-    let is_member = |peer: &&PeerStatus| !matches!(peer.state.as_str(), "left" | "forgotten");
-    let members: Vec<_> = status.peers.iter().filter(is_member).collect();
+fn describe_rest(
+    status: &NodeStatus,
+    traffic: &TrafficReport,
+    departure: &DepartureVerdict,
+    now: u64,
+) -> StatusHeadline {
+    let members: Vec<_> = status.members().collect();
     if members.is_empty() {
         return StatusHeadline {
             sentence: "Up to date on this node, the only one of the cell".to_owned(),
@@ -154,11 +180,21 @@ fn describe_rest(status: &NodeStatus, traffic: &TrafficReport, now: u64) -> Stat
         members.iter().partition(|member| is_current(member));
     let (unsure, away): (Vec<&PeerStatus>, Vec<_>) =
         others.iter().partition(|other| other.path.is_some());
+    let only_here = match departure {
+        DepartureVerdict::OnlyHere(report) => report.lost.len() as u64 + report.more,
+        _ => 0,
+    };
     let mut clauses = vec![match current.len() {
         0 if members.iter().all(|peer| peer.lag > Some(0)) => {
             "The latest changes are only on this node".to_owned()
         }
         0 => "No other node is known to be up to date".to_owned(),
+        count if only_here > 0 => format!(
+            "{} only on this node; {} of {} nodes have everything else",
+            format_count(only_here, "item is", "items are"),
+            count + 1,
+            members.len() + 1
+        ),
         count => format!("Up to date on {} of {} nodes", count + 1, members.len() + 1),
     }];
     if !unsure.is_empty() {
@@ -180,17 +216,26 @@ fn describe_rest(status: &NodeStatus, traffic: &TrafficReport, now: u64) -> Stat
     });
     StatusHeadline {
         sentence: clauses.join("; "),
-        is_settled: !current.is_empty() && unsure.is_empty(),
+        is_settled: !current.is_empty() && unsure.is_empty() && only_here == 0,
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::handover::reports::LossReport;
     use crate::health::reports::MemberBacklog;
 
     /// Takes a name, whether the member is connected, and its lag.
     fn judge(peers: &[(&str, bool, Option<u64>)], traffic: &TrafficReport) -> (String, bool) {
+        judge_with(peers, traffic, DepartureVerdict::Checking)
+    }
+
+    fn judge_with(
+        peers: &[(&str, bool, Option<u64>)],
+        traffic: &TrafficReport,
+        departure: DepartureVerdict,
+    ) -> (String, bool) {
         let peer = |(name, is_connected, lag): &(&str, bool, _)| PeerStatus {
             name: (*name).to_owned(),
             path: is_connected.then(|| "direct".to_owned()),
@@ -202,7 +247,7 @@ mod tests {
             peers: peers.iter().map(peer).collect(),
             ..NodeStatus::default()
         };
-        let summary = summarize(&status, traffic, 7200);
+        let summary = summarize(status, traffic.clone(), departure, 7200).summary;
         (summary.sentence, summary.is_settled)
     }
 
@@ -241,6 +286,22 @@ mod tests {
             let expected = (sentence.to_owned(), is_settled);
             assert_eq!(judge(peers, &TrafficReport::default()), expected);
         }
+    }
+
+    #[test]
+    fn content_that_only_this_node_has_is_never_called_up_to_date() {
+        let report = LossReport {
+            lost: vec!["volume cell: old version film.mp4".to_owned()],
+            more: 1,
+            ..LossReport::default()
+        };
+        let peers = [("server", true, Some(0))];
+        let departure = DepartureVerdict::OnlyHere(report);
+        let sentence = "2 items are only on this node; 2 of 2 nodes have everything else";
+        assert_eq!(
+            judge_with(&peers, &TrafficReport::default(), departure),
+            (sentence.to_owned(), false)
+        );
     }
 
     #[test]

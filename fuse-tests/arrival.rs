@@ -1,0 +1,138 @@
+//! What a node shows and says while the content of large files has not arrived.
+
+use std::fs;
+
+use testkit::fresh_noise;
+
+use crate::harness::copies::{LONG, wait_for_file};
+use crate::harness::{RunningNode, TestCluster, wait_until};
+
+const LEN: usize = 300_000;
+
+fn start_pair(lab: &TestCluster) -> (RunningNode, RunningNode) {
+    let desktop = lab.first("desktop");
+    desktop.write(".gitattributes", "*.bin large=100K\n");
+    let laptop = lab.node("laptop").join(&desktop.invite(1)).start();
+    laptop.wait_for(".gitattributes", "*.bin large=100K\n");
+    (desktop, laptop)
+}
+
+fn shows(node: &RunningNode, path: &str, bytes: &[u8]) -> bool {
+    fs::read(node.at(path)).is_ok_and(|found| found == bytes)
+}
+
+/// Replaces a file in one step, so that no commit has a part of it.
+fn save(node: &RunningNode, path: &str, bytes: &[u8]) {
+    node.write("draft.bin", bytes);
+    fs::rename(node.at("draft.bin"), node.at(path)).expect("renamed");
+}
+
+#[needs::fuse]
+#[test]
+fn what_a_node_had_stays_usable_when_the_link_ends_during_a_transfer() {
+    let lab = TestCluster::new();
+    let (desktop, laptop) = start_pair(&lab);
+    let [talk, database] = [(); 2].map(|()| fresh_noise(LEN));
+    desktop.write("talk.bin", &talk);
+    desktop.write("db.bin", &database);
+    desktop.write("db.bin-wal", "old log");
+    desktop.cli(&["sync"]);
+    assert!(shows(&laptop, "db.bin", &database));
+
+    desktop.cli(&["node", "rate", "--upload", "20K", "--limit-local"]);
+    let [new_talk, new_database] = [(); 2].map(|()| fresh_noise(10 * LEN));
+    save(&desktop, "talk.bin", &new_talk);
+    desktop.write("db.bin", &new_database);
+    desktop.write("db.bin-wal", "new log");
+    desktop.cli(&["sync", "--level", "1"]);
+    desktop.write("notes", "other files flow");
+    laptop.wait_for("notes", "other files flow");
+    wait_for_file(&laptop, "talk.bin", new_talk.len());
+    let desktop = desktop.kill();
+
+    let check = |laptop: &RunningNode| {
+        assert!(shows(laptop, "talk.bin", &talk) && shows(laptop, "db.bin", &database));
+        assert_eq!(laptop.read("db.bin-wal"), "old log");
+        let warnings = laptop.status().warnings.join("\n");
+        assert!(
+            warnings.contains("talk.bin shows its last complete"),
+            "{warnings}"
+        );
+        assert!(warnings.contains("db.bin has not arrived"), "{warnings}");
+    };
+    check(&laptop);
+    let info = laptop.cli(&["info", "--volume", "cell", "talk.bin"]);
+    assert!(info.contains("shows the last complete version"), "{info}");
+    laptop.cli(&["node", "restart"]);
+    check(&laptop);
+    let laptop = laptop.kill().start();
+    check(&laptop);
+
+    let desktop = desktop.start();
+    desktop.cli(&["sync", "--timeout", "120s"]);
+    assert!(shows(&laptop, "talk.bin", &new_talk) && shows(&laptop, "db.bin", &new_database));
+    assert_eq!(laptop.read("db.bin-wal"), "new log");
+}
+
+#[needs::fuse]
+#[test]
+fn versions_that_were_written_offline_reach_the_other_node() {
+    let lab = TestCluster::new();
+    let (desktop, mut laptop) = start_pair(&lab);
+    for wait in ["sync", "status"] {
+        laptop.cli(&["node", "pause"]);
+        let name = format!("{wait}.bin");
+        let first = fresh_noise(LEN);
+        laptop.write(&name, &first);
+        laptop.cli(&["sync", "--level", "1"]);
+        let commit = laptop.cell().view.expect("a commit");
+        laptop.write(&name, fresh_noise(LEN));
+        laptop.cli(&["sync", "--level", "1"]);
+        laptop.cli(&["node", "resume"]);
+
+        if wait == "sync" {
+            laptop.cli(&["sync", "--timeout", "120s"]);
+        } else {
+            let is_done = || laptop.cli(&["status"]).starts_with("Up to date on 2 of 2");
+            wait_until(LONG, is_done, || laptop.cli(&["status"]));
+        }
+        let stopped = laptop.stop();
+        assert!(
+            shows(&desktop, &format!(".cellfs/at/{commit}/{name}"), &first),
+            "{wait}"
+        );
+        laptop = stopped.start();
+    }
+}
+
+#[needs::fuse]
+#[test]
+fn status_names_what_no_other_node_keeps() {
+    let lab = TestCluster::new();
+    let desktop = lab.first("desktop");
+    let laptop = lab.node("laptop").join(&desktop.invite(1));
+    let laptop = laptop.args(["--keep", "none"]).start();
+    desktop.write(".gitattributes", "*.bin large=100K\n");
+    desktop.write("db.bin", fresh_noise(LEN));
+    desktop.write("db.bin-wal", "log");
+    // A node waits only for the content that it keeps.
+    laptop.wait_for("db.bin-wal", "log");
+
+    let is_named = || {
+        let status = desktop.cli(&["status"]);
+        status.contains("only on this node; 2 of 2")
+            && status.contains("Only here: volume cell: file db.bin")
+    };
+    wait_until(LONG, is_named, || desktop.cli(&["status"]));
+    laptop.stop();
+    let is_alone = || {
+        desktop
+            .status()
+            .peers
+            .iter()
+            .all(|peer| peer.path.is_none())
+    };
+    wait_until(LONG, is_alone, || desktop.cli(&["status"]));
+    let followed = desktop.try_cli(&["status", "--follow"]);
+    assert_eq!(followed.status.code(), Some(1), "{followed:?}");
+}
