@@ -253,7 +253,7 @@ async fn a_switch_of_the_merge_rules_spreads_and_refuses_older_releases() {
 
     // A machine that has switched alone must wait while the cell has a connected old member.
     let mut late = PeerTestNode::join("late", &a.ticket(1).await).await;
-    late.config.has_switched_rules = std::sync::Arc::new(true.into());
+    late.config.has_switched_rules = Arc::new(true.into());
     let late = late.restart().await;
     until("held off", || refused(&late, PeerRefusal::AwaitsUpgrade)).await;
     assert!(!a.config.has_switched_rules.load(SeqCst));
