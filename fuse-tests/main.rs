@@ -5,6 +5,7 @@
 
 mod access;
 mod acl;
+mod adoption;
 mod arrival;
 mod backup;
 mod checkout;
@@ -37,6 +38,7 @@ mod limits;
 mod links;
 mod listing;
 mod local_paths;
+mod lone_join;
 mod mirror_lfs;
 mod mirrors;
 mod monitoring;

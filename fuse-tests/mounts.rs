@@ -312,7 +312,7 @@ fn state_directory_and_port_are_exclusive() {
         said.contains(listen.rsplit(':').next().expect("a port")),
         "{said}"
     );
-    let nowhere = node.try_cli(&["mount", "/no/such/folder"]);
+    let nowhere = node.try_cli(&["mount", "/proc/no/such/folder"]);
     assert_ne!(nowhere.status.code(), Some(0));
     node.stop();
 }

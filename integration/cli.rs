@@ -389,10 +389,10 @@ fn wrong_usage_and_configuration_exit_with_2() {
             .err
             .starts_with("Error: unrecognized subcommand")
     );
-    let missing = home.run(&["mount", "/nonexistent/x"]);
+    let missing = home.run(&["mount", "/proc/nonexistent/x"]);
     assert_eq!(missing.code, 1);
     assert!(
-        missing.err.contains("Hint: mkdir -p /nonexistent/x\n"),
+        missing.err.contains("cannot create /proc/nonexistent/x"),
         "{}",
         missing.err
     );

@@ -8,6 +8,7 @@
 //! This file and `nouns.rs` list the commands. The arguments, the call and the output of a command share a file,
 //! which is named after the manual's page or the command.
 
+mod adopt;
 mod args;
 mod atomic_file;
 mod configuration;
@@ -29,6 +30,7 @@ mod leave;
 mod levels;
 mod limits;
 mod logging;
+mod lone_join;
 mod maintenance;
 mod members;
 mod messages;

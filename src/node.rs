@@ -9,6 +9,7 @@
 mod discovery;
 mod handlers;
 mod join;
+mod lone_join;
 mod restart;
 mod start;
 
@@ -33,6 +34,8 @@ pub(crate) struct NodeInner {
     inherited: Mutex<restart::InheritedMounts>,
     /// The prepared restart, if any. The lock decides between a restart and a concurrent stop.
     pending_restart: Mutex<Option<restart::PendingRestart>>,
+    /// Held while the node asks another cell for admission.
+    changing_cell: tokio::sync::Mutex<()>,
     /// Cancelled once the start has succeeded.
     startup: CancellationToken,
     /// The running commands that end the process.

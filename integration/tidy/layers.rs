@@ -102,6 +102,7 @@ const ORDERS: &[ModuleOrder] = &[
             "volume_removal",
             "handover",
             "history",
+            "adoption",
             "checkout",
             "rule_switch",
             "health",

@@ -52,6 +52,10 @@ pub const SSH_KEYS: u8 = 1;
 pub const HOLDS: u8 = 1;
 /// The index of a checkout. Stored as the first byte of the file.
 pub const CHECKOUT: u8 = 1;
+/// The ledger of adopted files. Stored as the first byte of the file.
+pub const ADOPTED: u8 = 1;
+/// The list of folders that may have dead mounts. Stored as the first byte of the file.
+pub const FOLDERS: u8 = 1;
 
 /// The links to a second disk, and the directories there.
 pub const CONTENT_DIR: u8 = 1;
@@ -94,12 +98,14 @@ impl MergeRules {
 }
 
 /// Names and versions of the on-disk formats.
-pub const DISK: [(&str, u8); 26] = [
+pub const DISK: [(&str, u8); 28] = [
+    ("adopted", ADOPTED),
     ("away", COPY_STATES),
     ("cell", CELL),
     ("checkout", CHECKOUT),
     ("chunks", CHUNKS),
     ("content-dir", CONTENT_DIR),
+    ("folders", FOLDERS),
     ("gaps", REMOVALS),
     ("handed", RESTART_STATE),
     ("holds", HOLDS),

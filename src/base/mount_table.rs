@@ -52,7 +52,9 @@ pub fn folder_on(dir: &Path) -> Option<MountEntry> {
         .filter(|mount| mount.fs_type == FS_TYPE)
 }
 
-fn parse(table: &[u8]) -> Vec<MountEntry> {
+/// Parses the table of any process.
+#[must_use]
+pub fn parse(table: &[u8]) -> Vec<MountEntry> {
     let text = |field| String::from_utf8_lossy(field).into_owned();
     let lines = table.split(|byte| *byte == b'\n');
     let entries = lines.filter_map(|line| {

@@ -39,10 +39,11 @@ const FIRST_EXAMPLES: &str = "  cellfs mount ~/cell                 Start a cell
 pub(super) const MOUNT_EXAMPLES: &str = "Examples:
   cellfs mount ~/cell                 Start a cell, or mount it again
   cellfs mount ~/cell --join TICKET   Join with the ticket of `cellfs invite`
+  cellfs mount ~/Documents --adopt    Share the files that a directory has
   cellfs mount ~/cell --keep pinned   Fetch large files only when they are read or pinned";
 
 pub(super) const INVITE_EXAMPLES: &str = "On the other machine, install cellfs and run:
-  mkdir ~/cell && cellfs mount ~/cell --join TICKET";
+  cellfs mount ~/cell --join TICKET";
 
 pub(super) const DIFF_EXAMPLES: &str = "Examples:
   cellfs diff notes.txt                         The last change

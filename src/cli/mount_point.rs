@@ -2,7 +2,7 @@
 //!
 //! The functions avoid entering a mounted folder, because its node may be hung or dead.
 
-use std::io;
+use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -13,6 +13,7 @@ use cellfs_control::failure::{CommandError, CommandResult};
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, UnmountFlags, mount_remount, unmount};
 
+use super::output::print_note;
 use super::paths::{lexical, quoted};
 
 /// The kernel follows at most this many symbolic links in one path.
@@ -54,26 +55,26 @@ pub(super) fn check_state_stays_visible(dir: &Path, state: &Path) -> CommandResu
     .hint("mount on another directory, or give a path outside the folder: --state DIR"))
 }
 
-/// Returns a warning if `dir` holds files, with the command that moves them into the folder.
-pub(super) fn hidden_files_warning(
-    dir: &Path,
-    state: &Path,
-    volume: Option<&str>,
-) -> Option<String> {
-    let mut entries = dir.read_dir().ok()?.map_while(Result::ok);
-    entries.find(|entry| entry.file_name() != "lost+found")?;
-    let mut aside = dir.as_os_str().to_owned();
-    aside.push(".local");
-    let dir = quoted(dir);
-    let state = quoted(state);
-    let aside = quoted(&PathBuf::from(aside));
-    let volume = volume.map_or_else(String::new, |name| format!(" --volume {name}"));
-    Some(format!(
-        "Warning: {dir} is not empty. Its files are hidden while the folder is mounted, and are not \
-         replicated.\nTo move them into the folder (the originals stay in {aside}):\n  \
-         cellfs umount {dir} --state {state} && mv -T {dir} {aside} && mkdir {dir} && \
-         cellfs mount {dir} --state {state}{volume} && cp -a --backup=numbered {aside}/. {dir}"
-    ))
+/// Returns whether `dir` has entries that a mount would hide. A dead mount has none.
+pub(super) fn has_files(dir: &Path) -> bool {
+    let mut entries = dir.read_dir().into_iter().flatten().map_while(Result::ok);
+    entries.any(|entry| entry.file_name() != "lost+found")
+}
+
+/// Creates a missing mount point, and returns its canonical path.
+fn create(dir: &Path) -> CommandResult<PathBuf> {
+    let created = std::fs::create_dir_all(dir).and_then(|()| dir.canonicalize());
+    let dir = created.map_err(|error| {
+        CommandError::failed(format!("cannot create {}: {error}", dir.display()))
+            .hint("choose a directory that you may write, such as ~/cell")
+    })?;
+    if rustix::process::geteuid().is_root() && io::stderr().is_terminal() {
+        let name = quoted(&dir);
+        print_note(format!(
+            "Created {name}. To let a user write in the folder, run: chown USER {name}"
+        ));
+    }
+    Ok(dir)
 }
 
 /// Whether the option lists ask for a remount.
@@ -127,7 +128,7 @@ pub(super) fn check_safeguards(dir: &Path, wanted: MountOptions) -> CommandResul
     Err(CommandError::failed(what).hint(hint))
 }
 
-/// Validates a mount point and returns the canonical path. Leaves a dead cellfs mount in place
+/// Validates or creates a mount point, and returns the canonical path. Leaves a dead cellfs mount in place
 /// until replaced, so applications cannot write to the underlying directory.
 pub(super) fn prepare(dir: &Path) -> CommandResult<PathBuf> {
     let dir = canonical_mount_point(dir);
@@ -152,10 +153,7 @@ pub(super) fn prepare(dir: &Path) -> CommandResult<PathBuf> {
             format!("{shown} is not a directory"),
             "choose a directory to mount on".to_owned(),
         ),
-        Err(e) if e.kind() == io::ErrorKind::NotFound => (
-            format!("{shown} does not exist"),
-            format!("mkdir -p {name}"),
-        ),
+        Err(e) if e.kind() == io::ErrorKind::NotFound => return create(&dir),
         Err(e) if matches!(e.raw_os_error(), Some(libc::ENOTCONN | libc::ECONNABORTED)) => (
             format!("a dead mount of another file system is on {shown}"),
             format!("umount -l {name}"),
@@ -224,14 +222,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_missing_folder_says_how_to_make_it() {
+    fn a_missing_directory_is_created_and_a_file_is_refused() {
         let dir = tempfile::tempdir().expect("tempdir");
-        let missing = dir.path().join("x y");
-        let f = prepare(&missing).expect_err("missing");
-        let quoted = quoted(&dir.path().canonicalize().expect("there").join("x y"));
-        assert_eq!(f.hint, Some(format!("mkdir -p {quoted}")));
-        std::fs::write(&missing, "").expect("written");
-        assert!(prepare(&missing).is_err_and(|f| f.what.ends_with("is not a directory")));
-        assert!(prepare(dir.path()).is_ok());
+        let missing = dir.path().canonicalize().expect("there").join("x y/z");
+        assert_eq!(prepare(&missing).as_ref(), Ok(&missing));
+        assert!(missing.is_dir() && !has_files(&missing));
+        let file = missing.join("file");
+        std::fs::write(&file, "").expect("written");
+        assert!(prepare(&file).is_err_and(|f| f.what.ends_with("is not a directory")));
+        assert!(has_files(&missing));
     }
 }

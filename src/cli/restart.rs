@@ -21,14 +21,20 @@ const START_TIMEOUT: Duration = Duration::from_secs(120);
 const RELOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) fn run(args: &OutputArgs) -> CommandResult<()> {
-    let program = std::env::current_exe()?;
-    args.call(&RestartCommand { program })?;
-    let status = wait_for_successor(&args.state.dir())?;
+    let status = replace_node(args.connect()?, &args.state.dir())?;
     if args.json {
         return print_json(&status);
     }
     let folders = format_count(status.mounts.len() as u64, "folder", "folders");
     print_line(format!("cellfs {} serves {folders}", status.version))
+}
+
+/// Replaces the node of `state`, to which `client` is connected, and returns the status of its successor.
+pub(super) fn replace_node(mut client: ControlClient, state: &Path) -> CommandResult<NodeStatus> {
+    let program = std::env::current_exe()?;
+    client.call(&RestartCommand { program })?;
+    drop(client);
+    wait_for_successor(state)
 }
 
 fn wait_for_successor(state: &Path) -> CommandResult<NodeStatus> {

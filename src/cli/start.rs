@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use cellfs_base::config::NodeOptions;
 use cellfs_base::container::{self, log_hint};
+use cellfs_base::id::VolumeName;
 use cellfs_base::pasted;
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandExitCode, CommandResult};
@@ -26,12 +27,12 @@ use cellfs_services::volumes::commands::ListVolumesCommand;
 use cellfs_services::volumes::reports::VolumeSummary;
 use clap::Args;
 
+use super::adopt::{AdoptingFolder, AdoptionWish};
 use super::configuration::{NodeArgs, StartSettings};
 use super::output::{or_text, print_note, print_raw};
-use super::paths::lexical;
 use super::start_flags::{RememberedFlags, refuse_ignored};
 use super::startup_screen::{StartupScreen, print_ready_info};
-use super::{logging, mount_point};
+use super::{logging, lone_join, mount_point};
 
 /// The flag marking a child process as the background node.
 const DETACHED: &str = "--detached";
@@ -63,9 +64,12 @@ pub(super) struct ProcessContext<'a> {
 
 #[derive(Debug, Args)]
 pub(super) struct MountArgs {
-    /// Existing directory to mount on
+    /// Directory to mount on; created if it is missing
     #[arg(value_name = "DIR")]
     dir: PathBuf,
+    /// Copy the files that DIR has into the folder; also works while DIR is mounted
+    #[arg(long)]
+    adopt: bool,
     #[command(flatten)]
     node: NodeArgs,
     /// Mount options: ro, noexec, nosymfollow, noatime, nodiratime, sync, dirsync, allow_other, level=N|quorum|all
@@ -74,11 +78,16 @@ pub(super) struct MountArgs {
 }
 
 pub(super) fn mount(args: MountArgs, process: ProcessContext<'_>) -> CommandResult<()> {
-    start(&args.node, Some(args.dir), &args.options, process).map_err(redact)
+    let wish = if args.adopt {
+        AdoptionWish::Adopt
+    } else {
+        AdoptionWish::Offer
+    };
+    start(&args.node, Some(args.dir), &args.options, wish, process).map_err(redact)
 }
 
 pub(super) fn serve(args: &NodeArgs, process: ProcessContext<'_>) -> CommandResult<()> {
-    start(args, None, &[], process).map_err(redact)
+    start(args, None, &[], AdoptionWish::Offer, process).map_err(redact)
 }
 
 /// Removes tickets and tokens from a failure, which may quote a misplaced argument.
@@ -94,6 +103,7 @@ fn start(
     args: &NodeArgs,
     dir: Option<PathBuf>,
     mount: &[String],
+    wish: AdoptionWish,
     process: ProcessContext<'_>,
 ) -> CommandResult<()> {
     let StartSettings {
@@ -122,13 +132,10 @@ fn start(
     {
         refuse_ignored(&mut client, &given)?;
     }
-    if !options.join.is_empty() && !args.detached && !args.foreground {
-        let is_served = reconnect_running_node(&options)?;
-        // With `join` only in the configuration file, mounting twice is still an error.
-        if is_served && !args.joining.join.is_empty() {
-            return Ok(());
-        }
+    if adds_to_running && use_running_node(args, &options, names_volume, wish)? {
+        return Ok(());
     }
+    let mut folder = None;
     if let Some(dir) = &options.dir {
         if mount_point::is_remount(mount) {
             options.mount.read_only |= options.read_only;
@@ -136,21 +143,31 @@ fn start(
         }
         let dir = mount_point::prepare(dir)?;
         mount_point::check_state_stays_visible(&dir, &options.state)?;
-        let volume = names_volume.then(|| options.volume.to_string());
-        let warning = mount_point::hidden_files_warning(&dir, &options.state, volume.as_deref());
-        warning.unwrap_or_default().lines().for_each(print_note);
+        folder = Some(AdoptingFolder::before_mount(&dir, &options.state, wish));
         options.dir = Some(dir);
     }
     if args.detached {
         return run_detached(options, args.joining.yes.clone(), remembered, process);
     }
-    if let Some(client) = ControlClient::try_connect(&options.state)? {
-        return attach_to_running(client, options, names_volume, args.foreground);
-    }
-    if !args.foreground {
-        let Err(failure) = spawn_background(&options, args, process) else {
-            return Ok(());
+    if args.foreground {
+        if ControlClient::try_connect(&options.state)?.is_some() {
+            return Err(state_in_use(options));
+        }
+        logging::start(&options)?;
+        let screen = StartupScreen::for_foreground_node();
+        let screen = match folder {
+            Some(folder) => {
+                remembered.store_when_ready(folder.follow_start(screen, process.respawn)?)
+            }
+            None => remembered.store_when_ready(screen),
         };
+        let readiness = ReadinessReporter::new(screen, args.joining.yes.clone());
+        return run(options, readiness, process);
+    }
+
+    if let Some(client) = ControlClient::try_connect(&options.state)? {
+        attach_to_running(client, options, names_volume)?;
+    } else if let Err(failure) = spawn_background(&options, args, process) {
         // Another command may have started a node on the same state at the same moment.
         let rival = options
             .dir
@@ -158,12 +175,38 @@ fn start(
             .and_then(|_| wait_for_node(&options.state));
         let mut rival = rival.ok_or(failure)?;
         refuse_ignored(&mut rival, &given)?;
-        return attach_to_running(rival, options, names_volume, args.foreground);
+        attach_to_running(rival, options, names_volume)?;
     }
-    logging::start(&options)?;
-    let screen = remembered.store_when_ready(StartupScreen::for_foreground_node());
-    let readiness = ReadinessReporter::new(screen, args.joining.yes.clone());
-    run(options, readiness, process)
+    folder.map_or(Ok(()), |folder| folder.after_mount())
+}
+
+/// Applies `--join` and `--adopt` to a running node. Returns true if nothing is left to start or to mount.
+fn use_running_node(
+    args: &NodeArgs,
+    options: &NodeOptions,
+    names_volume: bool,
+    wish: AdoptionWish,
+) -> CommandResult<bool> {
+    let mut has_joined = false;
+    if !options.join.is_empty() {
+        let has_moved = lone_join::change_cell(options, args.joining.yes.clone())?;
+        // With `join` only in the configuration file, mounting twice is still an error.
+        has_joined = has_moved || reconnect_running_node(options)? && !args.joining.join.is_empty();
+    }
+    if !has_joined && wish != AdoptionWish::Adopt {
+        return Ok(false);
+    }
+    let Some(dir) = &options.dir else {
+        return Ok(true);
+    };
+
+    let dir = mount_point::canonical_mount_point(dir);
+    let volume = (names_volume || has_joined).then_some(&options.volume);
+    if !is_served(&options.state, &dir, volume)? {
+        return Ok(false);
+    }
+    AdoptingFolder::mounted(&dir, &options.state, wish).after_mount()?;
+    Ok(true)
 }
 
 /// Connects to the node that holds the state directory, once that node has started.
@@ -180,7 +223,7 @@ fn wait_for_node(state: &Path) -> Option<ControlClient> {
 
 /// Passes `--join` to the running node, if there is one.
 ///
-/// Returns true if that node also serves the requested folder, so nothing is left to start.
+/// Returns whether a node has taken the addresses.
 fn reconnect_running_node(options: &NodeOptions) -> CommandResult<bool> {
     let Some(mut client) = ControlClient::try_connect(&options.state)? else {
         return Ok(false);
@@ -196,19 +239,32 @@ fn reconnect_running_node(options: &NodeOptions) -> CommandResult<bool> {
         }
         Err(failure) => return Err(failure),
     }
+    Ok(true)
+}
 
-    let Some(dir) = &options.dir else {
-        return Ok(true);
-    };
-    let dir = dir.canonicalize().unwrap_or_else(|_| lexical(dir));
-    let mounts = client.call(&StatusCommand)?.mounts;
-    let Some(mount) = mounts.iter().find(|mount| mount.dir == dir) else {
+/// Returns whether a running node has a folder on `dir`, which shows `volume` if one is given.
+fn is_served(state: &Path, dir: &Path, volume: Option<&VolumeName>) -> CommandResult<bool> {
+    let Some(mut client) = ControlClient::try_connect(state)? else {
         return Ok(false);
     };
-    let name = options.volume.as_str();
+    let mounts = client.call(&StatusCommand)?.mounts;
+    let mount = mounts.iter().find(|mount| mount.dir == dir);
+    // The node lists a folder for a while after a plain `umount`.
+    let Some(mount) = mount.filter(|_| mount_point::is_cellfs_mount(dir)) else {
+        return Ok(false);
+    };
+    let Some(name) = volume.map(VolumeName::as_str) else {
+        return Ok(true);
+    };
     let is_meant =
         |volume: &VolumeSummary| volume.name == mount.volume && volume.shown_name() == name;
     Ok(mount.volume == name || client.call(&ListVolumesCommand)?.iter().any(is_meant))
+}
+
+fn state_in_use(options: NodeOptions) -> CommandError {
+    let pid = StateLock::holder(&options.state);
+    let dir = options.state;
+    StateLockError::InUse { dir, pid }.into()
 }
 
 /// Asks the running node to mount an additional folder.
@@ -216,15 +272,9 @@ fn attach_to_running(
     mut client: ControlClient,
     options: NodeOptions,
     names_volume: bool,
-    foreground: bool,
 ) -> CommandResult<()> {
-    let dir = match options.dir {
-        Some(dir) if !foreground => dir,
-        _ => {
-            let pid = StateLock::holder(&options.state);
-            let dir = options.state;
-            return Err(StateLockError::InUse { dir, pid }.into());
-        }
+    let Some(dir) = options.dir.clone() else {
+        return Err(state_in_use(options));
     };
     let ready = client.call(&AttachCommand {
         dir: dir.clone(),

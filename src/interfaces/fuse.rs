@@ -36,6 +36,8 @@ use self::locks::{KernelLock, LockReply};
 mod backing;
 mod busy_poll;
 mod capabilities;
+mod covered;
+mod dead_binds;
 mod events;
 pub mod folders;
 mod gate;
@@ -65,6 +67,7 @@ use requester::RequestingThread;
 use script::HELPER_HANDLE;
 use shared::SharedMountState;
 
+pub use covered::CoveredDirectory;
 pub use mount::{FuseMount, MountRestartState};
 pub use resume::devices;
 
@@ -120,6 +123,7 @@ impl Filesystem for FuseAdapter {
 
     fn destroy(&mut self) {
         self.end_locks();
+        self.shared.release_covered();
     }
 
     fn lookup(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {

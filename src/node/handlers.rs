@@ -13,6 +13,7 @@ use cellfs_control::readiness::ReadyInfo;
 use cellfs_control::table::CommandTable;
 use cellfs_interfaces::http::{BulkConnectionHandler, NodeEndpoints};
 use cellfs_network::peers::PeerNetwork;
+use cellfs_services::adoption::commands::{CoveredCommand, CoveredReport};
 use cellfs_services::blocking::Blocking;
 use cellfs_services::lifecycle::{AttachCommand, DetachCommand, RestartCommand, ShutdownCommand};
 use cellfs_services::ordering::IdleLeases;
@@ -20,6 +21,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::server::StartHandshake;
 
 use super::NodeInner;
+use super::lone_join::change_cell;
 use super::restart::ending_error;
 
 /// Lifetime of the ticket printed when a folder is mounted.
@@ -79,6 +81,17 @@ impl NodeInner {
         pending.is_none().then_some(()).ok_or_else(ending_error)
     }
 
+    async fn report_covered(
+        self: Arc<Self>,
+        command: CoveredCommand,
+    ) -> CommandResult<Option<CoveredReport>> {
+        if !self.wait_for_start().await {
+            return Err(ending_error());
+        }
+        self.blocking(move |n| n.folders.report_covered(&command.folder))
+            .await
+    }
+
     async fn attach(self: Arc<Self>, command: AttachCommand) -> CommandResult<ReadyInfo> {
         // The start would fail, and end the node, if this command took its folder first.
         if !self.wait_for_start().await {
@@ -106,6 +119,8 @@ pub(super) fn command_table(node: &Arc<NodeInner>) -> CommandTable {
     table.add_blocking(node, |node, DetachCommand { dir }| {
         node.folders.unmount(&dir)
     });
+    table.add(node, NodeInner::report_covered);
+    table.add_with_progress(node, change_cell);
     table.add(node, NodeInner::restart);
     table.add(node, NodeInner::shut_down);
     table.track_final_answers(node.final_answers.clone());

@@ -18,6 +18,8 @@ use cellfs_control::readiness::ReadinessReporter;
 use cellfs_network::peers::{CellMembership, NodeKey, PeerConfig, PeerRefusal, PeersError};
 use cellfs_services::members::join_target::JoinTarget;
 
+use super::lone_join;
+
 /// The pause after no target answered.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// After an outage, a member may answer before it has reconnected to the ticket's issuer.
@@ -36,7 +38,7 @@ pub(super) enum MembershipOrigin {
 }
 
 /// The key of a secret, and the cell that the secret is for.
-struct SecretKey {
+pub(super) struct SecretKey {
     cell: NodeId,
     key: NodeKey,
 }
@@ -59,7 +61,19 @@ pub(super) async fn load_or_join_cell(
     readiness: &ReadinessReporter,
 ) -> CommandResult<(CellMembership, MembershipOrigin)> {
     let secret = options.secret.as_ref().map(SecretKey::derive);
+    if let Some(cell) = lone_join::switch_to_staged(config, readiness)? {
+        return Ok((cell, MembershipOrigin::Joined));
+    }
     let loaded = CellMembership::load(&config.key, &config.state_dir);
+    // After `cellfs node restart` programs are waiting for the folders, and a join can take minutes.
+    if let Ok(cell) = &loaded
+        && cell.is_alone()
+        && !cellfs_control::restart::takes_over()
+        && lone_join::stage_membership(cell.id(), options, config, readiness).await?
+        && let Some(cell) = lone_join::switch_to_staged(config, readiness)?
+    {
+        return Ok((cell, MembershipOrigin::Joined));
+    }
     match (&secret, &loaded) {
         (Some(secret), Ok(cell)) if secret.cell != cell.id() => {
             let state = options.state.display();
@@ -119,7 +133,8 @@ pub(super) async fn load_or_join_cell(
     ))
 }
 
-async fn join_with_retries(
+/// Asks the targets for admission, and stores the membership in the state directory of `config`.
+pub(super) async fn join_with_retries(
     targets: &[JoinTarget],
     secret: Option<&SecretKey>,
     options: &NodeOptions,

@@ -10,7 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::os::fd::{OwnedFd, RawFd};
+use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -49,22 +49,27 @@ struct NodeRestartState {
     listen: SocketAddr,
     volumes: BTreeSet<VolumeName>,
     mounts: Vec<(VolumeName, MountRestartState)>,
-    /// Every FUSE descriptor, since any descriptor may have unanswered requests.
+    /// Every FUSE descriptor, since any descriptor may have unanswered requests, and the covered directories.
     devices: Vec<RawFd>,
 }
 
 impl NodeRestartState {
-    /// Appends the mounts' levels and locks to the record. An older release ignores the extra bytes.
+    /// Appends the mounts' levels, locks and covered directories to the record. An older release ignores the extra bytes.
     fn encode(&self) -> postcard::Result<Vec<u8>> {
         let levels: Vec<_> = self.mounts.iter().map(|(_, m)| m.options.level).collect();
         let locks: Vec<_> = self.mounts.iter().map(|(_, m)| &m.locks).collect();
-        postcard::to_stdvec(&(self, levels, locks))
+        let covered: Vec<_> = self.mounts.iter().map(|(_, m)| m.covered).collect();
+        postcard::to_stdvec(&(self, levels, locks, covered))
     }
 
     fn decode(bytes: &[u8]) -> postcard::Result<Self> {
         let (mut record, rest) = postcard::take_from_bytes::<Self>(bytes)?;
         let (levels, rest): (Vec<_>, _) = postcard::take_from_bytes(rest).unwrap_or_default();
-        let locks: Vec<_> = postcard::from_bytes(rest).unwrap_or_default();
+        let (locks, rest): (Vec<_>, _) = postcard::take_from_bytes(rest).unwrap_or_default();
+        let covered: Vec<_> = postcard::from_bytes(rest).unwrap_or_default();
+        for ((_, mount), covered) in record.mounts.iter_mut().zip(covered) {
+            mount.covered = covered;
+        }
         for ((_, mount), locks) in record.mounts.iter_mut().zip(locks) {
             mount.locks = locks;
         }
@@ -80,6 +85,7 @@ impl NodeRestartState {
 pub(super) struct PendingRestart {
     program: PathBuf,
     devices: Vec<RawFd>,
+    _covered: Vec<OwnedFd>,
     _volumes: Vec<FrozenVolume>,
 }
 
@@ -343,13 +349,18 @@ impl NodeInner {
 
         let failed =
             |e: std::io::Error| CommandError::failed(format!("cannot prepare the handover: {e}"));
-        let devices = devices().map_err(failed)?;
+        let mut devices = devices().map_err(failed)?;
+        let mut covered = Vec::new();
         let mut handed = Vec::new();
         for m in mounts.iter() {
-            handed.push((
-                m.volume().name().clone(),
-                m.prepare_restart().map_err(failed)?,
-            ));
+            let mut saved = m.prepare_restart().map_err(failed)?;
+            if let Some(directory) = m.covered() {
+                let descriptor = directory.duplicate().map_err(failed)?;
+                saved.covered = Some(descriptor.as_raw_fd());
+                covered.push(descriptor);
+            }
+            devices.extend(saved.covered);
+            handed.push((m.volume().name().clone(), saved));
         }
 
         let record = NodeRestartState {
@@ -371,6 +382,7 @@ impl NodeInner {
         let next = PendingRestart {
             program,
             devices,
+            _covered: covered,
             _volumes: volumes,
         };
         *pending = Some(next);
@@ -393,14 +405,12 @@ impl NodeInner {
             let Some(device) = devices.remove(&handed.device) else {
                 continue;
             };
-            let done = volume.and_then(|v| {
-                FuseMount::take_over(v, id, &handed, device, self.cell.options.read_only)
-            });
+            let covered = handed.covered.and_then(|number| devices.remove(&number));
+            let read_only = self.cell.options.read_only;
+            let done = volume
+                .and_then(|v| FuseMount::take_over(v, id, &handed, device, covered, read_only));
             match done {
-                Ok(m) => {
-                    let mut mounts = lock(&self.folders.mounts);
-                    mounts.push(m);
-                }
+                Ok(m) => self.folders.insert(m),
                 Err(e) => {
                     tracing::error!(dir = %handed.dir.display(), error = %e.what, "cannot take over a mount");
                 }

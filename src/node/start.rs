@@ -89,26 +89,11 @@ async fn serve(
     options.listen.set_port(bound.port());
     let ssh = SshListeners::bind(&options.ssh, &key).await?;
     options.ssh.listen = ssh.address();
-    let mut config = PeerConfig::new(
-        key.clone(),
-        options.state.clone(),
-        options.listen,
-        &options.name,
-    );
-    config.rate_limits = options.rate_limits;
-    config.reach = options.reach.clone();
-    for addr in config
-        .reach
-        .advertise
-        .iter_mut()
-        .filter(|addr| addr.port() == 0)
-    {
-        addr.set_port(bound.port());
-    }
+    let mut config = peer_config(&options, &key);
     config.is_paused = cellfs_services::replication::traffic::was_paused(&options.state);
     let (cell, origin) = super::join::load_or_join_cell(&options, &config, readiness).await?;
     options.read_only |= cell.is_read_only();
-    let folders = Arc::<FolderTable>::default();
+    let folders = Arc::new(FolderTable::new(&options.state));
     let (services, queues) = Services::open(ServiceInputs {
         options,
         key,
@@ -133,6 +118,7 @@ async fn serve(
         folders,
         inherited: Mutex::new(inherited.mounts),
         pending_restart: Mutex::default(),
+        changing_cell: tokio::sync::Mutex::default(),
         startup: CancellationToken::new(),
         final_answers: TaskTracker::new(),
     });
@@ -166,6 +152,20 @@ async fn serve(
         std::fs::remove_dir_all(node.cell.options.state.join("cell"))?;
     }
     result
+}
+
+/// Returns how the node meets other nodes. `options.listen` must have the bound port.
+pub(super) fn peer_config(options: &NodeOptions, key: &NodeKey) -> PeerConfig {
+    let state = options.state.clone();
+    let mut config = PeerConfig::new(key.clone(), state, options.listen, &options.name);
+    config.rate_limits = options.rate_limits;
+    config.reach = options.reach.clone();
+    for addr in &mut config.reach.advertise {
+        if addr.port() == 0 {
+            addr.set_port(options.listen.port());
+        }
+    }
+    config
 }
 
 /// Applies `--content-dir`. Without its disk, a node must not fill the other one.

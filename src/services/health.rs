@@ -203,6 +203,8 @@ impl HealthService {
         reasons.extend(stuck.map(|why| reason(Yellow, "removal-failing", why)));
         let outdated = self.checkout.list_failures().into_iter();
         reasons.extend(outdated.map(|why| reason(Yellow, "checkout-behind", why)));
+        let dead = self.folders.describe_dead_mounts().into_iter();
+        reasons.extend(dead.map(|why| reason(Yellow, "mount-dead", why)));
         let delay = self.events.failure();
         reasons.extend(delay.map(|why| reason(Yellow, "events-delayed", why)));
         let problems = self.certificate_problems().into_iter();

@@ -3,6 +3,7 @@
 //!
 //! Invariant: a service holds only the handles that it needs, so a test can build it without a node.
 
+pub mod adoption;
 pub(crate) mod checkout;
 pub mod files;
 pub mod handover;

@@ -28,6 +28,7 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
+use crate::adoption::AdoptionService;
 use crate::checkout::CheckoutService;
 use crate::copies::promises::book::PromiseBook;
 use crate::files::{Files, FilesStore};
@@ -81,6 +82,7 @@ pub struct Services {
     pub(crate) handover: Arc<HandoverService>,
     /// Logs, conflicts, differences and `restore`.
     pub history: Arc<HistoryService>,
+    adoption: Arc<AdoptionService>,
     /// The volumes as plain files.
     pub checkout: Arc<CheckoutService>,
     /// The switch to the latest merge rules.
@@ -220,6 +222,9 @@ impl Services {
             let history = service!(HistoryService [
                 options, members, volumes, objects, surveyor, holdings
             ]);
+            let adoption = service!(AdoptionService [
+                members, roles, volumes, folders, replication, levels
+            ]);
             let checkout = service!(CheckoutService [
                 options, stop, members, volumes, events
             ] failures: Default::default());
@@ -239,6 +244,7 @@ impl Services {
                 retention,
                 handover,
                 history,
+                adoption,
                 checkout,
                 rule_switch,
                 health,
@@ -271,6 +277,7 @@ impl Services {
         self.retention.serve_commands(&mut table);
         self.handover.serve_commands(&mut table);
         self.history.serve_commands(&mut table);
+        self.adoption.serve_commands(&mut table);
         self.health.serve_commands(&mut table);
         table
     }

@@ -19,7 +19,7 @@ pub(crate) mod names;
 pub(crate) mod ordering;
 pub mod overlay_file;
 pub mod preview_table;
-pub(crate) mod save_names;
+pub mod save_names;
 pub mod size_holds;
 pub(crate) mod submodule;
 pub(crate) mod waiting;

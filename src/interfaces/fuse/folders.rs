@@ -7,23 +7,56 @@ use std::sync::{Arc, Mutex};
 use cellfs_base::mount_options::MountOptions;
 use cellfs_base::sync::lock;
 use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_services::adoption::commands::CoveredReport;
 use cellfs_services::volumes::MountedFolders;
 use cellfs_services::volumes::reports::MountStatus;
 use cellfs_volume::Volume;
 
 use super::FuseMount;
+use super::covered::describe_hidden;
+use super::dead_binds::FolderDevices;
 
 /// The mounted folders.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct FolderTable {
     /// The folders that this node has mounted.
     pub mounts: Mutex<Vec<FuseMount>>,
     /// Held from the check for a mount on a directory until the new mount is listed. Before `mounts`.
     mounting: Mutex<()>,
     last_mount: AtomicU64,
+    devices: FolderDevices,
 }
 
 impl FolderTable {
+    /// Creates the empty table of the node whose state directory is `state`.
+    #[must_use]
+    pub fn new(state: &Path) -> Self {
+        Self {
+            mounts: Mutex::default(),
+            mounting: Mutex::default(),
+            last_mount: AtomicU64::default(),
+            devices: FolderDevices::load(state),
+        }
+    }
+
+    /// Lists a folder that this process has begun to serve.
+    pub fn insert(&self, mount: FuseMount) {
+        self.devices.note_mounted(mount.dir());
+        lock(&self.mounts).push(mount);
+    }
+
+    /// Describes the directory below a folder, or returns `None` if that is out of reach. Blocking.
+    pub fn report_covered(&self, dir: &Path) -> CommandResult<Option<CoveredReport>> {
+        let mounts = lock(&self.mounts);
+        let found = mounts.iter().rfind(|mount| mount.dir() == dir);
+        let mount = found.ok_or_else(|| not_mounted(dir))?;
+        let covered = mount.covered().filter(|_| mount.is_attached());
+        let volume = mount.volume().clone();
+        let read_only = mount.is_read_only();
+        drop(mounts);
+        Ok(covered.and_then(|covered| covered.report(&volume, read_only)))
+    }
+
     /// Mounts the volume that `open` returns, and waits until the mount responds.
     pub fn mount(
         &self,
@@ -47,20 +80,18 @@ impl FolderTable {
         let m = FuseMount::new(volume, dir, id, options, is_node_read_only)?;
         std::fs::metadata(dir)
             .map_err(|e| CommandError::failed(format!("{shown} does not answer: {e}")))?;
-        lock(&self.mounts).push(m);
+        self.insert(m);
         Ok(())
     }
 
     /// Unmounts a folder and commits pending writes. Blocking.
     pub fn unmount(&self, dir: &Path) -> CommandResult<()> {
         let found = lock(&self.mounts).extract_if(.., |m| m.dir() == dir).next();
-        let m = found.ok_or_else(|| {
-            CommandError::failed(format!("{} is not mounted by this node", dir.display()))
-                .hint("cellfs status")
-        })?;
+        let m = found.ok_or_else(|| not_mounted(dir))?;
         let v = m.volume().clone();
         m.unmount()
             .map_err(|e| CommandError::failed(format!("{}: {e}", dir.display())))?;
+        self.devices.forget_unmounted();
         v.flush_all().map_err(|e| {
             CommandError::failed(format!(
                 "cannot commit pending writes; they remain in the journal: {e}"
@@ -101,6 +132,18 @@ impl MountedFolders for FolderTable {
             .collect()
     }
 
+    fn describe_hidden_files(&self) -> Vec<String> {
+        let warn = |mount: MountStatus| {
+            let report = self.report_covered(&mount.dir).ok()??;
+            describe_hidden(&mount.dir, &report)
+        };
+        self.list().into_iter().filter_map(warn).collect()
+    }
+
+    fn describe_dead_mounts(&self) -> Vec<String> {
+        self.devices.describe_dead()
+    }
+
     fn unmount_all(&self) {
         let all = std::mem::take(&mut *lock(&self.mounts));
         for m in all {
@@ -109,7 +152,13 @@ impl MountedFolders for FolderTable {
                 tracing::warn!(dir = %dir.display(), error = %e, "cannot unmount");
             }
         }
+        self.devices.forget_unmounted();
     }
+}
+
+fn not_mounted(dir: &Path) -> CommandError {
+    CommandError::failed(format!("{} is not mounted by this node", dir.display()))
+        .hint("cellfs status")
 }
 
 fn describe(mount: &FuseMount) -> MountStatus {

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use cellfs_base::container;
 use cellfs_base::dead_mount;
 use cellfs_base::mount_options::MountOptions;
+use cellfs_base::sync::lock;
 use cellfs_base::{mount_table, sys};
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_volume::fs::{CallerCredentials, VolumeFs};
@@ -26,6 +27,7 @@ use rustix::mount::{
 use serde::{Deserialize, Serialize};
 
 use super::backing::InheritedBacking;
+use super::covered::{CoveredDirectory, open_covered};
 use super::notify::KernelInvalidator;
 use super::{FuseAdapter, SharedMountState, resume};
 
@@ -65,6 +67,9 @@ pub struct MountRestartState {
     /// The locks of programs, or `None` if the kernel keeps them, as for a mount of an older release.
     #[serde(skip)]
     pub locks: Option<Vec<(InodeNumber, FileLock)>>,
+    /// The descriptor of the covered directory.
+    #[serde(skip)]
+    pub covered: Option<RawFd>,
 }
 
 /// The options in the restart format, which cannot gain fields. The mount table has the others.
@@ -134,15 +139,17 @@ impl FuseMount {
         let refused = |e: io::Error| refused(dir, &e);
         let source = format!("{}{}", mount_table::SOURCE_PREFIX, volume.name());
         let (adapter, mut config) = adapter(volume, id, options, is_node_read_only);
-        let session = if rustix::process::geteuid().is_root() {
+        let is_root = rustix::process::geteuid().is_root();
+        // fusermount3 cannot replace a mount atomically.
+        if !is_root && dead_mount::is_dead(dir) {
+            detach(dir).map_err(refused)?;
+        }
+        *lock(&adapter.shared.covered) = open_covered(dir).map(CoveredDirectory::new);
+        let session = if is_root {
             let device = mount_as_root(dir, &source, options).map_err(refused)?;
             Session::from_fd(adapter.clone(), device, config.acl, config)
         } else {
             config.mount_options = fusermount_options(source, options);
-            // fusermount3 cannot replace a mount atomically.
-            if dead_mount::is_dead(dir) {
-                detach(dir).map_err(refused)?;
-            }
             Session::new(adapter.clone(), dir, &config)
         };
         let session = session.map_err(refused)?;
@@ -163,6 +170,7 @@ impl FuseMount {
         id: MountId,
         saved: &MountRestartState,
         device: OwnedFd,
+        covered: Option<OwnedFd>,
         is_node_read_only: bool,
     ) -> CommandResult<Self> {
         let dir = saved.dir.as_path();
@@ -171,6 +179,8 @@ impl FuseMount {
         let refused = |e: io::Error| refused(dir, &e);
         let (adapter, config) = adapter(volume, id, options, is_node_read_only);
         let shared = &adapter.shared;
+        let covered = covered.or_else(|| open_covered(dir));
+        *lock(&shared.covered) = covered.map(CoveredDirectory::new);
         shared.handles.store(saved.handles, Ordering::Relaxed);
         shared
             .hides_locks
@@ -258,7 +268,14 @@ impl FuseMount {
             locks: self
                 .sees_locks()
                 .then(|| locks_of(&self.volume, self.id).list_locks()),
+            covered: None,
         })
+    }
+
+    /// Returns the directory below the folder, if it is within reach.
+    #[must_use]
+    pub fn covered(&self) -> Option<Arc<CoveredDirectory>> {
+        lock(&self.shared.covered).clone()
     }
 
     /// Returns whether the kernel passes the locks of this folder to the node.
@@ -308,6 +325,7 @@ impl FuseMount {
             Ok(())
         };
         self.volume.unwatch(self.id);
+        self.shared.release_covered();
         // The session's destructor would wait for open files and unmount again, possibly hitting a
         // newer mount.
         std::mem::forget(self.session);
@@ -498,6 +516,7 @@ mod tests {
             handles: 8,
             backings: Vec::new(),
             locks: None,
+            covered: None,
         };
         let bytes = postcard::to_stdvec(&saved).unwrap();
         assert_eq!(bytes, [2, b'/', b'm', 1, 0, 1, 0, 0, 1, 2, 7, 8, 0]);

@@ -5,8 +5,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use cellfs_base::consistency::ConsistencyLevel;
+use cellfs_base::sync::lock;
 use cellfs_volume::fs::ReaddirEntry;
 
+use super::covered::CoveredDirectory;
 use super::{backing, busy_poll, events, gate, locks, mount_state, releases, wait};
 
 /// State shared between the adapter and the mount handle, and carried over in a restart in place.
@@ -32,6 +34,8 @@ pub(super) struct SharedMountState {
     /// The mount option `dirsync`, which no remount changes.
     pub(super) syncs_directories: bool,
     pub(super) mount: mount_state::MountState,
+    /// The directory below the folder, if it is within reach.
+    pub(super) covered: Mutex<Option<Arc<CoveredDirectory>>>,
     /// The node runs with `--read-only`, which no remount lifts.
     pub(super) is_node_read_only: bool,
     /// Notifier for prefilling the page cache.
@@ -42,4 +46,11 @@ pub(super) struct SharedMountState {
     pub(super) handles: AtomicU64,
     /// The capability flags offered by the kernel.
     pub(super) offered: AtomicU64,
+}
+
+impl SharedMountState {
+    /// Closes the covered directory at the end of the mount, so that its disk can be unmounted.
+    pub(super) fn release_covered(&self) {
+        *lock(&self.covered) = None;
+    }
 }

@@ -3,12 +3,14 @@
 //! They concern the whole process, so the module `node` serves them.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use cellfs_base::consistency::ConsistencyLevel;
 use cellfs_base::id::VolumeName;
 use cellfs_base::mount_options::MountOptions;
-use cellfs_control::command;
+use cellfs_control::failure::CommandError;
 use cellfs_control::readiness::ReadyInfo;
+use cellfs_control::{Command, WithProgress, command};
 use serde::{Deserialize, Serialize};
 
 /// A folder to mount on a running node.
@@ -38,6 +40,48 @@ pub struct DetachCommand {
     pub dir: PathBuf,
 }
 command!(DetachCommand, "detach" => ());
+
+/// Tells the user what a [`ChangeCellCommand`] has done.
+pub const FORMER_CELL_NOTE: &str = "This node was alone, and has joined the cell with its files. The cell's settings, \
+    such as tokens, mirrors and retention, replace its own.";
+
+/// Lets the only member of a cell ask another cell for admission. The node moves at its next start.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct ChangeCellCommand {
+    /// The values of `--join`.
+    pub join: Vec<String>,
+    /// The value of `--token`.
+    pub token: Option<String>,
+    /// How long to wait for a member.
+    pub timeout: Duration,
+    /// The pairing code that the user has confirmed.
+    pub yes: Option<String>,
+}
+
+cellfs_base::opaque_debug!(ChangeCellCommand);
+
+impl Command for ChangeCellCommand {
+    const NAME: &'static str = "change-cell";
+    type Answer = ChangeCellOutcome;
+    type Stream = WithProgress<String>;
+}
+
+/// The answer to a [`ChangeCellCommand`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ChangeCellOutcome {
+    /// The node is not alone, or `--join` names no other cell.
+    Stays,
+    /// The user must compare a pairing code.
+    Unconfirmed {
+        /// The code.
+        code: String,
+        /// The error to report if nobody can be asked.
+        failure: CommandError,
+    },
+    /// The other cell has admitted the node.
+    Admitted,
+}
 
 /// Starts a restart that keeps open files open. The node answers before its `exec`.
 #[derive(Debug, Serialize, Deserialize)]

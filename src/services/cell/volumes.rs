@@ -110,6 +110,16 @@ pub trait MountedFolders: Send + Sync {
         Vec::new()
     }
 
+    /// Returns a warning for each folder that hides files. Blocking.
+    fn describe_hidden_files(&self) -> Vec<String> {
+        Vec::new()
+    }
+
+    /// Returns a warning for each mount that an earlier run has left dead. Blocking.
+    fn describe_dead_mounts(&self) -> Vec<String> {
+        Vec::new()
+    }
+
     /// Unmounts every folder. Blocking.
     fn unmount_all(&self);
 }

@@ -132,6 +132,8 @@ impl HealthService {
                 .and_then(|disk| disk.describe_absence()),
         );
         warnings.extend(self.checkout.list_failures());
+        warnings.extend(self.folders.describe_hidden_files());
+        warnings.extend(self.folders.describe_dead_mounts());
         warnings.extend(self.members.describe_replaced_secret());
         warnings.extend(cellfs_base::git_program::describe_absence());
         warnings.extend(

@@ -36,7 +36,7 @@ fn with_and_without_dot(name: &[u8]) -> impl Iterator<Item = &[u8]> {
 }
 
 /// Returns the names of the documents for which an editor would create the file `name`.
-pub(crate) fn companion_originals(name: &[u8]) -> impl Iterator<Item = &[u8]> {
+pub fn companion_originals(name: &[u8]) -> impl Iterator<Item = &[u8]> {
     let marked = COMPANION_MARKS.iter().filter_map(move |(prefix, suffix)| {
         name.strip_prefix(prefix.as_bytes())?
             .strip_suffix(suffix.as_bytes())

@@ -124,6 +124,12 @@ impl CellMembership {
         self.log.is_read_only(self.me)
     }
 
+    /// Whether the cell has no other member.
+    #[must_use]
+    pub fn is_alone(&self) -> bool {
+        self.log.members().all(|member| member == self.me)
+    }
+
     /// Fails if the state directory holds an active membership.
     pub(crate) fn ensure_not_member(key: &NodeKey, state_dir: &Path) -> Result<(), PeersError> {
         match Self::read(key, state_dir)? {

@@ -273,7 +273,9 @@ impl ReplicationDriver<'_> {
                 let mut announcements: Vec<HeadAnnouncement> = own
                     .map(|h| self.sign_announcement(name.clone(), h))
                     .collect();
-                announcements.extend(kept);
+                // A saved announcement of an own head may be signed for the node's former cell.
+                let me = self.service.members.id();
+                announcements.extend(kept.into_iter().filter(|head| head.node != me));
                 let is_restricted = self.service.roles.volume_hosts(&name).is_some();
                 let shown = frontier(name, &view);
                 self.dispatch(ReplicationEvent::Opened {

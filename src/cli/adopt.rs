@@ -1,0 +1,321 @@
+//! `mount` on a directory with files: warns of the hidden files, offers to take them in, and does so.
+//!
+//! `plan` finds the originals that no earlier adoption has taken, `merge` decides about each, and `copy` writes it.
+//! `docs/dev/adoption.md` has the rules.
+
+mod copy;
+mod failure;
+mod merge;
+mod plan;
+mod progress;
+
+use std::io::{self, IsTerminal};
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::Mutex;
+
+use cellfs_base::readable::{format_bytes, format_count};
+use cellfs_base::sync::lock;
+use cellfs_control::client::ControlClient;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_control::readiness::{StartupEvent, StartupListener};
+use cellfs_services::adoption::commands::{CatchUpCommand, CoveredCommand, CoveredReport};
+use cellfs_services::adoption::ledger::AdoptionLedger;
+use cellfs_services::adoption::originals::{HiddenFiles, OriginalStat, open_subdirectory};
+use rustix::fs::{CWD, Mode, OFlags};
+
+use self::merge::{AdoptionRun, AdoptionTally};
+use self::plan::AdoptionPlan;
+use super::mount_point;
+use super::output::{confirm, print_note};
+use super::paths::quoted;
+use super::start::RespawnFn;
+
+/// The most entries that a report names.
+const NAMED_MAX: usize = 20;
+
+/// What the user wants for the files that a folder hides.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum AdoptionWish {
+    /// Ask on a terminal, and otherwise name the command.
+    Offer,
+    Adopt,
+}
+
+/// A folder that may hide files.
+#[derive(Debug)]
+pub(super) struct AdoptingFolder {
+    dir: PathBuf,
+    state: PathBuf,
+    wish: AdoptionWish,
+    /// Whether this process has seen files in the directory before the mount.
+    had_files: bool,
+}
+
+impl AdoptingFolder {
+    pub(super) fn before_mount(dir: &Path, state: &Path, wish: AdoptionWish) -> Self {
+        Self {
+            had_files: mount_point::has_files(dir),
+            ..Self::mounted(dir, state, wish)
+        }
+    }
+
+    pub(super) fn mounted(dir: &Path, state: &Path, wish: AdoptionWish) -> Self {
+        Self {
+            dir: dir.to_owned(),
+            state: state.to_owned(),
+            wish,
+            had_files: false,
+        }
+    }
+
+    /// Adopts the hidden files or warns of them, once a node in another process serves the folder.
+    pub(super) fn after_mount(&self) -> CommandResult<()> {
+        let covered = self.ask_covered();
+        if self.wish == AdoptionWish::Adopt {
+            return self.adopt(covered?);
+        }
+        match covered {
+            Ok(Some(report)) => match report.hidden {
+                HiddenFiles::Nothing => {}
+                HiddenFiles::Adopted => self.explain_originals(),
+                _ if report.read_only => self.warn_without_remedy(),
+                _ if self.offer() => return self.adopt(self.ask_covered()?),
+                _ => {}
+            },
+            // The mount has succeeded, also if the node is too old for the question.
+            _ if self.had_files => self.warn_without_remedy(),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::after_mount`], for a node in this process. A child adopts once that node is ready.
+    pub(super) fn follow_start<L: StartupListener>(
+        self,
+        inner: L,
+        respawn: RespawnFn<'_>,
+    ) -> CommandResult<AdoptingListener<L>> {
+        let mut child = None;
+        if self.wish == AdoptionWish::Adopt || self.had_files && self.offer() {
+            let mut command = respawn(&[
+                "mount".into(),
+                self.dir.into(),
+                "--adopt".into(),
+                "--state".into(),
+                self.state.into(),
+            ])?;
+            command.stdin(Stdio::null());
+            child = Some(command);
+        }
+        let child = Mutex::new(child);
+        Ok(AdoptingListener { inner, child })
+    }
+
+    fn ask_covered(&self) -> CommandResult<Option<CoveredReport>> {
+        let folder = self.dir.clone();
+        ControlClient::connect(&self.state)?.call(&CoveredCommand { folder })
+    }
+
+    fn adopt_command(&self) -> String {
+        let dir = quoted(&self.dir);
+        format!("cellfs mount {dir} --adopt --state {}", quoted(&self.state))
+    }
+
+    fn umount_command(&self) -> String {
+        let dir = quoted(&self.dir);
+        format!("cellfs umount {dir} --state {}", quoted(&self.state))
+    }
+
+    fn warn(&self) {
+        print_note(format!(
+            "Warning: {} is not empty. Its files are hidden while the folder is mounted, and are not replicated.",
+            quoted(&self.dir)
+        ));
+    }
+
+    fn warn_without_remedy(&self) {
+        self.warn();
+        print_note(format!("`{}` uncovers them.", self.umount_command()));
+    }
+
+    /// Returns whether the user wants the files taken in now. Otherwise prints the command for later.
+    fn offer(&self) -> bool {
+        self.warn();
+        let question =
+            "Copy them into the folder, for every machine of the cell? The originals stay.";
+        if io::stdin().is_terminal() && io::stderr().is_terminal() && confirm(question) {
+            return true;
+        }
+        print_note("To copy them into the folder, while it stays mounted:");
+        print_note(format!("  {}", self.adopt_command()));
+        false
+    }
+
+    fn explain_originals(&self) {
+        print_note(format!(
+            "The originals are still hidden below the folder. To reach or remove them, uncover them with `{}`, and \
+             mount again afterwards.",
+            self.umount_command()
+        ));
+    }
+
+    /// Opens the covered directory through the node's descriptor, the only way there.
+    fn open_covered(&self, report: &CoveredReport) -> CommandResult<OwnedFd> {
+        let link = format!("/proc/{}/fd/{}", report.pid, report.descriptor);
+        let open = || {
+            let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
+            let covered = rustix::fs::open(&link, flags, Mode::empty())?;
+            if OriginalStat::read(&covered, b"")?.identity() != report.identity {
+                return Err(io::Error::other("it is another directory"));
+            }
+            Ok(covered)
+        };
+        open().map_err(|error: io::Error| {
+            CommandError::failed(format!("cannot open the hidden files at {link}: {error}"))
+                .hint("run the command as the user of the node, and in its container if it has one")
+        })
+    }
+
+    fn catch_up(&self) -> CommandResult<()> {
+        let folder = self.dir.clone();
+        let mut is_announced = false;
+        let mut client = ControlClient::connect(&self.state)?;
+        let is_current = client.call_with_progress(&CatchUpCommand { folder }, |_| {
+            if !std::mem::replace(&mut is_announced, true) {
+                print_note("Waiting for the cell's files, to compare with them.");
+            }
+        })?;
+        if !is_current {
+            print_note(
+                "No other member answers, so the comparison is with the files that this node has.",
+            );
+        }
+        Ok(())
+    }
+
+    fn adopt(&self, report: Option<CoveredReport>) -> CommandResult<()> {
+        let dir = quoted(&self.dir);
+        let Some(report) = report else {
+            let what = format!("the node cannot look below the folder {dir}");
+            let hint = format!(
+                "unless it lies inside another folder, run: {} && {}",
+                self.umount_command(),
+                self.adopt_command()
+            );
+            return Err(CommandError::failed(what).hint(hint));
+        };
+        if report.hidden == HiddenFiles::Nothing {
+            print_note(format!("The folder {dir} hides no files."));
+            return Ok(());
+        }
+        if report.read_only {
+            let what = format!("cannot adopt files, because the folder {dir} is read-only");
+            let hint = format!("`{}` uncovers them", self.umount_command());
+            return Err(CommandError::failed(what).hint(hint));
+        }
+
+        cellfs_base::descriptors::raise_limit();
+        let covered = self.open_covered(&report)?;
+        let mut ledger = AdoptionLedger::open(&report.ledger)?;
+        self.catch_up()?;
+        let folder = open_subdirectory(CWD, self.dir.as_os_str().as_encoded_bytes())?;
+        if OriginalStat::read(&folder, b"")?.identity() == report.identity {
+            return Err(CommandError::failed(format!("{dir} is no longer mounted")));
+        }
+        let plan = AdoptionPlan::make(&covered, &folder, &mut ledger)?;
+        let repeat = format!("to go on where it stopped: {}", self.adopt_command());
+        plan.check_room(&folder, &report.ledger)
+            .map_err(|failure| {
+                failure.hint(format!("make room, then run: {}", self.adopt_command()))
+            })?;
+        if plan.files > 0 {
+            let files = format_count(plan.files, "file", "files");
+            print_note(format!("Adopting {files}, {}.", format_bytes(plan.bytes)));
+        }
+
+        let run = AdoptionRun::new(self, &report, ledger, folder)?;
+        let tally = run.execute(covered, plan).map_err(|failure| {
+            CommandError::failed(format!("the adoption has stopped: {}", failure.what))
+                .hint(format!("the originals are untouched; {repeat}"))
+        })?;
+        self.report(&tally)
+    }
+
+    fn report(&self, tally: &AdoptionTally) -> CommandResult<()> {
+        let mut parts = vec![format!(
+            "Adopted {}",
+            format_count(tally.copied, "file", "files")
+        )];
+        for (count, what) in [
+            (tally.equal, "in the folder already"),
+            (tally.earlier, "adopted earlier"),
+        ] {
+            parts.extend((count > 0).then(|| format!("{count} {what}")));
+        }
+        print_note(parts.join("; ") + ".");
+        if tally.conflicts > 0 {
+            print_note(format!(
+                "{} from the cell's, and both versions are kept. See: cellfs conflicts",
+                format_count(tally.conflicts, "file differs", "files differ")
+            ));
+        }
+        print_list(
+            "Warning: the folder did not take these attributes:",
+            &tally.lost_attributes,
+        );
+        print_list("These are not in the folder:", &tally.left_out);
+        if tally.left_out.is_empty() {
+            self.explain_originals();
+            return Ok(());
+        }
+
+        let entries = format_count(tally.left_out.len() as u64, "entry", "entries");
+        Err(
+            CommandError::failed(format!("{entries} could not be adopted")).hint(format!(
+                "keep the originals, which `{}` uncovers; to try again: {}",
+                self.umount_command(),
+                self.adopt_command()
+            )),
+        )
+    }
+}
+
+fn print_list(heading: &str, lines: &[String]) {
+    if !lines.is_empty() {
+        print_note(heading);
+    }
+    for line in lines.iter().take(NAMED_MAX) {
+        print_note(format!("- {line}"));
+    }
+    if lines.len() > NAMED_MAX {
+        print_note(format!("- and {} more", lines.len() - NAMED_MAX));
+    }
+}
+
+/// Starts the adopting child of a foreground node, which must not write to its own folder.
+pub(super) struct AdoptingListener<L> {
+    inner: L,
+    child: Mutex<Option<Command>>,
+}
+
+impl<L: StartupListener> StartupListener for AdoptingListener<L> {
+    fn notify(&self, event: &StartupEvent) {
+        self.inner.notify(event);
+        if matches!(event, StartupEvent::Ready(_))
+            && let Some(mut child) = lock(&self.child).take()
+        {
+            std::thread::spawn(move || {
+                // The child reports its own failures.
+                if let Err(error) = child.status() {
+                    print_note(format!("Error: cannot start the adoption: {error}"));
+                }
+            });
+        }
+    }
+
+    fn confirm_code(&self, code: &str) -> Option<bool> {
+        self.inner.confirm_code(code)
+    }
+}

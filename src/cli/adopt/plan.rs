@@ -1,0 +1,232 @@
+//! Finds the originals that no earlier adoption has taken in, and checks that there is room for them.
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::io;
+use std::os::fd::OwnedFd;
+use std::path::Path;
+
+use cellfs_base::limit::LARGE_FILE_THRESHOLD;
+use cellfs_base::name::{EntryName, SNAPSHOT_DIR_NAME};
+use cellfs_base::path::VolumePath;
+use cellfs_base::readable::format_bytes;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_services::adoption::ledger::{AdoptionFact, AdoptionLedger};
+use cellfs_services::adoption::originals::{
+    DEPTH_MAX, EntryDigest, OriginalStat, database_name, list_names, open_subdirectory,
+    sidecar_names,
+};
+use rustix::fs::{FileType, StatVfs, fstatvfs, statvfs};
+
+use super::copy::{is_database, stored_bytes};
+
+/// Small files are in the journal and in a pack at once, up to about this size.
+const JOURNAL_BYTES_MAX: u64 = 128 << 20;
+
+/// The entries of a directory that are to be adopted, sorted by name.
+#[derive(Debug, Default)]
+pub(super) struct PendingDirectory {
+    pub(super) files: Vec<EntryName>,
+    pub(super) directories: Vec<(EntryName, Self)>,
+}
+
+impl PendingDirectory {
+    pub(super) fn is_empty(&self) -> bool {
+        self.files.is_empty() && self.directories.is_empty()
+    }
+}
+
+/// The work of one adoption.
+#[derive(Debug, Default)]
+pub(super) struct AdoptionPlan {
+    pub(super) top: PendingDirectory,
+    pub(super) files: u64,
+    pub(super) bytes: u64,
+    /// The number of files that earlier adoptions have taken in.
+    pub(super) earlier: u64,
+    /// An adopted name of each file that has several, by the identity of the original.
+    pub(super) links: HashMap<(u64, u64), VolumePath>,
+    /// The entries that cannot be adopted, each with the reason.
+    pub(super) left_out: Vec<String>,
+    /// The bytes that the folder probably lacks, and those of them that are in small files.
+    new_bytes: u64,
+    new_small_bytes: u64,
+    counted_links: HashSet<(u64, u64)>,
+}
+
+/// A directory of originals, and the directory at the same path in the folder.
+#[derive(Clone, Copy)]
+struct SurveyedDirectory<'a> {
+    source: &'a OwnedFd,
+    target: Option<&'a OwnedFd>,
+    path: &'a VolumePath,
+    depth: usize,
+}
+
+impl AdoptionPlan {
+    pub(super) fn make(
+        covered: &OwnedFd,
+        folder: &OwnedFd,
+        ledger: &mut AdoptionLedger,
+    ) -> io::Result<Self> {
+        let mut plan = Self::default();
+        let top = SurveyedDirectory {
+            source: covered,
+            target: Some(folder),
+            path: VolumePath::ROOT,
+            depth: 0,
+        };
+        plan.top = plan.survey(top, ledger)?;
+        Ok(plan)
+    }
+
+    fn survey(
+        &mut self,
+        dir: SurveyedDirectory<'_>,
+        ledger: &mut AdoptionLedger,
+    ) -> io::Result<PendingDirectory> {
+        let mut pending = PendingDirectory::default();
+        let mut known = BTreeSet::new();
+        for name in list_names(dir.source, dir.path)? {
+            if let Err(error) = self.survey_entry(dir, &name, ledger, &mut pending, &mut known) {
+                let path = dir.path.join(&name);
+                self.left_out.push(format!("{path}: {error}"));
+            }
+        }
+
+        // A log means nothing without its own version of the database, so both are adopted again.
+        for name in pending.files.clone() {
+            let database = database_name(&name).unwrap_or(name);
+            let mut group: Vec<_> = sidecar_names(&database).chain([database.clone()]).collect();
+            group.retain(|name| known.contains(name));
+            if !group.is_empty() && is_database(dir.source, &database) {
+                for name in group {
+                    self.count_file(
+                        dir,
+                        &name,
+                        &OriginalStat::read(dir.source, name.as_bytes())?,
+                    );
+                    known.remove(&name);
+                    pending.files.push(name);
+                }
+            }
+        }
+        pending.files.sort_unstable();
+        self.earlier += known.len() as u64;
+        Ok(pending)
+    }
+
+    fn survey_entry(
+        &mut self,
+        dir: SurveyedDirectory<'_>,
+        name: &EntryName,
+        ledger: &mut AdoptionLedger,
+        pending: &mut PendingDirectory,
+        known: &mut BTreeSet<EntryName>,
+    ) -> io::Result<()> {
+        if dir.path.is_root() && name.as_bytes() == SNAPSHOT_DIR_NAME {
+            return Err(io::Error::other(
+                "the folder shows its history under this name",
+            ));
+        }
+        let path = dir.path.join(name);
+        let stat = OriginalStat::read(dir.source, name.as_bytes())?;
+        if stat.kind() != FileType::Directory {
+            if is_adopted(dir.source, name, &path, &stat, ledger)? {
+                known.insert(name.clone());
+                if stat.0.stx_nlink > 1 {
+                    self.links.insert(stat.identity(), path);
+                }
+            } else {
+                self.count_file(dir, name, &stat);
+                pending.files.push(name.clone());
+            }
+            return Ok(());
+        }
+
+        if stat.is_mount_point() {
+            return Err(io::Error::other("another file system is mounted there"));
+        }
+        if dir.depth == DEPTH_MAX {
+            return Err(io::Error::other("the directories are nested too deeply"));
+        }
+        let source = open_subdirectory(dir.source, name.as_bytes())?;
+        let target = dir
+            .target
+            .and_then(|target| open_subdirectory(target, name.as_bytes()).ok());
+        let below = SurveyedDirectory {
+            source: &source,
+            target: target.as_ref(),
+            path: &path,
+            depth: dir.depth + 1,
+        };
+        let below = self.survey(below, ledger)?;
+        if !below.is_empty() || !ledger.earlier.has(&path, AdoptionFact::Directory) {
+            pending.directories.push((name.clone(), below));
+        }
+        Ok(())
+    }
+
+    fn count_file(&mut self, dir: SurveyedDirectory<'_>, name: &EntryName, stat: &OriginalStat) {
+        let bytes = stored_bytes(stat);
+        self.files += 1;
+        self.bytes += bytes;
+
+        // Only reading both would tell whether two files of one size are equal. Most are.
+        let there = dir
+            .target
+            .and_then(|target| OriginalStat::read(target, name.as_bytes()).ok());
+        let is_there = there.is_some_and(|there| there.0.stx_size == stat.0.stx_size);
+        let is_counted = stat.0.stx_nlink > 1 && !self.counted_links.insert(stat.identity());
+        if !is_there && !is_counted {
+            self.new_bytes += bytes;
+            if stat.0.stx_size <= LARGE_FILE_THRESHOLD {
+                self.new_small_bytes += bytes;
+            }
+        }
+    }
+
+    /// Fails if the folder, or the disk of `state_file` that takes the small files, is too small.
+    pub(super) fn check_room(&self, folder: &OwnedFd, state_file: &Path) -> CommandResult<()> {
+        let small_bytes = self.new_small_bytes + self.new_small_bytes.min(JOURNAL_BYTES_MAX);
+        let check = |place: &str, needed: u64, disk: rustix::io::Result<StatVfs>| {
+            let disk = disk.map_err(io::Error::from)?;
+            let free = disk.f_bavail.saturating_mul(disk.f_frsize);
+            if needed <= free {
+                return Ok(());
+            }
+            Err(CommandError::failed(format!(
+                "not enough room: the files need {} beside their originals, but {place} has {} free. Nothing was copied",
+                format_bytes(needed),
+                format_bytes(free)
+            )))
+        };
+        check("the folder", self.new_bytes, fstatvfs(folder))?;
+        check(
+            "the disk of the state directory",
+            small_bytes,
+            statvfs(state_file),
+        )
+    }
+}
+
+/// Returns whether an earlier adoption has taken a file with this path and content.
+fn is_adopted(
+    dir: &OwnedFd,
+    name: &EntryName,
+    path: &VolumePath,
+    stat: &OriginalStat,
+    ledger: &mut AdoptionLedger,
+) -> io::Result<bool> {
+    if ledger.earlier.has(path, AdoptionFact::Unchanged(stat)) {
+        return Ok(true);
+    }
+    if !ledger.earlier.has(path, AdoptionFact::File) {
+        return Ok(false);
+    }
+    let content = AdoptionFact::Content(EntryDigest::read(dir, name, stat)?);
+    let is_known = ledger.earlier.has(path, content);
+    if is_known {
+        ledger.note(path, AdoptionFact::Unchanged(stat));
+    }
+    Ok(is_known)
+}

@@ -1,0 +1,47 @@
+//! Adoption: taking the files that a folder hides into that folder.
+//!
+//! The command `mount` copies the files through the folder, because a node that waits for its own mount cannot be
+//! killed. The node does what no file system call can: it catches up with the cell, compares content without fetching
+//! it, and puts a second version at a name. `originals` and `ledger` serve both processes.
+//!
+//! Invariant: adoption only reads the originals, and removes no version from the volume.
+
+mod catch_up;
+pub mod commands;
+pub mod ledger;
+pub mod originals;
+mod versions;
+
+use std::path::Path;
+use std::sync::Arc;
+
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_volume::Volume;
+
+use crate::levels::LevelService;
+use crate::members::MemberService;
+use crate::replication::ReplicationService;
+use crate::roles::RoleService;
+use crate::volumes::{MountedFolders, VolumeService};
+
+/// Serves the requests of a running adoption.
+pub(crate) struct AdoptionService {
+    pub(crate) members: Arc<MemberService>,
+    pub(crate) roles: Arc<RoleService>,
+    pub(crate) volumes: Arc<VolumeService>,
+    pub(crate) folders: Arc<dyn MountedFolders>,
+    pub(crate) replication: Arc<ReplicationService>,
+    pub(crate) levels: Arc<LevelService>,
+}
+
+impl AdoptionService {
+    /// Returns the volume that a folder shows.
+    fn volume_of(&self, folder: &Path) -> CommandResult<Arc<Volume>> {
+        let mut mounts = self.folders.list().into_iter();
+        let mount = mounts.find(|mount| mount.dir == folder);
+        let volume = mount.and_then(|mount| self.volumes.get(&mount.volume.parse().ok()?));
+        volume.ok_or_else(|| {
+            CommandError::unreachable(format!("{} is no longer mounted", folder.display()))
+        })
+    }
+}

@@ -1,0 +1,105 @@
+//! Declares and serves the requests of `cellfs mount --adopt`.
+
+use std::os::fd::RawFd;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use cellfs_base::name::EntryName;
+use cellfs_base::path::VolumePath;
+use cellfs_control::table::CommandTable;
+use cellfs_control::{Command, WithProgress, command};
+use serde::{Deserialize, Serialize};
+
+use super::AdoptionService;
+use super::originals::{EntryDigest, HiddenFiles};
+
+/// Asks what a folder hides. The module `node` answers, with `None` if the node cannot look below the folder.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct CoveredCommand {
+    /// The mounted folder.
+    pub folder: PathBuf,
+}
+command!(CoveredCommand, "adopt covered" => Option<CoveredReport>);
+
+/// The directory that a folder covers.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct CoveredReport {
+    /// What the directory holds.
+    pub hidden: HiddenFiles,
+    /// The node's process.
+    pub pid: u32,
+    /// The node's descriptor of the directory.
+    pub descriptor: RawFd,
+    /// The device and the inode number of the directory.
+    pub identity: (u64, u64),
+    /// The ledger of the folder's volume.
+    pub ledger: PathBuf,
+    /// The node's short id.
+    pub node: String,
+    /// Whether the folder refuses writes.
+    pub read_only: bool,
+}
+
+/// Waits until the folder shows what the reachable members have. Answers false if none could be asked.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct CatchUpCommand {
+    /// The mounted folder.
+    pub folder: PathBuf,
+}
+
+impl Command for CatchUpCommand {
+    const NAME: &'static str = "adopt catch-up";
+    type Answer = bool;
+    type Stream = WithProgress<()>;
+}
+
+/// Asks about names for files in one directory of a folder.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct InspectNamesCommand {
+    /// The mounted folder.
+    pub folder: PathBuf,
+    /// The directory.
+    pub dir: VolumePath,
+    /// The inode number of the directory, which the caller keeps open.
+    pub inode: u64,
+    /// The names.
+    pub names: Vec<EntryName>,
+    /// Whether to list the versions, which first commits the directory.
+    pub lists_versions: bool,
+}
+command!(InspectNamesCommand, "adopt inspect" => Vec<InspectedName>, NO_TIMEOUT);
+
+/// What a volume has at a name.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct InspectedName {
+    /// Whether a new file of this name would stay on this node.
+    pub is_ignored: bool,
+    /// The file and its conflict copies, each with the name that shows it.
+    pub versions: Vec<(EntryName, EntryDigest)>,
+}
+
+/// Moves an entry to a name in its directory, and replaces nothing there. Answers with the name that shows the entry.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct AddVersionCommand {
+    /// The mounted folder.
+    pub folder: PathBuf,
+    /// The directory.
+    pub dir: VolumePath,
+    /// The entry to move.
+    pub staged: EntryName,
+    /// The name.
+    pub name: EntryName,
+    /// Whether a file takes the name from an older one. Otherwise the file becomes a conflict copy.
+    pub may_take_name: bool,
+}
+command!(AddVersionCommand, "adopt add-version" => EntryName, NO_TIMEOUT);
+
+impl AdoptionService {
+    pub(crate) fn serve_commands(self: &Arc<Self>, table: &mut CommandTable) {
+        table.add_with_progress(self, |this, command: CatchUpCommand, _| async move {
+            this.catch_up(&command.folder).await
+        });
+        table.add_blocking(self, |this, command| this.inspect_names(&command));
+        table.add_blocking(self, Self::add_version);
+    }
+}

@@ -1,0 +1,202 @@
+//! Reads the directory that a folder covers.
+//!
+//! Invariant: every call takes a directory's descriptor and one name, and follows no symbolic link. A path would lead
+//! into the folder. Threads: any that may block.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+
+use cellfs_base::name::EntryName;
+use cellfs_base::path::VolumePath;
+use cellfs_storage::chunk::cut;
+use rustix::fs::{
+    AtFlags, Dir, FileType, Mode, OFlags, Statx, StatxAttributes, StatxFlags, makedev, openat,
+    readlinkat, statx,
+};
+use serde::{Deserialize, Serialize};
+
+use super::ledger::{AdoptedFacts, AdoptionFact};
+
+pub use cellfs_model::merge::databases::{SHARED_MEMORY, database_name, sidecar_names};
+
+/// Deeper directories are not entered, because each level takes descriptors and stack.
+pub const DEPTH_MAX: usize = 512;
+
+/// A hash of the type and the content of an entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EntryDigest(pub(super) [u8; 32]);
+
+impl EntryDigest {
+    fn new(kind: FileType, content: &[u8]) -> Self {
+        let mut hasher = blake3::Hasher::new();
+        hasher.update(&kind.as_raw_mode().to_le_bytes());
+        Self(*hasher.update(content).finalize().as_bytes())
+    }
+
+    pub(super) fn of_file(sha256: &[u8]) -> Self {
+        Self::new(FileType::RegularFile, sha256)
+    }
+
+    pub(super) fn of_link(target: &[u8]) -> Self {
+        Self::new(FileType::Symlink, target)
+    }
+
+    pub(super) fn of_special(kind: FileType, device: u64) -> Self {
+        Self::new(kind, &device.to_le_bytes())
+    }
+
+    /// Reads the entry `name` of `dir`, whose status is `stat`.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn read(dir: impl AsFd, name: &EntryName, stat: &OriginalStat) -> io::Result<Self> {
+        Ok(match stat.kind() {
+            FileType::RegularFile => Self::of_file(&cut::sha256(&open_file(dir, name)?)?.0),
+            FileType::Symlink => {
+                Self::of_link(readlinkat(dir, name.as_bytes(), Vec::new())?.as_bytes())
+            }
+            kind => Self::of_special(kind, stat.device_number()),
+        })
+    }
+}
+
+/// The status of an entry.
+#[derive(Clone, Copy, Debug)]
+pub struct OriginalStat(pub Statx);
+
+impl OriginalStat {
+    /// Reads the status of the entry `name` of `dir`, or of `dir` itself for the empty name.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn read(dir: impl AsFd, name: &[u8]) -> io::Result<Self> {
+        let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT | AtFlags::EMPTY_PATH;
+        Ok(Self(statx(dir, name, flags, StatxFlags::BASIC_STATS)?))
+    }
+
+    /// Returns the type.
+    #[must_use]
+    pub fn kind(&self) -> FileType {
+        FileType::from_raw_mode(self.0.stx_mode.into())
+    }
+
+    /// Returns the permission bits.
+    #[must_use]
+    pub fn mode(&self) -> u32 {
+        u32::from(self.0.stx_mode) & 0o7777
+    }
+
+    /// Returns the number of the device that a special file stands for.
+    #[must_use]
+    pub fn device_number(&self) -> u64 {
+        makedev(self.0.stx_rdev_major, self.0.stx_rdev_minor)
+    }
+
+    /// Returns the device and the inode number, which all names of a file share.
+    #[must_use]
+    pub fn identity(&self) -> (u64, u64) {
+        let device = makedev(self.0.stx_dev_major, self.0.stx_dev_minor);
+        (device, self.0.stx_ino)
+    }
+
+    /// Returns whether another file system is mounted on the entry.
+    #[must_use]
+    pub fn is_mount_point(&self) -> bool {
+        self.0.stx_attributes.contains(StatxAttributes::MOUNT_ROOT)
+    }
+
+    /// Returns bytes that every change of the entry alters.
+    #[must_use]
+    pub fn change_marker(&self) -> Vec<u8> {
+        let mut marker = [self.0.stx_ino, self.0.stx_size]
+            .map(u64::to_le_bytes)
+            .concat();
+        for time in [self.0.stx_mtime, self.0.stx_ctime] {
+            marker.extend(time.tv_sec.to_le_bytes());
+            marker.extend(time.tv_nsec.to_le_bytes());
+        }
+        marker
+    }
+}
+
+/// Opens the directory `name` of `dir`.
+///
+/// # Errors
+/// Fails on an I/O error, and on any other type of entry.
+pub fn open_subdirectory(dir: impl AsFd, name: &[u8]) -> io::Result<OwnedFd> {
+    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    Ok(openat(dir, name, flags, Mode::empty())?)
+}
+
+/// Opens the file `name` of `dir` for reading. A pipe that has replaced the file does not block.
+///
+/// # Errors
+/// Fails on an I/O error.
+pub fn open_file(dir: impl AsFd, name: &EntryName) -> io::Result<File> {
+    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    Ok(openat(dir, name.as_bytes(), flags, Mode::empty())?.into())
+}
+
+/// Returns the sorted names of the directory at `path`, without the `lost+found` of a disk.
+///
+/// # Errors
+/// Fails on an I/O error.
+pub fn list_names(dir: impl AsFd, path: &VolumePath) -> io::Result<Vec<EntryName>> {
+    let mut names = Vec::new();
+    for entry in Dir::new(open_subdirectory(dir, b".")?)? {
+        match entry?.file_name().to_bytes() {
+            b"." | b".." => {}
+            b"lost+found" if path.is_root() => {}
+            name => names.push(EntryName::new(name).map_err(io::Error::other)?),
+        }
+    }
+    names.sort_unstable();
+    Ok(names)
+}
+
+/// What a folder hides.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum HiddenFiles {
+    /// The covered directory is empty.
+    Nothing,
+    /// Every entry was taken in, and has not changed since.
+    Adopted,
+    /// This entry, at least, was not taken in as it is now.
+    New(VolumePath),
+    /// There are entries, and the comparison with the ledger has not ended or has failed.
+    Unknown,
+}
+
+/// Returns the first entry below `dir` that the ledger does not know, or that cannot be read.
+pub fn find_unadopted(dir: &OwnedFd, facts: &AdoptedFacts) -> Option<VolumePath> {
+    find_below(dir, VolumePath::ROOT, 0, facts)
+}
+
+fn find_below(
+    dir: &OwnedFd,
+    path: &VolumePath,
+    depth: usize,
+    facts: &AdoptedFacts,
+) -> Option<VolumePath> {
+    let Some(names) = list_names(dir, path).ok().filter(|_| depth <= DEPTH_MAX) else {
+        return Some(path.clone());
+    };
+    names.iter().find_map(|name| {
+        let path = path.join(name);
+        let Ok(stat) = OriginalStat::read(dir, name.as_bytes()) else {
+            return Some(path);
+        };
+        if stat.kind() != FileType::Directory {
+            return (!facts.has(&path, AdoptionFact::Unchanged(&stat))).then_some(path);
+        }
+        if stat.is_mount_point() || !facts.has(&path, AdoptionFact::Directory) {
+            return Some(path);
+        }
+        match open_subdirectory(dir, name.as_bytes()) {
+            Ok(below) => find_below(&below, &path, depth + 1, facts),
+            Err(_) => Some(path),
+        }
+    })
+}
