@@ -2,8 +2,10 @@
 
 use std::fs;
 
-use super::{list_conflicts, script, try_script};
-use crate::harness::{SOON, TestCluster, wait_converged};
+use testkit::git_work::{run_script, try_script};
+
+use super::{list_conflicts, wait_whole};
+use crate::harness::TestCluster;
 
 /// Scripts that run in the working tree. The desk, which is `n1`, works before the laptop, `n2`.
 struct ApartCase {
@@ -148,26 +150,26 @@ fn run_cases(flags: &str, cases: &[&ApartCase]) {
             "git init -qb main --template= {flags}; commit a b c\n{}",
             case.before
         );
-        script(&desk.at(tree(case)), "start", &setup);
+        run_script(&desk.at(tree(case)), "start", &setup);
     }
-    wait_converged(&[&desk, &laptop], "cell", SOON);
+    wait_whole(&[&desk, &laptop]);
     for case in cases {
-        script(&laptop.at(tree(case)), "laptop", "git fsck");
+        run_script(&laptop.at(tree(case)), "laptop", "git fsck");
     }
 
     let laptop = laptop.stop();
     for case in cases {
-        script(&desk.at(tree(case)), "desk", case.desk);
+        run_script(&desk.at(tree(case)), "desk", case.desk);
     }
     desk.wait_committed();
     let desk = desk.stop();
     let laptop = laptop.start();
     for case in cases {
-        script(&laptop.at(tree(case)), "laptop", case.laptop);
+        run_script(&laptop.at(tree(case)), "laptop", case.laptop);
     }
     laptop.wait_committed();
     let desk = desk.start();
-    super::wait_whole(&[&desk, &laptop]);
+    wait_whole(&[&desk, &laptop]);
 
     let mut failures = Vec::new();
     for case in cases {
@@ -181,13 +183,13 @@ fn run_cases(flags: &str, cases: &[&ApartCase]) {
 
     for conflict in list_conflicts(&desk) {
         let command = conflict["command"].as_str();
-        script(
+        run_script(
             desk.dir(),
             "check",
             command.unwrap_or_else(|| panic!("{conflict}")),
         );
     }
-    super::wait_whole(&[&desk, &laptop]);
+    wait_whole(&[&desk, &laptop]);
     assert!(list_conflicts(&laptop).is_empty());
 }
 

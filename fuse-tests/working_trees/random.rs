@@ -5,13 +5,13 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use testkit::git_work::{FIRST_COMMIT, GitLedger, RepositoryWork, run_script};
 use testkit::{SeededRng, read_seed, rounds};
 
-use super::{list_conflicts, script, try_script, wait_whole};
+use super::{list_conflicts, wait_whole};
 use crate::harness::cleanup::StopOnDrop;
 use crate::harness::net::{self, TestNetwork};
 use crate::harness::{RunningNode, TestCluster, git};
@@ -29,163 +29,49 @@ const CUTS: [[usize; 3]; 6] = [
     [0, 0, 0],
 ];
 
-/// A script, in which `$FILE` and `$BRANCH` are drawn, and whether it may drop commits or edits.
-const STEPS: [(&str, bool); 15] = [
-    ("change $FILE", false),
-    ("change $FILE; git add $FILE", false),
-    ("commit $FILE", false),
-    ("commit $FILE", false),
-    ("commit d/$WHO", false),
-    ("git commit -qam $WHO", false),
-    ("git switch -q $BRANCH", true),
-    ("git switch -qc $BRANCH-$WHO; commit $FILE", false),
-    ("git switch -q --detach; commit $FILE", false),
-    ("change $FILE; git stash -q", false),
-    ("git stash pop -q", true),
-    ("git rebase -q $BRANCH", true),
-    ("git gc -q", false),
-    ("git gc -q --prune=now", false),
-    ("git status", false),
-];
-const FINISH_REBASE: [&str; 2] = ["git rebase --abort", "git add -A; git rebase --continue"];
-
-/// What a repository holds on one node.
-#[derive(Clone, Default)]
-struct RepositoryContents {
-    /// The commits that a ref, `HEAD` or the stash reaches, and the edits in them or in a file.
-    work: BTreeSet<String>,
-    /// The paths that `git status` lists.
-    uncommitted: BTreeSet<String>,
-}
-
-impl RepositoryContents {
-    fn read(dir: &Path) -> Self {
-        let list_work = "git log --all $(git stash list --format=%H) -m -p --format=%H >$OUT
-                         grep -rhs --exclude-dir=.git ^edit- . | sed s/^/+/; grep -E '^([0-9a-f]{40}$|[+]edit-)' $OUT";
-        let out = tempfile::NamedTempFile::new().unwrap();
-        let text = format!("OUT={}; {list_work}", out.path().display());
-        let work = script(dir, "", &text);
-        let status = git::git(dir, &["status", "--porcelain", "--no-renames", "-uall"]);
-        Self {
-            work: work.lines().map(str::to_owned).collect(),
-            uncommitted: status.lines().map(|line| line[3..].to_owned()).collect(),
-        }
-    }
-}
-
 struct GitSequence {
-    seed: u64,
-    rng: SeededRng,
+    /// The directory of the working tree.
+    name: String,
+    ledger: GitLedger,
     /// What each node had at the end of the last round.
-    contents: [RepositoryContents; 3],
-    /// The commits and edits that their authors have given up.
-    dropped: BTreeSet<String>,
-    steps: Vec<String>,
-    succeeded: usize,
+    work: [RepositoryWork; 3],
 }
 
 impl GitSequence {
     fn start(seed: u64, node: &RunningNode) -> Self {
-        let sequence = Self {
-            seed,
-            rng: SeededRng::new(seed),
-            contents: Default::default(),
-            dropped: BTreeSet::new(),
-            steps: Vec::new(),
-            succeeded: 0,
-        };
-        let dir = node.at(sequence.name());
+        let name = format!("seed-{seed}");
+        let dir = node.at(&name);
         fs::create_dir(&dir).unwrap();
+        // This file makes an object and the packs large files.
         if seed % 10 == 1 {
             fs::write(dir.join("film"), testkit::noise(seed, 5 << 20)).unwrap();
         }
-        let setup = "git init -qb main --template=; change a b c; git add .; git commit -qm start
-                     git branch one; git branch two";
-        script(&dir, "start", setup);
-        sequence
-    }
-
-    fn name(&self) -> String {
-        format!("seed-{}", self.seed)
-    }
-
-    fn describe(&self) -> String {
-        format!("seed {}, after:\n{}", self.seed, self.steps.join("\n"))
-    }
-
-    /// Checks a repository that the nodes `group` share, and returns what it holds.
-    fn check(
-        &self,
-        node: &RunningNode,
-        group: &[usize],
-        conflicts: &[String],
-    ) -> RepositoryContents {
-        let dir = node.at(self.name());
-        let fsck = git::try_git(&dir, &["fsck", "--no-dangling"]);
-        let is_clean = fsck.status.success() && fsck.stdout.is_empty() && fsck.stderr.is_empty();
-        assert!(is_clean, "{fsck:?}: {}", self.describe());
-        let now = RepositoryContents::read(&dir);
-        let earlier = || group.iter().map(|member| &self.contents[*member]);
-
-        let mut work = earlier().flat_map(|contents| &contents.work);
-        let lost = work.find(|item| !now.work.contains(*item) && !self.dropped.contains(*item));
-        assert!(lost.is_none(), "{lost:?} is lost: {}", self.describe());
-
-        let in_git = format!("{}/.git/", self.name());
-        let damaged = conflicts.iter().find(|path| path.starts_with(&in_git));
-        assert!(damaged.is_none(), "{damaged:?}: {}", self.describe());
-        for path in &now.uncommitted {
-            let is_explained = earlier().any(|contents| contents.uncommitted.contains(path))
-                || conflicts.contains(&format!("{}/{path}", self.name()));
-            assert!(
-                is_explained,
-                "nobody left {path} uncommitted: {}",
-                self.describe()
-            );
+        run_script(&dir, "start", FIRST_COMMIT);
+        Self {
+            name,
+            ledger: GitLedger::new(seed),
+            work: Default::default(),
         }
-        now
+    }
+
+    /// Checks the repository that the nodes `group` share, and returns what it holds.
+    fn check(&self, node: &RunningNode, group: &[usize], conflicts: &[String]) -> RepositoryWork {
+        let prefix = format!("{}/", self.name);
+        let own = conflicts
+            .iter()
+            .filter_map(|path| path.strip_prefix(&prefix));
+        let own = Vec::from_iter(own.map(str::to_owned));
+        let inputs = Vec::from_iter(group.iter().map(|member| &self.work[*member]));
+        self.ledger.check_merge(&node.at(&self.name), &inputs, &own)
     }
 
     /// Takes a few steps on a node, and notes what the group then has.
-    fn work(&mut self, node: &RunningNode, group: &[usize], before: &RepositoryContents) {
-        let dir = node.at(self.name());
-        let mut may_drop = false;
-        for _ in 0..self.rng.below(4) {
-            let (step, drops) = if dir.join(".git/rebase-merge").exists() {
-                (self.rng.one_of(&FINISH_REBASE), true)
-            } else {
-                self.rng.one_of(&STEPS)
-            };
-            let step = step
-                .replace("$FILE", self.rng.one_of(&["a", "b", "c"]))
-                .replace("$BRANCH", self.rng.one_of(&["main", "one", "two"]));
-            let who = format!("edit-{}", self.steps.len());
-            let output = try_script(&dir, &who, &step);
-            self.steps
-                .push(format!("{} {who}: {step}: {}", node.name(), output.status));
-            self.succeeded += usize::from(output.status.success());
-            may_drop |= drops;
-
-            // git refuses many steps by right, but never for these reasons.
-            let said = String::from_utf8_lossy(&output.stderr);
-            let faults = [
-                "lock",
-                "corrupt",
-                "bad object",
-                "unable to read",
-                "Input/output",
-            ];
-            let is_fault = faults.iter().any(|fault| said.contains(fault));
-            assert!(!is_fault, "{said}: {}", self.describe());
-        }
-
-        let after = RepositoryContents::read(&dir);
-        for gone in before.work.difference(&after.work) {
-            assert!(may_drop, "{gone} is lost: {}", self.describe());
-            self.dropped.insert(gone.clone());
+    fn work(&mut self, node: &RunningNode, group: &[usize], mut work: RepositoryWork) {
+        for _ in 0..self.ledger.rng.below(4) {
+            work = self.ledger.take_step(&node.at(&self.name), &work);
         }
         for member in group {
-            self.contents[*member] = after.clone();
+            self.work[*member] = work.clone();
         }
     }
 }
@@ -246,20 +132,22 @@ fn run_sequences(seeds: &[u64]) -> usize {
             let worker = members.remove(rng.below(members.len()));
             let conflicts = conflict_paths(worker);
             for sequence in &mut sequences {
-                sequence
-                    .steps
-                    .push(format!("round {round}, nodes {group:?}"));
+                let note = format!("round {round}: {} of {group:?}", worker.name());
+                sequence.ledger.notes.push(note);
                 let before = sequence.check(worker, &group, &conflicts);
                 if round < ROUNDS {
-                    let name = sequence.name();
-                    with_polling(&members, &name, || sequence.work(worker, &group, &before));
+                    let name = sequence.name.clone();
+                    with_polling(&members, &name, || sequence.work(worker, &group, before));
                 }
             }
             members.push(worker);
             wait_whole(&members);
         }
     }
-    sequences.iter().map(|sequence| sequence.succeeded).sum()
+    sequences
+        .iter()
+        .map(|sequence| sequence.ledger.accepted)
+        .sum()
 }
 
 #[needs::fuse]

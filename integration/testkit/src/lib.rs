@@ -4,6 +4,7 @@
 //! depend on `cellfs`: the unit tests would have to wait for a second build of the library.
 
 mod content;
+pub mod git_work;
 mod rng;
 pub mod ssh_key;
 

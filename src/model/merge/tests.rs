@@ -8,6 +8,7 @@ mod history;
 mod idle;
 mod laws;
 mod links;
+mod repositories;
 mod rule_versions;
 mod temporary;
 mod unrecorded;

@@ -1,0 +1,189 @@
+//! Seeded git commands in a working tree, and a ledger of the work that they leave.
+//!
+//! The ledger asks only git and the files, so it shares no code with the program.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::process::{Command, Output, Stdio};
+
+use crate::SeededRng;
+
+/// Shell functions for the scripts.
+const FUNCTIONS: &str = r#"
+set -e
+change() { for f; do case $f in */*) mkdir -p "${f%/*}";; esac; echo "$WHO" >>"$f"; done; }
+commit() { change "$@"; git add -- "$@"; git commit -qm "$WHO"; }
+same() { [ "$(echo $1)" = "$2" ] || { echo "expected '$2', found '$(echo $1)'"; exit 1; }; }
+status() { same "$(git status --porcelain | tr ' ' _)" "$1"; }
+branch() { same "$(git branch --show-current)" "$1"; }
+subjects() { same "$(git log --format=%s "$1")" "$2"; }
+saved() { same "$(git for-each-ref --format='%(refname)' refs/cellfs refs/heads/cellfs | sed 's/stash-.*/stash/')" "$1"; }
+"#;
+
+/// Makes the repository in which [`GitLedger::take_step`] works.
+pub const FIRST_COMMIT: &str = "git init -qb main --template=; git config maintenance.auto false
+    change a b c; git add .; git commit -qm start; git branch one; git branch two";
+
+/// A script, in which `$FILE` and `$BRANCH` are drawn, and whether it may drop commits or edits.
+const STEPS: [(&str, bool); 16] = [
+    ("change $FILE", false),
+    ("change $FILE; git add $FILE", false),
+    ("commit $FILE", false),
+    ("commit $FILE", false),
+    ("commit d/$WHO", false),
+    ("git commit -qam $WHO", false),
+    ("git switch -q $BRANCH", true),
+    ("git switch -q $BRANCH; commit $FILE", true),
+    ("git switch -qc $BRANCH-$WHO; commit $FILE", false),
+    ("git switch -q --detach; commit $FILE", false),
+    ("change $FILE; git stash -q", false),
+    ("git stash pop -q", true),
+    ("git rebase -q $BRANCH", true),
+    ("git gc -q", false),
+    ("git gc -q --prune=now", false),
+    ("git status", false),
+];
+const REBASE_ENDINGS: [&str; 2] = ["git rebase --abort", "git add -A; git rebase --continue"];
+
+/// Runs a script in `dir`. `who` is the text of its edits and the subject of its commits.
+pub fn try_script(dir: &Path, who: &str, script: &str) -> Output {
+    let mut command = Command::new("sh");
+    for role in ["AUTHOR", "COMMITTER"] {
+        command.env(format!("GIT_{role}_NAME"), "A U Thor");
+        command.env(format!("GIT_{role}_EMAIL"), "author@example.invalid");
+    }
+    command
+        .args(["-c", &format!("{FUNCTIONS}{script}")])
+        .env("GIT_CONFIG_GLOBAL", "/dev/null")
+        .env("GIT_CONFIG_SYSTEM", "/dev/null")
+        .env("GIT_EDITOR", "true")
+        .env("WHO", who)
+        .current_dir(dir)
+        .stdin(Stdio::null())
+        .output()
+        .expect("sh starts")
+}
+
+/// Like [`try_script`], and returns the output of a script that must succeed.
+pub fn run_script(dir: &Path, who: &str, script: &str) -> String {
+    let output = try_script(dir, who, script);
+    assert!(output.status.success(), "{dir:?}: {script}: {output:?}");
+    String::from_utf8_lossy(&output.stdout).into_owned()
+}
+
+/// What a repository holds at one moment.
+#[derive(Clone, Debug, Default)]
+pub struct RepositoryWork {
+    /// The commits that a ref, `HEAD` or the stash reaches, and the edits in them or in a file.
+    kept: BTreeSet<String>,
+    /// The paths that `git status` lists.
+    uncommitted: BTreeSet<String>,
+}
+
+impl RepositoryWork {
+    /// Reads a working tree without changing it.
+    pub fn read(dir: &Path) -> Self {
+        let script = "git log --all $(git stash list --format=%H) -m -p --format='commit %H'
+            grep -rhs --exclude-dir=.git ^edit- . | sed s/^/+/
+            git --no-optional-locks status --porcelain --no-renames -uall | sed 's/^.../status /'";
+        let mut work = Self::default();
+        for line in run_script(dir, "", script).lines() {
+            if let Some(path) = line.strip_prefix("status ") {
+                work.uncommitted.insert(path.to_owned());
+            } else if line.starts_with("commit ") || line.starts_with("+edit-") {
+                work.kept.insert(line.to_owned());
+            }
+        }
+        work
+    }
+}
+
+/// The steps that were taken in the copies of one repository.
+#[derive(Debug)]
+pub struct GitLedger {
+    /// Draws the steps.
+    pub rng: SeededRng,
+    /// What has happened, for the message of a failure.
+    pub notes: Vec<String>,
+    /// The number of steps that git has accepted.
+    pub accepted: usize,
+    /// The commits and edits that their authors have given up.
+    dropped: BTreeSet<String>,
+}
+
+impl GitLedger {
+    /// Starts an empty ledger.
+    pub fn new(seed: u64) -> Self {
+        Self {
+            rng: SeededRng::new(seed),
+            notes: vec![format!("seed {seed}")],
+            accepted: 0,
+            dropped: BTreeSet::new(),
+        }
+    }
+
+    /// Takes a random step in a working tree that holds `before`. Returns what it holds afterwards.
+    pub fn take_step(&mut self, dir: &Path, before: &RepositoryWork) -> RepositoryWork {
+        let (step, may_drop) = if dir.join(".git/rebase-merge").exists() {
+            (self.rng.one_of(&REBASE_ENDINGS), true)
+        } else {
+            self.rng.one_of(&STEPS)
+        };
+        let step = step
+            .replace("$FILE", self.rng.one_of(&["a", "b", "c"]))
+            .replace("$BRANCH", self.rng.one_of(&["main", "one", "two"]));
+        let who = format!("edit-{}", self.notes.len());
+        let output = try_script(dir, &who, &step);
+        self.notes
+            .push(format!("  {who}: {step}: {}", output.status));
+        self.accepted += usize::from(output.status.success());
+
+        // git refuses many steps by right, but never for these reasons.
+        let said = String::from_utf8_lossy(&output.stderr);
+        let faults = ["lock", "corrupt", "bad object", "unable to", "Input/output"];
+        self.require(!faults.iter().any(|fault| said.contains(fault)), &said);
+
+        let after = RepositoryWork::read(dir);
+        for gone in before.kept.difference(&after.kept) {
+            self.require(may_drop, &format!("{gone} is lost"));
+            self.dropped.insert(gone.clone());
+        }
+        after
+    }
+
+    /// Checks a working tree in which the states `inputs` have met, and returns what it holds.
+    /// `conflicts` has the paths of the conflicts between files, and of their copies.
+    pub fn check_merge(
+        &self,
+        dir: &Path,
+        inputs: &[&RepositoryWork],
+        conflicts: &[String],
+    ) -> RepositoryWork {
+        let fsck = try_script(dir, "", "git fsck --no-dangling");
+        let is_clean = fsck.status.success() && fsck.stdout.is_empty() && fsck.stderr.is_empty();
+        self.require(is_clean, &format!("{fsck:?}"));
+        for path in conflicts {
+            self.require(
+                !path.starts_with(".git/"),
+                &format!("{path} has a conflict"),
+            );
+        }
+
+        let now = RepositoryWork::read(dir);
+        for item in inputs.iter().flat_map(|input| &input.kept) {
+            let is_accounted = now.kept.contains(item) || self.dropped.contains(item);
+            self.require(is_accounted, &format!("{item} is lost"));
+        }
+        for path in &now.uncommitted {
+            let was_left = inputs.iter().any(|input| input.uncommitted.contains(path));
+            let is_explained = was_left || conflicts.contains(path);
+            self.require(is_explained, &format!("nobody left {path} uncommitted"));
+        }
+        now
+    }
+
+    /// Fails with the notes unless a condition holds.
+    pub fn require(&self, condition: bool, otherwise: &str) {
+        assert!(condition, "{otherwise}, after:\n{}", self.notes.join("\n"));
+    }
+}
