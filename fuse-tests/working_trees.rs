@@ -6,10 +6,18 @@ mod random;
 use testkit::git_work::run_script;
 
 use crate::conflicts::json;
-use crate::harness::{RunningNode, SOON, TestCluster, wait_converged};
+use crate::harness::copies::LONG;
+use crate::harness::{RunningNode, SOON, TestCluster, wait_converged, wait_until};
 
 /// Waits until the nodes agree, and have the content of their packs.
 fn wait_whole(nodes: &[&RunningNode]) {
+    let is_held = |node: &&RunningNode| {
+        let warnings = node.status().warnings;
+        warnings.iter().any(|line| line.contains("has not arrived"))
+    };
+    wait_converged(nodes, "cell", SOON);
+    let describe = || format!("{:?}", nodes[0].status().warnings);
+    wait_until(LONG, || !nodes.iter().any(is_held), describe);
     wait_converged(nodes, "cell", SOON);
 }
 
@@ -37,4 +45,48 @@ fn lock_of_another_node_blocks_nothing() {
     wait_converged(&[desk, laptop], "cell", SOON);
     run_script(desk.dir(), "desk", &format!("rm {locks}"));
     run_script(&desk.at("bare"), "desk", "subjects main 'laptop start'");
+}
+
+#[needs::fuse]
+#[test]
+fn git_works_while_a_pack_has_not_arrived() {
+    let lab = TestCluster::new();
+    let mut nodes = lab.cell(2);
+    let laptop = nodes.pop().unwrap();
+    let desk = nodes.pop().unwrap();
+    let setup = "git init -qb main --template= p; cd p
+                 head -c 3000000 /dev/urandom >x; head -c 3000000 /dev/urandom >y; commit a b x y";
+    run_script(desk.dir(), "start", setup);
+    wait_whole(&[&desk, &laptop]);
+
+    // The pack is a large file, and the link is too slow for it.
+    desk.cli(&["node", "rate", "--upload", "50K", "--limit-local"]);
+    laptop.cli(&["node", "pause"]);
+    run_script(&desk.at("p"), "desk", "git gc -q; commit a");
+    desk.cli(&["sync", "--level", "1"]);
+    laptop.cli(&["node", "resume"]);
+    wait_converged(&[&desk, &laptop], "cell", LONG);
+
+    let look = "git fsck; touch b; status ''; subjects main start";
+    run_script(&laptop.at("p"), "laptop", look);
+    wait_converged(&[&desk, &laptop], "cell", LONG);
+    run_script(
+        &desk.at("p"),
+        "desk",
+        "status ''; subjects main 'desk start'",
+    );
+    wait_converged(&[&desk, &laptop], "cell", LONG);
+
+    let desk = desk.kill();
+    run_script(&laptop.at("p"), "laptop", "commit b");
+    laptop.wait_committed();
+    run_script(&laptop.at("p"), "laptop", "commit c; git fsck; status ''");
+    let desk = desk.start();
+    wait_whole(&[&desk, &laptop]);
+    for node in [&desk, &laptop] {
+        let check = "git fsck; status ''; saved refs/heads/cellfs/n1/main
+                     subjects main 'laptop laptop start'; subjects cellfs/n1/main 'desk start'";
+        run_script(&node.at("p"), "check", check);
+    }
+    assert_eq!(list_conflicts(&desk).len(), 1);
 }

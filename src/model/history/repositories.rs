@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::HistoryResult;
 use super::conflicts::{PathConflict, PathConflictVersion};
 use crate::merge::intent::IntentContext;
-use crate::merge::repository::directory::LargeFileReader;
+use crate::merge::repository::directory::StoredContentReader;
 use crate::merge::repository::saved_refs::{self, UnsettledRepository};
 
 /// The git commands that settle the conflict of a repository.
@@ -51,7 +51,7 @@ impl RepositoryCommands {
 /// The history has no chunks. Only a repository with very many refs keeps them in a large file.
 struct WithoutLargeFiles;
 
-impl LargeFileReader for WithoutLargeFiles {
+impl StoredContentReader for WithoutLargeFiles {
     fn len(&self, _: &Oid) -> Option<u64> {
         None
     }

@@ -11,7 +11,7 @@ use cellfs_base::name::EntryName;
 use super::databases::{database_name, sidecar_names};
 use super::intent::IntentContext;
 use super::repository::directory::{
-    LargeFileReader, StateDirectory, if_here, join_paths, split_last_name, strip_directory,
+    StateDirectory, StoredContentReader, if_here, join_paths, split_last_name, strip_directory,
 };
 use super::repository::index::GitIndex;
 use super::repository::layout::RepositoryLayout;
@@ -65,7 +65,7 @@ impl std::fmt::Debug for GroupFinder<'_> {
 
 impl<'a> GroupFinder<'a> {
     /// Starts on a state.
-    pub fn new(at: IntentContext<'a>, large: &'a dyn LargeFileReader) -> Self {
+    pub fn new(at: IntentContext<'a>, large: &'a dyn StoredContentReader) -> Self {
         Self {
             layout: RepositoryLayout::new(StateDirectory::root(at, large)),
             working_trees: HashMap::new(),

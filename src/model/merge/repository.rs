@@ -30,7 +30,7 @@ use cellfs_base::id::FileId;
 
 use self::changed_paths::ChangedPaths;
 use self::checkout::CheckoutMerge;
-use self::directory::{LargeFileReader, RepositoryResult, StateDirectory, if_here};
+use self::directory::{RepositoryResult, StateDirectory, StoredContentReader, if_here};
 use self::patch::TreePatch;
 use self::ref_merge::RefMerge;
 use self::sides::{BOTH_SIDES, RepositorySide, RepositorySides, StateRoots};
@@ -53,7 +53,7 @@ pub struct RepositoryPlanner<'a> {
     /// Finds the commits of both sides.
     pub dots: &'a dyn DotResolver,
     /// Reads packs and indexes that are large files.
-    pub large: &'a dyn LargeFileReader,
+    pub large: &'a dyn StoredContentReader,
     /// Returns an unused file id.
     pub mint_id: &'a dyn Fn() -> FileId,
 }
@@ -162,7 +162,7 @@ impl RepositoryPlanner<'_> {
 /// Fails if a state cannot be read.
 pub fn differ_in_git_directory(
     src: RecordStore<'_>,
-    large: &dyn LargeFileReader,
+    large: &dyn StoredContentReader,
     states: [&RecordState; 2],
 ) -> RecordResult<bool> {
     let roots = states.map(|state| StateDirectory::root(IntentContext { src, state }, large));

@@ -1,7 +1,7 @@
 //! Commits the plans that correct a merge: finds the files to examine, and supplies the files' history and content.
 //!
-//! The plans run in order, and share one commit: [`cellfs_model::merge::separate`], [`cellfs_model::merge::idle`] and
-//! [`cellfs_model::merge::databases`].
+//! The plans run in order, and share one commit: [`cellfs_model::merge::separate`], [`cellfs_model::merge::idle`],
+//! [`cellfs_model::merge::databases`] and [`cellfs_model::merge::repository`].
 //!
 //! Invariant: after a merge, the correction is committed before the inode table moves, so this
 //! node's mounts never show the uncorrected files. Threads: the volume's, without the lock.
@@ -15,6 +15,7 @@ use cellfs_base::stamp::{Dot, Hlc, Stamp};
 use cellfs_model::merge::databases::{self, PairingPlan};
 use cellfs_model::merge::idle::{self, YieldChanges, YieldPlan};
 use cellfs_model::merge::intent::{IntentContext, TypedBlob};
+use cellfs_model::merge::repository::REPAIR_MESSAGE;
 use cellfs_model::merge::separate::{SeparationContext, SeparationPlan, writes_and_moves};
 use cellfs_model::merge::similarity::{self, WriteMethod};
 use cellfs_model::merge::visible::UnifiedDirCache;
@@ -136,10 +137,12 @@ impl Volume {
     }
 
     /// Separates the writes of `batch` to files that another node moved while the files were open.
+    /// `meeting` is set if the folder showed an earlier state of some group of files.
     pub(super) fn separate_after_commit(
         &self,
         batch: &CommitBatch,
         view: &View,
+        meeting: Option<MeetingSides>,
     ) -> VolumeResult<Option<DurableCommit>> {
         let mut plan = self.begin_separation(view);
         let mut found = MergeFindings::default();
@@ -165,7 +168,7 @@ impl Volume {
                 plan.add_local_write(opened, batch.stamp.dot())?;
             }
         }
-        self.commit_separation(view, plan.into_changes(), found, None)
+        self.commit_separation(view, plan.into_changes(), found, meeting)
     }
 
     fn begin_separation<'a>(&'a self, view: &'a View) -> SeparationPlan<'a, VolumeEvidence<'a>> {
@@ -280,7 +283,7 @@ impl Volume {
         if let Some(meeting) = &meeting {
             let repairs = self.plan_repositories(meeting, view, &changes, stage)?;
             if !repairs.is_empty() {
-                message = cellfs_model::merge::repository::REPAIR_MESSAGE;
+                message = REPAIR_MESSAGE;
             }
             changes.extend(repairs);
         }

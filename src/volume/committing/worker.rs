@@ -19,6 +19,7 @@ use super::git_objects::force_finished_objects;
 use super::holds::{self, HoldCause};
 use super::mode::CommitMode;
 use super::prehash::PrehashThread;
+use super::repositories::MeetingSides;
 use crate::error::VolumeError;
 use crate::history::chain::{self, JournalCoverage, PreparedCommit};
 use crate::history::view::View;
@@ -412,17 +413,27 @@ impl VolumeWorker<'_> {
             )?;
         }
         drop(table);
-        if terms.is_none() {
+        let has_held_group = !held.holds.groups.is_empty();
+        let meeting = has_held_group.then(|| MeetingSides::LateWrites {
+            base: held.view,
+            sides: [shown, base],
+        });
+        let correction = if compare && terms.is_none() {
+            or_warn(volume.separate_after_commit(&batch, &new.view, meeting))
+        } else {
+            None
+        };
+        // A peer that got the commit alone would show what the correction undoes.
+        if terms.is_none() && correction.is_none() {
             volume.listener.committed(volume.name(), &new.head, pack);
         }
         volume.invalidate_mounts(None, stale);
         self.note_holds();
         self.trim_journal(&volume.view());
-        if compare
-            && terms.is_none()
-            && let Some(fixed) = or_warn(volume.separate_after_commit(&batch, &new.view))
-        {
-            self.show_commit(fixed)?;
+        if let Some(mut correction) = correction {
+            // The pack lacks the objects of the commit that was not announced.
+            correction.pack = None;
+            self.show_commit(correction)?;
         }
         self.repack_if_needed();
         Ok(())

@@ -1,11 +1,11 @@
 //! Lets the model read the parts of large files that are on this node's disk. Threads: any.
 
 use cellfs_base::id::Oid;
-use cellfs_model::merge::repository::directory::LargeFileReader;
+use cellfs_model::merge::repository::directory::StoredContentReader;
 
 use super::LargeFiles;
 
-impl LargeFileReader for LargeFiles {
+impl StoredContentReader for LargeFiles {
     fn len(&self, head: &Oid) -> Option<u64> {
         Some(self.manifest_head(head).ok()?.len)
     }

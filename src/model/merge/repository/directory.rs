@@ -17,7 +17,7 @@ use crate::record::{RecordError, RecordResult};
 const WHOLE_FILE_BYTES_MAX: u32 = 256 << 20;
 
 /// Reads the parts of large files that this node has.
-pub trait LargeFileReader {
+pub trait StoredContentReader {
     /// Returns the length of the large file with the manifest `head`.
     fn len(&self, head: &Oid) -> Option<u64>;
 
@@ -91,14 +91,14 @@ pub(crate) fn split_last_name(path: &[u8]) -> (&[u8], &[u8]) {
 #[derive(Clone)]
 pub(crate) struct StateDirectory<'a> {
     pub(crate) at: IntentContext<'a>,
-    pub(crate) large: &'a dyn LargeFileReader,
+    pub(crate) large: &'a dyn StoredContentReader,
     /// The ids of the unified directory, or none if the directory does not exist.
     pub(crate) dirs: Vec<FileId>,
 }
 
 impl<'a> StateDirectory<'a> {
     /// Returns the root directory of a state.
-    pub(crate) fn root(at: IntentContext<'a>, large: &'a dyn LargeFileReader) -> Self {
+    pub(crate) fn root(at: IntentContext<'a>, large: &'a dyn StoredContentReader) -> Self {
         let dirs = vec![FileId::ROOT];
         Self { at, large, dirs }
     }

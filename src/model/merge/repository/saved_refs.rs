@@ -7,7 +7,7 @@ use bstr::ByteSlice;
 use cellfs_base::id::FileId;
 
 use super::directory::{
-    LargeFileReader, RepositoryResult, StateDirectory, if_here, join_paths, strip_directory,
+    RepositoryResult, StateDirectory, StoredContentReader, if_here, join_paths, strip_directory,
 };
 use super::layout::RepositoryLayout;
 use super::refs::{BRANCHES, GitRefs, SYMBOLIC_PREFIX};
@@ -77,7 +77,7 @@ pub struct UnsettledRepository {
 /// Fails if the state cannot be read.
 pub fn find_unsettled(
     at: IntentContext<'_>,
-    large: &dyn LargeFileReader,
+    large: &dyn StoredContentReader,
     dir: FileId,
 ) -> RecordResult<Option<UnsettledRepository>> {
     let mut layout = RepositoryLayout::new(StateDirectory::root(at, large));

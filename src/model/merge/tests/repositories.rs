@@ -16,7 +16,7 @@ use testkit::git_work::{FIRST_COMMIT, GitLedger, RepositoryWork, run_script};
 
 use super::world::{MergeTestWorld, name};
 use crate::merge::intent::{self, EntryTarget, IntentContext};
-use crate::merge::repository::directory::LargeFileReader;
+use crate::merge::repository::directory::StoredContentReader;
 use crate::merge::repository::{JoinedStates, REPAIR_MESSAGE, RepositoryPlanner};
 use crate::merge::visible::{EntryRole, VisibleEntry};
 use crate::record::change::{MetadataUpdate, RecordChange};
@@ -31,7 +31,7 @@ const FINAL_EXCHANGES_MAX: usize = 6;
 
 struct NoLargeFiles;
 
-impl LargeFileReader for NoLargeFiles {
+impl StoredContentReader for NoLargeFiles {
     fn len(&self, _: &Oid) -> Option<u64> {
         None
     }
