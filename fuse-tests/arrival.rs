@@ -4,7 +4,7 @@ use std::fs;
 
 use testkit::fresh_noise;
 
-use crate::harness::copies::{LONG, wait_for_file};
+use crate::harness::copies::{LONG, run_pin_command, wait_for_file};
 use crate::harness::{RunningNode, TestCluster, wait_until};
 
 const LEN: usize = 300_000;
@@ -103,6 +103,29 @@ fn versions_that_were_written_offline_reach_the_other_node() {
         );
         laptop = stopped.start();
     }
+}
+
+#[needs::fuse]
+#[test]
+fn sync_does_not_wait_for_old_versions_that_no_other_node_keeps() {
+    let lab = TestCluster::new();
+    let desktop = lab.first("desktop");
+    desktop.write(".gitattributes", "*.bin large=100K\n");
+    for _ in 0..2 {
+        desktop.cli(&["sync"]);
+        desktop.write("talk.bin", fresh_noise(LEN));
+    }
+    desktop.cli(&["sync"]);
+    let laptop = lab.node("laptop").join(&desktop.invite(1));
+    let laptop = laptop.args(["--keep", "pinned"]).start();
+    run_pin_command(&laptop, "pin", "").expect("pinned");
+
+    let report = desktop.cli(&["sync", "--level", "2", "--timeout", "120s", "--json"]);
+    let report: serde_json::Value = serde_json::from_str(&report).expect("JSON");
+    assert!(
+        report["durable"] == 2 && report["has_sole_old_version"] == true,
+        "{report}"
+    );
 }
 
 #[needs::fuse]

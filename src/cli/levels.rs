@@ -78,10 +78,15 @@ pub(super) fn sync(args: &SyncArgs) -> CommandResult<()> {
              and its other copies stay until those have it. See: cellfs info {}",
             quoted(path)
         ));
-        if report.reached && report.durable < 2 && args.path.is_none() {
-            for line in describe_sole_copies(&ask_for_overview(&mut client)?) {
-                print_note(format!("Only here: {line}"));
-            }
+    }
+    let has_sole_file = report.nodes < 2 && args.path.is_none();
+    if (has_sole_file || report.has_sole_old_version)
+        && report.reached
+        && hosts > 1
+        && !args.show.json
+    {
+        for line in describe_sole_copies(&ask_for_overview(&mut client)?) {
+            print_note(format!("Only here: {line}"));
         }
     }
 

@@ -61,6 +61,7 @@ impl ConfirmProgress {
             nodes: count.keepers,
             required: count.required,
             lacking: name_lacking(members, reason),
+            has_sole_old_version: false,
         }
     }
 }

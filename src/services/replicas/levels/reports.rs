@@ -22,6 +22,9 @@ pub struct ReplicaReport {
     pub required: usize,
     /// The first nodes that have not confirmed. Empty once the level is reached.
     pub lacking: Vec<LackingNode>,
+    /// Whether an old version stays on one node, because no other node keeps old versions.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_sole_old_version: bool,
 }
 
 impl ReplicaReport {

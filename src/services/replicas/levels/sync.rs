@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use cellfs_base::consistency::ConsistencyLevel;
 use cellfs_base::path::VolumePath;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_control::table::ProgressSender;
@@ -15,9 +16,10 @@ use tokio::time::Instant;
 use super::LevelService;
 use super::commands::SyncCommand;
 use super::reports::ReplicaReport;
-use super::wire::{ReplicaClaim, ReplicaItem};
+use super::wire::{ITEMS_MAX, ReplicaClaim, ReplicaItem};
 use crate::blocking::Blocking;
 use crate::inventory;
+use crate::inventory::kinds::ContentKind;
 use crate::objects::catalog::ObjectFate;
 use crate::volumes::local_paths;
 
@@ -33,18 +35,37 @@ impl LevelService {
         self.volumes.refuse_if_removed(volume.name())?;
         self.check_level(what.demand.level)?;
         let claim = self.blocking(move |service| list_writes(service, &volume, &what.of.path));
-        let claim = claim.await?;
+        let (claim, old_versions) = claim.await?;
         let level = what.demand.level;
-        Ok(self.confirm(&claim, level, deadline, Some(observer)).await)
+        let mut report = self.confirm(&claim, level, deadline, Some(observer)).await;
+        // This node has the old versions, which is all that the lowest levels ask for.
+        if !report.reached || !level.waits() || level == ConsistencyLevel::Count(1) {
+            return Ok(report);
+        }
+
+        for items in old_versions.chunks(ITEMS_MAX) {
+            let part = ReplicaClaim {
+                volume: claim.volume.clone(),
+                heads: claim.heads.clone(),
+                items: items.to_vec(),
+            };
+            let old = self.confirm(&part, level, deadline, Some(observer)).await;
+            // A level can count nodes that keep only current versions.
+            if !old.reached && !old.lacking.is_empty() {
+                return Ok(old);
+            }
+            report.has_sole_old_version |= old.nodes < 2;
+        }
+        Ok(report)
     }
 }
 
-/// Blocking.
+/// Returns the claim for the current state, and the old versions that must spread too. Blocking.
 fn list_writes(
     service: &LevelService,
     volume: &Arc<Volume>,
     path: &VolumePath,
-) -> CommandResult<ReplicaClaim> {
+) -> CommandResult<(ReplicaClaim, Vec<ReplicaItem>)> {
     volume.flush_path(path).map_err(|error| {
         CommandError::failed(format!("cannot commit the writes: {error}")).hint("cellfs status")
     })?;
@@ -56,8 +77,12 @@ fn list_writes(
     };
     let claim = service.claim_for(volume, &volume.view(), Some(path));
     let mut claim = claim.map_err(CommandError::failed)?;
+    let mut old_versions = Vec::new();
     for item in pathless {
         match item.object {
+            None if item.kind == ContentKind::OldVersion => {
+                old_versions.push(ReplicaItem::LfsFile(item.sha256.0));
+            }
             Some(_) if service.members.is_read_only => {}
             Some(mut entry) => {
                 // This makes a node of release 0.1.0 fetch the content too.
@@ -67,7 +92,7 @@ fn list_writes(
             None => claim.items.push(ReplicaItem::LfsFile(item.sha256.0)),
         }
     }
-    Ok(claim)
+    Ok((claim, old_versions))
 }
 
 /// Fails unless other nodes are to get the path, or its deletion. Blocking.

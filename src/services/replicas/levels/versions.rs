@@ -92,6 +92,7 @@ impl LevelService {
             nodes,
             required,
             lacking: name_lacking(&members, reason),
+            has_sole_old_version: false,
         }
     }
 
