@@ -67,6 +67,7 @@ mod strace_order;
 mod sweep;
 mod system;
 mod texts;
+mod trash;
 mod trouble;
 mod two_nodes;
 mod upgrade;

@@ -24,6 +24,7 @@ pub mod repository;
 pub mod retarget;
 pub mod separate;
 pub mod similarity;
+pub mod trash;
 pub mod unrecorded;
 pub mod view;
 pub mod visible;

@@ -47,6 +47,7 @@ mod snapshot_dir;
 mod sync_level;
 #[cfg(test)]
 mod tests;
+mod trash;
 mod watching;
 mod xattr;
 

@@ -18,6 +18,7 @@ use cellfs_model::merge::intent::{IntentContext, TypedBlob};
 use cellfs_model::merge::repository::REPAIR_MESSAGE;
 use cellfs_model::merge::separate::{SeparationContext, SeparationPlan, writes_and_moves};
 use cellfs_model::merge::similarity::{self, WriteMethod};
+use cellfs_model::merge::trash::TrashNamePlan;
 use cellfs_model::merge::visible::UnifiedDirCache;
 use cellfs_model::record::RecordResult;
 use cellfs_model::record::change::{PENDING_DOT, RecordChange};
@@ -112,12 +113,14 @@ impl Volume {
                 },
             )?;
         }
+        let mut trash = TrashNamePlan::new(self.gather_evidence(view).0);
         self.store
             .visit_changed_records(Some(base), view, |id, old, record| {
                 let joined = record.filter(|r| writes_and_moves(r).any(|pair| meets_here(&pair)));
                 records.extend(joined.cloned());
                 found.note_record(old, record);
                 arrived.extend(is_merge.then_some(id));
+                trash.note(record);
             })?;
         // Each list has one of any two files that meet at a name, so the shorter list suffices.
         found
@@ -132,8 +135,9 @@ impl Volume {
                 }
             }
         }
+        let changes = [plan.into_changes(), trash.into_changes()?].concat();
         let meeting = MeetingSides::Merge(base.clone());
-        self.commit_separation(view, plan.into_changes(), found, Some(meeting))
+        self.commit_separation(view, changes, found, Some(meeting))
     }
 
     /// Separates the writes of `batch` to files that another node moved while the files were open.

@@ -7,6 +7,7 @@ use cellfs_base::clock;
 use cellfs_base::id::FileId;
 use cellfs_base::limit::SYMLINK_BYTES_MAX;
 use cellfs_base::name::EntryName;
+use cellfs_model::merge::trash::trash_user;
 use cellfs_model::merge::visible::{EntryRole, VisibleEntry};
 use cellfs_model::record::change::RecordChange;
 use cellfs_model::record::model::FileKind;
@@ -162,7 +163,12 @@ impl VolumeFs {
         let inheritable = &parent_inode.shown.xattrs;
         let acl::InitialPermissions { mut mode, xattrs } =
             acl::inherit(inheritable, kind, mode & 0o7777, caller.umask);
-        let (uid, mut gid) = self.stored_owner(caller.uid, caller.gid, parent_inode);
+        let (mut uid, mut gid) = self.stored_owner(caller.uid, caller.gid, parent_inode);
+        // Programs use a trash only if its user owns it, also where root runs the node.
+        let user = trash_user(name.as_bytes(), parent_inode.shown.name.as_bytes());
+        if user == Some(caller.uid) && caller.uid != 0 {
+            uid = user;
+        }
         // New entries in a setgid directory inherit the directory's group.
         if parent_inode.attr.mode & libc::S_ISGID != 0 {
             gid = parent_inode.attr.gid;

@@ -18,6 +18,7 @@ use rustix::fs::RenameFlags;
 
 use super::create::NewFolderEntry;
 use super::local_files::{kind_of, to_inode_stat};
+use super::trash::TrashCrossing;
 use super::{
     CallerCredentials, FolderName, FsResult, InodeStat, ReaddirEntry, VolumeFs, save, stale_entry,
 };
@@ -294,9 +295,10 @@ impl VolumeFs {
         let is_backup = !is_dir
             && from.dir == to.dir
             && save::is_backup_name(from.name.as_bytes(), to.name.as_bytes());
+        let is_trashed = || self.trash_crossing(from.dir, to.dir) == Some(TrashCrossing::Entering);
         let target = match self.ignored_name(to, EntryClass::from_is_dir(is_dir))? {
             Some(target) => target,
-            None if is_backup => self.new_local_name(to)?,
+            None if is_backup || is_trashed() => self.new_local_name(to)?,
             None => {
                 self.save_as_shared(&source, from, to, flags)?;
                 self.volume.git_gate.release_lock(from.dir, from.name);

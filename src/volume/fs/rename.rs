@@ -15,6 +15,7 @@ use rustix::fs::RenameFlags;
 use super::local_save::RULE_FILES;
 use super::names::{RenameMode, created_file_id, is_inside};
 use super::patches::from_changes;
+use super::trash::TrashCrossing;
 use super::{FolderName, FsResult, RawFolderName, VolumeFs, save};
 use crate::Volume;
 use crate::error::VolumeError;
@@ -83,6 +84,11 @@ impl VolumeFs {
         }
         let seen = self.target_at_request(to)?;
         let source = self.resolve(from)?;
+        let crossing = self.trash_crossing(from.dir, to.dir);
+        if crossing.is_some() {
+            // Only a committed file can change its id.
+            let _the_rename_works_without = self.volume.commit_now();
+        }
         let mut table = self.lock_names(&[to, from])?;
         let moved = self.require_as_primary(&mut table, from)?;
         let op = self.find_operands(&mut table, [from, to], moved, mode, &seen)?;
@@ -91,9 +97,18 @@ impl VolumeFs {
         }
         self.check_rename(&table, &op, mode)?;
 
+        // A file that returns from the trash over another file replaces that file in the usual way.
+        let is_entering = crossing == Some(TrashCrossing::Entering);
+        if let Some(crossing) = crossing.filter(|_| is_entering || op.target.is_none())
+            && let Err(error) = self.renew_identities(&mut table, from, crossing)
+        {
+            tracing::warn!(%error, "a move to or from the trash counts as a plain move");
+        }
+
         let now = clock::now_ns();
         let notices = self.perform_rename(&mut table, &op, seen, Vec::new(), now)?;
         if from.dir != to.dir
+            && crossing.is_none()
             && let Err(error) = self.store_owner_after_move(&mut table, moved, to.dir)
         {
             tracing::warn!(%error, "cannot store the owner of a moved entry");

@@ -15,6 +15,7 @@ use self::InodeRoute::{Local, Table, Virtual};
 use super::holes::seek_without_holes;
 use super::{
     FsResult, InodeStat, OpenAccess, OpenMode, ReaddirEntry, SeekTarget, VolumeFs, snapshot_dir,
+    trash,
 };
 use crate::error::VolumeError;
 use crate::inodes::inode::InodeNumber;
@@ -60,10 +61,15 @@ impl VolumeFs {
         }
     }
 
-    /// Like [`Self::check_writable`], and also rejects inodes under `.cellfs`.
+    /// Like [`Self::check_writable`], and also rejects inodes under `.cellfs`. A trash that was only
+    /// offered so far is created now.
     pub(super) fn check_inode_writable(&self, ino: InodeNumber) -> FsResult<()> {
         match self.route(ino) {
             Virtual(_) => Err(VolumeError::ReadOnly),
+            Table if trash::may_be_offered(ino) => {
+                self.check_writable()?;
+                self.create_offered_trash(ino)
+            }
             Table | Local => self.check_writable(),
         }
     }
@@ -110,7 +116,10 @@ impl VolumeFs {
             }
             Local => self.local_lookup(dir, name),
             Table => match self.local_lookup(dir, name)? {
-                None => self.table_lookup(dir, name),
+                None => match self.table_lookup(dir, name)? {
+                    None => self.offer_trash(dir, name),
+                    replicated => Ok(replicated),
+                },
                 local => Ok(local),
             },
         }

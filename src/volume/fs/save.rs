@@ -18,6 +18,7 @@ use cellfs_base::name::EntryName;
 use cellfs_base::stamp::Dot;
 use cellfs_model::merge::intent;
 use cellfs_model::merge::similarity::is_text;
+use cellfs_model::merge::trash::INFO_SUFFIX;
 use cellfs_model::merge::visible::{EntryRole, VisibleEntry};
 use cellfs_model::record::change::{MetadataUpdate as Field, PENDING_DOT, RecordChange};
 use cellfs_model::record::model::FileKind;
@@ -250,7 +251,9 @@ impl VolumeFs {
             return Ok(None);
         };
         let id = vacated.shown.id();
-        if clock::now_ms().saturating_sub(vacated.at_ms) > RESUME_MS {
+        // The next information file of a name describes another item of the trash.
+        let is_of_trash = name.as_bytes().ends_with(INFO_SUFFIX);
+        if is_of_trash || clock::now_ms().saturating_sub(vacated.at_ms) > RESUME_MS {
             return Ok(None);
         }
         if vacated.moved.is_none() && !self.is_mergeable(&vacated) {

@@ -2,13 +2,17 @@
 //!
 //! Invariant: the table changes only after the stored tree has changed. Threads: any.
 
+use std::collections::HashMap;
 use std::fs::{self, File, Metadata, Permissions};
 use std::io;
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown};
 use std::path::Path;
 use std::sync::Arc;
 
 use cellfs_base::durable;
+use cellfs_base::id::FileId;
+use cellfs_base::name::EntryName;
 use cellfs_base::sync::{lock, write_lock};
 use cellfs_model::record::model::FileKind;
 use rustix::fs::{CWD, FileType, Mode, OFlags, RenameFlags};
@@ -212,6 +216,29 @@ impl LocalTree {
             }
         });
         Ok([table.move_name(&moved, from, to), target])
+    }
+
+    /// Moves the local entries of replicated directories that have got new ids.
+    ///
+    /// # Errors
+    /// Fails on an I/O error, or if two directories that become one have the same name in them.
+    pub(crate) fn follow_directories(&self, new_ids: &HashMap<FileId, FileId>) -> VolumeResult<()> {
+        for old in self.parents() {
+            let Some(new) = new_ids.get(&old) else {
+                continue;
+            };
+            let [old, new] = [old, *new].map(LocalParent::Replicated);
+            let entries = Vec::from_iter(self.read_dir(old)?.into_iter().flatten());
+            for entry in entries {
+                let name = EntryName::new(entry.map_err(local_error)?.file_name().as_bytes())?;
+                let [from, to] = [old, new].map(|parent| LocalName {
+                    parent,
+                    name: name.clone(),
+                });
+                self.rename(&from, &to, RenameFlags::NOREPLACE)?;
+            }
+        }
+        Ok(())
     }
 
     /// Gives a staged file a name. `adopt` runs after the rename and before any lookup of the name,

@@ -1,0 +1,198 @@
+//! The desktop's trash in a folder. The tests make the calls of the freedesktop.org specification.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File, Permissions};
+use std::io::Write;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
+use std::process::Command;
+
+use crate::conflicts::json;
+use crate::harness::tree::same_soon;
+use crate::harness::{self, RunningNode, SOON, TestCluster, wait_converged, wait_until};
+use crate::ordinary_user::{USER, UnprivilegedUser};
+
+/// Defines `trash PATH`, to be called at the top of a folder.
+const TRASH: &str = r#"trash() {
+    top=.Trash-$(id -u) name=$(basename "$1")
+    mkdir -p -m 700 "$top" "$top/files" "$top/info"
+    printf '[Trash Info]\nPath=%s\n' "$1" >"$top/info/$name.trashinfo"
+    mv "$1" "$top/files/$name"
+}"#;
+
+fn shell(node: &RunningNode, script: &str) -> String {
+    let script = format!("{TRASH}\n{script}");
+    harness::run(
+        Command::new("bash")
+            .args(["-euc", &script])
+            .current_dir(node.dir()),
+    )
+}
+
+/// Runs a script on each of two nodes while they are apart, and lets them meet.
+fn apart(nodes: &[RunningNode], scripts: [&str; 2]) {
+    nodes[0].cli(&["sync"]);
+    nodes[1].cli(&["node", "pause"]);
+    for (node, script) in nodes.iter().zip(scripts) {
+        shell(node, script);
+        node.cli(&["sync", "--level", "1"]);
+    }
+    nodes[1].cli(&["node", "resume"]);
+    wait_converged(&Vec::from_iter(nodes), "cell", SOON);
+}
+
+fn assert_no_conflict(node: &RunningNode) {
+    let report = json(node, &["conflicts"]);
+    assert_eq!(report["conflicts"], serde_json::json!([]), "{report}");
+}
+
+#[needs::fuse]
+#[test]
+fn a_concurrent_edit_keeps_a_trashed_file() {
+    let lab = TestCluster::new();
+    let nodes = lab.cell(2);
+    shell(
+        &nodes[0],
+        "mkdir -p dir/sub; for f in file quiet dir/sub/edited dir/untouched; do seq 3 >$f; done",
+    );
+    let edit = "echo 4 >>file; echo 4 >>dir/sub/edited; echo new >dir/added";
+    apart(&nodes, ["trash file; trash quiet; trash dir", edit]);
+    let listing = "find . -type f ! -name '*.trashinfo' -printf '%P=%s\\n' | LC_ALL=C sort | xargs";
+    let expected = ".Trash-0/files/dir/sub/edited=6 .Trash-0/files/dir/untouched=6 \
+                    .Trash-0/files/file=6 .Trash-0/files/quiet=6 dir/added=4 dir/sub/edited=8 file=8";
+    for node in &nodes {
+        wait_until(
+            SOON,
+            || shell(node, listing).trim() == expected,
+            || shell(node, listing),
+        );
+        assert_no_conflict(node);
+    }
+
+    // The file comes back with its history, also on another node.
+    shell(&nodes[1], "mv .Trash-0/files/quiet quiet");
+    nodes[0].wait_for("quiet", "1\n2\n3\n");
+    let log = json(&nodes[0], &["log", "quiet", "--volume", "cell"]).to_string();
+    assert!(log.contains("deleted") && log.contains("created"), "{log}");
+}
+
+#[needs::fuse]
+#[test]
+fn items_of_one_name_keep_their_information_files() {
+    let lab = TestCluster::new();
+    let nodes = lab.cell(2);
+    shell(
+        &nodes[0],
+        "mkdir -p a/dir b/dir; for f in {a,b}/{notes.txt,dir/file} both; do echo $f >$f; done",
+    );
+    let scripts =
+        ["a", "b"].map(|top| format!("trash {top}/notes.txt; trash {top}/dir; trash both"));
+    apart(&nodes, [&scripts[0], &scripts[1]]);
+
+    // Each line has the origin that an information file names, and the content of its item.
+    let pairs = r#"cd .Trash-0; for item in files/*; do
+        echo "$(sed -n s/^Path=//p "info/${item#*/}.trashinfo")=$(find "$item" -type f -exec cat {} +)"
+    done | LC_ALL=C sort | xargs; ls info | wc -l"#;
+    let expected = "a/dir=a/dir/file a/notes.txt=a/notes.txt b/dir=b/dir/file \
+                    b/notes.txt=b/notes.txt both=both both=both\n6";
+    for node in &nodes {
+        wait_until(
+            SOON,
+            || shell(node, pairs).trim() == expected,
+            || shell(node, pairs),
+        );
+        assert_no_conflict(node);
+    }
+}
+
+#[needs::fuse]
+#[test]
+fn a_tree_of_all_kinds_goes_to_the_trash_and_back() {
+    let lab = TestCluster::new();
+    let mut nodes = lab.cell(2);
+    shell(
+        &nodes[0],
+        "echo '/dir/out' >.cellfsignore; mkdir -p dir/empty dir/out; cd dir; echo local >out/file
+         echo 1 >one; ln one two; ln one ../outside; ln -s one link; mkfifo pipe; chmod 640 one
+         head -c 5M /dev/urandom >large; chown 7:8 large; seq 9 >merged; echo 0 >clash",
+    );
+    let sides = [
+        "sed -i s/1/a/ dir/merged; echo a >dir/clash",
+        "sed -i s/9/b/ dir/merged; echo b >dir/clash",
+    ];
+    apart(&nodes, sides);
+    let other = nodes.remove(1);
+    let mut node = nodes.remove(0);
+    let mut open = File::create(node.at("dir/open")).unwrap();
+    open.write_all(b"before ").unwrap();
+    let describe = "find . -mindepth 1 -printf '%P %y %m %U %G %l\\n' | LC_ALL=C sort
+                    find . -type f ! -name open -printf '%P %n %T@ ' -exec cksum {} \\; | LC_ALL=C sort";
+    let before = shell(&node, &format!("cd dir; {describe}"));
+    let ino = fs::metadata(node.at("dir/large")).unwrap().ino();
+
+    shell(&node, "trash dir");
+    open.write_all(b"after").unwrap();
+    let item = ".Trash-0/files/dir";
+    assert_eq!(
+        fs::metadata(node.at(item).join("large")).unwrap().ino(),
+        ino
+    );
+    assert_eq!(shell(&node, &format!("cd {item}; {describe}")), before);
+    drop(open);
+    node = node.kill().start();
+    assert_eq!(shell(&node, &format!("cd {item}; {describe}")), before);
+    other.wait_for(".Trash-0/files/dir/open", "before after");
+    other.wait_gone("dir");
+
+    for _ in 0..3 {
+        shell(&node, &format!("mv {item} dir; trash dir"));
+    }
+    shell(&node, &format!("mv {item} dir; rm .Trash-0/info/*"));
+    assert_eq!(shell(&node, &format!("cd dir; {describe}")), before);
+    shell(
+        &node,
+        "trash dir/out; cat .Trash-0/files/out/file; rm -r .Trash-0",
+    );
+    node.cli(&["sync"]);
+    wait_converged(&[&node, &other], "cell", SOON);
+    other.wait_gone(".Trash-0");
+    same_soon(node.dir(), other.dir());
+}
+
+#[needs::fuse]
+#[test]
+fn a_user_finds_a_trash_in_the_folder_of_root() {
+    let lab = TestCluster::new();
+    let nodes = lab.cell(2);
+    let node = &nodes[0];
+    let user = UnprivilegedUser::new(&lab);
+    let above = node.dir().parent().unwrap();
+    fs::set_permissions(above, Permissions::from_mode(0o755)).unwrap();
+    fs::create_dir(node.at("hers")).unwrap();
+    chown(node.at("hers"), Some(USER), Some(USER)).unwrap();
+    let enter = format!("cd {}; {TRASH}", node.dir().display());
+    user.sh(&format!("{enter}; echo text >hers/file"));
+    node.cli(&["sync"]);
+
+    // Looking for the trash neither lists nor commits it.
+    let view = node.cell().view;
+    let top = format!(".Trash-{USER}");
+    assert_eq!(
+        user.sh(&format!(
+            "{enter}; stat -c %u:%a {top}; ls -A . {top} | xargs"
+        )),
+        format!("{USER}:700\n.: hers {top}:\n")
+    );
+    node.cli(&["sync"]);
+    assert_eq!(node.cell().view, view);
+
+    user.sh(&format!("{enter}; trash hers/file"));
+    for node in &nodes {
+        node.wait_for(&format!("{top}/files/file"), "text\n");
+        let names = || {
+            let entries = fs::read_dir(node.dir()).unwrap();
+            BTreeSet::from_iter(entries.map(|entry| entry.unwrap().file_name()))
+        };
+        wait_until(SOON, || names().len() == 2, || format!("{:?}", names()));
+        assert_eq!(fs::metadata(node.at(&top)).unwrap().uid(), USER);
+    }
+}
