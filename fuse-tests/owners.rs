@@ -61,6 +61,14 @@ fn entries_of_a_users_node_follow_the_mount_except_in_her_directory() {
          chown $(id -u):$(id -g) cell/hers; echo done >cell/last",
     );
     server.wait_for("last", "done\n");
+    // Root takes a directory back, which then is like one that root has made.
+    fs::create_dir(server.at("returned")).unwrap();
+    for id in [1000, 0] {
+        chown(server.at("returned"), Some(id), Some(id)).unwrap();
+        server.cli(&["sync"]);
+    }
+    assert_eq!(owner(&server, "returned"), (0, 0));
+    user.sh("for _ in $(seq 600); do touch cell/returned/file && exit; sleep 0.1; done; exit 1");
     user.cellfs(&["sync"]);
     user.cellfs(&["node", "stop"]);
 

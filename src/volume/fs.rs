@@ -335,8 +335,8 @@ impl VolumeFs {
         self.log_fields(&mut table, ino, &fields)?;
         let a = &mut table.inode_mut(ino)?.attr;
         a.mode = mode.unwrap_or(a.mode);
-        a.uid = uid.or(a.uid);
-        a.gid = gid.or(a.gid);
+        a.uid = owners::id_after(a.uid, uid);
+        a.gid = owners::id_after(a.gid, gid);
         a.mtime = set.mtime.unwrap_or(a.mtime);
         a.atime = set.atime.unwrap_or(a.atime);
         a.ctime = clock::now_ns();

@@ -291,8 +291,8 @@ impl VolumeSnapshot {
             let f = visible::root_fields(self.history.source(&*self.stage), &state)?;
             e.mode = f.mode.map_or(e.mode, |m| m.value & 0o7777);
             e.mtime = f.mtime.map_or(0, |m| m.value);
-            e.uid = f.uid.map(|u| u.value);
-            e.gid = f.gid.map(|g| g.value);
+            e.uid = f.owner();
+            e.gid = f.group();
             e.xattrs = f.into_xattrs();
         }
         Ok(e)

@@ -88,8 +88,8 @@ pub fn import_commit(
         path: Vec::new(),
         dirs: vec![FileId::ROOT],
         owner: InheritedOwner {
-            uid: root.uid.map(|uid| uid.value),
-            gid: root.gid.map(|gid| gid.value),
+            uid: root.owner(),
+            gid: root.group(),
         },
         old: Some(pushed.base_tree),
         new: pushed.tree,

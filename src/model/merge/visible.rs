@@ -581,8 +581,8 @@ impl<'a> NameGroup<'a> {
                 .mode
                 .map_or_else(|| default_mode(kind), |f| f.value & 0o7777),
             mtime: mtime.unwrap_or_else(|| default_mtime(latest)),
-            uid: fields.uid.map(|f| f.value),
-            gid: fields.gid.map(|f| f.value),
+            uid: fields.owner(),
+            gid: fields.group(),
             versions,
             merged: false,
             link_records: Vec::new(),

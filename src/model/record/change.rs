@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use crate::record::model::{FileKind, Record, TypedBlob, XattrName, maybe_oid_bytes, oid_bytes};
 
 pub use crate::record::applier::apply;
+pub use crate::record::fields::MOUNT_OWNER;
 
 /// Placeholder for the dot of the commit containing the change.
 ///

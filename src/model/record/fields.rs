@@ -9,7 +9,27 @@ use cellfs_base::stamp::Stamp;
 use crate::record::change::MetadataUpdate;
 use crate::record::model::{FileMetadata, LwwRegister};
 
+/// Stored in place of a user or group id to give a file back to the owner of each mount. No user has
+/// this id. Only commits of version 3 contain it, because earlier releases would show the number.
+pub const MOUNT_OWNER: u32 = u32::MAX;
+
 impl FileMetadata {
+    /// Returns the owner, or `None` for the owner of each mount.
+    #[must_use]
+    pub fn owner(&self) -> Option<u32> {
+        self.uid
+            .map(|uid| uid.value)
+            .filter(|uid| *uid != MOUNT_OWNER)
+    }
+
+    /// Returns the group, or `None` for the group of each mount.
+    #[must_use]
+    pub fn group(&self) -> Option<u32> {
+        self.gid
+            .map(|gid| gid.value)
+            .filter(|gid| *gid != MOUNT_OWNER)
+    }
+
     /// Returns the last commit that changed an attribute other than the time.
     pub fn last_change(&self) -> Option<Stamp> {
         let plain = [self.mode, self.uid, self.gid]

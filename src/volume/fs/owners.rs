@@ -5,7 +5,8 @@
 //! directory that stores that user's id: another node may run as root, and would show root as the
 //! owner of the new entries. Threads: any, under the lock of the inode table.
 
-use cellfs_model::record::change::MetadataUpdate as Field;
+use cellfs_base::format::MergeRules;
+use cellfs_model::record::change::{MOUNT_OWNER, MetadataUpdate as Field};
 use cellfs_model::record::model::FileKind;
 
 use super::{FsResult, SetAttr, VolumeFs};
@@ -21,11 +22,26 @@ fn stored_id(id: u32, of_mount: u32, of_directory: Option<u32>) -> Option<u32> {
     (id != of_mount || follows_directory).then_some(id)
 }
 
-/// Returns the value that turns the stored id `old` into `new`, if the record has to change. A
-/// record cannot go back to having no id.
-pub(super) fn changed_id(old: Option<u32>, new: Option<u32>, of_mount: u32) -> Option<u32> {
-    let value = new.or_else(|| old.map(|_| of_mount));
-    value.filter(|_| value != old)
+/// Returns the value that turns the stored id `old` into `new`, if the record has to change.
+pub(super) fn changed_id(
+    table: &InodeTable,
+    old: Option<u32>,
+    new: Option<u32>,
+    of_mount: u32,
+) -> Option<u32> {
+    match (old, new) {
+        _ if old == new => None,
+        (_, Some(id)) => Some(id),
+        // `cp -a` into a user's own directory must not take it from her on other machines.
+        (Some(id), None) if id == of_mount && id != 0 => None,
+        _ if table.view.rules() >= Some(MergeRules::V3) => Some(MOUNT_OWNER),
+        _ => Some(of_mount),
+    }
+}
+
+/// Returns the id that an inode has after a change from [`changed_id`].
+pub(super) fn id_after(old: Option<u32>, change: Option<u32>) -> Option<u32> {
+    change.or(old).filter(|id| *id != MOUNT_OWNER)
 }
 
 impl VolumeFs {
@@ -47,7 +63,7 @@ impl VolumeFs {
         let dir = place.and_then(|(dir, _)| table.inodes.get(dir));
         let dir = dir.unwrap_or(inode).attr;
         let change = |id, old, of_mount, of_directory| {
-            changed_id(old, stored_id(id, of_mount, of_directory), of_mount)
+            changed_id(table, old, stored_id(id, of_mount, of_directory), of_mount)
         };
         let uid = set
             .uid

@@ -150,8 +150,8 @@ impl VolumeFs {
         }
 
         let mut fields = vec![Field::SetMode(n.attr.mode), Field::SetMtime(mtime)];
-        fields.extend(changed_id(o.attr.uid, n.attr.uid, self.owner.uid).map(Field::SetUid));
-        fields.extend(changed_id(o.attr.gid, n.attr.gid, self.owner.gid).map(Field::SetGid));
+        fields.extend(changed_id(table, o.attr.uid, n.attr.uid, self.owner.uid).map(Field::SetUid));
+        fields.extend(changed_id(table, o.attr.gid, n.attr.gid, self.owner.gid).map(Field::SetGid));
         fields.extend(Field::diff_xattrs(&o.shown.xattrs, &n.shown.xattrs));
         patches.extend(set_fields(id, fields));
         Ok(patches)

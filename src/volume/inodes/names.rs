@@ -89,8 +89,8 @@ impl InodeTable {
             let f = &r.fields;
             i.attr.mode = f.mode.map_or(i.attr.mode, |m| m.value);
             i.attr.mtime = f.mtime.map_or(i.attr.mtime, |m| m.value);
-            i.attr.uid = f.uid.map(|u| u.value);
-            i.attr.gid = f.gid.map(|g| g.value);
+            i.attr.uid = f.owner();
+            i.attr.gid = f.group();
             i.attr.ctime = i.attr.ctime.max(i.attr.mtime);
             let set = f.xattrs.iter();
             let set = set.filter_map(|(name, v)| Some((name.clone(), v.value.clone()?)));

@@ -450,10 +450,11 @@ impl<'a> EditPlanner<'a> {
 
     fn describe_root(&self) -> PathResult<ParentAttributes> {
         let root = visible::root_fields(self.context.src, self.context.state)?;
+        let owner = (root.owner(), root.group());
         let xattrs = root.xattrs.into_iter();
         Ok(ParentAttributes {
             dirs: vec![FileId::ROOT],
-            owner: (root.uid.map(|uid| uid.value), root.gid.map(|gid| gid.value)),
+            owner,
             mode: root.mode.map_or(0, |mode| mode.value),
             xattrs: xattrs.filter_map(|(k, v)| Some((k, v.value?))).collect(),
         })
