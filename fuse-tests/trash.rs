@@ -71,8 +71,14 @@ fn a_concurrent_edit_keeps_a_trashed_file() {
     // The file comes back with its history, also on another node.
     shell(&nodes[1], "mv .Trash-0/files/quiet quiet");
     nodes[0].wait_for("quiet", "1\n2\n3\n");
-    let log = json(&nodes[0], &["log", "quiet", "--volume", "cell"]).to_string();
-    assert!(log.contains("deleted") && log.contains("created"), "{log}");
+    let log = json(&nodes[0], &["log", "quiet", "--volume", "cell"]);
+    let first = log["log"].as_array().unwrap().last().unwrap();
+    assert!(first["author"] == "n1" && first["path"] == "quiet", "{log}");
+    let deleted = nodes[0].cli(&["deleted"]);
+    assert!(
+        deleted.contains("dir/untouched") && !deleted.contains("quiet"),
+        "{deleted}"
+    );
 }
 
 #[needs::fuse]

@@ -16,8 +16,8 @@ use cellfs_storage::git::objects::ObjectStore;
 use super::conflicts::path_of;
 use super::snapshot::{SnapshotDirId, SnapshotEntry, VolumeSnapshot};
 use super::{HistoryCommit, HistoryError, HistoryResult, HistoryTip, VolumeHistory};
-use crate::merge::visible;
 use crate::merge::visible::UnifiedDirCache;
+use crate::merge::{trash, visible};
 use crate::record::model::{FileKind, Record, TypedBlob};
 use crate::record::state::{NameEntry, RecordState};
 use crate::record::{RecordStore, trie};
@@ -176,6 +176,22 @@ fn has_name(src: RecordStore<'_>, state: &RecordState, id: FileId) -> HistoryRes
         .is_some_and(|record| record.is_visible()))
 }
 
+/// Returns whether an entry was an item of the trash, and its file has a name again.
+fn is_back_from_trash(
+    src: RecordStore<'_>,
+    state: &RecordState,
+    entry: &SnapshotEntry,
+) -> HistoryResult<bool> {
+    for dot in &entry.dots {
+        if let Some(file) = entry.id.and_then(|id| trash::original_id(id, dot.branch))
+            && has_name(src, state, file)?
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
 /// Returns whether an entry at or below a path was created, written or moved between two states.
 fn has_writes(
     src: RecordStore<'_>,
@@ -232,6 +248,7 @@ impl VolumeHistory {
                 let id = entry.id.unwrap_or_default();
                 if *last_commits.entry(id).or_insert(commit.id) != commit.id
                     || has_name(src, &now.state, id)?
+                    || is_back_from_trash(src, &now.state, &entry)?
                     || current.find(&path)?.is_some()
                     || !paths.insert(path.clone())
                 {
