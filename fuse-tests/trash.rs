@@ -202,3 +202,32 @@ fn a_user_finds_a_trash_in_the_folder_of_root() {
         assert_eq!(fs::metadata(node.at(&top)).unwrap().uid(), USER);
     }
 }
+
+/// A file that is being written holds back the commit of its move. Later changes must not overtake it.
+#[needs::fuse]
+#[test]
+fn changes_after_the_move_of_an_open_file_keep_their_order() {
+    let lab = TestCluster::new();
+    let nodes = lab.cell(2);
+    let node = &nodes[0];
+    shell(node, "mkdir -p top/dir from; touch top/dir/open from/open");
+    node.cli(&["sync"]);
+    // The last move to the trash commits what is due.
+    shell(
+        node,
+        "exec 3>>top/dir/open 4>>from/open; echo 1 >&3; echo 1 >&4
+         trash top/dir; mkdir .Trash-0/files/dir/late; rmdir top
+         mv from/open moved; rmdir from
+         touch last; trash last",
+    );
+    node.cli(&["sync"]);
+    let listing = "find . -mindepth 1 ! -path '*/info*' -printf '%P\\n' | LC_ALL=C sort | xargs";
+    let expected = ".Trash-0 .Trash-0/files .Trash-0/files/dir .Trash-0/files/dir/late \
+                    .Trash-0/files/dir/open .Trash-0/files/last moved";
+    let other = &nodes[1];
+    wait_until(
+        SOON,
+        || shell(other, listing).trim() == expected,
+        || shell(other, listing),
+    );
+}

@@ -13,6 +13,7 @@ use cellfs_base::stamp::Dot;
 use cellfs_model::merge::intent::{self, IntentContext};
 use cellfs_model::merge::visible::{self, EntryRole};
 use cellfs_model::record::change::RecordChange;
+use cellfs_model::record::model::FileKind;
 
 use super::{CommitBatch, CommitScope, WriteBase, WrittenFile, is_due};
 use crate::Volume;
@@ -76,6 +77,39 @@ fn ready_inodes(
         .collect()
 }
 
+/// What the journal entries that are held back do to directories.
+#[derive(Default)]
+struct HeldDirectories {
+    created: HashSet<FileId>,
+    /// An entry sets the time of each directory whose names it changes.
+    changed: HashSet<FileId>,
+}
+
+impl HeldDirectories {
+    fn note_held(&mut self, change: &RecordChange) {
+        match change {
+            RecordChange::Create { id, kind, .. } if *kind == FileKind::Dir => {
+                self.created.insert(*id);
+            }
+            RecordChange::Field { id, .. } => {
+                self.changed.insert(*id);
+            }
+            _ => {}
+        }
+    }
+
+    /// Returns whether a change needs a directory that does not exist yet, or is not empty yet.
+    fn blocks(&self, change: &RecordChange) -> bool {
+        match change {
+            RecordChange::Create { parent, .. } | RecordChange::Move { parent, .. } => {
+                self.created.contains(parent)
+            }
+            RecordChange::Drop { id, .. } => self.changed.contains(id),
+            _ => false,
+        }
+    }
+}
+
 /// Removes and returns the pending changes, except for changes to held files. Also returns the
 /// numbers of the journal entries held back.
 fn split_pending(
@@ -87,6 +121,7 @@ fn split_pending(
     // A journal entry is atomic: holding back a file holds back every file in the same entry,
     // transitively.
     let mut known = 0;
+    let mut directories = HeldDirectories::default();
     while !held.is_empty() && known != held.len() + entries.len() {
         known = held.len() + entries.len();
         let links: Vec<FileId> = held.iter().flat_map(|id| links_of(table, *id)).collect();
@@ -100,6 +135,12 @@ fn split_pending(
                 && kind.link_target().is_some_and(|file| held.contains(&file))
             {
                 entries.insert(p.entry);
+            }
+            if directories.blocks(&p.change) {
+                entries.insert(p.entry);
+            }
+            if entries.contains(&p.entry) {
+                directories.note_held(&p.change);
             }
             let bound = entries.contains(&p.entry) && !is_field(&p.change);
             held.extend(p.change.id().filter(|_| bound));

@@ -12,6 +12,7 @@ use cellfs_base::path::VolumePath;
 use cellfs_model::record::change::RecordChange;
 use cellfs_model::record::model::FileKind;
 
+use crate::history::paths::new_place;
 use crate::inodes::inode::{InodeNumber, VolumeInode};
 use crate::inodes::inode_table::InodeTable;
 
@@ -128,6 +129,8 @@ impl InodeTable {
                 if entries.contains(&pending.entry) || ids.clone().any(|id| files.contains(&id)) {
                     entries.insert(pending.entry);
                     files.extend(ids);
+                    // The creation of the directory may be held back with another file.
+                    files.extend(new_place(&pending.change).map(|(_, (dir, _))| dir));
                 }
             }
         }
