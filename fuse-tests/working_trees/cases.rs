@@ -141,11 +141,11 @@ const CASES: &[ApartCase] = &[
 fn run_cases(flags: &str, cases: &[&ApartCase]) {
     let lab = TestCluster::new();
     let mut nodes = lab.cell(2);
-    let laptop = nodes.pop().unwrap();
-    let desk = nodes.pop().unwrap();
+    let laptop = nodes.pop().expect("two nodes");
+    let desk = nodes.pop().expect("two nodes");
     let tree = |case: &ApartCase| format!("{}/main", case.name);
     for case in cases {
-        fs::create_dir_all(desk.at(tree(case))).unwrap();
+        fs::create_dir_all(desk.at(tree(case))).expect("made");
         let setup = format!(
             "git init -qb main --template= {flags}; commit a b c\n{}",
             case.before
@@ -194,7 +194,12 @@ fn run_cases(flags: &str, cases: &[&ApartCase]) {
 }
 
 fn select(names: &[&str]) -> Vec<&'static ApartCase> {
-    let find = |name: &&str| CASES.iter().find(|case| case.name == *name).unwrap();
+    let find = |name: &&str| {
+        CASES
+            .iter()
+            .find(|case| case.name == *name)
+            .expect("a case")
+    };
     names.iter().map(find).collect()
 }
 

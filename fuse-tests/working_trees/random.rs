@@ -41,10 +41,10 @@ impl GitSequence {
     fn start(seed: u64, node: &RunningNode) -> Self {
         let name = format!("seed-{seed}");
         let dir = node.at(&name);
-        fs::create_dir(&dir).unwrap();
+        fs::create_dir(&dir).expect("made");
         // This file makes an object and the packs large files.
         if seed % 10 == 1 {
-            fs::write(dir.join("film"), testkit::noise(seed, 5 << 20)).unwrap();
+            fs::write(dir.join("film"), testkit::noise(seed, 5 << 20)).expect("written");
         }
         run_script(&dir, "start", FIRST_COMMIT);
         Self {
@@ -81,9 +81,9 @@ fn conflict_paths(node: &RunningNode) -> Vec<String> {
     let mut paths = Vec::new();
     for conflict in list_conflicts(node) {
         if conflict["command"].is_null() {
-            let copies = conflict["copies"].as_array().unwrap();
+            let copies = conflict["copies"].as_array().expect("a list");
             let all = copies.iter().chain([&conflict]);
-            paths.extend(all.map(|entry| entry["path"].as_str().unwrap().to_owned()));
+            paths.extend(all.map(|entry| entry["path"].as_str().expect("a path").to_owned()));
         }
     }
     paths

@@ -134,7 +134,12 @@ const LIMITS: &[ImportLimit] = &[
     limit("model::record", &["storage::git::objects", "model"]),
     limit(
         "model::merge",
-        &["storage::git::objects", "storage::chunk", "model"],
+        &[
+            "storage::git::objects",
+            "storage::git::object_files",
+            "storage::chunk",
+            "model",
+        ],
     ),
     limit("model::lifetime", &[]),
     limit("model::lease", &["model::record"]),

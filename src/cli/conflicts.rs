@@ -59,7 +59,7 @@ fn git_commands(
         .iter()
         .filter(shows_volume)
         .min_by_key(|mount| mount.read_only);
-    let top = mount.map_or(Path::new(""), |mount| &mount.dir);
+    let top = mount.map_or_else(|| Path::new(""), |mount| &mount.dir);
     let commands = conflicts
         .iter()
         .enumerate()

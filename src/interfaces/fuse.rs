@@ -73,8 +73,6 @@ pub use resume::devices;
 
 /// Cache lifetime of entries that are invalidated explicitly.
 const FOREVER: Duration = Duration::from_secs(365 * 24 * 3600);
-/// Cache lifetime of relative snapshot names such as `10min`.
-const SNAPSHOT_NAME_TTL: Duration = Duration::from_secs(1);
 /// The operation that reports the last close of a handle.
 const RELEASE: &str = "release";
 
@@ -132,13 +130,7 @@ impl Filesystem for FuseAdapter {
         let Some(reply) = script.lookup(&self.fs, req, parent.0, name, reply) else {
             return;
         };
-        let valid = if self.fs.has_git_locks(parent.0) {
-            Duration::ZERO
-        } else if self.fs.may_cache_entries(parent.0) {
-            FOREVER
-        } else {
-            SNAPSHOT_NAME_TTL
-        };
+        let valid = reply::name_cache_time(&self.fs, parent.0);
         match self.fs.lookup(parent.0, name.as_bytes()) {
             // Inode number 0 makes the kernel cache a negative entry.
             Ok(found) => {

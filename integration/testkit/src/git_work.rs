@@ -74,7 +74,7 @@ pub fn run_script(dir: &Path, who: &str, script: &str) -> String {
 /// What a repository holds at one moment.
 #[derive(Clone, Debug, Default)]
 pub struct RepositoryWork {
-    /// The commits that a ref, `HEAD` or the stash reaches, and the edits in them or in a file.
+    /// People's commits that a ref, `HEAD` or the stash reaches, and the edits in them or in a file.
     kept: BTreeSet<String>,
     /// The paths that `git status` lists.
     uncommitted: BTreeSet<String>,
@@ -83,14 +83,14 @@ pub struct RepositoryWork {
 impl RepositoryWork {
     /// Reads a working tree without changing it.
     pub fn read(dir: &Path) -> Self {
-        let script = "git log --all $(git stash list --format=%H) -m -p --format='commit %H'
+        let script = "git log --all $(git stash list --format=%H) -m -p --format='commit %H %an'
             grep -rhs --exclude-dir=.git ^edit- . | sed s/^/+/
             git --no-optional-locks status --porcelain --no-renames -uall | sed 's/^.../status /'";
         let mut work = Self::default();
         for line in run_script(dir, "", script).lines() {
             if let Some(path) = line.strip_prefix("status ") {
                 work.uncommitted.insert(path.to_owned());
-            } else if line.starts_with("commit ") || line.starts_with("+edit-") {
+            } else if line.ends_with(" A U Thor") || line.starts_with("+edit-") {
                 work.kept.insert(line.to_owned());
             }
         }

@@ -4,7 +4,6 @@
 //! FUSE workers and the threads of deferred requests.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use cellfs_volume::error::VolumeError;
 use cellfs_volume::fs::CallerCredentials;
@@ -18,7 +17,7 @@ use fuser::{FileHandle, FopenFlags, INodeNo, OpenFlags, ReplyOpen};
 use super::FuseAdapter;
 use super::ordered::NameWait;
 use super::reply::fail;
-use super::reply::{GENERATION, attr, cache_time};
+use super::reply::{GENERATION, attr, cache_time, name_cache_time};
 use super::requester::RequestingThread;
 
 /// The handle from `create`.
@@ -202,11 +201,7 @@ impl FuseAdapter {
                     // The creation is a change even if the program only reads.
                     let access = if s.is_ordered { libc::O_RDWR } else { flags };
                     let (handle, mode) = this.new_handle(s.ino, access).with(kind, mode);
-                    let valid = if this.fs.has_git_locks(dir.0) {
-                        Duration::ZERO
-                    } else {
-                        cache_time(&s)
-                    };
+                    let valid = name_cache_time(&this.fs, dir.0).min(cache_time(&s));
                     reply.created(&valid, &attr(&s), GENERATION, handle, mode);
                 }
                 // Another folder or node created the name first. ESTALE makes the kernel look it up.

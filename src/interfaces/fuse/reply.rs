@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use cellfs_base::clock;
 use cellfs_model::record::model::FileKind;
 use cellfs_volume::error::VolumeError;
-use cellfs_volume::fs::{CallerCredentials, FsResult, InodeStat, errno};
+use cellfs_volume::fs::{CallerCredentials, FsResult, InodeStat, VolumeFs, errno};
 use fuser::{
     Errno, FileAttr, FileType, Generation, INodeNo, ReplyAttr, ReplyEmpty, ReplyEntry, ReplyXattr,
     Request, TimeOrNow,
@@ -15,6 +15,9 @@ use fuser::{
 use rustix::fs::FallocateFlags;
 
 use super::FOREVER;
+
+/// Cache lifetime of relative snapshot names such as `10min`.
+const SNAPSHOT_NAME_TTL: Duration = Duration::from_secs(1);
 
 pub(super) fn fail(op: &'static str, ino: u64, e: &VolumeError) -> Errno {
     let n = errno(e);
@@ -112,6 +115,17 @@ pub(super) fn caller(req: &Request, umask: u32) -> CallerCredentials {
 }
 
 pub(super) const GENERATION: Generation = Generation(0);
+
+/// Returns how long the kernel may cache any name in a directory.
+pub(super) fn name_cache_time(fs: &VolumeFs, dir: u64) -> Duration {
+    if fs.has_git_locks(dir) {
+        Duration::ZERO
+    } else if fs.may_cache_entries(dir) {
+        FOREVER
+    } else {
+        SNAPSHOT_NAME_TTL
+    }
+}
 
 /// Returns how long the kernel may cache a name or attributes.
 pub(super) fn cache_time(stat: &InodeStat) -> Duration {

@@ -41,7 +41,7 @@ pub(super) enum MeetingSides {
         /// What the folder showed before the writes.
         base: View,
         /// What the folder shows with the writes, and the remote state without them.
-        sides: [View; 2],
+        sides: Box<[View; 2]>,
     },
 }
 

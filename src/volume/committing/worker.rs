@@ -416,7 +416,7 @@ impl VolumeWorker<'_> {
         let has_held_group = !held.holds.groups.is_empty();
         let meeting = has_held_group.then(|| MeetingSides::LateWrites {
             base: held.view,
-            sides: [shown, base],
+            sides: Box::new([shown, base]),
         });
         let correction = if compare && terms.is_none() {
             or_warn(volume.separate_after_commit(&batch, &new.view, meeting))

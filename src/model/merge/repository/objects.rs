@@ -196,6 +196,11 @@ pub(super) fn keep_needed(repo: &RepositorySides<'_>, patch: &mut TreePatch) -> 
     Ok(())
 }
 
+/// Returns whether a path of the git directory is a loose object or belongs to a pack.
+pub(super) fn is_object_path(path: &[u8]) -> bool {
+    loose_id(path).is_some() || pack_stem(path).is_some()
+}
+
 /// Returns the id in hex of the loose object at a path of the git directory.
 fn loose_id(path: &[u8]) -> Option<Vec<u8>> {
     let (dir, name) = split_last_name(path.strip_prefix(b"objects/")?);

@@ -5,6 +5,7 @@
 
 use super::directory::{RepositoryResult, split_last_name, strip_directory};
 use super::layout::is_lock_name;
+use super::objects::is_object_path;
 use super::patch::TreePatch;
 use super::sides::{BOTH_SIDES, PathVersions, RepositorySides, for_both};
 
@@ -42,6 +43,10 @@ pub(super) fn merge(repo: &RepositorySides<'_>, patch: &mut TreePatch) -> Reposi
             continue;
         }
         let versions = repo.versions(path)?;
+        // A derived base can have objects that a side never had, and so did not remove.
+        if is_object_path(path) && versions.sides.iter().any(Option::is_none) {
+            continue;
+        }
         // Two files with the name of one object differ only in their compression.
         let is_any_version_good = is_scratch_file(path)
             || strip_directory(path, b"objects").is_some() && !path.ends_with(b"alternates");

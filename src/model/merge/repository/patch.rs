@@ -286,7 +286,7 @@ impl PatchWriter<'_> {
         entries: Vec<VisibleEntry>,
         wanted: Option<&WantedFile>,
     ) -> RecordResult<bool> {
-        let (old_copies, rivals) = self.split_old_copies(target, entries)?;
+        let (old_copies, rivals) = self.split_old_copies(target, entries, wanted)?;
         let is_right = match (rivals.as_slice(), wanted) {
             ([], None) => old_copies.iter().all(|copy| copy.role != EntryRole::Main),
             ([only], Some(wanted)) => {
@@ -311,28 +311,37 @@ impl PatchWriter<'_> {
         Ok(!old_copies.is_empty())
     }
 
-    /// Separates the entries that were conflict copies on a side from the others.
+    /// Separates the entries that a side showed as conflict copies from the others. The sides may
+    /// differ in which version has the name, and a plan looks only at that version.
     fn split_old_copies(
         &self,
         target: EntryTarget<'_>,
         entries: Vec<VisibleEntry>,
+        wanted: Option<&WantedFile>,
     ) -> RecordResult<(Vec<VisibleEntry>, Vec<VisibleEntry>)> {
         let mut copies = BTreeSet::new();
-        let mut mains = BTreeSet::new();
         for side in self.sides {
-            for entry in visible::entries_for_name(side.src, side.state, target.dirs, target.name)?
-            {
-                if entry.role == EntryRole::Main {
-                    mains.insert(entry.content());
-                } else {
-                    copies.insert(entry.content());
-                }
+            let shown = visible::entries_for_name(side.src, side.state, target.dirs, target.name)?;
+            let shown_copies = shown.iter().filter(|entry| entry.role != EntryRole::Main);
+            copies.extend(shown_copies.map(VisibleEntry::content));
+        }
+
+        let mut old_copies = Vec::new();
+        let mut rivals = Vec::new();
+        for entry in entries {
+            // The join may have merged the text of a copy with a newer version.
+            let mut has_copy = copies.contains(&entry.content());
+            for version in &entry.versions {
+                let content = self.unmarked_content(version)?;
+                has_copy |= content.is_some_and(|content| copies.contains(&content));
+            }
+            if has_copy && wanted.is_none_or(|wanted| wanted.content != entry.content()) {
+                old_copies.push(entry);
+            } else {
+                rivals.push(entry);
             }
         }
-        let is_old_copy = |entry: &VisibleEntry| {
-            copies.contains(&entry.content()) && !mains.contains(&entry.content())
-        };
-        Ok(entries.into_iter().partition(is_old_copy))
+        Ok((old_copies, rivals))
     }
 
     /// Returns whether an entry would stay a conflict copy even without a rival.

@@ -1,6 +1,6 @@
 //! Compares an index with a commit, and turns an index into a commit. Threads: any.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use cellfs_base::id::Oid;
 use cellfs_storage::git::object_files::encode_loose;
@@ -17,6 +17,9 @@ const COMPARED_TREES_MAX: usize = 100_000;
 
 /// For each path with a staged change, what the index had there before the change.
 pub(super) type StagedChanges = BTreeMap<Vec<u8>, Vec<StagedObject>>;
+
+/// The files of loose objects, by their paths below `objects`.
+pub(super) type LooseObjectFiles = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// The trees that `git write-tree` would make of an index.
 pub(super) struct IndexTrees {
@@ -111,14 +114,14 @@ impl IndexTrees {
     }
 
     /// Makes a commit of the index on `parent`. Returns its id, and the loose objects that `existing`
-    /// lacks, by their paths below `objects`.
+    /// lacks.
     pub(super) fn commit(
         &self,
         parent: Option<Oid>,
         seconds: i64,
         message: &str,
         existing: &RepositoryObjects<'_>,
-    ) -> Option<(Oid, BTreeSet<(Vec<u8>, Vec<u8>)>)> {
+    ) -> Option<(Oid, LooseObjectFiles)> {
         let parents = Vec::from_iter(parent);
         let commit = GitCommit::by_cellfs(self.root, parents, seconds, message.as_bytes()).encode();
         let commit_id = id_of(ObjectKind::Commit, &commit);
@@ -128,9 +131,9 @@ impl IndexTrees {
             objects.push((*id, GitObject::new(ObjectKind::Tree, tree)));
         }
 
-        let mut files = BTreeSet::new();
+        let mut files = LooseObjectFiles::new();
         for (id, object) in objects {
-            files.insert((loose_path(id), encode_loose(&object).ok()?));
+            files.insert(loose_path(id), encode_loose(&object).ok()?);
         }
         Some((commit_id, files))
     }

@@ -57,11 +57,13 @@ pub struct OldVersionFetcher {
 
 cellfs_base::opaque_debug!(OldVersionFetcher);
 
+/// The heads of a view, and the versions that were missing then.
+type ItemsAtHeads = (Vec<Oid>, Vec<StoredItem>);
+
 /// What the job has found.
 #[derive(Debug, Default)]
 pub(crate) struct OldVersionTables {
-    /// For each volume, the heads of a view and the versions that were missing then.
-    lists: Mutex<BTreeMap<VolumeName, (Vec<Oid>, Vec<StoredItem>)>>,
+    lists: Mutex<BTreeMap<VolumeName, ItemsAtHeads>>,
     answers: Mutex<SourceAnswers>,
 }
 
