@@ -212,18 +212,18 @@ fn changes_after_the_move_of_an_open_file_keep_their_order() {
     let node = &nodes[0];
     shell(node, "mkdir -p top/dir from; touch top/dir/open from/open");
     node.cli(&["sync"]);
-    // The last move to the trash commits what is due.
+    // Each move to the trash commits what is due.
     shell(
         node,
         "exec 3>>top/dir/open 4>>from/open; echo 1 >&3; echo 1 >&4
          trash top/dir; mkdir .Trash-0/files/dir/late; rmdir top
-         mv from/open moved; rmdir from
+         mv from/open moved; touch first; trash first; rmdir from
          touch last; trash last",
     );
     node.cli(&["sync"]);
     let listing = "find . -mindepth 1 ! -path '*/info*' -printf '%P\\n' | LC_ALL=C sort | xargs";
     let expected = ".Trash-0 .Trash-0/files .Trash-0/files/dir .Trash-0/files/dir/late \
-                    .Trash-0/files/dir/open .Trash-0/files/last moved";
+                    .Trash-0/files/dir/open .Trash-0/files/first .Trash-0/files/last moved";
     let other = &nodes[1];
     wait_until(
         SOON,

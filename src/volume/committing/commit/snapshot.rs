@@ -81,30 +81,39 @@ fn ready_inodes(
 #[derive(Default)]
 struct HeldDirectories {
     created: HashSet<FileId>,
-    /// An entry sets the time of each directory whose names it changes.
-    changed: HashSet<FileId>,
+    /// The directories that get an entry, which may leave again.
+    entered: HashSet<FileId>,
+    /// Whether an entry leaves any directory.
+    has_departure: bool,
 }
 
 impl HeldDirectories {
     fn note_held(&mut self, change: &RecordChange) {
         match change {
-            RecordChange::Create { id, kind, .. } if *kind == FileKind::Dir => {
-                self.created.insert(*id);
+            RecordChange::Create {
+                id, parent, kind, ..
+            } => {
+                self.entered.insert(*parent);
+                self.created.extend((*kind == FileKind::Dir).then_some(*id));
             }
-            RecordChange::Field { id, .. } => {
-                self.changed.insert(*id);
+            RecordChange::Move { parent, .. } => {
+                self.entered.insert(*parent);
+                self.has_departure = true;
             }
+            RecordChange::Drop { .. } | RecordChange::Unlink { .. } => self.has_departure = true,
             _ => {}
         }
     }
 
     /// Returns whether a change needs a directory that does not exist yet, or is not empty yet.
-    fn blocks(&self, change: &RecordChange) -> bool {
+    fn blocks(&self, change: &RecordChange, has_held_child: impl Fn(FileId) -> bool) -> bool {
         match change {
             RecordChange::Create { parent, .. } | RecordChange::Move { parent, .. } => {
                 self.created.contains(parent)
             }
-            RecordChange::Drop { id, .. } => self.changed.contains(id),
+            RecordChange::Drop { id, .. } => {
+                self.entered.contains(id) || self.has_departure && has_held_child(*id)
+            }
             _ => false,
         }
     }
@@ -113,6 +122,7 @@ impl HeldDirectories {
 /// Removes and returns the pending changes, except for changes to held files. Also returns the
 /// numbers of the journal entries held back.
 fn split_pending(
+    volume: &Volume,
     table: &mut InodeTable,
     held: &mut BTreeSet<FileId>,
 ) -> (Vec<RecordChange>, BTreeSet<u64>) {
@@ -136,7 +146,11 @@ fn split_pending(
             {
                 entries.insert(p.entry);
             }
-            if directories.blocks(&p.change) {
+            let has_held_child = |dir| {
+                let children = table.view.state.children(volume.source(&table.view), dir);
+                children.is_ok_and(|all| all.iter().any(|(_, id)| held.contains(id)))
+            };
+            if !entries.contains(&p.entry) && directories.blocks(&p.change, has_held_child) {
                 entries.insert(p.entry);
             }
             if entries.contains(&p.entry) {
@@ -201,7 +215,7 @@ pub(crate) fn take_batch(
     held.extend(others.filter_map(|pending| pending.change.id()));
     let mut leases = table.uncommitted_leases();
     leases.retain(|lease| branch.takes(Some(*lease)));
-    let (changes, held_entries) = split_pending(table, &mut held);
+    let (changes, held_entries) = split_pending(volume, table, &mut held);
     table.last_taken_entry = volume.journal().last();
     let mut batch = CommitBatch {
         stamp,
