@@ -394,14 +394,27 @@ impl PatchWriter<'_> {
 
         if let Some(wanted) = wanted {
             if kept.is_empty() {
-                kept.insert(self.write_file(target, &mut dropped, wanted));
-            }
-            for id in kept {
+                let id = self.write_file(target, &mut dropped, wanted);
                 let mode = MetadataUpdate::SetMode(wanted.mode);
                 self.set_fields(id, [mode, MetadataUpdate::SetMtime(wanted.mtime)]);
             }
+            for id in kept {
+                self.restore_fields(id, wanted)?;
+            }
         }
         self.drop_versions(&dropped)
+    }
+
+    /// Gives a file that keeps its version the mode and the time that it had with that version.
+    fn restore_fields(&mut self, id: FileId, wanted: &WantedFile) -> RecordResult<()> {
+        let fields = self.at.record(id)?.unwrap_or_default().fields;
+        if fields.mode.map(|mode| mode.value) != Some(wanted.mode) {
+            self.set_fields(id, [MetadataUpdate::SetMode(wanted.mode)]);
+        }
+        if fields.mtime.map(|mtime| mtime.value) != Some(wanted.mtime) {
+            self.set_fields(id, [MetadataUpdate::SetMtime(wanted.mtime)]);
+        }
+        Ok(())
     }
 
     /// Writes the content over the first file of `rivals`, whose versions then leave the list.

@@ -10,6 +10,7 @@ use super::index::GitIndex;
 use super::patch::TreePatch;
 use super::sides::{PathVersions, RepositorySide, RepositorySides, WorkingTreeSides};
 use super::staged::StagedChanges;
+use crate::merge::visible::VisibleEntry;
 use crate::record::RecordResult;
 use crate::record::git_tree::{EXECUTABLE, GITLINK};
 use crate::record::model::FileKind;
@@ -47,7 +48,18 @@ fn matches_index(index: &GitIndex, tree: &StateDirectory<'_>, path: &[u8]) -> Re
 
     // A large file, and a file that git filters, has another id here than in git.
     let len = if_here(tree.len_of(&file))?;
-    Ok(len.is_some_and(|len| staged.has_stat(file.mtime, len)))
+    Ok(len.is_some_and(|len| staged.has_stat(file.mtime, len)) && has_own_time(tree, &file)?)
+}
+
+/// Returns whether the writer of a file's content has also set its time. A merge can pair one node's
+/// content with the time at which git saw another node's.
+fn has_own_time(tree: &StateDirectory<'_>, file: &VisibleEntry) -> RecordResult<bool> {
+    let Some(version) = file.versions.first().filter(|_| !file.merged) else {
+        return Ok(false);
+    };
+    let record = tree.at.record(version.id)?;
+    let mtime = record.and_then(|record| record.fields.mtime);
+    Ok(mtime.is_some_and(|mtime| mtime.stamp.branch == version.content.branch))
 }
 
 impl CheckoutOutcome<'_> {
