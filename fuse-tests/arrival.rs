@@ -136,6 +136,7 @@ fn status_names_what_no_other_node_keeps() {
     let laptop = lab.node("laptop").join(&desktop.invite(1));
     let laptop = laptop.args(["--keep", "none"]).start();
     desktop.write(".gitattributes", "*.bin large=100K\n");
+    desktop.wait_committed();
     desktop.write("db.bin", fresh_noise(LEN));
     desktop.write("db.bin-wal", "log");
     // A node waits only for the content that it keeps.

@@ -229,7 +229,7 @@ fn a_merge_has_the_drivers_of_cellfs_and_overlooks_generated_lines() {
     commit_file(&mirror_lab.work, ".gitattributes", rules);
     mirror_lab.force(&commit_file(&mirror_lab.work, "c.json", r#"{"a":2,"b":1}"#));
     mirror_lab.node.wait_for(".gitattributes", rules);
-    mirror_lab.node.wait_for("c.json", r#"{"a": 2, "b": 2}"#);
+    mirror_lab.node.wait_for("c.json", r#"{"a":2,"b":2}"#);
 }
 
 #[needs::fuse]

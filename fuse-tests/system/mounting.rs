@@ -30,7 +30,7 @@ fn a_mount_that_would_hide_the_state_is_refused() {
 
 #[needs::fuse]
 #[test]
-fn the_warning_about_hidden_files_names_a_command_that_moves_them() {
+fn the_warning_about_hidden_files_names_a_command_that_adopts_them() {
     let lab = TestCluster::new();
     let node = lab.first("n1");
     let dir = lab.mount_point("my files");
@@ -38,7 +38,7 @@ fn the_warning_about_hidden_files_names_a_command_that_moves_them() {
     let out = node.try_cli(&["mount", text(&dir)]);
     assert!(out.status.success() && !dir.join(".notes").exists());
     let warning = String::from_utf8_lossy(&out.stderr);
-    let command = warning.lines().find(|line| line.contains("&&"));
+    let command = warning.lines().find(|line| line.starts_with(' '));
     let script = format!(
         r#"cellfs() {{ "$0" "$@"; }}; {}"#,
         command.expect("a command")

@@ -143,6 +143,13 @@ impl GitLedger {
         let faults = ["lock", "corrupt", "bad object", "unable to", "Input/output"];
         self.require(!faults.iter().any(|fault| said.contains(fault)), &said);
 
+        // The author has given the old commits up, even if a stash still reaches them on this node.
+        if step.contains("rebase") && output.status.success() {
+            let replaced = try_script(dir, "", "git log --format='commit %H %an' HEAD..ORIG_HEAD");
+            let replaced = String::from_utf8_lossy(&replaced.stdout);
+            self.dropped.extend(replaced.lines().map(str::to_owned));
+        }
+
         let after = RepositoryWork::read(dir);
         for gone in before.kept.difference(&after.kept) {
             self.require(may_drop, &format!("{gone} is lost"));

@@ -472,7 +472,14 @@ impl CommitImporter<'_> {
         }
         let mut added = Vec::new();
         for new in &self.added {
-            if new.entry.kind() == FileKind::File && !moves.contains_key(&new.path) {
+            // A file that a node has made has an identity already, whatever it resembles.
+            let is_known = self
+                .pushed
+                .unrecorded
+                .ids(&new.dirs, &new.name)
+                .next()
+                .is_some();
+            if new.entry.kind() == FileKind::File && !is_known && !moves.contains_key(&new.path) {
                 let path = &new.path;
                 let blob = new.entry.id;
                 added.push(RenameCandidate { path, blob });

@@ -2,7 +2,9 @@
 //!
 //! Threads: the runtime, with disk access on blocking threads.
 
+use std::collections::HashSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use cellfs_base::consistency::ConsistencyLevel;
 use cellfs_base::path::VolumePath;
@@ -23,6 +25,10 @@ use crate::inventory::kinds::ContentKind;
 use crate::objects::catalog::ObjectFate;
 use crate::volumes::local_paths;
 
+/// A wait for old versions looks this soon whether they have expired, and then ever less often.
+const FIRST_RELISTING_AFTER: Duration = Duration::from_secs(2);
+const RELISTING_AFTER_MAX: Duration = Duration::from_secs(60);
+
 impl LevelService {
     /// Commits everything that programs have written, and waits for the level.
     pub(super) async fn sync_writes(
@@ -34,8 +40,9 @@ impl LevelService {
         let volume = self.volumes.require(what.of.volume)?;
         self.volumes.refuse_if_removed(volume.name())?;
         self.check_level(what.demand.level)?;
-        let claim = self.blocking(move |service| list_writes(service, &volume, &what.of.path));
-        let (claim, old_versions) = claim.await?;
+        let listed = volume.clone();
+        let claim = self.blocking(move |service| list_writes(service, &listed, &what.of.path));
+        let (claim, mut old_versions) = claim.await?;
         let level = what.demand.level;
         let mut report = self.confirm(&claim, level, deadline, Some(observer)).await;
         // This node has the old versions, which is all that the lowest levels ask for.
@@ -43,21 +50,49 @@ impl LevelService {
             return Ok(report);
         }
 
-        for items in old_versions.chunks(ITEMS_MAX) {
+        let mut patience = FIRST_RELISTING_AFTER;
+        while !old_versions.is_empty() {
+            let hashes = old_versions.iter().take(ITEMS_MAX);
             let part = ReplicaClaim {
                 volume: claim.volume.clone(),
                 heads: claim.heads.clone(),
-                items: items.to_vec(),
+                items: hashes.copied().map(ReplicaItem::LfsFile).collect(),
             };
-            let old = self.confirm(&part, level, deadline, Some(observer)).await;
+            let until = deadline.min(Instant::now() + patience);
+            let old = self.confirm(&part, level, until, Some(observer)).await;
             // A level can count nodes that keep only current versions.
-            if !old.reached && !old.lacking.is_empty() {
+            if old.reached || old.lacking.is_empty() {
+                report.has_sole_old_version |= old.nodes < 2;
+                old_versions.drain(..part.items.len());
+                continue;
+            }
+
+            // No node fetches a version that has expired meanwhile.
+            let listed = volume.clone();
+            let kept = self.blocking(move |service| list_old_versions(service, &listed));
+            let kept = kept.await?;
+            let count = old_versions.len();
+            old_versions.retain(|hash| kept.contains(hash));
+            if old_versions.len() == count && (until == deadline || Instant::now() < until) {
                 return Ok(old);
             }
-            report.has_sole_old_version |= old.nodes < 2;
+            patience = RELISTING_AFTER_MAX.min(patience * 2);
         }
         Ok(report)
     }
+}
+
+/// Returns the SHA-256 of each old version that the policy keeps. Blocking.
+fn list_old_versions(
+    service: &LevelService,
+    volume: &Arc<Volume>,
+) -> CommandResult<HashSet<[u8; 32]>> {
+    let items = inventory::list_pathless_writes(&service.inventory, volume)
+        .map_err(CommandError::failed)?;
+    let old = items
+        .into_iter()
+        .filter(|item| item.kind == ContentKind::OldVersion);
+    Ok(old.map(|item| item.sha256.0).collect())
 }
 
 /// Returns the claim for the current state, and the old versions that must spread too. Blocking.
@@ -65,7 +100,7 @@ fn list_writes(
     service: &LevelService,
     volume: &Arc<Volume>,
     path: &VolumePath,
-) -> CommandResult<(ReplicaClaim, Vec<ReplicaItem>)> {
+) -> CommandResult<(ReplicaClaim, Vec<[u8; 32]>)> {
     volume.flush_path(path).map_err(|error| {
         CommandError::failed(format!("cannot commit the writes: {error}")).hint("cellfs status")
     })?;
@@ -81,7 +116,7 @@ fn list_writes(
     for item in pathless {
         match item.object {
             None if item.kind == ContentKind::OldVersion => {
-                old_versions.push(ReplicaItem::LfsFile(item.sha256.0));
+                old_versions.push(item.sha256.0);
             }
             Some(_) if service.members.is_read_only => {}
             Some(mut entry) => {
