@@ -7,7 +7,7 @@ cellfs=$(realpath "$1")
 cd "$2"
 on() { "$cellfs" "${@:2}" --state "n$1.state" >/dev/null; }
 up() { mkdir -p "f$1" && on "$1" mount "f$1" --listen "127.0.0.1:2873$1" --name "n$1" "${@:2}"; }
-trap 'for n in 1 2; do on $n umount --all 2>/dev/null || true; done' EXIT
+trap 'on 1 umount --all 2>/dev/null || true; on 2 umount --all 2>/dev/null || true' EXIT
 save() {
   printf '// options\n{\n"a": %s,\n"m": 0,\n"b": %s\n}\n' "$2" "$3" >"f$1/comment.json"
   printf '%s\n' "$2" m "$3" >"f$1/text"

@@ -101,7 +101,7 @@ for n in 1 2 3; do
   soon diff -r -x .cellfs f1 "f$n"
   [ "$(describe $n)" = "$before" ] || fail "the switch has changed files on n$n: $(describe $n)"
   seq "$(cat "count$n")" | cmp - "f1/log$n" || fail "writes of n$n are lost"
-  git -C "s$n/volumes/cell/git" fsck --strict --no-dangling 2>fsck || fail "$(cat fsck)"
+  report=$(git -C "s$n/volumes/cell/git" fsck --strict --no-dangling 2>&1) || fail "$report"
 done
 git -C clone pull -q --ff-only
 git -C s1/volumes/cell/git cat-file -e "$view"
