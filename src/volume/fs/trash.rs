@@ -62,6 +62,14 @@ fn is_in_trash(table: &InodeTable, dir: InodeNumber) -> bool {
     })
 }
 
+/// Returns whether one of the files is also reached through a hard link or a handle that writes.
+/// These know the file and its directories by their ids, so all names must keep theirs.
+fn has_shared_file(table: &InodeTable, names: &[MovedName]) -> bool {
+    let mut inodes = names.iter().filter_map(|name| table.inodes.get(&name.ino));
+    inodes
+        .any(|inode| inode.writers > 0 || inode.has_other_names() || inode.shown.has_other_names())
+}
+
 /// Returns whether an inode may be a trash that no commit and no listing has yet.
 pub(super) fn may_be_offered(ino: InodeNumber) -> bool {
     ino >> 60 == (FIRST_FRESH | OFFERED_BIT) >> 60
@@ -100,7 +108,12 @@ impl VolumeFs {
         let mut names = Vec::new();
         let done = self
             .bind_all(table, at, crossing, &mut names)
-            .and_then(|()| self.renew(table, &names));
+            .and_then(|()| {
+                if has_shared_file(table, &names) {
+                    return Ok(());
+                }
+                self.renew(table, &names)
+            });
         for name in names.iter().skip(1).rev() {
             table.drop_if_idle(name.ino);
         }
