@@ -729,7 +729,7 @@ impl CommitWriter for VolumeWorker<'_> {
 /// A failed separation must not keep the node from showing the merge; the other node tries, too.
 fn or_warn(separation: VolumeResult<Option<chain::DurableCommit>>) -> Option<chain::DurableCommit> {
     separation.unwrap_or_else(|error| {
-        tracing::warn!(%error, "cannot separate a moved file from the file written at its old name");
+        tracing::warn!(%error, "cannot correct a merge; the folder shows it as joined until another node does");
         None
     })
 }
