@@ -30,6 +30,7 @@ mod yaml;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use bstr::ByteSlice;
 use cellfs_base::format::MergeRules;
 
 /// Larger files are not merged.
@@ -44,6 +45,9 @@ pub enum MergeDriver {
     /// conflict copies.
     #[default]
     Text,
+    /// Like `Text`, but a result that breaks the format of the inputs is a conflict. A file gets this
+    /// driver by its extension, if no attribute names another.
+    CheckedText(TextFormat),
     /// Like `Text`, but concatenates overlapping changes, earlier side first.
     Union,
     /// Last writer wins. Earlier versions remain only in history.
@@ -58,6 +62,28 @@ pub enum MergeDriver {
     Yaml,
     /// An unrecognized driver name. Treated like `Binary` to avoid data loss.
     Unknown(String),
+}
+
+/// A format that a merge by lines can break.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum TextFormat {
+    /// JSON, also with comments.
+    Json,
+    /// TOML.
+    Toml,
+    /// YAML.
+    Yaml,
+}
+
+impl TextFormat {
+    fn merge_lines(self, texts: [&[u8]; 3]) -> Option<Vec<u8>> {
+        let merge: saved_form::MergeFn = match self {
+            Self::Json => structured::merge_lines::<json_source::JsonFormat>,
+            Self::Toml => structured::merge_lines::<toml::TomlFormat>,
+            Self::Yaml => structured::merge_lines::<yaml::YamlFormat>,
+        };
+        saved_form::merge_plain(texts, merge)
+    }
 }
 
 /// Valid values of the `merge` attribute.
@@ -76,6 +102,18 @@ impl MergeDriver {
             "toml" => Self::Toml,
             "yaml" => Self::Yaml,
             other => Self::Unknown(other.to_owned()),
+        }
+    }
+
+    /// Returns the driver of a file for which no attribute names one.
+    #[must_use]
+    pub fn for_path(path: &[u8]) -> Self {
+        let extension = path.rsplit_once_str(".").unwrap_or_default().1;
+        match &extension.to_ascii_lowercase()[..] {
+            b"json" => Self::CheckedText(TextFormat::Json),
+            b"toml" => Self::CheckedText(TextFormat::Toml),
+            b"yaml" | b"yml" => Self::CheckedText(TextFormat::Yaml),
+            _ => Self::Text,
         }
     }
 
@@ -109,7 +147,7 @@ impl MergeDriver {
 
     fn merge_v2(&self, a: &[u8], base: &[u8], b: &[u8]) -> Option<Vec<u8>> {
         match self {
-            Self::Text => lines::merge(a, base, b),
+            Self::Text | Self::CheckedText(_) => lines::merge(a, base, b),
             Self::Union => lines::union(a, base, b),
             Self::Json => lines::merge(a, base, b)
                 .filter(|m| json::is_valid(m))
@@ -128,6 +166,7 @@ impl MergeDriver {
         let merge: saved_form::MergeFn = match self {
             // As in git, the end of the last line is part of that line.
             Self::Text => return saved_form::merge_plain([a, base, b], lines::merge),
+            Self::CheckedText(format) => return format.merge_lines([a, base, b]),
             Self::Union => lines::union,
             Self::Json => structured::merge::<json_source::JsonFormat>,
             Self::Toml => structured::merge::<toml::TomlFormat>,

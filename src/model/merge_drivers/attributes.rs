@@ -28,11 +28,13 @@ pub struct GitAttributesFile {
 /// and later files take precedence.
 #[must_use]
 pub fn driver(files: &[GitAttributesFile], path: &[u8]) -> MergeDriver {
-    lookup(files, path, "merge", |state| match state {
-        StateRef::Set | StateRef::Unspecified => MergeDriver::Text,
-        StateRef::Unset => MergeDriver::Binary,
-        StateRef::Value(name) => MergeDriver::from_name(&name.as_bstr().to_str_lossy()),
-    })
+    let named = lookup(files, path, "merge", |state| match state {
+        StateRef::Unspecified => None,
+        StateRef::Set => Some(MergeDriver::Text),
+        StateRef::Unset => Some(MergeDriver::Binary),
+        StateRef::Value(name) => Some(MergeDriver::from_name(&name.as_bstr().to_str_lossy())),
+    });
+    named.unwrap_or_else(|| MergeDriver::for_path(path))
 }
 
 /// Returns the value of an attribute for `path`, or `None` if the attribute is unspecified or only

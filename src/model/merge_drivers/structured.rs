@@ -44,3 +44,10 @@ pub(super) fn merge<F: StructuredFormat>(a: &[u8], base: &[u8], b: &[u8]) -> Opt
         .or_else(|| sequence::merge_lines(texts).filter(is_right));
     merged.map(String::into_bytes)
 }
+
+/// Merges by lines alone. Returns `None` on conflict, and if all inputs parse but the result does not.
+pub(super) fn merge_lines<F: StructuredFormat>(a: &[u8], base: &[u8], b: &[u8]) -> Option<Vec<u8>> {
+    let parses = |bytes: &[u8]| str::from_utf8(bytes).is_ok_and(|text| F::parse(text).is_some());
+    lines::merge(a, base, b)
+        .filter(|merged| parses(merged) || ![a, base, b].into_iter().all(parses))
+}

@@ -239,7 +239,8 @@ fn attributes_select_the_driver_like_git() {
         ("", "a", MergeDriver::Text),
         ("* merge=union\n", "d/a", MergeDriver::Union),
         ("*.json merge=json\n", "d/a.json", MergeDriver::Json),
-        ("*.json merge=json\n", "d/a.toml", MergeDriver::Text),
+        ("*.json merge=json\n", "d/a.txt", MergeDriver::Text),
+        ("* merge=text\n", "d/a.toml", MergeDriver::Text),
         ("/a merge=lww\n", "a", MergeDriver::Lww),
         ("/a merge=lww\n", "d/a", MergeDriver::Text),
         ("d/** merge=yaml\n", "d/e/a", MergeDriver::Yaml),
@@ -378,4 +379,33 @@ fn merge_keeps_every_added_line() {
         }
     }
     assert!(merged > 2_000, "{merged}");
+}
+
+#[test]
+fn default_driver_does_not_break_a_file_of_settings() {
+    let formats = [
+        (
+            "a.json",
+            "{\n#\"b\": 1,\n\"c\": 2,\n%\"d\": 3\n}\n",
+            "\"KEY\": 0,\n",
+        ),
+        ("a.toml", "#b = 1\nc = 2\n%d = 3\n", "KEY = 0\n"),
+        ("a.YML", "#b: 1\r\nc: 2\r\n%d: 3\r\n", "KEY: 0\r\n"),
+    ];
+    for (path, template, entry) in formats {
+        let line = |key: &str| match key {
+            "" => String::new(),
+            key => entry.replace("KEY", key),
+        };
+        let text = |first: &str, second: &str| {
+            let filled = template.replace('#', &line(first));
+            filled.replace('%', &line(second)).into_bytes()
+        };
+        let driver = driver(&[], path.as_bytes());
+        let merge =
+            |rules, key| driver.merge_under(rules, &text("x", ""), &text("", ""), &text("", key));
+        assert_eq!(merge(MergeRules::V3, "y"), Some(text("x", "y")), "{path}");
+        assert_eq!(merge(MergeRules::V3, "x"), None, "{path}");
+        assert_eq!(merge(MergeRules::V2, "x"), Some(text("x", "x")), "{path}");
+    }
 }
