@@ -1,7 +1,7 @@
 //! People can write what they put into their directories, whoever runs each node.
 
 use std::fs;
-use std::os::unix::fs::{MetadataExt, chown};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 
 use crate::harness::git::{commit_all, git};
 use crate::harness::{RunningNode, TestCluster, free_port};
@@ -37,6 +37,22 @@ fn pushed_entries_belong_to_the_owner_of_their_directory() {
     for path in ["anna/old", "top"] {
         assert_eq!(owner(&node, path), (0, 0), "{path}");
     }
+
+    fs::set_permissions(node.at("anna"), fs::Permissions::from_mode(0o700)).unwrap();
+    node.cli(&["sync"]);
+    git(&clone, &["pull"]);
+    git(&clone, &["mv", "anna", "private"]);
+    fs::create_dir(clone.join("private/more")).unwrap();
+    fs::write(clone.join("private/more/last"), "last").unwrap();
+    commit_all(&clone, "rename");
+    git(&clone, &["push"]);
+    node.wait_for("private/more/last", "last");
+    for path in ["", "/sub", "/more", "/more/last"] {
+        let path = format!("private{path}");
+        assert_eq!(owner(&node, &path), (1000, 100), "{path}");
+    }
+    let mode = fs::metadata(node.at("private")).unwrap().mode();
+    assert_eq!(mode & 0o777, 0o700);
 }
 
 #[needs::fuse]

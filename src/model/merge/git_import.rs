@@ -9,6 +9,7 @@
 //! top bit set. Random branch ids must have the top bit clear. The lower half is a hash of the name
 //! and, if the id is taken, of the commit id.
 
+mod directories;
 mod renames;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,6 +18,7 @@ use cellfs_base::id::{FileId, Oid};
 use cellfs_base::name::EntryName;
 use cellfs_storage::git::objects::{ObjectError, ObjectKind, id_of};
 
+use self::directories::PushedDirectories;
 use self::renames::RenameCandidate;
 use crate::merge::escape::{git_name, unescape};
 use crate::merge::intent;
@@ -79,6 +81,7 @@ pub fn import_commit(
         added: Vec::new(),
         removed: Vec::new(),
         removed_paths: Vec::new(),
+        directories: PushedDirectories::default(),
         rewritten: BTreeSet::new(),
         acted: Vec::new(),
         out: ImportedChanges::default(),
@@ -149,6 +152,7 @@ struct CommitImporter<'a> {
     removed: Vec<VisibleEntry>,
     /// The path of each entry in `removed`.
     removed_paths: Vec<Vec<u8>>,
+    directories: PushedDirectories,
     /// Rewritten paths. Such paths need no re-assertion against unrecorded commits.
     rewritten: BTreeSet<Vec<u8>>,
     /// Entries rewritten, moved or deleted.
@@ -237,16 +241,17 @@ impl CommitImporter<'_> {
         let target = EntryTarget { dirs, name };
         let made = intent::create(target, id, (FileKind::Dir, NO_BLOB));
         self.out.changes.extend(made);
-        self.give_owner(target, id, parent.owner);
+        if !self.is_unrecorded(target, id) {
+            self.out.changes.extend(parent.owner.changes(id));
+            self.directories.created.insert(path.to_vec(), id);
+        }
         Ok(id)
     }
 
-    /// Sets the owner of an entry, unless another node has created it and its records are yet to come.
-    fn give_owner(&mut self, at: EntryTarget<'_>, id: FileId, owner: InheritedOwner) {
+    /// Returns whether another node has created an entry, whose attributes come with that node's records.
+    fn is_unrecorded(&self, at: EntryTarget<'_>, id: FileId) -> bool {
         let mut unrecorded = self.pushed.unrecorded.ids(at.dirs, at.name);
-        if !unrecorded.any(|known| known == id) {
-            self.out.changes.extend(owner.changes(id));
-        }
+        unrecorded.any(|known| known == id)
     }
 
     fn rewrite(
@@ -322,6 +327,7 @@ impl CommitImporter<'_> {
                 for child in self.ctx.list(&s.dirs)? {
                     todo.push((git_tree::join_path(&path, child.name.as_bytes()), child));
                 }
+                self.directories.removed.insert(path, s.clone());
                 dirs.push(s);
             } else {
                 self.removed.push(s);
@@ -339,6 +345,12 @@ impl CommitImporter<'_> {
     fn finish(mut self) -> RecordResult<ImportedChanges> {
         self.reassert_reverted()?;
         let moves = self.detect_moves()?;
+        for (path, index) in &moves {
+            self.directories
+                .note_move(&self.removed_paths[*index], path);
+        }
+        self.out.changes.extend(self.directories.changes());
+
         let added = std::mem::take(&mut self.added);
         let mut removed = std::mem::take(&mut self.removed);
         for new in &added {
@@ -525,8 +537,11 @@ impl CommitImporter<'_> {
         self.out.changes.extend(made);
         if let Some((id, _)) = here
             && from.is_none_or(|moved| moved.uid.is_none() && moved.gid.is_none())
+            && !self.is_unrecorded(target, id)
         {
-            self.give_owner(target, id, new.owner);
+            let owner = self.directories.owner_above(&new.path);
+            let changes = owner.unwrap_or(new.owner).changes(id);
+            self.out.changes.extend(changes);
         }
         if let Some((id, mode)) = here
             && kind.posix_kind() == FileKind::File

@@ -1,0 +1,65 @@
+//! Lets a directory that a push renames keep its owner, mode and extended attributes.
+//!
+//! git knows only files, so the push creates a new directory. It continues a removed directory if
+//! a file moves from the one to the other. Pure. Threads: any.
+
+use std::collections::BTreeMap;
+
+use cellfs_base::id::FileId;
+
+use super::InheritedOwner;
+use crate::merge::intent;
+use crate::merge::repository::directory::split_last_name;
+use crate::merge::visible::VisibleEntry;
+use crate::record::change::RecordChange;
+
+/// The directories that a push removes and creates, by their paths.
+#[derive(Default)]
+pub(super) struct PushedDirectories {
+    pub(super) removed: BTreeMap<Vec<u8>, VisibleEntry>,
+    pub(super) created: BTreeMap<Vec<u8>, FileId>,
+    /// The removed directory that each created one continues.
+    sources: BTreeMap<Vec<u8>, VisibleEntry>,
+}
+
+impl PushedDirectories {
+    /// Pairs the directories above the two paths of a moved file.
+    pub(super) fn note_move(&mut self, mut from: &[u8], mut to: &[u8]) {
+        loop {
+            from = split_last_name(from).0;
+            to = split_last_name(to).0;
+            let source = self.removed.get(from);
+            let Some(source) = source.filter(|_| self.created.contains_key(to)) else {
+                return;
+            };
+            let first = self.sources.entry(to.to_vec());
+            first.or_insert_with(|| source.clone());
+        }
+    }
+
+    /// Returns the owner of the nearest renamed directory above a new entry, if that has one.
+    pub(super) fn owner_above(&self, mut path: &[u8]) -> Option<InheritedOwner> {
+        while !path.is_empty() {
+            path = split_last_name(path).0;
+            let source = self.sources.get(path);
+            if let Some(source) = source.filter(|dir| dir.uid.is_some() || dir.gid.is_some()) {
+                return Some(InheritedOwner::of(source));
+            }
+        }
+        None
+    }
+
+    /// Returns the changes that follow the creation of the directories.
+    pub(super) fn changes(&self) -> Vec<RecordChange> {
+        let mut changes = Vec::new();
+        for (path, &id) in &self.created {
+            if let Some(owner) = self.owner_above(path) {
+                changes.extend(owner.changes(id));
+            }
+            let fields = self.sources.get(path).map(intent::attributes_of);
+            let fields = fields.into_iter().flatten();
+            changes.extend(fields.map(|field| RecordChange::Field { id, field }));
+        }
+        changes
+    }
+}
