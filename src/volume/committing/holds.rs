@@ -48,6 +48,7 @@ pub(crate) struct HoldState {
     request_review: OnceLock<Box<dyn Fn() + Send + Sync>>,
     /// The holds that the file in the volume's directory has, if that is known.
     saved: Mutex<Option<HoldTable>>,
+    vacated: Mutex<fallbacks::VacatedNames>,
 }
 
 /// The content of a current version that is not known to be on this node.

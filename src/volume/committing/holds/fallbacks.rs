@@ -5,11 +5,12 @@
 //! attributes go on. It ends with the arrival of the content, and with a local write or deletion.
 //! Threads: the volume's, except for [`review`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::stamp::Stamp;
+use cellfs_base::sync::lock;
 use cellfs_model::lease::OrderedDirectory;
 use cellfs_model::record::change::{MetadataUpdate, RecordChange};
 use cellfs_model::record::model::{DerivedParts, FileKind, FileVersion, LwwRegister, Record};
@@ -24,6 +25,31 @@ use crate::{Volume, VolumeResult};
 
 /// A file remembers its last complete version, the version after that, and the latest ones.
 const EARLIER_VERSIONS_MAX: usize = 4;
+
+/// A save can remove or rename the old file some commits before the new file takes the name.
+const VACATED_NAMES_MAX: usize = 256;
+
+/// The large files that merges have lately taken from their names, as they were before.
+#[derive(Default)]
+pub(super) struct VacatedNames(VecDeque<Record>);
+
+impl VacatedNames {
+    /// Takes the old and the new record of a changed file.
+    pub(super) fn note(&mut self, old: &Record, new: Option<&Record>) {
+        let is_large = old.is_visible() && old.kind() == Some(FileKind::Large);
+        if is_large && old.name_entry() != new.and_then(Record::name_entry) {
+            self.0.truncate(VACATED_NAMES_MAX - 1);
+            self.0.push_front(old.clone());
+        }
+    }
+
+    /// Returns the last file that has left the name which `new` has.
+    fn find(&self, new: &Record) -> Option<Record> {
+        let place_of = |record: &Record| record.name_entry().map(|at| (at.parent, at.name));
+        let place = place_of(new);
+        self.0.iter().find(|old| place_of(old) == place).cloned()
+    }
+}
 
 /// Takes the changes of a commit of writes through the folders.
 pub(super) fn follow_writes(holds: &mut HoldTable, changes: &[RecordChange], stamp: Stamp) {
@@ -73,6 +99,11 @@ pub(super) fn follow_record(
             None => holds.fallbacks.get(&id),
         };
         fallback = extend(volume, known, replaced.as_ref().or(old), awaited);
+        if fallback.is_none() {
+            let earlier = lock(&volume.holds.vacated).find(new);
+            let earlier = earlier.filter(|earlier| !is_purged(volume, earlier));
+            fallback = extend(volume, None, earlier.as_ref(), awaited);
+        }
     }
     if holds.fallbacks.get(&id) != fallback.as_ref() {
         let fallbacks = Arc::make_mut(&mut holds.fallbacks);
@@ -82,6 +113,14 @@ pub(super) fn follow_record(
         };
     }
     Ok(())
+}
+
+fn is_purged(volume: &Volume, record: &Record) -> bool {
+    let mut versions = record.visible_versions().iter();
+    versions.any(|version| {
+        let checked = volume.remover.check_not_purged(version.kind, version.blob);
+        checked.is_err()
+    })
 }
 
 /// Returns the file that had the name which `new` has just taken, as after a save by a rename.

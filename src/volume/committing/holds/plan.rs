@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::stamp::Stamp;
+use cellfs_base::sync::lock;
 use cellfs_model::lease::OrderedDirectory;
 use cellfs_model::merge::databases::database_name;
 use cellfs_model::merge::intent::IntentContext;
@@ -78,6 +79,9 @@ struct ViewChanges {
 fn find_changes(volume: &Volume, before: &ShownView, target: &View) -> VolumeResult<ViewChanges> {
     let mut changes = ViewChanges::default();
     let visit = |id, old: Option<&Record>, new: Option<&Record>| {
+        if let Some(old) = old {
+            lock(&volume.holds.vacated).note(old, new);
+        }
         let kind = new.and_then(Record::kind);
         if kind == Some(FileKind::Large) || before.holds.fallbacks.contains_key(&id) {
             changes.files.push((id, old.cloned(), new.cloned()));

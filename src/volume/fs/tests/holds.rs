@@ -276,6 +276,25 @@ fn offer_follows_a_save_by_a_rename_and_later_moves() {
 }
 
 #[test]
+fn offer_follows_a_save_whose_steps_arrive_apart() {
+    for keeps_backup in [true, false] {
+        let pair = DesktopAndLaptop::sharing(&[("talk", &large(1))]);
+        save(&pair.desktop, "draft", &large(2));
+        if keeps_backup {
+            rename(&pair.desktop, "talk", "old");
+        } else {
+            remove(&pair.desktop, "talk");
+        }
+        pair.send_commits();
+        rename(&pair.desktop, "draft", "talk");
+        pair.send_commits();
+        pair.cut_link();
+        assert_eq!(pair.shows("talk"), with(&large(1)));
+        assert!(pair.converge()["/talk"] == large(2));
+    }
+}
+
+#[test]
 fn newest_complete_version_is_offered() {
     let pair = half_arrived_talk();
     let second = Vec::from_iter(pair.awaited());
