@@ -2,7 +2,9 @@
 
 mod sequences;
 
-use crate::harness::{RunningNode, SOON, TestCluster, wait_converged, wait_until};
+use std::process::Command;
+
+use crate::harness::{self, RunningNode, SOON, TestCluster, wait_converged, wait_until};
 use crate::ordered::{SqliteSession, assert_no_conflicts, sqlite};
 
 const COUNT: &str = "select count(*) from t";
@@ -142,4 +144,41 @@ fn a_connection_never_mixes_its_cache_with_a_concurrent_version() {
     assert_eq!(sqlite(&nodes[0].at("app.db"), "select x from t"), "2");
     // The program ends at its first error, without an answer.
     assert_eq!(earlier.ask("select x from t"), "");
+}
+
+#[needs::fuse]
+#[test]
+fn a_log_goes_where_its_database_goes_and_returns_with_it() {
+    let lab = TestCluster::new();
+    let nodes = lab.cell(2);
+    let [desk, laptop] = [&nodes[0], &nodes[1]];
+    desk.write(".cellfsignore", "app.db-*\nprivate.db\n");
+    create_database(desk, "wal", 1);
+    // The program leaves its rows in the log, as after a crash.
+    let insert = |name: &str| {
+        let statements =
+            "pragma journal_mode=wal; create table if not exists t(x); insert into t values(1)";
+        let mut command = Command::new("sqlite3");
+        command.args(["-cmd", ".dbconfig no_ckpt_on_close on"]);
+        harness::run(command.arg(desk.at(name)).arg(statements));
+        converge(&nodes);
+    };
+    insert("private.db");
+    insert("app.db");
+    assert!(desk.at("private.db-wal").exists() && !laptop.at("private.db-wal").exists());
+    let log = crate::conflicts::json(desk, &["log"]);
+    let with_one_row = log["log"][0]["id"].as_str().expect("an id");
+
+    sqlite(&desk.at("app.db"), "drop table filler; vacuum");
+    insert("app.db");
+    let database = desk.at("app.db");
+    desk.cli(&[
+        "restore",
+        database.to_str().expect("text"),
+        "--at",
+        with_one_row,
+    ]);
+    converge(&nodes);
+    let check = format!("{COUNT}; pragma integrity_check");
+    assert_eq!(sqlite(&laptop.at("app.db"), &check), "1\nok");
 }

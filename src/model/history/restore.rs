@@ -4,7 +4,7 @@
 //! old id. A file that has moved elsewhere stays there, and the old content becomes a new file. A
 //! directory is restored completely: newer entries are deleted, and entries moved within the
 //! directory are moved back. A missing name of a file that the restore has placed returns as a hard
-//! link. A file whose old content cannot be read stays as it is.
+//! link. A file whose old content cannot be read stays as it is. A database returns with its logs.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -14,6 +14,7 @@ use cellfs_base::path::VolumePath;
 
 use super::snapshot::{SnapshotDirId, SnapshotEntry, VolumeSnapshot};
 use super::{HistoryError, HistoryResult, HistoryTip, StageBlobFn, VolumeHistory};
+use crate::merge::databases::sidecar_names;
 use crate::merge::intent;
 use crate::merge::intent::{EntryTarget, IntentContext};
 use crate::merge::visible;
@@ -131,6 +132,7 @@ impl VolumeHistory {
         if let Some((old, now)) = planner.restore_entry(&dirs, &last, &old, current)? {
             planner.compare(&old, &now)?;
         }
+        planner.restore_logs(&dirs, path, &old)?;
         planner.finish()
     }
 }
@@ -212,6 +214,44 @@ impl RestorePlanner<'_, '_> {
             };
         }
         Ok(dirs)
+    }
+
+    /// Gives a restored SQLite database the journal or log that it had. SQLite would apply a newer
+    /// one to the old content, and destroy it.
+    fn restore_logs(
+        &mut self,
+        dirs: &[FileId],
+        path: &VolumePath,
+        old: &SnapshotEntry,
+    ) -> HistoryResult<()> {
+        let mut names = path.names();
+        let is_restored = old.dir.is_none() && self.out.skipped.is_empty();
+        let Some(database) = names.pop().filter(|_| is_restored) else {
+            return Ok(());
+        };
+        let dir = VolumePath::from_names(&names);
+        // Every file of SQLite contains zeros, even if encrypted.
+        let is_text = |entry: &SnapshotEntry| {
+            let bytes = || self.snapshot.bytes(&entry.blob);
+            entry.kind != FileKind::Large && !bytes().is_ok_and(|bytes| bytes.contains(&0))
+        };
+        if is_text(old) {
+            return Ok(());
+        }
+
+        let IntentContext { src, state } = self.sight;
+        for (name, old_name) in sidecar_names(&database).zip(sidecar_names(&old.name)) {
+            let then = self.snapshot.find(&dir.join(&old_name))?;
+            let now = visible::lookup(src, state, dirs, &name)?;
+            if now.as_ref().is_some_and(|now| now.kind == FileKind::Dir) {
+                continue;
+            }
+            match then.filter(|then| then.dir.is_none()) {
+                Some(then) => drop(self.restore_entry(dirs, &name, &then, now)?),
+                None => self.extra.extend(now),
+            }
+        }
+        Ok(())
     }
 
     /// Recursively compares a snapshot directory with a current directory.

@@ -1,8 +1,8 @@
 //! Decides whether a name is local or replicated, and changes local names.
 //!
 //! A name is local if its directory is local, if a local entry has the name already, or if the name
-//! is new and a `.cellfsignore` matches. An editor's swap file and backup follow their document, and
-//! git's [lock files](super::git_locks) are always local.
+//! is new and a `.cellfsignore` matches. An editor's swap file and backup follow their document,
+//! SQLite's logs follow their database, and git's [lock files](super::git_locks) are always local.
 //! Only a save ([`super::local_save`], [`super::shared_save`]) moves an entry to the other side. Any
 //! other operation that would need that fails with `EXDEV`, as between two disks.
 //!
@@ -165,6 +165,21 @@ impl VolumeFs {
         Ok(())
     }
 
+    /// Returns whether a new file would be the journal or log of a replicated database. Other nodes
+    /// need that file, whatever the patterns say.
+    fn is_log_of_shared_database(&self, at: FolderName<'_>) -> FsResult<bool> {
+        let Some(name) = databases::database_name(at.name) else {
+            return Ok(false);
+        };
+        let database = FolderName::new(at.dir, &name);
+        if self.local_name(at)?.is_some() || self.replicated_kind(database)?.is_none() {
+            return Ok(false);
+        }
+        // SQLite locks a database before it creates a file beside it.
+        let is_in_use = self.volume.lock().database_at(at.dir, &name).is_some();
+        Ok(is_in_use || self.is_ordered(at.dir))
+    }
+
     /// Creates an entry if its name is local. Returns `None` for a name to replicate.
     pub(super) fn local_create(
         &self,
@@ -179,18 +194,13 @@ impl VolumeFs {
             open,
         } = new;
         let is_dir = kind == FileKind::Dir;
-        // The next holder needs the journal of a shared database, whatever the patterns say.
-        if let Some(database) = databases::database_name(at.name)
-            && self.is_ordered(at.dir)
-            && self.local_name(at)?.is_none()
-            && self
-                .replicated_kind(FolderName::new(at.dir, &database))?
-                .is_some()
-        {
+        if self.is_log_of_shared_database(at)? {
             return Ok(None);
         }
 
+        let database = databases::database_name(at.name);
         let originals = companion_originals(at.name.as_bytes());
+        let originals = originals.chain(database.as_ref().map(EntryName::as_bytes));
         let name = match self.ignored_name(at, EntryClass::from_is_dir(is_dir))? {
             Some(name) => name,
             None if !is_dir && self.is_any_local(at.dir, originals)? => self.new_local_name(at)?,
