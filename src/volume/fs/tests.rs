@@ -46,6 +46,7 @@ mod racing;
 mod random_ops;
 mod saves;
 mod snapshots;
+mod trash;
 
 #[derive(Default)]
 struct CommitRecorder(Mutex<Vec<Oid>>);
