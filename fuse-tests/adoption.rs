@@ -6,10 +6,14 @@ use std::os::unix::fs::chown;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
+use testkit::git_work::run_script;
+
 use crate::harness::tree::manifest;
 use crate::harness::{self, RunningNode, SOON, TestCluster, wait_converged, wait_until};
 use crate::ordinary_user::{FuseDeviceGuard, USER, UnprivilegedUser};
 
+/// The part of a node's id that is in the name of a file that it is copying.
+const SHORT_ID_LENGTH: usize = 10;
 /// Makes entries of every kind, with every attribute that needs no privilege.
 const VARIED_TREE: &str = r#"
     mkdir -p d/empty closed; echo text > d/f; ln d/f hard; ln -s d/f soft; ln -s nowhere dangling
@@ -213,7 +217,47 @@ fn a_database_keeps_its_own_log_and_a_repository_its_own_state() {
     assert_eq!(pairs, "db\0celllog\0celldb\0herelog\0here");
     let script =
         "git fsck 2>&1; git log --format=%s; git status --short; git log --all --format=%s | sort";
-    assert_eq!(sh(&node.at("r"), script), "cell\n?? here\ncell\nhere\n");
+    assert_eq!(sh(&node.at("r"), script), "cell\ncell\nhere\n");
+}
+
+#[needs::fuse]
+#[test]
+fn a_clone_that_is_ahead_brings_its_work_as_refs() {
+    let lab = TestCluster::new();
+    let setup = lab.node("n1");
+    let start = "git init -qb main --template= first; cd first; commit a b c d";
+    run_script(&lab.path(""), "start", start);
+    let clone = format!("git clone -q --template= {} p", lab.path("first").display());
+    let work =
+        "cd p; git rm -q b; commit a e/new; git branch topic; change c; git stash -q; git gc -q
+                change c; git add c; change d untracked";
+    run_script(&setup.dir, "here", &format!("{clone}; {work}"));
+    let node = setup.start();
+    run_script(node.dir(), "cell", &clone);
+
+    adopt(&node);
+    assert_eq!(list_conflicts(&node), ["p/.git", "p/d"]);
+    let check = "git fsck; subjects main start; subjects topic 'here start'; cat untracked
+                 saved 'refs/cellfs/n1/staged refs/cellfs/n1/stash refs/heads/cellfs/n1/main'
+                 same \"$(git show cellfs/n1/staged:c)\" 'start here'
+                 git merge -q cellfs/n1/main; same \"$(cat a c e/new)\" 'start here start here'";
+    run_script(&node.at("p"), "check", check);
+    assert!(adopt(&node).contains("Adopted 0 files"));
+}
+
+#[needs::fuse]
+#[test]
+fn adoption_into_a_protected_volume_removes_what_a_killed_one_left() {
+    let lab = TestCluster::new();
+    let setup = lab.node("n1");
+    sh(&setup.dir, "echo text > a");
+    let node = setup.start();
+    let status = crate::conflicts::json(&node, &["status"]);
+    let id = &status["node"].as_str().expect("an id")[..SHORT_ID_LENGTH];
+    node.write(&format!("cellfs-adopting-{id}"), "half of a file");
+    node.cli(&["volume", "protect"]);
+    adopt(&node);
+    assert_eq!(sh(node.dir(), "ls"), "a\n");
 }
 
 #[needs::fuse]

@@ -5,7 +5,7 @@ use std::fs;
 use testkit::git_work::{run_script, try_script};
 
 use super::{list_conflicts, wait_whole};
-use crate::harness::TestCluster;
+use crate::harness::{RunningNode, TestCluster};
 
 /// Scripts that run in the working tree. The desk, which is `n1`, works before the laptop, `n2`.
 struct ApartCase {
@@ -24,6 +24,13 @@ const CASES: &[ApartCase] = &[
         desk: "commit a new; change b; git add b",
         laptop: "touch c; git status",
         check: "status M__b; subjects main 'desk start'; saved ''",
+    },
+    ApartCase {
+        name: "look-at-old-branch",
+        before: "git branch old; commit d/e; echo other >f; commit f",
+        desk: "git rm -q d/e; git mv f moved",
+        laptop: "git switch -q old; sleep 3; git switch -q main",
+        check: "status 'D__d/e R__f_->_moved'; saved ''; test ! -e d",
     },
     ApartCase {
         name: "one-branch",
@@ -138,7 +145,8 @@ const CASES: &[ApartCase] = &[
 ];
 
 /// Runs the cases side by side, each in a repository that `git init` makes with `flags`.
-fn run_cases(flags: &str, cases: &[&ApartCase]) {
+/// The desk does `afterwards` when its cases are done, before the nodes meet.
+fn run_cases(flags: &str, cases: &[&ApartCase], afterwards: impl FnOnce(&RunningNode)) {
     let lab = TestCluster::new();
     let mut nodes = lab.cell(2);
     let laptop = nodes.pop().expect("two nodes");
@@ -162,6 +170,7 @@ fn run_cases(flags: &str, cases: &[&ApartCase]) {
         run_script(&desk.at(tree(case)), "desk", case.desk);
     }
     desk.wait_committed();
+    afterwards(&desk);
     let desk = desk.stop();
     let laptop = laptop.start();
     for case in cases {
@@ -206,7 +215,7 @@ fn select(names: &[&str]) -> Vec<&'static ApartCase> {
 #[needs::fuse]
 #[test]
 fn work_done_apart_combines() {
-    run_cases("", &Vec::from_iter(CASES));
+    run_cases("", &Vec::from_iter(CASES), |_| ());
 }
 
 #[needs::fuse]
@@ -228,5 +237,23 @@ fn work_done_apart_combines_in_a_reftable() {
             "linked",
             "bare",
         ]),
+        |_| (),
     );
+}
+
+#[needs::fuse]
+#[test]
+fn work_done_apart_combines_beside_a_purge() {
+    let mut cases = select(&["look", "one-branch", "two-branches", "pruned-branch"]);
+    cases.push(&ApartCase {
+        name: "purged",
+        before: "echo 'a password' >secret; git add secret; git commit -qm secret",
+        desk: "rm -rf .git a b c",
+        laptop: "commit a",
+        check: "status _D_secret; subjects main 'laptop secret start'",
+    });
+    run_cases("", &cases, |desk| {
+        let secret = desk.at("purged/main/secret");
+        desk.cli(&["purge", "--yes", secret.to_str().expect("text")]);
+    });
 }

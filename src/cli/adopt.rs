@@ -8,6 +8,7 @@ mod failure;
 mod merge;
 mod plan;
 mod progress;
+mod repository;
 
 use std::io::{self, IsTerminal};
 use std::os::fd::OwnedFd;
@@ -250,6 +251,7 @@ impl AdoptingFolder {
         )];
         for (count, what) in [
             (tally.equal, "in the folder already"),
+            (tally.in_git, "kept by git"),
             (tally.earlier, "adopted earlier"),
         ] {
             parts.extend((count > 0).then(|| format!("{count} {what}")));
@@ -261,6 +263,10 @@ impl AdoptingFolder {
                 format_count(tally.conflicts, "file differs", "files differ")
             ));
         }
+        print_list(
+            "These repositories keep the cell's checkout, and have gained your work as refs. See: cellfs conflicts",
+            &tally.repositories,
+        );
         print_list(
             "Warning: the folder did not take these attributes:",
             &tally.lost_attributes,

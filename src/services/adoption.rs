@@ -2,7 +2,7 @@
 //!
 //! The command `mount` copies the files through the folder, because a node that waits for its own mount cannot be
 //! killed. The node does what no file system call can: it catches up with the cell, compares content without fetching
-//! it, and puts a second version at a name. `originals` and `ledger` serve both processes.
+//! it, puts a second version at a name, and adds refs to a repository. `originals` and `ledger` serve both processes.
 //!
 //! Invariant: adoption only reads the originals, and removes no version from the volume.
 
@@ -10,6 +10,7 @@ mod catch_up;
 pub mod commands;
 pub mod ledger;
 pub mod originals;
+mod repositories;
 mod versions;
 
 use std::path::Path;

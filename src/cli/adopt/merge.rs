@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -16,12 +16,12 @@ use cellfs_base::path::VolumePath;
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_services::adoption::commands::{
-    AddVersionCommand, CoveredReport, InspectNamesCommand, InspectedName,
+    AddRepositoryCommand, AddVersionCommand, CoveredReport, InspectNamesCommand, InspectedName,
 };
 use cellfs_services::adoption::ledger::{AdoptionFact, AdoptionLedger};
 use cellfs_services::adoption::originals::{
-    EntryDigest, OriginalStat, SHARED_MEMORY, database_name, list_names, open_subdirectory,
-    sidecar_names,
+    ADOPTION_PREFIX, EntryDigest, OriginalStat, SHARED_MEMORY, database_name, is_state_entry,
+    list_names, open_subdirectory, sidecar_names,
 };
 use rustix::fs::{self, AtFlags, FileType, Mode, RenameFlags};
 use rustix::io::Errno;
@@ -33,6 +33,7 @@ use super::copy::{
 use super::failure::{EntryFailure, EntryResult};
 use super::plan::{AdoptionPlan, PendingDirectory};
 use super::progress::{AdoptionProgress, AdoptionProgressDisplay};
+use super::repository::{AdoptedWorkingTree, GIT_DIRECTORY, is_git_directory};
 
 /// These decide how their neighbours are stored, so they come first.
 const RULE_FILES: [&[u8]; 3] = [b".cellfsignore", b".gitignore", b".gitattributes"];
@@ -48,6 +49,10 @@ pub(super) struct AdoptionTally {
     pub(super) copied: u64,
     pub(super) equal: u64,
     pub(super) earlier: u64,
+    /// The files that were not copied, because a ref in the cell's repository keeps what they hold.
+    pub(super) in_git: u64,
+    /// The git directories that have gained refs.
+    pub(super) repositories: Vec<String>,
     /// The names that have got a further version.
     pub(super) conflicts: u64,
     pub(super) left_out: Vec<String>,
@@ -100,6 +105,10 @@ pub(super) struct AdoptionRun<'a> {
     links: HashMap<(u64, u64), VolumePath>,
     progress: Arc<AdoptionProgress>,
     tally: AdoptionTally,
+    /// The working trees around the current directory, the innermost last.
+    working_trees: Vec<AdoptedWorkingTree>,
+    /// The git directory whose work the cell's repository has taken in last.
+    last_repository: Option<VolumePath>,
     saved_at: Instant,
     /// Whether local paths, which have no journal, were written since the last save.
     has_unsynced_local: bool,
@@ -110,11 +119,6 @@ fn find_entry(dir: &OwnedFd, name: &[u8]) -> io::Result<Option<OriginalStat>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         found => found.map(Some),
     }
-}
-
-fn is_git_directory(dir: &OwnedFd) -> bool {
-    let has = |name: &&[u8]| OriginalStat::read(dir, name).is_ok();
-    [&b"HEAD"[..], b"objects", b"refs"].iter().all(has)
 }
 
 impl DirectoryPair {
@@ -137,7 +141,7 @@ impl<'a> AdoptionRun<'a> {
         ledger: AdoptionLedger,
         root: OwnedFd,
     ) -> CommandResult<Self> {
-        let staging = EntryName::new(format!("cellfs-adopting-{}", report.node));
+        let staging = EntryName::new(format!("{ADOPTION_PREFIX}{}", report.node));
         Ok(Self {
             folder,
             report,
@@ -147,6 +151,8 @@ impl<'a> AdoptionRun<'a> {
             links: HashMap::new(),
             progress: Arc::default(),
             tally: AdoptionTally::default(),
+            working_trees: Vec::new(),
+            last_repository: None,
             saved_at: Instant::now(),
             has_unsynced_local: false,
         })
@@ -287,7 +293,11 @@ impl<'a> AdoptionRun<'a> {
             self.remove_staged(&dir);
         }
 
-        let filled = self.adopt_entries(&mut dir, pending);
+        let filled = if !is_own && [&dir.source, &dir.target].into_iter().all(is_git_directory) {
+            self.adopt_repository(&mut dir, pending)
+        } else {
+            self.adopt_tree(&mut dir, pending)
+        };
         if let Some(mode) = dir.locked_mode {
             fs::fchmod(&dir.target, Mode::from_raw_mode(mode))?;
         }
@@ -298,6 +308,96 @@ impl<'a> AdoptionRun<'a> {
             self.note_refused(path, &refused);
         }
         self.ledger.note(path, AdoptionFact::Directory);
+        Ok(())
+    }
+
+    /// Adopts the entries of a directory. The git directory of a working tree comes first.
+    fn adopt_tree(
+        &mut self,
+        dir: &mut DirectoryPair,
+        pending: &PendingDirectory,
+    ) -> EntryResult<()> {
+        let is_git = |(name, _): &(EntryName, _)| name.as_bytes() == GIT_DIRECTORY;
+        let git_dir = pending.directories.iter().find(|entry| is_git(entry));
+        let is_shared = open_subdirectory(&dir.target, GIT_DIRECTORY).is_ok();
+        let Some((name, _)) = git_dir.filter(|_| is_shared) else {
+            return self.adopt_entries(dir, pending);
+        };
+        let (repository, others) = pending.split(|other| other == name);
+        self.adopt_entries(dir, &repository)?;
+
+        let depth = self.working_trees.len();
+        if self.last_repository == Some(dir.path.join(name)) {
+            let tree = AdoptedWorkingTree::read(&dir.source, &dir.path);
+            self.working_trees.extend(tree);
+        }
+        let adopted = self.adopt_entries(dir, &others);
+        self.working_trees.truncate(depth);
+        adopted
+    }
+
+    /// Adopts a git directory that the folder has too. The node takes the work from the refs and the index.
+    fn adopt_repository(
+        &mut self,
+        dir: &mut DirectoryPair,
+        pending: &PendingDirectory,
+    ) -> EntryResult<()> {
+        let (state, others) = pending.split(|name| is_state_entry(name.as_bytes()));
+        let left_out = self.tally.left_out.len();
+        self.adopt_entries(dir, &others)?;
+        if self.tally.left_out.len() > left_out {
+            return Err(EntryFailure::left_out(
+                "the refs may need objects that were left out",
+            ));
+        }
+
+        let command = AddRepositoryCommand {
+            folder: self.folder.dir.clone(),
+            git_dir: dir.path.clone(),
+            pid: std::process::id(),
+            descriptor: dir.source.as_raw_fd(),
+        };
+        let Some(has_changed) = ControlClient::connect(&self.folder.state)?.call(&command)? else {
+            return self.adopt_entries(dir, &state);
+        };
+        if has_changed {
+            self.tally.repositories.push(dir.path.to_string());
+        }
+        self.last_repository = Some(dir.path.clone());
+        self.note_all_in_git(&dir.source, &dir.path, &state)
+    }
+
+    fn note_all_in_git(
+        &mut self,
+        source: &OwnedFd,
+        path: &VolumePath,
+        pending: &PendingDirectory,
+    ) -> EntryResult<()> {
+        for name in &pending.files {
+            self.note_in_git(source, name, &path.join(name))?;
+            self.progress.files.fetch_add(1, Ordering::Relaxed);
+        }
+        for (name, below) in &pending.directories {
+            let path = path.join(name);
+            self.note_all_in_git(&open_subdirectory(source, name.as_bytes())?, &path, below)?;
+            self.ledger.note(&path, AdoptionFact::Directory);
+        }
+        Ok(())
+    }
+
+    /// Counts an original as adopted without a copy.
+    fn note_in_git(
+        &mut self,
+        source: &OwnedFd,
+        name: &EntryName,
+        path: &VolumePath,
+    ) -> EntryResult<()> {
+        let stat = OriginalStat::read(source, name.as_bytes())?;
+        let digest = EntryDigest::read(source, name, &stat)?;
+        self.ledger.note_file(path, &stat, digest);
+        let bytes = stored_bytes(&stat);
+        self.progress.bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.tally.in_git += 1;
         Ok(())
     }
 
@@ -349,6 +449,16 @@ impl<'a> AdoptionRun<'a> {
         name: &EntryName,
         mut inspected: InspectedName,
     ) -> EntryResult<()> {
+        // Tracked files follow the `HEAD` that stays, and git makes the caches in `info` again.
+        let path = dir.path.join(name);
+        let tree = self.working_trees.last();
+        let is_cache = dir.claim != NameClaim::IfNewer
+            && dir.path.as_bytes().ends_with(b"/info")
+            && is_state_entry(name.as_bytes());
+        if is_cache || tree.is_some_and(|tree| tree.is_unedited(&dir.source, name, &path)) {
+            return self.note_in_git(&dir.source, name, &path);
+        }
+
         let mut file = OriginalFile {
             name,
             stat: OriginalStat::read(&dir.source, name.as_bytes())?,
@@ -398,8 +508,7 @@ impl<'a> AdoptionRun<'a> {
         }
         let bytes = bytes_before + stored_bytes(&file.stat);
         self.progress.bytes.store(bytes, Ordering::Relaxed);
-        self.ledger
-            .note_file(&dir.path.join(name), &file.stat, digest);
+        self.ledger.note_file(&path, &file.stat, digest);
         Ok(())
     }
 

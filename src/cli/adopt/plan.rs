@@ -23,7 +23,7 @@ use super::copy::{is_database, stored_bytes};
 const JOURNAL_BYTES_MAX: u64 = 128 << 20;
 
 /// The entries of a directory that are to be adopted, sorted by name.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct PendingDirectory {
     pub(super) files: Vec<EntryName>,
     pub(super) directories: Vec<(EntryName, Self)>,
@@ -32,6 +32,17 @@ pub(super) struct PendingDirectory {
 impl PendingDirectory {
     pub(super) fn is_empty(&self) -> bool {
         self.files.is_empty() && self.directories.is_empty()
+    }
+
+    /// Returns the entries with the selected names, and the others.
+    pub(super) fn split(&self, is_selected: impl Fn(&EntryName) -> bool) -> (Self, Self) {
+        let mut selected = self.clone();
+        let Self { files, directories } = &mut selected;
+        let others = Self {
+            files: Vec::from_iter(files.extract_if(.., |name| !is_selected(name))),
+            directories: Vec::from_iter(directories.extract_if(.., |(name, _)| !is_selected(name))),
+        };
+        (selected, others)
     }
 }
 

@@ -8,6 +8,7 @@
 //! its stash. Nodes that can read the same large files plan the same content, whichever side is
 //! their own. Pure except for reading objects. Threads: any.
 
+pub mod adopted;
 mod ancestry;
 mod changed_paths;
 mod checkout;
@@ -38,6 +39,7 @@ use super::intent::IntentContext;
 use super::join::MergeHead;
 use crate::record::change::RecordChange;
 use crate::record::draft::DotResolver;
+use crate::record::model::TypedBlob;
 use crate::record::state::RecordState;
 use crate::record::{RecordResult, RecordStore};
 
@@ -56,6 +58,8 @@ pub struct RepositoryPlanner<'a> {
     pub large: &'a dyn StoredContentReader,
     /// Returns an unused file id.
     pub mint_id: &'a dyn Fn() -> FileId,
+    /// Returns whether a purge has removed the content of a file. No plan brings it back.
+    pub is_purged: &'a dyn Fn(TypedBlob) -> bool,
 }
 
 impl std::fmt::Debug for RepositoryPlanner<'_> {
@@ -152,6 +156,7 @@ impl RepositoryPlanner<'_> {
                 patch.extend(planned);
             }
         }
+        patch.leave_out(self.is_purged);
         patch.into_changes(&roots, self.mint_id)
     }
 }

@@ -94,6 +94,21 @@ pub struct AddVersionCommand {
 }
 command!(AddVersionCommand, "adopt add-version" => EntryName, NO_TIMEOUT);
 
+/// Adds the refs and the staged changes of an original git directory to the folder's, which has the objects already.
+/// Answers whether the folder's has changed, or with `None` if the node cannot read one of the two.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct AddRepositoryCommand {
+    /// The mounted folder.
+    pub folder: PathBuf,
+    /// The git directory.
+    pub git_dir: VolumePath,
+    /// The caller's process.
+    pub pid: u32,
+    /// The caller's descriptor of the original.
+    pub descriptor: RawFd,
+}
+command!(AddRepositoryCommand, "adopt add-repository" => Option<bool>, NO_TIMEOUT);
+
 impl AdoptionService {
     pub(crate) fn serve_commands(self: &Arc<Self>, table: &mut CommandTable) {
         table.add_with_progress(self, |this, command: CatchUpCommand, _| async move {
@@ -101,5 +116,6 @@ impl AdoptionService {
         });
         table.add_blocking(self, |this, command| this.inspect_names(&command));
         table.add_blocking(self, Self::add_version);
+        table.add_blocking(self, |this, command| this.add_repository(&command));
     }
 }

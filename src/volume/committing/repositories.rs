@@ -7,9 +7,11 @@
 use std::sync::Arc;
 
 use cellfs_base::id::Oid;
+use cellfs_base::path::VolumePath;
 use cellfs_base::stamp::{Hlc, Stamp};
 use cellfs_model::merge::intent::IntentContext;
 use cellfs_model::merge::join::MergeHead;
+use cellfs_model::merge::repository::adopted::AdoptedRepository;
 use cellfs_model::merge::repository::{self, JoinedStates, RepositoryPlanner};
 use cellfs_model::record::change::{self, PENDING_DOT, RecordChange};
 use cellfs_model::record::commit;
@@ -20,9 +22,9 @@ use super::worker::VolumeWorker;
 use crate::history::ancestry::HeadAncestry;
 use crate::history::derive;
 use crate::history::lease_scope::LeaseResolver;
-use crate::history::view::View;
+use crate::history::view::{HeadInfo, View};
 use crate::history::writer::CommitWriter;
-use crate::{Volume, VolumeResult};
+use crate::{ChangeRequest, Volume, VolumeResult};
 
 /// Stands for the commit that is being planned.
 const PENDING_STAMP: Stamp = Stamp {
@@ -34,8 +36,8 @@ const PENDING_STAMP: Stamp = Stamp {
 /// The two sides whose repositories meet in a view.
 #[derive(Clone, Debug)]
 pub(super) enum MeetingSides {
-    /// A merge has added heads to this view.
-    Merge(View),
+    /// A merge has added a concurrent head to a view.
+    Merge { ours: View, theirs: Box<HeadInfo> },
     /// A commit has put writes to an older state of the folder on top of newer remote changes.
     LateWrites {
         /// What the folder showed before the writes.
@@ -43,6 +45,21 @@ pub(super) enum MeetingSides {
         /// What the folder shows with the writes, and the remote state without them.
         sides: Box<[View; 2]>,
     },
+}
+
+impl MeetingSides {
+    /// Returns the sides of the merge that has turned `ours` into `heads`, if it needs a plan.
+    pub(super) fn of_merge(ours: &View, heads: &[HeadInfo]) -> Option<Self> {
+        let added = heads.iter().filter(|head| !ours.heads.contains(head));
+        // Several heads arrive together only if none of them changes a git directory.
+        let [theirs] = Vec::from_iter(added)[..] else {
+            return None;
+        };
+        (heads.len() > 1).then(|| Self::Merge {
+            ours: ours.clone(),
+            theirs: Box::new(theirs.clone()),
+        })
+    }
 }
 
 impl VolumeWorker<'_> {
@@ -93,8 +110,7 @@ impl Volume {
         stage: &MemoryStore,
     ) -> VolumeResult<Vec<RecordChange>> {
         let earlier: Vec<&View> = match meeting {
-            MeetingSides::Merge(_) if view.heads.len() < 2 => return Ok(Vec::new()),
-            MeetingSides::Merge(ours) => vec![ours],
+            MeetingSides::Merge { ours, .. } => vec![ours],
             MeetingSides::LateWrites { base, sides } => sides.iter().chain([base]).collect(),
         };
         let mut all: Arc<dyn ObjectStore> = view.stage.clone();
@@ -108,6 +124,7 @@ impl Volume {
             dots: &dots,
             large: &self.large,
             mint_id: &|| self.lock().allocate_file_id(),
+            is_purged: &|(kind, blob)| self.remover.check_not_purged(kind, blob).is_err(),
         };
 
         let merged = if earlier_changes.is_empty() {
@@ -122,7 +139,7 @@ impl Volume {
             )?
         };
         let changes = match meeting {
-            MeetingSides::Merge(ours) => plan_merge(planner, ours, view, merged)?,
+            MeetingSides::Merge { ours, theirs } => plan_merge(planner, ours, theirs, merged)?,
             MeetingSides::LateWrites { base, sides } => {
                 let states = JoinedStates {
                     sides: sides.each_ref().map(|side| side.state),
@@ -139,16 +156,42 @@ impl Volume {
             return Ok(Vec::new());
         }
 
-        for change in &changes {
-            let blob = change.blob().filter(|blob| !blob.is_null());
-            if let Some(blob) = blob
-                && !stage.has(&blob)?
-            {
-                let bytes = scratch.get(&blob, ObjectKind::Blob)?;
-                stage.put(ObjectKind::Blob, Arc::unwrap_or_clone(bytes))?;
-            }
-        }
+        copy_new_blobs(&changes, &scratch, stage)?;
         Ok(changes)
+    }
+
+    /// Adds the work in an adopted copy of a repository to the git directory at `path`. Returns whether
+    /// that has changed anything, or `None` if a part of either repository cannot be read.
+    ///
+    /// # Errors
+    /// See [`Self::apply_changes_at`].
+    pub fn adopt_repository(
+        self: &Arc<Self>,
+        path: &VolumePath,
+        adopted: AdoptedRepository,
+    ) -> VolumeResult<Option<bool>> {
+        let volume = self.clone();
+        let made = self.apply_changes_at(path, move |view, stage, _| {
+            let scratch = view.new_stage();
+            let dots = HeadAncestry::new(volume.store.commit_context().objects, &view.heads);
+            let planner = RepositoryPlanner {
+                src: volume.store.source_of(&scratch),
+                dots: &dots,
+                large: &volume.large,
+                mint_id: &|| volume.lock().allocate_file_id(),
+                is_purged: &|_| false,
+            };
+            let plan = planner.plan_adoption(&view.state, &adopted, PENDING_STAMP)?;
+            let output = plan.as_ref().map(|changes| !changes.is_empty());
+            let changes = plan.unwrap_or_default();
+            copy_new_blobs(&changes, &scratch, stage)?;
+            VolumeResult::Ok(ChangeRequest {
+                changes,
+                message: "adopt the work in a git repository".to_owned(),
+                output,
+            })
+        });
+        Ok(made??.0)
     }
 
     /// Only the holder of its lease may change an ordered directory, where git's locks work anyway.
@@ -177,17 +220,27 @@ impl Volume {
     }
 }
 
+/// Copies the blobs that a plan has made from its scratch store to the stage of the commit.
+fn copy_new_blobs(
+    changes: &[RecordChange],
+    scratch: &MemoryStore,
+    stage: &MemoryStore,
+) -> VolumeResult<()> {
+    for blob in changes.iter().filter_map(RecordChange::blob) {
+        if !blob.is_null() && !stage.has(&blob)? {
+            let bytes = scratch.get(&blob, ObjectKind::Blob)?;
+            stage.put(ObjectKind::Blob, Arc::unwrap_or_clone(bytes))?;
+        }
+    }
+    Ok(())
+}
+
 fn plan_merge(
     planner: RepositoryPlanner<'_>,
     ours: &View,
-    view: &View,
+    theirs: &HeadInfo,
     merged: RecordState,
 ) -> VolumeResult<Vec<RecordChange>> {
-    let added = view.heads.iter().filter(|head| !ours.heads.contains(head));
-    // Several heads arrive together only if none of them changes a git directory.
-    let [theirs] = Vec::from_iter(added)[..] else {
-        return Ok(Vec::new());
-    };
     let read = |id: &Oid| commit::decode(planner.src.objs, id).map(|found| MergeHead::from(&found));
     let our_heads: Result<Vec<_>, _> = ours.head_ids().iter().map(read).collect();
     let states = JoinedStates {

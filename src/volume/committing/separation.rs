@@ -33,7 +33,7 @@ use crate::history::ancestry::RecordFinder;
 use crate::history::chain::{self, CommitRequest, DurableCommit, PreparedCommit};
 use crate::history::lease_scope::LeaseResolver;
 use crate::history::paths::ParentAndName;
-use crate::history::view::View;
+use crate::history::view::{HeadInfo, View};
 use crate::inodes::blobs::copy_range;
 use crate::{Volume, VolumeResult};
 
@@ -73,9 +73,12 @@ impl MergeFindings {
 
 impl Volume {
     /// Separates the documents that `view` joins and `base` did not. Returns the commit, if any.
+    ///
+    /// `heads` have met in `view`. They are its own heads, unless a cut or a purge has merged them in a commit.
     pub(super) fn separate_after_merge(
         &self,
         base: &View,
+        heads: &[HeadInfo],
         view: &View,
     ) -> VolumeResult<Option<DurableCommit>> {
         let seen = base.seen();
@@ -84,23 +87,21 @@ impl Volume {
             |(c, l): &(&FileVersion, &FileLocation)| match (is_known(c.stamp), is_known(l.stamp)) {
                 (true, true) => false,
                 // A node that catches up does not revise the files that other nodes joined long ago.
-                (false, false) => !view
-                    .heads
+                (false, false) => !heads
                     .iter()
                     .any(|h| has_seen(&h.seen, c.stamp.dot()) && has_seen(&h.seen, l.stamp.dot())),
                 _ => true,
             };
         let mut records = Vec::new();
-        let is_merge = view.heads.len() > 1;
+        let is_merge = heads.len() > 1;
         let mut found = MergeFindings {
-            sides: view.head_ids(),
+            sides: heads.iter().map(|head| head.id).collect(),
             ..MergeFindings::default()
         };
         let mut lacked = Vec::new();
         let mut arrived = Vec::new();
         // A sidecar that the base has had all along can meet a newer database too.
-        for head in view
-            .heads
+        for head in heads
             .iter()
             .filter(|head| is_merge && !base.heads.contains(head))
         {
@@ -136,8 +137,8 @@ impl Volume {
             }
         }
         let changes = [plan.into_changes(), trash.into_changes()?].concat();
-        let meeting = MeetingSides::Merge(base.clone());
-        self.commit_separation(view, changes, found, Some(meeting))
+        let meeting = MeetingSides::of_merge(base, heads);
+        self.commit_separation(view, changes, found, meeting)
     }
 
     /// Separates the writes of `batch` to files that another node moved while the files were open.

@@ -490,10 +490,12 @@ impl VolumeWorker<'_> {
         self.commit_prehashed()?;
         let _timer = OperationTimer::start(OperationLabel::Volume("merge"));
         let base = self.volume.view();
-        if self.volume.remover.admit_heads(self, ids)? {
+        if let Some(adopted) = self.volume.remover.admit_heads(self, ids)? {
             let view = self.volume.view();
-            let fixed = or_warn(self.volume.separate_after_merge(&base, &view));
-            return fixed.map_or(Ok(()), |fixed| self.show_commit(fixed));
+            let fixed = self
+                .volume
+                .separate_after_merge(&adopted.base, &adopted.heads, &view);
+            return or_warn(fixed).map_or(Ok(()), |fixed| self.show_commit(fixed));
         }
 
         let Some(view) = chain::admit_heads(&self.volume.store.commit_context(), &base, ids)?
@@ -502,7 +504,7 @@ impl VolumeWorker<'_> {
         };
         self.admitted.get_or_insert_with(Instant::now);
         self.set_aside_if_replaced(&view);
-        if let Some(fixed) = or_warn(self.volume.separate_after_merge(&base, &view)) {
+        if let Some(fixed) = or_warn(self.volume.separate_after_merge(&base, &view.heads, &view)) {
             return self.show_commit(fixed);
         }
 

@@ -19,6 +19,7 @@ use crate::error::VolumeError;
 use crate::inodes::entry_class::EntryClass;
 use crate::inodes::inode::{ChildEntry, InodeNumber, VolumeInode};
 use crate::inodes::inode_table::{CacheInvalidation, InodeTable};
+use crate::inodes::save_names::ADOPTION_PREFIX;
 
 /// How `rename` treats an existing destination.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -83,7 +84,9 @@ impl VolumeFs {
             }
             _ => {}
         }
-        self.volume.limits().require_unprotected(at.name)?;
+        if !at.name.as_bytes().starts_with(ADOPTION_PREFIX.as_bytes()) {
+            self.volume.limits().require_unprotected(at.name)?;
+        }
         let notice = self.remove_name(&mut table, ino, at)?;
         let stale = [stale_entry(at), CacheInvalidation::Attr { ino }];
         self.finish_change(table, stale.into_iter().chain(notice));

@@ -30,6 +30,9 @@ const UNFINISHED_SUFFIXES: [&str; 9] = [
     "___jb_tmp___",
 ];
 
+/// Begins the name under which an adoption copies a file. Even a protected volume lets such a file go.
+pub const ADOPTION_PREFIX: &str = "cellfs-adopting-";
+
 /// Programs hide an extra file behind a dot, unless the document's name has the dot already.
 fn with_and_without_dot(name: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::once(name).chain(name.strip_prefix(b"."))

@@ -41,6 +41,15 @@ pub(super) struct RemovalCommit {
     pub(super) late: Vec<Oid>,
 }
 
+/// The two sides of a merge that [`HistoryRemover::admit_heads`] has committed.
+#[derive(Debug)]
+pub(crate) struct AdoptedHeads {
+    /// This node's view, with all its writes, before the merge.
+    pub(crate) base: View,
+    /// The parents of the commit.
+    pub(crate) heads: Arc<Vec<HeadInfo>>,
+}
+
 /// Stores a note, and returns the change that adds the note to the values of the ref `name`.
 pub(super) fn add_note(
     objs: &dyn ObjectStore,
@@ -132,12 +141,12 @@ fn lacks_cut(head: &HeadInfo, removals: &HistoryRemovals) -> bool {
 
 impl HistoryRemover {
     /// Admits heads with a commit, if the removals of some heads do not account for the others.
-    /// Returns whether the heads are admitted.
+    /// Returns `None` if the heads are left to an ordinary merge.
     pub(crate) fn admit_heads(
         &self,
         writer: &mut dyn CommitWriter,
         ids: &[Oid],
-    ) -> VolumeResult<bool> {
+    ) -> VolumeResult<Option<AdoptedHeads>> {
         let base = self.store.view();
         let arrived = derive::read_heads(self.store.source(&base), ids)?;
         // Equal refs mean equal notes. Almost every merge ends here.
@@ -145,7 +154,7 @@ impl HistoryRemover {
             .iter()
             .all(|head| head.state.refs == base.state.refs)
         {
-            return Ok(false);
+            return Ok(None);
         }
 
         let merge_into = |view: &View| derive::frontier_of([&view.heads[..], &arrived].concat());
@@ -168,7 +177,7 @@ impl HistoryRemover {
         let brings_purge = !base.heads.iter().all(is_informed) && writer.has_uncommitted_writes();
         // A read-only member merges plainly. A writing member makes the commit.
         if !writer.may_commit() {
-            return Ok(false);
+            return Ok(None);
         }
 
         let endangered = self.find_endangered_versions(&base, &removals)?;
@@ -178,7 +187,7 @@ impl HistoryRemover {
             && find_late(&heads)?.is_empty()
             && !push_crosses_cut(&*base.stage, &heads, &removals)?
         {
-            return Ok(false);
+            return Ok(None);
         }
 
         // The commit of the removal must cover the open files too. That changes the heads.
@@ -214,7 +223,8 @@ impl HistoryRemover {
             work.cut = Some(self.find_kept_history(&view, &removals, cut)?);
         }
         self.commit_removal(writer, &view, &removals, work)?;
-        Ok(true)
+        let heads = view.heads;
+        Ok(Some(AdoptedHeads { base, heads }))
     }
 
     /// Commits `work` on `view`, and applies every purge that some head has not seen.

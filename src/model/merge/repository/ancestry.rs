@@ -41,7 +41,7 @@ pub(super) fn find_basis(
                 planner,
                 derived_count: Cell::new(0),
             };
-            finder.base_of(&our_seen, theirs.commit)
+            finder.base_of(ours, theirs)
         }
     }
 }
@@ -70,24 +70,44 @@ fn has_only_repairs(
     Ok(true)
 }
 
-/// Returns the latest ancestors of `head` that `seen` covers.
+/// Returns the latest commits that both sides have seen.
 fn common_ancestors(
     src: RecordStore<'_>,
-    seen: &[(BranchId, u64)],
-    head: Oid,
+    ours: &[MergeHead],
+    theirs: &MergeHead,
 ) -> RecordResult<Vec<MergeHead>> {
+    let our_seen = join_seen(ours.iter().map(|head| head.seen.as_slice()));
     let mut common = Vec::new();
-    let mut pending = vec![head];
+    // A cut can hide the way from one side. The side that was away still has its own.
+    if !add_seen_ancestors(src, vec![theirs.commit], &our_seen, &mut common)? {
+        let our_commits = ours.iter().map(|head| head.commit).collect();
+        add_seen_ancestors(src, our_commits, &theirs.seen, &mut common)?;
+        common.sort_by_key(|head| head.commit);
+        common.dedup_by_key(|head| head.commit);
+    }
+    Ok(join::maximal(&common).into_iter().cloned().collect())
+}
+
+/// Adds the nearest ancestors of `pending` that `seen` covers to `common`. Returns `false` if a cut
+/// has removed commits on the way.
+fn add_seen_ancestors(
+    src: RecordStore<'_>,
+    mut pending: Vec<Oid>,
+    seen: &[(BranchId, u64)],
+    common: &mut Vec<MergeHead>,
+) -> RecordResult<bool> {
+    let mut is_complete = true;
     let mut visited = HashSet::new();
     while let Some(id) = pending.pop() {
         let record = commit::decode(src.objs, &id)?;
         if has_seen(seen, record.head.stamp.dot()) {
             common.push(MergeHead::from(&record));
         } else {
+            is_complete &= !record.lacks_parents();
             pending.extend(record.frontier.iter().filter(|id| visited.insert(**id)));
         }
     }
-    Ok(join::maximal(&common).into_iter().cloned().collect())
+    Ok(is_complete)
 }
 
 /// Derives the bases for one merge.
@@ -97,8 +117,8 @@ struct BaseFinder<'a> {
 }
 
 impl BaseFinder<'_> {
-    fn base_of(&self, seen: &[(BranchId, u64)], head: Oid) -> RecordResult<MergeBasis> {
-        let ancestors = common_ancestors(self.planner.src, seen, head)?;
+    fn base_of(&self, ours: &[MergeHead], theirs: &MergeHead) -> RecordResult<MergeBasis> {
+        let ancestors = common_ancestors(self.planner.src, ours, theirs)?;
         let Some((first, rest)) = ancestors.split_first() else {
             return Ok(MergeBasis::Base {
                 state: RecordState::empty(self.planner.src)?,
@@ -141,7 +161,9 @@ impl BaseFinder<'_> {
                 sides: [first.state, second.state],
                 merged: joined,
             };
-            let changes = planner.plan(&states, || self.base_of(&first.seen, second.commit))?;
+            let changes = planner.plan(&states, || {
+                self.base_of(std::slice::from_ref(first), second)
+            })?;
             if !changes.is_empty() {
                 state = change::apply(src, dots, &joined, stamp, &changes)?;
             }

@@ -55,6 +55,14 @@ impl TreePatch {
         self.0.extend(other.0);
     }
 
+    /// Drops the wishes for files with some contents. Their paths stay as they were joined.
+    pub(super) fn leave_out(&mut self, is_unwanted: &dyn Fn(TypedBlob) -> bool) {
+        self.0.retain(|_, wanted| {
+            let file = wanted.entry().filter(|entry| entry.kind.has_bytes());
+            !file.is_some_and(|file| is_unwanted(file.content()))
+        });
+    }
+
     pub(super) fn into_changes(
         self,
         roots: &StateRoots<'_>,

@@ -336,7 +336,7 @@ impl<'a, 'b> RefMerge<'a, 'b> {
 }
 
 /// Returns whether the values of a ref may be the only trace of somebody's commits.
-fn is_own_work(name: &[u8], values: &[Option<Vec<u8>>; 2]) -> bool {
+pub(super) fn is_own_work(name: &[u8], values: &[Option<Vec<u8>>; 2]) -> bool {
     let is_symbolic = |value: &Vec<u8>| value.starts_with(SYMBOLIC_PREFIX);
     name != STASH
         && !COPIED_REFS.iter().any(|prefix| name.starts_with(prefix))

@@ -105,7 +105,7 @@ pub(super) fn merge_logs(
 }
 
 /// Lists the commits of the stash.
-fn list_stashes(dir: &StateDirectory<'_>) -> RepositoryResult<Vec<Vec<u8>>> {
+pub(super) fn list_stashes(dir: &StateDirectory<'_>) -> RepositoryResult<Vec<Vec<u8>>> {
     if let Some(stack) = ReftableStack::read(dir)? {
         return Ok(stack.stashes.into_values().collect());
     }

@@ -367,7 +367,7 @@ impl<'a> RepositorySides<'a> {
 }
 
 /// Turns the name of a node into one that `git check-ref-format` accepts.
-fn ref_component(name: &str) -> String {
+pub(super) fn ref_component(name: &str) -> String {
     let allows_dots = !name.contains("..") && !name.ends_with(".lock");
     let is_allowed = |character: char| {
         character.is_alphanumeric() || "-_".contains(character) || character == '.' && allows_dots

@@ -73,9 +73,15 @@ impl CheckoutOutcome<'_> {
     /// Returns whether the loser's file only shows the commit that the loser was on.
     fn is_replaceable(&self, tree: &WorkingTreeSides<'_>, path: &[u8]) -> RecordResult<bool> {
         let loser = self.winner.other();
-        let Some(index) = self.indexes[loser].filter(|_| !self.are_commits_equal) else {
+        let Some(index) = self.indexes[loser] else {
             return Ok(false);
         };
+        // On one commit, only a staged removal or rename can meet a file that git has written again.
+        let is_in = |index: &GitIndex| index.paths.contains_key(path);
+        let is_in_one = self.indexes[self.winner].is_some_and(|won| is_in(won) != is_in(index));
+        if self.are_commits_equal && !is_in_one {
+            return Ok(false);
+        }
         if self.loser_staged.contains_key(path) || !matches_index(index, &tree.sides[loser], path)?
         {
             return Ok(false);

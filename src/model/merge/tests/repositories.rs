@@ -221,6 +221,7 @@ impl GitWorld {
             dots: &self.world,
             large: &NoLargeFiles,
             mint_id: &|| self.mint_id(),
+            is_purged: &|_| false,
         };
         let states = JoinedStates {
             sides: [self.world.state(&ours), self.world.state(&[commit])],
