@@ -13,7 +13,7 @@ use super::content::ContentId;
 use super::disks::DiskScan;
 use super::ledger::{Ledger, Node};
 use super::link::{LINK_TIME, LinkRelay, LinkSetup};
-use super::steps::{Backup, Interruption, MirrorServer, StepResult, violate};
+use super::steps::{Backup, Interruption, MirrorServer, ProgramHistory, StepResult, violate};
 use crate::harness::net::TestNetwork;
 use crate::harness::{self, RunningNode, SOON, TestCluster, TestNodeBuilder};
 
@@ -138,6 +138,7 @@ pub(super) struct Cell {
     pub(super) ledger: Ledger,
     pub(super) machines: BTreeMap<Node, Machine>,
     pub(super) mirror: Option<MirrorServer>,
+    pub(super) programs: ProgramHistory,
     /// The days by which the true time of the cell is ahead of the test's clock.
     pub(super) days_passed: i64,
     /// Whether a step has set a number of copies, or has told a node to give up content.
@@ -180,6 +181,7 @@ impl Cell {
                 .map(|number| (number, machine(number)))
                 .collect(),
             mirror: None,
+            programs: ProgramHistory::default(),
             days_passed: 0,
             has_layout: false,
             has_new_number: false,

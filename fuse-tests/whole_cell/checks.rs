@@ -11,7 +11,7 @@ use super::cell::{
 };
 use super::content::ContentId;
 use super::ledger::{Duty, Node, Place, Version, is_below};
-use super::steps::{StepResult, check_mirror_follows, read_policy, violate};
+use super::steps::{StepResult, check_mirror_follows, check_repository, read_policy, violate};
 use crate::harness::{SOON, git};
 
 /// How long a received commit may stay in the journal, where a scan cannot read it.
@@ -237,6 +237,7 @@ pub(super) fn settle(cell: &mut Cell) -> StepResult {
         matches!(version.place, Place::Folder(_)) && !cell.ledger.travels_apart(version)
     })?;
     check_local_files(cell)?;
+    check_repository(cell)?;
     check_purges(cell, members[0]).map(drop)
 }
 

@@ -64,6 +64,13 @@ pub(super) const MOTIFS: &[&str] = &[
     // Limits and a second disk meet merges, purges and departures.
     "write A F ?; second-disk A | second-disk B; write B E large; settle; | cut-off C; protect A on | quota A full;
      delete B F; write C G ?; push B E ?; settle; protect B off; quota B none; purge A F whole | leave A",
+    // Programs in the folder meet purges, cuts and departures.
+    "git-commit A; write A F ?; settle; cut-off C; git-commit C; git-commit A; git-gc A | git-gc C |;
+     purge A F whole | write A F small; settle; git-commit B",
+    "git-commit A; policy A second+history; settle; cut-off C; git-commit C; git-commit A; git-commit B;
+     gc A; gc B; settle; git-commit B; | drain B A | leave A",
+    "write A F small; write A E ?; settle; cut-off C; write B F small; save-unchanged C F; trash C E;
+     write B E ?; | purge B F before; settle",
     // Local files, kills and network cuts.
     "write-local A; sed-local A; sed-local A; | sync A .env all; | kill A; | export A",
     "write-local A; sync A .env ? | sync A never ?",

@@ -15,6 +15,7 @@ mod machines;
 mod members;
 mod mirrors;
 mod ordering;
+mod programs;
 mod purges;
 mod restores;
 mod retention;
@@ -28,6 +29,7 @@ use super::ledger::Node;
 use Parameter::{Machine, Member, Running, Word};
 pub(super) use machines::Backup;
 pub(super) use mirrors::{MirrorServer, check_mirror_follows};
+pub(super) use programs::{ProgramHistory, check_repository};
 pub(super) use retention::read_policy;
 
 const FILE: Parameter = Word(&["a/1", "a/2", "b/1", "b/2", "top"]);
@@ -58,6 +60,10 @@ pub(super) const STEP_KINDS: &[StepKind] = &[
     kind("objects", "remove-object", &[Running], files::remove_object),
     kind("local", "write-local", &[Running], files::write_local),
     kind("local", "sed-local", &[Running], files::sed_local),
+    kind("programs", "git-commit", &[Running], programs::commit_in_repository),
+    kind("programs", "git-gc", &[Running], programs::pack_repository),
+    kind("programs", "save-unchanged", &[Running, FILE], programs::save_unchanged),
+    kind("programs", "trash", &[Running, FILE], programs::move_to_trash),
     kind("copies", "sync", &[Running, SYNCED, LEVEL], copies::sync),
     kind("copies", "replicas", &[Running, Word(&["1", "2", "all"])], copies::set_number),
     kind("copies", "keep", &[Member, KEEP], copies::set_keep),

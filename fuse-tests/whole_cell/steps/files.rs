@@ -21,11 +21,11 @@ pub(super) fn create_content(cell: &mut Cell, size: &str) -> ContentId {
     cell.ledger.contents.create(size == "large")
 }
 
-fn refuse(error: io::Error) -> Interruption {
+pub(super) fn refuse(error: io::Error) -> Interruption {
     Interruption::Refused(error.to_string())
 }
 
-fn write_durably(path: &Path, bytes: &[u8]) -> io::Result<()> {
+pub(super) fn write_durably(path: &Path, bytes: &[u8]) -> io::Result<()> {
     fs::create_dir_all(path.parent().expect("a directory"))?;
     let mut file = File::create(path)?;
     file.write_all(bytes)?;
@@ -49,7 +49,7 @@ pub(super) fn commit(cell: &mut Cell, node: Node, path: &str, content: ContentId
 }
 
 /// Returns the content that a node can read at a path.
-fn read(cell: &Cell, node: Node, path: &str) -> StepResult<ContentId> {
+pub(super) fn read(cell: &Cell, node: Node, path: &str) -> StepResult<ContentId> {
     let reply = read_file(&cell.path(node, path), cell.add_link_time(COPY_TIME));
     let contents = &cell.ledger.contents;
     let content = contents.find_by_length(reply.stdout.len() as u64);

@@ -25,6 +25,7 @@ pub(super) fn set_quota(cell: &mut Cell, step: &Step) -> StepResult {
 pub(super) fn protect(cell: &mut Cell, step: &Step) -> StepResult {
     let node = step.node(0);
     let is_on = step.word(1) == "on";
+    cell.programs.was_protected |= is_on;
     let mut args = vec!["volume", "protect"];
     args.extend((!is_on).then_some("--off"));
     cell.run(node, &args).accept()?;

@@ -1,0 +1,129 @@
+//! Steps of programs that keep their own files in the folder: git, an editor and the desktop's trash.
+
+use std::fs;
+
+use super::files::{self, refuse};
+use super::{Step, StepResult, require, violate};
+use crate::whole_cell::cell::{Cell, PATIENCE, Reply, eventually};
+use crate::whole_cell::content::ContentId;
+use crate::whole_cell::ledger::{Node, Place};
+
+/// The working tree. Listings leave out names that begin with a dot.
+const WORKING_TREE: &str = ".project";
+
+/// What the steps of programs have done, besides the versions in the ledger.
+#[derive(Debug, Default)]
+pub(in crate::whole_cell) struct ProgramHistory {
+    /// Each git commit, with the content of a file that its node wrote afterwards. The cell owes the
+    /// commit as long as it owes that file.
+    commits: Vec<(String, ContentId)>,
+    /// Whether a git command has failed, which may leave changes uncommitted.
+    has_failed_command: bool,
+    /// Whether the volume was ever protected. A move to the trash is then no deletion.
+    pub(super) was_protected: bool,
+}
+
+fn run_git(cell: &Cell, node: Node, args: &[&str]) -> Reply {
+    cell.git(node, &cell.path(node, WORKING_TREE), args)
+}
+
+/// Commits a line in one of two files, in a repository that the first such step creates.
+pub(super) fn commit_in_repository(cell: &mut Cell, step: &Step) -> StepResult {
+    let node = step.node(0);
+    let witness = files::create_content(cell, "small");
+    let commit = commit_line(cell, node, witness);
+    cell.programs.has_failed_command |= commit.is_err();
+    cell.programs.commits.push((commit?, witness));
+    files::commit(cell, node, &format!("commits/{witness}"), witness)
+}
+
+fn commit_line(cell: &Cell, node: Node, number: usize) -> StepResult<String> {
+    let file = cell.path(node, &format!("{WORKING_TREE}/file{}", number % 2));
+    files::write_durably(&file, format!("line {number}\n").as_bytes()).map_err(refuse)?;
+    if !cell.path(node, WORKING_TREE).join(".git").exists() {
+        run_git(cell, node, &["init", "-q", "-b", "main", "--template="]).accept()?;
+    }
+    run_git(cell, node, &["add", "-A"]).accept()?;
+    run_git(cell, node, &["commit", "-q", "-m", "Change a line"]).accept()?;
+    run_git(cell, node, &["rev-parse", "HEAD"]).accept()
+}
+
+pub(super) fn pack_repository(cell: &mut Cell, step: &Step) -> StepResult {
+    let node = step.node(0);
+    require(cell.path(node, WORKING_TREE).join(".git").exists())?;
+    let packed = run_git(cell, node, &["gc", "-q"]).accept();
+    cell.programs.has_failed_command |= packed.is_err();
+    packed?;
+    cell.wait_committed(node)
+}
+
+/// Checks that the repository of a settled cell is whole, and has each commit that the cell owes.
+pub(in crate::whole_cell) fn check_repository(cell: &Cell) -> StepResult {
+    let is_owed = |witness: ContentId| cell.ledger.kept().any(|kept| kept.content == witness);
+    let commits = cell.programs.commits.iter();
+    let owed = Vec::from_iter(commits.filter(|(_, witness)| is_owed(*witness)));
+    if owed.is_empty() {
+        return Ok(());
+    }
+
+    let node = cell.members()[0];
+    let find_fault = || {
+        let checked = run_git(cell, node, &["fsck"]);
+        if !checked.is_ok() {
+            return Some(("git fsck fails in the folder", checked.text()));
+        }
+        let reachable = run_git(cell, node, &["rev-list", "--all"]).text();
+        if let Some((id, _)) = owed.iter().find(|(id, _)| !reachable.contains(id)) {
+            return Some(("no ref has a git commit", id.clone()));
+        }
+        let status = run_git(cell, node, &["--no-optional-locks", "status", "-s"]);
+        let is_explained = status.stdout.is_empty() || cell.programs.has_failed_command;
+        (!is_explained).then(|| ("git shows changes that nobody made", status.text()))
+    };
+    // After a cut or a purge, the repair is a further commit.
+    let mut fault = None;
+    eventually(PATIENCE, || {
+        fault = find_fault();
+        fault.is_none()
+    });
+    match fault {
+        Some((kind, evidence)) => violate(kind, format!("n{node}: {evidence}")),
+        None => Ok(()),
+    }
+}
+
+/// Returns the content at a path, if no other content can arrive there during the step.
+fn read_undisturbed(cell: &Cell, node: Node, path: &str) -> StepResult<ContentId> {
+    require(cell.reachable_from(node) == [node] || cell.ledger.is_quiet(node, path))?;
+    files::read(cell, node, path)
+}
+
+/// Writes the bytes that a file has. That replaces no version, so the ledger stays as it is.
+pub(super) fn save_unchanged(cell: &mut Cell, step: &Step) -> StepResult {
+    let node = step.node(0);
+    let path = step.word(1);
+    let content = read_undisturbed(cell, node, path)?;
+    require(!cell.ledger.contents.is_large(content))?;
+    let bytes = cell.ledger.contents.bytes(content);
+    let temporary = cell.path(node, &format!("{path}.tmp"));
+    fs::write(&temporary, bytes).map_err(refuse)?;
+    fs::rename(&temporary, cell.path(node, path)).map_err(refuse)?;
+    cell.wait_committed(node)
+}
+
+/// Moves a file to the trash, which must count as its deletion.
+pub(super) fn move_to_trash(cell: &mut Cell, step: &Step) -> StepResult {
+    let node = step.node(0);
+    let path = step.word(1);
+    require(!cell.programs.was_protected)?;
+    let content = read_undisturbed(cell, node, path)?;
+    let item = format!(".Trash-0/files/{}", cell.ledger.versions.len());
+    fs::create_dir_all(cell.path(node, ".Trash-0/files")).map_err(refuse)?;
+
+    // A purge of the old path leaves the content in the trash.
+    cell.ledger
+        .attempt(node, Place::Folder(item.clone()), content);
+    cell.ledger.replace(node, path);
+    fs::rename(cell.path(node, path), cell.path(node, &item)).map_err(refuse)?;
+    cell.wait_committed(node)
+}
