@@ -12,6 +12,7 @@ use cellfs_base::id::{FileId, Oid};
 use cellfs_base::stamp::Stamp;
 use cellfs_base::sync::lock;
 use cellfs_model::lease::OrderedDirectory;
+use cellfs_model::merge::databases::database_name;
 use cellfs_model::record::change::{MetadataUpdate, RecordChange};
 use cellfs_model::record::model::{DerivedParts, FileKind, FileVersion, LwwRegister, Record};
 use cellfs_storage::git::objects::{ObjectKind, id_of};
@@ -37,7 +38,10 @@ impl VacatedNames {
     /// Takes the old and the new record of a changed file.
     pub(super) fn note(&mut self, old: &Record, new: Option<&Record>) {
         let is_large = old.is_visible() && old.kind() == Some(FileKind::Large);
-        if is_large && old.name_entry() != new.and_then(Record::name_entry) {
+        // The log of one session must never meet the database of a later one.
+        let place = old.name_entry();
+        let is_log = place.iter().any(|at| database_name(&at.name).is_some());
+        if is_large && !is_log && place != new.and_then(Record::name_entry) {
             self.0.truncate(VACATED_NAMES_MAX - 1);
             self.0.push_front(old.clone());
         }

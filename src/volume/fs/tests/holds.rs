@@ -410,6 +410,17 @@ fn earlier_database_does_not_meet_a_log_that_appears_later() {
 }
 
 #[test]
+fn removed_log_does_not_stand_in_for_a_later_one() {
+    let pair = DesktopAndLaptop::sharing(&[("db", &large(1)), ("db-wal", &large(2))]);
+    remove(&pair.desktop, "db-wal");
+    pair.send_commits();
+    save(&pair.desktop, "db-wal", &large(3));
+    pair.send_commits();
+    pair.cut_link();
+    assert_eq!(pair.shows("db-wal"), FoundFile::Nothing);
+}
+
+#[test]
 fn group_does_not_wait_for_content_that_the_node_does_not_keep() {
     let pair = DesktopAndLaptop::sharing(&[("db", &large(1)), ("db-wal", b"log 1")]);
     save(&pair.desktop, "db", &large(2));
