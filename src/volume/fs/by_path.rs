@@ -11,6 +11,7 @@ mod edit;
 mod group;
 mod list;
 mod read;
+mod save;
 #[cfg(test)]
 mod tests;
 

@@ -167,6 +167,7 @@ struct EditTarget {
 }
 
 struct EditPlanner<'a> {
+    volume: &'a Volume,
     context: IntentContext<'a>,
     stage: &'a MemoryStore,
     allocate: &'a mut dyn FnMut() -> FileId,
@@ -190,6 +191,7 @@ impl<'a> EditPlanner<'a> {
         is_confined: bool,
     ) -> Self {
         Self {
+            volume,
             context: IntentContext {
                 src: volume.source(view),
                 state: &view.state,
@@ -430,10 +432,15 @@ impl<'a> EditPlanner<'a> {
                 let destination = self
                     .locate(to, MissingParents::Create)?
                     .ok_or_else(missing)?;
+                let mut saved = None;
                 if let Some(old) = &destination.entry {
                     self.check_replaceable(to, old, &source)?;
+                    saved = super::save::plan_save(self.volume, self.context, &source, old)?;
                 }
-                self.rename(&source, &destination)?;
+                match saved {
+                    Some(changes) => self.move_entry(changes, &source, &destination),
+                    None => self.rename(&source, &destination)?,
+                }
                 let message = format!("Move to {}", destination.name);
                 Ok(PathEditSummary {
                     is_created: destination.entry.is_none(),
@@ -742,10 +749,14 @@ impl<'a> EditPlanner<'a> {
             }
             _ => intent::rename(self.context, source, target, replaced, (self.allocate)())?,
         };
-        self.changes.extend(moved);
+        self.move_entry(moved, source, to);
+        Ok(())
+    }
+
+    fn move_entry(&mut self, changes: Vec<RecordChange>, source: &VisibleEntry, to: &EditTarget) {
+        self.changes.extend(changes);
         self.touch(&source.parents);
         self.touch(&to.parent.dirs);
-        Ok(())
     }
 
     fn copy(

@@ -436,3 +436,15 @@ fn a_rename_replaces_an_empty_directory_in_one_commit() {
     assert_eq!(volume.commits(), before + 1);
     assert_eq!(volume.files(), ["empty/f=1", "full/g=2"]);
 }
+
+#[test]
+fn an_upload_under_a_temporary_name_continues_the_file() {
+    let volume = TestVolume::with(vec![write("a", "old")]);
+    let id = || volume.reader().require(&path("a")).unwrap().id;
+    let before = id();
+    volume.edit(vec![write("a.part", "new")]).unwrap();
+    let rename = change("a.part", PathEdit::Rename(path("a")), "");
+    volume.edit(vec![rename]).unwrap();
+    assert_eq!(volume.files(), ["a=new"]);
+    assert_eq!(id(), before);
+}
