@@ -231,3 +231,32 @@ fn changes_after_the_move_of_an_open_file_keep_their_order() {
         || shell(other, listing),
     );
 }
+
+#[needs::fuse]
+#[test]
+fn a_purge_follows_a_file_into_the_trash_and_a_database_into_its_log() {
+    let lab = TestCluster::new();
+    let node = lab.first("n1");
+    let steps = [
+        r"echo secret 1 >file; printf 'a\0' >db; printf 'secret\0' >db-wal; echo text >db-journal",
+        "echo secret 2 >file; rm db-wal",
+        "trash file",
+    ];
+    for script in steps {
+        shell(&node, script);
+        node.cli(&["sync"]);
+    }
+    let log = json(&node, &["log"]);
+    for path in [".Trash-0/files/file", "db"] {
+        node.cli(&["purge", "--yes", node.at(path).to_str().expect("text")]);
+    }
+    let commits = log["log"].as_array().expect("a list");
+    assert!(commits.len() >= steps.len());
+    for commit in commits {
+        let id = commit["id"].as_str().expect("an id");
+        let search =
+            format!("ls .cellfs/at/{id} >/dev/null; grep -rls secret .cellfs/at/{id} || :");
+        assert_eq!(shell(&node, &search), "");
+    }
+    assert_eq!(shell(&node, "ls"), "db-journal\n");
+}

@@ -33,7 +33,7 @@ use self::places::{PlacedBlob, added_by};
 use super::adopt::RemovalCommit;
 use super::kept::contents_of;
 use super::rewrite::HistoryFilter;
-use super::select::{FoundContents, PurgeSearch, add_blobs_at, path_of};
+use super::select::{FoundContents, PurgeSearch, add_blobs_at, logs_of, path_of};
 use super::{HistoryRemover, git_blob};
 use crate::VolumeResult;
 use crate::history::chain::PreparedCommit;
@@ -308,6 +308,8 @@ impl HistoryRemover {
         wanted.extend(forms.keys());
         let is_whole = matches!(selection, PurgeSelection::Versions(_, None));
         let src = self.store.source(view);
+        let logs = logs_of(target);
+        let is_selected = |path: &VolumePath| path.starts_with(target) || logs.contains(path);
         let mut current = HashSet::new();
         for (record, mut blobs) in records_with(src, &view.state, &|id| wanted.contains(id))? {
             current.extend(blobs.iter().copied());
@@ -316,8 +318,7 @@ impl HistoryRemover {
                 continue;
             }
             for [shown, stored] in self.paths_of(view, &record, &blobs)? {
-                if before_ms.is_some() || !shown.starts_with(target) && !stored.starts_with(target)
-                {
+                if before_ms.is_some() || !is_selected(&shown) && !is_selected(&stored) {
                     plan.shared_with.insert(shown);
                 }
             }

@@ -10,6 +10,8 @@ use cellfs_base::id::{FileId, Oid};
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
 use cellfs_base::stamp::Stamp;
+use cellfs_model::merge::databases::{SHARED_MEMORY, sidecar_names};
+use cellfs_model::merge::trash::original_id;
 use cellfs_model::record::cache::TrieCache;
 use cellfs_model::record::commit::{self, has_seen, join_seen};
 use cellfs_model::record::commit_graph::GraphCache;
@@ -18,6 +20,7 @@ use cellfs_model::record::model::{FileKind, Record};
 use cellfs_model::record::removal::HistoryRemovals;
 use cellfs_model::record::state::RecordState;
 use cellfs_model::record::{RecordResult, RecordStore, git_commit, trie};
+use cellfs_storage::chunk::pointer::parse_pointer;
 use cellfs_storage::git::closure::peeled_commit;
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore, id_of};
 
@@ -67,6 +70,16 @@ pub(super) fn path_of(
     Ok(VolumePath::from_names(&names))
 }
 
+/// Returns the paths at which SQLite would keep rows of the database at `path`.
+pub(super) fn logs_of(path: &VolumePath) -> Vec<VolumePath> {
+    let mut names = path.names();
+    let database = names.pop();
+    let dir = VolumePath::from_names(&names);
+    let sidecars = database.iter().flat_map(sidecar_names);
+    let logs = sidecars.filter(|name| !name.as_bytes().ends_with(SHARED_MEMORY));
+    logs.map(|name| dir.join(&name)).collect()
+}
+
 /// Follows the records through a history.
 struct RecordSearch<'a> {
     src: RecordStore<'a>,
@@ -76,6 +89,8 @@ struct RecordSearch<'a> {
     known: Vec<(cellfs_base::id::BranchId, u64)>,
     /// The versions of each file that the file has not yet had at the target.
     elsewhere: HashMap<FileId, Vec<(u64, FileKind, Oid)>>,
+    /// The id that each item of the trash had before. An id that no file ever had does no harm.
+    originals: HashMap<FileId, FileId>,
     /// The files that have been at the target.
     files: HashSet<FileId>,
     found: FoundContents,
@@ -101,8 +116,13 @@ impl RecordSearch<'_> {
                     self.elsewhere.entry(id).or_default().push(version);
                 }
             }
-            // The children of a new directory have changed records of their own.
+            // An item of the trash has another id than the file that it was.
+            let first = record.all_versions().next().filter(|_| old.is_none());
+            let original = first.and_then(|version| original_id(id, version.stamp.branch));
+            self.originals
+                .extend(original.map(|original| (id, original)));
 
+            // The children of a new directory have changed records of their own.
             if record.kind() != Some(FileKind::Dir)
                 || old.is_some_and(|old| old.name_entry() != record.name_entry())
             {
@@ -143,7 +163,10 @@ impl RecordSearch<'_> {
             let id = git_blob(self.src.objs, kind, blob)?;
             self.found.add(id, path.clone(), time_ms);
         }
-        Ok(())
+        match self.originals.remove(&file) {
+            Some(original) => self.select(original, path),
+            None => Ok(()),
+        }
     }
 }
 
@@ -219,8 +242,34 @@ impl<'a> PurgeSearch<'a> {
         self.commits.iter().map(|(id, ..)| *id)
     }
 
-    /// Finds the content that `target` has had.
+    /// Finds the content that `target` has had. The rows of a SQLite database are in its logs too.
     pub(super) fn versions_of(
+        &self,
+        removals: &HistoryRemovals,
+        target: &VolumePath,
+    ) -> VolumeResult<FoundContents> {
+        // Every file of SQLite contains zeros, even if encrypted.
+        let is_binary = |id: &Oid| {
+            let bytes = self.view.stage.get(id, ObjectKind::Blob);
+            bytes.is_ok_and(|bytes| bytes.contains(&0) || parse_pointer(&bytes).is_some())
+        };
+        let mut found = self.versions_at(removals, target)?;
+        let mut own = found
+            .0
+            .iter()
+            .filter(|(_, content)| content.path == *target);
+        if own.any(|(id, _)| is_binary(id)) {
+            for log in logs_of(target) {
+                let versions = self.versions_at(removals, &log)?.0.into_iter();
+                for (id, content) in versions.filter(|(id, at)| at.path == log && is_binary(id)) {
+                    found.add(id, content.path, content.time_ms);
+                }
+            }
+        }
+        Ok(found)
+    }
+
+    fn versions_at(
         &self,
         removals: &HistoryRemovals,
         target: &VolumePath,
@@ -249,6 +298,7 @@ impl<'a> PurgeSearch<'a> {
             times: self.remover.store.commit_times(),
             known: join_seen(self.informed.iter().map(|head| head.seen.as_slice())),
             elsewhere: HashMap::new(),
+            originals: HashMap::new(),
             files: HashSet::new(),
             found: FoundContents::default(),
         };

@@ -13,6 +13,7 @@ use cellfs_storage::git::objects::ObjectStore;
 use crate::VolumeResult;
 use crate::history::view::View;
 use crate::removal::HistoryRemover;
+use crate::removal::select::logs_of;
 
 /// A pushed commit can repeat a directory so often that the commit has more paths than memory holds.
 const DIRECTORY_REPEATS_MAX: u32 = 10_000;
@@ -30,13 +31,13 @@ pub(in crate::removal) struct BlobChanges {
     deleted: Vec<PlacedBlob>,
 }
 
-/// Returns whether a path is at or below `target`, or is a conflict copy of `target`.
+/// Returns whether a path is at or below `target`, or is a conflict copy or a log of `target`.
 pub(in crate::removal) fn is_within(path: &VolumePath, target: &VolumePath) -> bool {
     let original = |name: EntryName| {
         let plain = conflict::parse(&name).and_then(|(original, ..)| EntryName::new(original).ok());
         plain.unwrap_or(name)
     };
-    path.starts_with(target) || {
+    path.starts_with(target) || logs_of(target).contains(path) || {
         let names: Vec<_> = path.names().into_iter().map(original).collect();
         VolumePath::from_names(&names).starts_with(target)
     }
