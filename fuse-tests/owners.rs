@@ -39,11 +39,13 @@ fn pushed_entries_belong_to_the_owner_of_their_directory() {
     }
 
     fs::set_permissions(node.at("anna"), fs::Permissions::from_mode(0o700)).unwrap();
+    fs::set_permissions(node.at("anna/old"), fs::Permissions::from_mode(0o600)).unwrap();
     node.cli(&["sync"]);
     git(&clone, &["pull"]);
     git(&clone, &["mv", "anna", "private"]);
     fs::create_dir(clone.join("private/more")).unwrap();
     fs::write(clone.join("private/more/last"), "last").unwrap();
+    fs::write(clone.join("private/old"), "wholly rewritten").unwrap();
     commit_all(&clone, "rename");
     git(&clone, &["push"]);
     node.wait_for("private/more/last", "last");
@@ -51,8 +53,8 @@ fn pushed_entries_belong_to_the_owner_of_their_directory() {
         let path = format!("private{path}");
         assert_eq!(owner(&node, &path), (1000, 100), "{path}");
     }
-    let mode = fs::metadata(node.at("private")).unwrap().mode();
-    assert_eq!(mode & 0o777, 0o700);
+    let mode = |path| fs::metadata(node.at(path)).unwrap().mode() & 0o777;
+    assert_eq!(["private", "private/old"].map(mode), [0o700, 0o600]);
 }
 
 #[needs::fuse]

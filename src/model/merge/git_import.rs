@@ -344,12 +344,13 @@ impl CommitImporter<'_> {
 
     fn finish(mut self) -> RecordResult<ImportedChanges> {
         self.reassert_reverted()?;
-        let moves = self.detect_moves()?;
+        let mut moves = self.detect_moves()?;
         for (path, index) in &moves {
             self.directories
                 .note_move(&self.removed_paths[*index], path);
         }
         self.out.changes.extend(self.directories.changes());
+        moves.extend(self.pair_namesakes(&moves));
 
         let added = std::mem::take(&mut self.added);
         let mut removed = std::mem::take(&mut self.removed);
@@ -505,6 +506,27 @@ impl CommitImporter<'_> {
         let pairs = renames::find_renames(&removed, &added, &read)?.into_iter();
         let to_move = |(old, new): (usize, usize)| (added[new].path.to_vec(), indices[old]);
         Ok(pairs.map(to_move).collect())
+    }
+
+    /// Finds the files that keep their names in a renamed directory, however much they change.
+    fn pair_namesakes(&self, moves: &BTreeMap<Vec<u8>, usize>) -> Vec<(Vec<u8>, usize)> {
+        let taken = BTreeSet::from_iter(moves.values());
+        let mut left_over = BTreeMap::new();
+        for (i, (old, path)) in self.removed.iter().zip(&self.removed_paths).enumerate() {
+            if intent::is_plain_file(old) && !taken.contains(&i) {
+                left_over.insert(path, i);
+            }
+        }
+        let pair = |new: &PushedNewFile| {
+            let mut known = self.pushed.unrecorded.ids(&new.dirs, &new.name);
+            let is_paired = known.next().is_some() || moves.contains_key(&new.path);
+            if is_paired || new.entry.kind() != FileKind::File {
+                return None;
+            }
+            let old = left_over.remove(&self.directories.former_path(&new.path)?)?;
+            Some((new.path.clone(), old))
+        };
+        self.added.iter().filter_map(pair).collect()
     }
 
     fn create_or_move(

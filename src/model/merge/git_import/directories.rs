@@ -9,7 +9,7 @@ use cellfs_base::id::FileId;
 
 use super::InheritedOwner;
 use crate::merge::intent;
-use crate::merge::repository::directory::split_last_name;
+use crate::merge::repository::directory::{join_paths, split_last_name};
 use crate::merge::visible::VisibleEntry;
 use crate::record::change::RecordChange;
 
@@ -18,8 +18,8 @@ use crate::record::change::RecordChange;
 pub(super) struct PushedDirectories {
     pub(super) removed: BTreeMap<Vec<u8>, VisibleEntry>,
     pub(super) created: BTreeMap<Vec<u8>, FileId>,
-    /// The removed directory that each created one continues.
-    sources: BTreeMap<Vec<u8>, VisibleEntry>,
+    /// The path of the removed directory that each created one continues.
+    sources: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
 impl PushedDirectories {
@@ -28,20 +28,29 @@ impl PushedDirectories {
         loop {
             from = split_last_name(from).0;
             to = split_last_name(to).0;
-            let source = self.removed.get(from);
-            let Some(source) = source.filter(|_| self.created.contains_key(to)) else {
+            if !self.removed.contains_key(from) || !self.created.contains_key(to) {
                 return;
-            };
+            }
             let first = self.sources.entry(to.to_vec());
-            first.or_insert_with(|| source.clone());
+            first.or_insert_with(|| from.to_vec());
         }
+    }
+
+    fn source_of(&self, dir: &[u8]) -> Option<&VisibleEntry> {
+        self.removed.get(self.sources.get(dir)?)
+    }
+
+    /// Returns the path that a new file would have had before the rename of its directory.
+    pub(super) fn former_path(&self, path: &[u8]) -> Option<Vec<u8>> {
+        let (dir, name) = split_last_name(path);
+        Some(join_paths(self.sources.get(dir)?, name))
     }
 
     /// Returns the owner of the nearest renamed directory above a new entry, if that has one.
     pub(super) fn owner_above(&self, mut path: &[u8]) -> Option<InheritedOwner> {
         while !path.is_empty() {
             path = split_last_name(path).0;
-            let source = self.sources.get(path);
+            let source = self.source_of(path);
             if let Some(source) = source.filter(|dir| dir.uid.is_some() || dir.gid.is_some()) {
                 return Some(InheritedOwner::of(source));
             }
@@ -56,7 +65,7 @@ impl PushedDirectories {
             if let Some(owner) = self.owner_above(path) {
                 changes.extend(owner.changes(id));
             }
-            let fields = self.sources.get(path).map(intent::attributes_of);
+            let fields = self.source_of(path).map(intent::attributes_of);
             let fields = fields.into_iter().flatten();
             changes.extend(fields.map(|field| RecordChange::Field { id, field }));
         }
