@@ -115,3 +115,31 @@ fn a_full_disk_is_reported_and_leaves_the_old_file() {
         check,
     );
 }
+
+#[needs::fuse]
+#[test]
+fn a_log_waits_for_its_database() {
+    let lab = TestCluster::new();
+    let writer = lab.first("n1");
+    let out = lab.path("out");
+    let flags = ["--checkout".as_ref(), out.as_os_str()];
+    let setup = lab.node("n2").serve().args(flags);
+    let _node = setup.join(&writer.invite(1)).start();
+    let top = out.join("cell");
+    let write_version = |number: u8| {
+        writer.write("db", noise(number.into(), 6 << 20));
+        writer.cli(&["sync", "--level", "1"]);
+        writer.write("db-wal", [number]);
+        writer.write("later", [number]);
+        wait_for(&top.join("later"), &[number]);
+    };
+    write_version(1);
+    wait_for(&top.join("db-wal"), &[1]);
+
+    writer.cli(&["node", "rate", "--upload", "50K", "--limit-local"]);
+    write_version(2);
+    assert_eq!(fs::read(top.join("db-wal")).expect("read"), [1]);
+    writer.cli(&["node", "rate", "--upload", "none"]);
+    wait_for(&top.join("db-wal"), &[2]);
+    assert!(fs::read(top.join("db")).expect("read") == noise(2, 6 << 20));
+}

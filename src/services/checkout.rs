@@ -145,6 +145,8 @@ impl CheckoutService {
             checkout.update(&mut state.directory, retries, &self.stop);
             if let Some((copy, result)) = finished.take_if(|(copy, _)| *copy.volume() == name) {
                 checkout.install(&mut state.directory, copy, result);
+                // The logs of a database follow it at once.
+                checkout.update(&mut state.directory, false, &self.stop);
             }
             if wants_copy && next.is_none() {
                 next = checkout.begin_copy(&state.directory);

@@ -15,6 +15,7 @@ use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
 use cellfs_model::history::VolumeHistory;
 use cellfs_model::history::snapshot::{SnapshotEntry, VolumeSnapshot};
+use cellfs_model::merge::databases::{database_name, sidecar_names};
 use cellfs_model::record::model::FileKind;
 use cellfs_storage::chunk::manifest;
 use cellfs_volume::Volume;
@@ -32,10 +33,14 @@ use super::large::LargeFileCopy;
 pub(super) struct VolumeCheckout {
     volume: Arc<Volume>,
     history: VolumeHistory,
-    /// The view that the files show, except for the paths in `waiting` and `failed`.
+    /// The view that the files show, except for the paths in `waiting`, `waiting_logs` and `failed`.
     shown: Option<(View, VolumeSnapshot)>,
     /// The large files that are to be copied.
     waiting: BTreeSet<VolumePath>,
+    /// Whether the copy of `last_copy` is running.
+    is_copying: bool,
+    /// The journals and logs of SQLite that wait until the checkout has the version of their database.
+    waiting_logs: BTreeSet<VolumePath>,
     /// The path of the last copy. The next copy takes a later path, so a file that keeps changing starves no other
     /// file.
     last_copy: VolumePath,
@@ -50,6 +55,8 @@ impl VolumeCheckout {
             history,
             shown: None,
             waiting: BTreeSet::new(),
+            is_copying: false,
+            waiting_logs: BTreeSet::new(),
             last_copy: VolumePath::default(),
             failed: BTreeMap::new(),
         }
@@ -92,6 +99,11 @@ impl VolumeCheckout {
                     .keys()
                     .map(|path| (path.clone(), !view.heads.is_empty())),
             );
+        }
+        let logs = self.waiting_logs.iter();
+        let ready = logs.filter(|log| !self.awaits_database(log));
+        for log in ready {
+            due.entry(log.clone()).or_default();
         }
         if due.is_empty()
             && self
@@ -158,6 +170,44 @@ impl VolumeCheckout {
         DiskEntry::find(dir, name)
     }
 
+    /// Returns whether a path is that of a log whose database is outdated. SQLite would mix the two.
+    fn awaits_database(&self, path: &VolumePath) -> bool {
+        let mut names = path.names();
+        let Some(name) = names.pop().as_ref().and_then(database_name) else {
+            return false;
+        };
+        let database = VolumePath::from_names(&names).join(&name);
+        self.waiting.contains(&database)
+            || self.failed.contains_key(&database)
+            || self.is_copying && self.last_copy == database
+    }
+
+    /// Removes the logs that would not fit the next version of the database at `path`.
+    fn remove_outdated_logs(
+        &mut self,
+        out: &mut CheckoutDirectory,
+        path: &VolumePath,
+    ) -> io::Result<()> {
+        let mut names = path.names();
+        let database = names.pop();
+        let dir = VolumePath::from_names(&names);
+        let root = out.root.clone();
+        let mut trail = OpenDirectoryTrail::default();
+        for name in database.iter().flat_map(sidecar_names) {
+            let log = dir.join(&name);
+            let mut found = self.locate(&root, &mut trail, &log)?;
+            let Some(stat) = found.stat.filter(|_| found.has_type(FileKind::File)) else {
+                continue;
+            };
+            let wanted = self.find(&log)?;
+            if !wanted.is_some_and(|entry| out.is_verified(&stat, &entry.blob)) {
+                found.remove(out)?;
+                self.waiting_logs.insert(log);
+            }
+        }
+        Ok(())
+    }
+
     /// Corrects one path. Returns the names below the path that are to be visited.
     fn visit(
         &mut self,
@@ -166,6 +216,11 @@ impl VolumeCheckout {
         path: &VolumePath,
         is_deep: bool,
     ) -> io::Result<BTreeSet<EntryName>> {
+        if self.awaits_database(path) {
+            self.waiting_logs.insert(path.clone());
+            return Ok(BTreeSet::new());
+        }
+        self.waiting_logs.remove(path);
         let wanted = self.find(path)?;
         let root = out.root.clone();
         let mut found = match self.locate(&root, trail, path) {
@@ -210,6 +265,9 @@ impl VolumeCheckout {
                     .snapshot()?
                     .bytes(&entry.blob)
                     .map_err(io::Error::other)?;
+                if found.stat.is_some() {
+                    self.remove_outdated_logs(out, path)?;
+                }
                 found.write(out, &entry, &bytes)?;
             }
         }
@@ -228,7 +286,10 @@ impl VolumeCheckout {
             self.last_copy = later.or_else(|| self.waiting.first())?.clone();
             let path = self.waiting.take(&self.last_copy)?;
             match self.prepare_copy(out, &path) {
-                Ok(Some(copy)) => return Some(copy),
+                Ok(Some(copy)) => {
+                    self.is_copying = true;
+                    return Some(copy);
+                }
                 Ok(None) => {}
                 Err(error) => _ = self.failed.insert(path, error.to_string()),
             }
@@ -271,7 +332,12 @@ impl VolumeCheckout {
         copy: LargeFileCopy,
         result: io::Result<()>,
     ) {
+        self.is_copying = false;
         let path = copy.path;
+        if self.awaits_database(&path) {
+            self.waiting_logs.insert(path);
+            return;
+        }
         let id = copy.manifest.0;
         let root = out.root.clone();
         let installed = result.and_then(|()| {
@@ -294,7 +360,10 @@ impl VolumeCheckout {
                     return Ok(false);
                 }
                 Some(_) => found.set_attributes(out, &entry, id)?,
-                None => found.replace(out, copy.file.path(), &entry, id)?,
+                None => {
+                    self.remove_outdated_logs(out, &path)?;
+                    found.replace(out, copy.file.path(), &entry, id)?;
+                }
             }
             Ok(entry.blob == id)
         });
