@@ -143,6 +143,8 @@ pub(super) struct Cell {
     pub(super) days_passed: i64,
     /// Whether a step has set a number of copies, or has told a node to give up content.
     pub(super) has_layout: bool,
+    /// Whether a step has ordered a directory.
+    pub(super) has_ordered: bool,
     /// Whether the number of copies has changed since the cell last settled.
     pub(super) has_new_number: bool,
     /// Whether each machine hears only the two with the neighbouring numbers.
@@ -184,6 +186,7 @@ impl Cell {
             programs: ProgramHistory::default(),
             days_passed: 0,
             has_layout: false,
+            has_ordered: false,
             has_new_number: false,
             is_chain: false,
             is_patient: false,
@@ -394,10 +397,16 @@ impl Cell {
     /// Waits until a node has committed its writes, and notes its heads.
     pub(super) fn wait_committed(&mut self, node: Node) -> StepResult {
         let mut volume = Value::Null;
-        let is_committed = eventually(SOON, || {
+        // A change that lacks its voters stays uncommitted, and would hide the end of later commits.
+        let is_apart = self.reachable_from(node).len() < self.members().len();
+        let may_lack_voters = self.has_ordered && is_apart;
+        let is_committed = eventually(if may_lack_voters { PATIENCE } else { SOON }, || {
             volume = self.status(node).1;
             volume["dirty"] == 0
         });
+        if !is_committed && may_lack_voters {
+            return Err(Interruption::Refused("a change lacks voters".to_owned()));
+        }
         if !is_committed {
             return violate("a write is not committed", format!("n{node}: {volume}"));
         }

@@ -7,6 +7,7 @@ use crate::whole_cell::ledger::Node;
 
 pub(super) fn order(cell: &mut Cell, step: &Step) -> StepResult {
     let directory = cell.argument(step.node(0), step.word(1));
+    cell.has_ordered = true;
     let mut args = vec!["order", &directory];
     args.extend((step.word(2) == "off").then_some("--off"));
     cell.run(step.node(0), &args).accept().map(drop)
