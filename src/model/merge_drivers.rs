@@ -46,7 +46,7 @@ pub enum MergeDriver {
     #[default]
     Text,
     /// Like `Text`, but a result that breaks the format of the inputs is a conflict. A file gets this
-    /// driver by its extension, if no attribute names another.
+    /// driver if no attribute names another.
     CheckedText(TextFormat),
     /// Like `Text`, but concatenates overlapping changes, earlier side first.
     Union,
@@ -110,10 +110,10 @@ impl MergeDriver {
     pub fn for_path(path: &[u8]) -> Self {
         let extension = path.rsplit_once_str(".").unwrap_or_default().1;
         match &extension.to_ascii_lowercase()[..] {
-            b"json" => Self::CheckedText(TextFormat::Json),
             b"toml" => Self::CheckedText(TextFormat::Toml),
             b"yaml" | b"yml" => Self::CheckedText(TextFormat::Yaml),
-            _ => Self::Text,
+            // JSON has many extensions, and no other text parses as JSON by chance.
+            _ => Self::CheckedText(TextFormat::Json),
         }
     }
 

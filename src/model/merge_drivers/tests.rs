@@ -235,18 +235,19 @@ fn attributes_select_the_driver_like_git() {
         }]
     };
     let named = |files: &[GitAttributesFile], path: &str| driver(files, path.as_bytes());
+    let unnamed = || MergeDriver::for_path(b"a");
     for (rules, path, expected) in [
-        ("", "a", MergeDriver::Text),
+        ("", "a", unnamed()),
         ("* merge=union\n", "d/a", MergeDriver::Union),
         ("*.json merge=json\n", "d/a.json", MergeDriver::Json),
-        ("*.json merge=json\n", "d/a.txt", MergeDriver::Text),
+        ("*.json merge=json\n", "d/a.txt", unnamed()),
         ("* merge=text\n", "d/a.toml", MergeDriver::Text),
         ("/a merge=lww\n", "a", MergeDriver::Lww),
-        ("/a merge=lww\n", "d/a", MergeDriver::Text),
+        ("/a merge=lww\n", "d/a", unnamed()),
         ("d/** merge=yaml\n", "d/e/a", MergeDriver::Yaml),
         ("*.png binary\n", "x.png", MergeDriver::Binary),
         ("* -merge\na merge\n", "a", MergeDriver::Text),
-        ("* merge=union\na !merge\n", "a", MergeDriver::Text),
+        ("* merge=union\na !merge\n", "a", unnamed()),
         ("* merge=union\na merge=toml\n", "a", MergeDriver::Toml),
         (
             "[attr]log merge=union\n*.log log\n",
@@ -385,7 +386,7 @@ fn merge_keeps_every_added_line() {
 fn default_driver_does_not_break_a_file_of_settings() {
     let formats = [
         (
-            "a.json",
+            "a.ipynb",
             "{\n#\"b\": 1,\n\"c\": 2,\n%\"d\": 3\n}\n",
             "\"KEY\": 0,\n",
         ),
