@@ -163,13 +163,13 @@ fn a_save_through_an_ignored_name_is_an_edit() {
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let [a, b] = [&nodes[0], &nodes[1]];
-    a.write(".cellfsignore", "*.tmp\n");
+    a.write(".cellfsignore", "*.tmp\n*@\n");
     a.write("doc", "1\n2\n3\n4\n5\n");
     a.cli(&["sync"]);
     b.cli(&["node", "pause"]);
     b.write("doc", "1\n2\n3\n4\nfive\n");
-    a.write("doc.tmp", "one\n2\n3\n4\n5\n");
-    fs::rename(a.at("doc.tmp"), a.at("doc")).expect("saved");
+    a.write("doc@", "one\n2\n3\n4\n5\n");
+    fs::rename(a.at("doc@"), a.at("doc")).expect("saved");
     b.cli(&["node", "resume"]);
     b.wait_for("doc", "one\n2\n3\n4\nfive\n");
 

@@ -26,9 +26,11 @@ const UNFINISHED_SUFFIXES: [&str; 9] = [
     ".crdownload",
     ".download",
     ".swap",
-    "~",
-    "___jb_tmp___",
+    ".crswap",
+    ".incomplete",
 ];
+/// No document's name ends in one of these marks. Blender, for example, saves through `NAME@`.
+const UNFINISHED_MARKS: &[u8] = b"~@_#$+=";
 
 /// Begins the name under which an adoption copies a file. Even a protected volume lets such a file go.
 pub const ADOPTION_PREFIX: &str = "cellfs-adopting-";
@@ -112,6 +114,9 @@ pub(crate) fn is_unfinished_name(name: &[u8]) -> bool {
         || name.starts_with(b"tmp")
         || name.ends_with(b"tmp")
         || name.ends_with(b".TMP")
+        || name
+            .last()
+            .is_some_and(|last| UNFINISHED_MARKS.contains(last))
         || UNFINISHED_SUFFIXES
             .iter()
             .any(|suffix| name.ends_with_str(suffix))
