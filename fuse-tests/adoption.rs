@@ -247,6 +247,25 @@ fn a_clone_that_is_ahead_brings_its_work_as_refs() {
 
 #[needs::fuse]
 #[test]
+fn a_stopped_rebase_does_not_reach_the_cells_checkout() {
+    let lab = TestCluster::new();
+    let setup = lab.node("n1");
+    let start = "git init -qb main --template= p; cd p; commit a b";
+    let rebase = "git switch -qc topic; commit a; git switch -q main; echo x >>a; git commit -qam x
+                  change b; ! git rebase -q --autostash topic";
+    run_script(&setup.dir, "here", &format!("{start}; {rebase}"));
+    let node = setup.start();
+    run_script(node.dir(), "cell", start);
+
+    adopt(&node);
+    let check = "git fsck; ! git rebase --abort || exit 1; branch main; subjects main cell
+                 subjects cellfs/n1/main 'x here'
+                 git for-each-ref refs/cellfs | grep stash";
+    run_script(&node.at("p"), "check", check);
+}
+
+#[needs::fuse]
+#[test]
 fn adoption_into_a_protected_volume_removes_what_a_killed_one_left() {
     let lab = TestCluster::new();
     let setup = lab.node("n1");

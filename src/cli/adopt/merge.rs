@@ -20,8 +20,8 @@ use cellfs_services::adoption::commands::{
 };
 use cellfs_services::adoption::ledger::{AdoptionFact, AdoptionLedger};
 use cellfs_services::adoption::originals::{
-    ADOPTION_PREFIX, EntryDigest, OriginalStat, SHARED_MEMORY, database_name, is_state_entry,
-    list_names, open_subdirectory, sidecar_names,
+    ADOPTION_PREFIX, EntryDigest, OriginalStat, SHARED_MEMORY, database_name, is_operation_entry,
+    is_state_entry, list_names, open_subdirectory, sidecar_names,
 };
 use rustix::fs::{self, AtFlags, FileType, Mode, RenameFlags};
 use rustix::io::Errno;
@@ -230,6 +230,12 @@ impl<'a> AdoptionRun<'a> {
         name: &EntryName,
         pending: &PendingDirectory,
     ) -> EntryResult<()> {
+        // In a linked working tree, this directory would tie the cell's `HEAD` to the original's rebase.
+        if parent.claim == NameClaim::Never && is_operation_entry(name.as_bytes()) {
+            return Err(EntryFailure::left_out(
+                "git has an unfinished operation there; finish it in the original, and adopt again",
+            ));
+        }
         let path = parent.path.join(name);
         let source = open_subdirectory(&parent.source, name.as_bytes())?;
         let present = find_entry(&parent.target, name.as_bytes())?;

@@ -10,6 +10,7 @@ use cellfs_base::stamp::Stamp;
 use cellfs_storage::git::objects::{ObjectKind, id_of};
 
 use super::RepositoryPlanner;
+use super::checkout::{AUTOSTASHES, is_operation_path};
 use super::directory::{RepositoryError, RepositoryResult, StateDirectory, if_here, join_paths};
 use super::index::GitIndex;
 use super::objects::{RepositoryObjects, parse_id};
@@ -27,11 +28,18 @@ use crate::record::RecordResult;
 use crate::record::change::{self, RecordChange};
 use crate::record::state::RecordState;
 
+/// Returns whether an entry of a git directory says that a merge, a rebase or a bisection is unfinished.
+#[must_use]
+pub fn is_operation_entry(name: &[u8]) -> bool {
+    is_operation_path(name)
+}
+
 /// Returns whether an entry at the top of a git directory is one that a plan reads, or a mere note.
 #[must_use]
 pub fn is_state_entry(name: &[u8]) -> bool {
     matches!(name, b"HEAD" | b"index" | b"logs" | b"refs")
         || [PACKED_REFS, REFTABLE_DIR].contains(&name)
+        || is_operation_entry(name)
         || is_scratch_file(name)
 }
 
@@ -215,8 +223,12 @@ impl<'a> AdoptedWork<'a> {
 
     fn save_stashes(&mut self) -> RepositoryResult<()> {
         let known = list_stashes(&self.own.dir)?;
-        for id in list_stashes(&self.copy.dir)? {
-            if !known.contains(&id) {
+        let mut stashes = list_stashes(&self.copy.dir)?;
+        for path in AUTOSTASHES {
+            stashes.push(self.copy.dir.read(path)?.trim_ascii().to_vec());
+        }
+        for id in stashes {
+            if !id.is_empty() && !known.contains(&id) {
                 let what = [STASH_PREFIX.as_bytes(), saved_refs::short_id(&id)].concat();
                 self.save(saved_refs::name_for_work(&self.node, &what), &id)?;
             }

@@ -35,7 +35,7 @@ const OPERATIONS: [&[u8]; 7] = [
 /// These files name the branch that a rebase resets when it ends.
 const REBASED_BRANCHES: [&[u8]; 2] = [b"rebase-apply/head-name", b"rebase-merge/head-name"];
 /// These files name a stash with the edits that were uncommitted when an operation began.
-const AUTOSTASHES: [&[u8]; 3] = [
+pub(super) const AUTOSTASHES: [&[u8]; 3] = [
     b"MERGE_AUTOSTASH",
     b"rebase-apply/autostash",
     b"rebase-merge/autostash",
