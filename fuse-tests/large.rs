@@ -145,7 +145,14 @@ fn duplicate_chunks_are_stored_and_sent_once() {
     let moved = downloaded_bytes(b) - once - changed;
     assert!(moved < 4 * MIB as u64, "{moved} bytes for one");
     eprintln!("{len} bytes: {changed} came for 4 KiB in the middle, {moved} for one byte in front");
-    // Write duplicates of the file on both nodes.
+    // Write duplicates of the file on both nodes. A slow write is committed on its way, and such a
+    // part ends in a chunk of its own. So each duplicate is written under a local name.
+    a.write(".cellfsignore", "*.tmp\n");
+    wait_converged(&[a, b], "cell", SOON);
+    let save = |node: &RunningNode, name: &str| {
+        node.write("duplicate.tmp", &bytes);
+        fs::rename(node.at("duplicate.tmp"), node.at(name)).expect("renamed");
+    };
     wait_for_downloads(b);
     wait_for_stable_disk_usage(&[a, b]);
     let before = (
@@ -154,9 +161,9 @@ fn duplicate_chunks_are_stored_and_sent_once() {
         downloaded_bytes(a),
         downloaded_bytes(b),
     );
-    a.write("again", &bytes);
+    save(a, "again");
     wait_for_bytes(b, "again", &bytes);
-    b.write("from there", &bytes);
+    save(b, "from there");
     wait_for_bytes(a, "from there", &bytes);
     wait_converged(&[a, b], "cell", SOON);
     wait_for_stable_disk_usage(&[a, b]);
