@@ -266,6 +266,24 @@ fn a_stopped_rebase_does_not_reach_the_cells_checkout() {
 
 #[needs::fuse]
 #[test]
+fn a_shallow_clone_is_named_and_leaves_the_cells_repository_whole() {
+    let lab = TestCluster::new();
+    let setup = lab.node("n1");
+    let start = "git init -qb main --template= p; cd p; commit a";
+    run_script(&lab.path(""), "here", &format!("{start}; commit b"));
+    let clone = format!("git clone -q --depth 1 file://{}", lab.path("p").display());
+    run_script(&setup.dir, "here", &clone);
+    let node = setup.start();
+    run_script(node.dir(), "cell", start);
+
+    let refused = try_adopt(&node);
+    assert_eq!(refused.status.code(), Some(1), "{refused:?}");
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("--unshallow"));
+    run_script(&node.at("p"), "check", "git fsck; saved ''");
+}
+
+#[needs::fuse]
+#[test]
 fn adoption_into_a_protected_volume_removes_what_a_killed_one_left() {
     let lab = TestCluster::new();
     let setup = lab.node("n1");

@@ -35,6 +35,12 @@ fn read_file(dir: &OwnedFd, name: &EntryName) -> io::Result<Vec<u8>> {
     Ok(content)
 }
 
+/// Returns whether the original git directory lacks commits that the folder's would expect.
+pub(super) fn is_more_shallow(original: &OwnedFd, folder: &OwnedFd) -> bool {
+    let read = |dir| read_file(dir, &EntryName::new("shallow").ok()?).ok();
+    read(original).is_some_and(|ends| Some(ends) != read(folder))
+}
+
 /// An original working tree whose commits and staged changes the cell's repository has taken in.
 #[derive(Debug)]
 pub(super) struct AdoptedWorkingTree {
