@@ -180,7 +180,7 @@ impl RecordChange {
     }
 
     /// Returns the change that removes every version and location of a record.
-    pub(crate) fn drop_all(record: &Record) -> Self {
+    pub fn drop_all(record: &Record) -> Self {
         let content = record.version_dots();
         let location = record.location_dots();
         Self::Drop {

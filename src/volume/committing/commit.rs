@@ -253,6 +253,8 @@ fn coalesce_changes(mut changes: Vec<RecordChange>) -> Vec<RecordChange> {
         }
     }
 
+    keep_entered_directories(&changes, &mut gone);
+
     let mut gone_links = HashMap::new();
     let mut last = HashMap::new();
     for (n, c) in changes.iter().enumerate() {
@@ -279,6 +281,18 @@ fn coalesce_changes(mut changes: Vec<RecordChange>) -> Vec<RecordChange> {
     let mut verdicts = Vec::from_iter((0..changes.len()).map(is_kept)).into_iter();
     changes.retain(|_| verdicts.next() == Some(true));
     changes
+}
+
+/// Takes the directories out of `gone` that a remaining file passes through. Without their creation,
+/// the commit would bring back an earlier directory with the same id.
+fn keep_entered_directories(changes: &[RecordChange], gone: &mut HashSet<FileId>) {
+    let mut has_shrunk = !gone.is_empty();
+    while has_shrunk {
+        has_shrunk = false;
+        for (id, (parent, _)) in changes.iter().rev().filter_map(new_place) {
+            has_shrunk |= !gone.contains(&id) && gone.remove(&parent);
+        }
+    }
 }
 
 /// Returns a field's discriminant, plus the name for an extended attribute.

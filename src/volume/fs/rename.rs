@@ -86,8 +86,7 @@ impl VolumeFs {
         let source = self.resolve(from)?;
         let crossing = self.trash_crossing(from.dir, to.dir);
         if crossing.is_some() {
-            // Only a committed file can change its id.
-            let _the_rename_works_without = self.volume.commit_now();
+            let _the_rename_works_without = self.commit_before_crossing(from);
         }
         let mut table = self.lock_names(&[to, from])?;
         let moved = self.require_as_primary(&mut table, from)?;

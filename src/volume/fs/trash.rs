@@ -12,12 +12,13 @@ use std::collections::HashMap;
 use cellfs_base::clock;
 use cellfs_base::id::FileId;
 use cellfs_base::name::EntryName;
+use cellfs_base::path::VolumePath;
 use cellfs_model::merge::git_import::PATH_BIT;
-use cellfs_model::merge::intent;
+use cellfs_model::merge::intent::{self, EntryTarget};
 use cellfs_model::merge::trash::{is_trash, original_id, trash_user, trashed_id};
-use cellfs_model::merge::visible::EntryRole;
+use cellfs_model::merge::visible::{EntryRole, VersionRef};
 use cellfs_model::record::change::RecordChange;
-use cellfs_model::record::model::FileKind;
+use cellfs_model::record::model::{FileKind, Record};
 
 use super::create::new_entry;
 use super::names::created_file_id;
@@ -48,8 +49,18 @@ struct MovedName {
     dir: InodeNumber,
     name: EntryName,
     ino: InodeNumber,
-    /// The id that the entry gets, unless it keeps its own.
-    new_id: Option<FileId>,
+    identity: NameIdentity,
+}
+
+/// What a name stands for on the other side of the trash's border.
+#[derive(Clone, Copy)]
+enum NameIdentity {
+    /// The same file as before.
+    Kept,
+    /// A new file or directory.
+    File(FileId),
+    /// The new hard link `id` to the new file of an earlier name.
+    Link { id: FileId, file: FileId },
 }
 
 /// Returns whether a directory is a trash, or is inside one.
@@ -62,12 +73,8 @@ fn is_in_trash(table: &InodeTable, dir: InodeNumber) -> bool {
     })
 }
 
-/// Returns whether one of the files is also reached through a hard link or a handle that writes.
-/// These know the file and its directories by their ids, so all names must keep theirs.
-fn has_shared_file(table: &InodeTable, names: &[MovedName]) -> bool {
-    let mut inodes = names.iter().filter_map(|name| table.inodes.get(&name.ino));
-    inodes
-        .any(|inode| inode.writers > 0 || inode.has_other_names() || inode.shown.has_other_names())
+fn is_linked(inode: &VolumeInode) -> bool {
+    inode.has_other_names() || inode.shown.has_other_names()
 }
 
 /// Returns whether an inode may be a trash that no commit and no listing has yet.
@@ -93,6 +100,28 @@ impl VolumeFs {
         }
     }
 
+    /// Commits the entry at `at` and all below it, because only a committed file can change its id.
+    pub(super) fn commit_before_crossing(&self, at: FolderName<'_>) -> FsResult<()> {
+        if self.is_ordered(at.dir) {
+            return Ok(());
+        }
+        self.volume.commit_now()?;
+        let table = self.volume.lock();
+        let mut names = table.path_of(at.dir);
+        names.push(at.name.clone());
+        let is_below = |ino: &InodeNumber| table.path_of(*ino).starts_with(&names);
+        let has_open_file = table
+            .dirty
+            .iter()
+            .chain(&table.write_passthrough)
+            .any(is_below);
+        drop(table);
+        if has_open_file {
+            self.volume.flush_path(&VolumePath::from_names(&names))?;
+        }
+        Ok(())
+    }
+
     /// Gives the entry at `at`, and all below it, the ids for the other side of the trash's border.
     /// After a failure, the entries are as before.
     pub(super) fn renew_identities(
@@ -107,13 +136,9 @@ impl VolumeFs {
         }
         let mut names = Vec::new();
         let done = self
-            .bind_all(table, at, crossing, &mut names)
-            .and_then(|()| {
-                if has_shared_file(table, &names) {
-                    return Ok(());
-                }
-                self.renew(table, &names)
-            });
+            .bind_all(table, at, &mut names)
+            .and_then(|()| self.choose_identities(table, &mut names, crossing))
+            .and_then(|()| self.renew(table, &names));
         for name in names.iter().skip(1).rev() {
             table.drop_if_idle(name.ino);
         }
@@ -125,18 +150,16 @@ impl VolumeFs {
         &self,
         table: &mut InodeTable,
         top: FolderName<'_>,
-        crossing: TrashCrossing,
         names: &mut Vec<MovedName>,
     ) -> FsResult<()> {
         let mut todo = vec![(top.dir, top.name.clone())];
         while let Some((dir, name)) = todo.pop() {
             let ino = self.require_as_primary(table, FolderName::new(dir, &name))?;
-            let new_id = self.choose_new_id(table, ino, crossing)?;
             names.push(MovedName {
                 dir,
                 name,
                 ino,
-                new_id,
+                identity: NameIdentity::Kept,
             });
             if table.inode(ino)?.kind == FileKind::Dir {
                 let entries = table.list(self.volume.cx(), ino)?;
@@ -144,6 +167,34 @@ impl VolumeFs {
             }
             if names.len() + todo.len() > RENEWED_ENTRIES_MAX {
                 return Err(VolumeError::Unsupported("deleting so many entries at once"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Chooses new ids for the files that have all their names in `names`. An edit of any other file
+    /// shows under the name that stays.
+    fn choose_identities(
+        &self,
+        table: &mut InodeTable,
+        names: &mut [MovedName],
+        crossing: TrashCrossing,
+    ) -> FsResult<()> {
+        let mut name_counts = HashMap::new();
+        for name in names.iter() {
+            *name_counts.entry(name.ino).or_insert(0) += 1;
+        }
+
+        let mut new_files = HashMap::new();
+        for name in names {
+            if let Some(file) = new_files.get(&name.ino).copied() {
+                let id = table.allocate_file_id();
+                name.identity = NameIdentity::Link { id, file };
+            } else if name_counts.remove(&name.ino) == Some(table.inode(name.ino)?.link_count)
+                && let Some(id) = self.choose_new_id(table, name.ino, crossing)?
+            {
+                new_files.insert(name.ino, id);
+                name.identity = NameIdentity::File(id);
             }
         }
         Ok(())
@@ -191,8 +242,10 @@ impl VolumeFs {
             || table.other_writer(inode.ino).is_some()
             || inode.is_write_passthrough() && inode.writers > 0
             || inode.data.preview().is_some();
-        let is_linked = inode.has_other_names() || inode.shown.has_other_names();
-        if inode.is_new || is_written || is_linked {
+        if inode.is_new || is_written {
+            return Ok(false);
+        }
+        if is_linked(inode) && self.find_linked_records(table, inode)?.is_none() {
             return Ok(false);
         }
         // The directory of a submodule has a blob.
@@ -202,12 +255,66 @@ impl VolumeFs {
         Ok(table.view.stage.staged(&blob).is_some() || self.volume.is_stored(&blob)?)
     }
 
+    /// Returns the records of a file and of its hard links, if they are committed and in no conflict.
+    fn find_linked_records(
+        &self,
+        table: &InodeTable,
+        inode: &VolumeInode,
+    ) -> FsResult<Option<Vec<Record>>> {
+        let others = inode.other_names.iter();
+        let mut roles = others
+            .clone()
+            .map(|name| &name.role)
+            .chain([&inode.shown.role]);
+        let is_plain = table.is_metadata_committed(inode.ino)
+            && inode.shown.versions.len() == 1
+            && roles.all(|role| *role == EntryRole::Main);
+        if !is_plain {
+            return Ok(None);
+        }
+
+        let links = others.flat_map(|name| &name.link);
+        let links = links.chain(&inode.shown.link_records);
+        let mut records = Vec::new();
+        for id in links.map(|link| link.id).chain([inode.id()]) {
+            match self.intent_context(table).record(id)? {
+                Some(record) if !record.has_multiple_versions() => records.push(record),
+                _ => return Ok(None),
+            }
+        }
+        Ok(Some(records))
+    }
+
+    /// Returns the changes that delete a file with all its names. The same entry deletes `copies`.
+    fn deletion_changes(
+        &self,
+        table: &InodeTable,
+        ino: InodeNumber,
+        copies: &[VersionRef],
+    ) -> FsResult<Vec<RecordChange>> {
+        let inode = table.inode(ino)?;
+        if is_linked(inode) {
+            let records = self.find_linked_records(table, inode)?;
+            Ok(Vec::from_iter(
+                records.iter().flatten().map(RecordChange::drop_all),
+            ))
+        } else if self.matches_view(table, ino)? {
+            Ok(intent::delete_in_batch(
+                self.intent_context(table),
+                &inode.shown,
+                copies,
+            )?)
+        } else {
+            self.drop_changes(table, ino)
+        }
+    }
+
     /// Journals the new ids as one entry, and updates the table.
     fn renew(&self, table: &mut InodeTable, names: &[MovedName]) -> FsResult<()> {
         let mut new_dirs = HashMap::new();
         let mut copies = Vec::new();
         for name in names {
-            if let Some(id) = name.new_id {
+            if let NameIdentity::File(id) = name.identity {
                 let shown = &table.inode(name.ino)?.shown;
                 new_dirs.extend(shown.dirs.iter().map(|old| (*old, id)));
                 if shown.role != EntryRole::Main {
@@ -218,26 +325,37 @@ impl VolumeFs {
 
         let mut changes = Vec::new();
         let mut deletions = Vec::new();
-        // For each name whose record changes, the id of any new file.
+        // The names whose records change, and what they stand for afterwards.
         let mut changed = Vec::new();
         for name in names {
             let at = FolderName::new(name.dir, &name.name);
             let parent = table.inode(name.dir)?.id();
-            if let Some(id) = name.new_id {
-                let inode = table.inode(name.ino)?;
-                changes.extend(recreation(inode, id, parent, &name.name));
-                deletions.push(if self.matches_view(table, name.ino)? {
-                    intent::delete_in_batch(self.intent_context(table), &inode.shown, &copies)?
-                } else {
-                    self.drop_changes(table, name.ino)?
-                });
-                changed.push((name, Some(id)));
-            } else if new_dirs.contains_key(&parent) {
-                table.set_primary_name(name.ino, name.dir, &name.name);
-                let moves = self.move_changes(table, name.ino, None, at)?;
-                changed.push((name, created_file_id(&moves)));
-                changes.extend(moves);
+            let mut identity = name.identity;
+            match identity {
+                NameIdentity::File(id) => {
+                    changes.extend(recreation(table.inode(name.ino)?, id, parent, &name.name));
+                    deletions.push(self.deletion_changes(table, name.ino, &copies)?);
+                }
+                NameIdentity::Link { id, file } => {
+                    let target = EntryTarget {
+                        dirs: &[parent],
+                        name: &name.name,
+                    };
+                    changes.extend(intent::create(
+                        target,
+                        id,
+                        (FileKind::Link(file), null_oid()),
+                    ));
+                }
+                NameIdentity::Kept if new_dirs.contains_key(&parent) => {
+                    table.set_primary_name(name.ino, name.dir, &name.name);
+                    let moves = self.move_changes(table, name.ino, None, at)?;
+                    identity = created_file_id(&moves).map_or(identity, NameIdentity::File);
+                    changes.extend(moves);
+                }
+                NameIdentity::Kept => continue,
             }
+            changed.push((name, identity));
         }
         if changes.is_empty() {
             return Ok(());
@@ -251,8 +369,8 @@ impl VolumeFs {
         changes.extend(deletions.into_iter().rev().flatten());
         let since = self.volume.log(table, from_changes(changes))?;
 
-        for (name, new_id) in changed {
-            show_in_new_place(table, name, new_id, since)?;
+        for (name, identity) in changed {
+            show_in_new_place(table, name, identity, since)?;
         }
         if let Err(error) = self.volume.local().follow_directories(&new_dirs) {
             tracing::warn!(%error, "cannot move local entries with their directory");
@@ -357,7 +475,7 @@ fn recreation(
 fn show_in_new_place(
     table: &mut InodeTable,
     moved: &MovedName,
-    new_id: Option<FileId>,
+    identity: NameIdentity,
     since: u64,
 ) -> FsResult<()> {
     let MovedName { dir, name, ino, .. } = moved;
@@ -369,10 +487,17 @@ fn show_in_new_place(
     table.set_child(*dir, name.clone(), ChildEntry::Bound { ino: *ino, since });
     // All names of the journal entry are committed together.
     table.waiting.end(*ino);
-    match new_id {
-        Some(id) if is_dir => renew_directory(table, *ino, id),
-        Some(id) => save::split_off_file(table, *ino, id),
-        None => Ok(()),
+    match identity {
+        NameIdentity::File(id) if is_dir => renew_directory(table, *ino, id),
+        NameIdentity::File(id) => {
+            table.inode_mut(*ino)?.shown.link_records.clear();
+            save::split_off_file(table, *ino, id)
+        }
+        NameIdentity::Link { id, .. } => {
+            table.inode_mut(*ino)?.shown.link_records = vec![pending_version(id)];
+            Ok(())
+        }
+        NameIdentity::Kept => Ok(()),
     }
 }
 

@@ -134,8 +134,7 @@ fn split_pending(
     let mut directories = HeldDirectories::default();
     while !held.is_empty() && known != held.len() + entries.len() {
         known = held.len() + entries.len();
-        let links: Vec<FileId> = held.iter().flat_map(|id| links_of(table, *id)).collect();
-        held.extend(links);
+        hold_files_with_their_links(table, held);
         for p in &table.pending {
             if p.change.id().is_some_and(|id| held.contains(&id)) && !is_field(&p.change) {
                 entries.insert(p.entry);
@@ -173,15 +172,19 @@ fn split_pending(
     (go.into_iter().map(|p| p.change).collect(), held_entries)
 }
 
-/// Returns the ids of a file's hard-link records, whose changes are held back with the file.
-fn links_of(table: &InodeTable, file: FileId) -> Vec<FileId> {
-    let ino = table.by_id.get(&file);
-    let Some(i) = ino.and_then(|ino| table.inodes.get(ino)) else {
-        return Vec::new();
-    };
-    let others = i.other_names.iter().flat_map(|o| &o.link);
-    let links = i.shown.link_records.iter().chain(others);
-    links.map(|link| link.id).collect()
+/// Holds back a file and its hard-link records if any of them is held back. They share an inode,
+/// whose placeholder dots stand for a single commit.
+fn hold_files_with_their_links(table: &InodeTable, held: &mut BTreeSet<FileId>) {
+    let held_inodes = Vec::from_iter(held.iter().filter_map(|id| table.by_id.get(id)));
+    let candidates = held_inodes.into_iter().chain(&table.touched);
+    for inode in candidates.filter_map(|ino| table.inodes.get(ino)) {
+        let others = inode.other_names.iter().flat_map(|name| &name.link);
+        let links = inode.shown.link_records.iter().chain(others);
+        let ids = links.map(|link| link.id).chain([inode.id()]);
+        if ids.clone().any(|id| held.contains(&id)) {
+            held.extend(ids);
+        }
+    }
 }
 
 /// Takes a snapshot of the changes that are ready to commit.

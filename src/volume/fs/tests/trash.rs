@@ -3,6 +3,7 @@
 
 use testkit::SeededRng;
 
+use super::identity::{assert_files, meet, with_two_nodes};
 use super::random_ops::env_number;
 use super::*;
 
@@ -25,15 +26,21 @@ impl PlainTree {
     fn check(&self, f: &VolumeFs, story: &[String]) {
         let mut shown = tree_contents(f);
         shown.retain(|path, _| !TRASH.starts_with(path));
-        assert!(shown.keys().eq(self.names.keys()), "{shown:?}: {story:?}");
+        let story = story.join("\n");
+        let missing = Vec::from_iter(self.names.keys().filter(|path| !shown.contains_key(*path)));
+        let extra = Vec::from_iter(shown.keys().filter(|path| !self.names.contains_key(*path)));
+        assert!(
+            missing.is_empty() && extra.is_empty(),
+            "missing {missing:?}, extra {extra:?}: {story}"
+        );
         for (path, file) in &self.names {
             let Some(index) = file else {
                 continue;
             };
-            assert_eq!(get(f, path), self.contents[*index], "{path}: {story:?}");
+            assert_eq!(get(f, path), self.contents[*index], "{path}: {story}");
             let links = self.names.values().filter(|other| *other == file).count();
             let stat = f.getattr(walk(f, path)).unwrap();
-            assert_eq!(stat.nlink as usize, links, "{path}: {story:?}");
+            assert_eq!(stat.nlink as usize, links, "{path}: {story}");
         }
     }
 }
@@ -126,7 +133,18 @@ impl TrashUser {
         let text = format!("text {number}\n");
 
         let kind = rng.below(18);
-        let description = format!("step {kind} with {file:?}, {kept:?}, {trashed:?} and {new}");
+        let description = match kind {
+            0..=2 => format!("create {new}"),
+            3 | 4 => format!("mkdir {new}"),
+            5..=7 => format!("trash {kept:?} as t{number}"),
+            8..=10 => format!("restore {trashed:?} as {new}"),
+            11 => format!("remove {trashed:?}"),
+            12 => format!("open and append to {file:?}"),
+            13 => "append and close all".to_owned(),
+            14 => format!("link {file:?} as {new}"),
+            15 | 16 => format!("save {file:?}"),
+            _ => format!("move {kept:?} to {new}"),
+        };
         match kind {
             0..=2 => self.create(&new, &text),
             3 | 4 => {
@@ -213,4 +231,42 @@ fn run_history(seed: u64) {
 fn moves_through_the_trash_act_as_plain_renames() {
     let first = env_number("CELLFS_SEED", 0);
     (first..first + env_number("CELLFS_HISTORIES", 10)).for_each(run_history);
+}
+
+#[test]
+fn concurrent_edits_keep_the_files_of_a_tree_with_hard_links_and_a_writer() {
+    with_two_nodes(|a, b| {
+        for path in [split(TRASH).0, TRASH, "/d"] {
+            let (dir, name) = split(path);
+            a.mkdir(walk(a, dir), name.as_bytes(), 0o700, ME).unwrap();
+        }
+        let edited = ["d/both", "d/open", "d/plain", "d/shared"];
+        edited.iter().for_each(|path| put(a, path, "old"));
+        a.link(walk(a, "d/both"), walk(a, "d"), b"second").unwrap();
+        a.link(walk(a, "d/shared"), ROOT_INO, b"outside").unwrap();
+        meet(a, b);
+
+        let open = walk(a, "d/open");
+        a.open(open, true, false).unwrap();
+        a.write(open, 3, b", more").unwrap();
+        let from = RawFolderName::new(ROOT_INO, b"d");
+        let to = RawFolderName::new(walk(a, TRASH), b"d");
+        a.rename(from, to, RenameMode::Replace).unwrap();
+        a.release(open, true);
+        edited.iter().for_each(|path| put(b, path, "new"));
+        meet(a, b);
+
+        let expected = [
+            (".Trash-0/files/d/both", "old"),
+            (".Trash-0/files/d/open", "old, more"),
+            (".Trash-0/files/d/plain", "old"),
+            (".Trash-0/files/d/second", "old"),
+            (".Trash-0/files/d/shared", "new"),
+            ("d/both", "new"),
+            ("d/open", "new"),
+            ("d/plain", "new"),
+            ("outside", "new"),
+        ];
+        assert_files(a, b, &expected);
+    });
 }
