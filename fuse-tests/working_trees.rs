@@ -90,3 +90,25 @@ fn git_works_while_a_pack_has_not_arrived() {
     }
     assert_eq!(list_conflicts(&desk).len(), 1);
 }
+
+#[needs::fuse]
+#[test]
+fn replicated_lock_blocks_nothing_and_goes_with_its_repository() {
+    let lab = TestCluster::new();
+    let nodes = lab.cell(2);
+    let [desk, laptop] = [&nodes[0], &nodes[1]];
+    // A hard link with the name of a lock is replicated, like a lock of an earlier release.
+    let setup = "git init -qb main --template= p; cd p; commit a
+                 for lock in index.lock refs/heads/main.lock; do
+                     touch file; ln file .git/$lock; rm file
+                 done";
+    run_script(desk.dir(), "start", setup);
+    wait_converged(&[desk, laptop], "cell", SOON);
+    assert!(laptop.at(".cellfs/at/main/p/.git/index.lock").exists());
+
+    let work = "commit a; commit b; status ''; git fsck; same \"$(find .git -name '*.lock')\" ''";
+    run_script(&laptop.at("p"), "laptop", work);
+    run_script(laptop.dir(), "laptop", "rm -r p");
+    wait_converged(&[desk, laptop], "cell", SOON);
+    assert!(!desk.at("p").exists());
+}

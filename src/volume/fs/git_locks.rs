@@ -1,13 +1,16 @@
 //! Recognizes git's lock files. They stay on the node that made them, so a lock of a node that is
 //! cut off or has crashed never blocks git elsewhere.
 //!
-//! In an ordered directory a lock must exclude other nodes, and is replicated. Threads: any.
+//! A lock that an older release or a client has replicated is hidden on the other nodes. In an ordered
+//! directory a lock must exclude other nodes, and is replicated. Threads: any.
 
 use cellfs_base::name::EntryName;
 use cellfs_model::merge::repository::layout::{has_locks_below, is_lock_name};
+use cellfs_model::record::change::PENDING_DOT;
 use cellfs_model::record::model::FileKind;
 
 use super::{FolderName, FsResult, VolumeFs};
+use crate::inodes::entry_class::EntryClass;
 use crate::inodes::inode::InodeNumber;
 use crate::local::is_local_inode;
 
@@ -35,6 +38,51 @@ impl VolumeFs {
             dir = parent;
             below = Some(name);
         }
+    }
+
+    /// Returns whether the replicated entry at a name is a lock of git that another node has written.
+    pub(super) fn is_foreign_git_lock(&self, dir: InodeNumber, name: &[u8]) -> FsResult<bool> {
+        if !is_lock_name(name) || is_local_inode(dir) {
+            return Ok(false);
+        }
+        let name = EntryName::new(name)?;
+        let mut table = self.volume.lock();
+        let Some(ino) = table.child(self.volume.cx(), dir, &name)? else {
+            return Ok(false);
+        };
+        let inode = table.inode(ino)?;
+        let is_file = inode.kind == FileKind::File;
+        let dot = inode.shown.versions.first().map(|version| version.content);
+        let dot = dot.filter(|dot| *dot != PENDING_DOT && !table.counters.is_own(dot.branch));
+        let view = table.view.clone();
+        table.drop_if_idle(ino);
+        drop(table);
+
+        let Some(dot) = dot.filter(|_| is_file) else {
+            return Ok(false);
+        };
+        if !self.is_git_lock(FolderName::new(dir, &name))? {
+            return Ok(false);
+        }
+        let author = self.volume.store.head_of(&view, dot).map(|head| head.node);
+        Ok(author != Some(self.volume.node()))
+    }
+
+    /// Deletes the hidden locks of the directory at `at` if it has no other entries, so that it can go.
+    pub(super) fn remove_foreign_git_locks(&self, at: FolderName<'_>) -> FsResult<()> {
+        let Some(dir) = self.resolve(at)? else {
+            return Ok(());
+        };
+        let entries = self.table_list(dir)?;
+        for entry in &entries {
+            if !self.is_foreign_git_lock(dir, entry.name.as_bytes())? {
+                return Ok(());
+            }
+        }
+        for entry in &entries {
+            self.table_remove(FolderName::new(dir, &entry.name), EntryClass::NonDirectory)?;
+        }
+        Ok(())
     }
 
     fn is_git_directory(&self, dir: InodeNumber) -> FsResult<bool> {

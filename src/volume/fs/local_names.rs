@@ -206,7 +206,9 @@ impl VolumeFs {
             None if !is_dir && self.is_any_local(at.dir, originals)? => self.new_local_name(at)?,
             None => return Ok(None),
         };
-        if self.replicated_kind(at)?.is_some() {
+        if self.replicated_kind(at)?.is_some()
+            && !self.is_foreign_git_lock(at.dir, at.name.as_bytes())?
+        {
             return Err(VolumeError::Exists);
         }
 

@@ -57,9 +57,14 @@ impl VolumeFs {
         let at = FolderName::new(dir, &name);
         self.check_movable(at)?;
         if self.local_remove(at, expected.is_dir())? {
-            Ok(())
-        } else {
-            self.table_remove(at, expected)
+            return Ok(());
+        }
+        match self.table_remove(at, expected) {
+            Err(VolumeError::NotEmpty) => {
+                self.remove_foreign_git_locks(at)?;
+                self.table_remove(at, expected)
+            }
+            done => done,
         }
     }
 

@@ -116,6 +116,7 @@ impl VolumeFs {
             }
             Local => self.local_lookup(dir, name),
             Table => match self.local_lookup(dir, name)? {
+                None if self.is_foreign_git_lock(dir, name)? => Ok(None),
                 None => match self.table_lookup(dir, name)? {
                     None => self.offer_trash(dir, name),
                     replicated => Ok(replicated),
@@ -173,7 +174,11 @@ impl VolumeFs {
             Local => Vec::new(),
             Table => self.table_list(dir)?,
         };
-        entries.retain(|entry| !snapshot_dir::is_snapshot_dir_name(dir, entry.name.as_bytes()));
+        entries.retain(|entry| {
+            let name = entry.name.as_bytes();
+            !snapshot_dir::is_snapshot_dir_name(dir, name)
+                && !self.is_foreign_git_lock(dir, name).unwrap_or(false)
+        });
         self.add_local_entries(dir, &mut entries)?;
         Ok(entries)
     }
