@@ -41,6 +41,13 @@ const CASES: &[ApartCase] = &[
                 test ! -e d; git reflog --all | grep -q desk",
     },
     ApartCase {
+        name: "edit-before-its-commit",
+        before: "chmod +x a; commit a; change a b d/new; rm c",
+        desk: "git add a c d; git commit -qm desk",
+        laptop: "commit other",
+        check: "status _M_b; same \"$(cat a c)\" 'start start start'; test -x a; test ! -e d",
+    },
+    ApartCase {
         name: "two-branches",
         before: "",
         desk: "git switch -qc one; git mv c moved; commit a; git config branch.one.remote up; change b",

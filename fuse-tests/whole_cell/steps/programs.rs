@@ -77,15 +77,7 @@ pub(in crate::whole_cell) fn check_repository(cell: &Cell) -> StepResult {
             return Some(("no ref has a git commit", id.clone()));
         }
         let status = run_git(cell, node, &["--no-optional-locks", "status", "-s"]);
-        // An edit can reach a node before its git commit does, and is an uncommitted edit there. It
-        // stays in the working tree if that commit then goes to a saved branch.
-        let is_saved = |path: &str| {
-            let history = ["log", "--branches=cellfs/*", "--not", "HEAD", "--", path];
-            !run_git(cell, node, &history).stdout.is_empty()
-        };
-        let changes = status.text();
-        let mut paths = changes.lines().filter_map(|line| line.rsplit(' ').next());
-        let is_explained = paths.all(is_saved) || cell.programs.has_failed_command;
+        let is_explained = status.stdout.is_empty() || cell.programs.has_failed_command;
         (!is_explained).then(|| ("git shows changes that nobody made", status.text()))
     };
     // After a cut or a purge, the repair is a further commit.

@@ -235,6 +235,7 @@ impl<'a, 'b> CheckoutMerge<'a, 'b> {
             indexes: self.sides.each_ref().map(|side| side.index.parsed()),
             are_commits_equal: won.position.commit == lost.position.commit,
             has_loser_moved: lost.has_moved,
+            moved_at: won.moved_at.max(lost.moved_at),
             loser_staged: &staged,
             is_base_derived,
         };

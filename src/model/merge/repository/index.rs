@@ -68,8 +68,12 @@ impl GitIndexEntry {
     pub(crate) fn has_stat(&self, mtime_ns: i64, len: u64) -> bool {
         let seconds = i64::from(stat_field(&self.stat, 2));
         let nanoseconds = i64::from(stat_field(&self.stat, 3));
-        let staged_len = u64::from(stat_field(&self.stat, 9));
-        seconds * 1_000_000_000 + nanoseconds == mtime_ns && staged_len == len % (1 << 32)
+        seconds * 1_000_000_000 + nanoseconds == mtime_ns && self.has_len(len)
+    }
+
+    /// Returns whether git last saw the staged content in a file of this length.
+    pub(crate) fn has_len(&self, len: u64) -> bool {
+        u64::from(stat_field(&self.stat, 9)) == len % (1 << 32)
     }
 }
 

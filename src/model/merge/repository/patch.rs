@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cellfs_base::id::FileId;
 use cellfs_base::name::EntryName;
-use cellfs_storage::git::objects::ObjectKind;
+use cellfs_storage::git::objects::{ObjectKind, id_of};
 
 use super::directory::components;
 use super::sides::StateRoots;
@@ -27,7 +27,11 @@ enum WantedEntry {
     /// The file of a side, also with its mode.
     CheckedOut(Box<VisibleEntry>),
     /// A file that neither side has.
-    Generated { bytes: Vec<u8>, mtime: i64 },
+    Generated {
+        bytes: Vec<u8>,
+        mtime: i64,
+        is_executable: bool,
+    },
 }
 
 /// The wanted entries, by their paths from the root of the volume. A later wish replaces an earlier one.
@@ -48,7 +52,23 @@ impl TreePatch {
     }
 
     pub(super) fn set_bytes(&mut self, path: Vec<u8>, bytes: Vec<u8>, mtime: i64) {
-        self.0.insert(path, WantedEntry::Generated { bytes, mtime });
+        self.set_file(path, bytes, mtime, false);
+    }
+
+    /// Like [`Self::set_bytes`], for a file that may be a program.
+    pub(super) fn set_file(
+        &mut self,
+        path: Vec<u8>,
+        bytes: Vec<u8>,
+        mtime: i64,
+        is_executable: bool,
+    ) {
+        let wanted = WantedEntry::Generated {
+            bytes,
+            mtime,
+            is_executable,
+        };
+        self.0.insert(path, wanted);
     }
 
     pub(super) fn extend(&mut self, other: Self) {
@@ -58,6 +78,9 @@ impl TreePatch {
     /// Drops the wishes for files with some contents. Their paths stay as they were joined.
     pub(super) fn leave_out(&mut self, is_unwanted: &dyn Fn(TypedBlob) -> bool) {
         self.0.retain(|_, wanted| {
+            if let WantedEntry::Generated { bytes, .. } = wanted {
+                return !is_unwanted((FileKind::File, id_of(ObjectKind::Blob, bytes)));
+            }
             let file = wanted.entry().filter(|entry| entry.kind.has_bytes());
             !file.is_some_and(|file| is_unwanted(file.content()))
         });
@@ -273,11 +296,15 @@ impl PatchWriter<'_> {
                 attributes: intent::attributes_of(entry),
                 is_mode_binding: matches!(wanted, WantedEntry::CheckedOut(_)),
             }),
-            WantedEntry::Generated { bytes, mtime } => {
+            WantedEntry::Generated {
+                bytes,
+                mtime,
+                is_executable,
+            } => {
                 let blob = self.at.src.objs.put(ObjectKind::Blob, bytes.clone())?;
                 Some(WantedFile {
                     content: (FileKind::File, blob),
-                    mode: parent.mode & 0o666,
+                    mode: parent.mode & if *is_executable { 0o777 } else { 0o666 },
                     mtime: *mtime,
                     attributes: parent.owners.clone(),
                     is_mode_binding: false,

@@ -5,15 +5,20 @@
 
 use std::collections::BTreeSet;
 
+use cellfs_base::id::Oid;
+
 use super::directory::{StateDirectory, if_here, join_paths, split_last_name};
-use super::index::GitIndex;
+use super::index::{GitIndex, GitIndexEntry};
+use super::objects::RepositoryObjects;
 use super::patch::TreePatch;
 use super::sides::{PathVersions, RepositorySide, RepositorySides, WorkingTreeSides};
 use super::staged::StagedChanges;
 use crate::merge::visible::VisibleEntry;
 use crate::record::RecordResult;
-use crate::record::git_tree::{EXECUTABLE, GITLINK};
+use crate::record::git_tree::{EXECUTABLE, FILE, GITLINK};
 use crate::record::model::FileKind;
+
+const NANOSECONDS: i64 = 1_000_000_000;
 
 /// What the merge of a checkout has decided.
 pub(super) struct CheckoutOutcome<'a> {
@@ -23,6 +28,8 @@ pub(super) struct CheckoutOutcome<'a> {
     pub(super) indexes: [Option<&'a GitIndex>; 2],
     pub(super) are_commits_equal: bool,
     pub(super) has_loser_moved: bool,
+    /// When a side last moved, in nanoseconds since 1970.
+    pub(super) moved_at: i64,
     pub(super) loser_staged: &'a StagedChanges,
     pub(super) is_base_derived: bool,
 }
@@ -127,7 +134,79 @@ pub(super) fn follow(
     for path in replaceable {
         check_out(&tree, path, outcome.winner, patch)?;
     }
+    undo_committed_edits(repo, &tree, outcome, patch)
+}
+
+/// Takes the edits out of the working tree that both sides show and that the loser has committed.
+/// An edit reaches other nodes before its commit does, and would otherwise look uncommitted.
+fn undo_committed_edits(
+    repo: &RepositorySides<'_>,
+    tree: &WorkingTreeSides<'_>,
+    outcome: &CheckoutOutcome<'_>,
+    patch: &mut TreePatch,
+) -> RecordResult<()> {
+    let winner = outcome.winner;
+    let loser = winner.other();
+    let indexes = (
+        outcome.base_index,
+        outcome.indexes[winner],
+        outcome.indexes[loser],
+    );
+    let (Some(base), Some(won), Some(lost)) = indexes else {
+        return Ok(());
+    };
+    if outcome.are_commits_equal || !outcome.has_loser_moved {
+        return Ok(());
+    }
+
+    for path in base.differences(lost) {
+        let is_committed_by_loser_alone = !tree.changed.contains(path)
+            && !outcome.loser_staged.contains_key(path)
+            && won.objects_at(path) == base.objects_at(path)
+            && matches_index(lost, &tree.sides[loser], path)?;
+        if !is_committed_by_loser_alone {
+            continue;
+        }
+
+        let full_path = join_paths(&tree.path, path);
+        let file = tree.merged.file(path)?;
+        match won.paths.get(path).map(Vec::as_slice) {
+            None if file.is_some() => remove_file(tree, path, patch),
+            Some([staged]) if file.is_some() || tree.merged.entry(path)?.is_none() => {
+                if let Some(bytes) = read_unfiltered(&repo.objects[winner], staged) {
+                    // Programs that have the file open must notice the change.
+                    let seconds =
+                        file.map_or(0, |file| file.mtime).max(outcome.moved_at) / NANOSECONDS;
+                    let mtime = seconds.saturating_add(1).saturating_mul(NANOSECONDS);
+                    patch.set_file(full_path, bytes, mtime, staged.object.mode == EXECUTABLE);
+                }
+            }
+            _ => {}
+        }
+    }
     Ok(())
+}
+
+/// Returns the content of a staged regular file, unless git changes the content when it checks it out.
+fn read_unfiltered(objects: &RepositoryObjects<'_>, staged: &GitIndexEntry) -> Option<Vec<u8>> {
+    let object = &staged.object;
+    let is_regular = matches!(object.mode, FILE | EXECUTABLE);
+    if !is_regular || object.stage() != 0 || object.is_intent_to_add() {
+        return None;
+    }
+    let bytes = objects
+        .find(Oid::try_from(object.id.as_slice()).ok()?)?
+        .data;
+    staged.has_len(bytes.len() as u64).then(|| bytes.to_vec())
+}
+
+/// Removes a file, and the directories that this empties.
+fn remove_file(tree: &WorkingTreeSides<'_>, path: &[u8], patch: &mut TreePatch) {
+    let mut next = path;
+    while !next.is_empty() {
+        patch.set_entry(join_paths(&tree.path, next), None);
+        next = split_last_name(next).0;
+    }
 }
 
 /// The join lets the winner's edit follow the loser's move. The new path may therefore only be
