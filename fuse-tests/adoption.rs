@@ -266,20 +266,35 @@ fn a_stopped_rebase_does_not_reach_the_cells_checkout() {
 
 #[needs::fuse]
 #[test]
-fn a_shallow_clone_is_named_and_leaves_the_cells_repository_whole() {
+fn clones_that_lack_objects_are_named_and_leave_the_cells_repositories_whole() {
     let lab = TestCluster::new();
     let setup = lab.node("n1");
-    let start = "git init -qb main --template= p; cd p; commit a";
-    run_script(&lab.path(""), "here", &format!("{start}; commit b"));
-    let clone = format!("git clone -q --depth 1 file://{}", lab.path("p").display());
-    run_script(&setup.dir, "here", &clone);
+    let start = |name: &str| format!("git init -qb main --template= {name}; cd {name}; commit a");
+    let origin = format!(
+        "{}; commit b; git config uploadpack.allowFilter true",
+        start("p")
+    );
+    run_script(&lab.path(""), "here", &origin);
+    let clones = [
+        ("shallow", "--depth 1 file://", "--unshallow"),
+        ("partial", "--filter=blob:none file://", "partial clone"),
+        ("shared", "--shared ", "alternates"),
+    ];
+    for (name, flags, _) in clones {
+        let clone = format!("git clone -q {flags}{} {name}", lab.path("p").display());
+        run_script(&setup.dir, "here", &clone);
+    }
     let node = setup.start();
-    run_script(node.dir(), "cell", start);
+    for (name, ..) in clones {
+        run_script(node.dir(), "cell", &start(name));
+    }
 
     let refused = try_adopt(&node);
     assert_eq!(refused.status.code(), Some(1), "{refused:?}");
-    assert!(String::from_utf8_lossy(&refused.stderr).contains("--unshallow"));
-    run_script(&node.at("p"), "check", "git fsck; saved ''");
+    for (name, _, advice) in clones {
+        assert!(String::from_utf8_lossy(&refused.stderr).contains(advice));
+        run_script(&node.at(name), "check", "git fsck; saved ''");
+    }
 }
 
 #[needs::fuse]

@@ -33,7 +33,9 @@ use super::copy::{
 use super::failure::{EntryFailure, EntryResult};
 use super::plan::{AdoptionPlan, PendingDirectory};
 use super::progress::{AdoptionProgress, AdoptionProgressDisplay};
-use super::repository::{AdoptedWorkingTree, GIT_DIRECTORY, is_git_directory, is_more_shallow};
+use super::repository::{
+    AdoptedWorkingTree, GIT_DIRECTORY, describe_missing_objects, is_git_directory,
+};
 
 /// These decide how their neighbours are stored, so they come first.
 const RULE_FILES: [&[u8]; 3] = [b".cellfsignore", b".gitignore", b".gitattributes"];
@@ -348,10 +350,8 @@ impl<'a> AdoptionRun<'a> {
         dir: &mut DirectoryPair,
         pending: &PendingDirectory,
     ) -> EntryResult<()> {
-        if is_more_shallow(&dir.source, &dir.target) {
-            return Err(EntryFailure::left_out(
-                "a shallow clone would break the cell's repository; run `git fetch --unshallow` in the original",
-            ));
+        if let Some(reason) = describe_missing_objects(&dir.source, &dir.target) {
+            return Err(EntryFailure::left_out(reason));
         }
         let (state, others) = pending.split(|name| is_state_entry(name.as_bytes()));
         let left_out = self.tally.left_out.len();

@@ -35,10 +35,48 @@ fn read_file(dir: &OwnedFd, name: &EntryName) -> io::Result<Vec<u8>> {
     Ok(content)
 }
 
-/// Returns whether the original git directory lacks commits that the folder's would expect.
-pub(super) fn is_more_shallow(original: &OwnedFd, folder: &OwnedFd) -> bool {
-    let read = |dir| read_file(dir, &EntryName::new("shallow").ok()?).ok();
-    read(original).is_some_and(|ends| Some(ends) != read(folder))
+/// Returns why an original git directory lacks objects that the folder's would expect, if it does.
+pub(super) fn describe_missing_objects(
+    original: &OwnedFd,
+    folder: &OwnedFd,
+) -> Option<&'static str> {
+    let differs = |path: &[&str]| {
+        let content = read_below(original, path).filter(|content| !content.is_empty());
+        content.is_some() && content != read_below(folder, path)
+    };
+    if differs(&["shallow"]) {
+        Some(
+            "a shallow clone would break the cell's repository; run `git fetch --unshallow` in the original",
+        )
+    } else if differs(&["objects", "info", "alternates"]) {
+        Some(
+            "the clone borrows objects from another repository; run `git repack -a -d` in the original, and remove its objects/info/alternates",
+        )
+    } else if is_partial_clone(original) && !is_partial_clone(folder) {
+        Some(
+            "a partial clone would break the cell's repository; push its branches to the folder's repository with git",
+        )
+    } else {
+        None
+    }
+}
+
+fn read_below(dir: &OwnedFd, path: &[&str]) -> Option<Vec<u8>> {
+    match path {
+        [] => None,
+        [name] => read_file(dir, &EntryName::new(*name).ok()?).ok(),
+        [first, rest @ ..] => read_below(&open_subdirectory(dir, first.as_bytes()).ok()?, rest),
+    }
+}
+
+/// Returns whether a git directory has a remote that promises the objects that were not fetched.
+fn is_partial_clone(git_dir: &OwnedFd) -> bool {
+    let config = read_below(git_dir, &["config"]).unwrap_or_default();
+    let config = String::from_utf8_lossy(&config).to_lowercase();
+    config.lines().any(|line| {
+        let setting = line.split_whitespace().collect::<String>();
+        setting == "promisor=true" || setting.starts_with("partialclone=")
+    })
 }
 
 /// An original working tree whose commits and staged changes the cell's repository has taken in.
