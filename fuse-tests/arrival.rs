@@ -148,6 +148,11 @@ fn status_names_what_no_other_node_keeps() {
             && status.contains("Only here: volume cell: file db.bin")
     };
     wait_until(LONG, is_named, || desktop.cli(&["status"]));
+    let is_named_by_sync = || {
+        let notes = desktop.try_cli(&["sync"]).stderr;
+        String::from_utf8_lossy(&notes).contains("only on this node; 2 of 2")
+    };
+    wait_until(LONG, is_named_by_sync, || desktop.cli(&["status"]));
     laptop.stop();
     let is_alone = || {
         desktop

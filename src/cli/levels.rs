@@ -7,6 +7,7 @@ use cellfs_base::consistency::{ConsistencyDemand, ConsistencyLevel, parse_timeou
 use cellfs_base::path::VolumePath;
 use cellfs_base::readable::format_count;
 use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_services::health::commands::VerdictAge;
 use cellfs_services::levels::commands::{CountHostsCommand, LocateCommand, SyncCommand};
 use cellfs_services::levels::reports::ReplicaReport;
 use clap::Args;
@@ -79,13 +80,14 @@ pub(super) fn sync(args: &SyncArgs) -> CommandResult<()> {
             quoted(path)
         ));
     }
-    let has_sole_file = report.nodes < 2 && args.path.is_none();
-    if (has_sole_file || report.has_sole_old_version)
-        && report.reached
-        && hosts > 1
-        && !args.show.json
-    {
-        for line in describe_sole_copies(&ask_for_overview(&mut client)?) {
+    if report.reached && args.path.is_none() && hosts > 1 && !args.show.json {
+        // The level counts only the nodes that are to keep something, so status has the last word.
+        let overview = ask_for_overview(&mut client, VerdictAge::Fresh)?;
+        let sole_copies = describe_sole_copies(&overview);
+        if !sole_copies.is_empty() {
+            print_note(format!("{}.", overview.summary.sentence));
+        }
+        for line in sole_copies {
             print_note(format!("Only here: {line}"));
         }
     }

@@ -12,7 +12,7 @@ use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandExitCode, CommandResult};
 use cellfs_services::handover::reports::HealthColor;
 use cellfs_services::health::commands::{
-    HealthCommand, OverviewCommand, StatusCommand, TrafficCommand,
+    HealthCommand, OverviewCommand, StatusCommand, TrafficCommand, VerdictAge,
 };
 use cellfs_services::health::reports::{
     DepartureVerdict, HealthReport, NodeOverview, NodeStatus, TrafficReport, VolumeStatus,
@@ -77,7 +77,7 @@ pub(super) fn run(args: &StatusArgs) -> CommandResult<()> {
         return print_json(&client.call(&StatusCommand)?);
     }
 
-    let overview = ask_for_overview(&mut client)?;
+    let overview = ask_for_overview(&mut client, VerdictAge::Recent)?;
     let NodeOverview {
         summary,
         status,
@@ -103,9 +103,13 @@ pub(super) fn run(args: &StatusArgs) -> CommandResult<()> {
 }
 
 /// Returns the node's answer to whether all is up to date.
-pub(super) fn ask_for_overview(client: &mut ControlClient) -> CommandResult<NodeOverview> {
+pub(super) fn ask_for_overview(
+    client: &mut ControlClient,
+    age: VerdictAge,
+) -> CommandResult<NodeOverview> {
     let command = OverviewCommand {
         counts_conflicts: false,
+        age,
     };
     if let Ok(overview) = client.call(&command) {
         return Ok(overview);

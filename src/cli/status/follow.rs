@@ -9,7 +9,7 @@ use std::time::Duration;
 use cellfs_base::readable::{format_bytes, format_count, format_seconds};
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_services::health::commands::{StatusCommand, TrafficCommand};
+use cellfs_services::health::commands::{StatusCommand, TrafficCommand, VerdictAge};
 use cellfs_services::health::reports::{NodeOverview, NodeStatus, TrafficReport, TransferStatus};
 
 use super::{ask_for_overview, name_peer};
@@ -95,7 +95,7 @@ pub(super) fn follow(mut client: ControlClient) -> CommandResult<()> {
         if is_end || is_terminal && idle_polls > 0 {
             let NodeOverview {
                 summary, status, ..
-            } = ask_for_overview(&mut client)?;
+            } = ask_for_overview(&mut client, VerdictAge::Recent)?;
             text = summary.sentence + ".";
             is_unconfirmed =
                 !summary.is_settled && status.members().all(|peer| peer.path.is_none());

@@ -12,7 +12,7 @@ pub(super) use self::usage::UsageHistory;
 use cellfs_base::readable::{format_bytes, format_count, format_seconds};
 use cellfs_services::blocking::Blocking;
 use cellfs_services::handover::reports::HealthColor;
-use cellfs_services::health::commands::{HealthCommand, OverviewCommand};
+use cellfs_services::health::commands::{HealthCommand, OverviewCommand, VerdictAge};
 use cellfs_services::health::reports::{
     HealthReport, NodeOverview, NodeStatus, StatusSummary, TrafficReport,
 };
@@ -26,6 +26,7 @@ use super::widgets::{PageIcon, badge, icon, name, sentence, time};
 pub(super) async fn show(request: &PageRequest) -> PageResult<PageView> {
     let command = OverviewCommand {
         counts_conflicts: true,
+        age: VerdictAge::Recent,
     };
     let (overview, health) = futures::try_join!(request.run(command), request.run(HealthCommand))?;
     let NodeOverview {

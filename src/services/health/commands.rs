@@ -37,11 +37,24 @@ command!(StatusCommand, "status" => NodeStatus);
 pub struct SummaryCommand;
 command!(SummaryCommand, "summary" => StatusSummary);
 
+/// How old the result of a check may be.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum VerdictAge {
+    /// A few seconds, if no commit and no connection has changed since.
+    #[default]
+    Recent,
+    /// The check must begin after the command.
+    Fresh,
+}
+
 /// Like [`SummaryCommand`], with the reports behind the summary.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct OverviewCommand {
     /// Whether the summary is to count the conflicts.
     pub counts_conflicts: bool,
+    /// How old the list of what only this node has may be.
+    #[serde(default)]
+    pub age: VerdictAge,
 }
 command!(OverviewCommand, "overview" => NodeOverview);
 
@@ -65,6 +78,7 @@ impl HealthService {
         table.add(self, |this, SummaryCommand| async move {
             let command = OverviewCommand {
                 counts_conflicts: true,
+                age: VerdictAge::Recent,
             };
             Ok(this.overview(command).await?.summary)
         });

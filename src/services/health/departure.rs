@@ -11,6 +11,7 @@ use cellfs_base::sync::lock;
 use cellfs_base::tasks;
 use cellfs_control::failure::CommandResult;
 
+use super::commands::VerdictAge;
 use super::reports::{DepartureVerdict, NodeStatus, TrafficReport};
 use crate::handover::losses::LossFinder;
 use crate::handover::reports::LossReport;
@@ -53,6 +54,7 @@ impl DepartureCheck {
         self: &Arc<Self>,
         status: &NodeStatus,
         traffic: &TrafficReport,
+        age: VerdictAge,
     ) -> DepartureVerdict {
         if status.members().next().is_none() {
             return DepartureVerdict::OnlyNode;
@@ -66,6 +68,12 @@ impl DepartureCheck {
         let mut situation = Vec::from_iter(heads.map(|head| head.id.clone()));
         situation.extend(online.map(|peer| peer.node.clone()));
         situation.push(traffic.sending.len().to_string());
+        if age == VerdictAge::Fresh {
+            let Ok(_turn) = tokio::time::timeout(PATIENCE, self.running.lock()).await else {
+                return DepartureVerdict::Checking;
+            };
+            *lock(&self.last) = None;
+        }
         match self.report(situation).await {
             Some(Ok(report)) if report.lost.is_empty() => DepartureVerdict::Safe(report),
             Some(Ok(report)) => DepartureVerdict::OnlyHere(report),

@@ -27,7 +27,7 @@ impl HealthService {
         // A node that is starting has no traffic yet.
         let traffic = traffic.unwrap_or_default();
         let status = self.blocking(|this| Ok(this.current_status())).await?;
-        let departure = self.departure.judge(&status, &traffic).await;
+        let departure = self.departure.judge(&status, &traffic, command.age).await;
         let mut overview = summarize(status, traffic, departure, clock::now_ms() / 1000);
         if command.counts_conflicts {
             overview.summary.conflicts = self.blocking(|this| this.count_conflicts()).await?;
