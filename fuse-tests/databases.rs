@@ -62,6 +62,58 @@ fn a_reader_in_rollback_mode_sees_new_rows_in_its_next_transaction() {
 
 #[needs::fuse]
 #[test]
+fn a_read_only_connection_follows_before_its_first_statement_and_through_a_restore() {
+    let lab = TestCluster::new();
+    let nodes = lab.cell(2);
+    create_database(&nodes[0], "delete", 200);
+    converge(&nodes);
+    let empty = nodes[0].at("empty.db");
+    std::fs::copy(nodes[0].at("app.db"), &empty).unwrap();
+    let uri = format!("file:{}?mode=ro", nodes[1].at("app.db").display());
+    let mut reader = SqliteSession::open(uri.as_ref());
+    assert_eq!(reader.ask(".print opened\n"), "opened");
+
+    for count in ["1", "2"] {
+        sqlite(&nodes[0].at("app.db"), "insert into t values(1)");
+        converge(&nodes);
+        assert_eq!(sqlite(&nodes[1].at("app.db"), COUNT), count);
+        assert_eq!(reader.ask(COUNT), count);
+    }
+    std::fs::copy(&empty, nodes[0].at("app.db")).unwrap();
+    converge(&nodes);
+    assert_eq!(reader.ask(COUNT), "0");
+    assert_no_conflicts(&nodes[1]);
+}
+
+#[needs::fuse]
+#[test]
+fn a_transaction_that_recovery_finds_in_the_log_beats_a_later_reader() {
+    let lab = TestCluster::new();
+    let mut nodes = lab.cell(2);
+    create_database(&nodes[0], "wal", 1);
+    let mut writer = SqliteSession::open(&nodes[0].at("app.db"));
+    let insert = format!("insert into t values(1); {COUNT}");
+    assert_eq!(writer.ask(&insert), "1");
+    converge(&nodes);
+
+    let laptop = nodes.pop().unwrap();
+    laptop.cli(&["node", "pause"]);
+    assert_eq!(writer.ask(&insert), "2");
+    let server = nodes.pop().unwrap().kill();
+    drop(writer);
+    let server = server.start();
+    assert_eq!(sqlite(&laptop.at("app.db"), COUNT), "1");
+    laptop.wait_committed();
+    laptop.cli(&["node", "resume"]);
+
+    let nodes = [server, laptop];
+    converge(&nodes);
+    assert_no_conflicts(&nodes[0]);
+    assert_eq!(sqlite(&nodes[1].at("app.db"), COUNT), "2");
+}
+
+#[needs::fuse]
+#[test]
 fn a_reader_in_wal_mode_is_named_while_it_is_behind_and_yields_when_it_closes() {
     let lab = TestCluster::new();
     let nodes = lab.cell(2);

@@ -6,6 +6,7 @@ pub(crate) mod commit;
 pub(crate) mod compare;
 pub mod databases;
 mod git_objects;
+pub(crate) mod groups;
 pub mod holds;
 pub mod journal_trim;
 pub(crate) mod level_wait;

@@ -70,7 +70,7 @@ pub mod recovery;
 pub mod removal;
 pub mod rules;
 
-use committing::{databases, holds, worker};
+use committing::{holds, worker};
 use error::VolumeError;
 use export::HistoryExport;
 use git_clients::push::PushReceiver;
@@ -591,7 +591,7 @@ impl Volume {
     /// # Errors
     /// Fails on an object store or journal error.
     pub fn flush_all(&self) -> VolumeResult<()> {
-        databases::await_transactions(self);
+        committing::groups::await_rest(self);
         self.run_on_worker(|worker| worker.commit_all().and_then(|()| worker.flush_held()))?
     }
 

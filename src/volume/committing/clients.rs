@@ -40,7 +40,7 @@ impl Volume {
         table.waiting.last_flush_ms = clock::now_ms();
         drop(table);
         let withdrawals = self.leases.withdrawal_count();
-        super::databases::await_transactions(self);
+        super::groups::await_rest(self);
         self.run_on_worker(|worker| {
             worker.commit_open_files()?;
             worker.flush_held()

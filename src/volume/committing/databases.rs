@@ -33,8 +33,6 @@ use crate::{Volume, VolumeResult};
 
 /// A commit waits this long for a transaction to end. Some programs keep their lock for good.
 const TRANSACTION_PATIENCE: Duration = Duration::from_secs(5);
-/// How long a commit waits for a transaction to end if a command waits for the commit.
-const FLUSH_PATIENCE: Duration = Duration::from_millis(500);
 /// After a commit has held a writing program up, the database rests for this multiple of the delay.
 const REST_FACTOR: u32 = 9;
 /// A node stops counting as a writer of a database this long after its write.
@@ -63,6 +61,7 @@ impl InodeTable {
             return self.note_checkpoint_lock(dir, &name, lock);
         }
 
+        let connections = inode.map(|inode| inode.opens);
         let sidecars = self.sidecars_at(dir, &name);
         let ids = Vec::from_iter(
             sidecars
@@ -77,6 +76,8 @@ impl InodeTable {
         database.dir = dir;
         database.name = name;
         database.sidecars.extend(ids);
+        database.progress.connections_at_lock = connections;
+        self.databases.never_locked.remove(&ino);
         self.note_write_lock(ino, lock);
     }
 
@@ -328,6 +329,9 @@ impl InodeTable {
                     .is_some_and(|inode| inode.opens > 0 && inode.place.is_some())
         });
         self.databases.open = open;
+        let inodes = &self.inodes;
+        let is_open = |ino: &InodeNumber| inodes.get(ino).is_some_and(|inode| inode.opens > 0);
+        self.databases.never_locked.retain(is_open);
         if has_resumed {
             self.ordered.board.note_change();
         }
@@ -335,29 +339,20 @@ impl InodeTable {
     }
 }
 
-/// Keeps new transactions from beginning, and gives running transactions a moment to end. A commit of all files must
-/// follow.
-pub(crate) fn await_transactions(volume: &Volume) {
-    let began = Instant::now();
-    loop {
-        let seen = volume.leases.change_count();
-        let mut table = volume.lock();
-        let mut open = std::mem::take(&mut table.databases.open);
-        let mut is_busy = false;
-        for (ino, database) in &mut open {
-            let members = table.members_of(*ino, database);
-            if members.iter().any(|member| table.dirty.contains(member)) {
-                database.paused_at.get_or_insert(began);
-                is_busy |= table.is_in_transaction(&members);
-            }
+/// Keeps new transactions from beginning in the databases with uncommitted writes. Returns whether one of these
+/// is still in a transaction. A commit of all files must follow.
+pub(super) fn pause_transactions(table: &mut InodeTable, since: Instant) -> bool {
+    let mut open = std::mem::take(&mut table.databases.open);
+    let mut is_busy = false;
+    for (ino, database) in &mut open {
+        let members = table.members_of(*ino, database);
+        if members.iter().any(|member| table.dirty.contains(member)) {
+            database.paused_at.get_or_insert(since);
+            is_busy |= table.is_in_transaction(&members);
         }
-        table.databases.open = open;
-        drop(table);
-        if !is_busy || began.elapsed() >= FLUSH_PATIENCE {
-            return;
-        }
-        volume.leases.await_change(seen, FLUSH_PATIENCE / 10);
     }
+    table.databases.open = open;
+    is_busy
 }
 
 /// Lists the open databases that cannot show the work of another node until their programs close them.

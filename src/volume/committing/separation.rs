@@ -1,7 +1,7 @@
 //! Commits the plans that correct a merge: finds the files to examine, and supplies the files' history and content.
 //!
 //! The plans run in order, and share one commit: [`cellfs_model::merge::separate`], [`cellfs_model::merge::idle`],
-//! [`cellfs_model::merge::databases`] and [`cellfs_model::merge::repository`].
+//! and those of the [files that belong together](super::groups).
 //!
 //! Invariant: after a merge, the correction is committed before the inode table moves, so this
 //! node's mounts never show the uncorrected files. Threads: the volume's, without the lock.
@@ -12,14 +12,12 @@ use std::sync::Arc;
 use cellfs_base::clock;
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::stamp::{Dot, Hlc, Stamp};
-use cellfs_model::merge::databases::{self, PairingPlan};
+use cellfs_model::merge::databases;
 use cellfs_model::merge::idle::{self, YieldChanges, YieldPlan};
 use cellfs_model::merge::intent::{IntentContext, TypedBlob};
-use cellfs_model::merge::repository::REPAIR_MESSAGE;
 use cellfs_model::merge::separate::{SeparationContext, SeparationPlan, writes_and_moves};
 use cellfs_model::merge::similarity::{self, WriteMethod};
 use cellfs_model::merge::trash::TrashNamePlan;
-use cellfs_model::merge::visible::UnifiedDirCache;
 use cellfs_model::record::RecordResult;
 use cellfs_model::record::change::{PENDING_DOT, RecordChange};
 use cellfs_model::record::commit::{self, RecordCommit, has_seen};
@@ -28,6 +26,7 @@ use cellfs_model::record::model::{FileKind, FileLocation, FileVersion};
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 
 use super::commit::{CommitBatch, WriteBase};
+use super::groups::{MergeCorrection, TornGroups};
 use super::repositories::MeetingSides;
 use crate::history::ancestry::RecordFinder;
 use crate::history::chain::{self, CommitRequest, DurableCommit, PreparedCommit};
@@ -181,7 +180,10 @@ impl Volume {
         SeparationPlan::new(at, evidence)
     }
 
-    fn gather_evidence<'a>(&'a self, view: &'a View) -> (IntentContext<'a>, VolumeEvidence<'a>) {
+    pub(super) fn gather_evidence<'a>(
+        &'a self,
+        view: &'a View,
+    ) -> (IntentContext<'a>, VolumeEvidence<'a>) {
         let mut records = RecordFinder::default();
         records.add_heads(&view.heads);
         let volume = self;
@@ -238,28 +240,6 @@ impl Volume {
         })
     }
 
-    /// Plans the moves of the sidecars that stand beside another version of one of `databases`.
-    fn pair_databases(
-        &self,
-        view: &View,
-        databases: BTreeSet<ParentAndName>,
-    ) -> VolumeResult<YieldChanges> {
-        let (at, evidence) = self.gather_evidence(view);
-        let mut plan = PairingPlan::new(at, evidence);
-        let mut unified = UnifiedDirCache::default();
-        let mut seen = BTreeSet::new();
-        let mut leases = LeaseResolver::new(at, &self.ordered().directories())?;
-        for (dir, name) in databases {
-            let dirs = unified.ids(at.src, at.state, dir)?;
-            if leases.lease_of_directory(dir)?.is_none()
-                && seen.insert((dirs.clone(), name.clone()))
-            {
-                plan.add(&dirs, &name)?;
-            }
-        }
-        Ok(plan.into_changes())
-    }
-
     fn commit_separation(
         &self,
         view: &View,
@@ -268,32 +248,26 @@ impl Volume {
         meeting: Option<MeetingSides>,
     ) -> VolumeResult<Option<DurableCommit>> {
         let yielded = self.yield_idle_versions(view, &found, &changes)?;
-        let mut message = if !changes.is_empty() {
-            "keep a moved file and the file written at its old name\n"
-        } else if !yielded.changes.is_empty() {
+        let message = if changes.is_empty() {
             "keep the side that did the work\n"
         } else {
-            "keep each database with its own journal\n"
+            "keep a moved file and the file written at its old name\n"
         };
         let planned = self.preview_changes(view, &yielded.changes)?;
         changes.extend(yielded.changes);
-        let mut idle_files = yielded.idle_files;
-        if !found.databases.is_empty() {
-            let paired = self.pair_databases(&planned, found.databases)?;
-            changes.extend(paired.changes);
-            idle_files.extend(paired.idle_files);
-        }
+        let mut correction = MergeCorrection {
+            changes,
+            idle_files: yielded.idle_files,
+            message,
+        };
+        let torn = TornGroups {
+            databases: found.databases,
+            repositories: meeting,
+        };
+        self.correct_groups(view, &planned, torn, &mut correction)?;
 
         let stage = &*planned.stage;
-        if let Some(meeting) = &meeting {
-            let repairs = self.plan_repositories(meeting, view, &changes, stage)?;
-            if !repairs.is_empty() {
-                message = REPAIR_MESSAGE;
-            }
-            changes.extend(repairs);
-        }
-
-        let changes = &changes;
+        let changes = &correction.changes;
         // The members that wrote the two files run the separation too.
         if changes.is_empty() || self.require_commits().is_err() {
             return Ok(None);
@@ -305,13 +279,14 @@ impl Volume {
             stamp,
             births,
             changes,
-            message,
+            message: correction.message,
         };
         let reach = chain::JournalCoverage::of(table.last_committed.as_ref());
         drop(table);
         let context = self.store.commit_context();
         let mut prepared = chain::prepare_commit(&context, view, stage, &request)?;
-        prepared.keep_commit = idle::mark_idle(stage, prepared.keep_commit, stamp, &idle_files)?;
+        prepared.keep_commit =
+            idle::mark_idle(stage, prepared.keep_commit, stamp, &correction.idle_files)?;
         chain::make_durable(&context, view, stage, prepared, reach).map(Some)
     }
 
@@ -344,7 +319,7 @@ fn database_of(record: &Record) -> Option<ParentAndName> {
 }
 
 /// Reads history and content for one plan. All lookups share a single walk back from the heads.
-struct VolumeEvidence<'a> {
+pub(super) struct VolumeEvidence<'a> {
     volume: &'a Volume,
     records: RecordFinder<Dot>,
 }

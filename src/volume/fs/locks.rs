@@ -284,7 +284,9 @@ impl VolumeFs {
             return Ok(LockProgress::Excluded(conflicts));
         } else if attempt.is_query {
             return Ok(LockProgress::Granted(release));
-        } else if table.is_outdated_database(ino, &lock) {
+        } else if table.is_outdated_database(ino, &lock)
+            && !open_databases::reclaim_name(&self.volume, &mut table, ino)?
+        {
             return Err(VolumeError::Stale);
         } else if is_sqlite_lock(&lock)
             && open_databases::must_catch_up(&self.volume, &mut table, ino, attempt.has_caught_up)?

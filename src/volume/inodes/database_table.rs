@@ -1,6 +1,6 @@
 //! The SQLite databases that programs have open. Plain data, under the lock of the inode table.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::num::NonZeroUsize;
 use std::ops::Range;
 use std::time::Instant;
@@ -48,6 +48,38 @@ pub(crate) enum CatchUpStage {
     DroppingPages,
 }
 
+/// The change counters of the versions whose pages connections may have cached.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) enum CachedVersions {
+    /// No connection has locked the database.
+    #[default]
+    Nothing,
+    /// A single connection has last locked this version.
+    Only(u32),
+    /// Several connections may have any version up to this one.
+    UpTo(u32),
+}
+
+impl CachedVersions {
+    /// Adds the version `counter`, which one of `connections` has locked.
+    pub(crate) fn after_lock(self, counter: u32, connections: u32) -> Self {
+        match self {
+            _ if connections == 1 => Self::Only(counter),
+            Self::Nothing => Self::UpTo(counter),
+            Self::Only(earlier) | Self::UpTo(earlier) => Self::UpTo(counter.max(earlier)),
+        }
+    }
+
+    /// Returns whether a connection could take the version `counter` for the one that it has cached.
+    pub(crate) fn may_include(self, counter: u32) -> bool {
+        match self {
+            Self::Nothing => false,
+            Self::Only(cached) => counter == cached,
+            Self::UpTo(highest) => counter <= highest,
+        }
+    }
+}
+
 /// How far the open inode of a database has followed the versions of other nodes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct DatabaseProgress {
@@ -55,8 +87,14 @@ pub(crate) struct DatabaseProgress {
     pub(crate) is_held: bool,
     /// The kernel may still cache pages of an earlier version.
     pub(crate) has_old_pages: bool,
+    /// The kernel may still have another inode at the database's name.
+    pub(crate) has_old_name: bool,
     /// The inode has taken a version with an unfinished transaction, and no finished transaction since.
     pub(crate) has_met_journal: bool,
+    /// How many connections the inode had at its last lock, if it was locked since it took a version.
+    pub(crate) connections_at_lock: Option<u32>,
+    /// What connections may have cached before that.
+    pub(crate) cached: CachedVersions,
     pub(crate) stage: CatchUpStage,
 }
 
@@ -94,6 +132,8 @@ impl OpenDatabase {
 #[derive(Debug)]
 pub(crate) struct DatabaseTable {
     pub(crate) open: HashMap<InodeNumber, OpenDatabase>,
+    /// The open files that another node has changed before any lock. One may be a connection without a statement.
+    pub(crate) never_locked: HashSet<InodeNumber>,
     /// The databases that this node has written. The value is the latest version from another run that a write
     /// replaced.
     pub(crate) written: LruCache<FileId, Option<Stamp>>,
@@ -103,7 +143,27 @@ impl Default for DatabaseTable {
     fn default() -> Self {
         Self {
             open: HashMap::new(),
+            never_locked: HashSet::new(),
             written: LruCache::new(WRITTEN_MAX),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_sole_connection_can_go_back_to_an_earlier_version() {
+        let sole = CachedVersions::Nothing.after_lock(3, 2).after_lock(5, 1);
+        assert_eq!(
+            [3, 5, 6].map(|counter| sole.may_include(counter)),
+            [false, true, false]
+        );
+        let several = sole.after_lock(2, 2);
+        assert_eq!(
+            [3, 5, 6].map(|counter| several.may_include(counter)),
+            [true, true, false]
+        );
     }
 }

@@ -149,6 +149,10 @@ impl GitGate {
         }
     }
 
+    pub(crate) fn is_command_running(&self) -> bool {
+        self.is_used() && lock(&self.commands).is_running(Instant::now(), is_thread_alive)
+    }
+
     /// Returns whether the next commit should wait for a command.
     pub(crate) fn delays_commit(&self) -> bool {
         self.is_used() && lock(&self.commands).delays_commit(Instant::now(), is_thread_alive)

@@ -19,8 +19,8 @@ use cellfs_model::record::model::FileKind;
 
 use crate::error::VolumeError;
 use crate::history::view::View;
-use crate::inodes::database_table::{CatchUpStage, DatabaseProgress, OpenDatabase};
-use crate::inodes::inode::{InodeContent, InodeNumber, PageCacheState, VolumeInode};
+use crate::inodes::database_table::{CachedVersions, CatchUpStage, DatabaseProgress, OpenDatabase};
+use crate::inodes::inode::{ChildEntry, InodeContent, InodeNumber, PageCacheState, VolumeInode};
 use crate::inodes::inode_table::{CacheInvalidation, InodeTable};
 use crate::inodes::name_change::NameChange;
 use crate::{Volume, VolumeResult};
@@ -57,16 +57,17 @@ impl DatabaseHeader {
         self.0.get(24..).unwrap_or_default()
     }
 
-    /// Returns the change counter, which is big-endian.
-    fn counter(&self) -> &[u8] {
-        self.0.get(24..28).unwrap_or_default()
+    /// Returns the change counter.
+    fn counter(&self) -> u32 {
+        let bytes = self.file_version().first_chunk().copied();
+        u32::from_be_bytes(bytes.unwrap_or_default())
     }
 
-    /// Returns whether every connection that has cached `old` or an earlier version notices the change. Two nodes that
-    /// write concurrently count alike, and a connection that mixed their pages would damage the database.
-    fn is_noticed_after(&self, old: &Self) -> bool {
+    /// Returns whether every connection notices the change from `old`. Two nodes that write concurrently count alike,
+    /// and a connection that mixed their pages would damage the database.
+    fn is_noticed_after(&self, old: &Self, cached: CachedVersions) -> bool {
         if self.has_magic() {
-            self.counter() > old.counter()
+            !cached.may_include(self.counter())
         } else {
             !self.0.is_empty() && self.file_version() != old.file_version()
         }
@@ -108,6 +109,10 @@ pub(crate) fn recognize_open_files(volume: &Volume, table: &mut InodeTable) {
     let open = table.inodes.values().filter(|inode| inode.opens > 0);
     for ino in Vec::from_iter(open.map(|inode| inode.ino)) {
         recognize(volume, table, ino);
+        // Nothing is known about the versions that the connections have cached.
+        update_progress(table, ino, |progress| {
+            progress.connections_at_lock = Some(u32::MAX);
+        });
     }
 }
 
@@ -148,6 +153,7 @@ pub(super) fn follow_view(
             recognize(volume, table, ino);
         }
         let Some(database) = table.databases.open.get(&ino) else {
+            table.databases.never_locked.insert(ino);
             continue;
         };
         let place = (database.dir, database.name.clone());
@@ -283,10 +289,15 @@ fn follow_database(
     // A journal takes the database back to its last finished transaction, which the counter already describes.
     let has_journal = has_hot_journal(volume, table, ino)?;
     let known = table.databases.open.get(&ino);
-    let has_met_journal = known.is_some_and(|database| database.progress.has_met_journal);
-    let is_rolled_back = (has_journal || has_met_journal) && new.counter() == old.counter();
+    let progress = known.map(|database| database.progress).unwrap_or_default();
+    let is_rolled_back =
+        (has_journal || progress.has_met_journal) && new.counter() == old.counter();
+    let cached = match progress.connections_at_lock {
+        Some(connections) => progress.cached.after_lock(old.counter(), connections),
+        None => progress.cached,
+    };
     // A connection in WAL mode that holds no lock has cached nothing.
-    if !(old.is_in_wal_mode() || new.is_noticed_after(&old) || is_rolled_back) {
+    if !(old.is_in_wal_mode() || new.is_noticed_after(&old, cached) || is_rolled_back) {
         return Ok(false);
     }
 
@@ -302,8 +313,68 @@ fn follow_database(
     inode.created_ms = 0;
     update_progress(table, ino, |progress| {
         progress.has_old_pages = true;
+        progress.connections_at_lock = None;
+        progress.cached = cached;
         progress.has_met_journal = has_journal || is_rolled_back;
     });
+    Ok(true)
+}
+
+/// Gives an inode that was replaced before its first lock its name back, with the view's version. Until that lock, a
+/// read-only connection looks like any other reader. Returns false if another program uses the name's inode.
+pub(crate) fn reclaim_name(
+    volume: &Volume,
+    table: &mut InodeTable,
+    ino: InodeNumber,
+) -> VolumeResult<bool> {
+    let inode = table.inode(ino)?;
+    let id = inode.id();
+    let name = inode.shown.name.clone();
+    let dir = inode
+        .shown
+        .parents
+        .first()
+        .and_then(|parent| table.by_id.get(parent));
+    let Some(dir) = dir
+        .copied()
+        .filter(|_| table.databases.never_locked.contains(&ino))
+    else {
+        return Ok(false);
+    };
+    let is_unused = |ino: InodeNumber| {
+        let inode = table.inodes.get(&ino);
+        !table.is_being_written(ino)
+            && inode.is_some_and(|inode| inode.opens == 0 && !inode.has_other_names())
+    };
+    let successor = match table.inode(dir)?.children.get(&name) {
+        None => None,
+        Some(ChildEntry::Bound { ino, since: 0 }) if is_unused(*ino) => Some(*ino),
+        Some(_) => return Ok(false),
+    };
+
+    table.inode_mut(ino)?.place = Some((dir, name.clone()));
+    table
+        .databases
+        .open
+        .insert(ino, OpenDatabase::new(dir, name.clone()));
+    let followed = follow_database(volume, table, ino);
+    if !matches!(followed, Ok(true)) {
+        table.inode_mut(ino)?.place = None;
+        table.databases.open.remove(&ino);
+        return followed;
+    }
+
+    if let Some(successor) = successor.and_then(|ino| table.inodes.get_mut(&ino)) {
+        successor.place = None;
+        successor.link_count = 0;
+    }
+    table.inode_mut(ino)?.link_count = 1;
+    table
+        .inode_mut(dir)?
+        .children
+        .insert(name, ChildEntry::Bound { ino, since: 0 });
+    table.by_id.insert(id, ino);
+    update_progress(table, ino, |progress| progress.has_old_name = true);
     Ok(true)
 }
 
@@ -375,7 +446,11 @@ fn drop_old_pages(volume: &Volume, ino: InodeNumber) {
     let mut stale = vec![CacheInvalidation::Content { ino }];
     if let Some(database) = volume.lock().databases.open.get(&ino) {
         let dir = database.dir;
-        let names = sidecar_names(&database.name);
+        let own_name = database
+            .progress
+            .has_old_name
+            .then(|| database.name.clone());
+        let names = sidecar_names(&database.name).chain(own_name);
         stale.extend(names.map(|name| CacheInvalidation::Entry { dir, name }));
     }
     volume.invalidate_mounts(None, stale);
@@ -384,6 +459,7 @@ fn drop_old_pages(volume: &Volume, ino: InodeNumber) {
     let mut table = volume.lock();
     update_progress(&mut table, ino, |progress| {
         progress.has_old_pages = false;
+        progress.has_old_name = false;
         progress.stage = CatchUpStage::Idle;
     });
     table.ordered.board.wake_locks();

@@ -4,6 +4,7 @@
 //! restarted node shows the writes up to the crash. [`replay`] holds the logic and is shared with
 //! the simulator; the rest of the module handles the disk.
 
+mod databases;
 mod proposals;
 pub(crate) mod temporary;
 
@@ -123,6 +124,7 @@ pub fn replay(
     };
     while let Some(mut batch) = tail.next_batch(counters, wall_ms) {
         batch.held = ordered.leases.keys().copied().collect();
+        databases::repeat_databases(context, &done.view, &mut batch)?;
         let made = commit::write_batch(context, &done.view, &batch, keep, &|_| Ok(()))?;
         counters.consume_stamp(batch.stamp);
         done.view = made.durable.view;
