@@ -219,7 +219,10 @@ fn scrub_repairs_damaged_chunks_from_a_peer() {
         file.write_all_at(&[byte[0] ^ 1], at).expect("damaged");
     }
     let told = b.cli(&["scrub"]);
-    assert!(told.contains("2 chunks, which are fetched again"), "{told}");
+    assert!(
+        told.contains("2 chunks, which were fetched again"),
+        "{told}"
+    );
     wait_for_copy(b, "large", b, true);
     let mut same = vec![0; bytes.len()];
     let is_same = || {

@@ -333,12 +333,14 @@ fn a_damaged_small_file_is_repaired_while_it_is_read() {
 
     damage();
     let a = a.stop();
-    assert!(b.cli(&["scrub"]).contains("1 found, 0 repaired"));
+    let unrepaired = b.try_cli(&["scrub"]);
+    assert_eq!(unrepaired.status.code(), Some(1));
+    assert!(String::from_utf8_lossy(&unrepaired.stdout).contains("1 found, 0 repaired"));
     assert!(b.cli(&["status"]).contains("cannot repair 1 damaged pack"));
     let _a = a.start();
     wait_until(
         LONG,
-        || b.cli(&["scrub"]).contains("1 found, 1 repaired"),
+        || String::from_utf8_lossy(&b.try_cli(&["scrub"]).stdout).contains("1 found, 1 repaired"),
         || b.log(),
     );
     harness::run(

@@ -144,6 +144,22 @@ fn a_protected_volume_only_grows() {
     let put = |path: &str| send(b, "PUT", &format!("/v1/files/cell/{path}"), &["-d", "put"]);
     assert_eq!([put("put"), put("file")], [201, 403]);
     assert_eq!(send(b, "DELETE", "/v1/files/cell/file", &[]), 403);
+    let different = lab.path("different");
+    fs::write(&different, fresh_noise(5 * MIB)).expect("written");
+    let uploads = [&outside, &outside, &different].map(|source| {
+        send(
+            b,
+            "PUT",
+            "/v1/files/cell/upload",
+            &["-T", &source.display().to_string()],
+        )
+    });
+    assert_eq!(uploads, [201, 200, 403]);
+    b.write("empty", "");
+    b.write("void", "");
+    b.cli(&["sync"]);
+    fs::remove_file(b.at("empty")).expect("nothing to protect");
+    assert!(send(b, "DELETE", "/v1/files/cell/void", &[]) < 300);
     assert_eq!(send(b, "DELETE", &format!("/v1/objects/{id}"), &[]), 403);
     let path = file.display().to_string();
     let commands: [&[&str]; 3] = [

@@ -13,6 +13,7 @@ mod clones;
 mod confinement;
 mod conflicts;
 mod crash;
+mod damaged_state;
 mod databases;
 mod dead_mount;
 mod demo;

@@ -4,6 +4,7 @@ mod behaviour;
 mod clients;
 mod faults;
 mod history;
+mod lock_waits;
 mod planted;
 mod unordered;
 mod voters;

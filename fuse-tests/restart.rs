@@ -289,7 +289,13 @@ fn a_restart_is_refused_for_settings_that_it_cannot_apply() {
     write("options = 'noatime'");
     let path = config.to_str().expect("UTF-8");
     let node = lab.node("n1").args(["--config", path]).start();
-    for (text, cause) in [("kep = 'all'", "kep"), ("options = 'ro'", "mounted folder")] {
+    let busy = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+    let busy_port = format!("ssh-listen = '{}'", busy.local_addr().expect("an address"));
+    for (text, cause) in [
+        ("kep = 'all'", "kep"),
+        ("options = 'ro'", "mounted folder"),
+        (&busy_port, "cannot listen"),
+    ] {
         write(text);
         let output = node.try_cli(&["restart"]);
         let said = String::from_utf8_lossy(&output.stderr);

@@ -149,3 +149,46 @@ fn deleting_the_copy_that_filled_the_disk_lets_commits_go_on() {
         || node.cli(&["status"]),
     );
 }
+
+#[needs::fuse]
+#[test]
+fn a_small_disk_changes_nothing_and_a_backup_is_exported_with_the_copy_of_its_disk() {
+    let lab = TestCluster::new();
+    let disk = lab.mount_point("disk");
+    let mount = |options| {
+        run(Command::new("mount")
+            .args(["-t", "tmpfs", "-o", options, "none"])
+            .arg(&disk))
+    };
+    let film = fresh_noise(5 << 20);
+    let node = lab.first("n1");
+    node.write("film", &film);
+    let plain = node.stop();
+    let with_disk = plain
+        .clone()
+        .args(["--content-dir".as_ref(), disk.as_os_str()]);
+    mount("size=3m");
+    assert!(with_disk.clone().spawn().try_ready().is_err());
+    let node = plain.start();
+    assert!(node.log().contains("has only") && node.status().content_disk.is_none());
+    node.stop();
+
+    mount("remount,size=30m");
+    let state = with_disk.start().stop().state;
+    let copy = lab.path("copy");
+    crate::harness::tree::copy(&disk, &copy);
+    run(Command::new("umount").arg(&disk));
+    let export = |name: &str, flags: &[&str]| {
+        let dir = lab.path(name).display().to_string();
+        crate::harness::cellfs(&state, &[&["volume", "export", &dir], flags].concat())
+    };
+    let incomplete = export("incomplete", &[]);
+    assert!(!incomplete.status.success());
+    assert!(String::from_utf8_lossy(&incomplete.stderr).contains("--content-dir"));
+    assert!(
+        export("whole", &["--content-dir", &copy.display().to_string()])
+            .status
+            .success()
+    );
+    assert!(fs::read(lab.path("whole/film")).expect("exported") == film);
+}

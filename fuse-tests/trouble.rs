@@ -9,6 +9,7 @@ use std::time::Duration;
 use rustix::mount::{MountFlags, mount, mount_remount};
 use testkit::fresh_noise;
 
+use crate::harness::observers::{fetch_route, url_token_header};
 use crate::harness::{
     RunningNode, SOON, TestCluster, TestNodeBuilder, git, run, wait_converged, wait_until,
 };
@@ -61,6 +62,34 @@ fn full_disk_loses_no_data_and_recovers() {
     }
     let mut fsck = Command::new("git");
     run(fsck.args(["fsck", "--strict"]).current_dir(a.repo("cell")));
+}
+
+#[needs::fuse]
+#[test]
+fn reads_go_on_and_a_purge_frees_room_on_a_disk_without_a_free_block() {
+    let lab = TestCluster::new();
+    let disk = lab.mount_point("a.state");
+    mount("none", &disk, "tmpfs", MountFlags::empty(), c"size=32m").expect("a small disk");
+    let a = lab.node("a").start();
+    a.write("film", fresh_noise(6 << 20));
+    a.write("other", "text");
+    a.cli(&["sync"]);
+    let a = a.stop().start();
+    let token = url_token_header(&a, &[]);
+    assert!(fs::write(disk.join("filler"), vec![0; 32 << 20]).is_err());
+
+    let read = fetch_route(&a, "/v1/files/cell/other", &["-H", &token]);
+    assert_eq!(read, (200, "text".to_owned()));
+    a.cli(&[
+        "volume",
+        "purge",
+        &a.at("film").display().to_string(),
+        "--yes",
+    ]);
+    let has_room = || free_and_total_bytes(&disk).0 > 5 << 20;
+    wait_until(SOON, has_room, || a.cli(&["volume", "purge"]));
+    a.write("later", "later");
+    a.cli(&["sync"]);
 }
 
 /// Mounts an ext4 file system of `mib` MiB without reserved blocks.
@@ -140,8 +169,9 @@ fn start_on_full_disk_is_read_only_until_space_is_freed() {
         || "the folder tells of another disk".to_owned(),
     );
     let warned = |a: &RunningNode, what: &str| a.cli(&["status"]).contains(what);
-    // Deleting a file frees no space, because the history keeps the content.
+    // Without the reserve, deleting a file frees no space, because the history keeps the content.
     let (gone, _) = kept.remove(0);
+    fs::rename(a.state().join("reserve"), disk.join("no-reserve")).expect("room is held back");
     let (before, _) = free_and_total_bytes(&disk);
     if fs::remove_file(a.at(&gone)).is_ok() {
         assert!(!a.at(&gone).exists());

@@ -80,6 +80,7 @@ fn a_renamed_volume_answers_to_both_names_everywhere() {
     a.cli(&["volume", "create", "other"]);
     assert!(refusal(&a, &["volume", "rename", "other", "pictures"]).contains("already a volume"));
     assert!(refusal(&a, &["volume", "rename", "other", "photos"]).contains("first name"));
+    assert!(refusal(&a, &["volume", "create", "photos"]).contains("first name"));
 }
 
 #[needs::fuse]
@@ -258,4 +259,53 @@ fn content_that_an_earlier_policy_deleted_is_not_offered() {
         refusal(&node, &["info", path.to_str().unwrap()])
             .contains("its content is on no connected node")
     );
+}
+
+fn wait_for_warning(node: &RunningNode, text: &str) {
+    let warnings = || node.status().warnings.join("\n");
+    wait_until(SOON, || warnings().contains(text), warnings);
+}
+
+#[needs::fuse]
+#[test]
+fn a_node_keeps_a_removed_volume_that_it_protects_or_has_from_a_backup() {
+    let lab = TestCluster::new();
+    let [server, laptop]: [RunningNode; 2] = lab.cell(2).try_into().ok().unwrap();
+    for volume in ["archive", "films"] {
+        server.cli(&["volume", "create", volume]);
+        write_into(&lab, &server, volume, volume, b"content");
+        server.cli(&["sync", "--volume", volume]);
+    }
+    let backup = lab.path("backup");
+    let stopped = server.stop();
+    crate::harness::tree::copy(&stopped.state, &backup);
+    let server = stopped.start();
+    server.cli(&["volume", "remove", "films", "--yes"]);
+    wait_until_freed(&laptop, "films");
+
+    let stopped = server.stop();
+    fs::remove_dir_all(&stopped.state).expect("removed");
+    fs::rename(&backup, &stopped.state).expect("moved");
+    let server = stopped.start();
+    wait_for_warning(&server, "volume films was removed");
+    laptop.cli(&["node", "pause"]);
+    server.cli(&["volume", "protect", "--volume", "archive"]);
+    laptop.cli(&["volume", "remove", "archive", "--yes"]);
+    laptop.cli(&["node", "resume"]);
+    wait_for_warning(&server, "because it is protected");
+    // The node judges the earlier removals before this one.
+    laptop.cli(&["volume", "create", "later"]);
+    wait_until(
+        SOON,
+        || has_volume(&server, "later"),
+        || server.cli(&["volume", "list"]),
+    );
+    laptop.cli(&["volume", "remove", "later", "--yes"]);
+    wait_until_freed(&server, "later");
+    assert!(has_volume(&server, "archive") && has_volume(&server, "films"));
+
+    server.cli(&["volume", "remove", "films", "--yes"]);
+    server.cli(&["volume", "protect", "--off", "--volume", "archive"]);
+    wait_until_freed(&server, "films");
+    wait_until_freed(&server, "archive");
 }

@@ -9,7 +9,7 @@
 //!
 //! The machines share a bridge, form a chain, or reach each other only over one of the slow links in `link.rs`.
 //!
-//! A new feature adds its steps to the table in `steps.rs`. `docs/dev/testing.md` lists the variables.
+//! The simulation in `integration/simulation` shares all modules but `lab` and `link`. A new feature adds its steps to the table in `steps.rs`. `docs/dev/testing.md` lists the variables.
 
 mod cell;
 mod checks;
@@ -17,23 +17,36 @@ mod content;
 mod disks;
 mod every_motif;
 mod generate;
+mod lab;
 mod ledger;
 mod link;
+mod program_lab;
+mod sequence;
 mod shrink;
 mod steps;
 
-use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::sync::Mutex;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use testkit::read_seed;
 
 use crate::harness::rounds;
 use cell::Cell;
-use link::{LINK_B, LINK_C, LinkProfile, LinkRelay, LinkSetup, LinkTraffic, SAMPLE_BYTES};
-use steps::{Interruption, Step, format_steps, parse_steps};
+use lab::Lab;
+use link::{LINK_B, LINK_C, LinkProfile, LinkSetup, SAMPLE_BYTES};
+use sequence::{
+    RunReport, SeedRange, Violation, read_seconds, report_sequence, run_seed_range, take_steps,
+};
+use steps::{Interruption, Step, StepKind, parse_steps};
+
+/// All steps and motifs of this test are shared with the simulation, which has further ones.
+const OWN_STEP_KINDS: &[StepKind] = &[];
+const OWN_MOTIFS: &[&str] = &[];
+
+/// Checks what the steps of this test alone have left to do.
+fn check_own_work(_: &mut Cell) -> steps::StepResult {
+    Ok(())
+}
 
 /// The sequence for slow links in the ordinary suite, where a seeded one would take minutes.
 ///
@@ -44,74 +57,6 @@ const SHORT_SEQUENCE: &str = "join n2 share; settle; join n3 none;
     write-and-kill n1 top small; write n2 top small; start n1; put n3 b/2 small quorum";
 /// The traffic before the first outage of the short sequence, which thus interrupts the large file.
 const SHORT_CALM_BYTES: u64 = 1 << 20;
-/// The least number of accepted steps in an average seeded sequence.
-const ACCEPTED_STEPS_MIN: usize = 15;
-/// The least number of versions that are read back after an average seeded sequence.
-const VERIFIED_VERSIONS_MIN: usize = 3;
-
-/// A broken property.
-#[derive(Debug)]
-struct Violation {
-    /// The same words for every failure of one sort, so that failures can be compared and counted.
-    kind: String,
-    evidence: String,
-}
-
-/// What happened in one run of a list of steps.
-#[derive(Debug, Default)]
-struct RunReport {
-    /// The steps that were not skipped, with the nodes that took them.
-    taken: Vec<Step>,
-    /// The steps that did not apply to the cell.
-    skipped: Vec<Step>,
-    /// The number of taken steps that succeeded.
-    accepted: usize,
-    /// A line for each step, with its time and result.
-    trace: Vec<String>,
-    /// The number of versions that the final check read back.
-    verified: usize,
-    traffic: Option<LinkTraffic>,
-    violation: Option<Violation>,
-}
-
-/// Takes the steps and makes the final checks. Returns the first violation.
-fn take_steps(cell: &mut Cell, steps: &[Step], report: &mut RunReport) -> Option<Violation> {
-    let began = Instant::now();
-    for step in steps {
-        let Some(step) = step.assign_nodes(cell) else {
-            report.skipped.push(step.clone());
-            continue;
-        };
-        report.taken.push(step.clone());
-        let result = step.take(cell);
-        cell.apply_expiry();
-        let remark = match &result {
-            Ok(()) => {
-                report.accepted += 1;
-                String::new()
-            }
-            Err(Interruption::Skipped) => {
-                report.skipped.extend(report.taken.pop());
-                continue;
-            }
-            Err(Interruption::Refused(why)) => format!("  # refused: {why}"),
-            Err(Interruption::Violated(_)) => "  # violation".to_owned(),
-        };
-        let seconds = began.elapsed().as_secs_f32();
-        report
-            .trace
-            .push(format!("{seconds:6.1} s  {step}{remark}"));
-        if let Err(Interruption::Violated(violation)) = result {
-            return Some(violation);
-        }
-    }
-    match checks::check_at_end(cell) {
-        Ok(verified) => report.verified = verified,
-        Err(Interruption::Violated(violation)) => return Some(violation),
-        Err(other) => panic!("the final checks did not run: {other:?}"),
-    }
-    None
-}
 
 /// The conditions under which a sequence runs.
 #[derive(Clone, Copy)]
@@ -133,14 +78,16 @@ fn run_steps(steps: &[Step], setup: SequenceSetup, shows_logs: bool) -> RunRepor
     let SequenceSetup { link, is_patient } = setup;
     let mut report = RunReport::default();
     let ended = catch_unwind(AssertUnwindSafe(|| {
-        let mut cell = Cell::found(link);
+        let mut cell = Cell::found(Lab::new(link));
         cell.is_patient = is_patient;
         report.violation = take_steps(&mut cell, steps, &mut report);
-        report.traffic = cell.relay.as_mut().map(LinkRelay::read_traffic);
-        if let Some((traffic, link)) = report.traffic.zip(link)
-            && let Err(Interruption::Violated(violation)) = traffic.check(link.profile)
-        {
-            report.violation.get_or_insert(violation);
+        if let Some((relay, link)) = cell.lab.relay.as_mut().zip(link) {
+            let traffic = relay.read_traffic();
+            eprintln!("link {}: {traffic:?}", link.profile.name);
+            report.delivered_bytes = traffic.delivered_bytes();
+            if let Err(Interruption::Violated(violation)) = traffic.check(link.profile) {
+                report.violation.get_or_insert(violation);
+            }
         }
         if report.violation.is_some() && shows_logs {
             // The harness prints the logs if it is dropped while the thread unwinds.
@@ -156,55 +103,15 @@ fn run_steps(steps: &[Step], setup: SequenceSetup, shows_logs: bool) -> RunRepor
     report
 }
 
-fn is_set(variable: &str) -> bool {
-    rounds(variable, 0) == 1
-}
-
-fn read_seconds(variable: &str, default: usize) -> Duration {
-    Duration::from_secs(rounds(variable, default) as u64)
-}
-
 /// Runs and reports one sequence. Fails with the kind of its violation.
 fn run_sequence(title: &str, steps: &[Step], setup: SequenceSetup) -> Result<RunReport, String> {
     let place = setup
         .link
         .map(|link| format!(" over link {}", link.profile.name));
     let title = format!("{title}{}", place.unwrap_or_default());
-    let began = Instant::now();
-    let mut report = run_steps(steps, setup, true);
-    let trace = report.trace.join("\n");
-    let seconds = began.elapsed().as_secs();
-    if let Some(traffic) = report.traffic {
-        eprintln!("{title}: {traffic:?}");
-    }
-    let Some(Violation { kind, evidence }) = report.violation.take() else {
-        let count = report.taken.len();
-        let accepted = report.accepted;
-        let verified = report.verified;
-        eprintln!(
-            "{title}: passed; {accepted} of {count} steps accepted, {verified} versions read back, {seconds} s"
-        );
-        if is_set("CELLFS_TEST_CELL_WATCH") {
-            eprintln!("{trace}");
-        }
-        return Ok(report);
-    };
-    let replay = |steps: &[Step]| format!("CELLFS_TEST_CELL_STEPS='{}'", format_steps(steps));
-    eprintln!(
-        "{title}: FAILED: {kind}\n{evidence}\n{trace}\n{}",
-        replay(&report.taken)
-    );
-    let budget = read_seconds("CELLFS_TEST_CELL_SHRINK_S", 180);
-    if !budget.is_zero() {
-        let deadline = Instant::now() + budget;
-        let fails_alike = |steps: &[Step]| {
-            let violation = run_steps(steps, setup, false).violation;
-            violation.is_some_and(|violation| violation.kind == kind)
-        };
-        let short = shrink::shorten(report.taken, fails_alike, || Instant::now() < deadline);
-        eprintln!("{title}: {kind}; shortened to\n{}", replay(&short));
-    }
-    Err(kind)
+    report_sequence(&title, steps, |steps, shows_logs| {
+        run_steps(steps, setup, shows_logs)
+    })
 }
 
 /// Runs at least `count` seeded sequences, and starts further ones until `time` has passed.
@@ -228,57 +135,16 @@ fn run_seeds(profile: Option<&'static LinkProfile>, count: usize, time: Duration
         .expect("no violation");
         return;
     }
-    let end = Instant::now() + time;
-    let keeps_going = is_set("CELLFS_TEST_CELL_KEEP_GOING");
-    let next = AtomicUsize::new(0);
-    let accepted = AtomicUsize::new(0);
-    let verified = AtomicUsize::new(0);
-    let finished = AtomicUsize::new(0);
-    let failures = Mutex::new(BTreeMap::<String, Vec<u64>>::new());
-    let work = || {
-        while keeps_going || failures.lock().expect("unpoisoned").is_empty() {
-            let index = next.fetch_add(1, Ordering::Relaxed);
-            if index >= count && Instant::now() >= end {
-                return;
-            }
-            let seed = first_seed + index as u64;
-            let steps = generate::generate(seed);
-            let setup = SequenceSetup::over(link(seed));
-            match run_sequence(&format!("seed {seed}"), &steps, setup) {
-                Ok(report) => {
-                    accepted.fetch_add(report.accepted, Ordering::Relaxed);
-                    verified.fetch_add(report.verified, Ordering::Relaxed);
-                }
-                Err(kind) => {
-                    let mut failures = failures.lock().expect("unpoisoned");
-                    failures.entry(kind).or_default().push(seed);
-                }
-            }
-            finished.fetch_add(1, Ordering::Relaxed);
-        }
+    let seeds = SeedRange {
+        first: first_seed,
+        count,
+        time,
+        jobs: 3,
     };
-    std::thread::scope(|scope| {
-        for _ in 0..rounds("CELLFS_TEST_CELL_JOBS", 3).max(1) {
-            scope.spawn(work);
-        }
+    run_seed_range(seeds, |seed, _| {
+        let setup = SequenceSetup::over(link(seed));
+        run_sequence(&format!("seed {seed}"), &generate::generate(seed), setup)
     });
-    let failures = failures.into_inner().expect("unpoisoned");
-    let tally: Vec<_> = failures
-        .iter()
-        .map(|(kind, seeds)| format!("{:4}  {kind}; seeds {seeds:?}", seeds.len()))
-        .collect();
-
-    let finished = finished.into_inner();
-    let accepted = accepted.into_inner();
-    let verified = verified.into_inner();
-    let counts = format!("{accepted} steps accepted, {verified} versions read back");
-    eprintln!("{finished} sequences from seed {first_seed}: {counts}");
-    assert!(tally.is_empty(), "failures by kind:\n{}", tally.join("\n"));
-    // A cell that refuses everything breaks no property.
-    assert!(
-        accepted >= finished * ACCEPTED_STEPS_MIN && verified >= finished * VERIFIED_VERSIONS_MIN,
-        "{finished} sequences prove too little: {counts}"
-    );
 }
 
 /// Runs the short sequence over a slow link, unless variables ask for other sequences.
@@ -301,8 +167,7 @@ fn run_over_link(profile: &'static LinkProfile) {
     .expect("no violation");
     assert_eq!(report.taken.len(), steps.len(), "{:#?}", report.trace);
     // The large file has crossed the link, so the check of the loss had a large enough sample.
-    let traffic = report.traffic.expect("a link");
-    assert!(traffic.delivered_bytes() >= SAMPLE_BYTES, "{traffic:?}");
+    assert!(report.delivered_bytes >= SAMPLE_BYTES, "{report:?}");
 }
 
 #[needs::fuse]
@@ -367,7 +232,7 @@ fn a_chain_with_two_forwarding_members_breaks_no_property() {
     const CUTTING: [&str; 4] = ["members", "losses", "outages", "links"];
     let first_seed = read_seed("CELLFS_TEST_CELL_SEED");
     for seed in (first_seed..).take(rounds("CELLFS_TEST_CELL_CHAIN_SEQUENCES", 1)) {
-        let mut cell = Cell::found(None);
+        let mut cell = Cell::found(Lab::new(None));
         let mut report = RunReport::default();
         cell.is_chain = true;
         cell.is_patient = true;

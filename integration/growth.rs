@@ -5,11 +5,12 @@ use std::collections::HashMap;
 use std::time::Instant;
 
 use cellfs_base::stamp::Dot;
+use cellfs_base::thresholds::Thresholds;
 use cellfs_model::record::change::{MetadataUpdate, RecordChange};
 use cellfs_model::record::model::FileKind;
 use cellfs_storage::git::gc::{gc, size};
 use cellfs_storage::git::objects::{MemoryStore, ObjectKind, ObjectStore};
-use cellfs_storage::git::repack::{REPACK_THRESHOLD, count_packs, repack};
+use cellfs_storage::git::repack::{count_packs, repack};
 use testkit::SeededRng;
 
 use crate::derive::{BASE, BenchRepo, file, stamp};
@@ -63,7 +64,7 @@ fn small_edits() {
         view = b.commit(&view, at, &stage, &changes);
         // Write a pack per commit, as a node does when edits are infrequent.
         b.repo.flush_held().expect("a pack");
-        if n % 64 == 0 && count_packs(&path).expect("packs") > REPACK_THRESHOLD {
+        if n % 64 == 0 && count_packs(&path).expect("packs") > Thresholds::current().git_packs {
             repack(&b.repo).expect("fewer");
         }
     }

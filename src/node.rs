@@ -12,6 +12,7 @@ mod join;
 mod lone_join;
 mod restart;
 mod start;
+mod state_check;
 
 use std::path::Path;
 use std::sync::{Arc, Mutex};
@@ -24,7 +25,7 @@ use cellfs_services::wiring::Services;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-pub use start::run;
+pub use start::{StartObserver, run, run_observed};
 
 /// The running node: its services, and what belongs to the process.
 pub(crate) struct NodeInner {

@@ -348,3 +348,30 @@ fn ordering_does_not_end_under_a_program_that_has_a_file_open() {
     drop(file);
     order(&nodes[0], "db", &["--off"]);
 }
+
+#[needs::fuse]
+#[test]
+fn a_long_batch_is_repeated_with_its_answer_and_makes_a_short_log() {
+    let lab = TestCluster::new();
+    let nodes = ordered_cell(&lab, 2);
+    nodes[0].write("db/7", "earlier");
+    let token = nodes[0].cli(&["token", "create", "client", "--rights", "write"]);
+    let token = format!("Authorization: Bearer {token}");
+    let write =
+        |number| serde_json::json!({"op": "write", "path": format!("db/{number}"), "text": "x"});
+    let batch = serde_json::json!({"changes": Vec::from_iter((0..300).map(write))}).to_string();
+    let post = |node| {
+        let flags = ["-H", &token, "-H", "Idempotency-Key: import", "-d", &batch];
+        fetch_route(node, "/v1/batch/cell", &flags)
+    };
+    let first = post(&nodes[0]);
+    assert_eq!(first.0, 200, "{first:?}");
+    nodes[1].write("db/8", "later");
+    assert_eq!(post(&nodes[1]), first);
+    let logs = crate::harness::edits::files(&nodes[0].state().join("ordering"));
+    let bytes: u64 = logs
+        .iter()
+        .map(|log| fs::metadata(log).expect("a file").len())
+        .sum();
+    assert!(bytes < 12_000, "{bytes}");
+}

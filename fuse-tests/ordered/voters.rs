@@ -239,3 +239,24 @@ fn of_two_concurrent_changes_of_the_voters_one_takes_effect() {
         nodes[1].cli(&["order", "--voters", "n1,n2,n3"]);
     }
 }
+
+#[needs::fuse]
+#[test]
+fn a_new_member_takes_the_seat_of_a_forgotten_voter() {
+    let lab = TestCluster::new();
+    let mut nodes = ordered_cell(&lab, 3);
+    drop(nodes.remove(2).kill());
+    let forget = || nodes[0].try_cli(&["node", "forget", "n3", "--yes"]);
+    wait_until(
+        SOON,
+        || forget().status.success(),
+        || format!("{:?}", forget()),
+    );
+    let warnings = || nodes[0].status().warnings.join("\n");
+    assert!(warnings().contains("1 of the 3 voters"), "{}", warnings());
+
+    let late = lab.node("n4").join(&nodes[0].invite(1)).start();
+    let is_refilled = || voters(&late) == ["n1", "n2", "n4"] && !warnings().contains("voters");
+    wait_until(SOON, is_refilled, warnings);
+    late.write("db/file", "by the new voter");
+}

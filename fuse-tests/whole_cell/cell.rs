@@ -1,21 +1,20 @@
-//! The machines of one sequence, each in a network namespace, and the ways to talk to their nodes.
+//! The cell of one sequence, and the ways to talk to its nodes. The machines are real or simulated.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::{OsStr, OsString};
 use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output, Stdio};
+use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
 use super::content::ContentId;
-use super::disks::DiskScan;
+use super::disks::{DiskScan, FileLengths, list_lengths};
+use super::lab::{Folder, Lab};
 use super::ledger::{Ledger, Node};
-use super::link::{LINK_TIME, LinkRelay, LinkSetup};
 use super::steps::{Backup, Interruption, MirrorServer, ProgramHistory, StepResult, violate};
-use crate::harness::net::TestNetwork;
-use crate::harness::{self, RunningNode, SOON, TestCluster, TestNodeBuilder};
+use crate::harness::SOON;
 
 /// The number of machines that can run a node.
 pub(super) const MACHINES: usize = 5;
@@ -25,6 +24,8 @@ pub(super) const LOCAL_FILE: &str = ".env";
 pub(super) const RESTRICTED_VOLUME: &str = "media";
 /// The time after which the test gives up a command that may wait for absent nodes by right.
 pub(super) const PATIENCE: Duration = Duration::from_secs(20);
+/// The time for one large file on link b, or for one outage and a new connection on link c.
+const LINK_TIME: Duration = Duration::from_secs(20);
 
 /// The paths of a tree with their contents.
 pub(super) type Listing = BTreeMap<String, ContentId>;
@@ -53,7 +54,7 @@ pub(super) struct Reply {
     /// The exit code, or `None` if the test gave the command up.
     pub(super) code: Option<i32>,
     pub(super) stdout: Vec<u8>,
-    stderr: Vec<u8>,
+    pub(super) stderr: Vec<u8>,
 }
 
 impl From<Output> for Reply {
@@ -62,6 +63,21 @@ impl From<Output> for Reply {
             code: output.status.code().filter(|code| *code != 128 + 9),
             stdout: output.stdout,
             stderr: output.stderr,
+        }
+    }
+}
+
+impl From<io::Result<Vec<u8>>> for Reply {
+    fn from(read: io::Result<Vec<u8>>) -> Self {
+        let stderr = read
+            .as_ref()
+            .err()
+            .map(ToString::to_string)
+            .unwrap_or_default();
+        Self {
+            code: Some(read.is_err().into()),
+            stdout: read.unwrap_or_default(),
+            stderr: stderr.into_bytes(),
         }
     }
 }
@@ -106,23 +122,17 @@ pub(super) fn name_of(node: Node) -> String {
     format!("n{node}")
 }
 
-fn limited(limit: Duration, program: impl AsRef<OsStr>) -> Command {
-    let mut command = Command::new("timeout");
-    command.args(["-s", "KILL", &limit.as_secs().to_string()]);
-    command.arg(program).stdin(Stdio::null());
-    command.stdout(Stdio::piped()).stderr(Stdio::piped());
-    command
-}
-
-/// Reads a file in a process of its own, because a read of absent content blocks.
-pub(super) fn read_file(path: &Path, limit: Duration) -> Reply {
-    Reply::of(limited(limit, "cat").arg(path))
+/// A request to a node's HTTP port.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct HttpCall<'a> {
+    pub(super) method: &'a str,
+    /// The path with its query.
+    pub(super) route: &'a str,
+    pub(super) body: &'a [u8],
 }
 
 #[derive(Debug)]
 pub(super) struct Machine {
-    setup: TestNodeBuilder,
-    process: Option<RunningNode>,
     /// The value of `--keep`.
     pub(super) keep: String,
     /// Whether the machine is on the far side of the network cut.
@@ -130,6 +140,8 @@ pub(super) struct Machine {
     /// Whether the node has left in good order, so that it can join again with its disk.
     pub(super) has_left: bool,
     pub(super) backup: Option<Backup>,
+    /// Whether the node has ever gone back to its backup.
+    pub(super) was_restored: bool,
 }
 
 /// A cell under test, with its ledger.
@@ -145,6 +157,8 @@ pub(super) struct Cell {
     pub(super) has_layout: bool,
     /// Whether a step has ordered a directory.
     pub(super) has_ordered: bool,
+    /// Whether a step has ever set a quota that leaves no room.
+    pub(super) has_full_quota: bool,
     /// Whether the number of copies has changed since the cell last settled.
     pub(super) has_new_number: bool,
     /// Whether each machine hears only the two with the neighbouring numbers.
@@ -153,57 +167,46 @@ pub(super) struct Cell {
     pub(super) is_patient: bool,
     /// The heads that nodes had after their writes.
     heads: BTreeSet<String>,
-    pub(super) lab: TestCluster,
-    /// The slow link between the machines, if they have no bridge.
-    pub(super) relay: Option<LinkRelay>,
-    pub(super) net: TestNetwork,
+    pub(super) lab: Lab,
 }
 
 impl Cell {
     /// Founds a cell on machine 1.
-    pub(super) fn found(link: Option<LinkSetup>) -> Self {
-        // One more namespace is for the mirror's server.
-        let net = match link {
-            Some(_) => TestNetwork::bare(MACHINES + 1, false),
-            None => TestNetwork::bridge(MACHINES + 1),
-        };
-        let relay = link.map(|link| LinkRelay::start(&net, MACHINES + 1, link));
-        let lab = TestCluster::with_timeout(Duration::from_secs(1800));
-        let machine = |node| Machine {
-            setup: net.node(&lab, node).args(["--plain-http"]),
-            process: None,
+    pub(super) fn found(lab: Lab) -> Self {
+        let machine = || Machine {
             keep: "share".to_owned(),
             is_cut_off: false,
             has_left: false,
             backup: None,
+            was_restored: false,
         };
         let mut cell = Self {
-            ledger: Ledger::new(),
-            machines: (1..=MACHINES)
-                .map(|number| (number, machine(number)))
-                .collect(),
+            ledger: Ledger::new(lab.large_file_bytes()),
+            machines: (1..=MACHINES).map(|number| (number, machine())).collect(),
             mirror: None,
             programs: ProgramHistory::default(),
             days_passed: 0,
             has_layout: false,
             has_ordered: false,
+            has_full_quota: false,
             has_new_number: false,
             is_chain: false,
             is_patient: false,
             heads: BTreeSet::new(),
             lab,
-            relay,
-            net,
         };
         cell.start(1).expect("the first node starts");
-        fs::write(cell.path(1, ".cellfsignore"), format!("{LOCAL_FILE}\n")).expect("written");
+        let rule = format!("{LOCAL_FILE}\n");
+        cell.folder(1)
+            .write_durably(".cellfsignore", rule.as_bytes())
+            .expect("written");
         cell.wait_committed(1).expect("the first commit");
         cell
     }
 
     /// Extends a time after which a step gives up, so that the step can succeed on a slow link too.
     pub(super) fn add_link_time(&self, time: Duration) -> Duration {
-        if self.relay.is_some() || self.is_patient {
+        if self.lab.has_slow_links() || self.is_patient {
             time + LINK_TIME
         } else {
             time
@@ -225,7 +228,7 @@ impl Cell {
     }
 
     pub(super) fn is_running(&self, node: Node) -> bool {
-        self.machines[&node].process.is_some()
+        self.lab.is_running(node)
     }
 
     pub(super) fn running(&self) -> Vec<Node> {
@@ -248,45 +251,43 @@ impl Cell {
     }
 
     /// Makes the network follow [`Machine::is_cut_off`]. Both sides reach the mirror's server.
-    pub(super) fn apply_network_cut(&self) {
+    pub(super) fn apply_network_cut(&mut self) {
         let side = |member: Node| self.machines.get(&member).map(|machine| machine.is_cut_off);
         let is_cut = |a: Node, b| {
             let is_far = self.is_chain && a.abs_diff(b) > 1;
             side(a).zip(side(b)).is_some_and(|(a, b)| is_far || a != b)
         };
-        self.net.allow_only(|a, b| !is_cut(a, b));
+        self.lab.allow_only(|a, b| !is_cut(a, b));
     }
 
     pub(super) fn state(&self, node: Node) -> &Path {
-        &self.machines[&node].setup.state
+        self.lab.state(node)
     }
 
-    /// Returns a path in the node's folder.
-    pub(super) fn path(&self, node: Node, path: &str) -> PathBuf {
-        self.machines[&node].setup.dir.join(path)
+    pub(super) fn folder(&self, node: Node) -> Folder {
+        self.lab.folder(node)
+    }
+
+    /// Returns a path in the node's folder for a real program, or skips the step.
+    pub(super) fn mounted_path(&self, node: Node, path: &str) -> StepResult<PathBuf> {
+        self.lab.programs()?;
+        Ok(self.argument(node, path).into())
     }
 
     /// Returns a path in the node's folder as an argument of a command.
     pub(super) fn argument(&self, node: Node, path: &str) -> String {
-        self.path(node, path).display().to_string()
+        self.lab.argument(node, path)
     }
 
     pub(super) fn log(&self, node: Node) -> String {
-        let log = self.lab.path(&format!("{}.log", name_of(node)));
-        String::from_utf8_lossy(&fs::read(log).unwrap_or_default()).into_owned()
+        self.lab.log(node)
     }
 
     /// Starts a node with the machine's clock, and with further flags.
     pub(super) fn try_start(&mut self, node: Node, flags: &[&str]) -> Result<(), String> {
-        let mut wrapper: Vec<OsString> = self.net.nsenter_prefix(node).into();
         let days = self.days_passed + self.ledger.clock_error(node);
-        if days != 0 {
-            wrapper.extend(harness::shift_wall_clock(&format!("{days:+}d")));
-        }
-        let machine = self.machine(node);
-        let setup = machine.setup.clone().under(wrapper);
-        let setup = setup.args(["--keep", &machine.keep]).args(flags);
-        machine.process = Some(setup.spawn().try_ready()?);
+        let flags = [&["--keep", &self.machines[&node].keep], flags].concat();
+        self.lab.start(node, &flags, days)?;
         self.apply_expiry();
         Ok(())
     }
@@ -304,78 +305,54 @@ impl Cell {
     /// Stops a node in good order if it runs.
     pub(super) fn stop(&mut self, node: Node) -> StepResult {
         self.apply_expiry();
-        match self
-            .machine(node)
-            .process
-            .take()
-            .map(RunningNode::terminate)
-        {
-            Some(false) => violate("a node ends with an error", name_of(node)),
-            _ => Ok(()),
+        if self.lab.stop(node) {
+            Ok(())
+        } else {
+            violate("a node ends with an error", name_of(node))
         }
     }
 
     pub(super) fn kill(&mut self, node: Node) {
         self.apply_expiry();
-        if let Some(process) = self.machine(node).process.take() {
-            process.kill();
-        }
+        self.lab.kill(node);
     }
 
-    pub(super) fn command(&self, node: Node, args: &[&str], limit: Duration) -> Command {
-        let mut command = limited(limit, harness::program());
-        command.args(args).env("CELLFS_STATE", self.state(node));
-        command
+    /// Runs a command of `cellfs`, and gives it up after a time.
+    pub(super) fn run_within(&self, node: Node, args: &[&str], limit: Duration) -> Reply {
+        self.lab.run_on_all(&[node], args, limit).remove(0)
     }
 
     /// Runs a command of `cellfs` that ends by itself.
     pub(super) fn run(&self, node: Node, args: &[&str]) -> Reply {
-        Reply::of(&mut self.command(node, args, 2 * SOON))
+        self.run_within(node, args, 2 * SOON)
     }
 
     /// Runs a command of `cellfs` that may wait for absent nodes.
     pub(super) fn run_briefly(&self, node: Node, args: &[&str]) -> Reply {
-        Reply::of(&mut self.command(node, args, self.add_link_time(PATIENCE)))
+        self.run_within(node, args, self.add_link_time(PATIENCE))
     }
 
-    /// Returns a command that runs on the node's machine, without the user's settings or proxies.
-    pub(super) fn client(&self, node: Node, program: &str) -> Command {
-        let [nsenter, namespace] = self.net.nsenter_prefix(node);
-        let mut command = limited(SOON, nsenter);
-        command.arg(namespace).arg(program).env_clear();
-        command.env("PATH", std::env::var_os("PATH").unwrap_or_default());
-        command.env("HOME", self.lab.path(""));
-        command
-    }
-
-    /// Returns a git command with git-lfs on the node's machine.
-    pub(super) fn git(&self, node: Node, directory: &Path, args: &[&str]) -> Reply {
-        let mut git = self.client(node, "git");
-        for setting in [
-            "user.name=Test",
-            "user.email=test@example.invalid",
-            "filter.lfs.process=git-lfs filter-process",
-            "filter.lfs.required=true",
-            "lfs.locksverify=false",
-            "lfs.transfer.maxretries=1",
-        ] {
-            git.args(["-c", setting]);
-        }
-        git.env("GIT_CONFIG_NOSYSTEM", "1");
-        Reply::of(
-            git.env("GIT_TERMINAL_PROMPT", "0")
-                .current_dir(directory)
-                .args(args),
-        )
-    }
-
-    /// Returns a curl command for a route, with a token that may write.
-    pub(super) fn curl(&self, node: Node, route: &str) -> StepResult<Command> {
+    /// Returns the URL of a node's HTTP port, with a token that may write.
+    pub(super) fn find_server(&self, node: Node) -> StepResult<String> {
         let url = self.run(node, &["url", "--write"]).accept()?;
         let (server, _) = url.rsplit_once('/').expect("a URL");
-        let mut curl = self.client(node, "curl");
-        curl.args(["-sS", "--fail-with-body", &format!("{server}{route}")]);
-        Ok(curl)
+        Ok(server.to_owned())
+    }
+
+    /// Sends an HTTP request. The reply to `HEAD` is the entity tag.
+    pub(super) fn call_http(
+        &self,
+        node: Node,
+        method: &str,
+        route: &str,
+        body: &[u8],
+    ) -> StepResult<Reply> {
+        let call = HttpCall {
+            method,
+            route,
+            body,
+        };
+        Ok(self.lab.call_http(node, &self.find_server(node)?, call))
     }
 
     /// Returns the status of a node, and of its main volume.
@@ -400,12 +377,15 @@ impl Cell {
         // A change that lacks its voters stays uncommitted, and would hide the end of later commits.
         let is_apart = self.reachable_from(node).len() < self.members().len();
         let may_lack_voters = self.has_ordered && is_apart;
-        let is_committed = eventually(if may_lack_voters { PATIENCE } else { SOON }, || {
+        let may_fail = may_lack_voters || self.lab.is_impaired(node);
+        let is_committed = eventually(if may_fail { PATIENCE } else { SOON }, || {
             volume = self.status(node).1;
             volume["dirty"] == 0
         });
-        if !is_committed && may_lack_voters {
-            return Err(Interruption::Refused("a change lacks voters".to_owned()));
+        if !is_committed && may_fail {
+            return Err(Interruption::Refused(
+                "a change lacks voters or room".to_owned(),
+            ));
         }
         if !is_committed {
             return violate("a write is not committed", format!("n{node}: {volume}"));
@@ -437,30 +417,19 @@ impl Cell {
         path
     }
 
-    /// Lists the files below a directory that have the length of a content.
+    /// Keeps the files that have the length of a content.
+    fn identify(&self, files: FileLengths) -> Listing {
+        let identify = |(path, len)| Some((path, self.ledger.contents.find_by_length(len)?));
+        files.into_iter().filter_map(identify).collect()
+    }
+
+    /// Lists a directory outside the folders.
     pub(super) fn list(&self, top: &Path) -> Listing {
-        let mut listing = Listing::new();
-        let mut pending = vec![String::new()];
-        while let Some(directory) = pending.pop() {
-            let entries = fs::read_dir(top.join(&directory)).into_iter().flatten();
-            for name in entries.flatten().map(|entry| entry.file_name()) {
-                let path = format!("{directory}{}", name.to_string_lossy());
-                match fs::metadata(top.join(&path)) {
-                    _ if path.starts_with('.') => {}
-                    Ok(metadata) if metadata.is_dir() => pending.push(format!("{path}/")),
-                    Ok(metadata) => {
-                        let content = self.ledger.contents.find_by_length(metadata.len());
-                        listing.extend(content.map(|content| (path, content)));
-                    }
-                    Err(_) => {}
-                }
-            }
-        }
-        listing
+        self.identify(list_lengths(top))
     }
 
     pub(super) fn list_folder(&self, node: Node) -> Listing {
-        self.list(&self.path(node, ""))
+        self.identify(self.folder(node).list_lengths(""))
     }
 
     /// Lists each commit of the node's log with its files, newest first.
@@ -481,22 +450,7 @@ impl Cell {
     }
 
     fn list_commit(&self, node: Node, id: &str) -> (String, Listing) {
-        (
-            id.to_owned(),
-            self.list(&self.path(node, &format!(".cellfs/at/{id}"))),
-        )
-    }
-}
-
-impl Drop for Cell {
-    /// Waits for the killed nodes, which would otherwise stay as zombies through a long run.
-    fn drop(&mut self) {
-        for process in self
-            .machines
-            .values_mut()
-            .filter_map(|machine| machine.process.take())
-        {
-            process.kill();
-        }
+        let files = self.folder(node).list_lengths(&format!(".cellfs/at/{id}"));
+        (id.to_owned(), self.identify(files))
     }
 }

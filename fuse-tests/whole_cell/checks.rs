@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::cell::{
     Cell, LOCAL_FILE, Listing, MACHINES, PATIENCE, RESTRICTED_VOLUME, Reply, eventually, items,
-    name_of, read_file,
+    name_of,
 };
 use super::content::ContentId;
 use super::ledger::{Duty, Node, Place, Version, is_below};
@@ -196,12 +196,11 @@ fn read_agreement(cell: &Cell, node: Node) -> Option<Value> {
 
 /// Heals the network, starts all members, waits until they agree, and checks the disks.
 pub(super) fn settle(cell: &mut Cell) -> StepResult {
-    if cell.machines.values().any(|machine| machine.is_cut_off) {
-        cell.machines
-            .values_mut()
-            .for_each(|machine| machine.is_cut_off = false);
-        cell.net.heal();
+    let is_cut = cell.machines.values().any(|machine| machine.is_cut_off);
+    for machine in cell.machines.values_mut() {
+        machine.is_cut_off = false;
     }
+    cell.lab.heal(is_cut);
     let members = cell.members();
     members.iter().try_for_each(|member| cell.start(*member))?;
     let mut policy = None;
@@ -303,7 +302,7 @@ impl Reader {
             Place::Folder(path) => {
                 let shown = self.locate(cell, version, path);
                 let shown = shown.ok_or("the node does not list the version")?;
-                read_file(&cell.path(node, &shown), limit)
+                cell.folder(node).read(&shown, limit)
             }
             Place::Branch { name, path } => {
                 let url = cell.run(node, &["url"]).accept().map_err(refused)?;
@@ -317,16 +316,20 @@ impl Reader {
                     &url,
                     "scratch",
                 ];
-                let cloned = cell.git(node, &cell.lab.path(""), &args);
+                let cloned =
+                    cell.lab
+                        .programs()
+                        .map_err(refused)?
+                        .git(node, &cell.lab.path(""), &args);
                 cloned.accept().map_err(refused)?;
-                read_file(&clone.join(path), limit)
+                std::fs::read(clone.join(path)).into()
             }
-            Place::Object(id) => Reply::of(&mut cell.command(node, &["get", id, "-"], limit)),
+            Place::Object(id) => cell.run_within(node, &["get", id, "-"], limit),
             Place::Restricted(path) => {
                 let route = format!("/v1/files/{RESTRICTED_VOLUME}/{path}");
-                Reply::of(&mut cell.curl(node, &route).map_err(refused)?)
+                cell.call_http(node, "GET", &route, b"").map_err(refused)?
             }
-            Place::Local => read_file(&cell.path(node, LOCAL_FILE), limit),
+            Place::Local => cell.folder(node).read(LOCAL_FILE, limit),
         })
     }
 
@@ -449,6 +452,7 @@ pub(super) fn check_at_end(cell: &mut Cell) -> StepResult<usize> {
     });
     purges?;
     check_mirror_follows(cell)?;
+    super::check_own_work(cell)?;
     // Reads make copies, so they come after the checks of the disks.
     check_objects_spread(cell)?;
     check_readable(cell, |_| true)?;

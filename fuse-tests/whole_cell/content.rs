@@ -8,8 +8,6 @@ pub(super) type ContentId = usize;
 
 /// The text before the numbers of a marker.
 pub(super) const MARKER_PREFIX: &str = "cellmark-";
-/// The length above which a file is a large file.
-const LARGE: usize = 4 << 20;
 /// The difference between the lengths of successive contents.
 const LENGTH_STEP: usize = 48;
 /// The distance between the markers of a large content. Every chunk is longer.
@@ -23,41 +21,55 @@ struct Content {
 }
 
 /// All contents of one sequence.
-#[derive(Debug, Default)]
-pub(super) struct Contents(Vec<Content>);
+#[derive(Debug)]
+pub(super) struct Contents {
+    all: Vec<Content>,
+    /// The length above which a file is a large file.
+    large_bytes: usize,
+}
 
 impl Contents {
+    pub(super) fn new(large_bytes: usize) -> Self {
+        let all = Vec::new();
+        Self { all, large_bytes }
+    }
+
     pub(super) fn create(&mut self, is_large: bool) -> ContentId {
         let base = None;
-        self.0.push(Content { is_large, base });
-        self.0.len() - 1
+        self.all.push(Content { is_large, base });
+        self.all.len() - 1
     }
 
     /// Creates the content that results from appending a line to the small content `base`.
     pub(super) fn extend(&mut self, base: ContentId) -> ContentId {
         let id = self.create(false);
-        self.0[id].base = Some(base);
+        self.all[id].base = Some(base);
         id
     }
 
     pub(super) fn is_large(&self, id: ContentId) -> bool {
-        self.0[id].is_large
+        self.all[id].is_large
     }
 
     /// Returns whether `id` contains the markers of `other`.
     pub(super) fn includes(&self, id: ContentId, other: ContentId) -> bool {
         id == other
-            || self.0[id]
+            || self.all[id]
                 .base
                 .is_some_and(|base| self.includes(base, other))
     }
 
     pub(super) fn length(&self, id: ContentId) -> usize {
-        (id + 1) * LENGTH_STEP + if self.is_large(id) { LARGE } else { 0 }
+        (id + 1) * LENGTH_STEP
+            + if self.is_large(id) {
+                self.large_bytes
+            } else {
+                0
+            }
     }
 
     pub(super) fn find_by_length(&self, length: u64) -> Option<ContentId> {
-        (0..self.0.len()).find(|id| self.length(*id) as u64 == length)
+        (0..self.all.len()).find(|id| self.length(*id) as u64 == length)
     }
 
     /// Returns how many different markers the content has.
@@ -68,7 +80,7 @@ impl Contents {
     pub(super) fn bytes(&self, id: ContentId) -> Vec<u8> {
         let marker = |piece: usize| format!("{MARKER_PREFIX}{id}-{piece}-");
         if !self.is_large(id) {
-            let mut bytes = self.0[id]
+            let mut bytes = self.all[id]
                 .base
                 .map(|base| self.bytes(base))
                 .unwrap_or_default();

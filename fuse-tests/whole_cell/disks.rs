@@ -1,18 +1,18 @@
-//! Finds content in a state directory with `grep` and `git`, without asking the node.
+//! Finds content in a state directory without asking the node, and lists plain directories.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io::{self, Write};
 use std::path::Path;
 use std::process::Command;
 
+use gix::bstr::ByteSlice;
+use gix::objs::Find;
+
 use super::content::{ContentId, Contents, MARKER_PREFIX};
 
-/// Prints each marker in the plain files and the git objects below `$1`.
-const PRINT_MARKERS: &str = r#"
-grep -rsaohE "$2" "$1"
-for repository in "$1"/volumes/*/git; do
-    git --git-dir "$repository" cat-file --batch-all-objects --unordered --batch | grep -aoE "$2"
-done
-"#;
+/// The paths of files below a directory, with their lengths.
+pub(super) type FileLengths = Vec<(String, u64)>;
 
 /// The markers on one disk.
 ///
@@ -23,21 +23,52 @@ pub(super) struct DiskScan(BTreeMap<ContentId, BTreeSet<usize>>);
 
 impl DiskScan {
     pub(super) fn read(state: &Path) -> Self {
-        let output = Command::new("sh")
-            .args(["-c", PRINT_MARKERS, "sh"])
-            .arg(state)
-            .arg(format!("{MARKER_PREFIX}[0-9]+-[0-9]+-"))
-            .env("LC_ALL", "C")
-            .output()
-            .expect("sh starts");
         let mut scan = Self::default();
-        for line in String::from_utf8_lossy(&output.stdout).lines() {
-            let mut numbers = line.split('-').filter_map(|number| number.parse().ok());
-            if let (Some(content), Some(piece)) = (numbers.next(), numbers.next()) {
-                scan.0.entry(content).or_default().insert(piece);
-            }
+        scan.add_files(state);
+        for volume in fs::read_dir(state.join("volumes"))
+            .into_iter()
+            .flatten()
+            .flatten()
+        {
+            scan.add_git_objects(&volume.path().join("git/objects"));
         }
         scan
+    }
+
+    fn add_files(&mut self, directory: &Path) {
+        for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
+            match entry.file_type() {
+                Ok(kind) if kind.is_dir() => self.add_files(&entry.path()),
+                Ok(kind) if kind.is_file() && entry.file_name() != "reserve" => {
+                    self.add_markers(&fs::read(entry.path()).unwrap_or_default());
+                }
+                _ => {}
+            }
+        }
+    }
+
+    fn add_git_objects(&mut self, directory: &Path) {
+        let Ok(objects) = gix::odb::at(directory, gix::hash::Kind::Sha1) else {
+            return;
+        };
+        let mut buffer = Vec::new();
+        for id in objects.iter().into_iter().flatten().flatten() {
+            if let Ok(Some(object)) = objects.try_find(&id, &mut buffer) {
+                self.add_markers(object.data);
+            }
+        }
+    }
+
+    fn add_markers(&mut self, bytes: &[u8]) {
+        for start in bytes.find_iter(MARKER_PREFIX) {
+            let mut parts = bytes[start + MARKER_PREFIX.len()..].splitn_str(3, "-");
+            let mut read_number = || parts.next()?.to_str().ok()?.parse().ok();
+            if let (Some(content), Some(piece), Some(_)) =
+                (read_number(), read_number(), parts.next())
+            {
+                self.0.entry(content).or_default().insert(piece);
+            }
+        }
     }
 
     pub(super) fn has_part_of(&self, content: ContentId) -> bool {
@@ -53,4 +84,30 @@ impl DiskScan {
 pub(super) fn describe_tree(directory: &Path) -> String {
     let mut find = Command::new("find");
     crate::harness::run(find.arg(directory).args(["-printf", "%P %s %T@ %C@\n"]))
+}
+
+/// Lists the files below a directory, but for the names at its top that begin with a dot.
+pub(super) fn list_lengths(top: &Path) -> FileLengths {
+    let mut files = FileLengths::new();
+    let mut pending = vec![String::new()];
+    while let Some(directory) = pending.pop() {
+        let entries = fs::read_dir(top.join(&directory)).into_iter().flatten();
+        for name in entries.flatten().map(|entry| entry.file_name()) {
+            let path = format!("{directory}{}", name.to_string_lossy());
+            match fs::metadata(top.join(&path)) {
+                _ if path.starts_with('.') => {}
+                Ok(metadata) if metadata.is_dir() => pending.push(format!("{path}/")),
+                Ok(metadata) => files.push((path, metadata.len())),
+                Err(_) => {}
+            }
+        }
+    }
+    files
+}
+
+pub(super) fn write_durably(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    fs::create_dir_all(path.parent().expect("a directory"))?;
+    let mut file = File::create(path)?;
+    file.write_all(bytes)?;
+    file.sync_all()
 }

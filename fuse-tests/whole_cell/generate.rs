@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use fastrand::Rng;
 
-use super::steps::{STEP_KINDS, Step, format_steps, parse_steps};
+use super::steps::{Step, format_steps, list_kinds, parse_steps};
 
 /// Situations in which features meet.
 ///
@@ -85,10 +85,7 @@ fn fill_in(template: &str, variables: &[(&str, String)], rng: &mut Rng) -> Strin
     let Some(name) = words.next() else {
         return String::new();
     };
-    let kind = STEP_KINDS
-        .iter()
-        .find(|kind| kind.name == name)
-        .expect("a step");
+    let kind = list_kinds().find(|kind| kind.name == name).expect("a step");
     let mut text = name.to_owned();
     for parameter in kind.parameters {
         let word = words.next().unwrap_or("?");
@@ -140,13 +137,10 @@ pub(super) fn generate_motif(index: usize) -> Vec<Step> {
 
 pub(super) fn generate(seed: u64) -> Vec<Step> {
     let rng = &mut Rng::with_seed(seed);
-    let mut features: BTreeSet<_> = STEP_KINDS.iter().map(|kind| kind.feature).collect();
+    let mut features: BTreeSet<_> = list_kinds().map(|kind| kind.feature).collect();
     features.retain(|feature| *feature == "files" || rng.u8(..3) == 0);
     let mut names = Vec::new();
-    for kind in STEP_KINDS
-        .iter()
-        .filter(|kind| features.contains(kind.feature))
-    {
+    for kind in list_kinds().filter(|kind| features.contains(kind.feature)) {
         // Most steps need files to work on.
         names.extend(vec![kind.name; if kind.name == "write" { 4 } else { 1 }]);
     }
@@ -158,10 +152,11 @@ pub(super) fn generate(seed: u64) -> Vec<Step> {
          | | | replicas ? ?; | | | policy ? ?";
     let mut steps = expand(opening, rng);
     // Successive seeds begin with each motif in turn.
-    let first = usize::try_from(seed % MOTIFS.len() as u64).expect("small");
-    for motif in [first, rng.usize(..MOTIFS.len()), rng.usize(..MOTIFS.len())] {
+    let motifs = [MOTIFS, super::OWN_MOTIFS].concat();
+    let first = usize::try_from(seed % motifs.len() as u64).expect("small");
+    for motif in [first, rng.usize(..motifs.len()), rng.usize(..motifs.len())] {
         steps.push("settle".to_owned());
-        for step in expand(MOTIFS[motif], rng) {
+        for step in expand(motifs[motif], rng) {
             steps.push(step);
             steps.extend((rng.u8(..6) == 0).then(|| random_step(rng)));
         }
@@ -180,7 +175,7 @@ pub(super) fn generate(seed: u64) -> Vec<Step> {
 
 #[test]
 fn seeds_reach_every_kind_of_step_and_can_be_replayed() {
-    let mut unused: BTreeSet<_> = STEP_KINDS.iter().map(|kind| kind.name).collect();
+    let mut unused: BTreeSet<_> = list_kinds().map(|kind| kind.name).collect();
     for seed in 0..300 {
         let text = format_steps(&generate(seed));
         assert_eq!(text, format_steps(&generate(seed)));

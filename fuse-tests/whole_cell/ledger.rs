@@ -143,7 +143,7 @@ pub(super) struct Ledger {
 
 impl Ledger {
     /// Returns the ledger of a cell that node 1 has just founded.
-    pub(super) fn new() -> Self {
+    pub(super) fn new(large_file_bytes: usize) -> Self {
         let period = Period::Month;
         let cuts_history = false;
         let policies = BTreeSet::from([Policy {
@@ -151,7 +151,7 @@ impl Ledger {
             cuts_history,
         }]);
         Self {
-            contents: Contents::default(),
+            contents: Contents::new(large_file_bytes),
             versions: Vec::new(),
             purges: Vec::new(),
             members: [1].into(),

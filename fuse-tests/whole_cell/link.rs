@@ -7,7 +7,6 @@ use std::io::{BufRead, BufReader, Write};
 use std::ops::RangeInclusive;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
 use serde::Deserialize;
 
@@ -29,8 +28,6 @@ pub(super) const LINK_C: LinkProfile = LinkProfile {
     has_outages: true,
 };
 
-/// The time for one large file on link b, or for one outage and a new connection on link c.
-pub(super) const LINK_TIME: Duration = Duration::from_secs(20);
 /// The traffic that puts the bounds of link b's loss six or more standard deviations from the mean.
 pub(super) const SAMPLE_BYTES: u64 = 4 << 20;
 

@@ -155,6 +155,8 @@ pub struct NodeOptions {
     pub log_format: LogFormat,
     /// The working directory at startup.
     pub started_in: PathBuf,
+    /// The arguments of the process, which a restart passes on.
+    pub started_with: Vec<std::ffi::OsString>,
 }
 
 impl ConfigLayer {
@@ -289,6 +291,7 @@ impl ConfigLayer {
             rate_limits,
             log: self.log.unwrap_or_else(|| LOG.to_owned()),
             log_format: self.log_format.unwrap_or_default(),
+            started_with: std::env::args_os().skip(1).collect(),
             started_in: std::env::current_dir().unwrap_or_else(|_| PathBuf::from("/")),
         })
     }

@@ -2,7 +2,9 @@
 //!
 //! Each report wakes the whole cell, so a report follows only large changes.
 
+use std::collections::HashSet;
 use std::fmt;
+use std::os::unix::fs::MetadataExt;
 use std::str::FromStr;
 
 /// A disk is low below a twentieth of its size, or below this many bytes if that is less.
@@ -30,6 +32,27 @@ pub fn measure(path: &std::path::Path) -> std::io::Result<DiskMeasurement> {
         free_bytes: bytes(disk.f_bavail),
         total_bytes: bytes(disk.f_blocks),
     })
+}
+
+/// Returns the space that the files below a directory take. A file with several names counts once, and
+/// a file that goes meanwhile counts nothing. Blocking.
+#[must_use]
+pub fn measure_tree(dir: &std::path::Path) -> u64 {
+    let mut bytes = 0;
+    let mut linked_files = HashSet::new();
+    let mut unvisited = vec![dir.to_owned()];
+    while let Some(dir) = unvisited.pop() {
+        for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
+            match entry.metadata() {
+                Ok(found) if found.is_dir() => unvisited.push(entry.path()),
+                Ok(found) if found.nlink() == 1 || linked_files.insert(found.ino()) => {
+                    bytes += found.blocks() * 512;
+                }
+                _ => {}
+            }
+        }
+    }
+    bytes
 }
 
 /// The reported state of a node's disk.

@@ -56,6 +56,10 @@ pub const CHECKOUT: u8 = 1;
 pub const ADOPTED: u8 = 1;
 /// The list of folders that may have dead mounts. Stored as the first byte of the file.
 pub const FOLDERS: u8 = 1;
+/// The lengths and checksums of files at a clean stop. Stored as the first byte of the file.
+pub const STOP_RECORD: u8 = 1;
+/// The note by which a node recognizes a copy of its state. Stored as the first byte of the file.
+pub const ORIGIN: u8 = 1;
 
 /// The links to a second disk, and the directories there.
 pub const CONTENT_DIR: u8 = 1;
@@ -98,7 +102,7 @@ impl MergeRules {
 }
 
 /// Names and versions of the on-disk formats.
-pub const DISK: [(&str, u8); 28] = [
+pub const DISK: [(&str, u8); 30] = [
     ("adopted", ADOPTED),
     ("away", COPY_STATES),
     ("cell", CELL),
@@ -117,6 +121,7 @@ pub const DISK: [(&str, u8); 28] = [
     ("notices", NOTICES),
     ("objects", OBJECTS),
     ("ordering", ORDERING),
+    ("origin", ORIGIN),
     ("pins", PINS),
     ("promises", PROMISES),
     ("records", RECORDS),
@@ -124,6 +129,7 @@ pub const DISK: [(&str, u8); 28] = [
     ("retention", RETENTION),
     ("settings", SETTINGS),
     ("ssh-keys", SSH_KEYS),
+    ("stopped", STOP_RECORD),
     ("tokens", TOKENS),
     ("tries", TRIES),
     ("unfinished", UNFINISHED),

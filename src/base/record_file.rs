@@ -1,15 +1,17 @@
 //! An append-only file of fixed-size records: 8 bytes of magic, then each record and its CRC-32.
 //!
-//! Invariants: records are durable when a write returns, except in a cache.
-//! Reading stops at the first damaged record,
-//! and the next append cuts off everything from there. Threads: the owner locks.
+//! Invariants: records are durable when a write returns, except in a cache. Invalid records at the
+//! end count as torn, and the next append cuts them off. An invalid record before a valid one is
+//! damage, which only a cache may drop in silence. Threads: the owner locks.
 
 use std::fs::File;
 use std::io::{self, BufReader, Read};
 use std::os::unix::fs::FileExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
+use crate::damage_notes::DamageNotes;
 use crate::io_error::ignore_not_found;
+use crate::readable::format_count;
 use crate::{crc, durable};
 
 const MAGIC_BYTES: usize = 8;
@@ -27,56 +29,126 @@ pub struct RecordFile<const N: usize> {
     syncs_appends: bool,
 }
 
+/// What a scan does at an invalid record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum InvalidRecord {
+    Stop,
+    Skip,
+}
+
+/// What a scan has found.
+#[derive(Debug, Default)]
+struct RecordScan {
+    valid: u64,
+    /// The positions of the invalid records before the last valid one.
+    damaged: Vec<u64>,
+    /// The bytes after the last valid record.
+    torn_bytes: u64,
+    /// The file exists without content, although every write leaves at least the magic.
+    is_emptied: bool,
+}
+
+fn scan<const N: usize>(
+    path: &Path,
+    magic: [u8; MAGIC_BYTES],
+    at_invalid: InvalidRecord,
+    mut load: impl FnMut(&[u8; N]) -> Option<()>,
+) -> io::Result<RecordScan> {
+    let mut found = RecordScan::default();
+    let Some(file) = ignore_not_found(File::open(path).map(Some))? else {
+        return Ok(found);
+    };
+    let len = file.metadata()?.len();
+    let mut reader = BufReader::with_capacity(64 << 10, file);
+    let mut start = Vec::new();
+    reader
+        .by_ref()
+        .take(MAGIC_BYTES as u64)
+        .read_to_end(&mut start)?;
+    found.is_emptied = len == 0;
+    if !found.is_emptied && start != magic {
+        let why = format!("{} is damaged or from another version", path.display());
+        return Err(io::Error::other(why));
+    }
+
+    let mut frame = vec![0; N + CHECKSUM_BYTES];
+    let mut valid_end = 0;
+    for position in (0..).take_while(|position| offset_of::<N>(position + 1) <= len) {
+        reader.read_exact(&mut frame)?;
+        let body = crc::verify_record(&frame).and_then(|body| body.try_into().ok());
+        if body.and_then(&mut load).is_some() {
+            found.damaged.extend(valid_end..position);
+            found.valid += 1;
+            valid_end = position + 1;
+        } else if at_invalid == InvalidRecord::Stop {
+            break;
+        }
+    }
+    found.torn_bytes = len.saturating_sub(offset_of::<N>(valid_end));
+    if found.torn_bytes > 0 {
+        tracing::warn!(path = %path.display(), bytes = found.torn_bytes, "ignoring the torn end of a file");
+    }
+    Ok(found)
+}
+
 impl<const N: usize> RecordFile<N> {
-    /// Passes each record to `load`, which returns `None` for a record that it cannot parse.
+    /// Opens a cache, whose records after the first invalid one are dropped. Passes each record to
+    /// `load`, which returns `None` for a record that it cannot use. Changes nothing.
     ///
     /// # Errors
     /// If the file cannot be read or starts with another magic.
     pub fn open(
         path: PathBuf,
         magic: [u8; MAGIC_BYTES],
-        mut load: impl FnMut(&[u8; N]) -> Option<()>,
+        load: impl FnMut(&[u8; N]) -> Option<()>,
     ) -> io::Result<Self> {
-        let mut records = 0;
-        let mut ignored = 0;
-        if let Some(file) = ignore_not_found(File::open(&path).map(Some))? {
-            let len = file.metadata()?.len();
-            let mut frame = vec![0; N + CHECKSUM_BYTES];
-            let mut reader = BufReader::with_capacity(64 << 10, file);
-            let mut start = Vec::new();
-            reader
-                .by_ref()
-                .take(MAGIC_BYTES as u64)
-                .read_to_end(&mut start)?;
-            if len == 0 {
-                // Every write leaves at least the magic.
-                tracing::warn!(path = %path.display(), "the file is empty, so its records are lost");
-            } else if start != magic {
-                let why = format!("{} is damaged or from another version", path.display());
-                return Err(io::Error::other(why));
+        let found = scan(&path, magic, InvalidRecord::Stop, load)?;
+        Ok(Self::after_scan(path, magic, &found))
+    }
+
+    /// Like [`Self::open`], for records that cannot be rebuilt. Loads every intact record, removes the
+    /// damaged ones from the file, and leaves a [note](DamageNotes) that names the `content`.
+    ///
+    /// # Errors
+    /// Also fails if a damaged file cannot be rewritten.
+    pub fn open_and_repair(
+        path: PathBuf,
+        magic: [u8; MAGIC_BYTES],
+        content: &str,
+        load: impl FnMut(&[u8; N]) -> Option<()>,
+    ) -> io::Result<Self> {
+        let found = scan(&path, magic, InvalidRecord::Skip, load)?;
+        let loss = match found.damaged.len() as u64 {
+            _ if found.is_emptied => "all records".to_owned(),
+            0 => return Ok(Self::after_scan(path, magic, &found)),
+            count => format_count(count, "record", "records"),
+        };
+        let note = format!(
+            "{} is damaged, and has lost {loss} of {content}",
+            path.display()
+        );
+        DamageNotes::beside(&path).add(&note)?;
+
+        let bytes = std::fs::read(&path)?;
+        let frames = bytes.get(MAGIC_BYTES..).unwrap_or_default();
+        let mut repaired = magic.to_vec();
+        for (position, frame) in (0..).zip(frames.chunks(N + CHECKSUM_BYTES)) {
+            if found.damaged.binary_search(&position).is_err() {
+                repaired.extend(frame);
             }
-            while offset_of::<N>(records + 1) <= len {
-                reader.read_exact(&mut frame)?;
-                if crc::verify_record(&frame)
-                    .and_then(|body| load(body.try_into().ok()?))
-                    .is_none()
-                {
-                    break;
-                }
-                records += 1;
-            }
-            ignored = len.saturating_sub(offset_of::<N>(records));
         }
-        if ignored > 0 {
-            tracing::warn!(path = %path.display(), bytes = ignored, "ignoring the damaged end of a file");
-        }
-        Ok(Self {
+        durable::replace(&path, &repaired, 0o600)?;
+        Ok(Self::after_scan(path, magic, &found))
+    }
+
+    fn after_scan(path: PathBuf, magic: [u8; MAGIC_BYTES], found: &RecordScan) -> Self {
+        Self {
             path,
             magic,
-            records,
-            is_torn: ignored > 0,
+            records: found.valid,
+            is_torn: found.torn_bytes > 0,
             syncs_appends: true,
-        })
+        }
     }
 
     /// Makes appends faster but not durable, for a file that is only a cache.
@@ -163,4 +235,51 @@ fn encode<const N: usize>(prefix: &[u8], records: &[[u8; N]]) -> Vec<u8> {
         crc::append_record(&mut bytes, &[record]);
     }
     bytes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MAGIC: [u8; 8] = *b"cellfsZ1";
+
+    fn open(path: &Path) -> (RecordFile<1>, Vec<u8>) {
+        let mut loaded = Vec::new();
+        let load = |record: &[u8; 1]| {
+            loaded.push(record[0]);
+            Some(())
+        };
+        let file = RecordFile::open_and_repair(path.to_owned(), MAGIC, "numbers", load).unwrap();
+        (file, loaded)
+    }
+
+    #[test]
+    fn damage_costs_one_record_and_leaves_a_note_but_a_torn_end_leaves_none() {
+        for damaged in 0..4_u8 {
+            let dir = tempfile::tempdir().unwrap();
+            let path = dir.path().join("numbers");
+            let mut bytes = encode(&MAGIC, &[[0], [1], [2], [3]]);
+            bytes[MAGIC_BYTES + 5 * usize::from(damaged)] ^= 16;
+            std::fs::write(&path, bytes).unwrap();
+
+            let (mut file, loaded) = open(&path);
+            let mut expected = Vec::from_iter((0..4).filter(|number| *number != damaged));
+            assert_eq!(loaded, expected);
+            file.append(&[[9]]).unwrap();
+            expected.push(9);
+            assert_eq!(open(&path).1, expected);
+            let notes = DamageNotes::beside(&path).list_warnings();
+            assert_eq!(notes.len(), usize::from(damaged < 3), "{notes:?}");
+        }
+    }
+
+    #[test]
+    fn an_emptied_file_is_noted_once() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("numbers");
+        std::fs::write(&path, "").unwrap();
+        assert!(open(&path).1.is_empty() && open(&path).1.is_empty());
+        let notes = DamageNotes::beside(&path).list_warnings();
+        assert!(matches!(&notes[..], [note] if note.contains("lost all records of numbers")));
+    }
 }

@@ -26,6 +26,9 @@ pub(super) struct ExportArgs {
     /// Export this time, commit, branch or tag, without local paths [default: what the folder shows]
     #[arg(long, value_name = "REVISION")]
     at: Option<String>,
+    /// Where the node's second disk is, or its copy [default: where the node last had it]
+    #[arg(long, value_name = "DIR")]
+    content_dir: Option<PathBuf>,
     #[command(flatten)]
     volume: VolumeArgs,
     #[command(flatten)]
@@ -35,6 +38,7 @@ pub(super) struct ExportArgs {
 pub(super) fn run(args: &ExportArgs) -> CommandResult<()> {
     let options = ExtractionOptions {
         state: &args.show.state.dir(),
+        content_dir: args.content_dir.as_deref(),
         dir: &args.dir,
         volume: args.volume.name()?,
         at: args.at.as_deref(),

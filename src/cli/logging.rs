@@ -26,11 +26,11 @@ pub(super) fn start(options: &NodeOptions) -> CommandResult<()> {
         // On a full disk, the subscriber would report the error to the same file and panic.
         .log_internal_errors(false)
         .with_ansi(false);
-    let started = match options.log_format {
+    let _the_first_node_of_a_process_decides = match options.log_format {
         LogFormat::Text => builder.try_init(),
         LogFormat::Json => builder.json().try_init(),
     };
-    started.map_err(|e| CommandError::bug(format!("logging was started twice: {e}")))
+    Ok(())
 }
 
 #[cfg(test)]

@@ -1,8 +1,9 @@
 //! The commands `gc` and `scrub`.
 
-use cellfs_base::readable::format_bytes;
-use cellfs_control::failure::CommandResult;
+use cellfs_base::readable::{format_bytes, format_count};
+use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_services::copies::commands::ScrubCommand;
+use cellfs_services::copies::reports::VolumeScrubReport;
 use cellfs_services::retention::commands::GcCommand;
 use cellfs_services::retention::reports::VolumeGcReport;
 
@@ -46,18 +47,41 @@ pub(super) fn gc(args: &OutputArgs) -> CommandResult<()> {
 pub(super) fn scrub(args: &OutputArgs) -> CommandResult<()> {
     let done = args.call(&ScrubCommand)?;
     if args.json {
-        return print_json_list("scrub", &done);
+        print_json_list("scrub", &done)?;
+    } else {
+        print_scrub_reports(args, &done)?;
     }
+
+    let count_unrepaired = |report: &VolumeScrubReport| {
+        report.incomplete_files + report.damaged_packs.saturating_sub(report.repaired_packs)
+    };
+    match done.iter().map(count_unrepaired).sum() {
+        0 => Ok(()),
+        count => {
+            let damaged = format_count(count, "large file or pack is", "large files or packs are");
+            Err(
+                CommandError::failed(format!("{damaged} still damaged")).hint(
+                    "start a node that has the content, and this node repairs the damage by itself",
+                ),
+            )
+        }
+    }
+}
+
+fn print_scrub_reports(args: &OutputArgs, done: &[VolumeScrubReport]) -> CommandResult<()> {
     let names = VolumeNames::ask(&mut args.connect()?);
-    TextTable::new(&done)
+    TextTable::new(done)
         .column("VOLUME", |row| names.of(&row.volume))
         .column("SIZE", |row| format_bytes(row.bytes))
         .column("SECONDS", |row| format!("{:.1}", row.seconds))
         .column("DAMAGED", |row| match row.damaged {
+            _ if row.incomplete_files > 0 => {
+                format_count(row.incomplete_files, "large file", "large files")
+            }
             0 if row.damaged_packs > 0 => "packs".to_owned(),
             0 => "nothing".to_owned(),
-            1 => "1 chunk, which is fetched again".to_owned(),
-            n => format!("{n} chunks, which are fetched again"),
+            1 => "1 chunk, which was fetched again".to_owned(),
+            n => format!("{n} chunks, which were fetched again"),
         })
         .print()?;
     for report in done.iter().filter(|report| report.damaged_packs > 0) {

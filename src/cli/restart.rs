@@ -1,8 +1,10 @@
 //! `cellfs node restart`: replaces the running node with this program, and waits for the successor.
 
+use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use cellfs_base::config::NodeOptions;
 use cellfs_base::container::log_hint;
 use cellfs_base::readable::format_count;
 use cellfs_control::client::ControlClient;
@@ -55,4 +57,36 @@ fn wait_for_successor(state: &Path) -> CommandResult<NodeStatus> {
         last_locked = Instant::now();
     }
     Err(failure)
+}
+
+/// Fails if the next process could not listen where the settings say. `held` lists the addresses of the running node.
+pub(super) fn check_addresses(options: &NodeOptions, held: &str) -> CommandResult<()> {
+    let Ok(held) = held
+        .split(' ')
+        .map(str::parse)
+        .collect::<Result<Vec<SocketAddr>, _>>()
+    else {
+        // The node has an earlier release, whose ports cannot be told from those of other programs.
+        return Ok(());
+    };
+    let check = |wanted: SocketAddr, needs_udp: bool| {
+        let is_own = |own: &SocketAddr| {
+            let is_any = own.ip().is_unspecified() || wanted.ip().is_unspecified();
+            own.port() == wanted.port() && (is_any || own.ip() == wanted.ip())
+        };
+        let mut tried = wanted;
+        if held.iter().any(is_own) {
+            tried.set_port(0);
+        }
+        let mut bound = TcpListener::bind(tried).map(drop);
+        if needs_udp {
+            bound = bound.and_then(|()| UdpSocket::bind(tried).map(drop));
+        }
+        bound.map_err(|error| CommandError::failed(format!("cannot listen on {wanted}: {error}")))
+    };
+    check(options.listen, true)?;
+    options
+        .ssh
+        .listen
+        .map_or(Ok(()), |address| check(address, false))
 }

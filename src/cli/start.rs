@@ -32,7 +32,7 @@ use super::configuration::{NodeArgs, StartSettings};
 use super::output::{or_text, print_note, print_raw};
 use super::start_flags::{RememberedFlags, refuse_ignored};
 use super::startup_screen::{StartupScreen, print_ready_info};
-use super::{logging, lone_join, mount_point};
+use super::{logging, lone_join, mount_point, restart};
 
 /// The flag marking a child process as the background node.
 const DETACHED: &str = "--detached";
@@ -112,7 +112,8 @@ fn start(
         given,
         remembered,
     } = args.settings(dir, mount)?;
-    if std::env::var_os(CHECKS_SETTINGS).is_some() {
+    if let Ok(held) = std::env::var(CHECKS_SETTINGS) {
+        restart::check_addresses(&options, &held)?;
         if let Some(files) = &options.tls {
             http::load_tls(&files.cert, &files.key)?;
         }

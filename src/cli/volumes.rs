@@ -115,18 +115,12 @@ pub(super) struct NewVolumeArgs {
 
 fn create(args: NewVolumeArgs) -> CommandResult<()> {
     let report = args.show.call(&CreateVolumeCommand {
-        name: args.name.clone(),
+        name: args.name,
         nodes: args.nodes,
         private: args.private,
     })?;
     if args.show.json {
         return print_json(&report);
-    }
-    if report.name.to_string() != args.name.as_str() {
-        print_note(format!(
-            "No volume was created: {} is the first name of volume {}.",
-            args.name, report.name
-        ));
     }
 
     let hosts = if report.nodes.is_empty() {
@@ -187,7 +181,7 @@ pub(super) struct RemoveVolumeArgs {
     show: OutputArgs,
 }
 
-const OTHERS_MAY_KEEP: &str = "Another node keeps its copy if it uses the volume or has files that no other node has. \
+const OTHERS_MAY_KEEP: &str = "Another node keeps its copy if it uses or protects the volume, or has files that no other node has. \
                                `cellfs status` there says so.";
 
 fn remove(args: &RemoveVolumeArgs) -> CommandResult<()> {

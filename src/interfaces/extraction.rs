@@ -14,7 +14,7 @@ mod plan;
 mod target;
 
 use std::collections::HashMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use cellfs_base::config;
@@ -23,7 +23,9 @@ use cellfs_base::id::VolumeName;
 use cellfs_base::path::VolumePath;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_model::history::VolumeHistory;
+use cellfs_services::volumes::content_disk::ContentDisk;
 use cellfs_volume::fs::history_tip;
+use cellfs_volume::large::content_dir;
 use cellfs_volume::recovery::offline::OfflineVolume;
 use serde::Serialize;
 
@@ -37,6 +39,8 @@ use self::target::{ExtractionTarget, is_out_of_space};
 pub struct ExtractionOptions<'a> {
     /// The state directory.
     pub state: &'a Path,
+    /// The second disk, if it is not where the state directory remembers it.
+    pub content_dir: Option<&'a Path>,
     /// The directory to fill. Must be absent or empty.
     pub dir: &'a Path,
     /// The volume, or `None` for the node's own.
@@ -134,7 +138,8 @@ pub fn extract(
     // After the commit, the journal has only writes that came later than this command.
     let is_committed = node.as_ref().is_some_and(RunningNodeLink::commit_writes);
     let volume_dir = options.state.join("volumes").join(name.as_str());
-    let volume = OfflineVolume::read(&volume_dir, !is_committed).map_err(|error| {
+    let content_dir = locate_content(options, &name, &mut report)?;
+    let volume = OfflineVolume::read(&volume_dir, content_dir, !is_committed).map_err(|error| {
         CommandError::failed(format!("cannot read {}: {error}", volume_dir.display()))
             .hint("export on another node, or from a backup of the state directory")
     })?;
@@ -161,7 +166,7 @@ pub fn extract(
             .hint("remove the incomplete export, and use a writable disk with enough space")
     };
     let run = ExtractionRun {
-        reader: ExtractionContentReader::new(&volume_dir, snapshot, node),
+        reader: ExtractionContentReader::new(&volume_dir, &volume.content_dir, snapshot, node),
         target: ExtractionTarget::create(&dir).map_err(cannot_write)?,
         progress: ExtractionProgress::default(),
         names,
@@ -169,6 +174,37 @@ pub fn extract(
         show,
     };
     run.write_all(&items).map_err(cannot_write)
+}
+
+/// Returns the directory with a volume's large content. Notes a second disk that the options do not name.
+fn locate_content(
+    options: &ExtractionOptions<'_>,
+    name: &VolumeName,
+    report: &mut ExtractionReport,
+) -> CommandResult<PathBuf> {
+    let volume_dir = options.state.join("volumes").join(name.as_str());
+    let Some(disk) = ContentDisk(options.state).status() else {
+        return Ok(volume_dir);
+    };
+    let Some(named) = options.content_dir else {
+        let dir = disk.dir.display();
+        report.add_note(if disk.place.is_dir() {
+            format!("large files are read from the second disk {dir}")
+        } else {
+            format!("the second disk {dir} is missing; name its copy with --content-dir DIR")
+        });
+        return Ok(content_dir::locate(&volume_dir));
+    };
+    let place = named.join(disk.place.file_name().unwrap_or_default());
+    if !place.is_dir() {
+        let what = format!("--content-dir: there is no directory {}", place.display());
+        let hint = format!("name a copy of {}", disk.dir.display());
+        return Err(CommandError::usage(what).hint(hint));
+    }
+    Ok(content_dir::locate_with(
+        &volume_dir,
+        place.join(name.as_str()),
+    ))
 }
 
 fn join<'a>(names: impl Iterator<Item = &'a VolumeName>) -> String {

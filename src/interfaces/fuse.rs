@@ -33,6 +33,7 @@ use fuser::{
 
 use self::locks::{KernelLock, LockReply};
 
+mod attributes;
 mod backing;
 mod busy_poll;
 mod capabilities;
@@ -44,6 +45,7 @@ mod gate;
 mod handle;
 mod listing;
 mod local;
+mod lock_owners;
 mod locks;
 mod mount;
 mod mount_state;
@@ -193,31 +195,7 @@ impl Filesystem for FuseAdapter {
             atime: atime.map(ns),
             mtime: mtime.filter(|_| !by_size).map(ns),
         };
-        // A chown, or an unprivileged truncate, clears the set-id bits.
-        let given = (uid.is_some() || gid.is_some()) && mode.is_none();
-        // The kernel announces a passthrough write to a set-id file by a request that sets nothing.
-        let is_empty = mode.is_none() && atime.is_none() && mtime.is_none();
-        let clears = given || size.is_some() || is_empty && self.fs.has_passthrough_writer(ino.0);
-        let ino = ino.0;
-        let ends_ids = given || req.uid() != 0;
-        // Only truncating to a non-zero size needs the content.
-        let fetched = size.is_some_and(|len| len > 0).then_some(ino);
-        let thread = RequestingThread::interruptible(req.pid());
-        self.run_change(thread, ino, fetched, move |this, admitted| {
-            let cleared = admitted.and_then(|()| {
-                if clears {
-                    this.end_privileges(ino, ends_ids)
-                } else {
-                    Ok(())
-                }
-            });
-            reply_attr(
-                "setattr",
-                ino,
-                cleared.and_then(|()| this.fs.setattr(ino, set)),
-                reply,
-            );
-        });
+        self.serve_setattr(req, ino.0, set, reply);
     }
 
     fn readlink(&self, _req: &Request, ino: INodeNo, reply: ReplyData) {
@@ -556,6 +534,7 @@ impl Filesystem for FuseAdapter {
             return reply.ok();
         }
         self.fs.unlock_handle(ino.0, fh.0);
+        self.shared.lock_owners.forget_handle(fh.0);
         let kind = handle::kind_of(fh.0);
         // A handle from `create` counts as a writer regardless of the flags.
         let write = writes(flags) || kind == open::CREATED_HANDLE;

@@ -1,7 +1,7 @@
 //! The rules of ordered directories: which node holds a directory's lease, and which commit is accepted.
 //!
 //! [`registers`] is the state machine behind the voters' log, and [`tenure`] is a node's side of one
-//! lease. Both are pure: callers pass in the time.
+//! lease. [`deadlock`] judges waits across directories. All are pure: callers pass in the time.
 //!
 //! Invariants: the accepted commits of a directory form one chain, whatever the clocks do. Two nodes
 //! never use a lease at once, unless one clock runs a fifth slower than another.
@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::record::model::oid_bytes;
 
+pub mod deadlock;
 pub mod registers;
 pub mod tenure;
 #[cfg(test)]

@@ -172,9 +172,13 @@ fn ask_version(program: &Path) -> CommandResult<Value> {
 
 /// Lets `program` read the settings now. After the exec, a wrong one would leave the folders dead.
 fn check_settings(program: &Path, options: &NodeOptions, has_mounts: bool) -> CommandResult<()> {
+    let held = [Some(options.listen), options.ssh.listen]
+        .into_iter()
+        .flatten();
+    let held = Vec::from_iter(held.map(|address| address.to_string()));
     let output = Command::new(program)
-        .args(std::env::args_os().skip(1))
-        .env(CHECKS_SETTINGS, "1")
+        .args(&options.started_with)
+        .env(CHECKS_SETTINGS, held.join(" "))
         .current_dir(&options.started_in)
         .output()?;
     if !output.status.success() {
@@ -431,16 +435,16 @@ impl Drop for PausedMounts<'_> {
 }
 
 /// Replaces the process with the new binary. Returns only on failure.
-pub(super) fn exec_successor(next: &PendingRestart, started_in: &Path) -> CommandError {
+pub(super) fn exec_successor(next: &PendingRestart, options: &NodeOptions) -> CommandError {
     for number in &next.devices {
         if let Err(e) = sys::clear_cloexec(*number) {
             tracing::warn!(error = %e, "cannot hand over a descriptor");
         }
     }
     let error = Command::new(&next.program)
-        .args(std::env::args_os().skip(1))
+        .args(&options.started_with)
         .env(TAKES_OVER, std::process::id().to_string())
-        .current_dir(started_in)
+        .current_dir(&options.started_in)
         .exec();
     CommandError::failed(format!("{}: {error}", next.program.display()))
 }

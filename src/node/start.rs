@@ -6,7 +6,9 @@ use std::time::{Duration, Instant};
 use cellfs_base::config::KeepPolicy;
 use cellfs_base::config::NodeOptions;
 use cellfs_base::id::NodeId;
+use cellfs_base::stop_record::StopRecord;
 use cellfs_base::sync::lock;
+use cellfs_base::thread_panics;
 use cellfs_control::failure::{CommandError, CommandExitCode, CommandResult};
 use cellfs_control::lock::StateLock;
 use cellfs_control::readiness::ReadinessReporter;
@@ -33,7 +35,7 @@ use tokio_util::task::TaskTracker;
 use super::handlers::{NodeHandlers, command_table};
 use super::join::MembershipOrigin;
 use super::restart::InheritedState;
-use super::{NodeInner, VolumeName, restart};
+use super::{NodeInner, VolumeName, restart, state_check};
 
 /// How long a newly joined node waits for the initial sync before reporting readiness.
 const FIRST_SYNC_TIMEOUT: Duration = Duration::from_secs(20);
@@ -46,12 +48,28 @@ const FINAL_ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for unmounting and committing at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Gets the services of a node that has started.
+pub type StartObserver<'a> = &'a dyn Fn(&Arc<Services>);
+
 /// Runs a node until shutdown.
 ///
 /// # Errors
 /// Fails if the node cannot start. The error is also reported through `readiness`.
 pub fn run(options: NodeOptions, readiness: ReadinessReporter) -> CommandResult<()> {
-    let done = run_inner(options, &readiness);
+    run_observed(options, readiness, &|_| {})
+}
+
+/// Like [`run`], and shows the services to `on_start` once the node is ready. The simulation has no
+/// mounts, and reaches the volumes in this way.
+///
+/// # Errors
+/// See [`run`].
+pub fn run_observed(
+    options: NodeOptions,
+    readiness: ReadinessReporter,
+    on_start: StartObserver<'_>,
+) -> CommandResult<()> {
+    let done = run_inner(options, &readiness, on_start);
     if let Err(f) = &done
         && !readiness.is_reported()
     {
@@ -60,18 +78,29 @@ pub fn run(options: NodeOptions, readiness: ReadinessReporter) -> CommandResult<
     done
 }
 
-fn run_inner(options: NodeOptions, readiness: &ReadinessReporter) -> CommandResult<()> {
-    let lock = StateLock::acquire(&options.state)?;
+fn run_inner(
+    options: NodeOptions,
+    readiness: &ReadinessReporter,
+    on_start: StartObserver<'_>,
+) -> CommandResult<()> {
+    thread_panics::watch();
+    let state = options.state.clone();
+    let last_stop = StopRecord::read(&state);
+    let lock = StateLock::acquire(&state)?;
+    state_check::check_at_start(&state, last_stop)?;
     let mut options = options;
     let inherited = InheritedState::read(&mut options);
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
-        .thread_name("cellfs-io")
+        .thread_name(thread_panics::RUNTIME_THREAD)
         .build()
         .map_err(CommandError::bug)?;
-    let done = runtime.block_on(serve(options, inherited, readiness, &lock));
+    let done = runtime.block_on(serve(options, inherited, readiness, &lock, on_start));
     runtime.shutdown_timeout(Duration::from_secs(2));
+    if done.is_ok() {
+        state_check::record_stop(&state);
+    }
     done
 }
 
@@ -80,6 +109,7 @@ async fn serve(
     inherited: InheritedState,
     readiness: &ReadinessReporter,
     lock: &StateLock,
+    on_start: StartObserver<'_>,
 ) -> CommandResult<()> {
     let key = NodeKey::load_or_create(&options.state.join("node.key"))?;
     let port = HttpPort::bind(&options).await?;
@@ -131,6 +161,7 @@ async fn serve(
     let result = match start_services(&node, lock, port, ssh, origin, readiness).await {
         Ok(()) => {
             node.startup.cancel();
+            on_start(&node.services);
             signals.wait(&node).await;
             restart_if_requested(&node, &peers).await
         }
@@ -390,10 +421,7 @@ async fn restart_if_requested(
         tracing::debug!("timed out notifying peers");
     }
     match lock(&node.pending_restart).take() {
-        Some(next) => Err(restart::exec_successor(
-            &next,
-            &node.cell.options.started_in,
-        )),
+        Some(next) => Err(restart::exec_successor(&next, &node.cell.options)),
         None => Ok(()),
     }
 }

@@ -59,8 +59,8 @@ pub use self::upload::{ReceivedBody, UploadSource};
 use cellfs_base::access::{AccessGrant, AccessRights};
 use cellfs_base::consistency::{ConsistencyDemand, ConsistencyLevel};
 use cellfs_base::id::VolumeName;
-use cellfs_base::limit::LARGE_FILE_THRESHOLD;
 use cellfs_base::path::VolumePath;
+use cellfs_base::thresholds::Thresholds;
 use cellfs_volume::fs::by_path::PathStatus;
 
 use crate::levels::reports::LocateReport;
@@ -162,8 +162,9 @@ impl Files {
             edit,
             conditions,
         };
+        // Opening a file for an upload empties the file.
         self.backend
-            .measure_room(&call.volume, &[change])
+            .measure_room(&call.volume, &[change], Some(0))
             .await
             .map(drop)
     }
@@ -277,9 +278,11 @@ impl Files {
             }
             _ if !parts.iter().any(|part| part.has_content) => UploadRoom::default(),
             WriteOperation::Paths(changes) => {
-                self.backend.measure_room(&call.volume, changes).await?
+                self.backend
+                    .measure_room(&call.volume, changes, source.stated_len())
+                    .await?
             }
-            _ => self.backend.measure_room(&call.volume, &[]).await?,
+            _ => self.backend.measure_room(&call.volume, &[], None).await?,
         };
         room.take(source.stated_len().unwrap_or(0))?;
         let mut bodies = self.receive_all(&call.volume, room, &parts, source).await?;
@@ -367,7 +370,7 @@ impl Files {
                 Some(None) => ReceivedBody::receive(source, room, create_file).await?,
                 None => ReceivedBody::default(),
             };
-            if body.size() <= LARGE_FILE_THRESHOLD {
+            if body.size() <= Thresholds::current().large_file_bytes {
                 small_bytes += body.size();
             }
             if small_bytes > error::BATCH_BYTES_MAX {

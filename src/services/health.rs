@@ -17,11 +17,11 @@ use std::fmt;
 use std::sync::{Arc, Mutex};
 
 use cellfs_base::certificate::CertificateState;
-use cellfs_base::clock;
 use cellfs_base::config::NodeOptions;
 use cellfs_base::jobs::Jobs;
 use cellfs_base::readable::format_bytes;
 use cellfs_base::sync::lock;
+use cellfs_base::{clock, thread_panics};
 use cellfs_control::failure::CommandResult;
 use cellfs_network::peers::MemberState;
 use cellfs_network::transfer::TransferService;
@@ -156,6 +156,12 @@ impl HealthService {
             );
             reason(Red, "job-failed", message)
         }));
+        reasons.extend(thread_panics::list().into_iter().map(|why| {
+            let message = format!("{why}; stop the node, and start it again");
+            reason(Red, "job-failed", message)
+        }));
+        let losses = self.volumes.describe_damage().into_iter();
+        reasons.extend(losses.map(|why| reason(Yellow, "state-damaged", why)));
         reasons.extend(self.member_reasons());
         reasons.extend(
             self.ordering

@@ -3,9 +3,10 @@
 //! The setting `removed-volumes/ID` marks the volume, and describes the content that the user gave up. Each node
 //! deletes its copy when the setting arrives.
 //!
-//! Invariant: a node deletes nothing that the removing node had not seen, and no volume that is in use. The node keeps
-//! such a volume, and warns. Only a command on the node itself gives up the content that no other node can see: local
-//! paths, files in `aside/`, and uploads that no commit names.
+//! Invariant: the node that deletes decides. It deletes nothing that the removing node had not seen, and no volume that
+//! is in use, is protected, or was restored after the removal. The node keeps such a volume, and warns. Only a command
+//! on the node itself gives up the content that no other node can see: local paths, files in `aside/`, and uploads that
+//! no commit names.
 //!
 //! Tasks: one job, which sleeps until the settings change.
 
@@ -13,10 +14,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use cellfs_base::config::NodeOptions;
 use cellfs_base::id::{NodeId, VolumeName};
-use cellfs_base::jobs;
 use cellfs_base::stamp::Dot;
+use cellfs_base::state_origin::StateOrigin;
 use cellfs_base::sync::lock;
+use cellfs_base::{clock, disk_space, jobs};
 use cellfs_control::command;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_control::table::CommandTable;
@@ -75,6 +78,8 @@ struct VolumeContent {
     objects: Option<String>,
     /// The nodes on which the command ran.
     removers: Vec<NodeId>,
+    /// When the command last ran, in milliseconds since 1970. Earlier releases leave it out.
+    time_ms: u64,
 }
 
 impl VolumeContent {
@@ -101,6 +106,7 @@ pub(crate) enum DeletedVolume {
 
 /// See the module documentation.
 pub(crate) struct VolumeRemover {
+    pub(crate) options: Arc<NodeOptions>,
     pub(crate) members: Arc<MemberService>,
     pub(crate) settings: Arc<SettingsService>,
     pub(crate) volumes: Arc<VolumeService>,
@@ -163,7 +169,14 @@ impl VolumeRemover {
             commits: seen.map(|(branch, seq)| Dot { branch, seq }).collect(),
             objects: last.map(|_| hasher.finalize().to_string()),
             removers: vec![self.members.id()],
+            // A clock that was set back must not keep a person from confirming a removal.
+            time_ms: clock::now_ms().max(self.read_copy_time()?.map_or(0, |ms| ms + 1)),
         })
+    }
+
+    /// Returns when the state directory was last restored or moved.
+    fn read_copy_time(&self) -> std::io::Result<Option<u64>> {
+        Ok(StateOrigin::read(&self.options.state)?.copied_ms)
     }
 
     /// Returns whether this node stores large content that no commit and no object names.
@@ -183,6 +196,9 @@ impl VolumeRemover {
         let value = settings.get(&format!("{REMOVED_PREFIX}{id}"));
         let given_up: VolumeContent =
             serde_json::from_slice(value.unwrap_or_default()).unwrap_or_default();
+        if self.read_copy_time()? >= Some(given_up.time_ms) {
+            return Ok(false);
+        }
         let is_remover = given_up.removers.contains(&self.members.id());
         let uploads = volume.recent_uploads();
         let has_own_files = |volume: &Volume| {
@@ -193,6 +209,7 @@ impl VolumeRemover {
         };
         let may_go = |volume: &Volume| {
             self.check_unused(id).is_ok()
+                && !volume.limits().current().is_protected
                 && volume.dirty() == 0
                 && (is_remover || !has_own_files(volume))
                 && self
@@ -261,12 +278,16 @@ impl VolumeRemover {
             );
         }
         self.volumes.require_current_members("remove a volume")?;
+        self.volumes.make_room().await?;
         let measure = self.blocking(move |this| {
             volume.flush_all()?;
             let places = BTreeSet::from([volume.dir(), volume.content_dir()]);
             Ok((
                 this.read_content(&volume)?,
-                places.into_iter().map(measure_directory).sum::<u64>(),
+                places
+                    .into_iter()
+                    .map(disk_space::measure_tree)
+                    .sum::<u64>(),
             ))
         });
         let (mut content, bytes) = measure.await?;
@@ -348,17 +369,6 @@ impl VolumeRemover {
     }
 }
 
-/// Returns the space that the files below a directory take. Files that go meanwhile count nothing.
-fn measure_directory(dir: &std::path::Path) -> u64 {
-    use std::os::unix::fs::MetadataExt;
-    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
-    let measure = |entry: std::fs::DirEntry| match entry.metadata() {
-        Ok(metadata) if metadata.is_dir() => measure_directory(&entry.path()),
-        other => other.map_or(0, |metadata| metadata.blocks() * 512),
-    };
-    entries.map(measure).sum()
-}
-
 #[cfg(test)]
 mod tests {
     use cellfs_base::id::BranchId;
@@ -376,7 +386,7 @@ mod tests {
                 })
                 .collect(),
             objects: objects.map(str::to_owned),
-            removers: Vec::new(),
+            ..VolumeContent::default()
         };
         let given_up = content(&[5, 2], Some("a"));
         assert!(content(&[5, 2], Some("a")).is_within(&given_up));

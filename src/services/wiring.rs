@@ -10,8 +10,8 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, Weak};
 
 use cellfs_base::id::VolumeName;
-use cellfs_base::limit::LARGE_FILE_THRESHOLD;
 use cellfs_base::sync::lock;
+use cellfs_base::thresholds::Thresholds;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_control::table::CommandTable;
 use cellfs_network::peers::{PeerEvent, PeerNetwork};
@@ -216,7 +216,7 @@ impl Services {
             ]);
 
             let volume_remover = service!(VolumeRemover [
-                members, settings, volumes, objects, inventory, keep, replication, mirrors, folders,
+                options, members, settings, volumes, objects, inventory, keep, replication, mirrors, folders,
                 surveyor, transfers
             ] deleted: Default::default());
             let history = service!(HistoryService [
@@ -357,7 +357,7 @@ impl VolumeWiring for Services {
             VolumeStart::Recover
         };
         if start == VolumeStart::Recover {
-            ContentDisk(&self.cell.options.state).place_volume(dir, &mut drop)?;
+            ContentDisk(&self.cell.options.state).place_new_volume(dir)?;
         }
 
         let listener = Arc::new(CommitForwarder(self.me.clone()));
@@ -366,10 +366,11 @@ impl VolumeWiring for Services {
             name.clone(),
             identity,
             listener,
-            LARGE_FILE_THRESHOLD,
+            Thresholds::current().large_file_bytes,
             start,
         )?;
         self.cell.limits.attach(&volume);
+        volume.set_disk_reserve(self.cell.volumes.reserve.clone());
         volume
             .store()
             .follow_switch(self.rule_switch.state.has_switched.clone());

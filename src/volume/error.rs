@@ -79,6 +79,9 @@ pub enum VolumeError {
     /// The node cannot keep a further lock.
     #[error("no locks are available")]
     TooManyLocks,
+    /// Programs on several nodes wait for each other's ordered directories.
+    #[error("programs on several nodes lock ordered directories in opposite order")]
+    Deadlock,
     /// An operation on a local path failed. The calling program gets the same errno.
     #[error("local path: {0}")]
     Local(#[source] std::io::Error),

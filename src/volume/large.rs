@@ -42,6 +42,7 @@ use cellfs_base::id::{FileId, Oid};
 use cellfs_base::limit::FILE_BYTES_MAX;
 use cellfs_base::sync::{lock, read_lock, write_lock};
 use cellfs_base::sys;
+use cellfs_base::thresholds::Thresholds;
 use cellfs_model::record::attributes::is_attributes_file;
 use cellfs_model::record::model::{FileKind, FileVersion, Record};
 use cellfs_storage::chunk::manifest::{
@@ -69,8 +70,6 @@ pub(crate) const POINTER_BYTES: std::ops::RangeInclusive<u64> = 126..=144;
 pub const NEVER: u64 = u64::MAX;
 /// Capacity of the cache of parsed manifest heads and open containers.
 const OPEN_FILES_MAX: usize = 64;
-/// Capacity of the cache of recently read chunks, which serves sequential reads.
-const CACHED_CHUNKS_MAX: NonZeroUsize = NonZeroUsize::new(8).expect("not zero");
 /// Bytes requested per step when fetching a whole file.
 pub(crate) const STEP_BYTES: u64 = 64 << 20;
 /// A copy starts its writeback after each step of this size.
@@ -195,7 +194,7 @@ impl LargeFiles {
             chunk_store: Mutex::default(),
             fetcher: OnceLock::new(),
             open_files: Mutex::new(descriptor_cache(OPEN_FILES_MAX)),
-            chunk_cache: Mutex::new(LruCache::new(CACHED_CHUNKS_MAX)),
+            chunk_cache: Mutex::new(LruCache::new(Thresholds::current().cached_chunks)),
             claimed: Mutex::default(),
             removing: Mutex::default(),
             provisional: Mutex::default(),

@@ -40,6 +40,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock, Weak};
 use std::thread::JoinHandle;
 
 use cellfs_base::commit_time::CommitTimes;
+use cellfs_base::disk_reserve::DiskReserve;
 use cellfs_base::durable;
 use cellfs_base::id::{NodeId, Oid, VolumeName};
 use cellfs_base::sync::{lock, read_lock, write_lock};
@@ -221,6 +222,7 @@ pub struct Volume {
     git_gate: git_gate::GitGate,
     listener: Arc<dyn CommitListener>,
     level_waiter: OnceLock<Arc<dyn LevelWaiter>>,
+    disk_reserve: OnceLock<Arc<DiskReserve>>,
     blobs: blobs::BlobCache,
     large: LargeFiles,
     expiry: expire::ExpiryState,
@@ -326,6 +328,7 @@ impl Volume {
             git_gate: git_gate::GitGate::default(),
             listener,
             level_waiter: OnceLock::new(),
+            disk_reserve: OnceLock::new(),
             overlay_counter: AtomicU64::new(1),
             worker: Mutex::default(),
             commit_error: Mutex::default(),
@@ -347,7 +350,7 @@ impl Volume {
         volume.pushes.load_positions();
         let me = volume.clone();
         let thread = std::thread::Builder::new().name(format!("vol-{}", volume.name()));
-        *lock(&volume.worker) = Some(thread.spawn(move || worker::run(&me, &inbox))?);
+        *lock(&volume.worker) = Some(thread.spawn(move || worker::run_supervised(&me, &inbox))?);
         Ok(volume)
     }
 

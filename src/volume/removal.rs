@@ -44,7 +44,7 @@ use cellfs_storage::git::objects::{ObjectKind, ObjectStore, id_of};
 use cellfs_storage::git::repo::BareRepo;
 
 use crate::VolumeResult;
-use crate::error::VolumeError;
+use crate::error::{VolumeError, if_present};
 use crate::export::HistoryExport;
 use crate::history::store::VolumeStore;
 use crate::history::view::View;
@@ -75,7 +75,8 @@ pub enum PurgeProgress {
 struct RemovalProgress {
     pruned: BTreeSet<Oid>,
     erased: BTreeSet<Oid>,
-    uncompacted: BTreeSet<Oid>,
+    /// `None` if the file is damaged.
+    uncompacted: Option<BTreeSet<Oid>>,
     /// Purged blobs that stay because someone has written the same content since.
     rewritten: HashSet<Oid>,
 }
@@ -99,6 +100,15 @@ fn read_ids(path: &Path) -> BTreeSet<Oid> {
     let text = std::fs::read(path).unwrap_or_default();
     let lines = text.split(|byte| *byte == b'\n');
     lines.filter_map(|hex| Oid::from_hex(hex).ok()).collect()
+}
+
+/// Reads a file of ids that is removed instead of emptied. Returns `None` if the file is damaged.
+fn read_whole_ids(path: &Path) -> Option<BTreeSet<Oid>> {
+    let Some(text) = if_present(std::fs::read(path)).ok()? else {
+        return Some(BTreeSet::new());
+    };
+    let lines = text.strip_suffix(b"\n")?.split(|byte| *byte == b'\n');
+    lines.map(|hex| Oid::from_hex(hex).ok()).collect()
 }
 
 fn write_ids(path: &Path, ids: &BTreeSet<Oid>) -> io::Result<()> {
@@ -145,7 +155,7 @@ impl HistoryRemover {
             progress: Mutex::new(RemovalProgress {
                 pruned: read_ids(&store.dir.join(PRUNED_FILE)),
                 erased: read_ids(&store.dir.join(ERASED_FILE)),
-                uncompacted: read_ids(&store.dir.join(UNCOMPACTED_FILE)),
+                uncompacted: read_whole_ids(&store.dir.join(UNCOMPACTED_FILE)),
                 rewritten: HashSet::new(),
             }),
             current: Mutex::default(),

@@ -18,6 +18,7 @@ fn restart_with(cell: &mut Cell, node: Node, flags: &[&str]) -> StepResult {
 }
 
 pub(super) fn upload(cell: &mut Cell, step: &Step) -> StepResult {
+    cell.lab.programs()?;
     let node = step.node(0);
     let path = step.word(1);
     let key = cell.lab.path("ssh-key").display().to_string();
@@ -51,7 +52,7 @@ pub(super) fn upload(cell: &mut Cell, step: &Step) -> StepResult {
         cell.stage(content)
     );
     fs::write(cell.lab.path("batch"), batch).expect("written");
-    let mut sftp = cell.client(node, "sftp");
+    let mut sftp = cell.lab.programs()?.client(node, "sftp");
     sftp.args([
         "-F",
         "none",
@@ -68,7 +69,7 @@ pub(super) fn upload(cell: &mut Cell, step: &Step) -> StepResult {
 /// Lets a node bring its checkout up to date, which may be old. It must get the folder's small files.
 pub(super) fn check_out(cell: &mut Cell, step: &Step) -> StepResult {
     let node = step.node(0);
-    let dir = cell.lab.path(&format!("checkout{node}"));
+    let dir = cell.state(node).with_extension("checkout");
     restart_with(cell, node, &["--checkout", &dir.display().to_string()])?;
     let mut listings = Default::default();
     let is_current = eventually(SOON, || {
@@ -82,7 +83,9 @@ pub(super) fn check_out(cell: &mut Cell, step: &Step) -> StepResult {
         listings = (folder, checkout);
         is_current
     });
-    if is_current {
+    // Only a folder falls back to an earlier version while the content of a newer one is missing.
+    let warnings = cell.status(node).0["warnings"].to_string();
+    if is_current || warnings.contains("has not arrived") {
         Ok(())
     } else {
         violate(

@@ -84,7 +84,7 @@ pub(super) fn set_keep(cell: &mut Cell, step: &Step) -> StepResult {
 pub(super) fn drop_file(cell: &mut Cell, step: &Step) -> StepResult {
     let node = step.node(0);
     let path = step.word(1);
-    require(cell.path(node, path).exists())?;
+    require(cell.folder(node).exists(path))?;
     cell.has_layout = true;
     cell.has_new_number = true;
     let reply = cell.run_briefly(node, &["drop", &cell.argument(node, path)]);

@@ -1,15 +1,15 @@
 //! Steps that store content: in the folder, over HTTP, with git, by id, and in a local file.
 
-use std::fs::{self, File};
-use std::io::{self, Write};
-use std::path::Path;
+use std::fs;
+use std::io;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
 use super::copies::check_level;
 use super::{Interruption, Step, StepResult, require, violate};
-use crate::whole_cell::cell::{Cell, LOCAL_FILE, Reply, read_file};
+use crate::whole_cell::cell::{Cell, LOCAL_FILE, Reply};
 use crate::whole_cell::content::ContentId;
+use crate::whole_cell::disks::write_durably;
 use crate::whole_cell::ledger::{Duty, Node, Place, Version};
 
 /// How long a step waits for the content of a file that it wants to copy.
@@ -17,40 +17,45 @@ const COPY_TIME: Duration = Duration::from_secs(5);
 /// A temporary file that lives longer than a second may be replicated.
 const SAVE_TIME: Duration = Duration::from_millis(800);
 
-pub(super) fn create_content(cell: &mut Cell, size: &str) -> ContentId {
+pub(in crate::whole_cell) fn create_content(cell: &mut Cell, size: &str) -> ContentId {
     cell.ledger.contents.create(size == "large")
 }
 
-pub(super) fn refuse(error: io::Error) -> Interruption {
+pub(in crate::whole_cell) fn refuse(error: io::Error) -> Interruption {
     Interruption::Refused(error.to_string())
 }
 
-pub(super) fn write_durably(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    fs::create_dir_all(path.parent().expect("a directory"))?;
-    let mut file = File::create(path)?;
-    file.write_all(bytes)?;
-    file.sync_all()
-}
-
 /// Writes and syncs a file of the folder. Returns the index of the version.
-fn store(cell: &mut Cell, node: Node, path: &str, content: ContentId) -> StepResult<usize> {
+pub(in crate::whole_cell) fn store(
+    cell: &mut Cell,
+    node: Node,
+    path: &str,
+    content: ContentId,
+) -> StepResult<usize> {
     let place = Place::Folder(path.to_owned());
     let version = cell.ledger.attempt(node, place, content);
     let bytes = cell.ledger.contents.bytes(content);
-    write_durably(&cell.path(node, path), &bytes).map_err(refuse)?;
+    cell.folder(node)
+        .write_durably(path, &bytes)
+        .map_err(refuse)?;
     cell.ledger.acknowledge(version);
     Ok(version)
 }
 
 /// Writes a file and waits for its commit, without which the next write would leave no old version.
-pub(super) fn commit(cell: &mut Cell, node: Node, path: &str, content: ContentId) -> StepResult {
+pub(in crate::whole_cell) fn commit(
+    cell: &mut Cell,
+    node: Node,
+    path: &str,
+    content: ContentId,
+) -> StepResult {
     store(cell, node, path, content)?;
     cell.wait_committed(node)
 }
 
 /// Returns the content that a node can read at a path.
 pub(super) fn read(cell: &Cell, node: Node, path: &str) -> StepResult<ContentId> {
-    let reply = read_file(&cell.path(node, path), cell.add_link_time(COPY_TIME));
+    let reply = cell.folder(node).read(path, cell.add_link_time(COPY_TIME));
     let contents = &cell.ledger.contents;
     let content = contents.find_by_length(reply.stdout.len() as u64);
     let content = content.filter(|_| reply.is_ok());
@@ -102,16 +107,15 @@ pub(super) fn copy(cell: &mut Cell, step: &Step) -> StepResult {
 pub(super) fn delete(cell: &mut Cell, step: &Step) -> StepResult {
     let node = step.node(0);
     let path = step.word(1);
-    require(cell.path(node, path).exists())?;
+    require(cell.folder(node).exists(path))?;
     cell.ledger.replace(node, path);
-    fs::remove_file(cell.path(node, path)).map_err(refuse)?;
+    cell.folder(node).remove(path).map_err(refuse)?;
     cell.wait_committed(node)
 }
 
 /// Uploads a content over HTTP.
 pub(super) fn upload(cell: &Cell, node: Node, route: &str, id: ContentId) -> StepResult<Reply> {
-    let mut curl = cell.curl(node, route)?;
-    Ok(Reply::of(curl.args(["-T", &cell.stage(id)])))
+    cell.call_http(node, "PUT", route, &cell.ledger.contents.bytes(id))
 }
 
 pub(super) fn put(cell: &mut Cell, step: &Step) -> StepResult {
@@ -147,11 +151,8 @@ pub(super) fn batch(cell: &mut Cell, step: &Step) -> StepResult {
         versions.push((Place::Folder(path.to_owned()), content));
     }
     let send = |cell: &mut Cell, changes: &[serde_json::Value]| -> StepResult<Reply> {
-        let body = cell.scratch().join("batch");
         let json = serde_json::json!({ "changes": changes }).to_string();
-        write_durably(&body, json.as_bytes()).expect("written");
-        let mut curl = cell.curl(node, "/v1/batch/cell")?;
-        Ok(Reply::of(curl.args(["-X", "POST", "-T"]).arg(body)))
+        cell.call_http(node, "POST", "/v1/batch/cell", json.as_bytes())
     };
     let mut doomed = changes.clone();
     doomed[1]["if_match"] = "none".into();
@@ -170,6 +171,7 @@ pub(super) fn batch(cell: &mut Cell, step: &Step) -> StepResult {
 
 /// Pushes a new branch with one file. git-lfs carries a large one.
 pub(super) fn push(cell: &mut Cell, step: &Step) -> StepResult {
+    cell.lab.programs()?;
     let node = step.node(0);
     let path = step.word(1).to_owned();
     let content = create_content(cell, step.word(2));
@@ -188,10 +190,13 @@ pub(super) fn push(cell: &mut Cell, step: &Step) -> StepResult {
         &["add", "-A"],
         &["commit", "-q", "-m", "Add a file"],
     ] {
-        let reply = cell.git(node, &clone, args);
+        let reply = cell.lab.programs()?.git(node, &clone, args);
         assert!(reply.is_ok(), "git {args:?}: {}", reply.text());
     }
-    let pushed = cell.git(node, &clone, &["push", "-q", "origin", &name]);
+    let pushed = cell
+        .lab
+        .programs()?
+        .git(node, &clone, &["push", "-q", "origin", &name]);
     let version = cell
         .ledger
         .attempt(node, Place::Branch { name, path }, content);
@@ -246,11 +251,13 @@ pub(super) fn remove_object(cell: &mut Cell, step: &Step) -> StepResult {
 
 pub(super) fn write_local(cell: &mut Cell, step: &Step) -> StepResult {
     let node = step.node(0);
-    let path = cell.path(node, LOCAL_FILE);
-    require(cell.path(node, ".cellfsignore").exists() && !path.exists())?;
+    let folder = cell.folder(node);
+    require(folder.exists(".cellfsignore") && !folder.exists(LOCAL_FILE))?;
     let content = create_content(cell, "small");
     let version = cell.ledger.attempt(node, Place::Local, content);
-    write_durably(&path, &cell.ledger.contents.bytes(content)).map_err(refuse)?;
+    folder
+        .write_durably(LOCAL_FILE, &cell.ledger.contents.bytes(content))
+        .map_err(refuse)?;
     cell.ledger.acknowledge(version);
     Ok(())
 }
@@ -258,6 +265,7 @@ pub(super) fn write_local(cell: &mut Cell, step: &Step) -> StepResult {
 /// Appends a line to the local file with `sed -i`, which saves through a temporary file.
 pub(super) fn sed_local(cell: &mut Cell, step: &Step) -> StepResult {
     let node = step.node(0);
+    let path = cell.mounted_path(node, LOCAL_FILE)?;
     let base = read(cell, node, LOCAL_FILE)?;
     let is_own = |version: &Version| version.place == Place::Local && version.author == node;
     let was_secret = cell
@@ -269,7 +277,6 @@ pub(super) fn sed_local(cell: &mut Cell, step: &Step) -> StepResult {
     let line = contents.bytes(content).split_off(contents.length(base));
     let script = format!("$a {}", String::from_utf8_lossy(&line).trim_end());
     let version = cell.ledger.attempt(node, Place::Local, content);
-    let path = cell.path(node, LOCAL_FILE);
     let began = Instant::now();
     let reply = Reply::of(Command::new("sed").args(["-i", &script]).arg(path));
     if began.elapsed() > SAVE_TIME {

@@ -42,13 +42,14 @@ fn write_versions(cell: &Cell, node: Node, dir: &Path, [old, new]: [&[u8]; 2]) -
 
 /// The writer must serve the changed file. Another node may still serve the first version, or none.
 pub(super) fn write_and_edit(cell: &mut Cell, step: &Step) -> StepResult {
-    require(cell.relay.is_none())?;
+    require(!cell.lab.has_slow_links())?;
+    cell.lab.programs()?;
     let node = step.node(0);
     let volume = format!("huge{}", create_content(cell, "small"));
     let old = testkit::fresh_noise(33 * MIB);
     let mut new = old.clone();
     new[MIB..MIB + 10].copy_from_slice(b"a new part");
-    let dir = cell.lab.mount_point(&volume);
+    let dir = cell.lab.programs()?.cluster.mount_point(&volume);
     let folder = dir.to_str().expect("UTF-8");
     cell.run(node, &["volume", "create", &volume]).accept()?;
     cell.run(node, &["mount", folder, "--volume", &volume])
@@ -57,8 +58,9 @@ pub(super) fn write_and_edit(cell: &mut Cell, step: &Step) -> StepResult {
     cell.run(node, &["umount", folder]).accept()?;
     written?;
     for reader in cell.reachable_from(node) {
-        let mut curl = cell.curl(reader, &format!("/v1/files/{volume}/huge"))?;
-        let reply = Reply::of(curl.args(["--max-time", "20"]));
+        let url = format!("{}/v1/files/{volume}/huge", cell.find_server(reader)?);
+        let mut curl = cell.lab.programs()?.client(reader, "curl");
+        let reply = Reply::of(curl.args(["-sS", "--fail", "--max-time", "20", &url]));
         if reply.is_ok() && reply.stdout != new && (reader == node || reply.stdout != old) {
             return violate("a huge file has wrong content", format!("n{reader}"));
         }

@@ -1,7 +1,7 @@
 //! The step that reads at the level `leader`.
 
 use super::{Step, StepResult, files, violate};
-use crate::whole_cell::cell::{Cell, Reply};
+use crate::whole_cell::cell::Cell;
 
 /// Replaces a file on one node without waiting for others. The leader must not show the old version.
 pub(super) fn put_and_ask_leader(cell: &mut Cell, step: &Step) -> StepResult {
@@ -10,8 +10,7 @@ pub(super) fn put_and_ask_leader(cell: &mut Cell, step: &Step) -> StepResult {
     let read_tag = |cell: &Cell, level: &str| {
         let timeout = cell.format_timeout(3);
         let route = format!("/v1/files/cell/{path}?consistency={level}&timeout={timeout}");
-        let mut curl = cell.curl(node, &route)?;
-        Reply::of(curl.args(["--head", "-o", "/dev/null", "-w", "%header{etag}"])).accept()
+        cell.call_http(node, "HEAD", &route, b"")?.accept()
     };
     let replaced = read_tag(cell, "lazy").ok();
     files::put(cell, step)?;

@@ -1,6 +1,6 @@
 //! Steps that limit the volume, and that give a node a second disk. Other steps may then be refused.
 
-use std::fs::{self, File};
+use std::fs;
 
 use super::{Step, StepResult, require, violate};
 use crate::whole_cell::cell::Cell;
@@ -9,12 +9,10 @@ use crate::whole_cell::cell::Cell;
 pub(super) fn set_quota(cell: &mut Cell, step: &Step) -> StepResult {
     let node = step.node(0);
     let is_full = step.word(1) == "full";
+    cell.has_full_quota |= is_full;
     let size = if is_full { "1B" } else { step.word(1) };
     cell.run(node, &["volume", "quota", size]).accept()?;
-    let file = File::options()
-        .write(true)
-        .open(cell.path(node, ".cellfsignore"));
-    if is_full && file.is_ok_and(|file| file.set_len(1000).is_ok()) {
+    if is_full && cell.folder(node).set_len(".cellfsignore", 1000).is_ok() {
         violate("a file grows past the quota", format!("n{node}"))
     } else {
         Ok(())
@@ -29,7 +27,7 @@ pub(super) fn protect(cell: &mut Cell, step: &Step) -> StepResult {
     let mut args = vec!["volume", "protect"];
     args.extend((!is_on).then_some("--off"));
     cell.run(node, &args).accept()?;
-    if is_on && fs::remove_file(cell.path(node, ".cellfsignore")).is_ok() {
+    if is_on && cell.folder(node).remove(".cellfsignore").is_ok() {
         violate("a protected file is deleted", format!("n{node}"))
     } else {
         Ok(())

@@ -38,7 +38,7 @@ pub(super) fn run_only(cell: &mut Cell, step: &Step) -> StepResult {
 }
 
 /// Moves a machine to the other side of the network cut.
-pub(super) fn cut_off(cell: &mut Cell, step: &Step) -> StepResult {
+pub(in crate::whole_cell) fn cut_off(cell: &mut Cell, step: &Step) -> StepResult {
     cell.machine(step.node(0)).is_cut_off ^= true;
     cell.apply_network_cut();
     Ok(())
@@ -72,7 +72,7 @@ pub(super) fn set_clock(cell: &mut Cell, step: &Step) -> StepResult {
     cell.start(node)
 }
 
-fn replace_directory(from: &Path, to: &Path) {
+pub(in crate::whole_cell) fn replace_directory(from: &Path, to: &Path) {
     if to.exists() {
         fs::remove_dir_all(to).expect("removed");
     }
@@ -100,7 +100,11 @@ pub(super) fn back_up(cell: &mut Cell, step: &Step) -> StepResult {
 }
 
 /// Records the loss of a stopped node's disk, except for the versions that `survive` in a backup.
-pub(super) fn lose_disk(cell: &mut Cell, node: Node, survive: impl Fn(usize) -> bool) {
+pub(in crate::whole_cell) fn lose_disk(
+    cell: &mut Cell,
+    node: Node,
+    survive: impl Fn(usize) -> bool,
+) {
     let scan = cell.scan(node);
     cell.ledger
         .lose_disk(node, |content| scan.has_part_of(content), survive);
@@ -123,6 +127,7 @@ pub(super) fn restore_backup(cell: &mut Cell, step: &Step) -> StepResult {
     survivors.retain(|index| !ledger.travels_apart(&ledger.versions[*index]));
     lose_disk(cell, node, |index| survivors.contains(&index));
     replace_directory(&backup.directory, cell.state(node));
+    cell.machine(node).was_restored = true;
     cell.ledger.admit(node, backup.beliefs);
     cell.start(node)
 }

@@ -1,7 +1,5 @@
 //! Steps that add and remove members.
 
-use std::process::Child;
-
 use super::copies::list_out_of_reach;
 use super::machines::lose_disk;
 use super::{Interruption, Step, StepResult, require, violate};
@@ -36,7 +34,7 @@ pub(super) fn join(cell: &mut Cell, step: &Step) -> StepResult {
         return violate("a node cannot join", format!("n{node}: {why}"));
     }
     // Later steps rely on the rule for the local file, which the first commit has.
-    eventually(SOON, || cell.path(node, ".cellfsignore").exists());
+    eventually(SOON, || cell.folder(node).exists(".cellfsignore"));
     Ok(())
 }
 
@@ -74,18 +72,13 @@ pub(super) fn leave(cell: &mut Cell, step: &Step) -> StepResult {
         .collect();
     nodes.dedup();
     require(cell.members().len() > nodes.len())?;
-    let spawn = |member: &Node| {
-        cell.command(*member, &["leave"], cell.add_link_time(PATIENCE))
-            .spawn()
-            .expect("started")
-    };
-    let commands: Vec<_> = nodes.iter().map(spawn).collect();
-    let wait = |child: Child| Reply::from(child.wait_with_output().expect("a child"));
-    let replies: Vec<_> = commands.into_iter().map(wait).collect();
+    let replies = cell
+        .lab
+        .run_on_all(&nodes, &["leave"], cell.add_link_time(PATIENCE));
     let mut departures = 0;
     for (node, reply) in nodes.into_iter().zip(&replies) {
         // A node may go on leaving after its command, or may have given up its folder.
-        let is_intact = reply.code.is_some() && cell.path(node, ".cellfsignore").exists();
+        let is_intact = reply.code.is_some() && cell.folder(node).exists(".cellfsignore");
         if reply.is_ok() || !is_intact {
             cell.kill(node);
         }
@@ -174,7 +167,9 @@ pub(super) fn force_leave(cell: &mut Cell, step: &Step) -> StepResult {
     let scan = cell.scan(node);
     lost.retain(|version| scan.has_all_of(version.content, &cell.ledger.contents));
     let reply = cell.run(node, &["leave", "--force"]);
-    if !reply.is_ok() {
+    if !reply.is_ok() && cell.lab.is_impaired(node) {
+        return reply.accept().map(drop);
+    } else if !reply.is_ok() {
         return violate("leave --force fails", reply.text());
     }
     cell.kill(node);
@@ -194,7 +189,12 @@ pub(super) fn forget(cell: &mut Cell, step: &Step) -> StepResult {
     cell.kill(node);
     let lost = list_sole_copies(cell, host, node);
     let reply = cell.run(host, &["forget", step.word(1)]);
-    if !reply.is_ok() {
+    if reply
+        .text()
+        .contains("is a voter, and cannot be replaced now")
+    {
+        return reply.accept().map(drop);
+    } else if !reply.is_ok() {
         return violate("forget fails", reply.text());
     }
     finish_removal(cell, node, &lost, "forget", &reply.text())

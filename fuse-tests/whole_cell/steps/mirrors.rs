@@ -12,6 +12,7 @@ use crate::harness::mirrors::{serve_git, server_repository};
 use crate::harness::observers::BackgroundProcess;
 use crate::whole_cell::cell::{Cell, MACHINES, PATIENCE, Reply, eventually, items};
 use crate::whole_cell::ledger::Node;
+use crate::whole_cell::program_lab::ProgramLab;
 
 /// A git server on a machine of its own.
 #[derive(Debug)]
@@ -25,12 +26,17 @@ pub(in crate::whole_cell) struct MirrorServer {
 }
 
 impl MirrorServer {
-    fn start(cell: &Cell) -> Self {
-        let [nsenter, namespace] = cell.net.nsenter_prefix(MACHINES + 1);
-        let ip = cell.net.ip(MACHINES + 1);
+    fn start(lab: &ProgramLab) -> Self {
+        let [nsenter, namespace] = lab.net.nsenter_prefix(MACHINES + 1);
+        let ip = lab.net.ip(MACHINES + 1);
         Self {
-            repository: server_repository(&cell.lab, "main"),
-            _process: serve_git(&cell.lab, Command::new(nsenter).arg(namespace), &ip, 9418),
+            repository: server_repository(&lab.cluster, "main"),
+            _process: serve_git(
+                &lab.cluster,
+                Command::new(nsenter).arg(namespace),
+                &ip,
+                9418,
+            ),
             url: format!("git://{ip}:9418/a.git"),
             pulls: false,
             must_follow: false,
@@ -54,11 +60,12 @@ impl MirrorServer {
 
 pub(super) fn add(cell: &mut Cell, step: &Step) -> StepResult {
     let node = step.node(0);
+    let lab = cell.lab.programs()?;
     let is_first = cell.mirror.is_none();
     let mut server = cell
         .mirror
         .take()
-        .unwrap_or_else(|| MirrorServer::start(cell));
+        .unwrap_or_else(|| MirrorServer::start(lab));
     let pulls = step.word(1) == "both";
     server.must_follow &= pulls == server.pulls;
     server.pulls = pulls;
@@ -113,7 +120,10 @@ fn push_as_colleague(cell: &mut Cell) -> StepResult<(PathBuf, String)> {
     fs::write(clone.join(&name), "hello\n").expect("written");
     commit_all(&clone, "Add a greeting");
     // The mirror may have pushed meanwhile.
-    cell.git(1, &clone, &["push", "-q"]).accept()?;
+    cell.lab
+        .programs()?
+        .git(1, &clone, &["push", "-q"])
+        .accept()?;
     Ok((clone, name))
 }
 
@@ -125,7 +135,7 @@ pub(super) fn roll_back(cell: &mut Cell, step: &Step) -> StepResult {
     require(cell.reachable_from(node) == cell.running())?;
     let (clone, name) = push_as_colleague(cell)?;
     let server = cell.mirror.as_ref().expect("a server");
-    let file = cell.path(node, &name);
+    let file = cell.mounted_path(node, &name)?;
     let patience = cell.add_link_time(SOON);
     server.add_to(cell, node).accept()?;
     if !eventually(patience, || file.exists()) {
@@ -133,7 +143,7 @@ pub(super) fn roll_back(cell: &mut Cell, step: &Step) -> StepResult {
     }
     // The lease fails if the mirror has pushed meanwhile, so only the colleague's commit is dropped.
     let rollback = ["push", "-q", "--force-with-lease", "origin", "HEAD~:main"];
-    cell.git(1, &clone, &rollback).accept()?;
+    cell.lab.programs()?.git(1, &clone, &rollback).accept()?;
     server.add_to(cell, node).accept()?;
     let has_followed = eventually(patience, || !file.exists());
     if has_followed && rev(&server.repository, &format!("main:{name}")).is_none() {

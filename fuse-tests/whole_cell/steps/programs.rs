@@ -1,7 +1,5 @@
 //! Steps of programs that keep their own files in the folder: git, an editor and the desktop's trash.
 
-use std::fs;
-
 use super::files::{self, refuse};
 use super::{Step, StepResult, require, violate};
 use crate::whole_cell::cell::{Cell, PATIENCE, Reply, eventually};
@@ -20,15 +18,17 @@ pub(in crate::whole_cell) struct ProgramHistory {
     /// Whether a git command has failed, which may leave changes uncommitted.
     has_failed_command: bool,
     /// Whether the volume was ever protected. A move to the trash is then no deletion.
-    pub(super) was_protected: bool,
+    pub(in crate::whole_cell) was_protected: bool,
 }
 
 fn run_git(cell: &Cell, node: Node, args: &[&str]) -> Reply {
-    cell.git(node, &cell.path(node, WORKING_TREE), args)
+    let lab = cell.lab.programs().expect("the step was not skipped");
+    lab.git(node, cell.argument(node, WORKING_TREE).as_ref(), args)
 }
 
 /// Commits a line in one of two files, in a repository that the first such step creates.
 pub(super) fn commit_in_repository(cell: &mut Cell, step: &Step) -> StepResult {
+    cell.lab.programs()?;
     let node = step.node(0);
     let witness = files::create_content(cell, "small");
     let commit = commit_line(cell, node, witness);
@@ -38,9 +38,12 @@ pub(super) fn commit_in_repository(cell: &mut Cell, step: &Step) -> StepResult {
 }
 
 fn commit_line(cell: &Cell, node: Node, number: usize) -> StepResult<String> {
-    let file = cell.path(node, &format!("{WORKING_TREE}/file{}", number % 2));
-    files::write_durably(&file, format!("line {number}\n").as_bytes()).map_err(refuse)?;
-    if !cell.path(node, WORKING_TREE).join(".git").exists() {
+    let folder = cell.folder(node);
+    let file = format!("{WORKING_TREE}/file{}", number % 2);
+    folder
+        .write_durably(&file, format!("line {number}\n").as_bytes())
+        .map_err(refuse)?;
+    if !folder.exists(&format!("{WORKING_TREE}/.git")) {
         run_git(cell, node, &["init", "-q", "-b", "main", "--template="]).accept()?;
     }
     run_git(cell, node, &["add", "-A"]).accept()?;
@@ -50,7 +53,7 @@ fn commit_line(cell: &Cell, node: Node, number: usize) -> StepResult<String> {
 
 pub(super) fn pack_repository(cell: &mut Cell, step: &Step) -> StepResult {
     let node = step.node(0);
-    require(cell.path(node, WORKING_TREE).join(".git").exists())?;
+    require(cell.mounted_path(node, WORKING_TREE)?.join(".git").exists())?;
     let packed = run_git(cell, node, &["gc", "-q"]).accept();
     cell.programs.has_failed_command |= packed.is_err();
     packed?;
@@ -105,9 +108,10 @@ pub(super) fn save_unchanged(cell: &mut Cell, step: &Step) -> StepResult {
     let content = read_undisturbed(cell, node, path)?;
     require(!cell.ledger.contents.is_large(content))?;
     let bytes = cell.ledger.contents.bytes(content);
-    let temporary = cell.path(node, &format!("{path}.tmp"));
-    fs::write(&temporary, bytes).map_err(refuse)?;
-    fs::rename(&temporary, cell.path(node, path)).map_err(refuse)?;
+    let temporary = format!("{path}.tmp");
+    let folder = cell.folder(node);
+    folder.write_durably(&temporary, &bytes).map_err(refuse)?;
+    folder.rename(&temporary, path).map_err(refuse)?;
     cell.wait_committed(node)
 }
 
@@ -118,12 +122,11 @@ pub(super) fn move_to_trash(cell: &mut Cell, step: &Step) -> StepResult {
     require(!cell.programs.was_protected)?;
     let content = read_undisturbed(cell, node, path)?;
     let item = format!(".Trash-0/files/{}", cell.ledger.versions.len());
-    fs::create_dir_all(cell.path(node, ".Trash-0/files")).map_err(refuse)?;
 
     // A purge of the old path leaves the content in the trash.
     cell.ledger
         .attempt(node, Place::Folder(item.clone()), content);
     cell.ledger.replace(node, path);
-    fs::rename(cell.path(node, path), cell.path(node, &item)).map_err(refuse)?;
+    cell.folder(node).rename(path, &item).map_err(refuse)?;
     cell.wait_committed(node)
 }

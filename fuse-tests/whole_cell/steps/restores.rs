@@ -84,6 +84,7 @@ pub(super) fn restore(cell: &mut Cell, step: &Step) -> StepResult {
     };
     // A large file can be out of reach.
     let must_return = cell.ledger.is_quiet(node, top)
+        && !cell.has_full_quota
         && is_owed(cell, file, content)
         && !cell.ledger.contents.is_large(content);
     let (reply, after) = run_restore(cell, node, top, &revision)?;
@@ -110,7 +111,10 @@ pub(super) fn undo_by_time(cell: &mut Cell, step: &Step) -> StepResult {
     let file = format!("{directory}/undone{good}");
     commit(cell, node, &file, good)?;
     std::thread::sleep(MOMENT);
-    let now = format!("{} days", cell.days_passed);
+    let now = format!(
+        "@{}",
+        cellfs_base::clock::now_ns() / 1_000_000_000 + cell.days_passed * 24 * 3600
+    );
     let time = harness::run(Command::new("date").args(["-u", "-d", &now, "+%FT%TZ"]));
     std::thread::sleep(MOMENT);
     commit(cell, node, &file, bad)?;

@@ -7,8 +7,8 @@
 //! uses the program's types. A dev-dependency on `cellfs` would make the unit tests wait for a
 //! second build of the library.
 
-// Two test binaries share the harness, and neither uses every item.
-#![allow(dead_code)]
+// The test programs share the harness, and none uses every item.
+#![allow(dead_code, unused_imports)]
 
 pub(crate) mod account;
 pub(crate) mod cleanup;

@@ -132,12 +132,15 @@ pub(super) struct ExtractionContentReader {
 }
 
 impl ExtractionContentReader {
-    pub(super) fn new(dir: &Path, snapshot: VolumeSnapshot, node: Option<RunningNodeLink>) -> Self {
+    pub(super) fn new(
+        dir: &Path,
+        content_dir: &Path,
+        snapshot: VolumeSnapshot,
+        node: Option<RunningNodeLink>,
+    ) -> Self {
         Self {
             dir: dir.to_owned(),
-            chunks: ChunkSalvager::new(
-                cellfs_volume::large::content_dir::locate(dir).join("chunks"),
-            ),
+            chunks: ChunkSalvager::new(content_dir.join("chunks")),
             manifests: OnceCell::new(),
             snapshot,
             node,

@@ -440,7 +440,7 @@ impl ExtractionPlanner<'_> {
         let orphans = std::mem::take(&mut self.local_dirs).into_iter();
         let orphans = orphans.map(|dir| (dir, "a local entry of a directory that is gone"));
         let aside = (
-            cellfs_volume::large::content_dir::locate(self.dir).join("aside"),
+            self.volume.content_dir.join("aside"),
             "a file that the node has set aside",
         );
         for (dir, reason) in orphans.chain([aside]) {

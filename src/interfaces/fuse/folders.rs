@@ -144,6 +144,22 @@ impl MountedFolders for FolderTable {
         self.devices.describe_dead()
     }
 
+    fn describe_unseen_programs(&self) -> Vec<String> {
+        let describe = |mount: &FuseMount| {
+            format!(
+                "the node cannot see some programs that lock files in {}, so no signal ends their waits; \
+                 let its container share the host's process ids, as with docker run --pid=host",
+                mount.dir().display()
+            )
+        };
+        let mounts = lock(&self.mounts);
+        mounts
+            .iter()
+            .filter(|mount| mount.has_unseen_lockers())
+            .map(describe)
+            .collect()
+    }
+
     fn unmount_all(&self) {
         let all = std::mem::take(&mut *lock(&self.mounts));
         for m in all {

@@ -12,6 +12,8 @@ const NUMBERED: u64 = 1 << 62;
 const KIND_MASK: u64 = 0xff;
 /// The handle may write.
 const WRITER: u64 = 1 << 8;
+/// The kernel sends no `flush` for the handle.
+const WITHOUT_FLUSH: u64 = 1 << 61;
 const NUMBER_SHIFT: u32 = 9;
 
 /// Returns the constant that says how a file was opened.
@@ -24,6 +26,10 @@ pub(super) fn kind_of(handle: u64) -> u64 {
 
 pub(super) fn is_writer(handle: u64) -> bool {
     handle & (NUMBERED | WRITER) == NUMBERED | WRITER
+}
+
+pub(super) fn lacks_flush(handle: u64) -> bool {
+    handle & (NUMBERED | WITHOUT_FLUSH) == NUMBERED | WITHOUT_FLUSH
 }
 
 /// The reply to one open, except for the I/O mode.
@@ -43,20 +49,22 @@ impl FuseAdapter {
     /// Numbers a handle that is opened with `open_flags`.
     ///
     /// Only `flush` reports that a process has closed a descriptor, and such a close ends the process's `fcntl` locks.
-    /// A `flush` request would slow every program down, so rarely locked handles do without. The locks of such a handle
-    /// end with the last descriptor.
+    /// A `flush` request would slow every program down, so rarely locked handles do without. For those,
+    /// [`super::lock_owners`] watches the processes.
     pub(super) fn new_handle(&self, ino: u64, open_flags: i32) -> NewHandle {
         let access = open_flags & libc::O_ACCMODE;
         let number = self.shared.handles.fetch_add(1, Ordering::Relaxed);
         let writer = if access == libc::O_RDONLY { 0 } else { WRITER };
         let flushes = access == libc::O_RDWR || self.fs.is_ordered(ino) || self.fs.is_locked(ino);
-        NewHandle {
-            bits: NUMBERED | ((number << NUMBER_SHIFT) % NUMBERED) | writer,
-            flags: if flushes {
-                FopenFlags::empty()
-            } else {
-                FopenFlags::FOPEN_NOFLUSH
-            },
+        let bits = NUMBERED | ((number << NUMBER_SHIFT) % WITHOUT_FLUSH) | writer;
+        if flushes {
+            let flags = FopenFlags::empty();
+            NewHandle { bits, flags }
+        } else {
+            NewHandle {
+                bits: bits | WITHOUT_FLUSH,
+                flags: FopenFlags::FOPEN_NOFLUSH,
+            }
         }
     }
 }

@@ -18,7 +18,7 @@ use cellfs_volume::inodes::locks::{FileLock, LockFamily};
 use fuser::{Errno, ReplyEmpty, ReplyLock, Request};
 
 use super::FuseAdapter;
-use super::requester::RequestingThread;
+use super::requester::{LockScope, RequestingThread};
 
 /// How often the waiting programs are checked for signals: a base interval, and an addition per waiting request.
 const SIGNAL_INTERVAL: (Duration, Duration) =
@@ -53,8 +53,10 @@ struct WaitingLock {
     reply: LockReply,
     /// The owners of the locks in the way.
     blockers: Vec<u64>,
-    /// The last check found a signal that any thread of the program could take.
+    /// The last check found a signal to the process that its main thread blocks.
     has_shared_signal: bool,
+    /// The request is for a record lock of a process. Linux looks for deadlocks only among those.
+    is_of_process: bool,
 }
 
 #[derive(Debug, Default)]
@@ -70,12 +72,11 @@ impl WaitList {
         let mut seen = HashSet::new();
         while let Some(owner) = stack.pop() {
             if owner == request.attempt.lock.owner {
-                return request.attempt.lock.family == LockFamily::Range;
+                return request.is_of_process;
             }
             if seen.insert(owner) {
                 let waits = |waiter: &&WaitingLock| {
-                    waiter.attempt.lock.owner == owner
-                        && waiter.attempt.lock.family == LockFamily::Range
+                    waiter.attempt.lock.owner == owner && waiter.is_of_process
                 };
                 stack.extend(
                     self.requests
@@ -155,8 +156,16 @@ impl FuseAdapter {
             }
             other => other,
         };
-        let mut attempt = LockAttempt::new(ino, file_lock, matches!(reply, LockReply::Query(_)));
-        let mut progress = self.fs.try_lock(&mut attempt);
+        let is_query = matches!(reply, LockReply::Query(_));
+        if req.pid() == 0 {
+            self.shared
+                .has_unseen_lockers
+                .store(true, Ordering::Relaxed);
+        } else if !is_query {
+            self.watch_lock_owner(req.pid(), ino, &file_lock);
+        }
+        let mut attempt = LockAttempt::new(ino, file_lock, is_query);
+        let mut progress = self.try_lock(&mut attempt);
         if matches!(progress, Ok(LockProgress::Excluded(_))) && !matches!(reply, LockReply::Wait(_))
         {
             // `close` returns before the node gets the `release`, so another worker may be ending the lock.
@@ -173,9 +182,23 @@ impl FuseAdapter {
             reply,
             blockers: Vec::new(),
             has_shared_signal: false,
+            is_of_process: false,
         };
-        if let Some(request) = self.answer_lock(request, progress) {
+        if let Some(mut request) = self.answer_lock(request, progress) {
+            let scope = || RequestingThread::killable(req.pid()).lock_scope();
+            request.is_of_process =
+                family == LockFamily::Range && scope() != Some(LockScope::Description);
             self.enqueue_lock(request);
+        }
+    }
+
+    /// Makes one attempt, in which the locks of dead processes do not count.
+    fn try_lock(&self, attempt: &mut LockAttempt) -> FsResult<LockProgress> {
+        match self.fs.try_lock(attempt)? {
+            LockProgress::Excluded(locks) if self.end_dead_locks(&locks) => {
+                self.fs.try_lock(attempt)
+            }
+            progress => Ok(progress),
         }
     }
 
@@ -261,7 +284,7 @@ impl FuseAdapter {
                     // The kernel repeats the call after the signal handler, if the program has asked for restarts.
                     request.reply.fail(libc::EINTR);
                 } else {
-                    let progress = self.fs.try_lock(&mut request.attempt);
+                    let progress = self.try_lock(&mut request.attempt);
                     list.requests.extend(self.answer_lock(request, progress));
                 }
             }

@@ -284,6 +284,11 @@ impl FuseMount {
         self.shared.sees_locks()
     }
 
+    /// Returns whether a program that the node cannot see has asked for a lock.
+    pub(super) fn has_unseen_lockers(&self) -> bool {
+        self.shared.has_unseen_lockers.load(Ordering::Relaxed)
+    }
+
     /// Returns the mount point.
     #[must_use]
     pub fn dir(&self) -> &Path {

@@ -1,8 +1,9 @@
 //! Facts about the thread behind a request that FUSE does not deliver, read from `/proc`.
 //!
 //! The FUSE library answers `FUSE_INTERRUPT` itself, and the kernel removes `O_TRUNC` from open
-//! requests. Invariant: both facts only shorten a wait. File content never depends on them, so a
-//! thread that `/proc` does not show is served correctly. Threads: any.
+//! requests. Nor does it tell the locks of a process from those of an open file description.
+//! Invariant: these facts only shorten a wait. File content never depends on them, so a thread that
+//! `/proc` does not show is served correctly. Threads: any.
 
 use std::time::Duration;
 
@@ -11,6 +12,15 @@ const SYSCALL_ATTEMPTS: usize = 100;
 
 const fn bit(signal: i32) -> u64 {
     1 << (signal - 1)
+}
+
+/// What owns a record lock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum LockScope {
+    /// A process, as with `F_SETLK`.
+    Process,
+    /// An open file description, as with `F_OFD_SETLK`.
+    Description,
 }
 
 /// The thread that waits for the reply to a request. The default is never interrupted.
@@ -48,34 +58,74 @@ impl RequestingThread {
         status.is_some_and(|status| has_pending_signal(&status, self.interrupting))
     }
 
-    /// Whether any signal waits for the thread, as one that ends the wait for a lock does. Another thread
-    /// may be about to take a signal to the process, so that counts only if `was_shared` has seen it before.
+    /// Whether the kernel has woken the thread for a signal, as it does to end the wait for a lock. Any other
+    /// thread that is interrupted gets the kernel's internal error 512.
+    ///
+    /// A signal to the process goes to the main thread unless that thread blocks it. Another thread may be
+    /// about to take such a signal, so it counts only if `was_shared` has seen it before.
     pub(super) fn has_any_signal(self, was_shared: &mut bool) -> bool {
         let status = self.read("status").unwrap_or_default();
-        let is_pending = |name| signal_set(&status, name) & !signal_set(&status, "SigBlk:") != 0;
-        let is_main = status
-            .lines()
-            .any(|line| line.strip_prefix("Tgid:").map(str::trim) == Some(&self.id.to_string()));
-        let is_lasting = std::mem::replace(was_shared, is_pending("ShdPnd:"));
-        is_pending("SigPnd:") || *was_shared && (is_main || is_lasting)
+        let pending = |name| signal_set(&status, name) & !signal_set(&status, "SigBlk:");
+        let process = status_field(&status, "Tgid:").parse().unwrap_or(self.id);
+        if process == self.id {
+            return pending("SigPnd:") | pending("ShdPnd:") != 0;
+        }
+
+        let main = Self::killable(process).read("status").unwrap_or_default();
+        let main_state = status_field(&main, "State:");
+        let refused_by_main = if main_state.starts_with('Z') {
+            u64::MAX
+        } else {
+            signal_set(&main, "SigBlk:")
+        };
+        let is_lasting = std::mem::replace(was_shared, pending("ShdPnd:") & refused_by_main != 0);
+        // A process has stopped only once all its threads have.
+        let is_stopping = main_state.starts_with('T');
+        pending("SigPnd:") != 0 || is_stopping || *was_shared && is_lasting
     }
 
-    /// Whether the thread's current `open` call has `O_TRUNC`, if that can be found out.
-    pub(super) fn truncates(self) -> Option<bool> {
+    /// Returns the number and the arguments of the thread's current system call, if that can be found out.
+    fn read_call(self) -> Option<String> {
         for _ in 0..SYSCALL_ATTEMPTS {
             let call = self.read("syscall")?;
             if !call.starts_with("running") {
-                return Some(open_flags(&call)? & i64::from(libc::O_TRUNC) != 0);
+                return Some(call);
             }
             std::thread::sleep(Duration::from_millis(1));
         }
         None
     }
+
+    /// Whether the thread's current `open` call has `O_TRUNC`, if that can be found out.
+    pub(super) fn truncates(self) -> Option<bool> {
+        Some(open_flags(&self.read_call()?)? & i64::from(libc::O_TRUNC) != 0)
+    }
+
+    /// Returns what owns the lock of the thread's current `fcntl` call, if that can be found out.
+    pub(super) fn lock_scope(self) -> Option<LockScope> {
+        parse_lock_scope(&self.read_call()?)
+    }
+}
+
+fn parse_lock_scope(call: &str) -> Option<LockScope> {
+    let mut words = call.split(' ');
+    if words.next()?.parse() != Ok(libc::SYS_fcntl) {
+        return None;
+    }
+    match i32::from_str_radix(words.nth(1)?.strip_prefix("0x")?, 16).ok()? {
+        libc::F_SETLK | libc::F_SETLKW => Some(LockScope::Process),
+        libc::F_OFD_SETLK | libc::F_OFD_SETLKW => Some(LockScope::Description),
+        _ => None,
+    }
+}
+
+fn status_field<'a>(status: &'a str, name: &str) -> &'a str {
+    let value = status.lines().find_map(|line| line.strip_prefix(name));
+    value.unwrap_or_default().trim()
 }
 
 fn signal_set(status: &str, name: &str) -> u64 {
-    let value = status.lines().find_map(|line| line.strip_prefix(name));
-    value.map_or(0, |hex| u64::from_str_radix(hex.trim(), 16).unwrap_or(0))
+    u64::from_str_radix(status_field(status, name), 16).unwrap_or(0)
 }
 
 fn has_pending_signal(status: &str, interrupting: u64) -> bool {

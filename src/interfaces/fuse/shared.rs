@@ -9,7 +9,7 @@ use cellfs_base::sync::lock;
 use cellfs_volume::fs::ReaddirEntry;
 
 use super::covered::CoveredDirectory;
-use super::{backing, busy_poll, events, gate, locks, mount_state, releases, wait};
+use super::{backing, busy_poll, events, gate, lock_owners, locks, mount_state, releases, wait};
 
 /// State shared between the adapter and the mount handle, and carried over in a restart in place.
 #[derive(Debug, Default)]
@@ -27,6 +27,9 @@ pub(super) struct SharedMountState {
     /// Serves the changes that wait for the lease of an ordered directory.
     pub(super) lease_waiters: wait::DeferredRequestPool,
     pub(super) lock_waiters: locks::LockWaiters,
+    pub(super) lock_owners: lock_owners::LockOwners,
+    /// A program outside the node's PID namespace has asked for a lock.
+    pub(super) has_unseen_lockers: AtomicBool,
     /// An older release made the mount, so the kernel keeps its locks to itself.
     pub(super) hides_locks: AtomicBool,
     /// The mount option `level`.

@@ -581,9 +581,10 @@ impl ChangeApplier<'_> {
                 return self.draft.set(id, Some(record));
             }
         }
-        // No known commit has the file, so use a conflict name in the root.
-        let lost = orphan_location(id, self.stamp, None);
-        record.location = vec![lost];
+        // No known commit has the file. Unless this commit has placed it, use a conflict name in the root.
+        if !record.location.iter().any(|l| l.stamp == self.stamp) {
+            record.location = vec![orphan_location(id, self.stamp, None)];
+        }
         self.draft.set(id, Some(record))
     }
 

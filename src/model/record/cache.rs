@@ -4,14 +4,11 @@ use std::sync::Mutex;
 
 use cellfs_base::bytes_lru::BytesLru;
 use cellfs_base::id::Oid;
+use cellfs_base::thresholds::Thresholds;
 
 use crate::record::model::Record;
 use crate::record::state::NameEntry;
 use crate::record::trie::TrieNode;
-
-/// Cache capacity per trie. A leaf of 64 records or names takes about 10 kB, more with
-/// multi-version files.
-const BYTES_MAX: usize = 32 << 20;
 
 /// Thread-safe cache for the nodes of the record trie and the name trie.
 #[derive(Debug)]
@@ -33,6 +30,6 @@ impl TrieCache {
 
 impl Default for TrieCache {
     fn default() -> Self {
-        Self::new(BYTES_MAX)
+        Self::new(Thresholds::current().trie_cache_bytes)
     }
 }

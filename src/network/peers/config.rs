@@ -9,11 +9,11 @@ use std::time::Duration;
 use cellfs_base::config::ReachOptions;
 use cellfs_base::jobs::Jobs;
 use cellfs_base::rate_limits::RateLimits;
+use cellfs_base::thresholds::Thresholds;
 use cellfs_base::timeouts;
 
 use super::links::hello::PROTOCOL_VERSION;
 use super::membership::key::NodeKey;
-use super::routing::mesh::SMALL_CELL_MEMBERS_MAX;
 
 /// Settings for starting the peer network.
 #[derive(Debug, Clone)]
@@ -81,7 +81,7 @@ impl PeerConfig {
             protocol: PROTOCOL_VERSION,
             knows_ordering: true,
             knows_latest_rules: true,
-            small_cell_members_max: SMALL_CELL_MEMBERS_MAX,
+            small_cell_members_max: Thresholds::current().small_cell_members,
             link_idle_max: Duration::from_secs(30),
             bulk_round_trip_max: Duration::from_millis(10),
         }

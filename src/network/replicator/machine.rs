@@ -96,6 +96,8 @@ pub enum ReplicationEvent {
     Down(NodeId),
     /// A fetch made progress.
     Alive(VolumeName),
+    /// The peer of the running fetch with this number has none of the wanted heads.
+    Denied(u64),
     /// A fetch ended.
     Fetched {
         /// The fetch number.
@@ -274,6 +276,11 @@ impl ReplicationMachine {
             }
             ReplicationEvent::Down(peer) => _ = self.connected.remove(&peer),
             ReplicationEvent::Alive(name) => self.volume(&name).record_progress(now),
+            ReplicationEvent::Denied(fetch) => {
+                for volume in self.volumes.values_mut() {
+                    volume.record_denial(fetch);
+                }
+            }
             ReplicationEvent::Fetched {
                 fetch,
                 shown,

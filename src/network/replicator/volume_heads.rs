@@ -31,8 +31,17 @@ const WANTED_PER_AUTHOR_MAX: usize = 64;
 struct MissingHead {
     head: HeadAnnouncement,
     reported_by: BTreeSet<NodeId>,
+    /// The author and the reporters that have answered since their report that they lack the head.
+    denied_by: BTreeSet<NodeId>,
     /// Number of fetches that requested the head.
     attempts: u32,
+}
+
+impl MissingHead {
+    /// Returns whether the commit is gone, as after its author went back to a backup before anyone fetched it.
+    fn is_lost(&self) -> bool {
+        self.denied_by.contains(&self.head.node) && self.reported_by.is_subset(&self.denied_by)
+    }
 }
 
 #[derive(Debug, Default)]
@@ -143,6 +152,7 @@ impl VolumeReplicationState {
         let of_branch = self.wanted.entry(key).or_default();
         if let Some(w) = of_branch.iter_mut().find(|w| w.head == head) {
             w.reported_by.insert(from);
+            w.denied_by.remove(&from);
             return;
         }
         if of_branch.len() == WANTED_OF_BRANCH_MAX {
@@ -157,6 +167,7 @@ impl VolumeReplicationState {
         let wanted = MissingHead {
             head,
             reported_by: BTreeSet::from([from]),
+            denied_by: BTreeSet::new(),
             attempts: 0,
         };
         of_branch.insert(at, wanted);
@@ -207,6 +218,24 @@ impl VolumeReplicationState {
         if let Some(fetch) = &mut self.fetch {
             fetch.last_progress = now;
         }
+    }
+
+    /// Records that the peer of a running fetch lacks its heads, and stops wanting the lost ones. A member that has
+    /// such a head after all reports the head again.
+    pub(super) fn record_denial(&mut self, number: u64) {
+        let Some(RunningFetch { peer, .. }) = self.fetch.filter(|fetch| fetch.number == number)
+        else {
+            return;
+        };
+        self.wanted.retain(|_, of_branch| {
+            for asked in of_branch.iter_mut().filter(|w| w.attempts > 0) {
+                if asked.head.node == peer || asked.reported_by.contains(&peer) {
+                    asked.denied_by.insert(peer);
+                }
+            }
+            of_branch.retain(|w| !w.is_lost());
+            !of_branch.is_empty()
+        });
     }
 
     /// Ends the running fetch if it has this number. The result of a cancelled fetch is ignored.

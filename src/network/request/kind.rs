@@ -76,6 +76,8 @@ pub enum RequestKind {
     StoreProposal = question(30, 7),
     /// Whether a directory can become ordered.
     BeginOrdering = question(30, 8),
+    /// Which ordered directories the member's programs wait for while they have locks in others.
+    LockWaits = question(30, 9),
     /// The member's clock.
     Clock = question(31, 0),
     /// The commits that have expired on the member.

@@ -22,6 +22,8 @@ use std::sync::{Arc, Mutex, MutexGuard, RwLock, Weak};
 use std::time::{Duration, Instant};
 
 use cellfs_base::config::NodeOptions;
+use cellfs_base::damage_notes::DamageNotes;
+use cellfs_base::disk_reserve::DiskReserve;
 use cellfs_base::durable;
 use cellfs_base::id::{NodeId, VolumeName};
 use cellfs_base::jobs::Jobs;
@@ -37,6 +39,7 @@ use tokio::time::timeout;
 
 use self::large_file_index::{LargeFileIndex, LargeFileIndexError};
 use self::reports::MountStatus;
+use crate::blocking::Blocking;
 use crate::members::MemberService;
 use crate::members::state_keys::SETTINGS_KEY;
 use crate::roles::RoleService;
@@ -61,6 +64,8 @@ pub struct VolumeService {
     pub(crate) settings: Arc<SettingsService>,
     /// The roles of the members, such as the hosts of each volume.
     pub roles: Arc<RoleService>,
+    /// The room that the node holds back for a full disk.
+    pub reserve: Arc<DiskReserve>,
     pub(crate) wiring: Weak<dyn VolumeWiring>,
     pub(crate) state: VolumeTable,
 }
@@ -75,6 +80,7 @@ impl fmt::Debug for VolumeService {
 #[derive(Default)]
 pub(crate) struct VolumeTable {
     volumes: RwLock<BTreeMap<VolumeName, Arc<Volume>>>,
+    chunker: Arc<large_file_index::chunker::FileChunker>,
     /// Held while opening a volume.
     opening: Mutex<()>,
     /// Why volumes on disk could not be opened.
@@ -117,6 +123,11 @@ pub trait MountedFolders: Send + Sync {
 
     /// Returns a warning for each mount that an earlier run has left dead. Blocking.
     fn describe_dead_mounts(&self) -> Vec<String> {
+        Vec::new()
+    }
+
+    /// Returns a warning for each folder in which a program has locked a file that the node cannot see.
+    fn describe_unseen_programs(&self) -> Vec<String> {
         Vec::new()
     }
 
@@ -165,18 +176,26 @@ impl VolumeService {
     pub fn open(&self, name: &VolumeName) -> CommandResult<Arc<Volume>> {
         let result = self.try_open(name);
         let dir = self.dir().join(name.as_str());
-        match &result {
+        match result {
             Err(failure) if dir.exists() => {
                 let message = format!(
                     "{}. Repair {}, then run: cellfs node restart",
                     failure.what,
                     dir.display()
                 );
-                self.open_failures().insert(name.clone(), message)
+                self.open_failures().insert(name.clone(), message);
+                let hint = format!(
+                    "repair {}, or move it away so that other members send the volume again; cellfs volume export \
+                     gets out what is readable",
+                    dir.display()
+                );
+                Err(failure.hint(hint))
             }
-            _ => self.open_failures().remove(name),
-        };
-        result
+            result => {
+                self.open_failures().remove(name);
+                result
+            }
+        }
     }
 
     /// Returns the directory that holds all volumes.
@@ -212,9 +231,27 @@ impl VolumeService {
         let wiring = self.wiring.upgrade();
         let wiring = wiring.ok_or_else(|| CommandError::failed("the node is shutting down"))?;
         let dir = self.dir().join(name.as_str());
+        let is_new = dir.try_exists().is_ok_and(|exists| !exists);
+        let v = self.open_at(&*wiring, &dir, name).inspect_err(|_| {
+            // Half a new volume would count as a damaged one, which is never tried again.
+            if is_new {
+                let _it_may_not_exist = std::fs::remove_dir_all(&dir);
+            }
+        })?;
+        write_lock(&self.state.volumes).insert(name.clone(), v.clone());
+        wiring.announce(name);
+        Ok(v)
+    }
+
+    fn open_at(
+        &self,
+        wiring: &dyn VolumeWiring,
+        dir: &Path,
+        name: &VolumeName,
+    ) -> CommandResult<Arc<Volume>> {
         git_setup::sweep(&dir.join("git")).map_err(CommandError::failed)?;
         let v = wiring
-            .open(&dir, name)
+            .open(dir, name)
             .map_err(|e| CommandError::failed(format!("volume {name} cannot be opened: {e}")))?;
         if self.members.is_read_only {
             v.refuse_commits();
@@ -228,8 +265,6 @@ impl VolumeService {
                 "volume {name} cannot be opened: {e}"
             )));
         }
-        write_lock(&self.state.volumes).insert(name.clone(), v.clone());
-        wiring.announce(name);
         Ok(v)
     }
 
@@ -249,7 +284,10 @@ impl VolumeService {
         {
             return Err(VolumeError::Stopped.into());
         }
-        let s = Arc::new(LargeFileIndex::open(volume.clone())?);
+        let s = Arc::new(LargeFileIndex::open(
+            volume.clone(),
+            self.state.chunker.clone(),
+        )?);
         all.insert(volume.name().clone(), s.clone());
         Ok(s)
     }
@@ -345,15 +383,49 @@ impl VolumeService {
     pub fn describe_removed(&self) -> Vec<String> {
         let mut kept = self.all();
         kept.retain(|volume| self.roles.is_removed(volume.name()));
-        let describe = |name| {
+        let describe = |volume: &Arc<Volume>| {
+            let name = self.name_of(volume.name());
+            let reason = if volume.limits().current().is_protected {
+                format!(
+                    "it is protected. To give it up, run: cellfs volume protect --off --volume {name}"
+                )
+            } else {
+                format!(
+                    "it is in use, comes from a backup, or has later changes, ignored files or uploads. \
+                     Copy what you need, then run: cellfs volume remove {name}"
+                )
+            };
             format!(
-                "volume {name} was removed, and is no longer synced. This node keeps it, because it is in use, or has \
-                 later changes, ignored files or uploads. Copy what you need, then run: cellfs volume remove {name}"
+                "volume {name} was removed, and is no longer synced. This node keeps it, because {reason}"
             )
         };
-        kept.iter()
-            .map(|volume| describe(self.name_of(volume.name())))
-            .collect()
+        kept.iter().map(describe).collect()
+    }
+
+    /// Returns a warning for each loss that the node has found in its files. Blocking.
+    pub fn describe_damage(&self) -> Vec<String> {
+        let mut dirs = vec![self.options.state.clone()];
+        for volume in self.all() {
+            dirs.extend([volume.content_dir().to_owned(), volume.dir().join("lfs")]);
+        }
+        let notes = dirs.iter().map(|dir| DamageNotes::in_dir(dir));
+        notes.flat_map(|notes| notes.list_warnings()).collect()
+    }
+
+    /// Frees the room that the node holds back, if the disk is full. Commands that delete call this first.
+    pub async fn make_room(self: &Arc<Self>) -> CommandResult<()> {
+        self.blocking(|this| {
+            if this.reserve.release_if_full() {
+                // A volume that was opened on the full disk takes no change before its recovery is stored.
+                let waiting = this
+                    .all()
+                    .into_iter()
+                    .filter(|volume| volume.is_waiting_for_space());
+                waiting.for_each(|volume| drop(volume.flush_all()));
+            }
+            Ok(())
+        })
+        .await
     }
 
     /// Frees what is cached for a closed volume.

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 
 use cellfs_base::config::NodeOptions;
+use cellfs_base::disk_reserve::DiskReserve;
 use cellfs_base::id::{NodeId, VolumeName};
 use cellfs_base::jobs::Jobs;
 use cellfs_control::failure::{CommandError, CommandResult};
@@ -143,8 +144,9 @@ impl CellServices {
         let roles = service!(RoleService [
             options, members, settings
         ] tags, is_handing_over: false.into());
+        let reserve = Arc::new(DiskReserve::new(&options.state));
         let volumes = service!(VolumeService [
-            options, members, settings, roles
+            options, members, settings, roles, reserve
         ] wiring, state: Default::default());
         let events = service!(EventService [
             options, stop, members, volumes

@@ -82,11 +82,12 @@ pub(super) trait FilesBackend: Send + Sync {
     /// Fails if the write of a file among the changes cannot succeed now.
     async fn check_conditions(&self, volume: &VolumeName, all: &[PathChange]) -> FilesResult<()>;
 
-    /// Returns how much content an operation may bring. Fails if it would overwrite a protected file.
+    /// Returns how much content an operation may bring. Fails if it would change a protected file.
     async fn measure_room(
         &self,
         _volume: &VolumeName,
         _changes: &[PathChange],
+        _stated_len: Option<u64>,
     ) -> FilesResult<UploadRoom> {
         Ok(UploadRoom::default())
     }

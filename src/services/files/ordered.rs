@@ -12,16 +12,51 @@ use cellfs_base::sync::read_lock;
 use cellfs_model::lease::registers::StoredAnswer;
 use cellfs_volume::Volume;
 use cellfs_volume::fs::by_path::PathChange;
+use cellfs_volume::fs::history_tip;
 use cellfs_volume::ordered::CommitMode;
+use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 
 use super::error::{FilesError, FilesResult};
-use super::operation::WriteReceipt;
+use super::operation::{WriteReceipt, WrittenEntry};
 use super::store::{FilesStore, LocalWrite};
 use super::upload::ReceivedBody;
 
 /// A dead holder's lease ends after this long, whatever timeout the client gives.
 const PATIENCE_MIN: Duration = Duration::from_secs(20);
+
+/// The voters get the tags of at most this many changes. A long entry of their log would hold up all directories.
+const STORED_TAGS_MAX: usize = 100;
+
+/// The text of a [`StoredAnswer`]. The first two forms are those of a `Result`.
+#[derive(Debug, Serialize, Deserialize)]
+enum StoredOutcome<Receipt, Refusal> {
+    Ok(Receipt),
+    Err(Refusal),
+    /// The receipt of a long batch, whose tags follow from the version.
+    Brief {
+        version: Option<String>,
+        /// For each eight changes, a bit for each change that has created its path.
+        created: Vec<u8>,
+    },
+}
+
+impl<'a> StoredOutcome<&'a WriteReceipt, &'a FilesError> {
+    fn of(answer: Result<&'a WriteReceipt, &'a FilesError>) -> Self {
+        let to_byte = |entries: &[WrittenEntry]| {
+            let bits = entries.iter().rev().map(|entry| u8::from(entry.is_created));
+            bits.fold(0, |byte, bit| byte << 1 | bit)
+        };
+        match answer {
+            Ok(receipt) if receipt.entries.len() > STORED_TAGS_MAX => Self::Brief {
+                version: receipt.version.clone(),
+                created: receipt.entries.chunks(8).map(to_byte).collect(),
+            },
+            Ok(receipt) => Self::Ok(receipt),
+            Err(refusal) => Self::Err(refusal),
+        }
+    }
+}
 
 /// The changes of one request, with their content.
 pub(super) type PathChangeBatch = Vec<(PathChange, ReceivedBody)>;
@@ -105,13 +140,14 @@ impl FilesStore {
         if let Some(request) = &answer
             && let Some(first) = self.find_first_answer(&volume, request, withdrawals)?
         {
-            return self.repeat_answer(&volume, request, &first);
+            return self.repeat_answer(&volume, request, &first, &batch);
         }
 
         let (done, has_answer) = {
             let _together = read_lock(&board.answering);
             let done = self.commit(grant, name, batch, demand.level, access.mode.clone());
-            let text = answer_of(&done).and_then(|answer| serde_json::to_string(&answer).ok());
+            let text = answer_of(&done)
+                .and_then(|answer| serde_json::to_string(&StoredOutcome::of(answer)).ok());
             let stored = answer
                 .take()
                 .zip(text)
@@ -156,18 +192,60 @@ impl FilesStore {
         volume: &Volume,
         request: &StoredAnswer,
         first: &StoredAnswer,
+        batch: &PathChangeBatch,
     ) -> FilesResult<LocalWrite> {
         if first.fingerprint != request.fingerprint {
             return Err(FilesError::ReusedRequestId);
         }
-        let answer: FilesResult<WriteReceipt> =
+        let outcome: StoredOutcome<WriteReceipt, FilesError> =
             serde_json::from_str(&first.text).map_err(FilesError::failed)?;
+        let receipt = match outcome {
+            StoredOutcome::Ok(receipt) => receipt,
+            StoredOutcome::Err(refusal) => return Err(refusal),
+            StoredOutcome::Brief { version, created } => {
+                self.rebuild_receipt(volume, batch, version, &created)?
+            }
+        };
         let claim = self.levels.claim_for(volume, &volume.view(), None)?;
         Ok(LocalWrite {
-            receipt: answer?,
+            receipt,
             claim,
             missing: None,
             has_committed: false,
+        })
+    }
+
+    /// Returns the receipt of a long batch. It has no tags once the history has lost the version.
+    fn rebuild_receipt(
+        &self,
+        volume: &Volume,
+        batch: &PathChangeBatch,
+        version: Option<String>,
+        created: &[u8],
+    ) -> FilesResult<WriteReceipt> {
+        let history = self.volumes.history(volume);
+        let now = history_tip(&volume.view());
+        let snapshot = version
+            .as_ref()
+            .and_then(|version| history.snapshot_at(&now, version).ok());
+        let mut entries = Vec::new();
+        for (index, (change, _)) in batch.iter().enumerate() {
+            let path = change.destination().unwrap_or(&change.path);
+            let found = snapshot
+                .as_ref()
+                .map(|snapshot| snapshot.find(path))
+                .transpose()?;
+            entries.push(WrittenEntry {
+                is_created: created
+                    .get(index / 8)
+                    .is_some_and(|byte| byte >> (index % 8) & 1 == 1),
+                etag: found.flatten().map(|entry| entry.tag()),
+            });
+        }
+        Ok(WriteReceipt {
+            entries,
+            version,
+            ..WriteReceipt::default()
         })
     }
 }

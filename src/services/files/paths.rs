@@ -14,7 +14,10 @@ use cellfs_base::content::ContentReader;
 use cellfs_base::id::VolumeName;
 use cellfs_base::listing::ListingQuery;
 use cellfs_base::path::VolumePath;
+use cellfs_model::history::snapshot::SnapshotEntry;
 use cellfs_model::record::model::FileKind;
+use cellfs_storage::chunk::{cut, manifest};
+use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 use cellfs_volume::Volume;
 use cellfs_volume::fs::by_path::PathVisibility;
 use cellfs_volume::fs::by_path::{
@@ -53,6 +56,38 @@ impl ContentReader for LargeFileReader {
             .retry_with_fetch(read)
             .map(Bytes::from)
             .map_err(io::Error::other)
+    }
+}
+
+/// What is known of the content of a write.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum KnownUpload<'a> {
+    /// The content has not arrived. The client may have stated its length.
+    Length(Option<u64>),
+    /// The content itself.
+    Body(&'a ReceivedBody),
+}
+
+impl KnownUpload<'_> {
+    /// Returns whether the content may be that of the file `old` with `len` bytes. The commit decides in the end.
+    fn may_repeat(self, volume: &Volume, old: &SnapshotEntry, len: u64) -> io::Result<bool> {
+        let body = match self {
+            Self::Length(stated) => return Ok(stated.is_none_or(|stated| stated == len)),
+            Self::Body(body) if body.size() != len => return Ok(false),
+            Self::Body(body) => body,
+        };
+        let (ReceivedBody::Spooled(file, _) | ReceivedBody::Chunked(file, _)) = body else {
+            return Ok(true);
+        };
+        if old.kind != FileKind::Large {
+            return Ok(true);
+        }
+        let head = volume
+            .repo()
+            .get(&old.blob, ObjectKind::Blob)
+            .map_err(io::Error::other)?;
+        let head = manifest::parse_head(&head).map_err(io::Error::other)?;
+        Ok(cut::sha256(&std::fs::File::open(file)?)? == head.sha256)
     }
 }
 
@@ -109,6 +144,9 @@ impl FilesStore {
             Err(_) if creates_volume => self.volumes.open(name)?,
             found => found?,
         };
+        if removes_source {
+            volume.make_room();
+        }
         let mut changes = Vec::new();
         let mut results = Vec::new();
         let paths: Vec<_> = batch.iter().map(|(change, _)| &change.path).collect();
@@ -119,7 +157,10 @@ impl FilesStore {
             .zip(&thresholds)
             .any(|((_, body), limit)| body.size() > *limit);
         if is_large && volume.limits().current() != Default::default() {
-            let room = self.find_room(&volume, batch.iter().map(|(change, _)| change))?;
+            let changes = batch
+                .iter()
+                .map(|(change, body)| (change, KnownUpload::Body(body)));
+            let room = self.find_room(&volume, changes)?;
             room.take(batch.iter().map(|(_, body)| body.size()).sum())?;
         }
         for ((change, body), threshold) in batch.into_iter().zip(thresholds) {
@@ -191,24 +232,28 @@ impl FilesStore {
     pub(super) fn find_room<'a>(
         &self,
         volume: &Arc<Volume>,
-        changes: impl Iterator<Item = &'a PathChange>,
+        changes: impl Iterator<Item = (&'a PathChange, KnownUpload<'a>)>,
     ) -> FilesResult<UploadRoom> {
         let mut freed: u64 = 0;
-        for change in changes {
+        for (change, upload) in changes {
             let reader = self.open_reader(volume, &change.path, None, PathVisibility::Folder)?;
             let old = reader.find(&change.path)?;
-            let len = match old {
+            let len = match &old {
                 None => 0,
                 // What a deletion of a directory frees shows only in the commit.
                 Some(old) if old.dir.is_some() => u64::MAX,
-                Some(old) => reader.describe(&old)?.size,
+                Some(old) => reader.describe(old)?.size,
             };
             if change.edit.has_content() && (1..u64::MAX).contains(&len) {
                 // A condition that does not hold is the better answer.
                 reader.check_write(change)?;
-                volume
-                    .limits()
-                    .require_unprotected(format!("/{}", change.path))?;
+                let limits = volume.limits();
+                if let Err(refusal) = limits.require_unprotected(format!("/{}", change.path))
+                    && let Some(old) = &old
+                    && !upload.may_repeat(volume, old, len)?
+                {
+                    return Err(refusal.into());
+                }
             }
             freed = freed.saturating_add(len);
         }

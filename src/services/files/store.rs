@@ -27,6 +27,7 @@ use super::error::{FilesError, FilesResult};
 use super::hot_files::{HotFileCache, HotFileKey};
 use super::link::{self, ForwardOutcome, ForwardedGrant};
 use super::operation::{FilesSubject, PathContents, ReadTarget, WriteOperation, WriteReceipt};
+use super::paths::KnownUpload;
 use super::upload::ReceivedBody;
 use super::upload::UploadRoom;
 use crate::approval::{ApprovalService, WriteProposal};
@@ -265,6 +266,7 @@ impl FilesBackend for Arc<FilesStore> {
         &self,
         volume: &VolumeName,
         changes: &[PathChange],
+        stated_len: Option<u64>,
     ) -> FilesResult<UploadRoom> {
         let limited = self
             .volumes
@@ -275,8 +277,11 @@ impl FilesBackend for Arc<FilesStore> {
         };
 
         let changes = changes.to_vec();
-        self.on_disk(move |store| store.find_room(&volume, changes.iter()))
-            .await
+        let upload = KnownUpload::Length(stated_len.filter(|_| changes.len() == 1));
+        self.on_disk(move |store| {
+            store.find_room(&volume, changes.iter().map(|change| (change, upload)))
+        })
+        .await
     }
 
     async fn create_upload(&self, volume: &VolumeName) -> FilesResult<NamedTempFile> {

@@ -109,6 +109,8 @@ impl LeaveService {
             attempt = Some(LeaveAttempt::begin(self).await?);
             // Wait once before unmounting, so the folders stay mounted if the handover fails.
             self.hand_over(HandoverGoal::ContentSoFar).await?;
+            // An empty seat may have gone to this node during a long handover.
+            self.ordering.replace_voter(self.members.id()).await?;
             self.hand_over_settings().await?;
         }
 

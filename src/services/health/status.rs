@@ -125,6 +125,9 @@ impl HealthService {
         warnings.extend(self.events.failure());
         warnings.extend(self.describe_drain());
         warnings.extend(self.ordering.list_troubles());
+        warnings.extend(self.ordering.describe_empty_seats());
+        warnings.extend(self.volumes.describe_damage());
+        warnings.extend(cellfs_base::thread_panics::list());
         let content_disk = ContentDisk(&self.options.state).status();
         warnings.extend(
             content_disk
@@ -134,6 +137,7 @@ impl HealthService {
         warnings.extend(self.checkout.list_failures());
         warnings.extend(self.folders.describe_hidden_files());
         warnings.extend(self.folders.describe_dead_mounts());
+        warnings.extend(self.folders.describe_unseen_programs());
         warnings.extend(self.members.describe_replaced_secret());
         warnings.extend(cellfs_base::git_program::describe_absence());
         warnings.extend(

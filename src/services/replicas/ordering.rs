@@ -25,6 +25,7 @@ use self::commits::CommitCourier;
 use self::config::OrderingConfig;
 use self::group::VoterGroup;
 use self::keeper::LeaseKeeper;
+pub use self::log_file::distrust_log;
 pub use self::wire::ListedPathLock;
 use crate::blocking::Blocking;
 use crate::members::MemberService;
@@ -36,6 +37,7 @@ pub mod clients;
 pub mod commands;
 pub(crate) mod commits;
 mod config;
+mod deadlocks;
 mod election;
 pub(crate) mod group;
 mod keeper;
@@ -110,6 +112,9 @@ impl OrderingService {
                 )
             },
         );
+        table.serve(self, |this, _, wire::LockWaitsRequest| async move {
+            this.serve_lock_waits().await
+        });
         table.serve(self, |this, peer, request: wire::BeginRequest| async move {
             if this.members.may_write(peer) {
                 Ok(this.serve_begin(request).await.map_err(|error| error.what))
@@ -230,9 +235,16 @@ impl OrderingService {
         };
         let settle = async {
             let mut settings = self.settings.watch();
+            let mut planned_voters = None;
             loop {
                 settings.mark_unchanged();
                 jobs::try_round("cannot list this node as a voter", self.settle_own_vote()).await;
+                jobs::try_round(
+                    "cannot fill the seats of voters",
+                    self.refill_seats(&mut planned_voters),
+                )
+                .await;
+                jobs::try_round("cannot look for deadlocks", self.end_deadlocks()).await;
                 match self.config() {
                     Some(_) => tokio::time::sleep(CHECK_INTERVAL).await,
                     None => drop(settings.changed().await),

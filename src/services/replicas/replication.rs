@@ -86,9 +86,20 @@ pub enum ReplicatorMessage {
         number: u64,
         /// The fetch that has ended.
         fetch: Arc<FetchHandle>,
-        /// Whether the fetch has succeeded.
-        ok: bool,
+        /// How the fetch has ended.
+        outcome: FetchOutcome,
     },
+}
+
+/// How a fetch has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FetchOutcome {
+    /// Heads have arrived.
+    Done,
+    /// The peer has none of the wanted heads.
+    Denied,
+    /// The fetch has failed for another reason.
+    Failed,
 }
 
 /// Decodes the head announcements in a gossip value.

@@ -108,7 +108,7 @@ impl ReplicaServices {
             options, members, settings, roles, volumes, events, keep, promises, passes
         ] eviction, started: Instant::now(), state: Default::default());
         let scrub = service!(ScrubService [
-            stop, volumes, objects, keep, passes
+            members, stop, volumes, objects, keep, passes
         ] packs: Default::default());
         let holds = service!(HoldReviewer [
             members, volumes, keep, placement, promises, transfers, passes

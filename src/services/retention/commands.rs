@@ -133,13 +133,20 @@ fn check_history(policy: &RetentionPolicy, patterns: Option<&[String]>) -> Comma
 
 impl RetentionService {
     pub(crate) fn serve_commands(self: &Arc<Self>, table: &mut CommandTable) {
-        table.add(self, |this, command| async move {
+        table.add(self, |this, command: RetentionCommand| async move {
+            if command.change.is_some() {
+                this.volumes.make_room().await?;
+            }
             this.retention(command).await
         });
-        table.add(self, |this, command| async move {
+        table.add(self, |this, command: PurgeCommand| async move {
+            if command.path.is_some() {
+                this.volumes.make_room().await?;
+            }
             this.purges.purge(command).await
         });
         table.add(self, |this, GcCommand| async move {
+            this.volumes.make_room().await?;
             this.collect_garbage().await
         });
     }

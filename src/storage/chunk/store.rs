@@ -55,8 +55,6 @@ use cellfs_base::sync::lock;
 
 use super::{CHUNK_BYTES_MAX, ChunkId, Sha256};
 
-/// Maximum size of a pack.
-const PACK_BYTES_MAX: u64 = 256 << 20;
 /// Maximum number of files kept open because of unflushed data.
 const OPEN_FILES_MAX: usize = 64;
 
@@ -310,7 +308,10 @@ impl ChunkStore {
     /// # Errors
     /// Fails on I/O errors. Damaged data counts as absent instead of causing an error.
     pub fn open(dir: &Path) -> Result<Self, ChunkError> {
-        Self::open_with(dir, PACK_BYTES_MAX)
+        Self::open_with(
+            dir,
+            cellfs_base::thresholds::Thresholds::current().chunk_pack_bytes,
+        )
     }
 
     fn open_with(dir: &Path, pack_bytes_max: u64) -> Result<Self, ChunkError> {

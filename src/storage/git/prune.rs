@@ -6,14 +6,15 @@
 
 use std::collections::{BTreeSet, HashSet};
 use std::fs;
-use std::io::{self, Write};
+use std::io::{self, Seek, Write};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::sync::MutexGuard;
 
 use cellfs_base::durable;
 use cellfs_base::id::Oid;
 use cellfs_base::io_error::ignore_not_found;
+use rustix::fs::{MemfdFlags, memfd_create};
 
 use super::gc::{install_packs, pack_objects};
 use super::repack::{git, run_at_low_priority, stdout_or_error};
@@ -54,15 +55,11 @@ impl ObjectList {
 
     fn feed(&self, command: &mut Command) -> io::Result<String> {
         cellfs_base::git_program::require_git()?;
-        let command = command.stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut child = command.stderr(Stdio::piped()).spawn()?;
-        let mut input = child.stdin.take().ok_or(io::ErrorKind::BrokenPipe)?;
-        std::thread::scope(|scope| {
-            let writer = scope.spawn(move || input.write_all(&self.0));
-            let out = stdout_or_error(child.wait_with_output()?)?;
-            writer.join().map_err(|_| io::ErrorKind::BrokenPipe)??;
-            Ok(out)
-        })
+        // A file in memory needs neither a thread that feeds git, nor room on a full disk.
+        let mut input = fs::File::from(memfd_create("objects", MemfdFlags::CLOEXEC)?);
+        input.write_all(&self.0)?;
+        input.rewind()?;
+        stdout_or_error(command.stdin(input).output()?)
     }
 }
 

@@ -24,8 +24,6 @@ use super::objects::ObjectStore;
 use super::pack::PackWriter;
 use super::repo::BareRepo;
 
-/// A higher pack count triggers a repack.
-pub const REPACK_THRESHOLD: usize = 200;
 /// A higher pack count disables the delta search.
 const DELTA_SEARCH_PACKS_MAX: usize = if cfg!(test) { 100 } else { 1000 };
 /// A higher pack count makes the repack run at normal priority.

@@ -2,7 +2,7 @@
 //!
 //! There are three steps. [`take_batch`] snapshots the inode table under the lock, without writing
 //! file content. [`write_batch`] creates the objects and makes the pack and the head record
-//! durable. [`mark_committed`] updates the table. A failed batch is retried unchanged before any
+//! durable. [`mark_committed`] updates the table. A failed batch is retried before any
 //! further work.
 
 mod snapshot;
@@ -100,17 +100,23 @@ pub(crate) struct CommitBatch {
 }
 
 impl CommitBatch {
-    /// Leaves out the content of new files that were deleted since the batch failed. It may be what fills the disk.
-    pub(super) fn empty_deleted_files(&mut self, table: &InodeTable) {
-        for file in &mut self.written {
-            let is_deleted = table
-                .inodes
-                .get(&file.ino)
-                .is_some_and(|inode| inode.removed && inode.opens == 0);
-            if is_deleted && matches!(file.base, WriteBase::Nothing) && file.data.is_in_overlay() {
-                file.data = InodeContent::Memory(Arc::default());
-                file.prehashed = None;
-            }
+    /// Leaves out the large new files that were deleted since the batch failed. They may be what fills the disk.
+    pub(super) fn leave_out_deleted_files(&mut self, table: &InodeTable) {
+        let later = table.pending.iter().map(|pending| &pending.change);
+        let linked_file = |change: &RecordChange| match change {
+            RecordChange::Create { kind, .. } => kind.link_target(),
+            _ => None,
+        };
+        let linked = Vec::from_iter(self.changes.iter().chain(later).filter_map(linked_file));
+        let is_gone = |file: &mut WrittenFile| {
+            let inode = table.inodes.get(&file.ino);
+            inode.is_some_and(|inode| inode.removed && inode.opens == 0)
+                && matches!(file.base, WriteBase::Nothing)
+                && file.data.is_in_overlay()
+                && !linked.contains(&file.id)
+        };
+        for file in self.written.extract_if(.., is_gone) {
+            self.changes.retain(|change| change.id() != Some(file.id));
         }
     }
 

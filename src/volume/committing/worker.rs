@@ -1,6 +1,7 @@
 //! The volume's worker thread: commits local writes, admits remote heads and serves git requests.
 
 use std::collections::VecDeque;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender};
@@ -8,10 +9,11 @@ use std::time::{Duration, Instant};
 
 use cellfs_base::id::Oid;
 use cellfs_base::metrics::{OperationLabel, OperationTimer};
+use cellfs_base::thresholds::Thresholds;
 use cellfs_base::{clock, sys};
 use cellfs_model::record::model::FileKind;
 use cellfs_storage::git::objects::{MemoryStore, ObjectStore};
-use cellfs_storage::git::repack::{REPACK_THRESHOLD, count_packs, has_many_rewrites, repack};
+use cellfs_storage::git::repack::{count_packs, has_many_rewrites, repack};
 
 use super::commit::{self, CommitBatch, CommitBranch, CommitScope, WriteBase};
 use super::compare::ComparisonUrgency;
@@ -44,8 +46,8 @@ const WAITING_FILES_EVERY: Duration = Duration::from_millis(25);
 /// Under load, the flush happens at the latest at this age or size of unflushed data.
 const FLUSH_AFTER: Duration = Duration::from_secs(1);
 const FLUSH_BYTES: usize = 4 << 20;
-/// Packs are counted after this many commits and merges.
-const COUNT_PACKS_EVERY: u32 = 64;
+/// Packs are counted this often during the commits and merges that can make a repack due.
+const PACK_COUNTS_PER_REPACK: usize = 3;
 /// After committing continuously for this long, the worker switches to fewer and larger commits.
 const BUSY_AFTER: Duration = Duration::from_millis(50);
 /// Maximum delay of a request while the worker pauses between commits.
@@ -78,7 +80,7 @@ pub(crate) struct VolumeWorker<'a> {
     /// The background repack thread, if started.
     repacking: Option<std::thread::JoinHandle<()>>,
     /// Commits and merges since packs were counted.
-    uncounted: u32,
+    uncounted: usize,
     /// Inodes committed from overlay files, with the commit time, oldest first.
     committed_overlays: VecDeque<(Instant, InodeNumber)>,
     /// Time spent committing without a break.
@@ -92,8 +94,15 @@ pub(crate) struct VolumeWorker<'a> {
     pub(crate) mode: CommitMode,
 }
 
+/// Like [`run`]. After a panic, the volume refuses the writes that nothing would commit.
+pub(crate) fn run_supervised(volume: &Arc<Volume>, inbox: &Receiver<WorkerRequest>) {
+    if catch_unwind(AssertUnwindSafe(|| run(volume, inbox))).is_err() {
+        volume.journal().poison("a bug has stopped the commits");
+    }
+}
+
 /// Runs the worker until a stop request arrives or the channel closes.
-pub(crate) fn run(volume: &Arc<Volume>, inbox: &Receiver<WorkerRequest>) {
+fn run(volume: &Arc<Volume>, inbox: &Receiver<WorkerRequest>) {
     let mut w = VolumeWorker {
         volume,
         failed: None,
@@ -255,7 +264,7 @@ impl VolumeWorker<'_> {
 
     fn commit_branch(&mut self, what: CommitScope, branch: CommitBranch) -> VolumeResult<()> {
         if let Some(mut b) = self.failed.take() {
-            b.empty_deleted_files(&self.volume.lock());
+            b.leave_out_deleted_files(&self.volume.lock());
             self.commit_batch(b)?;
         }
         for _ in 0..FLUSH_COMMITS_MAX {
@@ -583,13 +592,14 @@ impl VolumeWorker<'_> {
     pub(super) fn repack_if_needed(&mut self) {
         self.uncounted += 1;
         let has_rewrites = has_many_rewrites(self.volume.repo());
-        if self.uncounted < COUNT_PACKS_EVERY && !has_rewrites
+        let packs_max = Thresholds::current().git_packs;
+        if self.uncounted < packs_max / PACK_COUNTS_PER_REPACK && !has_rewrites
             || self.repacking.as_ref().is_some_and(|t| !t.is_finished())
         {
             return;
         }
         self.uncounted = 0;
-        let is_many = |count| count > REPACK_THRESHOLD;
+        let is_many = |count| count > packs_max;
         if !has_rewrites && !count_packs(self.volume.repo().path()).is_ok_and(is_many) {
             return;
         }

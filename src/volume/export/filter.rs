@@ -175,11 +175,14 @@ impl HistoryExport {
         Ok(false)
     }
 
-    /// Returns `None` for a commit that waits for disk space and exists in memory only.
+    /// Returns `None` if the commit or its export waits for disk space.
     fn export_of(&self, view: &View, id: Oid) -> VolumeResult<Option<ExportedCommit>> {
         if !self.repo.has(&id)? {
             return Ok(None);
         }
-        self.with_exporter(|exporter| self.export_history(exporter, &view.heads, id).map(Some))
+        match self.with_exporter(|exporter| self.export_history(exporter, &view.heads, id)) {
+            Err(error) if error.is_full() => Ok(None),
+            exported => exported.map(Some),
+        }
     }
 }

@@ -23,6 +23,7 @@ pub fn errno(e: &VolumeError) -> i32 {
         VolumeError::Lease(LeaseRefusal::InUse(_) | LeaseRefusal::FileLocked)
         | VolumeError::BreaksOrder(_) => libc::EBUSY,
         VolumeError::TooManyLocks => libc::ENOLCK,
+        VolumeError::Deadlock => libc::EDEADLK,
         VolumeError::Limit(LimitRefusal::OverQuota(_)) => libc::EDQUOT,
         VolumeError::Limit(LimitRefusal::Protected(_)) => libc::EPERM,
         VolumeError::Local(io) => io.raw_os_error().unwrap_or(libc::EIO),

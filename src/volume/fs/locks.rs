@@ -142,6 +142,32 @@ impl VolumeFs {
         }
     }
 
+    /// Waits for the lease in order to empty a file. Returns `None` if the file is empty while programs on another
+    /// node hold locks: a shell empties its lock file before it asks for the lock.
+    ///
+    /// # Errors
+    /// Fails if the file is not empty, and the lease cannot be had.
+    pub fn use_lease_to_empty(
+        &self,
+        ino: InodeNumber,
+        lease: LeaseId,
+    ) -> FsResult<Option<LeaseGuard>> {
+        self.check_writable()?;
+        let deadline = clock::since_boot() + CHANGE_PATIENCE;
+        let mut refusals = 0;
+        let mut is_empty = false;
+        let is_patient = || {
+            refusals += 1;
+            // Before the second refusal, the keeper has fetched all that was accepted before this call.
+            is_empty = refusals > 1 && self.test_inode(ino, |inode| inode.data.is_empty());
+            !is_empty && clock::since_boot() < deadline
+        };
+        match self.volume.ordered().board().enter_while(lease, is_patient) {
+            Err(_) if is_empty => Ok(None),
+            entered => entered.map(Some),
+        }
+    }
+
     /// Fails if another node has deleted or replaced an inode of an ordered directory. The kernel then
     /// looks a path up again, and a write through a descriptor is not lost in silence.
     ///
@@ -236,7 +262,8 @@ impl VolumeFs {
     /// Makes one attempt to get a lock. Does not block.
     ///
     /// # Errors
-    /// Fails without a majority of the voters, or if the program's earlier locks were lost.
+    /// Fails without a majority of the voters, in a deadlock between directories, or if the program's earlier locks
+    /// were lost.
     pub fn try_lock(&self, attempt: &mut LockAttempt) -> FsResult<LockProgress> {
         let ino = attempt.ino;
         let lock = attempt.lock;
@@ -268,6 +295,10 @@ impl VolumeFs {
                     return Err(LeaseRefusal::LockLost.into());
                 }
                 Err(LeaseRefusal::InUse(_) | LeaseRefusal::LockLost) => {
+                    let ticket = attempt.ticket.as_ref();
+                    if ticket.is_some_and(|ticket| ticket.wait_as_locker(lock.pid)) {
+                        return Err(VolumeError::Deadlock);
+                    }
                     return Ok(LockProgress::Excluded(vec![elsewhere]));
                 }
                 Err(refusal) => return Err(refusal.into()),
@@ -316,6 +347,15 @@ impl VolumeFs {
             (lock.family, lock.owner) == (LockFamily::Range, owner)
         });
         self.finish_release(table, release)
+    }
+
+    /// Ends the `fcntl` locks of a process that has ended.
+    pub fn unlock_process(&self, ino: InodeNumber, owner: u64, pid: u32) {
+        let mut table = self.volume.lock();
+        let release = table.locks.unlock_all(ino, |lock| {
+            (lock.family, lock.owner, lock.pid) == (LockFamily::Range, owner, pid)
+        });
+        self.finish_release(table, release);
     }
 
     /// Ends the locks that were taken through a handle.

@@ -51,6 +51,15 @@ impl VolumeFs {
     }
 
     fn remove(&self, dir: InodeNumber, name: &[u8], expected: EntryClass) -> FsResult<()> {
+        match self.try_remove(dir, name, expected) {
+            Err(error) if error.is_full() && self.volume.make_room() => {
+                self.try_remove(dir, name, expected)
+            }
+            done => done,
+        }
+    }
+
+    fn try_remove(&self, dir: InodeNumber, name: &[u8], expected: EntryClass) -> FsResult<()> {
         let name = EntryName::new(name)?;
         self.check_name_writable(dir, &name)?;
 
@@ -90,7 +99,7 @@ impl VolumeFs {
             _ => {}
         }
         if !at.name.as_bytes().starts_with(ADOPTION_PREFIX.as_bytes()) {
-            self.volume.limits().require_unprotected(at.name)?;
+            self.volume.limits().check_overwrite(table.inode(ino)?)?;
         }
         let notice = self.remove_name(&mut table, ino, at)?;
         let stale = [stale_entry(at), CacheInvalidation::Attr { ino }];

@@ -13,7 +13,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use cellfs_base::id::FileId;
-use cellfs_base::{clock, durable};
+use cellfs_base::{clock, disk_space, durable};
 use cellfs_storage::chunk::store::ChunkStore;
 
 use super::retained::RetainedFileLog;
@@ -33,9 +33,31 @@ fn uses_own_dir(dir: &Path) -> bool {
 /// Returns the directory with the large content of the volume in `dir`.
 #[must_use]
 pub fn locate(dir: &Path) -> PathBuf {
-    match dir.join(LINK) {
-        second if second.is_dir() && !uses_own_dir(dir) => second,
-        _ => dir.to_owned(),
+    locate_with(dir, dir.join(LINK))
+}
+
+/// Like [`locate`], if the volume's place on the second disk is `second`.
+#[must_use]
+pub fn locate_with(dir: &Path, second: PathBuf) -> PathBuf {
+    if second.is_dir() && !uses_own_dir(dir) {
+        second
+    } else {
+        dir.to_owned()
+    }
+}
+
+/// Returns the space that [`move_content`] needs on the second disk, beyond what an earlier attempt has copied.
+#[must_use]
+pub fn measure_unmoved(dir: &Path) -> u64 {
+    let measure = |place: &Path| -> u64 {
+        let parts =
+            ["chunks", OVERLAY, "aside"].map(|name| disk_space::measure_tree(&place.join(name)));
+        parts.iter().sum()
+    };
+    if uses_own_dir(dir) {
+        measure(dir).saturating_sub(measure(&dir.join(LINK)))
+    } else {
+        0
     }
 }
 

@@ -78,7 +78,7 @@ pub(crate) struct RetainedFileLog(Mutex<RetainedFileTable>);
 impl RetainedFileLog {
     pub(crate) fn open(path: PathBuf) -> io::Result<Self> {
         let mut records = Vec::new();
-        let file = RecordFile::open(path, *MAGIC, |body| {
+        let file = RecordFile::open_and_repair(path, *MAGIC, "the list of copies", |body| {
             decode_record(body).map(|r| records.push(r))
         })?;
         let heads = HashMap::new();

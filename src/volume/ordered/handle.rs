@@ -23,6 +23,8 @@ use crate::committing::worker::VolumeWorker;
 use crate::error::VolumeError;
 use crate::history::lease_scope::directory_ids;
 use crate::history::view::HeadInfo;
+use crate::inodes::inode::InodeNumber;
+use crate::inodes::locks::FileLock;
 use crate::{Volume, VolumeResult};
 
 /// How long a change waits while programs on another node hold locks.
@@ -370,6 +372,15 @@ impl<'a> OrderedVolume<'a> {
             .all()
             .filter(|(ino, _)| table.locks.are_lost(*ino));
         lost.map(|(_, held)| held.pid).collect()
+    }
+
+    /// Lists the locks in ordered directories, each with its lease and its inode.
+    #[must_use]
+    pub fn list_locks(self) -> Vec<(LeaseId, InodeNumber, FileLock)> {
+        let table = self.0.lock();
+        let with_lease =
+            |(ino, held): (InodeNumber, &FileLock)| Some((table.lease_of(ino).ok()??, ino, *held));
+        table.locks.all().filter_map(with_lease).collect()
     }
 
     /// Keeps the objects of another node's proposal through prunes, until the same node proposes again.

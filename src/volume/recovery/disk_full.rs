@@ -11,6 +11,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use cellfs_base::disk_reserve::DiskReserve;
 use cellfs_base::id::Oid;
 use cellfs_base::sync::lock;
 use cellfs_storage::chunk::ChunkedFile;
@@ -105,6 +106,22 @@ impl Volume {
     #[must_use]
     pub fn is_waiting_for_space(&self) -> bool {
         self.recovery_deferred.load(Ordering::Acquire)
+    }
+
+    /// Lets deletions use the room that the node holds back.
+    pub fn set_disk_reserve(&self, reserve: Arc<DiskReserve>) {
+        let _the_first_one_stays = self.disk_reserve.set(reserve);
+    }
+
+    /// Frees the room that the node holds back, if the disk is full. Returns whether this call has freed it.
+    pub fn make_room(&self) -> bool {
+        let reserve = self.disk_reserve.get();
+        let is_freed = reserve.is_some_and(|reserve| reserve.release_if_full());
+        if is_freed && self.is_waiting_for_space() {
+            // The caller's own change reports a failure.
+            drop(self.run_on_worker(|worker| worker.retry_deferred_recovery()));
+        }
+        is_freed
     }
 
     /// Fails if recovery is deferred or the journal is poisoned.

@@ -10,12 +10,12 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use cellfs_base::clock;
 use cellfs_base::id::{BranchId, FileId, NodeId, Oid};
-use cellfs_base::limit::LARGE_FILE_THRESHOLD;
+use cellfs_base::thresholds::Thresholds;
 use cellfs_model::record::cache::TrieCache;
 use cellfs_model::record::model::FileKind;
 use cellfs_model::record::removal::HistoryRemovals;
@@ -50,6 +50,8 @@ type NumberedEntries = [(u64, JournalEntry)];
 pub struct OfflineVolume {
     /// The objects, including those that are only in the journal. Every read is verified.
     pub repo: Arc<BareRepo>,
+    /// The directory with the large content.
+    pub content_dir: PathBuf,
     /// What a node would show.
     pub view: View,
     /// The overlay files with the content of uncommitted large files, by manifest head.
@@ -67,11 +69,12 @@ pub struct OfflineVolume {
 }
 
 impl OfflineVolume {
-    /// Reads the volume in `dir`. Without `with_uncommitted`, the view ends at the last commit.
+    /// Reads the volume in `dir`, whose large content is in `content_dir`. Without `with_uncommitted`, the view
+    /// ends at the last commit.
     ///
     /// # Errors
     /// Fails if the repository cannot be opened at all.
-    pub fn read(dir: &Path, with_uncommitted: bool) -> VolumeResult<Self> {
+    pub fn read(dir: &Path, content_dir: PathBuf, with_uncommitted: bool) -> VolumeResult<Self> {
         let mut damage = Vec::new();
         // A running node writes objects, then the journal, then refs. In the reverse order, each
         // step finds what the step before has named.
@@ -83,7 +86,7 @@ impl OfflineVolume {
         }
 
         let cache = TrieCache::default();
-        let overlay = crate::large::content_dir::locate(dir).join("overlay");
+        let overlay = content_dir.join("overlay");
         let context = CommitContext {
             objects: repo.clone(),
             cache: &cache,
@@ -113,6 +116,7 @@ impl OfflineVolume {
         let heads = recover::known_heads(&context, &input())?;
         let mut volume = Self {
             repo: repo.clone(),
+            content_dir,
             view: derive_readable_view(&context, heads, &mut damage)?,
             overlay_files: HashMap::new(),
             incomplete_files: HashSet::new(),
@@ -170,7 +174,7 @@ impl OfflineVolume {
                     numbers.borrow_mut().push(overlay.number);
                     let file = overlay.file()?;
                     let len = overlay.metadata()?.len();
-                    if len > threshold.unwrap_or(LARGE_FILE_THRESHOLD) {
+                    if len > threshold.unwrap_or_else(|| Thresholds::current().large_file_bytes) {
                         let head = put_manifest(stage, &cut::chunk_file(&file)?)?;
                         large_files.borrow_mut().insert(head, file);
                         return Ok((FileKind::Large, head));

@@ -12,8 +12,6 @@ use data_encoding::BASE64URL_NOPAD;
 use super::route::{HOP_BYTES, HopId, parse_hops};
 use crate::peers::spreading::gossip::STATE_VALUE_BYTES_MAX;
 
-/// A cell with more members keeps only the links on the rings.
-pub(crate) const SMALL_CELL_MEMBERS_MAX: usize = 32;
 /// If 30 % of the members fail at once, one member in 15,000 loses the links on all rings.
 const RINGS: u64 = 4;
 /// The most members that one gossiped value can list.

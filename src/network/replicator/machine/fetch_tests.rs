@@ -215,3 +215,24 @@ fn a_head_in_the_history_is_not_wanted() {
     assert_eq!(fetch(&announce(m, 2, 5, 0)), None);
     assert!(m.is_up_to_date());
 }
+
+#[test]
+fn a_head_is_given_up_once_its_author_and_its_reporters_lack_it() {
+    let m = &mut connected_to(&[2, 3]);
+    let mut effects = announce(m, 3, 1, 0);
+    let mut asked = BTreeSet::new();
+    while let Some((peer, _)) = fetch(&effects) {
+        assert!(asked.insert(peer) && m.behind(&volume()) == 1);
+        step(m, ReplicationEvent::Denied(m.last_fetch), 0);
+        effects = finish(m, None, 0);
+    }
+    assert_eq!((asked.len(), m.behind(&volume())), (2, 0));
+
+    // An absent reporter may have the commit.
+    assert!(fetch(&announce(m, 4, 1, 10_000)).is_some());
+    for _ in asked {
+        step(m, ReplicationEvent::Denied(m.last_fetch), 10_000);
+        finish(m, None, 10_000);
+    }
+    assert_eq!(m.behind(&volume()), 1);
+}

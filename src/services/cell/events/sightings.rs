@@ -9,9 +9,11 @@ use crate::members::state_keys::{DISK_KEY, gossiped_disk};
 use crate::roles::tags;
 
 impl EventService {
-    /// Measures the disk, gossips a large change, and returns the exact value. Blocking.
+    /// Holds back room if there is some, measures the disk, gossips a large change, and returns the exact value.
+    /// Blocking.
     pub fn report_disk_space(&self) -> Option<DiskSpace> {
         let peers = self.members.peers()?;
+        self.volumes.reserve.take_if_roomy();
         let content = self.members.measure_disk().ok()?;
         // With a second disk, the journal's disk counts once it runs low.
         let state = cellfs_base::disk_space::measure(&self.options.state).ok();

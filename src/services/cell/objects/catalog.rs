@@ -167,14 +167,15 @@ impl ObjectCatalog {
         let run = getrandom::u64().map_err(|error| io::Error::other(error.to_string()))?;
         let mut found = BTreeMap::<VolumeKey, (Vec<CatalogSlot>, u128)>::new();
         let mut position = 0;
-        let file = RecordFile::open(path.clone(), *MAGIC, |record| {
-            let entry = CatalogEntry::decode(record).filter(|_| position < POSITIONS_MAX)?;
-            let (slots, bytes) = found.entry(entry.volume).or_default();
-            slots.push(entry.slot_at(position));
-            *bytes += entry.live_bytes();
-            position += 1;
-            Some(())
-        })?;
+        let file =
+            RecordFile::open_and_repair(path.clone(), *MAGIC, "the list of objects", |record| {
+                let entry = CatalogEntry::decode(record).filter(|_| position < POSITIONS_MAX)?;
+                let (slots, bytes) = found.entry(entry.volume).or_default();
+                slots.push(entry.slot_at(position));
+                *bytes += entry.live_bytes();
+                position += 1;
+                Some(())
+            })?;
         let mut table = CatalogTable {
             records: usize::try_from(position).map_err(io::Error::other)?,
             ..CatalogTable::default()

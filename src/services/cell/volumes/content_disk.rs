@@ -119,6 +119,27 @@ impl ContentDisk<'_> {
         durable::sync_dir(self.0)
     }
 
+    /// Fails if the content of the volumes does not fit on a disk.
+    fn require_room(self, dir: &Path) -> CommandResult<()> {
+        let volumes = self.list_volumes();
+        let needed: u64 = volumes
+            .iter()
+            .map(|volume| content_dir::measure_unmoved(volume))
+            .sum();
+        let free = cellfs_base::disk_space::measure(dir)?.free_bytes;
+        if needed <= free {
+            return Ok(());
+        }
+        let what = format!(
+            "--content-dir: the content needs {}, and {} has only {} free",
+            format_bytes(needed),
+            dir.display(),
+            format_bytes(free)
+        );
+        Err(CommandError::failed(what)
+            .hint("nothing was changed; use a larger disk, or start without the flag"))
+    }
+
     /// Makes the link follow the flag.
     fn choose(self, dir: &Path, node: NodeId) -> CommandResult<()> {
         let Ok(old) = fs::read_link(self.link()) else {
@@ -129,6 +150,7 @@ impl ContentDisk<'_> {
                 );
             }
             require_writable(dir)?;
+            self.require_room(dir)?;
             let place = dir.join(format!("cellfs-{}", node.short()));
             durable::create_dirs_with_mode(&place, 0o700)?;
             return Ok(self.point_to(&place)?);
@@ -173,12 +195,15 @@ impl ContentDisk<'_> {
                     ));
                 }
             };
-            self.place_volume(&dir, &mut progress).map_err(|error| {
-                CommandError::failed(format!(
-                    "cannot move the content of volume {name} to --content-dir: {error}"
-                ))
-                .hint("nothing is lost; remove the cause, and start again")
-            })?;
+            if let Err(error) = self.place_volume(&dir, &mut progress) {
+                let what =
+                    format!("cannot move the content of volume {name} to --content-dir: {error}");
+                if flag.is_some() {
+                    let hint = "nothing is lost; remove the cause and start again, or start without the flag";
+                    return Err(CommandError::failed(what).hint(hint));
+                }
+                note(format!("{what}; the next start tries again"));
+            }
         }
         Ok(())
     }
@@ -204,6 +229,17 @@ impl ContentDisk<'_> {
         } else {
             Ok(())
         }
+    }
+
+    /// Like [`Self::place_volume`], but leaves a volume alone whose content [`Self::prepare`] could not move.
+    pub fn place_new_volume(self, dir: &Path) -> VolumeResult<()> {
+        if self.link().is_dir()
+            && content_dir::is_displaced(dir)
+            && content_dir::measure_unmoved(dir) > 0
+        {
+            return Ok(());
+        }
+        self.place_volume(dir, &mut drop)
     }
 
     /// Deletes what a deleted volume has on the disk.

@@ -15,7 +15,7 @@
 //! write truncates anything after the last valid record.
 
 mod add;
-mod chunker;
+pub(super) mod chunker;
 mod source;
 mod verify;
 
@@ -117,11 +117,16 @@ struct ManifestHeadLog {
 impl ManifestHeadLog {
     fn open(path: &Path) -> io::Result<Self> {
         let mut found = Vec::new();
-        let file = RecordFile::open(path.to_owned(), MAGIC, |record: &[u8; HEAD_BYTES]| {
-            manifest::parse_head(record)
-                .ok()
-                .map(|head| found.push(head))
-        })?;
+        let file = RecordFile::open_and_repair(
+            path.to_owned(),
+            MAGIC,
+            "the index of large files",
+            |record: &[u8; HEAD_BYTES]| {
+                manifest::parse_head(record)
+                    .ok()
+                    .map(|head| found.push(head))
+            },
+        )?;
         let mut heads = Self {
             file,
             known: HashMap::new(),
@@ -169,6 +174,7 @@ pub struct LargeFileIndex {
     volume: Arc<Volume>,
     chunks: Arc<ChunkStore>,
     heads: Mutex<ManifestHeadLog>,
+    chunker: Arc<chunker::FileChunker>,
 }
 
 /// Returns the volume's git-lfs directory.
@@ -178,7 +184,10 @@ pub fn lfs_dir(volume: &Volume) -> PathBuf {
 
 impl LargeFileIndex {
     /// Opens the index. Must be called only once per volume.
-    pub(crate) fn open(volume: Arc<Volume>) -> Result<Self, LargeFileIndexError> {
+    pub(crate) fn open(
+        volume: Arc<Volume>,
+        chunker: Arc<chunker::FileChunker>,
+    ) -> Result<Self, LargeFileIndexError> {
         let dir = lfs_dir(&volume);
         let what = "open the large-file index";
         durable::create_dirs_with_mode(&dir, 0o700).map_err(failed(what))?;
@@ -188,6 +197,7 @@ impl LargeFileIndex {
             chunks: volume.chunks()?,
             volume,
             heads: Mutex::new(heads),
+            chunker,
         })
     }
 
@@ -291,7 +301,10 @@ impl LargeFileIndex {
         // Store the upload even if the hash is indexed: the existing entry may be a member's false
         // claim.
         let file = File::open(&path).map_err(failed("read an upload"))?;
-        let chunked_file = chunker::chunk_file(file).map_err(failed("read an upload"))?;
+        let chunked_file = self
+            .chunker
+            .chunk_file(file)
+            .map_err(failed("read an upload"))?;
         if chunked_file.sha256 != *sha256 {
             return Err(LargeFileIndexError::HashMismatch(*sha256));
         }

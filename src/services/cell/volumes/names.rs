@@ -82,6 +82,14 @@ impl VolumeService {
     pub(super) async fn choose_id(&self, name: VolumeName) -> CommandResult<VolumeName> {
         let id = self.id_of(name.clone());
         if !self.roles.is_removed(&id) {
+            let known_as = self.name_of(&id);
+            if known_as != name {
+                let what =
+                    format!("{name} is the first name of volume {known_as}, and still leads to it");
+                let hint =
+                    format!("choose another name; or to mean that volume, call it {known_as}");
+                return Err(CommandError::failed(what).hint(hint));
+            }
             return Ok(id);
         }
         if self.get(&id).is_some() {
@@ -177,6 +185,8 @@ mod tests {
         }
         assert_eq!(shown(), ["new", "b"]);
         assert_eq!(volumes.id_of(name("a")), name("a"));
+        let refusal = volumes.choose_id(name("a")).await.unwrap_err();
+        assert!(refusal.what.contains("first name of volume new"));
         set(format!("{REMOVED_PREFIX}a"), "{}").await;
         assert_eq!(volumes.id_of(name("new")), name("b"));
         assert_eq!(volumes.choose_id(name("a")).await.unwrap(), name("a.2"));

@@ -108,6 +108,9 @@ pub struct VolumeScrubReport {
     /// Number of those packs that were replaced with intact ones.
     #[serde(default)]
     pub repaired_packs: u64,
+    /// Number of large files that this node keeps, and that still lack chunks.
+    #[serde(default)]
+    pub incomplete_files: u64,
     /// The duration.
     pub seconds: f64,
 }

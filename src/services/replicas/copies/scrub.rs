@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use cellfs_base::id::VolumeName;
+use cellfs_base::id::{Oid, VolumeName};
 use cellfs_base::jobs;
 use cellfs_base::jobs::Jobs;
 use cellfs_control::failure::CommandResult;
@@ -22,6 +22,7 @@ use super::keep::KeepService;
 use super::pass_trigger::PassTrigger;
 use super::reports::VolumeScrubReport;
 use crate::blocking::Blocking;
+use crate::members::MemberService;
 use crate::objects::ObjectService;
 use crate::volumes::VolumeService;
 
@@ -33,10 +34,14 @@ const FULL_PASS: Duration = Duration::from_secs(30 * 24 * 3600);
 const STEP_BYTES_RANGE: (u64, u64) = (4 << 20, 1 << 30);
 /// Bytes per step of `cellfs node scrub`.
 const STEP_BYTES: u64 = 64 << 20;
+/// That command stops waiting for repairs once no chunk has arrived for this long.
+const REPAIR_SILENCE_MAX: Duration = Duration::from_secs(20);
+const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Verifies chunks and packs, and repairs them from other nodes.
 pub struct ScrubService {
     pub(crate) stop: CancellationToken,
+    pub(crate) members: Arc<MemberService>,
     pub(crate) volumes: Arc<VolumeService>,
     pub(crate) objects: Arc<ObjectService>,
     pub(crate) keep: Arc<KeepService>,
@@ -149,8 +154,40 @@ impl ScrubService {
             damaged,
             damaged_packs: packs.damaged,
             repaired_packs: packs.repaired,
+            incomplete_files: self.await_repairs(v),
             seconds: begin.elapsed().as_secs_f64(),
         })
+    }
+
+    /// Waits while missing chunks arrive. Returns the number of kept files that still lack chunks.
+    fn await_repairs(&self, v: &Volume) -> u64 {
+        let large = v.large_files();
+        let count_missing = |head: &Oid| {
+            large
+                .missing_chunks(head, usize::MAX)
+                .map_or(1, |missing| missing.len())
+        };
+        let mut files = large.retained_files();
+        let mut fewest = usize::MAX;
+        let mut progress_at = Instant::now();
+        loop {
+            let mut missing = 0;
+            files.retain(|head| {
+                let count = count_missing(head);
+                missing += count;
+                count > 0
+            });
+            if missing < fewest {
+                fewest = missing;
+                progress_at = Instant::now();
+            }
+            let is_hopeless =
+                !self.members.has_connected_peers() || progress_at.elapsed() > REPAIR_SILENCE_MAX;
+            if files.is_empty() || is_hopeless || self.stop.is_cancelled() {
+                return files.len() as u64;
+            }
+            std::thread::sleep(REPAIR_POLL_INTERVAL);
+        }
     }
 
     /// Returns the bytes read and the number of damaged chunks.

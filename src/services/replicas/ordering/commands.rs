@@ -72,6 +72,7 @@ impl OrderingService {
                 }
             }
             warnings.extend(this.list_troubles());
+            warnings.extend(this.describe_empty_seats());
             let local = |this: &Arc<Self>| {
                 Ok(Vec::from_iter(
                     this.volumes
@@ -105,7 +106,8 @@ impl OrderingService {
             .clone()
             .filter(|_| is_change && !matches!(command.change, OrderChange::Recover))
         {
-            self.set_voters(voters).await?;
+            let seats = voters.len();
+            self.set_voters(voters, seats).await?;
         }
         match command.change {
             OrderChange::None => {}

@@ -21,6 +21,9 @@ pub(super) struct OrderingConfig {
     /// The nodes to ask. The log decides which nodes vote, so during a change the list has the old and the new voters.
     pub(super) voters: Vec<NodeId>,
     pub(super) directories: Vec<(VolumeName, OrderedDirectory)>,
+    /// The number of voters that was chosen. Earlier releases leave it out.
+    #[serde(default)]
+    pub(super) seats: usize,
 }
 
 pub(super) fn random_number() -> CommandResult<u64> {
@@ -36,6 +39,7 @@ impl OrderingConfig {
         Ok(Self {
             group: random_number()?,
             founders: voters.clone(),
+            seats: voters.len(),
             voters,
             directories: Vec::new(),
         })

@@ -284,7 +284,7 @@ impl VoterGroup {
                 if let Some(config) = this.config().filter(|config| config.group == group) {
                     this.hints(&config).is_needed = Some(true);
                 }
-                this.own_voter(group).await?.receive(message).await
+                this.own_voter(group).await?.receive(peer, message).await
             },
         );
         table.serve(self, |this, peer, GroupRequest(group, call)| async move {

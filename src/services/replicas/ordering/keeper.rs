@@ -1,7 +1,7 @@
 //! Gets, renews and passes on one lease, by the rules of [`cellfs_model::lease::tenure`].
 //!
-//! Invariants: a lease opens only once the view has the accepted commit, and leaves only once the voters
-//! have all changes. Tasks: one for each ordered directory.
+//! Invariants: a lease opens only once the view has the accepted commit. It leaves only once the voters have all
+//! changes, unless this node cannot store them while another node waits. Tasks: one for each ordered directory.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -57,13 +57,24 @@ struct KeeperMemory {
     is_holder_failing: bool,
 }
 
-/// How this node has learned which node holds a lease.
+/// What has come of asking the holder for the lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum HolderSource {
-    /// The node remembers an earlier answer, which may be out of date.
-    Memory,
-    /// The voters have just named the holder.
-    Voters,
+enum RecallOutcome {
+    /// The lease has moved, or the holder wants to be asked again.
+    Answered,
+    /// The holder's programs have locks.
+    InUse,
+    /// The holder has not answered.
+    Silent,
+}
+
+/// What a holder does if the voters cannot get its changes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum UnacceptedChanges {
+    /// It keeps the lease.
+    KeepLease,
+    /// It gives the lease up, and sets the changes aside later.
+    SetAside,
 }
 
 /// See the module documentation.
@@ -246,9 +257,10 @@ impl LeaseKeeper {
             .holder
             .filter(|(holder, _)| *holder != me);
         if let Some((holder, fence)) = known.filter(|_| is_first && is_wanted && !has_state) {
-            return self
-                .ask(holder, fence, wanted_since, HolderSource::Memory)
-                .await;
+            if self.ask(holder, fence, wanted_since).await? == RecallOutcome::InUse {
+                self.report_in_use(holder);
+            }
+            return Ok(());
         }
 
         let Some((state, age)) = self.group.read(vec![lease]).await?.pop().flatten() else {
@@ -267,8 +279,17 @@ impl LeaseKeeper {
                 Ok(())
             }
             AcquisitionStep::Ask(holder) => {
-                self.ask(holder, state.fence, wanted_since, HolderSource::Voters)
-                    .await
+                let outcome = self.ask(holder, state.fence, wanted_since).await?;
+                // A silent holder's programs may still have locks, until the lease runs out.
+                if outcome != RecallOutcome::Answered {
+                    // A request that would change nothing can be judged by the accepted state.
+                    self.catch_up(&state).await?;
+                    self.report_in_use(holder);
+                }
+                if outcome == RecallOutcome::Silent {
+                    sleep(RETRY_PAUSE).await;
+                }
+                Ok(())
             }
             AcquisitionStep::Take => {
                 let asked_at = clock::since_boot();
@@ -309,38 +330,32 @@ impl LeaseKeeper {
         Ok(())
     }
 
+    fn report_in_use(&self, holder: NodeId) {
+        let refusal = LeaseRefusal::InUse(self.members.name_of(holder));
+        self.board().refuse(self.directory.lease, refusal);
+    }
+
     async fn ask(
         self: &Arc<Self>,
         holder: NodeId,
         fence: u64,
         since: Duration,
-        source: HolderSource,
-    ) -> GroupResult<()> {
+    ) -> GroupResult<RecallOutcome> {
         let asked_at = clock::since_boot();
-        let lease = self.directory.lease;
         let request = RecallRequest {
-            lease: (lease, fence),
+            lease: (self.directory.lease, fence),
             waited: asked_at.saturating_sub(since),
-        };
-        let in_use = || {
-            self.board()
-                .refuse(lease, LeaseRefusal::InUse(self.members.name_of(holder)));
         };
         match self.members.call(holder, &request).await {
             Ok(RecallAnswer::Passed(state)) if state.holder == Some(self.members.id()) => {
-                return self.adopt(&state, asked_at).await;
+                self.adopt(&state, asked_at).await?;
             }
             Ok(RecallAnswer::Passed(state)) => self.note_holder(&state),
-            Ok(RecallAnswer::InUse) => in_use(),
             Ok(RecallAnswer::Later) => {}
-            // The holder's programs may still have locks, until the lease runs out.
-            Err(_) if source == HolderSource::Voters => {
-                in_use();
-                sleep(RETRY_PAUSE).await;
-            }
-            Err(_) => {}
+            Ok(RecallAnswer::InUse) => return Ok(RecallOutcome::InUse),
+            Err(_) => return Ok(RecallOutcome::Silent),
         }
-        Ok(())
+        Ok(RecallOutcome::Answered)
     }
 
     async fn adopt(self: &Arc<Self>, state: &LeaseState, asked_at: Duration) -> GroupResult<()> {
@@ -357,6 +372,14 @@ impl LeaseKeeper {
             Ok(()) => tenure.open(asking + (now - granted_at), now),
             Err(_) => tenure.lose(state.fence),
         });
+        // Each further attempt would renew a lease that this node cannot use.
+        let keeps_others_out =
+            |tenure: &LeaseTenure, now| tenure.locks == 0 && tenure.recalled_since(now).is_some();
+        if done.is_err() && self.inspect(keeps_others_out) == Some(true) {
+            self.update(|tenure, _| tenure.end_recall());
+            let release = LeaseCommand::HandOver((self.directory.lease, state.fence), None);
+            self.group.write(release).await?;
+        }
         done
     }
 
@@ -422,17 +445,23 @@ impl LeaseKeeper {
         .await
     }
 
-    /// Gives up a closed lease by `command`, once the voters have all changes. Otherwise reopens the lease.
+    /// Gives up a closed lease by `command`, once the voters have all changes. Without a command, reopens the lease.
     async fn give_up(
         self: &Arc<Self>,
         fence: u64,
+        unaccepted: UnacceptedChanges,
         command: impl FnOnce() -> Option<LeaseCommand>,
     ) -> GroupResult<Option<LeaseOutcome>> {
         let flushed = self.flush().await.map_err(|error| error.what);
-        let Some(command) = flushed.as_ref().ok().and_then(|()| command()) else {
+        let may_go = flushed.is_ok() || unaccepted == UnacceptedChanges::SetAside;
+        let Some(command) = may_go.then(command).flatten() else {
             self.update(|tenure, now| tenure.open(Duration::ZERO, now));
             return flushed.map(|()| None);
         };
+        if let Err(why) = flushed {
+            let path = &self.directory.path;
+            tracing::warn!("another node gets /{path} without this node's latest changes: {why}");
+        }
         // If the answer gets lost, the voters name the holder later.
         self.update(|tenure, _| tenure.lose(fence));
         self.group.write(command).await.map(Some)
@@ -456,7 +485,9 @@ impl LeaseKeeper {
                 Some(*next),
             ))
         };
-        let outcome = self.give_up(fence, choose).await;
+        let outcome = self
+            .give_up(fence, UnacceptedChanges::SetAside, choose)
+            .await;
         self.update(|tenure, _| tenure.end_recall());
         let claimants = std::mem::take(&mut lock(&self.memory).claimants);
         if let Some(LeaseOutcome::Granted(state)) = outcome? {
@@ -486,7 +517,7 @@ impl LeaseKeeper {
             let _moving = self.moving.lock().await;
             if let Some(fence) = self.close_if_idle() {
                 let release = || Some(LeaseCommand::HandOver((self.directory.lease, fence), None));
-                self.give_up(fence, release)
+                self.give_up(fence, UnacceptedChanges::KeepLease, release)
                     .await
                     .map_err(CommandError::failed)?;
             }
@@ -515,7 +546,9 @@ impl LeaseKeeper {
                 continue;
             };
             let removed = self
-                .give_up(fence, || Some(LeaseCommand::Remove((lease, fence))))
+                .give_up(fence, UnacceptedChanges::KeepLease, || {
+                    Some(LeaseCommand::Remove((lease, fence)))
+                })
                 .await;
             return match removed.map_err(CommandError::failed)? {
                 Some(LeaseOutcome::TooManyLocks) => Err(CommandError::failed(

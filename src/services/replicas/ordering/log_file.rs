@@ -17,6 +17,8 @@ const HEADER_BYTES: usize = 12;
 /// When a file was created, or zero if the time is unknown.
 type CreationTime = [u8; 8];
 const UNKNOWN: CreationTime = [0; 8];
+/// Matches no file.
+const NEVER: CreationTime = [0xff; 8];
 
 #[derive(Debug)]
 pub(super) struct LogFile {
@@ -51,6 +53,16 @@ fn unframe(bytes: &[u8]) -> Option<&[u8]> {
         .get(..len as usize)
         .filter(|_| crc32fast::hash(&header[..8]) == header_sum)?;
     (crc32fast::hash(record) == sum).then_some(record)
+}
+
+/// Makes the voter's log at `path` count as a copy, because the log may have lost entries.
+///
+/// # Errors
+/// Fails on I/O errors.
+pub fn distrust_log(path: &Path) -> io::Result<()> {
+    let file = OpenOptions::new().write(true).open(path)?;
+    file.write_all_at(&NEVER, 1)?;
+    file.sync_data()
 }
 
 impl LogFile {
@@ -174,5 +186,7 @@ mod tests {
         assert!(is_copy(&copy) && is_copy(&copy));
         LogFile::open(&copy).unwrap().0.mark_original().unwrap();
         assert!(!is_copy(&copy));
+        distrust_log(&copy).unwrap();
+        assert!(is_copy(&copy));
     }
 }

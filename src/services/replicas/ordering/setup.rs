@@ -410,7 +410,9 @@ impl OrderingService {
         }
         members.retain(|member| reachable.contains(&member.node));
         let names = Vec::from_iter(old.directories.iter().map(|(volume, _)| volume.clone()));
+        let seats = voters.as_ref().map_or(old.seats, Vec::len);
         let mut new = OrderingConfig::new(voters.unwrap_or_else(|| self.choose_voters(&names)))?;
+        new.seats = new.seats.max(seats);
         self.check_voters(&new.voters, &names)?;
         let mut volumes = Vec::new();
         for (name, OrderedDirectory { path, .. }) in old

@@ -108,6 +108,13 @@ impl VoterLog {
         lock(&self.content).is_copy
     }
 
+    /// Returns the id of the last entry, which may have been purged.
+    pub(super) fn last_id(&self) -> Option<LogId<VoterId>> {
+        let content = lock(&self.content);
+        let last = content.entries.last_key_value();
+        last.map(|(_, entry)| entry.log_id).or(content.purged)
+    }
+
     /// Makes a copied log count as complete if the log contains the leader's last committed entry.
     pub(super) async fn note_committed(&self, committed: LogId<VoterId>) -> StorageResult<()> {
         let is_caught_up = {
@@ -169,14 +176,10 @@ impl RaftLogStorage<LogTypes> for VoterLog {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> StorageResult<LogState<LogTypes>> {
-        let content = lock(&self.content);
-        let last = content
-            .entries
-            .last_key_value()
-            .map(|(_, entry)| entry.log_id);
+        let last_log_id = self.last_id();
         Ok(LogState {
-            last_purged_log_id: content.purged,
-            last_log_id: last.or(content.purged),
+            last_purged_log_id: lock(&self.content).purged,
+            last_log_id,
         })
     }
 

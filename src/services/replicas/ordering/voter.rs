@@ -3,6 +3,9 @@
 //! openraft gives each message only the time between two heartbeats, and has no pre-vote. This file therefore starts
 //! the heartbeats and the elections itself. Messages then get time for slow links. A voter that is cut off does not
 //! raise its term, and so does not unseat the leader on returning.
+//!
+//! Invariants: a restarted leader answers no read before it has applied its log again. A voter with a copied log
+//! follows only a leader that has shown a majority without this voter.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -12,6 +15,7 @@ use std::time::{Duration, Instant};
 use cellfs_base::id::NodeId;
 use cellfs_base::sync::lock;
 use cellfs_base::tasks;
+use cellfs_base::thresholds::Thresholds;
 use cellfs_model::lease::LEASE_TIME;
 use cellfs_network::request::RequestError;
 use openraft::error::{InstallSnapshotError, RPCError, RaftError, RemoteError, Unreachable};
@@ -20,7 +24,10 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse,
     VoteRequest, VoteResponse,
 };
-use openraft::{EmptyNode, Raft, RaftNetwork, RaftNetworkFactory, ServerState, SnapshotPolicy};
+use openraft::{
+    EmptyNode, LogId, Raft, RaftMetrics, RaftNetwork, RaftNetworkFactory, ServerState,
+    SnapshotPolicy,
+};
 use tokio::time::timeout;
 
 use super::config::{OrderingConfig, VoterSets};
@@ -28,8 +35,8 @@ use super::election::{ElectionTimer, JITTER_MS, MESSAGE_MS};
 use super::storage::VoterLog;
 use super::storage::{self, VoterRegisters, voter_sets};
 use super::wire::{
-    GroupAnswer, GroupCall, GroupReply, ListedPathLock, LogTypes, VoterAnswer, VoterId,
-    VoterMessage, VoterRequest,
+    GroupAnswer, GroupCall, GroupReply, GroupRequest, ListedPathLock, LogTypes, VoterAnswer,
+    VoterId, VoterMessage, VoterRequest,
 };
 use crate::members::MemberService;
 
@@ -55,6 +62,10 @@ pub(super) struct LocalVoter {
     leads_since: Mutex<Option<(u64, Instant)>>,
     /// Locked during a change of the voters. Holds the reason if the last change has failed.
     change: Arc<tokio::sync::Mutex<Option<String>>>,
+    /// The end of the log at the start. The registers begin at the snapshot, and earlier answers may rest on more.
+    last_at_start: Option<LogId<VoterId>>,
+    /// While the log is a copy: the leader to follow, with its earliest term that counts. Locked during a check.
+    proven_leader: Arc<tokio::sync::Mutex<Option<(NodeId, u64)>>>,
 }
 
 impl LocalVoter {
@@ -67,6 +78,7 @@ impl LocalVoter {
         let (log, registers) = opened
             .map_err(|error| error.to_string())?
             .map_err(|error| error.to_string())?;
+        let snapshot_entries = Thresholds::current().snapshot_entries;
         let settings = openraft::Config {
             heartbeat_interval: MESSAGE_MS,
             election_timeout_min: MESSAGE_MS + 1,
@@ -76,11 +88,12 @@ impl LocalVoter {
             enable_elect: false,
             install_snapshot_timeout: 30_000,
             snapshot_max_chunk_size: 256 << 10,
-            snapshot_policy: SnapshotPolicy::LogsSinceLast(2000),
-            max_in_snapshot_log_to_keep: 500,
+            snapshot_policy: SnapshotPolicy::LogsSinceLast(snapshot_entries),
+            max_in_snapshot_log_to_keep: snapshot_entries / 4,
             ..openraft::Config::default()
         };
         let settings = Arc::new(settings.validate().map_err(|error| error.to_string())?);
+        let last_at_start = log.last_id();
         let me = members.id();
         let group = config.group;
         let timer = Arc::new(Mutex::new(ElectionTimer::new(
@@ -115,6 +128,8 @@ impl LocalVoter {
             timer,
             leads_since: Mutex::default(),
             change: Arc::default(),
+            last_at_start,
+            proven_leader: Arc::default(),
         })
     }
 
@@ -195,7 +210,41 @@ impl LocalVoter {
             .elapsed()
     }
 
-    pub(super) async fn receive(&self, message: VoterMessage) -> Result<VoterAnswer, String> {
+    /// Fails unless a voter with a copied log may follow the sender of a message. Otherwise begins to find that out.
+    ///
+    /// A former leader may have missed entries that this voter has forgotten, so the two must not form a majority. A
+    /// read proves that the sender leads a majority of the others, because this voter refuses the sender meanwhile.
+    fn require_proven_leader(&self, peer: NodeId, term: u64) -> Result<(), String> {
+        let refusal = || COPIED_LOG.to_owned();
+        let proven = self.proven_leader.clone().try_lock_owned();
+        let mut proven = proven.map_err(|_| refusal())?;
+        if proven.is_some_and(|(leader, first_term)| leader == peer && first_term <= term) {
+            return Ok(());
+        }
+        let members = self.members.clone();
+        let read = GroupRequest(self.group, GroupCall::Read(Vec::new()));
+        tasks::spawn(async move {
+            if let Ok(GroupAnswer::Served(..)) = members.call(peer, &read).await {
+                *proven = Some((peer, term));
+            }
+        });
+        Err(refusal())
+    }
+
+    pub(super) async fn receive(
+        &self,
+        peer: NodeId,
+        message: VoterMessage,
+    ) -> Result<VoterAnswer, String> {
+        if self.log.is_copy() {
+            let vote = match &message {
+                VoterMessage::Append(request) => request.vote,
+                VoterMessage::Snapshot(request) => request.vote,
+                VoterMessage::Vote(_) => return Err(COPIED_LOG.to_owned()),
+            };
+            self.require_proven_leader(peer, vote.leader_id.term)?;
+        }
+
         let answer = match message {
             VoterMessage::Append(request) => {
                 // An earlier term's commit index can lag behind entries that this voter has confirmed.
@@ -212,7 +261,6 @@ impl LocalVoter {
                 }
                 answer.map(VoterAnswer::Append)
             }
-            VoterMessage::Vote(_) if self.log.is_copy() => return Err(COPIED_LOG.to_owned()),
             VoterMessage::Vote(request) => self.raft.vote(request).await.map(VoterAnswer::Vote),
             VoterMessage::Snapshot(request) => match self.raft.install_snapshot(request).await {
                 Err(RaftError::Fatal(fatal)) => Err(RaftError::Fatal(fatal)),
@@ -251,6 +299,14 @@ impl LocalVoter {
             ));
         }
         self.raft.ensure_linearizable().await.ok()?;
+        // A leader that resumes its term knows only the snapshot as committed. An entry of a later term follows all
+        // committed entries of the log at the start.
+        let is_replayed = |metrics: &RaftMetrics<_, _>| metrics.last_applied >= self.last_at_start;
+        self.raft
+            .wait(None)
+            .metrics(is_replayed, "replay")
+            .await
+            .ok()?;
         if let GroupCall::SetVoters(from, voters) = call {
             return Some(self.begin_change(&from, &voters));
         }
@@ -307,10 +363,18 @@ impl LocalVoter {
         let raft = self.raft.clone();
         let voters = BTreeSet::from_iter(voters.iter().map(|node| VoterId(node.0)));
         let change = async move {
-            let awaits_catch_up = true;
+            // openraft's own wait allows a lag. A voter with a copied log needs the old voters in order to catch up.
+            let awaits_catch_up = false;
             for voter in &voters {
-                raft.add_learner(*voter, EmptyNode {}, awaits_catch_up)
+                let added = raft
+                    .add_learner(*voter, EmptyNode {}, awaits_catch_up)
                     .await?;
+                let has_log = |metrics: &RaftMetrics<_, _>| {
+                    // A node that no longer leads has no such list, and its change fails below.
+                    let matched = metrics.replication.as_ref();
+                    matched.is_none_or(|matched| matched.get(voter) >= Some(&Some(added.log_id)))
+                };
+                let _the_change_fails_too = raft.wait(None).metrics(has_log, "catch-up").await;
             }
 
             let keeps_removed_as_learners = false;

@@ -1,4 +1,4 @@
-//! Chooses and changes the voters, also when a voter leaves the cell.
+//! Chooses and changes the voters, also when a voter leaves the cell, and when a node can take an empty seat.
 //!
 //! Invariant: a majority of the new voters has every accepted commit before the change is reported done.
 
@@ -17,6 +17,21 @@ use super::wire::{GroupCall, GroupReply, StoreRequest};
 /// More voters slow every change down, and hardly add safety.
 const VOTERS_MAX: usize = 7;
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Empty seats are filled once the choice has stood for this long, so that a departing node is not chosen.
+const REFILL_DELAY: Duration = Duration::from_secs(5);
+
+/// Fills `seats` from `candidates`, with the current voters first.
+fn plan_voters(current: &[NodeId], mut candidates: Vec<NodeId>, seats: usize) -> Vec<NodeId> {
+    candidates.sort_by_key(|voter| !current.contains(voter));
+    if candidates.len() < seats {
+        // An even number of voters survives no more losses than one voter less.
+        candidates.truncate(candidates.len().saturating_sub(1) / 2 * 2 + 1);
+    }
+    candidates.truncate(seats);
+    candidates.sort_unstable();
+    candidates
+}
 
 impl OrderingService {
     fn can_vote(&self, node: NodeId, volumes: &[VolumeName]) -> Result<(), String> {
@@ -116,19 +131,29 @@ impl OrderingService {
         Ok(())
     }
 
-    async fn list_voters(self: &Arc<Self>, group: u64, voters: Vec<NodeId>) -> CommandResult<()> {
+    /// Lists the voters in the setting, and with `seats` also their chosen number.
+    async fn list_voters(
+        self: &Arc<Self>,
+        group: u64,
+        voters: Vec<NodeId>,
+        seats: Option<usize>,
+    ) -> CommandResult<()> {
         self.edit_config(move |mut config| {
-            config
-                .iter_mut()
-                .filter(|config| config.group == group)
-                .for_each(|config| config.voters.clone_from(&voters));
+            if let Some(config) = config.as_mut().filter(|config| config.group == group) {
+                config.voters = voters;
+                config.seats = seats.unwrap_or(config.seats);
+            }
             Ok(config)
         })
         .await
         .map(drop)
     }
 
-    pub(super) async fn set_voters(self: &Arc<Self>, voters: Vec<NodeId>) -> CommandResult<()> {
+    pub(super) async fn set_voters(
+        self: &Arc<Self>,
+        voters: Vec<NodeId>,
+        seats: usize,
+    ) -> CommandResult<()> {
         let Some(config) = self.config() else {
             return Err(
                 CommandError::failed("no directory is ordered, so the cell has no voters").hint(
@@ -143,7 +168,7 @@ impl OrderingService {
         self.spread_accepted(&config, &voters).await?;
         let from = self.group.voters(&config);
         let both = BTreeSet::from_iter(from.all().into_iter().chain(voters.clone()));
-        self.list_voters(config.group, both.into_iter().collect())
+        self.list_voters(config.group, both.into_iter().collect(), None)
             .await?;
         let began = Instant::now();
         let wanted = VoterSets(vec![voters.clone()]);
@@ -167,7 +192,7 @@ impl OrderingService {
                 }
                 GroupReply::Changing(Some(why)) => {
                     if let Ok(current) = self.current_voters().await {
-                        self.list_voters(config.group, current).await?;
+                        self.list_voters(config.group, current, None).await?;
                     }
                     return Err(unfinished(why));
                 }
@@ -178,7 +203,7 @@ impl OrderingService {
             }
         }
         self.spread_accepted(&config, &voters).await?;
-        self.list_voters(config.group, voters).await
+        self.list_voters(config.group, voters, Some(seats)).await
     }
 
     /// If this node's voter runs without being listed, asks the log. Then lists the voter again, or stops the voter.
@@ -191,7 +216,7 @@ impl OrderingService {
         };
         match self.current_voters().await {
             Ok(voters) if voters.contains(&self.members.id()) => {
-                self.list_voters(config.group, voters).await?;
+                self.list_voters(config.group, voters, None).await?;
             }
             Ok(_) => self.group.dismiss_voter(&config),
             Err(_without_a_majority) => {}
@@ -225,13 +250,14 @@ impl OrderingService {
         let _one_at_a_time = self.state.changing.lock().await;
         let volumes = Vec::from_iter(config.directories.iter().map(|(volume, _)| volume.clone()));
         let current = self.current_voters().await?;
-        let mut voters = self.list_candidates(&volumes);
-        voters.retain(|voter| *voter != going);
-        voters.sort_by_key(|voter| !current.contains(voter));
-        voters.truncate(current.len());
-        // An even number of voters survives no more losses than one voter less.
-        voters.truncate(voters.len().saturating_sub(1) / 2 * 2 + 1);
-        voters.sort_unstable();
+        let mut candidates = self.list_candidates(&volumes);
+        candidates.retain(|voter| *voter != going);
+        let seats = if config.seats == 0 {
+            current.len()
+        } else {
+            config.seats
+        };
+        let voters = plan_voters(&current, candidates, seats);
         if voters.is_empty() {
             let what = format!(
                 "{} votes for the ordered directories, and no other node can",
@@ -240,6 +266,81 @@ impl OrderingService {
             return Err(CommandError::failed(what)
                 .hint("connect a node that stores their volumes, or run: cellfs order --off DIR"));
         }
-        self.set_voters(voters).await
+        self.set_voters(voters, seats).await
+    }
+
+    /// Lists the voters that are still members.
+    fn list_seated(&self, config: &OrderingConfig) -> Vec<NodeId> {
+        let mut seated = config.voters.clone();
+        seated.retain(|voter| self.members.may_write(*voter));
+        seated
+    }
+
+    /// Returns other voters if seats are empty, all remaining voters are connected, and this node is their first.
+    fn plan_refill(&self) -> Option<Vec<NodeId>> {
+        let config = self.config()?;
+        let seated = self.list_seated(&config);
+        if seated.len() >= config.seats || seated.iter().min() != Some(&self.members.id()) {
+            return None;
+        }
+        let volumes = Vec::from_iter(config.directories.iter().map(|(volume, _)| volume.clone()));
+        let candidates = self.list_candidates(&volumes);
+        let are_ready = seated.iter().all(|voter| candidates.contains(voter))
+            && self.group.describe_absence(&config).is_none();
+        let voters = plan_voters(&seated, candidates, config.seats);
+        (are_ready && voters != config.voters).then_some(voters)
+    }
+
+    /// Fills the seats that departed nodes have left. `planned` keeps the choice, and its time, between calls.
+    pub(super) async fn refill_seats(
+        self: &Arc<Self>,
+        planned: &mut Option<(Vec<NodeId>, Instant)>,
+    ) -> CommandResult<()> {
+        let command = self.state.changing.try_lock();
+        let voters = self.plan_refill().filter(|_| command.is_ok());
+        planned.take_if(|(earlier, _)| Some(&*earlier) != voters.as_ref());
+        let (Some(voters), Some(config)) = (voters, self.config()) else {
+            return Ok(());
+        };
+        let (_, since) = planned.get_or_insert_with(|| (voters.clone(), Instant::now()));
+        if since.elapsed() < REFILL_DELAY {
+            return Ok(());
+        }
+        *planned = None;
+        self.set_voters(voters, config.seats).await
+    }
+
+    /// Warns while fewer nodes vote than was chosen.
+    pub fn describe_empty_seats(&self) -> Option<String> {
+        let config = self.config()?;
+        let seated = self.list_seated(&config);
+        let names = Vec::from_iter(seated.iter().map(|voter| self.members.argument_for(*voter)));
+        (!seated.is_empty() && seated.len() < config.seats).then(|| {
+            format!(
+                "the ordered directories have {} of the {} voters that were chosen; connect more nodes that store \
+                 their volumes, or run: cellfs order --voters {}",
+                seated.len(),
+                config.seats,
+                names.join(",")
+            )
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn seats_go_to_the_current_voters_first_and_a_shortage_leaves_an_odd_number() {
+        let nodes =
+            |numbers: &[u8]| Vec::from_iter(numbers.iter().map(|number| NodeId([*number; 32])));
+        let plan =
+            |current, candidates, seats| plan_voters(&nodes(current), nodes(candidates), seats);
+        assert_eq!(plan(&[4], &[1, 2, 3, 4], 3), nodes(&[1, 2, 4]));
+        assert_eq!(plan(&[2, 3], &[1, 2], 3), nodes(&[2]));
+        assert_eq!(plan(&[1], &[1, 2, 3, 4], 5), nodes(&[1, 2, 3]));
+        assert_eq!(plan(&[1], &[3, 2, 1], 2), nodes(&[1, 3]));
+        assert_eq!(plan(&[1], &[], 3), []);
     }
 }

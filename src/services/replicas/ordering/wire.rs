@@ -9,6 +9,7 @@ use cellfs_base::path::VolumePath;
 use cellfs_base::stamp::Dot;
 use cellfs_base::timeouts;
 use cellfs_model::lease::OrderedHead;
+use cellfs_model::lease::deadlock::LeaseWait;
 use cellfs_model::lease::registers::{
     FencedLease, LeaseCommand, LeaseOutcome, LeaseState, PathLock, StoredAnswer,
 };
@@ -153,6 +154,18 @@ impl PeerRequest for RecallRequest {
     const ANSWER_BYTES_MAX: usize = LIST_BYTES_MAX;
 }
 
+/// Asks a holder which other directories the programs with locks have been waiting for.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct LockWaitsRequest;
+
+impl PeerRequest for LockWaitsRequest {
+    type Answer = Vec<LeaseWait>;
+    const KIND: RequestKind = RequestKind::LockWaits;
+    const BYTES_MAX: usize = 0;
+    const TIMEOUT: Duration = timeouts::PROMPT_ANSWER;
+    const ANSWER_BYTES_MAX: usize = LIST_BYTES_MAX;
+}
+
 /// Asks a voter to store a commit and everything that the commit needs, without admitting the commit.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct StoreRequest {
@@ -231,6 +244,7 @@ mod tests {
             },
             &[&[40, 1, 3, 2, 0]],
         );
+        assert_request_bytes(&LockWaitsRequest, &[&[30, 9]]);
         let (base, heads, packs, large) = Default::default();
         let store = StoreRequest {
             volume: volume.clone(),

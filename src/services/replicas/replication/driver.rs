@@ -24,7 +24,8 @@ use tokio::sync::mpsc;
 use super::fetch_handle::FetchHandle;
 use super::pacing::AnnouncementPacer;
 use super::{
-    GOSSIP_KEY, ReplicationService, ReplicatorMessage, decode, decode_gossiped_heads, encode, fetch,
+    FetchOutcome, GOSSIP_KEY, ReplicationService, ReplicatorMessage, decode, decode_gossiped_heads,
+    encode, fetch,
 };
 use crate::roles::RoleService;
 
@@ -305,8 +306,11 @@ impl ReplicationDriver<'_> {
                 volume,
                 number,
                 fetch,
-                ok,
+                outcome,
             } => {
+                if outcome == FetchOutcome::Denied {
+                    self.dispatch(ReplicationEvent::Denied(number));
+                }
                 let v = self.service.volumes.get(&volume);
                 let shown = v.map(|v| frontier(volume.clone(), &v.view()));
                 let mut fetches = self.service.fetches();
@@ -319,7 +323,7 @@ impl ReplicationDriver<'_> {
                 self.dispatch(ReplicationEvent::Fetched {
                     fetch: number,
                     shown,
-                    ok,
+                    ok: outcome == FetchOutcome::Done,
                     refuted,
                 });
             }
@@ -489,18 +493,21 @@ impl ReplicationDriver<'_> {
                 let fetch = Arc::new(FetchHandle::new(from));
                 self.service.fetches().insert(volume.clone(), fetch.clone());
                 tasks::spawn(async move {
-                    let ok = match fetch::fetch(&service, &volume, want, &fetch).await {
-                        Ok(()) => true,
+                    let outcome = match fetch::fetch(&service, &volume, want, &fetch).await {
+                        Ok(()) => FetchOutcome::Done,
                         Err(e) => {
                             tracing::debug!(%volume, from = %from.short(), error = %e, "fetch failed");
-                            false
+                            match e {
+                                fetch::FetchError::NotHere => FetchOutcome::Denied,
+                                _ => FetchOutcome::Failed,
+                            }
                         }
                     };
                     let m = ReplicatorMessage::Fetched {
                         volume,
                         number,
                         fetch,
-                        ok,
+                        outcome,
                     };
                     if service.queue.send(m).await.is_err() {
                         tracing::debug!("fetch finished after the replicator stopped");

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use cellfs_base::clock;
 use cellfs_base::id::FileId;
 use cellfs_model::record::change::{MetadataUpdate, RecordChange};
-use cellfs_storage::git::objects::{GitObject, MemoryStore, ObjectStore};
+use cellfs_storage::git::objects::{GitObject, MemoryStore, ObjectKind, ObjectStore, id_of};
 
 use super::*;
 use crate::VolumeResult;
@@ -300,4 +300,41 @@ fn poisoned_journal_prevents_handover() {
     let e = v.freeze().expect_err("it is poisoned").to_string();
     assert!(e.contains("a test says so"), "{e}");
     assert_eq!(get(&fs(&v), "f"), "text");
+}
+
+#[test]
+fn a_file_that_is_deleted_before_its_failed_commit_leaves_no_version() {
+    for is_renamed in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        let v = volume(&dir.path().join("v"), 1);
+        let f = fs(&v);
+        put(&f, "kept", "text");
+        v.flush_all().unwrap();
+        let broken = BrokenPackDir::disk(&v);
+        put(&f, "new", &large("c", 300_000));
+        v.flush_all().unwrap_err();
+        if is_renamed {
+            rename(&f, "new", "final");
+        }
+        f.unlink(ROOT_INO, if is_renamed { b"final" } else { b"new" })
+            .unwrap();
+        drop(broken);
+        v.flush_all().unwrap();
+        assert_eq!(Vec::from_iter(tree_contents(&f).into_keys()), ["/kept"]);
+        let empty = id_of(ObjectKind::Blob, b"");
+        assert!(!v.repo().has(&empty).unwrap(), "no version is empty");
+    }
+}
+
+#[test]
+fn a_panic_of_the_worker_stops_the_writes() {
+    let dir = tempfile::tempdir().unwrap();
+    let v = volume(dir.path(), 1);
+    v.run_on_worker::<()>(|_| panic!("on purpose")).unwrap_err();
+    v.stop().unwrap_err();
+    let refusal = v.check_writable().unwrap_err().to_string();
+    assert!(
+        refusal.contains("a bug has stopped the commits"),
+        "{refusal}"
+    );
 }

@@ -48,6 +48,21 @@ struct LeaseSlot {
     /// How often the locks were lost.
     generation: u64,
     latest: LatestRefusal,
+    /// The waiting requests for locks, by ticket.
+    lockers: BTreeMap<u64, WaitingLocker>,
+}
+
+/// A program that waits for a lease in order to lock a file.
+#[derive(Clone, Copy, Debug)]
+pub struct WaitingLocker {
+    /// The lease.
+    pub lease: LeaseId,
+    /// The process, or 0 if the node cannot see the process.
+    pub pid: u32,
+    /// When the wait began, counted from the start of the machine.
+    pub since: Duration,
+    ticket: u64,
+    is_deadlocked: bool,
 }
 
 #[derive(Debug, Default)]
@@ -96,8 +111,32 @@ pub struct LeaseTicket {
     is_served: bool,
 }
 
+impl LeaseTicket {
+    /// Records that a process waits for a lock. Returns whether [`LeaseBoard::end_deadlock`] has chosen the wait.
+    pub(crate) fn wait_as_locker(&self, pid: u32) -> bool {
+        let mut state = self.board.lock();
+        let Some(slot) = state.slots.get_mut(&self.lease) else {
+            return false;
+        };
+        let locker = slot
+            .lockers
+            .entry(self.number)
+            .or_insert_with(|| WaitingLocker {
+                lease: self.lease,
+                pid,
+                since: clock::since_boot(),
+                ticket: self.number,
+                is_deadlocked: false,
+            });
+        locker.is_deadlocked
+    }
+}
+
 impl Drop for LeaseTicket {
     fn drop(&mut self) {
+        if let Some(slot) = self.board.lock().slots.get_mut(&self.lease) {
+            slot.lockers.remove(&self.number);
+        }
         self.board.update(self.lease, |tenure, now| {
             tenure.waiting.remove(&self.number);
             if !self.is_served {
@@ -247,6 +286,24 @@ impl LeaseBoard {
         self.announce(state);
     }
 
+    /// Lists the programs that wait for a lease in order to lock a file.
+    #[must_use]
+    pub fn list_waiting_lockers(&self) -> Vec<WaitingLocker> {
+        let state = self.lock();
+        let lockers = state.slots.values().flat_map(|slot| slot.lockers.values());
+        lockers.copied().collect()
+    }
+
+    /// Makes a wait for a lock fail, unless the wait has ended.
+    pub fn end_deadlock(&self, locker: &WaitingLocker) {
+        let mut state = self.lock();
+        let slot = state.slots.get_mut(&locker.lease);
+        if let Some(waiting) = slot.and_then(|slot| slot.lockers.get_mut(&locker.ticket)) {
+            waiting.is_deadlocked = true;
+        }
+        self.announce(state);
+    }
+
     /// Returns a guard if the lease can be used now. Otherwise the request keeps `ticket`, and calls again.
     ///
     /// # Errors
@@ -322,7 +379,7 @@ impl LeaseBoard {
     pub(crate) fn enter_while(
         self: &Arc<Self>,
         lease: LeaseId,
-        is_patient: impl Fn() -> bool,
+        mut is_patient: impl FnMut() -> bool,
     ) -> VolumeResult<LeaseGuard> {
         let mut ticket = None;
         self.poll(

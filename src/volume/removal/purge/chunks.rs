@@ -15,6 +15,7 @@ use cellfs_storage::chunk::Sha256;
 use cellfs_storage::git::objects::ObjectStore;
 
 use crate::VolumeResult;
+use crate::error::if_present;
 use crate::removal::select::PurgeSearch;
 use crate::removal::versions::VersionIndex;
 use crate::removal::{HistoryRemover, UNCOMPACTED_FILE, git_blob, write_ids};
@@ -74,10 +75,14 @@ impl HistoryRemover {
         !done.erased.contains(&receipt) && done.erased.remove(&note)
     }
 
-    /// Returns the purges whose deleted chunks may be on disk, although no search finds them.
+    /// Returns the purges whose deleted chunks may be on disk, although no search finds them. After damage to the
+    /// list, those are all purges.
     #[must_use]
     pub fn uncompacted_purges(&self) -> BTreeSet<Oid> {
-        lock(&self.progress).uncompacted.clone()
+        let removals = lock(&self.current).1.clone();
+        let all = BTreeSet::from_iter(removals.purges.iter().map(|(note, _)| note.to));
+        let listed = lock(&self.progress).uncompacted.clone();
+        listed.filter(|notes| notes.is_subset(&all)).unwrap_or(all)
     }
 
     /// Durably adds a purge to [`Self::uncompacted_purges`], or removes it. Callers must not overlap.
@@ -91,10 +96,16 @@ impl HistoryRemover {
         } else {
             notes.remove(&note)
         };
-        if is_changed {
-            write_ids(&self.store.dir.join(UNCOMPACTED_FILE), &notes)?;
-            lock(&self.progress).uncompacted = notes;
+        if !is_changed {
+            return Ok(());
         }
+        let path = self.store.dir.join(UNCOMPACTED_FILE);
+        if notes.is_empty() {
+            if_present(std::fs::remove_file(path))?;
+        } else {
+            write_ids(&path, &notes)?;
+        }
+        lock(&self.progress).uncompacted = Some(notes);
         Ok(())
     }
 }

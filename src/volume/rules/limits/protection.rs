@@ -1,6 +1,6 @@
 //! The rules of a protected volume: content never changes, and only a new entry can be renamed.
 //!
-//! An empty file has nothing to protect, so a program can create a file and then write the content.
+//! An empty file has nothing to protect, so a program can create a file, and then write the content or remove the file.
 
 use cellfs_base::clock;
 use cellfs_base::volume_limits::LimitRefusal;
@@ -22,7 +22,7 @@ fn is_recent(time_ms: u64) -> bool {
 }
 
 impl LimitedVolume<'_> {
-    /// Fails if the inode's content must not be overwritten or replaced.
+    /// Fails if the inode's content must not be overwritten, replaced or removed.
     pub(crate) fn check_overwrite(self, inode: &VolumeInode) -> Result<(), LimitRefusal> {
         if inode.kind == FileKind::File && inode.data.is_empty() {
             Ok(())
@@ -81,12 +81,12 @@ pub(super) fn check_states(
         };
         let names = before.name_entries(src, old)?;
         let versions = old.visible_versions();
-        let mut is_kept = false;
+        let mut is_kept = !versions.is_empty() && versions.iter().all(is_empty);
         if let Some(new) = new.filter(|record| record.is_visible()) {
             let new_names = after.name_entries(src, new)?;
             let is_renamed = new_names.len() >= names.len() && versions.iter().all(is_new);
             let has_content = |old| new.visible_versions().iter().any(|new| keeps(new, old));
-            is_kept = versions
+            is_kept |= versions
                 .iter()
                 .all(|version| has_content(version) || is_empty(version))
                 && (is_renamed || names.iter().all(|name| new_names.contains(name)));

@@ -11,15 +11,15 @@ use std::sync::Arc;
 
 use cellfs_base::content::ContentReader;
 use cellfs_base::durable;
-use cellfs_base::limit::LARGE_FILE_THRESHOLD;
 use cellfs_base::sha256::Sha256Hasher;
+use cellfs_base::thresholds::Thresholds;
 use cellfs_storage::chunk::manifest::ManifestHead;
 use cellfs_storage::chunk::{ChunkedFile, Sha256, manifest};
 use cellfs_volume::Volume;
 use tempfile::{NamedTempFile, TempPath};
 
 use super::source::ChunkedSource;
-use super::{LargeFileIndex, LargeFileIndexError, chunker, failed, head_id};
+use super::{LargeFileIndex, LargeFileIndexError, failed, head_id};
 
 /// How much of a file is stored locally, in chunks and bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,7 +58,7 @@ impl LargeFileIndex {
         path: TempPath,
         expected: Option<Sha256>,
     ) -> Result<ManifestHead, LargeFileIndexError> {
-        let chunked_file = File::open(&path).and_then(chunker::chunk_file);
+        let chunked_file = File::open(&path).and_then(|file| self.chunker.chunk_file(file));
         let chunked_file = chunked_file.map_err(failed("read the received file"))?;
         if let Some(expected) = expected.filter(|expected| *expected != chunked_file.sha256) {
             return Err(LargeFileIndexError::HashMismatch(expected));
@@ -72,7 +72,7 @@ impl LargeFileIndex {
         path: TempPath,
         chunked_file: &ChunkedFile,
     ) -> Result<ManifestHead, LargeFileIndexError> {
-        if chunked_file.len > LARGE_FILE_THRESHOLD {
+        if chunked_file.len > Thresholds::current().large_file_bytes {
             return self.store_as_container(chunked_file, path);
         }
         let file = File::open(&path).map_err(failed("read the received file"))?;

@@ -29,7 +29,7 @@ fn open(dir: &Path) -> Arc<LargeFileIndex> {
         VolumeStart::Recover,
     )
     .unwrap();
-    Arc::new(LargeFileIndex::open(volume).unwrap())
+    Arc::new(LargeFileIndex::open(volume, Arc::default()).unwrap())
 }
 
 fn setup() -> (tempfile::TempDir, Arc<LargeFileIndex>) {
@@ -275,7 +275,7 @@ fn torn_index_is_truncated_and_unknown_version_is_rejected() {
         bytes[at] ^= 1;
         std::fs::write(&path, &bytes).unwrap();
         let heads = ManifestHeadLog::open(&path).unwrap();
-        assert_eq!(heads.known.len(), (at - 8) / RECORD_BYTES, "{at}");
+        assert_eq!(heads.known.len(), 2, "{at}");
     }
     for bad in [&b"cellfsL2"[..], b"x", b"cellfsL"] {
         std::fs::write(&path, bad).unwrap();

@@ -9,10 +9,10 @@ use std::sync::Arc;
 use cellfs_base::cid::Cid;
 use cellfs_base::config::KeepPolicy;
 use cellfs_base::id::{NodeId, Oid};
-use cellfs_base::limit::LARGE_FILE_THRESHOLD;
 use cellfs_base::path::VolumePath;
 use cellfs_base::readable::format_bytes;
 use cellfs_base::sync::lock;
+use cellfs_base::thresholds::Thresholds;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_network::peers::{MemberInfo, MemberState};
 use cellfs_volume::Volume;
@@ -77,7 +77,7 @@ fn files_at(v: &Arc<Volume>, path: &VolumePath) -> CommandResult<Vec<LargeFileAt
         let what = format!("there is no large file at {}", display_path(path));
         return Err(CommandError::failed(what).hint(format!(
             "every node keeps files of up to {}; larger files are listed once they are closed",
-            format_bytes(LARGE_FILE_THRESHOLD)
+            format_bytes(Thresholds::current().large_file_bytes)
         )));
     }
     Ok(files)

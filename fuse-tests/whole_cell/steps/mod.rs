@@ -7,11 +7,11 @@
 
 mod containers;
 mod copies;
-mod files;
+pub(super) mod files;
 mod huge_files;
 mod leaders;
 mod limits;
-mod machines;
+pub(super) mod machines;
 mod members;
 mod mirrors;
 mod ordering;
@@ -22,27 +22,27 @@ mod retention;
 
 use std::fmt;
 
-use super::Violation;
 use super::cell::{Cell, MACHINES, name_of};
 use super::checks::settle;
 use super::ledger::Node;
+use super::sequence::Violation;
 use Parameter::{Machine, Member, Running, Word};
 pub(super) use machines::Backup;
 pub(super) use mirrors::{MirrorServer, check_mirror_follows};
 pub(super) use programs::{ProgramHistory, check_repository};
 pub(super) use retention::read_policy;
 
-const FILE: Parameter = Word(&["a/1", "a/2", "b/1", "b/2", "top"]);
+pub(super) const FILE: Parameter = Word(&["a/1", "a/2", "b/1", "b/2", "top"]);
 const PATH: Parameter = Word(&["a/1", "a/2", "b/1", "b/2", "top", "a", "b"]);
 const SYNCED: Parameter = Word(&["a/1", "a/2", "b/1", "b/2", "top", ".env", "never"]);
-const SIZE: Parameter = Word(&["small", "large"]);
+pub(super) const SIZE: Parameter = Word(&["small", "large"]);
 const KEEP: Parameter = Word(&["share", "none", "all"]);
 const LEVEL: Parameter = Word(&["1", "2", "quorum", "all"]);
 const POLICY: Parameter = Word(&["all", "month", "month+history", "second", "second+history"]);
 
-/// Every kind of step, by feature.
+/// The kinds of steps that real and simulated cells share, by feature. A simulated cell skips those that need programs.
 #[rustfmt::skip]
-pub(super) const STEP_KINDS: &[StepKind] = &[
+const STEP_KINDS: &[StepKind] = &[
     kind("files", "write", &[Running, FILE, SIZE], files::write),
     kind("files", "append", &[Running, FILE], files::append),
     kind("files", "copy", &[Running, FILE, FILE], files::copy),
@@ -111,6 +111,10 @@ pub(super) const STEP_KINDS: &[StepKind] = &[
     kind("outages", "cut-off", &[Member], machines::cut_off),
 ];
 
+pub(super) fn list_kinds() -> impl Iterator<Item = &'static StepKind> {
+    STEP_KINDS.iter().chain(super::OWN_STEP_KINDS)
+}
+
 /// Why a step ended early.
 #[derive(Debug)]
 pub(super) enum Interruption {
@@ -129,7 +133,7 @@ pub(super) fn violate<T>(kind: &str, evidence: String) -> StepResult<T> {
 }
 
 /// Skips the step unless the condition holds.
-fn require(condition: bool) -> StepResult {
+pub(super) fn require(condition: bool) -> StepResult {
     condition.then_some(()).ok_or(Interruption::Skipped)
 }
 
@@ -163,7 +167,7 @@ pub(super) struct StepKind {
     function: StepFunction,
 }
 
-const fn kind(
+pub(super) const fn kind(
     feature: &'static str,
     name: &'static str,
     parameters: &'static [Parameter],
@@ -196,7 +200,7 @@ impl Step {
     fn parse(text: &str) -> Result<Self, String> {
         let mut words = text.split_whitespace();
         let name = words.next().unwrap_or_default();
-        let kind = STEP_KINDS.iter().find(|kind| kind.name == name);
+        let kind = list_kinds().find(|kind| kind.name == name);
         let kind = kind.ok_or_else(|| format!("no step is called {name:?}"))?;
         let arguments: Vec<_> = words.map(str::to_owned).collect();
         let values: Vec<_> = kind
@@ -213,11 +217,11 @@ impl Step {
         Ok(Self { kind, arguments })
     }
 
-    fn word(&self, index: usize) -> &str {
+    pub(super) fn word(&self, index: usize) -> &str {
         &self.arguments[index]
     }
 
-    fn node(&self, index: usize) -> Node {
+    pub(super) fn node(&self, index: usize) -> Node {
         self.word(index)[1..].parse().expect("a node")
     }
 

@@ -1,0 +1,156 @@
+//! Takes the steps of the whole-cell test on simulated machines, and adds faults that real ones cannot have.
+
+#![expect(
+    dead_code,
+    reason = "the test with real nodes uses the rest of the shared files"
+)]
+
+#[path = "../../fuse-tests/whole_cell/cell.rs"]
+mod cell;
+#[path = "../../fuse-tests/whole_cell/checks.rs"]
+mod checks;
+#[path = "../../fuse-tests/whole_cell/content.rs"]
+mod content;
+#[path = "../../fuse-tests/whole_cell/disks.rs"]
+mod disks;
+#[path = "../../fuse-tests/whole_cell/generate.rs"]
+mod generate;
+#[path = "../../fuse-tests/whole_cell/ledger.rs"]
+mod ledger;
+#[path = "../../fuse-tests/whole_cell/program_lab.rs"]
+mod program_lab;
+#[path = "../../fuse-tests/whole_cell/sequence.rs"]
+mod sequence;
+#[path = "../../fuse-tests/whole_cell/shrink.rs"]
+mod shrink;
+#[path = "../../fuse-tests/whole_cell/steps/mod.rs"]
+mod steps;
+
+mod faults;
+mod folder;
+mod http;
+mod isolation;
+mod lab;
+mod ordered;
+
+use testkit::{read_seed, rounds};
+
+use isolation::IsolatedRun;
+use ordered::check_own_work;
+use sequence::{RunReport, SeedRange, read_seconds, report_sequence, run_seed_range};
+use steps::Parameter::{Member, Running, Word};
+use steps::{FILE, SIZE, Step, StepKind, kind, parse_steps};
+
+#[rustfmt::skip]
+const OWN_STEP_KINDS: &[StepKind] = &[
+    kind("faults", "cut-one-way", &[Member], faults::cut_one_way),
+    kind("faults", "link", &[Word(&["slow", "lossy", "fast"])], faults::change_links),
+    kind("faults", "stall", &[Running, Word(&["process", "threads"])], faults::stall),
+    kind("faults", "crash", &[Running, Word(&["write", "receive", "gc"]), FILE, SIZE], faults::crash_between_disk_calls),
+    kind("faults", "restart", &[Running], faults::restart),
+    kind("disks", "fill-disk", &[Running], faults::fill_disk),
+    kind("disks", "clone", &[Member], faults::run_clone),
+    kind("locks", "count", &[Running], ordered::count),
+    kind("locks", "write-until-refused", &[Running], ordered::write_until_refused),
+    kind("locks", "race", &[Running, Word(&ordered::RACE_FAULTS)], ordered::race),
+];
+
+/// See [`generate::MOTIFS`].
+const OWN_MOTIFS: &[&str] = &[
+    // Clients of an ordered directory meet one fault after another.
+    "race A ?; race B ?; | race C ?",
+    "count A; race A restart; race B restart; race C restart",
+    // A voter goes back to a backup, and meets a voter that has missed a change.
+    "count A; back-up B; count B; cut-off C; count A; stop A; restore-backup B; cut-off C; count C; count B",
+    // The holder of a lease cannot write.
+    "count A; fill-disk A; write-until-refused A; count B; | count C",
+    // A voter is lost, and a new member comes.
+    "count A; forget A B | leave B | drain A B; join N share; settle; stop A | cut-off A; count C",
+    // Nodes die, stall or fill up in the middle of their work.
+    "write A F ?; crash A write F ?; | export A; start A; crash B receive E ?; write C G ?",
+    "policy A second+history; write A F ?; write A F ?; write B E ?; settle; crash A gc F ?; crash B gc E ?",
+    "write A F large; stall B ?; delete A F; write C E ?; purge A F whole | leave A | drain C A",
+    "write A F large; write A E ?; fill-disk A; write B G ?; write A E ?; delete A F; | purge A F whole; gc A",
+    "link slow | link lossy; write A F large; cut-one-way B; write B F ?; restart A; clone C",
+];
+
+/// Runs and reports one sequence. Fails with the kind of its violation.
+fn run_sequence(seed: u64, job: usize, steps: &[Step]) -> Result<RunReport, String> {
+    report_sequence(&format!("seed {seed}"), steps, |steps, shows_logs| {
+        IsolatedRun::take(seed, job, steps, shows_logs).report
+    })
+}
+
+#[needs::namespaces]
+#[test]
+fn random_steps_and_faults_break_no_property() {
+    isolation::serve_if_child();
+    let first = read_seed("CELLFS_TEST_CELL_SEED");
+    if let Ok(text) = std::env::var("CELLFS_TEST_CELL_STEPS") {
+        let steps =
+            parse_steps(&text).unwrap_or_else(|why| panic!("CELLFS_TEST_CELL_STEPS: {why}"));
+        run_sequence(first, 0, &steps).expect("no violation");
+        return;
+    }
+    let seeds = SeedRange {
+        first,
+        count: rounds("CELLFS_TEST_SIMULATED_SEQUENCES", 12),
+        time: read_seconds("CELLFS_TEST_CELL_S", 0),
+        jobs: std::thread::available_parallelism().map_or(1, usize::from),
+    };
+    run_seed_range(seeds, |seed, job| {
+        run_sequence(seed, job, &generate::generate(seed))
+    });
+}
+
+/// Lists of steps that once broke a property, each with a seed whose thresholds and schedule showed it.
+const FORMER_VIOLATIONS: &[(u64, &str)] = &[
+    // A name is used again after a cut has removed its earlier file from the history.
+    (
+        13,
+        "write n1 top small; settle; delete n1 top; policy n1 second+history; gc n1; write n1 top small",
+    ),
+    // A volume is created and removed while a disk is full.
+    (
+        158,
+        "join n2 share; settle; fill-disk n2; remove-volume n1 small; settle",
+    ),
+    // A restored node is to become the only voter.
+    (
+        1072,
+        "join n2 share; join n3 share; settle; count n1; voters n1 self; back-up n3; count n1; restore-backup n3; \
+         voters n3 self; count n2",
+    ),
+];
+
+#[needs::namespaces]
+#[test]
+fn former_violations_stay_away() {
+    for (seed, text) in FORMER_VIOLATIONS {
+        let steps = parse_steps(text).expect("valid steps");
+        let report = run_sequence(*seed, 0, &steps).expect("no violation");
+        assert!(2 * report.accepted > steps.len(), "{report:?}");
+    }
+}
+
+#[needs::namespaces]
+#[test]
+fn a_seed_replays_exactly() {
+    let first = read_seed("CELLFS_TEST_CELL_SEED");
+    let mut digests = Vec::new();
+    for seed in (first..).take(rounds("CELLFS_TEST_SIMULATED_REPLAYS", 2)) {
+        let steps = generate::generate(seed);
+        let [once, again] = [0, 1].map(|job| IsolatedRun::take(seed, job, &steps, false));
+        assert!(once.report.accepted > 0, "{:?}", once.report);
+        assert_eq!(
+            once.digests, again.digests,
+            "seed {seed}: {:#?}",
+            once.report.trace
+        );
+        assert!(
+            !digests.contains(&once.digests),
+            "seed {seed} repeats another"
+        );
+        digests.push(once.digests);
+    }
+}

@@ -1,0 +1,343 @@
+//! Clients of an ordered directory: a counter under a lock, and registers over HTTP.
+//!
+//! The steps check that no two nodes hold the lock at once, that no confirmed count is lost, that the
+//! registers are linearizable, and that a healthy node gets the lock while a healthy majority votes.
+
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use cellfs_base::sync::lock;
+use fastrand::Rng;
+
+use super::cell::{Cell, HttpCall, eventually, items, name_of};
+use super::checks::settle;
+use super::faults::{restart_node, stall_node};
+use super::folder::Folder;
+use super::http;
+use super::ledger::Node;
+use super::steps::files::refuse;
+use super::steps::{Step, StepResult, require, violate};
+use crate::harness::SOON;
+use crate::history::{RegisterRequest, RequestKind, find_violation};
+
+/// Listings leave this name out, and no other step changes it.
+const DIRECTORY: &str = ".ordered";
+const COUNTER: &str = ".ordered/counter";
+/// How long a client waits for the lock.
+const LOCK_PATIENCE: Duration = Duration::from_secs(25);
+pub(super) const RACE_FAULTS: [&str; 8] = [
+    "restart", "kill", "cut", "one-way", "stall", "threads", "full", "none",
+];
+
+/// One turn of a client with the lock.
+#[derive(Clone, Debug)]
+struct LockTurn {
+    node: Node,
+    granted_at: Instant,
+    /// When the last read began that the lock has covered.
+    held_until: Instant,
+    count_read: u64,
+    /// When the node confirmed the next count.
+    confirmed_at: Option<Instant>,
+}
+
+/// What the clients of the counter have seen.
+#[derive(Debug, Default)]
+pub(super) struct CounterHistory {
+    is_ordered: bool,
+    turns: Arc<Mutex<Vec<LockTurn>>>,
+    /// Each race has a register of its own.
+    races: u64,
+}
+
+/// Takes the lock, holds it for a time, and adds one to the counter.
+fn take_turn(
+    folder: &Folder,
+    node: Node,
+    hold: Duration,
+    turns: &Arc<Mutex<Vec<LockTurn>>>,
+) -> std::io::Result<()> {
+    let turns = turns.clone();
+    folder.call(LOCK_PATIENCE, move |user| {
+        let file = user.open_or_create(COUNTER)?;
+        file.lock()?;
+        let granted_at = Instant::now();
+        let count_read = String::from_utf8_lossy(&file.read_all()?)
+            .parse()
+            .unwrap_or(0);
+        let mut all = lock(&turns);
+        let index = all.len();
+        all.push(LockTurn {
+            node,
+            granted_at,
+            held_until: granted_at,
+            count_read,
+            confirmed_at: None,
+        });
+        drop(all);
+
+        while granted_at.elapsed() < hold {
+            std::thread::sleep(hold / 8);
+            let began = Instant::now();
+            file.read_all()?;
+            lock(&turns)[index].held_until = began;
+        }
+        file.write_all(format!("{:020}", count_read + 1).as_bytes())?;
+        file.unlock()?;
+        lock(&turns)[index].confirmed_at = Some(Instant::now());
+        Ok(())
+    })
+}
+
+fn check_turns(cell: &Cell) -> StepResult {
+    let turns = lock(&cell.lab.counter.turns);
+    for earlier in turns.iter() {
+        for later in turns
+            .iter()
+            .filter(|later| later.granted_at > earlier.granted_at)
+        {
+            let evidence = || format!("{earlier:?}, then {later:?}");
+            if later.granted_at < earlier.held_until {
+                return violate("two nodes hold one lock", evidence());
+            }
+            let is_after = earlier
+                .confirmed_at
+                .is_some_and(|at| at < later.granted_at || later.confirmed_at.is_some());
+            if is_after && later.count_read <= earlier.count_read {
+                return violate("a confirmed count is lost", evidence());
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Orders the directory in a settled cell, unless an earlier step has.
+fn prepare(cell: &mut Cell, node: Node) -> StepResult {
+    if !cell.lab.counter.is_ordered {
+        settle(cell)?;
+        cell.has_ordered = true;
+        cell.run(node, &["order", DIRECTORY]).accept()?;
+        cell.lab.counter.is_ordered = true;
+        settle(cell)?;
+    }
+    Ok(())
+}
+
+/// Returns whether a node has room, may write, and reaches a majority of voters that have kept their logs.
+fn has_healthy_majority(cell: &Cell, node: Node) -> bool {
+    let is_limited = cell.programs.was_protected || cell.has_full_quota;
+    let report = cell.run(node, &["order", "--json"]).json();
+    let voters = items(&report["voters"]);
+    let is_healthy =
+        |member: &Node| !cell.lab.is_full(*member) && !cell.machines[member].was_restored;
+    let reachable = cell.reachable_from(node).into_iter().filter(is_healthy);
+    let healthy =
+        reachable.filter(|member| voters.iter().any(|voter| voter["name"] == name_of(*member)));
+    !is_limited && !cell.lab.is_full(node) && 2 * healthy.count() > voters.len()
+}
+
+fn count_on(cell: &Cell, node: Node) -> StepResult {
+    let take = || {
+        take_turn(
+            &cell.folder(node),
+            node,
+            Duration::ZERO,
+            &cell.lab.counter.turns,
+        )
+    };
+    let mut result = take();
+    if result.is_err() && has_healthy_majority(cell, node) {
+        eventually(SOON, || {
+            result = take();
+            result.is_ok()
+        });
+        if let Err(error) = result {
+            let report = cell.run(node, &["order"]).text();
+            return violate(
+                "a healthy majority takes no change",
+                format!("n{node}: {error}; {report}"),
+            );
+        }
+    }
+    check_turns(cell)?;
+    result.map_err(refuse)
+}
+
+pub(super) fn count(cell: &mut Cell, step: &Step) -> StepResult {
+    prepare(cell, step.node(0))?;
+    count_on(cell, step.node(0))
+}
+
+/// Writes ever longer files in the ordered directory, until a write or its commit finds no room.
+pub(super) fn write_until_refused(cell: &mut Cell, step: &Step) -> StepResult {
+    let node = step.node(0);
+    require(cell.lab.is_full(node) && cell.lab.counter.is_ordered)?;
+    let folder = cell.folder(node);
+    let is_refused = |size: usize| {
+        let bytes = testkit::noise(size as u64, size);
+        folder
+            .write_durably(&format!("{DIRECTORY}/log"), &bytes)
+            .is_err()
+    };
+    require((1..=12).map(|round| round * 10_000).any(is_refused))
+}
+
+/// A client of one node that reads, writes and swaps a register.
+struct RegisterClient {
+    server: String,
+    key: u64,
+    began: Instant,
+    rng: Rng,
+    /// The value and the entity tag of the last read.
+    seen: Option<(String, String)>,
+}
+
+impl RegisterClient {
+    fn send_request(&mut self) -> RegisterRequest {
+        let kind = [RequestKind::Read, RequestKind::Write, RequestKind::Swap][self.rng.usize(..3)];
+        let mut value = format!("{:x}", self.rng.u64(..));
+        let route = format!("/v1/files/cell/{DIRECTORY}/register{}", self.key);
+        let condition = match (kind, &self.seen) {
+            (RequestKind::Swap, Some((_, tag))) => format!("If-Match: {tag}\r\n"),
+            (RequestKind::Swap, None) => "If-None-Match: *\r\n".to_owned(),
+            _ => String::new(),
+        };
+        let request = match kind {
+            RequestKind::Read => HttpCall {
+                method: "GET",
+                route: &route,
+                body: b"",
+            },
+            _ => HttpCall {
+                method: "PUT",
+                route: &route,
+                body: value.as_bytes(),
+            },
+        };
+
+        let read_clock = || i64::try_from(self.began.elapsed().as_nanos()).expect("a short time");
+        let expected = self.seen.clone().map(|(value, _)| value);
+        let call = read_clock();
+        let answer = http::send(&self.server, request, &condition).ok();
+        let end = read_clock();
+        let status = answer.as_ref().map_or(0, |answer| answer.status);
+        if let Some(answer) = answer.filter(|_| kind == RequestKind::Read && status == 200) {
+            value = String::from_utf8_lossy(&answer.body).into_owned();
+            self.seen = Some((value.clone(), answer.tag));
+        }
+        RegisterRequest {
+            kind,
+            key: self.key,
+            value,
+            expected,
+            status,
+            call,
+            end,
+        }
+    }
+
+    fn run_until(mut self, deadline: Instant) -> Vec<RegisterRequest> {
+        let mut requests = Vec::new();
+        while Instant::now() < deadline {
+            let request = self.send_request();
+            // Each request without an outcome doubles the work of the checker.
+            let pause_ms = if request.status == 0 || request.status >= 500 {
+                4000
+            } else {
+                1200
+            };
+            requests.push(request);
+            std::thread::sleep(Duration::from_millis(self.rng.u64(..pause_ms)));
+        }
+        requests
+    }
+}
+
+/// Causes a fault on a node, and ends it.
+fn suffer(cell: &mut Cell, node: Node, fault: &str, time: Duration) -> StepResult {
+    match fault {
+        "restart" => restart_node(cell, node)?,
+        "stall" | "threads" => stall_node(cell, node, fault == "stall"),
+        "kill" => {
+            cell.kill(node);
+            std::thread::sleep(time);
+            cell.start(node)?;
+        }
+        "cut" | "one-way" => {
+            let is_deaf = |receiver, sender| receiver == node || fault == "cut" && sender == node;
+            cell.lab
+                .allow_only(|receiver, sender| !is_deaf(receiver, sender));
+            std::thread::sleep(time);
+            cell.apply_network_cut();
+        }
+        "full" => {
+            cell.lab.fill_disk(node, 0);
+            std::thread::sleep(time);
+            cell.lab.make_room(node);
+        }
+        _ => {}
+    }
+    Ok(())
+}
+
+/// Lets clients of all nodes compete while one node has a fault.
+pub(super) fn race(cell: &mut Cell, step: &Step) -> StepResult {
+    let victim = step.node(0);
+    prepare(cell, victim)?;
+    settle(cell)?;
+    let nodes = cell.running();
+    let servers: StepResult<Vec<_>> = nodes.iter().map(|node| cell.find_server(*node)).collect();
+    let servers = servers?;
+    cell.lab.counter.races += 1;
+    let fault_time = Duration::from_millis([500, 3000, 12_000][cell.lab.rng.usize(..3)]);
+    let began = Instant::now();
+    let deadline = began + fault_time + Duration::from_secs(8);
+
+    let (suffered, requests) = std::thread::scope(|scope| {
+        let mut clients = Vec::new();
+        for (node, server) in nodes.into_iter().zip(servers) {
+            let client = RegisterClient {
+                server,
+                key: cell.lab.counter.races,
+                began,
+                rng: cell.lab.rng.fork(),
+                seen: None,
+            };
+            clients.push(scope.spawn(move || client.run_until(deadline)));
+
+            let folder = cell.folder(node);
+            let turns = cell.lab.counter.turns.clone();
+            let mut rng = cell.lab.rng.fork();
+            scope.spawn(move || {
+                while Instant::now() < deadline {
+                    let hold = Duration::from_millis([0, 200, 3000][rng.usize(..3)]);
+                    let _a_fault_may_prevent_it = take_turn(&folder, node, hold, &turns);
+                    std::thread::sleep(Duration::from_millis(rng.u64(..1000)));
+                }
+            });
+        }
+        std::thread::sleep(Duration::from_millis(cell.lab.rng.u64(1000..4000)));
+        let suffered = suffer(cell, victim, step.word(1), fault_time);
+        let histories = clients
+            .into_iter()
+            .map(|client| client.join().expect("no panic"));
+        (suffered, Vec::from_iter(histories.flatten()))
+    });
+
+    check_turns(cell)?;
+    if let Some(requests) = find_violation(&requests) {
+        let lines = Vec::from_iter(requests.iter().map(|request| format!("{request:?}")));
+        return violate("a register is not linearizable", lines.join("\n"));
+    }
+    suffered
+}
+
+/// Checks that every member of a settled cell gets the lock.
+pub(super) fn check_own_work(cell: &mut Cell) -> StepResult {
+    for node in cell.members() {
+        if cell.lab.counter.is_ordered && has_healthy_majority(cell, node) {
+            count_on(cell, node)?;
+        }
+    }
+    Ok(())
+}

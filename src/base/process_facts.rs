@@ -1,0 +1,106 @@
+//! Facts about other processes, read from `/proc`. A process that the node cannot see has none.
+
+use std::fs;
+
+/// The longest line of parents that is followed.
+const ANCESTORS_MAX: usize = 64;
+
+/// The fields of `/proc/PID/stat` that the node uses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct ProcessStat {
+    parent: u32,
+    /// All threads have ended, and the parent has yet to collect the process.
+    is_zombie: bool,
+    started_at: u64,
+}
+
+fn parse_stat(text: &str) -> Option<ProcessStat> {
+    // The name in brackets may contain anything.
+    let fields = Vec::from_iter(text.rsplit_once(") ")?.1.split(' '));
+    Some(ProcessStat {
+        parent: fields.get(1)?.parse().ok()?,
+        is_zombie: fields[0] == "Z" && *fields.get(17)? == "1",
+        started_at: fields.get(19)?.parse().ok()?,
+    })
+}
+
+fn read_stat(pid: u32) -> std::io::Result<Option<ProcessStat>> {
+    let bytes = fs::read(format!("/proc/{pid}/stat"))?;
+    Ok(parse_stat(&String::from_utf8_lossy(&bytes)))
+}
+
+/// Names one process, also after its id is used again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ProcessIdentity {
+    /// The process id.
+    pub pid: u32,
+    started_at: u64,
+}
+
+impl ProcessIdentity {
+    /// Returns the process that has an id now.
+    #[must_use]
+    pub fn of(pid: u32) -> Option<Self> {
+        let started_at = read_stat(pid).ok()??.started_at;
+        Some(Self { pid, started_at })
+    }
+
+    /// Returns whether the process has certainly ended.
+    #[must_use]
+    pub fn has_ended(self) -> bool {
+        match read_stat(self.pid) {
+            Ok(stat) => stat.is_some_and(|now| now.is_zombie || now.started_at != self.started_at),
+            Err(error) => error.kind() == std::io::ErrorKind::NotFound,
+        }
+    }
+}
+
+/// Lists a process, its parent, and so on.
+#[must_use]
+pub fn list_lineage(pid: u32) -> Vec<u32> {
+    let parent_of = |child: &u32| Some(read_stat(*child).ok()??.parent);
+    let lineage = std::iter::successors(Some(pid), parent_of).take_while(|pid| *pid != 0);
+    lineage.take(ANCESTORS_MAX).collect()
+}
+
+/// Lists the inode numbers of the files that a process has open. Sends no request to any file system.
+#[must_use]
+pub fn list_open_inodes(pid: u32) -> Vec<u64> {
+    let read_inode = |entry: fs::DirEntry| {
+        let text = fs::read_to_string(entry.path()).ok()?;
+        let number = text.lines().find_map(|line| line.strip_prefix("ino:"))?;
+        number.trim().parse().ok()
+    };
+    let entries = fs::read_dir(format!("/proc/{pid}/fdinfo"));
+    let entries = entries.into_iter().flatten().flatten();
+    entries.filter_map(read_inode).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+
+    #[test]
+    fn a_child_is_known_until_it_ends() {
+        let mut child = Command::new("sleep").arg("600").spawn().unwrap();
+        let identity = ProcessIdentity::of(child.id()).unwrap();
+        assert!(!identity.has_ended());
+        assert_eq!(
+            list_lineage(child.id())[..2],
+            [child.id(), std::process::id()]
+        );
+        child.kill().unwrap();
+        child.wait().unwrap();
+        assert!(identity.has_ended());
+    }
+
+    #[test]
+    fn a_process_lives_while_any_thread_does() {
+        let stat = |threads| format!("7 (a) b) Z 1 {}{threads} 0 99 5", "0 ".repeat(15));
+        let parse = |threads| parse_stat(&stat(threads)).unwrap();
+        assert_eq!((parse(1).parent, parse(1).started_at), (1, 99));
+        assert!(parse(1).is_zombie && !parse(2).is_zombie);
+    }
+}

@@ -1,0 +1,64 @@
+//! The sizes at which a node changes its way of working.
+//!
+//! No setting changes them. The simulation draws small values, so that a short run crosses each.
+//! Invariant: the values stay the same from their first use to the end of the process.
+
+use std::num::NonZeroUsize;
+use std::sync::OnceLock;
+
+use crate::limit::LARGE_FILE_THRESHOLD;
+
+static CHOSEN: OnceLock<Thresholds> = OnceLock::new();
+
+/// See the module documentation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Thresholds {
+    /// A longer file is stored in chunks, unless an attribute says otherwise.
+    pub large_file_bytes: u64,
+    /// A voter takes a snapshot after this many entries of its log.
+    pub snapshot_entries: u64,
+    /// A cell with more members dials most links on demand.
+    pub small_cell_members: usize,
+    /// A repository with more packs is repacked.
+    pub git_packs: usize,
+    /// The size at which a pack of chunks is closed.
+    pub chunk_pack_bytes: u64,
+    /// The memory for the decoded nodes of each trie.
+    pub trie_cache_bytes: usize,
+    /// The number of chunks that each volume keeps in memory for readers.
+    pub cached_chunks: NonZeroUsize,
+}
+
+impl Default for Thresholds {
+    fn default() -> Self {
+        Self {
+            large_file_bytes: LARGE_FILE_THRESHOLD,
+            snapshot_entries: 2000,
+            small_cell_members: 32,
+            git_packs: 200,
+            chunk_pack_bytes: 256 << 20,
+            trie_cache_bytes: 32 << 20,
+            cached_chunks: NonZeroUsize::new(8).expect("8 is not zero"),
+        }
+    }
+}
+
+impl Thresholds {
+    /// Returns the values of this process.
+    #[must_use]
+    pub fn current() -> &'static Self {
+        CHOSEN.get_or_init(Self::default)
+    }
+
+    /// Makes these the values of this process.
+    ///
+    /// # Panics
+    /// If other values are in use already.
+    pub fn install(self) {
+        assert_eq!(
+            *CHOSEN.get_or_init(|| self),
+            self,
+            "the thresholds are in use"
+        );
+    }
+}
