@@ -123,7 +123,9 @@ fn disk_use_returns_to_one_version_and_then_to_nothing() {
     let [a, b] = [a.stop(), b.stop()].map(|setup| days_later(setup, 2));
     wait_for_peer(&a, "connected");
     free_expired(&a);
-    let is_small = |node: &RunningNode, most: u64| disk_use(node.state()) < most;
+    let is_small = |node: &RunningNode, most: u64| {
+        disk_use(node.state()) < most + disk_use(&node.state().join("reserve"))
+    };
     assert!(is_small(&a, len + len / 10), "{}", disk_use(a.state()));
     let without_gc = || is_small(&b, len + len / 10);
     wait_until(SOON, without_gc, || b.cli(&["retention"]));

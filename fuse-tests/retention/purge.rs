@@ -287,6 +287,7 @@ fn purge_on_a_full_disk_loses_nothing_and_completes_with_room() {
     commit(&a, "key", SECRET);
     wait_converged(&[&a, &b], "cell", SOON);
     b.cli(&["gc"]);
+    fs::remove_file(disk.join("reserve")).expect("room is held back");
     // There is room for the commit of the purge, but not for a new pack of the kept files.
     let mut filler = File::create(disk.join("filler")).expect("created");
     while filler.write_all(&vec![1; 1 << 16]).is_ok() {}

@@ -102,18 +102,26 @@ pub(crate) struct CommitBatch {
 impl CommitBatch {
     /// Leaves out the large new files that were deleted since the batch failed. They may be what fills the disk.
     pub(super) fn leave_out_deleted_files(&mut self, table: &InodeTable) {
-        let later = table.pending.iter().map(|pending| &pending.change);
+        let later = || table.pending.iter().map(|pending| &pending.change);
         let linked_file = |change: &RecordChange| match change {
             RecordChange::Create { kind, .. } => kind.link_target(),
             _ => None,
         };
-        let linked = Vec::from_iter(self.changes.iter().chain(later).filter_map(linked_file));
+        let mut linked = Vec::from_iter(self.changes.iter().filter_map(linked_file));
+        linked.extend(later().filter_map(linked_file));
+        // A save by rename removes the inode, but gives its file new content.
+        let ends_deleted = |id| {
+            let mut changes = later().filter(|change| change.id() == Some(id));
+            let last = changes.rfind(|change| !matches!(change, RecordChange::Field { .. }));
+            matches!(last, Some(RecordChange::Drop { .. }))
+        };
         let is_gone = |file: &mut WrittenFile| {
             let inode = table.inodes.get(&file.ino);
             inode.is_some_and(|inode| inode.removed && inode.opens == 0)
                 && matches!(file.base, WriteBase::Nothing)
                 && file.data.is_in_overlay()
                 && !linked.contains(&file.id)
+                && ends_deleted(file.id)
         };
         for file in self.written.extract_if(.., is_gone) {
             self.changes.retain(|change| change.id() != Some(file.id));

@@ -327,6 +327,40 @@ fn a_file_that_is_deleted_before_its_failed_commit_leaves_no_version() {
 }
 
 #[test]
+fn a_name_that_is_used_again_while_its_first_commit_fails_has_the_last_content() {
+    for way in ["rename", "delete", "delete and retry"] {
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path().join("v");
+        let v = volume(&dir, 1);
+        let f = fs(&v);
+        let broken = BrokenPackDir::disk(&v);
+        put(&f, "file", &large("a", 300_000));
+        v.flush_all().unwrap_err();
+        let last = large("b", 200_000);
+        if way == "rename" {
+            put(&f, "new", &last);
+            rename(&f, "new", "file");
+        } else {
+            f.unlink(ROOT_INO, b"file").unwrap();
+            if way == "delete and retry" {
+                let _either_outcome_is_right = v.flush_all();
+            }
+            put(&f, "file", &last);
+        }
+        drop(broken);
+        v.stop().unwrap();
+        drop((f, v));
+        let f = fs(&volume(&dir, 1));
+        assert_eq!(
+            Vec::from_iter(tree_contents(&f).into_keys()),
+            ["/file"],
+            "{way}"
+        );
+        assert!(get(&f, "file") == last, "{way}");
+    }
+}
+
+#[test]
 fn a_panic_of_the_worker_stops_the_writes() {
     let dir = tempfile::tempdir().unwrap();
     let v = volume(dir.path(), 1);
