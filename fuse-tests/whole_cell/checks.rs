@@ -11,7 +11,9 @@ use super::cell::{
 };
 use super::content::ContentId;
 use super::ledger::{Duty, Node, Place, Version, is_below};
-use super::steps::{StepResult, check_mirror_follows, check_repository, read_policy, violate};
+use super::steps::{
+    Interruption, StepResult, check_mirror_follows, check_repository, read_policy, violate,
+};
 use crate::harness::{SOON, git};
 
 /// How long a received commit may stay in the journal, where a scan cannot read it.
@@ -202,7 +204,13 @@ pub(super) fn settle(cell: &mut Cell) -> StepResult {
     }
     cell.lab.heal(is_cut);
     let members = cell.members();
-    members.iter().try_for_each(|member| cell.start(*member))?;
+    for member in &members {
+        match cell.start(*member) {
+            // The node runs, but its last change waits for voters that start later.
+            Err(Interruption::Refused(_)) => {}
+            started => started?,
+        }
+    }
     let mut policy = None;
     let agrees = eventually(2 * SOON, || {
         let Some(first) = read_agreement(cell, members[0]) else {
