@@ -185,8 +185,8 @@ impl VolumeService {
                 );
                 self.open_failures().insert(name.clone(), message);
                 let hint = format!(
-                    "repair {}, or move it away so that other members send the volume again; cellfs volume export \
-                     gets out what is readable",
+                    "if files in {} are damaged, get out what is readable with cellfs volume export; then move that \
+                     directory away, and other members send the volume again",
                     dir.display()
                 );
                 Err(failure.hint(hint))
