@@ -43,6 +43,9 @@ const STEPS: [(&str, bool); 16] = [
     ("git gc -q --prune=now", false),
     ("git status", false),
 ];
+/// Prints the state of a working tree, for the message of a failure.
+const DESCRIBE: &str = "git --no-optional-locks status -sb; git diff; git diff --cached
+    git log --all --graph --format='%h%d %s'";
 const REBASE_ENDINGS: [&str; 2] = ["git rebase --abort", "git add -A; git rebase --continue"];
 
 /// Runs a script in `dir`. `who` is the text of its edits and the subject of its commits.
@@ -183,8 +186,10 @@ impl GitLedger {
         }
         for path in &now.uncommitted {
             let was_left = inputs.iter().any(|input| input.uncommitted.contains(path));
-            let is_explained = was_left || conflicts.contains(path);
-            self.require(is_explained, &format!("nobody left {path} uncommitted"));
+            if !was_left && !conflicts.contains(path) {
+                let state = run_script(dir, "", DESCRIBE);
+                self.require(false, &format!("nobody left {path} uncommitted:\n{state}"));
+            }
         }
         now
     }

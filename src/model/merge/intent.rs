@@ -541,7 +541,7 @@ fn drop_or_unlink(record: &Record) -> RecordChange {
 }
 
 /// Returns the dots of the file's versions outside `acted_on`.
-fn sibling_dots(record: &Record, acted_on: &[VersionRef]) -> impl Iterator<Item = Dot> {
+pub fn sibling_dots(record: &Record, acted_on: &[VersionRef]) -> impl Iterator<Item = Dot> {
     let acted_on = dots_of(acted_on, record.id);
     let all = record.content.iter().map(|c| c.stamp.dot());
     all.filter(move |dot| !acted_on.contains(dot))

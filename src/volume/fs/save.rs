@@ -224,12 +224,15 @@ pub(super) fn note_vacated_name(
     let key = (at.dir, at.name.clone());
     if known && is_backup && is_plain(i) && i.dirty.is_none() {
         let record = table.view.state.record(volume.source(&table.view), i.id());
-        let changed = record.ok().flatten().and_then(|r| r.fields.last_change());
+        let record = record.ok().flatten();
+        let changed = record.as_ref().and_then(|r| r.fields.last_change());
+        let siblings = |record| intent::sibling_dots(record, &i.shown.versions);
         let vacated = VacatedName {
             shown: i.shown.clone(),
             moved: to.map(|to| (to.dir, to.name.clone())),
             at_ms: clock::now_ms(),
             attributes_set: changed.map(|stamp| stamp.dot()),
+            copies: record.iter().flat_map(siblings).collect(),
             len: i.data.len(),
         };
         table.vacated.put(key, vacated);
@@ -304,6 +307,14 @@ impl VolumeFs {
             name: name.clone(),
             prev: None,
         }));
+        // A mark holds for one location. Without a new one, a copy would merge with the saved text.
+        for &content in &vacated.copies {
+            patches.push(JournalPatch::Meta(RecordChange::MarkCopy {
+                id,
+                content,
+                location: PENDING_DOT,
+            }));
+        }
         patches.push(JournalPatch::Open {
             id,
             base: vacated.shown.versions.iter().map(|v| v.content).collect(),

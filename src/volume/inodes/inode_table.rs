@@ -179,6 +179,8 @@ pub struct VacatedName {
     pub at_ms: u64,
     /// The last commit that changed the mode, the owner or an extended attribute.
     pub attributes_set: Option<Dot>,
+    /// The other versions of the file, which the folder showed as conflict copies.
+    pub copies: Vec<Dot>,
     /// The length of the file.
     pub len: u64,
 }

@@ -403,3 +403,72 @@ fn remotely_linked_file_is_not_resumed() {
     a.stop().unwrap();
     b.stop().unwrap();
 }
+
+#[test]
+fn no_way_of_saving_merges_a_conflict_copy_into_the_file() {
+    type Step = fn(&VolumeFs);
+    let save: Step = |f| put(f, "f", "start\n");
+    let ways: [(&str, &[Step]); 5] = [
+        ("in place", &[save]),
+        (
+            "by a rename",
+            &[
+                |f| put(f, ".f.tmp", "start\n"),
+                |f| rename(f, ".f.tmp", "f"),
+            ],
+        ),
+        (
+            "after a removal",
+            &[|f| f.unlink(ROOT_INO, b"f").unwrap(), save],
+        ),
+        (
+            "through a backup",
+            &[
+                |f| rename(f, "f", "f~"),
+                save,
+                |f| f.unlink(ROOT_INO, b"f~").unwrap(),
+            ],
+        ),
+        (
+            "through a hard link as the backup",
+            &[
+                |f| _ = f.link(walk(f, "f"), ROOT_INO, b"f~").unwrap(),
+                |f| put(f, ".f.tmp", "start\n"),
+                |f| rename(f, ".f.tmp", "f"),
+                |f| f.unlink(ROOT_INO, b"f~").unwrap(),
+            ],
+        ),
+    ];
+    for (way, steps) in ways {
+        for commits in 0..1 << (steps.len() - 1) {
+            let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
+            let a = volume(dirs[0].path(), 1);
+            let b = volume(dirs[1].path(), 2);
+            let fa = fs(&a);
+            let fb = fs(&b);
+            put(&fa, "f", "start\n");
+            sync(&a, &b);
+            put(&fa, "f", "start\nhere\n");
+            put(&fb, "f", "start\nthere\n");
+            sync(&a, &b);
+            let shown = get(&fa, "f");
+
+            for (index, step) in steps.iter().enumerate() {
+                step(&fa);
+                if commits & (1 << index) != 0 {
+                    a.commit_now().unwrap();
+                }
+            }
+            sync(&a, &b);
+            let names = Vec::from_iter(tree_contents(&fa).into_keys());
+            let case = format!("{way}, commits {commits:b}: {names:?}");
+            assert_eq!(get(&fa, "f"), "start\n", "{case}");
+            assert_eq!(names.len(), 2, "{case}");
+            let copy = get(&fa, names[1].trim_start_matches('/'));
+            assert!(copy.ends_with("here\n") && copy != shown, "{case}");
+            assert_eq!(tree_contents(&fa), tree_contents(&fb), "{case}");
+            a.stop().unwrap();
+            b.stop().unwrap();
+        }
+    }
+}
