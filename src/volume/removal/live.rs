@@ -73,6 +73,11 @@ impl LiveObjects {
         self.marked.contains(id)
     }
 
+    /// Returns whether an object is marked together with the purged blobs that it reaches.
+    pub(super) fn contains_whole(&self, id: &Oid) -> bool {
+        self.contains(id) && (self.removed.blobs.is_empty() || self.marked_whole.contains(id))
+    }
+
     pub(super) fn take_list(&mut self) -> ObjectList {
         std::mem::take(&mut self.list)
     }

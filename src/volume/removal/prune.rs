@@ -182,6 +182,11 @@ impl RunningPrune {
         self.live.contains(id)
     }
 
+    /// Returns whether a commit stays with all its files. Records keep commits without purged files.
+    pub(crate) fn keeps_whole(&self, id: &Oid) -> bool {
+        self.live.contains_whole(id)
+    }
+
     /// Returns the purged blobs that have no use left in the history.
     pub(super) fn erased_blobs(&self) -> HashSet<Oid> {
         &self.removals.objects.blobs - &self.rewritten

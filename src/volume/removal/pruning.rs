@@ -262,7 +262,7 @@ impl VolumeWorker<'_> {
         prune.pack_rest()?;
         volume
             .ref_files
-            .settle(&view, &tips, |id| prune.keeps(id))?;
+            .settle(&view, &tips, |id| prune.keeps_whole(id))?;
         // A failed deletion may have removed some objects, so the caches go in any case.
         let deleted = prune.delete(permit);
         volume
