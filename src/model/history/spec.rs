@@ -2,7 +2,7 @@
 //!
 //! Precedence: branches and tags, then versions of the HTTP API, then times, then commit ids.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use cellfs_base::id::Oid;
 use cellfs_base::{calendar, clock};
@@ -17,7 +17,7 @@ use crate::merge::join;
 use crate::merge::join::MergeHead;
 use crate::merge::view::{MERGE_HEADER, dot_of};
 use crate::record::commit;
-use crate::record::git_commit;
+use crate::record::{git_commit, git_tree};
 
 /// Maximum number of ids listed for an ambiguous prefix.
 const NAMED_MAX: usize = 5;
@@ -241,7 +241,47 @@ impl VolumeHistory {
                 }
             }
         }
-        let only_original = originals.values().next().filter(|_| originals.len() == 1);
-        Ok(last.or_else(|| only_original.copied()))
+        match last {
+            Some(record) => Ok(Some(record)),
+            None => find_closest(&*now.stage, c.tree, &originals),
+        }
     }
+}
+
+/// Returns the record commit of the one original whose files differ least from a rewritten tree.
+/// Several commits of one second can have the same author and message.
+fn find_closest(
+    objs: &dyn ObjectStore,
+    tree: Oid,
+    originals: &BTreeMap<Oid, Oid>,
+) -> HistoryResult<Option<Oid>> {
+    let mut ranked = Vec::new();
+    for (content, record) in originals {
+        let original = git_commit::read(objs, content)?.tree;
+        ranked.push((count_differences(objs, [tree, original])?, *record));
+    }
+    ranked.sort_unstable();
+    Ok(match ranked.as_slice() {
+        [(least, _), (next, _), ..] if least == next => None,
+        ranked => ranked.first().map(|(_, record)| *record),
+    })
+}
+
+/// Counts the files in which two trees differ.
+fn count_differences(objs: &dyn ObjectStore, trees: [Oid; 2]) -> HistoryResult<usize> {
+    let mut count = 0;
+    let mut pending = vec![trees.map(Some)];
+    while let Some([first, second]) = pending.pop() {
+        let first = git_tree::read_by_name(objs, first)?;
+        let second = git_tree::read_by_name(objs, second)?;
+        for name in BTreeSet::from_iter(first.keys().chain(second.keys())) {
+            let entries = [first.get(name), second.get(name)];
+            if entries[0] == entries[1] {
+                continue;
+            }
+            count += usize::from(entries.iter().flatten().any(|entry| !entry.is_tree()));
+            pending.push(entries.map(|entry| Some(entry.filter(|entry| entry.is_tree())?.id)));
+        }
+    }
+    Ok(count)
 }
