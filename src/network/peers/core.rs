@@ -259,10 +259,16 @@ impl PeerContext {
         }
     }
 
-    /// Adds a statement of this node to the log, and waits until the log is on disk.
+    /// Stores a statement of this node, and then adds it to the log. A failure changes nothing.
     pub(crate) async fn record(&self, statement: SignedStatement) -> Result<(), PeersError> {
+        // No other save may come between the two steps, because it would lack the statement.
+        let _one_at_a_time = self.disk.lock().await;
+        let book = cell::book_bytes(&lock(&self.book));
+        files::replace_async(self.paths.book(), book).await?;
+        let log = cell::log_bytes_with(&lock(&self.log), &statement);
+        files::replace_async(self.paths.log(), log).await?;
         self.add_statements(vec![statement], None);
-        self.save().await
+        Ok(())
     }
 
     /// Adds statements to the log, forwards the new statements, emits events and closes links to

@@ -102,6 +102,8 @@ impl LeaveService {
     /// # Errors
     /// Fails if the handover gets stuck. The node then remains a member.
     pub(crate) async fn leave(self: &Arc<Self>, force: bool) -> CommandResult<()> {
+        // A full disk is a reason to leave.
+        self.volumes.make_room().await?;
         let mut attempt = None;
         if !force && self.members.require_peers()?.is_member(self.members.id()) {
             self.require_successor()?;

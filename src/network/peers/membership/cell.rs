@@ -225,6 +225,15 @@ pub(crate) fn log_bytes(log: &MembershipLog) -> Vec<u8> {
     })
 }
 
+/// Like [`log_bytes`], with a statement that the log does not have yet.
+pub(crate) fn log_bytes_with(log: &MembershipLog, next: &SignedStatement) -> Vec<u8> {
+    let known = log.statements().map(|(_, statement)| statement);
+    checked_bytes(&StoredLog {
+        cell: log.cell(),
+        statements: known.chain([next]).cloned().collect(),
+    })
+}
+
 /// Encodes the address book for storage.
 pub(crate) fn book_bytes(book: &AddressBook) -> Vec<u8> {
     let bounded: AddressBook = book

@@ -193,10 +193,10 @@ impl PeerNetwork {
             ends,
             keep,
         });
-        core.gossip
-            .set_own(gossip::KEY_LEAVING, Some("1".to_owned()));
         core.record(SignedStatement::sign(core.key(), &body))
             .await?;
+        core.gossip
+            .set_own(gossip::KEY_LEAVING, Some("1".to_owned()));
         // A member closes the link after reading the statement.
         let _ = tokio::time::timeout(LEAVE_LINGER, async {
             let mut changes = core.changes.subscribe();

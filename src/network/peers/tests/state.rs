@@ -107,3 +107,22 @@ async fn wildcard_listener_advertises_concrete_addresses() {
     until("link", || a.has_link(&b)).await;
     println!("{addrs:?}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_statement_that_cannot_be_stored_has_no_effect() {
+    let a = PeerTestNode::found("a").await;
+    let b = PeerTestNode::join("b", &a.ticket(1).await).await;
+    // No file can take the place of a directory.
+    let log = a.dir.path().join("cell/log");
+    while std::fs::create_dir(&log).is_err() {
+        std::fs::remove_file(&log).unwrap();
+    }
+
+    assert!(a.peers.forget(b.id(), Vec::new()).await.is_err());
+    assert!(a.peers.leave().await.is_err());
+    assert!(a.peers.is_member(a.id()) && a.peers.is_member(b.id()));
+
+    std::fs::remove_dir(&log).unwrap();
+    a.peers.forget(b.id(), Vec::new()).await.unwrap();
+    assert!(!a.peers.is_member(b.id()));
+}
