@@ -6,6 +6,7 @@ use cellfs_services::copies::commands::ScrubCommand;
 use cellfs_services::copies::reports::VolumeScrubReport;
 use cellfs_services::retention::commands::GcCommand;
 use cellfs_services::retention::reports::VolumeGcReport;
+use cellfs_services::volumes::commands::ListVolumesCommand;
 
 use super::args::OutputArgs;
 use super::output::{TextTable, print_json_list, print_line};
@@ -50,6 +51,13 @@ pub(super) fn scrub(args: &OutputArgs) -> CommandResult<()> {
         print_json_list("scrub", &done)?;
     } else {
         print_scrub_reports(args, &done)?;
+    }
+
+    let volumes = args.call(&ListVolumesCommand)?;
+    if let Some(why) = volumes.into_iter().find_map(|volume| volume.error) {
+        return Err(CommandError::failed(format!(
+            "a volume was not checked: {why}"
+        )));
     }
 
     let count_unrepaired = |report: &VolumeScrubReport| {
