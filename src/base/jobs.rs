@@ -21,11 +21,12 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
+use crate::backoff::Backoff;
 use crate::sync::lock;
 use crate::{clock, operation_span, tasks};
 
-/// The first and the longest pause before a restart. Each further panic doubles the pause.
-const RESTART_PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+/// The pauses before the restarts of a job that keeps panicking.
+const RESTARTS: Backoff = Backoff::from_secs(1, 60);
 /// A restarted job that has no work to prove itself with counts as recovered after this time.
 const RECOVERY_TIME: Duration = Duration::from_secs(90);
 /// A panic after this long a run counts as the first one.
@@ -213,9 +214,9 @@ impl Jobs {
 /// Returns the pause before a restart, from the pause before and the length of the run between.
 fn next_pause(previous: Duration, run_time: Duration) -> Duration {
     if run_time < STABLE_TIME {
-        (previous * 2).clamp(RESTART_PAUSE.0, RESTART_PAUSE.1)
+        RESTARTS.next(previous)
     } else {
-        RESTART_PAUSE.0
+        RESTARTS.first
     }
 }
 
@@ -347,14 +348,17 @@ mod tests {
         spawn_flaky(&jobs, 1, || async {});
         sleep(RECOVERY_TIME).await;
         assert_eq!(only_report(&jobs).state, JobState::Recovering);
-        sleep(RESTART_PAUSE.0 * 2).await;
+        sleep(RESTARTS.first * 2).await;
         assert_eq!(only_report(&jobs).state, JobState::Idle);
     }
 
     #[test]
     fn the_pause_is_bounded_and_starts_over_after_a_long_run() {
-        assert_eq!(next_pause(RESTART_PAUSE.1, Duration::ZERO), RESTART_PAUSE.1);
-        assert_eq!(next_pause(RESTART_PAUSE.1, STABLE_TIME), RESTART_PAUSE.0);
+        assert_eq!(
+            next_pause(RESTARTS.longest, Duration::ZERO),
+            RESTARTS.longest
+        );
+        assert_eq!(next_pause(RESTARTS.longest, STABLE_TIME), RESTARTS.first);
     }
 
     #[tokio::test(start_paused = true)]

@@ -6,6 +6,7 @@
 
 pub mod access;
 mod as_text;
+pub mod backoff;
 pub mod bytes_lru;
 pub mod calendar;
 pub mod cell_secret;
@@ -29,6 +30,7 @@ pub mod disk_space;
 pub mod durable;
 pub mod duration;
 pub mod event_helper;
+pub mod fan_out;
 pub mod format;
 pub mod git_program;
 pub mod id;
@@ -37,6 +39,7 @@ pub mod io_error;
 pub mod jobs;
 pub mod limit;
 pub mod listing;
+pub mod local_wait;
 pub mod metrics;
 pub mod mount_options;
 pub mod mount_table;

@@ -9,6 +9,7 @@ use std::process::Command;
 use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
+use cellfs_base::backoff::Backoff;
 use cellfs_base::process_group::OwnedProcessGroup;
 use cellfs_base::readable::format_bytes;
 use cellfs_base::{durable, duration, text_file};
@@ -28,8 +29,8 @@ use super::volume_paths::resolve_path;
 const WAIT_S: u64 = 100;
 /// The pause between attempts to reach a node that has stopped.
 const RECONNECT_DELAY: Duration = Duration::from_millis(500);
-/// The pause after a failed command doubles from one second up to this.
-const BACKOFF_S_MAX: u64 = 60;
+/// The pauses after a command has failed.
+const RETRIES: Backoff = Backoff::from_secs(1, 60);
 
 #[derive(Debug, Args)]
 pub(super) struct WatchArgs {
@@ -151,14 +152,15 @@ pub(super) fn call_when_running<C: cellfs_control::Command<Stream = ()>>(
 fn handle_event(args: &WatchArgs, event: &CellEvent) -> CommandResult<()> {
     let json = serde_json::to_string(event).map_err(CommandError::bug)?;
     if let Some(script) = &args.exec {
-        let mut pause_s = 1;
+        let mut pause = RETRIES.first;
         while let Err(why) = run_command(script, event, &json, args.timeout) {
             let cursor = &event.cursor;
+            let pause_s = pause.as_secs();
             print_note(format!(
                 "the command failed for event {cursor}: {why}; trying again in {pause_s} s"
             ));
-            std::thread::sleep(Duration::from_secs(pause_s));
-            pause_s = (pause_s * 2).min(BACKOFF_S_MAX);
+            std::thread::sleep(pause);
+            pause = RETRIES.next(pause);
         }
     }
     match (args.show.json, &args.exec) {

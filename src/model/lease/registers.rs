@@ -123,6 +123,7 @@ struct DirectoryRegister {
 impl DirectoryRegister {
     fn grant(&mut self, holder: Option<NodeId>, index: u64) -> LeaseOutcome {
         let state = &mut self.state;
+        debug_assert!(index >= state.fence, "a fencing number never falls");
         state.holder = holder;
         state.fence = index;
         state.renewal = index;

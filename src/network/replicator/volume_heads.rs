@@ -4,15 +4,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use cellfs_base::backoff::Backoff;
 use cellfs_base::id::{BranchId, NodeId, Oid};
 use cellfs_base::timeouts;
 
 use super::{GOSSIPED_HEADS_MAX, HeadAnnouncement};
 
-/// First pause after a failed fetch; doubles up to [`RETRY_MS_MAX`].
-const RETRY_MS: u64 = 50;
-/// Longest pause between tries.
-const RETRY_MS_MAX: u64 = 5_000;
+/// The pauses after failed fetches from a peer.
+const RETRIES: Backoff = Backoff::from_millis(50, 5_000);
 /// A fetch is cancelled after this time without progress. The total duration is unlimited.
 pub(super) const SILENT_MS_MAX: u64 = timeouts::TRANSFER.as_secs() * 1000;
 /// Backoff after a silent fetch. Long, because a second silent fetch would stall the volume again.
@@ -97,7 +96,7 @@ impl VolumeReplicationState {
     /// Records a failed fetch and backs off from the peer for at least `at_least` milliseconds.
     fn fail(&mut self, peer: NodeId, now: u64, at_least: u64) {
         let (n, _) = self.failed.get(&peer).copied().unwrap_or_default();
-        let pause = (RETRY_MS << n.min(10)).min(RETRY_MS_MAX).max(at_least);
+        let pause = RETRIES.after_ms(n).max(at_least);
         self.failed.insert(peer, (n + 1, now + pause));
         self.last_failure = Some(now);
     }

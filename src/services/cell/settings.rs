@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use cellfs_base::fan_out::FanOut;
 use cellfs_base::id::NodeId;
 use cellfs_base::sync::lock;
 use cellfs_base::{clock, durable, timeouts};
@@ -200,12 +201,13 @@ impl SettingsService {
     pub async fn spread(&self) -> CommandResult<Vec<MemberInfo>> {
         let mut others = self.members.require_peers()?.members();
         others.retain(|m| matches!(m.state, MemberState::Alive | MemberState::Unreachable));
-        let offers = others.into_iter().map(|member| async move {
+        let offers = FanOut::new(others, |member| async move {
             let offered = limit_silence(timeouts::CONFIRMATION, self.send_to(member.node)).await;
-            (!offered.unwrap_or(false)).then_some(member)
+            offered.unwrap_or(false)
         });
-        let unconfirmed = futures::future::join_all(offers).await;
-        Ok(unconfirmed.into_iter().flatten().collect())
+        let mut unconfirmed = offers.all().await;
+        unconfirmed.retain(|(_, has_confirmed)| !has_confirmed);
+        Ok(unconfirmed.into_iter().map(|(member, _)| member).collect())
     }
 
     /// Sends a member the entries that it lacks. Returns whether the member has stored all of them.

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cellfs_base::config::NodeOptions;
+use cellfs_base::fan_out::FanOut;
 use cellfs_base::id::{NodeId, VolumeName};
 use cellfs_base::timeouts;
 use cellfs_control::failure::CommandResult;
@@ -159,7 +160,7 @@ impl AvailabilityCheck {
             .chunks(BATCH_SIZE)
         {
             // One silent member must not hide the answers of the other members.
-            let asks = connected.iter().map(|peer| async move {
+            let asked = FanOut::new(connected, |peer| async move {
                 let peer = [*peer];
                 let asking = self
                     .holdings
@@ -168,12 +169,15 @@ impl AvailabilityCheck {
                     .await
                     .unwrap_or_default()
             });
-            let columns = join_all(asks.collect::<Vec<_>>()).await;
+            let columns = asked.all().await;
             for (at, name) in batch.iter().enumerate() {
-                let answer = |(peer, column): (&NodeId, &Vec<holdings::MemberHoldings>)| {
-                    (*peer, column.get(at).and_then(|answers| answers.first()?.1))
+                let answer = |(peer, column): &(&NodeId, Vec<holdings::MemberHoldings>)| {
+                    (
+                        **peer,
+                        column.get(at).and_then(|answers| answers.first()?.1),
+                    )
                 };
-                let answers: Vec<_> = connected.iter().zip(&columns).map(answer).collect();
+                let answers: Vec<_> = columns.iter().map(answer).collect();
                 let is_arriving = name.head().is_some_and(|head| arriving.contains(&head));
                 let wanted = if is_arriving || !lacking[name].0.kind.rules().spreads_by_itself {
                     1

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
+use cellfs_base::fan_out::FanOut;
 use cellfs_base::id::{NodeId, Oid, VolumeName};
 use cellfs_storage::chunk::Sha256;
 use cellfs_storage::git::objects::ObjectStore;
 use cellfs_volume::Volume;
-use futures::future::join_all;
 
 use super::wire::{BATCH_MAX, ContentName, HoldingsRequest};
 use crate::blocking::Blocking;
@@ -101,10 +101,8 @@ impl HoldingFinder {
     ) -> Vec<MemberHoldings> {
         let mut all = vec![MemberHoldings::new(); contents.len()];
         for (batch, rows) in contents.chunks(BATCH_MAX).zip(all.chunks_mut(BATCH_MAX)) {
-            let asks = members
-                .iter()
-                .map(|peer| self.ask_member(volume, batch, check, *peer));
-            for (peer, answer) in members.iter().zip(join_all(asks).await) {
+            let asked = FanOut::new(members, |peer| self.ask_member(volume, batch, check, *peer));
+            for (peer, answer) in asked.all().await {
                 for (at, row) in rows.iter_mut().enumerate() {
                     row.push((
                         *peer,

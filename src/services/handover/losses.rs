@@ -4,6 +4,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use cellfs_base::fan_out::FanOut;
 use cellfs_base::id::{FileId, NodeId, Oid, VolumeName};
 use cellfs_base::path::VolumePath;
 use cellfs_base::readable::format_count;
@@ -13,7 +14,6 @@ use cellfs_control::failure::CommandResult;
 use cellfs_network::peers::limit_silence;
 use cellfs_network::replicator::HeadAnnouncement;
 use cellfs_volume::Volume;
-use futures::future::join_all;
 
 use super::holdings::{self, HoldingCheck, HoldingFinder};
 use super::reports::LossReport;
@@ -270,10 +270,10 @@ impl LossFinder {
         let writers = members
             .iter()
             .filter(|member| self.members.may_write(**member));
-        let asks = writers.map(|peer| async move {
+        let asked = FanOut::new(writers, |peer| async move {
             let answer = self.members.call(*peer, query);
             limit_silence(timeouts::REQUEST, answer).await == Ok(Ok(vec![ReplicaState::Durable]))
         });
-        join_all(asks.collect::<Vec<_>>()).await.contains(&true)
+        asked.any(|is_durable| is_durable).await
     }
 }

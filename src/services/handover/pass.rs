@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use cellfs_base::config::NodeOptions;
+use cellfs_base::fan_out::FanOut;
 use cellfs_base::id::{NodeId, Oid, VolumeName};
 use cellfs_base::path::VolumePath;
 use cellfs_base::readable::format_count;
@@ -22,8 +23,6 @@ use cellfs_network::replicator::GOSSIPED_HEADS_MAX;
 use cellfs_network::replicator::exchange::oid_to_bytes;
 use cellfs_volume::{Volume, VolumeResult};
 use futures::StreamExt;
-use futures::future::join_all;
-use futures::stream::FuturesUnordered;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
@@ -320,10 +319,8 @@ impl HandoverPass<'_> {
 
         let dots = volume.view().head_dots();
         loop {
-            let asks = members
-                .iter()
-                .map(|member| self.ask_for_commits(volume, member.node, &dots));
-            let mut asks: FuturesUnordered<_> = asks.collect();
+            let peers = members.iter().map(|member| member.node);
+            let mut asks = FanOut::new(peers, |peer| self.ask_for_commits(volume, peer, &dots));
             let mut fetching = None;
             let mut away = None;
             let mut damaged = None;
@@ -382,7 +379,7 @@ impl HandoverPass<'_> {
         volume: &Volume,
         peer: NodeId,
         dots: &[Dot],
-    ) -> (NodeId, Option<CommitHolding>) {
+    ) -> Option<CommitHolding> {
         let node = self.service;
         let name = volume.name();
         if !node.members.predates_inventory(peer) {
@@ -396,7 +393,7 @@ impl HandoverPass<'_> {
             if holding == Some(CommitHolding::Durable) {
                 lock(self.handed).verifiers.insert(key);
             }
-            return (peer, holding);
+            return holding;
         }
 
         let key = format!("{GOSSIP_KEY}{name}");
@@ -418,10 +415,7 @@ impl HandoverPass<'_> {
         } else {
             CommitHolding::NotStored
         };
-        (
-            peer,
-            node.members.connected().contains(&peer).then_some(holding),
-        )
+        node.members.connected().contains(&peer).then_some(holding)
     }
 
     async fn hand_over_copies(&self, volume: &Arc<Volume>, copies: &[HeldCopy]) {
@@ -554,8 +548,8 @@ impl HandoverPass<'_> {
                     }
                 }
                 HandoverStep::Offer(takers) => {
-                    let offers = takers.iter().map(|peer| self.make_offer(*peer, &offer));
-                    for (peer, refusal) in takers.iter().zip(join_all(offers).await) {
+                    let offers = FanOut::new(&takers, |peer| self.make_offer(*peer, &offer));
+                    for (peer, refusal) in offers.all().await {
                         refusals.extend(refusal?.map(|why| (*peer, why)));
                     }
                 }

@@ -4,9 +4,9 @@
 
 use std::sync::Arc;
 
+use cellfs_base::fan_out::FanOut;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_network::request::RequestError;
-use futures::future::join_all;
 
 use super::HealthService;
 use super::commands::TrafficCommand;
@@ -44,8 +44,9 @@ pub(crate) async fn member_backlogs(
             backlog,
         })
     };
-    let asks: Vec<_> = status.peers.into_iter().filter(is_asked).map(ask).collect();
-    Ok(join_all(asks).await.into_iter().flatten().collect())
+    let asked = FanOut::new(status.peers.into_iter().filter(is_asked), ask);
+    let answers = asked.all().await.into_iter();
+    Ok(answers.filter_map(|(_, backlog)| backlog).collect())
 }
 
 impl HealthService {

@@ -4,13 +4,15 @@
 //! fail. After any change or webhook, a round starts later and is repeated until it succeeds.
 //! Rounds that push are an interval apart, and wait at most that long for a quiet volume.
 
+use cellfs_base::backoff::Backoff;
 use cellfs_base::id::NodeId;
 
 /// Only this many members try a mirror, so that a large cell cannot flood a failing server.
 const CANDIDATES_MAX: usize = 3;
-/// The pause between rounds, which doubles with each failure.
+/// The pause between rounds.
 const PAUSE_MS: u64 = 1_000;
-const PAUSE_MS_MAX: u64 = 300_000;
+/// The pauses after failed rounds.
+const RETRIES: Backoff = Backoff::from_millis(PAUSE_MS, 300_000);
 /// The server is asked this often without a webhook, because webhooks get lost.
 const POLL_MS: u64 = 300_000;
 /// The default time between pushes. GitHub recommends at most 6 pushes a minute.
@@ -153,7 +155,7 @@ impl MirrorSchedule {
     fn finish(&mut self, outcome: RoundOutcome, now_ms: u64) {
         let sending_since = self.sending_since.take();
         if outcome == RoundOutcome::Failed {
-            self.not_before = now_ms + (PAUSE_MS << self.failures.min(16)).min(PAUSE_MS_MAX);
+            self.not_before = now_ms + RETRIES.after_ms(self.failures);
             self.failures = self.failures.saturating_add(1);
             self.ask_at = now_ms;
             self.is_push_failing = sending_since.is_some();
@@ -275,7 +277,7 @@ mod tests {
             let mut version = 1;
             let mut mirrored = 0;
             let mut now = 0;
-            let calm = [(0, 4, 0)].into_iter().chain([(0, 5, PAUSE_MS_MAX); 12]);
+            let calm = [(0, 4, 0)].into_iter().chain([(0, 5, RETRIES.after_ms(u32::MAX)); 12]);
             for (target, action, pause) in steps.into_iter().chain(calm) {
                 now += pause;
                 match action {

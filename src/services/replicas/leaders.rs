@@ -16,7 +16,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use cellfs_base::consistency::{ConsistencyDemand, ConsistencyLevel};
+use cellfs_base::fan_out::FanOut;
 use cellfs_base::id::{NodeId, VolumeName};
+use cellfs_base::local_wait;
 use cellfs_base::path::VolumePath;
 use cellfs_base::stamp::Dot;
 use cellfs_base::sync::lock;
@@ -26,6 +28,7 @@ use cellfs_network::request::{RequestError, RequestTable};
 use cellfs_volume::Volume;
 use cellfs_volume::fs::by_path::{PathChange, PathReader, PathResult, PathVisibility};
 use futures::future::join_all;
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
 use self::turns::{TurnTable, common_ancestor};
@@ -53,6 +56,7 @@ pub struct LeaderService {
     pub(crate) roles: Arc<RoleService>,
     pub(crate) volumes: Arc<VolumeService>,
     pub(crate) state: Mutex<LeaderState>,
+    pub(crate) turn_closed: Notify,
 }
 
 cellfs_base::opaque_debug!(LeaderService);
@@ -78,6 +82,7 @@ cellfs_base::opaque_debug!(JudgingTurn);
 impl Drop for JudgingTurn {
     fn drop(&mut self) {
         lock(&self.service.state).turns.close(self.ticket);
+        self.service.turn_closed.notify_waiters();
     }
 }
 
@@ -313,12 +318,10 @@ impl LeaderService {
             path: path.as_bytes().to_vec(),
             ticket,
         };
-        let ask =
-            |host| async move { (host, self.while_heard(host, self.ask(host, request)).await) };
+        let ask = |host| self.while_heard(host, self.ask(host, request));
+        let holders = self.reachable_holders(volume).await;
         let mut states = Vec::new();
-        for (host, answer) in
-            join_all(self.reachable_holders(volume).await.into_iter().map(ask)).await
-        {
+        for (host, answer) in FanOut::new(holders, ask).all().await {
             match answer {
                 Some(Ok(state)) => states.push((host, state?)),
                 // The first release knows neither question, and never leads.
@@ -430,9 +433,7 @@ impl LeaderService {
     pub async fn step_down(&self) {
         lock(&self.state).is_stepping_down = true;
         let handover = async {
-            while lock(&self.state).turns.is_judging() {
-                sleep(RETRY_PAUSE).await;
-            }
+            local_wait::until(&self.turn_closed, || !lock(&self.state).turns.is_judging()).await;
             let judged = lock(&self.state).judged.clone();
             let volumes = judged.iter().filter_map(|name| self.volumes.get(name));
             join_all(volumes.map(|volume| self.hand_over_commits(volume))).await;
@@ -461,13 +462,8 @@ impl LeaderService {
                 while self.members.call(host, claim).await == pending {}
             })
         };
-        join_all(
-            self.reachable_hosts(volume.name())
-                .await
-                .into_iter()
-                .map(confirm),
-        )
-        .await;
+        let hosts = self.reachable_hosts(volume.name()).await;
+        FanOut::new(hosts, confirm).all().await;
     }
 }
 

@@ -130,7 +130,7 @@ impl ReplicaServices {
         ]);
         let leaders = service!(LeaderService [
             members, roles, volumes
-        ] state: Default::default());
+        ] state: Default::default(), turn_closed: Default::default());
 
         Self {
             transfers,

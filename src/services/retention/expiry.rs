@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cellfs_base::backoff::Backoff;
 use cellfs_base::id::Oid;
 use cellfs_base::{clock, jobs};
 use cellfs_control::failure::{CommandError, CommandResult};
@@ -95,7 +96,7 @@ impl PassSchedule {
     fn note_pass(&mut self, survey_time: Duration, is_blocked: bool, now: Instant) {
         // A blocked pass asks all members in vain, so such passes become rarer.
         let backoff = if is_blocked {
-            self.pause.saturating_mul(2).max(TICK)
+            Backoff::new(TICK, PAUSE_MAX).next(self.pause)
         } else {
             Duration::ZERO
         };

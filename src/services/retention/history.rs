@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cellfs_base::backoff::Backoff;
 use cellfs_base::id::VolumeName;
 use cellfs_base::sync::lock;
 use cellfs_base::{clock, jobs};
@@ -135,9 +136,8 @@ impl HistoryCutter {
                         .next_prune
                         .is_none_or(|(due, _)| due <= Instant::now())
                 {
-                    let pause = schedule
-                        .next_prune
-                        .map_or(TICK, |(_, pause)| (pause * 2).min(RETRY_PAUSE_MAX));
+                    let last = schedule.next_prune.map(|(_, pause)| pause);
+                    let pause = Backoff::new(TICK, RETRY_PAUSE_MAX).next(last.unwrap_or_default());
                     let failure = format!("volume {}", volume.name());
                     let failed = jobs::try_round(&failure, self.pruner.remove_objects(&volume))
                         .await

@@ -6,6 +6,7 @@
 
 use std::time::{Duration, Instant};
 
+use cellfs_base::backoff::Backoff;
 use cellfs_base::clock;
 use cellfs_base::id::VolumeName;
 use cellfs_base::sync::lock;
@@ -61,9 +62,7 @@ impl CutInquiry {
                     tracing::info!(volume = %name, "cut commits stay on this node for now: {why}");
                     let last = lock(&self.reviews).get(name).map(|review| review.pause);
                     let last = last.filter(|pause| *pause <= RETRY_PAUSE_MAX);
-                    pause = last.map_or(TICK / 2, |pause| {
-                        (pause * 2).clamp(TICK / 2, RETRY_PAUSE_MAX)
-                    });
+                    pause = Backoff::new(TICK / 2, RETRY_PAUSE_MAX).next(last.unwrap_or_default());
                 }
             }
         }

@@ -691,6 +691,10 @@ impl CommitWriter for VolumeWorker<'_> {
         stage: &MemoryStore,
         new: PreparedCommit,
     ) -> VolumeResult<()> {
+        debug_assert!(
+            base.heads.iter().all(|head| head.stamp < new.stamp),
+            "a commit is later than its parents"
+        );
         self.volume.require_commits()?;
         self.check_order(base, stage, &new)?;
         let limits = self.volume.limits();

@@ -5,6 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cellfs_base::backoff::Backoff;
 use cellfs_base::sync::lock;
 use cellfs_base::timeouts;
 use tokio::net::TcpStream;
@@ -17,8 +18,8 @@ use crate::peers::connections::bulk_connections::{ALPN_BULK, BulkPool, DIALLED_M
 use crate::peers::core::PeerContext;
 use crate::peers::joining::ticket::distinct_addrs;
 
-/// The longest pause.
-const PAUSE_MAX: Duration = Duration::from_secs(300);
+/// The pauses after failed dials.
+const RETRIES: Backoff = Backoff::new(PAUSE_MIN, Duration::from_secs(300));
 
 impl BulkPool {
     /// Borrows a connection for a request, if available. A non-urgent request waits for a busy
@@ -100,7 +101,7 @@ impl BulkPool {
                 }
                 Ok(_) => {}
                 Err(error) => {
-                    ours.pause = (2 * ours.pause).clamp(PAUSE_MIN, PAUSE_MAX);
+                    ours.pause = RETRIES.next(ours.pause);
                     tracing::debug!(peer = ?link.node, %error, pause = ?ours.pause, "cannot open a bulk connection");
                     ours.try_at = Some(Instant::now() + ours.pause);
                 }

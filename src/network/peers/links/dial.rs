@@ -1,7 +1,7 @@
 //! Establishes connections: the acceptor, and a dialler for each member that needs a link.
 //!
 //! Invariants: a member has at most one short and one slow dial in flight, and the node at most
-//! [`DIALS_AT_ONCE`] of each. Short dials are retried forever, at most [`BACKOFF_MAX`] plus their timeout
+//! [`DIALS_AT_ONCE`] of each. Short dials are retried forever, at most the longest of [`RETRIES`] plus their timeout
 //! apart, or [`REFUSED_PAUSE_MAX`] if the member refuses them. At most
 //! [`UNAUTHENTICATED_MAX`] connections are unauthenticated; further attempts are refused with a
 //! single packet. Above [`UNVALIDATED_MAX`], a client must first validate its address.
@@ -12,6 +12,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cellfs_base::backoff::Backoff;
 use cellfs_base::id::NodeId;
 use cellfs_base::sync::lock;
 use cellfs_base::{jobs, timeouts};
@@ -38,10 +39,8 @@ use crate::peers::spreading::gossip_tasks;
 
 /// Dials in flight.
 const DIALS_AT_ONCE: usize = 16;
-/// Initial backoff after a failed dial. Doubles with every failure.
-const BACKOFF_MIN: Duration = Duration::from_millis(100);
-/// The longest pause between dials.
-const BACKOFF_MAX: Duration = Duration::from_secs(5);
+/// The pauses after failed dials.
+const RETRIES: Backoff = Backoff::from_millis(100, 5_000);
 /// The longest pause between dials of a paused member. That member dials when it resumes, so the pause
 /// matters only if a firewall stops its dial.
 const REFUSED_PAUSE_MAX: Duration = Duration::from_secs(60);
@@ -270,12 +269,12 @@ async fn dialler(core: Arc<PeerContext>, node: NodeId, slots: Arc<[Semaphore; 2]
     if core.me > node && !core.demand.is_awaited(node) {
         sleep(TIE_BREAK_DELAY).await;
     }
-    let mut backoff = BACKOFF_MIN;
+    let mut backoff = RETRIES.first;
     let mut refused = None;
     let mut changes = core.changes.subscribe();
     while !core.is_stopped() && core.is_member(node) && core.demand.wants(node) {
         if addrs_to_dial(core, node).is_none() {
-            backoff = BACKOFF_MIN;
+            backoff = RETRIES.first;
             core.until_stopped(changes.changed()).await;
             continue;
         }
@@ -283,7 +282,7 @@ async fn dialler(core: Arc<PeerContext>, node: NodeId, slots: Arc<[Semaphore; 2]
         // A short dial finds the end of an outage soon, and only a slow one outlasts a long round trip.
         let slow = async {
             sleep(timeouts::DIAL).await;
-            let mut pause = BACKOFF_MAX;
+            let mut pause = RETRIES.longest;
             dial_repeatedly(core, node, &slots[1], timeouts::SLOW_HANDSHAKE, &mut pause).await
         };
         // A second connection would replace the one that the member has made meanwhile.
@@ -302,8 +301,8 @@ async fn dialler(core: Arc<PeerContext>, node: NodeId, slots: Arc<[Semaphore; 2]
             demand::note_failed_dial(core, node);
         }
         // Reset the backoff after a long-lived connection.
-        if started.elapsed() > 2 * BACKOFF_MAX {
-            backoff = BACKOFF_MIN;
+        if started.elapsed() > 2 * RETRIES.longest {
+            backoff = RETRIES.first;
         }
         core.until_stopped(back_off(&mut backoff)).await;
     }
@@ -388,7 +387,7 @@ async fn dial_any_path(
 
 async fn back_off(backoff: &mut Duration) {
     sleep(jittered(*backoff)).await;
-    *backoff = (2 * *backoff).min(BACKOFF_MAX);
+    *backoff = RETRIES.next(*backoff);
 }
 
 /// Returns whether the member has accepted this node, on this connection or on another one.

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use cellfs_base::backoff::Backoff;
 use cellfs_base::id::NodeId;
 
 use super::chunk_set::{ChunkAvailability, ChunkSet};
@@ -23,9 +24,8 @@ const SCAN_WORDS: usize = 1024;
 /// Maximum run of consecutive chunks requested from a peer. Runs keep disk access sequential and
 /// availability lists short.
 const RUN_MAX: u32 = 16;
-/// Initial backoff after a local disk failure. Doubles up to the maximum.
-const DISK_BACKOFF_MS: u64 = 500;
-const DISK_BACKOFF_MS_MAX: u64 = 30_000;
+/// The pauses after failures of the local disk.
+const DISK_RETRIES: Backoff = Backoff::from_millis(500, 30_000);
 /// Measurement interval for a file's rate.
 const METER_MS: u64 = 1_000;
 
@@ -240,7 +240,7 @@ impl ScheduledFile {
 
     /// Pauses the download after a local write failure.
     pub(super) fn disk_failed(&mut self, now: u64) {
-        let pause = (DISK_BACKOFF_MS << self.faults.min(10)).min(DISK_BACKOFF_MS_MAX);
+        let pause = DISK_RETRIES.after_ms(self.faults);
         self.faults += 1;
         self.paused_until = now + pause;
     }

@@ -5,6 +5,7 @@
 //! while the rate doubles. Probing detects a peer whose disk or CPU latency exceeds the network
 //! latency: the window is doubled periodically, and stays doubled if throughput rises.
 
+use cellfs_base::backoff::Backoff;
 use std::collections::{BTreeMap, VecDeque};
 
 use super::{ChunkTask, DownloadId, RequestClass};
@@ -31,14 +32,12 @@ const SHORTEST_RTT_MS: u64 = 20;
 const PROBE_GAIN_PERCENT: u64 = 120;
 /// Rounds between an unsuccessful probe and the next probe.
 const PROBE_INTERVAL_ROUNDS: u32 = 16;
-/// Initial suspension after a failure. Doubles up to the maximum.
-const BACKOFF_MS: u64 = 100;
-const BACKOFF_MS_MAX: u64 = 10_000;
+/// The suspensions after failures.
+const RETRIES: Backoff = Backoff::from_millis(100, 10_000);
 /// Consecutive advertised but absent chunks tolerated before counting a failure.
 const ABSENT_MAX: u32 = 16;
-/// Initial suspension after corrupt data. Doubles up to the maximum.
-const CORRUPT_BACKOFF_MS: u64 = 30_000;
-const CORRUPT_BACKOFF_MS_MAX: u64 = 3_600_000;
+/// The suspensions after corrupt data.
+const CORRUPT_RETRIES: Backoff = Backoff::from_secs(30, 3_600);
 
 /// An outstanding chunk request.
 #[derive(Debug, Clone, Copy)]
@@ -271,7 +270,7 @@ impl ScheduledPeer {
             // An outage fails many requests. Count only the first.
             return;
         }
-        let pause = (BACKOFF_MS << self.failures.min(10)).min(BACKOFF_MS_MAX);
+        let pause = RETRIES.after_ms(self.failures);
         self.failures += 1;
         self.suspend(now, pause);
         // Earlier measurements no longer apply.
@@ -287,8 +286,7 @@ impl ScheduledPeer {
     }
 
     pub(super) fn on_corrupt(&mut self, now: u64) {
-        let pause =
-            (CORRUPT_BACKOFF_MS << self.corrupt_responses.min(10)).min(CORRUPT_BACKOFF_MS_MAX);
+        let pause = CORRUPT_RETRIES.after_ms(self.corrupt_responses);
         self.corrupt_responses += 1;
         self.suspend(now, pause);
     }

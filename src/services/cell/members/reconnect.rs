@@ -7,7 +7,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cellfs_base::backoff::Backoff;
 use cellfs_base::cell_secret::CellSecret;
+use cellfs_base::fan_out::FanOut;
 use cellfs_base::id::NodeId;
 use cellfs_base::sync::lock;
 use cellfs_base::tasks;
@@ -16,15 +18,13 @@ use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_network::peers::{
     MemberState, NodeAddr, PeerNetwork, PeerRefusal, PeersError, fetch_node_info,
 };
-use futures::stream::{FuturesUnordered, StreamExt};
 
 use super::MemberService;
 use super::join_target::JoinTarget;
 use super::seek::{REPLACED_SECRET, seek_members};
 
-/// The first pause of the background task; the pause doubles up to [`RETRY_PAUSE_MAX`].
-const RETRY_PAUSE_MIN: Duration = Duration::from_secs(1);
-const RETRY_PAUSE_MAX: Duration = Duration::from_secs(10);
+/// The pauses of the background task.
+const RETRIES: Backoff = Backoff::from_secs(1, 10);
 /// The pause grows further for a member that stays away. The member's regular dialler keeps trying too.
 const ABSENT_PAUSE_MAX: Duration = Duration::from_secs(120);
 
@@ -52,8 +52,7 @@ impl MemberService {
         let mut notes: Vec<String> = failures.into_iter().map(|f| f.what).collect();
         let addresses = contact_addresses(targets);
         self.retry_in_background(peers, addresses.clone());
-        let mut attempts: FuturesUnordered<_> =
-            addresses.iter().map(|a| contact(peers, a)).collect();
+        let mut attempts = FanOut::new(&addresses, |address| contact(peers, address));
         let mut errors = Vec::new();
         let has_secret = self.options.secret.is_some();
         let standing = if has_secret {
@@ -61,7 +60,7 @@ impl MemberService {
         } else {
             "this node is already a member"
         };
-        while let Some(outcome) = attempts.next().await {
+        while let Some((_, outcome)) = attempts.next().await {
             match outcome {
                 Ok(node) if node == peers.node() => {}
                 Ok(node) => {
@@ -208,11 +207,11 @@ async fn keep_contact(peers: &PeerNetwork, address: &ContactAddress) {
         ContactAddress::Node(to) => Some(to.node).filter(|node| peers.is_member(*node)),
         ContactAddress::Host(_) => None,
     };
-    let mut pause = RETRY_PAUSE_MIN;
+    let mut pause = RETRIES.first;
     let mut missing_since = None;
     loop {
         tokio::time::sleep(pause).await;
-        pause = (2 * pause).min(RETRY_PAUSE_MAX);
+        pause = RETRIES.next(pause);
         let is_missing = match expected {
             Some(node) => {
                 peers.is_member(node) && peers.connected().iter().all(|(n, _)| *n != node)

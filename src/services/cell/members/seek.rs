@@ -6,8 +6,9 @@
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
 use std::sync::Mutex;
-use std::time::Duration;
 
+use cellfs_base::backoff::Backoff;
+use cellfs_base::fan_out::FanOut;
 use cellfs_base::id::NodeId;
 use cellfs_base::sync::lock;
 use cellfs_network::peers::{PeerNetwork, PeerRefusal, PeersError};
@@ -16,8 +17,8 @@ use tokio::time::sleep;
 
 use super::reconnect::{ContactAddress, contact};
 
-/// The first and the longest pause between two rounds. Each round doubles the pause.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(10));
+/// The pauses between rounds.
+const ROUNDS: Backoff = Backoff::from_millis(500, 10_000);
 const ADDRESSES_MAX: usize = 256;
 
 /// Why members refuse a node that has admitted itself too late.
@@ -53,11 +54,11 @@ impl HostWarnings {
 
 /// Contacts each address of `host` at which no connected node is known. Never returns.
 pub(super) async fn seek_members(peers: &PeerNetwork, host: &str, warnings: &HostWarnings) {
-    let mut pause = PAUSE.0;
+    let mut pause = ROUNDS.first;
     let mut known = HashMap::<SocketAddr, NodeId>::new();
     loop {
         sleep(pause).await;
-        pause = (2 * pause).min(PAUSE.1);
+        pause = ROUNDS.next(pause);
         if peers.is_paused() {
             continue;
         }
@@ -69,12 +70,11 @@ pub(super) async fn seek_members(peers: &PeerNetwork, host: &str, warnings: &Hos
             is_here && addresses.contains(address)
         });
         addresses.retain(|address| !known.contains_key(address));
-        let attempts = addresses.into_iter().map(async |address| {
-            let at = ContactAddress::Host(address.to_string());
-            (address, contact(peers, &at).await)
+        let attempts = FanOut::new(addresses, |address| async move {
+            contact(peers, &ContactAddress::Host(address.to_string())).await
         });
         let mut warning = None;
-        for (address, found) in futures::future::join_all(attempts).await {
+        for (address, found) in attempts.all().await {
             match found {
                 Ok(node) => _ = known.insert(address, node),
                 Err(PeersError::Refused(PeerRefusal::OtherCell)) => {

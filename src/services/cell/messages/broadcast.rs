@@ -5,13 +5,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use cellfs_base::backoff::Backoff;
+use cellfs_base::fan_out::FanOut;
 use cellfs_base::id::NodeId;
 use cellfs_base::sync::lock;
 use cellfs_base::tasks;
 use cellfs_control::failure::{CommandError, CommandExitCode, CommandResult};
 use cellfs_network::peers::MemberState;
 use data_encoding::BASE64;
-use futures::future::join_all;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -26,6 +27,8 @@ const REPORT_GRACE: Duration = Duration::from_millis(200);
 const WAIT_MAX: Duration = Duration::from_secs(100);
 /// A receiver that was killed holds its place for up to this long.
 const RECEIVE_WAIT: Duration = Duration::from_secs(2);
+/// The pauses between the floods of a message that members without a link have not confirmed.
+const FLOODS: Backoff = Backoff::new(RETRY_PAUSE, Duration::from_secs(3600));
 /// Messages that are still being sent to some member. Beyond that, the oldest is given up.
 const SENDING_MAX: usize = 1024;
 
@@ -38,7 +41,7 @@ async fn spread(
     let peers = service.members.peers()?;
     let state = &service.state;
     let number = message.number;
-    let direct = members.iter().map(|&member| async move {
+    let direct = FanOut::new(members.iter().copied(), |member| async move {
         while state.awaits(number, member) {
             match peers.call(member, message).await {
                 Ok(true) => state.confirm(number, member),
@@ -47,7 +50,7 @@ async fn spread(
         }
     });
     let flood = async {
-        let mut pause = RETRY_PAUSE;
+        let mut pause = FLOODS.first;
         loop {
             let mut unlinked = peers.members();
             unlinked.retain(|m| m.state == MemberState::Alive && !m.connected);
@@ -56,11 +59,11 @@ async fn spread(
                 peers.announce(payload).ok()?;
             }
             sleep(pause).await;
-            pause *= 2;
+            pause = FLOODS.next(pause);
         }
     };
     tokio::select! {
-        _ = join_all(direct) => Some(()),
+        _ = direct.all() => Some(()),
         failed = flood => failed,
     }
 }

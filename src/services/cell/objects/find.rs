@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use cellfs_base::cid::Cid;
 use cellfs_base::content::ContentReader;
+use cellfs_base::fan_out::FanOut;
 use cellfs_base::id::{NodeId, Oid, VolumeName};
 use cellfs_base::limit::{FILE_BYTES_MAX, JOURNALED_COMMIT_BYTES_MAX};
 use cellfs_base::path::VolumePath;
@@ -35,8 +36,6 @@ use cellfs_storage::git::objects::{GitObject, ObjectKind, ObjectStore, id_of};
 use cellfs_storage::git::{incoming, pack};
 use cellfs_volume::Volume;
 use cellfs_volume::history::chain::CommitStorage;
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncReadExt;
 use tokio::runtime::Handle;
@@ -260,11 +259,8 @@ impl ObjectService {
 
         let volume = volume.name().clone();
         let request = &FindRequest { volume, id };
-        let one = |(peer, _)| async move {
-            let answer = send_request(peers, peer, request);
-            (peer, limit_silence(FindRequest::TIMEOUT, answer).await)
-        };
-        let mut answers: FuturesUnordered<_> = connected.into_iter().map(one).collect();
+        let ask = |peer| limit_silence(FindRequest::TIMEOUT, send_request(peers, peer, request));
+        let mut answers = FanOut::new(connected.into_iter().map(|(peer, _)| peer), ask);
         let take = Arc::new(take);
         let mut lack = 0;
         let mut why = Vec::new();

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cellfs_base::fan_out::FanOut;
 use cellfs_base::id::NodeId;
 use cellfs_base::sync::lock;
 use cellfs_base::timeouts;
@@ -83,13 +84,13 @@ impl FeedReader for CatalogReader<'_> {
 impl ObjectService {
     /// Copies the catalogs of the members. Returns the names of the members that did not answer.
     pub async fn catch_up_with_catalogs(self: &Arc<Self>) -> Vec<String> {
-        let copies = self.members.others().into_iter().map(|member| async move {
+        let copies = FanOut::new(self.members.others(), |member| async move {
             let copy = limit_silence(timeouts::INQUIRY, self.copy_catalog(member.node));
-            let has_answered = member.connected && matches!(copy.await, Ok(Ok(())));
-            (!has_answered).then_some(member.name)
+            member.connected && matches!(copy.await, Ok(Ok(())))
         });
-        let silent = futures::future::join_all(copies).await;
-        silent.into_iter().flatten().collect()
+        let mut silent = copies.all().await;
+        silent.retain(|(_, has_answered)| !has_answered);
+        silent.into_iter().map(|(member, _)| member.name).collect()
     }
 
     /// Returns whether every connected member with a changed catalog has answered.

@@ -6,6 +6,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use cellfs_base::fan_out::FanOut;
 use cellfs_base::id::{NodeId, Oid, VolumeName};
 use cellfs_base::stamp::Dot;
 use cellfs_base::timeouts;
@@ -83,8 +84,8 @@ impl ServedCommits for ServedCommitsSurvey {
             .len()
             .saturating_sub(ServedCommitsRequest::COMMITS_MAX)..];
         let request = ServedCommitsRequest(self.volume.clone(), encode_commits(asked));
-        let calls = hosts.map(|peer| node.members.call(peer, &request));
-        for answer in self.runtime.block_on(futures::future::join_all(calls)) {
+        let calls = FanOut::new(hosts, |peer| node.members.call(peer, &request));
+        for (_, answer) in self.runtime.block_on(calls.all()) {
             match answer {
                 Ok(ids) => served.extend(ids.into_iter().map(Oid::from)),
                 // An absent member brings its served commits back into the history later.
@@ -148,9 +149,8 @@ impl VolumeService {
     async fn await_published(&self, writer: NodeId, volume: &Volume) -> Result<(), RequestError> {
         let request = PublishRequest(volume.name().clone());
         let heads = self.members.call(writer, &request).await?;
-        while !volume.view().contains(&heads) {
-            sleep(Duration::from_millis(10)).await;
-        }
+        let has_arrived = || async { volume.view().contains(&heads).then_some(()) };
+        while self.check_or_wait(has_arrived()).await.is_none() {}
         Ok(())
     }
 

@@ -8,6 +8,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cellfs_base::backoff::Backoff;
 use cellfs_base::id::{NodeId, Oid};
 use cellfs_base::jobs::{self, Jobs};
 use cellfs_control::failure::CommandResult;
@@ -31,9 +32,8 @@ const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
 const PAUSE_PER_REVIEW: u32 = 4;
 /// A node that restarts, or replaces a connection, is alone for less than this time.
 const ALONE_AFTER: Duration = Duration::from_secs(2);
-/// The pause between inquiries. It doubles while the same members keep giving the same answers.
-const INQUIRY_PAUSE: Duration = Duration::from_secs(3);
-const INQUIRY_PAUSE_MAX: Duration = Duration::from_secs(60);
+/// The pauses between inquiries, while the same members keep giving the same answers.
+const INQUIRIES: Backoff = Backoff::from_secs(3, 60);
 
 /// Ends holds, and has earlier versions offered while the current ones cannot come.
 pub(crate) struct HoldReviewer {
@@ -121,7 +121,7 @@ impl HoldReviewer {
     }
 
     async fn run_inquiries(self: Arc<Self>) {
-        let mut pause = INQUIRY_PAUSE;
+        let mut pause = INQUIRIES.first;
         let mut asked: Vec<NodeId> = Vec::new();
         let mut asked_at = Instant::now();
         let mut received = self.transfers.status().bytes_done;
@@ -137,9 +137,9 @@ impl HoldReviewer {
                     jobs::try_round(&failure, self.inquire(&volume, &connected, is_idle)).await;
                 }
                 pause = if is_idle {
-                    (pause * 2).min(INQUIRY_PAUSE_MAX)
+                    INQUIRIES.next(pause)
                 } else {
-                    INQUIRY_PAUSE
+                    INQUIRIES.first
                 };
                 received = now_received;
                 asked = connected;
@@ -156,7 +156,7 @@ impl HoldReviewer {
             } else {
                 due.await;
                 // A download needs a moment to begin.
-                pause = INQUIRY_PAUSE;
+                pause = INQUIRIES.first;
                 asked_at = Instant::now();
             }
         }

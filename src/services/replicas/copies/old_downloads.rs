@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use cellfs_base::backoff::Backoff;
 use cellfs_base::id::{NodeId, Oid, VolumeName};
 use cellfs_base::jobs;
 use cellfs_base::sync::lock;
@@ -38,9 +39,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Old versions wait at most this long for the downloads of current content.
 const YIELD_MAX: Duration = Duration::from_secs(60);
-/// The time until the members are asked again. It doubles while versions stay missing.
-const RETRY_DELAY: Duration = Duration::from_secs(5);
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(600);
+/// The times until the members are asked again, while versions stay missing.
+const RETRIES: Backoff = Backoff::from_secs(5, 600);
 /// How long a report waits for a list.
 const REPORT_PATIENCE: Duration = Duration::from_secs(2);
 
@@ -125,7 +125,7 @@ impl OldVersionFetcher {
     /// The job. It runs a round after each change of a view, of the rules or of the connections.
     pub(crate) async fn run(self: Arc<Self>) {
         let queue = Arc::new(Mutex::new(DownloadQueue::default()));
-        let mut retry_delay = RETRY_DELAY;
+        let mut retry_delay = RETRIES.first;
         let mut retry_at = Instant::now() + retry_delay;
         loop {
             let is_retry = retry_at <= Instant::now();
@@ -133,13 +133,13 @@ impl OldVersionFetcher {
             let is_complete = jobs::try_round("cannot fetch old versions", round).await;
             if is_complete == Some(true) {
                 self.passes.sources.old_versions_due.notified().await;
-                retry_delay = RETRY_DELAY;
+                retry_delay = RETRIES.first;
                 retry_at = Instant::now() + retry_delay;
                 continue;
             }
 
             if is_retry {
-                retry_delay = (retry_delay * 2).min(RETRY_DELAY_MAX);
+                retry_delay = RETRIES.next(retry_delay);
                 retry_at = Instant::now() + retry_delay;
             }
             let due = self.passes.sources.old_versions_due.notified();

@@ -1,8 +1,9 @@
 //! Tells the placement that a pass is due. The services below the placement hold only this handle.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use cellfs_base::local_wait;
 use cellfs_network::peers::PeerEvent;
 use tokio::sync::Notify;
 
@@ -15,8 +16,6 @@ pub(crate) const CLAIMS_KEY: &str = "claims";
 pub(crate) const ROOM_KEY: &str = "room";
 /// How long a report waits for a pass that is due.
 const PASS_WAIT: Duration = Duration::from_millis(500);
-/// How often that wait looks at the pass.
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The flags and signals of the placement's jobs.
 #[derive(Debug, Default)]
@@ -29,6 +28,7 @@ pub struct PassTrigger {
     pub(super) is_busy: AtomicBool,
     /// Wakes the job for passes and downloads.
     pub(super) wake: Notify,
+    pub(super) pass_ended: Notify,
     pub(super) claims_changed: Notify,
     pub(crate) sources: SourceWatch,
 }
@@ -58,12 +58,10 @@ impl PassTrigger {
 
     /// Waits briefly until the published claims cover the changes so far.
     pub(crate) async fn await_pass(&self) {
-        let deadline = Instant::now() + PASS_WAIT;
         let flags = [&self.is_pass_due, &self.is_pass_running];
         let is_pending = || flags.iter().any(|flag| flag.load(Ordering::SeqCst));
-        while self.is_active() && is_pending() && Instant::now() < deadline {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+        let ended = local_wait::until(&self.pass_ended, || !self.is_active() || !is_pending());
+        let _the_claims_may_be_older = tokio::time::timeout(PASS_WAIT, ended).await;
     }
 
     /// Reacts to a change in the cell.

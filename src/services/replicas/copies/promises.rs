@@ -22,6 +22,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use cellfs_base::config::NodeOptions;
+use cellfs_base::fan_out::FanOut;
 use cellfs_base::id::{NodeId, Oid};
 use cellfs_base::readable::format_count;
 use cellfs_base::sync::lock;
@@ -35,7 +36,6 @@ use cellfs_storage::chunk::store::ChunkError;
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 use cellfs_volume::{Volume, VolumeResult};
 use futures::StreamExt;
-use futures::stream::FuturesUnordered;
 use serde::de::DeserializeOwned;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -380,16 +380,10 @@ impl PromiseService {
     ) -> HashSet<Oid> {
         let find = |head: Oid| async move {
             let file = (volume.name().clone(), head);
-            let mut asks = FuturesUnordered::new();
-            for member in members {
-                asks.push(self.peer_copy_status(*member, &file));
-            }
-            while let Some(status) = asks.next().await {
-                if status.is_some_and(|status| status.stored == status.len) {
-                    return Some(head);
-                }
-            }
-            None
+            let asked = FanOut::new(members, |member| self.peer_copy_status(*member, &file));
+            let is_whole =
+                asked.any(|status| status.is_some_and(|status| status.stored == status.len));
+            is_whole.await.then_some(head)
         };
         let heads = Vec::from_iter(heads.iter().copied());
         let answers = futures::stream::iter(heads).map(find);

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, Weak};
 use cellfs_base::config::KeepPolicy;
 use cellfs_base::consistency::{ConsistencyDemand, ConsistencyLevel};
 use cellfs_base::copy_number::CopyNumber;
+use cellfs_base::fan_out::FanOut;
 use cellfs_base::id::{NodeId, VolumeName};
 use cellfs_base::interrupt;
 use cellfs_base::path::VolumePath;
@@ -22,8 +23,6 @@ use cellfs_volume::fs::history_tip;
 use cellfs_volume::history::paths::ViewPathResolver;
 use cellfs_volume::history::view::View;
 use cellfs_volume::{LevelWaiter, Volume};
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
 use tokio::runtime::Handle;
 use tokio::time::{Duration, Instant, sleep, timeout_at};
 
@@ -170,12 +169,10 @@ impl LevelService {
         let reasons = BTreeMap::from([(self.members.id(), REASON_BEHIND)]);
         let progress = Mutex::new(ConfirmProgress { tally, reasons });
         let report = || lock(&progress).report(level, &members);
-        let mut asking: FuturesUnordered<_> = ids
-            .iter()
-            .map(|node| self.ask_until_durable(*node, &claim, &progress))
-            .collect();
-        let is_reached = || lock(&progress).tally.is_reached();
-        let waiting = async { while !is_reached() && asking.next().await.is_some() {} };
+        let asked = FanOut::new(&ids, |node| {
+            self.ask_until_durable(*node, &claim, &progress)
+        });
+        let waiting = asked.until(|| lock(&progress).tally.is_reached());
         let observing = async {
             while let Some(observer) = observer {
                 sleep(RETRY_DELAY).await;

@@ -4,10 +4,10 @@
 
 use std::sync::Arc;
 
+use cellfs_base::fan_out::FanOut;
 use cellfs_base::id::{NodeId, VolumeName};
 use cellfs_base::timeouts;
 use cellfs_control::failure::CommandResult;
-use futures::future::join_all;
 use tokio::time::timeout;
 
 use super::LevelService;
@@ -43,8 +43,8 @@ impl LevelService {
             matches!(version, Ok(Ok(found)) if found.heads.is_empty())
                 && self.roles.hosts_volume(host, volume)
         };
-        let answers = join_all(self.members.connected().into_iter().map(ask)).await;
-        !answers.is_empty() && !answers.contains(&false)
+        let answers = FanOut::new(self.members.connected(), ask).all().await;
+        !answers.is_empty() && answers.iter().all(|(_, is_empty)| *is_empty)
     }
 
     /// Waits briefly until the connected hosts have a volume. Slower hosts open the volume later.
@@ -64,7 +64,7 @@ impl LevelService {
         hosts.retain(|host| {
             self.roles.hosts_volume(*host, volume) && !self.members.predates_inventory(*host)
         });
-        let asked = join_all(hosts.into_iter().map(ask));
+        let asked = FanOut::new(hosts, ask).all();
         let _opened_later = timeout(timeouts::CONFIRMATION, asked).await;
     }
 }

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use cellfs_base::consistency::ConsistencyLevel;
+use cellfs_base::fan_out::FanOut;
 use cellfs_base::id::{NodeId, VolumeName};
 use cellfs_base::path::VolumePath;
 use cellfs_base::sync::lock;
@@ -14,8 +15,6 @@ use cellfs_base::timeouts;
 use cellfs_control::failure::CommandResult;
 use cellfs_network::peers::{MemberInfo, limit_silence};
 use cellfs_network::request::RequestError;
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::counting::rank_owners;
@@ -78,10 +77,9 @@ impl LevelService {
             }
             lock(open).remove(&node);
         };
-        let mut attempts: FuturesUnordered<_> = others.map(repeat).collect();
         let required = level.required(nodes);
         let answered = || nodes - lock(open).len();
-        let waiting = async { while answered() < required && attempts.next().await.is_some() {} };
+        let waiting = FanOut::new(others, repeat).until(|| answered() >= required);
         let _reported = timeout_at(deadline, waiting).await;
         let reached = answered() >= required;
         let reason = |node| lock(open).get(&node).copied().filter(|_| !reached);

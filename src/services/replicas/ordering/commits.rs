@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cellfs_base::fan_out::FanOut;
 use cellfs_base::id::{NodeId, Oid};
 use cellfs_base::stamp::Dot;
 use cellfs_base::sync::lock;
@@ -15,8 +16,6 @@ use cellfs_model::lease::OrderedHead;
 use cellfs_network::request::RequestTable;
 use cellfs_storage::git::objects::ObjectStore;
 use cellfs_volume::Volume;
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
 use tokio::time::sleep;
 
 use super::config::VoterSets;
@@ -75,14 +74,8 @@ impl CommitCourier {
     ) -> GroupResult<Vec<NodeId>> {
         let me = self.members.id();
         let request = &request;
-        let ask = |voter| async move { (voter, self.members.call(voter, request).await) };
-        let mut asked = FuturesUnordered::from_iter(
-            voters
-                .all()
-                .into_iter()
-                .filter(|voter| *voter != me)
-                .map(ask),
-        );
+        let others = voters.all().into_iter().filter(|voter| *voter != me);
+        let mut asked = FanOut::new(others, |voter| self.members.call(voter, request));
         let mut stored = vec![me];
         let mut failures = Vec::new();
         while !voters.is_majority(&stored) {

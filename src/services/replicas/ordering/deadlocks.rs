@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cellfs_base::fan_out::FanOut;
 use cellfs_base::{clock, process_facts};
 use cellfs_control::failure::CommandResult;
 use cellfs_model::lease::deadlock::LeaseWait;
@@ -91,11 +92,13 @@ impl OrderingService {
         let states = self.group.read(config.leases()).await.unwrap_or_default();
         let holders = states.into_iter().filter_map(|state| state?.0.holder);
         let holders = BTreeSet::from_iter(holders.filter(|holder| *holder != self.members.id()));
-        let asked = holders
-            .iter()
-            .map(|holder| self.members.call(*holder, &LockWaitsRequest));
-        let answers = futures::future::join_all(asked).await;
-        let mut all = Vec::from_iter(answers.into_iter().flatten().flatten());
+        let asked = FanOut::new(holders, |holder| {
+            self.members.call(holder, &LockWaitsRequest)
+        });
+        let mut all = Vec::new();
+        for (_, waits) in asked.all().await {
+            all.extend(waits.unwrap_or_default());
+        }
         all.extend(own.iter().map(|nested| nested.wait));
         for nested in own.iter().filter(|nested| nested.wait.must_fail(&all)) {
             nested.volume.ordered().board().end_deadlock(&nested.locker);

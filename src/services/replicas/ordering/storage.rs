@@ -188,6 +188,11 @@ impl RaftLogStorage<LogTypes> for VoterLog {
     }
 
     async fn save_vote(&mut self, vote: &Vote<VoterId>) -> StorageResult<()> {
+        let stored = lock(&self.content).vote;
+        debug_assert!(
+            !stored.is_some_and(|stored| *vote < stored),
+            "a vote never goes back"
+        );
         self.record(LogChange::Vote(*vote)).await
     }
 
@@ -356,6 +361,10 @@ impl RaftStateMachine<LogTypes> for VoterRegisters {
     {
         let mut applied = lock(&self.applied);
         let apply = |entry: Entry<LogTypes>| {
+            debug_assert!(
+                Some(entry.log_id) > applied.last,
+                "entries apply once, in order"
+            );
             applied.last = Some(entry.log_id);
             match entry.payload {
                 EntryPayload::Normal(command) => return applied.apply(entry.log_id.index, command),

@@ -90,6 +90,7 @@ impl LocalVoter {
             snapshot_max_chunk_size: 256 << 10,
             snapshot_policy: SnapshotPolicy::LogsSinceLast(snapshot_entries),
             max_in_snapshot_log_to_keep: snapshot_entries / 4,
+            max_payload_entries: (snapshot_entries * 3).div_ceil(20),
             ..openraft::Config::default()
         };
         let settings = Arc::new(settings.validate().map_err(|error| error.to_string())?);

@@ -132,6 +132,10 @@ impl InodeTable {
             shown,
             holds,
         } = views;
+        debug_assert!(
+            shared.contains(&self.shared_view().head_dots()),
+            "the shared view never loses a commit"
+        );
         self.holds = holds;
         if let Some(proposal) = &mut self.ordered.proposal {
             proposal

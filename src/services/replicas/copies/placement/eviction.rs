@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
+use cellfs_base::backoff::Backoff;
 use cellfs_base::config::NodeOptions;
 use cellfs_base::id::Oid;
 use cellfs_base::jobs;
@@ -33,9 +34,8 @@ const PASS_INTERVAL: Duration = Duration::from_secs(20);
 const PAUSE_PER_LIST: u32 = 8;
 /// Maximum number of concurrent drop attempts.
 const CONCURRENT_DROPS: usize = 32;
-/// Initial delay before retrying a failed drop. Doubles with every failure.
-const RETRY_DELAY: Duration = Duration::from_secs(10);
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(600);
+/// The pauses after failed drops of a file.
+const RETRIES: Backoff = Backoff::from_secs(10, 600);
 /// Lower and upper bound of the free-space target, which is 5 % of the disk.
 const FREE_BYTES: (u64, u64) = (256 << 20, 2 << 30);
 
@@ -408,10 +408,9 @@ pub(super) fn known_files(volumes: &VolumeService, v: &Arc<Volume>) -> VolumeRes
 
 /// Returns the pause after a refused drop, given the earlier refusals and a random number.
 fn retry_delay(failures: u32, random: u32) -> Duration {
-    let delay = RETRY_DELAY.saturating_mul(1 << failures.min(16));
     // Nodes retrying at the same moment would refuse each other again.
     let jitter = 0.5 + f64::from(random) / f64::from(u32::MAX);
-    delay.min(RETRY_DELAY_MAX).mul_f64(jitter)
+    RETRIES.after(failures).mul_f64(jitter)
 }
 
 #[cfg(test)]

@@ -208,6 +208,7 @@ impl PlacementService {
                 .cell_snapshot()
                 .and_then(|cell| Ok(self.run_pass(&cell, memory, downloads)?));
             is_running.store(false, Ordering::SeqCst);
+            self.passes.pass_ended.notify_waiters();
             done?;
             let pause = PASS_PAUSE.max(began.elapsed() * PAUSE_PER_PASS);
             memory.next_pass = Some(Instant::now() + pause);

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use cellfs_base::cid::Cid;
 use cellfs_base::config::KeepPolicy;
+use cellfs_base::fan_out::FanOut;
 use cellfs_base::id::{NodeId, Oid};
 use cellfs_base::path::VolumePath;
 use cellfs_base::readable::format_bytes;
@@ -17,7 +18,6 @@ use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_network::peers::{MemberInfo, MemberState};
 use cellfs_volume::Volume;
 use cellfs_volume::history::paths::{LargeFileAtPath, ViewPathResolver};
-use futures::future::join_all;
 
 use super::PlacementService;
 use crate::blocking::Blocking;
@@ -135,8 +135,7 @@ impl PlacementService {
         for (head, mut file) in files {
             let key = (v.name().clone(), head);
             let ask = |peer: &NodeId| self.promises.peer_copy_status(*peer, &key);
-            let answers = join_all(connected.iter().map(ask)).await;
-            for (peer, status) in connected.iter().zip(answers) {
+            for (peer, status) in FanOut::new(&connected, ask).all().await {
                 let name = self.members.name_of(*peer);
                 match status {
                     Some(status) => file.nodes.extend(describe_holder(*peer, name, status)),
