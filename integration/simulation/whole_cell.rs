@@ -26,17 +26,21 @@ mod shrink;
 #[path = "../../fuse-tests/whole_cell/steps/mod.rs"]
 mod steps;
 
+mod completion;
+mod damage;
 mod faults;
 mod folder;
 mod http;
 mod isolation;
 mod lab;
 mod ordered;
+mod path_locks;
+mod timing;
 
 use testkit::{read_seed, rounds};
 
+use completion::check_own_work;
 use isolation::IsolatedRun;
-use ordered::check_own_work;
 use sequence::{RunReport, SeedRange, read_seconds, report_sequence, run_seed_range};
 use steps::Parameter::{Member, Running, Word};
 use steps::{FILE, SIZE, Step, StepKind, kind, parse_steps};
@@ -46,13 +50,20 @@ const OWN_STEP_KINDS: &[StepKind] = &[
     kind("faults", "cut-one-way", &[Member], faults::cut_one_way),
     kind("faults", "link", &[Word(&["slow", "lossy", "fast"])], faults::change_links),
     kind("faults", "stall", &[Running, Word(&["process", "threads"])], faults::stall),
-    kind("faults", "crash", &[Running, Word(&["write", "receive", "gc"]), FILE, SIZE], faults::crash_between_disk_calls),
+    kind("faults", "crash", &[Running, Word(&["write", "receive", "gc", "purge"]), FILE, SIZE], faults::crash_between_disk_calls),
     kind("faults", "restart", &[Running], faults::restart),
+    kind("timing", "write-and-ask", &[Running, FILE, Word(&["get", "locate"])], timing::write_and_ask),
+    kind("timing", "read-absent", &[Running], timing::read_absent),
+    kind("timing", "leave-in-outage", &[Running], timing::leave_in_outage),
+    kind("timing", "relink-and-crash", &[Running], timing::relink_and_crash),
     kind("disks", "fill-disk", &[Running], faults::fill_disk),
+    kind("disks", "free-room", &[Running, Word(&["delete", "purge", "gc", "policy"]), FILE], damage::free_room),
+    kind("disks", "flip-bit", &[Member], damage::flip_bit),
     kind("disks", "clone", &[Member], faults::run_clone),
     kind("locks", "count", &[Running], ordered::count),
     kind("locks", "write-until-refused", &[Running], ordered::write_until_refused),
     kind("locks", "race", &[Running, Word(&ordered::RACE_FAULTS)], ordered::race),
+    kind("locks", "lock-paths", &[Running, Word(&ordered::RACE_FAULTS)], path_locks::lock_paths),
 ];
 
 /// See [`generate::MOTIFS`].
@@ -60,6 +71,7 @@ const OWN_MOTIFS: &[&str] = &[
     // Clients of an ordered directory meet one fault after another.
     "race A ?; race B ?; | race C ?",
     "count A; race A restart; race B restart; race C restart",
+    "count A; lock-paths A restart; lock-paths B restart; lock-paths C ?",
     // A voter goes back to a backup, and meets a voter that has missed a change.
     "count A; back-up B; count B; cut-off C; count A; stop A; restore-backup B; cut-off C; count C; count B",
     // The holder of a lease cannot write.
@@ -71,6 +83,11 @@ const OWN_MOTIFS: &[&str] = &[
     "policy A second+history; write A F ?; write A F ?; write B E ?; settle; crash A gc F ?; crash B gc E ?",
     "write A F large; stall B ?; delete A F; write C E ?; purge A F whole | leave A | drain C A",
     "write A F large; write A E ?; fill-disk A; write B G ?; write A E ?; delete A F; | purge A F whole; gc A",
+    "write A F ?; write B E ?; add A ? ?; free-room A ? F; flip-bit B; flip-bit C; free-room C ? E",
+    "write A F large; write A F large; settle; crash B purge F ?; | crash C purge E ?; settle",
+    // An answer depends on the moment of the question.
+    "replicas A 1 | replicas A 2; write-and-ask A F locate; write-and-ask B E get; relink-and-crash C; leave-in-outage A",
+    "keep B none; keep C none; write A F large; settle; stop A | run-only B; read-absent B; relink-and-crash B",
     "link slow | link lossy; write A F large; cut-one-way B; write B F ?; restart A; clone C",
 ];
 
@@ -120,6 +137,22 @@ const FORMER_VIOLATIONS: &[(u64, &str)] = &[
         1072,
         "join n2 share; join n3 share; settle; count n1; voters n1 self; back-up n3; count n1; restore-backup n3; \
          voters n3 self; count n2",
+    ),
+    // The default branch stays at a commit that a cut keeps without a purged file.
+    (
+        5092,
+        "join n3 none; write n1 a/2 small; settle; run-only n3; write n3 a/1 large; copy n3 a/2 b/2; run-only n1; \
+         purge n1 a whole; settle; put n3 b/2 small 1; policy n1 second+history; gc n1",
+    ),
+    // A node cannot store that it has left.
+    (
+        5052,
+        "join n2 share; settle; fill-disk n2; force-leave n2; settle",
+    ),
+    // A purge rewrites two commits of one second that have the same message.
+    (
+        3060,
+        "write n1 a/1 small; write n1 a/2 small; write n1 a/2 small; purge n1 a/1 whole; restore n1 a/2 directory first",
     ),
 ];
 

@@ -29,6 +29,11 @@ pub(super) fn check_level(cell: &mut Cell, by: &str, id: ContentId, report: &Val
     if !is_owed || cell.has_new_number && cell.ledger.contents.is_large(id) {
         return Ok(());
     }
+    // On a full disk, a received commit stays in the journal, where a scan cannot read it.
+    let is_impaired = |member: Node| cell.lab.is_impaired(member);
+    if !cell.ledger.contents.is_large(id) && cell.members().into_iter().any(is_impaired) {
+        return Ok(());
+    }
     let required = report["required"].as_u64().expect("a count");
     let required = usize::try_from(required).expect("small");
     let machines: Vec<_> = (1..=MACHINES).collect();
@@ -92,7 +97,11 @@ pub(super) fn drop_file(cell: &mut Cell, step: &Step) -> StepResult {
 }
 
 /// Returns the current files and objects that `node` knows and that no disk of `holders` has.
-pub(super) fn list_out_of_reach(cell: &Cell, node: Node, holders: &[Node]) -> Vec<Version> {
+pub(in crate::whole_cell) fn list_out_of_reach(
+    cell: &Cell,
+    node: Node,
+    holders: &[Node],
+) -> Vec<Version> {
     // A copy that moves between two disks can escape one round of scans.
     let scans = holders
         .iter()

@@ -4,7 +4,7 @@ use super::copies::list_out_of_reach;
 use super::machines::lose_disk;
 use super::{Interruption, Step, StepResult, require, violate};
 use crate::harness::SOON;
-use crate::whole_cell::cell::{Cell, PATIENCE, Reply, eventually, name_of};
+use crate::whole_cell::cell::{Cell, PATIENCE, Reply, eventually, items, name_of};
 use crate::whole_cell::checks::{check_disks, describe};
 use crate::whole_cell::ledger::{Node, Place, Version};
 
@@ -160,14 +160,25 @@ fn finish_removal(
     Ok(())
 }
 
+/// Returns whether ordered directories would need `cellfs order --recover` without a node.
+fn is_needed_voter(cell: &Cell, node: Node) -> bool {
+    let report = cell.run(node, &["order", "--json"]).json();
+    let voters = items(&report["voters"]);
+    let is_voter = |member: Node| voters.iter().any(|voter| voter["name"] == name_of(member));
+    let others = list_others(cell, node).into_iter();
+    is_voter(node) && 2 * others.filter(|other| is_voter(*other)).count() <= voters.len()
+}
+
 pub(super) fn force_leave(cell: &mut Cell, step: &Step) -> StepResult {
     let node = step.node(0);
-    require(cell.members().len() > 1)?;
+    require(cell.members().len() > 1 && !is_needed_voter(cell, node))?;
     let mut lost = list_sole_copies(cell, node, node);
     let scan = cell.scan(node);
     lost.retain(|version| scan.has_all_of(version.content, &cell.ledger.contents));
+    let has_reserve = cell.state(node).join("reserve").exists();
     let reply = cell.run(node, &["leave", "--force"]);
-    if !reply.is_ok() && cell.lab.is_impaired(node) {
+    // A node whose reserve is used up cannot store that it has left.
+    if !reply.is_ok() && cell.lab.is_impaired(node) && !has_reserve {
         return reply.accept().map(drop);
     } else if !reply.is_ok() {
         return violate("leave --force fails", reply.text());

@@ -6,7 +6,7 @@
 //! needs several steps in a row, also add a motif to `generate.rs`.
 
 mod containers;
-mod copies;
+pub(super) mod copies;
 pub(super) mod files;
 mod huge_files;
 mod leaders;

@@ -6,12 +6,12 @@ use cellfs_control::client::ControlClient;
 use cellfs_services::lifecycle::RestartCommand;
 use scheduler::LinkQuality;
 
-use super::cell::Cell;
+use super::cell::{Cell, name_of};
 use super::lab::{FAST_LINK, SPARE_MACHINE};
 use super::ledger::{Node, Place};
 use super::steps::files::{commit, create_content, refuse, store};
 use super::steps::machines::{cut_off, replace_directory};
-use super::steps::{Interruption, Step, StepResult, require, violate};
+use super::steps::{Interruption, Step, StepResult, parse_steps, require, violate};
 use crate::harness;
 
 /// Like link b of the benchmark.
@@ -33,6 +33,11 @@ pub(super) fn cut_one_way(cell: &mut Cell, step: &Step) -> StepResult {
     cut_off(cell, step)?;
     cell.lab.let_send(step.node(0));
     Ok(())
+}
+
+/// Takes another step as a part of a step.
+pub(super) fn take_text(cell: &mut Cell, text: &str) -> StepResult {
+    parse_steps(text).expect("a step")[0].take(cell)
 }
 
 pub(super) fn change_links(cell: &mut Cell, step: &Step) -> StepResult {
@@ -60,7 +65,7 @@ pub(super) fn stall_node(cell: &mut Cell, node: Node, is_whole: bool) {
     }
 }
 
-/// Kills a node at one of the disk calls that a write, the arrival of a write, or `gc` causes.
+/// Kills a node at one of the disk calls that a write, `gc`, or the arrival of a write or a purge causes.
 pub(super) fn crash_between_disk_calls(cell: &mut Cell, step: &Step) -> StepResult {
     let node = step.node(0);
     let path = step.word(2);
@@ -68,20 +73,28 @@ pub(super) fn crash_between_disk_calls(cell: &mut Cell, step: &Step) -> StepResu
         .reachable_from(node)
         .into_iter()
         .find(|other| *other != node);
-    require(peer.is_some() || step.word(1) != "receive")?;
+    require(peer.is_some() || matches!(step.word(1), "write" | "gc"))?;
     let process = cell.lab.node(node).process;
-    let most = cell.lab.rng.u64(2..40);
+    let most = cell
+        .lab
+        .rng
+        .u64(2..if step.word(1) == "purge" { 120 } else { 40 });
     process.kill_after_disk_calls(cell.lab.rng.u64(..most));
 
     let content = create_content(cell, step.word(3));
-    let _the_node_may_die_first = match (step.word(1), peer) {
+    let result = match (step.word(1), peer) {
         ("gc", _) => cell.run(node, &["gc"]).accept().map(drop),
+        ("purge", Some(peer)) => take_text(cell, &format!("purge {} {path} whole", name_of(peer))),
         ("receive", Some(peer)) => store(cell, peer, path, content).map(drop),
         _ => store(cell, node, path, content)
             .map(|version| cell.ledger.versions[version].has_true_time = false),
     };
     process.wait(Duration::from_secs(3));
     cell.kill(node);
+    // The node may die first, so only a violation counts.
+    if let Err(Interruption::Violated(_)) = result {
+        return result;
+    }
     peer.map_or(Ok(()), |peer| cell.wait_committed(peer))
 }
 

@@ -160,12 +160,18 @@ impl Folder {
     pub(super) fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         let from = from.to_owned();
         let to = to.to_owned();
+        self.call(SOON, move |user| user.rename(&from, &to))
+    }
+
+    pub(super) fn link(&self, from: &str, to: &str) -> io::Result<()> {
+        let from = from.to_owned();
+        let to = to.to_owned();
         self.call(SOON, move |user| {
-            user.find(&from)?;
-            let from = user.make_parents(&from)?;
-            let to = user.make_parents(&to)?;
-            let [old, new] = [from, to].map(|at| RawFolderName::new(at.dir, at.name));
-            user.change_names(from.dir, || user.fs.rename(old, new, RenameMode::Replace))
+            let file = user.find(&from)?.ino;
+            let at = user.make_parents(&to)?;
+            let link = user.change_names(at.dir, || user.fs.link(file, at.dir, at.name))?;
+            user.note_lookup(link);
+            Ok(())
         })
     }
 
@@ -267,6 +273,14 @@ impl FolderUser {
         }
         let name = name.as_bytes();
         Ok(EntryPlace { dir, name })
+    }
+
+    pub(super) fn rename(&self, from: &str, to: &str) -> FsResult<()> {
+        self.find(from)?;
+        let from = self.make_parents(from)?;
+        let to = self.make_parents(to)?;
+        let [old, new] = [from, to].map(|at| RawFolderName::new(at.dir, at.name));
+        self.change_names(from.dir, || self.fs.rename(old, new, RenameMode::Replace))
     }
 
     fn open(&self, ino: InodeNumber, write: bool) -> FsResult<OpenFile<'_>> {

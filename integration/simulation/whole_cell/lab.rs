@@ -208,6 +208,11 @@ impl Lab {
         log.clone()
     }
 
+    /// Adds a line to the log of a machine, which a failure prints.
+    pub(super) fn note(&self, node: Node, line: &str) {
+        lock(&self.machines[&node].log).push_str(&format!("the test has {line}\n"));
+    }
+
     pub(super) fn is_running(&self, node: Node) -> bool {
         self.machines[&node].node.is_some()
     }

@@ -21,7 +21,7 @@ use crate::harness::SOON;
 use crate::history::{RegisterRequest, RequestKind, find_violation};
 
 /// Listings leave this name out, and no other step changes it.
-const DIRECTORY: &str = ".ordered";
+pub(super) const DIRECTORY: &str = ".ordered";
 const COUNTER: &str = ".ordered/counter";
 /// How long a client waits for the lock.
 const LOCK_PATIENCE: Duration = Duration::from_secs(25);
@@ -112,7 +112,7 @@ fn check_turns(cell: &Cell) -> StepResult {
 }
 
 /// Orders the directory in a settled cell, unless an earlier step has.
-fn prepare(cell: &mut Cell, node: Node) -> StepResult {
+pub(super) fn prepare(cell: &mut Cell, node: Node) -> StepResult {
     if !cell.lab.counter.is_ordered {
         settle(cell)?;
         cell.has_ordered = true;
@@ -254,7 +254,7 @@ impl RegisterClient {
 }
 
 /// Causes a fault on a node, and ends it.
-fn suffer(cell: &mut Cell, node: Node, fault: &str, time: Duration) -> StepResult {
+pub(super) fn suffer(cell: &mut Cell, node: Node, fault: &str, time: Duration) -> StepResult {
     match fault {
         "restart" => restart_node(cell, node)?,
         "stall" | "threads" => stall_node(cell, node, fault == "stall"),
@@ -333,7 +333,7 @@ pub(super) fn race(cell: &mut Cell, step: &Step) -> StepResult {
 }
 
 /// Checks that every member of a settled cell gets the lock.
-pub(super) fn check_own_work(cell: &mut Cell) -> StepResult {
+pub(super) fn check_locks(cell: &mut Cell) -> StepResult {
     for node in cell.members() {
         if cell.lab.counter.is_ordered && has_healthy_majority(cell, node) {
             count_on(cell, node)?;

@@ -1,0 +1,152 @@
+//! Steps with a disk that is full or has a wrong bit, from which the node must find a way out.
+
+use std::fs;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use super::cell::{Cell, eventually};
+use super::checks::{find_missing, settle};
+use super::faults::take_text;
+use super::ledger::{Node, Place};
+use super::steps::machines::lose_disk;
+use super::steps::{Interruption, Step, StepResult, require, violate};
+use crate::harness::SOON;
+
+/// Fills a disk to the last block, and takes a step that people take to get room.
+pub(super) fn free_room(cell: &mut Cell, step: &Step) -> StepResult {
+    let node = step.node(0);
+    let name = step.word(0);
+    let file = step.word(2);
+    // Voters need room of their own.
+    require(!cell.has_ordered)?;
+    settle(cell)?;
+    // A node that has used its reserve takes it again once there is room.
+    let reserve = cell.state(node).join("reserve");
+    if !eventually(2 * SOON, || reserve.exists()) {
+        return violate("a node holds no room back", name.to_owned());
+    }
+
+    let text = match step.word(1) {
+        "delete" => format!("delete {name} {file}"),
+        "purge" => format!("purge {name} {file} whole"),
+        "policy" => format!("policy {name} month"),
+        _ => format!("gc {name}"),
+    };
+    cell.lab.fill_disk(node, 0);
+    let result = take_text(cell, &text);
+    cell.lab.make_room(node);
+    match result {
+        Err(Interruption::Refused(why)) if why.contains("space") || why.contains("room") => {
+            violate("a full disk has no way out", format!("{text}: {why}"))
+        }
+        result => result,
+    }
+}
+
+/// Lists the files below a directory that have content, in a fixed order.
+fn list_files(top: &Path) -> Vec<PathBuf> {
+    let mut files = Vec::new();
+    let mut pending = vec![top.to_owned()];
+    while let Some(directory) = pending.pop() {
+        for entry in fs::read_dir(directory).expect("a directory").flatten() {
+            let metadata = entry.metadata().expect("an entry");
+            if metadata.is_dir() {
+                pending.push(entry.path());
+            } else if metadata.is_file() && metadata.len() > 0 {
+                files.push(entry.path());
+            }
+        }
+    }
+    files.sort();
+    files
+}
+
+fn flip(path: &Path, bit: usize) {
+    let file = fs::File::options().read(true).write(true).open(path);
+    let file = file.expect("a file");
+    let offset = (bit / 8) as u64;
+    let mut byte = [0];
+    file.read_exact_at(&mut byte, offset).expect("read");
+    byte[0] ^= 1 << (bit % 8);
+    file.write_all_at(&byte, offset).expect("written");
+}
+
+/// Returns whether the other members have all that the cell owes.
+fn is_dispensable(cell: &Cell, node: Node) -> bool {
+    let mut others = cell.members();
+    others.retain(|member| *member != node);
+    let owed = Vec::from_iter(cell.ledger.kept().map(|version| version.content));
+    !others.is_empty() && find_missing(cell, &owed, &others, 1).is_none()
+}
+
+/// Flips a bit in a file of a stopped node. The node must mend the file, or say what is wrong.
+pub(super) fn flip_bit(cell: &mut Cell, step: &Step) -> StepResult {
+    let node = step.node(0);
+    let has_one_copy = |place: &Place| matches!(place, Place::Local | Place::Restricted(_));
+    let has_rare_content = cell
+        .ledger
+        .kept()
+        .any(|version| has_one_copy(&version.place));
+    require(!cell.has_layout && !has_rare_content)?;
+    settle(cell)?;
+    require(is_dispensable(cell, node))?;
+    cell.stop(node)?;
+
+    let files = list_files(cell.state(node));
+    let path = &files[cell.lab.rng.usize(..files.len())];
+    // The journal ends in preallocated zeros.
+    let bytes = fs::read(path).expect("a file");
+    let used = bytes.iter().rposition(|byte| *byte != 0).unwrap_or(0) + 1;
+    let bit = cell.lab.rng.usize(..8 * used);
+    flip(path, bit);
+    let damaged = fs::read(path).expect("a file");
+    cell.lab
+        .note(node, &format!("flipped bit {bit} of {}", path.display()));
+
+    if let Err(why) = cell.try_start(node, &[]) {
+        if !why.contains(&*cell.state(node).to_string_lossy()) {
+            return violate(
+                "a refusal names no damaged file",
+                format!("{path:?}: {why}"),
+            );
+        }
+        // A refusal has changed nothing, so the mended file brings the node back.
+        flip(path, bit);
+        return cell.start(node);
+    }
+
+    // The node leaves a file that people may edit as it is, and names it.
+    let warnings = cell.status(node).0["warnings"].to_string();
+    if warnings.contains(&*path.to_string_lossy()) && fs::read(path).is_ok_and(|now| now == damaged)
+    {
+        cell.stop(node)?;
+        flip(path, bit);
+        cell.start(node)?;
+    }
+
+    lose_disk(cell, node, |_| false);
+    cell.machine(node).was_restored = true;
+    if cell.status(node).1.is_null() {
+        let scrub = cell.run(node, &["node", "scrub"]);
+        if scrub.is_ok() || !scrub.text().contains("cannot be opened") {
+            return violate("a scrub hides a volume that is not open", scrub.text());
+        }
+        // As the node advises, the other members send the volume again.
+        cell.stop(node)?;
+        let volume = cell.state(node).join("volumes/cell");
+        fs::remove_dir_all(volume).expect("removed");
+        cell.start(node)?;
+    }
+
+    // Only a scrub reads all content. It repairs from the other members.
+    let mut said = String::new();
+    let is_mended = eventually(2 * SOON, || {
+        let reply = cell.run(node, &["node", "scrub"]);
+        said = reply.text();
+        reply.is_ok()
+    });
+    if !is_mended {
+        return violate("damage is not repaired", format!("{path:?}: {said}"));
+    }
+    settle(cell)
+}

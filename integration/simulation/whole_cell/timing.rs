@@ -1,0 +1,123 @@
+//! Steps whose outcome depends on a moment: a question right after a write, an outage, or a kill.
+
+use std::time::Duration;
+
+use sha2::{Digest, Sha256};
+
+use super::cell::{Cell, name_of};
+use super::checks::{describe, settle};
+use super::faults::take_text;
+use super::ledger::Place;
+use super::steps::copies::list_out_of_reach;
+use super::steps::files::{create_content, refuse, store};
+use super::steps::{Interruption, Step, StepResult, require, violate};
+use crate::harness::SOON;
+
+/// Longer than one attempt to reach a member, and shorter than the patience of `leave`.
+const SHORT_OUTAGE: Duration = Duration::from_secs(8);
+/// Longer than a busy node needs to notice a new large file.
+const SCAN_TIME: Duration = Duration::from_secs(1);
+/// How long a busy machine keeps a thread waiting.
+const BUSY_TIME: Duration = Duration::from_millis(100);
+const QUESTIONS: usize = 3;
+/// Listings leave this name out, and no other step changes it.
+const LINK_DIRECTORY: &str = ".links";
+
+/// Writes a large file, and asks for its content or its owners before the commit.
+pub(super) fn write_and_ask(cell: &mut Cell, step: &Step) -> StepResult {
+    require(!cell.has_ordered)?;
+    settle(cell)?;
+    (0..QUESTIONS).try_for_each(|_| write_and_ask_once(cell, step))
+}
+
+fn write_and_ask_once(cell: &mut Cell, step: &Step) -> StepResult {
+    let node = step.node(0);
+    let path = step.word(1);
+    let content = create_content(cell, "large");
+    // Hashing takes no virtual time, so the work in the background would never come late.
+    cell.lab.node(node).process.stall_some_threads(BUSY_TIME);
+    store(cell, node, path, content)?;
+
+    if step.word(2) == "get" {
+        let bytes = cell.ledger.contents.bytes(content);
+        let id = data_encoding::HEXLOWER.encode(&Sha256::digest(&bytes));
+        let reply = cell.run(node, &["get", &id, "-"]);
+        if reply.stdout != bytes {
+            let said = String::from_utf8_lossy(&reply.stderr).into_owned();
+            return violate("a new file is not found by its id", said);
+        }
+    } else {
+        let locate = || cell.run(node, &["locate", path, "--json"]).json();
+        let at_once = locate();
+        std::thread::sleep(SCAN_TIME);
+        if at_once["placement"].is_null() && !locate()["placement"].is_null() {
+            return violate("a new file has no owners", at_once.to_string());
+        }
+    }
+    cell.wait_committed(node)
+}
+
+/// Reads a file that no reachable node has. The error must name that cause.
+pub(super) fn read_absent(cell: &mut Cell, step: &Step) -> StepResult {
+    let node = step.node(0);
+    require(!cell.lab.has_slow_links())?;
+    let mut absent = list_out_of_reach(cell, node, &cell.reachable_from(node));
+    let version = absent.pop().ok_or(Interruption::Skipped)?;
+    let Place::Folder(path) = &version.place else {
+        return Err(Interruption::Skipped);
+    };
+    let reply = cell.folder(node).read(path, SOON);
+    if !reply.is_ok() && !reply.text().contains("node") {
+        let evidence = format!("{}: {}", describe(&version), reply.text());
+        return violate("a failed read names no cause", evidence);
+    }
+    Ok(())
+}
+
+/// Lets a node with a setting of its own leave while all other nodes stand still for a moment.
+pub(super) fn leave_in_outage(cell: &mut Cell, step: &Step) -> StepResult {
+    let node = step.node(0);
+    require(cell.members().len() > 2)?;
+    settle(cell)?;
+    let token = format!("token{}", cell.lab.rng.u32(..));
+    cell.run(node, &["token", "create", &token]).accept()?;
+    for other in cell.running().into_iter().filter(|other| *other != node) {
+        cell.lab.node(other).process.stall(SHORT_OUTAGE);
+    }
+    match take_text(cell, &format!("leave {}", name_of(node))) {
+        Err(Interruption::Refused(why)) if why.contains("no other member confirms") => {
+            violate("a short outage ends a leave", why)
+        }
+        result => result,
+    }
+}
+
+/// Kills a node while a rename replaces the last link of a file that is being written.
+pub(super) fn relink_and_crash(cell: &mut Cell, step: &Step) -> StepResult {
+    let node = step.node(0);
+    let directory = format!("{LINK_DIRECTORY}/{}", cell.lab.rng.u32(..));
+    let [first, link, other] = ["first", "link", "other"].map(|name| format!("{directory}/{name}"));
+    let folder = cell.folder(node);
+    folder.write_durably(&first, b"first").map_err(refuse)?;
+    folder.write_durably(&other, b"other").map_err(refuse)?;
+    folder.link(&first, &link).map_err(refuse)?;
+    cell.wait_committed(node)?;
+    folder.remove(&first).map_err(refuse)?;
+    cell.wait_committed(node)?;
+
+    let process = cell.lab.node(node).process;
+    process.kill_after_disk_calls(cell.lab.rng.u64(..6));
+    let _the_node_may_die_first = folder.call(Duration::from_secs(1), move |user| {
+        let file = user.open_or_create(&link)?;
+        file.write_all(b"written")?;
+        user.rename(&other, &link)
+    });
+    cell.kill(node);
+    cell.start(node)?;
+
+    let files = cell.folder(node).list_lengths(&directory);
+    if files.iter().any(|(name, _)| name.contains("conflict")) {
+        return violate("a crash makes a conflict", format!("{files:?}"));
+    }
+    Ok(())
+}
