@@ -166,13 +166,17 @@ fn former_violations_stay_away() {
     }
 }
 
+/// A long sequence can differ by microseconds; see the limits in `docs/dev/simulation.md`.
+const REPLAYED_STEPS: &str = "join n2 share; join n3 none; write n1 a/1 large; count n2; cut-off n3; \
+    write n3 a/1 small; put n2 b/1 small 2; settle; purge n1 a/1 before; kill n2";
+
 #[needs::namespaces]
 #[test]
-fn a_seed_replays_exactly() {
+fn a_short_sequence_replays_exactly() {
+    let steps = parse_steps(REPLAYED_STEPS).expect("valid steps");
     let first = read_seed("CELLFS_TEST_CELL_SEED");
     let mut digests = Vec::new();
     for seed in (first..).take(rounds("CELLFS_TEST_SIMULATED_REPLAYS", 2)) {
-        let steps = generate::generate(seed);
         let [once, again] = [0, 1].map(|job| IsolatedRun::take(seed, job, &steps, false));
         assert!(once.report.accepted > 0, "{:?}", once.report);
         assert_eq!(
