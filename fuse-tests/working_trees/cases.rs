@@ -63,6 +63,27 @@ const CASES: &[ApartCase] = &[
         check: "status 'M__b D__c A__new'; saved ''",
     },
     ApartCase {
+        name: "staged-then-stashed",
+        before: "change b new; git add b new",
+        desk: "git stash -q",
+        laptop: "change a; git commit -qm laptop a",
+        check: "status ''; saved ''; same \"$(git show stash:b stash:new)\" 'start start start'",
+    },
+    ApartCase {
+        name: "staged-then-committed",
+        before: "change b c new; git add b c new",
+        desk: "git switch -qc other; git commit -qm desk",
+        laptop: "change a c; git commit -qm laptop a",
+        check: "status _M_c; saved ''; branch main; same \"$(git show other:b)\" 'start start'",
+    },
+    ApartCase {
+        name: "staged-then-stashed-later",
+        before: "change b new; git add b new",
+        desk: "change a; git commit -qm desk a",
+        laptop: "git stash -q; git switch -qc other",
+        check: "status ''; saved ''; branch other",
+    },
+    ApartCase {
         name: "staged-twice",
         before: "",
         desk: "change b; git add b; git show HEAD:b >b",

@@ -79,6 +79,19 @@ impl HeadPosition {
     fn branch(&self) -> Option<&[u8]> {
         self.head.as_ref()?.strip_prefix(SYMBOLIC_PREFIX)
     }
+
+    /// Returns what an index stages on top of this commit, or `None` if an object cannot be read.
+    fn find_staged(
+        &self,
+        index: &GitIndex,
+        objects: &RepositoryObjects<'_>,
+    ) -> Option<StagedChanges> {
+        let head = match &self.commit {
+            Some(commit) => Some(parse_id(commit)?),
+            None => None,
+        };
+        IndexTrees::new(index)?.changes_since(head, objects)
+    }
 }
 
 /// Lists the branches whose values the checkout relies on.
@@ -226,7 +239,8 @@ impl<'a, 'b> CheckoutMerge<'a, 'b> {
         hold_branches(refs, self.path, winner)?;
         self.take_state(winner, patch)?;
         self.save_position(winner.other(), refs)?;
-        let staged = self.merge_staged(winner, refs, patch)?;
+        let outdated = self.find_outdated().unwrap_or_default();
+        let staged = self.merge_staged(winner, &outdated, refs, patch)?;
 
         let [won, lost] = [winner, winner.other()].map(|side| &self.sides[side]);
         let outcome = CheckoutOutcome {
@@ -237,6 +251,7 @@ impl<'a, 'b> CheckoutMerge<'a, 'b> {
             has_loser_moved: lost.has_moved,
             moved_at: won.moved_at.max(lost.moved_at),
             loser_staged: &staged,
+            winner_outdated: &outdated[winner],
             is_base_derived,
         };
         working_files::follow(self.repo, self.path, &outcome, patch)?;
@@ -347,13 +362,7 @@ impl<'a, 'b> CheckoutMerge<'a, 'b> {
             return Ok(None);
         };
 
-        let since_head = || {
-            let head = match &lost.position.commit {
-                Some(commit) => Some(parse_id(commit)?),
-                None => None,
-            };
-            IndexTrees::new(index)?.changes_since(head, &self.repo.objects[loser])
-        };
+        let since_head = || lost.position.find_staged(index, &self.repo.objects[loser]);
         if let Some(base) = self.base_index.parsed().filter(|_| is_at_base) {
             let paths = base.differences(index);
             let mut changes: StagedChanges = paths
@@ -378,20 +387,50 @@ impl<'a, 'b> CheckoutMerge<'a, 'b> {
         Ok(is_fresh.then(StagedChanges::new))
     }
 
+    /// Returns for each side the changes that it has left staged since the base, and that the other
+    /// side has committed, stashed or taken back. Returns `None` if there are none, or if that cannot be told.
+    fn find_outdated(&self) -> Option<[StagedChanges; 2]> {
+        if self.sides.iter().any(|side| side.has_operation) {
+            return None;
+        }
+        let base = self.base_index.parsed()?;
+        let mut objects = self.repo.objects.iter();
+        let inherited = objects.find_map(|objects| self.base_position.find_staged(base, objects));
+        let inherited = inherited.filter(|changes| !changes.is_empty())?;
+
+        let indexes = for_both(|side| self.sides[side].index.parsed().ok_or(())).ok()?;
+        let find_staged = |side: RepositorySide| {
+            let position = &self.sides[side].position;
+            position.find_staged(indexes[side], &self.repo.objects[side])
+        };
+        let staged = for_both(|side| find_staged(side).ok_or(())).ok()?;
+        Some(BOTH_SIDES.map(|side| {
+            let mut changes = staged[side].clone();
+            changes.retain(|path, _| {
+                inherited.contains_key(path)
+                    && indexes[side].objects_at(path) == base.objects_at(path)
+                    && !staged[side.other()].contains_key(path)
+            });
+            changes
+        }))
+    }
+
     /// Adds the loser's staged changes to the winner's index, and saves them if one does not fit.
-    /// Returns the changes.
+    /// Leaves out the `outdated` changes of both sides. Returns the loser's changes.
     fn merge_staged(
         &self,
         winner: RepositorySide,
+        outdated: &[StagedChanges; 2],
         refs: &mut RefMerge<'_, '_>,
         patch: &mut TreePatch,
     ) -> RepositoryResult<StagedChanges> {
         let loser = winner.other();
-        let Some(staged) = self.find_staged(loser)? else {
+        let Some(mut staged) = self.find_staged(loser)? else {
             self.save_index(loser, refs, patch)?;
             return Ok(StagedChanges::new());
         };
-        if staged.is_empty() {
+        staged.retain(|path, _| !outdated[loser].contains_key(path));
+        if staged.is_empty() && outdated[winner].is_empty() {
             return Ok(staged);
         }
 
@@ -404,6 +443,11 @@ impl<'a, 'b> CheckoutMerge<'a, 'b> {
         {
             let mut combined = own.clone();
             is_complete = apply_staged(&mut combined, other, &staged);
+            for (path, committed) in &outdated[winner] {
+                if committed.is_empty() || !combined.has_obstacle(path) {
+                    combined.reset(path, committed);
+                }
+            }
             if combined.differences(own).next().is_some() {
                 match combined.encode() {
                     Some(bytes) => {
@@ -415,7 +459,7 @@ impl<'a, 'b> CheckoutMerge<'a, 'b> {
                 }
             }
         }
-        if !is_complete {
+        if !is_complete && !staged.is_empty() {
             self.save_index(loser, refs, patch)?;
         }
         Ok(staged)

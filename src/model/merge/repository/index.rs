@@ -12,6 +12,8 @@ const SHA1_BYTES: usize = 20;
 const SHA256_BYTES: usize = 32;
 /// Ten numbers precede the object id of an entry: two times, device, inode, mode, owners and size.
 const STAT_BYTES: usize = 40;
+/// The position of the mode among the numbers of the `stat` data.
+const MODE_FIELD: usize = 6;
 const NAME_LENGTH_MASK: u16 = 0x0fff;
 const HAS_EXTENDED_FLAGS: u16 = 0x4000;
 const INTENT_TO_ADD: u16 = 0x2000;
@@ -142,7 +144,7 @@ impl<'a> IndexCursor<'a> {
         }
 
         let object = StagedObject {
-            mode: stat_field(&stat, 6),
+            mode: stat_field(&stat, MODE_FIELD),
             id,
             flags: flags & !NAME_LENGTH_MASK & !HAS_EXTENDED_FLAGS,
             extended_flags,
@@ -207,6 +209,20 @@ impl GitIndex {
     pub(crate) fn objects_at(&self, path: &[u8]) -> Vec<StagedObject> {
         let entries = self.paths.get(path).into_iter().flatten();
         entries.map(|entry| entry.object.clone()).collect()
+    }
+
+    /// Gives a path the objects of a commit. Without `stat` data, git compares the file's content.
+    pub(crate) fn reset(&mut self, path: &[u8], objects: &[StagedObject]) {
+        self.paths.remove(path);
+        for object in objects {
+            let mut stat = [0; STAT_BYTES];
+            stat.as_chunks_mut::<4>().0[MODE_FIELD] = object.mode.to_be_bytes();
+            let entry = GitIndexEntry {
+                object: object.clone(),
+                stat,
+            };
+            self.paths.entry(path.to_vec()).or_default().push(entry);
+        }
     }
 
     /// Lists the paths at which two indexes differ in more than `stat` data.

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use cellfs_base::id::Oid;
 
 use super::directory::{StateDirectory, if_here, join_paths, split_last_name};
-use super::index::{GitIndex, GitIndexEntry};
+use super::index::{GitIndex, GitIndexEntry, StagedObject};
 use super::objects::RepositoryObjects;
 use super::patch::TreePatch;
 use super::sides::{PathVersions, RepositorySide, RepositorySides, WorkingTreeSides};
@@ -31,6 +31,8 @@ pub(super) struct CheckoutOutcome<'a> {
     /// When a side last moved, in nanoseconds since 1970.
     pub(super) moved_at: i64,
     pub(super) loser_staged: &'a StagedChanges,
+    /// What the winner has left staged, and the loser has committed, stashed or taken back.
+    pub(super) winner_outdated: &'a StagedChanges,
     pub(super) is_base_derived: bool,
 }
 
@@ -70,6 +72,12 @@ fn has_own_time(tree: &StateDirectory<'_>, file: &VisibleEntry) -> RecordResult<
 }
 
 impl CheckoutOutcome<'_> {
+    /// Returns a time for content that replaces a file, so that programs notice the change.
+    fn time_after(&self, mtime: i64) -> i64 {
+        let seconds = mtime.max(self.moved_at) / NANOSECONDS;
+        seconds.saturating_add(1).saturating_mul(NANOSECONDS)
+    }
+
     /// Returns whether some index has a file at the path.
     fn is_tracked(&self, path: &[u8]) -> bool {
         let indexes = self.indexes.iter().chain([&self.base_index]).flatten();
@@ -134,7 +142,55 @@ pub(super) fn follow(
     for path in replaceable {
         check_out(&tree, path, outcome.winner, patch)?;
     }
-    undo_committed_edits(repo, &tree, outcome, patch)
+    undo_committed_edits(repo, &tree, outcome, patch)?;
+    undo_outdated_changes(repo, &tree, outcome, patch)
+}
+
+/// Takes the changes out of the working tree that have left the winner's index, unless a side has
+/// edited the file further.
+fn undo_outdated_changes(
+    repo: &RepositorySides<'_>,
+    tree: &WorkingTreeSides<'_>,
+    outcome: &CheckoutOutcome<'_>,
+    patch: &mut TreePatch,
+) -> RecordResult<()> {
+    let winner = outcome.winner;
+    let loser = winner.other();
+    let (Some(won), Some(lost)) = (outcome.indexes[winner], outcome.indexes[loser]) else {
+        return Ok(());
+    };
+    for (path, committed) in outcome.winner_outdated {
+        if !matches_index(won, &tree.sides[winner], path)?
+            || !matches_index(lost, &tree.sides[loser], path)?
+        {
+            continue;
+        }
+        if lost.objects_at(path) == *committed {
+            check_out(tree, path, loser, patch)?;
+            continue;
+        }
+
+        let Some(file) = tree.sides[winner].file(path)? else {
+            continue;
+        };
+        // A file with the id of its index entry has passed no filter.
+        let is_unfiltered = won
+            .objects_at(path)
+            .iter()
+            .any(|staged| staged.id == file.blob.as_slice());
+        match committed.first() {
+            None => remove_file(tree, path, patch),
+            Some(object) if is_unfiltered => {
+                if let Some(bytes) = read_regular(&repo.objects[winner], object) {
+                    let mtime = outcome.time_after(file.mtime);
+                    let full_path = join_paths(&tree.path, path);
+                    patch.set_file(full_path, bytes, mtime, object.mode == EXECUTABLE);
+                }
+            }
+            Some(_) => {}
+        }
+    }
+    Ok(())
 }
 
 /// Takes the edits out of the working tree that both sides show and that the loser has committed.
@@ -174,10 +230,7 @@ fn undo_committed_edits(
             None if file.is_some() => remove_file(tree, path, patch),
             Some([staged]) if file.is_some() || tree.merged.entry(path)?.is_none() => {
                 if let Some(bytes) = read_unfiltered(&repo.objects[winner], staged) {
-                    // Programs that have the file open must notice the change.
-                    let seconds =
-                        file.map_or(0, |file| file.mtime).max(outcome.moved_at) / NANOSECONDS;
-                    let mtime = seconds.saturating_add(1).saturating_mul(NANOSECONDS);
+                    let mtime = outcome.time_after(file.map_or(0, |file| file.mtime));
                     patch.set_file(full_path, bytes, mtime, staged.object.mode == EXECUTABLE);
                 }
             }
@@ -189,15 +242,17 @@ fn undo_committed_edits(
 
 /// Returns the content of a staged regular file, unless git changes the content when it checks it out.
 fn read_unfiltered(objects: &RepositoryObjects<'_>, staged: &GitIndexEntry) -> Option<Vec<u8>> {
-    let object = &staged.object;
+    read_regular(objects, &staged.object).filter(|bytes| staged.has_len(bytes.len() as u64))
+}
+
+/// Returns the content that git stores for a regular file.
+fn read_regular(objects: &RepositoryObjects<'_>, object: &StagedObject) -> Option<Vec<u8>> {
     let is_regular = matches!(object.mode, FILE | EXECUTABLE);
     if !is_regular || object.stage() != 0 || object.is_intent_to_add() {
         return None;
     }
-    let bytes = objects
-        .find(Oid::try_from(object.id.as_slice()).ok()?)?
-        .data;
-    staged.has_len(bytes.len() as u64).then(|| bytes.to_vec())
+    let id = Oid::try_from(object.id.as_slice()).ok()?;
+    Some(objects.find(id)?.data.to_vec())
 }
 
 /// Removes a file, and the directories that this empties.
