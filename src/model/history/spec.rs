@@ -267,8 +267,10 @@ fn find_closest(
     })
 }
 
-/// Counts the files in which two trees differ.
-fn count_differences(objs: &dyn ObjectStore, trees: [Oid; 2]) -> HistoryResult<usize> {
+/// Counts the files that only the first tree has, and all files in which two trees differ. A purge adds no file, so
+/// the first count weighs more.
+fn count_differences(objs: &dyn ObjectStore, trees: [Oid; 2]) -> HistoryResult<(usize, usize)> {
+    let mut added = 0;
     let mut count = 0;
     let mut pending = vec![trees.map(Some)];
     while let Some([first, second]) = pending.pop() {
@@ -279,9 +281,10 @@ fn count_differences(objs: &dyn ObjectStore, trees: [Oid; 2]) -> HistoryResult<u
             if entries[0] == entries[1] {
                 continue;
             }
+            added += usize::from(matches!(entries, [Some(entry), None] if !entry.is_tree()));
             count += usize::from(entries.iter().flatten().any(|entry| !entry.is_tree()));
             pending.push(entries.map(|entry| Some(entry.filter(|entry| entry.is_tree())?.id)));
         }
     }
-    Ok(count)
+    Ok((added, count))
 }
