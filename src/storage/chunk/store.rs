@@ -8,7 +8,7 @@
 //! Invariants: data read by id hashes to the id. A damaged chunk is removed and reported once. Data
 //! stored before a successful [`ChunkStore::flush`] survives a power loss. The store stays
 //! consistent after any error. Direct reads of a container are unverified and rely on the checks
-//! made when filling and scrubbing.
+//! made when filling, when scrubbing, and at the first read after a start.
 //!
 //! Memory: 48 bytes per chunk in a hash table with a load of 1/2 to 7/8, plus 48 bytes per
 //! container chunk: about 350 MB per TB. Opening reads only the indexes: 44 bytes per packed chunk

@@ -22,6 +22,8 @@ const MAGIC: &[u8; 8] = b"cellfsC1";
 const _: () = assert!(MAGIC[7] == b'0' + format::CHUNKS);
 const HEAD_BYTES: usize = 52;
 const MARK_BYTES: usize = 16;
+/// Verifying a file up to this size delays its first read too little to notice.
+const ALWAYS_VERIFIED_BYTES_MAX: u64 = 16 << 20;
 
 /// Which chunks a new sidecar marks as present.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -110,6 +112,8 @@ pub(super) struct ChunkContainer {
     pub(super) evicting: bool,
     /// A program writes to the data file, so only the present chunks may be read.
     pub(super) is_lent: bool,
+    /// The data is from an earlier run, and is to be verified before a program reads it directly.
+    pub(super) awaits_check: bool,
     /// Id of the manifest head for the chunk list, computed lazily.
     pub(super) head: Option<Oid>,
 }
@@ -136,6 +140,7 @@ impl ChunkContainer {
             sync_failures: 0,
             evicting: false,
             is_lent: false,
+            awaits_check: false,
             head: None,
         }
     }
@@ -168,6 +173,7 @@ impl ChunkContainer {
             self.count -= 1;
             self.bytes -= u64::from(chunk.len);
         }
+        debug_assert!(self.count <= self.total() && self.bytes <= self.len);
     }
 
     fn apply(&mut self, m: PresenceMark) {
@@ -324,13 +330,17 @@ pub(super) fn open_all(dir: &Path) -> io::Result<Vec<ChunkContainer>> {
             }
             continue;
         };
+        let data_file = fs::metadata(&data)?;
+        // The store changes the sidecar after the data, so a later write is that of another program.
+        let was_written = data_file.modified()? > fs::metadata(&sidecar)?.modified()?;
+        c.awaits_check = was_written || c.len <= ALWAYS_VERIFIED_BYTES_MAX;
         let beside = disk::open(&sidecar)?;
         if c.sidecar_len < read.len() as u64 {
             disk::set_len(&sidecar, &beside, c.sidecar_len)?;
         }
         // A killed process may have left the sidecar unsynced.
         disk::sync(&sidecar, &beside)?;
-        if fs::metadata(&data)?.len() != c.len {
+        if data_file.len() != c.len {
             // Creation was interrupted or the file is damaged. No chunk can be trusted.
             disk::set_len(&data, &disk::open(&data)?, c.len)?;
             let present: Vec<u32> = c.present().map(|(n, _)| n).collect();

@@ -7,7 +7,7 @@ use std::sync::MutexGuard;
 use cellfs_base::id::Oid;
 use cellfs_base::sync::lock;
 
-use super::container::{self, data_path, sidecar_path};
+use super::container::{self, ChunkContainer, data_path, sidecar_path};
 use super::read::is_zero_chunk;
 use super::{ChunkError, ChunkLocation, ChunkStore, disk, io_error, is_damage, pack};
 use crate::chunk::{ChunkId, Sha256};
@@ -392,18 +392,30 @@ impl ChunkStore {
         let ahead = all.filter(|(_, c)| (c.sha256, c.total()) > (sha256, from));
         let (slot, c) = ahead.min_by_key(|(_, c)| c.sha256)?;
         let from = if c.sha256 == sha256 { from } else { 0 };
-        let places = (0u32..)
-            .zip(&c.chunks)
-            .filter(|(index, _)| *index >= from && c.has(*index));
-        let due = places.map(|(index, (chunk, at))| ScrubItem {
-            id: chunk.id,
-            location: ChunkLocation::Container { slot, index },
-            container: Some(c.sha256),
-            at: *at,
-            len: chunk.len,
-            after: ScrubCursor::Container(c.sha256, index + 1),
-        });
-        Some((due.collect(), ScrubCursor::Container(c.sha256, c.total())))
+        let due = container_scrub_items(slot, c, from);
+        Some((due, ScrubCursor::Container(c.sha256, c.total())))
+    }
+
+    /// Verifies a complete container that awaits its check. Damaged chunks count as missing afterwards.
+    pub(super) fn check_container_once(&self, sha256: &Sha256) -> Result<(), ChunkError> {
+        let (slot, due) = match self.table().container_of(sha256) {
+            Some((slot, c)) if c.awaits_check && c.is_complete() => {
+                (slot, container_scrub_items(slot, c, 0))
+            }
+            _ => return Ok(()),
+        };
+        let mut result = ChunkScrubResult::default();
+        for item in &due {
+            self.scrub_chunk(item, &mut result)
+                .map_err(io_error("verify a container"))?;
+        }
+        if !result.damaged.is_empty() {
+            self.record_damage();
+        }
+        if let Some(c) = self.table().containers.get_mut(&slot) {
+            c.awaits_check = false;
+        }
+        Ok(())
     }
 
     /// Returns the live chunks of a pack in offset order, using the pack index if complete.
@@ -478,4 +490,20 @@ impl ChunkStore {
         }
         Ok(())
     }
+}
+
+/// Returns the present chunks of a container, from an index on.
+fn container_scrub_items(slot: u32, c: &ChunkContainer, from: u32) -> Vec<ScrubItem> {
+    let places = (0u32..)
+        .zip(&c.chunks)
+        .filter(|(index, _)| *index >= from && c.has(*index));
+    let due = places.map(|(index, (chunk, at))| ScrubItem {
+        id: chunk.id,
+        location: ChunkLocation::Container { slot, index },
+        container: Some(c.sha256),
+        at: *at,
+        len: chunk.len,
+        after: ScrubCursor::Container(c.sha256, index + 1),
+    });
+    due.collect()
 }

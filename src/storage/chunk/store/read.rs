@@ -77,6 +77,7 @@ impl ChunkStore {
         head: &Oid,
     ) -> Result<Option<OpenedContainer>, ChunkError> {
         self.cache_head_id(sha256);
+        self.check_container_once(sha256)?;
         self.open_container(sha256, |c| c.head == Some(*head))
     }
 
