@@ -1,7 +1,7 @@
 //! Ends a blocking wait early when the program that caused the wait is interrupted.
 //!
-//! The FUSE adapter installs a check on the thread that serves a request, and the wait for remote
-//! content polls the check. Threads without a check are never interrupted.
+//! The FUSE adapter and the table of commands install a check on the thread that serves a request, and the waits for
+//! other nodes poll the check. Threads without a check are never interrupted.
 
 use std::cell::RefCell;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
@@ -14,10 +14,18 @@ thread_local! {
 }
 
 /// Runs `work`, whose waits end as soon as `check` returns true.
-pub fn with_check(check: impl Fn() -> bool + 'static, work: impl FnOnce()) {
+pub fn with_check<T>(check: impl Fn() -> bool + 'static, work: impl FnOnce() -> T) -> T {
+    /// Removes the check also after a panic, because a pool keeps the thread.
+    struct CheckRemover;
+    impl Drop for CheckRemover {
+        fn drop(&mut self) {
+            CHECK.set(None);
+        }
+    }
+
     CHECK.set(Some(Box::new(check)));
-    work();
-    CHECK.set(None);
+    let _remover = CheckRemover;
+    work()
 }
 
 /// Whether the current thread should stop waiting.

@@ -9,6 +9,7 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use cellfs_base::id::VolumeName;
+use cellfs_base::interrupt;
 use cellfs_base::jobs;
 use cellfs_base::operation_span;
 use cellfs_base::tasks;
@@ -19,6 +20,7 @@ use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::Instrument;
 
@@ -109,7 +111,15 @@ impl CommandTable {
         handler: fn(&S, C) -> CommandResult<C::Answer>,
     ) {
         self.add(service, move |service, command: C| async move {
-            let task = jobs::run_blocking(move || handler(&service, command));
+            // A thread cannot be dropped, so its waits end instead.
+            let dropped = CancellationToken::new();
+            let _on_drop = C::ENDS_WITH_CLIENT.then(|| dropped.clone().drop_guard());
+            let task = jobs::run_blocking(move || {
+                interrupt::with_check(
+                    move || dropped.is_cancelled(),
+                    || handler(&service, command),
+                )
+            });
             task.await
                 .map_err(|e| CommandError::bug(format!("a task died: {e}")))?
         });

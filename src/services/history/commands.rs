@@ -67,7 +67,7 @@ pub struct ResolveCommand {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub seen: Vec<(VolumePath, String)>,
 }
-command!(ResolveCommand, "resolve" => ChangeReport);
+command!(ResolveCommand, "resolve" => ChangeReport, ENDS_WITH_CLIENT);
 
 /// The version chosen to resolve a conflict.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -97,12 +97,12 @@ pub struct RestoreCommand {
     /// The source state: a time, a commit, a branch or a tag.
     pub at: String,
 }
-command!(RestoreCommand, "restore" => ChangeReport, NO_TIMEOUT);
+command!(RestoreCommand, "restore" => ChangeReport, NO_TIMEOUT, ENDS_WITH_CLIENT);
 
 /// Brings back the last version of a deleted file or directory: a restore without a revision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreDeletedCommand(pub PathRequest);
-command!(RestoreDeletedCommand, "restore-deleted" => ChangeReport, NO_TIMEOUT);
+command!(RestoreDeletedCommand, "restore-deleted" => ChangeReport, NO_TIMEOUT, ENDS_WITH_CLIENT);
 
 /// Lists deleted files, newest first.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

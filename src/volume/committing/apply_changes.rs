@@ -1,6 +1,7 @@
 //! Commits requested by commands such as `restore`, rather than by a mount or a git client.
 
 use cellfs_base::id::{FileId, Oid};
+use cellfs_base::interrupt;
 use cellfs_base::path::VolumePath;
 use cellfs_model::merge::view::TOKEN_TRAILER;
 use cellfs_model::record::change::RecordChange;
@@ -60,6 +61,9 @@ impl Volume {
         path: &VolumePath,
         make: impl ChangeMaker<T, E> + Send + 'static,
     ) -> VolumeResult<Result<(T, Option<Oid>), E>> {
+        if interrupt::is_requested() {
+            return Err(std::io::Error::from(std::io::ErrorKind::Interrupted).into());
+        }
         self.lock().end_waits_for_client(VolumePath::ROOT);
         let done = self
             .ordered()
