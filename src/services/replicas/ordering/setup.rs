@@ -393,22 +393,27 @@ impl OrderingService {
         }
 
         let reachable = self.group.reachable();
-        let mut members = self.writers();
+        let members = self.writers();
         if let Some(absent) = members
             .iter()
-            .find(|member| old.voters.contains(&member.node) && !reachable.contains(&member.node))
+            .find(|member| !reachable.contains(&member.node))
         {
-            let what = format!(
-                "the voter {} could come back and accept changes behind the new voters' backs",
-                absent.name
-            );
+            let name = &absent.name;
+            let what = if old.voters.contains(&absent.node) {
+                format!(
+                    "the voter {name} could come back and accept changes behind the new voters' backs"
+                )
+            } else {
+                format!(
+                    "{name} is not connected, and may have accepted changes that the other nodes lack"
+                )
+            };
             let hint = format!(
                 "start it; or if it is lost for good: cellfs node forget {}",
                 self.members.argument_for(absent.node)
             );
             return Err(CommandError::failed(what).hint(hint));
         }
-        members.retain(|member| reachable.contains(&member.node));
         let names = Vec::from_iter(old.directories.iter().map(|(volume, _)| volume.clone()));
         let seats = voters.as_ref().map_or(old.seats, Vec::len);
         let mut new = OrderingConfig::new(voters.unwrap_or_else(|| self.choose_voters(&names)))?;
