@@ -54,11 +54,13 @@ impl DiskReserve {
 
     /// Frees the room if the disk is full. Returns whether this call has freed it.
     pub fn release_if_full(&self) -> bool {
-        let path = lock(&self.path);
-        let is_full = self
-            .free_bytes()
-            .is_some_and(|free| free < FULL_BELOW_BYTES);
-        if !is_full || fs::remove_file(&*path).is_err() {
+        let free = self.free_bytes();
+        free.is_some_and(|free| free < FULL_BELOW_BYTES) && self.release()
+    }
+
+    /// Frees the room. Returns whether this call has freed it.
+    pub fn release(&self) -> bool {
+        if fs::remove_file(&*lock(&self.path)).is_err() {
             return false;
         }
         // Some file systems reuse blocks only after the removal is durable.

@@ -61,6 +61,10 @@ pub const STOP_RECORD: u8 = 1;
 /// The note by which a node recognizes a copy of its state. Stored as the first byte of the file.
 pub const ORIGIN: u8 = 1;
 
+/// The list of overlay files that a recovery has moved into packs. Stored as the first byte of the file.
+pub const PACKED_OVERLAYS: u8 = 1;
+/// State files with text. Stored as the first byte of the file; version 1 is the bare text.
+pub const STATE_TEXT: u8 = 2;
 /// The links to a second disk, and the directories there.
 pub const CONTENT_DIR: u8 = 1;
 /// The log and the snapshot of a voter. Stored as the first byte of each file.
@@ -102,7 +106,7 @@ impl MergeRules {
 }
 
 /// Names and versions of the on-disk formats.
-pub const DISK: [(&str, u8); 30] = [
+pub const DISK: [(&str, u8); 32] = [
     ("adopted", ADOPTED),
     ("away", COPY_STATES),
     ("cell", CELL),
@@ -122,6 +126,7 @@ pub const DISK: [(&str, u8); 30] = [
     ("objects", OBJECTS),
     ("ordering", ORDERING),
     ("origin", ORIGIN),
+    ("packed-overlays", PACKED_OVERLAYS),
     ("pins", PINS),
     ("promises", PROMISES),
     ("records", RECORDS),
@@ -129,6 +134,7 @@ pub const DISK: [(&str, u8); 30] = [
     ("retention", RETENTION),
     ("settings", SETTINGS),
     ("ssh-keys", SSH_KEYS),
+    ("state-text", STATE_TEXT),
     ("stopped", STOP_RECORD),
     ("tokens", TOKENS),
     ("tries", TRIES),

@@ -64,6 +64,7 @@ pub mod ssh_key;
 pub mod stamp;
 pub mod state_file;
 pub mod state_origin;
+pub mod state_text;
 pub mod stop_record;
 pub mod sync;
 pub mod sys;

@@ -53,6 +53,12 @@ impl StateOrigin {
         })
     }
 
+    /// Returns whether the state directory has any note, which no release before 0.3.0 writes.
+    #[must_use]
+    pub fn exists(state_dir: &Path) -> bool {
+        state_dir.join(FILE_NAME).exists()
+    }
+
     /// Returns whether the state directory has this note already.
     #[must_use]
     pub fn is_stored(&self, state_dir: &Path) -> bool {
