@@ -270,3 +270,39 @@ fn clock_skew_is_reported_and_does_not_block_writes() {
         wait_until(SOON, is_reported, || n.cli(&["status"]));
     }
 }
+
+#[needs::fuse]
+#[test]
+fn a_deletion_works_after_a_kill_with_more_uncommitted_files_than_room() {
+    let lab = TestCluster::new();
+    let disk = lab.mount_point("a.state");
+    let flags = MountFlags::empty();
+    mount("none", &disk, "tmpfs", flags, c"size=40m").expect("a small disk");
+    let node = lab.node("a").start();
+    node.write("old", "old");
+    node.wait_committed();
+    wait_until(SOON, || disk.join("reserve").exists(), || node.log());
+
+    // The commits fail while the directory for new packs is missing.
+    let incoming = node.repo("cell").join("incoming");
+    fs::remove_dir_all(&incoming).expect("removed");
+    fs::write(&incoming, "").expect("written");
+    let files = Vec::from_iter((0..30).map(|n| (format!("f{n}"), fresh_noise(300 << 10))));
+    for (name, bytes) in &files {
+        write_durably(&node.at(name), bytes).expect("there is room");
+    }
+    let setup = node.kill();
+    fs::remove_file(&incoming).expect("removed");
+    fs::create_dir(&incoming).expect("created");
+    fs::write(disk.join("of-others"), vec![1; 40 << 20]).expect_err("the disk is full");
+
+    let node = setup.start();
+    fs::remove_file(node.at("old")).expect("the reserve is enough");
+    assert_contents(&node, &files, "after the deletion");
+    mount_remount(&disk, flags, c"size=80m").expect("more room");
+    let node = node.kill().start();
+    assert_contents(&node, &files, "after another kill");
+    assert!(!node.at("old").exists());
+    git::fsck(&node.repo("cell"));
+    node.stop();
+}

@@ -52,6 +52,7 @@ mod mount_state;
 mod notify;
 mod open;
 mod ordered;
+mod process_waits;
 mod read;
 mod releases;
 mod reply;
@@ -262,6 +263,7 @@ impl Filesystem for FuseAdapter {
             return reply.ok();
         }
         let name = name.as_bytes().to_vec();
+        self.fs.prepare_removal(parent.0);
         self.alter_entries("unlink", req, [parent; 2], reply, move |fs| {
             fs.unlink(parent.0, &name)
         });
@@ -273,6 +275,7 @@ impl Filesystem for FuseAdapter {
             return reply.ok();
         }
         let name = name.as_bytes().to_vec();
+        self.fs.prepare_removal(parent.0);
         self.alter_entries("rmdir", req, [parent; 2], reply, move |fs| {
             fs.rmdir(parent.0, &name)
         });

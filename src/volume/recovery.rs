@@ -2,6 +2,7 @@
 
 pub(crate) mod disk_full;
 pub mod offline;
+mod packed_overlays;
 pub mod recover;
 pub mod restart;
 pub(crate) mod startup;

@@ -18,6 +18,7 @@ use cellfs_volume::inodes::locks::{FileLock, LockFamily};
 use fuser::{Errno, ReplyEmpty, ReplyLock, Request};
 
 use super::FuseAdapter;
+use super::process_waits::ProcessWait;
 use super::requester::{LockScope, RequestingThread};
 
 /// How often the waiting programs are checked for signals: a base interval, and an addition per waiting request.
@@ -53,6 +54,10 @@ struct WaitingLock {
     reply: LockReply,
     /// The owners of the locks in the way.
     blockers: Vec<u64>,
+    /// The visible processes that have those locks.
+    holders: Vec<u32>,
+    /// Shows the wait to the other mounts.
+    shown: Option<ProcessWait>,
     /// The last check found a signal to the process that its main thread blocks.
     has_shared_signal: bool,
     /// The request is for a record lock of a process. Linux looks for deadlocks only among those.
@@ -181,6 +186,8 @@ impl FuseAdapter {
             thread: req.pid(),
             reply,
             blockers: Vec::new(),
+            holders: Vec::new(),
+            shown: None,
             has_shared_signal: false,
             is_of_process: false,
         };
@@ -238,8 +245,14 @@ impl FuseAdapter {
             (Ok(progress), reply) => {
                 request.reply = reply;
                 request.blockers.clear();
+                request.holders.clear();
                 if let LockProgress::Excluded(locks) = progress {
                     request.blockers.extend(locks.iter().map(|lock| lock.owner));
+                    let pids = locks.iter().map(|lock| lock.pid);
+                    request.holders.extend(pids.filter(|pid| *pid != 0));
+                }
+                if let Some(shown) = &request.shown {
+                    shown.set_holders(request.holders.clone());
                 }
                 return Some(request);
             }
@@ -247,10 +260,16 @@ impl FuseAdapter {
         None
     }
 
-    fn enqueue_lock(&self, request: WaitingLock) {
+    fn enqueue_lock(&self, mut request: WaitingLock) {
         let mut list = lock(&self.shared.lock_waiters.list);
         if list.would_deadlock(&request) {
             return request.reply.fail(libc::EDEADLK);
+        }
+        if request.is_of_process {
+            request.shown = ProcessWait::begin(request.attempt.lock.pid, request.holders.clone());
+            if request.shown.is_none() {
+                return request.reply.fail(libc::EDEADLK);
+            }
         }
         if !list.has_thread {
             let this = self.clone();

@@ -415,13 +415,10 @@ impl VolumeService {
     /// Frees the room that the node holds back, if the disk is full. Commands that delete call this first.
     pub async fn make_room(self: &Arc<Self>) -> CommandResult<()> {
         self.blocking(|this| {
-            if this.reserve.release_if_full() {
-                // A volume that was opened on the full disk takes no change before its recovery is stored.
-                let waiting = this
-                    .all()
-                    .into_iter()
-                    .filter(|volume| volume.is_waiting_for_space());
-                waiting.for_each(|volume| drop(volume.flush_all()));
+            this.reserve.release_if_full();
+            // A volume that was opened on the full disk takes no change before its recovery is stored.
+            for volume in this.all() {
+                volume.make_room();
             }
             Ok(())
         })

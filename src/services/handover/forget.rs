@@ -12,6 +12,7 @@ impl HandoverService {
     pub(crate) async fn forget(&self, node: &str, force: bool) -> CommandResult<MemberEntry> {
         let p = self.members.require_peers()?;
         let id = find_member(p, node)?;
+        self.volumes.make_room().await?;
         if id != self.members.id()
             && let Err(error) = self.ordering.replace_voter(id).await
             && !force

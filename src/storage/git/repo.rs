@@ -411,6 +411,19 @@ impl BareRepo {
         Ok(())
     }
 
+    /// Like [`Self::flush_held`], for those of `ids` that are held.
+    ///
+    /// # Errors
+    /// Fails on I/O errors. The objects then remain held.
+    pub fn flush_some_held(&self, ids: &[Oid]) -> io::Result<()> {
+        let _guard = lock(&self.flushing);
+        let distinct = std::collections::BTreeSet::from_iter(ids);
+        let find = |id: &Oid| Some((*id, self.find_held(id)?));
+        self.flush(distinct.into_iter().filter_map(find).collect())?;
+        write_lock(&self.tail).forget(ids);
+        Ok(())
+    }
+
     fn find_held(&self, id: &Oid) -> Option<GitObject> {
         read_lock(&self.tail).find(id).cloned()
     }

@@ -82,11 +82,17 @@ impl HeldObjects {
 
     /// Releases the oldest `batches` batches once a durable pack contains the objects.
     pub(super) fn mark_packed(&mut self, batches: usize) {
-        for b in self.batches.drain(..batches.min(self.batches.len())) {
-            for id in b.ids {
-                if let Some(o) = self.objects.remove(&id) {
-                    self.bytes -= o.data.len();
-                }
+        let packed = Vec::from_iter(self.batches.drain(..batches.min(self.batches.len())));
+        for batch in packed {
+            self.forget(&batch.ids);
+        }
+    }
+
+    /// Releases objects that a durable pack has.
+    pub(super) fn forget(&mut self, ids: &[Oid]) {
+        for id in ids {
+            if let Some(object) = self.objects.remove(id) {
+                self.bytes -= object.data.len();
             }
         }
     }

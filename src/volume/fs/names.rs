@@ -50,6 +50,13 @@ impl VolumeFs {
         self.remove(dir, name, EntryClass::Directory)
     }
 
+    /// Makes room for a removal in an ordered directory, whose lease and commit need room before the answer.
+    pub fn prepare_removal(&self, dir: InodeNumber) {
+        if self.is_ordered(dir) {
+            self.volume.make_room();
+        }
+    }
+
     fn remove(&self, dir: InodeNumber, name: &[u8], expected: EntryClass) -> FsResult<()> {
         match self.try_remove(dir, name, expected) {
             Err(error) if error.is_full() && self.volume.make_room() => {

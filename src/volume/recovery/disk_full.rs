@@ -3,7 +3,7 @@
 //!
 //! Recovery commits the journal's entries, which needs disk space. Without space, the commit is
 //! made only in memory: the mounts show the commit's state, but peers are not told. Writes are
-//! rejected, and the journal and the overlay files stay untouched.
+//! rejected, and the journal stays untouched.
 //!
 //! Invariant: the view's heads are durable even then. Threads: the worker; any thread may check the
 //! state.
@@ -18,6 +18,7 @@ use cellfs_storage::chunk::ChunkedFile;
 use cellfs_storage::git::objects::{GitObject, ObjectStore};
 use cellfs_storage::git::repo::BareRepo;
 
+use super::packed_overlays;
 use super::recover::{self, PreviousRunState};
 use crate::committing::worker::VolumeWorker;
 use crate::history::chain::{CommitContext, CommitStorage};
@@ -113,15 +114,18 @@ impl Volume {
         let _the_first_one_stays = self.disk_reserve.set(reserve);
     }
 
-    /// Frees the room that the node holds back, if the disk is full. Returns whether this call has freed it.
+    /// Frees the room that the node holds back, if the disk is full. Returns whether a change is worth another try.
     pub fn make_room(&self) -> bool {
         let reserve = self.disk_reserve.get();
-        let is_freed = reserve.is_some_and(|reserve| reserve.release_if_full());
-        if is_freed && self.is_waiting_for_space() {
-            // The caller's own change reports a failure.
-            drop(self.run_on_worker(|worker| worker.retry_deferred_recovery()));
+        if !self.is_waiting_for_space() {
+            return reserve.is_some_and(|reserve| reserve.release_if_full());
         }
-        is_freed
+        if let Some(reserve) = reserve {
+            reserve.release();
+        }
+        // The caller's own change reports a failure.
+        drop(self.run_on_worker(|worker| worker.retry_deferred_recovery()));
+        !self.is_waiting_for_space()
     }
 
     /// Fails if recovery is deferred or the journal is poisoned.
@@ -166,7 +170,10 @@ impl VolumeWorker<'_> {
     fn recover_now(&mut self, previous_run: &PreviousRunState) -> VolumeResult<Option<usize>> {
         let volume = self.volume;
         // The objects created in memory must be durable before the head record.
-        volume.repo().flush_held()?;
+        if volume.repo().flush_held().is_err() {
+            packed_overlays::pack(volume, previous_run)?;
+            volume.repo().flush_held()?;
+        }
         let (done, counters) = previous_run.commit(volume)?;
         let base = volume.view();
         let mut stale = Vec::new();

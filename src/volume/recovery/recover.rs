@@ -28,6 +28,7 @@ use cellfs_storage::git::objects::{GitObject, MemoryStore, ObjectError, ObjectKi
 use cellfs_storage::git::repo::BareRepo;
 use cellfs_storage::git::{closure, incoming};
 
+use super::packed_overlays::{self, PackedOverlay};
 use crate::committing::commit::{self, CommitBatch, StoreContentFn, WriteBase, WrittenFile};
 use crate::committing::journal_trim::segment_preamble;
 use crate::error::VolumeError;
@@ -417,6 +418,7 @@ struct JournalTail {
     later: Vec<(FileId, RecoveredFile)>,
     /// The files in ordered directories.
     leases: BTreeMap<FileId, LeaseId>,
+    packed: BTreeMap<u64, PackedOverlay>,
     last: u64,
     now_ns: i64,
 }
@@ -431,6 +433,7 @@ impl JournalTail {
     ) -> VolumeResult<Self> {
         let mut tail = Self {
             now_ns,
+            packed: packed_overlays::read_list(found.overlay)?,
             ..Self::default()
         };
         // Process entries in order: a file held back from a commit may be in the next commit.
@@ -674,8 +677,13 @@ impl JournalTail {
                 }
             }
             JournalPatch::Overlay { id, file } => {
-                if let Some(b) = self.files.get_mut(&id) {
-                    b.use_overlay(overlay, file);
+                match (self.files.get_mut(&id), self.packed.get(&file)) {
+                    (Some(b), Some(packed)) => {
+                        b.data = packed.content();
+                        b.mtime = packed.mtime;
+                    }
+                    (Some(b), None) => b.use_overlay(overlay, file),
+                    (None, _) => {}
                 }
             }
             JournalPatch::Bind { .. }

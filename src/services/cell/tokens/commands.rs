@@ -178,6 +178,7 @@ impl TokenService {
                 .hint("cellfs token list")
         })?;
         token.state = "revoked".to_owned();
+        self.volumes.make_room().await?;
         let unconfirmed = self.settings.set(&token_key(name), None).await?;
         Ok(self.report_token_change(tokens, unconfirmed))
     }

@@ -247,6 +247,7 @@ impl TokenService {
                 .hint("cellfs ssh keys")
         })?;
         key.valid = false;
+        self.volumes.make_room().await?;
         let unreached = self.store_key(fingerprint, None).await?;
         Ok(SshKeyReport {
             keys: vec![key],
