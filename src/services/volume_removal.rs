@@ -1,7 +1,8 @@
 //! Removes a volume from all nodes.
 //!
 //! The setting `removed-volumes/ID` marks the volume, and describes the content that the user gave up. Each node
-//! deletes its copy when the setting arrives.
+//! deletes its copy when the setting arrives, and then says so in the setting `deleted-volumes/ID/NODE`. A node that
+//! finds its own word beside the volume was restored, whatever its disk and its clock say.
 //!
 //! Invariant: the node that deletes decides. It deletes nothing that the removing node had not seen, and no volume that
 //! is in use, is protected, or was restored after the removal. The node keeps such a volume, and warns. Only a command
@@ -40,6 +41,8 @@ use crate::roles::hosts::REMOVED_PREFIX;
 use crate::settings::SettingsService;
 use crate::volumes::{MountedFolders, VolumeService};
 
+/// The value of such a setting is the time of the removal that the node has obeyed, in decimal.
+const DELETED_PREFIX: &str = "deleted-volumes/";
 /// How often a node checks whether a kept volume may be deleted.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -189,14 +192,40 @@ impl VolumeRemover {
         )
     }
 
+    fn read_given_up(&self, id: &VolumeName) -> VolumeContent {
+        let settings = self.settings.current();
+        let value = settings.get(&format!("{REMOVED_PREFIX}{id}"));
+        serde_json::from_slice(value.unwrap_or_default()).unwrap_or_default()
+    }
+
+    fn deletion_key(&self, id: &VolumeName) -> String {
+        format!("{DELETED_PREFIX}{id}/{}", self.members.id())
+    }
+
+    /// Returns the time of the latest removal after which this node has deleted the volume.
+    fn read_obeyed_time(&self, id: &VolumeName) -> Option<u64> {
+        let text = self.volumes.roles.setting_text(&self.deletion_key(id))?;
+        text.parse().ok()
+    }
+
+    /// Tells the cell that this node no longer has a removed volume.
+    async fn note_deletion(&self, id: &VolumeName) -> CommandResult<()> {
+        let time_ms = self.read_given_up(id).time_ms;
+        if !self.members.is_read_only && self.read_obeyed_time(id) < Some(time_ms) {
+            let value = time_ms.to_string().into_bytes();
+            self.settings
+                .set(&self.deletion_key(id), Some(value))
+                .await?;
+        }
+        Ok(())
+    }
+
     /// Deletes an open volume unless the node must keep the volume. Returns whether the volume is deleted. Blocking.
     fn delete_if_given_up(&self, volume: &Arc<Volume>) -> CommandResult<bool> {
         let id = volume.name();
-        let settings = self.settings.current();
-        let value = settings.get(&format!("{REMOVED_PREFIX}{id}"));
-        let given_up: VolumeContent =
-            serde_json::from_slice(value.unwrap_or_default()).unwrap_or_default();
-        if self.read_copy_time()? >= Some(given_up.time_ms) {
+        let given_up = self.read_given_up(id);
+        let restored_after = self.read_copy_time()?.max(self.read_obeyed_time(id));
+        if restored_after >= Some(given_up.time_ms) {
             return Ok(false);
         }
         let is_remover = given_up.removers.contains(&self.members.id());
@@ -251,6 +280,20 @@ impl VolumeRemover {
             deleted.insert(id.clone(), DeletedVolume::Gone);
         }
         Ok(true)
+    }
+
+    /// Like [`Self::delete_here`], and tells the cell if this call has deleted the volume.
+    async fn delete_and_note(self: &Arc<Self>, id: VolumeName) -> CommandResult<bool> {
+        let was_stored = self.volumes.get(&id).is_some();
+        let own = id.clone();
+        let is_deleted = self.blocking(move |this| this.delete_here(&own)).await?;
+        if was_stored
+            && is_deleted
+            && let Err(error) = self.note_deletion(&id).await
+        {
+            tracing::warn!(volume = %id, why = error.what, "cannot tell the cell of a deletion");
+        }
+        Ok(is_deleted)
     }
 
     async fn remove(
@@ -316,6 +359,7 @@ impl VolumeRemover {
             let earlier = earlier.unwrap_or_default();
             content.commits.extend(earlier.commits);
             content.removers.extend(earlier.removers);
+            content.time_ms = content.time_ms.max(earlier.time_ms.saturating_add(1));
             serde_json::to_vec(&content)
                 .map(Some)
                 .map_err(CommandError::bug)
@@ -325,7 +369,7 @@ impl VolumeRemover {
             .update(&format!("{REMOVED_PREFIX}{id}"), extend)
             .await?;
         report.unconfirmed = unconfirmed.into_iter().map(|member| member.name).collect();
-        report.removed = self.blocking(move |this| this.delete_here(&id)).await?;
+        report.removed = self.delete_and_note(id).await?;
         if !report.removed {
             let name = report.name;
             let what = format!(
@@ -343,7 +387,7 @@ impl VolumeRemover {
         let mut settings = self.settings.watch();
         loop {
             let current = self.settings.current();
-            let ids = Vec::from_iter(
+            let ids: Vec<VolumeName> = Vec::from_iter(
                 current
                     .list(REMOVED_PREFIX)
                     .filter_map(|(name, _)| name.parse().ok()),
@@ -351,13 +395,14 @@ impl VolumeRemover {
             let mut has_work_left = false;
             for id in ids {
                 let failure = format!("cannot delete the removed volume {id}");
-                let deletion = self.blocking(move |this| {
-                    this.delete_here(&id)?;
-                    Ok(matches!(
-                        lock(&this.deleted).get(&id),
-                        Some(DeletedVolume::Gone)
-                    ))
-                });
+                let deletion = async {
+                    self.delete_and_note(id.clone()).await?;
+                    self.blocking(move |this| {
+                        let deleted = lock(&this.deleted);
+                        Ok(matches!(deleted.get(&id), Some(DeletedVolume::Gone)))
+                    })
+                    .await
+                };
                 has_work_left |= jobs::try_round(&failure, deletion).await != Some(true);
             }
             jobs::note_run();
