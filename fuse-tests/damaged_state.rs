@@ -17,6 +17,7 @@ enum FileDamage {
     Emptied,
     Truncated,
     Flipped,
+    Removed,
 }
 
 impl FileDamage {
@@ -28,6 +29,7 @@ impl FileDamage {
             Self::Emptied => bytes.clear(),
             Self::Truncated => bytes.truncate(used / 2),
             Self::Flipped => bytes[used / 2] ^= 1,
+            Self::Removed => return fs::remove_file(path).expect("removed"),
         }
         fs::write(path, bytes).expect("written");
     }
@@ -151,11 +153,17 @@ fn a_node_is_never_green_with_less_than_it_had() {
     assert!(kinds.len() > 20, "{kinds:?}");
     let mut failures = Vec::new();
     for (kind, path) in &kinds {
-        for damage in [
+        let mut damages = vec![
             FileDamage::Emptied,
             FileDamage::Truncated,
             FileDamage::Flipped,
-        ] {
+        ];
+        // People remove other files on purpose, as the node's hints advise.
+        damages.extend(
+            kind.contains("git/objects/pack/")
+                .then_some(FileDamage::Removed),
+        );
+        for damage in damages {
             restore_state(&setup, &backup);
             damage.apply(path);
             let log_start = fs::read(&log).expect("a log").len();
@@ -169,10 +177,6 @@ fn a_node_is_never_green_with_less_than_it_had() {
                 }
                 continue;
             };
-            // Reads of a complete large file go straight to the disk, so only a scrub sees such a bit.
-            if kind.contains("containers/") && matches!(damage, FileDamage::Flipped) {
-                node.try_cli(&["node", "scrub"]);
-            }
             let facts = list_facts(&node, &object);
             let lost = Vec::from_iter(
                 expected

@@ -536,7 +536,7 @@ fn locks_follow_the_api_and_are_persisted() {
     assert_eq!(unlock(id, "{\"force\":false}").json()["lock"], first);
     unlock(id, "{}").error(404);
     // The locks are stored on disk.
-    let kept = std::fs::read_to_string(server.lfs("cell").join("locks")).expect("kept");
+    let kept = cellfs_base::state_text::read_or_empty(&server.lfs("cell").join("locks"));
     let kept: Value = serde_json::from_str(&kept).expect("json");
     assert_eq!(kept["locks"].as_object().map(serde_json::Map::len), Some(5));
     json(&server, "POST", "none", "locks", WRITE, "{\"path\":\"a\"}").error(404);

@@ -40,6 +40,7 @@ use std::time::{Duration, Instant};
 use cellfs_base::compression::CompressionEffort;
 use cellfs_base::config::TcpProxy;
 use cellfs_base::id::NodeId;
+use cellfs_base::local_wait;
 use cellfs_base::rate_limits::RateLimits;
 use cellfs_base::sync::lock;
 use cellfs_base::{clock, timeouts};
@@ -360,6 +361,11 @@ impl PeerNetwork {
             && node != core.me
             && !core.is_connected(node)
             && !lock(&core.tried).contains(&node)
+    }
+
+    /// Waits until a condition on the members, their links or their gossip holds.
+    pub async fn until(&self, condition: impl Fn() -> bool) {
+        local_wait::until(&self.core.events.emitted, condition).await;
     }
 
     /// Returns the proxy for TCP connections to other nodes.

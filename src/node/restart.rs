@@ -353,6 +353,9 @@ impl NodeInner {
 
         let failed =
             |e: std::io::Error| CommandError::failed(format!("cannot prepare the handover: {e}"));
+        if version["disk"]["state-text"].is_null() {
+            super::state_check::make_texts_bare(&self.cell.options.state).map_err(failed)?;
+        }
         let mut devices = devices().map_err(failed)?;
         let mut covered = Vec::new();
         let mut handed = Vec::new();

@@ -8,10 +8,12 @@ use std::{fs, io};
 
 use cellfs_base::damage_notes::DamageNotes;
 use cellfs_base::state_origin::StateOrigin;
+use cellfs_base::state_text;
 use cellfs_base::stop_record::StopRecord;
 use cellfs_services::ordering::distrust_log;
 
 const VOTER_LOGS: &str = "ordering/*/log";
+const JOURNALS: &str = "volumes/*/journal/*";
 
 /// The recorded files, each with what it holds. `*` stands for every name in a directory.
 const RECORDED_FILES: [(&str, &str); 14] = [
@@ -22,13 +24,27 @@ const RECORDED_FILES: [(&str, &str); 14] = [
     ("remembered.toml", "the values of --name and --keep"),
     ("objects", "the list of objects"),
     (VOTER_LOGS, "this node's votes"),
-    ("volumes/*/journal/*", "the latest writes"),
+    (JOURNALS, "the latest writes"),
     ("volumes/*/git/config", "the settings of a repository"),
     ("volumes/*/adopted", "the list of adopted files"),
     ("volumes/*/away", "the list of copies"),
     ("volumes/*/content/away", "the list of copies"),
     ("volumes/*/lfs/heads", "the index of large files"),
     ("volumes/*/lfs/locks", "git-lfs locks"),
+];
+
+/// The files of [`state_text`].
+const TEXT_FILES: [&str; 10] = [
+    "tags",
+    "kv.json",
+    "departed-members",
+    "upgraded-members",
+    "mirrors/*",
+    "volumes/*/lfs/locks",
+    "volumes/*/pruned",
+    "volumes/*/erased",
+    "volumes/*/uncompacted",
+    "volumes/*/former-heads",
 ];
 
 /// Lists the files that match a pattern, by their paths from the state directory.
@@ -51,6 +67,39 @@ fn list_files(state: &Path, pattern: &str) -> Vec<PathBuf> {
     paths
 }
 
+/// Returns whether a segment belongs to a journal that has lost all its bytes. A crash can leave an empty segment, but
+/// only beside an older one, or in a volume without commits.
+fn is_emptied_journal(segment: &Path) -> bool {
+    let Some(volume) = segment.ancestors().nth(2) else {
+        return false;
+    };
+    let is_empty = |path: &PathBuf| {
+        volume
+            .join(path)
+            .metadata()
+            .is_ok_and(|file| file.len() == 0)
+    };
+    list_files(volume, "journal/*").iter().all(is_empty)
+        && !list_files(volume, "git/objects/pack/*").is_empty()
+}
+
+/// Gives each pack without an index, and each index without a pack, an empty partner. The pair is then repaired like
+/// any damaged one. Otherwise the lone file would be deleted as the leftover of a crash.
+fn complete_packs(state: &Path) -> io::Result<()> {
+    for path in list_files(state, "volumes/*/git/objects/pack/*") {
+        let partner = match path.extension().and_then(|extension| extension.to_str()) {
+            Some("pack") => state.join(path.with_extension("idx")),
+            Some("idx") => state.join(path.with_extension("pack")),
+            _ => continue,
+        };
+        if !partner.exists() {
+            tracing::error!(path = %partner.display(), "a file of a pack is missing");
+            fs::File::create(partner)?;
+        }
+    }
+    Ok(())
+}
+
 /// Records the files of a node that has stopped cleanly. Blocking.
 pub(super) fn record_stop(state: &Path) {
     let paths = RECORDED_FILES
@@ -61,16 +110,35 @@ pub(super) fn record_stop(state: &Path) {
     }
 }
 
-/// Notes the files that have changed since the stop, and whether the state is a copy. Blocking.
+/// Gives the files with text the form that releases before 0.3.0 read. Blocking.
+pub(super) fn make_texts_bare(state: &Path) -> io::Result<()> {
+    let mut paths = TEXT_FILES
+        .iter()
+        .flat_map(|pattern| list_files(state, pattern));
+    paths.try_for_each(|path| state_text::make_bare(&state.join(path)))
+}
+
+/// Notes the files that are damaged or have changed since the stop, and whether the state is a copy. Blocking.
 pub(super) fn check_at_start(state: &Path, stop: Option<StopRecord>) -> io::Result<()> {
+    let tags = state.join("tags");
+    // An earlier release left an empty file for no tags. Only that release also left no origin.
+    if !StateOrigin::exists(state) && tags.metadata().is_ok_and(|file| file.len() == 0) {
+        fs::remove_file(tags)?;
+    }
+
+    if stop.is_some() {
+        complete_packs(state)?;
+    }
     let changed = stop
         .map(|stop| stop.list_changed(state))
         .unwrap_or_default();
     for (pattern, content) in RECORDED_FILES {
-        for path in list_files(state, pattern)
-            .iter()
-            .filter(|path| changed.contains(path))
-        {
+        let is_damaged = |path: &PathBuf| {
+            changed.contains(path)
+                || pattern == JOURNALS && is_emptied_journal(&state.join(path))
+                || TEXT_FILES.contains(&pattern) && state_text::read(&state.join(path)).is_err()
+        };
+        for path in list_files(state, pattern).into_iter().filter(is_damaged) {
             let path = state.join(path);
             if pattern == VOTER_LOGS {
                 distrust_log(&path)?;
@@ -98,4 +166,44 @@ pub(super) fn check_at_start(state: &Path, stop: Option<StopRecord>) -> io::Resu
         tracing::warn!(%error, "cannot note the origin of the state directory");
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn empty_tags_are_damage_unless_an_earlier_release_has_left_them() {
+        let dir = tempfile::tempdir().unwrap();
+        let state = dir.path();
+        fs::write(state.join("lock"), "1").unwrap();
+        for is_noted in [false, true] {
+            fs::write(state.join("tags"), "").unwrap();
+            check_at_start(state, None).unwrap();
+            assert_eq!(state.join("damaged").exists(), is_noted);
+        }
+    }
+
+    #[test]
+    fn an_empty_journal_is_damage_once_the_volume_has_commits() {
+        let dir = tempfile::tempdir().unwrap();
+        let volume = dir.path().join("volumes/cell");
+        fs::write(dir.path().join("lock"), "1").unwrap();
+        for (file, is_noted) in [("journal/1.log", false), ("git/objects/pack/1.pack", true)] {
+            fs::create_dir_all(volume.join(file).parent().unwrap()).unwrap();
+            fs::write(volume.join(file), "").unwrap();
+            check_at_start(dir.path(), None).unwrap();
+            assert_eq!(dir.path().join("damaged").exists(), is_noted);
+        }
+    }
+
+    #[test]
+    fn an_earlier_release_gets_bare_texts() {
+        let dir = tempfile::tempdir().unwrap();
+        let locks = dir.path().join("volumes/cell/lfs/locks");
+        fs::create_dir_all(locks.parent().unwrap()).unwrap();
+        state_text::write(&locks, "{}").unwrap();
+        make_texts_bare(dir.path()).unwrap();
+        assert_eq!(fs::read(locks).unwrap(), b"{}");
+    }
 }

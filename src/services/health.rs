@@ -173,6 +173,12 @@ impl HealthService {
         reasons.extend(absence.map(|absence| reason(Yellow, "content-disk-missing", absence.what)));
         let damaged = self.scrub.describe_damaged_packs().into_iter();
         reasons.extend(damaged.map(|why| reason(Yellow, "pack-damaged", why)));
+        if let count @ 1.. = self.scrub.count_unrepaired() {
+            let message = format!(
+                "damaged large files, old versions and objects: {count}; start a node that has them"
+            );
+            reasons.push(reason(Yellow, "content-damaged", message));
+        }
         if let count @ 1.. = self.placement.count_overdue() {
             let message = format!(
                 "large files and objects with fewer copies than their number: {count}; see: cellfs copies"

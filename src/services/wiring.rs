@@ -198,6 +198,8 @@ impl Services {
             let losses = service!(LossFinder [
                 members, roles, volumes, inventory, holdings, survivors
             ]);
+            // No departure counts as searched before the guard has run.
+            *lock(&roles.searched_departures) = Some(0);
             let last_copies = service!(LastCopyGuard [
                 options, members, roles, volumes, holdings, survivors
             ] members_changed: Default::default());

@@ -33,8 +33,9 @@ pub use self::mirrored::MirrorPosition;
 pub(crate) use self::prune::{RunningPrune, UsedContent};
 pub use self::purge::{PurgePlan, PurgeSelection, PurgedVersion};
 pub use self::receive::ReceivedRemovals;
-use cellfs_base::durable;
 use cellfs_base::id::Oid;
+use cellfs_base::local_wait;
+use cellfs_base::state_text;
 use cellfs_base::sync::lock;
 use cellfs_model::record::RecordResult;
 use cellfs_model::record::model::FileKind;
@@ -42,9 +43,10 @@ use cellfs_model::record::removal::{HistoryRemovals, PurgeOrder};
 use cellfs_storage::chunk::{Sha256, manifest, pointer};
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore, id_of};
 use cellfs_storage::git::repo::BareRepo;
+use tokio::sync::Notify;
 
 use crate::VolumeResult;
-use crate::error::{VolumeError, if_present};
+use crate::error::VolumeError;
 use crate::export::HistoryExport;
 use crate::history::store::VolumeStore;
 use crate::history::view::View;
@@ -91,29 +93,30 @@ pub struct HistoryRemover {
     /// The removals of the view, with the id of the blob of refs that names them.
     current: Mutex<(Option<Oid>, Arc<HistoryRemovals>)>,
     progress: Mutex<RemovalProgress>,
+    prune_ended: Notify,
 }
 
 cellfs_base::opaque_debug!(HistoryRemover);
 
 /// Reads a file of ids. Losing such a file only repeats work or keeps content.
 fn read_ids(path: &Path) -> BTreeSet<Oid> {
-    let text = std::fs::read(path).unwrap_or_default();
-    let lines = text.split(|byte| *byte == b'\n');
-    lines.filter_map(|hex| Oid::from_hex(hex).ok()).collect()
+    read_whole_ids(path).unwrap_or_default()
 }
 
 /// Reads a file of ids that is removed instead of emptied. Returns `None` if the file is damaged.
 fn read_whole_ids(path: &Path) -> Option<BTreeSet<Oid>> {
-    let Some(text) = if_present(std::fs::read(path)).ok()? else {
+    let Some(text) = state_text::read(path).ok()? else {
         return Some(BTreeSet::new());
     };
-    let lines = text.strip_suffix(b"\n")?.split(|byte| *byte == b'\n');
-    lines.map(|hex| Oid::from_hex(hex).ok()).collect()
+    let lines = text.strip_suffix('\n')?.split('\n');
+    lines
+        .map(|hex| Oid::from_hex(hex.as_bytes()).ok())
+        .collect()
 }
 
 fn write_ids(path: &Path, ids: &BTreeSet<Oid>) -> io::Result<()> {
     let text: String = ids.iter().map(|id| format!("{id}\n")).collect();
-    durable::replace(path, text.as_bytes(), 0o600)
+    state_text::write(path, &text)
 }
 
 /// Returns the blobs of the purges whose notes are not among the `pruned` ones.
@@ -158,6 +161,7 @@ impl HistoryRemover {
                 uncompacted: read_whole_ids(&store.dir.join(UNCOMPACTED_FILE)),
                 rewritten: HashSet::new(),
             }),
+            prune_ended: Notify::new(),
             current: Mutex::default(),
             repo: store.repo.clone(),
             store,
@@ -218,6 +222,11 @@ impl HistoryRemover {
                 .iter()
                 .all(|(note, _)| done.pruned.contains(&note.to))
         })
+    }
+
+    /// Waits until [`Self::has_applied_purges`] holds.
+    pub async fn await_applied_purges(&self) {
+        local_wait::until(&self.prune_ended, || self.has_applied_purges()).await;
     }
 
     /// Returns the large files that a pruned purge has yet to delete, by the purge's note.

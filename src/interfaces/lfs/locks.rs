@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use cellfs_base::{calendar, durable, format};
+use cellfs_base::{calendar, format, state_text};
 use cellfs_model::lease::LeaseRefusal;
 use serde::{Deserialize, Serialize};
 
@@ -98,9 +98,9 @@ pub(super) struct LfsLockTable {
 impl LfsLockTable {
     /// Loads the locks. A missing file means no locks.
     pub(super) fn open(path: &Path) -> io::Result<Self> {
-        let stored = match std::fs::read(path) {
-            Ok(text) => serde_json::from_slice(&text).map_err(io::Error::from),
-            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(LfsLocksFile {
+        let stored = match state_text::read(path) {
+            Ok(Some(text)) => serde_json::from_str(&text).map_err(io::Error::from),
+            Ok(None) => Ok(LfsLocksFile {
                 v: format::LFS_LOCKS,
                 next: 1,
                 locks: BTreeMap::new(),
@@ -119,8 +119,8 @@ impl LfsLockTable {
     }
 
     fn write(&self) -> Result<(), LfsLockError> {
-        let text = serde_json::to_vec(&self.stored).map_err(io::Error::from);
-        text.and_then(|t| durable::replace(&self.path, &t, 0o600))
+        let text = serde_json::to_string(&self.stored).map_err(io::Error::from);
+        text.and_then(|text| state_text::write(&self.path, &text))
             .map_err(|e| LfsLockError::Io("write the locks", e))
     }
 

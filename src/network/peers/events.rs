@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use cellfs_base::id::NodeId;
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 
 use super::error::PeerRefusal;
 
@@ -102,6 +102,8 @@ pub enum PeerEvent {
 pub(crate) struct PeerEventSender {
     to: mpsc::Sender<PeerEvent>,
     missed: AtomicU64,
+    /// Signalled with each event, also before the application reads the queue.
+    pub(crate) emitted: Notify,
 }
 
 impl PeerEventSender {
@@ -109,11 +111,20 @@ impl PeerEventSender {
     pub(crate) fn new() -> (Self, mpsc::Receiver<PeerEvent>) {
         let (to, from) = mpsc::channel(EVENTS_MAX);
         let missed = AtomicU64::new(0);
-        (Self { to, missed }, from)
+        let emitted = Notify::new();
+        (
+            Self {
+                to,
+                missed,
+                emitted,
+            },
+            from,
+        )
     }
 
     /// Queues an event, or counts the event as missed if the queue is full.
     pub(crate) fn emit(&self, event: PeerEvent) {
+        self.emitted.notify_waiters();
         let missed = self.missed.swap(0, Ordering::AcqRel);
         if missed > 0 && self.to.try_send(PeerEvent::Lagged { missed }).is_err() {
             self.missed.fetch_add(missed + 1, Ordering::AcqRel);

@@ -95,6 +95,23 @@ impl MemberService {
         self.is_leaving.store(is_leaving, Ordering::SeqCst);
     }
 
+    /// Returns the former members.
+    pub fn departed(&self) -> Vec<NodeId> {
+        let mut all = self
+            .peers()
+            .map(|peers| peers.members())
+            .unwrap_or_default();
+        all.retain(|member| matches!(member.state, MemberState::Left | MemberState::Forgotten));
+        all.into_iter().map(|member| member.node).collect()
+    }
+
+    /// Waits until a condition on the members holds. Does not wait before the network has started.
+    pub async fn until(&self, condition: impl Fn() -> bool) {
+        if let Some(peers) = self.peers() {
+            peers.until(condition).await;
+        }
+    }
+
     /// Returns whether clients may write through this node.
     pub fn takes_writes(&self) -> bool {
         !(self.options.read_only || self.is_read_only || self.is_leaving())

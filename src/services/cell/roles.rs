@@ -11,11 +11,12 @@ mod tests;
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use cellfs_base::config::{KeepPolicy, NodeOptions};
 use cellfs_base::copy_number::CopyNumber;
 use cellfs_base::id::{NodeId, VolumeName};
+use cellfs_base::sync::lock;
 use cellfs_control::failure::CommandResult;
 use serde::{Deserialize, Serialize};
 
@@ -39,6 +40,8 @@ pub struct RoleService {
     pub tags: NodeTags,
     /// Set while `cellfs node leave` runs. A drain is a setting of the cell instead.
     pub is_handing_over: AtomicBool,
+    /// The number of departed members whose last copies this node has looked for. `None` if no job looks.
+    pub searched_departures: Mutex<Option<usize>>,
 }
 
 impl fmt::Debug for RoleService {
@@ -114,6 +117,12 @@ impl RoleService {
             }
             keep => keep,
         }
+    }
+
+    /// Returns whether a cached copy may be the last one, because a member has gone and the node has not looked yet.
+    pub fn may_cache_last_copies(&self) -> bool {
+        let searched = *lock(&self.searched_departures);
+        searched.is_some_and(|count| count != self.members.departed().len())
     }
 
     /// Returns whether this node drains or leaves.

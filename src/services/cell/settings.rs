@@ -77,7 +77,8 @@ impl SettingsStore {
         };
         let settings = loaded.map_err(|e| {
             CommandError::failed(format!("cannot read {}: {e}", path.display()))
-                .hint("remove the file; the other members send the cell's settings again")
+                .hint("restore the file from a backup, or remove it so that other members send the settings again; \
+                     without them, all tokens, protections, quotas, policies, mirrors and ordered directories are gone")
         })?;
         Ok(Self {
             path,
@@ -132,9 +133,14 @@ impl SettingsService {
                 |digest| digest == self.current().gossiped_digest(),
             )
         };
+        let is_in_step = || self.members.connected().into_iter().any(has_arrived);
+        let mut own = self.watch();
         let arrival = async {
-            while !self.members.connected().into_iter().any(has_arrived) {
-                tokio::time::sleep(Duration::from_millis(20)).await;
+            loop {
+                tokio::select! {
+                    () = self.members.until(is_in_step) => break,
+                    Ok(()) = own.changed() => {}
+                }
             }
         };
         let _perhaps_late = tokio::time::timeout(limit, arrival).await;

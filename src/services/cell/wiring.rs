@@ -143,7 +143,7 @@ impl CellServices {
         let settings = service!(SettingsService [members] store);
         let roles = service!(RoleService [
             options, members, settings
-        ] tags, is_handing_over: false.into());
+        ] tags, is_handing_over: false.into(), searched_departures: None.into());
         let reserve = Arc::new(DiskReserve::new(&options.state));
         let volumes = service!(VolumeService [
             options, members, settings, roles, reserve

@@ -153,7 +153,7 @@ impl HoldingFinder {
             let file = (volume.name().clone(), head);
             holdings.push(match self.promises.peer_copy_status(peer, &file).await? {
                 status if status.retained => CopyHolding::Retained,
-                status if status.len > 0 && status.stored == status.len => CopyHolding::Cached,
+                status if status.is_whole() => CopyHolding::Cached,
                 _ => CopyHolding::Incomplete,
             });
         }

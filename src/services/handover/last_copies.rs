@@ -4,17 +4,22 @@
 //! those, and do not list content as lost that a cache still has.
 //!
 //! Invariant: a departure enters the file `departed-members`, one id a line, only after a complete
-//! search. A search that a crash or an error cuts short is therefore repeated. Tasks: one.
+//! search. A search that a crash or an error cuts short is therefore repeated. The cache is not evicted
+//! between a departure and the end of a search. Tasks: one.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use cellfs_base::backoff::Backoff;
 use cellfs_base::config::NodeOptions;
-use cellfs_base::{durable, jobs, timeouts};
+use cellfs_base::id::NodeId;
+use cellfs_base::sync::lock;
+use cellfs_base::{jobs, state_text, timeouts};
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_network::peers::{MemberState, PeerEvent};
+use cellfs_network::peers::PeerEvent;
 use cellfs_volume::Volume;
 use tokio::sync::Notify;
 
@@ -27,8 +32,8 @@ use crate::members::MemberService;
 use crate::roles::RoleService;
 use crate::volumes::VolumeService;
 
-/// The pause before an incomplete search is repeated.
-const RETRY_DELAY: Duration = Duration::from_secs(30);
+/// The pauses before an incomplete search is repeated.
+const RETRIES: Backoff = Backoff::from_secs(2, 30);
 
 /// Retains cached copies after a member has gone.
 pub(crate) struct LastCopyGuard {
@@ -48,11 +53,19 @@ impl LastCopyGuard {
         // Right after a start no member is connected, and every cached copy would seem the last.
         let changed = || self.members_changed.notified();
         let _either = tokio::time::timeout(timeouts::PROMPT_ANSWER, changed()).await;
+        let mut pause = Duration::ZERO;
         loop {
-            let search = self.search_after_departures();
-            match jobs::try_round("cannot look for last copies", search).await {
-                Some(true) => changed().await,
-                _ => drop(tokio::time::timeout(RETRY_DELAY, changed()).await),
+            let departed = self.members.departed();
+            let search = self.search_after_departures(&departed);
+            let outcome = jobs::try_round("cannot look for last copies", search).await;
+            // A search that keeps failing must not keep a disk full.
+            *lock(&self.roles.searched_departures) = Some(departed.len());
+            if outcome == Some(true) {
+                pause = Duration::ZERO;
+                changed().await;
+            } else {
+                pause = RETRIES.next(pause);
+                let _either = tokio::time::timeout(pause, changed()).await;
             }
         }
     }
@@ -62,23 +75,18 @@ impl LastCopyGuard {
     }
 
     /// Searches if a member has gone since the last complete search. Returns whether nothing is left to do.
-    async fn search_after_departures(self: &Arc<Self>) -> CommandResult<bool> {
-        let members = self.members.require_peers()?.members().into_iter();
-        let departed = members
-            .filter(|member| matches!(member.state, MemberState::Left | MemberState::Forgotten));
-        let departed: BTreeSet<String> = departed.map(|member| member.node.to_string()).collect();
+    async fn search_after_departures(self: &Arc<Self>, departed: &[NodeId]) -> CommandResult<bool> {
+        let departed: BTreeSet<String> = departed.iter().map(NodeId::to_string).collect();
         // An unreadable file only costs a search.
-        let load = |this: &Arc<Self>| {
-            Ok(std::fs::read_to_string(this.departures_file()).unwrap_or_default())
-        };
+        let load = |this: &Arc<Self>| Ok(state_text::read_or_empty(&this.departures_file()));
         let text: String = self.blocking(load).await?;
         let searched: BTreeSet<String> = text.lines().map(str::to_owned).collect();
         if departed == searched {
             return Ok(true);
         }
         if !departed.is_subset(&searched) {
-            // The handover of a node that goes asks for new promises itself.
-            if self.roles.is_going() {
+            // A node that leaves asks for new promises itself. One that drains may stay for long, and evicts its cache.
+            if self.roles.is_handing_over.load(Ordering::SeqCst) {
                 return Ok(false);
             }
             let mut outcome = Ok(self.volumes.open_failures().is_empty());
@@ -97,8 +105,7 @@ impl LastCopyGuard {
 
         let text: String = departed.iter().map(|id| format!("{id}\n")).collect();
         let store = move |this: &Arc<Self>| {
-            durable::replace(&this.departures_file(), text.as_bytes(), 0o600)
-                .map_err(CommandError::failed)
+            state_text::write(&this.departures_file(), &text).map_err(CommandError::failed)
         };
         self.blocking(store).await.map(|()| true)
     }

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use cellfs_base::backoff::Backoff;
 use cellfs_base::config::NodeOptions;
 use cellfs_base::fan_out::FanOut;
 use cellfs_base::id::{NodeId, Oid, VolumeName};
@@ -49,7 +50,7 @@ use crate::volumes::content_disk::ContentDisk;
 /// The files whose versions are handed over at the same time.
 const FILES_AT_ONCE: usize = 8;
 /// The pause before a member is asked again.
-const RETRY_PAUSE: Duration = Duration::from_millis(250);
+const RETRIES: Backoff = Backoff::from_millis(250, 1000);
 /// How often a pass asks for the promises for one piece of content.
 const PROMISE_ATTEMPTS: u32 = 4;
 /// An earlier release gossips its heads before a sync that takes up to this long. A node of an earlier release also
@@ -356,7 +357,7 @@ impl HandoverPass<'_> {
                     return Err(PassObstacle::lasting(why));
                 }
             }
-            sleep(RETRY_PAUSE).await;
+            sleep(RETRIES.first).await;
         }
     }
 
@@ -544,7 +545,7 @@ impl HandoverPass<'_> {
                         Err(DropCopyError(why)) if attempts >= PROMISE_ATTEMPTS => {
                             return Err(PassObstacle::transient(why));
                         }
-                        Err(_) => sleep(RETRY_PAUSE * attempts).await,
+                        Err(_) => sleep(RETRIES.after(attempts - 1)).await,
                     }
                 }
                 HandoverStep::Offer(takers) => {
@@ -584,7 +585,7 @@ impl HandoverPass<'_> {
             Ok(TakeAnswer::Kept) => {}
             Ok(TakeAnswer::Fetching(count)) => self.observe_count(peer, count),
             // An earlier release fetches only the content that its own rules keep, so only waiting helps.
-            Err(_) => sleep(RETRY_PAUSE * 4).await,
+            Err(_) => sleep(RETRIES.longest).await,
         }
         self.check_activity(peer).map(|()| None)
     }

@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use std::{fs, io};
 
 use cellfs_base::id::{Oid, VolumeName};
+use cellfs_base::state_text;
 use cellfs_network::peers::MemberState;
 use cellfs_volume::removal::MirrorPosition;
 
@@ -37,11 +38,9 @@ pub(super) fn save(
     commit: Option<&str>,
 ) -> io::Result<()> {
     let path = file_of(service, mirror);
-    let beside = path.with_extension("new");
     let commit = commit.unwrap_or_default();
     path.parent().map_or(Ok(()), fs::create_dir_all)?;
-    fs::write(&beside, format!("{} {commit}", mirror.setting.revision))?;
-    fs::rename(beside, path)
+    state_text::write_unsynced(&path, &format!("{} {commit}", mirror.setting.revision))
 }
 
 /// Deletes the file of a mirror that was removed or replaced.
@@ -51,7 +50,7 @@ pub(super) fn remove(service: &MirrorService, mirror: &ConfiguredMirror) {
 
 /// A file from an earlier setting does not count, because that can have named another branch.
 pub(super) fn load(service: &MirrorService, mirror: &ConfiguredMirror) -> Option<String> {
-    let text = fs::read_to_string(file_of(service, mirror)).ok()?;
+    let text = state_text::read_or_empty(&file_of(service, mirror));
     let commit = text.strip_prefix(&format!("{} ", mirror.setting.revision))?;
     Some(commit.to_owned())
 }

@@ -27,8 +27,7 @@ use crate::approval::WriteProposal;
 use crate::blocking::Blocking;
 
 /// A round waits this many pauses for heads that peers have announced.
-const CATCH_UP_PAUSES: u32 = 100;
-const CATCH_UP_PAUSE: Duration = Duration::from_millis(100);
+const CATCH_UP_PATIENCE: Duration = Duration::from_secs(10);
 
 impl From<CommandError> for MirrorError {
     fn from(failure: CommandError) -> Self {
@@ -344,12 +343,8 @@ impl<'a> MirrorRound<'a> {
     /// The previous worker may have pulled commits that are still on their way here.
     async fn wait_for_announced_heads(&self) {
         let name = &self.mirror.setting.volume;
-        for _ in 0..CATCH_UP_PAUSES {
-            if self.service.replication.behind(name) == 0 {
-                return;
-            }
-            tokio::time::sleep(CATCH_UP_PAUSE).await;
-        }
+        let arrival = self.service.replication.await_announced_heads(name);
+        let _perhaps_late = tokio::time::timeout(CATCH_UP_PATIENCE, arrival).await;
     }
 
     async fn with_volume<T: Send + 'static>(

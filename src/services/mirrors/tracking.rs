@@ -12,6 +12,7 @@ use std::{fs, io};
 
 use cellfs_base::clock;
 use cellfs_base::id::Oid;
+use cellfs_base::state_text;
 use cellfs_control::failure::CommandError;
 use serde::{Deserialize, Serialize};
 
@@ -76,8 +77,8 @@ pub(super) fn remove(service: &MirrorService, mirror: &ConfiguredMirror) {
 
 fn read_record(service: &MirrorService, mirror: &ConfiguredMirror) -> ServerRecord {
     let since = mirror.setting.since();
-    let bytes = fs::read(file_of(service, mirror)).unwrap_or_default();
-    let stored = serde_json::from_slice::<ServerRecord>(&bytes).ok();
+    let text = state_text::read_or_empty(&file_of(service, mirror));
+    let stored = serde_json::from_str::<ServerRecord>(&text).ok();
     stored
         .filter(|stored| stored.since == since)
         .unwrap_or_else(|| {
@@ -130,10 +131,8 @@ impl ServerTracker {
         let file = self.file.clone();
         let record = self.record.clone();
         let write = move || -> io::Result<()> {
-            let beside = file.with_extension("json.new");
             file.parent().map_or(Ok(()), fs::create_dir_all)?;
-            fs::write(&beside, serde_json::to_vec(&record)?)?;
-            fs::rename(beside, file)
+            state_text::write_unsynced(&file, &serde_json::to_string(&record)?)
         };
         let saved = self
             .service

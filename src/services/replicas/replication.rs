@@ -19,11 +19,13 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use cellfs_base::id::VolumeName;
+use cellfs_base::local_wait;
 use cellfs_base::sync::lock;
 use cellfs_network::replicator::HeadAnnouncement;
 use cellfs_network::transfer::TransferService;
 use cellfs_volume::history::view::HeadInfo;
 use serde::Serialize;
+use tokio::sync::Notify;
 use tokio::sync::mpsc;
 
 use self::fetch_handle::FetchHandle;
@@ -63,6 +65,7 @@ cellfs_base::opaque_debug!(ReplicationService);
 pub(crate) struct FetchTable {
     /// The number of announced heads that the node lacks.
     behind: Mutex<BTreeMap<VolumeName, usize>>,
+    behind_changed: Notify,
     fetches: Mutex<BTreeMap<VolumeName, Arc<FetchHandle>>>,
     fetch_stalls: FetchStalls,
 }
@@ -132,6 +135,11 @@ impl ReplicationService {
     /// Returns the number of announced heads of a volume that this node lacks.
     pub fn behind(&self, volume: &VolumeName) -> usize {
         lock(&self.state.behind).get(volume).copied().unwrap_or(0)
+    }
+
+    /// Waits until this node has all announced heads of a volume.
+    pub async fn await_announced_heads(&self, volume: &VolumeName) {
+        local_wait::until(&self.state.behind_changed, || self.behind(volume) == 0).await;
     }
 
     /// Locks the table of running fetches.

@@ -72,6 +72,10 @@ impl ExpiryService {
             return Ok(None);
         };
         self.blocking(move |this| {
+            debug_assert!(
+                volume.view().contains(&request.heads),
+                "consent rests on the view of the asking node"
+            );
             this.presence.observe_members();
             let survey = this
                 .surveyor

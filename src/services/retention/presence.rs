@@ -43,7 +43,6 @@ const EVENT_DELAY: Duration = Duration::from_millis(200);
 const SAVE_INTERVAL: Duration = Duration::from_secs(600);
 /// How long a new policy waits for the gossip of members that have just connected.
 const GOSSIP_TIMEOUT: Duration = Duration::from_secs(3);
-const GOSSIP_POLL: Duration = Duration::from_millis(50);
 
 /// The gossiped keys and values of each node.
 type GossipStates = BTreeMap<NodeId, BTreeMap<String, String>>;
@@ -290,24 +289,23 @@ impl PresenceTracker {
 
     /// Fails unless every member is known to run a release with retention.
     pub(crate) async fn require_support(&self, action: &str) -> CommandResult<()> {
-        let deadline = tokio::time::Instant::now() + GOSSIP_TIMEOUT;
-        loop {
+        let list_unknown = || {
             let mut members = self.members.others();
             members.retain(|member| !self.supports_retention(member.node));
-            if members.is_empty() {
-                return Ok(());
-            }
-            if tokio::time::Instant::now() >= deadline {
-                let names: Vec<_> = members.into_iter().map(|member| member.name).collect();
-                let what = format!(
-                    "cannot {action}: these members have not been seen with a release that has \
-                     retention: {}",
-                    names.join(", ")
-                );
-                return Err(CommandError::failed(what)
-                    .hint("upgrade and start them, or remove them with: cellfs node forget NODE"));
-            }
-            tokio::time::sleep(GOSSIP_POLL).await;
+            Vec::from_iter(members.into_iter().map(|member| member.name))
+        };
+        let gossip = self.members.until(|| list_unknown().is_empty());
+        let _judged_below = tokio::time::timeout(GOSSIP_TIMEOUT, gossip).await;
+        let names = list_unknown();
+        if names.is_empty() {
+            return Ok(());
         }
+        let what = format!(
+            "cannot {action}: these members have not been seen with a release that has \
+             retention: {}",
+            names.join(", ")
+        );
+        Err(CommandError::failed(what)
+            .hint("upgrade and start them, or remove them with: cellfs node forget NODE"))
     }
 }

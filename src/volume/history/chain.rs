@@ -338,6 +338,13 @@ pub fn make_durable(
     s: PreparedCommit,
     coverage: JournalCoverage,
 ) -> VolumeResult<DurableCommit> {
+    debug_assert!(
+        base.heads
+            .iter()
+            .flat_map(|head| head.seen.iter())
+            .all(|(branch, seq)| *branch != s.stamp.branch || *seq < s.stamp.seq),
+        "no two commits have one dot"
+    );
     let own = [(s.stamp.branch, s.stamp.seq)];
     let known = base.heads.iter().map(|h| h.seen.as_slice());
     let seen = record_commit::join_seen(known.chain([own.as_slice()]));

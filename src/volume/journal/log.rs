@@ -396,6 +396,7 @@ impl Journal {
         }
 
         let mut d = lock(&self.durable);
+        debug_assert!(d.busy, "one thread syncs at a time");
         d.busy = false;
         if done.is_ok() {
             d.upto = d.upto.max(next);

@@ -292,6 +292,8 @@ impl RunningPrune {
         let mut done = lock(&self.remover.progress);
         done.pruned = pruned;
         done.rewritten = self.rewritten;
+        drop(done);
+        self.remover.prune_ended.notify_waiters();
         Ok(())
     }
 }

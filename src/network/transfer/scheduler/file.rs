@@ -213,6 +213,10 @@ impl ScheduledFile {
             return false;
         }
         self.requested.remove(chunk);
+        debug_assert!(
+            (0..self.missing.words()).all(|n| self.requested.word(n) & !self.missing.word(n) == 0),
+            "every requested chunk is missing"
+        );
         self.faults = 0;
         self.search.microdoublings = 0;
         self.search.asked = 0;

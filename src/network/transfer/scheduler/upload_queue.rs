@@ -98,6 +98,10 @@ impl UploadQueue {
         let (_, ticket) = queue.waiting.pop_first()?;
         queue.served += 1;
         self.served += 1;
+        debug_assert!(
+            queue.served <= self.served,
+            "each upload of a peer counts in the total"
+        );
         self.last = Some(peer);
         Some(ticket)
     }

@@ -146,6 +146,11 @@ impl EventLog {
     fn start_segment(&mut self) -> io::Result<()> {
         self.write(SegmentWrite::Synced)?;
         let old = &self.active;
+        debug_assert_eq!(
+            self.durable_end,
+            Some(old.end),
+            "a segment is durable before the next one exists"
+        );
         let new = EventSegment::new(old.log, old.end, old.summary.clone())?;
         self.closed.push_back((old.first, old.bytes.len()));
         self.active = new;

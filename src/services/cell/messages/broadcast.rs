@@ -20,7 +20,7 @@ use super::commands::{CellMessage, MessageCursor, MessagePage, SendCommand, Send
 use super::inbox::{MessageNumber, PeerBroadcast};
 use super::{FLOODED_MESSAGE, MessageService, check_message, current_members};
 
-const RETRY_PAUSE: Duration = Duration::from_millis(500);
+const RETRIES: Backoff = Backoff::from_millis(100, 500);
 /// With enough confirmations, the report waits this long for the other live members.
 const REPORT_GRACE: Duration = Duration::from_millis(200);
 /// Below the timeout of the control client.
@@ -28,7 +28,7 @@ const WAIT_MAX: Duration = Duration::from_secs(100);
 /// A receiver that was killed holds its place for up to this long.
 const RECEIVE_WAIT: Duration = Duration::from_secs(2);
 /// The pauses between the floods of a message that members without a link have not confirmed.
-const FLOODS: Backoff = Backoff::new(RETRY_PAUSE, Duration::from_secs(3600));
+const FLOODS: Backoff = Backoff::new(RETRIES.longest, Duration::from_secs(3600));
 /// Messages that are still being sent to some member. Beyond that, the oldest is given up.
 const SENDING_MAX: usize = 1024;
 
@@ -42,11 +42,13 @@ async fn spread(
     let state = &service.state;
     let number = message.number;
     let direct = FanOut::new(members.iter().copied(), |member| async move {
+        let mut pause = RETRIES.first;
         while state.awaits(number, member) {
             match peers.call(member, message).await {
                 Ok(true) => state.confirm(number, member),
-                _ => sleep(RETRY_PAUSE).await,
+                _ => sleep(pause).await,
             }
+            pause = RETRIES.next(pause);
         }
     });
     let flood = async {

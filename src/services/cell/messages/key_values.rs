@@ -8,8 +8,8 @@ use std::io;
 use std::path::PathBuf;
 
 use cellfs_base::id::NodeId;
+use cellfs_base::state_text;
 use cellfs_base::sync::lock;
-use cellfs_base::{durable, text_file};
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_gossip::limits;
 use cellfs_network::peers::{MemberState, PeerNetwork};
@@ -29,17 +29,17 @@ impl MessageService {
     }
 
     fn load_entries(&self) -> CommandResult<BTreeMap<String, String>> {
-        let entries = match text_file::read(&self.entry_file()) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(BTreeMap::new()),
-            text => text.and_then(|text| Ok(serde_json::from_str(&text)?)),
-        };
+        let entries = state_text::read(&self.entry_file()).and_then(|text| match text {
+            Some(text) => Ok(serde_json::from_str(&text)?),
+            None => Ok(BTreeMap::new()),
+        });
         let entries = entries.and_then(|e| check_limits(&e).map_err(io::Error::other).map(|()| e));
         entries.map_err(|error| {
             CommandError::failed(format!(
                 "cannot read {}: {error}",
                 self.entry_file().display()
             ))
-            .hint("repair the file, or remove it to drop this node's entries")
+            .hint("restore the file from a backup, or remove it to drop this node's entries")
         })
     }
 
@@ -74,8 +74,8 @@ impl MessageService {
             CommandError::usage(error).hint("put large content in a file of the folder")
         })?;
         if old != value {
-            let json = serde_json::to_vec_pretty(&entries).map_err(CommandError::bug)?;
-            durable::replace(&self.entry_file(), &json, 0o600).map_err(|error| {
+            let json = serde_json::to_string_pretty(&entries).map_err(CommandError::bug)?;
+            state_text::write(&self.entry_file(), &json).map_err(|error| {
                 CommandError::failed(format!("cannot store the entry: {error}"))
             })?;
         }

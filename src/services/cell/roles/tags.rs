@@ -7,8 +7,8 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Mutex;
 
+use cellfs_base::state_text;
 use cellfs_base::sync::lock;
-use cellfs_base::{durable, text_file};
 use cellfs_control::failure::{CommandError, CommandResult};
 use tokio::sync::Notify;
 
@@ -52,10 +52,10 @@ pub fn parse(gossiped: &str) -> Vec<String> {
 
 impl NodeTags {
     pub(crate) fn open(path: PathBuf) -> io::Result<Self> {
-        let text = match text_file::read(&path) {
-            Ok(text) => text,
-            Err(e) if e.kind() == io::ErrorKind::NotFound => String::new(),
-            Err(e) => return Err(e),
+        let text = match state_text::read(&path) {
+            // The check at the start has left a note of the damage.
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => String::new(),
+            text => text?.unwrap_or_default(),
         };
         let own: BTreeSet<String> = text
             .lines()
@@ -95,7 +95,7 @@ impl NodeTags {
         }
         let mut own = lock(&self.own);
         let text: String = tags.iter().map(|t| format!("{t}\n")).collect();
-        durable::replace(&self.path, text.as_bytes(), 0o600)
+        state_text::write(&self.path, &text)
             .map_err(|e| CommandError::failed(format!("cannot store the tags: {e}")))?;
         *own = tags;
         self.changed.notify_one();

@@ -195,6 +195,10 @@ impl CellSettings {
         if !self.has_room(&entry, LOCAL_BYTES_MAX) {
             return Err(SettingsError::Full);
         }
+        debug_assert!(
+            Some(entry.version) > replaced || replaced == Some(u64::MAX),
+            "a change outranks what it replaces"
+        );
         entry.signature = signer.sign(&entry.signed_bytes(self.cell)).to_vec();
         self.insert(entry);
         Ok(())

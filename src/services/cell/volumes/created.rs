@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cellfs_base::backoff::Backoff;
 use cellfs_base::id::VolumeName;
 use cellfs_base::jobs;
 use cellfs_control::failure::CommandResult;
@@ -20,7 +21,7 @@ use crate::blocking::Blocking;
 
 const SETTING_PREFIX: &str = "volumes/";
 /// Pause before a volume that could not be created is tried again.
-const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+const RETRIES: Backoff = Backoff::from_secs(1, 10);
 
 impl VolumeService {
     /// Tells the members that a volume exists. Returns false if they have been told before.
@@ -56,6 +57,7 @@ impl VolumeService {
     /// Runs until the node stops.
     pub(super) async fn open_created(self: Arc<Self>) {
         let mut settings = self.settings.watch();
+        let mut pause = Duration::ZERO;
         loop {
             let mut has_failed = false;
             for name in self.list_unopened() {
@@ -64,10 +66,15 @@ impl VolumeService {
                 has_failed |= jobs::try_round(&failure, open).await.is_none();
             }
             jobs::note_run();
+            pause = if has_failed {
+                RETRIES.next(pause)
+            } else {
+                Duration::ZERO
+            };
             tokio::select! {
                 Ok(()) = settings.changed() => {}
                 () = self.roles.tags.changed.notified() => {}
-                () = sleep(RETRY_INTERVAL), if has_failed => {}
+                () = sleep(pause), if has_failed => {}
             }
         }
     }

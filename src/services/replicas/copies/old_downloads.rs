@@ -81,11 +81,14 @@ impl OldVersionFetcher {
         members
     }
 
-    /// Returns the wanted versions that this node has not retained. Blocking.
+    /// Returns the wanted versions that this node has not retained, or whose copy is damaged. Blocking.
     fn list_missing(&self, volume: &Volume) -> VolumeResult<Vec<StoredItem>> {
+        let large = volume.large_files();
+        let mut damaged = lock(&*self.keep.keep_state(volume)?).damaged.clone();
+        damaged.retain(|head| super::scrub::is_damaged(volume, head));
         let is_missing = |item: &StoredItem| {
             let head = item.head.as_ref();
-            head.is_some_and(|head| !volume.large_files().is_retained(head))
+            head.is_some_and(|head| !large.is_retained(head) || damaged.contains(head))
         };
         let heads = volume.view().head_ids();
         let known = lock(&self.state.lists).get(volume.name()).cloned();

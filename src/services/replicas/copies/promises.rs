@@ -381,8 +381,7 @@ impl PromiseService {
         let find = |head: Oid| async move {
             let file = (volume.name().clone(), head);
             let asked = FanOut::new(members, |member| self.peer_copy_status(*member, &file));
-            let is_whole =
-                asked.any(|status| status.is_some_and(|status| status.stored == status.len));
+            let is_whole = asked.any(|status| status.is_some_and(CopyStatus::is_whole));
             is_whole.await.then_some(head)
         };
         let heads = Vec::from_iter(heads.iter().copied());

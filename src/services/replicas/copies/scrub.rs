@@ -5,7 +5,7 @@
 
 mod packs;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use cellfs_base::id::{Oid, VolumeName};
 use cellfs_base::jobs;
 use cellfs_base::jobs::Jobs;
+use cellfs_base::sync::lock;
 use cellfs_control::failure::CommandResult;
 use cellfs_volume::{Volume, VolumeResult};
 use tokio::sync::Notify;
@@ -24,6 +25,7 @@ use super::reports::VolumeScrubReport;
 use crate::blocking::Blocking;
 use crate::members::MemberService;
 use crate::objects::ObjectService;
+use crate::objects::catalog::ObjectFate;
 use crate::volumes::VolumeService;
 
 /// Interval between scrub steps.
@@ -77,6 +79,20 @@ fn step_bytes(total: u64) -> u64 {
     (total.saturating_mul(STEP_INTERVAL.as_secs()) / FULL_PASS.as_secs()).clamp(least, most)
 }
 
+/// Lists the retained files that lack chunks.
+fn list_damaged(volume: &Volume) -> HashSet<Oid> {
+    let retained = volume.large_files().retained_files().into_iter();
+    retained.filter(|head| is_damaged(volume, head)).collect()
+}
+
+pub(super) fn is_damaged(volume: &Volume, head: &Oid) -> bool {
+    let large = volume.large_files();
+    large.is_retained(head)
+        && large
+            .missing_chunks(head, 1)
+            .is_ok_and(|lacks| !lacks.is_empty())
+}
+
 /// Starts the jobs that verify and repair.
 pub(crate) fn start(service: &Arc<ScrubService>, jobs: &Jobs) {
     jobs.spawn_for("scrub-chunks", service, check_chunks);
@@ -121,16 +137,48 @@ impl ScrubService {
         let damage = chunks.damaged_count();
         if damage != before {
             self.repair(v)?;
+        } else if done.as_ref().is_ok_and(|step| step.pass_complete) {
+            self.repair_earlier_damage(v)?;
         }
         done?;
         Ok(damage)
     }
 
-    /// Starts fetching the missing chunks of wanted files.
+    /// Repairs what an earlier run has found, and what was lost as a whole when the store was opened.
+    fn repair_earlier_damage(&self, v: &Arc<Volume>) -> VolumeResult<()> {
+        let damaged = list_damaged(v);
+        if damaged == lock(&*self.keep.keep_state(v)?).damaged {
+            return Ok(());
+        }
+        self.repair(v)
+    }
+
+    /// Starts fetching the missing chunks of wanted files, old versions and objects.
     fn repair(&self, v: &Arc<Volume>) -> VolumeResult<()> {
+        let damaged = list_damaged(v);
+        for head in &damaged {
+            let sha256 = v.large_files().manifest_head(head)?.sha256;
+            let entry = self.objects.catalog.entry(v.name(), &sha256.0)?;
+            if entry.is_some_and(|entry| entry.fate != ObjectFate::Deleted)
+                && self.keep.keeps_all_objects(v)
+            {
+                self.keep.transfers.keep(v.name(), vec![(*head, None)]);
+            }
+        }
+        lock(&*self.keep.keep_state(v)?).damaged = damaged;
+        self.passes.sources.old_versions_due.notify_one();
         self.passes.request_pass();
         v.large_files().reset_large_file_changes();
         self.keep.scan_now(v)
+    }
+
+    /// Returns the number of large files, old versions and objects whose repair has not ended. Blocking.
+    pub fn count_unrepaired(&self) -> usize {
+        let count = |volume: &Arc<Volume>| {
+            let known = lock(&*self.keep.keep_state(volume).ok()?).damaged.clone();
+            Some(known.iter().filter(|head| is_damaged(volume, head)).count())
+        };
+        self.volumes.all().iter().filter_map(count).sum()
     }
 
     /// Verifies the content of every volume. Blocking.
@@ -205,6 +253,8 @@ impl ScrubService {
         let damaged = chunks.damaged_count() - before;
         if damaged > 0 {
             self.repair(v)?;
+        } else {
+            self.repair_earlier_damage(v)?;
         }
         Ok(ChunkCheckCounts { bytes, damaged })
     }

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use cellfs_base::backoff::Backoff;
 use cellfs_base::config::NodeOptions;
 use cellfs_base::id::{LeaseId, NodeId};
 use cellfs_base::sync::lock;
@@ -27,7 +28,7 @@ const TICK: Duration = Duration::from_millis(200);
 const CALL_PATIENCE: Duration = Duration::from_secs(12);
 /// Calls fail at once when too few voters have been connected for this long. A voter's restart takes less time.
 const ABSENCE_PATIENCE: Duration = Duration::from_secs(5);
-const RETRY_PAUSE: Duration = Duration::from_millis(25);
+const RETRIES: Backoff = Backoff::from_millis(25, 200);
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
 
 /// The result of a call. The error says why there is no majority.
@@ -187,6 +188,7 @@ impl VoterGroup {
 
     pub(super) async fn call(&self, call: GroupCall) -> GroupResult<GroupReply> {
         let began = Instant::now();
+        let mut pause = Duration::ZERO;
         let mut turn = 0;
         loop {
             self.require_membership()?;
@@ -242,7 +244,8 @@ impl VoterGroup {
                 return Err(self.describe_absence(&config).unwrap_or_else(silent));
             }
             if !is_redirected {
-                sleep(RETRY_PAUSE + began.elapsed() / 20).await;
+                pause = RETRIES.next(pause);
+                sleep(pause).await;
             }
         }
     }

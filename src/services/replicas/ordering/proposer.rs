@@ -7,6 +7,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cellfs_base::backoff::Backoff;
 use cellfs_base::clock;
 use cellfs_model::lease::registers::{LeaseCommand, LeaseOutcome};
 use cellfs_network::replicator::exchange::oid_to_bytes;
@@ -18,7 +19,7 @@ use super::group::{GroupResult, MALFORMED};
 use super::wire::StoreRequest;
 use crate::blocking::Blocking;
 
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
+const RETRIES: Backoff = Backoff::from_millis(100, 600);
 /// A voter that fails at once, as during a restart, is asked again for this long before programs see the failure.
 const FAILURE_PATIENCE: Duration = Duration::from_secs(5);
 /// A round that waits for a lease is tried again after this long, even if nothing has changed.
@@ -27,6 +28,7 @@ const LEASE_PAUSE: Duration = Duration::from_secs(1);
 pub(super) async fn run(courier: Arc<CommitCourier>, volume: Arc<Volume>) {
     let board = volume.ordered().board();
     let mut failing_since = None;
+    let mut pause = Duration::ZERO;
     loop {
         let mut stirred = pin!(board.stirred.notified());
         stirred.as_mut().enable();
@@ -40,11 +42,12 @@ pub(super) async fn run(courier: Arc<CommitCourier>, volume: Arc<Volume>) {
             Ok(true) => failing_since = None,
             Ok(false) => drop(timeout(LEASE_PAUSE, stirred).await),
             Err(why) => {
+                pause = failing_since.map_or(RETRIES.first, |_| RETRIES.next(pause));
                 let failing_for = clock::since_boot() - *failing_since.get_or_insert(began);
                 if failing_for >= FAILURE_PATIENCE {
                     board.report_unconfirmed(why);
                 }
-                sleep(RETRY_PAUSE + failing_for.min(FAILURE_PATIENCE) / 10).await;
+                sleep(pause).await;
             }
         }
     }

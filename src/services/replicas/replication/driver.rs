@@ -250,6 +250,8 @@ impl ReplicationDriver<'_> {
         for v in self.service.volumes.all() {
             behind.insert(v.name().clone(), self.machine.behind(v.name()));
         }
+        drop(behind);
+        self.service.state.behind_changed.notify_waiters();
     }
 
     fn handle_message(&mut self, m: ReplicatorMessage) {

@@ -454,12 +454,10 @@ impl PurgeTracker {
     /// Applies the purges that the members have made while this node was off.
     pub async fn catch_up_on_purges(self: &Arc<Self>, readiness: &ReadinessReporter) {
         let began = Instant::now();
-        while self.members.connected().is_empty()
-            && !self.members.others().is_empty()
-            && began.elapsed() < CONTACT_TIMEOUT
-        {
-            sleep(POLL).await;
-        }
+        let contact = self
+            .members
+            .until(|| !self.members.connected().is_empty() || self.members.others().is_empty());
+        let _perhaps_alone = tokio::time::timeout(CONTACT_TIMEOUT, contact).await;
 
         let answers = self.ask_for_purges().await.into_iter();
         let mut wanted: PurgeList = answers.filter_map(|(_, list)| list).flatten().collect();
@@ -494,17 +492,11 @@ impl PurgeTracker {
 
 /// Waits until the volume has applied its purges. The error says why the volume cannot serve clients yet.
 pub async fn wait_until_purged(volume: &Volume, timeout: Duration) -> Result<(), String> {
-    let deadline = Instant::now() + timeout;
-    while !volume.remover().has_applied_purges() {
-        if Instant::now() >= deadline {
-            return Err(format!(
-                "volume {} is removing purged content; try again",
-                volume.name()
-            ));
-        }
-        sleep(POLL).await;
-    }
-    Ok(())
+    let applied = tokio::time::timeout(timeout, volume.remover().await_applied_purges());
+    applied.await.map_err(|_| {
+        let name = volume.name();
+        format!("volume {name} is removing purged content; try again")
+    })
 }
 
 #[cfg(test)]

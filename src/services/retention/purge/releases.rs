@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use cellfs_base::durable;
+use cellfs_base::state_text;
 use cellfs_network::peers::MemberInfo;
 
 use crate::members::state_keys::VERSION_KEY;
@@ -21,7 +21,7 @@ impl PresenceTracker {
     }
 
     pub(super) fn load_releases(&self) -> BTreeSet<String> {
-        let text = std::fs::read_to_string(self.releases_file()).unwrap_or_default();
+        let text = state_text::read_or_empty(&self.releases_file());
         text.lines().map(str::to_owned).collect()
     }
 
@@ -43,7 +43,7 @@ impl PresenceTracker {
         let upgraded: BTreeSet<String> = upgraded.map(|member| member.node.to_string()).collect();
         if upgraded != stored {
             let text: String = upgraded.iter().map(|id| format!("{id}\n")).collect();
-            if let Err(error) = durable::replace(&self.releases_file(), text.as_bytes(), 0o600) {
+            if let Err(error) = state_text::write(&self.releases_file(), &text) {
                 tracing::warn!(%error, "cannot store the releases of the members");
             }
         }

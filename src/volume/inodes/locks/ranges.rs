@@ -103,6 +103,13 @@ impl LockRanges {
             }
             !joins
         });
+        debug_assert!(
+            !self
+                .0
+                .iter()
+                .any(|old| old.has_owner_of(&new) && old.overlaps(&new)),
+            "the ranges of one owner never overlap"
+        );
         self.0.push(new);
     }
 }

@@ -103,6 +103,8 @@ pub(crate) struct KeepState {
     pub(crate) items: Arc<StoredItems>,
     /// The files that the placement is downloading. Scans leave them alone.
     pub(crate) arriving: HashSet<Oid>,
+    /// The retained files that lacked chunks at the last repair.
+    pub(crate) damaged: HashSet<Oid>,
     /// Files that could not be dropped, with the next retry time and the number of attempts.
     pub(crate) drop_retries: HashMap<Oid, (Instant, u32)>,
 }

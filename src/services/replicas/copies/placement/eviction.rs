@@ -197,7 +197,8 @@ impl EvictionService {
     /// Shrinks the cache to the limit, and by at least `needed` bytes. Returns the bytes freed.
     pub(super) fn free_cache(&self, v: &Arc<Volume>, needed: u64) -> VolumeResult<u64> {
         let shortfall = free_space_shortfall(v)?.max(needed);
-        if self.options.cache_bytes.is_none() && shortfall == 0 {
+        let is_within_limits = self.options.cache_bytes.is_none() && shortfall == 0;
+        if is_within_limits || self.keep.roles.may_cache_last_copies() {
             return Ok(0);
         }
         let mut named: HashMap<Sha256, (Oid, u64)> = HashMap::new();

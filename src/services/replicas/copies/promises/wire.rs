@@ -82,6 +82,14 @@ pub struct CopyStatus {
     pub stored: u64,
 }
 
+impl CopyStatus {
+    /// Returns whether the node has all of the file. A node without the manifest reports a length of zero.
+    #[must_use]
+    pub fn is_whole(self) -> bool {
+        self.len > 0 && self.stored == self.len
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use cellfs_base::id::Oid;

@@ -86,6 +86,12 @@ impl PlacementPass<'_> {
             (false, LocalCopy::Absent | LocalCopy::Arriving) => PlacementAction::Ignore,
             (false, _) => self.plan_drop(content, &owners, claims),
         };
+        debug_assert!(
+            owners
+                .iter()
+                .all(|at| !self.layout.nodes()[*at].is_draining),
+            "a draining node owns nothing"
+        );
         (action, owners)
     }
 
@@ -108,6 +114,7 @@ impl PlacementPass<'_> {
         if peers.len() < promises as usize {
             PlacementAction::AwaitOwners
         } else {
+            debug_assert!(!owners.contains(&self.own), "an owner keeps its copy");
             PlacementAction::Drop { promises, peers }
         }
     }
