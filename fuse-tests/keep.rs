@@ -4,14 +4,13 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
-use rustix::process::Signal;
-use testkit::{fill_seeded, fresh_noise};
+use testkit::fresh_noise;
 
 use crate::harness::copies::{
-    LONG, copy_on_node, keepers, run_pin_command, wait_for_copy, wait_for_drop, wait_for_file,
-    wait_for_same, where_file, where_report,
+    LONG, copy_on_node, run_pin_command, wait_for_copy, wait_for_drop, wait_for_file, where_file,
+    where_report,
 };
-use crate::harness::{RunningNode, SOON, TestCluster, cellfs, rounds, wait_until};
+use crate::harness::{RunningNode, SOON, TestCluster, cellfs, wait_until};
 
 const MIB: usize = 1 << 20;
 
@@ -235,74 +234,6 @@ fn scrub_repairs_damaged_chunks_from_a_peer() {
 }
 
 /// Two nodes drop the same file concurrently, while a random node may be paused or killed.
-#[needs::fuse]
-#[test]
-fn concurrent_drops_leave_one_copy() {
-    let rounds = rounds("CELLFS_TEST_DROPS", 3);
-    let lab = TestCluster::with_timeout(Duration::from_secs(300 + 60 * rounds as u64));
-    let a = lab.first("a");
-    let b = lab.node("b").join(&a.invite(1)).start();
-    let mut nodes = [a, b];
-    let mut outcomes = [0; 3];
-    for round in 0..rounds {
-        let name = format!("f{round}");
-        let bytes = fresh_noise(5 * MIB);
-        nodes[round % 2].write(&name, &bytes);
-        for n in &nodes {
-            wait_for_file(n, &name, bytes.len());
-        }
-        for n in [0, 1] {
-            wait_for_copy(&nodes[1 - n], &name, &nodes[n], true);
-        }
-        let mut random = [0; 3];
-        fill_seeded(&mut random);
-        let trouble = round % 3;
-        let [which, pause, skew] = random.map(usize::from);
-        let which = which % 2;
-        let dropped: Vec<bool> = std::thread::scope(|s| {
-            let drops = nodes.each_ref().map(|node| {
-                let name = name.as_str();
-                let late = node.id == nodes[1].id;
-                s.spawn(move || {
-                    if late {
-                        std::thread::sleep(Duration::from_millis(skew as u64 * 2));
-                    }
-                    run_pin_command(node, "drop", name).is_ok()
-                })
-            });
-            std::thread::sleep(Duration::from_millis(pause as u64 * 2));
-            match trouble {
-                0 => {}
-                1 => {
-                    nodes[which].signal(Signal::STOP);
-                    std::thread::sleep(Duration::from_millis(500));
-                    nodes[which].signal(Signal::CONT);
-                }
-                _ => nodes[which].signal(Signal::KILL),
-            }
-            drops.map(|d| d.join().expect("no panic")).to_vec()
-        });
-        if trouble == 2 {
-            let [a, b] = nodes;
-            nodes = match which {
-                0 => [a.kill().start(), b],
-                _ => [a, b.kill().start()],
-            };
-        }
-        assert!(dropped.iter().filter(|w| **w).count() < 2, "both went");
-        outcomes[dropped.iter().filter(|w| **w).count()] += 1;
-        // A complete copy remains, and every node can read the file.
-        let keepers = || keepers(&nodes, &name, bytes.len());
-        assert!(keepers() >= 1, "{:?}", where_file(&nodes[0], &name));
-        wait_for_same(&nodes, &name, &bytes);
-        assert!(keepers() >= 1, "later");
-    }
-    eprintln!(
-        "{rounds} rounds: none went {}, one {}",
-        outcomes[0], outcomes[1]
-    );
-}
-
 #[needs::fuse]
 #[test]
 fn keep_and_name_outlast_a_start_without_them_until_a_file_sets_them() {

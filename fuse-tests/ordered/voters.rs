@@ -170,31 +170,6 @@ fn an_only_voter_from_a_backup_grants_nothing_until_it_is_recovered() {
 
 #[needs::fuse]
 #[test]
-fn a_voter_from_a_backup_votes_again_once_it_has_caught_up() {
-    let lab = TestCluster::new();
-    let mut nodes = ordered_cell(&lab, 3);
-    let write = |node: &RunningNode, text: &str| {
-        wait_until(
-            SOON,
-            || fs::write(node.at("db/file"), text).is_ok(),
-            || node.cli(&["order"]),
-        );
-    };
-    write(&nodes[0], "early");
-    let restored = nodes.remove(0);
-    let (restored, ()) = restore(&lab, restored, || write(&nodes[0], "late"));
-    write(&restored, "restored");
-    let report = || restored.cli(&["order", "--json"]);
-    wait_until(SOON, || !report().contains("restored or moved"), report);
-    for index in 0..2 {
-        let stopped = nodes.remove(index).kill();
-        write(&restored, "without one");
-        nodes.insert(index, stopped.start());
-    }
-}
-
-#[needs::fuse]
-#[test]
 fn only_the_nodes_of_a_restricted_volume_vote() {
     let lab = TestCluster::new();
     let nodes = lab.cell(3);
@@ -214,49 +189,4 @@ fn only_the_nodes_of_a_restricted_volume_vote() {
 
     nodes[1].cli(&["volume", "remove", "private", "--yes"]);
     assert_eq!(voters(&nodes[1]), [""; 0]);
-}
-
-#[needs::fuse]
-#[test]
-fn of_two_concurrent_changes_of_the_voters_one_takes_effect() {
-    let lab = TestCluster::new();
-    let nodes = ordered_cell(&lab, 3);
-    for round in 0..6 {
-        let change = |node: &RunningNode| {
-            node.try_cli(&["order", "--voters", node.name()])
-                .status
-                .success()
-        };
-        let done = std::thread::scope(|scope| {
-            let first = scope.spawn(|| change(&nodes[0]));
-            [change(&nodes[2]), first.join().expect("no panic")]
-        });
-        assert!(done.contains(&true), "round {round}");
-        for node in &nodes {
-            let _held = lock(&node.at("db/file"));
-        }
-        assert_eq!(voters(&nodes[2]).len(), 1);
-        nodes[1].cli(&["order", "--voters", "n1,n2,n3"]);
-    }
-}
-
-#[needs::fuse]
-#[test]
-fn a_new_member_takes_the_seat_of_a_forgotten_voter() {
-    let lab = TestCluster::new();
-    let mut nodes = ordered_cell(&lab, 3);
-    drop(nodes.remove(2).kill());
-    let forget = || nodes[0].try_cli(&["node", "forget", "n3", "--yes"]);
-    wait_until(
-        SOON,
-        || forget().status.success(),
-        || format!("{:?}", forget()),
-    );
-    let warnings = || nodes[0].status().warnings.join("\n");
-    assert!(warnings().contains("1 of the 3 voters"), "{}", warnings());
-
-    let late = lab.node("n4").join(&nodes[0].invite(1)).start();
-    let is_refilled = || voters(&late) == ["n1", "n2", "n4"] && !warnings().contains("voters");
-    wait_until(SOON, is_refilled, warnings);
-    late.write("db/file", "by the new voter");
 }

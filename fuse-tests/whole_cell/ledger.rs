@@ -137,6 +137,7 @@ pub(super) struct Ledger {
     /// The days by which each wrong clock is ahead.
     clock_errors: BTreeMap<Node, i64>,
     had_wrong_clock: bool,
+    pub(super) has_lost_disk: bool,
     /// Whether the cell has shrunk to one member, who was then a majority.
     had_sole_member: bool,
 }
@@ -162,6 +163,7 @@ impl Ledger {
             recent_policies: policies,
             clock_errors: BTreeMap::new(),
             had_wrong_clock: false,
+            has_lost_disk: false,
             had_sole_member: false,
         }
     }
@@ -426,6 +428,7 @@ impl Ledger {
         was_on_disk: impl Fn(ContentId) -> bool,
         survives: impl Fn(usize) -> bool,
     ) {
+        self.has_lost_disk = true;
         self.clear_knowledge(node, &survives);
         for index in (0..self.versions.len()).filter(|index| !survives(*index)) {
             let version = &self.versions[index];

@@ -26,6 +26,7 @@ mod shrink;
 #[path = "../../fuse-tests/whole_cell/steps/mod.rs"]
 mod steps;
 
+mod caches;
 mod completion;
 mod damage;
 mod faults;
@@ -35,6 +36,7 @@ mod isolation;
 mod lab;
 mod ordered;
 mod path_locks;
+mod scenarios;
 mod timing;
 
 use testkit::{read_seed, rounds};
@@ -49,13 +51,17 @@ use steps::{FILE, SIZE, Step, StepKind, kind, parse_steps};
 const OWN_STEP_KINDS: &[StepKind] = &[
     kind("faults", "cut-one-way", &[Member], faults::cut_one_way),
     kind("faults", "link", &[Word(&["slow", "lossy", "fast"])], faults::change_links),
-    kind("faults", "stall", &[Running, Word(&["process", "threads"])], faults::stall),
+    kind("faults", "stall", &[Running, Word(&["process", "threads", "busy"])], faults::stall),
     kind("faults", "crash", &[Running, Word(&["write", "receive", "gc", "purge"]), FILE, SIZE], faults::crash_between_disk_calls),
     kind("faults", "restart", &[Running], faults::restart),
     kind("timing", "write-and-ask", &[Running, FILE, Word(&["get", "locate"])], timing::write_and_ask),
+    kind("timing", "purge-in-transit", &[Running, Running, FILE], timing::purge_in_transit),
     kind("timing", "read-absent", &[Running], timing::read_absent),
     kind("timing", "leave-in-outage", &[Running], timing::leave_in_outage),
     kind("timing", "relink-and-crash", &[Running], timing::relink_and_crash),
+    kind("caches", "read", &[Running, FILE], caches::read),
+    kind("caches", "empty-cache", &[Running], caches::empty),
+    kind("caches", "forget-and-crash", &[Running, Member, Running], caches::forget_and_crash),
     kind("disks", "fill-disk", &[Running], faults::fill_disk),
     kind("disks", "free-room", &[Running, Word(&["delete", "purge", "gc", "policy"]), FILE], damage::free_room),
     kind("disks", "flip-bit", &[Member], damage::flip_bit),
@@ -63,6 +69,7 @@ const OWN_STEP_KINDS: &[StepKind] = &[
     kind("locks", "count", &[Running], ordered::count),
     kind("locks", "write-until-refused", &[Running], ordered::write_until_refused),
     kind("locks", "race", &[Running, Word(&ordered::RACE_FAULTS)], ordered::race),
+    kind("locks", "lock-crosswise", &[Running, Running], ordered::lock_crosswise),
     kind("locks", "lock-paths", &[Running, Word(&ordered::RACE_FAULTS)], path_locks::lock_paths),
 ];
 
@@ -71,7 +78,7 @@ const OWN_MOTIFS: &[&str] = &[
     // Clients of an ordered directory meet one fault after another.
     "race A ?; race B ?; | race C ?",
     "count A; race A restart; race B restart; race C restart",
-    "count A; lock-paths A restart; lock-paths B restart; lock-paths C ?",
+    "count A; lock-crosswise A B; lock-paths A restart; lock-paths B restart; lock-paths C ?",
     // A voter goes back to a backup, and meets a voter that has missed a change.
     "count A; back-up B; count B; cut-off C; count A; stop A; restore-backup B; cut-off C; count C; count B",
     // The holder of a lease cannot write.
@@ -84,7 +91,10 @@ const OWN_MOTIFS: &[&str] = &[
     "write A F large; stall B ?; delete A F; write C E ?; purge A F whole | leave A | drain C A",
     "write A F large; write A E ?; fill-disk A; write B G ?; write A E ?; delete A F; | purge A F whole; gc A",
     "write A F ?; write B E ?; add A ? ?; free-room A ? F; flip-bit B; flip-bit C; free-room C ? E",
-    "write A F large; write A F large; settle; crash B purge F ?; | crash C purge E ?; settle",
+    "write A F large; write A F large; settle; crash B purge F ?; | crash C purge E ?; settle; | purge-in-transit A B G",
+    // A cached copy becomes the last one.
+    "keep B none; keep C none; write A F large; settle; read B F; | drain C B; link slow | link fast;
+     forget-and-crash C A B; settle; empty-cache B",
     // An answer depends on the moment of the question.
     "replicas A 1 | replicas A 2; write-and-ask A F locate; write-and-ask B E get; relink-and-crash C; leave-in-outage A",
     "keep B none; keep C none; write A F large; settle; stop A | run-only B; read-absent B; relink-and-crash B",
@@ -148,6 +158,23 @@ const FORMER_VIOLATIONS: &[(u64, &str)] = &[
     (
         5052,
         "join n2 share; settle; fill-disk n2; force-leave n2; settle",
+    ),
+    // The cache of a draining node has the last copy.
+    (
+        10059,
+        "join n2 share; join n3 none; keep n1 none; write n2 a/1 large; settle; read n1 a/1; drain n3 n1; \
+         forget n1 n2; settle; empty-cache n1",
+    ),
+    // A member that lacks the manifest of an expired version seems to have all of its zero bytes.
+    (
+        10091,
+        "join n2 share; write n1 b/2 large; write n1 b/2 large; settle; policy n1 second+history; gc n1; gc n2; \
+         policy n1 all; settle; join n4 share; settle; stop n2",
+    ),
+    // A rewritten commit is as far from its original as from the deletion that follows in the same second.
+    (
+        10303,
+        "write n1 b/2 small; write n1 b/1 small; purge n1 b/2 whole; delete n1 b/1; restore n1 b/1 directory first",
     ),
     // A purge rewrites two commits of one second that have the same message.
     (

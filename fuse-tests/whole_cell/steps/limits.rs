@@ -38,6 +38,8 @@ pub(super) fn protect(cell: &mut Cell, step: &Step) -> StepResult {
 /// takes both.
 pub(super) fn add_second_disk(cell: &mut Cell, step: &Step) -> StepResult {
     let node = step.node(0);
+    // The move needs room, and the node refuses to start without it.
+    require(!cell.lab.is_impaired(node))?;
     let disk = cell.state(node).join("second-disk");
     require(!disk.exists())?;
     cell.stop(node)?;

@@ -120,6 +120,7 @@ pub(super) fn restore_backup(cell: &mut Cell, step: &Step) -> StepResult {
     let node = step.node(0);
     let backup = cell.machines[&node].backup.clone();
     let backup = backup.ok_or(Interruption::Skipped)?;
+    require(!cell.lab.is_impaired(node))?;
     cell.kill(node);
     // A scan also finds dropped chunks that await compaction, so a backup vouches only for small files.
     let ledger = &cell.ledger;

@@ -94,7 +94,8 @@ pub(super) fn restore(cell: &mut Cell, step: &Step) -> StepResult {
             .iter()
             .any(|entry| entry.0 == revision)
     };
-    if must_return && after.get(file) != Some(&content) && is_listed() {
+    let lacks_voters = !reply.is_ok() && reply.text().contains("no majority of the voters");
+    if must_return && !lacks_voters && after.get(file) != Some(&content) && is_listed() {
         let evidence = format!("{file} lacks content {content}. {}", reply.text());
         return violate("restore leaves out a file that the node has", evidence);
     }

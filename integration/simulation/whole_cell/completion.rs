@@ -20,7 +20,11 @@ fn check_transfers(cell: &Cell, node: Node) -> StepResult {
     }
     let said = String::from_utf8_lossy(&reply.stdout);
     let last_line = said.lines().next_back().unwrap_or_default();
-    violate("a transfer never ends", format!("n{node}: {last_line}"))
+    let mut evidence = format!("n{node}: {last_line}");
+    for member in cell.members() {
+        evidence += &format!("\nn{member}: {}", cell.status(member).0["transfer"]);
+    }
+    violate("a transfer never ends", evidence)
 }
 
 /// Checks that each member has finished each purge, unless the purge waits for a person.
@@ -36,8 +40,22 @@ fn check_purges_end(cell: &Cell, node: Node) -> StepResult {
                 .into_iter()
                 .any(|member| *name == name_of(member))
         };
+        // Only a person gives up commits before a cut that one node keeps, or changes that were set aside.
+        let asks_person = |name: &Value| {
+            let mut members = cell.members().into_iter();
+            let member = members.find(|member| *name == name_of(*member));
+            let warnings = member.map(|member| cell.status(member).0["warnings"].to_string());
+            warnings.is_some_and(|warnings| {
+                warnings.contains("Run the same cellfs volume purge")
+                    || warnings.contains("set-aside")
+            })
+        };
         nodes.all(|node| {
-            node["state"] == "done" || node["state"] == "held" || !is_member(&node["name"])
+            let name = &node["name"];
+            node["state"] == "done"
+                || node["state"] == "held"
+                || !is_member(name)
+                || asks_person(name)
         })
     });
     if have_ended {
@@ -54,10 +72,11 @@ pub(super) fn check_own_work(cell: &mut Cell) -> StepResult {
         check_purges_end(cell, members[0])?;
     }
 
-    // A node waits by right for a current file whose last copy has gone with a disk.
+    // A node waits by right for a current file whose last copy has gone with a disk. So may the commit that replaced it.
     let mut versions = cell.ledger.versions.iter();
     let may_lack_content = versions.any(|version| {
-        cell.ledger.travels_apart(version) && !version.is_replaced && version.duty != Duty::Keep
+        let may_be_current = !version.is_replaced || cell.ledger.has_lost_disk;
+        cell.ledger.travels_apart(version) && may_be_current && version.duty != Duty::Keep
     });
     if !may_lack_content {
         for node in members {

@@ -44,7 +44,7 @@ pub(super) fn free_room(cell: &mut Cell, step: &Step) -> StepResult {
 }
 
 /// Lists the files below a directory that have content, in a fixed order.
-fn list_files(top: &Path) -> Vec<PathBuf> {
+pub(super) fn list_files(top: &Path) -> Vec<PathBuf> {
     let mut files = Vec::new();
     let mut pending = vec![top.to_owned()];
     while let Some(directory) = pending.pop() {

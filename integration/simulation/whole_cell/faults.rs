@@ -27,6 +27,8 @@ const LOSSY_LINK: LinkQuality = LinkQuality {
 };
 /// Half of the stalls outlast a lease, but none the patience of a command.
 const STALL_MS: [u64; 4] = [200, 3_000, 10_500, 13_000];
+const BUSY_TIME: Duration = Duration::from_secs(5);
+const CRASH_PLACES: [&str; 5] = ["", "", "/chunks/", "/chunks/", "/git/"];
 
 /// Cuts a machine off, but lets its own packets through.
 pub(super) fn cut_one_way(cell: &mut Cell, step: &Step) -> StepResult {
@@ -51,7 +53,10 @@ pub(super) fn change_links(cell: &mut Cell, step: &Step) -> StepResult {
 
 /// Keeps a node, or some of its threads, from running while the next steps are taken.
 pub(super) fn stall(cell: &mut Cell, step: &Step) -> StepResult {
-    stall_node(cell, step.node(0), step.word(1) == "process");
+    match step.word(1) {
+        "busy" => cell.lab.node(step.node(0)).process.keep_busy(BUSY_TIME),
+        extent => stall_node(cell, step.node(0), extent == "process"),
+    }
     Ok(())
 }
 
@@ -79,7 +84,11 @@ pub(super) fn crash_between_disk_calls(cell: &mut Cell, step: &Step) -> StepResu
         .lab
         .rng
         .u64(2..if step.word(1) == "purge" { 120 } else { 40 });
-    process.kill_after_disk_calls(cell.lab.rng.u64(..most));
+    // Among all calls, the few on one kind of file would seldom be hit.
+    match CRASH_PLACES[cell.lab.rng.usize(..CRASH_PLACES.len())] {
+        "" => process.kill_after_disk_calls(cell.lab.rng.u64(..most)),
+        place => process.kill_after_disk_calls_in(place, cell.lab.rng.u64(..6)),
+    }
 
     let content = create_content(cell, step.word(3));
     let result = match (step.word(1), peer) {

@@ -95,6 +95,7 @@ impl Folder {
                 fs: VolumeFs::new(volume, 1, ROOT_USER),
                 looked_up: RefCell::default(),
                 deadline,
+                pid: getrandom::u32().expect("random bytes") >> 2 | 1 << 30,
             };
             let mut result = Err(VolumeError::Stopped);
             interrupt::with_check(
@@ -195,6 +196,8 @@ pub(super) struct FolderUser {
     fs: VolumeFs,
     looked_up: RefCell<Vec<InodeNumber>>,
     deadline: Instant,
+    /// No real process has this id.
+    pid: u32,
 }
 
 impl FolderUser {
@@ -328,7 +331,7 @@ impl<'a> OpenFile<'a> {
             start: 0,
             end: i64::MAX.cast_unsigned(),
             is_exclusive: true,
-            pid: 0,
+            pid: user.pid,
             handle: user.fs.lock_handle(owner),
         };
         Self {

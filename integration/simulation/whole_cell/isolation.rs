@@ -4,7 +4,7 @@
 
 use std::io::Write;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::process::{Command, Stdio};
+use std::process::{Command, Output, Stdio};
 
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use serde::{Deserialize, Serialize};
@@ -61,24 +61,7 @@ impl IsolatedRun {
             job,
             steps: steps.clone()
         });
-        let output = Command::new("timeout")
-            .args(["-s", "KILL", REAL_SECONDS_MAX])
-            .args([
-                "unshare",
-                "--map-root-user",
-                "--mount",
-                "--net",
-                "--pid",
-                "--kill-child",
-                "--mount-proc",
-            ])
-            .args(["setarch", "--addr-no-randomize"])
-            .arg(std::env::current_exe().expect("a path"))
-            .args(["--exact", ENTRY_TEST, "--nocapture", "--test-threads", "1"])
-            .env(TASK_VARIABLE, task.to_string())
-            .stdin(Stdio::null())
-            .output()
-            .expect("the process starts");
+        let output = run_child(ENTRY_TEST, TASK_VARIABLE, &task.to_string());
 
         let printed = String::from_utf8_lossy(&output.stdout);
         let result = printed
@@ -116,6 +99,44 @@ impl IsolatedRun {
     }
 }
 
+/// Runs a test of this program in a new process, with a variable that tells it of its task.
+pub(super) fn run_child(test: &str, variable: &str, value: &str) -> Output {
+    Command::new("timeout")
+        .args(["-s", "KILL", REAL_SECONDS_MAX])
+        .args([
+            "unshare",
+            "--map-root-user",
+            "--mount",
+            "--net",
+            "--pid",
+            "--kill-child",
+            "--mount-proc",
+        ])
+        .args(["setarch", "--addr-no-randomize"])
+        .arg(std::env::current_exe().expect("a path"))
+        .args(["--exact", test, "--nocapture", "--test-threads", "1"])
+        .env(variable, value)
+        .stdin(Stdio::null())
+        .output()
+        .expect("the process starts")
+}
+
+/// Puts the process that [`run_child`] has started under the scheduler, and founds a cell.
+pub(super) fn found_cell(seed: u64, job: usize) -> Cell {
+    harness::run(Command::new("ip").args(["link", "set", "lo", "up"]));
+    harness::run(Command::new("mount").args(["-t", "tmpfs", "none", ROOT]));
+    std::env::set_current_dir("/").expect("a directory");
+    choose_processor(job);
+    // What the test runner has printed must not count as the output of a command.
+    std::io::stdout().flush().expect("flushed");
+
+    scheduler::start(seed);
+    let mut cell = Cell::found(Lab::new(seed));
+    // Virtual time costs little.
+    cell.is_patient = true;
+    cell
+}
+
 /// Keeps all threads on one processor, where passing the turn is cheapest.
 fn choose_processor(job: usize) {
     let allowed = sched_getaffinity(None).expect("a set of processors");
@@ -125,7 +146,7 @@ fn choose_processor(job: usize) {
     sched_setaffinity(None, &chosen).expect("the processor is allowed");
 }
 
-fn read_logs(lab: &Lab) -> Vec<String> {
+pub(super) fn read_logs(lab: &Lab) -> Vec<String> {
     let most = if std::env::var_os("CELLFS_LOG").is_some() {
         usize::MAX
     } else {
@@ -147,9 +168,7 @@ fn read_logs(lab: &Lab) -> Vec<String> {
 fn run_task(task: &ChildTask) -> ChildResult {
     let steps = parse_steps(&task.steps).expect("valid steps");
     let mut report = RunReport::default();
-    let mut cell = Cell::found(Lab::new(task.seed));
-    // Virtual time costs little.
-    cell.is_patient = true;
+    let mut cell = found_cell(task.seed, task.job);
     let ended = catch_unwind(AssertUnwindSafe(|| {
         take_steps(&mut cell, &steps, &mut report)
     }));
@@ -179,14 +198,6 @@ pub(super) fn serve_if_child() {
         return;
     };
     let task: ChildTask = serde_json::from_str(&task).expect("a task");
-    harness::run(Command::new("ip").args(["link", "set", "lo", "up"]));
-    harness::run(Command::new("mount").args(["-t", "tmpfs", "none", ROOT]));
-    std::env::set_current_dir("/").expect("a directory");
-    choose_processor(task.job);
-    // What the test runner has printed must not count as the output of a command.
-    std::io::stdout().flush().expect("flushed");
-
-    scheduler::start(task.seed);
     println!("{RESULT_PREFIX}{}", serde_json::json!(run_task(&task)));
     std::process::exit(0);
 }

@@ -3,10 +3,12 @@
 //! The steps check that no two nodes hold the lock at once, that no confirmed count is lost, that the
 //! registers are linearizable, and that a healthy node gets the lock while a healthy majority votes.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use cellfs_base::sync::lock;
+use cellfs_volume::error::VolumeError;
 use fastrand::Rng;
 
 use super::cell::{Cell, HttpCall, eventually, items, name_of};
@@ -23,6 +25,7 @@ use crate::history::{RegisterRequest, RequestKind, find_violation};
 /// Listings leave this name out, and no other step changes it.
 pub(super) const DIRECTORY: &str = ".ordered";
 const COUNTER: &str = ".ordered/counter";
+const SECOND_DIRECTORY: &str = ".ordered-too";
 /// How long a client waits for the lock.
 const LOCK_PATIENCE: Duration = Duration::from_secs(25);
 pub(super) const RACE_FAULTS: [&str; 8] = [
@@ -330,6 +333,51 @@ pub(super) fn race(cell: &mut Cell, step: &Step) -> StepResult {
         return violate("a register is not linearizable", lines.join("\n"));
     }
     suffered
+}
+
+/// Lets two nodes lock files of two ordered directories in opposite order. Exactly one wait must fail.
+pub(super) fn lock_crosswise(cell: &mut Cell, step: &Step) -> StepResult {
+    let nodes = [step.node(0), step.node(1)];
+    require(nodes[0] != nodes[1])?;
+    prepare(cell, nodes[0])?;
+    settle(cell)?;
+    require(has_healthy_majority(cell, nodes[0]))?;
+    cell.run(nodes[0], &["order", SECOND_DIRECTORY]).accept()?;
+    settle(cell)?;
+    let paths = [DIRECTORY, SECOND_DIRECTORY].map(|directory| format!("{directory}/crossed"));
+    for path in &paths {
+        cell.folder(nodes[0])
+            .write_durably(path, b"")
+            .map_err(refuse)?;
+    }
+    settle(cell)?;
+
+    let first_locks = Arc::new(AtomicUsize::new(0));
+    let lock_both = |side: usize| {
+        let own = paths[side].clone();
+        let other = paths[1 - side].clone();
+        let first_locks = first_locks.clone();
+        cell.folder(nodes[side]).call(SOON, move |user| {
+            let own = user.open_or_create(&own)?;
+            let other = user.open_or_create(&other)?;
+            own.lock()?;
+            first_locks.fetch_add(1, Ordering::SeqCst);
+            eventually(LOCK_PATIENCE, || first_locks.load(Ordering::SeqCst) == 2);
+            other.lock()
+        })
+    };
+    let results = std::thread::scope(|scope| {
+        let first = scope.spawn(|| lock_both(0));
+        [lock_both(1), first.join().expect("no panic")]
+    });
+    let errors = Vec::from_iter(results.into_iter().filter_map(Result::err));
+    match &errors[..] {
+        [error] if error.to_string() == VolumeError::Deadlock.to_string() => Ok(()),
+        _ => violate(
+            "a deadlock does not end with one error",
+            format!("{errors:?}"),
+        ),
+    }
 }
 
 /// Checks that every member of a settled cell gets the lock.

@@ -17,8 +17,10 @@ use crate::harness::SOON;
 const SHORT_OUTAGE: Duration = Duration::from_secs(8);
 /// Longer than a busy node needs to notice a new large file.
 const SCAN_TIME: Duration = Duration::from_secs(1);
-/// How long a busy machine keeps a thread waiting.
-const BUSY_TIME: Duration = Duration::from_millis(100);
+/// Longer than a write and a question take on a busy machine.
+const BUSY_TIME: Duration = Duration::from_secs(2);
+/// Long enough for the first bytes of a file to pass a low rate limit.
+const TRANSFER_START: Duration = Duration::from_millis(1500);
 const QUESTIONS: usize = 3;
 /// Listings leave this name out, and no other step changes it.
 const LINK_DIRECTORY: &str = ".links";
@@ -35,7 +37,7 @@ fn write_and_ask_once(cell: &mut Cell, step: &Step) -> StepResult {
     let path = step.word(1);
     let content = create_content(cell, "large");
     // Hashing takes no virtual time, so the work in the background would never come late.
-    cell.lab.node(node).process.stall_some_threads(BUSY_TIME);
+    cell.lab.node(node).process.keep_busy(BUSY_TIME);
     store(cell, node, path, content)?;
 
     if step.word(2) == "get" {
@@ -55,6 +57,24 @@ fn write_and_ask_once(cell: &mut Cell, step: &Step) -> StepResult {
         }
     }
     cell.wait_committed(node)
+}
+
+/// Purges a large file while another node receives it slowly.
+pub(super) fn purge_in_transit(cell: &mut Cell, step: &Step) -> StepResult {
+    let receiver = step.node(1);
+    require(receiver != step.node(0))?;
+    settle(cell)?;
+    let limit = |cell: &Cell, rate| {
+        let words = ["rate", "--download", rate, "--limit-local"];
+        cell.run(receiver, &words).accept()
+    };
+    limit(cell, "32K")?;
+    let target = format!("{} {}", step.word(0), step.word(2));
+    let result = take_text(cell, &format!("write {target} large")).and_then(|()| {
+        std::thread::sleep(TRANSFER_START);
+        take_text(cell, &format!("purge {target} whole"))
+    });
+    result.and(limit(cell, "none").map(drop))
 }
 
 /// Reads a file that no reachable node has. The error must name that cause.

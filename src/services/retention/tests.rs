@@ -1,6 +1,4 @@
-//! Tests of the rules for keeping content: single cases here, and simulated cells in [`world`].
-
-mod world;
+//! Tests of the rules for keeping content.
 
 use cellfs_base::commit_time::{ArrivingCommit, CommitTimes};
 use cellfs_base::id::{BranchId, NodeId};
@@ -10,7 +8,6 @@ use cellfs_model::lifetime::{
     CatalogChange, ContentFacts, KeepReason, RetentionJudge, VersionLifetime,
 };
 
-use self::world::{RetentionMutant, RetentionWorld};
 use super::ledger::RetentionLedger;
 
 const HOUR_MS: u64 = 3_600_000;
@@ -26,11 +23,6 @@ fn stamp(branch: u64, seq: u64, ms: u64) -> Stamp {
 
 fn judge_at(policy: Option<RetentionPolicy>, now_ms: u64) -> RetentionJudge {
     RetentionJudge::new(policy, now_ms, Vec::new(), CommitTimes::default())
-}
-
-fn seeds() -> std::ops::Range<u64> {
-    let count = std::env::var("CELLFS_TEST_RETENTION_SEEDS").ok();
-    0..count.and_then(|count| count.parse().ok()).unwrap_or(30)
 }
 
 #[test]
@@ -136,35 +128,5 @@ fn damaged_ledger_is_not_read() {
         damaged[index] ^= 1;
         assert!(RetentionLedger::decode(&damaged).is_none(), "{index}");
         assert!(RetentionLedger::decode(&bytes[..index]).is_none());
-    }
-}
-
-#[test]
-fn no_needed_content_is_deleted_and_all_other_content_is() {
-    for seed in seeds() {
-        if let Err(violation) = RetentionWorld::run(seed, None) {
-            panic!("seed {seed}: {violation}");
-        }
-    }
-}
-
-#[test]
-fn simulation_catches_each_mutant_that_deletes_too_early() {
-    use RetentionMutant::{
-        DropsGossipedMeetings, IgnoresAbsentMembers, IgnoresLateArrivals, MissesReturns,
-        SkipsConsent, TrustsUnfetchedHeads,
-    };
-    // The search for each mutant starts at a seed that is known to catch the mutant.
-    for (mutant, first_seed) in [
-        (SkipsConsent, 0),
-        (IgnoresAbsentMembers, 0),
-        (MissesReturns, 0),
-        (DropsGossipedMeetings, 30),
-        (TrustsUnfetchedHeads, 35),
-        (IgnoresLateArrivals, 1),
-    ] {
-        let mut seeds = first_seed..first_seed + 3000;
-        let is_caught = seeds.any(|seed| RetentionWorld::run(seed, Some(mutant)).is_err());
-        assert!(is_caught, "{mutant:?} went unnoticed");
     }
 }

@@ -3,7 +3,7 @@
 //! Before each such call, the thread can lose its turn and its process can be killed.
 
 use std::collections::BTreeMap;
-use std::ffi::{c_char, c_int, c_uint};
+use std::ffi::{CStr, c_char, c_int, c_uint};
 use std::ops::Range;
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -90,12 +90,30 @@ unsafe extern "C" fn statx(
     }
 }
 
-fn begin_disk_call() {
+fn name_descriptor(fd: c_int) -> String {
+    let path = std::fs::read_link(format!("/proc/self/fd/{fd}")).unwrap_or_default();
+    path.to_string_lossy().into_owned()
+}
+
+/// # Safety
+/// `path` must point to a C string.
+unsafe fn name_path(path: *const c_char) -> String {
+    // SAFETY: the caller vouches for the pointer.
+    unsafe { CStr::from_ptr(path) }
+        .to_string_lossy()
+        .into_owned()
+}
+
+fn begin_disk_call(name_file: impl FnOnce() -> String) {
     let Some(id) = own_id() else {
         return;
     };
     let is_last = with_world(|world| {
-        let left = &mut world.process_of(id).disk_calls_left;
+        let process = world.process_of(id);
+        if process.disk_calls_left.is_none() || !name_file().contains(process.crash_place) {
+            return false;
+        }
+        let left = &mut process.disk_calls_left;
         let is_last = *left == Some(0);
         *left = left.and_then(|count| count.checked_sub(1));
         is_last
@@ -109,28 +127,30 @@ fn begin_disk_call() {
 
 #[unsafe(no_mangle)]
 extern "C" fn fsync(fd: c_int) -> c_int {
-    begin_disk_call();
+    begin_disk_call(|| name_descriptor(fd));
     // SAFETY: the call takes no pointer.
     unsafe { call_original!(c"fsync": fn(c_int) -> c_int, fd) }
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn fdatasync(fd: c_int) -> c_int {
-    begin_disk_call();
+    begin_disk_call(|| name_descriptor(fd));
     // SAFETY: the call takes no pointer.
     unsafe { call_original!(c"fdatasync": fn(c_int) -> c_int, fd) }
 }
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn rename(from: *const c_char, to: *const c_char) -> c_int {
-    begin_disk_call();
+    // SAFETY: the caller vouches for the path.
+    begin_disk_call(|| unsafe { name_path(to) });
     // SAFETY: the caller vouches for the paths.
     unsafe { call_original!(c"rename": fn(*const c_char, *const c_char) -> c_int, from, to) }
 }
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn unlink(path: *const c_char) -> c_int {
-    begin_disk_call();
+    // SAFETY: the caller vouches for the path.
+    begin_disk_call(|| unsafe { name_path(path) });
     // SAFETY: the caller vouches for the path.
     unsafe { call_original!(c"unlink": fn(*const c_char) -> c_int, path) }
 }

@@ -93,6 +93,9 @@ pub(crate) struct ProcessState {
     pub(crate) stalled_until: Nanoseconds,
     /// The process is killed before the disk call that finds 0 here.
     pub(crate) disk_calls_left: Option<u64>,
+    /// Only the disk calls on paths with this text count.
+    pub(crate) crash_place: &'static str,
+    pub(crate) busy_until: Nanoseconds,
     main: Option<ProcessMain>,
     end: Option<ProcessEnd>,
 }
@@ -259,7 +262,21 @@ impl Process {
 
     /// Lets the process make `count` further calls that sync, rename or unlink a file, and kills it at the next.
     pub fn kill_after_disk_calls(self, count: u64) {
-        self.with_state(|state| state.disk_calls_left = Some(count));
+        self.kill_after_disk_calls_in("", count);
+    }
+
+    /// Like [`Self::kill_after_disk_calls`], but counts only the calls on paths that contain `place`.
+    pub fn kill_after_disk_calls_in(self, place: &'static str, count: u64) {
+        self.with_state(|state| {
+            state.crash_place = place;
+            state.disk_calls_left = Some(count);
+        });
+    }
+
+    /// For a time, lets threads of the process wait for their turn now and then, as on a busy machine.
+    pub fn keep_busy(self, time: Duration) {
+        let deadline = deadline_after(time);
+        self.with_state(|state| state.busy_until = deadline);
     }
 
     /// Breaks the process's connections. Unlike a kill, that lets it release the locks that all processes share.

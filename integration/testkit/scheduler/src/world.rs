@@ -22,6 +22,9 @@ pub(crate) const SECOND: Nanoseconds = 1_000_000_000;
 const SWITCH_TIME: Nanoseconds = 2_000;
 /// While threads are ready, descriptors are polled at one in so many switches.
 const POLL_ODDS: u32 = 8;
+/// In a busy process, one in so many turns comes late.
+const DELAY_ODDS: u32 = 12;
+const DELAY_MAX: Nanoseconds = SECOND / 20;
 
 /// What a thread waits for, besides a deadline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -200,6 +203,11 @@ impl World {
             }
 
             let id = self.ready.swap_remove(self.rng.usize(..self.ready.len()));
+            if self.now < self.process_of(id).busy_until && self.rng.u32(..DELAY_ODDS) == 0 {
+                let delayed_until = self.now + self.rng.u64(..DELAY_MAX);
+                let stalled_until = &mut self.threads[id].stalled_until;
+                *stalled_until = delayed_until.max(*stalled_until);
+            }
             let stalled_until = self.threads[id]
                 .stalled_until
                 .max(self.process_of(id).stalled_until);

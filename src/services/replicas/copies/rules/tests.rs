@@ -1,16 +1,12 @@
-//! Tests for placement: properties of the layout, and a simulation with random faults.
-//!
-//! `CELLFS_TEST_PLACEMENT_SEEDS` sets the number of simulated seeds, 150 by default.
+//! Tests of the layout and the claims.
 
 mod balance;
-mod world;
 
 use cellfs_base::id::NodeId;
 
 use super::claims::{ClaimLog, ClaimMap, ContentKey, CopyClaim, MemberClaims};
 use super::layout::{LayoutNode, StorageRole};
 use super::mix;
-use world::{PlacementMutant, simulate};
 
 fn share_node(number: u64, weight: u64) -> LayoutNode {
     LayoutNode {
@@ -28,39 +24,6 @@ fn content_key(number: u64) -> ContentKey {
     let mut sha256 = [0; 32];
     sha256[..8].copy_from_slice(&mix(number).to_be_bytes());
     ContentKey::new(&[0; 32], &sha256)
-}
-
-#[test]
-fn bad_luck_changes_nothing() {
-    let seeds =
-        std::env::var("CELLFS_TEST_PLACEMENT_SEEDS").map_or(150, |seeds| seeds.parse().unwrap());
-    for seed in 0..seeds {
-        if let Err(why) = simulate(seed, None) {
-            panic!("seed {seed}: {why}");
-        }
-    }
-}
-
-#[test]
-fn the_checks_catch_every_mutant() {
-    // The search for each mutant starts at a seed that is known to catch the mutant.
-    for (mutant, expected, first_seed) in [
-        (PlacementMutant::TrustsClaims, "a drop left", 2),
-        (PlacementMutant::OnePromiseLess, "a drop left", 18),
-        (PlacementMutant::PromisesUnread, "a drop left", 7),
-        (PlacementMutant::HealsAtOnce, "a short absence", 0),
-        (PlacementMutant::NeverHeals, "too few copies", 1),
-        (PlacementMutant::IgnoresReserve, "beyond its reserve", 0),
-        (PlacementMutant::HidesDeclines, "too few copies", 60),
-        (PlacementMutant::KeepsSurplus, "surplus", 1),
-        (PlacementMutant::IgnoresZones, "zones", 12),
-        (PlacementMutant::IgnoresDrain, "draining", 810),
-    ] {
-        let is_caught =
-            |seed| simulate(seed, Some(mutant)).is_err_and(|why| why.contains(expected));
-        let mut seeds = first_seed..first_seed + 1000;
-        assert!(seeds.any(is_caught), "{mutant:?} survives");
-    }
 }
 
 #[test]

@@ -1,0 +1,103 @@
+//! When the only copy of a deleted large file may go. The first node has that copy, and a period lasts a minute.
+
+use sha2::{Digest, Sha256};
+
+use super::{command, pass_seconds, play, simulate, wait_for, write_large};
+use crate::whole_cell::cell::Cell;
+use crate::whole_cell::content::ContentId;
+
+const PERIOD_SECONDS: u64 = 60;
+
+fn open_cell(cell: &mut Cell) {
+    // The ledger takes the first policy for the second, and so expects no old version.
+    play(cell, "join n2 none; join n3 none; policy n1 second; settle");
+    command(
+        cell,
+        1,
+        &format!("retention --keep-within {PERIOD_SECONDS}s"),
+    );
+}
+
+/// Waits until the third node shows the file, and stops that node.
+fn show_and_stop(cell: &mut Cell, path: &str) {
+    wait_for("the file arrives", || cell.folder(3).exists(path));
+    pass_seconds(5);
+    play(cell, "stop n3");
+    pass_seconds(15);
+}
+
+fn remove(cell: &mut Cell, path: &str) {
+    cell.ledger.replace(1, path);
+    cell.ledger.release(|version| version.is_replaced);
+    cell.folder(1).remove(path).expect("removed");
+    cell.wait_committed(1).expect("committed");
+}
+
+/// Returns whether the content is still there after a collection.
+fn outlasts_gc(cell: &mut Cell, content: ContentId) -> bool {
+    play(cell, "gc n1");
+    let bytes = cell.ledger.contents.bytes(content);
+    let id = data_encoding::HEXLOWER.encode(&Sha256::digest(&bytes));
+    cell.run(1, &["object", "get", &id, "-"]).stdout == bytes
+}
+
+#[needs::namespaces]
+#[test]
+fn an_absent_member_keeps_what_it_shows_and_for_a_period_after_its_return() {
+    simulate(|cell| {
+        open_cell(cell);
+        let shown = write_large(cell, 1, "shown");
+        show_and_stop(cell, "shown");
+        let unseen = write_large(cell, 1, "unseen");
+        remove(cell, "shown");
+        remove(cell, "unseen");
+        pass_seconds(2 * PERIOD_SECONDS);
+        assert!(outlasts_gc(cell, shown), "an absent member shows the file");
+        assert!(!outlasts_gc(cell, unseen));
+
+        play(cell, "settle");
+        assert!(
+            outlasts_gc(cell, shown),
+            "a member has shown the file until now"
+        );
+        pass_seconds(2 * PERIOD_SECONDS);
+        assert!(!outlasts_gc(cell, shown));
+    });
+}
+
+#[needs::namespaces]
+#[test]
+fn a_member_that_was_back_for_a_moment_keeps_what_it_saw_then() {
+    simulate(|cell| {
+        open_cell(cell);
+        show_and_stop(cell, ".cellfsignore");
+        let content = write_large(cell, 1, "file");
+        play(cell, "start n3");
+        show_and_stop(cell, "file");
+        remove(cell, "file");
+        pass_seconds(2 * PERIOD_SECONDS);
+        assert!(outlasts_gc(cell, content));
+    });
+}
+
+#[needs::namespaces]
+#[test]
+fn a_member_keeps_what_it_got_through_a_node_that_is_absent_too() {
+    simulate(|cell| {
+        play(cell, "join n4 none; join n5 none");
+        open_cell(cell);
+        show_and_stop(cell, ".cellfsignore");
+        let content = write_large(cell, 1, "file");
+        wait_for("the file arrives", || cell.folder(2).exists("file"));
+        play(cell, "run-only n2; start n3");
+        show_and_stop(cell, "file");
+
+        // Only its ledger then tells the second node of the third.
+        play(cell, "stop n2; start n2; start n1; start n4; start n5");
+        remove(cell, "file");
+        pass_seconds(PERIOD_SECONDS / 2);
+        play(cell, "stop n2");
+        pass_seconds(2 * PERIOD_SECONDS);
+        assert!(outlasts_gc(cell, content));
+    });
+}
