@@ -156,11 +156,11 @@ fn has_checksum(path: &Path, pause: &mut dyn FnMut(u64)) -> io::Result<bool> {
 /// # Errors
 /// Fails on an I/O error that is no sign of damage.
 pub fn is_damaged(index: &Path, pause: &mut dyn FnMut(u64)) -> io::Result<bool> {
-    for path in [index.to_owned(), index.with_extension("pack")] {
+    for path in ["idx", "pack", "rev"].map(|extension| index.with_extension(extension)) {
         match has_checksum(&path, pause) {
             Ok(true) => {}
             Ok(false) => return Ok(true),
-            // A repack has replaced the pack.
+            // A repack has replaced the pack, or git has written no reverse index for it.
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
             Err(error) if error.raw_os_error() == Some(libc::EIO) => return Ok(true),
             Err(error) => return Err(error),
