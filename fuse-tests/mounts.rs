@@ -347,3 +347,54 @@ fn simultaneous_mounts_share_one_node_and_never_stack() {
     assert!(cellfs(&state, &["umount", "--all"]).status.success());
     assert!(!dirs.iter().any(|dir| is_mounted(dir)));
 }
+
+#[needs::fuse]
+#[test]
+fn a_folder_whose_connection_was_aborted_is_reported_and_can_be_mounted_again() {
+    let lab = TestCluster::new();
+    let node = lab.first("n1");
+    node.write("file", "text");
+    let open = fs::File::open(node.at("file")).expect("opened");
+    let forced = rustix::mount::unmount(node.dir(), rustix::mount::UnmountFlags::FORCE);
+    assert_eq!(forced, Err(rustix::io::Errno::BUSY));
+    let health = || format!("{:?}", node.try_cli(&["status", "--check", "--json"]));
+    wait_until(SOON, || health().contains("mount-dead"), health);
+    drop(open);
+    node.cli(&["mount", &node.dir().display().to_string()]);
+    assert_eq!(node.read("file"), "text");
+    node.cli(&["status", "--check"]);
+}
+
+#[needs::fuse]
+#[needs::namespaces]
+#[test]
+fn doctor_warns_once_a_program_that_the_node_cannot_see_locks_a_file() {
+    let lab = TestCluster::new();
+    let dir = lab.mount_point("folder");
+    let state = lab.path("state");
+    let mut node = Command::new("unshare")
+        .args(["--pid", "--fork", "--kill-child"])
+        .arg(harness::program())
+        .args([
+            "mount",
+            "--foreground",
+            "--listen",
+            "127.0.0.1:0",
+            "--state",
+        ])
+        .args([&state, &dir])
+        .stdout(std::process::Stdio::null())
+        .spawn()
+        .expect("started");
+    let run = |args: &[&str]| format!("{:?}", cellfs(&state, args));
+    let is_mounted = || run(&["status"]).contains("read-write");
+    wait_until(SOON, is_mounted, || run(&["status"]));
+    assert!(!run(&["doctor"]).contains("--pid=host"));
+    let file = fs::File::create(dir.join("lock")).expect("created");
+    file.lock().expect("locked");
+    drop(file);
+    let said = run(&["doctor"]);
+    run(&["node", "stop"]);
+    node.wait().expect("a child");
+    assert!(said.contains("--pid=host"), "{said}");
+}

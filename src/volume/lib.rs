@@ -231,7 +231,6 @@ pub struct Volume {
     overlay_counter: AtomicU64,
     worker: Mutex<Option<JoinHandle<()>>>,
     commit_error: Mutex<Option<String>>,
-    journal_damage: OnceLock<String>,
     /// Recovery work postponed until disk space is available; see [`recovery::disk_full`].
     deferred_recovery: Mutex<Option<disk_full::DeferredRecovery>>,
     recovery_deferred: AtomicBool,
@@ -332,7 +331,6 @@ impl Volume {
             overlay_counter: AtomicU64::new(1),
             worker: Mutex::default(),
             commit_error: Mutex::default(),
-            journal_damage: OnceLock::new(),
             deferred_recovery: Mutex::default(),
             recovery_deferred: AtomicBool::new(false),
             refuses_commits: AtomicBool::new(false),
@@ -630,12 +628,6 @@ impl Volume {
     #[must_use]
     pub fn commit_error(&self) -> Option<String> {
         lock(&self.commit_error).clone()
-    }
-
-    /// Describes the journal corruption found at startup, if any.
-    #[must_use]
-    pub fn journal_damage(&self) -> Option<&str> {
-        self.journal_damage.get().map(String::as_str)
     }
 
     fn set_commit_error(&self, why: Option<String>) {

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use cellfs_base::mount_options::MountOptions;
+use cellfs_base::path::quote_for_shell;
 use cellfs_base::sync::lock;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_services::adoption::commands::CoveredReport;
@@ -141,7 +142,18 @@ impl MountedFolders for FolderTable {
     }
 
     fn describe_dead_mounts(&self) -> Vec<String> {
-        self.devices.describe_dead()
+        let mut lines = self.devices.describe_dead();
+        let mounts = lock(&self.mounts);
+        let aborted = mounts
+            .iter()
+            .filter(|mount| !mount.is_alive() && mount.is_attached());
+        lines.extend(aborted.map(|mount| {
+            let dir = quote_for_shell(mount.dir());
+            format!(
+                "the folder {dir} is dead since its connection was aborted, as by umount -f; run: cellfs mount {dir}"
+            )
+        }));
+        lines
     }
 
     fn describe_unseen_programs(&self) -> Vec<String> {

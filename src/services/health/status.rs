@@ -244,13 +244,6 @@ impl HealthService {
                 v.name()
             ))
         });
-        let damaged = volumes.iter().filter_map(|v| {
-            let what = v.journal_damage()?;
-            Some(format!(
-                "volume {}: the most recent writes may be lost: {what}",
-                v.name()
-            ))
-        });
         let hidden = volumes.iter().filter(|v| has_shadowed_entry(v)).map(|v| {
             format!(
                 "volume {}: the top-level entry .cellfs is not shown in folders; rename it in a \
@@ -272,7 +265,7 @@ impl HealthService {
                 dir.display()
             ))
         });
-        let all = clocks.chain(full).chain(troubles).chain(damaged);
+        let all = clocks.chain(full).chain(troubles);
         let all = all.chain(volumes.iter().flat_map(|v| v.warnings().lines()));
         let unopened = self.volumes.open_failures().clone();
         let all = all

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use cellfs_base::clock;
+use cellfs_base::damage_notes::DamageNotes;
 
 use super::disk_full;
 use super::recover::temporary::keep_temporary_files_local;
@@ -21,8 +22,11 @@ pub(crate) fn recover(volume: &Volume, found: RecoveredJournal) -> VolumeResult<
         );
     }
     if let Some(d) = &found.damage {
-        tracing::error!(volume = %volume.name(), "{d}");
-        volume.journal_damage.get_or_init(|| d.to_string());
+        let note = format!(
+            "volume {}: the most recent writes may be lost: {d}",
+            volume.name()
+        );
+        DamageNotes::in_dir(volume.dir()).add(&note)?;
     }
 
     let mut left = PreviousRunState {

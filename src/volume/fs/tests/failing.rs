@@ -264,10 +264,12 @@ fn journal_damage_is_reported_and_reverts_nothing() {
         bytes[at] ^= 4;
         std::fs::write(copy.join("journal").join(segment.file_name()), &bytes).unwrap();
         let v = volume(&copy, 1);
-        let told = v
-            .journal_damage()
-            .unwrap_or_else(|| panic!("{at} of {written}"));
-        assert!(told.contains("is damaged at byte"), "{told}");
+        let notes = cellfs_base::damage_notes::DamageNotes::in_dir(&copy);
+        let told = notes.list_warnings();
+        assert!(
+            told.concat().contains("is damaged at byte"),
+            "{at} of {written}: {told:?}"
+        );
         let f = fs(&v);
         assert_eq!(get(&f, "file"), "third", "{at}");
         for text in ["first", "second", "third"] {
@@ -282,7 +284,7 @@ fn journal_damage_is_reported_and_reverts_nothing() {
         assert_eq!(std::fs::read(kept).unwrap(), bytes);
         put(&f, "file", "fourth");
         let v = crash(&v, &copy, 1);
-        assert_eq!(v.journal_damage(), None);
+        assert_eq!(notes.list_warnings(), told);
         assert_eq!(get(&fs(&v), "file"), "fourth");
         v.stop().unwrap();
     }

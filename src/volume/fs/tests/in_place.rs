@@ -202,10 +202,11 @@ fn damage_without_another_copy_refuses_every_write() {
         for has_reader in [false, true] {
             let mut file = ContainedFile::new(5);
             file.restart();
-            file.damage(4_000_000);
             let folder = fs(&file.volume);
             let ino = walk(&fs(&file.volume), "big");
+            // The first read would find earlier damage.
             let _reader = has_reader.then(|| try_passthrough(&folder, ino, false).unwrap());
+            file.damage(4_000_000);
             for _attempt in 0..2 {
                 assert!(folder.write(ino, at, b"change").is_err(), "{at}");
             }
