@@ -288,6 +288,14 @@ fn a_node_keeps_a_removed_volume_that_it_protects_or_has_from_a_backup() {
     fs::rename(&backup, &stopped.state).expect("moved");
     let server = stopped.start();
     wait_for_warning(&server, "volume films was removed");
+    let header = url_token_header(&server, &["--write"]);
+    let put = |path: &str| {
+        let route = format!("/v1/files/films/{path}");
+        fetch_route(&server, &route, &["-H", &header, "-X", "PUT", "-d", "text"]).0
+    };
+    assert_eq!(put("lost"), 404);
+    let protection = server.try_cli(&["volume", "protect", "--volume", "films"]);
+    assert!(!protection.status.success());
     laptop.cli(&["node", "pause"]);
     server.cli(&["volume", "protect", "--volume", "archive"]);
     laptop.cli(&["volume", "remove", "archive", "--yes"]);

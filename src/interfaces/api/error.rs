@@ -222,7 +222,8 @@ fn hint_for(error: &FilesError) -> String {
             "the leader may or may not have applied the request; repeating is safe"
         }
         E::NoVolume(name) => &format!(
-            "`cellfs volume list` lists the volumes; POST /v1/files/{name}?mkdir creates it"
+            "`cellfs volume list` lists the volumes; POST /v1/files/{name}?mkdir creates it, \
+             but only `cellfs volume create` can use the name of a removed volume"
         ),
         E::VolumeElsewhere(..) => {
             "send the request there; with consistency=leader, this node passes reads and writes \

@@ -92,7 +92,7 @@ impl GitHost for GitBackend {
     }
 
     fn volume_id(&self, name: VolumeName) -> VolumeName {
-        self.volumes.id_of(name)
+        self.volumes.live_id_of(name)
     }
 
     async fn repo(&self, name: &VolumeName, missing: MissingVolume) -> GitResult<PathBuf> {

@@ -123,7 +123,7 @@ impl LfsHost for LfsBackend {
     }
 
     fn volume_id(&self, name: VolumeName) -> VolumeName {
-        self.volumes.id_of(name)
+        self.volumes.live_id_of(name)
     }
 
     async fn dir(&self, name: &VolumeName, missing: MissingVolume) -> LfsResult<PathBuf> {

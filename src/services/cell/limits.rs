@@ -184,6 +184,7 @@ impl LimitService {
                 LimitChange::Protected(is_on) => (protected_key, is_on.then(|| "yes".to_owned())),
             };
             if value.is_some() {
+                self.volumes.refuse_if_removed(volume.name())?;
                 self.require_current_writers()?;
             }
             unconfirmed = self

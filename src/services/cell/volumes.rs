@@ -372,11 +372,14 @@ impl VolumeService {
         if !self.roles.is_removed(id) {
             return Ok(());
         }
-        Err(
-            CommandError::refused(format!("volume {id} was removed")).hint(format!(
-                "to start an empty volume of that name: cellfs volume create {id}"
-            )),
-        )
+        let name = self.name_of(id);
+        let hint = match self.live_id_of(name.clone()) {
+            live if live == *id => {
+                format!("to start an empty volume of that name: cellfs volume create {name}")
+            }
+            live => format!("to mean the later volume of that name, call it {live}"),
+        };
+        Err(CommandError::refused(format!("volume {name} was removed")).hint(hint))
     }
 
     /// Returns a warning for each removed volume that is still here.
@@ -404,8 +407,9 @@ impl VolumeService {
 
     /// Returns a warning for each loss that the node has found in its files. Blocking.
     pub fn describe_damage(&self) -> Vec<String> {
-        let mut dirs = vec![self.options.state.clone()];
+        let mut dirs = std::collections::BTreeSet::from([self.options.state.clone()]);
         for volume in self.all() {
+            dirs.insert(volume.dir().to_owned());
             dirs.extend([volume.content_dir().to_owned(), volume.dir().join("lfs")]);
         }
         let notes = dirs.iter().map(|dir| DamageNotes::in_dir(dir));

@@ -104,13 +104,13 @@ impl FilesStore {
         }
     }
 
-    /// Fails if only other nodes are to store a volume.
+    /// Fails if a volume was removed, or only other nodes are to store it.
     fn check_stored(&self, name: &VolumeName) -> FilesResult<()> {
-        if self.volumes.stores(name) {
-            return Ok(());
-        }
         if self.roles.is_removed(name) {
             return Err(FilesError::NoVolume(name.clone()));
+        }
+        if self.volumes.stores(name) {
+            return Ok(());
         }
         let hosts = self.roles.hosts_of(name);
         let is_reachable = hosts.iter().any(|host| host.connected);
@@ -189,7 +189,7 @@ impl FilesBackend for Arc<FilesStore> {
     }
 
     fn volume_id(&self, name: VolumeName) -> VolumeName {
-        self.volumes.id_of(name)
+        self.volumes.live_id_of(name)
     }
 
     fn volume_name(&self, id: &VolumeName) -> VolumeName {

@@ -52,15 +52,32 @@ impl VolumeService {
 
     /// Returns the id of the volume that users mean by a name. An unknown name is its own id.
     pub fn id_of(&self, name: VolumeName) -> VolumeName {
+        if self.exists(&name) {
+            return name;
+        }
+        // The last name of a removed volume leads to it, so that nothing uses the name again unnoticed.
+        let ids = self.list_renamed_to(&name).into_iter();
+        let id = ids.min_by_key(|id| self.get(id).is_none() && self.is_removed(id));
+        id.unwrap_or(name)
+    }
+
+    /// Like [`Self::id_of`], but prefers a later volume to a removed one that this node keeps. Clients of the gateways
+    /// get the same volume from every node.
+    pub fn live_id_of(&self, name: VolumeName) -> VolumeName {
+        let id = self.id_of(name.clone());
+        if !self.is_removed(&id) {
+            return id;
+        }
+        let mut others = self.list_renamed_to(&name).into_iter();
+        others.find(|other| !self.is_removed(other)).unwrap_or(id)
+    }
+
+    fn list_renamed_to(&self, name: &VolumeName) -> Vec<VolumeName> {
         let settings = self.settings.current();
         let renamed = settings
             .list(SETTING_PREFIX)
             .filter(|(_, value)| *value == name.as_str().as_bytes());
-        let mut ids = renamed.filter_map(|(id, _)| id.parse().ok());
-        match ids.find(|id| !self.roles.is_removed(id) || self.get(id).is_some()) {
-            Some(id) if !self.exists(&name) => id,
-            _ => name,
-        }
+        renamed.filter_map(|(id, _)| id.parse().ok()).collect()
     }
 
     /// Returns the name that users know a volume by.
@@ -191,6 +208,14 @@ mod tests {
         assert_eq!(volumes.id_of(name("new")), name("b"));
         assert_eq!(volumes.choose_id(name("a")).await.unwrap(), name("a.2"));
         assert_eq!(volumes.id_of(name("a")), name("a.2"));
+        set(format!("{SETTING_PREFIX}c"), "last").await;
+        set(format!("{REMOVED_PREFIX}c"), "{}").await;
+        assert_eq!(volumes.id_of(name("last")), name("c"));
+        assert_eq!(
+            volumes.choose_id(name("last")).await.unwrap(),
+            name("last.2")
+        );
+        assert_eq!(volumes.id_of(name("last")), name("last.2"));
         volumes.record_creation(&name("new")).await.unwrap();
         assert_eq!(shown(), ["a", "b"]);
         assert_eq!(volumes.id_of(name("new")), name("new"));
