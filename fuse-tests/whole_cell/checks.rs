@@ -228,7 +228,10 @@ pub(super) fn settle(cell: &mut Cell) -> StepResult {
         let statuses = members
             .iter()
             .map(|member| cell.status(*member).0.to_string());
-        let evidence = statuses.collect::<Vec<_>>().join("\n");
+        let policies = members
+            .iter()
+            .map(|member| cell.run(*member, &["retention"]).text());
+        let evidence = statuses.chain(policies).collect::<Vec<_>>().join("\n");
         return violate("the nodes do not converge", evidence);
     };
     members

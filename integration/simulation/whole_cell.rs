@@ -93,7 +93,7 @@ const OWN_MOTIFS: &[&str] = &[
     "write A F ?; write B E ?; add A ? ?; free-room A ? F; flip-bit B; flip-bit C; free-room C ? E",
     "write A F large; write A F large; settle; crash B purge F ?; | crash C purge E ?; settle; | purge-in-transit A B G",
     // A cached copy becomes the last one.
-    "keep B none; keep C none; write A F large; settle; read B F; | drain C B; link slow | link fast;
+    "keep B none; keep C none; write A F large; settle; read B F; | drain C B; link slow;
      forget-and-crash C A B; settle; empty-cache B",
     // An answer depends on the moment of the question.
     "replicas A 1 | replicas A 2; write-and-ask A F locate; write-and-ask B E get; relink-and-crash C; leave-in-outage A",

@@ -4,7 +4,7 @@ use std::fs;
 use std::process::Command;
 
 use super::files::create_content;
-use super::{Step, StepResult, violate};
+use super::{Step, StepResult, require, violate};
 use crate::harness::{self, SOON};
 use crate::whole_cell::cell::{Cell, Reply, eventually};
 use crate::whole_cell::ledger::{Node, Place};
@@ -69,6 +69,8 @@ pub(super) fn upload(cell: &mut Cell, step: &Step) -> StepResult {
 /// Lets a node bring its checkout up to date, which may be old. It must get the folder's small files.
 pub(super) fn check_out(cell: &mut Cell, step: &Step) -> StepResult {
     let node = step.node(0);
+    // A node refuses to start if it cannot create the directory.
+    require(!cell.lab.is_impaired(node))?;
     let dir = cell.state(node).with_extension("checkout");
     restart_with(cell, node, &["--checkout", &dir.display().to_string()])?;
     let mut listings = Default::default();

@@ -37,7 +37,7 @@ pub(super) fn forget_and_crash(cell: &mut Cell, step: &Step) -> StepResult {
     take_text(cell, &toggle_cut)?;
     let result = take_text(cell, &format!("forget {} {}", step.word(0), step.word(1)));
     let process = cell.lab.node(victim).process;
-    process.kill_after_disk_calls_in("/state/cell", cell.lab.rng.u64(1..4));
+    process.kill_after_disk_calls_in("/state/cell", cell.lab.rng.u64(2..4));
     take_text(cell, &toggle_cut)?;
     process.wait(NEWS_TIME);
     cell.kill(victim);

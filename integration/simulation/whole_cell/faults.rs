@@ -143,6 +143,8 @@ pub(super) fn run_clone(cell: &mut Cell, step: &Step) -> StepResult {
     let node = step.node(0);
     // The copy's link would bridge a cut.
     require(cell.reachable_from(node) == cell.members())?;
+    // The copy would share the original's second disk.
+    require(!cell.state(node).join("content").exists())?;
     cell.stop(node)?;
     replace_directory(cell.state(node), cell.state(SPARE_MACHINE));
     let days = cell.days_passed + cell.ledger.clock_error(node);

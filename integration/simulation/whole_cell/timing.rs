@@ -74,7 +74,8 @@ pub(super) fn purge_in_transit(cell: &mut Cell, step: &Step) -> StepResult {
         std::thread::sleep(TRANSFER_START);
         take_text(cell, &format!("purge {target} whole"))
     });
-    result.and(limit(cell, "none").map(drop))
+    let lifted = limit(cell, "none").map(drop);
+    result.and(lifted)
 }
 
 /// Reads a file that no reachable node has. The error must name that cause.
