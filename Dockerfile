@@ -31,4 +31,4 @@ VOLUME /var/lib/cellfs /srv/cellfs
 EXPOSE 22 3838 3838/udp
 # Exit code 6 is yellow: this node works, and another member or a copy is missing.
 HEALTHCHECK --interval=10s --timeout=20s --start-period=60s CMD cellfs status --check || [ $? = 6 ]
-ENTRYPOINT ["tini", "--", "cellfs-container-start"]
+ENTRYPOINT ["tini", "-s", "--", "cellfs-container-start"]

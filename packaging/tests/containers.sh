@@ -186,6 +186,12 @@ test_fuse() {
     docker exec consumer sh -c 'echo consumer >/data/cell/from-consumer && sync /data/cell/from-consumer'
     expect consumer cat /srv/shared/cell/from-consumer
 
+    step 'a signal ends the wait of a program on the host for a lock'
+    exec 8>/srv/shared/cell/lock
+    flock 8
+    expect_failure timeout -s KILL 60 flock -w 1 /srv/shared/cell/lock true 8>&-
+    exec 8>&-
+
     step 'after a kill, the container starts again, and the folder returns for all'
     docker kill folder >/dev/null
     docker wait folder >/dev/null
