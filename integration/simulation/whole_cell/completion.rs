@@ -22,7 +22,7 @@ fn check_transfers(cell: &Cell, node: Node) -> StepResult {
     let last_line = said.lines().next_back().unwrap_or_default();
     let mut evidence = format!("n{node}: {last_line}");
     for member in cell.members() {
-        evidence += &format!("\nn{member}: {}", cell.status(member).0["transfer"]);
+        evidence += &format!("\nn{member}: {}", cell.status(member).0);
     }
     violate("a transfer never ends", evidence)
 }

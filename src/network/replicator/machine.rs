@@ -260,12 +260,12 @@ impl ReplicationMachine {
                     if let Some(pack) = pack.filter(|p| p.len() <= INLINE_PACK_BYTES_MAX) {
                         self.inline_packs.put(head.id, pack);
                     }
-                    self.record_report(from, head);
+                    out.extend(self.record_news(from, head));
                 }
             }
             ReplicationEvent::Gossiped { from, heads } => {
                 for head in heads {
-                    self.record_gossip(from, head, cell);
+                    out.extend(self.record_gossip(from, head, cell));
                 }
             }
             ReplicationEvent::Up(peer) => {
@@ -329,7 +329,12 @@ impl ReplicationMachine {
         }
     }
 
-    fn record_gossip(&mut self, from: NodeId, head: HeadAnnouncement, cell: &dyn MembershipOracle) {
+    fn record_gossip(
+        &mut self,
+        from: NodeId,
+        head: HeadAnnouncement,
+        cell: &dyn MembershipOracle,
+    ) -> Option<ReplicationEffect> {
         let volume = self.volumes.get(&head.volume);
         // Count only the author's announcement. A forged announcement of the same commit does not
         // spread the head.
@@ -341,8 +346,18 @@ impl ReplicationMachine {
         }
         let is_new = volume.is_none_or(|v| v.is_new_report(from, &head));
         if is_new && !self.refuted.contains(&head) && is_authentic(cell, &head) {
-            self.record_report(from, head);
+            self.record_news(from, head)
+        } else {
+            None
         }
+    }
+
+    /// Records a peer's report. After a crash the node can have a head without its announcement, and gossips that head
+    /// only now.
+    fn record_news(&mut self, from: NodeId, head: HeadAnnouncement) -> Option<ReplicationEffect> {
+        let volume = head.volume.clone();
+        self.record_report(from, head);
+        self.gossip(&volume)
     }
 
     fn refute(&mut self, head: HeadAnnouncement) {

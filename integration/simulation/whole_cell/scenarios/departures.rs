@@ -84,6 +84,18 @@ fn a_head_replicates_after_its_announcement_is_lost() {
 
 #[needs::namespaces]
 #[test]
+fn a_node_that_has_lost_an_announcement_still_counts_as_up_to_date() {
+    simulate(|cell| {
+        play(cell, "join n2 share; write n1 top small; settle; stop n2");
+        std::fs::remove_file(cell.state(2).join("volumes/cell/notices")).expect("removed");
+        play(cell, "settle");
+        pass_seconds(10);
+        assert_eq!(cell.status(1).0["peers"][0]["lag"], 0);
+    });
+}
+
+#[needs::namespaces]
+#[test]
 fn a_node_with_unreplicated_writes_leaves_only_once_they_have_spread() {
     simulate(|cell| {
         play(cell, "join n2 share; settle; stop n1; write n2 top small");
