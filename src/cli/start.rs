@@ -125,6 +125,7 @@ fn start(
         return run_after_restart(options, remembered, process);
     }
 
+    wait_for_socket_of_killed_node(&options.state);
     let adds_to_running =
         !args.detached && !args.foreground && (options.dir.is_some() || !options.join.is_empty());
     if adds_to_running
@@ -179,6 +180,18 @@ fn start(
         attach_to_running(rival, options, names_volume)?;
     }
     folder.map_or(Ok(()), |folder| folder.after_mount())
+}
+
+/// Keeps a killed node from being taken for a running one.
+///
+/// A child that the node had just created holds its control socket until the child has started its program. A question
+/// on that socket ends when the socket closes, whereas a node in another process namespace answers it.
+fn wait_for_socket_of_killed_node(state: &Path) {
+    if StateLock::has_unknown_holder(state)
+        && let Ok(Some(mut client)) = ControlClient::try_connect(state)
+    {
+        let _ = client.call(&StatusCommand);
+    }
 }
 
 /// Applies `--join` and `--adopt` to a running node. Returns true if nothing is left to start or to mount.

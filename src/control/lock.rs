@@ -77,7 +77,7 @@ impl StateLock {
             .mode(0o600)
             .open(dir.join("lock"))
             .map_err(io)?;
-        if !lock_exclusively(&file).map_err(|errno| io(errno.into()))? {
+        if !lock_exclusively(&mut file).map_err(|errno| io(errno.into()))? {
             let dir = dir.to_owned();
             let pid = read_pid(&mut file);
             return Err(StateLockError::InUse { dir, pid });
@@ -105,6 +105,13 @@ impl StateLock {
         File::open(dir.join("lock")).is_ok_and(|file| has_owner(&file))
     }
 
+    /// Returns whether the lock is held in the name of a process that does not exist here: a killed node whose child
+    /// has not started its program yet, or a node in another process namespace.
+    #[must_use]
+    pub fn has_unknown_holder(dir: &Path) -> bool {
+        Self::holder(dir).is_some_and(|pid| !process_exists(pid))
+    }
+
     /// Returns the id of the process holding the lock, if any.
     #[must_use]
     pub fn holder(dir: &Path) -> Option<u32> {
@@ -118,12 +125,22 @@ fn has_owner(file: &File) -> bool {
     probe.and_then(|()| flock(file, FlockOperation::Unlock)) == Err(Errno::WOULDBLOCK)
 }
 
-/// Returns false if the lock has an owner. Waits for the processes that only ask whether it has one.
-fn lock_exclusively(file: &File) -> Result<bool, Errno> {
+/// Returns whether the lock has an owner, and the process that the file names exists.
+fn has_living_owner(file: &mut File) -> bool {
+    has_owner(file) && read_pid(file).is_none_or(process_exists)
+}
+
+fn process_exists(pid: u32) -> bool {
+    Path::new("/proc").join(pid.to_string()).exists()
+}
+
+/// Returns false if the lock has an owner. Waits for the processes that only ask whether it has one, and for the child
+/// of a killed node, which shares the lock until it has started its program.
+fn lock_exclusively(file: &mut File) -> Result<bool, Errno> {
     let began = Instant::now();
     loop {
-        match flock(file, FlockOperation::NonBlockingLockExclusive) {
-            Err(Errno::WOULDBLOCK) if has_owner(file) || began.elapsed() > PROBE_TIMEOUT => {
+        match flock(&*file, FlockOperation::NonBlockingLockExclusive) {
+            Err(Errno::WOULDBLOCK) if has_living_owner(file) || began.elapsed() > PROBE_TIMEOUT => {
                 return Ok(false);
             }
             Err(Errno::WOULDBLOCK) => std::thread::sleep(Duration::from_millis(1)),
@@ -154,6 +171,22 @@ mod tests {
         });
         let _lock = StateLock::acquire(dir.path()).expect("free");
         assert!(StateLock::is_held(dir.path()));
+    }
+
+    #[test]
+    fn the_child_of_a_killed_node_keeps_nobody_out() {
+        let dir = tempfile::tempdir().expect("tempdir");
+        let path = dir.path().join("lock");
+        std::fs::write(&path, "4000000000\n").expect("written");
+        let inherited = File::open(path).expect("opened");
+        flock(&inherited, FlockOperation::LockExclusive).expect("locked");
+        assert!(StateLock::has_unknown_holder(dir.path()));
+        std::thread::spawn(move || {
+            std::thread::sleep(Duration::from_millis(100));
+            drop(inherited);
+        });
+        let _lock = StateLock::acquire(dir.path()).expect("free");
+        assert!(!StateLock::has_unknown_holder(dir.path()));
     }
 
     #[test]
