@@ -287,10 +287,12 @@ fn purge_on_a_full_disk_loses_nothing_and_completes_with_room() {
     commit(&a, "key", SECRET);
     wait_converged(&[&a, &b], "cell", SOON);
     b.cli(&["gc"]);
-    fs::remove_file(disk.join("reserve")).expect("room is held back");
-    // There is room for the commit of the purge, but not for a new pack of the kept files.
+    // The node takes its reserve again while there is room, so the reserve goes once the disk is full.
     let mut filler = File::create(disk.join("filler")).expect("created");
     while filler.write_all(&vec![1; 1 << 16]).is_ok() {}
+    let _the_node_may_have_released_it = fs::remove_file(disk.join("reserve"));
+    while filler.write_all(&vec![1; 1 << 16]).is_ok() {}
+    // There is room for the commit of the purge, but not for a new pack of the kept files.
     let full = filler.metadata().expect("a file").len();
     filler.set_len(full - (1 << 20)).expect("truncated");
     b.try_cli(&["purge", "--volume", "cell", "key", "--yes"]);
