@@ -181,6 +181,14 @@ const FORMER_VIOLATIONS: &[(u64, &str)] = &[
         3060,
         "write n1 a/1 small; write n1 a/2 small; write n1 a/2 small; purge n1 a/1 whole; restore n1 a/2 directory first",
     ),
+    // A second purge removes the version that holds the first one, and is held itself.
+    (
+        60089,
+        "join n2 share; join n3 none; settle; write n3 a/2 small; settle; run-only n2; append n2 a/2; \
+         write n2 top small; run-only n3; write n3 a/2 small; purge n3 a/2 at; batch n3 b/2 b/1 small; settle; \
+         run-only n2; write n2 b/2 large; copy n2 b/2 a/1; batch n2 top b/2 small; run-only n1; \
+         ask-leader n1 top large lazy; purge n1 a whole; settle",
+    ),
 ];
 
 #[needs::namespaces]

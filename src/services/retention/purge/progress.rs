@@ -105,6 +105,25 @@ fn name_state(least: PurgeProgress, is_behind: bool, is_held: bool) -> &'static 
 }
 
 impl PurgeTracker {
+    /// Returns whether a later purge removes versions that `purge` kept, and is held itself.
+    fn awaits_held_purge(
+        &self,
+        volume: &Volume,
+        removals: &HistoryRemovals,
+        small_objects: &[PurgedObject],
+        purge: Oid,
+    ) -> bool {
+        let later = &removals.parts_of(purge) - &removals.with_extensions(purge);
+        if later.is_empty() {
+            return false;
+        }
+        let is_later = |other: &Oid| !removals.with_extensions(*other).is_disjoint(&later);
+        let all = removals.purges.iter().map(|(note, _)| note.to);
+        all.filter(is_later)
+            .flat_map(|other| self.find_unlisted(volume, removals, small_objects, other))
+            .any(|content| content.is_held())
+    }
+
     /// Lists the content that a purge did not list, held content first.
     fn find_unlisted(
         &self,
@@ -382,6 +401,7 @@ impl PurgeTracker {
                     continue;
                 }
                 let parts = removals.parts_of(note.to);
+                let awaits_held = this.awaits_held_purge(&volume, &removals, &objects, note.to);
                 let state_of = |member: NodeId| {
                     let (_, list) = answers.iter().find(|(peer, _)| *peer == member)?;
                     let list = list.as_ref()?;
@@ -390,6 +410,7 @@ impl PurgeTracker {
                         .map(|part| progress_in(list, name, *part))
                         .min()?;
                     let is_behind = is_behind && member == this.members.id();
+                    let is_held = is_held || (awaits_held && least == PurgeProgress::Pruned);
                     Some(name_state(least, is_behind, is_held))
                 };
                 let nodes = members.iter().map(|member| PurgeNodeState {
