@@ -121,8 +121,8 @@ fn purged_text_is_on_no_node_and_old_clones_cannot_bring_it_back() {
     commit(&a, "later", "later");
     b.wait_for("later", "later");
     let trial = purge(&a, &["keys", "--dry-run"]);
-    // The sixth is the `.gitattributes` that the clone got for the large file, and pushed back.
-    assert_eq!(trial.total, 6, "{trial:?}");
+    // The `.gitattributes` that the clone got for the large file, and pushed back, is no version.
+    assert_eq!(trial.total, 5, "{trial:?}");
     assert_eq!(
         trial.rewritten_refs,
         ["refs/heads/main", "refs/heads/side", "refs/tags/v1"]

@@ -189,6 +189,12 @@ const FORMER_VIOLATIONS: &[(u64, &str)] = &[
          run-only n2; write n2 b/2 large; copy n2 b/2 a/1; batch n2 top b/2 small; run-only n1; \
          ask-leader n1 top large lazy; purge n1 a whole; settle",
     ),
+    // A purge of a directory meets a generated `.gitattributes`, which a later large file needs again.
+    (
+        1,
+        "join n2 share; join n3 share; settle; write n1 b/1 large; crash n3 purge b/1 large; purge n2 b whole; \
+         write n2 b/1 large; write n2 b/1 small; purge n2 b/1 before",
+    ),
 ];
 
 #[needs::namespaces]

@@ -24,6 +24,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use self::commits::{CommitExporter, ExportSource};
 pub use self::filter::CloneFilter;
+pub(crate) use self::generated::is_wholly_generated;
 pub use self::generated::merge_attribute_files;
 pub(crate) use self::index::ExportStatus;
 use self::index::{ExportIndex, ExportedCommit};

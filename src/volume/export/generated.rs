@@ -75,6 +75,12 @@ pub(super) fn split(file: &[u8]) -> (Vec<u8>, GeneratedLines) {
     (text, lines)
 }
 
+/// Returns whether a `.gitattributes` has generated lines, and no text of a user.
+pub(crate) fn is_wholly_generated(file: &[u8]) -> bool {
+    let (text, lines) = split(file);
+    text.is_empty() && !lines.is_empty()
+}
+
 /// Merges versions of an exported `.gitattributes`, in which only the user's text can conflict.
 #[must_use]
 pub fn merge_attribute_files(ours: &[u8], base: &[u8], theirs: &[u8]) -> Option<Vec<u8>> {

@@ -12,6 +12,7 @@ use cellfs_base::path::VolumePath;
 use cellfs_base::stamp::Stamp;
 use cellfs_model::merge::databases::{SHARED_MEMORY, sidecar_names};
 use cellfs_model::merge::trash::original_id;
+use cellfs_model::merge_drivers::attributes;
 use cellfs_model::record::cache::TrieCache;
 use cellfs_model::record::commit::{self, has_seen, join_seen};
 use cellfs_model::record::commit_graph::GraphCache;
@@ -28,6 +29,7 @@ use super::kept::{NODES_BYTES_MAX, contents_of, walk_records};
 use super::purge::{content_hash, pointer_id};
 use super::{HistoryRemover, git_blob};
 use crate::VolumeResult;
+use crate::export::is_wholly_generated;
 use crate::history::paths::place_in_state;
 use crate::history::view::{HeadInfo, View};
 
@@ -184,7 +186,9 @@ pub(super) fn add_blobs_at(
     let mut stack = Vec::from_iter(top.map(|(mode, id)| (mode, id, target.clone())));
     while let Some((mode, id, path)) = stack.pop() {
         if mode != git_tree::TREE && mode != GITLINK {
-            found.add(id, path, time_ms);
+            if !is_generated_attributes(objs, &path, &id) {
+                found.add(id, path, time_ms);
+            }
         } else if mode != GITLINK && visited.insert(id) {
             for entry in git_tree::read(objs, &id)? {
                 let below = EntryName::new(entry.name).map(|name| path.join(&name));
@@ -193,6 +197,16 @@ pub(super) fn add_blobs_at(
         }
     }
     Ok(())
+}
+
+/// Returns whether a blob is a `.gitattributes` that the export has made. Such a file has only names, which a purge
+/// keeps. The export makes the same blob for a later file of the same name, and every node must be able to get it.
+fn is_generated_attributes(objs: &dyn ObjectStore, path: &VolumePath, blob: &Oid) -> bool {
+    let names = path.names();
+    names.last().map(EntryName::as_bytes) == Some(attributes::FILE_NAME.as_bytes())
+        && objs
+            .get(blob, ObjectKind::Blob)
+            .is_ok_and(|bytes| is_wholly_generated(&bytes))
 }
 
 /// The part of a history that a purge examines: the commits that the `informed` heads do not have.
