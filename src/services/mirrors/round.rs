@@ -26,7 +26,7 @@ use super::{ConfiguredMirror, MirrorService, cut};
 use crate::approval::WriteProposal;
 use crate::blocking::Blocking;
 
-/// A round waits this many pauses for heads that peers have announced.
+/// A round waits this long for heads that peers have announced.
 const CATCH_UP_PATIENCE: Duration = Duration::from_secs(10);
 
 impl From<CommandError> for MirrorError {
