@@ -241,3 +241,43 @@ fn later_versions_of_a_returning_node_outlast_a_purge_of_earlier_versions() {
             .into()
     );
 }
+
+/// Lets each of the two nodes learn of the purge of the other.
+fn exchange_purges(cell: &LocalCell) {
+    reunite(cell);
+    reunite(cell);
+}
+
+#[test]
+fn path_that_is_written_after_its_purge_keeps_content_that_another_purge_takes_from_a_copy() {
+    for is_current in [true, false] {
+        let cell = cell_with_key();
+        purge(&cell, 0, "key", None);
+        cell.write(0, "key", Some("replacement\n"));
+        cell.write(0, "readme", Some("replacement\n"));
+        let last = if is_current {
+            "replacement\n"
+        } else {
+            "last\n"
+        };
+        cell.write(0, "key", Some(last));
+        purge(&cell, 1, "readme", None);
+        exchange_purges(&cell);
+        assert_eq!(cell.folder_files(1), texts(&[("key", last)]));
+        assert_eq!(copies(&cell, "replacement\n"), 2);
+        assert_eq!(named(&cell), ["key", "readme"]);
+    }
+}
+
+#[test]
+fn content_goes_when_each_node_wrote_it_to_the_path_that_the_other_purges() {
+    let cell = cell_with_key();
+    cell.write(0, "readme", Some("twin\n"));
+    cell.write(1, "key", Some("twin\n"));
+    purge(&cell, 0, "key", None);
+    purge(&cell, 1, "readme", None);
+    exchange_purges(&cell);
+    assert_eq!(cell.folder_files(1), texts(&[]));
+    assert_eq!(named(&cell), ["", "key readme"]);
+    assert_eq!(copies(&cell, "twin\n"), 0);
+}

@@ -195,6 +195,12 @@ const FORMER_VIOLATIONS: &[(u64, &str)] = &[
         "join n2 share; join n3 share; settle; write n1 b/1 large; crash n3 purge b/1 large; purge n2 b whole; \
          write n2 b/1 large; write n2 b/1 small; purge n2 b/1 before",
     ),
+    // A path is written again after its purge, and a purge on another node takes a copy of the new content.
+    (
+        80041,
+        "join n2 share; join n3 share; write n3 a/1 large; write n2 b/1 small; settle; run-only n3; \
+         purge n3 a whole; write n3 a/1 small; copy n3 a/1 b/2; run-only n2; purge n2 b whole",
+    ),
 ];
 
 #[needs::namespaces]

@@ -134,7 +134,7 @@ impl HistoryRemover {
         let heads = view.head_ids();
         let has_expired = |stamp: &Stamp| times.time_of(*stamp).arrived_ms <= horizon_ms;
         let mut vectors = Vec::new();
-        for record in walk_records(&*view.stage, heads, has_expired)?.ends {
+        for record in walk_records(&*view.stage, heads, |record| has_expired(&record.stamp))?.ends {
             vectors.push(commit::decode(&*view.stage, &record.id)?.head.seen);
         }
         let joined = commit::join_seen(vectors.iter().map(Vec::as_slice));

@@ -10,7 +10,7 @@ use cellfs_base::id::Oid;
 use cellfs_base::ref_name::{self, BRANCHES, TAGS};
 use cellfs_base::stamp::Stamp;
 use cellfs_model::record::cache::TrieCache;
-use cellfs_model::record::commit::{self, RecordCommit};
+use cellfs_model::record::commit::{self, RecordCommit, RecordHeader};
 use cellfs_model::record::commit_graph::GraphCache;
 use cellfs_model::record::model::{FileKind, Record};
 use cellfs_model::record::ref_markers::{CUT, DEFAULT, PUSHED, PUSHED_STATE};
@@ -93,7 +93,7 @@ pub(super) struct RecordWalk {
 pub(super) fn walk_records(
     objs: &dyn ObjectStore,
     mut tips: Vec<Oid>,
-    ends: impl Fn(&Stamp) -> bool,
+    ends: impl Fn(&RecordHeader) -> bool,
 ) -> RecordResult<RecordWalk> {
     let mut inside = Vec::new();
     let mut outside = Vec::new();
@@ -102,8 +102,10 @@ pub(super) fn walk_records(
         if !visited.insert(id) {
             continue;
         }
-        let record = RecordOutline::from(commit::decode(objs, &id)?);
-        if ends(&record.stamp) {
+        let record = commit::decode(objs, &id)?;
+        let is_end = ends(&record.head);
+        let record = RecordOutline::from(record);
+        if is_end {
             outside.push(record);
         } else {
             tips.extend(&record.frontier);
@@ -123,7 +125,7 @@ pub(super) fn walk_records(
 pub(super) fn records_since(view: &View, points: &[CutPoint]) -> RecordResult<RecordWalk> {
     let mut tips = view.head_ids();
     tips.extend(points.iter().map(|point| point.commit));
-    let is_cut = |stamp: &Stamp| stand_in(points, stamp.dot()).is_some();
+    let is_cut = |record: &RecordHeader| stand_in(points, record.stamp.dot()).is_some();
     walk_records(&*view.stage, tips, is_cut)
 }
 

@@ -7,6 +7,7 @@
 mod chunks;
 mod late;
 pub(super) mod places;
+mod targets;
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};

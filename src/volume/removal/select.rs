@@ -324,8 +324,10 @@ impl<'a> PurgeSearch<'a> {
                 .iter()
                 .flat_map(|snapshot| &snapshot.commits),
         );
-        let records =
-            walk_records(objs, tips, |stamp| has_seen(&search.known, stamp.dot()))?.passed;
+        let records = walk_records(objs, tips, |record| {
+            has_seen(&search.known, record.stamp.dot())
+        })?
+        .passed;
         let empty = trie::empty::<Record>(search.src)?;
         for record in &records {
             let parent = record.frontier.first().map(|id| commit::state_of(objs, id));

@@ -16,6 +16,7 @@ use cellfs_model::record::removal::{HistoryRemovals, PurgeOrder};
 use cellfs_storage::git::objects::ObjectStore;
 
 use super::places::{PlacedBlob, added_by, find_other_names, is_within};
+use super::targets::{PurgeTargets, WholePath};
 use super::{ActivePurge, content_hash, has_content, records_with};
 use crate::VolumeResult;
 use crate::history::view::{HeadInfo, View};
@@ -52,6 +53,7 @@ enum PurgeReach {
 #[derive(Debug)]
 struct CurrentFile {
     id: FileId,
+    blob: Oid,
     /// The shown and the stored path of each name.
     paths: Vec<[VolumePath; 2]>,
     /// Some head has seen the purge and has this version.
@@ -81,8 +83,7 @@ struct LateExamination<'a> {
     /// The purges that users made, and that the findings count for.
     roots: BTreeSet<Oid>,
     reach: PurgeReach,
-    /// The path of this purge, and the paths that other purges remove whole at the same time.
-    targets: Vec<VolumePath>,
+    targets: PurgeTargets,
     active: ActivePurge,
     effects: &'a mut LateEffects,
 }
@@ -109,7 +110,8 @@ impl HistoryRemover {
         let mut whole_paths = Vec::new();
         for (note, order) in &open {
             if reach_of(removals, note, order) == PurgeReach::WholePath {
-                whole_paths.push(VolumePath::new(&order.label)?);
+                let path = VolumePath::new(&order.label)?;
+                whole_paths.push(WholePath::new(path, note.stamp.dot()));
             }
         }
 
@@ -117,13 +119,13 @@ impl HistoryRemover {
         for (note, order) in open {
             let roots = removals.extended_by(note).cloned();
             let roots = roots.unwrap_or_else(|| [note.to].into());
-            let mut targets = whole_paths.clone();
+            let mut own_paths = Vec::new();
             for (_, root) in removals
                 .purges
                 .iter()
                 .filter(|(note, _)| roots.contains(&note.to))
             {
-                targets.push(VolumePath::new(&root.label)?);
+                own_paths.push(VolumePath::new(&root.label)?);
             }
             let informed = view.heads.iter().filter(|head| is_informed(head, note));
             let examination = LateExamination {
@@ -131,14 +133,14 @@ impl HistoryRemover {
                 view,
                 roots,
                 reach: reach_of(removals, note, order),
-                targets,
+                targets: PurgeTargets::new(own_paths, whole_paths.clone()),
                 active: ActivePurge {
                     informed: informed.cloned().collect(),
                     ..ActivePurge::of(order)
                 },
                 effects: &mut effects,
             };
-            examination.run(removals, order, &whole_paths)?;
+            examination.run(removals, order)?;
         }
         Ok(effects)
     }
@@ -166,7 +168,7 @@ impl HistoryRemover {
             let search = PurgeSearch::new(self, view, &[])?;
             let commits = self.trace_blobs(view, search.commit_ids(), &wanted)?;
             // Release 0.1.0 does list a file's content under the file's earlier names.
-            let names = find_other_names(&commits, is_target);
+            let names = find_other_names(&commits, |(path, _)| is_target(path));
             let names: BTreeSet<_> = names.into_iter().map(|(path, _)| path).collect();
             for (path, blob) in added_by(&commits) {
                 if !is_target(&path) && !names.contains(&path) {
@@ -185,16 +187,7 @@ impl HistoryRemover {
 }
 
 impl LateExamination<'_> {
-    fn is_target(&self, path: &VolumePath) -> bool {
-        self.targets.iter().any(|target| is_within(path, target))
-    }
-
-    fn run(
-        mut self,
-        removals: &HistoryRemovals,
-        order: &PurgeOrder,
-        whole_paths: &[VolumePath],
-    ) -> VolumeResult<()> {
+    fn run(mut self, removals: &HistoryRemovals, order: &PurgeOrder) -> VolumeResult<()> {
         let remover = self.remover;
         let view = self.view;
         let informed = self.active.informed.clone();
@@ -212,11 +205,12 @@ impl LateExamination<'_> {
         let mut forms = search.other_forms(&wanted)?;
         forms.retain(|id, _| !wanted.contains(id));
         wanted.extend(forms.keys());
+        self.targets.trace_later_writes(remover, view, &wanted)?;
 
         let places = self.locate(&search, &wanted, wanted.len() > self.active.blobs.len())?;
         for kept in removals.kept_versions().map(|noted| noted.version) {
             let place = (VolumePath::new(&kept.path)?, kept.blob);
-            if self.roots.contains(&kept.purge) && !self.is_target(&place.0) {
+            if self.roots.contains(&kept.purge) && !self.targets.contains(&place.0, place.1) {
                 self.active.spared.insert(place);
             }
         }
@@ -227,9 +221,7 @@ impl LateExamination<'_> {
             self.judge_listed(*id, places_of(id))?;
         }
         for (id, content) in &found.0 {
-            let is_covered = whole_paths
-                .iter()
-                .any(|path| is_within(&content.path, path));
+            let is_covered = self.targets.is_removed_whole(&content.path, *id);
             if self.reach == PurgeReach::WholePath || !is_covered {
                 self.judge_unlisted(*id, content, places_of(id))?;
             }
@@ -273,6 +265,7 @@ impl LateExamination<'_> {
                 let is_late = unseen.contains(&blob) || is_merged && !unseen.is_empty();
                 let file = CurrentFile {
                     id: record.id,
+                    blob,
                     paths: remover.paths_of(view, &record, &[blob].into())?,
                     is_settled: is_merged && !is_late
                         || has_content(src, informed, record.id, blob)?,
@@ -285,7 +278,7 @@ impl LateExamination<'_> {
         let cache = GraphCache::default();
         let graph = cache.over(objs);
         let heads = view.head_ids();
-        let shared = walk_records(objs, heads, |stamp| has_seen(&seen, stamp.dot()))?.ends;
+        let shared = walk_records(objs, heads, |record| has_seen(&seen, record.stamp.dot()))?.ends;
         let shared: Vec<Oid> = shared.iter().map(|record| record.id).collect();
         let informed: Vec<Oid> = informed.iter().map(|head| head.id).collect();
         let cut: HashSet<Oid> = graph.range(&shared, &informed)?.into_iter().collect();
@@ -312,7 +305,8 @@ impl LateExamination<'_> {
         add(late, |places| &mut places.late);
         commits.extend(cut);
         let in_refs = remover.places_in_refs(view, wanted)?;
-        let mut names = find_other_names(&commits, |path| self.is_target(path));
+        let mut names =
+            find_other_names(&commits, |(path, blob)| self.targets.contains(path, *blob));
         names.retain(|place| !in_refs.contains_key(place));
         add(names, |places| &mut places.other_names);
         Ok(places)
@@ -320,19 +314,23 @@ impl LateExamination<'_> {
 
     /// Returns the shown paths of a file's names outside the purged paths.
     fn paths_outside<'f>(&self, file: &'f CurrentFile) -> Vec<&'f VolumePath> {
+        let is_target = |path| self.targets.contains(path, file.blob);
         let outside = file.paths.iter();
-        let outside = outside.filter(|paths| !paths.iter().any(|path| self.is_target(path)));
+        let outside = outside.filter(|paths| !paths.iter().any(is_target));
         outside.map(|[shown, _]| shown).collect()
     }
 
-    fn is_other_file(&self, path: &VolumePath, places: &BlobPlaces) -> bool {
-        !self.is_target(path) && !places.other_names.contains(path)
+    fn is_other_file(&self, path: &VolumePath, blob: Oid, places: &BlobPlaces) -> bool {
+        !self.targets.contains(path, blob) && !places.other_names.contains(path)
     }
 
     /// Returns whether a node that knew the purge has the content at the purged path.
     fn is_written_again(&self, places: &BlobPlaces) -> bool {
-        let is_inside = |file: &CurrentFile| file.is_settled && self.paths_outside(file).is_empty();
-        places.known.iter().any(|path| self.is_target(path))
+        let is_own = |path: &VolumePath| self.targets.is_own(path);
+        let is_inside = |file: &CurrentFile| {
+            file.is_settled && file.paths.iter().all(|paths| paths.iter().any(is_own))
+        };
+        places.known.iter().any(is_own)
             || places.known.is_empty() && places.current.iter().any(is_inside)
     }
 
@@ -344,7 +342,7 @@ impl LateExamination<'_> {
         let mut fates = BTreeMap::new();
         for path in new {
             // If this node has erased the content already, the content cannot stay at any path.
-            let stays = is_stored && self.is_other_file(path, places);
+            let stays = is_stored && self.is_other_file(path, blob, places);
             fates.insert(path, stays);
         }
         for file in places.current.iter().filter(|current| !current.is_settled) {
@@ -360,7 +358,7 @@ impl LateExamination<'_> {
         }
         for (path, stays) in fates {
             // The history of the purged path loses listed content in every commit.
-            if stays && !self.is_target(path) {
+            if stays && !self.targets.contains(path, blob) {
                 self.active.spared.insert((path.clone(), blob));
             }
             self.report(path, blob, fate_of(stays))?;
@@ -378,8 +376,8 @@ impl LateExamination<'_> {
         if self.is_written_again(places) {
             return Ok(());
         }
-        let has_target =
-            |paths: &BTreeSet<VolumePath>| paths.iter().any(|path| self.is_target(path));
+        let is_target = |path: &VolumePath| self.targets.contains(path, blob);
+        let has_target = |paths: &BTreeSet<VolumePath>| paths.iter().any(is_target);
         let is_inherited = has_target(&places.cut) && places.current.is_empty();
         match self.reach {
             PurgeReach::WholePath => self.remove(blob, Some(&content.path), places),
@@ -390,9 +388,7 @@ impl LateExamination<'_> {
             _ if is_inherited && !has_target(&places.late) => Ok(()),
             _ => {
                 let shown = places.current.iter().flat_map(|current| &current.paths);
-                let shown = shown
-                    .map(|[shown, _]| shown)
-                    .find(|path| self.is_target(path));
+                let shown = shown.map(|[shown, _]| shown).find(|path| is_target(path));
                 self.report(shown.unwrap_or(&content.path), blob, UnlistedFate::Kept)
             }
         }
@@ -416,8 +412,9 @@ impl LateExamination<'_> {
         }
 
         let unknown = places.late.iter().chain(&places.cut);
-        others.extend(unknown.filter(|path| self.is_other_file(path, places)));
-        others.extend(&places.known);
+        others.extend(unknown.filter(|path| self.is_other_file(path, blob, places)));
+        let known = places.known.iter();
+        others.extend(known.filter(|path| !self.targets.contains(path, blob)));
         self.active.blobs.insert(blob);
         let spared = others.iter().map(|path| ((*path).clone(), blob));
         self.active.spared.extend(spared);
@@ -434,8 +431,9 @@ impl LateExamination<'_> {
         let Some(path) = path else { return Ok(()) };
         // A file stays at the purged path if the file was moved there, or has a hard link elsewhere.
         let stays = places.current.iter().any(|file| {
-            let outside = self.paths_outside(file).len();
-            outside < file.paths.len() && (file.is_settled || outside > 0)
+            let mut names = file.paths.iter().flatten();
+            names.any(|path| self.targets.is_own(path))
+                && (file.is_settled || !self.paths_outside(file).is_empty())
         });
         let own = places.late.iter().filter(|path| !others.contains(path));
         for path in own.chain([path]) {

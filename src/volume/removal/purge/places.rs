@@ -101,19 +101,19 @@ pub(super) fn added_by(commits: &[BlobChanges]) -> BTreeSet<PlacedBlob> {
 /// deleted, like an editor's backup.
 pub(super) fn find_other_names(
     commits: &[BlobChanges],
-    is_purged: impl Fn(&VolumePath) -> bool,
+    is_purged: impl Fn(&PlacedBlob) -> bool,
 ) -> BTreeSet<PlacedBlob> {
     let deleted: HashSet<&PlacedBlob> = commits.iter().flat_map(|commit| &commit.deleted).collect();
     let mut names = BTreeSet::new();
     loop {
         let count = names.len();
         for commit in commits {
-            let is_own = |place: &&PlacedBlob| is_purged(&place.0) || names.contains(*place);
+            let is_own = |place: &&PlacedBlob| is_purged(place) || names.contains(*place);
             let arrived = commit.added.iter().filter(is_own);
             let arrived: HashSet<Oid> = arrived.map(|(_, blob)| *blob).collect();
             let left = commit.deleted.iter().chain(&commit.replaced);
             let left: HashSet<Oid> = left
-                .filter(|(path, _)| is_purged(path))
+                .filter(|place| is_purged(place))
                 .map(|(_, blob)| *blob)
                 .collect();
             let sources = commit
@@ -124,7 +124,7 @@ pub(super) fn find_other_names(
             let backups = backups
                 .filter(|(_, blob)| left.contains(blob))
                 .filter(|place| deleted.contains(place));
-            let found = sources.chain(backups).filter(|(path, _)| !is_purged(path));
+            let found = sources.chain(backups).filter(|place| !is_purged(place));
             names.extend(found.cloned());
         }
         if names.len() == count {
@@ -207,7 +207,7 @@ mod tests {
             changes
         };
         let commits: Vec<_> = commits.iter().map(parse).collect();
-        let names = find_other_names(&commits, |candidate| is_within(candidate, &path("key")));
+        let names = find_other_names(&commits, |place| is_within(&place.0, &path("key")));
         names.iter().map(|name| name.0.to_string()).collect()
     }
 
