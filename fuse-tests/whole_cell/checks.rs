@@ -179,7 +179,9 @@ fn read_agreement(cell: &Cell, node: Node) -> Option<Value> {
     let (status, volume) = cell.status(node);
     let connected = Cell::list_peers(&status, &["connected"]);
     let is_connected = |member: &Node| *member == node || connected.contains(&name_of(*member));
-    let is_idle = volume["dirty"] == 0 && volume["behind"] == 0;
+    // A node that has left by force, unheard, may have announced a commit that it took along.
+    let has_absent_peer = !Cell::list_peers(&status, &["unreachable"]).is_empty();
+    let is_idle = volume["dirty"] == 0 && (volume["behind"] == 0 || has_absent_peer);
     if !is_idle || !cell.members().iter().all(is_connected) {
         return None;
     }

@@ -192,8 +192,8 @@ pub(super) fn leave(args: &LeaveArgs) -> CommandResult<()> {
         state.call(&HandoverCommand { node: None })?;
     }
 
-    let local_paths = state.call(&StatusCommand)?.volumes;
-    let local_paths: u64 = local_paths.iter().map(|entry| entry.local).sum();
+    let status = state.call(&StatusCommand)?;
+    let local_paths: u64 = status.volumes.iter().map(|entry| entry.local).sum();
     stop_node(state, |client| {
         if force {
             client.call(&LeaveCommand { force })
@@ -206,6 +206,13 @@ pub(super) fn leave(args: &LeaveArgs) -> CommandResult<()> {
             "no other member has this node's {}; `cellfs volume export` copies them out of {}",
             format_count(local_paths, "local path", "local paths"),
             dir.display()
+        ));
+    }
+    if force && !is_last {
+        print_note(format!(
+            "members that were out of reach may not hear of this. If one still lists this node, run there: \
+             cellfs node forget {}",
+            status.node
         ));
     }
     if is_last {

@@ -47,7 +47,7 @@ fn check_purges_end(cell: &Cell, node: Node) -> StepResult {
             let warnings = member.map(|member| cell.status(member).0["warnings"].to_string());
             warnings.is_some_and(|warnings| {
                 warnings.contains("Run the same cellfs volume purge")
-                    || warnings.contains("set-aside")
+                    || warnings.contains("were set aside")
             })
         };
         nodes.all(|node| {
