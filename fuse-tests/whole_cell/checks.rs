@@ -314,7 +314,11 @@ impl Reader {
         Ok(match &version.place {
             Place::Folder(path) => {
                 let shown = self.locate(cell, version, path);
-                let shown = shown.ok_or("the node does not list the version")?;
+                let unlisted = || {
+                    let folder = cell.folder(node).list_lengths("");
+                    format!("the node does not list the version; its files are {folder:?}")
+                };
+                let shown = shown.ok_or_else(unlisted)?;
                 cell.folder(node).read(&shown, limit)
             }
             Place::Branch { name, path } => {

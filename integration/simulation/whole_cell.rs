@@ -69,6 +69,7 @@ const OWN_STEP_KINDS: &[StepKind] = &[
     kind("locks", "count", &[Running], ordered::count),
     kind("locks", "write-until-refused", &[Running], ordered::write_until_refused),
     kind("locks", "race", &[Running, Word(&ordered::RACE_FAULTS)], ordered::race),
+    kind("locks", "race-to-create", &[Running], ordered::race_to_create),
     kind("locks", "lock-crosswise", &[Running, Running], ordered::lock_crosswise),
     kind("locks", "lock-paths", &[Running, Word(&ordered::RACE_FAULTS)], path_locks::lock_paths),
 ];

@@ -271,7 +271,13 @@ impl FolderUser {
             let make = || self.fs.mkdir(dir, name.as_bytes(), 0o755, ROOT_USER);
             dir = match self.look_up(dir, name.as_bytes())? {
                 Some(stat) => stat.ino,
-                None => self.note_lookup(self.change_names(dir, make)?).ino,
+                None => match self.change_names(dir, make) {
+                    Err(VolumeError::Exists) => {
+                        let found = self.look_up(dir, name.as_bytes())?;
+                        found.ok_or(VolumeError::NotFound)?.ino
+                    }
+                    made => self.note_lookup(made?).ino,
+                },
             };
         }
         let name = name.as_bytes();
@@ -373,10 +379,12 @@ impl<'a> OpenFile<'a> {
     }
 
     pub(super) fn write_all(&self, bytes: &[u8]) -> FsResult<()> {
-        let offsets = (0..).step_by(REQUEST_BYTES as usize);
-        for (offset, part) in offsets.zip(bytes.chunks(REQUEST_BYTES as usize)) {
-            self.user
-                .change(self.ino, || self.user.fs.write(self.ino, offset, part))?;
+        let mut offset = 0;
+        while offset < bytes.len() {
+            let part = &bytes[offset..bytes.len().min(offset + REQUEST_BYTES as usize)];
+            let write = || self.user.fs.write(self.ino, offset as u64, part);
+            // A disk that fills up takes only a part.
+            offset += self.user.change(self.ino, write)? as usize;
         }
         Ok(())
     }

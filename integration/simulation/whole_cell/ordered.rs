@@ -60,9 +60,19 @@ fn take_turn(
     hold: Duration,
     turns: &Arc<Mutex<Vec<LockTurn>>>,
 ) -> std::io::Result<()> {
+    take_turn_at(COUNTER.to_owned(), folder, node, hold, turns)
+}
+
+fn take_turn_at(
+    path: String,
+    folder: &Folder,
+    node: Node,
+    hold: Duration,
+    turns: &Arc<Mutex<Vec<LockTurn>>>,
+) -> std::io::Result<()> {
     let turns = turns.clone();
     folder.call(LOCK_PATIENCE, move |user| {
-        let file = user.open_or_create(COUNTER)?;
+        let file = user.open_or_create(&path)?;
         file.lock()?;
         let granted_at = Instant::now();
         let count_read = String::from_utf8_lossy(&file.read_all()?)
@@ -93,8 +103,11 @@ fn take_turn(
 }
 
 fn check_turns(cell: &Cell) -> StepResult {
-    let turns = lock(&cell.lab.counter.turns);
-    for earlier in turns.iter() {
+    check_order(&lock(&cell.lab.counter.turns))
+}
+
+fn check_order(turns: &[LockTurn]) -> StepResult {
+    for earlier in turns {
         for later in turns
             .iter()
             .filter(|later| later.granted_at > earlier.granted_at)
@@ -283,6 +296,33 @@ pub(super) fn suffer(cell: &mut Cell, node: Node, fault: &str, time: Duration) -
             cell.lab.make_room(node);
         }
         _ => {}
+    }
+    Ok(())
+}
+
+/// Lets clients of all nodes create, lock and count in the same new file, for one file after another.
+pub(super) fn race_to_create(cell: &mut Cell, step: &Step) -> StepResult {
+    prepare(cell, step.node(0))?;
+    settle(cell)?;
+    cell.lab.counter.races += 1;
+    for round in 0..10 {
+        let path = format!("{DIRECTORY}/new-{}-{round}", cell.lab.counter.races);
+        let turns = &Arc::default();
+        std::thread::scope(|scope| {
+            for node in cell.running() {
+                let folder = cell.folder(node);
+                let path = path.clone();
+                let delay = Duration::from_micros([0, 0, cell.lab.rng.u64(..500)][round % 3]);
+                let hold = Duration::from_millis([0, 200][cell.lab.rng.usize(..2)]);
+                scope.spawn(move || {
+                    std::thread::sleep(delay);
+                    let _a_fault_may_prevent_it = take_turn_at(path, &folder, node, hold, turns);
+                });
+            }
+        });
+        let turns = lock(turns);
+        require(!turns.is_empty())?;
+        check_order(&turns)?;
     }
     Ok(())
 }

@@ -141,6 +141,7 @@ impl VolumeFs {
             return Ok(stat);
         }
 
+        self.await_ordered_directory(FolderName::new(dir, &name))?;
         let wait = match kind {
             FileKind::File if !self.is_ordered(dir) => {
                 self.wait_reason(FolderName::new(dir, &name), mode)?

@@ -123,22 +123,44 @@ impl VolumeFs {
         };
         self.check_writable()?;
         let name = name.map(EntryName::new).transpose()?;
-        let has_arrived = || {
-            name.as_ref().is_some_and(|name| {
-                matches!(
-                    self.replicated_kind(FolderName::new(ino, name)),
-                    Ok(Some(_))
-                )
-            })
-        };
+        let entry = name.as_ref().map(|name| FolderName::new(ino, name));
+        match self.enter_unless_created(lease, entry) {
+            Err(_) if self.lease_of(ino)? != Some(lease) => self.use_lease(ino),
+            entered => entered.map(Some),
+        }
+    }
+
+    /// Waits for a lease. Fails with `Exists` if `entry` arrives from a holder that keeps the lease.
+    fn enter_unless_created(
+        &self,
+        lease: LeaseId,
+        entry: Option<FolderName<'_>>,
+    ) -> FsResult<LeaseGuard> {
+        let has_arrived =
+            || entry.is_some_and(|at| matches!(self.replicated_kind(at), Ok(Some(_))));
         let deadline = clock::since_boot() + CHANGE_PATIENCE;
         let is_patient = || clock::since_boot() < deadline && !has_arrived();
         match self.volume.ordered().board().enter_while(lease, is_patient) {
-            Err(_) if self.lease_of(ino)? != Some(lease) => self.use_lease(ino),
             Err(VolumeError::Lease(LeaseRefusal::InUse(_))) if has_arrived() => {
                 Err(VolumeError::Exists)
             }
-            entered => entered.map(Some),
+            entered => entered,
+        }
+    }
+
+    /// Waits for the view to have an ordered directory at or below a missing name. The setting can arrive before the
+    /// commit, and a second directory of that name would hide the files of the first until both are merged.
+    pub(super) fn await_ordered_directory(&self, at: FolderName<'_>) -> FsResult<()> {
+        if !self.volume.ordered().board().is_in_use() {
+            return Ok(());
+        }
+        let lease = self.volume.lock().lease_below(at.dir, at.name);
+        match lease {
+            // A lease opens only once the view has the directory.
+            Some(lease) if self.replicated_kind(at)?.is_none() => {
+                self.enter_unless_created(lease, Some(at)).map(drop)
+            }
+            _ => Ok(()),
         }
     }
 
@@ -196,7 +218,7 @@ impl VolumeFs {
     pub(super) fn check_movable(&self, at: FolderName<'_>) -> FsResult<()> {
         let FolderName { dir, name } = at;
         if self.volume.ordered().board().is_in_use()
-            && self.volume.lock().leads_to_ordered(dir, name)
+            && self.volume.lock().lease_below(dir, name).is_some()
         {
             return Err(super::errno::busy());
         }

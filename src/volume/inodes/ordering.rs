@@ -73,16 +73,15 @@ impl InodeTable {
         found.map(|directory| directory.lease)
     }
 
-    /// Returns whether a name is an ordered directory, or a directory above an ordered directory.
-    pub(crate) fn leads_to_ordered(&self, dir: InodeNumber, name: &EntryName) -> bool {
-        let directories = &self.ordered.directories;
-        let path = || Some(self.path_in_folder(dir)?.join(name));
-        !directories.is_empty()
-            && path().is_some_and(|path| {
-                directories
-                    .iter()
-                    .any(|directory| directory.path.starts_with(&path))
-            })
+    /// Returns the lease of an ordered directory at or below a name.
+    pub(crate) fn lease_below(&self, dir: InodeNumber, name: &EntryName) -> Option<LeaseId> {
+        if self.ordered.directories.is_empty() {
+            return None;
+        }
+        let path = self.path_in_folder(dir)?.join(name);
+        let mut directories = self.ordered.directories.iter();
+        let found = directories.find(|directory| directory.path.starts_with(&path));
+        found.map(|directory| directory.lease)
     }
 
     /// Returns the path of an inode, unless the inode or an ancestor has lost its name.

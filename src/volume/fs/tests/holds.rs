@@ -360,6 +360,28 @@ fn ordered_directory_never_shows_an_earlier_version() {
 }
 
 #[test]
+fn ordered_directory_that_has_not_arrived_is_not_created_again() {
+    let pair = DesktopAndLaptop::sharing(&[]);
+    save(&pair.desktop, "above/ordered/counter", b"1");
+    let directory = OrderedDirectory {
+        lease: LeaseId(NonZeroU64::MIN),
+        path: path("above/ordered"),
+    };
+    let ordered = pair.laptop.ordered();
+    ordered.set_directories(vec![directory]).unwrap();
+    let folder = fs(&pair.laptop);
+    let make = |name: &[u8]| {
+        let make = || folder.mkdir(ROOT_INO, name, 0o755, ME);
+        cellfs_base::interrupt::with_check(|| true, make)
+    };
+
+    assert!(matches!(make(b"above"), Err(VolumeError::Interrupted)));
+    assert!(make(b"beside").is_ok());
+    pair.send_commits();
+    assert!(matches!(make(b"above"), Err(VolumeError::Exists)));
+}
+
+#[test]
 fn offered_content_is_neither_evicted_nor_expired() {
     let pair = half_arrived_talk();
     let old = pair.laptop.large_files().retained_files();
