@@ -169,6 +169,22 @@ pub fn is_damaged(index: &Path, pause: &mut dyn FnMut(u64)) -> io::Result<bool> 
     Ok(false)
 }
 
+/// Removes the commit-graph if it is damaged. git works without it, and the next `gc` writes a new one.
+///
+/// # Errors
+/// Fails if the file cannot be removed.
+pub fn drop_damaged_commit_graph(repo: &BareRepo) -> io::Result<()> {
+    let path = repo.path().join("objects/info/commit-graph");
+    match has_checksum(&path, &mut |_| {}) {
+        Ok(true) => Ok(()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        Ok(false) | Err(_) => {
+            tracing::warn!(path = %path.display(), "removing a damaged commit-graph");
+            std::fs::remove_file(path)
+        }
+    }
+}
+
 /// Returns an object from an intact pack other than `except`.
 fn find_in_other_packs(repo: &BareRepo, except: &Path, id: &Oid) -> Option<GitObject> {
     let read = |path: &PathBuf| {

@@ -110,6 +110,12 @@ impl ScrubService {
                 break;
             }
             self.check_pack(volume, index, PackCheckSpeed::Paced, &mut counts);
+            // The graph is far smaller than the largest pack, and is checked once in each round through the packs.
+            if Some(index) == packs.iter().min()
+                && let Err(error) = repair::drop_damaged_commit_graph(volume.repo())
+            {
+                tracing::warn!(%error, "cannot remove a damaged commit-graph");
+            }
             self.packs
                 .with_state(volume, |state| state.position = Some(index.clone()));
         }
@@ -120,6 +126,7 @@ impl ScrubService {
     /// Checks and repairs all packs of a volume at full speed. Blocking.
     pub fn check_all_packs(&self, volume: &Arc<Volume>) -> std::io::Result<PackCheckCounts> {
         let mut counts = PackCheckCounts::default();
+        repair::drop_damaged_commit_graph(volume.repo())?;
         for index in repair::list_packs(volume.repo())? {
             self.check_pack(volume, &index, PackCheckSpeed::Full, &mut counts);
         }
