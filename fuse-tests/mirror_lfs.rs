@@ -234,3 +234,56 @@ fn ssh_names_the_server_of_the_content() {
     add_mirror(&copy, &[&url, "--pull"]);
     wait_for_bytes(&copy, "film.bin", &bytes);
 }
+
+/// Starts `lfs_server.py` with an empty repository, and returns the URL.
+fn start_peculiar_server(lab: &TestCluster) -> (BackgroundProcess, String) {
+    let top = lab.dir("peculiar");
+    let _stores = ["peculiar/store", "peculiar/forbidden"].map(|name| lab.dir(name));
+    git(&top, &["init", "-q", "--bare", "-b", "main", "a.git"]);
+    let port = free_port().to_string();
+    let script = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/fuse-tests/mirrors/lfs_server.py"
+    );
+    let mut python = Command::new("python3");
+    python.arg(script).arg(top).arg(&port);
+    let server = BackgroundProcess::spawn(&mut python, lab.path("peculiar.log"));
+    server.wait_for_output("ready");
+    (
+        server,
+        format!("http://anna:a-password@127.0.0.1:{port}/a.git"),
+    )
+}
+
+#[needs::fuse]
+#[test]
+fn redirects_small_batches_and_one_forbidden_file_stop_nothing_else() {
+    let lab = TestCluster::new();
+    let (_server, url) = start_peculiar_server(&lab);
+    let [source, copy] = ["source", "copy"].map(|name| lab.first(name));
+    commit(&source, ".gitattributes", b"*.psd filter=lfs -text\n");
+    commit(&source, "0.psd", &noise(9, 1000));
+    let old = run(Command::new("sha256sum").arg(source.at("0.psd")));
+    fs::write(lab.path("peculiar/forbidden").join(&old[..64]), "").expect("written");
+    for number in 0..5 {
+        commit(&source, &format!("{number}.psd"), &noise(number, 1000));
+    }
+    add_mirror(&source, &[&url, "--push"]);
+    let state = wait_for_mirror(&source, "incomplete", "403 Forbidden not for you");
+    assert!(state.message.is_some_and(|text| text.contains("(1 with")));
+
+    // git-lfs reads this pointer too.
+    let work = lab.path("work");
+    git(&lab.path(""), &["clone", "-q", "peculiar/a.git", "work"]);
+    let pointer = git(&work, &["show", "HEAD:4.psd"]);
+    fs::write(work.join("loose.psd"), pointer.replace('\n', "\r\n")).expect("written");
+    crate::harness::git::commit_all(&work, "Add a pointer with CRLF");
+    git(&work, &["push", "-q"]);
+
+    add_mirror(&copy, &[&url, "--pull"]);
+    for number in 0..5 {
+        wait_for_bytes(&copy, &format!("{number}.psd"), &noise(number, 1000));
+    }
+    wait_for_bytes(&copy, "loose.psd", &noise(4, 1000));
+    assert_eq!(wait_for_mirror(&copy, "ok", "").message, None);
+}

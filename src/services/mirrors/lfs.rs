@@ -9,6 +9,7 @@
 
 mod client;
 mod connection;
+mod endpoint;
 mod gaps;
 mod pointers;
 mod ssh;
@@ -24,7 +25,7 @@ use cellfs_volume::Volume;
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::sync::Mutex;
 
-use self::client::{LfsClient, LfsDirection, LfsTransfer};
+use self::client::{BatchPlan, LfsClient, LfsDirection, LfsTransfer};
 use self::gaps::{ContentGap, ContentGaps, LfsFailure};
 use self::pointers::LfsPointer;
 use self::store::MirrorContentStore;
@@ -209,10 +210,16 @@ impl LargeFileMirror {
         let store = MirrorContentStore::open(&self.service, volume).await?;
         let pointers = store.select(direction, pointers).await?;
         let mut rest = &pointers[..];
+        let mut batch_max = usize::MAX;
         while !rest.is_empty() {
-            let (batch, later) = rest.split_at(client::batch_len(rest));
+            let (batch, later) = rest.split_at(client::batch_len(rest).min(batch_max));
             let planned = match self.client.plan(direction, batch).await {
-                Ok(planned) => planned,
+                Ok(BatchPlan::Transfers(planned)) => planned,
+                Ok(BatchPlan::TooLong) => {
+                    batch_max = batch.len() / 2;
+                    continue;
+                }
+                Err(LfsFailure::Link(why)) => return Err(MirrorError(why)),
                 Err(LfsFailure::Gap(gap)) => {
                     // The server refuses git-lfs as a whole.
                     gaps.extend(rest.iter().map(|pointer| (*pointer, gap.clone())));
@@ -239,24 +246,52 @@ impl LargeFileMirror {
         pointer: LfsPointer,
         plan: Result<LfsTransfer, ContentGap>,
     ) -> Result<Option<(LfsPointer, ContentGap)>, MirrorError> {
-        let moved = async {
-            let transfer = plan?;
-            match direction {
-                LfsDirection::Upload => {
-                    let content = store.read(pointer).await?;
-                    self.client.upload(&transfer, pointer, content).await
-                }
-                LfsDirection::Download => {
-                    let file = store.create_temp_file().await?;
-                    self.client.download(&transfer, pointer, &file).await?;
-                    store.insert(pointer, file).await
-                }
-            }
-        };
-        match moved.await {
+        let mut moved = self.follow_plan(store, direction, pointer, plan).await;
+        // Only a new link shows whether the old one has expired, or the file is refused for good.
+        if let Err(LfsFailure::Link(_)) = moved {
+            moved = self.move_by_new_link(store, direction, pointer).await;
+        }
+        match moved {
             Ok(()) => Ok(None),
             Err(LfsFailure::Gap(gap)) => Ok(Some((pointer, gap))),
+            Err(LfsFailure::Link(why)) => Ok(Some((pointer, ContentGap::Refused(why)))),
             Err(LfsFailure::Round(error)) => Err(error),
+        }
+    }
+
+    async fn move_by_new_link(
+        &self,
+        store: &MirrorContentStore,
+        direction: LfsDirection,
+        pointer: LfsPointer,
+    ) -> Result<(), LfsFailure> {
+        let BatchPlan::Transfers(planned) = self.client.plan(direction, &[pointer]).await? else {
+            unreachable!("a batch of one file is never too long");
+        };
+        for (_, plan) in planned {
+            self.follow_plan(store, direction, pointer, plan).await?;
+        }
+        Ok(())
+    }
+
+    async fn follow_plan(
+        &self,
+        store: &MirrorContentStore,
+        direction: LfsDirection,
+        pointer: LfsPointer,
+        plan: Result<LfsTransfer, ContentGap>,
+    ) -> Result<(), LfsFailure> {
+        let transfer = plan?;
+        match direction {
+            LfsDirection::Upload => {
+                let content = store.read(pointer).await?;
+                self.client.upload(&transfer, pointer, content).await
+            }
+            LfsDirection::Download => {
+                let file = store.create_temp_file().await?;
+                self.client.download(&transfer, pointer, &file).await?;
+                store.insert(pointer, file).await
+            }
         }
     }
 }

@@ -2,13 +2,21 @@
 //!
 //! Invariant: only the canonical text is accepted, so a pointer can be regenerated from hash and
 //! length. Pointers with extensions are rejected because the hash does not describe the file
-//! content. The pointer of an empty file is empty. Starts no threads.
+//! content. The pointer of an empty file is empty. An import turns the other spellings that git-lfs
+//! reads into the canonical one. Starts no threads.
 
 use super::Sha256;
 use super::manifest::ManifestHead;
 
 /// Exclusive upper bound on the size of a pointer.
 pub const POINTER_BYTES_MAX: usize = 1024;
+
+/// The names of version 1 that git-lfs reads.
+const VERSIONS: [&str; 3] = [
+    "https://git-lfs.github.com/spec/v1",
+    "https://hawser.github.com/spec/v1",
+    "http://git-media.io/v/2",
+];
 
 /// Returns the pointer text for a manifest's file.
 #[must_use]
@@ -36,6 +44,32 @@ pub fn parse_pointer(bytes: &[u8]) -> Option<(Sha256, u64)> {
     // git-lfs stores sizes as signed 64-bit integers.
     let is_canonical = i64::try_from(len).is_ok_and(|len| len > 0) && text(&sha256, len) == bytes;
     is_canonical.then_some((sha256, len))
+}
+
+/// Parses a pointer in any spelling that git-lfs reads, such as one with CRLF or without its last line end.
+#[must_use]
+pub fn parse_loose_pointer(bytes: &[u8]) -> Option<(Sha256, u64)> {
+    if bytes.len() >= POINTER_BYTES_MAX {
+        return None;
+    }
+    let lines = std::str::from_utf8(bytes).ok()?.trim().lines();
+    let lines: Vec<&str> = lines.filter(|line| !line.is_empty()).collect();
+    let [version, oid, size] = lines[..] else {
+        return None;
+    };
+    let oid = oid.strip_prefix("oid sha256:")?;
+    let sha256: Sha256 = oid.parse().ok()?;
+    let len: i64 = size.strip_prefix("size ")?.parse().ok()?;
+    let len = u64::try_from(len).ok().filter(|len| *len > 0)?;
+    let is_valid =
+        VERSIONS.contains(&version.strip_prefix("version ")?) && sha256.to_string() == oid;
+    is_valid.then_some((sha256, len))
+}
+
+/// Returns the canonical text of a pointer in any spelling.
+#[must_use]
+pub fn normalize_pointer(bytes: &[u8]) -> Option<Vec<u8>> {
+    parse_loose_pointer(bytes).map(|(sha256, len)| text(&sha256, len))
 }
 
 #[cfg(test)]
@@ -112,10 +146,10 @@ mod tests {
         assert_eq!(parse_pointer(&bytes), None);
     }
 
-    /// Validates `text` with the real git-lfs.
-    fn git_lfs_accepts(text: &[u8]) -> bool {
+    /// Validates `text` with the real git-lfs. `mode` is `--strict` or `--no-strict`.
+    fn git_lfs_accepts(text: &[u8], mode: &str) -> bool {
         let mut git = Command::new("git")
-            .args(["lfs", "pointer", "--check", "--strict", "--stdin"])
+            .args(["lfs", "pointer", "--check", mode, "--stdin"])
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(Stdio::piped())
@@ -132,9 +166,40 @@ mod tests {
     }
 
     #[test]
+    fn git_lfs_agrees_on_loose_pointers() {
+        let good = String::from_utf8(of(12345)).unwrap();
+        let mut accepted = 0;
+        for text in [
+            good.clone(),
+            good.replace('\n', "\r\n"),
+            good.replace('\n', "\n\n"),
+            good.replace('\n', "\r"),
+            good.replace('\n', " \n"),
+            good.trim_end().to_owned(),
+            format!(" \n{good}\t\n"),
+            format!("\u{feff}{good}"),
+            format!("{good}x 1\n"),
+            format!("{good}{good}"),
+            good.replace("size ", "size 0"),
+            good.replace("size ", "size +"),
+            good.replace("size ", "size -"),
+            good.replace("size ", "size  "),
+            good.replace("git-lfs.", "hawser."),
+            good.replace("v1", "v2"),
+            good.replace(OID, &OID.to_uppercase()),
+        ] {
+            let is_pointer = git_lfs_accepts(text.as_bytes(), "--no-strict");
+            let expected = is_pointer.then(|| of(12345));
+            assert_eq!(normalize_pointer(text.as_bytes()), expected, "{text:?}");
+            accepted += usize::from(is_pointer);
+        }
+        assert_eq!(accepted, 8);
+    }
+
+    #[test]
     fn git_lfs_agrees_on_pointer_validity() {
         for len in [1, 12345, 1 << 40] {
-            assert!(git_lfs_accepts(&of(len)), "{len}");
+            assert!(git_lfs_accepts(&of(len), "--strict"), "{len}");
         }
         let good = String::from_utf8(of(12345)).unwrap();
         for bad in [
@@ -144,7 +209,7 @@ mod tests {
             good.replace("size", "length"),
             format!("{good}\n"),
         ] {
-            assert!(!git_lfs_accepts(bad.as_bytes()), "{bad:?}");
+            assert!(!git_lfs_accepts(bad.as_bytes(), "--strict"), "{bad:?}");
             assert_eq!(parse_pointer(bad.as_bytes()), None, "{bad:?}");
         }
     }

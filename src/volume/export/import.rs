@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use cellfs_base::id::Oid;
 use cellfs_model::record::RecordResult;
-use cellfs_storage::chunk::pointer::parse_pointer;
+use cellfs_storage::chunk::pointer::{normalize_pointer, parse_pointer};
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 
 use super::generated;
@@ -172,7 +172,16 @@ impl ImportFrame {
             });
         }
 
-        let conversion = self.rules.attributes(name).conversion;
+        let attributes = self.rules.attributes(name);
+        // Everything after the import knows a pointer by its canonical text.
+        if attributes.uses_lfs
+            && let Some(pointer) = normalize_pointer(&objects.get(&pushed.id, ObjectKind::Blob)?)
+        {
+            let id = objects.put(ObjectKind::Blob, pointer)?;
+            return Ok(ListedObject { id, ..pushed });
+        }
+
+        let conversion = attributes.conversion;
         if normalized.is_none() && conversion.encoding.is_none() {
             return Ok(pushed);
         }

@@ -1,20 +1,21 @@
 //! A client of the git-lfs batch API and its basic transfers.
 //!
-//! Invariants: the mirror's credentials go only to the scheme, host and port of the API. No message
-//! has a link, because links can be signed. Time limits apply to silence. Threads: the runtime.
+//! Invariants: no message has a link, because links can be signed. Every request follows redirects. Time limits
+//! apply to silence. Threads: the runtime.
 
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use cellfs_base::content::ContentReader;
+use cellfs_base::sync::lock;
 use cellfs_base::tasks;
-use reqwest::header::{self, HeaderMap, HeaderName, HeaderValue};
-use reqwest::{Body, Client, Method, RequestBuilder, Response, StatusCode, Url};
+use reqwest::header::{self, HeaderMap, HeaderValue};
+use reqwest::{Body, Client, Method, RequestBuilder, Response, StatusCode};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
@@ -22,6 +23,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::sync::{Notify, OnceCell};
 use tokio::time::timeout;
 
+use super::endpoint::{LfsEndpoint, LfsLink};
 use super::gaps::{ContentGap, LfsFailure};
 use super::pointers::LfsPointer;
 use super::{connection, ssh};
@@ -57,13 +59,6 @@ impl LfsDirection {
     }
 }
 
-/// An address with headers, as a server writes it.
-#[derive(Deserialize)]
-pub(super) struct LfsLink {
-    href: String,
-    header: Option<BTreeMap<String, String>>,
-}
-
 #[derive(Deserialize)]
 struct BatchAnswer {
     objects: Vec<BatchAnswerEntry>,
@@ -76,79 +71,10 @@ struct BatchAnswerEntry {
     error: Option<Value>,
 }
 
-/// A checked [`LfsLink`].
-#[derive(Clone)]
-struct LfsEndpoint {
-    url: Url,
-    headers: HeaderMap,
-}
-
 /// The requests that move one file.
 pub(super) struct LfsTransfer {
     content: LfsEndpoint,
     verify: Option<LfsEndpoint>,
-}
-
-impl LfsEndpoint {
-    fn parse(link: &LfsLink) -> Option<Self> {
-        let url = Url::parse(&link.href).ok();
-        let url = url.filter(|url| matches!(url.scheme(), "http" | "https"))?;
-        let mut headers = HeaderMap::new();
-        for (name, value) in link.header.iter().flatten() {
-            let name = HeaderName::try_from(name.as_str()).ok()?;
-            // Gitea asks for chunks, but every server takes a known length.
-            if name != header::TRANSFER_ENCODING && name != header::CONTENT_LENGTH {
-                headers.insert(name, HeaderValue::try_from(value.as_str()).ok()?);
-            }
-        }
-        Some(Self { url, headers })
-    }
-
-    /// Checks a link that this API has given, and decides which credentials go with it.
-    fn resolve(&self, link: &LfsLink) -> Result<Self, ContentGap> {
-        let invalid = || ContentGap::Refused("a link that is not valid".to_owned());
-        let mut linked = Self::parse(link).ok_or_else(invalid)?;
-        if let Some(ours) = self.headers.get(header::AUTHORIZATION) {
-            if linked.headers.get(header::AUTHORIZATION) == Some(ours) {
-                // A server that repeats the credentials means itself, whatever name it has been told.
-                let given = std::mem::replace(&mut linked.url, self.url.clone());
-                linked.url.set_path(given.path());
-                linked.url.set_query(given.query());
-            } else if linked.url.origin() == self.url.origin() && !has_signature(&linked.url) {
-                linked
-                    .headers
-                    .entry(header::AUTHORIZATION)
-                    .or_insert_with(|| ours.clone());
-            }
-        }
-        self.check_encryption(linked)
-    }
-
-    /// Returns where a redirect leads. The headers stay with their server.
-    fn redirect(&self, location: &str) -> Result<Self, ContentGap> {
-        let invalid = |_| ContentGap::Refused("a redirect that is not valid".to_owned());
-        let url = self.url.join(location).map_err(invalid)?;
-        let headers = if url.origin() == self.url.origin() {
-            self.headers.clone()
-        } else {
-            HeaderMap::new()
-        };
-        self.check_encryption(Self { url, headers })
-    }
-
-    fn check_encryption(&self, next: Self) -> Result<Self, ContentGap> {
-        if self.url.scheme() == "https" && next.url.scheme() != "https" {
-            Err(ContentGap::Refused("a link without TLS".to_owned()))
-        } else {
-            Ok(next)
-        }
-    }
-}
-
-/// Returns whether a link is signed for an object store, which refuses further credentials.
-fn has_signature(url: &Url) -> bool {
-    url.query_pairs()
-        .any(|(name, _)| name.to_ascii_lowercase().ends_with("signature"))
 }
 
 /// Returns how many of the first pointers form a batch.
@@ -225,24 +151,54 @@ struct UploadSignals {
     read_error: OnceLock<String>,
 }
 
-fn stream_content(content: Box<dyn ContentReader>, signals: Arc<UploadSignals>) -> Body {
-    let next = move |(mut content, at): (Box<dyn ContentReader>, u64)| {
+/// The content of an upload, which a redirect makes the client send again.
+type SharedContent = Arc<Mutex<Box<dyn ContentReader>>>;
+
+fn stream_content(content: SharedContent, len: u64, signals: Arc<UploadSignals>) -> Body {
+    let next = move |at: u64| {
         let signals = signals.clone();
+        let content = content.clone();
         async move {
             signals.progress.notify_one();
-            if at >= content.len() {
+            if at >= len {
                 return io::Result::Ok(None);
             }
-            let read = tasks::spawn_blocking(move || (content.read(at, PIECE_BYTES), content));
-            let (piece, content) = read.await?;
-            let piece: Bytes = piece.inspect_err(|error| {
+            let read = tasks::spawn_blocking(move || lock(&content).read(at, PIECE_BYTES));
+            let piece: Bytes = read.await?.inspect_err(|error| {
                 signals.read_error.get_or_init(|| error.to_string());
             })?;
             let end = at + piece.len() as u64;
-            Ok(Some((piece, (content, end))))
+            Ok(Some((piece, end)))
         }
     };
-    Body::wrap_stream(futures::stream::try_unfold((content, 0), next))
+    Body::wrap_stream(futures::stream::try_unfold(0, next))
+}
+
+/// Sends a request, and sends it again to wherever the answer redirects. Returns the last address with its answer.
+async fn follow_redirects<F: Future<Output = Result<Response, LfsFailure>>>(
+    first: &LfsEndpoint,
+    send: impl Fn(LfsEndpoint) -> F,
+) -> Result<(LfsEndpoint, Response), LfsFailure> {
+    let mut endpoint = first.clone();
+    for _ in 0..=REDIRECTS_MAX {
+        let response = send(endpoint.clone()).await?;
+        let location = response.headers().get(header::LOCATION);
+        match location.and_then(|value| value.to_str().ok()) {
+            Some(location) if response.status().is_redirection() => {
+                endpoint = endpoint.redirect(location)?;
+            }
+            _ => return Ok((endpoint, response)),
+        }
+    }
+    Err(ContentGap::Refused("too many redirects".to_owned()).into())
+}
+
+/// What a server answers to a batch.
+pub(super) enum BatchPlan {
+    /// How each file moves, or why it cannot. Omits the uploads that the server has already.
+    Transfers(Vec<(LfsPointer, Result<LfsTransfer, ContentGap>)>),
+    /// The batch has too many files for the server.
+    TooLong,
 }
 
 /// The git-lfs API of a mirror's server.
@@ -263,18 +219,30 @@ impl LfsClient {
         }
     }
 
-    /// Asks the server how to move files. Omits the uploads that the server has already.
+    /// Asks the server how to move files.
     pub(super) async fn plan(
         &self,
         direction: LfsDirection,
         pointers: &[LfsPointer],
-    ) -> Result<Vec<(LfsPointer, Result<LfsTransfer, ContentGap>)>, LfsFailure> {
+    ) -> Result<BatchPlan, LfsFailure> {
         let api = self.find_api(direction).await?;
         let objects: Vec<Value> = pointers.iter().map(describe_object).collect();
         let batch =
             json!({"operation": direction.name(), "transfers": ["basic"], "objects": objects});
-        let response = self.post(&api, &batch).await?;
-        let response = self.check_status(response, ContentGap::NoService).await?;
+        let (api, response) = self.post(&api, &batch).await?;
+        let gap: fn(String) -> ContentGap = match response.status().as_u16() {
+            413 if pointers.len() > 1 => return Ok(BatchPlan::TooLong),
+            // The server has git-lfs, but finds these files invalid or over a quota.
+            413 | 422 | 507 | 509 => ContentGap::Refused,
+            _ => ContentGap::NoService,
+        };
+        let response = match self.check_status(response, gap).await {
+            Err(LfsFailure::Gap(gap @ ContentGap::Refused(_))) => {
+                let refuse = |pointer: &LfsPointer| (*pointer, Err(gap.clone()));
+                return Ok(BatchPlan::Transfers(pointers.iter().map(refuse).collect()));
+            }
+            response => response?,
+        };
         let answer: BatchAnswer = serde_json::from_slice(&read_answer(response).await?)
             .map_err(|_| ContentGap::NoService("the answer is not a git-lfs batch".to_owned()))?;
         let plan = |pointer: &LfsPointer| {
@@ -285,7 +253,9 @@ impl LfsClient {
                 self.read_entry(&api, direction, entry).transpose()?,
             ))
         };
-        Ok(pointers.iter().filter_map(plan).collect())
+        Ok(BatchPlan::Transfers(
+            pointers.iter().filter_map(plan).collect(),
+        ))
     }
 
     fn read_entry(
@@ -318,14 +288,31 @@ impl LfsClient {
         pointer: LfsPointer,
         content: Box<dyn ContentReader>,
     ) -> Result<(), LfsFailure> {
+        let content = &Arc::new(Mutex::new(content));
+        let put = |to| self.put(to, pointer, content.clone());
+        let (_, response) = follow_redirects(&transfer.content, put).await?;
+        self.check_transfer(response).await?;
+        if let Some(verify) = &transfer.verify {
+            let (_, response) = self.post(verify, &describe_object(&pointer)).await?;
+            self.check_transfer(response).await?;
+        }
+        Ok(())
+    }
+
+    async fn put(
+        &self,
+        to: LfsEndpoint,
+        pointer: LfsPointer,
+        content: SharedContent,
+    ) -> Result<Response, LfsFailure> {
         let signals = Arc::new(UploadSignals::default());
-        let mut request = self.request(Method::PUT, &transfer.content).await?;
-        if !transfer.content.headers.contains_key(header::CONTENT_TYPE) {
+        let mut request = self.request(Method::PUT, &to).await?;
+        if !to.headers.contains_key(header::CONTENT_TYPE) {
             request = request.header(header::CONTENT_TYPE, "application/octet-stream");
         }
 
         let request = request.header(header::CONTENT_LENGTH, pointer.len);
-        let body = stream_content(content, signals.clone());
+        let body = stream_content(content, pointer.len, signals.clone());
         let mut sending = std::pin::pin!(request.body(body).send());
         let sent = loop {
             tokio::select! {
@@ -339,14 +326,7 @@ impl LfsClient {
             tracing::warn!(error, file = %pointer.sha256, "cannot read a large file for a mirror");
             return Err(ContentGap::Unreachable.into());
         }
-
-        let response = sent.map_err(connection_failure)?;
-        self.check_transfer(response).await?;
-        if let Some(verify) = &transfer.verify {
-            let response = self.post(verify, &describe_object(&pointer)).await?;
-            self.check_transfer(response).await?;
-        }
-        Ok(())
+        sent.map_err(connection_failure)
     }
 
     /// Writes content to `file`. The caller checks the hash.
@@ -356,22 +336,10 @@ impl LfsClient {
         pointer: LfsPointer,
         file: &NamedTempFile,
     ) -> Result<(), LfsFailure> {
-        let mut endpoint = transfer.content.clone();
-        let mut redirects = 0;
-        let mut response = loop {
-            let request = self.request(Method::GET, &endpoint).await?;
-            let response = await_server(request.send()).await?;
-            let location = response.headers().get(header::LOCATION);
-            let may_follow = response.status().is_redirection() && redirects < REDIRECTS_MAX;
-            match location
-                .and_then(|value| value.to_str().ok())
-                .filter(|_| may_follow)
-            {
-                Some(location) => endpoint = endpoint.redirect(location)?,
-                None => break self.check_transfer(response).await?,
-            }
-            redirects += 1;
-        };
+        let get =
+            |to| async move { await_server(self.request(Method::GET, &to).await?.send()).await };
+        let (_, response) = follow_redirects(&transfer.content, get).await?;
+        let mut response = self.check_transfer(response).await?;
         let file = file.as_file().try_clone().map_err(LfsFailure::stop_round)?;
         let mut file = tokio::fs::File::from_std(file);
         let mut len = 0;
@@ -425,28 +393,39 @@ impl LfsClient {
             .headers(to.headers.clone()))
     }
 
-    async fn post(&self, to: &LfsEndpoint, body: &Value) -> Result<Response, LfsFailure> {
-        let mut to = to.clone();
-        for name in [header::ACCEPT, header::CONTENT_TYPE] {
-            to.headers
-                .insert(name, HeaderValue::from_static(MEDIA_TYPE));
-        }
-        let request = self.request(Method::POST, &to).await?;
-        await_server(request.body(body.to_string()).send()).await
+    /// Returns the address that has answered, with the answer.
+    async fn post(
+        &self,
+        to: &LfsEndpoint,
+        body: &Value,
+    ) -> Result<(LfsEndpoint, Response), LfsFailure> {
+        let send = |mut to: LfsEndpoint| async move {
+            for name in [header::ACCEPT, header::CONTENT_TYPE] {
+                to.headers
+                    .insert(name, HeaderValue::from_static(MEDIA_TYPE));
+            }
+            let request = self.request(Method::POST, &to).await?;
+            await_server(request.body(body.to_string()).send()).await
+        };
+        follow_redirects(to, send).await
     }
 
     async fn check_transfer(&self, response: Response) -> Result<Response, LfsFailure> {
-        let is_paused = requested_pause(response.headers()).is_some();
-        match response.status() {
-            // The link has expired, and the next round gets a new one.
-            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN if !is_paused => {
-                Err(LfsFailure::stop_round(format!(
-                    "the server answers {} to its own link",
-                    response.status()
-                )))
-            }
-            _ => self.check_status(response, ContentGap::Refused).await,
+        // An expired link gets these answers, but so does a file that an object store lacks or refuses.
+        if matches!(response.status().as_u16(), 401 | 403 | 500)
+            && requested_pause(response.headers()).is_none()
+        {
+            return Err(LfsFailure::Link(self.explain(response).await));
         }
+        self.check_status(response, ContentGap::Refused).await
+    }
+
+    /// Returns the status of a refusal, with the server's words.
+    async fn explain(&self, response: Response) -> String {
+        let status = response.status();
+        let answer = read_answer(response).await.unwrap_or_default();
+        let words = self.quote(&serde_json::from_slice(&answer).unwrap_or_default());
+        format!("{status} {words}").trim_end().to_owned()
     }
 
     /// Passes a success on. `gap` classifies a lasting refusal.
@@ -464,9 +443,7 @@ impl LfsClient {
             self.retry_after_s.store(pause.as_secs(), Ordering::Relaxed);
         }
 
-        let answer = read_answer(response).await.unwrap_or_default();
-        let words = self.quote(&serde_json::from_slice(&answer).unwrap_or_default());
-        let why = format!("{status} {words}").trim_end().to_owned();
+        let why = self.explain(response).await;
         Err(if pause.is_some() || is_transient(status) {
             LfsFailure::stop_round(format!("the server answers {why}"))
         } else {
@@ -493,45 +470,6 @@ mod tests {
     use cellfs_storage::chunk::Sha256;
 
     use super::*;
-
-    fn link(href: &str, credentials: Option<&str>) -> LfsLink {
-        let header = credentials
-            .map(|credentials| [("authorization".to_owned(), credentials.to_owned())].into());
-        let href = href.to_owned();
-        LfsLink { href, header }
-    }
-
-    fn show(endpoint: Result<LfsEndpoint, ContentGap>) -> String {
-        let Ok(LfsEndpoint { url, headers }) = endpoint else {
-            return "refused".to_owned();
-        };
-        let credentials = headers.get(header::AUTHORIZATION);
-        format!(
-            "{url} {}",
-            credentials.map_or("-", |credentials| credentials.to_str().unwrap())
-        )
-    }
-
-    #[test]
-    fn credentials_stay_with_their_server() {
-        let api = LfsEndpoint::parse(&link("https://h/batch", Some("ours"))).unwrap();
-        for (href, given, expected) in [
-            ("https://h/a", None, "https://h/a ours"),
-            ("https://h/a", Some("token"), "https://h/a token"),
-            ("https://h/a?Signature=1", None, "https://h/a?Signature=1 -"),
-            ("https://h:8/a", None, "https://h:8/a -"),
-            ("https://store/a", None, "https://store/a -"),
-            ("https://store/a", Some("token"), "https://store/a token"),
-            ("http://alias:3/a?b", Some("ours"), "https://h/a?b ours"),
-            ("http://h/a", None, "refused"),
-            ("file:///a", None, "refused"),
-        ] {
-            assert_eq!(show(api.resolve(&link(href, given))), expected);
-        }
-        assert_eq!(show(api.redirect("/b")), "https://h/b ours");
-        assert_eq!(show(api.redirect("https://store/b")), "https://store/b -");
-        assert_eq!(show(api.redirect("http://h/b")), "refused");
-    }
 
     #[test]
     fn a_batch_is_bounded_and_never_empty() {

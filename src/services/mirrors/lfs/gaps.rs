@@ -27,6 +27,8 @@ pub(super) enum ContentGap {
 pub(super) enum LfsFailure {
     /// Another attempt would end alike, so the round goes on.
     Gap(ContentGap),
+    /// The server refuses its own link to one file, which may have expired. Has the server's words.
+    Link(String),
     /// The round stops, and is tried again.
     Round(MirrorError),
 }

@@ -10,15 +10,15 @@ use std::sync::Arc;
 use cellfs_base::id::Oid;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_storage::chunk::Sha256;
-use cellfs_storage::chunk::pointer::parse_pointer;
+use cellfs_storage::chunk::pointer::parse_loose_pointer;
 use cellfs_storage::git::objects::{ObjectError, ObjectKind, ObjectStore};
 use cellfs_volume::Volume;
 
 use crate::blocking::Blocking;
 use crate::volumes::git_setup;
 
-/// Selects the blobs that are short enough for a pointer, which has at most 144 bytes.
-const SHORT_BLOBS: &str = "--filter=combine:object:type=blob+blob:limit=145";
+/// Selects the blobs that are short enough for a pointer.
+const SHORT_BLOBS: &str = "--filter=combine:object:type=blob+blob:limit=1024";
 
 /// The content that a pointer names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -118,7 +118,9 @@ fn read_pointers(
     for blob in blobs {
         match volume.repo().get(&blob?, ObjectKind::Blob) {
             Ok(text) => {
-                found.extend(parse_pointer(&text).map(|(sha256, len)| LfsPointer { sha256, len }));
+                found.extend(
+                    parse_loose_pointer(&text).map(|(sha256, len)| LfsPointer { sha256, len }),
+                );
             }
             Err(ObjectError::Purged(_)) => {}
             Err(error) => return Err(CommandError::failed(error)),

@@ -8,7 +8,8 @@ use std::time::Duration;
 use cellfs_base::process_group::OwnedProcessGroup;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-use super::client::{LfsDirection, LfsLink, excerpt};
+use super::client::{LfsDirection, excerpt};
+use super::endpoint::LfsLink;
 use super::gaps::{ContentGap, LfsFailure};
 use crate::mirrors::address::SshTarget;
 
