@@ -101,6 +101,11 @@ fn a_large_file_counts_only_on_the_nodes_that_keep_it() {
         [replicas("small", 9), replicas("large", 9 << 20)],
         ["3/3", "2/2"]
     );
+    let copies_of = |name: &str| {
+        let reply = client.get(&format!("{name}?consistency=all&timeout=60s"));
+        reply.expect(200).header("cellfs-replicas").to_owned()
+    };
+    assert_eq!([copies_of("small"), copies_of("large")], ["3/3", "2/3"]);
     thin.cli(&["pin", "pinned"]);
     assert_eq!(replicas("pinned", 6 << 20), "3/3");
     a.write("by-folder", fresh_noise(7 << 20));

@@ -7,6 +7,7 @@
 
 mod answers;
 mod batch;
+mod batch_meter;
 mod error;
 mod events;
 mod files;

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use cellfs_base::path::VolumePath;
 use cellfs_base::precondition::RequestConditions;
 use cellfs_base::tasks;
-use cellfs_services::files::{BATCH_CHANGES_MAX, FilesError, UploadSource, WriteOperation};
+use cellfs_services::files::{FilesError, UploadSource, WriteOperation};
 use cellfs_volume::fs::by_path::{PathChange, PathEdit, PathRefusal, WriteAttributes};
 use data_encoding::{BASE64, BASE64_NOPAD};
 use hyper::body::Body;
@@ -18,6 +18,7 @@ use serde::Deserialize;
 use serde_json::json;
 use serde_json::value::RawValue;
 
+use super::batch_meter::BatchMeter;
 use super::error::{ApiError, ApiResult};
 use super::parameters::{parse_demand, parse_path};
 use super::request::ApiRequest;
@@ -29,6 +30,10 @@ const BODY_BYTES_MAX: usize = 128 << 20;
 /// A longer body needs one of the [`LARGE_BATCHES_MAX`] slots.
 const SMALL_BODY_BYTES_MAX: usize = 1 << 20;
 pub(super) const LARGE_BATCHES_MAX: usize = 4;
+/// The most tags in one condition.
+const TAGS_MAX: usize = 100;
+/// Windows programs begin UTF-8 with these bytes.
+const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
 const BODY_HINT: &str = r#"send {"changes": [{"op": "write", "path": "a", "text": "b"}]}"#;
 const CHANGE_HINT: &str = "a change has op and path; write takes text or base64, delete takes \
@@ -90,7 +95,13 @@ fn deserialize_tags<'de, D>(from: D) -> Result<Option<Vec<String>>, D::Error>
 where
     D: serde::Deserializer<'de>,
 {
-    Ok(Some(parse_tags(&String::deserialize(from)?).collect()))
+    let list = String::deserialize(from)?;
+    let tags: Vec<String> = parse_tags(&list).take(TAGS_MAX + 1).collect();
+    if tags.len() > TAGS_MAX {
+        let why = format!("a condition has at most {TAGS_MAX} tags");
+        return Err(serde::de::Error::custom(why));
+    }
+    Ok(Some(tags))
 }
 
 impl BatchChange {
@@ -166,14 +177,12 @@ impl UploadSource for BatchContents {
     }
 }
 
+/// Parses a body that has passed the [`BatchMeter`].
 fn parse_batch(body: &[u8]) -> ApiResult<(Vec<PathChange>, BatchContents)> {
+    let body = body.strip_prefix(BYTE_ORDER_MARK).unwrap_or(body);
     let batch: BatchBody<'_> = serde_json::from_slice(body).map_err(|error| {
         ApiError::bad_request(format!("the body is not a batch: {error}"), BODY_HINT)
     })?;
-    if batch.changes.len() > BATCH_CHANGES_MAX {
-        let hint = "send the changes in several batches";
-        return Err(ApiError::too_large(FilesError::BatchLength, hint));
-    }
     if batch.changes.is_empty() {
         return Err(ApiError::bad_request(FilesError::BatchLength, BODY_HINT));
     }
@@ -274,6 +283,7 @@ impl ApiGateway {
         let declared = usize::try_from(request.body.size_hint().lower()).unwrap_or(usize::MAX);
         let mut body = Vec::new();
         let mut slot = None;
+        let mut meter = BatchMeter::default();
         loop {
             let len = declared.max(body.len());
             if len > BODY_BYTES_MAX {
@@ -289,7 +299,10 @@ impl ApiGateway {
                 })?);
             }
             match request.next_buffer().await {
-                Ok(Some(buffer)) => body.extend_from_slice(&buffer),
+                Ok(Some(buffer)) => {
+                    meter.measure(&buffer)?;
+                    body.extend_from_slice(&buffer);
+                }
                 Ok(None) => return Ok((body, slot)),
                 Err(error) => return Err(request.explain(FilesError::from_upload(error))),
             }

@@ -19,12 +19,13 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::counting::rank_owners;
 use super::reports::{LocateReport, LocatedVersion, ReplicaReport};
-use super::wire::VersionRequest;
+use super::wire::{PathVersion, VersionRequest};
 use super::{LevelService, REASON_SILENT, RETRY_DELAY, describe_failure, name_lacking};
 use crate::blocking::Blocking;
 
 impl LevelService {
-    /// Brings the versions that `level` members have of a path into this node's view.
+    /// Brings the versions that `level` members have of a path into this node's view. If the level is reached,
+    /// the report counts as durable only the members that have all bytes of the resulting version.
     pub async fn catch_up(
         self: &Arc<Self>,
         volume: &VolumeName,
@@ -37,8 +38,10 @@ impl LevelService {
             volume: volume.clone(),
             path: path.as_bytes().to_vec(),
         };
+        let versions = &Mutex::new(BTreeMap::new());
         let catch_up_with = |peer| async move {
             let theirs = self.members.call(peer, query).await?;
+            lock(versions).insert(peer, theirs.clone());
             // With equal versions, the member's other commits do not concern this read.
             if theirs.tag == own.tag && !own.is_directory || theirs.heads.is_empty() {
                 return Ok(());
@@ -51,8 +54,24 @@ impl LevelService {
             Ok(())
         };
         let hosts = self.roles.hosts_of(volume);
-        let report = self.with_enough_members(hosts, level, deadline, catch_up_with);
-        Ok(report.await)
+        let asking = self.with_enough_members(hosts, level, deadline, catch_up_with);
+        let mut report = asking.await;
+        if !report.reached {
+            return Ok(report);
+        }
+
+        let mut versions: Vec<PathVersion> = lock(versions).values().cloned().collect();
+        let newest = if versions.iter().all(|version| version.tag == own.tag) {
+            own.clone()
+        } else {
+            self.path_version(volume.clone(), path.clone()).await?
+        };
+        versions.push(newest.clone());
+        versions.retain(|version| {
+            version.tag == newest.tag && (version.is_complete || newest.tag.is_none())
+        });
+        report.durable = versions.len();
+        Ok(report)
     }
 
     /// Runs `attempt` for the other `members` until enough attempts have succeeded. This node, if
