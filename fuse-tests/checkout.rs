@@ -1,12 +1,12 @@
 //! Tests of `--checkout`, which keeps the volumes as plain files.
 
 use std::fs;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::Path;
 
 use testkit::noise;
 
-use crate::harness::{SOON, TestCluster, git, wait_until};
+use crate::harness::{RunningNode, SOON, TestCluster, free_port, git, wait_until};
 
 fn wait_for(path: &Path, bytes: &[u8]) {
     let has_bytes = || fs::read(path).is_ok_and(|read| read == bytes);
@@ -124,13 +124,16 @@ fn a_log_waits_for_its_database() {
     let out = lab.path("out");
     let flags = ["--checkout".as_ref(), out.as_os_str()];
     let setup = lab.node("n2").serve().args(flags);
-    let _node = setup.join(&writer.invite(1)).start();
+    let node = setup.join(&writer.invite(1)).start();
     let top = out.join("cell");
+    // The pause makes the three files arrive as one view.
     let write_version = |number: u8| {
+        node.cli(&["node", "pause"]);
         writer.write("db", noise(number.into(), 6 << 20));
-        writer.cli(&["sync", "--level", "1"]);
         writer.write("db-wal", [number]);
         writer.write("later", [number]);
+        writer.cli(&["sync", "--level", "1"]);
+        node.cli(&["node", "resume"]);
         wait_for(&top.join("later"), &[number]);
     };
     write_version(1);
@@ -142,4 +145,133 @@ fn a_log_waits_for_its_database() {
     writer.cli(&["node", "rate", "--upload", "none"]);
     wait_for(&top.join("db-wal"), &[2]);
     assert!(fs::read(top.join("db")).expect("read") == noise(2, 6 << 20));
+}
+
+fn read_health(node: &RunningNode) -> String {
+    let output = node.try_cli(&["status", "--check", "--json"]).stdout;
+    String::from_utf8_lossy(&output).into_owned()
+}
+
+fn wait_for_health(node: &RunningNode, text: &str) {
+    wait_until(
+        SOON,
+        || read_health(node).contains(text),
+        || read_health(node),
+    );
+}
+
+/// Commits a release with one large file, the link `current` to it, and the removal of the release before.
+fn release(writer: &RunningNode, number: u64) {
+    let dir = format!("v{number}");
+    fs::create_dir(writer.at(&dir)).expect("made");
+    writer.write(&format!("{dir}/app"), noise(number, 6 << 20));
+    writer.write(&format!("{dir}/key"), format!("key {number}"));
+    symlink(dir, writer.at("next")).expect("a link");
+    fs::rename(writer.at("next"), writer.at("current")).expect("renamed");
+    let _none_before_the_first = fs::remove_dir_all(writer.at(format!("v{}", number - 1)));
+    writer.wait_committed();
+}
+
+#[needs::fuse]
+#[test]
+fn a_link_leads_to_a_whole_release_and_health_tells_what_is_missing() {
+    let lab = TestCluster::new();
+    let writer = lab.first("n1");
+    let out = lab.path("out");
+    let top = out.join("cell");
+    release(&writer, 1);
+    writer.cli(&["node", "rate", "--upload", "50K", "--limit-local"]);
+    let flags = ["--checkout".as_ref(), out.as_os_str()];
+    let node = lab
+        .node("n2")
+        .serve()
+        .args(flags)
+        .join(&writer.invite(1))
+        .start();
+    wait_for(&top.join("v1/key"), b"key 1");
+    assert!(read_health(&node).contains("checkout-incomplete") && !top.join("current").exists());
+    writer.cli(&["node", "rate", "--upload", "none"]);
+    wait_for_health(&node, "green");
+    assert!(fs::read(top.join("current/app")).expect("read") == noise(1, 6 << 20));
+
+    // The node gets the release as one view, and then loses the only source of its large file.
+    node.cli(&["node", "pause"]);
+    release(&writer, 2);
+    writer.cli(&["node", "rate", "--upload", "50K", "--limit-local"]);
+    node.cli(&["node", "resume"]);
+    wait_for(&top.join("v2/key"), b"key 2");
+    wait_for_health(&node, "checkout-behind");
+    writer.cli(&["purge", "v1/key", "--yes"]);
+    wait_until(
+        SOON,
+        || !top.join("v1/key").exists(),
+        || "purged content stays".into(),
+    );
+    let writer = writer.kill();
+    let clone = lab.path("clone");
+    git::git(&lab.path(""), &["clone", "-q", &node.url("cell"), "clone"]);
+    fs::write(clone.join("other"), "other").expect("written");
+    git::commit_all(&clone, "Add a file");
+    git::git(&clone, &["push", "-q"]);
+    wait_for(&top.join("other"), b"other");
+    assert!(fs::read(top.join("current/app")).expect("read") == noise(1, 6 << 20));
+    assert!(!read_health(&node).contains("checkout-incomplete"));
+
+    let writer = writer.start();
+    writer.cli(&["node", "rate", "--upload", "none"]);
+    wait_for(&top.join("current/app"), &noise(2, 6 << 20));
+    wait_until(
+        SOON,
+        || !top.join("v1").exists(),
+        || "the old release stays".into(),
+    );
+}
+
+#[needs::fuse]
+#[test]
+fn a_checkout_follows_its_volumes_and_repairs_what_has_vanished() {
+    let lab = TestCluster::new();
+    let out = lab.path("out");
+    let node = lab
+        .node("n1")
+        .args(["--checkout".as_ref(), out.as_os_str()])
+        .start();
+    node.write("file", "text");
+    let clone = git::init(lab.path("clone"));
+    fs::write(clone.join("page"), "page").expect("written");
+    git::commit_all(&clone, "first");
+    git::git(&clone, &["push", "-q", &node.url("site"), "main"]);
+    node.cli(&["volume", "rename", "site", "blog"]);
+    wait_for(&out.join("blog/page"), b"page");
+    node.cli(&["volume", "remove", "blog", "--yes"]);
+    let count = || fs::read_dir(&out).expect("listed").count();
+    wait_until(SOON, || count() == 2, || "the removed volume stays".into());
+
+    fs::remove_dir_all(&out).expect("removed");
+    wait_for(&out.join("cell/file"), b"text");
+    wait_for_health(&node, "green");
+    fs::remove_file(out.join("cell/file")).expect("removed");
+    wait_for(&out.join("cell/file"), b"text");
+}
+
+#[needs::fuse]
+#[test]
+fn a_node_without_files_or_peers_takes_a_corrected_secret() {
+    let lab = TestCluster::new();
+    let out = lab.path("out");
+    let secret = lab.path("secret");
+    let host = format!("127.0.0.1:{}", free_port());
+    fs::write(&secret, "a secret with a typing error").expect("written");
+    let flags = ["--secret-file".as_ref(), secret.as_os_str()];
+    let setup = lab.node("n2").serve().args(flags).args(["--join", &host]);
+    let node = setup.args(["--checkout".as_ref(), out.as_os_str()]).start();
+    assert!(read_health(&node).contains("checkout-incomplete"));
+    let node = node.kill();
+
+    fs::write(&secret, "a secret without that error").expect("written");
+    let writer = lab.node("n1").listen(&host).args(flags).start();
+    writer.write("file", "text");
+    let node = node.start();
+    wait_for(&out.join("cell/file"), b"text");
+    wait_for_health(&node, "green");
 }

@@ -5,6 +5,7 @@ mod forced;
 mod git;
 mod limits;
 mod sftp;
+mod uploads;
 mod volume_limits;
 
 use std::path::PathBuf;

@@ -42,6 +42,7 @@ fn the_sample_configuration_has_every_key_and_is_valid() {
     source.secret_file = None;
     source.ssh_key = None;
     source.ssh_key_file = None;
+    source.ssh_host_key = None;
     source.options(None).expect("and so are their values");
     fs::write(f.path(), &sample).expect("written");
     assert_eq!(

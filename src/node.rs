@@ -9,6 +9,7 @@
 mod discovery;
 mod handlers;
 mod join;
+mod late_address;
 mod lone_join;
 mod restart;
 mod start;

@@ -40,7 +40,7 @@ fn sftp_and_scp_copy_trees_with_their_attributes() {
 
 #[needs::fuse]
 #[test]
-fn an_upload_appears_when_it_is_closed_and_a_broken_one_leaves_nothing() {
+fn an_upload_appears_when_it_is_closed_and_a_broken_one_stays_out_of_the_folder() {
     let lab = TestCluster::new();
     let client = SshClient::new(&lab, "owner", "ed25519");
     let node = client.node(&lab, "n1").start();
@@ -57,13 +57,12 @@ for file in files:
     file.write(b"x" * 300_000)
 assert sorted(os.listdir("../sshfs")) == ["broken", "kept", "whole"] and os.path.getsize("../sshfs/kept") == 300_000
 assert os.listdir(folder) == ["kept"] and open(folder + "/kept").read() == "old\n"
-assert any(name.startswith(".tmp") for _, _, names in os.walk(os.environ["CELLFS_STATE"]) for name in names)
 os.fsync(files[0].fileno())
 assert os.path.getsize(folder + "/whole") == 300_000
 os.kill(int(sys.argv[1]), 9)
 os._exit(0)
 END
-    soon bash -c '[ -z "$(find "$CELLFS_STATE" -name ".tmp*")" ]'
+    soon bash -c '[ "$("$CELLFS" status | grep -c "is unfinished")" = 2 ]'
     [ "$(cat "$FOLDER/kept")" = old ] && [ ! -e "$FOLDER/broken" ]"#;
     client.run(&node, script);
 }

@@ -97,6 +97,7 @@ const ORDERS: &[ModuleOrder] = &[
             "levels",
             "leaders",
             "files",
+            "uploads",
             "mirrors",
             "retention",
             "volume_removal",

@@ -12,7 +12,7 @@ Release: %{cellfs_revision}
 Summary: Replicated file system whose history is git
 License: MIT OR Apache-2.0
 Packager: %{cellfs_maintainer}
-Requires: fuse3, git-core
+Requires: fuse3, git-core >= 2.39
 Recommends: ca-certificates, openssh-clients
 
 %description

@@ -60,6 +60,16 @@ switch_unmanaged_node() {
         echo "Warning: the node did not switch to the new program. Fix the cause and run \`cellfs restart\`." >&2
 }
 
+# On Debian, the administrator can forbid packages to control services. 104 means that no rule applies.
+is_permitted() {
+    [ -x /usr/sbin/policy-rc.d ] || return 0
+    /usr/sbin/policy-rc.d cellfs.service "$([ "$action" = switch ] && echo reload || echo stop)"
+    case $? in 0 | 104) return 0 ;; esac
+    echo "policy-rc.d forbids it, so running cellfs nodes do not $action." >&2
+    return 1
+}
+
+is_permitted || exit 0
 if [ -d /run/systemd/system ]; then
     control_service ''
     for uid in $(systemctl list-units --plain --no-legend --state=running 'user@*.service' |

@@ -20,7 +20,7 @@ Version: $VERSION-$REVISION
 Architecture: $(dpkg --print-architecture)
 Maintainer: $MAINTAINER
 Installed-Size: $(du -sk --apparent-size "$root/usr" | cut -f 1)
-Depends: ${libraries#shlibs:Depends=}, fuse3, git
+Depends: ${libraries#shlibs:Depends=}, fuse3, git (>= 1:2.39)
 Recommends: ca-certificates, openssh-client
 Section: net
 Priority: optional

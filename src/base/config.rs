@@ -185,6 +185,7 @@ impl ConfigLayer {
             ssh_socket: self.ssh_socket.or(below.ssh_socket),
             ssh_key: self.ssh_key.or(below.ssh_key),
             ssh_key_file: self.ssh_key_file.or(below.ssh_key_file),
+            ssh_host_key: self.ssh_host_key.or(below.ssh_host_key),
             join: self.join.or(below.join),
             join_timeout: self.join_timeout.or(below.join_timeout),
             token: self.token.or(below.token),

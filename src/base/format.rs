@@ -50,6 +50,10 @@ pub const TOKENS: u8 = 1;
 pub const SSH_KEYS: u8 = 1;
 /// The earlier versions that a folder shows while content arrives. Stored as the first byte of the file.
 pub const HOLDS: u8 = 1;
+/// The host names at which a node has found members. Stored as the first byte of the file.
+pub const HOST_NAMES: u8 = 1;
+/// The record of an unfinished upload. Stored as the first byte of the file.
+pub const UPLOADS: u8 = 1;
 /// The index of a checkout. Stored as the first byte of the file.
 pub const CHECKOUT: u8 = 1;
 /// The ledger of adopted files. Stored as the first byte of the file.
@@ -106,7 +110,7 @@ impl MergeRules {
 }
 
 /// Names and versions of the on-disk formats.
-pub const DISK: [(&str, u8); 32] = [
+pub const DISK: [(&str, u8); 34] = [
     ("adopted", ADOPTED),
     ("away", COPY_STATES),
     ("cell", CELL),
@@ -117,6 +121,7 @@ pub const DISK: [(&str, u8); 32] = [
     ("gaps", REMOVALS),
     ("handed", RESTART_STATE),
     ("holds", HOLDS),
+    ("host-names", HOST_NAMES),
     ("journal", JOURNAL),
     ("lfs-heads", LFS_HEADS),
     ("lfs-locks", LFS_LOCKS),
@@ -139,4 +144,5 @@ pub const DISK: [(&str, u8); 32] = [
     ("tokens", TOKENS),
     ("tries", TRIES),
     ("unfinished", UNFINISHED),
+    ("uploads", UPLOADS),
 ];

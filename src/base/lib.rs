@@ -60,6 +60,7 @@ pub mod retention_policy;
 pub mod secret_text;
 pub mod sha256;
 pub mod size;
+pub mod ssh_host_key;
 pub mod ssh_key;
 pub mod stamp;
 pub mod state_file;

@@ -183,6 +183,9 @@ struct SshArgs {
     /// File with such keys, one on each line
     #[arg(long, value_name = "FILE", env = "CELLFS_SSH_KEY_FILE")]
     ssh_key_file: Option<PathBuf>,
+    /// Private host key, which nodes behind one name can share [default: follows from the node's key]
+    #[arg(long, value_name = "FILE", env = "CELLFS_SSH_HOST_KEY")]
+    ssh_host_key: Option<PathBuf>,
 }
 
 #[derive(Debug, Args)]
@@ -303,6 +306,7 @@ impl NodeArgs {
             ssh_socket: self.ssh.ssh_socket.clone(),
             ssh_key: list(&self.ssh.ssh_key),
             ssh_key_file: self.ssh.ssh_key_file.clone(),
+            ssh_host_key: self.ssh.ssh_host_key.clone(),
             volume: self.volume.clone(),
             state: self.state.state.clone(),
             listen: self.network.listen.clone(),

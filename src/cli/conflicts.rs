@@ -161,7 +161,17 @@ pub(super) fn list(args: &ConflictsArgs) -> CommandResult<()> {
     for (position, command) in &commands {
         print_line(format!("To settle {}: {command}", all[*position].path))?;
     }
-    if all.len() > commands.len() {
+    let mixed: Vec<_> = all
+        .iter()
+        .filter(|conflict| conflict.is_mixed_upload())
+        .collect();
+    for conflict in &mixed {
+        print_note(format!(
+            "{} may be an old version followed by the end of a broken upload. Upload it again, or save it once to keep it",
+            conflict.path.for_shell()
+        ));
+    }
+    if all.len() > commands.len() + mixed.len() {
         print_note(
             "To keep one version: cellfs resolve PATH --take NODE. To combine them: cellfs resolve PATH --edit",
         );

@@ -8,9 +8,10 @@ use cellfs_base::text_file;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_interfaces::ssh::forced;
 use cellfs_services::tokens::ssh_keys::{
-    AddSshKeysCommand, HostKeyCommand, ListSshKeysCommand, RemoveSshKeyCommand, SshKeyReport,
+    AddSshKeysCommand, EcdsaHostKeyCommand, HostKeyCommand, ListSshKeysCommand,
+    RemoveSshKeyCommand, SshKeyReport,
 };
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 
 use super::args::OutputArgs;
 use super::output::{TextTable, note_names, or_text, print_line};
@@ -37,9 +38,9 @@ pub(super) enum SshSubcommand {
     /// List the public keys
     Keys(OutputArgs),
     /// Print the fingerprint of this node's host key
-    Fingerprint(OutputArgs),
+    Fingerprint(HostKeyArgs),
     /// Print this node's host key, for known_hosts
-    HostKey(OutputArgs),
+    HostKey(HostKeyArgs),
     /// Print the keys with their forced commands, for AuthorizedKeysCommand of sshd
     AuthorizedKeys {
         /// The node's --ssh-socket
@@ -51,6 +52,27 @@ pub(super) enum SshSubcommand {
         socket: PathBuf,
         fingerprint: String,
     },
+}
+
+#[derive(Debug, Args)]
+pub(super) struct HostKeyArgs {
+    /// Show the key that clients without Ed25519 get
+    #[arg(long)]
+    ecdsa: bool,
+    #[command(flatten)]
+    show: OutputArgs,
+}
+
+impl HostKeyArgs {
+    fn print(&self, field: fn(&SshPublicKey) -> &String) -> CommandResult<()> {
+        let host_key = if self.ecdsa {
+            self.show.call(&EcdsaHostKeyCommand)?
+        } else {
+            self.show.call(&HostKeyCommand)?
+        };
+        self.show
+            .print(&host_key, |host_key| print_line(field(host_key)))
+    }
 }
 
 pub(super) fn run(command: SshSubcommand) -> CommandResult<()> {
@@ -69,12 +91,8 @@ pub(super) fn run(command: SshSubcommand) -> CommandResult<()> {
             &show,
         ),
         SshSubcommand::Keys(show) => show.print(&show.call(&ListSshKeysCommand)?, print_keys),
-        SshSubcommand::Fingerprint(show) => show.print(&show.call(&HostKeyCommand)?, |host_key| {
-            print_line(&host_key.fingerprint)
-        }),
-        SshSubcommand::HostKey(show) => show.print(&show.call(&HostKeyCommand)?, |host_key| {
-            print_line(&host_key.key)
-        }),
+        SshSubcommand::Fingerprint(args) => args.print(|host_key| &host_key.fingerprint),
+        SshSubcommand::HostKey(args) => args.print(|host_key| &host_key.key),
         SshSubcommand::AuthorizedKeys { socket } => print_authorized_keys(&lexical(&socket)),
         SshSubcommand::Session {
             socket,

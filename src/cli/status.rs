@@ -189,6 +189,22 @@ fn print_problems(status: &NodeStatus) -> CommandResult<()> {
         .repairs
         .iter()
         .try_for_each(|repair| print_fact("Repair", repair))?;
+    for upload in &status.uploads {
+        let state = if upload.open {
+            "is being uploaded".to_owned()
+        } else {
+            format!(
+                "is unfinished, and can resume until {}",
+                format_time(upload.expires)
+            )
+        };
+        let bytes = format_bytes(upload.bytes);
+        let place = format!("{}/{}", upload.volume, upload.path);
+        print_fact(
+            "Upload",
+            format!("{place} {state}: {bytes} from {}", upload.token),
+        )?;
+    }
     let mut notes = status.copies.iter().flat_map(|copy| &copy.notes);
     notes.try_for_each(|note| print_fact("Copies", note))?;
     for VolumeStatus { name, local, .. } in status.volumes.iter().filter(|volume| volume.local > 0)

@@ -189,6 +189,12 @@ fn normalize_code(code: &str) -> String {
         .collect()
 }
 
+/// Returns whether the node runs as a `Type=notify` service.
+#[must_use]
+pub fn is_service() -> bool {
+    std::env::var_os("NOTIFY_SOCKET").is_some()
+}
+
 /// Notifies systemd if the node runs as a `Type=notify` service.
 fn notify_systemd(state: &str) {
     use std::os::linux::net::SocketAddrExt;

@@ -2,7 +2,7 @@
 //!
 //! A session is one command with its input and output. It comes from the node's own `server`, or from the
 //! `forced` command of the host's server. `git` and `lfs` translate into requests to the node's HTTP
-//! gateways, through `bridge`, and `sftp` into calls of the `Files` service.
+//! gateways, through `bridge`, and `sftp` into calls of the services `Files` and `uploads`.
 //!
 //! Invariants: the gateway checks no rights itself. Every request carries a credential that stands for the
 //! key's token, so a revocation applies at once. No session starts a shell, and none holds more than a
@@ -12,6 +12,7 @@ mod bridge;
 mod command;
 pub mod forced;
 mod git;
+mod greeting;
 mod lfs;
 mod server;
 mod sftp;
@@ -30,6 +31,8 @@ use cellfs_network::peers::NodeKey;
 use cellfs_services::files::Files;
 use cellfs_services::members::MemberService;
 use cellfs_services::tokens::TokenService;
+use cellfs_services::tokens::ssh_keys::choose_host_key;
+use cellfs_services::uploads::{UploadClient, UploadService};
 use cellfs_services::wiring::Services;
 use tokio::io::AsyncBufRead;
 use tokio::sync::Semaphore;
@@ -76,6 +79,7 @@ pub struct SshGateway {
     tokens: Arc<TokenService>,
     members: Arc<MemberService>,
     files: Arc<Files>,
+    uploads: Arc<UploadService>,
     site: Arc<HttpSite>,
     sessions: Semaphore,
     open_files: Arc<Semaphore>,
@@ -90,6 +94,7 @@ impl SshGateway {
             tokens: services.cell.tokens.clone(),
             members: services.cell.members.clone(),
             files: services.files.clone(),
+            uploads: services.uploads.clone(),
             site: Arc::new(site),
             sessions: Semaphore::new(SESSIONS_MAX),
             open_files: Arc::new(Semaphore::new(OPEN_FILES_MAX)),
@@ -151,7 +156,13 @@ impl SshGateway {
             SshCommand::LfsTransfer { volume, is_upload } => {
                 lfs::serve(&bridge(volume), is_upload, &grant.name, input, output).await
             }
-            SshCommand::Sftp => sftp::serve(self, credential.clone(), input, output).await,
+            SshCommand::Sftp => {
+                let client = UploadClient {
+                    token: grant.name,
+                    key: request.key.clone(),
+                };
+                sftp::serve(self, credential.clone(), client, input, output).await
+            }
         }
     }
 }
@@ -168,7 +179,7 @@ impl SshListeners {
     /// Binds what the options ask for. Requires a tokio runtime.
     pub async fn bind(options: &SshOptions, key: &NodeKey) -> CommandResult<Self> {
         let server = match options.listen {
-            Some(address) => Some(SshServer::bind(address, key).await?),
+            Some(address) => Some(SshServer::bind(address, &choose_host_key(options, key)).await?),
             None => None,
         };
         let socket = options

@@ -42,6 +42,7 @@ pub mod restore;
 pub mod snapshot;
 mod spec;
 mod timeline;
+pub mod upload_marks;
 pub mod version;
 
 pub use error::HistoryError;
@@ -115,6 +116,13 @@ struct HistoryCaches {
     records: TrieCache,
     /// The conflicts of the most recently queried state.
     conflicts: Mutex<Option<(RecordState, Arc<Vec<conflicts::PathConflict>>)>>,
+    /// The files with the mark of an upload, in the most recently queried state.
+    upload_marks: Mutex<
+        Option<(
+            HistoryTip,
+            std::collections::BTreeSet<cellfs_base::id::FileId>,
+        )>,
+    >,
     listings: Mutex<snapshot::ListingCache>,
     copy_names: Mutex<LruCache<snapshot::ListingCacheKey, paging::CopyNames>>,
 }
@@ -137,6 +145,7 @@ impl VolumeHistory {
                 commits: Mutex::new(LruCache::new(n(CACHED_COMMITS_MAX))),
                 records: TrieCache::new(NODES_BYTES_MAX),
                 conflicts: Mutex::default(),
+                upload_marks: Mutex::default(),
                 listings: Mutex::default(),
                 copy_names: Mutex::new(LruCache::new(n(PAGED_DIRECTORIES_MAX))),
             }),

@@ -64,6 +64,9 @@ pub(super) async fn load_or_join_cell(
     if let Some(cell) = lone_join::switch_to_staged(config, readiness)? {
         return Ok((cell, MembershipOrigin::Joined));
     }
+    if let Some(secret) = &secret {
+        lone_join::drop_unused_cell(secret.cell, config)?;
+    }
     let loaded = CellMembership::load(&config.key, &config.state_dir);
     // After `cellfs node restart` programs are waiting for the folders, and a join can take minutes.
     if let Ok(cell) = &loaded

@@ -7,6 +7,7 @@
 
 use std::fs;
 use std::io;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use cellfs_base::config::NodeOptions;
@@ -20,6 +21,7 @@ use cellfs_control::table::ProgressSender;
 use cellfs_network::peers::{CellMembership, PeerConfig, fetch_node_info};
 use cellfs_services::lifecycle::{ChangeCellCommand, ChangeCellOutcome, FORMER_CELL_NOTE};
 use cellfs_services::members::join_target::JoinTarget;
+use cellfs_volume::recovery::offline::OfflineVolume;
 
 use super::NodeInner;
 use super::join::join_with_retries;
@@ -27,6 +29,8 @@ use super::start::peer_config;
 
 /// Takes the place of the state directory during the join.
 const STAGING_DIR: &str = "joining";
+/// The length of an index of large files and objects that has no entry.
+const INDEX_MAGIC_BYTES: u64 = 8;
 
 /// Returns whether `targets` certainly lead to another cell than `cell`, whose only member this node is.
 async fn leads_elsewhere(targets: &[JoinTarget], cell: NodeId, config: &PeerConfig) -> bool {
@@ -78,6 +82,43 @@ pub(super) async fn stage_membership(
     };
     join_with_retries(&targets, None, options, &staging, readiness).await?;
     Ok(true)
+}
+
+/// Ends the membership of a node without files or peers in another cell than `wanted`, as after a mistyped secret.
+pub(super) fn drop_unused_cell(wanted: NodeId, config: &PeerConfig) -> io::Result<()> {
+    let state = &config.state_dir;
+    let loaded = CellMembership::load(&config.key, state);
+    let is_unused = loaded.is_ok_and(|cell| cell.id() != wanted && cell.is_alone())
+        && !cellfs_control::restart::takes_over()
+        && !has_content(state);
+    if !is_unused {
+        return Ok(());
+    }
+    // Half a membership would count as damage.
+    discard_staged(config)?;
+    let staging = state.join(STAGING_DIR);
+    durable::create_dirs_with_mode(&staging, 0o700)?;
+    fs::rename(state.join("cell"), staging.join("former"))?;
+    discard_staged(config)
+}
+
+/// Returns whether a stopped node has, or may have, files or objects.
+fn has_content(state: &Path) -> bool {
+    let has_files = |dir: PathBuf| {
+        let volume = OfflineVolume::read(&dir, dir.clone(), true);
+        !volume.is_ok_and(|volume| volume.view.heads.is_empty() && volume.damage.is_empty())
+            || dir
+                .join("lfs/heads")
+                .metadata()
+                .is_ok_and(|file| file.len() > INDEX_MAGIC_BYTES)
+    };
+    let entries = fs::read_dir(state.join("volumes"))
+        .into_iter()
+        .flatten()
+        .flatten();
+    let mut volumes =
+        entries.filter(|entry| !entry.file_name().as_encoded_bytes().starts_with(b"."));
+    volumes.any(|entry| has_files(entry.path()))
 }
 
 fn discard_staged(config: &PeerConfig) -> io::Result<()> {

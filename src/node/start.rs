@@ -112,6 +112,7 @@ async fn serve(
     on_start: StartObserver<'_>,
 ) -> CommandResult<()> {
     let key = NodeKey::load_or_create(&options.state.join("node.key"))?;
+    super::late_address::await_listen_addresses(&options, readiness).await;
     let port = HttpPort::bind(&options).await?;
     use_content_disk(&mut options, key.node(), readiness)?;
     // With port 0, peers use the UDP port of the number that TCP got.
@@ -354,6 +355,7 @@ async fn start_services(
         control.clone().run(table.clone(), stop.clone())
     });
     if origin == MembershipOrigin::Joined {
+        node.cell.members.follow_join_targets()?;
         first_sync(node, &volume, readiness).await;
         if let Err(failure) = node.replicas.placement.end_former_drain().await {
             readiness.note(format!("this node still drains: {}", failure.what));

@@ -2,17 +2,22 @@
 //!
 //! After each change of a view, `tree` brings the changed paths up to date. It leaves large files to
 //! `large`, whose copies run one at a time beside it, because their content may have to be fetched.
-//! `directory` remembers which files are known to be right, so a start reads only the others.
+//! `switch` then changes the links, in the order that `links` gives. `directory` remembers which files
+//! are known to be right, so a start reads only the others. `readiness` says what the first checkout needs.
 //!
-//! Invariants: a file gets its name by a rename, when it is complete. Only the job's own loop changes
+//! Invariants: a file gets its name by a rename, when it is complete and durable. Only the job's own loop changes
 //! names. Threads: one job, with disk access on blocking threads.
 
 mod directory;
 mod entry;
 mod large;
+mod links;
+mod readiness;
+mod switch;
 #[cfg(test)]
 mod tests;
 mod tree;
+mod volume_names;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -29,18 +34,22 @@ use futures::future::{BoxFuture, OptionFuture};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use self::directory::CheckoutDirectory;
+use self::directory::{CheckoutDirectory, has_been_complete};
 use self::large::LargeFileCopy;
+use self::readiness::CheckoutGoal;
 use self::tree::VolumeCheckout;
 use crate::blocking::Blocking;
 use crate::events::EventService;
+use crate::levels::LevelService;
 use crate::members::MemberService;
+use crate::replication::ReplicationService;
+use crate::settings::SettingsService;
 use crate::volumes::VolumeService;
 
 /// The pause before failed paths are tried again, and the time without changes before the index is saved.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
-/// The longest pause of an idle job.
-const IDLE_PAUSE: Duration = Duration::from_secs(60);
+/// The pause between attempts to find the goal of the first checkout.
+const GOAL_PAUSE: Duration = Duration::from_millis(300);
 
 /// Writes the volumes to the checkout.
 pub struct CheckoutService {
@@ -49,6 +58,9 @@ pub struct CheckoutService {
     pub(crate) members: Arc<MemberService>,
     pub(crate) volumes: Arc<VolumeService>,
     pub(crate) events: Arc<EventService>,
+    pub(crate) settings: Arc<SettingsService>,
+    pub(crate) replication: Arc<ReplicationService>,
+    pub(crate) levels: Arc<LevelService>,
     /// A message for each volume whose checkout lacks something.
     pub(crate) failures: Mutex<Vec<String>>,
 }
@@ -59,6 +71,8 @@ cellfs_base::opaque_debug!(CheckoutService);
 struct CheckoutState {
     directory: CheckoutDirectory,
     volumes: BTreeMap<VolumeName, VolumeCheckout>,
+    /// Known while the first checkout is under way.
+    goal: Option<CheckoutGoal>,
 }
 
 type FinishedCopy = (LargeFileCopy, io::Result<()>);
@@ -76,14 +90,33 @@ impl CheckoutService {
         });
         let directory = open.await?;
         let volumes = BTreeMap::new();
-        let state = Arc::new(Mutex::new(CheckoutState { directory, volumes }));
+        let state = Arc::new(Mutex::new(CheckoutState {
+            directory,
+            volumes,
+            goal: None,
+        }));
         jobs.spawn_for("checkout", self, move |this| this.run(state.clone()));
         Ok(())
     }
 
     /// Returns the warnings for `cellfs status`.
     pub(crate) fn list_failures(&self) -> Vec<String> {
-        lock(&self.failures).clone()
+        let mut failures = lock(&self.failures).clone();
+        if self.options.checkout.is_some() {
+            let fetches = self.replication.fetches();
+            failures.extend(
+                fetches
+                    .keys()
+                    .map(|id| format!("the checkout of {id} waits for commits that are arriving")),
+            );
+        }
+        failures
+    }
+
+    /// Returns whether the node has a checkout that has never been complete. Blocking.
+    pub(crate) fn is_incomplete(&self) -> bool {
+        let dir = self.options.checkout.as_ref();
+        dir.is_some_and(|dir| !has_been_complete(dir))
     }
 
     async fn run(self: Arc<Self>, state: Arc<Mutex<CheckoutState>>) {
@@ -99,6 +132,13 @@ impl CheckoutService {
             if retries {
                 retried_at = Instant::now();
             }
+            let mut lacks_goal = self.is_incomplete() && lock(&state).goal.is_none();
+            if lacks_goal {
+                let goal = self.find_goal().await;
+                lacks_goal = goal.is_none();
+                lock(&state).goal = goal;
+            }
+
             let done = finished.take();
             let wants_copy = running.is_none();
             let pass = self.blocking_with(&state, move |this, state| {
@@ -106,18 +146,16 @@ impl CheckoutService {
             });
             if let Some(Some(mut copy)) = jobs::try_round("cannot update the checkout", pass).await
             {
-                let stop = self.stop.clone();
                 let work = jobs::run_blocking(move || {
-                    let result = copy.run(&stop);
+                    let result = copy.run();
                     (copy, result)
                 });
                 running = Some(work.map(Result::ok).boxed());
             }
-            let is_settled = lock(&self.failures).is_empty() && lock(&state).directory.is_saved();
             tokio::select! {
                 Ok(()) = changes.changed() => {}
                 Some(copy) = OptionFuture::from(running.as_mut()) => (running, finished) = (None, copy),
-                () = sleep(if is_settled { IDLE_PAUSE } else { RETRY_PAUSE }) => {
+                () = sleep(if lacks_goal { GOAL_PAUSE } else { RETRY_PAUSE }) => {
                     let save = self.blocking_with(&state, |_, state| Ok(lock(state).directory.save_index()?));
                     jobs::try_round("cannot save the index of the checkout", save).await;
                 }
@@ -135,6 +173,18 @@ impl CheckoutService {
     ) -> Option<LargeFileCopy> {
         let mut failures = Vec::new();
         let mut next = None;
+        match state.directory.renew_claim() {
+            Ok(false) => {}
+            Ok(true) => state.volumes.clear(),
+            Err(error) => {
+                state.volumes.clear();
+                *lock(&self.failures) = vec![format!(
+                    "the directory of the checkout has vanished: {error}"
+                )];
+                return None;
+            }
+        }
+
         let open = self.volumes.all();
         let is_open = |tree: &VolumeCheckout| open.iter().any(|volume| tree.is_of(volume));
         state.volumes.retain(|_, tree| is_open(tree));
@@ -142,18 +192,41 @@ impl CheckoutService {
             let name = volume.name().clone();
             let create = || VolumeCheckout::new(volume.clone(), self.volumes.history(&volume));
             let checkout = state.volumes.entry(name.clone()).or_insert_with(create);
-            checkout.update(&mut state.directory, retries, &self.stop);
             if let Some((copy, result)) = finished.take_if(|(copy, _)| *copy.volume() == name) {
                 checkout.install(&mut state.directory, copy, result);
-                // The logs of a database follow it at once.
-                checkout.update(&mut state.directory, false, &self.stop);
             }
+            checkout.update(&mut state.directory, retries, &self.stop);
             if wants_copy && next.is_none() {
-                next = checkout.begin_copy(&state.directory);
+                next = checkout.begin_copy(&state.directory, &self.stop);
             }
-            failures.extend(checkout.describe_failures());
+            failures.extend(checkout.describe_lag());
         }
+
+        let finished = volume_names::update_names(&mut state.directory, &self.volumes)
+            .and_then(|()| state.note_completion());
+        failures.extend(
+            finished
+                .err()
+                .map(|error| format!("the checkout is outdated: {error}")),
+        );
         *lock(&self.failures) = failures;
         next
+    }
+}
+
+impl CheckoutState {
+    /// Records the first complete checkout, once every volume has reached the goal.
+    fn note_completion(&mut self) -> io::Result<()> {
+        let Some(goal) = &self.goal else {
+            return Ok(());
+        };
+        let mut volumes = self.volumes.iter();
+        if volumes
+            .all(|(id, checkout)| checkout.has_completed(goal.get(id).map_or(&[], Vec::as_slice)))
+        {
+            self.directory.mark_complete()?;
+            self.goal = None;
+        }
+        Ok(())
     }
 }

@@ -21,7 +21,6 @@
 
 mod backend;
 mod call;
-mod draft;
 mod error;
 mod hot_files;
 mod leader;
@@ -30,7 +29,6 @@ mod objects;
 mod operation;
 mod ordered;
 mod paths;
-mod spool;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -46,7 +44,6 @@ use tokio::time::Instant;
 
 use self::backend::FilesBackend;
 pub use self::call::{ClientCredentials, FilesCall, OldLeader};
-pub use self::draft::FileDraft;
 pub use self::error::{BATCH_CHANGES_MAX, CONTENT_BYTES_MAX, FilesError, FilesResult};
 pub use self::leader::OldSenderHandler;
 use self::link::ForwardedOperation;
@@ -55,8 +52,10 @@ use self::operation::{FilesSubject, WritePart};
 pub use self::operation::{PathContents, ReadTarget, StoredContent, WriteOperation, WriteReceipt};
 pub(crate) use self::store::FilesStore;
 use self::upload::UploadRoom;
+pub(crate) use self::upload::WRITEBACK_BYTES;
 pub use self::upload::{ReceivedBody, UploadSource};
 use cellfs_base::access::{AccessGrant, AccessRights};
+use cellfs_base::cid::Cid;
 use cellfs_base::consistency::{ConsistencyDemand, ConsistencyLevel};
 use cellfs_base::id::VolumeName;
 use cellfs_base::path::VolumePath;
@@ -147,7 +146,7 @@ impl Files {
         Ok(names)
     }
 
-    /// Steps 1 and 2 of a write whose content a [`FileDraft`] collects. [`Self::write`] repeats them.
+    /// Steps 1 and 2 of a write whose content a draft collects. [`Self::write`] repeats them.
     pub fn check_draft(&self, call: &FilesCall, path: &VolumePath) -> FilesResult<()> {
         self.check_scope(&call.credentials, AccessRights::Write, &call.volume, [path])?;
         self.backend.check_write(call.demand.level)
@@ -286,7 +285,7 @@ impl Files {
         };
         room.take(source.stated_len().unwrap_or(0))?;
         let mut bodies = self.receive_all(&call.volume, room, &parts, source).await?;
-        for (part, body) in parts.iter().zip(&bodies) {
+        for (part, body) in parts.iter().zip(&bodies).filter(|_| call.needs_approval) {
             let proposal = part.proposal(&call.volume, &grant.name);
             let body = part.has_content.then_some(body);
             self.backend.approve(proposal, body).await?;
@@ -425,6 +424,12 @@ impl Files {
             let report = call.consulted.insert(report.await?);
             if !report.reached {
                 return Err(FilesError::TooFewAnswers(report.clone()));
+            }
+            if let FilesSubject::Object(Some(Cid::File(sha256))) = subject {
+                let copies = self
+                    .backend
+                    .count_object_copies(&call.volume, sha256, report.durable);
+                report.durable = copies.await;
             }
         }
         Ok(grant)

@@ -44,6 +44,7 @@ use crate::replication::ReplicationService;
 use crate::replication::traffic::{PAUSE_WARNING, may_be_receiving, own_backlog};
 use crate::retention::clocks::ClockWatch;
 use crate::roles::RoleService;
+use crate::uploads::UploadService;
 use crate::volumes::content_disk::ContentDisk;
 use crate::volumes::{MountedFolders, VolumeService};
 
@@ -66,6 +67,7 @@ pub struct HealthService {
     pub(crate) clocks: Arc<ClockWatch>,
     pub(crate) availability: Arc<AvailabilityCheck>,
     pub(crate) checkout: Arc<CheckoutService>,
+    pub(crate) uploads: Arc<UploadService>,
     pub(crate) transfers: TransferService,
     pub(crate) folders: Arc<dyn MountedFolders>,
     pub(crate) ordering: Arc<OrderingService>,
@@ -213,6 +215,10 @@ impl HealthService {
             .iter()
             .filter_map(|volume| volume.warnings().line("prune"));
         reasons.extend(stuck.map(|why| reason(Yellow, "removal-failing", why)));
+        if self.checkout.is_incomplete() {
+            let message = "the first checkout is not complete yet; see: cellfs status";
+            reasons.push(reason(Red, "checkout-incomplete", message.to_owned()));
+        }
         let outdated = self.checkout.list_failures().into_iter();
         reasons.extend(outdated.map(|why| reason(Yellow, "checkout-behind", why)));
         let dead = self.folders.describe_dead_mounts().into_iter();

@@ -14,6 +14,7 @@ pub mod retention;
 pub mod rule_switch;
 #[cfg(test)]
 mod test_kit;
+pub mod uploads;
 pub mod volume_removal;
 pub mod wiring;
 

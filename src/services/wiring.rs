@@ -59,6 +59,7 @@ use crate::retention::purge::erase::PurgeEraser;
 use crate::retention::purge::progress::PurgeTracker;
 use crate::retention::survey::ContentSurveyor;
 use crate::rule_switch::{RuleSwitchService, SwitchState};
+use crate::uploads::UploadService;
 use crate::volume_removal::VolumeRemover;
 use crate::volumes::VolumeWiring;
 use crate::volumes::content_disk::ContentDisk;
@@ -74,6 +75,8 @@ pub struct Services {
     pub replicas: ReplicaServices,
     /// The file operations that the gateways share.
     pub files: Arc<Files>,
+    /// The open files and unfinished uploads of SFTP.
+    pub uploads: Arc<UploadService>,
     /// The mirrors of volumes on git servers.
     pub mirrors: Arc<MirrorService>,
     volume_remover: Arc<VolumeRemover>,
@@ -152,6 +155,8 @@ impl Services {
             let files = Arc::new(Files::new(service!(FilesStore [
                 options, members, tokens, roles, volumes, objects, ordering, levels, leaders, approval
             ] hot_files: Default::default(), edits: Default::default(), object_changes: Default::default())));
+            let uploads =
+                service!(UploadService [files, tokens, volumes] state: Default::default());
             let mirrors = service!(MirrorService [
                 options, members, settings, volumes, events, approval, replication, objects,
                 inventory
@@ -180,9 +185,9 @@ impl Services {
             let cutter = service!(HistoryCutter [
                 members, settings, roles, volumes, inventory, mirrors, clocks, inquiry, pruner
             ]);
-            let tracker = service!(PurgeTracker [stop, members, volumes, eraser, pruner]);
+            let tracker = service!(PurgeTracker [stop, members, volumes, eraser, pruner, uploads]);
             let purges = service!(PurgeService [
-                members, volumes, objects, replication, mirrors, presence, eraser, pruner, tracker
+                members, volumes, objects, replication, mirrors, presence, eraser, pruner, tracker, uploads
             ]);
             let retention = service!(RetentionService [
                 members, volumes, inventory, presence, clocks, surveyor, expiry, inquiry, pruner,
@@ -228,19 +233,20 @@ impl Services {
                 members, roles, volumes, folders, replication, levels
             ]);
             let checkout = service!(CheckoutService [
-                options, stop, members, volumes, events
+                options, stop, members, volumes, events, settings, replication, levels
             ] failures: Default::default());
             let rule_switch = service!(RuleSwitchService [
                 options, members, volumes, promise_book
             ] state: switch_state);
             let health = service!(HealthService [
                 options, members, roles, volumes, events, placement, scrub, replication, mirrors,
-                clocks, availability, checkout, transfers, folders, ordering, jobs, rule_switch
+                clocks, availability, checkout, transfers, folders, ordering, jobs, rule_switch, uploads
             ] departure: DepartureCheck::new(losses), certificate: Default::default());
             Self {
                 cell,
                 replicas,
                 files,
+                uploads,
                 mirrors,
                 volume_remover,
                 retention,
@@ -314,6 +320,7 @@ impl Services {
             .jobs
             .spawn_for("removed-volumes", &self.volume_remover, VolumeRemover::run);
         self.replicas.start_volume_jobs(&self.cell.jobs);
+        self.uploads.start(&self.cell.jobs);
         self.handover.start(&self.cell.jobs);
         self.retention.start(&self.cell.jobs);
         self.cell

@@ -7,7 +7,7 @@ use super::{ConfigError, ConfigLayer};
 use crate::{pasted, text_file};
 
 /// The allowed keys: the long flags available in a file.
-pub const KEYS: [&str; 43] = [
+pub const KEYS: [&str; 44] = [
     "join",
     "join-timeout",
     "token",
@@ -19,6 +19,7 @@ pub const KEYS: [&str; 43] = [
     "ssh-socket",
     "ssh-key",
     "ssh-key-file",
+    "ssh-host-key",
     "volume",
     "state",
     "listen",

@@ -33,6 +33,8 @@ pub struct ConfigLayer {
     pub ssh_key: Option<OneOrMany>,
     /// A file with such keys.
     pub ssh_key_file: Option<PathBuf>,
+    /// A file with the private key of the SSH server.
+    pub ssh_host_key: Option<PathBuf>,
     /// The volume to mount.
     pub volume: Option<String>,
     /// The state directory.

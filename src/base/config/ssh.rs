@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use super::{ConfigError, ConfigLayer, parse_listen, read_named_file, resolve_path};
+use crate::ssh_host_key::SshHostKey;
 use crate::ssh_key::SshPublicKey;
 
 const SSH_PORT: u16 = 22;
@@ -17,6 +18,8 @@ pub struct SshOptions {
     pub socket: Option<PathBuf>,
     /// The keys that have all rights on this node, without a token.
     pub keys: Vec<SshPublicKey>,
+    /// The key of the node's own server, if it is not to follow from the node's key.
+    pub host_key: Option<SshHostKey>,
 }
 
 impl SshOptions {
@@ -31,6 +34,13 @@ impl SshOptions {
             keys.extend(parse_keys("--ssh-key-file", &text)?);
         }
 
+        let read_host_key = |path: &PathBuf| {
+            let key = "--ssh-host-key";
+            let text = read_named_file(key, path)?;
+            SshHostKey::parse(&text).map_err(|why| ConfigError::HiddenValue { key, why })
+        };
+        let host_key = layer.ssh_host_key.as_ref().map(read_host_key).transpose()?;
+
         // An empty value switches off a server that an image has switched on.
         let listen = layer.ssh_listen.as_deref().map(str::trim);
         let listen = listen.filter(|text| !text.is_empty());
@@ -43,6 +53,7 @@ impl SshOptions {
                 .map(|path| resolve_path("--ssh-socket", path))
                 .transpose()?,
             keys,
+            host_key,
         })
     }
 }

@@ -9,7 +9,7 @@ use super::{ConfigLayer, NodeOptions};
 fn list_settings<'a>(
     given: &ConfigLayer,
     options: &'a NodeOptions,
-) -> [(&'static str, bool, &'a dyn Debug); 32] {
+) -> [(&'static str, bool, &'a dyn Debug); 33] {
     let reach = &options.reach;
     let share = &options.share;
     let rates = &options.rate_limits;
@@ -88,6 +88,11 @@ fn list_settings<'a>(
             &options.ssh.socket,
         ),
         ("--ssh-key", has_ssh_keys, &options.ssh.keys),
+        (
+            "--ssh-host-key",
+            given.ssh_host_key.is_some(),
+            &options.ssh.host_key,
+        ),
         ("--keep", given.keep.is_some(), &options.keep),
         (
             "--cache-size",

@@ -12,16 +12,18 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use cellfs_base::jobs;
+use cellfs_base::ssh_host_key::SshHostKey;
 use cellfs_base::ssh_key::fingerprint;
 use cellfs_base::sync::lock;
 use cellfs_base::tasks;
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_network::peers::NodeKey;
-use cellfs_services::tokens::ssh_keys::derive_host_key;
+use russh::keys::{Algorithm, PrivateKey};
 use russh::server::{
     Auth, ChannelOpenHandle, Config, Handler, Msg, PublicKeyOffer, Session, VerifiedPublicKey,
 };
-use russh::{Channel, ChannelId, ChannelMsg, ChannelReadHalf, ChannelWriteHalf, MethodKind, Pty};
+use russh::{
+    Channel, ChannelId, ChannelMsg, ChannelReadHalf, ChannelWriteHalf, MethodKind, Pty, kex,
+};
 use tokio::io::{AsyncWriteExt, BufReader, DuplexStream};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
@@ -30,7 +32,9 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::command::SFTP_COMMAND;
+use super::greeting::{OfferedKeys, SERVER_ID, greet_client};
 use super::{SessionInput, SessionOutput, SessionRequest, SshGateway};
+use crate::http;
 
 const CONNECTIONS_MAX: usize = 256;
 /// The most connections that have proved no key yet, in all and from one address.
@@ -46,11 +50,21 @@ const KEEPALIVE: (Duration, usize) = (Duration::from_secs(30), 10);
 const KEY_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The input of a channel that waits for the session, beside russh's window of 2 MiB.
 const INPUT_BYTES: usize = 512 << 10;
+/// For clients without X25519.
+const NIST_KEY_EXCHANGES: [kex::Name; 3] = [
+    kex::ECDH_SHA2_NISTP256,
+    kex::ECDH_SHA2_NISTP384,
+    kex::ECDH_SHA2_NISTP521,
+];
 
 /// A bound port.
 pub(super) struct SshServer {
     listener: TcpListener,
-    config: Arc<Config>,
+    /// The address of the setting.
+    ip: IpAddr,
+    /// For [`OfferedKeys::MainOnly`] and for [`OfferedKeys::All`].
+    main_config: Arc<Config>,
+    full_config: Arc<Config>,
     strangers: Mutex<HashMap<IpAddr, usize>>,
 }
 
@@ -77,36 +91,53 @@ impl Drop for StrangerSlot {
     }
 }
 
+fn build_config(keys: Vec<PrivateKey>) -> Arc<Config> {
+    let mut config = Config::default();
+    config.server_id = russh::SshId::Standard(SERVER_ID.into());
+    config.keys = keys;
+    config.preferred.kex.to_mut().extend(NIST_KEY_EXCHANGES);
+    config.methods = [MethodKind::PublicKey].as_slice().into();
+    // A pause slows down the guessing of passwords. Keys cannot be guessed.
+    config.auth_rejection_time = Duration::ZERO;
+    config.auth_rejection_time_initial = Some(Duration::ZERO);
+    config.max_auth_attempts = ATTEMPTS_MAX;
+    config.max_channels = CHANNELS_MAX;
+    config.keepalive_interval = Some(KEEPALIVE.0);
+    config.keepalive_max = KEEPALIVE.1;
+    // A full queue stops the connection. Each of the client's window messages takes a place.
+    config.channel_buffer_size = 2048;
+    config.event_buffer_size = 32;
+    Arc::new(config)
+}
+
 impl SshServer {
-    pub(super) async fn bind(address: SocketAddr, key: &NodeKey) -> CommandResult<Self> {
-        let listener = TcpListener::bind(address).await.map_err(|error| {
+    pub(super) async fn bind(address: SocketAddr, key: &SshHostKey) -> CommandResult<Self> {
+        let listener = http::bind(address).await.map_err(|failure| {
+let error = failure.source;
             CommandError::failed(format!("cannot listen for SSH on {address}: {error}")).hint(
                 "choose another port, such as --ssh-listen :2222, or use the host's own server with --ssh-socket",
             )
         })?;
-        let mut config = Config::default();
-        config.server_id = russh::SshId::Standard("SSH-2.0-cellfs".into());
-        config.keys = vec![derive_host_key(key)];
-        config.methods = [MethodKind::PublicKey].as_slice().into();
-        // A pause slows down the guessing of passwords. Keys cannot be guessed.
-        config.auth_rejection_time = Duration::ZERO;
-        config.auth_rejection_time_initial = Some(Duration::ZERO);
-        config.max_auth_attempts = ATTEMPTS_MAX;
-        config.max_channels = CHANNELS_MAX;
-        config.keepalive_interval = Some(KEEPALIVE.0);
-        config.keepalive_max = KEEPALIVE.1;
-        // A full queue stops the connection. Each of the client's window messages takes a place.
-        config.channel_buffer_size = 2048;
-        config.event_buffer_size = 32;
+        let main = key.main_key().clone();
+        let all = vec![main.clone(), key.ecdsa_key()];
+        let for_ed25519 = if main.algorithm() == Algorithm::Ed25519 {
+            vec![main]
+        } else {
+            all.clone()
+        };
         Ok(Self {
             listener,
-            config: Arc::new(config),
+            ip: address.ip(),
+            main_config: build_config(for_ed25519),
+            full_config: build_config(all),
             strangers: Mutex::default(),
         })
     }
 
     pub(super) fn address(&self) -> Option<SocketAddr> {
-        self.listener.local_addr().ok()
+        let bound = self.listener.local_addr().ok()?;
+        // A wildcard of either family is bound as that of IPv6.
+        Some(SocketAddr::new(self.ip, bound.port()))
     }
 
     /// Accepts connections. Dropping the future closes all connections.
@@ -122,7 +153,7 @@ impl SshServer {
                 sleep(Duration::from_millis(100)).await;
                 continue;
             };
-            let stranger = StrangerSlot::take(&self, address.ip());
+            let stranger = StrangerSlot::take(&self, address.ip().to_canonical());
             let (Ok(slot), Some(stranger)) = (slots.clone().try_acquire_owned(), stranger) else {
                 tracing::debug!(%address, "closed: too many SSH connections are open");
                 continue;
@@ -133,9 +164,9 @@ impl SshServer {
                 key: Arc::default(),
                 channels: HashMap::new(),
             };
-            let config = self.config.clone();
+            let server = self.clone();
             open.spawn(async move {
-                if let Err(error) = connection.serve(config, stream).await {
+                if let Err(error) = connection.serve(&server, stream).await {
                     tracing::debug!(%address, %error, "an SSH connection ended early");
                 }
                 drop(slot);
@@ -224,7 +255,7 @@ async fn pump_input(mut channel: ChannelReadHalf, mut pipe: DuplexStream) {
 }
 
 impl SshConnection {
-    async fn serve(self, config: Arc<Config>, stream: TcpStream) -> Result<(), russh::Error> {
+    async fn serve(self, server: &SshServer, stream: TcpStream) -> Result<(), russh::Error> {
         stream.set_nodelay(true)?;
         let gateway = self.gateway.clone();
         let key = self.key.clone();
@@ -234,8 +265,19 @@ impl SshConnection {
                 sleep(KEY_CHECK_INTERVAL).await;
             }
         };
+        let session = async {
+            let (offer, stream) = greet_client(stream).await?;
+            let config = match offer {
+                OfferedKeys::MainOnly => server.main_config.clone(),
+                OfferedKeys::All => server.full_config.clone(),
+            };
+            russh::server::start_stream(config, stream, self)
+                .await?
+                .1
+                .await
+        };
         tokio::select! {
-            ended = async { russh::server::start_stream(config, stream, self).await?.1.await } => ended,
+            ended = session => ended,
             () = loses_access => Err(russh::Error::NotAuthenticated),
         }
     }

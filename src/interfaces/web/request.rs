@@ -198,11 +198,10 @@ impl VolumePlace<'_> {
     }
 
     pub(super) fn call(&self) -> FilesCall {
+        let mut call = FilesCall::new(self.request.credentials(), self.volume.clone(), DEMAND);
         // The page must stay readable without a majority of the voters.
-        FilesCall {
-            is_plain_read: true,
-            ..FilesCall::new(self.request.credentials(), self.volume.clone(), DEMAND)
-        }
+        call.is_plain_read = true;
+        call
     }
 
     pub(super) async fn stat(&self, at: Option<&str>) -> FilesResult<EntryDescription> {

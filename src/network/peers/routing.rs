@@ -1,5 +1,6 @@
 //! Finds a way to a member: on the local network, through a router, or over other members.
 
+pub(crate) mod address_rank;
 pub(crate) mod forwarding;
 pub(crate) mod mesh;
 pub(crate) mod nearby;

@@ -4,6 +4,7 @@
 //! `secret`, and `state_keys` names what members gossip about themselves. Threads: any.
 
 pub mod commands;
+mod host_names;
 pub mod join_target;
 mod reconnect;
 pub mod secret;

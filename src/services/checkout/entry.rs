@@ -4,7 +4,7 @@
 
 use std::ffi::OsStr;
 use std::fs::File;
-use std::io::{self, Read, Write};
+use std::io::{self, Read};
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
@@ -16,8 +16,10 @@ use cellfs_model::history::snapshot::SnapshotEntry;
 use cellfs_model::record::model::FileKind;
 use rustix::fs::{self, AtFlags, FileType, Mode, OFlags, Stat, Timespec, Timestamps};
 use rustix::io::Errno;
+use tokio_util::sync::CancellationToken;
 
 use super::directory::CheckoutDirectory;
+use super::large::hash_file;
 
 /// A name in an open directory, and what has that name now.
 pub(super) struct DiskEntry<'a> {
@@ -127,35 +129,30 @@ impl<'a> DiskEntry<'a> {
         Ok(is_new)
     }
 
-    /// Gives the name a small file or a link, unless it has one with these bytes.
-    pub(super) fn write(
-        &mut self,
-        out: &mut CheckoutDirectory,
-        entry: &SnapshotEntry,
-        bytes: &[u8],
-    ) -> io::Result<()> {
-        let mut present = Vec::new();
-        let is_read = match entry.kind {
-            FileKind::Symlink => fs::readlinkat(self.dir, &self.name, Vec::new())
-                .map(|target| present = target.into_bytes())
-                .is_ok(),
-            _ => self
-                .open_if_sized(bytes.len() as u64)
-                .is_some_and(|mut file| file.read_to_end(&mut present).is_ok()),
-        };
-        if is_read && present == bytes {
-            return self.set_attributes(out, entry, entry.blob);
-        }
+    /// Returns the target, if the name is that of a link.
+    pub(super) fn read_link(&self) -> Option<Vec<u8>> {
+        let target = fs::readlinkat(self.dir, &self.name, Vec::new()).ok()?;
+        Some(target.into_bytes())
+    }
 
-        let path = match entry.kind {
-            FileKind::Symlink => out.create_link(bytes)?.into_temp_path(),
-            _ => {
-                let mut file = out.create_file()?;
-                file.as_file_mut().write_all(bytes)?;
-                file.into_temp_path()
-            }
-        };
-        self.replace(out, &path, entry, entry.blob)
+    /// Returns whether the name is that of a small file or a link with these bytes.
+    pub(super) fn has_content(&self, kind: FileKind, bytes: &[u8]) -> bool {
+        if kind == FileKind::Symlink {
+            return self.read_link().is_some_and(|target| target == bytes);
+        }
+        let mut present = Vec::new();
+        let file = self.open_if_sized(bytes.len() as u64);
+        file.is_some_and(|mut file| file.read_to_end(&mut present).is_ok()) && present == bytes
+    }
+
+    /// Returns the SHA-256 of a file, or of the target of a link.
+    pub(super) fn hash_content(&self, stop: &CancellationToken) -> io::Result<Option<[u8; 32]>> {
+        if let Some(target) = self.read_link() {
+            return hash_file(target.as_slice(), stop).map(Some);
+        }
+        let len = self.stat.map(|stat| stat.st_size.unsigned_abs());
+        let file = len.and_then(|len| self.open_if_sized(len));
+        file.map(|file| hash_file(&file, stop)).transpose()
     }
 
     /// Gives the name to a temporary file, which has the content with the id `content`.

@@ -27,6 +27,8 @@ pub(super) struct LargeFileCopy {
     /// The file that has the name now, while it may have the right content.
     pub(super) candidate: Option<File>,
     pub(super) file: NamedTempFile,
+    /// Cancelled when the node stops, or the content is purged.
+    pub(super) stop: CancellationToken,
 }
 
 impl LargeFileCopy {
@@ -34,8 +36,9 @@ impl LargeFileCopy {
         self.source.name()
     }
 
-    /// Afterwards the content is in `candidate` if that remains, and otherwise in `file`.
-    pub(super) fn run(&mut self, stop: &CancellationToken) -> io::Result<()> {
+    /// Afterwards the content is in `candidate` if that remains, and otherwise durably in `file`.
+    pub(super) fn run(&mut self) -> io::Result<()> {
+        let stop = &self.stop;
         let (id, head) = self.manifest;
         if let Some(candidate) = &self.candidate
             && hash_file(candidate, stop).is_ok_and(|hash| hash == head.sha256.0)
@@ -67,19 +70,20 @@ impl LargeFileCopy {
             }
             at += block.len() as u64;
         }
-        file.set_len(head.len)
+        file.set_len(head.len)?;
+        file.sync_all()
     }
 }
 
 fn check_running(stop: &CancellationToken) -> io::Result<()> {
     if stop.is_cancelled() {
-        Err(io::Error::other("the node is stopping"))
+        Err(io::Error::other("the copy was stopped"))
     } else {
         Ok(())
     }
 }
 
-fn hash_file(mut file: &File, stop: &CancellationToken) -> io::Result<[u8; 32]> {
+pub(super) fn hash_file(mut file: impl Read, stop: &CancellationToken) -> io::Result<[u8; 32]> {
     let mut hasher = Sha256Hasher::default();
     let mut block = vec![0; BLOCK_BYTES as usize];
     while let len @ 1.. = file.read(&mut block)? {

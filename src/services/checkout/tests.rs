@@ -138,11 +138,7 @@ fn follow_changes(services: &TestServices, seed: u64) {
             (directory, checkout) = open();
         }
         checkout.update(&mut directory, false, &CancellationToken::new());
-        assert_eq!(
-            checkout.describe_failures(),
-            None,
-            "seed {seed}, step {step}"
-        );
+        assert_eq!(checkout.describe_lag(), None, "seed {seed}, step {step}");
         let mut expected = TreeListing::new();
         let mut found = TreeListing::new();
         let snapshot = history.current_snapshot(&cellfs_volume::fs::history_tip(&volume.view()));
@@ -170,5 +166,6 @@ fn a_directory_of_somebody_else_is_not_taken() {
     let claimed = home.path().join("claimed/.cellfs-checkout");
     fs::create_dir_all(&claimed).unwrap();
     fs::write(claimed.join("cell"), NodeId([2; 32]).to_string()).unwrap();
+    fs::create_dir_all(home.path().join("claimed/cell/letters")).unwrap();
     assert!(refusal(&home.path().join("claimed"), 1).ends_with("of another cell"));
 }

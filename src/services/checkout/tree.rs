@@ -1,18 +1,23 @@
 //! Makes the directory of one volume in the checkout equal to the volume's view.
 //!
 //! The unit of work is one path: the entry on disk is compared with the view, and corrected. A change of the view names
-//! the paths. A start, or a change too large to list, visits all paths.
+//! the paths. A start, a change too large to list, and a regular scan visit all paths. Links and removals are postponed
+//! until the view's files are there; see `switch`.
 //!
-//! Invariant: no symbolic link is followed, so nothing outside the directory changes. All methods block.
+//! Invariants: only a purge makes the checkout take a newer view before it has tried every file of the present one. No
+//! symbolic link is followed, so nothing outside the directory changes. All methods block.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::io;
 use std::os::fd::OwnedFd;
+use std::path::Path;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use cellfs_base::directory_trail::OpenDirectoryTrail;
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
+use cellfs_base::stamp::Dot;
 use cellfs_model::history::VolumeHistory;
 use cellfs_model::history::snapshot::{SnapshotEntry, VolumeSnapshot};
 use cellfs_model::merge::databases::{database_name, sidecar_names};
@@ -23,29 +28,61 @@ use cellfs_volume::fs::history_tip;
 use cellfs_volume::history::view::View;
 use rustix::fs;
 use rustix::io::Errno;
+use tempfile::TempPath;
 use tokio_util::sync::CancellationToken;
 
 use super::directory::CheckoutDirectory;
 use super::entry::DiskEntry;
 use super::large::LargeFileCopy;
 
+/// The shortest pause between two scans, which find what has vanished from the disk.
+const SCAN_PAUSE: Duration = Duration::from_secs(30);
+/// A pause lasts this many times as long as the scan before it.
+const SCAN_PAUSE_FACTOR: u32 = 100;
+/// The most small files that wait for one sync.
+const STAGED_FILES_MAX: usize = 2048;
+
+/// The paths to visit. The flag says whether everything below the path is visited too.
+type DuePaths = BTreeMap<VolumePath, bool>;
+
+/// A small file that is written, but has no name yet.
+struct StagedCheckoutFile {
+    path: VolumePath,
+    entry: SnapshotEntry,
+    file: TempPath,
+}
+
+/// The large file that is being copied.
+struct PendingCheckoutCopy {
+    path: VolumePath,
+    sha256: [u8; 32],
+    stop: CancellationToken,
+}
+
 /// The checkout of one volume.
 pub(super) struct VolumeCheckout {
     volume: Arc<Volume>,
     history: VolumeHistory,
-    /// The view that the files show, except for the paths in `waiting`, `waiting_logs` and `failed`.
+    /// The view that the files show, except for those of [`Self::list_outdated`].
     shown: Option<(View, VolumeSnapshot)>,
+    /// The last view that the files have shown without an exception.
+    completed: Option<View>,
+    staged: Vec<StagedCheckoutFile>,
     /// The large files that are to be copied.
     waiting: BTreeSet<VolumePath>,
-    /// Whether the copy of `last_copy` is running.
-    is_copying: bool,
+    running: Option<PendingCheckoutCopy>,
     /// The journals and logs of SQLite that wait until the checkout has the version of their database.
-    waiting_logs: BTreeSet<VolumePath>,
-    /// The path of the last copy. The next copy takes a later path, so a file that keeps changing starves no other
+    pub(super) waiting_logs: BTreeSet<VolumePath>,
+    /// The links to switch, and the paths to remove.
+    pub(super) postponed: BTreeSet<VolumePath>,
+    /// The path of the last copy. The next copy takes a later path, so a file that keeps failing starves no other
     /// file.
     last_copy: VolumePath,
-    /// The outdated paths, with the causes. Everything below such a path may be outdated too.
-    failed: BTreeMap<VolumePath, String>,
+    /// The paths that could not be corrected, with the causes. Everything below such a path may be outdated too.
+    pub(super) failed: BTreeMap<VolumePath, String>,
+    /// The number of purges whose content is gone from the disk.
+    applied_purges: usize,
+    next_scan: Instant,
 }
 
 impl VolumeCheckout {
@@ -54,11 +91,16 @@ impl VolumeCheckout {
             volume,
             history,
             shown: None,
+            completed: None,
+            staged: Vec::new(),
             waiting: BTreeSet::new(),
-            is_copying: false,
+            running: None,
             waiting_logs: BTreeSet::new(),
+            postponed: BTreeSet::new(),
             last_copy: VolumePath::default(),
             failed: BTreeMap::new(),
+            applied_purges: 0,
+            next_scan: Instant::now(),
         }
     }
 
@@ -66,9 +108,51 @@ impl VolumeCheckout {
         Arc::ptr_eq(&self.volume, volume)
     }
 
-    pub(super) fn describe_failures(&self) -> Option<String> {
-        let (path, why) = self.failed.first_key_value()?;
-        let more = match self.failed.len() - 1 {
+    /// Returns whether the files have shown a whole view with these heads.
+    pub(super) fn has_completed(&self, heads: &[Dot]) -> bool {
+        self.completed
+            .as_ref()
+            .is_some_and(|view| view.contains(heads))
+    }
+
+    /// Lists the large files that are being copied, or wait for that.
+    fn list_copies(&self) -> impl Iterator<Item = &VolumePath> {
+        self.running
+            .iter()
+            .map(|copy| &copy.path)
+            .chain(&self.waiting)
+    }
+
+    /// Lists the paths that may still show an earlier view.
+    pub(super) fn list_outdated(&self) -> BTreeSet<VolumePath> {
+        let others = self
+            .failed
+            .keys()
+            .chain(&self.waiting_logs)
+            .chain(&self.postponed);
+        self.list_copies().chain(others).cloned().collect()
+    }
+
+    /// Returns whether a file of the view has yet to be tried. A file that has failed holds nothing else back.
+    fn is_busy(&self) -> bool {
+        self.list_copies()
+            .any(|path| !self.failed.contains_key(path))
+    }
+
+    /// Says why the files lag behind the volume, if they do.
+    pub(super) fn describe_lag(&self) -> Option<String> {
+        let (path, why, count) = match self.failed.first_key_value() {
+            Some((path, why)) => (path, why.as_str(), self.failed.len()),
+            None => {
+                let count = self.waiting.len() + usize::from(self.running.is_some());
+                (
+                    self.list_copies().next()?,
+                    "the file is being copied",
+                    count,
+                )
+            }
+        };
+        let more = match count - 1 {
             0 => String::new(),
             count => format!(" and {count} more"),
         };
@@ -85,60 +169,132 @@ impl VolumeCheckout {
         retries: bool,
         stop: &CancellationToken,
     ) {
-        let view = self.volume.view();
-        // The flag says whether everything below the path is visited too.
-        let mut due: BTreeMap<VolumePath, bool> = match &self.shown {
-            Some((old, _)) if old.state == view.state => BTreeMap::new(),
-            Some((old, _)) if !old.heads.is_empty() => self.list_changes(old, &view),
-            // A node that has lost its state must not empty the checkout before its first fetch.
-            _ => [(VolumePath::default(), !view.heads.is_empty())].into(),
-        };
+        // The view that is taken below has these purges.
+        let removals = self.volume.removals().unwrap_or_default();
+        let has_new_purge = removals.purges.len() > self.applied_purges;
+        self.finish_view(out, stop);
+
+        let mut due = DuePaths::new();
+        if has_new_purge || !self.is_busy() {
+            due = self.take_newest_view();
+        }
+        // A node that has lost its state must not empty the checkout before its first fetch.
+        let has_commits = self
+            .shown
+            .as_ref()
+            .is_some_and(|(view, _)| !view.heads.is_empty());
         if retries {
-            due.extend(
-                self.failed
-                    .keys()
-                    .map(|path| (path.clone(), !view.heads.is_empty())),
-            );
+            due.extend(self.failed.keys().map(|path| (path.clone(), has_commits)));
         }
-        let logs = self.waiting_logs.iter();
-        let ready = logs.filter(|log| !self.awaits_database(log));
-        for log in ready {
-            due.entry(log.clone()).or_default();
+        let began = Instant::now();
+        let scans = began >= self.next_scan && !self.is_busy();
+        if scans {
+            due.insert(VolumePath::default(), has_commits);
         }
-        if due.is_empty()
-            && self
-                .shown
-                .as_ref()
-                .is_some_and(|(shown, _)| shown.state == view.state)
-        {
-            return;
+        let has_work = !due.is_empty();
+        self.visit_all(out, due, stop);
+        if scans {
+            self.next_scan = Instant::now() + SCAN_PAUSE.max(SCAN_PAUSE_FACTOR * began.elapsed());
+        }
+        if has_work {
+            self.finish_view(out, stop);
         }
 
-        let snapshot = self.history.current_snapshot(&history_tip(&view));
-        self.shown = Some((view, snapshot));
-        let mut trail = OpenDirectoryTrail::default();
-        let mut due: Vec<_> = due.into_iter().rev().collect();
-        while let Some((path, is_deep)) = due.pop().filter(|_| !stop.is_cancelled()) {
-            match self.visit(out, &mut trail, &path, is_deep) {
-                Ok(names) => due.extend(names.iter().rev().map(|name| (path.join(name), true))),
-                Err(error) => _ = self.failed.insert(path, error.to_string()),
+        if has_new_purge {
+            let is_purged =
+                |copy: &&PendingCheckoutCopy| removals.by_sha256.contains_key(&copy.sha256);
+            if let Some(copy) = self.running.as_ref().filter(is_purged) {
+                copy.stop.cancel();
+            }
+            match self.remove_purged(out, &removals, stop) {
+                Ok(()) => self.applied_purges = removals.purges.len(),
+                Err(error) => _ = self.failed.insert(VolumePath::default(), error.to_string()),
             }
         }
     }
 
-    fn list_changes(&self, old: &View, new: &View) -> BTreeMap<VolumePath, bool> {
-        match self.volume.changed_paths(old, new, VolumePath::ROOT) {
-            Ok(comparison) if comparison.is_complete => {
-                // The root has attributes too, but is no name of any directory.
-                let paths = comparison
-                    .differences
-                    .into_iter()
-                    .map(|change| change.path)
-                    .chain([VolumePath::default()]);
-                paths.map(|path| (path, false)).collect()
+    /// Returns the paths at which the newest view differs from the one before.
+    fn take_newest_view(&mut self) -> DuePaths {
+        let view = self.volume.view();
+        let due = match &mut self.shown {
+            Some((old, _)) if old.state == view.state => {
+                *old = view;
+                return DuePaths::new();
             }
-            // A cut may have removed the old view.
-            _ => [(VolumePath::default(), true)].into(),
+            Some((old, _)) if !old.heads.is_empty() => list_changes(&self.volume, old, &view),
+            _ => [(VolumePath::default(), !view.heads.is_empty())].into(),
+        };
+        let snapshot = self.history.current_snapshot(&history_tip(&view));
+        self.shown = Some((view, snapshot));
+        due
+    }
+
+    /// Does the work that has waited for large files, as far as those are there.
+    fn finish_view(&mut self, out: &mut CheckoutDirectory, stop: &CancellationToken) {
+        let logs = self.waiting_logs.iter();
+        let ready = logs.filter(|log| !self.awaits_database(log));
+        let ready = ready.map(|log| (log.clone(), false)).collect();
+        self.visit_all(out, ready, stop);
+        // A stop leaves paths unvisited.
+        if self.is_busy() || stop.is_cancelled() {
+            return;
+        }
+        self.apply_postponed(out);
+        if self.list_outdated().is_empty() {
+            self.completed = self.shown.as_ref().map(|(view, _)| view.clone());
+        }
+    }
+
+    fn visit_all(&mut self, out: &mut CheckoutDirectory, due: DuePaths, stop: &CancellationToken) {
+        let mut trail = OpenDirectoryTrail::default();
+        let mut due: Vec<_> = due.into_iter().rev().collect();
+        // A deep visit also reaches the listed paths below it.
+        let mut visited = HashSet::new();
+        while let Some((path, is_deep)) = due.pop().filter(|_| !stop.is_cancelled()) {
+            if visited.contains(&path) {
+                continue;
+            }
+            match self.visit(out, &mut trail, &path, is_deep) {
+                Ok(names) => due.extend(names.iter().rev().map(|name| (path.join(name), true))),
+                Err(error) => _ = self.failed.insert(path.clone(), error.to_string()),
+            }
+            if self.staged.last().is_some_and(|staged| staged.path == path) {
+                visited.insert(path);
+            }
+            if self.staged.len() >= STAGED_FILES_MAX {
+                self.install_staged(out);
+                visited.clear();
+            }
+        }
+        self.install_staged(out);
+    }
+
+    /// Makes the staged files durable, and then gives them their names.
+    fn install_staged(&mut self, out: &mut CheckoutDirectory) {
+        let staged = std::mem::take(&mut self.staged);
+        let files: Vec<&Path> = staged.iter().map(|staged| &*staged.file).collect();
+        let failure = out.sync_files(&files).err().map(|error| error.to_string());
+        let root = out.root.clone();
+        let mut trail = OpenDirectoryTrail::default();
+        for StagedCheckoutFile { path, entry, file } in staged {
+            if let Some(why) = &failure {
+                self.failed.insert(path, why.clone());
+                continue;
+            }
+            if self.awaits_database(&path) {
+                self.waiting_logs.insert(path);
+                continue;
+            }
+            let installed = self.locate(&root, &mut trail, &path).and_then(|mut found| {
+                if found.stat.is_some() {
+                    self.remove_outdated_logs(out, &path)?;
+                }
+                found.replace(out, &file, &entry, entry.blob)
+            });
+            self.waiting_logs.remove(&path);
+            if let Err(error) = installed {
+                self.failed.insert(path, error.to_string());
+            }
         }
     }
 
@@ -148,12 +304,17 @@ impl VolumeCheckout {
     }
 
     /// Returns the entry that the checkout is to have at a path.
-    fn find(&self, path: &VolumePath) -> io::Result<Option<SnapshotEntry>> {
+    pub(super) fn find(&self, path: &VolumePath) -> io::Result<Option<SnapshotEntry>> {
         let entry = self.snapshot()?.find(path).map_err(io::Error::other)?;
         Ok(entry.filter(|entry| entry.kind == FileKind::Dir || entry.kind.has_bytes()))
     }
 
-    fn locate<'a>(
+    pub(super) fn read_bytes(&self, entry: &SnapshotEntry) -> io::Result<Arc<Vec<u8>>> {
+        let bytes = self.snapshot()?.bytes(&entry.blob);
+        bytes.map_err(io::Error::other)
+    }
+
+    pub(super) fn locate<'a>(
         &self,
         root: &'a OwnedFd,
         trail: &'a mut OpenDirectoryTrail,
@@ -179,7 +340,10 @@ impl VolumeCheckout {
         let database = VolumePath::from_names(&names).join(&name);
         self.waiting.contains(&database)
             || self.failed.contains_key(&database)
-            || self.is_copying && self.last_copy == database
+            || self
+                .running
+                .as_ref()
+                .is_some_and(|copy| copy.path == database)
     }
 
     /// Removes the logs that would not fit the next version of the database at `path`.
@@ -221,6 +385,7 @@ impl VolumeCheckout {
             return Ok(BTreeSet::new());
         }
         self.waiting_logs.remove(path);
+        self.postponed.remove(path);
         let wanted = self.find(path)?;
         let root = out.root.clone();
         let mut found = match self.locate(&root, trail, path) {
@@ -228,6 +393,7 @@ impl VolumeCheckout {
                 // A directory of the checkout was removed from outside, or the view has no directory there.
                 let names = path.names();
                 let parent = VolumePath::from_names(&names[..names.len().saturating_sub(1)]);
+                self.waiting.remove(path);
                 self.failed.remove(path);
                 self.failed
                     .extend(wanted.map(|_| (parent, error.to_string())));
@@ -237,7 +403,7 @@ impl VolumeCheckout {
         };
         let mut below = BTreeSet::new();
         match wanted {
-            None => found.remove(out)?,
+            None => self.postponed.extend(found.stat.map(|_| path.clone())),
             Some(entry) if entry.kind == FileKind::Dir => {
                 let is_new = found.ensure_directory(out, &entry)?;
                 let is_deep = is_deep || is_new || self.failed.contains_key(path);
@@ -257,18 +423,22 @@ impl VolumeCheckout {
             }
             Some(entry) if entry.kind == FileKind::Large => {
                 // An earlier failure stands until the copy has succeeded.
-                self.waiting.insert(path.clone());
+                if self.running.as_ref().is_none_or(|copy| copy.path != *path) {
+                    self.waiting.insert(path.clone());
+                }
                 return Ok(below);
             }
             Some(entry) => {
-                let bytes = self
-                    .snapshot()?
-                    .bytes(&entry.blob)
-                    .map_err(io::Error::other)?;
-                if found.stat.is_some() {
-                    self.remove_outdated_logs(out, path)?;
+                let bytes = self.read_bytes(&entry)?;
+                if found.has_content(entry.kind, &bytes) {
+                    found.set_attributes(out, &entry, entry.blob)?;
+                } else if entry.kind == FileKind::Symlink {
+                    self.postponed.insert(path.clone());
+                } else {
+                    let file = out.write_file(&bytes)?;
+                    let path = path.clone();
+                    self.staged.push(StagedCheckoutFile { path, entry, file });
                 }
-                found.write(out, &entry, &bytes)?;
             }
         }
         self.waiting.remove(path);
@@ -276,18 +446,26 @@ impl VolumeCheckout {
         Ok(below)
     }
 
-    /// Prepares the copy of the next large file.
-    pub(super) fn begin_copy(&mut self, out: &CheckoutDirectory) -> Option<LargeFileCopy> {
+    /// Prepares the copy of the next large file. Those that have failed before come last.
+    pub(super) fn begin_copy(
+        &mut self,
+        out: &CheckoutDirectory,
+        stop: &CancellationToken,
+    ) -> Option<LargeFileCopy> {
         loop {
-            let later = self
-                .waiting
-                .range(&self.last_copy..)
-                .find(|path| **path != self.last_copy);
-            self.last_copy = later.or_else(|| self.waiting.first())?.clone();
+            let mut all = self.waiting.iter();
+            let untried = all.find(|path| !self.failed.contains_key(*path));
+            let mut later = self.waiting.range(&self.last_copy..);
+            let later = later.find(|path| **path != self.last_copy);
+            self.last_copy = untried.or(later).or_else(|| self.waiting.first())?.clone();
             let path = self.waiting.take(&self.last_copy)?;
-            match self.prepare_copy(out, &path) {
+            match self.prepare_copy(out, &path, stop.child_token()) {
                 Ok(Some(copy)) => {
-                    self.is_copying = true;
+                    self.running = Some(PendingCheckoutCopy {
+                        path,
+                        sha256: copy.manifest.1.sha256.0,
+                        stop: copy.stop.clone(),
+                    });
                     return Some(copy);
                 }
                 Ok(None) => {}
@@ -300,6 +478,7 @@ impl VolumeCheckout {
         &self,
         out: &CheckoutDirectory,
         path: &VolumePath,
+        stop: CancellationToken,
     ) -> io::Result<Option<LargeFileCopy>> {
         let Some(entry) = self
             .find(path)?
@@ -307,10 +486,7 @@ impl VolumeCheckout {
         else {
             return Ok(None);
         };
-        let head = self
-            .snapshot()?
-            .bytes(&entry.blob)
-            .map_err(io::Error::other)?;
+        let head = self.read_bytes(&entry)?;
         let head = manifest::parse_head(&head).map_err(io::Error::other)?;
         let mut trail = OpenDirectoryTrail::default();
         Ok(Some(LargeFileCopy {
@@ -321,19 +497,30 @@ impl VolumeCheckout {
                 .locate(&out.root, &mut trail, path)?
                 .open_if_sized(head.len),
             file: out.create_file()?,
+            stop,
         }))
     }
 
     /// Gives a finished copy its name, if the view still has a large file there. A copy of an earlier
-    /// version counts too, or a file that keeps growing would never appear.
+    /// version counts too, because the view does not wait for a file that has failed before.
     pub(super) fn install(
         &mut self,
         out: &mut CheckoutDirectory,
         copy: LargeFileCopy,
         result: io::Result<()>,
     ) {
-        self.is_copying = false;
+        self.running = None;
         let path = copy.path;
+        // The failure of a version that the view no longer has says nothing about the path.
+        let is_wanted = |entry: SnapshotEntry| entry.blob == copy.manifest.0;
+        if result.is_err()
+            && self
+                .find(&path)
+                .is_ok_and(|entry| !entry.is_some_and(is_wanted))
+        {
+            self.waiting.insert(path);
+            return;
+        }
         if self.awaits_database(&path) {
             self.waiting_logs.insert(path);
             return;
@@ -381,7 +568,23 @@ impl VolumeCheckout {
     }
 }
 
-fn is_missing_directory(error: &io::Error) -> bool {
+fn list_changes(volume: &Volume, old: &View, new: &View) -> DuePaths {
+    match volume.changed_paths(old, new, VolumePath::ROOT) {
+        Ok(comparison) if comparison.is_complete => {
+            // The root has attributes too, but is no name of any directory.
+            let paths = comparison
+                .differences
+                .into_iter()
+                .map(|change| change.path)
+                .chain([VolumePath::default()]);
+            paths.map(|path| (path, false)).collect()
+        }
+        // A cut may have removed the old view.
+        _ => [(VolumePath::default(), true)].into(),
+    }
+}
+
+pub(super) fn is_missing_directory(error: &io::Error) -> bool {
     matches!(
         Errno::from_io_error(error),
         Some(Errno::NOENT | Errno::NOTDIR | Errno::LOOP)

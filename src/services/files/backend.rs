@@ -79,6 +79,16 @@ pub(super) trait FilesBackend: Send + Sync {
         demand: ConsistencyDemand,
     ) -> FilesResult<ReplicaReport>;
 
+    /// Counts the members that have all bytes of an object. Stops at `enough`.
+    async fn count_object_copies(
+        &self,
+        _volume: &VolumeName,
+        _sha256: [u8; 32],
+        enough: usize,
+    ) -> usize {
+        enough
+    }
+
     /// Fails if the write of a file among the changes cannot succeed now.
     async fn check_conditions(&self, volume: &VolumeName, all: &[PathChange]) -> FilesResult<()>;
 

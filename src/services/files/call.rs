@@ -48,6 +48,8 @@ pub struct FilesCall {
     pub request_id: Option<String>,
     /// The client accepts an outdated answer from an ordered directory.
     pub is_plain_read: bool,
+    /// Cleared for a change that the node itself makes in the client's name, which `--before-accept` does not see.
+    pub(crate) needs_approval: bool,
     /// The leader that has answered in place of this node.
     pub leader: Option<NodeId>,
     /// The members whose versions a read at a level has seen.
@@ -95,6 +97,7 @@ impl FilesCall {
             demand,
             request_id: None,
             is_plain_read: false,
+            needs_approval: true,
             leader: None,
             consulted: None,
             old_leader: None,

@@ -152,7 +152,7 @@ pub enum FilesError {
 }
 
 impl FilesError {
-    pub(super) fn failed(error: impl std::fmt::Display) -> Self {
+    pub(crate) fn failed(error: impl std::fmt::Display) -> Self {
         Self::Node(CommandError::failed(error))
     }
 

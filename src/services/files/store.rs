@@ -248,6 +248,15 @@ impl FilesBackend for Arc<FilesStore> {
             .await)
     }
 
+    async fn count_object_copies(
+        &self,
+        volume: &VolumeName,
+        sha256: [u8; 32],
+        enough: usize,
+    ) -> usize {
+        self.levels.count_copies(volume, sha256, enough).await
+    }
+
     async fn check_conditions(&self, volume: &VolumeName, all: &[PathChange]) -> FilesResult<()> {
         let volume = self.volume(volume)?;
         let mut writes = all.to_vec();

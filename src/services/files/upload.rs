@@ -22,7 +22,7 @@ use super::error::{CONTENT_BYTES_MAX, FilesError, FilesResult};
 /// Buffers between the client and the disk.
 const QUEUED_BUFFERS: usize = 16;
 /// The disk starts to write each time that this much has arrived, which shortens the final sync.
-pub(super) const WRITEBACK_BYTES: u64 = 8 << 20;
+pub(crate) const WRITEBACK_BYTES: u64 = 8 << 20;
 /// Bytes per read of a temporary file.
 const READ_BYTES: usize = 256 << 10;
 

@@ -72,6 +72,9 @@ pub struct NodeStatus {
     /// The ordered directories and their voters, if the cell has any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ordering: Option<crate::ordering::reports::OrderingStatus>,
+    /// The first SFTP uploads that are running or unfinished.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub uploads: Vec<crate::uploads::UploadStatus>,
     /// The background jobs.
     #[serde(default)]
     pub jobs: Vec<JobReport>,

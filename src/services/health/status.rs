@@ -182,6 +182,7 @@ impl HealthService {
             copies: self.placement.copies_status(),
             repairs: self.scrub.describe_repairs(),
             ordering: self.ordering.status(),
+            uploads: self.uploads.list_uploads(),
             content_disk,
         }
     }

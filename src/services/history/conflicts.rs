@@ -66,10 +66,11 @@ fn refuse_database_with_journal(
 impl HistoryService {
     pub(crate) fn conflicts(&self, what: &ConflictsCommand) -> CommandResult<ConflictPage> {
         let v = self.volumes.require(what.volume.clone())?;
-        let all = self
-            .volumes
-            .history(&v)
-            .conflicts(&history_tip(&v.settled_view(&what.below)))?;
+        let history = self.volumes.history(&v);
+        let now = history_tip(&v.settled_view(&what.below));
+        let all = history.conflicts(&now)?;
+        let mut mixed = history.list_mixed_uploads(&now)?;
+        mixed.retain(|file| all.iter().all(|conflict| conflict.path != file.path));
         let below = |p: &VolumePath| {
             let p = p.as_bytes();
             let top = what.below.as_bytes();
@@ -77,7 +78,11 @@ impl HistoryService {
                 || p.strip_prefix(top)
                     .is_some_and(|rest| rest.is_empty() || rest.starts_with(b"/"))
         };
-        let hits: Vec<_> = all.iter().filter(|c| below(&c.path)).collect();
+        let hits: Vec<_> = all
+            .iter()
+            .chain(&mixed)
+            .filter(|c| below(&c.path))
+            .collect();
         let skip = usize::try_from(what.skip).unwrap_or(usize::MAX);
         let names = self.members.names();
         let mut out = Vec::new();

@@ -137,6 +137,13 @@ impl ReplicationService {
         lock(&self.state.behind).get(volume).copied().unwrap_or(0)
     }
 
+    /// Lists the volumes of which this node lacks an announced head.
+    pub fn list_behind(&self) -> Vec<VolumeName> {
+        let counts = lock(&self.state.behind);
+        let behind = counts.iter().filter(|(_, count)| **count > 0);
+        behind.map(|(volume, _)| volume.clone()).collect()
+    }
+
     /// Waits until this node has all announced heads of a volume.
     pub async fn await_announced_heads(&self, volume: &VolumeName) {
         local_wait::until(&self.state.behind_changed, || self.behind(volume) == 0).await;

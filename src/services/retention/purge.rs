@@ -33,6 +33,7 @@ use crate::members::MemberService;
 use crate::mirrors::MirrorService;
 use crate::objects::ObjectService;
 use crate::replication::ReplicationService;
+use crate::uploads::{UploadPlace, UploadService};
 use crate::volumes::VolumeService;
 use crate::volumes::content_disk::ContentDisk;
 
@@ -47,6 +48,7 @@ pub(crate) struct PurgeService {
     pub(crate) eraser: Arc<PurgeEraser>,
     pub(crate) pruner: Arc<RepositoryPruner>,
     pub(crate) tracker: Arc<PurgeTracker>,
+    pub(crate) uploads: Arc<UploadService>,
 }
 
 /// Identifies the content of a plan, so that a confirmation applies to what the user has seen.
@@ -253,7 +255,16 @@ impl PurgeService {
             } else {
                 "content in the history"
             };
-            let hint = format!("cellfs log {}", path.for_shell());
+            let place = UploadPlace {
+                volume: volume.name().clone(),
+                path: path.clone(),
+            };
+            let hint = match self.uploads.find_uploader(&place) {
+                Some(token) => format!(
+                    "this node has an unfinished upload there; to remove it, delete the file over SFTP with the token {token}"
+                ),
+                None => format!("cellfs log {}", path.for_shell()),
+            };
             return Err(
                 CommandError::failed(format!("nothing to purge: {path} has no {which}")).hint(hint),
             );

@@ -137,12 +137,12 @@ pub fn move_content(dir: &Path, progress: &mut dyn FnMut(u64)) -> VolumeResult<(
         RetainedFileLog::open(second.join("away"))?
             .absorb(&RetainedFileLog::open(dir.join("away"))?)?;
         if_present(fs::remove_dir_all(second.join(OVERLAY)))?;
-        for name in [OVERLAY, "aside"] {
+        for name in [OVERLAY, "aside", "uploads"] {
             copy_files(&dir.join(name), &second.join(name))?;
         }
         // The marks go first, so that the old place never claims content that is gone.
         durable::create_dirs(&moved)?;
-        for name in ["away", "chunks", "aside", "cache", "adding"] {
+        for name in ["away", "chunks", "aside", "cache", "adding", "uploads"] {
             if_present(
                 fs::remove_dir_all(moved.join(name)).or_else(|_| fs::remove_file(moved.join(name))),
             )?;

@@ -41,9 +41,24 @@ pub(crate) struct LimitState {
 #[derive(Debug)]
 pub struct QuotaReservation(Arc<Mutex<QuotaMeter>>, u64);
 
+impl QuotaReservation {
+    /// Returns the room that is kept free.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.1
+    }
+
+    /// Takes over the room of another reservation in the same volume.
+    pub fn absorb(&mut self, mut other: Self) {
+        self.1 += std::mem::take(&mut other.1);
+    }
+}
+
 impl Drop for QuotaReservation {
     fn drop(&mut self) {
-        lock(&self.0).release(self.1);
+        if self.1 > 0 {
+            lock(&self.0).release(self.1);
+        }
     }
 }
 
@@ -168,6 +183,14 @@ impl<'a> LimitedVolume<'a> {
     /// Fails if the content does not fit.
     pub fn reserve(self, bytes: u64) -> VolumeResult<QuotaReservation> {
         self.with_room(|| self.try_reserve(bytes))
+    }
+
+    /// Like [`Self::reserve`], for content that is on the disk already, even if it does not fit.
+    #[must_use]
+    pub fn reserve_anyway(self, bytes: u64) -> QuotaReservation {
+        let is_reserved = lock(&self.state().meter).reserve(bytes, None, 0).is_ok();
+        debug_assert!(is_reserved, "everything fits without a quota");
+        QuotaReservation(self.state().meter.clone(), bytes)
     }
 
     /// Fails for a protected volume. `name` says what would be deleted or changed.

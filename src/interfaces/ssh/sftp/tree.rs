@@ -3,11 +3,12 @@
 //! `/` has a directory for each volume. The directories above a token's path show only the way down. The
 //! service follows no link, so the tree does, and the service checks the token at every step.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use cellfs_base::access::{AccessGrant, AccessRights};
 use cellfs_base::consistency::{ConsistencyDemand, ConsistencyLevel};
-use cellfs_base::id::VolumeName;
 use cellfs_base::limit::PATH_BYTES_MAX;
 use cellfs_base::listing::ListingQuery;
 use cellfs_base::name::EntryName;
@@ -17,15 +18,20 @@ use cellfs_services::files::{
     ClientCredentials, Files, FilesCall, FilesError, PathContents, ReadTarget, ReceivedBody,
     StoredContent, WriteOperation,
 };
+use cellfs_services::uploads::{OpenFileFacts, UploadClient, UploadPlace, UploadService};
 use cellfs_volume::fs::by_path::{PathChange, PathEdit, PathRefusal, WriteAttributes};
 
+use super::path::{PathEnding, PathStep, SftpPath, parse_steps};
 use super::wire::{SftpAttributes, SftpFailure, SftpResult};
 
 /// What to do with a symbolic link at the end of a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FinalLink {
     Follow,
+    /// Follow it only if a slash comes after it.
     Keep,
+    /// The request is about the name itself, whatever comes after it.
+    Name,
 }
 
 /// The most links in one path, as on Linux.
@@ -35,41 +41,21 @@ const PAGE_ENTRIES: usize = 200;
 /// The permissions that a new entry does not get, as under OpenSSH.
 pub(super) const UMASK: u32 = 0o022;
 
-/// An absolute path, whose first name is a volume.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct SftpPath(pub(super) Vec<EntryName>);
+/// Entries of a directory, sorted by name.
+pub(super) type SftpPage = Vec<(Vec<u8>, SftpAttributes)>;
 
-impl SftpPath {
-    /// Appends a path, or replaces this one by an absolute path. `..` removes a name.
-    pub(super) fn join(mut self, text: &[u8]) -> SftpResult<Self> {
-        if text.starts_with(b"/") {
-            self.0.clear();
-        }
-        for part in text.split(|byte| *byte == b'/') {
-            match part {
-                b"" | b"." => {}
-                b".." => _ = self.0.pop(),
-                name => self
-                    .0
-                    .push(EntryName::new(name).map_err(SftpFailure::malformed)?),
-            }
-        }
-        if self.to_bytes().len() > PATH_BYTES_MAX {
-            Err(SftpFailure::malformed("the path is too long"))
-        } else {
-            Ok(self)
-        }
-    }
+/// Where the text of a path leads.
+#[derive(Debug)]
+pub(super) struct ResolvedPath {
+    /// The path without links. Its directory exists.
+    pub(super) path: SftpPath,
+    pub(super) found: Option<SftpAttributes>,
+    pub(super) ending: PathEnding,
+}
 
-    pub(super) fn to_bytes(&self) -> Vec<u8> {
-        [b"/", VolumePath::from_names(&self.0).as_bytes()].concat()
-    }
-
-    /// Returns the volume and the path in it.
-    fn split(&self) -> Option<(VolumeName, VolumePath)> {
-        let (volume, names) = self.0.split_first()?;
-        let volume = std::str::from_utf8(volume.as_bytes()).ok()?.parse().ok()?;
-        Some((volume, VolumePath::from_names(names)))
+impl ResolvedPath {
+    pub(super) fn require(&self) -> SftpResult<SftpAttributes> {
+        self.found.ok_or_else(SftpFailure::not_found)
     }
 }
 
@@ -77,25 +63,15 @@ fn describe_passage() -> SftpAttributes {
     SftpAttributes::new(libc::S_IFDIR | 0o755, 0, 0)
 }
 
-/// Returns the condition that nothing has a name yet.
-pub(super) fn require_absence() -> RequestConditions {
-    RequestConditions {
-        if_none_match: Some(vec!["*".to_owned()]),
-        ..RequestConditions::default()
-    }
-}
-
 /// The files of a node, as far as one client may use them.
 pub(super) struct SftpTree<'a> {
-    files: &'a Files,
-    credentials: ClientCredentials,
+    pub(super) files: &'a Files,
+    pub(super) uploads: &'a Arc<UploadService>,
+    pub(super) credentials: ClientCredentials,
+    pub(super) client: UploadClient,
 }
 
-impl<'a> SftpTree<'a> {
-    pub(super) fn new(files: &'a Files, credentials: ClientCredentials) -> Self {
-        Self { files, credentials }
-    }
-
+impl SftpTree<'_> {
     pub(super) fn authorize(&self) -> SftpResult<AccessGrant> {
         Ok(self
             .files
@@ -119,6 +95,13 @@ impl<'a> SftpTree<'a> {
         ))
     }
 
+    /// Returns the volume's id, and the path in the volume.
+    pub(super) fn locate(&self, path: &SftpPath) -> SftpResult<UploadPlace> {
+        let (call, path) = self.begin_call(path)?;
+        let volume = call.volume;
+        Ok(UploadPlace { volume, path })
+    }
+
     /// Returns the next name on the way to the token's path, if `path` lies above that path.
     fn find_way_down(&self, path: &SftpPath) -> SftpResult<Option<EntryName>> {
         let grant = self.authorize()?;
@@ -129,8 +112,22 @@ impl<'a> SftpTree<'a> {
         Ok(above.and_then(|_| grant.path.names().get(path.0.len() - 1).cloned()))
     }
 
-    /// Returns what is at a path that has no links.
+    /// Returns what the client sees at a path that has no links.
     pub(super) async fn find(&self, path: &SftpPath) -> SftpResult<Option<SftpAttributes>> {
+        // This checks the client's rights too.
+        let published = self.find_published(path).await?;
+        let Ok(place) = self.locate(path) else {
+            return Ok(published);
+        };
+        let draft = self.uploads.describe_draft(&self.client, &place).await?;
+        Ok(draft.map(SftpAttributes::from).or(published))
+    }
+
+    /// Like [`Self::find`], without the drafts of the client's token.
+    pub(super) async fn find_published(
+        &self,
+        path: &SftpPath,
+    ) -> SftpResult<Option<SftpAttributes>> {
         if path.0.is_empty() || self.find_way_down(path)?.is_some() {
             return Ok(Some(describe_passage()));
         }
@@ -144,34 +141,80 @@ impl<'a> SftpTree<'a> {
         }
     }
 
-    /// Follows the links in a path. `final_link` decides on a link at its end. Returns the path
-    /// and what is there. Fails unless the directory of the last name exists.
+    /// Resolves a path as POSIX does. Fails unless the directory of the last name exists.
     pub(super) async fn resolve(
         &self,
-        mut path: SftpPath,
+        text: &[u8],
         final_link: FinalLink,
-    ) -> SftpResult<(SftpPath, Option<SftpAttributes>)> {
-        for _ in 0..=LINKS_MAX {
-            let mut present = path.clone();
-            let mut rest = Vec::new();
-            let found = loop {
-                match self.find(&present).await? {
-                    Some(found) => break found,
-                    None => rest.extend(present.0.pop()),
+    ) -> SftpResult<ResolvedPath> {
+        let (mut steps, mut ending) = parse_steps(text)?;
+        let mut path = SftpPath::default();
+        let mut links = 0;
+        loop {
+            // One lookup usually settles a whole run of names.
+            while let Some(PathStep::Name(name)) =
+                steps.pop_if(|step| matches!(step, PathStep::Name(_)))
+            {
+                path.0.push(name);
+            }
+            path.check_length()?;
+            let (mut present, found) = self.find_deepest(&path).await?;
+            let missing = path.0.split_off(present.0.len());
+            let is_last = missing.is_empty() && steps.is_empty();
+            let follows_last = final_link == FinalLink::Follow
+                || final_link == FinalLink::Keep && ending != PathEnding::Name;
+            if found.is_link() && (follows_last || !is_last) {
+                links += 1;
+                if links > LINKS_MAX {
+                    return Err(SftpFailure::missing("too many symbolic links"));
                 }
-            };
-            match rest.len() {
-                _ if found.is_link() && (final_link == FinalLink::Follow || !rest.is_empty()) => {}
-                0 => return Ok((path, Some(found))),
-                1 if found.is_directory() => return Ok((path, None)),
+                let target = self.read_link(&present).await?;
+                let (target_steps, target_ending) = parse_steps(&target)?;
+                if is_last && target_ending != PathEnding::Name {
+                    ending = target_ending;
+                }
+                steps.extend(missing.into_iter().rev().map(PathStep::Name));
+                steps.extend(target_steps);
+                present.0.pop();
+                path = if target.starts_with(b"/") {
+                    SftpPath::default()
+                } else {
+                    present
+                };
+                continue;
+            }
+
+            let needs_directory =
+                !is_last || ending != PathEnding::Name && final_link != FinalLink::Name;
+            if needs_directory && !found.is_directory() {
+                return Err(SftpFailure::missing("not a directory"));
+            }
+            match (missing.len(), steps.pop()) {
+                (0, Some(PathStep::Up)) => _ = path.0.pop(),
+                (0, Some(_)) => {}
+                (0 | 1, None) => {
+                    let found = missing.is_empty().then_some(found);
+                    path.0.extend(missing);
+                    return Ok(ResolvedPath {
+                        path,
+                        found,
+                        ending,
+                    });
+                }
                 _ => return Err(SftpFailure::not_found()),
             }
-            let target = self.read_link(&present).await?;
-            present.0.pop();
-            path = present.join(&target)?;
-            path.0.extend(rest.into_iter().rev());
         }
-        Err(SftpFailure::missing("too many symbolic links"))
+    }
+
+    /// Returns the longest start of a path that exists, and what is there.
+    async fn find_deepest(&self, path: &SftpPath) -> SftpResult<(SftpPath, SftpAttributes)> {
+        let mut present = path.clone();
+        loop {
+            if let Some(found) = self.find(&present).await? {
+                return Ok((present, found));
+            }
+            present.0.pop();
+        }
     }
 
     async fn read(&self, path: &SftpPath, after: Vec<u8>) -> SftpResult<PathContents> {
@@ -189,31 +232,43 @@ impl<'a> SftpTree<'a> {
         Ok(self.files.read(&mut call, target).await?)
     }
 
-    /// Returns the content of a file, and the tag of that version.
-    pub(super) async fn open(&self, path: &SftpPath) -> SftpResult<(StoredContent, String)> {
+    pub(super) async fn read_link(&self, path: &SftpPath) -> SftpResult<Vec<u8>> {
         match self.read(path, Vec::new()).await? {
             PathContents::File {
-                content,
-                description,
+                content: StoredContent::Buffered(target),
                 ..
-            } => Ok((content, description.etag)),
-            PathContents::Directory(_) => Err(SftpFailure::failed("this is a directory")),
-        }
-    }
-
-    pub(super) async fn read_link(&self, path: &SftpPath) -> SftpResult<Vec<u8>> {
-        match self.open(path).await?.0 {
-            StoredContent::Buffered(target) if target.len() <= PATH_BYTES_MAX => Ok(target.into()),
+            } if target.len() <= PATH_BYTES_MAX => Ok(target.into()),
             _ => Err(SftpFailure::malformed("not a symbolic link")),
         }
     }
 
-    /// Returns the next entries of a directory after the name `after`. There are none at the end.
-    pub(super) async fn list(
+    /// Lists the drafts that the client sees in a directory.
+    pub(super) async fn list_drafts(
         &self,
         dir: &SftpPath,
-        after: &[u8],
-    ) -> SftpResult<Vec<(Vec<u8>, SftpAttributes)>> {
+    ) -> SftpResult<Vec<(EntryName, OpenFileFacts)>> {
+        match self.locate(dir) {
+            Ok(place) => Ok(self.uploads.list_drafts(&self.client, &place).await?),
+            Err(_) => Ok(Vec::new()),
+        }
+    }
+
+    /// Returns the entries after the name `after`, with the drafts. There are none at the end.
+    pub(super) async fn list(&self, dir: &SftpPath, after: &[u8]) -> SftpResult<SftpPage> {
+        // A draft that is published in between must be in one of the two lists.
+        let drafts = self.list_drafts(dir).await?;
+        let mut entries = BTreeMap::from_iter(self.list_published(dir, after).await?);
+        let last = entries.last_key_value().map(|(name, _)| name.clone());
+        for (name, facts) in drafts {
+            let name = name.as_bytes();
+            if name > after && last.as_deref().is_none_or(|last| name <= last) {
+                entries.insert(name.to_vec(), facts.into());
+            }
+        }
+        Ok(entries.into_iter().take(PAGE_ENTRIES).collect())
+    }
+
+    async fn list_published(&self, dir: &SftpPath, after: &[u8]) -> SftpResult<SftpPage> {
         let mut names = Vec::from_iter(
             self.find_way_down(dir)?
                 .map(|name| name.as_bytes().to_vec()),
@@ -246,7 +301,10 @@ impl<'a> SftpTree<'a> {
             .take(PAGE_ENTRIES)
         {
             // A volume that cannot be read just now must not hide the others.
-            let found = self.find(&dir.clone().join(&name)?).await;
+            let mut path = dir.clone();
+            path.0
+                .push(EntryName::new(name.as_slice()).map_err(SftpFailure::malformed)?);
+            let found = self.find(&path).await;
             entries.extend(
                 found
                     .unwrap_or_else(|_| Some(describe_passage()))
@@ -256,42 +314,12 @@ impl<'a> SftpTree<'a> {
         Ok(entries)
     }
 
-    /// Fails if the client may not write a file at the path.
-    pub(super) fn check_draft(&self, path: &SftpPath) -> SftpResult<()> {
-        if path.0.len() < 2 {
-            return Err(SftpFailure::denied(
-                "a file must be in a volume, such as /cell",
-            ));
-        }
-        let (call, path) = self.begin_call(path)?;
-        Ok(self.files.check_draft(&call, &path)?)
-    }
-
-    pub(super) async fn check_overwrite(&self, path: &SftpPath) -> SftpResult<()> {
-        let (mut call, path) = self.begin_call(path)?;
-        Ok(self.files.check_overwrite(&mut call, path).await?)
-    }
-
-    pub(super) fn is_ordered(&self, path: &SftpPath) -> bool {
-        self.begin_call(path)
-            .is_ok_and(|(call, path)| self.files.is_ordered(&call, &path))
-    }
-
-    pub(super) async fn create_spool(
-        &self,
-        path: &SftpPath,
-    ) -> SftpResult<tempfile::NamedTempFile> {
-        let (mut call, path) = self.begin_call(path)?;
-        Ok(self.files.create_spool(&mut call, &path).await?)
-    }
-
     /// Commits one change durably.
-    pub(super) async fn change(
+    async fn change(
         &self,
         path: &SftpPath,
         edit: PathEdit,
         conditions: RequestConditions,
-        mut body: ReceivedBody,
     ) -> SftpResult<()> {
         let (mut call, path) = self.begin_call(path)?;
         let operation = WriteOperation::Paths(vec![PathChange {
@@ -299,18 +327,13 @@ impl<'a> SftpTree<'a> {
             edit,
             conditions,
         }]);
-        self.files.write(&mut call, operation, &mut body).await?;
+        let mut body = ReceivedBody::default();
+        Box::pin(self.files.write(&mut call, operation, &mut body)).await?;
         Ok(())
     }
 
     pub(super) async fn edit(&self, path: &SftpPath, edit: PathEdit) -> SftpResult<()> {
-        self.change(
-            path,
-            edit,
-            RequestConditions::default(),
-            ReceivedBody::default(),
-        )
-        .await
+        self.change(path, edit, RequestConditions::default()).await
     }
 
     pub(super) async fn make_directory(
@@ -329,8 +352,11 @@ impl<'a> SftpTree<'a> {
             ..WriteAttributes::default()
         });
         // Programs use a new directory as a lock.
-        self.change(path, edit, require_absence(), ReceivedBody::default())
-            .await
+        let absence = RequestConditions {
+            if_none_match: Some(vec!["*".to_owned()]),
+            ..RequestConditions::default()
+        };
+        self.change(path, edit, absence).await
     }
 
     pub(super) async fn make_link(&self, path: &SftpPath, target: &[u8]) -> SftpResult<()> {
@@ -353,12 +379,6 @@ impl<'a> SftpTree<'a> {
         to: &SftpPath,
         overwrites: bool,
     ) -> SftpResult<()> {
-        if from.0.first() != to.0.first() {
-            return Err(SftpFailure::failed(
-                "nothing can be renamed into another volume: copy it",
-            ));
-        }
-
         let to = self.begin_call(to)?.1;
         let edit = if overwrites {
             PathEdit::Rename(to)

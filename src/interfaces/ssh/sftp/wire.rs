@@ -6,7 +6,8 @@ use bytes::{Buf, BufMut, Bytes};
 use cellfs_base::listing::EntryDescription;
 use cellfs_base::volume_limits::LimitRefusal;
 use cellfs_services::files::FilesError;
-use cellfs_volume::fs::by_path::PathRefusal;
+use cellfs_services::uploads::{OpenFileFacts, UploadError};
+use cellfs_volume::fs::by_path::{CLIENT_MODE_BITS, PathRefusal, WriteAttributes};
 
 /// The longest packet and the longest content in one, as for OpenSSH.
 pub(super) const PACKET_BYTES_MAX: usize = 256 << 10;
@@ -46,6 +47,7 @@ pub(super) mod request {
 
 /// The flags of an open.
 pub(super) mod open_flag {
+    pub(crate) const READ: u32 = 1;
     pub(crate) const WRITE: u32 = 2;
     pub(crate) const APPEND: u32 = 4;
     pub(crate) const CREATE: u32 = 8;
@@ -67,8 +69,6 @@ pub(super) struct SftpFailure {
     message: String,
     /// Whether the code alone does not tell the user what is wrong.
     needs_explanation: bool,
-    /// Whether a condition on the version of the file has failed.
-    pub(super) is_outdated: bool,
 }
 
 impl SftpFailure {
@@ -77,12 +77,7 @@ impl SftpFailure {
             code,
             message: why.to_string(),
             needs_explanation: false,
-            is_outdated: false,
         }
-    }
-
-    pub(super) fn message(&self) -> &str {
-        &self.message
     }
 
     /// Returns a line for standard error, because OpenSSH's clients show only the code.
@@ -127,7 +122,6 @@ impl From<FilesError> for SftpFailure {
             error,
             FilesError::Path(_) | FilesError::NoVolume(_) | FilesError::OutOfScope(..)
         );
-        let is_outdated = matches!(error, FilesError::Path(PathRefusal::ConditionFailed(..)));
         let failure = match &error {
             FilesError::Path(PathRefusal::NotFound(_) | PathRefusal::NotDirectory(_))
             | FilesError::NoVolume(_) => Self::missing(error),
@@ -147,8 +141,22 @@ impl From<FilesError> for SftpFailure {
         };
         Self {
             needs_explanation,
-            is_outdated,
             ..failure
+        }
+    }
+}
+
+impl From<UploadError> for SftpFailure {
+    fn from(error: UploadError) -> Self {
+        match error {
+            UploadError::Files(error) => error.into(),
+            // OpenSSH has this code for `EBADF` too.
+            UploadError::NotFound | UploadError::NotWritable => Self::missing(error),
+            UploadError::Exists | UploadError::IsDirectory => Self::failed(error),
+            UploadError::CannotResume | UploadError::Purged => Self {
+                needs_explanation: true,
+                ..Self::failed(error)
+            },
         }
     }
 }
@@ -162,6 +170,16 @@ pub(super) struct SftpAttributes {
     pub(super) mode: Option<u32>,
     /// Seconds since 1970.
     pub(super) modified: Option<u32>,
+}
+
+impl From<OpenFileFacts> for SftpAttributes {
+    fn from(facts: OpenFileFacts) -> Self {
+        Self::new(
+            libc::S_IFREG | facts.mode & 0o7777,
+            facts.size,
+            facts.modified_s,
+        )
+    }
 }
 
 impl SftpAttributes {
@@ -188,6 +206,25 @@ impl SftpAttributes {
             _ => libc::S_IFREG,
         };
         Self::new(kind | permissions & 0o7777, entry.size, entry.modified)
+    }
+
+    /// Returns the mode and the time that a client asks for.
+    pub(super) fn to_write_attributes(self) -> SftpResult<WriteAttributes> {
+        let mode = self.mode.map(|mode| mode & 0o7777);
+        if self.owner.is_some_and(|owner| owner != Self::OWNER)
+            || mode.is_some_and(|mode| mode & !CLIENT_MODE_BITS != 0)
+        {
+            return Err(SftpFailure::denied(
+                "SFTP cannot set an owner or a set-id bit",
+            ));
+        }
+        Ok(WriteAttributes {
+            mode,
+            modified_ns: self
+                .modified
+                .map(|seconds| i64::from(seconds) * 1_000_000_000),
+            xattrs: Vec::new(),
+        })
     }
 
     fn has_type(&self, kind: u32) -> bool {

@@ -36,6 +36,7 @@ use super::tunnel::{self, TunnelHub};
 use crate::peers::error::{PeerRefusal, PeersError};
 use crate::peers::joining::ticket::ADDRS_MAX;
 use crate::peers::membership::key::NodeKey;
+use crate::peers::routing::address_rank;
 use crate::peers::routing::route::HopId;
 use crate::peers::wire;
 
@@ -261,8 +262,7 @@ impl QuicTransport {
             return vec![local];
         }
         let mut addrs: Vec<_> = self.endpoint.addr().ip_addrs().copied().collect();
-        // Sort loopback addresses last, because remote machines cannot use them.
-        addrs.sort_by_key(|a| (a.ip().is_loopback(), !a.is_ipv4()));
+        address_rank::sort_by_routes(&mut addrs);
         addrs.truncate(ADDRS_MAX);
         addrs
     }

@@ -20,7 +20,6 @@ use mdns_sd::{
 use tokio::time::{sleep, timeout};
 
 use crate::peers::core::PeerContext;
-use crate::peers::joining::ticket::ADDRS_MAX;
 use crate::peers::membership::cell::sanitize_name;
 use crate::peers::membership::key::random;
 use crate::peers::membership::membership_log::MembershipLog;
@@ -32,6 +31,8 @@ const RECORD_LIFETIME_S: u32 = 4500;
 const RETRY_PAUSE: Duration = Duration::from_secs(60);
 /// The most announcements that one search takes.
 const FOUND_MAX: usize = 1024;
+/// The most addresses that are taken from one announcement.
+const ANNOUNCED_ADDRS_MAX: usize = 32;
 
 type Nonce = [u8; 8];
 
@@ -71,7 +72,7 @@ fn list_addrs(service: &ResolvedService) -> Vec<SocketAddr> {
     let mut addrs: Vec<_> = ips.map(|ip| SocketAddr::new(ip, service.port)).collect();
     addrs.sort();
     addrs.dedup();
-    addrs.truncate(ADDRS_MAX);
+    addrs.truncate(ANNOUNCED_ADDRS_MAX);
     addrs
 }
 
@@ -175,8 +176,8 @@ fn note_member(core: &PeerContext, service: &ResolvedService) {
 pub struct NearbyCell {
     /// The start of the cell's id.
     pub id: String,
-    /// The names of the members that answer, each with an address. Never empty.
-    pub members: Vec<(String, SocketAddr)>,
+    /// The names of the members that answer, each with its addresses. Neither list is empty.
+    pub members: Vec<(String, Vec<SocketAddr>)>,
 }
 
 /// Searches for some time on the interfaces that the address `listen` stands for.
@@ -200,10 +201,11 @@ pub async fn find_nearby_cells(listen: IpAddr, time: Duration) -> Result<Vec<Nea
                 NodeId([0; 32]),
             ))
         };
-        if let (Some(cell), Some(name), Some(addr)) =
-            (read("cell"), read("name"), list_addrs(service).first())
+        let addrs = list_addrs(service);
+        if let (Some(cell), Some(name)) = (read("cell"), read("name"))
+            && !addrs.is_empty()
         {
-            cells.entry(cell).or_default().push((name, *addr));
+            cells.entry(cell).or_default().push((name, addrs));
         }
     }
     cells.values_mut().for_each(|members| members.sort());

@@ -21,6 +21,7 @@ use crate::peers::core::PeerContext;
 const LEASE_S: u32 = 3600;
 /// Far below the lease, because a router that restarts forgets its mappings, and a laptop moves.
 const RENEWAL_PAUSE: Duration = Duration::from_secs(120);
+const RENEWAL_PAUSE_MIN: Duration = Duration::from_secs(1);
 const RETRY_PAUSE: Duration = Duration::from_secs(30);
 const SEARCH_TIME: Duration = Duration::from_secs(3);
 /// The limit of a whole exchange by UPnP.
@@ -39,7 +40,26 @@ enum RouterLease {
     Upnp(Box<Gateway<Tokio>>, u16),
 }
 
+/// Returns when to renew a mapping that the router has granted for some seconds: halfway, as RFC 6886 demands.
+fn pause_before_renewal(granted_s: u32) -> Duration {
+    (Duration::from_secs(granted_s.into()) / 2).clamp(RENEWAL_PAUSE_MIN, RENEWAL_PAUSE)
+}
+
+/// Fails for an outer address that leads nowhere, as a router reports while it is offline.
+fn check_outer_address(ip: IpAddr) -> anyhow::Result<()> {
+    anyhow::ensure!(!ip.is_unspecified(), "it has no outer address");
+    Ok(())
+}
+
 impl RouterLease {
+    fn pause_before_renewal(&self) -> Duration {
+        let granted_s = match self {
+            Self::NatPmp(mappings) => mappings.iter().map(PortMapping::lifetime).min(),
+            Self::Upnp(..) => None,
+        };
+        pause_before_renewal(granted_s.unwrap_or(LEASE_S))
+    }
+
     /// A failure only leaves the port mapped until the lease ends.
     async fn end(self) {
         match self {
@@ -61,8 +81,15 @@ impl RouterLease {
 pub(crate) async fn run(core: Arc<PeerContext>) {
     let mut lease = None;
     while let Some(outcome) = core.until_stopped(map_port(&core)).await {
+        // After a lost renewal, the next attempt should come before a short lease ends.
+        let mut pause = lease.as_ref().map_or(RETRY_PAUSE, |lease: &RouterLease| {
+            RETRY_PAUSE
+                .min(lease.pause_before_renewal() / 2)
+                .max(SEARCH_TIME)
+        });
         let outcome = match outcome {
             Ok((addr, new)) => {
+                pause = new.pause_before_renewal();
                 lease = Some(new);
                 Ok(addr)
             }
@@ -79,12 +106,7 @@ pub(crate) async fn run(core: Arc<PeerContext>) {
             core.notify_changed();
         }
         jobs::note_run();
-        core.until_stopped(sleep(if outcome.is_ok() {
-            RENEWAL_PAUSE
-        } else {
-            RETRY_PAUSE
-        }))
-        .await;
+        core.until_stopped(sleep(pause)).await;
     }
     if let Some(lease) = lease {
         lease.end().await;
@@ -139,6 +161,7 @@ async fn map_by_nat_pmp(
     last: Option<SocketAddr>,
 ) -> anyhow::Result<(SocketAddr, RouterLease)> {
     let ip = natpmp::external_address(router.into(), NAT_PMP_PATIENCE).await?;
+    check_outer_address(ip.into())?;
     let inner = NonZeroU16::try_from(inner)?;
     let map = |protocol, outer| {
         let options = PortMappingOptions {
@@ -154,6 +177,11 @@ async fn map_by_nat_pmp(
     let udp = map(InternetProtocol::Udp, wish).await?;
     let outer = udp.external_port();
     let tcp = map(InternetProtocol::Tcp, outer).await?;
+    anyhow::ensure!(udp.lifetime().min(tcp.lifetime()) > 0, "it grants no time");
+    if tcp.external_port() != outer {
+        let other = tcp.external_port();
+        tracing::warn!(%outer, %other, "the router maps TCP to another port than UDP; only UDP reaches this node");
+    }
     Ok((
         (ip, outer.get()).into(),
         RouterLease::NatPmp(vec![udp, tcp]),
@@ -169,6 +197,7 @@ async fn map_by_upnp(
     options.timeout = Some(SEARCH_TIME);
     let router = search_gateway(options).await?;
     let ip: IpAddr = router.get_external_ip().await?;
+    check_outer_address(ip)?;
     let map = async |outer| {
         for protocol in UPNP_PROTOCOLS {
             match router
@@ -196,6 +225,12 @@ async fn map_by_upnp(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_short_lease_is_renewed_halfway() {
+        let pauses = [0, 60, LEASE_S].map(|granted_s| pause_before_renewal(granted_s).as_secs());
+        assert_eq!(pauses, [1, 30, 120]);
+    }
 
     #[test]
     fn the_router_is_that_of_the_cheapest_default_route() {

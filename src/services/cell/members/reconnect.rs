@@ -18,8 +18,10 @@ use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_network::peers::{
     MemberState, NodeAddr, PeerNetwork, PeerRefusal, PeersError, fetch_node_info,
 };
+use futures::future::{join, join_all};
 
 use super::MemberService;
+use super::host_names::KnownHostNames;
 use super::join_target::JoinTarget;
 use super::seek::{REPLACED_SECRET, seek_members};
 
@@ -29,14 +31,45 @@ const RETRIES: Backoff = Backoff::from_secs(1, 10);
 const ABSENT_PAUSE_MAX: Duration = Duration::from_secs(120);
 
 /// One node to contact.
-#[derive(Clone)]
+#[derive(Clone, PartialEq, Eq)]
 pub(super) enum ContactAddress {
     Node(NodeAddr),
     /// Resolved at each attempt, because the name may point to a new address.
     Host(String),
 }
 
+impl ContactAddress {
+    fn remember(&self, names: &KnownHostNames) {
+        if let Self::Host(host) = self {
+            names.remember(host);
+        }
+    }
+}
+
 impl MemberService {
+    fn host_names(&self) -> KnownHostNames {
+        KnownHostNames::in_state(&self.options.state)
+    }
+
+    /// Keeps in contact with the hosts through which this node has just joined.
+    pub fn follow_join_targets(&self) -> CommandResult<()> {
+        let (targets, _reported_by_the_join) = JoinTarget::parse_all(&self.options.join);
+        let mut addresses = contact_addresses(targets);
+        addresses.retain(|address| matches!(address, ContactAddress::Host(_)));
+        for address in &addresses {
+            address.remember(&self.host_names());
+        }
+        self.retry_in_background(self.require_peers()?, addresses);
+        Ok(())
+    }
+
+    /// Returns whether the node has admitted itself with a secret, and no host of `--join` has answered yet.
+    pub fn may_be_in_larger_cell(&self) -> bool {
+        matches!(self.options.secret, Some(CellSecret::Chosen(_)))
+            && !self.options.join.is_empty()
+            && !self.host_warnings.has_answer()
+    }
+
     /// Contacts the members that `join` names, and returns notes for the user.
     pub async fn reconnect(&self, join: &[String]) -> CommandResult<Vec<String>> {
         let peers = self.require_peers()?;
@@ -60,10 +93,11 @@ impl MemberService {
         } else {
             "this node is already a member"
         };
-        while let Some((_, outcome)) = attempts.next().await {
+        while let Some((address, outcome)) = attempts.next().await {
             match outcome {
                 Ok(node) if node == peers.node() => {}
                 Ok(node) => {
+                    address.remember(&self.host_names());
                     notes.push(format!("{standing}; connected to node {}", node.short()));
                     return Ok(notes);
                 }
@@ -150,18 +184,27 @@ impl MemberService {
         let has_strangers = matches!(self.options.secret, Some(CellSecret::Chosen(_)));
         let warnings = self.host_warnings.clone();
         warnings.clear();
+        let names = self.host_names();
+        let remembered = names.read().into_iter().map(ContactAddress::Host);
+        let remembered: Vec<_> = remembered
+            .filter(|host| !addresses.contains(host))
+            .collect();
         tasks::spawn(async move {
             let peers = &peers;
             let warnings = &warnings;
+            let names = &names;
             let retries = addresses.iter().map(|address| async move {
                 match address {
                     ContactAddress::Host(host) if has_strangers => {
                         seek_members(peers, host, warnings).await;
                     }
-                    _ => keep_contact(peers, address).await,
+                    _ => keep_contact(peers, address, names).await,
                 }
             });
-            let retries = futures::future::join_all(retries);
+            let earlier = remembered
+                .iter()
+                .map(|host| keep_contact(peers, host, names));
+            let retries = join(join_all(retries), join_all(earlier));
             stop.run_until_cancelled(retries).await;
         });
     }
@@ -202,7 +245,7 @@ pub(super) async fn contact(
 }
 
 /// Contacts an address whenever the member that may be there has no connection.
-async fn keep_contact(peers: &PeerNetwork, address: &ContactAddress) {
+async fn keep_contact(peers: &PeerNetwork, address: &ContactAddress, names: &KnownHostNames) {
     let mut expected = match address {
         ContactAddress::Node(to) => Some(to.node).filter(|node| peers.is_member(*node)),
         ContactAddress::Host(_) => None,
@@ -226,7 +269,10 @@ async fn keep_contact(peers: &PeerNetwork, address: &ContactAddress) {
             pause = pause.max((missing_for / 10).min(ABSENT_PAUSE_MAX));
             match contact(peers, address).await {
                 Ok(node) if node == peers.node() => return,
-                Ok(node) => expected = Some(node),
+                Ok(node) => {
+                    address.remember(names);
+                    expected = Some(node);
+                }
                 Err(error) => tracing::debug!(%error, "an address of --join does not answer"),
             }
         }

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use cellfs_base::backoff::Backoff;
 use cellfs_base::fan_out::FanOut;
@@ -27,14 +28,18 @@ pub(super) const REPLACED_SECRET: &str =
 
 /// What was wrong at the hosts of `--join` in the last round.
 #[derive(Default)]
-pub(super) struct HostWarnings(Mutex<BTreeMap<String, String>>);
+pub(super) struct HostWarnings {
+    by_host: Mutex<BTreeMap<String, String>>,
+    /// Whether a node of the cell has answered, be it this node itself.
+    has_answer: AtomicBool,
+}
 
 impl HostWarnings {
     fn set(&self, host: &str, warning: Option<String>) {
         let Some(warning) = warning else {
-            return drop(lock(&self.0).remove(host));
+            return drop(lock(&self.by_host).remove(host));
         };
-        if lock(&self.0)
+        if lock(&self.by_host)
             .insert(host.to_owned(), warning.clone())
             .as_ref()
             != Some(&warning)
@@ -43,12 +48,16 @@ impl HostWarnings {
         }
     }
 
+    pub(super) fn has_answer(&self) -> bool {
+        self.has_answer.load(Ordering::Relaxed)
+    }
+
     pub(super) fn list(&self) -> Vec<String> {
-        lock(&self.0).values().cloned().collect()
+        lock(&self.by_host).values().cloned().collect()
     }
 
     pub(super) fn clear(&self) {
-        lock(&self.0).clear();
+        lock(&self.by_host).clear();
     }
 }
 
@@ -88,6 +97,9 @@ pub(super) async fn seek_members(peers: &PeerNetwork, host: &str, warnings: &Hos
                 Err(error) => tracing::debug!(%error, "no member at {address}"),
             }
         }
+        warnings
+            .has_answer
+            .fetch_or(!known.is_empty(), Ordering::Relaxed);
         // Once the node knows other members, it warns of their absence.
         if warning.is_none() && known.is_empty() && peers.members().len() <= 1 {
             warning = Some(format!(

@@ -6,14 +6,15 @@
 use std::sync::Arc;
 
 use cellfs_base::access::{AccessGrant, AccessRights};
+use cellfs_base::config::SshOptions;
 use cellfs_base::format;
+use cellfs_base::ssh_host_key::SshHostKey;
 use cellfs_base::ssh_key::{self, SshPublicKey};
 use cellfs_control::command;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_control::table::CommandTable;
 use cellfs_network::peers::NodeKey;
 use russh::keys::PrivateKey;
-use russh::keys::ssh_key::private::Ed25519Keypair;
 use serde::{Deserialize, Serialize};
 
 use super::named::{TokenHash, list_tokens};
@@ -48,10 +49,11 @@ fn setting_key(fingerprint: &str) -> String {
     format!("{KEY_PREFIX}{fingerprint}")
 }
 
-/// Returns the host key of a node's SSH server. It follows from the node's key and reveals nothing of it.
+/// Returns the host key of a node's SSH server. Unless it is set, it follows from the node's key and reveals nothing of it.
 #[must_use]
-pub fn derive_host_key(node: &NodeKey) -> PrivateKey {
-    Ed25519Keypair::from_seed(&node.derive_seed("cellfs 2026 ssh host key v1")).into()
+pub fn choose_host_key(options: &SshOptions, node: &NodeKey) -> SshHostKey {
+    let derive = || SshHostKey::from_seed(&node.derive_seed("cellfs 2026 ssh host key v1"));
+    options.host_key.clone().unwrap_or_else(derive)
 }
 
 /// A key, and whether it works.
@@ -103,6 +105,11 @@ command!(ListSshKeysCommand, "ssh keys" => SshKeyReport);
 pub struct HostKeyCommand;
 command!(HostKeyCommand, "ssh host-key" => SshPublicKey);
 
+/// Asks for the public host key of clients without Ed25519.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct EcdsaHostKeyCommand;
+command!(EcdsaHostKeyCommand, "ssh ecdsa-host-key" => SshPublicKey);
+
 impl TokenService {
     pub(super) fn serve_key_commands(self: &Arc<Self>, table: &mut CommandTable) {
         table.add(
@@ -121,13 +128,25 @@ impl TokenService {
             Ok(SshKeyReport { keys, unreached })
         });
         table.add(self, |this, HostKeyCommand| async move {
-            let key = derive_host_key(&this.members.key);
-            Ok(SshPublicKey {
-                fingerprint: ssh_key::fingerprint(key.public_key()),
-                key: key.public_key().to_openssh().map_err(CommandError::bug)?,
-                comment: this.options.name.clone(),
-            })
+            this.describe_host_key(this.host_key().main_key())
         });
+        table.add(self, |this, EcdsaHostKeyCommand| async move {
+            this.describe_host_key(&this.host_key().ecdsa_key())
+        });
+    }
+
+    fn host_key(&self) -> SshHostKey {
+        choose_host_key(&self.options.ssh, &self.members.key)
+    }
+
+    fn describe_host_key(&self, key: &PrivateKey) -> CommandResult<SshPublicKey> {
+        let mut public = key.public_key().clone();
+        public.set_comment("");
+        Ok(SshPublicKey {
+            fingerprint: ssh_key::fingerprint(&public),
+            key: public.to_openssh().map_err(CommandError::bug)?,
+            comment: self.options.name.clone(),
+        })
     }
 
     /// Returns the text that stands for a token in the session of a client that has proved a key.

@@ -32,6 +32,16 @@ pub struct ConflictReport {
     pub repository: Option<RepositoryCommands>,
 }
 
+impl ConflictReport {
+    /// Returns whether a node has appended to the file without knowing that an upload over it had broken off.
+    #[must_use]
+    pub fn is_mixed_upload(&self) -> bool {
+        self.copies.is_empty()
+            && self.repository.is_none()
+            && self.main.as_ref().is_some_and(|main| main.kind == "file")
+    }
+}
+
 /// A version of a conflicted file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VersionReport {

@@ -80,11 +80,7 @@ pub fn own_backlog(service: &ReplicationService) -> Option<Backlog> {
         more_may_follow: false,
         stall: None,
     };
-    let behind: Vec<VolumeName> = lock(&service.state.behind)
-        .iter()
-        .filter(|(_, count)| **count > 0)
-        .map(|(volume, _)| volume.clone())
-        .collect();
+    let behind = service.list_behind();
     let fetches = service.fetches().clone();
     let connected = service.members.connected();
     for fetch in fetches.values() {

@@ -29,6 +29,7 @@ use crate::blocking::Blocking;
 use crate::members::MemberService;
 use crate::retention::prune::RepositoryPruner;
 use crate::retention::reports::{ListedPurge, PurgeNodeState, UnlistedVersionReport};
+use crate::uploads::UploadService;
 use crate::volumes::VolumeService;
 
 /// How long the command waits for members on which only open or large files remain.
@@ -51,6 +52,7 @@ pub struct PurgeTracker {
     pub(crate) volumes: Arc<VolumeService>,
     pub(crate) eraser: Arc<PurgeEraser>,
     pub(crate) pruner: Arc<RepositoryPruner>,
+    pub(crate) uploads: Arc<UploadService>,
 }
 
 cellfs_base::opaque_debug!(PurgeTracker);
@@ -204,10 +206,12 @@ impl PurgeTracker {
         }
         let mut all = volume.remover().purge_progress()?;
         let removals = volume.removals()?;
+        let in_uploads = self.uploads.drop_purged(volume);
         // Only the user may delete changes that were set aside.
         for (note, order) in &removals.purges {
-            if VolumePath::new(&order.label)
-                .is_ok_and(|path| set_aside::has_content(volume.dir(), &path))
+            if in_uploads.contains(&note.to)
+                || VolumePath::new(&order.label)
+                    .is_ok_and(|path| set_aside::has_content(volume.dir(), &path))
             {
                 let own = all.iter_mut().filter(|(id, _)| *id == note.to);
                 for (_, progress) in own {

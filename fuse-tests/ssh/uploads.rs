@@ -1,0 +1,238 @@
+//! SFTP uploads that break off, resume, or meet a limit, and the comparison with OpenSSH's server.
+
+use super::{REFUSE_PROGRAMS, SshClient, with_server};
+use crate::harness::{RunningNode, SOON, TestCluster, wait_until};
+
+const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/fuse-tests/ssh");
+/// `soon` waits for a condition, and `shown` reads a file of the folder.
+const PYTHON_PRELUDE: &str = r#"
+import json, os, subprocess, time
+from sftp_client import *
+def soon(condition):
+    deadline = time.monotonic() + 90
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.05)
+def shown(name):
+    path = os.environ["FOLDER"] + "/" + name
+    return open(path, "rb").read() if os.path.exists(path) else None
+def cellfs(*words):
+    return subprocess.run([os.environ["CELLFS"], *words], check=True, stdout=subprocess.PIPE, text=True).stdout
+def uploads():
+    listed = json.loads(cellfs("status", "--json")).get("uploads", [])
+    return [(upload["path"], upload["bytes"], upload["open"]) for upload in listed]
+one = Session()
+"#;
+
+fn run_python(client: &SshClient, node: &RunningNode, script: &str) {
+    let start = format!("PYTHONPATH='{SCRIPTS}' python3 -B - <<'END'");
+    client.run(node, &format!("{start}{PYTHON_PRELUDE}{script}\nEND"));
+}
+
+#[needs::fuse]
+#[test]
+fn seeded_requests_get_the_answers_of_openssh() {
+    let lab = TestCluster::new();
+    let client = SshClient::new(&lab, "owner", "ed25519");
+    let node = client.node(&lab, "n1").start();
+    let count = testkit::rounds("CELLFS_TEST_SFTP_SEQUENCES", 8);
+    let first = testkit::rounds("CELLFS_TEST_SFTP_SEED", 1);
+    // A script has a time limit.
+    for start in (0..count).step_by(50) {
+        let script = format!(
+            "ssh -F ~/config -o ControlPath=~/master -MNf node >/dev/null 2>&1
+             trap 'ssh -F ~/config -o ControlPath=~/master -O exit node' EXIT
+             python3 -B '{SCRIPTS}/differential.py' {} {}",
+            first + start,
+            (count - start).min(50)
+        );
+        println!("{}", client.run(&node, &script));
+    }
+}
+
+#[needs::fuse]
+#[test]
+fn a_broken_upload_resumes_after_a_kill_and_reaches_the_folder_whole() {
+    let lab = TestCluster::new();
+    let client = SshClient::new(&lab, "owner", "ed25519");
+    let node = client.node(&lab, "n1").start();
+    node.write("old", "the old version");
+    node.write("log", "first\n");
+    let script = r#"
+two = Session()
+for name in ("old", "new"):
+    assert one.write(one.open("/cell/" + name, WRITE | CREATE | TRUNCATE), 0, b"x" * 200_000) == OK
+    assert two.size("/cell/" + name) == 200_000
+assert two.open("/cell/new", WRITE | CREATE | EXCLUSIVE) == FAILURE
+assert uploads() == [("new", 200_000, True), ("old", 200_000, True)]
+
+for name, expected in (("log", b"first\nline\n"), ("new-log", b"line\n")):
+    assert one.write(one.open("/cell/" + name, WRITE | CREATE | APPEND), 0, b"line\n") == OK
+    soon(lambda: shown(name) == expected)
+assert (shown("old"), shown("new")) == (b"the old version", None)
+assert two.write(two.open("/cell/log", WRITE | APPEND), 0, b"last\n") == OK
+os.kill(json.loads(cellfs("status", "--json"))["pid"], 9)"#;
+    run_python(&client, &node, script);
+
+    let node = node.kill().start();
+    node.wait_for("log", "first\nline\nlast\n");
+    let script = r#"
+assert uploads() == [("new", 200_000, False), ("old", 200_000, False)]
+assert "is unfinished" in cellfs("status") and shown("old") == b"the old version"
+for name in ("old", "new"):
+    handle = one.open("/cell/" + name, WRITE | CREATE)
+    assert one.write(handle, one.size("/cell/" + name), b"end") == OK and one.close(handle) == OK
+    assert shown(name) == b"x" * 200_000 + b"end"
+assert uploads() == [] and os.listxattr(os.environ["FOLDER"] + "/old") == []
+assert os.listdir(os.environ["CELLFS_STATE"] + "/volumes/cell/uploads") == []"#;
+    run_python(&client, &node, script);
+}
+
+#[needs::fuse]
+#[test]
+fn a_node_without_the_bytes_refuses_to_resume_or_lists_a_conflict() {
+    let lab = TestCluster::new();
+    let client = SshClient::new(&lab, "owner", "ed25519");
+    let first = client.node(&lab, "n1").start();
+    let [second, absent] =
+        ["n2", "n3"].map(|name| client.node(&lab, name).join(&first.invite(1)).start());
+    first.write("file", "old");
+    first.write("mixed", "old");
+    absent.wait_for("mixed", "old");
+    absent.cli(&["node", "pause"]);
+    let script = r#"
+for name in ("file", "mixed"):
+    assert one.write(one.open("/cell/" + name, WRITE | TRUNCATE), 0, b"new and") == OK
+one.disconnect()"#;
+    run_python(&client, &first, script);
+
+    let script = r#"
+soon(lambda: all(shown(name) and os.listxattr(os.environ["FOLDER"] + "/" + name) for name in ("file", "mixed")))
+assert one.open("/cell/file", WRITE | APPEND) == FAILURE
+handle = one.open("/cell/file", WRITE | CREATE)
+assert one.write(handle, 3, b" and longer") == FAILURE and one.close(handle) == FAILURE
+assert shown("file") == b"old"
+handle = one.open("/cell/file", WRITE | CREATE)
+assert one.write(handle, 0, b"from the start") == OK and one.close(handle) == OK
+assert one.close(one.open("/cell/file", WRITE | APPEND)) == OK"#;
+    run_python(&client, &second, script);
+    first.wait_for("file", "from the start");
+    run_python(
+        &client,
+        &first,
+        "assert one.fetch('/cell/file') == b'from the start'",
+    );
+
+    let script = r#"
+handle = one.open("/cell/mixed", WRITE | CREATE)
+assert one.write(handle, 3, b" and longer") == OK and one.close(handle) == OK"#;
+    run_python(&client, &absent, script);
+    assert_eq!(absent.cli(&["conflicts"]), "");
+    absent.cli(&["node", "resume"]);
+    for node in [&first, &absent] {
+        let listed = || node.cli(&["conflicts"]);
+        wait_until(SOON, || listed().contains("mixed"), listed);
+    }
+    absent.write("mixed", "saved again by its owner");
+    assert_eq!(absent.cli(&["conflicts"]), "");
+}
+
+#[needs::fuse]
+#[test]
+fn uploads_count_for_the_quota_and_obey_purges_and_the_approval() {
+    let lab = TestCluster::new();
+    let client = SshClient::new(&lab, "owner", "ed25519");
+    let node = client
+        .node(&lab, "n1")
+        .args(["--before-accept", REFUSE_PROGRAMS])
+        .start();
+    node.write("secret", "hunter2");
+    node.cli(&["volume", "quota", "400KiB"]);
+    let script = r#"
+first, second = (one.open("/cell/" + name, WRITE | CREATE) for name in ("first", "second"))
+assert one.write(first, 0, b"x" * 250_000) == OK
+block, _, blocks, free = one.ask("statvfs", string("/cell"))[:4]
+assert block * blocks == 400 << 10 and 150_000 < block * free < 160_000
+assert one.write(second, 0, b"x" * 250_000) == FAILURE and one.close(second) == FAILURE
+assert one.close(first) == OK and len(shown("first")) == 250_000 and one.size("/cell/second") is None
+
+log = one.open("/cell/log.exe", WRITE | CREATE | APPEND)
+assert one.write(log, 0, b"program") == OK
+assert one.write(one.open("/cell/secret", WRITE | TRUNCATE), 0, b"hunter3") == OK
+one.disconnect()
+two = Session()
+soon(lambda: two.size("/cell/log.exe") is None)
+assert shown("log.exe") is None
+cellfs("volume", "purge", os.environ["FOLDER"] + "/secret", "--yes")
+assert os.listdir(os.environ["CELLFS_STATE"] + "/volumes/cell/uploads") == [] and two.size("/cell/secret") is None"#;
+    run_python(&client, &node, script);
+}
+
+#[needs::fuse]
+#[test]
+fn another_token_sees_no_upload_and_cannot_take_its_name() {
+    let lab = TestCluster::new();
+    let owner = SshClient::new(&lab, "owner", "ed25519");
+    let guest = SshClient::new(&lab, "guest", "ed25519");
+    let node = owner.node(&lab, "n1").start();
+    node.cli(&["token", "create", "guest", "--rights", "write"]);
+    node.cli(&["ssh", "add-key", "guest", &guest.public_key()]);
+    guest.run(&node, "true");
+    let script = r#"
+guest = Session(["ssh", "-F", "../guest/config", "-s", "node", "sftp"])
+lock = one.open("/cell/lock", WRITE | CREATE | EXCLUSIVE)
+assert one.write(lock, 0, b"mine") == OK and guest.list("/cell") == []
+assert guest.open("/cell/lock", WRITE | CREATE | EXCLUSIVE) == FAILURE
+assert one.close(lock) == OK and guest.fetch("/cell/lock") == b"mine""#;
+    run_python(&owner, &node, script);
+}
+
+#[needs::fuse]
+#[test]
+fn lftp_replaces_a_file_over_a_connection_that_keeps_breaking() {
+    let lab = TestCluster::new();
+    let client = SshClient::new(&lab, "owner", "ed25519");
+    let node = client.node(&lab, "n1").start();
+    let megabytes = testkit::rounds("CELLFS_TEST_RESUME_MB", 8);
+    // The upload needs at least four connections.
+    let seconds = (megabytes / 20).max(2);
+    let rate = megabytes * 1_000_000 / (4 * seconds);
+    let script = format!(
+        r#"
+    head -c 1000000 /dev/urandom >"$FOLDER/film" && sync "$FOLDER/film" && head -c {megabytes}000000 /dev/urandom >film
+    printf '#!/bin/sh\necho >>~/connections; exec timeout -s KILL {seconds} ssh -F ~/config "$@"\n' >connect && chmod +x connect
+    lftp -c "set sftp:connect-program $HOME/connect; set net:limit-rate {rate}; set net:reconnect-interval-base 1
+        set net:reconnect-interval-multiplier 1; open -u git, sftp://node; put film -o /cell/film"
+    cmp film "$FOLDER/film" && [ "$(wc -l <connections)" -ge 3 ]"#
+    );
+    client.run(&node, &script);
+}
+
+#[needs::fuse]
+#[test]
+fn nodes_share_a_host_key_and_serve_clients_without_curve_25519() {
+    let lab = TestCluster::new();
+    let client = SshClient::new(&lab, "owner", "ecdsa");
+    let host = SshClient::new(&lab, "host", "ed25519");
+    let host_key = host.home.join("key").display().to_string();
+    let flags = [
+        "--ssh-host-key",
+        &host_key,
+        "--ssh-key-file",
+        &client.public_key(),
+    ];
+    let first = with_server(lab.node("n1")).args(flags).start();
+    let second = with_server(lab.node("n2")).args(flags).start();
+    for words in [&["ssh", "host-key"][..], &["ssh", "fingerprint", "--ecdsa"]] {
+        assert_eq!(first.cli(words), second.cli(words));
+    }
+    let script = r#"
+    batch 'ls /cell' && grep -qF "$(cut -d ' ' -f 2 ../host/key.pub)" known_hosts
+    # The library of rclone prefers ECDSA, whatever key it knows.
+    sed "s/^node/[127.0.0.1]:$PORT/" known_hosts >known_by_address
+    rclone --retries 1 lsd ":sftp,host=127.0.0.1,port=$PORT,user=git,key_file=$HOME/key,known_hosts_file=$HOME/known_by_address:"
+    echo "node $("$CELLFS" ssh host-key --ecdsa)" >known_hosts
+    printf '%s\n' 'HostKeyAlgorithms ecdsa-sha2-nistp256' 'KexAlgorithms ecdh-sha2-nistp256' >>config
+    batch 'ls /cell'"#;
+    client.run(&second, script);
+}
