@@ -2,6 +2,7 @@
 //!
 //! The tests need root, `ip` and `nft`, and fail otherwise. `CELLFS_NO_NETNS=1` skips the tests.
 
+mod addresses;
 mod bulk_connections;
 mod converge;
 mod detours;

@@ -53,6 +53,7 @@ const STEP_KINDS: &[StepKind] = &[
     kind("gateways", "batch", &[Running, FILE, FILE, SIZE], files::batch),
     kind("gateways", "push", &[Running, FILE, SIZE], files::push),
     kind("gateways", "sftp", &[Running, FILE, SIZE], containers::upload),
+    kind("gateways", "sftp-resume", &[Running, FILE, SIZE], containers::resume_upload),
     kind("gateways", "check-out", &[Running], containers::check_out),
     kind("members", "replace-secret", &[Running], containers::replace_secret),
     kind("objects", "add", &[Running, SIZE, Word(&["command", "http"])], files::add_object),

@@ -278,6 +278,31 @@ mod tests {
     use crate::git::objects::ObjectStore;
 
     #[test]
+    fn only_a_damaged_commit_graph_is_removed() {
+        let dir = tempfile::tempdir().unwrap();
+        let repo = BareRepo::create(dir.path()).unwrap();
+        drop_damaged_commit_graph(&repo).unwrap();
+
+        // A pack index ends with its checksum, as a commit-graph does.
+        let blob = GitObject {
+            kind: ObjectKind::Blob,
+            data: b"text".to_vec().into(),
+        };
+        repo.flush(vec![(id_of(blob.kind, &blob.data), blob)])
+            .unwrap();
+        let mut bytes = std::fs::read(list_packs(&repo).unwrap().remove(0)).unwrap();
+        let graph = dir.path().join("objects/info/commit-graph");
+        std::fs::write(&graph, &bytes).unwrap();
+        drop_damaged_commit_graph(&repo).unwrap();
+        assert!(graph.exists());
+
+        bytes[100] ^= 1;
+        std::fs::write(&graph, &bytes).unwrap();
+        drop_damaged_commit_graph(&repo).unwrap();
+        assert!(!graph.exists());
+    }
+
+    #[test]
     fn damage_anywhere_is_found_and_repaired_or_left_alone() {
         let blob = |n: u8| GitObject {
             kind: ObjectKind::Blob,
