@@ -254,6 +254,42 @@ fn a_checkout_follows_its_volumes_and_repairs_what_has_vanished() {
     wait_for(&out.join("cell/file"), b"text");
 }
 
+#[test]
+fn new_nodes_are_not_ready_while_a_host_is_silent() {
+    let lab = TestCluster::new();
+    let hosts = [(); 3].map(|()| format!("127.0.0.1:{}", free_port()));
+    let start = |index: usize| {
+        let name = format!("n{index}");
+        let out = lab.path(&format!("out{index}"));
+        let node = lab.node(&name).serve().listen(&hosts[index]);
+        let node = node.args([
+            "--secret",
+            "a secret of three nodes",
+            "--join",
+            &hosts.join(","),
+        ]);
+        node.args(["--checkout".as_ref(), out.as_os_str()]).start()
+    };
+    let nodes = [start(0), start(1)];
+    let has_peer = || {
+        nodes[0]
+            .status()
+            .peers
+            .iter()
+            .any(|peer| peer.state == "connected")
+    };
+    wait_until(SOON, has_peer, || nodes[0].log());
+    // The checkout asks every few seconds.
+    std::thread::sleep(std::time::Duration::from_secs(6));
+    assert!(read_health(&nodes[0]).contains("checkout-incomplete"));
+
+    let last = start(2);
+    for node in nodes.iter().chain([&last]) {
+        let is_ready = || !read_health(node).contains("checkout-incomplete");
+        wait_until(SOON, is_ready, || read_health(node));
+    }
+}
+
 #[needs::fuse]
 #[test]
 fn a_node_without_files_or_peers_takes_a_corrected_secret() {

@@ -122,6 +122,16 @@ def choose_path(rng):
     return "/".join(parts) + ("/" if rng.random() < 0.08 else "")
 
 
+def choose_target(rng, source, reference):
+    """Returns the new path of a rename. Kernels differ in which error comes first if a slash follows a file, and one
+    of the paths lies below the other."""
+    while True:
+        target = choose_path(rng)
+        above, below = sorted((os.path.realpath(reference.path(path)) + "/" for path in (source, target)), key=len)
+        if "/" not in (source[-1], target[-1]) or above == below or not below.startswith(above):
+            return target
+
+
 def choose_request(rng, handles, reference):
     """Returns a request for a connection that has these handles."""
     path = choose_path(rng)
@@ -140,7 +150,7 @@ def choose_request(rng, handles, reference):
         [("open", path, flags, rng.choice([0o600, 0o644, 0o777]))] * 8
         + [(name, path) for name in ["stat", "lstat", "list", "readlink", "remove", "rmdir"]]
         + [("mkdir", path, {"mode": 0o750}), ("mkdir", "d", {}), ("setstat", path, asked), ("disconnect",)]
-        + [(name, path, choose_path(rng)) for name in ["rename", "posix-rename", "posix-rename"]]
+        + [(name, path, choose_target(rng, path, reference)) for name in ["rename", "posix-rename", "posix-rename"]]
         + [("symlink", choose_path(rng), path), ("symlink", rng.choice(["d", "d/d", "a"]), "l")]
         + [("realpath", path)] * os.path.exists(reference.path(path))
     )

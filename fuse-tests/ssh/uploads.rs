@@ -156,6 +156,10 @@ assert block * blocks == 400 << 10 and 150_000 < block * free < 160_000
 assert one.write(second, 0, b"x" * 250_000) == FAILURE and one.close(second) == FAILURE
 assert one.close(first) == OK and len(shown("first")) == 250_000 and one.size("/cell/second") is None
 
+again = one.open("/cell/first", WRITE | TRUNCATE)
+assert one.write(again, 0, b"y" * 250_000) == OK and one.write(again, 250_000, b"y" * 250_000) == FAILURE
+assert one.open("/cell/first", WRITE | APPEND) == FAILURE and shown("first") == b"x" * 250_000
+
 log = one.open("/cell/log.exe", WRITE | CREATE | APPEND)
 assert one.write(log, 0, b"program") == OK
 assert one.write(one.open("/cell/secret", WRITE | TRUNCATE), 0, b"hunter3") == OK
@@ -165,6 +169,32 @@ soon(lambda: two.size("/cell/log.exe") is None)
 assert shown("log.exe") is None
 cellfs("volume", "purge", os.environ["FOLDER"] + "/secret", "--yes")
 assert os.listdir(os.environ["CELLFS_STATE"] + "/volumes/cell/uploads") == [] and two.size("/cell/secret") is None"#;
+    run_python(&client, &node, script);
+}
+
+#[needs::fuse]
+#[test]
+fn uploads_follow_their_directories_in_the_folder() {
+    let lab = TestCluster::new();
+    let client = SshClient::new(&lab, "owner", "ed25519");
+    let node = client.node(&lab, "n1").start();
+    let script = r#"
+os.chdir(os.environ["FOLDER"])
+os.makedirs("in/deep")
+os.mkdir("doomed")
+two = Session()
+running = one.open("/cell/in/deep/running", WRITE | CREATE)
+assert one.write(running, 0, b"whole") == OK
+for path in ("in/broken", "doomed/broken"):
+    assert two.write(two.open("/cell/" + path, WRITE | CREATE), 0, b"half") == OK
+two.disconnect()
+soon(lambda: sum(is_open for _, _, is_open in uploads()) == 1)
+
+os.rename("in", "done")
+os.rmdir("doomed")
+assert one.close(running) == OK and shown("done/deep/running") == b"whole"
+assert one.size("/cell/doomed") is None and one.size("/cell/done/broken") == 4
+assert uploads() == [("done/broken", 4, False)] and not os.path.exists("in")"#;
     run_python(&client, &node, script);
 }
 

@@ -12,6 +12,7 @@
 //! has lost a write is never published. Threads: the runtime, with disk access on blocking threads, and the job `upkeep`.
 
 mod base;
+mod directories;
 mod draft;
 mod error;
 mod handle;
@@ -28,6 +29,7 @@ use cellfs_base::consistency::{ConsistencyDemand, ConsistencyLevel};
 use cellfs_base::id::VolumeName;
 use cellfs_base::path::VolumePath;
 use cellfs_base::sync::lock;
+use cellfs_model::record::state::RecordState;
 use cellfs_volume::Volume;
 use cellfs_volume::fs::by_path::{PathRefusal, PathStatus};
 use cellfs_volume::rules::limits::QuotaRoom;
@@ -96,6 +98,8 @@ cellfs_base::opaque_debug!(UploadService);
 pub(crate) struct UploadState {
     /// Locked before the summary of a file.
     table: Mutex<SharedFileTable>,
+    /// The last state of a volume in which all drafts were found in their directories.
+    followed: Mutex<Option<(VolumeName, RecordState)>>,
     /// Wakes the job.
     has_work: Notify,
 }

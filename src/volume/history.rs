@@ -1,6 +1,7 @@
 //! The stored history of a volume: its commits, the view that they add up to, and the paths in that view.
 
 pub(crate) mod ancestry;
+mod attribute_files;
 pub mod chain;
 pub mod changes;
 pub mod counters;

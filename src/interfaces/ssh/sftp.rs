@@ -218,10 +218,11 @@ impl SftpSession<'_> {
         };
         let number = self.handles.take_number()?;
         let slot = self.handles.take_slot()?;
-        // A path with a slash at its end cannot name a new file, whatever is there.
         let is_exclusive = request.creates && request.is_exclusive;
-        let final_link = if is_exclusive || request.creates && text.ends_with(b"/") {
+        let final_link = if is_exclusive {
             FinalLink::Name
+        } else if request.creates {
+            FinalLink::Create
         } else {
             FinalLink::Follow
         };

@@ -30,7 +30,8 @@ impl CheckoutService {
         }
 
         let is_empty = |id: &VolumeName| goal.get(id).is_none_or(Vec::is_empty);
-        let awaits_member = is_alone && self.members.may_be_in_larger_cell();
+        // Nodes that are all new cannot tell each other what a silent host has.
+        let awaits_member = self.members.may_be_in_larger_cell();
         let is_incomplete = self.replication.list_behind().iter().any(is_empty)
             || awaits_member && goal.keys().all(is_empty);
         (!is_incomplete).then_some(goal)

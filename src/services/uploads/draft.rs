@@ -9,7 +9,9 @@ use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use cellfs_base::id::FileId;
 use cellfs_base::limit::SMALL_FILE_BYTES_MAX;
+use cellfs_base::path::VolumePath;
 use cellfs_base::state_file::StateFormat;
 use cellfs_base::sys::start_writeback;
 use cellfs_base::{clock, durable, format};
@@ -18,8 +20,8 @@ use cellfs_volume::Volume;
 use serde::{Deserialize, Serialize};
 use tempfile::{NamedTempFile, TempPath};
 
-use super::UploadClient;
 use super::base::DraftBase;
+use super::{UploadClient, UploadResult};
 use crate::files::{ReceivedBody, StoredContent, WRITEBACK_BYTES};
 
 const RECORD_FORMAT: StateFormat = StateFormat::new(format::UPLOADS);
@@ -39,6 +41,8 @@ pub(super) enum DraftKind {
 pub(super) struct DraftRecord {
     pub(super) client: UploadClient,
     pub(super) path: Vec<u8>,
+    /// The directory that has the path's last name.
+    pub(super) directory: Option<FileId>,
     pub(super) kind: DraftKind,
     pub(super) base: DraftBase,
     /// The permissions of the volume's version, or the default.
@@ -48,6 +52,16 @@ pub(super) struct DraftRecord {
     pub(super) modified_ns: Option<i64>,
     /// The notes of the purges that had covered the path before the draft began.
     pub(super) earlier_purges: Vec<String>,
+}
+
+impl DraftRecord {
+    /// Notes which directory is above the path now.
+    pub(super) fn note_directory(&mut self, volume: &Volume) -> UploadResult<()> {
+        let mut names = VolumePath::new(&self.path).unwrap_or_default().names();
+        names.pop();
+        self.directory = volume.find_directory(&VolumePath::from_names(&names))?;
+        Ok(())
+    }
 }
 
 /// The files of one draft.

@@ -71,6 +71,7 @@ impl UploadService {
         place: &UploadPlace,
         request: OpenFileRequest,
     ) -> UploadResult<OpenFileHandle> {
+        self.follow_directories(&place.volume).await;
         loop {
             let mut handle = self.attach(client, place, request);
             let turn = SharedFileTurn::take(self, client, &handle.file).await;
@@ -168,6 +169,7 @@ impl SharedFileTurn<'_> {
             };
             // A crash in between must not leave an edit that has lost its bytes.
             record.mode = draft.record.mode;
+            record.directory = draft.record.directory;
             draft.has_marked &= draft.record.base == record.base;
             draft.file.save_record(&record)?;
             draft.record = record;
@@ -176,6 +178,18 @@ impl SharedFileTurn<'_> {
         .await?;
         self.request_upkeep();
         Ok(())
+    }
+
+    /// Returns whether the file has read the volume's present version.
+    async fn has_current_version(&self) -> UploadResult<bool> {
+        let status = self
+            .service
+            .find_published(self.client, &self.place())
+            .await?;
+        Ok(self.file.with_state(|state| {
+            let published = state.published.as_ref();
+            published.is_some_and(|published| published.tag.as_ref() == tag_of(status.as_ref()))
+        }))
     }
 
     /// Changes the mode and the time, in the draft if there is one.
@@ -188,7 +202,12 @@ impl SharedFileTurn<'_> {
         let call = self.service.begin_call(self.client, &place.volume);
         self.service.files.check_draft(&call, &place.path)?;
         if self.is_named() && self.draft().is_none() {
+            let is_current = self.has_current_version().await?;
             self.commit_attributes(attributes.clone()).await?;
+            // A new mode can change the tag, and the file's readers would then count as outdated.
+            if is_current {
+                self.reload().await?;
+            }
         }
         self.on_disk(move |state, _| {
             if let Some(draft) = &mut state.draft {

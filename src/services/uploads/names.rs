@@ -46,6 +46,7 @@ impl UploadService {
         client: &UploadClient,
         place: &UploadPlace,
     ) -> UploadResult<Option<OpenFileFacts>> {
+        self.follow_directories(&place.volume).await;
         match self.find_file(client, place) {
             Some(file) => self.describe_file(client, &file).await,
             None => Ok(None),
@@ -58,6 +59,7 @@ impl UploadService {
         client: &UploadClient,
         dir: &UploadPlace,
     ) -> UploadResult<Vec<(EntryName, OpenFileFacts)>> {
+        self.follow_directories(&dir.volume).await;
         let mut drafts = Vec::new();
         for file in self.list_own_files(client, dir) {
             let mut names = file.summary().place.path.names();
@@ -169,7 +171,7 @@ impl UploadService {
 }
 
 impl SharedFileTurn<'_> {
-    async fn remove_name(&self) {
+    pub(super) async fn remove_name(&self) {
         self.service.remove_name(&self.file);
         if self.file.summary().handles == 0 {
             self.drop_draft().await;
@@ -179,7 +181,7 @@ impl SharedFileTurn<'_> {
     }
 
     /// Gives the file another path. `is_renamed` says that the file itself has moved, and not only its directory.
-    async fn move_to(&self, path: VolumePath, is_renamed: bool) -> UploadResult<()> {
+    pub(super) async fn move_to(&self, path: VolumePath, is_renamed: bool) -> UploadResult<()> {
         {
             let mut table = cellfs_base::sync::lock(&self.service.state.table);
             let mut summary = self.file.summary();
@@ -202,9 +204,10 @@ impl SharedFileTurn<'_> {
             };
         }
         let earlier_purges = self.list_earlier_purges(&path)?;
-        self.on_disk(move |state, _| {
+        self.on_disk(move |state, volume| {
             if let Some(draft) = &mut state.draft {
                 draft.record.path = path.as_bytes().to_vec();
+                draft.record.note_directory(volume)?;
                 draft.record.earlier_purges = earlier_purges;
                 draft.file.save_record(&draft.record)?;
             }

@@ -131,6 +131,7 @@ impl SharedFileTurn<'_> {
         if !self.is_named() || self.draft().is_none() {
             return Ok(());
         }
+        self.follow_settled_directory().await?;
         if self.service.find_purge(&self.file).is_some() {
             return Err(UploadError::Purged);
         }
@@ -237,18 +238,31 @@ impl SharedFileTurn<'_> {
     /// Marks the version that an upload replaces. A client that finds that version in place of its upload would take
     /// the old length for its progress.
     pub(super) async fn mark_replaced_version(&self) -> UploadResult<()> {
-        let unmarked = self.file.with_state(|state| {
+        let Some(mark) = self.plan_mark() else {
+            return Ok(());
+        };
+        self.commit_mark(mark).await?;
+        self.file.with_state(|state| {
+            if let Some(draft) = &mut state.draft {
+                draft.has_marked = true;
+            }
+        });
+        Ok(())
+    }
+
+    /// Returns the mark that the replaced version still needs.
+    pub(super) fn plan_mark(&self) -> Option<UploadMark> {
+        self.file.with_state(|state| {
             let draft = state.draft.as_ref().filter(|draft| !draft.has_marked)?;
             let base = &draft.record.base;
             let tag = base.tag.clone()?;
             let size = base.size;
             (base.relation == DraftRelation::Replaces && size > 0)
                 .then_some(UploadMark { size, tag })
-        });
-        let Some(mark) = unmarked else {
-            return Ok(());
-        };
+        })
+    }
 
+    pub(super) async fn commit_mark(&self, mark: UploadMark) -> UploadResult<()> {
         let status = self
             .service
             .find_published(self.client, &self.place())
@@ -269,11 +283,6 @@ impl SharedFileTurn<'_> {
             self.write(call, edit, conditions, ReceivedBody::default())
                 .await?;
         }
-        self.file.with_state(|state| {
-            if let Some(draft) = &mut state.draft {
-                draft.has_marked = true;
-            }
-        });
         Ok(())
     }
 }

@@ -183,10 +183,11 @@ impl SharedFileState {
     pub(super) fn begin_draft(
         &mut self,
         volume: &Volume,
-        record: DraftRecord,
+        mut record: DraftRecord,
         kept: u64,
     ) -> UploadResult<()> {
         debug_assert!(self.draft.is_none(), "a file has one draft");
+        record.note_directory(volume)?;
         let mut file = DraftFile::create(volume)?;
         let copied = match &mut self.published {
             Some(published) => file.append_content(&mut published.content, kept),
@@ -350,9 +351,16 @@ impl<'a> SharedFileTurn<'a> {
         // sshfs tells the calling program nothing about a failed close.
         let UploadPlace { volume, path } = self.place();
         tracing::warn!(%volume, ?path, why = %failure, "an SFTP upload is not stored");
-        self.service.remove_name(&self.file);
+        let mark = self.plan_mark().filter(|_| self.is_named());
         lock(&self.file.state).failure = Some(failure.clone());
+        // The mark may need the room that the draft has taken.
         self.drop_draft().await;
+        if let Some(mark) = mark
+            && let Err(why) = self.commit_mark(mark).await
+        {
+            tracing::warn!(%volume, ?path, %why, "cannot mark the file of a failed upload");
+        }
+        self.service.remove_name(&self.file);
         failure
     }
 
@@ -368,6 +376,7 @@ impl<'a> SharedFileTurn<'a> {
             client: self.client.clone(),
             earlier_purges: self.list_earlier_purges(&place.path)?,
             path: place.path.as_bytes().to_vec(),
+            directory: None,
             kind,
             base,
             base_mode: base_mode.unwrap_or(DEFAULT_MODE),

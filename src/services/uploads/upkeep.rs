@@ -189,6 +189,9 @@ impl UploadService {
 
     /// Ends the drafts that are purged, superseded, too old or too many.
     async fn review(self: &Arc<Self>) {
+        for volume in self.volumes.all() {
+            self.follow_directories(volume.name()).await;
+        }
         let mut unfinished = Vec::new();
         for file in self.list_files() {
             let place = file.summary().place.clone();

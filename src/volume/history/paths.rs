@@ -9,14 +9,15 @@ use cellfs_base::copy_number::{COPIES_ATTRIBUTE, COPIES_XATTR, CopyNumber};
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
-use cellfs_model::merge_drivers::BYTES_MAX;
-use cellfs_model::merge_drivers::attributes::{self, FILE_NAME, GitAttributesFile};
+use cellfs_model::merge::intent::IntentContext;
+use cellfs_model::merge_drivers::attributes;
 use cellfs_model::record::change::RecordChange;
 use cellfs_model::record::model::{FileKind, Record};
 use cellfs_model::record::state::RecordState;
-use cellfs_model::record::{RecordResult, RecordStore, git_tree};
-use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
+use cellfs_model::record::{RecordResult, RecordStore};
 
+use super::attribute_files::AttributeFileFinder;
+use super::lease_scope::directory_ids;
 use super::store::VolumeStore;
 use super::view::View;
 use crate::{Volume, VolumeResult};
@@ -30,7 +31,7 @@ pub struct ViewPathResolver<'a> {
     store: &'a VolumeStore,
     view: &'a View,
     dirs: HashMap<FileId, Option<Arc<Vec<u8>>>>,
-    files: HashMap<Vec<u8>, Option<Arc<Vec<u8>>>>,
+    files: AttributeFileFinder,
 }
 
 impl<'a> ViewPathResolver<'a> {
@@ -41,7 +42,7 @@ impl<'a> ViewPathResolver<'a> {
             store: &volume.store,
             view,
             dirs: HashMap::from([(FileId::ROOT, Some(Arc::default()))]),
-            files: HashMap::new(),
+            files: AttributeFileFinder::new(|_| true),
         }
     }
 
@@ -156,22 +157,7 @@ impl<'a> ViewPathResolver<'a> {
     /// # Errors
     /// Fails on an object store error.
     pub fn attribute(&mut self, path: &[u8], name: &str) -> VolumeResult<Option<String>> {
-        let mut files: Vec<GitAttributesFile> = Vec::new();
-        let ends = path.iter().enumerate().filter(|(_, b)| **b == b'/');
-        let dirs = std::iter::once(0).chain(ends.map(|(n, _)| n));
-        for end in dirs {
-            let dir = path.get(..end).unwrap_or_default();
-            if !self.files.contains_key(dir) {
-                let found = attributes_in(&*self.view.stage, &self.view.tree, dir)?;
-                self.files.insert(dir.to_vec(), found);
-            }
-            if let Some(bytes) = &self.files[dir] {
-                files.push(GitAttributesFile {
-                    dir: dir.to_vec(),
-                    bytes: bytes.as_ref().clone(),
-                });
-            }
-        }
+        let files = self.files.list(self.view, path)?;
         Ok(attributes::value(&files, path, name))
     }
 }
@@ -237,19 +223,45 @@ pub(crate) fn path_in_state(
     Ok(names.map(|names| VolumePath::from_names(&names).as_bytes().to_vec()))
 }
 
-/// Returns the content of a directory's `.gitattributes`, if present.
-pub(super) fn attributes_in(
-    objs: &dyn ObjectStore,
-    root: &Oid,
-    dir: &[u8],
-) -> VolumeResult<Option<Arc<Vec<u8>>>> {
-    let names = dir.split(|b| *b == b'/').filter(|n| !n.is_empty());
-    let found = git_tree::find_path(objs, *root, names.chain([FILE_NAME.as_bytes()]))?;
-    let Some((_, id)) = found.filter(|(mode, _)| *mode != git_tree::TREE) else {
-        return Ok(None);
-    };
-    let bytes = objs.get(&id, ObjectKind::Blob)?;
-    Ok(Some(bytes).filter(|b| b.len() <= BYTES_MAX))
+impl Volume {
+    /// Returns an id of the directory at a path, for [`Self::follow_directory`].
+    ///
+    /// # Errors
+    /// Fails if the view cannot be read.
+    pub fn find_directory(&self, path: &VolumePath) -> VolumeResult<Option<FileId>> {
+        let view = self.view();
+        let at = IntentContext {
+            src: self.source(&view),
+            state: &view.state,
+        };
+        Ok(directory_ids(at, path)?.first().copied())
+    }
+
+    /// Returns where the directory is that was at `path`. If it is gone, a later one at that path takes its place.
+    ///
+    /// # Errors
+    /// Fails if the view cannot be read.
+    pub fn follow_directory(
+        &self,
+        id: FileId,
+        path: &VolumePath,
+    ) -> VolumeResult<Option<VolumePath>> {
+        let view = self.view();
+        let at = IntentContext {
+            src: self.source(&view),
+            state: &view.state,
+        };
+        let present = directory_ids(at, path)?;
+        if !present.contains(&id)
+            && let Some(names) = names_from_root(id, |id| place_in_state(at.src, at.state, id))?
+        {
+            let moved = VolumePath::from_names(&names);
+            if directory_ids(at, &moved)?.contains(&id) {
+                return Ok(Some(moved));
+            }
+        }
+        Ok((!present.is_empty()).then(|| path.clone()))
+    }
 }
 
 /// A large file at a path.

@@ -12,12 +12,14 @@ use bstr::ByteSlice;
 use cellfs_base::id::FileId;
 use cellfs_base::limit::FILE_BYTES_MAX;
 use cellfs_base::name::EntryName;
+use cellfs_base::path::VolumePath;
 use cellfs_base::size;
-use cellfs_model::merge_drivers::attributes::{self, GitAttributesFile};
+use cellfs_model::merge_drivers::attributes;
 use cellfs_model::record::RecordStore;
 use cellfs_model::record::change::RecordChange;
 
-use super::paths::{attributes_in, names_from_root, new_place, place_in_state};
+use super::attribute_files::AttributeFileFinder;
+use super::paths::{names_from_root, new_place, place_in_state};
 use super::view::View;
 use crate::VolumeResult;
 
@@ -30,7 +32,7 @@ pub(crate) struct ThresholdResolver<'a> {
     base: &'a View,
     /// Locations of the files that the commit creates or moves.
     places: HashMap<FileId, (FileId, &'a EntryName)>,
-    files: HashMap<Vec<u8>, Option<Vec<u8>>>,
+    files: AttributeFileFinder,
 }
 
 impl<'a> ThresholdResolver<'a> {
@@ -39,7 +41,7 @@ impl<'a> ThresholdResolver<'a> {
             src,
             base,
             places: changes.iter().filter_map(new_place).collect(),
-            files: HashMap::new(),
+            files: AttributeFileFinder::new(mentions_size),
         }
     }
 
@@ -62,40 +64,21 @@ impl<'a> ThresholdResolver<'a> {
             return Ok(Some(RULE_FILE_BYTES_MAX));
         }
 
-        let mut files: Vec<GitAttributesFile> = Vec::new();
-        let mut path = Vec::new();
-        for name in names {
-            if let Some(bytes) = self.relevant_attributes(&path)? {
-                files.push(GitAttributesFile {
-                    dir: path.clone(),
-                    bytes,
-                });
-            }
-            if !path.is_empty() {
-                path.push(b'/');
-            }
-            path.extend_from_slice(name.as_bytes());
-        }
+        let path = VolumePath::from_names(names);
+        let path = path.as_bytes();
+        let files = self.files.list(self.base, path)?;
         if files.is_empty() {
             return Ok(None);
         }
-        if attributes::value(&files, &path, "filter").as_deref() == Some("lfs") {
+        if attributes::value(&files, path, "filter").as_deref() == Some("lfs") {
             return Ok(Some(0));
         }
-        let value = attributes::value(&files, &path, "large");
+        let value = attributes::value(&files, path, "large");
         let value = value.and_then(|text| size::parse_with_unit(&text).ok());
         Ok(value.map(|bytes| bytes.min(FILE_BYTES_MAX)))
     }
+}
 
-    /// Returns a directory's `.gitattributes` if the file mentions `large` or `filter`.
-    fn relevant_attributes(&mut self, dir: &[u8]) -> VolumeResult<Option<Vec<u8>>> {
-        if let Some(known) = self.files.get(dir) {
-            return Ok(known.clone());
-        }
-        let found = attributes_in(&*self.base.stage, &self.base.tree, dir)?;
-        let found = found.filter(|text| text.contains_str("large") || text.contains_str("filter"));
-        let found = found.map(|b| b.as_ref().clone());
-        self.files.insert(dir.to_vec(), found.clone());
-        Ok(found)
-    }
+fn mentions_size(attributes: &[u8]) -> bool {
+    attributes.contains_str("large") || attributes.contains_str("filter")
 }

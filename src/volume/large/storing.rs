@@ -10,8 +10,9 @@ use cellfs_base::id::Oid;
 use cellfs_base::limit::FILE_BYTES_MAX;
 use cellfs_base::sync::lock;
 use cellfs_model::record::model::FileKind;
+use cellfs_storage::chunk::pointer::{POINTER_BYTES_MAX, parse_pointer};
 use cellfs_storage::chunk::{ChunkedFile, PACKED_BYTES_MAX, cut};
-use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
+use cellfs_storage::git::objects::{ObjectKind, ObjectStore, id_of};
 
 use super::{hash_overlay, put_manifest};
 use crate::error::VolumeError;
@@ -37,6 +38,7 @@ impl Volume {
             InodeContent::Blob { id, chunked, .. } if *chunked => {
                 return Ok((FileKind::Large, *id));
             }
+            _ if threshold == Some(0) && self.is_known_pointer(stage, data)? => {}
             InodeContent::Overlay(_) | InodeContent::Memory(_)
                 if self.large.is_large(kind, threshold, data) && data.len() <= PACKED_BYTES_MAX =>
             {
@@ -71,6 +73,16 @@ impl Volume {
             self.repo.add_spare_blob(&self.snapshot(data)?)?;
         }
         Ok((kind, id))
+    }
+
+    /// Returns whether content is a copy of a git-lfs pointer of the volume. As in git-lfs, the copy stands for the same
+    /// file, and does not become a large file of its own.
+    fn is_known_pointer(&self, stage: &dyn ObjectStore, data: &InodeContent) -> VolumeResult<bool> {
+        if data.len() >= POINTER_BYTES_MAX as u64 {
+            return Ok(false);
+        }
+        let bytes = self.snapshot(data)?;
+        Ok(parse_pointer(&bytes).is_some() && stage.has(&id_of(ObjectKind::Blob, &bytes))?)
     }
 
     /// Stores a large file and marks the file as retained, even if cached-only before: no peer has

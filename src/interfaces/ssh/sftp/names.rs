@@ -84,18 +84,37 @@ impl SftpSession<'_> {
         Ok(!self.tree.list_drafts(dir).await?.is_empty())
     }
 
+    /// Refuses a rename onto an existing name as OpenSSH does, which lets anything but a file replace a broken link.
+    async fn check_target_free(&self, from: &[u8], to: &[u8]) -> SftpResult<()> {
+        let source = self.tree.resolve(from, FinalLink::Keep).await?;
+        let source = source.require()?;
+        let is_taken = if source.is_directory() || source.is_link() {
+            let target = self.tree.resolve(to, FinalLink::Follow).await;
+            target.is_ok_and(|target| target.found.is_some())
+        } else {
+            let target = self.tree.resolve(to, FinalLink::Name).await?;
+            target.found.is_some()
+        };
+        if is_taken {
+            return Err(SftpFailure::failed("the new name exists"));
+        }
+        Ok(())
+    }
+
     pub(super) async fn rename(
         &self,
         from: &[u8],
         to: &[u8],
         existing: ExistingTarget,
     ) -> SftpResult<()> {
+        if existing == ExistingTarget::Refuse {
+            self.check_target_free(from, to).await?;
+        }
         let from = self.tree.resolve(from, FinalLink::Name).await?;
         let to = self.tree.resolve(to, FinalLink::Name).await?;
-        let overwrites = existing == ExistingTarget::Overwrite;
-        if !overwrites && from.found.is_some() && to.found.is_some() {
-            return Err(SftpFailure::failed("the new name exists"));
-        }
+        let replaces_link = from.found.is_some_and(|found| found.is_link())
+            && to.found.is_some_and(|found| found.is_link());
+        let overwrites = existing == ExistingTarget::Overwrite || replaces_link;
         let endings = [from.ending, to.ending];
         if endings.contains(&PathEnding::Dot) || endings.contains(&PathEnding::TwoDots) {
             return Err(SftpFailure::failed(

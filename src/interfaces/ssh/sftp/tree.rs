@@ -30,6 +30,8 @@ pub(super) enum FinalLink {
     Follow,
     /// Follow it only if a slash comes after it.
     Keep,
+    /// Follow it unless a slash comes after it. Such a path cannot name a new file, whatever is there.
+    Create,
     /// The request is about the name itself, whatever comes after it.
     Name,
 }
@@ -161,8 +163,12 @@ impl SftpTree<'_> {
             let (mut present, found) = self.find_deepest(&path).await?;
             let missing = path.0.split_off(present.0.len());
             let is_last = missing.is_empty() && steps.is_empty();
-            let follows_last = final_link == FinalLink::Follow
-                || final_link == FinalLink::Keep && ending != PathEnding::Name;
+            let follows_last = match final_link {
+                FinalLink::Follow => true,
+                FinalLink::Keep => ending != PathEnding::Name,
+                FinalLink::Create => ending == PathEnding::Name,
+                FinalLink::Name => false,
+            };
             if found.is_link() && (follows_last || !is_last) {
                 links += 1;
                 if links > LINKS_MAX {
@@ -184,8 +190,8 @@ impl SftpTree<'_> {
                 continue;
             }
 
-            let needs_directory =
-                !is_last || ending != PathEnding::Name && final_link != FinalLink::Name;
+            let is_lookup = matches!(final_link, FinalLink::Follow | FinalLink::Keep);
+            let needs_directory = !is_last || ending != PathEnding::Name && is_lookup;
             if needs_directory && !found.is_directory() {
                 return Err(SftpFailure::missing("not a directory"));
             }

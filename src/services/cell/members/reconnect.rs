@@ -63,11 +63,15 @@ impl MemberService {
         Ok(())
     }
 
-    /// Returns whether the node has admitted itself with a secret, and no host of `--join` has answered yet.
+    /// Returns whether the node has admitted itself with a secret, and a host of `--join` has yet to answer.
     pub fn may_be_in_larger_cell(&self) -> bool {
+        let (targets, _reported_by_the_join) = JoinTarget::parse_all(&self.options.join);
+        let is_silent = |address: &ContactAddress| match address {
+            ContactAddress::Host(host) => !self.host_warnings.has_answered(host),
+            ContactAddress::Node(_) => false,
+        };
         matches!(self.options.secret, Some(CellSecret::Chosen(_)))
-            && !self.options.join.is_empty()
-            && !self.host_warnings.has_answer()
+            && contact_addresses(targets).iter().any(is_silent)
     }
 
     /// Contacts the members that `join` names, and returns notes for the user.

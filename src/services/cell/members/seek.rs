@@ -3,10 +3,9 @@
 //! Such a node is in no log before its first connection, so only the hosts of `--join` lead to it.
 //! A name can stand for several nodes, and for other nodes at another time.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::SocketAddr;
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use cellfs_base::backoff::Backoff;
 use cellfs_base::fan_out::FanOut;
@@ -30,8 +29,8 @@ pub(super) const REPLACED_SECRET: &str =
 #[derive(Default)]
 pub(super) struct HostWarnings {
     by_host: Mutex<BTreeMap<String, String>>,
-    /// Whether a node of the cell has answered, be it this node itself.
-    has_answer: AtomicBool,
+    /// The hosts at which a node of the cell has answered, be it this node itself.
+    answered: Mutex<BTreeSet<String>>,
 }
 
 impl HostWarnings {
@@ -48,8 +47,8 @@ impl HostWarnings {
         }
     }
 
-    pub(super) fn has_answer(&self) -> bool {
-        self.has_answer.load(Ordering::Relaxed)
+    pub(super) fn has_answered(&self, host: &str) -> bool {
+        lock(&self.answered).contains(host)
     }
 
     pub(super) fn list(&self) -> Vec<String> {
@@ -97,9 +96,9 @@ pub(super) async fn seek_members(peers: &PeerNetwork, host: &str, warnings: &Hos
                 Err(error) => tracing::debug!(%error, "no member at {address}"),
             }
         }
-        warnings
-            .has_answer
-            .fetch_or(!known.is_empty(), Ordering::Relaxed);
+        if !known.is_empty() {
+            lock(&warnings.answered).insert(host.to_owned());
+        }
         // Once the node knows other members, it warns of their absence.
         if warning.is_none() && known.is_empty() && peers.members().len() <= 1 {
             warning = Some(format!(

@@ -552,6 +552,18 @@ fn pushed_pointer_becomes_large_file_if_content_is_local() {
     assert!(bytes(&f, "big") == content);
     assert_eq!(in_git(&v, "big"), pointer.as_bytes());
     assert_eq!(kind(&v, "else"), FileKind::File);
+    // A copy of a pointer waits for the same content. Other text of that form is content itself.
+    put(&f, ".gitattributes", "*.bin filter=lfs\n");
+    v.flush_all().unwrap();
+    put_bytes(&f, "copy.bin", &bytes(&f, "else"));
+    put(
+        &f,
+        "text.bin",
+        &text(cellfs_storage::chunk::Sha256([8; 32])),
+    );
+    v.flush_all().unwrap();
+    assert_eq!(kind(&v, "copy.bin"), FileKind::File);
+    assert_eq!(kind(&v, "text.bin"), FileKind::Large);
     // An unrelated push leaves the large file unchanged.
     push(&v, "small", b"by git");
     assert_eq!(kind(&v, "big"), FileKind::Large);
