@@ -19,6 +19,20 @@ fn write(path: &str) -> Value {
 
 #[needs::fuse]
 #[test]
+fn deep_paths_take_memory_by_their_length() {
+    let lab = TestCluster::new();
+    let a = lab.first("a");
+    let client = CurlClient::writer(&a);
+    let delete = |n| json!({ "op": "delete", "path": format!("{n}/{}b", "a/".repeat(1500)) });
+    let (_, peak_before) = a.memory_mib();
+    // The batch has under 1 MB, and all starts of its paths together have 675 MB.
+    send(&client, &(0..300).map(delete).collect()).expect(404);
+    let (_, peak) = a.memory_mib();
+    assert!(peak < peak_before + 150, "{peak_before} MiB, then {peak}");
+}
+
+#[needs::fuse]
+#[test]
 fn batch_is_one_commit_or_nothing() {
     let lab = TestCluster::new();
     let a = lab.first("a");
