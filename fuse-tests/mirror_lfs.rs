@@ -280,7 +280,12 @@ fn redirects_small_batches_and_one_forbidden_file_stop_nothing_else() {
     crate::harness::git::commit_all(&work, "Add a pointer with CRLF");
     git(&work, &["push", "-q"]);
 
+    let cut = lab.path("peculiar/cut");
+    fs::write(&cut, "").expect("written");
     add_mirror(&copy, &[&url, "--pull"]);
+    wait_for_mirror(&copy, "failing", "ended early");
+    assert!(!copy.at("4.psd").exists());
+    fs::remove_file(cut).expect("removed");
     for number in 0..5 {
         wait_for_bytes(&copy, &format!("{number}.psd"), &noise(number, 1000));
     }

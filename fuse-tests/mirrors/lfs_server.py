@@ -1,7 +1,8 @@
 """git over HTTP with a git-lfs store that has peculiarities. Usage: lfs_server.py DIRECTORY PORT.
 
 Every git-lfs request is redirected once, to another host name, which must not get the credentials. A batch has at most
-two files. A link works only if it is not the first for its file. A file in `forbidden` gets 403.
+two files. A link works only if it is not the first for its file. A file in `forbidden` gets 403. While `cut`
+exists, a download states no length and ends early.
 """
 
 import json
@@ -37,6 +38,8 @@ class Handler(BaseHTTPRequestHandler):
     def serve_content(self, age, oid, body):
         if age == "expired" or os.path.exists(f"{TOP}/forbidden/{oid}"):
             return self.answer(403, b'{"message": "not for you"}')
+        if not body and os.path.exists(f"{TOP}/cut"):
+            return self.wfile.write(b"HTTP/1.0 200 OK\r\n\r\nthe start")
         with open(f"{TOP}/store/{oid}", "ab+") as file:
             file.write(body)
             file.seek(0)

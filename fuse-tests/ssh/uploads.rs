@@ -200,6 +200,28 @@ assert uploads() == [("done/broken", 4, False)] and not os.path.exists("in")"#;
 
 #[needs::fuse]
 #[test]
+fn a_reader_follows_appends_but_no_other_change() {
+    let lab = TestCluster::new();
+    let client = SshClient::new(&lab, "owner", "ed25519");
+    let node = client.node(&lab, "n1").start();
+    node.write("log", "one\n");
+    let script = r#"
+def save(mode, data):
+    with open(os.environ["FOLDER"] + "/log", mode) as file:
+        file.write(data)
+handle = one.open("/cell/log", READ)
+assert one.read(handle, 4, 100) == END_OF_FILE
+save("ab", b"two\n")
+assert one.read(handle, 0, 100) == b"one\ntwo\n"
+save("ab", b"three\n")
+assert one.fetch("/cell/log") == b"one\ntwo\nthree\n" and one.ask("fstat", string(handle))[1] == 14
+save("wb", b"another and longer text")
+assert one.read(handle, 14, 100) == END_OF_FILE and one.read(handle, 0, 4) == b"one\n""#;
+    run_python(&client, &node, script);
+}
+
+#[needs::fuse]
+#[test]
 fn another_token_sees_no_upload_and_cannot_take_its_name() {
     let lab = TestCluster::new();
     let owner = SshClient::new(&lab, "owner", "ed25519");

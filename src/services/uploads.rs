@@ -15,6 +15,7 @@ mod base;
 mod directories;
 mod draft;
 mod error;
+mod growth;
 mod handle;
 mod names;
 mod publish;

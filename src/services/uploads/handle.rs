@@ -346,6 +346,7 @@ impl OpenFileHandle {
     /// Returns the attributes of the file.
     pub async fn describe(&self) -> OpenFileFacts {
         let turn = self.take_turn().await;
+        turn.follow_growth().await;
         turn.file.with_state(|state| state.describe())
     }
 
@@ -353,6 +354,11 @@ impl OpenFileHandle {
     pub async fn read(&self, at: u64, len: usize) -> UploadResult<Bytes> {
         let turn = self.take_turn().await;
         turn.check_not_failed()?;
+        // sshfs reads the last page again, and takes a short answer for the end.
+        let end = at.saturating_add(len as u64);
+        if end > turn.file.with_state(|state| state.describe().size) {
+            turn.follow_growth().await;
+        }
         turn.on_disk(move |state, _| state.read(at, len)).await
     }
 

@@ -50,6 +50,16 @@ impl SharedFileTurn<'_> {
 
     /// Reads the volume's version, whose `status` the caller has asked for.
     pub(super) async fn load(&self, status: Option<&PathStatus>) -> UploadResult<()> {
+        let published = self.read_published(status).await?;
+        self.file
+            .with_state(|state| state.published = Some(published));
+        Ok(())
+    }
+
+    pub(super) async fn read_published(
+        &self,
+        status: Option<&PathStatus>,
+    ) -> UploadResult<PublishedFile> {
         let mut published = PublishedFile::default();
         if let Some(status) = status {
             let target = ReadTarget::Path {
@@ -78,9 +88,7 @@ impl SharedFileTurn<'_> {
             published.tag = Some(description.etag);
             published.content = content;
         }
-        self.file
-            .with_state(|state| state.published = Some(published));
-        Ok(())
+        Ok(published)
     }
 
     pub(super) async fn reload(&self) -> UploadResult<()> {

@@ -340,6 +340,11 @@ impl LfsClient {
             |to| async move { await_server(self.request(Method::GET, &to).await?.send()).await };
         let (_, response) = follow_redirects(&transfer.content, get).await?;
         let mut response = self.check_transfer(response).await?;
+        // Without these headers, a broken connection looks like the end of the content.
+        let headers = response.headers();
+        let has_known_end = ["content-length", "transfer-encoding"]
+            .iter()
+            .any(|name| headers.contains_key(*name));
         let file = file.as_file().try_clone().map_err(LfsFailure::stop_round)?;
         let mut file = tokio::fs::File::from_std(file);
         let mut len = 0;
@@ -354,6 +359,8 @@ impl LfsClient {
         file.flush().await.map_err(LfsFailure::stop_round)?;
         if len == pointer.len {
             Ok(())
+        } else if len < pointer.len && !has_known_end {
+            Err(LfsFailure::stop_round("a download has ended early"))
         } else {
             Err(ContentGap::Refused("content of another length".to_owned()).into())
         }
