@@ -216,7 +216,11 @@ assert one.read(handle, 0, 100) == b"one\ntwo\n"
 save("ab", b"three\n")
 assert one.fetch("/cell/log") == b"one\ntwo\nthree\n" and one.ask("fstat", string(handle))[1] == 14
 save("wb", b"another and longer text")
-assert one.read(handle, 14, 100) == END_OF_FILE and one.read(handle, 0, 4) == b"one\n""#;
+assert one.read(handle, 14, 100) == END_OF_FILE and one.read(handle, 0, 4) == b"one\n"
+
+handle = one.open("/cell/log", READ)
+assert one.ask("rename", string("/cell/log"), string("/cell/moved")) == OK
+assert one.write(one.open("/cell/moved", WRITE), 0, b"A") == OK and one.read(handle, 0, 2) == b"An""#;
     run_python(&client, &node, script);
 }
 

@@ -87,7 +87,7 @@ impl SharedFileTurn<'_> {
         self.on_disk(move |_, volume| Ok(volume.settle(&[&path])?))
             .await?;
         match self.find_fate().await? {
-            DirectoryFate::Moved(path) => self.move_to(path, false).await,
+            DirectoryFate::Moved(path) => self.move_to(path).await,
             DirectoryFate::Stayed | DirectoryFate::Deleted => Ok(()),
         }
     }
@@ -96,7 +96,7 @@ impl SharedFileTurn<'_> {
         let fate = self.find_fate().await?;
         let is_unfinished = self.file.summary().unfinished_upload().is_some();
         match fate {
-            DirectoryFate::Moved(path) if self.is_named() => self.move_to(path, false).await?,
+            DirectoryFate::Moved(path) if self.is_named() => self.move_to(path).await?,
             DirectoryFate::Deleted if is_unfinished => self.remove_name().await,
             _ => {}
         }

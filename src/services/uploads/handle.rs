@@ -181,7 +181,7 @@ impl SharedFileTurn<'_> {
     }
 
     /// Returns whether the file has read the volume's present version.
-    async fn has_current_version(&self) -> UploadResult<bool> {
+    pub(super) async fn has_current_version(&self) -> UploadResult<bool> {
         let status = self
             .service
             .find_published(self.client, &self.place())
@@ -202,12 +202,7 @@ impl SharedFileTurn<'_> {
         let call = self.service.begin_call(self.client, &place.volume);
         self.service.files.check_draft(&call, &place.path)?;
         if self.is_named() && self.draft().is_none() {
-            let is_current = self.has_current_version().await?;
             self.commit_attributes(attributes.clone()).await?;
-            // A new mode can change the tag, and the file's readers would then count as outdated.
-            if is_current {
-                self.reload().await?;
-            }
         }
         self.on_disk(move |state, _| {
             if let Some(draft) = &mut state.draft {

@@ -151,8 +151,12 @@ impl UploadService {
         commit: impl Future<Output = Result<(), E>>,
     ) -> Result<(), E> {
         let turns = self.take_turns(client, &[from, to]).await;
+        // A rename gives a file a new tag, and its handles must not count as outdated for that.
+        let mut needs_new_tag = false;
         for turn in turns.iter().filter(|turn| turn.place() == *from) {
             turn.publish(0).await?;
+            let has_writers = turn.file.summary().writers > 0;
+            needs_new_tag = has_writers || turn.has_current_version().await?;
         }
         commit.await?;
         for turn in turns.iter().filter(|turn| turn.place() == *to) {
@@ -163,7 +167,10 @@ impl UploadService {
             if turn.is_named() && turn.place().starts_with(from) {
                 let below = &names[from.path.names().len()..];
                 let path = VolumePath::from_names(&[&to.path.names(), below].concat());
-                turn.move_to(path, below.is_empty()).await?;
+                turn.move_to(path).await?;
+                if below.is_empty() && needs_new_tag {
+                    turn.reload().await?;
+                }
             }
         }
         Ok(())
@@ -180,8 +187,8 @@ impl SharedFileTurn<'_> {
         }
     }
 
-    /// Gives the file another path. `is_renamed` says that the file itself has moved, and not only its directory.
-    pub(super) async fn move_to(&self, path: VolumePath, is_renamed: bool) -> UploadResult<()> {
+    /// Gives the file another path.
+    pub(super) async fn move_to(&self, path: VolumePath) -> UploadResult<()> {
         {
             let mut table = cellfs_base::sync::lock(&self.service.state.table);
             let mut summary = self.file.summary();
@@ -195,13 +202,7 @@ impl SharedFileTurn<'_> {
             }
         }
         if self.draft().is_none() {
-            // A rename over another file gives the content a new tag.
-            let is_open = self.file.summary().writers > 0;
-            return if is_renamed && is_open {
-                self.reload().await
-            } else {
-                Ok(())
-            };
+            return Ok(());
         }
         let earlier_purges = self.list_earlier_purges(&path)?;
         self.on_disk(move |state, volume| {
