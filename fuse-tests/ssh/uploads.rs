@@ -1,7 +1,10 @@
 //! SFTP uploads that break off, resume, or meet a limit, and the comparison with OpenSSH's server.
 
+use std::fs;
+use std::process::Command;
+
 use super::{REFUSE_PROGRAMS, SshClient, with_server};
-use crate::harness::{RunningNode, SOON, TestCluster, wait_until};
+use crate::harness::{RunningNode, SOON, TestCluster, run, wait_until};
 
 const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/fuse-tests/ssh");
 /// `soon` waits for a condition, and `shown` reads a file of the folder.
@@ -169,6 +172,35 @@ soon(lambda: two.size("/cell/log.exe") is None)
 assert shown("log.exe") is None
 cellfs("volume", "purge", os.environ["FOLDER"] + "/secret", "--yes")
 assert os.listdir(os.environ["CELLFS_STATE"] + "/volumes/cell/uploads") == [] and two.size("/cell/secret") is None"#;
+    run_python(&client, &node, script);
+}
+
+#[needs::fuse]
+#[test]
+fn an_upload_that_fails_on_a_full_disk_cannot_be_resumed_on_the_old_version() {
+    let lab = TestCluster::new();
+    let client = SshClient::new(&lab, "owner", "ed25519");
+    let disk = lab.mount_point("n1.state");
+    run(Command::new("mount")
+        .args(["-t", "tmpfs", "-o", "size=64m", "none"])
+        .arg(&disk));
+    let node = client.node(&lab, "n1").start();
+    node.write("file", "old");
+    let script = r#"
+cellfs("sync")
+handle = one.open("/cell/file", WRITE | TRUNCATE)
+subprocess.run(["dd", "if=/dev/zero", "bs=4K", "of=" + os.environ["CELLFS_STATE"] + "/filler"])
+assert one.write(handle, 0, b"new and longer") == FAILURE and one.close(handle) == FAILURE
+os.kill(json.loads(cellfs("status", "--json"))["pid"], 9)"#;
+    run_python(&client, &node, script);
+
+    let stopped = node.kill();
+    fs::remove_file(disk.join("filler")).unwrap();
+    let node = stopped.start();
+    let script = r#"
+assert one.open("/cell/file", WRITE | APPEND) == FAILURE and shown("file") == b"old"
+soon(lambda: os.listxattr(os.environ["FOLDER"] + "/file"))
+soon(lambda: os.listdir(os.environ["CELLFS_STATE"] + "/volumes/cell/uploads") == [])"#;
     run_python(&client, &node, script);
 }
 

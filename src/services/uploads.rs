@@ -17,6 +17,7 @@ mod draft;
 mod error;
 mod growth;
 mod handle;
+mod marks;
 mod names;
 mod publish;
 mod shared_file;
@@ -39,6 +40,7 @@ use tokio::sync::Notify;
 
 pub use self::error::{UploadError, UploadResult};
 pub use self::handle::{OpenFileHandle, OpenFileRequest};
+use self::marks::OwedUploadMark;
 use self::shared_file::SharedFile;
 pub use self::upkeep::UploadStatus;
 use crate::blocking::Blocking;
@@ -101,6 +103,7 @@ pub(crate) struct UploadState {
     table: Mutex<SharedFileTable>,
     /// The last state of a volume in which all drafts were found in their directories.
     followed: Mutex<Option<(VolumeName, RecordState)>>,
+    owed_marks: Mutex<Vec<Arc<OwedUploadMark>>>,
     /// Wakes the job.
     has_work: Notify,
 }

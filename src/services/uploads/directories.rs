@@ -97,7 +97,10 @@ impl SharedFileTurn<'_> {
         let is_unfinished = self.file.summary().unfinished_upload().is_some();
         match fate {
             DirectoryFate::Moved(path) if self.is_named() => self.move_to(path).await?,
-            DirectoryFate::Deleted if is_unfinished => self.remove_name().await,
+            DirectoryFate::Deleted if is_unfinished => {
+                tracing::info!(place = ?self.place(), "an unfinished upload goes with its directory");
+                self.remove_name().await;
+            }
             _ => {}
         }
         Ok(())

@@ -3,6 +3,7 @@
 //! Invariants: content counts only once its record exists. No byte is written while the chunk store has another link
 //! to the file. Nothing is synced, as on any file system before an `fsync`. All functions block.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File, Permissions};
 use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
@@ -27,7 +28,7 @@ use crate::files::{ReceivedBody, StoredContent, WRITEBACK_BYTES};
 const RECORD_FORMAT: StateFormat = StateFormat::new(format::UPLOADS);
 const RECORD_EXTENSION: &str = "record";
 /// Bytes per read when content is copied.
-const BLOCK_BYTES: usize = 256 << 10;
+pub(super) const BLOCK_BYTES: usize = 256 << 10;
 
 /// When a draft is published; see the table in [`super`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -80,6 +81,30 @@ pub(super) struct DraftFile {
     chunker: Option<GrowingFileChunker>,
 }
 
+/// The path of a record whose content is gone.
+pub(super) struct FailedUploadRecord(PathBuf);
+
+impl FailedUploadRecord {
+    pub(super) fn delete(&self) {
+        delete_file(&self.0);
+    }
+}
+
+/// What an earlier run has left in the directory of drafts.
+#[derive(Default)]
+pub(super) struct InheritedDrafts {
+    pub(super) drafts: Vec<(DraftFile, DraftRecord)>,
+    pub(super) failed: Vec<(FailedUploadRecord, DraftRecord)>,
+}
+
+fn delete_file(path: &Path) {
+    if let Err(error) = fs::remove_file(path)
+        && error.kind() != io::ErrorKind::NotFound
+    {
+        tracing::warn!(%error, path = %path.display(), "cannot delete an upload");
+    }
+}
+
 fn drafts_dir(volume: &Volume) -> PathBuf {
     volume.content_dir().join("uploads")
 }
@@ -97,6 +122,24 @@ pub(super) fn read_content(content: &mut StoredContent, at: u64, len: usize) -> 
             piece => Ok(piece),
         },
     }
+}
+
+/// Returns whether `content` begins with `len` other bytes, of which `read_block` returns some at an offset.
+pub(super) fn begins_with(
+    content: &mut StoredContent,
+    len: u64,
+    mut read_block: impl FnMut(u64) -> io::Result<Bytes>,
+) -> io::Result<bool> {
+    let mut at = 0;
+    while at < len {
+        let expected = read_block(at)?;
+        let found = read_content(content, at, expected.len())?;
+        if found.is_empty() || !expected.starts_with(&found) {
+            return Ok(false);
+        }
+        at += found.len() as u64;
+    }
+    Ok(true)
 }
 
 impl DraftFile {
@@ -122,43 +165,49 @@ impl DraftFile {
         })
     }
 
-    /// Opens the drafts that an earlier run has left, and deletes all other files beside them.
-    pub(super) fn load_all(volume: &Volume) -> io::Result<Vec<(Self, DraftRecord)>> {
+    /// Opens what an earlier run has left, and deletes all other files beside that.
+    pub(super) fn load_all(volume: &Volume) -> io::Result<InheritedDrafts> {
+        let mut inherited = InheritedDrafts::default();
         let entries = match fs::read_dir(drafts_dir(volume)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(inherited),
             entries => entries?.collect::<io::Result<Vec<_>>>()?,
         };
-        let mut drafts = Vec::new();
-        for path in entries.iter().map(fs::DirEntry::path) {
-            if path.extension().is_some() {
-                continue;
-            }
-            match Self::load(&path) {
-                Ok(Some(loaded)) => drafts.push(loaded),
-                Ok(None) => fs::remove_file(&path)?,
+        let mut strays: BTreeSet<PathBuf> = entries.iter().map(fs::DirEntry::path).collect();
+        let is_record = |path: &PathBuf| path.extension() == Some(RECORD_EXTENSION.as_ref());
+        let record_paths: Vec<PathBuf> = strays.extract_if(.., is_record).collect();
+        for record_path in record_paths {
+            let record: DraftRecord = match RECORD_FORMAT.read(&record_path) {
+                Ok(Some(record)) => record,
+                Ok(None) => continue,
                 Err(error) => {
-                    tracing::warn!(%error, path = %path.display(), "dropping an unreadable upload");
-                    fs::remove_file(&path)?;
+                    tracing::warn!(%error, path = %record_path.display(), "dropping an unreadable upload");
+                    strays.insert(record_path);
+                    continue;
+                }
+            };
+            let path = record_path.with_extension("");
+            match Self::load(&path, &record) {
+                Ok(draft) => {
+                    strays.remove(&path);
+                    inherited.drafts.push((draft, record));
+                }
+                Err(error) => {
+                    if error.kind() != io::ErrorKind::NotFound {
+                        tracing::warn!(%error, path = %path.display(), "dropping an unreadable upload");
+                    }
+                    inherited
+                        .failed
+                        .push((FailedUploadRecord(record_path), record));
                 }
             }
         }
-        for path in entries.iter().map(fs::DirEntry::path) {
-            let is_record = path.extension() == Some(RECORD_EXTENSION.as_ref());
-            if path.extension().is_some() && !(is_record && path.with_extension("").exists()) {
-                fs::remove_file(&path)?;
-            }
-        }
-        Ok(drafts)
+        strays.iter().try_for_each(fs::remove_file)?;
+        Ok(inherited)
     }
 
-    fn load(path: &Path) -> io::Result<Option<(Self, DraftRecord)>> {
-        let record: Option<DraftRecord> =
-            RECORD_FORMAT.read(&path.with_extension(RECORD_EXTENSION))?;
-        let Some(record) = record else {
-            return Ok(None);
-        };
+    fn load(path: &Path, record: &DraftRecord) -> io::Result<Self> {
         let metadata = fs::metadata(path)?;
-        let draft = Self {
+        Ok(Self {
             file: open_unshared(path)?,
             path: Some(path.to_owned()),
             saved: Some(record.clone()),
@@ -167,8 +216,7 @@ impl DraftFile {
             is_inherited: true,
             unflushed_bytes: 0,
             chunker: None,
-        };
-        Ok(Some((draft, record)))
+        })
     }
 
     pub(super) fn len(&self) -> u64 {
@@ -191,17 +239,17 @@ impl DraftFile {
     /// Deletes the names of the files. The content stays readable and writable until the value is dropped.
     pub(super) fn unlink(&mut self) {
         let Some(path) = self.path.take() else { return };
-        let record = self
-            .saved
-            .take()
-            .map(|_| path.with_extension(RECORD_EXTENSION));
-        for path in record.into_iter().chain([path]) {
-            if let Err(error) = fs::remove_file(&path)
-                && error.kind() != io::ErrorKind::NotFound
-            {
-                tracing::warn!(%error, path = %path.display(), "cannot delete an upload");
-            }
+        if self.saved.take().is_some() {
+            delete_file(&path.with_extension(RECORD_EXTENSION));
         }
+        delete_file(&path);
+    }
+
+    /// Deletes the content, and returns the record if that is on the disk.
+    pub(super) fn keep_only_record(self) -> Option<FailedUploadRecord> {
+        let path = self.path?;
+        delete_file(&path);
+        Some(FailedUploadRecord(path.with_extension(RECORD_EXTENSION)))
     }
 
     /// Reads `len` bytes, or fewer at the end.
@@ -272,16 +320,7 @@ impl DraftFile {
 
     /// Returns whether other content begins with all bytes of the draft.
     pub(super) fn is_start_of(&self, content: &mut StoredContent) -> io::Result<bool> {
-        let mut at = 0;
-        while at < self.len {
-            let own = self.read(at, BLOCK_BYTES)?;
-            let theirs = read_content(content, at, own.len())?;
-            if theirs.is_empty() || !own.starts_with(&theirs) {
-                return Ok(false);
-            }
-            at += theirs.len() as u64;
-        }
-        Ok(true)
+        begins_with(content, self.len, |at| self.read(at, BLOCK_BYTES))
     }
 
     /// Returns whether [`Self::share`] needs a place.

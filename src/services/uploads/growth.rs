@@ -2,30 +2,12 @@
 //!
 //! Invariant: a reader gets a newer version only if that begins with all bytes of the reader's version.
 
-use std::io;
-
 use super::UploadResult;
-use super::draft::read_content;
+use super::draft::{BLOCK_BYTES, begins_with, read_content};
 use super::shared_file::SharedFileTurn;
-use crate::files::StoredContent;
 
 /// The longest file that is followed. Each growth costs a comparison of the whole file.
 const FOLLOWED_BYTES_MAX: u64 = 64 << 20;
-const BLOCK_BYTES: usize = 256 << 10;
-
-/// Blocking.
-fn begins_with(content: &mut StoredContent, start: &mut StoredContent) -> io::Result<bool> {
-    let mut at = 0;
-    while at < start.size() {
-        let expected = read_content(start, at, BLOCK_BYTES)?;
-        let found = read_content(content, at, expected.len())?;
-        if found.is_empty() || !expected.starts_with(&found) {
-            return Ok(false);
-        }
-        at += found.len() as u64;
-    }
-    Ok(true)
-}
 
 impl SharedFileTurn<'_> {
     /// Takes the volume's present version if it extends the one that the file's readers have.
@@ -54,9 +36,12 @@ impl SharedFileTurn<'_> {
 
         let mut newer = self.read_published(Some(&status)).await?;
         self.on_disk(move |state, _| {
-            if let Some(published) = &mut state.published
-                && begins_with(&mut newer.content, &mut published.content)?
-            {
+            let Some(published) = &mut state.published else {
+                return Ok(());
+            };
+            let len = published.content.size();
+            let read_block = |at| read_content(&mut published.content, at, BLOCK_BYTES);
+            if begins_with(&mut newer.content, len, read_block)? {
                 *published = newer;
             }
             Ok(())

@@ -11,7 +11,6 @@ use cellfs_volume::fs::by_path::{PathStatus, WriteAttributes};
 
 use super::base::{DraftBase, DraftRelation};
 use super::draft::DraftKind;
-use super::publish::has_upload_mark;
 use super::shared_file::{ContentChange, SharedFile, SharedFileTurn};
 use super::{OpenFileFacts, UploadClient, UploadError, UploadPlace, UploadResult, UploadService};
 
@@ -254,8 +253,8 @@ impl OpenFileHandle {
                     .await?;
             }
         }
-        self.must_start_over =
-            writes && !starts_empty && draft.is_none() && status.is_some_and(has_upload_mark);
+        let is_marked = status.is_some_and(|status| self.service.is_marked(&turn.place(), status));
+        self.must_start_over = writes && !starts_empty && draft.is_none() && is_marked;
         if self.must_start_over && request.appends {
             return Err(UploadError::CannotResume);
         }

@@ -1,14 +1,13 @@
-//! What a draft does to the volume: its commit, and the mark on the version that it is going to replace.
+//! Commits a draft to the volume.
 //!
 //! Invariant: appends move behind the changes that other clients have made meanwhile.
 
 use std::time::Instant;
 
 use cellfs_base::precondition::RequestConditions;
-use cellfs_model::history::upload_marks::{UPLOAD_MARK_XATTR, UploadMark};
+use cellfs_model::history::upload_marks::UPLOAD_MARK_XATTR;
 use cellfs_volume::fs::by_path::{PathChange, PathEdit, PathRefusal, PathStatus, WriteAttributes};
 
-use super::base::DraftRelation;
 use super::draft::{DraftFile, DraftKind};
 use super::shared_file::{OpenDraft, PublishedFile, SharedFileTurn};
 use super::{OpenFileFacts, UploadError, UploadResult};
@@ -16,14 +15,6 @@ use crate::files::{FilesCall, FilesError, PathContents, ReadTarget, ReceivedBody
 
 /// An append becomes a conflict after other clients have come first this often.
 const APPEND_ATTEMPTS_MAX: usize = 1000;
-
-/// Returns whether an upload over this very version has not finished.
-pub(super) fn has_upload_mark(status: &PathStatus) -> bool {
-    let mut xattrs = status.xattrs.iter();
-    let value = xattrs.find(|(name, _)| name == UPLOAD_MARK_XATTR);
-    let mark = value.and_then(|(_, value)| UploadMark::parse(value));
-    mark.is_some_and(|mark| mark.tag == status.description.etag)
-}
 
 impl SharedFileTurn<'_> {
     fn begin_call(&self) -> FilesCall {
@@ -241,56 +232,5 @@ impl SharedFileTurn<'_> {
             Ok(())
         })
         .await
-    }
-
-    /// Marks the version that an upload replaces. A client that finds that version in place of its upload would take
-    /// the old length for its progress.
-    pub(super) async fn mark_replaced_version(&self) -> UploadResult<()> {
-        let Some(mark) = self.plan_mark() else {
-            return Ok(());
-        };
-        self.commit_mark(mark).await?;
-        self.file.with_state(|state| {
-            if let Some(draft) = &mut state.draft {
-                draft.has_marked = true;
-            }
-        });
-        Ok(())
-    }
-
-    /// Returns the mark that the replaced version still needs.
-    pub(super) fn plan_mark(&self) -> Option<UploadMark> {
-        self.file.with_state(|state| {
-            let draft = state.draft.as_ref().filter(|draft| !draft.has_marked)?;
-            let base = &draft.record.base;
-            let tag = base.tag.clone()?;
-            let size = base.size;
-            (base.relation == DraftRelation::Replaces && size > 0)
-                .then_some(UploadMark { size, tag })
-        })
-    }
-
-    pub(super) async fn commit_mark(&self, mark: UploadMark) -> UploadResult<()> {
-        let status = self
-            .service
-            .find_published(self.client, &self.place())
-            .await?;
-        if status
-            .is_some_and(|status| status.description.etag == mark.tag && !has_upload_mark(&status))
-        {
-            let edit = PathEdit::SetAttributes(WriteAttributes {
-                xattrs: vec![(UPLOAD_MARK_XATTR.to_vec(), Some(mark.encode()))],
-                ..WriteAttributes::default()
-            });
-            let conditions = RequestConditions {
-                if_match: Some(vec![mark.tag]),
-                ..RequestConditions::default()
-            };
-            let mut call = self.begin_call();
-            call.needs_approval = false;
-            self.write(call, edit, conditions, ReceivedBody::default())
-                .await?;
-        }
-        Ok(())
     }
 }

@@ -351,15 +351,8 @@ impl<'a> SharedFileTurn<'a> {
         // sshfs tells the calling program nothing about a failed close.
         let UploadPlace { volume, path } = self.place();
         tracing::warn!(%volume, ?path, why = %failure, "an SFTP upload is not stored");
-        let mark = self.plan_mark().filter(|_| self.is_named());
         lock(&self.file.state).failure = Some(failure.clone());
-        // The mark may need the room that the draft has taken.
-        self.drop_draft().await;
-        if let Some(mark) = mark
-            && let Err(why) = self.commit_mark(mark).await
-        {
-            tracing::warn!(%volume, ?path, %why, "cannot mark the file of a failed upload");
-        }
+        self.drop_failed_draft().await;
         self.service.remove_name(&self.file);
         failure
     }

@@ -17,7 +17,8 @@ use futures::stream::FuturesUnordered;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use super::draft::{DraftFile, DraftKind};
+use super::draft::{DraftFile, DraftKind, DraftRecord, InheritedDrafts};
+use super::marks::OwedUploadMark;
 use super::shared_file::{OpenDraft, SharedFile, SharedFileTurn};
 use super::{UploadError, UploadPlace, UploadResult, UploadService};
 
@@ -98,15 +99,31 @@ impl UploadService {
     }
 
     fn load_drafts(&self, volume: &Volume) -> UploadResult<()> {
-        let mut drafts = DraftFile::load_all(volume)?;
+        let InheritedDrafts { mut drafts, failed } = DraftFile::load_all(volume)?;
+        let find_place = |record: &DraftRecord| {
+            Some(UploadPlace {
+                volume: volume.name().clone(),
+                path: VolumePath::new(&record.path).ok()?,
+            })
+        };
+        for (file, record) in failed {
+            let (Some(place), Some(mark)) = (find_place(&record), record.base.plan_mark()) else {
+                file.delete();
+                continue;
+            };
+            lock(&self.state.owed_marks).push(Arc::new(OwedUploadMark {
+                place,
+                client: record.client,
+                mark,
+                record: file,
+            }));
+        }
+
         // A crash can leave a draft beside its successor.
         drafts.sort_by_key(|(file, _)| std::cmp::Reverse(file.changed_ms));
         for (mut file, record) in drafts {
             let token = record.client.token.clone();
-            let place = VolumePath::new(&record.path).ok().map(|path| UploadPlace {
-                volume: volume.name().clone(),
-                path,
-            });
+            let place = find_place(&record);
             let Some(place) = place.filter(|place| self.find_file(&record.client, place).is_none())
             else {
                 file.unlink();
@@ -187,8 +204,12 @@ impl UploadService {
         }
     }
 
-    /// Ends the drafts that are purged, superseded, too old or too many.
+    /// Commits the owed marks, and ends the drafts that are purged, superseded, too old or too many.
     async fn review(self: &Arc<Self>) {
+        let owed_marks = lock(&self.state.owed_marks).clone();
+        for owed in owed_marks {
+            self.settle_owed_mark(owed).await;
+        }
         for volume in self.volumes.all() {
             self.follow_directories(volume.name()).await;
         }

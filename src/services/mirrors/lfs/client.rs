@@ -360,7 +360,9 @@ impl LfsClient {
         if len == pointer.len {
             Ok(())
         } else if len < pointer.len && !has_known_end {
-            Err(LfsFailure::stop_round("a download has ended early"))
+            Err(LfsFailure::stop_round(
+                "a download has ended early, and the next round repeats it",
+            ))
         } else {
             Err(ContentGap::Refused("content of another length".to_owned()).into())
         }
