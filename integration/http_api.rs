@@ -8,6 +8,7 @@ mod leader_changes;
 mod levels;
 mod listing;
 mod log;
+mod malformed;
 mod objects;
 mod placement;
 mod python;

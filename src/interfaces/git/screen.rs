@@ -33,6 +33,12 @@ pub(super) fn lines(request: &[u8]) -> impl Iterator<Item = (usize, &[u8])> {
     })
 }
 
+/// Whether the request begins with the length of a pkt-line.
+pub(super) fn has_valid_start(request: &[u8]) -> bool {
+    let is_special = matches!(pkt::peek(request), PeekedPktLine::Special);
+    request.len() >= pkt::FLUSH.len() && (!is_special || pkt::starts_with_delimiter(request))
+}
+
 /// Whether the request consists of complete pkt-lines. git tolerates slightly longer lines than
 /// the protocol allows, and must not see lines that the screening skipped.
 pub(super) fn is_well_formed(request: &[u8]) -> bool {

@@ -244,6 +244,9 @@ impl<'a> GitCall<'a> {
         let gateway = self.gateway;
         let volume = &self.route.volume;
         let start = peek(&mut input, pkt::FLUSH.len() + 1).await?;
+        if !screen::has_valid_start(start) {
+            return Err(malformed_request());
+        }
         if screen::uses_sha256(start) {
             return self.refuse(screen::SHA256_REFUSAL);
         }
@@ -386,10 +389,14 @@ async fn peek(input: &mut GitRequestBody, length: usize) -> Result<&mut [u8], Gi
 async fn whole_request(input: &mut GitRequestBody) -> Result<&mut [u8], GitErrorResponse> {
     let request = peek(input, usize::MAX).await?;
     if !screen::is_well_formed(request) {
-        let why = "the request is not a sequence of git pkt-lines\n";
-        return Err(error_response(StatusCode::BAD_REQUEST, why));
+        return Err(malformed_request());
     }
     Ok(request)
+}
+
+fn malformed_request() -> GitErrorResponse {
+    let why = "the request is not a sequence of git pkt-lines\n";
+    error_response(StatusCode::BAD_REQUEST, why)
 }
 
 /// Returns the `Git-Protocol` header if well formed. receive-pack has no version 2.
