@@ -228,7 +228,9 @@ pub fn repair_pack(
         open_index(index_path)?
     } else {
         let rebuilt = scratch.path().join("rebuilt.idx");
+        // git compares each object with the repository's own, which it would read through the damaged index.
         run(git(repo.path())
+            .env("GIT_OBJECT_DIRECTORY", scratch.path())
             .args(["index-pack", "-o"])
             .arg(&rebuilt)
             .arg(&pack_path))?;
@@ -318,6 +320,7 @@ mod tests {
             ("pack", 400, 1),
             ("idx", 5, 0),
             ("idx", 1040, 0),
+            ("idx", 1105, 0),
         ];
         for (extension, offset, fetches) in cases {
             let dir = tempfile::tempdir().unwrap();
