@@ -142,6 +142,40 @@ assert one.write(handle, 3, b" and longer") == OK and one.close(handle) == OK"#;
 
 #[needs::fuse]
 #[test]
+fn a_later_upload_on_another_node_ends_an_unfinished_one() {
+    let lab = TestCluster::new();
+    let client = SshClient::new(&lab, "owner", "ed25519");
+    let first = client.node(&lab, "n1").start();
+    let second = client.node(&lab, "n2").join(&first.invite(1)).start();
+    first.write("file", "old");
+    second.wait_for("file", "old");
+    let break_off = r#"
+def read_mark():
+    path = os.environ["FOLDER"] + "/file"
+    return [os.getxattr(path, name) for name in os.listxattr(path)]
+before = read_mark()
+assert one.write(one.open("/cell/file", WRITE | TRUNCATE), 0, b"broken") == OK
+one.disconnect()
+soon(lambda: read_mark() != before)
+"#;
+    run_python(&client, &first, break_off);
+    first.cli(&["sync", "--level", "all"]);
+    let stopped = first.kill();
+    run_python(&client, &second, break_off);
+
+    let first = stopped.start();
+    second.cli(&["sync", "--level", "all"]);
+    let script = r#"assert one.size("/cell/file") == 3 and one.open("/cell/file", WRITE | APPEND) == FAILURE"#;
+    run_python(&client, &first, script);
+    let script = r#"
+handle = one.open("/cell/file", WRITE | APPEND)
+assert one.write(handle, 0, b" no more") == OK and one.close(handle) == OK"#;
+    run_python(&client, &second, script);
+    first.wait_for("file", "broken no more");
+}
+
+#[needs::fuse]
+#[test]
 fn uploads_count_for_the_quota_and_obey_purges_and_the_approval() {
     let lab = TestCluster::new();
     let client = SshClient::new(&lab, "owner", "ed25519");

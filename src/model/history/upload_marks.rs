@@ -28,22 +28,26 @@ pub struct UploadMark {
     pub size: u64,
     /// The tag of that version.
     pub tag: String,
+    /// Tells the upload from other ones over the same version.
+    pub upload_id: u64,
 }
 
 impl UploadMark {
     /// Returns the value of the attribute.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        format!("{} {}", self.size, self.tag).into()
+        format!("{} {} {}", self.size, self.tag, self.upload_id).into()
     }
 
     /// Parses the value of the attribute.
     #[must_use]
     pub fn parse(value: &[u8]) -> Option<Self> {
-        let (size, tag) = std::str::from_utf8(value).ok()?.split_once(' ')?;
+        let (size, rest) = std::str::from_utf8(value).ok()?.split_once(' ')?;
+        let (tag, upload_id) = rest.rsplit_once(' ')?;
         Some(Self {
             size: size.parse().ok()?,
             tag: tag.to_owned(),
+            upload_id: upload_id.parse().ok()?,
         })
     }
 

@@ -3,7 +3,6 @@
 //! Invariant: only a client that has replaced the whole file replaces a version that it has not seen.
 
 use cellfs_base::precondition::RequestConditions;
-use cellfs_model::history::upload_marks::UploadMark;
 use cellfs_volume::fs::by_path::{PathEdit, WriteAttributes};
 use serde::{Deserialize, Serialize};
 
@@ -33,13 +32,6 @@ impl DraftBase {
         if self.relation == DraftRelation::Extends {
             self.relation = DraftRelation::Revises;
         }
-    }
-
-    /// Returns the mark for this version, if a client could take its length for the progress of the draft.
-    pub(super) fn plan_mark(&self) -> Option<UploadMark> {
-        let tag = self.tag.clone()?;
-        let size = self.size;
-        (self.relation == DraftRelation::Replaces && size > 0).then_some(UploadMark { size, tag })
     }
 
     /// Returns the change that commits the draft. Appends fail if the file has changed.

@@ -16,12 +16,13 @@ use cellfs_base::path::VolumePath;
 use cellfs_base::state_file::StateFormat;
 use cellfs_base::sys::start_writeback;
 use cellfs_base::{clock, durable, format};
+use cellfs_model::history::upload_marks::UploadMark;
 use cellfs_storage::chunk::cut::GrowingFileChunker;
 use cellfs_volume::Volume;
 use serde::{Deserialize, Serialize};
 use tempfile::{NamedTempFile, TempPath};
 
-use super::base::DraftBase;
+use super::base::{DraftBase, DraftRelation};
 use super::{UploadClient, UploadResult};
 use crate::files::{ReceivedBody, StoredContent, WRITEBACK_BYTES};
 
@@ -53,9 +54,28 @@ pub(super) struct DraftRecord {
     pub(super) modified_ns: Option<i64>,
     /// The notes of the purges that had covered the path before the draft began.
     pub(super) earlier_purges: Vec<String>,
+    /// Names the draft in its mark.
+    pub(super) upload_id: u64,
+    /// The upload whose mark the volume's version had when the draft began.
+    pub(super) earlier_upload_id: Option<u64>,
 }
 
 impl DraftRecord {
+    /// Returns the mark for the volume's version, if a client could take its length for the progress of the draft.
+    pub(super) fn plan_mark(&self) -> Option<UploadMark> {
+        let mark = UploadMark {
+            size: self.base.size,
+            tag: self.base.tag.clone()?,
+            upload_id: self.upload_id,
+        };
+        (self.base.relation == DraftRelation::Replaces && mark.size > 0).then_some(mark)
+    }
+
+    /// Returns whether a mark is that of an upload which has begun after this draft, or beside it.
+    pub(super) fn is_overtaken_by(&self, mark: &UploadMark) -> bool {
+        mark.upload_id != self.upload_id && Some(mark.upload_id) != self.earlier_upload_id
+    }
+
     /// Notes which directory is above the path now.
     pub(super) fn note_directory(&mut self, volume: &Volume) -> UploadResult<()> {
         let mut names = VolumePath::new(&self.path).unwrap_or_default().names();

@@ -11,6 +11,7 @@ use cellfs_volume::fs::by_path::{PathStatus, WriteAttributes};
 
 use super::base::{DraftBase, DraftRelation};
 use super::draft::DraftKind;
+use super::marks::read_mark;
 use super::shared_file::{ContentChange, SharedFile, SharedFileTurn};
 use super::{OpenFileFacts, UploadClient, UploadError, UploadPlace, UploadResult, UploadService};
 
@@ -124,10 +125,13 @@ fn tag_of(status: Option<&PathStatus>) -> Option<&String> {
 }
 
 impl SharedFileTurn<'_> {
-    /// Drops an unfinished upload if the volume's version has changed since: the later write counts, as on a disk.
+    /// Drops an unfinished upload if the volume's version has changed since, or another upload has begun over it. The
+    /// later write counts, as on a disk.
     pub(super) async fn drop_superseded_upload(&self, status: Option<&PathStatus>) {
-        let summary = || self.file.summary().unfinished_upload().cloned();
-        if summary().is_some_and(|draft| draft.record.base.tag.as_ref() != tag_of(status)) {
+        let Some(draft) = self.file.summary().unfinished_upload().cloned() else {
+            return;
+        };
+        if draft.record.base.tag.as_ref() != tag_of(status) || self.has_lost_mark(status) {
             // Readers keep the bytes that they have opened.
             let has_readers = self.file.summary().handles > 1;
             if has_readers {
@@ -157,10 +161,11 @@ impl SharedFileTurn<'_> {
         &self,
         kind: DraftKind,
         base: DraftBase,
-        base_mode: Option<u32>,
+        status: Option<&PathStatus>,
         mode: Option<u32>,
     ) -> UploadResult<()> {
-        let mut record = self.new_record(kind, base, base_mode)?;
+        let mut record = self.new_record(kind, base, status.map(|status| status.mode))?;
+        record.earlier_upload_id = status.and_then(read_mark).map(|mark| mark.upload_id);
         record.mode = mode;
         self.on_disk(move |state, volume| {
             let Some(draft) = &mut state.draft else {
@@ -169,7 +174,8 @@ impl SharedFileTurn<'_> {
             // A crash in between must not leave an edit that has lost its bytes.
             record.mode = draft.record.mode;
             record.directory = draft.record.directory;
-            draft.has_marked &= draft.record.base == record.base;
+            draft.has_marked = false;
+            draft.file.is_inherited = false;
             draft.file.save_record(&record)?;
             draft.record = record;
             state.change_draft(volume, &ContentChange::SetSize(0))
@@ -313,8 +319,7 @@ impl OpenFileHandle {
             size: status.map_or(0, |status| status.description.size),
             relation,
         };
-        let base_mode = status.map(|status| status.mode);
-        turn.begin_empty_draft(kind, base, base_mode, mode).await?;
+        turn.begin_empty_draft(kind, base, status, mode).await?;
         // Of two tokens that race, each looks only after it has shown its own draft.
         if is_exclusive
             && self

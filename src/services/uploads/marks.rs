@@ -26,11 +26,12 @@ pub(super) struct OwedUploadMark {
     pub(super) record: FailedUploadRecord,
 }
 
-fn has_committed_mark(status: &PathStatus) -> bool {
+/// Returns the committed mark of this very version.
+pub(super) fn read_mark(status: &PathStatus) -> Option<UploadMark> {
     let mut xattrs = status.xattrs.iter();
     let value = xattrs.find(|(name, _)| name == UPLOAD_MARK_XATTR);
     let mark = value.and_then(|(_, value)| UploadMark::parse(value));
-    mark.is_some_and(|mark| mark.tag == status.description.etag)
+    mark.filter(|mark| mark.tag == status.description.etag)
 }
 
 impl UploadService {
@@ -39,10 +40,10 @@ impl UploadService {
         let is_about_version = |owed: &Arc<OwedUploadMark>| {
             owed.place == *place && owed.mark.tag == status.description.etag
         };
-        has_committed_mark(status) || lock(&self.state.owed_marks).iter().any(is_about_version)
+        read_mark(status).is_some() || lock(&self.state.owed_marks).iter().any(is_about_version)
     }
 
-    /// Commits a mark, unless the version has one or has been replaced.
+    /// Commits a mark, unless the version has that mark or has been replaced.
     async fn commit_mark(
         &self,
         client: &UploadClient,
@@ -51,7 +52,7 @@ impl UploadService {
     ) -> UploadResult<()> {
         let status = self.find_published(client, place).await?;
         let needs_mark = |status: PathStatus| {
-            status.description.etag == mark.tag && !has_committed_mark(&status)
+            status.description.etag == mark.tag && read_mark(&status).as_ref() != Some(mark)
         };
         if !status.is_some_and(needs_mark) {
             return Ok(());
@@ -95,11 +96,23 @@ impl UploadService {
 }
 
 impl SharedFileTurn<'_> {
+    /// Returns whether another upload has put its mark over that of the draft.
+    pub(super) fn has_lost_mark(&self, status: Option<&PathStatus>) -> bool {
+        let Some(mark) = status.and_then(read_mark) else {
+            return false;
+        };
+        self.file.with_state(|state| {
+            state.draft.as_ref().is_some_and(|draft| {
+                (draft.has_marked || draft.file.is_inherited) && draft.record.is_overtaken_by(&mark)
+            })
+        })
+    }
+
     /// Returns the mark that the replaced version still needs.
     fn plan_mark(&self) -> Option<UploadMark> {
         self.file.with_state(|state| {
             let draft = state.draft.as_ref().filter(|draft| !draft.has_marked)?;
-            draft.record.base.plan_mark()
+            draft.record.plan_mark()
         })
     }
 
@@ -108,9 +121,18 @@ impl SharedFileTurn<'_> {
         let Some(mark) = self.plan_mark() else {
             return Ok(());
         };
-        self.service
-            .commit_mark(self.client, &self.place(), &mark)
-            .await?;
+        let place = self.place();
+        // The draft of an earlier run may have had its mark, which a later upload has replaced.
+        let status = self.service.find_published(self.client, &place).await?;
+        let present = status.as_ref().and_then(read_mark);
+        let is_overtaken = self.file.with_state(|state| {
+            let inherited = state.draft.as_ref().filter(|draft| draft.file.is_inherited);
+            let both = inherited.zip(present.as_ref());
+            both.is_some_and(|(draft, mark)| draft.record.is_overtaken_by(mark))
+        });
+        if !is_overtaken {
+            self.service.commit_mark(self.client, &place, &mark).await?;
+        }
         self.file.with_state(|state| {
             if let Some(draft) = &mut state.draft {
                 draft.has_marked = true;

@@ -375,6 +375,8 @@ impl<'a> SharedFileTurn<'a> {
             base_mode: base_mode.unwrap_or(DEFAULT_MODE),
             mode: None,
             modified_ns: None,
+            upload_id: getrandom::u64().map_err(FilesError::failed)?,
+            earlier_upload_id: None,
         })
     }
 

@@ -107,7 +107,7 @@ impl UploadService {
             })
         };
         for (file, record) in failed {
-            let (Some(place), Some(mark)) = (find_place(&record), record.base.plan_mark()) else {
+            let (Some(place), Some(mark)) = (find_place(&record), record.plan_mark()) else {
                 file.delete();
                 continue;
             };
