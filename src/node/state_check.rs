@@ -11,9 +11,12 @@ use cellfs_base::state_origin::StateOrigin;
 use cellfs_base::state_text;
 use cellfs_base::stop_record::StopRecord;
 use cellfs_services::ordering::distrust_log;
+use cellfs_volume::removal::repair_shallow_file;
 
 const VOTER_LOGS: &str = "ordering/*/log";
 const JOURNALS: &str = "volumes/*/journal/*";
+/// These files are recorded too, but the node rebuilds them.
+const SHALLOW_FILES: &str = "volumes/*/git/shallow";
 
 /// The recorded files, each with what it holds. `*` stands for every name in a directory.
 const RECORDED_FILES: [(&str, &str); 14] = [
@@ -100,11 +103,27 @@ fn complete_packs(state: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// Rebuilds the damaged list of a volume's cut commits, or else leaves a note.
+fn repair_or_note_shallow_file(state: &Path, path: &Path) -> io::Result<()> {
+    tracing::warn!(path = %path.display(), "rebuilding the damaged list of cut commits");
+    let volume = path.ancestors().nth(2).unwrap_or(path);
+    let Err(error) = repair_shallow_file(volume) else {
+        return Ok(());
+    };
+    let note = format!(
+        "{} is damaged, and cannot be rebuilt: {error}",
+        path.display()
+    );
+    DamageNotes::in_dir(state).add(&note)
+}
+
 /// Records the files of a node that has stopped cleanly. Blocking.
 pub(super) fn record_stop(state: &Path) {
-    let paths = RECORDED_FILES
-        .iter()
-        .flat_map(|(pattern, _)| list_files(state, pattern));
+    let patterns = RECORDED_FILES.map(|(pattern, _)| pattern);
+    let paths = patterns
+        .into_iter()
+        .chain([SHALLOW_FILES])
+        .flat_map(|pattern| list_files(state, pattern));
     if let Err(error) = StopRecord::write(state, paths.collect()) {
         tracing::warn!(%error, "cannot record the clean stop, so the next start treats it as a crash");
     }
@@ -148,6 +167,11 @@ pub(super) fn check_at_start(state: &Path, stop: Option<StopRecord>) -> io::Resu
                 path.display()
             );
             DamageNotes::in_dir(state).add(&note)?;
+        }
+    }
+    for path in list_files(state, SHALLOW_FILES) {
+        if changed.contains(&path) {
+            repair_or_note_shallow_file(state, &state.join(path))?;
         }
     }
     StopRecord::remove(state)?;

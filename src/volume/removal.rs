@@ -137,6 +137,16 @@ pub(crate) fn read_withheld_blobs(dir: &Path, removals: &HistoryRemovals) -> Has
     withheld_blobs(removals, &read_ids(&dir.join(PRUNED_FILE)))
 }
 
+/// Rebuilds the list of the commits at which the history is cut, for the directory of a volume that is not open. The
+/// volume then prunes once more, which makes the list exact.
+///
+/// # Errors
+/// Fails on an I/O error, or if a pack is damaged too.
+pub fn repair_shallow_file(dir: &Path) -> io::Result<()> {
+    BareRepo::open(&dir.join("git"))?.complete_shallow_file()?;
+    cellfs_base::io_error::ignore_not_found(std::fs::remove_file(dir.join(PRUNED_FILE)))
+}
+
 /// Returns the blob that git trees have for a version: the content, or a large file's pointer.
 pub(crate) fn git_blob(objs: &dyn ObjectStore, kind: FileKind, blob: Oid) -> RecordResult<Oid> {
     if kind == FileKind::Large

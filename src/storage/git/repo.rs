@@ -27,6 +27,7 @@ mod leases;
 mod prefix;
 mod ref_files;
 mod removal;
+mod shallow_repair;
 mod times;
 
 pub use leases::{ObjectLease, PrunePermit};

@@ -16,7 +16,7 @@ use cellfs_base::sync::{lock, read_lock, write_lock};
 use super::BareRepo;
 use crate::git::objects::{GitObject, ObjectError, ObjectKind, ObjectStore, RemovedObjects};
 
-const SHALLOW_FILE: &str = "shallow";
+pub(super) const SHALLOW_FILE: &str = "shallow";
 
 #[derive(Debug)]
 pub(super) struct RepoRemovals {
@@ -36,6 +36,16 @@ impl RepoRemovals {
             declared: RwLock::default(),
         })
     }
+}
+
+pub(super) fn write_shallow(repo: &Path, commits: &HashSet<Oid>) -> io::Result<()> {
+    let path = repo.join(SHALLOW_FILE);
+    if commits.is_empty() {
+        // For git, an empty file still marks a shallow repository.
+        return ignore_not_found(std::fs::remove_file(path));
+    }
+    let lines: BTreeSet<String> = commits.iter().map(|id| format!("{id}\n")).collect();
+    durable::replace(&path, String::from_iter(lines).as_bytes(), 0o666)
 }
 
 /// A repository whose commits have every parent that is stored, even behind a cut.
@@ -102,14 +112,7 @@ impl BareRepo {
             return Ok(());
         }
 
-        let path = self.path.join(SHALLOW_FILE);
-        if all.is_empty() {
-            // For git, an empty file still marks a shallow repository.
-            std::fs::remove_file(path)?;
-        } else {
-            let lines: BTreeSet<String> = all.iter().map(|id| format!("{id}\n")).collect();
-            durable::replace(&path, String::from_iter(lines).as_bytes(), 0o666)?;
-        }
+        write_shallow(&self.path, &all)?;
         *write_lock(&self.removed.shallow) = all;
         Ok(())
     }
