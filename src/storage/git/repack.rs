@@ -22,6 +22,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 
 use super::objects::ObjectStore;
 use super::pack::PackWriter;
+use super::repair::is_intact_index;
 use super::repo::BareRepo;
 
 /// A higher pack count disables the delta search.
@@ -280,7 +281,8 @@ pub(super) fn redundant_packs(
     let larger = larger.collect::<io::Result<Vec<_>>>()?;
     let mut out = Vec::new();
     for p in old {
-        if !p.with_extension("keep").exists() && is_within(&open_index(&p)?, &larger) {
+        // git copies the ids from an index unchecked, so only the old pack can still give the right ones.
+        if !p.with_extension("keep").exists() && is_within(&open_index(&p)?, &larger) && is_intact_index(&p) {
             out.push(p);
         }
     }

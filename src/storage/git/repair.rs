@@ -25,6 +25,8 @@ use super::repo::BareRepo;
 
 /// The bytes hashed between two calls of a check's `pause`.
 const STEP_BYTES: u64 = 1 << 20;
+/// Each start verifies the indexes up to this size. Larger ones are left to the scrub.
+const SMALL_INDEX_BYTES: u64 = 1 << 20;
 /// Memory for delta bases while a pack is rewritten.
 const DELTA_CACHE_BYTES: usize = 32 << 20;
 /// How long a read of a damaged object waits for the repair.
@@ -185,6 +187,46 @@ pub fn drop_damaged_commit_graph(repo: &BareRepo) -> io::Result<()> {
     }
 }
 
+/// Returns whether a pack index is readable and has its checksum.
+pub(super) fn is_intact_index(index: &Path) -> bool {
+    has_checksum(index, &mut |_| ()).unwrap_or(false)
+}
+
+/// Writes an index of a pack into the empty directory `scratch`, and returns its path.
+fn build_index(repo: &Path, pack: &Path, scratch: &Path) -> io::Result<PathBuf> {
+    let index = scratch.join("rebuilt.idx");
+    // git compares each object with the repository's own, which it would read through the damaged index.
+    run(git(repo)
+        .env("GIT_OBJECT_DIRECTORY", scratch)
+        .args(["index-pack", "-o"])
+        .arg(&index)
+        .arg(pack))?;
+    Ok(index)
+}
+
+/// Replaces the damaged indexes of small packs, before the repository is first read.
+///
+/// A damaged index hides objects. The journal or a fetch can then bring the same pack again, under the same name, and
+/// the reader would keep the damaged index of that name until the next start.
+pub(super) fn rebuild_small_indexes(repo: &Path) -> io::Result<()> {
+    let is_small = |index: &PathBuf| index.metadata().is_ok_and(|file| file.len() <= SMALL_INDEX_BYTES);
+    for index in list_indexes(repo)?.into_iter().filter(is_small) {
+        if is_intact_index(&index) {
+            continue;
+        }
+        let rebuild = || {
+            let scratch = tempfile::tempdir_in(repo.join("incoming"))?;
+            let rebuilt = build_index(repo, &index.with_extension("pack"), scratch.path())?;
+            durable::replace(&index, &std::fs::read(rebuilt)?, 0o444)
+        };
+        match rebuild() {
+            Ok(()) => tracing::warn!(path = %index.display(), "rebuilt the damaged index of a pack"),
+            Err(error) => tracing::warn!(path = %index.display(), %error, "cannot rebuild a damaged index"),
+        }
+    }
+    Ok(())
+}
+
 /// Returns an object from an intact pack other than `except`.
 fn find_in_other_packs(repo: &BareRepo, except: &Path, id: &Oid) -> Option<GitObject> {
     let read = |path: &PathBuf| {
@@ -224,17 +266,10 @@ pub fn repair_pack(
     }
     let pack_path = index_path.with_extension("pack");
     let scratch = tempfile::tempdir_in(repo.incoming_dir())?;
-    let index = if has_checksum(index_path, &mut |_| ()).unwrap_or(false) {
+    let index = if is_intact_index(index_path) {
         open_index(index_path)?
     } else {
-        let rebuilt = scratch.path().join("rebuilt.idx");
-        // git compares each object with the repository's own, which it would read through the damaged index.
-        run(git(repo.path())
-            .env("GIT_OBJECT_DIRECTORY", scratch.path())
-            .args(["index-pack", "-o"])
-            .arg(&rebuilt)
-            .arg(&pack_path))?;
-        open_index(&rebuilt)?
+        open_index(&build_index(repo.path(), &pack_path, scratch.path())?)?
     };
     let mut entries: Vec<_> = index
         .iter()
@@ -302,6 +337,31 @@ mod tests {
         std::fs::write(&graph, &bytes).unwrap();
         drop_damaged_commit_graph(&repo).unwrap();
         assert!(!graph.exists());
+    }
+
+    #[test]
+    fn a_damaged_index_is_rebuilt_at_the_start_and_keeps_its_pack_from_a_repack() {
+        let dir = tempfile::tempdir().unwrap();
+        let blob = GitObject::new(ObjectKind::Blob, b"text".to_vec());
+        let id = id_of(blob.kind, &blob.data);
+        let repo = BareRepo::create(dir.path()).unwrap();
+        repo.flush(vec![(id, blob)]).unwrap();
+        let index = list_packs(&repo).unwrap().remove(0);
+        drop(repo);
+        let intact = std::fs::read(&index).unwrap();
+        let packs = std::collections::BTreeSet::from([index.clone()]);
+        // The offsets are in the table of first bytes, the id, and the position of the object.
+        for offset in [496, 1040, 1057] {
+            let mut bytes = intact.clone();
+            bytes[offset] ^= 0x40;
+            std::fs::write(&index, bytes).unwrap();
+            let redundant = super::super::repack::redundant_packs(packs.clone(), &packs);
+            assert!(redundant.is_err() || redundant.is_ok_and(|packs| packs.is_empty()));
+
+            let repo = BareRepo::open(dir.path()).unwrap();
+            assert_eq!(std::fs::read(&index).unwrap(), intact);
+            assert!(repo.find(&id).unwrap().is_some());
+        }
     }
 
     #[test]

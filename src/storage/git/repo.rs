@@ -122,6 +122,7 @@ impl BareRepo {
     pub fn open(path: &Path) -> io::Result<Self> {
         super::prune::finish(path)?;
         sweep(&path.join("incoming"), &path.join("objects/pack"))?;
+        super::repair::rebuild_small_indexes(path)?;
         let repo = Self::load(path, None)?;
         // Load every pack before the first lookup. With concurrent lazy loading, a thread can miss
         // a pack being loaded by a second thread.

@@ -166,7 +166,11 @@ impl ScrubService {
                 state.damaged.remove(index);
                 state.repaired += 1;
             }
-            Err(error) => drop(state.damaged.insert(index.to_owned(), error.to_string())),
+            Err(error) => {
+                if state.damaged.insert(index.to_owned(), error.to_string()).is_none() {
+                    tracing::warn!(pack = %index.display(), %error, "cannot repair a damaged pack yet");
+                }
+            }
         });
         outcome.is_ok()
     }
