@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use testkit::noise;
 
 use crate::harness::edits::files;
 use crate::harness::observers::{fetch_route, url_token_header};
-use crate::harness::{RunningNode, TestCluster, TestNodeBuilder, tree};
+use crate::harness::{RunningNode, TestCluster, TestNodeBuilder, run, tree};
 
 const FILES: [&str; 3] = ["note", "film", "dir/deep"];
 
@@ -192,4 +193,55 @@ fn a_node_is_never_green_with_less_than_it_had() {
     assert!(failures.is_empty(), "{}", failures.join("\n"));
     let log = fs::read_to_string(&log).expect("a log");
     assert!(!log.contains("panicked"), "{log}");
+}
+
+#[needs::fuse]
+#[test]
+fn a_damaged_commit_of_the_export_is_computed_again() {
+    let lab = TestCluster::new();
+    let node = lab.first("n1");
+    node.write(".gitignore", "hidden\n");
+    node.write("hidden", "only in the folder");
+    node.write("note", "in clones too");
+    node.cli(&["sync"]);
+    let git = |words: &[&str]| run(Command::new("git").args(words).current_dir(lab.path("")));
+    git(&["clone", "-q", &node.url("cell"), "first"]);
+    let exported = git(&["-C", "first", "rev-parse", "HEAD"]);
+    let packs = node.repo("cell").join("objects/pack");
+    let stopped = node.stop();
+
+    let mut damaged = 0;
+    for path in files(&packs) {
+        if path.extension().is_none_or(|extension| extension != "idx") {
+            continue;
+        }
+        let listing = git(&[
+            "-C",
+            "first",
+            "verify-pack",
+            "-v",
+            &path.display().to_string(),
+        ]);
+        for line in listing
+            .lines()
+            .filter(|line| line.starts_with(exported.trim()))
+        {
+            let offset: usize = line.split_whitespace().nth(4).unwrap().parse().unwrap();
+            let mut bytes = fs::read(path.with_extension("pack")).expect("a pack");
+            bytes[offset + 20] ^= 1;
+            fs::write(path.with_extension("pack"), bytes).expect("written");
+            damaged += 1;
+        }
+    }
+    assert_eq!(damaged, 1);
+
+    let node = stopped.start();
+    node.cli(&["node", "scrub"]);
+    assert!(
+        node.log().contains("replaced a damaged pack"),
+        "{}",
+        node.log()
+    );
+    git(&["clone", "-q", &node.url("cell"), "second"]);
+    assert_eq!(git(&["-C", "second", "rev-parse", "HEAD"]), exported);
 }

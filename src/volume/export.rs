@@ -13,6 +13,7 @@ mod index;
 mod leaks;
 mod listing;
 pub(crate) mod reachable;
+mod recompute;
 mod rules;
 mod text;
 mod tree;
@@ -38,7 +39,7 @@ use cellfs_model::record::{self, git_commit};
 use cellfs_storage::chunk::Sha256;
 use cellfs_storage::chunk::pointer::parse_pointer;
 use cellfs_storage::git::objects::{
-    MemoryStore, ObjectError, ObjectKind, ObjectStore, RedactedStore,
+    GitObject, MemoryStore, ObjectError, ObjectKind, ObjectStore, RedactedStore,
 };
 use cellfs_storage::git::repo::BareRepo;
 
@@ -257,6 +258,21 @@ impl HistoryExport {
         heads: &[HeadInfo],
         tip: Oid,
     ) -> VolumeResult<ExportedCommit> {
+        let keep = |objects| chain::flush(&*self.store, objects);
+        self.export_missing(exporter, heads, tip, self.repo.clone(), &keep)
+    }
+
+    /// Like [`Self::export_history`]. Reads from `stored`, to which `keep` must add the new objects.
+    fn export_missing(
+        &self,
+        exporter: &mut CommitExporter,
+        heads: &[HeadInfo],
+        tip: Oid,
+        stored: Arc<dyn ObjectStore>,
+        keep: &dyn Fn(Vec<(Oid, GitObject)>) -> VolumeResult<()>,
+    ) -> VolumeResult<ExportedCommit> {
+        // Clones never get a commit with purged content, but its successors depend on it.
+        let redacted = Arc::new(RedactedStore(stored));
         let mut stack = vec![tip];
         if exporter.index.get(&tip).is_none() {
             let removals =
@@ -269,9 +285,7 @@ impl HistoryExport {
             if let Some(exported) = exporter.index.get(&tip) {
                 return Ok(exported);
             }
-            // Clones never get a commit with purged content, but its successors depend on it.
-            let redacted = Arc::new(RedactedStore(self.repo.clone()));
-            let batch = Arc::new(MemoryStore::over(redacted));
+            let batch = Arc::new(MemoryStore::over(redacted.clone()));
             let mut objects = HashMap::new();
             let mut bytes = 0;
             while bytes < STAGED_BYTES_MAX
@@ -298,7 +312,7 @@ impl HistoryExport {
                 }
             }
             if !objects.is_empty() {
-                chain::flush(&*self.store, objects.into_iter().collect())?;
+                keep(objects.into_iter().collect())?;
             }
             exporter.index.save();
         }

@@ -282,7 +282,10 @@ pub(super) fn redundant_packs(
     let mut out = Vec::new();
     for p in old {
         // git copies the ids from an index unchecked, so only the old pack can still give the right ones.
-        if !p.with_extension("keep").exists() && is_within(&open_index(&p)?, &larger) && is_intact_index(&p) {
+        if !p.with_extension("keep").exists()
+            && is_within(&open_index(&p)?, &larger)
+            && is_intact_index(&p)
+        {
             out.push(p);
         }
     }

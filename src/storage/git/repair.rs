@@ -88,15 +88,18 @@ impl BareRepo {
         matches!(self.has(id), Ok(true)) && matches!(self.find(id), Err(ObjectError::Store { .. }))
     }
 
-    /// Durably stores a blob in a pack of its own, from which [`repair_pack`] replaces a damaged copy.
+    /// Durably stores objects in a pack of their own, from which [`repair_pack`] replaces damaged copies.
     ///
     /// # Errors
     /// Fails on I/O errors.
-    pub fn add_spare_blob(&self, data: &[u8]) -> io::Result<()> {
-        let mut writer = PackWriter::create(&self.incoming_dir(), 2)?;
-        let id = writer.add(ObjectKind::Blob, data)?;
+    pub fn add_spares(&self, objects: &[GitObject]) -> io::Result<()> {
+        let count = u32::try_from(objects.len() + 1).map_err(io::Error::other)?;
+        let mut writer = PackWriter::create(&self.incoming_dir(), count)?;
+        for object in objects {
+            writer.add(object.kind, &object.data)?;
+        }
         // As in `repair_pack`, the pack must not get the name of the damaged one.
-        let note = format!("spares {id} at {}\n", clock::now_ms());
+        let note = format!("spares at {}\n", clock::now_ns());
         writer.add(ObjectKind::Blob, note.as_bytes())?;
         self.install(writer.finish()?)?;
         lock(&self.damage.state).failed_at = None;
@@ -209,7 +212,11 @@ fn build_index(repo: &Path, pack: &Path, scratch: &Path) -> io::Result<PathBuf> 
 /// A damaged index hides objects. The journal or a fetch can then bring the same pack again, under the same name, and
 /// the reader would keep the damaged index of that name until the next start.
 pub(super) fn rebuild_small_indexes(repo: &Path) -> io::Result<()> {
-    let is_small = |index: &PathBuf| index.metadata().is_ok_and(|file| file.len() <= SMALL_INDEX_BYTES);
+    let is_small = |index: &PathBuf| {
+        index
+            .metadata()
+            .is_ok_and(|file| file.len() <= SMALL_INDEX_BYTES)
+    };
     for index in list_indexes(repo)?.into_iter().filter(is_small) {
         if is_intact_index(&index) {
             continue;
@@ -220,8 +227,12 @@ pub(super) fn rebuild_small_indexes(repo: &Path) -> io::Result<()> {
             durable::replace(&index, &std::fs::read(rebuilt)?, 0o444)
         };
         match rebuild() {
-            Ok(()) => tracing::warn!(path = %index.display(), "rebuilt the damaged index of a pack"),
-            Err(error) => tracing::warn!(path = %index.display(), %error, "cannot rebuild a damaged index"),
+            Ok(()) => {
+                tracing::warn!(path = %index.display(), "rebuilt the damaged index of a pack");
+            }
+            Err(error) => {
+                tracing::warn!(path = %index.display(), %error, "cannot rebuild a damaged index");
+            }
         }
     }
     Ok(())

@@ -465,7 +465,11 @@ impl BareRepo {
         })
     }
 
-    fn read_object(&self, id: &Oid) -> Result<Option<GitObject>, ObjectError> {
+    /// Like [`ObjectStore::find`], but fails at once for a damaged object.
+    ///
+    /// # Errors
+    /// Fails if the object is damaged or purged.
+    pub fn find_without_repair(&self, id: &Oid) -> Result<Option<GitObject>, ObjectError> {
         if let Some(o) = lock(&self.recent).get(id) {
             return Ok(Some(o.clone()));
         }
@@ -513,7 +517,7 @@ fn write_once(path: &Path, bytes: &[u8]) -> io::Result<()> {
 
 impl ObjectStore for BareRepo {
     fn find(&self, id: &Oid) -> Result<Option<GitObject>, ObjectError> {
-        let read = || self.read_object(id);
+        let read = || self.find_without_repair(id);
         match read() {
             purged @ Err(ObjectError::Purged(_)) => purged,
             found => found.or_else(|error| self.damage.repair_and_retry(id, read).ok_or(error)),

@@ -64,6 +64,16 @@ impl ExportIndex {
         }
     }
 
+    /// Lists the commits of a file whose exported forms are other commits, parents first.
+    pub(super) fn list_rewritten(path: PathBuf) -> Vec<Oid> {
+        let mut rewritten = Vec::new();
+        open(path, |content, exported| {
+            rewritten.extend((content != exported.id).then_some(content));
+            Some(())
+        });
+        rewritten
+    }
+
     /// Drops from the file the records whose commits are no longer stored.
     pub(super) fn compact(path: PathBuf, objects: &dyn ObjectStore) {
         let is_stored = |id| objects.has(&id).unwrap_or(false);

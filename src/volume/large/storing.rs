@@ -12,7 +12,7 @@ use cellfs_base::sync::lock;
 use cellfs_model::record::model::FileKind;
 use cellfs_storage::chunk::pointer::{POINTER_BYTES_MAX, parse_pointer};
 use cellfs_storage::chunk::{ChunkedFile, PACKED_BYTES_MAX, cut};
-use cellfs_storage::git::objects::{ObjectKind, ObjectStore, id_of};
+use cellfs_storage::git::objects::{GitObject, ObjectKind, ObjectStore, id_of};
 
 use super::{hash_overlay, put_manifest};
 use crate::error::VolumeError;
@@ -70,7 +70,8 @@ impl Volume {
         let id = stage.put(ObjectKind::Blob, self.snapshot(data)?)?;
         // The stage drops content that the repository has, even if that copy has rotted.
         if !matches!(data, InodeContent::Blob { .. }) && self.repo.is_unreadable(&id) {
-            self.repo.add_spare_blob(&self.snapshot(data)?)?;
+            let spare = GitObject::new(ObjectKind::Blob, self.snapshot(data)?);
+            self.repo.add_spares(&[spare])?;
         }
         Ok((kind, id))
     }

@@ -159,7 +159,15 @@ impl ScrubService {
     fn try_repair(&self, volume: &Arc<Volume>, index: &Path) -> bool {
         let mut fetch =
             |id: &Oid| Handle::current().block_on(self.objects.fetch_git_object(volume, *id));
-        let outcome = repair::repair_pack(volume.repo(), index, &mut fetch);
+        let mut outcome = repair::repair_pack(volume.repo(), index, &mut fetch);
+        // The export reads the whole history, so each pack gets it once.
+        let is_new = |state: &mut PackScrubState| !state.damaged.contains_key(index);
+        if outcome.is_err()
+            && self.packs.with_state(volume, is_new)
+            && volume.export().recompute_damaged().unwrap_or(false)
+        {
+            outcome = repair::repair_pack(volume.repo(), index, &mut fetch);
+        }
         self.packs.with_state(volume, |state| match &outcome {
             Ok(()) => {
                 tracing::warn!(pack = %index.display(), "replaced a damaged pack");
