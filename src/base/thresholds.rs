@@ -19,6 +19,8 @@ pub struct Thresholds {
     pub snapshot_entries: u64,
     /// A cell with more members dials most links on demand.
     pub small_cell_members: usize,
+    /// The journal begins a new segment at this size. A start after a crash reads about as much.
+    pub journal_segment_bytes: u64,
     /// A repository with more packs is repacked.
     pub git_packs: usize,
     /// The size at which a pack of chunks is closed.
@@ -35,6 +37,7 @@ impl Default for Thresholds {
             large_file_bytes: LARGE_FILE_THRESHOLD,
             snapshot_entries: 2000,
             small_cell_members: 32,
+            journal_segment_bytes: 8 << 20,
             git_packs: 200,
             chunk_pack_bytes: 256 << 20,
             trie_cache_bytes: 32 << 20,

@@ -93,6 +93,7 @@ fn draw_thresholds(rng: &mut Rng) -> Thresholds {
         chunk_pack_bytes: [256 << 10, usual.chunk_pack_bytes][rng.usize(..2)],
         trie_cache_bytes: [4 << 10, usual.trie_cache_bytes][rng.usize(..2)],
         cached_chunks: [NonZeroUsize::MIN, usual.cached_chunks][rng.usize(..2)],
+        journal_segment_bytes: [4 << 10, usual.journal_segment_bytes][rng.usize(..2)],
     }
 }
 

@@ -1,18 +1,53 @@
 //! Drops the journal's old segments once commits and packs have their content.
 
 use cellfs_base::id::BranchId;
+use cellfs_base::thresholds::Thresholds;
 
 use super::worker::VolumeWorker;
 use crate::history::view::View;
 use crate::journal::{HeadRecord, JournalEntry};
 use crate::{Volume, VolumeResult};
 
+/// A volume at rest begins a new segment at this fraction of the usual size, so that the next start is short.
+const RESTING_SIZE_DIVISOR: u64 = 8;
+
+fn segment_bytes() -> u64 {
+    // Unit tests are to exercise the rotation.
+    if cfg!(test) {
+        4 << 10
+    } else {
+        Thresholds::current().journal_segment_bytes
+    }
+}
+
 impl VolumeWorker<'_> {
-    /// Starts a new segment if the current one is full.
+    /// Starts a new segment if the current one is full, and drops the segments that are no longer needed.
     pub(super) fn trim_journal(&self, view: &View) {
-        let (needed, preamble) = self.summarize_journal(view);
-        if let Err(e) = self.volume.journal.trim(needed, || preamble) {
-            tracing::warn!(error = %e, "cannot trim the journal");
+        self.trim_journal_above(view, segment_bytes());
+    }
+
+    /// Like [`Self::trim_journal`], between two requests. A node that only receives makes no commit that would trim.
+    pub(super) fn trim_journal_after_flush(&self, is_resting: bool) {
+        // Until its recovery is stored, a volume needs all entries of the previous run.
+        if self.volume.is_waiting_for_space() || self.has_failed_batch() {
+            return;
+        }
+        let divisor = if is_resting && !cfg!(test) {
+            RESTING_SIZE_DIVISOR
+        } else {
+            1
+        };
+        self.trim_journal_above(&self.volume.view(), segment_bytes() / divisor);
+    }
+
+    fn trim_journal_above(&self, view: &View, bytes: u64) {
+        let journal = &self.volume.journal;
+        if journal.active_bytes() >= bytes {
+            if let Err(e) = self.rotate_journal(view) {
+                tracing::warn!(error = %e, "cannot trim the journal");
+            }
+        } else if journal.has_spare_segments() {
+            journal.trim(self.summarize_journal(view).0);
         }
     }
 

@@ -121,6 +121,7 @@ fn run(volume: &Arc<Volume>, inbox: &Receiver<WorkerRequest>) {
     let mut next: Option<WorkerRequest> = None;
     let mut checked_at = Instant::now();
     let mut worked = Duration::ZERO;
+    let mut trimmed_at_entry = 0;
     loop {
         volume.store.observe_arrivals();
         let waiting_since = Instant::now();
@@ -141,7 +142,11 @@ fn run(volume: &Arc<Volume>, inbox: &Receiver<WorkerRequest>) {
         let began = Instant::now();
         let is_idle = matches!(work, Err(RecvTimeoutError::Timeout));
         if is_idle && !volume.git_gate.is_commit_waiting() || w.is_flush_due() {
-            w.flush_held_or_warn();
+            // An idle worker wakes every second, and has new entries only the first time.
+            if w.flush_held_or_warn() && volume.journal().last() != trimmed_at_entry {
+                w.trim_journal_after_flush(is_idle);
+                trimmed_at_entry = if is_idle { volume.journal().last() } else { 0 };
+            }
         }
         match work {
             Ok(WorkerRequest::Wake) | Err(RecvTimeoutError::Timeout) => {
@@ -215,6 +220,10 @@ pub(super) fn reply_to<T>(to: &SyncSender<T>, answer: T) {
 }
 
 impl VolumeWorker<'_> {
+    pub(super) fn has_failed_batch(&self) -> bool {
+        self.failed.is_some()
+    }
+
     /// Commits all changes, except for files that wait for a rename to a local name.
     pub(super) fn commit_open_files(&mut self) -> VolumeResult<()> {
         self.commit_scope(CommitScope::All)

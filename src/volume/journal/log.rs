@@ -13,8 +13,6 @@ use cellfs_base::sync::lock;
 use super::entry::JournalEntry;
 use super::segment::{self, FRAME_BYTES_MAX, MAGIC, SegmentRemainder};
 
-/// Segment size that triggers rotation. Small in tests, to exercise rotation.
-const SEGMENT_BYTES: u64 = if cfg!(test) { 4 << 10 } else { 64 << 20 };
 /// A sync that extends the file also appends this many zeros. Later syncs then overwrite allocated
 /// blocks, which is much cheaper than extending the file.
 const PREALLOCATE_BYTES: usize = 256 << 10;
@@ -90,6 +88,8 @@ struct JournalWriter {
     next: u64,
     /// First entry numbers of the segments, oldest first. The last segment is active.
     segments: Vec<u64>,
+    /// A durable preamble summarizes the entries below this number.
+    summarized: u64,
     /// Segments to move to `damaged/` instead of deleting.
     damaged: Vec<u64>,
     poison: Option<String>,
@@ -305,6 +305,7 @@ impl Journal {
             preallocated: valid_len,
             next,
             segments,
+            summarized: 0,
             damaged,
             poison: None,
             buf: Vec::new(),
@@ -413,23 +414,29 @@ impl Journal {
         t.poison.get_or_insert_with(|| why.to_owned());
     }
 
-    /// If the active segment is full, starts a new segment with `preamble` and drops the segments
-    /// entirely below `first_needed`. The preamble must summarize the dropped segments.
-    ///
-    /// # Errors
-    /// See [`Journal::append`].
-    pub fn trim(
-        &self,
-        first_needed: u64,
-        preamble: impl FnOnce() -> Vec<JournalEntry>,
-    ) -> Result<(), JournalError> {
-        if self.tail().len < SEGMENT_BYTES {
-            return Ok(());
-        }
-        self.rotate(first_needed, preamble()).map(drop)
+    /// Returns the length of the active segment.
+    #[must_use]
+    pub fn active_bytes(&self) -> u64 {
+        self.tail().len
     }
 
-    /// Like [`Journal::trim`], for a segment of any size. Returns the new segment's first number.
+    /// Returns whether the last rotation has had to keep an earlier segment.
+    #[must_use]
+    pub fn has_spare_segments(&self) -> bool {
+        let t = self.tail();
+        t.segments
+            .first()
+            .is_some_and(|first| *first < t.summarized)
+    }
+
+    /// Drops the segments entirely below `first_needed`, as far as a preamble summarizes them.
+    pub fn trim(&self, first_needed: u64) {
+        let summarized = self.tail().summarized;
+        self.drop_before(first_needed.min(summarized));
+    }
+
+    /// Starts a new segment with `preamble`, which must summarize the earlier segments, and [trims](Self::trim) the
+    /// journal. Returns the new segment's first number.
     ///
     /// # Errors
     /// See [`Journal::append`].
@@ -444,7 +451,8 @@ impl Journal {
             last = self.append(&e)?;
         }
         self.sync(last)?;
-        self.drop_before(first_needed.min(first));
+        self.tail().summarized = first;
+        self.trim(first_needed);
         Ok(first)
     }
 
@@ -594,18 +602,18 @@ mod tests {
     }
 
     #[test]
-    fn trim_rotates_and_drops_old_segments() {
+    fn a_segment_goes_once_it_is_summarized_and_no_longer_needed() {
         let dir = tempfile::tempdir().unwrap();
         let (j, _) = Journal::open(dir.path()).unwrap();
-        let big = JournalEntry::Op(vec![JournalPatch::Bytes {
-            id: FileId::ROOT,
-            at: 0,
-            data: vec![1; usize::try_from(SEGMENT_BYTES).unwrap() / 2 + 1],
-            mtime: 0,
-        }]);
-        j.append(&big).unwrap();
-        j.append(&big).unwrap();
-        j.trim(3, || vec![bytes(7)]).unwrap();
+        j.append(&bytes(1)).unwrap();
+        j.append(&bytes(2)).unwrap();
+        j.begin_segment().unwrap();
+        j.trim(3);
+        assert_eq!((j.first(), j.has_spare_segments()), (1, false));
+        j.rotate(2, vec![bytes(7)]).unwrap();
+        assert_eq!((j.first(), j.has_spare_segments()), (1, true));
+        j.trim(3);
+        assert_eq!((j.first(), j.has_spare_segments()), (3, false));
         assert_eq!(j.append(&bytes(8)).unwrap(), 4);
         drop(j);
         let (_, r) = Journal::open(dir.path()).unwrap();
