@@ -1,10 +1,10 @@
 //! History queries: snapshots of a volume, file logs, merge reports, and the changes for a restore.
 //!
-//! Record commits are the only data source. The caches have a fixed size and are separate from the
-//! mounts' caches, so browsing history does not slow down current work. Walks go from newest to
+//! Record commits are the only data source. The caches are separate from the mounts' caches,
+//! so browsing history does not slow down current work. Walks go from newest to
 //! oldest in stamp order, which respects causality, and stop as early as possible.
 //!
-//! Invariants: the module never writes. A restore is returned as changes for the volume to commit,
+//! Invariants: the module writes only its index. A restore is returned as changes for the volume to commit,
 //! so history is never rewritten. Nodes with the same commits give the same answers, except about the
 //! times of commits from wrong clocks. Threads: any.
 
@@ -33,8 +33,10 @@ pub mod deleted;
 pub mod error;
 mod expired;
 pub mod file;
+mod index;
 mod log;
 pub mod merges;
+mod outline_walk;
 mod paging;
 pub mod repositories;
 pub mod resolve;
@@ -57,6 +59,7 @@ pub type StageBlobFn<'a> = dyn FnMut(&Oid, Arc<Vec<u8>>) -> HistoryResult<()> + 
 const CACHED_COMMITS_MAX: usize = 32_768;
 /// Number of directories whose conflict copies are remembered between the pages of a listing.
 const PAGED_DIRECTORIES_MAX: usize = 64;
+const INDEX_FILE: &str = "cellfs-index";
 /// Cache size for trie nodes, per trie.
 const NODES_BYTES_MAX: usize = 4 << 20;
 
@@ -113,6 +116,7 @@ pub struct HistoryTip {
 struct HistoryCaches {
     /// Keyed also by the repository's count of prunes, which change the parents of commits.
     commits: Mutex<LruCache<(u64, Oid), Arc<HistoryCommit>>>,
+    index: outline_walk::SharedCommitIndex,
     records: TrieCache,
     /// The conflicts of the most recently queried state.
     conflicts: Mutex<Option<(RecordState, Arc<Vec<conflicts::PathConflict>>)>>,
@@ -138,11 +142,23 @@ impl VolumeHistory {
     /// Creates a history reader for a repository.
     #[must_use]
     pub fn new(repo: Arc<BareRepo>) -> Self {
+        Self::with_index(repo, outline_walk::SharedCommitIndex::default())
+    }
+
+    /// Like [`Self::new`], and keeps the index of the commits across restarts. A repository has one such reader.
+    #[must_use]
+    pub fn with_stored_index(repo: Arc<BareRepo>) -> Self {
+        let index = outline_walk::SharedCommitIndex::stored_at(repo.path().join(INDEX_FILE));
+        Self::with_index(repo, index)
+    }
+
+    fn with_index(repo: Arc<BareRepo>, index: outline_walk::SharedCommitIndex) -> Self {
         let n = |n| NonZeroUsize::new(n).unwrap_or(NonZeroUsize::MIN);
         Self {
             repo,
             caches: Arc::new(HistoryCaches {
                 commits: Mutex::new(LruCache::new(n(CACHED_COMMITS_MAX))),
+                index,
                 records: TrieCache::new(NODES_BYTES_MAX),
                 conflicts: Mutex::default(),
                 upload_marks: Mutex::default(),
@@ -150,6 +166,12 @@ impl VolumeHistory {
                 copy_names: Mutex::new(LruCache::new(n(PAGED_DIRECTORIES_MAX))),
             }),
         }
+    }
+
+    /// Returns how many commits the reader has decoded and still keeps.
+    #[must_use]
+    pub fn count_cached_commits(&self) -> usize {
+        lock(&self.caches.commits).len()
     }
 
     /// Returns the time of a commit.

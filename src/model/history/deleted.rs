@@ -326,7 +326,7 @@ impl VolumeHistory {
         })
     }
 
-    /// Calls `visit` for the commits since a time that have changed a name, newest first, until
+    /// Calls `visit` for the commits since a time that may have removed a name, newest first, until
     /// `visit` returns false.
     fn visit_steps(
         &self,
@@ -335,13 +335,11 @@ impl VolumeHistory {
         visit: &mut dyn FnMut(&CommitStep) -> HistoryResult<bool>,
     ) -> HistoryResult<()> {
         let snapshots = self.kept_snapshots(now)?;
-        let mut walk = self.walk_with_snapshots(now)?;
-        while let Some(commit) = walk.pop()? {
-            if self.time_of(commit.stamp).ms < since_ms {
-                continue;
-            }
-            walk.push_parents(&commit)?;
-            if let Some(step) = self.step_of(commit, &snapshots)?
+        let mut walk = self.walk_outlines(&self.tips_with_snapshots(now)?)?;
+        let is_recent = |stamp| since_ms == 0 || self.time_of(stamp).ms >= since_ms;
+        while let Some(outline) = walk.next_if(is_recent)? {
+            if outline.removes_names
+                && let Some(step) = self.step_of(self.load_commit(&outline.id)?, &snapshots)?
                 && step.before_state.names != step.commit.state.names
                 && !visit(&step)?
             {

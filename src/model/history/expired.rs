@@ -8,7 +8,6 @@ use cellfs_base::id::Oid;
 use cellfs_storage::git::objects::ObjectStore;
 
 use super::snapshot::VolumeSnapshot;
-use super::timeline::HistoryWalk;
 use super::{HistoryCommit, HistoryError, HistoryResult, HistoryTip, VolumeHistory};
 use crate::record::local_history::LocalHistory;
 use crate::record::removal::{HistoryRemovals, KeptSnapshot};
@@ -91,15 +90,15 @@ impl VolumeHistory {
         latest.map(|id| self.load_commit(id)).collect()
     }
 
-    /// Walks the history, and then the local history and the kept snapshots.
-    pub(super) fn walk_with_snapshots(&self, now: &HistoryTip) -> HistoryResult<HistoryWalk<'_>> {
+    /// Returns the heads, the tips of the local history, and the kept snapshots.
+    pub(super) fn tips_with_snapshots(&self, now: &HistoryTip) -> HistoryResult<Vec<Oid>> {
         let snapshots = self
             .kept_snapshots(now)?
             .into_iter()
             .map(|snapshot| snapshot.id);
         let mut tips = self.all_tips(now);
         tips.extend(snapshots);
-        self.walk(&tips)
+        Ok(tips)
     }
 
     /// Returns the state at a time before the cut, or `None` for a later time.

@@ -2,7 +2,7 @@
 //!
 //! A record holds the dots of the commits that set the record's parts. The walk therefore inspects
 //! only the commits named by the current and earlier records, plus commits that moved an ancestor
-//! directory. While the file is absent, as before a restore, every commit is inspected.
+//! directory. While the file is absent, as before a restore, the commits that remove a name are inspected.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -106,8 +106,8 @@ struct FollowedFile {
 
 impl FollowedFile {
     /// Returns whether the branch of a commit has allocated the file's id.
-    fn is_from_branch_of(&self, step: &HistoryCommit) -> bool {
-        self.id.branch & PATH_BIT == 0 && self.id.branch == step.stamp.branch.0
+    fn is_from_branch_of(&self, stamp: Stamp) -> bool {
+        self.id.branch & PATH_BIT == 0 && self.id.branch == stamp.branch.0
     }
 }
 
@@ -126,6 +126,9 @@ impl VolumeHistory {
         let ids = self
             .ids_at(current, path)
             .map_err(|error| self.blame_cut(current, error))?;
+        if limit == 0 {
+            return Ok(Vec::new());
+        }
         let src = self.source(&*current.stage);
         let mut wanted = BTreeSet::new();
         let mut tracks = Vec::new();
@@ -141,7 +144,9 @@ impl VolumeHistory {
         }
 
         let mut out: Vec<FileHistoryEvent> = Vec::new();
-        let mut walk = self.walk_with_snapshots(current)?;
+        let tips = self.tips_with_snapshots(current)?;
+        let mut walk = self.walk_outlines(&tips)?;
+        let tips = BTreeSet::from_iter(tips);
         let local_tips = self.local_history().tips;
         while let Some(step) = walk.next()? {
             let open = |t: &FollowedFile| !t.done && (out.len() < limit || t.restored_at.is_some());
@@ -151,17 +156,19 @@ impl VolumeHistory {
             // The commits that lead from here to the cut may be missing, and so may their dots.
             if local_tips.contains(&step.id) {
                 for track in &mut tracks {
-                    let found = file_at(src, &step.state, track.id)?;
+                    let found = file_at(src, &self.load_commit(&step.id)?.state, track.id)?;
                     track.absent |= found.is_none();
                     wanted.extend(found.into_iter().flat_map(|entry| entry.dots));
                 }
             }
             let named = wanted.contains(&step.stamp.dot());
             for t in tracks.iter_mut().filter(|t| !t.done) {
-                if named || t.absent || step.lacks_parents {
-                    self.inspect_commit(&step, t, &mut wanted, &mut out)?;
+                let may_find = t.absent && (step.removes_names || tips.contains(&step.id));
+                if named || may_find || step.lacks_parents {
+                    self.inspect_commit(&self.load_commit(&step.id)?, t, &mut wanted, &mut out)?;
                 }
-                if t.is_from_branch_of(&step) && (step.births < t.id.n || step.stamp.seq == 1) {
+                if t.is_from_branch_of(step.stamp) && (step.births < t.id.n || step.stamp.seq == 1)
+                {
                     // The id was not allocated in any older commit.
                     t.done = true;
                 }
@@ -235,8 +242,8 @@ impl VolumeHistory {
             Some(current) if none_had => {
                 t.absent = true;
                 wanted.extend(&current.dots);
-                let born =
-                    t.is_from_branch_of(step) && last_births.is_some_and(|last| t.id.n > last);
+                let born = t.is_from_branch_of(step.stamp)
+                    && last_births.is_some_and(|last| t.id.n > last);
                 t.done |= born;
                 let what = if born { "created" } else { "restored" };
                 (vec![what], current.path.clone(), None)
@@ -292,7 +299,7 @@ impl VolumeHistory {
         current: &HistoryTip,
         path: &VolumePath,
     ) -> HistoryResult<Option<VolumeSnapshot>> {
-        let mut walk = self.walk_with_snapshots(current)?;
+        let mut walk = self.walk(&self.tips_with_snapshots(current)?)?;
         let mut last: Option<Oid> = None;
         while let Some(step) = walk.next()? {
             // Most commits do not change the name trie.

@@ -8,6 +8,7 @@ pub mod commands;
 pub mod content_disk;
 mod created;
 pub mod git_setup;
+mod history_index;
 pub mod large_file_index;
 pub mod local_paths;
 pub mod names;
@@ -145,6 +146,7 @@ impl VolumeService {
             tracing::warn!(%error, "cannot remove the uploads of an earlier run");
         }
         jobs.spawn_for("volumes", self, Self::open_created);
+        jobs.spawn_for("history-index", self, Self::index_histories);
     }
 
     /// Returns the directory for files that no later run needs.
@@ -319,7 +321,7 @@ impl VolumeService {
     pub fn history(&self, v: &Volume) -> VolumeHistory {
         let mut all = lock(&self.state.histories);
         all.entry(v.name().clone())
-            .or_insert_with(|| VolumeHistory::new(v.repo().clone()))
+            .or_insert_with(|| VolumeHistory::with_stored_index(v.repo().clone()))
             .clone()
     }
 

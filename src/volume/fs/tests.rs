@@ -23,6 +23,7 @@ use crate::inodes::inode::{InodeNumber, ROOT_INO};
 use crate::large::NEVER;
 use crate::{AuthorIdentity, CommitListener, Volume};
 
+mod age;
 mod attributes;
 mod containers;
 mod evict;
