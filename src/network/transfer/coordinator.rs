@@ -532,7 +532,9 @@ impl TransferCoordinator<'_> {
         };
         o.last_read_end = fetch.range.end;
         let pieces = o.entry.chunks_in(&fetch.range);
-        let next = fetch.range.end..fetch.range.end.saturating_add(o.ahead);
+        // Many programs read only the header of a file, such as the date of a photo.
+        let window = if pieces.end <= 1 { 0 } else { o.ahead };
+        let next = fetch.range.end..fetch.range.end.saturating_add(window);
         let ahead = pieces.end..o.entry.chunks_in(&next).end.max(pieces.end);
         let last_ahead = o.entry.byte_range(ahead.end.saturating_sub(1));
         o.ahead_to = last_ahead.end.max(o.last_read_end);
