@@ -121,6 +121,25 @@ pub(super) fn content_hash(objs: &dyn ObjectStore, blob: &Oid) -> RecordResult<(
     }))
 }
 
+/// Returns those of `versions` that are the content of `blob`, or point to that content.
+fn find_twins(
+    objs: &dyn ObjectStore,
+    blob: &Oid,
+    versions: FoundContents,
+) -> RecordResult<Vec<Oid>> {
+    let mut twins = Vec::new();
+    if !objs.has(blob)? {
+        return Ok(twins);
+    }
+    let hash = content_hash(objs, blob)?;
+    for id in versions.0.into_keys() {
+        if objs.has(&id)? && content_hash(objs, &id)? == hash {
+            twins.push(id);
+        }
+    }
+    Ok(twins)
+}
+
 /// Returns the id of the git-lfs pointer to content.
 pub(super) fn pointer_id(sha256: Sha256, len: u64) -> Oid {
     // A pointer names no manifest.
@@ -298,7 +317,11 @@ impl HistoryRemover {
                 (path, *before_ms)
             }
             PurgeSelection::Version(path, time_ms, kind, blob) => {
-                found.add(git_blob(objs, *kind, *blob)?, path.clone(), *time_ms);
+                let id = git_blob(objs, *kind, *blob)?;
+                found.add(id, path.clone(), *time_ms);
+                for twin in find_twins(objs, &id, search.versions_of(removals, path)?)? {
+                    found.add(twin, path.clone(), *time_ms);
+                }
                 (path, None)
             }
         };
@@ -329,6 +352,12 @@ impl HistoryRemover {
         // stays.
         if before_ms.is_some() && !current.is_empty() {
             found.0.retain(|id, _| !current.contains(id));
+            // A converted file has its current content as an earlier blob too.
+            for (form, original) in forms.iter().filter(|(form, _)| current.contains(*form)) {
+                if content_hash(objs, form)? == content_hash(objs, original)? {
+                    found.0.remove(original);
+                }
+            }
             forms = search.other_forms(&found.0.keys().copied().collect())?;
         }
         forms.retain(|id, _| is_whole || !current.contains(id));
