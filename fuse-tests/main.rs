@@ -40,6 +40,7 @@ mod links;
 mod listing;
 mod local_paths;
 mod lone_join;
+mod media;
 mod mirror_lfs;
 mod mirrors;
 mod monitoring;

@@ -13,6 +13,7 @@ mod args;
 mod atomic_file;
 mod configuration;
 mod conflicts;
+mod convert;
 mod copies;
 mod deleted;
 mod doctor;

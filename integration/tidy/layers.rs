@@ -73,6 +73,7 @@ const ORDERS: &[ModuleOrder] = &[
             "git_clients",
             "recovery",
             "fs",
+            "conversion",
         ],
     },
     ModuleOrder {
@@ -104,6 +105,7 @@ const ORDERS: &[ModuleOrder] = &[
             "handover",
             "history",
             "adoption",
+            "conversion",
             "checkout",
             "rule_switch",
             "health",

@@ -24,6 +24,8 @@ pub(super) enum VolumeSubcommand {
     List(OutputArgs),
     /// Create a volume, or change which nodes store it
     Create(NewVolumeArgs),
+    /// Store the files that exceed their thresholds as large files, such as photos
+    Convert(super::convert::ConvertArgs),
     /// Give a volume another name; its first name keeps working
     Rename(RenameArgs),
     /// Delete a volume with all its files and history, on every node
@@ -40,6 +42,7 @@ pub(super) fn run(command: VolumeSubcommand) -> CommandResult<()> {
     match command {
         VolumeSubcommand::List(show) => list(&show),
         VolumeSubcommand::Create(args) => create(args),
+        VolumeSubcommand::Convert(args) => super::convert::run(&args),
         VolumeSubcommand::Rename(args) => rename(args),
         VolumeSubcommand::Remove(args) => remove(&args),
         VolumeSubcommand::Quota(args) => super::limits::quota(&args),
@@ -109,16 +112,22 @@ pub(super) struct NewVolumeArgs {
     /// Do not let other nodes mount the volume
     #[arg(long, requires = "nodes")]
     private: bool,
+    /// Make photos, sound and video large files, so that a node can keep only some of them
+    #[arg(long)]
+    media: bool,
     #[command(flatten)]
     show: OutputArgs,
 }
 
 fn create(args: NewVolumeArgs) -> CommandResult<()> {
     let report = args.show.call(&CreateVolumeCommand {
-        name: args.name,
+        name: args.name.clone(),
         nodes: args.nodes,
         private: args.private,
     })?;
+    if args.media {
+        super::convert::add_media_rule(&args.show, &args.name)?;
+    }
     if args.show.json {
         return print_json(&report);
     }

@@ -5,6 +5,7 @@
 
 pub mod adoption;
 pub(crate) mod checkout;
+pub mod conversion;
 pub mod files;
 pub mod handover;
 pub mod health;

@@ -30,6 +30,7 @@ use tokio::task::JoinHandle;
 
 use crate::adoption::AdoptionService;
 use crate::checkout::CheckoutService;
+use crate::conversion::ConversionService;
 use crate::copies::promises::book::PromiseBook;
 use crate::files::{Files, FilesStore};
 use crate::handover::HandoverService;
@@ -86,6 +87,7 @@ pub struct Services {
     /// Logs, conflicts, differences and `restore`.
     pub history: Arc<HistoryService>,
     adoption: Arc<AdoptionService>,
+    conversion: Arc<ConversionService>,
     /// The volumes as plain files.
     pub checkout: Arc<CheckoutService>,
     /// The switch to the latest merge rules.
@@ -232,6 +234,7 @@ impl Services {
             let adoption = service!(AdoptionService [
                 members, roles, volumes, folders, replication, levels
             ]);
+            let conversion = service!(ConversionService [members, volumes, mirrors, levels]);
             let checkout = service!(CheckoutService [
                 options, stop, members, volumes, events, settings, replication, levels
             ] failures: Default::default());
@@ -253,6 +256,7 @@ impl Services {
                 handover,
                 history,
                 adoption,
+                conversion,
                 checkout,
                 rule_switch,
                 health,
@@ -286,6 +290,7 @@ impl Services {
         self.handover.serve_commands(&mut table);
         self.history.serve_commands(&mut table);
         self.adoption.serve_commands(&mut table);
+        self.conversion.serve_commands(&mut table);
         self.health.serve_commands(&mut table);
         table
     }

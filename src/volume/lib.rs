@@ -20,6 +20,7 @@
 //! | `git_clients` | Serves fetches and pushes |
 //! | `recovery` | Opens what an earlier process has left |
 //! | `fs` | Offers POSIX operations, and access by path |
+//! | `conversion` | Turns existing files into large files |
 //!
 //! Five parts are types of their own, and hold no [`Volume`]. The large files, the export, the
 //! receiver of pushes and the remover of history read through a [`VolumeStore`]; the last two commit
@@ -56,6 +57,7 @@ use cellfs_storage::git::repo::BareRepo;
 use crate::journal::{Journal, JournalEntry, JournalPatch};
 
 pub mod committing;
+pub mod conversion;
 pub mod error;
 mod export;
 pub mod fs;

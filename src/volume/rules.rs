@@ -4,4 +4,5 @@ pub(crate) mod attribute_lint;
 pub mod attribute_scan;
 pub(crate) mod ignore;
 pub mod limits;
+pub mod media;
 pub(crate) mod read_only;

@@ -39,6 +39,15 @@ impl AttributeFileFinder {
         }
     }
 
+    /// Takes `text` for the `.gitattributes` of a tree.
+    pub(super) fn assume(&mut self, tree: Oid, text: Vec<u8>) {
+        let visited = VisitedTree {
+            attributes: Some(Arc::new(text)),
+            subtrees: HashMap::new(),
+        };
+        self.trees.insert(tree, visited);
+    }
+
     /// Lists the files that apply to a path, outermost first.
     pub(super) fn list(
         &mut self,

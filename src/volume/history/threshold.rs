@@ -45,6 +45,11 @@ impl<'a> ThresholdResolver<'a> {
         }
     }
 
+    /// Takes `text` for the `.gitattributes` at the top of the volume.
+    pub(crate) fn assume_top_attributes(&mut self, text: Vec<u8>) {
+        self.files.assume(self.base.tree, text);
+    }
+
     /// Returns the maximum size for storing a file as a git blob, or `None` if no attribute
     /// applies.
     pub(crate) fn threshold_for(&mut self, id: FileId) -> VolumeResult<Option<u64>> {

@@ -76,7 +76,8 @@ fn files_at(v: &Arc<Volume>, path: &VolumePath) -> CommandResult<Vec<LargeFileAt
     if files.is_empty() {
         let what = format!("there is no large file at {}", display_path(path));
         return Err(CommandError::failed(what).hint(format!(
-            "every node keeps files of up to {}; larger files are listed once they are closed",
+            "every node keeps files of up to {}; larger files are listed once they are closed. For smaller \
+             photos, sound and video, see: cellfs volume convert --media --dry-run",
             format_bytes(Thresholds::current().large_file_bytes)
         )));
     }

@@ -1,0 +1,185 @@
+//! Volumes with the rule for media: what a node with pins fetches, and the conversion of existing files.
+
+use std::fs::{self, File};
+use std::io::Read;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::process::Command;
+
+use serde_json::Value;
+use testkit::noise;
+
+use crate::harness::{RunningNode, TestCluster, run};
+
+const PHOTO_BYTES: usize = 2 << 20;
+
+fn sh(dir: &Path, script: &str) -> String {
+    run(Command::new("sh").args(["-ec", script]).current_dir(dir))
+}
+
+/// Runs a conversion that is to fail, and returns its messages.
+fn fail_to_convert(node: &RunningNode) -> String {
+    let output = node.try_cli(&["volume", "convert", "--media"]);
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    String::from_utf8_lossy(&output.stderr).into_owned()
+}
+
+fn convert(node: &RunningNode, flags: &[&str]) -> Value {
+    let command = [&["volume", "convert", "--json"], flags].concat();
+    serde_json::from_str(&node.cli(&command)).expect("JSON")
+}
+
+fn measure_chunks(node: &RunningNode) -> usize {
+    let kib = sh(
+        node.state(),
+        "du -sk volumes/cell/chunks 2>/dev/null | cut -f1",
+    );
+    kib.trim().parse::<usize>().unwrap_or(0) << 10
+}
+
+#[needs::fuse]
+#[test]
+fn a_node_with_pins_fetches_headers_and_albums_but_no_library() {
+    let lab = TestCluster::new();
+    let server = lab.first("server");
+    server.cli(&["volume", "create", "cell", "--media"]);
+    fs::create_dir(server.at("album")).expect("created");
+    let names: Vec<String> = (0..20).map(|number| format!("{number}.JPG")).collect();
+    for (seed, name) in (0..).zip(&names) {
+        server.write(name, noise(seed, PHOTO_BYTES));
+    }
+    server.write("album/a.heic", noise(99, PHOTO_BYTES));
+    server.cli(&["sync"]);
+
+    let laptop = lab.node("laptop").args(["--keep", "pinned"]);
+    let laptop = laptop.join(&server.invite(1)).start();
+    server.cli(&["sync", "--level", "all"]);
+    let library_bytes = names.len() * PHOTO_BYTES;
+    let git_kib = sh(laptop.state(), "du -sk volumes/cell/git/objects | cut -f1");
+    assert!(git_kib.trim().parse::<usize>().unwrap() << 10 < library_bytes / 100);
+    for name in &names {
+        let mut photo = File::open(laptop.at(name)).expect("a photo");
+        photo.read_exact(&mut [0; 4096]).expect("a header");
+    }
+    assert!(
+        measure_chunks(&laptop) < library_bytes / 3,
+        "{}",
+        measure_chunks(&laptop)
+    );
+
+    laptop.cli(&["copies", "pin", &laptop.at("album").display().to_string()]);
+    laptop.cli(&["sync", "--level", "all"]);
+    drop(server.kill());
+    assert_eq!(
+        fs::read(laptop.at("album/a.heic")).unwrap(),
+        noise(99, PHOTO_BYTES)
+    );
+}
+
+#[needs::fuse]
+#[test]
+fn a_conversion_keeps_files_as_they_are_and_skips_open_ones() {
+    let lab = TestCluster::new();
+    let first = lab.first("n1");
+    let second = lab.node("n2").join(&first.invite(1)).start();
+    let photo = noise(1, 300 << 10);
+    first.write(".gitattributes", "kept.png large=4M\n");
+    for (name, bytes) in [("a.jpg", &photo), ("open.jpg", &noise(2, PHOTO_BYTES))] {
+        first.write(name, bytes);
+    }
+    first.write("kept.png", noise(3, 300 << 10));
+    sh(
+        &first.at(""),
+        "chmod 600 a.jpg && touch -d 2001-02-03 a.jpg",
+    );
+    first.cli(&["sync", "--level", "all"]);
+    let describe = |node: &RunningNode| {
+        let metadata = fs::metadata(node.at("a.jpg")).expect("a file");
+        (
+            metadata.mode(),
+            metadata.mtime(),
+            fs::read(node.at("a.jpg")).expect("read"),
+        )
+    };
+    let before = describe(&first);
+
+    let plan = convert(&first, &["--media", "--dry-run"]);
+    assert_eq!(
+        (&plan["files"], &plan["adds_rule"]),
+        (&2.into(), &true.into())
+    );
+    assert_eq!(first.read(".gitattributes"), "kept.png large=4M\n");
+    let open = File::options().append(true).open(first.at("open.jpg"));
+    let refusal = fail_to_convert(&first);
+    assert!(refusal.contains("1 file is open"), "{refusal}");
+    drop(open);
+    first.cli(&["sync", "--level", "all"]);
+    assert_eq!(convert(&first, &[])["converted"], 1);
+    assert_eq!(convert(&first, &["--media"])["files"], 0);
+
+    first.cli(&["sync", "--level", "all"]);
+    let path = first.at("a.jpg").display().to_string();
+    assert!(first.cli(&["log", &path]).contains("created"));
+    for node in [&first, &second] {
+        assert!(describe(node) == before);
+        assert!(measure_chunks(node) >= PHOTO_BYTES);
+        assert_eq!(node.cli(&["conflicts"]), "");
+    }
+}
+
+#[needs::fuse]
+#[test]
+fn a_purge_treats_both_forms_of_a_converted_file_as_one_content() {
+    let lab = TestCluster::new();
+    let node = lab.first("n1");
+    let marked = |marker: &str| [marker.as_bytes(), &noise(1, 300 << 10)].concat();
+    node.write("a.jpg", marked("first"));
+    node.cli(&["sync"]);
+    node.write("a.jpg", marked("second"));
+    node.write("b.jpg", marked("third"));
+    node.cli(&["sync"]);
+    convert(&node, &["--media"]);
+    let purge = |name: &str, flags: &[&str]| {
+        let path = node.at(name).display().to_string();
+        let command = [&["volume", "purge", &path, "--yes"], flags].concat();
+        node.cli(&command);
+    };
+    let is_in_git = |marker: &str| {
+        let objects = "git --git-dir volumes/cell/git cat-file --batch --batch-all-objects";
+        sh(
+            node.state(),
+            &format!("{objects} | grep -ac ^{marker} || true"),
+        )
+        .trim()
+            != "0"
+    };
+
+    purge("a.jpg", &["--before", "0s"]);
+    assert!(!is_in_git("first") && is_in_git("second"));
+    let clone = format!(
+        "git clone -q {} clone && cd clone && git lfs install --local && git lfs pull",
+        node.url("cell")
+    );
+    sh(&lab.path(""), &clone);
+    assert_eq!(fs::read(lab.path("clone/a.jpg")).unwrap(), marked("second"));
+
+    purge("b.jpg", &["--at", "0s"]);
+    assert!(!is_in_git("third") && !node.at("b.jpg").exists());
+}
+
+#[needs::fuse]
+#[test]
+fn a_conversion_waits_for_absent_writers_and_spares_a_protected_volume() {
+    let lab = TestCluster::new();
+    let first = lab.first("n1");
+    let second = lab.node("n2").join(&first.invite(1)).start();
+    first.write("a.jpg", noise(1, 300 << 10));
+    first.cli(&["volume", "protect"]);
+    assert!(fail_to_convert(&first).contains("is protected"));
+    first.cli(&["volume", "protect", "--off"]);
+
+    drop(second.stop());
+    assert!(fail_to_convert(&first).contains("--force"));
+    assert!(!first.at(".gitattributes").exists());
+    assert_eq!(convert(&first, &["--media", "--force"])["converted"], 1);
+}
