@@ -176,6 +176,27 @@ assert one.write(handle, 0, b" no more") == OK and one.close(handle) == OK"#;
 
 #[needs::fuse]
 #[test]
+fn a_file_never_vanishes_while_another_connection_closes_it() {
+    let lab = TestCluster::new();
+    let client = SshClient::new(&lab, "owner", "ed25519");
+    let node = client.node(&lab, "n1").start();
+    let script = r#"
+from concurrent.futures import ThreadPoolExecutor
+two = Session()
+with ThreadPoolExecutor() as pool:
+    for number in range(300):
+        path = f"/cell/{number}"
+        handle = one.open(path, WRITE | CREATE)
+        assert one.write(handle, 0, b"text") == OK
+        closing = pool.submit(one.close, handle)
+        while not closing.done():
+            assert two.size(path) == 4, path
+        assert closing.result() == OK"#;
+    run_python(&client, &node, script);
+}
+
+#[needs::fuse]
+#[test]
 fn uploads_count_for_the_quota_and_obey_purges_and_the_approval() {
     let lab = TestCluster::new();
     let client = SshClient::new(&lab, "owner", "ed25519");

@@ -40,7 +40,7 @@ impl UploadService {
         Ok(draft.map(|draft| draft.facts))
     }
 
-    /// Describes the draft that the client sees at a place. The caller has checked that the client may see the place.
+    /// Describes the draft that the client sees at a place. The caller must check that the client may see the place.
     pub async fn describe_draft(
         &self,
         client: &UploadClient,

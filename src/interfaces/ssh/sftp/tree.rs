@@ -116,13 +116,14 @@ impl SftpTree<'_> {
 
     /// Returns what the client sees at a path that has no links.
     pub(super) async fn find(&self, path: &SftpPath) -> SftpResult<Option<SftpAttributes>> {
+        // A draft that another connection publishes in between must be in one of the two answers.
+        let draft = match self.locate(path) {
+            Ok(place) => self.uploads.describe_draft(&self.client, &place).await,
+            Err(_) => Ok(None),
+        };
         // This checks the client's rights too.
         let published = self.find_published(path).await?;
-        let Ok(place) = self.locate(path) else {
-            return Ok(published);
-        };
-        let draft = self.uploads.describe_draft(&self.client, &place).await?;
-        Ok(draft.map(SftpAttributes::from).or(published))
+        Ok(draft?.map(SftpAttributes::from).or(published))
     }
 
     /// Like [`Self::find`], without the drafts of the client's token.
