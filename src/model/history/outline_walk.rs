@@ -113,7 +113,7 @@ fn outline_of(commit: &HistoryCommit, removes_names: bool) -> IndexedCommit {
 }
 
 impl VolumeHistory {
-    /// Adds the new commits to the index, so that no query has to. An [interrupt](interrupt) ends the work early.
+    /// Adds the new commits to the index, so that no query has to. An [`interrupt`] ends the work early.
     ///
     /// # Errors
     /// Fails if a commit cannot be read.
