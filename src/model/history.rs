@@ -36,6 +36,7 @@ pub mod file;
 mod index;
 mod log;
 pub mod merges;
+mod original;
 mod outline_walk;
 mod paging;
 pub mod repositories;

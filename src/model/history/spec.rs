@@ -2,14 +2,13 @@
 //!
 //! Precedence: branches and tags, then versions of the HTTP API, then times, then commit ids.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use cellfs_base::id::Oid;
 use cellfs_base::{calendar, clock};
 use cellfs_storage::git::closure::peeled_commit;
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 
 use super::expired::seconds;
+use super::original::{OriginalCandidate, find_original, may_be_original};
 use super::snapshot::{SnapshotSource, VolumeSnapshot};
 use super::timeline::HistoryAncestry;
 use super::{HistoryError, HistoryResult, HistoryTip, VolumeHistory};
@@ -17,7 +16,7 @@ use crate::merge::join;
 use crate::merge::join::MergeHead;
 use crate::merge::view::{MERGE_HEADER, dot_of};
 use crate::record::commit;
-use crate::record::{git_commit, git_tree};
+use crate::record::git_commit;
 
 /// Maximum number of ids listed for an ambiguous prefix.
 const NAMED_MAX: usize = 5;
@@ -221,18 +220,19 @@ impl VolumeHistory {
         }
 
         let mut last = None;
-        let mut originals = BTreeMap::new();
+        let mut candidates = Vec::new();
         let may_be_rewritten = !is_derived_merge && c.is_by_node();
         let mut walk = self.walk(&self.all_tips(now))?;
         while let Some(step) = walk.next()? {
             // A purge rewrites commits without their dots, and keeps their authors and messages.
             if let Some(id) = step.content.filter(|_| may_be_rewritten)
-                && git_commit::read(&*now.stage, &id).is_ok_and(|commit| {
-                    dot_of(&commit).is_some()
-                        && (&commit.author, &commit.message) == (&c.author, &c.message)
-                })
+                && let Ok(commit) = git_commit::read(&*now.stage, &id)
+                && may_be_original(&commit, &c)
             {
-                originals.insert(id, step.id);
+                candidates.push(OriginalCandidate {
+                    tree: commit.tree,
+                    record: step.id,
+                });
             }
             if step.content == Some(content) {
                 last = Some(step.id);
@@ -241,50 +241,12 @@ impl VolumeHistory {
                 }
             }
         }
-        match last {
-            Some(record) => Ok(Some(record)),
-            None => find_closest(&*now.stage, c.tree, &originals),
+        if last.is_some() {
+            return Ok(last);
         }
-    }
-}
 
-/// Returns the record commit of the one original whose files differ least from a rewritten tree.
-/// Several commits of one second can have the same author and message.
-fn find_closest(
-    objs: &dyn ObjectStore,
-    tree: Oid,
-    originals: &BTreeMap<Oid, Oid>,
-) -> HistoryResult<Option<Oid>> {
-    let mut ranked = Vec::new();
-    for (content, record) in originals {
-        let original = git_commit::read(objs, content)?.tree;
-        ranked.push((count_differences(objs, [tree, original])?, *record));
+        candidates.reverse();
+        let purged = &now.removals()?.objects.blobs;
+        Ok(find_original(&*now.stage, c.tree, &candidates, purged)?)
     }
-    ranked.sort_unstable();
-    Ok(match ranked.as_slice() {
-        [(least, _), (next, _), ..] if least == next => None,
-        ranked => ranked.first().map(|(_, record)| *record),
-    })
-}
-
-/// Counts the files that only the first tree has, and all files in which two trees differ. A purge adds no file, so
-/// the first count weighs more.
-fn count_differences(objs: &dyn ObjectStore, trees: [Oid; 2]) -> HistoryResult<(usize, usize)> {
-    let mut added = 0;
-    let mut count = 0;
-    let mut pending = vec![trees.map(Some)];
-    while let Some([first, second]) = pending.pop() {
-        let first = git_tree::read_by_name(objs, first)?;
-        let second = git_tree::read_by_name(objs, second)?;
-        for name in BTreeSet::from_iter(first.keys().chain(second.keys())) {
-            let entries = [first.get(name), second.get(name)];
-            if entries[0] == entries[1] {
-                continue;
-            }
-            added += usize::from(matches!(entries, [Some(entry), None] if !entry.is_tree()));
-            count += usize::from(entries.iter().flatten().any(|entry| !entry.is_tree()));
-            pending.push(entries.map(|entry| Some(entry.filter(|entry| entry.is_tree())?.id)));
-        }
-    }
-    Ok((added, count))
 }

@@ -1,0 +1,176 @@
+//! Finds the folder commit that a purge has rewritten.
+//!
+//! A rewritten commit has lost its dot, and several commits of one second can share its author and message. Its tree is
+//! the original's tree as clones see it, without the purged files. Threads: any.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+
+use cellfs_base::id::Oid;
+use cellfs_storage::git::objects::ObjectStore;
+
+use crate::merge::view::{HIDDEN_CHANGE_MESSAGE, dot_of};
+use crate::record::RecordResult;
+use crate::record::git_commit::GitCommit;
+use crate::record::git_tree::{self, TreeEntry};
+
+/// A commit that may be the original of a rewritten one.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct OriginalCandidate {
+    /// The tree of the content commit.
+    pub(super) tree: Oid,
+    /// The record commit.
+    pub(super) record: Oid,
+}
+
+/// How the tree of a candidate differs from a rewritten tree.
+#[derive(Debug, Default)]
+struct CandidateDifference {
+    /// The candidate's version, if any, of each rewritten file that differs. Only the export causes these.
+    unmatched: BTreeMap<Vec<u8>, Option<TreeEntry>>,
+    /// The files that only the candidate has, and that no purge has removed. Clones may not see them.
+    extra: BTreeMap<Vec<u8>, TreeEntry>,
+    /// The number of purged files that only the candidate has.
+    purged: usize,
+}
+
+impl CandidateDifference {
+    fn between(
+        objs: &dyn ObjectStore,
+        rewritten: Oid,
+        candidate: Oid,
+        purged: &HashSet<Oid>,
+    ) -> RecordResult<Self> {
+        let mut difference = Self::default();
+        let mut pending = vec![(Vec::new(), [Some(rewritten), Some(candidate)])];
+        while let Some((directory, [first, second])) = pending.pop() {
+            let first = git_tree::read_by_name(objs, first)?;
+            let second = git_tree::read_by_name(objs, second)?;
+            for name in BTreeSet::from_iter(first.keys().chain(second.keys())) {
+                let entries = [first.get(name), second.get(name)];
+                if entries[0] == entries[1] {
+                    continue;
+                }
+
+                let path = git_tree::join_path(&directory, name);
+                match entries.map(|entry| entry.filter(|entry| !entry.is_tree())) {
+                    [Some(_), own] => {
+                        difference.unmatched.insert(path.clone(), own.cloned());
+                    }
+                    [None, Some(own)] if purged.contains(&own.id) => difference.purged += 1,
+                    [None, Some(own)] => {
+                        difference.extra.insert(path.clone(), own.clone());
+                    }
+                    [None, None] => {}
+                }
+                let trees = entries.map(|entry| Some(entry.filter(|entry| entry.is_tree())?.id));
+                pending.push((path, trees));
+            }
+        }
+        Ok(difference)
+    }
+
+    /// Measures what no purge explains.
+    fn distance(&self) -> (usize, usize) {
+        (self.unmatched.len(), self.extra.len())
+    }
+
+    /// Returns whether two candidates differ only in purged files.
+    fn is_equivalent(&self, other: &Self) -> bool {
+        self.unmatched == other.unmatched && self.extra == other.extra
+    }
+}
+
+/// Returns whether the author and the message allow `commit` to be the original of `rewritten`.
+pub(super) fn may_be_original(commit: &GitCommit, rewritten: &GitCommit) -> bool {
+    let has_lost_message = rewritten.message == HIDDEN_CHANGE_MESSAGE;
+    dot_of(commit).is_some()
+        && commit.author == rewritten.author
+        && (has_lost_message || commit.message == rewritten.message)
+}
+
+/// Returns the record commit of the candidate that explains a rewritten tree best, or `None` if the best candidates
+/// have different files. `candidates` has the earliest commit first.
+pub(super) fn find_original(
+    objs: &dyn ObjectStore,
+    rewritten: Oid,
+    candidates: &[OriginalCandidate],
+    purged: &HashSet<Oid>,
+) -> RecordResult<Option<Oid>> {
+    let mut ranked = Vec::new();
+    for candidate in candidates {
+        let difference = CandidateDifference::between(objs, rewritten, candidate.tree, purged)?;
+        ranked.push((difference, candidate.record));
+    }
+    ranked.sort_by_key(|(difference, _)| (difference.distance(), difference.purged));
+
+    let Some((best, record)) = ranked.first() else {
+        return Ok(None);
+    };
+    let is_in_doubt = ranked
+        .iter()
+        .any(|(other, _)| other.distance() == best.distance() && !other.is_equivalent(best));
+    Ok((!is_in_doubt).then_some(*record))
+}
+
+#[cfg(test)]
+mod tests {
+    use cellfs_storage::git::objects::{MemoryStore, ObjectKind, id_of};
+
+    use super::*;
+
+    /// Writes a tree with one directory, whose files are listed as `NAME=CONTENT`.
+    fn write_tree(objs: &MemoryStore, files: &str) -> Oid {
+        let entries = files.split_whitespace().map(|file| {
+            let (name, content) = file.split_once('=').unwrap();
+            let blob = id_of(ObjectKind::Blob, content.as_bytes());
+            TreeEntry::new(git_tree::FILE, name, blob)
+        });
+        let directory = git_tree::put(objs, entries.collect()).unwrap();
+        git_tree::put(objs, vec![TreeEntry::new(git_tree::TREE, "d", directory)]).unwrap()
+    }
+
+    /// Returns the position of the chosen candidate.
+    fn choose(rewritten: &str, candidates: &[&str]) -> Option<usize> {
+        let objs = MemoryStore::default();
+        let purged = ["secret", "secret2"].map(|text| id_of(ObjectKind::Blob, text.as_bytes()));
+        let candidates = candidates
+            .iter()
+            .zip(1u8..)
+            .map(|(files, number)| OriginalCandidate {
+                tree: write_tree(&objs, files),
+                record: Oid::from([number; 20]),
+            });
+        let candidates = Vec::from_iter(candidates);
+        let rewritten = write_tree(&objs, rewritten);
+        let record = find_original(&objs, rewritten, &candidates, &purged.into()).unwrap()?;
+        candidates
+            .iter()
+            .position(|candidate| candidate.record == record)
+    }
+
+    #[test]
+    fn purged_files_do_not_count_against_the_original() {
+        assert_eq!(choose("a=1", &["a=1 p=secret", "a=2"]), Some(0));
+        assert_eq!(choose("a=1", &["a=2", "a=1 p=secret q=secret2"]), Some(1));
+        assert_eq!(choose("a=1", &["a=1 p=secret", "p=secret"]), Some(0));
+        assert_eq!(choose("a=1", &["a=1 b=1", "a=1 p=secret"]), Some(1));
+    }
+
+    #[test]
+    fn changes_of_the_export_do_not_hide_the_original() {
+        assert_eq!(choose("a=1", &["a=2", "a=1 ignored=1"]), Some(1));
+        assert_eq!(choose("a=1 generated=1", &["a=2", "a=1"]), Some(1));
+    }
+
+    #[test]
+    fn candidates_that_differ_only_in_purged_files_are_interchangeable() {
+        assert_eq!(choose("a=1", &["a=1 p=secret", "a=1 p=secret2"]), Some(0));
+        assert_eq!(choose("a=1", &["a=1", "a=2", "a=1"]), Some(0));
+    }
+
+    #[test]
+    fn equally_close_candidates_with_different_files_give_no_answer() {
+        assert_eq!(choose("a=1", &["a=1 ignored=1", "a=1 ignored=2"]), None);
+        assert_eq!(choose("a=converted", &["a=1", "a=2"]), None);
+    }
+}
