@@ -82,13 +82,21 @@ impl LiveObjects {
         std::mem::take(&mut self.list)
     }
 
-    /// Returns the marked commits that have an unmarked parent.
+    /// Returns the marked commits that have a parent which git must not visit.
     pub(super) fn shallow_commits(&self) -> HashSet<Oid> {
-        // An edge whose parent stays for another reason needs no entry in the `shallow` file.
+        // An edge whose parent stays for another reason needs no entry in the `shallow` file. But a purge rewrites
+        // nothing behind a cut, so a commit that clones see must not lead to a parent that may lack purged files.
+        let may_follow = |child: &Oid, parent: &Oid| {
+            if self.contains_whole(child) {
+                self.contains_whole(parent)
+            } else {
+                self.contains(parent)
+            }
+        };
         let edges = self
             .cut_edges
             .iter()
-            .filter(|(_, parent)| !self.contains(parent))
+            .filter(|(child, parent)| !may_follow(child, parent))
             // For git, the replicated history ends at the cut, whatever else is stored.
             .filter(|(child, parent)| self.contains(child) || !self.local.contains(parent));
         edges.map(|(child, _)| *child).collect()
