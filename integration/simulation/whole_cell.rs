@@ -182,6 +182,19 @@ const FORMER_VIOLATIONS: &[(u64, &str)] = &[
         3060,
         "write n1 a/1 small; write n1 a/2 small; write n1 a/2 small; purge n1 a/1 whole; restore n1 a/2 directory first",
     ),
+    // A later edit of the same second differs from a rewritten commit in as many files as the original does.
+    (
+        151217,
+        "write n1 b/1 large; write n1 b/2 small; purge n1 b/1 whole; append n1 b/2; delete n1 b/2; \
+         restore n1 b/2 directory first",
+    ),
+    // A late head brings a commit back from behind a cut, and a purge erases a file of that commit.
+    (
+        152151,
+        "join n2 share; join n3 share; join n4 all; settle; write n3 b/2 large; settle; cut-off n3; \
+         write n3 a/1 large; write n3 b/2 large; delete n2 b/2; put n3 a/2 small 1; policy n2 second+history; gc n2; \
+         settle; policy n1 month+history; settle; write n1 b/1 small; purge n1 b whole",
+    ),
     // A second purge removes the version that holds the first one, and is held itself.
     (
         60089,
