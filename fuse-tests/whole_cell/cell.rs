@@ -394,6 +394,7 @@ impl Cell {
             .iter()
             .filter_map(|head| head["id"].as_str());
         self.heads.extend(heads.map(str::to_owned));
+        self.ledger.note_committed(node);
         Ok(())
     }
 

@@ -72,6 +72,8 @@ pub(super) struct Version {
     pub(super) is_replaced: bool,
     /// Whether the version was committed at once, under a right clock.
     pub(super) has_true_time: bool,
+    /// Whether the commit has failed so far. The author's next change of the path then leaves no old version.
+    pub(super) lacks_commit: bool,
     /// Whether the version may have been replaced more than a month ago.
     is_aged: bool,
     /// Whether the folder showed the version at the end of a day.
@@ -219,6 +221,7 @@ impl Ledger {
             known_by: [author].into(),
             is_replaced: false,
             has_true_time: self.clock_error(author) == 0,
+            lacks_commit: false,
             is_aged: false,
             is_in_daily_state: false,
             purges_seen,
@@ -236,7 +239,18 @@ impl Ledger {
         self.changes.push((node, path.to_owned()));
         for version in &mut self.versions {
             let is_in_folder = matches!(version.place, Place::Folder(_));
-            version.is_replaced |= is_in_folder && version.place.is_below(path);
+            let is_affected = is_in_folder && version.place.is_below(path);
+            version.is_replaced |= is_affected;
+            if is_affected && version.lacks_commit && version.author == node {
+                version.duty = Duty::Released;
+            }
+        }
+    }
+
+    /// Records that a node has committed all its writes.
+    pub(super) fn note_committed(&mut self, node: Node) {
+        for version in &mut self.versions {
+            version.lacks_commit &= version.author != node;
         }
     }
 
@@ -459,6 +473,9 @@ impl Ledger {
         self.apply_expiry(&members);
         self.newcomers.clear();
         self.changes.clear();
+        for member in &members {
+            self.note_committed(*member);
+        }
         for version in self
             .versions
             .iter_mut()

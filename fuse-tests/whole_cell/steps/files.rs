@@ -49,8 +49,10 @@ pub(in crate::whole_cell) fn commit(
     path: &str,
     content: ContentId,
 ) -> StepResult {
-    store(cell, node, path, content)?;
-    cell.wait_committed(node)
+    let version = store(cell, node, path, content)?;
+    let committed = cell.wait_committed(node);
+    cell.ledger.versions[version].lacks_commit = committed.is_err();
+    committed
 }
 
 /// Returns the content that a node can read at a path.
