@@ -10,6 +10,7 @@ use super::cell::{
     name_of,
 };
 use super::content::ContentId;
+use super::disks::DiskScan;
 use super::ledger::{Duty, Node, Place, Version, is_below};
 use super::steps::{
     Interruption, StepResult, check_mirror_follows, check_repository, read_policy, violate,
@@ -22,6 +23,8 @@ const PACKING_TIME: Duration = Duration::from_secs(30);
 const RESCAN_TIME: Duration = Duration::from_secs(1);
 /// How long a settled cell may fail to read content that is on one of its disks.
 const READ_TIME: Duration = Duration::from_secs(60);
+/// How long a node may keep the overlay file of a committed version.
+const OVERLAY_TIME: Duration = Duration::from_secs(15);
 
 pub(super) fn describe(version: &Version) -> String {
     let content = version.content;
@@ -253,6 +256,17 @@ pub(super) fn settle(cell: &mut Cell) -> StepResult {
     check_purges(cell, members[0]).map(drop)
 }
 
+/// Waits until a node has deleted its overlay files of doubtful versions. For some seconds after a commit, the author
+/// reads from such a file even if it has given its copy away.
+fn wait_for_overlays(cell: &Cell, node: Node) {
+    let directory = cell.state(node).join("volumes/cell/overlay");
+    eventually(OVERLAY_TIME, || {
+        let scan = DiskScan::read(&directory);
+        let mut versions = cell.ledger.versions.iter();
+        !versions.any(|version| version.duty == Duty::Doubtful && scan.has_part_of(version.content))
+    });
+}
+
 /// Renews the duty for each doubtful version that a member can read from its own disk.
 fn resolve_doubts(cell: &mut Cell) {
     let is_doubtful = |version: &Version| version.duty == Duty::Doubtful;
@@ -260,6 +274,7 @@ fn resolve_doubts(cell: &mut Cell) {
         if !cell.ledger.versions.iter().any(is_doubtful) {
             return;
         }
+        wait_for_overlays(cell, node);
         let scan = cell.scan(node);
         let mut reader = Reader::new(node);
         for index in 0..cell.ledger.versions.len() {
