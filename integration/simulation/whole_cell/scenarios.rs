@@ -2,6 +2,7 @@
 
 mod departures;
 mod placement;
+mod recovery;
 mod retention;
 mod voters;
 

@@ -21,7 +21,7 @@ use cellfs_base::limit::FILE_BYTES_MAX;
 use cellfs_base::name::EntryName;
 use cellfs_base::stamp::Dot;
 use cellfs_model::record::change::{MetadataUpdate, RecordChange};
-use cellfs_model::record::commit::join_seen;
+use cellfs_model::record::commit::{has_seen, join_seen};
 use cellfs_model::record::model::FileKind;
 use cellfs_storage::chunk::manifest;
 use cellfs_storage::git::objects::{GitObject, MemoryStore, ObjectError, ObjectKind, ObjectStore};
@@ -423,6 +423,19 @@ struct JournalTail {
     now_ns: i64,
 }
 
+/// Returns whether the commit of a head record counts as never made, because damage has taken its objects.
+fn is_never_made(
+    objs: &dyn ObjectStore,
+    entry: &JournalEntry,
+    record: &HeadRecord,
+    seen: &[(BranchId, u64)],
+) -> VolumeResult<bool> {
+    // A cut can remove this node's last commit. The heads still include that commit's changes.
+    let is_included =
+        matches!(entry, JournalEntry::Committed(_)) && has_seen(seen, record.stamp.dot());
+    Ok(!is_included && !objs.has(&record.head)?)
+}
+
 impl JournalTail {
     /// `seen` is the version vector of all durable commits, including the proposed ones.
     fn read(
@@ -459,11 +472,9 @@ impl JournalTail {
                 JournalEntry::Started(branch) => {
                     tail.committed_seqs.entry(*branch).or_default();
                 }
-                // After journal damage, a commit's objects may be missing. Treat the commit as
-                // never made.
                 JournalEntry::Committed(c)
                 | JournalEntry::Proposed(ProposalRecord { head: c, .. })
-                    if !objs.has(&c.head)? =>
+                    if is_never_made(objs, e, c, seen)? =>
                 {
                     tracing::error!(head = %c.head, "skipping a head record whose commit is missing");
                 }
