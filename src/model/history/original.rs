@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use cellfs_base::id::Oid;
 use cellfs_storage::git::objects::ObjectStore;
 
-use crate::merge::view::{HIDDEN_CHANGE_MESSAGE, dot_of};
+use crate::merge::view::dot_of;
 use crate::record::RecordResult;
 use crate::record::git_commit::GitCommit;
 use crate::record::git_tree::{self, TreeEntry};
@@ -82,10 +82,9 @@ impl CandidateDifference {
 
 /// Returns whether the author and the message allow `commit` to be the original of `rewritten`.
 pub(super) fn may_be_original(commit: &GitCommit, rewritten: &GitCommit) -> bool {
-    let has_lost_message = rewritten.message == HIDDEN_CHANGE_MESSAGE;
     dot_of(commit).is_some()
         && commit.author == rewritten.author
-        && (has_lost_message || commit.message == rewritten.message)
+        && commit.message == rewritten.message
 }
 
 /// Returns the record commit of the candidate that explains a rewritten tree best, or `None` if the best candidates

@@ -33,8 +33,6 @@ pub const IDS_HEADER: &str = "cellfs-ids";
 /// Header of commits that git clients see only in their exported form. Commits of earlier releases
 /// lack it, and clones may have those as they are. The value is the version of the export's rules.
 pub const EXPORT_HEADER: &str = "cellfs-export";
-/// The message of an exported commit whose own message may name a file that clones do not see.
-pub const HIDDEN_CHANGE_MESSAGE: &[u8] = b"Update files\n";
 
 const MERGE_MESSAGE: &[u8] = b"Merge\n";
 

@@ -11,9 +11,7 @@ use cellfs_base::id::{FileId, Oid};
 use cellfs_base::name::EntryName;
 use cellfs_base::stamp::Dot;
 use cellfs_model::merge::pushed_tree::have_same_files;
-use cellfs_model::merge::view::{
-    EXPORT_HEADER, HIDDEN_CHANGE_MESSAGE, IDS_HEADER, MERGE_HEADER, dot_of,
-};
+use cellfs_model::merge::view::{EXPORT_HEADER, IDS_HEADER, MERGE_HEADER, dot_of};
 use cellfs_model::merge::{escape, visible};
 use cellfs_model::record::commit_graph::GraphCache;
 use cellfs_model::record::git_commit::{self, GitCommit};
@@ -335,7 +333,7 @@ pub(super) fn rewrite(
     headers.push((EXPORT_HEADER.into(), REWRITTEN.to_vec()));
     if findings.hidden_changed && !commit.message.starts_with(REFRESH_MESSAGE.as_bytes()) {
         headers.retain(|(name, _)| name != IDS_HEADER.as_bytes());
-        commit.message = HIDDEN_CHANGE_MESSAGE.to_vec();
+        commit.message = b"Update files\n".to_vec();
     }
     commit.put(objects)
 }
