@@ -13,7 +13,7 @@ cd "$(dirname "$0")/.."
 . packaging/common.sh
 
 to_test=(faketime openssl python3 diffutils rsync strace iproute2 nftables systemd procps libacl1-dev
-    acl make binutils tar stress-ng git-lfs python3-venv shellcheck openssh-client sshfs rclone restic
+    acl attr make binutils tar stress-ng git-lfs python3-venv shellcheck openssh-client sshfs rclone restic
     lftp openssh-sftp-server tinyproxy-bin miniupnpd-nftables chromium)
 
 # Debian 12 has promtool only in the package of the Prometheus server, which starts a service.
