@@ -39,6 +39,8 @@ pub(super) const MOTIFS: &[&str] = &[
      write B F small; purge B F before | undo B D",
     "| policy B month+history; write A F large; settle; clock B behind; delete B F | write B F small;
      settle; gc A; gc B; gc C",
+    "write A F ?; write A E small; pass-month; delete A F; write A E small; pass-month; policy A month+history; gc A;
+     settle; clock B behind; | write B G small; gc B; | gc C; clock B right; | join N share",
     "write A F large; write A F large; settle; policy A second | policy A second+history; gc A; gc B;
      gc C; policy A all; restore A F ? previous",
     // A purge meets other copies of its content.

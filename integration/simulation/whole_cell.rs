@@ -195,6 +195,18 @@ const FORMER_VIOLATIONS: &[(u64, &str)] = &[
          write n3 a/1 large; write n3 b/2 large; delete n2 b/2; put n3 a/2 small 1; policy n2 second+history; gc n2; \
          settle; policy n1 month+history; settle; write n1 b/1 small; purge n1 b whole",
     ),
+    // A node whose clock is behind makes a cut.
+    (
+        155346,
+        "join n2 share; join n3 share; write n1 a/2 small; write n1 b/2 small; pass-month; delete n1 a/2; \
+         write n1 b/2 small; pass-month; policy n1 month+history; gc n1; settle; clock n1 behind; gc n1",
+    ),
+    // The only member makes a cut while its clock is behind.
+    (
+        155346,
+        "write n1 a/2 small; write n1 b/2 small; pass-month; delete n1 a/2; write n1 b/2 small; pass-month; \
+         policy n1 month+history; gc n1; clock n1 behind; gc n1; clock n1 right",
+    ),
     // A second purge removes the version that holds the first one, and is held itself.
     (
         60089,

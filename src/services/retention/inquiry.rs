@@ -26,6 +26,9 @@ use crate::mirrors::MirrorService;
 use crate::mirrors::consent::allows_cut;
 use crate::volumes::VolumeService;
 
+/// How far the clock of a node that chooses snapshots may be behind that of a member: one day.
+const CLOCK_LAG_MS_MAX: u64 = 86_400_000;
+
 /// Asks and answers whether old commits may go.
 pub(crate) struct CutInquiry {
     pub(crate) members: Arc<MemberService>,
@@ -57,9 +60,13 @@ impl CutRequest {
         let keeps_snapshots = policy.day_ends_ms(self.now_ms).last()
             <= policy.day_ends_ms(own_ms).last()
             && policy.month_ends_ms(self.now_ms).last() <= policy.month_ends_ms(own_ms).last();
+        // A clock that is behind would date new snapshots too early, so that they expire too soon.
+        let misdates_snapshots = (policy.keep_daily > 0 || policy.keep_monthly > 0)
+            && own_ms.saturating_sub(self.now_ms) > CLOCK_LAG_MS_MAX;
         (rule.policy, &rule.ref_patterns) == (policy, &self.ref_patterns)
             && self.point_ms <= policy.horizon_ms(own_ms)
             && keeps_snapshots
+            && !misdates_snapshots
     }
 }
 
@@ -145,7 +152,7 @@ impl CutInquiry {
             .await;
         if let Some(&(peer, answer)) = answers.iter().find(|(_, answer)| *answer != Some(true)) {
             let why = match answer {
-                Some(_) => "has another policy, or a clock that is behind",
+                Some(_) => "has another policy, or a clock that shows another time",
                 None => self.presence.explain_silence(peer),
             };
             return Err(format!("node {} {why}", self.members.name_of(peer)));
@@ -204,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_refuses_a_cut_by_another_policy_or_a_clock_that_is_ahead() {
+    fn a_member_refuses_a_cut_by_another_policy_or_another_clock() {
         const DAY_MS: u64 = 86_400_000;
         let policy = RetentionPolicy {
             keep_within: 86_400,
@@ -226,6 +233,7 @@ mod tests {
         assert!(cut(own_ms - DAY_MS, own_ms).is_allowed_by(&rule, own_ms));
         assert!(!cut(own_ms - DAY_MS + 1, own_ms).is_allowed_by(&rule, own_ms));
         assert!(cut(0, own_ms - DAY_MS).is_allowed_by(&rule, own_ms));
+        assert!(!cut(0, own_ms - DAY_MS - 1).is_allowed_by(&rule, own_ms));
         assert!(!cut(0, own_ms + DAY_MS).is_allowed_by(&rule, own_ms));
         let with_refs = HistoryRule {
             ref_patterns: vec!["*".to_owned()],

@@ -81,14 +81,24 @@ pub(super) fn ends_at_midnight(snapshot: &KeptSnapshot, midnight_ms: u64) -> boo
     snapshot.from_ms < midnight_ms && midnight_ms <= snapshot.until_ms
 }
 
-/// Returns the last state before each of `midnights`, latest first.
+/// Returns whether the folder showed a snapshot within the period of `policy`. A cut has made such a snapshot under a
+/// shorter period, or when the clock showed a later time.
+pub(super) fn is_within_period(
+    snapshot: &KeptSnapshot,
+    policy: &RetentionPolicy,
+    now_ms: u64,
+) -> bool {
+    snapshot.until_ms > policy.horizon_ms(now_ms)
+}
+
+/// Returns the last state before each of `midnights`.
 fn choose_snapshots(
     removals: &HistoryRemovals,
     records: &[RecordOutline],
     history: &[CommitOutline],
     midnights: impl Iterator<Item = u64>,
     time_of: impl Fn(Stamp) -> u64,
-) -> Vec<KeptSnapshot> {
+) -> BTreeSet<KeptSnapshot> {
     let complete_from_ms = removals
         .points
         .iter()
@@ -119,7 +129,7 @@ fn choose_snapshots(
             });
         }
     }
-    kept.into_iter().rev().collect()
+    kept
 }
 
 impl HistoryRemover {
@@ -195,7 +205,11 @@ impl HistoryRemover {
             .unwrap_or(0);
         let midnights = midnights(&rule.policy, now_ms).into_iter();
         let midnights = midnights.filter(|ms| *ms <= until_ms);
-        let snapshots = choose_snapshots(&removals, &records, &history, midnights, time_of);
+        let mut snapshots = choose_snapshots(&removals, &records, &history, midnights, time_of);
+        let existing = removals.snapshots().into_iter();
+        let recent = existing.filter(|snapshot| is_within_period(snapshot, &rule.policy, now_ms));
+        snapshots.extend(recent.cloned());
+        let snapshots = Vec::from_iter(snapshots.into_iter().rev());
         let mut notes = removals
             .cuts
             .iter()

@@ -19,7 +19,7 @@ use cellfs_storage::git::objects::ObjectStore;
 use cellfs_storage::git::repo::StoredHistory;
 
 use super::HistoryRemover;
-use super::cut::{HistoryRule, ends_at_midnight, midnights, outline};
+use super::cut::{HistoryRule, ends_at_midnight, is_within_period, midnights, outline};
 use super::kept::{RecordOutline, visit_contents, walk_records};
 use super::live::{LiveObjects, PurgedBlobs};
 use super::select::{FoundContents, add_blobs_at};
@@ -170,7 +170,8 @@ impl HistoryRemover {
         let times = self.store.commit_times();
         let dates = commit_dates(&history, |stamp| times.time_of(stamp).ms);
         let cut_ms = self.complete_from_ms(removals);
-        let mut kept = BTreeSet::<KeptSnapshot>::new();
+        let mut kept = known.clone();
+        kept.retain(|snapshot| is_within_period(snapshot, policy, now_ms));
         for midnight_ms in midnights(policy, now_ms) {
             let ends_day = |snapshot: &&KeptSnapshot| ends_at_midnight(snapshot, midnight_ms);
             if Some(midnight_ms) > cut_ms

@@ -1,4 +1,5 @@
-//! When the only copy of a deleted large file may go. The first node has that copy, and a period lasts a minute.
+//! When old versions may go. In the cell of [`open_cell`], the first node has the only copies, and a period lasts a
+//! minute.
 
 use sha2::{Digest, Sha256};
 
@@ -99,5 +100,19 @@ fn a_member_keeps_what_it_got_through_a_node_that_is_absent_too() {
         play(cell, "stop n2");
         pass_seconds(2 * PERIOD_SECONDS);
         assert!(outlasts_gc(cell, content));
+    });
+}
+
+#[needs::namespaces]
+#[test]
+fn a_longer_period_keeps_the_daily_states_that_are_now_inside_it() {
+    simulate(|cell| {
+        // Only a daily state before the cut has the first versions, which the checks at the end read.
+        play(cell, "write n1 a/2 small; write n1 b/2 small; pass-month");
+        play(cell, "delete n1 a/2; write n1 b/2 small; pass-month");
+        play(cell, "policy n1 month+history; gc n1");
+        let longer = "retention --keep-within 365d --keep-daily 60 --keep-monthly 24 --history";
+        command(cell, 1, longer);
+        play(cell, "gc n1; join n2 share");
     });
 }
