@@ -257,14 +257,16 @@ pub(crate) fn read_checked<T: DeserializeOwned>(path: &Path) -> Result<Option<T>
     })
 }
 
-/// Returns a generation above `last`. Its low bits are the Unix time, so that a node that was restored
+/// Returns a generation above `last`. Its low bits are the Unix time in ticks, so that a node that was restored
 /// from a backup repeats no generation. The high bits count how often the clock has been set back.
-fn generation_after(last: u64, now_s: u64) -> u64 {
+fn generation_after(last: u64, now_ms: u64) -> u64 {
     const ERA: u64 = 1 << 40;
-    // Starts in quick succession run a little ahead of the clock.
-    const LEAD_MAX_S: u64 = 60;
-    let in_this_era = (last - last % ERA).saturating_add(now_s);
-    if last > in_this_era.saturating_add(LEAD_MAX_S) {
+    // Shorter than any start. An era has room for such ticks until the year 2109.
+    const TICK_MS: u64 = 4;
+    // A second start within one tick runs a little ahead of the clock.
+    const LEAD_MAX: u64 = 16;
+    let in_this_era = (last - last % ERA).saturating_add(now_ms / TICK_MS);
+    if last > in_this_era.saturating_add(LEAD_MAX) {
         in_this_era.saturating_add(ERA)
     } else {
         in_this_era.max(last.saturating_add(1))
@@ -275,7 +277,7 @@ fn generation_after(last: u64, now_s: u64) -> u64 {
 pub(crate) fn next_generation(paths: &CellPaths) -> Result<u64, PeersError> {
     let path = paths.generation();
     let last: u64 = read_checked(&path)?.unwrap_or(0);
-    let next = generation_after(last, clock::now_ms() / 1000);
+    let next = generation_after(last, clock::now_ms());
     match FILE_FORMAT.write(&path, &next) {
         // The clock alone keeps generations increasing, unless set back before the next start.
         Err(e) if e.kind() == ErrorKind::StorageFull => {
@@ -290,17 +292,30 @@ pub(crate) fn next_generation(paths: &CellPaths) -> Result<u64, PeersError> {
 mod tests {
     use super::*;
 
+    const NOW_MS: u64 = 1_800_000_000_000;
+
     #[test]
     fn a_restored_node_repeats_no_generation_after_a_wrong_clock() {
-        let now = 1_800_000_000;
-        let in_five_years = 1_960_000_000;
-        assert_eq!(
-            [0, now].map(|last| generation_after(last, now)),
-            [now, now + 1]
-        );
-        let in_backup = generation_after(in_five_years, now);
-        let [lost, restored] = [100, 200].map(|s| generation_after(in_backup, now + s));
+        let in_five_years = generation_after(0, 1_960_000_000_000);
+        let in_backup = generation_after(in_five_years, NOW_MS);
+        let [lost, restored] = [100, 200].map(|ms| generation_after(in_backup, NOW_MS + ms));
         assert!(in_five_years < in_backup && in_backup < lost && lost < restored);
+    }
+
+    #[test]
+    fn a_restored_node_repeats_no_generation_of_the_same_second() {
+        // The backup is from an earlier release, from this second, or from a clock that was a little ahead.
+        let earlier = [0, 30_000].map(|ms| generation_after(0, NOW_MS + ms));
+        for in_backup in earlier.into_iter().chain([NOW_MS / 1000]) {
+            let [lost, restored] = [100, 200].map(|ms| generation_after(in_backup, NOW_MS + ms));
+            assert!(in_backup < lost && lost < restored);
+        }
+    }
+
+    #[test]
+    fn two_starts_at_one_moment_have_successive_generations() {
+        let first = generation_after(0, NOW_MS);
+        assert_eq!(generation_after(first, NOW_MS), first + 1);
     }
 
     #[test]
