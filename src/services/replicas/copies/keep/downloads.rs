@@ -91,6 +91,7 @@ impl DownloadQueue {
 
     /// Replaces the waiting downloads, and puts them into the order of their urgency.
     fn set_waiting(&mut self, mut missing: Vec<MissingCopy>) {
+        self.end_pauses();
         missing.retain(|copy| {
             // A new copy on a connected node is a reason to try again at once.
             let stall = self.stalled.get(&copy.key);
@@ -106,6 +107,12 @@ impl DownloadQueue {
 
     fn note_stall(&mut self, copy: &MissingCopy) {
         self.stalled.insert(copy.key, (Instant::now(), copy.copies));
+    }
+
+    /// Forgets the stalls whose pause is over. Returns whether there were any.
+    fn end_pauses(&mut self) -> bool {
+        let is_rested = |_: &_, (at, _): &mut (Instant, usize)| at.elapsed() >= RETRY_PAUSE;
+        self.stalled.extract_if(is_rested).count() > 0
     }
 
     /// Takes the waiting downloads that may start.
@@ -270,8 +277,7 @@ impl KeepService {
 
     /// Like [`Self::advance_downloads`], but leaves the pace and the reported rate alone. Blocking.
     pub(crate) fn advance_queue(&self, queue: &mut DownloadQueue) -> VolumeResult<()> {
-        let is_rested = |_: &_, (at, _): &mut (Instant, usize)| at.elapsed() >= RETRY_PAUSE;
-        if queue.stalled.extract_if(is_rested).count() > 0 {
+        if queue.end_pauses() {
             self.passes.request_pass();
         }
         let status = self.transfers.status();
@@ -408,6 +414,17 @@ mod tests {
         queue.set_waiting(vec![file(1)]);
         assert!(queue.is_empty());
         queue.set_waiting(vec![file(2)]);
+        assert!(!queue.is_empty());
+    }
+
+    #[tokio::test]
+    async fn a_stalled_download_returns_after_its_pause_to_a_queue_that_stood_still() {
+        let services = TestReplicaServices::new().await;
+        let mut queue = DownloadQueue::default();
+        let version = missing(&services, 1, ItemKind::OldVersion, 1);
+        let stalled_at = Instant::now() - RETRY_PAUSE;
+        queue.stalled.insert(version.key, (stalled_at, 1));
+        queue.set_waiting(vec![version]);
         assert!(!queue.is_empty());
     }
 
