@@ -1,6 +1,7 @@
 //! Tests of timing that follow a script instead of random steps. Each ends with the checks of a sequence.
 
 mod departures;
+mod downloads;
 mod placement;
 mod recovery;
 mod retention;

@@ -25,7 +25,6 @@ use std::time::Duration;
 use cellfs_base::id::NodeId;
 use cellfs_network::peers::MemberInfo;
 use cellfs_network::request::RequestError;
-use cellfs_network::transfer::TransferService;
 use tokio_util::sync::CancellationToken;
 
 use self::reports::LackingNode;
@@ -57,7 +56,6 @@ pub struct LevelService {
     pub(crate) inventory: Arc<InventoryService>,
     pub(crate) keep: Arc<KeepService>,
     pub(crate) placement: Arc<PlacementService>,
-    pub(crate) transfers: TransferService,
     pub(crate) passes: Arc<PassTrigger>,
     pub(crate) holds: Arc<HoldReviewer>,
 }

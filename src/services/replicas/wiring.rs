@@ -125,7 +125,7 @@ impl ReplicaServices {
             members, settings, roles, volumes, folders, group, courier
         ] state: Default::default());
         let levels = service!(LevelService [
-            stop, members, roles, volumes, objects, inventory, keep, placement, transfers,
+            stop, members, roles, volumes, objects, inventory, keep, placement,
             passes, holds
         ]);
         let leaders = service!(LeaderService [

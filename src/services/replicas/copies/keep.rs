@@ -11,6 +11,7 @@ mod lookup;
 mod objects;
 mod old_versions;
 mod outgrown;
+mod replaced;
 pub mod rules;
 mod scan;
 mod state;

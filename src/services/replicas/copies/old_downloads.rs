@@ -5,7 +5,8 @@
 //! the placement's.
 //!
 //! Invariant: a download starts only after a connected member has said that it has the version, so a
-//! lost version keeps no node waiting. Threads: the runtime, with disk access on blocking threads.
+//! lost version keeps no node waiting. The job also cancels the downloads of replaced versions that no
+//! connected member has. Threads: the runtime, with disk access on blocking threads.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Arc, Mutex};
@@ -172,6 +173,10 @@ impl OldVersionFetcher {
         let mut volumes = self.volumes.all();
         volumes.retain(|_| !members.is_empty());
         for volume in &volumes {
+            let failure = format!("volume {}: cannot cancel downloads", volume.name());
+            let review = self.cancel_lost_downloads(volume, &members);
+            is_complete &= jobs::try_round(&failure, review).await == Some(true);
+
             let began = Instant::now();
             let list = self.blocking_with(volume, |this, volume| Ok(this.list_missing(volume)?));
             let failure = format!("volume {}: cannot list the old versions", volume.name());
@@ -207,6 +212,31 @@ impl OldVersionFetcher {
         }
         tokio::time::sleep_until(rested_at).await;
         Ok(is_complete)
+    }
+
+    /// Cancels the downloads of replaced versions that none of `members` has. Returns whether no replaced version was
+    /// still on its way.
+    async fn cancel_lost_downloads(
+        self: &Arc<Self>,
+        volume: &Arc<Volume>,
+        members: &[NodeId],
+    ) -> CommandResult<bool> {
+        let list = |this: &Arc<Self>, volume: &Arc<Volume>| {
+            Ok(this.keep.list_replaced_downloads(volume)?)
+        };
+        let replaced = self.blocking_with(volume, list).await?;
+        let found = self
+            .promises
+            .find_obtainable(volume, &replaced, members)
+            .await;
+        let lost = &replaced - &found;
+        if !lost.is_empty() {
+            let cancel = move |this: &Arc<Self>, volume: &Arc<Volume>| {
+                Ok(this.keep.cancel_replaced_downloads(volume, &lost)?)
+            };
+            self.blocking_with(volume, cancel).await?;
+        }
+        Ok(replaced.is_empty())
     }
 
     /// Returns those of the missing versions that one of `members` has.

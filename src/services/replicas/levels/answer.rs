@@ -245,7 +245,7 @@ impl LevelService {
             volume.large_files().mark_retained_unless_cached(&[head])?;
         } else if is_kept {
             // No scan asks for a version that a newer one has already replaced.
-            self.transfers.keep(volume.name(), vec![(head, None)]);
+            self.keep.request_versions(volume, vec![(head, None)])?;
         }
         Ok(match (is_kept, is_complete) {
             (true, true) => ReplicaState::Durable,

@@ -198,7 +198,7 @@ impl KeepService {
         whole.extend(found.map(|m| m.head));
         v.large_files().mark_retained_unless_cached(&whole)?;
         if !incomplete.is_empty() {
-            self.transfers.keep(v.name(), incomplete);
+            self.request_versions(v, incomplete)?;
         }
         if !w.unwanted.is_empty() {
             self.transfers.unkeep(v.name(), w.unwanted.clone());

@@ -101,6 +101,8 @@ pub(crate) struct KeepState {
     /// Whether any file may have a number of copies. Until then, `items` is empty.
     is_placed: bool,
     pub(crate) items: Arc<StoredItems>,
+    /// The versions whose download a scan or a write level has started, and that may not have arrived yet.
+    pub(super) requested: HashSet<Oid>,
     /// The files that the placement is downloading. Scans leave them alone.
     pub(crate) arriving: HashSet<Oid>,
     /// The retained files that lacked chunks at the last repair.
