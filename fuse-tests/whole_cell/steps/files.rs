@@ -134,10 +134,20 @@ pub(super) fn put(cell: &mut Cell, step: &Step) -> StepResult {
     let report = &reply.json()["replicas"];
     if report.is_object() {
         cell.ledger.acknowledge(version);
+        fetch_forwarded(cell, node, path)?;
         cell.wait_committed(node)?;
     }
     reply.accept()?;
     check_level(cell, "an HTTP write", content, report)
+}
+
+/// The ledger expects an author to have its write, but a write in an ordered directory goes to the holder of the lease.
+/// A read brings the write back.
+fn fetch_forwarded(cell: &Cell, node: Node, path: &str) -> StepResult {
+    if cell.has_ordered {
+        cell.call_http(node, "HEAD", &format!("/v1/files/cell/{path}"), b"")?;
+    }
+    Ok(())
 }
 
 /// Writes two files in one HTTP batch, after the same batch has failed for a false condition.
@@ -168,6 +178,8 @@ pub(super) fn batch(cell: &mut Cell, step: &Step) -> StepResult {
     for version in versions {
         cell.ledger.acknowledge(version);
     }
+    fetch_forwarded(cell, node, step.word(1))?;
+    fetch_forwarded(cell, node, step.word(2))?;
     cell.wait_committed(node)
 }
 
