@@ -207,6 +207,18 @@ const FORMER_VIOLATIONS: &[(u64, &str)] = &[
         "write n1 a/2 small; write n1 b/2 small; pass-month; delete n1 a/2; write n1 b/2 small; pass-month; \
          policy n1 month+history; gc n1; clock n1 behind; gc n1; clock n1 right",
     ),
+    // A node starts twice within a second, the second time from a backup.
+    (
+        156262,
+        "join n2 share; join n3 share; write n3 b/2 small; settle; back-up n1; write n3 b/2 small; \
+         write n3 b/2 small; write n3 b/2 small; settle; restore-backup n1; write n3 b/2 small",
+    ),
+    // The only download of an old version stalls once.
+    (
+        156550,
+        "join n2 share; join n3 share; join n4 none; settle; write n1 a/1 large; back-up n1; write n1 a/2 small; \
+         fill-disk n1; write n2 b/1 large; write n1 a/2 small; delete n1 a/1; gc n1; batch n4 a/1 b/1 small",
+    ),
     // A second purge removes the version that holds the first one, and is held itself.
     (
         60089,
