@@ -219,6 +219,24 @@ const FORMER_VIOLATIONS: &[(u64, &str)] = &[
         "join n2 share; join n3 share; join n4 none; settle; write n1 a/1 large; back-up n1; write n1 a/2 small; \
          fill-disk n1; write n2 b/1 large; write n1 a/2 small; delete n1 a/1; gc n1; batch n4 a/1 b/1 small",
     ),
+    // A purge takes the content of a change that waits for the voters: new content, and then a copy.
+    (
+        157566,
+        "join n2 share; join n3 share; settle; order n1 a on; write n3 b/1 large; settle; write n1 a/2 small; \
+         run-only n1; write n1 a/1 large; copy n1 a/1 b/2; run-only n3; purge n3 b whole; settle",
+    ),
+    (
+        157566,
+        "join n2 share; join n3 share; settle; order n1 a on; write n3 b/1 large; settle; write n1 a/2 small; \
+         run-only n1; copy n1 b/1 a/1; run-only n3; purge n3 b whole; settle",
+    ),
+    // The voters accept such a change after the prune, while two members are still away.
+    (
+        3,
+        "join n2 share; join n3 share; join n4 all; settle; order n3 a on; write n3 b/1 large; settle; \
+         write n1 a/2 small; run-only n1; write n1 a/1 large; copy n1 a/1 b/2; run-only n3; purge n3 b whole; \
+         start n1; settle",
+    ),
     // A second purge removes the version that holds the first one, and is held itself.
     (
         60089,

@@ -237,7 +237,7 @@ impl ContentSurveyor {
     ) -> VolumeResult<()> {
         let refs = index.ref_contents(volume, judge)?;
         let chunks = volume.chunks()?;
-        let in_use = volume.contents_in_use();
+        let in_use = volume.contents_in_use()?;
         let incomplete = incomplete_files(volume, index);
         let earlier_uploads = self.presence.ledger.lock().uploads(volume.name());
         let recent_uploads = volume.recent_uploads();

@@ -13,7 +13,6 @@ use cellfs_base::sync::{lock, write_lock};
 use cellfs_model::lease::registers::StoredAnswer;
 use cellfs_model::lease::{LeaseRefusal, OrderedDirectory, OrderedHead};
 use cellfs_model::merge::intent::IntentContext;
-use cellfs_model::record::model::FileKind;
 
 use super::CommitMode;
 use super::board::{BoardReservation, LeaseBoard, LeaseGuard};
@@ -336,15 +335,7 @@ impl<'a> OrderedVolume<'a> {
         if packs.iter().map(|(_, pack)| pack.len()).sum::<usize>() <= SENT_BYTES_MAX {
             snapshot.packs = packs;
         }
-        self.0
-            .store
-            .visit_changed_records(Some(shared), tip, |_, _, record| {
-                let versions = record.iter().flat_map(|record| &record.content);
-                let new = versions.filter(|version| {
-                    version.kind == FileKind::Large && !shared.contains(&[version.stamp.dot()])
-                });
-                snapshot.large.extend(new.map(|version| version.blob));
-            })?;
+        snapshot.large = proposal.list_large_contents(&self.0.store)?;
         Ok(Some(snapshot))
     }
 

@@ -83,9 +83,11 @@ impl Volume {
         lock(&self.expiry.uploads).retain(|_, ms| *ms >= time_ms);
     }
 
-    /// Returns the manifest heads that open files, uncommitted changes and holds use.
-    #[must_use]
-    pub fn contents_in_use(&self) -> HashSet<Oid> {
+    /// Returns the manifest heads that open files, uncommitted changes, holds and commits that wait for the voters use.
+    ///
+    /// # Errors
+    /// Fails on a store error.
+    pub fn contents_in_use(&self) -> VolumeResult<HashSet<Oid>> {
         let holds = lock(&self.expiry.holds);
         let live = holds.iter().filter(|(_, hold)| hold.strong_count() > 0);
         let mut heads: HashSet<Oid> = live.map(|(head, _)| *head).collect();
@@ -101,7 +103,13 @@ impl Volume {
         let pending = table.pending.iter().map(|pending| &pending.change);
         let pending = pending.filter(|change| change.kind() == Some(FileKind::Large));
         heads.extend(pending.filter_map(|change| change.blob()));
-        heads
+
+        let proposal = table.ordered.proposal.clone();
+        drop(table);
+        if let Some(proposal) = proposal {
+            heads.extend(proposal.list_large_contents(&self.store)?);
+        }
+        Ok(heads)
     }
 
     /// Fails if a version was purged, or is a large file that has expired and is not completely on this node.
@@ -199,7 +207,7 @@ impl Volume {
             if view.state.refs != order.view.state.refs {
                 return Ok(Vec::new());
             }
-            let mut needed = v.contents_in_use();
+            let mut needed = v.contents_in_use()?;
             let mut named = HashSet::new();
             visit_large_contents(v, Some(&order.view), &view, &mut |_, (sha256, head), _| {
                 named.insert(sha256);

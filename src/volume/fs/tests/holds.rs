@@ -388,7 +388,7 @@ fn offered_content_is_neither_evicted_nor_expired() {
     pair.laptop.large_files().mark_cached(&old).unwrap();
     let known: KnownFilesFn = Arc::new(Vec::new);
     assert!(pair.laptop.evict(old.clone(), &known).unwrap().is_empty());
-    assert!(pair.laptop.contents_in_use().contains(&old[0]));
+    assert!(pair.laptop.contents_in_use().unwrap().contains(&old[0]));
     pair.cut_link();
     assert_eq!(pair.shows("talk"), with(&large(1)));
 

@@ -6,11 +6,13 @@ use std::collections::BTreeSet;
 
 use cellfs_base::id::{LeaseId, Oid};
 use cellfs_base::stamp::Stamp;
+use cellfs_model::record::model::FileKind;
 use cellfs_storage::git::objects::GitObject;
 
 use crate::VolumeResult;
 use crate::history::chain::{CommitContext, CommitStorage, DurableCommit};
 use crate::history::derive;
+use crate::history::store::VolumeStore;
 use crate::history::view::{HeadInfo, View};
 use crate::inodes::hold_table::{HoldTable, ShownView};
 use crate::inodes::inode_table::InodeTable;
@@ -47,6 +49,20 @@ impl PendingProposal {
             .flat_map(|commit| &commit.leases)
             .copied()
             .collect()
+    }
+
+    /// Lists the manifest heads of the large versions that the commits add.
+    pub(crate) fn list_large_contents(&self, store: &VolumeStore) -> VolumeResult<Vec<Oid>> {
+        let shared = &self.shared;
+        let mut heads = Vec::new();
+        store.visit_changed_records(Some(shared), &self.tip, |_, _, record| {
+            let versions = record.iter().flat_map(|record| &record.content);
+            let new = versions.filter(|version| {
+                version.kind == FileKind::Large && !shared.contains(&[version.stamp.dot()])
+            });
+            heads.extend(new.map(|version| version.blob));
+        })?;
+        Ok(heads)
     }
 
     /// Returns the last proposal in the journal, unless `shared` contains the proposal.

@@ -13,7 +13,8 @@ use cellfs_model::record::commit_graph::GraphCache;
 use cellfs_model::record::refs::RefValue;
 use cellfs_model::record::removal::findings::{PurgeFindings, UnlistedFate, UnlistedVersion};
 use cellfs_model::record::removal::{HistoryRemovals, PurgeOrder};
-use cellfs_storage::git::objects::ObjectStore;
+use cellfs_storage::chunk::pointer::parse_pointer;
+use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 
 use super::places::{PlacedBlob, added_by, find_other_names, is_within};
 use super::targets::{PurgeTargets, WholePath};
@@ -334,9 +335,19 @@ impl LateExamination<'_> {
             || places.known.is_empty() && places.current.iter().any(is_inside)
     }
 
+    /// Returns whether this node still has a purged blob. A merge computes the pointer to a large file anew, but a stored
+    /// tree that has lost the pointer to a prune does not get it back.
+    fn is_stored(&self, blob: Oid) -> VolumeResult<bool> {
+        let objs = &*self.view.stage;
+        if self.remover.repo.has(&blob)? {
+            return Ok(true);
+        }
+        Ok(objs.has(&blob)? && parse_pointer(&objs.get(&blob, ObjectKind::Blob)?).is_none())
+    }
+
     /// Spares purged content at the paths that the purge did not list.
     fn judge_listed(&mut self, blob: Oid, places: &BlobPlaces) -> VolumeResult<()> {
-        let is_stored = self.view.stage.has(&blob)?;
+        let is_stored = self.is_stored(blob)?;
         let new = places.late.iter();
         let new = new.filter(|path| !places.known.contains(*path) && !places.cut.contains(*path));
         let mut fates = BTreeMap::new();
