@@ -43,14 +43,14 @@ impl UploadService {
         read_mark(status).is_some() || lock(&self.state.owed_marks).iter().any(is_about_version)
     }
 
-    /// Commits a mark, unless the version has that mark or has been replaced.
+    /// Commits a mark, unless the version that `status` describes has that mark or is another one.
     async fn commit_mark(
         &self,
         client: &UploadClient,
         place: &UploadPlace,
         mark: &UploadMark,
+        status: Option<PathStatus>,
     ) -> UploadResult<()> {
-        let status = self.find_published(client, place).await?;
         let needs_mark = |status: PathStatus| {
             status.description.etag == mark.tag && read_mark(&status).as_ref() != Some(mark)
         };
@@ -80,10 +80,12 @@ impl UploadService {
     /// Tries to commit an owed mark, and forgets the mark unless a later try may succeed.
     pub(super) async fn settle_owed_mark(&self, owed: Arc<OwedUploadMark>) {
         let UploadPlace { volume, path } = &owed.place;
-        if let Err(why) = self
-            .commit_mark(&owed.client, &owed.place, &owed.mark)
-            .await
-        {
+        let committed = async {
+            let status = self.find_published(&owed.client, &owed.place).await?;
+            self.commit_mark(&owed.client, &owed.place, &owed.mark, status)
+                .await
+        };
+        if let Err(why) = committed.await {
             tracing::warn!(%volume, ?path, %why, "cannot mark the file of a failed upload");
             if !why.is_final() {
                 return;
@@ -131,7 +133,10 @@ impl SharedFileTurn<'_> {
             both.is_some_and(|(draft, mark)| draft.record.is_overtaken_by(mark))
         });
         if !is_overtaken {
-            self.service.commit_mark(self.client, &place, &mark).await?;
+            // A second look could find the mark of a later upload, which this one would then replace.
+            self.service
+                .commit_mark(self.client, &place, &mark, status)
+                .await?;
         }
         self.file.with_state(|state| {
             if let Some(draft) = &mut state.draft {
