@@ -450,7 +450,7 @@ impl Cell {
             .collect()
     }
 
-    fn list_commit(&self, node: Node, id: &str) -> (String, Listing) {
+    pub(super) fn list_commit(&self, node: Node, id: &str) -> (String, Listing) {
         let files = self.folder(node).list_lengths(&format!(".cellfs/at/{id}"));
         (id.to_owned(), self.identify(files))
     }

@@ -30,6 +30,21 @@ fn list_due(cell: &Cell, node: Node, path: &str, is_whole: bool) -> Vec<Version>
     ledger.kept().filter(is_due).cloned().collect()
 }
 
+/// Returns whether a version is current but for a change that still waits for the voters.
+/// The folder shows such a change, although it may never take effect.
+fn is_last_accepted(cell: &Cell, node: Node, version: &Version) -> bool {
+    if !cell.has_ordered {
+        return false;
+    }
+    let volume = cell.status(node).1;
+    let mut heads = items(&volume["heads"]).iter();
+    let shows_version = |id| {
+        let (_, files) = cell.list_commit(node, id);
+        files.values().any(|content| *content == version.content)
+    };
+    volume["dirty"] != 0 && heads.any(|head| head["id"].as_str().is_some_and(shows_version))
+}
+
 pub(super) fn purge(cell: &mut Cell, step: &Step) -> StepResult {
     let node = step.node(0);
     let path = step.word(1);
@@ -72,7 +87,8 @@ pub(super) fn purge(cell: &mut Cell, step: &Step) -> StepResult {
         .collect();
     let unlisted = due
         .iter()
-        .find(|version| !listed.contains(&version.content));
+        .filter(|version| !listed.contains(&version.content))
+        .find(|version| mode != "before" || !is_last_accepted(cell, node, version));
     let claims_all = (reply.is_ok() || finds_nothing) && !doubts_times(&reply);
     if let Some(version) = unlisted.filter(|_| claims_all) {
         let kind = format!("purge {mode} misses a version");
