@@ -4,6 +4,9 @@
 //! deletes its copy when the setting arrives, and then says so in the setting `deleted-volumes/ID/NODE`. A node that
 //! finds its own word beside the volume was restored, whatever its disk and its clock say.
 //!
+//! Clocks cannot tell whether a restore came before a removal. A restored node therefore announces itself in the setting
+//! `restores/NODE/TIME`, and a removal lists the restores that its node has heard of.
+//!
 //! Invariant: the node that deletes decides. It deletes nothing that the removing node had not seen, and no volume that
 //! is in use, is protected, or was restored after the removal. The node keeps such a volume, and warns. Only a command
 //! on the node itself gives up the content that no other node can see: local paths, files in `aside/`, and uploads that
@@ -12,7 +15,7 @@
 //! Tasks: one job, which sleeps until the settings change.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
 use cellfs_base::config::NodeOptions;
@@ -43,6 +46,8 @@ use crate::volumes::{MountedFolders, VolumeService};
 
 /// The value of such a setting is the time of the removal that the node has obeyed, in decimal.
 const DELETED_PREFIX: &str = "deleted-volumes/";
+/// The key of such a setting ends with the time of a restore, which serves as the restore's id.
+const RESTORES_PREFIX: &str = "restores/";
 /// How often a node checks whether a kept volume may be deleted.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -83,6 +88,8 @@ struct VolumeContent {
     removers: Vec<NodeId>,
     /// When the command last ran, in milliseconds since 1970. Earlier releases leave it out.
     time_ms: u64,
+    /// The times of the restores that the removing nodes had heard of. Earlier releases leave it out.
+    restores: Option<BTreeSet<u64>>,
 }
 
 impl VolumeContent {
@@ -96,6 +103,15 @@ impl VolumeContent {
         };
         self.commits.iter().all(is_seen)
             && (self.objects.is_none() || self.objects == given_up.objects)
+    }
+
+    /// Returns whether this removal is known to be later than the restore of a node.
+    /// A read-only node cannot announce its restore, so only the clocks can tell.
+    fn follows_restore(&self, restored_ms: u64, is_read_only: bool) -> bool {
+        match &self.restores {
+            Some(restores) if !is_read_only => restores.contains(&restored_ms),
+            _ => self.time_ms > restored_ms,
+        }
     }
 }
 
@@ -123,6 +139,8 @@ pub(crate) struct VolumeRemover {
     pub(crate) transfers: TransferService,
     /// Held while a volume is deleted.
     pub(crate) deleted: Mutex<BTreeMap<VolumeName, DeletedVolume>>,
+    /// Read once, because an origin that a full disk could not store has a new time at each reading.
+    pub(crate) origin: OnceLock<StateOrigin>,
 }
 
 impl VolumeRemover {
@@ -172,14 +190,39 @@ impl VolumeRemover {
             commits: seen.map(|(branch, seq)| Dot { branch, seq }).collect(),
             objects: last.map(|_| hasher.finalize().to_string()),
             removers: vec![self.members.id()],
-            // A clock that was set back must not keep a person from confirming a removal.
-            time_ms: clock::now_ms().max(self.read_copy_time()?.map_or(0, |ms| ms + 1)),
+            time_ms: clock::now_ms(),
+            restores: Some(self.list_restores()?),
         })
     }
 
     /// Returns when the state directory was last restored or moved.
     fn read_copy_time(&self) -> std::io::Result<Option<u64>> {
-        Ok(StateOrigin::read(&self.options.state)?.copied_ms)
+        if let Some(origin) = self.origin.get() {
+            return Ok(origin.copied_ms);
+        }
+        let origin = StateOrigin::read(&self.options.state)?;
+        Ok(self.origin.get_or_init(|| origin).copied_ms)
+    }
+
+    /// Returns the times of this node's restore and of those that other nodes have announced.
+    fn list_restores(&self) -> std::io::Result<BTreeSet<u64>> {
+        let settings = self.settings.current();
+        let keys = settings.list(RESTORES_PREFIX);
+        let times = keys.filter_map(|(key, _)| key.rsplit_once('/')?.1.parse().ok());
+        Ok(times.chain(self.read_copy_time()?).collect())
+    }
+
+    /// Tells the cell that this node was restored or moved, so that it obeys later removals.
+    async fn announce_restore(self: &Arc<Self>) -> CommandResult<()> {
+        let copied_ms = self.blocking(|this| Ok(this.read_copy_time()?)).await?;
+        let Some(copied_ms) = copied_ms.filter(|_| !self.members.is_read_only) else {
+            return Ok(());
+        };
+        let key = format!("{RESTORES_PREFIX}{}/{copied_ms}", self.members.id());
+        if !self.settings.current().has_entry(&key) {
+            self.settings.set(&key, Some(b"yes".to_vec())).await?;
+        }
+        Ok(())
     }
 
     /// Returns whether this node stores large content that no commit and no object names.
@@ -224,8 +267,9 @@ impl VolumeRemover {
     fn delete_if_given_up(&self, volume: &Arc<Volume>) -> CommandResult<bool> {
         let id = volume.name();
         let given_up = self.read_given_up(id);
-        let restored_after = self.read_copy_time()?.max(self.read_obeyed_time(id));
-        if restored_after >= Some(given_up.time_ms) {
+        let is_later = |copied_ms| !given_up.follows_restore(copied_ms, self.members.is_read_only);
+        let has_obeyed = self.read_obeyed_time(id) >= Some(given_up.time_ms);
+        if has_obeyed || self.read_copy_time()?.is_some_and(is_later) {
             return Ok(false);
         }
         let is_remover = given_up.removers.contains(&self.members.id());
@@ -359,6 +403,8 @@ impl VolumeRemover {
             let earlier = earlier.unwrap_or_default();
             content.commits.extend(earlier.commits);
             content.removers.extend(earlier.removers);
+            let restores = content.restores.get_or_insert_default();
+            restores.extend(earlier.restores.unwrap_or_default());
             content.time_ms = content.time_ms.max(earlier.time_ms.saturating_add(1));
             serde_json::to_vec(&content)
                 .map(Some)
@@ -385,14 +431,20 @@ impl VolumeRemover {
     /// Runs until the node stops. The volumes on disk must be open.
     pub(crate) async fn run(self: Arc<Self>) {
         let mut settings = self.settings.watch();
+        let mut is_announced = false;
         loop {
+            if !is_announced {
+                let failure = "cannot tell the cell that this node was restored";
+                let announcement = jobs::try_round(failure, self.announce_restore());
+                is_announced = announcement.await.is_some();
+            }
             let current = self.settings.current();
             let ids: Vec<VolumeName> = Vec::from_iter(
                 current
                     .list(REMOVED_PREFIX)
                     .filter_map(|(name, _)| name.parse().ok()),
             );
-            let mut has_work_left = false;
+            let mut has_work_left = !is_announced;
             for id in ids {
                 let failure = format!("cannot delete the removed volume {id}");
                 let deletion = async {
@@ -440,5 +492,16 @@ mod tests {
         assert!(!content(&[1, 1, 1], None).is_within(&given_up));
         assert!(!content(&[], Some("b")).is_within(&given_up));
         assert!(!content(&[1], None).is_within(&VolumeContent::default()));
+    }
+
+    #[test]
+    fn clocks_order_a_removal_and_a_restore_only_where_nothing_else_can() {
+        let read = |json| serde_json::from_str::<VolumeContent>(json).unwrap();
+        let removal = read(r#"{"time_ms": 50, "restores": [90]}"#);
+        assert!(removal.follows_restore(90, false));
+        assert!(!removal.follows_restore(10, false));
+        assert!(!removal.follows_restore(90, true));
+        assert!(removal.follows_restore(10, true));
+        assert!(!read("{}").follows_restore(10, false));
     }
 }

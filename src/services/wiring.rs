@@ -227,7 +227,7 @@ impl Services {
             let volume_remover = service!(VolumeRemover [
                 options, members, settings, volumes, objects, inventory, keep, replication, mirrors, folders,
                 surveyor, transfers
-            ] deleted: Default::default());
+            ] deleted: Default::default(), origin: Default::default());
             let history = service!(HistoryService [
                 options, members, volumes, objects, surveyor, holdings
             ]);

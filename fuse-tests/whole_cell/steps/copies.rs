@@ -181,13 +181,24 @@ pub(super) fn remove_volume(cell: &mut Cell, step: &Step) -> StepResult {
     let reply = cell.run(node, &["volume", "remove", &name, "--yes", "--json"]);
     reply.accept()?;
     let report = reply.json();
+    let newcomers = &cell.ledger.newcomers;
+    let is_unsettled = |member| newcomers.contains(&member) || newcomers.contains(&node);
     let has_confirmed = |member: &Node| {
         let is_listed = |list: &str| items(&report[list]).contains(&name_of(*member).into());
         is_listed("nodes") && !is_listed("unconfirmed")
     };
     for node in cell.running().into_iter().filter(has_confirmed) {
         let dir = cell.state(node).join("volumes").join(&id);
-        if !eventually(DETECTION_TIME, || !dir.exists()) {
+        // A node keeps its copy, and warns, if the news of its restore has not reached the removing node.
+        let may_be_unheard = cell.machines[&node].was_restored && is_unsettled(node);
+        let warning = format!("volume {name} was removed");
+        let warns = || {
+            cell.status(node).0["warnings"]
+                .to_string()
+                .contains(&warning)
+        };
+        let has_decided = || !dir.exists() || may_be_unheard && warns();
+        if !eventually(DETECTION_TIME, has_decided) {
             return violate("a removed volume stays", format!("n{node} has {id}"));
         }
     }

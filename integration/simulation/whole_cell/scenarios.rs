@@ -4,6 +4,7 @@ mod departures;
 mod downloads;
 mod placement;
 mod recovery;
+mod removed_volumes;
 mod retention;
 mod voters;
 
