@@ -94,8 +94,10 @@ pub(super) fn restore(cell: &mut Cell, step: &Step) -> StepResult {
             .iter()
             .any(|entry| entry.0 == revision)
     };
-    let lacks_voters = !reply.is_ok() && reply.text().contains("no majority of the voters");
-    if must_return && !lacks_voters && after.get(file) != Some(&content) && is_listed() {
+    let is_refused_with = |cause| !reply.is_ok() && reply.text().contains(cause);
+    let is_refused = is_refused_with("no majority of the voters")
+        || cell.programs.was_protected && is_refused_with("the volume is protected");
+    if must_return && !is_refused && after.get(file) != Some(&content) && is_listed() {
         let evidence = format!("{file} lacks content {content}. {}", reply.text());
         return violate("restore leaves out a file that the node has", evidence);
     }
