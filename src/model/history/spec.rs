@@ -202,18 +202,19 @@ impl VolumeHistory {
     fn record_commit_for(&self, now: &HistoryTip, content: Oid) -> HistoryResult<Option<Oid>> {
         let c = git_commit::read(&*now.stage, &content)?;
         // `git commit --amend` copies the header, and changes the committer.
-        if let Some(dot) = dot_of(&c).filter(|_| c.author == c.committer) {
+        let dot = dot_of(&c).filter(|_| c.author == c.committer);
+        if let Some(dot) = dot {
             if let Some(id) = HistoryAncestry::new(self, self.all_tips(now)).exact_commit(dot)? {
                 return Ok(Some(id));
             }
             let mut kept = self.kept_snapshots(now)?.into_iter();
-            return Ok(kept
-                .find(|snapshot| snapshot.content == Some(content))
-                .map(|snapshot| snapshot.id));
+            if let Some(snapshot) = kept.find(|snapshot| snapshot.content == Some(content)) {
+                return Ok(Some(snapshot.id));
+            }
         }
 
-        // The commit has no dot, so search for the importing commit. Clocks differ, so time cannot
-        // bound the walk.
+        // Search for the importing commit, or for a metadata-only commit that has outlasted a cut.
+        // Clocks differ, so time cannot bound the walk.
         let is_derived_merge = c.header(MERGE_HEADER).is_some();
         if is_derived_merge && !self.repo.has(&content)? {
             return Ok(None);
@@ -221,7 +222,7 @@ impl VolumeHistory {
 
         let mut last = None;
         let mut candidates = Vec::new();
-        let may_be_rewritten = !is_derived_merge && c.is_by_node();
+        let may_be_rewritten = dot.is_none() && !is_derived_merge && c.is_by_node();
         let mut walk = self.walk(&self.all_tips(now))?;
         while let Some(step) = walk.next()? {
             // A purge rewrites commits without their dots, and keeps their authors and messages.

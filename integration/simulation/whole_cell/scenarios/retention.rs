@@ -116,3 +116,15 @@ fn a_longer_period_keeps_the_daily_states_that_are_now_inside_it() {
         play(cell, "gc n1; join n2 share");
     });
 }
+
+#[needs::namespaces]
+#[test]
+fn the_oldest_commit_shows_large_files_after_a_cut_at_a_change_of_metadata() {
+    simulate(|cell| {
+        // The new directory is empty, so its commit shares the id that the log shows for the write.
+        play(cell, "write n1 b/2 large; order n1 a on");
+        play(cell, "policy n1 second+history; settle; gc n1");
+        // The checks at the end read the first version by that id.
+        play(cell, "policy n1 all; settle; write n1 b/2 large");
+    });
+}
