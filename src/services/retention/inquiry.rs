@@ -152,7 +152,10 @@ impl CutInquiry {
             .await;
         if let Some(&(peer, answer)) = answers.iter().find(|(_, answer)| *answer != Some(true)) {
             let why = match answer {
-                Some(_) => "has another policy, or a clock that shows another time",
+                Some(_) => {
+                    "has another policy, or a clock that shows another time; \
+                     set the clocks by NTP, and compare `cellfs volume retention` on both nodes"
+                }
                 None => self.presence.explain_silence(peer),
             };
             return Err(format!("node {} {why}", self.members.name_of(peer)));
