@@ -181,10 +181,17 @@ impl LossFinder {
             .doubts
             .extend(self.volumes.open_failures().values().cloned());
         for volume in volumes {
-            let listed = self.blocking_with(&volume, move |this, own| {
-                if is_own && commits_writes {
-                    own.flush_path(&VolumePath::default())?;
+            if is_own && commits_writes {
+                let commit =
+                    self.blocking_with(&volume, |_, own| Ok(own.flush_path(VolumePath::ROOT)?));
+                if let Err(error) = commit.await {
+                    let name = volume.name();
+                    let why = error.what;
+                    report
+                        .add(|| format!("volume {name}: changes that cannot be committed: {why}"));
                 }
+            }
+            let listed = self.blocking_with(&volume, move |this, own| {
                 let mut items = this.survivors.list_survivors(own)?;
                 items.retain(|item| (item.own_holding(own) != CopyHolding::Incomplete) == is_own);
                 items.sort_by_key(|item| item.kind);
@@ -192,9 +199,11 @@ impl LossFinder {
             });
             // A broken volume must not keep anybody from removing a node.
             let items = listed.await.unwrap_or_else(|error| {
-                report
-                    .doubts
-                    .push(format!("volume {}: {}", volume.name(), error.what));
+                report.doubts.push(format!(
+                    "volume {}: its large files and objects cannot be listed, and may be lost: {}",
+                    volume.name(),
+                    error.what
+                ));
                 Vec::new()
             });
             if is_own && !self.are_commits_safe(&volume, &others).await {

@@ -2,6 +2,7 @@
 
 use super::{command, pass_seconds, play, simulate, wait_for};
 use crate::whole_cell::cell::{Cell, items};
+use crate::whole_cell::faults::take_text;
 use crate::whole_cell::ledger::Node;
 
 /// Waits until every head of the members has an author among them, and checks that they then make no commits.
@@ -138,5 +139,22 @@ fn a_node_from_a_snapshot_keeps_a_volume_that_it_has_deleted_since() {
         );
         command(cell, 2, "volume remove films --yes");
         wait_for("the volume goes", || !volume.exists());
+    });
+}
+
+#[needs::namespaces]
+#[test]
+fn a_forced_leave_lists_its_losses_although_a_change_cannot_be_committed() {
+    simulate(|cell| {
+        play(cell, "join n2 none; settle; add n1 large command");
+        play(
+            cell,
+            "count n2; count n1; fill-disk n2; write-until-refused n2",
+        );
+        wait_for("the full voter refuses a change", || {
+            take_text(cell, "count n1").is_err()
+        });
+        // The step checks that the command names the object.
+        play(cell, "force-leave n1");
     });
 }
