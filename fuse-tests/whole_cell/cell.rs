@@ -13,6 +13,7 @@ use super::content::ContentId;
 use super::disks::{DiskScan, FileLengths, list_lengths};
 use super::lab::{Folder, Lab};
 use super::ledger::{Ledger, Node};
+use super::steps::ordering::list_lost_majority;
 use super::steps::{Backup, Interruption, MirrorServer, ProgramHistory, StepResult, violate};
 use crate::harness::SOON;
 
@@ -382,7 +383,7 @@ impl Cell {
             volume = self.status(node).1;
             volume["dirty"] == 0
         });
-        if !is_committed && may_fail {
+        if !is_committed && (may_fail || !list_lost_majority(self, node).is_empty()) {
             return Err(Interruption::Refused(
                 "a change lacks voters or room".to_owned(),
             ));

@@ -12,6 +12,7 @@ use super::cell::{
 use super::content::ContentId;
 use super::disks::DiskScan;
 use super::ledger::{Duty, Node, Place, Version, is_below};
+use super::steps::ordering::recover_voters;
 use super::steps::{
     Interruption, StepResult, check_mirror_follows, check_repository, read_policy, violate,
 };
@@ -217,7 +218,7 @@ pub(super) fn settle(cell: &mut Cell) -> StepResult {
         }
     }
     let mut policy = None;
-    let agrees = eventually(2 * SOON, || {
+    let mut has_agreed = || {
         let Some(first) = read_agreement(cell, members[0]) else {
             return false;
         };
@@ -228,7 +229,10 @@ pub(super) fn settle(cell: &mut Cell) -> StepResult {
             let mut others = members[1..].iter();
             policy.is_some() && others.all(|other| read_policy(cell, *other) == policy)
         }
-    });
+    };
+    // A change that waits for lost voters stays until a person steps in.
+    let agrees = eventually(2 * SOON, &mut has_agreed)
+        || recover_voters(cell, members[0]) && eventually(2 * SOON, &mut has_agreed);
     let Some(policy) = policy.filter(|_| agrees) else {
         let statuses = members
             .iter()

@@ -14,7 +14,7 @@ mod limits;
 pub(super) mod machines;
 mod members;
 mod mirrors;
-mod ordering;
+pub(super) mod ordering;
 mod programs;
 mod purges;
 mod restores;

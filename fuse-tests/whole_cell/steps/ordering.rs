@@ -1,9 +1,41 @@
 //! Steps that order a directory. The steps of all other features then work in it as elsewhere.
 
 use super::{Step, StepResult, files, violate};
-use crate::whole_cell::cell::{Cell, name_of};
+use crate::whole_cell::cell::{Cell, items, name_of};
 use crate::whole_cell::checks::find_missing;
 use crate::whole_cell::ledger::Node;
+
+/// Lists the voters that have left or were restored, if the others are no majority.
+pub(in crate::whole_cell) fn list_lost_majority(cell: &Cell, node: Node) -> Vec<Node> {
+    if !cell.has_ordered {
+        return Vec::new();
+    }
+    let report = cell.run(node, &["order", "--json"]).json();
+    let voters = items(&report["voters"]);
+    let is_voter = |machine: &Node| {
+        voters
+            .iter()
+            .any(|voter| voter["name"] == name_of(*machine))
+    };
+    let is_lost =
+        |machine: &Node| !cell.members().contains(machine) || cell.machines[machine].was_restored;
+    let machines = cell.machines.keys().copied();
+    let lost = Vec::from_iter(machines.filter(is_voter).filter(is_lost));
+    if 2 * lost.len() >= voters.len() {
+        lost
+    } else {
+        Vec::new()
+    }
+}
+
+/// Follows the manual if a majority of the voters is lost for good. Returns whether the voters are recovered.
+pub(in crate::whole_cell) fn recover_voters(cell: &Cell, node: Node) -> bool {
+    let lost = list_lost_majority(cell, node);
+    for voter in lost.iter().filter(|voter| !cell.members().contains(voter)) {
+        let _it_may_be_forgotten = cell.run(node, &["node", "forget", "--force", &name_of(*voter)]);
+    }
+    !lost.is_empty() && cell.run(node, &["order", "--recover"]).is_ok()
+}
 
 pub(super) fn order(cell: &mut Cell, step: &Step) -> StepResult {
     let directory = cell.argument(step.node(0), step.word(1));
@@ -29,8 +61,8 @@ pub(super) fn write_voted(cell: &mut Cell, step: &Step) -> StepResult {
     let path = step.word(1);
     let report = cell.run(node, &["order", "--json"]).json();
     let list = |key: &str, field: &str| -> Vec<String> {
-        let items = crate::whole_cell::cell::items(&report[key]).iter();
-        items
+        items(&report[key])
+            .iter()
             .filter_map(|item| item[field].as_str())
             .map(str::to_owned)
             .collect()
