@@ -5,7 +5,16 @@ use crate::whole_cell::cell::{Cell, items, name_of};
 use crate::whole_cell::checks::find_missing;
 use crate::whole_cell::ledger::Node;
 
-/// Lists the voters that have left or were restored, if the others are no majority.
+/// Returns whether a node was restored, and has not got its vote back. A stopped node cannot be asked.
+fn lacks_its_vote(cell: &Cell, node: Node) -> bool {
+    let says_so = || {
+        let report = cell.run(node, &["order", "--json"]).json();
+        report.to_string().contains("restored or moved")
+    };
+    cell.machines[&node].was_restored && (!cell.is_running(node) || says_so())
+}
+
+/// Lists the voters that have left or lack their vote, if the others are no majority.
 pub(in crate::whole_cell) fn list_lost_majority(cell: &Cell, node: Node) -> Vec<Node> {
     if !cell.has_ordered {
         return Vec::new();
@@ -18,7 +27,7 @@ pub(in crate::whole_cell) fn list_lost_majority(cell: &Cell, node: Node) -> Vec<
             .any(|voter| voter["name"] == name_of(*machine))
     };
     let is_lost =
-        |machine: &Node| !cell.members().contains(machine) || cell.machines[machine].was_restored;
+        |machine: &Node| !cell.members().contains(machine) || lacks_its_vote(cell, *machine);
     let machines = cell.machines.keys().copied();
     let lost = Vec::from_iter(machines.filter(is_voter).filter(is_lost));
     if 2 * lost.len() >= voters.len() {
