@@ -35,9 +35,6 @@ use crate::journal::JournalPatch;
 
 /// Maximum age of a file that counts as an editor's temporary file.
 pub(super) const TEMP_FILE_AGE_MS_MAX: u64 = 60_000;
-/// How long a vacated name waits for an editor's new file. The time alone decides nothing: see
-/// [`is_backup_name`], [`VolumeFs::is_mergeable`] and [`cellfs_model::merge::separate`].
-const RESUME_MS: u64 = 10_000;
 
 /// A removed file above this length is not merged, so continuing its identity gains nothing.
 const MERGEABLE_BYTES_MAX: u64 = 1 << 20;
@@ -243,7 +240,8 @@ pub(super) fn note_vacated_name(
 
 impl VolumeFs {
     /// Returns the file to continue if the name was vacated recently, as happens when an editor
-    /// saves.
+    /// saves. The time alone decides nothing: see [`is_backup_name`], [`Self::is_mergeable`] and
+    /// [`cellfs_model::merge::separate`].
     pub(super) fn find_resumable_file(
         &self,
         table: &mut InodeTable,
@@ -256,7 +254,7 @@ impl VolumeFs {
         let id = vacated.shown.id();
         // The next information file of a name describes another item of the trash.
         let is_of_trash = name.as_bytes().ends_with(INFO_SUFFIX);
-        if is_of_trash || clock::now_ms().saturating_sub(vacated.at_ms) > RESUME_MS {
+        if is_of_trash || !vacated.is_recent() {
             return Ok(None);
         }
         if vacated.moved.is_none() && !self.is_mergeable(&vacated) {

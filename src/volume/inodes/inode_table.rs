@@ -185,6 +185,16 @@ pub struct VacatedName {
     pub len: u64,
 }
 
+impl VacatedName {
+    /// How long a vacated name waits for an editor's new file.
+    const RESUME_MS: u64 = 10_000;
+
+    /// Returns whether a new file at the name may still continue this file.
+    pub(crate) fn is_recent(&self) -> bool {
+        cellfs_base::clock::now_ms().saturating_sub(self.at_ms) <= Self::RESUME_MS
+    }
+}
+
 /// Local-only attributes of an inode that the kernel has forgotten. The kernel evicts inodes at
 /// will, and programs must not notice.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]

@@ -152,12 +152,17 @@ impl Volume {
         })?
     }
 
-    /// Lists the content that the inode table names. A later commit can need that of open files.
+    /// Lists the content that the inode table may still read. A later commit can need that of open files.
+    ///
+    /// Other content must not be listed: after a cut no purge can name it, so it would outlast a purge of its path.
     fn used_contents(&self) -> Vec<UsedContent> {
         let table = self.lock();
         let mut used = Vec::new();
         for inode in table.inodes.values() {
             let is_needed = inode.opens > 0 || inode.dirty.is_some();
+            if inode.link_count == 0 && !is_needed {
+                continue;
+            }
             used.push(UsedContent {
                 kind: inode.shown.kind,
                 blob: inode.shown.blob,
@@ -178,10 +183,10 @@ impl Volume {
         }
 
         // An editor's save can continue the file that has just left a name.
-        let vacated = table.vacated.iter().map(|(_, vacated)| &vacated.shown);
-        used.extend(vacated.map(|shown| UsedContent {
-            kind: shown.kind,
-            blob: shown.blob,
+        let vacated = table.vacated.iter().filter(|(_, name)| name.is_recent());
+        used.extend(vacated.map(|(_, name)| UsedContent {
+            kind: name.shown.kind,
+            blob: name.shown.blob,
             is_needed: false,
         }));
         let held = table.holds.contents(|_| true).into_iter();

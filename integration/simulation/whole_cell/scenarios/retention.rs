@@ -128,3 +128,18 @@ fn the_oldest_commit_shows_large_files_after_a_cut_at_a_change_of_metadata() {
         play(cell, "policy n1 all; settle; write n1 b/2 large");
     });
 }
+
+#[needs::namespaces]
+#[test]
+fn a_cut_takes_a_small_file_from_the_disk_of_the_node_that_deleted_it() {
+    simulate(|cell| {
+        play(cell, "write n1 a/1 small");
+        let content = cell.list_folder(1)["a/1"];
+        play(cell, "delete n1 a/1");
+        // For some seconds, an editor's new file could continue the deleted one.
+        pass_seconds(20);
+        assert!(cell.scan(1).has_part_of(content));
+        play(cell, "write n1 a/2 small; policy n1 second+history; gc n1");
+        assert!(!cell.scan(1).has_part_of(content));
+    });
+}
