@@ -130,7 +130,10 @@ impl ConversionService {
             let (batch, later) = rest.split_at(count_batch(rest));
             let batch = batch.to_vec();
             let path = command.of.path.clone();
-            let converted = self.blocking_with(&volume, move |_, volume| {
+            let converted = self.blocking_with(&volume, move |this, volume| {
+                // After a crash before the commit, only the index leads a purge to the stored chunks.
+                let index = this.volumes.large_file_index(volume)?;
+                index.insert_files(&volume.chunk_convertible(&batch)?)?;
                 Ok(volume.convert_files(&path, batch)?)
             });
             report.converted += converted.await?.len() as u64;

@@ -12,6 +12,7 @@ use cellfs_model::merge::visible::{self, UnifiedDirCache, VisibleEntry};
 use cellfs_model::merge_drivers::attributes::FILE_NAME;
 use cellfs_model::record::change::{MetadataUpdate, RecordChange};
 use cellfs_model::record::model::FileKind;
+use cellfs_storage::chunk::{ChunkedFile, cut};
 use cellfs_storage::git::objects::{MemoryStore, ObjectKind, ObjectStore};
 
 use crate::error::VolumeError;
@@ -170,6 +171,21 @@ impl Volume {
             }
         }
         Ok(files)
+    }
+
+    /// Returns the chunks that [`Self::convert_files`] would store. Leaves out the files that are purged by now.
+    ///
+    /// # Errors
+    /// Fails if a file cannot be read.
+    pub fn chunk_convertible(&self, files: &[ConvertibleFile]) -> VolumeResult<Vec<ChunkedFile>> {
+        let mut chunked = Vec::new();
+        for file in files {
+            if self.repo.has(&file.blob)? {
+                let bytes = self.repo.get(&file.blob, ObjectKind::Blob)?;
+                chunked.push(cut::chunk_bytes_into(&bytes, &mut |_, _| Ok(()))?);
+            }
+        }
+        Ok(chunked)
     }
 
     /// Converts files at or below a path in one commit. Returns those that it has converted.

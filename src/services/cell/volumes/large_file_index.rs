@@ -337,27 +337,48 @@ impl LargeFileIndex {
         Ok(self.volume.large_files().mark_retained(&id)?)
     }
 
-    /// Durably writes the manifest's missing objects to the repository.
+    /// Durably indexes files whose chunks the caller is about to store.
+    pub fn insert_files(&self, files: &[ChunkedFile]) -> Result<(), LargeFileIndexError> {
+        let _lease = self.volume.repo().lease();
+        let heads = self.store_manifests(files)?;
+        self.heads().add(heads).map_err(failed("index manifests"))
+    }
+
+    /// Like [`Self::store_manifests`], for one file.
     fn store_manifest(
         &self,
         chunked_file: &ChunkedFile,
     ) -> Result<ManifestHead, LargeFileIndexError> {
+        Ok(self.store_manifests(std::slice::from_ref(chunked_file))?[0])
+    }
+
+    /// Durably writes the missing objects of the files' manifests to the repository. Returns one head for each file.
+    fn store_manifests(
+        &self,
+        files: &[ChunkedFile],
+    ) -> Result<Vec<ManifestHead>, LargeFileIndexError> {
         let mut objects = Vec::new();
+        let mut ids = HashSet::new();
         let mut bytes = 0;
-        let mut head = None;
-        let mut put = |kind: ManifestNodeKind, data: Vec<u8>| {
-            let kind = git_kind(kind);
-            let id = id_of(kind, &data);
-            // The head comes last.
-            head = manifest::parse_head(&data).ok();
-            if !self.volume.repo().has(&id)? {
-                bytes += data.len();
-                let data = Arc::new(data);
-                objects.push((id, GitObject { kind, data }));
-            }
-            Ok(id)
-        };
-        manifest::write(chunked_file, &mut put).map_err(VolumeError::Objects)?;
+        let mut heads = Vec::new();
+        for file in files {
+            let mut head = None;
+            let mut put = |kind: ManifestNodeKind, data: Vec<u8>| {
+                let kind = git_kind(kind);
+                let id = id_of(kind, &data);
+                // The head comes last.
+                head = manifest::parse_head(&data).ok();
+                if ids.insert(id) && !self.volume.repo().has(&id)? {
+                    bytes += data.len();
+                    let data = Arc::new(data);
+                    objects.push((id, GitObject { kind, data }));
+                }
+                Ok(id)
+            };
+            manifest::write(file, &mut put).map_err(VolumeError::Objects)?;
+            let no_head = || failed("store a manifest")(io::Error::other("it has no head"));
+            heads.push(head.ok_or_else(no_head)?);
+        }
         let volume = &*self.volume;
         if bytes > JOURNALED_COMMIT_BYTES_MAX {
             chain::flush(volume.store(), objects)?;
@@ -368,7 +389,7 @@ impl LargeFileIndex {
             }
             volume.store().sync(volume.store().last())?;
         }
-        head.ok_or_else(|| failed("store a manifest")(io::Error::other("it has no head")))
+        Ok(heads)
     }
 }
 
