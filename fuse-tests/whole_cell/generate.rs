@@ -73,6 +73,11 @@ pub(super) const MOTIFS: &[&str] = &[
      gc A; gc B; settle; git-commit B; | drain B A | leave A",
     "write A F small; write A E ?; settle; cut-off C; write B F small; save-unchanged C F; trash C E;
      write B E ?; | purge B F before; settle",
+    // A conversion meets purges, cuts, departures and concurrent changes.
+    "write-blob A F; write-blob B E; settle; convert C D ?; | settle; purge A F before | purge A F whole | purge B D ?;
+     policy A second+history; gc A; gc C; | join N share; leave C | drain A C | restore A E ? ?",
+    "write-blob A F; settle; cut-off B; purge A F whole | write A F ? | delete A F | convert A F force;
+     convert B F force; | kill B; settle; | purge C F ?",
     // Local files, kills and network cuts.
     "write-local A; sed-local A; sed-local A; | sync A .env all; | kill A; | export A",
     "write-local A; sync A .env ? | sync A never ?",

@@ -125,6 +125,10 @@ pub(super) struct Ledger {
     pub(super) contents: Contents,
     pub(super) versions: Vec<Version>,
     pub(super) purges: Vec<Purge>,
+    /// The large contents that were first stored as git blobs.
+    pub(super) blobs: BTreeSet<ContentId>,
+    /// The blobs that no node has tried to convert.
+    pub(super) unconverted: BTreeSet<ContentId>,
     pub(super) members: BTreeSet<Node>,
     /// The members that have joined or gone back in time since the cell last settled.
     pub(super) newcomers: BTreeSet<Node>,
@@ -157,6 +161,8 @@ impl Ledger {
             contents: Contents::new(large_file_bytes),
             versions: Vec::new(),
             purges: Vec::new(),
+            blobs: BTreeSet::new(),
+            unconverted: BTreeSet::new(),
             members: [1].into(),
             newcomers: BTreeSet::new(),
             changes: Vec::new(),
@@ -233,10 +239,15 @@ impl Ledger {
         self.versions[index].duty = Duty::Keep;
     }
 
+    /// Records that the other nodes may lack a change at a path of the folder.
+    pub(super) fn note_change(&mut self, node: Node, path: &str) {
+        self.changes.push((node, path.to_owned()));
+    }
+
     /// Records that a node may have replaced or deleted everything at a path of the folder.
     pub(super) fn replace(&mut self, node: Node, path: &str) {
         let path = path.split(".conflict").next().unwrap_or(path);
-        self.changes.push((node, path.to_owned()));
+        self.note_change(node, path);
         for version in &mut self.versions {
             let is_in_folder = matches!(version.place, Place::Folder(_));
             let is_affected = is_in_folder && version.place.is_below(path);

@@ -52,7 +52,7 @@ const OWN_STEP_KINDS: &[StepKind] = &[
     kind("faults", "cut-one-way", &[Member], faults::cut_one_way),
     kind("faults", "link", &[Word(&["slow", "lossy", "fast"])], faults::change_links),
     kind("faults", "stall", &[Running, Word(&["process", "threads", "busy"])], faults::stall),
-    kind("faults", "crash", &[Running, Word(&["write", "receive", "gc", "purge"]), FILE, SIZE], faults::crash_between_disk_calls),
+    kind("faults", "crash", &[Running, Word(&["write", "receive", "gc", "purge", "convert"]), FILE, SIZE], faults::crash_between_disk_calls),
     kind("faults", "restart", &[Running], faults::restart),
     kind("timing", "write-and-ask", &[Running, FILE, Word(&["get", "locate"])], timing::write_and_ask),
     kind("timing", "purge-in-transit", &[Running, Running, FILE], timing::purge_in_transit),
@@ -93,6 +93,7 @@ const OWN_MOTIFS: &[&str] = &[
     "write A F large; write A E ?; fill-disk A; write B G ?; write A E ?; delete A F; | purge A F whole; gc A",
     "write A F ?; write B E ?; add A ? ?; free-room A ? F; flip-bit B; flip-bit C; free-room C ? E",
     "write A F large; write A F large; settle; crash B purge F ?; | crash C purge E ?; settle; | purge-in-transit A B G",
+    "write-blob A F; write-blob A E; settle; crash B convert F ?; | settle; convert A D ?; crash C purge F ? | crash A gc F ?",
     // A cached copy becomes the last one.
     "keep B none; keep C none; write A F large; settle; read B F; | drain C B; link slow;
      forget-and-crash C A B; settle; empty-cache B",
@@ -256,6 +257,17 @@ const FORMER_VIOLATIONS: &[(u64, &str)] = &[
         80041,
         "join n2 share; join n3 share; write n3 a/1 large; write n2 b/1 small; settle; run-only n3; \
          purge n3 a whole; write n3 a/1 small; copy n3 a/1 b/2; run-only n2; purge n2 b whole",
+    ),
+    // The inode of a converted file's blob outlasts a cut, so that no purge can list the blob.
+    (
+        170177,
+        "write-blob n1 a/1; convert n1 a plain; policy n1 second+history; gc n1; purge n1 a/1 whole",
+    ),
+    // A node dies after it has stored the chunks of a conversion, and before the commit.
+    (
+        171045,
+        "join n2 share; join n3 share; replicas n1 1; settle; write-blob n3 b/1; remove-volume n2 small; \
+         write-blob n3 b/2; settle; crash n2 convert b/1 large; convert n3 b plain; crash n1 purge b/1 large; settle",
     ),
 ];
 

@@ -6,6 +6,7 @@
 //! needs several steps in a row, also add a motif to `generate.rs`.
 
 mod containers;
+mod conversions;
 pub(super) mod copies;
 pub(super) mod files;
 mod huge_files;
@@ -77,6 +78,8 @@ const STEP_KINDS: &[StepKind] = &[
     kind("limits", "quota", &[Running, Word(&["full", "1G", "none"])], limits::set_quota),
     kind("limits", "protect", &[Running, Word(&["on", "off"])], limits::protect),
     kind("limits", "second-disk", &[Member], limits::add_second_disk),
+    kind("conversions", "write-blob", &[Running, FILE], conversions::write_blob),
+    kind("conversions", "convert", &[Running, PATH, Word(&["plain", "force"])], conversions::convert),
     kind("retention", "policy", &[Running, POLICY], retention::set_policy),
     kind("retention", "gc", &[Running], retention::collect),
     kind("retention", "pass-month", &[], retention::pass_month),

@@ -70,7 +70,7 @@ pub(super) fn stall_node(cell: &mut Cell, node: Node, is_whole: bool) {
     }
 }
 
-/// Kills a node at one of the disk calls that a write, `gc`, or the arrival of a write or a purge causes.
+/// Kills a node at one of the disk calls that a write, `gc`, a conversion, or the arrival of a write or a purge causes.
 pub(super) fn crash_between_disk_calls(cell: &mut Cell, step: &Step) -> StepResult {
     let node = step.node(0);
     let path = step.word(2);
@@ -78,7 +78,7 @@ pub(super) fn crash_between_disk_calls(cell: &mut Cell, step: &Step) -> StepResu
         .reachable_from(node)
         .into_iter()
         .find(|other| *other != node);
-    require(peer.is_some() || matches!(step.word(1), "write" | "gc"))?;
+    require(peer.is_some() || matches!(step.word(1), "write" | "gc" | "convert"))?;
     let process = cell.lab.node(node).process;
     let most = cell
         .lab
@@ -93,6 +93,7 @@ pub(super) fn crash_between_disk_calls(cell: &mut Cell, step: &Step) -> StepResu
     let content = create_content(cell, step.word(3));
     let result = match (step.word(1), peer) {
         ("gc", _) => cell.run(node, &["gc"]).accept().map(drop),
+        ("convert", _) => take_text(cell, &format!("convert {} {path} force", name_of(node))),
         ("purge", Some(peer)) => take_text(cell, &format!("purge {} {path} whole", name_of(peer))),
         ("receive", Some(peer)) => store(cell, peer, path, content).map(drop),
         _ => store(cell, node, path, content)
