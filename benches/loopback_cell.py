@@ -44,7 +44,7 @@ class Node:
     def __init__(self, cell: "Cell", name: str, flags: Iterable[str], address: str) -> None:
         self.program, self.name = cell.program, name
         self.state, self.folder = cell.top / f"{name}.state", cell.top / name
-        self.folder.mkdir()
+        self.folder.mkdir(exist_ok=True)
         with socket.create_server(("127.0.0.1", 0)) as probe:
             self.flags = ["--listen", f"{address}:{probe.getsockname()[1]}", *flags]
         self.process: subprocess.Popen[bytes] | None = None
@@ -60,6 +60,12 @@ class Node:
         with open(self.folder.with_suffix(".log"), "a") as log:
             self.process = subprocess.Popen([*command, *self.flags, *flags], stdout=log, stderr=log)
         wait_for(lambda: os.path.ismount(self.folder), f"{self.name} to start", 300, 0.05)
+
+    def stop(self) -> None:
+        assert self.process, f"{self.name} is not running"
+        self.process.terminate()
+        self.process.wait()
+        self.process = None
 
     def kill(self) -> None:
         if self.process:
@@ -89,13 +95,15 @@ class Node:
 
 
 class Cell:
-    """Nodes in a temporary directory, with the SHA-256 of each file that was written."""
+    """Nodes in a temporary or a given directory, with the SHA-256 of each file that was written."""
 
-    def __init__(self, program: str) -> None:
+    def __init__(self, program: str, directory: Path | None = None) -> None:
         self.program = program
         self.nodes: list[Node] = []
         self.digests: dict[str, bytes] = {}
-        self.top = Path(tempfile.mkdtemp(prefix="bench-copies-"))
+        self.is_temporary = directory is None
+        self.top = directory or Path(tempfile.mkdtemp(prefix="bench-copies-"))
+        self.top.mkdir(parents=True, exist_ok=True)
         self.everyone: list[Node] = []
 
     def __enter__(self) -> Self:
@@ -106,8 +114,9 @@ class Cell:
             node.kill()
             if failure:
                 print(node.name, *node.folder.with_suffix(".log").read_text().splitlines()[-5:], sep="\n  ")
-        # A git that a killed node has started may still be writing.
-        shutil.rmtree(self.top, ignore_errors=True)
+        if self.is_temporary:
+            # A git that a killed node has started may still be writing.
+            shutil.rmtree(self.top, ignore_errors=True)
 
     def add(self, *flags: str, address: str = "127.0.0.1", wrapper: Iterable[str] = ()) -> Node:
         node = Node(self, f"n{len(self.everyone) + 1}", flags, address)

@@ -2,7 +2,7 @@
 # Runs the named benchmarks, by default files, large, derive and growth.
 #
 #   packaging/bench.sh [files] [large] [no-sha] [reader] [derive] [growth] [mount] [big] [http] [ignored]
-#                      [gossip] [copies] [wan] [ssh] [cell] [scale] [ordered]
+#                      [gossip] [copies] [wan] [ssh] [cell] [scale] [ordered] [age]
 #
 # files   Replicates 5,000 files and small edits with cellfs, an rsync daemon and Syncthing, on
 #         loopback. A tool that is not available is skipped.
@@ -16,6 +16,8 @@
 # ipfs    Times Kubo with its blocks in a cell, beside Kubo on the plain disk, and a read from four nodes. Needs root.
 # derive  Merges changes to a tree of 100,000 files, and compares with git merge-tree.
 # growth  Measures the disk space of 10,000 one-line edits, before and after cellfs gc.
+# age     Times everyday work in a cell with 5,000 and 50,000 commits, and with as many large files. Needs
+#         root. `benches/bench-age.py --help` has other sizes, and a way to grow a cell over several runs.
 # mount   Compares file system workloads on cellfs, ext4 and bindfs. Run by an ordinary user, it measures
 #         a mount without passthrough.
 # big     Creates a million files and a directory of 200,000 on two nodes. Takes minutes and
@@ -204,6 +206,12 @@ if wanted copies; then
     cargo build --release --locked --quiet
     machine
     benches/bench-copies.py "$target/release/cellfs"
+fi
+
+if wanted age; then
+    cargo build --release --locked --quiet
+    machine
+    benches/bench-age.py "$target/release/cellfs"
 fi
 
 if wanted cell; then
