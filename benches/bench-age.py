@@ -9,11 +9,14 @@ import argparse
 import http.client
 import json
 import os
+import re
 import shutil
 import statistics
 import subprocess
 import sys
 import time
+import urllib.parse
+import urllib.request
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -34,6 +37,13 @@ MIB = 1 << 20
 OLD_FILE = "first.txt"
 EDITED_FILE = "edited.txt"
 
+# The repository hides the commits with the records, and a join needs those too.
+SHOW_ALL_REFS = "--upload-pack=git -c transfer.hideRefs='!refs/cellfs' -c uploadpack.hideRefs='!refs/cellfs' upload-pack"
+# Longer than a round of the nodes' upkeep.
+REST_STEP_SECONDS = 6
+# At rest, the nodes together use less than this part of a core.
+RESTING_LOAD = 0.05
+
 Figures = dict[str, float]
 
 
@@ -51,6 +61,21 @@ def read_memory_mib(node: Node) -> float:
     """Leaves out mapped files, which the kernel can drop."""
     lines = Path(f"/proc/{node.pid()}/status").read_text().splitlines()
     return next(int(line.split()[1]) for line in lines if line.startswith("RssAnon:")) / 1024
+
+
+def read_processor_seconds(node: Node) -> float:
+    fields = Path(f"/proc/{node.pid()}/stat").read_text().rsplit(")", 1)[1].split()
+    return sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")
+
+
+def rest(nodes: list[Node], seconds: float) -> None:
+    """Waits until the nodes have been nearly idle for so long, or for a hundred times as long."""
+    start = quiet_since = time.monotonic()
+    while time.monotonic() - quiet_since < seconds and time.monotonic() - start < 100 * seconds:
+        before = sum(map(read_processor_seconds, nodes))
+        time.sleep(REST_STEP_SECONDS)
+        if sum(map(read_processor_seconds, nodes)) - before > RESTING_LOAD * REST_STEP_SECONDS:
+            quiet_since = time.monotonic()
 
 
 def read_disk_mib(directory: Path) -> float:
@@ -85,6 +110,22 @@ class HttpClient:
         body = answer.read()
         if answer.status >= 300:
             sys.exit(f"PUT {path}: {answer.status} {body!r}")
+
+
+class WebSession:
+    """A signed-in session of a node's web page."""
+
+    def __init__(self, node: Node) -> None:
+        self.opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPCookieProcessor())
+        link = node.run("web", "--print")
+        address = urllib.parse.urlsplit(link)
+        action = re.findall(r'action="([^"]+)"', self.opener.open(link).read().decode())[0]
+        headers = {"Origin": f"{address.scheme}://{address.netloc}"}
+        form = urllib.request.Request(urllib.parse.urljoin(link, action), address.query.encode(), headers)
+        self.home = self.opener.open(form).url
+
+    def load(self, page: str) -> None:
+        self.opener.open(urllib.parse.urljoin(self.home, page)).read()
 
 
 class AgingCell:
@@ -151,6 +192,9 @@ class AgingCell:
         self.author.run("sync")
         for title, words in commands.items():
             figures[f"{title}, s"] = time_median(partial(self.author.run, *words))
+        session = WebSession(self.author)
+        for page in ["overview", "files", "history"]:
+            figures[f"web page: {page}, s"] = time_median(partial(session.load, page))
         return figures
 
     def time_start(self) -> float:
@@ -182,7 +226,7 @@ class AgingCell:
         return seconds
 
     def measure(self, rest_seconds: float) -> Figures:
-        time.sleep(rest_seconds)
+        rest(self.cell.nodes, rest_seconds)
         memory = max(read_memory_mib(node) for node in self.cell.nodes)
         disk = max(read_disk_mib(node.state) for node in self.cell.nodes)
         figures = self.time_commands()
@@ -191,16 +235,18 @@ class AgingCell:
         figures["start, s"] = self.time_start()
         self.receiver.kill()
         figures["start after a kill, s"] = self.time_start()
-        time.sleep(rest_seconds)
+        rest(self.cell.nodes, rest_seconds)
         figures["memory at rest, MiB"] = memory
         figures["memory after a start, MiB"] = read_memory_mib(self.receiver)
 
         figures["shallow clone, s"], _ = self.time_clone(self.author.run("volume", "url"), "--bare", "--depth", "1")
-        git_seconds, git_disk = self.time_clone(self.author.state / "volumes/cell/git", "--mirror", "--no-local")
         figures["join, s"] = self.time_join()
-        figures["join, against git clone --mirror"] = figures["join, s"] / git_seconds
         figures["disk, MiB"] = disk
-        figures["disk, against that clone"] = disk / git_disk
+        repository = self.author.state / "volumes/cell/git"
+        for title, flags in {"a mirror clone": [], "one with records": [SHOW_ALL_REFS]}.items():
+            git_seconds, git_disk = self.time_clone(repository, "--mirror", "--no-local", *flags)
+            figures[f"join, against {title}"] = figures["join, s"] / git_seconds
+            figures[f"disk, against {title}"] = disk / git_disk
         return figures
 
 
@@ -232,7 +278,7 @@ def main() -> None:
     parser.add_argument("program", type=os.path.abspath)
     parser.add_argument("--kinds", nargs="+", choices=kinds, default=kinds)
     parser.add_argument("--sizes", nargs="+", type=int, default=[5_000, 50_000])
-    parser.add_argument("--rest-seconds", type=float, default=30, help="the pause before memory and disk are read")
+    parser.add_argument("--rest-seconds", type=float, default=24, help="the quiet time before memory and disk are read")
     parser.add_argument("--directory", type=Path, help="keeps the cells here")
     options = parser.parse_args()
     enter_network_namespace()

@@ -163,6 +163,7 @@ fn check_jobs(cell: &Cell, node: Node) -> StepResult {
         "handover",
         "expiry",
         "mirrors",
+        "upkeep",
     ];
     let runs = |name: &&str| {
         items(jobs)
@@ -335,7 +336,12 @@ impl Reader {
                 let shown = self.locate(cell, version, path);
                 let unlisted = || {
                     let folder = cell.folder(node).list_lengths("");
-                    format!("the node does not list the version; its files are {folder:?}")
+                    let commits = self.history.iter().flatten().map(|(id, _)| {
+                        let top = format!(".cellfs/at/{id}");
+                        (id, cell.folder(node).list_lengths(&top))
+                    });
+                    let commits = Vec::from_iter(commits);
+                    format!("the node does not list the version; it has {folder:?} and {commits:?}")
                 };
                 let shown = shown.ok_or_else(unlisted)?;
                 cell.folder(node).read(&shown, limit)

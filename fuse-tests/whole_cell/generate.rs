@@ -78,6 +78,9 @@ pub(super) const MOTIFS: &[&str] = &[
      policy A second+history; gc A; gc C; | join N share; leave C | drain A C | restore A E ? ?",
     "write-blob A F; settle; cut-off B; purge A F whole | write A F ? | delete A F | convert A F force;
      convert B F force; | kill B; settle; | purge C F ?",
+    // The caches of a rest meet kills, purges and cuts.
+    "write A F ?; write B E ?; write A F ?; settle; rest; kill A | cut-off C; delete B E; | push A G ?;
+     purge A F before | purge A F whole | policy A second+history; gc A; | rest; | kill A; | join N share",
     // Local files, kills and network cuts.
     "write-local A; sed-local A; sed-local A; | sync A .env all; | kill A; | export A",
     "write-local A; sync A .env ? | sync A never ?",

@@ -74,6 +74,7 @@ const ORDERS: &[ModuleOrder] = &[
             "recovery",
             "fs",
             "conversion",
+            "upkeep",
         ],
     },
     ModuleOrder {
@@ -92,6 +93,7 @@ const ORDERS: &[ModuleOrder] = &[
             "objects",
             "limits",
             "inventory",
+            "upkeep",
             "copies",
             "replication",
             "ordering",

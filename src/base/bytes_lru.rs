@@ -6,6 +6,10 @@ use lru::LruCache;
 
 /// A single value may use at most the capacity divided by this number.
 const MAX_VALUE_DIVISOR: usize = 8;
+/// A cache is idle if it has had fewer uses than its values divided by this number.
+const IDLE_USE_DIVISOR: usize = 16;
+/// An idle cache stays as it is unless it has more than its capacity divided by this number.
+const IDLE_BYTES_DIVISOR: usize = 16;
 
 /// An LRU cache with a capacity in bytes.
 #[derive(Debug)]
@@ -14,6 +18,8 @@ pub struct BytesLru<K: Hash + Eq, V> {
     bytes: usize,
     max: usize,
     value_bytes_max: usize,
+    /// The reads and writes since the last call of [`Self::clear_if_idle`].
+    uses: usize,
 }
 
 impl<K: Hash + Eq, V> BytesLru<K, V> {
@@ -25,6 +31,7 @@ impl<K: Hash + Eq, V> BytesLru<K, V> {
             bytes: 0,
             max,
             value_bytes_max: max / MAX_VALUE_DIVISOR,
+            uses: 0,
         }
     }
 
@@ -39,6 +46,7 @@ impl<K: Hash + Eq, V> BytesLru<K, V> {
 
     /// Returns a value and marks the value as most recently used.
     pub fn get(&mut self, key: &K) -> Option<&V> {
+        self.uses += 1;
         self.values.get(key).map(|(v, _)| v)
     }
 
@@ -59,6 +67,7 @@ impl<K: Hash + Eq, V> BytesLru<K, V> {
         if bytes > self.value_bytes_max {
             return;
         }
+        self.uses += 1;
         self.bytes += bytes;
         if let Some((_, old)) = self.values.push(key, (value, bytes)) {
             self.bytes -= old.1;
@@ -69,11 +78,39 @@ impl<K: Hash + Eq, V> BytesLru<K, V> {
             self.bytes -= old;
         }
     }
+
+    /// Frees a large cache that has hardly been used since the last call. Returns whether it did.
+    pub fn clear_if_idle(&mut self) -> bool {
+        let uses = std::mem::take(&mut self.uses);
+        let is_idle = uses < self.values.len() / IDLE_USE_DIVISOR
+            && self.bytes > self.max / IDLE_BYTES_DIVISOR;
+        if is_idle {
+            self.values = LruCache::unbounded();
+            self.bytes = 0;
+        }
+        is_idle
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_full_cache_is_cleared_after_a_period_with_few_uses() {
+        let mut cache = BytesLru::new(1000);
+        (0..100).for_each(|key| cache.put(key, (), 10));
+        assert!(!cache.clear_if_idle());
+        (0..10).for_each(|key| assert!(cache.get(&key).is_some()));
+        assert!(!cache.clear_if_idle());
+
+        assert!(cache.get(&0).is_some());
+        assert!(cache.clear_if_idle());
+        assert!(!cache.contains(&0));
+
+        (0..50).for_each(|key| cache.put(key, (), 1));
+        assert!(!cache.clear_if_idle() && !cache.clear_if_idle());
+    }
 
     #[test]
     fn evicts_least_recently_used_when_full() {

@@ -14,6 +14,7 @@ pub mod certificate;
 pub mod cid;
 pub mod clock;
 pub mod commit_time;
+pub mod compact_map;
 pub mod compression;
 pub mod config;
 pub mod consistency;

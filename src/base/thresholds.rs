@@ -3,7 +3,7 @@
 //! No setting changes them. The simulation draws small values, so that a short run crosses each.
 //! Invariant: the values stay the same from their first use to the end of the process.
 
-use std::num::NonZeroUsize;
+use std::num::{NonZeroU64, NonZeroUsize};
 use std::sync::OnceLock;
 
 use crate::limit::LARGE_FILE_THRESHOLD;
@@ -17,7 +17,7 @@ pub struct Thresholds {
     pub large_file_bytes: u64,
     /// A voter takes a snapshot after this many entries of its log.
     pub snapshot_entries: u64,
-    /// A cell with more members dials most links on demand.
+    /// A cell with more members dials most links on demand. Up to this size, a node has at most eight links anyway.
     pub small_cell_members: usize,
     /// The journal begins a new segment at this size. A start after a crash reads about as much.
     pub journal_segment_bytes: u64,
@@ -29,6 +29,12 @@ pub struct Thresholds {
     pub trie_cache_bytes: usize,
     /// The number of chunks that each volume keeps in memory for readers.
     pub cached_chunks: NonZeroUsize,
+    /// A volume at rest renews the caches of its history after this many commits.
+    pub upkeep_commits: u64,
+    /// The generation of a commit is remembered once in this many generations.
+    pub landmark_generations: NonZeroU64,
+    /// With more large files, a node asks members about all files at once before it asks about each.
+    pub single_file_questions: usize,
 }
 
 impl Default for Thresholds {
@@ -36,12 +42,15 @@ impl Default for Thresholds {
         Self {
             large_file_bytes: LARGE_FILE_THRESHOLD,
             snapshot_entries: 2000,
-            small_cell_members: 32,
+            small_cell_members: 9,
             journal_segment_bytes: 8 << 20,
             git_packs: 200,
             chunk_pack_bytes: 256 << 20,
             trie_cache_bytes: 32 << 20,
             cached_chunks: NonZeroUsize::new(8).expect("8 is not zero"),
+            upkeep_commits: 250,
+            landmark_generations: NonZeroU64::new(256).expect("256 is not zero"),
+            single_file_questions: 200,
         }
     }
 }

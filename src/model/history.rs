@@ -175,6 +175,12 @@ impl VolumeHistory {
         lock(&self.caches.commits).len()
     }
 
+    /// Frees the cached records if they have hardly been used since the last call. Returns whether it did.
+    #[must_use]
+    pub fn release_idle_caches(&self) -> bool {
+        self.caches.records.clear_if_idle()
+    }
+
     /// Returns the time of a commit.
     #[must_use]
     pub fn time_of(&self, stamp: Stamp) -> CommitTime {

@@ -8,6 +8,7 @@ use cellfs_base::commit_time::CommitTimes;
 use cellfs_base::id::{BranchId, NodeId};
 use cellfs_base::retention_policy::RetentionPolicy;
 use cellfs_base::stamp::{Dot, Stamp};
+use smallvec::SmallVec;
 
 /// An upload may wait at least this long for the commit that names the upload.
 const UPLOAD_GRACE_MS: u64 = 86_400_000;
@@ -56,11 +57,29 @@ pub enum KeepReason {
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct VersionLifetime {
     /// The commits that have the version while a parent lacks the version.
-    pub written: Vec<Stamp>,
+    #[serde(with = "stamp_list")]
+    pub written: SmallVec<[Stamp; 1]>,
     /// The commits that lack the version while a parent has the version.
     pub removed: Vec<Stamp>,
     /// Whether the view has the version.
     pub is_current: bool,
+}
+
+/// Encodes a short list like a `Vec`.
+mod stamp_list {
+    use cellfs_base::stamp::Stamp;
+    use serde::{Deserialize, Deserializer, Serializer};
+    use smallvec::SmallVec;
+
+    pub(super) fn serialize<S: Serializer>(stamps: &[Stamp], to: S) -> Result<S::Ok, S::Error> {
+        to.collect_seq(stamps)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
+        from: D,
+    ) -> Result<SmallVec<[Stamp; 1]>, D::Error> {
+        Ok(Vec::deserialize(from)?.into_iter().collect())
+    }
 }
 
 /// Bounds on the commits of a member that cannot be asked.

@@ -73,8 +73,8 @@ pub trait TransferStorage: Send + Sync + 'static {
     /// Returns a volume's git object store, which holds the manifests.
     fn objects(&self, volume: &VolumeName) -> Option<Arc<dyn ObjectStore>>;
 
-    /// Called when a file is complete and durable.
-    fn on_complete(&self, volume: &VolumeName, head: &Oid);
+    /// Called when files are complete and durable.
+    fn on_complete(&self, volume: &VolumeName, heads: &[Oid]);
 
     /// Called when `new` has become a container. The container of `old` may be released if `new`
     /// holds most of the content.
@@ -151,6 +151,9 @@ pub enum DownloadPurpose {
 /// Identifies a large file by volume and manifest head.
 type TransferKey = (VolumeName, Oid);
 
+/// A manifest, and the chunks that this node lacks.
+type LoadedFile = (Arc<DownloadEntry>, ChunkSet);
+
 /// A message to the coordinator task.
 #[derive(Debug)]
 enum TransferMessage {
@@ -159,7 +162,7 @@ enum TransferMessage {
     Unkeep(VolumeName, Vec<Oid>),
     ForgetVolume(VolumeName),
     Range(RangeRequest),
-    Loaded(TransferKey, Option<(Arc<DownloadEntry>, ChunkSet)>),
+    Loaded(Vec<(TransferKey, Option<LoadedFile>)>),
     Held(NodeId, Vec<DownloadId>, Option<Vec<ChunkAvailability>>),
     /// A chunk request finished, with the number of bytes received or a failure.
     ChunkDone(ChunkTask, Result<u32, ChunkFailure>),
@@ -167,6 +170,8 @@ enum TransferMessage {
     ChunkAlreadyLocal(ChunkTask),
     /// A download finished. The flag is true if the file is complete and durable.
     Finished(DownloadId, bool),
+    /// A batch of small files has finished. The set has those that are complete and durable.
+    BatchFinished(HashSet<TransferKey>),
     /// An attempt to turn a version into a container has ended.
     Finalized,
     Flushed(VolumeName, bool),

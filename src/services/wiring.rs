@@ -203,7 +203,7 @@ impl Services {
                 promise_book, holdings
             ]);
             let losses = service!(LossFinder [
-                members, roles, volumes, inventory, holdings, survivors
+                members, roles, volumes, holdings, survivors
             ]);
             // No departure counts as searched before the guard has run.
             *lock(&roles.searched_departures) = Some(0);

@@ -15,9 +15,11 @@ mod listing;
 pub(crate) mod reachable;
 mod recompute;
 mod rules;
+mod suspects;
 mod text;
 mod tree;
 mod unpublished;
+mod upkeep;
 mod visibility;
 
 use std::collections::HashMap;
@@ -62,7 +64,10 @@ const INDEX_FILE: &str = "exports";
 /// New objects go to a pack whenever they take this much memory.
 const STAGED_BYTES_MAX: usize = 32 << 20;
 
-/// The export of one volume. Its caches fill on first use. No thread holds two of these locks.
+/// A batch also ends after this many steps. A commit takes two.
+const BATCH_STEPS_MAX: usize = 8192;
+
+/// The export of one volume. Its caches fill on first use, or when the volume rests. No thread holds two of these locks.
 #[derive(Debug)]
 pub struct HistoryExport {
     store: Arc<VolumeStore>,
@@ -234,6 +239,7 @@ impl HistoryExport {
         ExportSource {
             src: self.store.source_of(objects),
             repo: &self.repo,
+            graph: self.store.graph(objects),
             heads,
         }
     }
@@ -271,9 +277,24 @@ impl HistoryExport {
         stored: Arc<dyn ObjectStore>,
         keep: &dyn Fn(Vec<(Oid, GitObject)>) -> VolumeResult<()>,
     ) -> VolumeResult<ExportedCommit> {
-        // Clones never get a commit with purged content, but its successors depend on it.
-        let redacted = Arc::new(RedactedStore(stored));
         let mut stack = vec![tip];
+        self.seed_unless_exported(exporter, heads, tip)?;
+        loop {
+            if let Some(exported) = exporter.index.get(&tip) {
+                exporter.release_memory();
+                return Ok(exported);
+            }
+            self.export_batch(exporter, heads, &mut stack, stored.clone(), keep)?;
+        }
+    }
+
+    /// Takes over the exported forms that the notes of cuts give, unless `tip` needs none.
+    fn seed_unless_exported(
+        &self,
+        exporter: &mut CommitExporter,
+        heads: &[HeadInfo],
+        tip: Oid,
+    ) -> VolumeResult<()> {
         if exporter.index.get(&tip).is_none() {
             let removals =
                 HistoryRemovals::read(&*self.repo, heads.iter().map(|head| head.state.refs))?;
@@ -281,41 +302,56 @@ impl HistoryExport {
                 exporter.index.seed(seed, &*self.repo);
             }
         }
-        loop {
-            if let Some(exported) = exporter.index.get(&tip) {
-                return Ok(exported);
+        Ok(())
+    }
+
+    /// Works on a stack of commits to export, to which it adds the missing predecessors.
+    fn export_batch(
+        &self,
+        exporter: &mut CommitExporter,
+        heads: &[HeadInfo],
+        stack: &mut Vec<Oid>,
+        stored: Arc<dyn ObjectStore>,
+        keep: &dyn Fn(Vec<(Oid, GitObject)>) -> VolumeResult<()>,
+    ) -> VolumeResult<()> {
+        // Clones never get a commit with purged content, but its successors depend on it.
+        let batch = Arc::new(MemoryStore::over(Arc::new(RedactedStore(stored))));
+        let mut objects = HashMap::new();
+        let mut bytes = 0;
+        let mut steps = 0;
+        while bytes < STAGED_BYTES_MAX
+            && steps < BATCH_STEPS_MAX
+            && let Some(id) = stack.pop()
+        {
+            steps += 1;
+            if exporter.index.get(&id).is_some() {
+                continue;
             }
-            let batch = Arc::new(MemoryStore::over(redacted.clone()));
-            let mut objects = HashMap::new();
-            let mut bytes = 0;
-            while bytes < STAGED_BYTES_MAX
-                && let Some(id) = stack.pop()
-            {
-                if exporter.index.get(&id).is_some() {
-                    continue;
-                }
-                let stage = MemoryStore::over(batch.clone());
-                let from = self.export_source(&stage, heads);
-                let input = exporter.read(from, id)?;
-                let is_missing = |id| exporter.index.get(id).is_none();
-                if input.predecessors.iter().any(is_missing) {
-                    stack.push(id);
-                    stack.extend(input.predecessors);
-                    continue;
-                }
-                let exported = exporter.export(from, &input)?;
-                exporter.index.insert(id, exported);
-                for (id, object) in stage.into_objects() {
-                    bytes += object.data.len();
-                    batch.insert(id, object.clone());
-                    objects.insert(id, object);
-                }
+
+            let stage = MemoryStore::over(batch.clone());
+            let from = self.export_source(&stage, heads);
+            let input = exporter.read(from, id)?;
+            let is_missing = |id| exporter.index.get(id).is_none();
+            if input.predecessors.iter().any(is_missing) {
+                stack.push(id);
+                stack.extend(input.predecessors);
+                continue;
             }
-            if !objects.is_empty() {
-                keep(objects.into_iter().collect())?;
+
+            let exported = exporter.export(from, &input)?;
+            exporter.index.insert(id, exported);
+            for (id, object) in stage.into_objects() {
+                bytes += object.data.len();
+                batch.insert(id, object.clone());
+                objects.insert(id, object);
             }
-            exporter.index.save();
         }
+
+        if !objects.is_empty() {
+            keep(objects.into_iter().collect())?;
+        }
+        exporter.index.save();
+        Ok(())
     }
 }
 

@@ -13,6 +13,7 @@
 //! for the network: missing data yields [`VolumeError::ContentMissing`], and callers that may block
 //! then use the [`ContentFetcher`]. Threads: any, without the table lock unless noted.
 
+mod completeness;
 pub(crate) mod container_check;
 pub(crate) mod containers;
 pub mod content_dir;
@@ -167,6 +168,7 @@ pub struct LargeFiles {
     /// The manifest heads that had expired in a view.
     expired: Mutex<Option<(View, HashSet<Oid>)>>,
     retained: retained::RetainedFileLog,
+    file_list: Mutex<large_file_list::LargeFileList>,
     /// Write-locked during eviction. Read-locked while storing content that no commit references yet.
     eviction_lock: RwLock<()>,
 }
@@ -206,6 +208,7 @@ impl LargeFiles {
             reported_view: Mutex::default(),
             expired: Mutex::default(),
             retained,
+            file_list: Mutex::default(),
             eviction_lock: RwLock::default(),
         })
     }
@@ -420,10 +423,10 @@ impl LargeFiles {
                 }
             })?;
         for (head, [replaces, outgrows]) in heads {
-            match self.missing_chunks(&head, 1) {
-                Ok(missing) => changes.added.push(NewLargeFile {
+            match self.is_complete(&head) {
+                Ok(is_complete) => changes.added.push(NewLargeFile {
                     head,
-                    is_incomplete: !missing.is_empty(),
+                    is_incomplete: !is_complete,
                     replaces,
                     outgrows,
                 }),
@@ -733,23 +736,6 @@ impl LargeFiles {
     pub fn fetch_and_copy(&self, id: &Oid, to: &File) -> VolumeResult<u64> {
         self.fetch_all(id)?;
         self.retry_with_fetch(|| self.copy_large(id, to))
-    }
-
-    /// Returns the first `limit` chunks of a large file that are missing locally.
-    ///
-    /// # Errors
-    /// Fails on a store error.
-    pub fn missing_chunks(&self, head: &Oid, limit: usize) -> VolumeResult<Vec<PositionedChunk>> {
-        let k = self.open_large(head)?;
-        let chunks = self.chunks()?;
-        if let Some(container) = chunks.container_matching(&k.head.sha256, head)?
-            && container.is_complete
-        {
-            return Ok(Vec::new());
-        }
-        let all = self.chunks_from(&k.head, 0);
-        let missing = all.filter(|p| !p.as_ref().is_ok_and(|p| chunks.has(&p.chunk.id)));
-        missing.take(limit).collect()
     }
 }
 

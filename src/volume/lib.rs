@@ -21,6 +21,7 @@
 //! | `recovery` | Opens what an earlier process has left |
 //! | `fs` | Offers POSIX operations, and access by path |
 //! | `conversion` | Turns existing files into large files |
+//! | `upkeep` | Renews and frees caches while the volume rests |
 //!
 //! Five parts are types of their own, and hold no [`Volume`]. The large files, the export, the
 //! receiver of pushes and the remover of history read through a [`VolumeStore`]; the last two commit
@@ -72,6 +73,7 @@ mod receiving;
 pub mod recovery;
 pub mod removal;
 pub mod rules;
+pub mod upkeep;
 
 use committing::{holds, worker};
 use error::VolumeError;

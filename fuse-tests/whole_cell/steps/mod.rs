@@ -83,6 +83,7 @@ const STEP_KINDS: &[StepKind] = &[
     kind("retention", "policy", &[Running, POLICY], retention::set_policy),
     kind("retention", "gc", &[Running], retention::collect),
     kind("retention", "pass-month", &[], retention::pass_month),
+    kind("retention", "rest", &[], retention::rest),
     kind("restores", "restore", &[Running, FILE, Word(&["file", "directory"]), Word(&["first", "previous"])], restores::restore),
     kind("restores", "undo", &[Running, Word(&["a", "b"])], restores::undo_by_time),
     kind("restores", "export", &[Member], restores::export),

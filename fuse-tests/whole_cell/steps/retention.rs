@@ -62,6 +62,12 @@ pub(super) fn collect(cell: &mut Cell, step: &Step) -> StepResult {
     cell.run(step.node(0), &["gc"]).accept().map(drop)
 }
 
+/// Leaves the cell alone for two rounds of upkeep, after which the nodes have renewed their caches.
+pub(super) fn rest(_: &mut Cell, _: &Step) -> StepResult {
+    std::thread::sleep(Duration::from_secs(11));
+    Ok(())
+}
+
 /// Switches the whole cell off for more than a month.
 pub(super) fn pass_month(cell: &mut Cell, _: &Step) -> StepResult {
     let members = cell.members();

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::io::{self, Write};
 use std::net::Ipv4Addr;
-use std::num::NonZeroUsize;
+use std::num::{NonZeroU64, NonZeroUsize};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -94,6 +94,12 @@ fn draw_thresholds(rng: &mut Rng) -> Thresholds {
         trie_cache_bytes: [4 << 10, usual.trie_cache_bytes][rng.usize(..2)],
         cached_chunks: [NonZeroUsize::MIN, usual.cached_chunks][rng.usize(..2)],
         journal_segment_bytes: [4 << 10, usual.journal_segment_bytes][rng.usize(..2)],
+        upkeep_commits: [1, 1, 4, usual.upkeep_commits][rng.usize(..4)],
+        landmark_generations: [
+            NonZeroU64::MIN.saturating_add(2),
+            usual.landmark_generations,
+        ][rng.usize(..2)],
+        single_file_questions: [0, 0, usual.single_file_questions][rng.usize(..3)],
     }
 }
 

@@ -4,6 +4,7 @@ use std::sync::Mutex;
 
 use cellfs_base::bytes_lru::BytesLru;
 use cellfs_base::id::Oid;
+use cellfs_base::sync::lock;
 use cellfs_base::thresholds::Thresholds;
 
 use crate::record::model::Record;
@@ -25,6 +26,12 @@ impl TrieCache {
             ids: Mutex::new(BytesLru::new(max)),
             names: Mutex::new(BytesLru::new(max)),
         }
+    }
+
+    /// Frees the nodes of each trie that has hardly been used since the last call. Returns whether it freed any.
+    pub fn clear_if_idle(&self) -> bool {
+        let has_freed_records = lock(&self.ids).clear_if_idle();
+        lock(&self.names).clear_if_idle() || has_freed_records
     }
 }
 

@@ -1,16 +1,23 @@
 //! Answers ancestry questions without trusting commit times.
 //!
-//! Each commit is read once. A commit's generation is greater than that of all its parents, so a
-//! walk can stop early. The graph's lock is taken before the caches of the object store.
+//! A commit's generation is greater than that of all its parents, so a walk can stop early. Finding a generation
+//! means walking down to commits whose generations are known. The generations are divided into bands, and a commit
+//! with a child in a higher band is a *landmark*. The landmarks are few, and end every such walk within one band.
+//!
+//! The graph's lock is taken before the caches of the object store.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex};
 
 use cellfs_base::id::Oid;
 use cellfs_base::sync::lock;
+use cellfs_base::thresholds::Thresholds;
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 
 use crate::record::{RecordResult, git_commit};
+
+/// With more nodes, the cache keeps only the landmarks.
+const NODES_MAX: usize = 1 << 16;
 
 /// What the graph keeps of one commit.
 #[derive(Debug, Clone)]
@@ -25,7 +32,33 @@ pub struct GraphNode {
 
 /// The commits read so far.
 #[derive(Debug, Default)]
-pub struct GraphCache(Mutex<HashMap<Oid, GraphNode>>);
+pub struct GraphCache(Mutex<KnownCommits>);
+
+#[derive(Debug, Default)]
+struct KnownCommits {
+    nodes: HashMap<Oid, GraphNode>,
+    /// The generations of the landmarks.
+    landmarks: HashMap<Oid, u64>,
+}
+
+impl KnownCommits {
+    fn generation_of(&self, id: &Oid) -> Option<u64> {
+        let node = self.nodes.get(id).map(|node| node.generation);
+        node.or_else(|| self.landmarks.get(id).copied())
+    }
+
+    /// Sets the generation of a node whose parents are known, and notes the parents that are landmarks.
+    fn complete(&mut self, node: &mut GraphNode) {
+        let known = |id: &Oid| Some((*id, self.generation_of(id)?));
+        let mut parents: Vec<(Oid, u64)> = node.parents.iter().filter_map(known).collect();
+        let generations = parents.iter().map(|(_, generation)| generation + 1);
+        node.generation = generations.max().unwrap_or(0);
+
+        let band = Thresholds::current().landmark_generations;
+        parents.retain(|(_, generation)| *generation / band < node.generation / band);
+        self.landmarks.extend(parents);
+    }
+}
 
 impl GraphCache {
     /// Returns the graph of the commits in `objs`.
@@ -36,7 +69,28 @@ impl GraphCache {
 
     /// Forgets all commits.
     pub fn clear(&self) {
-        lock(&self.0).clear();
+        *lock(&self.0) = KnownCommits::default();
+    }
+
+    /// Forgets all commits but the landmarks.
+    pub fn shrink(&self) {
+        lock(&self.0).nodes = HashMap::new();
+    }
+
+    /// Lists the landmarks with their generations.
+    #[must_use]
+    pub fn landmarks(&self) -> Vec<(Oid, u64)> {
+        let known = lock(&self.0);
+        Vec::from_iter(known.landmarks.iter().map(|(id, at)| (*id, *at)))
+    }
+
+    /// Returns a cache with the landmarks of an earlier cache of the same history.
+    #[must_use]
+    pub fn with_landmarks(landmarks: impl IntoIterator<Item = (Oid, u64)>) -> Self {
+        Self(Mutex::new(KnownCommits {
+            nodes: HashMap::new(),
+            landmarks: landmarks.into_iter().collect(),
+        }))
     }
 }
 
@@ -69,34 +123,52 @@ impl CommitGraph<'_> {
     /// # Errors
     /// If the commit or an ancestor cannot be read.
     pub fn node(self, id: Oid) -> RecordResult<GraphNode> {
-        let mut nodes = lock(&self.cache.0);
-        let mut stack: Vec<(Oid, Option<GraphNode>)> = Vec::new();
-        loop {
-            if let Some(node) = nodes.get(&id) {
-                return Ok(node.clone());
-            }
-            match stack.pop().unwrap_or((id, None)) {
-                (at, Some(mut node)) => {
-                    let parents = node.parents.iter().filter_map(|p| nodes.get(p));
-                    node.generation = parents.map(|p| p.generation + 1).max().unwrap_or(0);
-                    nodes.insert(at, node);
-                }
-                (at, None) if nodes.contains_key(&at) => {}
-                (at, None) => {
-                    let commit = git_commit::read(self.objs, &at)?;
-                    let node = GraphNode {
-                        generation: 0,
-                        parents: commit.parents.as_slice().into(),
-                        by_cellfs: commit
-                            .extra
-                            .iter()
-                            .any(|(key, _)| key.starts_with(b"cellfs-")),
-                    };
-                    stack.push((at, Some(node)));
-                    stack.extend(commit.parents.iter().map(|p| (*p, None)));
-                }
+        let mut known = lock(&self.cache.0);
+        if let Some(node) = known.nodes.get(&id) {
+            return Ok(node.clone());
+        }
+        if known.nodes.len() > NODES_MAX {
+            known.nodes = HashMap::new();
+        }
+
+        let mut node = self.read_node(id)?;
+        match known.landmarks.get(&id) {
+            Some(generation) => node.generation = *generation,
+            None => {
+                self.learn_generations(&mut known, &node.parents)?;
+                known.complete(&mut node);
             }
         }
+        known.nodes.insert(id, node.clone());
+        Ok(node)
+    }
+
+    /// Reads the history of `commits` down to known generations.
+    fn learn_generations(self, known: &mut KnownCommits, commits: &[Oid]) -> RecordResult<()> {
+        let mut stack = Vec::from_iter(commits.iter().map(|id| (*id, None)));
+        while let Some((id, read)) = stack.pop() {
+            if let Some(mut node) = read {
+                known.complete(&mut node);
+                known.nodes.insert(id, node);
+            } else if known.generation_of(&id).is_none() {
+                let node = self.read_node(id)?;
+                let parents = node.parents.clone();
+                stack.push((id, Some(node)));
+                stack.extend(parents.iter().map(|parent| (*parent, None)));
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads a node without its generation.
+    fn read_node(self, id: Oid) -> RecordResult<GraphNode> {
+        let commit = git_commit::read(self.objs, &id)?;
+        let mut headers = commit.extra.iter();
+        Ok(GraphNode {
+            generation: 0,
+            parents: commit.parents.as_slice().into(),
+            by_cellfs: headers.any(|(key, _)| key.starts_with(b"cellfs-")),
+        })
     }
 
     /// Lists the commits that `from` reaches and `hidden` does not, children before parents.
@@ -149,5 +221,48 @@ impl CommitGraph<'_> {
         let mut tips = self.range(commits, &parents)?;
         tips.sort_unstable();
         Ok(tips)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cellfs_storage::git::objects::MemoryStore;
+
+    use super::*;
+    use crate::record::git_commit::GitCommit;
+
+    #[test]
+    fn landmarks_give_the_same_generations_after_reading_one_band() {
+        let mut rng = fastrand::Rng::with_seed(1);
+        let objects = MemoryStore::default();
+        let mut commits: Vec<(Oid, u64)> = Vec::new();
+        for time in 0..4000 {
+            let recent = &commits[commits.len().saturating_sub(3)..];
+            let mut parents = Vec::from_iter(rng.choice(recent).copied());
+            // Now and then a branch returns after a long time.
+            let old = rng.choice(&commits).filter(|_| time % 50 == 0).copied();
+            parents.extend(old.filter(|old| !parents.contains(old)));
+            let generation = parents.iter().map(|(_, at)| at + 1).max().unwrap_or(0);
+            let parents = parents.iter().map(|(id, _)| *id).collect();
+            let commit = GitCommit::by_cellfs(Oid::from([1; 20]), parents, time, b"change\n");
+            commits.push((commit.put(&objects).unwrap(), generation));
+        }
+        let first = GraphCache::default();
+        for (id, generation) in commits.iter().rev() {
+            assert_eq!(
+                first.over(&objects).node(*id).unwrap().generation,
+                *generation
+            );
+        }
+        assert!(first.landmarks().len() < 150);
+
+        for (id, generation) in commits.iter().step_by(37) {
+            let second = GraphCache::with_landmarks(first.landmarks());
+            assert_eq!(
+                second.over(&objects).node(*id).unwrap().generation,
+                *generation
+            );
+            assert!(lock(&second.0).nodes.len() < 600);
+        }
     }
 }

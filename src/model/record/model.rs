@@ -283,8 +283,8 @@ pub mod oid_bytes {
 }
 
 /// An object id inside an option or a list.
-#[derive(Serialize, Deserialize)]
-pub(super) struct RawOid(#[serde(with = "oid_bytes")] pub(super) Oid);
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct RawOid(#[serde(with = "oid_bytes")] pub Oid);
 
 /// Optional object ids as 20 raw bytes.
 pub mod maybe_oid_bytes {

@@ -33,6 +33,8 @@ use self::spool::FetchSpool;
 const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 /// What a delta is assumed to cost, besides the growth of its object.
 const DELTA_BYTES: u64 = 50;
+/// The most objects whose sizes a plan reads.
+const ESTIMATES_MAX: usize = 20_000;
 const BUFFER_BYTES: usize = 64 << 10;
 
 /// A place in the records of a plan.
@@ -126,7 +128,11 @@ impl SendPlan {
                 whole.min(whole.saturating_sub(size(&base)) + DELTA_BYTES)
             })
         };
-        let record_bytes = objects.iter().map(estimate).collect();
+        // Reading a size costs nearly as much as reading the object, so a long plan takes samples.
+        let groups = objects.chunks(objects.len().div_ceil(ESTIMATES_MAX).max(1));
+        let repeated =
+            groups.flat_map(|group| std::iter::repeat_n(estimate(&group[0]), group.len()));
+        let record_bytes = repeated.collect();
         Self {
             digest,
             objects,

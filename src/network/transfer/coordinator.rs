@@ -3,6 +3,8 @@
 //! Invariant: only the [`StandingOrders`] outlive a panic. The next coordinator loads the wanted files
 //! again, and ignores what the tasks of its predecessor report about their files.
 
+mod loading;
+mod small_files;
 mod stall;
 mod tick;
 
@@ -21,19 +23,15 @@ use tokio::task::AbortHandle;
 
 use super::entry::DownloadEntry;
 use super::{
-    DownloadPurpose, KEEP_MAX, LOADED_CHUNKS_MAX, RangeRequest, TransferContext, TransferError,
-    TransferKey, TransferMessage, download,
+    DownloadPurpose, KEEP_MAX, RangeRequest, TransferContext, TransferError, TransferKey,
+    TransferMessage, download,
 };
-use crate::transfer::scheduler::chunk_set::ChunkSet;
 use crate::transfer::scheduler::{
     ChunkScheduler, ChunkTask, DownloadId, DownloadPace, FILES_MAX, READERS_MAX, ReaderId,
     SchedulerInput, SchedulerOutput, StallReason,
 };
 
 const TICK: Duration = Duration::from_millis(50);
-/// Maximum number of concurrent background downloads. The rest of [`FILES_MAX`] is reserved for
-/// readers.
-const BACKGROUND_FILES_MAX: usize = 16;
 /// Downloaded chunks are flushed after this time or after `FLUSH_BYTES`, bounding the loss in a
 /// crash.
 const FLUSH_AFTER: Duration = Duration::from_millis(500);
@@ -108,7 +106,12 @@ struct TransferCoordinator<'a> {
     connected: BTreeSet<NodeId>,
     /// When `connected` is read again.
     peers_due: Instant,
+    /// When the scheduler next gets a tick, unless a reader waits.
+    scheduler_due: Instant,
     stall: stall::StallClock,
+    /// The length of the latest file that was loaded for a background download.
+    recent_len: u64,
+    small_files: small_files::ArrivedFiles,
 }
 
 /// Runs until the node stops.
@@ -136,7 +139,10 @@ pub(super) async fn run(
         readers: HashMap::new(),
         connected: BTreeSet::new(),
         peers_due: Instant::now(),
+        scheduler_due: Instant::now(),
         stall: stall::StallClock::default(),
+        recent_len: u64::MAX,
+        small_files: small_files::ArrivedFiles::default(),
     };
     if let Some(pace) = coordinator.orders.pace {
         coordinator.dispatch(SchedulerInput::Pace(pace));
@@ -165,6 +171,7 @@ pub(super) async fn run(
         for message in first.into_iter().chain(later).take(BATCH) {
             coordinator.handle_message(message);
         }
+        coordinator.gather_small_files();
     }
 }
 
@@ -213,11 +220,10 @@ impl TransferCoordinator<'_> {
                 }
             }
             TransferMessage::Range(fetch) => self.fetch(fetch),
-            TransferMessage::Loaded(name, loaded) => self.on_loaded(name, loaded),
+            TransferMessage::Loaded(files) => self.on_loaded(files),
             TransferMessage::Held(peer, files, Some(availability)) => {
-                for (file, held) in files.into_iter().zip(availability) {
-                    self.dispatch(SchedulerInput::Availability { peer, file, held });
-                }
+                let answer = |(file, held)| SchedulerInput::Availability { peer, file, held };
+                self.dispatch_all(files.into_iter().zip(availability).map(answer).collect());
             }
             TransferMessage::Held(peer, files, None) => {
                 self.dispatch(SchedulerInput::QueryFailed { peer, files });
@@ -234,6 +240,7 @@ impl TransferCoordinator<'_> {
                 self.dispatch(SchedulerInput::FoundLocally { file, chunk });
             }
             TransferMessage::Finished(file, ok) => self.on_finished(file, ok),
+            TransferMessage::BatchFinished(whole) => self.on_batch_finished(&whole),
             TransferMessage::Finalized => self.is_finalizing = false,
             TransferMessage::Flushed(volume, ok) => self.on_flushed(&volume, ok),
         }
@@ -241,6 +248,12 @@ impl TransferCoordinator<'_> {
 
     fn dispatch(&mut self, input: SchedulerInput) {
         for output in self.scheduler.handle(input, self.now()) {
+            self.execute(output);
+        }
+    }
+
+    fn dispatch_all(&mut self, inputs: Vec<SchedulerInput>) {
+        for output in self.scheduler.handle_all(inputs, self.now()) {
             self.execute(output);
         }
     }
@@ -347,117 +360,6 @@ impl TransferCoordinator<'_> {
         }
     }
 
-    /// Starts queued background downloads, up to the limits.
-    fn start_queued(&mut self) {
-        let now = self.now();
-        for _ in 0..self.queue.len() {
-            let busy = self.open.values().filter(|o| o.keep).count() + self.loading.len();
-            let chunks: usize = self.open.values().map(|o| o.entry.weight()).sum();
-            if busy >= BACKGROUND_FILES_MAX
-                || chunks >= LOADED_CHUNKS_MAX
-                || self.open.len() >= FILES_MAX
-            {
-                return;
-            }
-            let Some((at, name)) = self.queue.pop_front() else {
-                return;
-            };
-            if at > now {
-                self.queue.push_back((at, name));
-            } else if let Some(file) = self.files.get(&name).copied() {
-                // The file is open only for readers. Reload the manifest to start a container from
-                // the local chunks.
-                if self.open.get(&file).is_some_and(|o| !o.keep) {
-                    self.close(file);
-                    self.load(name, None);
-                }
-            } else if !self.loading.contains_key(&name) {
-                self.load(name, None);
-            }
-        }
-    }
-
-    /// Loads a manifest in the background, for a reader or a queued download.
-    fn load(&mut self, name: TransferKey, fetch: Option<RangeRequest>) {
-        let is_loading = self.loading.contains_key(&name);
-        self.loading.entry(name.clone()).or_default().extend(fetch);
-        if is_loading {
-            return;
-        }
-        let keep = self.orders.wanted.contains_key(&name);
-        let previous = self.orders.wanted.get(&name).copied().flatten();
-        let key = name.clone();
-        self.shared.spawn_work(
-            move |shared| load(shared, &key, keep, previous),
-            |loaded| TransferMessage::Loaded(name, loaded.flatten()),
-        );
-    }
-
-    fn on_loaded(&mut self, name: TransferKey, loaded: Option<(Arc<DownloadEntry>, ChunkSet)>) {
-        let Some(waiters) = self.loading.remove(&name) else {
-            return;
-        };
-        let keep = self.orders.wanted.contains_key(&name);
-        let Some((entry, missing)) = loaded else {
-            for w in waiters {
-                refuse(&w, "the file's manifest is missing");
-            }
-            if keep {
-                self.queue.push_back((self.now() + RETRY_DELAY_MS, name));
-            }
-            return;
-        };
-        if missing.is_empty() && !entry.is_kept {
-            for w in waiters {
-                let _reader_may_be_gone = w.reply.try_send(Ok(()));
-            }
-            self.orders.paced.remove(&name);
-            if self.orders.wanted.remove(&name).is_some() {
-                self.schedule_finalize(name);
-            }
-            self.start_queued();
-            return;
-        }
-
-        // The file was queued while the manifest was loading for a reader. Queue a reload to start
-        // the container.
-        let late = keep && !entry.is_kept;
-        let keep = keep && !late;
-        if late {
-            self.queue.push_back((0, name.clone()));
-        }
-
-        let file = self.next_id();
-        let open = ActiveDownload {
-            keep,
-            is_finishing: false,
-            was_stuck: false,
-            idle_since: None,
-            last_read_end: u64::MAX,
-            ahead_to: u64::MAX,
-            ahead: AHEAD_BYTES,
-            entry,
-        };
-        let lens = open.entry.lens();
-        self.open.insert(file, open);
-        // A download can end before the next tick. The status must not be idle in the meantime.
-        self.publish_status();
-        let is_paced = self.orders.paced.contains(&name);
-        self.files.insert(name, file);
-        self.dispatch(SchedulerInput::Open {
-            file,
-            lens,
-            missing,
-            keep,
-        });
-        if is_paced {
-            self.dispatch(SchedulerInput::Paced { file, is_paced });
-        }
-        for w in waiters {
-            self.register_reader(file, w);
-        }
-    }
-
     fn fetch(&mut self, fetch: RangeRequest) {
         if let Some(file) = self.files.get(&fetch.name).copied() {
             self.register_reader(file, fetch);
@@ -468,7 +370,7 @@ impl TransferCoordinator<'_> {
         }
         let has_slot = self.open.len() + self.loading.len() < FILES_MAX;
         if has_slot || self.loading.contains_key(&fetch.name) {
-            self.load(fetch.name.clone(), Some(fetch));
+            self.load(fetch);
         } else {
             refuse(&fetch, "too many files are read at once");
         }
@@ -500,7 +402,7 @@ impl TransferCoordinator<'_> {
         self.dispatch(SchedulerInput::Drop(file));
         // Requeue the blocked readers by reloading the file.
         for read in self.take_reads(|read| read.file == file) {
-            self.load(read.fetch.name.clone(), Some(read.fetch));
+            self.load(read.fetch);
         }
     }
 
@@ -581,6 +483,9 @@ impl TransferCoordinator<'_> {
         };
         o.is_finishing = true;
         let entry = o.entry.clone();
+        if !entry.in_container && entry.len() <= PACKED_BYTES_MAX {
+            return self.small_files.add(file);
+        }
         self.shared.spawn_work(
             move |shared| download::finish(shared, &entry),
             move |is_whole| TransferMessage::Finished(file, is_whole == Some(true)),
@@ -593,7 +498,13 @@ impl TransferCoordinator<'_> {
         };
         let name = o.entry.name.clone();
         self.close(file);
-        if ok {
+        self.end_download(name, ok);
+        self.start_queued();
+    }
+
+    /// Takes a closed file off the list of wanted files if it is complete, or else queues it for later.
+    fn end_download(&mut self, name: TransferKey, is_complete: bool) {
+        if is_complete {
             tracing::debug!(volume = %name.0, head = %name.1, "large file downloaded");
             self.orders.wanted.remove(&name);
             self.orders.paced.remove(&name);
@@ -601,7 +512,6 @@ impl TransferCoordinator<'_> {
         } else if self.orders.wanted.contains_key(&name) {
             self.queue.push_back((self.now() + RETRY_DELAY_MS, name));
         }
-        self.start_queued();
     }
 
     /// Schedules a complete version to become a container, unless superseded first.
@@ -660,44 +570,4 @@ fn describe_stall(why: StallReason) -> &'static str {
         StallReason::HoldersSuspended => "the nodes that have the content do not answer",
         StallReason::Disk => "cannot write the content to this node's disk",
     }
-}
-
-/// Loads a manifest, and starts a container if a retained or cached file lacks chunks.
-fn load(
-    shared: &TransferContext,
-    name: &TransferKey,
-    keep: bool,
-    previous: Option<Oid>,
-) -> Option<(Arc<DownloadEntry>, ChunkSet)> {
-    let loaded = DownloadEntry::load(&*shared.storage, name, previous);
-    let (mut entry, missing) = loaded
-        .map_err(|e| tracing::info!(volume = %name.0, head = %name.1, error = %e, "cannot load a manifest"))
-        .ok()?;
-    if !keep && (missing.is_empty() || !shared.storage.is_cached(&name.0, &name.1)) {
-        return Some((Arc::new(entry), missing));
-    }
-
-    let chunks = shared.storage.chunks(&name.0)?;
-    // Complete a partial container even if the missing chunks are stored elsewhere locally.
-    let is_begun = matches!(chunks.container(&entry.sha256), Ok(Some(open)) if !open.is_complete)
-        && chunks.has_container(&entry.sha256, &entry.chunks);
-    if is_begun || !missing.is_empty() {
-        entry.is_kept = true;
-        let lacks: u64 = missing.iter_from(0).map(|n| entry.len_of(n)).sum();
-        let is_mostly_here = keep && previous.is_some() && 2 * lacks <= entry.len();
-        if !is_begun && (is_mostly_here || entry.len() <= PACKED_BYTES_MAX) {
-            // The chunks go into packs. The full copy follows later, or never for a small file.
-            entry.defer_container = true;
-            return Some((Arc::new(entry), missing));
-        }
-        // Without the early chunks, the download is only longer.
-        if shared.adopt_early_file(&chunks, &entry).unwrap_or(false) {
-            return load(shared, name, keep, previous);
-        }
-        let created = chunks.create_container(entry.sha256, &entry.chunks);
-        entry.in_container = created
-            .inspect_err(|error| tracing::warn!(volume = %name.0, %error, "cannot create a container for a large file"))
-            .ok()?;
-    }
-    Some((Arc::new(entry), missing))
 }

@@ -7,6 +7,7 @@
 
 mod response;
 
+use std::collections::HashSet;
 use std::fs::File as DiskFile;
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -341,9 +342,36 @@ pub(super) fn finish(shared: &TransferContext, entry: &DownloadEntry) -> bool {
     let is_whole =
         chunks.missing_chunks(&entry.chunks, 1).is_empty() && shared.flush(&entry.name.0);
     if is_whole {
-        shared.storage.on_complete(&entry.name.0, &entry.name.1);
+        shared.storage.on_complete(&entry.name.0, &[entry.name.1]);
     }
     is_whole
+}
+
+/// Like [`finish`], for files that stay in packs, with one flush for each volume. Returns the complete files. Blocking.
+pub(super) fn finish_packed(
+    shared: &TransferContext,
+    mut entries: Vec<Arc<DownloadEntry>>,
+) -> HashSet<TransferKey> {
+    let mut finished = HashSet::new();
+    entries.sort_by(|a, b| a.name.cmp(&b.name));
+    for batch in entries.chunk_by(|a, b| a.name.0 == b.name.0) {
+        let volume = &batch[0].name.0;
+        let Some(chunks) = shared.storage.chunks(volume) else {
+            continue;
+        };
+        let has_chunks =
+            |entry: &&Arc<DownloadEntry>| chunks.missing_chunks(&entry.chunks, 1).is_empty();
+        let mut whole = Vec::from_iter(batch.iter().filter(has_chunks));
+        if !shared.flush(volume) {
+            continue;
+        }
+        // A failed flush of another thread drops chunks.
+        whole.retain(has_chunks);
+        let heads = Vec::from_iter(whole.iter().map(|entry| entry.name.1));
+        shared.storage.on_complete(volume, &heads);
+        finished.extend(whole.iter().map(|entry| entry.name.clone()));
+    }
+    finished
 }
 
 fn fill_container(chunks: &ChunkStore, entry: &DownloadEntry) -> Result<(), ChunkError> {

@@ -16,7 +16,8 @@
 //! the transmitted bytes.
 //!
 //! A single task owns the scheduler, supplies monotonic time in milliseconds, and sends
-//! [`SchedulerInput::Tick`] about every 50 ms. [`upload_queue`] orders uploads.
+//! [`SchedulerInput::Tick`] about every 50 ms, and less often in a large cell.
+//! [`upload_queue`] orders uploads.
 
 pub(crate) mod chunk_set;
 mod file;
@@ -281,14 +282,31 @@ impl ChunkScheduler {
 
     /// Handles an input at time `now`, in milliseconds, and returns the actions to execute.
     pub(crate) fn handle(&mut self, input: SchedulerInput, now: u64) -> Vec<SchedulerOutput> {
+        self.handle_all([input], now)
+    }
+
+    /// Like [`Self::handle`], for several inputs. Files that are opened together share their queries.
+    pub(crate) fn handle_all(
+        &mut self,
+        inputs: impl IntoIterator<Item = SchedulerInput>,
+        now: u64,
+    ) -> Vec<SchedulerOutput> {
         let mut out = Vec::new();
+        for input in inputs {
+            self.apply(input, now, &mut out);
+        }
+        self.plan(now, &mut out);
+        out
+    }
+
+    fn apply(&mut self, input: SchedulerInput, now: u64, out: &mut Vec<SchedulerOutput>) {
         match input {
             SchedulerInput::Open {
                 file,
                 lens,
                 missing,
                 keep,
-            } => self.open(file, lens, missing, keep, now, &mut out),
+            } => self.open(file, lens, missing, keep, now, out),
             SchedulerInput::Keep { file, keep } => {
                 if let Some(f) = self.files.get_mut(&file) {
                     f.keep = keep;
@@ -301,7 +319,7 @@ impl ChunkScheduler {
                 }
             }
             SchedulerInput::Pace(pace) => self.pacer.pace = pace,
-            SchedulerInput::Drop(file) => self.drop_file(file, &mut out),
+            SchedulerInput::Drop(file) => self.drop_file(file, out),
             SchedulerInput::Need {
                 reader,
                 file,
@@ -316,7 +334,7 @@ impl ChunkScheduler {
                     deadline,
                     is_ready: false,
                 };
-                self.add_reader(reader, need, &mut out);
+                self.add_reader(reader, need, out);
             }
             SchedulerInput::CancelReader(reader) => _ = self.readers.remove(&reader),
             SchedulerInput::Up(peer) => self.on_peer_up(peer, now),
@@ -336,13 +354,11 @@ impl ChunkScheduler {
                     p.last_active = now;
                 }
             }
-            SchedulerInput::Ended(task, Ok(bytes)) => self.on_received(task, bytes, now, &mut out),
-            SchedulerInput::Ended(task, Err(why)) => self.on_chunk_failed(task, why, now, &mut out),
-            SchedulerInput::FoundLocally { file, chunk } => self.on_stored(file, chunk, &mut out),
-            SchedulerInput::Tick => self.tick(now, &mut out),
+            SchedulerInput::Ended(task, Ok(bytes)) => self.on_received(task, bytes, now, out),
+            SchedulerInput::Ended(task, Err(why)) => self.on_chunk_failed(task, why, now, out),
+            SchedulerInput::FoundLocally { file, chunk } => self.on_stored(file, chunk, out),
+            SchedulerInput::Tick => self.tick(now, out),
         }
-        self.plan(now, &mut out);
-        out
     }
 
     /// Returns the files of which a peer has yet to send requested chunks.

@@ -8,6 +8,7 @@ mod forged;
 mod measure;
 mod reading;
 mod spliced;
+mod tiny_files;
 mod versions;
 
 use std::fs::File;
@@ -41,6 +42,8 @@ fn volume() -> VolumeName {
 struct TestStorage {
     chunks: Arc<ChunkStore>,
     objects: Arc<MemoryStore>,
+    /// The files of each call of `on_complete`.
+    completed: Mutex<Vec<Vec<Oid>>>,
 }
 
 impl TransferStorage for TestStorage {
@@ -53,7 +56,9 @@ impl TransferStorage for TestStorage {
         (*name == volume()).then_some(objects)
     }
 
-    fn on_complete(&self, _: &VolumeName, _: &Oid) {}
+    fn on_complete(&self, _: &VolumeName, heads: &[Oid]) {
+        self.completed.lock().unwrap().push(heads.to_vec());
+    }
 
     fn is_cached(&self, _: &VolumeName, _: &Oid) -> bool {
         false
@@ -225,7 +230,11 @@ impl TransferTestNode {
         behavior: ServerBehavior,
     ) -> Self {
         let chunks = Arc::new(ChunkStore::open(&dir.path().join("chunks")).unwrap());
-        let storage = Arc::new(TestStorage { chunks, objects });
+        let storage = Arc::new(TestStorage {
+            chunks,
+            objects,
+            completed: Mutex::default(),
+        });
         let transfers = TransferService::new(storage.clone());
         let asked = Arc::new(AtomicU64::new(0));
         let server = Arc::new(TestChunkServer {

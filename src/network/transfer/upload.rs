@@ -221,13 +221,15 @@ pub(super) async fn serve_chunk(
     lock(&shared.uploads.asked_at).insert(peer, Instant::now());
     let id = ask.chunk();
     let class = ask.class();
-    let is_limited = class == RequestClass::Background
-        && offset.unwrap_or(0) == 0
-        && shared
-            .peers
-            .get()
-            .is_some_and(|peers| peers.is_large_cell());
-    let may_send = || !is_limited || lock(&shared.uploads.repeats).admit(id, Instant::now());
+    // In a cell of 200 members that is a minute, and in a small cell it is zero.
+    let count_lasts = shared
+        .peers
+        .get()
+        .map_or(Duration::ZERO, |peers| 60 * peers.gathering_time());
+    let is_limited =
+        class == RequestClass::Background && offset.unwrap_or(0) == 0 && !count_lasts.is_zero();
+    let may_send =
+        || !is_limited || lock(&shared.uploads.repeats).admit(id, Instant::now(), count_lasts);
     let Some(slot) = shared
         .uploads
         .acquire(peer, class)

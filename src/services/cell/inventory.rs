@@ -11,7 +11,7 @@ pub mod policy;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use cellfs_base::cid::Cid;
@@ -22,7 +22,6 @@ use cellfs_base::stamp::Stamp;
 use cellfs_base::sync::lock;
 use cellfs_storage::chunk::Sha256;
 use cellfs_volume::history::paths::ViewPathResolver;
-use cellfs_volume::large::large_file_list::LargeFileList;
 use cellfs_volume::removal::versions::{DeletedFile, VersionIndex};
 use cellfs_volume::{Volume, VolumeResult};
 
@@ -143,20 +142,19 @@ pub fn list_pathless_writes(
         }
     };
     visit_objects(service, volume, &mut add)?;
-    let files = service.state.current_files(volume)?;
-    let files: HashSet<Oid> = files.into_iter().map(|(_, head)| head).collect();
+    let large = volume.large_files();
+    let is_current = |head: &Oid| large.with_file_list(|list| list.has(head));
     for sha256 in service.with_version_index(volume, |index| index.current_ref_contents(volume))? {
         let head = service.objects.object_head(volume, sha256.0)?;
-        if !head.is_some_and(|head| files.contains(&head)) {
+        if head.as_ref().map(is_current).transpose()? != Some(true) {
             let item = InventoryItem::new(volume, ContentKind::LfsFile, sha256, head);
             add(item);
         }
     }
 
     // Without other retained content, the history need not be read.
-    let retained = volume.large_files().retained_files();
-    if retained.iter().any(|head| !files.contains(head)) {
-        let old = service.kept_versions(volume, |head| files.contains(head))?;
+    if !large.retained_beyond_view()?.is_empty() {
+        let old = service.kept_versions(volume, |_| false)?;
         for version in old.iter().filter(|version| version.file.is_some()) {
             let kind = ContentKind::OldVersion;
             add(InventoryItem::new(
@@ -174,7 +172,6 @@ pub fn list_pathless_writes(
 #[derive(Debug, Default)]
 pub struct InventoryState {
     indexes: Mutex<BTreeMap<VolumeName, Arc<Mutex<VersionIndex>>>>,
-    files: Mutex<BTreeMap<VolumeName, LargeFileList>>,
 }
 
 impl InventoryState {
@@ -187,17 +184,5 @@ impl InventoryState {
     /// Frees the cached data of a removed volume.
     pub fn forget(&self, volume: &VolumeName) {
         lock(&self.indexes).remove(volume);
-        lock(&self.files).remove(volume);
-    }
-
-    /// Returns the manifest heads of the view's large files. Reads only the changes since the last call.
-    pub fn current_files(&self, volume: &Volume) -> VolumeResult<Vec<(FileId, Oid)>> {
-        let mut lists = lock(&self.files);
-        // After an error the list has gaps, so the list returns to the table only on success.
-        let mut list = lists.remove(volume.name()).unwrap_or_default();
-        list.update(volume)?;
-        let files = list.heads().collect();
-        lists.insert(volume.name().clone(), list);
-        Ok(files)
     }
 }

@@ -16,5 +16,6 @@ pub mod settings;
 #[cfg(any(test, feature = "test-kit"))]
 pub mod test_kit;
 pub mod tokens;
+mod upkeep;
 pub mod volumes;
 pub mod wiring;

@@ -8,7 +8,6 @@ pub mod commands;
 pub mod content_disk;
 mod created;
 pub mod git_setup;
-mod history_index;
 pub mod large_file_index;
 pub mod local_paths;
 pub mod names;
@@ -146,7 +145,6 @@ impl VolumeService {
             tracing::warn!(%error, "cannot remove the uploads of an earlier run");
         }
         jobs.spawn_for("volumes", self, Self::open_created);
-        jobs.spawn_for("history-index", self, Self::index_histories);
     }
 
     /// Returns the directory for files that no later run needs.

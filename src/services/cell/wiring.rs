@@ -26,6 +26,7 @@ use crate::roles::RoleService;
 use crate::roles::tags::NodeTags;
 use crate::settings::{SettingsService, SettingsStore};
 use crate::tokens::{AccessTokens, TokenService};
+use crate::upkeep::UpkeepService;
 use crate::volumes::{MountedFolders, VolumeService, VolumeWiring};
 use crate::{events, settings};
 
@@ -112,6 +113,7 @@ pub struct CellServices {
     pub limits: Arc<LimitService>,
     /// The kind of each piece of content.
     pub inventory: Arc<InventoryService>,
+    upkeep: Arc<UpkeepService>,
 }
 
 cellfs_base::opaque_debug!(CellServices);
@@ -164,6 +166,8 @@ impl CellServices {
             settings, objects
         ] state: Default::default());
 
+        let upkeep = service!(UpkeepService [volumes, inventory]);
+
         Self {
             options,
             stop,
@@ -180,6 +184,7 @@ impl CellServices {
             objects,
             limits,
             inventory,
+            upkeep,
         }
     }
 
@@ -209,6 +214,8 @@ impl CellServices {
         peers.set_state(VERSION_KEY, env!("CARGO_PKG_VERSION"))?;
         self.messages.publish_entries(peers);
         self.jobs.spawn_for("events", &self.events, events::run);
+        self.jobs
+            .spawn_for("upkeep", &self.upkeep, UpkeepService::run);
         Ok(())
     }
 }

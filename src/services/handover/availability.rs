@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use super::holdings::{self, HoldingCheck, HoldingFinder};
 use super::reports::{HealthColor, HealthReason};
 use super::search::{ContentSafety, CopySearch};
-use super::survivors::SurvivorFinder;
+use super::survivors::{FileSelection, SurvivorFinder};
 use super::wire::{ContentName, UnavailableRequest};
 use crate::blocking::Blocking;
 use crate::inventory::InventoryItem;
@@ -111,6 +111,7 @@ impl AvailabilityCheck {
             .into_iter()
             .filter(|volume| !volume.is_waiting_for_space())
         {
+            let files = self.select_files(&volume, &connected).await;
             let began = Instant::now();
             let own = volume.clone();
             let lacking = self.blocking(move |this| {
@@ -119,7 +120,7 @@ impl AvailabilityCheck {
                     CopyHolding::Retained => {}
                     holding => drop(lacking.insert(ContentName::of(&item), (item, holding))),
                 };
-                this.survivors.visit_current(&own, &mut add)?;
+                this.survivors.visit_current(&own, files, &mut add)?;
                 Ok(lacking)
             });
             let lacking = lacking.await;
@@ -140,6 +141,23 @@ impl AvailabilityCheck {
         let until = Instant::now() + REUSE_TIME.max(listing_time * REUSE_PER_LISTING);
         memory.last = Some((outcome.clone(), until, connected));
         Ok(outcome)
+    }
+
+    /// Asks the members about all large files at once, if this node lacks any.
+    async fn select_files(
+        self: &Arc<Self>,
+        volume: &Arc<Volume>,
+        connected: &[NodeId],
+    ) -> FileSelection {
+        let lacks_files = self.blocking_with(volume, |_, volume| {
+            let large = volume.large_files();
+            Ok(large.with_file_list(|list| !list.unsecured().is_empty())?)
+        });
+        if !lacks_files.await.unwrap_or(false) {
+            return FileSelection::With;
+        }
+        let wanted = self.options.copies.max(1) as usize;
+        self.holdings.select_files(volume, connected, wanted).await
     }
 
     async fn search_volume(

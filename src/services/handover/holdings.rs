@@ -4,15 +4,21 @@ use std::sync::Arc;
 
 use cellfs_base::fan_out::FanOut;
 use cellfs_base::id::{NodeId, Oid, VolumeName};
+use cellfs_base::timeouts;
+use cellfs_network::peers::limit_silence;
 use cellfs_storage::chunk::Sha256;
 use cellfs_storage::git::objects::ObjectStore;
 use cellfs_volume::Volume;
 
+use super::survivors::FileSelection;
 use super::wire::{BATCH_MAX, ContentName, HoldingsRequest};
 use crate::blocking::Blocking;
 use crate::copies::promises::{PromiseService, verify_copy};
 use crate::inventory::kinds::CopyHolding;
 use crate::inventory::own_holding;
+use crate::levels::all_files::has_many_files;
+use crate::levels::counting::ReplicaState;
+use crate::levels::wire::{ReplicaClaim, ReplicaItem};
 use crate::members::MemberService;
 use crate::objects::ObjectService;
 use crate::roles::RoleService;
@@ -89,6 +95,37 @@ impl HoldingFinder {
         holdings
             .map(|holding| holding.unwrap_or(CopyHolding::Incomplete))
             .collect()
+    }
+
+    /// Asks `members` about all large files of the view at once. The files need no further question if `wanted` members
+    /// keep every one.
+    pub(crate) async fn select_files(
+        self: &Arc<Self>,
+        volume: &Arc<Volume>,
+        members: &[NodeId],
+        wanted: usize,
+    ) -> FileSelection {
+        let has_many = self.blocking_with(volume, |_, volume| Ok(has_many_files(volume)?));
+        if !has_many.await.unwrap_or(false) {
+            return FileSelection::With;
+        }
+
+        let claim = &ReplicaClaim {
+            volume: volume.name().clone(),
+            heads: volume.view().head_dots(),
+            items: vec![ReplicaItem::AllLargeFiles],
+        };
+        let mut asked = FanOut::new(members, |peer| {
+            limit_silence(timeouts::PROMPT_ANSWER, self.members.call(*peer, claim))
+        });
+        let mut keepers = 0;
+        while keepers < wanted {
+            let Some((_, answer)) = asked.next().await else {
+                return FileSelection::With;
+            };
+            keepers += usize::from(answer == Ok(Ok(vec![ReplicaState::Durable])));
+        }
+        FileSelection::Without
     }
 
     /// Asks members about content. Returns their answers for each piece of content.

@@ -1,7 +1,7 @@
 //! Lists what the cell loses if a node goes without a handover, for `cellfs node forget` and
 //! `cellfs node leave --force`. Moves nothing. Threads: the runtime, with disk access on blocking threads.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use cellfs_base::fan_out::FanOut;
@@ -17,11 +17,11 @@ use cellfs_volume::Volume;
 
 use super::holdings::{self, HoldingCheck, HoldingFinder};
 use super::reports::LossReport;
-use super::survivors::SurvivorFinder;
+use super::survivors::{FileSelection, SurvivorFinder};
 use super::wire::{ContentName, LossesRequest};
 use crate::blocking::Blocking;
+use crate::inventory::InventoryItem;
 use crate::inventory::kinds::CopyHolding;
-use crate::inventory::{InventoryItem, InventoryService};
 use crate::levels::counting::ReplicaState;
 use crate::levels::wire::{ReplicaClaim, ReplicaItem};
 use crate::members::MemberService;
@@ -34,7 +34,6 @@ pub(crate) struct LossFinder {
     pub(crate) members: Arc<MemberService>,
     pub(crate) roles: Arc<RoleService>,
     pub(crate) volumes: Arc<VolumeService>,
-    pub(crate) inventory: Arc<InventoryService>,
     pub(crate) holdings: Arc<HoldingFinder>,
     pub(crate) survivors: Arc<SurvivorFinder>,
 }
@@ -191,8 +190,13 @@ impl LossFinder {
                         .add(|| format!("volume {name}: changes that cannot be committed: {why}"));
                 }
             }
+            // A node that is about to go looks at every file.
+            let mut files = FileSelection::With;
+            if !commits_writes {
+                files = self.holdings.select_files(&volume, &others, 1).await;
+            }
             let listed = self.blocking_with(&volume, move |this, own| {
-                let mut items = this.survivors.list_survivors(own)?;
+                let mut items = this.survivors.list_some_survivors(own, files)?;
                 items.retain(|item| (item.own_holding(own) != CopyHolding::Incomplete) == is_own);
                 items.sort_by_key(|item| item.kind);
                 Ok(items)
@@ -243,14 +247,14 @@ impl LossFinder {
     /// Adds an item for each further file of the folder that has the content of an item. Blocking.
     fn with_equal_files(&self, volume: &Volume, items: Vec<InventoryItem>) -> Vec<InventoryItem> {
         let mut files: HashMap<Oid, Vec<FileId>> = HashMap::new();
-        for (id, head) in self
-            .inventory
-            .state
-            .current_files(volume)
-            .unwrap_or_default()
-        {
-            files.entry(head).or_default().push(id);
-        }
+        let lost: HashSet<Oid> = items.iter().filter_map(|item| item.head).collect();
+        let _else_each_content_is_named_once = volume.large_files().with_file_list(|list| {
+            if lost.iter().any(|head| list.has(head)) {
+                for (id, head) in list.heads().filter(|(_, head)| lost.contains(head)) {
+                    files.entry(head).or_default().push(id);
+                }
+            }
+        });
 
         let mut all = Vec::new();
         for item in items {

@@ -12,7 +12,15 @@ use crate::inventory::kinds::ContentKind;
 use crate::inventory::{InventoryItem, InventoryService, visit_objects};
 use crate::members::MemberService;
 use crate::objects::ObjectService;
-use crate::retention::survey::ContentSurveyor;
+use crate::retention::survey::{ContentSurveyor, SurveyScope};
+
+/// Whether a list needs the large files of the view.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FileSelection {
+    With,
+    /// Other members have vouched for all of them.
+    Without,
+}
 
 /// Lists the content that must survive this node.
 pub(crate) struct SurvivorFinder {
@@ -24,17 +32,40 @@ pub(crate) struct SurvivorFinder {
 }
 
 impl SurvivorFinder {
-    /// Visits the content whose rules say `is_current`. Reads no history.
+    /// Visits the content whose rules say `is_current`, without the large files that this node has secured. Reads no
+    /// history.
     pub(crate) fn visit_current(
         &self,
         volume: &Arc<Volume>,
+        files: FileSelection,
         visit: &mut dyn FnMut(InventoryItem),
     ) -> VolumeResult<()> {
         self.keep.scan_now(volume)?;
         let mut pushed = self
             .inventory
             .with_version_index(volume, |index| index.ref_tip_contents(volume))?;
-        for (id, head) in self.inventory.state.current_files(volume)? {
+        let mut of_files = Vec::new();
+        for sha256 in &pushed {
+            of_files.extend(
+                self.objects
+                    .object_head(volume, sha256.0)?
+                    .map(|head| (*sha256, head)),
+            );
+        }
+        let unsecured = volume.large_files().with_file_list(|list| {
+            for (sha256, _) in of_files.iter().filter(|(_, head)| list.has(head)) {
+                pushed.remove(sha256);
+            }
+            if files == FileSelection::Without || list.unsecured().is_empty() {
+                return Vec::new();
+            }
+            Vec::from_iter(
+                list.heads()
+                    .filter(|(_, head)| list.unsecured().contains(head)),
+            )
+        })?;
+
+        for (id, head) in unsecured {
             // A faulty member may have written an invalid manifest, which nobody can fetch.
             if let Ok(manifest) = volume.large_files().manifest_head(&head) {
                 pushed.remove(&manifest.sha256);
@@ -63,11 +94,24 @@ impl SurvivorFinder {
     /// Lists all content whose rules say `must_survive`, wherever it is. The versions of a file follow
     /// each other, latest first.
     pub(crate) fn list_survivors(&self, volume: &Arc<Volume>) -> CommandResult<Vec<InventoryItem>> {
+        self.list_some_survivors(volume, FileSelection::With)
+    }
+
+    /// Like [`Self::list_survivors`].
+    pub(crate) fn list_some_survivors(
+        &self,
+        volume: &Arc<Volume>,
+        files: FileSelection,
+    ) -> CommandResult<Vec<InventoryItem>> {
+        let scope = match files {
+            FileSelection::With => SurveyScope::All,
+            FileSelection::Without => SurveyScope::BeyondFiles(&[]),
+        };
         let mut items = Vec::new();
         let setting = self.inventory.stored_policy(volume.name());
-        let survey = self
-            .surveyor
-            .survey(volume, setting, &self.members.connected())?;
+        let survey =
+            self.surveyor
+                .survey_part(volume, setting, &self.members.connected(), scope)?;
         visit_objects(&self.inventory, volume, &mut |item| {
             let kind = survey
                 .contents

@@ -2,7 +2,7 @@
 //!
 //! Threads: the runtime, with disk access on blocking threads.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
@@ -21,6 +21,10 @@ use super::commands::LogCommand;
 use super::reports::LogEntry;
 use super::{HistoryService, use_current_name};
 use crate::blocking::Blocking;
+
+/// git lists so many more commits of a volume, because a child with an equal or a wrong time comes after its parent.
+const ORDERING_MARGIN: u32 = 200;
+const GIT_COUNT_MAX: u32 = i32::MAX.cast_unsigned();
 
 /// Corrects the times of `entries`, and continues below the cut of the history up to `limit`.
 pub(crate) fn complete(
@@ -94,8 +98,11 @@ pub(crate) async fn log(
         .env("GIT_CONFIG_NOSYSTEM", "1")
         .arg("--git-dir")
         .arg(v.repo().path())
-        .args(["log", "--date-order", "--format=%H%x00%at%x00%an%x00%s"])
-        .arg(format!("--max-count={limit}"))
+        .args(["log", "--parents", "--format=%H%x00%P%x00%at%x00%an%x00%s"])
+        .arg(format!(
+            "--max-count={}",
+            limit.saturating_add(ORDERING_MARGIN).min(GIT_COUNT_MAX)
+        ))
         .args(heads)
         .arg("--");
     if let Some(p) = path.filter(|p| !p.is_root()) {
@@ -115,15 +122,50 @@ pub(crate) async fn log(
     let text = String::from_utf8_lossy(&out.stdout);
     let entry = |line: &str| {
         let mut parts = line.split('\0');
-        Some(LogEntry {
-            id: parts.next()?.to_owned(),
+        let id = parts.next()?.to_owned();
+        let parents = parts
+            .next()?
+            .split_whitespace()
+            .map(str::to_owned)
+            .collect();
+        let entry = LogEntry {
+            id,
             time: parts.next()?.parse().ok()?,
             author: parts.next()?.to_owned(),
             summary: parts.next()?.to_owned(),
             ..LogEntry::default()
-        })
+        };
+        Some((entry, parents))
     };
-    Ok(text.lines().filter_map(entry).collect())
+    let mut entries = put_children_first(text.lines().filter_map(entry).collect());
+    entries.truncate(usize::try_from(limit).unwrap_or(usize::MAX));
+    Ok(entries)
+}
+
+/// Takes commits with their parents, and moves each behind its children. git's own `--date-order` would read the whole
+/// history first.
+fn put_children_first(commits: Vec<(LogEntry, Vec<String>)>) -> Vec<LogEntry> {
+    let ids = commits.iter().map(|(entry, _)| entry.id.as_str());
+    let positions: HashMap<&str, usize> = ids.zip(0..).collect();
+    let parents_of = |at: usize| {
+        let parents = commits[at].1.iter();
+        parents.filter_map(|id| positions.get(id.as_str()).copied())
+    };
+    let mut children = vec![0_usize; commits.len()];
+    for parent in (0..commits.len()).flat_map(parents_of) {
+        children[parent] += 1;
+    }
+
+    let mut ready = BTreeSet::from_iter((0..commits.len()).filter(|at| children[*at] == 0));
+    let mut ordered = Vec::new();
+    while let Some(at) = ready.pop_first() {
+        ordered.push(commits[at].0.clone());
+        for parent in parents_of(at) {
+            children[parent] -= 1;
+            ready.extend((children[parent] == 0).then_some(parent));
+        }
+    }
+    ordered
 }
 
 impl HistoryService {
@@ -214,5 +256,34 @@ impl HistoryService {
             .complete_from(&history_tip(&v.view()))?;
         entries.extend(from.filter(|_| is_cut).map(cut_entry));
         Ok(Some(entries))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_parent_that_git_lists_early_moves_behind_its_last_child() {
+        let commit = |(id, parents): (&str, &str)| {
+            let entry = LogEntry {
+                id: id.to_owned(),
+                ..LogEntry::default()
+            };
+            (
+                entry,
+                parents.split_whitespace().map(str::to_owned).collect(),
+            )
+        };
+        let listed = [
+            ("m", "a b"),
+            ("a", "p"),
+            ("p", "o"),
+            ("o", "unlisted"),
+            ("b", "p"),
+        ];
+        let ordered = put_children_first(listed.map(commit).into());
+        let ids = Vec::from_iter(ordered.iter().map(|entry| entry.id.as_str()));
+        assert_eq!(ids, ["m", "a", "b", "p", "o"]);
     }
 }

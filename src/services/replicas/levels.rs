@@ -2,11 +2,12 @@
 //!
 //! `confirm` waits until a write is durable on enough nodes, `versions` brings newer versions
 //! here before a read, `sync` serves the command, and `answer` is the side of the asked member.
-//! `counting` does the counting, and `creation` waits for a new volume.
+//! `counting` does the counting, `all_files` sums up a whole view, and `creation` waits for a new volume.
 //!
 //! Invariants: no wait outlasts its deadline, and giving up changes nothing. Threads: the runtime,
 //! with disk access on blocking threads.
 
+pub mod all_files;
 mod answer;
 pub mod commands;
 pub(crate) mod confirm;

@@ -22,7 +22,7 @@ use super::RetentionService;
 use super::reports::{
     ContentAmount, KeptContent, PolicyLoss, PurgeReport, RetentionReport, VolumeGcReport,
 };
-use super::survey::{ContentSurvey, SurveyedContent};
+use super::survey::{ContentSurvey, SurveyScope, SurveyedContent};
 use crate::blocking::Blocking;
 use crate::inventory::policy::PolicySetting;
 
@@ -207,7 +207,8 @@ impl RetentionService {
             let survey = if request.dry_run {
                 this.surveyor.survey(&volume, setting, &connected)?
             } else {
-                this.surveyor.survey_stored_policy(&volume, &connected)?
+                this.surveyor
+                    .survey_stored_policy(&volume, &connected, SurveyScope::All)?
             };
             let mut report = RetentionReport {
                 volume: volume.name().to_string(),

@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use super::expiry::ExpiryService;
-use super::survey::ContentSurvey;
+use super::survey::{ContentSurvey, SurveyScope};
 use crate::blocking::Blocking;
 
 /// The most files in one request, which has at most 1 MiB.
@@ -77,9 +77,12 @@ impl ExpiryService {
                 "consent rests on the view of the asking node"
             );
             this.presence.observe_members();
+            let files = Vec::from_iter(request.files.iter().copied().map(Sha256));
+            let scope = SurveyScope::BeyondFiles(&files);
+            let connected = this.members.connected();
             let survey = this
                 .surveyor
-                .survey_stored_policy(&volume, &this.members.connected())?;
+                .survey_stored_policy(&volume, &connected, scope)?;
             let is_needed = |sha256| {
                 let reason = survey
                     .contents

@@ -240,12 +240,19 @@ impl ExpiryService {
         let before = disk_use();
         // The policy may have changed while the members were asked.
         if !files.is_empty() && self.inventory.stored_policy(volume.name()) == survey.setting {
-            let all_heads = survey.contents.values().flat_map(|content| &content.heads);
+            let surveyed = survey.contents.values().flat_map(|content| &content.heads);
+            let mut all_heads = Vec::from_iter(surveyed.copied());
+            // The survey has left out the large files of its view, which may have been replaced since.
+            self.inventory.with_version_index(volume, |index| {
+                index.update(volume, &volume.view())?;
+                all_heads.extend(index.contents().values().flat_map(|content| &content.heads));
+                Ok(())
+            })?;
             let order = ExpiryOrder {
                 view: survey.view.clone(),
                 decided_ms: survey.decided_ms,
                 heads: heads_of(files),
-                all_heads: Arc::new(all_heads.copied().collect()),
+                all_heads: Arc::new(all_heads),
             };
             let deleted = volume.delete_expired(&order, &self.placement.known_files(volume)?)?;
             report.freed.versions = deleted.len() as u64;

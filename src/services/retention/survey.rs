@@ -91,25 +91,24 @@ impl ContentSurvey {
     }
 }
 
-/// Returns the files whose current version is to be kept here and has not arrived completely.
-fn incomplete_files(volume: &Volume, index: &VersionIndex) -> HashSet<FileId> {
-    let is_incomplete = |head: &Oid| {
-        !volume.large_files().is_retained(head)
-            && !volume.large_files().is_cached_only(head)
-            && !volume
-                .large_files()
-                .missing_chunks(head, 1)
-                .is_ok_and(|missing| missing.is_empty())
+/// The content that a survey judges.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum SurveyScope<'a> {
+    All,
+    /// May leave out the content of the view's large files, except the listed content. Such content always has a reason
+    /// to stay, and a volume can have very much of it.
+    BeyondFiles(&'a [Sha256]),
+}
+
+/// Returns whether the current version of a file is to be kept here and has not arrived completely.
+fn is_incomplete(volume: &Volume, index: &VersionIndex, file: FileId) -> VolumeResult<bool> {
+    let large = volume.large_files();
+    let is_lacking = |head: &Oid| {
+        !large.is_retained(head)
+            && !large.is_cached_only(head)
+            && !large.is_complete(head).unwrap_or(false)
     };
-    let mut files = HashSet::new();
-    for content in index.contents().values() {
-        let current = content.files.iter().filter(|(_, file)| file.is_current);
-        let mut current = current.map(|(id, _)| *id).peekable();
-        if current.peek().is_some() && content.heads.iter().any(is_incomplete) {
-            files.extend(current);
-        }
-    }
-    files
+    Ok(index.current_heads(volume, file)?.iter().any(is_lacking))
 }
 
 impl ContentSurveyor {
@@ -136,7 +135,8 @@ impl ContentSurveyor {
                 .set_expired(volume.view(), HashSet::new());
             return Ok(None);
         }
-        self.survey_stored_policy(volume, asked).map(Some)
+        self.survey_stored_policy(volume, asked, SurveyScope::BeyondFiles(&[]))
+            .map(Some)
     }
 
     /// Surveys a volume under its policy, and records the outcome in the volume and the ledger.
@@ -144,8 +144,10 @@ impl ContentSurveyor {
         &self,
         volume: &Arc<Volume>,
         asked: &[NodeId],
+        scope: SurveyScope<'_>,
     ) -> CommandResult<ContentSurvey> {
-        let mut survey = self.survey(volume, self.inventory.stored_policy(volume.name()), asked)?;
+        let setting = self.inventory.stored_policy(volume.name());
+        let mut survey = self.survey_part(volume, setting, asked, scope)?;
         volume
             .large_files()
             .set_expired(survey.view.clone(), survey.expired_heads());
@@ -166,7 +168,19 @@ impl ContentSurveyor {
         setting: Option<PolicySetting>,
         asked: &[NodeId],
     ) -> CommandResult<ContentSurvey> {
-        let survey = |index: &mut VersionIndex| self.survey_with(volume, index, setting, asked);
+        self.survey_part(volume, setting, asked, SurveyScope::All)
+    }
+
+    /// Like [`Self::survey`], for the content in `scope`.
+    pub(crate) fn survey_part(
+        &self,
+        volume: &Arc<Volume>,
+        setting: Option<PolicySetting>,
+        asked: &[NodeId],
+        scope: SurveyScope<'_>,
+    ) -> CommandResult<ContentSurvey> {
+        let survey =
+            |index: &mut VersionIndex| self.survey_with(volume, index, setting, asked, scope);
         self.inventory
             .with_version_index(volume, survey)
             .map_err(|error| {
@@ -181,6 +195,7 @@ impl ContentSurveyor {
         index: &mut VersionIndex,
         setting: Option<PolicySetting>,
         asked: &[NodeId],
+        scope: SurveyScope<'_>,
     ) -> VolumeResult<ContentSurvey> {
         // The time comes first: whatever happens during the survey is then newer than the verdict.
         let decided_ms = clock::now_ms();
@@ -198,22 +213,7 @@ impl ContentSurveyor {
             deletable: Vec::new(),
             pending_uploads: BTreeMap::new(),
         };
-        let named = index.contents().iter();
-        let mut heads: HashMap<_, _> = named
-            .map(|(sha256, content)| (*sha256, content.heads.clone()))
-            .collect();
-        let files = self
-            .volumes
-            .large_file_index(volume)
-            .map_err(std::io::Error::other)?;
-        // An interrupted write or download can leave a copy that the index lacks.
-        let retained = volume.large_files().retained_files().into_iter();
-        let retained = retained.filter_map(|head| {
-            Some((volume.large_files().manifest_head(&head).ok()?.sha256, head))
-        });
-        for (sha256, head) in files.heads_by_sha256().into_iter().chain(retained) {
-            heads.entry(sha256).or_default().insert(head);
-        }
+        let heads = self.list_contents(volume, index, scope)?;
 
         let judge = self.deletion_judge(volume, &survey.view, survey.policy, decided_ms, asked);
         self.judge_contents(volume, index, &judge, heads, &mut survey)?;
@@ -227,6 +227,51 @@ impl ContentSurveyor {
         Ok(survey)
     }
 
+    /// Lists the content in `scope`, with the manifests that claim it.
+    fn list_contents(
+        &self,
+        volume: &Arc<Volume>,
+        index: &VersionIndex,
+        scope: SurveyScope<'_>,
+    ) -> VolumeResult<HashMap<Sha256, BTreeSet<Oid>>> {
+        let large = volume.large_files();
+        let files = self.volumes.large_file_index(volume);
+        let files = files.map_err(std::io::Error::other)?;
+        let mut contents = files.list_unnamed(index);
+        let retained = match scope {
+            SurveyScope::All => {
+                contents.extend(index.contents().keys());
+                large.retained_files()
+            }
+            SurveyScope::BeyondFiles(listed) => {
+                contents.extend(index.past_contents().map(|(sha256, _)| sha256));
+                contents.extend(listed);
+                // A client may rely on the content of a file, and push a pointer after the file has gone.
+                contents.extend(volume.recent_uploads().into_keys());
+                let earlier_uploads = self.presence.ledger.lock().uploads(volume.name());
+                contents.extend(earlier_uploads.into_keys().map(Sha256));
+                large.retained_beyond_view()?
+            }
+        };
+
+        let mut found = HashMap::<_, BTreeSet<Oid>>::new();
+        for sha256 in contents {
+            let history = index.contents().get(&sha256);
+            let mut heads = files.heads_of(&sha256);
+            heads.extend(history.into_iter().flat_map(|history| &history.heads));
+            if history.is_some() || !heads.is_empty() {
+                found.entry(sha256).or_default().extend(heads);
+            }
+        }
+        // An interrupted write or download can leave a copy that the index lacks.
+        for head in retained {
+            if let Ok(manifest) = large.manifest_head(&head) {
+                found.entry(manifest.sha256).or_default().insert(head);
+            }
+        }
+        Ok(found)
+    }
+
     fn judge_contents(
         &self,
         volume: &Volume,
@@ -238,17 +283,25 @@ impl ContentSurveyor {
         let refs = index.ref_contents(volume, judge)?;
         let chunks = volume.chunks()?;
         let in_use = volume.contents_in_use()?;
-        let incomplete = incomplete_files(volume, index);
         let earlier_uploads = self.presence.ledger.lock().uploads(volume.name());
         let recent_uploads = volume.recent_uploads();
         let snapshot_judge = SnapshotJudge::new(survey.policy, survey.decided_ms);
         // A ref can name git-lfs content of which this node has no manifest.
         for sha256 in refs.current.iter().chain(&refs.former) {
-            heads.entry(*sha256).or_default();
+            let named = index.contents().get(sha256).into_iter();
+            let named = named.flat_map(|history| &history.heads);
+            heads.entry(*sha256).or_default().extend(named);
         }
         for (ref sha256, heads) in heads {
             let history = index.contents().get(sha256);
-            let mut files = history.into_iter().flat_map(|history| history.files.keys());
+            let mut lacks_successor = false;
+            let files = || history.into_iter().flat_map(|history| history.files.iter());
+            // Current content has a better reason.
+            if files().all(|(_, lifetime)| !lifetime.is_current) {
+                for (file, _) in files() {
+                    lacks_successor |= is_incomplete(volume, index, *file)?;
+                }
+            }
             let object = self.objects.catalog.entry(volume.name(), &sha256.0)?;
             let uploaded_ms = recent_uploads
                 .get(sha256)
@@ -265,7 +318,7 @@ impl ContentSurveyor {
             let evidence = ContentEvidence {
                 facts,
                 is_in_use: heads.iter().any(|head| in_use.contains(head)),
-                lacks_successor: files.any(|file| incomplete.contains(file)),
+                lacks_successor,
                 ..shared
             };
             let (kind, reason) = classify(&evidence, judge, &snapshot_judge);

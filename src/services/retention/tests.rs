@@ -44,7 +44,7 @@ fn versions_are_kept_by_period_day_and_month() {
         (at(1, 5), at(58, 5), None),
     ] {
         let lifetime = VersionLifetime {
-            written: vec![stamp(1, 1, written)],
+            written: [stamp(1, 1, written)].into(),
             removed: vec![stamp(1, 2, removed)],
             is_current: false,
         };
@@ -102,7 +102,7 @@ fn period_counts_from_the_arrival_of_a_removal_whatever_its_stamp() {
             times.update(|log| log.record(&[commit], &[], now_ms, true));
         }
         let lifetime = VersionLifetime {
-            written: vec![written],
+            written: [written].into(),
             removed: vec![removed],
             is_current: false,
         };

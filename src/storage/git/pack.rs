@@ -14,6 +14,7 @@ use std::collections::HashMap;
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Read, Write};
 use std::path::Path;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use flate2::bufread::ZlibDecoder;
@@ -25,8 +26,10 @@ use gix_pack::data::{Entry, Version};
 use tempfile::TempPath;
 
 pub use self::delta::SharedRange;
+use cellfs_base::bytes_lru::BytesLru;
 use cellfs_base::id::Oid;
 use cellfs_base::io_error::ignore_not_found;
+use cellfs_base::sync::lock;
 
 use super::objects::{GitObject, ObjectKind, id_of};
 
@@ -40,6 +43,10 @@ const DELTA_OBJECT_BYTES_MIN: usize = 1024;
 /// A longer tree is stored without compression. Most of it is ids, and each commit stores a new version.
 const COMPRESSED_TREE_BYTES_MAX: usize = 32 << 10;
 
+/// A shorter entry is stored without compression. Resetting zlib would take longer than all other work on the entry.
+const COMPRESSED_BYTES_MIN: usize = 200;
+/// The memory for the objects that were read back from a received pack, which are the bases of the next ones.
+const READ_BACK_BYTES_MAX: usize = 16 << 20;
 /// The most output of one call of zlib.
 const ZLIB_STEP_BYTES: usize = 256 << 10;
 
@@ -74,8 +81,21 @@ struct PackIndexEntry {
 }
 
 /// The deltas of a pack that this process writes, by the offsets of their entries.
-#[derive(Debug, Default)]
-struct DeltaEntries(HashMap<u64, DeltaEntry>);
+#[derive(Debug)]
+struct DeltaEntries {
+    by_offset: HashMap<u64, DeltaEntry>,
+    /// Without these objects, each read would apply a whole chain of deltas.
+    recent: Mutex<BytesLru<u64, GitObject>>,
+}
+
+impl Default for DeltaEntries {
+    fn default() -> Self {
+        Self {
+            by_offset: HashMap::new(),
+            recent: Mutex::new(BytesLru::new(READ_BACK_BYTES_MAX)),
+        }
+    }
+}
 
 #[derive(Debug, Clone, Copy)]
 struct DeltaEntry {
@@ -89,14 +109,24 @@ struct DeltaEntry {
 
 impl DeltaEntries {
     /// Reads an object, which may be a delta.
-    fn read(&self, file: &File, offset: u64) -> io::Result<(ObjectKind, Vec<u8>)> {
-        let Some(entry) = self.0.get(&offset) else {
-            return read_entry(file, offset);
+    fn read(&self, file: &File, offset: u64) -> io::Result<GitObject> {
+        if let Some(object) = lock(&self.recent).get(&offset) {
+            return Ok(object.clone());
+        }
+
+        let (kind, data) = match self.by_offset.get(&offset) {
+            None => read_entry(file, offset)?,
+            Some(entry) => {
+                let base = self.read(file, entry.base_offset)?;
+                let mut instructions = Vec::new();
+                inflate(file, entry.data_offset, &mut instructions)?;
+                (base.kind, delta::apply(&base.data, &instructions)?)
+            }
         };
-        let (kind, base) = self.read(file, entry.base_offset)?;
-        let mut instructions = Vec::new();
-        inflate(file, entry.data_offset, &mut instructions)?;
-        Ok((kind, delta::apply(&base, &instructions)?))
+        let bytes = data.len() + size_of::<(u64, GitObject)>();
+        let object = GitObject::new(kind, data);
+        lock(&self.recent).put(offset, object.clone(), bytes);
+        Ok(object)
     }
 }
 
@@ -194,7 +224,7 @@ impl PackWriter {
         }
         let base = self.entries.get(position).ok_or(io::ErrorKind::NotFound)?;
         let base_offset = base.offset;
-        let (base_kind, base_len, depth) = match self.deltas.0.get(&base_offset) {
+        let (base_kind, base_len, depth) = match self.deltas.by_offset.get(&base_offset) {
             Some(base) => (base.kind, base.object_len, base.depth + 1),
             None => {
                 self.out.flush()?;
@@ -218,7 +248,7 @@ impl PackWriter {
             object_len: data.len(),
             depth,
         };
-        self.deltas.0.insert(self.offset, described);
+        self.deltas.by_offset.insert(self.offset, described);
         self.add_entry(id, header, &instructions)
     }
 
@@ -246,10 +276,10 @@ impl PackWriter {
     ///
     /// # Errors
     /// Fails on I/O errors, or if there is no such object.
-    pub fn read_back(&mut self, position: usize) -> io::Result<Vec<u8>> {
+    pub fn read_back(&mut self, position: usize) -> io::Result<GitObject> {
         let entry = self.entries.get(position).ok_or(io::ErrorKind::NotFound)?;
         self.out.flush()?;
-        Ok(self.deltas.read(self.out.inner.get_ref(), entry.offset)?.1)
+        self.deltas.read(self.out.inner.get_ref(), entry.offset)
     }
 
     /// Writes the trailer and the index, then fsyncs pack and index.
@@ -294,8 +324,9 @@ impl WrittenPack {
         let Ok(at) = self.entries.binary_search_by_key(id, |e| e.id) else {
             return Ok(None);
         };
-        let (kind, data) = self.deltas.read(&self.file, self.entries[at].offset)?;
-        Ok(Some(GitObject::new(kind, data)))
+        self.deltas
+            .read(&self.file, self.entries[at].offset)
+            .map(Some)
     }
 
     /// Writes the index, then fsyncs pack and index concurrently so the file system can use a
@@ -318,7 +349,7 @@ impl WrittenPack {
             idx,
             name: format!("pack-{}", self.checksum),
             entries: self.entries,
-            is_whole: self.deltas.0.is_empty(),
+            is_whole: self.deltas.by_offset.is_empty(),
             bytes: self.bytes,
         })
     }
@@ -524,6 +555,13 @@ impl EntryEncoder {
         out: &mut Vec<u8>,
     ) -> io::Result<()> {
         header.write_to(data.len() as u64, out)?;
+        if let Ok(len) = u8::try_from(data.len())
+            && data.len() < COMPRESSED_BYTES_MIN
+        {
+            append_stored(len, data, out);
+            return Ok(());
+        }
+
         let mut stored;
         let zlib = if header == Header::Tree && data.len() > COMPRESSED_TREE_BYTES_MAX {
             stored = Compress::new(Compression::none(), true);
@@ -548,6 +586,23 @@ impl EntryEncoder {
             }
         }
     }
+}
+
+/// Appends a zlib stream (RFC 1950) with one final block that is not compressed (RFC 1951, section 3.2.4).
+fn append_stored(len: u8, data: &[u8], out: &mut Vec<u8>) {
+    const ADLER_MODULUS: u32 = 65_521;
+    out.extend_from_slice(&[0x78, 0x01, 0x01, len, 0, !len, 0xff]);
+    out.extend_from_slice(data);
+
+    // Neither sum can overflow with so few bytes.
+    let mut low = 1;
+    let mut high = 0;
+    for byte in data {
+        low += u32::from(*byte);
+        high += low;
+    }
+    let checksum = (high % ADLER_MODULUS) << 16 | (low % ADLER_MODULUS);
+    out.extend_from_slice(&checksum.to_be_bytes());
 }
 
 /// Writes a pack index without syncing. `entries` must be sorted by id.
@@ -596,7 +651,11 @@ mod tests {
     fn git_accepts_our_packs() {
         let dir = tempfile::tempdir().unwrap();
         let repo = crate::git::repo::BareRepo::create(&dir.path().join("r")).unwrap();
-        let mut w = PackWriter::create(&repo.incoming_dir(), 3).unwrap();
+        let mut w = PackWriter::create(&repo.incoming_dir(), 303).unwrap();
+        // The short ones are not compressed, and these bytes give the largest sums in their checksum.
+        for len in 0..300 {
+            w.add(ObjectKind::Blob, &vec![0xff; len]).unwrap();
+        }
         let blob = w.add(ObjectKind::Blob, b"hello\n").unwrap();
         let big: Vec<u8> = (0..300_000u32).flat_map(|n| n.to_le_bytes()).collect();
         w.add(ObjectKind::Blob, &big).unwrap();

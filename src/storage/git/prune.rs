@@ -124,6 +124,7 @@ impl KeptPacks {
                 }
             }
         }
+        repo.remove_derived()?;
         repo.add_shallow(shallow.iter().copied())?;
         durable::replace(&repo.path().join(INTENT_FILE), doomed.as_bytes(), 0o600)?;
         // A reader that misses an object must already see the new count.
@@ -165,7 +166,7 @@ mod tests {
 
     fn repo_with_blobs(dir: &Path) -> (BareRepo, [Oid; 3]) {
         let repo = BareRepo::create(&dir.join("r")).unwrap();
-        let ids = [1, 2, 3].map(|n| repo.put(ObjectKind::Blob, vec![n; 100]).unwrap());
+        let ids = [1, 2, 3].map(|n| repo.put(ObjectKind::Blob, vec![n; 1000]).unwrap());
         (repo, ids)
     }
 
@@ -180,8 +181,10 @@ mod tests {
         list.push(&ids[0], b"a name\nwith a break");
         assert!((1..100).contains(&list.disk_bytes(&repo).unwrap()));
         packs.add(&repo, &list, false).unwrap();
+        repo.save_derived("names", 0, &"a purged name").unwrap();
         let permit = repo.permit_prune(Duration::ZERO).unwrap();
         packs.remove_others(&repo, HashSet::new(), &permit).unwrap();
+        assert!(!repo.path().join("derived").exists());
         for repo in [&repo, &BareRepo::open(repo.path()).unwrap()] {
             assert_eq!(ids.map(|id| repo.has(&id).unwrap()), [true, false, false]);
         }

@@ -23,6 +23,7 @@ use super::salvage::ObjectSalvager;
 use super::tail::{HeldBacklog, HeldObjects};
 
 mod cache;
+mod derived;
 mod leases;
 mod prefix;
 mod ref_files;
@@ -61,6 +62,7 @@ pub struct BareRepo {
     times: times::RepoTimes,
     leases: Arc<leases::LeaseTable>,
     prune_count: AtomicU64,
+    read_count: AtomicU64,
     pub(super) rewrites: Mutex<super::repack::RewriteCount>,
     pub(super) damage: super::repair::DamageAlarm,
     /// Reads the packs in place of gix; see [`Self::open_for_salvage`].
@@ -169,6 +171,7 @@ impl BareRepo {
             times: times::RepoTimes::load(path),
             leases: Arc::default(),
             prune_count: AtomicU64::new(0),
+            read_count: AtomicU64::new(0),
             rewrites: Mutex::default(),
             damage: Default::default(),
             salvager,
@@ -263,10 +266,26 @@ impl BareRepo {
         self.prune_count.fetch_add(1, Ordering::SeqCst);
     }
 
+    /// Frees the cached objects if they have hardly been used since the last call. Returns whether it did.
+    pub fn release_idle_caches(&self) -> bool {
+        let is_idle = lock(&self.recent).clear_if_idle();
+        if is_idle {
+            // Each handle has a cache of delta bases.
+            lock(&self.idle).handles.clear();
+        }
+        is_idle
+    }
+
     /// Returns a count that rises with each prune, and outdates caches of the history.
     #[must_use]
     pub fn prune_count(&self) -> u64 {
         self.prune_count.load(Ordering::SeqCst)
+    }
+
+    /// Returns how often an object was looked up in the packs, because no cache had it.
+    #[must_use]
+    pub fn read_count(&self) -> u64 {
+        self.read_count.load(Ordering::Relaxed)
     }
 
     /// Runs a read that holds no lease, and starts it again if a prune made it fail: a walk can
@@ -494,6 +513,7 @@ impl BareRepo {
 
     fn read_packed(&self, id: &Oid) -> Result<Option<(ObjectKind, Vec<u8>)>, ObjectError> {
         const AT: &str = "reading an object";
+        self.read_count.fetch_add(1, Ordering::Relaxed);
         if let Some((file, at)) = self.find_unscanned(id) {
             let entry = read_entry(&file, at);
             return entry.map(Some).map_err(|e| ObjectError::store(AT, e));

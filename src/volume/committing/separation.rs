@@ -360,7 +360,7 @@ impl VolumeEvidence<'_> {
 impl SeparationContext for VolumeEvidence<'_> {
     fn find_commit(&mut self, dot: Dot) -> RecordResult<Option<RecordCommit>> {
         let dot_of = |commit: &RecordCommit| Some(commit.head.stamp.dot());
-        self.records.find(&*self.volume.repo, dot, dot_of)
+        self.records.find(&*self.volume.repo, dot, dot, dot_of)
     }
 
     fn is_edit(&mut self, old: TypedBlob, new: TypedBlob, method: WriteMethod) -> Option<bool> {

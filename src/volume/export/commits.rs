@@ -13,7 +13,7 @@ use cellfs_base::stamp::Dot;
 use cellfs_model::merge::pushed_tree::have_same_files;
 use cellfs_model::merge::view::{EXPORT_HEADER, IDS_HEADER, MERGE_HEADER, dot_of};
 use cellfs_model::merge::{escape, visible};
-use cellfs_model::record::commit_graph::GraphCache;
+use cellfs_model::record::commit_graph::CommitGraph;
 use cellfs_model::record::git_commit::{self, GitCommit};
 use cellfs_model::record::model::FileKind;
 use cellfs_model::record::state::RecordState;
@@ -32,11 +32,15 @@ pub(super) const REWRITTEN: &[u8] = b"done";
 /// The value of [`EXPORT_HEADER`] in commits whose export reads `.gitignore` only as git does.
 const FIRST_RULES: &[u8] = b"1";
 
+/// The most record commits that stay known between two exports.
+const KEPT_RECORDS_MAX: usize = 4096;
+
 /// Where the export reads and writes.
 #[derive(Clone, Copy)]
 pub(super) struct ExportSource<'a> {
     pub(super) src: RecordStore<'a>,
     pub(super) repo: &'a BareRepo,
+    pub(super) graph: CommitGraph<'a>,
     pub(super) heads: &'a [HeadInfo],
 }
 
@@ -57,7 +61,6 @@ pub(super) struct ExportInput {
 #[derive(Debug)]
 pub(super) struct CommitExporter {
     pub(super) index: ExportIndex,
-    graph: GraphCache,
     /// Finds the record commit that was made together with a content commit.
     records: RecordFinder<(Dot, Oid)>,
 }
@@ -66,8 +69,14 @@ impl CommitExporter {
     pub(super) fn new(index: ExportIndex) -> Self {
         Self {
             index,
-            graph: GraphCache::default(),
             records: RecordFinder::default(),
+        }
+    }
+
+    /// Frees what the export of a long backlog has needed.
+    pub(super) fn release_memory(&mut self) {
+        if self.records.visited_count() > KEPT_RECORDS_MAX {
+            self.records = RecordFinder::default();
         }
     }
 
@@ -106,9 +115,10 @@ impl CommitExporter {
         content: Oid,
     ) -> RecordResult<Option<commit::RecordCommit>> {
         self.records.add_heads(from.heads);
-        self.records.find(from.src.objs, (dot, content), |commit| {
-            Some((commit.head.stamp.dot(), commit.head.content?))
-        })
+        self.records
+            .find(from.src.objs, dot, (dot, content), |commit| {
+                Some((commit.head.stamp.dot(), commit.head.content?))
+            })
     }
 
     fn exported(&self, id: Oid) -> ExportedCommit {
@@ -118,7 +128,7 @@ impl CommitExporter {
 
     /// Writes the exported form of one commit.
     pub(super) fn export(
-        &mut self,
+        &self,
         from: ExportSource<'_>,
         input: &ExportInput,
     ) -> RecordResult<ExportedCommit> {
@@ -174,7 +184,7 @@ impl CommitExporter {
 
         let mut parents = Vec::from_iter(parents);
         if parents.len() > 1 {
-            parents = self.graph.over(from.src.objs).independent(&parents)?;
+            parents = from.graph.independent(&parents)?;
         }
         let id = rewrite(from.src.objs, commit, tree, parents, &findings)?;
         Ok(ExportedCommit { id, status })

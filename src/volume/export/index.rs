@@ -120,7 +120,7 @@ impl ExportIndex {
     pub(super) fn save(&mut self) {
         match self.file.as_mut().map(|file| file.append(&self.unsaved)) {
             Some(Err(error)) => tracing::warn!(%error, "cannot save the index of exported commits"),
-            _ => self.unsaved.clear(),
+            _ => self.unsaved = Vec::new(),
         }
     }
 }

@@ -21,29 +21,46 @@ use crate::inodes::save_names::is_temporary_name;
 const RANDOM_SUFFIX_LEN: usize = 6;
 
 /// The names from the root down to a directory.
-type DirectoryPath = Vec<Vec<u8>>;
+pub(super) type DirectoryPath = Vec<Vec<u8>>;
 
 /// A version of a file that a commit has, and that no parent of the commit has.
-struct AddedFile {
-    name: Vec<u8>,
-    blob: Oid,
-    commit: Oid,
+pub(super) struct AddedFile {
+    pub(super) name: Vec<u8>,
+    pub(super) blob: Oid,
+    pub(super) commit: Oid,
 }
 
 /// The changes of a range of commits to one directory.
 #[derive(Default)]
-struct DirectoryChanges {
-    added: Vec<AddedFile>,
+pub(super) struct DirectoryChanges {
+    pub(super) added: Vec<AddedFile>,
     /// The latest tree of the directory that has a `.gitignore`.
-    last_with_rules: Option<Oid>,
+    pub(super) last_with_rules: Option<Oid>,
 }
 
 /// A directory of the newest commit, which may lack the directory.
-struct NewestDirectory {
-    path: DirectoryPath,
-    content: Option<Oid>,
-    exported: Option<Oid>,
+pub(super) struct NewestDirectory {
+    pub(super) path: DirectoryPath,
+    content: TreeListing,
+    exported: TreeListing,
     rules: DirectoryRules,
+}
+
+impl NewestDirectory {
+    /// Whether clones have no file of this name.
+    pub(super) fn is_absent(&self, name: &[u8]) -> bool {
+        self.exported.get(name).is_none_or(ListedObject::is_tree)
+    }
+
+    pub(super) fn is_hidden(&self, name: &[u8]) -> bool {
+        self.is_absent(name) && self.rules.ignores_file(name)
+    }
+
+    /// Lists the blobs of the files that the rules hide from clones.
+    pub(super) fn hidden_blobs(&self) -> impl Iterator<Item = Oid> {
+        let hidden = self.content.iter().filter(|(name, _)| self.is_hidden(name));
+        hidden.filter_map(|(_, entry)| (!entry.is_tree()).then_some(entry.id))
+    }
 }
 
 /// The versions of files that the newest rules ignore, in commits whose own rules do not.
@@ -67,27 +84,11 @@ impl LeakedFiles {
         exported: Oid,
     ) -> RecordResult<Self> {
         let changes = read_changes(objects, commits)?;
-        let mut children: HashMap<&[Vec<u8>], Vec<&Vec<u8>>> = HashMap::new();
-        for (name, parent) in changes.keys().filter_map(|path| path.split_last()) {
-            children.entry(parent).or_default().push(name);
-        }
-
         let mut leaks = Self::default();
-        let mut stack = vec![NewestDirectory {
-            path: Vec::new(),
-            content: Some(content),
-            exported: Some(exported),
-            rules: DirectoryRules::default(),
-        }];
-        while let Some(mut dir) = stack.pop() {
-            let Some(changed) = changes.get(&dir.path) else {
-                continue;
-            };
-            // A directory that was renamed or removed meanwhile is judged by the directory's last rules.
-            let content = listing::read(objects, dir.content.or(changed.last_with_rules))?;
-            let exported = listing::read(objects, dir.exported)?;
-            dir.rules.load(objects, &content)?;
-            let ignored = select_ignored(objects, &changed.added, &dir.rules, &content, &exported)?;
+        let last_with_rules = |changed: &DirectoryChanges| changed.last_with_rules;
+        let trees = [content, exported];
+        visit_directories(objects, &changes, last_with_rules, trees, |dir, changed| {
+            let ignored = select_ignored(objects, &changed.added, dir)?;
             for files in ignored.chunk_by(|a, b| a.commit == b.commit) {
                 // A file that is exported against its commit's own rules is tracked.
                 let own = read_rules(objects, files[0].commit, &dir.path)?;
@@ -95,15 +96,8 @@ impl LeakedFiles {
                     leaks.insert(&dir.path, file);
                 }
             }
-            for name in children.get(dir.path.as_slice()).into_iter().flatten() {
-                stack.push(NewestDirectory {
-                    path: join(&dir.path, name),
-                    content: dir.content.and_then(|_| listing::subtree(&content, name)),
-                    exported: listing::subtree(&exported, name),
-                    rules: dir.rules.enter(name),
-                });
-            }
-        }
+            Ok(())
+        })?;
         Ok(leaks)
     }
 
@@ -237,8 +231,55 @@ fn join(path: &[Vec<u8>], name: &[u8]) -> DirectoryPath {
     path.iter().cloned().chain([name.to_vec()]).collect()
 }
 
+/// Visits each directory with `changes` as the newest commit has it. `trees` are that commit's content tree and its
+/// exported tree.
+pub(super) fn visit_directories<T>(
+    objects: &dyn ObjectStore,
+    changes: &HashMap<DirectoryPath, T>,
+    last_with_rules: impl Fn(&T) -> Option<Oid>,
+    trees: [Oid; 2],
+    mut visit: impl FnMut(&NewestDirectory, &T) -> RecordResult<()>,
+) -> RecordResult<()> {
+    let mut children: HashMap<&[Vec<u8>], Vec<&Vec<u8>>> = HashMap::new();
+    for (name, parent) in changes.keys().filter_map(|path| path.split_last()) {
+        children.entry(parent).or_default().push(name);
+    }
+
+    let mut stack = vec![(
+        DirectoryPath::new(),
+        trees.map(Some),
+        DirectoryRules::default(),
+    )];
+    while let Some((path, [content_tree, exported_tree], mut rules)) = stack.pop() {
+        let Some(changed) = changes.get(&path) else {
+            continue;
+        };
+
+        // A directory that was renamed or removed meanwhile is judged by the directory's last rules.
+        let content = listing::read(objects, content_tree.or_else(|| last_with_rules(changed)))?;
+        let exported = listing::read(objects, exported_tree)?;
+        rules.load(objects, &content)?;
+        for name in children.get(path.as_slice()).into_iter().flatten() {
+            let subtrees = [
+                content_tree.and_then(|_| listing::subtree(&content, name)),
+                listing::subtree(&exported, name),
+            ];
+            stack.push((join(&path, name), subtrees, rules.enter(name)));
+        }
+
+        let dir = NewestDirectory {
+            path,
+            content,
+            exported,
+            rules,
+        };
+        visit(&dir, changed)?;
+    }
+    Ok(())
+}
+
 /// Compares each of `commits`, children first, with its parents.
-fn read_changes(
+pub(super) fn read_changes(
     objects: &dyn ObjectStore,
     commits: &[Oid],
 ) -> RecordResult<HashMap<DirectoryPath, DirectoryChanges>> {
@@ -284,25 +325,21 @@ fn read_changes(
 }
 
 /// Returns the files among a directory's `added` files that clones now lack because of the rules.
-fn select_ignored<'a>(
+pub(super) fn select_ignored<'a>(
     objects: &dyn ObjectStore,
     added: &'a [AddedFile],
-    rules: &DirectoryRules,
-    content: &TreeListing,
-    exported: &TreeListing,
+    dir: &NewestDirectory,
 ) -> RecordResult<Vec<&'a AddedFile>> {
-    let is_absent = |name: &[u8]| exported.get(name).is_none_or(ListedObject::is_tree);
-    let is_hidden = |name: &[u8]| is_absent(name) && rules.ignores_file(name);
-    let absent = added.iter().filter(|file| is_absent(&file.name));
+    let is_hidden = |name: &[u8]| dir.is_hidden(name);
+    let absent = added.iter().filter(|file| dir.is_absent(&file.name));
     let (mut selected, others): (Vec<_>, Vec<_>) = absent.partition(|file| is_hidden(&file.name));
     if others.is_empty() {
         return Ok(selected);
     }
 
     // Many programs write a file under a temporary name, which no pattern matches.
-    let hidden = content.iter().filter(|(name, _)| is_hidden(name));
-    let hidden = hidden.filter_map(|(_, entry)| (!entry.is_tree()).then_some(entry.id));
-    let blobs: HashSet<Oid> = hidden
+    let blobs: HashSet<Oid> = dir
+        .hidden_blobs()
         .chain(selected.iter().map(|version| version.blob))
         .collect();
     for file in others {
@@ -355,6 +392,7 @@ mod tests {
     use cellfs_storage::git::objects::MemoryStore;
 
     use super::*;
+    use crate::export::suspects::ChangeSummary;
 
     /// Writes a tree from words of the form `PATH=CONTENT`.
     fn tree(objects: &MemoryStore, files: &str) -> Oid {
@@ -390,6 +428,13 @@ mod tests {
         let newest = history[history.len() - 1];
         let content = tree(&objects, &format!("{newest} {hidden}"));
         let leaks = LeakedFiles::find(&objects, &commits, content, tree(&objects, newest)).unwrap();
+        let mut summary = ChangeSummary::default();
+        for commit in commits.iter().rev() {
+            summary.add(&objects, &[*commit]).unwrap();
+        }
+        let is_suspect = summary.may_leak(&objects, content, tree(&objects, newest));
+        assert!(leaks.is_empty() || is_suspect.unwrap(), "{history:?}");
+
         let graph = cache.over(&objects);
         let tip = leaks.remove_from(graph, &commits, commits[0]).unwrap();
         let cleaned = graph.range(&[tip], &[]).unwrap();
@@ -401,6 +446,51 @@ mod tests {
             .map(|entries| tree(&objects, entries))
             .collect();
         assert_eq!(actual, expected, "{history:?}");
+    }
+
+    #[test]
+    fn a_summary_suspects_every_leak_and_little_else() {
+        let names = ["a", "b", ".env", "x.log", "sedAb3xYz", ".env.aB3xYz"];
+        let [mut leaking, mut clean, mut false_alarms] = [0; 3];
+        for seed in 0..2000 {
+            let mut rng = fastrand::Rng::with_seed(seed);
+            let objects = MemoryStore::default();
+            let draw = |rng: &mut fastrand::Rng, names: &[&str], count| {
+                let mut files = String::new();
+                for _ in 0..rng.usize(..count) {
+                    let dir = ["", "p/"][rng.usize(..2)];
+                    let name = names[rng.usize(..names.len())];
+                    files += &format!("{dir}{name}={} ", rng.u8(..4));
+                }
+                let rules = ["", "", ".gitignore=.env", "p/.gitignore=*.log"];
+                files + rules[rng.usize(..rules.len())]
+            };
+
+            let mut history = Vec::from_iter((0..3).map(|_| draw(&mut rng, &names, 3)));
+            history.push(draw(&mut rng, &names[..2], 3));
+            let mut commits = Vec::new();
+            let mut summary = ChangeSummary::default();
+            for files in &history {
+                let parents = Vec::from_iter(commits.first().copied());
+                let commit = GitCommit::by_cellfs(tree(&objects, files), parents, 0, b"change\n");
+                commits.insert(0, commit.put(&objects).unwrap());
+                summary.add(&objects, &commits[..1]).unwrap();
+            }
+
+            let exported = tree(&objects, &history[3]);
+            let hidden = ["", ".env=1", "p/x.log=2"][rng.usize(..3)];
+            let content = tree(&objects, &format!("{} {hidden}", history[3]));
+            let leaks = LeakedFiles::find(&objects, &commits, content, exported).unwrap();
+            let is_suspect = summary.may_leak(&objects, content, exported).unwrap();
+            assert!(leaks.is_empty() || is_suspect, "seed {seed}");
+            leaking += usize::from(!leaks.is_empty());
+            clean += usize::from(leaks.is_empty());
+            false_alarms += usize::from(leaks.is_empty() && is_suspect);
+        }
+        assert!(
+            leaking > 100 && false_alarms < clean / 5,
+            "{leaking} {false_alarms} {clean}"
+        );
     }
 
     #[test]

@@ -88,6 +88,11 @@ impl HistoryExport {
         }
 
         let mut published = stored_commits(graph, published)?;
+        let exported = git_commit::read(stage, &tip)?.tree;
+        if served.is_none() && self.rules_out_leaks(graph, view, [tip, exported], &published)? {
+            return Ok(LeakVerdict::Clean);
+        }
+
         for id in graph.range(&[tip], &published)? {
             if self.repo.is_shallow(&id)
                 || !graph.node(id)?.by_cellfs
@@ -98,7 +103,6 @@ impl HistoryExport {
         }
 
         let commits = graph.range(&[tip], &published)?;
-        let exported = git_commit::read(stage, &tip)?.tree;
         let leaks = LeakedFiles::find(stage, &commits, view.tree, exported)?;
         Ok(match served {
             _ if leaks.is_empty() => LeakVerdict::Clean,
@@ -141,7 +145,12 @@ impl HistoryExport {
             return Ok(());
         }
 
-        let lost = graph.range(&[served], &self.head_commits(&view)?)?;
+        let tips = self.head_commits(&view)?;
+        if self.is_known_ancestor(graph, served, &tips)? {
+            return Ok(());
+        }
+
+        let lost = graph.range(&[served], &tips)?;
         if lost.is_empty() || !was_dropped_by_replacement(graph, content, served)? {
             return Ok(());
         }
@@ -168,7 +177,7 @@ impl HistoryExport {
 }
 
 /// Leaves out the commits that this node has not received, or has pruned.
-fn stored_commits(
+pub(super) fn stored_commits(
     graph: CommitGraph<'_>,
     commits: impl IntoIterator<Item = Oid>,
 ) -> VolumeResult<Vec<Oid>> {

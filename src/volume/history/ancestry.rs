@@ -44,20 +44,33 @@ impl<K: Eq + Hash> RecordFinder<K> {
         self.queue.extend(ids.filter(|id| self.visited.insert(*id)));
     }
 
-    /// Returns the commit with `key`. Every call must pass the same `key_of`.
+    /// Returns how many commits the search has met.
+    pub(crate) fn visited_count(&self) -> usize {
+        self.visited.len()
+    }
+
+    /// Returns the commit with `key`, which must have the stamp `dot`. Every call must pass the same `key_of`.
     pub(crate) fn find(
         &mut self,
         objects: &dyn ObjectStore,
+        dot: Dot,
         key: K,
         key_of: fn(&RecordCommit) -> Option<K>,
     ) -> RecordResult<Option<RecordCommit>> {
+        // The history of these commits lacks the dot, so they wait for a later query.
+        let mut postponed = Vec::new();
         while !self.found.contains_key(&key)
             && let Some(id) = self.queue.pop_front()
         {
             let record = commit::decode(objects, &id)?;
             self.found.extend(key_of(&record).map(|key| (key, id)));
-            self.enqueue(record.frontier.into_iter());
+            if record.head.has_seen(dot) {
+                self.enqueue(record.frontier.into_iter());
+            } else {
+                postponed.push(id);
+            }
         }
+        self.queue.extend(postponed);
         let found = self.found.get(&key);
         found.map(|id| commit::decode(objects, id)).transpose()
     }

@@ -19,7 +19,7 @@ use cellfs_model::merge::ref_table::RefTable;
 use cellfs_model::record::cache::TrieCache;
 use cellfs_model::record::commit_graph::{CommitGraph, GraphCache};
 use cellfs_model::record::draft::DotResolver;
-use cellfs_model::record::model::Record;
+use cellfs_model::record::model::{RawOid, Record};
 use cellfs_model::record::{RecordStore, git_commit, trie};
 use cellfs_storage::git::objects::{GitObject, LayeredStore, MemoryStore, ObjectStore};
 use cellfs_storage::git::repo::BareRepo;
@@ -31,6 +31,8 @@ use super::view::View;
 use super::warnings::VolumeWarnings;
 use crate::journal::{Journal, JournalEntry};
 use crate::{AuthorIdentity, VolumeResult};
+
+const LANDMARKS_FILE: &str = "landmarks";
 
 /// The holder of the view, which is the inode table.
 pub(crate) trait ViewSource: std::fmt::Debug + Send + Sync {
@@ -67,6 +69,8 @@ impl VolumeStore {
         journal: Arc<Journal>,
         view_source: Arc<dyn ViewSource>,
     ) -> Self {
+        let landmarks: Vec<(RawOid, u64)> = repo.load_derived(LANDMARKS_FILE).unwrap_or_default();
+        let landmarks = landmarks.into_iter().map(|(id, at)| (id.0, at));
         Self {
             warnings: VolumeWarnings::new(name.clone()),
             name,
@@ -76,7 +80,7 @@ impl VolumeStore {
             cache: TrieCache::default(),
             journal,
             view_source,
-            graph: GraphCache::default(),
+            graph: GraphCache::with_landmarks(landmarks),
             ref_table: Mutex::default(),
             arrivals: times::ArrivalWatch::default(),
             has_switched: OnceLock::new(),
@@ -102,6 +106,16 @@ impl VolumeStore {
 
     pub(crate) fn graph<'a>(&'a self, objs: &'a dyn ObjectStore) -> CommitGraph<'a> {
         self.graph.over(objs)
+    }
+
+    /// Saves the landmarks of the commit graph for the next start, and frees the rest of the graph.
+    pub(crate) fn save_landmarks(&self, prune_count: u64) -> VolumeResult<()> {
+        self.graph.shrink();
+        let landmarks = self.graph.landmarks().into_iter();
+        let landmarks = Vec::from_iter(landmarks.map(|(id, at)| (RawOid(id), at)));
+        Ok(self
+            .repo
+            .save_derived(LANDMARKS_FILE, prune_count, &landmarks)?)
     }
 
     /// Forgets the ancestry of commits, after a prune.

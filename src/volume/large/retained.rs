@@ -33,6 +33,8 @@ const _: () = assert!(MAGIC[7] == b'0' + format::COPY_STATES);
 const BODY_BYTES: usize = 21;
 /// The log is compacted when records outnumber files by more than this number.
 const COMPACTION_SLACK: u64 = 4096;
+/// The most changes that wait for their reader.
+const CHANGES_MAX: usize = 1 << 18;
 
 /// Whether the local content of a large file is evictable or counts as a replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,10 +62,16 @@ fn decode_record(body: &[u8; BODY_BYTES]) -> Option<(Oid, Option<ContentStatus>)
 struct RetainedFileTable {
     heads: HashMap<Oid, ContentStatus>,
     file: RecordFile<BODY_BYTES>,
+    /// The files whose state has changed since [`RetainedFileLog::take_changes`], or `None` if they are too many.
+    changed: Option<Vec<Oid>>,
 }
 
 impl RetainedFileTable {
     fn set(&mut self, head: Oid, state: Option<ContentStatus>) {
+        match &mut self.changed {
+            Some(changed) if changed.len() < CHANGES_MAX => changed.push(head),
+            _ => self.changed = None,
+        }
         match state {
             Some(state) => drop(self.heads.insert(head, state)),
             None => drop(self.heads.remove(&head)),
@@ -82,7 +90,11 @@ impl RetainedFileLog {
             decode_record(body).map(|r| records.push(r))
         })?;
         let heads = HashMap::new();
-        let mut list = RetainedFileTable { heads, file };
+        let mut list = RetainedFileTable {
+            heads,
+            file,
+            changed: None,
+        };
         for (head, state) in records {
             list.set(head, state);
         }
@@ -95,6 +107,16 @@ impl RetainedFileLog {
         self.set(&other.heads_in(ContentStatus::Cached), CACHED, |was| {
             was.is_none()
         })
+    }
+
+    /// Returns the files whose state has changed since the last call, or `None` if any may have.
+    pub(super) fn take_changes(&self) -> Option<Vec<Oid>> {
+        self.list().changed.replace(Vec::new())
+    }
+
+    /// Lists the retained files, also those whose manifest is not stored yet.
+    pub(super) fn list_retained(&self) -> Vec<Oid> {
+        self.heads_in(ContentStatus::Retained)
     }
 
     fn list(&self) -> MutexGuard<'_, RetainedFileTable> {

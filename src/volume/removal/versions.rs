@@ -1,17 +1,20 @@
 //! An index of the large content that a volume's history names, with the lifetime of each version.
 //!
 //! Content is identified by its SHA-256, because git-lfs pointers name no manifest. The index lives
-//! in memory. The first update reads every record commit, and later updates only the new commits.
+//! in memory. An update reads the commits since the last update, or since the last saved state.
 //! Before a prune removes commits, the file `lifetimes` saves what they tell.
 //!
 //! Invariant: after an error the index is incomplete and must be discarded. Threads: any that may
 //! block.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+mod saved;
+
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
+use cellfs_base::compact_map::CompactMap;
 use cellfs_base::copy_number::CopyNumber;
-use cellfs_base::id::{FileId, Oid};
+use cellfs_base::id::{BranchId, FileId, Oid};
 use cellfs_base::stamp::Stamp;
 use cellfs_base::state_file::StateFormat;
 use cellfs_base::{format, ref_name};
@@ -21,12 +24,14 @@ use cellfs_model::record::cache::TrieCache;
 use cellfs_model::record::commit::{self, RecordCommit};
 use cellfs_model::record::model::{FileKind, Record};
 use cellfs_model::record::ref_markers::{CUT, PURGES, PUSHED_STATE};
+use cellfs_model::record::removal::HistoryRemovals;
 use cellfs_model::record::state::RecordState;
 use cellfs_model::record::{RecordResult, RecordStore, git_commit};
 use cellfs_storage::chunk::{Sha256, manifest};
 use cellfs_storage::git::closure;
 use cellfs_storage::git::objects::{ObjectError, ObjectKind, ObjectStore};
 use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
 
 use super::snapshot_contents::SnapshotContents;
 use crate::error::VolumeError;
@@ -44,21 +49,28 @@ const LIFETIMES_FORMAT: StateFormat = StateFormat::new(format::REMOVALS);
 /// The history of one piece of content.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct ContentHistory {
-    /// The manifest heads under which records have the content.
+    /// The manifest heads under which records have the content, in ascending order.
     #[serde(with = "cellfs_model::record::removal::oid_list")]
-    pub heads: BTreeSet<Oid>,
+    pub heads: SmallVec<[Oid; 1]>,
     /// The lifetime of the content in each file.
-    pub files: BTreeMap<FileId, VersionLifetime>,
+    pub files: CompactMap<FileId, VersionLifetime>,
     /// The first push that brought a pointer to the content, as a lifetime of one commit.
-    pushed: Option<VersionLifetime>,
+    pushed: Option<Box<VersionLifetime>>,
 }
 
 impl ContentHistory {
     /// Returns the lifetimes in files. Content that no file ever had lives only at its first push.
     #[must_use]
     pub fn lifetimes(&self) -> Vec<&VersionLifetime> {
-        let pushed = self.pushed.iter().filter(|_| self.files.is_empty());
+        let pushed = self.pushed.as_deref().filter(|_| self.files.is_empty());
         self.files.values().chain(pushed).collect()
+    }
+
+    /// Returns whether the content is a large file of the view, and no file has lost it.
+    fn is_only_current(&self) -> bool {
+        !self.heads.is_empty()
+            && !self.files.is_empty()
+            && self.files.values().all(|file| file.is_current)
     }
 
     /// Returns the file that has the content or had it last, and the commit that took it from there.
@@ -73,7 +85,7 @@ impl ContentHistory {
 }
 
 /// What decided the number of copies of a large file when the file was deleted.
-#[derive(Debug)]
+#[derive(Debug, Serialize, Deserialize)]
 pub struct DeletedFile {
     /// The deleting commit.
     stamp: Stamp,
@@ -96,9 +108,13 @@ pub struct RefContents {
 #[derive(Debug, Default)]
 pub struct VersionIndex {
     view: Option<View>,
+    /// The version vector of the commits that have been read.
+    seen: Vec<(BranchId, u64)>,
     /// The repository's count of prunes when the index began.
     prunes: u64,
     contents: HashMap<Sha256, ContentHistory>,
+    /// The keys of `contents`, without those that are only current.
+    past: HashSet<Sha256>,
     deleted_files: HashMap<FileId, Arc<DeletedFile>>,
     /// The lifetimes of the values of branches and tags.
     ref_values: HashMap<Oid, VersionLifetime>,
@@ -193,10 +209,10 @@ impl VersionIndex {
     /// Fails if the history cannot be read.
     pub fn update(&mut self, volume: &Volume, view: &View) -> VolumeResult<()> {
         if self.view.is_none() || self.prunes != volume.repo.prune_count() {
-            *self = Self::load(volume);
+            *self = Self::load_saved(volume, view).unwrap_or_else(|| Self::load_lifetimes(volume));
         }
         let before = self.view.replace(view.clone());
-        let known = before.as_ref().map(View::seen).unwrap_or_default();
+        let known = std::mem::replace(&mut self.seen, view.seen());
         let cache = TrieCache::new(NODES_BYTES_MAX);
         let src = RecordStore::new(&*view.stage, &cache);
         let mut queue = view.head_ids();
@@ -223,11 +239,14 @@ impl VersionIndex {
         for (stamp, tip) in pushes {
             for sha256 in self.all_pushes.take_new_files(&volume.repo, tip)? {
                 let pushed = &mut self.contents.entry(sha256).or_default().pushed;
-                pushed.get_or_insert_with(|| VersionLifetime {
-                    written: vec![stamp],
-                    removed: vec![stamp],
-                    is_current: false,
+                pushed.get_or_insert_with(|| {
+                    Box::new(VersionLifetime {
+                        written: [stamp].into(),
+                        removed: vec![stamp],
+                        is_current: false,
+                    })
                 });
+                self.past.insert(sha256);
             }
         }
         visit_large_contents(
@@ -239,19 +258,8 @@ impl VersionIndex {
             },
         )?;
         let removals = volume.removals()?;
-        for lifetime in self.lifetimes_mut().filter(|_| !removals.points.is_empty()) {
-            // This node was away during the cut, and never gets the commit that removed the version.
-            let written = lifetime.written.iter();
-            let stand_ins: Option<Vec<_>> = written
-                .map(|stamp| removals.stand_in(stamp.dot()))
-                .collect();
-            if let Some(points) =
-                stand_ins.filter(|_| !lifetime.is_current && lifetime.removed.is_empty())
-            {
-                lifetime
-                    .removed
-                    .extend(points.iter().map(|point| point.stamp).max());
-            }
+        if !removals.points.is_empty() {
+            self.end_cut_off_lifetimes(&removals);
         }
 
         // A node that joined after the cut knows these versions from nowhere else.
@@ -266,7 +274,29 @@ impl VersionIndex {
                 self.note_deletion(version.file, version.stamp, path, number);
             }
         }
+
+        let is_only_current = |sha256: &_| {
+            self.contents
+                .get(sha256)
+                .is_none_or(ContentHistory::is_only_current)
+        };
+        self.past.retain(|sha256| !is_only_current(sha256));
+        self.past.shrink_to(2 * self.past.len());
         Ok(())
+    }
+
+    /// Ends the lifetimes of versions whose removing commit this node never gets, because it was away during a cut.
+    fn end_cut_off_lifetimes(&mut self, removals: &HistoryRemovals) {
+        for sha256 in &self.past {
+            let histories = self.contents.get_mut(sha256).into_iter();
+            let lifetimes = histories.flat_map(|history| history.files.values_mut());
+            for lifetime in lifetimes.filter(|open| !open.is_current && open.removed.is_empty()) {
+                let written = lifetime.written.iter();
+                let points = written.map(|stamp| Some(removals.stand_in(stamp.dot())?.stamp));
+                let points: Option<Vec<Stamp>> = points.collect();
+                lifetime.removed.extend(points.into_iter().flatten().max());
+            }
+        }
     }
 
     /// Returns what the history says of a piece of content. All nodes with this view agree on it.
@@ -326,7 +356,7 @@ impl VersionIndex {
     }
 
     /// Starts from the saved lifetimes. Without them, content that only removed commits name stays.
-    fn load(volume: &Volume) -> Self {
+    fn load_lifetimes(volume: &Volume) -> Self {
         let prunes = volume.repo.prune_count();
         let saved: Vec<([u8; 32], ContentHistory)> =
             LIFETIMES_FORMAT.read_or_default(&volume.dir().join(LIFETIMES_FILE));
@@ -345,6 +375,7 @@ impl VersionIndex {
             }
         }
         Self {
+            past: contents.keys().copied().collect(),
             contents,
             prunes,
             ..Self::default()
@@ -357,10 +388,10 @@ impl VersionIndex {
     /// Fails on an I/O error.
     pub fn save(&mut self, volume: &Volume) -> VolumeResult<()> {
         for lifetime in self.lifetimes_mut() {
-            for stamps in [&mut lifetime.written, &mut lifetime.removed] {
-                stamps.sort_unstable();
-                stamps.dedup();
-            }
+            lifetime.written.sort_unstable();
+            lifetime.written.dedup();
+            lifetime.removed.sort_unstable();
+            lifetime.removed.dedup();
         }
         let all = Vec::from_iter(
             self.contents
@@ -405,8 +436,13 @@ impl VersionIndex {
         head: Option<Oid>,
     ) -> &mut VersionLifetime {
         let content = self.contents.entry(sha256).or_default();
-        content.heads.extend(head);
-        content.files.entry(file).or_default()
+        if let Some(head) = head
+            && let Err(at) = content.heads.binary_search(&head)
+        {
+            content.heads.insert(at, head);
+        }
+        self.past.insert(sha256);
+        content.files.get_or_default(file)
     }
 
     fn add_file_changes(
@@ -481,6 +517,37 @@ impl VersionIndex {
     #[must_use]
     pub fn contents(&self) -> &HashMap<Sha256, ContentHistory> {
         &self.contents
+    }
+
+    /// Like [`Self::contents`], but leaves out most of the view's large files, and nothing else.
+    pub fn past_contents(&self) -> impl Iterator<Item = (&Sha256, &ContentHistory)> {
+        let past = self.past.iter();
+        past.filter_map(|sha256| self.contents.get_key_value(sha256))
+    }
+
+    /// Returns the repository's count of prunes when the index began. An index forgets content only at a prune.
+    #[must_use]
+    pub fn prune_count(&self) -> u64 {
+        self.prunes
+    }
+
+    /// Lists the manifest heads under which the content of a file in the view of the last update is known.
+    ///
+    /// # Errors
+    /// Fails if the file's record cannot be read.
+    pub fn current_heads(&self, volume: &Volume, file: FileId) -> VolumeResult<Vec<Oid>> {
+        let Some(view) = &self.view else {
+            return Ok(Vec::new());
+        };
+        let record = view.state.record(volume.store.source(view), file)?;
+        let current = large_contents(volume, &*view.stage, record.as_ref())?;
+        let histories = current
+            .iter()
+            .filter_map(|(sha256, _)| self.contents.get(sha256));
+        Ok(histories
+            .flat_map(|history| &history.heads)
+            .copied()
+            .collect())
     }
 
     /// Describes the latest deletion of a large file, unless the deleting commit was cut away.

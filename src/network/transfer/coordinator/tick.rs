@@ -31,10 +31,15 @@ impl TransferCoordinator<'_> {
             self.extend_waits(peer);
         }
         self.expire_readers();
-        self.dispatch(SchedulerInput::Tick);
+        // The scheduler's tick is a pass over all members.
+        if !self.readers.is_empty() || self.scheduler_due <= Instant::now() {
+            self.scheduler_due = Instant::now() + peers.gathering_time() / 4;
+            self.dispatch(SchedulerInput::Tick);
+        }
         self.tasks.retain(|_, t| !t.is_finished());
         self.close_idle();
         self.start_queued();
+        self.gather_small_files();
         self.finalize_next();
         self.flush();
         self.publish_status();
@@ -57,6 +62,7 @@ impl TransferCoordinator<'_> {
     pub(super) fn is_idle(&self) -> bool {
         self.open.is_empty()
             && self.loading.is_empty()
+            && self.small_files.count() == 0
             && self.queue.is_empty()
             && self.finalize_at.is_empty()
             && self.tasks.is_empty()
@@ -158,7 +164,7 @@ impl TransferCoordinator<'_> {
             .filter(|key| self.orders.wanted.contains_key(key));
         let mut s = DownloadStatus {
             files: self.open.len() as u64,
-            waiting: (self.queue.len() + starting.count()) as u64,
+            waiting: (self.queue.len() + starting.count() + self.small_files.count()) as u64,
             bytes_done: self.shared.received_bytes.load(Ordering::Relaxed),
             ..DownloadStatus::default()
         };

@@ -362,9 +362,15 @@ impl ChunkScheduler {
     /// Moves requests queued at slow peers to idle peers, to speed up the end of a download. A
     /// chunk in transmission moves only if the transfer has stalled.
     fn steal(&mut self, now: u64, out: &mut Vec<SchedulerOutput>) {
+        // In a large cell nearly all peers are idle, so a pass over all of them for each would fill a core.
+        let busy = self.peers.iter().filter(|(_, p)| !p.requests.is_empty());
+        let busy: Vec<NodeId> = busy.map(|(peer, _)| *peer).collect();
         let idle = self.peers.iter().filter(|(_, p)| p.is_idle(now));
-        for peer in idle.map(|(peer, _)| *peer).collect::<Vec<_>>() {
-            if let Some(slow) = self.find_request_to_steal(peer, now) {
+        let thieves = idle
+            .map(|(peer, _)| *peer)
+            .filter(|peer| self.files.values().any(|f| f.holders.contains_key(peer)));
+        for peer in thieves.collect::<Vec<_>>() {
+            if let Some(slow) = self.find_request_to_steal(peer, &busy, now) {
                 self.cancel(slow, out);
                 let task = ChunkTask { peer, ..slow };
                 self.request_chunk(task, RequestClass::Background, now, out);
@@ -372,10 +378,13 @@ impl ChunkScheduler {
         }
     }
 
-    fn find_request_to_steal(&self, thief: NodeId, now: u64) -> Option<ChunkTask> {
+    fn find_request_to_steal(&self, thief: NodeId, busy: &[NodeId], now: u64) -> Option<ChunkTask> {
         let t = self.peers.get(&thief)?;
         let mut best: Option<(u64, ChunkTask)> = None;
-        for (&peer, p) in self.peers.iter().filter(|(n, _)| **n != thief) {
+        for (&peer, p) in busy
+            .iter()
+            .filter_map(|peer| self.peers.get_key_value(peer))
+        {
             let last = p.requests.iter().max_by_key(|(_, a)| (a.class, a.number));
             let last = last.filter(|(_, a)| a.class == RequestClass::Background);
             let Some((&(file, chunk), request)) = last else {

@@ -60,7 +60,7 @@ impl InventoryService {
             let refs = index.ref_contents(volume, &judge)?;
             let snapshot_judge = SnapshotJudge::new(policy, clock::now_ms());
             let mut kept = Vec::new();
-            for (sha256, history) in index.contents() {
+            for (sha256, history) in index.past_contents() {
                 let evidence = index.evidence(volume, &refs, sha256);
                 let (kind, _) = classify(&evidence, &judge, &snapshot_judge);
                 if !kind.rules().is_placed_as_version || history.heads.iter().any(&is_current) {

@@ -27,7 +27,7 @@ fn version(days_ago: u64, is_current: bool) -> VersionLifetime {
         ..Stamp::default()
     };
     VersionLifetime {
-        written: vec![stamp],
+        written: [stamp].into(),
         removed: vec![stamp],
         is_current,
     }

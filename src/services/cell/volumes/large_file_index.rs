@@ -39,6 +39,8 @@ use cellfs_storage::git::pack;
 use cellfs_volume::Volume;
 use cellfs_volume::error::VolumeError;
 use cellfs_volume::history::chain::{self, CommitStorage};
+use cellfs_volume::removal::versions::VersionIndex;
+use smallvec::SmallVec;
 use tempfile::TempPath;
 
 const MAGIC: [u8; 8] = [
@@ -107,7 +109,9 @@ pub enum LocalAvailability {
 struct ManifestHeadLog {
     file: RecordFile<HEAD_BYTES>,
     /// The manifests claiming a SHA-256. Several claims mean that a member lied.
-    known: HashMap<Sha256, Vec<ManifestHead>>,
+    known: HashMap<Sha256, SmallVec<[ManifestHead; 1]>>,
+    /// The keys of `known` that the history may not name, and the count of prunes for which that holds.
+    unnamed: Option<(Vec<Sha256>, u64)>,
     /// Manifests whose content matched the SHA-256, as hashed since the node started.
     verified: HashMap<Sha256, ManifestHead>,
     /// Manifests whose content did not match.
@@ -129,7 +133,8 @@ impl ManifestHeadLog {
         )?;
         let mut heads = Self {
             file,
-            known: HashMap::new(),
+            known: HashMap::with_capacity(found.len()),
+            unnamed: None,
             verified: HashMap::new(),
             refuted: HashSet::new(),
         };
@@ -141,6 +146,9 @@ impl ManifestHeadLog {
 
     fn insert(&mut self, head: ManifestHead) {
         let all = self.known.entry(head.sha256).or_default();
+        if let Some((unnamed, _)) = self.unnamed.as_mut().filter(|_| all.is_empty()) {
+            unnamed.push(head.sha256);
+        }
         if !all.contains(&head) {
             all.push(head);
         }
@@ -220,11 +228,24 @@ impl LargeFileIndex {
         all.map(|h| id_of(ObjectKind::Blob, &h.encode())).collect()
     }
 
-    /// Returns the ids of the known manifest heads, each with the SHA-256 that the head claims.
-    pub fn heads_by_sha256(&self) -> Vec<(Sha256, Oid)> {
+    /// Returns the ids of the manifest heads that claim a SHA-256.
+    pub fn heads_of(&self, sha256: &Sha256) -> Vec<Oid> {
         let heads = self.heads();
-        let all = heads.known.values().flatten();
-        all.map(|head| (head.sha256, head_id(head))).collect()
+        let claims = heads.known.get(sha256).into_iter().flatten();
+        claims.map(head_id).collect()
+    }
+
+    /// Lists the content that `versions` does not name, at the cost of that content and of the new entries.
+    pub fn list_unnamed(&self, versions: &VersionIndex) -> Vec<Sha256> {
+        let mut heads = self.heads();
+        let prunes = versions.prune_count();
+        let mut unnamed = match heads.unnamed.take() {
+            Some((unnamed, count)) if count == prunes => unnamed,
+            _ => heads.known.keys().copied().collect(),
+        };
+        unnamed.retain(|sha256| !versions.contents().contains_key(sha256));
+        heads.unnamed = Some((unnamed.clone(), prunes));
+        unnamed
     }
 
     /// Returns whether there is no entry.

@@ -6,7 +6,7 @@
 //! and `old_versions` list. The placement's eviction removes unwanted content.
 
 pub(crate) mod contents;
-pub(super) mod downloads;
+pub(crate) mod downloads;
 mod lookup;
 mod objects;
 mod old_versions;
@@ -85,10 +85,10 @@ impl TransferStorage for VolumeTransferStorage {
         Some(repo)
     }
 
-    fn on_complete(&self, volume: &VolumeName, head: &Oid) {
+    fn on_complete(&self, volume: &VolumeName, heads: &[Oid]) {
         let v = self.volumes.get(volume);
-        if let Some(Err(e)) = v.map(|v| v.large_files().mark_retained_unless_cached(&[*head])) {
-            tracing::warn!(%volume, %head, error = %e, "cannot mark the file as retained");
+        if let Some(Err(e)) = v.map(|v| v.large_files().mark_retained_unless_cached(heads)) {
+            tracing::warn!(%volume, error = %e, "cannot mark files as retained");
         }
         self.volumes.note_arrival();
         self.passes.sources.request_review();
@@ -227,7 +227,7 @@ impl KeepService {
         let is_complete = volume.large_files().missing_chunks(&head, 1)?.is_empty();
         if is_complete {
             // The mark lets peers rely on the copy, so the chunks must be durable first.
-            volume.chunks()?.flush()?;
+            volume.large_files().make_durable(&head)?;
             volume.large_files().mark_retained_unless_cached(&[head])?;
             self.passes.request_pass();
         }

@@ -28,7 +28,7 @@ use cellfs_base::readable::format_count;
 use cellfs_base::sync::lock;
 use cellfs_base::tasks;
 use cellfs_base::{jobs, timeouts};
-use cellfs_control::failure::CommandResult;
+use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_network::peers::limit_silence;
 use cellfs_network::request::RequestTable;
 use cellfs_storage::chunk::manifest::{ManifestCursor, ManifestNodeKind};
@@ -50,6 +50,10 @@ use crate::roles::RoleService;
 use crate::volumes::VolumeService;
 
 const TICK: Duration = Duration::from_secs(1);
+/// How long a new promise waits for others, so that one write of the file serves them all.
+const PROMISE_PATIENCE: Duration = Duration::from_millis(20);
+/// The same for the end of a promise, for which nobody waits.
+const RELEASE_PATIENCE: Duration = Duration::from_millis(200);
 /// The most files about which the members are asked at once.
 const INQUIRIES_AT_ONCE: usize = 8;
 
@@ -97,7 +101,7 @@ pub(crate) struct PromiseWaiters {
 pub fn verify_copy(v: &Volume, head: &Oid) -> VolumeResult<bool> {
     let chunks = v.chunks()?;
     let list = v.large_files().manifest_head(head)?;
-    chunks.flush()?;
+    v.large_files().make_durable(head)?;
     let mut cursor = ManifestCursor::new(&list, 0);
     let repo = v.repo();
     let mut get = |id: &Oid, kind| match kind {
@@ -142,15 +146,48 @@ impl PromiseService {
     async fn handle_copy_input(self: &Arc<Self>, input: CopyInput<CopyKey>) {
         let work = self.blocking(move |this| Ok(this.promise_book.handle(input)));
         match work.await {
-            Ok(outputs) => outputs.into_iter().for_each(|output| self.execute(output)),
+            Ok(outputs) => self.execute_all(outputs).await,
             Err(e) => tracing::debug!(error = %e, "promise event dropped during shutdown"),
         }
+    }
+
+    async fn execute_all(self: &Arc<Self>, mut outputs: Vec<CopyOutput<CopyKey>>) {
+        let is_promise = |output: &_| matches!(output, CopyOutput::Answer(_, true));
+        let patience = if outputs.iter().any(is_promise) {
+            PROMISE_PATIENCE
+        } else {
+            RELEASE_PATIENCE
+        };
+        if outputs.contains(&CopyOutput::Persist)
+            && let Err(error) = self.save_promises(patience).await
+        {
+            tracing::warn!(%error, "cannot save promises; refusing the request");
+            // Refuse, so no peer relies on the unsaved promise. A release or a later inquiry clears
+            // the promise from memory.
+            for output in &mut outputs {
+                if let CopyOutput::Answer(_, promised) = output {
+                    *promised = false;
+                }
+            }
+        }
+        outputs.into_iter().for_each(|output| self.execute(output));
+    }
+
+    /// Makes the changes so far durable. For `patience`, it waits for other changes to share the write.
+    async fn save_promises(self: &Arc<Self>, patience: Duration) -> CommandResult<()> {
+        let changes = self.promise_book.count_changes();
+        let saved_by_another = timeout(patience, self.promise_book.await_saved(changes));
+        if saved_by_another.await.is_ok() {
+            return Ok(());
+        }
+        let save = self.blocking(move |this| Ok(this.promise_book.save(changes)));
+        save.await?.map_err(CommandError::failed)
     }
 
     fn execute(self: &Arc<Self>, output: CopyOutput<CopyKey>) {
         let this = self.clone();
         match output {
-            // `handle_locked` has already saved the promises.
+            // `execute_all` has already saved the promises.
             CopyOutput::Persist => {}
             CopyOutput::Ask(of) => drop(tasks::spawn(this.ask_for_promise(of))),
             CopyOutput::Check(of) => drop(tasks::spawn(this.check_for_promise(of))),
@@ -185,9 +222,7 @@ impl PromiseService {
 
     async fn check_for_promise(self: Arc<Self>, of: PeerAttempt<CopyKey>) {
         let work = self.blocking(move |this| Ok(this.verify_for_promise(of)));
-        for output in work.await.unwrap_or_default() {
-            self.execute(output);
-        }
+        self.execute_all(work.await.unwrap_or_default()).await;
     }
 
     async fn complete_drop(self: Arc<Self>, file: CopyKey, attempt: u64) {

@@ -123,11 +123,12 @@ impl LevelService {
         };
         // Admitted heads are otherwise synced later, outside the path to a reader.
         volume.journal().sync(volume.journal().last())?;
-        if claim
-            .items
-            .iter()
-            .any(|item| matches!(item, ReplicaItem::LargeFile { .. }))
-        {
+        if claim.items.iter().any(|item| {
+            matches!(
+                item,
+                ReplicaItem::LargeFile { .. } | ReplicaItem::AllLargeFiles
+            )
+        }) {
             // The scan starts downloads with the previous version as their base.
             self.keep.scan_now(&volume)?;
         }
@@ -139,6 +140,7 @@ impl LevelService {
         }
 
         let mut paths = ViewPathResolver::new(&volume, &view);
+        let mut complete = Vec::new();
         let state = |item: &ReplicaItem| match item {
             ReplicaItem::Commits => Ok(ReplicaState::Durable),
             ReplicaItem::LargeFile { path, head } => {
@@ -151,9 +153,10 @@ impl LevelService {
                             .is_kept
                     }
                 };
-                self.content_state(&volume, Some(*head), is_kept)
+                self.content_state(&volume, Some(*head), is_kept, &mut complete)
             }
-            ReplicaItem::Object(entry) => self.object_state(&volume, entry),
+            ReplicaItem::AllLargeFiles => self.state_of_all_files(&volume, &claim.heads),
+            ReplicaItem::Object(entry) => self.object_state(&volume, entry, &mut complete),
             ReplicaItem::LfsFile(sha256) => {
                 let item = self.keep.item_by_sha256(&volume, *sha256)?;
                 let is_kept = match self.placement.owns_item(&volume, item.as_ref()) {
@@ -165,10 +168,21 @@ impl LevelService {
                     None => self.keep.keeps_all_objects(&volume) && !unwanted.contains(sha256),
                 };
                 let head = self.objects.object_head(&volume, *sha256)?;
-                self.content_state(&volume, head, is_kept)
+                self.content_state(&volume, head, is_kept, &mut complete)
             }
         };
         let states = claim.items.iter().map(state).collect();
+        // The files of one claim share their syncs.
+        for head in &complete {
+            volume.large_files().make_durable(head)?;
+            // A flush that has failed on another thread takes its chunks along.
+            if !volume.large_files().is_complete(head)? {
+                return Ok(vec![ReplicaState::Pending; claim.items.len()]);
+            }
+        }
+        volume
+            .large_files()
+            .mark_retained_unless_cached(&complete)?;
 
         // The writer may rely on this node's folders showing what the node has confirmed.
         if volume.holds().are_shown() {
@@ -208,6 +222,7 @@ impl LevelService {
         &self,
         volume: &Arc<Volume>,
         entry: &CatalogEntry,
+        complete: &mut Vec<Oid>,
     ) -> VolumeResult<ReplicaState> {
         let known = self.objects.catalog.entry(volume.name(), &entry.sha256)?;
         match known.filter(|known| known.supersedes_or_equals(entry)) {
@@ -215,17 +230,19 @@ impl LevelService {
             Some(known) if known.fate == ObjectFate::Deleted => Ok(ReplicaState::Durable),
             Some(_) => {
                 let head = self.objects.object_head(volume, entry.sha256)?;
-                self.content_state(volume, head, self.keeps_object(volume, entry)?)
+                self.content_state(volume, head, self.keeps_object(volume, entry)?, complete)
             }
         }
     }
 
-    /// Returns the state of large content, and requests content that is to be kept.
+    /// Returns the state of large content, and requests content that is to be kept. Adds complete content to `complete`,
+    /// which the caller must make durable and retain before it reports the state.
     fn content_state(
         &self,
         volume: &Volume,
         head: Option<Oid>,
         is_kept: bool,
+        complete: &mut Vec<Oid>,
     ) -> VolumeResult<ReplicaState> {
         let Some(head) = head.filter(|head| is_kept || volume.large_files().is_retained(head))
         else {
@@ -241,8 +258,7 @@ impl LevelService {
 
         let is_complete = volume.large_files().missing_chunks(&head, 1)?.is_empty();
         if is_complete {
-            volume.chunks()?.flush()?;
-            volume.large_files().mark_retained_unless_cached(&[head])?;
+            complete.push(head);
         } else if is_kept {
             // No scan asks for a version that a newer one has already replaced.
             self.keep.request_versions(volume, vec![(head, None)])?;

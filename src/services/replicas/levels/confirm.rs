@@ -18,6 +18,7 @@ use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_control::table::ProgressSender;
 use cellfs_model::record::model::FileKind;
 use cellfs_network::peers::MemberInfo;
+use cellfs_network::request::RequestError;
 use cellfs_volume::fs::by_path::PathResult;
 use cellfs_volume::fs::history_tip;
 use cellfs_volume::history::paths::ViewPathResolver;
@@ -43,9 +44,15 @@ const OWNER_RECHECK_DELAY: Duration = Duration::from_secs(1);
 struct ConfirmProgress {
     tally: ReplicaTally,
     reasons: BTreeMap<NodeId, &'static str>,
+    /// Whether a member cannot answer for all large files at once, which ends the confirmation.
+    is_unsure: bool,
 }
 
 impl ConfirmProgress {
+    fn is_over(&self) -> bool {
+        self.is_unsure || self.tally.is_reached()
+    }
+
     fn report(&self, level: ConsistencyLevel, members: &[MemberInfo]) -> ReplicaReport {
         let count = self.tally.count();
         let reached = self.tally.is_reached();
@@ -167,12 +174,16 @@ impl LevelService {
         tally.record(self.members.id(), &own);
         tally.set_expected(self.expect_keepers(&claim).await);
         let reasons = BTreeMap::from([(self.members.id(), REASON_BEHIND)]);
-        let progress = Mutex::new(ConfirmProgress { tally, reasons });
+        let progress = Mutex::new(ConfirmProgress {
+            tally,
+            reasons,
+            is_unsure: own.contains(&ReplicaState::Unsure),
+        });
         let report = || lock(&progress).report(level, &members);
         let asked = FanOut::new(&ids, |node| {
             self.ask_until_durable(*node, &claim, &progress)
         });
-        let waiting = asked.until(|| lock(&progress).tally.is_reached());
+        let waiting = asked.until(|| lock(&progress).is_over());
         let observing = async {
             while let Some(observer) = observer {
                 sleep(RETRY_DELAY).await;
@@ -195,9 +206,10 @@ impl LevelService {
     ) {
         let is_lacking = || lock(progress).tally.is_lacking(node);
         let is_open = || {
-            let tally = &lock(progress).tally;
+            let progress = lock(progress);
+            let tally = &progress.tally;
             let may_own = self.passes.is_active() && tally.could_stand_in(node);
-            (tally.is_lacking(node) || may_own) && !tally.is_reached()
+            (tally.is_lacking(node) || may_own) && !progress.is_over()
         };
         let is_denying = || lock(progress).tally.is_denying(node);
         while is_open() {
@@ -212,6 +224,14 @@ impl LevelService {
                     Ok(states) => progress.tally.record(node, states),
                     Err(_) => progress.tally.record_absence(node),
                 }
+                progress.is_unsure |= match &answer {
+                    Ok(states) => states.contains(&ReplicaState::Unsure),
+                    Err(RequestError::Refused | RequestError::Malformed) => {
+                        let is_summary = |item| matches!(item, &ReplicaItem::AllLargeFiles);
+                        claim.items.iter().any(is_summary)
+                    }
+                    Err(RequestError::Unreachable | RequestError::Silent) => false,
+                };
                 let reason = answer.as_ref().err().copied().map(describe_failure);
                 progress
                     .reasons
@@ -299,7 +319,7 @@ impl LevelService {
         let placement = self.placement.volume_placement(&cell, volume.name());
         let owners = |item: &ReplicaItem| {
             let item = match item {
-                ReplicaItem::Commits => Ok(None),
+                ReplicaItem::Commits | ReplicaItem::AllLargeFiles => Ok(None),
                 ReplicaItem::LargeFile { path, head } => self.item_of_version(volume, path, head),
                 ReplicaItem::Object(entry) if entry.fate == ObjectFate::Deleted => Ok(None),
                 ReplicaItem::Object(entry) => self.keep.item_by_sha256(volume, entry.sha256),

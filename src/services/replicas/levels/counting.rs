@@ -26,6 +26,8 @@ pub enum ReplicaState {
     NotKept,
     /// The member is not to keep the item, but holds it on disk until another member does.
     Surplus,
+    /// The item stands for many files, and the member must be asked about each. This counts like `Pending`.
+    Unsure,
 }
 
 /// How far an item has spread.
@@ -98,7 +100,10 @@ impl ReplicaTally {
         for (state, answer) in states.iter_mut().zip(answers) {
             // A copy stays on the disk of a node that has become unreachable.
             if *state != ReplicaState::Durable {
-                *state = *answer;
+                *state = match answer {
+                    ReplicaState::Unsure => ReplicaState::Pending,
+                    answer => *answer,
+                };
             }
         }
     }
@@ -140,7 +145,7 @@ impl ReplicaTally {
                     pending += 1;
                 }
                 ReplicaState::Surplus => surplus += 1,
-                ReplicaState::Pending | ReplicaState::NotKept => {}
+                ReplicaState::Pending | ReplicaState::NotKept | ReplicaState::Unsure => {}
             }
         }
 

@@ -13,6 +13,7 @@ use cellfs_control::table::ProgressSender;
 use cellfs_model::history::HistoryError;
 use cellfs_volume::Volume;
 use cellfs_volume::fs::history_tip;
+use cellfs_volume::history::view::View;
 use tokio::time::Instant;
 
 use super::LevelService;
@@ -41,10 +42,15 @@ impl LevelService {
         self.volumes.refuse_if_removed(volume.name())?;
         self.check_level(what.demand.level)?;
         let listed = volume.clone();
-        let claim = self.blocking(move |service| list_writes(service, &listed, &what.of.path));
-        let (claim, mut old_versions) = claim.await?;
+        let path = what.of.path.clone();
+        let writes = self.blocking(move |service| list_writes(service, &listed, &path));
+        let mut writes = writes.await?;
+        let mut old_versions = std::mem::take(&mut writes.old_versions);
+        let heads = writes.view.head_dots();
         let level = what.demand.level;
-        let mut report = self.confirm(&claim, level, deadline, Some(observer)).await;
+        let current =
+            self.confirm_current(&volume, what.of.path, writes, level, deadline, observer);
+        let mut report = current.await?;
         // This node has the old versions, which is all that the lowest levels ask for.
         if !report.reached || !level.waits() || level == ConsistencyLevel::Count(1) {
             return Ok(report);
@@ -54,8 +60,8 @@ impl LevelService {
         while !old_versions.is_empty() {
             let hashes = old_versions.iter().take(ITEMS_MAX);
             let part = ReplicaClaim {
-                volume: claim.volume.clone(),
-                heads: claim.heads.clone(),
+                volume: volume.name().clone(),
+                heads: heads.clone(),
                 items: hashes.copied().map(ReplicaItem::LfsFile).collect(),
             };
             let until = deadline.min(Instant::now() + patience);
@@ -80,6 +86,46 @@ impl LevelService {
         }
         Ok(report)
     }
+
+    /// Waits until all writes but the old versions have reached the level.
+    async fn confirm_current(
+        self: &Arc<Self>,
+        volume: &Arc<Volume>,
+        path: VolumePath,
+        writes: PendingWrites,
+        level: ConsistencyLevel,
+        deadline: Instant,
+        observer: &ProgressSender<ReplicaReport>,
+    ) -> CommandResult<ReplicaReport> {
+        let PendingWrites { view, pathless, .. } = writes;
+        let mut summary = None;
+        if path.is_root() {
+            let all = self.confirm_all_files(volume, &view, level, deadline, observer);
+            summary = all.await;
+        }
+
+        let listed = summary.is_none().then_some(path);
+        let claim = self.blocking_with(volume, move |service, volume| {
+            let claim = service.claim_for(volume, &view, listed.as_ref());
+            claim.map_err(CommandError::failed)
+        });
+        let mut claim = claim.await?;
+        if let Some(summary) = summary.take_if(|summary| !summary.reached || pathless.is_empty()) {
+            return Ok(summary);
+        }
+        claim.items.extend(pathless);
+        let rest = self.confirm(&claim, level, deadline, Some(observer)).await;
+        let is_worse = |summary: &ReplicaReport| rest.reached && summary.durable < rest.durable;
+        Ok(summary.filter(is_worse).unwrap_or(rest))
+    }
+}
+
+/// What a `sync` waits for.
+struct PendingWrites {
+    view: View,
+    /// The objects, and the git-lfs files of branches and tags.
+    pathless: Vec<ReplicaItem>,
+    old_versions: Vec<[u8; 32]>,
 }
 
 /// Returns the SHA-256 of each old version that the policy keeps. Blocking.
@@ -95,12 +141,12 @@ fn list_old_versions(
     Ok(old.map(|item| item.sha256.0).collect())
 }
 
-/// Returns the claim for the current state, and the old versions that must spread too. Blocking.
+/// Commits the writes below `path`, and lists what must spread. Blocking.
 fn list_writes(
     service: &LevelService,
     volume: &Arc<Volume>,
     path: &VolumePath,
-) -> CommandResult<(ReplicaClaim, Vec<[u8; 32]>)> {
+) -> CommandResult<PendingWrites> {
     volume.flush_path(path).map_err(|error| {
         CommandError::failed(format!("cannot commit the writes: {error}")).hint("cellfs status")
     })?;
@@ -110,24 +156,26 @@ fn list_writes(
     } else {
         require_replicated(service, volume, path).map(|()| Vec::new())?
     };
-    let claim = service.claim_for(volume, &volume.view(), Some(path));
-    let mut claim = claim.map_err(CommandError::failed)?;
-    let mut old_versions = Vec::new();
+    let mut writes = PendingWrites {
+        view: volume.view(),
+        pathless: Vec::new(),
+        old_versions: Vec::new(),
+    };
     for item in pathless {
         match item.object {
             None if item.kind == ContentKind::OldVersion => {
-                old_versions.push(item.sha256.0);
+                writes.old_versions.push(item.sha256.0);
             }
             Some(_) if service.members.is_read_only => {}
             Some(mut entry) => {
                 // This makes a node of release 0.1.0 fetch the content too.
                 entry.fate = ObjectFate::Replicated;
-                claim.items.push(ReplicaItem::Object(entry));
+                writes.pathless.push(ReplicaItem::Object(entry));
             }
-            None => claim.items.push(ReplicaItem::LfsFile(item.sha256.0)),
+            None => writes.pathless.push(ReplicaItem::LfsFile(item.sha256.0)),
         }
     }
-    Ok((claim, old_versions))
+    Ok(writes)
 }
 
 /// Fails unless other nodes are to get the path, or its deletion. Blocking.

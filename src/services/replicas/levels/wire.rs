@@ -69,6 +69,8 @@ pub enum ReplicaItem {
     Object(CatalogEntry),
     /// The git-lfs content of a branch or tag, by its SHA-256. Release 0.1.0 refuses the query.
     LfsFile([u8; 32]),
+    /// Every large file of the view that the claim's heads give. Earlier releases refuse the query.
+    AllLargeFiles,
 }
 
 /// A member's state of a path.

@@ -114,6 +114,8 @@ pub(super) struct ChunkContainer {
     pub(super) is_lent: bool,
     /// The data is from an earlier run, and is to be verified before a program reads it directly.
     pub(super) awaits_check: bool,
+    /// Whether the data file has changed behind the marks, so that they count only after that check.
+    pub(super) was_written: bool,
     /// Id of the manifest head for the chunk list, computed lazily.
     pub(super) head: Option<Oid>,
 }
@@ -141,6 +143,7 @@ impl ChunkContainer {
             evicting: false,
             is_lent: false,
             awaits_check: false,
+            was_written: false,
             head: None,
         }
     }
@@ -333,6 +336,7 @@ pub(super) fn open_all(dir: &Path) -> io::Result<Vec<ChunkContainer>> {
         let data_file = fs::metadata(&data)?;
         // The store changes the sidecar after the data, so a later write is that of another program.
         let was_written = data_file.modified()? > fs::metadata(&sidecar)?.modified()?;
+        c.was_written = was_written;
         c.awaits_check = was_written || c.len <= ALWAYS_VERIFIED_BYTES_MAX;
         let beside = disk::open(&sidecar)?;
         if c.sidecar_len < read.len() as u64 {

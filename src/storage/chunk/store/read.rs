@@ -11,7 +11,7 @@ use std::time::SystemTime;
 use cellfs_base::id::Oid;
 
 use super::container::{self, ChunkContainer};
-use super::{ChunkError, ChunkStore, disk, io_error};
+use super::{ChunkError, ChunkLocation, ChunkStore, disk, io_error};
 use crate::chunk::manifest;
 use crate::chunk::{CHUNK_BYTES_MAX, ChunkId, ChunkRef, Sha256};
 
@@ -79,6 +79,36 @@ impl ChunkStore {
         self.cache_head_id(sha256);
         self.check_container_once(sha256)?;
         self.open_container(sha256, |c| c.head == Some(*head))
+    }
+
+    /// Returns whether the file with the manifest `head` has a complete container. Unlike
+    /// [`ChunkStore::container_matching`], this counts as no use, and reads only a container that is in doubt.
+    ///
+    /// # Errors
+    /// Fails on I/O errors.
+    pub fn has_complete_container(&self, sha256: &Sha256, head: &Oid) -> Result<bool, ChunkError> {
+        let is_in_doubt = |(_, container): (u32, &ChunkContainer)| container.was_written;
+        if self.table().container_of(sha256).is_some_and(is_in_doubt) {
+            self.check_container_once(sha256)?;
+        }
+        Ok(self.container_head(sha256) == Some(*head) && self.container_number(sha256).is_some())
+    }
+
+    /// Returns whether a chunk is stored, and needs no flush to survive a power loss.
+    #[must_use]
+    pub fn is_durable(&self, id: &ChunkId) -> bool {
+        let table = self.table();
+        match table.chunks.get(id) {
+            Some(ChunkLocation::Pack { pack, at, .. }) => table
+                .packs
+                .get(pack)
+                .is_some_and(|pack| u64::from(*at) < pack.durable && !pack.needs_dir_sync),
+            Some(ChunkLocation::Container { slot, .. }) => table
+                .containers
+                .get(slot)
+                .is_some_and(|container| container.pending.is_empty() && !container.evicting),
+            None => is_zero_chunk(id),
+        }
     }
 
     /// Returns a number for the complete container of a file. No later container gets the number, so the

@@ -103,7 +103,7 @@ impl QuarantineBuilder {
         let kept = self.structure.staged(&id).map(|object| object.data);
         match kept.or_else(|| self.recent.peek(&id).cloned()) {
             Some(data) => Ok(data),
-            None => Ok(Arc::new(self.writer.read_back(position)?)),
+            None => Ok(self.writer.read_back(position)?.data),
         }
     }
 

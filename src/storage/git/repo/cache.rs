@@ -39,6 +39,11 @@ impl ObjectCache {
         self.small.peek(id).or_else(|| self.wide_trees.peek(id))
     }
 
+    /// Wide trees stay, because the next edit in their directories would take twice as long.
+    pub(super) fn clear_if_idle(&mut self) -> bool {
+        self.small.clear_if_idle()
+    }
+
     pub(super) fn put(&mut self, id: Oid, object: GitObject) {
         let bytes = object.data.len() + ENTRY_BYTES;
         if object.data.len() <= SMALL_OBJECT_BYTES_MAX {

@@ -93,6 +93,16 @@ impl BareRepo {
         read_lock(&self.removed.shallow).contains(commit)
     }
 
+    /// Returns a hash of the commits that may lack parents.
+    pub(super) fn digest_shallow(&self) -> [u8; 32] {
+        let shallow = read_lock(&self.removed.shallow);
+        let mut hasher = blake3::Hasher::new();
+        for id in BTreeSet::from_iter(shallow.iter()) {
+            hasher.update(id.as_slice());
+        }
+        hasher.finalize().into()
+    }
+
     /// Durably lists further commits as shallow.
     ///
     /// # Errors

@@ -8,15 +8,80 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use cellfs_base::id::Oid;
+use cellfs_base::stamp::Dot;
 use cellfs_model::record::commit_graph::CommitGraph;
 use cellfs_model::record::ref_markers::REPLACED;
 use cellfs_model::record::refs::VolumeRefs;
+use cellfs_model::record::removal::oid_list;
+use cellfs_storage::git::objects::ObjectStore;
+use serde::{Deserialize, Serialize};
 
-use super::ReceiverSession;
 use super::import::MERGE_MESSAGE;
 use super::state::LineageCache;
+use super::{PushReceiver, ReceiverSession};
 use crate::VolumeResult;
+use crate::history::store::VolumeStore;
 use crate::history::view::View;
+
+const PUSHES_FILE: &str = "unmarked-pushes";
+
+/// The result of a search for pushed commits that no marker names.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct UnmarkedPushes {
+    /// The content commits whose history has been searched.
+    #[serde(with = "oid_list")]
+    searched: Vec<Oid>,
+    #[serde(with = "oid_list")]
+    found: Vec<Oid>,
+}
+
+impl UnmarkedPushes {
+    /// Returns the saved result, as long as the view's history must contain what was searched.
+    fn load(store: &VolumeStore, view: &View) -> VolumeResult<Self> {
+        let was_forced = !store.ref_table(view)?.stored.values(REPLACED).is_empty();
+        let saved: Option<(Vec<Dot>, Self)> = store.repo.load_derived(PUSHES_FILE);
+        let is_stored = |id: &Oid| store.repo.has(id).unwrap_or(false);
+        let is_valid = |(heads, pushes): &(Vec<Dot>, Self)| {
+            !was_forced && view.contains(heads) && pushes.searched.iter().all(is_stored)
+        };
+        Ok(saved.filter(is_valid).unwrap_or_default().1)
+    }
+}
+
+/// Lists the commits of git clients that `tips` reach, and `hidden` does not. Nodes of the first release accept pushes
+/// without setting a marker.
+fn find_pushes(graph: CommitGraph<'_>, tips: &[Oid], hidden: &[Oid]) -> VolumeResult<Vec<Oid>> {
+    let mut pushes = Vec::new();
+    for id in graph.range(tips, hidden)? {
+        if !graph.node(id)?.by_cellfs {
+            pushes.push(id);
+        }
+    }
+    Ok(pushes)
+}
+
+impl PushReceiver {
+    /// Searches the new commits for pushes, so that the volume's thread need not. `view` was taken at this count of
+    /// prunes.
+    pub(crate) fn prepare_fetch(&self, view: &View, prune_count: u64) -> VolumeResult<()> {
+        let store = &self.store;
+        let refs = &store.ref_table(view)?.stored;
+        let mut hidden = refs.pushed_commits();
+        let is_cut = !self.remover.removals()?.points.is_empty();
+        if !refs.values(REPLACED).is_empty() || is_cut && !hidden.is_empty() {
+            return Ok(());
+        }
+
+        let graph = store.graph(&*store.repo);
+        let before = UnmarkedPushes::load(store, view)?;
+        hidden.extend(before.searched);
+        let searched = Vec::from_iter(view.contents());
+        let found = [before.found, find_pushes(graph, &searched, &hidden)?].concat();
+        let found = graph.independent(&found)?;
+        let saved = (view.head_dots(), UnmarkedPushes { searched, found });
+        Ok(store.repo.save_derived(PUSHES_FILE, prune_count, &saved)?)
+    }
+}
 
 impl LineageCache {
     /// Returns the listed commits and their ancestors, as far as no pushed tip contains them.
@@ -62,12 +127,10 @@ impl ReceiverSession<'_> {
             tips.extend(found);
         }
 
-        // Nodes of the first release accept pushes without setting a marker.
-        for id in graph.range(&[commit], &hidden)? {
-            if !graph.node(id)?.by_cellfs {
-                tips.push(id);
-            }
-        }
+        let saved = UnmarkedPushes::load(self.store, view)?;
+        hidden.extend(saved.searched);
+        tips.extend(saved.found);
+        tips.extend(find_pushes(graph, &[commit], &hidden)?);
         let tips = graph.independent(&tips)?;
         self.state.lineage.tips = Some((view.state.refs, commit, tips.clone()));
         Ok(tips)

@@ -268,7 +268,7 @@ fn torn_index_is_truncated_and_unknown_version_is_rejected() {
         heads.add([head(9)]).unwrap();
         let again = ManifestHeadLog::open(&path).unwrap();
         assert_eq!(again.known.len(), sound + 1, "{cut}");
-        assert_eq!(again.known.get(&Sha256([9; 32])), Some(&vec![head(9)]));
+        assert_eq!(again.known[&Sha256([9; 32])][..], [head(9)]);
     }
     for at in 8..whole.len() {
         let mut bytes = whole.clone();

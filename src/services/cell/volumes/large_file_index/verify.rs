@@ -62,7 +62,7 @@ impl LargeFileIndex {
             if let Some(head) = heads.verified.get(sha256) {
                 return Ok(Some(*head));
             }
-            heads.known.get(sha256).cloned().unwrap_or_default()
+            Vec::from_iter(heads.known.get(sha256).into_iter().flatten().copied())
         };
         // The manifest of a very recent commit may not be indexed yet.
         if let Some(list) = self.chunks.container_head(sha256)

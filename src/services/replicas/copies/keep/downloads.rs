@@ -24,6 +24,9 @@ use crate::copies::rules::claims::ContentKey;
 const PACED_MAX: usize = 12;
 /// The most downloads of both kinds.
 const RUNNING_MAX: usize = 64;
+/// More new files are fetched while all downloads together stay below these limits. They then share their syncs.
+const SMALL_RUNNING_MAX: usize = 512;
+const SMALL_RUNNING_BYTES_MAX: u64 = 4 << 20;
 /// A download that has had no source for this long makes way for others.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause before a stalled download is tried again, unless a node has claimed a copy since.
@@ -34,6 +37,11 @@ const RATE_PERIOD: Duration = Duration::from_secs(15);
 /// Returns whether a download lacks content and has a source.
 pub(crate) fn is_running(download: &FileDownloadStatus) -> bool {
     download.left > 0 && download.stuck.is_none()
+}
+
+/// Returns whether a download may start beside `count` others. `bytes` is the size of them all.
+fn has_room(count: usize, bytes: u64) -> bool {
+    count < RUNNING_MAX || count < SMALL_RUNNING_MAX && bytes <= SMALL_RUNNING_BYTES_MAX
 }
 
 /// A copy that this node is to fetch.
@@ -129,11 +137,14 @@ impl DownloadQueue {
             .collect();
         let mut taken = Vec::new();
         let mut postponed = Vec::new();
-        while self.running.len() + taken.len() < RUNNING_MAX
-            && self
-                .waiting
-                .front()
-                .is_some_and(|copy| copy.is_new || paced < PACED_MAX)
+        let lens = self.running.values().map(|download| download.copy.item.len);
+        let mut bytes = lens.fold(0, u64::saturating_add);
+        while let Some(next) = self.waiting.front()
+            && (next.is_new || paced < PACED_MAX)
+            && has_room(
+                self.running.len() + taken.len(),
+                bytes.saturating_add(next.item.len),
+            )
             && let Some(copy) = self.waiting.pop_front()
         {
             // An old version waits for its successor, and then needs only the chunks that differ.
@@ -142,6 +153,7 @@ impl DownloadQueue {
                 continue;
             }
             paced += usize::from(!copy.is_new);
+            bytes = bytes.saturating_add(copy.item.len);
             taken.push(copy);
         }
         for copy in postponed.into_iter().rev() {
@@ -237,8 +249,8 @@ impl KeepService {
         if running.copy.item.copies.is_some() {
             return Ok(false);
         }
-        let files = self.inventory.state.current_files(&running.copy.volume)?;
-        Ok(files.iter().any(|(_, head)| *head == running.head))
+        let large = running.copy.volume.large_files();
+        large.with_file_list(|list| list.has(&running.head))
     }
 
     /// Replaces the queue with the outcome of a pass. Blocking.
@@ -431,10 +443,17 @@ mod tests {
     #[tokio::test]
     async fn only_new_content_exceeds_the_limit_of_paced_downloads() {
         let services = TestReplicaServices::new().await;
-        for (is_new, started) in [(false, PACED_MAX), (true, RUNNING_MAX)] {
-            let copy = |n| MissingCopy {
-                is_new,
-                ..missing(&services, n, ItemKind::File, 1)
+        let cases = [
+            (false, 100, PACED_MAX),
+            (true, 1 << 20, RUNNING_MAX),
+            (true, 100, 100),
+        ];
+        for (is_new, len, started) in cases {
+            let copy = |n| {
+                let mut copy = missing(&services, n, ItemKind::File, 1);
+                copy.is_new = is_new;
+                copy.item.len = len;
+                copy
             };
             let mut queue = DownloadQueue::default();
             queue.set_waiting((0..100).map(copy).collect());

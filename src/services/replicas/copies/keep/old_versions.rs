@@ -5,12 +5,12 @@
 //! of another branch, is placed like an object. All functions block.
 
 use std::cmp::Reverse;
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use cellfs_base::config::KeepPolicy;
 use cellfs_base::copy_number::CopyNumber;
-use cellfs_base::id::{FileId, Oid};
+use cellfs_base::id::Oid;
 use cellfs_base::sync::lock;
 use cellfs_volume::history::paths::ViewPathResolver;
 use cellfs_volume::{Volume, VolumeResult};
@@ -73,16 +73,11 @@ impl KeepService {
         if !keeps_old_versions || volume.is_waiting_for_space() {
             return Ok(Vec::new());
         }
-        let files = self.inventory.state.current_files(volume)?;
-        let current: HashSet<Oid> = files.iter().map(|(_, head)| *head).collect();
-        let mut kept = self
-            .inventory
-            .kept_versions(volume, |head| current.contains(head))?;
+        let mut kept = self.inventory.kept_versions(volume, |_| false)?;
         kept.sort_unstable_by_key(|version| {
             (version.file, Reverse(version.removed), version.sha256)
         });
 
-        let successors: HashMap<FileId, Oid> = files.into_iter().rev().collect();
         let view = volume.view();
         let mut paths = ViewPathResolver::new(volume, &view);
         let mut wanted = Vec::new();
@@ -100,7 +95,9 @@ impl KeepService {
                 continue;
             }
 
-            let mut successor = successors.get(&id).copied();
+            let mut successor = volume
+                .large_files()
+                .with_file_list(|list| list.head_of(id))?;
             for version in versions.iter().filter(|version| version.head.is_some()) {
                 wanted.push(StoredItem {
                     sha256: version.sha256.0,

@@ -38,14 +38,13 @@ impl KeepService {
                 || volume.check_readable(FileKind::Large, *head).is_err()
         };
         let ended: HashSet<Oid> = replaced.extract_if(has_ended).collect();
-        lock(&state).requested.retain(|head| !ended.contains(head));
+        lock(&state).end_requests(&ended);
         if replaced.is_empty() {
             return Ok(replaced);
         }
 
-        for (_, head) in self.inventory.state.current_files(volume)? {
-            replaced.remove(&head);
-        }
+        let large = volume.large_files();
+        large.with_file_list(|list| replaced.retain(|head| !list.has(head)))?;
         for head in replaced.clone() {
             if let Ok(manifest) = volume.large_files().manifest_head(&head)
                 && self.live_object(volume, &manifest.sha256.0)?.is_some()
@@ -71,7 +70,7 @@ impl KeepService {
             }
         }
         let state = self.keep_state(volume)?;
-        lock(&state).requested.retain(|head| !lost.contains(head));
+        lock(&state).end_requests(&lost);
 
         let mut lost = Vec::from_iter(lost);
         lost.sort_unstable();

@@ -126,6 +126,12 @@ impl KeepState {
         all.flat_map(|file| file.heads.iter().copied()).collect()
     }
 
+    /// Forgets that the downloads of some versions were started.
+    pub(super) fn end_requests(&mut self, heads: &HashSet<Oid>) {
+        self.requested.retain(|head| !heads.contains(head));
+        self.requested.shrink_to(2 * self.requested.len());
+    }
+
     /// Returns whether the next attempt to drop a file is not due yet.
     pub(crate) fn is_backing_off(&self, head: &Oid) -> bool {
         let until = self.drop_retries.get(head);

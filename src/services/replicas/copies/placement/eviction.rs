@@ -41,6 +41,9 @@ const FREE_BYTES: (u64, u64) = (256 << 20, 2 << 30);
 
 /// The drops that run at once, on an idle node and while people work. Each has peers read a file.
 const DROPS_AT_ONCE: [usize; 2] = [16, 2];
+/// More drops of small files run at once while they stay below these limits. Their promises then share a write.
+const SMALL_DROPS_AT_ONCE: usize = 48;
+const SMALL_DROP_BYTES: [u64; 2] = [16 << 20, 256 << 10];
 
 /// The smallest batch of dropped content to delete. Each deletion looks at all manifests, so batches grow
 /// with their number.
@@ -308,9 +311,12 @@ impl EvictionService {
 
     /// Takes some surplus copies of one volume from the latest pass. Blocking.
     fn take_surplus(&self) -> VolumeResult<Vec<SurplusCopy>> {
-        let count = DROPS_AT_ONCE[usize::from(self.passes.is_busy())];
+        let load = usize::from(self.passes.is_busy());
+        let mut bytes = 0_u64;
         let mut taken: Vec<SurplusCopy> = Vec::new();
-        while taken.len() < count {
+        while taken.len() < DROPS_AT_ONCE[load]
+            || taken.len() < SMALL_DROPS_AT_ONCE && bytes < SMALL_DROP_BYTES[load]
+        {
             let is_alike = |eviction: &mut SurplusCopy| {
                 taken
                     .first()
@@ -326,6 +332,8 @@ impl EvictionService {
             let is_surplus =
                 !state.is_beyond_layout(head) && copy.volume.large_files().is_retained(head);
             if is_surplus && !state.is_backing_off(head) {
+                let manifest = copy.volume.large_files().manifest_head(head);
+                bytes = bytes.saturating_add(manifest.map_or(u64::MAX, |manifest| manifest.len));
                 taken.push(copy);
             }
         }

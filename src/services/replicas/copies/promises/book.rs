@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
@@ -15,7 +15,7 @@ use cellfs_base::id::{NodeId, Oid, VolumeName};
 use cellfs_base::state_file::{StateFileError, StateFormat};
 use cellfs_base::sync::lock;
 use serde::{Deserialize, Serialize};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
 use super::machine::{CopyInput, CopyOutput, PromiseMachine, PromiseTable};
 
@@ -47,6 +47,12 @@ struct PromiseRecord {
 pub struct PromiseBook {
     path: PathBuf,
     pub(super) machine: Mutex<PromiseMachine<CopyKey>>,
+    /// The number of changes to the promises since the start. Changes only under the lock of `machine`.
+    changes: AtomicU64,
+    /// The number of changes that the file has.
+    saved: watch::Sender<u64>,
+    /// Held while the file is written. Taken before the lock of `machine`.
+    writing: Mutex<()>,
     verified: Mutex<HashMap<CopyKey, Instant>>,
     /// Signals that the machine has had an input, and may need ticks again.
     pub(super) handled: Notify,
@@ -66,6 +72,9 @@ impl PromiseBook {
         Ok(Self {
             path,
             machine: Mutex::new(PromiseMachine::new(kept)),
+            changes: AtomicU64::new(0),
+            saved: watch::Sender::new(0),
+            writing: Mutex::default(),
             verified: Mutex::default(),
             handled: Notify::new(),
             started: Instant::now(),
@@ -75,6 +84,7 @@ impl PromiseBook {
 
     /// Stores the promises in a version with which no older release starts. Blocking.
     pub fn refuse_older_releases(&self) -> io::Result<()> {
+        let _writing = lock(&self.writing);
         let machine = lock(&self.machine);
         self.refuses_older_releases.store(true, Ordering::SeqCst);
         if SWITCHED_FORMAT
@@ -103,7 +113,7 @@ impl PromiseBook {
         u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX / 2)
     }
 
-    /// Feeds an input to the state machine. New promises are durable on return. Blocking.
+    /// Feeds an input to the state machine. The caller must execute a [`CopyOutput::Persist`] by [`Self::save`].
     pub(super) fn handle(&self, input: CopyInput<CopyKey>) -> Vec<CopyOutput<CopyKey>> {
         let mut machine = lock(&self.machine);
         self.handle_locked(&mut machine, input)
@@ -114,21 +124,38 @@ impl PromiseBook {
         machine: &mut PromiseMachine<CopyKey>,
         input: CopyInput<CopyKey>,
     ) -> Vec<CopyOutput<CopyKey>> {
-        let mut out = machine.handle(input, self.now());
+        let out = machine.handle(input, self.now());
         self.handled.notify_one();
-        if out.iter().any(|o| matches!(o, CopyOutput::Persist))
-            && let Err(e) = save_promises(self.format(), &self.path, machine.promises())
-        {
-            tracing::warn!(error = %e, "cannot save promises; refusing the request");
-            // Refuse, so no peer relies on the unsaved promise. A release or a later inquiry clears
-            // the promise from memory.
-            for o in &mut out {
-                if let CopyOutput::Answer(_, promised) = o {
-                    *promised = false;
-                }
-            }
+        if out.contains(&CopyOutput::Persist) {
+            self.changes.fetch_add(1, Ordering::SeqCst);
         }
         out
+    }
+
+    /// Returns the number of changes so far.
+    pub(super) fn count_changes(&self) -> u64 {
+        self.changes.load(Ordering::SeqCst)
+    }
+
+    /// Waits until the file has so many changes.
+    pub(super) async fn await_saved(&self, changes: u64) {
+        let mut saved = self.saved.subscribe();
+        let _the_book_has_the_sender = saved.wait_for(|saved| *saved >= changes).await;
+    }
+
+    /// Makes all changes durable, unless the file has the first `changes` already. Blocking.
+    pub(super) fn save(&self, changes: u64) -> io::Result<()> {
+        let _writing = lock(&self.writing);
+        if *self.saved.borrow() >= changes {
+            return Ok(());
+        }
+        let (promises, changes) = {
+            let machine = lock(&self.machine);
+            (machine.promises().clone(), self.count_changes())
+        };
+        save_promises(self.format(), &self.path, &promises)?;
+        self.saved.send_replace(changes);
+        Ok(())
     }
 
     /// Makes the next promise for each file read the file again.

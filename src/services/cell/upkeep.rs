@@ -1,0 +1,134 @@
+//! The job that keeps the indexes and caches of each volume up to date, so that no command or git client has to, and
+//! that frees the memory of a volume at rest.
+//!
+//! Invariant: a round costs what is new since the last one. Tasks: one job, with its rounds on a blocking thread.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use cellfs_base::id::{Oid, VolumeName};
+use cellfs_base::{disk_space, interrupt, jobs, sys};
+use cellfs_control::failure::CommandResult;
+use cellfs_volume::Volume;
+use cellfs_volume::fs::history_tip;
+use cellfs_volume::upkeep::VolumeUpkeep;
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+
+use crate::blocking::Blocking;
+use crate::inventory::InventoryService;
+use crate::volumes::VolumeService;
+
+const ROUND_PAUSE: Duration = Duration::from_secs(5);
+/// A failed round may have read a long history, and only a repair helps.
+const FAILURE_PAUSE: Duration = Duration::from_secs(600);
+/// A cache is freed if it has hardly been used for so long.
+const RELEASE_PAUSE: Duration = Duration::from_secs(10);
+/// With less free space, no room is spent on what only saves time.
+const FREE_BYTES_MIN: u64 = 256 << 20;
+
+/// See the module documentation.
+pub(crate) struct UpkeepService {
+    pub(crate) volumes: Arc<VolumeService>,
+    pub(crate) inventory: Arc<InventoryService>,
+}
+
+/// What the last round has left of one volume.
+#[derive(Debug, Default)]
+struct UpkeepRound {
+    heads: Vec<Oid>,
+    /// The end of the pause after a failure.
+    paused_until: Option<Instant>,
+}
+
+impl UpkeepService {
+    /// Runs until the node stops.
+    pub(crate) async fn run(self: Arc<Self>) {
+        // A thread cannot be dropped, so its work is interrupted instead.
+        let stop = CancellationToken::new();
+        let _on_drop = stop.clone().drop_guard();
+        let mut rounds = BTreeMap::<VolumeName, UpkeepRound>::new();
+        let mut released_at = Instant::now();
+        loop {
+            sleep(ROUND_PAUSE).await;
+            for volume in self.volumes.all() {
+                let last = rounds.entry(volume.name().clone()).or_default();
+                self.run_round(volume, last, stop.clone()).await;
+            }
+            if released_at.elapsed() >= RELEASE_PAUSE {
+                let release = self.blocking(|this| {
+                    this.release_idle_caches();
+                    Ok(())
+                });
+                jobs::try_round("cannot free memory", release).await;
+                released_at = Instant::now();
+            }
+        }
+    }
+
+    async fn run_round(
+        self: &Arc<Self>,
+        volume: Arc<Volume>,
+        last: &mut UpkeepRound,
+        stop: CancellationToken,
+    ) {
+        let is_paused = last.paused_until.is_some_and(|end| Instant::now() < end);
+        // A commit that waits for disk space exists in memory only.
+        if is_paused || volume.is_waiting_for_space() {
+            return;
+        }
+
+        let heads = volume.view().head_ids();
+        let is_resting = heads == last.heads;
+        last.heads = heads;
+        let failure = format!("volume {}: cannot index the history", volume.name());
+        let round = self.blocking(move |this| {
+            let renew = || match this.renew(&volume, is_resting) {
+                Err(_) if interrupt::is_requested() => Ok(()),
+                outcome => outcome,
+            };
+            interrupt::with_check(move || stop.is_cancelled(), renew)
+        });
+        if jobs::try_round(&failure, round).await.is_none() {
+            last.paused_until = Some(Instant::now() + FAILURE_PAUSE);
+        }
+    }
+
+    /// Blocking.
+    fn renew(&self, volume: &Volume, is_resting: bool) -> CommandResult<()> {
+        let repo = volume.repo();
+        let history = self.volumes.history(volume);
+        repo.read_across_prunes(|| history.update_index(&history_tip(&volume.view())))?;
+        repo.read_across_prunes(|| volume.large_files().with_file_list(|_| ()))?;
+
+        let has_room = || {
+            let disk = disk_space::measure(repo.path());
+            disk.is_ok_and(|disk| disk.free_bytes >= FREE_BYTES_MIN)
+        };
+        if !(is_resting && VolumeUpkeep(volume).is_due() && has_room()) {
+            return Ok(());
+        }
+        repo.read_across_prunes(|| {
+            self.inventory.with_version_index(volume, |index| {
+                index.update(volume, &volume.view())?;
+                index.save_for_next_start(volume)
+            })
+        })?;
+        VolumeUpkeep(volume).prepare_fetch()?;
+        sys::release_free_memory();
+        Ok(())
+    }
+
+    /// Blocking.
+    fn release_idle_caches(&self) {
+        let mut has_freed = false;
+        for volume in self.volumes.all() {
+            has_freed |= VolumeUpkeep(&volume).release_idle_caches();
+            has_freed |= self.volumes.history(&volume).release_idle_caches();
+        }
+        if has_freed {
+            sys::release_free_memory();
+        }
+    }
+}

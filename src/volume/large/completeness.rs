@@ -1,0 +1,67 @@
+//! Tells how much of a large file this node has. Threads: any that may block.
+
+use cellfs_base::id::Oid;
+use cellfs_base::sync::lock;
+use cellfs_storage::chunk::manifest::PositionedChunk;
+
+use super::LargeFiles;
+use crate::VolumeResult;
+
+impl LargeFiles {
+    /// Returns the first `limit` chunks of a large file that are missing locally.
+    ///
+    /// # Errors
+    /// Fails on a store error.
+    pub fn missing_chunks(&self, head: &Oid, limit: usize) -> VolumeResult<Vec<PositionedChunk>> {
+        let k = self.open_large(head)?;
+        let chunks = self.chunks()?;
+        if let Some(container) = chunks.container_matching(&k.head.sha256, head)?
+            && container.is_complete
+        {
+            return Ok(Vec::new());
+        }
+        let all = self.chunks_from(&k.head, 0);
+        let missing = all.filter(|p| !p.as_ref().is_ok_and(|p| chunks.has(&p.chunk.id)));
+        missing.take(limit).collect()
+    }
+
+    /// Returns whether no chunk of a large file is known to be missing. Unlike [`Self::missing_chunks`], this verifies
+    /// no container, so a pass over a library does not read the library.
+    ///
+    /// # Errors
+    /// Fails on a store error.
+    pub fn is_complete(&self, head: &Oid) -> VolumeResult<bool> {
+        let manifest = self.manifest_head(head)?;
+        let chunks = self.chunks()?;
+        if chunks.has_complete_container(&manifest.sha256, head)? {
+            return Ok(true);
+        }
+        for place in self.chunks_from(&manifest, 0) {
+            if !chunks.has(&place?.chunk.id) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Flushes the chunk store, unless the chunks of a large file are durable already. While other files arrive, each
+    /// flush costs syncs.
+    ///
+    /// # Errors
+    /// Fails on a store error.
+    pub fn make_durable(&self, head: &Oid) -> VolumeResult<()> {
+        let chunks = self.chunks()?;
+        for place in self.chunks_from(&self.manifest_head(head)?, 0) {
+            if !chunks.is_durable(&place?.chunk.id) {
+                return Ok(chunks.flush()?);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the number of damaged chunks that have been found since the start.
+    pub(super) fn count_damaged_chunks(&self) -> u64 {
+        let store = lock(&self.chunk_store);
+        store.as_ref().map_or(0, |chunks| chunks.damaged_count())
+    }
+}
