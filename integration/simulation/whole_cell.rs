@@ -269,6 +269,14 @@ const FORMER_VIOLATIONS: &[(u64, &str)] = &[
         "join n2 share; join n3 share; replicas n1 1; settle; write-blob n3 b/1; remove-volume n2 small; \
          write-blob n3 b/2; settle; crash n2 convert b/1 large; convert n3 b plain; crash n1 purge b/1 large; settle",
     ),
+    // A purge rewrites the merge at a cut, which is the only commit with a version of a large file.
+    (
+        171520,
+        "join n2 share; join n3 share; replicas n1 all; settle; write-blob n1 a/2; write-blob n3 a/1; settle; \
+         convert n2 a plain; write-blob n1 a/1; settle; purge n1 a/2 before; policy n1 second+history; gc n1; gc n2; \
+         drain n1 n2; restart n1; policy n1 month+history; settle; order n3 a on; write n3 a/2 large; \
+         write n1 a/1 small; delete n1 a/2; settle; write n1 b/2 large; settle; purge n1 b/2 whole",
+    ),
 ];
 
 #[needs::namespaces]

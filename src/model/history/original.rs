@@ -1,6 +1,6 @@
-//! Finds the folder commit that a purge has rewritten.
+//! Finds the folder commit or the merge that a purge has rewritten.
 //!
-//! A rewritten commit has lost its dot, and several commits of one second can share its author and message. Its tree is
+//! A rewritten commit has lost its headers, and several commits of one second can share its author and message. Its tree is
 //! the original's tree as clones see it, without the purged files. Threads: any.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use cellfs_base::id::Oid;
 use cellfs_storage::git::objects::ObjectStore;
 
-use crate::merge::view::dot_of;
+use crate::merge::view::{MERGE_HEADER, dot_of};
 use crate::record::RecordResult;
 use crate::record::git_commit::GitCommit;
 use crate::record::git_tree::{self, TreeEntry};
@@ -82,9 +82,29 @@ impl CandidateDifference {
 
 /// Returns whether the author and the message allow `commit` to be the original of `rewritten`.
 pub(super) fn may_be_original(commit: &GitCommit, rewritten: &GitCommit) -> bool {
-    dot_of(commit).is_some()
+    (dot_of(commit).is_some() || commit.header(MERGE_HEADER).is_some())
         && commit.author == rewritten.author
         && commit.message == rewritten.message
+}
+
+/// Keeps the candidates that differ from a rewritten tree only in purged files and generated attributes. Most merges
+/// have no record commit, so the closest candidate may be another merge of the same second.
+pub(super) fn select_exact(
+    objs: &dyn ObjectStore,
+    rewritten: Oid,
+    candidates: Vec<OriginalCandidate>,
+    purged: &HashSet<Oid>,
+) -> RecordResult<Vec<OriginalCandidate>> {
+    let is_attributes =
+        |path: &Vec<u8>| path.rsplit(|byte| *byte == b'/').next() == Some(b".gitattributes");
+    let mut exact = Vec::new();
+    for candidate in candidates {
+        let difference = CandidateDifference::between(objs, rewritten, candidate.tree, purged)?;
+        if difference.extra.is_empty() && difference.unmatched.keys().all(is_attributes) {
+            exact.push(candidate);
+        }
+    }
+    Ok(exact)
 }
 
 /// Returns the record commit of the candidate that explains a rewritten tree best, or `None` if the best candidates
@@ -165,6 +185,22 @@ mod tests {
     fn candidates_that_differ_only_in_purged_files_are_interchangeable() {
         assert_eq!(choose("a=1", &["a=1 p=secret", "a=1 p=secret2"]), Some(0));
         assert_eq!(choose("a=1", &["a=1", "a=2", "a=1"]), Some(0));
+    }
+
+    #[test]
+    fn a_merge_may_differ_only_in_purged_files_and_attributes() {
+        let objs = MemoryStore::default();
+        let purged = HashSet::from([id_of(ObjectKind::Blob, b"secret")]);
+        let rewritten = write_tree(&objs, "a=1 .gitattributes=lfs");
+        let is_exact = |files| {
+            let tree = write_tree(&objs, files);
+            let candidates = vec![OriginalCandidate { tree, record: tree }];
+            !select_exact(&objs, rewritten, candidates, &purged)
+                .unwrap()
+                .is_empty()
+        };
+        let candidates = ["a=1", "a=1 p=secret", "a=2", "a=1 b=1"];
+        assert_eq!(candidates.map(is_exact), [true, true, false, false]);
     }
 
     #[test]

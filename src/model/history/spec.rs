@@ -8,13 +8,13 @@ use cellfs_storage::git::closure::peeled_commit;
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 
 use super::expired::seconds;
-use super::original::{OriginalCandidate, find_original, may_be_original};
+use super::original::{OriginalCandidate, find_original, may_be_original, select_exact};
 use super::snapshot::{SnapshotSource, VolumeSnapshot};
 use super::timeline::HistoryAncestry;
 use super::{HistoryError, HistoryResult, HistoryTip, VolumeHistory};
 use crate::merge::join;
 use crate::merge::join::MergeHead;
-use crate::merge::view::{MERGE_HEADER, dot_of};
+use crate::merge::view::{EXPORT_HEADER, MERGE_HEADER, dot_of};
 use crate::record::commit;
 use crate::record::git_commit;
 
@@ -222,10 +222,13 @@ impl VolumeHistory {
 
         let mut last = None;
         let mut candidates = Vec::new();
-        let may_be_rewritten = dot.is_none() && !is_derived_merge && c.is_by_node();
+        let is_from_folder = c.is_by_node() || c.is_by_cellfs();
+        // A purge also puts exported commits into the history, and an exported merge has no dot to find it by.
+        let is_original_merge = is_derived_merge && c.header(EXPORT_HEADER).is_none();
+        let may_be_rewritten = dot.is_none() && !is_original_merge && is_from_folder;
         let mut walk = self.walk(&self.all_tips(now))?;
         while let Some(step) = walk.next()? {
-            // A purge rewrites commits without their dots, and keeps their authors and messages.
+            // A purge rewrites commits without their headers, and keeps their authors and messages.
             if let Some(id) = step.content.filter(|_| may_be_rewritten)
                 && let Ok(commit) = git_commit::read(&*now.stage, &id)
                 && may_be_original(&commit, &c)
@@ -248,6 +251,9 @@ impl VolumeHistory {
 
         candidates.reverse();
         let purged = &now.removals()?.objects.blobs;
+        if c.is_by_cellfs() {
+            candidates = select_exact(&*now.stage, c.tree, candidates, purged)?;
+        }
         Ok(find_original(&*now.stage, c.tree, &candidates, purged)?)
     }
 }
