@@ -121,6 +121,25 @@ def edit_behind_photos(trial: Trial) -> Figures:
     return {"seconds": statistics.median(delays)}
 
 
+def edit_behind_media(trial: Trial) -> Figures:
+    assert isinstance(trial.tool, Cellfs)
+    trial.tool.use_media_rule()
+    return edit_behind_photos(trial)
+
+
+def join_library(trial: Trial) -> Figures:
+    """Measures a client that keeps only what is pinned."""
+    assert isinstance(trial.tool, Cellfs)
+    trial.tool.use_media_rule()
+    trial.tool.client_flags = ("--keep", "pinned")
+    for number in range(2000):
+        album = trial.tool.server.folder / f"album-{number // 100}"
+        album.mkdir(exist_ok=True)
+        (album / f"{number}.jpg").write_bytes(inputs.make_random(f"photo {number}", MB))
+    trial.write("last", b"This file comes after the photos.\n")
+    return trial.time_client_start()
+
+
 def stay_idle(trial: Trial) -> Figures:
     trial.connect()
     trial.sleep(30)
@@ -194,6 +213,8 @@ DEFAULT_ROWS = (
     Row("history", STEADY, "Join after 2,000 edits", join_after_edits),
     Row("log", STEADY, "Log of 50 MB", send_log),
     Row("behind", STEADY, "An edit behind 30 photos of 1 MB", edit_behind_photos),
+    Row("media-behind", STEADY, "An edit behind 30 photos of 1 MB, with --media", edit_behind_media, ("cellfs",)),
+    Row("media-join", STEADY, "A node with pins joins 2,000 photos of 1 MB", join_library, ("cellfs",)),
     Row("idle", STEADY, "Two idle nodes, a day", stay_idle, ("cellfs", "syncthing")),
     Row("lossy-random", LOSSY, "30 MB of random data", send_random),
     Row("lossy-sources", LOSSY, "First sync of 2,000 source files", sync_sources),

@@ -65,6 +65,7 @@ class Cellfs(Tool):
     """Two nodes with default settings."""
 
     ticket = ""
+    client_flags: tuple[str, ...] = ()
 
     def run(self, host: Host, *words: str) -> str:
         return host.run(self.program, *words, "--state", host.state)
@@ -78,7 +79,10 @@ class Cellfs(Tool):
         self.ticket = self.run(self.server, "invite")
 
     def start_client(self) -> None:
-        self.client_process = self.mount(self.client, *(["--join", self.ticket] if self.ticket else []))
+        self.client_process = self.mount(self.client, *self.client_flags, *(["--join", self.ticket] if self.ticket else []))
+
+    def use_media_rule(self) -> None:
+        self.run(self.server, "volume", "create", "cell", "--media")
 
     def drop_used_ticket(self) -> None:
         # A node mounts its folder once it is a member. A node that ends earlier needs the ticket again.
