@@ -241,6 +241,32 @@ fn open_file_keeps_its_content_until_it_is_closed() {
     assert_purged(&b);
 }
 
+#[needs::fuse]
+#[test]
+fn open_version_that_a_cut_has_removed_holds_a_purge() {
+    let lab = TestCluster::new();
+    let [a, b] = lab.cell(2).try_into().expect("two nodes");
+    commit(&a, "key", SECRET);
+    b.wait_for("key", SECRET);
+    let file = File::open(b.at("key")).expect("opened");
+    for text in ["harmless", "still harmless"] {
+        commit(&a, "key", text);
+        b.wait_for("key", text);
+    }
+    a.cli(&["retention", "--keep-within", "1s", "--history"]);
+    let is_cut = || {
+        commit(&a, "other", fresh_noise(8));
+        a.cli(&["gc"]);
+        !stores(&a, SECRET)
+    };
+    wait_until(SOON, is_cut, || a.cli(&["retention"]));
+
+    assert_eq!(states(&purge(&a, &["key", "--yes"])), ["done", "in-use"]);
+    drop(file);
+    wait_until(SOON, || states(&purge(&a, &[])) == ["done"; 2], || b.log());
+    assert_purged(&b);
+}
+
 /// `CELLFS_TEST_PURGE_KILLS` sets the number of kills, each one system call later.
 #[needs::fuse]
 #[test]

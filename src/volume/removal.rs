@@ -81,6 +81,7 @@ struct RemovalProgress {
     uncompacted: Option<BTreeSet<Oid>>,
     /// Purged blobs that stay because someone has written the same content since.
     rewritten: HashSet<Oid>,
+    lingering: prune::LingeringVersions,
 }
 
 /// Cuts and purges the history of one volume.
@@ -170,6 +171,7 @@ impl HistoryRemover {
                 erased: read_ids(&store.dir.join(ERASED_FILE)),
                 uncompacted: read_whole_ids(&store.dir.join(UNCOMPACTED_FILE)),
                 rewritten: HashSet::new(),
+                lingering: prune::LingeringVersions::default(),
             }),
             prune_ended: Notify::new(),
             current: Mutex::default(),
@@ -208,7 +210,8 @@ impl HistoryRemover {
         let done = lock(&self.progress);
         for (note, order) in &removals.purges {
             let has_leftovers = order.blobs.iter().any(|id| leftovers.contains(id))
-                || unfinished.contains(&note.to);
+                || unfinished.contains(&note.to)
+                || done.lingering.purges.contains(&note.to);
             let has_chunks = !order.large.is_empty() && !done.erased.contains(&note.to);
             let progress = if !done.pruned.contains(&note.to) {
                 PurgeProgress::Pending

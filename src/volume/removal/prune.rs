@@ -6,7 +6,7 @@
 //!
 //! `src/volume/removal/pruning.rs` runs the phases. Threads: any that may block, and the worker.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use cellfs_model::record::local_history::LocalHistory;
 use cellfs_model::record::model::FileKind;
 use cellfs_model::record::removal::HistoryRemovals;
 use cellfs_model::record::state::{MULTI_VERSION, read_list};
-use cellfs_storage::git::objects::ObjectStore;
+use cellfs_storage::git::objects::{ObjectKind, ObjectStore, id_of};
 use cellfs_storage::git::prune::KeptPacks;
 use cellfs_storage::git::repo::PrunePermit;
 
@@ -39,8 +39,27 @@ const LEASE_ATTEMPTS: u32 = 15;
 pub(crate) struct UsedContent {
     pub(super) kind: FileKind,
     pub(super) blob: Oid,
-    /// The content must stay even if it was purged.
-    pub(super) is_needed: bool,
+    pub(super) usage: ContentUsage,
+}
+
+/// Why the inode table names some content.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ContentUsage {
+    /// An open file or a waiting change has the content, which must stay even if it was purged.
+    Needed,
+    /// A closed file shows the content.
+    Shown,
+    /// A file showed the content a moment ago.
+    Recent,
+}
+
+/// Versions that a cut has taken from the history, and that the last prune kept for the inode table. No purge can name
+/// such a version, although it may be one of the purged path.
+#[derive(Debug, Default)]
+pub(super) struct LingeringVersions {
+    blobs: HashSet<Oid>,
+    /// The purges that are not done before the blobs have gone.
+    pub(super) purges: BTreeSet<Oid>,
 }
 
 /// A prune between its first marks and its end.
@@ -52,14 +71,13 @@ pub(crate) struct RunningPrune {
     local: LocalHistory,
     /// The purged blobs that the history or the view has again.
     rewritten: HashSet<Oid>,
+    /// See [`LingeringVersions`].
+    lingering_blobs: HashSet<Oid>,
 }
 
 impl HistoryRemover {
     /// Returns whether the repository has objects that a cut or purge removes.
-    pub(super) fn needs_prune(
-        &self,
-        used: impl FnOnce() -> Vec<UsedContent>,
-    ) -> VolumeResult<bool> {
+    pub(super) fn needs_prune(&self, used: impl Fn() -> Vec<UsedContent>) -> VolumeResult<bool> {
         let removals = self.removals()?;
         let is_new = {
             let done = lock(&self.progress);
@@ -69,11 +87,21 @@ impl HistoryRemover {
             return Ok(true);
         }
 
+        let lingering = lock(&self.progress).lingering.blobs.clone();
+        if !lingering.is_empty() {
+            let still_used = used().into_iter().map(|content| content.blob).collect();
+            if !lingering.is_subset(&still_used) {
+                return Ok(true);
+            }
+        }
+
         let mut leftovers = self.purged_leftovers(&removals)?;
         if !leftovers.is_empty() {
             // An open file keeps its content through a prune, so a prune would change nothing.
-            for UsedContent { blob, .. } in used().iter().filter(|content| content.is_needed) {
-                leftovers.remove(blob);
+            for content in used() {
+                if content.usage == ContentUsage::Needed {
+                    leftovers.remove(&content.blob);
+                }
             }
         }
         if !leftovers.is_empty() {
@@ -125,6 +153,7 @@ impl HistoryRemover {
             packs: KeptPacks::default(),
             local,
             rewritten: HashSet::new(),
+            lingering_blobs: HashSet::new(),
         })
     }
 
@@ -209,14 +238,8 @@ impl RunningPrune {
         Ok(permit)
     }
 
-    /// Marks what is new in `view`, and what the inode table uses. Returns the commits that clients
-    /// see of the view, the best one first.
-    pub(super) fn mark_rest(
-        &mut self,
-        view: &View,
-        large: &[Oid],
-        used: impl FnOnce() -> Vec<UsedContent>,
-    ) -> VolumeResult<Vec<Oid>> {
+    /// Marks what is new in `view`. Returns the commits that clients see of the view, the best one first.
+    pub(super) fn mark_rest(&mut self, view: &View, large: &[Oid]) -> VolumeResult<Vec<Oid>> {
         let remover = &self.remover;
         let live = &mut self.live;
         let mut tips = remover.mark_history(view, large, live)?;
@@ -225,19 +248,6 @@ impl RunningPrune {
         // later prune must remove it.
         let purged = self.removals.objects.blobs.iter().copied();
         self.rewritten = purged.filter(|id| live.contains(id)).collect();
-        for UsedContent {
-            kind,
-            blob,
-            is_needed,
-        } in used()
-        {
-            let purged = if is_needed {
-                PurgedBlobs::Keep
-            } else {
-                PurgedBlobs::Skip
-            };
-            live.add_content(&*view.stage, kind, blob, purged)?;
-        }
 
         // A clone may have the merge of the heads, which no head reaches.
         let is_stored = |id: &Oid| remover.repo.has(id).unwrap_or(false);
@@ -262,7 +272,48 @@ impl RunningPrune {
         Ok(())
     }
 
-    /// Packs what [`Self::mark_rest`] has marked.
+    /// Marks what the inode table uses. This comes after all other marks.
+    pub(super) fn mark_used(&mut self, view: &View, used: &[UsedContent]) -> VolumeResult<()> {
+        let empty = id_of(ObjectKind::Blob, b"");
+        for UsedContent { kind, blob, usage } in used {
+            let is_unnamed = *usage != ContentUsage::Shown
+                && kind.has_bytes()
+                && *blob != empty
+                && !self.live.contains(blob)
+                && !self.removals.objects.blobs.contains(blob);
+            if is_unnamed && !self.removals.cuts.is_empty() && self.remover.repo.has(blob)? {
+                self.lingering_blobs.insert(*blob);
+            }
+        }
+        for UsedContent { kind, blob, usage } in used {
+            let purged = match usage {
+                ContentUsage::Needed => PurgedBlobs::Keep,
+                ContentUsage::Shown | ContentUsage::Recent => PurgedBlobs::Skip,
+            };
+            self.live.add_content(&*view.stage, *kind, *blob, purged)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the lingering versions after this prune, if a purge waits for them.
+    fn find_lingering(&self) -> LingeringVersions {
+        let done = lock(&self.remover.progress);
+        let has_new_blobs = !self.lingering_blobs.is_empty();
+        let has_old_blobs = !self.lingering_blobs.is_disjoint(&done.lingering.blobs);
+        let waits = |note: &Oid| {
+            (has_new_blobs && !done.pruned.contains(note))
+                || (has_old_blobs && done.lingering.purges.contains(note))
+        };
+        let notes = self.removals.purges.iter().map(|(note, _)| note.to);
+        let purges: BTreeSet<Oid> = notes.filter(waits).collect();
+        if purges.is_empty() {
+            return LingeringVersions::default();
+        }
+        let blobs = self.lingering_blobs.clone();
+        LingeringVersions { blobs, purges }
+    }
+
+    /// Packs what the second phase has marked.
     pub(super) fn pack_rest(&mut self) -> VolumeResult<()> {
         let repo = &self.remover.repo;
         let in_background = false;
@@ -287,10 +338,14 @@ impl RunningPrune {
     /// Records the prune as done. This comes last, so that a crash repeats the prune.
     pub(crate) fn finish(self) -> VolumeResult<()> {
         self.local.save(self.remover.repo.path())?;
-        let pruned = self.removals.notes().map(|note| note.to).collect();
-        write_ids(&self.remover.store.dir.join(PRUNED_FILE), &pruned)?;
+        let pruned: BTreeSet<Oid> = self.removals.notes().map(|note| note.to).collect();
+        let lingering = self.find_lingering();
+        // Only memory knows the lingering versions, so after a restart their purges need another prune.
+        let finished = &pruned - &lingering.purges;
+        write_ids(&self.remover.store.dir.join(PRUNED_FILE), &finished)?;
         let mut done = lock(&self.remover.progress);
         done.pruned = pruned;
+        done.lingering = lingering;
         done.rewritten = self.rewritten;
         drop(done);
         self.remover.prune_ended.notify_waiters();

@@ -15,6 +15,7 @@ use cellfs_model::record::removal::findings::UnlistedVersion;
 use cellfs_storage::git::prune;
 use cellfs_storage::git::repo::PrunePermit;
 
+use super::prune::ContentUsage;
 use super::{
     CutPlan, HistoryRule, HistoryUsage, LocalHistoryPlan, MirrorPosition, PurgePlan,
     PurgeSelection, RunningPrune, UsedContent, git_blob,
@@ -160,13 +161,15 @@ impl Volume {
         let mut used = Vec::new();
         for inode in table.inodes.values() {
             let is_needed = inode.opens > 0 || inode.dirty.is_some();
-            if inode.link_count == 0 && !is_needed {
-                continue;
-            }
+            let usage = match inode.link_count {
+                _ if is_needed => ContentUsage::Needed,
+                0 => continue,
+                _ => ContentUsage::Shown,
+            };
             used.push(UsedContent {
                 kind: inode.shown.kind,
                 blob: inode.shown.blob,
-                is_needed,
+                usage,
             });
             if let InodeContent::Blob { id, chunked, .. } = inode.data {
                 let kind = if chunked {
@@ -177,7 +180,7 @@ impl Volume {
                 used.push(UsedContent {
                     kind,
                     blob: id,
-                    is_needed,
+                    usage,
                 });
             }
         }
@@ -187,20 +190,20 @@ impl Volume {
         used.extend(vacated.map(|(_, name)| UsedContent {
             kind: name.shown.kind,
             blob: name.shown.blob,
-            is_needed: false,
+            usage: ContentUsage::Recent,
         }));
         let held = table.holds.contents(|_| true).into_iter();
         used.extend(held.map(|(kind, blob)| UsedContent {
             kind,
             blob,
-            is_needed: false,
+            usage: ContentUsage::Recent,
         }));
         let pending = table.pending.iter().map(|pending| &pending.change);
         used.extend(pending.filter_map(|change| {
             Some(UsedContent {
                 kind: change.kind()?,
                 blob: change.blob()?,
-                is_needed: true,
+                usage: ContentUsage::Needed,
             })
         }));
         used
@@ -261,8 +264,9 @@ impl VolumeWorker<'_> {
         }
 
         let large = [known(), volume.large_files().retained_files()].concat();
-        let tips = prune.mark_rest(&view, &large, || volume.used_contents())?;
+        let tips = prune.mark_rest(&view, &large)?;
         prune.mark_proposals(&volume.ordered().proposed_heads())?;
+        prune.mark_used(&view, &volume.used_contents())?;
         self.flush_held()?;
         prune.pack_rest()?;
         volume
