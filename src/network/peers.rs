@@ -431,7 +431,25 @@ impl PeerNetwork {
     /// Returns the last known gossiped state of every member, reachable or not.
     #[must_use]
     pub fn states(&self) -> BTreeMap<NodeId, BTreeMap<String, String>> {
-        self.core.gossip.states(self.core.me)
+        self.states_with_keys(|_| true)
+    }
+
+    /// Like [`Self::states`], with only some keys. In a large cell, a copy of all keys is costly.
+    #[must_use]
+    pub fn states_with_keys(
+        &self,
+        is_wanted: impl Fn(&str) -> bool,
+    ) -> BTreeMap<NodeId, BTreeMap<String, String>> {
+        self.core.gossip.states(self.core.me, &is_wanted)
+    }
+
+    /// Lists the nodes that have left or were forgotten.
+    #[must_use]
+    pub fn departed(&self) -> Vec<NodeId> {
+        self.core.with_log(|log| {
+            let nodes = log.statuses().keys().copied();
+            nodes.filter(|node| !log.is_member(*node)).collect()
+        })
     }
 
     /// Lists the last known values of other members whose keys start with `prefix`.

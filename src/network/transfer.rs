@@ -161,9 +161,12 @@ enum TransferMessage {
     Pace(DownloadPace),
     Unkeep(VolumeName, Vec<Oid>),
     ForgetVolume(VolumeName),
+    ReloadReadFiles(VolumeName),
     Range(RangeRequest),
     Loaded(Vec<(TransferKey, Option<LoadedFile>)>),
     Held(NodeId, Vec<DownloadId>, Option<Vec<ChunkAvailability>>),
+    /// A member of a large cell has asked for these files, and so wants them too.
+    WantedBy(NodeId, Vec<TransferKey>),
     /// A chunk request finished, with the number of bytes received or a failure.
     ChunkDone(ChunkTask, Result<u32, ChunkFailure>),
     /// A chunk about to be requested is already stored locally.
@@ -339,6 +342,11 @@ impl TransferService {
     /// Stops the background download of the files. Downloaded chunks stay.
     pub fn unkeep(&self, volume: &VolumeName, heads: Vec<Oid>) {
         self.send_blocking(TransferMessage::Unkeep(volume.clone(), heads));
+    }
+
+    /// Makes the files that are open only for readers look again for their missing chunks, as is needed after an eviction.
+    pub fn reload_read_files(&self, volume: &VolumeName) {
+        self.send_blocking(TransferMessage::ReloadReadFiles(volume.clone()));
     }
 
     /// Stops the background downloads of a removed volume.

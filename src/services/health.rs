@@ -37,7 +37,7 @@ use crate::handover::reports::HealthColor::{Red, Yellow};
 use crate::handover::reports::{HealthColor, HealthReason};
 use crate::limits::LimitsStatus;
 use crate::members::MemberService;
-use crate::members::state_keys::gossiped_disk;
+use crate::members::state_keys::{DISK_KEY, gossiped_disk};
 use crate::mirrors::MirrorService;
 use crate::ordering::OrderingService;
 use crate::replication::ReplicationService;
@@ -239,7 +239,7 @@ impl HealthService {
             return Vec::new();
         };
         let mut reasons = Vec::new();
-        let states = peers.states();
+        let states = peers.states_with_keys(|key| key == DISK_KEY);
         if !peers.is_member(self.members.id()) || peers.is_refused_as_forgotten() {
             let message = "this node is no longer a member, so its writes reach no other node";
             reasons.push(reason(Red, "not-a-member", message.to_owned()));

@@ -106,8 +106,6 @@ struct TransferCoordinator<'a> {
     connected: BTreeSet<NodeId>,
     /// When `connected` is read again.
     peers_due: Instant,
-    /// When the scheduler next gets a tick, unless a reader waits.
-    scheduler_due: Instant,
     stall: stall::StallClock,
     /// The length of the latest file that was loaded for a background download.
     recent_len: u64,
@@ -139,7 +137,6 @@ pub(super) async fn run(
         readers: HashMap::new(),
         connected: BTreeSet::new(),
         peers_due: Instant::now(),
-        scheduler_due: Instant::now(),
         stall: stall::StallClock::default(),
         recent_len: u64::MAX,
         small_files: small_files::ArrivedFiles::default(),
@@ -156,6 +153,7 @@ pub(super) async fn run(
             biased;
             _ = tick.tick(), if !is_paused => {
                 coordinator.tick();
+                tick.reset_after(coordinator.choose_tick_pause());
                 is_paused = coordinator.is_idle();
                 jobs::note_run();
                 continue;
@@ -219,6 +217,15 @@ impl TransferCoordinator<'_> {
                     self.unkeep(name);
                 }
             }
+            TransferMessage::ReloadReadFiles(volume) => {
+                let is_only_read = |open: &ActiveDownload| {
+                    open.entry.name.0 == volume && !open.keep && !open.is_finishing
+                };
+                let files = self.open.iter().filter(|(_, open)| is_only_read(open));
+                for file in Vec::from_iter(files.map(|(file, _)| *file)) {
+                    self.close(file);
+                }
+            }
             TransferMessage::Range(fetch) => self.fetch(fetch),
             TransferMessage::Loaded(files) => self.on_loaded(files),
             TransferMessage::Held(peer, files, Some(availability)) => {
@@ -227,6 +234,11 @@ impl TransferCoordinator<'_> {
             }
             TransferMessage::Held(peer, files, None) => {
                 self.dispatch(SchedulerInput::QueryFailed { peer, files });
+            }
+            TransferMessage::WantedBy(peer, names) => {
+                for file in names.iter().filter_map(|name| self.files.get(name)) {
+                    self.scheduler.note_wanted_by(peer, *file);
+                }
             }
             TransferMessage::ChunkDone(task, outcome) => {
                 self.tasks.remove(&task);

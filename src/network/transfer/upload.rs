@@ -161,6 +161,19 @@ pub(super) async fn serve_availability(
     RequestStreams { to: mut reply, .. }: RequestStreams,
 ) -> io::Result<()> {
     lock(&shared.uploads.asked_at).insert(peer, Instant::now());
+    if shared
+        .peers
+        .get()
+        .is_some_and(|peers| peers.is_large_cell())
+    {
+        let names = ask
+            .heads
+            .iter()
+            .map(|head| (ask.volume.clone(), Oid::from(*head)));
+        shared
+            .send(super::TransferMessage::WantedBy(peer, names.collect()))
+            .await;
+    }
     let work = tasks::spawn_blocking(move || {
         let mut out = Vec::new();
         for head in &ask.heads {

@@ -98,12 +98,8 @@ impl MemberService {
 
     /// Returns the former members.
     pub fn departed(&self) -> Vec<NodeId> {
-        let mut all = self
-            .peers()
-            .map(|peers| peers.members())
-            .unwrap_or_default();
-        all.retain(|member| matches!(member.state, MemberState::Left | MemberState::Forgotten));
-        all.into_iter().map(|member| member.node).collect()
+        let departed = self.peers().map(|peers| peers.departed());
+        departed.unwrap_or_default()
     }
 
     /// Waits until a condition on the members holds. Does not wait before the network has started.

@@ -96,10 +96,7 @@ impl LossFinder {
 
     /// Names the volumes in which the last gossip of `subject` has commits that this node lacks.
     fn add_unsent_commits(&self, subject: NodeId, report: &mut LossReport) {
-        let gossip = self
-            .members
-            .peers()
-            .and_then(|peers| peers.states().remove(&subject));
+        let gossip = self.members.peers().map(|peers| peers.state_of(subject));
         for (key, text) in gossip.unwrap_or_default() {
             let heads = key
                 .starts_with(GOSSIP_KEY)

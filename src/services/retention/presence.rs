@@ -187,7 +187,8 @@ impl PresenceTracker {
         let _observing = lock(&store.observing);
         // One snapshot gives the meetings and the heads, so no head counts before an older meeting.
         let members = self.members.others();
-        let states = peers.states();
+        let states = peers
+            .states_with_keys(|key| key == GOSSIP_KEY || key.starts_with(replication::GOSSIP_KEY));
         self.note_presence(&members, &states);
         self.remember_releases();
         self.gossip_meetings();

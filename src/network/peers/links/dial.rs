@@ -1,7 +1,7 @@
 //! Establishes connections: the acceptor, and a dialler for each member that needs a link.
 //!
 //! Invariants: a member has at most one short and one slow dial in flight, and the node at most
-//! [`DIALS_AT_ONCE`] of each. Short dials are retried forever, at most the longest of [`RETRIES`] plus their timeout
+//! [`DIALS_AT_ONCE`] of each kind of [`DialPlaces`]. Short dials are retried forever, at most the longest of [`RETRIES`] plus their timeout
 //! apart, or [`REFUSED_PAUSE_MAX`] if the member refuses them. At most
 //! [`UNAUTHENTICATED_MAX`] connections are unauthenticated; further attempts are refused with a
 //! single packet. Above [`UNVALIDATED_MAX`], a client must first validate its address.
@@ -17,7 +17,7 @@ use cellfs_base::id::NodeId;
 use cellfs_base::sync::lock;
 use cellfs_base::{jobs, timeouts};
 use futures::future::{Either, select};
-use tokio::sync::{Mutex, Semaphore};
+use tokio::sync::{Mutex, Semaphore, SemaphorePermit};
 use tokio::task::{self, JoinSet};
 use tokio::time::{sleep, timeout};
 
@@ -39,6 +39,8 @@ use crate::peers::spreading::gossip_tasks;
 
 /// Dials in flight.
 const DIALS_AT_ONCE: usize = 16;
+/// In a larger cell, short dials for which no request waits take one more place for each so many members.
+const MEMBERS_PER_PLACE: usize = 25;
 /// The pauses after failed dials.
 const RETRIES: Backoff = Backoff::from_millis(100, 5_000);
 /// The longest pause between dials of a paused member. That member dials when it resumes, so the pause
@@ -215,8 +217,44 @@ pub(crate) async fn connect(core: &Arc<PeerContext>, to: &NodeAddr) -> Result<()
 pub(crate) struct MemberDiallers {
     tasks: JoinSet<()>,
     by_member: HashMap<NodeId, task::Id>,
-    /// The places for short and for slow dials.
-    slots: Arc<[Semaphore; 2]>,
+    slots: Arc<DialPlaces>,
+}
+
+/// Limits the dials in flight.
+struct DialPlaces {
+    /// For short dials for which a request waits.
+    awaited: Semaphore,
+    short: Semaphore,
+    slow: Semaphore,
+}
+
+impl DialPlaces {
+    /// Waits for the places of a dial.
+    ///
+    /// If a machine or a network is overloaded, dials fail, and each failure makes the members of a large cell dial other
+    /// neighbours. Without a tight limit, those dials alone would keep up the overload.
+    async fn acquire(
+        &self,
+        core: &PeerContext,
+        node: NodeId,
+        limit: Duration,
+    ) -> Option<SemaphorePermit<'_>> {
+        if limit > timeouts::DIAL {
+            return self.slow.acquire().await.ok();
+        }
+        let members = core.with_log(|log| log.members().count());
+        let places = (members / MEMBERS_PER_PLACE).clamp(1, DIALS_AT_ONCE / 2);
+        let mut changes = core.changes.subscribe();
+        let awaited = async {
+            while !core.demand.is_awaited(node) && changes.changed().await.is_ok() {}
+            self.awaited.acquire().await
+        };
+        tokio::select! {
+            biased;
+            permit = awaited => permit.ok(),
+            permit = self.short.acquire_many(u32::try_from(places).unwrap_or(1)) => permit.ok(),
+        }
+    }
 }
 
 impl Default for MemberDiallers {
@@ -224,7 +262,11 @@ impl Default for MemberDiallers {
         Self {
             tasks: JoinSet::new(),
             by_member: HashMap::new(),
-            slots: Arc::new([(); 2].map(|()| Semaphore::new(DIALS_AT_ONCE))),
+            slots: Arc::new(DialPlaces {
+                awaited: Semaphore::new(DIALS_AT_ONCE),
+                short: Semaphore::new(DIALS_AT_ONCE),
+                slow: Semaphore::new(DIALS_AT_ONCE),
+            }),
         }
     }
 }
@@ -264,7 +306,7 @@ pub(crate) async fn keep_dialling(core: Arc<PeerContext>, diallers: Arc<Mutex<Me
     }
 }
 
-async fn dialler(core: Arc<PeerContext>, node: NodeId, slots: Arc<[Semaphore; 2]>) {
+async fn dialler(core: Arc<PeerContext>, node: NodeId, slots: Arc<DialPlaces>) {
     let core = &core;
     if core.me > node && !core.demand.is_awaited(node) {
         sleep(TIE_BREAK_DELAY).await;
@@ -283,14 +325,14 @@ async fn dialler(core: Arc<PeerContext>, node: NodeId, slots: Arc<[Semaphore; 2]
         let slow = async {
             sleep(timeouts::DIAL).await;
             let mut pause = RETRIES.longest;
-            dial_repeatedly(core, node, &slots[1], timeouts::SLOW_HANDSHAKE, &mut pause).await
+            dial_repeatedly(core, node, &slots, timeouts::SLOW_HANDSHAKE, &mut pause).await
         };
         // A second connection would replace the one that the member has made meanwhile.
         let linked =
             async { while changes.changed().await.is_ok() && core.link(node).is_none() {} };
         // Shutdown must not wait for an unresponsive peer.
         let conn = tokio::select! {
-            conn = dial_repeatedly(core, node, &slots[0], timeouts::DIAL, &mut backoff) => conn,
+            conn = dial_repeatedly(core, node, &slots, timeouts::DIAL, &mut backoff) => conn,
             conn = slow => conn,
             () = linked => None,
             () = core.stopped() => return,
@@ -323,13 +365,13 @@ pub(crate) fn addrs_to_dial(core: &PeerContext, node: NodeId) -> Option<Vec<Sock
 async fn dial_repeatedly(
     core: &PeerContext,
     node: NodeId,
-    slots: &Semaphore,
+    slots: &DialPlaces,
     limit: Duration,
     backoff: &mut Duration,
 ) -> Option<QuicConnection> {
     let mut refused_since = None;
     loop {
-        let slot = slots.acquire().await;
+        let slot = slots.acquire(core, node, limit).await;
         let addrs = addrs_to_dial(core, node)?;
         let error = match dial_any_path(core, node, &addrs, limit).await {
             Ok(conn) => return Some(conn),

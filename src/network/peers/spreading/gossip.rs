@@ -110,11 +110,14 @@ pub(super) fn synthetic_addr(node: NodeId) -> SocketAddr {
     SocketAddr::new(Ipv6Addr::from(ip).into(), 1)
 }
 
-/// Returns the keys that are not reserved.
-fn public(values: &BTreeMap<String, String>) -> BTreeMap<String, String> {
+/// Returns the wanted keys that are not reserved.
+fn public(
+    values: &BTreeMap<String, String>,
+    is_wanted: &dyn Fn(&str) -> bool,
+) -> BTreeMap<String, String> {
     let values = values
         .iter()
-        .filter(|(k, _)| !k.starts_with(RESERVED_PREFIX));
+        .filter(|(key, _)| is_wanted(key) && !key.starts_with(RESERVED_PREFIX));
     values.map(|(k, v)| (k.clone(), v.clone())).collect()
 }
 
@@ -154,24 +157,28 @@ impl GossipState {
         Ok(())
     }
 
-    /// Returns the local and remote states, without reserved keys.
-    pub(crate) fn states(&self, me: NodeId) -> BTreeMap<NodeId, BTreeMap<String, String>> {
+    /// Returns the wanted keys of the local and remote states, without reserved keys.
+    pub(crate) fn states(
+        &self,
+        me: NodeId,
+        is_wanted: &dyn Fn(&str) -> bool,
+    ) -> BTreeMap<NodeId, BTreeMap<String, String>> {
         let mut all: BTreeMap<_, _> = lock(&self.seen)
             .iter()
-            .map(|(n, s)| (*n, public(&s.values)))
+            .map(|(n, s)| (*n, public(&s.values, is_wanted)))
             .collect();
-        all.insert(me, public(&lock(&self.own)));
+        all.insert(me, public(&lock(&self.own), is_wanted));
         all
     }
 
     /// Returns the state of one node, without reserved keys.
     pub(crate) fn state_of(&self, node: NodeId, me: NodeId) -> BTreeMap<String, String> {
         if node == me {
-            return public(&lock(&self.own));
+            return public(&lock(&self.own), &|_| true);
         }
         let seen = lock(&self.seen);
         seen.get(&node)
-            .map(|s| public(&s.values))
+            .map(|s| public(&s.values, &|_| true))
             .unwrap_or_default()
     }
 

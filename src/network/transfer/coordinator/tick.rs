@@ -3,13 +3,13 @@
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::atomic::Ordering;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use cellfs_base::id::{NodeId, VolumeName};
 use cellfs_base::sync::lock;
 
 use super::{
-    FLUSH_AFTER, FLUSH_BYTES, IDLE_TIMEOUT_MS, TransferCoordinator, describe_stall, refuse,
+    FLUSH_AFTER, FLUSH_BYTES, IDLE_TIMEOUT_MS, TICK, TransferCoordinator, describe_stall, refuse,
 };
 use crate::peers::PeerNetwork;
 use crate::transfer::scheduler::{DownloadId, SchedulerInput};
@@ -31,11 +31,7 @@ impl TransferCoordinator<'_> {
             self.extend_waits(peer);
         }
         self.expire_readers();
-        // The scheduler's tick is a pass over all members.
-        if !self.readers.is_empty() || self.scheduler_due <= Instant::now() {
-            self.scheduler_due = Instant::now() + peers.gathering_time() / 4;
-            self.dispatch(SchedulerInput::Tick);
-        }
+        self.dispatch(SchedulerInput::Tick);
         self.tasks.retain(|_, t| !t.is_finished());
         self.close_idle();
         self.start_queued();
@@ -43,6 +39,13 @@ impl TransferCoordinator<'_> {
         self.finalize_next();
         self.flush();
         self.publish_status();
+    }
+
+    /// A tick is a pass over all members, so a large cell has fewer ticks unless a reader waits.
+    pub(super) fn choose_tick_pause(&self) -> Duration {
+        let peers = self.shared.peers.get().filter(|_| self.readers.is_empty());
+        let share = if self.tasks.is_empty() { 2 } else { 4 };
+        peers.map_or(TICK, |peers| TICK.max(peers.gathering_time() / share))
     }
 
     /// Tells the scheduler which members have come or gone.

@@ -91,10 +91,7 @@ impl ScheduledFile {
             total: left,
             left,
             meter: (now, 0),
-            search: HolderSearch {
-                checked_at: now,
-                ..HolderSearch::default()
-            },
+            search: HolderSearch::new(now),
             ..Self::default()
         }
     }

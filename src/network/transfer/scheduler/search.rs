@@ -4,7 +4,8 @@
 //! existing links, so a file asks other peers only while it starves: ever more of them, and fast if a reader waits.
 //!
 //! Dials cost bandwidth and processor time, whose lack makes more files starve. A background search therefore waits
-//! for the answers of the peers that it has asked, and slows down once the content is on its way.
+//! for the answers of the peers that it has asked, and slows down once the content is on its way. That is so if a peer
+//! has a part of the file, or if most neighbours want the file too.
 
 use std::collections::BTreeSet;
 
@@ -16,6 +17,8 @@ const READER_DOUBLING_MS: u64 = 100;
 const DOUBLING_MS: u64 = 5_000;
 /// The same while a peer has a part of the file, and so probably gets more.
 const SPREADING_DOUBLING_MS: u64 = 30_000;
+/// While content is on its way, a starving file asks one of its neighbours again after this time.
+const POLL_MS: u64 = 1_500;
 /// More than any cell needs.
 const DOUBLINGS_MAX: u64 = 16;
 const MICRO: u64 = 1_000_000;
@@ -26,6 +29,13 @@ impl ChunkScheduler {
         self.unlinked = peers;
     }
 
+    /// Records that a peer has asked this node for a file.
+    pub(crate) fn note_wanted_by(&mut self, peer: NodeId, file: DownloadId) {
+        if let Some(file) = self.files.get_mut(&file) {
+            file.search.wanted_by.insert(peer);
+        }
+    }
+
     /// Lets each starving file query further peers.
     pub(super) fn widen_searches(&mut self, now: u64) {
         if self.unlinked.is_empty() {
@@ -33,7 +43,8 @@ impl ChunkScheduler {
         }
         for id in self.files.keys().copied().collect::<Vec<_>>() {
             let doubling_ms = self.judge_starvation(id, now);
-            let first = self.next_random() as usize % self.unlinked.len();
+            let random = self.next_random() as usize;
+            let first = random % self.unlinked.len();
             let Some(file) = self.files.get_mut(&id) else {
                 continue;
             };
@@ -41,6 +52,15 @@ impl ChunkScheduler {
             let Some(doubling_ms) = doubling_ms else {
                 continue;
             };
+            if doubling_ms == SPREADING_DOUBLING_MS && file.search.polled_at + POLL_MS <= now {
+                file.search.polled_at = now;
+                let holders = file.holders.iter_mut();
+                let linked = holders.filter(|&(peer, _)| !self.unlinked.contains(peer));
+                let mut linked = Vec::from_iter(linked.map(|(_, holder)| holder));
+                if let Some(chosen) = random.checked_rem(linked.len()) {
+                    linked[chosen].next = linked[chosen].next.min(now);
+                }
+            }
             let doublings_before = file.search.microdoublings / MICRO;
             file.search.microdoublings += elapsed * MICRO / doubling_ms;
             let doublings = file.search.microdoublings / MICRO;
@@ -83,8 +103,11 @@ impl ChunkScheduler {
         let awaits_answer = holders
             .clone()
             .any(|holder| holder.asked_at.is_some() && !holder.is_known);
-        let doubling_ms = if holders.any(|holder| matches!(holder.held, ChunkAvailability::Some(_)))
-        {
+        let is_linked = |peer: &&NodeId| !self.unlinked.contains(*peer);
+        let neighbours = file.holders.keys().filter(is_linked).count();
+        let is_popular = 2 * file.search.wanted_by.iter().filter(is_linked).count() > neighbours;
+        let has_part = holders.any(|holder| matches!(holder.held, ChunkAvailability::Some(_)));
+        let doubling_ms = if is_popular || has_part {
             SPREADING_DOUBLING_MS
         } else {
             DOUBLING_MS
@@ -104,9 +127,22 @@ impl ChunkScheduler {
 /// How far the search for a file has gone since its last chunk arrived.
 #[derive(Debug, Default)]
 pub(super) struct HolderSearch {
-    pub(super) checked_at: u64,
+    checked_at: u64,
     pub(super) microdoublings: u64,
     pub(super) asked: u32,
+    polled_at: u64,
+    /// The peers that have asked for the file.
+    wanted_by: BTreeSet<NodeId>,
+}
+
+impl HolderSearch {
+    pub(super) fn new(now: u64) -> Self {
+        Self {
+            checked_at: now,
+            polled_at: now,
+            ..Self::default()
+        }
+    }
 }
 
 #[cfg(test)]
@@ -123,6 +159,16 @@ mod tests {
     /// Returns the number of peers, of 200, that a download queries in some time. Only peer 0 has a link.
     /// The download lacks chunk 0, and all peers give the same answer, if any.
     fn count_queried(answer: Option<&ChunkAvailability>, has_reader: bool, time_ms: u64) -> usize {
+        count_queried_while_asked(answer, has_reader, time_ms, &[])
+    }
+
+    /// The peers with the numbers `askers` want the file too.
+    fn count_queried_while_asked(
+        answer: Option<&ChunkAvailability>,
+        has_reader: bool,
+        time_ms: u64,
+        askers: &[usize],
+    ) -> usize {
         let mut scheduler = ChunkScheduler::new(7);
         let peers: Vec<_> = (0..200).map(|byte| NodeId([byte; 32])).collect();
         scheduler.set_unlinked(peers[1..].iter().copied().collect());
@@ -158,6 +204,9 @@ mod tests {
                         inputs.extend(answer);
                     }
                 }
+            }
+            for asker in askers {
+                scheduler.note_wanted_by(peers[*asker], file);
             }
             assert!(queried.len() == 200 || scheduler.progress(file, now).unwrap().stuck.is_none());
         }
@@ -207,5 +256,11 @@ mod tests {
         assert_eq!(count_queried(None, false, 7_000), 1);
         let part = ChunkAvailability::Some(only_chunk(5));
         assert_eq!(count_queried(Some(&part), false, 45_000), 2);
+        let nothing = Some(&ChunkAvailability::Nothing);
+        assert_eq!(count_queried_while_asked(nothing, false, 45_000, &[0]), 2);
+        assert_eq!(
+            count_queried_while_asked(nothing, false, 45_000, &[1, 2]),
+            200
+        );
     }
 }

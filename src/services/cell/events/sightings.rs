@@ -37,7 +37,7 @@ impl EventService {
     /// Lists current and former members, or returns `None` while the node is starting.
     pub(crate) fn member_sightings(&self) -> Option<Vec<MemberSighting>> {
         let peers = self.members.peers()?;
-        let mut states = peers.states();
+        let mut states = peers.states_with_keys(|key| key == DISK_KEY || is_event_state(key));
         let sightings = peers.members().into_iter().filter_map(|member| {
             let departure = match member.state {
                 MemberState::Pending { .. } => return None,

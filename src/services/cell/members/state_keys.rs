@@ -18,7 +18,7 @@ pub(crate) const ENTRY_PREFIX: &str = "kv/";
 /// Gossip key for a node's release, for members without a direct connection.
 pub const VERSION_KEY: &str = "version";
 /// Gossip key for a node's [`DiskSpace`].
-pub(crate) const DISK_KEY: &str = "disk";
+pub const DISK_KEY: &str = "disk";
 
 /// Returns the disk space in a member's gossiped state.
 pub fn gossiped_disk(state: &BTreeMap<String, String>) -> Option<DiskSpace> {

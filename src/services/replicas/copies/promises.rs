@@ -14,15 +14,15 @@
 
 pub mod book;
 pub mod machine;
+mod sources;
 pub(crate) mod wire;
 
+use std::collections::HashMap;
 use std::collections::hash_map::Entry;
-use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use cellfs_base::config::NodeOptions;
-use cellfs_base::fan_out::FanOut;
 use cellfs_base::id::{NodeId, Oid};
 use cellfs_base::readable::format_count;
 use cellfs_base::sync::lock;
@@ -35,7 +35,6 @@ use cellfs_storage::chunk::manifest::{ManifestCursor, ManifestNodeKind};
 use cellfs_storage::chunk::store::ChunkError;
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 use cellfs_volume::{Volume, VolumeResult};
-use futures::StreamExt;
 use serde::de::DeserializeOwned;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -54,8 +53,6 @@ const TICK: Duration = Duration::from_secs(1);
 const PROMISE_PATIENCE: Duration = Duration::from_millis(20);
 /// The same for the end of a promise, for which nobody waits.
 const RELEASE_PATIENCE: Duration = Duration::from_millis(200);
-/// The most files about which the members are asked at once.
-const INQUIRIES_AT_ONCE: usize = 8;
 
 /// Asks for and gives the promises on which the drop of a copy relies.
 pub struct PromiseService {
@@ -404,25 +401,6 @@ impl PromiseService {
         let request = CopyRequest::<CopyStatus>::new(file, 0, CopyRequestKind::Status);
         let status = self.ask_briefly(peer, request).await;
         status.filter(|status| status.stored <= status.len)
-    }
-
-    /// Returns those of `heads` of which one of `members` has all content.
-    pub(super) async fn find_obtainable(
-        &self,
-        volume: &Volume,
-        heads: &HashSet<Oid>,
-        members: &[NodeId],
-    ) -> HashSet<Oid> {
-        let find = |head: Oid| async move {
-            let file = (volume.name().clone(), head);
-            let asked = FanOut::new(members, |member| self.peer_copy_status(*member, &file));
-            let is_whole = asked.any(|status| status.is_some_and(CopyStatus::is_whole));
-            is_whole.await.then_some(head)
-        };
-        let heads = Vec::from_iter(heads.iter().copied());
-        let answers = futures::stream::iter(heads).map(find);
-        let found: Vec<_> = answers.buffer_unordered(INQUIRIES_AT_ONCE).collect().await;
-        found.into_iter().flatten().collect()
     }
 
     /// Returns how much of a file is stored locally. Blocking.

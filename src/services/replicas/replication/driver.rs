@@ -155,7 +155,11 @@ pub(crate) async fn run(
             () = tokio::time::sleep_until(held_until.unwrap_or(last_input).into()), if held_until.is_some() => {
                 r.release_announcements();
             }
-            _ = tick.tick(), if is_fetching => r.dispatch(ReplicationEvent::Tick),
+            _ = tick.tick(), if is_fetching => {
+                r.dispatch(ReplicationEvent::Tick);
+                // The choice of a peer is a pass over all members.
+                tick.reset_after(TICK.max(service.members.gathering_time() / 4));
+            }
             _ = alive.tick(), if is_fetching => r.report_active_fetches(),
             _ = sweep.tick(), if is_active => {
                 r.sweep();

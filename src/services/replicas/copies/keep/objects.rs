@@ -71,6 +71,11 @@ impl KeepService {
                 () = self.objects.sync.changed.notified() => {}
                 () = sleep(pause), if !is_complete || !wanted.is_empty() => {}
             }
+            // Each round is a pass over all members, and each member that comes up asks for one.
+            let gathering_time = self.members.gathering_time();
+            if !gathering_time.is_zero() {
+                sleep(gathering_time).await;
+            }
         }
     }
 
@@ -92,7 +97,7 @@ impl KeepService {
                 is_complete &= peers.set_state(&key, "").is_ok();
             }
         }
-        for (peer, state) in peers.states() {
+        for (peer, state) in peers.states_with_keys(|key| key.starts_with(VOLUME_KEY_PREFIX)) {
             let parse = |key: &String| key.strip_prefix(VOLUME_KEY_PREFIX)?.parse().ok();
             let names: Vec<VolumeName> = state.keys().filter_map(parse).collect();
             for name in names {
