@@ -332,6 +332,16 @@ impl VolumeFs {
         fields.extend(uid.map(Field::SetUid));
         fields.extend(gid.map(Field::SetGid));
         fields.extend(set.mtime.map(Field::SetMtime));
+        let inode = table.inode(ino)?;
+        if set.mtime.is_some()
+            && !inode.removed
+            && (inode.dirty.is_some()
+                || inode.passthrough.is_some()
+                || table.committing.contains(&ino))
+            && let Some(patch) = patches::note_last_write(inode.id(), &inode.data)
+        {
+            self.volume.log(&mut table, vec![patch])?;
+        }
         self.log_fields(&mut table, ino, &fields)?;
         let a = &mut table.inode_mut(ino)?.attr;
         a.mode = mode.unwrap_or(a.mode);

@@ -10,7 +10,7 @@ use cellfs_model::record::change::{MetadataUpdate as Field, PENDING_DOT, RecordC
 use cellfs_model::record::model::XattrName;
 
 use super::{FsResult, VolumeFs};
-use crate::inodes::inode::{InodeAttr, InodeNumber};
+use crate::inodes::inode::{InodeAttr, InodeContent, InodeNumber};
 use crate::inodes::inode_table::InodeTable;
 use crate::journal::JournalPatch;
 
@@ -78,6 +78,13 @@ pub(super) fn write_bytes(id: FileId, at: u64, bytes: &[u8], mtime: i64) -> Jour
         data: bytes.to_vec(),
         mtime,
     }
+}
+
+/// Returns the patch that must come before a new modification time of content in an overlay file. With it, recovery can
+/// tell whether a write came later.
+pub(super) fn note_last_write(id: FileId, content: &InodeContent) -> Option<JournalPatch> {
+    let times = content.overlay()?.times().ok()?;
+    Some(write_bytes(id, 0, &[], times.last_write()))
 }
 
 /// Returns the patches that replace the whole content of a file.

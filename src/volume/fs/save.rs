@@ -146,6 +146,7 @@ impl VolumeFs {
             }
         }
 
+        patches.extend(super::patches::note_last_write(id, &n.data));
         let mut fields = vec![Field::SetMode(n.attr.mode), Field::SetMtime(mtime)];
         fields.extend(changed_id(table, o.attr.uid, n.attr.uid, self.owner.uid).map(Field::SetUid));
         fields.extend(changed_id(table, o.attr.gid, n.attr.gid, self.owner.gid).map(Field::SetGid));

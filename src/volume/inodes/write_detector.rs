@@ -55,6 +55,11 @@ impl OverlayTimes {
         }
     }
 
+    /// Returns whether a file found after a crash was written after an earlier value of [`Self::last_write`].
+    pub(crate) fn shows_write_after(self, last_write: i64) -> bool {
+        self.mtime != ARMED_MTIME && self.mtime > last_write
+    }
+
     /// Returns the modification time to show for a write that was detected at `now`.
     pub(crate) fn shown_mtime(self, now: i64) -> i64 {
         if self.mtime == ARMED_MTIME || self.is_coarse() {

@@ -46,7 +46,7 @@ pub enum JournalPatch {
         #[serde(with = "oid_bytes")]
         blob: Oid,
     },
-    /// Bytes written.
+    /// Bytes written. An empty write only gives the time of the last write to an overlay file.
     Bytes {
         /// The file.
         id: FileId,

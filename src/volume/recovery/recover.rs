@@ -6,6 +6,7 @@
 
 mod databases;
 mod proposals;
+mod recovered_file;
 pub(crate) mod temporary;
 
 use std::collections::btree_map::Entry;
@@ -28,6 +29,7 @@ use cellfs_storage::git::objects::{GitObject, MemoryStore, ObjectError, ObjectKi
 use cellfs_storage::git::repo::BareRepo;
 use cellfs_storage::git::{closure, incoming};
 
+use self::recovered_file::{AssignedTimes, RecoveredFile};
 use super::packed_overlays::{self, PackedOverlay};
 use crate::committing::commit::{self, CommitBatch, StoreContentFn, WriteBase, WrittenFile};
 use crate::committing::journal_trim::segment_preamble;
@@ -41,7 +43,6 @@ use crate::history::view::{HeadInfo, View};
 use crate::inodes::inode::{InodeContent, PassthroughBinding};
 use crate::inodes::inode_table::InodeTable;
 use crate::inodes::ordering::proposal::PendingProposal;
-use crate::inodes::overlay_file::OverlayFile;
 use crate::journal::ProposalRecord;
 use crate::journal::entry::bound_overlays;
 use crate::journal::{HeadRecord, JournalEntry, JournalPatch, RecoveredJournal};
@@ -394,14 +395,6 @@ pub(super) fn uncommitted_files(
     Ok(named.collect())
 }
 
-#[derive(Debug)]
-struct RecoveredFile {
-    base: WriteBase,
-    kind: FileKind,
-    data: InodeContent,
-    mtime: i64,
-}
-
 /// The uncommitted changes reconstructed from the journal.
 #[derive(Debug, Default)]
 struct JournalTail {
@@ -416,6 +409,7 @@ struct JournalTail {
     unbound: HashMap<(u64, FileId), Vec<PassthroughBinding>>,
     /// Further versions of the files in `files`. Every version needs a separate commit.
     later: Vec<(FileId, RecoveredFile)>,
+    times: AssignedTimes,
     /// The files in ordered directories.
     leases: BTreeMap<FileId, LeaseId>,
     packed: BTreeMap<u64, PackedOverlay>,
@@ -500,6 +494,9 @@ impl JournalTail {
         }
         for (number, binding) in std::mem::take(&mut tail.bound) {
             tail.recover_passthrough_writes(found, number, binding)?;
+        }
+        for (id, file) in &mut tail.files {
+            tail.times.apply(*id, file);
         }
         Ok(tail)
     }
@@ -631,12 +628,12 @@ impl JournalTail {
                     RecordChange::Drop { id, content, .. } if !content.is_empty() => {
                         self.files.remove(id);
                     }
-                    // A time that was set after the writes wins. Writes to an overlay file are not
-                    // in the journal and may have come later, so that file keeps its own time.
+                    // A time that was set after the writes wins.
                     RecordChange::Field {
                         id,
                         field: MetadataUpdate::SetMtime(mtime),
                     } => {
+                        self.times.assign(*id, *mtime);
                         let file = self.files.get_mut(id);
                         if let Some(file) = file.filter(|inode| !inode.data.is_in_overlay()) {
                             file.mtime = *mtime;
@@ -653,6 +650,7 @@ impl JournalTail {
                 blob,
             } => {
                 self.add_base_of_lost_dots(n, id, &mut base);
+                self.times.forget(id);
                 let bytes = if blob.is_null() {
                     Arc::default()
                 } else {
@@ -673,6 +671,11 @@ impl JournalTail {
                 self.files.entry(id).or_insert(empty).data = data;
             }
             JournalPatch::Bytes {
+                id, data, mtime, ..
+            } if data.is_empty() => {
+                self.times.note_last_write(id, mtime);
+            }
+            JournalPatch::Bytes {
                 id,
                 at,
                 data,
@@ -683,6 +686,7 @@ impl JournalTail {
                 }
             }
             JournalPatch::Size { id, len, mtime } => {
+                self.times.forget(id);
                 if let Some(b) = self.files.get_mut(&id) {
                     b.resize(len, mtime);
                 }
@@ -735,58 +739,5 @@ impl JournalTail {
             written: written.collect(),
             ..CommitBatch::default()
         })
-    }
-}
-
-impl RecoveredFile {
-    fn empty(over: WriteBase, kind: FileKind, mtime: i64) -> Self {
-        Self {
-            base: over,
-            kind,
-            data: InodeContent::Memory(Arc::default()),
-            mtime,
-        }
-    }
-
-    fn write(&mut self, at: u64, bytes: &[u8], mtime: i64) {
-        self.mtime = mtime;
-        if let InodeContent::Memory(m) = &mut self.data
-            && let Ok(at) = usize::try_from(at)
-        {
-            let m = Arc::make_mut(m);
-            let end = at.saturating_add(bytes.len());
-            if m.len() < end {
-                m.resize(end, 0);
-            }
-            m[at..end].copy_from_slice(bytes);
-        }
-    }
-
-    fn resize(&mut self, len: u64, mtime: i64) {
-        self.mtime = mtime;
-        if len == 0 && matches!(self.data, InodeContent::Blob { .. }) {
-            self.data = InodeContent::Memory(Arc::default());
-        }
-        if let InodeContent::Memory(m) = &mut self.data
-            && let Ok(len) = usize::try_from(len)
-        {
-            Arc::make_mut(m).resize(len, 0);
-        }
-    }
-
-    /// Switches the content to an overlay file. If the file is missing, keeps the in-memory
-    /// content.
-    fn use_overlay(&mut self, overlay: &Path, number: u64) {
-        let overlay_file = match OverlayFile::open(overlay, number) {
-            Ok(s) => s,
-            Err(e) => {
-                tracing::warn!(error = %e, number, "cannot open an overlay file named in the journal");
-                return;
-            }
-        };
-        if let Ok(t) = overlay_file.times() {
-            self.mtime = t.last_write();
-        }
-        self.data = InodeContent::Overlay(Arc::new(overlay_file));
     }
 }

@@ -157,3 +157,39 @@ fn a_stream_of_requests_does_not_starve_the_commit_of_an_open_file() {
     });
     f.release(ino, true);
 }
+
+#[test]
+fn assigned_time_of_an_overlay_file_survives_a_crash_unless_a_write_follows() {
+    let dir = tempfile::tempdir().unwrap();
+    let home = dir.path().join("v");
+    let v = volume(&home, 1);
+    let f = fs(&v);
+    put(&f, "saved", "old");
+    v.flush_all().unwrap();
+    let v = crash_after(&v, &home, 1, move || {
+        let set = SetAttr {
+            mtime: Some(7),
+            ..SetAttr::default()
+        };
+        for name in ["dated", "tmp", "written"] {
+            put(&f, name, &large("a"));
+            f.setattr(walk(&f, name), set).unwrap();
+        }
+        let from = RawFolderName::new(ROOT_INO, b"tmp");
+        let to = RawFolderName::new(ROOT_INO, b"saved");
+        f.rename(from, to, RenameMode::Replace).unwrap();
+
+        // Older kernels give all writes of one tick the same time.
+        std::thread::sleep(Duration::from_millis(20));
+        let written = walk(&f, "written");
+        f.open(written, true, false).unwrap();
+        f.write(written, 0, b"B").unwrap();
+        f.fsync(written).unwrap();
+    });
+    let f = fs(&v);
+    let mtime = |name| f.getattr(walk(&f, name)).unwrap().attr.mtime;
+    assert_eq!([mtime("dated"), mtime("saved")], [7, 7]);
+    assert!(mtime("written") > 7);
+    assert_eq!(get(&f, "saved"), large("a"));
+    v.stop().unwrap();
+}
