@@ -41,6 +41,18 @@ pub fn start_writeback(file: &File, range: std::ops::Range<u64>) {
     unsafe { libc::sync_file_range(file.as_raw_fd(), start, len, libc::SYNC_FILE_RANGE_WRITE) };
 }
 
+/// Writes a whole message to a device with one call. The caller keeps the descriptor open.
+///
+/// # Errors
+/// Fails if the device refuses the message.
+pub fn write_message(device: RawFd, message: &[u8]) -> io::Result<()> {
+    // SAFETY: the kernel reads only the bytes of `message`.
+    match unsafe { libc::write(device, message.as_ptr().cast(), message.len()) } {
+        -1 => Err(io::Error::last_os_error()),
+        _ => Ok(()),
+    }
+}
+
 /// Gives the allocator's free pages back to the kernel. glibc keeps all that lie below a used one.
 pub fn release_free_memory() {
     #[cfg(target_env = "gnu")]

@@ -35,6 +35,8 @@ pub struct Thresholds {
     pub landmark_generations: NonZeroU64,
     /// With more large files, a node asks members about all files at once before it asks about each.
     pub single_file_questions: usize,
+    /// A volume at rest asks the kernel to forget its closed large files once so many inodes have been added.
+    pub idle_inodes: usize,
 }
 
 impl Default for Thresholds {
@@ -51,6 +53,7 @@ impl Default for Thresholds {
             upkeep_commits: 250,
             landmark_generations: NonZeroU64::new(256).expect("256 is not zero"),
             single_file_questions: 200,
+            idle_inodes: 2000,
         }
     }
 }

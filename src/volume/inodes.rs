@@ -11,6 +11,7 @@ pub(crate) mod finished_writes;
 pub(crate) mod git_gate;
 pub(crate) mod growth_checks;
 pub(crate) mod hold_table;
+pub(crate) mod idle_inodes;
 pub mod inode;
 pub mod inode_table;
 pub mod locks;

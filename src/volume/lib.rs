@@ -122,6 +122,9 @@ pub trait CacheInvalidator: Send + Sync {
     /// Asks the kernel to drop the given cache entries.
     fn invalidate(&self, stale: &[CacheInvalidation]);
 
+    /// Asks the kernel to forget those of the inodes that nothing uses. Must not be called while holding a lock.
+    fn release_inodes(&self, _inodes: &[inodes::inode::InodeNumber]) {}
+
     /// Waits until the kernel has processed earlier invalidations, with a short timeout. Must not
     /// be called while serving a kernel request or holding a lock. Returns false after the timeout.
     fn wait_until_applied(&self) -> bool {

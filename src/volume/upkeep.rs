@@ -3,7 +3,9 @@
 //! Invariant: this work changes nothing that a user, a member or a git client can see.
 //! Threads: one that may block, but not the worker.
 
+use cellfs_base::sync::read_lock;
 use cellfs_base::thresholds::Thresholds;
+use cellfs_storage::git::repack::has_many_unsearched_packs;
 
 use crate::history::view::View;
 use crate::{Volume, VolumeResult};
@@ -51,11 +53,36 @@ impl VolumeUpkeep<'_> {
         }
     }
 
+    /// Starts a repack in the background if the new commits take much more space than their deltas would.
+    ///
+    /// # Errors
+    /// Fails if the volume has stopped.
+    pub fn compact_packs(&self) -> VolumeResult<()> {
+        if has_many_unsearched_packs(&self.0.repo) {
+            self.0.run_on_worker(|worker| worker.start_repack())?;
+        }
+        Ok(())
+    }
+
     /// Frees the large caches that have hardly been used since the last call. Returns whether it freed any.
     #[must_use]
     pub fn release_idle_caches(&self) -> bool {
         let volume = self.0;
         let has_freed_nodes = volume.store.cache.clear_if_idle();
-        volume.repo.release_idle_caches() || has_freed_nodes
+        let has_freed_inodes = self.release_idle_inodes();
+        volume.repo.release_idle_caches() || has_freed_nodes || has_freed_inodes
+    }
+
+    /// The kernel forgets in the background, so only the next call frees the memory and returns true.
+    fn release_idle_inodes(&self) -> bool {
+        let mut table = self.0.lock();
+        let has_freed = table.shrink();
+        let idle = table.take_idle_inodes();
+        drop(table);
+        let mounts = read_lock(&self.0.invalidators).clone();
+        mounts
+            .values()
+            .for_each(|mount| mount.release_inodes(&idle));
+        has_freed
     }
 }

@@ -6,11 +6,14 @@
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::io;
+use std::os::fd::RawFd;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
 use cellfs_base::sync::lock;
+use cellfs_base::sys;
+use cellfs_volume::inodes::inode::InodeNumber;
 use cellfs_volume::inodes::inode_table::CacheInvalidation;
 use cellfs_volume::inodes::name_change::NameChange;
 use cellfs_volume::{CacheInvalidator, MountId, Volume};
@@ -20,6 +23,8 @@ use super::events::{QUEUED_NAMES_MAX, WatchEvents};
 
 /// Maximum wait for the kernel to process invalidations.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
+/// The most inodes that one notice asks the kernel to forget.
+const PRUNED_INODES_MAX: usize = 512;
 
 #[derive(Debug, Default)]
 struct PendingInvalidations {
@@ -39,12 +44,18 @@ struct InvalidationQueue {
 
 /// Queues invalidations for the notifier thread. Dropping the value stops the thread.
 #[derive(Debug)]
-pub(super) struct KernelInvalidator(Arc<InvalidationQueue>);
+pub(super) struct KernelInvalidator {
+    queue: Arc<InvalidationQueue>,
+    /// The connection, for the notice that the FUSE library lacks.
+    device: RawFd,
+    _keeps_device_open: Notifier,
+}
 
 impl KernelInvalidator {
     /// Starts the thread.
     pub(super) fn start(
         notifier: Notifier,
+        device: RawFd,
         volume: Arc<Volume>,
         mount: MountId,
         events: Arc<WatchEvents>,
@@ -52,6 +63,7 @@ impl KernelInvalidator {
         volume.size_holds().add_mount(mount);
         let shared = Arc::new(InvalidationQueue::default());
         let theirs = Arc::clone(&shared);
+        let keeps_device_open = notifier.clone();
         std::thread::Builder::new()
             .name("fuse-notify".to_owned())
             .spawn(move || {
@@ -74,7 +86,11 @@ impl KernelInvalidator {
                 volume.size_holds().remove_mount(mount);
                 events.close();
             })?;
-        Ok(Self(shared))
+        Ok(Self {
+            queue: shared,
+            device,
+            _keeps_device_open: keeps_device_open,
+        })
     }
 }
 
@@ -94,8 +110,8 @@ impl InvalidationQueue {
 
 impl Drop for KernelInvalidator {
     fn drop(&mut self) {
-        lock(&self.0.waiting).ended = true;
-        self.0.more.notify_all();
+        lock(&self.queue.waiting).ended = true;
+        self.queue.more.notify_all();
     }
 }
 
@@ -119,9 +135,29 @@ fn notify(n: &Notifier, s: &CacheInvalidation) {
     }
 }
 
+/// Encodes `fuse_out_header`, `fuse_notify_prune_out` and the inode numbers, in native byte order.
+fn encode_prune_notice(inodes: &[InodeNumber]) -> Vec<u8> {
+    const FUSE_NOTIFY_PRUNE: u32 = 9;
+    const HEAD_BYTES: u32 = 32;
+    let count = u32::try_from(inodes.len()).unwrap_or(0);
+    let head = [
+        HEAD_BYTES + 8 * count,
+        FUSE_NOTIFY_PRUNE,
+        0,
+        0,
+        count,
+        0,
+        0,
+        0,
+    ];
+    let mut notice = head.map(u32::to_ne_bytes).concat();
+    notice.extend(inodes.iter().flat_map(|ino| ino.to_ne_bytes()));
+    notice
+}
+
 impl CacheInvalidator for KernelInvalidator {
     fn invalidate(&self, stale: &[CacheInvalidation]) {
-        let mut w = lock(&self.0.waiting);
+        let mut w = lock(&self.queue.waiting);
         for notice in stale {
             match notice {
                 CacheInvalidation::Changed(_) if w.changes.len() >= QUEUED_NAMES_MAX => {}
@@ -129,13 +165,22 @@ impl CacheInvalidator for KernelInvalidator {
                 _ => drop(w.stale.insert(notice.clone())),
             }
         }
-        self.0.more.notify_all();
+        self.queue.more.notify_all();
+    }
+
+    fn release_inodes(&self, inodes: &[InodeNumber]) {
+        for some in inodes.chunks(PRUNED_INODES_MAX) {
+            // A kernel before 6.18 lacks the notice, and keeps the inodes until memory runs short.
+            if let Err(error) = sys::write_message(self.device, &encode_prune_notice(some)) {
+                return tracing::debug!(%error, "the kernel does not release inodes");
+            }
+        }
     }
 
     fn wait_until_applied(&self) -> bool {
-        let w = lock(&self.0.waiting);
+        let w = lock(&self.queue.waiting);
         let waits = |w: &mut PendingInvalidations| !w.ended && (w.busy || !w.stale.is_empty());
-        let waited = self.0.more.wait_timeout_while(w, APPLY_TIMEOUT, waits);
+        let waited = self.queue.more.wait_timeout_while(w, APPLY_TIMEOUT, waits);
         !waited.unwrap_or_else(PoisonError::into_inner).1.timed_out()
     }
 }

@@ -116,6 +116,7 @@ impl UpkeepService {
             })
         })?;
         VolumeUpkeep(volume).prepare_fetch()?;
+        VolumeUpkeep(volume).compact_packs()?;
         sys::release_free_memory();
         Ok(())
     }

@@ -5,7 +5,7 @@
 //! constant modification, new packs arrive faster than the search proceeds. If the backlog grows
 //! too large, the repack restarts without delta search, leaving the deltas to a later repack.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fs;
 use std::io;
 use std::os::unix::process::CommandExt;
@@ -20,6 +20,7 @@ use cellfs_base::io_error::ignore_not_found;
 use cellfs_base::sync::lock;
 use rustix::process::{Pid, Signal, kill_process_group};
 
+use super::gc::{install_packs, pack_objects};
 use super::objects::ObjectStore;
 use super::pack::PackWriter;
 use super::repair::is_intact_index;
@@ -38,8 +39,12 @@ const REWRITE_OBJECTS_MAX: usize = 32;
 const REWRITE_PACKS_MIN: u32 = 8;
 const REWRITE_BYTES_MIN: u64 = 8 << 20;
 
-/// Without git, packs below this size are merged, once there are so many of them.
+/// A volume at rest repacks for so many bytes in packs of many commits.
+const UNSEARCHED_BYTES_MIN: u64 = 2 << 20;
+
+/// The journal's objects go into packs below this size.
 const SMALL_PACK_BYTES: u64 = 8 << 20;
+/// Without git, small packs are merged once there are so many of them.
 const SMALL_PACKS_MIN: usize = 32;
 
 /// Counts the packs of single changes since the last repack. Each has whole versions of what changed.
@@ -103,6 +108,11 @@ pub fn repack(repo: &BareRepo) -> io::Result<()> {
     if require_git().is_err() {
         return merge_small_packs(repo);
     }
+    match run_at_low_priority(|| merge_unsearched_packs(repo))? {
+        Ok(old) if old.is_empty() => {}
+        Ok(old) => repo.replace_packs(|| old.iter().try_for_each(|index| remove(index)))?,
+        Err(error) => tracing::debug!(%error, "cannot search the new packs for deltas"),
+    }
     let old = match run_at_low_priority(|| merge_packs(path, DeltaSearch::Full))?? {
         Some(old) => old,
         None if count_packs(path)? <= LOW_PRIORITY_PACKS_MAX => {
@@ -112,6 +122,59 @@ pub fn repack(repo: &BareRepo) -> io::Result<()> {
         None => merge_packs(path, DeltaSearch::SmallObjectsOnly)?.unwrap_or_default(),
     };
     repo.replace_packs(|| old.iter().try_for_each(|p| remove(p)))
+}
+
+/// Lists the small packs of many objects that git has not written, with their bytes. Only git writes a reverse index.
+fn list_unsearched_packs(repo: &Path) -> io::Result<BTreeMap<PathBuf, u64>> {
+    let mut packs = BTreeMap::new();
+    for index in list_indexes(repo)? {
+        let has_file = |extension| index.with_extension(extension).exists();
+        if !has_file("rev")
+            && !has_file("keep")
+            && let Ok(pack) = fs::metadata(index.with_extension("pack"))
+            && pack.len() < SMALL_PACK_BYTES
+            && open_index(&index)
+                .is_ok_and(|index| index.num_objects() as usize > REWRITE_OBJECTS_MAX)
+        {
+            packs.insert(index, pack.len());
+        }
+    }
+    Ok(packs)
+}
+
+/// Returns whether a repack would probably save much space in packs of many commits.
+#[must_use]
+pub fn has_many_unsearched_packs(repo: &BareRepo) -> bool {
+    let packs = list_unsearched_packs(repo.path()).unwrap_or_default();
+    packs.len() > 1 && packs.values().sum::<u64>() >= UNSEARCHED_BYTES_MIN
+}
+
+/// Durably merges the packs of [`list_unsearched_packs`], and returns the index paths of the now redundant packs. A
+/// geometric repack takes the objects of one pack for compared already, and so would find only a part of the deltas.
+fn merge_unsearched_packs(repo: &BareRepo) -> io::Result<Vec<PathBuf>> {
+    let backlog_is_small =
+        || count_packs(repo.path()).map_or(true, |count| count <= DELTA_SEARCH_PACKS_MAX);
+    let old: BTreeSet<PathBuf> = list_unsearched_packs(repo.path())?.into_keys().collect();
+    if old.len() < 2 || !backlog_is_small() {
+        return Ok(Vec::new());
+    }
+
+    let scratch = tempfile::tempdir_in(repo.incoming_dir())?;
+    let stems = old.iter().filter_map(|index| index.file_stem());
+    let names: String = stems
+        .map(|stem| format!("{}.pack\n", stem.display()))
+        .collect();
+    let list = scratch.path().join("packs");
+    fs::write(&list, names)?;
+    let mut git = pack_objects(repo, scratch.path(), &["--stdin-packs", "--no-reuse-delta"]);
+    git.stdin(fs::File::open(list)?);
+    git.stdout(Stdio::piped()).stderr(Stdio::piped());
+    let Some(output) = wait_while(git.process_group(0).spawn()?, backlog_is_small)? else {
+        discard_partial_packs(repo.path());
+        return Ok(Vec::new());
+    };
+    let new = install_packs(repo, scratch.path(), stdout_or_error(output))?;
+    redundant_packs(&old - &new, &new)
 }
 
 /// Replaces the small packs by one, without git and without deltas. A repository cannot open more
@@ -180,6 +243,7 @@ pub(super) fn git(repo: &Path) -> Command {
         .arg("--git-dir")
         .arg(repo)
         .args(["-c", "core.fsync=all", "-c", "pack.threads=1"])
+        .args(["-c", "pack.writeReverseIndex=true"])
         .stdin(Stdio::null());
     c
 }
@@ -354,6 +418,32 @@ mod tests {
             .map(|entry| entry.unwrap().metadata().unwrap().len())
             .sum();
         assert!(bytes < 2 << 20 && !has_many_rewrites(&repo), "{bytes}");
+    }
+
+    #[test]
+    fn versions_in_one_pack_become_deltas_of_each_other() {
+        let dir = tempfile::tempdir().unwrap();
+        let repo = BareRepo::create(&dir.path().join("r")).unwrap();
+        for file in 0..4 {
+            let mut text = vec![0; 16 << 10];
+            blake3::Hasher::new()
+                .update(&[file])
+                .finalize_xof()
+                .fill(&mut text);
+            let version = |number| {
+                text.push(number);
+                let kind = ObjectKind::Blob;
+                let data = std::sync::Arc::new(text.clone());
+                let id = crate::git::objects::id_of(kind, &data);
+                (id, crate::git::objects::GitObject { kind, data })
+            };
+            repo.flush((0..50).map(version).collect()).unwrap();
+        }
+        assert!(has_many_unsearched_packs(&repo));
+        repack(&repo).unwrap();
+        let size = crate::git::gc::size(repo.path()).unwrap();
+        assert!(size.objects == 200 && size.bytes < 200 << 10, "{size:?}");
+        assert!(!has_many_unsearched_packs(&repo));
     }
 
     #[test]

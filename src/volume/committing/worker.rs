@@ -612,7 +612,18 @@ impl VolumeWorker<'_> {
         if !has_rewrites && !count_packs(self.volume.repo().path()).is_ok_and(is_many) {
             return;
         }
+        self.start_repack();
+    }
 
+    /// Starts a background repack, unless one is running.
+    pub(crate) fn start_repack(&mut self) {
+        if self
+            .repacking
+            .as_ref()
+            .is_some_and(|thread| !thread.is_finished())
+        {
+            return;
+        }
         let repo = self.volume.repo().clone();
         let work = move || {
             if let Err(e) = repack(&repo) {

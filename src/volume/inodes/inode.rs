@@ -500,6 +500,20 @@ impl InodeMap {
         self.0.remove(ino).map(|i| *i)
     }
 
+    pub(crate) fn count(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Frees unused slots if they are the great majority, and returns whether it did.
+    pub(crate) fn shrink_if_sparse(&mut self) -> bool {
+        const SPARE_SLOTS: usize = 1024;
+        let is_sparse = self.0.capacity() > 4 * self.0.len() + SPARE_SLOTS;
+        if is_sparse {
+            self.0.shrink_to_fit();
+        }
+        is_sparse
+    }
+
     /// Iterates over the inodes for modification, in arbitrary order.
     pub fn values_mut(&mut self) -> impl Iterator<Item = &mut VolumeInode> {
         self.0.values_mut().map(|i| &mut **i)

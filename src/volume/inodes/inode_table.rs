@@ -161,6 +161,7 @@ pub struct InodeTable {
     pub(crate) forgotten: LruCache<FileId, ForgottenInode>,
     pub(crate) next_ino: InodeNumber,
     pub(crate) growth: GrowthChecks,
+    pub(super) releases: super::idle_inodes::InodeReleaseSchedule,
     pub(crate) previews: PreviewTable,
     /// The locks of programs.
     pub locks: super::locks::LockTable,
@@ -250,6 +251,7 @@ impl InodeTable {
             next_ino: FIRST_FRESH,
             growth: GrowthChecks::default(),
             previews: PreviewTable::default(),
+            releases: Default::default(),
             locks: Default::default(),
             databases: Default::default(),
             ordered: Default::default(),
