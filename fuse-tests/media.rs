@@ -9,7 +9,8 @@ use std::process::Command;
 use serde_json::Value;
 use testkit::noise;
 
-use crate::harness::{RunningNode, TestCluster, run};
+use crate::harness::copies::{copy_on_node, wait_for_copy, where_file};
+use crate::harness::{RunningNode, SOON, TestCluster, run, wait_converged, wait_until};
 
 const PHOTO_BYTES: usize = 2 << 20;
 
@@ -58,8 +59,7 @@ fn a_node_with_pins_fetches_headers_and_albums_but_no_library() {
     let git_kib = sh(laptop.state(), "du -sk volumes/cell/git/objects | cut -f1");
     assert!(git_kib.trim().parse::<usize>().unwrap() << 10 < library_bytes / 100);
     for name in &names {
-        let mut photo = File::open(laptop.at(name)).expect("a photo");
-        photo.read_exact(&mut [0; 4096]).expect("a header");
+        read_header(&laptop, name);
     }
     assert!(
         measure_chunks(&laptop) < library_bytes / 3,
@@ -182,4 +182,118 @@ fn a_conversion_waits_for_absent_writers_and_spares_a_protected_volume() {
     assert!(fail_to_convert(&first).contains("--force"));
     assert!(!first.at(".gitattributes").exists());
     assert_eq!(convert(&first, &["--media", "--force"])["converted"], 1);
+}
+
+/// Returns a server with the photos `album/0.jpg` and so on, and a laptop that has none of their content.
+fn start_library(lab: &TestCluster, photos: u64, laptop_flags: &[&str]) -> [RunningNode; 2] {
+    let server = lab.first("server");
+    server.cli(&["volume", "create", "cell", "--media"]);
+    fs::create_dir(server.at("album")).expect("created");
+    for number in 0..photos {
+        server.write(&format!("album/{number}.jpg"), noise(number, PHOTO_BYTES));
+    }
+    let flags = [&["--keep", "pinned"], laptop_flags].concat();
+    let laptop = lab
+        .node("laptop")
+        .args(flags)
+        .join(&server.invite(1))
+        .start();
+    server.cli(&["sync", "--level", "all"]);
+    [server, laptop]
+}
+
+fn read_header(node: &RunningNode, path: &str) {
+    let mut photo = File::open(node.at(path)).expect("a photo");
+    photo.read_exact(&mut [0; 4096]).expect("a header");
+}
+
+#[needs::fuse]
+#[test]
+fn a_program_cannot_replace_a_photo_that_it_has_read_only_in_part() {
+    let lab = TestCluster::new();
+    let [server, laptop] = start_library(&lab, 1, &[]);
+    read_header(&laptop, "album/0.jpg");
+    drop(server.kill());
+    let [photo, draft] = ["album/0.jpg", "draft"].map(|path| laptop.at(path));
+    fs::write(&draft, "only the header").expect("written");
+    fs::read(&photo).expect_err("the rest is away");
+
+    let attempts = [
+        fs::rename(&draft, &photo),
+        fs::rename(&photo, laptop.at("album/0.jpg_original")),
+        fs::remove_file(&photo),
+        fs::write(&photo, "only the header"),
+    ];
+    let codes = attempts.map(|attempt| attempt.err()?.raw_os_error());
+    assert_eq!(codes, [Some(libc::EIO); 4]);
+    assert_eq!(fs::metadata(&photo).unwrap().len(), PHOTO_BYTES as u64);
+    sh(laptop.dir(), "mv draft album/0.jpg");
+}
+
+#[needs::fuse]
+#[test]
+fn a_photo_is_fetched_again_right_after_its_eviction() {
+    let lab = TestCluster::new();
+    let [server, laptop] = start_library(&lab, 1, &["--cache-size", "4K"]);
+    // A file of up to 1 MiB has no container.
+    server.write("album/small.jpg", noise(1, 1 << 20));
+    server.cli(&["sync", "--level", "all"]);
+    let names = ["album/0.jpg", "album/small.jpg"];
+    names.iter().for_each(|name| read_header(&laptop, name));
+    let cached_bytes = || names.map(|name| copy_on_node(&where_file(&laptop, name), &laptop).1);
+    wait_until(
+        SOON,
+        || cached_bytes() == [0; 2],
+        || format!("{:?}", cached_bytes()),
+    );
+    // A direct read bypasses the kernel's copy of the header.
+    sh(
+        laptop.dir(),
+        "dd if=album/0.jpg of=/dev/null iflag=direct bs=4096 count=1",
+    );
+    assert!(fs::read(laptop.at(names[0])).unwrap() == noise(0, PHOTO_BYTES));
+}
+
+#[needs::fuse]
+#[test]
+fn a_pin_follows_a_renamed_album() {
+    let lab = TestCluster::new();
+    let [server, laptop] = start_library(&lab, 1, &[]);
+    laptop.cli(&["copies", "pin", &laptop.at("album").display().to_string()]);
+    let laptop = laptop.stop();
+    sh(server.dir(), "mkdir 2026 && mv album 2026/summer");
+    server.write("2026/summer/new.jpg", noise(7, PHOTO_BYTES));
+    let laptop = laptop.start();
+    server.cli(&["sync", "--level", "all"]);
+    for path in ["2026/summer/0.jpg", "2026/summer/new.jpg"] {
+        wait_for_copy(&server, path, &laptop, true);
+    }
+}
+
+#[needs::fuse]
+#[test]
+fn a_node_with_pins_is_told_to_convert_and_can_then_change_photos_offline() {
+    let lab = TestCluster::new();
+    let server = lab.first("server");
+    for number in 0..25 {
+        server.write(&format!("{number}.jpg"), noise(number, PHOTO_BYTES));
+    }
+    let laptop = lab.node("laptop").args(["--keep", "pinned"]);
+    let laptop = laptop.join(&server.invite(1)).start();
+    server.cli(&["sync", "--level", "all"]);
+    assert!(laptop.cli(&["status"]).contains("volume convert --media"));
+    assert_eq!(server.status().hints, [""; 0]);
+    convert(&server, &["--media"]);
+    server.cli(&["sync", "--level", "all"]);
+    assert_eq!(laptop.status().hints, [""; 0]);
+
+    let server = server.stop();
+    assert!(fs::read(laptop.at("0.jpg")).unwrap() == noise(0, PHOTO_BYTES));
+    sh(laptop.dir(), "echo rated >> 0.jpg && rm 1.jpg");
+    let server = server.start();
+    laptop.cli(&["sync", "--level", "all"]);
+    wait_converged(&[&server, &laptop], "cell", SOON);
+    assert_eq!(server.cli(&["conflicts"]), "");
+    assert!(fs::read(server.at("0.jpg")).unwrap().ends_with(b"rated\n"));
+    assert!(!server.at("1.jpg").exists());
 }

@@ -189,6 +189,9 @@ fn print_problems(status: &NodeStatus) -> CommandResult<()> {
         .repairs
         .iter()
         .try_for_each(|repair| print_fact("Repair", repair))?;
+    for hint in &status.hints {
+        print_fact("Hint", hint)?;
+    }
     for upload in &status.uploads {
         let state = if upload.open {
             "is being uploaded".to_owned()

@@ -40,6 +40,7 @@ mod capabilities;
 mod covered;
 mod dead_binds;
 mod events;
+mod failed_reads;
 pub mod folders;
 mod gate;
 mod handle;
@@ -263,6 +264,14 @@ impl Filesystem for FuseAdapter {
             return reply.ok();
         }
         let name = name.as_bytes().to_vec();
+        if let Err(error) = self.check_ending(
+            req.pid(),
+            parent.0,
+            &name,
+            failed_reads::FileEnding::Deletion,
+        ) {
+            return reply.error(fail("unlink", parent.0, &error));
+        }
         self.fs.prepare_removal(parent.0);
         self.alter_entries("unlink", req, [parent; 2], reply, move |fs| {
             fs.unlink(parent.0, &name)
@@ -329,6 +338,10 @@ impl Filesystem for FuseAdapter {
         }
         let name = name.as_bytes().to_vec();
         let newname = newname.as_bytes().to_vec();
+        if let Err(error) = self.check_rename(req.pid(), [parent.0, newparent.0], [&name, &newname])
+        {
+            return reply.error(fail("rename", parent.0, &error));
+        }
         self.alter_entries("rename", req, [parent, newparent], reply, move |fs| {
             let from = RawFolderName::new(parent.0, &name[..]);
             let to = RawFolderName::new(newparent.0, &newname[..]);

@@ -7,7 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cellfs_base::consistency::ConsistencyLevel;
+use cellfs_base::disk_space;
 use cellfs_base::path::VolumePath;
+use cellfs_base::readable::format_bytes;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_control::table::{CommandTable, ProgressSender};
 use cellfs_control::{Command, WithProgress};
@@ -97,6 +99,22 @@ fn explain_rule_failure(error: MediaRuleError) -> CommandError {
     }
 }
 
+/// Fails unless the disk can take a second copy of the files. Blocking.
+fn check_room(volume: &Volume, bytes: u64) -> CommandResult<()> {
+    let free_bytes = disk_space::measure(volume.content_dir())
+        .map_err(CommandError::failed)?
+        .free_bytes;
+    if bytes <= free_bytes {
+        return Ok(());
+    }
+    let what = format!(
+        "the conversion needs {} on this node's disk, and {} are free",
+        format_bytes(bytes),
+        format_bytes(free_bytes)
+    );
+    Err(CommandError::failed(what).hint("free some space, or name a directory with fewer files"))
+}
+
 impl ConversionService {
     pub(crate) fn serve_commands(self: &Arc<Self>, table: &mut CommandTable) {
         table.add_with_progress(self, Self::convert);
@@ -116,6 +134,11 @@ impl ConversionService {
         }
         if command.extent == ConversionExtent::DryRun {
             return Ok(report);
+        }
+        if command.extent == ConversionExtent::Files {
+            let bytes = report.bytes;
+            self.blocking_with(&volume, move |_, volume| check_room(volume, bytes))
+                .await?;
         }
 
         if report.adds_rule {

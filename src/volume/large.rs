@@ -91,6 +91,9 @@ pub trait ContentFetcher: Send + Sync {
         silence_max: Duration,
     ) -> Result<(), ContentUnavailable>;
 
+    /// Says that chunks which the fetcher has stored may be gone. Applies to each later [`Self::fetch`].
+    fn note_removal(&self) {}
+
     /// Returns the content with a SHA-256 if all of it is on this node. For files that fit into memory.
     fn read_local(&self, _sha256: &Sha256) -> Option<Vec<u8>> {
         None

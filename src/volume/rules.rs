@@ -6,3 +6,4 @@ pub(crate) mod ignore;
 pub mod limits;
 pub mod media;
 pub(crate) mod read_only;
+mod tree_summaries;

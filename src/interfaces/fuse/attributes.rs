@@ -4,6 +4,7 @@ use cellfs_volume::fs::{FsResult, SetAttr};
 use fuser::{ReplyAttr, Request};
 
 use super::FuseAdapter;
+use super::failed_reads::FileEnding;
 use super::reply::reply_attr;
 use super::requester::RequestingThread;
 
@@ -19,8 +20,14 @@ impl FuseAdapter {
         let only_empties = set.size == Some(0) && is_empty && !sets_owner;
         // Only truncating to a non-zero size needs the content.
         let fetched = set.size.is_some_and(|len| len > 0).then_some(ino);
+        let thread = req.pid();
         let apply = move |this: &Self, admitted: FsResult<()>| {
             admitted?;
+            if set.size.is_some() {
+                this.shared
+                    .failed_reads
+                    .check(thread, ino, FileEnding::Replacement)?;
+            }
             if clears {
                 this.end_privileges(ino, ends_ids)?;
             }

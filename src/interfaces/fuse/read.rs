@@ -38,8 +38,16 @@ impl FuseAdapter {
                 }
             });
             match admitted.and_then(|()| this.fs.read_handle(ino, fh, offset, size)) {
-                Ok(bytes) => reply.data(&bytes),
-                Err(e) => reply.error(fail("read", ino, &e)),
+                Ok(bytes) => {
+                    this.shared
+                        .failed_reads
+                        .note_success(thread, ino, offset, size);
+                    reply.data(&bytes);
+                }
+                Err(e) => {
+                    this.shared.failed_reads.note_failure(thread, ino, offset);
+                    reply.error(fail("read", ino, &e));
+                }
             }
         };
         match self.fs.lease_of(ino) {

@@ -2,7 +2,7 @@
 //!
 //! The FUSE library answers `FUSE_INTERRUPT` itself, and the kernel removes `O_TRUNC` from open
 //! requests. Nor does it tell the locks of a process from those of an open file description.
-//! Invariant: these facts only shorten a wait. File content never depends on them, so a thread that
+//! Invariant: these facts only shorten a wait or narrow a refusal. File content never depends on them, so a thread that
 //! `/proc` does not show is served correctly. Threads: any.
 
 use std::time::Duration;
@@ -50,6 +50,12 @@ impl RequestingThread {
     fn read(self, file: &str) -> Option<String> {
         let bytes = std::fs::read(format!("/proc/{}/{file}", self.id)).ok()?;
         Some(String::from_utf8_lossy(&bytes).into_owned())
+    }
+
+    /// Returns the id of the thread's process, or the thread's own if that cannot be found out.
+    pub(super) fn process(self) -> u32 {
+        let status = self.read("status").unwrap_or_default();
+        status_field(&status, "Tgid:").parse().unwrap_or(self.id)
     }
 
     /// Whether a pending signal asks the thread to stop waiting.

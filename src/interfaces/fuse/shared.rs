@@ -26,6 +26,7 @@ pub(super) struct SharedMountState {
     pub(super) syncers: wait::DeferredRequestPool,
     /// Serves the changes that wait for the lease of an ordered directory.
     pub(super) lease_waiters: wait::DeferredRequestPool,
+    pub(super) failed_reads: super::failed_reads::FailedReads,
     pub(super) lock_waiters: locks::LockWaiters,
     pub(super) lock_owners: lock_owners::LockOwners,
     /// A program outside the node's PID namespace has asked for a lock.

@@ -66,6 +66,9 @@ pub struct NodeStatus {
     /// The state of the content with a number of copies. Absent until a number is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copies: Option<CopiesStatus>,
+    /// Advice on what would serve this node better, in sentences.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub hints: Vec<String>,
     /// The damage that the node has found and repaired since its start, in sentences.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub repairs: Vec<String>,

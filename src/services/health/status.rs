@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use cellfs_base::config::KeepPolicy;
 use cellfs_base::id::NodeId;
 use cellfs_base::readable::format_count;
 use cellfs_network::peers;
@@ -149,7 +150,11 @@ impl HealthService {
         let is_paused = peers.is_some_and(|peers| peers.is_paused());
         warnings.extend(is_paused.then(|| PAUSE_WARNING.to_owned()));
         let mut volumes = Vec::new();
+        let mut hints = Vec::new();
         for volume in self.volumes.all() {
+            if self.roles.shown_keep_policy() != KeepPolicy::All {
+                hints.extend(self.volumes.suggest_media_rule(&volume));
+            }
             warnings.extend(self.volumes.attribute_warnings(&volume));
             warnings.extend(self.ordering.list_warnings(&volume));
             warnings.extend(describe_holds(&volume));
@@ -180,6 +185,7 @@ impl HealthService {
             volumes,
             transfer: self.transfer_status(),
             copies: self.placement.copies_status(),
+            hints,
             repairs: self.scrub.describe_repairs(),
             ordering: self.ordering.status(),
             uploads: self.uploads.list_uploads(),

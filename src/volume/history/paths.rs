@@ -118,38 +118,70 @@ impl<'a> ViewPathResolver<'a> {
         Ok(text.and_then(|text| text.parse().ok()))
     }
 
-    /// Returns the large files at or below `path`, sorted by path. Scans the whole volume. `path`
-    /// has no leading or trailing slash, and is empty for the root.
+    /// Returns the files and directories at a path. Those that were created concurrently can share one.
     ///
     /// # Errors
     /// Fails on an object store error.
-    pub fn large_files_below(&mut self, path: &[u8]) -> VolumeResult<Vec<LargeFileAtPath>> {
-        let mut files = Vec::new();
-        self.store
-            .visit_changed_records(None, self.view, |id, _, record| {
-                let heads = manifest_heads(record);
-                let shown = record.and_then(Record::kind);
-                if let (Some(FileKind::Large), Some(head)) = (shown, heads.first().copied()) {
-                    files.push((id, head, heads));
-                }
-            })?;
-
-        let mut out = Vec::new();
-        for (id, head, heads) in files {
-            if let Some(p) = self.path(id)?
-                && is_below(&p, path)
-            {
-                let path = p.as_ref().clone();
-                out.push(LargeFileAtPath {
-                    id,
-                    path,
-                    head,
-                    heads,
-                });
+    pub fn ids_at(&self, path: &VolumePath) -> VolumeResult<Vec<FileId>> {
+        let src = self.store.source(self.view);
+        let mut ids = vec![FileId::ROOT];
+        for name in path.names() {
+            for parent in std::mem::take(&mut ids) {
+                ids.extend(self.view.state.files_at(src, parent, &name)?);
             }
         }
-        out.sort_by(|a, b| a.path.cmp(&b.path));
-        Ok(out)
+        Ok(ids)
+    }
+
+    /// Returns the large files at or below `path`, sorted by path. Reads only the records below `path`.
+    ///
+    /// # Errors
+    /// Fails on an object store error.
+    pub fn large_files_below(&mut self, path: &VolumePath) -> VolumeResult<Vec<LargeFileAtPath>> {
+        let mut files = if path.is_root() {
+            self.scan_large_files()?
+        } else {
+            self.walk_large_files(path)?
+        };
+        files.sort_by(|a, b| (&a.path, a.id).cmp(&(&b.path, b.id)));
+        Ok(files)
+    }
+
+    /// Reads all records in their stored order, which is faster than a walk of the whole volume.
+    fn scan_large_files(&mut self) -> VolumeResult<Vec<LargeFileAtPath>> {
+        let mut files = Vec::new();
+        self.store
+            .visit_changed_records(None, self.view, |_, _, record| {
+                files.extend(record.and_then(|record| LargeFileAtPath::new(record, &[])));
+            })?;
+
+        let mut named = Vec::new();
+        for file in files {
+            if let Some(path) = self.path(file.id)? {
+                let path = path.as_ref().clone();
+                named.push(LargeFileAtPath { path, ..file });
+            }
+        }
+        Ok(named)
+    }
+
+    fn walk_large_files(&self, path: &VolumePath) -> VolumeResult<Vec<LargeFileAtPath>> {
+        let src = self.store.source(self.view);
+        let state = &self.view.state;
+        let ids = self.ids_at(path)?;
+        let mut unvisited = Vec::from_iter(ids.into_iter().map(|id| (id, path.clone())));
+        let mut files = Vec::new();
+        while let Some((id, path)) = unvisited.pop() {
+            let Some(record) = state.record(src, id)? else {
+                continue;
+            };
+            files.extend(LargeFileAtPath::new(&record, path.as_bytes()));
+            if record.kind() == Some(FileKind::Dir) {
+                let children = state.children(src, id)?.into_iter();
+                unvisited.extend(children.map(|(name, child)| (child, path.join(&name))));
+            }
+        }
+        Ok(files)
     }
 
     /// Returns the value of a git attribute for a path.
@@ -275,6 +307,22 @@ pub struct LargeFileAtPath {
     pub head: Oid,
     /// The manifest heads of every version.
     pub heads: Vec<Oid>,
+}
+
+impl LargeFileAtPath {
+    /// Returns `None` unless the record shows a large file.
+    fn new(record: &Record, path: &[u8]) -> Option<Self> {
+        if record.kind() != Some(FileKind::Large) {
+            return None;
+        }
+        let heads = manifest_heads(Some(record));
+        Some(Self {
+            id: record.id,
+            path: path.to_vec(),
+            head: *heads.first()?,
+            heads,
+        })
+    }
 }
 
 /// Returns whether `path` equals or is inside `above`. An empty `above` is the root.

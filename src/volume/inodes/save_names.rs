@@ -6,8 +6,10 @@ use cellfs_model::merge::databases::database_name;
 
 /// The prefix and suffix that editors put around a document's name for a backup, a lock, an undo
 /// history or unsaved changes.
-const COMPANION_MARKS: [(&str, &str); 8] = [
+const COMPANION_MARKS: [(&str, &str); 9] = [
     ("", "~"),
+    // exiftool
+    ("", "_original"),
     ("", ".un~"),
     ("", ".save"),
     ("", ".kate-swp"),
@@ -105,6 +107,10 @@ pub(crate) fn is_temporary_name(name: &[u8]) -> bool {
         || name == b"tmp"
         || name.ends_with(b".new")
         || name.ends_with(b".temp")
+        // exiftool writes `NAME_exiftool_tmp`, and metaflac `NAME.metadata_edit`.
+        || name.ends_with(b"_tmp")
+        || name.ends_with(b"-tmp")
+        || name.ends_with(b".metadata_edit")
         || extensions.any(|extension| extension.starts_with(b"tmp") && extension != b"tmpl")
 }
 
@@ -147,13 +153,29 @@ pub(crate) fn temporary_originals(name: &[u8]) -> impl Iterator<Item = &[u8]> {
     } else {
         0
     };
-    let dots = (1..end).filter(move |at| name[*at] == b'.');
-    dots.flat_map(move |at| with_and_without_dot(&name[..at]))
+    let marks = (1..end).filter(move |at| matches!(name[*at], b'.' | b'_' | b'-'));
+    marks.flat_map(move |at| with_and_without_dot(&name[..at]))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn files_of_taggers_lead_to_their_original() {
+        for (name, original) in [
+            ("a.jpg_exiftool_tmp", "a.jpg"),
+            ("a.flac.metadata_edit", "a.flac"),
+        ] {
+            let mut originals = temporary_originals(name.as_bytes());
+            assert!(
+                originals.any(|found| found == original.as_bytes()),
+                "{name}"
+            );
+        }
+        assert!(companion_originals(b"a.jpg_original").eq([b"a.jpg"]));
+        assert_eq!(temporary_originals(b"a.jpg_copy").count(), 0);
+    }
 
     #[test]
     fn files_of_editors_lead_to_their_document() {

@@ -164,6 +164,7 @@ impl Volume {
         }
         // Not on the worker, where commits would wait for the chunks of running downloads.
         if !gone.is_empty() {
+            self.large.note_removal();
             self.chunks()?.reclaim()?;
             self.chunks()?.flush()?;
         }

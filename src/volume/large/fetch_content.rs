@@ -19,7 +19,17 @@ use crate::inodes::inode::InodeContent;
 /// How long a failed fetch is remembered. A repeated request fails immediately in the meantime.
 const FAILURE_TTL: Duration = Duration::from_secs(2);
 
+/// How often a reader asks again for a range that an eviction has removed.
+const REPEATED_FETCHES_MAX: u32 = 3;
+
 impl LargeFiles {
+    /// Tells the fetcher that chunks may be gone.
+    pub(super) fn note_removal(&self) {
+        if let Some(fetcher) = self.fetcher.get() {
+            fetcher.note_removal();
+        }
+    }
+
     /// Fetches a byte range of a large file. May block on the network.
     ///
     /// # Errors
@@ -74,14 +84,21 @@ impl LargeFiles {
     /// Fails with [`VolumeError::FetchFailed`] if a fetch fails.
     pub fn retry_with_fetch<T>(&self, work: impl Fn() -> VolumeResult<T>) -> VolumeResult<T> {
         let mut before = None;
+        let mut repeats = 0;
         loop {
             let (head, range) = match work() {
                 Err(VolumeError::ContentMissing { head, range }) => (head, range),
                 done => return done,
             };
             if before.replace((head, range.clone())) == Some((head, range.clone())) {
-                let why = "the fetched chunks were removed before the read";
-                return Err(ContentUnavailable(why.to_owned()).into());
+                repeats += 1;
+                if repeats > REPEATED_FETCHES_MAX {
+                    let why = "the fetched chunks were removed before the read";
+                    return Err(ContentUnavailable(why.to_owned()).into());
+                }
+                self.note_removal();
+            } else {
+                repeats = 0;
             }
             self.fetch_range(&head, range)?;
         }

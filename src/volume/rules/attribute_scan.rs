@@ -1,5 +1,5 @@
 //! Collects warnings about the `.gitattributes`, `.gitignore` and `.cellfsignore` files of a view,
-//! for `status` and `conflicts`.
+//! for `status` and `conflicts`, and finds the files that lack the rule for media.
 //!
 //! Results are cached by git tree id, so a scan reads only the directories that changed since the
 //! last scan. Any thread that may block can call the scanner.
@@ -15,6 +15,8 @@ use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 use super::attribute_lint::find_mistakes;
 use super::ignore::text::{check_cellfsignore, check_gitignore};
 use super::ignore::{LOCAL_RULES_FILE, linked_name};
+use super::media::{MEDIA_THRESHOLD_BYTES, has_media_extension, has_media_rule};
+use super::tree_summaries::TreeSummaries;
 use crate::history::paths::ViewPathResolver;
 use crate::history::view::View;
 use crate::{Volume, VolumeResult};
@@ -22,8 +24,6 @@ use crate::{Volume, VolumeResult};
 const CLONE_RULES_FILE: &str = ".gitignore";
 /// The most warnings that are reported for one volume.
 pub const WARNINGS_MAX: usize = 20;
-/// The cache may hold this many outdated trees, plus one for each directory of the volume.
-const SPARE_TREES: usize = 16_384;
 /// A longer path is shortened, so that a very deep tree needs linear memory.
 const WARNING_BYTES_MAX: usize = 1024;
 
@@ -31,9 +31,9 @@ const WARNING_BYTES_MAX: usize = 1024;
 #[derive(Debug, Default)]
 pub struct AttributeScanner {
     /// The warnings below each tree. A warning starts with a path relative to that tree.
-    by_tree: HashMap<Oid, Vec<String>>,
-    /// The cache is emptied when it grows beyond this size.
-    capacity: usize,
+    warnings: TreeSummaries<Vec<String>>,
+    /// The bytes below each tree that the rule for media would take out of git.
+    media_bytes: TreeSummaries<u64>,
 }
 
 impl AttributeScanner {
@@ -42,45 +42,53 @@ impl AttributeScanner {
     /// # Errors
     /// A git object cannot be read.
     pub fn scan(&mut self, view: &View) -> VolumeResult<Vec<String>> {
-        if self.by_tree.len() > self.capacity {
-            self.by_tree.clear();
+        let is_relevant = |name: &[u8]| resembled_rule_file(name).is_some();
+        self.warnings
+            .scan(view, is_relevant, |tree, entries, by_tree| {
+                Self::summarize(&*view.stage, tree, entries, by_tree)
+            })
+    }
+
+    /// Returns the bytes of the files that the rule for media would make large, or 0 if the volume has that rule.
+    ///
+    /// # Errors
+    /// A git object cannot be read.
+    pub fn measure_small_media(&mut self, volume: &Volume) -> VolumeResult<u64> {
+        let view = volume.view();
+        let rules = git_tree::find(&*view.stage, &view.tree, FILE_NAME.as_bytes())?;
+        if let Some(rules) = rules.filter(|entry| !entry.is_tree())
+            && has_media_rule(&view.stage.get(&rules.id, ObjectKind::Blob)?)
+        {
+            return Ok(0);
         }
-        let is_full_scan = self.by_tree.is_empty();
-        // Each tree is on the stack twice: to be listed, and after its subtrees to be summarized.
-        let mut stack: Vec<(Oid, Option<Vec<TreeEntry>>)> = vec![(view.tree, None)];
-        while let Some((id, listed)) = stack.pop() {
-            if let Some(entries) = listed {
-                let warnings = self.summarize(&*view.stage, id, &entries)?;
-                self.by_tree.insert(id, warnings);
-            } else if !self.by_tree.contains_key(&id) {
-                let mut entries = git_tree::read(&*view.stage, &id)?;
-                entries.retain(|e| e.is_tree() || resembled_rule_file(&e.name).is_some());
-                let subtrees: Vec<_> = entries
+        self.media_bytes
+            .scan(&view, has_media_extension, |_, entries, by_tree| {
+                let bytes_of = |entry: &TreeEntry| {
+                    if entry.is_tree() {
+                        return by_tree.get(&entry.id).copied();
+                    }
+                    // A large file is a short pointer here.
+                    let len = volume.repo().size(&entry.id).ok();
+                    len.filter(|len| *len > MEDIA_THRESHOLD_BYTES)
+                };
+                Ok(entries
                     .iter()
-                    .filter(|e| e.is_tree())
-                    .map(|e| (e.id, None))
-                    .collect();
-                stack.push((id, Some(entries)));
-                stack.extend(subtrees);
-            }
-        }
-        if is_full_scan {
-            self.capacity = 2 * self.by_tree.len() + SPARE_TREES;
-        }
-        Ok(self.by_tree.get(&view.tree).cloned().unwrap_or_default())
+                    .filter_map(bytes_of)
+                    .fold(0, u64::saturating_add))
+            })
     }
 
     fn summarize(
-        &self,
         objects: &dyn ObjectStore,
         tree: Oid,
         entries: &[TreeEntry],
+        by_tree: &HashMap<Oid, Vec<String>>,
     ) -> VolumeResult<Vec<String>> {
         let mut warnings = Vec::new();
         for entry in entries {
             let name = String::from_utf8_lossy(&entry.name);
             if entry.is_tree() {
-                let below = self.by_tree.get(&entry.id).into_iter().flatten();
+                let below = by_tree.get(&entry.id).into_iter().flatten();
                 warnings.extend(below.map(|warning| match warning.len() {
                     ..WARNING_BYTES_MAX => format!("{name}/{warning}"),
                     _ => format!(".../{}", warning.trim_start_matches(".../")),

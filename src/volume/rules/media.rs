@@ -33,6 +33,21 @@ fn ignore_case(extension: &str) -> String {
     pattern
 }
 
+/// Returns whether a file's name ends in an extension that the rule covers.
+pub(super) fn has_media_extension(name: &[u8]) -> bool {
+    let extension = name.rsplit_once_str(".").map(|(_, extension)| extension);
+    extension.is_some_and(|extension| {
+        let mut known = EXTENSIONS.iter();
+        known.any(|known| extension.eq_ignore_ascii_case(known.as_bytes()))
+    })
+}
+
+/// Returns whether the text of a `.gitattributes` has the rule.
+pub(super) fn has_media_rule(text: &[u8]) -> bool {
+    let lines = text.strip_prefix(UTF8_BOM).unwrap_or(text);
+    lines.lines().any(|line| line == HEADING.as_bytes())
+}
+
 /// Returns the text of a `.gitattributes` with the rule, or `None` if the text has the rule already.
 ///
 /// # Errors
@@ -41,17 +56,17 @@ pub fn add_media_rule(text: &[u8]) -> Result<Option<Vec<u8>>, UnreadableAttribut
     if text_file::is_utf16(text) || text.contains(&0) {
         return Err(UnreadableAttributes);
     }
-    let lines = text.strip_prefix(UTF8_BOM).unwrap_or(text);
-    if lines.lines().any(|line| line == HEADING.as_bytes()) {
+    if has_media_rule(text) {
         return Ok(None);
     }
 
+    let lines = text.strip_prefix(UTF8_BOM).unwrap_or(text);
     let kib = MEDIA_THRESHOLD_BYTES >> 10;
     let mut rule = vec![HEADING.to_owned()];
     for extension in EXTENSIONS.map(ignore_case) {
         rule.push(format!("*.{extension} large={kib}K"));
-        // rsync, browsers and others write a file under its name with a further suffix.
-        rule.push(format!("*.{extension}.* large={kib}K"));
+        // rsync, browsers, exiftool and others write a file under its name with a further suffix.
+        rule.push(format!("*.{extension}[!a-zA-Z0-9]* large={kib}K"));
     }
     let line_end = if lines.contains_str("\r\n") {
         "\r\n"
@@ -78,7 +93,16 @@ mod tests {
         let dir = Vec::new();
         let files = [GitAttributesFile { dir, bytes }];
         let threshold = |path: &str| attributes::value(&files, path.as_bytes(), "large");
-        for path in ["a.jpg", "d/A.JpG", ".a.jpg.x7Kq2z", "a.MP3.part", "a.png"] {
+        for path in [
+            "a.jpg",
+            "d/A.JpG",
+            ".a.jpg.x7Kq2z",
+            "a.MP3.part",
+            "a.png",
+            "a.jpg_exiftool_tmp",
+            "a.jpg_original",
+            "a.png~",
+        ] {
             assert_eq!(threshold(path).as_deref(), Some("256K"), "{path}");
         }
         for path in ["jpg", "a.jpgs", "a.jpg.d/notes", "a.movies"] {

@@ -150,6 +150,10 @@ impl ContentFetcher for PeerContentFetcher {
         download(silence_max)
     }
 
+    fn note_removal(&self) {
+        self.transfers.reload_read_files(&self.volume);
+    }
+
     fn read_local(&self, sha256: &Sha256) -> Option<Vec<u8>> {
         let volumes = &self.keep.upgrade()?.volumes;
         let index = volumes.large_file_index(&volumes.get(&self.volume)?).ok()?;

@@ -96,7 +96,7 @@ impl LevelService {
                 }
                 Some(entry) if entry.kind == FileKind::Dir => {
                     let mut paths = ViewPathResolver::new(volume, view);
-                    for file in paths.large_files_below(path.as_bytes())? {
+                    for file in paths.large_files_below(path)? {
                         items.extend(file.heads.iter().map(|head| large(&file.path, *head)));
                     }
                 }

@@ -45,7 +45,7 @@ impl LevelService {
             FileKind::Symlink => ("symlink", None),
             _ => ("special", None),
         };
-        let large = ViewPathResolver::new(&volume, &view).large_files_below(path.as_bytes())?;
+        let large = ViewPathResolver::new(&volume, &view).large_files_below(path)?;
         Ok(PathFacts {
             size,
             large_files: large.len() as u64,

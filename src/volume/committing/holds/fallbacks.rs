@@ -9,13 +9,14 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use cellfs_base::id::{FileId, Oid};
+use cellfs_base::sha256::Sha256Hasher;
 use cellfs_base::stamp::Stamp;
 use cellfs_base::sync::lock;
 use cellfs_model::lease::OrderedDirectory;
 use cellfs_model::merge::databases::database_name;
 use cellfs_model::record::change::{MetadataUpdate, RecordChange};
 use cellfs_model::record::model::{DerivedParts, FileKind, FileVersion, LwwRegister, Record};
-use cellfs_storage::git::objects::{ObjectKind, id_of};
+use cellfs_storage::git::objects::{ObjectKind, ObjectStore, id_of};
 
 use super::groups::GroupLookup;
 use super::plan::{NewPurges, OrderedFiles};
@@ -158,8 +159,11 @@ fn extend(
     let mut earlier = known.map(|known| known.earlier.clone()).unwrap_or_default();
     earlier.extend(predecessor.and_then(as_earlier_version));
     // An edit must not name the dot of the awaited version, which it would then replace unseen.
+    // Only a review gives an earlier version that dot, if the content is the same.
+    let is_reviewed = known.is_some_and(|known| known.awaited == *awaited);
     let differs = |earlier: &EarlierVersion| {
-        earlier.version.blob != awaited.blob && earlier.version.stamp != awaited.stamp
+        earlier.version.blob != awaited.blob
+            && (is_reviewed || earlier.version.stamp != awaited.stamp)
     };
     earlier.retain(differs);
 
@@ -289,7 +293,9 @@ pub(super) struct FallbackUpdate {
     id: FileId,
     /// The manifest head that the file awaited during the review.
     awaited: Oid,
-    action: FallbackAction,
+    action: Option<FallbackAction>,
+    /// The git blob of an earlier version that has the awaited content, as after a conversion.
+    same_content: Option<Oid>,
 }
 
 #[derive(Debug)]
@@ -307,11 +313,23 @@ impl FallbackUpdate {
             return;
         };
         match self.action {
-            FallbackAction::End => drop(fallbacks.remove(&self.id)),
-            FallbackAction::Offer(stamp) => {
+            Some(FallbackAction::End) => return drop(fallbacks.remove(&self.id)),
+            None => {}
+            Some(FallbackAction::Offer(stamp)) => {
                 let mut earlier = fallback.earlier.iter();
                 let offered = earlier.find(|earlier| Some(earlier.version.stamp) == stamp);
                 fallback.offered = offered.cloned();
+            }
+        }
+        // Whoever changes or deletes such a version has seen the awaited one.
+        for earlier in fallback.earlier.iter_mut().chain(&mut fallback.offered) {
+            if Some(earlier.version.blob) == self.same_content {
+                earlier.version = FileVersion {
+                    kind: earlier.version.kind,
+                    blob: earlier.version.blob,
+                    copy_at: Vec::new(),
+                    ..fallback.awaited.clone()
+                };
             }
         }
     }
@@ -324,13 +342,39 @@ pub(super) fn review(
     outlook: &ContentOutlook,
 ) -> Vec<FallbackUpdate> {
     let update = |(id, fallback): (&FileId, &FileFallback)| {
-        Some(FallbackUpdate {
+        let action = choose_action(volume, fallback, outlook);
+        let same_content = match action {
+            Some(FallbackAction::End) => None,
+            _ => find_same_content(volume, fallback),
+        };
+        (action.is_some() || same_content.is_some()).then_some(FallbackUpdate {
             id: *id,
             awaited: fallback.awaited.blob,
-            action: choose_action(volume, fallback, outlook)?,
+            action,
+            same_content,
         })
     };
     fallbacks.iter().filter_map(update).collect()
+}
+
+/// Returns the blob of the latest earlier version, if that has the awaited content but not yet the awaited dot.
+fn find_same_content(volume: &Volume, fallback: &FileFallback) -> Option<Oid> {
+    let FileVersion {
+        kind, blob, stamp, ..
+    } = fallback.earlier.last()?.version;
+    if kind != FileKind::File || stamp == fallback.awaited.stamp {
+        return None;
+    }
+    let awaited = volume
+        .large_files()
+        .manifest_head(&fallback.awaited.blob)
+        .ok()?;
+    if volume.repo().size(&blob).ok()? != awaited.len {
+        return None;
+    }
+    let mut hasher = Sha256Hasher::default();
+    hasher.update(&*volume.repo().get(&blob, ObjectKind::Blob).ok()?);
+    (hasher.finish() == awaited.sha256.0).then_some(blob)
 }
 
 fn choose_action(

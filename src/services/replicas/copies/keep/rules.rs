@@ -1,7 +1,7 @@
 //! Pin rules: the paths whose large files are retained locally.
 //!
 //! A rule pins or excludes a path and everything below the path. The rule with the longest matching
-//! path wins. Without a matching rule, `--keep` decides. Invariant: a rule is durable before the
+//! path wins. Without a matching rule, `--keep` decides. A renamed file or directory takes its rule along. Invariant: a rule is durable before the
 //! command is acknowledged. Threads: any.
 //!
 //! A volume's `pins` file is a state file of the rules by path.
@@ -13,10 +13,12 @@ use std::path::{Path, PathBuf};
 use cellfs_base::config::KeepPolicy;
 use cellfs_base::copy_number::CopyNumber;
 use cellfs_base::format;
+use cellfs_base::id::FileId;
 use cellfs_base::path::VolumePath;
 use cellfs_base::state_file::StateFormat;
 use cellfs_volume::VolumeResult;
 use cellfs_volume::history::paths::{ViewPathResolver, is_below};
+use cellfs_volume::inodes::save_names::is_transient_path;
 
 use crate::copies::rules::claims::KeepStance;
 
@@ -52,6 +54,8 @@ impl KeepBasis {
 pub struct PinRules {
     path: PathBuf,
     by_path: BTreeMap<Vec<u8>, bool>,
+    /// The files and directories that had the paths of the rules at the last scan, with those paths.
+    subjects: BTreeMap<FileId, Vec<u8>>,
     /// The ordered directories for which this node votes. They outrank all rules, and are not stored.
     pub(super) voted: Vec<VolumePath>,
 }
@@ -126,6 +130,7 @@ impl PinRules {
         Ok(Self {
             by_path: FILE_FORMAT.read(path).map_err(name)?.unwrap_or_default(),
             path: path.to_owned(),
+            subjects: BTreeMap::new(),
             voted: Vec::new(),
         })
     }
@@ -155,6 +160,43 @@ impl PinRules {
         }
         FILE_FORMAT.write(&self.path, &rules)?;
         self.by_path = rules;
+        Ok(())
+    }
+
+    /// Returns whether a file or directory had the path of a rule at the last scan.
+    pub(super) fn is_subject(&self, id: &FileId) -> bool {
+        self.subjects.contains_key(id)
+    }
+
+    /// Gives renamed files and directories the rules of their former paths. Those rules stay too, because a program may
+    /// put a new version at the former path.
+    pub(super) fn follow_renames(&mut self, places: &mut ViewPathResolver<'_>) -> VolumeResult<()> {
+        let mut rules = self.by_path.clone();
+        for (id, former) in &self.subjects {
+            let (Some(path), Some(&is_kept)) = (places.path(*id)?, self.by_path.get(former)) else {
+                continue;
+            };
+            let is_lasting = VolumePath::new(&path).is_ok_and(|path| !is_transient_path(&path));
+            let is_pinned = self.longest_match(&path).is_some_and(|rule| rule.is_kept);
+            if is_lasting && !is_pinned && rules.len() < RULES_MAX {
+                rules.entry(path.to_vec()).or_insert(is_kept);
+            }
+        }
+        if rules != self.by_path {
+            FILE_FORMAT.write(&self.path, &rules)?;
+            self.by_path = rules;
+        }
+
+        let mut subjects = BTreeMap::new();
+        for path in self
+            .by_path
+            .keys()
+            .filter_map(|path| VolumePath::new(path).ok())
+        {
+            let ids = places.ids_at(&path)?.into_iter();
+            subjects.extend(ids.map(|id| (id, path.as_bytes().to_vec())));
+        }
+        self.subjects = subjects;
         Ok(())
     }
 

@@ -116,6 +116,7 @@ impl KeepState {
         Self {
             rules,
             basis,
+            is_stale: true,
             ..Self::default()
         }
     }
@@ -298,12 +299,17 @@ impl KeepState {
             }
         }
         // Changed rules, tags or directory paths can affect any file.
-        if std::mem::take(&mut self.is_stale) || m.paths_changed {
+        let affects_all = self.is_stale || m.paths_changed;
+        if affects_all {
             ids.extend(self.files.keys());
         }
         let tags = tags.own();
         let view = v.view();
         let mut places = ViewPathResolver::new(v, &view);
+        if affects_all || m.files.iter().any(|(id, _)| self.rules.is_subject(id)) {
+            self.rules.follow_renames(&mut places)?;
+        }
+        self.is_stale = false;
         for id in ids {
             self.evaluate_file(id, &tags, &mut places)?;
             changed.extend(self.files.get(&id).into_iter().flat_map(|file| &file.heads));

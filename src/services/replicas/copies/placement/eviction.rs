@@ -226,8 +226,13 @@ impl EvictionService {
 
         // Packs have no access time, so their files go first.
         for (sha256, (head, len)) in named {
-            if len <= PACKED_BYTES_MAX && v.large_files().missing_chunks(&head, 1)?.is_empty() {
-                by_use.insert((SystemTime::UNIX_EPOCH, sha256), (head, len));
+            if len > PACKED_BYTES_MAX {
+                continue;
+            }
+            let missing = v.large_files().missing_chunks(&head, usize::MAX)?;
+            let missing: u64 = missing.iter().map(|place| u64::from(place.chunk.len)).sum();
+            if missing < len {
+                by_use.insert((SystemTime::UNIX_EPOCH, sha256), (head, len - missing));
             }
         }
 

@@ -72,7 +72,7 @@ fn display_path(path: &VolumePath) -> String {
 fn files_at(v: &Arc<Volume>, path: &VolumePath) -> CommandResult<Vec<LargeFileAtPath>> {
     let view = v.settled_view(path);
     v.flush_held()?;
-    let files = ViewPathResolver::new(v, &view).large_files_below(path.as_bytes())?;
+    let files = ViewPathResolver::new(v, &view).large_files_below(path)?;
     if files.is_empty() {
         let what = format!("there is no large file at {}", display_path(path));
         return Err(CommandError::failed(what).hint(format!(
