@@ -33,6 +33,7 @@ NOTES = 1000
 FILES_IN_DIRECTORY = 100
 # The count of items is saved after so many.
 GROWTH_STEP = 1000
+PACKS_MAX = 300
 MIB = 1 << 20
 OLD_FILE = "first.txt"
 EDITED_FILE = "edited.txt"
@@ -68,13 +69,20 @@ def read_processor_seconds(node: Node) -> float:
     return sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")
 
 
+def has_child(node: Node) -> bool:
+    """A running git has not added its time to that of the node yet."""
+    found = subprocess.run(["pgrep", "--parent", str(node.pid())], stdout=subprocess.DEVNULL, check=False)
+    return found.returncode == 0
+
+
 def rest(nodes: list[Node], seconds: float) -> None:
     """Waits until the nodes have been nearly idle for so long, or for a hundred times as long."""
     start = quiet_since = time.monotonic()
     while time.monotonic() - quiet_since < seconds and time.monotonic() - start < 100 * seconds:
         before = sum(map(read_processor_seconds, nodes))
         time.sleep(REST_STEP_SECONDS)
-        if sum(map(read_processor_seconds, nodes)) - before > RESTING_LOAD * REST_STEP_SECONDS:
+        used = sum(map(read_processor_seconds, nodes)) - before
+        if used > RESTING_LOAD * REST_STEP_SECONDS or any(map(has_child, nodes)):
             quiet_since = time.monotonic()
 
 
@@ -167,6 +175,11 @@ class AgingCell:
             directory.mkdir(exist_ok=True)
             (directory / f"{number}.bin").write_bytes(os.urandom(2048))
 
+    def has_few_packs(self) -> bool:
+        """A repack runs at the lowest priority. It keeps up with people, but not with a writer that never pauses."""
+        counts = {node: len(list(node.state.glob("volumes/cell/git/objects/pack/*.idx"))) for node in self.cell.nodes}
+        return all(count <= PACKS_MAX or not has_child(node) for node, count in counts.items())
+
     def grow(self, size: int) -> None:
         add = self.edit_notes if self.kind == "commits" else self.add_large_files
         while self.count < size:
@@ -174,6 +187,7 @@ class AgingCell:
             add(range(self.count, end))
             self.count = end
             self.save()
+            wait_for(self.has_few_packs, "the repacks")
             if self.count % (10 * GROWTH_STEP) == 0:
                 print(f"{self.kind}: {self.count:,} of {size:,}", file=sys.stderr)
 

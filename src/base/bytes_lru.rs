@@ -72,7 +72,16 @@ impl<K: Hash + Eq, V> BytesLru<K, V> {
         if let Some((_, old)) = self.values.push(key, (value, bytes)) {
             self.bytes -= old.1;
         }
-        while self.bytes > self.max
+        self.evict_while(|cache| cache.bytes > cache.max);
+    }
+
+    /// Keeps only the `count` most recently used values.
+    pub fn truncate(&mut self, count: usize) {
+        self.evict_while(|cache| cache.values.len() > count);
+    }
+
+    fn evict_while(&mut self, is_too_full: impl Fn(&Self) -> bool) {
+        while is_too_full(self)
             && let Some((_, (_, old))) = self.values.pop_lru()
         {
             self.bytes -= old;

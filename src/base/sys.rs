@@ -62,6 +62,16 @@ pub fn release_free_memory() {
     };
 }
 
+/// Makes the allocator give large free blocks back at once. By default glibc raises both limits with the largest block
+/// that was ever freed, and each of its arenas then keeps up to 64 MiB, which [`release_free_memory`] does not reach.
+pub fn limit_free_memory() {
+    #[cfg(target_env = "gnu")]
+    for limit in [libc::M_MMAP_THRESHOLD, libc::M_TRIM_THRESHOLD] {
+        // SAFETY: the call takes integers, and other threads see either the old or the new limit.
+        unsafe { libc::mallopt(limit, 2 << 20) };
+    }
+}
+
 fn check_return(returned: libc::c_int) -> io::Result<()> {
     match returned {
         -1 => Err(io::Error::last_os_error()),

@@ -35,7 +35,7 @@ pub struct Thresholds {
     pub landmark_generations: NonZeroU64,
     /// With more large files, a node asks members about all files at once before it asks about each.
     pub single_file_questions: usize,
-    /// A volume at rest asks the kernel to forget its closed large files once so many inodes have been added.
+    /// A volume asks the kernel to forget its closed large files once so many inodes have been added.
     pub idle_inodes: usize,
 }
 

@@ -84,6 +84,7 @@ fn run_inner(
     on_start: StartObserver<'_>,
 ) -> CommandResult<()> {
     thread_panics::watch();
+    cellfs_base::sys::limit_free_memory();
     let state = options.state.clone();
     let last_stop = StopRecord::read(&state);
     let lock = StateLock::acquire(&state)?;

@@ -167,14 +167,29 @@ fn merge_unsearched_packs(repo: &BareRepo) -> io::Result<Vec<PathBuf>> {
     let list = scratch.path().join("packs");
     fs::write(&list, names)?;
     let mut git = pack_objects(repo, scratch.path(), &["--stdin-packs", "--no-reuse-delta"]);
+    git.env("GIT_OBJECT_DIRECTORY", link_packs(&old, scratch.path())?);
     git.stdin(fs::File::open(list)?);
     git.stdout(Stdio::piped()).stderr(Stdio::piped());
     let Some(output) = wait_while(git.process_group(0).spawn()?, backlog_is_small)? else {
-        discard_partial_packs(repo.path());
         return Ok(Vec::new());
     };
     let new = install_packs(repo, scratch.path(), stdout_or_error(output))?;
     redundant_packs(&old - &new, &new)
+}
+
+/// Makes an object directory in `scratch` that has only some packs. git looks for the names of the packs' objects in all
+/// history that it can reach, and stops only at a missing object.
+fn link_packs(indexes: &BTreeSet<PathBuf>, scratch: &Path) -> io::Result<PathBuf> {
+    let objects = scratch.join("objects");
+    let packs = objects.join("pack");
+    fs::create_dir_all(&packs)?;
+    for index in indexes {
+        for file in [index.clone(), index.with_extension("pack")] {
+            let link = packs.join(file.file_name().unwrap_or_default());
+            std::os::unix::fs::symlink(std::path::absolute(file)?, link)?;
+        }
+    }
+    Ok(objects)
 }
 
 /// Replaces the small packs by one, without git and without deltas. A repository cannot open more

@@ -12,17 +12,16 @@ use super::inode_table::InodeTable;
 /// Decides from the size of the inode table when a release is due.
 #[derive(Debug, Default)]
 pub(crate) struct InodeReleaseSchedule {
-    last_count: usize,
     /// The least size since the last release, so that inodes which stay cause no further one.
     least_count: usize,
 }
 
 impl InodeReleaseSchedule {
-    /// Returns true once the table has grown by `growth`, and has then kept its size from one call to the next.
+    /// Returns true once the table has grown by `growth`. A copy does not wait for its end, because the holes that
+    /// the inodes of a whole library leave in the heap cannot go back to the kernel.
     fn is_due(&mut self, count: usize, growth: usize) -> bool {
-        let is_steady = std::mem::replace(&mut self.last_count, count) == count;
         self.least_count = self.least_count.min(count);
-        let is_due = is_steady && count - self.least_count >= growth;
+        let is_due = count - self.least_count >= growth;
         if is_due {
             self.least_count = count;
         }
@@ -63,10 +62,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_release_waits_for_growth_and_for_rest() {
+    fn a_release_waits_for_growth() {
         let mut schedule = InodeReleaseSchedule::default();
-        let counts = [9, 9, 50, 60, 60, 60, 65, 65, 3, 13, 13];
+        let counts = [9, 10, 50, 60, 60, 60, 65, 65, 3, 13, 13];
         let due = counts.map(|count| u8::from(schedule.is_due(count, 10)));
-        assert_eq!(due, [0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 1]);
+        assert_eq!(due, [0, 1, 1, 1, 0, 0, 0, 0, 0, 1, 0]);
     }
 }

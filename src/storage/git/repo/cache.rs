@@ -10,6 +10,7 @@ const SMALL_OBJECT_BYTES_MAX: usize = 64 << 10;
 const SMALL_OBJECTS_BYTES: usize = 32 << 20;
 /// Room for the last three versions of a directory with 200,000 entries.
 const WIDE_TREES_BYTES: usize = 24 << 20;
+const IDLE_WIDE_TREES_MAX: usize = 3;
 /// Overhead per object, in bytes.
 const ENTRY_BYTES: usize = 128;
 
@@ -39,9 +40,13 @@ impl ObjectCache {
         self.small.peek(id).or_else(|| self.wide_trees.peek(id))
     }
 
-    /// Wide trees stay, because the next edit in their directories would take twice as long.
+    /// The latest wide trees stay, because the next edit in their directories would take twice as long.
     pub(super) fn clear_if_idle(&mut self) -> bool {
-        self.small.clear_if_idle()
+        let is_idle = self.small.clear_if_idle();
+        if is_idle {
+            self.wide_trees.truncate(IDLE_WIDE_TREES_MAX);
+        }
+        is_idle
     }
 
     pub(super) fn put(&mut self, id: Oid, object: GitObject) {

@@ -3,6 +3,7 @@
 use std::collections::{BTreeSet, HashSet};
 
 use cellfs_base::path::VolumePath;
+use cellfs_base::thresholds::Thresholds;
 use cellfs_model::history::VolumeHistory;
 use cellfs_model::history::deleted::DeletionQuery;
 
@@ -253,4 +254,40 @@ fn an_index_of_versions_that_goes_on_from_a_saved_one_equals_a_new_one() {
     }
     own.stop().unwrap();
     other.stop().unwrap();
+}
+
+/// Stands for a kernel that notes which inodes it is to forget.
+#[derive(Default)]
+struct ReleaseRecorder(Mutex<Vec<u64>>);
+
+impl crate::CacheInvalidator for ReleaseRecorder {
+    fn invalidate(&self, _: &[crate::CacheInvalidation]) {}
+
+    fn release_inodes(&self, inodes: &[u64]) {
+        self.0.lock().unwrap().extend(inodes);
+    }
+}
+
+#[test]
+fn many_new_inodes_make_the_kernel_forget_the_large_files_once() {
+    ABOVE.set(TEST_THRESHOLD);
+    let dir = tempfile::tempdir().unwrap();
+    let volume = volume(dir.path(), 1);
+    let kernel = Arc::new(ReleaseRecorder::default());
+    volume.watch(2, kernel.clone());
+    let folder = fs(&volume);
+    put_bytes(&folder, "large", &testkit::noise(1, 110_000));
+    volume.flush_all().unwrap();
+    let release = || {
+        let _has_freed = VolumeUpkeep(&volume).release_idle_caches();
+        std::mem::take(&mut *kernel.0.lock().unwrap())
+    };
+    assert_eq!(release(), [0; 0]);
+
+    for number in 0..Thresholds::current().idle_inodes {
+        put(&folder, &number.to_string(), "small");
+    }
+    let large = folder.lookup(ROOT_INO, b"large").unwrap().unwrap();
+    assert_eq!(release(), [large.ino]);
+    assert_eq!(release(), [0; 0]);
 }
