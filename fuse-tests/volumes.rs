@@ -234,6 +234,45 @@ fn a_deleted_tree_comes_back_without_a_revision_and_the_log_tells_the_story() {
 
 #[needs::fuse]
 #[test]
+fn deleted_files_are_found_in_a_directory_that_was_renamed_later() {
+    let lab = TestCluster::new();
+    let node = lab.first("n1");
+    fs::create_dir_all(node.at("draft/old")).unwrap();
+    for path in [
+        "draft/one",
+        "draft/old/two",
+        "draft/old/three",
+        "draft/stays",
+    ] {
+        node.write(path, path);
+    }
+    node.cli(&["sync"]);
+    fs::remove_file(node.at("draft/one")).unwrap();
+    fs::remove_dir_all(node.at("draft/old")).unwrap();
+    node.cli(&["sync"]);
+    fs::rename(node.at("draft"), node.at("book")).unwrap();
+    node.cli(&["sync"]);
+
+    let run_on = |command, path| node.cli(&[command, node.at(path).to_str().unwrap(), "--json"]);
+    let report: serde_json::Value = serde_json::from_str(&run_on("deleted", "book")).unwrap();
+    let files = report["files"].as_array().unwrap();
+    let one = files
+        .iter()
+        .find(|file| file["path"] == "book/one")
+        .unwrap();
+    assert!(
+        files.len() == 3 && one["former_path"] == "draft/one",
+        "{report}"
+    );
+    run_on("restore", "book/one");
+    run_on("restore", "book/old/two");
+    assert_eq!(node.read("book/one"), "draft/one");
+    assert_eq!(node.read("book/old/two"), "draft/old/two");
+    assert!(!node.at("draft").exists());
+}
+
+#[needs::fuse]
+#[test]
 fn content_that_an_earlier_policy_deleted_is_not_offered() {
     let lab = TestCluster::new();
     let node = lab.first("n1");

@@ -33,6 +33,7 @@ pub mod deleted;
 pub mod error;
 mod expired;
 pub mod file;
+mod former_path;
 mod index;
 mod log;
 pub mod merges;

@@ -14,8 +14,10 @@ use cellfs_base::path::VolumePath;
 use cellfs_storage::git::objects::ObjectStore;
 
 use super::conflicts::path_of;
+use super::former_path::find_former_path;
 use super::snapshot::{SnapshotDirId, SnapshotEntry, VolumeSnapshot};
 use super::{HistoryCommit, HistoryError, HistoryResult, HistoryTip, VolumeHistory};
+use crate::merge::intent::IntentContext;
 use crate::merge::visible::UnifiedDirCache;
 use crate::merge::{trash, visible};
 use crate::record::model::{FileKind, Record, TypedBlob};
@@ -43,8 +45,11 @@ pub struct DeletionQuery {
 /// A deleted file, as it was last.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FileDeletion {
-    /// The path at the time of the deletion.
+    /// The path at the time of the deletion. If the query names a directory that was renamed later, the path begins
+    /// with the query's.
     pub path: VolumePath,
+    /// The path in the revision, if that is another one.
+    pub former_path: Option<VolumePath>,
     /// The type and the blob.
     pub content: TypedBlob,
     /// The size, or `None` if the blob is gone.
@@ -155,6 +160,76 @@ impl CommitStep {
         Ok(())
     }
 
+    /// Like [`Self::visit_deleted`], but also visits the entries of a directory that has got the path `below` since, under
+    /// the paths that they would have now.
+    fn visit_deleted_across_renames(
+        &self,
+        history: &VolumeHistory,
+        now: &HistoryTip,
+        below: &VolumePath,
+        visit: &mut dyn FnMut(VolumePath, SnapshotEntry) -> HistoryResult<bool>,
+    ) -> HistoryResult<()> {
+        self.visit_deleted(history, below, visit)?;
+        let Some(former) = self.find_former_path(history, now, below)? else {
+            return Ok(());
+        };
+        let depth = former.names().len();
+        self.visit_deleted(history, &former, &mut |path, entry| {
+            let names = path.names().into_iter().skip(depth);
+            visit(
+                names.fold(below.clone(), |path, name| path.join(&name)),
+                entry,
+            )
+        })
+    }
+
+    fn find_former_path(
+        &self,
+        history: &VolumeHistory,
+        now: &HistoryTip,
+        path: &VolumePath,
+    ) -> HistoryResult<Option<VolumePath>> {
+        let src = history.source(&*now.stage);
+        let state = &now.state;
+        find_former_path(IntentContext { src, state }, &self.before, path)
+    }
+
+    /// Returns `None` if the state before the commit has the path itself.
+    fn find_former_path_if_absent(
+        &self,
+        history: &VolumeHistory,
+        now: &HistoryTip,
+        path: &VolumePath,
+    ) -> HistoryResult<Option<VolumePath>> {
+        match self.before.find(path)? {
+            Some(_) => Ok(None),
+            None => self.find_former_path(history, now, path),
+        }
+    }
+
+    /// Returns the entry at a path, if the commit has deleted it.
+    fn find_deleted(
+        &self,
+        history: &VolumeHistory,
+        path: &VolumePath,
+    ) -> HistoryResult<Option<SnapshotEntry>> {
+        let mut found = None;
+        if self.before.find(path)?.is_some() {
+            // A conflict copy is found by the name of its original.
+            let mut names = path.names();
+            names.pop();
+            self.visit_deleted(
+                history,
+                &VolumePath::from_names(&names),
+                &mut |deleted, entry| {
+                    found = (deleted == *path).then_some(entry);
+                    Ok(found.is_none())
+                },
+            )?;
+        }
+        Ok(found)
+    }
+
     /// Returns the name of the state before the commit.
     fn revision(&self, history: &VolumeHistory) -> HistoryResult<String> {
         // A merge of very many heads has no version. The latest head is the closest state.
@@ -244,7 +319,7 @@ impl VolumeHistory {
         let mut directories: HashMap<VolumePath, Arc<HistoryCommit>> = HashMap::new();
         self.visit_steps(now, query.since_ms, &mut |step| {
             let commit = &step.commit;
-            step.visit_deleted(self, &query.below, &mut |path, entry| {
+            step.visit_deleted_across_renames(self, now, &query.below, &mut |path, entry| {
                 let id = entry.id.unwrap_or_default();
                 if *last_commits.entry(id).or_insert(commit.id) != commit.id
                     || has_name(src, &now.state, id)?
@@ -257,7 +332,8 @@ impl VolumeHistory {
                 if entry.dir.is_some() {
                     directories.insert(path, commit.clone());
                 } else if list.files.len() < query.limit {
-                    list.files.push(self.describe_deletion(step, path, &entry)?);
+                    list.files
+                        .push(self.describe_deletion(now, step, path, &entry)?);
                 } else {
                     list.has_more = true;
                 }
@@ -274,7 +350,9 @@ impl VolumeHistory {
         if let Some((dir, commit)) = holders.min_by(|a, b| a.0.cmp(&b.0))
             && let Some(step) = self.step_of(commit, &self.kept_snapshots(now)?)?
         {
-            let revision = self.start_of_removal(step, &dir)?.revision(self)?;
+            let then = step.find_former_path_if_absent(self, now, &dir)?;
+            let first = self.start_of_removal(step, then.as_ref().unwrap_or(&dir))?;
+            let revision = first.revision(self)?;
             list.directory = Some((dir, revision));
         }
         Ok(list)
@@ -296,22 +374,16 @@ impl VolumeHistory {
         }
         let mut found = None;
         self.visit_steps(now, 0, &mut |step| {
-            // A conflict copy is found by the name of its original.
-            let parent = path
-                .names()
-                .split_last()
-                .map(|(_, parents)| VolumePath::from_names(parents));
-            if step.before.find(path)?.is_some() {
-                step.visit_deleted(self, &parent.unwrap_or_default(), &mut |deleted, entry| {
-                    if deleted == *path {
-                        found = Some((step.clone(), entry.dir.is_some()));
-                    }
-                    Ok(found.is_none())
-                })?;
+            let former = step.find_former_path(self, now, path)?;
+            for then in [path.clone()].into_iter().chain(former) {
+                if let Some(entry) = step.find_deleted(self, &then)? {
+                    found = Some((step.clone(), then, entry.dir.is_some()));
+                    break;
+                }
             }
             Ok(found.is_none())
         })?;
-        let (last, is_dir) = found.ok_or_else(|| HistoryError::NoDeletion(path.clone()))?;
+        let (last, path, is_dir) = found.ok_or_else(|| HistoryError::NoDeletion(path.clone()))?;
         if !is_dir {
             return Ok(LastState {
                 revision: last.revision(self)?,
@@ -319,10 +391,10 @@ impl VolumeHistory {
             });
         }
 
-        let first = self.start_of_removal(last.clone(), path)?;
+        let first = self.start_of_removal(last.clone(), &path)?;
         Ok(LastState {
             revision: first.revision(self)?,
-            deleted_earlier: self.deleted_before(now, [&first, &last], path, is_transient)?,
+            deleted_earlier: self.deleted_before(now, [&first, &last], &path, is_transient)?,
         })
     }
 
@@ -462,6 +534,7 @@ impl VolumeHistory {
 
     fn describe_deletion(
         &self,
+        now: &HistoryTip,
         step: &CommitStep,
         path: VolumePath,
         entry: &SnapshotEntry,
@@ -469,6 +542,7 @@ impl VolumeHistory {
         let commit = &step.commit;
         let is_gone = entry.kind.has_bytes() && !step.before.stage().has(&entry.blob)?;
         Ok(FileDeletion {
+            former_path: step.find_former_path_if_absent(self, now, &path)?,
             path,
             content: (entry.kind, entry.blob),
             size: (!is_gone).then(|| step.before.size(entry)).transpose()?,

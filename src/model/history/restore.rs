@@ -12,6 +12,7 @@ use cellfs_base::id::{FileId, Oid};
 use cellfs_base::name::{EntryName, SNAPSHOT_DIR_NAME};
 use cellfs_base::path::VolumePath;
 
+use super::former_path::find_former_path;
 use super::snapshot::{SnapshotDirId, SnapshotEntry, VolumeSnapshot};
 use super::{HistoryError, HistoryResult, HistoryTip, StageBlobFn, VolumeHistory};
 use crate::merge::databases::sidecar_names;
@@ -172,11 +173,20 @@ impl RestorePlanner<'_, '_> {
     /// Returns the snapshot's entry at `path`. Falls back to the old entry of the file now at
     /// `path`.
     fn find_old_entry(&self, path: &VolumePath) -> HistoryResult<Option<SnapshotEntry>> {
-        if let Some(e) = self.snapshot.find(path)? {
+        if let Some(e) = self.find_at(path)? {
             return Ok(Some(e));
         }
         let found = self.sight.lookup_path(&path.names())?;
         found.map_or(Ok(None), |now| self.snapshot.find_file(now.id()))
+    }
+
+    /// Returns the snapshot's entry at `path`, even if a directory above it had another name then.
+    fn find_at(&self, path: &VolumePath) -> HistoryResult<Option<SnapshotEntry>> {
+        if let Some(entry) = self.snapshot.find(path)? {
+            return Ok(Some(entry));
+        }
+        let former = find_former_path(self.sight, self.snapshot, path)?;
+        former.map_or(Ok(None), |former| self.snapshot.find(&former))
     }
 
     /// Returns the ids of a path's parent directory, recreating missing ancestors.
@@ -187,7 +197,6 @@ impl RestorePlanner<'_, '_> {
     ) -> HistoryResult<Vec<FileId>> {
         let IntentContext { src, state } = self.sight;
         let mut dirs = vec![FileId::ROOT];
-        let mut old = Some(self.snapshot.root());
         let mut is_new = false;
         for (depth, name) in names.iter().enumerate() {
             let now = if is_new {
@@ -195,22 +204,16 @@ impl RestorePlanner<'_, '_> {
             } else {
                 visible::lookup(src, state, &dirs, name)?
             };
-            let e = match &old {
-                Some(d) => self.snapshot.lookup(d, name)?,
-                None => None,
-            };
-            old = e.as_ref().and_then(|e| e.dir.clone());
-            dirs = match (now, e) {
-                (Some(s), _) if s.kind == FileKind::Dir => s.dirs,
-                (Some(_), _) => {
-                    let blocking = VolumePath::from_names(&names[..=depth]);
-                    return Err(HistoryError::NotDirectory(blocking));
-                }
-                (None, Some(e)) if e.dir.is_some() => {
+            let ancestor = || VolumePath::from_names(&names[..=depth]);
+            dirs = match now {
+                Some(s) if s.kind == FileKind::Dir => s.dirs,
+                Some(_) => return Err(HistoryError::NotDirectory(ancestor())),
+                None => {
+                    let old = self.find_at(&ancestor())?.filter(|old| old.dir.is_some());
+                    let old = old.ok_or_else(|| HistoryError::NotNow(path.clone()))?;
                     is_new = true;
-                    vec![self.recreate(&dirs, name, &e)?]
+                    vec![self.recreate(&dirs, name, &old)?]
                 }
-                (None, _) => return Err(HistoryError::NotNow(path.clone())),
             };
         }
         Ok(dirs)
@@ -241,7 +244,7 @@ impl RestorePlanner<'_, '_> {
 
         let IntentContext { src, state } = self.sight;
         for (name, old_name) in sidecar_names(&database).zip(sidecar_names(&old.name)) {
-            let then = self.snapshot.find(&dir.join(&old_name))?;
+            let then = self.find_at(&dir.join(&old_name))?;
             let now = visible::lookup(src, state, dirs, &name)?;
             if now.as_ref().is_some_and(|now| now.kind == FileKind::Dir) {
                 continue;

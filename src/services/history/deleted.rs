@@ -85,6 +85,7 @@ impl HistoryService {
                 purged,
                 unavailable: unavailable.contains(&file.content.1),
                 path: file.path,
+                former_path: file.former_path,
                 size: file.size.filter(|size| !purged || *size > 0),
                 time: file.time,
                 node,

@@ -56,8 +56,11 @@ pub struct DeletedFiles {
 /// A deleted file, as it was last.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestorableFile {
-    /// The path at the time of the deletion.
+    /// The path at the time of the deletion, or below the named directory if that has been renamed since.
     pub path: VolumePath,
+    /// The path in the revision, if that is another one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub former_path: Option<VolumePath>,
     /// The size in bytes. Null if the content is gone and its size with it.
     pub size: Option<u64>,
     /// The time of the deletion in Unix seconds. Before a cut of the history, the latest possible time.

@@ -71,9 +71,10 @@ fn row(place: &VolumePlace<'_>, file: &RestorableFile) -> Markup {
     let at = Some(file.revision.as_str());
     let is_gone = file.obstacle().is_some();
     let shown = name(file.path.as_bytes());
+    let former = place.with_path(file.former_path.as_ref().unwrap_or(&file.path).clone());
     html! {
         tr {
-            th scope="row" { @if is_gone { (shown) } @else { a href=(place.link("files").at(at)) { (shown) } } }
+            th scope="row" { @if is_gone { (shown) } @else { a href=(former.link("files").at(at)) { (shown) } } }
             td data-label="Deleted" { (time(file.time)) }
             td data-label="By" { @if !file.name.is_empty() { (name(&file.name)) } }
             td data-label="Size" { @if let Some(size) = file.size { (format_bytes(size)) } }

@@ -1,0 +1,41 @@
+//! Translates a path of today into the past, across the renames of the directories above it. Threads: any.
+
+use cellfs_base::path::VolumePath;
+
+use super::HistoryResult;
+use super::conflicts::path_of;
+use super::snapshot::VolumeSnapshot;
+use crate::merge::intent::IntentContext;
+use crate::record::RecordStore;
+
+/// Returns the path that `path` had in an earlier snapshot, if that is another one. The nearest directory at or above
+/// `path` that exists in both states decides.
+pub(super) fn find_former_path(
+    now: IntentContext<'_>,
+    earlier: &VolumeSnapshot,
+    path: &VolumePath,
+) -> HistoryResult<Option<VolumePath>> {
+    let Some(state) = earlier.state() else {
+        return Ok(None);
+    };
+    let src = RecordStore {
+        objs: &**earlier.stage(),
+        ..now.src
+    };
+    let names = path.names();
+    for depth in (1..=names.len()).rev() {
+        let (above, below) = names.split_at(depth);
+        for id in now
+            .lookup_path(above)?
+            .into_iter()
+            .flat_map(|entry| entry.dirs)
+        {
+            if state.name_entry(src, id)?.is_some() {
+                let dir = path_of(src, &state, id)?;
+                let former = below.iter().fold(dir, |path, name| path.join(name));
+                return Ok(Some(former).filter(|former| former != path));
+            }
+        }
+    }
+    Ok(None)
+}
