@@ -219,15 +219,18 @@ fn a_program_cannot_replace_a_photo_that_it_has_read_only_in_part() {
     fs::read(&photo).expect_err("the rest is away");
 
     let attempts = [
+        fs::remove_file(&photo),
         fs::rename(&draft, &photo),
         fs::rename(&photo, laptop.at("album/0.jpg_original")),
-        fs::remove_file(&photo),
         fs::write(&photo, "only the header"),
     ];
     let codes = attempts.map(|attempt| attempt.err()?.raw_os_error());
     assert_eq!(codes, [Some(libc::EIO); 4]);
     assert_eq!(fs::metadata(&photo).unwrap().len(), PHOTO_BYTES as u64);
-    sh(laptop.dir(), "mv draft album/0.jpg");
+    sh(
+        laptop.dir(),
+        "! mv draft album/0.jpg && setsid --wait mv draft album/0.jpg",
+    );
 }
 
 #[needs::fuse]
@@ -268,6 +271,143 @@ fn a_pin_follows_a_renamed_album() {
     for path in ["2026/summer/0.jpg", "2026/summer/new.jpg"] {
         wait_for_copy(&server, path, &laptop, true);
     }
+
+    commit_in_clone(&lab, &server, "git mv 2026 best");
+    sh(&lab.path("clone"), "git push -q");
+    server.write("best/summer/late.jpg", noise(8, PHOTO_BYTES));
+    server.cli(&["sync", "--level", "all"]);
+    wait_for_copy(&server, "best/summer/late.jpg", &laptop, true);
+}
+
+#[needs::fuse]
+#[test]
+fn a_pin_follows_a_photo_that_was_renamed_and_then_saved_with_a_backup() {
+    let lab = TestCluster::new();
+    let [server, laptop] = start_library(&lab, 1, &[]);
+    laptop.cli(&[
+        "copies",
+        "pin",
+        &laptop.at("album/0.jpg").display().to_string(),
+    ]);
+    let laptop = laptop.stop();
+    sh(server.dir(), "mv album/0.jpg a.jpg");
+    server.write("a.jpg_exiftool_tmp", noise(7, PHOTO_BYTES));
+    server.cli(&["sync", "--level", "1"]);
+    sh(
+        server.dir(),
+        "mv a.jpg a.jpg_original && mv a.jpg_exiftool_tmp a.jpg",
+    );
+    server.cli(&["sync", "--level", "1"]);
+    let laptop = laptop.start();
+    server.cli(&["sync", "--level", "all"]);
+    wait_for_copy(&server, "a.jpg", &laptop, true);
+}
+
+#[needs::fuse]
+#[test]
+fn a_pin_covers_hard_links_and_the_successor_of_a_dropped_photo() {
+    let lab = TestCluster::new();
+    let [server, laptop] = start_library(&lab, 2, &[]);
+    sh(
+        server.dir(),
+        "mkdir best && ln album/0.jpg best && ln album/1.jpg link.jpg",
+    );
+    server.write("best/a.jpg", noise(7, PHOTO_BYTES));
+    server.cli(&["sync", "--level", "all"]);
+    let set_rule = |rule, path| laptop.cli(&["copies", rule, laptop.at(path).to_str().unwrap()]);
+    set_rule("pin", "best");
+    wait_for_copy(&server, "best/0.jpg", &laptop, true);
+    set_rule("drop", "best/a.jpg");
+
+    sh(server.dir(), "mv link.jpg best && rm best/a.jpg");
+    server.cli(&["sync", "--level", "all"]);
+    wait_for_copy(&server, "best/link.jpg", &laptop, true);
+    server.write("best/a.jpg", noise(8, PHOTO_BYTES));
+    server.cli(&["sync", "--level", "all"]);
+    wait_for_copy(&server, "best/a.jpg", &laptop, true);
+}
+
+#[needs::fuse]
+#[test]
+fn a_copied_pointer_becomes_a_photo_on_a_node_that_lacks_its_content() {
+    let lab = TestCluster::new();
+    let [server, laptop] = start_library(&lab, 1, &[]);
+    commit_in_clone(
+        &lab,
+        &laptop,
+        "git show HEAD:album/0.jpg > copy.jpg && git add copy.jpg",
+    );
+    sh(&lab.path("clone"), "git push -q");
+    laptop.cli(&["sync", "--level", "all"]);
+    assert!(fs::read(server.at("copy.jpg")).unwrap() == noise(0, PHOTO_BYTES));
+}
+
+/// Makes the directory `clone`, and commits there what a script changes.
+fn commit_in_clone(lab: &TestCluster, node: &RunningNode, change: &str) {
+    let url = node.cli(&["volume", "url", "--write"]);
+    let script = format!(
+        "GIT_LFS_SKIP_SMUDGE=1 git clone -q {} clone && cd clone && {change}
+        git -c user.name=Tester -c user.email=tester@example.com commit -qam change",
+        url.trim()
+    );
+    sh(&lab.path(""), &script);
+}
+
+#[needs::fuse]
+#[test]
+fn work_that_did_not_know_of_a_conversion_wins_over_it() {
+    let lab = TestCluster::new();
+    let first = lab.first("n1");
+    let second = lab.node("n2").join(&first.invite(1)).start();
+    let photo = |seed| noise(seed, 300 << 10);
+    for number in 0..4 {
+        first.write(&format!("{number}.jpg"), photo(number));
+    }
+    first.cli(&["sync", "--level", "all"]);
+    second.cli(&["node", "pause"]);
+    sh(second.dir(), "rm 0.jpg && echo rated >> 1.jpg");
+    second.write("twice.jpg", photo(9));
+    second.cli(&["sync", "--level", "1"]);
+
+    commit_in_clone(&lab, &first, "git rm -q 2.jpg && echo rated >> 3.jpg");
+    assert_eq!(convert(&first, &["--media", "--force"])["converted"], 4);
+    first.write("twice.jpg", photo(9));
+    sh(&lab.path("clone"), "git push -q");
+    second.cli(&["node", "resume"]);
+    second.cli(&["sync", "--level", "all"]);
+    first.cli(&["sync", "--level", "all"]);
+    wait_converged(&[&first, &second], "cell", SOON);
+    for node in [&first, &second] {
+        assert_eq!(sh(node.dir(), "echo *"), "1.jpg 3.jpg twice.jpg\n");
+        for name in ["1.jpg", "3.jpg"] {
+            assert!(fs::read(node.at(name)).unwrap().ends_with(b"rated\n"));
+        }
+        assert!(fs::read(node.at("twice.jpg")).unwrap() == photo(9));
+        let path = node.at("twice.jpg").display().to_string();
+        assert_eq!(convert(node, &[&path, "--dry-run"])["files"], 0);
+    }
+}
+
+#[needs::fuse]
+#[test]
+fn a_purge_of_a_large_file_takes_the_same_bytes_from_a_small_one() {
+    let lab = TestCluster::new();
+    let node = lab.first("n1");
+    let photo = noise(1, 300 << 10);
+    node.write("old.jpg", &photo);
+    node.cli(&["sync"]);
+    let blob = sh(node.dir(), "git hash-object old.jpg && rm old.jpg");
+    convert(&node, &["--media"]);
+    node.write("new.jpg", &photo);
+    node.cli(&["sync"]);
+
+    let path = node.at("new.jpg").display().to_string();
+    let report = node.cli(&["volume", "purge", &path, "--yes"]);
+    assert!(report.contains("old.jpg"), "{report}");
+    sh(
+        node.state(),
+        &format!("! git -C volumes/cell/git cat-file -e {blob}"),
+    );
 }
 
 #[needs::fuse]

@@ -12,6 +12,7 @@
 pub mod databases;
 pub mod diff;
 pub mod escape;
+pub mod forms;
 pub mod git_import;
 pub mod groups;
 pub mod idle;

@@ -30,8 +30,8 @@ use crate::volumes::commands::PathRequest;
 
 /// How long the command waits for the commits of the other members.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
-const FORCE_HINT: &str = "try again when they are back, or add --force: a file that they have changed meanwhile then \
-                          conflicts, and one that they have deleted returns";
+const FORCE_HINT: &str = "try again when they are back, or add --force: the files that they have added or changed \
+                          meanwhile then stay as they are, until the next conversion";
 
 /// How far a [`ConvertCommand`] goes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -58,7 +58,7 @@ use lru::LruCache;
 
 use crate::VolumeResult;
 use crate::error::{ContentUnavailable, VolumeError};
-use crate::history::paths::manifest_heads;
+use crate::history::paths::{manifest_heads, pair_directories};
 use crate::history::store::VolumeStore;
 use crate::history::view::View;
 use crate::inodes::blobs::{descriptor_cache, read_at};
@@ -120,10 +120,14 @@ pub struct LargeFileChanges {
     pub added: Vec<NewLargeFile>,
     /// Changed files that are or were large, with the current manifest heads.
     pub files: Vec<(FileId, Vec<Oid>)>,
+    /// The files whose hard links have changed.
+    pub linked: Vec<FileId>,
     /// The paths or attributes of unlisted files may have changed too.
     pub paths_changed: bool,
     /// A changed `.gitattributes` file or extended attribute may set a number of copies.
     pub mentions_copies: bool,
+    /// The removed directories whose large files have moved to a new directory, as in a pushed rename, each with the new one.
+    pub continued_directories: BTreeMap<FileId, FileId>,
 }
 
 /// Cached state for reading a large file.
@@ -405,14 +409,21 @@ impl LargeFiles {
         let view = self.store.view();
         let mut heads: BTreeMap<Oid, [Option<Oid>; 2]> = BTreeMap::new();
         let mut changes = LargeFileChanges::default();
+        let mut moves = BTreeSet::new();
         self.store
             .visit_changed_records(reported.as_ref(), &view, |id, old, new| {
                 changes.paths_changed |= affects_other_paths([old, new]);
                 changes.mentions_copies |=
                     new.is_some_and(|record| sets_copies(&*view.stage, record));
+                // A moved hard link leaves the record of its file as it is.
+                changes
+                    .linked
+                    .extend(new.and_then(|record| record.kind()?.link_target()));
                 let [was, now] = [old, new].map(manifest_heads);
                 if !was.is_empty() || !now.is_empty() {
                     changes.files.push((id, now.clone()));
+                    let [from, to] = [old, new].map(|record| Some(record?.name_entry()?.parent));
+                    moves.extend(from.zip(to).filter(|(from, to)| from != to));
                 }
                 for head in now {
                     let over = was.first().filter(|_| !was.contains(&head)).copied();
@@ -439,6 +450,9 @@ impl LargeFiles {
                 }
                 Err(e) => return Err(e),
             }
+        }
+        if let Some(earlier) = &*reported {
+            changes.continued_directories = pair_directories(&self.store, [earlier, &view], moves)?;
         }
         changes.paths_changed |= reported.replace(view).is_none();
         Ok(changes)

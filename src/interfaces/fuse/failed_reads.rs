@@ -21,6 +21,8 @@ const FAILURES_MAX: usize = 256;
 #[derive(Debug)]
 struct FailedRead {
     process: u32,
+    /// The process's session, if the read lay behind the file's start. A pipeline then has a part that looks whole.
+    session: Option<u32>,
     ino: u64,
     offset: u64,
     at: Instant,
@@ -41,7 +43,8 @@ pub(super) struct FailedReads {
 pub(super) enum FileEnding {
     /// The file is to be emptied, or to make way for a new version.
     Replacement,
-    /// Counts only after a refused replacement, when a program deletes the file in order to try again.
+    /// Counts only for a program that has a part of the file, and may have saved that under another name. It also counts
+    /// after a refused replacement, when a program deletes the file in order to try again.
     Deletion,
 }
 
@@ -60,11 +63,13 @@ impl FailedReads {
 
     pub(super) fn note_failure(&self, thread: RequestingThread, ino: u64, offset: u64) {
         let process = thread.process();
+        let session = thread.session().filter(|_| offset > 0);
         self.with_recent(|recent| {
             recent.retain(|read| (read.process, read.ino, read.offset) != (process, ino, offset));
             recent.truncate(FAILURES_MAX - 1);
             let failure = FailedRead {
                 process,
+                session,
                 ino,
                 offset,
                 at: Instant::now(),
@@ -95,17 +100,25 @@ impl FailedReads {
         {
             return Ok(());
         }
-        let process = RequestingThread::killable(thread).process();
+        let thread = RequestingThread::killable(thread);
+        let process = thread.process();
+        let session = thread.session();
         self.with_recent(|recent| {
             let is_guarded = |read: &&mut FailedRead| {
-                (read.process, read.ino) == (process, ino)
-                    && (read.was_refused || ending == FileEnding::Replacement)
+                let is_own = read.process == process;
+                let is_of_script = session.is_some() && read.session == session;
+                read.ino == ino
+                    && match ending {
+                        FileEnding::Replacement => is_own || is_of_script,
+                        FileEnding::Deletion => is_own && (read.offset > 0 || read.was_refused),
+                    }
             };
             let Some(read) = recent.iter_mut().find(is_guarded) else {
                 return Ok(());
             };
             read.was_refused = true;
-            let why = "the program has just failed to read the file, and so must not replace it";
+            let why = "the program or its script has just failed to read the file, and so must not replace it; \
+                       try again in 10 s";
             Err(VolumeError::from(ContentUnavailable(why.to_owned())))
         })
     }

@@ -58,6 +58,13 @@ impl RequestingThread {
         status_field(&status, "Tgid:").parse().unwrap_or(self.id)
     }
 
+    /// Returns the id of the thread's session, which the programs of a script or a terminal share.
+    pub(super) fn session(self) -> Option<u32> {
+        let status = self.read("status")?;
+        let id = status_field(&status, "NSsid:").split_whitespace().next()?;
+        id.parse().ok().filter(|id| *id != 0)
+    }
+
     /// Whether a pending signal asks the thread to stop waiting.
     pub(super) fn is_interrupted(self) -> bool {
         let status = self.read("status");

@@ -2,6 +2,7 @@
 //!
 //! The join keeps every concurrent version, also one that a reader or an unchanged save has left. This module plans the
 //! ordinary changes that drop such a version, together with its SQLite logs. The join itself is unchanged.
+//! A conversion to a large file is no work either.
 //!
 //! Invariant: whether one version yields to another depends only on the histories of the two, and the one that stays
 //! has later work or, with equal work, is the later version. Nodes that know different versions therefore never drop
@@ -15,7 +16,7 @@ pub use marks::mark_idle;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cellfs_base::id::FileId;
+use cellfs_base::id::{FileId, Oid};
 use cellfs_base::name::EntryName;
 use cellfs_base::stamp::{Dot, Stamp};
 
@@ -28,7 +29,7 @@ use super::visible::UnifiedDirCache;
 use crate::record::RecordResult;
 use crate::record::change::{MetadataUpdate, RecordChange};
 use crate::record::commit::RecordCommit;
-use crate::record::model::Record;
+use crate::record::model::{FileKind, Record};
 
 /// The changes of a plan that does no work of its own.
 #[derive(Debug, Default)]
@@ -51,6 +52,8 @@ pub struct YieldPlan<'a, C> {
     examined: BTreeSet<(Vec<FileId>, EntryName)>,
     dropped: BTreeMap<FileId, BTreeSet<Dot>>,
     times: BTreeMap<FileId, i64>,
+    /// The blobs that are to become the large file of a rival with the same bytes, each with the manifest head.
+    twins: BTreeMap<FileId, (Dot, Oid)>,
 }
 
 impl<'a, C: SeparationContext> YieldPlan<'a, C> {
@@ -72,6 +75,7 @@ impl<'a, C: SeparationContext> YieldPlan<'a, C> {
             examined: BTreeSet::new(),
             dropped: BTreeMap::new(),
             times: BTreeMap::new(),
+            twins: BTreeMap::new(),
         }
     }
 
@@ -159,10 +163,16 @@ impl<'a, C: SeparationContext> YieldPlan<'a, C> {
         }
         out.changes.extend(deleted_dirs.into_values());
 
+        let idle_files = BTreeSet::from_iter(self.twins.keys().chain(self.times.keys()).copied());
+        out.idle_files.extend(idle_files);
+        for (id, (replaced, head)) in self.twins {
+            let content = (FileKind::Large, head);
+            out.changes
+                .push(RecordChange::write(id, vec![replaced], content));
+        }
         for (id, time) in self.times {
             let field = MetadataUpdate::SetMtime(time);
             out.changes.push(RecordChange::Field { id, field });
-            out.idle_files.push(id);
         }
         Ok(out)
     }
@@ -196,6 +206,26 @@ impl<'a, C: SeparationContext> YieldPlan<'a, C> {
                     self.drop_with_sidecars(version)?;
                     if has_time_of(version, rival) {
                         self.restore_time(rival)?;
+                    }
+                }
+            }
+        }
+        versions.retain(|version| !self.is_dropped(version));
+        self.unify_forms(&versions)
+    }
+
+    /// Gives a blob the form of a large version with the same bytes, so that the two are one entry. Neither version is
+    /// dropped, because the other one may have been deleted meanwhile.
+    fn unify_forms(&mut self, versions: &[VersionInState]) -> RecordResult<()> {
+        let objs = self.lineage.at.src.objs;
+        let is_large = |found: &&VersionInState| found.version.kind == FileKind::Large;
+        for large in versions.iter().filter(is_large) {
+            for small in versions {
+                if if_known(large.is_other_form_of(small, objs))? == Some(true) {
+                    self.twins
+                        .insert(small.record.id, (small.dot(), large.version.blob));
+                    if small.record.fields.mtime.is_none() {
+                        self.restore_time(small)?;
                     }
                 }
             }
@@ -246,7 +276,7 @@ impl<'a, C: SeparationContext> YieldPlan<'a, C> {
         let Some(idle) = if_known(self.judge_against(version, rival))?.flatten() else {
             return Ok(false);
         };
-        if !idle.has_base {
+        if !idle.has_base && !idle.has_new_form {
             return Ok(!rival.is_empty());
         }
         if !is_same_file && idle.is_moved && !idle.is_new {
@@ -256,6 +286,9 @@ impl<'a, C: SeparationContext> YieldPlan<'a, C> {
         let is_earlier = version.version.stamp < rival.version.stamp;
         Ok(match if_known(self.judge_against(rival, version))? {
             Some(None) => true,
+            // An older node lets every idle rival yield to a new form, so a new form yields to work alone.
+            _ if idle.has_new_form => false,
+            Some(Some(other)) if other.has_new_form => true,
             Some(Some(other)) => other.has_base && is_earlier,
             // A node that knows more may find both sides idle, and then keeps the later one.
             None => is_earlier && !rival.is_empty(),

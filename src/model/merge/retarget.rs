@@ -10,6 +10,7 @@ use cellfs_base::stamp::Dot;
 use cellfs_storage::chunk::{manifest, pointer};
 use cellfs_storage::git::objects::{ObjectKind, id_of};
 
+use crate::merge::forms::differ_only_in_form;
 use crate::record::change::{MetadataUpdate, RecordChange};
 use crate::record::model::{FileKind, FileVersion, NO_BLOB, Record};
 use crate::record::state::RecordState;
@@ -69,15 +70,23 @@ fn add_equal_versions(
     let mut intended = Vec::new();
     for version in then.visible_versions() {
         if dots.contains(&version.stamp.dot()) {
-            intended.push(git_form(src, version)?);
+            intended.push(version);
         }
     }
     for version in current.visible_versions() {
-        if !dots.contains(&version.stamp.dot()) && intended.contains(&git_form(src, version)?) {
-            dots.push(version.stamp.dot());
+        for meant in &intended {
+            if !dots.contains(&version.stamp.dot()) && has_same_bytes(src, [meant, version])? {
+                dots.push(version.stamp.dot());
+            }
         }
     }
     Ok(())
+}
+
+fn has_same_bytes(src: RecordStore<'_>, versions: [&FileVersion; 2]) -> RecordResult<bool> {
+    let contents = versions.map(|version| (version.kind, version.blob));
+    Ok(git_form(src, versions[0])? == git_form(src, versions[1])?
+        || differ_only_in_form(src.objs, contents)? == Some(true))
 }
 
 fn add_equal_places(then: &Record, current: &Record, change: &mut RecordChange) {

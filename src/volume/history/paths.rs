@@ -2,7 +2,7 @@
 //!
 //! Invariant: results depend only on the view. Threads: any.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use cellfs_base::copy_number::{COPIES_ATTRIBUTE, COPIES_XATTR, CopyNumber};
@@ -82,6 +82,55 @@ impl<'a> ViewPathResolver<'a> {
         Ok(path)
     }
 
+    /// Returns the paths of all names of a file: that of [`Self::path`], and then those of its hard links.
+    ///
+    /// # Errors
+    /// Fails on an object store error.
+    pub fn all_paths(&mut self, id: FileId) -> VolumeResult<Vec<Arc<Vec<u8>>>> {
+        let src = self.store.source(self.view);
+        let Some(record) = self.view.state.record(src, id)? else {
+            return Ok(Vec::new());
+        };
+        let mut paths = Vec::new();
+        for place in self.view.state.name_entries(src, &record)? {
+            paths.extend(self.path(place.id)?);
+        }
+        Ok(paths)
+    }
+
+    /// Returns the other paths of the file at a path, if the file has hard links.
+    ///
+    /// # Errors
+    /// Fails on an object store error.
+    pub fn other_names(&mut self, path: &[u8]) -> VolumeResult<Vec<Arc<Vec<u8>>>> {
+        let mut paths = Vec::new();
+        for id in self.ids_at(&VolumePath::new(path)?)? {
+            let record = self.view.state.record(self.store.source(self.view), id)?;
+            let target = record.and_then(|record| record.kind()?.link_target());
+            paths.extend(self.all_paths(target.unwrap_or(id))?);
+        }
+        paths.retain(|other| **other != path);
+        Ok(paths)
+    }
+
+    /// Returns the path that a file had before its last move, if another file is there now.
+    ///
+    /// # Errors
+    /// Fails on an object store error.
+    pub fn refilled_path(&mut self, id: FileId) -> VolumeResult<Option<Arc<Vec<u8>>>> {
+        let src = self.store.source(self.view);
+        let record = self.view.state.record(src, id)?;
+        let Some((parent, name)) =
+            record.and_then(|record| record.visible_location()?.prev.clone())
+        else {
+            return Ok(None);
+        };
+        let successors = self.view.state.files_at(src, parent, &name)?;
+        successors
+            .first()
+            .map_or(Ok(None), |successor| self.path(*successor))
+    }
+
     /// Returns the number of copies that a file's extended attribute or path sets, and the time of
     /// the file's latest version in milliseconds. An invalid number counts as none.
     ///
@@ -133,7 +182,8 @@ impl<'a> ViewPathResolver<'a> {
         Ok(ids)
     }
 
-    /// Returns the large files at or below `path`, sorted by path. Reads only the records below `path`.
+    /// Returns the large files at or below `path`, sorted by path, each under one of its names. Reads only the
+    /// records below `path`.
     ///
     /// # Errors
     /// Fails on an object store error.
@@ -157,7 +207,7 @@ impl<'a> ViewPathResolver<'a> {
 
         let mut named = Vec::new();
         for file in files {
-            if let Some(path) = self.path(file.id)? {
+            if let Some(path) = self.all_paths(file.id)?.first() {
                 let path = path.as_ref().clone();
                 named.push(LargeFileAtPath { path, ..file });
             }
@@ -171,11 +221,18 @@ impl<'a> ViewPathResolver<'a> {
         let ids = self.ids_at(path)?;
         let mut unvisited = Vec::from_iter(ids.into_iter().map(|id| (id, path.clone())));
         let mut files = Vec::new();
+        let mut listed = BTreeSet::new();
         while let Some((id, path)) = unvisited.pop() {
             let Some(record) = state.record(src, id)? else {
                 continue;
             };
-            files.extend(LargeFileAtPath::new(&record, path.as_bytes()));
+            let target = record.kind().and_then(FileKind::link_target);
+            let target = target
+                .map(|id| state.record(src, id))
+                .transpose()?
+                .flatten();
+            let file = LargeFileAtPath::new(target.as_ref().unwrap_or(&record), path.as_bytes());
+            files.extend(file.filter(|file| listed.insert(file.id)));
             if record.kind() == Some(FileKind::Dir) {
                 let children = state.children(src, id)?.into_iter();
                 unvisited.extend(children.map(|(name, child)| (child, path.join(&name))));
@@ -213,6 +270,27 @@ pub(crate) fn place_in_state(
         .record(src, id)?
         .and_then(|record| record.name_entry());
     Ok(entry.map(|entry| (entry.parent, entry.name)))
+}
+
+/// Pairs the removed and the new directories above moved files. `moves` has the old and the new parent of each file.
+pub(crate) fn pair_directories(
+    store: &VolumeStore,
+    [before, after]: [&View; 2],
+    moves: BTreeSet<(FileId, FileId)>,
+) -> RecordResult<BTreeMap<FileId, FileId>> {
+    let place = |view: &View, id| place_in_state(store.source(view), &view.state, id);
+    let mut pairs = BTreeMap::new();
+    for (mut from, mut to) in moves {
+        while !pairs.contains_key(&from)
+            && place(after, from)?.is_none()
+            && place(before, to)?.is_none()
+            && let (Some(old), Some(new)) = (place(before, from)?, place(after, to)?)
+        {
+            pairs.insert(from, to);
+            (from, to) = (old.0, new.0);
+        }
+    }
+    Ok(pairs)
 }
 
 /// Returns the file that a change creates or moves, with its new directory and name.

@@ -121,25 +121,6 @@ pub(super) fn content_hash(objs: &dyn ObjectStore, blob: &Oid) -> RecordResult<(
     }))
 }
 
-/// Returns those of `versions` that are the content of `blob`, or point to that content.
-fn find_twins(
-    objs: &dyn ObjectStore,
-    blob: &Oid,
-    versions: FoundContents,
-) -> RecordResult<Vec<Oid>> {
-    let mut twins = Vec::new();
-    if !objs.has(blob)? {
-        return Ok(twins);
-    }
-    let hash = content_hash(objs, blob)?;
-    for id in versions.0.into_keys() {
-        if objs.has(&id)? && content_hash(objs, &id)? == hash {
-            twins.push(id);
-        }
-    }
-    Ok(twins)
-}
-
 /// Returns the id of the git-lfs pointer to content.
 pub(super) fn pointer_id(sha256: Sha256, len: u64) -> Oid {
     // A pointer names no manifest.
@@ -319,7 +300,7 @@ impl HistoryRemover {
             PurgeSelection::Version(path, time_ms, kind, blob) => {
                 let id = git_blob(objs, *kind, *blob)?;
                 found.add(id, path.clone(), *time_ms);
-                for twin in find_twins(objs, &id, search.versions_of(removals, path)?)? {
+                for twin in search.twins_of(&[id].into())?.into_keys() {
                     found.add(twin, path.clone(), *time_ms);
                 }
                 (path, None)

@@ -342,21 +342,76 @@ impl<'a> PurgeSearch<'a> {
         Ok((search.found, search.files))
     }
 
-    /// Returns the blobs that stand for the same content as `originals`, each with its original. Such blobs are git-lfs
-    /// pointers, and the forms that clones have in place of an original, such as text with other line endings.
-    pub(super) fn other_forms(&self, originals: &HashSet<Oid>) -> VolumeResult<BTreeMap<Oid, Oid>> {
+    /// Returns the git-lfs pointers to `originals`, and the blobs to which `originals` point, each with its original.
+    pub(super) fn twins_of(&self, originals: &HashSet<Oid>) -> VolumeResult<BTreeMap<Oid, Oid>> {
         let objs = &*self.view.stage;
-        let mut forms = BTreeMap::new();
-        let mut visited = HashSet::new();
+        let mut twins = BTreeMap::new();
+        let mut large_lengths = HashSet::new();
+        // An erased original may have been a pointer to content of any length.
+        let mut has_erased = false;
         for id in originals {
-            if objs.has(id)? {
-                let (sha256, len) = content_hash(objs, id)?;
-                let pointer = pointer_id(sha256, len);
-                if pointer != *id && objs.has(&pointer)? {
-                    forms.insert(pointer, *id);
-                }
+            if !objs.has(id)? {
+                has_erased = true;
+                continue;
+            }
+            let (sha256, len) = content_hash(objs, id)?;
+            let pointer = pointer_id(sha256, len);
+            if pointer == *id {
+                large_lengths.insert(len);
+            } else if objs.has(&pointer)? {
+                twins.insert(pointer, *id);
             }
         }
+        if large_lengths.is_empty() && !has_erased {
+            return Ok(twins);
+        }
+
+        for blob in self.list_blobs()? {
+            let len = self.remover.repo.size(&blob).ok();
+            let may_match = has_erased || len.is_none_or(|len| large_lengths.contains(&len));
+            if may_match && !originals.contains(&blob) && objs.has(&blob)? {
+                let (sha256, len) = content_hash(objs, &blob)?;
+                let pointer = pointer_id(sha256, len);
+                twins.extend(originals.get(&pointer).map(|pointer| (blob, *pointer)));
+            }
+        }
+        Ok(twins)
+    }
+
+    /// Lists the blobs of the examined commits, without the present files of the informed heads.
+    fn list_blobs(&self) -> RecordResult<Vec<Oid>> {
+        let objs = &*self.view.stage;
+        let mut visited = HashSet::new();
+        let mut list_unvisited = |mut trees: Vec<Oid>| -> RecordResult<Vec<Oid>> {
+            let mut blobs = Vec::new();
+            trees.retain(|tree| visited.insert(*tree));
+            while let Some(tree) = trees.pop() {
+                for entry in git_tree::read(objs, &tree)? {
+                    if entry.mode != GITLINK && visited.insert(entry.id) {
+                        let list = if entry.is_tree() {
+                            &mut trees
+                        } else {
+                            &mut blobs
+                        };
+                        list.push(entry.id);
+                    }
+                }
+            }
+            Ok(blobs)
+        };
+        for content in self.informed.iter().filter_map(|head| head.content) {
+            list_unvisited(vec![git_commit::read(objs, &content)?.tree])?;
+        }
+        list_unvisited(self.commits.iter().map(|(_, tree, _)| *tree).collect())
+    }
+
+    /// Returns the blobs that stand for the same content as `originals`, each with its original. Such blobs are the
+    /// [twins](Self::twins_of), and the forms that clones have in place of an original, such as text with other line
+    /// endings.
+    pub(super) fn other_forms(&self, originals: &HashSet<Oid>) -> VolumeResult<BTreeMap<Oid, Oid>> {
+        let objs = &*self.view.stage;
+        let mut forms = self.twins_of(originals)?;
+        let mut visited = HashSet::new();
         for (id, tree, _) in &self.commits {
             let Some((exported, _)) = self
                 .remover

@@ -22,6 +22,8 @@ pub(super) struct IdleSide {
     pub(super) is_new: bool,
     /// The side has moved the file.
     pub(super) is_moved: bool,
+    /// The side has turned a blob into a large file, or the reverse. Older releases take that for work.
+    pub(super) has_new_form: bool,
 }
 
 /// The side against which a version is judged.
@@ -154,7 +156,9 @@ impl<'r, 'a, C: SeparationContext> SideJudge<'r, 'a, C> {
     }
 
     fn is_unchanged(&mut self, old: &VersionInState, new: &VersionInState) -> LineageResult<bool> {
-        Ok(new.has_content_of(old)
+        let has_new_form = new.is_other_form_of(old, self.lineage.at.src.objs)?;
+        self.side.has_new_form |= has_new_form;
+        Ok((has_new_form || new.has_content_of(old))
             && self.lineage.log_blobs_of(new)? == self.lineage.log_blobs_of(old)?)
     }
 

@@ -9,10 +9,11 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::name::EntryName;
 use cellfs_base::stamp::Dot;
-use cellfs_storage::git::objects::ObjectKind;
+use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 
 use super::marks::is_marked_idle;
 use crate::merge::databases::{SHARED_MEMORY, sidecar_names};
+use crate::merge::forms::differ_only_in_form;
 use crate::merge::intent::IntentContext;
 use crate::merge::separate::SeparationContext;
 use crate::merge::similarity::is_text;
@@ -85,6 +86,16 @@ impl VersionInState {
 
     pub(super) fn has_content_of(&self, other: &Self) -> bool {
         (self.version.kind, self.version.blob) == (other.version.kind, other.version.blob)
+    }
+
+    /// Returns whether one of two versions is a blob, and the other is a large file with the same bytes.
+    pub(super) fn is_other_form_of(
+        &self,
+        other: &Self,
+        objs: &dyn ObjectStore,
+    ) -> LineageResult<bool> {
+        let contents = [self, other].map(|found| (found.version.kind, found.version.blob));
+        differ_only_in_form(objs, contents)?.ok_or(LineageGap::Unknown)
     }
 
     /// Returns whether the version is a journal or a log with content.

@@ -9,14 +9,14 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use cellfs_base::id::{FileId, Oid};
-use cellfs_base::sha256::Sha256Hasher;
 use cellfs_base::stamp::Stamp;
 use cellfs_base::sync::lock;
 use cellfs_model::lease::OrderedDirectory;
 use cellfs_model::merge::databases::database_name;
+use cellfs_model::merge::forms::differ_only_in_form;
 use cellfs_model::record::change::{MetadataUpdate, RecordChange};
 use cellfs_model::record::model::{DerivedParts, FileKind, FileVersion, LwwRegister, Record};
-use cellfs_storage::git::objects::{ObjectKind, ObjectStore, id_of};
+use cellfs_storage::git::objects::{ObjectKind, id_of};
 
 use super::groups::GroupLookup;
 use super::plan::{NewPurges, OrderedFiles};
@@ -365,16 +365,15 @@ fn find_same_content(volume: &Volume, fallback: &FileFallback) -> Option<Oid> {
     if kind != FileKind::File || stamp == fallback.awaited.stamp {
         return None;
     }
-    let awaited = volume
-        .large_files()
-        .manifest_head(&fallback.awaited.blob)
-        .ok()?;
-    if volume.repo().size(&blob).ok()? != awaited.len {
+    // Every review asks, so the length spares most of them the read of the blob.
+    let awaited = fallback.awaited.blob;
+    if volume.repo().size(&blob).ok()? != volume.large_files().manifest_head(&awaited).ok()?.len {
         return None;
     }
-    let mut hasher = Sha256Hasher::default();
-    hasher.update(&*volume.repo().get(&blob, ObjectKind::Blob).ok()?);
-    (hasher.finish() == awaited.sha256.0).then_some(blob)
+    let contents = [(kind, blob), (FileKind::Large, awaited)];
+    differ_only_in_form(&**volume.repo(), contents)
+        .ok()??
+        .then_some(blob)
 }
 
 fn choose_action(

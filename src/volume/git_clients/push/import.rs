@@ -1,5 +1,7 @@
 //! Turns a commit pushed to the default branch into records and into the next content commit.
 
+use std::collections::HashMap;
+
 use cellfs_base::id::{BranchId, Oid};
 use cellfs_base::stamp::Stamp;
 use cellfs_model::merge::git_import::{self, ImportedChanges};
@@ -10,13 +12,16 @@ use cellfs_model::record::commit::UnrecordedCommit;
 use cellfs_model::record::model::FileKind;
 use cellfs_model::record::ref_markers::{PUSHED, PUSHED_STATE, REPLACED, note_replaced};
 use cellfs_model::record::{commit as record_commit, git_commit};
-use cellfs_storage::git::objects::MemoryStore;
+use cellfs_storage::chunk::pointer::parse_pointer;
+use cellfs_storage::git::objects::{MemoryStore, ObjectStore};
 
 use super::ReceiverSession;
 use crate::VolumeResult;
 use crate::error::VolumeError;
 use crate::history::chain::PreparedCommit;
+use crate::history::paths::manifest_heads;
 use crate::history::view::View;
+use crate::removal::git_blob;
 
 /// The message of a content commit that joins a push with the folder's commits.
 pub(super) const MERGE_MESSAGE: &str = "merge a push";
@@ -53,7 +58,7 @@ impl ReceiverSession<'_> {
                 String::from_utf8_lossy(path).into(),
             ));
         }
-        let large_files = self.resolve_lfs_pointers(stage, &mut changes)?;
+        let large_files = self.resolve_lfs_pointers(view, stage, &mut changes)?;
         next.apply(&self.store.commit_context(), view, stage, &changes)?;
         next.unrecorded.clone_from(&update.ahead.commits);
         let mut parents = vec![update.commit];
@@ -89,26 +94,47 @@ impl ReceiverSession<'_> {
         Ok(())
     }
 
-    /// Turns the git-lfs pointers whose content this node has into large files, so that no folder
-    /// ever shows such a pointer. Returns the affected changes. Their blob in the tree stays the same.
+    /// Turns the git-lfs pointers whose content this node or a file of the view has into large files, so that no
+    /// folder ever shows such a pointer. Returns the affected changes. Their blob in the tree stays the same.
     fn resolve_lfs_pointers(
         &self,
+        view: &View,
         stage: &MemoryStore,
         changes: &mut [RecordChange],
     ) -> VolumeResult<Vec<RecordChange>> {
         let mut resolved = Vec::new();
+        let mut in_view = None;
         for change in changes {
             if let RecordChange::Create { kind, blob, .. } | RecordChange::Write { kind, blob, .. } =
                 change
                 && *kind == FileKind::File
-                && let Some(head) = self.writer.resolve_lfs_pointer(stage, blob)?
+                && let Some(object) = stage.find(blob)?
+                && parse_pointer(&object.data).is_some()
             {
-                *kind = FileKind::Large;
-                *blob = head;
-                resolved.push(change.clone());
+                let mut head = self.writer.resolve_lfs_pointer(stage, blob)?;
+                if head.is_none() && in_view.is_none() {
+                    in_view = Some(self.list_pointers(view)?);
+                }
+                head = head.or_else(|| in_view.as_ref()?.get(blob).copied());
+                if let Some(head) = head {
+                    *kind = FileKind::Large;
+                    *blob = head;
+                    resolved.push(change.clone());
+                }
             }
         }
         Ok(resolved)
+    }
+
+    /// Returns the manifest heads of the view's large files, by their pointers.
+    fn list_pointers(&self, view: &View) -> VolumeResult<HashMap<Oid, Oid>> {
+        let mut heads = Vec::new();
+        self.store
+            .visit_changed_records(None, view, |_, _, record| {
+                heads.extend(manifest_heads(record));
+            })?;
+        let with_pointer = |head| Ok((git_blob(&*view.stage, FileKind::Large, head)?, head));
+        heads.into_iter().map(with_pointer).collect()
     }
 
     /// Returns what the pusher changed, as changes that apply to both the base and `view`.

@@ -19,6 +19,7 @@ use cellfs_base::state_file::StateFormat;
 use cellfs_volume::VolumeResult;
 use cellfs_volume::history::paths::{ViewPathResolver, is_below};
 use cellfs_volume::inodes::save_names::is_transient_path;
+use cellfs_volume::large::LargeFileChanges;
 
 use crate::copies::rules::claims::KeepStance;
 
@@ -169,35 +170,53 @@ impl PinRules {
     }
 
     /// Gives renamed files and directories the rules of their former paths. Those rules stay too, because a program may
-    /// put a new version at the former path.
-    pub(super) fn follow_renames(&mut self, places: &mut ViewPathResolver<'_>) -> VolumeResult<()> {
+    /// put a new version at the former path. Only the drop of a large file ends with the file. Returns whether the
+    /// rules have changed.
+    pub(super) fn follow_renames(
+        &mut self,
+        places: &mut ViewPathResolver<'_>,
+        changes: &LargeFileChanges,
+    ) -> VolumeResult<bool> {
         let mut rules = self.by_path.clone();
         for (id, former) in &self.subjects {
-            let (Some(path), Some(&is_kept)) = (places.path(*id)?, self.by_path.get(former)) else {
+            let id = *changes.continued_directories.get(id).unwrap_or(id);
+            let path = places.path(id)?.filter(|path| **path != *former);
+            let (Some(path), Some(&is_kept)) = (path, self.by_path.get(former)) else {
                 continue;
             };
-            let is_lasting = VolumePath::new(&path).is_ok_and(|path| !is_transient_path(&path));
-            let is_pinned = self.longest_match(&path).is_some_and(|rule| rule.is_kept);
-            if is_lasting && !is_pinned && rules.len() < RULES_MAX {
-                rules.entry(path.to_vec()).or_insert(is_kept);
+            // Between two scans a file can get a new name, and then make way for a new version as its backup.
+            for path in [path].into_iter().chain(places.refilled_path(id)?) {
+                let is_lasting = VolumePath::new(&path).is_ok_and(|path| !is_transient_path(&path));
+                let is_pinned = self.longest_match(&path).is_some_and(|rule| rule.is_kept);
+                if is_lasting && !is_pinned && rules.len() < RULES_MAX {
+                    rules.entry(path.to_vec()).or_insert(is_kept);
+                }
             }
         }
-        if rules != self.by_path {
+        // The next file of the name is another one, which nobody has dropped.
+        for (id, _) in &changes.files {
+            if let Some(former) = self.subjects.get(id)
+                && rules.get(former) == Some(&false)
+                && let Ok(path) = VolumePath::new(former)
+                && places.ids_at(&path)?.is_empty()
+            {
+                rules.remove(former);
+            }
+        }
+        let is_changed = rules != self.by_path;
+        if is_changed {
             FILE_FORMAT.write(&self.path, &rules)?;
             self.by_path = rules;
         }
 
         let mut subjects = BTreeMap::new();
-        for path in self
-            .by_path
-            .keys()
-            .filter_map(|path| VolumePath::new(path).ok())
-        {
+        let paths = self.by_path.keys();
+        for path in paths.filter_map(|path| VolumePath::new(path).ok()) {
             let ids = places.ids_at(&path)?.into_iter();
             subjects.extend(ids.map(|id| (id, path.as_bytes().to_vec())));
         }
         self.subjects = subjects;
-        Ok(())
+        Ok(is_changed)
     }
 
     /// Returns the rule with the longest path matching `path`.
@@ -210,8 +229,29 @@ impl PinRules {
         matching.max_by_key(|rule| rule.path.len())
     }
 
-    /// Returns whether the file at `path` is to be retained, and the reason.
+    /// Returns whether the file at `path` is to be retained, and the reason. One of its hard links suffices to retain it.
     pub(crate) fn evaluate(
+        &self,
+        keep: KeepPolicy,
+        tags: &BTreeSet<String>,
+        path: &[u8],
+        places: &mut ViewPathResolver<'_>,
+    ) -> VolumeResult<KeepVerdict> {
+        let verdict = self.evaluate_name(keep, tags, path, places)?;
+        if verdict.is_kept || self.is_empty() && keep != KeepPolicy::Tagged {
+            return Ok(verdict);
+        }
+        for other in places.other_names(path)? {
+            let of_other = self.evaluate_name(keep, tags, &other, places)?;
+            // A drop of one name outranks the default at the others.
+            if of_other.is_kept && !matches!(of_other.reason, KeepRuleReason::Keep(_)) {
+                return Ok(of_other);
+            }
+        }
+        Ok(verdict)
+    }
+
+    fn evaluate_name(
         &self,
         keep: KeepPolicy,
         tags: &BTreeSet<String>,

@@ -298,6 +298,7 @@ impl KeepState {
                 ids.insert(*id);
             }
         }
+        ids.extend(&m.linked);
         // Changed rules, tags or directory paths can affect any file.
         let affects_all = self.is_stale || m.paths_changed;
         if affects_all {
@@ -306,8 +307,13 @@ impl KeepState {
         let tags = tags.own();
         let view = v.view();
         let mut places = ViewPathResolver::new(v, &view);
-        if affects_all || m.files.iter().any(|(id, _)| self.rules.is_subject(id)) {
-            self.rules.follow_renames(&mut places)?;
+        let files = m.files.iter().map(|(id, _)| id);
+        let mut moved = files.chain(m.continued_directories.keys());
+        if affects_all || moved.any(|id| self.rules.is_subject(id)) {
+            let has_new_rules = self.rules.follow_renames(&mut places, m)?;
+            if has_new_rules {
+                ids.extend(self.files.keys());
+            }
         }
         self.is_stale = false;
         for id in ids {
@@ -344,21 +350,22 @@ impl KeepState {
         let Some(file) = self.files.get_mut(&id) else {
             return Ok(());
         };
-        let Some(path) = places.path(id)? else {
+        let paths = places.all_paths(id)?;
+        let Some(path) = paths.first() else {
             file.is_wanted = false;
             file.rule.stance = KeepStance::Neutral;
             return Ok(());
         };
         let verdict = self
             .rules
-            .evaluate(self.basis.keep, own_tags, &path, places)?;
+            .evaluate(self.basis.keep, own_tags, path, places)?;
         file.is_wanted = verdict.is_kept;
         if !self.is_placed {
             return Ok(());
         }
 
-        let (number, written_ms) = places.copy_number(id, &path)?;
-        let tags = places.attribute(&path, "keep")?;
+        let (number, written_ms) = places.copy_number(id, path)?;
+        let tags = places.attribute(path, "keep")?;
         file.rule = FileRule::new(self.basis, &verdict, number, tags);
         file.written_ms = written_ms;
         if number.unwrap_or(self.basis.number) != CopyNumber::All {
