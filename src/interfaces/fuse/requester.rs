@@ -59,10 +59,10 @@ impl RequestingThread {
     }
 
     /// Returns the id of the thread's session, which the programs of a script or a terminal share.
+    ///
+    /// A session that began outside the node's PID namespace, as in some containers, has the id 0.
     pub(super) fn session(self) -> Option<u32> {
-        let status = self.read("status")?;
-        let id = status_field(&status, "NSsid:").split_whitespace().next()?;
-        id.parse().ok().filter(|id| *id != 0)
+        parse_session(&self.read("status")?)
     }
 
     /// Whether a pending signal asks the thread to stop waiting.
@@ -120,6 +120,11 @@ impl RequestingThread {
     }
 }
 
+fn parse_session(status: &str) -> Option<u32> {
+    let id = status_field(status, "NSsid:").split_whitespace().next()?;
+    id.parse().ok()
+}
+
 fn parse_lock_scope(call: &str) -> Option<LockScope> {
     let mut words = call.split(' ');
     if words.next()?.parse() != Ok(libc::SYS_fcntl) {
@@ -163,6 +168,13 @@ fn open_flags(call: &str) -> Option<i64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_session_that_began_outside_the_namespace_counts() {
+        assert_eq!(parse_session("Tgid:\t9\nNSsid:\t0\n"), Some(0));
+        assert_eq!(parse_session("NSsid:\t7\t0\n"), Some(7));
+        assert_eq!(parse_session("Tgid:\t9\n"), None);
+    }
 
     #[test]
     fn only_fatal_and_interrupting_signals_end_a_wait() {
