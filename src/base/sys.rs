@@ -7,6 +7,7 @@
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
+use std::time::Duration;
 
 /// Returns whether any process can write to the file, through a descriptor or through a mapping
 /// that outlived the descriptor. `file` must be open read-only. The result holds until the file is
@@ -51,6 +52,13 @@ pub fn write_message(device: RawFd, message: &[u8]) -> io::Result<()> {
         -1 => Err(io::Error::last_os_error()),
         _ => Ok(()),
     }
+}
+
+/// Returns the processor time that the threads of this process have used.
+#[must_use]
+pub fn processor_time() -> Duration {
+    let time = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
+    Duration::try_from(time).unwrap_or_default()
 }
 
 /// Gives the allocator's free pages back to the kernel. glibc keeps all that lie below a used one.
@@ -162,7 +170,7 @@ pub fn known_backing(reply: &fuser::ReplyOpen, number: u32) -> fuser::BackingId 
 
 /// Reads `CLOCK_BOOTTIME`.
 #[must_use]
-pub fn read_boot_clock() -> std::time::Duration {
+pub fn read_boot_clock() -> Duration {
     let mut time = libc::timespec {
         tv_sec: 0,
         tv_nsec: 0,
@@ -170,7 +178,7 @@ pub fn read_boot_clock() -> std::time::Duration {
     // SAFETY: the pointer is valid for the call, which cannot fail for this clock.
     unsafe { libc::clock_gettime(libc::CLOCK_BOOTTIME, &raw mut time) };
     let nanos = u32::try_from(time.tv_nsec).unwrap_or(0);
-    std::time::Duration::new(time.tv_sec.try_into().unwrap_or(0), nanos)
+    Duration::new(time.tv_sec.try_into().unwrap_or(0), nanos)
 }
 
 /// Returns whether a lock request with this handle and owner comes from `flock`.

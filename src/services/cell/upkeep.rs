@@ -25,6 +25,8 @@ const ROUND_PAUSE: Duration = Duration::from_secs(5);
 const FAILURE_PAUSE: Duration = Duration::from_secs(600);
 /// A cache is freed if it has hardly been used for so long.
 const RELEASE_PAUSE: Duration = Duration::from_secs(10);
+/// Any work leaves free memory behind. That memory goes back to the kernel after so much processor time.
+const TRIM_WORK: Duration = Duration::from_millis(500);
 /// With less free space, no room is spent on what only saves time.
 const FREE_BYTES_MIN: u64 = 256 << 20;
 
@@ -50,6 +52,7 @@ impl UpkeepService {
         let _on_drop = stop.clone().drop_guard();
         let mut rounds = BTreeMap::<VolumeName, UpkeepRound>::new();
         let mut released_at = Instant::now();
+        let mut work_at_trim = Duration::ZERO;
         loop {
             sleep(ROUND_PAUSE).await;
             for volume in self.volumes.all() {
@@ -57,11 +60,10 @@ impl UpkeepService {
                 self.run_round(volume, last, stop.clone()).await;
             }
             if released_at.elapsed() >= RELEASE_PAUSE {
-                let release = self.blocking(|this| {
-                    this.release_idle_caches();
-                    Ok(())
-                });
-                jobs::try_round("cannot free memory", release).await;
+                let release = self.blocking(move |this| Ok(this.free_memory(work_at_trim)));
+                if let Some(work) = jobs::try_round("cannot free memory", release).await {
+                    work_at_trim = work;
+                }
                 released_at = Instant::now();
             }
         }
@@ -117,19 +119,20 @@ impl UpkeepService {
         })?;
         VolumeUpkeep(volume).prepare_fetch()?;
         VolumeUpkeep(volume).compact_packs()?;
-        sys::release_free_memory();
         Ok(())
     }
 
-    /// Blocking.
-    fn release_idle_caches(&self) {
+    /// Takes and returns the processor time at the last trim of the heap. Blocking.
+    fn free_memory(&self, work_at_trim: Duration) -> Duration {
         let mut has_freed = false;
         for volume in self.volumes.all() {
             has_freed |= VolumeUpkeep(&volume).release_idle_caches();
             has_freed |= self.volumes.history(&volume).release_idle_caches();
         }
-        if has_freed {
-            sys::release_free_memory();
+        if !has_freed && sys::processor_time() < work_at_trim + TRIM_WORK {
+            return work_at_trim;
         }
+        sys::release_free_memory();
+        sys::processor_time()
     }
 }

@@ -30,6 +30,7 @@ use cellfs_model::record::{RecordResult, RecordStore, git_commit};
 use cellfs_storage::chunk::{Sha256, manifest};
 use cellfs_storage::git::closure;
 use cellfs_storage::git::objects::{ObjectError, ObjectKind, ObjectStore};
+use indexmap::IndexMap;
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
@@ -112,7 +113,7 @@ pub struct VersionIndex {
     seen: Vec<(BranchId, u64)>,
     /// The repository's count of prunes when the index began.
     prunes: u64,
-    contents: HashMap<Sha256, ContentHistory>,
+    contents: IndexMap<Sha256, ContentHistory>,
     /// The keys of `contents`, without those that are only current.
     past: HashSet<Sha256>,
     deleted_files: HashMap<FileId, Arc<DeletedFile>>,
@@ -360,7 +361,7 @@ impl VersionIndex {
         let prunes = volume.repo.prune_count();
         let saved: Vec<([u8; 32], ContentHistory)> =
             LIFETIMES_FORMAT.read_or_default(&volume.dir().join(LIFETIMES_FILE));
-        let mut contents = HashMap::new();
+        let mut contents = IndexMap::new();
         for (sha256, mut history) in saved {
             // A prune keeps the manifests of all content that the node stores.
             let had_heads = !history.heads.is_empty();
@@ -515,7 +516,7 @@ impl VersionIndex {
 
     /// Returns the history of each piece of content that a commit names.
     #[must_use]
-    pub fn contents(&self) -> &HashMap<Sha256, ContentHistory> {
+    pub fn contents(&self) -> &IndexMap<Sha256, ContentHistory> {
         &self.contents
     }
 

@@ -40,6 +40,7 @@ use cellfs_volume::Volume;
 use cellfs_volume::error::VolumeError;
 use cellfs_volume::history::chain::{self, CommitStorage};
 use cellfs_volume::removal::versions::VersionIndex;
+use indexmap::IndexMap;
 use smallvec::SmallVec;
 use tempfile::TempPath;
 
@@ -109,7 +110,7 @@ pub enum LocalAvailability {
 struct ManifestHeadLog {
     file: RecordFile<HEAD_BYTES>,
     /// The manifests claiming a SHA-256. Several claims mean that a member lied.
-    known: HashMap<Sha256, SmallVec<[ManifestHead; 1]>>,
+    known: IndexMap<Sha256, SmallVec<[ManifestHead; 1]>>,
     /// The keys of `known` that the history may not name, and the count of prunes for which that holds.
     unnamed: Option<(Vec<Sha256>, u64)>,
     /// Manifests whose content matched the SHA-256, as hashed since the node started.
@@ -133,7 +134,7 @@ impl ManifestHeadLog {
         )?;
         let mut heads = Self {
             file,
-            known: HashMap::with_capacity(found.len()),
+            known: IndexMap::with_capacity(found.len()),
             unnamed: None,
             verified: HashMap::new(),
             refuted: HashSet::new(),
