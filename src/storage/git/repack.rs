@@ -8,9 +8,8 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fs;
 use std::io;
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
 use cellfs_base::durable;
@@ -18,13 +17,14 @@ use cellfs_base::git_program::require_git;
 use cellfs_base::id::Oid;
 use cellfs_base::io_error::ignore_not_found;
 use cellfs_base::sync::lock;
-use rustix::process::{Pid, Signal, kill_process_group};
 
 use super::gc::{install_packs, pack_objects};
+use super::object_list::write_object_list;
 use super::objects::ObjectStore;
 use super::pack::PackWriter;
 use super::repair::is_intact_index;
 use super::repo::BareRepo;
+use super::tether::TetheredGroup;
 
 /// A higher pack count disables the delta search.
 const DELTA_SEARCH_PACKS_MAX: usize = if cfg!(test) { 100 } else { 1000 };
@@ -160,36 +160,15 @@ fn merge_unsearched_packs(repo: &BareRepo) -> io::Result<Vec<PathBuf>> {
     }
 
     let scratch = tempfile::tempdir_in(repo.incoming_dir())?;
-    let stems = old.iter().filter_map(|index| index.file_stem());
-    let names: String = stems
-        .map(|stem| format!("{}.pack\n", stem.display()))
-        .collect();
-    let list = scratch.path().join("packs");
-    fs::write(&list, names)?;
-    let mut git = pack_objects(repo, scratch.path(), &["--stdin-packs", "--no-reuse-delta"]);
-    git.env("GIT_OBJECT_DIRECTORY", link_packs(&old, scratch.path())?);
+    let list = scratch.path().join("objects");
+    write_object_list(&old, &mut io::BufWriter::new(fs::File::create(&list)?))?;
+    let mut git = pack_objects(repo, scratch.path(), &["--no-reuse-delta"]);
     git.stdin(fs::File::open(list)?);
-    git.stdout(Stdio::piped()).stderr(Stdio::piped());
-    let Some(output) = wait_while(git.process_group(0).spawn()?, backlog_is_small)? else {
+    let Some(output) = run_while(&mut git, repo.path(), backlog_is_small)? else {
         return Ok(Vec::new());
     };
     let new = install_packs(repo, scratch.path(), stdout_or_error(output))?;
     redundant_packs(&old - &new, &new)
-}
-
-/// Makes an object directory in `scratch` that has only some packs. git looks for the names of the packs' objects in all
-/// history that it can reach, and stops only at a missing object.
-fn link_packs(indexes: &BTreeSet<PathBuf>, scratch: &Path) -> io::Result<PathBuf> {
-    let objects = scratch.join("objects");
-    let packs = objects.join("pack");
-    fs::create_dir_all(&packs)?;
-    for index in indexes {
-        for file in [index.clone(), index.with_extension("pack")] {
-            let link = packs.join(file.file_name().unwrap_or_default());
-            std::os::unix::fs::symlink(std::path::absolute(file)?, link)?;
-        }
-    }
-    Ok(objects)
 }
 
 /// Replaces the small packs by one, without git and without deltas. A repository cannot open more
@@ -277,13 +256,20 @@ pub(super) fn stdout_or_error(out: Output) -> io::Result<String> {
     Err(io::Error::other(format!("git: {said}")))
 }
 
-/// Waits for git while `should_continue` returns true, otherwise terminates the process group and
-/// returns `None`. `child` must lead a process group.
-fn wait_while(mut child: Child, should_continue: impl Fn() -> bool) -> io::Result<Option<Output>> {
+/// Runs git while `should_continue` returns true. Otherwise terminates git, removes its temporary files from `repo`,
+/// and returns `None`.
+fn run_while(
+    git: &mut Command,
+    repo: &Path,
+    should_continue: impl Fn() -> bool,
+) -> io::Result<Option<Output>> {
+    let group = TetheredGroup::start()?;
+    let mut child = group.spawn(git.stdout(Stdio::piped()).stderr(Stdio::piped()))?;
     while child.try_wait()?.is_none() {
         if !should_continue() {
-            kill_process_group(Pid::from_child(&child), Signal::TERM)?;
+            drop(group);
             child.wait()?;
+            remove_temp_files(repo, child.id())?;
             return Ok(None);
         }
         std::thread::sleep(POLL_INTERVAL);
@@ -338,11 +324,7 @@ fn merge_packs(path: &Path, search: DeltaSearch) -> io::Result<Option<Vec<PathBu
         git.args(["-c", "core.bigFileThreshold=64k"]);
     }
     git.args(["repack", "--geometric=2", "-q", "--no-write-bitmap-index"]);
-    git.stdout(Stdio::piped()).stderr(Stdio::piped());
-    let child = git.process_group(0).spawn()?;
-    let pid = child.id();
-    let Some(output) = wait_while(child, should_continue)? else {
-        remove_temp_files(path, pid)?;
+    let Some(output) = run_while(&mut git, path, should_continue)? else {
         return Ok(None);
     };
     stdout_or_error(output).inspect_err(|_| discard_partial_packs(path))?;

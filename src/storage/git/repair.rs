@@ -255,7 +255,11 @@ fn find_in_other_packs(repo: &BareRepo, except: &Path, id: &Oid) -> Option<GitOb
 }
 
 /// Reads an object from one pack, without checking its hash.
-fn read_object(bundle: &Bundle, id: &Oid, cache: &mut dyn DecodeEntry) -> Option<GitObject> {
+pub(super) fn read_object(
+    bundle: &Bundle,
+    id: &Oid,
+    cache: &mut dyn DecodeEntry,
+) -> Option<GitObject> {
     let mut data = Vec::new();
     let mut inflate = gix_zlib::Inflate::default();
     let (found, _) = bundle.find(id, &mut data, &mut inflate, cache).ok()??;

@@ -1,7 +1,8 @@
 //! Replaces the calls for the environment, for `exec`, and for real child processes such as git.
 //!
 //! A child runs to its end within the call that starts it, so its speed decides nothing. Its input must
-//! therefore be complete at that time, and its output must fit a pipe.
+//! therefore be complete at that time, and its output must fit a pipe. The shell that ends a repack with its node only
+//! waits, so it alone outlasts that call.
 
 use std::ffi::{CStr, OsStr, OsString, c_char, c_int, c_void};
 use std::os::unix::ffi::OsStrExt;
@@ -15,6 +16,9 @@ use crate::turns::{self, own_id, with_world};
 
 /// The most that an unprivileged process gets by default.
 const PIPE_BYTES: c_int = 1 << 20;
+
+/// The script of the shell in `src/storage/git/tether.rs`.
+const TETHER_SCRIPT: &str = "read -r line; kill -s TERM 0";
 
 unsafe extern "C" {
     static mut environ: *const *const c_char;
@@ -112,7 +116,8 @@ unsafe extern "C" fn posix_spawnp(
             c"posix_spawnp": fn(*mut pid_t, *const c_char, *const c_void, *const c_void, *const c_void, *const c_void) -> c_int,
             child, program, actions, attributes, arguments, variables
         );
-        if error == 0 && own_id().is_some() {
+        let is_tether = || read_strings(arguments.cast()).contains(&TETHER_SCRIPT.into());
+        if error == 0 && own_id().is_some() && !is_tether() {
             await_exit(*child);
         }
         error
