@@ -63,15 +63,20 @@ impl LevelService {
             items: vec![ReplicaItem::Commits, ReplicaItem::AllLargeFiles],
         };
         let report = self.confirm(&claim, level, deadline, Some(observer)).await;
-        (report.reached || deadline <= Instant::now()).then_some(report)
+        let is_final = report.reached || deadline <= Instant::now();
+        if !is_final {
+            tracing::debug!(volume = %volume.name(), "a member is unsure, so all are asked about each large file");
+        }
+        is_final.then_some(report)
     }
 
     /// Returns this node's state of all large files in the view of `heads`. The volume must have been scanned since
-    /// the heads arrived. Blocking.
+    /// the heads arrived. With `may_wait`, the caller will ask again. Blocking.
     pub(super) fn state_of_all_files(
         &self,
         volume: &Volume,
         heads: &[Dot],
+        may_wait: bool,
     ) -> VolumeResult<ReplicaState> {
         let state = self.keep.keep_state(volume)?;
         let wanted = {
@@ -80,6 +85,8 @@ impl LevelService {
         };
         let downloads = self.keep.transfers.status();
         let is_receiving = downloads.waiting > 0 || downloads.downloads.iter().any(is_running);
+        // The status shows a requested download only a moment later, and none between two batches.
+        let expects_content = is_receiving || may_wait;
         let has_numbers = self.passes.is_active();
 
         volume.large_files().with_file_list(|list| {
@@ -97,7 +104,7 @@ impl LevelService {
                 (false, true) => ReplicaState::Durable,
                 _ if has_numbers => ReplicaState::Unsure,
                 (false, false) => ReplicaState::NotKept,
-                (true, _) if is_receiving => ReplicaState::Pending,
+                (true, _) if expects_content => ReplicaState::Pending,
                 (true, _) => ReplicaState::Unsure,
             }
         })

@@ -66,15 +66,22 @@ impl LevelService {
                 tracing::debug!(%error, "cannot get the manifest of a git-lfs file yet");
             }
         }
+        let is_summary = claim
+            .items
+            .iter()
+            .any(|item| matches!(item, ReplicaItem::AllLargeFiles));
         loop {
             let check = async {
                 let shared = claim.clone();
-                let states = self.blocking(move |this| Ok(this.check_claim(&shared)?));
+                let may_wait = Instant::now() < end;
+                let states = self.blocking(move |this| Ok(this.check_claim(&shared, may_wait)?));
                 let states = states.await.unwrap_or_else(|error| {
                     tracing::debug!(%error, "cannot confirm a write");
                     vec![ReplicaState::Pending; claim.items.len()]
                 });
-                let is_final = !states.contains(&ReplicaState::Pending) || Instant::now() >= end;
+                // A summary needs one check that begins after the end, because only that one can be unsure.
+                let is_late = !may_wait || !is_summary && Instant::now() >= end;
+                let is_final = !states.contains(&ReplicaState::Pending) || is_late;
                 is_final.then_some(states)
             };
             if let Some(states) = self.volumes.check_or_wait(check).await {
@@ -115,8 +122,8 @@ impl LevelService {
         Ok(owns.unwrap_or_else(|| self.keep.keeps_all_objects(volume)))
     }
 
-    /// Blocks on the disk.
-    fn check_claim(&self, claim: &ReplicaClaim) -> VolumeResult<Vec<ReplicaState>> {
+    /// With `may_wait`, a pending item is checked again before the answer. Blocks on the disk.
+    fn check_claim(&self, claim: &ReplicaClaim, may_wait: bool) -> VolumeResult<Vec<ReplicaState>> {
         let found = self.volumes.get(&claim.volume).map(|v| (v.view(), v));
         let Some((view, volume)) = found.filter(|(view, _)| view.contains(&claim.heads)) else {
             return Ok(vec![ReplicaState::Pending; claim.items.len()]);
@@ -155,7 +162,7 @@ impl LevelService {
                 };
                 self.content_state(&volume, Some(*head), is_kept, &mut complete)
             }
-            ReplicaItem::AllLargeFiles => self.state_of_all_files(&volume, &claim.heads),
+            ReplicaItem::AllLargeFiles => self.state_of_all_files(&volume, &claim.heads, may_wait),
             ReplicaItem::Object(entry) => self.object_state(&volume, entry, &mut complete),
             ReplicaItem::LfsFile(sha256) => {
                 let item = self.keep.item_by_sha256(&volume, *sha256)?;
