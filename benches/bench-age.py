@@ -92,6 +92,12 @@ def read_disk_mib(directory: Path) -> float:
     return int(done.stdout.split()[0]) / MIB
 
 
+def read_history_mib(node: Node) -> float:
+    """Returns the size of the state directory, without the content of large files."""
+    chunks = node.state / "volumes/cell/chunks"
+    return read_disk_mib(node.state) - (read_disk_mib(chunks) if chunks.exists() else 0)
+
+
 def shows(node: Node, name: str, text: str) -> bool:
     try:
         return (node.folder / name).read_text() == text
@@ -242,7 +248,7 @@ class AgingCell:
     def measure(self, rest_seconds: float) -> Figures:
         rest(self.cell.nodes, rest_seconds)
         memory = max(read_memory_mib(node) for node in self.cell.nodes)
-        disk = max(read_disk_mib(node.state) for node in self.cell.nodes)
+        disk = max(read_history_mib(node) for node in self.cell.nodes)
         figures = self.time_commands()
 
         self.receiver.stop()
@@ -255,7 +261,7 @@ class AgingCell:
 
         figures["shallow clone, s"], _ = self.time_clone(self.author.run("volume", "url"), "--bare", "--depth", "1")
         figures["join, s"] = self.time_join()
-        figures["disk, MiB"] = disk
+        figures["disk without large files, MiB"] = disk
         repository = self.author.state / "volumes/cell/git"
         for title, flags in {"a mirror clone": [], "one with records": [SHOW_ALL_REFS]}.items():
             git_seconds, git_disk = self.time_clone(repository, "--mirror", "--no-local", *flags)
