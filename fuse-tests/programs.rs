@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use testkit::{fresh_noise, read_seed};
 
 use crate::harness::cleanup::StopOnDrop;
+use crate::harness::observers::count_steps;
 use crate::harness::{
     self, RunningNode, SOON, TestCluster, git, rounds, run, tool, wait_converged, wait_until,
 };
@@ -229,18 +230,18 @@ fn fsx_overwrites_a_huge_file_and_spares_its_old_version() {
     node.write("huge", &first);
     node.cli(&["sync"]);
     let original = format!(".cellfs/at/{}/huge", node.cell().heads[0].id);
-    // While this descriptor is open, no other one is passed through.
-    let writer = fs::File::options().write(true).open(node.at("huge"));
-    let writer = writer.expect("opened");
     let config = lab.path("fsx.toml");
     let seed = read_seed("CELLFS_TEST_FSX_SEED");
     fs::write(&config, OPERATIONS).expect("written");
-    run(Command::new(tool("fsx"))
-        .args(["-q", "-N", "1000", "-S", &seed.to_string(), "-f"])
-        .args([config, "-P".into(), lab.path(""), node.at("huge")]));
-    drop(writer);
-    // The other node fetches each version that a commit has taken meanwhile.
-    sync_while_receiving(node, &nodes[1]);
+    // After the short run, most chunks are unchanged.
+    for operations in ["20", "1000"] {
+        run(Command::new(tool("fsx"))
+            .args(["-q", "-N", operations, "-S", &seed.to_string(), "-f"])
+            .args([&config, Path::new("-P"), &lab.path(""), &node.at("huge")]));
+        // The other node fetches each version that a commit has taken meanwhile.
+        sync_while_receiving(node, &nodes[1]);
+    }
+    assert!(count_steps(node, "lend") > 0 && count_steps(node, "rehash") > 0);
     wait_converged(&Vec::from_iter(&nodes), "cell", 2 * SOON);
     assert!(fs::read(node.at(&original)).expect("read") == first);
     run(Command::new("cmp").args(nodes.iter().map(|node| node.at("huge"))));

@@ -3,10 +3,8 @@
 
 use std::ffi::OsString;
 use std::fs::{self, File};
-use std::io::{BufRead, BufReader, Write};
-use std::os::unix::fs::FileExt;
+use std::io::Write;
 use std::path::Path;
-use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use crate::harness::{
@@ -153,7 +151,7 @@ fn sweep(calls: &str, step: usize, most: usize) {
 }
 
 /// Returns the step and limit of a sweep. `CELLFS_TEST_SWEEP` selects every point up to that value.
-fn bounds(step: usize, most: usize) -> (usize, usize) {
+pub(crate) fn bounds(step: usize, most: usize) -> (usize, usize) {
     match rounds("CELLFS_TEST_SWEEP", 0) {
         0 => (step, most),
         all => (1, all),
@@ -186,51 +184,4 @@ fn killed_at_each_removal() {
 fn killed_at_each_write() {
     let (step, most) = bounds(47, 230);
     sweep("write,pwrite64,writev", step, most);
-}
-
-#[needs::fuse]
-#[test]
-fn killed_at_each_fsync_of_a_change_in_place() {
-    let (step, most) = bounds(2, 11);
-    let lab = TestCluster::with_timeout(Duration::from_secs(600));
-    let mut node = lab.first("n1");
-    let first = testkit::fresh_noise(33 << 20);
-    node.write("huge", &first);
-    node.cli(&["sync"]);
-    let original = format!(".cellfs/at/{}/huge", node.cell().heads[0].id);
-    let mut expected = first.clone();
-    for k in (1..=most.min(30)).step_by(step) {
-        // The stop puts the file into a container.
-        node = node.stop().start();
-        let mut strace = Command::new(harness::tool("strace"))
-            .args(["-f", "-o", "/dev/null", "-p", &node.pid().to_string()])
-            .arg(format!("--inject=fsync,fdatasync:signal=SIGKILL:when={k}"))
-            .stderr(Stdio::piped())
-            .spawn()
-            .expect("strace starts");
-        let mut messages = BufReader::new(strace.stderr.take().expect("piped")).lines();
-        let message = messages.next().expect("a line").expect("text");
-        assert!(message.contains("attached"), "{message}");
-        let at = k << 20;
-        let change = b"change";
-        let is_acknowledged = File::options()
-            .write(true)
-            .open(node.at("huge"))
-            .and_then(|file| {
-                file.write_all_at(change, at as u64)
-                    .and_then(|()| file.sync_all())
-            })
-            .is_ok();
-        node = node.kill().start();
-        strace.wait().expect("strace ends");
-        let found = fs::read(node.at("huge")).expect("read");
-        if is_acknowledged || found[at..].starts_with(change) {
-            expected[at..at + change.len()].copy_from_slice(change);
-        }
-        assert!(found == expected, "call {k}");
-        assert!(
-            fs::read(node.at(&original)).expect("read") == first,
-            "call {k}"
-        );
-    }
 }

@@ -20,6 +20,7 @@ use cellfs_model::record::cache::TrieCache;
 use cellfs_model::record::change::{MetadataUpdate, RecordChange};
 use cellfs_model::record::model::FileKind;
 use cellfs_model::record::state::RecordState;
+use cellfs_storage::git::batch::ObjectBatch;
 use cellfs_storage::git::objects::{GitObject, MemoryStore, ObjectKind, ObjectStore};
 use cellfs_storage::git::repo::BareRepo;
 use cellfs_volume::history::chain::{
@@ -45,7 +46,7 @@ pub(super) struct BenchRepo {
 }
 
 impl CommitStorage for BenchRepo {
-    fn hold(&self, _: Vec<u8>, objects: Vec<(Oid, GitObject)>) -> VolumeResult<()> {
+    fn hold(&self, _: Vec<u8>, objects: ObjectBatch) -> VolumeResult<()> {
         let n = self.entries.fetch_add(1, Ordering::Relaxed);
         self.repo.hold(objects, || VolumeResult::Ok(n))
     }

@@ -5,6 +5,7 @@
 
 mod check;
 mod disk;
+mod large_workload;
 mod workload;
 
 use std::collections::BTreeMap;
@@ -18,6 +19,7 @@ use check::{RecoveryCache, WorkloadLog, find_violations};
 use disk::{CrashImage, CrashVariant, DiskModel};
 
 const ENV_BASE: &str = "CELLFS_POWER_BASE";
+const ENV_LARGE: &str = "CELLFS_POWER_LARGE";
 const ENV_PHASE: &str = "CELLFS_POWER_PHASE";
 /// Interval, in calls, for checking disks that keep unsynced data. `CELLFS_POWER_EVERY` overrides
 /// the value.
@@ -29,13 +31,19 @@ fn program() {
     let Some(base) = std::env::var_os(ENV_BASE).map(PathBuf::from) else {
         return;
     };
+    let is_large = std::env::var_os(ENV_LARGE).is_some();
+    let phases: &[fn(&Path)] = if is_large {
+        &large_workload::PHASES
+    } else {
+        &workload::PHASES
+    };
     if let Ok(n) = std::env::var(ENV_PHASE) {
         let n: usize = n.parse().expect("a number");
-        workload::PHASES[n](&base);
+        phases[n](&base);
         // Exit without cleanup, as if killed.
         std::process::exit(0);
     }
-    for n in 0..workload::PHASES.len() {
+    for n in 0..phases.len() {
         let done = workload_command()
             .env(ENV_PHASE, n.to_string())
             .status()
@@ -56,12 +64,12 @@ fn workload_command() -> Command {
     c
 }
 
-/// Runs the workload under strace in a temporary directory.
-fn record() -> (tempfile::TempDir, PathBuf, SyscallTrace) {
+/// Runs the workload under strace in a temporary directory. `variables` choose the workload.
+fn record(variables: &[(&str, &str)]) -> (tempfile::TempDir, PathBuf, SyscallTrace) {
     for _ in 0..5 {
         let dir = tempfile::tempdir().expect("tempdir");
         let base = dir.path().canonicalize().expect("there");
-        let trace = record_in(&base);
+        let trace = record_in(&base, variables);
         // Retry if a process exited while a thread was inside a call.
         if trace.interrupted == 0 {
             return (dir, base, trace);
@@ -70,7 +78,7 @@ fn record() -> (tempfile::TempDir, PathBuf, SyscallTrace) {
     panic!("each run ended within a call");
 }
 
-fn record_in(base: &Path) -> SyscallTrace {
+fn record_in(base: &Path, variables: &[(&str, &str)]) -> SyscallTrace {
     std::fs::create_dir(base.join("states")).expect("made");
     let program = workload_command();
     let done = Command::new("strace")
@@ -81,6 +89,7 @@ fn record_in(base: &Path) -> SyscallTrace {
         .arg(program.get_program())
         .args(program.get_args())
         .env(ENV_BASE, base)
+        .envs(variables.iter().copied())
         .output()
         .expect("strace is needed: apt-get install strace");
     assert!(
@@ -303,7 +312,17 @@ fn is_sync(c: &TracedCall, below: &str) -> bool {
 
 #[test]
 fn nothing_acknowledged_is_lost_by_power_loss_at_any_point() {
-    let (dir, base, t) = record();
+    check_workload(&[], 300, &["/objects/pack", "/journal", "/overlay"]);
+}
+
+#[test]
+fn changes_in_containers_and_deltas_of_trees_survive_a_power_loss() {
+    check_workload(&[(ENV_LARGE, "1")], 100, &["/chunks", "/journal"]);
+}
+
+/// Checks at least `points` points of a workload, and that it needs the syncs in each of the `synced` places.
+fn check_workload(variables: &[(&str, &str)], points: usize, synced: &[&str]) {
+    let (dir, base, t) = record(variables);
     if std::env::var_os("CELLFS_POWER_KEEP").is_some() {
         std::mem::forget(dir);
         println!("{}", base.display());
@@ -315,9 +334,9 @@ fn nothing_acknowledged_is_lost_by_power_loss_at_any_point() {
     print!("{}", describe(&t, &found));
     compare(&base, &disk);
     assert!(found.wrong.is_empty(), "{}", describe(&t, &found));
-    assert!(found.prefixes > 300, "too little was traced");
+    assert!(found.prefixes > points, "too little was traced");
     // Control: without the fsyncs, the check must detect lost data.
-    for below in ["/objects/pack", "/journal", "/overlay"] {
+    for below in synced {
         let (found, _) = replay(&base, &t, &|c| is_sync(c, below), 20, true);
         assert!(
             !found.wrong.is_empty(),

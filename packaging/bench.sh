@@ -2,7 +2,7 @@
 # Runs the named benchmarks, by default files, large, derive and growth.
 #
 #   packaging/bench.sh [files] [large] [no-sha] [reader] [derive] [growth] [mount] [big] [http] [ignored]
-#                      [gossip] [copies] [wan] [ssh] [cell] [scale] [ordered] [age]
+#                      [gossip] [copies] [wan] [ssh] [cell] [scale] [ordered] [age] [limits]
 #
 # files   Replicates 5,000 files and small edits with cellfs, an rsync daemon and Syncthing, on
 #         loopback. A tool that is not available is skipped.
@@ -12,6 +12,8 @@
 # reader  Reads a remote 1 GiB file through the folder, by id, and after pinning.
 # scale   Times edits in wide directories and beside a large copy, and HTTP writes beside etcd, and
 #         measures the memory for many files. Needs root, and takes 20 minutes.
+# limits  Prints ratios to what cannot be beaten: a FUSE server that does no work, rsync, etcd and sshd. Runs
+#         as root and as an ordinary user. Needs root, 25 GB of disk and 20 minutes.
 # ordered Times compare-and-swap beside etcd, locks, and SQLite in an ordered directory. Needs root.
 # ipfs    Times Kubo with its blocks in a cell, beside Kubo on the plain disk, and a read from four nodes. Needs root.
 # derive  Merges changes to a tree of 100,000 files, and compares with git merge-tree.
@@ -114,6 +116,21 @@ if wanted scale; then
     get_conda_rivals
     machine
     benches/bench-scale.py "$target/release/cellfs" --beside "$CELLFS_BENCH_BESIDE" --etcd "$(command -v etcd)"
+fi
+
+if wanted limits; then
+    cargo build --release --locked --quiet -p cellfs-bench-floor
+    # The script finds the routines for SHA instructions by their names.
+    cargo build --release --locked --quiet --config 'profile.release.package.cellfs.strip="debuginfo"'
+    plain=()
+    if grep -qw sha_ni /proc/cpuinfo; then
+        benches/without-sha.sh "$target/release/cellfs" "$target/cellfs-without-sha"
+        plain=(--without-sha "$target/cellfs-without-sha")
+    fi
+    get_http_rivals
+    get_conda_rivals
+    machine
+    benches/bench-limits.py "$target/release/cellfs" --floor "$target/release/floor" --etcd "$(command -v etcd)" "${plain[@]}"
 fi
 
 if wanted ordered; then

@@ -45,8 +45,8 @@ programs "${tools[@]}"
 rust
 if [ -z "$program" ]; then
     say 'building cellfs'
-    cargo build --release --locked
-    program=$(target_directory)/release/cellfs
+    cargo build --profile dist --locked
+    program=$(target_directory)/dist/cellfs
 fi
 
 scratch=$(mktemp -d)

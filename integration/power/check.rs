@@ -203,12 +203,16 @@ impl RecoveryCache {
                 Some(b) => std::fs::write(&to, b.as_slice()).expect("written"),
             }
         }
+        for (path, first) in &image.links {
+            std::fs::hard_link(dir.path().join(first), dir.path().join(path)).expect("linked");
+        }
         let at = dir.path().join("volumes/cell");
         let seen = std::panic::catch_unwind(|| {
             std::fs::create_dir_all(at.parent().expect("one")).map_err(|e| e.to_string())?;
             let v = workload::open(&at, 1).map_err(|e| format!("it does not open: {e}"))?;
             let shown = workload::shown(&workload::mount(&v))
                 .map_err(|e| format!("it cannot be read: {e}"))?;
+            check_large_files(&v)?;
             let refs = v.repo().refs().map_err(|e| e.to_string())?;
             v.stop().map_err(|e| format!("it does not stop: {e}"))?;
             drop(v);
@@ -248,6 +252,25 @@ impl RecoveryCache {
         }
         Ok(out)
     }
+}
+
+/// Fails unless each version that the volume claims to have is whole.
+fn check_large_files(volume: &cellfs_volume::Volume) -> Result<(), String> {
+    use cellfs_storage::git::objects::ObjectStore;
+    let large = volume.large_files();
+    if !large.has_chunks() {
+        return Ok(());
+    }
+    let scrub = large.chunks().expect("opened").scrub(u64::MAX);
+    if !scrub.as_ref().is_ok_and(|scrub| scrub.damaged.is_empty()) {
+        return Err(format!("the chunk store is damaged: {scrub:?}"));
+    }
+    // A version is retained before its commit stores its manifest.
+    let is_committed = |head: &_| volume.repo().has(head).unwrap_or(true);
+    let mut heads = large.retained_files().into_iter().filter(is_committed);
+    heads
+        .find(|head| !large.is_complete(head).unwrap_or(false))
+        .map_or(Ok(()), |head| Err(format!("version {head} lacks chunks")))
 }
 
 fn git(repo: &Path, args: &[&str]) -> Result<String, String> {

@@ -82,6 +82,9 @@ pub(crate) enum CrashVariant {
 #[derive(Debug, Default)]
 pub(crate) struct CrashImage {
     pub(crate) entries: Vec<(PathBuf, Option<Bytes>)>,
+    /// For each further name of a file, its first name.
+    pub(crate) links: Vec<(PathBuf, PathBuf)>,
+    first_names: BTreeMap<usize, PathBuf>,
     /// Equal for equal disks.
     pub(crate) fingerprint: Option<u128>,
 }
@@ -268,6 +271,13 @@ impl DiskModel {
                 None
             }
             "ftruncate" => fd.map(|p| self.change(&p, Op::Size(number(1).expect("length")))),
+            "fallocate" if arg(1).is_some_and(|mode| mode.text.contains("PUNCH_HOLE")) => {
+                fd.map(|p| {
+                    let zeros =
+                        vec![0; usize::try_from(number(3).expect("length")).expect("small")];
+                    self.change(&p, Op::Write(number(2).expect("offset"), Arc::new(zeros)))
+                })
+            }
             "truncate" => plain(0).map(|p| self.change(&p, Op::Size(number(1).expect("length")))),
             "mkdir" => plain(0).map(|p| self.add(&p, Node::Dir(Dir::default()))),
             "mkdirat" => at(0).map(|p| self.add(&p, Node::Dir(Dir::default()))),
@@ -382,7 +392,13 @@ impl DiskModel {
     ) {
         hasher.update(path.as_os_str().as_encoded_bytes());
         match &self.nodes[n] {
+            Node::File(_) if out.first_names.contains_key(&n) => {
+                hasher.update(out.first_names[&n].as_os_str().as_encoded_bytes());
+                out.links
+                    .push((path.to_owned(), out.first_names[&n].clone()));
+            }
             Node::File(f) => {
+                out.first_names.insert(n, path.to_owned());
                 let short = f.kept.len() < f.now.len();
                 let (bytes, state, len) = match v {
                     CrashVariant::All => (f.now.clone(), f.now_version, f.now.len()),

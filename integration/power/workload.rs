@@ -52,7 +52,7 @@ pub(crate) fn open(dir: &Path, node: u8) -> Result<Arc<Volume>, String> {
         name,
         who,
         Arc::new(NoopListener),
-        u64::MAX,
+        1 << 20,
         VolumeStart::Recover,
     )
     .map_err(|e| e.to_string())
@@ -105,8 +105,8 @@ pub(crate) fn state_name(bytes: &[u8]) -> String {
     blake3::hash(bytes).to_hex()[..24].to_owned()
 }
 
-struct WorkloadRun {
-    v: Arc<Volume>,
+pub(super) struct WorkloadRun {
+    pub(super) v: Arc<Volume>,
     f: VolumeFs,
     log: RefCell<File>,
     states: PathBuf,
@@ -124,12 +124,12 @@ fn write_untraced(path: &Path, b: &[u8]) {
     assert_eq!(n, b.len());
 }
 
-fn bytes(seed: u32, len: usize) -> Vec<u8> {
+pub(super) fn bytes(seed: u32, len: usize) -> Vec<u8> {
     testkit::noise(seed.into(), len)
 }
 
 impl WorkloadRun {
-    fn start(base: &Path) -> Self {
+    pub(super) fn start(base: &Path) -> Self {
         let log = fs::OpenOptions::new()
             .append(true)
             .create(true)
@@ -147,6 +147,17 @@ impl WorkloadRun {
         }
     }
 
+    /// Returns a run on another volume, whose steps are not logged.
+    pub(super) fn on_peer(&self, volume: &Arc<Volume>) -> Self {
+        Self {
+            f: mount(volume),
+            v: volume.clone(),
+            log: RefCell::new(File::create("/dev/null").expect("null")),
+            states: self.states.clone(),
+            files: RefCell::new(self.files.borrow().clone()),
+        }
+    }
+
     fn log_line(&self, line: &str) {
         let line = format!("{line}\n");
         self.log
@@ -156,7 +167,7 @@ impl WorkloadRun {
     }
 
     /// Logs the intended next state of a path. `None` means removed.
-    fn intend(&self, path: &str, to: Option<&[u8]>) {
+    pub(super) fn intend(&self, path: &str, to: Option<&[u8]>) {
         let name = match to {
             None => "-".to_owned(),
             Some(b) => {
@@ -177,7 +188,7 @@ impl WorkloadRun {
         self.log_line(&format!("S\t{path}\t/"));
     }
 
-    fn done(&self) {
+    pub(super) fn done(&self) {
         self.log_line("D");
     }
 
@@ -185,7 +196,7 @@ impl WorkloadRun {
         self.log_line(&format!("A\t{path}"));
     }
 
-    fn now(&self, path: &str) -> Vec<u8> {
+    pub(super) fn now(&self, path: &str) -> Vec<u8> {
         self.files.borrow().get(path).cloned().expect(path)
     }
 
@@ -205,7 +216,7 @@ impl WorkloadRun {
         (self.walk(dir), name.as_bytes())
     }
 
-    fn create(&self, path: &str) -> InodeNumber {
+    pub(super) fn create(&self, path: &str) -> InodeNumber {
         let (dir, name) = self.place(path);
         self.intend(path, Some(b""));
         let ino = self.f.create(dir, name, 0o644, ME).expect("created").ino;
@@ -213,7 +224,7 @@ impl WorkloadRun {
         ino
     }
 
-    fn open(&self, path: &str, truncate: bool) -> InodeNumber {
+    pub(super) fn open(&self, path: &str, truncate: bool) -> InodeNumber {
         let ino = self.walk(path);
         if truncate {
             self.intend(path, Some(b""));
@@ -226,7 +237,7 @@ impl WorkloadRun {
     }
 
     /// Writes in blocks of 128 KiB, like the kernel.
-    fn write(&self, path: &str, ino: InodeNumber, at: usize, data: &[u8]) {
+    pub(super) fn write(&self, path: &str, ino: InodeNumber, at: usize, data: &[u8]) {
         for (n, part) in data.chunks(128 << 10).enumerate() {
             let at = at + n * (128 << 10);
             let mut b = self.now(path);
@@ -240,17 +251,17 @@ impl WorkloadRun {
         }
     }
 
-    fn fsync(&self, path: &str, ino: InodeNumber) {
+    pub(super) fn fsync(&self, path: &str, ino: InodeNumber) {
         self.f.fsync(ino).expect("synced");
         self.acked(path);
     }
 
-    fn close(&self, ino: InodeNumber) {
+    pub(super) fn close(&self, ino: InodeNumber) {
         self.f.release(ino, true);
     }
 
     /// Create or truncate, write, fsync if asked, close.
-    fn put(&self, path: &str, data: &[u8], sync: bool) {
+    pub(super) fn put(&self, path: &str, data: &[u8], sync: bool) {
         let new = !self.files.borrow().contains_key(path);
         let ino = if new {
             self.create(path)
@@ -285,7 +296,7 @@ impl WorkloadRun {
         self.done();
     }
 
-    fn mkdir(&self, path: &str) {
+    pub(super) fn mkdir(&self, path: &str) {
         let (dir, name) = self.place(path);
         self.intend_dir(path);
         self.f.mkdir(dir, name, 0o755, ME).expect("made");
@@ -299,7 +310,7 @@ impl WorkloadRun {
         self.done();
     }
 
-    fn resize(&self, path: &str, len: usize) {
+    pub(super) fn resize(&self, path: &str, len: usize) {
         let mut b = self.now(path);
         b.resize(len, 0);
         self.intend(path, Some(&b));
@@ -345,13 +356,13 @@ impl WorkloadRun {
     }
 
     /// Commits everything and logs every path as acknowledged.
-    fn commit(&self) {
+    pub(super) fn commit(&self) {
         self.v.flush_all().expect("committed");
         self.acked("*");
     }
 
     /// Waits until at most `left` files are uncommitted.
-    fn wait_for_commits(&self, left: usize) {
+    pub(super) fn wait_for_commits(&self, left: usize) {
         let began = Instant::now();
         while self.v.dirty() > left && began.elapsed() < Duration::from_millis(800) {
             std::thread::sleep(Duration::from_millis(2));
@@ -371,7 +382,7 @@ impl WorkloadRun {
     }
 }
 
-fn pull(from: &Volume, to: &Volume) {
+pub(super) fn pull(from: &Volume, to: &Volume) {
     let ids = |v: &Volume| -> Vec<Oid> { v.view().heads.iter().map(|h| h.id).collect() };
     let want = ids(from);
     let mut stream = Vec::new();
@@ -603,13 +614,7 @@ fn peers(r: &WorkloadRun, base: &Path) {
     r.commit();
     let b = open(&base.join("other"), 2).expect("opened");
     pull(&r.v, &b);
-    let other = WorkloadRun {
-        f: mount(&b),
-        v: b.clone(),
-        log: RefCell::new(File::create("/dev/null").expect("null")),
-        states: r.states.clone(),
-        files: RefCell::new(r.files.borrow().clone()),
-    };
+    let other = r.on_peer(&b);
     other.put(
         "text",
         text.replace("line 3\n", "LINE 3\n").as_bytes(),

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use cellfs_base::id::Oid;
 use cellfs_network::replicator::HeadAnnouncement;
+use cellfs_storage::git::batch::ObjectBatch;
 use cellfs_storage::git::incoming;
 use cellfs_storage::git::objects::{GitObject, ObjectError, ObjectKind, ObjectStore};
 use cellfs_volume::VolumeResult;
@@ -204,8 +205,8 @@ impl SimDiskState {
 }
 
 impl CommitStorage for SimDisk {
-    fn hold(&self, pack: Vec<u8>, objects: Vec<(Oid, GitObject)>) -> VolumeResult<()> {
-        let objects = self.pooled(objects);
+    fn hold(&self, pack: Vec<u8>, objects: ObjectBatch) -> VolumeResult<()> {
+        let objects = self.pooled(objects.into_objects());
         let mut d = self.lock();
         d.used()?;
         d.append(JournalEntry::Objects(pack));

@@ -525,7 +525,7 @@ impl SimMachine {
         let judged = if missing {
             match exchange::verify_pack(pack, &*self.disk, &run.cache, &heads) {
                 Ok((objects, judged)) => {
-                    chain::flush(&*self.disk, objects)?;
+                    chain::flush(&*self.disk, objects.into_objects())?;
                     judged
                 }
                 Err(_) => return Ok((false, Vec::new())),

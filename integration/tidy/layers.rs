@@ -28,7 +28,7 @@ const TOP_LEVEL_MODULES_MAX: usize = 12;
 const ORDERS: &[ModuleOrder] = &[
     ModuleOrder {
         parent: "storage",
-        modules: &["git", "chunk"],
+        modules: &["splice", "git", "chunk"],
     },
     ModuleOrder {
         parent: "model",

@@ -1,6 +1,7 @@
 //! Compression of the traffic between nodes, with an effort that follows the link.
 
 use std::io::{self, BufRead, Read};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use zstd::stream::read::Decoder;
 
@@ -9,9 +10,45 @@ const WINDOW_LOG_MAX: u32 = 23;
 /// The size of the samples that tell whether content shrinks.
 const SAMPLE_BYTES: usize = 4096;
 
+/// The beginning of a frame with a window of 128 KiB, and without a size or a checksum (RFC 8878, section 3.1.1).
+const FRAME_HEADER: [u8; 6] = [0x28, 0xb5, 0x2f, 0xfd, 0, 7 << 3];
+const BLOCK_BYTES_MAX: usize = 128 << 10;
+
+static COMPRESSED_BYTES: AtomicU64 = AtomicU64::new(0);
+
+/// Counts the input of a compressor.
+pub fn count_input(bytes: usize) {
+    COMPRESSED_BYTES.fetch_add(bytes as u64, Ordering::Relaxed);
+}
+
+/// Returns the bytes that this process has compressed, for the disk or for other nodes.
+#[must_use]
+pub fn compressed_bytes() -> u64 {
+    COMPRESSED_BYTES.load(Ordering::Relaxed)
+}
+
+/// Returns a zstd frame of raw blocks. The library has no level for that.
+fn store(bytes: &[u8]) -> Vec<u8> {
+    let mut frame = Vec::with_capacity(bytes.len() + 64);
+    frame.extend_from_slice(&FRAME_HEADER);
+    let mut rest = bytes;
+    loop {
+        let (block, after) = rest.split_at(rest.len().min(BLOCK_BYTES_MAX));
+        let header = block.len() << 3 | usize::from(after.is_empty());
+        frame.extend_from_slice(&header.to_le_bytes()[..3]);
+        frame.extend_from_slice(block);
+        if after.is_empty() {
+            return frame;
+        }
+        rest = after;
+    }
+}
+
 /// How hard a sender compresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CompressionEffort {
+    /// For a local network, and content that is compressed already.
+    None,
     /// Keeps up with a local network.
     Low,
     /// Keeps up with a few hundred megabits a second.
@@ -35,7 +72,7 @@ impl CompressionEffort {
     #[must_use]
     pub fn frame_bytes(self) -> usize {
         match self {
-            Self::Low => 256 << 10,
+            Self::None | Self::Low => 256 << 10,
             Self::Medium | Self::High => 4 << 20,
         }
     }
@@ -46,10 +83,12 @@ impl CompressionEffort {
     /// Fails if there is no memory.
     pub fn compress(self, bytes: &[u8]) -> io::Result<Vec<u8>> {
         let level = match self {
+            Self::None => return Ok(store(bytes)),
             Self::Low => 1,
             Self::Medium => 3,
             Self::High => 9,
         };
+        count_input(bytes.len());
         zstd::bulk::compress(bytes, level)
     }
 
@@ -124,6 +163,15 @@ mod tests {
             let mut out = Vec::new();
             decompress_prefix(&frame, limit, &mut out);
             prop_assert!(out.len() <= limit);
+        }
+    }
+
+    #[test]
+    fn the_library_reads_stored_frames() {
+        for len in [0, 1, BLOCK_BYTES_MAX, 2 * BLOCK_BYTES_MAX + 1] {
+            let bytes = Vec::from_iter((0..=250).cycle().take(len));
+            let frame = CompressionEffort::None.compress(&bytes).unwrap();
+            assert!(zstd::decode_all(&frame[..]).unwrap() == bytes && frame.len() > len);
         }
     }
 }

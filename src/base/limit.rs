@@ -20,6 +20,9 @@ pub const LARGE_FILE_THRESHOLD: u64 = 4 << 20;
 pub const SMALL_FILE_BYTES_MAX: u64 = 128 << 10;
 /// Largest commit (uncompressed object size) written to the journal instead of a separate pack.
 pub const JOURNALED_COMMIT_BYTES_MAX: usize = 64 << 10;
+/// Like [`JOURNALED_COMMIT_BYTES_MAX`], with the trees or their deltas. Recovery finds no entry of more than 256 KiB
+/// behind a damaged one.
+pub const JOURNALED_BYTES_WITH_TREES_MAX: usize = 192 << 10;
 /// Largest pack sent inline with a head announcement.
 pub const INLINE_PACK_BYTES_MAX: usize = 16 << 10;
 /// Maximum number of unrecorded commits (known by content only) listed in a head. The latest are

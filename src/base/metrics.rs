@@ -45,6 +45,15 @@ pub fn record(label: OperationLabel, duration: Duration) {
     histogram.seconds += seconds;
 }
 
+/// Returns how many operations with a label have finished.
+#[must_use]
+pub fn count(label: OperationLabel) -> u64 {
+    let operations = lock(&OPERATIONS);
+    operations
+        .get(&label)
+        .map_or(0, |histogram| histogram.counts.iter().sum())
+}
+
 /// Counts an operation when dropped.
 #[derive(Debug)]
 pub struct OperationTimer(OperationLabel, Instant);
@@ -106,7 +115,7 @@ impl MetricsPage {
                 ),
                 OperationLabel::Volume(operation) => (
                     "volume_operation_duration_seconds",
-                    "Time of a commit, merge or push.",
+                    "Time of a commit, merge or push, or of one of their steps.",
                     vec![("operation", operation)],
                 ),
                 OperationLabel::Http(route, method, status) => {

@@ -15,6 +15,9 @@ static CHOSEN: OnceLock<Thresholds> = OnceLock::new();
 pub struct Thresholds {
     /// A longer file is stored in chunks, unless an attribute says otherwise.
     pub large_file_bytes: u64,
+    /// From this size, a write changes a large file in its container. A smaller file is copied in about the time that a
+    /// few changes in place take.
+    pub in_place_bytes: u64,
     /// A voter takes a snapshot after this many entries of its log.
     pub snapshot_entries: u64,
     /// A cell with more members dials most links on demand. Up to this size, a node has at most eight links anyway.
@@ -43,6 +46,7 @@ impl Default for Thresholds {
     fn default() -> Self {
         Self {
             large_file_bytes: LARGE_FILE_THRESHOLD,
+            in_place_bytes: 32 << 20,
             snapshot_entries: 2000,
             small_cell_members: 9,
             journal_segment_bytes: 8 << 20,

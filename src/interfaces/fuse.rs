@@ -16,7 +16,6 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
 use cellfs_base::event_helper::RECOGNIZED;
-use cellfs_base::metrics::{OperationLabel, OperationTimer};
 use cellfs_base::sync::lock;
 use cellfs_model::record::model::FileKind;
 use cellfs_volume::error::VolumeError;
@@ -57,16 +56,19 @@ mod process_waits;
 mod read;
 mod releases;
 mod reply;
+mod request_guard;
 mod requester;
 mod resume;
 mod script;
 mod shared;
 mod sync;
+mod turns;
 mod wait;
 mod write;
 
 use open::writes;
 use reply::{GENERATION, attr, caller, fail, ns, reply_attr, reply_empty, reply_xattr};
+use request_guard::RELEASE;
 use requester::RequestingThread;
 use script::HELPER_HANDLE;
 use shared::SharedMountState;
@@ -77,8 +79,6 @@ pub use resume::devices;
 
 /// Cache lifetime of entries that are invalidated explicitly.
 const FOREVER: Duration = Duration::from_secs(365 * 24 * 3600);
-/// The operation that reports the last close of a handle.
-const RELEASE: &str = "release";
 
 /// Implements the FUSE operations for a mount. See the module documentation.
 #[derive(Debug, Clone)]
@@ -88,27 +88,7 @@ struct FuseAdapter {
     shared: Arc<SharedMountState>,
 }
 
-/// Guard held while a request is being served.
-#[derive(Debug)]
-struct FuseRequestGuard<'a> {
-    // Drop order matters: leave the gate before busy-polling for the next request.
-    _gate: gate::RequestGateGuard<'a>,
-    _activity: Option<releases::WorkerActivityGuard<'a>>,
-    _timer: OperationTimer,
-    _busy_poll: busy_poll::BusyPollGuard<'a>,
-}
-
 impl FuseAdapter {
-    fn begin_request(&self, operation: &'static str) -> FuseRequestGuard<'_> {
-        FuseRequestGuard {
-            // This comes first, because entering the gate can sleep.
-            _activity: self.shared.activity.begin(operation == RELEASE),
-            _gate: self.shared.gate.enter(),
-            _timer: OperationTimer::start(OperationLabel::Fuse(operation)),
-            _busy_poll: busy_poll::BusyPollGuard(&self.shared.device, &self.shared.gate),
-        }
-    }
-
     /// Returns whether a request only serves to raise an inotify event; see [`events`].
     fn is_event_helper(&self, req: &Request) -> bool {
         self.shared.events.script.is_helper(req)
@@ -394,6 +374,10 @@ impl Filesystem for FuseAdapter {
         reply: ReplyData,
     ) {
         let _guard = self.begin_request("read");
+        // The kernel reads ahead with several requests at once.
+        if size >= read::READ_AHEAD_BYTES_MIN {
+            self.shared.turns.hand_over();
+        }
         self.note_read(ino.0, flags);
         let owner = lock_owner.map(|LockOwner(owner)| owner);
         let source = read::ReadSource {
@@ -572,7 +556,7 @@ impl Filesystem for FuseAdapter {
         _datasync: bool,
         reply: ReplyEmpty,
     ) {
-        let _guard = self.begin_request("fsync");
+        let _guard = self.begin_slow_request("fsync");
         self.finish_sync(req, ino.0, self.fs.fsync(ino.0), reply);
     }
 
@@ -584,7 +568,7 @@ impl Filesystem for FuseAdapter {
         _datasync: bool,
         reply: ReplyEmpty,
     ) {
-        let _guard = self.begin_request("fsyncdir");
+        let _guard = self.begin_slow_request("fsyncdir");
         let local = self.fs.sync_local_entries(ino.0);
         let synced = local.and_then(|()| self.fs.fsync_dir());
         self.finish_sync(req, ino.0, synced, reply);

@@ -33,7 +33,10 @@ mod temporary;
 mod text;
 pub mod trie;
 
+use std::sync::Arc;
+
 use cellfs_base::id::{FileId, Oid};
+use cellfs_base::sync::lock;
 use cellfs_storage::git::objects::{ObjectError, ObjectStore};
 
 use self::model::Record;
@@ -104,7 +107,25 @@ impl<'a> RecordStore<'a> {
         [old, new]: [Oid; 2],
         mut visit: impl FnMut(FileId, Option<&Record>, Option<&Record>) -> RecordResult<()>,
     ) -> RecordResult<()> {
-        trie::visit_differing(self, &[old, new], &mut |id, row| visit(id, row[0], row[1]))
+        const CACHED_RECORDS_MAX: usize = 32;
+        let cached = lock(&self.cache.differences).get(&[old, new]).cloned();
+        if let Some(difference) = cached {
+            return difference
+                .iter()
+                .try_for_each(|(id, old, new)| visit(*id, old.as_ref(), new.as_ref()));
+        }
+
+        let mut difference = Vec::new();
+        trie::visit_differing(self, &[old, new], &mut |id, row: &[Option<&Record>]| {
+            if difference.len() <= CACHED_RECORDS_MAX {
+                difference.push((id, row[0].cloned(), row[1].cloned()));
+            }
+            visit(id, row[0], row[1])
+        })?;
+        if (1..=CACHED_RECORDS_MAX).contains(&difference.len()) {
+            lock(&self.cache.differences).put([old, new], Arc::new(difference), 1);
+        }
+        Ok(())
     }
 }
 

@@ -255,6 +255,25 @@ impl PeerNetwork {
         CompressionEffort::for_rate(rate.unwrap_or(u64::MAX))
     }
 
+    /// Like [`Self::compression_effort`], for git objects. A nearby member gets them as they are stored, if the link is fast.
+    #[must_use]
+    pub fn object_compression_effort(&self, peer: NodeId) -> CompressionEffort {
+        const NEARBY_ROUND_TRIP_MAX: Duration = Duration::from_millis(20);
+        let is_nearby = self.core.link(peer).is_some_and(|link| {
+            let is_near = link
+                .conn
+                .rtt()
+                .is_some_and(|time| time <= NEARBY_ROUND_TRIP_MAX);
+            link.takes_packed && is_near && link.throttle.limit(Direction::Upload).is_none()
+        });
+        match self.compression_effort(peer) {
+            CompressionEffort::Low | CompressionEffort::Medium if is_nearby => {
+                CompressionEffort::None
+            }
+            effort => effort,
+        }
+    }
+
     /// Returns the bytes that may be in flight to a member, unless an upload limit sets the pace.
     #[must_use]
     pub fn congestion_window(&self, peer: NodeId) -> Option<u64> {

@@ -2,7 +2,7 @@
 //!
 //! A reader lacking chunks calls [`TransferService::download_range`] and blocks. [`TransferService::keep`]
 //! downloads whole files in the background. Chunks of retained files go into containers, and the
-//! remaining chunks into packs. A changed chunk arrives as a delta (`chunk::splice`) against chunks
+//! remaining chunks into packs. A changed chunk arrives as a delta (`splice`) against chunks
 //! of the previous version. [`TransferService::serve_requests`] adds the handlers of members' requests.
 //!
 //! Invariants: only flushed chunks are advertised to peers. A chunk counts as present only after
@@ -44,6 +44,7 @@ use cellfs_base::interrupt;
 use cellfs_base::sync::{lock, read_lock, write_lock};
 use cellfs_base::tasks;
 use cellfs_storage::chunk::ChunkId;
+use cellfs_storage::chunk::Sha256;
 use cellfs_storage::chunk::store::ChunkStore;
 use cellfs_storage::git::objects::ObjectStore;
 
@@ -79,6 +80,14 @@ pub trait TransferStorage: Send + Sync + 'static {
     /// Called when `new` has become a container. The container of `old` may be released if `new`
     /// holds most of the content.
     fn on_superseded(&self, volume: &VolumeName, old: &Oid, new: &Oid);
+
+    /// Runs `work` while the volume has no descriptor of a file's container, unless a program has the container open.
+    fn unless_container_is_open(
+        &self,
+        volume: &VolumeName,
+        sha256: &Sha256,
+        work: &mut dyn FnMut(),
+    );
 
     /// Returns whether a file is only cached. Fetched chunks then go into a container, to be
     /// evicted together.

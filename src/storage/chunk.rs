@@ -15,7 +15,6 @@ pub mod cut;
 pub mod manifest;
 pub mod patch;
 pub mod pointer;
-pub mod splice;
 pub mod store;
 
 use std::fmt;

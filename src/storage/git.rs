@@ -5,6 +5,7 @@
 //!
 //! The API is synchronous and runs on the caller's threads.
 
+pub mod batch;
 pub mod check;
 pub mod closure;
 pub mod gc;
@@ -15,6 +16,7 @@ pub mod object_files;
 mod object_list;
 pub mod objects;
 pub mod pack;
+pub mod packed_streams;
 pub mod prune;
 pub mod repack;
 pub mod repair;

@@ -312,7 +312,9 @@ impl VolumeFs {
 
     fn table_setattr(&self, ino: InodeNumber, set: SetAttr) -> FsResult<InodeStat> {
         let (mut table, prepared) = match set.size {
-            Some(len) if len > 0 => self.lock_for_write(ino, len)?,
+            Some(len) if len > 0 => {
+                self.lock_for_write(ino, len, &data::ChangedBytes::Range(len..u64::MAX))?
+            }
             Some(_) => self.lock_for_truncate(ino)?,
             None => (self.volume.lock(), data::PreparedOverlay::default()),
         };

@@ -2,7 +2,6 @@
 //!
 //! The types of all fields of the inode table are here or in `history`, even if only a later module acts on them.
 
-pub(crate) mod append_hash;
 pub mod blobs;
 pub(crate) mod container_loan;
 pub(crate) mod database_table;
@@ -25,3 +24,4 @@ pub mod size_holds;
 pub(crate) mod submodule;
 pub(crate) mod waiting;
 pub(crate) mod write_detector;
+pub(crate) mod write_record;

@@ -6,8 +6,8 @@
 //! A file above the volume's threshold is committed as a manifest in git plus chunks in the chunk
 //! store. The whole content is never held in memory.
 //!
-//! A file without writers becomes a container in place (`containers.rs`). Otherwise, new chunks are
-//! copied into packs while the file is hashed.
+//! A file without writers becomes a container in place (`containers.rs`), and so does one that only grows
+//! (`in_place.rs`). Otherwise, new chunks are copied into packs while the file is hashed (`hashing.rs`).
 //!
 //! Invariants: a commit's chunks are durable before the head record is journaled. Reads never wait
 //! for the network: missing data yields [`VolumeError::ContentMissing`], and callers that may block
@@ -19,6 +19,7 @@ pub(crate) mod containers;
 pub mod content_dir;
 pub mod evict;
 pub(crate) mod fetch_content;
+pub(crate) mod hashing;
 pub(crate) mod in_place;
 pub mod large_file_list;
 mod local_reader;
@@ -26,6 +27,7 @@ pub(crate) mod packed;
 pub(crate) mod preview_source;
 pub(crate) mod retained;
 mod storing;
+pub(crate) mod write_routes;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fs::File;
@@ -160,7 +162,7 @@ pub struct LargeFiles {
     removing: Mutex<HashSet<Sha256>>,
     /// Overlay files that hold the content of in-memory commits while the disk is full.
     provisional: Mutex<HashMap<Oid, Arc<OverlayFile>>>,
-    /// Inodes queued for conversion to containers, with the time of last use.
+    /// Inodes queued for conversion to containers, with the time at which that is due.
     container_candidates: Mutex<BTreeMap<InodeNumber, Instant>>,
     /// Per inode, the versions superseded since the inode was last a container.
     superseded: Mutex<BTreeMap<InodeNumber, Vec<Oid>>>,
@@ -175,6 +177,7 @@ pub struct LargeFiles {
     /// The manifest heads that had expired in a view.
     expired: Mutex<Option<(View, HashSet<Oid>)>>,
     retained: retained::RetainedFileLog,
+    pub(crate) write_counts: write_routes::WriteCounts,
     file_list: Mutex<large_file_list::LargeFileList>,
     /// Write-locked during eviction. Read-locked while storing content that no commit references yet.
     eviction_lock: RwLock<()>,
@@ -215,6 +218,7 @@ impl LargeFiles {
             reported_view: Mutex::default(),
             expired: Mutex::default(),
             retained,
+            write_counts: write_routes::WriteCounts::default(),
             file_list: Mutex::default(),
             eviction_lock: RwLock::default(),
         })
@@ -307,26 +311,6 @@ fn sets_copies(objects: &dyn ObjectStore, record: &Record) -> bool {
     let has_attributes = || record.name_entry().is_some_and(|p| is_attributes_file(&p));
     record.fields.xattrs.contains_key(COPIES_XATTR)
         || has_attributes() && record.all_versions().any(mentions)
-}
-
-/// Chunks and hashes an overlay file. Aborts when `should_continue` returns false.
-pub(crate) fn hash_overlay(
-    s: &OverlayFile,
-    should_continue: &dyn Fn() -> bool,
-) -> io::Result<ChunkedFile> {
-    if s.is_frozen()
-        && !s.is_watched()
-        && let Some(followed) = s.appends.finish(&*s.file()?, should_continue)?
-    {
-        return Ok(followed);
-    }
-    cut::chunk_file_into(&*s.file()?, &mut |_, _| {
-        if should_continue() {
-            Ok(())
-        } else {
-            Err(io::ErrorKind::Interrupted.into())
-        }
-    })
 }
 
 /// Computes the object id that the file's content gets when committed as `kind`.
@@ -522,42 +506,6 @@ impl LargeFiles {
         // An attribute cannot enable chunking on a volume that has chunking disabled.
         let threshold = threshold.filter(|_| self.threshold != NEVER);
         kind == FileKind::File && data.len() > threshold.unwrap_or(self.threshold)
-    }
-
-    /// Durably copies the chunks of a possibly changing overlay file into the store. Aborts when
-    /// `should_continue` returns false.
-    pub(crate) fn store_chunks(
-        &self,
-        s: &OverlayFile,
-        should_continue: &dyn Fn() -> bool,
-    ) -> VolumeResult<ChunkedFile> {
-        if s.is_watched() {
-            s.begin_snapshot()?;
-        }
-        let chunks = self.chunks()?;
-        // Store exactly the bytes that were hashed. Concurrent writes go into the next commit.
-        let mut failed = None;
-        let chunked_file = cut::chunk_file_into(&*s.file()?, &mut |chunk, bytes| {
-            if !should_continue() {
-                return Err(io::ErrorKind::Interrupted.into());
-            }
-            // The unchanged chunks of an edited copy have just come from the store.
-            let stored = if s.is_derived() {
-                chunks.put(&chunk.id, bytes).map(drop)
-            } else {
-                chunks.put_or_mend(&chunk.id, bytes)
-            };
-            stored.map_err(|e| {
-                failed = Some(e);
-                io::Error::other("cannot store a chunk")
-            })
-        });
-        if let Some(error) = failed {
-            return Err(error.into());
-        }
-        let chunked_file = chunked_file?;
-        chunks.flush()?;
-        Ok(chunked_file)
     }
 
     /// Returns whether the repository has the file's content, as a blob or as a manifest.

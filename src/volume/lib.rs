@@ -51,8 +51,8 @@ use cellfs_model::record::RecordStore;
 use cellfs_model::record::cache::TrieCache;
 use cellfs_model::record::change::RecordChange;
 use cellfs_storage::chunk::store::ChunkStore;
+use cellfs_storage::git::batch::ObjectBatch;
 use cellfs_storage::git::objects::ObjectStore;
-use cellfs_storage::git::pack;
 use cellfs_storage::git::repo::BareRepo;
 
 use crate::journal::{Journal, JournalEntry, JournalPatch};
@@ -103,7 +103,7 @@ pub use committing::settle::CloseSource;
 pub use export::{CloneFilter, ServedCommits, merge_attribute_files};
 pub use git_clients::push::RefVerdict;
 pub use git_clients::push::upstream::{UpstreamRelation, UpstreamRewrite};
-pub use inodes::append_hash::HashedChunks;
+pub use inodes::write_record::HashedChunks;
 pub use rules::ignore::LocalEntry;
 
 /// Result of an operation on a volume.
@@ -545,8 +545,8 @@ impl Volume {
         if objects.is_empty() {
             return Ok(());
         }
-        let pack = pack::encode(&objects)?;
-        self.store.hold(pack, objects)
+        let mut batch = ObjectBatch::from(objects);
+        self.store.hold(batch.encode()?, batch)
     }
 
     /// Wakes the worker because there is work to commit.
@@ -600,7 +600,9 @@ impl Volume {
     /// Fails on an object store or journal error.
     pub fn flush_all(&self) -> VolumeResult<()> {
         committing::groups::await_rest(self);
-        self.run_on_worker(|worker| worker.commit_all().and_then(|()| worker.flush_held()))?
+        committing::damaged_edits::prepare_flush(self);
+        self.run_on_worker(|worker| worker.commit_all().and_then(|()| worker.flush_held()))??;
+        committing::damaged_edits::require_none(self, None)
     }
 
     /// Commits the remaining changes and stops the worker.

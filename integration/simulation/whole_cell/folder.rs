@@ -142,6 +142,17 @@ impl Folder {
         })
     }
 
+    /// Durably changes a part of a file, or appends to it.
+    pub(super) fn write_part(&self, path: &str, at: usize, bytes: &[u8]) -> io::Result<()> {
+        let path = path.to_owned();
+        let bytes = bytes.to_vec();
+        self.call(SOON, move |user| {
+            let file = user.open_or_create(&path)?;
+            file.write_all_at(&bytes, at)?;
+            file.sync()
+        })
+    }
+
     pub(super) fn set_len(&self, path: &str, len: u64) -> io::Result<()> {
         let path = path.to_owned();
         self.call(SOON, move |user| {
@@ -379,10 +390,14 @@ impl<'a> OpenFile<'a> {
     }
 
     pub(super) fn write_all(&self, bytes: &[u8]) -> FsResult<()> {
+        self.write_all_at(bytes, 0)
+    }
+
+    fn write_all_at(&self, bytes: &[u8], at: usize) -> FsResult<()> {
         let mut offset = 0;
         while offset < bytes.len() {
             let part = &bytes[offset..bytes.len().min(offset + REQUEST_BYTES as usize)];
-            let write = || self.user.fs.write(self.ino, offset as u64, part);
+            let write = || self.user.fs.write(self.ino, (at + offset) as u64, part);
             // A disk that fills up takes only a part.
             offset += self.user.change(self.ino, write)? as usize;
         }

@@ -101,6 +101,7 @@ fn draw_thresholds(rng: &mut Rng) -> Thresholds {
         ][rng.usize(..2)],
         single_file_questions: [0, 0, usual.single_file_questions][rng.usize(..3)],
         idle_inodes: usual.idle_inodes,
+        in_place_bytes: 0,
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod departures;
 mod downloads;
+mod in_place;
 mod placement;
 mod recovery;
 mod removed_volumes;

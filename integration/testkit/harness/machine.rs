@@ -55,3 +55,33 @@ pub(crate) fn memory_mib(pid: u32) -> (u64, u64) {
     };
     (of("VmRSS:"), of("VmHWM:"))
 }
+
+/// The bytes that a process and its finished children have passed to system calls, also those for sockets and for FUSE.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct IoCount {
+    pub(crate) read: u64,
+    pub(crate) written: u64,
+}
+
+impl IoCount {
+    pub(crate) fn of(pid: u32) -> Self {
+        let text = std::fs::read_to_string(format!("/proc/{pid}/io")).expect("the process runs");
+        let field = |key: &str| {
+            let value = text.lines().find_map(|line| line.strip_prefix(key));
+            value.expect(key).trim().parse().expect("a number")
+        };
+        Self {
+            read: field("rchar:"),
+            written: field("wchar:"),
+        }
+    }
+
+    /// Returns what has been added since this count.
+    pub(crate) fn since(self, pid: u32) -> Self {
+        let now = Self::of(pid);
+        Self {
+            read: now.read - self.read,
+            written: now.written - self.written,
+        }
+    }
+}

@@ -40,7 +40,7 @@ use rustix::process::{Pid, Signal};
 use tempfile::TempDir;
 
 use cleanup::{OrphanGuard, TrackedProcess};
-pub(crate) use machine::{cpu_seconds, free_port, memory_mib};
+pub(crate) use machine::{IoCount, cpu_seconds, free_port, memory_mib};
 pub(crate) use testkit::rounds;
 pub(crate) use waiting::{wait_converged, wait_until};
 

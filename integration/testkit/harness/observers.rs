@@ -116,6 +116,20 @@ pub(crate) fn fetch_route(node: &RunningNode, route: &str, args: &[&str]) -> (u1
     (status.parse().expect("a status"), body.to_owned())
 }
 
+/// Returns the sum of the samples of a node's metrics that begin with `name`.
+pub(crate) fn read_metric(node: &RunningNode, name: &str) -> u64 {
+    let (_, page) = fetch_route(node, "/metrics", &[]);
+    let samples = page.lines().filter(|line| line.starts_with(name));
+    let values = samples.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok());
+    values.sum()
+}
+
+/// Returns how often a node has taken a step in a volume, such as `commit`.
+pub(crate) fn count_steps(node: &RunningNode, step: &str) -> u64 {
+    let family = "cellfs_volume_operation_duration_seconds_count";
+    read_metric(node, &format!("{family}{{operation=\"{step}\"}}"))
+}
+
 /// Returns the `Authorization` header for the token of `cellfs url`.
 pub(crate) fn url_token_header(node: &RunningNode, flags: &[&str]) -> String {
     let url = node.cli(&[&["url"], flags].concat());

@@ -15,7 +15,7 @@ use cellfs_base::sys;
 
 use super::gate::RequestGate;
 
-/// Raises the file creation rate by a quarter. Longer polls gain nothing.
+/// Raises the file creation rate by a tenth. Polls of 100 µs gain no more, and those of 300 µs lose.
 const POLL_DURATION: Duration = Duration::from_micros(20);
 /// Consecutive misses allowed before backing off, since programs also compute between requests.
 const MISSES_FREE: u32 = 16;
@@ -58,10 +58,6 @@ pub(super) struct DeviceFd {
     free_slots: AtomicUsize,
 }
 
-/// Polls on drop, if no request is in progress.
-#[derive(Debug)]
-pub(super) struct BusyPollGuard<'a>(pub(super) &'a DeviceFd, pub(super) &'a RequestGate);
-
 impl DeviceFd {
     /// Sets the device, and enables busy polling on a multi-core machine.
     pub(super) fn enable_polling(&self, device: RawFd) {
@@ -74,6 +70,17 @@ impl DeviceFd {
     /// Returns whether the kernel has a request that no worker has read yet.
     pub(super) fn has_queued_request(&self) -> bool {
         self.device.get().copied().is_some_and(sys::is_ready)
+    }
+
+    /// Polls after a reply, if no request is in progress.
+    pub(super) fn poll_unless_busy(&self, gate: &RequestGate) {
+        if let Some(device) = self.device.get()
+            && gate.is_empty()
+        {
+            let mut backoff = BACKOFF.get();
+            backoff.maybe_poll(|| self.poll(*device));
+            BACKOFF.set(backoff);
+        }
     }
 
     /// Polls and returns whether a request arrived.
@@ -94,18 +101,6 @@ impl DeviceFd {
         };
         self.free_slots.fetch_add(1, order);
         arrived
-    }
-}
-
-impl Drop for BusyPollGuard<'_> {
-    fn drop(&mut self) {
-        if let Some(device) = self.0.device.get()
-            && self.1.is_empty()
-        {
-            let mut backoff = BACKOFF.get();
-            backoff.maybe_poll(|| self.0.poll(*device));
-            BACKOFF.set(backoff);
-        }
     }
 }
 
@@ -142,14 +137,14 @@ mod tests {
         device_fd.device.set(device.as_raw_fd()).unwrap();
         device_fd.free_slots.store(1, Ordering::Relaxed);
         let gate = RequestGate::default();
-        drop(BusyPollGuard(&device_fd, &gate));
+        device_fd.poll_unless_busy(&gate);
         assert_eq!(BACKOFF.get().misses, 1, "nothing came");
         kernel.write_all(b"request").unwrap();
         let others = gate.enter();
-        drop(BusyPollGuard(&device_fd, &gate));
+        device_fd.poll_unless_busy(&gate);
         assert_eq!(BACKOFF.get().misses, 1, "somebody else is served");
         drop(others);
-        drop(BusyPollGuard(&device_fd, &gate));
+        device_fd.poll_unless_busy(&gate);
         assert_eq!(BACKOFF.get().misses, 0, "it came");
         assert_eq!(device_fd.free_slots.load(Ordering::Relaxed), 1);
         device_fd.free_slots.store(0, Ordering::Relaxed);

@@ -26,6 +26,8 @@ pub(super) const CREATED_HANDLE: u64 = 1;
 pub(super) const UNCACHED_APPEND_HANDLE: u64 = 3;
 /// The handle of a reader whose new access time the kernel learns at the release.
 pub(super) const PREFILLED_HANDLE: u64 = 4;
+/// The handle from `create` of a program that only writes. It bypasses the page cache, which saves a copy and a request.
+pub(super) const UNCACHED_CREATED_HANDLE: u64 = 5;
 /// A bit in the handle of a directory: listing it updates its access time.
 pub(super) const RECORDS_ACCESS: u64 = 1 << 63;
 /// The cached pages of files up to this size are dropped in order to see the next read.
@@ -195,6 +197,8 @@ impl FuseAdapter {
                         )
                     } else if appends_uncached(&this.fs, flags) {
                         (UNCACHED_APPEND_HANDLE, uncached)
+                    } else if flags & (libc::O_ACCMODE | libc::O_APPEND) == libc::O_WRONLY {
+                        (UNCACHED_CREATED_HANDLE, uncached)
                     } else {
                         (CREATED_HANDLE, FopenFlags::FOPEN_KEEP_CACHE)
                     };

@@ -8,6 +8,9 @@ use super::FuseAdapter;
 use super::reply::fail;
 use super::requester::RequestingThread;
 
+/// A read of this size is probably one of many.
+pub(super) const READ_AHEAD_BYTES_MIN: u32 = 128 << 10;
+
 /// The open file that a program reads.
 #[derive(Clone, Copy)]
 pub(super) struct ReadSource {

@@ -9,7 +9,9 @@ use cellfs_base::sync::lock;
 use cellfs_volume::fs::ReaddirEntry;
 
 use super::covered::CoveredDirectory;
-use super::{backing, busy_poll, events, gate, lock_owners, locks, mount_state, releases, wait};
+use super::{
+    backing, busy_poll, events, gate, lock_owners, locks, mount_state, releases, turns, wait,
+};
 
 /// State shared between the adapter and the mount handle, and carried over in a restart in place.
 #[derive(Debug, Default)]
@@ -17,6 +19,7 @@ pub(super) struct SharedMountState {
     pub(super) events: Arc<events::WatchEvents>,
     pub(super) gate: gate::RequestGate,
     pub(super) activity: releases::WorkerActivity,
+    pub(super) turns: Arc<turns::ReaderTurns>,
     pub(super) device: busy_poll::DeviceFd,
     pub(super) backings: backing::BackingRegistry,
     pub(super) waiters: wait::DeferredRequestPool,

@@ -8,7 +8,7 @@ use cellfs_volume::fs::{FsResult, VolumeFs};
 use fuser::{INodeNo, OpenFlags, ReplyWrite, WriteFlags};
 
 use super::FuseAdapter;
-use super::open::UNCACHED_APPEND_HANDLE;
+use super::open::{UNCACHED_APPEND_HANDLE, UNCACHED_CREATED_HANDLE};
 use super::reply::fail;
 use super::requester::RequestingThread;
 
@@ -85,7 +85,28 @@ impl FuseAdapter {
             return finish(Err(e));
         }
 
-        let is_uncached = request.handle == UNCACHED_APPEND_HANDLE && !request.is_writeback();
+        let is_direct = matches!(
+            request.handle,
+            UNCACHED_APPEND_HANDLE | UNCACHED_CREATED_HANDLE
+        );
+        let is_uncached = is_direct && !request.is_writeback();
+        if is_uncached && request.handle == UNCACHED_CREATED_HANDLE && self.fs.has_had_one_open(ino)
+        {
+            let result = request.apply(&self.fs, data);
+            // A program that opens the file from now on reads the new bytes.
+            if self.fs.has_had_one_open(ino) {
+                return finish(result);
+            }
+            return self.defer(
+                &self.shared.appenders,
+                RequestingThread::default(),
+                move |this, _| {
+                    this.invalidate_from(ino, i64::try_from(request.offset).unwrap_or(0));
+                    finish(result);
+                },
+            );
+        }
+
         let pool = match (self.fs.may_need_fetch(ino), is_uncached) {
             (true, _) => &self.shared.waiters,
             (false, true) => &self.shared.appenders,

@@ -12,7 +12,7 @@ use crate::merge::visible;
 use crate::merge::visible::VisibleEntry;
 use crate::record::model::{FileKind, Record};
 use crate::record::state::{NameEntry, RecordState};
-use crate::record::{RecordResult, RecordStore, conflict, trie};
+use crate::record::{RecordResult, RecordStore, conflict};
 
 /// A name with different visible entries in the two states.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -58,7 +58,8 @@ pub fn diff(
         out: BTreeMap::new(),
     };
     let mut own = BTreeSet::new();
-    trie::visit_differing(src, &[a.ids, b.ids], &mut |id, row: &[Option<&Record>]| {
+    src.visit_changed([a.ids, b.ids], |id, old, new| {
+        let row = [old, new];
         let is_dir = |r: &Record| id == FileId::ROOT || r.is_dir();
         let records = || row.iter().flatten();
         let moves_names = records().any(|r| is_dir(r));

@@ -16,9 +16,9 @@ use crate::merge::visible;
 use crate::merge::visible::VisibleEntry;
 use crate::record::git_tree;
 use crate::record::git_tree::{EXECUTABLE, FILE, GITLINK, GitTreeEdits, LINK, TREE, TreeEntry};
-use crate::record::model::{FileKind, NO_BLOB, Record};
+use crate::record::model::{FileKind, NO_BLOB};
 use crate::record::state::RecordState;
-use crate::record::{RecordResult, RecordStore, conflict, trie};
+use crate::record::{RecordResult, RecordStore, conflict};
 
 /// Maximum tree depth: git's `core.maxTreeDepth` minus a margin.
 const DEPTH_MAX: usize = 2000;
@@ -77,8 +77,8 @@ impl TreeProjector<'_> {
     /// Marks the old and new names of the changed records, and the names of the ancestors.
     fn find_changed(&mut self, old: &RecordState) -> RecordResult<()> {
         let roots = [old.ids, self.new.ids];
-        trie::visit_differing(self.src, &roots, &mut |_, row: &[Option<&Record>]| {
-            for (r, state) in row.iter().zip([old, self.new]) {
+        self.src.visit_changed(roots, |_, before, after| {
+            for (r, state) in [before, after].into_iter().zip([old, self.new]) {
                 // A change to a file affects every hard link.
                 let places = r.map_or(Ok(Vec::new()), |r| state.name_entries(self.src, r))?;
                 for place in places {

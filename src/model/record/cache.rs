@@ -1,9 +1,11 @@
-//! LRU cache of decoded trie nodes. Nodes are immutable, so entries never become stale.
+//! Caches of decoded trie nodes and of the latest differences between tries.
+//!
+//! Every key has the ids of immutable objects, so entries never become stale.
 
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
 use cellfs_base::bytes_lru::BytesLru;
-use cellfs_base::id::Oid;
+use cellfs_base::id::{FileId, Oid};
 use cellfs_base::sync::lock;
 use cellfs_base::thresholds::Thresholds;
 
@@ -11,11 +13,19 @@ use crate::record::model::Record;
 use crate::record::state::NameEntry;
 use crate::record::trie::TrieNode;
 
+/// The number of differences that are kept. Each weighs 1 in its cache.
+const DIFFERENCES_MAX: usize = 8;
+
+/// The records that differ between two tries: the id, the old form and the new form.
+pub(crate) type RecordDifference = Vec<(FileId, Option<Record>, Option<Record>)>;
+
 /// Thread-safe cache for the nodes of the record trie and the name trie.
 #[derive(Debug)]
 pub struct TrieCache {
     pub(crate) ids: Mutex<BytesLru<Oid, TrieNode<Record>>>,
     pub(crate) names: Mutex<BytesLru<Oid, TrieNode<NameEntry>>>,
+    /// The latest small differences. Half a dozen parts of a node ask for that of each commit.
+    pub(crate) differences: Mutex<BytesLru<[Oid; 2], Arc<RecordDifference>>>,
 }
 
 impl TrieCache {
@@ -25,6 +35,7 @@ impl TrieCache {
         Self {
             ids: Mutex::new(BytesLru::new(max)),
             names: Mutex::new(BytesLru::new(max)),
+            differences: Mutex::new(BytesLru::new(DIFFERENCES_MAX)),
         }
     }
 

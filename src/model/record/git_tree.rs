@@ -101,7 +101,7 @@ pub type GitTreeEdits = BTreeMap<Vec<u8>, Option<TreeEntry>>;
 pub fn edit(objs: &dyn ObjectStore, id: &Oid, edits: GitTreeEdits) -> RecordResult<Oid> {
     let data = objs.get(id, ObjectKind::Tree)?;
     let out = apply_edits(&data, edits).ok_or_else(|| malformed(id))?;
-    Ok(objs.put(ObjectKind::Tree, out)?)
+    Ok(objs.put_version(ObjectKind::Tree, out, id)?)
 }
 
 fn apply_edits(data: &[u8], edits: GitTreeEdits) -> Option<Vec<u8>> {

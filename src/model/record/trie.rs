@@ -171,9 +171,11 @@ fn visit_node<T: TrieEntry>(
     let fits = |at: usize, digit: u8| at >= digits || prefix.digit(at) == digit;
     match node {
         TrieNode::Leaf(leaf) => {
-            for (i, id) in leaf.ids().iter().enumerate() {
+            for i in 0..leaf.ids().len() {
                 // For a full key the caller filters by id, avoiding the cost of computing keys.
-                if digits == 0 || digits >= DIGITS || T::key(id).common_digits(prefix, 0) >= digits
+                if digits == 0
+                    || digits >= DIGITS
+                    || leaf.keys()[i].common_digits(prefix, 0) >= digits
                 {
                     f(leaf.entry(i)?.as_ref());
                 }

@@ -603,7 +603,12 @@ impl PeerContext {
                 chain: log.chain(self.me),
                 addrs: [
                     self.own_addrs(),
-                    vec![SCALABLE_MARK, RESUME_MARK, ROUTES_MARK],
+                    vec![
+                        SCALABLE_MARK,
+                        RESUME_MARK,
+                        ROUTES_MARK,
+                        super::links::hello::PACKED_MARK,
+                    ],
                     self.config.rule_marks(),
                     Vec::from_iter(
                         self.config

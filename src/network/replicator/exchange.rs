@@ -11,10 +11,11 @@ use cellfs_model::record::commit;
 use cellfs_model::record::commit::has_seen;
 use cellfs_model::record::removal::HistoryRemovals;
 use cellfs_model::record::{RecordError, RecordStore};
+use cellfs_storage::git::batch::ObjectBatch;
 use cellfs_storage::git::closure::MissingObjects;
 use cellfs_storage::git::incoming;
 use cellfs_storage::git::incoming::IncomingError;
-use cellfs_storage::git::objects::{CutStore, GitObject, ObjectError, ObjectStore};
+use cellfs_storage::git::objects::{CutStore, ObjectError, ObjectStore};
 use serde::{Deserialize, Serialize};
 
 use crate::replicator::HeadAnnouncement;
@@ -87,7 +88,7 @@ pub fn verify_pack(
     held: &dyn ObjectStore,
     cache: &TrieCache,
     heads: &[&HeadAnnouncement],
-) -> Result<(Vec<(Oid, GitObject)>, VerifiedHeads), ExchangeError> {
+) -> Result<(ObjectBatch, VerifiedHeads), ExchangeError> {
     let received = incoming::parse(pack)?;
     let checked = verify_heads(&received.layered_over(held), cache, heads)?;
     let objects = received.verified(held, &checked.roots)?;
@@ -366,10 +367,10 @@ mod tests {
         };
         let ids = closure::missing(&objs, &[id], &[]).unwrap();
         let object = |id: &Oid| (*id, objs.find(id).unwrap().unwrap());
-        let all: Vec<(Oid, GitObject)> = ids.iter().map(object).collect();
+        let all: Vec<_> = ids.iter().map(object).collect();
         assert!(all.len() > 4, "{}", all.len());
         let given = |left_out: Option<Oid>| {
-            let some: Vec<(Oid, GitObject)> = all
+            let some: Vec<_> = all
                 .iter()
                 .filter(|(id, _)| Some(*id) != left_out)
                 .cloned()
@@ -378,7 +379,7 @@ mod tests {
             verify_pack(&pack, &MemoryStore::default(), &cache, &[&notice])
         };
         let (objects, checked) = given(None).unwrap();
-        assert_eq!((objects.len(), checked.valid), (all.len(), vec![id]));
+        assert_eq!((objects.0.len(), checked.valid), (all.len(), vec![id]));
         for (left_out, object) in &all {
             let kind = object.kind;
             assert!(given(Some(*left_out)).is_err(), "without a {kind:?}");

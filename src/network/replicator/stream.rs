@@ -7,6 +7,7 @@
 //! Invariant: nothing in a spool is trusted. Objects are hashed when they enter the quarantine, and
 //! become visible only with their whole closure. Threads: any that may block.
 
+mod arrival;
 mod record;
 pub mod spool;
 #[cfg(test)]
@@ -18,14 +19,16 @@ use std::time::{Duration, Instant};
 
 use cellfs_base::compression::{self, CompressionEffort};
 use cellfs_base::id::Oid;
+use cellfs_base::limit::SMALL_FILE_BYTES_MAX;
 use cellfs_storage::git::closure::{MissingObjects, find_similar};
-use cellfs_storage::git::incoming::{
-    IncomingError, PackProgress, QuarantineBuilder, QuarantinedPack,
-};
+use cellfs_storage::git::incoming::{IncomingError, PackProgress};
 use cellfs_storage::git::objects::{ObjectError, ObjectStore};
+use cellfs_storage::git::packed_streams::{PackedStream, PackedStreams};
 use cellfs_storage::git::repo::BareRepo;
 use serde::{Deserialize, Serialize};
 
+pub use self::arrival::ReceivedObjects;
+use self::arrival::quarantine;
 use self::record::DeltaBase;
 use self::spool::FetchSpool;
 
@@ -140,24 +143,34 @@ impl SendPlan {
         }
     }
 
+    /// Appends a record. With `packed`, an object that is not worth a delta goes as it is stored.
     fn encode_record(
         &self,
-        held: &dyn ObjectStore,
+        held: &BareRepo,
+        packed: Option<&mut PackedStreams<'_>>,
         position: u32,
         out: &mut Vec<u8>,
     ) -> Result<(), ObjectError> {
         let Some((id, base)) = self.objects.get(position as usize) else {
             return Ok(());
         };
-        let object = held.find(id)?.ok_or(ObjectError::Missing(*id))?;
+        let (object, stream) = match packed.and_then(|packed| packed.find(id)) {
+            Some(PackedStream { object, stream }) => (object, Some(stream)),
+            None => (held.find(id)?.ok_or(ObjectError::Missing(*id))?, None),
+        };
+        // The receiver would compress the result of a delta, unless its pack can keep the delta.
+        let is_better_packed = |place: &DeltaBase| {
+            let is_small_file =
+                object.kind.is_blob() && object.data.len() as u64 <= SMALL_FILE_BYTES_MAX;
+            stream.is_some() && is_small_file && matches!(place, DeltaBase::Held(_))
+        };
+        let base = base.filter(|(place, _)| {
+            record::may_be_delta(object.data.len()) && !is_better_packed(place)
+        });
         // A base that cannot be read only costs bytes.
-        let base = base.filter(|_| record::may_be_delta(object.data.len()));
         let base = base.and_then(|(place, id)| Some((place, held.find(&id).ok()??.data)));
-        record::encode(
-            &object,
-            base.as_ref().map(|(place, data)| (*place, &data[..])),
-            out,
-        );
+        let base = base.as_ref().map(|(place, data)| (*place, &data[..]));
+        record::encode(&object, base, stream.as_deref().map(Vec::as_slice), out);
         Ok(())
     }
 
@@ -168,7 +181,7 @@ impl SendPlan {
     /// Fails if the store or the writer does.
     pub fn send(
         &self,
-        held: &dyn ObjectStore,
+        held: &BareRepo,
         resume: Option<ResumePoint>,
         effort: &dyn Fn() -> CompressionEffort,
         to: &mut dyn Write,
@@ -178,7 +191,13 @@ impl SendPlan {
             resume.filter(|resume| resume.plan == self.digest && resume.position.records <= count);
         let mut start = resume.map(|resume| resume.position).unwrap_or_default();
         let mut pending = Vec::new();
-        self.encode_record(held, start.records, &mut pending)?;
+        let mut current = effort();
+        let mut streams = PackedStreams::new(held);
+        let mut encode = |effort, position, out: &mut Vec<u8>| {
+            let packed = (effort == CompressionEffort::None).then_some(&mut streams);
+            self.encode_record(held, packed, position, out)
+        };
+        encode(current, start.records, &mut pending)?;
         let known = usize::try_from(start.bytes)
             .ok()
             .and_then(|len| pending.get(..len));
@@ -199,7 +218,6 @@ impl SendPlan {
             bytes_left,
         }
         .write(to)?;
-        let mut current = effort();
         let mut flushed = Instant::now();
         for next in start.records + 1..=count {
             if next == count
@@ -220,7 +238,7 @@ impl SendPlan {
                 pending.clear();
                 flushed = Instant::now();
             }
-            self.encode_record(held, next, &mut pending)?;
+            encode(current, next, &mut pending)?;
         }
         Ok(count)
     }
@@ -247,7 +265,7 @@ pub fn receive(
     from: impl Read,
     spool: &mut FetchSpool,
     progress: &PackProgress,
-) -> Result<QuarantinedPack, StreamError> {
+) -> Result<ReceivedObjects, StreamError> {
     let disk = |error: io::Error| StreamError::Invalid(error.into());
     progress.set_total(header.count);
     progress.set_done(header.start.records);
@@ -277,27 +295,4 @@ pub fn receive(
         (Err(IncomingError::Io(error)), true) => Err(StreamError::Interrupted(error)),
         (Err(error), _) => Err(error.into()),
     }
-}
-
-fn quarantine(
-    repo: &BareRepo,
-    count: u32,
-    records: &mut impl Read,
-    progress: &PackProgress,
-) -> Result<QuarantinedPack, IncomingError> {
-    let mut builder = QuarantineBuilder::new(repo, count)?;
-    for _ in 0..count {
-        let record = record::decode(records, |base| match base {
-            DeltaBase::Earlier(distance) => builder.earlier(distance),
-            DeltaBase::Held(id) => Ok(repo.find(&id)?.ok_or(ObjectError::Missing(id))?.data),
-        })?;
-        // A pack must contain the bases of its deltas.
-        let delta = match &record.base {
-            Some((DeltaBase::Earlier(distance), shared)) => Some((*distance, &shared[..])),
-            _ => None,
-        };
-        builder.add(record.kind, record.data, delta)?;
-        progress.count_object();
-    }
-    builder.finish()
 }

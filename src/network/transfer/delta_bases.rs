@@ -15,9 +15,9 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use cellfs_base::id::Oid;
 use cellfs_storage::chunk::manifest;
 use cellfs_storage::chunk::manifest::{ManifestHead, PositionedChunk};
-use cellfs_storage::chunk::splice::{BASE_BYTES_MAX, BASE_CHUNKS_MAX};
 use cellfs_storage::chunk::{ChunkId, ChunkRef};
 use cellfs_storage::git::objects::ObjectStore;
+use cellfs_storage::splice::{BASE_BYTES_MAX, BASE_CHUNKS_MAX};
 
 use super::entry::{ManifestLoadError, read_manifest_node};
 

@@ -18,10 +18,11 @@ use cellfs_base::sha256::Sha256Hasher;
 use cellfs_base::sync::{lock, read_lock};
 use cellfs_base::tasks;
 use cellfs_storage::chunk::store::{ChunkError, ChunkStore, OpenedContainer};
-use cellfs_storage::chunk::{ChunkRef, PACKED_BYTES_MAX, Sha256, splice};
+use cellfs_storage::chunk::{ChunkRef, PACKED_BYTES_MAX, Sha256};
+use cellfs_storage::splice;
 
 use self::response::{ReceivedChunk, read_response};
-use super::entry::DownloadEntry;
+use super::entry::{DownloadEntry, read_head};
 use super::{TransferContext, TransferKey, TransferMessage};
 use crate::frame;
 use crate::peers::{PeerNetwork, RecvStream, limit_silence};
@@ -34,6 +35,8 @@ use crate::transfer::wire::{
 
 /// Buffer size for hashing a file.
 const HASHED_BYTES: usize = 1 << 20;
+/// So many of the latest replaced versions are examined for a container.
+pub(super) const TRIED_VERSIONS_MAX: usize = 64;
 
 /// The connection used for a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -158,7 +161,10 @@ async fn reuse_local_chunk(shared: &Arc<TransferContext>, of: &ChunkDownload) ->
         let chunks = shared.storage.chunks(volume)?;
         shared.mark_unflushed(volume, of.chunk.id, of.chunk.len);
         // On failure the chunk is downloaded normally, and the download reports the error.
-        chunks.fill_from_store(&of.entry.sha256, of.task.chunk).ok()
+        match chunks.fill_from_store(&of.entry.sha256, of.task.chunk) {
+            Err(ChunkError::NoSuchContainer(..)) => Some(chunks.has_successor(&of.entry.sha256)),
+            filled => filled.ok(),
+        }
     });
     matches!(work.await, Ok(Some(true)))
 }
@@ -305,6 +311,10 @@ fn store(
     let fill = || chunks.fill(&entry.sha256, of.task.chunk, bytes);
     let filled = if entry.in_container {
         match fill() {
+            Err(ChunkError::NoSuchContainer(..)) if chunks.has_successor(&entry.sha256) => {
+                let at = entry.byte_range(of.task.chunk).start;
+                chunks.fill_successor(&entry.sha256, &chunk, at, bytes)
+            }
             // The container was evicted meanwhile.
             Err(ChunkError::NoSuchContainer(..)) => chunks
                 .create_container(entry.sha256, &entry.chunks)
@@ -377,16 +387,50 @@ pub(super) fn finish_packed(
 fn fill_container(chunks: &ChunkStore, entry: &DownloadEntry) -> Result<(), ChunkError> {
     let stays_packed =
         entry.defer_container || !entry.in_container && entry.len() <= PACKED_BYTES_MAX;
-    if stays_packed || chunks.is_lent(&entry.sha256) || !claim_container(chunks, entry)? {
+    let has_given_way = || entry.in_container && chunks.has_successor(&entry.sha256);
+    if stays_packed || chunks.is_lent(&entry.sha256) {
+        return Ok(());
+    }
+    let has_container = chunks.has_container(&entry.sha256, &entry.chunks);
+    if !has_container && (has_given_way() || !claim_container(chunks, entry)?) {
         return Ok(());
     }
     let count = u32::try_from(entry.chunks.len()).unwrap_or(0);
     for index in 0..count {
-        if !chunks.fill_from_store(&entry.sha256, index)? {
-            break;
+        match chunks.fill_from_store(&entry.sha256, index) {
+            Ok(true) => {}
+            Err(ChunkError::NoSuchContainer(..)) if has_given_way() => break,
+            filled => return filled.map(drop),
         }
     }
     Ok(())
+}
+
+/// Gives a version the container of one of the versions that it replaces, if that needs no copy. Blocking.
+pub(super) fn take_over_container(
+    shared: &TransferContext,
+    chunks: &ChunkStore,
+    entry: &DownloadEntry,
+    olds: &[Oid],
+) -> bool {
+    let volume = &entry.name.0;
+    let objects = shared.storage.objects(volume);
+    let Some(objects) = objects.filter(|_| entry.len() > PACKED_BYTES_MAX) else {
+        return false;
+    };
+    olds.iter().rev().take(TRIED_VERSIONS_MAX).any(|old| {
+        let Ok(head) = read_head(&*objects, old) else {
+            return false;
+        };
+        let mut taken = Ok(false);
+        let mut take = || taken = chunks.take_over_container(&head.sha256, entry.sha256, &entry.chunks);
+        if chunks.container_head(&head.sha256) == Some(*old) {
+            shared.storage.unless_container_is_open(volume, &head.sha256, &mut take);
+        }
+        taken
+            .inspect_err(|error| tracing::warn!(%volume, %error, "cannot reuse the container of an earlier version"))
+            .unwrap_or(false)
+    })
 }
 
 /// Turns a complete version into a container and releases the containers of superseded versions.
@@ -402,6 +446,7 @@ pub(super) fn finalize_version(shared: &TransferContext, name: &TransferKey, old
             // The version was evicted, or will be downloaded again.
             _ => return Ok(()),
         };
+        take_over_container(shared, &chunks, &entry, olds);
         fill_container(&chunks, &entry)?;
         chunks.flush()?;
         for old in olds.iter().filter(|o| *o != head) {

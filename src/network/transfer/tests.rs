@@ -19,8 +19,9 @@ use std::time::Duration;
 
 use cellfs_storage::chunk::manifest;
 use cellfs_storage::chunk::manifest::ManifestNodeKind;
-use cellfs_storage::chunk::{ChunkedFile, cut, splice};
+use cellfs_storage::chunk::{ChunkedFile, cut};
 use cellfs_storage::git::objects::{MemoryStore, ObjectKind};
+use cellfs_storage::splice;
 use tempfile::TempDir;
 use testkit::noise;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -58,6 +59,10 @@ impl TransferStorage for TestStorage {
 
     fn on_complete(&self, _: &VolumeName, heads: &[Oid]) {
         self.completed.lock().unwrap().push(heads.to_vec());
+    }
+
+    fn unless_container_is_open(&self, _: &VolumeName, _: &Sha256, work: &mut dyn FnMut()) {
+        work();
     }
 
     fn is_cached(&self, _: &VolumeName, _: &Oid) -> bool {

@@ -19,9 +19,9 @@ use cellfs_base::sync::lock;
 use cellfs_base::tasks;
 use cellfs_base::timeouts;
 use cellfs_storage::chunk::ChunkId;
-use cellfs_storage::chunk::splice;
-use cellfs_storage::chunk::splice::BASE_BYTES_MAX;
 use cellfs_storage::chunk::store::ChunkStore;
+use cellfs_storage::splice;
+use cellfs_storage::splice::BASE_BYTES_MAX;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::oneshot;
 

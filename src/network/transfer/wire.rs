@@ -16,7 +16,7 @@
 //! whichever is shorter.
 //!
 //! The requester holds the named delta bases. A server that also holds the bases sends a delta
-//! (`chunk::splice`) if the delta is at most half the chunk's size.
+//! (`splice`) if the delta is at most half the chunk's size.
 //!
 //! Invariant: untrusted input yields an error or a bounded value, never a panic or an allocation
 //! out of proportion to the input.
@@ -26,7 +26,7 @@ use std::time::Duration;
 use cellfs_base::id::VolumeName;
 use cellfs_base::timeouts;
 use cellfs_storage::chunk::ChunkId;
-use cellfs_storage::chunk::splice::{self, BASE_CHUNKS_MAX};
+use cellfs_storage::splice::{self, BASE_CHUNKS_MAX};
 use serde::{Deserialize, Serialize};
 
 use super::scheduler::chunk_set::{ChunkAvailability, ChunkSet};

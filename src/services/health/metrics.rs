@@ -24,6 +24,12 @@ impl HealthService {
             this.add_member_metrics(&mut page, &status);
             this.add_queue_metrics(&mut page, &status);
             add_job_metrics(&mut page, &status.jobs);
+            page.add(
+                "compressed_bytes_total",
+                "Bytes that the node has compressed, for its disk or for other nodes.",
+                &[],
+                cellfs_base::compression::compressed_bytes(),
+            );
             page.add_operations();
             Ok(page.into_text())
         })

@@ -7,33 +7,30 @@
 //! end of the file). Holes therefore need not be read, and re-chunking can stop once a new boundary
 //! coincides with an old boundary.
 //!
-//! Memory: three 3 MiB buffers plus a remainder, at most 10 MiB. Threads: the calling thread reads,
-//! splits and hashes chunks while a scoped thread computes the file's SHA-256.
+//! [`FilePass`] does the work for a file.
 
 mod growing;
+mod known;
+mod pass;
 mod prefix_hashes;
 
 use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
-use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
 use fastcdc::v2020::{Normalization, select_masks};
 use rustix::fs::SeekFrom;
 use rustix::io::Errno;
 
 pub use self::growing::GrowingFileChunker;
+pub use self::known::KnownChunks;
+pub use self::pass::{FilePass, MismatchCallback};
 use cellfs_base::sha256::Sha256Hasher;
 
-use self::prefix_hashes::ResumingHasher;
 use super::{CHUNK_BYTES_MAX, CHUNK_BYTES_MIN, CHUNK_BYTES_TARGET};
 use super::{ChunkId, ChunkRef, ChunkedFile, FILE_BYTES_MAX, Sha256};
 
-/// Bytes per read.
-const BLOCK_BYTES: usize = 2 << 20;
-/// Maximum number of read buffers.
-const BLOCKS: usize = 3;
 /// Zeros for hashing holes. Small enough to stay in the L1 cache.
 static ZEROS: [u8; 16 << 10] = [0; 16 << 10];
 
@@ -90,25 +87,6 @@ impl CdcChunker {
         (named, rest)
     }
 
-    /// Splits off every chunk unaffected by later data, and passes it to `out` and `on_chunk`.
-    /// Returns the remainder, shorter than `max`. With `last`, the file ends here and the remainder
-    /// is empty.
-    fn split_chunks<'a>(
-        &self,
-        mut bytes: &'a [u8],
-        last: bool,
-        out: &mut Vec<ChunkRef>,
-        on_chunk: &mut ChunkCallback<'_>,
-    ) -> io::Result<&'a [u8]> {
-        while !bytes.is_empty() && (last || bytes.len() >= self.max) {
-            let (chunk, rest) = self.split_first(bytes);
-            on_chunk(&chunk, &bytes[..chunk.len as usize])?;
-            out.push(chunk);
-            bytes = rest;
-        }
-        Ok(bytes)
-    }
-
     fn zero_chunk(&self) -> ChunkRef {
         self.split_first(&vec![0; self.max]).0
     }
@@ -162,20 +140,15 @@ impl<'a> ExtentScanner<'a> {
 }
 
 fn checked_len(file: &File) -> io::Result<u64> {
-    let len = file.metadata()?.len();
+    check_len(file.metadata()?.len())
+}
+
+fn check_len(len: u64) -> io::Result<u64> {
     if len > FILE_BYTES_MAX {
         let why = format!("the file has {len} bytes; the limit is {FILE_BYTES_MAX}");
         return Err(io::Error::new(io::ErrorKind::FileTooLarge, why));
     }
     Ok(len)
-}
-
-/// Input for the SHA-256 thread.
-enum HasherInput {
-    /// A block, the range to hash, and the key of the file's content up to the end of the range.
-    Bytes(Vec<u8>, Range<usize>, blake3::Hash),
-    /// The unhashed bytes in front of a hole, and the length of the hole.
-    Zeros(Vec<u8>, u64),
 }
 
 fn hash_zeros(hash: &mut Sha256Hasher, mut len: u64) {
@@ -185,49 +158,6 @@ fn hash_zeros(hash: &mut Sha256Hasher, mut len: u64) {
         hash.update(&ZEROS[..n]);
         len -= n as u64;
     }
-}
-
-/// Hashes the received parts and returns the buffers for reuse.
-fn hash_whole(parts: &Receiver<HasherInput>, back: &SyncSender<Vec<u8>>) -> Sha256 {
-    let mut hash = ResumingHasher::default();
-    for part in parts {
-        match part {
-            HasherInput::Zeros(before, len) => {
-                hash.state.update(before);
-                hash_zeros(&mut hash.state, len);
-            }
-            HasherInput::Bytes(block, fresh, prefix) => {
-                // An empty range has no cut behind the hashed bytes, so its key is out of date.
-                if !fresh.is_empty() {
-                    hash.append_block(&block[fresh], prefix);
-                }
-                // The reader drops the receiver at the end of the file.
-                let _ignored = back.send(block);
-            }
-        }
-    }
-    Sha256(hash.state.finish())
-}
-
-/// Reusable read buffers shared with the SHA-256 thread.
-struct ReadBufferPool {
-    made: usize,
-    back: Receiver<Vec<u8>>,
-}
-
-impl ReadBufferPool {
-    /// Returns a buffer, waiting for the SHA-256 thread if every buffer is in use.
-    fn next(&mut self) -> io::Result<Vec<u8>> {
-        if self.made == BLOCKS {
-            return self.back.recv().map_err(|_| hasher_died());
-        }
-        self.made += 1;
-        Ok(vec![0; BLOCK_BYTES + CHUNK_BYTES_MAX as usize])
-    }
-}
-
-fn hasher_died() -> io::Error {
-    io::Error::other("the SHA-256 thread panicked")
 }
 
 /// Computes the length, SHA-256 and chunks of a file in a single pass.
@@ -242,8 +172,8 @@ pub fn chunk_file(file: &File) -> io::Result<ChunkedFile> {
     chunk_file_with(&CdcChunker::standard(), file, &mut |_, _| Ok(()))
 }
 
-/// Like [`chunk_file`], but also passes the chunks to `on_chunk` in order. The maximum-size zero
-/// chunk may be skipped. The passed bytes match the result even under concurrent writes.
+/// Like [`chunk_file`], but also passes the chunks to `on_chunk` in order.
+/// The passed bytes match the result even under concurrent writes.
 ///
 /// # Errors
 /// See [`chunk_file`]. Also stops at the first error of `on_chunk`.
@@ -258,8 +188,14 @@ pub fn chunk_file_into(file: &File, on_chunk: &mut ChunkCallback<'_>) -> io::Res
 pub fn chunk_bytes_into(bytes: &[u8], on_chunk: &mut ChunkCallback<'_>) -> io::Result<ChunkedFile> {
     let mut chunks = Vec::new();
     let mut hash = Sha256Hasher::default();
-    let is_last = true;
-    CdcChunker::standard().split_chunks(bytes, is_last, &mut chunks, on_chunk)?;
+    let chunker = CdcChunker::standard();
+    let mut rest = bytes;
+    while !rest.is_empty() {
+        let (chunk, after) = chunker.split_first(rest);
+        on_chunk(&chunk, &rest[..chunk.len as usize])?;
+        chunks.push(chunk);
+        rest = after;
+    }
     hash.update(bytes);
     Ok(ChunkedFile {
         len: bytes.len() as u64,
@@ -276,116 +212,15 @@ fn chunk_file_with(
     file: &File,
     on_chunk: &mut ChunkCallback<'_>,
 ) -> io::Result<ChunkedFile> {
-    let len = checked_len(file)?;
-    let (to_hasher, parts) = sync_channel(BLOCKS);
-    let (back, blocks) = sync_channel(BLOCKS);
-    std::thread::scope(|s| {
-        let whole = std::thread::Builder::new()
-            .name("cellfs-sha256".to_owned())
-            .spawn_scoped(s, move || hash_whole(&parts, &back))?;
-        let mut blocks = ReadBufferPool {
-            made: 0,
-            back: blocks,
-        };
-        let chunks = read_chunks(chunker, file, len, &mut blocks, &to_hasher, on_chunk);
-        // Closing the channels ends the SHA-256 thread, also after a read error.
-        drop(to_hasher);
-        drop(blocks);
-        let sha256 = whole.join().map_err(|_| hasher_died())?;
-        Ok(ChunkedFile {
-            len,
-            sha256,
-            chunks: chunks?,
-        })
-    })
-}
-
-fn read_chunks(
-    chunker: &CdcChunker,
-    file: &File,
-    len: u64,
-    blocks: &mut ReadBufferPool,
-    to_hasher: &SyncSender<HasherInput>,
-    on_chunk: &mut ChunkCallback<'_>,
-) -> io::Result<Vec<ChunkRef>> {
-    let to_hasher = |part| to_hasher.send(part).map_err(|_| hasher_died());
-    let mut out = Vec::new();
-    // Bytes after the last boundary. Always shorter than the maximum chunk size.
-    let mut rest: Vec<u8> = Vec::new();
-    // The hashing thread stops at cuts, except after a hole: then it has this much of `rest`.
-    let mut hashed = 0;
-    let mut prefix = blake3::Hasher::new();
-    let mut in_prefix = 0;
-    let mut at = 0;
-    let mut extents = ExtentScanner::new(file, len);
-    while at < len {
-        match extents.extent_at(at)? {
-            FileExtent::Zeros(end) => {
-                let zeros = end - std::mem::replace(&mut at, end);
-                to_hasher(HasherInput::Zeros(rest[hashed..].to_vec(), zeros))?;
-                cut_zeros(chunker, zeros, at == len, &mut rest, &mut out, on_chunk)?;
-                hashed = rest.len();
-            }
-            FileExtent::Bytes(end) => {
-                let mut block = blocks.next()?;
-                let (before, fresh) = block.split_at_mut(rest.len());
-                before.copy_from_slice(&rest);
-                let want = usize::try_from(end - at).map_or(BLOCK_BYTES, |n| n.min(BLOCK_BYTES));
-                file.read_exact_at(&mut fresh[..want], at)?;
-                at += want as u64;
-                let filled = rest.len() + want;
-                let left = chunker.split_chunks(&block[..filled], at == len, &mut out, on_chunk)?;
-                rest.clear();
-                rest.extend_from_slice(left);
-                for chunk in &out[in_prefix..] {
-                    prefix.update(&chunk.id.0);
-                }
-                in_prefix = out.len();
-                let last_cut = filled - rest.len();
-                let key = prefix.finalize();
-                to_hasher(HasherInput::Bytes(block, hashed..last_cut, key))?;
-                hashed = hashed.saturating_sub(last_cut);
-            }
-        }
-    }
-    Ok(out)
-}
-
-/// Chunks the remainder `rest` followed by a hole of `zeros` bytes.
-fn cut_zeros(
-    chunker: &CdcChunker,
-    mut zeros: u64,
-    last: bool,
-    rest: &mut Vec<u8>,
-    out: &mut Vec<ChunkRef>,
-    on_chunk: &mut ChunkCallback<'_>,
-) -> io::Result<()> {
-    let mut of_zeros = 0;
-    while zeros > 0 {
-        if rest.is_empty() && zeros >= chunker.max as u64 {
-            let chunk = chunker.zero_chunk();
-            let n = (zeros - chunker.max as u64) / u64::from(chunk.len) + 1;
-            out.extend(std::iter::repeat_n(chunk, usize::try_from(n).unwrap_or(0)));
-            zeros -= n * u64::from(chunk.len);
-            continue;
-        }
-        let n = zeros.min((chunker.max - rest.len()) as u64);
-        zeros -= n;
-        let n = usize::try_from(n).unwrap_or(0);
-        of_zeros += n;
-        rest.resize(rest.len() + n, 0);
-        let is_end = last && zeros == 0;
-        let left = chunker.split_chunks(rest, is_end, out, on_chunk)?.len();
-        rest.drain(..rest.len() - left);
-        if left <= of_zeros && zeros > 0 {
-            // The boundary lies inside the hole. Count the remainder as part of the hole to reach
-            // the fast path.
-            zeros += left as u64;
-            of_zeros = 0;
-            rest.clear();
-        }
-    }
-    Ok(())
+    let pass = FilePass {
+        file,
+        len: file.metadata()?.len(),
+        known: KnownChunks::default(),
+        on_chunk,
+        on_mismatch: &mut |_, _| Ok(false),
+        should_continue: &|| true,
+    };
+    pass.run_with(chunker)
 }
 
 /// Computes the SHA-256 of a file without chunking. Holes are not read.

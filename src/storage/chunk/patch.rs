@@ -1,4 +1,4 @@
-//! Finds the few bytes in which a file differs from a chunked version of the same length.
+//! Finds the few bytes in which a file differs from a chunked version with which it begins.
 //!
 //! The search hashes the file at the old chunk boundaries. That is several times faster than
 //! chunking, and needs no SHA-256. Threads: the caller's, plus scoped threads for parts of the file.
@@ -22,8 +22,9 @@ const HEADER_BYTES: usize = 16;
 /// Bytes are compared in blocks of this size.
 const BLOCK_BYTES: usize = 64;
 const THREADS_MAX: usize = 4;
+const THREADED_BYTES_MIN: u64 = 16 << 20;
 
-/// Bytes that replace as many bytes of a file.
+/// Bytes that replace as many bytes of a file, or follow its end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BytePatch {
     /// The offset in the file.
@@ -48,6 +49,12 @@ impl BytePatch {
 #[must_use]
 pub fn are_small(patches: &[BytePatch]) -> bool {
     patches.iter().map(BytePatch::cost).sum::<usize>() <= PATCHES_BYTES_MAX
+}
+
+/// Returns whether so many appended bytes could be a patch.
+#[must_use]
+pub fn is_small_growth(bytes: u64) -> bool {
+    bytes <= PATCHES_BYTES_MAX as u64
 }
 
 /// Applies patches to `buffer`, which holds the file's bytes from offset `at`.
@@ -112,8 +119,12 @@ pub fn find_patches(
         }
         Ok(())
     };
+    let searched_bytes: u64 = searched.iter().map(|range| range.end - range.start).sum();
     let threads = std::thread::available_parallelism().map_or(1, NonZeroUsize::get);
     std::thread::scope(|scope| {
+        if searched_bytes < THREADED_BYTES_MIN {
+            return search(0, old);
+        }
         let mut at = 0;
         let mut searches = Vec::new();
         for part in old.chunks(old.len().div_ceil(threads.min(THREADS_MAX)).max(1)) {

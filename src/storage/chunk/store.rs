@@ -16,7 +16,7 @@
 //!
 //! Threads: any. Container I/O and pack reads hold no lock. A pack append holds the table lock
 //! during the write. The maintenance lock serializes `flush`, `adopt`, `create_container`, `evict`,
-//! `remove` and `reclaim`; `scrub` has a separate lock. Lock order: maintenance, table. The caller
+//! `remove` and `reclaim`; `scrub` has a separate lock. Lock order: maintenance, filling, table. The caller
 //! must ensure a single process per directory.
 //!
 //! Descriptors: packs and containers with unflushed data stay open, up to 64. Exceeding the limit
@@ -33,13 +33,14 @@ mod pack;
 pub mod partial;
 mod read;
 mod salvage;
+mod succession;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, RwLock};
 
 use container::ChunkContainer;
 pub use flush::AdoptOutcome;
@@ -117,6 +118,8 @@ struct ChunkTable {
     next_slot: u32,
     /// The slots of the containers that are or were [lent](loans).
     lent: BTreeSet<u32>,
+    /// The latest files whose container another file has [taken over](succession), each with that file.
+    successions: VecDeque<(Sha256, Sha256)>,
 }
 
 impl ChunkTable {
@@ -297,6 +300,8 @@ pub struct ChunkStore {
     pub partial: partial::PartialChunks,
     table: Mutex<ChunkTable>,
     maintenance: Mutex<()>,
+    /// Read-locked while a chunk is written into a container.
+    filling: RwLock<()>,
     scrub: Mutex<Option<maintenance::ScrubCursor>>,
     damage: AtomicU64,
     pack_bytes_max: u64,
@@ -326,6 +331,7 @@ impl ChunkStore {
             partial: partial::PartialChunks::open(dir.join("partial")),
             table: Mutex::new(read().map_err(io_error("open the chunk store"))?),
             maintenance: Mutex::default(),
+            filling: RwLock::default(),
             scrub: Mutex::default(),
             damage: AtomicU64::new(0),
             pack_bytes_max,
@@ -519,7 +525,11 @@ impl ChunkStore {
         self.damage.fetch_add(1, Ordering::Relaxed);
         let mut t = self.table();
         if let ChunkLocation::Container { slot, index } = location {
-            t.set_present(slot, index, false);
+            match t.containers.get_mut(&slot) {
+                // A durable mark would tell a recovery that the writer has changed the chunk.
+                Some(container) if container.is_lent => container.set(index, false),
+                _ => t.set_present(slot, index, false),
+            }
         }
         if !t.is_at(id, location) {
             return;

@@ -8,6 +8,7 @@ mod builder;
 
 use std::collections::BTreeSet;
 use std::io::{self, BufRead, BufReader, Read, Write};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use flate2::{Decompress, FlushDecompress, Status};
@@ -15,6 +16,7 @@ use gix_hash::Kind::Sha1;
 use gix_pack::data::Entry;
 
 pub use self::builder::QuarantineBuilder;
+use super::batch::{BatchedObject, ObjectBatch, ObjectForm};
 use super::check;
 use super::closure::{self, MissingObjects, verify};
 use super::objects::{
@@ -24,7 +26,7 @@ pub use super::pack::SharedRange;
 use cellfs_base::id::Oid;
 use cellfs_base::limit::OBJECT_BYTES_MAX;
 
-use super::pack::{self, EntryEncoder, PackWriter, WrittenPack, whole_header};
+use super::pack::{self, PackWriter, WrittenPack, whole_header};
 use super::repo::BareRepo;
 
 /// Larger blobs are hashed while streaming instead of being inflated into memory.
@@ -54,10 +56,11 @@ pub enum IncomingError {
 }
 
 /// A small, well-formed pack held in memory.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct InMemoryPack {
     ids: BTreeSet<Oid>,
     objects: MemoryStore,
+    batch: ObjectBatch,
 }
 
 /// A received, well-formed pack. Not yet durable or visible.
@@ -199,7 +202,11 @@ pub fn receive_with_progress(
     let count = stream.read_count()?;
     progress.set_total(count);
     let mut writer = PackWriter::create(&repo.incoming_dir(), count)?;
-    let (ids, structure) = stream.read_objects(count, Some(&mut writer), progress)?;
+    let InMemoryPack {
+        ids,
+        objects: structure,
+        ..
+    } = stream.read_objects(count, Some(&mut writer), progress)?;
     Ok(QuarantinedPack {
         pack: writer.close()?,
         ids,
@@ -231,14 +238,15 @@ pub fn check_sendable(repo: &BareRepo, new: &[Oid], have: &[Oid]) -> Result<(), 
 pub fn parse(bytes: &[u8]) -> Result<InMemoryPack, IncomingError> {
     let mut stream = PackStreamReader::new(bytes);
     let count = stream.read_count()?;
-    let (ids, objects) = stream.read_objects(count, None, &PackProgress::default())?;
-    Ok(InMemoryPack { ids, objects })
+    stream.read_objects(count, None, &PackProgress::default())
 }
 
 /// Parses a pack stream, and computes its checksum on the way.
 struct PackStreamReader<R> {
     inner: BufReader<R>,
     hash: gix_hash::Hasher,
+    /// The output of one call of zlib.
+    inflated: Vec<u8>,
 }
 
 impl<R: Read> PackStreamReader<R> {
@@ -246,6 +254,7 @@ impl<R: Read> PackStreamReader<R> {
         Self {
             inner: BufReader::with_capacity(64 << 10, from),
             hash: gix_hash::hasher(Sha1),
+            inflated: vec![0; 32 << 10],
         }
     }
 
@@ -258,23 +267,31 @@ impl<R: Read> PackStreamReader<R> {
     }
 
     /// Reads the rest of the stream. Returns every id, and the objects except the blobs that
-    /// `writer` stores.
+    /// `writer` stores. With a writer, the result has no batch.
     fn read_objects(
         mut self,
         count: u32,
         mut writer: Option<&mut PackWriter>,
         progress: &PackProgress,
-    ) -> Result<(BTreeSet<Oid>, MemoryStore), IncomingError> {
+    ) -> Result<InMemoryPack, IncomingError> {
         let mut ids = BTreeSet::new();
         let objects = MemoryStore::default();
+        let mut batch = ObjectBatch::default();
         let mut entry = Vec::new();
         for _ in 0..count {
-            let (id, kept) = self.read_object(&mut entry, writer.is_none())?;
+            let read = |zlib: &mut Decompress| self.read_object(zlib, &mut entry, writer.is_none());
+            let (id, kept) = pack::with_inflater(read)?;
             if let Some(writer) = &mut writer {
                 writer.add_compressed(id, &entry)?;
             }
             if let Some(o) = kept {
                 check::object(&id, o.kind, &o.data)?;
+                if writer.is_none() {
+                    let header_len = whole_header(o.kind).size(o.data.len() as u64);
+                    let form = ObjectForm::Compressed(Arc::new(entry[header_len..].to_vec()));
+                    let object = o.clone();
+                    batch.0.push(BatchedObject { id, object, form });
+                }
                 if o.kind != ObjectKind::Blob || writer.is_none() {
                     objects.insert(id, o);
                 }
@@ -291,7 +308,11 @@ impl<R: Read> PackStreamReader<R> {
         if ours != Oid::from(theirs) {
             return Err(format_error("checksum mismatch"));
         }
-        Ok((ids, objects))
+        Ok(InMemoryPack {
+            ids,
+            objects,
+            batch,
+        })
     }
 
     fn read_hashed<const N: usize>(&mut self) -> io::Result<[u8; N]> {
@@ -325,6 +346,7 @@ impl<R: Read> PackStreamReader<R> {
     /// that is not to be kept.
     fn read_object(
         &mut self,
+        z: &mut Decompress,
         entry: &mut Vec<u8>,
         keeps_large_blobs: bool,
     ) -> Result<(Oid, Option<GitObject>), IncomingError> {
@@ -335,8 +357,7 @@ impl<R: Read> PackStreamReader<R> {
         hash.update(format!("{kind} {size}\0").as_bytes());
         let keep = kind != ObjectKind::Blob || size <= BUFFERED_BLOB_BYTES_MAX || keeps_large_blobs;
         let mut kept = Vec::new();
-        let mut z = Decompress::new(true);
-        let mut out = vec![0; 64 << 10];
+        let out = &mut self.inflated;
         loop {
             let input = self.inner.fill_buf()?;
             if input.is_empty() {
@@ -344,7 +365,7 @@ impl<R: Read> PackStreamReader<R> {
             }
             let before_in = z.total_in();
             let before_out = z.total_out();
-            let status = z.decompress(input, &mut out, FlushDecompress::None);
+            let status = z.decompress(input, out, FlushDecompress::None);
             let status = status.map_err(format_error)?;
             let used = usize::try_from(z.total_in() - before_in).unwrap_or(0);
             let made = usize::try_from(z.total_out() - before_out).unwrap_or(0);
@@ -480,9 +501,41 @@ impl InMemoryPack {
         self,
         held: &dyn ObjectStore,
         want: &[Oid],
-    ) -> Result<Vec<(Oid, GitObject)>, IncomingError> {
-        verify(&self.layered_over(held), held, want, &self.ids)?;
-        Ok(self.objects.into_objects())
+    ) -> Result<ObjectBatch, IncomingError> {
+        self.verify(held, want)?;
+        Ok(self.batch)
+    }
+
+    /// Verifies the closure of `want` against the pack and `held`.
+    ///
+    /// # Errors
+    /// Reports the first missing or malformed object.
+    pub fn verify(&self, held: &dyn ObjectStore, want: &[Oid]) -> Result<(), IncomingError> {
+        Ok(verify(&self.layered_over(held), held, want, &self.ids)?)
+    }
+
+    /// Hashes, checks and adds an object.
+    ///
+    /// # Errors
+    /// Fails for a malformed or repeated object.
+    pub fn add(&mut self, object: GitObject, form: ObjectForm) -> Result<(), IncomingError> {
+        let id = builder::check_new(&object, &mut self.ids)?;
+        self.objects.insert(id, object.clone());
+        self.batch.0.push(BatchedObject { id, object, form });
+        Ok(())
+    }
+
+    /// Returns an added object. The latest object has the distance 1.
+    #[must_use]
+    pub fn earlier(&self, distance: u32) -> Option<&BatchedObject> {
+        let all = &self.batch.0;
+        all.get(all.len().checked_sub(distance as usize)?)
+    }
+
+    /// Returns the objects with their encodings, without checking connectivity.
+    #[must_use]
+    pub fn into_batch(self) -> ObjectBatch {
+        self.batch
     }
 
     /// Returns the objects without checking connectivity.
@@ -551,12 +604,11 @@ pub fn send_listed(
     let count = u32::try_from(ids.len()).map_err(|_| format_error("too many objects"))?;
     let mut out = gix_hash::io::Write::new(to, Sha1);
     out.write_all(&pack::encode_header(count))?;
-    let mut encoder = EntryEncoder::new();
     let mut entry = Vec::new();
     for id in ids {
         let object = held.find(id)?.ok_or(ObjectError::Missing(*id))?;
         entry.clear();
-        encoder.append(whole_header(object.kind), &object.data, &mut entry)?;
+        pack::append_entry(whole_header(object.kind), &object.data, &mut entry)?;
         out.write_all(&entry)?;
     }
     pack::write_trailer(out)?;

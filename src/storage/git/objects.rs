@@ -88,6 +88,19 @@ pub trait ObjectStore: Send + Sync {
     /// Fails if the store cannot be written.
     fn put(&self, kind: ObjectKind, data: Vec<u8>) -> Result<Oid, ObjectError>;
 
+    /// Like [`Self::put`], for a new version of the object `earlier`.
+    ///
+    /// # Errors
+    /// Fails if the store cannot be written.
+    fn put_version(
+        &self,
+        kind: ObjectKind,
+        data: Vec<u8>,
+        _earlier: &Oid,
+    ) -> Result<Oid, ObjectError> {
+        self.put(kind, data)
+    }
+
     /// Returns whether the object is present.
     ///
     /// # Errors
@@ -175,6 +188,8 @@ pub fn split_mode(entry: &[u8]) -> Option<(u32, &[u8])> {
 #[derive(Default)]
 pub struct MemoryStore {
     map: RwLock<HashMap<Oid, GitObject>>,
+    /// For each staged version of an object, the latest earlier version that is not staged.
+    stored_versions: RwLock<HashMap<Oid, Oid>>,
     base: Option<Arc<dyn ObjectStore>>,
 }
 
@@ -186,6 +201,7 @@ impl MemoryStore {
     pub fn over(base: Arc<dyn ObjectStore>) -> Self {
         Self {
             map: RwLock::default(),
+            stored_versions: RwLock::default(),
             base: Some(base),
         }
     }
@@ -194,6 +210,12 @@ impl MemoryStore {
     #[must_use]
     pub fn staged(&self, id: &Oid) -> Option<GitObject> {
         read_lock(&self.map).get(id).cloned()
+    }
+
+    /// Returns the version of the base store from which a staged object was made.
+    #[must_use]
+    pub fn stored_version(&self, id: &Oid) -> Option<Oid> {
+        read_lock(&self.stored_versions).get(id).copied()
     }
 
     /// Stages an object under a precomputed id, ignoring the base store.
@@ -246,6 +268,20 @@ impl ObjectStore for MemoryStore {
         };
         if !known {
             self.insert(id, GitObject::new(kind, data));
+        }
+        Ok(id)
+    }
+
+    fn put_version(
+        &self,
+        kind: ObjectKind,
+        data: Vec<u8>,
+        earlier: &Oid,
+    ) -> Result<Oid, ObjectError> {
+        let id = self.put(kind, data)?;
+        let stored = self.stored_version(earlier).unwrap_or(*earlier);
+        if self.staged(&id).is_some() {
+            write_lock(&self.stored_versions).insert(id, stored);
         }
         Ok(id)
     }

@@ -9,6 +9,7 @@
 //! pack is therefore deleted, and a retry writes a new file.
 
 pub(super) mod delta;
+mod entry;
 
 use std::collections::HashMap;
 use std::fs::{self, File};
@@ -18,7 +19,6 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use flate2::bufread::ZlibDecoder;
-use flate2::{Compress, Compression, FlushCompress, Status};
 use gix_hash::Kind::Sha1;
 use gix_hash::io::Write as HashingWriter;
 use gix_pack::data::entry::Header;
@@ -26,6 +26,8 @@ use gix_pack::data::{Entry, Version};
 use tempfile::TempPath;
 
 pub use self::delta::SharedRange;
+pub use self::entry::decompress;
+pub(super) use self::entry::{append_entry, compress, with_inflater};
 use cellfs_base::bytes_lru::BytesLru;
 use cellfs_base::id::Oid;
 use cellfs_base::io_error::ignore_not_found;
@@ -40,15 +42,8 @@ const DELTA_DEPTH_MAX: u8 = 32;
 /// A smaller object is read faster whole, and a delta would save little.
 const DELTA_OBJECT_BYTES_MIN: usize = 1024;
 
-/// A longer tree is stored without compression. Most of it is ids, and each commit stores a new version.
-const COMPRESSED_TREE_BYTES_MAX: usize = 32 << 10;
-
-/// A shorter entry is stored without compression. Resetting zlib would take longer than all other work on the entry.
-const COMPRESSED_BYTES_MIN: usize = 200;
 /// The memory for the objects that were read back from a received pack, which are the bases of the next ones.
 const READ_BACK_BYTES_MAX: usize = 16 << 20;
-/// The most output of one call of zlib.
-const ZLIB_STEP_BYTES: usize = 256 << 10;
 
 /// Makes temporary file names unique among concurrent writers.
 static SERIAL: AtomicU64 = AtomicU64::new(0);
@@ -61,7 +56,6 @@ pub struct PackWriter {
     announced: u32,
     entries: Vec<PackIndexEntry>,
     deltas: DeltaEntries,
-    encoder: EntryEncoder,
     scratch: Vec<u8>,
 }
 
@@ -175,7 +169,6 @@ impl PackWriter {
             announced: count,
             entries: Vec::with_capacity((count as usize).min(1 << 16)),
             deltas: DeltaEntries::default(),
-            encoder: EntryEncoder::new(),
             scratch: Vec::new(),
         })
     }
@@ -198,10 +191,24 @@ impl PackWriter {
         self.add_entry(id, whole_header(kind), data)
     }
 
+    /// Adds an object whose zlib stream is at hand.
+    ///
+    /// # Errors
+    /// Fails on I/O errors.
+    pub fn add_stream(&mut self, id: Oid, object: &GitObject, stream: &[u8]) -> io::Result<()> {
+        let mut entry = std::mem::take(&mut self.scratch);
+        entry.clear();
+        whole_header(object.kind).write_to(object.data.len() as u64, &mut entry)?;
+        entry.extend_from_slice(stream);
+        let done = self.add_compressed(id, &entry);
+        self.scratch = entry;
+        done
+    }
+
     fn add_entry(&mut self, id: Oid, header: Header, data: &[u8]) -> io::Result<()> {
         let mut entry = std::mem::take(&mut self.scratch);
         entry.clear();
-        self.encoder.append(header, data, &mut entry)?;
+        append_entry(header, data, &mut entry)?;
         let done = self.add_compressed(id, &entry);
         self.scratch = entry;
         done
@@ -218,6 +225,20 @@ impl PackWriter {
         data: &[u8],
         position: usize,
         shared: &[SharedRange],
+    ) -> io::Result<()> {
+        self.add_delta(id, kind, data, position, &|base_len| {
+            delta::encode(base_len, data, shared)
+        })
+    }
+
+    /// Like [`Self::add_similar`]. `encode` gets the length of the base, and returns the delta.
+    pub(super) fn add_delta(
+        &mut self,
+        id: Oid,
+        kind: ObjectKind,
+        data: &[u8],
+        position: usize,
+        encode: &dyn Fn(usize) -> Vec<u8>,
     ) -> io::Result<()> {
         if data.len() < DELTA_OBJECT_BYTES_MIN {
             return self.add_with_id(id, kind, data);
@@ -238,7 +259,7 @@ impl PackWriter {
             return self.add_with_id(id, kind, data);
         }
 
-        let instructions = delta::encode(base_len, data, shared);
+        let instructions = encode(base_len);
         let base_distance = self.offset - base_offset;
         let header = Header::OfsDelta { base_distance };
         let described = DeltaEntry {
@@ -502,9 +523,8 @@ fn remove(path: &Path) -> io::Result<()> {
 pub fn encode(objects: &[(Oid, GitObject)]) -> io::Result<Vec<u8>> {
     let count = u32::try_from(objects.len()).map_err(io::Error::other)?;
     let mut out = encode_header(count).to_vec();
-    let mut encoder = EntryEncoder::new();
     for (_, object) in objects {
-        encoder.append(whole_header(object.kind), &object.data, &mut out)?;
+        append_entry(whole_header(object.kind), &object.data, &mut out)?;
     }
     out.extend_from_slice(checksum(&out)?.as_slice());
     Ok(out)
@@ -537,72 +557,6 @@ pub(super) fn write_trailer<W: Write>(mut out: HashingWriter<W>) -> io::Result<(
     let checksum = out.hash.try_finalize().map_err(io::Error::other)?;
     out.inner.write_all(checksum.as_slice())?;
     Ok((out.inner, checksum))
-}
-
-/// Encodes the entries of a pack. The state of zlib is large, so all entries share one.
-pub(super) struct EntryEncoder(Compress);
-
-impl EntryEncoder {
-    pub(super) fn new() -> Self {
-        Self(Compress::new(Compression::new(1), true))
-    }
-
-    /// Appends the header and the zlib stream of an entry.
-    pub(super) fn append(
-        &mut self,
-        header: Header,
-        data: &[u8],
-        out: &mut Vec<u8>,
-    ) -> io::Result<()> {
-        header.write_to(data.len() as u64, out)?;
-        if let Ok(len) = u8::try_from(data.len())
-            && data.len() < COMPRESSED_BYTES_MIN
-        {
-            append_stored(len, data, out);
-            return Ok(());
-        }
-
-        let mut stored;
-        let zlib = if header == Header::Tree && data.len() > COMPRESSED_TREE_BYTES_MAX {
-            stored = Compress::new(Compression::none(), true);
-            &mut stored
-        } else {
-            self.0.reset();
-            &mut self.0
-        };
-        loop {
-            let done = usize::try_from(zlib.total_in()).map_err(io::Error::other)?;
-            let rest = data.get(done..).unwrap_or_default();
-            let start = out.len();
-            let before = zlib.total_out();
-            // `compress_vec` would clear all spare capacity, which is that of the largest entry so far.
-            out.resize(start + (rest.len() + 256).min(ZLIB_STEP_BYTES), 0);
-            let status = zlib.compress(rest, &mut out[start..], FlushCompress::Finish);
-            out.truncate(
-                start + usize::try_from(zlib.total_out() - before).map_err(io::Error::other)?,
-            );
-            if status.map_err(io::Error::other)? == Status::StreamEnd {
-                return Ok(());
-            }
-        }
-    }
-}
-
-/// Appends a zlib stream (RFC 1950) with one final block that is not compressed (RFC 1951, section 3.2.4).
-fn append_stored(len: u8, data: &[u8], out: &mut Vec<u8>) {
-    const ADLER_MODULUS: u32 = 65_521;
-    out.extend_from_slice(&[0x78, 0x01, 0x01, len, 0, !len, 0xff]);
-    out.extend_from_slice(data);
-
-    // Neither sum can overflow with so few bytes.
-    let mut low = 1;
-    let mut high = 0;
-    for byte in data {
-        low += u32::from(*byte);
-        high += low;
-    }
-    let checksum = (high % ADLER_MODULUS) << 16 | (low % ADLER_MODULUS);
-    out.extend_from_slice(&checksum.to_be_bytes());
 }
 
 /// Writes a pack index without syncing. `entries` must be sorted by id.

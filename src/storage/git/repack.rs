@@ -434,7 +434,7 @@ mod tests {
                 let id = crate::git::objects::id_of(kind, &data);
                 (id, crate::git::objects::GitObject { kind, data })
             };
-            repo.flush((0..50).map(version).collect()).unwrap();
+            repo.flush(Vec::from_iter((0..50).map(version))).unwrap();
         }
         assert!(has_many_unsearched_packs(&repo));
         repack(&repo).unwrap();

@@ -17,6 +17,7 @@ use gix_odb::store::init::{Options, Slots};
 use gix_pack::Find;
 use gix_pack::cache::lru::MemoryCappedHashmap;
 
+use super::batch::{ObjectBatch, ObjectForm};
 use super::objects::{GitObject, ObjectError, ObjectKind, ObjectStore};
 use super::pack::{PackWriter, SyncedPack, read_entry, read_entry_header, sweep};
 use super::salvage::ObjectSalvager;
@@ -402,12 +403,12 @@ impl BareRepo {
     /// Returns the error of `log` without holding the objects.
     pub fn hold<E>(
         &self,
-        objects: Vec<(Oid, GitObject)>,
+        objects: impl Into<ObjectBatch>,
         log: impl FnOnce() -> Result<u64, E>,
     ) -> Result<(), E> {
         // Journal under the lock, so a concurrent journal trim sees the entry as still needed.
         let mut tail = write_lock(&self.tail);
-        tail.add(log()?, objects);
+        tail.add(log()?, objects.into());
         Ok(())
     }
 
@@ -440,37 +441,43 @@ impl BareRepo {
         let _guard = lock(&self.flushing);
         let distinct = std::collections::BTreeSet::from_iter(ids);
         let find = |id: &Oid| Some((*id, self.find_held(id)?));
-        self.flush(distinct.into_iter().filter_map(find).collect())?;
+        self.flush(Vec::from_iter(distinct.into_iter().filter_map(find)))?;
         write_lock(&self.tail).forget(ids);
         Ok(())
     }
 
     fn find_held(&self, id: &Oid) -> Option<GitObject> {
-        read_lock(&self.tail).find(id).cloned()
+        Some(read_lock(&self.tail).find(id)?.object.clone())
+    }
+
+    /// Returns a held object and its encoding.
+    pub(super) fn find_held_form(&self, id: &Oid) -> Option<(GitObject, ObjectForm)> {
+        let tail = read_lock(&self.tail);
+        tail.find(id)
+            .map(|each| (each.object.clone(), each.form.clone()))
     }
 
     /// Durably writes `objects` as a single pack.
     ///
     /// # Errors
     /// Fails on I/O errors, without making any object visible.
-    pub fn flush(&self, objects: Vec<(Oid, GitObject)>) -> io::Result<()> {
-        if objects.is_empty() {
+    pub fn flush(&self, objects: impl Into<ObjectBatch>) -> io::Result<()> {
+        let objects = objects.into();
+        if objects.0.is_empty() {
             return Ok(());
         }
         self.write_pack(&objects)?;
         let mut recent = lock(&self.recent);
-        for (id, object) in objects {
+        for (id, object) in objects.into_objects() {
             recent.put(id, object);
         }
         Ok(())
     }
 
-    fn write_pack(&self, objects: &[(Oid, GitObject)]) -> io::Result<()> {
-        let count = u32::try_from(objects.len()).map_err(io::Error::other)?;
+    fn write_pack(&self, objects: &ObjectBatch) -> io::Result<()> {
+        let count = u32::try_from(objects.0.len()).map_err(io::Error::other)?;
         let mut writer = PackWriter::create(&self.incoming_dir(), count)?;
-        for (id, object) in objects {
-            writer.add_with_id(*id, object.kind, &object.data)?;
-        }
+        objects.write_to(&mut writer)?;
         self.install(writer.finish()?)
     }
 
@@ -554,7 +561,7 @@ impl ObjectStore for BareRepo {
     fn put(&self, kind: ObjectKind, data: Vec<u8>) -> Result<Oid, ObjectError> {
         let id = super::objects::id_of(kind, &data);
         if !self.has(&id)? {
-            let written = self.write_pack(&[(id, GitObject::new(kind, data))]);
+            let written = self.write_pack(&vec![(id, GitObject::new(kind, data))].into());
             written.map_err(|e| ObjectError::store("writing an object", e))?;
         }
         Ok(id)

@@ -7,17 +7,21 @@
 //! Invariant: an object is held from before the first reference until the object's pack is durable.
 //! The repository provides the locking.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::time::Instant;
 
 use cellfs_base::id::Oid;
 
-use super::objects::GitObject;
+use super::batch::{BatchedObject, ObjectBatch};
+
+/// A pack must contain the bases of its deltas, so each pack has a whole version of a tree. From this size, that costs more
+/// than the rest of the pack.
+const WIDE_TREE_BYTES_MIN: usize = 64 << 10;
 
 /// Journaled objects not yet written to a pack.
 #[derive(Debug, Default)]
 pub(super) struct HeldObjects {
-    objects: HashMap<Oid, GitObject>,
+    objects: HashMap<Oid, BatchedObject>,
     batches: VecDeque<HeldBatch>,
     bytes: usize,
 }
@@ -28,6 +32,7 @@ struct HeldBatch {
     entry: u64,
     since: Instant,
     ids: Vec<Oid>,
+    has_wide_delta: bool,
 }
 
 /// Age and size of the objects waiting for a pack.
@@ -39,10 +44,12 @@ pub struct HeldBacklog {
     pub since: Instant,
     /// Total uncompressed size of the objects.
     pub bytes: usize,
+    /// When the latest delta of a wide tree was added.
+    pub wide_delta_at: Option<Instant>,
 }
 
 impl HeldObjects {
-    pub(super) fn find(&self, id: &Oid) -> Option<&GitObject> {
+    pub(super) fn find(&self, id: &Oid) -> Option<&BatchedObject> {
         self.objects.get(id)
     }
 
@@ -50,11 +57,13 @@ impl HeldObjects {
         self.objects.keys()
     }
 
-    pub(super) fn add(&mut self, entry: u64, objects: Vec<(Oid, GitObject)>) {
-        let ids = objects.iter().map(|(id, _)| *id).collect();
-        for (id, o) in objects {
-            let len = o.data.len();
-            if self.objects.insert(id, o).is_none() {
+    pub(super) fn add(&mut self, entry: u64, batch: ObjectBatch) {
+        let ids = batch.0.iter().map(|each| each.id).collect();
+        let mut has_wide_delta = false;
+        for each in batch.0 {
+            let len = each.object.data.len();
+            has_wide_delta |= each.is_delta() && len >= WIDE_TREE_BYTES_MIN;
+            if self.objects.insert(each.id, each).is_none() {
                 self.bytes += len;
             }
         }
@@ -62,22 +71,29 @@ impl HeldObjects {
             entry,
             since: Instant::now(),
             ids,
+            has_wide_delta,
         });
     }
 
     pub(super) fn backlog(&self) -> Option<HeldBacklog> {
         let first = self.batches.front()?;
+        let wide = self.batches.iter().rfind(|batch| batch.has_wide_delta);
         Some(HeldBacklog {
             entry: first.entry,
             since: first.since,
             bytes: self.bytes,
+            wide_delta_at: wide.map(|batch| batch.since),
         })
     }
 
-    /// Returns the batch count, for [`Self::mark_packed`], and the held objects.
-    pub(super) fn snapshot(&self) -> (usize, Vec<(Oid, GitObject)>) {
-        let objects = self.objects.iter().map(|(id, o)| (*id, o.clone()));
-        (self.batches.len(), objects.collect())
+    /// Returns the batch count, for [`Self::mark_packed`], and the held objects in the order of their arrival.
+    pub(super) fn snapshot(&self) -> (usize, ObjectBatch) {
+        let mut seen = HashSet::new();
+        let ids = self.batches.iter().flat_map(|batch| &batch.ids);
+        let objects = ids
+            .filter(|id| seen.insert(*id))
+            .filter_map(|id| self.objects.get(id));
+        (self.batches.len(), ObjectBatch(objects.cloned().collect()))
     }
 
     /// Releases the oldest `batches` batches once a durable pack contains the objects.
@@ -91,8 +107,8 @@ impl HeldObjects {
     /// Releases objects that a durable pack has.
     pub(super) fn forget(&mut self, ids: &[Oid]) {
         for id in ids {
-            if let Some(object) = self.objects.remove(id) {
-                self.bytes -= object.data.len();
+            if let Some(each) = self.objects.remove(id) {
+                self.bytes -= each.object.data.len();
             }
         }
     }

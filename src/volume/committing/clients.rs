@@ -11,7 +11,6 @@ use cellfs_base::path::VolumePath;
 use super::apply_changes::ChangeMaker;
 use crate::history::threshold::ThresholdResolver;
 use crate::history::view::View;
-use crate::history::writer::CommitWriter;
 use crate::{Volume, VolumeResult};
 
 const RUNNING_SAVE_POLL: Duration = Duration::from_millis(2);
@@ -41,10 +40,12 @@ impl Volume {
         drop(table);
         let withdrawals = self.leases.withdrawal_count();
         super::groups::await_rest(self);
+        super::damaged_edits::prepare_flush(self);
         self.run_on_worker(|worker| {
             worker.commit_open_files()?;
-            worker.flush_held()
+            worker.flush_unless_waiting()
         })??;
+        super::damaged_edits::require_none(self, Some(path))?;
         if self.ordered().leases_around(path).is_empty() {
             Ok(())
         } else {

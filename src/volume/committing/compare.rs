@@ -13,6 +13,7 @@ use cellfs_storage::chunk::manifest;
 use crate::inodes::inode::InodeNumber;
 use crate::inodes::inode_table::InodeTable;
 use crate::inodes::overlay_file::OverlayFile;
+use crate::large::hashing::PassLimits;
 use crate::{Volume, VolumeResult, large};
 
 /// Files above this size are compared only after a pause, because the next edit often follows.
@@ -37,12 +38,16 @@ fn committed_content(table: &InodeTable, ino: InodeNumber) -> Option<(FileKind, 
 }
 
 fn hash_content(
+    volume: &Volume,
     file: &OverlayFile,
     kind: FileKind,
     goes_on: &dyn Fn() -> bool,
 ) -> VolumeResult<Oid> {
     match kind {
-        FileKind::Large => Ok(manifest::head_id(&large::hash_overlay(file, goes_on)?)),
+        FileKind::Large => {
+            let limits = PassLimits::in_background(goes_on);
+            Ok(manifest::head_id(&volume.large.hash_overlay(file, limits)?))
+        }
         _ => large::content_id(kind, &*file.file()?),
     }
 }
@@ -81,7 +86,7 @@ impl Volume {
             let writes = file.write_count();
             drop(table);
             let is_wanted = || goes_on() && file.write_count() == writes;
-            let found = hash_content(&file, kind, &is_wanted);
+            let found = hash_content(self, &file, kind, &is_wanted);
             // A detected write leads to a commit of its own. An unreadable file counts as changed,
             // so that the commit reports the error.
             if is_wanted() && found.ok() != Some(blob) {

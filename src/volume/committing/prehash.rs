@@ -5,11 +5,11 @@
 //! time:
 //!
 //! - A file that becomes a container in place is frozen and then hashed ([`crate::large::containers`]).
-//! - A file that may still change has the chunks copied into the store while hashing. Writes since
-//!   the start of hashing belong to the next commit, and are journaled as such before the current
+//! - A file that may still change has the chunks copied into the store while hashing, unless it only
+//!   [grows](crate::large::in_place). Writes since the start of hashing belong to the next commit, and are journaled as such before the current
 //!   commit ([`Volume::carry_over_writes`]).
 //!
-//! Between these tasks, the thread hashes new files while they are written ([`crate::inodes::append_hash`]).
+//! Between these tasks, the thread hashes new files while they are written ([`crate::inodes::write_record`]).
 //! When idle, the thread converts unused overlay files to containers and removes duplicate chunks
 //! from packs. An explicit commit of closed files hashes on the worker instead, and the caller
 //! waits.
@@ -17,7 +17,6 @@
 //! Invariant: at most one prehash thread runs per volume, and the thread ends before the volume
 //! stops.
 
-use std::fs::File;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
@@ -28,11 +27,13 @@ use cellfs_storage::chunk::ChunkedFile;
 
 use super::commit::is_due;
 use super::compare::ComparisonUrgency;
+use super::damaged_edits;
 use crate::inodes::inode::{DirtyState, InodeContent, InodeNumber, VolumeInode};
 use crate::inodes::inode_table::{InodeTable, null_oid};
 use crate::inodes::overlay_file::OverlayFile;
 use crate::journal::JournalPatch;
-use crate::large::hash_overlay;
+use crate::large::hashing::PassLimits;
+use crate::large::in_place::grows_in_place;
 use crate::{Volume, VolumeResult};
 
 /// Minimum size of a file for prehashing.
@@ -175,24 +176,25 @@ fn follow_writer(volume: &Volume, task: FollowTask, should_continue: &dyn Fn() -
     let began = Instant::now();
     let mut idle_polls = 0;
     while idle_polls < FOLLOW_POLLS && began.elapsed() < FOLLOW_FOR && should_continue() {
-        if !s.appends.is_behind() {
+        let Some(end) = s.record.next_step_end() else {
             idle_polls += 1;
             std::thread::sleep(FOLLOW_POLL_INTERVAL);
             continue;
-        }
-        idle_polls = 0;
-        let step = |file: Arc<File>| {
-            s.appends.step(&file, &|hashed| {
-                if !may_stay_local {
-                    volume
-                        .listener
-                        .began_large_file(volume.name(), file.clone(), hashed);
-                }
-            })
         };
-        if let Err(error) = s.file().and_then(step) {
+        idle_polls = 0;
+        if !may_stay_local
+            && let Ok(file) = s.file()
+            && let Some(hashed) = s.record.subscribe()
+        {
+            volume
+                .listener
+                .began_large_file(volume.name(), file, hashed);
+        }
+        // Starts no writeback, because each sync of the journal would then wait behind these bytes.
+        let limits = PassLimits::in_background(should_continue);
+        if let Err(error) = volume.large.hash_beginning(&s, end, limits) {
             tracing::debug!(%error, "cannot hash a file while it is written");
-            return s.appends.discard();
+            return s.record.stop_following();
         }
     }
 }
@@ -204,7 +206,8 @@ impl Volume {
         let s = i.data.overlay()?;
         let is_large =
             || i.data.len() >= PREHASH_BYTES_MIN && self.large.is_large(i.kind, None, &i.data);
-        if !is_large() || s.container_id().is_some() {
+        let is_damaged = s.record.damaged_at().is_some();
+        if !(is_large() || is_damaged) || s.container_id().is_some() {
             return None;
         }
         let in_place = i.writers == 0 && self.large.qualifies_as_container(i.kind, &i.data);
@@ -213,7 +216,7 @@ impl Volume {
         } else {
             s.is_prehash_finished()
         };
-        (!is_hashed).then_some(PrehashNeed {
+        (!is_hashed || is_damaged).then_some(PrehashNeed {
             overlay: s,
             in_place,
         })
@@ -251,9 +254,10 @@ impl Volume {
             let s = i
                 .data
                 .overlay()
-                .filter(|s| i.writers > 0 && s.appends.is_behind())?;
-            let is_followed =
-                s.len() >= PREHASH_BYTES_MIN && self.large.qualifies_as_container(i.kind, &i.data);
+                .filter(|s| i.writers > 0 && s.record.next_step_end().is_some())?;
+            let is_followed = s.len() >= PREHASH_BYTES_MIN
+                && (self.large.qualifies_as_container(i.kind, &i.data)
+                    || s.loan().is_some() && grows_in_place(s));
             is_followed.then(|| FollowTask {
                 overlay: s.clone(),
                 may_stay_local: i.removed || table.waiting.contains(i.ino),
@@ -267,6 +271,7 @@ impl Volume {
         let due: Vec<InodeNumber> = {
             let waits = table.dirty.iter().filter_map(|ino| table.inodes.get(ino));
             let due = waits.filter(|i| is_due(i, now) && self.needs_prehash(i).is_some());
+            let due = due.filter(|i| !damaged_edits::awaits_retry(i));
             // Hashing would put the chunks of a waiting file into the store.
             let due = due.filter(|i| !table.waiting.holds(i.ino, Instant::now()));
             due.map(|i| i.ino).collect()
@@ -286,13 +291,12 @@ impl Volume {
     }
 
     /// The commit skips a file whose chunks are all stored, so those are compared here.
-    fn hash_and_mend(
-        &self,
-        s: &OverlayFile,
-        should_continue: &dyn Fn() -> bool,
-    ) -> VolumeResult<ChunkedFile> {
-        let chunked_file = hash_overlay(s, should_continue)?;
-        self.chunks()?.mend_from(&*s.file()?, &chunked_file)?;
+    fn hash_and_mend(&self, s: &OverlayFile, limits: PassLimits<'_>) -> VolumeResult<ChunkedFile> {
+        let chunked_file = self.large.hash_overlay(s, limits)?;
+        // The stored chunks of a borrowed file are its own bytes.
+        if s.loan().is_none() {
+            self.chunks()?.mend_from(&*s.file()?, &chunked_file)?;
+        }
         Ok(chunked_file)
     }
 
@@ -310,10 +314,13 @@ impl Volume {
         let found = std::thread::scope(|scope| {
             // Overlap the fsync with hashing.
             scope.spawn(sync);
+            let limits = PassLimits::in_background(should_continue);
             if s.is_frozen() {
-                self.hash_and_mend(s, should_continue)
+                self.hash_and_mend(s, limits)
+            } else if grows_in_place(s) {
+                self.large.hash_overlay(s, limits)
             } else {
-                self.large.store_chunks(s, should_continue)
+                self.large.store_chunks(s, limits)
             }
         });
         let found = found.map_err(|e| tracing::warn!(error = %e, "cannot prehash a large file"));

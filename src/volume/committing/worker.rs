@@ -17,6 +17,8 @@ use cellfs_storage::git::repack::{count_packs, has_many_rewrites, repack};
 
 use super::commit::{self, CommitBatch, CommitBranch, CommitScope, WriteBase};
 use super::compare::ComparisonUrgency;
+use super::damaged_edits;
+use super::flush_schedule::{self, FLUSH_AFTER};
 use super::git_objects::force_finished_objects;
 use super::holds::{self, HoldCause};
 use super::mode::CommitMode;
@@ -30,6 +32,7 @@ use crate::inodes::blobs::{OVERLAY_KEPT, OVERLAYS_KEPT_MAX};
 use crate::inodes::git_gate::COMMAND_POLL_INTERVAL;
 use crate::inodes::inode::InodeNumber;
 use crate::inodes::ordering::proposal::ProposingStorage;
+use crate::large::hashing::PassLimits;
 use crate::receiving::reconcile::ChangeOrigin;
 use crate::{Volume, VolumeResult, WorkerRequest};
 
@@ -43,9 +46,6 @@ const IDLE_CHECK_EVERY: Duration = Duration::from_secs(1);
 const FLUSH_WHEN_IDLE: Duration = Duration::from_millis(50);
 /// Waiting files whose deadlines are closer than this share a commit.
 const WAITING_FILES_EVERY: Duration = Duration::from_millis(25);
-/// Under load, the flush happens at the latest at this age or size of unflushed data.
-const FLUSH_AFTER: Duration = Duration::from_secs(1);
-const FLUSH_BYTES: usize = 4 << 20;
 /// Packs are counted this often during the commits and merges that can make a repack due.
 const PACK_COUNTS_PER_REPACK: usize = 3;
 /// After committing continuously for this long, the worker switches to fewer and larger commits.
@@ -143,7 +143,9 @@ fn run(volume: &Arc<Volume>, inbox: &Receiver<WorkerRequest>) {
         let is_idle = matches!(work, Err(RecvTimeoutError::Timeout));
         if is_idle && !volume.git_gate.is_commit_waiting() || w.is_flush_due() {
             // An idle worker wakes every second, and has new entries only the first time.
-            if w.flush_held_or_warn() && volume.journal().last() != trimmed_at_entry {
+            if w.is_flush_waiting() {
+                w.sync_admitted();
+            } else if w.flush_held_or_warn() && volume.journal().last() != trimmed_at_entry {
                 w.trim_journal_after_flush(is_idle);
                 trimmed_at_entry = if is_idle { volume.journal().last() } else { 0 };
             }
@@ -255,6 +257,8 @@ impl VolumeWorker<'_> {
         }
         self.release_old_overlays();
         self.volume.expire_previews(Instant::now());
+        damaged_edits::hash_edits(self.volume, what, PassLimits::ON_WORKER);
+        damaged_edits::update_warning(self.volume);
         let done = self.commit_branch(what, CommitBranch::Ordinary);
         self.release_databases()?;
         done?;
@@ -393,6 +397,7 @@ impl VolumeWorker<'_> {
                 && s.kind == FileKind::Large
             {
                 volume.large_files().note_superseded(w.ino, s.blob);
+                volume.large.write_counts.note_commit(w.id, &w.data);
             }
         }
 
@@ -571,7 +576,8 @@ impl VolumeWorker<'_> {
         if self.flush_failed_at.is_some() {
             return RETRY_AFTER;
         }
-        if shown && self.volume.repo().held_backlog().is_none() {
+        let is_flushed = shown && self.volume.repo().held_backlog().is_none();
+        if is_flushed || self.admitted.is_none() && self.is_flush_waiting() {
             let table = self.volume.lock();
             let is_idle = table.dirty.is_empty()
                 && table.write_passthrough.is_empty()
@@ -591,9 +597,26 @@ impl VolumeWorker<'_> {
         left.map_or(Duration::MAX, |left| left.max(WAITING_FILES_EVERY))
     }
 
+    /// Returns whether the journal keeps its objects until further edits of a wide directory have come.
+    fn is_flush_waiting(&self) -> bool {
+        let last = self.volume.journal().last();
+        let waits = |backlog| flush_schedule::waits_for_edits(&backlog, last, Instant::now());
+        self.volume.repo().held_backlog().is_some_and(waits)
+    }
+
+    /// Makes all commits and admitted heads durable, and flushes unless that would only cost writes.
+    pub(super) fn flush_unless_waiting(&mut self) -> VolumeResult<()> {
+        if self.is_flush_waiting() {
+            self.sync_admitted();
+            return Ok(());
+        }
+        self.flush_held()
+    }
+
     fn is_flush_due(&self) -> bool {
         let waiting = self.volume.repo().held_backlog();
-        waiting.is_some_and(|w| w.since.elapsed() > FLUSH_AFTER || w.bytes > FLUSH_BYTES)
+        let is_overdue = |backlog| flush_schedule::is_overdue(&backlog, Instant::now());
+        waiting.is_some_and(is_overdue) && !self.is_flush_waiting()
             || self.admitted.is_some_and(|t| t.elapsed() > FLUSH_AFTER)
     }
 

@@ -7,6 +7,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use rustix::fs::{FallocateFlags, SeekFrom, fallocate, seek};
 use rustix::io::Errno;
 
+use super::data::ChangedBytes;
 use super::{FsResult, VolumeFs};
 use crate::error::VolumeError;
 use crate::inodes::inode::{InodeContent, InodeNumber};
@@ -75,7 +76,7 @@ impl VolumeFs {
 
     /// Reserves disk space from `at` to `end`, and extends the file if `mode` asks for that.
     fn reserve(&self, ino: InodeNumber, at: u64, end: u64, mode: FallocateFlags) -> FsResult<()> {
-        let (mut table, prepared) = self.lock_for_write(ino, end)?;
+        let (mut table, prepared) = self.lock_for_write(ino, end, &ChangedBytes::Appended)?;
         let inode = table.inode(ino)?;
         let len = inode.data.len();
         let overlay = prepared.overlay_file(&inode.data);
@@ -92,15 +93,16 @@ impl VolumeFs {
             return Err(io::Error::from(Errno::NOSPC).into());
         }
         if let Some(file) = &overlay {
-            let writer = file.writer()?;
-            match fallocate(&writer, FallocateFlags::KEEP_SIZE, at, end - at) {
+            let reserve =
+                |data: &File| Ok(fallocate(data, FallocateFlags::KEEP_SIZE, at, end - at));
+            match file.change(len..u64::MAX, reserve)? {
                 Ok(()) => file.note_reservation(end),
                 Err(Errno::OPNOTSUPP) if mode.contains(FallocateFlags::ZERO_RANGE) => {}
                 Err(Errno::OPNOTSUPP) => return Err(VolumeError::Unsupported("reserving space")),
                 Err(errno) => {
                     // Frees a partial allocation, unless a program may be extending the file.
                     if !inode.is_write_passthrough() {
-                        writer.set_len(len)?;
+                        file.change(len..u64::MAX, |data| data.set_len(len))?;
                     }
                     return Err(io::Error::from(errno).into());
                 }
@@ -123,14 +125,15 @@ impl VolumeFs {
         range_end: u64,
         mode: FallocateFlags,
     ) -> FsResult<u64> {
-        let (mut table, prepared) = self.lock_for_write(ino, 0)?;
+        let (mut table, prepared) =
+            self.lock_for_write(ino, 0, &ChangedBytes::Range(at..range_end))?;
         let mut end = table.inode(ino)?.data.len().min(range_end);
         if at >= end {
             return Ok(range_end);
         }
         self.begin_write(&mut table, ino, 0, prepared)?;
         if let InodeContent::Overlay(s) = &table.inode(ino)?.data {
-            end = zero_range(&*s.writer()?, at, end, mode)?;
+            end = s.change(at..end, |file| zero_range(file, at, end, mode))?;
         } else {
             let len = usize::try_from(end - at).map_err(|_| VolumeError::Invalid("range"))?;
             self.write_to_memory(&mut table, ino, at, &vec![0; len])?;

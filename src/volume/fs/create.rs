@@ -298,6 +298,7 @@ pub(super) fn add_inode(
         is_new: true,
         created_ms: clock::now_ms(),
         opens: u32::from(open),
+        has_had_one_open: open,
         writers: u32::from(open),
         ..VolumeInode::new(ino, shown)
     };

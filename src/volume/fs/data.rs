@@ -16,7 +16,15 @@ use crate::inodes::inode::{DirtyState, InodeContent, InodeNumber, VolumeInode};
 use crate::inodes::inode_table::{CacheInvalidation, InodeTable, null_oid};
 use crate::inodes::overlay_file::OverlayFile;
 use crate::journal::JournalPatch;
-use crate::large::in_place::fits_in_place;
+use crate::large::in_place::in_place_bytes_min;
+
+/// The bytes of a file that a call may change.
+#[derive(Clone, Debug)]
+pub(super) enum ChangedBytes {
+    Range(Range<u64>),
+    /// Only bytes after the end.
+    Appended,
+}
 
 /// Where the bytes of a write go.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -98,8 +106,11 @@ impl VolumeFs {
         let mut n = u32::try_from(bytes.len()).map_err(|_| VolumeError::Invalid("write size"))?;
         let mut end = offset.saturating_add(u64::from(n));
         let (mut table, prepared, at) = loop {
-            let overwritten = (!appends).then_some(offset..end);
-            let (table, prepared) = self.lock_for_range(ino, end, overwritten)?;
+            let changed = match placement {
+                WritePlacement::AtOffset => ChangedBytes::Range(offset..end),
+                WritePlacement::AtEnd => ChangedBytes::Appended,
+            };
+            let (table, prepared) = self.lock_for_write(ino, end, &changed)?;
             if !appends {
                 break (table, prepared, offset);
             }
@@ -115,8 +126,15 @@ impl VolumeFs {
         };
         self.begin_write(&mut table, ino, end, prepared)?;
         // A clone of the data would make `write_to_memory` copy the whole file.
-        match &table.inode(ino)?.data {
-            InodeContent::Overlay(s) => n = s.write_at(bytes, at)?,
+        let inode = table.inode(ino)?;
+        match &inode.data {
+            InodeContent::Overlay(s) => {
+                n = s.write_at(bytes, at)?;
+                if inode.shown.kind == FileKind::Large {
+                    let counts = &self.volume.large.write_counts;
+                    counts.note_write(inode.id(), at, n.into());
+                }
+            }
             _ => self.write_to_memory(&mut table, ino, at, bytes)?,
         }
         self.mark_written(&mut table, ino)?;
@@ -160,53 +178,50 @@ impl VolumeFs {
     ///
     /// Creates, thaws and syncs the overlay file as needed, outside the lock. Existing durable
     /// content must be synced first, because the journal entry naming the overlay file may survive
-    /// a power loss when unsynced data does not.
+    /// a power loss when unsynced data does not. A very large file changes in its container.
     pub(super) fn lock_for_write(
         &self,
         ino: InodeNumber,
         end: u64,
-    ) -> FsResult<(MutexGuard<'_, InodeTable>, PreparedOverlay)> {
-        self.lock_for_range(ino, end, None)
-    }
-
-    /// Like [`Self::lock_for_write`]. If only the range `overwritten` changes, that may happen in the
-    /// file's container.
-    fn lock_for_range(
-        &self,
-        ino: InodeNumber,
-        end: u64,
-        mut overwritten: Option<Range<u64>>,
+        changed: &ChangedBytes,
     ) -> FsResult<(MutexGuard<'_, InodeTable>, PreparedOverlay)> {
         let max = self.volume.large_files().file_bytes_max();
         if end > max {
             return Err(VolumeError::TooLarge(max));
         }
         let mut prepared = PreparedOverlay::default();
+        let mut may_borrow = true;
         loop {
             let table = self.lock_as_sole_writer(|_| Ok(vec![ino]))?;
             let i = table.inode(ino)?;
             let is_first = needs_open_patch(i);
-            let in_place = overwritten
-                .clone()
-                .filter(|range| i.passthrough.is_none() && fits_in_place(range, i.data.len()));
-            let range = in_place.clone().unwrap_or(0..u64::MAX);
+            let range = match changed {
+                ChangedBytes::Range(range) => range.clone(),
+                ChangedBytes::Appended => i.data.len()..u64::MAX,
+            };
+            let is_in_place = || {
+                let is_large = i.data.len() >= in_place_bytes_min();
+                may_borrow && i.passthrough.is_none() && is_large
+            };
             match &i.data {
                 InodeContent::Overlay(s) if !s.allows_write(&range) => {
                     let s = s.clone();
+                    let is_in_place =
+                        is_in_place() || s.loan().is_some() && i.passthrough.is_none();
                     drop(table);
-                    if in_place.is_none() || !self.volume.prepare_overwrite(&s, &range)? {
+                    if !is_in_place || !self.volume.prepare_overwrite(&s, &range)? {
                         self.volume.thaw_overlay(&s)?;
                     }
                 }
                 InodeContent::Blob { id, chunked, .. }
-                    if *chunked && in_place.is_some() && prepared.copy_of(&i.data).is_none() =>
+                    if *chunked && is_in_place() && prepared.copy_of(&i.data).is_none() =>
                 {
                     let data = i.data.clone();
                     let head = *id;
                     drop(table);
                     match self.volume.borrow_container(&head, &range)? {
                         Some(file) => prepared.copy = Some((data, file)),
-                        None => overwritten = None,
+                        None => may_borrow = false,
                     }
                 }
                 // The overlay file was synced before binding.
@@ -242,7 +257,7 @@ impl VolumeFs {
         ino: InodeNumber,
     ) -> FsResult<(MutexGuard<'_, InodeTable>, PreparedOverlay)> {
         if self.test_inode(ino, |i| i.passthrough.is_some()) {
-            return self.lock_for_write(ino, 0);
+            return self.lock_for_write(ino, 0, &ChangedBytes::Range(0..u64::MAX));
         }
         let table = self.lock_as_sole_writer(|_| Ok(vec![ino]))?;
         Ok((table, PreparedOverlay::default()))
@@ -447,7 +462,7 @@ impl VolumeFs {
                 if len <= s.len() {
                     s.limit_reservation(len);
                 }
-                s.writer()?.set_len(len)?;
+                s.change(len..u64::MAX, |file| file.set_len(len))?;
             }
             InodeContent::None | InodeContent::Blob { .. } | InodeContent::Preview(_) => {
                 return Err(VolumeError::IsDir);

@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use cellfs_base::descriptors;
+use cellfs_base::id::FileId;
 use cellfs_base::limit::SMALL_FILE_BYTES_MAX;
+use cellfs_base::name::EntryName;
 use cellfs_model::record::model::FileKind;
 
 use super::data::{PreparedOverlay, mark_flushed};
@@ -14,7 +16,8 @@ use crate::error::VolumeError;
 use crate::inodes::inode::{InodeContent, InodeNumber, PageCacheState, VolumeInode};
 use crate::inodes::inode_table::InodeTable;
 use crate::inodes::overlay_file::OverlayFile;
-use crate::large::in_place::IN_PLACE_BYTES_MIN;
+use crate::large::in_place::in_place_bytes_min;
+use crate::large::write_routes;
 use crate::receiving::open_databases;
 
 /// Readers use passthrough above this file size. For smaller files the page cache is just as fast.
@@ -87,11 +90,17 @@ impl VolumeFs {
             if !is_examined && i.passthrough.is_none() && !matches!(strategy, OpenStrategy::Cached)
             {
                 let data = i.data.clone();
+                let id = i.id();
+                let name = i.shown.name.clone();
                 drop(table);
                 is_examined = true;
-                access.passthrough =
-                    open_databases::may_pass_through(&self.volume, &data, access.write);
+                access.passthrough = !(access.write && self.is_better_in_place(id, &name, &data))
+                    && open_databases::may_pass_through(&self.volume, &data, access.write);
                 continue;
+            }
+            let is_new_session = access.write && i.opens == 0 && i.dirty.is_none();
+            if is_new_session && !matches!(strategy, OpenStrategy::Prepare) {
+                self.volume.large.write_counts.restart(i.id());
             }
             match strategy {
                 OpenStrategy::Cached => {
@@ -172,6 +181,20 @@ impl VolumeFs {
         }
     }
 
+    /// Returns whether a writer is to change a very large file through the node, which needs no copy. Call without the
+    /// lock.
+    fn is_better_in_place(&self, id: FileId, name: &EntryName, data: &InodeContent) -> bool {
+        let large = self.volume.large_files();
+        let is_stored =
+            data.manifest().is_some() || data.overlay().is_some_and(|s| s.is_container());
+        if !is_stored || data.len() < in_place_bytes_min() || large.write_counts.had_many_writes(id)
+        {
+            return false;
+        }
+        let header = self.volume.read(data, 0, write_routes::HEADER_BYTES);
+        header.is_ok_and(|header| !write_routes::is_written_at_random(name.as_bytes(), &header))
+    }
+
     /// A write must clear set-id bits and capabilities, and stay within a quota.
     fn must_see_writes(&self, i: &VolumeInode) -> bool {
         xattr::is_privileged(i) || self.volume.limits().current().quota.is_some()
@@ -214,7 +237,7 @@ impl VolumeFs {
                 if access.write
                     && !access.keeps_content
                     && s.is_container()
-                    && s.len() >= IN_PLACE_BYTES_MIN =>
+                    && s.len() >= in_place_bytes_min() =>
             {
                 OpenStrategy::Cached
             }
@@ -305,6 +328,12 @@ impl VolumeFs {
         Ok(i.passthrough.as_ref().filter(|_| write).map(|d| d.entry))
     }
 
+    /// Returns whether only the program that created a file has opened it.
+    #[must_use]
+    pub fn has_had_one_open(&self, ino: InodeNumber) -> bool {
+        self.test_inode(ino, |inode| inode.has_had_one_open)
+    }
+
     /// Whether a write needs a copy of a large file first.
     #[must_use]
     pub fn is_chunked(&self, ino: InodeNumber) -> bool {
@@ -351,8 +380,11 @@ impl VolumeFs {
             if last {
                 self.volume.end_read_passthrough(&mut table, ino);
                 // Keep the buffer of an earlier view's merge result, which is not on disk.
-                let blob = table.inode(ino).map(|i| i.shown.blob);
-                if blob.is_ok_and(|b| self.volume.is_stored(&b).unwrap_or(false)) {
+                let has_stored_buffer = table.inode(ino).is_ok_and(|i| {
+                    let has_buffer = i.dirty.is_none() && matches!(i.data, InodeContent::Memory(_));
+                    has_buffer && self.volume.is_stored(&i.shown.blob).unwrap_or(false)
+                });
+                if has_stored_buffer {
                     table.free_buffer_after_close(ino);
                 }
             }
@@ -367,6 +399,7 @@ impl VolumeFs {
 
 fn count_open(i: &mut VolumeInode, write: bool) {
     i.opens += 1;
+    i.has_had_one_open = false;
     i.writers += u32::from(write);
 }
 

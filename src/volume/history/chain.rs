@@ -11,7 +11,10 @@ use std::sync::Arc;
 
 use cellfs_base::format::MergeRules;
 use cellfs_base::id::{FileId, Oid};
-use cellfs_base::limit::{INLINE_PACK_BYTES_MAX, JOURNALED_COMMIT_BYTES_MAX};
+use cellfs_base::limit::{
+    INLINE_PACK_BYTES_MAX, JOURNALED_BYTES_WITH_TREES_MAX, JOURNALED_COMMIT_BYTES_MAX,
+};
+use cellfs_base::metrics::{OperationLabel, OperationTimer};
 use cellfs_base::stamp::Stamp;
 use cellfs_model::merge::{project, view as merge_view};
 use cellfs_model::record::cache::TrieCache;
@@ -21,9 +24,10 @@ use cellfs_model::record::model::FileKind;
 use cellfs_model::record::state::RecordState;
 use cellfs_model::record::{RecordStore, commit as record_commit};
 use cellfs_storage::chunk::manifest;
+use cellfs_storage::git::batch::{BatchedObject, ObjectBatch, ObjectForm};
+use cellfs_storage::git::closure;
 use cellfs_storage::git::id_filter::IdFilter;
 use cellfs_storage::git::objects::{GitObject, MemoryStore, ObjectError, ObjectKind, ObjectStore};
-use cellfs_storage::git::{closure, pack};
 
 use super::derive;
 use super::view::{HeadInfo, View};
@@ -31,18 +35,14 @@ use crate::history::ancestry::HeadAncestry;
 use crate::journal::{HeadRecord, JournalEntry};
 use crate::{AuthorIdentity, VolumeResult};
 
-/// An edit in a directory of a few thousand entries still goes into the journal. Recovery finds no
-/// entry of more than 256 KiB behind a damaged one.
-const JOURNALED_BYTES_WITH_TREES_MAX: usize = 192 << 10;
-
 /// Durable storage for commits: the journal and the object store.
 pub trait CommitStorage: Send + Sync {
-    /// Appends `pack` to the journal and makes the objects readable immediately. Entries that
+    /// Appends `pack`, which encodes the objects, to the journal and makes the objects readable immediately. Entries that
     /// reference the objects must come later in the journal.
     ///
     /// # Errors
     /// Fails on a journal error, without adding the objects.
-    fn hold(&self, pack: Vec<u8>, objects: Vec<(Oid, GitObject)>) -> VolumeResult<()>;
+    fn hold(&self, pack: Vec<u8>, objects: ObjectBatch) -> VolumeResult<()>;
 
     /// Writes objects to a durable pack, independent of the journal; see [`flush`].
     ///
@@ -379,7 +379,7 @@ pub fn make_durable(
     roots.push(id);
     // The objects must precede the head record: recovery trusts every head in the journal.
     let (objects, _) = collect_unwritten(stage, &base.stage, roots, &BTreeSet::new())?;
-    let pack = store_objects(context, objects)?;
+    let pack = store_objects(context, with_deltas(context, stage, &base.stage, objects))?;
     let record = HeadRecord {
         stamp: s.stamp,
         head: id,
@@ -438,30 +438,56 @@ pub fn admit_heads(
     Ok(Some(view))
 }
 
+/// Encodes the wide trees among a commit's objects as deltas from their stored versions.
+fn with_deltas(
+    context: &CommitContext<'_>,
+    stage: &MemoryStore,
+    below: &MemoryStore,
+    objects: Vec<(Oid, GitObject)>,
+) -> ObjectBatch {
+    let mut batch = ObjectBatch::from(objects);
+    for each in &mut batch.0 {
+        let earlier = stage.stored_version(&each.id).unwrap_or(each.id);
+        let earlier = below.stored_version(&earlier).unwrap_or(earlier);
+        // A base that cannot be read only costs bytes.
+        if ObjectForm::is_worth_a_delta(&each.object)
+            && earlier != each.id
+            && let Ok(Some(base)) = context.objects.find(&earlier)
+        {
+            let _timer = OperationTimer::start(OperationLabel::Volume("delta"));
+            each.form = ObjectForm::find_delta(&each.object, earlier, &base.data);
+        }
+    }
+    batch
+}
+
 /// Stores a commit's objects: in a durable pack for a large commit, or in a journal entry for a
 /// small commit. The caller must sync the journal before publishing the objects. Returns the pack
 /// if small enough for an announcement.
 fn store_objects(
     context: &CommitContext<'_>,
-    objects: Vec<(Oid, GitObject)>,
+    mut batch: ObjectBatch,
 ) -> VolumeResult<Option<Vec<u8>>> {
     // On a retry, the objects may be stored already.
-    if objects.is_empty() {
+    if batch.0.is_empty() {
         return Ok(None);
     }
-    let sizes = objects
-        .iter()
-        .map(|(_, object)| (object.kind, object.data.len()));
-    let without_trees = sizes.clone().filter(|(kind, _)| !kind.is_tree());
-    if without_trees.map(|(_, len)| len).sum::<usize>() > JOURNALED_COMMIT_BYTES_MAX
-        || sizes.map(|(_, len)| len).sum::<usize>() > JOURNALED_BYTES_WITH_TREES_MAX
+    let without_trees = batch.0.iter().filter(|each| !each.object.kind.is_tree());
+    if without_trees.map(BatchedObject::encoded_len).sum::<usize>() > JOURNALED_COMMIT_BYTES_MAX
+        || batch
+            .0
+            .iter()
+            .map(BatchedObject::encoded_len)
+            .sum::<usize>()
+            > JOURNALED_BYTES_WITH_TREES_MAX
     {
-        flush(context.disk, objects)?;
+        flush(context.disk, batch.into_objects())?;
         return Ok(None);
     }
-    let pack = pack::encode(&objects)?;
-    let small = (pack.len() <= INLINE_PACK_BYTES_MAX).then(|| pack.clone());
-    context.disk.hold(pack, objects)?;
+    let pack = batch.encode()?;
+    let is_small = pack.len() <= INLINE_PACK_BYTES_MAX && !batch.has_deltas();
+    let small = is_small.then(|| pack.clone());
+    context.disk.hold(pack, batch)?;
     Ok(small)
 }
 

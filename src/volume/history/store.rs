@@ -21,6 +21,7 @@ use cellfs_model::record::commit_graph::{CommitGraph, GraphCache};
 use cellfs_model::record::draft::DotResolver;
 use cellfs_model::record::model::{RawOid, Record};
 use cellfs_model::record::{RecordStore, git_commit, trie};
+use cellfs_storage::git::batch::ObjectBatch;
 use cellfs_storage::git::objects::{GitObject, LayeredStore, MemoryStore, ObjectStore};
 use cellfs_storage::git::repo::BareRepo;
 
@@ -212,7 +213,7 @@ impl VolumeStore {
 }
 
 impl CommitStorage for VolumeStore {
-    fn hold(&self, pack: Vec<u8>, objects: Vec<(Oid, GitObject)>) -> VolumeResult<()> {
+    fn hold(&self, pack: Vec<u8>, objects: ObjectBatch) -> VolumeResult<()> {
         let log = || self.journal.append(&JournalEntry::Objects(pack));
         Ok(self.repo.hold(objects, log)?)
     }

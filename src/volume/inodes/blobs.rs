@@ -19,6 +19,7 @@ use cellfs_base::id::Oid;
 use cellfs_base::sync::lock;
 use cellfs_model::record::model::FileKind;
 use cellfs_storage::chunk::PACKED_BYTES_MAX;
+use cellfs_storage::chunk::cut::KnownChunks;
 use cellfs_storage::chunk::patch;
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 use lru::LruCache;
@@ -125,6 +126,7 @@ impl Volume {
             InodeContent::Overlay(s) => read_at(&*s.file()?, at, want),
             InodeContent::Preview(preview) => {
                 let mut bytes = self.large.read_large(&preview.base_head, at, len)?;
+                bytes.resize(usize::try_from(want).map_err(std::io::Error::other)?, 0);
                 patch::apply(&preview.patches, at, &mut bytes);
                 Ok(bytes)
             }
@@ -282,8 +284,11 @@ impl Volume {
         let to = overlay.writer()?;
         if let Some(head) = data.manifest() {
             self.large.fetch_and_copy(&head, &to)?;
+            let known = KnownChunks::new(&self.large.list_chunks(&head)?);
+            overlay.record.start_from(head, known);
+            to.set_len(data.len())?;
             for patch in data.preview().iter().flat_map(|preview| &preview.patches) {
-                to.write_all_at(&patch.bytes, patch.at)?;
+                overlay.change(patch.range(), |to| to.write_all_at(&patch.bytes, patch.at))?;
             }
             overlay.set_derived();
             return Ok(overlay);
@@ -386,7 +391,7 @@ impl Volume {
         if chunked && len <= PACKED_BYTES_MAX {
             self.large.forget_superseded(ino);
         } else if chunked && !s.is_frozen() {
-            self.large.queue_container_candidate(ino);
+            self.large.queue_container_candidate(ino, &s);
             return;
         }
         if chunked && self.large.manifest_head(&id).is_ok() {

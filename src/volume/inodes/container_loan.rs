@@ -2,17 +2,13 @@
 //!
 //! Threads: any that may block. A loan changes only under the freeze lock of its file.
 
-use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Mutex;
 
 use cellfs_base::sync::lock;
 use cellfs_storage::chunk::Sha256;
+use cellfs_storage::chunk::cut::KnownChunks;
 use cellfs_storage::chunk::manifest::PositionedChunk;
-use cellfs_storage::chunk::store::ChunkStore;
-
-use super::overlay_file::OverlayFile;
-use crate::VolumeResult;
 
 /// A release syncs several files, in which time about this many chunks could be moved. A loan ends once
 /// its releases have cost as much as moving all chunks.
@@ -21,66 +17,45 @@ const CHUNKS_PER_RELEASE: usize = if cfg!(test) { 2 } else { 8 };
 /// The container whose file an overlay file shares.
 #[derive(Debug)]
 pub(crate) struct ContainerLoan {
-    sha256: Sha256,
-    chunks: Vec<PositionedChunk>,
-    /// The indexes of the chunks that may change, and the number of releases. The lock is a leaf.
-    released: Mutex<(BTreeSet<u32>, usize)>,
+    pub(crate) sha256: Sha256,
+    /// The container's chunks, of which the released ones count as changed, and the number of releases. The lock is a
+    /// leaf.
+    chunks: Mutex<(KnownChunks, usize)>,
 }
 
 impl ContainerLoan {
-    pub(crate) fn new(sha256: Sha256, chunks: Vec<PositionedChunk>) -> Self {
-        Self {
-            sha256,
-            chunks,
-            released: Mutex::default(),
-        }
+    pub(crate) fn new(sha256: Sha256, chunks: KnownChunks) -> Self {
+        let chunks = Mutex::new((chunks, 0));
+        Self { sha256, chunks }
     }
 
-    /// Lets a range change. Returns false if ending the loan is cheaper.
-    pub(crate) fn release(
-        &self,
-        store: &ChunkStore,
-        file: &OverlayFile,
-        range: &Range<u64>,
-    ) -> VolumeResult<bool> {
-        if lock(&self.released).1 > self.chunks.len() / CHUNKS_PER_RELEASE {
-            return Ok(false);
-        }
-        let indexes = Vec::from_iter(self.list_unreleased(range).iter().map(|chunk| chunk.index));
-        store.release(&self.sha256, &*file.file()?, &indexes)?;
-        let (released, count) = &mut *lock(&self.released);
-        released.extend(indexes);
-        *count += 1;
-        Ok(true)
+    /// Returns the length of the container. The file may be longer.
+    pub(crate) fn len(&self) -> u64 {
+        lock(&self.chunks).0.end()
+    }
+
+    /// Returns whether ending the loan is cheaper than further releases.
+    pub(crate) fn is_exhausted(&self) -> bool {
+        let (chunks, releases) = &*lock(&self.chunks);
+        *releases > chunks.chunks().len() / CHUNKS_PER_RELEASE
     }
 
     /// Returns the chunks of a range that are not released yet.
-    fn list_unreleased(&self, range: &Range<u64>) -> Vec<PositionedChunk> {
-        let first = self
-            .chunks
-            .partition_point(|chunk| chunk.end() <= range.start);
-        let touched = self.chunks[first..]
-            .iter()
-            .take_while(|chunk| chunk.at < range.end);
-        let released = lock(&self.released);
-        let unreleased = touched.filter(|chunk| !released.0.contains(&chunk.index));
-        unreleased.copied().collect()
+    pub(crate) fn list_unreleased(&self, range: &Range<u64>) -> Vec<PositionedChunk> {
+        let (chunks, _) = &*lock(&self.chunks);
+        let touched = chunks.overlapping(range).iter().copied();
+        touched.filter(|place| !chunks.is_changed(place)).collect()
+    }
+
+    pub(crate) fn note_release(&self, range: &Range<u64>) {
+        let (chunks, releases) = &mut *lock(&self.chunks);
+        chunks.note_change(range);
+        *releases += 1;
     }
 
     pub(crate) fn allows(&self, range: &Range<u64>) -> bool {
-        self.chunks
-            .last()
-            .is_some_and(|chunk| range.end <= chunk.end())
-            && self.list_unreleased(range).is_empty()
-    }
-
-    /// Returns the only ranges in which the file can have changed since the loan began.
-    pub(crate) fn list_released(&self) -> Vec<Range<u64>> {
-        let released = lock(&self.released);
-        let chunks = released
-            .0
-            .iter()
-            .filter_map(|index| self.chunks.get(*index as usize));
-        chunks.map(|chunk| chunk.at..chunk.end()).collect()
+        let (chunks, _) = &*lock(&self.chunks);
+        let mut touched = chunks.overlapping(range).iter();
+        touched.all(|place| chunks.is_changed(place))
     }
 }

@@ -308,6 +308,9 @@ pub struct VolumeInode {
     pub lookups: u64,
     /// Open handles.
     pub opens: u32,
+    /// Whether only the program that created the file has opened it, so that no page of it is cached.
+    #[serde(skip)]
+    pub has_had_one_open: bool,
     /// Open handles that may write.
     pub writers: u32,
     /// For a directory, the entries known to the kernel or changed since the last commit.
@@ -338,6 +341,7 @@ impl VolumeInode {
             created_ms: 0,
             lookups: 0,
             opens: 0,
+            has_had_one_open: false,
             writers: 0,
             children: HashMap::new(),
         }

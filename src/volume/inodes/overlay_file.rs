@@ -13,16 +13,17 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, TryLockError};
 
-use super::append_hash::AppendHasher;
 use super::container_loan::ContainerLoan;
 pub use super::write_detector::OverlayTimes;
 use cellfs_base::descriptors::{PooledFile, open_with_eviction};
 use cellfs_base::id::Oid;
 use cellfs_base::sync::lock;
 use cellfs_base::sys;
+use cellfs_storage::chunk::manifest::PositionedChunk;
 use cellfs_storage::chunk::{ChunkedFile, Sha256};
 
 use super::write_detector::WriteDetector;
+use super::write_record::WriteRecord;
 
 /// The result of hashing a file ahead of its commit.
 pub(crate) struct PrehashedContent {
@@ -40,7 +41,7 @@ pub struct OverlayFile {
     reader: PooledFile,
     writer: PooledFile,
     pub(crate) detector: WriteDetector,
-    pub(crate) appends: AppendHasher,
+    pub(crate) record: WriteRecord,
     /// The end of the furthest range that `fallocate` reserved; 0 if there is none.
     reserved_end: AtomicU64,
     /// Lock-free copy of `freeze_state`, for callers that must not block. Updated under the mutex.
@@ -55,6 +56,8 @@ pub struct OverlayFile {
     prehash: Mutex<PrehashState>,
     /// Number of known writes. Incremented under the table lock.
     writes: AtomicU64,
+    /// The chunks that commits have stored from an edited copy, and that nobody has asked for.
+    new_chunks: AtomicU64,
 }
 
 /// Progress and result of hashing the file ahead of a commit.
@@ -120,7 +123,7 @@ impl OverlayFile {
             reader: PooledFile::for_reading(path.clone()),
             writer: PooledFile::for_writing(path),
             detector: WriteDetector::default(),
-            appends: AppendHasher::default(),
+            record: WriteRecord::default(),
             reserved_end: AtomicU64::new(0),
             frozen: AtomicBool::new(state != FreezeState::Writable),
             freeze_state: Mutex::new(state),
@@ -129,6 +132,7 @@ impl OverlayFile {
             needs_journal_entry: AtomicBool::new(false),
             prehash: Mutex::default(),
             writes: AtomicU64::new(0),
+            new_chunks: AtomicU64::new(0),
         }
     }
 
@@ -178,10 +182,11 @@ impl OverlayFile {
         *lock(&self.loan) = loan;
     }
 
-    /// Durably writes bytes that the file had before its disk damaged them.
-    pub(crate) fn repair(&self, bytes: &[u8], at: u64) -> io::Result<()> {
+    /// Durably writes a chunk that the file had before its disk damaged it, unless a program has written there.
+    pub(crate) fn repair(&self, place: &PositionedChunk, bytes: &[u8]) -> io::Result<()> {
         let file = open_with_eviction(|| File::options().write(true).open(self.path()))?;
-        file.write_all_at(bytes, at)?;
+        self.record
+            .repair(place, || file.write_all_at(bytes, place.at))?;
         file.sync_data()
     }
 
@@ -218,6 +223,15 @@ impl OverlayFile {
     /// Returns the number of changes counted by [`Self::count_write`].
     pub(crate) fn write_count(&self) -> u64 {
         self.writes.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn count_new_chunk(&self) {
+        self.new_chunks.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Returns the calls of [`Self::count_new_chunk`] since the last call of this method.
+    pub(crate) fn take_new_chunks(&self) -> u64 {
+        self.new_chunks.swap(0, Ordering::Relaxed)
     }
 
     /// Records that `fallocate` reserved disk space up to `end`.
@@ -372,13 +386,24 @@ impl OverlayFile {
         self.reader.path()
     }
 
-    /// Returns the descriptor for writing, opened on demand.
+    /// Returns the descriptor for writing, opened on demand. No pass over the file may run while it is used.
     ///
     /// # Errors
     /// Fails if the file needs a thaw, or on an I/O error.
     pub fn writer(&self) -> io::Result<Arc<File>> {
-        self.appends.discard();
-        self.open_writer(&(0..u64::MAX))
+        let all = 0..u64::MAX;
+        let file = self.open_writer(&all)?;
+        Ok(self.record.change(all, || file))
+    }
+
+    /// Runs `change`, which may change the bytes of a range. The caller must hold the table lock.
+    pub(crate) fn change<T>(
+        &self,
+        range: Range<u64>,
+        change: impl FnOnce(&File) -> io::Result<T>,
+    ) -> io::Result<T> {
+        let file = self.open_writer(&range)?;
+        self.record.change(range, || change(&file))
     }
 
     /// Writes as much as possible, and returns how much. The caller must hold the table lock.
@@ -387,19 +412,20 @@ impl OverlayFile {
     /// Fails if nothing was written.
     pub fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<u32> {
         let file = self.open_writer(&(at..at + bytes.len() as u64))?;
-        let mut done = 0;
-        while let Some(rest) = bytes.get(done..)
-            && !rest.is_empty()
-        {
-            let to = at + done as u64;
-            match rustix::io::retry_on_intr(|| rustix::io::pwrite(&file, rest, to)) {
-                Ok(n) => done += n,
-                Err(e) if done == 0 => return Err(e.into()),
-                Err(_) => break,
+        self.record.write(at, || {
+            let mut done = 0;
+            while let Some(rest) = bytes.get(done..)
+                && !rest.is_empty()
+            {
+                let to = at + done as u64;
+                match rustix::io::retry_on_intr(|| rustix::io::pwrite(&file, rest, to)) {
+                    Ok(n) => done += n,
+                    Err(e) if done == 0 => return Err(e.into()),
+                    Err(_) => break,
+                }
             }
-        }
-        self.appends.note_write(at, done as u64);
-        u32::try_from(done).map_err(io::Error::other)
+            u32::try_from(done).map_err(io::Error::other)
+        })
     }
 
     fn open_writer(&self, range: &Range<u64>) -> io::Result<Arc<File>> {

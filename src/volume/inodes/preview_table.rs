@@ -24,7 +24,7 @@ const SLOW_HASH_RATE: u64 = 100 << 20;
 /// A preview outlasts the waits for its commit, so that a waiting call finds the same inode.
 const SHOWN_AFTER_WAITS: Duration = Duration::from_secs(5);
 
-/// An overwrite of a few bytes in a large file, which is durable on its author's disk.
+/// A few bytes that were overwritten in a large file or appended to it, and are durable on their author's disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FilePreview {
     /// The changed file.
@@ -37,7 +37,7 @@ pub struct FilePreview {
     /// The top tree of the new manifest. Unlike the head, the tree does not depend on the SHA-256.
     #[serde(with = "oid_bytes")]
     pub new_top: Oid,
-    /// The length of both versions.
+    /// The new length.
     pub len: u64,
     /// The new modification time, in nanoseconds since 1970.
     pub mtime: i64,

@@ -1,9 +1,9 @@
-//! Verifies a container before a writer gets its file.
+//! Verifies and repairs the bytes that an overlay file shares with a stored version.
 //!
-//! The next commit hashes whatever the file holds, so damage would spread to all nodes as content.
+//! A pass over the file believes the bytes of a changed chunk, and all bytes once the record of the writes has ended.
+//! Damage there would spread to all nodes as content.
 //!
-//! Invariant: no write is accepted while the file has a damaged chunk. Threads: any that may block, with
-//! the file's freeze lock and without the table's lock.
+//! Invariant: a chunk is verified before the first write to it. Threads: any that may block, without the table's lock.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -25,34 +25,125 @@ const THREADS_MAX: usize = 4;
 /// Fewer chunks are not worth a thread.
 const CHUNKS_PER_THREAD_MIN: usize = 16;
 
-/// Returns the chunks of the version `head` after it has repaired the damaged ones in `file`, from other
-/// nodes if necessary. Returns `None` if the manifest is not stored, which is so for a file that the
-/// running commit has just hashed.
-pub(crate) fn verify(
+/// What becomes of a damaged chunk of which this node has no other copy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum AbsentChunks {
+    /// The caller waits for other nodes.
+    Fetch,
+    /// The call fails with [`VolumeError::ContentMissing`].
+    Fail,
+}
+
+/// Returns the bytes of a known chunk that `file` does not have, and repairs the file unless a program has written there.
+/// Returns `None` if the file is the only source.
+pub(super) fn restore_chunk(
     large: &LargeFiles,
     file: &OverlayFile,
-    head: &Oid,
-) -> VolumeResult<Option<Vec<PositionedChunk>>> {
-    if !large.repo.has(head)? {
-        return Ok(None);
-    }
-    let manifest = large.manifest_head(head)?;
+    place: &PositionedChunk,
+    absent: AbsentChunks,
+) -> VolumeResult<Option<Vec<u8>>> {
     let store = large.chunks()?;
-    let chunks: Vec<_> = large
-        .chunks_from(&manifest, 0)
-        .collect::<VolumeResult<_>>()?;
-    for place in find_damaged(&*file.file()?, &chunks) {
-        let intact = large.retry_with_fetch(|| match store.read(&place.chunk.id) {
-            Ok(Some(bytes)) => Ok(bytes),
-            Ok(None) | Err(ChunkError::Damaged(_)) => Err(VolumeError::ContentMissing {
-                head: *head,
+    let read = || match store.read(&place.chunk.id) {
+        Ok(Some(bytes)) if bytes.len() == place.chunk.len as usize => Ok(Some(bytes)),
+        Ok(_) | Err(ChunkError::Damaged(_)) => match find_source(large, file, place)? {
+            Some(head) => Err(VolumeError::ContentMissing {
+                head,
                 range: place.at..place.end(),
             }),
-            Err(error) => Err(error.into()),
-        })?;
-        file.repair(&intact, place.at)?;
+            None => Ok(None),
+        },
+        Err(error) => Err(error.into()),
+    };
+    let intact = match absent {
+        AbsentChunks::Fetch => large.retry_with_fetch(read)?,
+        AbsentChunks::Fail => read()?,
+    };
+    if let Some(bytes) = &intact
+        && file.record.has_unchanged(place)
+    {
+        file.repair(place, bytes)?;
     }
-    Ok(Some(chunks))
+    Ok(intact)
+}
+
+/// Returns the stored version that has an unchanged chunk of `file`.
+fn find_source(
+    large: &LargeFiles,
+    file: &OverlayFile,
+    place: &PositionedChunk,
+) -> VolumeResult<Option<Oid>> {
+    let origin = file.record.origin();
+    let Some(head) = origin.filter(|_| file.record.has_unchanged(place)) else {
+        return Ok(None);
+    };
+    // The commit of that version is still running.
+    if !large.repo.has(&head)? {
+        return Ok(Some(head));
+    }
+    let manifest = large.manifest_head(&head)?;
+    let found = large.chunks_from(&manifest, place.at).next().transpose()?;
+    Ok(found.filter(|found| found == place).map(|_| head))
+}
+
+/// Repairs those of the known chunks `places` that are damaged in `file`.
+pub(super) fn repair_chunks(
+    large: &LargeFiles,
+    file: &OverlayFile,
+    places: &[PositionedChunk],
+    absent: AbsentChunks,
+) -> VolumeResult<()> {
+    for place in find_damaged(&*file.file()?, places) {
+        restore_chunk(large, file, &place, absent)?;
+    }
+    Ok(())
+}
+
+/// Repairs all unchanged chunks, so that any part of the file may be written.
+pub(super) fn repair_all(large: &LargeFiles, file: &OverlayFile) -> VolumeResult<()> {
+    let places = Vec::from_iter(file.record.known().unchanged().copied());
+    repair_chunks(large, file, &places, AbsentChunks::Fetch)
+}
+
+/// Repairs the chunks of a lent container in which a scrub or a reader has found damage. The next container would call them
+/// present.
+pub(super) fn repair_reported_damage(
+    large: &LargeFiles,
+    file: &OverlayFile,
+    absent: AbsentChunks,
+) -> VolumeResult<()> {
+    if file.loan().is_none() {
+        return Ok(());
+    }
+    let mut places = large.chunks()?.list_lent_chunks(&*file.file()?)?;
+    places.retain(|(place, is_present)| !is_present && file.record.has_unchanged(place));
+    let places = Vec::from_iter(places.into_iter().map(|(place, _)| place));
+    repair_chunks(large, file, &places, absent)
+}
+
+/// Repairs the unreleased chunks of a container that was lent when the last process ended, from other copies on this node.
+/// Returns false if damage remains.
+pub(crate) fn repair_after_crash(large: &LargeFiles, file: &OverlayFile) -> VolumeResult<bool> {
+    if !large.has_chunks() {
+        return Ok(true);
+    }
+    let store = large.chunks()?;
+    let places = store.list_lent_chunks(&*file.file()?)?;
+    // A released chunk is in the packs. Any other absent one was found damaged.
+    let unreleased = places
+        .iter()
+        .filter(|(place, is_present)| *is_present || !store.has(&place.chunk.id));
+    let unreleased = Vec::from_iter(unreleased.map(|(place, _)| *place));
+    for place in find_damaged(&*file.file()?, &unreleased) {
+        // After a damaged copy, the store falls back to the next one.
+        let read = || store.read(&place.chunk.id).ok().flatten();
+        let Some(bytes) = read().or_else(read) else {
+            return Ok(false);
+        };
+        file.change(place.at..place.end(), |data| {
+            data.write_all_at(&bytes, place.at)
+        })?;
+    }
+    Ok(true)
 }
 
 fn find_damaged(file: &File, chunks: &[PositionedChunk]) -> Vec<PositionedChunk> {

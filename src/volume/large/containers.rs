@@ -5,7 +5,7 @@
 //!   into packs and the container is removed.
 //! - A write within a very large file leaves the container, and [borrows](crate::large::in_place) its file.
 //! - A modified copy of an earlier version becomes a container only after an idle period. Otherwise
-//!   every rewrite would move the whole content.
+//!   every rewrite would move the whole content. A borrowed file needs no such period.
 //! - A container can back passthrough reads, for a single inode at a time, because a writer turns
 //!   the container into the inode's overlay file.
 //!
@@ -27,10 +27,14 @@ use std::time::{Duration, Instant};
 use cellfs_base::id::Oid;
 use cellfs_base::sync::lock;
 use cellfs_model::record::model::FileKind;
+use cellfs_storage::chunk::cut::KnownChunks;
 use cellfs_storage::chunk::store::{AdoptOutcome, ChunkError, ContainerEviction};
 use cellfs_storage::chunk::{ChunkedFile, PACKED_BYTES_MAX, Sha256, manifest};
+use cellfs_storage::git::objects::ObjectStore;
 
-use super::{LargeFiles, container_check, hash_overlay, read_manifest_node};
+use super::hashing::PassLimits;
+use super::in_place::in_place_bytes_min;
+use super::{LargeFiles, container_check, read_manifest_node};
 use crate::error::if_present;
 use crate::inodes::inode::{InodeContent, InodeNumber};
 use crate::inodes::overlay_file::{FreezeState, OverlayFile};
@@ -85,16 +89,22 @@ impl LargeFiles {
     }
 
     /// Queues a committed inode's overlay file for conversion to a container.
-    pub(crate) fn queue_container_candidate(&self, ino: InodeNumber) {
-        lock(&self.container_candidates).insert(ino, Instant::now());
+    pub(crate) fn queue_container_candidate(&self, ino: InodeNumber, file: &OverlayFile) {
+        let is_borrowed = file.loan().is_some() && file.len() >= in_place_bytes_min();
+        let delay = if is_borrowed {
+            Duration::ZERO
+        } else {
+            CONTAIN_AFTER
+        };
+        lock(&self.container_candidates).insert(ino, Instant::now() + delay);
     }
 
     /// Dequeues the next inode that is due for conversion to a container.
     pub(crate) fn next_container_candidate(&self) -> Option<InodeNumber> {
         let mut waiting = lock(&self.container_candidates);
-        let (ino, since) = waiting.iter().min_by_key(|(_, since)| **since)?;
+        let (ino, due_at) = waiting.iter().min_by_key(|(_, due_at)| **due_at)?;
         let ino = *ino;
-        let is_due = since.elapsed() >= CONTAIN_AFTER;
+        let is_due = *due_at <= Instant::now();
         (is_due || waiting.len() > CONTAIN_MAX).then(|| {
             waiting.remove(&ino);
             ino
@@ -189,6 +199,15 @@ impl LargeFiles {
         self.remove_unless_open(sha256, move_into_packs).map(drop)
     }
 
+    /// Runs `work` while the volume has no descriptor of a container, unless a program has it open for passthrough.
+    pub fn unless_container_is_open(&self, sha256: &Sha256, work: &mut dyn FnMut()) {
+        let _the_closure_cannot_fail = self.remove_unless_open(sha256, || {
+            self.close_container(sha256);
+            work();
+            Ok(())
+        });
+    }
+
     /// Runs `remove` while no program can open a container. Returns false instead if the container
     /// is open or already being removed.
     pub(crate) fn remove_unless_open(
@@ -242,18 +261,24 @@ impl Volume {
             *freeze_state = FreezeState::Container(chunked_file.sha256, head);
             lock(&self.large.claimed).insert((chunked_file.sha256, head), Arc::downgrade(s));
             s.set_loan(None);
-            // The chunks that the two versions share stay where they are.
-            if let Err(error) = chunks.end_loans(&*s.file()?) {
+        }
+        // The chunks that the two versions share are in the new container, and stay there.
+        match chunks.end_loans(&*s.file()?) {
+            Ok(()) => s.set_loan(None),
+            Err(error) => {
                 tracing::warn!(%error, "cannot remove the container of the previous version");
             }
         }
         Ok(true)
     }
 
-    /// Makes a frozen overlay file writable again. If the file is a container, first verifies it and
+    /// Makes all of an overlay file writable. If the file is a container or has a loan, first verifies it and
     /// moves the chunks into packs. The caller must not hold the table lock.
     pub(crate) fn thaw_overlay(&self, s: &Arc<OverlayFile>) -> VolumeResult<()> {
         let freeze_state = s.lock_freeze_state();
+        if s.loan().is_some() {
+            container_check::repair_all(&self.large, s)?;
+        }
         // A crash can leave a lent container beside the container that its file has become.
         if self.large.has_chunks() {
             self.chunks()?.end_loans(&*s.file()?)?;
@@ -262,7 +287,12 @@ impl Volume {
         if let FreezeState::Container(sha256, head) = *freeze_state {
             let chunks = self.chunks()?;
             self.link_container(s, &sha256)?;
-            container_check::verify(&self.large, s, &head)?;
+            // Without a manifest, the running commit has just hashed the file.
+            if self.repo.has(&head)? {
+                let known = KnownChunks::new(&self.large.list_chunks(&head)?);
+                s.record.start_from(head, known);
+                container_check::repair_all(&self.large, s)?;
+            }
             let evict = || chunks.evict_matching(&sha256, &head, &mut |_| true);
             let moved = self.large.while_container_is_closed(&sha256, evict);
             let moved = match moved {
@@ -368,10 +398,11 @@ impl Volume {
         drop(table);
         if s.container_id().is_none() {
             let generation = s.prehash_generation();
-            let chunked_file = hash_overlay(&s, should_continue)?;
+            let limits = PassLimits::in_background(should_continue);
+            let chunked_file = self.large.hash_overlay(&s, limits)?;
             if manifest::head_id(&chunked_file) != blob {
-                // The file changed after the commit. The writer has marked the inode dirty by now.
-                return self.thaw_overlay(&s);
+                // The file changed after the commit. The writer has thawed it, and marked the inode dirty by now.
+                return Ok(());
             }
             self.make_container(&s, generation, &chunked_file)?;
         }

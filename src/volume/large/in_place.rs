@@ -1,31 +1,44 @@
-//! Overwrites parts of a large file in its container, so that the first change needs no copy.
+//! Changes a large file in its container, so that no change needs a copy of the file.
 //!
-//! The chunk store lends the container's file, which becomes the overlay file. Before each write, the
-//! store releases the chunks that the write touches. The journal and recovery see a usual overlay file.
+//! The chunk store lends the container's file, which becomes the overlay file. Before each overwrite, the
+//! store releases the chunks that it touches. A growing file goes the other way: each commit makes it the lent container of
+//! the new version. The journal sees a usual overlay file.
 //!
-//! Invariants: while an overlay file has a loan, only released chunks change, the length stays, and no
-//! program writes by passthrough. Any other change thaws the file first, which ends the loan. Only a
-//! container that `container_check.rs` has verified is lent. Threads: any that may block. A loan changes only
-//! under the freeze lock of its file.
+//! Invariants: while an overlay file has a loan, only released chunks and the bytes after the container change, and no
+//! program writes by passthrough. A chunk is verified before its release. Threads: any that may block. A loan changes
+//! only under the freeze lock of its file.
 
 use std::ops::Range;
 use std::sync::Arc;
 
 use cellfs_base::id::Oid;
+use cellfs_base::metrics::{OperationLabel, OperationTimer};
 use cellfs_base::sync::lock;
-use cellfs_storage::chunk::Sha256;
+use cellfs_base::thresholds::Thresholds;
+use cellfs_storage::chunk::cut::KnownChunks;
+use cellfs_storage::chunk::{ChunkedFile, Sha256, manifest};
 
-use super::container_check;
+use super::container_check::{self, AbsentChunks};
 use crate::inodes::container_loan::ContainerLoan;
 use crate::inodes::overlay_file::{FreezeState, OverlayFile};
 use crate::{Volume, VolumeResult};
 
-/// A smaller file is copied in about the time that a few releases take.
-pub(crate) const IN_PLACE_BYTES_MIN: u64 = if cfg!(test) { 5 << 20 } else { 32 << 20 };
+/// Returns the size from which a container is lent to a writer.
+pub(crate) fn in_place_bytes_min() -> u64 {
+    if cfg!(test) {
+        5 << 20
+    } else {
+        Thresholds::current().in_place_bytes
+    }
+}
 
-/// Returns whether a write to a file of `len` bytes can happen in place.
-pub(crate) fn fits_in_place(range: &Range<u64>, len: u64) -> bool {
-    len >= IN_PLACE_BYTES_MIN && range.end <= len
+/// Returns whether the commit of a file that has a writer may leave the chunks in the file.
+pub(crate) fn grows_in_place(file: &OverlayFile) -> bool {
+    let len = file.len();
+    let has_grown = file
+        .loan()
+        .map_or_else(|| !file.is_derived(), |loan| loan.len() < len);
+    has_grown && file.record.has_only_grown(len) && !file.is_watched()
 }
 
 impl Volume {
@@ -36,12 +49,10 @@ impl Volume {
         sha256: Sha256,
         head: Oid,
     ) -> VolumeResult<Option<ContainerLoan>> {
+        let _timer = OperationTimer::start(OperationLabel::Volume("lend"));
         if self.link_container(file, &sha256).is_err() {
             return Ok(None);
         }
-        let Some(chunks) = container_check::verify(&self.large, file, &head)? else {
-            return Ok(None);
-        };
         self.sync_overlay(file)?;
         let store = self.chunks()?;
         let data = file.file()?;
@@ -52,6 +63,9 @@ impl Volume {
         {
             return Ok(None);
         }
+        let places = store.list_lent_chunks(&data)?;
+        let chunks = KnownChunks::new(&Vec::from_iter(places.iter().map(|(place, _)| place.chunk)));
+        file.record.start_from(head, chunks.clone());
         lock(&self.large.claimed).remove(&(sha256, head));
         Ok(Some(ContainerLoan::new(sha256, chunks)))
     }
@@ -81,12 +95,63 @@ impl Volume {
                 return Ok(false);
             };
             file.set_loan(Some(Arc::new(loan)));
+        }
+        let Some(loan) = file.loan() else {
+            return Ok(false);
+        };
+        if *state != FreezeState::Writable {
             file.thaw(state);
             return self.prepare_overwrite(file, range);
         }
-        match file.loan().filter(|_| *state == FreezeState::Writable) {
-            Some(loan) => loan.release(&*self.chunks()?, file, range),
-            None => Ok(false),
+
+        let places = loan.list_unreleased(range);
+        if places.is_empty() {
+            return Ok(true);
         }
+        if loan.is_exhausted() {
+            return Ok(false);
+        }
+        container_check::repair_chunks(&self.large, file, &places, AbsentChunks::Fetch)?;
+        let indexes = Vec::from_iter(places.iter().map(|place| place.index));
+        self.chunks()?
+            .release(&loan.sha256, &*file.file()?, &indexes)?;
+        loan.note_release(range);
+        Ok(true)
+    }
+
+    /// Durably makes a growing file the lent container of the version `grown`, with which it begins. Returns false if
+    /// the chunks must go into packs instead.
+    pub(super) fn store_growth(
+        &self,
+        file: &Arc<OverlayFile>,
+        grown: &ChunkedFile,
+    ) -> VolumeResult<bool> {
+        let store = self.chunks()?;
+        container_check::repair_reported_damage(&self.large, file, AbsentChunks::Fail)?;
+        self.sync_overlay(file)?;
+        let state = file.lock_freeze_state();
+        if *state != FreezeState::Writable || !grows_in_place(file) {
+            return Ok(false);
+        }
+
+        // From here on, an overwrite waits for the freeze lock.
+        let earlier = file.loan();
+        let loan = Arc::new(ContainerLoan::new(
+            grown.sha256,
+            KnownChunks::new(&grown.chunks),
+        ));
+        let table = self.lock();
+        let protect = || file.set_loan(Some(loan));
+        if file.is_watched() || !file.record.while_grown_from(&grown.chunks, protect) {
+            return Ok(false);
+        }
+        drop(table);
+        let lent = store.lend_growing_file(file.path(), grown);
+        if store.is_lent_as(&grown.sha256, &*file.file()?) {
+            file.record.set_origin(manifest::head_id(grown));
+        } else {
+            file.set_loan(earlier);
+        }
+        Ok(lent?)
     }
 }

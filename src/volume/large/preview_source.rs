@@ -8,15 +8,17 @@ use std::io;
 use cellfs_storage::chunk::patch::{self, BytePatch};
 use cellfs_storage::chunk::{ChunkRef, ChunkedFile, Sha256, cut, manifest};
 
+use super::hashing::valid_part;
+use crate::inodes::blobs::read_at;
 use crate::inodes::inode::{InodeContent, InodeNumber};
 use crate::inodes::preview_table::{FilePreview, previewable_version};
 use crate::{Volume, VolumeResult};
 
-/// The commit of a smaller file is quick enough on any processor.
-const PREVIEW_BYTES_MIN: u64 = if cfg!(test) { 1 << 20 } else { 128 << 20 };
+/// A commit that has less to hash is quick enough on any processor.
+const PREVIEW_BYTES_MIN: u64 = if cfg!(test) { 1 << 20 } else { 32 << 20 };
 
 impl Volume {
-    /// Sends a preview if a few bytes of the file were overwritten, and peers can receive it.
+    /// Sends a preview if a few bytes of the file were overwritten or appended, and peers can receive it.
     pub(crate) fn send_preview(
         &self,
         ino: InodeNumber,
@@ -62,7 +64,12 @@ impl Volume {
         drop(table);
 
         let len = overlay.len();
-        if len < PREVIEW_BYTES_MIN || self.large.manifest_head(&base_head)?.len != len {
+        let base_len = self.large.manifest_head(&base_head)?.len;
+        let known = valid_part(&overlay, &overlay.record.known());
+        let is_small_growth = len
+            .checked_sub(base_len)
+            .is_some_and(patch::is_small_growth);
+        if !is_small_growth || known.count_unhashed(len) < PREVIEW_BYTES_MIN {
             return Ok(None);
         }
         let old = self.large.list_chunks(&base_head)?;
@@ -73,12 +80,20 @@ impl Volume {
             bytes.ok_or_else(|| io::ErrorKind::NotFound.into())
         };
         let is_wanted = || should_continue() && overlay.write_count() == writes;
-        let whole = || std::iter::once(0..len).collect();
-        let searched = overlay
-            .loan()
-            .map_or_else(whole, |loan| loan.list_released());
-        let patches = patch::find_patches(&content, &searched, &old, &read_old, &is_wanted)?;
-        let Some(patches) = patches.filter(|patches| !patches.is_empty()) else {
+        let searched = if known.chunks().iter().map(|place| &place.chunk).eq(&old) {
+            Vec::from_iter(known.changed().map(|place| place.at..place.end()))
+        } else {
+            Vec::from_iter(std::iter::once(0..base_len))
+        };
+        let mut patches = patch::find_patches(&content, &searched, &old, &read_old, &is_wanted)?;
+        if let Some(patches) = patches.as_mut().filter(|_| len > base_len) {
+            let bytes = read_at(&content, base_len, len - base_len)?;
+            patches.push(BytePatch {
+                at: base_len,
+                bytes,
+            });
+        }
+        let Some(patches) = patches.filter(|all| !all.is_empty() && patch::are_small(all)) else {
             return Ok(None);
         };
         let changed: Vec<_> = patches.iter().map(BytePatch::range).collect();

@@ -14,7 +14,9 @@ use cellfs_storage::chunk::pointer::{POINTER_BYTES_MAX, parse_pointer};
 use cellfs_storage::chunk::{ChunkedFile, PACKED_BYTES_MAX, cut};
 use cellfs_storage::git::objects::{GitObject, ObjectKind, ObjectStore, id_of};
 
-use super::{hash_overlay, put_manifest};
+use super::hashing::PassLimits;
+use super::in_place::grows_in_place;
+use super::put_manifest;
 use crate::error::VolumeError;
 use crate::inodes::inode::InodeContent;
 use crate::inodes::overlay_file::OverlayFile;
@@ -112,6 +114,8 @@ impl Volume {
                 .missing_chunks(&chunked_file.chunks, 1)
                 .is_empty()
         {
+            // A growing file was only hashed, and its chunks may have just arrived for another file.
+            self.chunks()?.flush()?;
             return Ok(put_manifest(stage, chunked_file)?);
         }
         if let Some((_, head)) = overlay.container_id()
@@ -123,7 +127,7 @@ impl Volume {
             let generation = overlay.prehash_generation();
             let chunked_file = match overlay.prehash_result() {
                 Some(known) => known,
-                None => Arc::new(hash_overlay(overlay, &|| true)?),
+                None => Arc::new(self.large.hash_overlay(overlay, PassLimits::ON_WORKER)?),
             };
             match self.make_container(overlay, generation, &chunked_file) {
                 Ok(true) => {
@@ -137,10 +141,15 @@ impl Volume {
                 }
             }
         }
-        Ok(put_manifest(
-            stage,
-            &self.large.store_chunks(overlay, &|| true)?,
-        )?)
+        if grows_in_place(overlay) {
+            let hash = || self.large.hash_overlay(overlay, PassLimits::ON_WORKER);
+            let grown = prehashed.cloned().map_or_else(hash, Ok)?;
+            if self.store_growth(overlay, &grown)? {
+                return Ok(put_manifest(stage, &grown)?);
+            }
+        }
+        let stored = self.large.store_chunks(overlay, PassLimits::ON_WORKER)?;
+        Ok(put_manifest(stage, &stored)?)
     }
 
     /// Like `store_content`, for a full disk: computes the object id but leaves large content in

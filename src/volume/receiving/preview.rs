@@ -1,6 +1,6 @@
 //! Shows a peer's [preview](crate::inodes::preview_table) until the commit arrives.
 //!
-//! A preview gets a new inode, like any remote version. If the commit has the same content, that
+//! A preview gets a new inode, like any remote version that does more than append. If the commit has the same content, that
 //! inode becomes the committed version. Otherwise, or if no commit comes, the name follows the view.
 //!
 //! Invariant: a local change of a previewed file first waits for the commit, so that the change
@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use cellfs_base::interrupt;
 use cellfs_model::merge::visible;
+use cellfs_storage::chunk::patch;
 
 use crate::error::VolumeError;
 use crate::inodes::inode::{InodeContent, InodeNumber};
@@ -39,9 +40,12 @@ impl Volume {
 
     fn show_preview(&self, preview: Arc<FilePreview>) -> VolumeResult<()> {
         let mut table = self.lock();
-        if !self.is_at_base(&table, &preview)
-            || self.large.manifest_head(&preview.base_head)?.len != preview.len
-        {
+        if !self.is_at_base(&table, &preview) {
+            return Ok(());
+        }
+        let base_len = self.large.manifest_head(&preview.base_head)?.len;
+        let growth = preview.len.checked_sub(base_len);
+        if !growth.is_some_and(patch::is_small_growth) {
             return Ok(());
         }
 
@@ -50,6 +54,13 @@ impl Volume {
             table.detect_writes(ino);
             table.is_being_written(ino) || table.inode(ino).is_ok_and(|i| i.writers > 0)
         });
+        if let Some(old) = old.filter(|_| preview.patches.iter().all(|patch| patch.at >= base_len))
+        {
+            let stale = self.show_append(&mut table, old, preview)?;
+            drop(table);
+            self.invalidate_mounts(None, stale);
+            return Ok(());
+        }
         let ino = table.fresh_ino();
         if is_written || !table.previews.insert(preview, ino, Instant::now()) {
             return Ok(());
@@ -60,6 +71,33 @@ impl Volume {
         drop(table);
         self.invalidate_mounts(None, stale);
         done
+    }
+
+    /// Shows appended bytes in the file's own inode, like any [growth](super::growth). An open file waits for the commit,
+    /// because a preview may be withdrawn.
+    fn show_append(
+        &self,
+        table: &mut InodeTable,
+        ino: InodeNumber,
+        preview: Arc<FilePreview>,
+    ) -> VolumeResult<Vec<CacheInvalidation>> {
+        let inode = table.inode(ino)?;
+        let is_idle =
+            inode.opens == 0 && inode.passthrough.is_none() && !table.is_being_written(ino);
+        let is_shown = inode.place.is_some() && preview.changes(&inode.shown);
+        if !is_idle || !is_shown || !table.previews.insert(preview.clone(), ino, Instant::now()) {
+            return Ok(Vec::new());
+        }
+
+        let inode = table.inode_mut(ino)?;
+        let from = inode.data.len();
+        let len = preview.len;
+        self.size_holds.hold(ino, from, len);
+        inode.attr.mtime = preview.mtime;
+        inode.data = InodeContent::Preview(preview);
+        let changes = NameChange::written_in_place(inode).map(CacheInvalidation::changed);
+        let grown = CacheInvalidation::Grown { ino, from, len };
+        Ok(std::iter::once(grown).chain(changes).collect())
     }
 
     /// Returns whether the base of a preview is the only version of the file in the view.

@@ -15,6 +15,7 @@ use cellfs_base::disk_reserve::DiskReserve;
 use cellfs_base::id::Oid;
 use cellfs_base::sync::lock;
 use cellfs_storage::chunk::ChunkedFile;
+use cellfs_storage::git::batch::ObjectBatch;
 use cellfs_storage::git::objects::{GitObject, ObjectStore};
 use cellfs_storage::git::repo::BareRepo;
 
@@ -37,8 +38,8 @@ pub(crate) struct MemoryCommitStorage<'a> {
 }
 
 impl CommitStorage for MemoryCommitStorage<'_> {
-    fn hold(&self, _: Vec<u8>, objects: Vec<(Oid, GitObject)>) -> VolumeResult<()> {
-        self.flush(objects)
+    fn hold(&self, _: Vec<u8>, objects: ObjectBatch) -> VolumeResult<()> {
+        self.flush(objects.into_objects())
     }
 
     fn flush(&self, objects: Vec<(Oid, GitObject)>) -> VolumeResult<()> {

@@ -25,9 +25,11 @@ use cellfs_model::record::change::{MetadataUpdate, RecordChange};
 use cellfs_model::record::commit::{has_seen, join_seen};
 use cellfs_model::record::model::FileKind;
 use cellfs_storage::chunk::manifest;
-use cellfs_storage::git::objects::{GitObject, MemoryStore, ObjectError, ObjectKind, ObjectStore};
+use cellfs_storage::git::batch::ObjectBatch;
+use cellfs_storage::git::closure;
+use cellfs_storage::git::incoming::IncomingError;
+use cellfs_storage::git::objects::{MemoryStore, ObjectError, ObjectKind, ObjectStore};
 use cellfs_storage::git::repo::BareRepo;
-use cellfs_storage::git::{closure, incoming};
 
 use self::recovered_file::{AssignedTimes, RecoveredFile};
 use super::packed_overlays::{self, PackedOverlay};
@@ -272,23 +274,23 @@ pub(super) fn hold_journaled_objects(
     repo: &Arc<BareRepo>,
     found: &RecoveredJournal,
 ) -> VolumeResult<()> {
+    let mut has_gap = found.damage.is_some();
     for (n, e) in &found.entries {
         let JournalEntry::Objects(pack) = e else {
             continue;
         };
-        // An empty pack comes from a retried commit whose objects were already stored.
-        if pack.get(8..12) == Some(&[0; 4]) {
-            continue;
-        }
-        let came = incoming::parse(pack).map_err(|e| VolumeError::Record(e.to_string()))?;
-        let mut objects = came.into_objects();
-        objects.retain(|(id, _)| !repo.has(id).unwrap_or(false));
-        if found.damage.is_some() && !has_complete_closure(repo, &objects)? {
-            tracing::error!(repo = %repo.path().display(), entry = n, "skipping journaled objects that reference missing objects");
-            continue;
-        }
-        if !objects.is_empty() {
-            repo.hold(objects, || Ok::<_, VolumeError>(*n))?;
+        let batch = match ObjectBatch::decode(pack, &**repo) {
+            Ok(batch) if !has_gap || has_complete_closure(repo, &batch)? => batch,
+            // Damage has taken an earlier entry, or the base of a delta.
+            Ok(_) | Err(IncomingError::Objects(_)) => {
+                tracing::error!(repo = %repo.path().display(), entry = n, "skipping journaled objects that reference missing objects");
+                has_gap = true;
+                continue;
+            }
+            Err(error) => return Err(VolumeError::Record(error.to_string())),
+        };
+        if !batch.0.is_empty() {
+            repo.hold(batch, || Ok::<_, VolumeError>(*n))?;
         }
     }
     Ok(())
@@ -296,12 +298,12 @@ pub(super) fn hold_journaled_objects(
 
 /// Returns whether every object referenced by `objects` is present. Stored objects are assumed to
 /// have a complete closure.
-fn has_complete_closure(repo: &Arc<BareRepo>, objects: &[(Oid, GitObject)]) -> VolumeResult<bool> {
+fn has_complete_closure(repo: &Arc<BareRepo>, objects: &ObjectBatch) -> VolumeResult<bool> {
     let new = MemoryStore::over(repo.clone());
-    for (id, o) in objects {
-        new.insert(*id, o.clone());
+    for each in &objects.0 {
+        new.insert(each.id, each.object.clone());
     }
-    let ids = objects.iter().map(|(id, _)| *id).collect();
+    let ids = objects.0.iter().map(|each| each.id).collect();
     match closure::verify(&new, &**repo, &[], &ids) {
         Ok(()) => Ok(true),
         Err(ObjectError::Missing(_)) => Ok(false),

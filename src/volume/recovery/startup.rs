@@ -1,6 +1,8 @@
 //! Recovers a volume when it is opened: at once ([`super::recover`]), or when the disk has space
 //! again ([`super::disk_full`]). Threads: the one that opens the volume, before the worker starts.
 
+use std::fs::{self, DirEntry};
+use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 
 use cellfs_base::clock;
@@ -8,9 +10,13 @@ use cellfs_base::damage_notes::DamageNotes;
 
 use super::disk_full;
 use super::recover::temporary::keep_temporary_files_local;
-use super::recover::{PreviousRunState, finish, read_head_refs, restore_objects};
+use super::recover::{
+    PreviousRunState, finish, read_head_refs, restore_objects, uncommitted_files,
+};
 use crate::error::VolumeError;
 use crate::journal::RecoveredJournal;
+use crate::large::container_check;
+use crate::large::content_dir::move_aside;
 use crate::{Volume, VolumeResult};
 
 /// Recovers a volume from the journal. On a full disk, defers the steps that need space.
@@ -37,6 +43,7 @@ pub(crate) fn recover(volume: &Volume, found: RecoveredJournal) -> VolumeResult<
         recovered: found,
     };
     restore_objects(volume, &left.recovered)?;
+    set_damaged_edits_aside(volume, &left)?;
     // A node must start on a full disk too.
     if let Err(error) = keep_temporary_files_local(volume, &mut left) {
         tracing::warn!(volume = %volume.name(), %error, "cannot keep the temporary files of an interrupted save on this node");
@@ -62,4 +69,22 @@ pub(crate) fn recover(volume: &Volume, found: RecoveredJournal) -> VolumeResult<
         }
         done => done,
     }
+}
+
+/// Keeps damage in a file that was changed in its container from becoming content. The folder then has the last version.
+fn set_damaged_edits_aside(volume: &Volume, run: &PreviousRunState) -> VolumeResult<()> {
+    // A borrowed file has a second name in the chunk store.
+    let is_shared = |entry: DirEntry| entry.metadata().is_ok_and(|file| file.nlink() > 1);
+    if !fs::read_dir(&run.overlay)?.flatten().any(is_shared) {
+        return Ok(());
+    }
+    for file in uncommitted_files(&*volume.repo, &run.replay_input())? {
+        if let Some(overlay) = file.content.overlay()
+            && !container_check::repair_after_crash(&volume.large, overlay)?
+        {
+            let path = move_aside(&run.overlay, overlay.number)?;
+            tracing::error!(path = %path.display(), "a changed large file is damaged on disk; recover the change from this path");
+        }
+    }
+    Ok(())
 }

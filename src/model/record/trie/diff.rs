@@ -47,7 +47,7 @@ pub fn visit_differing<T: TrieEntry>(
 fn part<T: TrieEntry>(node: TrieNode<T>) -> TrieDiffPart<T> {
     match node {
         TrieNode::Leaf(leaf) => {
-            let all = leaf.ids().iter().map(T::key).zip(0..).collect();
+            let all = leaf.keys().iter().copied().zip(0..).collect();
             TrieDiffPart::Leaf(leaf, all)
         }
         TrieNode::Branch(b) => TrieDiffPart::Branch(b, 0),
@@ -72,14 +72,18 @@ fn walk<T: TrieEntry>(
         return compare(&parts, f);
     }
 
-    let mut below: Vec<Vec<TrieDiffPart<T>>> = (0..8).map(|_| Vec::new()).collect();
-    for p in parts {
-        for (row, p) in below.iter_mut().zip(split_by_digit(p, depth)) {
-            row.push(p);
+    let mut below = Vec::from_iter(parts.into_iter().map(|p| split_by_digit(p, depth)));
+    for digit in 0..8 {
+        if below
+            .windows(2)
+            .all(|pair| same(&pair[0][digit], &pair[1][digit]))
+        {
+            continue;
         }
-    }
-    for row in below {
-        walk(src, row, depth + 1, f)?;
+        let take = |split: &mut [TrieDiffPart<T>; 8]| {
+            std::mem::replace(&mut split[digit], TrieDiffPart::Empty)
+        };
+        walk(src, below.iter_mut().map(take).collect(), depth + 1, f)?;
     }
     Ok(())
 }

@@ -6,7 +6,7 @@
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use cellfs_base::id::Oid;
 
@@ -23,6 +23,8 @@ pub struct TrieLeaf<T: TrieEntry> {
     ids: Vec<T::Id>,
     /// Start offsets of the entries, followed by the end offset.
     bounds: Vec<usize>,
+    /// The key of each entry, once one was needed. The key of a name is a hash.
+    keys: OnceLock<Vec<TrieKey>>,
 }
 
 impl<T: TrieEntry> TrieLeaf<T> {
@@ -57,6 +59,7 @@ impl<T: TrieEntry> TrieLeaf<T> {
             data,
             ids,
             bounds,
+            keys: OnceLock::new(),
         })
     }
 
@@ -65,9 +68,15 @@ impl<T: TrieEntry> TrieLeaf<T> {
         &self.ids
     }
 
+    /// Returns the keys of the entries in stored order.
+    pub(crate) fn keys(&self) -> &[TrieKey] {
+        self.keys
+            .get_or_init(|| self.ids.iter().map(T::key).collect())
+    }
+
     /// Estimates the memory use in bytes.
     pub(crate) fn memory_size(&self) -> usize {
-        let each = size_of::<T::Id>() + size_of::<usize>();
+        let each = size_of::<T::Id>() + size_of::<usize>() + size_of::<TrieKey>();
         self.data.len() + self.ids.len() * each + size_of::<Self>() + super::NODE_BYTES
     }
 
@@ -107,7 +116,7 @@ impl<T: TrieEntry> TrieLeafItem<T> {
 
     pub(crate) fn trie_key(&self) -> TrieKey {
         match self {
-            Self::Kept(leaf, i) => T::key(&leaf.ids[*i]),
+            Self::Kept(leaf, i) => leaf.keys()[*i],
             Self::New(e) => e.trie_key(),
         }
     }

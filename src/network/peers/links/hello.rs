@@ -37,6 +37,9 @@ pub(crate) const ROUTES_MARK: SocketAddr =
 /// Like [`SCALABLE_MARK`]; says that the sender respects ordered directories and the limits of volumes.
 pub(crate) const ORDERING_MARK: SocketAddr =
     SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::new(0, 0, 0, 4), 0));
+/// Like [`SCALABLE_MARK`]; says that the sender takes objects as the zlib streams of their packs.
+pub(crate) const PACKED_MARK: SocketAddr =
+    SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::new(0, 0, 0, 7), 0));
 /// Start of every first frame.
 const MAGIC: [u8; 6] = *b"cellfs";
 
@@ -92,6 +95,8 @@ pub(crate) struct CompletedHandshake {
     pub(crate) knows_routes: bool,
     /// Whether the hello had the [`ORDERING_MARK`].
     pub(crate) knows_ordering: bool,
+    /// Whether the hello had the [`PACKED_MARK`].
+    pub(crate) takes_packed: bool,
     pub(crate) control: LinkControlStream,
 }
 
@@ -242,6 +247,7 @@ fn complete_handshake(
     let is_scalable = hello.addrs.contains(&SCALABLE_MARK);
     let can_resume = hello.addrs.contains(&RESUME_MARK);
     let knows_routes = hello.addrs.contains(&ROUTES_MARK);
+    let takes_packed = hello.addrs.contains(&PACKED_MARK);
     let knows_ordering = hello.addrs.contains(&ORDERING_MARK);
     hello.addrs.truncate(ADDRS_MAX);
     let printable = hello.release.chars().filter(|c| !c.is_control());
@@ -253,6 +259,7 @@ fn complete_handshake(
         can_resume,
         knows_routes,
         knows_ordering,
+        takes_packed,
         control,
     }
 }

@@ -82,6 +82,8 @@ pub(crate) struct PeerLink {
     pub(crate) knows_routes: bool,
     /// Whether the peer respects ordered directories and the limits of volumes.
     pub(crate) knows_ordering: bool,
+    /// Whether the member takes objects as the zlib streams of their packs.
+    pub(crate) takes_packed: bool,
     pub(crate) observed: Mutex<ObservedAddrs>,
     pub(crate) usage: Arc<LinkUsage>,
     pub(crate) throttle: LinkThrottle,
@@ -134,6 +136,7 @@ impl PeerLink {
             can_resume: handshake.can_resume,
             knows_routes: handshake.knows_routes,
             knows_ordering: handshake.knows_ordering,
+            takes_packed: handshake.takes_packed,
             observed: Mutex::default(),
             usage: LinkUsage::new(),
             bulk: Arc::default(),

@@ -14,13 +14,14 @@ use crate::peers::links::link::PeerLink;
 impl PeerContext {
     /// Signs and sends an announcement.
     pub(crate) fn announce(&self, payload: Vec<u8>) {
+        if payload.len() > flood::ANNOUNCE_BYTES_MAX || self.links().is_empty() {
+            return;
+        }
         let number = self.announced.fetch_add(1, Ordering::AcqRel);
         let bytes = flood::sign(self.key(), self.cell, self.generation, number, payload);
         // Mark the announcement as seen, so an echo is ignored.
-        let own = lock(&self.flood).accept(&bytes, self.cell, |_| true);
-        if own.is_some() {
-            self.forward(&bytes.into(), [None; 2]);
-        }
+        lock(&self.flood).mark_seen(self.me, self.generation, number);
+        self.forward(&bytes.into(), [None; 2]);
     }
 
     /// Verifies, forwards and delivers an announcement from a peer.

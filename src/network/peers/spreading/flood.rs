@@ -130,12 +130,19 @@ impl FloodFilter {
             return None;
         }
 
-        let window = self.0.entry(body.author).or_default();
-        window.mark_seen(body.epoch, body.number);
+        self.mark_seen(body.author, body.epoch, body.number);
         Some(VerifiedFloodMessage {
             author: body.author,
             payload: body.payload,
         })
+    }
+
+    /// Makes [`Self::accept`] refuse an announcement from now on.
+    pub(crate) fn mark_seen(&mut self, author: NodeId, epoch: u64, number: u64) {
+        let window = self.0.entry(author).or_default();
+        if window.is_new(epoch, number) {
+            window.mark_seen(epoch, number);
+        }
     }
 
     /// Drops the windows of former members.

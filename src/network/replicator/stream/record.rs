@@ -8,6 +8,7 @@
 //! | 0 | The object |
 //! | 1 | How many records before this one the base is, and a delta |
 //! | 2 | The id of a base that the receiver has, and a delta |
+//! | 3 | The length of the object, and its zlib stream. Only a node that has said so in its hello gets this form. |
 //!
 //! A delta is three lengths: of the beginning and the end that the object shares with the base, and of
 //! the object's middle. The middle follows, or a shorter [`splice`] against the base's middle.
@@ -19,9 +20,11 @@ use std::io::{self, Read};
 use std::sync::Arc;
 
 use cellfs_base::id::Oid;
-use cellfs_storage::chunk::splice;
 use cellfs_storage::git::incoming::{IncomingError, SharedRange, size_max};
 use cellfs_storage::git::objects::{GitObject, ObjectKind};
+use cellfs_storage::git::pack;
+use cellfs_storage::git::packed_streams::PACKED_OBJECT_BYTES_MAX;
+use cellfs_storage::splice;
 
 /// The largest object that is sent as a delta, or used as a base.
 const DELTA_OBJECT_BYTES_MAX: usize = 64 << 20;
@@ -36,6 +39,7 @@ const KINDS: [ObjectKind; 4] = [
 const WHOLE: u8 = 0;
 const EARLIER: u8 = 1;
 const HELD: u8 = 2;
+const PACKED: u8 = 3;
 
 /// Where the receiver finds the base of a delta.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -139,8 +143,13 @@ fn apply_delta(
     Ok((parts.concat(), shared))
 }
 
-/// Appends the record of an object.
-pub(super) fn encode(object: &GitObject, base: Option<(DeltaBase, &[u8])>, out: &mut Vec<u8>) {
+/// Appends the record of an object: a delta if that pays, or else the object's zlib stream if there is one.
+pub(super) fn encode(
+    object: &GitObject,
+    base: Option<(DeltaBase, &[u8])>,
+    stream: Option<&[u8]>,
+    out: &mut Vec<u8>,
+) {
     let kind = (0u8..)
         .zip(KINDS)
         .find(|(_, kind)| *kind == object.kind)
@@ -149,6 +158,10 @@ pub(super) fn encode(object: &GitObject, base: Option<(DeltaBase, &[u8])>, out: 
     let delta = base.and_then(|(place, base)| Some((place, encode_delta(base, &object.data)?)));
     let mut head = vec![kind];
     match delta.as_ref().map(|(place, _)| *place) {
+        None if stream.is_some() => {
+            head[0] |= PACKED << 2;
+            write_number(object.data.len() as u64, &mut head);
+        }
         None => head[0] |= WHOLE << 2,
         Some(DeltaBase::Earlier(distance)) => {
             head[0] |= EARLIER << 2;
@@ -159,7 +172,8 @@ pub(super) fn encode(object: &GitObject, base: Option<(DeltaBase, &[u8])>, out: 
             head.extend_from_slice(id.as_slice());
         }
     }
-    let rest = delta.as_ref().map_or(&object.data[..], |(_, bytes)| bytes);
+    let rest = delta.as_ref().map(|(_, bytes)| &bytes[..]).or(stream);
+    let rest = rest.unwrap_or(&object.data);
     write_number((head.len() + rest.len()) as u64, out);
     out.extend_from_slice(&head);
     out.extend_from_slice(rest);
@@ -213,6 +227,8 @@ pub(super) struct DecodedRecord {
     pub(super) data: Vec<u8>,
     /// The base of a delta, and what the object shares with it.
     pub(super) base: Option<(DeltaBase, Vec<SharedRange>)>,
+    /// The object's zlib stream.
+    pub(super) stream: Option<Vec<u8>>,
 }
 
 /// Reads a record.
@@ -221,14 +237,34 @@ pub(super) fn decode(
     read_base: impl FnOnce(DeltaBase) -> Result<Arc<Vec<u8>>, IncomingError>,
 ) -> Result<DecodedRecord, IncomingError> {
     let StreamRecordHead { kind, form, len } = read_head(from)?;
-    let mut body = Vec::new();
+    // A longer body gets its memory as it arrives.
+    let mut body = Vec::with_capacity(usize::try_from(len.min(1 << 20)).unwrap_or(0));
     require_all(from.take(len).read_to_end(&mut body)? as u64, len)?;
     let mut rest = &body[..];
     let base = match form {
         WHOLE => {
-            let data = body;
-            let base = None;
-            return Ok(DecodedRecord { kind, data, base });
+            return Ok(DecodedRecord {
+                kind,
+                data: body,
+                base: None,
+                stream: None,
+            });
+        }
+        PACKED => {
+            let len = read_number(&mut rest)
+                .ok()
+                .and_then(|len| usize::try_from(len).ok());
+            let len = len.filter(|len| *len <= PACKED_OBJECT_BYTES_MAX);
+            let inflated = len.and_then(|len| pack::decompress(rest, len));
+            let inflated = inflated.filter(|(_, used)| *used == rest.len());
+            let (data, _) = inflated.ok_or_else(|| invalid("a damaged zlib stream"))?;
+            let stream = Some(rest.to_vec());
+            return Ok(DecodedRecord {
+                kind,
+                data,
+                base: None,
+                stream,
+            });
         }
         EARLIER => {
             let distance = read_number(&mut rest).ok();
@@ -243,7 +279,12 @@ pub(super) fn decode(
     let place = base.ok_or_else(|| invalid("a record of an unknown form"))?;
     let (data, shared) = apply_delta(&read_base(place)?, rest)?;
     let base = Some((place, shared));
-    Ok(DecodedRecord { kind, data, base })
+    Ok(DecodedRecord {
+        kind,
+        data,
+        base,
+        stream: None,
+    })
 }
 
 #[cfg(test)]
@@ -260,6 +301,7 @@ mod tests {
         encode(
             &GitObject { kind, data },
             Some((DeltaBase::Earlier(1), base)),
+            None,
             &mut out,
         );
         out

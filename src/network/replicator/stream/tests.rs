@@ -8,6 +8,7 @@ use proptest::prelude::*;
 use super::spool::SpooledFetch;
 use super::*;
 use crate::replicator::exchange::HaveSet;
+use cellfs_storage::git::incoming::QuarantinedPack;
 
 struct TwoRepos {
     _dir: tempfile::TempDir,
@@ -91,7 +92,8 @@ impl TwoRepos {
         if !matches!(received, Err(StreamError::Interrupted(_))) {
             spool.discard();
         }
-        (body.len(), received)
+        let pack = received.map(|objects| objects.into_pack(&self.receiver).unwrap());
+        (body.len(), pack)
     }
 
     fn admit(&self, pack: QuarantinedPack, want: usize) -> bool {

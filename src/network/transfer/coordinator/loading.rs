@@ -8,6 +8,7 @@ use cellfs_base::id::Oid;
 use cellfs_storage::chunk::PACKED_BYTES_MAX;
 
 use super::{AHEAD_BYTES, ActiveDownload, RETRY_DELAY_MS, TransferCoordinator, refuse};
+use crate::transfer::download::{self, TRIED_VERSIONS_MAX};
 use crate::transfer::entry::DownloadEntry;
 use crate::transfer::scheduler::{DownloadId, FILES_MAX, SchedulerInput};
 use crate::transfer::{
@@ -21,6 +22,17 @@ const SMALL_FILES_MAX: usize = 48;
 const SMALL_FILES_BYTES_MAX: u64 = 16 << 20;
 /// A group of small files waits for so many free places.
 const GROUP_FILES_MIN: usize = 8;
+
+/// A manifest to load.
+struct LoadOrder {
+    name: TransferKey,
+    /// Whether all of the file is wanted.
+    keep: bool,
+    /// The version on which deltas are based.
+    previous: Option<Oid>,
+    /// The versions whose container the file may take over.
+    replaced: Vec<Oid>,
+}
 
 impl TransferCoordinator<'_> {
     /// Returns how many background downloads may start. Their sizes are assumed to be that of the latest one.
@@ -55,7 +67,9 @@ impl TransferCoordinator<'_> {
             let Some((at, name)) = self.queue.pop_front() else {
                 break;
             };
-            if at > now {
+            // A version that is being loaded may be about to get the container that this one needs.
+            let is_loading = |old: &Oid| self.loading.contains_key(&(name.0.clone(), *old));
+            if at > now || self.list_replaced(&name).iter().any(is_loading) {
                 self.queue.push_back((at, name));
                 continue;
             }
@@ -94,13 +108,24 @@ impl TransferCoordinator<'_> {
         }
     }
 
+    /// Returns the latest versions that a version replaces, the oldest first.
+    fn list_replaced(&self, name: &TransferKey) -> &[Oid] {
+        let all = self.superseded.get(name).map_or(&[][..], Vec::as_slice);
+        &all[all.len().saturating_sub(TRIED_VERSIONS_MAX)..]
+    }
+
     fn load_in_background(&self, names: Vec<TransferKey>) {
-        let order = |name: &TransferKey| (name.clone(), self.orders.wanted.get(name).copied());
+        let order = |name: &TransferKey| LoadOrder {
+            name: name.clone(),
+            keep: self.orders.wanted.contains_key(name),
+            previous: self.orders.wanted.get(name).copied().flatten(),
+            replaced: self.list_replaced(name).to_vec(),
+        };
         let orders = Vec::from_iter(names.iter().map(order));
         let load_all = move |shared: &TransferContext| {
-            let load_one = |(name, order): (TransferKey, Option<Option<Oid>>)| {
-                let loaded = load(shared, &name, order.is_some(), order.flatten());
-                (name, loaded)
+            let load_one = |order: LoadOrder| {
+                let loaded = load(shared, &order);
+                (order.name, loaded)
             };
             Vec::from_iter(orders.into_iter().map(load_one))
         };
@@ -200,12 +225,9 @@ impl TransferCoordinator<'_> {
 }
 
 /// Loads a manifest, and starts a container if a retained or cached file lacks chunks.
-fn load(
-    shared: &TransferContext,
-    name: &TransferKey,
-    keep: bool,
-    previous: Option<Oid>,
-) -> Option<LoadedFile> {
+fn load(shared: &TransferContext, order: &LoadOrder) -> Option<LoadedFile> {
+    let name = &order.name;
+    let LoadOrder { keep, previous, .. } = *order;
     let loaded = DownloadEntry::load(&*shared.storage, name, previous);
     let (mut entry, missing) = loaded
         .map_err(|e| tracing::info!(volume = %name.0, head = %name.1, error = %e, "cannot load a manifest"))
@@ -217,7 +239,8 @@ fn load(
     let chunks = shared.storage.chunks(&name.0)?;
     // Complete a partial container even if the missing chunks are stored elsewhere locally.
     let is_begun = matches!(chunks.container(&entry.sha256), Ok(Some(open)) if !open.is_complete)
-        && chunks.has_container(&entry.sha256, &entry.chunks);
+        && chunks.has_container(&entry.sha256, &entry.chunks)
+        || keep && download::take_over_container(shared, &chunks, &entry, &order.replaced);
     if is_begun || !missing.is_empty() {
         entry.is_kept = true;
         let lacks: u64 = missing.iter_from(0).map(|n| entry.len_of(n)).sum();
@@ -229,7 +252,7 @@ fn load(
         }
         // Without the early chunks, the download is only longer.
         if shared.adopt_early_file(&chunks, &entry).unwrap_or(false) {
-            return load(shared, name, keep, previous);
+            return load(shared, order);
         }
         let created = chunks.create_container(entry.sha256, &entry.chunks);
         entry.in_container = created

@@ -112,6 +112,10 @@ async fn unwanted_version_does_not_become_a_container() {
     let b = TransferTestNode::join("b", &a, ServerBehavior::Honest).await;
     a.wait_connected(&b).await;
     let bytes = noise(121, 10 << 20);
+    // A further link keeps the later versions from taking over the first container.
+    let first = grow_file(&a, &b, &bytes[..8 << 20], 8 << 20, 1).await;
+    let container = format!("chunks/containers/{}.data", first[0].0.sha256);
+    std::fs::hard_link(b.dir.path().join(container), b.dir.path().join("link")).unwrap();
     let all = grow_file(&a, &b, &bytes, 8 << 20, 1 << 20).await;
     let (last, head) = &all[all.len() - 1];
     let t = b.transfers.clone();

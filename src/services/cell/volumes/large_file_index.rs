@@ -34,8 +34,8 @@ use cellfs_storage::chunk::manifest;
 use cellfs_storage::chunk::manifest::{HEAD_BYTES, ManifestHead, ManifestNodeKind, NODE_BYTES_MAX};
 use cellfs_storage::chunk::store::{ChunkError, ChunkStore};
 use cellfs_storage::chunk::{ChunkedFile, Sha256};
+use cellfs_storage::git::batch::ObjectBatch;
 use cellfs_storage::git::objects::{GitObject, ObjectError, ObjectKind, ObjectStore, id_of};
-use cellfs_storage::git::pack;
 use cellfs_volume::Volume;
 use cellfs_volume::error::VolumeError;
 use cellfs_volume::history::chain::{self, CommitStorage};
@@ -406,8 +406,9 @@ impl LargeFileIndex {
             chain::flush(volume.store(), objects)?;
         } else {
             if !objects.is_empty() {
-                let pack = pack::encode(&objects).map_err(failed("store a manifest"))?;
-                volume.store().hold(pack, objects)?;
+                let mut batch = ObjectBatch::from(objects);
+                let pack = batch.encode().map_err(failed("store a manifest"))?;
+                volume.store().hold(pack, batch)?;
             }
             volume.store().sync(volume.store().last())?;
         }

@@ -102,6 +102,17 @@ impl TransferStorage for VolumeTransferStorage {
         }
     }
 
+    fn unless_container_is_open(
+        &self,
+        volume: &VolumeName,
+        sha256: &Sha256,
+        work: &mut dyn FnMut(),
+    ) {
+        if let Some(volume) = self.volumes.get(volume) {
+            volume.large_files().unless_container_is_open(sha256, work);
+        }
+    }
+
     fn is_cached(&self, volume: &VolumeName, head: &Oid) -> bool {
         let v = self.volumes.get(volume);
         v.is_some_and(|v| v.large_files().is_cached_only(head))

@@ -122,6 +122,7 @@ pub(crate) async fn run(
         machine: ReplicationMachine::new(u64::from_le_bytes(seed)),
         seen_alive: BTreeMap::new(),
         pacer: AnnouncementPacer::default(),
+        saved: BTreeMap::new(),
         started: Instant::now(),
     };
     let [mut alive, mut tick] = [LIVENESS_INTERVAL, TICK].map(pausable_timer);
@@ -191,6 +192,8 @@ struct ReplicationDriver<'a> {
     /// Bytes received per fetch at the last liveness check.
     seen_alive: BTreeMap<VolumeName, u64>,
     pacer: AnnouncementPacer,
+    /// The announcements that were last saved.
+    saved: BTreeMap<VolumeName, Vec<HeadAnnouncement>>,
     started: Instant,
 }
 
@@ -296,6 +299,7 @@ impl ReplicationDriver<'_> {
             }
             ReplicatorMessage::Removed(name) => {
                 self.pacer.forget(&name);
+                self.saved.remove(&name);
                 let key = format!("{GOSSIP_KEY}{name}");
                 if let Some(Err(error)) = self
                     .service
@@ -447,6 +451,16 @@ impl ReplicationDriver<'_> {
         self.dispatch(ReplicationEvent::CheckHeads { shown, rank });
     }
 
+    /// Saves the announcements of other nodes, if they have changed. A start signs this node's anew.
+    fn save_announcements(&mut self, volume: &VolumeName, heads: &[HeadAnnouncement]) {
+        let me = self.service.members.id();
+        let foreign = Vec::from_iter(heads.iter().filter(|head| head.node != me).cloned());
+        if self.saved.get(volume) != Some(&foreign) {
+            self.service.save_announcements(volume, &foreign);
+            self.saved.insert(volume.clone(), foreign);
+        }
+    }
+
     fn execute(&mut self, p: &PeerNetwork, effect: ReplicationEffect) {
         match effect {
             ReplicationEffect::Announce { head, pack } => {
@@ -457,7 +471,7 @@ impl ReplicationDriver<'_> {
                 }
             }
             ReplicationEffect::Gossip { volume, mut heads } => {
-                self.service.save_announcements(&volume, &heads);
+                self.save_announcements(&volume, &heads);
                 // Peers learn of omitted heads through the heads gossiped by other nodes.
                 while let Some(b) = encode(&heads) {
                     let text = data_encoding::BASE64.encode(&b);

@@ -18,7 +18,7 @@ use cellfs_model::lease::OrderedHead;
 use cellfs_network::replicator::exchange::{ExchangeError, HaveSet, VerifiedHeads, oid_to_bytes};
 use cellfs_network::replicator::machine::WantedHead;
 use cellfs_network::replicator::stream::spool::{FetchSpool, SpooledFetch};
-use cellfs_network::replicator::stream::{StreamError, StreamHeader, spool};
+use cellfs_network::replicator::stream::{ReceivedObjects, StreamError, StreamHeader, spool};
 use cellfs_network::replicator::{HeadAnnouncement, exchange, stream};
 use cellfs_network::request::RequestError;
 use cellfs_storage::git::incoming;
@@ -224,9 +224,9 @@ fn store_inline_pack(
     }
     let (objects, judged) = exchange::verify_pack(&pack, repo, volume.cache(), &[head])?;
     let arrived = MemoryStore::over(volume.repo().clone());
-    objects
-        .iter()
-        .for_each(|(id, object)| arrived.insert(*id, object.clone()));
+    for each in &objects.0 {
+        arrived.insert(each.id, each.object.clone());
+    }
     purpose.screen(volume, &arrived, &judged.valid)?;
     volume.store().hold(pack, objects)?;
     Ok(judged)
@@ -507,11 +507,40 @@ impl PeerFetch {
         let heads: Vec<_> = spool.fetch.heads.iter().collect();
         let done = pack
             .map_err(FetchError::from)
-            .and_then(|pack| self.store(pack, &heads));
+            .and_then(|objects| self.hold_or_store(objects, &heads));
         if !done.as_ref().is_err_and(FetchError::is_interruption) {
             spool.discard();
         }
         done
+    }
+
+    /// Like [`Self::store`], but a few objects go into the journal, where a wide tree stays a delta.
+    fn hold_or_store(
+        &self,
+        received: ReceivedObjects,
+        heads: &[&HeadAnnouncement],
+    ) -> Result<(), FetchError> {
+        let volume = &self.volume;
+        let repo = &**volume.repo();
+        let ReceivedObjects::InMemory(objects, count) = received else {
+            return self.store(received.into_pack(repo)?, heads);
+        };
+        self.under_way.mark_received();
+        let arrived = objects.layered_over(repo);
+        let judged = exchange::verify_heads(&arrived, volume.cache(), heads)?;
+        self.purpose.screen(volume, &arrived, &judged.valid)?;
+        // Only a pack may lack what a cut or a purge has removed.
+        if objects.verify(repo, &judged.roots).is_err() {
+            return self.store(
+                ReceivedObjects::InMemory(objects, count).into_pack(repo)?,
+                heads,
+            );
+        }
+        let mut batch = objects.into_batch();
+        volume
+            .store()
+            .hold(batch.encode().map_err(VolumeError::from)?, batch)?;
+        self.admit(judged)
     }
 
     /// Stores a pack that completes the closure of `heads`, and admits the heads.

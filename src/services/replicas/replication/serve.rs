@@ -210,7 +210,7 @@ fn send_objects(
             .members
             .peers()
             .map_or(CompressionEffort::Low, |peers| {
-                peers.compression_effort(peer)
+                peers.object_compression_effort(peer)
             })
     };
     let sent = plan.send(repo, terms.resume, &effort, to);

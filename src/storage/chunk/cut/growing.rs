@@ -5,99 +5,45 @@
 
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
 
-use super::{BLOCK_BYTES, CdcChunker, ResumingHasher};
-use crate::chunk::{ChunkRef, ChunkedFile, Sha256};
+use super::{FilePass, KnownChunks};
+use crate::chunk::ChunkedFile;
 
-/// Where a block lies in its file. The end of the last block also ends a chunk.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum BlockPosition {
-    Inner,
-    Last,
+/// A pass cuts the last chunk again, and copies the list of chunks. Fewer new bytes are not worth that.
+const STEP_BYTES_MIN: u64 = 8 << 20;
+const STEPS_PER_DOUBLING: u64 = 256;
+
+impl KnownChunks {
+    /// Returns the length from which a growing file is worth another pass.
+    #[must_use]
+    pub fn next_step_end(&self) -> u64 {
+        self.end() + STEP_BYTES_MIN.max(self.end() / STEPS_PER_DOUBLING)
+    }
 }
 
-/// The chunks and the SHA-256 state of a file up to its last certain boundary.
+/// The chunks of as much of a file as has been read.
 #[derive(Debug, Default)]
-pub struct GrowingFileChunker {
-    chunks: Vec<ChunkRef>,
-    hash: ResumingHasher,
-    /// The hash of the chunks' ids, which names the content for [`ResumingHasher`].
-    prefix: blake3::Hasher,
-    /// The end of the last chunk.
-    boundary: u64,
-    covered: u64,
-}
+pub struct GrowingFileChunker(KnownChunks);
 
 impl GrowingFileChunker {
-    /// Returns how many bytes have been read.
-    pub fn covered(&self) -> u64 {
-        self.covered
-    }
-
-    /// Returns the chunks up to the last certain boundary.
-    pub fn chunks(&self) -> &[ChunkRef] {
-        &self.chunks
-    }
-
     /// Takes note that the first `len` bytes of the file are final.
     pub fn advance(&mut self, file: &File, len: u64) -> io::Result<()> {
-        let mut block = Vec::new();
-        // The blocks are those of `chunk_file`, so that it can resume the SHA-256 of a later version.
-        while self.covered + BLOCK_BYTES as u64 <= len {
-            self.split(
-                file,
-                &mut block,
-                self.covered + BLOCK_BYTES as u64,
-                BlockPosition::Inner,
-            )?;
+        if len >= self.0.next_step_end() {
+            self.0 = KnownChunks::new(&self.finish(file, len)?.chunks);
         }
         Ok(())
     }
 
     /// Returns the result for the complete file, which has `len` bytes.
-    pub fn finish(mut self, file: &File, len: u64) -> io::Result<ChunkedFile> {
-        self.advance(file, len)?;
-        self.split(file, &mut Vec::new(), len, BlockPosition::Last)?;
-        Ok(ChunkedFile {
+    pub fn finish(&self, file: &File, len: u64) -> io::Result<ChunkedFile> {
+        let pass = FilePass {
+            file,
             len,
-            sha256: Sha256(self.hash.state.finish()),
-            chunks: self.chunks,
-        })
-    }
-
-    /// Reads up to `end`. `block` begins at the last boundary, before and after the call.
-    fn split(
-        &mut self,
-        file: &File,
-        block: &mut Vec<u8>,
-        end: u64,
-        position: BlockPosition,
-    ) -> io::Result<()> {
-        let known = block.len();
-        let count = self.chunks.len();
-        block.resize(
-            usize::try_from(end - self.boundary).map_err(io::Error::other)?,
-            0,
-        );
-        file.read_exact_at(&mut block[known..], self.boundary + known as u64)?;
-        let rest = CdcChunker::standard().split_chunks(
-            block,
-            position == BlockPosition::Last,
-            &mut self.chunks,
-            &mut |_, _| Ok(()),
-        )?;
-        let cut = block.len() - rest.len();
-        for chunk in &self.chunks[count..] {
-            self.prefix.update(&chunk.id.0);
-        }
-        if cut > 0 {
-            self.hash
-                .append_block(&block[..cut], self.prefix.finalize());
-        }
-        block.drain(..cut);
-        self.boundary += cut as u64;
-        self.covered = end;
-        Ok(())
+            known: self.0.clone(),
+            on_chunk: &mut |_, _| Ok(()),
+            on_mismatch: &mut |_, _| Ok(false),
+            should_continue: &|| true,
+        };
+        pass.run()
     }
 }

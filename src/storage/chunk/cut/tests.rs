@@ -20,10 +20,13 @@ fn small() -> CdcChunker {
 }
 
 /// Reference chunking without buffers, holes or threads.
-fn reference_chunks(cutter: &CdcChunker, bytes: &[u8]) -> Vec<ChunkRef> {
+fn reference_chunks(cutter: &CdcChunker, mut bytes: &[u8]) -> Vec<ChunkRef> {
     let mut out = Vec::new();
-    let rest = cutter.split_chunks(bytes, true, &mut out, &mut |_, _| Ok(()));
-    assert!(rest.unwrap().is_empty());
+    while !bytes.is_empty() {
+        let (chunk, rest) = cutter.split_first(bytes);
+        out.push(chunk);
+        bytes = rest;
+    }
     out
 }
 
@@ -148,13 +151,8 @@ fn oversized_or_shrinking_file_is_an_error() {
         chunk_file(&f).unwrap_err().kind(),
         io::ErrorKind::FileTooLarge
     );
-    let mut blocks = ReadBufferPool {
-        made: 0,
-        back: sync_channel(1).1,
-    };
     let f = file_of(&noise(5, 1000));
-    let (give, _parts) = sync_channel(9);
-    let got = read_chunks(&small(), &f, 2000, &mut blocks, &give, &mut |_, _| Ok(()));
+    let got = GrowingFileChunker::default().finish(&f, 2000);
     assert_eq!(got.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
 }
 
@@ -288,8 +286,26 @@ proptest! {
         }
         // A truncated and regrown range also counts as changed.
         changed.push(least..bytes.len() as u64);
-        let new = rechunk_file_with(&small(), &sparse(&bytes), &old, &changed).unwrap();
-        prop_assert_eq!(new, reference_chunks(&small(), &bytes));
+        let file = sparse(&bytes);
+        let new = rechunk_file_with(&small(), &file, &old, &changed).unwrap();
+        prop_assert_eq!(&new, &reference_chunks(&small(), &bytes));
+
+        let mut known = KnownChunks::new(&old);
+        changed.push(least..u64::MAX);
+        for range in &changed {
+            known.note_change(range);
+        }
+        let pass = FilePass {
+            file: &file,
+            len: bytes.len() as u64,
+            known,
+            on_chunk: &mut |_, _| Ok(()),
+            on_mismatch: &mut |place, _| panic!("{place:?}"),
+            should_continue: &|| true,
+        };
+        let passed = pass.run_with(&small()).unwrap();
+        prop_assert_eq!(passed.chunks, new);
+        prop_assert_eq!(passed.sha256, Sha256(sha2::Sha256::digest(&bytes).into()));
     }
 }
 
@@ -356,4 +372,45 @@ fn a_growing_file_gets_the_chunks_of_the_whole_file() {
             chunk_file(&file).unwrap()
         );
     }
+}
+
+#[test]
+fn a_pass_skips_the_prefix_and_replaces_damage_after_it() {
+    let mut bytes = noise(78, 24 << 20);
+    let file = file_of(&bytes);
+    let mut known = KnownChunks::new(&chunk_file(&file).unwrap().chunks);
+    let len = bytes.len() as u64;
+    assert_eq!(known.count_unhashed(len), 0);
+    assert!(known.count_unhashed(len + 10) <= u64::from(CHUNK_BYTES_MAX) + 10);
+
+    let at = 15 << 20;
+    bytes[at..at + 6].copy_from_slice(b"change");
+    file.write_all_at(b"change", at as u64).unwrap();
+    known.note_change(&(at as u64..at as u64 + 6));
+    for damaged in [1 << 20, 20 << 20] {
+        file.write_all_at(b"rot", damaged).unwrap();
+    }
+    let mut replaced = Vec::new();
+    let mut cut_count = 0;
+    let pass = FilePass {
+        file: &file,
+        len,
+        known,
+        on_chunk: &mut |_, _| {
+            cut_count += 1;
+            Ok(())
+        },
+        on_mismatch: &mut |place, buffer| {
+            replaced.push(place.at >> 22);
+            let start = usize::try_from(place.at).unwrap();
+            buffer.copy_from_slice(&bytes[start..start + buffer.len()]);
+            Ok(true)
+        },
+        should_continue: &|| true,
+    };
+    let passed = pass.run().unwrap();
+    assert_eq!(passed.sha256, Sha256(sha2::Sha256::digest(&bytes).into()));
+    assert_eq!(passed, chunk_file(&file_of(&bytes)).unwrap());
+    assert!(matches!(replaced[..], [4 | 5]), "{replaced:?}");
+    assert!((1..5).contains(&cut_count), "{cut_count}");
 }

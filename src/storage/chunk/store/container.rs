@@ -14,6 +14,7 @@ use cellfs_base::id::Oid;
 use cellfs_base::{crc, format};
 
 use super::disk;
+use crate::chunk::manifest::PositionedChunk;
 use crate::chunk::{
     CHUNK_BYTES_MAX, ChunkId, ChunkRef, ChunkedFile, FILE_BYTES_MAX, Sha256, take, take_u32,
 };
@@ -28,7 +29,8 @@ const ALWAYS_VERIFIED_BYTES_MAX: u64 = 16 << 20;
 /// Which chunks a new sidecar marks as present.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum InitialPresence {
-    NoChunks,
+    /// The chunks that are present in memory, which is none in a new container.
+    SetChunks,
     AllChunks,
 }
 
@@ -179,6 +181,33 @@ impl ChunkContainer {
         debug_assert!(self.count <= self.total() && self.bytes <= self.len);
     }
 
+    /// Marks what a data file of `len` bytes cannot have as absent. The rest awaits a check.
+    fn drop_chunks_beyond(&mut self, len: u64) {
+        let cut_off = self.places().filter(|place| place.end() > len);
+        for index in Vec::from_iter(cut_off.map(|place| place.index)) {
+            if self.has(index) {
+                self.set(index, false);
+                self.pending.push((index, false));
+            }
+        }
+        self.was_written = true;
+        self.awaits_check = true;
+    }
+
+    /// Lists all chunks, present or not.
+    pub(super) fn places(&self) -> impl Iterator<Item = PositionedChunk> + '_ {
+        let all = (0u32..).zip(self.chunks.iter().copied());
+        all.map(|(index, (chunk, at))| PositionedChunk { index, at, chunk })
+    }
+
+    /// Returns the index of a chunk, if this file has it at this offset.
+    pub(super) fn find_index(&self, chunk: &ChunkRef, at: u64) -> Option<u32> {
+        let index = self.chunks.binary_search_by_key(&at, |(_, at)| *at).ok()?;
+        u32::try_from(index)
+            .ok()
+            .filter(|_| self.chunks[index].0 == *chunk)
+    }
+
     fn apply(&mut self, m: PresenceMark) {
         for n in m.from..m.from + m.count {
             self.set(n, m.present);
@@ -238,14 +267,14 @@ impl ChunkContainer {
     ) -> io::Result<()> {
         let mut bytes = self.encode();
         if presence == InitialPresence::AllChunks {
-            let m = PresenceMark {
+            self.apply(PresenceMark {
                 from: 0,
                 count: self.total(),
                 present: true,
-            };
-            bytes.extend_from_slice(&encode_marks(&[m]));
-            self.apply(m);
+            });
         }
+        let present = self.present().map(|(index, _)| (index, true));
+        bytes.extend_from_slice(&encode_marks(&coalesce_marks(present.collect())));
 
         let beside = sidecar_path(dir, &self.sha256).with_extension("new");
         let done = disk::create(&beside).and_then(|file| {
@@ -344,20 +373,13 @@ pub(super) fn open_all(dir: &Path) -> io::Result<Vec<ChunkContainer>> {
         }
         // A killed process may have left the sidecar unsynced.
         disk::sync(&sidecar, &beside)?;
-        if data_file.len() != c.len {
-            // Creation was interrupted or the file is damaged. No chunk can be trusted.
+        // The length of a lent file is the writer's.
+        c.is_lent = has("lent");
+        if !c.is_lent && data_file.len() != c.len {
+            // A creation or a succession was interrupted, or the file is damaged.
             disk::set_len(&data, &disk::open(&data)?, c.len)?;
-            let present: Vec<u32> = c.present().map(|(n, _)| n).collect();
-            for n in present {
-                c.set(n, false);
-                c.pending.push((n, false));
-            }
+            c.drop_chunks_beyond(data_file.len());
         }
-        // A loan that has released no chunk has changed no byte.
-        if has("lent") && c.is_complete() {
-            disk::remove(&loan_path(dir, &sha256))?;
-        }
-        c.is_lent = has("lent") && !c.is_complete();
         out.push(c);
     }
     Ok(out)

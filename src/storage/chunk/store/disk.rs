@@ -46,6 +46,17 @@ pub(super) fn link(file: &File, path: &Path) -> io::Result<()> {
     rustix::fs::linkat(CWD, from, CWD, path, AtFlags::SYMLINK_FOLLOW).map_err(Into::into)
 }
 
+/// Gives a second name to a file whose content is durable.
+pub(super) fn hard_link(from: &Path, to: &Path) -> io::Result<()> {
+    #[cfg(test)]
+    {
+        tape::note(ChunkDiskOp::Create(to.to_owned()))?;
+        tape::note(ChunkDiskOp::Write(to.to_owned(), 0, fs::read(from)?))?;
+        tape::note(ChunkDiskOp::Sync(to.to_owned()))?;
+    }
+    fs::hard_link(from, to)
+}
+
 /// Opens an existing file for reading and writing.
 pub(super) fn open(path: &Path) -> io::Result<File> {
     File::options().read(true).write(true).open(path)

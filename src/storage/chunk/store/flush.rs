@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::{Arc, MutexGuard};
 
 use cellfs_base::descriptors::cache_capacity;
+use cellfs_base::sync::read_lock;
 
 use super::container::{self, ChunkContainer, InitialPresence};
 use super::pack::ChunkIndexRecord;
@@ -222,7 +223,7 @@ impl ChunkStore {
         // Unlink instead of truncating: a leftover file may be hard-linked to a file still being
         // written.
         let done = disk::remove(&data).and_then(|()| {
-            c.write_sidecar(&self.dir, InitialPresence::NoChunks)?;
+            c.write_sidecar(&self.dir, InitialPresence::SetChunks)?;
             c.publish_sidecar(&self.dir)?;
             if let Some((file, _)) = &begun {
                 // The marks follow a sync, which also covers the length.
@@ -339,15 +340,17 @@ impl ChunkStore {
     ) -> Result<(), ChunkError> {
         let absent = || ChunkError::NoSuchContainer(*sha256, index);
         let data = container::data_path(&self.dir, sha256);
+        let needs_flush = {
+            let t = self.table();
+            let is_closed = t.containers.get(&slot).is_none_or(|c| c.file.is_none());
+            is_closed && t.open_files() >= cache_capacity(OPEN_FILES_MAX)
+        };
+        if needs_flush {
+            self.flush()?;
+        }
+        let _filling = read_lock(&self.filling);
         let (file, faults) = {
             let mut t = self.table();
-            let is_closed =
-                |t: &ChunkTable| t.containers.get(&slot).is_none_or(|c| c.file.is_none());
-            if is_closed(&t) && t.open_files() >= cache_capacity(OPEN_FILES_MAX) {
-                drop(t);
-                self.flush()?;
-                t = self.table();
-            }
             let c = t.containers.get_mut(&slot);
             let c = c.filter(|c| !c.evicting && !c.is_lent).ok_or_else(absent)?;
             let file = match &c.file {
@@ -453,6 +456,7 @@ impl ChunkStore {
         if self.is_lent(sha256) {
             // A rename between two names of one file leaves both.
             disk::remove(path)?;
+            disk::remove(&container::loan_path(&self.dir, sha256))?;
         }
 
         let mut t = self.table();

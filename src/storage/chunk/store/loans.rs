@@ -1,7 +1,8 @@
 //! Lends the data file of a container to a writer, who then needs no copy of it.
 //!
 //! The writer has a second hard link to the file. Before it overwrites a range, the chunks in that
-//! range are *released*: they move into packs, and the container marks them as absent.
+//! range are *released*: they move into packs, and the container marks them as absent. The writer may
+//! append without a release.
 //!
 //! Invariants: a chunk that a lent container marks as present has not changed. The store neither
 //! writes to a lent container nor calls it complete. A marker file keeps that true after a crash.
@@ -16,6 +17,7 @@ use cellfs_base::id::Oid;
 use super::container::{data_path, loan_path};
 use super::{ChunkError, ChunkLocation, ChunkStore, disk, io_error};
 use crate::chunk::Sha256;
+use crate::chunk::manifest::PositionedChunk;
 
 impl ChunkStore {
     /// Returns whether a writer has, or had, the container of a file.
@@ -26,6 +28,13 @@ impl ChunkStore {
             .is_some_and(|(_, c)| c.is_lent)
     }
 
+    /// Returns whether `file` is the data file of the lent container of `sha256`, or cannot be examined.
+    #[must_use]
+    pub fn is_lent_as(&self, sha256: &Sha256, file: &File) -> bool {
+        let is_other = |metadata: Metadata| !self.is_data_file(sha256, &metadata);
+        self.is_lent(sha256) && !file.metadata().is_ok_and(is_other)
+    }
+
     fn list_lent(&self) -> Vec<Sha256> {
         let t = &mut *self.table();
         t.lent
@@ -34,9 +43,35 @@ impl ChunkStore {
         lent.map(|c| c.sha256).collect()
     }
 
-    fn is_data_file(&self, sha256: &Sha256, file: &Metadata) -> bool {
+    pub(super) fn is_data_file(&self, sha256: &Sha256, file: &Metadata) -> bool {
         let data = fs::metadata(data_path(&self.dir, sha256));
         data.is_ok_and(|metadata| (metadata.dev(), metadata.ino()) == (file.dev(), file.ino()))
+    }
+
+    /// Returns the lent container whose data file is `file`.
+    pub(super) fn find_loan(&self, file: &Metadata) -> Option<Sha256> {
+        let mut lent = self.list_lent().into_iter();
+        lent.find(|sha256| self.is_data_file(sha256, file))
+    }
+
+    /// Lists the chunks of the container that is lent as `file`, each with whether it is present.
+    ///
+    /// # Errors
+    /// Fails on I/O errors.
+    pub fn list_lent_chunks(
+        &self,
+        file: &File,
+    ) -> Result<Vec<(PositionedChunk, bool)>, ChunkError> {
+        let metadata = file.metadata().map_err(io_error("examine a loan"))?;
+        let sha256 = self.find_loan(&metadata);
+        let table = self.table();
+        let lent = sha256.and_then(|sha256| table.container_of(&sha256));
+        Ok(lent.map_or_else(Vec::new, |(_, container)| {
+            let places = container.places();
+            places
+                .map(|place| (place, container.has(place.index)))
+                .collect()
+        }))
     }
 
     /// Lends the container with the manifest `head` to the writer who has it open as `file`.
@@ -56,7 +91,8 @@ impl ChunkStore {
 
         let mut t = self.table();
         let is_fit = t.container_of(sha256).filter(|(_, c)| {
-            c.is_complete() && c.pending.is_empty() && c.head.as_ref() == Some(head)
+            let is_whole = c.is_complete() && c.pending.is_empty() && c.len == metadata.len();
+            is_whole && c.head.as_ref() == Some(head)
         });
         // Readers take their shared locks under the table's lock.
         let Some((slot, _)) = is_fit.filter(|_| file.try_lock().is_ok()) else {
@@ -147,16 +183,25 @@ impl ChunkStore {
 
     fn restore_container(&self, sha256: &Sha256) -> Result<(), ChunkError> {
         let guard = self.lock_maintenance();
-        let t = self.table();
+        let mut t = self.table();
         let Some((slot, c)) = t.container_of(sha256).filter(|(_, c)| c.is_lent) else {
             return Ok(());
         };
+        let len = c.len;
         let absent = (0u32..).zip(&c.chunks).filter(|(index, _)| !c.has(*index));
         let absent: Vec<_> = absent.map(|(index, chunk)| (index, *chunk)).collect();
+        // Damaged chunks have no durable marks yet.
+        for (index, _) in &absent {
+            t.set_present(slot, *index, false);
+        }
         drop(t);
+        self.flush_locked(&guard)?;
         let erase = || {
             let path = data_path(&self.dir, sha256);
             let file = disk::open(&path)?;
+            if file.metadata()?.len() != len {
+                disk::set_len(&path, &file, len)?;
+            }
             for (_, (chunk, at)) in &absent {
                 disk::write_zeros(&path, &file, *at, chunk.len)?;
             }

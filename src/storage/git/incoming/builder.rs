@@ -9,7 +9,10 @@ use std::sync::Arc;
 use cellfs_base::bytes_lru::BytesLru;
 use cellfs_base::id::Oid;
 
-use super::{BUFFERED_BLOB_BYTES_MAX, IncomingError, QuarantinedPack, check_count, format_error};
+use super::{
+    BUFFERED_BLOB_BYTES_MAX, InMemoryPack, IncomingError, QuarantinedPack, check_count,
+    format_error,
+};
 use crate::git::check;
 use crate::git::objects::{GitObject, MemoryStore, ObjectKind, id_of};
 use crate::git::pack::{PackWriter, SharedRange};
@@ -31,6 +34,18 @@ pub struct QuarantineBuilder {
     recent: BytesLru<Oid, Arc<Vec<u8>>>,
 }
 
+/// Checks an object that has arrived, and adds its id to those of the earlier ones.
+pub(super) fn check_new(object: &GitObject, ids: &mut BTreeSet<Oid>) -> Result<Oid, IncomingError> {
+    let id = id_of(object.kind, &object.data);
+    if id.is_null() || !ids.insert(id) {
+        return Err(format_error("duplicate or colliding object"));
+    }
+    if object.kind != ObjectKind::Blob || object.data.len() as u64 <= BUFFERED_BLOB_BYTES_MAX {
+        check::object(&id, object.kind, &object.data)?;
+    }
+    Ok(id)
+}
+
 impl QuarantineBuilder {
     /// Starts a pack of exactly `count` objects.
     ///
@@ -47,49 +62,65 @@ impl QuarantineBuilder {
         })
     }
 
+    /// Starts a pack of exactly `count` objects, of which the first have arrived.
+    ///
+    /// # Errors
+    /// See [`Self::new`].
+    pub fn resume(repo: &BareRepo, count: u32, first: InMemoryPack) -> Result<Self, IncomingError> {
+        let mut builder = Self::new(repo, count)?;
+        first.batch.write_to(&mut builder.writer)?;
+        builder.ids = first.ids;
+        for each in first.batch.0 {
+            let is_delta = each.is_delta();
+            builder.keep(each.id, each.object, is_delta);
+        }
+        Ok(builder)
+    }
+
     /// Hashes, checks and adds an object. `delta` has the distance of an earlier object, as for
-    /// [`Self::earlier`], and what the two share.
+    /// [`Self::earlier`], and what the two share. `stream` is the object's zlib stream.
     ///
     /// # Errors
     /// Fails on an I/O error, and for a malformed or repeated object.
     pub fn add(
         &mut self,
-        kind: ObjectKind,
-        data: Vec<u8>,
+        object: GitObject,
         delta: Option<(u32, &[SharedRange])>,
+        stream: Option<&[u8]>,
     ) -> Result<(), IncomingError> {
-        let id = id_of(kind, &data);
         let position = self.ids.len();
-        if id.is_null() || !self.ids.insert(id) {
-            return Err(format_error("duplicate or colliding object"));
+        let id = check_new(&object, &mut self.ids)?;
+        let GitObject { kind, data } = &object;
+        let base = delta.and_then(|(distance, shared)| {
+            Some((position.checked_sub(distance as usize)?, shared))
+        });
+        match (base, stream) {
+            (Some((base, shared)), _) => self.writer.add_similar(id, *kind, data, base, shared)?,
+            (None, Some(stream)) => self.writer.add_stream(id, &object, stream)?,
+            (None, None) => self.writer.add_with_id(id, *kind, data)?,
         }
-        if kind != ObjectKind::Blob || data.len() as u64 <= BUFFERED_BLOB_BYTES_MAX {
-            check::object(&id, kind, &data)?;
-        }
-        match delta
-            .and_then(|(distance, shared)| Some((position.checked_sub(distance as usize)?, shared)))
-        {
-            Some((base, shared)) => self.writer.add_similar(id, kind, &data, base, shared)?,
-            None => self.writer.add_with_id(id, kind, &data)?,
-        }
+        self.keep(id, object, delta.is_some());
+        Ok(())
+    }
 
+    /// Keeps in memory what the verification or a later delta is likely to read.
+    fn keep(&mut self, id: Oid, object: GitObject, is_delta: bool) {
+        let GitObject { kind, data } = object;
         let len = data.len();
-        let data = Arc::new(data);
         if kind != ObjectKind::Blob && self.structure_bytes + len <= KEPT_STRUCTURE_BYTES_MAX {
             self.structure_bytes += len;
             self.structure.insert(id, GitObject { kind, data });
-            return Ok(());
+            return;
         }
         if kind != ObjectKind::Blob {
             self.spilled.insert(id);
         }
 
         // A whole object is read back quickly.
-        if delta.is_some() {
+        if is_delta {
             self.recent
                 .put(id, data, len + size_of::<(Oid, GitObject)>());
         }
-        Ok(())
     }
 
     /// Returns the content of an added object. The latest object has the distance 1.

@@ -1,4 +1,4 @@
-//! git's delta encoding, for a pack entry whose base is an earlier entry of the same pack.
+//! git's delta encoding, for a pack entry whose base is an earlier entry of the same pack, and for the journal.
 //!
 //! The format is that of `gitformat-pack(5)`: two sizes, then instructions that copy from the base or
 //! insert literal bytes.
@@ -7,6 +7,10 @@ use std::io;
 
 use cellfs_base::limit::OBJECT_BYTES_MAX;
 
+use crate::splice;
+
+/// Between a common beginning and a common end, fewer bytes are not worth a search.
+const UNSEARCHED_BYTES_MAX: usize = 2 << 10;
 /// The most literal bytes in one instruction.
 const INSERTED_BYTES_MAX: usize = 0x7f;
 /// The most copied bytes in one instruction.
@@ -41,7 +45,7 @@ fn write_insertion(bytes: &[u8], out: &mut Vec<u8>) {
 }
 
 /// Encodes an object. `shared` is in the order of the object, and does not overlap there.
-pub(super) fn encode(base_len: usize, object: &[u8], shared: &[SharedRange]) -> Vec<u8> {
+pub(in crate::git) fn encode(base_len: usize, object: &[u8], shared: &[SharedRange]) -> Vec<u8> {
     let mut out = Vec::new();
     let mut done = 0;
     write_size(base_len, &mut out);
@@ -58,6 +62,32 @@ pub(super) fn encode(base_len: usize, object: &[u8], shared: &[SharedRange]) -> 
     }
     write_insertion(&object[done..], &mut out);
     out
+}
+
+/// Returns what an object shares with an earlier version, if that is all but `new_bytes_max` of it.
+pub(in crate::git) fn find_shared(
+    base: &[u8],
+    object: &[u8],
+    new_bytes_max: usize,
+) -> Option<Vec<SharedRange>> {
+    let beginning = splice::common_prefix_len(base, object);
+    let end = splice::common_suffix_len(&base[beginning..], &object[beginning..]);
+    let [old, new] = [base, object].map(|bytes| &bytes[beginning..bytes.len() - end]);
+    let range = |at, from, len| SharedRange { at, from, len };
+    let mut shared = vec![range(0, 0, beginning)];
+    if new.len() > UNSEARCHED_BYTES_MAX {
+        let spliced = splice::encode_against_all(old, new, new_bytes_max)?;
+        let report = |at, copied: std::ops::Range<usize>| {
+            shared.push(range(
+                beginning + at,
+                beginning + copied.start,
+                copied.len(),
+            ));
+        };
+        splice::apply_and_report(old, &spliced, u32::try_from(new.len()).ok()?, report).ok()?;
+    }
+    shared.push(range(object.len() - end, base.len() - end, end));
+    Some(shared)
 }
 
 /// Reconstructs an object.

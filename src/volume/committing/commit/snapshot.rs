@@ -17,6 +17,7 @@ use cellfs_model::record::model::FileKind;
 
 use super::{CommitBatch, CommitScope, WriteBase, WrittenFile, is_due};
 use crate::Volume;
+use crate::committing::damaged_edits;
 use crate::committing::databases::DatabasePlan;
 use crate::inodes::inode::{InodeContent, InodeNumber, VolumeInode};
 use crate::inodes::inode_table::{InodeTable, PendingChange};
@@ -62,7 +63,7 @@ fn ready_inodes(
         let is_forced = table.finished.is_forced(*ino);
         let is_read =
             is_forced || what != CommitScope::Prehashed || volume.needs_prehash(i).is_none();
-        if next || i.data.len() > len_max || !is_read {
+        if next || i.data.len() > len_max || !is_read || damaged_edits::is_held_back(i) {
             return None;
         }
         (all || is_forced || is_due(i, now)).then_some(*ino)

@@ -22,12 +22,12 @@ fn similar_contents() -> [Vec<u8>; 2] {
     [a, b]
 }
 
-/// Commits a file while open, so new chunks go into packs.
+/// Commits a file while it is open and written out of order, so new chunks go into packs.
 fn put_open(v: &Arc<Volume>, name: &str, bytes: &[u8]) -> InodeNumber {
     let f = fs(v);
     let ino = f.create(ROOT_INO, name.as_bytes(), 0o644, ME);
     let ino = ino.unwrap().ino;
-    for (n, part) in bytes.chunks(1 << 20).enumerate() {
+    for (n, part) in bytes.chunks(1 << 20).enumerate().rev() {
         f.write(ino, (n << 20) as u64, part).unwrap();
     }
     v.flush_all().unwrap();

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use cellfs_base::clock;
 use cellfs_base::id::FileId;
 use cellfs_model::record::change::{MetadataUpdate, RecordChange};
+use cellfs_storage::git::batch::ObjectBatch;
 use cellfs_storage::git::objects::{GitObject, MemoryStore, ObjectKind, ObjectStore, id_of};
 
 use super::*;
@@ -164,7 +165,7 @@ fn nothing_is_written_once_the_journal_is_poisoned() {
 struct FullOnce<'a>(&'a Volume, AtomicBool);
 
 impl CommitStorage for FullOnce<'_> {
-    fn hold(&self, pack: Vec<u8>, objects: Vec<(Oid, GitObject)>) -> VolumeResult<()> {
+    fn hold(&self, pack: Vec<u8>, objects: ObjectBatch) -> VolumeResult<()> {
         CommitStorage::hold(self.0.store(), pack, objects)
     }
 

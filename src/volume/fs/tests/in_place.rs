@@ -9,7 +9,7 @@ use super::containers::{try_passthrough, write_at};
 use super::large::{TEST_THRESHOLD, bytes, connect_fetcher, head, is_contained, put_bytes, soon};
 use super::*;
 use crate::inodes::inode::InodeContent;
-use crate::large::in_place::IN_PLACE_BYTES_MIN;
+use crate::large::in_place::in_place_bytes_min;
 
 /// A volume with the file `big` in a container.
 struct ContainedFile {
@@ -25,7 +25,10 @@ impl ContainedFile {
         ABOVE.set(TEST_THRESHOLD);
         let dir = tempfile::tempdir().unwrap();
         let volume = volume(&dir.path().join("v"), 1);
-        let content = noise(seed, usize::try_from(IN_PLACE_BYTES_MIN).unwrap() + 100_000);
+        let content = noise(
+            seed,
+            usize::try_from(in_place_bytes_min()).unwrap() + 100_000,
+        );
         volume.pause_commits();
         put_bytes(&fs(&volume), "big", &content);
         let mut file = Self {
@@ -196,25 +199,140 @@ fn damage_in_the_container_reaches_no_new_version() {
 }
 
 #[test]
-fn damage_without_another_copy_refuses_every_write() {
-    // The first two are in place, and the third makes the file longer.
-    for at in [0, 3_999_999, IN_PLACE_BYTES_MIN + 99_999] {
-        for has_reader in [false, true] {
-            let mut file = ContainedFile::new(5);
-            file.restart();
-            let folder = fs(&file.volume);
-            let ino = walk(&fs(&file.volume), "big");
-            // The first read would find earlier damage.
-            let _reader = has_reader.then(|| try_passthrough(&folder, ino, false).unwrap());
-            file.damage(4_000_000);
-            for _attempt in 0..2 {
-                assert!(folder.write(ino, at, b"change").is_err(), "{at}");
-            }
-            file.volume.flush_all().unwrap();
-            assert_eq!(head(&file.volume, "big"), file.versions[0].0);
-            file.volume.stop().unwrap();
+fn damage_without_another_copy_refuses_a_write_to_that_chunk_and_every_copy() {
+    for (at, has_reader) in [(3_999_999, false), (3_999_999, true), (0, true)] {
+        let mut file = ContainedFile::new(5);
+        file.restart();
+        let folder = fs(&file.volume);
+        let ino = walk(&fs(&file.volume), "big");
+        // The first read would find earlier damage.
+        folder.read(ino, 0, 1).unwrap();
+        let _reader = has_reader.then(|| try_passthrough(&folder, ino, false).unwrap());
+        file.damage(4_000_000);
+        for _attempt in 0..2 {
+            assert!(folder.write(ino, at, b"change").is_err(), "{at}");
         }
+        file.volume.flush_all().unwrap();
+        assert_eq!(head(&file.volume, "big"), file.versions[0].0);
+        file.volume.stop().unwrap();
     }
+}
+
+#[test]
+fn damage_elsewhere_holds_back_only_that_file_until_a_copy_is_there() {
+    for crashes in [false, true] {
+        let mut file = ContainedFile::new(6);
+        let peer = volume(&file.dir.path().join("peer"), 2);
+        pull(&file.volume, &peer);
+        file.damage(4_000_000);
+        file.write(0, b"change");
+        put_bytes(&fs(&file.volume), "other", b"other");
+        let error = file.volume.flush_all().unwrap_err().to_string();
+        assert!(
+            error.contains("big") && error.contains("damaged"),
+            "{error}"
+        );
+        assert_eq!(
+            (head(&file.volume, "big"), file.volume.dirty()),
+            (file.versions[0].0, 1)
+        );
+        assert_eq!(file.volume.warnings().lines().len(), 1);
+
+        if crashes {
+            file.volume = crash(&file.volume, &file.home(), 1);
+            assert_eq!(head(&file.volume, "big"), file.versions[0].0);
+            soon("the file is reported", || {
+                file.volume.kept_aside().is_some()
+            });
+            let (aside, count) = file.volume.kept_aside().unwrap();
+            let kept = std::fs::read_dir(aside).unwrap().next().unwrap().unwrap();
+            assert!(count == 1 && std::fs::read(kept.path()).unwrap().starts_with(b"change"));
+        } else {
+            connect_fetcher(&peer, &file.volume);
+            file.commit();
+            file.check("repaired");
+            assert_eq!(file.volume.warnings().lines(), [""; 0]);
+        }
+        file.volume.stop().unwrap();
+        peer.stop().unwrap();
+    }
+}
+
+fn count_bytes_read_by_this_thread() -> u64 {
+    let counts = std::fs::read_to_string("/proc/thread-self/io").unwrap();
+    counts.split_whitespace().nth(1).unwrap().parse().unwrap()
+}
+
+#[test]
+fn neither_a_write_nor_its_preview_reads_the_whole_file() {
+    let mut file = ContainedFile::new(7);
+    file.write(file.content.len(), &noise(8, 30 << 20));
+    file.restart();
+    let ino = walk(&fs(&file.volume), "big");
+    let before = count_bytes_read_by_this_thread();
+    file.write(2_000_000, b"change");
+    file.write(file.content.len(), b"appended");
+    let preview = file.volume.make_preview(ino, &|| true).unwrap().unwrap();
+    assert_eq!(
+        (preview.patches.len(), preview.len),
+        (2, file.content.len() as u64)
+    );
+    let read = count_bytes_read_by_this_thread() - before;
+    assert!(read < 10 << 20, "{read}");
+    file.volume.stop().unwrap();
+}
+
+#[test]
+fn a_growing_file_is_stored_once_and_may_be_overwritten_later() {
+    let mut file = ContainedFile::new(9);
+    let folder = fs(&file.volume);
+    let ino = walk(&folder, "big");
+    folder.open(ino, true, false).unwrap();
+    for part in 0..3 {
+        file.write(file.content.len(), &noise(part, 3 << 20));
+        file.commit();
+    }
+    // Only the last chunk of each earlier version is in a pack.
+    let stats = file.volume.chunks().unwrap().stats();
+    assert!(
+        stats.containers == 1 && stats.live_bytes + stats.dead_bytes < 3 << 20,
+        "{stats:?}"
+    );
+    file.write(0, b"header");
+    folder.release(ino, true);
+    file.commit();
+    file.check("overwritten");
+    file.volume.stop().unwrap();
+}
+
+#[test]
+fn passthrough_is_for_images_and_for_files_that_had_many_writes() {
+    let mut file = ContainedFile::new(10);
+    let is_passed_through = |file: &mut ContainedFile, name| {
+        let folder = fs(&file.volume);
+        let ino = walk(&folder, name);
+        let overlay = try_passthrough(&folder, ino, true);
+        folder.release(ino, true);
+        overlay.is_some()
+    };
+    assert!(!is_passed_through(&mut file, "big"));
+    put_bytes(
+        &fs(&file.volume),
+        "guest.img",
+        &noise(11, file.content.len()),
+    );
+    file.commit();
+    assert!(is_passed_through(&mut file, "guest.img"));
+
+    let folder = fs(&file.volume);
+    let ino = walk(&folder, "big");
+    folder.open(ino, true, false).unwrap();
+    for at in 0..40 {
+        folder.write(ino, at * 10, b"x").unwrap();
+    }
+    folder.release(ino, true);
+    assert!(is_passed_through(&mut file, "big"));
+    file.volume.stop().unwrap();
 }
 
 #[test]
@@ -253,6 +371,10 @@ fn random_changes_and_crashes_keep_every_version() {
                     file.note_write(at, &vec![0; new.len()]);
                 }
                 3 => {
+                    let id = file.volume.lock().inode(ino).unwrap().id();
+                    for _ in 0..40 {
+                        file.volume.large.write_counts.note_write(id, 1, 1);
+                    }
                     let overlay = try_passthrough(&folder, ino, true).unwrap();
                     overlay
                         .writer()
@@ -272,6 +394,7 @@ fn random_changes_and_crashes_keep_every_version() {
                     }
                 }
                 5 | 6 => file.commit(),
+                10 => file.write(len, &new),
                 7 => file.restart(),
                 8 | 9 => {
                     folder.fsync(ino).unwrap();

@@ -166,6 +166,8 @@ fn growing_file_is_deduplicated_after_close() {
     let ino = made.unwrap().ino;
     for (n, part) in content.chunks(LEN / 3).enumerate() {
         f.write(ino, (n * (LEN / 3)) as u64, part).unwrap();
+        // A file that only grew would need no packs.
+        f.write(ino, 0, &content[..1]).unwrap();
         v.flush_all().unwrap();
     }
 

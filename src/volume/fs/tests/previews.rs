@@ -1,6 +1,6 @@
 //! Tests of previews: a small change of a large file appears on a peer before its commit.
 
-use cellfs_storage::chunk::patch::PATCHES_BYTES_MAX;
+use cellfs_storage::chunk::patch::{BytePatch, PATCHES_BYTES_MAX};
 use testkit::{SeededRng, noise};
 
 use super::containers::write_at;
@@ -156,4 +156,34 @@ fn a_write_that_stopped_waiting_keeps_both_versions_through_crashes() {
     let mut both = pair.content.clone();
     both[..4].copy_from_slice(b"peer");
     assert!(found.len() == 2 && found.contains(&both) && found.contains(&pair.content));
+}
+
+#[test]
+fn the_preview_of_an_append_keeps_the_inode() {
+    let pair = PreviewPair::new();
+    let folder = fs(&pair.peer);
+    let ino = walk(&folder, "big");
+    write_at(&fs(&pair.author), "big", LEN as u64, b"appended");
+    let shown = pair.peer.lock().inode(ino).unwrap().shown.clone();
+    let content = [&pair.content[..], b"appended"].concat();
+    // The author would send none, because it knows the SHA-256 up to the old end.
+    let chunked =
+        cellfs_storage::chunk::cut::chunk_bytes_into(&content, &mut |_, _| Ok(())).unwrap();
+    let preview = FilePreview {
+        file: shown.id(),
+        base: shown.versions[0].content,
+        base_head: shown.blob,
+        new_top: cellfs_storage::chunk::manifest::top_id(&chunked),
+        len: content.len() as u64,
+        mtime: 1,
+        patches: vec![BytePatch {
+            at: LEN as u64,
+            bytes: b"appended".to_vec(),
+        }],
+    };
+    assert_eq!(pair.offer(Some(preview)), ino);
+    assert!(folder.awaits_commit(ino) && folder.read(ino, 0, u32::MAX).unwrap() == content);
+    pair.deliver_commit();
+    assert_eq!(walk(&folder, "big"), ino);
+    assert!(!folder.awaits_commit(ino) && folder.read(ino, 0, u32::MAX).unwrap() == content);
 }

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use cellfs_base::id::{LeaseId, Oid};
 use cellfs_base::stamp::Stamp;
 use cellfs_model::record::model::FileKind;
+use cellfs_storage::git::batch::ObjectBatch;
 use cellfs_storage::git::objects::GitObject;
 
 use crate::VolumeResult;
@@ -239,7 +240,7 @@ pub(crate) struct ProposingStorage<'a> {
 }
 
 impl CommitStorage for ProposingStorage<'_> {
-    fn hold(&self, pack: Vec<u8>, objects: Vec<(Oid, GitObject)>) -> VolumeResult<()> {
+    fn hold(&self, pack: Vec<u8>, objects: ObjectBatch) -> VolumeResult<()> {
         self.disk.hold(pack, objects)
     }
 

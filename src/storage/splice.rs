@@ -18,8 +18,6 @@
 //! requested length; the caller verifies the hash. Memory: the base (up to [`BASE_BYTES_MAX`]), an
 //! index an eighth the size of the base, and 1.5 times the chunk. Starts no threads.
 
-use super::take_u32;
-
 /// Maximum total size of the base.
 pub const BASE_BYTES_MAX: usize = 2 << 20;
 /// Maximum number of chunks in the base.
@@ -43,6 +41,12 @@ pub fn bytes_max(chunk_len: usize) -> usize {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("invalid splice: {0}")]
 pub struct InvalidSplice(&'static str);
+
+fn take_u32(bytes: &mut &[u8]) -> Option<u32> {
+    let (number, rest) = bytes.split_first_chunk()?;
+    *bytes = rest;
+    Some(u32::from_le_bytes(*number))
+}
 
 fn hash(block: &[u8]) -> u64 {
     let add = |h: u64, b: &u8| h.wrapping_mul(HASH_MULTIPLIER).wrapping_add(u64::from(*b));

@@ -1,0 +1,139 @@
+//! The zlib streams of pack entries.
+//!
+//! Threads: any. The state of zlib is large, so each thread keeps one for each direction.
+
+use std::cell::RefCell;
+use std::io;
+
+use cellfs_base::compression;
+use flate2::{Compress, Compression, Decompress, FlushCompress, FlushDecompress, Status};
+use gix_pack::data::entry::Header;
+
+/// A longer tree is stored without compression. Most of it is ids, and each commit stores a new version.
+const COMPRESSED_TREE_BYTES_MAX: usize = 32 << 10;
+/// A shorter entry is stored without compression. Resetting zlib would take longer than all other work on the entry.
+const COMPRESSED_BYTES_MIN: usize = 200;
+/// The same for a tree. A short one is mostly ids, and would not shrink.
+const COMPRESSED_TREE_BYTES_MIN: usize = 400;
+/// The most output of one call of zlib.
+const ZLIB_STEP_BYTES: usize = 256 << 10;
+/// Deflate expands its input at most by this factor.
+const EXPANSION_MAX: usize = 1032;
+
+thread_local! {
+    static DEFLATER: RefCell<Compress> = RefCell::new(Compress::new(Compression::new(1), true));
+    static INFLATER: RefCell<Decompress> = RefCell::new(Decompress::new(true));
+}
+
+/// Appends the header and the zlib stream of an entry.
+pub(in crate::git) fn append_entry(
+    header: Header,
+    data: &[u8],
+    out: &mut Vec<u8>,
+) -> io::Result<()> {
+    header.write_to(data.len() as u64, out)?;
+    compress(header, data, out)
+}
+
+/// Appends the zlib stream of an entry.
+pub(in crate::git) fn compress(header: Header, data: &[u8], out: &mut Vec<u8>) -> io::Result<()> {
+    let compressed_min = match header {
+        Header::Tree => COMPRESSED_TREE_BYTES_MIN,
+        _ => COMPRESSED_BYTES_MIN,
+    };
+    if let Ok(len) = u16::try_from(data.len())
+        && data.len() < compressed_min
+    {
+        append_stored(len, data, out);
+        return Ok(());
+    }
+    if header == Header::Tree && data.len() > COMPRESSED_TREE_BYTES_MAX {
+        return deflate(&mut Compress::new(Compression::none(), true), data, out);
+    }
+    compression::count_input(data.len());
+    DEFLATER.with_borrow_mut(|zlib| {
+        zlib.reset();
+        deflate(zlib, data, out)
+    })
+}
+
+fn deflate(zlib: &mut Compress, data: &[u8], out: &mut Vec<u8>) -> io::Result<()> {
+    loop {
+        let done = usize::try_from(zlib.total_in()).map_err(io::Error::other)?;
+        let rest = data.get(done..).unwrap_or_default();
+        let start = out.len();
+        let before = zlib.total_out();
+        // `compress_vec` would clear all spare capacity, which is that of the largest entry so far.
+        out.resize(start + (rest.len() + 256).min(ZLIB_STEP_BYTES), 0);
+        let status = zlib.compress(rest, &mut out[start..], FlushCompress::Finish);
+        out.truncate(start + usize::try_from(zlib.total_out() - before).map_err(io::Error::other)?);
+        if status.map_err(io::Error::other)? == Status::StreamEnd {
+            return Ok(());
+        }
+    }
+}
+
+/// Appends a zlib stream (RFC 1950) with one final block that is not compressed (RFC 1951, section 3.2.4).
+fn append_stored(len: u16, data: &[u8], out: &mut Vec<u8>) {
+    const ADLER_MODULUS: u32 = 65_521;
+    out.extend_from_slice(&[0x78, 0x01, 0x01]);
+    out.extend_from_slice(&len.to_le_bytes());
+    out.extend_from_slice(&(!len).to_le_bytes());
+    out.extend_from_slice(data);
+
+    // Neither sum can overflow with so few bytes.
+    let mut low = 1;
+    let mut high = 0;
+    for byte in data {
+        low += u32::from(*byte);
+        high += low;
+    }
+    let checksum = (high % ADLER_MODULUS) << 16 | (low % ADLER_MODULUS);
+    out.extend_from_slice(&checksum.to_be_bytes());
+}
+
+/// Runs `work` with a fresh zlib decoder. `work` must not need another one.
+pub(in crate::git) fn with_inflater<T>(work: impl FnOnce(&mut Decompress) -> T) -> T {
+    INFLATER.with_borrow_mut(|zlib| {
+        zlib.reset(true);
+        work(zlib)
+    })
+}
+
+/// Inflates the zlib stream with which `bytes` begin. Returns its content and its length, or `None` unless the stream is
+/// intact and has exactly `len` bytes.
+#[must_use]
+pub fn decompress(bytes: &[u8], len: usize) -> Option<(Vec<u8>, usize)> {
+    if len / EXPANSION_MAX > bytes.len() {
+        return None;
+    }
+    let mut data = vec![0; len];
+    with_inflater(|zlib| {
+        let status = zlib
+            .decompress(bytes, &mut data, FlushDecompress::Finish)
+            .ok()?;
+        let is_whole = status == Status::StreamEnd && zlib.total_out() == len as u64;
+        usize::try_from(zlib.total_in()).ok().filter(|_| is_whole)
+    })
+    .map(|used| (data, used))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_whole_stream_of_the_declared_length_is_inflated() {
+        for len in [0, 1, 256, 399, 400, 300_000] {
+            let data = Vec::from_iter((0..=250).cycle().take(len));
+            let mut stream = Vec::new();
+            compress(Header::Tree, &data, &mut stream).unwrap();
+            let used = stream.len();
+            assert_eq!(decompress(&stream[..used - 1], len), None);
+            stream.extend_from_slice(b"the next entry");
+            assert_eq!(decompress(&stream, len + 1), None);
+            assert_eq!(decompress(&stream, len.wrapping_sub(1)), None);
+            assert_eq!(decompress(&stream, len), Some((data, used)));
+        }
+    }
+}
