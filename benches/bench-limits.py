@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Prints the speed of cellfs as ratios to a FUSE server that does no work, and to rsync, etcd and sshd.
 
-Needs root, for namespaces of its own. Runs each part as root and as the user nobody. The rivals take turns with cellfs, and
-each figure is the median of the rounds.
+Needs root, for namespaces of its own. Runs each part as root and as the caller of sudo, or else as the user nobody.
+The rivals take turns with cellfs, and each figure is the median of the rounds.
 """
 
 import argparse
@@ -236,6 +236,9 @@ def compare_swaps(args: argparse.Namespace, _: Path) -> Iterator[Comparison]:
 
 
 def compare_uploads(args: argparse.Namespace, top: Path) -> Iterator[Comparison]:
+    if getpass.getuser() == "nobody":
+        print("nobody SFTP is skipped, because sshd refuses a locked account; run the benchmark with sudo from your own")
+        return
     with tempfile.TemporaryDirectory(dir=top) as name, Cell(args.program) as cell:
         own = Path(name)
         key, small, plain = own / "key", own / "small", own / "plain"
@@ -282,6 +285,9 @@ def measure(args: argparse.Namespace, top: Path) -> None:
 def measure_as(user: str, args: argparse.Namespace) -> None:
     """Measures in a child process, with copies of the programs that the user can reach."""
     account = pwd.getpwnam(user)
+    # Python loads these at their first use, and the user may be unable to read its library.
+    for module in ("encodings.idna", "concurrent.futures.thread"):
+        importlib.import_module(module)
     with tempfile.TemporaryDirectory(prefix="bench-limits-") as name:
         top = Path(name)
         if os.fork() == 0:
@@ -320,7 +326,7 @@ def main() -> None:
     parser.add_argument("--etcd", required=True, help="the etcd program")
     parser.add_argument("--without-sha", help="the cellfs program from without-sha.sh")
     parser.add_argument("--parts", nargs="+", choices=PARTS, default=list(PARTS))
-    parser.add_argument("--users", nargs="+", default=["root", "nobody"])
+    parser.add_argument("--users", nargs="+", default=["root", os.environ.get("SUDO_USER", "nobody")])
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--changed-mib", type=int, default=10240, help="the size of the file in the part `change`")
     args = parser.parse_args()

@@ -130,6 +130,28 @@ fn an_open_reader_follows_a_rotated_log() {
 
 #[needs::fuse]
 #[test]
+fn an_open_reader_follows_a_large_log_that_grows_and_moves_at_once() {
+    with_two_nodes(|_, a, b| {
+        let old = log_of(5 << 20);
+        a.write("x.log", &old);
+        b.wait_for("x.log", &old);
+        let mut reader = File::open(b.at("x.log")).expect("opened");
+        read_next(&mut reader, &old);
+        let mut writer = OpenOptions::new()
+            .append(true)
+            .open(a.at("x.log"))
+            .expect("opened");
+        writer.write_all(b"one\n").expect("appended");
+        fs::rename(a.at("x.log"), a.at("x.log.1")).expect("rotated");
+        drop(writer);
+        read_next(&mut reader, "one\n");
+        append(&a.at("x.log.1"), "two\n");
+        read_next(&mut reader, "two\n");
+    });
+}
+
+#[needs::fuse]
+#[test]
 fn an_open_reader_keeps_its_version_if_the_old_end_changed() {
     with_two_nodes(|_, a, b| {
         for len in [160, 5 << 20] {

@@ -18,6 +18,7 @@ pub mod name_change;
 pub(crate) mod names;
 pub(crate) mod ordering;
 pub mod overlay_file;
+mod overwritten_bytes;
 pub mod preview_table;
 pub mod save_names;
 pub mod size_holds;

@@ -216,6 +216,7 @@ fn chunk_file_with(
         file,
         len: file.metadata()?.len(),
         known: KnownChunks::default(),
+        on_read: &|_, _| (),
         on_chunk,
         on_mismatch: &mut |_, _| Ok(false),
         should_continue: &|| true,

@@ -141,6 +141,8 @@ impl Volume {
         if s.needs_thaw() {
             return Err(io::Error::from(io::ErrorKind::ResourceBusy).into());
         }
+        // A running pass must not take the writes that it cannot know of for damage.
+        s.record.change(0..u64::MAX, || ());
         s.detector.start(&*s.file()?)?;
         let i = table.inode_mut(ino)?;
         let d = i.passthrough.get_or_insert_default();

@@ -411,8 +411,9 @@ impl OverlayFile {
     /// # Errors
     /// Fails if nothing was written.
     pub fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<u32> {
-        let file = self.open_writer(&(at..at + bytes.len() as u64))?;
-        self.record.write(at, || {
+        let range = at..at + bytes.len() as u64;
+        let file = self.open_writer(&range)?;
+        self.record.write(&range, || {
             let mut done = 0;
             while let Some(rest) = bytes.get(done..)
                 && !rest.is_empty()

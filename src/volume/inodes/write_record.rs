@@ -7,9 +7,10 @@
 //! write by passthrough has no valid record. Threads: any. The state's lock is a leaf, and is held during a write but
 //! not during a pass.
 
+use std::fs::File;
 use std::io;
 use std::ops::Range;
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 
 use cellfs_base::id::Oid;
@@ -19,6 +20,8 @@ use cellfs_storage::chunk::ChunkRef;
 use cellfs_storage::chunk::cut::KnownChunks;
 use cellfs_storage::chunk::manifest::PositionedChunk;
 use tokio::sync::mpsc;
+
+use super::overwritten_bytes::OverwrittenBytes;
 
 /// A reader that is this many steps behind gets no more.
 const QUEUED_STEPS_MAX: usize = 1024;
@@ -33,6 +36,8 @@ struct WriteRecordState {
     origin: Option<Oid>,
     /// The writes since the running pass began.
     later: Option<Vec<Range<u64>>>,
+    /// What those writes have replaced.
+    overwritten: Option<OverwrittenBytes>,
     /// Where the next write must begin, or `None` if the writes have no order.
     append_end: Option<u64>,
     /// Whether a known chunk has ever been written.
@@ -44,6 +49,12 @@ struct WriteRecordState {
 }
 
 impl WriteRecordState {
+    fn prepare_change(&mut self, range: &Range<u64>) {
+        if let Some(overwritten) = &mut self.overwritten {
+            overwritten.save(range);
+        }
+    }
+
     fn note_change(&mut self, range: Range<u64>) {
         self.is_overwritten |= !self.known.overlapping(&range).is_empty();
         self.known.note_change(&range);
@@ -81,6 +92,8 @@ pub(crate) struct RecordPass<'a> {
     _guard: MutexGuard<'a, ()>,
     /// The record at the beginning of the pass.
     pub(crate) known: KnownChunks,
+    /// The length of the file at that time.
+    pub(crate) len: u64,
 }
 
 impl WriteRecord {
@@ -94,14 +107,16 @@ impl WriteRecord {
         };
     }
 
-    /// Runs `write`, which writes from the offset `at` and returns the number of bytes.
+    /// Runs `write`, which writes the beginning of a range and returns the number of bytes.
     pub(crate) fn write(
         &self,
-        at: u64,
+        range: &Range<u64>,
         write: impl FnOnce() -> io::Result<u32>,
     ) -> io::Result<u32> {
         let mut state = lock(&self.state);
+        state.prepare_change(range);
         let count = write()?;
+        let at = range.start;
         let end = at + u64::from(count);
         state.note_change(at..end);
         let is_in_order = state.append_end == Some(at);
@@ -121,6 +136,7 @@ impl WriteRecord {
             state.append_end = None;
             state.reader = None;
         }
+        state.prepare_change(&range);
         state.note_change(range);
         change()
     }
@@ -211,19 +227,30 @@ impl WriteRecord {
     }
 
     /// Waits for a running pass, and begins one.
-    pub(crate) fn begin_pass(&self) -> RecordPass<'_> {
+    pub(crate) fn begin_pass(&self, file: Arc<File>) -> io::Result<RecordPass<'_>> {
         let guard = lock(&self.passes);
         let mut state = lock(&self.state);
+        let overwritten = OverwrittenBytes::new(file)?;
+        let len = overwritten.len;
+        state.overwritten = Some(overwritten);
         state.later = Some(Vec::new());
-        RecordPass {
+        Ok(RecordPass {
+            len,
             record: self,
             _guard: guard,
             known: state.known.clone(),
-        }
+        })
     }
 }
 
 impl RecordPass<'_> {
+    /// Undoes the writes since the beginning of the pass, in bytes that have been read from the offset `at`.
+    pub(crate) fn undo_writes(&self, at: u64, bytes: &mut [u8]) {
+        if let Some(overwritten) = &lock(&self.record.state).overwritten {
+            overwritten.restore(at, bytes);
+        }
+    }
+
     /// Renews the record with the chunks that the pass has found.
     pub(crate) fn finish(self, chunks: &[ChunkRef]) {
         let known = KnownChunks::new(chunks);
@@ -239,6 +266,8 @@ impl RecordPass<'_> {
 
 impl Drop for RecordPass<'_> {
     fn drop(&mut self) {
-        lock(&self.record.state).later = None;
+        let mut state = lock(&self.record.state);
+        state.later = None;
+        state.overwritten = None;
     }
 }

@@ -17,6 +17,7 @@ use super::container_check::{self, AbsentChunks};
 use crate::VolumeResult;
 use crate::error::VolumeError;
 use crate::inodes::overlay_file::OverlayFile;
+use crate::inodes::write_record::RecordPass;
 
 /// Stores a chunk that a pass has cut.
 type StoreChunkFn<'a> = dyn Fn(&ChunkRef, &[u8]) -> VolumeResult<()> + 'a;
@@ -41,6 +42,14 @@ impl<'a> PassLimits<'a> {
             absent: AbsentChunks::Fetch,
         }
     }
+}
+
+/// What a pass starts from.
+struct PassStart<'a> {
+    pass: &'a RecordPass<'a>,
+    known: KnownChunks,
+    /// How much of the file is hashed.
+    len: u64,
 }
 
 /// Marks the record if a pass has failed at a damaged chunk.
@@ -69,11 +78,22 @@ impl LargeFiles {
         end: u64,
         limits: PassLimits<'_>,
     ) -> VolumeResult<ChunkedFile> {
-        let pass = file.record.begin_pass();
+        let pass = file.record.begin_pass(file.file()?)?;
         let known = valid_part(file, &pass.known);
-        let end = end.max(known.end());
-        let hashed = container_check::repair_reported_damage(self, file, limits.absent)
-            .and_then(|()| self.run_pass(file, known, end, &|_, _| Ok(()), limits));
+        let len = pass.len.min(end.max(known.end()));
+        let hashed =
+            container_check::repair_reported_damage(self, file, limits.absent).and_then(|()| {
+                self.run_pass(
+                    file,
+                    PassStart {
+                        pass: &pass,
+                        known,
+                        len,
+                    },
+                    &|_, _| Ok(()),
+                    limits,
+                )
+            });
         let chunked_file = note_damage(file, hashed)?;
         pass.finish(&chunked_file.chunks);
         Ok(chunked_file)
@@ -99,11 +119,22 @@ impl LargeFiles {
             }
             Ok(())
         };
-        let pass = file.record.begin_pass();
+        let pass = file.record.begin_pass(file.file()?)?;
         let mut known = valid_part(file, &pass.known);
         let hashed = self
             .store_known_chunks(file, &mut known, limits)
-            .and_then(|()| self.run_pass(file, known, u64::MAX, &store, limits));
+            .and_then(|()| {
+                self.run_pass(
+                    file,
+                    PassStart {
+                        pass: &pass,
+                        known,
+                        len: pass.len,
+                    },
+                    &store,
+                    limits,
+                )
+            });
         let chunked_file = note_damage(file, hashed)?;
         pass.finish(&chunked_file.chunks);
         chunks.flush()?;
@@ -138,11 +169,11 @@ impl LargeFiles {
     fn run_pass(
         &self,
         file: &OverlayFile,
-        known: KnownChunks,
-        end: u64,
+        start: PassStart<'_>,
         store: &StoreChunkFn<'_>,
         limits: PassLimits<'_>,
     ) -> VolumeResult<ChunkedFile> {
+        let PassStart { pass, known, len } = start;
         let operation = if known.end() > 0 { "rehash" } else { "hash" };
         let _timer = OperationTimer::start(OperationLabel::Volume(operation));
         let failure = Cell::new(None);
@@ -153,8 +184,9 @@ impl LargeFiles {
         let data = file.file()?;
         let pass = FilePass {
             file: &data,
-            len: data.metadata()?.len().min(end),
+            len,
             known,
+            on_read: &|at, bytes| pass.undo_writes(at, bytes),
             on_chunk: &mut |chunk, bytes| store(chunk, bytes).map_err(fail),
             on_mismatch: &mut |place, buffer| {
                 let intact = container_check::restore_chunk(self, file, place, limits.absent);

@@ -227,6 +227,7 @@ impl Volume {
         }
 
         let done = self.reconcile_waiting(&mut table, &mut stale);
+        let done = done.and_then(|()| self.find_moved_file(&mut table, ino, &mut stale));
         if !is_prefix {
             table.growth.states.remove(&ino);
         }

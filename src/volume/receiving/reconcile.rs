@@ -145,6 +145,31 @@ impl Volume {
         }))
     }
 
+    /// Brings an inode that lost its name while its growth was checked up to date, under the file's new name.
+    pub(super) fn find_moved_file(
+        self: &Arc<Self>,
+        table: &mut InodeTable,
+        ino: InodeNumber,
+        stale: &mut Vec<CacheInvalidation>,
+    ) -> VolumeResult<()> {
+        let Some(inode) = table.inodes.get(&ino).filter(|inode| inode.place.is_none()) else {
+            return Ok(());
+        };
+        let view = table.view.clone();
+        let src = self.source(&view);
+        let Some(place) = view.state.name_entry(src, inode.id())? else {
+            return Ok(());
+        };
+        let dirs = visible::unified_dir_ids(src, &view.state, place.parent)?;
+        let change = ChangedName {
+            dir: dirs.first().copied().unwrap_or(place.parent),
+            before: None,
+            after: visible::lookup(src, &view.state, &dirs, &place.name)?,
+            name: place.name,
+        };
+        self.follow_moved_file(table, &change, stale)
+    }
+
     /// Lets an inode that lost its name grow under the file's new name, as a rotated log does.
     fn follow_moved_file(
         self: &Arc<Self>,

@@ -40,6 +40,7 @@ impl GrowingFileChunker {
             file,
             len,
             known: self.0.clone(),
+            on_read: &|_, _| (),
             on_chunk: &mut |_, _| Ok(()),
             on_mismatch: &mut |_, _| Ok(false),
             should_continue: &|| true,

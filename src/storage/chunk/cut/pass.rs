@@ -31,6 +31,8 @@ pub struct FilePass<'a, 'b> {
     pub len: u64,
     /// The result of an earlier pass, and the writes since.
     pub known: KnownChunks,
+    /// Gets the bytes that were read from an offset, and may replace them with earlier ones.
+    pub on_read: &'a dyn Fn(u64, &mut [u8]),
     /// Gets each chunk that is not taken from `known`, in order.
     pub on_chunk: &'a mut ChunkCallback<'b>,
     /// Decides about a known chunk that the file does not have.
@@ -239,6 +241,7 @@ impl BlockCutter<'_, '_> {
         let (old, new) = buffer[..filled].split_at_mut(self.rest.len());
         old.copy_from_slice(&self.rest);
         self.read_at(new, from)?;
+        (self.pass.on_read)(from, new);
 
         for place in places.iter().filter(|place| place.end() <= end) {
             let bytes = &mut buffer[to_usize(place.at - start)..to_usize(place.end() - start)];

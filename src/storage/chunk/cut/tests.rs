@@ -299,6 +299,7 @@ proptest! {
             file: &file,
             len: bytes.len() as u64,
             known,
+on_read: &|_, _| (),
             on_chunk: &mut |_, _| Ok(()),
             on_mismatch: &mut |place, _| panic!("{place:?}"),
             should_continue: &|| true,
@@ -396,6 +397,7 @@ fn a_pass_skips_the_prefix_and_replaces_damage_after_it() {
         file: &file,
         len,
         known,
+        on_read: &|_, _| (),
         on_chunk: &mut |_, _| {
             cut_count += 1;
             Ok(())

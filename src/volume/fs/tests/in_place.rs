@@ -1,14 +1,17 @@
 //! Tests of writes that change a large file in its container.
 
+use std::cell::Cell;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::PathBuf;
 
+use cellfs_storage::chunk::{ChunkedFile, cut};
 use testkit::{SeededRng, noise};
 
 use super::containers::{try_passthrough, write_at};
 use super::large::{TEST_THRESHOLD, bytes, connect_fetcher, head, is_contained, put_bytes, soon};
 use super::*;
 use crate::inodes::inode::InodeContent;
+use crate::large::hashing::PassLimits;
 use crate::large::in_place::in_place_bytes_min;
 
 /// A volume with the file `big` in a container.
@@ -414,4 +417,60 @@ fn random_changes_and_crashes_keep_every_version() {
         file.volume.stop().unwrap();
     }
     assert!(in_place >= 6, "{in_place}");
+}
+
+/// Stores the chunks of the edited file, and runs `meanwhile` when the pass has begun.
+fn pass_beside(file: &ContainedFile, meanwhile: impl FnOnce()) -> ChunkedFile {
+    let ino = walk(&fs(&file.volume), "big");
+    let data = file.volume.lock().inode(ino).unwrap().data.clone();
+    let meanwhile = Cell::new(Some(meanwhile));
+    let should_continue = || {
+        if let Some(meanwhile) = meanwhile.take() {
+            meanwhile();
+        }
+        true
+    };
+    let limits = PassLimits::in_background(&should_continue);
+    file.volume
+        .large
+        .store_chunks(data.overlay().unwrap(), limits)
+        .unwrap()
+}
+
+#[test]
+fn a_pass_finds_the_state_in_which_it_has_begun() {
+    let mut file = ContainedFile::new(9);
+    file.write(4_500_000, b"first");
+    let passed = pass_beside(&file, || {
+        write_at(&fs(&file.volume), "big", 4_500_002, b"second");
+        write_at(&fs(&file.volume), "big", 4_499_999, b"the third");
+    });
+    assert_eq!(
+        passed,
+        cut::chunk_bytes_into(&file.content, &mut |_, _| Ok(())).unwrap()
+    );
+    file.note_write(4_499_999, b"the third");
+    file.commit();
+    file.check("after the pass");
+    file.volume.stop().unwrap();
+}
+
+#[test]
+fn a_pass_does_not_take_a_write_by_passthrough_for_damage() {
+    let mut file = ContainedFile::new(10);
+    // A further link makes the writer take a copy, which can then be passed through.
+    std::fs::hard_link(file.container_path(0), file.dir.path().join("link")).unwrap();
+    file.write(0, b"first");
+    pass_beside(&file, || {
+        let f = fs(&file.volume);
+        let ino = walk(&f, "big");
+        let overlay = try_passthrough(&f, ino, true).unwrap();
+        let writer = std::fs::File::options().write(true).open(overlay.path());
+        writer.unwrap().write_all_at(b"second", 4_500_000).unwrap();
+        f.release(ino, true);
+    });
+    file.note_write(4_500_000, b"second");
+    file.commit();
+    file.check("after the pass");
+    file.volume.stop().unwrap();
 }
