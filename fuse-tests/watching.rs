@@ -152,6 +152,24 @@ fn an_open_reader_follows_a_large_log_that_grows_and_moves_at_once() {
 
 #[needs::fuse]
 #[test]
+fn a_reader_follows_a_binary_file_that_has_just_grown() {
+    with_two_nodes(|_, a, b| {
+        let old = format!("\0{}", log_of(5 << 20));
+        a.write("recording", &old);
+        b.wait_for("recording", &old);
+        append(&a.at("recording"), "one");
+        a.cli(&["sync"]);
+        let grown = old + "one";
+        b.wait_for("recording", &grown);
+        let mut reader = File::open(b.at("recording")).expect("opened");
+        read_next(&mut reader, &grown);
+        append(&a.at("recording"), "two");
+        read_next(&mut reader, "two");
+    });
+}
+
+#[needs::fuse]
+#[test]
 fn an_open_reader_keeps_its_version_if_the_old_end_changed() {
     with_two_nodes(|_, a, b| {
         for len in [160, 5 << 20] {

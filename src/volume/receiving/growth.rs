@@ -7,6 +7,7 @@
 //! Threads: the volume's, under the table's lock; `vol-growth` while chunks are fetched.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use cellfs_base::clock;
 use cellfs_base::id::Oid;
@@ -142,6 +143,9 @@ impl Volume {
         inode.attr.mtime = new.mtime;
         // The file is no longer an editor's temporary file once another node has written to it.
         inode.created_ms = 0;
+        if new.kind == FileKind::Large {
+            table.growth.note_growth(ino, Instant::now());
+        }
         Ok(CacheInvalidation::Grown { ino, from, len })
     }
 
@@ -243,6 +247,9 @@ impl Volume {
         let Ok(inode) = table.inode(ino) else {
             return false;
         };
+        if table.growth.is_growing(ino, Instant::now()) {
+            return true;
+        }
         let mut versions = inode.shown.versions.iter();
         let is_remote = versions.any(|v| v.content.branch != table.counters.branch);
         let is_active = clock::now_ns().saturating_sub(inode.attr.mtime) < ACTIVE_LOG_NS;

@@ -89,6 +89,7 @@ impl Volume {
             return Ok(Vec::new());
         }
 
+        table.growth.note_growth(ino, Instant::now());
         let inode = table.inode_mut(ino)?;
         let from = inode.data.len();
         let len = preview.len;
