@@ -76,7 +76,7 @@ fn patch(base: &Path) {
             store
                 .take_over_container(&from.sha256, to.sha256, &to.chunks)
                 .expect("patched")
-        )
+        );
     };
     run.v
         .large_files()
