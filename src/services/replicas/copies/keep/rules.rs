@@ -4,7 +4,8 @@
 //! path wins. Without a matching rule, `--keep` decides. A renamed file or directory takes its rule along. Invariant: a rule is durable before the
 //! command is acknowledged. Threads: any.
 //!
-//! A volume's `pins` file is a state file of the rules by path.
+//! A volume's `pins` file is a state file of the rules by path. `pins.ids` names the files that had these paths at the last
+//! scan, because a file can be renamed between the last scan of one run and the first scan of the next.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -24,6 +25,8 @@ use cellfs_volume::large::LargeFileChanges;
 use crate::copies::rules::claims::KeepStance;
 
 const FILE_FORMAT: StateFormat = StateFormat::new(format::PINS).migrating(convert_version_1);
+const SUBJECTS_FORMAT: StateFormat = StateFormat::new(format::PINS);
+const SUBJECTS_EXTENSION: &str = "ids";
 /// Maximum number of rules per volume.
 const RULES_MAX: usize = 10_000;
 /// The `.gitattributes` attribute listing the node tags a file is retained for.
@@ -131,7 +134,7 @@ impl PinRules {
         Ok(Self {
             by_path: FILE_FORMAT.read(path).map_err(name)?.unwrap_or_default(),
             path: path.to_owned(),
-            subjects: BTreeMap::new(),
+            subjects: SUBJECTS_FORMAT.read_or_default(&path.with_extension(SUBJECTS_EXTENSION)),
             voted: Vec::new(),
         })
     }
@@ -215,8 +218,19 @@ impl PinRules {
             let ids = places.ids_at(&path)?.into_iter();
             subjects.extend(ids.map(|id| (id, path.as_bytes().to_vec())));
         }
-        self.subjects = subjects;
+        self.replace_subjects(subjects);
         Ok(is_changed)
+    }
+
+    fn replace_subjects(&mut self, subjects: BTreeMap<FileId, Vec<u8>>) {
+        let path = self.path.with_extension(SUBJECTS_EXTENSION);
+        // A scan must go on when the disk is full.
+        if subjects != self.subjects
+            && let Err(error) = SUBJECTS_FORMAT.write_unsynced(&path, &subjects)
+        {
+            tracing::warn!(path = %path.display(), %error, "cannot save which files have pin rules");
+        }
+        self.subjects = subjects;
     }
 
     /// Returns the rule with the longest path matching `path`.
@@ -327,6 +341,18 @@ mod tests {
                 "{path}"
             );
         }
+    }
+
+    #[test]
+    fn the_files_of_the_rules_are_known_before_the_first_scan_of_the_next_run() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = PinRules::path_in(dir.path());
+        let id = FileId::ROOT;
+        let subjects = BTreeMap::from([(id, b"a".to_vec())]);
+        PinRules::open(&path).unwrap().replace_subjects(subjects);
+        assert!(PinRules::open(&path).unwrap().is_subject(&id));
+        std::fs::write(path.with_extension(SUBJECTS_EXTENSION), "damaged").unwrap();
+        assert!(!PinRules::open(&path).unwrap().is_subject(&id));
     }
 
     #[test]
