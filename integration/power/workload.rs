@@ -47,15 +47,17 @@ pub(crate) fn open(dir: &Path, node: u8) -> Result<Arc<Volume>, String> {
         name: format!("n{node}"),
     };
     let name = "cell".parse().expect("a name");
-    Volume::open(
+    let opened = Volume::open(
         dir,
         name,
         who,
         Arc::new(NoopListener),
         1 << 20,
         VolumeStart::Recover,
-    )
-    .map_err(|e| e.to_string())
+    );
+    let volume = opened.map_err(|e| e.to_string())?;
+    volume.store().follow_switch(Arc::new(true.into()));
+    Ok(volume)
 }
 
 pub(crate) fn mount(v: &Arc<Volume>) -> VolumeFs {

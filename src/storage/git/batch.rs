@@ -1,8 +1,7 @@
 //! Objects together with their encodings, so that no step from the journal to a pack or a peer encodes them again.
 //!
-//! In the journal, a batch is a pack. A batch with deltas is the header of an empty pack, which earlier releases skip,
-//! and then, until a pack of the other objects begins: the byte 1, the id of a tree, the id of its base, the length of
-//! the delta as `u32`, and the delta.
+//! In the journal, a batch is its deltas, and then a pack of the other objects. A delta is the byte 1, the id of a tree,
+//! the id of its base, the length of the delta as `u32`, and the delta. Earlier releases read only packs.
 //!
 //! Invariant: the base of a delta is an earlier object of the batch, or is stored already. Plain data.
 
@@ -121,9 +120,6 @@ impl ObjectBatch {
     /// Fails if the batch exceeds the limits of the format.
     pub fn encode(&mut self) -> io::Result<Vec<u8>> {
         let mut out = Vec::new();
-        if self.has_deltas() {
-            out.extend_from_slice(&pack::encode_header(0));
-        }
         for each in &self.0 {
             if let ObjectForm::Delta(base, delta) = &each.form {
                 let len = u32::try_from(delta.len()).map_err(io::Error::other)?;
@@ -167,11 +163,7 @@ impl ObjectBatch {
         let malformed = || IncomingError::Format("a journaled delta is damaged".to_owned());
         let is_new = |id: &Oid| !stored.has(id).unwrap_or(false);
         let empty = pack::encode_header(0);
-        let mut rest = bytes.strip_prefix(&empty).unwrap_or(bytes);
-        // An earlier release journaled an empty pack when it retried a commit.
-        if rest.len() == Oid::null(gix_hash::Kind::Sha1).as_slice().len() {
-            return Ok(Self::default());
-        }
+        let mut rest = bytes;
         let mut deltas = Vec::new();
         while rest.first() == Some(&DELTA_MARK) {
             deltas.push(split_delta(&mut rest).ok_or_else(malformed)?);
@@ -270,11 +262,7 @@ mod tests {
             journal.push(batch.encode().unwrap());
             (base, base_id) = (tree, id);
         }
-        assert!(
-            journal
-                .iter()
-                .all(|entry| entry.len() < 1000 && entry[8..12] == [0; 4])
-        );
+        assert!(journal.iter().all(|entry| entry.len() < 1000));
         let lacking = ObjectBatch::decode(&journal[0], &MemoryStore::default());
         assert!(matches!(lacking, Err(IncomingError::Objects(_))));
 

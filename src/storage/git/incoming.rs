@@ -538,6 +538,12 @@ impl InMemoryPack {
         self.batch
     }
 
+    /// Returns whether a tree is kept as a delta.
+    #[must_use]
+    pub fn has_deltas(&self) -> bool {
+        self.batch.has_deltas()
+    }
+
     /// Returns the objects without checking connectivity.
     #[must_use]
     pub fn into_objects(self) -> Vec<(Oid, GitObject)> {

@@ -254,6 +254,29 @@ fn admitted_heads_become_durable_without_a_write() {
     }
 }
 
+/// An earlier release may open the journal until the switch, and cannot read deltas.
+#[test]
+fn a_wide_tree_is_journaled_as_a_delta_only_after_the_switch_of_the_rules() {
+    use cellfs_base::metrics::{self, OperationLabel};
+
+    let dir = tempfile::tempdir().unwrap();
+    let a = volume(dir.path(), 1);
+    let folder = fs(&a);
+    let name = |number: usize| format!("{number:0250}");
+    (0..100).for_each(|number| put(&folder, &name(number), ""));
+    a.flush_all().unwrap();
+    for has_switched in [false, true] {
+        if has_switched {
+            a.store().follow_switch(Arc::new(true.into()));
+        }
+        put(&folder, &name(0), &has_switched.to_string());
+        a.flush_all().unwrap();
+        let deltas = metrics::count(OperationLabel::Volume("delta"));
+        assert_eq!(deltas > 0, has_switched);
+    }
+    a.stop().unwrap();
+}
+
 /// Every start rewrites the journal, so the heads must survive several restarts.
 #[test]
 fn journal_alone_restores_heads_after_restarts() {

@@ -75,6 +75,12 @@ pub trait CommitStorage: Send + Sync {
     fn first_rules(&self) -> MergeRules {
         MergeRules::V2
     }
+
+    /// Returns whether [`Self::hold`] may get deltas. Earlier releases cannot read them, and refuse the node's state only
+    /// after the switch of the merge rules.
+    fn allows_deltas(&self) -> bool {
+        self.first_rules() == MergeRules::LATEST
+    }
 }
 
 /// The stores and the author needed to create a commit.
@@ -446,6 +452,9 @@ fn with_deltas(
     objects: Vec<(Oid, GitObject)>,
 ) -> ObjectBatch {
     let mut batch = ObjectBatch::from(objects);
+    if !context.disk.allows_deltas() {
+        return batch;
+    }
     for each in &mut batch.0 {
         let earlier = stage.stored_version(&each.id).unwrap_or(each.id);
         let earlier = below.stored_version(&earlier).unwrap_or(earlier);

@@ -88,7 +88,8 @@ impl VolumeStore {
         }
     }
 
-    /// Gives the volume's first commit the latest merge rules, if `has_switched` is set by then.
+    /// Gives the volume's first commit the latest merge rules, if `has_switched` is set by then. From then on, the journal may
+    /// also hold deltas.
     pub fn follow_switch(&self, has_switched: Arc<AtomicBool>) {
         self.has_switched.get_or_init(|| has_switched);
     }

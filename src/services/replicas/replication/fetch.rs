@@ -529,8 +529,9 @@ impl PeerFetch {
         let arrived = objects.layered_over(repo);
         let judged = exchange::verify_heads(&arrived, volume.cache(), heads)?;
         self.purpose.screen(volume, &arrived, &judged.valid)?;
+        let fits_journal = !objects.has_deltas() || volume.store().allows_deltas();
         // Only a pack may lack what a cut or a purge has removed.
-        if objects.verify(repo, &judged.roots).is_err() {
+        if !fits_journal || objects.verify(repo, &judged.roots).is_err() {
             return self.store(
                 ReceivedObjects::InMemory(objects, count).into_pack(repo)?,
                 heads,
