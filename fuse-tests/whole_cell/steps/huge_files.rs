@@ -1,4 +1,4 @@
-//! A step with a file that is large enough for an early upload and for a change in place.
+//! A step with a file that is large enough for an early upload and for a change and an append in place.
 //!
 //! The ledger tells contents apart by their lengths, so the file lives in a volume of its own.
 
@@ -31,9 +31,12 @@ fn write_versions(cell: &Cell, node: Node, dir: &Path, [old, new]: [&[u8]; 2]) -
     let refuse = |error: io::Error| Interruption::Refused(error.to_string());
     write_slowly(&path, old).map_err(refuse)?;
     cell.run(node, &["sync", folder, "--level", "1"]).accept()?;
-    let file = File::options().write(true).open(path).map_err(refuse)?;
-    file.write_all_at(&new[MIB..MIB + 10], MIB as u64)
-        .map_err(refuse)?;
+    let opened = File::options().read(true).write(true).open(path);
+    let file = opened.map_err(refuse)?;
+    for changed in [MIB..MIB + 10, old.len()..new.len()] {
+        let at = changed.start as u64;
+        file.write_all_at(&new[changed], at).map_err(refuse)?;
+    }
     drop(file);
     cell.run(node, &["sync", folder, "--level", "1"])
         .accept()
@@ -49,6 +52,7 @@ pub(super) fn write_and_edit(cell: &mut Cell, step: &Step) -> StepResult {
     let old = testkit::fresh_noise(33 * MIB);
     let mut new = old.clone();
     new[MIB..MIB + 10].copy_from_slice(b"a new part");
+    new.extend_from_slice(b"a new end");
     let dir = cell.lab.programs()?.cluster.mount_point(&volume);
     let folder = dir.to_str().expect("UTF-8");
     cell.run(node, &["volume", "create", &volume]).accept()?;

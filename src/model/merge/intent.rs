@@ -231,6 +231,17 @@ pub fn delete(ctx: IntentContext<'_>, entry: &VisibleEntry) -> RecordResult<Vec<
     delete_in_batch(ctx, entry, &[])
 }
 
+/// Like [`delete`], for a name that is known to have no conflict copies.
+///
+/// # Errors
+/// Fails if the state cannot be read.
+pub fn delete_sole_entry(
+    ctx: IntentContext<'_>,
+    entry: &VisibleEntry,
+) -> RecordResult<Vec<RecordChange>> {
+    remove_entry(ctx, entry, &[])
+}
+
 /// Like [`delete`], as part of a batch. `all` lists the versions deleted by the batch; such
 /// versions are not preserved as copies.
 ///

@@ -23,7 +23,7 @@ use cellfs_base::limit::SMALL_FILE_BYTES_MAX;
 use cellfs_storage::git::closure::{MissingObjects, find_similar};
 use cellfs_storage::git::incoming::{IncomingError, PackProgress};
 use cellfs_storage::git::objects::{ObjectError, ObjectStore};
-use cellfs_storage::git::packed_streams::{PackedStream, PackedStreams};
+use cellfs_storage::git::packed_streams::PackedStreams;
 use cellfs_storage::git::repo::BareRepo;
 use serde::{Deserialize, Serialize};
 
@@ -154,23 +154,22 @@ impl SendPlan {
         let Some((id, base)) = self.objects.get(position as usize) else {
             return Ok(());
         };
-        let (object, stream) = match packed.and_then(|packed| packed.find(id)) {
-            Some(PackedStream { object, stream }) => (object, Some(stream)),
-            None => (held.find(id)?.ok_or(ObjectError::Missing(*id))?, None),
-        };
-        // The receiver would compress the result of a delta, unless its pack can keep the delta.
-        let is_better_packed = |place: &DeltaBase| {
-            let is_small_file =
-                object.kind.is_blob() && object.data.len() as u64 <= SMALL_FILE_BYTES_MAX;
-            stream.is_some() && is_small_file && matches!(place, DeltaBase::Held(_))
-        };
-        let base = base.filter(|(place, _)| {
-            record::may_be_delta(object.data.len()) && !is_better_packed(place)
-        });
+        let packed = packed.and_then(|packed| packed.find(id));
+        if let Some(packed) = &packed {
+            // The receiver would compress the result of a delta, unless its pack can keep the delta.
+            let is_small_file = packed.kind.is_blob() && packed.len as u64 <= SMALL_FILE_BYTES_MAX;
+            if base.is_none_or(|(place, _)| is_small_file && matches!(place, DeltaBase::Held(_))) {
+                record::encode_packed(packed, out);
+                return Ok(());
+            }
+        }
+
+        let object = held.find(id)?.ok_or(ObjectError::Missing(*id))?;
+        let base = base.filter(|_| record::may_be_delta(object.data.len()));
         // A base that cannot be read only costs bytes.
         let base = base.and_then(|(place, id)| Some((place, held.find(&id).ok()??.data)));
         let base = base.as_ref().map(|(place, data)| (*place, &data[..]));
-        record::encode(&object, base, stream.as_deref().map(Vec::as_slice), out);
+        record::encode(&object, base, packed.as_ref(), out);
         Ok(())
     }
 

@@ -1,19 +1,19 @@
 //! Finds the zlib streams in which a repository has its objects, for a peer that can store them as they are.
 //!
-//! Invariant: a returned stream has been inflated, so its checksum is right. Any trouble gives no stream, and the caller
+//! Invariant: a stream from a pack matches the CRC-32 in the pack's index. Any trouble gives no stream, and the caller
 //! reads the object in the usual way. Threads: one for each value.
 
 use std::fs::{self, File};
-use std::io::Read;
+use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use cellfs_base::id::Oid;
 use gix_hash::Kind::Sha1;
+use gix_pack::data::Entry;
 
 use super::batch::ObjectForm;
-use super::objects::GitObject;
-use super::pack::{self, PackOffsetReader, WholeEntryHeader};
+use super::objects::ObjectKind;
 use super::repo::BareRepo;
 
 /// A longer object goes the usual way.
@@ -23,13 +23,23 @@ const fn stream_len_max(len: usize) -> usize {
     len + len / 8 + 64
 }
 
-/// An object and its zlib stream.
+/// The zlib stream of an object.
 #[derive(Debug)]
 pub struct PackedStream {
-    /// The object.
-    pub object: GitObject,
+    /// The kind of the object.
+    pub kind: ObjectKind,
+    /// The length of the object.
+    pub len: usize,
     /// The stream.
     pub stream: Arc<Vec<u8>>,
+}
+
+/// The index of a pack.
+struct OpenedIndex {
+    index: gix_pack::index::File,
+    path: PathBuf,
+    /// The offsets of all entries in ascending order. Empty until the first hit.
+    offsets: Vec<u64>,
 }
 
 /// Opens the packs of a repository as they are needed.
@@ -38,7 +48,7 @@ pub struct PackedStreams<'a> {
     /// The indexes that are not open yet, the newest last. `None` until the first search.
     unopened: Option<Vec<PathBuf>>,
     /// The one with the latest hit comes first.
-    opened: Vec<(gix_pack::index::File, PathBuf)>,
+    opened: Vec<OpenedIndex>,
     /// The pack of the first index.
     pack: Option<File>,
 }
@@ -61,43 +71,45 @@ impl<'a> PackedStreams<'a> {
         }
     }
 
-    /// Returns an object with its stream, unless the object is stored as a delta.
+    /// Returns the stream of an object, unless the object is stored as a delta.
     pub fn find(&mut self, id: &Oid) -> Option<PackedStream> {
         match self.repo.find_held_form(id) {
-            Some((object, ObjectForm::Compressed(stream))) => Some(PackedStream { object, stream }),
+            Some((object, ObjectForm::Compressed(stream))) => Some(PackedStream {
+                kind: object.kind,
+                len: object.data.len(),
+                stream,
+            }),
             Some(_) => None,
             None => {
-                let offset = self.locate(id)?;
-                read_stream(self.pack.as_ref()?, offset)
+                let row = self.locate(id)?;
+                self.opened[0].read_stream(self.pack.as_ref()?, row)
             }
         }
     }
 
-    /// Makes the pack of an object the open one, and returns the object's offset.
-    fn locate(&mut self, id: &Oid) -> Option<u64> {
+    /// Makes the pack of an object the open one, and returns the object's row in the index.
+    fn locate(&mut self, id: &Oid) -> Option<u32> {
         let mut position = 0;
-        let offset = loop {
+        let row = loop {
             if position == self.opened.len() {
                 self.open_next()?;
             }
-            let (index, _) = &self.opened[position];
-            if let Some(row) = index.lookup(id) {
-                break index.pack_offset_at_index(row);
+            if let Some(row) = self.opened[position].index.lookup(id) {
+                break row;
             }
             position += 1;
         };
         if position > 0 || self.pack.is_none() {
             self.opened[..=position].rotate_right(1);
-            self.pack = File::open(self.opened[0].1.with_extension("pack")).ok();
+            self.pack = File::open(self.opened[0].path.with_extension("pack")).ok();
         }
-        Some(offset)
+        Some(row)
     }
 
     fn open_next(&mut self) -> Option<()> {
         let unopened = self.unopened.get_or_insert_with(|| list_by_age(self.repo));
-        let open = |path: PathBuf| Some((gix_pack::index::File::at(&path, Sha1).ok()?, path));
         self.opened
-            .push(std::iter::from_fn(|| unopened.pop()).find_map(open)?);
+            .push(std::iter::from_fn(|| unopened.pop()).find_map(OpenedIndex::open)?);
         Some(())
     }
 }
@@ -120,17 +132,89 @@ fn list_by_age(repo: &BareRepo) -> Vec<PathBuf> {
     dated.into_iter().map(|(_, path)| path).collect()
 }
 
-fn read_stream(file: &File, offset: u64) -> Option<PackedStream> {
-    let WholeEntryHeader { kind, size, at } = pack::read_entry_header(file, offset).ok()?;
-    let len = usize::try_from(size)
-        .ok()
-        .filter(|len| *len <= PACKED_OBJECT_BYTES_MAX)?;
-    let mut stream = vec![0; stream_len_max(len)];
-    let count = PackOffsetReader { file, at }.read(&mut stream).ok()?;
-    let (data, used) = pack::decompress(&stream[..count], len)?;
-    stream.truncate(used);
-    Some(PackedStream {
-        object: GitObject::new(kind, data),
-        stream: Arc::new(stream),
-    })
+impl OpenedIndex {
+    fn open(path: PathBuf) -> Option<Self> {
+        Some(Self {
+            index: gix_pack::index::File::at(&path, Sha1).ok()?,
+            path,
+            offsets: Vec::new(),
+        })
+    }
+
+    /// Returns where the entry at `offset` ends: at the next entry, or at the checksum of the pack.
+    fn find_end(&mut self, pack: &File, offset: u64) -> Option<u64> {
+        if self.offsets.is_empty() {
+            self.offsets = self.index.sorted_offsets();
+        }
+        let next = self.offsets.partition_point(|other| *other <= offset);
+        let before_checksum = || {
+            let len = pack.metadata().ok()?.len();
+            len.checked_sub(Sha1.len_in_bytes() as u64)
+        };
+        self.offsets.get(next).copied().or_else(before_checksum)
+    }
+
+    fn read_stream(&mut self, pack: &File, row: u32) -> Option<PackedStream> {
+        let offset = self.index.pack_offset_at_index(row);
+        let entry_len = usize::try_from(self.find_end(pack, offset)?.checked_sub(offset)?).ok()?;
+        if entry_len > stream_len_max(PACKED_OBJECT_BYTES_MAX) {
+            return None;
+        }
+        let mut bytes = vec![0; entry_len];
+        pack.read_exact_at(&mut bytes, offset).ok()?;
+        if crc32fast::hash(&bytes) != self.index.crc32_at_index(row)? {
+            return None;
+        }
+
+        let entry = Entry::from_bytes(&bytes, offset, Sha1).ok()?;
+        let kind = entry.header.as_kind()?;
+        let len = usize::try_from(entry.decompressed_size).ok()?;
+        bytes.drain(..usize::try_from(entry.data_offset - offset).ok()?);
+        let is_acceptable = len <= PACKED_OBJECT_BYTES_MAX && bytes.len() <= stream_len_max(len);
+        is_acceptable.then(|| PackedStream {
+            kind,
+            len,
+            stream: Arc::new(bytes),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::git::objects::{GitObject, id_of};
+    use crate::git::pack;
+
+    #[test]
+    fn each_entry_of_a_pack_gives_its_stream_unless_it_is_damaged() {
+        let dir = tempfile::tempdir().unwrap();
+        let repo = BareRepo::create(&dir.path().join("r")).unwrap();
+        let blob = |len: usize| {
+            let object = GitObject::new(ObjectKind::Blob, b"text ".repeat(len));
+            (id_of(object.kind, &object.data), object)
+        };
+        let blobs = [0, 10, 1000, 100_000].map(blob);
+        repo.flush(blobs.to_vec()).unwrap();
+        let count_streams = || {
+            let mut streams = PackedStreams::new(&repo);
+            let is_found = |(id, object): &&(Oid, GitObject)| {
+                let Some(found) = streams.find(id) else {
+                    return false;
+                };
+                let whole = (object.data.to_vec(), found.stream.len());
+                assert_eq!(pack::decompress(&found.stream, found.len), Some(whole));
+                true
+            };
+            blobs.iter().filter(is_found).count()
+        };
+        assert_eq!(count_streams(), blobs.len());
+
+        let path = list_by_age(&repo)[0].with_extension("pack");
+        let mut bytes = fs::read(&path).unwrap();
+        let middle = bytes.len() / 2;
+        bytes[middle] ^= 1;
+        fs::remove_file(&path).unwrap();
+        fs::write(&path, bytes).unwrap();
+        assert_eq!(count_streams(), blobs.len() - 1);
+    }
 }

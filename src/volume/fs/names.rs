@@ -187,8 +187,7 @@ impl VolumeFs {
         ino: InodeNumber,
     ) -> FsResult<Vec<RecordChange>> {
         let i = table.inode(ino)?;
-        if self.matches_view(table, ino)? {
-            let mut out = intent::delete(self.intent_context(table), &i.shown)?;
+        if let Some(mut out) = self.delete_in_view(table, ino)? {
             link::drop_content_with_last_name(i, &mut out);
             return Ok(out);
         }
@@ -308,8 +307,33 @@ impl VolumeFs {
         let src = self.volume.source(&table.view);
         let state = &table.view.state;
         let now = visible::lookup(src, state, &s.parents, &s.name)?;
-        let same = |n: &VisibleEntry| n.versions == s.versions && n.link_records == s.link_records;
-        Ok(now.is_some_and(|n| n.dirs == s.dirs && (s.kind == FileKind::Dir || same(&n))))
+        Ok(now.is_some_and(|now| is_same_entry(&now, s)))
+    }
+
+    /// Returns the changes that delete the entry of an inode, if the inode [matches the view](Self::matches_view).
+    fn delete_in_view(
+        &self,
+        table: &InodeTable,
+        ino: InodeNumber,
+    ) -> FsResult<Option<Vec<RecordChange>>> {
+        if !table.is_metadata_committed(ino) {
+            return Ok(None);
+        }
+        let shown = &table.inode(ino)?.shown;
+        let context = self.intent_context(table);
+        let src = self.volume.source(&table.view);
+        let state = &table.view.state;
+        // In the usual case, one look at the name answers both questions.
+        if let [only] = &visible::entries_for_name(src, state, &shown.parents, &shown.name)?[..]
+            && only.role == EntryRole::Main
+            && is_same_entry(only, shown)
+        {
+            return Ok(Some(intent::delete_sole_entry(context, shown)?));
+        }
+        if !self.matches_view(table, ino)? {
+            return Ok(None);
+        }
+        Ok(Some(intent::delete(context, shown)?))
     }
 
     /// Returns the versions shown as conflict copies of an inode's primary name.
@@ -508,4 +532,11 @@ pub(super) fn is_inside(table: &InodeTable, dir: InodeNumber, top: InodeNumber) 
         }
     }
     true
+}
+
+/// Returns whether the entry of a view stands for the same directories, or versions and links, as the shown one.
+fn is_same_entry(now: &VisibleEntry, shown: &VisibleEntry) -> bool {
+    let has_same_versions =
+        now.versions == shown.versions && now.link_records == shown.link_records;
+    now.dirs == shown.dirs && (shown.kind == FileKind::Dir || has_same_versions)
 }

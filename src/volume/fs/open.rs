@@ -162,14 +162,10 @@ impl VolumeFs {
             }
             _ => None,
         };
-        let data = {
-            let table = self.volume.lock();
-            let i = table.inodes.get(&ino);
-            i.and_then(|i| Some((wanted(i)?, i.data.clone())))
-        };
+        let blob = self.volume.lock().inodes.get(&ino).and_then(wanted);
         // Ignore errors here: the actual read reports the error.
-        if let Some((id, data)) = data
-            && let Ok(bytes) = self.volume.read(&data, 0, u32::MAX)
+        if let Some(id) = blob
+            && let Ok(bytes) = self.volume.read_small_blob(&id)
         {
             let mut table = self.volume.lock();
             if let Ok(i) = table.inode_mut(ino)

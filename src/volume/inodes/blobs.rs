@@ -136,16 +136,19 @@ impl Volume {
             InodeContent::Blob { id, len: size, .. } if *size > LARGE_BYTES => {
                 read_at(&*self.open_cache_file(id)?, at, want)
             }
-            InodeContent::Blob { id, .. } => {
-                let cached = lock(&self.blobs.memory).get(id).cloned();
-                if let Some(bytes) = cached {
-                    return Ok(copy_range(&bytes, at, len));
-                }
-                let bytes = self.repo.get(id, ObjectKind::Blob)?;
-                lock(&self.blobs.memory).put(*id, bytes.clone());
-                Ok(copy_range(&bytes, at, len))
-            }
+            InodeContent::Blob { id, .. } => Ok(copy_range(&self.read_small_blob(id)?, at, len)),
         }
+    }
+
+    /// Returns a blob of at most [`LARGE_BYTES`], and keeps it in memory for the next read.
+    pub(crate) fn read_small_blob(&self, id: &Oid) -> VolumeResult<Arc<Vec<u8>>> {
+        let cached = lock(&self.blobs.memory).get(id).cloned();
+        if let Some(bytes) = cached {
+            return Ok(bytes);
+        }
+        let bytes = self.repo.get(id, ObjectKind::Blob)?;
+        lock(&self.blobs.memory).put(*id, bytes.clone());
+        Ok(bytes)
     }
 
     /// Returns the git id that the content of a large file would have as a small file.

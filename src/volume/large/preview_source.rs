@@ -5,10 +5,13 @@
 
 use std::io;
 
+use cellfs_base::id::Oid;
+use cellfs_storage::chunk::manifest::KnownNodes;
 use cellfs_storage::chunk::patch::{self, BytePatch};
 use cellfs_storage::chunk::{ChunkRef, ChunkedFile, Sha256, cut, manifest};
 
 use super::hashing::valid_part;
+use super::read_manifest_node;
 use crate::inodes::blobs::read_at;
 use crate::inodes::inode::{InodeContent, InodeNumber};
 use crate::inodes::preview_table::{FilePreview, previewable_version};
@@ -64,15 +67,23 @@ impl Volume {
         drop(table);
 
         let len = overlay.len();
-        let base_len = self.large.manifest_head(&base_head)?.len;
+        let base_manifest = self.large.manifest_head(&base_head)?;
+        let base_len = base_manifest.len;
         let known = valid_part(&overlay, &overlay.record.known());
         let is_small_growth = len
             .checked_sub(base_len)
             .is_some_and(patch::is_small_growth);
-        if !is_small_growth || known.count_unhashed(len) < PREVIEW_BYTES_MIN {
+        if !is_small_growth || !known.leaves_unhashed(len, PREVIEW_BYTES_MIN) {
             return Ok(None);
         }
-        let old = self.large.list_chunks(&base_head)?;
+        let mut old_nodes = KnownNodes::new();
+        let mut read_node = |id: &Oid, kind| {
+            let node = read_manifest_node(&*self.repo, id, kind);
+            node.inspect(|bytes| {
+                old_nodes.insert(bytes.clone(), *id);
+            })
+        };
+        let old = manifest::read(&base_manifest, &mut read_node)?.chunks;
         let store = self.chunks()?;
         let content = overlay.file()?;
         let read_old = |chunk: &ChunkRef| {
@@ -97,11 +108,12 @@ impl Volume {
             return Ok(None);
         };
         let changed: Vec<_> = patches.iter().map(BytePatch::range).collect();
-        let new_top = manifest::top_id(&ChunkedFile {
+        let new = ChunkedFile {
             len,
             sha256: Sha256([0; 32]),
             chunks: cut::rechunk_file(&content, &old, &changed)?,
-        });
+        };
+        let new_top = manifest::top_id(&new, &old_nodes);
         self.sync_overlay(&overlay)?;
         self.journal.sync(self.journal.last())?;
         // A write during the search could make the preview a state that the file never had.

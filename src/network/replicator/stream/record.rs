@@ -23,7 +23,7 @@ use cellfs_base::id::Oid;
 use cellfs_storage::git::incoming::{IncomingError, SharedRange, size_max};
 use cellfs_storage::git::objects::{GitObject, ObjectKind};
 use cellfs_storage::git::pack;
-use cellfs_storage::git::packed_streams::PACKED_OBJECT_BYTES_MAX;
+use cellfs_storage::git::packed_streams::{PACKED_OBJECT_BYTES_MAX, PackedStream};
 use cellfs_storage::splice;
 
 /// The largest object that is sent as a delta, or used as a base.
@@ -147,35 +147,41 @@ fn apply_delta(
 pub(super) fn encode(
     object: &GitObject,
     base: Option<(DeltaBase, &[u8])>,
-    stream: Option<&[u8]>,
+    packed: Option<&PackedStream>,
     out: &mut Vec<u8>,
 ) {
-    let kind = (0u8..)
-        .zip(KINDS)
-        .find(|(_, kind)| *kind == object.kind)
-        .map_or(0, |(tag, _)| tag);
     let base = base.filter(|(_, data)| may_be_delta(data.len().max(object.data.len())));
     let delta = base.and_then(|(place, base)| Some((place, encode_delta(base, &object.data)?)));
-    let mut head = vec![kind];
-    match delta.as_ref().map(|(place, _)| *place) {
-        None if stream.is_some() => {
-            head[0] |= PACKED << 2;
-            write_number(object.data.len() as u64, &mut head);
-        }
-        None => head[0] |= WHOLE << 2,
-        Some(DeltaBase::Earlier(distance)) => {
-            head[0] |= EARLIER << 2;
+    let tag = |form| encode_tag(object.kind, form);
+    match (delta, packed) {
+        (None, Some(packed)) => encode_packed(packed, out),
+        (None, None) => append_record(&[tag(WHOLE)], &object.data, out),
+        (Some((DeltaBase::Earlier(distance), delta)), _) => {
+            let mut head = vec![tag(EARLIER)];
             write_number(distance.into(), &mut head);
+            append_record(&head, &delta, out);
         }
-        Some(DeltaBase::Held(id)) => {
-            head[0] |= HELD << 2;
-            head.extend_from_slice(id.as_slice());
+        (Some((DeltaBase::Held(id), delta)), _) => {
+            append_record(&[&[tag(HELD)], id.as_slice()].concat(), &delta, out);
         }
     }
-    let rest = delta.as_ref().map(|(_, bytes)| &bytes[..]).or(stream);
-    let rest = rest.unwrap_or(&object.data);
+}
+
+/// Appends the record of an object's zlib stream.
+pub(super) fn encode_packed(packed: &PackedStream, out: &mut Vec<u8>) {
+    let mut head = vec![encode_tag(packed.kind, PACKED)];
+    write_number(packed.len as u64, &mut head);
+    append_record(&head, &packed.stream, out);
+}
+
+fn encode_tag(kind: ObjectKind, form: u8) -> u8 {
+    let numbered = (0u8..).zip(KINDS).find(|(_, other)| *other == kind);
+    numbered.map_or(0, |(number, _)| number) | form << 2
+}
+
+fn append_record(head: &[u8], rest: &[u8], out: &mut Vec<u8>) {
     write_number((head.len() + rest.len()) as u64, out);
-    out.extend_from_slice(&head);
+    out.extend_from_slice(head);
     out.extend_from_slice(rest);
 }
 

@@ -76,7 +76,10 @@ impl LevelService {
                 let may_wait = Instant::now() < end;
                 let states = self.blocking(move |this| Ok(this.check_claim(&shared, may_wait)?));
                 let states = states.await.unwrap_or_else(|error| {
-                    tracing::debug!(%error, "cannot confirm a write");
+                    // Only the last check of a query logs, because every change of the volume starts one.
+                    if !may_wait {
+                        tracing::warn!(volume = %claim.volume, %error, "cannot confirm a write");
+                    }
                     vec![ReplicaState::Pending; claim.items.len()]
                 });
                 // A summary needs one check that begins after the end, because only that one can be unsure.

@@ -80,11 +80,15 @@ fn is_zeros(bytes: &[u8]) -> bool {
 }
 
 impl KnownChunks {
-    /// Returns how many bytes a pass would read of the file, which now has `len` bytes.
+    /// Returns whether a pass would read at least `bytes` of the file, which now has `len` bytes.
     #[must_use]
-    pub fn count_unhashed(&self, len: u64) -> u64 {
-        let (_, hashed) = ResumingHasher::resume(self, len);
-        len - hashed.last().map_or(0, PositionedChunk::end)
+    pub fn leaves_unhashed(&self, len: u64, bytes: u64) -> bool {
+        let leaves_enough = |hashed: &[PositionedChunk]| {
+            len - hashed.last().map_or(0, PositionedChunk::end) >= bytes
+        };
+        // The search for a saved state hashes the ids of all chunks before the first change.
+        leaves_enough(self.reusable_prefix(len))
+            || leaves_enough(ResumingHasher::resume(self, len).1)
     }
 }
 

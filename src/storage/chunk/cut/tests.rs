@@ -381,8 +381,9 @@ fn a_pass_skips_the_prefix_and_replaces_damage_after_it() {
     let file = file_of(&bytes);
     let mut known = KnownChunks::new(&chunk_file(&file).unwrap().chunks);
     let len = bytes.len() as u64;
-    assert_eq!(known.count_unhashed(len), 0);
-    assert!(known.count_unhashed(len + 10) <= u64::from(CHUNK_BYTES_MAX) + 10);
+    assert!(!known.leaves_unhashed(len, 1));
+    assert!(known.leaves_unhashed(len + 10, 10));
+    assert!(!known.leaves_unhashed(len + 10, u64::from(CHUNK_BYTES_MAX) + 11));
 
     let at = 15 << 20;
     bytes[at..at + 6].copy_from_slice(b"change");

@@ -155,7 +155,10 @@ impl ChunkStore {
             if c.pending.is_empty() {
                 c.file = None;
             }
-            t.prefer_container(w.slot);
+            // A write waits for the release of its chunks, which makes none present.
+            if !c.is_lent || w.file.is_some() {
+                t.prefer_container(w.slot);
+            }
         }
         Ok(())
     }

@@ -4,6 +4,7 @@
 
 use std::cell::RefCell;
 use std::io;
+use std::ops::RangeInclusive;
 
 use cellfs_base::compression;
 use flate2::{Compress, Compression, Decompress, FlushCompress, FlushDecompress, Status};
@@ -15,6 +16,10 @@ const COMPRESSED_TREE_BYTES_MAX: usize = 32 << 10;
 const COMPRESSED_BYTES_MIN: usize = 200;
 /// The same for a tree. A short one is mostly ids, and would not shrink.
 const COMPRESSED_TREE_BYTES_MIN: usize = 400;
+/// The length of the samples that tell whether content is random.
+const SAMPLE_BYTES: usize = 256;
+/// A random sample has 162 different values, with a standard deviation of 5. Text has fewer, and a table may have more.
+const RANDOM_VALUES: RangeInclusive<usize> = 142..=182;
 /// The most output of one call of zlib.
 const ZLIB_STEP_BYTES: usize = 256 << 10;
 /// Deflate expands its input at most by this factor.
@@ -41,13 +46,14 @@ pub(in crate::git) fn compress(header: Header, data: &[u8], out: &mut Vec<u8>) -
         Header::Tree => COMPRESSED_TREE_BYTES_MIN,
         _ => COMPRESSED_BYTES_MIN,
     };
+    let is_random = looks_random(data);
     if let Ok(len) = u16::try_from(data.len())
-        && data.len() < compressed_min
+        && (data.len() < compressed_min || is_random)
     {
         append_stored(len, data, out);
         return Ok(());
     }
-    if header == Header::Tree && data.len() > COMPRESSED_TREE_BYTES_MAX {
+    if is_random || header == Header::Tree && data.len() > COMPRESSED_TREE_BYTES_MAX {
         return deflate(&mut Compress::new(Compression::none(), true), data, out);
     }
     compression::count_input(data.len());
@@ -55,6 +61,23 @@ pub(in crate::git) fn compress(header: Header, data: &[u8], out: &mut Vec<u8>) -
         zlib.reset();
         deflate(zlib, data, out)
     })
+}
+
+/// Returns whether content is compressed or encrypted already. zlib's first level would make it longer.
+fn looks_random(data: &[u8]) -> bool {
+    let count_values = |sample: &[u8]| {
+        let mut is_present = [false; 256];
+        for byte in sample {
+            is_present[usize::from(*byte)] = true;
+        }
+        is_present.iter().filter(|is_present| **is_present).count()
+    };
+    let is_random_at = |eighth: usize| {
+        let start = data.len() / 8 * eighth;
+        let sample = data.get(start..start + SAMPLE_BYTES);
+        sample.is_some_and(|sample| RANDOM_VALUES.contains(&count_values(sample)))
+    };
+    [1, 3, 5, 7].into_iter().all(is_random_at)
 }
 
 fn deflate(zlib: &mut Compress, data: &[u8], out: &mut Vec<u8>) -> io::Result<()> {
@@ -75,21 +98,21 @@ fn deflate(zlib: &mut Compress, data: &[u8], out: &mut Vec<u8>) -> io::Result<()
 
 /// Appends a zlib stream (RFC 1950) with one final block that is not compressed (RFC 1951, section 3.2.4).
 fn append_stored(len: u16, data: &[u8], out: &mut Vec<u8>) {
-    const ADLER_MODULUS: u32 = 65_521;
+    const ADLER_MODULUS: u64 = 65_521;
     out.extend_from_slice(&[0x78, 0x01, 0x01]);
     out.extend_from_slice(&len.to_le_bytes());
     out.extend_from_slice(&(!len).to_le_bytes());
     out.extend_from_slice(data);
 
-    // Neither sum can overflow with so few bytes.
+    // Neither sum can overflow with 64 KiB.
     let mut low = 1;
     let mut high = 0;
     for byte in data {
-        low += u32::from(*byte);
+        low += u64::from(*byte);
         high += low;
     }
     let checksum = (high % ADLER_MODULUS) << 16 | (low % ADLER_MODULUS);
-    out.extend_from_slice(&checksum.to_be_bytes());
+    out.extend_from_slice(&checksum.to_be_bytes()[4..]);
 }
 
 /// Runs `work` with a fresh zlib decoder. `work` must not need another one.
@@ -121,6 +144,23 @@ pub fn decompress(bytes: &[u8], len: usize) -> Option<(Vec<u8>, usize)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn random_content_is_stored_as_it_is_and_other_content_shrinks() {
+        let count_bytes = |data: &[u8]| {
+            let mut stream = Vec::new();
+            compress(Header::Blob, data, &mut stream).unwrap();
+            assert!(decompress(&stream, data.len()) == Some((data.to_vec(), stream.len())));
+            stream.len()
+        };
+        for len in [4096, 65_535, 65_536, 300_000] {
+            let random = testkit::noise(1, len);
+            assert!(count_bytes(&random) < len + len / 100);
+            let half_random = [&random[..len / 2], &vec![0; len / 2]].concat();
+            assert!(count_bytes(&half_random) < len * 3 / 4);
+            assert!(count_bytes(&Vec::from_iter((0..=255).cycle().take(len))) < len / 4);
+        }
+    }
 
     #[test]
     fn only_a_whole_stream_of_the_declared_length_is_inflated() {

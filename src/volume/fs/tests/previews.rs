@@ -1,5 +1,6 @@
 //! Tests of previews: a small change of a large file appears on a peer before its commit.
 
+use cellfs_storage::chunk::manifest;
 use cellfs_storage::chunk::patch::{BytePatch, PATCHES_BYTES_MAX};
 use testkit::{SeededRng, noise};
 
@@ -173,7 +174,7 @@ fn the_preview_of_an_append_keeps_the_inode() {
         file: shown.id(),
         base: shown.versions[0].content,
         base_head: shown.blob,
-        new_top: cellfs_storage::chunk::manifest::top_id(&chunked),
+        new_top: manifest::top_id(&chunked, &manifest::KnownNodes::new()),
         len: content.len() as u64,
         mtime: 1,
         patches: vec![BytePatch {
