@@ -279,7 +279,7 @@ def measure(args: argparse.Namespace, top: Path) -> None:
                 rows[comparison.row].append(comparison)
         for row, rounds in rows.items():
             ours, theirs = statistics.median(it.ours for it in rounds), statistics.median(it.theirs for it in rounds)
-            print(f"{getpass.getuser():7}{row:62}{ours:9.1f}{theirs:9.1f}  ratio {ours / theirs:.2f}", flush=True)
+            print(f"{getpass.getuser():6} {row:62}{ours:9.1f}{theirs:9.1f}  ratio {ours / theirs:.2f}", flush=True)
 
 
 def measure_as(user: str, args: argparse.Namespace) -> None:

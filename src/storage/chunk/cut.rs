@@ -284,7 +284,7 @@ impl FileWindow<'_> {
         let have = self.bytes.len();
         let to_end = usize::try_from(self.len - at).unwrap_or(usize::MAX);
         if have < want.min(to_end) {
-            self.bytes.resize(to_end.min(2 * want), 0);
+            self.bytes.resize(to_end.min(want), 0);
             let fresh = &mut self.bytes[have..];
             self.file.read_exact_at(fresh, at + have as u64)?;
         }
