@@ -494,8 +494,7 @@ fn store_objects(
         return Ok(None);
     }
     let pack = batch.encode()?;
-    let is_small = pack.len() <= INLINE_PACK_BYTES_MAX && !batch.has_deltas();
-    let small = is_small.then(|| pack.clone());
+    let small = (pack.len() <= INLINE_PACK_BYTES_MAX).then(|| pack.clone());
     context.disk.hold(pack, batch)?;
     Ok(small)
 }

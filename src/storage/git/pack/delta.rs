@@ -92,10 +92,16 @@ pub(in crate::git) fn find_shared(
 
 /// Reconstructs an object.
 pub(in crate::git) fn apply(base: &[u8], delta: &[u8]) -> io::Result<Vec<u8>> {
-    try_apply(base, delta).ok_or_else(|| io::Error::other("a delta in a pack is damaged"))
+    apply_within(base, delta, usize::MAX)
+        .ok_or_else(|| io::Error::other("a delta in a pack is damaged"))
 }
 
-fn try_apply(base: &[u8], mut delta: &[u8]) -> Option<Vec<u8>> {
+/// Like [`apply`], for an object of at most `len_max` bytes.
+pub(in crate::git) fn apply_within(
+    base: &[u8],
+    mut delta: &[u8],
+    len_max: usize,
+) -> Option<Vec<u8>> {
     let mut read_size = || {
         let last = delta.iter().take(5).position(|byte| *byte < 0x80)?;
         let digits = delta.split_off(..=last)?.iter().rev();
@@ -103,7 +109,7 @@ fn try_apply(base: &[u8], mut delta: &[u8]) -> Option<Vec<u8>> {
     };
     let base_len = read_size()?;
     let len = read_size()?;
-    if base_len != base.len() || len as u64 > OBJECT_BYTES_MAX {
+    if base_len != base.len() || len > len_max || len as u64 > OBJECT_BYTES_MAX {
         return None;
     }
 
