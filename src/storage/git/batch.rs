@@ -348,12 +348,15 @@ mod tests {
             }
             let batch = ObjectBatch::decode(entry, &repo).unwrap();
             let received = ObjectBatch::receive(entry, &repo).unwrap().into_batch();
-            assert_eq!(received.into_objects(), batch.clone().into_objects());
+            let objects = batch.clone().into_objects();
+            assert_eq!(received.into_objects(), objects);
             for at in 0..entry.len() {
                 let mut damaged = entry.clone();
                 damaged[at] ^= 0x40;
-                let is_accepted = ObjectBatch::receive(&damaged, &repo).is_ok();
-                assert!(!is_accepted, "{at}");
+                // Two different deltas can give the same tree.
+                if let Ok(accepted) = ObjectBatch::receive(&damaged, &repo) {
+                    assert_eq!(accepted.into_batch().into_objects(), objects, "{at}");
+                }
             }
             repo.hold(batch, || io::Result::Ok(1)).unwrap();
         }
