@@ -213,7 +213,11 @@ fn binary_works_as_mount_helper() {
         "{rehearsed:?}"
     );
     let out = mount("photos", &["-n"]);
-    assert!(out.status.success(), "{out:?}");
+    assert!(out.status.success() && out.stdout.is_empty(), "{out:?}");
+    let mut second = Command::new(&helper);
+    second.arg("photos").arg(lab.mount_point("second"));
+    let out = second.args(["-o", &list]).output().expect("runs");
+    assert!(out.status.success() && out.stdout.is_empty(), "{out:?}");
     let said = options(&dir);
     assert!(said.starts_with("ro,") && said.contains("noexec"), "{said}");
     let denied = fs::write(dir.join("f"), "f").expect_err("refused");

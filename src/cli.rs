@@ -233,9 +233,10 @@ pub fn main_with(
     respawn: RespawnFn<'_>,
 ) -> CommandExitCode {
     let mut words: Vec<OsString> = args.into_iter().collect();
+    let is_mount_helper = mount_helper::is_mount_helper(&words);
     if let Some(line) = hook::command_line(&words) {
         words = line;
-    } else if mount_helper::is_mount_helper(&words) {
+    } else if is_mount_helper {
         words = match mount_helper::command_line(&words) {
             Ok(Some(words)) => words,
             Ok(None) => return CommandExitCode::Ok,
@@ -257,6 +258,7 @@ pub fn main_with(
         args: words.get(1..).unwrap_or_default(),
         daemon,
         respawn,
+        is_mount_helper,
     };
     match start::catch_panic(|| parsed.verb.run(process)) {
         Ok(()) => CommandExitCode::Ok,

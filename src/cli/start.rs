@@ -60,6 +60,8 @@ pub(super) struct ProcessContext<'a> {
     pub(super) args: &'a [OsString],
     pub(super) daemon: NodeRunner<'a>,
     pub(super) respawn: RespawnFn<'a>,
+    /// The helper prints no result, because its output ends in logs and the result has a ticket and a token.
+    pub(super) is_mount_helper: bool,
 }
 
 #[derive(Debug, Args)]
@@ -168,7 +170,7 @@ fn start(
     }
 
     if let Some(client) = ControlClient::try_connect(&options.state)? {
-        attach_to_running(client, options, names_volume)?;
+        attach_to_running(client, options, names_volume, process)?;
     } else if let Err(failure) = spawn_background(&options, args, process) {
         // Another command may have started a node on the same state at the same moment.
         let rival = options
@@ -177,7 +179,7 @@ fn start(
             .and_then(|_| wait_for_node(&options.state));
         let mut rival = rival.ok_or(failure)?;
         refuse_ignored(&mut rival, &given)?;
-        attach_to_running(rival, options, names_volume)?;
+        attach_to_running(rival, options, names_volume, process)?;
     }
     folder.map_or(Ok(()), |folder| folder.after_mount())
 }
@@ -286,6 +288,7 @@ fn attach_to_running(
     mut client: ControlClient,
     options: NodeOptions,
     names_volume: bool,
+    process: ProcessContext<'_>,
 ) -> CommandResult<()> {
     let Some(dir) = options.dir.clone() else {
         return Err(state_in_use(options));
@@ -298,6 +301,9 @@ fn attach_to_running(
         level: options.mount.level,
     })?;
     mount_point::check_safeguards(&dir, options.mount)?;
+    if process.is_mount_helper {
+        return Ok(());
+    }
     print_ready_info(&ready)
 }
 
@@ -409,7 +415,11 @@ fn spawn_background(
     drop(command);
     let screen = StartupScreen::new();
     while let Some(event) = watch.next_event().map_err(cannot)? {
-        screen.notify(&event);
+        if process.is_mount_helper && matches!(event, StartupEvent::Ready(_)) {
+            screen.clear();
+        } else {
+            screen.notify(&event);
+        }
         match event {
             StartupEvent::Ready(_) => return Ok(()),
             StartupEvent::Failed(mut failure) => {

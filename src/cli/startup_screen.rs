@@ -90,7 +90,7 @@ impl StartupScreen {
     }
 
     /// Erases the progress line before further output.
-    fn clear(&self) {
+    pub(super) fn clear(&self) {
         if lock(&self.drawn).take().is_some() {
             let _ = write!(io::stderr(), "{CLEAR_LINE}");
         }
