@@ -186,10 +186,6 @@ fn an_edit_in_a_wide_directory_writes_little() {
             .iter()
             .all(|count| count.written < EDITS * (100 << 10))
     );
-    assert!(
-        count_steps(&nodes[1], "delta") > 0,
-        "no delta has arrived with its announcement"
-    );
     for node in &nodes {
         let head = node.cell().heads[0].id.clone();
         crate::harness::git::git(&node.repo("cell"), &["cat-file", "-e", &head]);

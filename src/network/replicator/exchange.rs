@@ -78,7 +78,7 @@ pub fn verify_heads(
     Ok(out)
 }
 
-/// Verifies that a small [batch](ObjectBatch) and `held` together complete the closure of `heads`. Returns the
+/// Verifies that a small pack and `held` together complete the closure of `heads`. Returns the
 /// pack's objects and the result per head.
 ///
 /// # Errors
@@ -89,7 +89,7 @@ pub fn verify_pack(
     cache: &TrieCache,
     heads: &[&HeadAnnouncement],
 ) -> Result<(ObjectBatch, VerifiedHeads), ExchangeError> {
-    let received = ObjectBatch::receive(pack, held)?;
+    let received = incoming::parse(pack)?;
     let checked = verify_heads(&received.layered_over(held), cache, heads)?;
     let objects = received.verified(held, &checked.roots)?;
     Ok((objects, checked))

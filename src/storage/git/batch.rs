@@ -1,6 +1,6 @@
 //! Objects together with their encodings, so that no step from the journal to a pack or a peer encodes them again.
 //!
-//! In the journal and in an announcement, a batch is its deltas, and then a pack of the other objects. A delta is the byte 1, the id of a tree,
+//! In the journal, a batch is its deltas, and then a pack of the other objects. A delta is the byte 1, the id of a tree,
 //! the id of its base, the length of the delta as `u32`, and the delta. Earlier releases read only packs.
 //!
 //! Invariant: the base of a delta is an earlier object of the batch, or is stored already. Plain data.
@@ -11,14 +11,12 @@ use std::sync::Arc;
 
 use cellfs_base::id::Oid;
 
-use super::incoming::{self, InMemoryPack, IncomingError};
+use super::incoming::{self, IncomingError};
 use super::objects::{GitObject, ObjectError, ObjectKind, ObjectStore, id_of};
 use super::pack::{self, PackWriter, SharedRange, delta};
 
 /// A shorter tree stays whole, and then fits into an announcement.
 const DELTA_TREE_BYTES_MIN: usize = 24 << 10;
-/// The most bytes that the deltas of a received batch may stand for.
-const RECEIVED_TREE_BYTES_MAX: usize = 32 << 20;
 const DELTA_MARK: u8 = 1;
 
 /// An encoding of an object.
@@ -162,43 +160,37 @@ impl ObjectBatch {
     /// # Errors
     /// Fails with [`IncomingError::Objects`] if a base cannot be read, and otherwise if the bytes are malformed.
     pub fn decode(bytes: &[u8], stored: &dyn ObjectStore) -> Result<Self, IncomingError> {
+        let malformed = || IncomingError::Format("a journaled delta is damaged".to_owned());
         let is_new = |id: &Oid| !stored.has(id).unwrap_or(false);
+        let empty = pack::encode_header(0);
         let mut rest = bytes;
-        let deltas = TreeDelta::split_all(&mut rest)?;
-        // An earlier release journaled an empty pack when it retried a commit.
-        let mut batch = if rest.starts_with(&pack::encode_header(0)) {
+        let mut deltas = Vec::new();
+        while rest.first() == Some(&DELTA_MARK) {
+            deltas.push(split_delta(&mut rest).ok_or_else(malformed)?);
+        }
+
+        let mut batch = if rest.starts_with(&empty) {
             Self::default()
         } else {
             incoming::parse(rest)?.into_batch()
         };
         batch.0.retain(|each| is_new(&each.id));
-        for delta in deltas.into_iter().filter(|delta| is_new(&delta.id)) {
-            let earlier = batch.0.iter().rfind(|each| each.id == delta.base);
+        for (id, base, delta) in deltas.into_iter().filter(|(id, ..)| is_new(id)) {
+            let earlier = batch.0.iter().rfind(|each| each.id == base);
             let earlier = earlier.map(|each| Ok::<_, ObjectError>(each.object.data.clone()));
-            let base = earlier.unwrap_or_else(|| stored.get(&delta.base, ObjectKind::Tree))?;
-            batch.0.push(delta.apply(&base, usize::MAX)?);
+            let base_data = earlier.unwrap_or_else(|| stored.get(&base, ObjectKind::Tree))?;
+            let data = delta::apply(&base_data, delta).ok();
+            let data = data.filter(|data| id_of(ObjectKind::Tree, data) == id);
+            let data = data.ok_or_else(|| {
+                ObjectError::malformed(&base, "the base of a delta", "the result differs")
+            })?;
+            batch.0.push(BatchedObject {
+                id,
+                object: GitObject::new(ObjectKind::Tree, data),
+                form: ObjectForm::Delta(base, Arc::new(delta.to_vec())),
+            });
         }
         Ok(batch)
-    }
-
-    /// Like [`Self::decode`], for bytes from another node: checks every object, and leaves out none.
-    ///
-    /// # Errors
-    /// See [`Self::decode`].
-    pub fn receive(bytes: &[u8], stored: &dyn ObjectStore) -> Result<InMemoryPack, IncomingError> {
-        let mut rest = bytes;
-        let deltas = TreeDelta::split_all(&mut rest)?;
-        let mut received = incoming::parse(rest)?;
-        let mut room = RECEIVED_TREE_BYTES_MAX;
-        for delta in deltas {
-            let base = received
-                .layered_over(stored)
-                .get(&delta.base, ObjectKind::Tree)?;
-            let tree = delta.apply(&base, room)?;
-            room = room.saturating_sub(base.len().max(tree.object.data.len()));
-            received.add(tree.object, tree.form)?;
-        }
-        Ok(received)
     }
 
     /// Adds the objects to a pack. A delta stays one if its base is in the batch.
@@ -222,50 +214,14 @@ impl ObjectBatch {
     }
 }
 
-/// A delta of an encoded batch.
-struct TreeDelta<'a> {
-    id: Oid,
-    base: Oid,
-    bytes: &'a [u8],
-}
-
-impl<'a> TreeDelta<'a> {
-    /// Takes the deltas off the beginning of `rest`.
-    fn split_all(rest: &mut &'a [u8]) -> Result<Vec<Self>, IncomingError> {
-        let malformed = || IncomingError::Format("a delta of a batch is damaged".to_owned());
-        let mut deltas = Vec::new();
-        while rest.first() == Some(&DELTA_MARK) {
-            deltas.push(Self::split_first(rest).ok_or_else(malformed)?);
-        }
-        Ok(deltas)
-    }
-
-    fn split_first(rest: &mut &'a [u8]) -> Option<Self> {
-        let (id, after) = rest.get(1..)?.split_first_chunk::<20>()?;
-        let (base, after) = after.split_first_chunk::<20>()?;
-        let (len, after) = after.split_first_chunk::<4>()?;
-        let (bytes, after) = after.split_at_checked(u32::from_le_bytes(*len) as usize)?;
-        *rest = after;
-        Some(Self {
-            id: Oid::from(*id),
-            base: Oid::from(*base),
-            bytes,
-        })
-    }
-
-    /// Returns the tree, unless it is longer than `len_max` or does not match the id.
-    fn apply(&self, base: &[u8], len_max: usize) -> Result<BatchedObject, ObjectError> {
-        let data = delta::apply_within(base, self.bytes, len_max);
-        let data = data.filter(|data| id_of(ObjectKind::Tree, data) == self.id);
-        let data = data.ok_or_else(|| {
-            ObjectError::malformed(&self.base, "the base of a delta", "the result differs")
-        })?;
-        Ok(BatchedObject {
-            id: self.id,
-            object: GitObject::new(ObjectKind::Tree, data),
-            form: ObjectForm::Delta(self.base, Arc::new(self.bytes.to_vec())),
-        })
-    }
+/// Takes a delta with its id and its base off the beginning of `rest`.
+fn split_delta<'a>(rest: &mut &'a [u8]) -> Option<(Oid, Oid, &'a [u8])> {
+    let (id, after) = rest.get(1..)?.split_first_chunk::<20>()?;
+    let (base, after) = after.split_first_chunk::<20>()?;
+    let (len, after) = after.split_first_chunk::<4>()?;
+    let (delta, after) = after.split_at_checked(u32::from_le_bytes(*len) as usize)?;
+    *rest = after;
+    Some((Oid::from(*id), Oid::from(*base), delta))
 }
 
 #[cfg(test)]
@@ -287,35 +243,6 @@ mod tests {
             data.extend([format!("100644 {file:04}\0").as_bytes(), id.as_slice()].concat());
         }
         GitObject::new(ObjectKind::Tree, data)
-    }
-
-    #[test]
-    fn a_received_delta_must_give_a_valid_tree_of_bounded_size() {
-        let stored = MemoryStore::default();
-        let base = wide_tree(id_of(ObjectKind::Blob, b""), &[]);
-        let base_id = stored.put(base.kind, base.data.to_vec()).unwrap();
-        let len = base.data.len();
-        let refuse = |repeats: usize| {
-            let tree = GitObject::new(ObjectKind::Tree, base.data.repeat(repeats));
-            let whole = |number| SharedRange {
-                at: number * len,
-                from: 0,
-                len,
-            };
-            let shared = Vec::from_iter((0..repeats).map(whole));
-            let form = ObjectForm::delta(&tree, base_id, len, &shared);
-            let mut batch = ObjectBatch::from(vec![(id_of(tree.kind, &tree.data), tree)]);
-            batch.0[0].form = form;
-            let blob = GitObject::new(ObjectKind::Blob, Vec::new());
-            batch
-                .0
-                .extend(ObjectBatch::from(vec![(id_of(blob.kind, b""), blob)]).0);
-            let received = ObjectBatch::receive(&batch.encode().unwrap(), &stored);
-            received.unwrap_err().to_string()
-        };
-        // The repeated tree has each name twice.
-        assert!(!refuse(2).contains("the base of a delta"));
-        assert!(refuse(RECEIVED_TREE_BYTES_MAX / len + 1).contains("the base of a delta"));
     }
 
     #[test]
@@ -347,17 +274,6 @@ mod tests {
                 );
             }
             let batch = ObjectBatch::decode(entry, &repo).unwrap();
-            let received = ObjectBatch::receive(entry, &repo).unwrap().into_batch();
-            let objects = batch.clone().into_objects();
-            assert_eq!(received.into_objects(), objects);
-            for at in 0..entry.len() {
-                let mut damaged = entry.clone();
-                damaged[at] ^= 0x40;
-                // Two different deltas can give the same tree.
-                if let Ok(accepted) = ObjectBatch::receive(&damaged, &repo) {
-                    assert_eq!(accepted.into_batch().into_objects(), objects, "{at}");
-                }
-            }
             repo.hold(batch, || io::Result::Ok(1)).unwrap();
         }
         repo.flush_held().unwrap();

@@ -494,7 +494,8 @@ fn store_objects(
         return Ok(None);
     }
     let pack = batch.encode()?;
-    let small = (pack.len() <= INLINE_PACK_BYTES_MAX).then(|| pack.clone());
+    let is_small = pack.len() <= INLINE_PACK_BYTES_MAX && !batch.has_deltas();
+    let small = is_small.then(|| pack.clone());
     context.disk.hold(pack, batch)?;
     Ok(small)
 }

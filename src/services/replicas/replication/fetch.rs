@@ -11,7 +11,6 @@ use std::sync::Arc;
 
 use cellfs_base::id::NodeId;
 use cellfs_base::id::{Oid, VolumeName};
-use cellfs_base::metrics::{OperationLabel, OperationTimer};
 use cellfs_base::stamp::Dot;
 use cellfs_base::tasks;
 use cellfs_control::failure::{CommandError, CommandResult};
@@ -224,12 +223,6 @@ fn store_inline_pack(
         return Ok(exchange::verify_heads(repo, volume.cache(), &[head])?);
     }
     let (objects, judged) = exchange::verify_pack(&pack, repo, volume.cache(), &[head])?;
-    if objects.has_deltas() && !volume.store().allows_deltas() {
-        let why = "the journal takes no deltas before the switch of the merge rules";
-        return Err(FetchError::Node(why.to_owned()));
-    }
-    let label = OperationLabel::Volume("delta");
-    let _timer = objects.has_deltas().then(|| OperationTimer::start(label));
     let arrived = MemoryStore::over(volume.repo().clone());
     for each in &objects.0 {
         arrived.insert(each.id, each.object.clone());

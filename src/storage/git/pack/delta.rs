@@ -92,16 +92,10 @@ pub(in crate::git) fn find_shared(
 
 /// Reconstructs an object.
 pub(in crate::git) fn apply(base: &[u8], delta: &[u8]) -> io::Result<Vec<u8>> {
-    apply_within(base, delta, usize::MAX)
-        .ok_or_else(|| io::Error::other("a delta in a pack is damaged"))
+    try_apply(base, delta).ok_or_else(|| io::Error::other("a delta in a pack is damaged"))
 }
 
-/// Like [`apply`], for an object of at most `len_max` bytes.
-pub(in crate::git) fn apply_within(
-    base: &[u8],
-    mut delta: &[u8],
-    len_max: usize,
-) -> Option<Vec<u8>> {
+fn try_apply(base: &[u8], mut delta: &[u8]) -> Option<Vec<u8>> {
     let mut read_size = || {
         let last = delta.iter().take(5).position(|byte| *byte < 0x80)?;
         let digits = delta.split_off(..=last)?.iter().rev();
@@ -109,7 +103,7 @@ pub(in crate::git) fn apply_within(
     };
     let base_len = read_size()?;
     let len = read_size()?;
-    if base_len != base.len() || len > len_max || len as u64 > OBJECT_BYTES_MAX {
+    if base_len != base.len() || len as u64 > OBJECT_BYTES_MAX {
         return None;
     }
 
