@@ -21,6 +21,9 @@ mod query;
 mod request;
 mod routes;
 
+#[cfg(any(test, feature = "fuzzing"))]
+pub use self::batch::fuzzing;
+
 use std::sync::Arc;
 use std::time::Instant;
 

@@ -21,6 +21,9 @@ mod transfer;
 mod volume_state;
 mod wire;
 
+#[cfg(any(test, feature = "fuzzing"))]
+pub use self::batch::fuzzing;
+
 use std::collections::HashMap;
 use std::fmt;
 use std::path::PathBuf;

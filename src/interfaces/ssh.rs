@@ -17,6 +17,9 @@ mod lfs;
 mod server;
 mod sftp;
 
+#[cfg(any(test, feature = "fuzzing"))]
+pub use self::{lfs::fuzzing as lfs_fuzzing, sftp::fuzzing as sftp_fuzzing};
+
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;

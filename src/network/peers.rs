@@ -22,6 +22,8 @@ mod connections;
 mod core;
 mod error;
 mod events;
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod fuzzing;
 mod handler;
 mod joining;
 mod links;

@@ -18,6 +18,8 @@ mod delta_bases;
 mod download;
 mod early;
 mod entry;
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod fuzzing;
 mod repeats;
 mod scheduler;
 #[cfg(test)]

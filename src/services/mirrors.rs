@@ -21,6 +21,9 @@ mod task;
 mod tracking;
 mod trial;
 
+#[cfg(any(test, feature = "fuzzing"))]
+pub use self::lfs::fuzzing;
+
 use std::fmt;
 use std::sync::Arc;
 

@@ -8,6 +8,8 @@
 pub mod batch;
 pub mod check;
 pub mod closure;
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod fuzzing;
 pub mod gc;
 pub mod id_filter;
 pub mod incoming;

@@ -3,6 +3,9 @@
 //! Invariant: the body is read only for a client with a write token. Every error that concerns one
 //! change names that change by its index.
 
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod fuzzing;
+
 use std::io;
 
 use async_trait::async_trait;

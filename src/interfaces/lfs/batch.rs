@@ -1,5 +1,8 @@
 //! The git-lfs batch API: returns the transfer actions for a list of objects.
 
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod fuzzing;
+
 use cellfs_storage::chunk::Sha256;
 use hyper::body::Incoming;
 use hyper::{Request, StatusCode, header};

@@ -5,6 +5,9 @@
 //!
 //! Invariant: every request is read to its end and gets an answer, because git-lfs hangs otherwise.
 
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod fuzzing;
+
 use std::collections::HashMap;
 use std::io;
 

@@ -5,6 +5,8 @@
 //!
 //! Invariant: a session answers its requests one after the other, so each sees the effects of all earlier ones.
 
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod fuzzing;
 mod handles;
 mod names;
 mod path;

@@ -8,6 +8,8 @@
 //! become visible only with their whole closure. Threads: any that may block.
 
 mod arrival;
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod fuzzing;
 mod record;
 pub mod spool;
 #[cfg(test)]

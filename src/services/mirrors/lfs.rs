@@ -15,6 +15,9 @@ mod pointers;
 mod ssh;
 mod store;
 
+#[cfg(any(test, feature = "fuzzing"))]
+pub use self::client::fuzzing;
+
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;

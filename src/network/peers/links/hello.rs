@@ -23,7 +23,7 @@ use crate::peers::wire::{read_frame, write_frame};
 /// Version of the peer protocol. Nodes with different versions refuse to connect.
 pub const PROTOCOL_VERSION: u16 = cellfs_base::format::PEER_PROTOCOL;
 /// Maximum size of a hello: a certificate chain and a few addresses.
-const HELLO_BYTES_MAX: usize = 64 << 10;
+pub(crate) const HELLO_BYTES_MAX: usize = 64 << 10;
 /// Among a hello's addresses, says that the sender understands the messages of a large cell. Older
 /// releases skip every address with port 0.
 pub(crate) const SCALABLE_MARK: SocketAddr =

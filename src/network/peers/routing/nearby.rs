@@ -32,11 +32,11 @@ const RETRY_PAUSE: Duration = Duration::from_secs(60);
 /// The most announcements that one search takes.
 const FOUND_MAX: usize = 1024;
 /// The most addresses that are taken from one announcement.
-const ANNOUNCED_ADDRS_MAX: usize = 32;
+pub(crate) const ANNOUNCED_ADDRS_MAX: usize = 32;
 
 type Nonce = [u8; 8];
 
-fn make_name(nonce: Nonce, certificate: &StatementId) -> String {
+pub(crate) fn make_name(nonce: Nonce, certificate: &StatementId) -> String {
     let proof = blake3::derive_key(
         "cellfs 2026 local name",
         &[&nonce[..], certificate].concat(),
@@ -45,7 +45,7 @@ fn make_name(nonce: Nonce, certificate: &StatementId) -> String {
 }
 
 /// Returns the member that has announced a name.
-fn recognize(name: &str, log: &MembershipLog) -> Option<NodeId> {
+pub(crate) fn recognize(name: &str, log: &MembershipLog) -> Option<NodeId> {
     let nonce = *HEXLOWER.decode(name.as_bytes()).ok()?.first_chunk()?;
     log.members().find(|member| {
         log.certificates_of(*member)
@@ -63,7 +63,7 @@ fn is_usable(ip: &IpAddr) -> bool {
 }
 
 /// Returns the usable addresses of an announcement, IPv4 first.
-fn list_addrs(service: &ResolvedService) -> Vec<SocketAddr> {
+pub(crate) fn list_addrs(service: &ResolvedService) -> Vec<SocketAddr> {
     let ips = service
         .addresses
         .iter()

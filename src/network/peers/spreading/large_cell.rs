@@ -36,7 +36,7 @@ impl RecordIdentity for TableMember {
 
 /// A message between two nodes of a large cell. Variants may only be appended.
 #[derive(Debug, Serialize, Deserialize)]
-enum LargeCellMessage {
+pub(crate) enum LargeCellMessage {
     /// An older release sends this and the next one for a tree of announcements. It floods while nobody answers.
     TreeStatus,
     TreeFetch,

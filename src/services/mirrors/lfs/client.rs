@@ -3,6 +3,9 @@
 //! Invariants: no message has a link, because links can be signed. Every request follows redirects. Time limits
 //! apply to silence. Threads: the runtime.
 
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod fuzzing;
+
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::io;
