@@ -26,6 +26,7 @@ const TOP_LEVEL: &[&str] = &[
     "docs",
     "examples",
     "fuse-tests",
+    "fuzz",
     "integration",
     "packaging",
     "rust-toolchain.toml",
@@ -75,7 +76,8 @@ fn every_file_is_declared_as_a_module() {
         let Some((dir, name)) = file.path.rsplit_once('/') else {
             continue;
         };
-        if matches!(name, "main.rs" | "lib.rs" | "mod.rs") || dir == "examples" {
+        let is_program = matches!(dir, "examples" | "fuzz/targets");
+        if matches!(name, "main.rs" | "lib.rs" | "mod.rs") || is_program {
             continue;
         }
         let by_name = format!("mod {};", name.trim_end_matches(".rs"));
