@@ -90,7 +90,11 @@ fn a_forgotten_node_is_told_how_to_come_back_with_its_files() {
     wait_for_output(&b, "status", "was forgotten");
     b.write("own", "2");
     let ticket = a.invite(1);
-    assert_fails(&b.try_cli(&["serve", "--join", &ticket]), 5, "node.key");
+    assert_fails(
+        &b.try_cli(&["serve", "--join", &ticket]),
+        5,
+        "--new-identity",
+    );
     let b = b.stop().join(&ticket);
     assert_eq!(
         b.clone().spawn().try_ready().err().as_deref(),

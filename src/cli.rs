@@ -11,6 +11,7 @@
 mod adopt;
 mod args;
 mod atomic_file;
+mod backups;
 mod configuration;
 mod conflicts;
 mod convert;
@@ -19,6 +20,7 @@ mod deleted;
 mod doctor;
 mod eval;
 mod export;
+mod forget;
 mod help;
 mod history;
 mod hook;

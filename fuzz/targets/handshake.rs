@@ -10,6 +10,7 @@ const PARSERS: &[FuzzedParser] = &[
     FuzzedParser::new(handshake::check_join, handshake::join_seeds),
     FuzzedParser::new(handshake::check_answer, handshake::answer_seeds),
     FuzzedParser::new(handshake::check_statements, handshake::statement_seeds),
+    FuzzedParser::new(handshake::check_revocations, handshake::revocation_seeds),
 ];
 
 libfuzzer_sys::fuzz_target!(

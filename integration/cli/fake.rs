@@ -23,7 +23,8 @@ use cellfs_services::copies::reports::{
     DeferredDrop, FileHolder, FilePlacement, LayoutReport, MemberTags, PinReport, PlacementReport,
     VolumeScrubReport,
 };
-use cellfs_services::handover::commands::{ForgetCommand, LeaveCommand};
+use cellfs_services::handover::commands::LeaveCommand;
+use cellfs_services::handover::forget::ForgetCommand;
 use cellfs_services::health::commands::{StatusCommand, TrafficCommand};
 use cellfs_services::health::reports::{HeadStatus, NodeStatus, TrafficReport, VolumeStatus};
 use cellfs_services::history::commands::{

@@ -11,8 +11,9 @@ use cellfs_services::copies::commands::{
 };
 use cellfs_services::events::commands::EventQuery;
 use cellfs_services::handover::commands::{
-    AwaitDrainCommand, ForgetCommand, HandoverCommand, LeaveCommand, LossesCommand,
+    AwaitDrainCommand, HandoverCommand, LeaveCommand, LossesCommand,
 };
+use cellfs_services::handover::forget::ForgetCommand;
 use cellfs_services::health::commands::{HealthCommand, StatusCommand, TrafficCommand};
 use cellfs_services::history::commands::{
     CheckoutCommand, ConflictsCommand, DiffCommand, LogCommand, MergesCommand, ResolveCommand,

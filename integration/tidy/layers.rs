@@ -102,6 +102,7 @@ const ORDERS: &[ModuleOrder] = &[
             "files",
             "uploads",
             "mirrors",
+            "backups",
             "retention",
             "volume_removal",
             "handover",

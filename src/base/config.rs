@@ -3,6 +3,7 @@
 //! The TOML keys are the long flag names. An unknown key is an error suggesting the nearest known
 //! key. The module starts nothing.
 
+mod backups;
 mod error;
 mod file;
 mod layer;
@@ -115,6 +116,10 @@ pub struct NodeOptions {
     pub checkout: Option<PathBuf>,
     /// The directory on a second disk for the content of large files.
     pub content_dir: Option<PathBuf>,
+    /// How long the node keeps a backup after the next one has been made, if it keeps backups.
+    pub backups: Option<Duration>,
+    /// Whether the node exchanges its key for a new one, with which it joins.
+    pub takes_new_identity: bool,
     /// How clients reach the node over SSH.
     pub ssh: SshOptions,
     /// How members reach the node, and each other through it.
@@ -181,6 +186,7 @@ impl ConfigLayer {
             secret_file,
             checkout: self.checkout.or(below.checkout),
             content_dir: self.content_dir.or(below.content_dir),
+            backups: self.backups.or(below.backups),
             ssh_listen: self.ssh_listen.or(below.ssh_listen),
             ssh_socket: self.ssh_socket.or(below.ssh_socket),
             ssh_key: self.ssh_key.or(below.ssh_key),
@@ -197,6 +203,7 @@ impl ConfigLayer {
             plain_http: self.plain_http.or(below.plain_http),
             public_url: self.public_url.or(below.public_url),
             trusted_proxy: self.trusted_proxy.or(below.trusted_proxy),
+            trust_loopback: self.trust_loopback.or(below.trust_loopback),
             before_accept: self.before_accept.or(below.before_accept),
             name: self.name.or(below.name),
             read_only: self.read_only.or(below.read_only),
@@ -234,6 +241,7 @@ impl ConfigLayer {
         let secret = secret::parse(&self)?;
         let ssh = SshOptions::parse(&self)?;
         let reach = ReachOptions::parse(&self)?;
+        let backups = backups::parse(&self, dir.is_some())?;
         let checkout = self.checkout.filter(|dir| !dir.as_os_str().is_empty());
         let rate_limits = RateLimits {
             upload: parse_option("--upload-rate", &self.upload_rate, parse_rate_limit)?.flatten(),
@@ -258,6 +266,8 @@ impl ConfigLayer {
                 .map_or(JOIN_TIMEOUT, Duration::from_secs),
             token: self.token,
             secret,
+            backups,
+            takes_new_identity: false,
             checkout: checkout
                 .map(|dir| resolve_path("--checkout", dir))
                 .transpose()?,
@@ -283,9 +293,13 @@ impl ConfigLayer {
             proxy,
             before_accept: before_accept(self.before_accept)?,
             name: node_name(self.name)?,
-            read_only: self.read_only.unwrap_or(false),
+            read_only: self.read_only.unwrap_or(false) || backups.is_some(),
             mount: mount_options(self.options)?,
-            keep: self.keep.unwrap_or_default(),
+            keep: if backups.is_some() {
+                KeepPolicy::All
+            } else {
+                self.keep.unwrap_or_default()
+            },
             cache_bytes: parse_option("--cache-size", &self.cache_size, size::parse)?,
             copies: copies(self.copies)?,
             share,

@@ -50,6 +50,8 @@ pub const TOKENS: u8 = 1;
 pub const SSH_KEYS: u8 = 1;
 /// The earlier versions that a folder shows while content arrives. Stored as the first byte of the file.
 pub const HOLDS: u8 = 1;
+/// The description of a backup, and the clock by which backups expire.
+pub const BACKUPS: u8 = 1;
 /// The host names at which a node has found members. Stored as the first byte of the file.
 pub const HOST_NAMES: u8 = 1;
 /// The record of an unfinished upload. Stored as the first byte of the file.
@@ -110,9 +112,10 @@ impl MergeRules {
 }
 
 /// Names and versions of the on-disk formats.
-pub const DISK: [(&str, u8); 34] = [
+pub const DISK: [(&str, u8); 35] = [
     ("adopted", ADOPTED),
     ("away", COPY_STATES),
+    ("backups", BACKUPS),
     ("cell", CELL),
     ("checkout", CHECKOUT),
     ("chunks", CHUNKS),

@@ -18,3 +18,11 @@ pub fn ignore_not_found<T: Default>(result: io::Result<T>) -> io::Result<T> {
 pub fn is_disk_full(error: &io::Error) -> bool {
     [ErrorKind::StorageFull, ErrorKind::QuotaExceeded].contains(&error.kind())
 }
+
+/// Returns `None` for a file that does not exist.
+///
+/// # Errors
+/// Passes on every other error.
+pub fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    ignore_not_found(result.map(Some))
+}

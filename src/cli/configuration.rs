@@ -34,6 +34,9 @@ pub(super) struct NodeArgs {
     /// Keep the content of large files in DIR, on another disk [default: in the state directory]
     #[arg(long, value_name = "DIR", env = "CELLFS_CONTENT_DIR")]
     content_dir: Option<OsString>,
+    /// Keep dated backups of all volumes for this long, such as 30d; remembered until `off`
+    #[arg(long, value_name = "PERIOD", env = "CELLFS_BACKUPS")]
+    backups: Option<String>,
     /// Run in the foreground
     #[arg(short, long)]
     pub(super) foreground: bool,
@@ -93,6 +96,9 @@ pub(super) struct JoinArgs {
     /// Confirm this pairing code without asking
     #[arg(long, value_name = "CODE")]
     pub(super) yes: Option<String>,
+    /// Join with a new key, and keep the files: for a cloned or a forgotten machine
+    #[arg(long)]
+    pub(super) new_identity: bool,
 }
 
 #[derive(Debug, Args)]
@@ -117,6 +123,10 @@ pub(super) struct NetworkArgs {
     /// Address or range of a reverse proxy whose X-Forwarded-Proto counts; may be repeated
     #[arg(long, value_name = "IP[/BITS]", env = "CELLFS_TRUSTED_PROXY")]
     trusted_proxy: Vec<String>,
+    /// Take clients on loopback for programs of this machine; false behind a forwarded port; remembered [default: true]
+    #[arg(long, env = "CELLFS_TRUST_LOOPBACK", value_name = "BOOL", num_args = 0..=1,
+        require_equals = true, default_missing_value = "true")]
+    trust_loopback: Option<bool>,
     /// Most bytes per second to other nodes, for example 500K [default: none]
     #[arg(long, value_name = "SIZE", env = "CELLFS_UPLOAD_RATE")]
     upload_rate: Option<String>,
@@ -302,6 +312,7 @@ impl NodeArgs {
             secret_file: self.joining.secret_file.clone(),
             checkout: self.checkout.clone().map(PathBuf::from),
             content_dir: self.content_dir.clone().map(PathBuf::from),
+            backups: self.backups.clone(),
             ssh_listen: self.ssh.ssh_listen.clone(),
             ssh_socket: self.ssh.ssh_socket.clone(),
             ssh_key: list(&self.ssh.ssh_key),
@@ -315,6 +326,7 @@ impl NodeArgs {
             plain_http: self.network.plain_http,
             public_url: self.network.public_url.clone(),
             trusted_proxy: list(&self.network.trusted_proxy),
+            trust_loopback: self.network.trust_loopback,
             before_accept: self.network.before_accept.clone(),
             name: self.name.clone(),
             read_only: self.read_only,

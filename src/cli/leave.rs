@@ -1,4 +1,4 @@
-//! The commands `leave` and `forget`, and the progress of a handover, which `drain` shows too.
+//! The command `leave`, the progress of a handover, which `drain` shows too, and the losses, which `forget` shows too.
 
 use std::io::{self, IsTerminal};
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
@@ -7,24 +7,23 @@ use std::time::Duration;
 use cellfs_base::readable::{format_bytes, format_count};
 use cellfs_control::failure::{CommandError, CommandExitCode, CommandResult};
 use cellfs_services::handover::commands::{
-    CutOffCommand, ForgetCommand, HandoverCommand, LeaveCommand, LossesCommand,
+    CutOffCommand, HandoverCommand, LeaveCommand, LossesCommand,
 };
 use cellfs_services::handover::leave::LAST_MEMBER;
 use cellfs_services::handover::reports::HandoverProgress;
 use cellfs_services::health::commands::StatusCommand;
 use cellfs_services::members::commands::MembersCommand;
-use cellfs_services::members::secret::HasSecretCommand;
 use clap::Args;
 
 use super::args::StateArgs;
-use super::output::{confirm, print_line, print_note};
+use super::output::{confirm, print_note};
 use super::umount::stop_node;
 
 /// The time between two lines of progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Asks a question on the terminal, and fails unless the answer is yes.
-fn require_yes(question: &str, otherwise: &str) -> CommandResult<()> {
+pub(super) fn require_yes(question: &str, otherwise: &str) -> CommandResult<()> {
     if confirm(question) {
         Ok(())
     } else {
@@ -76,7 +75,7 @@ pub(super) fn show_progress_during<T>(
 }
 
 /// Prints what only a node has. Returns whether anything is lost with it.
-fn print_losses(state: &StateArgs, node: Option<String>) -> CommandResult<bool> {
+pub(super) fn print_losses(state: &StateArgs, node: Option<String>) -> CommandResult<bool> {
     let report = match state.call(&LossesCommand { node }) {
         Err(failure) if failure.code == CommandExitCode::Usage => {
             print_note("Warning: the running node is too old to list the content that is lost");
@@ -103,7 +102,7 @@ fn print_losses(state: &StateArgs, node: Option<String>) -> CommandResult<bool> 
 }
 
 /// Prints the members that are reached only through a node. Returns whether there are any.
-fn print_cut_off(state: &StateArgs, node: Option<String>) -> bool {
+pub(super) fn print_cut_off(state: &StateArgs, node: Option<String>) -> bool {
     let subject = node.clone().unwrap_or_else(|| "this node".to_owned());
     // A node of an earlier release does not know the question, and forwards nothing.
     let names = state.call(&CutOffCommand { node }).unwrap_or_default();
@@ -115,45 +114,6 @@ fn print_cut_off(state: &StateArgs, node: Option<String>) -> bool {
         ));
     }
     !names.is_empty()
-}
-
-#[derive(Debug, Args)]
-pub(super) struct ForgetArgs {
-    /// The node's id, id prefix or name
-    node: String,
-    /// Do not ask, even if content is lost with the node
-    #[arg(short, long)]
-    yes: bool,
-    /// Forget a voter even if the others cannot replace it; `cellfs order --recover` must follow
-    #[arg(long)]
-    force: bool,
-    #[command(flatten)]
-    state: StateArgs,
-}
-
-/// Removes another node. On a terminal, asks first if content or a path is lost with it.
-pub(super) fn forget(args: ForgetArgs) -> CommandResult<()> {
-    let ForgetArgs {
-        node,
-        yes,
-        force,
-        state,
-    } = args;
-    let loses_content = print_losses(&state, Some(node.clone()))?;
-    let loses_path = print_cut_off(&state, Some(node.clone()));
-    if (loses_content || loses_path) && !yes && io::stdin().is_terminal() {
-        require_yes("Forget the node anyway?", "the node is still a member")?;
-    }
-
-    let member = state.call(&ForgetCommand { node, force })?;
-    // A node of an earlier release does not know the question.
-    if state.call(&HasSecretCommand).unwrap_or(false) {
-        print_note(
-            "Warning: whoever holds the cell's secret can join again as a new node. To prevent that: \
-             cellfs node secret replace",
-        );
-    }
-    print_line(format!("forgot {} ({})", member.node, member.name))
 }
 
 #[derive(Debug, Args)]

@@ -64,7 +64,7 @@ pub(super) fn scrub(args: &OutputArgs) -> CommandResult<()> {
         report.incomplete_files + report.damaged_packs.saturating_sub(report.repaired_packs)
     };
     match done.iter().map(count_unrepaired).sum() {
-        0 => Ok(()),
+        0 => super::backups::verify(args),
         count => {
             let damaged = format_count(count, "large file or pack is", "large files or packs are");
             Err(

@@ -1,10 +1,12 @@
-//! The commands `members`, `invite` and `admit`.
+//! The commands `members`, `invite`, `tickets` and `admit`.
 
 use cellfs_base::duration;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_services::members::commands::{
-    AdmitCommand, InviteCommand, MembersCommand, ReadOnlyInviteCommand,
+    AdmitCommand, InviteCommand, MemberRole, MembersCommand, ReadOnlyInviteCommand,
+    WriterInviteCommand,
 };
+use cellfs_services::members::tickets::{ListTicketsCommand, RevokeTicketCommand};
 use clap::Args;
 
 use super::args::{OutputArgs, StateArgs};
@@ -24,6 +26,7 @@ pub(super) fn list(args: &OutputArgs) -> CommandResult<()> {
             (false, true) => format!("{} (surplus)", row.state),
             (false, false) => row.state.clone(),
         })
+        .optional("ROLE", |row| row.role)
         .optional("SINCE", |row| {
             (row.since != 0).then(|| format_time(row.since))
         })
@@ -51,8 +54,11 @@ pub(super) struct InviteArgs {
     /// Print only the token, for `--join HOST --token TOKEN`
     #[arg(long)]
     token: bool,
-    /// Admit the nodes as members that can read everything and change nothing
-    #[arg(long)]
+    /// What the nodes may change: files, members and settings (admin), only files (writer), or nothing (reader)
+    #[arg(long, value_name = "ROLE", default_value = "admin")]
+    role: MemberRole,
+    /// The same as --role reader
+    #[arg(long, conflicts_with = "role")]
     read_only: bool,
     #[command(flatten)]
     state: StateArgs,
@@ -68,8 +74,10 @@ pub(super) fn invite(args: &InviteArgs) -> CommandResult<()> {
         expires_s,
         only_token: args.token,
     };
-    if !args.read_only {
-        return print_line(args.state.call(&request)?);
+    match args.role {
+        MemberRole::Admin if !args.read_only => return print_line(args.state.call(&request)?),
+        MemberRole::Writer => return print_line(args.state.call(&WriterInviteCommand(request))?),
+        MemberRole::Admin | MemberRole::Reader => {}
     }
     let issued = args.state.call(&ReadOnlyInviteCommand(request))?;
     let title = "these members refuse connections of read-only members until they are upgraded";
@@ -88,4 +96,39 @@ pub(super) struct AdmitArgs {
 pub(super) fn admit(args: AdmitArgs) -> CommandResult<()> {
     let member = args.state.call(&AdmitCommand { code: args.code })?;
     print_line(format!("admitted {} ({})", member.node, member.name))
+}
+
+#[derive(Debug, Args)]
+pub(super) struct TicketsArgs {
+    /// Make all members refuse this ticket; nodes that have joined with it stay
+    #[arg(long, value_name = "ID|TICKET")]
+    revoke: Option<String>,
+    #[command(flatten)]
+    show: OutputArgs,
+}
+
+pub(super) fn tickets(args: TicketsArgs) -> CommandResult<()> {
+    let report = match args.revoke {
+        Some(ticket) => args.show.call(&RevokeTicketCommand { ticket })?,
+        None => args.show.call(&ListTicketsCommand)?,
+    };
+    note_names(
+        "these members accept the ticket until they reconnect, or are upgraded",
+        &report.unreached,
+    );
+    args.show.print(&report, |report| {
+        TextTable::new(&report.tickets)
+            .column("ID", |row| &row.id)
+            .column("STATE", |row| &row.state)
+            .column("ROLE", |row| row.role)
+            .column("USES", |row| {
+                format!("{} of {}", row.used_by.len(), row.uses)
+            })
+            .column("EXPIRES", |row| format_time(row.expires))
+            .column("ISSUER", |row| &row.issuer)
+            .optional("USED BY", |row| {
+                (!row.used_by.is_empty()).then(|| row.used_by.join(", "))
+            })
+            .print_or("no tickets")
+    })
 }

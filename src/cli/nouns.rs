@@ -6,8 +6,8 @@ use clap::{Args, Subcommand};
 use super::args::{OutputArgs, StateArgs};
 use super::volume_paths::PathArgs;
 use super::{
-    conflicts, copies, eval, export, ignore, kv, large_files, leave, maintenance, members,
-    messages, purge, restart, retention, secret, traffic, umount, volumes, watch,
+    backups, conflicts, copies, eval, export, forget, ignore, kv, large_files, leave, maintenance,
+    members, messages, purge, restart, retention, secret, traffic, umount, volumes, watch,
 };
 
 #[derive(Debug, Subcommand)]
@@ -24,7 +24,11 @@ pub(super) enum NodeSubcommand {
     Leave(leave::LeaveArgs),
     /// Permanently remove another node from the cell
     #[command(aliases = ["remove", "rm", "delete"])]
-    Forget(leave::ForgetArgs),
+    Forget(forget::ForgetArgs),
+    /// List the tickets that admit nodes, or revoke one
+    Tickets(members::TicketsArgs),
+    /// List, make or remove the dated backups of a node with --backups
+    Backups(backups::BackupsArgs),
     /// End all connections to other nodes; the folder stays writable
     Pause(OutputArgs),
     /// End a pause
@@ -52,7 +56,9 @@ impl NodeSubcommand {
             Self::Tags(a) => large_files::tags(a),
             Self::Drain(a) => copies::drain(a),
             Self::Leave(a) => leave::leave(&a),
-            Self::Forget(a) => leave::forget(a),
+            Self::Forget(a) => forget::run(a),
+            Self::Tickets(a) => members::tickets(a),
+            Self::Backups(a) => backups::run(a),
             Self::Pause(a) => traffic::pause(&a),
             Self::Resume(a) => traffic::resume(&a),
             Self::Rate(a) => traffic::rate(&a),

@@ -150,10 +150,29 @@ fn print_progress(report: &PurgeReport) -> CommandResult<()> {
             "in-use" => {
                 "waits until programs close the file, and copies that were set aside are removed"
             }
+            "held" if node.in_backups_until.is_some() => {
+                "held: backups have the content, see below"
+            }
             "held" => "held: content stays, see below",
+            "void" => {
+                "void: a forgotten node made the purge, so the content stays and can be restored"
+            }
             other => other,
         })
         .print()?;
+    for (purge, node) in rows {
+        if let Some(until) = node.in_backups_until {
+            let end = if until > purge.time {
+                format!("until about {}", format_time(until))
+            } else {
+                "for good".to_owned()
+            };
+            print_line(format!(
+                "Backups on {} keep the content of {} {end}. To remove them sooner, run there: cellfs node backups --remove BACKUP",
+                node.name, purge.path
+            ))?;
+        }
+    }
     report
         .purges
         .iter()

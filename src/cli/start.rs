@@ -20,6 +20,7 @@ use cellfs_control::readiness::{
 };
 use cellfs_control::restart::{CHECKS_SETTINGS, takes_over};
 use cellfs_interfaces::http;
+use cellfs_services::backups::refuse_start_in_backup;
 use cellfs_services::health::commands::StatusCommand;
 use cellfs_services::lifecycle::AttachCommand;
 use cellfs_services::members::commands::ReconnectCommand;
@@ -28,11 +29,12 @@ use cellfs_services::volumes::reports::VolumeSummary;
 use clap::Args;
 
 use super::adopt::{AdoptingFolder, AdoptionWish};
+use super::args::StateArgs;
 use super::configuration::{NodeArgs, StartSettings};
 use super::output::{or_text, print_note, print_raw};
 use super::start_flags::{RememberedFlags, refuse_ignored};
 use super::startup_screen::{StartupScreen, print_ready_info};
-use super::{logging, lone_join, mount_point, restart};
+use super::{logging, lone_join, mount_point, restart, umount};
 
 /// The flag marking a child process as the background node.
 const DETACHED: &str = "--detached";
@@ -127,7 +129,11 @@ fn start(
         return run_after_restart(options, remembered, process);
     }
 
+    refuse_start_in_backup(&options.state)?;
     wait_for_socket_of_killed_node(&options.state);
+    if args.joining.new_identity {
+        prepare_new_identity(args, &mut options)?;
+    }
     let adds_to_running =
         !args.detached && !args.foreground && (options.dir.is_some() || !options.join.is_empty());
     if adds_to_running
@@ -182,6 +188,27 @@ fn start(
         attach_to_running(rival, options, names_volume, process)?;
     }
     folder.map_or(Ok(()), |folder| folder.after_mount())
+}
+
+/// Checks `--new-identity`, and stops a node that runs with the old one.
+fn prepare_new_identity(args: &NodeArgs, options: &mut NodeOptions) -> CommandResult<()> {
+    if options.join.is_empty() {
+        let hint = "run `cellfs invite` on a member, and add --join TICKET";
+        return Err(CommandError::usage("--new-identity needs a new admission").hint(hint));
+    }
+    if crate::node::new_identity::was_replaced(options) {
+        print_note("this node has its new identity already; another one needs a new ticket");
+        return Ok(());
+    }
+
+    options.takes_new_identity = true;
+    if !args.detached && ControlClient::try_connect(&options.state)?.is_some() {
+        print_note("stopping the node, which runs with the old identity");
+        umount::stop(&StateArgs {
+            state: Some(options.state.clone()),
+        })?;
+    }
+    Ok(())
 }
 
 /// Keeps a killed node from being taken for a running one.

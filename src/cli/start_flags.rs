@@ -17,7 +17,7 @@ use super::output::print_note;
 /// A configuration file in the state directory, below all other sources.
 const REMEMBERED_FILE: &str = "remembered.toml";
 
-/// The values of `--name` and `--keep` that later starts take unless they give others.
+/// The values of `--name`, `--keep`, `--backups` and `--trust-loopback` that later starts take unless they give others.
 #[derive(Clone, Debug)]
 pub(super) struct RememberedFlags {
     path: PathBuf,
@@ -42,7 +42,13 @@ impl RememberedFlags {
         };
         let name = stored.name.clone().filter(|_| file.name.is_none());
         let keep = stored.keep.filter(|_| file.keep.is_none());
+        let backups = stored.backups.clone().filter(|_| file.backups.is_none());
+        let trust_loopback = stored
+            .trust_loopback
+            .filter(|_| file.trust_loopback.is_none());
         let next = ConfigLayer {
+            trust_loopback: flags.trust_loopback.or(trust_loopback),
+            backups: flags.backups.clone().or(backups),
             name: flags.name.clone().or(name),
             keep: flags.keep.or(keep),
             ..ConfigLayer::default()
@@ -64,8 +70,15 @@ impl RememberedFlags {
         }
         let keep = self.next.keep.map(|keep| keep.to_string());
         let mut table = toml::Table::new();
-        for (key, value) in [("name", self.next.name.clone()), ("keep", keep)] {
+        for (key, value) in [
+            ("name", self.next.name.clone()),
+            ("keep", keep),
+            ("backups", self.next.backups.clone()),
+        ] {
             table.extend(value.map(|text| (key.to_owned(), toml::Value::String(text))));
+        }
+        if self.next.trust_loopback == Some(false) {
+            table.insert("trust-loopback".to_owned(), toml::Value::Boolean(false));
         }
         durable::replace(&self.path, table.to_string().as_bytes(), 0o600)
     }
@@ -79,7 +92,7 @@ impl<L: StartupListener> StartupListener for RememberingListener<L> {
             && let Err(error) = self.0.store()
         {
             let text = format!(
-                "--name and --keep hold for this start only: {}: {error}",
+                "--name, --keep and --backups hold for this start only: {}: {error}",
                 self.0.path.display()
             );
             self.1.notify(&StartupEvent::Note { text });

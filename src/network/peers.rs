@@ -11,7 +11,7 @@
 //! Invariants: a node without a valid certificate receives nothing but a refusal. Remote input is
 //! bounded before being stored. Every queue is bounded and drops new items when full; later rounds
 //! repair membership, state and announcements. Authorization never depends on a clock, except for
-//! ticket expiry.
+//! ticket expiry. A clock can keep a dispute from opening, but never decides one.
 //!
 //! Tasks, on the caller's tokio runtime: the jobs that [`PeerNetwork::start`] names, a dialler per member,
 //! and six tasks per connection. The tasks end on [`PeerNetwork::shutdown`] or when [`PeerNetwork`] is
@@ -61,7 +61,7 @@ use self::joining::verifier_sync;
 use self::links::link::{LinkRequestKind, PeerLink};
 use self::links::{bulk_serve, demand, dial, merge_rules};
 use self::membership::membership_log::MemberStatus;
-use self::membership::{members, statement_relay};
+use self::membership::{members, revocation_exchange, statement_relay};
 use self::routing::{forwarding, nearby, port_mapping};
 use self::spreading::{gossip, gossip_tasks, set_sync};
 use crate::replicated_set::SetReplica;
@@ -76,10 +76,15 @@ pub use self::handler::PeerRequestHandler;
 pub use self::joining::join::ConfirmPairing;
 pub use self::joining::nodeinfo::{NodeInfo, fetch_node_info};
 pub use self::joining::ticket::{InviteTicket, InviteToken, NodeAddr};
+pub use self::joining::ticket_list::{TicketInfo, TicketState};
 pub use self::links::hello::PROTOCOL_VERSION;
 pub use self::membership::cell::CellMembership;
+pub use self::membership::clones::ClonedIdentity;
 pub use self::membership::key::{NodeKey, verify};
 pub use self::membership::members::{MemberInfo, MemberState, PeerPath};
+pub use self::membership::membership_log::SignerStanding;
+pub use self::membership::membership_log::disputes::MemberDispute;
+pub use self::membership::role::MemberRole;
 pub use self::routing::nearby::{NearbyCell, find_nearby_cells};
 pub use self::spreading::flood::ANNOUNCE_BYTES_MAX;
 pub use self::spreading::gossip::{STATE_KEY_BYTES_MAX, STATE_KEYS_MAX, STATE_VALUE_BYTES_MAX};
@@ -148,6 +153,7 @@ impl PeerNetwork {
         core.spawn_job("membership-relay", statement_relay::send_batches);
         core.spawn_job("membership-sync", set_sync::replicate_log);
         core.spawn_job("verifier-sync", verifier_sync::replicate);
+        core.spawn_job("revocations", revocation_exchange::keep_calling);
         Ok((Arc::new(Self { core, started }), from))
     }
 
@@ -515,12 +521,19 @@ impl PeerNetwork {
         self.core.may_write(node)
     }
 
-    /// Returns whether a node is a member, or was one until it left voluntarily.
+    /// Returns whether a node is a member whose changes to the membership and the settings count.
+    #[must_use]
+    pub fn may_administer(&self, node: NodeId) -> bool {
+        self.core.may_administer(node)
+    }
+
+    /// Returns whether a node is a member that no dispute suspends, or was a member until it left voluntarily.
     #[must_use]
     pub fn is_member_or_left(&self, node: NodeId) -> bool {
         self.core.with_log(|r| {
             r.status(node)
                 .is_some_and(|s| !matches!(s, MemberStatus::Forgotten { .. }))
+                && !r.is_suspended(node)
         })
     }
 
@@ -536,7 +549,13 @@ impl PeerNetwork {
     #[must_use]
     pub fn refusals(&self) -> BTreeMap<NodeId, PeerRefusal> {
         let mut refusals = lock(&self.core.refusals).clone();
-        refusals.retain(|node, _| self.is_member(*node));
+        // The word of a side in a dispute counts for nothing.
+        refusals.retain(|node, _| self.is_member(*node) && !self.core.is_suspended(*node));
+        for node in lock(&self.core.misled).iter() {
+            if let Some(refusal @ PeerRefusal::Forgotten) = refusals.get_mut(node) {
+                *refusal = PeerRefusal::Disputed;
+            }
+        }
         refusals
     }
 

@@ -105,6 +105,12 @@ impl NodeInner {
         let name = volume.clone();
         let mut options = command.options;
         options.read_only |= command.read_only;
+        if self.cell.options.backups.is_some() && !options.read_only {
+            return Err(
+                CommandError::refused("a node that keeps backups has no writable folder")
+                    .hint("add --read-only"),
+            );
+        }
         options.level = command.level;
         self.blocking(move |n| n.mount(&dir, &name, options))
             .await?;

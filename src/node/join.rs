@@ -39,12 +39,12 @@ pub(super) enum MembershipOrigin {
 
 /// The key of a secret, and the cell that the secret is for.
 pub(super) struct SecretKey {
-    cell: NodeId,
+    pub(super) cell: NodeId,
     key: NodeKey,
 }
 
 impl SecretKey {
-    fn derive(secret: &CellSecret) -> Self {
+    pub(super) fn derive(secret: &CellSecret) -> Self {
         let key = NodeKey::from_seed(secret.derive_seed());
         let cell = match secret {
             CellSecret::Chosen(_) => key.node(),

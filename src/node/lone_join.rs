@@ -28,7 +28,7 @@ use super::join::join_with_retries;
 use super::start::peer_config;
 
 /// Takes the place of the state directory during the join.
-const STAGING_DIR: &str = "joining";
+pub(super) const STAGING_DIR: &str = "joining";
 /// The length of an index of large files and objects that has no entry.
 const INDEX_MAGIC_BYTES: u64 = 8;
 
@@ -121,7 +121,7 @@ fn has_content(state: &Path) -> bool {
     volumes.any(|entry| has_files(entry.path()))
 }
 
-fn discard_staged(config: &PeerConfig) -> io::Result<()> {
+pub(super) fn discard_staged(config: &PeerConfig) -> io::Result<()> {
     match fs::remove_dir_all(config.state_dir.join(STAGING_DIR)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed,
@@ -144,15 +144,22 @@ pub(super) fn switch_to_staged(
         return Ok(None);
     }
 
+    exchange_membership(config)?;
+    readiness.note(FORMER_CELL_NOTE);
+    Ok(Some(CellMembership::load(&config.key, state)?))
+}
+
+/// Puts the staged membership in the place of the node's own.
+pub(super) fn exchange_membership(config: &PeerConfig) -> io::Result<()> {
+    let state = &config.state_dir;
+    let staging = state.join(STAGING_DIR);
     // After a crash between the renames, the next start does the second one.
     if state.join("cell").exists() {
         fs::rename(state.join("cell"), staging.join("former"))?;
     }
     fs::rename(staging.join("cell"), state.join("cell"))?;
     durable::sync_dir(state)?;
-    discard_staged(config)?;
-    readiness.note(FORMER_CELL_NOTE);
-    Ok(Some(CellMembership::load(&config.key, state)?))
+    discard_staged(config)
 }
 
 /// Passes the notes of a join to the waiting command, and keeps the pairing code for its user.

@@ -21,7 +21,8 @@ use cellfs_interfaces::http::HttpSite;
 use cellfs_interfaces::lfs::{LfsBackend, LfsGateway};
 use cellfs_interfaces::ssh::{SshGateway, SshListeners};
 use cellfs_interfaces::web::WebGateway;
-use cellfs_network::peers::{NodeKey, PeerConfig, PeerNetwork};
+use cellfs_network::peers::{MemberRole, NodeKey, PeerConfig, PeerNetwork};
+use cellfs_services::backups::{claim_restored_copy, refuse_start_in_backup};
 use cellfs_services::blocking::Blocking;
 use cellfs_services::ordering::IdleLeases;
 use cellfs_services::retention::clocks::SaveOccasion;
@@ -86,6 +87,7 @@ fn run_inner(
     thread_panics::watch();
     cellfs_base::sys::limit_free_memory();
     let state = options.state.clone();
+    refuse_start_in_backup(&state)?;
     let last_stop = StopRecord::read(&state);
     let lock = StateLock::acquire(&state)?;
     state_check::check_at_start(&state, last_stop)?;
@@ -112,25 +114,35 @@ async fn serve(
     lock: &StateLock,
     on_start: StartObserver<'_>,
 ) -> CommandResult<()> {
-    let key = NodeKey::load_or_create(&options.state.join("node.key"))?;
+    let mut key = NodeKey::load_or_create(&options.state.join("node.key"))?;
     super::late_address::await_listen_addresses(&options, readiness).await;
     let port = HttpPort::bind(&options).await?;
     use_content_disk(&mut options, key.node(), readiness)?;
     // With port 0, peers use the UDP port of the number that TCP got.
     let bound = port.listener.local_addr().map_err(CommandError::bug)?;
     options.listen.set_port(bound.port());
+    // `cellfs node restart` repeats the arguments of the start.
+    if options.takes_new_identity && !cellfs_control::restart::takes_over() {
+        key = super::new_identity::replace_key(&options, readiness).await?;
+    }
     let ssh = SshListeners::bind(&options.ssh, &key).await?;
     options.ssh.listen = ssh.address();
     let mut config = peer_config(&options, &key);
     config.is_paused = cellfs_services::replication::traffic::was_paused(&options.state);
-    let (cell, origin) = super::join::load_or_join_cell(&options, &config, readiness).await?;
-    options.read_only |= cell.is_read_only();
+    let (cell, mut origin) = super::join::load_or_join_cell(&options, &config, readiness).await?;
+    if claim_restored_copy(&options.state)? && origin != MembershipOrigin::Joined {
+        // The policy of a new cell would begin to delete the history that was just brought back.
+        origin = MembershipOrigin::Loaded;
+        readiness.note("this node has the volumes of a backup, and keeps all their old versions");
+    }
+    let is_read_only_member = cell.role() == MemberRole::Reader;
+    options.read_only |= is_read_only_member;
     let folders = Arc::new(FolderTable::new(&options.state));
     let (services, queues) = Services::open(ServiceInputs {
         options,
         key,
         cell: cell.id(),
-        is_read_only_member: cell.is_read_only(),
+        is_read_only_member,
         folders: folders.clone(),
         inherited_volumes: inherited.volumes,
     })?;

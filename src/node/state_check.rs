@@ -24,7 +24,10 @@ const RECORDED_FILES: [(&str, &str); 14] = [
     ("tokens", "the tokens of cellfs volume url"),
     ("tags", "this node's tags"),
     ("kv.json", "this node's entries of cellfs gossip kv"),
-    ("remembered.toml", "the values of --name and --keep"),
+    (
+        "remembered.toml",
+        "the values of --name, --keep and --backups",
+    ),
     ("objects", "the list of objects"),
     (VOTER_LOGS, "this node's votes"),
     (JOURNALS, "the latest writes"),
@@ -37,7 +40,7 @@ const RECORDED_FILES: [(&str, &str); 14] = [
 ];
 
 /// The files of [`state_text`].
-const TEXT_FILES: [&str; 10] = [
+const TEXT_FILES: [&str; 11] = [
     "tags",
     "kv.json",
     "departed-members",
@@ -48,6 +51,7 @@ const TEXT_FILES: [&str; 10] = [
     "volumes/*/erased",
     "volumes/*/uncompacted",
     "volumes/*/former-heads",
+    "volumes/*/void-purges",
 ];
 
 /// Lists the files that match a pattern, by their paths from the state directory.

@@ -7,7 +7,7 @@
 
 pub(crate) mod availability;
 pub mod commands;
-mod forget;
+pub mod forget;
 pub(crate) mod holdings;
 mod job;
 pub(crate) mod last_copies;
@@ -45,12 +45,11 @@ use self::wire::{
 use crate::blocking::Blocking;
 use crate::members::MemberService;
 use crate::ordering::OrderingService;
-use crate::volumes::VolumeService;
 
 /// The parts of a handover, on the side that goes and on the side that stays.
 pub(crate) struct HandoverService {
     pub(crate) members: Arc<MemberService>,
-    pub(crate) volumes: Arc<VolumeService>,
+
     pub(crate) holdings: Arc<HoldingFinder>,
     pub(crate) taker: Arc<ContentTaker>,
     pub(crate) losses: Arc<LossFinder>,
@@ -58,6 +57,7 @@ pub(crate) struct HandoverService {
     pub(crate) availability: Arc<AvailabilityCheck>,
     pub(crate) giver: Arc<ContentGiver>,
     pub(crate) leaving: Arc<LeaveService>,
+    pub(crate) forgetting: Arc<forget::ForgetService>,
     pub(crate) ordering: Arc<OrderingService>,
 }
 

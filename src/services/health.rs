@@ -23,10 +23,11 @@ use cellfs_base::readable::format_bytes;
 use cellfs_base::sync::lock;
 use cellfs_base::{clock, thread_panics};
 use cellfs_control::failure::CommandResult;
-use cellfs_network::peers::MemberState;
+use cellfs_network::peers::{MemberState, PeerRefusal};
 use cellfs_network::transfer::TransferService;
 
 use self::reports::HealthReport;
+use crate::backups::BackupService;
 use crate::blocking::Blocking;
 use crate::checkout::CheckoutService;
 use crate::copies::placement::PlacementService;
@@ -68,6 +69,7 @@ pub struct HealthService {
     pub(crate) availability: Arc<AvailabilityCheck>,
     pub(crate) checkout: Arc<CheckoutService>,
     pub(crate) uploads: Arc<UploadService>,
+    pub(crate) backups: Arc<BackupService>,
     pub(crate) transfers: TransferService,
     pub(crate) folders: Arc<dyn MountedFolders>,
     pub(crate) ordering: Arc<OrderingService>,
@@ -223,6 +225,8 @@ impl HealthService {
         reasons.extend(outdated.map(|why| reason(Yellow, "checkout-behind", why)));
         let dead = self.folders.describe_dead_mounts().into_iter();
         reasons.extend(dead.map(|why| reason(Yellow, "mount-dead", why)));
+        let unprotected = self.backups.list_problems().into_iter();
+        reasons.extend(unprotected.map(|why| reason(Yellow, "backup-incomplete", why)));
         let delay = self.events.failure();
         reasons.extend(delay.map(|why| reason(Yellow, "events-delayed", why)));
         let problems = self.certificate_problems().into_iter();
@@ -241,9 +245,25 @@ impl HealthService {
         let mut reasons = Vec::new();
         let states = peers.states_with_keys(|key| key == DISK_KEY);
         if !peers.is_member(self.members.id()) || peers.is_refused_as_forgotten() {
-            let message = "this node is no longer a member, so its writes reach no other node";
+            let message = "this node is no longer a member, so its writes reach no other node. If a thief has forgotten it, \
+                           run on another administrator: cellfs node forget THIEF --stolen --readmit NODE";
             reasons.push(reason(Red, "not-a-member", message.to_owned()));
         }
+        let disputes = self.members.describe_disputes().into_iter();
+        reasons.extend(disputes.map(|why| reason(Red, "members-disputed", why)));
+        if peers
+            .refusals()
+            .into_values()
+            .any(|refusal| refusal == PeerRefusal::Cloned)
+        {
+            reasons.push(reason(
+                Red,
+                "identity-cloned",
+                PeerRefusal::Cloned.to_string(),
+            ));
+        }
+        let clones = self.members.describe_clones().into_iter();
+        reasons.extend(clones.map(|why| reason(Yellow, "identity-cloned", why)));
         if peers.is_paused() {
             reasons.push(reason(Yellow, "paused", PAUSE_WARNING.to_owned()));
             return reasons;
@@ -255,7 +275,7 @@ impl HealthService {
             let name = &member.name;
             let id = member.node.short();
             let disk = states.get(&member.node).and_then(gossiped_disk);
-            if member.state == MemberState::Unreachable {
+            if member.state == MemberState::Unreachable && !peers.is_in_dispute(member.node) {
                 let message = format!(
                     "member {name} is unreachable, and catches up when it returns; only if it never will: cellfs node forget {id}"
                 );

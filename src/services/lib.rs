@@ -4,6 +4,7 @@
 //! Invariant: a service holds only the handles that it needs, so a test can build it without a node.
 
 pub mod adoption;
+pub mod backups;
 pub(crate) mod checkout;
 pub mod conversion;
 pub mod files;

@@ -214,6 +214,22 @@ impl MirrorService {
         valid.take(MIRRORS_MAX).collect()
     }
 
+    /// Lists the mirrors by their id and their URL without credentials, each with whether `node` has last changed it.
+    pub(crate) fn list_with_author(&self, node: NodeId) -> Vec<(String, String, bool)> {
+        let settings = self.settings.current();
+        let describe = |mirror: ConfiguredMirror| {
+            let key = mirror.key();
+            let is_author = settings
+                .entries(&key)
+                .any(|entry| entry.key == key && entry.author == node);
+            (mirror.id, mirror.address.to_string(), is_author)
+        };
+        self.configured_mirrors()
+            .into_iter()
+            .map(describe)
+            .collect()
+    }
+
     pub(crate) fn has_mirror(&self, volume: &VolumeName) -> bool {
         self.configured_mirrors()
             .iter()
@@ -260,7 +276,7 @@ impl MirrorService {
         let is_able = |node: &NodeId| {
             self.members
                 .peers()
-                .is_some_and(|peers| peers.may_write(*node))
+                .is_some_and(|peers| peers.may_administer(*node))
                 && self.gossiped(*node, ABLE_KEY).is_some()
                 && self.hosts_volume(*node, mirror)
         };

@@ -31,6 +31,7 @@ use cellfs_network::transfer::TransferService;
 use cellfs_volume::Volume;
 use serde::{Deserialize, Serialize};
 
+use crate::backups::BackupService;
 use crate::blocking::Blocking;
 use crate::copies::keep::KeepService;
 use crate::inventory::InventoryService;
@@ -137,6 +138,7 @@ pub(crate) struct VolumeRemover {
     pub(crate) folders: Arc<dyn MountedFolders>,
     pub(crate) surveyor: Arc<ContentSurveyor>,
     pub(crate) transfers: TransferService,
+    pub(crate) backups: Arc<BackupService>,
     /// Held while a volume is deleted.
     pub(crate) deleted: Mutex<BTreeMap<VolumeName, DeletedVolume>>,
     /// Read once, because an origin that a full disk could not store has a new time at each reading.
@@ -291,6 +293,7 @@ impl VolumeRemover {
         };
         Ok(may_go(volume)
             && (is_remover || !self.has_loose_uploads(volume)?)
+            && self.backups.may_delete_volume(volume)
             && self.volumes.delete(id, may_go)?)
     }
 
@@ -346,7 +349,7 @@ impl VolumeRemover {
     ) -> CommandResult<VolumeRemovalReport> {
         let id = command.volume;
         let name = self.volumes.name_of(&id);
-        self.members.refuse_if_read_only()?;
+        self.members.require_administrator()?;
         if id.as_str() == cellfs_base::config::VOLUME {
             let what = format!("volume {name} cannot be removed, because every node opens it");
             return Err(CommandError::failed(what)
@@ -416,7 +419,7 @@ impl VolumeRemover {
             .await?;
         report.unconfirmed = unconfirmed.into_iter().map(|member| member.name).collect();
         report.removed = self.delete_and_note(id).await?;
-        if !report.removed {
+        if !report.removed && self.options.backups.is_none() {
             let name = report.name;
             let what = format!(
                 "volume {name} is removed, but has changed meanwhile, so this node keeps it"

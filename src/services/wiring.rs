@@ -29,12 +29,14 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use crate::adoption::AdoptionService;
+use crate::backups::{BackupService, BackupState};
 use crate::checkout::CheckoutService;
 use crate::conversion::ConversionService;
 use crate::copies::promises::book::PromiseBook;
 use crate::files::{Files, FilesStore};
 use crate::handover::HandoverService;
 use crate::handover::availability::AvailabilityCheck;
+use crate::handover::forget::ForgetService;
 use crate::handover::holdings::HoldingFinder;
 use crate::handover::last_copies::LastCopyGuard;
 use crate::handover::leave::LeaveService;
@@ -80,6 +82,7 @@ pub struct Services {
     pub uploads: Arc<UploadService>,
     /// The mirrors of volumes on git servers.
     pub mirrors: Arc<MirrorService>,
+    backups: Arc<BackupService>,
     volume_remover: Arc<VolumeRemover>,
     /// Deletes expired, cut and purged content.
     pub retention: Arc<RetentionService>,
@@ -118,6 +121,7 @@ impl Services {
             CommandError::failed(format!("the node's promises cannot be read: {e}"))
         })?;
         let promise_book = Arc::new(promise_book);
+        let backup_state = BackupState::load(&inputs.options)?;
         let switch_state = SwitchState::load(&inputs.options, inputs.cell);
         let (queue, replicator) = mpsc::channel(replication::QUEUE_CAPACITY);
 
@@ -164,6 +168,8 @@ impl Services {
                 inventory
             ]);
 
+            let backups = service!(BackupService [
+                options, members, volumes, inventory, keep, scrub, replication, transfers] state: backup_state);
             let presence = service!(PresenceTracker [
                 options, members, volumes
             ] ledger: LedgerStore::open(dir.join("retention")));
@@ -187,7 +193,8 @@ impl Services {
             let cutter = service!(HistoryCutter [
                 members, settings, roles, volumes, inventory, mirrors, clocks, inquiry, pruner
             ]);
-            let tracker = service!(PurgeTracker [stop, members, volumes, eraser, pruner, uploads]);
+            let tracker = service!(PurgeTracker [
+                stop, members, volumes, eraser, pruner, uploads, backups]);
             let purges = service!(PurgeService [
                 members, volumes, objects, replication, mirrors, presence, eraser, pruner, tracker, uploads
             ]);
@@ -220,14 +227,15 @@ impl Services {
             let availability = service!(AvailabilityCheck [
                 options, members, roles, volumes, transfers, holdings, survivors
             ] memory: Default::default());
+            let forgetting = service!(ForgetService [
+                members, settings, volumes, tokens, ordering, mirrors]);
             let handover = service!(HandoverService [
-                members, volumes, holdings, taker, losses, last_copies, availability, giver, leaving, ordering
+                members, forgetting, holdings, taker, losses, last_copies, availability, giver, leaving, ordering
             ]);
 
             let volume_remover = service!(VolumeRemover [
                 options, members, settings, volumes, objects, inventory, keep, replication, mirrors, folders,
-                surveyor, transfers
-            ] deleted: Default::default(), origin: Default::default());
+                surveyor, transfers, backups] deleted: Default::default(), origin: Default::default());
             let history = service!(HistoryService [
                 options, members, volumes, objects, surveyor, holdings
             ]);
@@ -243,14 +251,15 @@ impl Services {
             ] state: switch_state);
             let health = service!(HealthService [
                 options, members, roles, volumes, events, placement, scrub, replication, mirrors,
-                clocks, availability, checkout, transfers, folders, ordering, jobs, rule_switch, uploads
-            ] departure: DepartureCheck::new(losses), certificate: Default::default());
+                clocks, availability, checkout, transfers, folders, ordering, jobs, rule_switch, uploads,
+                backups] departure: DepartureCheck::new(losses), certificate: Default::default());
             Self {
                 cell,
                 replicas,
                 files,
                 uploads,
                 mirrors,
+                backups,
                 volume_remover,
                 retention,
                 handover,
@@ -285,6 +294,7 @@ impl Services {
         self.cell.serve_commands(&mut table);
         self.replicas.serve_commands(&mut table);
         self.mirrors.serve_commands(&mut table);
+        self.backups.serve_commands(&mut table);
         self.volume_remover.serve_commands(&mut table);
         self.retention.serve_commands(&mut table);
         self.handover.serve_commands(&mut table);
@@ -326,6 +336,7 @@ impl Services {
             .spawn_for("removed-volumes", &self.volume_remover, VolumeRemover::run);
         self.replicas.start_volume_jobs(&self.cell.jobs);
         self.uploads.start(&self.cell.jobs);
+        self.backups.start(&self.cell.jobs);
         self.handover.start(&self.cell.jobs);
         self.retention.start(&self.cell.jobs);
         self.cell
@@ -345,6 +356,8 @@ impl Services {
 
     /// Shows a change in the cell to the services that react to changes.
     fn observe(&self, event: &PeerEvent) {
+        self.cell.settings.observe(event);
+        self.retention.pruner.observe(event);
         self.cell.objects.sync.observe(event);
         self.replicas.placement.passes.observe(event);
         self.handover.last_copies.observe(event);
@@ -384,6 +397,10 @@ impl VolumeWiring for Services {
             start,
         )?;
         self.cell.limits.attach(&volume);
+        self.backups.attach(&volume);
+        volume
+            .remover()
+            .set_purge_authors(self.cell.members.list_purge_authors());
         volume.set_disk_reserve(self.cell.volumes.reserve.clone());
         volume
             .store()

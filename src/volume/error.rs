@@ -157,14 +157,6 @@ impl From<VolumeError> for CommandError {
     }
 }
 
-/// Turns "not found" into `None`.
-pub(crate) fn if_present<T>(result: std::io::Result<T>) -> std::io::Result<Option<T>> {
-    match result {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        result => result.map(Some),
-    }
-}
-
 impl VolumeError {
     /// Returns an error with the same meaning, for another caller of the same failed commit.
     #[must_use]

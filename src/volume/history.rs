@@ -5,6 +5,7 @@ mod attribute_files;
 pub mod chain;
 pub mod changes;
 pub mod counters;
+pub mod deletion_guard;
 pub mod derive;
 pub(crate) mod lease_scope;
 pub mod paths;

@@ -331,13 +331,17 @@ impl LargeFiles {
     /// # Errors
     /// Fails on an I/O error.
     pub fn chunks(&self) -> VolumeResult<Arc<ChunkStore>> {
-        let mut store = lock(&self.chunk_store);
-        if let Some(c) = &*store {
-            return Ok(c.clone());
+        let mut slot = lock(&self.chunk_store);
+        let store = match &*slot {
+            Some(store) => store,
+            None => slot.insert(Arc::new(ChunkStore::open(
+                &self.content_dir.join("chunks"),
+            )?)),
+        };
+        if self.store.waits_for_backups() {
+            store.use_only_packs();
         }
-        let opened = Arc::new(ChunkStore::open(&self.content_dir.join("chunks"))?);
-        *store = Some(opened.clone());
-        Ok(opened)
+        Ok(store.clone())
     }
 
     /// Returns whether the chunk store has been created.

@@ -574,6 +574,7 @@ impl Volume {
     /// # Errors
     /// Fails on an object store error, leaving the view unchanged.
     pub fn admit(&self, heads: Vec<Oid>) -> VolumeResult<()> {
+        self.remover.require_backup_before(&heads)?;
         self.call_worker(|tx| WorkerRequest::AdmitHeads(heads, tx))?
     }
 

@@ -30,11 +30,12 @@ pub(crate) use self::leaving::LeavingFile;
 pub(crate) use self::names::AdoptedInode;
 pub use self::names::NewLocalEntry;
 use cellfs_base::id::FileId;
+use cellfs_base::io_error::if_present;
 use cellfs_base::name::EntryName;
 use cellfs_base::sync::{lock, read_lock, write_lock};
 
 use crate::VolumeResult;
-use crate::error::{VolumeError, if_present};
+use crate::error::VolumeError;
 use crate::inodes::inode::InodeNumber;
 
 pub(crate) use self::staging::StagedFile;

@@ -1,5 +1,6 @@
 //! Opens what an earlier process has left: after a stop, a crash or a restart, or on a full disk.
 
+pub mod backup_copy;
 pub(crate) mod disk_full;
 pub mod offline;
 mod packed_overlays;

@@ -21,6 +21,7 @@ mod rewrite;
 mod select;
 pub(crate) mod snapshot_contents;
 pub mod versions;
+mod void;
 
 use std::collections::{BTreeSet, HashSet};
 use std::io;
@@ -33,6 +34,7 @@ pub use self::mirrored::MirrorPosition;
 pub(crate) use self::prune::{RunningPrune, UsedContent};
 pub use self::purge::{PurgePlan, PurgeSelection, PurgedVersion};
 pub use self::receive::ReceivedRemovals;
+pub use self::void::{PurgeAuthors, fingerprint_note};
 use cellfs_base::id::Oid;
 use cellfs_base::local_wait;
 use cellfs_base::state_text;
@@ -94,6 +96,8 @@ pub struct HistoryRemover {
     /// The removals of the view, with the id of the blob of refs that names them.
     current: Mutex<(Option<Oid>, Arc<HistoryRemovals>)>,
     progress: Mutex<RemovalProgress>,
+    /// Locked after `current`.
+    void_purges: Mutex<void::VoidPurges>,
     prune_ended: Notify,
 }
 
@@ -135,7 +139,11 @@ fn withheld_blobs(removals: &HistoryRemovals, pruned: &BTreeSet<Oid>) -> HashSet
 
 /// Like [`HistoryRemover::withheld_blobs`], for the directory of a volume that is not open.
 pub(crate) fn read_withheld_blobs(dir: &Path, removals: &HistoryRemovals) -> HashSet<Oid> {
-    withheld_blobs(removals, &read_ids(&dir.join(PRUNED_FILE)))
+    let removals = HistoryRemovals {
+        void: read_ids(&dir.join(void::VOID_FILE)),
+        ..removals.clone()
+    };
+    withheld_blobs(&removals, &read_ids(&dir.join(PRUNED_FILE)))
 }
 
 /// Rebuilds the list of the commits at which the history is cut, for the directory of a volume that is not open. The
@@ -174,6 +182,7 @@ impl HistoryRemover {
                 lingering: prune::LingeringVersions::default(),
             }),
             prune_ended: Notify::new(),
+            void_purges: Mutex::new(void::VoidPurges::load(&store.dir)),
             current: Mutex::default(),
             repo: store.repo.clone(),
             store,
@@ -188,9 +197,11 @@ impl HistoryRemover {
         let mut current = lock(&self.current);
         let view = self.store.view();
         if current.0 != Some(view.state.refs) {
-            let removals = Arc::new(HistoryRemovals::read(&*view.stage, [view.state.refs])?);
+            let mut removals = HistoryRemovals::read(&*view.stage, [view.state.refs])?;
+            removals.void = self.find_void_purges(&view, &removals)?;
+            let removals = Arc::new(removals);
             self.repo.declare_removed(removals.objects.clone());
-            if !removals.notes().eq(current.1.notes()) {
+            if !removals.notes().eq(current.1.notes()) || removals.void != current.1.void {
                 (self.on_change)();
             }
             *current = (Some(view.state.refs), removals);
@@ -212,7 +223,9 @@ impl HistoryRemover {
             let has_leftovers = order.blobs.iter().any(|id| leftovers.contains(id))
                 || unfinished.contains(&note.to)
                 || done.lingering.purges.contains(&note.to);
-            let has_chunks = !order.large.is_empty() && !done.erased.contains(&note.to);
+            let has_chunks = !order.large.is_empty()
+                && !done.erased.contains(&note.to)
+                && !removals.void.contains(&note.to);
             let progress = if !done.pruned.contains(&note.to) {
                 PurgeProgress::Pending
             } else if has_leftovers || has_chunks {
@@ -255,6 +268,7 @@ impl HistoryRemover {
             if done.pruned.contains(&note.to)
                 && !done.erased.contains(&note.to)
                 && !large.is_empty()
+                && !removals.void.contains(&note.to)
             {
                 let gone = large
                     .iter()

@@ -7,7 +7,7 @@ use super::{ConfigError, ConfigLayer};
 use crate::{pasted, text_file};
 
 /// The allowed keys: the long flags available in a file.
-pub const KEYS: [&str; 44] = [
+pub const KEYS: [&str; 46] = [
     "join",
     "join-timeout",
     "token",
@@ -15,6 +15,7 @@ pub const KEYS: [&str; 44] = [
     "secret-file",
     "checkout",
     "content-dir",
+    "backups",
     "ssh-listen",
     "ssh-socket",
     "ssh-key",
@@ -28,6 +29,7 @@ pub const KEYS: [&str; 44] = [
     "plain-http",
     "public-url",
     "trusted-proxy",
+    "trust-loopback",
     "before-accept",
     "name",
     "options",

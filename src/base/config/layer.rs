@@ -51,6 +51,8 @@ pub struct ConfigLayer {
     pub public_url: Option<String>,
     /// The addresses of reverse proxies on other machines.
     pub trusted_proxy: Option<OneOrMany>,
+    /// Whether clients on loopback count as programs of this machine.
+    pub trust_loopback: Option<bool>,
     /// The shell command that may refuse a push or an HTTP write.
     pub before_accept: Option<String>,
     /// The node's name.
@@ -61,6 +63,8 @@ pub struct ConfigLayer {
     pub options: Option<OneOrMany>,
     /// The retention policy for large files.
     pub keep: Option<KeepPolicy>,
+    /// How long the node keeps dated backups, or `off`.
+    pub backups: Option<String>,
     /// The size limit of the large-file cache.
     pub cache_size: Option<String>,
     /// Number of peers required to retain a file before a local drop.

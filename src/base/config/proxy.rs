@@ -12,6 +12,8 @@ pub struct ProxyOptions {
     pub public_url: Option<PublicUrl>,
     /// The proxies on other machines.
     pub(super) trusted: Vec<AddressRange>,
+    /// Whether a client on loopback may be a stranger, as behind a forwarded port.
+    pub(super) distrusts_loopback: bool,
 }
 
 impl ProxyOptions {
@@ -25,13 +27,20 @@ impl ProxyOptions {
         Ok(Self {
             public_url: parse_option("--public-url", &layer.public_url, PublicUrl::parse)?,
             trusted: words.map(parse_range).collect::<Result<_, _>>()?,
+            distrusts_loopback: layer.trust_loopback == Some(false),
         })
+    }
+
+    /// Returns whether a client at this address is taken to be on this machine.
+    #[must_use]
+    pub fn is_local(&self, ip: IpAddr) -> bool {
+        !self.distrusts_loopback && ip.to_canonical().is_loopback()
     }
 
     /// Returns whether the node believes what a client at this address says about TLS.
     #[must_use]
     pub fn trusts(&self, ip: IpAddr) -> bool {
-        ip.to_canonical().is_loopback() || self.trusted.iter().any(|range| range.contains(ip))
+        self.is_local(ip) || self.trusted.iter().any(|range| range.contains(ip))
     }
 }
 

@@ -9,7 +9,7 @@ use super::{ConfigLayer, NodeOptions};
 fn list_settings<'a>(
     given: &ConfigLayer,
     options: &'a NodeOptions,
-) -> [(&'static str, bool, &'a dyn Debug); 33] {
+) -> [(&'static str, bool, &'a dyn Debug); 35] {
     let reach = &options.reach;
     let share = &options.share;
     let rates = &options.rate_limits;
@@ -25,7 +25,13 @@ fn list_settings<'a>(
             given.content_dir.is_some(),
             &options.content_dir,
         ),
+        ("--backups", given.backups.is_some(), &options.backups),
         ("--listen", has_port, &options.listen),
+        (
+            "--trust-loopback",
+            given.trust_loopback.is_some(),
+            &options.proxy.distrusts_loopback,
+        ),
         ("--tls-cert", has_tls, &options.tls),
         (
             "--plain-http",

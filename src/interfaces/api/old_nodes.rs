@@ -41,7 +41,11 @@ impl OldSenderHandler for ApiGateway {
         credentials: ClientCredentials,
     ) -> io::Result<()> {
         let addr = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
-        let peer = HttpPeer { addr, secure: true };
+        let peer = HttpPeer {
+            addr,
+            secure: true,
+            is_local: false,
+        };
         let service = service_fn(move |mut request: Request<_>| {
             request.extensions_mut().insert(credentials.clone());
             let gateway = self.clone();

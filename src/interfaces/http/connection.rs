@@ -40,7 +40,12 @@ pub(super) async fn serve(
         Ok(Ok(1)) => first == [TLS_HANDSHAKE],
         _ => return,
     };
-    let peer = HttpPeer { addr, secure };
+    let is_local = site.proxy.is_local(addr.ip());
+    let peer = HttpPeer {
+        addr,
+        secure,
+        is_local,
+    };
     if !secure {
         if !is_spare {
             http(stream, peer, site, stop).await;
@@ -80,7 +85,11 @@ pub fn serve_in_process(
     let secure = true;
     Box::pin(http(
         stream,
-        HttpPeer { addr, secure },
+        HttpPeer {
+            addr,
+            secure,
+            is_local: false,
+        },
         site,
         CancellationToken::new(),
     ))

@@ -76,19 +76,15 @@ pub struct HttpPeer {
     pub addr: SocketAddr,
     /// Whether the client uses TLS, towards this node or towards a trusted proxy.
     pub secure: bool,
+    /// Whether the client connects over loopback, and the node trusts that.
+    pub is_local: bool,
 }
 
 impl HttpPeer {
-    /// Returns whether the client connects over loopback.
-    #[must_use]
-    pub fn is_local(&self) -> bool {
-        self.addr.ip().to_canonical().is_loopback()
-    }
-
     /// Returns whether a request comes from a program on this machine, which may read the status,
     /// the health and the metrics without a token. A proxy or a web page is no such program.
     pub fn is_local_program(&self, headers: &hyper::HeaderMap) -> bool {
-        self.is_local() && !forwarding::is_forwarded(headers) && host_is_localhost_or_ip(headers)
+        self.is_local && !forwarding::is_forwarded(headers) && host_is_localhost_or_ip(headers)
     }
 }
 
@@ -223,7 +219,7 @@ async fn accept_connections(listener: TcpListener, site: HttpSite, stop: Cancell
                 continue;
             }
         };
-        let slot = take_http_slot(&all, &remote, addr);
+        let slot = take_http_slot(&all, &remote, site.proxy.is_local(addr.ip()));
         // Without a slot for HTTP, only a bulk connection may proceed.
         let is_spare = slot.is_none();
         let Some(slot) = slot.or_else(|| Some((spare.clone().try_acquire_owned().ok()?, None)))
@@ -248,9 +244,9 @@ async fn accept_connections(listener: TcpListener, site: HttpSite, stop: Cancell
 fn take_http_slot(
     all: &Arc<Semaphore>,
     remote: &Arc<Semaphore>,
-    addr: SocketAddr,
+    is_local: bool,
 ) -> Option<(OwnedSemaphorePermit, Option<OwnedSemaphorePermit>)> {
-    let remote = if addr.ip().to_canonical().is_loopback() {
+    let remote = if is_local {
         None
     } else {
         Some(remote.clone().try_acquire_owned().ok()?)
@@ -269,7 +265,7 @@ async fn route(
     if site.proxy.trusts(peer.addr.ip()) {
         peer.secure = forwarding::client_uses_tls(request.headers()).unwrap_or(has_own_tls);
     }
-    if !(is_public || peer.is_local() || has_own_tls || peer.secure || site.plain_http) {
+    if !(is_public || peer.is_local || has_own_tls || peer.secure || site.plain_http) {
         return refuse_plain_http(request.uri().path(), site.tls.is_some());
     }
     if let Some(fault) = framing::find_fault(request.version(), request.headers()) {

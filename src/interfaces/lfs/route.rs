@@ -194,7 +194,11 @@ mod tests {
             let base = base_url(
                 &Uri::from_static("/"),
                 &h,
-                HttpPeer { addr, secure },
+                HttpPeer {
+                    addr,
+                    secure,
+                    is_local: true,
+                },
                 &volume,
             );
             base.map_err(|r| r.status().as_u16())

@@ -348,7 +348,7 @@ impl VolumeHistory {
             .into_iter()
             .filter(|(dir, _)| first.is_some_and(|file| file.starts_with(dir)));
         if let Some((dir, commit)) = holders.min_by(|a, b| a.0.cmp(&b.0))
-            && let Some(step) = self.step_of(commit, &self.kept_snapshots(now)?)?
+            && let Some(step) = self.step_of(commit, &self.states_before_cut(now)?)?
         {
             let then = step.find_former_path_if_absent(self, now, &dir)?;
             let first = self.start_of_removal(step, then.as_ref().unwrap_or(&dir))?;
@@ -406,7 +406,7 @@ impl VolumeHistory {
         since_ms: u64,
         visit: &mut dyn FnMut(&CommitStep) -> HistoryResult<bool>,
     ) -> HistoryResult<()> {
-        let snapshots = self.kept_snapshots(now)?;
+        let snapshots = self.states_before_cut(now)?;
         let mut walk = self.walk_outlines(&self.tips_with_snapshots(now)?)?;
         let is_recent = |stamp| since_ms == 0 || self.time_of(stamp).ms >= since_ms;
         while let Some(outline) = walk.next_if(is_recent)? {

@@ -90,6 +90,20 @@ impl VolumeHistory {
         latest.map(|id| self.load_commit(id)).collect()
     }
 
+    /// Returns the states that can stand for the one before a cut, latest first. A node that has missed the commits just
+    /// before the cut has the last one that it received.
+    pub(super) fn states_before_cut(
+        &self,
+        now: &HistoryTip,
+    ) -> HistoryResult<Vec<Arc<HistoryCommit>>> {
+        let mut states = self.kept_snapshots(now)?;
+        for tip in self.local_history().tips {
+            states.push(self.load_commit(&tip)?);
+        }
+        states.sort_by_key(|commit| std::cmp::Reverse(commit.stamp));
+        Ok(states)
+    }
+
     /// Returns the heads, the tips of the local history, and the kept snapshots.
     pub(super) fn tips_with_snapshots(&self, now: &HistoryTip) -> HistoryResult<Vec<Oid>> {
         let snapshots = self

@@ -150,6 +150,9 @@ pub struct HistoryRemovals {
     pub findings: Vec<(RefValue, PurgeFindings)>,
     /// The purged blobs by the SHA-256 of their content.
     pub by_sha256: HashMap<[u8; 32], Vec<Oid>>,
+    /// The purges that this node does not carry out, because a forgotten member has made them. A merge ignores this
+    /// field, which differs from node to node.
+    pub void: BTreeSet<Oid>,
     /// The objects that the notes excuse.
     pub objects: Arc<RemovedObjects>,
 }
@@ -204,6 +207,7 @@ impl HistoryRemovals {
             cuts,
             purges,
             findings: Vec::new(),
+            void: BTreeSet::new(),
         }
     }
 

@@ -2,7 +2,7 @@
 //!
 //! Invariants: the synchronous locks guard plain data and are never held across an await. Where two
 //! locks nest, the gossip or flood lock comes before the log's lock.
-//! [`PeerContext::add_statements`] is the only place where a log change is reported, forwarded,
+//! [`PeerContext::update_log`] is the only place where a log change is reported, forwarded,
 //! enforced on links and scheduled for saving.
 
 use std::collections::{BTreeMap, HashSet};
@@ -23,7 +23,7 @@ use tokio_util::task::TaskTracker;
 
 use super::config::PeerConfig;
 use super::connections::throttle::NodeThrottle;
-use super::connections::transport::{CloseReason, PeerTraffic, QuicConnection, QuicTransport};
+use super::connections::transport::{CloseReason, PeerTraffic, QuicTransport};
 use super::error::{PeerRefusal, PeersError};
 use super::events::{PeerEvent, PeerEventSender};
 use super::handler::PeerRequestHandler;
@@ -32,15 +32,13 @@ use super::joining::pending::PendingJoiners;
 use super::joining::ticket::{ADDRS_MAX, NodeAddr, distinct_addrs};
 use super::joining::verifier::VerifierSet;
 use super::links::demand::{self, DemandState};
-use super::links::hello::{
-    CompletedHandshake, HandshakeError, HelloMessage, PeerHandshake, RESUME_MARK, ROUTES_MARK,
-    SCALABLE_MARK, check_membership,
-};
+use super::links::hello::HelloMessage;
 use super::links::link::{LinkControlFrame, PeerLink};
-use super::links::merge_rules;
 use super::membership::cell::{self, AddressBook, CellMembership, CellPaths};
+use super::membership::clones::CloneWatch;
 use super::membership::files;
 use super::membership::key::NodeKey;
+use super::membership::membership_log::disputes::DisputeLedger;
 use super::membership::membership_log::{MemberStatus, MembershipLog};
 use super::membership::statement::{CHAIN_MAX, SignedStatement};
 use super::membership::statement_relay::StatementRelay;
@@ -68,6 +66,9 @@ pub(crate) struct PeerContext {
     pub(crate) verifiers: Mutex<VerifierSet>,
     /// Why each member last refused this node; cleared when a link to that member comes up.
     pub(crate) refusals: Mutex<BTreeMap<NodeId, PeerRefusal>>,
+    /// The members that refuse this node because of a revocation that is void here.
+    pub(super) misled: Mutex<HashSet<NodeId>>,
+    pub(super) clones: Mutex<CloneWatch>,
     /// Whether each member knew the latest merge rules at its last handshake.
     pub(super) knows_rules: Mutex<BTreeMap<NodeId, bool>>,
     pub(crate) pending: Mutex<PendingJoiners>,
@@ -104,7 +105,8 @@ pub(crate) struct PeerContext {
     /// Counts changes of links, members and addresses. Watched by the diallers.
     pub(crate) changes: watch::Sender<u64>,
     unsaved: Notify,
-    disk: tokio::sync::Mutex<()>,
+    /// Held while a file is written. Holds the ledger of disputes as it is on the disk.
+    disk: tokio::sync::Mutex<DisputeLedger>,
     stop: CancellationToken,
     tasks: TaskTracker,
 }
@@ -129,11 +131,14 @@ impl PeerContext {
             invites: tokio::sync::Mutex::new(InviteLedger::load(cell.paths.invites())?),
             verifiers: Mutex::new(verifiers.ok().flatten().unwrap_or_default()),
             refusals: Mutex::default(),
+            misled: Mutex::default(),
+            clones: Mutex::default(),
             knows_rules: Mutex::default(),
             pending: Mutex::default(),
             events,
             handler,
             paths: cell.paths,
+            disk: tokio::sync::Mutex::new(cell.log.dispute_ledger().clone()),
             log: Mutex::new(cell.log),
             book: Mutex::new(cell.book),
             links: Mutex::default(),
@@ -154,7 +159,7 @@ impl PeerContext {
             throttle: Arc::new(NodeThrottle::new(config.rate_limits)),
             changes: watch::channel(0).0,
             unsaved: Notify::new(),
-            disk: tokio::sync::Mutex::new(()),
+
             stop: CancellationToken::new(),
             tasks: TaskTracker::new(),
             config,
@@ -251,6 +256,15 @@ impl PeerContext {
         lock(&self.log).may_write(node)
     }
 
+    /// Whether a node is a member whose changes to the membership and the settings count.
+    pub(crate) fn may_administer(&self, node: NodeId) -> bool {
+        lock(&self.log).may_administer(node)
+    }
+
+    pub(super) fn is_suspended(&self, node: NodeId) -> bool {
+        lock(&self.log).is_suspended(node)
+    }
+
     /// Fails if a certificate from this node would make the chain from the founder too long.
     pub(crate) fn check_chain_length(&self) -> Result<(), PeerRefusal> {
         match self.with_log(|log| log.depth(self.me)) {
@@ -271,36 +285,64 @@ impl PeerContext {
         Ok(())
     }
 
-    /// Adds statements to the log, forwards the new statements, emits events and closes links to
-    /// non-members.
+    /// Adds statements of this node or of a member to the log.
     pub(crate) fn add_statements(
         &self,
         mut statements: Vec<SignedStatement>,
         from: Option<NodeId>,
     ) {
-        let (added, before, after) = {
-            let mut log = lock(&self.log);
+        self.update_log(from, |log| {
             // Every link brings each statement.
             statements.retain(|statement| !log.contains(statement));
             if statements.is_empty() {
-                return;
+                return Vec::new();
             }
-            let before = log.statuses().clone();
-            let added = log.add(statements).unwrap_or_else(|error| {
-                tracing::error!(%error, "statements were dropped");
-                Vec::new()
-            });
-            (added, before, log.statuses().clone())
-        };
-        if added.is_empty() {
+            log.receive(self.me, statements, clock::now_ms())
+                .unwrap_or_else(|error| {
+                    tracing::error!(%error, "statements were dropped");
+                    Vec::new()
+                })
+        });
+    }
+
+    /// Decides the disputes of a node against it, and stores the decision.
+    pub(crate) async fn settle_against(&self, loser: NodeId) -> Result<(), PeersError> {
+        let mut saved = self.disk.lock().await;
+        self.update_log(None, |log| log.settle_against(self.me, loser));
+        // After a crash between the two writes, the dispute is still open.
+        let log = cell::log_bytes(&lock(&self.log));
+        files::replace_async(self.paths.log(), log).await?;
+        self.save_disputes(&mut saved).await
+    }
+
+    /// Changes the log with a function that returns the new statements. Forwards those, emits events and closes links
+    /// to non-members.
+    pub(crate) fn update_log(
+        &self,
+        from: Option<NodeId>,
+        change: impl FnOnce(&mut MembershipLog) -> Vec<SignedStatement>,
+    ) {
+        let mut log = lock(&self.log);
+        let before = log.statuses().clone();
+        let disputes = log.dispute_ledger().clone();
+        let mut added = change(&mut log);
+        if disputes != *log.dispute_ledger() {
+            added.extend(log.list_evidence());
+        } else if added.is_empty() {
             return;
         }
+        let after = log.statuses().clone();
+        drop(log);
+
         self.relay.pass_on(self, added, from);
         self.unsaved.notify_one();
         self.emit_membership_changes(&before, &after);
         lock(&self.flood).retain(|n| matches!(after.get(&n), Some(MemberStatus::Member { .. })));
         for link in self.links_with_duplicates() {
             match after.get(&link.node) {
+                Some(MemberStatus::Member { .. }) if self.is_suspended(link.node) => {
+                    link.conn.refuse(&PeerRefusal::Disputed);
+                }
                 Some(MemberStatus::Member { .. }) => {}
                 Some(MemberStatus::Forgotten { .. }) => link.conn.refuse(&PeerRefusal::Forgotten),
                 Some(MemberStatus::Left { .. }) => link.conn.close(CloseReason::NotMember),
@@ -308,6 +350,7 @@ impl PeerContext {
             }
         }
         self.gossip.set_known_nodes(after.keys().copied());
+        self.events.emit(PeerEvent::MembershipChanged);
         self.notify_changed();
     }
 
@@ -356,11 +399,22 @@ impl PeerContext {
 
     /// Writes log and addresses.
     pub(crate) async fn save(&self) -> Result<(), PeersError> {
-        let _one_at_a_time = self.disk.lock().await;
+        let mut saved = self.disk.lock().await;
         let log = cell::log_bytes(&lock(&self.log));
+        // Without its entry in the ledger, a revocation in the log would count as final.
+        self.save_disputes(&mut saved).await?;
         let book = cell::book_bytes(&lock(&self.book));
         files::replace_async(self.paths.log(), log).await?;
         files::replace_async(self.paths.book(), book).await
+    }
+
+    async fn save_disputes(&self, saved: &mut DisputeLedger) -> Result<(), PeersError> {
+        let ledger = lock(&self.log).dispute_ledger().clone();
+        if ledger != *saved {
+            files::replace_async(self.paths.disputes(), cell::checked_bytes(&ledger)).await?;
+            *saved = ledger;
+        }
+        Ok(())
     }
 
     /// Writes the ticket verifiers.
@@ -374,6 +428,7 @@ impl PeerContext {
     pub(crate) fn note_refusal(&self, node: NodeId, reason: PeerRefusal) {
         lock(&self.refusals).insert(node, reason.clone());
         self.events.emit(PeerEvent::Refused { node, reason });
+        self.notify_changed();
     }
 
     /// Saves the log and the address book after every change, until shutdown.
@@ -497,6 +552,7 @@ impl PeerContext {
         self.demand.note_link(link.node, self.links().len() == 1);
         link.conn.trust();
         lock(&self.refusals).remove(&link.node);
+        lock(&self.misled).remove(&link.node);
         if let Some(old) = &old {
             demand::finish_duplicate(self, old);
         }
@@ -525,6 +581,7 @@ impl PeerContext {
             // The node was forgotten after the handshake.
             link.conn.refuse(&PeerRefusal::Forgotten);
         }
+        link.send_statements(self.with_log(MembershipLog::list_evidence));
         if hello.digest != self.with_log(MembershipLog::digest) {
             self.exchange_statements(link);
         }
@@ -573,9 +630,9 @@ impl PeerContext {
         self.link(node).is_some() || self.demand.is_available(node)
     }
 
-    /// Returns whether the node is blocked.
+    /// Returns whether the node gets no link for now, although it may be a member.
     pub(crate) fn is_blocked(&self, node: NodeId) -> bool {
-        self.is_paused() || lock(&self.blocked).contains(&node)
+        self.is_paused() || self.is_suspended(node) || lock(&self.blocked).contains(&node)
     }
 
     pub(crate) fn is_paused(&self) -> bool {
@@ -589,63 +646,6 @@ impl PeerContext {
             link.conn.close(CloseReason::Shutdown);
         }
         self.notify_changed();
-    }
-
-    /// Runs the membership handshake on a new connection.
-    pub(crate) async fn handshake(
-        &self,
-        conn: &QuicConnection,
-    ) -> Result<CompletedHandshake, HandshakeError> {
-        let hello = {
-            let log = lock(&self.log);
-            HelloMessage {
-                cell: self.cell,
-                chain: log.chain(self.me),
-                addrs: [
-                    self.own_addrs(),
-                    vec![
-                        SCALABLE_MARK,
-                        RESUME_MARK,
-                        ROUTES_MARK,
-                        super::links::hello::PACKED_MARK,
-                    ],
-                    self.config.rule_marks(),
-                    Vec::from_iter(
-                        self.config
-                            .knows_ordering
-                            .then_some(super::links::hello::ORDERING_MARK),
-                    ),
-                ]
-                .concat(),
-                boot: self.generation,
-                digest: log.digest(),
-                release: env!("CARGO_PKG_VERSION").to_owned(),
-                wall_ms: clock::now_ms(),
-            }
-        };
-        let greeter = PeerHandshake {
-            version: self.config.protocol,
-            hello,
-            authorize: &|node, hello| {
-                if self.is_blocked(node) || self.is_stopped() {
-                    return Err(PeerRefusal::Busy);
-                }
-                self.with_log(|r| check_membership(r, node, hello))?;
-                merge_rules::check_hello(self, node, &hello.addrs)?;
-                let refuses = self.config.refuses_first_release.load(Ordering::Relaxed);
-                // That release shows this refusal as "install the same release of cellfs on both".
-                if refuses && !hello.addrs.contains(&SCALABLE_MARK)
-                    || self.config.needs_ordering.load(Ordering::Relaxed)
-                        && !hello.addrs.contains(&super::links::hello::ORDERING_MARK)
-                        && self.may_write(node)
-                {
-                    Err(PeerRefusal::Malformed)
-                } else {
-                    Ok(())
-                }
-            },
-        };
-        greeter.run(conn).await
     }
 
     // Addresses.

@@ -37,8 +37,8 @@ pub enum PeerRefusal {
     /// The node was forgotten.
     #[error(
         "this node was forgotten by the cell and its key is permanently revoked; to come back \
-         as a new node remove `node.key` and `cell/` from its state directory and join with a \
-         new ticket (`cellfs invite`)"
+         as a new node, repeat its start command with `--new-identity --join TICKET` (`cellfs invite` \
+         prints a new ticket)"
     )]
     Forgotten,
     /// The node left.
@@ -57,7 +57,7 @@ pub enum PeerRefusal {
     TicketUsedUp,
     /// The contacted member cannot reach the ticket's issuer.
     #[error(
-        "the node that issued the ticket cannot be reached, and the member that answered does not know the ticket; start the issuer, or make a new ticket with `cellfs invite` on a member that is up"
+        "the node that issued the ticket cannot be reached, and the member that answered does not know the ticket; start the issuer, or make a new ticket with `cellfs invite` on a member that is up. The tickets of a forgotten member are void"
     )]
     IssuerUnreachable,
     /// Too many nodes wait for admission.
@@ -96,6 +96,19 @@ pub enum PeerRefusal {
         "this node uses merge rules that some members of the cell are too old for; upgrade the members that `cellfs status` names on the other node"
     )]
     AwaitsUpgrade,
+    /// The refusing node has a revocation of the refused node that is contested.
+    #[error(
+        "the other node has heard that this node was forgotten, from a member that was forgotten itself; run `cellfs status` there, which names the command that settles it"
+    )]
+    Disputed,
+    /// A machine that started later is connected with the same key.
+    #[error(
+        "another machine runs with this node's identity, as after cloning a disk; repeat the start command of the copy with `--new-identity --join TICKET --name NAME`"
+    )]
+    Cloned,
+    /// The token is valid but revoked.
+    #[error("the ticket was revoked; make a new one with `cellfs invite` on a member")]
+    TicketRevoked,
 }
 
 /// An error of the peer network.
@@ -202,6 +215,21 @@ pub enum PeersError {
         "this node is a read-only member and can change nothing; run the command on another member"
     )]
     ReadOnlyMember,
+    /// A writer tried to change the membership or a setting of the cell.
+    #[error(
+        "this node is a writer, and may change only files; run the command on an administrator (`cellfs node list` shows the roles)"
+    )]
+    NotAdministrator,
+    /// A member may be too old for writers.
+    #[error(
+        "writers need a cell whose members are all upgraded and have been online since; `cellfs status` names those that are not"
+    )]
+    TooOldForWriters,
+    /// A revocation cannot be taken back.
+    #[error(
+        "{0} cannot be readmitted: that needs a node which only the member that goes now has forgotten; let it join with `--new-identity --join TICKET`"
+    )]
+    CannotReadmit(String),
     /// The membership log is full.
     #[error("the membership log is full ({0} statements)")]
     LogFull(usize),
@@ -222,9 +250,11 @@ impl From<PeersError> for CommandError {
     fn from(e: PeersError) -> Self {
         match e {
             PeersError::Refused(r) => Self::refused(r),
-            PeersError::CellEnded(_) | PeersError::ReadOnlyMember | PeersError::WrongSecret => {
-                Self::refused(e)
-            }
+            PeersError::CellEnded(_)
+            | PeersError::ReadOnlyMember
+            | PeersError::NotAdministrator
+            | PeersError::TooOldForWriters
+            | PeersError::WrongSecret => Self::refused(e),
             e => Self::failed(e),
         }
     }

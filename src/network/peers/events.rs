@@ -57,6 +57,8 @@ pub enum PeerEvent {
         /// A human-readable reason.
         reason: String,
     },
+    /// The membership log or a dispute has changed, and with it perhaps the standing of a former member.
+    MembershipChanged,
     /// A member's announcement, delivered at most once.
     Announce {
         /// The signer.

@@ -25,6 +25,7 @@ mod tests {
         assert_accepted(handshake::check_join, &handshake::join_seeds());
         assert_accepted(handshake::check_answer, &handshake::answer_seeds());
         assert_accepted(handshake::check_statements, &handshake::statement_seeds());
+        assert_accepted(handshake::check_revocations, &handshake::revocation_seeds());
         assert_accepted(ticket::check_text, &ticket::text_seeds());
         assert_accepted(ticket::check_content, &ticket::content_seeds());
         assert_accepted(tunnel::check_frames, &tunnel::frame_seeds());

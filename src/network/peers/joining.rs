@@ -8,5 +8,6 @@ pub(crate) mod nodeinfo;
 pub(crate) mod pending;
 pub(crate) mod redemption;
 pub(crate) mod ticket;
+pub(crate) mod ticket_list;
 pub(crate) mod verifier;
 pub(crate) mod verifier_sync;

@@ -1,5 +1,6 @@
 //! The single live connection to each member: dialling, the handshake, and the session.
 
+pub(crate) mod authorize;
 pub(crate) mod bulk_dial;
 pub(crate) mod bulk_serve;
 pub(crate) mod demand;

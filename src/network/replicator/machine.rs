@@ -35,6 +35,12 @@ pub trait MembershipOracle {
     /// Whether a node is a member that may commit. A read-only member only passes heads on.
     fn is_member(&self, node: NodeId) -> bool;
 
+    /// Returns whether `reporter` may pass on the heads of `author`, a former member. Only a reader may, because it cannot
+    /// make a cover commit.
+    fn may_pass_on(&self, _reporter: NodeId, _author: NodeId) -> bool {
+        false
+    }
+
     /// Returns whether the announcement has the author's valid signature.
     fn is_signed(&self, head: &HeadAnnouncement) -> bool;
 
@@ -256,7 +262,7 @@ impl ReplicationMachine {
                 out.push(ReplicationEffect::CancelFetch(name));
             }
             ReplicationEvent::Announced { from, head, pack } => {
-                if is_authentic(cell, &head) {
+                if is_authentic(cell, from, &head) {
                     if let Some(pack) = pack.filter(|p| p.len() <= INLINE_PACK_BYTES_MAX) {
                         self.inline_packs.put(head.id, pack);
                     }
@@ -298,9 +304,14 @@ impl ReplicationMachine {
                 }
             }
             ReplicationEvent::CheckHeads { shown, rank } => {
-                // Commits of a former member spread only through the members' cover commits.
+                // Commits of a former member spread only through cover commits, and from readers.
                 for volume in self.volumes.values_mut() {
-                    volume.keep_wanted(|head| cell.is_member(head.node));
+                    volume.keep_wanted(|head, reporters| {
+                        cell.is_member(head.node)
+                            || reporters
+                                .iter()
+                                .any(|reporter| cell.may_pass_on(*reporter, head.node))
+                    });
                 }
                 if cell.is_member(cell.me()) {
                     out.extend(self.reannounce(&shown, now));
@@ -345,7 +356,7 @@ impl ReplicationMachine {
             spread.confirmed_by.insert(from);
         }
         let is_new = volume.is_none_or(|v| v.is_new_report(from, &head));
-        if is_new && !self.refuted.contains(&head) && is_authentic(cell, &head) {
+        if is_new && !self.refuted.contains(&head) && is_authentic(cell, from, &head) {
             self.record_news(from, head)
         } else {
             None
@@ -363,7 +374,7 @@ impl ReplicationMachine {
     fn refute(&mut self, head: HeadAnnouncement) {
         let author = head.node.short();
         tracing::warn!(%author, head = %head.id, "commit does not match its signed announcement");
-        self.volume(&head.volume).keep_wanted(|h| *h != head);
+        self.volume(&head.volume).keep_wanted(|h, _| *h != head);
         self.refuted.put(head, ());
     }
 
@@ -476,9 +487,10 @@ fn next_random(state: &mut u64) -> usize {
     usize::try_from(state.wrapping_mul(0x2545_f491_4f6c_dd1d) >> 33).unwrap_or(0)
 }
 
-/// Returns whether the announcement is signed by its author and the author is a member.
-fn is_authentic(cell: &dyn MembershipOracle, head: &HeadAnnouncement) -> bool {
-    let good = cell.is_member(head.node) && cell.is_signed(head);
+/// Returns whether the announcement is signed by its author and counts when `from` reports it.
+fn is_authentic(cell: &dyn MembershipOracle, from: NodeId, head: &HeadAnnouncement) -> bool {
+    let counts = cell.is_member(head.node) || cell.may_pass_on(from, head.node);
+    let good = counts && cell.is_signed(head);
     if !good {
         tracing::debug!(author = %head.node.short(), "ignoring a head without a member's valid signature");
     }

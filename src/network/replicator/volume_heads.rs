@@ -81,9 +81,13 @@ impl VolumeReplicationState {
         self.wanted.values().flatten()
     }
 
-    pub(super) fn keep_wanted(&mut self, keep: impl Fn(&HeadAnnouncement) -> bool) {
+    /// Keeps the wanted heads that `keep` accepts. It also gets the nodes that have reported the head.
+    pub(super) fn keep_wanted(
+        &mut self,
+        keep: impl Fn(&HeadAnnouncement, &BTreeSet<NodeId>) -> bool,
+    ) {
         self.wanted.retain(|_, of_branch| {
-            of_branch.retain(|w| keep(&w.head));
+            of_branch.retain(|w| keep(&w.head, &w.reported_by));
             !of_branch.is_empty()
         });
     }

@@ -18,7 +18,7 @@ use cellfs_base::sha256::Sha256Hasher;
 use cellfs_base::sync::{lock, read_lock};
 use cellfs_base::tasks;
 use cellfs_storage::chunk::store::{ChunkError, ChunkStore, OpenedContainer};
-use cellfs_storage::chunk::{ChunkRef, PACKED_BYTES_MAX, Sha256};
+use cellfs_storage::chunk::{ChunkRef, Sha256};
 use cellfs_storage::splice;
 
 use self::response::{ReceivedChunk, read_response};
@@ -386,7 +386,7 @@ pub(super) fn finish_packed(
 
 fn fill_container(chunks: &ChunkStore, entry: &DownloadEntry) -> Result<(), ChunkError> {
     let stays_packed =
-        entry.defer_container || !entry.in_container && entry.len() <= PACKED_BYTES_MAX;
+        entry.defer_container || !entry.in_container && chunks.stays_packed(entry.len());
     let has_given_way = || entry.in_container && chunks.has_successor(&entry.sha256);
     if stays_packed || chunks.is_lent(&entry.sha256) {
         return Ok(());
@@ -415,7 +415,7 @@ pub(super) fn take_over_container(
 ) -> bool {
     let volume = &entry.name.0;
     let objects = shared.storage.objects(volume);
-    let Some(objects) = objects.filter(|_| entry.len() > PACKED_BYTES_MAX) else {
+    let Some(objects) = objects.filter(|_| !chunks.stays_packed(entry.len())) else {
         return false;
     };
     olds.iter().rev().take(TRIED_VERSIONS_MAX).any(|old| {

@@ -6,12 +6,15 @@
 pub mod commands;
 mod host_names;
 pub mod join_target;
+pub mod known_acts;
 mod reconnect;
 pub mod secret;
 mod seek;
 pub mod state_keys;
 #[cfg(test)]
 mod tests;
+pub mod tickets;
+mod warnings;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -26,10 +29,12 @@ use cellfs_base::id::NodeId;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_network::peers::{MemberInfo, MemberState, NodeKey, PeerNetwork, PeersError};
 use cellfs_network::request::{PeerRequest, RequestError};
+use cellfs_volume::removal::PurgeAuthors;
 use futures::StreamExt;
 use serde::de::DeserializeOwned;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use self::known_acts::KnownActs;
 use self::state_keys::SETTINGS_KEY;
 
 /// The members that get the same request at once.
@@ -208,6 +213,52 @@ impl MemberService {
     /// Returns whether a member may change the cell's content.
     pub fn may_write(&self, peer: NodeId) -> bool {
         self.peers().is_some_and(|peers| peers.may_write(peer))
+    }
+
+    /// Returns whether a member may change the membership and the settings.
+    pub fn may_administer(&self, peer: NodeId) -> bool {
+        self.peers().is_some_and(|peers| peers.may_administer(peer))
+    }
+
+    /// Fails unless the other members accept settings from this node.
+    pub fn require_administrator(&self) -> CommandResult<()> {
+        self.require_writer()?;
+        Ok(self.require_peers()?.require_administrator()?)
+    }
+
+    /// Fails on a writer. It is for changes that the other members cannot tell from ordinary writes.
+    pub fn refuse_if_writer(&self) -> CommandResult<()> {
+        match self.peers() {
+            Some(peers) if peers.may_write(self.id()) => Ok(peers.require_administrator()?),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns whose purges count.
+    pub fn list_purge_authors(&self) -> PurgeAuthors {
+        let mut authors = PurgeAuthors::default();
+        let standings = self
+            .peers()
+            .map(|peers| peers.standings())
+            .unwrap_or_default();
+        let has_forgotten = standings
+            .values()
+            .any(|standing| KnownActs::of(standing).is_some());
+        let mut names = if has_forgotten {
+            self.names()
+        } else {
+            BTreeMap::new()
+        };
+        for (node, standing) in standings {
+            if let Some(known) = KnownActs::of(&standing) {
+                authors.forgotten.insert(node, known.purges);
+            } else {
+                authors
+                    .trusted
+                    .insert(node, names.remove(&node.to_string()).unwrap_or_default());
+            }
+        }
+        authors
     }
 
     /// Fails on a read-only member.

@@ -123,6 +123,39 @@ impl ObjectService {
         Ok(entry)
     }
 
+    /// Fails while a deletion among the entries must wait for a backup. A backup that is made afterwards would list the
+    /// object as deleted. Blocking.
+    fn require_backup_of_deleted(&self, entries: &[CatalogEntry]) -> CommandResult<()> {
+        let deletions = Vec::from_iter(
+            entries
+                .iter()
+                .filter(|entry| entry.fate == ObjectFate::Deleted),
+        );
+        let mut volumes = self.volumes.all();
+        volumes.retain(|volume| volume.store().waits_for_backups());
+
+        let mut must_wait = false;
+        for volume in volumes {
+            let mut heads = Vec::new();
+            for deletion in deletions.iter().filter(|entry| entry.is_in(volume.name())) {
+                let known = self.catalog.entry(volume.name(), &deletion.sha256)?;
+                if known.is_some_and(|known| {
+                    known.fate != ObjectFate::Deleted && !known.supersedes_or_equals(deletion)
+                }) {
+                    heads.extend(self.object_head(&volume, deletion.sha256)?);
+                }
+            }
+            must_wait |= volume.large_files().needs_backup(&heads);
+        }
+        if must_wait {
+            return Err(CommandError::failed(
+                "the deletion of an object waits for the next backup",
+            )
+            .hint("cellfs node backups"));
+        }
+        Ok(())
+    }
+
     /// Fails if the object was deleted.
     fn check_not_deleted(&self, volume: &Volume, sha256: Sha256) -> CommandResult<()> {
         let entry = self.catalog.entry(volume.name(), &sha256.0)?;

@@ -7,6 +7,7 @@
 //! for the disk.
 
 pub mod map;
+mod rights;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -16,9 +17,9 @@ use std::time::Duration;
 use cellfs_base::fan_out::FanOut;
 use cellfs_base::id::NodeId;
 use cellfs_base::sync::lock;
-use cellfs_base::{clock, durable, timeouts};
+use cellfs_base::{clock, durable, jobs, tasks, timeouts};
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_network::peers::{MemberInfo, MemberState, limit_silence};
+use cellfs_network::peers::{MemberInfo, MemberState, PeerEvent, limit_silence};
 use cellfs_network::replicated_set::{
     OfferFormat, OfferOutcome, OfferPace, ReplicatedSet, SetReplica,
 };
@@ -26,7 +27,8 @@ use cellfs_network::request::{PeerRequest, RequestKind, RequestStreams, RequestT
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 
-use self::map::{CellSettings, SettingEntry, TOTAL_BYTES_MAX};
+use self::map::{CellSettings, SettingEntry, SettingsMerge, TOTAL_BYTES_MAX};
+use self::rights::{SettingAuthors, SettingKind, is_open_to_writer};
 use crate::blocking::Blocking;
 use crate::members::MemberService;
 use crate::members::state_keys::SETTINGS_KEY;
@@ -64,6 +66,7 @@ pub(crate) struct SettingsStore {
     /// The digest of the file's content. Held while the settings are changed and saved.
     saved: Mutex<u128>,
     changed: Notify,
+    membership_changed: Notify,
 }
 
 impl SettingsStore {
@@ -85,6 +88,7 @@ impl SettingsStore {
             saved: Mutex::new(settings.digest()),
             current: watch::Sender::new(Arc::new(settings)),
             changed: Notify::new(),
+            membership_changed: Notify::new(),
         })
     }
 
@@ -150,7 +154,7 @@ impl SettingsService {
     /// members that have not confirmed the change; they get it later.
     ///
     /// # Errors
-    /// Fails if this node may not write, a limit is exceeded, or the disk fails.
+    /// Fails if this node may not change the key, a limit is exceeded, or the disk fails.
     pub async fn set(
         self: &Arc<Self>,
         key: &str,
@@ -167,11 +171,17 @@ impl SettingsService {
         update: impl FnOnce(Option<&[u8]>) -> CommandResult<Option<Vec<u8>>> + Send + 'static,
     ) -> CommandResult<Vec<MemberInfo>> {
         self.members.require_writer()?;
+        if SettingKind::split(key).is_none() {
+            return Err(CommandError::bug(format!("the setting {key} has no kind")));
+        }
         let key = key.to_owned();
         self.blocking(move |this| {
             let mut saved = lock(&this.store.saved);
             let mut next = CellSettings::clone(&this.current());
             let value = update(next.get(&key))?;
+            if !is_open_to_writer(&key, value.as_deref(), this.members.id()) {
+                this.members.require_administrator()?;
+            }
             next.set(&key, value, &this.members.key, clock::now_ms())
                 .map_err(CommandError::failed)?;
             this.store.save(&mut saved, &next)?;
@@ -227,7 +237,7 @@ impl SettingsService {
                 .ok()?;
             let select = |ids: &_| {
                 let mut missing = settings.missing_from(ids);
-                missing.retain(|entry| !entry.is_secret() || peers.may_write(peer));
+                missing.retain(|entry| !entry.is_secret() || peers.may_administer(peer));
                 missing
             };
             OFFER.send(streams.to, streams.from, select).await.ok()
@@ -255,24 +265,59 @@ impl SettingsService {
         let ids = (!is_saved || settings.digest() != digest).then(|| settings.ids());
         let store = |entries| async move {
             let merged = self.blocking(move |this| this.merge(entries, peer)).await;
-            merged
-                .inspect_err(|error| tracing::warn!("{error}"))
-                .unwrap_or(false)
+            let Ok(merged) = merged.inspect_err(|error| tracing::warn!("{error}")) else {
+                return false;
+            };
+            if !merged.void.is_empty() {
+                // The member may have passed over the earlier values before it heard of the revocation.
+                tasks::spawn(async move { self.send_to(peer).await });
+                return false;
+            }
+            merged.refused == 0
         };
         let exchange = OFFER.receive(streams.to, streams.from, ids, store);
         limit_silence(SettingsOffer::TIMEOUT, exchange).await?
     }
 
-    /// Merges a member's entries. Returns whether all entries are stored now. Blocking.
-    fn merge(&self, entries: Vec<SettingEntry>, sender: NodeId) -> CommandResult<bool> {
+    /// Merges a member's entries. Blocking.
+    fn merge(&self, entries: Vec<SettingEntry>, sender: NodeId) -> CommandResult<SettingsMerge> {
         let peers = self.members.require_peers()?;
         let mut saved = lock(&self.store.saved);
         let mut next = CellSettings::clone(&self.current());
-        let refused = next.merge(entries, sender, |node| peers.may_write(node));
+        let merged = next.merge(entries, sender, &SettingAuthors::new(peers.standings()));
+        // During a dispute, the void entries may be those of the side that is right.
+        if self.members.require_administrator().is_ok() && peers.list_disputes().is_empty() {
+            for void in &merged.void {
+                if let Err(error) = next.overrule(void, &self.members.key, clock::now_ms()) {
+                    tracing::warn!(key = void.key, %error, "cannot sign an earlier value anew");
+                }
+            }
+        }
         let stored = self.store.save(&mut saved, &next);
         // A revocation must take effect even on a full disk. The sender repeats its offer.
         self.store.publish(next);
-        stored.map(|()| refused == 0)
+        stored.map(|()| merged)
+    }
+
+    /// Takes note of a change in the cell.
+    pub fn observe(&self, event: &PeerEvent) {
+        if matches!(
+            event,
+            PeerEvent::MembershipChanged | PeerEvent::Lagged { .. }
+        ) {
+            self.store.membership_changed.notify_one();
+        }
+    }
+
+    /// Removes the entries that a revocation has made void. Blocking.
+    fn drop_void(&self) -> CommandResult<()> {
+        let peers = self.members.require_peers()?;
+        let mut saved = lock(&self.store.saved);
+        let mut next = CellSettings::clone(&self.current());
+        next.drop_void(&SettingAuthors::new(peers.standings()));
+        let stored = self.store.save(&mut saved, &next);
+        self.store.publish(next);
+        stored
     }
 }
 
@@ -303,6 +348,16 @@ impl SetReplica for SettingsService {
 
     async fn changed(&self) {
         self.store.changed.notified().await;
+    }
+}
+
+/// Removes void entries after each change of the membership, until the node stops.
+pub(crate) async fn drop_void_entries(service: Arc<SettingsService>) {
+    loop {
+        let dropped = service.blocking(|this| this.drop_void());
+        jobs::try_round("cannot store the settings", dropped).await;
+        service.store.membership_changed.notified().await;
+        tokio::time::sleep(service.members.gathering_time()).await;
     }
 }
 

@@ -211,6 +211,8 @@ impl CellServices {
     pub fn start(&self, peers: &PeerNetwork) -> CommandResult<()> {
         self.jobs
             .spawn_for("settings", &self.settings, settings::run);
+        self.jobs
+            .spawn_for("void-settings", &self.settings, settings::drop_void_entries);
         peers.set_state(VERSION_KEY, env!("CARGO_PKG_VERSION"))?;
         self.messages.publish_entries(peers);
         self.jobs.spawn_for("events", &self.events, events::run);

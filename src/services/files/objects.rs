@@ -214,6 +214,7 @@ impl FilesStore {
         if exists {
             check_conditions(conditions, Some(id), exists)?;
             volume.limits().require_unprotected(id)?;
+            self.members.refuse_if_writer()?;
         }
 
         let written = WrittenEntry::default();

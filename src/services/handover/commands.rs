@@ -1,4 +1,4 @@
-//! Declares and serves `cellfs node drain`, `leave` and `forget`.
+//! Declares and serves `cellfs node drain` and `leave`, and the questions before `forget`.
 
 use std::sync::Arc;
 
@@ -11,7 +11,6 @@ use serde::{Deserialize, Serialize};
 use super::HandoverService;
 use super::reports::{HandoverProgress, LossReport};
 use super::rules::HandoverGoal;
-use crate::members::commands::MemberEntry;
 use crate::members::find_member;
 
 /// Leaves the cell once other members hold the local data.
@@ -22,17 +21,6 @@ pub struct LeaveCommand {
     pub force: bool,
 }
 command!(LeaveCommand, "leave" => (), NO_TIMEOUT, ENDS_WITH_CLIENT, ENDS_NODE);
-
-/// Removes a node from the cell.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct ForgetCommand {
-    /// The node's id, id prefix or name.
-    pub node: String,
-    /// Whether to forget a voter although no majority can replace it.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub force: bool,
-}
-command!(ForgetCommand, "forget" => MemberEntry, NO_TIMEOUT);
 
 /// Returns the progress of a node that goes, or null if that node cannot be asked.
 #[derive(Debug, Serialize, Deserialize)]
@@ -71,9 +59,7 @@ impl HandoverService {
         table.add(self, |this, LeaveCommand { force }| async move {
             this.leaving.leave(force).await
         });
-        table.add(self, |this, ForgetCommand { node, force }| async move {
-            this.forget(&node, force).await
-        });
+        self.forgetting.serve_commands(table);
         table.add(self, |this, HandoverCommand { node }| async move {
             Ok(this.giver.progress_of(this.find_subject(node)?).await)
         });

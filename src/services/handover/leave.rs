@@ -180,7 +180,18 @@ impl LeaveService {
                 "`cellfs node leave --force` confirms; `cellfs umount --all` only stops the node",
             ));
         }
-        if !self.members.is_read_only && members.iter().all(|member| member.read_only) {
+        let is_administrator = |node| self.members.may_administer(node);
+        let has_writers = members.iter().any(|member| !member.read_only);
+        if has_writers
+            && is_administrator(self.members.id())
+            && !members.iter().any(|member| is_administrator(member.node))
+        {
+            let why = "no administrator would remain, and writers cannot invite or forget anyone";
+            return Err(
+                CommandError::failed(why).hint(format!("invite an administrator; {FORCE_HINT}"))
+            );
+        }
+        if !self.members.is_read_only && !has_writers {
             let why = "only read-only members would remain, and they cannot invite anyone";
             return Err(CommandError::failed(why)
                 .hint(format!("invite a member that may write; {FORCE_HINT}")));
@@ -188,7 +199,7 @@ impl LeaveService {
         Ok(())
     }
 
-    /// Waits until a member that may write has the settings that this node changed.
+    /// Waits until another member has the settings that this node changed.
     async fn hand_over_settings(&self) -> CommandResult<()> {
         let began = Instant::now();
         while !self.members.is_read_only
@@ -200,7 +211,13 @@ impl LeaveService {
         {
             let unconfirmed = self.settings.spread().await?;
             let mut writers = self.members.others();
-            writers.retain(|writer| !writer.read_only);
+            // Only a member with the same role can pass on the settings of a former member.
+            let own = self
+                .members
+                .current()
+                .into_iter()
+                .find(|member| member.node == self.members.id());
+            writers.retain(|writer| writer.role >= own.as_ref().and_then(|own| own.role));
             if writers
                 .iter()
                 .any(|writer| unconfirmed.iter().all(|other| other.node != writer.node))

@@ -120,7 +120,11 @@ impl HealthService {
         let states = peers.map(|peers| peers.states()).unwrap_or_default();
         let free_bytes = self.events.report_disk_space().map(|disk| disk.free_bytes);
         let mut warnings = self.warnings();
+        warnings.extend(self.members.describe_disputes());
+        warnings.extend(self.members.describe_clones());
         warnings.extend(self.members.refusal_warnings());
+        warnings.extend(self.backups.list_problems());
+        warnings.extend(self.backups.describe_waiting());
         warnings.extend(self.rule_switch.describe_old_members());
         warnings.extend(self.read_only_warnings());
         warnings.extend(self.events.failure());

@@ -195,7 +195,7 @@ impl RetentionService {
         };
         let mut unreached = Vec::new();
         if request.change.is_some() && !request.dry_run {
-            self.members.refuse_if_read_only()?;
+            self.members.require_administrator()?;
             unreached = self
                 .inventory
                 .store_policy(volume.name(), setting, request.history.as_deref())

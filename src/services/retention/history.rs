@@ -157,7 +157,7 @@ impl HistoryCutter {
         // Only one node of a connected group cuts, so that the group makes no competing cuts.
         let goes_first = |node: &_| {
             *node < self.members.id()
-                && self.members.may_write(*node)
+                && self.members.may_administer(*node)
                 && self.roles.hosts_volume(*node, volume.name())
         };
         let is_waiting = schedule
@@ -196,9 +196,9 @@ impl HistoryCutter {
         // The next review of the local history is due at once.
         lock(&self.inquiry.reviews).remove(volume.name());
         let rule = self.inventory.stored_history_rule(volume.name());
-        let Some(rule) =
-            rule.filter(|_| !self.members.is_read_only && !volume.is_waiting_for_space())
-        else {
+        let Some(rule) = rule.filter(|_| {
+            self.members.may_administer(self.members.id()) && !volume.is_waiting_for_space()
+        }) else {
             return Ok(None);
         };
         let settings = self.settings.current();

@@ -12,6 +12,7 @@ use cellfs_base::sync::lock;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_model::record::local_history::LocalHistory;
 use cellfs_model::record::removal::HistoryRemovals;
+use cellfs_network::peers::PeerEvent;
 use cellfs_volume::removal::HistoryRule;
 use cellfs_volume::{Volume, VolumeResult};
 
@@ -71,6 +72,15 @@ impl RepositoryPruner {
         self.state.removals_changed.notify_one();
     }
 
+    /// Wakes the task after a change of the membership, because a revocation can make purges void.
+    pub(crate) fn observe(&self, event: &PeerEvent) {
+        if matches!(event, PeerEvent::MembershipChanged)
+            && self.state.has_removals.load(Ordering::Relaxed)
+        {
+            self.state.removals_changed.notify_one();
+        }
+    }
+
     /// Removes from the disk what the volume's cuts and purges allow to go.
     pub(crate) async fn remove_objects(
         self: &Arc<Self>,
@@ -80,6 +90,9 @@ impl RepositoryPruner {
             return Ok(());
         }
         let _one_at_a_time = self.state.removal.lock().await;
+        volume
+            .remover()
+            .set_purge_authors(self.inquiry.members.list_purge_authors());
         let removed = async {
             // A prune would take the manifests of content that the node cannot see.
             ContentDisk(&self.keep.options.state).require_presence()?;

@@ -135,7 +135,7 @@ impl PurgeService {
             report.purges = self.tracker.list_purges(&volume, &[]).await?;
             return Ok(report);
         };
-        self.members.refuse_if_read_only()?;
+        self.members.require_administrator()?;
         cellfs_base::git_program::require_git()?;
         if request.accept {
             let accepted = self

@@ -127,8 +127,11 @@ pub struct PurgeNodeState {
     pub node: String,
     /// The node's name.
     pub name: String,
-    /// `done`, `working`, `in-use`, `held` or `away`.
+    /// `done`, `working`, `in-use`, `held`, `void` or `away`.
     pub state: String,
+    /// If the node keeps backups that hold the purge: the Unix time by which they have expired, if the node keeps running.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub in_backups_until: Option<u64>,
 }
 
 /// A policy, and its effect on the large content of one node.

@@ -65,6 +65,7 @@ pub(super) fn list_covering_purges(
         // An edit is the present content, which a purge of old versions leaves alone.
         if (is_whole || kind == DraftKind::Upload)
             && removals.extended_by(note).is_none()
+            && !removals.void.contains(&note.to)
             && VolumePath::new(&order.label).is_ok_and(|top| path.starts_with(&top))
         {
             notes.push(note.to);

@@ -23,6 +23,7 @@
 //! triggers a flush. Reads open and close the file.
 
 mod absorb;
+mod backup;
 mod container;
 mod disk;
 mod flush;
@@ -39,7 +40,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, RwLock};
 
 use container::ChunkContainer;
@@ -305,6 +306,8 @@ pub struct ChunkStore {
     scrub: Mutex<Option<maintenance::ScrubCursor>>,
     damage: AtomicU64,
     pack_bytes_max: u64,
+    /// Set while backups link the packs.
+    uses_only_packs: AtomicBool,
 }
 
 impl ChunkStore {
@@ -334,6 +337,7 @@ impl ChunkStore {
             filling: RwLock::default(),
             scrub: Mutex::default(),
             damage: AtomicU64::new(0),
+            uses_only_packs: AtomicBool::new(false),
             pack_bytes_max,
         };
         store.restore_returned_containers();

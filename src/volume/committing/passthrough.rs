@@ -24,12 +24,12 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, MutexGuard};
 
 use cellfs_base::id::FileId;
+use cellfs_base::io_error::if_present;
 use cellfs_base::stamp::Dot;
 use cellfs_base::{clock, sys};
 use cellfs_model::record::change::{PENDING_DOT, RecordChange};
 
 use super::commit::CommittedBlobs;
-use crate::error::if_present;
 use crate::inodes::inode::{
     DirtyState, InodeContent, InodeNumber, PageCacheState, PassthroughBinding, PassthroughState,
     VolumeInode,

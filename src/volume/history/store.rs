@@ -27,6 +27,7 @@ use cellfs_storage::git::repo::BareRepo;
 
 use super::ancestry::HeadAncestry;
 use super::chain::{CommitContext, CommitStorage, PreparedCommit};
+use super::deletion_guard::DeletionGuard;
 use super::derive;
 use super::view::View;
 use super::warnings::VolumeWarnings;
@@ -59,6 +60,8 @@ pub struct VolumeStore {
     /// Set once the cell has switched to the latest merge rules. Absent during recovery, so that a
     /// repeated recovery makes the same commit.
     has_switched: OnceLock<Arc<AtomicBool>>,
+    /// Set on a node that keeps backups.
+    pub(crate) deletion_guard: OnceLock<Box<dyn DeletionGuard>>,
 }
 
 impl VolumeStore {
@@ -85,6 +88,7 @@ impl VolumeStore {
             ref_table: Mutex::default(),
             arrivals: times::ArrivalWatch::default(),
             has_switched: OnceLock::new(),
+            deletion_guard: OnceLock::new(),
         }
     }
 

@@ -25,6 +25,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use cellfs_base::id::Oid;
+use cellfs_base::io_error::if_present;
 use cellfs_base::sync::lock;
 use cellfs_model::record::model::FileKind;
 use cellfs_storage::chunk::cut::KnownChunks;
@@ -35,7 +36,6 @@ use cellfs_storage::git::objects::ObjectStore;
 use super::hashing::PassLimits;
 use super::in_place::in_place_bytes_min;
 use super::{LargeFiles, container_check, read_manifest_node};
-use crate::error::if_present;
 use crate::inodes::inode::{InodeContent, InodeNumber};
 use crate::inodes::overlay_file::{FreezeState, OverlayFile};
 use crate::{Volume, VolumeResult};

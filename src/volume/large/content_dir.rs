@@ -13,11 +13,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use cellfs_base::id::FileId;
+use cellfs_base::io_error::if_present;
 use cellfs_base::{clock, disk_space, durable};
 use cellfs_storage::chunk::store::ChunkStore;
 
 use super::retained::RetainedFileLog;
-use crate::error::if_present;
 use crate::journal::entry::{JournalEntry, JournalPatch, bound_overlays};
 use crate::{VolumeError, VolumeResult};
 

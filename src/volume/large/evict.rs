@@ -50,6 +50,15 @@ impl LargeFiles {
         write_lock(&self.eviction_lock)
     }
 
+    /// Returns whether the deletion of these files must wait for a backup.
+    pub fn needs_backup(&self, heads: &[Oid]) -> bool {
+        self.store.deletion_guard.get().is_some_and(|guard| {
+            let mut whole = heads.to_vec();
+            whole.retain(|head| self.is_complete(head).unwrap_or(false));
+            !guard.has_files(&whole)
+        })
+    }
+
     /// Takes files from `heads` until a batch is full. Returns `None` if no file is left.
     pub(crate) fn next_batch(
         &self,
@@ -152,6 +161,10 @@ impl Volume {
     /// # Errors
     /// Fails on a store error. The remaining files stay cached-only.
     pub fn evict(&self, heads: Vec<Oid>, known: &KnownFilesFn) -> VolumeResult<Vec<Oid>> {
+        if self.large.needs_backup(&heads) {
+            return Ok(Vec::new());
+        }
+
         let mut gone = Vec::new();
         let mut heads = heads
             .into_iter()

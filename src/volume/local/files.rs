@@ -7,10 +7,11 @@ use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 
+use cellfs_base::io_error::if_present;
 use cellfs_base::sync::lock;
 use rustix::fs::{Mode, OFlags};
 
-use super::{LocalInodeTable, LocalParent, LocalTree, if_present, local_error};
+use super::{LocalInodeTable, LocalParent, LocalTree, local_error};
 use crate::VolumeResult;
 use crate::inodes::inode::InodeNumber;
 

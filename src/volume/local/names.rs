@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use cellfs_base::durable;
 use cellfs_base::id::FileId;
+use cellfs_base::io_error::if_present;
 use cellfs_base::name::EntryName;
 use cellfs_base::sync::{lock, write_lock};
 use cellfs_model::record::model::FileKind;
@@ -19,7 +20,7 @@ use rustix::fs::{CWD, FileType, Mode, OFlags, RenameFlags};
 
 use super::{
     LocalInode, LocalInodeTable, LocalName, LocalParent, LocalStat, LocalTree, StagedFile,
-    UNLINKED_DIR, if_present, local_error,
+    UNLINKED_DIR, local_error,
 };
 use crate::VolumeResult;
 use crate::inodes::inode::InodeNumber;

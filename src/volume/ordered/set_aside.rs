@@ -11,6 +11,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use cellfs_base::id::LeaseId;
+use cellfs_base::io_error::if_present;
 use cellfs_base::path::VolumePath;
 use cellfs_base::{calendar, clock, durable};
 use cellfs_model::merge::databases;
@@ -21,7 +22,6 @@ use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 use crate::committing::commit::CommitScope;
 use crate::committing::holds::HoldCause;
 use crate::committing::worker::VolumeWorker;
-use crate::error::if_present;
 use crate::history::changes::ViewComparison;
 use crate::inodes::inode::VolumeInode;
 use crate::inodes::inode_table::{CacheInvalidation, InodeTable};

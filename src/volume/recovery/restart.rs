@@ -23,6 +23,7 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::Instant;
 
 use cellfs_base::id::{FileId, Oid};
+use cellfs_base::io_error::if_present;
 use cellfs_base::name::EntryName;
 use cellfs_model::record::model::{FileKind, oid_bytes};
 use cellfs_storage::git::objects::{ObjectKind, id_of};
@@ -31,7 +32,7 @@ use serde::{Deserialize, Serialize};
 
 use super::recover::restore_objects;
 use crate::committing::worker::VolumeWorker;
-use crate::error::{VolumeError, if_present};
+use crate::error::VolumeError;
 use crate::inodes::inode::{InodeContent, InodeNumber, VolumeInode};
 use crate::inodes::inode_table::{ForgottenInode, InodeTable};
 use crate::inodes::ordering::proposal::PendingProposal;

@@ -157,6 +157,10 @@ impl Volume {
         order: &ExpiryOrder,
         known: &KnownFilesFn,
     ) -> VolumeResult<Vec<Oid>> {
+        if self.large.needs_backup(&order.heads) {
+            return Ok(Vec::new());
+        }
+
         self.journal.sync(self.journal.last())?;
         let mut deleted = Vec::new();
         let mut heads = order.heads.iter().copied();

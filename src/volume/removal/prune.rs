@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cellfs_base::id::Oid;
+use cellfs_base::io_error::if_present;
 use cellfs_base::sync::lock;
 use cellfs_model::record::commit;
 use cellfs_model::record::local_history::LocalHistory;
@@ -26,7 +27,7 @@ use super::live::{LiveObjects, PurgedBlobs};
 use super::local_history::LocalHistoryPlan;
 use super::{HistoryRemover, PRUNED_FILE, write_ids};
 use crate::VolumeResult;
-use crate::error::{VolumeError, if_present};
+use crate::error::VolumeError;
 use crate::history::view::{HeadInfo, View};
 
 /// New fetches and pushes wait this long for the running ones, before the prune steps back.

@@ -76,6 +76,7 @@ impl Volume {
         if kept.cut.absent.is_empty() || kept.cut.points.is_empty() {
             return Ok(false);
         }
+        self.store.require_backup_of_view()?;
         self.run_on_worker(move |worker| worker.volume.remover.commit_cut(worker, &planned, kept))?
     }
 
@@ -93,6 +94,7 @@ impl Volume {
     /// # Errors
     /// Fails on an object store or journal error, without any effect.
     pub fn commit_purge(&self, selection: PurgeSelection, plan: PurgePlan) -> VolumeResult<bool> {
+        self.store.require_backup_of_view()?;
         let commit = move |worker: &mut VolumeWorker<'_>| {
             worker
                 .volume

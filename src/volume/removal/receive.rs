@@ -99,6 +99,27 @@ impl HistoryRemover {
         Ok(received)
     }
 
+    /// Fails if heads bring a cut or a purge that must wait for a backup. An export withholds purged content, so a
+    /// backup after their admission would be too late.
+    pub(crate) fn require_backup_before(&self, ids: &[Oid]) -> VolumeResult<()> {
+        if !self.store.waits_for_backups() {
+            return Ok(());
+        }
+        let view = self.store.view();
+        let mut heads = derive::read_heads(self.store.source(&view), ids)?;
+        heads.retain(|head| {
+            head.state.refs != view.state.refs && !view.contains(&[head.stamp.dot()])
+        });
+        let theirs = HistoryRemovals::read(&*view.stage, heads.iter().map(|head| head.state.refs))?;
+        // A modified program can give a note any stamp, so the notes themselves are compared.
+        let own = self.removals()?;
+        let is_new = |note| !own.notes().any(|known| known == note);
+        if !view.heads.is_empty() && theirs.notes().any(is_new) {
+            self.store.require_backup_of_view()?;
+        }
+        Ok(())
+    }
+
     /// Fails if a version that is new in `head` has purged content that did not arrive.
     fn check_new_versions(
         &self,

@@ -6,7 +6,8 @@ use cellfs_base::readable::format_seconds;
 use cellfs_services::health::commands::StatusCommand;
 use cellfs_services::health::reports::NodeStatus;
 use cellfs_services::members::commands::{
-    AdmitCommand, InviteCommand, MembersCommand, ReadOnlyInviteCommand,
+    AdmitCommand, InviteCommand, MemberRole, MembersCommand, ReadOnlyInviteCommand,
+    WriterInviteCommand,
 };
 use cellfs_services::ordering::reports::OrderingStatus;
 use maud::{Markup, html};
@@ -38,7 +39,11 @@ pub(crate) async fn show(request: &PageRequest) -> PageResult<PageView> {
                 label { "The invitation is valid for" select name="expires" {
                     option value="1h" { "1 hour" } option value="24h" selected { "1 day" } option value="7d" { "1 week" }
                 } }
-                label.check { input type="checkbox" name="read-only"; "The machine may only read" }
+                label { "The machine may" select name="role" {
+                    option value="admin" selected { "Change files, members and settings (admin)" }
+                    option value="writer" { "Change files (writer)" }
+                    option value="reader" { "Only read (reader)" }
+                } }
                 div.actions { button.primary { "Create an invitation" } }
             }
             form.card.stacked method="get" action="admit" {
@@ -51,7 +56,7 @@ pub(crate) async fn show(request: &PageRequest) -> PageResult<PageView> {
         section #members.card data-live {
             h2 { "Machines" }
             table.records {
-                thead { tr { th { "Name" } th { "State" } th { "Address" } th { "Since" } th { span.unseen { "Actions" } } } }
+                thead { tr { th { "Name" } th { "State" } th { "Role" } th { "Address" } th { "Since" } th { span.unseen { "Actions" } } } }
                 tbody { @for member in &members { tr {
                     th scope="row" { (name(&member.name)) }
                     td { @match &*member.state {
@@ -61,6 +66,7 @@ pub(crate) async fn show(request: &PageRequest) -> PageResult<PageView> {
                         "left" => (badge("gray", "Left")),
                         _ => (badge("gray", "Forgotten")),
                     } }
+                    td data-label="Role" { @if let Some(role) = member.role { (role) } }
                     td data-label="Address" { @if let Some(address) = &member.addr { (address) } }
                     td data-label="Since" { @if member.since > 0 { (time(member.since)) } }
                     td.end { @if let Some(code) = &member.code {
@@ -138,11 +144,16 @@ pub(crate) async fn invite(request: &PageRequest) -> PageResult<ActionOutcome> {
         expires_s,
         only_token: false,
     };
-    let (ticket, outdated) = if request.fields.has("read-only") {
+    let role = request.parsed("role", "role", str::parse::<MemberRole>)?;
+    // A page of an earlier release, or a script, sends `read-only`.
+    let (ticket, outdated) = if role == Some(MemberRole::Reader) || request.fields.has("read-only")
+    {
         request
             .run(ReadOnlyInviteCommand(command))
             .await
             .map(|invitation| (invitation.ticket, invitation.outdated))?
+    } else if role == Some(MemberRole::Writer) {
+        (request.run(WriterInviteCommand(command)).await?, Vec::new())
     } else {
         (request.run(command).await?, Vec::new())
     };
@@ -160,7 +171,7 @@ pub(crate) fn ask_admit(request: &PageRequest) -> PageResult<PageView> {
     let fields = html! {
         p { "Admit it only if the screen of your new machine shows exactly this code:" }
         p.pairing { (name(&code)) }
-        p.muted { "A member can read and change all files." }
+        p.muted { "The machine becomes an administrator, which can read and change all files, members and settings." }
     };
     let action = PageAddress::new("admit").with("code", code);
     let button = html! { button.primary { "Admit" } };

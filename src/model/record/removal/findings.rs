@@ -131,14 +131,35 @@ impl HistoryRemovals {
         })
     }
 
-    /// Returns the purged blobs that every node stores for the sake of kept versions. From the next
-    /// cut on, only the commits that stay keep such a blob.
+    /// Returns the purged blobs that every node stores for the sake of kept versions, and those that only void purges
+    /// list. From the next cut on, only the commits that stay keep the blob of a kept version.
     #[must_use]
     pub fn spared_blobs(&self) -> HashSet<Oid> {
         let recent = self.kept_versions();
         let recent = recent.filter(|noted| self.stand_in(noted.note.stamp.dot()).is_none());
         let blobs = recent.map(|noted| noted.version.blob);
-        blobs.filter(|id| self.objects.blobs.contains(id)).collect()
+        let mut spared: HashSet<Oid> = blobs.filter(|id| self.objects.blobs.contains(id)).collect();
+        spared.extend(self.void_blobs());
+        spared
+    }
+
+    /// Returns the blobs that no purge lists except void ones.
+    #[must_use]
+    pub fn void_blobs(&self) -> HashSet<Oid> {
+        if self.void.is_empty() {
+            return HashSet::new();
+        }
+        let blobs_of = |is_void: bool| -> HashSet<Oid> {
+            let purges = self
+                .purges
+                .iter()
+                .filter(|(note, _)| self.void.contains(&note.to) == is_void);
+            purges
+                .flat_map(|(_, order)| &order.blobs)
+                .copied()
+                .collect()
+        };
+        &blobs_of(true) - &blobs_of(false)
     }
 
     /// Returns the path and the blob of each version that a user has accepted for a purge.

@@ -23,6 +23,7 @@ use crate::peers::links::hello::{
 use crate::peers::membership::cell::sanitize_name;
 use crate::peers::membership::key::{self, NodeKey};
 use crate::peers::membership::membership_log::MembershipLog;
+use crate::peers::membership::revocation_exchange::{MESSAGE_BYTES_MAX, RevocationMessage};
 use crate::peers::membership::statement::{
     CHAIN_MAX, ForgetStatement, LeaveStatement, MemberCertificate, NODE_NAME_BYTES_MAX,
     SignedStatement, StatementBody,
@@ -175,7 +176,7 @@ pub fn check_join(bytes: &[u8]) -> bool {
         JoinMethod::Signed { signature, .. } | JoinMethod::Secret { signature } => {
             assert!(!key::verify(founder, b"a session", signature));
         }
-        JoinMethod::Code => {}
+        JoinMethod::Code | JoinMethod::Revocations => {}
     }
 
     // The name of a waiting joiner reaches the other members as text.
@@ -205,6 +206,7 @@ pub fn join_seeds() -> Vec<Vec<u8>> {
             signature: signature.clone(),
         },
         JoinMethod::Secret { signature },
+        JoinMethod::Revocations,
     ];
     let encode = |method| {
         encode_opening(&JoinRequest {
@@ -214,6 +216,34 @@ pub fn join_seeds() -> Vec<Vec<u8>> {
         })
     };
     methods.map(encode).into()
+}
+
+/// Checks the revocations that a forgotten node shows, which must change no member.
+pub fn check_revocations(mut bytes: &[u8]) -> bool {
+    let Some(message) = read_frame::<RevocationMessage>(&mut bytes, MESSAGE_BYTES_MAX) else {
+        return false;
+    };
+    // A node that has only heard of a revocation examines the evidence against it.
+    let mut log = MembershipLog::new(CELL.log.cell());
+    let known = CELL
+        .log
+        .statements()
+        .map(|(_, statement)| statement.clone());
+    log.receive(CELL.newcomer, known.collect(), u64::MAX)
+        .expect("the log has room");
+    log.hear_refused(CELL.newcomer, CELL.refused[0], &message.revocations, 0);
+    assert_eq!(
+        (log.digest(), log.list_disputes()),
+        (CELL.log.digest(), Vec::new())
+    );
+    assert!(!log.is_revoked_by(CELL.newcomer, &message.revocations));
+    true
+}
+
+/// Returns a message with a revocation, and one without.
+pub fn revocation_seeds() -> Vec<Vec<u8>> {
+    let encode = |peer| encode_frame(&(CELL.log.revocations_for(CELL.log.cell(), peer), 1_u64));
+    CELL.refused.map(encode).into()
 }
 
 /// Checks the answer that a joiner gets.
@@ -278,6 +308,7 @@ pub fn statement_seeds() -> Vec<Vec<u8>> {
     let bodies = vec![
         certificate,
         StatementBody::ReadOnlyCertificate(make_certificate(cell, writer, reader)),
+        StatementBody::WriterCertificate(make_certificate(cell, writer, NodeId([10; 32]))),
         StatementBody::Leave(LeaveStatement {
             cell,
             subject: writer,

@@ -34,7 +34,7 @@ use crate::peers::links::hello::{HandshakeAbort, read_preamble};
 use crate::peers::links::link::LinkRequestKind;
 use crate::peers::membership::membership_log::MemberStatus;
 use crate::peers::membership::statement::NODE_NAME_BYTES_MAX;
-use crate::peers::membership::{cell, secret};
+use crate::peers::membership::{cell, revocation_exchange, secret};
 use crate::peers::wire::{read_frame, write_frame};
 
 /// Time allowed for the joiner to read the response.
@@ -76,6 +76,9 @@ pub(crate) async fn serve_join(
             redemption::redeem_signed(&core, &conn, &request, name, signature).await
         }
         JoinMethod::Secret { signature } => secret::redeem(&core, &conn, &request, signature).await,
+        JoinMethod::Revocations => {
+            return revocation_exchange::answer(&core, &conn, send, recv).await;
+        }
         JoinMethod::Code => {
             match by_code(&core, &conn, &request, addr, &mut send, recv, slot).await {
                 Some(answer) => answer,
@@ -122,7 +125,7 @@ async fn by_token(
     }
     let issuer = core.with_log(|r| {
         let mut all = r.statuses().keys().copied();
-        all.find(|n| name.names_issuer(*n) && r.may_write(*n))
+        all.find(|n| name.names_issuer(*n) && r.may_administer(*n))
     });
     let link = OptionFuture::from(issuer.map(|issuer| demand::reach(core, issuer)));
     let Some(Some(link)) = link.await else {

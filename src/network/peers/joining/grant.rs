@@ -51,6 +51,9 @@ pub(crate) enum JoinMethod {
         /// The signature of [`session_challenge`] by the secret's key.
         signature: Vec<u8>,
     },
+    /// The caller does not join. One of the two nodes refuses the other, and they exchange their revocations.
+    /// Earlier releases refuse this variant as malformed.
+    Revocations,
 }
 
 /// The joiner's request.

@@ -169,7 +169,8 @@ mod tests {
     async fn uses_are_counted_across_restarts() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("invites");
-        let token = InviteToken::generate(NodeId([1; 32])).unwrap();
+        let token =
+            InviteToken::generate(NodeId([1; 32]), crate::peers::MemberRole::Admin).unwrap();
         let name = token.public();
         let a = NodeId([2; 32]);
         let b = NodeId([3; 32]);
@@ -189,7 +190,9 @@ mod tests {
             Err(PeerRefusal::TicketUsedUp)
         );
         assert_eq!(ledger.token(&name), Some(token));
-        let other = InviteToken::generate(NodeId([1; 32])).unwrap().public();
+        let other = InviteToken::generate(NodeId([1; 32]), crate::peers::MemberRole::Admin)
+            .unwrap()
+            .public();
         assert_eq!(
             ledger.spend(&other, c, 1).await,
             Err(PeerRefusal::TokenWrong)
@@ -200,7 +203,8 @@ mod tests {
     async fn default_ticket_is_reused_until_redeemed_or_old() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("invites");
-        let token = InviteToken::generate(NodeId([1; 32])).unwrap();
+        let token =
+            InviteToken::generate(NodeId([1; 32]), crate::peers::MemberRole::Admin).unwrap();
         let mut ledger = InviteLedger::load(path.clone()).unwrap();
         assert_eq!(ledger.default_ticket(0), None);
         ledger.issue(token, 1, 100, 10).await.unwrap();

@@ -18,6 +18,7 @@ use super::grant::{
 };
 use super::invites::InviteLedger;
 use super::ticket::TokenName;
+use super::ticket_list;
 use super::verifier::TicketTerms;
 use crate::peers::connections::silence::limit_silence;
 use crate::peers::connections::streams::{RecvStream, SendStream};
@@ -27,6 +28,7 @@ use crate::peers::error::PeerRefusal;
 use crate::peers::membership::cell;
 use crate::peers::membership::key;
 use crate::peers::membership::membership_log::MemberStatus;
+use crate::peers::membership::role::MemberRole;
 use crate::peers::wire::{read_frame, write_frame};
 
 /// Redeems a token for a joiner connected to the member `via`.
@@ -94,8 +96,9 @@ pub(crate) async fn redeem_signed(
     let challenge = session_challenge(&exporter, joiner, core.me);
     let is_proved = |terms: &TicketTerms| key::verify(terms.public_key, &challenge, signature);
     let terms = lock(&core.verifiers).terms(name);
-    let terms = terms.filter(|_| !core.with_log(|r| r.is_read_only(core.me)));
-    let Some(terms) = terms.filter(|terms| core.may_write(terms.issuer) && is_proved(terms)) else {
+    let terms = terms.filter(|_| core.may_administer(core.me));
+    let Some(terms) = terms.filter(|terms| core.may_administer(terms.issuer) && is_proved(terms))
+    else {
         return JoinResponse::refuse(PeerRefusal::IssuerUnreachable);
     };
     // A connected issuer counts the uses exactly, so the joiner must try that way again.
@@ -115,8 +118,11 @@ async fn admit_joiner(
     joiner: NodeId,
     request: &JoinRequest,
 ) -> Result<JoinGrant, PeerRefusal> {
-    let is_read_only = terms.name.is_read_only(terms.issuer);
-    if is_read_only && !request.addrs.contains(&KNOWS_READ_ONLY) {
+    let role = terms
+        .name
+        .role(terms.issuer)
+        .ok_or(PeerRefusal::TokenWrong)?;
+    if role != MemberRole::Admin && !request.addrs.contains(&KNOWS_READ_ONLY) {
         // An older joiner shows this refusal as advice to upgrade. The ticket stays unused.
         return Err(PeerRefusal::Malformed);
     }
@@ -125,8 +131,11 @@ async fn admit_joiner(
         Some(MemberStatus::Member { .. }) => return Ok(grant(core)),
         Some(MemberStatus::Left { .. }) | None => {}
     }
-    if !core.may_write(core.me) {
+    if !core.may_administer(core.me) {
         return Err(PeerRefusal::VoidCertificate);
+    }
+    if core.with_log(|log| ticket_list::is_revoked(log, terms.serial())) {
+        return Err(PeerRefusal::TicketRevoked);
     }
     core.check_chain_length()?;
     let now_s = clock::now_ms() / 1000;
@@ -151,7 +160,7 @@ async fn admit_joiner(
         joiner,
         &request.name,
         terms.serial(),
-        is_read_only,
+        role,
     );
     core.record(statement).await.map_err(failed)?;
     Ok(grant(core))

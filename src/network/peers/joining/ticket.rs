@@ -4,7 +4,7 @@
 //! truncated or mistyped line from a wrong token. A token holds a prefix of the issuer's key, so
 //! any member can forward the token to the issuer.
 //!
-//! The token of a read-only ticket holds that prefix with all bits inverted. Older releases find no
+//! The token for a reader or a writer holds that prefix with some bits inverted. Older releases find no
 //! issuer for such a token, so they cannot redeem it for a certificate with full rights.
 
 use std::collections::HashSet;
@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::peers::error::PeersError;
 use crate::peers::membership::key::{self, NodeKey};
+use crate::peers::membership::role::MemberRole;
 use crate::peers::wire;
 
 /// The prefix of every ticket.
@@ -49,18 +50,12 @@ impl fmt::Debug for InviteToken {
 }
 
 impl InviteToken {
-    /// Generates a random token for `issuer`.
-    pub(crate) fn generate(issuer: NodeId) -> Result<Self, PeersError> {
+    /// Generates a random token with which `issuer` grants a role.
+    pub(crate) fn generate(issuer: NodeId, role: MemberRole) -> Result<Self, PeersError> {
         Ok(Self {
-            issuer: hint(issuer),
+            issuer: hint(issuer, role),
             secret: key::random()?,
         })
-    }
-
-    /// Turns a new token into the token of a read-only ticket.
-    pub(crate) fn into_read_only(self) -> Self {
-        let issuer = self.issuer.map(|byte| !byte);
-        Self { issuer, ..self }
     }
 
     /// Returns the token's public name, safe to send to an unauthenticated node.
@@ -124,17 +119,24 @@ pub(crate) struct TokenName {
 impl TokenName {
     /// Returns whether the issuer hint matches `node`.
     pub(crate) fn names_issuer(&self, node: NodeId) -> bool {
-        self.issuer == hint(node) || self.is_read_only(node)
+        self.role(node).is_some()
     }
 
-    /// Returns whether the token belongs to a read-only ticket of `issuer`.
-    pub(crate) fn is_read_only(&self, issuer: NodeId) -> bool {
-        self.issuer == hint(issuer).map(|byte| !byte)
+    /// Returns the role that the token grants, if `issuer` has issued it.
+    pub(crate) fn role(&self, issuer: NodeId) -> Option<MemberRole> {
+        let mut roles = MemberRole::ALL.into_iter();
+        roles.find(|role| self.issuer == hint(issuer, *role))
     }
 }
 
-fn hint(node: NodeId) -> [u8; ISSUER_HINT_BYTES] {
-    node.0.first_chunk().copied().unwrap_or_default()
+fn hint(node: NodeId, role: MemberRole) -> [u8; ISSUER_HINT_BYTES] {
+    let mask = match role {
+        MemberRole::Admin => 0,
+        MemberRole::Writer => 0x55,
+        MemberRole::Reader => 0xff,
+    };
+    let prefix: [u8; ISSUER_HINT_BYTES] = node.0.first_chunk().copied().unwrap_or_default();
+    prefix.map(|byte| byte ^ mask)
 }
 
 /// A node id with network addresses.
@@ -237,7 +239,7 @@ mod tests {
                 node: issuer,
                 addrs: vec!["127.0.0.1:1".parse().unwrap(), "[::1]:2".parse().unwrap()],
             }],
-            token: InviteToken::generate(issuer).unwrap(),
+            token: InviteToken::generate(issuer, MemberRole::Admin).unwrap(),
             expires_s: 9,
         }
     }

@@ -46,7 +46,7 @@ impl TicketTerms {
     /// The serial of every certificate that this ticket grants: 48 bits identify the ticket, and the low 16 bits hold
     /// the ticket's number of uses. The membership log thereby counts the uses.
     pub(crate) fn serial(&self) -> u64 {
-        (short_id(&self.name) << 16) | u64::from(self.uses & 0xffff)
+        serial_prefix(&self.name) | u64::from(self.uses & 0xffff)
     }
 
     fn signed_bytes(&self, cell: NodeId) -> Vec<u8> {
@@ -58,6 +58,11 @@ impl TicketTerms {
 /// The number of nodes that may hold a certificate with this serial.
 pub(crate) fn allowed_uses(serial: u64) -> usize {
     usize::try_from(serial & 0xffff).unwrap_or(0).max(1)
+}
+
+/// The serial of a ticket, without its number of uses.
+pub(crate) fn serial_prefix(name: &TokenName) -> u64 {
+    short_id(name) << 16
 }
 
 fn short_id(name: &TokenName) -> u64 {
@@ -91,6 +96,11 @@ impl TicketVerifier {
 pub(crate) struct VerifierSet(BTreeMap<TokenName, TicketVerifier>);
 
 impl VerifierSet {
+    /// Iterates over the terms of all tickets.
+    pub(crate) fn all_terms(&self) -> impl Iterator<Item = TicketTerms> {
+        self.0.values().map(|verifier| verifier.terms)
+    }
+
     /// Returns the terms of a ticket.
     pub(crate) fn terms(&self, name: &TokenName) -> Option<TicketTerms> {
         self.0.get(name).map(|verifier| verifier.terms)
@@ -140,7 +150,7 @@ mod tests {
     fn only_the_issuer_can_make_or_change_a_verifier() {
         let [issuer, other] = [1, 2].map(|n| NodeKey::from_seed([n; 32]));
         let cell = issuer.node();
-        let token = InviteToken::generate(issuer.node()).unwrap();
+        let token = InviteToken::generate(issuer.node(), crate::peers::MemberRole::Admin).unwrap();
         let terms = TicketTerms::new(issuer.node(), &token, 3, 100);
         assert_eq!(allowed_uses(terms.serial()), 3);
         let mut verifier = TicketVerifier::sign(terms, &issuer, cell);

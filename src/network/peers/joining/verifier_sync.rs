@@ -104,8 +104,8 @@ pub(crate) async fn receive(
     let store = |mut verifiers: Vec<TicketVerifier>| async move {
         // A new member gets the same verifiers from every peer at once; check each signature once.
         verifiers.retain(|v| lock(&core.verifiers).terms(&v.terms.name).is_none());
-        // A read-only member must not displace real verifiers with its own.
-        verifiers.retain(|v| core.may_write(from) || core.may_write(v.terms.issuer));
+        // Other members must not displace real verifiers with their own.
+        verifiers.retain(|v| core.may_administer(from) || core.may_administer(v.terms.issuer));
         verifiers.retain(|v| v.is_authentic(core.cell));
         merge(core, verifiers).await;
         true
@@ -125,7 +125,7 @@ mod tests {
         let key = NodeKey::from_seed([1; 32]);
         let terms = TicketTerms::new(
             key.node(),
-            &InviteToken::generate(key.node()).unwrap(),
+            &InviteToken::generate(key.node(), crate::peers::MemberRole::Admin).unwrap(),
             1,
             2,
         );

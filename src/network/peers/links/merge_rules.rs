@@ -27,7 +27,7 @@ const TOO_OLD: PeerRefusal = PeerRefusal::Version {
 };
 
 impl PeerConfig {
-    fn has_switched(&self) -> bool {
+    pub(crate) fn has_switched(&self) -> bool {
         self.has_switched_rules.load(Ordering::SeqCst)
     }
 

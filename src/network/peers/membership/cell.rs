@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use super::files;
 use super::key::{self, NodeKey};
 use super::membership_log::{MemberStatus, MembershipLog};
+use super::role::MemberRole;
 use super::statement::{MemberCertificate, NODE_NAME_BYTES_MAX, SignedStatement, StatementBody};
 use crate::peers::error::{PeerRefusal, PeersError};
 use crate::peers::joining::ticket::ADDRS_MAX;
@@ -62,6 +63,10 @@ impl CellPaths {
     pub(crate) fn verifiers(&self) -> PathBuf {
         self.0.join("verifiers")
     }
+    pub(crate) fn disputes(&self) -> PathBuf {
+        self.0.join("disputes")
+    }
+
     pub(crate) fn generation(&self) -> PathBuf {
         self.0.join("generation")
     }
@@ -112,16 +117,23 @@ impl CellMembership {
         }
     }
 
+    /// Returns the cell of a state directory, even if its node is no member any more.
+    #[must_use]
+    pub fn stored_id(state_dir: &Path) -> Option<NodeId> {
+        let stored = read_checked::<StoredLog>(&CellPaths::new(state_dir).log());
+        Some(stored.ok()??.cell)
+    }
+
     /// The cell's id: the public key of its founder, or of its first secret.
     #[must_use]
     pub fn id(&self) -> NodeId {
         self.log.cell()
     }
 
-    /// Whether the node is a read-only member.
+    /// The node's role.
     #[must_use]
-    pub fn is_read_only(&self) -> bool {
-        self.log.is_read_only(self.me)
+    pub fn role(&self) -> MemberRole {
+        self.log.role(self.me).unwrap_or(MemberRole::Reader)
     }
 
     /// Whether the cell has no other member.
@@ -147,6 +159,10 @@ impl CellMembership {
         };
         let mut log = MembershipLog::new(stored.cell);
         log.add_trusted(stored.statements)?;
+        log.restore_disputes(
+            key.node(),
+            read_checked(&paths.disputes())?.unwrap_or_default(),
+        );
         let book = read_checked(&paths.book())?.unwrap_or_default();
         Ok(Some(Self {
             me: key.node(),
@@ -159,8 +175,10 @@ impl CellMembership {
     /// Writes log and addresses.
     pub(crate) fn store(&self) -> Result<(), PeersError> {
         files::private_dir(self.paths.dir())?;
-        // Verifiers of an earlier membership may belong to another cell.
-        let _usually_absent = std::fs::remove_file(self.paths.verifiers());
+        // The files of an earlier membership may belong to another cell.
+        for path in [self.paths.verifiers(), self.paths.disputes()] {
+            let _usually_absent = std::fs::remove_file(path);
+        }
         files::replace(&self.paths.book(), &book_bytes(&self.book))?;
         files::replace(&self.paths.log(), &log_bytes(&self.log))
     }
@@ -174,14 +192,14 @@ pub(crate) fn certificate(
     name: &str,
 ) -> Result<SignedStatement, PeersError> {
     let serial = u64::from_le_bytes(key::random()?);
-    let is_read_only = false;
+
     Ok(certificate_with_serial(
         issuer,
         cell,
         subject,
         name,
         serial,
-        is_read_only,
+        MemberRole::Admin,
     ))
 }
 
@@ -192,12 +210,12 @@ pub(crate) fn certificate_with_serial(
     subject: NodeId,
     name: &str,
     serial: u64,
-    is_read_only: bool,
+    role: MemberRole,
 ) -> SignedStatement {
-    let kind = if is_read_only {
-        StatementBody::ReadOnlyCertificate
-    } else {
-        StatementBody::Certificate
+    let kind = match role {
+        MemberRole::Reader => StatementBody::ReadOnlyCertificate,
+        MemberRole::Writer => StatementBody::WriterCertificate,
+        MemberRole::Admin => StatementBody::Certificate,
     };
     let body = kind(MemberCertificate {
         cell,

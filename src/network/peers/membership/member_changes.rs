@@ -1,4 +1,4 @@
-//! The changes that a node makes to the membership: tickets, admission, forgetting and leaving.
+//! The changes that a node makes to the membership: tickets, admission and leaving.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -7,14 +7,12 @@ use std::time::Duration;
 use cellfs_base::clock;
 use cellfs_base::id::NodeId;
 
-use super::statement::{
-    self, ForgetStatement, HEADS_BYTES_MAX, KEEP_MAX, LeaveStatement, SignedStatement,
-    StatementBody,
-};
+use super::role::MemberRole;
+use super::statement::{self, KEEP_MAX, LeaveStatement, SignedStatement, StatementBody};
 use crate::peers::PeerNetwork;
 use crate::peers::error::{PeerRefusal, PeersError};
 use crate::peers::joining::ticket::{InviteTicket, InviteToken, TICKET_NODES_MAX};
-use crate::peers::joining::{admit, verifier_sync};
+use crate::peers::joining::{admit, ticket_list, verifier_sync};
 use crate::peers::links::link::PeerLink;
 use crate::peers::spreading::gossip;
 
@@ -22,35 +20,31 @@ use crate::peers::spreading::gossip;
 const LEAVE_LINGER: Duration = Duration::from_secs(2);
 
 impl PeerNetwork {
-    /// Issues a ticket for `uses` nodes.
+    /// Issues a ticket for `uses` administrators.
     ///
     /// # Errors
-    /// Fails if the invite ledger cannot be written.
+    /// See [`Self::invite_as`].
     pub async fn invite(&self, uses: u32, expires: Duration) -> Result<InviteTicket, PeersError> {
-        let token = InviteToken::generate(self.core.me)?;
-        self.issue(token, uses, expires).await
+        self.invite_as(MemberRole::Admin, uses, expires).await
     }
 
-    /// Issues a ticket for `uses` read-only members.
+    /// Issues a ticket for `uses` members with a role.
     ///
     /// # Errors
-    /// See [`Self::invite`].
-    pub async fn invite_read_only(
+    /// Fails if this node may not invite, or if the invite ledger cannot be written.
+    pub async fn invite_as(
         &self,
-        uses: u32,
-        expires: Duration,
-    ) -> Result<InviteTicket, PeersError> {
-        let token = InviteToken::generate(self.core.me)?.into_read_only();
-        self.issue(token, uses, expires).await
-    }
-
-    async fn issue(
-        &self,
-        token: InviteToken,
+        role: MemberRole,
         uses: u32,
         expires: Duration,
     ) -> Result<InviteTicket, PeersError> {
         self.may_invite()?;
+        // The switch of the merge rules keeps out the releases that take a writer for a stranger.
+        if role == MemberRole::Writer && !self.core.config.has_switched() {
+            return Err(PeersError::TooOldForWriters);
+        }
+
+        let token = InviteToken::generate(self.core.me, role)?;
         let now_s = clock::now_ms() / 1000;
         let expires_s = now_s.saturating_add(expires.as_secs());
         let mut invites = self.core.invites.lock().await;
@@ -80,14 +74,17 @@ impl PeerNetwork {
         let is_unused = |(token, _): &(InviteToken, u64)| {
             let terms = invites.terms(&token.public(), core.me);
             terms.is_some_and(|terms| {
-                core.with_log(|log| log.ticket_users(terms.serial()).is_empty())
+                core.with_log(|log| {
+                    log.ticket_users(terms.serial()).is_empty()
+                        && !ticket_list::is_revoked(log, terms.serial())
+                })
             })
         };
         let shown = invites.default_ticket(now_s.saturating_add(at_least.as_secs()));
         let (token, expires_s) = match shown.filter(is_unused) {
             Some(shown) => shown,
             None => {
-                let token = InviteToken::generate(core.me)?;
+                let token = InviteToken::generate(core.me, MemberRole::Admin)?;
                 let expires_s = now_s.saturating_add(expires.as_secs());
                 invites.issue(token, 1, expires_s, now_s).await?;
                 invites.set_default_ticket(token).await?;
@@ -101,11 +98,16 @@ impl PeerNetwork {
         Ok(self.ticket(token, expires_s))
     }
 
-    pub(super) fn refuse_if_read_only(&self) -> Result<(), PeersError> {
-        if self.core.with_log(|r| r.is_read_only(self.core.me)) {
-            Err(PeersError::ReadOnlyMember)
-        } else {
-            Ok(())
+    /// Fails unless this node is an administrator.
+    ///
+    /// # Errors
+    /// The error names the node's role.
+    pub fn require_administrator(&self) -> Result<(), PeersError> {
+        match self.core.with_log(|log| log.role(self.core.me)) {
+            Some(MemberRole::Admin) => Ok(()),
+            Some(MemberRole::Writer) => Err(PeersError::NotAdministrator),
+            Some(MemberRole::Reader) => Err(PeersError::ReadOnlyMember),
+            None => Err(PeerRefusal::Forgotten.into()),
         }
     }
 
@@ -118,11 +120,11 @@ impl PeerNetwork {
             .any(|refusal| refusal == PeerRefusal::Forgotten)
     }
 
-    fn may_invite(&self) -> Result<(), PeersError> {
+    pub(crate) fn may_invite(&self) -> Result<(), PeersError> {
         if self.is_refused_as_forgotten() {
             return Err(PeerRefusal::Forgotten.into());
         }
-        self.refuse_if_read_only()?;
+        self.require_administrator()?;
         Ok(self.core.check_chain_length()?)
     }
 
@@ -131,8 +133,8 @@ impl PeerNetwork {
         // Members that are down now may be up when the ticket is used.
         let mut others: Vec<NodeId> = self.connected().into_iter().map(|(n, _)| n).collect();
         core.with_log(|log| others.extend(log.members()));
-        // A read-only member cannot redeem a ticket while the issuer is down.
-        others.sort_by_cached_key(|node| !core.may_write(*node));
+        // Only an administrator can redeem a ticket while the issuer is down.
+        others.sort_by_cached_key(|node| !core.may_administer(*node));
         InviteTicket {
             cell: core.cell,
             issuer: core.me,
@@ -147,34 +149,8 @@ impl PeerNetwork {
     /// # Errors
     /// Fails if no pending node has the code, or if the log cannot be written.
     pub async fn admit(&self, code: &str) -> Result<NodeId, PeersError> {
-        self.refuse_if_read_only()?;
+        self.require_administrator()?;
         admit::admit(&self.core, code).await
-    }
-
-    /// Permanently revokes a node's membership. `heads` is an opaque note of the node's last
-    /// accepted heads.
-    ///
-    /// # Errors
-    /// Fails if the node is unknown or is the local node, the note is too large, or the log cannot
-    /// be written.
-    pub async fn forget(&self, node: NodeId, heads: Vec<u8>) -> Result<(), PeersError> {
-        self.refuse_if_read_only()?;
-        let core = &self.core;
-        if node == core.me {
-            return Err(PeersError::ForgetSelf);
-        }
-        PeersError::check_size("the note on heads", heads.len(), HEADS_BYTES_MAX)?;
-        let keep = core.with_log(|r| r.status(node).map(|_| r.signed_by(node)));
-        let keep = self.bounded_keep(keep.ok_or(PeersError::NoSuchMember(node))?);
-        let body = StatementBody::Forget(ForgetStatement {
-            cell: core.cell,
-            subject: node,
-            by: core.me,
-            time_ms: clock::now_ms(),
-            heads,
-            keep,
-        });
-        core.record(SignedStatement::sign(core.key(), &body)).await
     }
 
     /// Leaves the cell: notifies the peers, waits briefly, and shuts down.

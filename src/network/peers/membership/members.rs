@@ -13,7 +13,9 @@ use cellfs_base::jobs;
 use cellfs_base::sync::lock;
 use tokio::time::{sleep, timeout};
 
+use super::clones;
 use super::membership_log::{MemberStatus, MembershipLog};
+use super::role::MemberRole;
 use super::statement::NODE_NAME_BYTES_MAX;
 use crate::peers::connections::bulk_connections::IDLE_MAX;
 use crate::peers::core::PeerContext;
@@ -105,6 +107,8 @@ pub struct MemberInfo {
     pub surplus: bool,
     /// Whether the node is a member that may only read.
     pub read_only: bool,
+    /// The role of a member.
+    pub role: Option<MemberRole>,
 }
 
 /// Lists the nodes of the log by id, followed by pending joiners.
@@ -137,6 +141,7 @@ pub(crate) fn list(core: &PeerContext) -> Vec<MemberInfo> {
             since_ms: 0,
             surplus: false,
             read_only: false,
+            role: None,
         });
     }
     all
@@ -194,6 +199,7 @@ fn member_info(
         since_ms,
         surplus,
         read_only: core.with_log(|r| r.is_read_only(node)),
+        role: core.with_log(|log| log.role(node)),
     }
 }
 
@@ -228,6 +234,7 @@ pub(crate) async fn run_housekeeping(core: Arc<PeerContext>) {
         observed::refresh(&core).await;
         publish(&core);
         prune_pending(&core);
+        clones::publish(&core);
         for link in core.links() {
             link.bulk.close_idle(IDLE_MAX);
         }

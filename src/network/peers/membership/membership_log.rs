@@ -1,20 +1,23 @@
 //! The replicated log of membership statements, and the member statuses derived from the log.
 //!
-//! Invariants: the log is a grow-only set, and every status is a pure function of the set, so nodes
-//! with equal logs agree. A statement is accepted only if the log has a certificate chain, void or
-//! not, from the founder to the signer. A read-only certificate continues no chain.
+//! Invariants: every status is a pure function of the set of statements, so nodes with equal logs
+//! agree. A statement is accepted only if the log has a certificate chain, void or not, from the
+//! founder to the signer. Only an administrator's certificate continues a chain.
 //!
-//! Evaluation: `Forget` statements apply in order of the signer's distance from the founder, then
-//! the signer's id. A `Forget` voids the subject's statements except for the `keep` list; several
-//! lists are united. If two nodes forget each other, the node nearer to the founder therefore wins.
-//! A node near the founder can also undo a compromised node's statements by forgetting the node.
-//! Certificates are then validated from the founder down. No decision depends on a clock. The
-//! module runs no tasks.
+//! Evaluation: a `Forget` voids the subject's statements except for the `keep` list; several lists
+//! are united. Certificates are then validated from the founder down. The log only grows, except
+//! that `disputes` keeps revocations out that contradict each other. A log of an earlier release can
+//! have such revocations, which apply in order of the signer's distance from the founder, then the
+//! signer's id. The module runs no tasks.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use cellfs_base::id::NodeId;
 
+use self::disputes::DisputeLedger;
+use self::evaluator::MembershipEvaluator;
+use super::role::MemberRole;
 use super::secret::SecretVerifier;
 use super::statement::{
     CHAIN_MAX, ForgetStatement, MemberCertificate, SignedStatement, StatementBody, StatementId,
@@ -22,6 +25,12 @@ use super::statement::{
 use crate::peers::error::PeersError;
 use crate::peers::joining::verifier::allowed_uses;
 use crate::replicated_set::ReplicatedSet;
+
+pub(crate) mod disputes;
+mod evaluator;
+mod standing;
+
+pub use self::standing::SignerStanding;
 
 /// Maximum number of statements in a log.
 pub(crate) const STATEMENTS_MAX: usize = 65_536;
@@ -55,6 +64,9 @@ pub(crate) struct MembershipLog {
     /// Whether the cell's key is that of a secret, which has not been replaced.
     has_chosen_secret: bool,
     digest: [u8; 32],
+    disputes: DisputeLedger,
+    /// The members that get no link while a dispute is open.
+    suspended: BTreeSet<NodeId>,
 }
 
 impl MembershipLog {
@@ -67,6 +79,8 @@ impl MembershipLog {
             issued_secrets: Vec::new(),
             has_chosen_secret: false,
             digest: [0; 32],
+            disputes: DisputeLedger::default(),
+            suspended: BTreeSet::new(),
         };
         log.evaluate();
         log
@@ -127,21 +141,31 @@ impl MembershipLog {
         members.map(|(node, _)| *node)
     }
 
+    /// Returns the role of a member.
+    pub(crate) fn role(&self, node: NodeId) -> Option<MemberRole> {
+        match self.status(node)? {
+            MemberStatus::Member { certificate, .. } => self.role_of_certificate(certificate),
+            MemberStatus::Left { .. } | MemberStatus::Forgotten { .. } => None,
+        }
+    }
+
     /// Whether the node is a member that holds only read-only certificates.
     pub(crate) fn is_read_only(&self, node: NodeId) -> bool {
-        matches!(self.status(node), Some(MemberStatus::Member { certificate, .. }) if self.is_read_only_certificate(certificate))
+        self.role(node) == Some(MemberRole::Reader)
     }
 
     /// Whether the node is a member whose changes count.
     pub(crate) fn may_write(&self, node: NodeId) -> bool {
-        self.is_member(node) && !self.is_read_only(node)
+        self.role(node) >= Some(MemberRole::Writer) && !self.is_suspended(node)
     }
 
-    fn is_read_only_certificate(&self, id: &StatementId) -> bool {
-        matches!(
-            self.statements.get(id),
-            Some((_, StatementBody::ReadOnlyCertificate(_)))
-        )
+    /// Whether the node is a member whose changes to the membership and the settings count.
+    pub(crate) fn may_administer(&self, node: NodeId) -> bool {
+        self.role(node) == Some(MemberRole::Admin) && !self.is_suspended(node)
+    }
+
+    fn role_of_certificate(&self, id: &StatementId) -> Option<MemberRole> {
+        self.statements.get(id)?.1.role()
     }
 
     /// Whether the statement is a `Leave` of a node with a certificate to end. The count keeps a
@@ -224,8 +248,8 @@ impl MembershipLog {
         let mut chain = Vec::new();
         let mut at = node;
         while chain.len() <= CHAIN_MAX {
-            // An issuer that came back as a read-only member needs its earlier certificate.
-            let is_current = at == node || !self.is_read_only(at);
+            // An issuer that came back with a lesser role needs its earlier certificate.
+            let is_current = at == node || self.role(at) == Some(MemberRole::Admin);
             let certificate = match self.status(at) {
                 Some(MemberStatus::Member { certificate, .. }) if is_current => Some(certificate),
                 // The issuer is no longer a member. Any of its certificates continues the chain.
@@ -318,12 +342,17 @@ impl MembershipLog {
         surplus
     }
 
-    /// Prefers a certificate to write, and then the issuer nearest to the founder.
+    /// Prefers the highest role, and then the issuer nearest to the founder.
     fn best_certificate(&self, node: NodeId) -> Option<&StatementId> {
         let depths = self.depths();
         let own = self.certificates().filter(|(_, c)| c.subject == node);
-        let ranks =
-            own.map(|(id, c)| (self.is_read_only_certificate(id), depths.get(&c.issuer), id));
+        let ranks = own.map(|(id, c)| {
+            (
+                Reverse(self.role_of_certificate(id)),
+                depths.get(&c.issuer),
+                id,
+            )
+        });
         ranks.min().map(|(.., id)| id)
     }
 
@@ -364,22 +393,15 @@ impl MembershipLog {
     }
 
     fn evaluate(&mut self) {
-        let depths = self.depths();
-        let mut forgets: Vec<_> = self.forgets().collect();
-        forgets.sort_by_key(|(id, f)| (depths.get(&f.by).copied(), f.by, **id));
-        let mut evaluator = MembershipEvaluator::new(self);
-        let mut secrets = BTreeMap::new();
-        for (id, forget) in forgets {
-            if evaluator.may_sign(forget.by, id) {
-                evaluator.forget(forget);
-                secrets.extend(
-                    SecretVerifier::from_note(&forget.heads)
-                        .map(|verifier| (verifier.key, verifier)),
-                );
-            }
-        }
-        secrets.retain(|key, _| !evaluator.forgotten.contains_key(key));
-        let is_root_revoked = evaluator.forgotten.contains_key(&self.cell);
+        let evaluator = MembershipEvaluator::run(self, None);
+        let notes = evaluator.applied.iter().map(|(_, forget)| &forget.heads);
+        let mut secrets: BTreeMap<_, _> = notes
+            .filter_map(|note| SecretVerifier::from_note(note))
+            .map(|verifier| (verifier.key, verifier))
+            .collect();
+        secrets.retain(|key, _| !evaluator.is_forgotten(*key));
+        let is_root_revoked = evaluator.is_forgotten(self.cell);
+
         self.statuses = evaluator.statuses();
         self.issued_secrets = secrets.into_values().collect();
         // Unlike a founder, a secret has no certificate of its own.
@@ -403,133 +425,6 @@ impl ReplicatedSet for MembershipLog {
 
     fn gossiped_digest(&self) -> String {
         data_encoding::HEXLOWER.encode(&self.digest)
-    }
-}
-
-/// Working state for deriving statuses from the log.
-struct MembershipEvaluator<'a> {
-    log: &'a MembershipLog,
-    /// Per forgotten node: the statements kept valid, and the revocation time.
-    forgotten: HashMap<NodeId, (HashSet<StatementId>, u64)>,
-    /// Certificates ended by a `Leave`. `left` holds the kept statements and the time per departed
-    /// node.
-    ended: HashSet<StatementId>,
-    left: HashMap<NodeId, (HashSet<StatementId>, u64)>,
-    /// The valid certificates.
-    valid: BTreeSet<StatementId>,
-    /// Nodes with a valid certificate to write. The value is true if one has not been ended.
-    holders: HashMap<NodeId, bool>,
-}
-
-impl<'a> MembershipEvaluator<'a> {
-    fn new(log: &'a MembershipLog) -> Self {
-        let mut evaluator = Self {
-            log,
-            forgotten: HashMap::new(),
-            ended: HashSet::new(),
-            left: HashMap::new(),
-            valid: BTreeSet::new(),
-            holders: HashMap::new(),
-        };
-        for (_, body) in log.statements.values() {
-            if let StatementBody::Leave(l) = body {
-                // A node can end only its own certificates.
-                let is_own = |id: &&StatementId| {
-                    let ended = log
-                        .statements
-                        .get(*id)
-                        .and_then(|(_, body)| body.certificate());
-                    ended.is_some_and(|c| c.subject == l.subject)
-                };
-                evaluator.ended.extend(l.ends.iter().filter(is_own));
-                let entry = evaluator.left.entry(l.subject).or_default();
-                entry.0.extend(&l.keep);
-                entry.1 = entry.1.max(l.time_ms);
-            }
-        }
-        evaluator.validate_certificates();
-        evaluator
-    }
-
-    /// Recomputes the valid certificates, from the founder down.
-    fn validate_certificates(&mut self) {
-        self.valid.clear();
-        self.holders.clear();
-        let founder_left = self.left.contains_key(&self.log.cell);
-        self.holders.insert(self.log.cell, !founder_left);
-        loop {
-            let before = (self.valid.len(), self.holders.len());
-            let mut reactivated = false;
-            for (id, c) in self.log.certificates() {
-                if self.valid.contains(id) || !self.may_sign(c.issuer, id) {
-                    continue;
-                }
-                self.valid.insert(*id);
-                if self.log.is_read_only_certificate(id) {
-                    continue;
-                }
-                let open = !self.ended.contains(id);
-                let holds = self.holders.entry(c.subject).or_insert(false);
-                reactivated |= open && !*holds;
-                *holds |= open;
-            }
-            if before == (self.valid.len(), self.holders.len()) && !reactivated {
-                return;
-            }
-        }
-    }
-
-    /// Returns whether the signer's statement is valid, given the revocations applied so far.
-    fn may_sign(&self, signer: NodeId, id: &StatementId) -> bool {
-        let Some(&open) = self.holders.get(&signer) else {
-            return false;
-        };
-        let keeps = |(keep, _): &(HashSet<StatementId>, u64)| keep.contains(id);
-        self.forgotten.get(&signer).is_none_or(keeps)
-            && (open || self.left.get(&signer).is_some_and(keeps))
-    }
-
-    fn forget(&mut self, forget: &ForgetStatement) {
-        let entry = self.forgotten.entry(forget.subject).or_default();
-        entry.0.extend(&forget.keep);
-        entry.1 = entry.1.max(forget.time_ms);
-        self.validate_certificates();
-    }
-
-    fn statuses(&self) -> BTreeMap<NodeId, MemberStatus> {
-        // For each node: its best certificate, and the time of its first one.
-        let mut best = BTreeMap::new();
-        for (id, c) in self.log.certificates() {
-            // A forgotten node stays listed even if its certificate has become void.
-            if !self.valid.contains(id) && !self.forgotten.contains_key(&c.subject) {
-                continue;
-            }
-            let is_open = self.valid.contains(id) && !self.ended.contains(id);
-            let may_write = !self.log.is_read_only_certificate(id);
-            let rank = (is_open, may_write, c.time_ms, *id, &c.name);
-            let (top, first_ms) = best.entry(c.subject).or_insert((rank, c.time_ms));
-            *top = rank.max(*top);
-            *first_ms = c.time_ms.min(*first_ms);
-        }
-
-        let mut statuses = BTreeMap::new();
-        for (node, ((is_open, _, time_ms, certificate, name), since_ms)) in best {
-            let name = name.clone();
-            let status = if let Some(&(_, since_ms)) = self.forgotten.get(&node) {
-                MemberStatus::Forgotten { name, since_ms }
-            } else if is_open {
-                MemberStatus::Member {
-                    certificate,
-                    name,
-                    since_ms,
-                }
-            } else {
-                let since_ms = self.left.get(&node).map_or(time_ms, |(_, t)| *t);
-                MemberStatus::Left { name, since_ms }
-            };
-            statuses.insert(node, status);
-        }
-        statuses
     }
 }
 

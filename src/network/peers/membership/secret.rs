@@ -9,7 +9,6 @@
 use std::sync::Arc;
 
 use cellfs_base::cell_secret::CellSecret;
-use cellfs_base::clock;
 use cellfs_base::id::NodeId;
 use cellfs_base::secret_text::SecretText;
 use serde::{Deserialize, Serialize};
@@ -17,7 +16,6 @@ use serde::{Deserialize, Serialize};
 use super::cell::{self, AddressBook, CellMembership, CellPaths};
 use super::key::{self, NodeKey};
 use super::membership_log::{MemberStatus, MembershipLog};
-use super::statement::{ForgetStatement, SignedStatement, StatementBody};
 use crate::peers::config::PeerConfig;
 use crate::peers::connections::transport::QuicConnection;
 use crate::peers::core::PeerContext;
@@ -117,7 +115,7 @@ async fn admit(
         Some(MemberStatus::Forgotten { .. }) => return Err(PeerRefusal::Forgotten),
         Some(MemberStatus::Member { .. }) => {}
         // The joiner then tries the other hosts.
-        _ if !core.may_write(core.me) => return Err(PeerRefusal::Busy),
+        _ if !core.may_administer(core.me) => return Err(PeerRefusal::Busy),
         Some(MemberStatus::Left { .. }) | None => {
             core.check_chain_length()?;
             let statement = cell::certificate(core.key(), core.cell, joiner, &request.name);
@@ -142,9 +140,9 @@ impl PeerNetwork {
     /// Voids all secrets of the cell, and returns a new one. The members stay.
     ///
     /// # Errors
-    /// Fails on a read-only member, or if the log cannot be written.
+    /// Fails unless this node is an administrator, or if the log cannot be written.
     pub async fn replace_secret(&self) -> Result<SecretText, PeersError> {
-        self.refuse_if_read_only()?;
+        self.require_administrator()?;
         let core = &self.core;
         let next = NodeKey::generate()?;
         let mut subjects = self.secret_keys();
@@ -153,15 +151,8 @@ impl PeerNetwork {
             subjects.push(NodeKey::generate()?.node());
         }
         for subject in subjects {
-            let body = StatementBody::Forget(ForgetStatement {
-                cell: core.cell,
-                subject,
-                by: core.me,
-                time_ms: clock::now_ms(),
-                heads: SecretVerifier::of(&next).to_note(),
-                keep: self.bounded_keep(core.with_log(|log| log.signed_by(subject))),
-            });
-            core.record(SignedStatement::sign(core.key(), &body))
+            let keep = self.bounded_keep(core.with_log(|log| log.signed_by(subject)));
+            self.revoke(subject, SecretVerifier::of(&next).to_note(), keep)
                 .await?;
         }
         Ok(CellSecret::format_issued(core.cell, &next.seed()))

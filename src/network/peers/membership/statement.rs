@@ -7,13 +7,14 @@ use cellfs_base::id::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::key::{NodeKey, SignedBytes};
+use super::role::MemberRole;
 use crate::peers::wire;
 
 /// Domain separator, so a signature cannot be reused for a different purpose.
 const DOMAIN: &[u8] = b"cellfs membership statement v1\0";
 /// Longest name of a node.
 pub(crate) const NODE_NAME_BYTES_MAX: usize = 64;
-/// Largest opaque note about heads in a `Forget`.
+/// Largest note in a `Forget`.
 pub(crate) const HEADS_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of statements kept by a `Forget` or `Leave`.
 pub(crate) const KEEP_MAX: usize = 4096;
@@ -37,6 +38,8 @@ pub(crate) enum StatementBody {
     /// `issuer` admits `subject` as a member that may sign nothing but its own `Leave`. Older
     /// releases cannot decode this variant, so they treat the subject as a stranger.
     ReadOnlyCertificate(MemberCertificate),
+    /// Like [`Self::ReadOnlyCertificate`], for a member whose commits count.
+    WriterCertificate(MemberCertificate),
 }
 
 /// A certificate of membership.
@@ -59,7 +62,7 @@ pub(crate) struct ForgetStatement {
     pub(crate) subject: NodeId,
     pub(crate) by: NodeId,
     pub(crate) time_ms: u64,
-    /// The subject's last accepted heads, opaque to the module.
+    /// A note on the subject's acts that `by` knew, opaque to the module.
     pub(crate) heads: Vec<u8>,
     /// The subject's statements known to `by`. Any further statement of the subject is void.
     pub(crate) keep: Vec<StatementId>,
@@ -81,7 +84,9 @@ impl StatementBody {
     /// Returns the cell id.
     pub(crate) fn cell(&self) -> NodeId {
         match self {
-            Self::Certificate(c) | Self::ReadOnlyCertificate(c) => c.cell,
+            Self::Certificate(c) | Self::ReadOnlyCertificate(c) | Self::WriterCertificate(c) => {
+                c.cell
+            }
             Self::Forget(f) => f.cell,
             Self::Leave(l) => l.cell,
         }
@@ -90,23 +95,39 @@ impl StatementBody {
     /// Returns the node required to sign the statement.
     pub(crate) fn signer(&self) -> NodeId {
         match self {
-            Self::Certificate(c) | Self::ReadOnlyCertificate(c) => c.issuer,
+            Self::Certificate(c) | Self::ReadOnlyCertificate(c) | Self::WriterCertificate(c) => {
+                c.issuer
+            }
             Self::Forget(f) => f.by,
             Self::Leave(l) => l.subject,
         }
     }
 
-    /// Returns the certificate of either kind.
+    /// Returns the role that a certificate grants.
+    pub(crate) fn role(&self) -> Option<MemberRole> {
+        match self {
+            Self::Certificate(_) => Some(MemberRole::Admin),
+            Self::WriterCertificate(_) => Some(MemberRole::Writer),
+            Self::ReadOnlyCertificate(_) => Some(MemberRole::Reader),
+            Self::Forget(_) | Self::Leave(_) => None,
+        }
+    }
+
+    /// Returns the certificate of any kind.
     pub(crate) fn certificate(&self) -> Option<&MemberCertificate> {
         match self {
-            Self::Certificate(c) | Self::ReadOnlyCertificate(c) => Some(c),
+            Self::Certificate(c) | Self::ReadOnlyCertificate(c) | Self::WriterCertificate(c) => {
+                Some(c)
+            }
             Self::Forget(_) | Self::Leave(_) => None,
         }
     }
 
     fn is_bounded(&self) -> bool {
         match self {
-            Self::Certificate(c) | Self::ReadOnlyCertificate(c) => is_valid_name(&c.name),
+            Self::Certificate(c) | Self::ReadOnlyCertificate(c) | Self::WriterCertificate(c) => {
+                is_valid_name(&c.name)
+            }
             Self::Forget(f) => {
                 f.heads.len() <= HEADS_BYTES_MAX && f.keep.len() <= KEEP_MAX && f.by != f.subject
             }
@@ -148,6 +169,14 @@ impl SignedStatement {
     pub(crate) fn verified(&self) -> Option<StatementBody> {
         self.body()
             .filter(|body| self.0.is_signed_by(body.signer(), DOMAIN))
+    }
+
+    /// Returns the parsed body of a `Forget`, without checking the signature.
+    pub(crate) fn as_forget(&self) -> Option<ForgetStatement> {
+        match self.body()? {
+            StatementBody::Forget(forget) => Some(forget),
+            _ => None,
+        }
     }
 
     /// Returns the approximate encoded size.

@@ -37,6 +37,8 @@ pub(crate) const KEY_ADDRS: &str = "peers/addr";
 pub(crate) const KEY_LINKS: &str = "peers/links";
 /// Digest of the node's log.
 pub(crate) const KEY_LOG: &str = "peers/log";
+/// The members that the node sees on two machines.
+pub(crate) const KEY_CLONES: &str = "peers/clones";
 /// Digest of the node's ticket verifiers.
 pub(crate) const KEY_VERIFIERS: &str = "peers/verifiers";
 /// The node's full name, if the name is too long for its certificate.

@@ -16,7 +16,7 @@ async fn invalid_tickets_are_refused_with_the_reason() {
     let a = PeerTestNode::found("a").await;
     let good = a.ticket(1).await;
     let mut wrong = good.clone();
-    wrong.token = InviteToken::generate(a.id()).unwrap();
+    wrong.token = InviteToken::generate(a.id(), MemberRole::Admin).unwrap();
     assert_eq!(
         refusal(PeerTestNode::try_join(&wrong.to_string()).await),
         PeerRefusal::TokenWrong
@@ -311,7 +311,7 @@ async fn forgotten_node_and_its_later_invitees_are_refused() {
     std::fs::remove_dir_all(b.dir.path().join("cell")).unwrap();
     let why = refusal(CellMembership::join_with_ticket(&b.config, &line).await);
     assert_eq!(why, PeerRefusal::Forgotten);
-    assert!(why.to_string().contains("node.key"), "{why}");
+    assert!(why.to_string().contains("--new-identity"), "{why}");
     assert!(matches!(
         a.peers.forget(a.id(), vec![]).await,
         Err(PeersError::ForgetSelf)

@@ -33,7 +33,7 @@ async fn another_member_enforces_the_terms_of_a_ticket_while_the_issuer_is_down(
         async |ticket: &InviteTicket| PeerTestNode::try_join(&through(ticket, &member)).await;
 
     let guessed = InviteTicket {
-        token: InviteToken::generate(issuer.id()).unwrap(),
+        token: InviteToken::generate(issuer.id(), MemberRole::Admin).unwrap(),
         ..once.clone()
     };
     assert_eq!(

@@ -245,7 +245,7 @@ fn load(shared: &TransferContext, order: &LoadOrder) -> Option<LoadedFile> {
         entry.is_kept = true;
         let lacks: u64 = missing.iter_from(0).map(|n| entry.len_of(n)).sum();
         let is_mostly_here = keep && previous.is_some() && 2 * lacks <= entry.len();
-        if !is_begun && (is_mostly_here || entry.len() <= PACKED_BYTES_MAX) {
+        if !is_begun && (is_mostly_here || chunks.stays_packed(entry.len())) {
             // The chunks go into packs. The full copy follows later, or never for a small file.
             entry.defer_container = true;
             return Some((Arc::new(entry), missing));

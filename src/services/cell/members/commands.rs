@@ -7,6 +7,7 @@ use cellfs_control::command;
 use cellfs_control::failure::CommandResult;
 use cellfs_control::table::CommandTable;
 use cellfs_network::peers;
+pub use cellfs_network::peers::MemberRole;
 use cellfs_network::peers::MemberState;
 use serde::{Deserialize, Serialize};
 
@@ -49,6 +50,9 @@ pub struct MemberEntry {
     /// Whether the member may only read.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub read_only: bool,
+    /// The role of a member.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub role: Option<MemberRole>,
 }
 
 /// A ticket for read-only members.
@@ -65,6 +69,11 @@ pub struct ReadOnlyTicket {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ReadOnlyInviteCommand(pub InviteCommand);
 command!(ReadOnlyInviteCommand, "invite-read-only" => ReadOnlyTicket);
+
+/// Issues a ticket for writers. Like [`ReadOnlyInviteCommand`], it is a command that an older node refuses.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct WriterInviteCommand(pub InviteCommand);
+command!(WriterInviteCommand, "invite-writer" => String);
 
 /// Lists the members and the pending joiners.
 #[derive(Debug, Serialize, Deserialize)]
@@ -90,15 +99,12 @@ command!(ReconnectCommand, "reconnect" => Vec<String>);
 impl MemberService {
     pub(crate) fn serve_commands(self: &Arc<Self>, table: &mut CommandTable) {
         self.serve_secret_commands(table);
+        self.serve_ticket_commands(table);
         table.add(self, |this, command: InviteCommand| async move {
-            let expires = Duration::from_secs(command.expires_s);
-            let peers = this.require_peers()?;
-            let ticket = peers.invite(command.uses, expires).await?;
-            Ok(if command.only_token {
-                ticket.token.to_string()
-            } else {
-                ticket.to_string()
-            })
+            this.invite(MemberRole::Admin, command).await
+        });
+        table.add(self, |this, WriterInviteCommand(command)| async move {
+            this.invite(MemberRole::Writer, command).await
         });
         table.add(self, |this, ReadOnlyInviteCommand(invite)| async move {
             this.invite_read_only(invite).await
@@ -118,21 +124,29 @@ impl MemberService {
         });
     }
 
+    async fn invite(&self, role: MemberRole, what: InviteCommand) -> CommandResult<String> {
+        let expires = Duration::from_secs(what.expires_s);
+        let ticket = self
+            .require_peers()?
+            .invite_as(role, what.uses, expires)
+            .await?;
+        Ok(if what.only_token {
+            ticket.token.to_string()
+        } else {
+            ticket.to_string()
+        })
+    }
+
     pub(crate) async fn invite_read_only(
         &self,
         what: InviteCommand,
     ) -> CommandResult<ReadOnlyTicket> {
         let peers = self.require_peers()?;
-        let expires = Duration::from_secs(what.expires_s);
-        let ticket = peers.invite_read_only(what.uses, expires).await?;
+        let ticket = self.invite(MemberRole::Reader, what).await?;
         let mut outdated = peers.members();
         outdated.retain(|m| peers.is_member(m.node) && self.predates_settings(m.node));
         Ok(ReadOnlyTicket {
-            ticket: if what.only_token {
-                ticket.token.to_string()
-            } else {
-                ticket.to_string()
-            },
+            ticket,
             outdated: outdated.into_iter().map(|member| member.name).collect(),
         })
     }
@@ -169,6 +183,7 @@ pub fn member_info(m: peers::MemberInfo) -> MemberEntry {
         addr: m.addr.map(|a| a.to_string()),
         surplus: m.surplus,
         read_only: m.read_only,
+        role: m.role,
         since: i64::try_from(m.since_ms / 1000).unwrap_or(0),
     }
 }

@@ -92,7 +92,7 @@ impl MemberService {
         let mut attempts = FanOut::new(&addresses, |address| contact(peers, address));
         let mut errors = Vec::new();
         let has_secret = self.options.secret.is_some();
-        let standing = if has_secret {
+        let standing = if has_secret || self.options.takes_new_identity {
             "this node is a member"
         } else {
             "this node is already a member"
@@ -129,10 +129,7 @@ impl MemberService {
                     | PeerRefusal::VoidCertificate
                     | PeerRefusal::Left),
                 ) => {
-                    return Err(CommandError::refused(why).hint(format!(
-                        "stop the node, remove node.key and cell/ from {}, and repeat this command; the files are kept",
-                        self.options.state.display()
-                    )));
+                    return Err(CommandError::refused(why).hint("repeat this command with --new-identity and a new ticket; the files are kept"));
                 }
                 _ => notes.push(format!("{standing} and retries in the background: {error}")),
             }

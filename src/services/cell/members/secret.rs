@@ -31,7 +31,7 @@ command!(HasSecretCommand, "secret exists" => bool);
 impl MemberService {
     pub(super) fn serve_secret_commands(self: &Arc<Self>, table: &mut CommandTable) {
         table.add(self, |this, ReplaceSecretCommand| async move {
-            this.require_writer()?;
+            this.require_administrator()?;
             let secret = this.require_peers()?.replace_secret().await?;
             let unreached = this.others().into_iter().filter(|other| !other.connected);
             let unreached = unreached.map(|member| member.name).collect();

@@ -19,6 +19,8 @@ pub(crate) const ENTRY_PREFIX: &str = "kv/";
 pub const VERSION_KEY: &str = "version";
 /// Gossip key for a node's [`DiskSpace`].
 pub const DISK_KEY: &str = "disk";
+/// The seconds for which the node keeps backups, if it does.
+pub const BACKUPS_KEY: &str = "backups";
 
 /// Returns the disk space in a member's gossiped state.
 pub fn gossiped_disk(state: &BTreeMap<String, String>) -> Option<DiskSpace> {

@@ -116,7 +116,10 @@ impl ObjectService {
     /// Merges entries of another member into this node's catalog.
     pub async fn merge_catalog(self: &Arc<Self>, entries: Vec<CatalogEntry>) -> CommandResult<()> {
         let before = self.catalog.end();
-        let merged = self.blocking(|this| this.catalog.merge(entries).map_err(super::while_adding));
+        let merged = self.blocking(|this| {
+            this.require_backup_of_deleted(&entries)?;
+            this.catalog.merge(entries).map_err(super::while_adding)
+        });
         merged.await?;
         if self.catalog.end() != before {
             self.sync.changed.notify_one();

@@ -5,6 +5,7 @@
 //!
 //! Invariants: a change gets a higher version than the entry that it replaces, whatever the clock
 //! says. A deletion is an entry too and is never dropped, so a stale node cannot revive a value.
+//! Only the void entries of a forgotten node are exempt from both rules.
 
 #[cfg(test)]
 mod tests;
@@ -20,6 +21,8 @@ use cellfs_network::peers::{NodeKey, verify};
 use cellfs_network::replicated_set::ReplicatedSet;
 use serde::{Deserialize, Serialize};
 
+use super::rights::{self, SettingAuthors};
+
 const FILE_FORMAT: StateFormat = StateFormat::new(format::SETTINGS);
 /// Longest key.
 pub(crate) const KEY_BYTES_MAX: usize = 512;
@@ -29,10 +32,13 @@ pub(crate) const VALUE_BYTES_MAX: usize = 64 << 10;
 pub(crate) const LOCAL_BYTES_MAX: usize = 8 << 20;
 /// Largest map. The margin over [`LOCAL_BYTES_MAX`] holds changes made during partitions.
 pub(crate) const TOTAL_BYTES_MAX: usize = 32 << 20;
-/// Keys whose values hold credentials. With those, a read-only member could write elsewhere.
+/// Keys whose values hold credentials. With those, a reader or a writer could write elsewhere.
 const SECRET_PREFIXES: [&str; 1] = ["mirror/"];
 /// Upper bound of an entry's encoded size without key and value.
 const ENTRY_OVERHEAD_BYTES: usize = 128;
+
+/// How far the version of an entry can be ahead of a clock that is merely wrong: a thousand years.
+const VERSION_LEAD_MAX_MS: u64 = 1000 * 365 * 86_400_000;
 
 /// A hash of an entry.
 pub(crate) type SettingId = [u8; 16];
@@ -72,12 +78,18 @@ pub struct SettingEntry {
 }
 
 impl SettingEntry {
-    /// Whether the entry must be withheld from read-only members.
+    /// Whether only administrators may get the entry.
     #[must_use]
     pub fn is_secret(&self) -> bool {
         SECRET_PREFIXES
             .iter()
             .any(|prefix| self.key.starts_with(prefix))
+    }
+
+    /// Returns the short form by which a revocation lists the entry.
+    #[must_use]
+    pub fn fingerprint(&self) -> u64 {
+        u64::from_le_bytes(self.id().first_chunk().copied().unwrap_or_default())
     }
 
     fn signed_bytes(&self, cell: NodeId) -> Vec<u8> {
@@ -110,6 +122,15 @@ impl SettingEntry {
             && <&[u8; 64]>::try_from(self.signature.as_slice())
                 .is_ok_and(|signature| verify(self.author, &self.signed_bytes(cell), signature))
     }
+}
+
+/// The entries that a merge has not stored, although they outrank the node's own.
+#[derive(Debug, Default)]
+pub struct SettingsMerge {
+    /// The number of entries without a valid signature, the right to their key, or room.
+    pub refused: usize,
+    /// The entries that a forgotten node has signed later than its revocation.
+    pub void: Vec<SettingEntry>,
 }
 
 /// The settings that a node knows. Clones share their entries.
@@ -204,32 +225,70 @@ impl CellSettings {
         Ok(())
     }
 
-    /// Merges entries that the member `sender` sent. Returns the number of refused entries.
-    ///
-    /// An entry counts if its author or the sender may write. The second case keeps the changes of
-    /// former members alive, exactly as far as some writing member accepted them in time.
+    /// Merges entries that the member `sender` sent. A void entry loses against every other, whatever its version.
     pub fn merge(
         &mut self,
         entries: Vec<SettingEntry>,
         sender: NodeId,
-        may_write: impl Fn(NodeId) -> bool,
-    ) -> usize {
-        let mut refused = 0;
+        authors: &SettingAuthors,
+    ) -> SettingsMerge {
+        let mut outcome = SettingsMerge::default();
         for entry in entries {
             let known = self.entries.get(&entry.key);
-            if known.is_some_and(|known| known.rank() >= entry.rank()) {
+            let is_void = authors.is_void(&entry);
+            let holds_void = known.is_some_and(|known| authors.is_void(known));
+            let is_outranked = known.is_some_and(|known| known.rank() >= entry.rank());
+            if is_outranked && (is_void || !holds_void) {
                 continue;
             }
-            if (may_write(sender) || may_write(entry.author))
+
+            if !(authors.permits(&entry, sender)
                 && self.has_room(&entry, TOTAL_BYTES_MAX)
-                && entry.is_authentic(self.cell)
+                && entry.is_authentic(self.cell))
             {
-                self.insert(entry);
+                outcome.refused += 1;
+            } else if is_void && !holds_void {
+                outcome.void.push(entry);
             } else {
-                refused += 1;
+                self.insert(entry);
             }
         }
-        refused
+        outcome
+    }
+
+    /// Signs this map's value for the key of a void entry anew, so that it wins on nodes that have yet to hear of the
+    /// revocation, or run an earlier release.
+    ///
+    /// # Errors
+    /// Fails if the map is full.
+    pub fn overrule(
+        &mut self,
+        void: &SettingEntry,
+        signer: &NodeKey,
+        now_ms: u64,
+    ) -> Result<(), SettingsError> {
+        // Outranking an absurd version would use up the versions of the key.
+        let is_absurd = void.version > now_ms.saturating_add(VERSION_LEAD_MAX_MS);
+        if is_absurd && self.has_entry(&void.key) {
+            return Ok(());
+        }
+        let version = if is_absurd { now_ms } else { void.version + 1 };
+        // The signer would otherwise vouch for a token that the forgotten node has made.
+        let value = self
+            .get(&void.key)
+            .filter(|_| !rights::is_credential(&void.key));
+        self.set(&void.key, value.map(<[u8]>::to_vec), signer, version)
+    }
+
+    /// Removes the void entries, so that the members send the earlier values again.
+    pub fn drop_void(&mut self, authors: &SettingAuthors) {
+        let is_doomed = |key: &String, entry: &mut Arc<SettingEntry>| {
+            authors.is_void(entry) && !rights::needs_some_value(key)
+        };
+        for (_, entry) in self.entries.extract_if(.., is_doomed) {
+            self.bytes -= entry.size();
+            self.digest ^= u128::from_le_bytes(entry.id());
+        }
     }
 
     /// Encodes the map for storage.

@@ -119,7 +119,7 @@ impl TokenService {
         });
         table.add(self, |this, command: UrlCommand| async move {
             if command.write {
-                this.members.refuse_if_read_only()?;
+                this.members.require_administrator()?;
             }
             let volume = command.volume.unwrap_or_else(|| this.volumes.default_id());
             let host = command.host.as_deref();
@@ -170,7 +170,7 @@ impl TokenService {
     }
 
     async fn revoke_token(&self, name: &str) -> CommandResult<TokenResponse> {
-        self.members.require_writer()?;
+        self.members.require_administrator()?;
         let mut tokens = self.summarize_tokens(Some(name));
         // The message does not repeat the argument, which may be a secret given by mistake.
         let token = tokens.first_mut().ok_or_else(|| {
@@ -203,7 +203,8 @@ impl TokenService {
     }
 
     /// Describes all tokens, or the token with the given name.
-    fn summarize_tokens(&self, name: Option<&str>) -> Vec<TokenSummary> {
+    /// Lists the tokens, or the one with a name.
+    pub fn summarize_tokens(&self, name: Option<&str>) -> Vec<TokenSummary> {
         let settings = self.settings.current();
         let selected = list_tokens(&settings).filter(|t| name.is_none_or(|n| n == t.grant.name));
         let summaries = selected.map(|token| TokenSummary {

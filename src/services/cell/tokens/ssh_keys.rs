@@ -8,6 +8,7 @@ use std::sync::Arc;
 use cellfs_base::access::{AccessGrant, AccessRights};
 use cellfs_base::config::SshOptions;
 use cellfs_base::format;
+use cellfs_base::id::NodeId;
 use cellfs_base::ssh_host_key::SshHostKey;
 use cellfs_base::ssh_key::{self, SshPublicKey};
 use cellfs_control::command;
@@ -207,6 +208,23 @@ impl TokenService {
         };
         let all = attached.chain(own.map(|key| (key.clone(), None)));
         all.map(summarize).collect()
+    }
+
+    /// Lists the keys that stop working with a node: those that it has added, and those of its tokens.
+    pub fn list_keys_depending_on(&self, node: NodeId) -> Vec<SshKeySummary> {
+        let settings = self.settings.current();
+        let own_tokens = list_tokens(&settings).filter(|token| token.creator == node);
+        let own_tokens = Vec::from_iter(own_tokens.map(|token| token.record.hash));
+        let summarize = |entry: &SettingEntry| {
+            let record = SshKeyRecord::of(entry)?;
+            let depends = entry.author == node || own_tokens.contains(&record.token);
+            depends.then_some(SshKeySummary {
+                key: record.key,
+                token: Some(record.token_name),
+                valid: false,
+            })
+        };
+        settings.entries(KEY_PREFIX).filter_map(summarize).collect()
     }
 
     async fn add_keys(&self, command: AddSshKeysCommand) -> CommandResult<SshKeyReport> {

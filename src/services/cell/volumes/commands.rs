@@ -116,6 +116,7 @@ impl VolumeService {
     ) -> CommandResult<VolumeSummary> {
         let volume = self.require(request.volume)?;
         if let Some(branch) = request.branch {
+            self.members.refuse_if_writer()?;
             self.members.refuse_if_read_only()?;
             if self.members.is_leaving() {
                 return Err(

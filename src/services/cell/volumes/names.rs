@@ -148,7 +148,7 @@ impl VolumeService {
         command: RenameVolumeCommand,
     ) -> CommandResult<RenameReport> {
         let RenameVolumeCommand { volume: id, name } = command;
-        self.members.refuse_if_read_only()?;
+        self.members.require_administrator()?;
         self.refuse_if_removed(&id)?;
         if !self.exists(&id) {
             return Err(CommandError::failed(format!("there is no volume {id}"))

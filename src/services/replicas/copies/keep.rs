@@ -18,6 +18,7 @@ mod state;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
@@ -220,7 +221,10 @@ impl KeepService {
     }
 
     pub(crate) fn keep_basis(&self, volume: &VolumeName) -> KeepBasis {
-        let is_draining = self.roles.is_going();
+        // Any administrator can drain a node, but only a command on its own machine empties one with backups.
+        let is_exempt =
+            self.options.backups.is_some() && !self.roles.is_handing_over.load(Ordering::SeqCst);
+        let is_draining = self.roles.is_going() && !is_exempt;
         KeepBasis {
             keep: match self.options.keep {
                 _ if is_draining => KeepPolicy::None,

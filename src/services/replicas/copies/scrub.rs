@@ -7,6 +7,7 @@ mod packs;
 
 use std::collections::{BTreeMap, HashSet};
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -59,6 +60,8 @@ pub(crate) struct PackScrubber {
     volumes: Mutex<BTreeMap<VolumeName, PackScrubState>>,
     /// Signalled when a read has hit a damaged object.
     pub(crate) read_failed: Arc<Notify>,
+    /// The repairs of packs and of chunks since the start.
+    repairs: AtomicU64,
 }
 
 /// What the checks of one volume have found.
@@ -153,8 +156,14 @@ impl ScrubService {
         self.repair(v)
     }
 
+    /// Returns a number that grows with each repair.
+    pub fn count_repairs(&self) -> u64 {
+        self.packs.repairs.load(Ordering::Relaxed)
+    }
+
     /// Starts fetching the missing chunks of wanted files, old versions and objects.
     fn repair(&self, v: &Arc<Volume>) -> VolumeResult<()> {
+        self.packs.repairs.fetch_add(1, Ordering::Relaxed);
         let damaged = list_damaged(v);
         for head in &damaged {
             let sha256 = v.large_files().manifest_head(head)?.sha256;

@@ -88,6 +88,7 @@ impl LevelService {
             _ if known.fate == ObjectFate::Deleted => return Err(not_found()),
             ObjectChange::Spread => record(ObjectFate::Replicated).await?,
             ObjectChange::Delete => {
+                self.members.refuse_if_writer()?;
                 volume.limits().require_unprotected(id)?;
                 record(ObjectFate::Deleted).await?
             }

@@ -99,7 +99,7 @@ impl OrderingService {
         if voters.is_none() && matches!(command.change, OrderChange::None) {
             return Ok(Vec::new());
         }
-        self.members.require_writer()?;
+        self.members.require_administrator()?;
         let _one_at_a_time = self.state.changing.lock().await;
         let is_change = self.config().is_some() || matches!(command.change, OrderChange::None);
         if let Some(voters) = voters

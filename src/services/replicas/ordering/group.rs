@@ -281,7 +281,7 @@ impl VoterGroup {
         table.serve(
             self,
             |this, peer, VoterRequest(group, message)| async move {
-                if !this.members.may_write(peer) {
+                if !this.members.may_administer(peer) {
                     return Err("the member may not vote".to_owned());
                 }
                 if let Some(config) = this.config().filter(|config| config.group == group) {
@@ -291,9 +291,9 @@ impl VoterGroup {
             },
         );
         table.serve(self, |this, peer, GroupRequest(group, call)| async move {
-            if matches!(call, GroupCall::Write(_) | GroupCall::SetVoters(..))
-                && !this.members.may_write(peer)
-            {
+            if matches!(call, GroupCall::SetVoters(..)) && !this.members.may_administer(peer) {
+                Err("the member may not change the voters".to_owned())
+            } else if matches!(call, GroupCall::Write(_)) && !this.members.may_write(peer) {
                 Err("the member may not write".to_owned())
             } else {
                 Ok(this.own_voter(group).await?.lead(call).await)

@@ -36,9 +36,9 @@ fn plan_voters(current: &[NodeId], mut candidates: Vec<NodeId>, seats: usize) ->
 impl OrderingService {
     fn can_vote(&self, node: NodeId, volumes: &[VolumeName]) -> Result<(), String> {
         let name = self.members.name_of(node);
-        if !self.members.may_write(node) {
+        if !self.members.may_administer(node) {
             return Err(format!(
-                "{name} cannot vote, because it is read-only or no member"
+                "{name} cannot vote, because it is no administrator"
             ));
         } else if !self.group.reachable().contains(&node) {
             return Err(format!("{name} is not connected"));
@@ -267,6 +267,12 @@ impl OrderingService {
                 .hint("connect a node that stores their volumes, or run: cellfs order --off DIR"));
         }
         self.set_voters(voters, seats).await
+    }
+
+    /// Returns whether the settings list a node as a voter.
+    pub fn is_voter(&self, node: NodeId) -> bool {
+        self.config()
+            .is_some_and(|config| config.voters.contains(&node))
     }
 
     /// Lists the voters that are still members.

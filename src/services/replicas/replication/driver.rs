@@ -87,6 +87,10 @@ impl MembershipOracle for PeerMembership<'_> {
         self.0.may_write(node)
     }
 
+    fn may_pass_on(&self, reporter: NodeId, author: NodeId) -> bool {
+        self.0.may_pass_on(reporter, author)
+    }
+
     fn is_signed(&self, head: &HeadAnnouncement) -> bool {
         let signature = <[u8; 64]>::try_from(head.signature.as_slice());
         signature.is_ok_and(|s| verify(head.node, &head.signed_bytes(&self.0.cell()), &s))

@@ -124,6 +124,7 @@ impl PurgeEraser {
         for note in volume.remover().uncompacted_purges() {
             due.entry(note).or_default();
         }
+        due.retain(|note, _| !removals.void.contains(note));
         for (note, files) in due {
             if let Some((note, order)) = removals.purges.iter().find(|(known, _)| known.to == note)
             {

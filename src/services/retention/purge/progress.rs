@@ -16,6 +16,7 @@ use cellfs_model::record::removal::HistoryRemovals;
 use cellfs_model::record::removal::findings::{UnlistedFate, UnlistedVersion};
 use cellfs_network::replicator::exchange::oid_to_bytes;
 use cellfs_storage::chunk::Sha256;
+use cellfs_storage::git::objects::ObjectStore;
 use cellfs_volume::ordered::set_aside;
 use cellfs_volume::removal::PurgeProgress;
 use cellfs_volume::{Volume, VolumeResult};
@@ -25,6 +26,7 @@ use tokio_util::sync::CancellationToken;
 use super::erase::{ObjectSearch, PurgeEraser};
 use super::small_objects::PurgedObject;
 use super::wire::{KnownPurge, PurgeList, PurgesRequest, StoresRequest};
+use crate::backups::{self, BackupService};
 use crate::blocking::Blocking;
 use crate::members::MemberService;
 use crate::retention::prune::RepositoryPruner;
@@ -53,6 +55,7 @@ pub struct PurgeTracker {
     pub(crate) eraser: Arc<PurgeEraser>,
     pub(crate) pruner: Arc<RepositoryPruner>,
     pub(crate) uploads: Arc<UploadService>,
+    pub(crate) backups: Arc<BackupService>,
 }
 
 cellfs_base::opaque_debug!(PurgeTracker);
@@ -104,6 +107,16 @@ fn name_state(least: PurgeProgress, is_behind: bool, is_held: bool) -> &'static 
         PurgeProgress::Pruned => "in-use",
         PurgeProgress::Done => "done",
     }
+}
+
+/// Returns whether this node has content of a void purge.
+fn has_void_content(volume: &Volume, removals: &HistoryRemovals, purge: Oid) -> bool {
+    if !removals.void.contains(&purge) {
+        return false;
+    }
+    let orders = removals.purges.iter().filter(|(note, _)| note.to == purge);
+    let mut blobs = orders.flat_map(|(_, order)| &order.blobs);
+    blobs.any(|blob| volume.repo().has(blob).unwrap_or(true))
 }
 
 impl PurgeTracker {
@@ -276,6 +289,8 @@ impl PurgeTracker {
                     .iter()
                     .any(|object| object.purge == note && object.is_deleted)
                 || uncompacted.contains(&note)
+                || self.backups.may_have_purged_content(volume.name(), note)
+                || has_void_content(volume, &removals, note)
             {
                 least = least.min(PurgeProgress::Pruned);
             }
@@ -415,19 +430,30 @@ impl PurgeTracker {
                         .min()?;
                     let is_behind = is_behind && member == this.members.id();
                     let is_held = is_held || (awaits_held && least == PurgeProgress::Pruned);
-                    Some(name_state(least, is_behind, is_held))
+                    if least == PurgeProgress::Pruned && removals.void.contains(&note.to) {
+                        return Some("void");
+                    }
+                    let has_backups =
+                        least == PurgeProgress::Pruned && this.backups.period_of(member).is_some();
+                    Some(name_state(least, is_behind, is_held || has_backups))
                 };
+                let time = volume.repo().commit_times().time_of(note.stamp).ms / 1000;
                 let nodes = members.iter().map(|member| PurgeNodeState {
                     node: member.node.to_string(),
                     name: member.name.clone(),
                     state: state_of(member.node).unwrap_or("away").to_owned(),
+                    in_backups_until: this
+                        .backups
+                        .period_of(member.node)
+                        .filter(|_| state_of(member.node) == Some("held"))
+                        .map(|period| time + backups::longest_hold(period).as_secs()),
                 });
                 let total = unlisted.len();
                 let shown = room.max(1);
                 room = room.saturating_sub(total);
                 purges.push(ListedPurge {
                     path: VolumePath::new(&order.label).unwrap_or_default(),
-                    time: volume.repo().commit_times().time_of(note.stamp).ms / 1000,
+                    time,
                     nodes: nodes.collect(),
                     unlisted: unlisted
                         .into_iter()

@@ -7,8 +7,9 @@
 //! not whole in its container. Threads: one.
 
 use std::cell::OnceCell;
+use std::collections::{BTreeMap, HashSet};
 use std::fs::{self, File};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use super::container::{self, ChunkContainer};
@@ -68,6 +69,30 @@ fn list_pack(path: &Path) -> Vec<(ChunkId, u64)> {
     chunks
 }
 
+/// Lists the frames that the index of a pack has added and not removed, by their offsets.
+fn list_live_frames(index: &Path) -> BTreeMap<u32, ChunkRef> {
+    let bytes = fs::read(index).unwrap_or_default();
+    let records = bytes.get(pack::INDEX_MAGIC.len()..).unwrap_or_default();
+    let mut frames = BTreeMap::new();
+    for record in records
+        .chunks(pack::RECORD_BYTES)
+        .filter_map(ChunkIndexRecord::decode)
+    {
+        if record.removed {
+            frames.remove(&record.at);
+        } else {
+            frames.insert(
+                record.at,
+                ChunkRef {
+                    id: record.id,
+                    len: record.len,
+                },
+            );
+        }
+    }
+    frames
+}
+
 fn list_container(data: &Path) -> Vec<(ChunkId, u64)> {
     let sidecar = fs::read(data.with_extension("pieces")).unwrap_or_default();
     let container = ChunkContainer::decode(&sidecar);
@@ -123,6 +148,36 @@ impl ChunkSalvager {
     #[must_use]
     pub fn container_path(&self, file: &Sha256) -> PathBuf {
         container::data_path(&self.dir, file)
+    }
+
+    /// Returns whether a chunk that the index of a pack lists has no intact copy. `intact` has the inode and the offset of
+    /// each frame that an earlier call has verified, for stores that share their packs.
+    #[must_use]
+    pub fn has_lost_chunk(&self, intact: &mut HashSet<(u64, u32)>) -> bool {
+        let entries = fs::read_dir(self.dir.join("packs"))
+            .into_iter()
+            .flatten()
+            .flatten();
+        let mut indexes = entries.map(|entry| entry.path()).filter(|path| {
+            path.extension()
+                .is_some_and(|extension| extension == "index")
+        });
+        indexes.any(|index| {
+            let path = index.with_extension("pack");
+            let Ok(inode) = path.metadata().map(|file| file.ino()) else {
+                return true;
+            };
+            list_live_frames(&index).into_iter().any(|(at, chunk)| {
+                let data_at = u64::from(at) + pack::FRAME_HEADER_BYTES;
+                if intact.contains(&(inode, at)) || read_verified(&path, data_at, &chunk).is_some()
+                {
+                    intact.insert((inode, at));
+                    return false;
+                }
+                let places = self.places.get_or_init(|| ChunkPlaces::list(&self.dir));
+                places.read(&chunk).is_none()
+            })
+        })
     }
 
     /// Returns a chunk of a file, or `None` if the store has no intact copy.

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use cellfs_base::format;
 use cellfs_base::id::{FileId, Oid};
+use cellfs_base::io_error::if_present;
 use cellfs_base::name::EntryName;
 use cellfs_base::state_file::StateFormat;
 use cellfs_base::sync::lock;
@@ -22,7 +23,6 @@ use serde::{Deserialize, Serialize};
 use super::ContentOutlook;
 use super::fallbacks;
 use super::plan::{HoldCause, NewPurges, substitute, try_plan, without_holds};
-use crate::error::if_present;
 use crate::history::view::View;
 use crate::inodes::hold_table::{FileFallback, GroupHold, HeldRecords, HoldTable, ShownView};
 use crate::{Volume, VolumeResult, VolumeStart};

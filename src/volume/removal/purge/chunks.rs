@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 
 use cellfs_base::id::Oid;
+use cellfs_base::io_error::if_present;
 use cellfs_base::path::VolumePath;
 use cellfs_base::stamp::Stamp;
 use cellfs_base::sync::lock;
@@ -15,7 +16,6 @@ use cellfs_storage::chunk::Sha256;
 use cellfs_storage::git::objects::ObjectStore;
 
 use crate::VolumeResult;
-use crate::error::if_present;
 use crate::removal::select::PurgeSearch;
 use crate::removal::versions::VersionIndex;
 use crate::removal::{HistoryRemover, UNCOMPACTED_FILE, git_blob, write_ids};

@@ -66,7 +66,7 @@ fn a_read_only_member_can_sign_only_its_own_departure() {
         reader.node(),
         "r",
         1,
-        true,
+        MemberRole::Reader,
     );
     let accepted = [certify(&a, &a, &a), certify(&a, &a, &b), read_only.clone()];
     let refused = [
@@ -326,4 +326,53 @@ fn a_hello_cannot_undo_a_revocation() {
         wall_ms: 0,
     };
     assert!(check_membership(&log, late.node(), &hello).is_err());
+}
+
+#[test]
+fn of_all_statements_a_writer_can_sign_only_its_own_departure() {
+    use crate::peers::membership::cell::certificate_with_serial;
+
+    let admin = key(1);
+    let writer = key(2);
+    let cell = admin.node();
+    let own = certificate_with_serial(&admin, cell, writer.node(), "w", 1, MemberRole::Writer);
+    let base = build_log(&admin, &[certify(&admin, &admin, &admin), own.clone()]);
+    assert!(base.may_write(writer.node()) && !base.may_administer(writer.node()));
+
+    let leave = StatementBody::Leave(LeaveStatement {
+        cell,
+        subject: writer.node(),
+        time_ms: 1,
+        ends: vec![own.id()],
+        keep: Vec::new(),
+    });
+    let mut statements = vec![SignedStatement::sign(&writer, &leave)];
+    statements.extend([&admin, &key(3)].map(|subject| forget(&admin, &writer, subject, &[])));
+    for subject in [writer.node(), key(3).node()] {
+        statements.extend(
+            MemberRole::ALL
+                .map(|role| certificate_with_serial(&writer, cell, subject, "n", 2, role)),
+        );
+    }
+
+    let mut kinds = HashSet::new();
+    for statement in statements {
+        let body = statement.body().unwrap();
+        kinds.insert(std::mem::discriminant(&body));
+        // A new kind of statement does not compile until it is listed here.
+        let is_permitted = match body {
+            StatementBody::Leave(_) => true,
+            StatementBody::Certificate(_)
+            | StatementBody::WriterCertificate(_)
+            | StatementBody::ReadOnlyCertificate(_)
+            | StatementBody::Forget(_) => false,
+        };
+        let added = base.clone().receive(cell, vec![statement], 0).unwrap();
+        assert_eq!(added.len(), usize::from(is_permitted), "{body:?}");
+    }
+
+    // The encoding numbers the kinds, so a kind that the list above lacks would decode.
+    let mut next_kind = crate::peers::wire::encode(&own.body().unwrap());
+    next_kind[1] = u8::try_from(kinds.len()).unwrap();
+    assert!(crate::peers::wire::decode::<StatementBody>(&next_kind).is_err());
 }

@@ -2,6 +2,7 @@
 
 use std::collections::HashSet;
 
+use cellfs_network::peers::{MemberRole, SignerStanding};
 use proptest::prelude::*;
 
 use super::*;
@@ -10,6 +11,11 @@ const CELL: NodeId = NodeId([9; 32]);
 
 fn key(node: usize) -> NodeKey {
     NodeKey::from_seed([u8::try_from(node).unwrap(); 32])
+}
+
+fn administrators() -> SettingAuthors {
+    let standing = |node| (key(node).node(), SignerStanding::Member(MemberRole::Admin));
+    SettingAuthors::new((0..3).map(standing).collect())
 }
 
 fn everything(settings: &CellSettings) -> Vec<SettingEntry> {
@@ -38,7 +44,7 @@ proptest! {
                 prop_assert_eq!(nodes[node].get(&name), value.as_deref());
             } else {
                 let missing = nodes[node].missing_from(&nodes[target].ids().into_iter().collect());
-                prop_assert_eq!(nodes[target].merge(missing, key(node).node(), |_| true), 0);
+                prop_assert_eq!(nodes[target].merge(missing, key(node).node(), &administrators()).refused, 0);
                 let known = replaced[node].clone();
                 replaced[target].extend(known);
                 nodes[target] = CellSettings::decode(&nodes[target].encode(), CELL).unwrap();
@@ -57,10 +63,15 @@ proptest! {
 }
 
 #[test]
-fn an_entry_needs_a_signature_and_a_writer() {
+fn an_entry_needs_a_signature_and_an_administrator() {
     let writer = key(1);
     let reader = key(2);
-    let may_write = |node| node == writer.node();
+    let standings = [
+        (writer.node(), SignerStanding::Member(MemberRole::Admin)),
+        (reader.node(), SignerStanding::Member(MemberRole::Reader)),
+        (key(3).node(), SignerStanding::Left(MemberRole::Admin)),
+    ];
+    let authors = SettingAuthors::new(standings.into());
     let signed = |cell, author| {
         let mut settings = CellSettings::new(cell);
         settings.set("a/b", Some(vec![1]), author, 0).unwrap();
@@ -74,10 +85,14 @@ fn an_entry_needs_a_signature_and_a_writer() {
         (signed(CELL, &key(3)), &reader, 1),
         (signed(CELL, &key(3)), &writer, 0),
         (signed(writer.node(), &writer), &writer, 1),
+        (signed(CELL, &key(4)), &writer, 1),
         (altered, &writer, 1),
     ] {
         let mut settings = CellSettings::new(CELL);
-        assert_eq!(settings.merge(entries, sender.node(), may_write), refused);
+        assert_eq!(
+            settings.merge(entries, sender.node(), &authors).refused,
+            refused
+        );
         assert_eq!(settings.list("a/").count(), 1 - refused);
     }
 }
@@ -99,7 +114,7 @@ fn deletion_works_at_every_limit_and_damage_is_noticed() {
     for name in ["0", "last"] {
         settings.set(name, None, &signer, 0).unwrap();
     }
-    stale.merge(everything(&settings), signer.node(), |_| true);
+    stale.merge(everything(&settings), signer.node(), &administrators());
     assert_eq!((stale.get("0"), stale.get("last")), (None, None));
 
     let mut bytes = settings.encode();

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use cellfs_base::id::{Oid, VolumeName};
@@ -173,6 +174,7 @@ impl ScrubService {
                 tracing::warn!(pack = %index.display(), "replaced a damaged pack");
                 state.damaged.remove(index);
                 state.repaired += 1;
+self.packs.repairs.fetch_add(1, Ordering::Relaxed);
             }
             Err(error) => {
                 if state.damaged.insert(index.to_owned(), error.to_string()).is_none() {

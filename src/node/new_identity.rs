@@ -1,0 +1,91 @@
+//! Applies `--new-identity`: gives a cloned or forgotten node a key of its own, and keeps its files.
+//!
+//! The node joins with the new key in the staging directory of `lone_join`, and then moves the key and the membership
+//! into place. Invariant: a join that fails leaves the node as it was.
+
+use std::fs;
+
+use cellfs_base::config::NodeOptions;
+use cellfs_base::durable;
+use cellfs_base::io_error::if_present;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_control::readiness::ReadinessReporter;
+use cellfs_network::peers::{CellMembership, NodeKey, PeerConfig};
+use cellfs_services::members::join_target::JoinTarget;
+
+use super::join::{SecretKey, join_with_retries};
+use super::lone_join::{STAGING_DIR, discard_staged, exchange_membership};
+use super::start::peer_config;
+
+const KEY_FILE: &str = "node.key";
+/// The hash of the values of `--join` with which the node has got its present key.
+const JOIN_FILE: &str = "cell/new-identity";
+
+fn hash_join(options: &NodeOptions) -> [u8; 32] {
+    blake3::derive_key("cellfs new identity", options.join.join("\n").as_bytes())
+}
+
+/// Returns whether the same `--join` has given the node its present key, as when a start command is repeated at each boot.
+pub(crate) fn was_replaced(options: &NodeOptions) -> bool {
+    fs::read(options.state.join(JOIN_FILE)).is_ok_and(|stored| stored == hash_join(options))
+}
+
+/// Joins with a new key, and returns that key.
+pub(super) async fn replace_key(
+    options: &NodeOptions,
+    readiness: &ReadinessReporter,
+) -> CommandResult<NodeKey> {
+    let (targets, failures) = JoinTarget::parse_all(&options.join);
+    if let Some(failure) = failures.into_iter().next().filter(|_| targets.is_empty()) {
+        return Err(failure);
+    }
+
+    let state = &options.state;
+    let staging = state.join(STAGING_DIR);
+    if_present(fs::remove_dir_all(&staging))?;
+    durable::create_dirs_with_mode(&staging, 0o700)?;
+    let key = NodeKey::load_or_create(&staging.join(KEY_FILE))?;
+    let config = peer_config(options, &key);
+    let staged = PeerConfig {
+        state_dir: staging.clone(),
+        ..config.clone()
+    };
+
+    // The files would go to whichever cell the ticket is for.
+    let own_cell = CellMembership::stored_id(state);
+    let secret = options.secret.as_ref().map(SecretKey::derive);
+    let tickets = targets.iter().filter_map(JoinTarget::ticket);
+    let mut cells = tickets
+        .map(|ticket| ticket.cell)
+        .chain(secret.as_ref().map(|secret| secret.cell));
+    let joined = if cells.any(|cell| own_cell.is_some_and(|own| own != cell)) {
+        let what = format!(
+            "the ticket or the secret is for another cell than the one in {}",
+            state.display()
+        );
+        Err(CommandError::failed(what)
+            .hint("make the ticket on a member of this node's cell: cellfs invite"))
+    } else {
+        join_with_retries(&targets, secret.as_ref(), options, &staged, readiness).await
+    };
+    if let Err(failure) = joined {
+        discard_staged(&config)?;
+        return Err(failure);
+    }
+
+    // The settings may have changes that no other member has yet.
+    if let Some(settings) = if_present(fs::read(state.join("cell/settings")))? {
+        durable::replace(&staging.join("cell/settings"), &settings, 0o600)?;
+    }
+    durable::replace(&staging.join(JOIN_FILE), &hash_join(options), 0o600)?;
+    // The original of a clone accepts these tokens too, so the node makes its own.
+    if_present(fs::remove_file(state.join("tokens")))?;
+    // After a crash between the two steps, the next start finds the staged membership of its key.
+    fs::rename(staging.join(KEY_FILE), state.join(KEY_FILE))?;
+    exchange_membership(&config)?;
+    readiness.note(format!(
+        "this node has joined with the new identity {}, and has kept its files",
+        key.node().short()
+    ));
+    Ok(key)
+}

@@ -1,0 +1,57 @@
+//! Finds the backups whose content is damaged on the disk.
+//!
+//! A repair gives the node a new pack, whereas the backups keep their links to the damaged one.
+//! Threads: any that may block.
+
+use std::collections::{HashMap, HashSet};
+use std::fs;
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use cellfs_base::io_error::if_present;
+use cellfs_storage::chunk::store::ChunkSalvager;
+use cellfs_storage::git::repair;
+
+/// Verifies backups, and reads only once what they share.
+#[derive(Debug, Default)]
+pub(super) struct BackupVerifier {
+    /// Whether each git pack is damaged, by its inode.
+    git_packs: HashMap<u64, bool>,
+    intact_frames: HashSet<(u64, u32)>,
+}
+
+fn list_paths(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let entries = if_present(fs::read_dir(dir))?.into_iter().flatten();
+    entries.map(|entry| Ok(entry?.path())).collect()
+}
+
+impl BackupVerifier {
+    pub(super) fn is_damaged(&mut self, backup: &Path) -> io::Result<bool> {
+        for volume in list_paths(&backup.join("volumes"))? {
+            for path in list_paths(&volume.join("git/objects/pack"))? {
+                if path.extension().is_some_and(|extension| extension == "idx")
+                    && self.is_pack_damaged(&path)?
+                {
+                    return Ok(true);
+                }
+            }
+            if ChunkSalvager::new(volume.join("chunks")).has_lost_chunk(&mut self.intact_frames) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    fn is_pack_damaged(&mut self, index: &Path) -> io::Result<bool> {
+        let Some(pack) = if_present(index.with_extension("pack").metadata())? else {
+            return Ok(true);
+        };
+        if let Some(known) = self.git_packs.get(&pack.ino()) {
+            return Ok(*known);
+        }
+        let is_damaged = repair::is_damaged(index, &mut |_| {})?;
+        self.git_packs.insert(pack.ino(), is_damaged);
+        Ok(is_damaged)
+    }
+}

@@ -1,0 +1,52 @@
+//! Words the disputes and the cloned machines for `cellfs status` and the health.
+
+use cellfs_base::id::NodeId;
+use cellfs_network::peers::{ClonedIdentity, MemberDispute};
+
+use super::{MemberService, member_argument};
+
+impl MemberService {
+    /// Returns a sentence for each pair of nodes of which this node cannot tell which one is right.
+    pub fn describe_disputes(&self) -> Vec<String> {
+        let Some(peers) = self.peers() else {
+            return Vec::new();
+        };
+        let all = peers.members();
+        // One of the two is a former member, whose name may be in use again.
+        let argument = |node: NodeId| {
+            member_argument(
+                node,
+                all.iter().map(|member| (member.node, member.name.as_str())),
+            )
+        };
+
+        let disputes = peers.list_disputes().into_iter();
+        let describe = |dispute: MemberDispute| {
+            let accuser = argument(dispute.accuser);
+            let accused = argument(dispute.accused);
+            format!(
+                "{accuser} has forgotten {accused}, but was forgotten itself. One of them may be stolen, so this node \
+                 sends files to neither. Name the one that must go, on this machine: `cellfs node forget {accused} \
+                 --stolen` or `cellfs node forget {accuser} --stolen`"
+            )
+        };
+        disputes.map(describe).collect()
+    }
+
+    /// Returns a sentence for each member that runs on two machines.
+    pub fn describe_clones(&self) -> Vec<String> {
+        let clones = self
+            .peers()
+            .map(|peers| peers.list_clones())
+            .unwrap_or_default();
+        let describe = |clone: ClonedIdentity| {
+            format!(
+                "two machines, at {}, run with the identity of {}, so only one of them is in sync. Repeat the start \
+                 command of the copy with: --new-identity --join TICKET --name NAME",
+                clone.addrs,
+                self.name_of(clone.node)
+            )
+        };
+        clones.into_iter().map(describe).collect()
+    }
+}

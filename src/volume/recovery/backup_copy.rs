@@ -1,0 +1,122 @@
+//! Copies a running volume into a directory that looks like that of a stopped volume.
+//!
+//! Files that never change are hard links. A file that may change is copied, or is a link to an equal file of the
+//! previous copy. The copy has what the volume has committed, and nothing that belongs to this node alone.
+//!
+//! Invariant: the node overwrites no byte of a linked file. Threads: any that may block, and the worker.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use cellfs_base::durable;
+use cellfs_base::id::Oid;
+use cellfs_base::io_error::if_present;
+use cellfs_storage::git::prune;
+
+use crate::history::writer::CommitWriter;
+use crate::{Volume, VolumeResult};
+
+/// The parts of a volume's directory that a copy has. The journal comes first, because it relies on the packs.
+const COPIED: [&str; 8] = [
+    "journal",
+    "git",
+    "lfs",
+    "pruned",
+    "erased",
+    "void-purges",
+    "former-heads",
+    "lifetimes",
+];
+/// The names below those that hold only caches, unfinished work or damaged data.
+const SKIPPED: [&str; 5] = [
+    "git/incoming",
+    "git/unfinished",
+    "git/derived",
+    "journal/damaged",
+    "lfs/incoming",
+];
+
+/// Where a copy goes.
+#[derive(Clone, Debug)]
+pub struct CopyTarget {
+    /// The volume's directory in the copy.
+    pub dir: PathBuf,
+    /// The same directory in the previous copy.
+    pub previous: Option<PathBuf>,
+    /// The place of the chunks, on the disk of the volume's large content.
+    pub chunks: PathBuf,
+}
+
+impl CopyTarget {
+    /// Copies a file to a path below `self.dir`, unless the previous copy has it.
+    fn copy_file(&self, from: &Path, to: &Path) -> io::Result<()> {
+        let Some(bytes) = if_present(fs::read(from))? else {
+            return Ok(());
+        };
+        let earlier = self.previous.as_ref().zip(to.strip_prefix(&self.dir).ok());
+        if let Some(earlier) = earlier.map(|(previous, path)| previous.join(path))
+            && fs::read(&earlier).is_ok_and(|stored| stored == bytes)
+            && fs::hard_link(&earlier, to).is_ok()
+        {
+            return Ok(());
+        }
+        fs::write(to, bytes)
+    }
+
+    fn copy_tree(&self, volume_dir: &Path, path: &Path) -> io::Result<()> {
+        let from = volume_dir.join(path);
+        let to = self.dir.join(path);
+        if SKIPPED.iter().any(|skipped| path == Path::new(skipped)) {
+            return Ok(());
+        }
+
+        if from.is_dir() {
+            fs::create_dir(&to)?;
+            for entry in fs::read_dir(&from)? {
+                self.copy_tree(volume_dir, &path.join(entry?.file_name()))?;
+            }
+            Ok(())
+        } else if !path.starts_with("git/objects") {
+            self.copy_file(&from, &to)
+        } else if is_unfinished_pack(&from) {
+            Ok(())
+        } else {
+            if_present(fs::hard_link(from, to)).map(drop)
+        }
+    }
+}
+
+/// Returns whether a file belongs to a pack that a fetch is installing.
+fn is_unfinished_pack(file: &Path) -> bool {
+    let is_in_pack_dir = file.parent().is_some_and(|dir| dir.ends_with("pack"));
+    is_in_pack_dir && !(file.with_extension("idx").exists() && file.with_extension("pack").exists())
+}
+
+/// Copies a volume, and returns the heads of the copy. The caller syncs the disks.
+///
+/// # Errors
+/// Fails on an I/O error, and leaves the volume as it was.
+pub fn copy_volume(volume: &Volume, target: &CopyTarget) -> VolumeResult<Vec<Oid>> {
+    durable::create_dirs(&target.dir.join("overlay"))?;
+    let _no_repack = prune::lock(volume.repo());
+    let owned = target.clone();
+    let heads = volume.run_on_worker(move |worker| -> VolumeResult<Vec<Oid>> {
+        worker.commit_all()?;
+        worker.flush_held()?;
+        for name in COPIED {
+            owned.copy_tree(worker.volume.dir(), Path::new(name))?;
+        }
+        Ok(worker.volume.view().head_ids())
+    })??;
+
+    if volume.large_files().has_chunks() {
+        // A mark promises that the chunks are there, so the marks are copied first.
+        target.copy_file(&volume.content_dir().join("away"), &target.dir.join("away"))?;
+        volume
+            .chunks()?
+            .link_into(&target.chunks, &|from, to| target.copy_file(from, to))?;
+        rustix::fs::syncfs(File::open(&target.chunks)?).map_err(io::Error::from)?;
+    }
+    Ok(heads)
+}
