@@ -295,6 +295,25 @@ fn retention_examples_run() {
 
 #[needs::fuse]
 #[test]
+fn a_destroyed_cell_returns_from_a_dated_backup() {
+    let script = runnable_blocks(&read_page("dated-backups.md")).concat();
+    let output = ExampleMachine::new("desktop").run(&script);
+    assert_contains_all(&output, &["held: backups", "final text\n", "first draft\n"]);
+}
+
+#[needs::fuse]
+#[test]
+fn security_examples_run() {
+    let script = runnable_blocks(&read_page("security.md")).concat();
+    let script = script.replace("4838", &free_port().to_string());
+    let script = script.replace("5838", &free_port().to_string());
+    let output = ExampleMachine::new("desktop").run(&script);
+    let expected = ["status: 403\n", "for members only\n", "writer", "revoked"];
+    assert_contains_all(&output, &expected);
+}
+
+#[needs::fuse]
+#[test]
 fn purge_examples_run() {
     let script = runnable_blocks(&read_page("purge.md")).concat();
     assert_contains_all(

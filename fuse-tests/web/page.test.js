@@ -332,9 +332,10 @@ test("machines join by an invitation and by a pairing code", async (t) => {
     return child;
   };
   await follow(link("Machines"));
+  await page.getByLabel("The machine may").selectOption("writer");
   await follow(button("Create an invitation"));
   start("invited", cell.sparePort, (await page.locator(".copyable code").innerText()).split(" ").at(-1) ?? "");
-  await page.getByRole("row", { name: "invited Member" }).waitFor();
+  await page.getByRole("row", { name: "invited Member writer" }).waitFor();
   await inspect(page, "cell");
   // Without a terminal, the joining node prints its code and asks for `--yes`.
   start("paired", 0, new URL(page.url()).host);

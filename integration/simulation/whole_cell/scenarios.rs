@@ -1,5 +1,6 @@
 //! Tests of timing that follow a script instead of random steps. Each ends with the checks of a sequence.
 
+mod backups;
 mod departures;
 mod downloads;
 mod in_place;
@@ -7,6 +8,8 @@ mod placement;
 mod recovery;
 mod removed_volumes;
 mod retention;
+mod roles;
+mod theft;
 mod voters;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -14,7 +17,7 @@ use std::time::Duration;
 
 use testkit::{read_seed, rounds};
 
-use super::cell::{Cell, eventually};
+use super::cell::{Cell, eventually, items};
 use super::checks::check_at_end;
 use super::content::ContentId;
 use super::isolation::{found_cell, read_logs, run_child};
@@ -30,13 +33,27 @@ const WAIT_TIME: Duration = Duration::from_secs(900);
 
 /// Runs the body of the calling test in a new cell, once for each seed.
 fn simulate<F: FnOnce(&mut Cell)>(scenario: F) {
+    run_for_seeds(scenario, 1, |cell| {
+        check_at_end(cell).expect("no violation");
+    });
+}
+
+/// Like [`simulate`], for a scenario whose commands the cell's ledger cannot follow, and that has checks of its own.
+fn simulate_without_ledger<F: FnOnce(&mut Cell)>(seeds: usize, scenario: F) {
+    run_for_seeds(scenario, seeds, |_| {});
+}
+
+fn run_for_seeds<F: FnOnce(&mut Cell)>(scenario: F, seeds: usize, check: fn(&mut Cell)) {
     if let Ok(seed) = std::env::var(SEED_VARIABLE) {
-        run_here(seed.parse().expect("a seed"), scenario);
+        run_here(seed.parse().expect("a seed"), |cell| {
+            scenario(cell);
+            check(cell);
+        });
     }
     let closure = std::any::type_name::<F>().trim_end_matches("::{{closure}}");
     let (_, test) = closure.split_once("::").expect("the path of a test");
     let first = read_seed("CELLFS_TEST_CELL_SEED");
-    for seed in (first..).take(rounds("CELLFS_TEST_SIMULATED_SCENARIOS", 1)) {
+    for seed in (first..).take(rounds("CELLFS_TEST_SIMULATED_SCENARIOS", seeds)) {
         let output = run_child(test, SEED_VARIABLE, &seed.to_string());
         assert!(
             String::from_utf8_lossy(&output.stdout).contains(PASSED),
@@ -49,10 +66,7 @@ fn simulate<F: FnOnce(&mut Cell)>(scenario: F) {
 fn run_here(seed: u64, scenario: impl FnOnce(&mut Cell)) -> ! {
     let job = usize::try_from(seed % 64).expect("small");
     let mut cell = found_cell(seed, job);
-    let ended = catch_unwind(AssertUnwindSafe(|| {
-        scenario(&mut cell);
-        check_at_end(&mut cell).expect("no violation");
-    }));
+    let ended = catch_unwind(AssertUnwindSafe(|| scenario(&mut cell)));
     if ended.is_ok() {
         println!("{PASSED}");
     } else {
@@ -82,6 +96,47 @@ fn command(cell: &Cell, node: Node, line: &str) -> String {
 #[track_caller]
 fn wait_for(what: &str, condition: impl FnMut() -> bool) {
     assert!(eventually(WAIT_TIME, condition), "never: {what}");
+}
+
+/// Starts a new node that joins through node 1 with a role.
+fn join_as(cell: &mut Cell, node: Node, role: &str, flags: &[&str]) {
+    let ticket = command(cell, 1, &format!("invite --role {role}"));
+    let flags = [&["--join", &ticket], flags].concat();
+    cell.try_start(node, &flags).expect("the node joins");
+}
+
+/// Writes a file past the cell's ledger, and waits for its commit.
+fn write_file(cell: &Cell, node: Node, path: &str, bytes: &[u8]) {
+    cell.folder(node)
+        .write_durably(path, bytes)
+        .expect("written");
+    wait_for("a commit", || cell.status(node).1["dirty"] == 0);
+}
+
+/// Waits until some nodes have the same heads in all volumes, and download nothing.
+#[track_caller]
+fn wait_for_same_heads(cell: &Cell, nodes: &[Node]) {
+    let describe = |node: &Node| {
+        let status = cell.status(*node).0;
+        let heads = items(&status["volumes"])
+            .iter()
+            .map(|volume| volume["heads"].clone());
+        let is_idle = status["transfer"]["files"].as_u64().unwrap_or(0) == 0;
+        is_idle.then(|| Vec::from_iter(heads))
+    };
+    wait_for("the same heads", || {
+        let all = Vec::from_iter(nodes.iter().map(describe));
+        all.iter().all(|heads| heads.is_some() && *heads == all[0])
+    });
+}
+
+/// Returns the codes of the reasons for a node's health.
+fn health_codes(cell: &Cell, node: Node) -> Vec<String> {
+    let report = cell.run(node, &["status", "--check", "--json"]).json();
+    let codes = items(&report["reasons"])
+        .iter()
+        .filter_map(|reason| reason["code"].as_str());
+    codes.map(str::to_owned).collect()
 }
 
 fn pass_seconds(seconds: u64) {
