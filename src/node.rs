@@ -11,7 +11,7 @@ mod handlers;
 mod join;
 mod late_address;
 mod lone_join;
-pub(crate) mod new_identity;
+mod new_identity;
 mod restart;
 mod start;
 mod state_check;

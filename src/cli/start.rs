@@ -24,6 +24,7 @@ use cellfs_services::backups::refuse_start_in_backup;
 use cellfs_services::health::commands::StatusCommand;
 use cellfs_services::lifecycle::AttachCommand;
 use cellfs_services::members::commands::ReconnectCommand;
+use cellfs_services::members::identity_mark;
 use cellfs_services::volumes::commands::ListVolumesCommand;
 use cellfs_services::volumes::reports::VolumeSummary;
 use clap::Args;
@@ -196,7 +197,7 @@ fn prepare_new_identity(args: &NodeArgs, options: &mut NodeOptions) -> CommandRe
         let hint = "run `cellfs invite` on a member, and add --join TICKET";
         return Err(CommandError::usage("--new-identity needs a new admission").hint(hint));
     }
-    if crate::node::new_identity::was_replaced(options) {
+    if identity_mark::matches(options) {
         print_note("this node has its new identity already; another one needs a new ticket");
         return Ok(());
     }

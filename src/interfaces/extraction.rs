@@ -23,6 +23,7 @@ use cellfs_base::id::VolumeName;
 use cellfs_base::path::VolumePath;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_model::history::VolumeHistory;
+use cellfs_services::backups::list_renamed_volumes;
 use cellfs_services::volumes::content_disk::ContentDisk;
 use cellfs_volume::fs::history_tip;
 use cellfs_volume::large::content_dir;
@@ -127,7 +128,12 @@ pub fn extract(
     });
     let named = options.volume.as_ref();
     let name = node.as_ref().map(|node| &node.volume).or(named);
-    let name = choose_volume(name, &volumes)?;
+    let renamed = list_renamed_volumes(options.state);
+    let id = renamed
+        .iter()
+        .find(|(_, later)| Some(later) == name)
+        .map(|(id, _)| id);
+    let name = choose_volume(id.or(name), &volumes)?;
     if named.is_none() && volumes.len() > 1 {
         let others = volumes.iter().filter(|volume| **volume != name);
         let note = format!("other volumes need their own export: {}", join(others));

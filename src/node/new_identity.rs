@@ -11,6 +11,7 @@ use cellfs_base::io_error::if_present;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_control::readiness::ReadinessReporter;
 use cellfs_network::peers::{CellMembership, NodeKey, PeerConfig};
+use cellfs_services::members::identity_mark;
 use cellfs_services::members::join_target::JoinTarget;
 
 use super::join::{SecretKey, join_with_retries};
@@ -18,17 +19,6 @@ use super::lone_join::{STAGING_DIR, discard_staged, exchange_membership};
 use super::start::peer_config;
 
 const KEY_FILE: &str = "node.key";
-/// The hash of the values of `--join` with which the node has got its present key.
-const JOIN_FILE: &str = "cell/new-identity";
-
-fn hash_join(options: &NodeOptions) -> [u8; 32] {
-    blake3::derive_key("cellfs new identity", options.join.join("\n").as_bytes())
-}
-
-/// Returns whether the same `--join` has given the node its present key, as when a start command is repeated at each boot.
-pub(crate) fn was_replaced(options: &NodeOptions) -> bool {
-    fs::read(options.state.join(JOIN_FILE)).is_ok_and(|stored| stored == hash_join(options))
-}
 
 /// Joins with a new key, and returns that key.
 pub(super) async fn replace_key(
@@ -41,6 +31,7 @@ pub(super) async fn replace_key(
     }
 
     let state = &options.state;
+    let former = NodeKey::load_or_create(&state.join(KEY_FILE))?.node();
     let staging = state.join(STAGING_DIR);
     if_present(fs::remove_dir_all(&staging))?;
     durable::create_dirs_with_mode(&staging, 0o700)?;
@@ -77,15 +68,16 @@ pub(super) async fn replace_key(
     if let Some(settings) = if_present(fs::read(state.join("cell/settings")))? {
         durable::replace(&staging.join("cell/settings"), &settings, 0o600)?;
     }
-    durable::replace(&staging.join(JOIN_FILE), &hash_join(options), 0o600)?;
+    identity_mark::write(&staging, options)?;
     // The original of a clone accepts these tokens too, so the node makes its own.
     if_present(fs::remove_file(state.join("tokens")))?;
     // After a crash between the two steps, the next start finds the staged membership of its key.
     fs::rename(staging.join(KEY_FILE), state.join(KEY_FILE))?;
     exchange_membership(&config)?;
     readiness.note(format!(
-        "this node has joined with the new identity {}, and has kept its files",
-        key.node().short()
+        "this node has joined with the new identity {}, and has kept its files. Unless another machine has the old \
+         identity, forget that one: cellfs node forget {}",
+        key.node().short(), former.short()
     ));
     Ok(key)
 }

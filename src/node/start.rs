@@ -22,7 +22,7 @@ use cellfs_interfaces::lfs::{LfsBackend, LfsGateway};
 use cellfs_interfaces::ssh::{SshGateway, SshListeners};
 use cellfs_interfaces::web::WebGateway;
 use cellfs_network::peers::{MemberRole, NodeKey, PeerConfig, PeerNetwork};
-use cellfs_services::backups::{claim_restored_copy, refuse_start_in_backup};
+use cellfs_services::backups::{claim_restored_copy, list_renamed_volumes, refuse_start_in_backup};
 use cellfs_services::blocking::Blocking;
 use cellfs_services::ordering::IdleLeases;
 use cellfs_services::retention::clocks::SaveOccasion;
@@ -130,6 +130,8 @@ async fn serve(
     let mut config = peer_config(&options, &key);
     config.is_paused = cellfs_services::replication::traffic::was_paused(&options.state);
     let (cell, mut origin) = super::join::load_or_join_cell(&options, &config, readiness).await?;
+    let mut renamed = list_renamed_volumes(&options.state);
+    renamed.retain(|_| origin != MembershipOrigin::Joined);
     if claim_restored_copy(&options.state)? && origin != MembershipOrigin::Joined {
         // The policy of a new cell would begin to delete the history that was just brought back.
         origin = MembershipOrigin::Loaded;
@@ -169,6 +171,14 @@ async fn serve(
     let handler = Arc::new(node.request_table());
     let (peers, events) = PeerNetwork::start(config, cell, handler).await?;
     let transfers = node.services.connect(peers.clone(), events, queues)?;
+    for (id, name) in renamed {
+        if let Err(failure) = node.cell.volumes.restore_name(&id, &name).await {
+            readiness.note(format!(
+                "volume {name} is now called {id}: {}",
+                failure.what
+            ));
+        }
+    }
     // Install the signal handlers before reporting readiness or mounting, so a signal cannot leave
     // a dead mount.
     let signals = ShutdownSignals::catch()?;

@@ -27,7 +27,7 @@ use self::damage::BackupVerifier;
 pub(crate) use self::schedule::longest_hold;
 use self::schedule::{BackupNeed, BackupPace};
 use self::store::{BackupDir, BackupRecord, SavedVolume};
-pub use self::store::{claim_restored_copy, refuse_start_in_backup};
+pub use self::store::{claim_restored_copy, list_renamed_volumes, refuse_start_in_backup};
 use crate::blocking::Blocking;
 use crate::copies::keep::KeepService;
 use crate::copies::scrub::ScrubService;
@@ -175,7 +175,9 @@ impl BackupService {
         let repairs = self.scrub.count_repairs();
         let mut verifier = BackupVerifier::default();
         for record in self.records() {
-            if !record.has_damage() && verifier.is_damaged(&self.state.dir.path_of(&record.name))? {
+            if !record.has_damage()
+                && verifier.is_damaged(&self.state.dir.path_of(&record.name), record.checksum)?
+            {
                 tracing::warn!(name = record.name, "a backup is damaged");
                 record.has_damage.store(true, Ordering::Relaxed);
                 self.state.dir.mark_damage(&record.name)?;

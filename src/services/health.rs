@@ -244,7 +244,8 @@ impl HealthService {
         };
         let mut reasons = Vec::new();
         let states = peers.states_with_keys(|key| key == DISK_KEY);
-        if !peers.is_member(self.members.id()) || peers.is_refused_as_forgotten() {
+        let is_outside = !peers.is_member(self.members.id()) || peers.is_refused_as_forgotten();
+        if is_outside {
             let message = "this node is no longer a member, so its writes reach no other node. If a thief has forgotten it, \
                            run on another administrator: cellfs node forget THIEF --stolen --readmit NODE";
             reasons.push(reason(Red, "not-a-member", message.to_owned()));
@@ -262,6 +263,8 @@ impl HealthService {
                 PeerRefusal::Cloned.to_string(),
             ));
         }
+        let refused = self.describe_refused_changes().into_iter();
+        reasons.extend(refused.map(|why| reason(Yellow, "changes-refused", why)));
         let clones = self.members.describe_clones().into_iter();
         reasons.extend(clones.map(|why| reason(Yellow, "identity-cloned", why)));
         if peers.is_paused() {
@@ -269,13 +272,19 @@ impl HealthService {
             return reasons;
         }
 
+        let mut disputing = peers.refusals();
+        disputing.retain(|_, refusal| *refusal == PeerRefusal::Disputed);
         let refusals = self.members.refusal_warnings().into_iter();
         reasons.extend(refusals.map(|why| reason(Yellow, "member-refuses", why)));
         for member in peers.members() {
             let name = &member.name;
             let id = member.node.short();
             let disk = states.get(&member.node).and_then(gossiped_disk);
-            if member.state == MemberState::Unreachable && !peers.is_in_dispute(member.node) {
+            // A member that this node refuses, or that refuses it, is no candidate for forgetting.
+            let is_refused = is_outside
+                || peers.is_in_dispute(member.node)
+                || disputing.contains_key(&member.node);
+            if member.state == MemberState::Unreachable && !is_refused {
                 let message = format!(
                     "member {name} is unreachable, and catches up when it returns; only if it never will: cellfs node forget {id}"
                 );

@@ -26,8 +26,35 @@ fn list_paths(dir: &Path) -> io::Result<Vec<PathBuf>> {
     entries.map(|entry| Ok(entry?.path())).collect()
 }
 
+/// Returns a checksum of the files below `dir` that have none of their own, which are all but the packs.
+pub(super) fn hash_small_files(dir: &Path) -> io::Result<[u8; 32]> {
+    let mut hasher = blake3::Hasher::new();
+    let mut paths = list_paths(dir)?;
+    paths.sort();
+    for path in paths {
+        if path.ends_with("git/objects")
+            || path
+                .extension()
+                .is_some_and(|extension| extension == "pack")
+        {
+            continue;
+        }
+        let hash = if path.is_dir() {
+            hash_small_files(&path)?
+        } else {
+            blake3::hash(&fs::read(&path)?).into()
+        };
+        hasher.update(&hash);
+    }
+    Ok(hasher.finalize().into())
+}
+
 impl BackupVerifier {
-    pub(super) fn is_damaged(&mut self, backup: &Path) -> io::Result<bool> {
+    /// `checksum` is what [`hash_small_files`] gave for the volumes when the backup was made.
+    pub(super) fn is_damaged(&mut self, backup: &Path, checksum: [u8; 32]) -> io::Result<bool> {
+        if hash_small_files(&backup.join("volumes"))? != checksum {
+            return Ok(true);
+        }
         for volume in list_paths(&backup.join("volumes"))? {
             for path in list_paths(&volume.join("git/objects/pack"))? {
                 if path.extension().is_some_and(|extension| extension == "idx")

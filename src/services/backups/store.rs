@@ -23,6 +23,8 @@ use cellfs_volume::large::content_dir;
 use cellfs_volume::recovery::backup_copy::{CopyTarget, copy_volume};
 use serde::{Deserialize, Serialize};
 
+use super::damage::hash_small_files;
+
 const FILE_FORMAT: StateFormat = StateFormat::new(format::BACKUPS);
 const DIR_NAME: &str = "backups";
 /// The file that describes a backup, and tells it from a state directory.
@@ -69,6 +71,8 @@ pub(super) struct BackupRecord {
     pub(super) is_complete: bool,
     /// The length of the catalog of objects, which only grows.
     pub(super) objects_len: u64,
+    /// The checksum of the small files of the volumes.
+    pub(super) checksum: [u8; 32],
     pub(super) volumes: BTreeMap<VolumeName, SavedVolume>,
 }
 
@@ -235,6 +239,7 @@ impl BackupDir {
             record.volumes.insert(id.clone(), saved);
         }
 
+        record.checksum = hash_small_files(&dir.join("volumes"))?;
         fs::write(dir.join("volumes.txt"), record.to_text())?;
         FILE_FORMAT.write(&dir.join(RECORD_FILE), record)?;
         rustix::fs::syncfs(File::open(&dir)?).map_err(io::Error::from)?;
@@ -304,6 +309,20 @@ pub fn refuse_start_in_backup(state: &Path) -> CommandResult<()> {
         return Err(CommandError::refused(what).hint(hint));
     }
     Ok(())
+}
+
+/// Lists the ids of the renamed volumes with their names, if `state` is a backup or its copy. A name that is also the
+/// id of a volume is left out, because the id wins.
+#[must_use]
+pub fn list_renamed_volumes(state: &Path) -> Vec<(VolumeName, VolumeName)> {
+    let record = FILE_FORMAT.read::<BackupRecord>(&state.join(RECORD_FILE));
+    let volumes = record.ok().flatten().unwrap_or_default().volumes;
+    let renamed = volumes
+        .iter()
+        .filter(|(_, saved)| !volumes.contains_key(&saved.name));
+    renamed
+        .map(|(id, saved)| (id.clone(), saved.name.clone()))
+        .collect()
 }
 
 /// Turns the copy of a backup into an ordinary state directory. Returns whether it was such a copy.

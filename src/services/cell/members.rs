@@ -5,6 +5,7 @@
 
 pub mod commands;
 mod host_names;
+pub mod identity_mark;
 pub mod join_target;
 pub mod known_acts;
 mod reconnect;

@@ -319,21 +319,28 @@ impl HealthService {
                 member.name
             )
         });
+        outdated.chain(self.describe_refused_changes()).collect()
+    }
+
+    /// Names the volumes in which a read-only member has commits that no other member accepts from it.
+    pub(super) fn describe_refused_changes(&self) -> Vec<String> {
+        let Some(peers) = self.members.peers().filter(|_| self.members.is_read_only) else {
+            return Vec::new();
+        };
+        let me = self.members.id();
+        let is_refused =
+            |author| author == me || !(peers.is_member(author) || peers.may_pass_on(me, author));
         let mut diverged = self.volumes.all();
-        diverged.retain(|v| {
-            v.view()
-                .heads
-                .iter()
-                .any(|head| head.node == self.members.id())
-        });
+        diverged.retain(|volume| volume.view().heads.iter().any(|head| is_refused(head.node)));
         let diverged = diverged.iter().map(|volume| {
             format!(
                 "volume {} has changes from before this node became a read-only member, which the \
-                 other members refuse; copy what you need, stop the node, and remove {}",
+                 other members refuse; copy what you need, stop the node, and remove {}. To send them instead, \
+                 join with a writer's ticket and --new-identity",
                 volume.name(),
                 volume.dir().display()
             )
         });
-        outdated.chain(diverged).collect()
+        diverged.collect()
     }
 }

@@ -253,7 +253,7 @@ fn an_object_that_is_removed_before_the_daily_backup_comes_back() {
 #[test]
 fn a_damaged_backup_is_named_and_a_purge_waits_for_an_intact_one() {
     simulate_without_ledger(2, |cell| {
-        // One is stored in a git pack, and the other in a pack of chunks.
+        // One is stored in the journal and a git pack, and the other in a pack of chunks.
         let len = [50_000, 2 << 20][cell.lab.rng.usize(..2)];
         let bytes = draw_bytes(cell, len);
         write_file(cell, 1, "top", &bytes);
@@ -301,5 +301,36 @@ fn a_volume_for_other_nodes_is_reported_as_missing_from_the_backups() {
                 .text()
                 .contains("volume media is only for other nodes")
         });
+    });
+}
+
+#[needs::namespaces]
+#[test]
+fn a_backup_knows_a_volume_by_its_later_name() {
+    simulate_without_ledger(1, |cell| {
+        command(cell, 1, "volume create photos");
+        assert!(
+            cell.call_http(1, "PUT", "/v1/files/photos/photo", b"photo")
+                .expect("sent")
+                .is_ok()
+        );
+        command(cell, 1, "volume rename photos album");
+        join_as(cell, VAULT, "reader", &["--backups", "30d"]);
+        wait_for_same_heads(cell, &[1, VAULT]);
+        command(cell, VAULT, "node backups --now");
+
+        let backup = list_backups(cell).pop().expect("a backup");
+        assert_eq!(
+            export(cell, &backup, &["--volume", "album"]).expect("exported")["photo"],
+            b"photo"
+        );
+        harness::run(
+            Command::new("cp")
+                .args(["-RLT", &backup])
+                .arg(cell.state(2)),
+        );
+        cell.try_start(2, &["--volume", "album"])
+            .expect("the copy starts");
+        assert!(command(cell, 2, "log --volume album").contains("n1"));
     });
 }

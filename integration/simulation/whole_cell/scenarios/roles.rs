@@ -214,3 +214,26 @@ fn the_last_commit_of_a_lost_member_spreads_from_a_reader() {
         wait_for_same_heads(cell, &[1, 3]);
     });
 }
+
+#[needs::namespaces]
+#[test]
+fn a_writer_that_returns_as_a_reader_is_told_of_its_unsent_work() {
+    simulate_without_ledger(1, |cell| {
+        join_as(cell, 2, "writer", &[]);
+        cell.lab.allow_only(|a, b| a == b);
+        write_file(cell, 2, "unsent", b"work");
+        cell.lab.stop(2);
+        command(cell, 1, "node forget n2 --yes");
+        cell.lab.heal(true);
+        pass_seconds(1);
+
+        join_as(cell, 2, "reader", &["--new-identity"]);
+        pass_seconds(30);
+        assert_eq!(health_codes(cell, 2), ["changes-refused"]);
+        assert!(!cell.folder(1).exists("unsent"));
+
+        cell.lab.stop(2);
+        join_as(cell, 2, "writer", &["--new-identity"]);
+        wait_for("the unsent work", || cell.folder(1).exists("unsent"));
+    });
+}

@@ -143,6 +143,15 @@ impl VolumeService {
         Err(CommandError::refused(what).hint("upgrade them, and try again"))
     }
 
+    /// Gives a volume from a backup the name that it had. The volume need not be open.
+    pub async fn restore_name(&self, id: &VolumeName, name: &VolumeName) -> CommandResult<()> {
+        let key = format!("{SETTING_PREFIX}{id}");
+        self.settings
+            .set(&key, Some(name.as_str().into()))
+            .await
+            .map(drop)
+    }
+
     pub(super) async fn rename(
         self: Arc<Self>,
         command: RenameVolumeCommand,
