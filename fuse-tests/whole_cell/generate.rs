@@ -19,7 +19,7 @@ use super::steps::{Step, format_steps, list_kinds, parse_steps};
 pub(super) const MOTIFS: &[&str] = &[
     // A node with rare content goes.
     "push A F large | add A ? ? | put A F large 1; | sync A F all; settle;
-     leave A | leave A | drain B A | force-leave A | forget B A",
+     leave A | leave A | drain B A | force-leave A | forget B A | forget-stolen B A",
     "run-only A; write A F large; delete A F | write A F ?; settle; | join N share;
      leave A | leave A | drain B A",
     "keep C none; keep A share; keep B share; write A F large; settle; leave-together A B",

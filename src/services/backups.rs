@@ -1,32 +1,31 @@
 //! Keeps dated copies of all volumes, on a node that was started with `--backups`.
 //!
-//! `store` writes and reads the copies, `damage` verifies them, `schedule` decides when one is made and when one goes, and `commands` lists and
-//! removes them. `docs/dev/backups.md` has the design.
+//! `shelf` has the existing backups, which `store` writes and `damage` verifies. `schedule` decides when a backup is made and
+//! when it goes, and `guard` holds up deletions. `docs/dev/backups.md` has the design.
 //!
 //! Invariants: nothing that a member sends removes or changes a backup. A deletion waits until the latest backup has what
 //! it deletes. Tasks: one job.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use cellfs_base::clock;
 use cellfs_base::config::NodeOptions;
 use cellfs_base::id::{NodeId, Oid, VolumeName};
 use cellfs_base::jobs::{self, Jobs};
 use cellfs_base::sync::lock;
-use cellfs_base::{calendar, clock};
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_network::transfer::TransferService;
 use cellfs_volume::Volume;
-use cellfs_volume::history::deletion_guard::DeletionGuard;
 use cellfs_volume::removal::PurgeProgress;
 use tokio::sync::Notify;
 
-use self::damage::BackupVerifier;
 pub(crate) use self::schedule::longest_hold;
 use self::schedule::{BackupNeed, BackupPace};
-use self::store::{BackupDir, BackupRecord, SavedVolume};
+use self::shelf::BackupShelf;
+use self::store::{BackupRecord, SavedVolume};
 pub use self::store::{claim_restored_copy, list_renamed_volumes, refuse_start_in_backup};
 use crate::blocking::Blocking;
 use crate::copies::keep::KeepService;
@@ -40,7 +39,10 @@ use crate::volumes::content_disk::ContentDisk;
 
 pub mod commands;
 mod damage;
+mod guard;
+mod problems;
 mod schedule;
+mod shelf;
 mod store;
 
 /// Makes and expires the backups of this node.
@@ -60,64 +62,30 @@ cellfs_base::opaque_debug!(BackupService);
 
 /// The backups, and what waits for the next one.
 pub(crate) struct BackupState {
-    dir: BackupDir,
-    /// Oldest first.
-    records: Mutex<Vec<Arc<BackupRecord>>>,
+    shelf: BackupShelf,
     /// The volumes in which a deletion waits, each with the large files that are to go.
     awaited: Mutex<BTreeMap<VolumeName, BTreeSet<Oid>>>,
     is_awaited: Notify,
     /// The time for which the node has run as a connected member, which limits how fast backups expire.
     running_ms: Mutex<u64>,
-    /// Held while a backup is made or removed.
-    changing: Mutex<()>,
+
     failure: Mutex<Option<String>>,
-    /// The number of the node's repairs when the backups were last verified.
-    verified_repairs: AtomicU64,
 }
 
 impl BackupState {
     /// Reads the backups in a state directory. They hold purges even if the node makes no more.
     pub(crate) fn load(options: &NodeOptions) -> CommandResult<Self> {
-        let dir = BackupDir::new(&options.state);
-        let records = dir
-            .read_all()
+        let shelf = BackupShelf::load(&options.state)
             .map_err(|error| CommandError::failed(format!("cannot read the backups: {error}")))?;
-        let last_ms = records.iter().map(|record| record.running_ms).max();
+        let last_ms = shelf.records().iter().map(|record| record.running_ms).max();
         Ok(Self {
-            running_ms: Mutex::new(dir.read_clock().max(last_ms.unwrap_or(0))),
-            records: Mutex::new(records.into_iter().map(Arc::new).collect()),
-            dir,
+            running_ms: Mutex::new(shelf.dir.read_clock().max(last_ms.unwrap_or(0))),
+            shelf,
             awaited: Mutex::default(),
             is_awaited: Notify::new(),
-            changing: Mutex::default(),
+
             failure: Mutex::default(),
-            verified_repairs: AtomicU64::new(0),
         })
-    }
-}
-
-/// Holds up the deletions in one volume.
-#[derive(Debug)]
-struct VolumeGuard(Weak<BackupService>, VolumeName);
-
-impl VolumeGuard {
-    fn check(&self, files: &[Oid], has_all: impl Fn(&SavedVolume) -> bool) -> bool {
-        self.0
-            .upgrade()
-            .is_some_and(|service| service.check_or_ask(&self.1, files, has_all))
-    }
-}
-
-impl DeletionGuard for VolumeGuard {
-    fn has_view(&self, heads: &[Oid]) -> bool {
-        self.check(&[], |saved| saved.heads == heads)
-    }
-
-    fn has_files(&self, manifests: &[Oid]) -> bool {
-        manifests.is_empty()
-            || self.check(manifests, |saved| {
-                manifests.iter().all(|head| saved.files.contains(head))
-            })
     }
 }
 
@@ -135,14 +103,6 @@ fn list_finished_purges(volume: &Volume) -> CommandResult<BTreeSet<Oid>> {
 }
 
 impl BackupService {
-    /// Makes a volume's deletions wait for the backups, if this node keeps any.
-    pub(crate) fn attach(self: &Arc<Self>, volume: &Volume) {
-        if self.options.backups.is_some() {
-            let guard = VolumeGuard(Arc::downgrade(self), volume.name().clone());
-            volume.store().set_deletion_guard(Box::new(guard));
-        }
-    }
-
     pub(crate) fn start(self: &Arc<Self>, jobs: &Jobs) {
         self.gossip_period();
         if self.options.backups.is_some() {
@@ -150,79 +110,22 @@ impl BackupService {
         }
     }
 
-    fn records(&self) -> Vec<Arc<BackupRecord>> {
-        lock(&self.state.records).clone()
-    }
-
-    fn latest(&self) -> Option<Arc<BackupRecord>> {
-        lock(&self.state.records).last().cloned()
-    }
-
     /// Returns the latest backup, unless it may be damaged.
     fn latest_intact(&self) -> Option<Arc<BackupRecord>> {
-        self.latest()
+        self.state
+            .shelf
+            .latest()
             .filter(|latest| !latest.has_damage() && !self.has_unverified_repairs())
     }
 
     /// Returns whether the node has repaired files, which backups may share, since those were verified.
     fn has_unverified_repairs(&self) -> bool {
-        self.scrub.count_repairs() != self.state.verified_repairs.load(Ordering::Relaxed)
-    }
-
-    /// Reads all backups, and marks the damaged ones. Blocking.
-    fn verify(&self) -> CommandResult<()> {
-        let _one_at_a_time = lock(&self.state.changing);
-        let repairs = self.scrub.count_repairs();
-        let mut verifier = BackupVerifier::default();
-        for record in self.records() {
-            if !record.has_damage()
-                && verifier.is_damaged(&self.state.dir.path_of(&record.name), record.checksum)?
-            {
-                tracing::warn!(name = record.name, "a backup is damaged");
-                record.has_damage.store(true, Ordering::Relaxed);
-                self.state.dir.mark_damage(&record.name)?;
-            }
-        }
-        self.state
-            .verified_repairs
-            .store(repairs, Ordering::Relaxed);
-        Ok(())
-    }
-
-    /// Returns whether the latest backup of a volume has something, and otherwise asks for a backup.
-    fn check_or_ask(
-        &self,
-        name: &VolumeName,
-        files: &[Oid],
-        has_all: impl Fn(&SavedVolume) -> bool,
-    ) -> bool {
-        if self
-            .latest_intact()
-            .is_some_and(|latest| latest.volumes.get(name).is_some_and(has_all))
-        {
-            return true;
-        }
-        lock(&self.state.awaited)
-            .entry(name.clone())
-            .or_default()
-            .extend(files);
-        self.state.is_awaited.notify_one();
-        false
-    }
-
-    /// Returns whether a whole volume may go now, and otherwise asks for a backup.
-    pub(crate) fn may_delete_volume(&self, volume: &Volume) -> bool {
-        let heads = volume.view().head_ids();
-        let files = volume.large_files().retained_files();
-        self.options.backups.is_none()
-            || self.check_or_ask(volume.name(), &[], |saved| {
-                saved.heads == heads && files.iter().all(|head| saved.files.contains(head))
-            })
+        !self.state.shelf.is_verified(self.scrub.count_repairs())
     }
 
     /// Returns whether a backup was made before a purge was finished here.
     pub(crate) fn may_have_purged_content(&self, volume: &VolumeName, purge: Oid) -> bool {
-        self.records().iter().any(|record| {
+        self.state.shelf.records().iter().any(|record| {
             record.is_damaged
                 || record
                     .volumes
@@ -251,7 +154,7 @@ impl BackupService {
         let gossiped = match self.options.backups {
             Some(period) => peers.set_state(BACKUPS_KEY, &period.as_secs().to_string()),
             // Backups that no longer expire still hold purges.
-            None if self.latest().is_some() => peers.set_state(BACKUPS_KEY, "0"),
+            None if self.state.shelf.latest().is_some() => peers.set_state(BACKUPS_KEY, "0"),
             None => peers.delete_state(BACKUPS_KEY),
         };
         if let Err(error) = gossiped {
@@ -312,7 +215,7 @@ impl BackupService {
         };
 
         let mut is_changed = volumes.len() != latest.volumes.len()
-            || latest.objects_len != self.state.dir.objects_len();
+            || latest.objects_len != self.state.shelf.dir.objects_len();
         for volume in &volumes {
             let now = self.describe(volume)?;
             is_changed |= latest.volumes.get(volume.name()).is_none_or(|saved| {
@@ -329,8 +232,15 @@ impl BackupService {
     }
 
     /// Makes a backup of all volumes. Blocking.
-    fn make(&self) -> CommandResult<Arc<BackupRecord>> {
-        let _one_at_a_time = lock(&self.state.changing);
+    fn make(&self) -> CommandResult<()> {
+        self.state.shelf.add(|latest| self.write_after(latest))?;
+        lock(&self.state.awaited).clear();
+        *lock(&self.state.failure) = None;
+        Ok(())
+    }
+
+    /// Blocking.
+    fn write_after(&self, latest: Option<&BackupRecord>) -> CommandResult<BackupRecord> {
         ContentDisk(&self.options.state).require_presence()?;
         let mut volumes = Vec::new();
         for volume in self.volumes.all() {
@@ -338,32 +248,17 @@ impl BackupService {
             volumes.push((volume, saved));
         }
 
-        let latest = self.latest();
-        let mut record = BackupRecord::after(latest.as_deref(), clock::now_ms() / 1000);
+        let mut record = BackupRecord::after(latest, clock::now_ms() / 1000);
         record.running_ms = *lock(&self.state.running_ms);
         record.is_complete = !self.is_receiving() && self.volumes.open_failures().is_empty();
-        let written = self.state.dir.write(record, latest.as_deref(), volumes);
-        let record = Arc::new(
-            written
-                .map_err(|error| CommandError::failed(format!("cannot make a backup: {error}")))?,
-        );
-
-        lock(&self.state.records).push(record.clone());
-        lock(&self.state.awaited).clear();
-        *lock(&self.state.failure) = None;
-        tracing::info!(name = record.name, "made a backup");
-        Ok(record)
+        let written = self.state.shelf.dir.write(record, latest, volumes);
+        written.map_err(|error| CommandError::failed(format!("cannot make a backup: {error}")))
     }
 
     /// Blocking.
     fn remove(&self, name: &str) -> CommandResult<()> {
-        let _one_at_a_time = lock(&self.state.changing);
-        self.state.dir.remove(name).map_err(|error| {
-            CommandError::failed(format!("cannot remove the backup {name}: {error}"))
-        })?;
-        lock(&self.state.records).retain(|record| record.name != name);
+        self.state.shelf.remove(name)?;
         self.gossip_period();
-        tracing::info!(name, "removed a backup");
         Ok(())
     }
 
@@ -381,11 +276,11 @@ impl BackupService {
     /// Makes the backup that is due, and removes those that have expired. Blocking.
     fn keep_up(&self, pace: &mut BackupPace, elapsed: Duration) -> CommandResult<()> {
         if self.has_unverified_repairs() {
-            self.verify()?;
+            self.state.shelf.verify(self.scrub.count_repairs())?;
         }
 
         let now_s = clock::now_ms() / 1000;
-        let latest_s = self.latest().map(|latest| latest.time_s);
+        let latest_s = self.state.shelf.latest().map(|latest| latest.time_s);
         let is_receiving = self.is_receiving();
         let is_awaited = !lock(&self.state.awaited).is_empty();
         let is_incomplete = self
@@ -412,9 +307,9 @@ impl BackupService {
             *running_ms += u64::try_from(elapsed.as_millis()).unwrap_or(0);
             let now = (now_s, *running_ms);
             drop(running_ms);
-            self.state.dir.write_clock(now.1)?;
+            self.state.shelf.dir.write_clock(now.1)?;
 
-            let records = self.records();
+            let records = self.state.shelf.records();
             let times = Vec::from_iter(
                 records
                     .iter()
@@ -429,11 +324,7 @@ impl BackupService {
 
     async fn run(self: Arc<Self>) {
         let mut pace = BackupPace::new(self.options.backups.unwrap_or_default());
-        // An interrupted backup or removal would hold content that no purge knows of.
-        let cleaned = self.blocking(|this| {
-            let _one_at_a_time = lock(&this.state.changing);
-            Ok(this.state.dir.remove_leftovers()?)
-        });
+        let cleaned = self.blocking(|this| Ok(this.state.shelf.remove_leftovers()?));
         jobs::try_round("cannot remove an unfinished backup", cleaned).await;
 
         let mut last_round = Instant::now();
@@ -450,7 +341,11 @@ impl BackupService {
                 jobs::try_round("cannot keep the backups", async { outcome }).await;
             }
 
-            let is_incomplete = self.latest().is_none_or(|latest| !latest.is_complete);
+            let is_incomplete = self
+                .state
+                .shelf
+                .latest()
+                .is_none_or(|latest| !latest.is_complete);
             let is_waiting = is_incomplete || !lock(&self.state.awaited).is_empty();
             if lock(&self.state.failure).is_some() {
                 tokio::time::sleep(pace.pause(false)).await;
@@ -460,43 +355,5 @@ impl BackupService {
                         .await;
             }
         }
-    }
-
-    /// Returns what keeps the backups from protecting everything, in sentences.
-    pub(crate) fn list_problems(&self) -> Vec<String> {
-        let mut problems = Vec::new();
-        if self.options.backups.is_none() {
-            return problems;
-        }
-        problems.extend(
-            lock(&self.state.failure)
-                .iter()
-                .map(|why| format!("a backup is overdue, and deletions wait for it: {why}")),
-        );
-
-        if let Some(latest) = self.latest().filter(|latest| !latest.is_complete) {
-            let time = calendar::format_local(i64::try_from(latest.time_s).unwrap_or(0));
-            problems.push(format!("the backup of {time} lacks content that had not arrived; another follows when it has"));
-        }
-        for record in self.records().iter().filter(|record| record.has_damage()) {
-            let name = &record.name;
-            problems.push(format!("the backup {name} is damaged on the disk, and gives back only its intact files; to remove it: cellfs node backups --remove {name}"));
-        }
-        for id in self.volumes.roles.restricted_volumes() {
-            if !self.volumes.roles.hosts_volume(self.members.id(), &id) {
-                let name = self.volumes.name_of(&id);
-                problems.push(format!("volume {name} is only for other nodes, so no new backup has it; add this node with: cellfs volume create {name} --nodes LIST"));
-            }
-        }
-        problems
-    }
-
-    /// Says that a deletion waits, for `cellfs status`.
-    pub(crate) fn describe_waiting(&self) -> Option<String> {
-        let awaited = Vec::from_iter(lock(&self.state.awaited).keys().cloned());
-        let name = self.volumes.name_of(awaited.first()?);
-        Some(format!(
-            "a deletion in volume {name} waits for the next backup, and later changes may wait with it; to make it now: cellfs node backups --now"
-        ))
     }
 }

@@ -228,7 +228,7 @@ impl Services {
                 options, members, roles, volumes, transfers, holdings, survivors
             ] memory: Default::default());
             let forgetting = service!(ForgetService [
-                members, settings, volumes, tokens, ordering, mirrors]);
+                members, settings, volumes, objects, tokens, ordering, mirrors]);
             let handover = service!(HandoverService [
                 members, forgetting, holdings, taker, losses, last_copies, availability, giver, leaving, ordering
             ]);

@@ -189,6 +189,17 @@ pub(super) fn force_leave(cell: &mut Cell, step: &Step) -> StepResult {
 
 /// Destroys a machine, and forgets its node.
 pub(super) fn forget(cell: &mut Cell, step: &Step) -> StepResult {
+    destroy_and_forget(cell, step, &[])
+}
+
+/// Like [`forget`], for a machine that was stolen. The command waits for no voter.
+pub(super) fn forget_stolen(cell: &mut Cell, step: &Step) -> StepResult {
+    let voters = cell.run(step.node(0), &["order", "--json"]).json();
+    require(items(&voters["voters"]).is_empty())?;
+    destroy_and_forget(cell, step, &["--stolen"])
+}
+
+fn destroy_and_forget(cell: &mut Cell, step: &Step, flags: &[&str]) -> StepResult {
     let host = step.node(0);
     let node = step.node(1);
     // Forgetting a node also revokes the nodes that it admitted without the host's knowledge.
@@ -199,7 +210,7 @@ pub(super) fn forget(cell: &mut Cell, step: &Step) -> StepResult {
     require(host != node && knows_all)?;
     cell.kill(node);
     let lost = list_sole_copies(cell, host, node);
-    let reply = cell.run(host, &["forget", step.word(1)]);
+    let reply = cell.run(host, &[&["forget", step.word(1)], flags].concat());
     if reply
         .text()
         .contains("is a voter, and cannot be replaced now")

@@ -103,6 +103,7 @@ const STEP_KINDS: &[StepKind] = &[
     kind("members", "leave-together", &[Running, Running], members::leave),
     kind("losses", "force-leave", &[Running], members::force_leave),
     kind("losses", "forget", &[Running, Member], members::forget),
+    kind("losses", "forget-stolen", &[Running, Member], members::forget_stolen),
     kind("losses", "back-up", &[Member], machines::back_up),
     kind("losses", "restore-backup", &[Member], machines::restore_backup),
     kind("clocks", "clock", &[Member, Word(&["ahead", "behind", "right"])], machines::set_clock),

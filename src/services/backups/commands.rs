@@ -71,7 +71,7 @@ impl BackupService {
 
     /// Blocking.
     fn change_and_list(&self, command: &BackupsCommand) -> CommandResult<BackupReport> {
-        let records = self.records();
+        let records = self.state.shelf.records();
         if let Some(unknown) = command
             .remove
             .iter()
@@ -83,7 +83,7 @@ impl BackupService {
             );
         }
         if command.verify {
-            self.verify()?;
+            self.state.shelf.verify(self.scrub.count_repairs())?;
             self.state.is_awaited.notify_one();
         }
         if command.now {
@@ -101,7 +101,7 @@ impl BackupService {
 
     fn report(&self) -> BackupReport {
         let period = self.options.backups.map(|period| period.as_secs());
-        let records = self.records();
+        let records = self.state.shelf.records();
         let mut backups = Vec::new();
         for (index, record) in records.iter().enumerate() {
             let volumes = record.volumes.iter().map(|(id, saved)| BackedUpVolume {
@@ -118,7 +118,7 @@ impl BackupService {
                 complete: record.is_complete,
                 damaged: record.has_damage(),
                 volumes: volumes.collect(),
-                path: self.state.dir.path_of(&record.name),
+                path: self.state.shelf.dir.path_of(&record.name),
             });
         }
 

@@ -31,9 +31,10 @@ use cellfs_volume::rules::limits::QuotaReservation;
 use cellfs_volume::{Volume, VolumeResult};
 use tokio::sync::Notify;
 
-use self::catalog::{CatalogEntry, ObjectCatalog, ObjectFate};
+use self::catalog::{CatalogEntry, ObjectCatalog, ObjectFate, VoidDeletions};
 use crate::blocking::Blocking;
 use crate::members::MemberService;
+use crate::members::known_acts::KnownActs;
 use crate::volumes::VolumeService;
 use crate::volumes::large_file_index::{LargeFileIndex, LargeFileIndexError, head_id};
 
@@ -55,6 +56,8 @@ pub struct ObjectService {
 #[derive(Debug, Default)]
 pub struct CatalogSync {
     cursors: Mutex<BTreeMap<NodeId, FeedCursor>>,
+    /// The deletions that were void when the catalogs were last copied.
+    void: Mutex<VoidDeletions>,
     /// Signalled when this catalog or a member's catalog may have changed.
     pub changed: Notify,
 }
@@ -64,7 +67,10 @@ impl CatalogSync {
     pub fn observe(&self, event: &PeerEvent) {
         match event {
             PeerEvent::State { key, .. } if !key.starts_with(GOSSIP_KEY) => {}
-            PeerEvent::State { .. } | PeerEvent::Up { .. } | PeerEvent::Lagged { .. } => {
+            PeerEvent::State { .. }
+            | PeerEvent::Up { .. }
+            | PeerEvent::MembershipChanged
+            | PeerEvent::Lagged { .. } => {
                 self.changed.notify_one();
             }
             _ => {}
@@ -117,19 +123,43 @@ impl ObjectService {
         fate: ObjectFate,
     ) -> CommandResult<CatalogEntry> {
         let name = volume.name().clone();
-        let entry = self.blocking(move |this| Ok(this.catalog.record(&name, sha256.0, len, fate)));
+        // An older node would take the author for a part of the length.
+        let has_only_new_nodes = self
+            .members
+            .peers()
+            .is_some_and(|peers| peers.has_switched_rules());
+        let author = has_only_new_nodes.then(|| self.members.id());
+        let entry =
+            self.blocking(move |this| Ok(this.catalog.record(&name, sha256.0, len, fate, author)));
         let entry = entry.await?.map_err(while_adding)?;
         self.sync.changed.notify_one();
         Ok(entry)
     }
 
+    /// Returns which deletions do not count.
+    fn find_void_deletions(&self) -> VoidDeletions {
+        let standings = self
+            .members
+            .peers()
+            .map(|peers| peers.standings())
+            .unwrap_or_default();
+        let forgotten = standings.into_iter().filter_map(|(node, standing)| {
+            Some((node, KnownActs::of(&standing)?.object_deletion_ms))
+        });
+        VoidDeletions::new(forgotten)
+    }
+
     /// Fails while a deletion among the entries must wait for a backup. A backup that is made afterwards would list the
     /// object as deleted. Blocking.
-    fn require_backup_of_deleted(&self, entries: &[CatalogEntry]) -> CommandResult<()> {
+    fn require_backup_of_deleted(
+        &self,
+        entries: &[CatalogEntry],
+        void: &VoidDeletions,
+    ) -> CommandResult<()> {
         let deletions = Vec::from_iter(
             entries
                 .iter()
-                .filter(|entry| entry.fate == ObjectFate::Deleted),
+                .filter(|entry| entry.fate == ObjectFate::Deleted && !void.contains(entry)),
         );
         let mut volumes = self.volumes.all();
         volumes.retain(|volume| volume.store().waits_for_backups());

@@ -17,6 +17,7 @@ use crate::members::known_acts::KnownActs;
 use crate::members::tickets::TicketEntry;
 use crate::members::{MemberService, find_member};
 use crate::mirrors::MirrorService;
+use crate::objects::ObjectService;
 use crate::ordering::OrderingService;
 use crate::settings::SettingsService;
 use crate::tokens::TokenService;
@@ -95,6 +96,7 @@ pub(crate) struct ForgetService {
     pub(crate) members: Arc<MemberService>,
     pub(crate) settings: Arc<SettingsService>,
     pub(crate) volumes: Arc<VolumeService>,
+    pub(crate) objects: Arc<ObjectService>,
     pub(crate) tokens: Arc<TokenService>,
     pub(crate) ordering: Arc<OrderingService>,
     pub(crate) mirrors: Arc<MirrorService>,
@@ -215,6 +217,7 @@ impl ForgetService {
         Ok(KnownActs::new(
             signed.map(|entry| entry.fingerprint()),
             purges.into_iter().rev().map(|(_, fingerprint)| fingerprint),
+            self.objects.catalog.last_deletion_ms(node),
         ))
     }
 

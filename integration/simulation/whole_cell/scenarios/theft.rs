@@ -14,8 +14,10 @@ const DESKTOP: Node = 3;
 /// The files that exist from the beginning. The names of the large ones end with `large`.
 const FILES: [&str; 6] = ["a/small", "a/large", "b/small", "b/large", "c/small", "top"];
 
+const OBJECT: &[u8] = b"an object";
+
 /// What the thief does. `SERVER` stands for the node that forgets the thief.
-const ATTACKS: [&str; 14] = [
+const ATTACKS: [&str; 15] = [
     "volume purge DIRECTORY --yes",
     "volume purge FILE --yes",
     "volume purge FILE --before 0s --yes",
@@ -24,6 +26,7 @@ const ATTACKS: [&str; 14] = [
     "volume retention --keep-within 1s --history --yes",
     "node gc",
     "volume remove photos --yes",
+    "object remove OBJECT",
     "volume protect --off",
     "token remove anna",
     "node secret replace",
@@ -43,6 +46,8 @@ struct Theft<'a> {
     history: Vec<(String, ExportedTree)>,
     /// What each backup exported when it was first seen.
     exports: BTreeMap<String, ExportedTree>,
+    /// The id of the only object.
+    object: String,
 }
 
 impl<'a> Theft<'a> {
@@ -64,6 +69,7 @@ impl<'a> Theft<'a> {
             states: vec![ExportedTree::new()],
             history: Vec::new(),
             exports: BTreeMap::new(),
+            object: String::new(),
         };
 
         command(theft.cell, theft.server, "token create anna --all-volumes");
@@ -72,6 +78,14 @@ impl<'a> Theft<'a> {
             .cell
             .call_http(theft.server, "PUT", "/v1/files/photos/photo", b"photo");
         assert!(photo.expect("sent").is_ok());
+        let file = theft.cell.scratch().with_file_name("object");
+        std::fs::write(&file, OBJECT).expect("written");
+        let id = command(
+            theft.cell,
+            theft.server,
+            &format!("object add {} --level all", file.display()),
+        );
+        id.trim().clone_into(&mut theft.object);
         for _ in 0..2 {
             for path in FILES {
                 theft.overwrite(path);
@@ -108,6 +122,7 @@ impl<'a> Theft<'a> {
         let file = FILES[self.cell.lab.rng.usize(..FILES.len())];
         let line = attack
             .replace("FILE", file)
+            .replace("OBJECT", &self.object)
             .replace("DIRECTORY", ["a", "b"][self.cell.lab.rng.usize(..2)])
             .replace("SERVER", &name_of(self.server));
         let words = Vec::from_iter(line.split(' '));
@@ -198,6 +213,13 @@ impl<'a> Theft<'a> {
         );
     }
 
+    fn has_object(&self, node: Node) -> bool {
+        self.cell
+            .run(node, &["object", "get", &self.object, "-"])
+            .stdout
+            == OBJECT
+    }
+
     /// Tells whether a node has the thief's policy, and the second volume.
     fn describe_settings(&self, node: Node) -> String {
         let status = self.cell.status(node).0;
@@ -255,6 +277,7 @@ fn a_thief_destroys_nothing_that_a_backup_or_its_revoker_had_and_gets_nothing_ne
         );
         let settings = theft.describe_settings(server);
         let last_state = theft.current();
+        let had_object = theft.has_object(server);
         let later_states = theft.states.len();
         let last_head = theft.cell.status(server).1["heads"][0]["id"]
             .as_str()
@@ -313,6 +336,11 @@ fn a_thief_destroys_nothing_that_a_backup_or_its_revoker_had_and_gets_nothing_ne
         }
         theft.check_backups();
         theft.check_nothing_is_lost();
+        wait_for("the object, exactly if the server had it", || {
+            honest
+                .iter()
+                .all(|node| theft.has_object(*node) == had_object)
+        });
         // A policy that was valid when the thief was forgotten may let every old version go.
         if !attacked_policy {
             let state = theft.cell.state(server).display().to_string();

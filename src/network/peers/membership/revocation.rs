@@ -152,6 +152,12 @@ impl PeerNetwork {
         disputes.any(|dispute| dispute.accuser == node || dispute.accused == node)
     }
 
+    /// Returns whether the cell has switched to the latest merge rules, after which it has no older node.
+    #[must_use]
+    pub fn has_switched_rules(&self) -> bool {
+        self.core.config.has_switched()
+    }
+
     /// Returns how far the acts of each key with a certificate count.
     #[must_use]
     pub fn standings(&self) -> BTreeMap<NodeId, SignerStanding> {

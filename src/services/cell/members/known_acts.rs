@@ -1,6 +1,6 @@
 //! The note of a revocation: the acts of the forgotten node that the revoking node knew.
 //!
-//! Any other purge or setting of that node is *later*, whatever a clock says, and does not count. All functions are pure.
+//! Any other purge, setting or deletion of an object by that node is *later*, whatever a clock says, and does not count. All functions are pure.
 
 use std::collections::BTreeSet;
 
@@ -12,21 +12,28 @@ const NOTE_PREFIX: &[u8] = b"\0known acts\0";
 /// The most fingerprints of each kind, so that the note stays within its limit.
 const FINGERPRINTS_MAX: usize = 3000;
 
-/// The fingerprints of the acts that count.
+/// The acts that count.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KnownActs {
     /// The settings that the node had signed.
     pub settings: BTreeSet<u64>,
     /// The purges of all volumes.
     pub purges: BTreeSet<u64>,
+    /// The time of the node's last deletion of an object. These times only grow, whatever the node's clock says.
+    pub object_deletion_ms: u64,
 }
 
 impl KnownActs {
     /// Takes the first fingerprints of each list.
-    pub fn new(settings: impl Iterator<Item = u64>, purges: impl Iterator<Item = u64>) -> Self {
+    pub fn new(
+        settings: impl Iterator<Item = u64>,
+        purges: impl Iterator<Item = u64>,
+        object_deletion_ms: u64,
+    ) -> Self {
         Self {
             settings: settings.take(FINGERPRINTS_MAX).collect(),
             purges: purges.take(FINGERPRINTS_MAX).collect(),
+            object_deletion_ms,
         }
     }
 
@@ -50,6 +57,7 @@ impl KnownActs {
         notes.iter().filter_map(decode).reduce(|a, b| Self {
             settings: &a.settings & &b.settings,
             purges: &a.purges & &b.purges,
+            object_deletion_ms: a.object_deletion_ms.min(b.object_deletion_ms),
         })
     }
 }

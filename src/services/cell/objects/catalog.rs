@@ -9,8 +9,11 @@
 //!
 //! The file `objects` holds `cellfsO1`, then 69-byte records: 16 bytes of the BLAKE3 of the volume's
 //! name, the SHA-256, the length and the time (u64, little-endian), the fate, and a CRC-32.
+//! In a deletion, the upper 20 bits of the length stand for the deleting node.
 
+mod entry;
 mod index;
+mod void_deletions;
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -20,116 +23,27 @@ use std::path::PathBuf;
 use std::sync::{Mutex, OnceLock, RwLock};
 
 use cellfs_base::cid::Cid;
-use cellfs_base::id::VolumeName;
+use cellfs_base::id::{NodeId, VolumeName};
 use cellfs_base::listing::ListingQuery;
 use cellfs_base::record_file::{RecordFile, read_records};
 use cellfs_base::sync::{lock, read_lock, write_lock};
 use cellfs_base::{clock, format};
 use cellfs_network::feed::{FeedCursor, FeedPage};
-use serde::{Deserialize, Serialize};
 
+pub use self::entry::{CatalogEntry, ObjectFate};
+use self::entry::{RECORD_BYTES, RemoverTag, VolumeKey, volume_key};
 use self::index::{CatalogIndex, CatalogSlot, POSITIONS_MAX, first_key_from, key_of};
+pub(crate) use self::void_deletions::VoidDeletions;
+use self::void_deletions::{select_latest, undo_deletion};
 
 const MAGIC: &[u8; 8] = b"cellfsO1";
 const _: () = assert!(MAGIC[7] == b'0' + format::OBJECTS);
-const RECORD_BYTES: usize = 65;
 /// The most entries in a page for a member.
 const PAGE_ENTRIES_MAX: usize = 8192;
 /// The most entries in a batch, which also fit one line of the control socket.
 const BATCH_ENTRIES_MAX: usize = 2048;
 /// The most ids in the catalog, including deleted ids.
 const IDS_MAX: usize = 10_000_000;
-
-/// Stands for a volume's name, which would more than double the size of an entry.
-type VolumeKey = [u8; 16];
-
-/// What is to become of an object. At equal times the later variant wins.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum ObjectFate {
-    /// Written by release 0.1.0, whose nodes do not fetch such content without a number of copies.
-    /// Later releases treat it like `Replicated`.
-    Stored,
-    /// Without a number of copies, every node that keeps everything fetches the content.
-    Replicated,
-    /// The object has been deleted.
-    Deleted,
-}
-
-/// The latest change of one object.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CatalogEntry {
-    volume: VolumeKey,
-    /// The hash of the object's content.
-    pub sha256: [u8; 32],
-    /// The object's length in bytes.
-    pub len: u64,
-    /// The time of the change, in milliseconds since 1970.
-    pub time_ms: u64,
-    /// Whether the object is stored or deleted.
-    pub fate: ObjectFate,
-}
-
-fn volume_key(name: &VolumeName) -> VolumeKey {
-    let mut key = [0; 16];
-    let mut hasher = blake3::Hasher::new();
-    let hasher = hasher.update(name.as_str().as_bytes());
-    hasher.finalize_xof().fill(&mut key);
-    key
-}
-
-impl CatalogEntry {
-    /// Returns whether this entry is `other` or wins over `other`.
-    pub fn supersedes_or_equals(&self, other: &Self) -> bool {
-        (self.time_ms, self.fate, self.len) >= (other.time_ms, other.fate, other.len)
-    }
-
-    /// Returns whether the entry belongs to the volume.
-    pub fn is_in(&self, volume: &VolumeName) -> bool {
-        self.volume == volume_key(volume)
-    }
-
-    fn live_bytes(&self) -> u128 {
-        if self.fate == ObjectFate::Deleted {
-            0
-        } else {
-            self.len.into()
-        }
-    }
-
-    fn slot_at(&self, position: u64) -> CatalogSlot {
-        CatalogSlot::new(
-            key_of(&self.sha256),
-            position,
-            self.fate == ObjectFate::Deleted,
-        )
-    }
-
-    fn encode(&self) -> [u8; RECORD_BYTES] {
-        let len = self.len.to_le_bytes();
-        let time = self.time_ms.to_le_bytes();
-        let parts: [&[u8]; 5] = [&self.volume, &self.sha256, &len, &time, &[self.fate as u8]];
-        parts.concat().try_into().expect("the parts fill a record")
-    }
-
-    fn decode(record: &[u8; RECORD_BYTES]) -> Option<Self> {
-        let (volume, rest) = record.split_first_chunk()?;
-        let (sha256, rest) = rest.split_first_chunk()?;
-        let (len, rest) = rest.split_first_chunk()?;
-        let (time, fate) = rest.split_first_chunk()?;
-        let fates = [
-            ObjectFate::Stored,
-            ObjectFate::Replicated,
-            ObjectFate::Deleted,
-        ];
-        Some(Self {
-            volume: *volume,
-            sha256: *sha256,
-            len: u64::from_le_bytes(*len),
-            time_ms: u64::from_le_bytes(*time),
-            fate: *fates.get(usize::from(*fate.first()?))?,
-        })
-    }
-}
 
 /// An entry, and its place in the index.
 type IndexedEntry = (CatalogSlot, CatalogEntry);
@@ -139,6 +53,17 @@ struct CatalogTable {
     volumes: BTreeMap<VolumeKey, CatalogIndex>,
     /// The records in the file, including replaced ones. They are the feed.
     records: usize,
+    /// The time of each node's latest deletion.
+    last_deletions: BTreeMap<RemoverTag, u64>,
+}
+
+impl CatalogTable {
+    fn note_deletion(&mut self, entry: &CatalogEntry) {
+        if let Some(remover) = entry.remover {
+            let last_ms = self.last_deletions.entry(remover).or_default();
+            *last_ms = entry.time_ms.max(*last_ms);
+        }
+    }
 }
 
 /// A page of a volume's objects, ordered by id.
@@ -167,19 +92,18 @@ impl ObjectCatalog {
         let run = getrandom::u64().map_err(|error| io::Error::other(error.to_string()))?;
         let mut found = BTreeMap::<VolumeKey, (Vec<CatalogSlot>, u128)>::new();
         let mut position = 0;
+        let mut table = CatalogTable::default();
         let file =
             RecordFile::open_and_repair(path.clone(), *MAGIC, "the list of objects", |record| {
                 let entry = CatalogEntry::decode(record).filter(|_| position < POSITIONS_MAX)?;
                 let (slots, bytes) = found.entry(entry.volume).or_default();
                 slots.push(entry.slot_at(position));
                 *bytes += entry.live_bytes();
+                table.note_deletion(&entry);
                 position += 1;
                 Some(())
             })?;
-        let mut table = CatalogTable {
-            records: usize::try_from(position).map_err(io::Error::other)?,
-            ..CatalogTable::default()
-        };
+        table.records = usize::try_from(position).map_err(io::Error::other)?;
         let file = Mutex::new(file);
         let reader = OnceLock::new();
         let catalog = Self {
@@ -304,31 +228,82 @@ impl ObjectCatalog {
             .is_some_and(|index| index.slots.iter().any(|slot| !slot.is_deleted()))
     }
 
-    /// Records a change made on this node. The change outranks every entry known here.
+    /// Returns the time of the latest known deletion by a node, or 0.
+    pub fn last_deletion_ms(&self, node: NodeId) -> u64 {
+        let table = read_lock(&self.table);
+        table
+            .last_deletions
+            .get(&RemoverTag::of(node))
+            .copied()
+            .unwrap_or(0)
+    }
+
+    /// Records a change made on this node. The change outranks every entry known here. A deletion names `author`, and is
+    /// later than the author's other deletions, whatever the clock says.
     pub(crate) fn record(
         &self,
         volume: &VolumeName,
         sha256: [u8; 32],
         len: u64,
         fate: ObjectFate,
+        author: Option<NodeId>,
     ) -> io::Result<CatalogEntry> {
         let mut file = lock(&self.file);
-        let known = self.entry(volume, &sha256)?;
+        let known_ms = self
+            .entry(volume, &sha256)?
+            .map_or(0, |entry| entry.time_ms);
+        let remover = author.filter(|_| fate == ObjectFate::Deleted);
+        let earlier_ms = known_ms.max(remover.map_or(0, |node| self.last_deletion_ms(node)));
 
         let entry = CatalogEntry {
             volume: volume_key(volume),
             sha256,
             len,
-            time_ms: clock::now_ms().max(known.map_or(0, |entry| entry.time_ms.saturating_add(1))),
+            time_ms: clock::now_ms().max(earlier_ms.saturating_add(1)),
             fate,
+            remover: remover.map(RemoverTag::of),
         };
         self.append(&mut file, vec![entry])?;
         Ok(entry)
     }
 
-    /// Adds those of a member's entries that are newer than the known ones.
-    pub(crate) fn merge(&self, entries: Vec<CatalogEntry>) -> io::Result<()> {
-        self.append(&mut lock(&self.file), entries)
+    /// Adds those of a member's entries that are newer than the known ones. A void deletion removes no object.
+    pub(crate) fn merge(&self, entries: Vec<CatalogEntry>, void: &VoidDeletions) -> io::Result<()> {
+        let mut file = lock(&self.file);
+        let (mut void_deletions, valid) = entries
+            .into_iter()
+            .partition::<Vec<_>, _>(|entry| void.contains(entry));
+
+        // This node may have stored a deletion before it heard of the revocation.
+        let mut answers = Vec::new();
+        if self.has_void_deletions(void) {
+            for entry in select_latest(&valid) {
+                let known = self.find(&entry.volume, &entry.sha256)?;
+                let deletion = known.filter(|(_, known)| void.contains(known));
+                answers.extend(deletion.and_then(|(_, deletion)| undo_deletion(&deletion, entry)));
+            }
+        }
+        answers.extend(valid);
+        self.append(&mut file, answers)?;
+
+        for entry in &mut void_deletions {
+            // Without the object, this node stores the deletion and passes it on to a member that has the object.
+            if let Some((_, known)) = self.find(&entry.volume, &entry.sha256)?
+                && known.fate != ObjectFate::Deleted
+            {
+                *entry = undo_deletion(entry, &known).unwrap_or(known);
+            }
+        }
+        self.append(&mut file, void_deletions)
+    }
+
+    /// Returns whether the file has a deletion that is void.
+    pub(crate) fn has_void_deletions(&self, void: &VoidDeletions) -> bool {
+        let table = read_lock(&self.table);
+        table
+            .last_deletions
+            .iter()
+            .any(|(remover, time_ms)| void.is_void(*remover, *time_ms))
     }
 
     fn append(
@@ -381,6 +356,7 @@ impl ObjectCatalog {
             }
             index.slots.insert(entry.slot_at(position));
             index.bytes += entry.live_bytes();
+            table.note_deletion(&entry);
         }
         Ok(())
     }
@@ -483,6 +459,7 @@ mod tests {
                     len: random.u64(..100),
                     time_ms: random.u64(..=round),
                     fate,
+                    remover: None,
                 }
             };
             let entries = Vec::from_iter((0..10).map(draw));
@@ -494,7 +471,7 @@ mod tests {
                     *known = *entry;
                 }
             }
-            catalog.merge(entries).unwrap();
+            catalog.merge(entries, &VoidDeletions::default()).unwrap();
             if round % 3 == 0 {
                 catalog = open();
             }
@@ -538,7 +515,7 @@ mod tests {
         let path = dir.path().join("objects");
         let catalog = ObjectCatalog::open(path.clone()).unwrap();
         catalog
-            .record(&volume, [1; 32], 1, ObjectFate::Replicated)
+            .record(&volume, [1; 32], 1, ObjectFate::Replicated, None)
             .unwrap();
         std::fs::write(path, [0; 100]).unwrap();
         assert!(catalog.entry(&volume, &[1; 32]).is_err());
@@ -549,8 +526,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let open = |name| ObjectCatalog::open(dir.path().join(name)).unwrap();
         let copy = |from: &ObjectCatalog, to: &ObjectCatalog| {
-            to.merge(from.page_after(FeedCursor::default()).unwrap().entries)
-                .unwrap();
+            to.merge(
+                from.page_after(FeedCursor::default()).unwrap().entries,
+                &VoidDeletions::default(),
+            )
+            .unwrap();
         };
         let volume: VolumeName = "cell".parse().unwrap();
         let query = ListingQuery {
@@ -569,23 +549,33 @@ mod tests {
         let a = open("a");
         let stale = open("b");
         for n in [1, 2] {
-            a.record(&volume, [n; 32], n.into(), ObjectFate::Stored)
+            a.record(&volume, [n; 32], n.into(), ObjectFate::Stored, None)
                 .unwrap();
         }
-        a.record(&"other".parse().unwrap(), [3; 32], 3, ObjectFate::Stored)
-            .unwrap();
+        a.record(
+            &"other".parse().unwrap(),
+            [3; 32],
+            3,
+            ObjectFate::Stored,
+            None,
+        )
+        .unwrap();
         copy(&a, &stale);
-        a.record(&volume, [1; 32], 1, ObjectFate::Deleted).unwrap();
+        a.record(&volume, [1; 32], 1, ObjectFate::Deleted, None)
+            .unwrap();
         let before_restart = a.end();
         let a = open("a");
         copy(&stale, &a);
         assert_eq!((lengths(&a), lengths(&stale)), (vec![2], vec![1, 2]));
         stale
-            .merge(a.page_after(before_restart).unwrap().entries)
+            .merge(
+                a.page_after(before_restart).unwrap().entries,
+                &VoidDeletions::default(),
+            )
             .unwrap();
         assert_eq!(lengths(&stale), [2]);
         stale
-            .record(&volume, [1; 32], 1, ObjectFate::Stored)
+            .record(&volume, [1; 32], 1, ObjectFate::Stored, None)
             .unwrap();
         copy(&stale, &a);
         assert_eq!(lengths(&a), [1, 2]);

@@ -69,15 +69,20 @@ impl FeedReader for CatalogReader<'_> {
     async fn store_page(
         &self,
         peer: NodeId,
-        _: FeedCursor,
+        cursor: FeedCursor,
         page: FeedPage<CatalogEntry>,
     ) -> Result<bool, RequestError> {
         if let Err(error) = self.service.merge_catalog(page.entries).await {
             tracing::warn!(%error, "cannot store a member's objects");
             return Err(RequestError::Unreachable);
         }
-        lock(&self.service.sync.cursors).insert(peer, page.next);
-        Ok(true)
+        let mut cursors = lock(&self.service.sync.cursors);
+        // A revocation may have sent the reader back to the beginning meanwhile.
+        let is_in_order = cursors.contains_key(&peer) || cursor == FeedCursor::default();
+        if is_in_order {
+            cursors.insert(peer, page.next);
+        }
+        Ok(is_in_order)
     }
 }
 
@@ -98,9 +103,19 @@ impl ObjectService {
         let Some(peers) = self.members.peers() else {
             return false;
         };
+        self.reread_after_revocation();
         CatalogReader { service: self }
             .follow(peers.values_of_connected_writers(GOSSIP_KEY))
             .await
+    }
+
+    /// Makes this node read the catalogs again if it has stored a deletion that has become void since.
+    fn reread_after_revocation(&self) {
+        let void = self.find_void_deletions();
+        let earlier = std::mem::replace(&mut *lock(&self.sync.void), void.clone());
+        if void != earlier && self.catalog.has_void_deletions(&void) {
+            lock(&self.sync.cursors).clear();
+        }
     }
 
     /// Merges the entries of a member's catalog that this node has not seen.
@@ -117,8 +132,11 @@ impl ObjectService {
     pub async fn merge_catalog(self: &Arc<Self>, entries: Vec<CatalogEntry>) -> CommandResult<()> {
         let before = self.catalog.end();
         let merged = self.blocking(|this| {
-            this.require_backup_of_deleted(&entries)?;
-            this.catalog.merge(entries).map_err(super::while_adding)
+            let void = this.find_void_deletions();
+            this.require_backup_of_deleted(&entries, &void)?;
+            this.catalog
+                .merge(entries, &void)
+                .map_err(super::while_adding)
         });
         merged.await?;
         if self.catalog.end() != before {

@@ -121,7 +121,7 @@ proptest! {
             }
         }
         let before = server.clone();
-        let known = KnownActs::new(server.entries("").map(SettingEntry::fingerprint), std::iter::empty());
+        let known = KnownActs::new(server.entries("").map(SettingEntry::fingerprint), std::iter::empty(), 0);
         let admin = SignerStanding::Member(MemberRole::Admin);
         let forgotten = SignerStanding::Forgotten { role: MemberRole::Admin, notes: vec![known.to_note()] };
         let standings = [(server_key.node(), admin.clone()), (desktop_key.node(), admin), (thief_key.node(), forgotten)];
