@@ -1,5 +1,6 @@
 //! The command line and the control socket, tested against a fake node.
 
+mod config;
 mod fake;
 mod keep;
 mod objects;

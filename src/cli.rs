@@ -12,6 +12,7 @@ mod adopt;
 mod args;
 mod atomic_file;
 mod backups;
+mod config;
 mod configuration;
 mod conflicts;
 mod convert;
@@ -49,6 +50,7 @@ mod purge;
 mod restart;
 mod retention;
 mod secret;
+mod service;
 mod shell_files;
 mod spellings;
 mod ssh;
@@ -107,6 +109,12 @@ enum CliCommand {
     Umount(umount::UmountArgs),
     /// Run a node without a folder
     Serve(configuration::NodeArgs),
+    /// Mount the present folders again after each boot
+    #[command(subcommand)]
+    Service(service::ServiceSubcommand),
+    /// Show this node's settings, or change them for good
+    #[command(after_help = help::CONFIG_EXAMPLES)]
+    Config(config::ConfigArgs),
     /// Explain a file: its last change, and which nodes have it
     Info(info::InfoArgs),
     /// Wait until your changes are on the other nodes
@@ -187,6 +195,8 @@ impl CliCommand {
             Self::Web(a) => web::run(&a),
             Self::Umount(a) => umount::run(&a),
             Self::Serve(a) => start::serve(&a, process),
+            Self::Service(a) => service::run(&a),
+            Self::Config(a) => config::run(a),
             Self::Info(a) => info::run(&a),
             Self::Sync(a) => levels::sync(&a),
             Self::Order(a) => order::run(a),
@@ -246,18 +256,27 @@ pub fn main_with(
         };
     }
 
-    let program = build_program();
+    let mut program = build_program();
+    if words.iter().any(|word| word == "-h") {
+        program = program.mut_subcommand("mount", help::shorten_mount_help);
+    }
     let words = match spellings::respell(words, &program) {
         Ok(words) => words,
         Err(failure) => return print_error(&failure),
     };
-    let matches = program.try_get_matches_from(&words);
-    let parsed = match matches.and_then(|matches| CliArgs::from_arg_matches(&matches)) {
+    let matches = match program.try_get_matches_from(&words) {
+        Ok(matches) => matches,
+        Err(e) => return print_clap_message(&e),
+    };
+    let parsed = match CliArgs::from_arg_matches(&matches) {
         Ok(parsed) => parsed,
         Err(e) => return print_clap_message(&e),
     };
     let process = ProcessContext {
         args: words.get(1..).unwrap_or_default(),
+        matches: matches
+            .subcommand()
+            .map_or(&matches, |(_, matches)| matches),
         daemon,
         respawn,
         is_mount_helper,

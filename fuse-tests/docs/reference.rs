@@ -10,7 +10,13 @@ use crate::harness::{program, run};
 /// Returns the short help of a command such as `cellfs object stat`.
 fn help(command: &str) -> String {
     let words = command.split(' ').skip(1);
-    run(Command::new(program()).env_clear().args(words).arg("-h"))
+    // `mount -h` has only the flags of the first day.
+    let flag = if command == "cellfs mount" {
+        "--help"
+    } else {
+        "-h"
+    };
+    run(Command::new(program()).env_clear().args(words).arg(flag))
 }
 
 /// Returns the first word of every entry in a section of a help text.
@@ -40,7 +46,7 @@ pub(crate) fn leaf_commands() -> BTreeMap<String, String> {
         let text = help(&command);
         let children = section_entries(&text, "Commands:");
         pending.extend(children.iter().map(|child| format!("{command} {child}")));
-        if children.is_empty() || text.contains("\nArguments:") {
+        if children.is_empty() || text.contains("\nArguments:") || text.contains("--json") {
             leaves.insert(command, text);
         }
     }

@@ -148,6 +148,7 @@ impl FakeNode {
             dir: dir.to_owned(),
             volume: volume.to_owned(),
             read_only,
+            level: None,
         });
     }
 

@@ -255,6 +255,43 @@ test_other_forms() {
     expect_removed two
 }
 
+# Each folder comes back with its volume and options, and the node with its flags.
+test_service_command() {
+    local odd='/srv/100% "odd" $HOME é' flags='--listen 127.0.0.1:4000 --upload-rate 100K'
+    step 'cellfs service enable keeps the folders of root and of a user across a boot'
+    boot three 10.0.0.3
+    offer three 1
+    follow three 'Debian and Ubuntu'
+    quietly three "cellfs mount /root/cell $flags && echo kept >/root/cell/f && cellfs mount ${odd@Q} --volume docs -o ro,noexec,level=all
+        cellfs service enable && loginctl enable-linger anna"
+    wait_until on three 'systemctl is-active user@1234'
+    as_anna three 'cellfs mount ~/files --listen 127.0.0.1:4001 && echo mine >~/files/f && cellfs service enable' >/dev/null
+
+    # This program is outside the package, and its state directory has no unit yet.
+    quietly three 'cp /usr/bin/cellfs /opt && /opt/cellfs serve --state /srv/other --listen 127.0.0.1:4002
+        /opt/cellfs service enable --state /srv/other'
+    reboot_machine three 10.0.0.3
+    wait_until prints kept on three 'cat /root/cell/f'
+    wait_until prints mine as_anna three 'cat ~/files/f'
+    wait_until on three 'systemctl is-active cellfs && cellfs status --state /srv/other'
+    expect "127.0.0.1:4000 $odd docs true all" jq -r '[.listen, (.mounts[1] | .dir, .volume, .read_only, .level)] | join(" ")' \
+        <<<"$(on three 'cellfs status --json')"
+    expect_in noexec "$(on three "findmnt -n -o OPTIONS ${odd@Q}")"
+    expect_in '100.0 KiB' "$(on three 'cellfs status')"
+    expect_in 'a service starts the node' "$(on three 'cellfs doctor || true')"
+    expect_failure grep -E 'cellfs1[a-z0-9]{20}' <<<"$(on three 'journalctl --sync && journalctl -u cellfs')"
+    quietly three 'systemctl reload cellfs'
+
+    step 'after cellfs service disable, a boot starts no node'
+    quietly three 'cellfs service disable && cellfs node stop --state /srv/other && cellfs service disable --state /srv/other'
+    as_anna three 'cellfs service disable' >/dev/null
+    expect '' on three 'find /etc/systemd -name "cellfs-*"'
+    reboot_machine three 10.0.0.3
+    wait_until on three 'systemctl is-active user@1234'
+    expect '' on three 'set +e; findmnt -t fuse.cellfs; grep -lx cellfs /proc/[0-9]*/comm 2>/dev/null; true'
+}
+
+test_service_command
 test_installation
 test_mirror
 test_join

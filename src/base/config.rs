@@ -28,7 +28,7 @@ use crate::rate_limits::{RateLimits, parse_rate_limit};
 use crate::{duration, size};
 
 pub use error::ConfigError;
-pub use file::KEYS;
+pub use file::{KEYS, nearest_key};
 pub use layer::{ConfigLayer, OneOrMany};
 pub use proxy::{ProxyOptions, PublicUrl};
 pub use reach::{ReachOptions, TcpProxy};
@@ -171,6 +171,14 @@ impl ConfigLayer {
     /// Fails if the file is unreadable, is not TOML, has an unknown key or exposes a secret.
     pub fn read(path: &Path) -> Result<Self, ConfigError> {
         file::read(&resolve_path("--config", path.to_owned())?)
+    }
+
+    /// Takes the settings that the file at `path` is to have.
+    ///
+    /// # Errors
+    /// Fails if a value has the wrong type.
+    pub fn from_table(path: &Path, table: toml::Table) -> Result<Self, ConfigError> {
+        file::parse_table(path, table)
     }
 
     /// Fills the unset values from the lower-priority layer `below`.

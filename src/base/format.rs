@@ -64,6 +64,8 @@ pub const ADOPTED: u8 = 1;
 pub const FOLDERS: u8 = 1;
 /// The lengths and checksums of files at a clean stop. Stored as the first byte of the file.
 pub const STOP_RECORD: u8 = 1;
+/// The settings of a node's last start. Stored as the first byte of the file.
+pub const LAST_START: u8 = 1;
 /// The note by which a node recognizes a copy of its state. Stored as the first byte of the file.
 pub const ORIGIN: u8 = 1;
 
@@ -112,7 +114,7 @@ impl MergeRules {
 }
 
 /// Names and versions of the on-disk formats.
-pub const DISK: [(&str, u8); 35] = [
+pub const DISK: [(&str, u8); 36] = [
     ("adopted", ADOPTED),
     ("away", COPY_STATES),
     ("backups", BACKUPS),
@@ -126,6 +128,7 @@ pub const DISK: [(&str, u8); 35] = [
     ("holds", HOLDS),
     ("host-names", HOST_NAMES),
     ("journal", JOURNAL),
+    ("last-start", LAST_START),
     ("lfs-heads", LFS_HEADS),
     ("lfs-locks", LFS_LOCKS),
     ("manifests", MANIFESTS),

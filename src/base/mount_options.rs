@@ -93,6 +93,31 @@ impl MountOptions {
         Ok(true)
     }
 
+    /// Returns the options as a list for `mount -o`.
+    #[must_use]
+    pub fn to_list(self) -> String {
+        let all = [
+            ("ro", self.read_only),
+            ("rw", !self.read_only),
+            ("noexec", self.no_exec),
+            ("noatime", self.no_atime),
+            ("nodiratime", self.no_dir_atime),
+            ("sync", self.sync),
+            ("dirsync", self.dir_sync),
+            ("nosymfollow", self.no_sym_follow),
+            ("allow_other", self.allow_other),
+        ];
+        let mut words = Vec::from_iter(
+            all.into_iter()
+                .filter(|(_, is_set)| *is_set)
+                .map(|(word, _)| word.to_owned()),
+        );
+        if self.level != ConsistencyLevel::default() {
+            words.push(format!("level={}", self.level));
+        }
+        words.join(",")
+    }
+
     /// Returns the options among these that protect data or users and that `mounted` lacks.
     #[must_use]
     pub fn safeguards_missing_from(self, mounted: Self) -> Vec<&'static str> {

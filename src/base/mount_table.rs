@@ -26,7 +26,7 @@ pub struct MountEntry {
     pub fs_type: String,
     /// What is mounted, such as a device or `cellfs:VOLUME`.
     pub source: String,
-    /// The options of the mount point, and `sync` and `dirsync` of the superblock.
+    /// The options of the mount point, and `sync`, `dirsync` and `allow_other` of the superblock.
     pub options: MountOptions,
 }
 
@@ -71,6 +71,7 @@ pub fn parse(table: &[u8]) -> Vec<MountEntry> {
         for word in fields.next()?.split(|byte| *byte == b',') {
             options.sync |= word == b"sync";
             options.dir_sync |= word == b"dirsync";
+            options.allow_other |= word == b"allow_other";
         }
         Some(MountEntry {
             device,

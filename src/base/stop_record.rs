@@ -77,6 +77,18 @@ impl StopRecord {
         (read_lock_time(state_dir).ok()? == record.locked_at).then_some(record)
     }
 
+    /// Takes a file out of the record, so that a command can change the file while the node is stopped.
+    ///
+    /// # Errors
+    /// Fails on I/O errors.
+    pub fn leave_out(state_dir: &Path, path: &Path) -> io::Result<()> {
+        let Some(mut record) = Self::read(state_dir) else {
+            return Ok(());
+        };
+        record.files.retain(|file| file.path != path);
+        FILE_FORMAT.write(&state_dir.join(FILE_NAME), &record)
+    }
+
     /// Removes the record. The call must precede the first change of a recorded file.
     ///
     /// # Errors

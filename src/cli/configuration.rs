@@ -113,7 +113,7 @@ pub(super) struct NetworkArgs {
     /// Private key of the HTTP port, PEM
     #[arg(long, value_name = "FILE", env = "CELLFS_TLS_KEY")]
     tls_key: Option<PathBuf>,
-    /// Let other machines use git and status without TLS; tokens are sent unencrypted
+    /// Let other machines use git, HTTP and the web page without TLS; tokens are sent unencrypted
     #[arg(long, env = "CELLFS_PLAIN_HTTP", value_name = "BOOL", num_args = 0..=1,
           require_equals = true, default_missing_value = "true")]
     plain_http: Option<bool>,
@@ -272,6 +272,13 @@ pub(super) struct StartSettings {
     pub(super) remembered: RememberedFlags,
 }
 
+pub(super) fn to_usage_error(error: ConfigError) -> CommandError {
+    CommandError {
+        hint: error.hint(),
+        ..CommandError::usage(error)
+    }
+}
+
 impl NodeArgs {
     /// Merges flags, environment, file and remembered flags into options.
     pub(super) fn settings(
@@ -279,25 +286,27 @@ impl NodeArgs {
         dir: Option<PathBuf>,
         mount: &[String],
     ) -> CommandResult<StartSettings> {
-        let usage = |e: ConfigError| CommandError {
-            hint: e.hint(),
-            ..CommandError::usage(&e)
-        };
         let file = match &self.config {
-            Some(path) => ConfigLayer::read(path).map_err(usage)?,
+            Some(path) => ConfigLayer::read(path).map_err(to_usage_error)?,
             None => ConfigLayer::default(),
         };
         let flags = self.config_layer(mount);
         let source = flags.clone().over(file.clone());
-        let explicit = source.clone().options(dir.clone()).map_err(usage)?;
-        let remembered = RememberedFlags::read(&explicit.state, &flags, &file).map_err(usage)?;
+        let only_state = ConfigLayer {
+            state: source.state.clone(),
+            ..ConfigLayer::default()
+        };
+        let state = only_state.options(None).map_err(to_usage_error)?.state;
+        let remembered = RememberedFlags::read(&state, &flags, &file).map_err(to_usage_error)?;
+        let options = source
+            .clone()
+            .over(remembered.stored.clone())
+            .options(dir)
+            .map_err(to_usage_error)?;
         Ok(StartSettings {
-            names_volume: source.volume.is_some(),
-            given: start_only::describe_given(&source, &explicit),
-            options: source
-                .over(remembered.next.clone())
-                .options(dir)
-                .map_err(usage)?,
+            names_volume: source.volume.is_some() || remembered.stored.volume.is_some(),
+            given: start_only::describe_given(&source, &options),
+            options,
             remembered,
         })
     }

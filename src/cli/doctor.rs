@@ -3,6 +3,8 @@
 mod machine;
 mod network;
 
+use std::path::Path;
+
 use cellfs_base::commit_time::CLOCK_WARNING_PREFIX;
 use cellfs_base::config::{ConfigLayer, NodeOptions};
 use cellfs_control::client::ControlClient;
@@ -15,6 +17,7 @@ use serde::Serialize;
 
 use super::args::OutputArgs;
 use super::output::print_line;
+use super::service::{NodeService, has_systemd};
 use super::status::{exit_with, tone_of};
 
 #[derive(Debug, Args)]
@@ -106,6 +109,7 @@ pub(super) fn run(args: &DoctorArgs) -> CommandResult<()> {
         Ok(Some((status, health))) => {
             findings.extend(network::check_running_node(status));
             findings.extend(list_other_troubles(status, health));
+            findings.extend(has_systemd().then(|| check_boot(&state)));
         }
         Ok(None) => {
             findings.extend(network::check_free_ports(parse_options(args)?.listen));
@@ -133,6 +137,18 @@ pub(super) fn run(args: &DoctorArgs) -> CommandResult<()> {
     args.show
         .print(&DoctorReport { status, findings }, print_findings)?;
     exit_with(status, "the worst finding is")
+}
+
+/// Says whether the node starts at boot. A node that is started by hand or by `/etc/fstab` is no fault.
+fn check_boot(state: &Path) -> Finding {
+    if NodeService::of(state).is_ok_and(|service| service.is_enabled()) {
+        Finding::green("boot", "a service starts the node")
+    } else {
+        Finding::green(
+            "boot",
+            "no service starts the node; to add one: cellfs service enable",
+        )
+    }
 }
 
 fn parse_options(args: &DoctorArgs) -> CommandResult<NodeOptions> {

@@ -9,7 +9,9 @@ use super::output::print_line;
 const GROUPS: [(&str, &[&str]); 3] = [
     (
         "First steps",
-        &["mount", "invite", "status", "web", "umount", "serve"],
+        &[
+            "mount", "invite", "status", "web", "umount", "service", "config", "serve",
+        ],
     ),
     (
         "Files",
@@ -27,9 +29,7 @@ const GROUPS: [(&str, &[&str]); 3] = [
     ),
     (
         "The cell",
-        &[
-            "node", "volume", "copies", "token", "object", "gossip", "doctor",
-        ],
+        &["node", "volume", "copies", "token", "object", "doctor"],
     ),
 ];
 
@@ -42,6 +42,11 @@ pub(super) const MOUNT_EXAMPLES: &str = "Examples:
   cellfs mount ~/Documents --adopt    Share the files that a directory has
   cellfs mount ~/cell --keep pinned   Fetch large files only when they are read or pinned";
 
+pub(super) const CONFIG_EXAMPLES: &str = "Examples:
+  cellfs config                        Show each setting, and where its value comes from
+  cellfs config set upload-rate=500K   Limit the uploads of all later starts
+  cellfs config unset upload-rate      Return to the default";
+
 pub(super) const INVITE_EXAMPLES: &str = "On the other machine, install cellfs and run:
   cellfs mount ~/cell --join TICKET";
 
@@ -53,11 +58,23 @@ pub(super) const DIFF_EXAMPLES: &str = "Examples:
 pub(super) const RESTORE_EXAMPLES: &str = "Examples:
   cellfs deleted                            List the deleted files
   cellfs restore notes.txt                  Bring one back
+  cellfs restore notes.txt --at previous    Undo its last change
   cellfs restore notes.txt --at yesterday   Return to the version of this time yesterday";
 
 pub(super) const RESOLVE_EXAMPLES: &str = "Examples:
   cellfs resolve notes.txt --take laptop   Keep the version that the node laptop wrote
   cellfs resolve notes.txt --edit          Combine the versions in an editor";
+
+/// The arguments that `cellfs mount -h` shows.
+const FIRST_DAY_ARGUMENTS: [&str; 6] = ["dir", "join", "adopt", "name", "volume", "read_only"];
+
+/// Leaves the flags that nobody needs on the first day to `--help`.
+pub(super) fn shorten_mount_help(mount: Command) -> Command {
+    mount.mut_args(|argument| {
+        let is_shown = FIRST_DAY_ARGUMENTS.contains(&argument.get_id().as_str());
+        argument.hide_short_help(!is_shown)
+    })
+}
 
 /// Replaces the program's flat list of commands with groups.
 pub(super) fn with_overview(program: Command) -> Command {

@@ -27,6 +27,11 @@ use super::output::{
 use super::paths::quoted;
 use super::volume_paths::{resolve_path, resolve_target, select_volume};
 
+/// Stands for the version before the last change of a path's content.
+const PREVIOUS: &str = "previous";
+/// What every release of the node says about a word that names no state.
+const UNKNOWN_STATE: &str = "is not a time, commit, branch or tag";
+
 #[derive(Debug, Args)]
 pub(super) struct LogArgs {
     /// File (followed across renames) or directory: a path in a mounted folder, or relative to the
@@ -239,7 +244,7 @@ fn print_diff(dir: &Path) -> CommandResult<()> {
 pub(super) struct RestoreArgs {
     /// File or directory: a path in a mounted folder, or relative to the root of --volume
     path: PathBuf,
-    /// State to restore: yesterday, 10min, 2026-11-21T10:00+01:00, a commit, a branch or a tag
+    /// State to restore: previous, yesterday, 10min, 2026-11-21T10:00+01:00, a commit, a branch or a tag
     /// [default: the last state of a deleted file or directory]
     #[arg(long, value_name = "TIME|COMMIT")]
     at: Option<String>,
@@ -254,7 +259,7 @@ pub(super) fn restore(args: &RestoreArgs) -> CommandResult<()> {
     let of = resolve_target(&mut client, &args.path, &args.volume)?;
     warn_of_clocks(&mut client, &args.at)?;
     let done = match args.at.clone() {
-        Some(at) => client.call(&RestoreCommand { of, at })?,
+        Some(at) => restore_state(&mut client, of, at)?,
         None => client.call(&RestoreDeletedCommand(of))?,
     };
     args.show.print(&done, |done| print_restored(args, done))?;
@@ -273,6 +278,24 @@ pub(super) fn restore(args: &RestoreArgs) -> CommandResult<()> {
     };
     let what = format!("everything else is restored, but not {count}{unlisted}");
     Err(CommandError::failed(what).hint(first.reason.hint()))
+}
+
+/// Restores the state `at`. A branch or a tag keeps its meaning, even if its name is the word for the previous version.
+fn restore_state(
+    client: &mut ControlClient,
+    of: PathRequest,
+    at: String,
+) -> CommandResult<ChangeReport> {
+    match client.call(&RestoreCommand {
+        of: of.clone(),
+        at: at.clone(),
+    }) {
+        Err(failure) if at == PREVIOUS && failure.what.contains(UNKNOWN_STATE) => {
+            let at = find_last_change(client, of.clone())?.a;
+            client.call(&RestoreCommand { of, at })
+        }
+        outcome => outcome,
+    }
 }
 
 fn print_restored(args: &RestoreArgs, done: &ChangeReport) -> CommandResult<()> {

@@ -161,6 +161,7 @@ pub(super) fn leave(args: &LeaveArgs) -> CommandResult<()> {
             show_progress_during(state, None, || client.call(&LeaveCommand { force }))
         }
     })?;
+    print_note("This node has left the cell.");
     if local_paths > 0 && !force {
         print_note(format!(
             "no other member has this node's {}; `cellfs volume export` copies them out of {}",

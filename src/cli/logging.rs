@@ -13,13 +13,17 @@ use self::moved_modules::follow_moved_modules;
 /// The consensus library logs an error for each message to an absent voter. A filter that names it overrides this.
 const QUIET_LIBRARIES: &str = "openraft=off";
 
-/// Starts logging for this process.
-pub(super) fn start(options: &NodeOptions) -> CommandResult<()> {
+pub(super) fn parse_filter(options: &NodeOptions) -> CommandResult<EnvFilter> {
     let directives = format!("{QUIET_LIBRARIES},{}", follow_moved_modules(&options.log));
-    let filter = EnvFilter::try_new(directives).map_err(|e| {
+    EnvFilter::try_new(directives).map_err(|e| {
         CommandError::usage(format!("--log {}: {e}", options.log))
             .hint("for example: --log debug, or --log warn,cellfs=debug")
-    })?;
+    })
+}
+
+/// Starts logging for this process.
+pub(super) fn start(options: &NodeOptions) -> CommandResult<()> {
+    let filter = parse_filter(options)?;
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(io::stderr)

@@ -48,7 +48,7 @@ pub(super) struct InviteArgs {
     /// How many nodes may join with the ticket
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     uses: u32,
-    /// Lifetime of the ticket: 30s, 10m, 24h, 7d
+    /// Lifetime of the ticket: 30s, 10min, 24h, 7d
     #[arg(long, value_name = "DURATION", default_value = "24h")]
     expires: String,
     /// Print only the token, for `--join HOST --token TOKEN`

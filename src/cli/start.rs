@@ -61,6 +61,8 @@ pub type RespawnFn<'a> = &'a dyn Fn(&[OsString]) -> io::Result<Command>;
 #[derive(Clone, Copy)]
 pub(super) struct ProcessContext<'a> {
     pub(super) args: &'a [OsString],
+    /// The parsed arguments of the command.
+    pub(super) matches: &'a clap::ArgMatches,
     pub(super) daemon: NodeRunner<'a>,
     pub(super) respawn: RespawnFn<'a>,
     /// The helper prints no result, because its output ends in logs and the result has a ticket and a token.
@@ -115,7 +117,7 @@ fn start(
         mut options,
         names_volume,
         given,
-        remembered,
+        mut remembered,
     } = args.settings(dir, mount)?;
     if let Ok(held) = std::env::var(CHECKS_SETTINGS) {
         restart::check_addresses(&options, &held)?;
@@ -127,9 +129,11 @@ fn start(
     if takes_over() {
         // The mounts are inherited and paused, so the folder must not be accessed or mounted again.
         options.dir = None;
+        remembered.describe_start(process.matches, &options)?;
         return run_after_restart(options, remembered, process);
     }
 
+    remembered.describe_start(process.matches, &options)?;
     refuse_start_in_backup(&options.state)?;
     wait_for_socket_of_killed_node(&options.state);
     if args.joining.new_identity {

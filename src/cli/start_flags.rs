@@ -4,56 +4,81 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use cellfs_base::config::{ConfigError, ConfigLayer};
-use cellfs_base::durable;
+use cellfs_base::config::{ConfigError, ConfigLayer, NodeOptions};
 use cellfs_base::readable::format_names;
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandExitCode, CommandResult};
 use cellfs_control::readiness::{StartupEvent, StartupListener};
 use cellfs_services::health::commands::StartSettingsCommand;
+use clap::ArgMatches;
 
+use super::config::exposure::NodeExposure;
+use super::config::last_start::{LastStart, SettingSources};
+use super::config::stored::StoredSettings;
 use super::output::print_note;
 
-/// A configuration file in the state directory, below all other sources.
-const REMEMBERED_FILE: &str = "remembered.toml";
-
-/// The values of `--name`, `--keep`, `--backups` and `--trust-loopback` that later starts take unless they give others.
+/// What a start stores once it has succeeded: the flags that later starts take, and the record of the start.
 #[derive(Clone, Debug)]
 pub(super) struct RememberedFlags {
-    path: PathBuf,
-    stored: ConfigLayer,
-    /// What this start stores, if it succeeds.
-    pub(super) next: ConfigLayer,
+    state: PathBuf,
+    /// The stored settings that apply to this start.
+    pub(super) stored: ConfigLayer,
+    /// The new values of the remembered flags.
+    changes: BTreeMap<&'static str, Vec<String>>,
+    /// The record, and the warning if the start is more open than the last one.
+    start: Option<(LastStart, Option<String>)>,
+}
+
+/// Returns the values of the flags that are remembered.
+fn list_remembered(layer: &ConfigLayer) -> [(&'static str, Option<String>); 4] {
+    [
+        ("name", layer.name.clone()),
+        ("keep", layer.keep.map(|keep| keep.to_string())),
+        ("backups", layer.backups.clone()),
+        (
+            "trust-loopback",
+            layer.trust_loopback.map(|trusts| trusts.to_string()),
+        ),
+    ]
 }
 
 impl RememberedFlags {
-    /// Reads the stored values. A value in the configuration file ends the memory, so that removing the
+    /// Reads the stored values. A value in the configuration file ends the memory of a flag, so that removing the
     /// line later means the default.
     pub(super) fn read(
         state: &Path,
         flags: &ConfigLayer,
         file: &ConfigLayer,
     ) -> Result<Self, ConfigError> {
-        let path = state.join(REMEMBERED_FILE);
-        let stored = if path.is_file() {
-            ConfigLayer::read(&path)?
-        } else {
-            ConfigLayer::default()
-        };
-        let name = stored.name.clone().filter(|_| file.name.is_none());
-        let keep = stored.keep.filter(|_| file.keep.is_none());
-        let backups = stored.backups.clone().filter(|_| file.backups.is_none());
-        let trust_loopback = stored
-            .trust_loopback
-            .filter(|_| file.trust_loopback.is_none());
-        let next = ConfigLayer {
-            trust_loopback: flags.trust_loopback.or(trust_loopback),
-            backups: flags.backups.clone().or(backups),
-            name: flags.name.clone().or(name),
-            keep: flags.keep.or(keep),
-            ..ConfigLayer::default()
-        };
-        Ok(Self { path, stored, next })
+        let mut changes = BTreeMap::new();
+        for ((key, flag), (_, line)) in list_remembered(flags)
+            .into_iter()
+            .zip(list_remembered(file))
+        {
+            if flag.is_some() || line.is_some() {
+                changes.insert(key, Vec::from_iter(flag));
+            }
+        }
+        Ok(Self {
+            state: state.to_owned(),
+            stored: StoredSettings::of(state).read()?,
+            changes,
+            start: None,
+        })
+    }
+
+    /// Adds the record of this start. The call must precede any change of the working directory.
+    pub(super) fn describe_start(
+        &mut self,
+        matches: &ArgMatches,
+        options: &NodeOptions,
+    ) -> CommandResult<()> {
+        let sources = SettingSources::of_command_line(matches).with_files(&self.state)?;
+        let last = LastStart::read(&self.state).map(|last| last.exposure);
+        let exposure = NodeExposure::of(options, last.as_ref());
+        let warning = last.and_then(|last| exposure.compare_with(&last));
+        self.start = Some((LastStart::new(sources, exposure), warning));
+        Ok(())
     }
 
     /// Returns a listener that stores the values once the node runs, before it tells `inner`.
@@ -64,23 +89,22 @@ impl RememberedFlags {
         Arc::new(RememberingListener(self, inner))
     }
 
-    fn store(&self) -> std::io::Result<()> {
-        if self.next == self.stored {
-            return Ok(());
+    /// Returns what the person who starts the node should know.
+    fn store(&self) -> Vec<String> {
+        let mut notes = Vec::new();
+        if let Err(error) = StoredSettings::of(&self.state).change(&self.changes) {
+            notes.push(format!(
+                "--name, --keep and --backups hold for this start only: {}",
+                error.what
+            ));
         }
-        let keep = self.next.keep.map(|keep| keep.to_string());
-        let mut table = toml::Table::new();
-        for (key, value) in [
-            ("name", self.next.name.clone()),
-            ("keep", keep),
-            ("backups", self.next.backups.clone()),
-        ] {
-            table.extend(value.map(|text| (key.to_owned(), toml::Value::String(text))));
+        if let Some((start, warning)) = &self.start {
+            notes.extend(warning.clone());
+            if let Err(error) = start.write(&self.state) {
+                tracing::warn!(%error, "cannot record the settings of this start");
+            }
         }
-        if self.next.trust_loopback == Some(false) {
-            table.insert("trust-loopback".to_owned(), toml::Value::Boolean(false));
-        }
-        durable::replace(&self.path, table.to_string().as_bytes(), 0o600)
+        notes
     }
 }
 
@@ -88,14 +112,10 @@ struct RememberingListener<L>(RememberedFlags, L);
 
 impl<L: StartupListener> StartupListener for RememberingListener<L> {
     fn notify(&self, event: &StartupEvent) {
-        if matches!(event, StartupEvent::Ready(_))
-            && let Err(error) = self.0.store()
-        {
-            let text = format!(
-                "--name, --keep and --backups hold for this start only: {}: {error}",
-                self.0.path.display()
-            );
-            self.1.notify(&StartupEvent::Note { text });
+        if matches!(event, StartupEvent::Ready(_)) {
+            for text in self.0.store() {
+                self.1.notify(&StartupEvent::Note { text });
+            }
         }
         self.1.notify(event);
     }

@@ -15,6 +15,7 @@ use super::output::{
     CLEAR_LINE, Tone, confirm, or_text, print_line, print_note, print_raw, sanitize,
 };
 use super::paths::quoted;
+use super::service::has_systemd;
 
 /// Delay before showing progress.
 const INITIAL_DELAY: Duration = Duration::from_millis(250);
@@ -136,11 +137,14 @@ impl StartupListener for StartupScreen {
             return None;
         }
         print_note(format!("pairing code: {code}"));
-        print_note(
-            "`cellfs node list` on a node of the cell must show the same code; let this node in \
-             there with: cellfs node admit CODE",
-        );
-        Some(confirm("The same code there?"))
+        print_note(format!(
+            "`cellfs status` on a member must show the same code. Let this node in there with: cellfs node admit {code}"
+        ));
+        let is_confirmed = confirm("The same code there?");
+        if is_confirmed {
+            print_note("Waiting until a member admits this node.");
+        }
+        Some(is_confirmed)
     }
 }
 
@@ -202,6 +206,9 @@ pub(super) fn print_ready_info(ready: &ReadyInfo) -> CommandResult<()> {
             "\nTo clone it with git:\n  git clone {}",
             sanitize(url)
         ))?;
+    }
+    if ready.dir.is_some() && has_systemd() {
+        print_raw("\nTo get the folder back after a reboot: cellfs service enable")?;
     }
     print_raw("\nTo see how things stand: cellfs status, or cellfs web")
 }

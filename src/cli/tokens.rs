@@ -49,7 +49,7 @@ pub(super) struct NewTokenArgs {
     /// Confine the token to this file or directory, given from the root of the volume
     #[arg(long, default_value = "/")]
     path: OsString,
-    /// Lifetime of the token: 10m, 24h, 30d, never
+    /// Lifetime of the token: 10min, 24h, 30d, never
     #[arg(long, value_name = "DURATION", default_value = "never")]
     expires: String,
     #[command(flatten)]

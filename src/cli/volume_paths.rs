@@ -121,7 +121,7 @@ mod tests {
         let mount = |dir: &str, volume: &str| MountStatus {
             dir: dir.into(),
             volume: volume.to_owned(),
-            read_only: false,
+            ..MountStatus::default()
         };
         let mounts = [mount("/mnt/cell", "cell"), mount("/mnt/cell/x", "inner")];
         let find = |p: &str| {
@@ -156,7 +156,7 @@ mod tests {
         let mounts = [MountStatus {
             dir: top.clone(),
             volume: "cell".to_owned(),
-            read_only: false,
+            ..MountStatus::default()
         }];
         for (given, expected) in [
             ("cur", "cur"),

@@ -24,10 +24,7 @@ const RECORDED_FILES: [(&str, &str); 14] = [
     ("tokens", "the tokens of cellfs volume url"),
     ("tags", "this node's tags"),
     ("kv.json", "this node's entries of cellfs gossip kv"),
-    (
-        "remembered.toml",
-        "the values of --name, --keep and --backups",
-    ),
+    ("remembered.toml", "the settings of cellfs config"),
     ("objects", "the list of objects"),
     (VOTER_LOGS, "this node's votes"),
     (JOURNALS, "the latest writes"),

@@ -280,14 +280,13 @@ impl HealthService {
             let name = &member.name;
             let id = member.node.short();
             let disk = states.get(&member.node).and_then(gossiped_disk);
-            // A member that this node refuses, or that refuses it, is no candidate for forgetting.
+            // A member that this node refuses, or that refuses it, has a reason of its own.
             let is_refused = is_outside
                 || peers.is_in_dispute(member.node)
                 || disputing.contains_key(&member.node);
             if member.state == MemberState::Unreachable && !is_refused {
-                let message = format!(
-                    "member {name} is unreachable, and catches up when it returns; only if it never will: cellfs node forget {id}"
-                );
+                let message =
+                    format!("member {name} ({id}) is unreachable, and catches up when it returns");
                 reasons.push(reason(Yellow, "member-unreachable", message));
             } else if let Some(disk) = disk.filter(|disk| disk.is_low) {
                 let free = format_bytes(disk.free_bytes);

@@ -61,14 +61,22 @@ pub(super) fn read(path: &Path) -> Result<ConfigLayer, ConfigError> {
         path: path.to_owned(),
         source,
     };
-    let syntax = |why: String| ConfigError::Syntax {
-        path: path.to_owned(),
-        why: pasted::redact(&why),
-    };
+
     let text = text_file::read(path).map_err(io)?;
-    let mut table: toml::Table = text
+    let table: toml::Table = text
         .parse()
-        .map_err(|e| syntax(explain_syntax(&text, &e)))?;
+        .map_err(|e| syntax_error(path, &explain_syntax(&text, &e)))?;
+    let source = parse_table(path, table)?;
+    if holds_secret(&source) && std::fs::metadata(path).map_err(io)?.mode() & 0o077 != 0 {
+        return Err(ConfigError::OpenSecret {
+            path: path.to_owned(),
+        });
+    }
+    Ok(source)
+}
+
+pub(super) fn parse_table(path: &Path, mut table: toml::Table) -> Result<ConfigLayer, ConfigError> {
+    let syntax = |why: String| syntax_error(path, &why);
     let is_known = |key: &str| KEYS.contains(&key) || key == "copies";
     if let Some(key) = table.keys().find(|key| !is_known(key)) {
         return Err(ConfigError::UnknownKey {
@@ -84,16 +92,19 @@ pub(super) fn read(path: &Path) -> Result<ConfigLayer, ConfigError> {
     let source: ConfigLayer = table
         .try_into()
         .map_err(|e: toml::de::Error| syntax(e.to_string().trim_end().replace('\n', " ")))?;
-    if holds_secret(&source) && std::fs::metadata(path).map_err(io)?.mode() & 0o077 != 0 {
-        return Err(ConfigError::OpenSecret {
-            path: path.to_owned(),
-        });
-    }
     Ok(source)
 }
 
+fn syntax_error(path: &Path, why: &str) -> ConfigError {
+    ConfigError::Syntax {
+        path: path.to_owned(),
+        why: pasted::redact(why),
+    }
+}
+
 /// Returns the most similar key, allowing an edit per three letters. Treats `_` as `-`.
-fn nearest_key(typed: &str) -> Option<&'static str> {
+#[must_use]
+pub fn nearest_key(typed: &str) -> Option<&'static str> {
     let typed = typed.to_ascii_lowercase().replace('_', "-");
     let distances = KEYS.map(|key| (strsim::levenshtein(&typed, key), key));
     let (distance, key) = distances.into_iter().min()?;

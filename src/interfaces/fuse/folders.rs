@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
+use cellfs_base::consistency::ConsistencyLevel;
 use cellfs_base::mount_options::MountOptions;
 use cellfs_base::path::quote_for_shell;
 use cellfs_base::sync::lock;
@@ -194,5 +195,6 @@ fn describe(mount: &FuseMount) -> MountStatus {
         dir: mount.dir().to_owned(),
         volume: mount.volume().name().to_string(),
         read_only: mount.is_read_only(),
+        level: Some(mount.sync_level()).filter(|level| *level != ConsistencyLevel::default()),
     }
 }

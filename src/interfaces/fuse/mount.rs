@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use cellfs_base::consistency::ConsistencyLevel;
 use cellfs_base::container;
 use cellfs_base::dead_mount;
 use cellfs_base::mount_options::MountOptions;
@@ -306,6 +307,12 @@ impl FuseMount {
     #[must_use]
     pub fn is_read_only(&self) -> bool {
         self.shared.is_node_read_only || self.shared.mount.is_read_only()
+    }
+
+    /// The nodes that `fsync` waits for.
+    #[must_use]
+    pub fn sync_level(&self) -> ConsistencyLevel {
+        self.shared.sync_level
     }
 
     /// Whether the folder is still on its directory. Open files can keep a detached mount alive.

@@ -82,6 +82,7 @@ fn headline(summary: &StatusSummary, health: &HealthReport, status: &NodeStatus)
     let warnings: Vec<_> = status
         .warnings
         .iter()
+        .chain(&status.hints)
         .filter(|warning| !is_reason(warning))
         .collect();
     let verdict = match health.status {

@@ -147,7 +147,7 @@ impl From<HistoryError> for CommandError {
             | HistoryError::UnknownOrExpired { .. } => f.hint(LOG),
             HistoryError::NotNow(p) => f.hint(format!("see its history: cellfs log {}", word(p))),
             HistoryError::NotDeleted(_) => f.hint(
-                "add --at TIME for an earlier state; `cellfs deleted` lists the deleted files",
+                "add --at previous or --at TIME for an earlier state; `cellfs deleted` lists the deleted files",
             ),
             HistoryError::NoDeletion(_) => f.hint("`cellfs deleted` lists the deleted files"),
             HistoryError::NotThen { path, .. } => {

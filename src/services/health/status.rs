@@ -19,6 +19,8 @@ use crate::replication::reports::PeerStatus;
 use crate::replication::traffic::PAUSE_WARNING;
 use crate::volumes::content_disk::ContentDisk;
 
+/// The most machines that the status names for waiting to join.
+const APPLICANTS_MAX: usize = 5;
 /// The most files that the status names for showing an earlier state.
 const HELD_PATHS_MAX: usize = 10;
 
@@ -62,6 +64,24 @@ fn describe_holds(volume: &Volume) -> Vec<String> {
         ));
     }
     lines
+}
+
+/// Names the machines that wait for their admission. Anybody can ask, so the list is short and is no warning.
+fn describe_applicants(members: &[peers::MemberInfo]) -> Vec<String> {
+    let describe = |member: &peers::MemberInfo| {
+        let MemberState::Pending { code, .. } = &member.state else {
+            return None;
+        };
+        Some(format!(
+            "{} wants to join. If that machine shows the code {code}, let it in with: cellfs node admit {code}",
+            member.name
+        ))
+    };
+    members
+        .iter()
+        .filter_map(describe)
+        .take(APPLICANTS_MAX)
+        .collect()
 }
 
 pub(crate) fn peer_status(
@@ -154,7 +174,7 @@ impl HealthService {
         let is_paused = peers.is_some_and(|peers| peers.is_paused());
         warnings.extend(is_paused.then(|| PAUSE_WARNING.to_owned()));
         let mut volumes = Vec::new();
-        let mut hints = Vec::new();
+        let mut hints = describe_applicants(&all);
         for volume in self.volumes.all() {
             if self.roles.shown_keep_policy() != KeepPolicy::All {
                 hints.extend(self.volumes.suggest_media_rule(&volume));

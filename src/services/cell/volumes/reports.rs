@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use cellfs_base::consistency::ConsistencyLevel;
 use cellfs_base::id::VolumeName;
 use cellfs_base::path::VolumePath;
 use cellfs_model::history::repositories::RepositoryCommands;
@@ -16,6 +17,9 @@ pub struct MountStatus {
     pub volume: String,
     /// Whether writes are refused.
     pub read_only: bool,
+    /// The nodes that `fsync` waits for, if the folder has the option `level`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub level: Option<ConsistencyLevel>,
 }
 
 /// A path with several concurrent versions.

@@ -1,0 +1,188 @@
+//! `cellfs config`: shows each setting of a node with its origin, and stores settings for all later starts.
+
+pub(super) mod exposure;
+pub(super) mod keys;
+pub(super) mod last_start;
+pub(super) mod stored;
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_control::lock::StateLock;
+use clap::{Args, Subcommand};
+use serde::Serialize;
+
+use self::keys::SettingKey;
+use self::last_start::{LastStart, SettingOrigin, SettingSources};
+use self::stored::StoredSettings;
+use super::args::{OutputArgs, StateArgs};
+use super::output::{TextTable, print_json_list, print_note};
+
+#[derive(Debug, Args)]
+#[command(args_conflicts_with_subcommands = true)]
+pub(super) struct ConfigArgs {
+    #[command(subcommand)]
+    command: Option<ConfigSubcommand>,
+    #[command(flatten)]
+    show: OutputArgs,
+}
+
+#[derive(Debug, Subcommand)]
+enum ConfigSubcommand {
+    /// Store settings for all later starts
+    Set {
+        /// The name of a flag of `cellfs mount`, and its value. Repeat a name for a list.
+        #[arg(value_name = "KEY=VALUE", required = true)]
+        words: Vec<String>,
+        #[command(flatten)]
+        state: StateArgs,
+    },
+    /// Remove stored settings, so that their defaults apply
+    Unset {
+        /// The name of a setting
+        #[arg(value_name = "KEY", required = true)]
+        keys: Vec<String>,
+        #[command(flatten)]
+        state: StateArgs,
+    },
+}
+
+/// A row of `cellfs config`.
+#[derive(Debug, Serialize)]
+struct ShownSetting {
+    key: String,
+    value: String,
+    origin: SettingOrigin,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    file: Option<PathBuf>,
+    /// The value of the running node, if that is another.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    running: Option<String>,
+}
+
+pub(super) fn run(args: ConfigArgs) -> CommandResult<()> {
+    match args.command {
+        None => show(&args.show),
+        Some(ConfigSubcommand::Set { words, state }) => {
+            change(&state.dir(), &parse_assignments(&words)?)
+        }
+        Some(ConfigSubcommand::Unset { keys, state }) => {
+            let mut changes = BTreeMap::new();
+            for key in &keys {
+                changes.insert(SettingKey::find_storable(key)?.name, Vec::new());
+            }
+            change(&state.dir(), &changes)
+        }
+    }
+}
+
+/// Parses `KEY=VALUE` and `KEY VALUE`, and returns the values of each key.
+fn parse_assignments(words: &[String]) -> CommandResult<BTreeMap<&'static str, Vec<String>>> {
+    let mut changes = BTreeMap::<_, Vec<String>>::new();
+    let mut words = words.iter().map(String::as_str);
+    while let Some(word) = words.next() {
+        let (name, value) = word
+            .split_once('=')
+            .map_or((word, None), |(name, value)| (name, Some(value)));
+        let key = SettingKey::find_storable(name)?;
+        let Some(value) = value.or_else(|| words.next()) else {
+            return Err(CommandError::usage(format!("{} needs a value", key.name))
+                .hint(format!("cellfs config set {}=VALUE", key.name)));
+        };
+        changes
+            .entry(key.name)
+            .or_default()
+            .push(key.resolve(value));
+    }
+    Ok(changes)
+}
+
+/// Stores the changes, and says when they apply. A key without values is removed.
+fn change(state: &Path, changes: &BTreeMap<&str, Vec<String>>) -> CommandResult<()> {
+    StoredSettings::of(state).change(changes)?;
+
+    let last = LastStart::read(state);
+    let is_running = StateLock::is_held(state);
+    let sources = SettingSources::read(state, last.as_ref().filter(|_| is_running))?;
+    for key in changes.keys() {
+        let origin = sources.find(key).map(|setting| setting.origin);
+        if let Some(origin) = origin.filter(|origin| *origin != SettingOrigin::Stored) {
+            let place = origin.describe(sources.file.as_deref());
+            print_note(format!(
+                "Warning: {key} also has a value from {place}, which takes precedence."
+            ));
+        }
+    }
+
+    let is_for_folders = changes.keys().any(|key| keys::FOLDER_KEYS.contains(key));
+    print_note(match (is_running, is_for_folders) {
+        (false, _) => "Stored. The change applies from the next start on.",
+        (true, false) => "Stored. To apply the change now: cellfs node restart",
+        (true, true) => "Stored. To apply the change now, run `cellfs node stop` and mount again.",
+    });
+    Ok(())
+}
+
+fn show(args: &OutputArgs) -> CommandResult<()> {
+    let state = args.state.dir();
+    let running = LastStart::read_if_running(&state);
+    if running.is_none() && StateLock::is_held(&state) {
+        print_note(
+            "The flags of the running node are unknown. `cellfs node restart` records them.",
+        );
+    }
+    let sources = SettingSources::read(&state, running.as_ref())?;
+
+    let mut rows = Vec::new();
+    for key in SettingKey::list().filter(|key| key.name != "state") {
+        let setting = sources.find(key.name);
+        let value = key.describe(setting.as_ref());
+        let origin = setting.map_or(SettingOrigin::Default, |setting| setting.origin);
+        let in_use = running
+            .as_ref()
+            .map(|start| key.describe(start.settings.get(key.name)));
+        rows.push(ShownSetting {
+            key: key.name.to_owned(),
+            origin,
+            file: sources
+                .file
+                .clone()
+                .filter(|_| origin == SettingOrigin::File),
+            running: in_use.filter(|in_use| *in_use != value),
+            value,
+        });
+    }
+    if args.json {
+        return print_json_list("settings", &rows);
+    }
+
+    rows.sort_by_key(|row| row.origin == SettingOrigin::Default);
+    TextTable::new(&rows)
+        .column("SETTING", |row| &row.key)
+        .column("FROM", |row| row.origin.describe(row.file.as_deref()))
+        .column("VALUE", |row| match &row.running {
+            Some(running) => format!("{} (the running node still has {running})", row.value),
+            None => row.value.clone(),
+        })
+        .print()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn both_spellings_of_an_assignment_are_accepted() {
+        let parse =
+            |line: &str| parse_assignments(&Vec::from_iter(line.split(' ').map(str::to_owned)));
+        let changes =
+            parse("upload_rate 1M advertise=10.0.0.1 advertise 10.0.0.2 log=cellfs=debug").unwrap();
+        assert_eq!(changes["upload-rate"], ["1M"]);
+        assert_eq!(changes["advertise"], ["10.0.0.1", "10.0.0.2"]);
+        assert_eq!(changes["log"], ["cellfs=debug"]);
+        for wrong in ["listen", "lisen=:1", "state=/tmp"] {
+            assert!(parse(wrong).is_err(), "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,188 @@
+//! Records where the settings of a node's last start came from. `cellfs config`, `cellfs service` and the next start read it.
+//!
+//! Invariant: the record has no secret.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use cellfs_base::format;
+use cellfs_base::state_file::StateFormat;
+use cellfs_control::failure::CommandResult;
+use cellfs_control::lock::StateLock;
+use clap::parser::ValueSource;
+use clap::{ArgMatches, Args};
+use serde::{Deserialize, Serialize};
+
+use super::exposure::NodeExposure;
+use super::keys::SettingKey;
+use super::stored::{StoredSettings, read_table};
+use crate::cli::configuration::NodeArgs;
+
+const FILE_NAME: &str = "last-start";
+const FILE_FORMAT: StateFormat = StateFormat::new(format::LAST_START);
+
+/// Where a value comes from. An earlier variant takes precedence.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(in crate::cli) enum SettingOrigin {
+    Flag,
+    Variable,
+    File,
+    Stored,
+    Default,
+}
+
+impl SettingOrigin {
+    pub(super) fn describe(self, file: Option<&Path>) -> String {
+        match self {
+            Self::Flag => "a flag".to_owned(),
+            Self::Variable => "a variable".to_owned(),
+            Self::File => file
+                .unwrap_or_else(|| Path::new("a file"))
+                .display()
+                .to_string(),
+            Self::Stored => "stored".to_owned(),
+            Self::Default => "default".to_owned(),
+        }
+    }
+}
+
+/// The value of a setting as it was given.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(in crate::cli) struct SettingValue {
+    /// Several for a list, and none for a secret.
+    pub(in crate::cli) values: Vec<String>,
+    pub(in crate::cli) origin: SettingOrigin,
+}
+
+/// The settings of all origins, of which each key has the one that takes precedence.
+#[derive(Debug, Default)]
+pub(in crate::cli) struct SettingSources {
+    pub(super) file: Option<PathBuf>,
+    settings: BTreeMap<String, SettingValue>,
+}
+
+impl SettingSources {
+    /// Takes the flags and variables of a command line.
+    pub(in crate::cli) fn of_command_line(matches: &ArgMatches) -> Self {
+        let mut sources = Self::default();
+        for key in SettingKey::list() {
+            let id = key.flag.get_id().as_str();
+            let Ok(Some(given)) = matches.try_get_raw(id) else {
+                continue;
+            };
+            let origin = match matches.value_source(id) {
+                Some(ValueSource::EnvVariable) => SettingOrigin::Variable,
+                _ => SettingOrigin::Flag,
+            };
+            sources.add(
+                &key,
+                given
+                    .map(|value| key.resolve(&value.to_string_lossy()))
+                    .collect(),
+                origin,
+            );
+        }
+
+        let file = matches.get_one::<PathBuf>("config").cloned();
+        let file = file.and_then(|file| cellfs_base::config::paths::expand_home(file).ok());
+        sources.file = file.and_then(|file| std::path::absolute(file).ok());
+        sources
+    }
+
+    /// Returns the settings of the next restart of a running node, or else those of a start from this shell.
+    pub(super) fn read(state: &Path, running: Option<&LastStart>) -> CommandResult<Self> {
+        let sources = if let Some(start) = running {
+            let mut settings = start.settings.clone();
+            settings.retain(|_, setting| setting.origin < SettingOrigin::File);
+            Self {
+                file: start.file.clone(),
+                settings,
+            }
+        } else {
+            let matches =
+                NodeArgs::augment_args(clap::Command::new("serve")).try_get_matches_from(["serve"]);
+            matches
+                .map(|matches| Self::of_command_line(&matches))
+                .unwrap_or_default()
+        };
+        sources.with_files(state)
+    }
+
+    /// Adds the settings of the configuration file and the stored ones.
+    pub(in crate::cli) fn with_files(mut self, state: &Path) -> CommandResult<Self> {
+        let file = self.file.clone().map(|path| (path, SettingOrigin::File));
+        let stored = (StoredSettings::of(state).path(), SettingOrigin::Stored);
+        for (path, origin) in file.into_iter().chain([stored]) {
+            let table = read_table(&path)?;
+            for key in SettingKey::list() {
+                let former_name = (key.name == "copies-before-drop").then_some("copies");
+                if let Some(value) = table.get(key.name).or_else(|| table.get(former_name?)) {
+                    self.add(&key, list_values(value), origin);
+                }
+            }
+        }
+        Ok(self)
+    }
+
+    fn add(&mut self, key: &SettingKey, mut values: Vec<String>, origin: SettingOrigin) {
+        if key.is_secret() {
+            values.clear();
+        }
+        self.settings
+            .entry(key.name.to_owned())
+            .or_insert(SettingValue { values, origin });
+    }
+
+    pub(super) fn find(&self, key: &str) -> Option<SettingValue> {
+        self.settings.get(key).cloned()
+    }
+}
+
+fn list_values(value: &toml::Value) -> Vec<String> {
+    match value {
+        toml::Value::String(text) => vec![text.clone()],
+        toml::Value::Array(values) => values.iter().flat_map(list_values).collect(),
+        other => vec![other.to_string()],
+    }
+}
+
+/// The settings with which a node last became ready.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(in crate::cli) struct LastStart {
+    pid: u32,
+    /// The configuration file.
+    pub(in crate::cli) file: Option<PathBuf>,
+    /// The settings that did not have their defaults.
+    pub(in crate::cli) settings: BTreeMap<String, SettingValue>,
+    pub(in crate::cli) exposure: NodeExposure,
+}
+
+impl LastStart {
+    /// Describes the start of this process.
+    pub(in crate::cli) fn new(sources: SettingSources, exposure: NodeExposure) -> Self {
+        Self {
+            pid: std::process::id(),
+            file: sources.file,
+            settings: sources.settings,
+            exposure,
+        }
+    }
+
+    /// Returns `None` if the record is missing or damaged.
+    pub(in crate::cli) fn read(state: &Path) -> Option<Self> {
+        FILE_FORMAT.read(&state.join(FILE_NAME)).ok()?
+    }
+
+    /// Returns the record if it describes the node that runs now.
+    pub(in crate::cli) fn read_if_running(state: &Path) -> Option<Self> {
+        Self::read(state).filter(|start| {
+            StateLock::is_held(state) && StateLock::holder(state).is_none_or(|pid| pid == start.pid)
+        })
+    }
+
+    pub(in crate::cli) fn write(&self, state: &Path) -> io::Result<()> {
+        FILE_FORMAT.write_unsynced(&state.join(FILE_NAME), self)
+    }
+}

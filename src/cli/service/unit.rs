@@ -1,0 +1,154 @@
+//! Writes the text of a node's systemd unit. All functions are pure.
+
+use std::ffi::OsStr;
+use std::path::{Path, PathBuf};
+
+use cellfs_base::mount_options::MountOptions;
+
+const SYSTEM_UNIT: &str = include_str!("../../../packaging/cellfs.service");
+const USER_UNIT: &str = include_str!("../../../packaging/cellfs-user.service");
+/// The first line of the files that `cellfs service` may replace and remove.
+pub(super) const GENERATED_MARK: &str =
+    "# Written by `cellfs service enable`, which replaces this file.";
+
+/// A folder that the service mounts.
+#[derive(Debug)]
+pub(super) struct ServiceFolder {
+    pub(super) dir: PathBuf,
+    pub(super) volume: String,
+    pub(super) options: MountOptions,
+}
+
+/// What the service runs.
+#[derive(Debug)]
+pub(super) struct ServicePlan {
+    pub(super) program: PathBuf,
+    pub(super) is_for_user: bool,
+    pub(super) state: PathBuf,
+    pub(super) config: Option<PathBuf>,
+    pub(super) content_dir: Option<PathBuf>,
+    pub(super) folders: Vec<ServiceFolder>,
+}
+
+/// Quotes a word by the rules of systemd.syntax(7), and keeps systemd from replacing specifiers in it.
+fn quote(word: impl AsRef<OsStr>) -> String {
+    let mut text = String::from('"');
+    for byte in word.as_ref().as_encoded_bytes() {
+        match byte {
+            b'%' => text += "%%",
+            b'"' | b'\\' => text.extend(['\\', char::from(*byte)]),
+            b' '..=b'~' => text.push(char::from(*byte)),
+            _ => text += &format!("\\x{byte:02x}"),
+        }
+    }
+    text + "\""
+}
+
+/// Like [`quote`], for the argument of a command, in which systemd also replaces variables.
+fn quote_argument(word: impl AsRef<OsStr>) -> String {
+    quote(word).replace('$', "$$")
+}
+
+impl ServicePlan {
+    /// Returns the unit of the package without its commands, which the drop-in file has.
+    pub(super) fn render_unit(&self) -> String {
+        let unit = if self.is_for_user {
+            USER_UNIT
+        } else {
+            SYSTEM_UNIT
+        };
+        let is_kept = |line: &&str| {
+            !["#", "Exec", "StateDirectory"]
+                .iter()
+                .any(|start| line.starts_with(start))
+        };
+        let lines = Vec::from_iter(unit.lines().filter(is_kept));
+        format!("{GENERATED_MARK}\n{}\n", lines.join("\n"))
+    }
+
+    /// Returns the drop-in file with the commands.
+    pub(super) fn render_drop_in(&self) -> String {
+        let mut lines = vec![GENERATED_MARK.to_owned(), "[Unit]".to_owned()];
+        lines.extend(
+            self.list_needed_paths()
+                .map(|path| format!("RequiresMountsFor={}", quote(path))),
+        );
+        lines.extend(
+            [
+                "",
+                "[Service]",
+                "ExecStartPre=",
+                "ExecStart=",
+                "ExecReload=",
+            ]
+            .map(str::to_owned),
+        );
+
+        let program = quote(&self.program);
+        let state = format!("--state {}", quote_argument(&self.state));
+        let config = self
+            .config
+            .as_ref()
+            .map(|file| format!(" --config {}", quote_argument(file)))
+            .unwrap_or_default();
+        let mut folders = self.folders.iter();
+        lines.push(match folders.next() {
+            Some(folder) => format!(
+                "ExecStart={program} mount -f {state}{config} --volume={} -o {} {}",
+                folder.volume,
+                folder.options.to_list(),
+                quote_argument(&folder.dir)
+            ),
+            None => format!("ExecStart={program} serve -f {state}{config}"),
+        });
+
+        // As the mount helper, the program prints no ticket. One folder that fails must not stop the others.
+        lines.push(format!(
+            "Environment={}",
+            quote([OsStr::new("CELLFS_STATE"), self.state.as_os_str()].join(OsStr::new("=")))
+        ));
+        for folder in folders {
+            let helper = quote([OsStr::new("-@"), self.program.as_os_str()].join(OsStr::new("")));
+            lines.push(format!(
+                "ExecStartPost={helper} mount.cellfs cellfs:{} {} -o {}",
+                folder.volume,
+                quote_argument(&folder.dir),
+                folder.options.to_list()
+            ));
+        }
+        lines.push(format!("ExecReload={program} node restart {state}"));
+        lines.join("\n") + "\n"
+    }
+
+    /// Lists the paths whose file systems must be mounted first. A user's manager cannot mount any.
+    fn list_needed_paths(&self) -> impl Iterator<Item = &Path> {
+        // A folder itself would name the mount that this service makes.
+        let parents = self.folders.iter().filter_map(|folder| folder.dir.parent());
+        let parents = parents.filter(|parent| {
+            !self
+                .folders
+                .iter()
+                .any(|folder| parent.starts_with(&folder.dir))
+        });
+        let own = [&self.program, &self.state]
+            .into_iter()
+            .chain(&self.config)
+            .chain(&self.content_dir);
+        own.map(PathBuf::as_path)
+            .chain(parents)
+            .filter(|_| !self.is_for_user)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_stays_one_word_without_specifiers_or_variables() {
+        assert_eq!(
+            quote_argument("a b\"c\\ %h $HOME\nExecStart=é"),
+            r#""a b\"c\\ %%h $$HOME\x0aExecStart=\xc3\xa9""#
+        );
+    }
+}
