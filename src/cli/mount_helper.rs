@@ -161,7 +161,11 @@ fn translate_option(word: &[u8], sloppy: bool) -> CommandResult<Vec<OsString>> {
     match MountOptions::default().set(&text) {
         Ok(true) => Ok(vec!["-o".into(), text.into_owned().into()]),
         Ok(false) if sloppy => Ok(Vec::new()),
-        Ok(false) => Err(usage(format!("there is no option {text}"))),
+        // The value of a mistyped option can be a secret.
+        Ok(false) => Err(usage(format!(
+            "there is no option {}",
+            text.split(['=', ':', ' ']).next().unwrap_or_default()
+        ))),
         Err(why) => Err(usage(why)),
     }
 }
@@ -211,6 +215,10 @@ mod tests {
             let failure = of(line).expect_err(line);
             assert!(failure.what.starts_with("mount.cellfs: "), "{line}");
             assert!(failure.hint.is_some());
+        }
+        for option in ["secrt=hush", "secret:hush", "Secret=hush"] {
+            let failure = of(&format!("mount.cellfs cell /mnt -o {option}")).expect_err(option);
+            assert!(!failure.what.contains("hush"), "{option}");
         }
         // As documented by mount(8), `-s` tolerates unknown options.
         assert!(of("mount.cellfs cell /mnt -s -o nonsense").is_ok());

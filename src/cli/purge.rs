@@ -154,9 +154,7 @@ fn print_progress(report: &PurgeReport) -> CommandResult<()> {
                 "held: backups have the content, see below"
             }
             "held" => "held: content stays, see below",
-            "void" => {
-                "void: a forgotten node made the purge, so the content stays and can be restored"
-            }
+            "void" => "void: a forgotten node made the purge, so this node deletes nothing for it",
             other => other,
         })
         .print()?;

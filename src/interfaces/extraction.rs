@@ -189,6 +189,9 @@ fn locate_content(
     report: &mut ExtractionReport,
 ) -> CommandResult<PathBuf> {
     let volume_dir = options.state.join("volumes").join(name.as_str());
+    if let Ok(link) = fs::read_link(volume_dir.join("chunks")) {
+        return locate_content_of_backup(volume_dir, &link, options.content_dir, report);
+    }
     let Some(disk) = ContentDisk(options.state).status() else {
         return Ok(volume_dir);
     };
@@ -211,6 +214,43 @@ fn locate_content(
         &volume_dir,
         place.join(name.as_str()),
     ))
+}
+
+/// Returns where a backup has its large content, whose `link` leads to a second disk. `named` is a copy of that disk.
+fn locate_content_of_backup(
+    volume_dir: PathBuf,
+    link: &Path,
+    named: Option<&Path>,
+    report: &mut ExtractionReport,
+) -> CommandResult<PathBuf> {
+    let Some(named) = named else {
+        if !volume_dir.join("chunks").is_dir() {
+            report.add_note(
+                "the second disk of this backup is missing; name its copy with --content-dir DIR"
+                    .to_owned(),
+            );
+        }
+        return Ok(volume_dir);
+    };
+
+    // The disk has a directory for each node.
+    let below_node: PathBuf = link
+        .iter()
+        .skip_while(|name| *name != content_dir::LINK)
+        .skip(1)
+        .collect();
+    let nodes = fs::read_dir(named).into_iter().flatten().flatten();
+    let chunks = nodes
+        .map(|node| node.path().join(&below_node))
+        .find(|chunks| chunks.ends_with("chunks") && chunks.is_dir());
+    chunks
+        .and_then(|chunks| Some(chunks.parent()?.to_owned()))
+        .ok_or_else(|| {
+            CommandError::usage(format!(
+                "--content-dir: {} lacks the content of this backup",
+                named.display()
+            ))
+        })
 }
 
 fn join<'a>(names: impl Iterator<Item = &'a VolumeName>) -> String {

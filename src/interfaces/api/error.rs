@@ -113,6 +113,7 @@ impl From<CommandError> for ApiError {
     fn from(failure: CommandError) -> Self {
         let status = match failure.code {
             CommandExitCode::Usage => StatusCode::BAD_REQUEST,
+            CommandExitCode::Refused => StatusCode::FORBIDDEN,
             _ => StatusCode::INTERNAL_SERVER_ERROR,
         };
         let hint = failure

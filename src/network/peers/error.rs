@@ -80,7 +80,7 @@ pub enum PeerRefusal {
     ChainTooLong,
     /// The chain includes a certificate from a forgotten node, not kept by the revocation.
     #[error(
-        "this node's certificate is void: a node that the cell has forgotten issued it; start the node with --new-identity and a new ticket (`cellfs invite`)"
+        "this node's certificate is void: its ticket was revoked, or a node that the cell has forgotten issued it; start the node with --new-identity and a new ticket (`cellfs invite`)"
     )]
     VoidCertificate,
     /// A message could not be decoded.

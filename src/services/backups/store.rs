@@ -31,6 +31,8 @@ const DIR_NAME: &str = "backups";
 const RECORD_FILE: &str = "backup";
 /// Marks a backup whose content is damaged.
 const DAMAGE_FILE: &str = "has-damage";
+/// The directory with the chunks of all backups, in the node's place on a second disk.
+const SECOND_DISK_DIR: &str = ".backups";
 const CLOCK_FILE: &str = ".clock";
 /// The name of a backup while it is written or removed.
 const UNFINISHED: &str = ".unfinished";
@@ -119,7 +121,7 @@ impl BackupDir {
 
     /// Returns where the backups have their chunks if the volumes have theirs on a second disk.
     fn second_disk(&self) -> PathBuf {
-        self.state.join(content_dir::LINK).join(".backups")
+        self.state.join(content_dir::LINK).join(SECOND_DISK_DIR)
     }
 
     pub(super) fn objects_len(&self) -> u64 {
@@ -227,14 +229,24 @@ impl BackupDir {
                 previous: previous.map(|previous| self.path_of(&previous.name).join(&path)),
                 chunks: own_chunks.clone(),
             };
+            let on_second_disk = Path::new(SECOND_DISK_DIR)
+                .join(&record.name)
+                .join(id.as_str())
+                .join("chunks");
             // A hard link cannot lead to another disk.
             if volume.content_dir() != volume.dir() {
-                target.chunks = self.second_disk().join(&record.name).join(id.as_str());
+                target.chunks = self.state.join(content_dir::LINK).join(&on_second_disk);
             }
 
             saved.heads = copy_volume(&volume, &target)?;
             if target.chunks != own_chunks && target.chunks.exists() {
-                symlink(fs::canonicalize(&target.chunks)?, own_chunks)?;
+                // The link leads through that of the state directory, so that both disks can move.
+                symlink(
+                    Path::new("../../../..")
+                        .join(content_dir::LINK)
+                        .join(on_second_disk),
+                    own_chunks,
+                )?;
             }
             record.volumes.insert(id.clone(), saved);
         }

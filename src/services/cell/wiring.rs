@@ -213,6 +213,11 @@ impl CellServices {
             .spawn_for("settings", &self.settings, settings::run);
         self.jobs
             .spawn_for("void-settings", &self.settings, settings::drop_void_entries);
+        self.jobs.spawn_for(
+            "late-tickets",
+            &self.members,
+            crate::members::tickets::revoke_late_tickets,
+        );
         peers.set_state(VERSION_KEY, env!("CARGO_PKG_VERSION"))?;
         self.messages.publish_entries(peers);
         self.jobs.spawn_for("events", &self.events, events::run);

@@ -193,7 +193,7 @@ impl SkipReason {
             Self::Local => "a local entry has that path, and would hide the restored one",
             Self::DeletedEarlier => "it was deleted shortly before the rest of the directory",
             Self::Unavailable => {
-                "no connected node has that version; it may have expired under an earlier policy"
+                "no connected node has that version; it may have expired under an earlier policy, or been purged on the nodes that had it"
             }
         }
     }

@@ -138,6 +138,39 @@ fn a_small_edit_of_a_large_file_costs_a_backup_only_its_chunks() {
 
 #[needs::namespaces]
 #[test]
+fn a_backup_is_readable_after_its_second_disk_has_moved() {
+    simulate_without_ledger(1, |cell| {
+        let bytes = draw_bytes(cell, cell.lab.large_file_bytes() + 1000);
+        write_file(cell, 1, "large", &bytes);
+        let [old, new] = ["old-disk", "new-disk"]
+            .map(|name| cell.scratch().with_file_name(name).display().to_string());
+        fs::create_dir(&old).expect("a directory");
+        join_as(
+            cell,
+            VAULT,
+            "reader",
+            &["--backups", "30d", "--content-dir", &old],
+        );
+        wait_for("the first backup", || {
+            list_backups(cell).len() == 1 && health_codes(cell, VAULT).is_empty()
+        });
+        let backup = list_backups(cell).remove(0);
+        cell.lab.stop(VAULT);
+
+        fs::rename(&old, &new).expect("moved");
+        assert!(export(cell, &backup, &[]).is_err());
+        assert!(
+            export(cell, &backup, &["--content-dir", &new]).expect("exported")["large"] == bytes
+        );
+        cell.try_start(VAULT, &["--content-dir", &new])
+            .expect("a start");
+        command(cell, VAULT, "node scrub");
+        assert!(export(cell, &backup, &[]).expect("exported")["large"] == bytes);
+    });
+}
+
+#[needs::namespaces]
+#[test]
 fn a_purge_is_held_until_no_backup_has_the_content() {
     simulate_without_ledger(1, |cell| {
         let secret = draw_bytes(cell, 2 << 20);

@@ -237,3 +237,50 @@ fn a_writer_that_returns_as_a_reader_is_told_of_its_unsent_work() {
         wait_for("the unsent work", || cell.folder(1).exists("unsent"));
     });
 }
+
+/// The laptop has used the ticket, or else makes it after the theft. Either way, the desktop redeems it.
+#[needs::namespaces]
+#[test]
+fn a_ticket_of_a_stolen_node_admits_nobody_for_good_through_a_member_that_has_not_heard() {
+    const LAPTOP: usize = 3;
+    simulate_without_ledger(2, |cell| {
+        join_as(cell, 2, "admin", &[]);
+        let used = command(cell, 2, "invite --uses 3");
+        cell.try_start(LAPTOP, &["--join", &used])
+            .expect("the laptop joins");
+        cell.try_start(4, &["--join", &used])
+            .expect("an honest node joins");
+        wait_for("all members", || {
+            Cell::list_peers(&cell.status(1).0, &["connected"]).len() == 3
+        });
+
+        cell.lab.allow_only(|a, b| a != 1 && b != 1);
+        pass_seconds(20);
+        command(cell, 1, "node forget n3 --stolen --yes");
+        let ticket = if cell.lab.rng.bool() {
+            used
+        } else {
+            command(cell, LAPTOP, "invite")
+        };
+        pass_seconds(5);
+        cell.lab.stop(LAPTOP);
+        cell.try_start(5, &["--join", &ticket])
+            .expect("the thief joins");
+        cell.lab.stop(5);
+
+        cell.lab.heal(true);
+        pass_seconds(120);
+        write_file(cell, 1, "secret", b"not for the thief");
+        for node in [2, 4] {
+            wait_for("the file", || cell.folder(node).exists("secret"));
+        }
+        for node in [1, 2, 4] {
+            let members = command(cell, node, "node list");
+            assert!(
+                members.contains("n4") && !members.contains("n5"),
+                "n{node}: {members}"
+            );
+            assert_eq!(health_codes(cell, node), [""; 0], "n{node}");
+        }
+    });
+}

@@ -1,7 +1,8 @@
 //! Lists and revokes the cell's tickets.
 //!
 //! The revocation of a ticket is a `Forget` of a key that follows from the ticket's serial. It thus spreads like every
-//! revocation, and a certificate alone tells which ticket to revoke.
+//! revocation, and a certificate alone tells which ticket to revoke. The `Forget` lists the certificates that its signer
+//! knew, and any other certificate from the ticket is void.
 
 use std::collections::BTreeSet;
 
@@ -15,6 +16,7 @@ use crate::peers::PeerNetwork;
 use crate::peers::error::PeersError;
 use crate::peers::membership::membership_log::MembershipLog;
 use crate::peers::membership::role::MemberRole;
+use crate::peers::membership::statement::{KEEP_MAX, StatementId};
 
 /// Whether a ticket admits further nodes, or why it does not.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,7 +58,10 @@ impl InviteToken {
     }
 }
 
-fn revocation_key(serial: u64) -> NodeId {
+/// The note of a revocation whose list of certificates is complete.
+pub(crate) const LISTS_USERS: &[u8] = b"\0users\0";
+
+pub(crate) fn revocation_key(serial: u64) -> NodeId {
     NodeId(blake3::derive_key(
         "cellfs 2026 revoked ticket",
         &serial.to_le_bytes(),
@@ -106,17 +111,65 @@ impl PeerNetwork {
         tickets
     }
 
-    /// Makes all members refuse a ticket. The nodes that have joined with it stay.
+    /// Makes all members refuse a ticket. Of the nodes that have joined with it, those that this node knows stay.
     ///
     /// # Errors
     /// Fails unless this node is an administrator, or if the log cannot be written.
     pub async fn revoke_ticket(&self, serial: u64) -> Result<(), PeersError> {
+        let known = self
+            .core
+            .with_log(|log| log.certificates_from(serial).collect());
+        self.revoke_ticket_keeping(serial, known).await
+    }
+
+    async fn revoke_ticket_keeping(
+        &self,
+        serial: u64,
+        certificates: Vec<StatementId>,
+    ) -> Result<(), PeersError> {
         self.may_invite()?;
         if self.core.with_log(|log| is_revoked(log, serial)) {
             return Ok(());
         }
-        self.revoke(revocation_key(serial), Vec::new(), Vec::new())
+        if certificates.len() > KEEP_MAX {
+            return self
+                .revoke(revocation_key(serial), Vec::new(), Vec::new())
+                .await;
+        }
+        self.revoke(revocation_key(serial), LISTS_USERS.to_vec(), certificates)
             .await
+    }
+
+    /// Waits until a member turns out to have joined with a ticket of a forgotten node, and later than the revocation.
+    /// Then revokes the ticket, which ends that membership. A member that had not heard redeems such a ticket.
+    ///
+    /// # Errors
+    /// Fails if the log cannot be written.
+    pub async fn revoke_next_late_ticket(&self) -> Result<(), PeersError> {
+        self.until(|| self.find_late_ticket().is_some()).await;
+        match self.find_late_ticket() {
+            Some((serial, timely)) => self.revoke_ticket_keeping(serial, timely).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the serial of such a ticket with the certificates that stay, if this node may revoke the ticket.
+    fn find_late_ticket(&self) -> Option<(u64, Vec<StatementId>)> {
+        let all: Vec<_> = lock(&self.core.verifiers).all_terms().collect();
+        let found = self.core.with_log(|log| {
+            let mut open = all
+                .iter()
+                .filter(|terms| !log.is_member(terms.issuer) && !is_revoked(log, terms.serial()));
+            let found = open.find_map(|terms| {
+                Some((
+                    terms.serial(),
+                    log.find_timely_users(terms.issuer, terms.serial())?,
+                ))
+            });
+            // During a dispute, the forgotten node may be the side that is right.
+            found.filter(|_| log.list_disputes().is_empty())
+        });
+        found.filter(|_| self.may_invite().is_ok())
     }
 
     /// Revokes the tickets with which a node has joined, also those that this node has not heard of.

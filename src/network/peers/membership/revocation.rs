@@ -8,7 +8,7 @@ use cellfs_base::{clock, timeouts};
 use super::membership_log::disputes::MemberDispute;
 use super::membership_log::{MembershipLog, SignerStanding};
 use super::statement::{
-    ForgetStatement, HEADS_BYTES_MAX, SignedStatement, StatementBody, StatementId,
+    ForgetStatement, HEADS_BYTES_MAX, KEEP_MAX, SignedStatement, StatementBody, StatementId,
 };
 use crate::peers::PeerNetwork;
 use crate::peers::error::{PeerRefusal, PeersError};
@@ -48,6 +48,10 @@ fn list_kept(
     let undone: BTreeSet<_> = undone.map(|(id, _)| *id).collect();
     let mut kept = log.signed_by(node);
     kept.retain(|id| !undone.contains(id));
+    let admissions = log.list_known_admissions(node);
+    if kept.len() + admissions.len() <= KEEP_MAX {
+        kept.extend(admissions);
+    }
     Ok(kept)
 }
 

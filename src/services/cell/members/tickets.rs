@@ -1,7 +1,9 @@
 //! Declares and serves `cellfs node tickets`, which lists and revokes tickets.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use cellfs_base::jobs;
 use cellfs_control::command;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_control::table::CommandTable;
@@ -123,5 +125,17 @@ impl MemberService {
             tickets: vec![self.describe_ticket(&ticket)],
             unreached: unreached.into_iter().map(|member| member.name).collect(),
         })
+    }
+}
+
+/// Ends the membership of nodes that join with a ticket of a forgotten node, until the node stops.
+pub(crate) async fn revoke_late_tickets(members: Arc<MemberService>) {
+    const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+    while let Some(peers) = members.peers() {
+        match peers.revoke_next_late_ticket().await {
+            Ok(()) => jobs::note_run(),
+            Err(error) => jobs::note_error("cannot revoke a ticket", error),
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }

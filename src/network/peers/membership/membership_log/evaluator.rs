@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use cellfs_base::id::NodeId;
 
 use super::{MemberStatus, MembershipLog};
+use crate::peers::joining::ticket_list::{LISTS_USERS, revocation_key};
 use crate::peers::membership::role::MemberRole;
 use crate::peers::membership::statement::{ForgetStatement, StatementBody, StatementId};
 
@@ -15,6 +16,8 @@ pub(super) struct MembershipEvaluator<'a> {
     pub(super) applied: Vec<(&'a StatementId, &'a ForgetStatement)>,
     /// Per forgotten node: the statements kept valid, and the revocation time.
     forgotten: HashMap<NodeId, (HashSet<StatementId>, u64)>,
+    /// The certificates that stay valid, by the key of each revoked ticket.
+    ticket_users: HashMap<NodeId, HashSet<StatementId>>,
     /// Certificates ended by a `Leave`. `left` holds the kept statements and the time per departed
     /// node.
     ended: HashSet<StatementId>,
@@ -52,6 +55,7 @@ impl<'a> MembershipEvaluator<'a> {
             log,
             applied: Vec::new(),
             forgotten: HashMap::new(),
+            ticket_users: HashMap::new(),
             ended: HashSet::new(),
             left: HashMap::new(),
             valid: BTreeSet::new(),
@@ -87,7 +91,10 @@ impl<'a> MembershipEvaluator<'a> {
             let before = (self.valid.len(), self.holders.len());
             let mut reactivated = false;
             for (id, c) in self.log.certificates() {
-                if self.valid.contains(id) || !self.may_sign(c.issuer, id) {
+                if self.valid.contains(id)
+                    || !self.may_sign(c.issuer, id)
+                    || self.is_from_revoked_ticket(id, c.serial)
+                {
                     continue;
                 }
                 self.valid.insert(*id);
@@ -115,7 +122,22 @@ impl<'a> MembershipEvaluator<'a> {
             && (open || self.left.get(&signer).is_some_and(keeps))
     }
 
+    /// Returns whether a certificate is later than the revocation of its ticket.
+    fn is_from_revoked_ticket(&self, id: &StatementId, serial: u64) -> bool {
+        !self.ticket_users.is_empty()
+            && self
+                .ticket_users
+                .get(&revocation_key(serial))
+                .is_some_and(|known| !known.contains(id))
+    }
+
     fn forget(&mut self, forget: &ForgetStatement) {
+        if forget.heads == LISTS_USERS {
+            self.ticket_users
+                .entry(forget.subject)
+                .or_default()
+                .extend(&forget.keep);
+        }
         let entry = self.forgotten.entry(forget.subject).or_default();
         entry.0.extend(&forget.keep);
         entry.1 = entry.1.max(forget.time_ms);

@@ -6,7 +6,12 @@ use cellfs_base::id::NodeId;
 
 use super::{MemberStatus, MembershipLog};
 use crate::peers::membership::role::MemberRole;
-use crate::peers::membership::statement::{ForgetStatement, MemberCertificate, StatementBody};
+use crate::peers::membership::statement::{
+    ForgetStatement, MemberCertificate, StatementBody, StatementId,
+};
+
+/// Marks a revocation that lists the admissions which its signer knew. No statement has this id.
+const LISTS_ADMISSIONS: StatementId = [0; 32];
 
 /// How far the acts of a key with a certificate count.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -117,6 +122,72 @@ impl MembershipLog {
         let certificates = self.certificates().map(|(_, certificate)| certificate);
         let own = certificates.filter(|certificate| certificate.subject == node);
         own.map(|certificate| certificate.serial).collect()
+    }
+
+    /// Lists the certificates that were issued for a ticket.
+    pub(crate) fn certificates_from(&self, serial: u64) -> impl Iterator<Item = StatementId> {
+        let from_ticket = self
+            .certificates()
+            .filter(move |(_, certificate)| certificate.serial == serial);
+        from_ticket.map(|(id, _)| *id)
+    }
+
+    /// Lists what a revocation of `node` adds to its kept statements, so that every node can tell which admissions
+    /// the signer knew: the members' certificates from other issuers, and a mark.
+    pub(crate) fn list_known_admissions(&self, node: NodeId) -> Vec<StatementId> {
+        let is_listed = |certificate: &MemberCertificate| {
+            certificate.issuer != node && self.is_member(certificate.subject)
+        };
+        let listed = self
+            .certificates()
+            .filter(|(_, certificate)| is_listed(certificate));
+        listed
+            .map(|(id, _)| *id)
+            .chain([LISTS_ADMISSIONS])
+            .collect()
+    }
+
+    /// Returns the certificates from a ticket of the forgotten node `issuer` that its revocations list, if a member
+    /// has a further one.
+    pub(crate) fn find_timely_users(
+        &self,
+        issuer: NodeId,
+        serial: u64,
+    ) -> Option<Vec<StatementId>> {
+        let lists_admissions = |forget: &ForgetStatement| forget.keep.contains(&LISTS_ADMISSIONS);
+        self.revocations_of(issuer).next()?;
+        if !self.revocations_of(issuer).all(lists_admissions) {
+            return None;
+        }
+
+        let is_known = |id: &StatementId| {
+            self.revocations_of(issuer)
+                .any(|forget| forget.keep.contains(id))
+        };
+        let is_late = |status: &MemberStatus| match status {
+            MemberStatus::Member { certificate, .. } => {
+                self.serial_of(certificate) == Some(serial) && !is_known(certificate)
+            }
+            MemberStatus::Left { .. } | MemberStatus::Forgotten { .. } => false,
+        };
+        // A former member stays listed, whatever the revocation says.
+        let stays = |id: &StatementId| is_known(id) || !self.is_certificate_of_member(id);
+        self.statuses
+            .values()
+            .any(is_late)
+            .then(|| self.certificates_from(serial).filter(stays).collect())
+    }
+
+    fn serial_of(&self, id: &StatementId) -> Option<u64> {
+        Some(self.statements.get(id)?.1.certificate()?.serial)
+    }
+
+    fn is_certificate_of_member(&self, id: &StatementId) -> bool {
+        let certificate = self
+            .statements
+            .get(id)
+            .and_then(|(_, body)| body.certificate());
+        certificate.is_some_and(|certificate| self.is_member(certificate.subject))
     }
 
     /// Returns the members that `node` can have let in: with its signature, with a ticket of `serials`, or
