@@ -278,7 +278,6 @@ impl HealthService {
         reasons.extend(refusals.map(|why| reason(Yellow, "member-refuses", why)));
         for member in peers.members() {
             let name = &member.name;
-            let id = member.node.short();
             let disk = states.get(&member.node).and_then(gossiped_disk);
             // A member that this node refuses, or that refuses it, has a reason of its own.
             let is_refused = is_outside
@@ -286,7 +285,7 @@ impl HealthService {
                 || disputing.contains_key(&member.node);
             if member.state == MemberState::Unreachable && !is_refused {
                 let message =
-                    format!("member {name} ({id}) is unreachable, and catches up when it returns");
+                    format!("member {name} is unreachable, and catches up when it returns");
                 reasons.push(reason(Yellow, "member-unreachable", message));
             } else if let Some(disk) = disk.filter(|disk| disk.is_low) {
                 let free = format_bytes(disk.free_bytes);
