@@ -1,5 +1,5 @@
 # docker build -t cellfs .
-# docs/containers.md describes the image and these arguments.
+# docs/operators/containers.md describes the image and these arguments.
 ARG BASE=debian:bookworm-slim
 # A finished program in the build context. Without one, the image BUILDER compiles the source.
 ARG PROGRAM=

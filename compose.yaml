@@ -1,4 +1,4 @@
-# A cell of three nodes. docs/containers.md shows how to build the image and start them.
+# A cell of three nodes. docs/operators/containers.md shows how to build the image and start them.
 
 x-node: &node
   image: cellfs

@@ -1,6 +1,6 @@
 //! Counts the work that a change causes: bytes read, written and compressed, and requests of the kernel.
 //!
-//! `CELLFS_TEST_WORK_MIB=512 CELLFS_TEST_REST_S=90` gives the sizes and the times of `docs/benchmarks.md`.
+//! `CELLFS_TEST_WORK_MIB=512 CELLFS_TEST_REST_S=90` gives the sizes and the times of `docs/reference/benchmarks.md`.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;

@@ -33,7 +33,7 @@
 # ignored Times npm, cargo and venv in a directory that .cellfsignore keeps local, and on the disk.
 # wan     Compares cellfs with Syncthing 2 and rsync on emulated slow links. Needs root, and takes over
 #         an hour. Installs Syncthing 2 with micromamba if necessary, and downloads Django's sources
-#         with pip. `benches/bench-wan.py --help` lists the rows, and docs/benchmarks.md has the method.
+#         with pip. `benches/bench-wan.py --help` lists the rows, and docs/reference/benchmarks.md has the method.
 #
 # Method of `mount`: one ext4 image in memory backs all three file systems, so the disk has no
 # effect. Without a loop device or 6 GiB of space, the benchmark uses a directory and says so. Each

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds and runs the example of docs/gossip-library.md in a crate outside this checkout: from a git
+# Builds and runs the example of docs/programs/gossip-library.md in a crate outside this checkout: from a git
 # URL, and from the packaged crates. Uses the committed files. Prints the time of the cold build.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -15,7 +15,7 @@ git init -q -b main
 git add .
 git -c user.name=check -c user.email=check@example.invalid commit -q -m 'The committed files'
 
-block() { sed -n "/^\`\`\`$1/,/^\`\`\`\$/{/^\`\`\`/!p}" "$dir/cellfs/docs/gossip-library.md"; }
+block() { sed -n "/^\`\`\`$1/,/^\`\`\`\$/{/^\`\`\`/!p}" "$dir/cellfs/docs/programs/gossip-library.md"; }
 
 # run SOURCE [MANIFEST-LINE...]
 run() {

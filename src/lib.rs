@@ -12,7 +12,7 @@ pub mod node;
 pub mod gossip {
     //! Membership, per-node state and typed broadcasts for any program, without a server.
     //!
-    #![doc = include_str!("../docs/gossip-library.md")]
+    #![doc = include_str!("../docs/programs/gossip-library.md")]
 
     #[doc(inline)]
     pub use cellfs_gossip::*;

@@ -1,4 +1,4 @@
-//! Runs the shell blocks of `docs/getting-started.md`, `docs/git.md` and other pages.
+//! Runs the shell blocks of `docs/guide/getting-started.md`, `docs/guide/git.md` and other pages.
 //!
 //! The environment gives every machine of a page a temporary state directory and a loopback port.
 //! Only the folder `/mnt/cell`, the placeholder `TICKET` and the SSH port are replaced in the
@@ -175,7 +175,7 @@ fn assert_contains_all(output: &str, expected: &[&str]) {
 fn getting_started_examples_run() {
     let [desktop, laptop] = ["desktop", "laptop"].map(ExampleMachine::new);
     let mut output = String::new();
-    for block in runnable_blocks(&read_page("getting-started.md")) {
+    for block in runnable_blocks(&read_page("guide/getting-started.md")) {
         let machines = match block.lines().next() {
             Some("# On desktop") => vec![&desktop],
             Some("# On laptop") => vec![&laptop],
@@ -207,11 +207,11 @@ fn getting_started_examples_run() {
 fn observing_examples_run() {
     for (page, expected) in [
         (
-            "events.md",
+            "programs/events.md",
             &["created    notes.txt", "handled version", "data: {"][..],
         ),
         (
-            "gossip.md",
+            "programs/gossip.md",
             &[
                 "one   load  0.4",
                 "confirmed: two",
@@ -220,11 +220,11 @@ fn observing_examples_run() {
             ],
         ),
         (
-            "monitoring.md",
+            "operators/monitoring.md",
             &[r#""reasons":["#, "cellfs_disk_free_bytes "],
         ),
         (
-            "mirrors.md",
+            "operators/mirrors.md",
             &["from the folder", "from the server", "pull,push"],
         ),
     ] {
@@ -236,7 +236,7 @@ fn observing_examples_run() {
 #[needs::fuse]
 #[test]
 fn git_examples_run() {
-    let script = runnable_blocks(&read_page("git.md")).concat();
+    let script = runnable_blocks(&read_page("guide/git.md")).concat();
     let output = ExampleMachine::new("desktop").run(&script);
     assert_contains_all(
         &output,
@@ -247,7 +247,7 @@ fn git_examples_run() {
 
 #[test]
 fn ssh_and_checkout_examples_run() {
-    for page in ["ssh.md", "checkout.md"] {
+    for page in ["programs/ssh.md", "programs/checkout.md"] {
         let script = runnable_blocks(&read_page(page)).concat();
         let script = script.replace("2222", &free_port().to_string());
         assert_contains_all(&ExampleMachine::new("desktop").run(&script), &["hello\n"]);
@@ -257,7 +257,7 @@ fn ssh_and_checkout_examples_run() {
 #[needs::fuse]
 #[test]
 fn local_path_examples_run() {
-    let script = runnable_blocks(&read_page("local-paths.md")).concat();
+    let script = runnable_blocks(&read_page("guide/local-paths.md")).concat();
     let output = ExampleMachine::new("desktop").run(&script);
     assert_contains_all(
         &output,
@@ -268,7 +268,7 @@ fn local_path_examples_run() {
 #[needs::fuse]
 #[test]
 fn retention_examples_run() {
-    let script = runnable_blocks(&read_page("retention.md")).concat();
+    let script = runnable_blocks(&read_page("operators/retention.md")).concat();
     let output = ExampleMachine::new("desktop").run(&script);
     assert_contains_all(&output, &["would free about"]);
 
@@ -296,7 +296,7 @@ fn retention_examples_run() {
 #[needs::fuse]
 #[test]
 fn a_destroyed_cell_returns_from_a_dated_backup() {
-    let script = runnable_blocks(&read_page("dated-backups.md")).concat();
+    let script = runnable_blocks(&read_page("operators/dated-backups.md")).concat();
     let output = ExampleMachine::new("desktop").run(&script);
     assert_contains_all(&output, &["held: backups", "final text\n", "first draft\n"]);
 }
@@ -304,7 +304,7 @@ fn a_destroyed_cell_returns_from_a_dated_backup() {
 #[needs::fuse]
 #[test]
 fn security_examples_run() {
-    let script = runnable_blocks(&read_page("security.md")).concat();
+    let script = runnable_blocks(&read_page("operators/security.md")).concat();
     let script = script.replace("4838", &free_port().to_string());
     let script = script.replace("5838", &free_port().to_string());
     let output = ExampleMachine::new("desktop").run(&script);
@@ -315,7 +315,7 @@ fn security_examples_run() {
 #[needs::fuse]
 #[test]
 fn purge_examples_run() {
-    let script = runnable_blocks(&read_page("purge.md")).concat();
+    let script = runnable_blocks(&read_page("operators/purge.md")).concat();
     assert_contains_all(
         &ExampleMachine::new("desktop").run(&script),
         &["(purged)", "done"],
@@ -325,7 +325,7 @@ fn purge_examples_run() {
 #[needs::fuse]
 #[test]
 fn backup_examples_run() {
-    let script = runnable_blocks(&read_page("backup.md")).concat();
+    let script = runnable_blocks(&read_page("operators/backup.md")).concat();
     assert_contains_all(
         &ExampleMachine::new("desktop").run(&script),
         &["the cursor is refused", "exported volume cell to rescued"],
@@ -335,7 +335,7 @@ fn backup_examples_run() {
 #[needs::fuse]
 #[test]
 fn copies_examples_run() {
-    let script = runnable_blocks(&read_page("copies.md")).concat();
+    let script = runnable_blocks(&read_page("operators/copies.md")).concat();
     let output = ExampleMachine::new("desktop").run(&script);
     assert_contains_all(
         &output,
@@ -346,7 +346,7 @@ fn copies_examples_run() {
 #[needs::fuse]
 #[test]
 fn volume_examples_run() {
-    let script = runnable_blocks(&read_page("volumes.md")).concat();
+    let script = runnable_blocks(&read_page("operators/volumes.md")).concat();
     let output = ExampleMachine::new("desktop").run(&script);
     assert_contains_all(&output, &["/photos.git"]);
 }
@@ -354,7 +354,7 @@ fn volume_examples_run() {
 #[needs::fuse]
 #[test]
 fn token_examples_run() {
-    let script = runnable_blocks(&read_page("tokens.md")).concat();
+    let script = runnable_blocks(&read_page("programs/tokens.md")).concat();
     let output = ExampleMachine::new("desktop").run(&script);
     assert_contains_all(&output, &["hello\n", "403\n", "revoked website\n401\n"]);
 }
@@ -362,7 +362,7 @@ fn token_examples_run() {
 #[needs::fuse]
 #[test]
 fn before_accept_examples_run() {
-    let script = runnable_blocks(&read_page("before-accept.md")).concat();
+    let script = runnable_blocks(&read_page("programs/before-accept.md")).concat();
     let output = ExampleMachine::new("desktop").run(&script);
     assert_contains_all(&output, &["remote: Error: remove the private key"]);
 }
@@ -370,7 +370,7 @@ fn before_accept_examples_run() {
 #[needs::fuse]
 #[test]
 fn http_examples_run() {
-    let script = runnable_blocks(&read_page("http.md")).concat();
+    let script = runnable_blocks(&read_page("programs/http.md")).concat();
     let output = ExampleMachine::new("desktop").run(&script);
     assert_contains_all(
         &output,
@@ -387,7 +387,7 @@ fn http_examples_run() {
 #[needs::fuse]
 #[test]
 fn ordered_examples_run() {
-    let script = runnable_blocks(&read_page("ordered.md")).concat();
+    let script = runnable_blocks(&read_page("programs/ordered.md")).concat();
     let output = ExampleMachine::new("desktop").run(&script);
     assert_contains_all(&output, &["/db ", "Voters: desktop"]);
 }

@@ -1,4 +1,4 @@
-//! Runs `docs/ipfs.md` with the real Kubo, which has no network.
+//! Runs `docs/programs/ipfs.md` with the real Kubo, which has no network.
 
 use std::fs::File;
 use std::io::Write;
@@ -66,7 +66,7 @@ fn kubo_survives_a_lost_node_and_frees_its_space() {
     let mut film = File::create(home.join("film")).expect("created");
     (0..mib).for_each(|_| film.write_all(&fresh_noise(1 << 20)).expect("written"));
     shell("ipfs init --empty-repo --profile test; ipfs config --json AutoConf.Enabled false");
-    let page = read_page("ipfs.md");
+    let page = read_page("programs/ipfs.md");
     let [set_up, add, verify, collect] = runnable_blocks(&page)[..] else {
         panic!("the page has other blocks");
     };

@@ -1,4 +1,4 @@
-//! Compares the tables of `docs/cli.md` and `docs/configuration.md` with `--help`, in both
+//! Compares the tables of `docs/reference/cli.md` and `docs/reference/configuration.md` with `--help`, in both
 //! directions.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -95,7 +95,7 @@ fn table_rows<'a>(page: &'a str, header: &str) -> Vec<Vec<&'a str>> {
 
 #[test]
 fn cli_page_lists_every_command_and_flag() {
-    let page = read_page("cli.md");
+    let page = read_page("reference/cli.md");
     let mut commands = leaf_commands();
     for row in table_rows(&page, "| Command | Flags |") {
         let (words, arguments): (Vec<_>, Vec<_>) = row[0]
@@ -135,7 +135,7 @@ fn cli_page_lists_every_command_and_flag() {
 
 #[test]
 fn cli_page_lists_every_exit_code() {
-    let page = read_page("cli.md");
+    let page = read_page("reference/cli.md");
     let rows = table_rows(&page, "| Code | Meaning |");
     let documented: Vec<&str> = rows.iter().map(|row| row[0]).collect();
     assert!(!documented.is_empty(), "cli.md has no exit codes");
@@ -146,7 +146,7 @@ fn cli_page_lists_every_exit_code() {
 
 #[test]
 fn configuration_page_lists_every_setting() {
-    let page = read_page("configuration.md");
+    let page = read_page("reference/configuration.md");
     let mount = help("cellfs mount");
     let serve = help("cellfs serve");
     let mut actual = options(&mount);

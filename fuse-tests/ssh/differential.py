@@ -1,6 +1,6 @@
 """Sends seeded requests on two connections to a node and to OpenSSH's server, and compares the answers and the trees.
 
-Usage: differential.py FIRST-SEED COUNT. The requests avoid the differences that docs/ssh.md lists.
+Usage: differential.py FIRST-SEED COUNT. The requests avoid the differences that docs/programs/ssh.md lists.
 """
 
 import os

@@ -25,7 +25,7 @@ for place in bash:bash-completion/completions/cellfs zsh:zsh/site-functions/_cel
 done
 
 # The manual keeps the layout of the repository, so that its links work.
-for file in README.md LICENSE-{MIT,APACHE} docs/{,dev/}*.md docs/*.png packaging/cellfs{.toml,.service,-user.service}; do
+for file in README.md LICENSE-{MIT,APACHE} docs/*/*.md docs/*/*.png packaging/cellfs{.toml,.service,-user.service}; do
     install -D -m 644 "$file" "$doc/$file"
 done
 python3 packaging/formats/notices.py | gzip -9n >"$doc/third-party-notices.gz"

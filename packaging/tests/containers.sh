@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Tests the image and compose.yaml, with the commands of docs/containers.md.
+# Tests the image and compose.yaml, with the commands of docs/operators/containers.md.
 # shellcheck source=packaging/tests/docker.sh
 . packaging/tests/docker.sh
 

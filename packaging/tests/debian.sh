@@ -1,5 +1,5 @@
 # shellcheck shell=bash disable=SC2016 # The machines' shells expand the variables.
-# Takes the packages through their life under real systemd, with the commands of docs/install.md.
+# Takes the packages through their life under real systemd, with the commands of docs/operators/install.md.
 # shellcheck source=packaging/tests/machines.sh
 . packaging/tests/machines.sh
 

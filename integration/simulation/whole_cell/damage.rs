@@ -19,7 +19,7 @@ pub(super) fn free_room(cell: &mut Cell, step: &Step) -> StepResult {
     let file = step.word(2);
     // Voters need room of their own.
     require(!cell.has_ordered)?;
-    // Rewriting a repository with large blobs needs more room than a node holds back; see `docs/failures.md`.
+    // Rewriting a repository with large blobs needs more room than a node holds back; see `docs/operators/failures.md`.
     require(cell.ledger.blobs.is_empty())?;
     settle(cell)?;
     // A node that has used its reserve takes it again once there is room.

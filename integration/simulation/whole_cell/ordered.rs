@@ -134,7 +134,7 @@ pub(super) fn prepare(cell: &mut Cell, node: Node) -> StepResult {
         cell.has_ordered = true;
         cell.run(node, &["order", DIRECTORY]).accept()?;
         cell.lab.counter.is_ordered = true;
-        // A node with an earlier state cannot know that the directory is ordered; see `docs/ordered.md`.
+        // A node with an earlier state cannot know that the directory is ordered; see `docs/programs/ordered.md`.
         for machine in cell.machines.values_mut() {
             machine.backup = None;
         }
