@@ -35,13 +35,13 @@ expect_in() { [[ $2 == *"$1"* ]] || fail "'$1' is not in:"$'\n'"$2"; }
 expect_not_in() { [[ $2 != *"$1"* ]] || fail "'$1' is in:"$'\n'"$2"; }
 expect_failure() { ! "$@" || fail "succeeded: $*"; }
 
-# section PAGE HEADING: prints the shell blocks below a heading of the manual.
+# section PAGE HEADING: prints the shell blocks below a heading of a page for operators.
 section() {
     awk -v heading="## $2" '
         /^```/ { inside = $0 == "```sh"; next }
         inside && current == heading { print; found = 1 }
         !inside && /^## / { current = $0 }
-        END { exit !found }' "$work/source/docs/$1" || fail "docs/$1 has no commands below '$2'"
+        END { exit !found }' "$work/source/docs/operators/$1" || fail "docs/operators/$1 has no commands below '$2'"
 }
 
 mount -t sysfs sysfs /sys
