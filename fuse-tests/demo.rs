@@ -1,23 +1,22 @@
-//! Runs the demo script and checks that the README shows the same script.
+//! Runs the demo script and checks that the manual shows the same script.
 
 use std::fs;
 use std::path::Path;
 use std::process::Command;
+
+const PAGE: &str = "docs/operators/one-machine.md";
 
 fn project_root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
 #[test]
-fn the_readme_prints_the_demonstration() {
-    let readme = fs::read_to_string(project_root().join("README.md")).expect("a README");
+fn the_manual_prints_the_demonstration() {
+    let page = fs::read_to_string(project_root().join(PAGE)).expect("a page");
     let script = fs::read_to_string(project_root().join("packaging/demo.sh")).expect("a script");
     let (_, shown) = script.split_once("\n\n").expect("a head and the rest");
     let block = format!("```sh\n{shown}```\n");
-    assert!(
-        readme.contains(&block),
-        "README.md does not print:\n{block}"
-    );
+    assert!(page.contains(&block), "{PAGE} does not print:\n{block}");
 }
 
 #[needs::fuse]

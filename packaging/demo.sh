@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Runs the example in README.md. A test checks that the README has all lines after the first blank.
+# Runs the example of docs/operators/one-machine.md. A test checks that the page has all lines after
+# the first blank.
 set -euo pipefail
 stop_node() { cellfs node stop --state "$1" 2>/dev/null || true; }
 trap 'stop_node s1; stop_node s2' EXIT

@@ -1,8 +1,8 @@
-//! Runs the shell blocks of `docs/guide/getting-started.md`, `docs/guide/git.md` and other pages.
+//! Runs the shell blocks of `README.md`, of the guide, and of other pages.
 //!
 //! The environment gives every machine of a page a temporary state directory and a loopback port.
-//! Only the folder `/mnt/cell`, the placeholder `TICKET` and the SSH port are replaced in the
-//! commands. A block is skipped only if a line of [`SKIP_MARKERS`] precedes the block.
+//! Only the folder `/mnt/cell`, the placeholders `TICKET` and `CODE`, and addresses are replaced in
+//! the commands. A block is skipped only if a line of [`SKIP_MARKERS`] precedes the block.
 
 use std::fs::{self, File, TryLockError};
 use std::path::{Path, PathBuf};
@@ -151,17 +151,83 @@ fn kill_nodes_below(dir: &Path) {
     }
 }
 
-/// Stands in for the time that a reader needs between two blocks.
-fn wait_for_replication(first: &ExampleMachine, second: &ExampleMachine) {
-    let in_sync = || {
-        let view = first.settled_view();
-        view.is_some() && view == second.settled_view()
-    };
-    wait_until(
-        HANG_TIMEOUT,
-        || !first.is_running() || !second.is_running() || in_sync(),
-        || [first, second].map(|m| m.run("cellfs status")).concat(),
-    );
+/// The two machines of the README and the guide.
+struct ExampleCell {
+    desktop: ExampleMachine,
+    laptop: ExampleMachine,
+}
+
+impl ExampleCell {
+    /// Returns two machines on which no node runs yet.
+    fn new() -> Self {
+        let [desktop, laptop] = ["desktop", "laptop"].map(ExampleMachine::new);
+        laptop.run("git config --global user.name Me");
+        laptop.run("git config --global user.email me@example.org");
+        Self { desktop, laptop }
+    }
+
+    /// Returns two machines that share a folder, as every page after the first assumes.
+    fn joined() -> Self {
+        let cell = Self::new();
+        cell.run_blocks(&[
+            "# On desktop\ncellfs mount /mnt/cell && cellfs invite",
+            "# On laptop\ncellfs mount /mnt/cell --join TICKET",
+        ]);
+        cell
+    }
+
+    /// Runs each block on the machines that its first line names, and returns all output.
+    fn run_blocks(&self, blocks: &[&str]) -> String {
+        let mut output = String::new();
+        let mut is_paused = false;
+        for block in blocks {
+            let machines = match block.lines().next() {
+                Some("# On desktop") => vec![&self.desktop],
+                Some("# On laptop") => vec![&self.laptop],
+                Some("# On both machines") => vec![&self.desktop, &self.laptop],
+                _ => panic!("the block does not name its machine:\n{block}"),
+            };
+            if block.contains("cellfs node pause") {
+                is_paused = true;
+            } else if block.contains("cellfs node resume") {
+                is_paused = false;
+            }
+
+            let ticket = output.lines().rfind(|line| line.starts_with("cellfs1"));
+            let script = block.replace("TICKET", ticket.unwrap_or_default());
+            for machine in machines {
+                output += &machine.run(&script);
+                if !is_paused {
+                    self.wait_for_replication();
+                }
+            }
+        }
+        output
+    }
+
+    /// Stands in for the time that a reader needs between two blocks.
+    fn wait_for_replication(&self) {
+        let in_sync = || {
+            let view = self.desktop.settled_view();
+            view.is_some() && view == self.laptop.settled_view()
+        };
+        wait_until(
+            HANG_TIMEOUT,
+            || !self.desktop.is_running() || !self.laptop.is_running() || in_sync(),
+            || self.desktop.run("cellfs status") + &self.laptop.run("cellfs status"),
+        );
+    }
+}
+
+/// Runs a page of the guide on a cell of two machines, and returns the output.
+fn run_guide_page(name: &str) -> String {
+    ExampleCell::joined().run_blocks(&runnable_blocks(&read_page(name)))
+}
+
+/// Returns the blocks of the first page of the guide that adopt a directory, and all other blocks.
+fn split_off_adoption(page: &str) -> (Vec<&str>, Vec<&str>) {
+    let blocks = runnable_blocks(page).into_iter();
+    blocks.partition(|block| block.contains("--adopt"))
 }
 
 fn assert_contains_all(output: &str, expected: &[&str]) {
@@ -172,33 +238,118 @@ fn assert_contains_all(output: &str, expected: &[&str]) {
 
 #[needs::fuse]
 #[test]
+fn readme_examples_run() {
+    let readme = read_page("../README.md");
+    let [start, join, admit, push] = runnable_blocks(&readme)[..] else {
+        panic!("the README has other steps than start, join, admit and push");
+    };
+    let cell = ExampleCell::new();
+    fs::write(cell.desktop.path("README.md"), &readme).expect("a file to copy");
+    cell.run_blocks(&[start]);
+
+    // Without a terminal, the first attempt only shows the code, and `--yes` replaces the answer.
+    let address = format!("--join 127.0.0.1:{}", cell.desktop.port);
+    let join = join.trim_end().replace("--join desktop", &address);
+    let refusal = cell.laptop.run(&format!("{join} 2>&1 || true"));
+    let code = refusal
+        .split_once("--yes ")
+        .and_then(|(_, rest)| rest.split_whitespace().next())
+        .unwrap_or_else(|| panic!("no pairing code in:\n{refusal}"));
+    let status = cell.desktop.run(&admit.replace("CODE", code));
+    assert_contains_all(&status, &["laptop wants to join", code]);
+
+    let output = cell.run_blocks(&[
+        &format!("{join} --yes {code}"),
+        push,
+        "# On desktop\ncat /mnt/cell/hello.txt",
+    ]);
+    assert_contains_all(&output, &["README.md\n", "pushed by git\n"]);
+}
+
+#[needs::fuse]
+#[test]
 fn getting_started_examples_run() {
-    let [desktop, laptop] = ["desktop", "laptop"].map(ExampleMachine::new);
-    let mut output = String::new();
-    for block in runnable_blocks(&read_page("guide/getting-started.md")) {
-        let machines = match block.lines().next() {
-            Some("# On desktop") => vec![&desktop],
-            Some("# On laptop") => vec![&laptop],
-            Some("# On both machines") => vec![&desktop, &laptop],
-            _ => panic!("the block does not name its machine:\n{block}"),
-        };
-        let ticket = output.lines().rfind(|line| line.starts_with("cellfs1"));
-        let script = block.replace("TICKET", ticket.unwrap_or_default());
-        for machine in machines {
-            output += &machine.run(&script);
-            wait_for_replication(&desktop, &laptop);
-        }
-    }
+    let page = read_page("guide/getting-started.md");
+    let (_, blocks) = split_off_adoption(&page);
+    let cell = ExampleCell::new();
+    let output = cell.run_blocks(&blocks);
     assert_contains_all(
         &output,
         &["hello from desktop\n", "hello from laptop\n", "forgotten"],
     );
-    // The troubleshooting table refers to these columns.
-    assert_contains_all(&output, &["STATE", "COMMITS", "PATH", "Up to date"]);
+    // The page shows these parts of the status.
+    assert_contains_all(&output, &["STATE", "COMMITS", "PATH", "VOLUME"]);
     wait_until(
         HANG_TIMEOUT,
-        || !desktop.is_running() && !laptop.is_running(),
+        || !cell.desktop.is_running() && !cell.laptop.is_running(),
         || "the guide leaves a node running".to_owned(),
+    );
+}
+
+#[needs::fuse]
+#[test]
+fn adoption_examples_run() {
+    let page = read_page("guide/getting-started.md");
+    let (blocks, _) = split_off_adoption(&page);
+    let cell = ExampleCell::new();
+    for machine in [&cell.desktop, &cell.laptop] {
+        machine.run("mkdir Documents && echo same | tee Documents/{both,$CELLFS_NAME}");
+    }
+    cell.run_blocks(&blocks);
+    assert_eq!(cell.desktop.run("ls Documents"), "both\ndesktop\nlaptop\n");
+}
+
+#[needs::fuse]
+#[test]
+fn history_examples_run() {
+    assert_contains_all(
+        &run_guide_page("guide/history.md"),
+        &["+oops\n", "\nMonday: dentist\n", "To bring back plan.txt"],
+    );
+}
+
+#[needs::fuse]
+#[test]
+fn conflict_examples_run() {
+    assert_contains_all(
+        &run_guide_page("guide/conflicts.md"),
+        &["plan.conflict-", "\nTuesday: cinema\n"],
+    );
+}
+
+#[needs::fuse]
+#[test]
+fn large_file_examples_run() {
+    assert_contains_all(
+        &run_guide_page("guide/large-files.md"),
+        &["not required, because a pin or drop rule covers films"],
+    );
+}
+
+#[needs::fuse]
+#[test]
+fn local_path_examples_run() {
+    assert_eq!(
+        run_guide_page("guide/local-paths.md"),
+        "app/.env\napp/node_modules\nmain.js\n"
+    );
+}
+
+#[needs::fuse]
+#[test]
+fn git_examples_run() {
+    assert_contains_all(
+        &run_guide_page("guide/git.md"),
+        &["Monday: dentist\nTuesday: cinema\n", "\nmilk\n"],
+    );
+}
+
+#[needs::fuse]
+#[test]
+fn sharing_examples_run() {
+    assert_contains_all(
+        &run_guide_page("guide/sharing.md"),
+        &["Our offer is 100.\n", "trip.zip\n", "revoked buyer"],
     );
 }
 
@@ -235,8 +386,8 @@ fn observing_examples_run() {
 
 #[needs::fuse]
 #[test]
-fn git_examples_run() {
-    let script = runnable_blocks(&read_page("guide/git.md")).concat();
+fn git_server_examples_run() {
+    let script = runnable_blocks(&read_page("programs/git-server.md")).concat();
     let output = ExampleMachine::new("desktop").run(&script);
     assert_contains_all(
         &output,
@@ -252,17 +403,6 @@ fn ssh_and_checkout_examples_run() {
         let script = script.replace("2222", &free_port().to_string());
         assert_contains_all(&ExampleMachine::new("desktop").run(&script), &["hello\n"]);
     }
-}
-
-#[needs::fuse]
-#[test]
-fn local_path_examples_run() {
-    let script = runnable_blocks(&read_page("guide/local-paths.md")).concat();
-    let output = ExampleMachine::new("desktop").run(&script);
-    assert_contains_all(
-        &output,
-        &["app/node_modules\napp/node_modules stays on this node"],
-    );
 }
 
 #[needs::fuse]

@@ -18,6 +18,9 @@ const PATH_PREFIXES: &[&str] = &[
     ".ci/",
 ];
 
+/// The guide covers only everyday use. Other topics belong in the other folders.
+const GUIDE_PAGES_MAX: usize = 8;
+
 /// Returns the path and the prose of every Markdown page.
 fn pages() -> Vec<(String, String)> {
     let paths = project_files().into_iter().filter(|p| p.ends_with(".md"));
@@ -113,6 +116,34 @@ fn links_resolve_and_every_page_is_linked() {
         problems.push(format!("{page}: no other page links to this page"));
     }
     assert_no_problems(&problems);
+}
+
+#[test]
+fn an_index_lists_every_page_of_its_folder() {
+    let pages = pages();
+    let mut problems = Vec::new();
+    for (index, prose) in &pages {
+        let folder = match index.strip_suffix("README.md") {
+            Some(folder) if folder.starts_with("docs/") => folder,
+            _ => continue,
+        };
+        let listed: Vec<String> = local_links(prose)
+            .map(|link| resolve(index, link))
+            .collect();
+        for (page, _) in &pages {
+            if page.starts_with(folder) && page != index && !listed.contains(page) {
+                problems.push(format!("{index} does not list {page}"));
+            }
+        }
+    }
+    assert_no_problems(&problems);
+}
+
+#[test]
+fn the_guide_has_few_pages() {
+    let mut guide = project_files();
+    guide.retain(|path| path.starts_with("docs/guide/") && path.ends_with(".md"));
+    assert!(guide.len() <= GUIDE_PAGES_MAX, "{guide:?}");
 }
 
 #[test]
