@@ -5,6 +5,7 @@ mod calls;
 mod disks;
 mod fstab;
 mod mounting;
+mod synchronous;
 
 use std::path::Path;
 use std::process::Command;

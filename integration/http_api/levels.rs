@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
 
 use serde_json::Value;
 use testkit::fresh_noise;
@@ -144,6 +145,15 @@ fn sync_and_fsync_wait_for_their_level_and_lose_nothing() {
     a.write(".gitattributes", "scratch* level=lazy\n");
     assert_eq!(write_and_sync(&a, "first"), Ok(()));
     assert_eq!(on_b.get("first").text(), "first");
+    let mut options = File::options();
+    options
+        .write(true)
+        .create_new(true)
+        .custom_flags(libc::O_SYNC);
+    let mut synchronous = options.open(a.at("synchronous")).expect("created");
+    synchronous.write_all(b"at once").expect("written");
+    assert_eq!(on_b.get("synchronous").text(), "at once");
+    drop(synchronous);
     a.cli(&["restart"]);
 
     let b = b.stop();

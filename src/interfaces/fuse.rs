@@ -409,7 +409,11 @@ impl Filesystem for FuseAdapter {
             write_flags,
             flags,
         };
-        self.serve_write(request, data, reply);
+        if handle::is_uncached(fh.0) && request.is_synchronous() {
+            self.serve_synchronous_write(request, data, reply);
+        } else {
+            self.serve_write(request, data, reply);
+        }
     }
 
     fn fallocate(

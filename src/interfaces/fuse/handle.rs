@@ -14,6 +14,8 @@ const KIND_MASK: u64 = 0xff;
 const WRITER: u64 = 1 << 8;
 /// The kernel sends no `flush` for the handle.
 const WITHOUT_FLUSH: u64 = 1 << 61;
+/// Writes through the handle bypass the page cache.
+const UNCACHED: u64 = 1 << 60;
 const NUMBER_SHIFT: u32 = 9;
 
 /// Returns the constant that says how a file was opened.
@@ -32,6 +34,10 @@ pub(super) fn lacks_flush(handle: u64) -> bool {
     handle & (NUMBERED | WITHOUT_FLUSH) == NUMBERED | WITHOUT_FLUSH
 }
 
+pub(super) fn is_uncached(handle: u64) -> bool {
+    handle & (NUMBERED | UNCACHED) == NUMBERED | UNCACHED
+}
+
 /// The reply to one open, except for the I/O mode.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct NewHandle {
@@ -41,7 +47,12 @@ pub(super) struct NewHandle {
 
 impl NewHandle {
     pub(super) fn with(self, kind: u64, flags: FopenFlags) -> (FileHandle, FopenFlags) {
-        (FileHandle(self.bits | kind), self.flags | flags)
+        let uncached = if flags.contains(FopenFlags::FOPEN_DIRECT_IO) {
+            UNCACHED
+        } else {
+            0
+        };
+        (FileHandle(self.bits | uncached | kind), self.flags | flags)
     }
 }
 
@@ -56,7 +67,7 @@ impl FuseAdapter {
         let number = self.shared.handles.fetch_add(1, Ordering::Relaxed);
         let writer = if access == libc::O_RDONLY { 0 } else { WRITER };
         let flushes = access == libc::O_RDWR || self.fs.is_ordered(ino) || self.fs.is_locked(ino);
-        let bits = NUMBERED | ((number << NUMBER_SHIFT) % WITHOUT_FLUSH) | writer;
+        let bits = NUMBERED | ((number << NUMBER_SHIFT) % UNCACHED) | writer;
         if flushes {
             let flags = FopenFlags::empty();
             NewHandle { bits, flags }

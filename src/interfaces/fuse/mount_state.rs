@@ -71,6 +71,11 @@ impl MountState {
         self.current().options.read_only
     }
 
+    /// Whether the mount has the option `sync`.
+    pub(super) fn is_synchronous(&self) -> bool {
+        self.current().options.sync
+    }
+
     /// Whether reading a file, or a directory if `is_dir`, updates its access time.
     pub(super) fn records_access(&self, is_dir: bool) -> bool {
         let options = self.current().options;

@@ -1,4 +1,4 @@
-//! `fsync` requests, which wait for other nodes if a level applies.
+//! `fsync` requests and synchronous writes, which wait for other nodes if a level applies.
 //!
 //! Invariant: the local sync comes first, so a failed wait loses nothing. Threads: the adapter's,
 //! and a pool for the waits.
@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use cellfs_volume::fs::FsResult;
 use cellfs_volume::ordered::FlushScope;
-use fuser::{INodeNo, ReplyEmpty, Request};
+use fuser::{INodeNo, OpenFlags, ReplyEmpty, Request};
 
 use super::FuseAdapter;
 use super::reply::reply_empty;
@@ -27,6 +27,28 @@ impl FuseAdapter {
             self.fs.fsync_dir()?;
         }
         changed
+    }
+
+    /// Returns whether the writes of a handle have to reach the node instead of passing through. With
+    /// passthrough, the kernel honors `O_SYNC` on this disk only, and ignores the mount option `sync`.
+    pub(super) fn must_sync_writes(&self, ino: u64, flags: OpenFlags) -> bool {
+        let has_level = || !matches!(self.fs.pending_sync(ino, self.shared.sync_level), Ok(None));
+        self.shared.mount.is_synchronous() || flags.0 & libc::O_DSYNC != 0 && has_level()
+    }
+
+    /// Does all that an `fsync` does, on a thread that may block. `withdrawals` is the count from before the write.
+    pub(super) fn sync_write(&self, ino: u64, withdrawals: u64) -> FsResult<()> {
+        self.fs.fsync(ino)?;
+
+        let deadline = Instant::now() + LEVEL_TIMEOUT;
+        if self.fs.is_ordered(ino) {
+            self.fs
+                .await_voters(ino, withdrawals, FlushScope::ClosedFiles)?;
+        }
+        match self.fs.pending_sync(ino, self.shared.sync_level)? {
+            Some(sync) => self.fs.finish_sync(&sync, deadline),
+            None => Ok(()),
+        }
     }
 
     /// Answers an `fsync` whose local part has ended with `local`.

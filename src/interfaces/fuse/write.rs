@@ -1,4 +1,4 @@
-//! Write requests: appends, and the set-id bits that a write removes.
+//! Write requests: appends, synchronous writes, and the set-id bits that a write removes.
 //!
 //! The kernel computes the offset of an append from the length that its own mount saw last, so the
 //! node ignores that offset. Invariant: cached pages are never invalidated on an adapter thread,
@@ -27,6 +27,12 @@ impl WriteRequest {
     /// Whether the kernel writes back mapped pages, which it does through any writable handle.
     fn is_writeback(self) -> bool {
         self.write_flags.contains(WriteFlags::FUSE_WRITE_CACHE)
+    }
+
+    /// Whether the data must be durable before the answer. `O_SYNC`, `RWF_DSYNC` and the mount option `sync` all
+    /// make the kernel set this flag.
+    pub(super) fn is_synchronous(self) -> bool {
+        self.flags.0 & libc::O_DSYNC != 0 && !self.is_writeback()
     }
 
     fn apply(self, fs: &VolumeFs, data: &[u8]) -> FsResult<u32> {
@@ -58,6 +64,53 @@ impl FuseAdapter {
             self.invalidate_attributes(ino);
         }
         Ok(())
+    }
+
+    /// Serves a synchronous write that bypasses the page cache. The kernel sends an `fsync` only after a cached write.
+    pub(super) fn serve_synchronous_write(
+        &self,
+        request: WriteRequest,
+        data: &[u8],
+        reply: ReplyWrite,
+    ) {
+        let ino = request.ino;
+        let pool = if self.fs.is_ordered(ino) {
+            &self.shared.lease_waiters
+        } else if self.fs.may_need_fetch(ino) {
+            &self.shared.waiters
+        } else {
+            &self.shared.syncers
+        };
+        // A program repeats a write that a signal has interrupted, and so would append the data twice.
+        let thread = RequestingThread::killable(request.thread);
+        let data = data.to_vec();
+
+        // One job writes and syncs, because a restart between two jobs would make the kernel resend the write.
+        self.defer(pool, thread, move |this, admitted| {
+            match admitted.and_then(|()| this.write_and_sync(request, &data)) {
+                Ok(written) => reply.written(written),
+                Err(error) => reply.error(fail("write", ino, &error)),
+            }
+        });
+    }
+
+    fn write_and_sync(&self, request: WriteRequest, data: &[u8]) -> FsResult<u32> {
+        let ino = request.ino;
+        let ids = request
+            .write_flags
+            .contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
+
+        let guard = self.fs.use_lease(ino)?;
+        let withdrawals = self.fs.withdrawal_count();
+        self.fs.check_current(ino)?;
+        self.end_privileges(ino, ids)?;
+        let written = request.apply(&self.fs, data)?;
+        drop(guard);
+
+        // Another handle may have cached the old bytes.
+        self.invalidate_from(ino, i64::try_from(request.offset).unwrap_or(0));
+        self.sync_write(ino, withdrawals)?;
+        Ok(written)
     }
 
     pub(super) fn serve_write(&self, request: WriteRequest, data: &[u8], reply: ReplyWrite) {
