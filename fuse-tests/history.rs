@@ -541,3 +541,37 @@ fn a_directory_returns_whole_or_the_command_names_the_rest() {
     a.cli(&["restore", "split/early", "--volume", "cell"]);
     assert_eq!(a.read("split/early"), "early");
 }
+
+#[needs::fuse]
+#[test]
+fn a_restore_names_the_newer_files_that_it_removes() {
+    let lab = TestCluster::new();
+    let node = lab.first("a");
+    fs::create_dir(node.at("d")).expect("made");
+    node.write("d/old", "old");
+    node.wait_committed();
+    let log = json(&node, &["log"]);
+    let at = log["log"][0]["id"].as_str().expect("a commit");
+    let restore = format!("restore d --volume cell --at {at}");
+
+    // An edit is undone without a question.
+    node.write("d/old", "edited");
+    let (code, screen) = node.cli_on_terminal(&restore, "");
+    assert!(code == Some(0) && !screen.contains("[y/N]"), "{screen}");
+
+    node.write("d/newer", "newer");
+    let (code, screen) = node.cli_on_terminal(&restore, "n\n");
+    assert!(code == Some(1) && screen.contains("  d/newer"), "{screen}");
+    assert_eq!(node.read("d/newer"), "newer");
+    for (flag, keys) in [("", "y\n"), ("--yes", "")] {
+        node.write("d/newer", "newer");
+        let (code, screen) = node.cli_on_terminal(&format!("{restore} {flag}"), keys);
+        assert_eq!(code, Some(0), "{screen}");
+        node.wait_gone("d/newer");
+    }
+
+    // A script is told afterwards.
+    node.write("d/newer", "newer");
+    let printed = node.cli(&["restore", "d", "--volume", "cell", "--at", at]);
+    assert!(printed.ends_with("1 removed"), "{printed}");
+}

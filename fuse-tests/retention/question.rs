@@ -1,42 +1,20 @@
 //! What `cellfs retention` asks and prints before a new policy expires content.
 
-use std::io::Write;
-use std::process::{Command, Stdio};
-
 use testkit::fresh_noise;
 
 use super::{ATTRIBUTES, commit, days_later, gc, retention};
-use crate::harness::{self, RunningNode, SOON, TestCluster, wait_until};
+use crate::harness::{RunningNode, SOON, TestCluster, wait_until};
 
 const QUESTION: &str = "Set the policy? [y/N]";
 
-/// Runs the command on a pseudo-terminal and types `keys`. Returns the exit code and the screen.
-fn on_terminal(node: &RunningNode, flags: &str, keys: &str) -> (Option<i32>, String) {
-    let mut script = Command::new("script")
-        .args(["--quiet", "--return", "--command"])
-        .args([&format!(r#""$PROGRAM" retention {flags}"#), "/dev/null"])
-        .env("SHELL", "/bin/sh")
-        .env("PROGRAM", harness::program())
-        .env("CELLFS_STATE", node.state())
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .spawn()
-        .expect("util-linux is installed");
-    let keyboard = script.stdin.as_mut().expect("piped");
-    keyboard.write_all(keys.as_bytes()).expect("typed");
-    let output = script.wait_with_output().expect("a child");
-    let screen = String::from_utf8_lossy(&output.stdout).into_owned();
-    (output.status.code(), screen)
-}
-
 fn assert_asks(node: &RunningNode, flags: &str, keys: &str, loss: &str, code: i32) {
-    let (status, screen) = on_terminal(node, flags, keys);
+    let (status, screen) = node.cli_on_terminal(&format!("retention {flags}"), keys);
     let (before, _) = screen.split_once(QUESTION).unwrap_or_default();
     assert!(status == Some(code) && before.contains(loss), "{screen}");
 }
 
 fn assert_goes_ahead(node: &RunningNode, flags: &str) {
-    let (status, screen) = on_terminal(node, flags, "");
+    let (status, screen) = node.cli_on_terminal(&format!("retention {flags}"), "");
     assert!(status == Some(0) && !screen.contains(QUESTION), "{screen}");
 }
 

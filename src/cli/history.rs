@@ -1,7 +1,7 @@
 //! The commands `log`, `diff` and `restore`.
 
 use std::fs;
-use std::io;
+use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -10,10 +10,10 @@ use cellfs_base::git_program::install_hint;
 use cellfs_base::readable::format_count;
 use cellfs_base::{calendar, clock};
 use cellfs_control::client::ControlClient;
-use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_control::failure::{CommandError, CommandExitCode, CommandResult};
 use cellfs_services::health::commands::StatusCommand;
 use cellfs_services::history::commands::{
-    DiffCommand, LogCommand, RestoreCommand, RestoreDeletedCommand,
+    DiffCommand, LogCommand, PreviewRestoreCommand, RestoreCommand, RestoreDeletedCommand,
 };
 use cellfs_services::history::reports::{ChangeReport, LogEntry, SkippedPath};
 use cellfs_services::volumes::commands::PathRequest;
@@ -21,7 +21,7 @@ use clap::Args;
 
 use super::args::{OutputArgs, StateArgs, VolumeArgs};
 use super::output::{
-    TextTable, format_time, print_all, print_json_list, print_line, print_note, short_id,
+    TextTable, confirm, format_time, print_all, print_json_list, print_line, print_note, short_id,
     shows_colours,
 };
 use super::paths::quoted;
@@ -240,7 +240,12 @@ fn print_diff(dir: &Path) -> CommandResult<()> {
     }
 }
 
+const WHOLE_DIRECTORY: &str =
+    "With --at, a directory becomes as it was then: files that were added since are removed, and stay in the history.
+On a terminal, the command names those files and asks first.";
+
 #[derive(Debug, Args)]
+#[command(after_help = WHOLE_DIRECTORY)]
 pub(super) struct RestoreArgs {
     /// File or directory: a path in a mounted folder, or relative to the root of --volume
     path: PathBuf,
@@ -248,6 +253,9 @@ pub(super) struct RestoreArgs {
     /// [default: the last state of a deleted file or directory]
     #[arg(long, value_name = "TIME|COMMIT")]
     at: Option<String>,
+    /// Do not ask before newer files are removed
+    #[arg(short, long)]
+    yes: bool,
     #[command(flatten)]
     volume: VolumeArgs,
     #[command(flatten)]
@@ -259,7 +267,10 @@ pub(super) fn restore(args: &RestoreArgs) -> CommandResult<()> {
     let of = resolve_target(&mut client, &args.path, &args.volume)?;
     warn_of_clocks(&mut client, &args.at)?;
     let done = match args.at.clone() {
-        Some(at) => restore_state(&mut client, of, at)?,
+        Some(at) if !args.yes && io::stdin().is_terminal() => {
+            restore_state(&mut client, of, at, restore_after_question)?
+        }
+        Some(at) => restore_state(&mut client, of, at, |client, command| client.call(&command))?,
         None => client.call(&RestoreDeletedCommand(of))?,
     };
     args.show.print(&done, |done| print_restored(args, done))?;
@@ -285,17 +296,58 @@ fn restore_state(
     client: &mut ControlClient,
     of: PathRequest,
     at: String,
+    run: fn(&mut ControlClient, RestoreCommand) -> CommandResult<ChangeReport>,
 ) -> CommandResult<ChangeReport> {
-    match client.call(&RestoreCommand {
+    let command = RestoreCommand {
         of: of.clone(),
         at: at.clone(),
-    }) {
+    };
+    match run(client, command) {
         Err(failure) if at == PREVIOUS && failure.what.contains(UNKNOWN_STATE) => {
             let at = find_last_change(client, of.clone())?.a;
-            client.call(&RestoreCommand { of, at })
+            run(client, RestoreCommand { of, at })
         }
         outcome => outcome,
     }
+}
+
+/// Names the entries that the restore removes, if there are any, and asks before it goes on.
+fn restore_after_question(
+    client: &mut ControlClient,
+    mut command: RestoreCommand,
+) -> CommandResult<ChangeReport> {
+    let preview = match client.call(&PreviewRestoreCommand(command.clone())) {
+        Ok(preview) => preview,
+        // A node of an earlier release does not know the preview. The restore repeats any other mistake of usage.
+        Err(failure) if failure.code == CommandExitCode::Usage => return client.call(&command),
+        Err(failure) => return Err(failure),
+    };
+    // The logs that go with a restored database are not below the path, and need no question.
+    if preview.removed_paths.is_empty() {
+        return client.call(&command);
+    }
+
+    let count = format_count(preview.removed, "entry", "entries");
+    print_note(format!(
+        "The restore removes {count} that the directory did not have at {}:",
+        command.at
+    ));
+    for path in &preview.removed_paths {
+        print_note(format!("  {path}"));
+    }
+    if let more @ 1.. = preview
+        .removed
+        .saturating_sub(preview.removed_paths.len() as u64)
+    {
+        print_note(format!("  and {more} more"));
+    }
+    if !confirm("The present state stays in the history. Restore?") {
+        return Err(CommandError::failed("nothing was restored").hint("answer y, or add --yes"));
+    }
+
+    // A relative time has moved on while the question waited.
+    command.at = preview.at;
+    client.call(&command)
 }
 
 fn print_restored(args: &RestoreArgs, done: &ChangeReport) -> CommandResult<()> {
@@ -310,10 +362,10 @@ fn print_restored(args: &RestoreArgs, done: &ChangeReport) -> CommandResult<()> 
     let made = done.made;
     let changed = done.changed;
     let removed = done.removed;
-    match made + changed + removed {
-        0 | 1 => Ok(()),
-        _ => print_line(format!(
-            "{made} came back, {changed} changed, {removed} removed"
-        )),
+    if made + changed <= 1 && removed == 0 {
+        return Ok(());
     }
+    print_line(format!(
+        "{made} came back, {changed} changed, {removed} removed"
+    ))
 }

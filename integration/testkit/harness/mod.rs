@@ -25,7 +25,7 @@ mod waiting;
 
 use std::ffi::OsString;
 use std::fs::File;
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -554,6 +554,25 @@ impl RunningNode {
     /// Runs a `cellfs` command against the node, without checking the exit status.
     pub(crate) fn try_cli(&self, args: &[&str]) -> Output {
         cellfs(&self.setup.state, args)
+    }
+
+    /// Runs a `cellfs` command line on a pseudo-terminal and types `keys`. Returns the exit code and the screen.
+    pub(crate) fn cli_on_terminal(&self, line: &str, keys: &str) -> (Option<i32>, String) {
+        let mut script = Command::new("script")
+            .args(["--quiet", "--return", "--command"])
+            .args([&format!(r#""$PROGRAM" {line}"#), "/dev/null"])
+            .env("SHELL", "/bin/sh")
+            .env("PROGRAM", program())
+            .env("CELLFS_STATE", self.state())
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .expect("util-linux is installed");
+        let keyboard = script.stdin.as_mut().expect("piped");
+        keyboard.write_all(keys.as_bytes()).expect("typed");
+        let output = script.wait_with_output().expect("a child");
+        let screen = String::from_utf8_lossy(&output.stdout).into_owned();
+        (output.status.code(), screen)
     }
 
     /// Runs a `cellfs` command against the node, asserts success, and returns the output.

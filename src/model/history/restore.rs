@@ -34,6 +34,8 @@ pub struct RestorePlan {
     pub changed: u64,
     /// Number of entries deleted.
     pub removed: u64,
+    /// The ids and names of the deleted entries.
+    pub removed_entries: BTreeSet<(FileId, EntryName)>,
     /// The entries whose content cannot be read.
     pub skipped: Vec<SnapshotEntry>,
 }
@@ -519,6 +521,7 @@ impl RestorePlanner<'_, '_> {
             let made = intent::delete_in_batch(self.sight, s, &all)?;
             self.out.changes.extend(made);
             self.out.removed += 1;
+            self.out.removed_entries.insert((s.id(), s.name.clone()));
         }
         Ok(self.out)
     }

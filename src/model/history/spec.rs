@@ -77,6 +77,24 @@ impl VolumeHistory {
         }
     }
 
+    /// Replaces a relative time such as `10min` by the moment that it means now. Any other revision stays as it is.
+    ///
+    /// # Errors
+    /// Fails if a branch or tag cannot be read.
+    pub fn fix_relative_time(&self, spec: &str) -> HistoryResult<String> {
+        let moment = |now_ms| calendar::parse(spec, now_ms).map(|period| period.last_ms);
+        let now_ms = i64::try_from(clock::now_ms()).unwrap_or(i64::MAX);
+        let relative = moment(now_ms).filter(|ms| moment(0) != Some(*ms));
+        match relative {
+            Some(ms) if self.by_ref(spec)?.is_none() => {
+                let second = calendar::format_utc(ms.div_euclid(1000));
+                let second = second.trim_end_matches('Z');
+                Ok(format!("{second}.{:03}Z", ms.rem_euclid(1000)))
+            }
+            _ => Ok(spec.to_owned()),
+        }
+    }
+
     /// Returns a snapshot of the current view.
     pub fn current_snapshot(&self, now: &HistoryTip) -> VolumeSnapshot {
         let source = SnapshotSource::Records(now.state);

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::HistoryService;
 use super::reports::{
     ChangeReport, ConflictCheckout, ConflictPage, DeletedFiles, DiffCheckout, LogEntry,
-    MergesResponse,
+    MergesResponse, RestorePreview,
 };
 use crate::volumes::commands::PathRequest;
 
@@ -99,6 +99,11 @@ pub struct RestoreCommand {
 }
 command!(RestoreCommand, "restore" => ChangeReport, NO_TIMEOUT, ENDS_WITH_CLIENT);
 
+/// Lists what a restore would remove, and restores nothing.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PreviewRestoreCommand(pub RestoreCommand);
+command!(PreviewRestoreCommand, "preview-restore" => RestorePreview, NO_TIMEOUT, ENDS_WITH_CLIENT);
+
 /// Brings back the last version of a deleted file or directory: a restore without a revision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreDeletedCommand(pub PathRequest);
@@ -161,6 +166,10 @@ impl HistoryService {
         table.add_blocking(self, |this, command| this.merges(&command));
         table.add_blocking(self, |this, command| this.diff(&command));
         table.add_blocking(self, Self::list_deleted);
+        table.add_blocking(self, |this, PreviewRestoreCommand(command)| {
+            this.members.refuse_if_read_only()?;
+            this.preview_restore(&command)
+        });
         table.add_blocking(self, |this, RestoreDeletedCommand(of)| {
             this.members.refuse_if_read_only()?;
             this.restore_deleted(of)

@@ -158,6 +158,17 @@ pub struct ChangeReport {
     pub more_skipped: u64,
 }
 
+/// What a restore would remove.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestorePreview {
+    /// The state, in a form that still means the same state later.
+    pub at: String,
+    /// Number of entries that would be removed.
+    pub removed: u64,
+    /// The first of those entries.
+    pub removed_paths: Vec<VolumePath>,
+}
+
 /// A file that a restore leaves as it is.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SkippedPath {

@@ -12,7 +12,7 @@ use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_model::history::HistoryResult;
-use cellfs_model::history::restore::RestoreSource;
+use cellfs_model::history::restore::{RestorePlan, RestoreSource};
 use cellfs_model::history::snapshot::{SnapshotEntry, VolumeSnapshot};
 use cellfs_model::record::git_commit;
 use cellfs_model::record::model::FileKind;
@@ -26,7 +26,7 @@ use tokio::runtime::Handle;
 
 use super::HistoryService;
 use super::commands::RestoreCommand;
-use super::reports::{ChangeReport, SkipReason, SkippedPath};
+use super::reports::{ChangeReport, RestorePreview, SkipReason, SkippedPath};
 use crate::handover::holdings::{self, HoldingCheck};
 use crate::handover::wire::ContentName;
 use crate::inventory::kinds::{ContentKind, CopyHolding};
@@ -34,6 +34,8 @@ use crate::inventory::{InventoryItem, own_holding};
 
 /// The most bytes of paths in a report, which must fit one response.
 const REPORTED_BYTES_MAX: usize = 128 << 10;
+/// The most paths in a preview.
+const PREVIEWED_PATHS_MAX: usize = 20;
 
 /// Identifies an entry of a past state.
 #[derive(Debug, PartialEq, Eq, Hash)]
@@ -127,12 +129,12 @@ impl RestorableContent {
         Ok(())
     }
 
-    /// Plans the restore without committing, and returns the manifest heads in its changes.
-    fn list_large(
+    /// Plans the restore without committing.
+    fn plan_trial(
         &self,
         service: &HistoryService,
         request: &RestoreCommand,
-    ) -> CommandResult<BTreeSet<Oid>> {
+    ) -> CommandResult<RestorePlan> {
         let mut n = 0;
         let mut unused_id = || {
             n += 1;
@@ -148,6 +150,16 @@ impl RestorableContent {
             &mut unused_id,
             &mut |_, _| Ok(()),
         )?;
+        Ok(plan)
+    }
+
+    /// Returns the manifest heads in the changes of the restore.
+    fn list_large(
+        &self,
+        service: &HistoryService,
+        request: &RestoreCommand,
+    ) -> CommandResult<BTreeSet<Oid>> {
+        let plan = self.plan_trial(service, request)?;
         let large = plan
             .changes
             .iter()
@@ -289,9 +301,34 @@ fn refuse_filtered_tree(
     Ok(())
 }
 
+/// Finds the paths of the first entries that a plan removes at or below `top`.
+fn list_removed(
+    present: &VolumeSnapshot,
+    top: &VolumePath,
+    plan: &RestorePlan,
+) -> HistoryResult<Vec<VolumePath>> {
+    let wanted = plan.removed_entries.len().min(PREVIEWED_PATHS_MAX);
+    let mut stack = Vec::from_iter(present.find(top)?.map(|entry| (top.clone(), entry)));
+    let mut paths = Vec::new();
+    while paths.len() < wanted
+        && let Some((path, entry)) = stack.pop()
+    {
+        if let Some(dir) = &entry.dir {
+            let below = present.list(dir)?.into_iter().rev();
+            stack.extend(below.map(|entry| (path.join(&entry.name), entry)));
+        }
+        if let Some(id) = entry.id
+            && plan.removed_entries.contains(&(id, entry.name))
+        {
+            paths.push(path);
+        }
+    }
+    Ok(paths)
+}
+
 impl HistoryService {
-    /// Restores what can be read of a path, and reports the rest.
-    pub(super) fn restore(&self, request: &RestoreCommand) -> CommandResult<ChangeReport> {
+    /// Finds the requested state, and commits the pending writes at the path.
+    fn prepare_restore(&self, request: &RestoreCommand) -> CommandResult<RestorableContent> {
         let volume = self.volumes.require(request.of.volume.clone())?;
         let history = self.volumes.history(&volume);
         let path = request.of.path.clone();
@@ -318,13 +355,41 @@ impl HistoryService {
         }
 
         let mut content = RestorableContent {
-            volume: volume.clone(),
+            volume,
             past,
             hidden,
             pointers: HashMap::new(),
             large: None,
         };
         content.follow_pointers(self, &path)?;
+        Ok(content)
+    }
+
+    /// Lists what a restore would remove.
+    pub(super) fn preview_restore(
+        &self,
+        request: &RestoreCommand,
+    ) -> CommandResult<RestorePreview> {
+        let volume = self.volumes.require(request.of.volume.clone())?;
+        let history = self.volumes.history(&volume);
+        let at = history.fix_relative_time(&request.at)?;
+        let plan = self.prepare_restore(request)?.plan_trial(self, request)?;
+
+        let present = history.current_snapshot(&history_tip(&volume.view()));
+        Ok(RestorePreview {
+            at,
+            removed: plan.removed,
+            removed_paths: list_removed(&present, &request.of.path, &plan)?,
+        })
+    }
+
+    /// Restores what can be read of a path, and reports the rest.
+    pub(super) fn restore(&self, request: &RestoreCommand) -> CommandResult<ChangeReport> {
+        let mut content = self.prepare_restore(request)?;
+        let volume = content.volume.clone();
+        let history = self.volumes.history(&volume);
+        let path = request.of.path.clone();
+        let spec = request.at.clone();
         let heads = content.list_large(self, request)?;
         // Held content counts as in use, so what has expired is noted first.
         if !heads.is_empty() {
