@@ -77,3 +77,24 @@ fn terminal_is_asked_before_commits_or_snapshots_expire() {
     assert_goes_ahead(&node, daily);
     assert_asks(&node, "--keep-within 1d --history", "n\n", "1 snapshot", 1);
 }
+
+#[needs::fuse]
+#[test]
+fn amend_changes_only_the_named_flag() {
+    let lab = TestCluster::new();
+    let node = lab.first("a");
+    commit(&node, "notes", "morning");
+    let whole = "--keep-within 2d --keep-monthly 3 --history --history-of nightly-*";
+    retention(&node, &Vec::from_iter(whole.split(' ')));
+
+    let report = retention(&node, &["--keep-daily", "7", "--amend"]);
+    let policy = report.policy.expect("a policy");
+    assert_eq!(policy.keep_within, 2 * 86_400);
+    assert_eq!((policy.keep_daily, policy.keep_monthly), (7, 3));
+    assert_eq!(report.history.expect("a rule").refs, ["nightly-*"]);
+
+    retention(&node, &["--keep-all"]);
+    let refused = node.try_cli(&["retention", "--keep-daily", "7", "--amend"]);
+    assert_eq!(refused.status.code(), Some(1));
+    assert_eq!(retention(&node, &[]).policy, None);
+}

@@ -15,7 +15,7 @@ use super::output::{TextTable, confirm, format_time, or_text, print_line, print_
 
 const WHOLE_POLICY: &str =
     "The flags of one command are the whole policy: omitted flags keep nothing.
-For example, --keep-daily 7 alone expires every old version of today.
+For example, --keep-daily 7 alone expires every old version of today. Add --amend to keep the rest of the policy.
 On a terminal, the command asks before it expires content that the current policy keeps.";
 
 #[derive(Debug, Args)]
@@ -39,6 +39,9 @@ pub(super) struct RetentionArgs {
     /// Keep every version forever
     #[arg(long, conflicts_with_all = ["keep_within", "keep_daily", "keep_monthly"])]
     keep_all: bool,
+    /// Change only the named parts of the current policy
+    #[arg(long, conflicts_with = "keep_all")]
+    amend: bool,
     /// Show the effect of the policy without setting it
     #[arg(long)]
     dry_run: bool,
@@ -61,7 +64,8 @@ fn parse_period(text: &str) -> Result<u64, String> {
 }
 
 impl RetentionArgs {
-    fn change(&self) -> Option<PolicyChange> {
+    /// Returns the new policy, which takes the omitted flags from `base`.
+    fn change(&self, base: RetentionPolicy) -> Option<PolicyChange> {
         if self.keep_all {
             return Some(PolicyChange::KeepAll);
         }
@@ -69,21 +73,24 @@ impl RetentionArgs {
             self.keep_within.is_some() || self.keep_daily.or(self.keep_monthly).is_some();
         has_policy.then(|| {
             PolicyChange::Set(RetentionPolicy {
-                keep_within: self.keep_within.unwrap_or(0),
-                keep_daily: self.keep_daily.unwrap_or(0),
-                keep_monthly: self.keep_monthly.unwrap_or(0),
+                keep_within: self.keep_within.unwrap_or(base.keep_within),
+                keep_daily: self.keep_daily.unwrap_or(base.keep_daily),
+                keep_monthly: self.keep_monthly.unwrap_or(base.keep_monthly),
             })
         })
     }
 }
 
 pub(super) fn run(args: &RetentionArgs) -> CommandResult<()> {
-    let request = RetentionCommand {
+    let mut request = RetentionCommand {
         volume: args.volume.name()?,
-        change: args.change(),
+        change: args.change(RetentionPolicy::default()),
         history: args.history.then(|| args.history_of.clone()),
         dry_run: args.dry_run,
     };
+    if args.amend && request.change.is_some() {
+        keep_omitted_parts(args, &mut request)?;
+    }
 
     let may_expire = matches!(request.change, Some(PolicyChange::Set(_))) && !args.dry_run;
     if may_expire && !args.yes && io::stdin().is_terminal() {
@@ -94,6 +101,31 @@ pub(super) fn run(args: &RetentionArgs) -> CommandResult<()> {
         confirm_loss(&args.show.call(&trial)?)?;
     }
     args.show.print(&args.show.call(&request)?, print_report)
+}
+
+/// Completes a request with the parts of the current policy that no flag names.
+fn keep_omitted_parts(args: &RetentionArgs, request: &mut RetentionCommand) -> CommandResult<()> {
+    let current = args.show.call(&RetentionCommand {
+        volume: request.volume.clone(),
+        change: None,
+        history: None,
+        dry_run: false,
+    })?;
+    let Some(policy) = current.policy else {
+        let what = format!(
+            "volume {} keeps everything, so it has no policy to amend",
+            current.volume
+        );
+        return Err(CommandError::failed(what).hint("name the whole policy, without --amend"));
+    };
+
+    request.change = args.change(policy);
+    if let Some(history) = current.history
+        && args.history_of.is_empty()
+    {
+        request.history = Some(history.refs);
+    }
+    Ok(())
 }
 
 fn count(number: u64, noun: &str) -> String {
