@@ -243,6 +243,37 @@ fn open_file_keeps_its_content_until_it_is_closed() {
 
 #[needs::fuse]
 #[test]
+fn rescued_files_hold_a_purge_until_the_user_removes_them() {
+    let lab = TestCluster::new();
+    let node = lab.first("a");
+    commit(&node, "key", SECRET);
+    let dirs =
+        ["aside", "journal/damaged"].map(|name| node.state().join("volumes/cell").join(name));
+    for dir in &dirs {
+        fs::create_dir_all(dir).expect("made");
+        fs::write(dir.join("1"), SECRET).expect("written");
+    }
+
+    purge(&node, &["key", "--yes"]);
+    for dir in &dirs {
+        assert_eq!(states(&purge(&node, &[])), ["in-use"]);
+        let warnings = node.status().warnings.concat();
+        assert!(
+            warnings.contains(&format!("set aside in {}", dir.display())),
+            "{warnings}"
+        );
+        fs::remove_dir_all(dir).expect("removed");
+    }
+    wait_until(
+        SOON,
+        || states(&purge(&node, &[])) == ["done"],
+        || node.log(),
+    );
+    assert_purged(&node);
+}
+
+#[needs::fuse]
+#[test]
 fn open_version_that_a_cut_has_removed_holds_a_purge() {
     let lab = TestCluster::new();
     let [a, b] = lab.cell(2).try_into().expect("two nodes");

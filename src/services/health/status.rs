@@ -1,6 +1,7 @@
 //! Collects the node's status, for `cellfs status` and `GET /v1/status`. Blocking.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 
 use cellfs_base::config::KeepPolicy;
 use cellfs_base::id::NodeId;
@@ -64,6 +65,28 @@ fn describe_holds(volume: &Volume) -> Vec<String> {
         ));
     }
     lines
+}
+
+/// Names the directories that keep this node from finishing the volume's purges.
+fn describe_unsearched_dirs(volume: &Volume) -> Vec<String> {
+    let dirs = volume.list_unsearched_dirs();
+    let has_purges = || {
+        volume
+            .removals()
+            .is_ok_and(|removals| !removals.purges.is_empty())
+    };
+    if dirs.is_empty() || !has_purges() {
+        return Vec::new();
+    }
+    let describe = |dir: &PathBuf| {
+        format!(
+            "volume {}: purged content may be among the files that were set aside in {}; take what you need, \
+             then remove that directory",
+            volume.name(),
+            dir.display()
+        )
+    };
+    dirs.iter().map(describe).collect()
 }
 
 /// Names the machines that wait for their admission. Anybody can ask, so the list is short and is no warning.
@@ -182,6 +205,7 @@ impl HealthService {
             warnings.extend(self.volumes.attribute_warnings(&volume));
             warnings.extend(self.ordering.list_warnings(&volume));
             warnings.extend(describe_holds(&volume));
+            warnings.extend(describe_unsearched_dirs(&volume));
             volumes.push(self.volume_status(&volume, &mut warnings));
         }
         NodeStatus {

@@ -310,6 +310,16 @@ impl Volume {
         }
     }
 
+    /// Lists the directories with rescued files that a purge cannot search, and that only the user may delete.
+    #[must_use]
+    pub fn list_unsearched_dirs(&self) -> Vec<PathBuf> {
+        let has_files = |dir: &PathBuf| {
+            std::fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some())
+        };
+        let dirs = [aside_dir(&self.overlay_dir()), self.journal.damaged_dir()];
+        dirs.into_iter().filter(has_files).collect()
+    }
+
     fn orphans(&self) -> MutexGuard<'_, Vec<(PathBuf, File)>> {
         cellfs_base::sync::lock(&self.blobs.orphans)
     }

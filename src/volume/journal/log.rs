@@ -361,6 +361,12 @@ impl Journal {
         self.tail().next - 1
     }
 
+    /// Returns the directory that keeps damaged segments. The directory exists only after damage.
+    #[must_use]
+    pub fn damaged_dir(&self) -> PathBuf {
+        self.dir.join(DAMAGED_DIR)
+    }
+
     /// Returns the reason if the journal is poisoned.
     #[must_use]
     pub fn poisoned(&self) -> Option<String> {
@@ -500,7 +506,7 @@ impl Journal {
     }
 
     fn move_to_damaged(&self, old: u64) -> io::Result<()> {
-        let dir = self.dir.join(DAMAGED_DIR);
+        let dir = self.damaged_dir();
         durable::create_dirs(&dir)?;
         fs::rename(segment_path(&self.dir, old), segment_path(&dir, old))?;
         durable::sync_dir(&dir)

@@ -267,6 +267,7 @@ impl PurgeTracker {
 
         // Read after the search, which misses an object as soon as its deletion has begun.
         let uncompacted = volume.remover().uncompacted_purges();
+        let has_unsearched_files = !volume.list_unsearched_dirs().is_empty();
         let of_part = |part: Oid| {
             let found = notes.iter().find(|(note, _)| *note == part);
             found.map_or(PurgeProgress::Pending, |(_, progress)| *progress)
@@ -289,6 +290,7 @@ impl PurgeTracker {
                     .iter()
                     .any(|object| object.purge == note && object.is_deleted)
                 || uncompacted.contains(&note)
+                || has_unsearched_files
                 || self.backups.may_have_purged_content(volume.name(), note)
                 || has_void_content(volume, &removals, note)
             {
