@@ -192,9 +192,11 @@ fn a_ticket_used_on_both_sides_of_a_cut_shows_the_surplus_member() {
             node.cli(&["members", "--json"]).matches("surplus").count(),
             1
         );
+        assert!(node.status().warnings.concat().contains(&advice));
     }
     first.cli(&["forget", &fourth.id]);
     assert!(!first.cli(&["members"]).contains("surplus"));
+    assert!(!first.status().warnings.concat().contains(&advice));
 }
 
 #[needs::fuse]

@@ -89,6 +89,20 @@ fn describe_unsearched_dirs(volume: &Volume) -> Vec<String> {
     dirs.iter().map(describe).collect()
 }
 
+/// Names the members that a ticket has admitted beyond its number of uses.
+fn describe_surplus_members(members: &[peers::MemberInfo]) -> Vec<String> {
+    let describe = |member: &peers::MemberInfo| {
+        format!(
+            "{} joined with a ticket that was already used up. If that machine is not yours, run: cellfs node forget \
+             {}. If it is, start it with: --new-identity --join TICKET, and then forget that id",
+            member.name,
+            member.node.short()
+        )
+    };
+    let surplus = members.iter().filter(|member| member.surplus);
+    surplus.map(describe).collect()
+}
+
 /// Names the machines that wait for their admission. Anybody can ask, so the list is short and is no warning.
 fn describe_applicants(members: &[peers::MemberInfo]) -> Vec<String> {
     let describe = |member: &peers::MemberInfo| {
@@ -165,6 +179,7 @@ impl HealthService {
         let mut warnings = self.warnings();
         warnings.extend(self.members.describe_disputes());
         warnings.extend(self.members.describe_clones());
+        warnings.extend(describe_surplus_members(&all));
         warnings.extend(self.members.refusal_warnings());
         warnings.extend(self.backups.list_problems());
         warnings.extend(self.backups.describe_waiting());
