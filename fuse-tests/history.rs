@@ -575,3 +575,42 @@ fn a_restore_names_the_newer_files_that_it_removes() {
     let printed = node.cli(&["restore", "d", "--volume", "cell", "--at", at]);
     assert!(printed.ends_with("1 removed"), "{printed}");
 }
+
+#[needs::fuse]
+#[test]
+fn each_line_of_the_log_has_a_verb_a_path_and_a_time_that_restores() {
+    let lab = TestCluster::new();
+    let node = lab.first("a");
+    assert!(
+        fs::metadata(node.dir())
+            .expect("a folder")
+            .modified()
+            .expect("a time")
+            > std::time::UNIX_EPOCH
+    );
+    fs::create_dir(node.at("d")).expect("made");
+    for content in ["one", "two"] {
+        node.write("d/f", content);
+        node.cli(&["sync"]);
+    }
+    assert!(
+        node.cli(&["diff", "previous", "d/f", "--volume", "cell"])
+            .ends_with("+two\n\\ No newline at end of file")
+    );
+    // The printed time of the edit must not cover the deletion.
+    std::thread::sleep(Duration::from_millis(1100));
+    fs::remove_file(node.at("d/f")).expect("removed");
+    node.cli(&["sync"]);
+
+    let log = node.cli(&["log"]);
+    let lines = Vec::from_iter(log.lines().skip(1));
+    for (line, what) in lines
+        .iter()
+        .zip(["deleted d/f", "edited d/f", "created d/f"])
+    {
+        assert!(line.ends_with(what), "{log}");
+    }
+    let time = lines[1].split("  ").nth(1).expect("a time");
+    node.cli(&["restore", "d/f", "--volume", "cell", "--at", time]);
+    assert_eq!(node.read("d/f"), "two");
+}

@@ -11,6 +11,7 @@ use cellfs_base::readable::format_count;
 use cellfs_base::{calendar, clock};
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandExitCode, CommandResult};
+use cellfs_services::events::commands::DescribeCommitsCommand;
 use cellfs_services::health::commands::StatusCommand;
 use cellfs_services::history::commands::{
     DiffCommand, LogCommand, PreviewRestoreCommand, RestoreCommand, RestoreDeletedCommand,
@@ -29,6 +30,8 @@ use super::volume_paths::{resolve_path, resolve_target, select_volume};
 
 /// Stands for the version before the last change of a path's content.
 const PREVIOUS: &str = "previous";
+/// So many descriptions fit one answer, even with the longest paths.
+const DESCRIBED_AT_ONCE: usize = 25;
 /// What every release of the node says about a word that names no state.
 const UNKNOWN_STATE: &str = "is not a time, commit, branch or tag";
 
@@ -59,10 +62,11 @@ pub(super) fn log(args: &LogArgs) -> CommandResult<()> {
         what.path = Some(of.path);
     }
 
-    let entries = client.call(&what)?;
+    let mut entries = client.call(&what)?;
     if args.show.json {
         return print_json_list("log", &entries);
     }
+    name_changed_paths(&mut client, &what, &mut entries);
     let mut table = TextTable::new(&entries)
         .column("COMMIT", |row| short_id(&row.id))
         .column("TIME", |row| format_time(row.time))
@@ -79,6 +83,25 @@ pub(super) fn log(args: &LogArgs) -> CommandResult<()> {
     table
         .column("WHAT", describe)
         .print_or("Nothing has been written yet.")
+}
+
+/// Replaces the subjects of a directory's commits with verbs and paths. An older node leaves the subjects.
+fn name_changed_paths(client: &mut ControlClient, what: &LogCommand, entries: &mut [LogEntry]) {
+    let mut commits = Vec::from_iter(entries.iter_mut().filter(|entry| entry.path.is_none()));
+    for batch in commits.chunks_mut(DESCRIBED_AT_ONCE) {
+        let Ok(lines) = client.call(&DescribeCommitsCommand {
+            volume: what.volume.clone(),
+            below: what.path.clone().unwrap_or_default(),
+            ids: batch.iter().map(|entry| entry.id.clone()).collect(),
+        }) else {
+            return;
+        };
+        for (entry, line) in batch.iter_mut().zip(lines) {
+            if let Some(line) = line {
+                entry.summary = line;
+            }
+        }
+    }
 }
 
 pub(super) fn print_change(done: &ChangeReport, verb: &str) -> CommandResult<()> {
@@ -136,7 +159,7 @@ pub(super) fn warn_of_clocks<'a>(
 #[derive(Debug, Args)]
 #[command(override_usage = "cellfs diff [OPTIONS] [FROM [TO]] <PATH>")]
 pub(super) struct DiffArgs {
-    /// A file or directory, after up to two states: a time, commit, branch or tag, such as yesterday, 10min,
+    /// A file or directory, after up to two states: a time, commit, branch or tag, such as previous, yesterday, 10min,
     /// 2026-11-21T10:00+01:00 or 1a2b3c4d
     #[arg(value_name = "PATH", required = true, num_args = 1..=3)]
     words: Vec<PathBuf>,
@@ -171,7 +194,13 @@ pub(super) fn diff(args: &DiffArgs) -> CommandResult<()> {
         },
         _ => find_last_change(&mut client, of)?,
     };
-    let compared = client.call(&command)?;
+    let compared = match client.call(&command) {
+        Err(failure) if command.a == PREVIOUS && failure.what.contains(UNKNOWN_STATE) => {
+            let a = find_last_change(&mut client, command.of.clone())?.a;
+            client.call(&DiffCommand { a, ..command })?
+        }
+        outcome => outcome?,
+    };
     let _scratch = ScratchDirGuard(compared.dir.clone());
     if compared.paths.is_empty() {
         print_note("The content is the same in both states.");

@@ -14,7 +14,6 @@ use clap::Args;
 
 use super::args::{OutputArgs, VolumeArgs};
 use super::output::{TextTable, print_json, print_line, print_note, sanitize, short_id};
-use super::paths::quoted;
 use super::status::{ask_for_overview, describe_sole_copies};
 use super::volume_paths::{PathArgs, resolve_path};
 
@@ -72,13 +71,6 @@ pub(super) fn sync(args: &SyncArgs) -> CommandResult<()> {
     } else if report.reached {
         let nodes = format_count(report.nodes as u64, "node", "nodes");
         print_line(format!("durable on {} of {nodes}", report.durable))?;
-    }
-    if report.nodes < hosts && !args.show.json {
-        print_note(format!(
-            "Small files go to all {hosts} nodes. This counts only the nodes that are to keep a large file, \
-             and its other copies stay until those have it. See: cellfs info {}",
-            quoted(path)
-        ));
     }
     if report.reached && args.path.is_none() && hosts > 1 && !args.show.json {
         // The level counts only the nodes that are to keep something, so status has the last word.

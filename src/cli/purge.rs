@@ -2,7 +2,8 @@
 
 use std::path::PathBuf;
 
-use cellfs_base::readable::format_bytes;
+use cellfs_base::path::VolumePath;
+use cellfs_base::readable::{format_bytes, format_names};
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_services::retention::commands::PurgeCommand;
 use cellfs_services::retention::reports::{ListedPurge, PurgeReport};
@@ -11,8 +12,8 @@ use clap::Args;
 use super::args::{OutputArgs, VolumeArgs};
 use super::history::warn_of_clocks;
 use super::output::{
-    TextTable, confirm, format_time, print_json, print_line, print_omitted, print_raw, sanitize,
-    short_id,
+    TextTable, confirm, format_time, print_json, print_line, print_note, print_omitted, print_raw,
+    sanitize, short_id,
 };
 use super::volume_paths::resolve_target;
 
@@ -91,7 +92,30 @@ pub(super) fn run(args: &PurgeArgs) -> CommandResult<()> {
     if args.path.is_none() && report.purges.is_empty() {
         return print_line(format!("volume {} has no purges", report.volume));
     }
-    print_progress(&report)
+    print_progress(&report)?;
+    if removes && args.before.is_none() && args.at.is_none() {
+        warn_of_replacements(&report, request.path.as_ref());
+    }
+    Ok(())
+}
+
+/// Warns that the purge of a whole path also takes what is written there by a node that has not heard of it.
+fn warn_of_replacements(report: &PurgeReport, path: Option<&VolumePath>) {
+    let purges = report
+        .purges
+        .iter()
+        .filter(|purge| Some(&purge.path) == path);
+    let Some(purge) = purges.max_by_key(|purge| purge.time) else {
+        return;
+    };
+    let away = Vec::from_iter(purge.nodes.iter().filter(|node| node.state == "away"));
+    if !away.is_empty() {
+        print_note(format!(
+            "Warning: the purge also removes what is written at {} on {} before the purge arrives there.",
+            purge.path,
+            format_names(away.iter().map(|node| &node.name))
+        ));
+    }
 }
 
 fn print_selection(report: &PurgeReport) -> CommandResult<()> {

@@ -59,7 +59,7 @@ impl GitCommit {
     }
 
     /// Returns the first line of the message.
-    pub(crate) fn subject(&self) -> String {
+    pub fn subject(&self) -> String {
         text_before(&self.message, b'\n')
     }
 

@@ -611,10 +611,11 @@ fn root_inode() -> VolumeInode {
         links: 0,
         xattrs: BTreeMap::new(),
     };
-    VolumeInode {
-        lookups: 1,
-        ..VolumeInode::new(ROOT_INO, shown)
-    }
+    let mut root = VolumeInode::new(ROOT_INO, shown);
+    root.lookups = 1;
+    // The record of the root has no time until the first write.
+    root.attr.mtime = cellfs_base::clock::now_ns();
+    root
 }
 
 /// Returns the null object id, which means no content.

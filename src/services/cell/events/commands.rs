@@ -30,8 +30,25 @@ pub struct EventQuery {
 }
 command!(EventQuery, "events" => EventPage, ENDS_WITH_CLIENT);
 
+/// Asks what entries of `cellfs log` have changed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DescribeCommitsCommand {
+    /// The volume. Defaults to the node's volume.
+    pub volume: Option<VolumeName>,
+    /// Only changes at or below this path count.
+    pub below: VolumePath,
+    /// The ids of the entries.
+    pub ids: Vec<String>,
+}
+command!(DescribeCommitsCommand, "describe-commits" => Vec<Option<String>>, NO_TIMEOUT);
+
 impl EventService {
     pub(crate) fn serve_commands(self: &Arc<Self>, table: &mut CommandTable) {
+        table.add_blocking(self, |this, command: DescribeCommitsCommand| {
+            let volume = this.volumes.require(command.volume)?;
+            let describe = |id: &String| this.summarize_version(&volume, id, &command.below);
+            Ok(command.ids.iter().map(describe).collect())
+        });
         table.add(
             self,
             |this, query| async move { this.watch_events(query).await },

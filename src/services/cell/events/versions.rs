@@ -4,8 +4,9 @@
 //! Threads: any that may block.
 
 use cellfs_base::access::AccessGrant;
+use cellfs_base::id::Oid;
 use cellfs_base::path::VolumePath;
-use cellfs_model::record::commit;
+use cellfs_model::record::{commit, git_commit};
 use cellfs_volume::Volume;
 use cellfs_volume::fs::history_tip;
 
@@ -30,7 +31,63 @@ pub struct VersionChanges {
     pub is_truncated: bool,
 }
 
+/// The most paths that a summary names for each kind of change.
+const NAMED_PATHS_MAX: usize = 2;
+
+impl VersionChanges {
+    /// Describes the changes in one line, such as `created a, b and 3 more; deleted c`.
+    fn summarize(&self) -> String {
+        // The files of a new or deleted directory say more than the directory.
+        let has_files = self.paths.iter().any(|path| path.kind != "directory");
+        let verbs = [
+            ("created", "created"),
+            ("modified", "edited"),
+            ("deleted", "deleted"),
+            ("attributes", "changed the attributes of"),
+        ];
+        let mut parts = Vec::new();
+        for (change, verb) in verbs {
+            let paths = self.paths.iter().filter(|path| path.change == change);
+            let paths = Vec::from_iter(paths.filter(|path| !has_files || path.kind != "directory"));
+            let named = paths.iter().take(NAMED_PATHS_MAX).map(|changed| {
+                let slash = if changed.kind == "directory" { "/" } else { "" };
+                format!("{}{slash}", changed.path)
+            });
+            let named = Vec::from_iter(named).join(", ");
+            let bound = if self.is_truncated { "over " } else { "" };
+            match paths.len().saturating_sub(NAMED_PATHS_MAX) {
+                _ if paths.is_empty() => {}
+                0 => parts.push(format!("{verb} {named}")),
+                more => parts.push(format!("{verb} {named} and {bound}{more} more")),
+            }
+        }
+        parts.join("; ")
+    }
+}
+
 impl EventService {
+    /// Describes in one line what a version has changed. A pushed commit keeps its subject.
+    pub(super) fn summarize_version(
+        &self,
+        volume: &Volume,
+        id: &str,
+        below: &VolumePath,
+    ) -> Option<String> {
+        let summary = self.describe_version(volume, id, below, None)?.summarize();
+        let id = Oid::from_hex(id.as_bytes()).ok()?;
+        if self
+            .volumes
+            .history(volume)
+            .content_time(&id)
+            .ok()?
+            .is_some()
+        {
+            return Some(summary);
+        }
+        let pushed = git_commit::read(&**volume.repo(), &id).ok()?;
+        Some(format!("{summary}: {}", pushed.subject()))
+    }
+
     /// Returns what the version `id` of `cellfs log` has changed at or below a path. Returns `None`
     /// if the reader may see no such change, or if the state before the version is unknown.
     pub fn describe_version(
