@@ -1,6 +1,7 @@
 //! Tests of tokens, read-only members and `--before-accept`, with curl and git as clients.
 
 mod before_accept;
+mod links;
 mod read_only;
 mod scope;
 mod tokens;

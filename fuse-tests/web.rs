@@ -1,5 +1,5 @@
-//! Drives the web page in headless Chromium against three mounted nodes. `web/page.test.js` has
-//! the steps; this file builds the cell that they expect.
+//! Drives the web page in headless Chromium against mounted nodes. The scripts in `web` have
+//! the steps; this file builds the cells that they expect.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -7,7 +7,9 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::process::Command;
 
-use crate::harness::{SOON, TestCluster, free_port, program, run, tool, wait_converged};
+use crate::harness::{
+    RunningNode, SOON, TestCluster, free_port, program, run, tool, wait_converged,
+};
 
 #[needs::fuse]
 #[test]
@@ -38,7 +40,24 @@ fn page_works_in_a_browser() {
     }
     wait_converged(&nodes, "cell", SOON);
 
-    let describe = |node: &&crate::harness::RunningNode| {
+    run_script(&lab, &nodes, "page.test.js");
+}
+
+#[needs::fuse]
+#[test]
+fn pictures_archives_and_links_work_in_a_browser() {
+    let lab = TestCluster::new();
+    let laptop = lab.first("laptop");
+    let desktop = lab
+        .node("desktop")
+        .join(&laptop.invite(1))
+        .args(["--tls-self-signed"])
+        .start();
+    run_script(&lab, &[&laptop, &desktop], "files.test.js");
+}
+
+fn run_script(lab: &TestCluster, nodes: &[&RunningNode], name: &str) {
+    let describe = |node: &&RunningNode| {
         let paths = serde_json::json!({ "state": node.state(), "dir": node.dir() });
         (node.name().to_owned(), paths)
     };
@@ -52,7 +71,9 @@ fn page_works_in_a_browser() {
     // `packaging/setup.sh` links the linter from the directory with the npm packages.
     let link = fs::read_link(tool("cellfs-biome")).unwrap();
     let packages = link.ancestors().nth(2).unwrap();
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuse-tests/web/page.test.js");
+    let script = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("fuse-tests/web")
+        .join(name);
     let mut node = Command::new(tool("node"));
     node.arg(script).env("NODE_PATH", packages);
     println!("{}", run(node.env("CELLFS_TEST_CELL", cell.to_string())));

@@ -226,7 +226,7 @@ fn a_rollback_on_the_server_reaches_every_folder() {
 #[test]
 fn a_chain_with_two_forwarding_members_breaks_no_property() {
     const OPENING: &str = "join n2 none; settle; join n3 none; settle; join n4 share; settle;
-        write n1 a/1 large; sync n1 a/1 all; replicas n4 2; push n4 b/1 large; put n4 b/2 large all;
+        write n1 a/1 large; sync n1 a/1 all; replicas n4 2; push n4 b/1 large; put n4 b/2 large all; share n4 a/1;
         add n1 large command; settle; purge n4 a/1 whole; write-and-kill n4 top large; start n4; settle";
     // These features can cut the chain, and the checks take running nodes for reachable.
     const CUTTING: [&str; 4] = ["members", "losses", "outages", "links"];

@@ -14,7 +14,7 @@ cd "$(dirname "$0")/.."
 
 to_test=(faketime openssl python3 diffutils rsync strace iproute2 nftables systemd procps libacl1-dev
     acl attr make binutils tar stress-ng git-lfs python3-venv shellcheck openssh-client sshfs rclone restic
-    lftp socat openssh-sftp-server tinyproxy-bin miniupnpd-nftables chromium)
+    lftp socat unzip openssh-sftp-server tinyproxy-bin miniupnpd-nftables chromium)
 
 # Debian 12 has promtool only in the package of the Prometheus server, which starts a service.
 promtool_alone() (

@@ -51,6 +51,7 @@ mod restart;
 mod retention;
 mod secret;
 mod service;
+mod share;
 mod shell_files;
 mod spellings;
 mod ssh;
@@ -119,6 +120,9 @@ enum CliCommand {
     Info(info::InfoArgs),
     /// Wait until your changes are on the other nodes
     Sync(levels::SyncArgs),
+    /// Print a link that gives someone a file or directory
+    #[command(after_help = help::SHARE_EXAMPLES)]
+    Share(share::ShareArgs),
     /// Make the locks in a directory hold across all nodes
     Order(order::OrderArgs),
     /// List the changes of a folder or a file, newest first
@@ -199,6 +203,7 @@ impl CliCommand {
             Self::Config(a) => config::run(a),
             Self::Info(a) => info::run(&a),
             Self::Sync(a) => levels::sync(&a),
+            Self::Share(a) => share::run(&a),
             Self::Order(a) => order::run(a),
             Self::Log(a) => history::log(&a),
             Self::Diff(a) => history::diff(&a),

@@ -53,7 +53,9 @@ fn kubo_survives_a_lost_node_and_frees_its_space() {
     let folder = nodes[0].dir().display().to_string();
     let state = nodes[0].state().to_owned();
     let shell = |script: &str| {
-        let script = format!("{PRELUDE}{}", script.replace("/mnt/cell", &folder));
+        // The first volume of the cell stands for the volume that the page creates.
+        let script = script.replace("--volume ipfs", "--volume cell");
+        let script = format!("{PRELUDE}{}", script.replace("/mnt/ipfs", &folder));
         let mut bash = Command::new("bash");
         bash.args(["-euxo", "pipefail", "-c", &script])
             .current_dir(&home)
@@ -87,7 +89,7 @@ fn kubo_survives_a_lost_node_and_frees_its_space() {
         for it in one two; do cellfs object remove "$(cellfs object add $it)"; done
     "#,
     );
-    let blocks: u64 = shell("find /mnt/cell/blocks -name '*.data' | wc -l")
+    let blocks: u64 = shell("find /mnt/ipfs/blocks -name '*.data' | wc -l")
         .trim()
         .parse()
         .expect("a number");

@@ -70,7 +70,7 @@ function untilFile(node, name, content) {
 /** Opens a page with cookies of its own. */
 async function newPage(javaScriptEnabled = true) {
   browser ??= chromium.launch({ executablePath: cell.chromium, args: ["--disable-gpu", "--disable-quic"] });
-  const context = await (await browser).newContext({ viewport: DESKTOP, locale: "en-GB", javaScriptEnabled });
+  const context = await (await browser).newContext({ viewport: DESKTOP, locale: "en-GB", javaScriptEnabled, ignoreHTTPSErrors: true });
   context.setDefaultTimeout(SOON);
   context.on("dialog", (dialog) => {
     incidents.push(`dialog: ${dialog.message()}`);
@@ -78,7 +78,7 @@ async function newPage(javaScriptEnabled = true) {
   });
   context.on("weberror", (it) => incidents.push(String(it.error())));
   context.on("console", (it) => it.text().includes("Content Security Policy") && incidents.push(it.text()));
-  context.on("request", (it) => new URL(it.url()).hostname === "127.0.0.1" || incidents.push(it.url()));
+  context.on("request", (it) => ["127.0.0.1", ""].includes(new URL(it.url()).hostname) || incidents.push(it.url()));
   return context.newPage();
 }
 
@@ -128,4 +128,19 @@ async function closeBrowser() {
   await (await browser)?.close();
 }
 
-module.exports = { at, cell, cli, closeBrowser, follow, go, incidents, inspect, newPage, until, untilFile };
+/**
+ * Drops a file on a page.
+ * @param {Page} page
+ * @param {string} name
+ * @param {string} content
+ */
+async function dropOn(page, name, content) {
+  const dataTransfer = await page.evaluateHandle(([name, content]) => {
+    const transfer = new DataTransfer();
+    transfer.items.add(new File([content], name));
+    return transfer;
+  }, [name, content]);
+  await page.dispatchEvent("main", "drop", { dataTransfer });
+}
+
+module.exports = { at, cell, cli, closeBrowser, dropOn, follow, go, incidents, inspect, newPage, until, untilFile };

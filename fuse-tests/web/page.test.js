@@ -4,13 +4,14 @@ const assert = require("node:assert/strict");
 const { spawn } = require("node:child_process");
 const fs = require("node:fs");
 const { after, afterEach, test } = require("node:test");
-const { at, cell, cli, closeBrowser, follow, go, incidents, inspect, newPage, until, untilFile } = require("./browser.js");
+const { at, cell, cli, closeBrowser, dropOn, follow, go, incidents, inspect, newPage, until, untilFile } = require("./browser.js");
 
 /** @type {import("playwright-core").Page} */
 let page;
 const button = (/** @type {string} */ name, on = page) => on.getByRole("button", { name, exact: true });
 const link = (/** @type {string} */ name, on = page) => on.getByRole("link", { name, exact: true });
 const sees = (/** @type {string | RegExp} */ text, on = page) => on.getByText(text).first().waitFor();
+const drop = (/** @type {string} */ name, /** @type {string} */ content, on = page) => dropOn(on, name, content);
 const mainText = (on = page) => on.locator("main").innerText();
 
 /**
@@ -30,19 +31,6 @@ async function signIn(token, withScript = true) {
   await guest.getByLabel("Or enter a token").fill(token);
   await follow(button("Sign in", guest));
   return guest;
-}
-
-/**
- * @param {string} name
- * @param {string} content
- */
-async function drop(name, content, on = page) {
-  const dataTransfer = await on.evaluateHandle(([name, content]) => {
-    const transfer = new DataTransfer();
-    transfer.items.add(new File([content], name));
-    return transfer;
-  }, [name, content]);
-  await on.dispatchEvent("main", "drop", { dataTransfer });
 }
 
 after(closeBrowser);

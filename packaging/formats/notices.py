@@ -30,6 +30,7 @@ def main() -> None:
             if path.is_file() and path.name.lower().startswith(LICENSE_FILES):
                 text = path.read_text(errors="replace").strip()
                 crates_by_text[text].append(f"{name} {version}")
+    print("\nThis software is based in part on the work of the Independent JPEG Group.")
     for text, crates in crates_by_text.items():
         print(f"\n==== {', '.join(crates)}\n\n{text}")
 

@@ -20,6 +20,17 @@ pub enum AccessRights {
     Admin,
 }
 
+/// What a token withholds or adds, beyond its rights and its path.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TokenTerms {
+    /// The token shows only the present: no history, git, events or objects.
+    pub present_only: bool,
+    /// The token comes from `cellfs share`, and is also accepted as part of an address.
+    pub link: bool,
+    /// The bytes that the holder of a link may add in new files, on all nodes together.
+    pub upload_bytes: Option<u64>,
+}
+
 /// The permissions of a valid token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AccessGrant {
@@ -31,6 +42,8 @@ pub struct AccessGrant {
     pub volume: Option<VolumeName>,
     /// The file or directory that the token is confined to. The root confines nothing.
     pub path: VolumePath,
+    /// The further terms of a named token.
+    pub terms: TokenTerms,
     /// Whether the token comes from `cellfs token create` rather than from `cellfs volume url`.
     pub is_named: bool,
     /// Whether this node is a read-only member, which lowers the rights of every token to reading.
@@ -46,6 +59,7 @@ impl AccessGrant {
             rights,
             volume: None,
             path: VolumePath::default(),
+            terms: TokenTerms::default(),
             is_named: false,
             is_node_read_only: false,
         }
@@ -72,7 +86,21 @@ impl AccessGrant {
     /// name volumes and files, need such a grant.
     #[must_use]
     pub fn is_unscoped(&self) -> bool {
-        self.volume.is_none() && self.path.is_root()
+        self.volume.is_none() && self.path.is_root() && !self.terms.present_only
+    }
+
+    /// Checks that the grant shows more than the present files.
+    ///
+    /// # Errors
+    /// Returns the refusal.
+    pub fn require_history(&self) -> Result<(), String> {
+        if self.terms.present_only {
+            return Err(
+                "this token shows only the present files, and no history, git, events or objects"
+                    .to_owned(),
+            );
+        }
+        Ok(())
     }
 
     /// Checks that the grant covers all of a volume, as git and git-lfs require.
@@ -80,6 +108,7 @@ impl AccessGrant {
     /// # Errors
     /// Returns the refusal, which is the same whether or not the volume exists.
     pub fn require_whole_volume(&self, volume: &VolumeName) -> Result<(), String> {
+        self.require_history()?;
         let why = if self.covers(volume, &self.path) {
             if self.path.is_root() {
                 return Ok(());
@@ -98,6 +127,8 @@ impl AccessGrant {
     pub fn write_hint(&self) -> &'static str {
         if self.is_node_read_only {
             "this node is a read-only member; write to another node"
+        } else if self.terms.upload_bytes.is_some() {
+            "a link takes only new files: `curl -T FILE LINK`"
         } else if self.is_named {
             "`cellfs token create NAME --rights write` prints a token that may write"
         } else {

@@ -97,6 +97,8 @@ pub struct TlsFiles {
     pub cert: PathBuf,
     /// The private key.
     pub key: PathBuf,
+    /// Whether the node makes and renews both files itself.
+    pub is_self_signed: bool,
 }
 
 /// The validated options of a node. Paths are absolute, and TLS files come in pairs.
@@ -208,6 +210,7 @@ impl ConfigLayer {
             listen: self.listen.or(below.listen),
             tls_cert: self.tls_cert.or(below.tls_cert),
             tls_key: self.tls_key.or(below.tls_key),
+            tls_self_signed: self.tls_self_signed.or(below.tls_self_signed),
             plain_http: self.plain_http.or(below.plain_http),
             public_url: self.public_url.or(below.public_url),
             trusted_proxy: self.trusted_proxy.or(below.trusted_proxy),
@@ -258,12 +261,18 @@ impl ConfigLayer {
             limit_local: self.limit_local.unwrap_or(false),
         };
         let volume = self.volume.unwrap_or_else(|| VOLUME.to_owned());
+        let state = resolve_path("--state", self.state.unwrap_or_else(paths::default_state))?;
         let tls = match (self.tls_cert, self.tls_key) {
             (Some(cert), Some(key)) => Some(TlsFiles {
                 cert: resolve_path("--tls-cert", cert)?,
                 key: resolve_path("--tls-key", key)?,
+                is_self_signed: false,
             }),
-            (None, None) => None,
+            (None, None) => (self.tls_self_signed == Some(true)).then(|| TlsFiles {
+                cert: state.join("tls-cert.pem"),
+                key: state.join("tls-key.pem"),
+                is_self_signed: true,
+            }),
             (Some(_), None) => return Err(ConfigError::HalfTls("tls-cert", "tls-key")),
             (None, Some(_)) => return Err(ConfigError::HalfTls("tls-key", "tls-cert")),
         };
@@ -290,7 +299,7 @@ impl ConfigLayer {
                 let why = "a volume's name has letters, digits, '.', '_' and '-', at most 100";
                 bad_value("--volume", &volume, why)
             })?,
-            state: resolve_path("--state", self.state.unwrap_or_else(paths::default_state))?,
+            state,
             listen: parse_listen(
                 "--listen",
                 self.listen.as_deref().unwrap_or("").trim(),

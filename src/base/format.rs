@@ -44,8 +44,8 @@ pub const RETENTION: u8 = 1;
 pub const REMOVALS: u8 = 1;
 /// What an interrupted fetch has received. Stored as the first byte of the file.
 pub const UNFINISHED: u8 = 1;
-/// Named tokens. Stored as the first byte of a setting's value.
-pub const TOKENS: u8 = 1;
+/// Named tokens. Stored as the first byte of a setting's value. A token without restrictions has version 1.
+pub const TOKENS: u8 = 2;
 /// The SSH keys of tokens. Stored as the first byte of a setting's value.
 pub const SSH_KEYS: u8 = 1;
 /// The earlier versions that a folder shows while content arrives. Stored as the first byte of the file.

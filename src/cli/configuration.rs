@@ -113,6 +113,10 @@ pub(super) struct NetworkArgs {
     /// Private key of the HTTP port, PEM
     #[arg(long, value_name = "FILE", env = "CELLFS_TLS_KEY")]
     tls_key: Option<PathBuf>,
+    /// Let other machines open links and the web page, with a certificate that the node makes itself
+    #[arg(long, env = "CELLFS_TLS_SELF_SIGNED", value_name = "BOOL", num_args = 0..=1,
+          require_equals = true, default_missing_value = "true")]
+    tls_self_signed: Option<bool>,
     /// Let other machines use git, HTTP and the web page without TLS; tokens are sent unencrypted
     #[arg(long, env = "CELLFS_PLAIN_HTTP", value_name = "BOOL", num_args = 0..=1,
           require_equals = true, default_missing_value = "true")]
@@ -332,6 +336,7 @@ impl NodeArgs {
             listen: self.network.listen.clone(),
             tls_cert: self.network.tls_cert.clone(),
             tls_key: self.network.tls_key.clone(),
+            tls_self_signed: self.network.tls_self_signed,
             plain_http: self.network.plain_http,
             public_url: self.network.public_url.clone(),
             trusted_proxy: list(&self.network.trusted_proxy),

@@ -18,7 +18,7 @@ const GROUPS: [(&str, &[&str]); 3] = [
         &[
             "info",
             "sync",
-            "order",
+            "share",
             "log",
             "diff",
             "deleted",
@@ -49,6 +49,14 @@ pub(super) const CONFIG_EXAMPLES: &str = "Examples:
 
 pub(super) const INVITE_EXAMPLES: &str = "On the other machine, install cellfs and run:
   cellfs mount ~/cell --join TICKET";
+
+pub(super) const SHARE_EXAMPLES: &str = "Examples:
+  cellfs share offer.pdf                A link that works for 7 days
+  cellfs share photos --expires 30d     A directory, to browse or to download as an archive
+  cellfs share inbox --upload 2G        The guest may also add files
+  cellfs token list                     List the links; `cellfs token remove NAME` revokes one
+
+A link shows only the present content, and no files that .gitignore names.";
 
 pub(super) const DIFF_EXAMPLES: &str = "Examples:
   cellfs diff notes.txt                         The last change

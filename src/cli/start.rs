@@ -121,7 +121,7 @@ fn start(
     } = args.settings(dir, mount)?;
     if let Ok(held) = std::env::var(CHECKS_SETTINGS) {
         restart::check_addresses(&options, &held)?;
-        if let Some(files) = &options.tls {
+        if let Some(files) = options.tls.as_ref().filter(|files| !files.is_self_signed) {
             http::load_tls(&files.cert, &files.key)?;
         }
         return print_raw(serde_json::json!([options.mount, options.mount.level]));

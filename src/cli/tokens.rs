@@ -2,10 +2,12 @@
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
 
 use cellfs_base::access::{AccessGrant, AccessRights};
 use cellfs_base::duration;
 use cellfs_base::path::VolumePath;
+use cellfs_base::readable::format_bytes;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_services::tokens::commands::{
     ListTokensCommand, NewTokenCommand, RevokeTokenCommand, TokenResponse, TokenSummary,
@@ -17,14 +19,15 @@ use super::args::{OutputArgs, VolumeArgs};
 use super::output::{
     TextTable, format_time, or_text, print_json, print_json_list, print_line, print_note,
 };
+use super::volume_paths::resolve_in_folder;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum TokenSubcommand {
     /// Create a token for HTTP, git and git-lfs on all nodes, and print it once
     Create(NewTokenArgs),
-    /// List the tokens, without their secrets
+    /// List the tokens and links, without their secrets
     List(OutputArgs),
-    /// Revoke a token on all nodes
+    /// Revoke a token or a link on all nodes
     #[command(aliases = ["revoke", "rm", "delete"])]
     Remove {
         /// The token's name
@@ -46,9 +49,12 @@ pub(super) struct NewTokenArgs {
     /// Make the token valid for every volume, instead of --volume
     #[arg(long)]
     all_volumes: bool,
-    /// Confine the token to this file or directory, given from the root of the volume
+    /// Confine the token to this file or directory: from the root of the volume, or a path in a mounted folder
     #[arg(long, default_value = "/")]
     path: OsString,
+    /// Show only the present files: no history, git, events or objects
+    #[arg(long)]
+    present_only: bool,
     /// Lifetime of the token: 10min, 24h, 30d, never
     #[arg(long, value_name = "DURATION", default_value = "never")]
     expires: String,
@@ -79,11 +85,6 @@ impl NewTokenArgs {
         let path = VolumePath::new(self.path.as_bytes()).map_err(|why| {
             CommandError::usage(format!("--path: {why}")).hint("for example: --path /docs")
         })?;
-        let expires = (self.expires != "never").then(|| duration::parse(&self.expires));
-        let expires_s = expires.transpose().map_err(|why| {
-            CommandError::usage(format!("--expires {}: {why}", self.expires))
-                .hint("for example: --expires 30d, --expires never")
-        })?;
         Ok(NewTokenCommand {
             name: self.name.clone(),
             rights: match self.rights {
@@ -94,9 +95,19 @@ impl NewTokenArgs {
             volume,
             all_volumes: self.all_volumes,
             path,
-            expires_s,
+            expires_s: parse_lifetime(&self.expires)?,
+            present_only: self.present_only,
         })
     }
+}
+
+/// Parses the value of `--expires` into seconds.
+pub(super) fn parse_lifetime(text: &str) -> CommandResult<Option<u64>> {
+    let seconds = (text != "never").then(|| duration::parse(text));
+    seconds.transpose().map_err(|why| {
+        CommandError::usage(format!("--expires {text}: {why}"))
+            .hint("for example: --expires 30d, --expires never")
+    })
 }
 
 pub(super) fn run(command: TokenSubcommand) -> CommandResult<()> {
@@ -107,13 +118,23 @@ pub(super) fn run(command: TokenSubcommand) -> CommandResult<()> {
     }
 }
 
-fn changed_token(response: &TokenResponse) -> CommandResult<&TokenSummary> {
+pub(super) fn changed_token(response: &TokenResponse) -> CommandResult<&TokenSummary> {
     let token = response.tokens.first();
     token.ok_or_else(|| CommandError::bug("the node's response names no token"))
 }
 
 fn create(args: &NewTokenArgs) -> CommandResult<()> {
-    let response = args.show.call(&args.to_command()?)?;
+    let mut command = args.to_command()?;
+    let mut client = args.show.connect()?;
+    if !command.all_volumes
+        && !command.path.is_root()
+        && let Some(found) = resolve_in_folder(&mut client, Path::new(&args.path), &args.volume)?
+    {
+        print_note(format!("the token is for /{} in the volume", found.path));
+        command.volume = found.volume;
+        command.path = found.path;
+    }
+    let response = client.call(&command)?;
     let token = changed_token(&response)?;
     if response.is_scope_missing {
         let volume = or_text(token.volume.as_ref(), "*");
@@ -140,10 +161,24 @@ fn revoke(name: String, show: &OutputArgs) -> CommandResult<()> {
     show.print(&report, |_| print_line(format!("revoked {name}")))
 }
 
-fn note_members(names: &[String], consequence: &str) {
+pub(super) fn note_members(names: &[String], consequence: &str) {
     if !names.is_empty() {
         let names = names.join(", ");
         print_note(format!("not confirmed by {names}: {consequence}"));
+    }
+}
+
+fn describe_rights(token: &TokenSummary) -> String {
+    let rights = format!("{:?}", token.rights).to_lowercase();
+    let terms = token.terms.unwrap_or_default();
+    match terms.upload_bytes {
+        Some(limit) => {
+            let used = format_bytes(token.uploaded_bytes.unwrap_or(0));
+            format!("link, {used} of {} uploaded", format_bytes(limit))
+        }
+        None if terms.link => "link".to_owned(),
+        None if terms.present_only => format!("{rights}, present only"),
+        None => rights,
     }
 }
 
@@ -154,7 +189,7 @@ fn list(show: &OutputArgs) -> CommandResult<()> {
     }
     TextTable::new(&tokens)
         .column("NAME", |row| &row.name)
-        .column("RIGHTS", |row| format!("{:?}", row.rights).to_lowercase())
+        .column("RIGHTS", describe_rights)
         .column("VOLUME", |row| {
             or_text(row.volume_name.as_ref().or(row.volume.as_ref()), "*")
         })

@@ -87,6 +87,30 @@ pub(super) fn resolve_path(
     Ok(PathRequest { volume, path })
 }
 
+/// For an argument that starts at the volume's root, finds what it names as a path in a mounted folder instead.
+/// Returns nothing if the argument also names something from the root, which keeps its meaning.
+pub(super) fn resolve_in_folder(
+    client: &mut ControlClient,
+    path: &Path,
+    volume: &VolumeArgs,
+) -> CommandResult<Option<PathRequest>> {
+    let mounts = client.call(&StatusCommand)?.mounts;
+    let Ok((Some(mounted), found)) = in_volume(path, &mounts) else {
+        return Ok(None);
+    };
+    let from_root = path.strip_prefix("/").unwrap_or(path);
+    let exists_from_root = mounts
+        .iter()
+        .any(|mount| mount.dir.join(from_root).symlink_metadata().is_ok());
+    let is_meant = path.is_absolute() || path.symlink_metadata().is_ok();
+    let is_other_volume = volume.name()?.is_some_and(|named| named != mounted);
+    let request = PathRequest {
+        volume: Some(mounted),
+        path: found,
+    };
+    Ok((is_meant && !exists_from_root && !is_other_volume).then_some(request))
+}
+
 /// Returns the volume for a command without a path: that of `--volume`, or else of the current directory.
 pub(super) fn select_volume(
     client: &mut ControlClient,

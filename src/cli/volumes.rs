@@ -17,6 +17,7 @@ use clap::{Args, Subcommand};
 
 use super::args::{OutputArgs, StateArgs, VolumeArgs};
 use super::output::{TextTable, confirm, print_json, print_json_list, print_line, print_note};
+use super::web::warn_if_refused;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum VolumeSubcommand {
@@ -272,9 +273,19 @@ pub(super) struct UrlArgs {
 }
 
 pub(super) fn url(args: UrlArgs) -> CommandResult<()> {
-    print_line(args.state.connect()?.call(&UrlCommand {
+    let url = args.state.call(&UrlCommand {
         volume: args.volume.name()?,
         write: args.write,
-        host: args.host,
-    })?)
+        host: args.host.clone(),
+    })?;
+    print_line(&url)?;
+    let reach = warn_if_refused(&args.state, args.host);
+    if reach.is_some_and(|reach| reach.self_signed) && url.starts_with("https:") {
+        let certificate = args.state.dir().join("tls-cert.pem");
+        print_note(format!(
+            "The certificate is self-signed. Copy {} to the client, and run git with -c http.sslCAInfo=COPY.",
+            certificate.display()
+        ));
+    }
+    Ok(())
 }

@@ -35,6 +35,7 @@ use tokio::sync::Semaphore;
 pub(crate) use self::error::status_of;
 use self::error::{ApiError, ApiResult};
 pub(crate) use self::media_type::{OCTET_STREAM, is_utf8_text, media_type_of};
+pub(crate) use self::monitoring::method_label;
 use cellfs_base::config::NodeOptions;
 use cellfs_base::metrics::{self, OperationLabel};
 use cellfs_services::events::EventService;
@@ -161,7 +162,7 @@ impl HttpGateway for ApiGateway {
     async fn call(&self, request: Request<Incoming>, peer: HttpPeer) -> Response<ResponseBody> {
         let path = request.uri().path();
         let started = Instant::now();
-        let method = monitoring::method_label(request.method());
+        let method = method_label(request.method());
         let route = routes::find(path);
         let is_api = path.starts_with("/v1/");
         let result = if is_api || route.is_some() {

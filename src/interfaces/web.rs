@@ -4,7 +4,7 @@
 //! relative, so the page works below any prefix of a proxy. Other requests go to the API, which
 //! knows nothing of cookies.
 //!
-//! Invariants: only a `POST` from the page's own origin changes anything. Files go through the
+//! Invariants: only a `POST` from the page's own origin, or a `PUT` to a link, changes anything. Files go through the
 //! `Files` service with the session's credentials, and all else through the node's commands.
 
 mod address;
@@ -12,11 +12,13 @@ mod cell;
 mod conflicts;
 mod error;
 mod files;
+mod guest;
 mod history;
 mod layout;
 pub mod link;
 mod overview;
 mod policy;
+pub mod qr_code;
 mod request;
 mod routes;
 mod sessions;
@@ -32,11 +34,14 @@ use cellfs_base::config::NodeOptions;
 use cellfs_base::metrics::{self, OperationLabel};
 use cellfs_control::table::CommandTable;
 use cellfs_services::events::EventService;
-use cellfs_services::files::Files;
+use cellfs_services::files::{Files, GuestUploads};
 use cellfs_services::tokens::TokenService;
+use cellfs_services::tokens::links::LINK_PREFIX;
+use cellfs_services::tokens::named::SECRET_PREFIX;
 use cellfs_services::wiring::Services;
 use hyper::body::Incoming;
-use hyper::{Method, Request, Response, StatusCode, header};
+use hyper::{Method, Request, Response, StatusCode};
+use tokio::sync::Semaphore;
 
 use self::address::FormFields;
 use self::error::{PageError, PageResult};
@@ -49,6 +54,9 @@ use crate::http::{self, HttpGateway, HttpPeer, ResponseBody, build_response};
 const PREFIX: &str = "/-/";
 /// Stands in place of a session's key before a person has signed in.
 const NO_KEY: &str = "start";
+
+/// The longest form that a stranger may send.
+const SIGN_IN_BYTES_MAX: usize = 64 << 10;
 
 /// The name, the media type and the content of each file that the page loads.
 const ASSETS: [(&str, &str, &str); 3] = [
@@ -73,6 +81,11 @@ pub struct WebGateway {
     api: Arc<dyn HttpGateway>,
     options: Arc<NodeOptions>,
     files: Arc<Files>,
+    guests: Arc<GuestUploads>,
+    /// Limits the archives that are being packed.
+    archive_slots: Arc<Semaphore>,
+    /// Limits the photos that are being reduced.
+    thumbnail_slots: Arc<Semaphore>,
     events: Arc<EventService>,
     tokens: Arc<TokenService>,
     sessions: Arc<SessionTable>,
@@ -100,6 +113,9 @@ impl WebGateway {
             api,
             options: services.cell.options.clone(),
             files: services.files.clone(),
+            guests: services.guests.clone(),
+            archive_slots: Arc::new(Semaphore::new(files::archive::ARCHIVES_MAX)),
+            thumbnail_slots: Arc::new(Semaphore::new(files::thumbnail::DECODERS_MAX)),
             events: services.cell.events.clone(),
             tokens: services.cell.tokens.clone(),
             sessions,
@@ -114,6 +130,9 @@ impl WebGateway {
         request: Request<Incoming>,
         peer: HttpPeer,
     ) -> PageResult<Response<ResponseBody>> {
+        if request.uri().path().starts_with(LINK_PREFIX) {
+            return Ok(guest::serve_link(self, request, peer).await);
+        }
         let is_change = match *request.method() {
             Method::GET | Method::HEAD => false,
             Method::POST => true,
@@ -136,8 +155,15 @@ impl WebGateway {
         let mut fields = FormFields::parse(request.uri().query().unwrap_or_default().as_bytes());
         if is_change && page == "sign-in" {
             let (head, body) = request.into_parts();
-            fields.extend(read_form(body).await?);
+            fields.extend(read_form(body, SIGN_IN_BYTES_MAX).await?);
             return sign_in::submit(self, key, &fields, &head.headers, peer);
+        }
+
+        if key.starts_with(SECRET_PREFIX) {
+            return Ok(match guest::admit(self, key, fields) {
+                Ok(visit) => routes::answer(visit, page, request, peer).await,
+                Err(error) => layout::ended_link(&error),
+            });
         }
 
         let session = self.sessions.find(key, policy::cookies(request.headers()));
@@ -156,21 +182,18 @@ impl HttpGateway for WebGateway {
     async fn call(&self, request: Request<Incoming>, peer: HttpPeer) -> Response<ResponseBody> {
         let path = request.uri().path();
         let Some(rest) = path.strip_prefix(PREFIX).map(str::to_owned) else {
-            let accepted = request.headers().get(header::ACCEPT);
-            let is_browser =
-                accepted.is_some_and(|value| value.as_bytes().starts_with(b"text/html"));
-            return if path == "/" && is_browser {
+            return if path == "/" && layout::accepts_html(request.headers()) {
                 layout::redirect(format!(".{PREFIX}{NO_KEY}/"))
             } else {
                 self.api.call(request, peer).await
             };
         };
         let started = Instant::now();
-        let is_change = request.method() == Method::POST;
+        let method = crate::api::method_label(request.method());
         let served = Box::pin(self.serve(&rest, request, peer)).await;
         let mut response = served.unwrap_or_else(|error: PageError| layout::bare_error(&error));
         policy::protect(&mut response);
-        let method = if is_change { "POST" } else { "GET" };
+
         let label = OperationLabel::Http("/-/{page}", method, response.status().as_u16());
         metrics::record(label, started.elapsed());
         response

@@ -22,6 +22,7 @@
 mod backend;
 mod call;
 mod error;
+mod guest;
 mod hot_files;
 mod leader;
 mod link;
@@ -45,6 +46,7 @@ use tokio::time::Instant;
 use self::backend::FilesBackend;
 pub use self::call::{ClientCredentials, FilesCall, OldLeader};
 pub use self::error::{BATCH_CHANGES_MAX, CONTENT_BYTES_MAX, FilesError, FilesResult};
+pub use self::guest::{GuestEntry, GuestUploads};
 pub use self::leader::OldSenderHandler;
 use self::link::ForwardedOperation;
 pub use self::link::LeaderStream;
@@ -60,6 +62,7 @@ use cellfs_base::consistency::{ConsistencyDemand, ConsistencyLevel};
 use cellfs_base::id::VolumeName;
 use cellfs_base::path::VolumePath;
 use cellfs_base::thresholds::Thresholds;
+use cellfs_control::failure::CommandError;
 use cellfs_volume::fs::by_path::PathStatus;
 
 use crate::levels::reports::LocateReport;
@@ -105,11 +108,24 @@ impl Files {
             ClientCredentials::Missing => return Err(FilesError::NoToken),
             ClientCredentials::Token(token) => self.backend.authorize(token),
             ClientCredentials::Forwarded(vouched) => Some(vouched.0.clone()),
+            ClientCredentials::Guest(guest) => self
+                .backend
+                .authorize(&guest.0)
+                .map(guest::lend_write_rights),
         };
         match grant.ok_or(FilesError::InvalidToken)? {
             grant if grant.rights >= rights => Ok(grant),
             grant => Err(FilesError::ReadOnlyToken(grant.write_hint().to_owned())),
         }
+    }
+
+    /// Fails if the credentials show only the present files. Step 1 of whatever shows more.
+    pub fn check_history(&self, credentials: &ClientCredentials) -> FilesResult<()> {
+        let grant = self.authorize(credentials, AccessRights::Read)?;
+        grant.require_history().map_err(|why| {
+            let hint = "ask for a token from `cellfs token create NAME`, without --present-only";
+            CommandError::refused(why).hint(hint).into()
+        })
     }
 
     /// Step 1: like [`Self::authorize`], and the grant must cover each of the paths.
@@ -190,6 +206,9 @@ impl Files {
         path: VolumePath,
         at: Option<String>,
     ) -> FilesResult<PathStatus> {
+        if at.is_some() {
+            self.check_history(&call.credentials)?;
+        }
         let subject = FilesSubject::Path(&path);
         let grant = self.admit_read(call, subject).await?;
         match self.find_leader(call, &grant, &[subject], None).await? {
@@ -212,16 +231,27 @@ impl Files {
         call: &mut FilesCall,
         target: ReadTarget,
     ) -> FilesResult<PathContents> {
+        if !matches!(target, ReadTarget::Path { at: None, .. }) {
+            self.check_history(&call.credentials)?;
+        }
         let subject = target.subject();
         let grant = self.admit_read(call, subject).await?;
-        match self.find_leader(call, &grant, &[subject], None).await? {
+        let mut contents = match self.find_leader(call, &grant, &[subject], None).await? {
             Some(leader) => Box::pin(leader.read(call, target)).await,
             None => {
                 self.prepare_to_lead(&call.volume, call.demand, subject)
                     .await?;
                 self.backend.read(&grant, &call.volume, target).await
             }
+        }?;
+        if grant.terms.present_only {
+            // The next page of a listing would ask for this version, which is the past by then.
+            match &mut contents {
+                PathContents::File { version, .. } => *version = None,
+                PathContents::Directory(page) => page.version = None,
+            }
         }
+        Ok(contents)
     }
 
     /// Returns the owner of a path and the version on each member. Every member is asked, so the
@@ -233,6 +263,7 @@ impl Files {
     ) -> FilesResult<LocateReport> {
         let grant =
             self.check_scope(&call.credentials, AccessRights::Read, &call.volume, [&path])?;
+        self.check_history(&call.credentials)?;
         self.backend.locate(&grant, &call.volume, path).await
     }
 
@@ -250,6 +281,9 @@ impl Files {
         let subjects: Vec<_> = parts.iter().map(|part| part.subject).collect();
         let paths = Vec::from_iter(parts.iter().flat_map(WritePart::paths));
         let is_by_path = matches!(operation, WriteOperation::Paths(_));
+        if !is_by_path {
+            self.check_history(&call.credentials)?;
+        }
         let lease = paths
             .iter()
             .find_map(|path| self.backend.lease_at(&call.volume, path))

@@ -33,7 +33,7 @@ use crate::backups::{BackupService, BackupState};
 use crate::checkout::CheckoutService;
 use crate::conversion::ConversionService;
 use crate::copies::promises::book::PromiseBook;
-use crate::files::{Files, FilesStore};
+use crate::files::{Files, FilesStore, GuestUploads};
 use crate::handover::HandoverService;
 use crate::handover::availability::AvailabilityCheck;
 use crate::handover::forget::ForgetService;
@@ -78,6 +78,8 @@ pub struct Services {
     pub replicas: ReplicaServices,
     /// The file operations that the gateways share.
     pub files: Arc<Files>,
+    /// The uploads through links.
+    pub guests: Arc<GuestUploads>,
     /// The open files and unfinished uploads of SFTP.
     pub uploads: Arc<UploadService>,
     /// The mirrors of volumes on git servers.
@@ -158,9 +160,11 @@ impl Services {
                 leaders,
             } = &replicas;
 
-            let files = Arc::new(Files::new(service!(FilesStore [
+            let store = service!(FilesStore [
                 options, members, tokens, roles, volumes, objects, ordering, levels, leaders, approval
-            ] hot_files: Default::default(), edits: Default::default(), object_changes: Default::default())));
+            ] hot_files: Default::default(), edits: Default::default(), object_changes: Default::default());
+            let files = Arc::new(Files::new(store.clone()));
+            let guests = service!(GuestUploads [files, store] arriving: Default::default());
             let uploads =
                 service!(UploadService [files, tokens, volumes] state: Default::default());
             let mirrors = service!(MirrorService [
@@ -257,6 +261,7 @@ impl Services {
                 cell,
                 replicas,
                 files,
+                guests,
                 uploads,
                 mirrors,
                 backups,

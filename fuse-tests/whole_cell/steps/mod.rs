@@ -12,6 +12,7 @@ pub(super) mod files;
 mod huge_files;
 mod leaders;
 mod limits;
+mod links;
 pub(super) mod machines;
 mod members;
 mod mirrors;
@@ -53,6 +54,7 @@ const STEP_KINDS: &[StepKind] = &[
     kind("gateways", "ask-leader", &[Running, FILE, SIZE, Word(&["lazy"])], leaders::put_and_ask_leader),
     kind("gateways", "batch", &[Running, FILE, FILE, SIZE], files::batch),
     kind("gateways", "push", &[Running, FILE, SIZE], files::push),
+    kind("gateways", "share", &[Running, FILE], links::share_and_revoke),
     kind("gateways", "sftp", &[Running, FILE, SIZE], containers::upload),
     kind("gateways", "sftp-resume", &[Running, FILE, SIZE], containers::resume_upload),
     kind("gateways", "check-out", &[Running], containers::check_out),

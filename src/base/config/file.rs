@@ -7,7 +7,7 @@ use super::{ConfigError, ConfigLayer};
 use crate::{pasted, text_file};
 
 /// The allowed keys: the long flags available in a file.
-pub const KEYS: [&str; 46] = [
+pub const KEYS: [&str; 47] = [
     "join",
     "join-timeout",
     "token",
@@ -26,6 +26,7 @@ pub const KEYS: [&str; 46] = [
     "listen",
     "tls-cert",
     "tls-key",
+    "tls-self-signed",
     "plain-http",
     "public-url",
     "trusted-proxy",

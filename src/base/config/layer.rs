@@ -45,6 +45,8 @@ pub struct ConfigLayer {
     pub tls_cert: Option<PathBuf>,
     /// Private key of the HTTP port.
     pub tls_key: Option<PathBuf>,
+    /// Whether the node makes a certificate, unless one is given.
+    pub tls_self_signed: Option<bool>,
     /// Whether other machines may use HTTP without TLS.
     pub plain_http: Option<bool>,
     /// The URL under which clients reach the HTTP port.

@@ -9,7 +9,7 @@ use super::{ConfigLayer, NodeOptions};
 fn list_settings<'a>(
     given: &ConfigLayer,
     options: &'a NodeOptions,
-) -> [(&'static str, bool, &'a dyn Debug); 35] {
+) -> [(&'static str, bool, &'a dyn Debug); 36] {
     let reach = &options.reach;
     let share = &options.share;
     let rates = &options.rate_limits;
@@ -33,6 +33,11 @@ fn list_settings<'a>(
             &options.proxy.distrusts_loopback,
         ),
         ("--tls-cert", has_tls, &options.tls),
+        (
+            "--tls-self-signed",
+            given.tls_self_signed.is_some(),
+            &options.tls,
+        ),
         (
             "--plain-http",
             given.plain_http.is_some(),

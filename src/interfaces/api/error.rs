@@ -168,7 +168,7 @@ pub(crate) fn status_of(error: &FilesError) -> StatusCode {
         E::StateExpired(_) | E::ContentExpired | E::ContentPurged => StatusCode::GONE,
         E::Path(P::ConditionFailed(..)) => StatusCode::PRECONDITION_FAILED,
         E::Path(P::TooManyEntries(_)) => StatusCode::PAYLOAD_TOO_LARGE,
-        E::BatchTooLarge | E::ContentTooLong => StatusCode::PAYLOAD_TOO_LARGE,
+        E::BatchTooLarge | E::ContentTooLong | E::LinkFull(_) => StatusCode::PAYLOAD_TOO_LARGE,
         E::WrongId(_) | E::ReusedRequestId => StatusCode::UNPROCESSABLE_ENTITY,
         E::BreaksOrder(_) => StatusCode::CONFLICT,
         E::Lease(LeaseRefusal::Unconfirmed(_) | LeaseRefusal::SetAside) => {
@@ -208,6 +208,7 @@ fn hint_for(error: &FilesError) -> String {
             "send the changes in separate requests"
         }
         E::ContentTooLong => "split the content",
+        E::LinkFull(_) => "nothing was stored; ask for a new link",
         E::TooManyUploads => "try again in a moment, or use another node",
         E::UploadStalled | E::UploadBroken(_) => "nothing was stored; send the request again",
         E::LeaderBehind => "nothing was changed; try again, or give a longer ?timeout=",

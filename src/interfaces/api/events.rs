@@ -132,6 +132,7 @@ impl ApiGateway {
     pub(super) async fn stream_events(&self, request: &ApiRequest) -> ApiResponse {
         let credentials = request.credentials();
         let grant = self.files.authorize(&credentials, AccessRights::Read)?;
+        self.files.check_history(&credentials)?;
         let mut query = parse_query(request, &grant)?;
         let slot = self.event_streams.clone().try_acquire_owned();
         let slot = slot.map_err(|_| {

@@ -10,7 +10,7 @@ use super::{ApiGateway, ApiResponse};
 use crate::http::{build_response, traffic_bytes};
 
 /// Returns a method as a label. Clients can invent methods, and must not add series that way.
-pub(super) fn method_label(method: &Method) -> &'static str {
+pub(crate) fn method_label(method: &Method) -> &'static str {
     let mut known = ["GET", "HEAD", "PUT", "POST", "DELETE"].into_iter();
     known.find(|name| method == name).unwrap_or("other")
 }

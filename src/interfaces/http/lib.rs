@@ -20,6 +20,7 @@ mod framing;
 mod range;
 mod reply;
 mod revocation;
+mod self_signed;
 mod tls;
 mod traffic;
 
@@ -52,6 +53,7 @@ pub use reply::{
     parse_credentials, request_token, set_header, stream, text, unauthorized, with_allow,
 };
 pub use revocation::send_while;
+pub use self_signed::certificate_fingerprint;
 pub use tls::PortCertificate;
 pub use tls::load as load_tls;
 pub use traffic::{HttpTraffic, traffic_bytes};
@@ -343,9 +345,10 @@ fn plain_http_refusal(tls_is_on: bool) -> &'static str {
          you trust. Name a proxy that terminates TLS with --trusted-proxy.\n"
     } else {
         "This node answers other machines on this port only with GET /v1/node, because \
-         tokens would travel in clear: start it with --tls-cert FILE and --tls-key FILE, or \
-         with --plain-http on a network that you trust. Name a proxy that terminates TLS with \
-         --trusted-proxy.\n"
+         tokens would travel in clear. Its owner can run `cellfs config set tls-self-signed=true` \
+         and `cellfs node restart`, and then make a new link. The node also takes --tls-cert FILE \
+         and --tls-key FILE, or --plain-http on a network that you trust. Name a proxy that \
+         terminates TLS with --trusted-proxy.\n"
     }
 }
 

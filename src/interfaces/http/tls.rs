@@ -21,6 +21,8 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::server::{ClientHello, ResolvesServerCert};
 use tokio_rustls::rustls::sign::CertifiedKey;
 
+use super::self_signed;
+
 /// How often the files are read again.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -31,7 +33,12 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 pub fn load(cert: &Path, key: &Path) -> CommandResult<Arc<ServerConfig>> {
     let cert = cert.to_owned();
     let key = key.to_owned();
-    PortCertificate::load(TlsFiles { cert, key })?.server_config()
+    let files = TlsFiles {
+        cert,
+        key,
+        is_self_signed: false,
+    };
+    PortCertificate::load(files)?.server_config()
 }
 
 /// The certificate that new connections get.
@@ -42,8 +49,11 @@ pub struct PortCertificate {
 }
 
 impl PortCertificate {
-    /// Reads the certificate and its key.
+    /// Reads the certificate and its key. A self-signed pair is made first if it is missing or unusable.
     pub fn load(files: TlsFiles) -> CommandResult<Arc<Self>> {
+        if files.is_self_signed && !has_current_pair(&files) {
+            self_signed::create(&files)?;
+        }
         let chain = read_pem(&files.cert, "certificate", parse_chain)?;
         let served = Mutex::new(pair_with_key(chain, &files.key)?);
         Ok(Arc::new(Self { files, served }))
@@ -80,6 +90,9 @@ impl PortCertificate {
 
     /// Blocking.
     fn reload(&self) -> CommandResult<()> {
+        if self.files.is_self_signed && !is_current(&self.files.cert) {
+            self_signed::create(&self.files)?;
+        }
         let chain = read_pem(&self.files.cert, "certificate", parse_chain)?;
         if chain != lock(&self.served).cert {
             let renewed = pair_with_key(chain, &self.files.key)?;
@@ -105,6 +118,18 @@ impl ResolvesServerCert for PortCertificate {
     }
 }
 
+/// Returns whether a self-signed certificate is readable, and is not due for its renewal.
+fn is_current(cert: &Path) -> bool {
+    let chain = read_pem(cert, "certificate", parse_chain).unwrap_or_default();
+    let validity = chain.first().and_then(|der| parse_validity(der));
+    validity.is_some_and(self_signed::is_current)
+}
+
+fn has_current_pair(files: &TlsFiles) -> bool {
+    let chain = read_pem(&files.cert, "certificate", parse_chain);
+    is_current(&files.cert) && chain.is_ok_and(|chain| pair_with_key(chain, &files.key).is_ok())
+}
+
 fn pair_with_key(
     chain: Vec<CertificateDer<'static>>,
     key: &Path,
@@ -120,7 +145,7 @@ fn tls_error(what: String) -> CommandError {
 }
 
 /// Parses a PEM file in any common encoding, without the indentation that pasting adds.
-fn read_pem<T>(
+pub(super) fn read_pem<T>(
     path: &Path,
     what: &str,
     parse: impl FnOnce(&[u8]) -> Result<T, pem::Error>,
@@ -134,7 +159,7 @@ fn read_pem<T>(
     })
 }
 
-fn parse_chain(text: &[u8]) -> Result<Vec<CertificateDer<'static>>, pem::Error> {
+pub(super) fn parse_chain(text: &[u8]) -> Result<Vec<CertificateDer<'static>>, pem::Error> {
     let chain: Vec<_> = CertificateDer::pem_slice_iter(text).collect::<Result<_, _>>()?;
     if chain.is_empty() {
         Err(pem::Error::NoItemsFound)

@@ -91,6 +91,16 @@ impl FormFields {
         Some(text.trim().to_owned()).filter(|trimmed| !trimmed.is_empty())
     }
 
+    /// Returns every value with a name.
+    pub(super) fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a [u8]> {
+        let found = self.0.iter().filter(|(key, _)| *key == name.as_bytes());
+        found.map(|(_, value)| &**value)
+    }
+
+    pub(super) fn set(&mut self, name: &str, value: Vec<u8>) {
+        self.0.push((name.into(), value));
+    }
+
     pub(super) fn has(&self, name: &str) -> bool {
         !self.bytes(name).is_empty()
     }

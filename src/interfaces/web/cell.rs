@@ -4,6 +4,7 @@
 pub(super) mod copies;
 pub(super) mod machines;
 pub(super) mod mirrors;
+pub(super) mod phone;
 pub(super) mod retention;
 pub(super) mod tokens;
 

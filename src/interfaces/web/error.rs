@@ -2,13 +2,14 @@
 
 use std::fmt::Display;
 
+use cellfs_base::path::VolumePath;
 use cellfs_control::failure::{CommandError, CommandExitCode};
 use cellfs_services::files::FilesError;
 use cellfs_volume::fs::by_path::PathRefusal;
 use hyper::StatusCode;
 use maud::{Markup, html};
 
-use super::widgets::sentence;
+use super::widgets::{sentence, visible_text};
 use crate::api::form::FormError;
 use crate::api::status_of;
 
@@ -42,6 +43,23 @@ impl PageError {
     pub(super) fn hint(mut self, hint: impl Display) -> Self {
         self.hint = Some(hint.to_string());
         self
+    }
+
+    /// Removes what a guest is not to learn: the directories above the shared one, and the owner's remedies.
+    pub(super) fn for_guest(self, shared: &VolumePath) -> Self {
+        if self.status == StatusCode::NOT_FOUND {
+            return Self::new(self.status, "this file is not there, or no longer")
+                .hint("ask the person who sent you the link");
+        }
+        let what = self.what.replacen(&format!("/{shared}/"), "", 1);
+        Self { what, ..self }
+    }
+
+    /// Returns the message for a client that is no browser.
+    pub(super) fn to_text(&self) -> String {
+        let hint = self.hint.as_ref().map(|hint| format!(": {hint}"));
+        let line = format!("{}{}", self.what, hint.unwrap_or_default());
+        visible_text(line.as_bytes()) + "\n"
     }
 
     /// Renders the message. The script copies this element beside the form that has failed.
@@ -89,6 +107,7 @@ impl From<FilesError> for PageError {
                 plain.hint("if it was deleted, History can bring it back")
             }
             FilesError::Path(PathRefusal::Exists(_)) => plain.hint("choose another name"),
+            FilesError::LinkFull(_) => plain.hint("nothing was stored. Ask for a new link"),
             FilesError::Limit(refusal) => plain.hint(refusal.hint()),
             FilesError::BeforeFirstState => plain.hint("choose a later time"),
             _ => plain,

@@ -1,98 +1,196 @@
 //! The view Files: a directory or a file, in the present or at an earlier time.
 
+pub(super) mod archive;
 pub(super) mod edits;
+mod entries;
 mod file_page;
+pub(super) mod markdown;
+mod order;
 pub(super) mod preview;
 mod search;
+pub(super) mod selection;
+pub(super) mod share;
 pub(super) mod streams;
+pub(super) mod thumbnail;
 pub(super) mod upload;
+
+use std::str::FromStr;
 
 use cellfs_base::listing::{ListingPage, ListingQuery, PageEntry};
 use cellfs_base::readable::{format_bytes, format_count};
 use cellfs_services::files::PathContents;
 use maud::{Markup, html};
 
+use self::order::FolderOrder;
+use super::address::PageAddress;
 use super::error::PageResult;
 use super::layout::{ActionOutcome, MainTab, PageView};
 use super::request::VolumePlace;
-use super::widgets::{
-    PageIcon, breadcrumbs, empty_state, icon, name, revision, time, visible_text, volume_choice,
-};
+use super::widgets::{PageIcon, breadcrumbs, empty_state, icon, name, revision, volume_choice};
 
 /// The entries on one page of a directory.
 const PAGE_ENTRIES: usize = 200;
+/// A larger directory is sorted in parts of this many entries, which follow the order of their names' bytes.
+const SORTED_ENTRIES_MAX: usize = 10_000;
 
 pub(super) async fn show(place: &VolumePlace<'_>) -> PageResult<PageView> {
-    let fields = &place.request.fields;
-    let at = fields.text("at");
-    let wanted = fields.text("q");
+    let request = place.request;
+    let at = request.fields.text("at");
+    let wanted = request.fields.text("q");
     let at = at.as_deref();
-    let after = fields.bytes("after").to_vec();
-    let page = match &wanted {
+    let after = request.fields.bytes("after").to_vec();
+    let skip = request
+        .parsed("skip", "skip", usize::from_str)?
+        .unwrap_or(0);
+    let order = FolderOrder::parse(&request.fields);
+    let rows = match &wanted {
         Some(wanted) => search::find_names(place, at, wanted, after).await?,
-        None => {
-            let query = ListingQuery {
-                after,
-                limit: PAGE_ENTRIES,
-                ..ListingQuery::default()
-            };
-            match place.read(at, query).await? {
-                PathContents::Directory(page) => FolderRows::of_listing(page),
-                PathContents::File {
-                    description,
-                    content,
-                    ..
-                } => {
-                    return file_page::show(place, at, &description, content).await;
-                }
+        None => match place.read(at, sorted_part(after)).await? {
+            PathContents::Directory(page) => FolderRows::of_listing(page, order),
+            PathContents::File {
+                description,
+                content,
+                ..
+            } => {
+                return file_page::show(place, at, &description, content).await;
             }
-        }
+        },
     };
-    let is_editable = place.request.may_write() && at.is_none();
-    let start = place
-        .link("files")
-        .at(at)
+
+    // The hits of a search come in one page, which can have a few more entries.
+    let count = if wanted.is_some() {
+        usize::MAX
+    } else {
+        PAGE_ENTRIES
+    };
+    let shown = Vec::from_iter(rows.entries.iter().skip(skip).take(count));
+    let is_grid = wanted.is_none()
+        && order
+            .is_grid
+            .unwrap_or_else(|| entries::has_mostly_pictures(&rows.entries));
+    let start = order
+        .add_to(place.link("files").at(at))
         .with("q", wanted.as_deref().unwrap_or_default());
+    let may_upload = request.may_upload() && at.is_none();
     let body = html! {
-        (volume_choice(place.request, "files")?)
+        @if !request.is_guest() { (volume_choice(request, "files")?) }
         (past_notice(place, at))
         header.title {
             div { (breadcrumbs(place, "files", at)) h1 { (name(place.name())) } }
             div.actions {
-                a.button href=(place.link("history")) { (icon(PageIcon::Clock)) "History" }
-                @if is_editable {
+                (common_actions(place, at))
+                a.button href=(place.link("archive").at(at)) { (icon(PageIcon::Download)) "Download all" }
+                @if may_upload {
                     a.button href=(place.link("new-folder")) { (icon(PageIcon::Plus)) "New folder" }
                     (upload::form(place))
                 }
             }
         }
-        form.search role="search" method="post" action=(place.link("files").at(at)) {
-            input type="search" name="q" value=[&wanted] aria-label="Search by name" placeholder="Search by name, here and below";
-            button { (icon(PageIcon::Search)) "Search" }
+        @if request.is_guest() && may_upload {
+            p #room.muted data-live { "You can add " (format_bytes(request.gateway.tokens.upload_room(&request.session.token))) " more. Files that are here cannot be changed." }
+        }
+        div.search {
+            form.search.grow role="search" method="post" action=(place.link("files").at(at)) {
+                input type="search" name="q" value=[&wanted] aria-label="Search by name" placeholder="Search by name, here and below";
+                button { (icon(PageIcon::Search)) "Search" }
+            }
+            @if wanted.is_none() { (view_switch(place, at, order, is_grid)) }
         }
         ul #uploads.uploads aria-live="polite" {}
         // A search is costly, so events do not repeat it.
         section #entries.card.flush data-live[wanted.is_none()] aria-label="Files and folders" {
-            @if !page.entries.is_empty() {
-                (entry_table(place, at, &page.entries))
-            } @else if wanted.is_some() {
-                (empty_state(PageIcon::Search, if page.next.is_some() { "No name matches so far." } else { "No name matches." }))
+            @if shown.is_empty() {
+                (describe_emptiness(wanted.is_some(), rows.next.is_some(), may_upload))
+            } @else if is_grid {
+                (entries::grid(place, at, order, &shown))
             } @else {
-                (empty_state(PageIcon::Folder, if is_editable { "This folder is empty. Drop files here to upload them." } else { "This folder is empty." }))
+                (entries::table(place, at, wanted.is_none().then_some(order), &shown))
             }
-            footer {
-                span.muted {
-                    (format_count(page.entries.len() as u64, "entry", "entries"))
-                    @if page.next.is_some() || fields.has("after") { " on this page" }
-                }
-                @if fields.has("after") { a href=(start) { "First page" } }
-                @if let Some(last) = &page.next {
-                    a.button.small href=(start.clone().with("after", last)) { @if wanted.is_some() { "Search further" } @else { "Next page" } }
-                }
-            }
+            (pager(place, &rows, skip.saturating_add(shown.len()), &start))
         }
+        @if wanted.is_none() { (selection::toolbar(place, at)) }
     };
     Ok(PageView::new(MainTab::Files, place.name(), body))
+}
+
+fn sorted_part(after: Vec<u8>) -> ListingQuery {
+    ListingQuery {
+        after,
+        limit: SORTED_ENTRIES_MAX,
+        ..ListingQuery::default()
+    }
+}
+
+/// Renders the buttons that both a directory and a file have.
+fn common_actions(place: &VolumePlace<'_>, at: Option<&str>) -> Markup {
+    html! {
+        @if place.request.shows_history() {
+            a.button href=(place.link("history")) { (icon(PageIcon::Clock)) "History" }
+        }
+        @if place.request.is_owner() && at.is_none() {
+            a.button href=(place.link("share")) { (icon(PageIcon::Share)) "Share" }
+        }
+    }
+}
+
+fn view_switch(
+    place: &VolumePlace<'_>,
+    at: Option<&str>,
+    order: FolderOrder,
+    is_grid: bool,
+) -> Markup {
+    let other = FolderOrder {
+        is_grid: Some(!is_grid),
+        ..order
+    };
+    html! {
+        a.button href=(other.add_to(place.link("files").at(at))) {
+            @if is_grid { (icon(PageIcon::List)) "List" } @else { (icon(PageIcon::Picture)) "Grid" }
+        }
+    }
+}
+
+fn describe_emptiness(is_search: bool, has_more: bool, may_upload: bool) -> Markup {
+    match (is_search, has_more, may_upload) {
+        (true, true, _) => empty_state(PageIcon::Search, "No name matches so far."),
+        (true, false, _) => empty_state(PageIcon::Search, "No name matches."),
+        (false, _, true) => empty_state(
+            PageIcon::Folder,
+            "This folder is empty. Drop files here to upload them.",
+        ),
+        (false, _, false) => empty_state(PageIcon::Folder, "This folder is empty."),
+    }
+}
+
+/// Renders the count of the entries, and the ways to further pages. `end` is the index after the last shown entry.
+fn pager(place: &VolumePlace<'_>, rows: &FolderRows, end: usize, start: &PageAddress) -> Markup {
+    let fields = &place.request.fields;
+    let is_partial = rows.next.is_some() || fields.has("after");
+    let next = if end < rows.entries.len() {
+        Some(
+            start
+                .clone()
+                .with("after", fields.bytes("after"))
+                .with("skip", end.to_string()),
+        )
+    } else {
+        rows.next
+            .as_ref()
+            .map(|last| start.clone().with("after", last))
+    };
+    html! {
+        footer {
+            span.muted {
+                (format_count(rows.entries.len() as u64, "entry", "entries"))
+                @if is_partial && fields.has("q") { " on this page" }
+                @else if is_partial { " in this part of a very large folder. Each part is sorted by itself." }
+            }
+            @if fields.has("after") || fields.has("skip") { a href=(start) { "First page" } }
+            @if let Some(next) = next {
+                a.button.small href=(next) { @if fields.has("q") { "Search further" } @else { "Next page" } }
+            }
+        }
+    }
 }
 
 /// Turns a form into an address. A form that uses `GET` could not carry a name that is not UTF-8.
@@ -105,25 +203,17 @@ pub(super) fn navigate(place: &VolumePlace<'_>) -> ActionOutcome {
     }
 }
 
-/// The rows of one page, and the name after which the next page begins.
+/// The hits of a search, or a sorted part of a directory, and the name after which the next part begins.
 struct FolderRows {
     entries: Vec<PageEntry>,
     next: Option<Vec<u8>>,
 }
 
 impl FolderRows {
-    fn of_listing(mut page: ListingPage) -> Self {
+    fn of_listing(mut page: ListingPage, order: FolderOrder) -> Self {
         let last = page.entries.last().filter(|_| page.has_more);
         let next = last.map(|entry| entry.name.as_bytes().to_vec());
-        // Across pages, only the order of the service is free of gaps.
-        if next.is_none() {
-            page.entries.sort_by_cached_key(|entry| {
-                (
-                    entry.description.kind != "directory",
-                    entry.name.to_string().to_lowercase(),
-                )
-            });
-        }
+        order.sort(&mut page.entries);
         Self {
             entries: page.entries,
             next,
@@ -141,42 +231,6 @@ fn past_notice(place: &VolumePlace<'_>, at: Option<&str>) -> Markup {
                     a.button.small href=(place.link("files")) { "Back to the present" }
                     @if place.request.may_write() {
                         a.button.small.primary href=(place.link("restore").at(Some(at))) { "Restore" }
-                    }
-                }
-            }
-        }
-    }
-}
-
-fn entry_table(folder: &VolumePlace<'_>, at: Option<&str>, entries: &[PageEntry]) -> Markup {
-    let is_editable = folder.request.may_write() && at.is_none();
-    let rows = entries
-        .iter()
-        .filter_map(|entry| Some((folder.below(entry.name.as_bytes()).ok()?, entry)));
-    html! {
-        table.entries {
-            thead { tr { th { "Name" } th.size { "Size" } th.when { "Modified" } th.tools { span.unseen { "Actions" } } } }
-            tbody {
-                @for (place, entry) in rows {
-                    @let (kind, shown) = (&*entry.description.kind, visible_text(entry.name.as_bytes()));
-                    @let tool = |address, verb: &str, symbol| html! {
-                        a.tool href=(address) title=(verb) aria-label={ (verb) " " (shown) } { (icon(symbol)) }
-                    };
-                    tr {
-                        td { a.entry.(kind) href=(place.link("files").at(at)) {
-                            (icon(match kind { "directory" => PageIcon::Folder, "link" => PageIcon::Link, _ => PageIcon::File }))
-                            (name(entry.name.as_bytes()))
-                            @if kind == "directory" { span.unseen { " (folder)" } }
-                        } }
-                        td.size { @if kind != "directory" { (format_bytes(entry.description.size)) } }
-                        td.when { @if entry.description.modified > 0 { (time(entry.description.modified)) } }
-                        td.tools {
-                            @if kind == "file" { (tool(place.link("content").at(at), "Download", PageIcon::Download)) }
-                            @if is_editable {
-                                (tool(place.link("rename"), "Rename", PageIcon::Pencil))
-                                (tool(place.link("delete"), "Delete", PageIcon::Trash))
-                            }
-                        }
                     }
                 }
             }

@@ -13,7 +13,7 @@ use maud::{DOCTYPE, Markup, html};
 use super::address::PageAddress;
 use super::error::PageError;
 use super::request::PageRequest;
-use super::widgets::{PageIcon, icon, name, visible_text};
+use super::widgets::{PageIcon, icon, name, time, visible_text};
 use crate::http::{self, ResponseBody, build_response, set_header};
 
 /// Marks the requests of the page's script.
@@ -22,6 +22,8 @@ const SCRIPT_HEADER: &str = "cellfs-script";
 const NEXT_HEADER: HeaderName = HeaderName::from_static("cellfs-next");
 /// Tells the script that its session has ended.
 pub(super) const SIGNED_OUT_HEADER: HeaderName = HeaderName::from_static("cellfs-signed-out");
+
+const POLL_WITHOUT_EVENTS_S: u32 = 10;
 
 /// An entry of the main navigation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -102,6 +104,12 @@ pub(super) fn is_from_script(headers: &HeaderMap) -> bool {
     headers.contains_key(SCRIPT_HEADER)
 }
 
+/// Returns whether a browser is opening a page.
+pub(super) fn accepts_html(headers: &HeaderMap) -> bool {
+    let accepted = headers.get(header::ACCEPT);
+    accepted.is_some_and(|value| value.as_bytes().starts_with(b"text/html"))
+}
+
 pub(super) fn redirect(to: impl Display) -> Response<ResponseBody> {
     let mut response = http::text(StatusCode::SEE_OTHER, "");
     set_header(&mut response, header::LOCATION, to);
@@ -160,9 +168,19 @@ pub(super) fn bare_error(error: &PageError) -> Response<ResponseBody> {
     bare_page(error.status, "Error", &content)
 }
 
-pub(super) fn full_error(request: &PageRequest, error: &PageError) -> Response<ResponseBody> {
+pub(super) fn ended_link(error: &PageError) -> Response<ResponseBody> {
+    let content = html! { h1 { "This link does not work" } (error.to_markup()) };
+    bare_page(error.status, "Link", &content)
+}
+
+/// Renders a failure. The failure of a `GET` is live, because its cause may go away.
+pub(super) fn full_error(
+    request: &PageRequest,
+    error: &PageError,
+    is_live: bool,
+) -> Response<ResponseBody> {
     let body = html! {
-        div #failure.card.question.stacked data-live {
+        div #failure.card.question.stacked data-live[is_live] {
             h1 { "That did not work" }
             (error.to_markup())
             div.actions { button.needs-script type="button" data-back { "Go back" } }
@@ -189,7 +207,8 @@ fn navigation(request: &PageRequest, current: Option<MainTab>) -> Markup {
     let permitted = tabs.into_iter().filter(|&(tab, ..)| match tab {
         MainTab::Overview => request.grant.is_unscoped(),
         MainTab::Cell => request.is_owner(),
-        _ => true,
+        MainTab::History | MainTab::Conflicts => request.shows_history(),
+        MainTab::Files => true,
     });
     html! {
         nav.main aria-label="Views" {
@@ -203,32 +222,60 @@ fn navigation(request: &PageRequest, current: Option<MainTab>) -> Markup {
     }
 }
 
+fn account(request: &PageRequest) -> Markup {
+    let rights = match request.grant.rights {
+        AccessRights::Read => "Reading only",
+        _ if request.is_owner() => "This node",
+        _ => "Reading and writing",
+    };
+    html! {
+        div.account {
+            span.who {
+                small { (rights) }
+                strong { (name(&request.grant.name)) }
+            }
+            form method="post" action="sign-out" { button.small { "Sign out" } }
+        }
+    }
+}
+
+fn link_validity(request: &PageRequest) -> Markup {
+    let tokens = request
+        .gateway
+        .tokens
+        .summarize_tokens(Some(&request.grant.name));
+    html! {
+        span.muted {
+            "Shared with you"
+            @if let Some(end) = tokens.first().and_then(|token| token.expires) { ". Ends: " (time(end)) }
+        }
+    }
+}
+
 pub(super) fn full_page(
     request: &PageRequest,
     view: &PageView,
     notice: Option<Markup>,
 ) -> Response<ResponseBody> {
-    let grant = &request.grant;
-    let rights = match grant.rights {
-        AccessRights::Read => "Reading only",
-        _ if request.is_owner() => "This node",
-        _ => "Reading and writing",
+    // A token without events asks at intervals. A guest's page follows only the guest's own uploads.
+    let poll_s = match (request.is_guest(), request.shows_history()) {
+        (true, _) => None,
+        (_, true) => view.poll_s,
+        (_, false) => Some(POLL_WITHOUT_EVENTS_S),
     };
     let body = html! {
-        body {
+        body.guest[request.is_guest()] {
             a.skip href="#content" { "Skip to the content" }
             header.frame {
                 (brand())
-                (navigation(request, view.tab))
-                div.account {
-                    span.who {
-                        small { (rights) }
-                        strong { (name(&grant.name)) }
-                    }
-                    form method="post" action="sign-out" { button.small { "Sign out" } }
+                @if request.is_guest() {
+                    (link_validity(request))
+                } @else {
+                    (navigation(request, view.tab))
+                    (account(request))
                 }
             }
-            main #content tabindex="-1" data-poll=[view.poll_s] {
+            main #content tabindex="-1" data-poll=[poll_s] data-events[request.shows_history()] {
                 p #offline.notice.red role="alert" hidden {
                     "The node does not answer. What you see may be out of date."
                 }

@@ -30,6 +30,12 @@ pub struct WebLink {
     pub local_only: bool,
     /// The address on which the node listens.
     pub listen: std::net::SocketAddr,
+    /// The SHA-256 of the node's certificate, if that is self-signed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fingerprint: Option<String>,
+    /// A second link, with which a browser on this machine avoids that certificate.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub loopback_url: Option<String>,
 }
 
 pub(super) fn serve_command(
@@ -42,8 +48,15 @@ pub(super) fn serve_command(
         let base = tokens.base_url(host.as_deref())?;
         let options = &tokens.options;
         let is_open = options.tls.is_some() || options.plain_http;
+        let issue = |base: String| {
+            let secret = sessions.issue_link();
+            secret.map(|secret| format!("{base}{PREFIX}{NO_KEY}/?link={secret}"))
+        };
+        let own = options.tls.as_ref().filter(|tls| tls.is_self_signed);
         Ok(WebLink {
-            url: format!("{base}{PREFIX}{NO_KEY}/?link={}", sessions.issue_link()?),
+            url: issue(base)?,
+            fingerprint: own.and_then(|tls| crate::http::certificate_fingerprint(&tls.cert)),
+            loopback_url: tokens.plain_loopback_url().map(issue).transpose()?,
             expires_s: LINK_LIFETIME.as_secs(),
             local_only: options.proxy.public_url.is_none()
                 && (!is_open || options.listen.ip().is_loopback()),

@@ -3,6 +3,7 @@
 
 mod charts;
 mod departure;
+mod folders;
 mod picture;
 mod usage;
 
@@ -48,8 +49,16 @@ pub(super) async fn show(request: &PageRequest) -> PageResult<PageView> {
         .usage
         .blocking(|usage| Ok(usage.sample()))
         .await?;
+    let folders = folders::describe(request, &status).await?;
     let body = html! {
         section #health.card.hero data-live { (headline(&summary, &health, &status)) }
+        section #folders.card data-live {
+            header {
+                h2 { "Folders" }
+                @if request.is_owner() { (super::cell::phone::button()) }
+            }
+            (folders)
+        }
         div.columns {
             div.stacked {
                 @if let Some(verdict) = departure { section #departure.card data-live { (verdict) } }
@@ -73,7 +82,14 @@ pub(super) async fn show(request: &PageRequest) -> PageResult<PageView> {
 }
 
 fn headline(summary: &StatusSummary, health: &HealthReport, status: &NodeStatus) -> Markup {
-    let (color, symbol) = match health.status {
+    // The health is yellow for the sake of monitoring, but a laptop that sleeps is normal.
+    let is_normal = |code: &str| code == "member-unreachable";
+    let overall = if health.reasons.iter().all(|reason| is_normal(&reason.code)) {
+        HealthColor::Green
+    } else {
+        health.status
+    };
+    let (color, symbol) = match overall {
         HealthColor::Green if summary.is_settled => ("green", PageIcon::Check),
         HealthColor::Green => ("blue", PageIcon::Pulse),
         other => (other.name(), PageIcon::Warning),
@@ -85,7 +101,7 @@ fn headline(summary: &StatusSummary, health: &HealthReport, status: &NodeStatus)
         .chain(&status.hints)
         .filter(|warning| !is_reason(warning))
         .collect();
-    let verdict = match health.status {
+    let verdict = match overall {
         HealthColor::Green => "healthy",
         HealthColor::Yellow => "working, but needs attention",
         HealthColor::Red => "in trouble",
@@ -107,8 +123,12 @@ fn headline(summary: &StatusSummary, health: &HealthReport, status: &NodeStatus)
                     } }
                 }
                 @for reason in &health.reasons {
-                    @let word = if reason.status == HealthColor::Red { "Problem" } else { "Warning" };
-                    li { (badge(reason.status.name(), word)) span { (sentence(&reason.message)) } }
+                    @let label = match reason.status {
+                        _ if is_normal(&reason.code) => badge("gray", "Offline"),
+                        HealthColor::Red => badge("red", "Problem"),
+                        _ => badge("yellow", "Warning"),
+                    };
+                    li { (label) span { (sentence(&reason.message)) } }
                 }
                 @for warning in warnings { li { (badge("gray", "Note")) span { (sentence(warning)) } } }
             }

@@ -11,7 +11,22 @@ use super::sessions::SESSION_LIFETIME;
 const COOKIE_NAME: &str = "cellfs-session";
 
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
-    img-src 'self'; connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
+    img-src 'self'; media-src 'self'; frame-src 'self'; connect-src 'self'; \
+    form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
+
+/// The policy of rendered content, which has an origin of its own, runs nothing and loads nothing.
+const FRAME_POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; img-src data:; \
+    form-action 'none'; base-uri 'none'; frame-ancestors 'self'; \
+    sandbox allow-popups allow-popups-to-escape-sandbox";
+
+/// An extension that marks a response to which one rule of [`protect`] does not apply.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum PolicyException {
+    /// A user's content, rendered for a frame of the page.
+    Framed,
+    /// A thumbnail whose address changes with its content.
+    Cached,
+}
 
 /// Returns the `Set-Cookie` header for a session's secret, or the one that removes the cookie.
 ///
@@ -57,18 +72,27 @@ pub(super) fn check_origin(headers: &HeaderMap, public: Option<&PublicUrl>) -> P
 
 /// Adds the headers that every response of the page has.
 pub(super) fn protect<B>(response: &mut Response<B>) {
+    let exception = response.extensions().get::<PolicyException>().copied();
+    let caching = match exception {
+        Some(PolicyException::Cached) => "private, max-age=86400",
+        _ => "no-store",
+    };
     let headers = response.headers_mut();
     for (name, value) in [
-        ("cache-control", "no-store"),
+        ("cache-control", caching),
         ("cross-origin-opener-policy", "same-origin"),
         ("cross-origin-resource-policy", "same-origin"),
         ("referrer-policy", "same-origin"),
         ("x-content-type-options", "nosniff"),
+        ("x-robots-tag", "noindex"),
     ] {
         headers.insert(name, HeaderValue::from_static(value));
     }
     // A download keeps the API's policy `sandbox` beside this one.
-    let policy = HeaderValue::from_static(CONTENT_SECURITY_POLICY);
+    let policy = HeaderValue::from_static(match exception {
+        Some(PolicyException::Framed) => FRAME_POLICY,
+        _ => CONTENT_SECURITY_POLICY,
+    });
     headers.append(header::CONTENT_SECURITY_POLICY, policy);
 }
 

@@ -13,21 +13,23 @@ use cellfs_base::path::VolumePath;
 use cellfs_base::precondition::RequestConditions;
 use cellfs_control::Command;
 use cellfs_services::files::{
-    ClientCredentials, FilesCall, FilesError, FilesResult, PathContents, ReadTarget, UploadSource,
-    WriteOperation,
+    ClientCredentials, FilesCall, FilesError, FilesResult, GuestEntry, PathContents, ReadTarget,
+    UploadSource, WriteOperation,
 };
 use cellfs_services::volumes::commands::PathRequest;
 use cellfs_volume::fs::by_path::{PathChange, PathEdit, PathRefusal};
 use http_body_util::{BodyExt, Limited};
-use hyper::StatusCode;
 use hyper::body::Incoming;
+use hyper::{Response, StatusCode};
 
 use super::WebGateway;
 use super::address::{FormFields, PageAddress};
 use super::error::{PageError, PageResult};
 use super::sessions::WebSession;
+use crate::http::{ResponseBody, send_while};
 
-const FORM_BYTES_MAX: usize = 64 << 10;
+/// Enough for a selection of a whole page of the longest names.
+pub(super) const FORM_BYTES_MAX: usize = 1 << 20;
 const FORM_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The page reads and writes on this node, like a mounted folder.
@@ -37,8 +39,8 @@ const DEMAND: ConsistencyDemand = ConsistencyDemand {
 };
 
 /// Reads the fields of a form without files.
-pub(super) async fn read_form(body: Incoming) -> PageResult<FormFields> {
-    let whole = tokio::time::timeout(FORM_TIMEOUT, Limited::new(body, FORM_BYTES_MAX).collect());
+pub(super) async fn read_form(body: Incoming, bytes_max: usize) -> PageResult<FormFields> {
+    let whole = tokio::time::timeout(FORM_TIMEOUT, Limited::new(body, bytes_max).collect());
     match whole.await {
         Ok(Ok(whole)) => Ok(FormFields::parse(&whole.to_bytes())),
         _ => Err(PageError::invalid(
@@ -72,6 +74,30 @@ impl PageRequest {
 
     pub(super) fn is_owner(&self) -> bool {
         self.session.is_owner
+    }
+
+    /// Whether the request has come through a link of `cellfs share`. Its pages name no volume, and no
+    /// directory above the shared one.
+    pub(super) fn is_guest(&self) -> bool {
+        self.session.is_guest
+    }
+
+    pub(super) fn shows_history(&self) -> bool {
+        !self.grant.terms.present_only
+    }
+
+    /// Whether the page offers to add files.
+    pub(super) fn may_upload(&self) -> bool {
+        self.may_write() || self.is_guest() && self.grant.terms.upload_bytes.is_some()
+    }
+
+    /// Ends a streamed response with the session or its token.
+    pub(super) fn guard_stream(&self, response: Response<ResponseBody>) -> Response<ResponseBody> {
+        let gateway = self.gateway.clone();
+        let session = self.session.clone();
+        send_while(response, move || {
+            gateway.sessions.is_open(&session) && gateway.tokens.authorize(&session.token).is_some()
+        })
     }
 
     /// Whether the page offers changes of files. The service decides again for each change.
@@ -124,7 +150,11 @@ impl PageRequest {
     /// Returns the place that the request is about, if the session may see it. Without a path, that
     /// is the topmost place that the session may see.
     pub(super) fn place(&self) -> PageResult<VolumePlace<'_>> {
-        let path = VolumePath::new(self.fields.bytes("path")).map_err(PageError::invalid)?;
+        let mut path = self.fields.bytes("path").to_vec();
+        if self.is_guest() {
+            path = [self.grant.path.as_bytes(), &path].join(&b'/');
+        }
+        let path = VolumePath::new(&path).map_err(PageError::invalid)?;
         let path = if path.is_root() {
             self.grant.path.clone()
         } else {
@@ -186,8 +216,24 @@ impl VolumePlace<'_> {
 
     /// Returns the address of a page about this place.
     pub(super) fn link(&self, page: &'static str) -> PageAddress {
-        let address = PageAddress::new(page).with("volume", self.volume.as_str());
-        address.with("path", self.path.as_bytes())
+        let address = PageAddress::new(page);
+        if self.request.is_guest() {
+            let below = self
+                .path
+                .as_bytes()
+                .get(self.request.grant.path.as_bytes().len()..);
+            let below = below.unwrap_or_default();
+            return address.with("path", below.strip_prefix(b"/").unwrap_or(below));
+        }
+        address
+            .with("volume", self.volume.as_str())
+            .with("path", self.path.as_bytes())
+    }
+
+    /// Creates a file or directory through a link.
+    pub(super) async fn add_as_guest(&self, entry: GuestEntry<'_>) -> PageResult<()> {
+        let guests = &self.request.gateway.guests;
+        Ok(Box::pin(guests.add(self.call(), self.path.clone(), entry)).await?)
     }
 
     pub(super) fn to_command(&self) -> PathRequest {

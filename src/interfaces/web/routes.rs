@@ -8,12 +8,12 @@ use hyper::body::Incoming;
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode};
 
-use super::cell::{copies, machines, mirrors, retention, tokens};
+use super::cell::{copies, machines, mirrors, phone, retention, tokens};
 use super::error::{PageError, PageResult};
-use super::files::{edits, streams, upload};
+use super::files::{archive, edits, markdown, selection, share, streams, thumbnail, upload};
 use super::history::{change, deleted, restore};
 use super::layout::{self, ActionOutcome, PageView};
-use super::request::{PageRequest, read_form};
+use super::request::{FORM_BYTES_MAX, PageRequest, read_form};
 use super::{conflicts, files, history, overview, sign_in};
 use crate::http::{self, HttpPeer, ResponseBody};
 
@@ -25,7 +25,8 @@ pub(super) async fn answer(
     peer: HttpPeer,
 ) -> Response<ResponseBody> {
     let (head, body) = sent.into_parts();
-    let result = match (head.method == Method::POST, page) {
+    let is_post = head.method == Method::POST;
+    let result = match (is_post, page) {
         (true, "sign-out") => Ok(sign_in::sign_out(&request, &head.headers, peer)),
         (true, _) => post(&mut request, page, &head, body).await,
         (false, "") => Ok(layout::redirect(if request.grant.is_unscoped() {
@@ -38,6 +39,9 @@ pub(super) async fn answer(
             streams::download(&request, Request::from_parts(head, body), peer).await
         }
         (false, "events") => streams::events(&request, Request::from_parts(head, body), peer).await,
+        (false, "archive") => archive::download(&request).await,
+        (false, "thumbnail") => thumbnail::send(&request).await,
+        (false, "markdown") => markdown::send(&request).await,
         (false, "tag") => upload::show_tag(&request).await,
         (false, _) => show_page(&request, page).await.map(|view| {
             // An update in the background must leave the notice to the page that the person opens.
@@ -46,7 +50,12 @@ pub(super) async fn answer(
             layout::full_page(&request, &view, notice.flatten())
         }),
     };
-    result.unwrap_or_else(|error| layout::full_error(&request, &error))
+    result.unwrap_or_else(|mut error| {
+        if request.is_guest() {
+            error = error.for_guest(&request.grant.path);
+        }
+        layout::full_error(&request, &error, !is_post)
+    })
 }
 
 async fn post(
@@ -58,7 +67,13 @@ async fn post(
     let outcome = match page {
         "upload" => upload::receive(request, &head.headers, body).await?,
         _ => {
-            request.fields.extend(read_form(body).await?);
+            request
+                .fields
+                .extend(read_form(body, FORM_BYTES_MAX).await?);
+            // An address could not hold a long selection, so this one `POST` asks or downloads.
+            if page == "selection" {
+                return selection::answer(&request.place()?).await;
+            }
             act(request, page).await?
         }
     };
@@ -73,11 +88,31 @@ fn require_owner(request: &PageRequest) -> PageResult<()> {
     })
 }
 
+fn require_history(request: &PageRequest, page: &str) -> PageResult<()> {
+    let shows_past = [
+        "history",
+        "change",
+        "deleted",
+        "restore",
+        "conflicts",
+        "resolve",
+    ]
+    .contains(&page);
+    if shows_past {
+        request
+            .grant
+            .require_history()
+            .map_err(PageError::forbidden)?;
+    }
+    Ok(())
+}
+
 fn no_such_page() -> PageError {
     PageError::new(StatusCode::NOT_FOUND, "there is no such page")
 }
 
 async fn show_page(request: &PageRequest, page: &str) -> PageResult<PageView> {
+    require_history(request, page)?;
     match page {
         "overview" if request.grant.is_unscoped() => return overview::show(request).await,
         "files" => return files::show(&request.place()?).await,
@@ -94,6 +129,7 @@ async fn show_page(request: &PageRequest, page: &str) -> PageResult<PageView> {
     match page {
         "cell" => machines::show(request).await,
         "admit" => machines::ask_admit(request),
+        "share" => share::ask(&request.place()?).await,
         "tokens" => tokens::show(request).await,
         "revoke" => tokens::ask_revoke(request),
         "copies" => copies::show(request).await,
@@ -107,17 +143,22 @@ async fn show_page(request: &PageRequest, page: &str) -> PageResult<PageView> {
 }
 
 async fn act(request: &PageRequest, page: &str) -> PageResult<ActionOutcome> {
+    require_history(request, page)?;
     match page {
         "files" => return Ok(files::navigate(&request.place()?)),
         "new-folder" => return edits::make_folder(&request.place()?).await,
         "rename" => return edits::rename(&request.place()?).await,
         "delete" => return edits::delete(&request.place()?).await,
+        "delete-selected" => return selection::delete(&request.place()?).await,
+        "move-selected" => return selection::move_all(&request.place()?).await,
         "restore" => return restore::apply(&request.place()?).await,
         "resolve" => return conflicts::resolve(&request.place()?).await,
         _ => require_owner(request)?,
     }
     match page {
         "invite" => machines::invite(request).await,
+        "share" => share::create(&request.place()?).await,
+        "phone" => phone::issue_link(request).await,
         "admit" => machines::admit(request).await,
         "tokens" => tokens::create(request).await,
         "revoke" => tokens::revoke(request).await,

@@ -70,8 +70,28 @@ pub(super) struct WebSession {
     pub(super) token: String,
     /// Whether the session came from a link, and may thus manage the cell.
     pub(super) is_owner: bool,
+    /// Whether the token is part of the address, so that no table has the session.
+    pub(super) is_guest: bool,
     /// The outcome of the last action, until a page has shown it.
     pub(super) notice: Mutex<Option<Markup>>,
+}
+
+impl WebSession {
+    /// Returns a session for one request, whose address has the secret of a shared link.
+    pub(super) fn of_shared_link(secret: &str) -> Self {
+        let hash = blake3::hash(secret.as_bytes());
+        Self {
+            key: hash,
+            cookie: IssuedSecret {
+                hash,
+                expires_ms: 0,
+            },
+            token: secret.to_owned(),
+            is_owner: false,
+            is_guest: true,
+            notice: Mutex::default(),
+        }
+    }
 }
 
 #[derive(Default)]
@@ -123,6 +143,7 @@ impl SessionTable {
             cookie,
             token,
             is_owner,
+            is_guest: false,
             notice: Mutex::default(),
         }));
         Ok(secret)
@@ -149,6 +170,9 @@ impl SessionTable {
     }
 
     pub(super) fn is_open(&self, session: &Arc<WebSession>) -> bool {
+        if session.is_guest {
+            return true;
+        }
         let sessions = lock(&self.sessions);
         session.cookie.is_current() && sessions.iter().any(|known| Arc::ptr_eq(known, session))
     }

@@ -134,9 +134,15 @@ pub(super) fn volume_choice(request: &PageRequest, page: &'static str) -> PageRe
 /// Renders the directories above a place, with links as far as the session may go.
 pub(super) fn breadcrumbs(place: &VolumePlace<'_>, page: &'static str, at: Option<&str>) -> Markup {
     let parts = place.path.names();
-    let above = (0..parts.len()).map(|len| place.with_path(VolumePath::from_names(&parts[..len])));
+    let hidden = if place.request.is_guest() {
+        place.request.grant.path.names().len()
+    } else {
+        0
+    };
+    let above =
+        (hidden..parts.len()).map(|len| place.with_path(VolumePath::from_names(&parts[..len])));
     html! {
-        @if !parts.is_empty() {
+        @if parts.len() > hidden {
             nav.crumbs aria-label="Folders above" {
                 @for folder in above {
                     @if folder.path.starts_with(&place.request.grant.path) {
@@ -161,6 +167,10 @@ pub(super) enum PageIcon {
     Fork,
     Hexagon,
     Link,
+    List,
+    Picture,
+    Phone,
+    Share,
     Pencil,
     Plus,
     Power,
@@ -182,6 +192,12 @@ pub(super) fn icon(symbol: PageIcon) -> Markup {
         PageIcon::Fork => "M12 21v-8L5 5m7 8 7-8M5 10V5h4m10 5V5h-4",
         PageIcon::Hexagon => "M12 3l8 4.5v9L12 21l-8-4.5v-9zm-2 9a2 2 0 1 0 4 0 2 2 0 1 0-4 0",
         PageIcon::Link => "M5 20v-6a5 5 0 0 1 5-5h9m-4-4 4 4-4 4",
+        PageIcon::List => "M4 6h16M4 12h16M4 18h16",
+        PageIcon::Picture => "M4 5h16v14H4zm0 11 5-5 4 4 2-2 5 5M15.5 9v.01",
+        PageIcon::Phone => "M7 3h10v18H7zm4 15h2",
+        PageIcon::Share => {
+            "M10 14a4 4 0 0 0 6 0l3-3a4 4 0 0 0-6-6l-1 1m2 4a4 4 0 0 0-6 0l-3 3a4 4 0 0 0 6 6l1-1"
+        }
         PageIcon::Pencil => "M4 20l1-5L16 4l4 4L9 19zm10-14 4 4",
         PageIcon::Plus => "M12 5v14m-7-7h14",
         PageIcon::Power => "M12 3v9M7 6.5a8 8 0 1 0 10 0",

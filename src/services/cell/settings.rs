@@ -170,6 +170,16 @@ impl SettingsService {
         key: &str,
         update: impl FnOnce(Option<&[u8]>) -> CommandResult<Option<Vec<u8>>> + Send + 'static,
     ) -> CommandResult<Vec<MemberInfo>> {
+        self.update_here(key, update).await?;
+        self.spread().await
+    }
+
+    /// Like [`Self::update`], without waiting for the members. Gossip tells them of the change.
+    pub(crate) async fn update_here(
+        self: &Arc<Self>,
+        key: &str,
+        update: impl FnOnce(Option<&[u8]>) -> CommandResult<Option<Vec<u8>>> + Send + 'static,
+    ) -> CommandResult<()> {
         self.members.require_writer()?;
         if SettingKind::split(key).is_none() {
             return Err(CommandError::bug(format!("the setting {key} has no kind")));
@@ -188,8 +198,7 @@ impl SettingsService {
             this.store.publish(next);
             Ok(())
         })
-        .await?;
-        self.spread().await
+        .await
     }
 
     /// Gives a key a value that loses against every change that any member makes or has made.

@@ -5,8 +5,11 @@
 //! in for the token that it is attached to.
 
 mod address;
+pub mod allowance;
 pub mod commands;
+pub mod links;
 pub mod named;
+pub mod reach;
 pub mod ssh_keys;
 
 use std::fmt;

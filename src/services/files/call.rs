@@ -21,6 +21,8 @@ pub enum ClientCredentials {
     Token(String),
     /// The word of the member that has forwarded the call. Not every token is valid on every node.
     Forwarded(VouchedGrant),
+    /// The secret of a link, for an upload that has passed the checks of [`super::GuestUploads`].
+    Guest(AdmittedGuest),
 }
 
 // Not derived, so that no secret reaches a log.
@@ -33,6 +35,12 @@ impl fmt::Debug for ClientCredentials {
 /// A grant that another member has verified. Only the service can make one.
 #[derive(Clone, Debug)]
 pub struct VouchedGrant(pub AccessGrant);
+
+/// A link that may make one write. Only the service can make one.
+#[derive(Clone)]
+pub struct AdmittedGuest(pub(super) String);
+
+cellfs_base::opaque_debug!(AdmittedGuest);
 
 /// One call of an operation. The gateway fills the first five fields, and the service the others,
 /// also when the operation fails.

@@ -149,6 +149,9 @@ pub enum FilesError {
     /// A limit of the volume forbids the write.
     #[error(transparent)]
     Limit(#[from] LimitRefusal),
+    /// An upload exceeds what a link still takes, which is this many bytes.
+    #[error("the link takes only {} more", cellfs_base::readable::format_bytes(*.0))]
+    LinkFull(u64),
 }
 
 impl FilesError {

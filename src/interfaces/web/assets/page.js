@@ -1,4 +1,4 @@
-// The script of the web page: live updates, forms without lost input, uploads and local times.
+// The script of the web page: live updates, forms without lost input, selections, uploads and local times.
 // The node renders all markup. Names reach the page only in that markup, or as text nodes.
 
 const FROM_SCRIPT = { "Cellfs-Script": "1" };
@@ -121,7 +121,10 @@ function replaceContent(old, fresh) {
   const wanted = focused && old.contains(focused) ? target(focused) : undefined;
   localizeTimes(fresh);
   holdChangedButtons(old, fresh);
+  const picked = new Set(all(".pick:checked", old).map((it) => it.getAttribute("value")));
+  for (const box of all(".pick", fresh)) box.toggleAttribute("checked", picked.has(box.getAttribute("value")));
   old.replaceChildren(...fresh.childNodes);
+  countPicked();
   if (wanted) all("a, button", old).find((it) => target(it) === wanted)?.focus({ preventScroll: true });
 }
 
@@ -189,6 +192,7 @@ async function update() {
 /** Follows the event stream while the page is visible. Browsers allow few connections to a host. */
 function listen() {
   if (document.hidden || received.size === 0) return events?.close();
+  if (!document.querySelector("main[data-events]")) return;
   if (events && events.readyState !== EventSource.CLOSED) return;
   events = new EventSource("events");
   // The update after `open` covers the time without a stream.
@@ -227,6 +231,39 @@ async function copy(button) {
     button.textContent = "Copied";
   } catch {
     button.textContent = "Press Ctrl+C";
+  }
+}
+
+// Selections and pictures
+
+function countPicked() {
+  const count = all(".pick:checked").length;
+  document.getElementById("picked")?.replaceChildren(`${count} selected`);
+  const master = document.querySelector("[data-pick-all]");
+  if (!(master instanceof HTMLInputElement)) return;
+  master.checked = count > 0 && count === all(".pick").length;
+  master.indeterminate = count > 0 && !master.checked;
+}
+
+/** @param {Event} event */
+function pick(event) {
+  if (!(event.target instanceof HTMLInputElement)) return;
+  if (event.target.matches("[data-pick-all]")) {
+    for (const box of all(".pick")) Object.assign(box, { checked: event.target.checked });
+  }
+  countPicked();
+}
+
+/** @param {KeyboardEvent} event */
+function turnPicture(event) {
+  if (event.altKey || event.ctrlKey || event.metaKey || event.target instanceof HTMLInputElement) return;
+  const relation = { ArrowLeft: "prev", ArrowRight: "next" }[event.key];
+  if (relation) all(`a[rel=${relation}]`)[0]?.click();
+}
+
+function explainUnplayable() {
+  for (const player of all("audio, video")) {
+    if (player instanceof HTMLMediaElement && player.error) player.nextElementSibling?.removeAttribute("hidden");
   }
 }
 
@@ -288,8 +325,9 @@ function send(url, file, bar) {
  * @param {() => Promise<File>} open
  */
 function upload(name, open) {
-  const folder = document.getElementById("upload")?.getAttribute("action")?.replace("upload", "");
-  const query = `${folder}&name=${encodeURIComponent(name)}`;
+  const form = document.getElementById("upload");
+  const folder = form?.getAttribute("action")?.split("?")[1] ?? "";
+  const query = `?${folder}&name=${encodeURIComponent(name)}`;
   const [label, bar] = [create("bdi", "name", name), create("progress", "")];
   const row = create("li", "notice blue", label, bar);
   bar.ariaLabel = "Upload";
@@ -303,6 +341,9 @@ function upload(name, open) {
     const tag = await answer.text();
     if (answer.headers.has("Cellfs-Signed-Out")) return finish("red", label, describeEndedSession());
     if (!answer.ok) return finish("red", label, problemOf(tag));
+    if (tag && form?.hasAttribute("data-new-only")) {
+      return finish("red", label, create("p", "problem", "This name exists already. Give your file another name."));
+    }
     if (tag && !(await askToReplace(row))) return finish("gray", "Skipped ", label);
     const problem = await send(`upload${query}&replaces=${encodeURIComponent(tag)}`, await open(), bar);
     if (problem) return finish("red", label, problem);
@@ -315,6 +356,8 @@ function upload(name, open) {
     .catch(() => finish("red", label, " could not be read or sent."))
     .then(() => {
       uploadsLeft -= 1;
+      // A page without events learns of its own uploads here.
+      if (!events) update();
     });
 }
 
@@ -366,6 +409,7 @@ function drag(event) {
 
 /** Leads from a bookmark to the session of this browser. Unlike cookies, storage is per port. */
 async function findSession() {
+  if (document.body.classList.contains("guest")) return;
   const directory = new URL(".", location.href).href;
   if (document.getElementById("view")) return localStorage.setItem(SESSION_ENTRY, directory);
   const known = localStorage.getItem(SESSION_ENTRY);
@@ -375,6 +419,7 @@ async function findSession() {
 
 document.addEventListener("submit", (event) => {
   if (!(event.target instanceof HTMLFormElement) || event.target.method !== "post") return;
+  if (event.target.hasAttribute("data-plain")) return;
   event.preventDefault();
   submit(event.target);
 });
@@ -392,6 +437,10 @@ for (const type of ["pointerdown", "pointerup", "pointercancel", "contextmenu"])
     isPressed = type === "pointerdown";
   });
 }
+document.addEventListener("change", pick);
+document.addEventListener("keydown", turnPicture);
+// The errors of players do not bubble.
+document.addEventListener("error", explainUnplayable, true);
 addEventListener("dragover", drag);
 addEventListener("dragleave", drag);
 addEventListener("drop", drag);
@@ -400,11 +449,13 @@ addEventListener("beforeunload", (event) => {
 });
 addEventListener("pageshow", () => {
   for (const form of all("[aria-busy]")) form.ariaBusy = null;
+  countPicked();
 });
 document.addEventListener("visibilitychange", listen);
 
 localizeTimes(document);
 fillProgressBars();
+explainUnplayable();
 document.getElementById("outcome")?.focus();
 listen();
 if (pollSeconds) setInterval(update, 1000 * pollSeconds);

@@ -3,6 +3,7 @@
 use cellfs_base::access::AccessRights;
 use cellfs_base::duration;
 use cellfs_base::path::VolumePath;
+use cellfs_base::readable::format_bytes;
 use cellfs_services::tokens::commands::{
     ListTokensCommand, NewTokenCommand, RevokeTokenCommand, TokenSummary,
 };
@@ -34,14 +35,15 @@ pub(crate) async fn show(request: &PageRequest) -> PageResult<PageView> {
                 label { "Volume" select name="volume" { (volume_options(request)?) option value="*" { "All volumes" } } }
                 label { "Path" input name="path" value="/" required autocomplete="off"; }
                 label { "Valid for" select name="expires" {
-                    option value="1d" { "1 day" } option value="30d" selected { "30 days" }
-                    option value="365d" { "1 year" } option value="" { "No limit" }
+                    option value="1d" { "1 day" } option value="30d" { "30 days" }
+                    option value="365d" { "1 year" } option value="" selected { "No limit" }
                 } }
             }
+            label.check { input type="checkbox" name="present-only"; "Show only the present: no earlier versions, and no git" }
             div.actions { button.primary { "Create the token" } }
         }
         section #tokens.card data-live {
-            h2 { "Tokens" }
+            h2 { "Tokens and links" }
             @if tokens.is_empty() { p.muted { "The cell has no tokens." } } @else {
                 table.records {
                     thead { tr { th { "Name" } th { "Rights" } th { "Covers" } th { "Expires" } th { span.unseen { "Actions" } } } }
@@ -53,11 +55,26 @@ pub(crate) async fn show(request: &PageRequest) -> PageResult<PageView> {
     Ok(frame("tokens", &content).polled_every(10))
 }
 
+fn describe_rights(token: &TokenSummary) -> Markup {
+    let terms = token.terms.unwrap_or_default();
+    html! {
+        @if terms.link {
+            "Link"
+        } @else {
+            @for level in RIGHTS.iter().filter(|rights| rights.0 == token.rights) { (level.2) }
+            @if terms.present_only { ", present only" }
+        }
+        @if let Some(limit) = terms.upload_bytes {
+            ", " (format_bytes(token.uploaded_bytes.unwrap_or(0))) " of " (format_bytes(limit)) " uploaded"
+        }
+    }
+}
+
 fn row(token: &TokenSummary) -> Markup {
     html! {
         tr {
             th scope="row" { (name(&token.name)) @if token.state != "valid" { " " (badge("gray", &token.state)) } }
-            td data-label="Rights" { @for level in RIGHTS.iter().filter(|rights| rights.0 == token.rights) { (level.2) } }
+            td data-label="Rights" { (describe_rights(token)) }
             td data-label="Covers" {
                 (token.volume_name.as_ref().map_or("All volumes", |name| name.as_str()))
                 @if !token.path.is_root() { ", only /" (name(token.path.as_bytes())) }
@@ -83,6 +100,7 @@ pub(crate) async fn create(request: &PageRequest) -> PageResult<ActionOutcome> {
         // An empty path must not widen the token to the whole volume.
         path: VolumePath::new(request.required("path")?.as_bytes()).map_err(PageError::invalid)?,
         expires_s: request.parsed("expires", "validity", duration::parse)?,
+        present_only: request.fields.has("present-only"),
     });
     let created = created.await?;
     let message = html! {

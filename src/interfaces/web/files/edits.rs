@@ -5,7 +5,7 @@
 
 use cellfs_base::path::VolumePath;
 use cellfs_base::readable::format_bytes;
-use cellfs_services::files::ReceivedBody;
+use cellfs_services::files::{GuestEntry, ReceivedBody};
 use cellfs_volume::fs::by_path::{PathEdit, WriteAttributes};
 use maud::html;
 
@@ -41,10 +41,14 @@ pub(crate) async fn make_folder(place: &VolumePlace<'_>) -> PageResult<ActionOut
     if folder.path == place.path {
         return Err(PageError::invalid("that is not a name"));
     }
-    let edit = PathEdit::MakeDirectory(WriteAttributes::default());
-    folder
-        .change(edit, None, &mut ReceivedBody::default())
-        .await?;
+    if place.request.is_guest() {
+        folder.add_as_guest(GuestEntry::Directory).await?;
+    } else {
+        let edit = PathEdit::MakeDirectory(WriteAttributes::default());
+        folder
+            .change(edit, None, &mut ReceivedBody::default())
+            .await?;
+    }
     Ok(ActionOutcome::done(
         folder.link("files"),
         &html! { "Created " (name(folder.name())) "." },
@@ -141,7 +145,8 @@ pub(crate) async fn delete(place: &VolumePlace<'_>) -> PageResult<ActionOutcome>
         .await?;
     let folder = place.parent_or_self();
     let message = html! {
-        "Deleted " (name(place.name())) ". " a href=(folder.link("deleted")) { "See the deleted files" }
+        "Deleted " (name(place.name())) ". "
+        @if place.request.shows_history() { a href=(folder.link("deleted")) { "See the deleted files" } }
     };
     // A token for a single path has nothing left to browse.
     let next = folder.link(if folder.path == place.path {

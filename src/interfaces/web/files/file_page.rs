@@ -2,16 +2,17 @@
 
 use cellfs_base::listing::EntryDescription;
 use cellfs_base::readable::format_bytes;
-use cellfs_services::files::StoredContent;
+use cellfs_services::files::{PathContents, StoredContent};
 use cellfs_services::levels::reports::LocateReport;
 use maud::{Markup, html};
 
-use super::past_notice;
-use super::preview::ShownContent;
+use super::order::FolderOrder;
+use super::preview::{SHOWN_BYTES_MAX, ShownContent, is_picture, picture_type};
+use super::{common_actions, markdown, past_notice, sorted_part};
 use crate::web::error::PageResult;
 use crate::web::layout::{MainTab, PageView};
 use crate::web::request::VolumePlace;
-use crate::web::widgets::{PageIcon, badge, breadcrumbs, icon, name, sentence, time};
+use crate::web::widgets::{PageIcon, badge, breadcrumbs, icon, name, sentence, tabs, time};
 
 pub(super) async fn show(
     place: &VolumePlace<'_>,
@@ -19,18 +20,25 @@ pub(super) async fn show(
     file: &EntryDescription,
     content: StoredContent,
 ) -> PageResult<PageView> {
+    let is_short = matches!(&content, StoredContent::Buffered(bytes) if (1..=SHOWN_BYTES_MAX).contains(&bytes.len()));
     let preview = ShownContent::new(place, at, file, content).await;
+    let is_markdown =
+        is_short && markdown::is_markdown(place) && matches!(preview, ShownContent::Text(_));
+    let shows_source = place.request.fields.has("source");
+    let neighbours = link_neighbours(place, at).await?;
     let files = &place.request.gateway.files;
     let located = match at {
-        None => Some(files.locate(&mut place.call(), place.path.clone()).await?),
-        Some(_) => None,
+        None if place.request.shows_history() => {
+            Some(files.locate(&mut place.call(), place.path.clone()).await?)
+        }
+        _ => None,
     };
     let body = html! {
         (past_notice(place, at))
         header.title {
             div { (breadcrumbs(place, "files", at)) h1 { (name(place.name())) } }
             div.actions {
-                a.button href=(place.link("history")) { (icon(PageIcon::Clock)) "History" }
+                (common_actions(place, at))
                 @if place.request.may_write() && at.is_none() {
                     a.button href=(place.link("rename")) { (icon(PageIcon::Pencil)) "Rename" }
                     a.button href=(place.link("delete")) { (icon(PageIcon::Trash)) "Delete" }
@@ -39,7 +47,16 @@ pub(super) async fn show(
             }
         }
         div.with-aside {
-            section #preview.card.flush data-live aria-label="Preview" { (preview.to_markup()) }
+            section #preview.card.flush data-live aria-label="Preview" {
+                (neighbours)
+                @if is_markdown {
+                    header { (tabs("Form of the text", [
+                        ("Rendered", place.link("files").at(at), !shows_source),
+                        ("Source", place.link("files").at(at).with("source", "1"), shows_source),
+                    ])) }
+                }
+                @if is_markdown && !shows_source { (markdown::frame(place, at, &file.etag)) } @else { (preview.to_markup()) }
+            }
             section #details.card.stacked data-live {
                 h2 { "Details" }
                 dl.facts {
@@ -56,6 +73,47 @@ pub(super) async fn show(
         view.polled_every(5)
     } else {
         view
+    })
+}
+
+/// Renders the ways to the pictures before and after a picture, in the order of its directory.
+async fn link_neighbours(place: &VolumePlace<'_>, at: Option<&str>) -> PageResult<Markup> {
+    let folder = place.parent_or_self();
+    if picture_type(place).is_none() || folder.path == place.path {
+        return Ok(Markup::default());
+    }
+    let PathContents::Directory(mut page) = folder.read(at, sorted_part(Vec::new())).await? else {
+        return Ok(Markup::default());
+    };
+    let order = FolderOrder::parse(&place.request.fields);
+    page.entries.retain(is_picture);
+    order.sort(&mut page.entries);
+    let own = place.name();
+    let index = page
+        .entries
+        .iter()
+        .position(|entry| entry.name.as_bytes() == own);
+    let Some(index) = index.filter(|_| page.entries.len() > 1) else {
+        return Ok(Markup::default());
+    };
+
+    let step = |index: Option<usize>, relation: &str, label: &str| {
+        let entry = index.and_then(|index| page.entries.get(index));
+        let other = entry.and_then(|entry| folder.below(entry.name.as_bytes()).ok());
+        html! {
+            @if let Some(other) = other {
+                a.button.small rel=(relation) href=(order.add_to(other.link("files").at(at))) { (label) }
+            } @else {
+                button.small disabled { (label) }
+            }
+        }
+    };
+    Ok(html! {
+        header {
+            (step(index.checked_sub(1), "prev", "Previous"))
+            a href=(order.add_to(folder.link("files").at(at))) { (index + 1) " of " (page.entries.len()) " pictures" }
+            (step(Some(index + 1), "next", "Next"))
+        }
     })
 }
 

@@ -1,11 +1,11 @@
-//! Decides how content appears in a page: as text, as a picture, or not at all.
+//! Decides how content appears in a page: as text, as a picture, in a player, or not at all.
 //!
-//! Invariant: content becomes escaped text or the source of an `img` element, in which a browser
-//! runs no script, even of an SVG.
+//! Invariant: content becomes escaped text, or the source of an `img`, `audio` or `video` element, in
+//! which a browser runs no script, even of an SVG.
 
 use std::time::Duration;
 
-use cellfs_base::listing::{EntryDescription, ListingQuery};
+use cellfs_base::listing::{EntryDescription, ListingQuery, PageEntry};
 use cellfs_base::readable::format_bytes;
 use cellfs_base::tasks;
 use cellfs_base::text_file;
@@ -13,15 +13,16 @@ use cellfs_services::files::{PathContents, StoredContent};
 use maud::{Markup, html};
 
 use crate::api::{is_utf8_text, media_type_of};
+use crate::web::address::PageAddress;
 use crate::web::error::{PageError, PageResult};
 use crate::web::request::VolumePlace;
 use crate::web::text_diff::TextComparison;
 use crate::web::widgets::{name, visible_text};
 
 /// The most bytes of a text that a page shows.
-const SHOWN_BYTES_MAX: usize = 256 << 10;
+pub(super) const SHOWN_BYTES_MAX: usize = 256 << 10;
 /// A larger picture is not shown, because the node may have to fetch it first.
-const PICTURE_BYTES_MAX: u64 = 64 << 20;
+pub(super) const PICTURE_BYTES_MAX: u64 = 64 << 20;
 
 /// How long a page waits for the start of a large file that is on another node.
 const FETCH_PATIENCE: Duration = Duration::from_secs(2);
@@ -42,6 +43,42 @@ pub(super) fn picture_type(place: &VolumePlace<'_>) -> Option<&'static str> {
     Some(media_type_of(&place.path)).filter(|media_type| PICTURE_TYPES.contains(media_type))
 }
 
+/// Returns whether the grid shows an entry as a picture.
+pub(super) fn is_picture(entry: &PageEntry) -> bool {
+    entry.description.kind == "file"
+        && entry.description.size <= PICTURE_BYTES_MAX
+        && PICTURE_TYPES.contains(&media_type_of(&entry.name))
+}
+
+/// Returns the type of a sound or a video in a container that browsers play.
+pub(super) fn playable_type(place: &VolumePlace<'_>) -> Option<&'static str> {
+    let name = place.name().to_ascii_lowercase();
+    let dot = name.iter().rposition(|byte| *byte == b'.')?;
+    Some(match &name[dot + 1..] {
+        b"aac" => "audio/aac",
+        b"flac" => "audio/flac",
+        b"m4a" | b"m4b" => "audio/mp4",
+        b"mp3" => "audio/mpeg",
+        b"oga" | b"ogg" | b"opus" => "audio/ogg",
+        b"wav" => "audio/wav",
+        b"m4v" | b"mov" | b"mp4" => "video/mp4",
+        b"mkv" | b"webm" => "video/webm",
+        b"ogv" => "video/ogg",
+        _ => return None,
+    })
+}
+
+fn player(source: &PageAddress, media_type: &str) -> Markup {
+    html! {
+        @if media_type.starts_with("audio/") {
+            audio.preview controls preload="metadata" src=(source) {}
+        } @else {
+            video.preview controls playsinline preload="metadata" src=(source) {}
+        }
+        p.remark.unplayable hidden { "This browser cannot play the file. Download it instead." }
+    }
+}
+
 /// The content of one version of a file.
 pub(crate) enum ShownContent {
     Text(String),
@@ -57,13 +94,16 @@ impl ShownContent {
     ) -> Self {
         let size = description.size;
         let is_link = description.kind == "link";
+        // The tag changes the address with the content, so that an update loads the new content.
+        let source = place.link("content").at(at).with("tag", &description.etag);
+        if let Some(media_type) = playable_type(place).filter(|_| !is_link) {
+            return Self::Other(player(&source, media_type));
+        }
         Self::Other(match content {
             StoredContent::Buffered(target) if is_link => {
                 html! { p.remark { "A symbolic link to " (name(&target)) } }
             }
             _ if picture_type(place).is_some() && size <= PICTURE_BYTES_MAX => {
-                // The tag changes the address with the content, so that an update loads the picture.
-                let source = place.link("content").at(at).with("tag", &description.etag);
                 html! { img.preview src=(source) alt={ "Preview of " (visible_text(&place.name())) }; }
             }
             StoredContent::Buffered(bytes) if is_utf8_text(&bytes, size) => {

@@ -7,9 +7,9 @@ use hyper::body::Incoming;
 use hyper::{Request, Response, header};
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 
-use super::preview::picture_type;
+use super::preview::{picture_type, playable_type};
 use crate::api::OCTET_STREAM;
-use crate::http::{HttpPeer, ResponseBody, send_while, set_header};
+use crate::http::{HttpPeer, ResponseBody, set_header};
 use crate::web::address::escape;
 use crate::web::error::{PageError, PageResult};
 use crate::web::request::PageRequest;
@@ -23,13 +23,20 @@ async fn ask_api(
 ) -> PageResult<Response<ResponseBody>> {
     *sent.uri_mut() = target.parse().map_err(PageError::invalid)?;
     sent.extensions_mut().insert(request.credentials());
-    let gateway = request.gateway.clone();
-    let session = request.session.clone();
-    let mut response = gateway.api.call(sent, peer).await;
+    let mut response = request.gateway.api.call(sent, peer).await;
     response.headers_mut().remove(header::WWW_AUTHENTICATE);
-    Ok(send_while(response, move || {
-        gateway.sessions.is_open(&session) && gateway.tokens.authorize(&session.token).is_some()
-    }))
+    Ok(request.guard_stream(response))
+}
+
+/// Makes a browser save the response under a name. `curl -J` reads only the plain form of the name.
+pub(super) fn mark_as_attachment(response: &mut Response<ResponseBody>, name: &[u8]) {
+    let name = visible_text(name);
+    let is_plain =
+        |character: char| character.is_ascii_alphanumeric() || " .-_()".contains(character);
+    let plain = name.replace(|character| !is_plain(character), "_");
+    let whole = percent_encode(name.as_bytes(), NON_ALPHANUMERIC);
+    let value = format!("attachment; filename=\"{plain}\"; filename*=UTF-8''{whole}");
+    set_header(response, header::CONTENT_DISPOSITION, value);
 }
 
 pub(crate) async fn events(
@@ -49,7 +56,7 @@ pub(crate) async fn download(
     let at = request.fields.text("at");
     if place.stat(at.as_deref()).await?.kind == "directory" {
         return Err(PageError::invalid("a folder cannot be downloaded")
-            .hint("open it, and download its files"));
+            .hint("open it, and choose Download all"));
     }
 
     let mut target = format!(
@@ -60,17 +67,13 @@ pub(crate) async fn download(
     target.extend(at.map(|at| format!("?at={}", escape(at.as_bytes()))));
     let mut response = ask_api(request, sent, peer, &target).await?;
     if response.status().is_success() {
-        let name = visible_text(&place.name());
-        let name = percent_encode(name.as_bytes(), NON_ALPHANUMERIC);
-        set_header(
-            &mut response,
-            header::CONTENT_DISPOSITION,
-            format!("attachment; filename*=UTF-8''{name}"),
-        );
+        mark_as_attachment(&mut response, &place.name());
         set_header(
             &mut response,
             header::CONTENT_TYPE,
-            picture_type(&place).unwrap_or(OCTET_STREAM),
+            picture_type(&place)
+                .or_else(|| playable_type(&place))
+                .unwrap_or(OCTET_STREAM),
         );
     }
     Ok(response)

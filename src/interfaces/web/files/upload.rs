@@ -8,7 +8,7 @@ use std::io;
 use async_trait::async_trait;
 use bytes::Bytes;
 use cellfs_base::tasks;
-use cellfs_services::files::{FilesError, UploadSource};
+use cellfs_services::files::{FilesError, GuestEntry, UploadSource};
 use cellfs_volume::fs::by_path::{PathEdit, WriteAttributes};
 use hyper::body::Incoming;
 use hyper::{HeaderMap, Response, StatusCode, header};
@@ -23,7 +23,7 @@ use crate::web::widgets::{PageIcon, icon, name};
 
 pub(super) fn form(folder: &VolumePlace<'_>) -> Markup {
     html! {
-        form #upload method="post" enctype="multipart/form-data" action=(folder.link("upload")) {
+        form #upload method="post" enctype="multipart/form-data" action=(folder.link("upload")) data-new-only[folder.request.is_guest()] {
             input.without-script type="file" name="file" required aria-label="File to upload";
             button.primary { (icon(PageIcon::Upload)) "Upload" }
         }
@@ -82,6 +82,10 @@ impl UploadedForm {
             [] => own_name.as_bytes(),
             given => given,
         })?;
+        if request.is_guest() {
+            target.add_as_guest(GuestEntry::File(self)).await?;
+            return Ok(target);
+        }
         let edit = PathEdit::Write(WriteAttributes::default());
         target
             .change(edit, request.fields.text("replaces"), self)

@@ -29,13 +29,14 @@ pub(crate) enum SettingKind {
     Restore,
     Retention,
     Token,
+    LinkUploads,
     SshKey,
     Mirror,
     Ordering,
 }
 
 /// The start of the keys of each kind.
-const PREFIXES: [(&str, SettingKind); 18] = [
+const PREFIXES: [(&str, SettingKind); 19] = [
     ("layout/copies", SettingKind::Copies),
     ("layout/heal-after", SettingKind::HealAfter),
     ("layout/facts/", SettingKind::Facts),
@@ -51,6 +52,7 @@ const PREFIXES: [(&str, SettingKind); 18] = [
     ("restores/", SettingKind::Restore),
     ("retention/", SettingKind::Retention),
     ("token/", SettingKind::Token),
+    ("link-uploads/", SettingKind::LinkUploads),
     ("ssh-key/", SettingKind::SshKey),
     ("mirror/", SettingKind::Mirror),
     ("ordering", SettingKind::Ordering),
@@ -91,7 +93,7 @@ pub(super) fn is_open_to_writer(key: &str, value: Option<&[u8]>, writer: NodeId)
     match SettingKind::split(key) {
         Some((SettingKind::Facts | SettingKind::Drain, node)) => node == id,
         Some((SettingKind::Volume, _)) => value == Some(&[]),
-        Some((SettingKind::DeletedVolume, rest)) => {
+        Some((SettingKind::DeletedVolume | SettingKind::LinkUploads, rest)) => {
             rest.split_once('/').is_some_and(|(_, node)| node == id)
         }
         Some((SettingKind::Restore, rest)) => {

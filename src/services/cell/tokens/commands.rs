@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use cellfs_base::access::{AccessGrant, AccessRights};
+use cellfs_base::access::{AccessGrant, AccessRights, TokenTerms};
 use cellfs_base::id::VolumeName;
 use cellfs_base::path::VolumePath;
 use cellfs_control::command;
@@ -13,7 +13,8 @@ use cellfs_network::peers::MemberInfo;
 use serde::{Deserialize, Serialize};
 
 use super::named::{TokenRecord, format_secret, hash_secret, list_tokens, token_key};
-use super::{TokenService, address, now_s, random_bytes};
+use super::reach::ReachCommand;
+use super::{TokenService, address, allowance, now_s, random_bytes};
 use crate::blocking::Blocking;
 
 /// The parameters of a git URL.
@@ -47,6 +48,9 @@ pub struct NewTokenCommand {
     pub path: VolumePath,
     /// The lifetime in seconds, or `None` for no limit.
     pub expires_s: Option<u64>,
+    /// Whether the token shows only the present. An older node refuses the field.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub present_only: bool,
 }
 command!(NewTokenCommand, "token create" => TokenResponse);
 
@@ -72,6 +76,12 @@ pub struct TokenSummary {
     pub node: String,
     /// `valid`, `expired`, `revoked`, or `void` if that node was forgotten or the volume removed.
     pub state: String,
+    /// The further terms.
+    #[serde(flatten, default)]
+    pub terms: Option<TokenTerms>,
+    /// The bytes that a link with uploads has taken, as far as this node knows.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub uploaded_bytes: Option<u64>,
 }
 
 /// The answer to a command of `cellfs token`.
@@ -83,7 +93,7 @@ pub struct TokenResponse {
     pub secret: Option<String>,
     /// The names of the members that get the change when they reconnect.
     pub unreached: Vec<String>,
-    /// The names of the members whose release has no named tokens.
+    /// The names of the members whose release refuses the token.
     pub outdated: Vec<String>,
     /// Whether the volume or path of a new token does not exist yet.
     pub is_scope_missing: bool,
@@ -105,8 +115,16 @@ command!(RevokeTokenCommand, "token revoke" => TokenResponse);
 impl TokenService {
     pub(crate) fn serve_commands(self: &Arc<Self>, table: &mut CommandTable) {
         self.serve_key_commands(table);
-        table.add(self, |this, command| async move {
-            this.create_token(command).await
+        self.serve_link_commands(table);
+        table.add(self, |this, ReachCommand { host }| async move {
+            this.judge_reach(host.as_deref())
+        });
+        table.add(self, |this, command: NewTokenCommand| async move {
+            let terms = TokenTerms {
+                present_only: command.present_only,
+                ..TokenTerms::default()
+            };
+            this.create_token(command, terms).await
         });
         table.add(self, |this, RevokeTokenCommand { name }| async move {
             this.revoke_token(&name).await
@@ -131,9 +149,10 @@ impl TokenService {
         });
     }
 
-    async fn create_token(
+    pub(super) async fn create_token(
         self: &Arc<Self>,
         request: NewTokenCommand,
+        terms: TokenTerms,
     ) -> CommandResult<TokenResponse> {
         let name = request.name;
         AccessGrant::check_name(&name).map_err(CommandError::usage)?;
@@ -144,6 +163,7 @@ impl TokenService {
         let record = TokenRecord {
             hash: hash_secret(&secret),
             rights: request.rights,
+            terms,
             volume: volume.clone(),
             path: request.path.as_bytes().to_vec(),
             created,
@@ -199,38 +219,55 @@ impl TokenService {
                 response.unreached.push(member.name);
             }
         }
+        let has_terms = |token: &TokenSummary| token.terms != Some(TokenTerms::default());
+        if response.tokens.iter().any(has_terms) {
+            // Release 0.2.0 stores a token with terms, but does not accept it.
+            let peers = self.members.peers();
+            let mut old = self.members.others();
+            old.retain(|member| {
+                peers.is_some_and(|peers| peers.is_linked_to_older_release(member.node))
+                    && !response.outdated.contains(&member.name)
+            });
+            response
+                .outdated
+                .extend(old.into_iter().map(|member| member.name));
+        }
         response
     }
 
     /// Describes all tokens, or the token with the given name.
-    /// Lists the tokens, or the one with a name.
     pub fn summarize_tokens(&self, name: Option<&str>) -> Vec<TokenSummary> {
         let settings = self.settings.current();
         let selected = list_tokens(&settings).filter(|t| name.is_none_or(|n| n == t.grant.name));
-        let summaries = selected.map(|token| TokenSummary {
-            state: match () {
-                () if !self.is_trusted_creator(token.creator)
-                    || self.is_of_removed_volume(&token.grant) =>
-                {
-                    "void"
+        let summaries =
+            selected.map(|token| TokenSummary {
+                state: match () {
+                    () if !self.is_trusted_creator(token.creator)
+                        || self.is_of_removed_volume(&token.grant) =>
+                    {
+                        "void"
+                    }
+                    () if token.record.is_expired(now_s()) => "expired",
+                    () => "valid",
                 }
-                () if token.record.is_expired(now_s()) => "expired",
-                () => "valid",
-            }
-            .to_owned(),
-            name: token.grant.name,
-            rights: token.grant.rights,
-            volume_name: token
-                .grant
-                .volume
-                .as_ref()
-                .map(|id| self.volumes.name_of(id)),
-            volume: token.grant.volume,
-            path: token.grant.path,
-            created: token.record.created,
-            expires: token.record.expires,
-            node: token.creator.to_string(),
-        });
+                .to_owned(),
+                uploaded_bytes: token.record.terms.upload_bytes.map(|_| {
+                    allowance::count_used(&settings, &token.grant.name, &token.record.hash)
+                }),
+                terms: Some(token.record.terms),
+                name: token.grant.name,
+                rights: token.grant.rights,
+                volume_name: token
+                    .grant
+                    .volume
+                    .as_ref()
+                    .map(|id| self.volumes.name_of(id)),
+                volume: token.grant.volume,
+                path: token.grant.path,
+                created: token.record.created,
+                expires: token.record.expires,
+                node: token.creator.to_string(),
+            });
         summaries.collect()
     }
 
@@ -262,6 +299,13 @@ impl TokenService {
         let credentials = format!("cell:{token}");
         let base = match (host, &self.options.proxy.public_url) {
             (None, Some(public)) => public.with_credentials(&credentials),
+            // git refuses a self-signed certificate, and needs none on this machine.
+            (None, None) if self.is_self_signed() && self.serves_loopback() => {
+                format!(
+                    "http://{credentials}@{}",
+                    address::authority(self.options.listen, false, &[])
+                )
+            }
             _ => self
                 .base_url(host)?
                 .replacen("://", &format!("://{credentials}@"), 1),

@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 
-use cellfs_base::access::{AccessGrant, AccessRights};
+use cellfs_base::access::{AccessGrant, AccessRights, TokenTerms};
 use cellfs_base::format;
 use cellfs_base::id::{NodeId, VolumeName};
 use cellfs_base::path::VolumePath;
@@ -15,7 +15,10 @@ use crate::settings::map::CellSettings;
 
 const KEY_PREFIX: &str = "token/";
 /// The start of every secret, so that secret scanners can recognize a token.
-const SECRET_PREFIX: &str = "cellfs_";
+pub const SECRET_PREFIX: &str = "cellfs_";
+
+/// The format of a token without further terms, which every release with tokens accepts.
+const PLAIN_FORMAT: u8 = 1;
 
 /// The hash of a token's secret.
 pub type TokenHash = [u8; 32];
@@ -54,23 +57,35 @@ pub struct TokenRecord {
     pub created: i64,
     /// The Unix time from which the token is refused.
     pub expires: Option<i64>,
+    /// The further terms, which follow the other fields from version 2 on.
+    #[serde(skip)]
+    pub terms: TokenTerms,
 }
 
 impl TokenRecord {
     /// Encodes the record as the value of a setting.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        postcard::to_extend(self, vec![format::TOKENS]).unwrap_or_default()
+        let encoded = if self.terms == TokenTerms::default() {
+            postcard::to_extend(self, vec![PLAIN_FORMAT])
+        } else {
+            postcard::to_extend(&(self, self.terms), vec![format::TOKENS])
+        };
+        encoded.unwrap_or_default()
     }
 
     /// Decodes a record. A record of a newer release may have further restrictions, so it gives
     /// `None` and permits nothing.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        match postcard::take_from_bytes(bytes.strip_prefix(&[format::TOKENS])?) {
-            Ok((record, [])) => Some(record),
-            _ => None,
-        }
+        let (&version, fields) = bytes.split_first()?;
+        let (record, rest): (Self, _) = postcard::take_from_bytes(fields).ok()?;
+        let (terms, rest) = match version {
+            PLAIN_FORMAT => (TokenTerms::default(), rest),
+            format::TOKENS => postcard::take_from_bytes(rest).ok()?,
+            _ => return None,
+        };
+        rest.is_empty().then_some(Self { terms, ..record })
     }
 
     /// Whether the token has expired at the Unix time `now`.
@@ -100,6 +115,7 @@ pub fn list_tokens(settings: &CellSettings) -> impl Iterator<Item = NamedToken> 
         let grant = AccessGrant {
             volume: record.volume.clone(),
             path: VolumePath::new(&record.path).ok()?,
+            terms: record.terms,
             is_named: true,
             ..AccessGrant::unscoped(name, record.rights)
         };
@@ -140,5 +156,38 @@ impl TokenIndex {
     pub fn find(&self, hash: &TokenHash, now: i64) -> Option<&NamedToken> {
         let token = self.by_hash.get(hash);
         token.filter(|token| !token.record.is_expired(now))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_token_with_terms_has_a_format_that_older_releases_refuse() {
+        let mut record = TokenRecord {
+            hash: [7; 32],
+            rights: AccessRights::Read,
+            volume: None,
+            path: b"d".to_vec(),
+            created: 1,
+            expires: None,
+            terms: TokenTerms::default(),
+        };
+        let released = [&[1][..], &[7; 32], b"\0\0\x01d\x02\0"].concat();
+        assert_eq!(record.encode(), released);
+        assert_eq!(TokenRecord::decode(&released).as_ref(), Some(&record));
+
+        record.terms.present_only = true;
+        let restricted = record.encode();
+        assert_eq!(restricted[0], 2);
+        assert_eq!(TokenRecord::decode(&restricted), Some(record));
+        for len in 0..restricted.len() {
+            assert_eq!(TokenRecord::decode(&restricted[..len]), None);
+        }
+        assert_eq!(
+            TokenRecord::decode(&[&restricted[..], b"\0"].concat()),
+            None
+        );
     }
 }

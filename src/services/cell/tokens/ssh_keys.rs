@@ -320,6 +320,7 @@ mod tests {
             let record = TokenRecord {
                 hash,
                 rights: AccessRights::Write,
+                terms: Default::default(),
                 volume: None,
                 path: b"docs".to_vec(),
                 created: 0,

@@ -1,0 +1,313 @@
+//! Sends a directory as a ZIP archive while it is being packed.
+//!
+//! Invariants: every file is read with the session's token. An archive that lacks content breaks off,
+//! and an entry that is left out is named in a note. Threads: one blocking thread for each archive.
+
+mod names;
+
+use std::collections::BTreeSet;
+use std::io::{self, BufWriter, Write};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use cellfs_base::listing::{ListingQuery, PageEntry};
+use cellfs_base::path::VolumePath;
+use cellfs_base::tasks;
+use cellfs_services::files::{
+    Files, FilesCall, FilesError, PathContents, ReadTarget, StoredContent,
+};
+use cellfs_volume::fs::by_path::PathRefusal;
+use flate2::Compression;
+use flate2::write::DeflateEncoder;
+use hyper::{Response, StatusCode};
+use rawzip::time::UtcDateTime;
+use rawzip::{CompressionMethod, ZipArchiveWriter};
+use tokio::runtime::Handle;
+use tokio::sync::mpsc::{Sender, channel};
+
+use self::names::{escape_name, is_harmless_target, name_entries};
+use super::streams::mark_as_attachment;
+use crate::http::{self, QUEUED_BUFFERS, ResponseBody, STALL_TIMEOUT, build_response};
+use crate::web::error::{PageError, PageResult};
+use crate::web::request::{PageRequest, VolumePlace};
+
+/// The most archives at once.
+pub(crate) const ARCHIVES_MAX: usize = 16;
+const BUFFER_BYTES: usize = 256 << 10;
+const LISTED_AT_ONCE: usize = 10_000;
+
+const REGULAR_FILE: u32 = 0o100_000;
+const SYMBOLIC_LINK: u32 = 0o120_000;
+const DIRECTORY: u32 = 0o040_000;
+
+pub(crate) async fn download(request: &PageRequest) -> PageResult<Response<ResponseBody>> {
+    send(&request.place()?, request.fields.text("at"), None).await
+}
+
+/// Answers with the archive of a directory, or of its entries with the names `only`.
+pub(crate) async fn send(
+    folder: &VolumePlace<'_>,
+    at: Option<String>,
+    only: Option<BTreeSet<Vec<u8>>>,
+) -> PageResult<Response<ResponseBody>> {
+    if folder.stat(at.as_deref()).await?.kind != "directory" {
+        return Err(PageError::invalid(
+            "only a folder can be downloaded as an archive",
+        ));
+    }
+    let gateway = &folder.request.gateway;
+    let slot = gateway
+        .archive_slots
+        .clone()
+        .try_acquire_owned()
+        .map_err(|_| {
+            let what = format!("the node is sending {ARCHIVES_MAX} archives already");
+            PageError::new(StatusCode::TOO_MANY_REQUESTS, what).hint("try again in a moment")
+        })?;
+
+    let (sender, mut buffers) = channel(QUEUED_BUFFERS);
+    let client = ArchiveClient {
+        runtime: Handle::current(),
+        sender,
+    };
+    let packer = ArchivePacker {
+        source: ArchiveSource {
+            runtime: Handle::current(),
+            files: gateway.files.clone(),
+            call: folder.call(),
+            at,
+        },
+        archive: ZipArchiveWriter::new(BufWriter::with_capacity(BUFFER_BYTES, client.clone())),
+        left_out: String::new(),
+    };
+    let path = folder.path.clone();
+    let top = escape_name(&folder.name());
+    tasks::spawn_blocking(move || {
+        if let Err(error) = packer.pack(path, &top, only) {
+            tracing::debug!(%error, "an archive broke off");
+            let _gone = client.deliver(Err(error));
+        }
+        drop(slot);
+    });
+
+    let body = http::stream(futures::stream::poll_fn(move |context| {
+        buffers.poll_recv(context)
+    }));
+    let mut response = build_response(StatusCode::OK, "application/zip", "").map(|_| body);
+    mark_as_attachment(&mut response, &[&folder.name()[..], b".zip"].concat());
+    Ok(folder.request.guard_stream(response))
+}
+
+/// Passes bytes to the connection.
+#[derive(Clone)]
+struct ArchiveClient {
+    runtime: Handle,
+    sender: Sender<io::Result<Bytes>>,
+}
+
+impl ArchiveClient {
+    fn deliver(&self, buffer: io::Result<Bytes>) -> io::Result<()> {
+        let sending = async { tokio::time::timeout(STALL_TIMEOUT, self.sender.send(buffer)).await };
+        let sent = self.runtime.block_on(sending)?;
+        sent.map_err(|_| io::ErrorKind::BrokenPipe.into())
+    }
+}
+
+impl Write for ArchiveClient {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.deliver(Ok(Bytes::copy_from_slice(bytes)))?;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Reads the volume from a blocking thread.
+struct ArchiveSource {
+    runtime: Handle,
+    files: Arc<Files>,
+    call: FilesCall,
+    at: Option<String>,
+}
+
+impl ArchiveSource {
+    /// Returns `None` for an entry that has gone since it was listed.
+    fn read(&mut self, path: &VolumePath, after: Vec<u8>) -> io::Result<Option<PathContents>> {
+        let target = ReadTarget::Path {
+            path: path.clone(),
+            at: self.at.clone(),
+            page: ListingQuery {
+                after,
+                limit: LISTED_AT_ONCE,
+                ..ListingQuery::default()
+            },
+        };
+        match self
+            .runtime
+            .block_on(self.files.read(&mut self.call, target))
+        {
+            Ok(contents) => Ok(Some(contents)),
+            Err(FilesError::Path(PathRefusal::NotFound(_) | PathRefusal::NotDirectory(_))) => {
+                Ok(None)
+            }
+            Err(error) => Err(io::Error::other(error)),
+        }
+    }
+
+    fn list(&mut self, path: &VolumePath) -> io::Result<Option<Vec<PageEntry>>> {
+        let mut entries: Vec<PageEntry> = Vec::new();
+        loop {
+            let after = entries.last().map(|last| last.name.as_bytes().to_vec());
+            let Some(PathContents::Directory(page)) = self.read(path, after.unwrap_or_default())?
+            else {
+                return Ok(None);
+            };
+            entries.extend(page.entries);
+            if !page.has_more {
+                return Ok(Some(entries));
+            }
+        }
+    }
+}
+
+struct ArchivePacker {
+    source: ArchiveSource,
+    archive: ZipArchiveWriter<BufWriter<ArchiveClient>>,
+    /// A line for each entry that the archive lacks.
+    left_out: String,
+}
+
+impl ArchivePacker {
+    fn pack(
+        mut self,
+        path: VolumePath,
+        top: &str,
+        mut only: Option<BTreeSet<Vec<u8>>>,
+    ) -> io::Result<()> {
+        let now = cellfs_base::clock::now_ns() / 1_000_000_000;
+        let mut pending = vec![(path, format!("{top}/"), now)];
+        while let Some((path, prefix, modified)) = pending.pop() {
+            let directory = self
+                .archive
+                .new_dir(&prefix)
+                .unix_permissions(DIRECTORY | 0o755);
+            directory
+                .last_modified(UtcDateTime::from_unix(modified))
+                .create()
+                .map_err(io::Error::other)?;
+            let Some(mut entries) = self.source.list(&path)? else {
+                self.note(&prefix, "moved or deleted during the download");
+                continue;
+            };
+            if let Some(mut wanted) = only.take() {
+                entries.retain(|entry| wanted.remove(entry.name.as_bytes()));
+                for missing in wanted {
+                    self.note(
+                        &(prefix.clone() + &escape_name(&missing)),
+                        "moved or deleted",
+                    );
+                }
+            }
+
+            let names = name_entries(entries.iter().map(|entry| entry.name.as_bytes()));
+            for (entry, name) in entries.iter().zip(names) {
+                let inner = VolumePath::new(&[path.as_bytes(), entry.name.as_bytes()].join(&b'/'));
+                let inner = inner.map_err(io::Error::other)?;
+                let name = prefix.clone() + &name;
+                match &*entry.description.kind {
+                    "directory" => pending.push((inner, name + "/", entry.description.modified)),
+                    "file" | "link" => self.add_entry(&inner, &name, entry)?,
+                    _ => self.note(&name, "a special file"),
+                }
+            }
+        }
+
+        if !self.left_out.is_empty() {
+            let note = StoredContent::Buffered(std::mem::take(&mut self.left_out).into());
+            self.add_content(
+                &format!("{top} - left out.txt"),
+                REGULAR_FILE | 0o644,
+                now,
+                note,
+            )?;
+        }
+        self.archive.finish().map_err(io::Error::other)?.flush()
+    }
+
+    fn note(&mut self, name: &str, reason: &str) {
+        self.left_out += &format!("{name}: {reason}\n");
+    }
+
+    fn add_entry(&mut self, path: &VolumePath, name: &str, entry: &PageEntry) -> io::Result<()> {
+        let Some(PathContents::File {
+            description,
+            content,
+            ..
+        }) = self.source.read(path, Vec::new())?
+        else {
+            self.note(name, "moved or deleted during the download");
+            return Ok(());
+        };
+        let mode = match (&*description.kind, &content) {
+            ("link", StoredContent::Buffered(target)) if is_harmless_target(target) => {
+                SYMBOLIC_LINK | 0o777
+            }
+            ("link", _) => {
+                self.note(name, "a symbolic link that may lead out of the archive");
+                return Ok(());
+            }
+            _ if entry.mode & 0o111 != 0 => REGULAR_FILE | 0o755,
+            _ => REGULAR_FILE | 0o644,
+        };
+        self.add_content(name, mode, entry.description.modified, content)
+    }
+
+    fn add_content(
+        &mut self,
+        name: &str,
+        mode: u32,
+        modified: i64,
+        content: StoredContent,
+    ) -> io::Result<()> {
+        // Some readers cannot find the end of a streamed entry that is merely stored.
+        let file = self
+            .archive
+            .new_file(name)
+            .compression_method(CompressionMethod::DEFLATE);
+        let file = file
+            .unix_permissions(mode)
+            .last_modified(UtcDateTime::from_unix(modified));
+        let (mut entry, settings) = file.start().map_err(io::Error::other)?;
+        // Most large files are compressed already.
+        let level = match content {
+            StoredContent::Buffered(_) => Compression::fast(),
+            StoredContent::Streamed(_) => Compression::none(),
+        };
+        let mut writer = settings.wrap(DeflateEncoder::new(&mut entry, level));
+        copy_content(content, &mut writer)?;
+        let (encoder, descriptor) = writer.finish().map_err(io::Error::other)?;
+        encoder.finish()?;
+        entry.finish(descriptor).map(drop).map_err(io::Error::other)
+    }
+}
+
+/// Writes all of the content. Blocking.
+pub(super) fn copy_content(content: StoredContent, to: &mut impl Write) -> io::Result<()> {
+    let mut reader = match content {
+        StoredContent::Buffered(bytes) => return to.write_all(&bytes),
+        StoredContent::Streamed(reader) => reader,
+    };
+    let mut done = 0;
+    while done < reader.len() {
+        let left = usize::try_from(reader.len() - done).unwrap_or(usize::MAX);
+        let bytes = reader.read(done, left.min(BUFFER_BYTES))?;
+        if bytes.is_empty() {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        to.write_all(&bytes)?;
+        done += bytes.len() as u64;
+    }
+    Ok(())
+}

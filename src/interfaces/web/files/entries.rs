@@ -1,0 +1,164 @@
+//! Renders the entries of a directory, as a table or as a grid of pictures.
+
+use cellfs_base::listing::PageEntry;
+use cellfs_base::readable::format_bytes;
+use maud::{Markup, html};
+
+use super::order::{FolderOrder, SortColumn};
+use super::preview::is_picture;
+use super::thumbnail;
+use crate::web::address::{PageAddress, escape};
+use crate::web::request::VolumePlace;
+use crate::web::widgets::{PageIcon, icon, name, time, visible_text};
+
+const COLUMNS: [(SortColumn, &str, &str); 3] = [
+    (SortColumn::Name, "Name", "title-column"),
+    (SortColumn::Size, "Size", "size"),
+    (SortColumn::Modified, "Modified", "when"),
+];
+
+pub(super) fn has_mostly_pictures(entries: &[PageEntry]) -> bool {
+    let pictures = entries.iter().filter(|entry| is_picture(entry)).count();
+    pictures > 1 && 2 * pictures > entries.len()
+}
+
+fn symbol_of(entry: &PageEntry) -> PageIcon {
+    match &*entry.description.kind {
+        "directory" => PageIcon::Folder,
+        "link" => PageIcon::Link,
+        _ if is_picture(entry) => PageIcon::Picture,
+        _ => PageIcon::File,
+    }
+}
+
+/// Renders the box that selects an entry. The value is escaped, because a form cannot carry every name.
+fn checkbox(entry: &PageEntry) -> Markup {
+    let bytes = entry.name.as_bytes();
+    html! {
+        input.pick type="checkbox" form="selection" name="pick" value=(escape(bytes).to_string())
+            aria-label={ "Select " (visible_text(bytes)) };
+    }
+}
+
+fn select_all() -> Markup {
+    html! { input.needs-script type="checkbox" data-pick-all aria-label="Select all on this page"; }
+}
+
+fn sort_link(
+    folder: &VolumePlace<'_>,
+    at: Option<&str>,
+    order: FolderOrder,
+    column: SortColumn,
+    label: &str,
+) -> Markup {
+    html! {
+        a.sort href=(order.after_click(column).add_to(folder.link("files").at(at))) {
+            (label)
+            @if order.column == column { span aria-hidden="true" { @if order.is_descending { " ↓" } @else { " ↑" } } }
+        }
+    }
+}
+
+/// Returns the address of an entry. A picture keeps the order, in which its neighbours follow.
+fn entry_link(
+    place: &VolumePlace<'_>,
+    at: Option<&str>,
+    order: FolderOrder,
+    entry: &PageEntry,
+) -> PageAddress {
+    let address = place.link("files").at(at);
+    if is_picture(entry) {
+        order.add_to(address)
+    } else {
+        address
+    }
+}
+
+/// Renders a table. Without an order, the entries are the hits of a search, which cannot be sorted or selected.
+pub(super) fn table(
+    folder: &VolumePlace<'_>,
+    at: Option<&str>,
+    order: Option<FolderOrder>,
+    entries: &[&PageEntry],
+) -> Markup {
+    let is_editable = folder.request.may_write() && at.is_none();
+    let may_share = folder.request.is_owner() && at.is_none();
+    let rows = entries
+        .iter()
+        .filter_map(|entry| Some((folder.below(entry.name.as_bytes()).ok()?, *entry)));
+    html! {
+        table.entries {
+            thead { tr {
+                @if order.is_some() { th.picks { (select_all()) span.unseen { "Selection" } } }
+                @for (column, label, class) in COLUMNS {
+                    @let sorted = order.filter(|order| order.column == column);
+                    th.(class) aria-sort=[sorted.map(|order| if order.is_descending { "descending" } else { "ascending" })] {
+                        @if let Some(order) = order { (sort_link(folder, at, order, column, label)) } @else { (label) }
+                    }
+                }
+                th.tools { span.unseen { "Actions" } }
+            } }
+            tbody {
+                @for (place, entry) in rows {
+                    @let kind = &*entry.description.kind;
+                    @let shown = visible_text(entry.name.as_bytes());
+                    @let tool = |address, verb: &str, symbol| html! {
+                        a.tool href=(address) title=(verb) aria-label={ (verb) " " (shown) } { (icon(symbol)) }
+                    };
+                    tr {
+                        @if order.is_some() { td.picks { (checkbox(entry)) } }
+                        td { a.entry.(kind) href=(entry_link(&place, at, order.unwrap_or_default(), entry)) {
+                            (icon(symbol_of(entry)))
+                            (name(entry.name.as_bytes()))
+                            @if kind == "directory" { span.unseen { " (folder)" } }
+                        } }
+                        td.size { @if kind != "directory" { (format_bytes(entry.description.size)) } }
+                        td.when { @if entry.description.modified > 0 { (time(entry.description.modified)) } }
+                        td.tools {
+                            @if kind == "file" { (tool(place.link("content").at(at), "Download", PageIcon::Download)) }
+                            @if kind == "directory" { (tool(place.link("archive").at(at), "Download", PageIcon::Download)) }
+                            @if may_share && kind != "link" { (tool(place.link("share"), "Share", PageIcon::Share)) }
+                            @if is_editable {
+                                (tool(place.link("rename"), "Rename", PageIcon::Pencil))
+                                (tool(place.link("delete"), "Delete", PageIcon::Trash))
+                            }
+                        }
+                    }
+                }
+            }
+        }
+    }
+}
+
+pub(super) fn grid(
+    folder: &VolumePlace<'_>,
+    at: Option<&str>,
+    order: FolderOrder,
+    entries: &[&PageEntry],
+) -> Markup {
+    let tiles = entries
+        .iter()
+        .filter_map(|entry| Some((folder.below(entry.name.as_bytes()).ok()?, *entry)));
+    html! {
+        header.sorting {
+            (select_all())
+            span.muted { "Sort by" }
+            @for (column, label, _) in COLUMNS { (sort_link(folder, at, order, column, label)) }
+        }
+        ul.tiles {
+            @for (place, entry) in tiles {
+                li {
+                    (checkbox(entry))
+                    a.tile.(entry.description.kind) href=(entry_link(&place, at, order, entry)) {
+                        @if is_picture(entry) {
+                            img src=(thumbnail::address(&place, at, &entry.description)) alt="" loading="lazy";
+                        } @else {
+                            span.symbol { (icon(symbol_of(entry))) }
+                        }
+                        (name(entry.name.as_bytes()))
+                    }
+                }
+            }
+        }
+    }
+}

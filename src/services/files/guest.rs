@@ -1,0 +1,301 @@
+//! Uploads through a link: new files and directories under free names, up to the link's size.
+//!
+//! A link has the rights to read, so every other write refuses it. An upload that passes the checks
+//! here takes the usual steps of a write, with rights that are lent for that one change.
+//!
+//! Invariants: no answer depends on a file that the link does not show. The uploads that a node is
+//! receiving, and those that it has counted, together fit the link's size.
+
+use std::collections::HashMap;
+use std::io;
+use std::sync::{Arc, Mutex};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use cellfs_base::access::{AccessGrant, AccessRights};
+use cellfs_base::id::VolumeName;
+use cellfs_base::path::VolumePath;
+use cellfs_base::precondition::RequestConditions;
+use cellfs_base::sync::lock;
+use cellfs_control::failure::CommandError;
+use cellfs_volume::fs::by_path::{
+    PathChange, PathEdit, PathRefusal, PathVisibility, WriteAttributes,
+};
+
+use super::call::AdmittedGuest;
+use super::store::FilesStore;
+use super::{
+    ClientCredentials, Files, FilesCall, FilesError, FilesResult, ReceivedBody, UploadSource,
+    WriteOperation,
+};
+
+/// The least that a file or a directory counts, so that empty ones cannot fill the disk.
+const ENTRY_BYTES: u64 = 1024;
+
+/// What a guest adds.
+pub enum GuestEntry<'a> {
+    /// A regular file with this content.
+    File(&'a mut dyn UploadSource),
+    /// An empty directory.
+    Directory,
+}
+
+impl std::fmt::Debug for GuestEntry<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("GuestEntry").finish_non_exhaustive()
+    }
+}
+
+/// Returns the grant under which an admitted upload is written.
+pub(super) fn lend_write_rights(mut grant: AccessGrant) -> AccessGrant {
+    if grant.terms.upload_bytes.is_some() && !grant.is_node_read_only {
+        grant.rights = AccessRights::Write;
+    }
+    grant
+}
+
+/// Receives the uploads of guests.
+pub struct GuestUploads {
+    pub(crate) files: Arc<Files>,
+    pub(crate) store: Arc<FilesStore>,
+    /// By the name of the link, the bytes of the uploads that are not counted yet.
+    pub(crate) arriving: Mutex<HashMap<String, u64>>,
+}
+
+cellfs_base::opaque_debug!(GuestUploads);
+
+impl GuestUploads {
+    /// Creates a file or directory, and the directories above it.
+    pub async fn add(
+        &self,
+        mut call: FilesCall,
+        path: VolumePath,
+        entry: GuestEntry<'_>,
+    ) -> FilesResult<()> {
+        let grant =
+            self.files
+                .check_scope(&call.credentials, AccessRights::Read, &call.volume, [&path])?;
+        let (ClientCredentials::Token(secret), Some(_)) =
+            (call.credentials.clone(), grant.terms.upload_bytes)
+        else {
+            let refusal = CommandError::refused("this link takes no uploads");
+            return Err(refusal
+                .hint("ask for a link from `cellfs share --upload SIZE`")
+                .into());
+        };
+        self.store.check_takes_writes()?;
+        let new_directories = self.check_name(&call.volume, &grant, &path).await?;
+
+        let mut claim = RoomClaim {
+            uploads: self,
+            name: &grant.name,
+            secret: &secret,
+            overhead: new_directories * ENTRY_BYTES,
+            bytes: 0,
+            counted: 0,
+        };
+        call.credentials = ClientCredentials::Guest(AdmittedGuest(secret.clone()));
+        let attributes = WriteAttributes::default();
+        let outcome = match entry {
+            GuestEntry::Directory => {
+                claim.grow_to(0)?;
+                claim.count().await?;
+                let operation = create(path, PathEdit::MakeDirectory(attributes));
+                self.files
+                    .write(&mut call, operation, &mut ReceivedBody::default())
+                    .await
+            }
+            GuestEntry::File(source) => {
+                claim.grow_to(source.stated_len().unwrap_or(0))?;
+                let mut metered = MeteredUpload {
+                    source,
+                    claim: &mut claim,
+                    received: 0,
+                    refusal: None,
+                };
+                let operation = create(path, PathEdit::Write(attributes));
+                let written = self.files.write(&mut call, operation, &mut metered).await;
+                written.map_err(|error| metered.refusal.take().unwrap_or(error))
+            }
+        };
+        // After a fault of a node, the file may exist.
+        if outcome
+            .as_ref()
+            .is_err_and(|error| !error.is_fault_of_node())
+        {
+            claim.give_back().await;
+        }
+        outcome.map(drop).map_err(|error| match error {
+            FilesError::Path(PathRefusal::ConditionFailed(path, _)) => {
+                PathRefusal::Exists(path).into()
+            }
+            other => other,
+        })
+    }
+
+    /// Fails unless the guest may use a name. Returns how many directories above it are missing.
+    async fn check_name(
+        &self,
+        volume: &VolumeName,
+        grant: &AccessGrant,
+        path: &VolumePath,
+    ) -> FilesResult<u64> {
+        let refuse = |why| FilesError::from(CommandError::refused(why).hint("choose another name"));
+        let names = path.names();
+        let depth = grant.path.names().len();
+        // Such files can set rules for the volume, or run commands in a shell or an editor.
+        if names[depth..]
+            .iter()
+            .any(|name| name.as_bytes().starts_with(b"."))
+        {
+            return Err(refuse("a link takes no name that begins with a dot"));
+        }
+
+        let volume = self.store.volume(volume)?;
+        let path = path.clone();
+        let shared = grant.path.clone();
+        let check = move |store: &FilesStore| {
+            let reader = store.open_reader(&volume, &path, None, PathVisibility::Clone)?;
+            // An upload must not bring back a directory that its owner has moved or deleted.
+            reader.require(&shared)?;
+            if reader.hides_file_or_directory(&path)? {
+                return Err(refuse("the directory ignores this name"));
+            }
+            if reader.find(&path)?.is_some() {
+                return Err(PathRefusal::Exists(path).into());
+            }
+            let mut present = depth;
+            while present + 1 < names.len()
+                && reader
+                    .find(&VolumePath::from_names(&names[..=present]))?
+                    .is_some()
+            {
+                present += 1;
+            }
+            Ok((names.len() - present - 1) as u64)
+        };
+        self.store.on_disk(check).await
+    }
+}
+
+/// Returns a change that fails if the name is taken.
+fn create(path: VolumePath, edit: PathEdit) -> WriteOperation {
+    let conditions = RequestConditions {
+        if_none_match: Some(vec!["*".to_owned()]),
+        ..RequestConditions::default()
+    };
+    WriteOperation::Paths(vec![PathChange {
+        path,
+        edit,
+        conditions,
+    }])
+}
+
+/// The part of a link's room that one upload has taken.
+struct RoomClaim<'a> {
+    uploads: &'a GuestUploads,
+    name: &'a str,
+    secret: &'a str,
+    /// What the new directories above the entry count.
+    overhead: u64,
+    /// This upload's share of [`GuestUploads::arriving`].
+    bytes: u64,
+    /// What this upload has added to the stored count.
+    counted: i64,
+}
+
+impl RoomClaim<'_> {
+    /// Takes the room for content of this length.
+    fn grow_to(&mut self, len: u64) -> FilesResult<()> {
+        let wanted = len.max(ENTRY_BYTES).saturating_add(self.overhead);
+        if wanted <= self.bytes {
+            return Ok(());
+        }
+        let mut arriving = lock(&self.uploads.arriving);
+        let others = arriving.get(self.name).map_or(0, |all| all - self.bytes);
+        let room = self
+            .uploads
+            .store
+            .tokens
+            .upload_room(self.secret)
+            .saturating_sub(others);
+        if wanted > room {
+            return Err(FilesError::LinkFull(room));
+        }
+        arriving.insert(self.name.to_owned(), others + wanted);
+        self.bytes = wanted;
+        Ok(())
+    }
+
+    /// Moves the claim into the stored count.
+    async fn count(&mut self) -> FilesResult<()> {
+        let bytes = i64::try_from(self.bytes).map_err(|_| FilesError::ContentTooLong)?;
+        self.uploads
+            .store
+            .tokens
+            .count_upload(self.secret, bytes)
+            .await?;
+        self.counted = bytes;
+        self.release();
+        Ok(())
+    }
+
+    async fn give_back(&self) {
+        if self.counted > 0
+            && let Err(error) = self
+                .uploads
+                .store
+                .tokens
+                .count_upload(self.secret, -self.counted)
+                .await
+        {
+            tracing::debug!(%error, "a refused upload still counts for its link");
+        }
+    }
+
+    fn release(&mut self) {
+        let mut arriving = lock(&self.uploads.arriving);
+        let others = arriving.remove(self.name).unwrap_or(0) - std::mem::take(&mut self.bytes);
+        if others > 0 {
+            arriving.insert(self.name.to_owned(), others);
+        }
+    }
+}
+
+impl Drop for RoomClaim<'_> {
+    fn drop(&mut self) {
+        self.release();
+    }
+}
+
+/// Content that takes room as it arrives, and is counted at its end.
+struct MeteredUpload<'a, 'b> {
+    source: &'a mut dyn UploadSource,
+    claim: &'a mut RoomClaim<'b>,
+    received: u64,
+    /// The cause behind the error that ended the content.
+    refusal: Option<FilesError>,
+}
+
+#[async_trait]
+impl UploadSource for MeteredUpload<'_, '_> {
+    fn stated_len(&self) -> Option<u64> {
+        self.source.stated_len()
+    }
+
+    async fn next_buffer(&mut self) -> io::Result<Option<Bytes>> {
+        let buffer = self.source.next_buffer().await?;
+        let metered = match &buffer {
+            Some(bytes) => {
+                self.received += bytes.len() as u64;
+                self.claim.grow_to(self.received)
+            }
+            None => self.claim.count().await,
+        };
+        self.refusal = metered.err();
+        match &self.refusal {
+            Some(refusal) => Err(io::Error::other(refusal.to_string())),
+            None => Ok(buffer),
+        }
+    }
+}
