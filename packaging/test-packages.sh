@@ -1,20 +1,25 @@
 #!/usr/bin/env bash
 # Tests the packages and the container. Needs Debian and root, and installs the tools that are missing.
 #
-#   packaging/test-packages.sh [--program FILE] [walkthrough|containers|debian|files]...
+#   packaging/test-packages.sh [--program FILE] [--arm64-program FILE]
+#                              [walkthrough|containers|debian|files|arm64]...
 #
-# Without a part, all four run. Without --program, the script makes a debug build. Each part runs
-# in namespaces of its own, with its own Docker daemon or systemd, and without a route out.
+# Without a part, the first four run. Without --program, the script makes a debug build. Each part
+# runs in namespaces of its own, with its own Docker daemon or systemd, and without a route out.
+#
+# The part arm64 runs a cell of this x86-64 machine and an emulated one, and needs micromamba.
+# Without --arm64-program, it first runs `packaging/build.sh --arch arm64 --glibc 2.28`.
 set -euo pipefail
 umask 022
 
 usage() { sed -n '2,/^set /s/^# \?//p' "$0"; }
 
-program='' parts=()
+program='' arm64_program='' parts=()
 while [ $# != 0 ]; do
     case $1 in
     --program) program=$(realpath -e "${2:?--program needs a file}") && shift || exit 2 ;;
-    walkthrough | containers | debian | files) parts+=("$1") ;;
+    --arm64-program) arm64_program=$(realpath -e "${2:?--arm64-program needs a file}") && shift || exit 2 ;;
+    walkthrough | containers | debian | files | arm64) parts+=("$1") ;;
     -h | --help) usage && exit ;;
     *) usage >&2 && exit 2 ;;
     esac
@@ -25,6 +30,8 @@ done
 cd "$(dirname "$0")/.."
 # shellcheck source=packaging/common.sh
 . packaging/common.sh
+# shellcheck source=packaging/toolchain.sh
+. packaging/toolchain.sh
 # shellcheck source=packaging/tests/prepare.sh
 . packaging/tests/prepare.sh
 [ "$(id -u)" = 0 ] || die 'The tests start containers and mount file systems. Run this command as root.'

@@ -1,11 +1,12 @@
 #!/usr/bin/env bash
-# contents.sh PROGRAM DIR: collects the files that all packages share, laid out as in /usr/local.
+# contents.sh PROGRAM DIR [RUNNER...]: collects the files that all packages share, laid out as in /usr/local.
+# RUNNER is the command that starts a program for another processor or glibc.
 set -euo pipefail
-program=$1 to=$2
+program=$1 to=$2 runner=("${@:3}")
 doc=$to/share/doc/cellfs man=$to/share/man
 
 mkdir -p "$to"/{bin,sbin} "$doc" "$man"/man{1,8}
-strip --remove-section=.comment -o "$to/bin/cellfs" "$program"
+"$STRIP" --remove-section=.comment -o "$to/bin/cellfs" "$program"
 chmod 755 "$to/bin/cellfs"
 # mount(8) looks for helpers with these names.
 ln -s ../bin/cellfs "$to/sbin/mount.cellfs"
@@ -14,14 +15,14 @@ ln -s ../bin/cellfs "$to/sbin/mount.fuse.cellfs"
 install -D -m 644 packaging/cellfs.service "$to/lib/systemd/system/cellfs.service"
 install -D -m 644 packaging/cellfs-user.service "$to/lib/systemd/user/cellfs.service"
 
-"$program" manual-pages "$man/man1" >/dev/null
+"${runner[@]}" "$program" manual-pages "$man/man1" >/dev/null
 install -m 644 packaging/formats/mount.cellfs.8 "$man/man8"
 gzip -9n "$man"/man?/*
 ln -s mount.cellfs.8.gz "$man/man8/mount.fuse.cellfs.8.gz"
 
 for place in bash:bash-completion/completions/cellfs zsh:zsh/site-functions/_cellfs \
     fish:fish/vendor_completions.d/cellfs.fish; do
-    "$program" completions "${place%:*}" | install -D -m 644 /dev/stdin "$to/share/${place#*:}"
+    "${runner[@]}" "$program" completions "${place%:*}" | install -D -m 644 /dev/stdin "$to/share/${place#*:}"
 done
 
 # The manual keeps the layout of the repository, so that its links work.

@@ -3,6 +3,8 @@
 set -euo pipefail
 contents=$1 scratch=$2 out=$3
 root=$scratch/debian/cellfs
+# shellcheck source=packaging/toolchain.sh
+. packaging/toolchain.sh
 
 packaging/formats/system-root.sh "$contents" "$root"
 mv "$root"/usr/share/zsh/{site-functions,vendor-completions}
@@ -11,13 +13,20 @@ install -D -m 755 -t "$root/DEBIAN" packaging/formats/deb/{postinst,prerm,postrm
 echo /etc/cellfs.toml >"$root/DEBIAN/conffiles"
 (cd "$root" && find usr -type f -print0 | sort -z | xargs -0 md5sum >DEBIAN/md5sums)
 
-# dpkg-shlibdeps works only in a directory that has this file.
-touch "$scratch/debian/control"
-libraries=$(cd "$scratch" && dpkg-shlibdeps -O debian/cellfs/usr/bin/cellfs)
+if [ -n "$TARGET" ]; then
+    # dpkg-shlibdeps knows only the libraries of this machine. Debian 10 has the second name for libgcc.
+    architecture=$(debian_architecture "$ARCH")
+    libraries="libc6 (>= $GLIBC), libgcc-s1 | libgcc1"
+else
+    architecture=$(dpkg --print-architecture)
+    # dpkg-shlibdeps works only in a directory that has this file.
+    touch "$scratch/debian/control"
+    libraries=$(cd "$scratch" && dpkg-shlibdeps -O debian/cellfs/usr/bin/cellfs)
+fi
 cat >"$root/DEBIAN/control" <<END
 Package: cellfs
 Version: $VERSION-$REVISION
-Architecture: $(dpkg --print-architecture)
+Architecture: $architecture
 Maintainer: $MAINTAINER
 Installed-Size: $(du -sk --apparent-size "$root/usr" | cut -f 1)
 Depends: ${libraries#shlibs:Depends=}, fuse3, git (>= 1:2.39)

@@ -1,6 +1,7 @@
 """Prints the licenses of the crates that a build of the program uses. Equal texts appear once."""
 
 import json
+import os
 import subprocess
 from collections import defaultdict
 from pathlib import Path
@@ -13,11 +14,14 @@ def run_cargo(*arguments: str) -> str:
 
 
 def main() -> None:
-    tree = run_cargo("tree", "--edges=normal", "--prefix=none", "--format={p}")
-    used = {tuple(line.split()[:2]) for line in tree.splitlines()}
     host = subprocess.check_output(["rustc", "--print", "host-tuple"], text=True)
+    target = os.environ.get("TARGET") or host.strip()
+    tree = run_cargo(
+        "tree", "--edges=normal", "--prefix=none", "--format={p}", f"--target={target}"
+    )
+    used = {tuple(line.split()[:2]) for line in tree.splitlines()}
     metadata = run_cargo(
-        "metadata", "--format-version=1", f"--filter-platform={host.strip()}"
+        "metadata", "--format-version=1", f"--filter-platform={target}"
     )
 
     crates_by_text: dict[str, list[str]] = defaultdict(list)

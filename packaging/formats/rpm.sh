@@ -4,7 +4,7 @@ set -euo pipefail
 contents=$1 scratch=$2 out=$3
 
 packaging/formats/system-root.sh "$contents" "$scratch/root"
-rpmbuild -bb --quiet \
+rpmbuild -bb --quiet ${TARGET:+--target "$ARCH-linux"} \
     --define "_topdir $scratch" \
     --define "_dbpath $scratch/database" \
     --define '_buildhost localhost' \

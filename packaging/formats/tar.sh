@@ -2,7 +2,7 @@
 # tar.sh CONTENTS SCRATCH OUT: builds the archive. Its one directory is laid out as /usr/local.
 set -euo pipefail
 contents=$1 scratch=$2 out=$3
-name=cellfs-$VERSION-linux-$(uname -m)
+name=cellfs-$VERSION-linux-$ARCH
 
 mkdir "$scratch"
 cp -al "$contents" "$scratch/$name"

@@ -3,21 +3,11 @@
 import base64
 import hashlib
 import os
-import platform
-import re
 import stat
-import subprocess
 import sys
 import time
 import zipfile
 from pathlib import Path
-
-
-def platform_tag(program: Path) -> str:
-    """Names the oldest glibc that has every symbol of the program."""
-    headers = subprocess.check_output(["objdump", "-p", program], text=True)
-    minor = max(int(number) for number in re.findall(r"GLIBC_2\.(\d+)", headers))
-    return f"manylinux_2_{minor}_{platform.machine()}"
 
 
 def record_line(name: str, content: bytes) -> str:
@@ -29,7 +19,10 @@ def main() -> None:
     contents, out = map(Path, sys.argv[1:])
     version = os.environ["VERSION"]
     program = contents / "bin/cellfs"
-    tag = f"py3-none-{platform_tag(program)}"
+    glibc = os.environ["GLIBC"].replace(".", "_")
+    if not glibc:
+        sys.exit("A manylinux wheel needs a program that is linked against glibc.")
+    tag = f"py3-none-manylinux_{glibc}_{os.environ['ARCH']}"
     data, info = f"cellfs-{version}.data", f"cellfs-{version}.dist-info"
 
     files = {f"{data}/scripts/cellfs": program.read_bytes()}

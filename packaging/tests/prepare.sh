@@ -1,4 +1,4 @@
-# shellcheck shell=bash disable=SC2154 # test-packages.sh sets $scratch.
+# shellcheck shell=bash disable=SC2154 # test-packages.sh sets $scratch, and toolchain.sh $toolchain.
 # Everything that needs the network: tools, Debian roots and packages. The parts find it in $scratch.
 
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/cellfs-test-packages
@@ -13,6 +13,10 @@ install_tools() {
         containers) tools+=("${roots[@]}" "${docker[@]}" docker-compose:docker-compose) ;;
         debian) tools+=("${roots[@]}" systemd-nspawn:systemd-container) ;;
         files) tools+=(lintian:lintian rpm:rpm man:man-db zsh:zsh fish:fish pipx:pipx fusermount3:fuse3) ;;
+        arm64)
+            tools+=(mmdebstrap:mmdebstrap qemu-system-aarch64:qemu-system-arm cpio:cpio depmod:kmod xz:xz-utils)
+            tools+=(mke2fs:e2fsprogs patchelf:patchelf rpm:rpm fusermount3:fuse3)
+            ;;
         esac
     done
     programs "${tools[@]}"
@@ -28,13 +32,20 @@ debian_root() {
     [ -e "$scratch/$1.tar" ] || ln "$file" "$scratch/$1.tar" 2>/dev/null || cp "$file" "$scratch/$1.tar"
 }
 
-# bootstrap SUITE INSTALLED OFFERED FILE
-bootstrap() {
-    local suite=$1 installed=$2 offered=$3 file=$4 mirror proxy=''
+# find_mirror SUITE: sets $mirror and $proxy to those from which apt gets that release.
+find_mirror() {
+    local suite=$1
+    proxy=''
     # shellcheck disable=SC2016 # apt expands the field.
     mirror=$(apt-get indextargets --no-release-info --format '$(REPO_URI)' "Release: $suite" 'Component: main' | sed -n 1p)
     [ -n "$mirror" ] || die "apt has no source for $suite main."
     eval "$(apt-config shell proxy Acquire::http::Proxy)"
+}
+
+# bootstrap SUITE INSTALLED OFFERED FILE
+bootstrap() {
+    local suite=$1 installed=$2 offered=$3 file=$4 mirror proxy
+    find_mirror "$suite"
     say "Debian root: $suite from $mirror"
     mkdir -p "$cache"
     # shellcheck disable=SC2016 # The hooks' shell expands the variables.
@@ -76,4 +87,56 @@ prepare_files() {
     fi
     install -D -t "$scratch/uv" "$cache"/uv/bin/{uv,uvx}
     build_packages 1
+}
+
+# bootstrap_arm64 FILE: makes an archive of two kernels, and of a root that is small enough for an initramfs.
+# The packages are only unpacked, so no arm64 program runs here. Debian 13 is the first release with a kernel
+# for pages of 16 KiB.
+bootstrap_arm64() {
+    local mirror proxy new=$scratch/new-arm64 root=$scratch/new-arm64/root kernel release module
+    find_mirror "$(sed -n 's/^VERSION_CODENAME=//p' /etc/os-release)"
+    say "Debian root: trixie for arm64 from $mirror"
+    mkdir -p "$cache" "$new"
+    http_proxy=${proxy:-${http_proxy-}} unshare --mount mmdebstrap --variant=extract --architectures=arm64 \
+        --include=linux-image-arm64,linux-image-arm64-16k,busybox,dash,dropbear-bin,fuse3,git \
+        trixie "$root" "deb $mirror trixie main"
+    ln -s usr/bin usr/sbin usr/lib "$root"
+
+    for kernel in "$root"/boot/vmlinuz-*; do
+        release=${kernel##*/vmlinuz-}
+        mv "$kernel" "$new/kernel-${release#*-arm}"
+        depmod --basedir "$root" "$release"
+        mkdir -p "$root/modules/$release"
+        modprobe --dirname "$root" --set-version "$release" --config /dev/null --show-depends --all \
+            virtio_pci virtio_blk virtio_net virtio_rng crc32c_generic ext4 fuse |
+            awk '$1 == "insmod" && !seen[$2]++ { printf "%02d %s\n", ++n, $2 }' |
+            while read -r position module; do
+                xz --decompress --stdout "$module" >"$root/modules/$release/$position.ko"
+            done
+    done
+    rm -rf "${root:?}"/{boot,var/cache,usr/lib/{modules,linux-image-*,systemd,udev,*/{perl*,gconv,systemd}}} \
+        "$root"/usr/share/{doc,locale,man,perl*}
+    tar -cf "$1.$$" -C "$new" .
+    mv "$1.$$" "$1"
+    rm -rf --one-file-system "$new"
+}
+
+prepare_arm64() {
+    local file to=$scratch/arm64-machine
+    [ "$(uname -m)" = x86_64 ] || die 'The part arm64 needs an x86-64 machine.'
+    packaging/build.sh --arch arm64 --glibc "$OLD_GLIBC" --out "$scratch/packages-arm64" \
+        ${arm64_program:+--program "$arm64_program"}
+
+    file=$cache/arm64-$(declare -f bootstrap_arm64 | sha256sum | head -c 12).tar
+    [ -e "$file" ] || bootstrap_arm64 "$file"
+    mkdir "$to"
+    tar -xf "$file" -C "$to"
+
+    old_glibc_toolchain aarch64
+    mkdir "$to/root/old"
+    cp -L "$sysroot"/lib64/{ld-linux-aarch64.so.1,lib{c,m}.so.6,libdl.so.2,libpthread.so.0,lib{rt,util}.so.1} \
+        "$sysroot"/lib64/libnss_files.so.2 "$(old_libgcc_directory aarch64)/libgcc_s.so.1" "$to/root/old"
+    "$toolchain/bin/aarch64-conda-linux-gnu-gcc" -shared -fPIC -o "$to/root/old/libno-crypto.so" \
+        packaging/tests/no-crypto.c
+    "$toolchain/bin/aarch64-conda-linux-gnu-gcc" -o "$to/root/usr/bin/map-write" packaging/tests/map-write.c
 }
