@@ -410,3 +410,25 @@ fn a_missing_directory_is_created_and_its_disk_is_free_after_a_plain_umount() {
         rustix::mount::unmount(&dir, rustix::mount::UnmountFlags::empty()).expect("not busy");
     }
 }
+
+#[needs::fuse]
+#[test]
+fn a_new_node_asks_before_it_hides_files() {
+    let lab = TestCluster::new();
+    for (answer, is_adopted) in [("y", true), ("n", false)] {
+        let dir = lab.mount_point(&format!("folder-{answer}"));
+        let state = lab.path(&format!("state-{answer}"));
+        fs::write(dir.join("mine"), "mine").unwrap();
+        let line = format!(
+            "echo {answer} | script -qec '{} mount {} --state {} --listen 127.0.0.1:0' /dev/null",
+            harness::program().display(),
+            dir.display(),
+            state.display()
+        );
+        let screen = harness::run(Command::new("sh").args(["-c", &line]));
+        lab.adopt(&state);
+        assert_eq!(screen.matches("[y/N]").count(), 1, "{screen}");
+        assert!(screen.find("[y/N]") < screen.find("Mounted"), "{screen}");
+        assert_eq!(dir.join("mine").exists(), is_adopted, "{screen}");
+    }
+}

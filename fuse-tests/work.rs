@@ -99,6 +99,8 @@ fn a_reader_on_another_node_keeps_the_version_that_it_has_opened() {
     let first = fresh_noise(33 << 20);
     nodes[0].write("huge", &first);
     sync(&nodes[0]);
+    // A slow first write is committed in several versions, which also take patches.
+    let earlier_patches = count_steps(&nodes[1], "patch");
     let reader = File::open(nodes[1].at("huge")).expect("opened");
     let writer = File::options()
         .read(true)
@@ -113,7 +115,7 @@ fn a_reader_on_another_node_keeps_the_version_that_it_has_opened() {
     let mut start = [0; 6];
     reader.read_exact_at(&mut start, 0).expect("read");
     assert_eq!(start, first[..6]);
-    assert_eq!(count_steps(&nodes[1], "patch"), 0);
+    assert_eq!(count_steps(&nodes[1], "patch"), earlier_patches);
     assert!(
         fs::read(nodes[1].at("huge"))
             .expect("read")

@@ -134,6 +134,18 @@ fn a_token_for_the_present_has_no_way_into_the_past() {
     assert_eq!(clone_status(&a, &token), 403);
     assert_eq!(request(&a, &token, "/v1/files/cell/.cellfs/", &[]).0, 404);
 
+    // A repository and the trash hold the past too. They fill the first page of the listing.
+    for dir in [".Trash-0", ".git"] {
+        fs::create_dir(a.at(dir)).unwrap();
+        a.write(&format!("{dir}/old"), "old");
+        assert_eq!(
+            request(&a, &token, &format!("/v1/files/cell/{dir}/old"), &[]).0,
+            403
+        );
+    }
+    let (status, all) = request(&a, &token, "/v1/files/cell/?recursive", &[]);
+    assert!(status == 200 && !all.contains("/old"), "{all}");
+
     assert_eq!(
         request(&a, &token, "/v1/files/cell/h", &["-X", "PUT", "-d", "3"]).0,
         201

@@ -36,12 +36,17 @@ use super::start::RespawnFn;
 /// The most entries that a report names.
 const NAMED_MAX: usize = 20;
 
+const QUESTION: &str =
+    "Copy them into the folder, for every machine of the cell? The originals stay.";
+
 /// What the user wants for the files that a folder hides.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum AdoptionWish {
     /// Ask on a terminal, and otherwise name the command.
     Offer,
     Adopt,
+    /// The user has declined before the mount.
+    Declined,
 }
 
 /// A folder that may hide files.
@@ -69,6 +74,24 @@ impl AdoptingFolder {
             wish,
             had_files: false,
         }
+    }
+
+    /// Asks before a new node hides any files. Later, only the node knows whether the files are adopted already.
+    pub(super) fn ask_before_first_mount(&mut self) {
+        let is_new = !self.state.join("cell").exists();
+        let can_ask = io::stdin().is_terminal() && io::stderr().is_terminal();
+        if self.wish != AdoptionWish::Offer || !self.had_files || !is_new || !can_ask {
+            return;
+        }
+        print_note(format!(
+            "{} has files. The folder will hide them, unless they are copied into it.",
+            quoted(&self.dir)
+        ));
+        self.wish = if confirm(QUESTION) {
+            AdoptionWish::Adopt
+        } else {
+            AdoptionWish::Declined
+        };
     }
 
     /// Adopts the hidden files or warns of them, once a node in another process serves the folder.
@@ -144,9 +167,8 @@ impl AdoptingFolder {
     /// Returns whether the user wants the files taken in now. Otherwise prints the command for later.
     fn offer(&self) -> bool {
         self.warn();
-        let question =
-            "Copy them into the folder, for every machine of the cell? The originals stay.";
-        if io::stdin().is_terminal() && io::stderr().is_terminal() && confirm(question) {
+        let can_ask = io::stdin().is_terminal() && io::stderr().is_terminal();
+        if self.wish == AdoptionWish::Offer && can_ask && confirm(QUESTION) {
             return true;
         }
         print_note("To copy them into the folder, while it stays mounted:");

@@ -108,7 +108,7 @@ fn change(state: &Path, changes: &BTreeMap<&str, Vec<String>>) -> CommandResult<
     for key in changes.keys() {
         let origin = sources.find(key).map(|setting| setting.origin);
         if let Some(origin) = origin.filter(|origin| *origin != SettingOrigin::Stored) {
-            let place = origin.describe(sources.file.as_deref());
+            let place = origin.describe(key, sources.file.as_deref());
             print_note(format!(
                 "Warning: {key} also has a value from {place}, which takes precedence."
             ));
@@ -160,7 +160,9 @@ fn show(args: &OutputArgs) -> CommandResult<()> {
     rows.sort_by_key(|row| row.origin == SettingOrigin::Default);
     TextTable::new(&rows)
         .column("SETTING", |row| &row.key)
-        .column("FROM", |row| row.origin.describe(row.file.as_deref()))
+        .column("FROM", |row| {
+            row.origin.describe(&row.key, row.file.as_deref())
+        })
         .column("VALUE", |row| match &row.running {
             Some(running) => format!("{} (the running node still has {running})", row.value),
             None => row.value.clone(),

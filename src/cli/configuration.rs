@@ -16,7 +16,7 @@ use super::start_flags::RememberedFlags;
 
 #[derive(Debug, Args)]
 pub(super) struct NodeArgs {
-    /// Volume to mount [default: cell]
+    /// Volume to mount, and the default of the node's commands [default: cell]
     #[arg(long, value_name = "NAME", env = "CELLFS_VOLUME")]
     volume: Option<String>,
     #[command(flatten)]
@@ -31,7 +31,7 @@ pub(super) struct NodeArgs {
     /// Keep each volume as plain read-only files in DIR/VOLUME; needs no FUSE [default: none]
     #[arg(long, value_name = "DIR", env = "CELLFS_CHECKOUT")]
     checkout: Option<OsString>,
-    /// Keep the content of large files in DIR, on another disk [default: in the state directory]
+    /// Keep the content of large files in DIR, on another disk; the node remembers it [default: in the state directory]
     #[arg(long, value_name = "DIR", env = "CELLFS_CONTENT_DIR")]
     content_dir: Option<OsString>,
     /// Keep dated backups of all volumes for this long, such as 30d; remembered until `off`

@@ -244,8 +244,10 @@ fn enable(args: &StateArgs) -> CommandResult<()> {
     service.install(&plan)?;
     service.control(&["enable", &service.name])?;
 
+    let lingering = service.user.map_or(Ok(()), enable_lingering);
+    let when = if lingering.is_ok() { "boot" } else { "login" };
     print_line(format!(
-        "From the next boot on, {} starts this node.",
+        "From the next {when} on, {} starts this node.",
         service.name
     ))?;
     for folder in &plan.folders {
@@ -256,7 +258,7 @@ fn enable(args: &StateArgs) -> CommandResult<()> {
         print_line(format!("These settings are stored for it: {names}."))?;
     }
     print_note("Run this command again after you mount or unmount a folder.");
-    service.user.map_or(Ok(()), enable_lingering)
+    lingering
 }
 
 /// Fails if the configuration file would take precedence over a flag once that is stored.
@@ -292,7 +294,7 @@ fn enable_lingering(user: u32) -> CommandResult<()> {
             "the node will run only while this user is logged in: {why}"
         ))
         .hint(format!(
-            "to start it at boot: sudo loginctl enable-linger {user}"
+            "to start it at boot, only this remains: sudo loginctl enable-linger {user}"
         ))
     })
 }

@@ -77,11 +77,11 @@ pub(super) fn run(args: &ShareArgs) -> CommandResult<()> {
         print_line(&link.url)?;
     }
 
-    if io::stdout().is_terminal() && !args.show.json {
-        explain(&link, token, upload_bytes);
-    }
     if let Some(advice) = &link.reach.advice {
         print_note(advice);
+    }
+    if io::stdout().is_terminal() && !args.show.json {
+        explain(&link, token, upload_bytes);
     }
     note_members(
         &link.created.unreached,
@@ -106,10 +106,16 @@ fn explain(link: &SharedLink, token: &TokenSummary, upload_bytes: Option<u64>) {
         .expires
         .map(|end| format!(", until {}", format_time(end)));
     print_note(format!(
-        "Whoever has this link can read {what}{}{}.",
+        "The link lets a guest read {what}{}{}.",
         adding.unwrap_or_default(),
         end.unwrap_or_default()
     ));
+    if link.is_directory {
+        let upload = upload_bytes.map_or("", |_| " `curl -T FILE LINK` adds a file.");
+        print_note(format!(
+            "A browser shows the files, and curl gets a ZIP archive.{upload}"
+        ));
+    }
     print_note(format!("To revoke it: cellfs token remove {}", token.name));
     if link.reach.audience == LinkAudience::Network {
         print_note("The link works while this machine runs, for guests who can reach its address.");

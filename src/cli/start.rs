@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 use std::fs::{DirBuilder, File, OpenOptions};
-use std::io;
+use std::io::{self, IsTerminal};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus};
@@ -12,6 +12,7 @@ use cellfs_base::config::NodeOptions;
 use cellfs_base::container::{self, log_hint};
 use cellfs_base::id::VolumeName;
 use cellfs_base::pasted;
+use cellfs_base::readable::format_names;
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandExitCode, CommandResult};
 use cellfs_control::lock::{StateLock, StateLockError};
@@ -180,6 +181,14 @@ fn start(
         return run(options, readiness, process);
     }
 
+    let has_join = !options.join.is_empty();
+    let state = options.state.clone();
+    if let Some(folder) = folder
+        .as_mut()
+        .filter(|_| !options.read_only && !options.mount.read_only)
+    {
+        folder.ask_before_first_mount();
+    }
     if let Some(client) = ControlClient::try_connect(&options.state)? {
         attach_to_running(client, options, names_volume, process)?;
     } else if let Err(failure) = spawn_background(&options, args, process) {
@@ -192,7 +201,28 @@ fn start(
         refuse_ignored(&mut rival, &given)?;
         attach_to_running(rival, options, names_volume, process)?;
     }
+    if has_join && io::stdout().is_terminal() {
+        name_members(&state);
+    }
     folder.map_or(Ok(()), |folder| folder.after_mount())
+}
+
+/// Says with which machines the node now shares its files.
+fn name_members(state: &Path) {
+    let Ok(status) =
+        ControlClient::connect(state).and_then(|mut client| client.call(&StatusCommand))
+    else {
+        return;
+    };
+    let members = status
+        .peers
+        .iter()
+        .filter(|peer| !matches!(&*peer.state, "left" | "forgotten"));
+    let names = format_names(members.map(|peer| &peer.name));
+    if !names.is_empty() {
+        print_note("");
+        print_note(format!("This machine is now in one cell with {names}."));
+    }
 }
 
 /// Checks `--new-identity`, and stops a node that runs with the old one.

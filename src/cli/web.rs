@@ -75,9 +75,10 @@ fn show_qr_code(link: &WebLink) {
         let _ = writeln!(io::stderr(), "\x1b[30;107m{line}\x1b[0m");
     }
     if let Some(fingerprint) = &link.fingerprint {
-        print_note(format!(
-            "The browser warns once, because the certificate is self-signed. Its SHA-256 fingerprint is\n{fingerprint}"
-        ));
+        print_note(
+            "The browser warns once, because the certificate is self-signed. Its SHA-256 fingerprint is:",
+        );
+        print_note(format!("  {fingerprint}"));
     }
 }
 

@@ -30,6 +30,7 @@ mod objects;
 mod operation;
 mod ordered;
 mod paths;
+mod present;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -60,6 +61,7 @@ use cellfs_base::access::{AccessGrant, AccessRights};
 use cellfs_base::cid::Cid;
 use cellfs_base::consistency::{ConsistencyDemand, ConsistencyLevel};
 use cellfs_base::id::VolumeName;
+use cellfs_base::listing::ListingQuery;
 use cellfs_base::path::VolumePath;
 use cellfs_base::thresholds::Thresholds;
 use cellfs_control::failure::CommandError;
@@ -137,7 +139,8 @@ impl Files {
         paths: impl IntoIterator<Item = &'a VolumePath>,
     ) -> FilesResult<AccessGrant> {
         let grant = self.authorize(credentials, rights)?;
-        if paths.into_iter().all(|path| grant.covers(volume, path)) {
+        let is_permitted = |path| grant.covers(volume, path) && !present::is_withheld(&grant, path);
+        if paths.into_iter().all(is_permitted) {
             Ok(grant)
         } else {
             Err(FilesError::OutOfScope(grant.volume, grant.path))
@@ -234,24 +237,60 @@ impl Files {
         if !matches!(target, ReadTarget::Path { at: None, .. }) {
             self.check_history(&call.credentials)?;
         }
+        let grant = self.admit_read(call, target.subject()).await?;
+        match target {
+            ReadTarget::Path { path, page, .. } if grant.terms.present_only => {
+                Box::pin(self.read_present(call, &grant, path, page)).await
+            }
+            _ => self.read_admitted(call, &grant, target).await,
+        }
+    }
+
+    /// Reads for a token that shows only the present.
+    async fn read_present(
+        &self,
+        call: &mut FilesCall,
+        grant: &AccessGrant,
+        path: VolumePath,
+        mut query: ListingQuery,
+    ) -> FilesResult<PathContents> {
+        loop {
+            let target = ReadTarget::Path {
+                path: path.clone(),
+                at: None,
+                page: query.clone(),
+            };
+            let mut contents = self.read_admitted(call, grant, target).await?;
+            let next = match &mut contents {
+                PathContents::File { version, .. } => {
+                    *version = None;
+                    None
+                }
+                PathContents::Directory(page) => present::filter_page(page),
+            };
+            match next {
+                Some(after) => query.after = after,
+                None => return Ok(contents),
+            }
+        }
+    }
+
+    /// Step 7 of a read, and the read itself.
+    async fn read_admitted(
+        &self,
+        call: &mut FilesCall,
+        grant: &AccessGrant,
+        target: ReadTarget,
+    ) -> FilesResult<PathContents> {
         let subject = target.subject();
-        let grant = self.admit_read(call, subject).await?;
-        let mut contents = match self.find_leader(call, &grant, &[subject], None).await? {
+        match self.find_leader(call, grant, &[subject], None).await? {
             Some(leader) => Box::pin(leader.read(call, target)).await,
             None => {
                 self.prepare_to_lead(&call.volume, call.demand, subject)
                     .await?;
-                self.backend.read(&grant, &call.volume, target).await
-            }
-        }?;
-        if grant.terms.present_only {
-            // The next page of a listing would ask for this version, which is the past by then.
-            match &mut contents {
-                PathContents::File { version, .. } => *version = None,
-                PathContents::Directory(page) => page.version = None,
+                self.backend.read(grant, &call.volume, target).await
             }
         }
-        Ok(contents)
     }
 
     /// Returns the owner of a path and the version on each member. Every member is asked, so the

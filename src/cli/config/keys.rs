@@ -14,6 +14,11 @@ use crate::cli::start::MountArgs;
 /// The settings that apply to a folder when it is mounted.
 pub(in crate::cli) const FOLDER_KEYS: [&str; 3] = ["volume", "read-only", "options"];
 
+/// Returns whether the value of a setting must not be shown or recorded.
+pub(super) fn is_secret(key: &str) -> bool {
+    matches!(key, "join" | "token" | "secret" | "tcp-proxy")
+}
+
 /// A setting of a node.
 #[derive(Debug)]
 pub(in crate::cli) struct SettingKey {
@@ -52,9 +57,9 @@ impl SettingKey {
         })
     }
 
-    /// Returns whether the value must not be shown or recorded.
+    /// See [`is_secret`].
     pub(in crate::cli) fn is_secret(&self) -> bool {
-        matches!(self.name, "join" | "token" | "secret" | "tcp-proxy")
+        is_secret(self.name)
     }
 
     fn has_type<T: 'static>(&self) -> bool {

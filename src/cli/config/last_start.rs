@@ -34,8 +34,10 @@ pub(in crate::cli) enum SettingOrigin {
 }
 
 impl SettingOrigin {
-    pub(super) fn describe(self, file: Option<&Path>) -> String {
+    pub(super) fn describe(self, key: &str, file: Option<&Path>) -> String {
         match self {
+            // A node in the background gets its secrets as variables, because other users can read its flags.
+            Self::Variable if super::keys::is_secret(key) => "a flag or a variable".to_owned(),
             Self::Flag => "a flag".to_owned(),
             Self::Variable => "a variable".to_owned(),
             Self::File => file

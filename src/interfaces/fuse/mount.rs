@@ -350,7 +350,15 @@ const CONTAINER_HINT: &str = "start the container with --device /dev/fuse --cap-
     AppArmor with --security-opt apparmor=unconfined; or do without a mount: cellfs serve --checkout DIR";
 
 fn refused(dir: &Path, e: &io::Error) -> CommandError {
-    CommandError::failed(format!("cannot mount on {}: {e}", dir.display()))
+    // The error of starting the helper program does not name that program.
+    let lacks_helper = e.kind() == io::ErrorKind::NotFound
+        && Command::new("fusermount3").arg("-V").output().is_err();
+    let cause = if lacks_helper && !rustix::process::geteuid().is_root() {
+        "the program fusermount3 is missing".to_owned()
+    } else {
+        e.to_string()
+    };
+    CommandError::failed(format!("cannot mount on {}: {cause}", dir.display()))
         .hint(match (rustix::process::geteuid().is_root(), container::is_inside()) {
             (true, true) => CONTAINER_HINT,
             (true, false) => "mounting needs the capability CAP_SYS_ADMIN and access to /dev/fuse",
