@@ -69,8 +69,8 @@ fn run_script(lab: &TestCluster, nodes: &[&RunningNode], name: &str) {
         "nodes": serde_json::Map::from_iter(nodes.iter().map(describe)),
     });
     // `packaging/setup.sh` links the linter from the directory with the npm packages.
-    let link = fs::read_link(tool("cellfs-biome")).unwrap();
-    let packages = link.ancestors().nth(2).unwrap();
+    let link = fs::read_link(tool("cellfs-biome")).expect("the linter is a link");
+    let packages = link.ancestors().nth(2).expect("a directory of packages");
     let script = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("fuse-tests/web")
         .join(name);

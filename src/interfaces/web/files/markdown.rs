@@ -198,7 +198,7 @@ fn rewrite_addresses(
                 rewritten.extend(tag.map(Event::Start));
             }
             Event::End(TagEnd::Link | TagEnd::Image) => {
-                rewritten.extend(ends.pop().flatten().map(Event::End))
+                rewritten.extend(ends.pop().flatten().map(Event::End));
             }
             other => rewritten.push(other),
         }
