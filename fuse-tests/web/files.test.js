@@ -316,6 +316,7 @@ test("the page works with the node's own certificate", async () => {
 test("the overview shows the folders, and a machine that is off as normal", async () => {
   await go(page, "overview");
   await page.getByRole("row", { name: /^cell .* [\d.]+ [KM]iB$/ }).getByText(cell.nodes.laptop.dir).waitFor();
+  await sees(/Guests need this machine for \d shared links/);
   await follow(button("Open on a phone"));
   await sees("tls-self-signed=true");
   cli("desktop", "node", "stop");

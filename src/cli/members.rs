@@ -1,5 +1,7 @@
 //! The commands `members`, `invite`, `tickets` and `admit`.
 
+use std::io::{self, IsTerminal};
+
 use cellfs_base::duration;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_services::members::commands::{
@@ -10,7 +12,9 @@ use cellfs_services::members::tickets::{ListTicketsCommand, RevokeTicketCommand}
 use clap::Args;
 
 use super::args::{OutputArgs, StateArgs};
-use super::output::{TextTable, format_time, note_names, print_json_list, print_line, short_id};
+use super::output::{
+    TextTable, format_time, note_names, print_json_list, print_line, print_note, short_id,
+};
 
 pub(super) fn list(args: &OutputArgs) -> CommandResult<()> {
     let members = args.call(&MembersCommand)?;
@@ -74,15 +78,24 @@ pub(super) fn invite(args: &InviteArgs) -> CommandResult<()> {
         expires_s,
         only_token: args.token,
     };
-    match args.role {
-        MemberRole::Admin if !args.read_only => return print_line(args.state.call(&request)?),
-        MemberRole::Writer => return print_line(args.state.call(&WriterInviteCommand(request))?),
-        MemberRole::Admin | MemberRole::Reader => {}
+    let ticket = match args.role {
+        MemberRole::Admin if !args.read_only => args.state.call(&request)?,
+        MemberRole::Writer => args.state.call(&WriterInviteCommand(request))?,
+        MemberRole::Admin | MemberRole::Reader => {
+            let issued = args.state.call(&ReadOnlyInviteCommand(request))?;
+            let title =
+                "these members refuse connections of read-only members until they are upgraded";
+            note_names(title, &issued.outdated);
+            issued.ticket
+        }
+    };
+    print_line(ticket)?;
+    if io::stdout().is_terminal() && !args.token {
+        print_note(
+            "Treat this ticket like a password. On the other machine, run: cellfs mount DIR --join TICKET",
+        );
     }
-    let issued = args.state.call(&ReadOnlyInviteCommand(request))?;
-    let title = "these members refuse connections of read-only members until they are upgraded";
-    note_names(title, &issued.outdated);
-    print_line(issued.ticket)
+    Ok(())
 }
 
 #[derive(Debug, Args)]

@@ -61,7 +61,7 @@ pub(super) async fn show(request: &PageRequest) -> PageResult<PageView> {
         }
         div.columns {
             div.stacked {
-                @if let Some(verdict) = departure { section #departure.card data-live { (verdict) } }
+                @if let Some(verdict) = departure { section #departure.card data-live { (verdict) (describe_own_links(request, &status)) } }
                 section #transfers.card.grow data-live { (transfers(&status, &traffic)) }
             }
             section #picture.card data-live { h2 { "Connections" } (picture::draw(&status)) }
@@ -79,6 +79,24 @@ pub(super) async fn show(request: &PageRequest) -> PageResult<PageView> {
         }
     };
     Ok(PageView::new(MainTab::Overview, "Overview", body).polled_every(2))
+}
+
+/// Reminds of the links that this node has made, which guests cannot open while it is off.
+fn describe_own_links(request: &PageRequest, status: &NodeStatus) -> Markup {
+    let mut links = request.gateway.tokens.summarize_tokens(None);
+    links.retain(|token| {
+        token.terms.is_some_and(|terms| terms.link)
+            && token.state == "valid"
+            && token.node == status.node
+    });
+    html! {
+        @if !links.is_empty() {
+            p.muted {
+                "Guests need this machine for "
+                a href="tokens" { (format_count(links.len() as u64, "shared link", "shared links")) } "."
+            }
+        }
+    }
 }
 
 fn headline(summary: &StatusSummary, health: &HealthReport, status: &NodeStatus) -> Markup {

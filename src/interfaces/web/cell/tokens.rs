@@ -115,12 +115,26 @@ pub(crate) async fn create(request: &PageRequest) -> PageResult<ActionOutcome> {
 
 pub(crate) fn ask_revoke(request: &PageRequest) -> PageResult<PageView> {
     let token = request.required("name")?;
-    let fields = html! { p { "Every program, browser and SSH key that uses " strong { (name(&token)) } " loses its access. This cannot be undone." } };
+    let known = request.gateway.tokens.summarize_tokens(Some(&token));
+    let link = known
+        .first()
+        .filter(|known| known.terms.is_some_and(|terms| terms.link));
+    let fields = html! {
+        @if let Some(link) = link {
+            p { "The link " (name(&token)) " to " strong { "/" (name(link.path.as_bytes())) } " stops working. This cannot be undone." }
+        } @else {
+            p { "Every program, browser and SSH key that uses " strong { (name(&token)) } " loses its access. This cannot be undone." }
+        }
+    };
     let action = PageAddress::new("revoke").with("name", token);
     let button = html! { button.danger { "Revoke" } };
     Ok(PageView::question(
         MainTab::Cell,
-        "Revoke this token?",
+        if link.is_some() {
+            "Revoke this link?"
+        } else {
+            "Revoke this token?"
+        },
         &fields,
         action,
         button,

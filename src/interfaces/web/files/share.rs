@@ -2,7 +2,7 @@
 
 use cellfs_base::{duration, size};
 use cellfs_services::tokens::links::ShareCommand;
-use cellfs_services::tokens::reach::LinkAudience;
+use cellfs_services::tokens::reach::{LinkAudience, ReachCommand};
 use maud::html;
 
 use crate::web::address::PageAddress;
@@ -14,7 +14,9 @@ use crate::web::widgets::{copyable, name, sentence, unreached};
 
 pub(crate) async fn ask(place: &VolumePlace<'_>) -> PageResult<PageView> {
     let is_folder = place.stat(None).await?.kind == "directory";
+    let reach = place.request.run(ReachCommand { host: None }).await?;
     let fields = html! {
+        @if let Some(advice) = &reach.advice { p.notice.yellow { (sentence(advice)) } }
         p {
             "Whoever has the link can read " strong { (name(place.name())) }
             @if is_folder { " and everything in it, except the files that " code { ".gitignore" } " names" }
