@@ -67,6 +67,15 @@ fn option_sync_covers_new_and_passed_through_files() {
     let file = File::create(node.at("new")).expect("created");
     assert_each_write_is_synced(&lab, &node, file);
     assert_each_write_is_synced(&lab, &node, open_passed_through(&node, 0));
+
+    node.write(".cellfsignore", "local\n");
+    node.wait_committed();
+    let file = File::create(node.at("local")).expect("created");
+    assert_each_write_is_synced(&lab, &node, file);
+    let file = File::options().append(true).open(node.at("local"));
+    assert_each_write_is_synced(&lab, &node, file.expect("opened"));
+    assert!(node.cli(&["volume", "ignore"]).contains("local"));
+    assert_eq!(node.read("local"), "a record\n".repeat(2 * WRITES));
 }
 
 #[needs::fuse]

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::io::Write;
+use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::OpenOptionsExt;
+use std::process::{Command, Stdio};
 
 use serde_json::Value;
 use testkit::fresh_noise;
@@ -179,4 +180,44 @@ fn sync_and_fsync_wait_for_their_level_and_lose_nothing() {
     assert_eq!(write_and_sync(&b, "third"), Ok(()));
     assert_eq!(CurlClient::reader(&a).get("third").text(), "third");
     b.wait_for("second", "second");
+}
+
+/// Syncs a change in two ways that the open does not announce. After each, it prints the new start of the file and waits.
+const UNANNOUNCED_SYNCS: &str = "
+import mmap, os, sys
+file = os.open(sys.argv[1], os.O_RDWR)
+os.pwritev(file, [b'write'], 0, os.RWF_DSYNC)
+print('write', flush=True)
+sys.stdin.readline()
+pages = mmap.mmap(file, 0)
+pages[:5] = b'store'
+pages.flush()
+print('store', flush=True)
+sys.stdin.readline()
+";
+
+#[needs::fuse]
+#[test]
+fn msync_and_a_single_synchronous_write_wait_for_their_level() {
+    let lab = TestCluster::new();
+    let a = lab.node("a").args(["-o", "level=all"]).start();
+    let b = lab.node("b").join(&a.invite(1)).start();
+    let on_b = CurlClient::reader(&b);
+    // Without a level, a file of this size would be passed through.
+    a.write("table", vec![b'.'; 1 << 20]);
+    a.cli(&["sync"]);
+
+    let mut program = Command::new("python3")
+        .args(["-c", UNANNOUNCED_SYNCS])
+        .arg(a.at("table"))
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .expect("started");
+    let mut input = program.stdin.take().expect("piped");
+    for line in BufReader::new(program.stdout.take().expect("piped")).lines() {
+        assert_eq!(on_b.get("table").text()[..5], line.expect("read"));
+        writeln!(input).expect("written");
+    }
+    assert!(program.wait().expect("ended").success());
 }

@@ -116,6 +116,7 @@ impl BackingRegistry {
         attr: &FileAttr,
         handle: NewHandle,
         file: &File,
+        flags: FopenFlags,
         reply: ReplyCreate,
     ) -> Result<(), ReplyCreate> {
         let Some(id) = self.check_registration(reply.open_backing(file)) else {
@@ -123,7 +124,7 @@ impl BackingRegistry {
         };
         let backing = BackingFile::Own(id.clone());
         self.lock().insert(attr.ino.0, (backing, 1));
-        let (handle, flags) = handle.with(PASSTHROUGH_HANDLE, FopenFlags::empty());
+        let (handle, flags) = handle.with(PASSTHROUGH_HANDLE, flags);
         reply.created_passthrough(&FOREVER, attr, GENERATION, handle, flags, &id);
         Ok(())
     }

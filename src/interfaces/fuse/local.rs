@@ -4,29 +4,39 @@
 //! the FUSE workers.
 
 use cellfs_volume::fs::InodeStat;
-use fuser::{FopenFlags, ReplyCreate, ReplyOpen};
+use fuser::{FopenFlags, OpenFlags, ReplyCreate, ReplyOpen};
 
-use super::open::CREATED_HANDLE;
+use super::open::{CREATED_HANDLE, writes};
 use super::reply::{GENERATION, attr, fail};
 use super::{FOREVER, FuseAdapter};
 
 impl FuseAdapter {
-    pub(super) fn open_local(&self, ino: u64, flags: fuser::OpenFlags, mut reply: ReplyOpen) {
+    pub(super) fn open_local(&self, ino: u64, flags: OpenFlags, mut reply: ReplyOpen) {
         let backings = &self.shared.backings;
-        let write = super::open::writes(flags);
+        let write = writes(flags);
         let handle = self.new_handle(ino, flags.0);
         let file = match self.fs.open_local(ino, write) {
             Ok(file) => file,
             Err(e) => return reply.error(fail("open", ino, &e)),
         };
         if backings.is_supported(ino) {
-            match backings.reply_passthrough(ino, &file, handle, FopenFlags::empty(), reply) {
+            let mode = self.local_passthrough_mode(write);
+            match backings.reply_passthrough(ino, &file, handle, mode, reply) {
                 Ok(()) => return,
                 Err(unused) => reply = unused,
             }
         }
         let (handle, flags) = handle.with(0, FopenFlags::FOPEN_KEEP_CACHE);
         reply.opened(handle, flags);
+    }
+
+    /// With passthrough, the kernel ignores the mount option `sync`. A writer then has to go through the node.
+    fn local_passthrough_mode(&self, write: bool) -> FopenFlags {
+        if write && self.shared.mount.is_synchronous() {
+            FopenFlags::FOPEN_DIRECT_IO
+        } else {
+            FopenFlags::empty()
+        }
     }
 
     /// Replies for a new local file that counts as open already.
@@ -36,7 +46,8 @@ impl FuseAdapter {
         if backings.is_supported(stat.ino)
             && let Ok(file) = self.fs.volume().local().writable_file(stat.ino)
         {
-            match backings.reply_created(&attr(stat), handle, &file, reply) {
+            let mode = self.local_passthrough_mode(writes(OpenFlags(flags)));
+            match backings.reply_created(&attr(stat), handle, &file, mode, reply) {
                 Ok(()) => return,
                 Err(unused) => reply = unused,
             }

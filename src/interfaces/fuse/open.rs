@@ -89,10 +89,12 @@ impl FuseAdapter {
 
         let thread = RequestingThread::interruptible(thread);
         let read_write = flags.0 & libc::O_ACCMODE == libc::O_RDWR;
+        let passthrough = self.shared.backings.is_supported(ino);
         let mut access = OpenAccess {
             write: writes(flags),
             keeps_content: read_write || flags.0 & libc::O_APPEND != 0,
-            passthrough: self.shared.backings.is_supported(ino),
+            passthrough,
+            is_supervised: passthrough && writes(flags) && self.must_sync_writes(ino),
         };
         // Passthrough needs a copy of all content, which a truncating open would discard.
         if access.write && access.keeps_content && access.passthrough && self.fs.is_chunked(ino) {
@@ -138,11 +140,7 @@ impl FuseAdapter {
             Ok(OpenMode::DropCache) => (0, FopenFlags::empty()),
             Ok(OpenMode::Uncached) => (0, uncached),
             Ok(OpenMode::Generated(handle)) => return reply.opened(FileHandle(handle), uncached),
-            Ok(OpenMode::Passthrough(file))
-                if access.write && self.must_sync_writes(ino, flags) =>
-            {
-                return self.pass_through(ino, flags, file, uncached, reply);
-            }
+
             Ok(OpenMode::Passthrough(file)) => {
                 return self.pass_through(ino, flags, file, FopenFlags::empty(), reply);
             }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use cellfs_volume::fs::FsResult;
 use cellfs_volume::ordered::FlushScope;
-use fuser::{INodeNo, OpenFlags, ReplyEmpty, Request};
+use fuser::{INodeNo, ReplyEmpty, Request};
 
 use super::FuseAdapter;
 use super::reply::reply_empty;
@@ -29,11 +29,13 @@ impl FuseAdapter {
         changed
     }
 
-    /// Returns whether the writes of a handle have to reach the node instead of passing through. With
-    /// passthrough, the kernel honors `O_SYNC` on this disk only, and ignores the mount option `sync`.
-    pub(super) fn must_sync_writes(&self, ino: u64, flags: OpenFlags) -> bool {
+    /// Returns whether the writes to a file have to reach the node instead of passing through.
+    ///
+    /// With passthrough, the kernel ignores the mount option `sync`, and serves `O_SYNC`, `RWF_DSYNC` and `msync`
+    /// from this disk alone. The flags of an open do not tell whether a program will use the last two.
+    pub(super) fn must_sync_writes(&self, ino: u64) -> bool {
         let has_level = || !matches!(self.fs.pending_sync(ino, self.shared.sync_level), Ok(None));
-        self.shared.mount.is_synchronous() || flags.0 & libc::O_DSYNC != 0 && has_level()
+        self.shared.mount.is_synchronous() || has_level()
     }
 
     /// Does all that an `fsync` does, on a thread that may block. `withdrawals` is the count from before the write.

@@ -39,7 +39,7 @@ pub enum OpenMode {
     Generated(u64),
     /// Directly on the overlay file.
     Passthrough(Arc<OverlayFile>),
-    /// Mappings use the overlay file, but writes go through the node, which removes set-id bits.
+    /// Mappings use the overlay file, but writes go through the node, which has to see them.
     Supervised(Arc<OverlayFile>),
 }
 
@@ -52,6 +52,8 @@ pub struct OpenAccess {
     pub keeps_content: bool,
     /// The mount supports passthrough.
     pub passthrough: bool,
+    /// The node has to see each write and each sync of the handle.
+    pub is_supervised: bool,
 }
 
 impl VolumeFs {
@@ -112,7 +114,7 @@ impl VolumeFs {
                     });
                 }
                 OpenStrategy::Passthrough(s) => {
-                    let is_supervised = access.write && self.must_see_writes(i);
+                    let is_supervised = self.must_see_writes(i, access);
                     let entry = self.open_passthrough(&mut table, ino, access.write, &s)?;
                     drop(table);
                     if let Some(n) = entry
@@ -192,8 +194,9 @@ impl VolumeFs {
     }
 
     /// A write must clear set-id bits and capabilities, and stay within a quota.
-    fn must_see_writes(&self, i: &VolumeInode) -> bool {
-        xattr::is_privileged(i) || self.volume.limits().current().quota.is_some()
+    fn must_see_writes(&self, i: &VolumeInode, access: OpenAccess) -> bool {
+        let has_quota = || self.volume.limits().current().quota.is_some();
+        access.write && (access.is_supervised || xattr::is_privileged(i) || has_quota())
     }
 
     /// Chooses between cached and passthrough I/O. The choice is fixed while the file is open.
@@ -205,7 +208,7 @@ impl VolumeFs {
     ) -> OpenStrategy {
         let is_open = i.opens > 0;
 
-        let passthrough = access.passthrough && !(access.write && self.must_see_writes(i));
+        let passthrough = access.passthrough && !self.must_see_writes(i, access);
         let plain = i.kind == FileKind::File && !(i.removed && i.passthrough.is_none());
         let is_bound = i
             .passthrough

@@ -27,6 +27,7 @@ pub(super) fn try_passthrough(
         write,
         keeps_content: true,
         passthrough: true,
+        is_supervised: false,
     };
     match f.open_with_access(ino, access).unwrap() {
         OpenMode::Passthrough(s) => Some(s),

@@ -121,6 +121,7 @@ fn open_file_is_not_evicted() {
         write: false,
         keeps_content: true,
         passthrough: true,
+        is_supervised: false,
     };
     let OpenMode::Passthrough(open) = f.open_with_access(ino, access).unwrap() else {
         panic!("no container")

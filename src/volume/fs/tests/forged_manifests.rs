@@ -220,6 +220,7 @@ fn forged_and_genuine_content_stay_separate() {
         write: true,
         keeps_content: true,
         passthrough: true,
+        is_supervised: false,
     };
     let refusal = f.open_with_access(lie, access).unwrap_err();
     assert_eq!(crate::fs::errno(&refusal), libc::EBUSY);

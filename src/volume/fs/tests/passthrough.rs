@@ -37,6 +37,7 @@ fn open(f: &VolumeFs, ino: InodeNumber, write: bool) -> Option<PassthroughHandle
         write,
         keeps_content: true,
         passthrough: true,
+        is_supervised: false,
     };
     match f.open_with_access(ino, access).unwrap() {
         OpenMode::Passthrough(s) => {

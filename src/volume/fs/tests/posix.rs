@@ -223,6 +223,7 @@ fn seek_and_copy_see_passthrough_writes() {
         write: true,
         keeps_content: true,
         passthrough: true,
+        is_supervised: false,
     };
     let OpenMode::Passthrough(s) = f.open_with_access(ino, access).unwrap() else {
         panic!("not handed over");

@@ -183,6 +183,7 @@ fn a_late_close_counts_for_writes_through_passthrough() {
             write: true,
             keeps_content: true,
             passthrough: true,
+            is_supervised: false,
         };
         let OpenMode::Passthrough(overlay) = mount.fs.open_with_access(ino, access).unwrap() else {
             panic!("the file is not passed through");
