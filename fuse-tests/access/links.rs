@@ -302,6 +302,23 @@ fn a_directory_arrives_as_an_archive_with_content_from_other_nodes() {
         .arg(lab.path("out/trip")));
 }
 
+#[needs::fuse]
+#[test]
+fn a_node_without_the_volume_does_not_call_the_shared_file_deleted() {
+    let lab = TestCluster::new();
+    let nodes = lab.cell(2);
+    nodes[0].cli(&["volume", "create", "media", "--nodes", "n1"]);
+    let link = nodes[0].cli(&["share", ".", "--volume", "media"]);
+    for flags in [&[][..], &["-H", "Accept: text/html"]] {
+        let answer = || curl(&through(&nodes[1], &link), flags).1;
+        wait_until(
+            SOON,
+            || answer().contains("does not store the shared files"),
+            answer,
+        );
+    }
+}
+
 #[needs::namespaces]
 #[test]
 fn one_setting_lets_another_machine_open_a_link() {

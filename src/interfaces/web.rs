@@ -45,6 +45,7 @@ use tokio::sync::Semaphore;
 
 use self::address::FormFields;
 use self::error::{PageError, PageResult};
+use self::files::archive::ArchiveSlots;
 use self::overview::UsageHistory;
 use self::request::{PageRequest, read_form};
 use self::sessions::SessionTable;
@@ -82,8 +83,7 @@ pub struct WebGateway {
     options: Arc<NodeOptions>,
     files: Arc<Files>,
     guests: Arc<GuestUploads>,
-    /// Limits the archives that are being packed.
-    archive_slots: Arc<Semaphore>,
+    archive_slots: Arc<ArchiveSlots>,
     /// Limits the photos that are being reduced.
     thumbnail_slots: Arc<Semaphore>,
     events: Arc<EventService>,
@@ -114,7 +114,7 @@ impl WebGateway {
             options: services.cell.options.clone(),
             files: services.files.clone(),
             guests: services.guests.clone(),
-            archive_slots: Arc::new(Semaphore::new(files::archive::ARCHIVES_MAX)),
+            archive_slots: Arc::default(),
             thumbnail_slots: Arc::new(Semaphore::new(files::thumbnail::DECODERS_MAX)),
             events: services.cell.events.clone(),
             tokens: services.cell.tokens.clone(),

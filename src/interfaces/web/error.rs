@@ -21,6 +21,8 @@ pub(super) struct PageError {
     pub(super) status: StatusCode,
     what: String,
     hint: Option<String>,
+    /// The volume exists, but this node does not store it.
+    is_elsewhere: bool,
 }
 
 impl PageError {
@@ -29,6 +31,7 @@ impl PageError {
             status,
             what: what.to_string(),
             hint: None,
+            is_elsewhere: false,
         }
     }
 
@@ -47,6 +50,10 @@ impl PageError {
 
     /// Removes what a guest is not to learn: the directories above the shared one, and the owner's remedies.
     pub(super) fn for_guest(self, shared: &VolumePath) -> Self {
+        if self.is_elsewhere {
+            return Self::new(self.status, "this machine does not store the shared files")
+                .hint("ask the person who sent you the link for the address of one that does");
+        }
         if self.status == StatusCode::NOT_FOUND {
             return Self::new(self.status, "this file is not there, or no longer")
                 .hint("ask the person who sent you the link");
@@ -107,6 +114,10 @@ impl From<FilesError> for PageError {
                 plain.hint("if it was deleted, History can bring it back")
             }
             FilesError::Path(PathRefusal::Exists(_)) => plain.hint("choose another name"),
+            FilesError::VolumeElsewhere(..) | FilesError::VolumeUnreachable(..) => Self {
+                is_elsewhere: true,
+                ..plain
+            },
             FilesError::LinkFull(_) => plain.hint("nothing was stored. Ask for a new link"),
             FilesError::Limit(refusal) => plain.hint(refusal.hint()),
             FilesError::BeforeFirstState => plain.hint("choose a later time"),

@@ -4,6 +4,7 @@
 //! and an entry that is left out is named in a note. Threads: one blocking thread for each archive.
 
 mod names;
+mod slots;
 
 use std::collections::BTreeSet;
 use std::io::{self, BufWriter, Write};
@@ -26,13 +27,12 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc::{Sender, channel};
 
 use self::names::{escape_name, is_harmless_target, name_entries};
+pub(crate) use self::slots::ArchiveSlots;
 use super::streams::mark_as_attachment;
 use crate::http::{self, QUEUED_BUFFERS, ResponseBody, STALL_TIMEOUT, build_response};
 use crate::web::error::{PageError, PageResult};
 use crate::web::request::{PageRequest, VolumePlace};
 
-/// The most archives at once.
-pub(crate) const ARCHIVES_MAX: usize = 16;
 const BUFFER_BYTES: usize = 256 << 10;
 const LISTED_AT_ONCE: usize = 10_000;
 
@@ -56,14 +56,7 @@ pub(crate) async fn send(
         ));
     }
     let gateway = &folder.request.gateway;
-    let slot = gateway
-        .archive_slots
-        .clone()
-        .try_acquire_owned()
-        .map_err(|_| {
-            let what = format!("the node is sending {ARCHIVES_MAX} archives already");
-            PageError::new(StatusCode::TOO_MANY_REQUESTS, what).hint("try again in a moment")
-        })?;
+    let slot = gateway.archive_slots.take(&folder.request.grant.name)?;
 
     let (sender, mut buffers) = channel(QUEUED_BUFFERS);
     let client = ArchiveClient {
