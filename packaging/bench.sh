@@ -54,8 +54,7 @@
 # CELLFS_BENCH_MEMORY      /dev/shm  mount: directory for the image
 # CELLFS_BENCH_ROUNDS      5         mount: rounds
 # CELLFS_BENCH_ONLY                  mount: comma-separated prefixes of the rows to run; wan: their names
-# CELLFS_BENCH_BESIDE                files, large, scale, mount: another cellfs program to compare
-#                                    with; by default that of the last release is built
+# CELLFS_BENCH_BESIDE                files, large, scale, mount: another cellfs program to compare with
 # CELLFS_BENCH_SMALL       5000      mount: number of 4 KiB files
 # CELLFS_BENCH_LARGE_MIB   128       mount: size of the large file
 # CELLFS_BENCH_RANDOM      10000     mount: pages accessed at random
@@ -98,24 +97,12 @@ get_conda_rivals() {
     PATH=$rivals/bin:$PATH
 }
 
-if [ -z "${CELLFS_BENCH_BESIDE-}" ] && { wanted files || wanted large || wanted scale || wanted mount; }; then
-    release=3d29ec6
-    export CELLFS_BENCH_BESIDE=$target/$release/cellfs
-    if [ ! -x "$CELLFS_BENCH_BESIDE" ]; then
-        mkdir -p "$target/$release/source"
-        git archive "$release" | tar x -C "$target/$release/source"
-        # The shared target directory saves building the dependencies again.
-        (cd "$target/$release/source" && cargo build --release --locked --quiet --target-dir "$target")
-        mv "$target/release/cellfs" "$CELLFS_BENCH_BESIDE"
-    fi
-fi
-
 if wanted scale; then
     cargo build --release --locked --quiet
     get_http_rivals
     get_conda_rivals
     machine
-    benches/bench-scale.py "$target/release/cellfs" --beside "$CELLFS_BENCH_BESIDE" --etcd "$(command -v etcd)"
+    benches/bench-scale.py "$target/release/cellfs" --beside "${CELLFS_BENCH_BESIDE-}" --etcd "$(command -v etcd)"
 fi
 
 if wanted limits; then
