@@ -71,7 +71,7 @@ fn create(dir: &Path) -> CommandResult<PathBuf> {
     if rustix::process::geteuid().is_root() && io::stderr().is_terminal() {
         let name = quoted(&dir);
         print_note(format!(
-            "Created {name}. To let a user write in the folder, run: chown USER {name}"
+            "Created {name}. If a user cannot write in the folder, run: chown USER {name}"
         ));
     }
     Ok(dir)

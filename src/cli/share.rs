@@ -31,7 +31,7 @@ pub(super) struct ShareArgs {
     /// Name of the link in `cellfs token list`, and author of its uploads [default: a random name]
     #[arg(long)]
     name: Option<String>,
-    /// Host in the link, with an optional port [default: this machine's address]
+    /// Host in the link, with an optional port [default: this machine's address, or 127.0.0.1 if the node has no TLS]
     #[arg(long, value_name = "HOST[:PORT]")]
     host: Option<String>,
     #[command(flatten)]
@@ -85,11 +85,11 @@ pub(super) fn run(args: &ShareArgs) -> CommandResult<()> {
     }
     note_members(
         &link.created.unreached,
-        "the link works through them after they reconnect",
+        "the link works on this node, and those machines learn of it when they reconnect",
     );
     note_members(
         &link.created.outdated,
-        "the link works through them after an upgrade",
+        "the link works on this node, but those machines refuse it until they are upgraded",
     );
     Ok(())
 }
@@ -119,6 +119,10 @@ fn explain(link: &SharedLink, token: &TokenSummary, upload_bytes: Option<u64>) {
     print_note(format!("To revoke it: cellfs token remove {}", token.name));
     if link.reach.audience == LinkAudience::Network {
         print_note("The link works while this machine runs, for guests who can reach its address.");
+    } else {
+        print_note(
+            "A new link does not end this one, which also works for other machines once you let them in.",
+        );
     }
     if link.reach.self_signed {
         print_note(

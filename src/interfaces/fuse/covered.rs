@@ -164,8 +164,9 @@ pub(super) fn describe_hidden(dir: &Path, report: &CoveredReport) -> Option<Stri
     match &report.hidden {
         HiddenFiles::Nothing => None,
         HiddenFiles::Adopted => Some(format!(
-            "the originals of the adopted files are still hidden below the folder {dir}; to free their space, \
-             uncover them with `cellfs umount {dir}`, remove them, and mount again"
+            "the originals of the adopted files are still hidden below the folder {dir}; they only take space. \
+             `cellfs umount {dir} && mv -T {dir} {dir}.originals && cellfs mount {dir}` moves them out, so that \
+             you can remove them"
         )),
         HiddenFiles::New(example) => Some(format!(
             "files that are not replicated, such as {}, are hidden below the folder {dir}; {advice}",

@@ -69,10 +69,12 @@ pub(crate) async fn create(place: &VolumePlace<'_>) -> PageResult<ActionOutcome>
         @if is_open {
             (qr_code::draw(&link.url))
             p { "The link works while this machine runs, for guests who can reach its address." }
+        } @else {
+            p { "A new link does not end this one, which also works for other machines once you let them in." }
         }
         @if link.reach.self_signed { p { "The certificate is self-signed, so a browser warns once." } }
-        (unreached(&link.created.unreached, "The link works through them after they reconnect."))
-        (unreached(&link.created.outdated, "The link works through them after an upgrade."))
+        (unreached(&link.created.unreached, "The link works on this node, and those machines learn of it when they reconnect."))
+        (unreached(&link.created.outdated, "The link works on this node, but those machines refuse it until they are upgraded."))
         p { a href=(PageAddress::new("tokens")) { "See or revoke the links" } }
     };
     let color = if is_open { "green" } else { "yellow" };
