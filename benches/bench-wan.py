@@ -3,7 +3,7 @@
 
 Link a has a round trip of 100 ms and 20 Mbit/s. Link b has 600 ms and 5 Mbit/s, and loses 2 % of
 the packets. Link c is link a, up and down for 10 s in turn. Link e has 400 ms and 160 Mbit/s.
-No traffic leaves the machine. docs/reference/benchmarks.md describes the method.
+No traffic leaves the machine. docs/dev/benchmarks.md describes the method.
 """
 
 import argparse

@@ -11,9 +11,9 @@
 # no-sha  Repeats `large` as on an x86-64 processor without SHA instructions, for all three tools.
 # reader  Reads a remote 1 GiB file through the folder, by id, and after pinning.
 # scale   Times edits in wide directories and beside a large copy, and HTTP writes beside etcd, and
-#         measures the memory for many files. Needs root, and takes 20 minutes.
+#         measures the memory for many files. Needs root, and takes 5 minutes.
 # limits  Prints ratios to what cannot be beaten: a FUSE server that does no work, rsync, etcd and sshd. Runs
-#         as root and as an ordinary user. Needs root, 25 GB of disk and 20 minutes.
+#         as root and as an ordinary user. Needs root, 25 GB of disk and 15 minutes.
 # ordered Times compare-and-swap beside etcd, locks, and SQLite in an ordered directory. Needs root.
 # ipfs    Times Kubo with its blocks in a cell, beside Kubo on the plain disk, and a read from four nodes. Needs root.
 # derive  Merges changes to a tree of 100,000 files, and compares with git merge-tree.
@@ -33,7 +33,7 @@
 # ignored Times npm, cargo and venv in a directory that .cellfsignore keeps local, and on the disk.
 # wan     Compares cellfs with Syncthing 2 and rsync on emulated slow links. Needs root, and takes over
 #         an hour. Installs Syncthing 2 with micromamba if necessary, and downloads Django's sources
-#         with pip. `benches/bench-wan.py --help` lists the rows, and docs/reference/benchmarks.md has the method.
+#         with pip. `benches/bench-wan.py --help` lists the rows, and docs/dev/benchmarks.md has the method.
 #
 # Method of `mount`: one ext4 image in memory backs all three file systems, so the disk has no
 # effect. Without a loop device or 6 GiB of space, the benchmark uses a directory and says so. Each
