@@ -165,8 +165,8 @@ pub(super) fn describe_hidden(dir: &Path, report: &CoveredReport) -> Option<Stri
         HiddenFiles::Nothing => None,
         HiddenFiles::Adopted => Some(format!(
             "the originals of the adopted files are still hidden below the folder {dir}; they only take space. \
-             `cellfs umount {dir} && mv -T {dir} {dir}.originals && cellfs mount {dir}` moves them out, so that \
-             you can remove them"
+             `cellfs umount {dir} && mv -T {dir} {dir}.originals` moves them out, so that you can remove them. \
+             Then mount the folder as before"
         )),
         HiddenFiles::New(example) => Some(format!(
             "files that are not replicated, such as {}, are hidden below the folder {dir}; {advice}",

@@ -140,7 +140,6 @@ impl FuseAdapter {
             Ok(OpenMode::DropCache) => (0, FopenFlags::empty()),
             Ok(OpenMode::Uncached) => (0, uncached),
             Ok(OpenMode::Generated(handle)) => return reply.opened(FileHandle(handle), uncached),
-
             Ok(OpenMode::Passthrough(file)) => {
                 return self.pass_through(ino, flags, file, FopenFlags::empty(), reply);
             }
