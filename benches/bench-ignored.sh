@@ -4,7 +4,14 @@
 #
 #   benches/bench-ignored.sh CELLFS [ROUNDS]
 set -euo pipefail
-cellfs=$(realpath "$1")
+cd "$(dirname "$0")/.."
+# shellcheck source=packaging/common.sh
+. packaging/common.sh
+expect_operands 1 2 "$@"
+cd "$caller_directory"
+require_fuse
+
+cellfs=$(realpath -e "$1")
 rounds=${2:-3}
 top=$(mktemp -d)
 trap '"$cellfs" umount --all --state "$top/state" >/dev/null; rm -rf --one-file-system "$top"' EXIT

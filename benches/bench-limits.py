@@ -254,8 +254,9 @@ def compare_uploads(args: argparse.Namespace, top: Path) -> Iterator[Comparison]
             return UPLOADED_FILES / run("sftp", "-q", "-F/dev/null", *options, "-i", key, "-P", port, "-b", own / "batch", f"{getpass.getuser()}@127.0.0.1")
 
         cell.add("--ssh-listen", "127.0.0.1:2201", "--ssh-key-file", f"{key}.pub")
+        sshd = args.user_sshd if os.getuid() else shutil.which("sshd") or args.user_sshd
         settings = (f"AuthorizedKeysFile {key}.pub", "StrictModes no", "PidFile none", "Subsystem sftp internal-sftp", "ListenAddress 127.0.0.1")
-        with serve("/usr/sbin/sshd", "-D", "-f", "/dev/null", "-h", key, "-p", 2202, *(f"-o{it}" for it in settings)):
+        with serve(sshd, "-D", "-f", "/dev/null", "-h", key, "-p", 2202, *(f"-o{it}" for it in settings)):
             time.sleep(0.5)
             yield Comparison("SFTP uploads of 4 KiB, per s, against sshd", count_uploads(2201, "/cell"), count_uploads(2202, str(plain)))
 
@@ -291,7 +292,7 @@ def measure_as(user: str, args: argparse.Namespace) -> None:
     with tempfile.TemporaryDirectory(prefix="bench-limits-") as name:
         top = Path(name)
         if os.fork() == 0:
-            for program in ("program", "floor", "etcd", "without_sha"):
+            for program in ("program", "floor", "etcd", "user_sshd", "without_sha"):
                 if getattr(args, program):
                     setattr(args, program, shutil.copy(getattr(args, program), top))
             os.chown(top, account.pw_uid, account.pw_gid)
@@ -327,6 +328,7 @@ def main() -> None:
     parser.add_argument("--without-sha", help="the cellfs program from without-sha.sh")
     parser.add_argument("--parts", nargs="+", choices=PARTS, default=list(PARTS))
     parser.add_argument("--users", nargs="+", default=["root", os.environ.get("SUDO_USER", "nobody")])
+    parser.add_argument("--user-sshd", default="/usr/sbin/sshd", help="OpenSSH's server for ordinary users; root takes the one on PATH")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--changed-mib", type=int, default=10240, help="the size of the file in the part `change`")
     args = parser.parse_args()

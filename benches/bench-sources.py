@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Reads a large file from four nodes and from one. Each node's upload is limited, as by a network card."""
 
+import argparse
 import hashlib
-import sys
 import time
 
 from loopback_cell import MB, Cell, Node, enter_network_namespace, wait_for
@@ -32,5 +32,8 @@ def main(program: str) -> None:
 
 
 if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("program", help="the cellfs program")
+    args = parser.parse_args()
     enter_network_namespace()
-    main(sys.argv[1])
+    main(args.program)

@@ -4,9 +4,17 @@
 #
 #   benches/bench-ssh.sh CELLFS [MIB] [ROUNDS]
 set -euo pipefail
+cd "$(dirname "$0")/.."
+# shellcheck source=packaging/common.sh
+. packaging/common.sh
+expect_operands 1 3 "$@"
+cd "$caller_directory"
+PATH=$test_tools/bin:$PATH:/usr/sbin
+sshd=$(command -v sshd) || die 'This machine has no sshd. packaging/bench.sh ssh unpacks one, and runs this script.'
+
 [ "${CELLFS_BENCH_NAMESPACE-}" ] || CELLFS_BENCH_NAMESPACE=1 exec unshare --net bash "$0" "$@"
 ip link set lo up
-cellfs=$(realpath "$1") mib=${2:-1024} rounds=${3:-3} top=$(mktemp -d)
+cellfs=$(realpath -e "$1") mib=${2:-1024} rounds=${3:-3} top=$(mktemp -d)
 export CELLFS_STATE=$top/state GIT_CONFIG_GLOBAL=/dev/null GIT_SSH_COMMAND="ssh -F $top/config" GIT_SSH_VARIANT=ssh
 trap 'kill $(jobs -p); wait; rm -rf "$top"' EXIT
 cd "$top"
@@ -24,7 +32,7 @@ Host *
     LogLevel error
 END
 mkdir -p /run/sshd plain
-/usr/sbin/sshd -D -f /dev/null -h "$top/key" -p 2202 -o "AuthorizedKeysFile $top/key.pub" -o 'StrictModes no' \
+"$sshd" -D -f /dev/null -h "$top/key" -p 2202 -o "AuthorizedKeysFile $top/key.pub" -o 'StrictModes no' \
     -o 'PidFile none' -o 'AcceptEnv GIT_PROTOCOL' -o 'Subsystem sftp internal-sftp' &
 "$cellfs" serve -f --ssh-listen 127.0.0.1:2201 --ssh-key-file key.pub >log 2>&1 &
 timeout 60 bash -c 'until grep -q "^git " log; do sleep 0.1; done'

@@ -7,7 +7,12 @@
 # ring selects its routine at run time and has no switch, so the copy's routine for SHA instructions
 # starts with a jump to the AVX routine. Both take the same arguments.
 set -euo pipefail
-program=${1:?usage: $0 PROGRAM COPY} copy=${2:?usage: $0 PROGRAM COPY}
+cd "$(dirname "$0")/.."
+# shellcheck source=packaging/common.sh
+. packaging/common.sh
+expect_operands 2 2 "$@"
+cd "$caller_directory"
+program=$1 copy=$2
 
 address() { nm "$program" | awk -v name="sha256_block_data_order_$1\$" '$3 ~ name { print "0x" $1 }'; }
 from=$(address hw) to=$(address avx)

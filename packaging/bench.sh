@@ -2,7 +2,7 @@
 # Runs the named benchmarks, by default files, large, derive and growth.
 #
 #   packaging/bench.sh [files] [large] [no-sha] [reader] [derive] [growth] [mount] [big] [http] [ignored]
-#                      [gossip] [copies] [wan] [ssh] [cell] [scale] [ordered] [age] [limits]
+#                      [gossip] [copies] [wan] [ssh] [cell] [scale] [ordered] [age] [limits] [ipfs]
 #
 # files   Replicates 5,000 files and small edits with cellfs, an rsync daemon and Syncthing, on
 #         loopback. A tool that is not available is skipped.
@@ -25,7 +25,7 @@
 # big     Creates a million files and a directory of 200,000 on two nodes. Takes minutes and
 #         gigabytes of memory.
 # http    Compares GET and PUT with nginx and its WebDAV module, and times the consistency levels.
-# ssh     Compares a clone and SFTP with OpenSSH's sshd. Needs root, and the tools of the tests.
+# ssh     Compares a clone and SFTP with OpenSSH's sshd. Needs root.
 # gossip  Compares the gossip library with chitchat and memberlist. Needs root, and takes 8 minutes.
 # copies  Heals and rebalances copies, also beside SeaweedFS if `weed` is installed. Needs root and about
 #         70 GB of disk; `benches/bench-copies.py --help` has smaller sizes and single parts.
@@ -67,22 +67,56 @@
 # CELLFS_BENCH_SCALE       1         wan: factor for the size of the row `kills`
 set -euo pipefail
 cd "$(dirname "$0")/.."
-# Cargo's configuration can move the target directory.
-target=$(cargo metadata --locked --no-deps --format-version 1 | sed -n 's/.*"target_directory":"\([^"]*\)".*/\1/p')
+# shellcheck source=packaging/common.sh
+. packaging/common.sh
 
+for argument in "$@"; do
+    case $argument in
+    files | large | no-sha | reader | derive | growth | mount | big | http | ignored) ;;
+    gossip | copies | wan | ssh | cell | scale | ordered | age | limits | ipfs) ;;
+    *) help_or_refuse "$argument" ;;
+    esac
+done
 what=" ${*:-files large derive growth} "
+[[ $what =~ ^(\ (derive|gossip|ssh))+\ $ ]] || require_fuse
+rust
+target=$(target_directory)
+
 wanted() { case "$what" in *" $1 "*) ;; *) return 1 ;; esac; }
 machine() { echo "machine: $(nproc) cores, load $(cut -d' ' -f1-3 /proc/loadavg), kernel $(uname -r)"; }
 
 rivals=$target/rivals
 
+# `cargo bench` replaces the program in the target directory by one with the features of the tests.
+program=$target/cellfs-measured
+build_program() {
+    cargo build --release --locked --quiet
+    install "$target/release/cellfs" "$program"
+}
+
+# measure NAME: runs one function of benches/measurements on $program.
+measure() {
+    cargo bench --locked --quiet --bench measurements --no-run
+    machine
+    CELLFS_TEST_PROGRAM=$program cargo bench --locked --quiet --bench measurements -- --exact --nocapture "$1"
+}
+
+# get_test_tools NAME...
+get_test_tools() {
+    # shellcheck source=packaging/tools.sh
+    . packaging/tools.sh
+    local plan=()
+    plan_tools "$@"
+    confirm "${plan[@]}"
+    install_missing_tools
+}
+
 # Unpacks Debian's packages instead of installing them, so that no service starts.
 get_http_rivals() {
     local top=$target/http-rivals
     if [ ! -x "$top/usr/bin/wrk" ]; then
-        mkdir -p "$top"
-        (cd "$top" && apt-get download -q nginx wrk libluajit-5.1-2 >/dev/null &&
-            for package in *.deb; do dpkg -x "$package" .; done)
+        confirm "nginx and wrk from Debian's packages, unpacked, in $top"
+        unpack_packages "$top" nginx wrk libluajit-5.1-2
     fi
     PATH=$top/usr/sbin:$top/usr/bin:$PATH
     LD_LIBRARY_PATH=$(echo "$top"/usr/lib/*-linux-gnu)
@@ -92,7 +126,8 @@ get_http_rivals() {
 # Debian 12 has only Syncthing 1. A rival that cannot be installed is left out.
 get_conda_rivals() {
     if [ ! -x "$rivals/bin/etcd" ] && command -v micromamba >/dev/null; then
-        micromamba create -q -y -p "$rivals" --override-channels -c conda-forge 'syncthing=2' etcd >/dev/null || true
+        confirm "Syncthing and etcd from conda-forge, in $rivals"
+        conda_create "$rivals" syncthing=2 etcd >/dev/null || true
     fi
     PATH=$rivals/bin:$PATH
 }
@@ -116,8 +151,13 @@ if wanted limits; then
     fi
     get_http_rivals
     get_conda_rivals
+    get_test_tools sshd
+    # An ordinary user cannot start the script that stands in front of an unpacked sshd.
+    sshd=/usr/sbin/sshd
+    [ -x "$sshd" ] || sshd=$test_tools/debian/usr/sbin/sshd
     machine
-    benches/bench-limits.py "$target/release/cellfs" --floor "$target/release/floor" --etcd "$(command -v etcd)" "${plain[@]}"
+    benches/bench-limits.py "$target/release/cellfs" --floor "$target/release/floor" --etcd "$(command -v etcd)" \
+        --user-sshd "$sshd" "${plain[@]}"
 fi
 
 if wanted ordered; then
@@ -129,69 +169,52 @@ fi
 
 if wanted ipfs; then
     cargo build --release --locked --quiet
-    packaging/setup.sh --for-tests
+    get_test_tools ipfs
     machine
-    ipfs=$(PATH=$PATH:${CARGO_HOME:-$HOME/.cargo}/bin command -v ipfs)
+    ipfs=$(command -v ipfs)
     benches/bench-ipfs.py "$target/release/cellfs" --ipfs "$ipfs" --blocks 2048
     benches/bench-ipfs.py "$target/release/cellfs" --ipfs "$ipfs" --block-bytes 1024 --blocks 15000 200000
     benches/bench-sources.py "$target/release/cellfs"
 fi
 
 if wanted reader; then
-    cargo build --release --locked --quiet
-    machine
-    CELLFS_TEST_PROGRAM=$target/release/cellfs cargo test --locked --quiet --test integration -- \
-        --ignored --exact --nocapture bench::one_reader::a_large_file_for_one_reader
+    build_program
+    measure bench::one_reader::a_large_file_for_one_reader
 fi
 
 if wanted http; then
-    cargo build --release --locked --quiet
+    build_program
     get_http_rivals
-    machine
-    CELLFS_TEST_PROGRAM=$target/release/cellfs cargo test --locked --quiet --test integration -- \
-        --ignored --exact --nocapture bench::http::beside_nginx
+    measure bench::http::beside_nginx
 fi
 
-if wanted files || wanted large || wanted no-sha; then
-    cargo build --release --locked --quiet
+if wanted files || wanted large; then
+    build_program
     get_conda_rivals
-
-    one=()
-    wanted files && one+=(bench::beside_rsync_and_syncthing)
-    wanted large && one+=(bench::large::a_large_file_beside_rsync_and_syncthing)
-    for each in "${one[@]}"; do
-        machine
-        CELLFS_TEST_PROGRAM=$target/release/cellfs cargo test --locked --quiet --test integration -- \
-            --ignored --exact --nocapture "$each"
-    done
-
-    if wanted no-sha; then
-        # The script finds the routines by their names.
-        cargo build --release --locked --quiet --config 'profile.release.package.cellfs.strip="debuginfo"'
-        benches/without-sha.sh "$target/release/cellfs" "$target/cellfs-without-sha"
-        machine
-        # The first two variables affect Syncthing. rsync does not use SHA-256.
-        STHASHING=standard GODEBUG=cpu.sha=off CELLFS_TEST_PROGRAM=$target/cellfs-without-sha \
-            cargo test --locked --quiet --test integration -- \
-            --ignored --exact --nocapture bench::large::a_large_file_beside_rsync_and_syncthing
-    fi
+    if wanted files; then measure bench::beside_rsync_and_syncthing; fi
+    if wanted large; then measure bench::large::a_large_file_beside_rsync_and_syncthing; fi
 fi
 
-# These benchmarks call the library directly, so the test program needs a release build.
-for one in derive::beside_git_merge_tree growth::small_edits; do
-    wanted "${one%%::*}" || continue
-    cargo test --release --locked --quiet --test integration --no-run
-    machine
-    cargo test --release --locked --quiet --test integration -- --ignored --exact --nocapture "$one"
+if wanted no-sha; then
+    get_conda_rivals
+    # The script finds the routines by their names.
+    cargo build --release --locked --quiet --config 'profile.release.package.cellfs.strip="debuginfo"'
+    benches/without-sha.sh "$target/release/cellfs" "$target/cellfs-without-sha"
+    # The first two variables affect Syncthing. rsync does not use SHA-256.
+    STHASHING=standard GODEBUG=cpu.sha=off program=$target/cellfs-without-sha \
+        measure bench::large::a_large_file_beside_rsync_and_syncthing
+fi
+
+for name in derive::beside_git_merge_tree growth::small_edits; do
+    wanted "${name%%::*}" || continue
+    build_program
+    measure "$name"
 done
 
 if wanted mount; then
-    cargo build --release --locked --quiet
-    cargo test --release --locked --quiet --test integration --no-run
+    build_program
     command -v bindfs >/dev/null || echo "bindfs is not installed (apt-get install bindfs): left out"
-    machine
-    CELLFS_TEST_PROGRAM=$target/release/cellfs cargo test --release --locked --quiet --test integration -- \
-        --ignored --exact --nocapture mount::beside_ext4_and_bindfs
+    measure mount::beside_ext4_and_bindfs
 fi
 
 if wanted ignored; then
@@ -202,6 +225,7 @@ fi
 
 if wanted ssh; then
     cargo build --release --locked --quiet
+    get_test_tools sshd
     machine
     benches/bench-ssh.sh "$target/release/cellfs"
 fi
@@ -246,8 +270,6 @@ if wanted gossip; then
 fi
 
 if wanted big; then
-    cargo build --release --locked --quiet
-    machine
-    CELLFS_TEST_PROGRAM=$target/release/cellfs cargo test --locked --quiet --test integration -- \
-        --ignored --exact --nocapture big::a_volume_of_a_million_files
+    build_program
+    measure big::a_volume_of_a_million_files
 fi

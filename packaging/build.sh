@@ -15,28 +15,25 @@
 # Dockerfile. MAINTAINER='Name <address>' names the maintainer in the packages.
 set -euo pipefail
 umask 022
-
-usage() { sed -n '2,/^set /s/^# \?//p' "$0"; }
+cd "$(dirname "$0")/.."
+# shellcheck source=packaging/common.sh
+. packaging/common.sh
 
 arch='' glibc='' program='' out='' revision=1 formats=()
 while [ $# != 0 ]; do
     case $1 in
     --arch) arch=${2:?--arch needs x86_64 or arm64} && shift ;;
     --glibc) glibc=${2:?--glibc needs a version} && shift ;;
-    --program) program=$(realpath -e "${2:?--program needs a file}") && shift || exit 2 ;;
-    --out) out=$(realpath -m "${2:?--out needs a directory}") && shift ;;
+    --program) program=$(cd "$caller_directory" && realpath -e "${2:?--program needs a file}") && shift || exit 2 ;;
+    --out) out=$(cd "$caller_directory" && realpath -m "${2:?--out needs a directory}") && shift ;;
     --revision) revision=${2:?--revision needs a number} && shift ;;
     deb | rpm | wheel | tar) formats+=("$1") ;;
-    -h | --help) usage && exit ;;
-    *) usage >&2 && exit 2 ;;
+    *) help_or_refuse "$1" ;;
     esac
     shift
 done
 [ ${#formats[@]} != 0 ] || formats=(deb rpm wheel tar)
 
-cd "$(dirname "$0")/.."
-# shellcheck source=packaging/common.sh
-. packaging/common.sh
 # shellcheck source=packaging/toolchain.sh
 . packaging/toolchain.sh
 
@@ -50,6 +47,8 @@ esac
     die "There is no build for --glibc $glibc. Use $OLD_GLIBC, whose packages also run on every later version."
 out=${out:-$PWD/target/packages${arch:+-${arch/aarch64/arm64}}${glibc:+-glibc-$glibc}}
 
+# A build for the old glibc brings its own Rust.
+if [ -z "$glibc" ]; then check_rust; fi
 tools=(strip:binutils python3:python3)
 for format in "${formats[@]}"; do
     case $format in
@@ -120,12 +119,12 @@ export VERSION GLIBC SOURCE_DATE_EPOCH TARGET ARCH=$arch REVISION=$revision STRI
 export MAINTAINER=${MAINTAINER:-The cellfs developers <nobody@cellfs.invalid>}
 
 say "collecting the files of cellfs $VERSION for $ARCH and glibc $GLIBC"
-packaging/formats/contents.sh "$program" "$scratch/contents" "${runner[@]}"
+bash packaging/formats/contents.sh "$program" "$scratch/contents" "${runner[@]}"
 for format in "${formats[@]}"; do
     say "packing: $format"
     case $format in
     wheel) python3 packaging/formats/wheel.py "$scratch/contents" "$scratch/out" ;;
-    *) "packaging/formats/$format.sh" "$scratch/contents" "$scratch/$format" "$scratch/out" ;;
+    *) bash "packaging/formats/$format.sh" "$scratch/contents" "$scratch/$format" "$scratch/out" ;;
     esac
 done
 

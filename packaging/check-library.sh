@@ -1,8 +1,15 @@
 #!/usr/bin/env bash
 # Builds and runs the example of docs/programs/gossip-library.md in a crate outside this checkout: from a git
 # URL, and from the packaged crates. Uses the committed files. Prints the time of the cold build.
+#
+#   packaging/check-library.sh
 set -euo pipefail
 cd "$(dirname "$0")/.."
+# shellcheck source=packaging/common.sh
+. packaging/common.sh
+expect_operands 0 0 "$@"
+rust
+
 dir=$(mktemp -d)
 trap 'rm -rf "$dir"' EXIT
 export CARGO_TARGET_DIR=$dir/target

@@ -25,6 +25,19 @@ help_or_refuse() {
     exit 2
 }
 
+# expect_operands LEAST MOST ARGUMENT...: for a script that has no option but --help.
+expect_operands() {
+    local argument operands=("${@:3}")
+    for argument in "${operands[@]}"; do
+        [[ $argument != -* ]] || help_or_refuse "$argument"
+    done
+    [ ${#operands[@]} -le "$2" ] || help_or_refuse "${operands[$2]}"
+    if [ ${#operands[@]} -lt "$1" ]; then
+        print_usage >&2
+        exit 2
+    fi
+}
+
 # Prints why this user cannot mount, or nothing. With `root`, answers for root.
 explain_missing_fuse() {
     if [ ! -c /dev/fuse ]; then
@@ -39,6 +52,7 @@ explain_missing_fuse() {
 }
 
 # require_fuse [root]
+# shellcheck disable=SC2120 # The argument is optional.
 require_fuse() {
     local problem
     problem=$(explain_missing_fuse "$@")
@@ -248,6 +262,7 @@ rust() {
 }
 
 # plan_build [PACKAGE...]: adds all that a build needs to $plan, and these further Debian packages.
+# shellcheck disable=SC2120 # The arguments are optional.
 plan_build() {
     plan_rust
     find_needed_packages

@@ -8,6 +8,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 # shellcheck source=packaging/common.sh
 . packaging/common.sh
+expect_operands 0 2 "$@"
 
 mapfile -t targets < <(basename -s .rs fuzz/targets/*.rs)
 selection=()
@@ -19,14 +20,19 @@ fi
 if [[ ${2:-600} =~ ^[1-9][0-9]*$ ]]; then
     seconds=${2:-600}
 else
-    finding=$(cd "$OLDPWD" && realpath -- "$2")
+    finding=$(cd "$caller_directory" && realpath -- "$2")
     [ -f "$finding" ] || die "$2 is neither a number of seconds nor a file."
 fi
 
 # libFuzzer is written in C++.
+check_rust
 programs cc:gcc c++:g++ curl:curl
 rust
-command -v cargo-fuzz >/dev/null || cargo install --locked --debug cargo-fuzz@0.13.2
+# shellcheck source=packaging/tools.sh
+. packaging/tools.sh
+plan_tools cargo-fuzz
+confirm_plan
+install_missing_tools
 
 # The targets use the same versions of the dependencies as the program.
 cp Cargo.lock fuzz/Cargo.lock

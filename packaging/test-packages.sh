@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Tests the packages and the container. Needs Debian and root, and installs the tools that are missing.
+# Tests the packages and the container. Needs Debian, and root or sudo. Installs the tools that are missing.
 #
 #   packaging/test-packages.sh [--program FILE] [--arm64-program FILE]
 #                              [walkthrough|containers|debian|files|arm64]...
@@ -11,30 +11,42 @@
 # Without --arm64-program, it first runs `packaging/build.sh --arch arm64 --glibc 2.28`.
 set -euo pipefail
 umask 022
-
-usage() { sed -n '2,/^set /s/^# \?//p' "$0"; }
+cd "$(dirname "$0")/.."
+# shellcheck source=packaging/common.sh
+. packaging/common.sh
 
 program='' arm64_program='' parts=()
 while [ $# != 0 ]; do
     case $1 in
-    --program) program=$(realpath -e "${2:?--program needs a file}") && shift || exit 2 ;;
-    --arm64-program) arm64_program=$(realpath -e "${2:?--arm64-program needs a file}") && shift || exit 2 ;;
+    --program) program=$(cd "$caller_directory" && realpath -e "${2:?--program needs a file}") && shift || exit 2 ;;
+    --arm64-program) arm64_program=$(cd "$caller_directory" && realpath -e "${2:?--arm64-program needs a file}") && shift || exit 2 ;;
     walkthrough | containers | debian | files | arm64) parts+=("$1") ;;
-    -h | --help) usage && exit ;;
-    *) usage >&2 && exit 2 ;;
+    *) help_or_refuse "$1" ;;
     esac
     shift
 done
 [ ${#parts[@]} != 0 ] || parts=(walkthrough containers debian files)
 
-cd "$(dirname "$0")/.."
-# shellcheck source=packaging/common.sh
-. packaging/common.sh
 # shellcheck source=packaging/toolchain.sh
 . packaging/toolchain.sh
 # shellcheck source=packaging/tests/prepare.sh
 . packaging/tests/prepare.sh
-[ "$(id -u)" = 0 ] || die 'The tests start containers and mount file systems. Run this command as root.'
+require_fuse root
+require_sudo 'Starting containers'
+check_rust
+
+install_tools "${parts[@]}"
+if [ -z "$program" ]; then
+    build_tools
+    rust
+    cargo build --locked
+    program=$(target_directory)/debug/cellfs
+fi
+if [ "$EUID" != 0 ]; then
+    run_tests_as_root packaging/test-packages.sh --program "$program" \
+        ${arm64_program:+--arm64-program "$arm64_program"} "${parts[@]}"
+    exit
+fi
 
 # /tmp may be small or nosuid, and the Debian roots need fusermount3.
 scratch=$(mktemp -d /var/tmp/cellfs-packages.XXXXXX)
@@ -62,7 +74,8 @@ run_part() {
     (
         echo "$BASHPID" >"$cgroup/cgroup.procs"
         exec timeout --verbose --signal=KILL 20m \
-            env -i PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin LANG=C.UTF-8 HOME=/root \
+            env -i PATH="/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:$docker/usr/sbin:$docker/usr/bin" \
+            LANG=C.UTF-8 HOME=/root \
             unshare --net --mount --pid --cgroup --uts --ipc --fork --kill-child --mount-proc \
             bash "packaging/tests/$1.sh" "$scratch" "$1"
     ) </dev/null &
@@ -73,13 +86,6 @@ run_part() {
     return "$status"
 }
 
-install_tools "${parts[@]}"
-if [ -z "$program" ]; then
-    build_tools
-    rust
-    cargo build --locked
-    program=$(target_directory)/debug/cellfs
-fi
 strip -o "$scratch/cellfs" "$program"
 
 failed=()

@@ -1,28 +1,47 @@
 #!/usr/bin/env bash
-# Installs the test tools, builds once, and runs the tests. Needs root, because tests mount.
+# Installs the test tools, builds once, and runs the tests.
 #
-#   packaging/test.sh [FILTER...]         the everyday suite, or all tests that match
-#   packaging/test.sh --full [FILTER...]  also the long fault sweeps and labs
-#   packaging/test.sh --soak [FILTER...]  all tests at full size; takes hours
+#   packaging/test.sh [FILTER...]         the everyday suite, or all tests whose names contain a filter
+#   packaging/test.sh --full [FILTER...]  also the slow tests, with all repetitions; without a filter, it
+#                                         ends with packaging/test-kernel.sh
+#   packaging/test.sh --soak [FILTER...]  all tests at full size, in a release build; takes hours
+#
+# Arguments after -- go to `cargo nextest run`. At its end, the script lists the tests that this
+# machine cannot run, with the reasons.
+#
+# The tests mount file systems, so they run as root. For an ordinary user, the script uses sudo for
+# them and for apt, and for nothing else. `packaging/setup.sh --help` says where the tools go.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-export PATH="${CARGO_HOME:-$HOME/.cargo}/bin:$PATH"
-# Personal git settings must not decide whether tests pass.
-export GIT_CONFIG_GLOBAL=/dev/null GIT_CONFIG_NOSYSTEM=1
-
 # shellcheck source=packaging/common.sh
 . packaging/common.sh
-die() { printf 'cannot run the tests: %s\n' "$*" >&2; exit 1; }
 
-[ "$(id -u)" = 0 ] || die 'they mount file systems; run this command as root'
-packaging/setup.sh --for-tests
-
-[ -c /dev/fuse ] || modprobe fuse 2>/dev/null || mknod -m 666 /dev/fuse c 10 229
-(exec 3<>/dev/fuse) 2>/dev/null || die '/dev/fuse cannot be opened; load the fuse module'
-echo "$(nproc) cores, $(git --version), $(fusermount3 --version 2>&1)"
-
-if [ "${1-}" = --soak ]; then
+suite=everyday filters=() options=()
+while [ $# != 0 ]; do
+    case $1 in
+    --full | --soak) suite=${1#--} ;;
+    --)
+        options=("${@:2}")
+        break
+        ;;
+    -*) help_or_refuse "$1" ;;
+    *) filters+=("$1") ;;
+    esac
     shift
+done
+is_whole_suite() { [ $((${#filters[@]} + ${#options[@]})) = 0 ]; }
+
+require_fuse root
+require_sudo 'The test suite'
+check_rust
+packaging/setup.sh --for-tests
+export PATH=$test_tools/bin:$PATH
+# Personal git settings must not decide whether tests pass.
+export GIT_CONFIG_GLOBAL=/dev/null GIT_CONFIG_NOSYSTEM=1
+echo "$(nproc) cores, Linux $(uname -r), $(git --version), $(fusermount3 --version 2>&1)"
+
+choose_soak_sizes() {
+    local seed size setting name
     seed=${CELLFS_TEST_SEED:-$((RANDOM << 15 | RANDOM))}
     echo "Repeat these choices with CELLFS_TEST_SEED=$seed"
     # docs/dev/testing.md describes these variables. A value in the environment wins.
@@ -49,23 +68,54 @@ if [ "${1-}" = --soak ]; then
         name=${setting%=*}
         export "$name=${!name:-${setting#*=}}"
     done
-    exec cargo nextest run --locked --workspace --release --profile soak --ignore-default-filter "$@"
-fi
+}
 
-# .config/nextest.toml names the tests that the everyday suite leaves out.
-selection=()
-[ $# = 0 ] || selection=(--ignore-default-filter)
-if [ "${1-}" = --full ]; then
-    shift
-    export CELLFS_TEST_CELL_SEQUENCES=${CELLFS_TEST_CELL_SEQUENCES:-3}
-    export CELLFS_TEST_REMOVALS=${CELLFS_TEST_REMOVALS:-20}
-fi
-
+build=(--locked --workspace)
+case $suite in
+everyday) is_whole_suite || export CELLFS_TEST_SLOW=1 ;;
+full) export CELLFS_TEST_FULL=1 ;;
+soak)
+    export CELLFS_TEST_FULL=1 NEXTEST_PROFILE=soak
+    build+=(--release)
+    choose_soak_sizes
+    ;;
+esac
 export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
-cargo test --locked --workspace --no-run
-if [ $# = 0 ]; then
-    cargo test --locked --workspace --doc
+
+cargo test "${build[@]}" --no-run
+if is_whole_suite && [ "$suite" != soak ]; then
+    cargo test "${build[@]}" --doc
     # `cargo run` would select other features, and so compile the dependencies again.
     "$(target_directory)/debug/examples/udp_transport"
 fi
-cargo nextest run --locked --workspace "${selection[@]}" "$@"
+
+# With these two files, nextest runs the finished programs, and root never starts the compiler.
+scratch=$(mktemp -d)
+trap 'rm -rf "$scratch"' EXIT
+cargo metadata --locked --no-deps --format-version 1 >"$scratch/cargo.json"
+cargo nextest list "${build[@]}" --cargo-quiet --list-type binaries-only --message-format json >"$scratch/binaries.json"
+
+# The list is made now, because sudo may ask for the password again after the tests.
+python3 -c '
+import json, sys
+for binary in json.load(sys.stdin)["rust-binaries"].values():
+    if binary["kind"] == "test" and binary["binary-id"].startswith("cellfs::"):
+        print(binary["binary-path"])' <"$scratch/binaries.json" >"$scratch/programs"
+while read -r program; do
+    run_tests_as_root "$program" --unmet "${filters[@]}" </dev/null
+done <"$scratch/programs" >"$scratch/unmet"
+
+status=0
+run_tests_as_root cargo-nextest nextest run --cargo-metadata "$scratch/cargo.json" \
+    --binaries-metadata "$scratch/binaries.json" "${filters[@]}" "${options[@]}" || status=$?
+if is_whole_suite && [ "$suite" = full ]; then
+    packaging/test-kernel.sh || status=$?
+fi
+
+if [ -s "$scratch/unmet" ]; then
+    say 'These tests cannot run on this machine'
+    cat "$scratch/unmet"
+else
+    say 'This machine has all that the selected tests need.'
+fi
+exit "$status"

@@ -57,9 +57,10 @@ old_glibc_toolchain() {
     command -v micromamba >/dev/null ||
         die "The tools for glibc $OLD_GLIBC come from conda-forge, and this machine lacks micromamba to install them.
 Put micromamba on the PATH (https://mamba.readthedocs.io), or leave out --glibc to build for a newer glibc."
+    confirm "${wanted[*]} from conda-forge, in $toolchain"
     say "conda-forge: installing ${wanted[*]} in $toolchain"
     rm -rf "$toolchain"
-    micromamba create --quiet --yes --prefix "$toolchain" --override-channels --channel conda-forge "${wanted[@]}"
+    conda_create "$toolchain" "${wanted[@]}"
     # conda-forge's compiler would make every program search for its libraries in $toolchain.
     sed -i 's/-rpath [^ }]*//g' "$toolchain/lib/gcc/$1-conda-linux-gnu"/*/specs
     echo "${wanted[*]}" >"$toolchain/installed"

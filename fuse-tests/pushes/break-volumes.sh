@@ -2,6 +2,13 @@
 # Makes broken-volumes.tar.gz: volumes of two nodes, each broken by a push to the first release.
 # usage: break-volumes.sh CELLFS-0.1.0 EMPTY-DIRECTORY
 set -eu
+cd "$(dirname "$0")/../.."
+# shellcheck source=packaging/common.sh
+. packaging/common.sh
+expect_operands 2 2 "$@"
+require_fuse
+cd "$caller_directory"
+
 cellfs=$(realpath "$1")
 cd "$2"
 export GIT_CONFIG_GLOBAL=/dev/null GIT_AUTHOR_NAME=A GIT_AUTHOR_EMAIL=a@example.invalid

@@ -3,6 +3,13 @@
 # and has an object with the same content.
 # usage: make-earlier-purge.sh CELLFS-0.1.0 EMPTY-DIRECTORY
 set -eu
+cd "$(dirname "$0")/../.."
+# shellcheck source=packaging/common.sh
+. packaging/common.sh
+expect_operands 2 2 "$@"
+require_fuse
+cd "$caller_directory"
+
 cellfs=$(realpath "$1")
 cd "$2"
 mkdir folder

@@ -3,6 +3,13 @@
 # file, content stored by id, and a second member.
 # usage: make-first-release.sh CELLFS-0.1.0 EMPTY-DIRECTORY
 set -eu
+cd "$(dirname "$0")/../.."
+# shellcheck source=packaging/common.sh
+. packaging/common.sh
+expect_operands 2 2 "$@"
+require_fuse
+cd "$caller_directory"
+
 cellfs=$(realpath "$1")
 cd "$2"
 up() { mkdir -p "f$1" && "$cellfs" mount "f$1" --state "s$1" --listen "127.0.0.1:2872$1" --name "n$1" "${@:2}" >/dev/null; }

@@ -3,6 +3,13 @@
 # merge, and with two merged files, one of which later rules would refuse.
 # usage: make-release-0.2.0.sh CELLFS-0.2.0 EMPTY-DIRECTORY
 set -eu
+cd "$(dirname "$0")/../.."
+# shellcheck source=packaging/common.sh
+. packaging/common.sh
+expect_operands 2 2 "$@"
+require_fuse
+cd "$caller_directory"
+
 cellfs=$(realpath "$1")
 cd "$2"
 on() { "$cellfs" "${@:2}" --state "n$1.state" >/dev/null; }

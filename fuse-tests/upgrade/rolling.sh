@@ -3,6 +3,13 @@
 # checks that the older program is refused. Needs root, jq and two programs.
 # usage: rolling.sh CELLFS-0.2.0 CELLFS
 set -eu
+cd "$(dirname "$0")/../.."
+# shellcheck source=packaging/common.sh
+. packaging/common.sh
+expect_operands 2 2 "$@"
+require_fuse
+cd "$caller_directory"
+
 [ "${HAS_OWN_NETWORK-}" ] || HAS_OWN_NETWORK=1 exec unshare -nm bash "$0" "$@"
 ip link set lo up
 old=$(realpath "$1")

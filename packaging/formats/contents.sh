@@ -1,4 +1,4 @@
-#!/usr/bin/env bash
+# shellcheck shell=bash
 # contents.sh PROGRAM DIR [RUNNER...]: collects the files that all packages share, laid out as in /usr/local.
 # RUNNER is the command that starts a program for another processor or glibc.
 set -euo pipefail
@@ -26,7 +26,8 @@ for place in bash:bash-completion/completions/cellfs zsh:zsh/site-functions/_cel
 done
 
 # The manual keeps the layout of the repository, so that its links work.
-for file in README.md LICENSE-{MIT,APACHE} docs/*/*.md docs/*/*.png packaging/cellfs{.toml,.service,-user.service}; do
+for file in README.md CHANGELOG.md .github/CONTRIBUTING.md LICENSE-{MIT,APACHE} docs/*/*.md docs/*/*.png \
+    packaging/cellfs{.toml,.service,-user.service}; do
     install -D -m 644 "$file" "$doc/$file"
 done
 python3 packaging/formats/notices.py | gzip -9n >"$doc/third-party-notices.gz"

@@ -1,4 +1,4 @@
-#!/usr/bin/env bash
+# shellcheck shell=bash
 # deb.sh CONTENTS SCRATCH OUT: builds the Debian package.
 set -euo pipefail
 contents=$1 scratch=$2 out=$3
@@ -6,7 +6,7 @@ root=$scratch/debian/cellfs
 # shellcheck source=packaging/toolchain.sh
 . packaging/toolchain.sh
 
-packaging/formats/system-root.sh "$contents" "$root"
+bash packaging/formats/system-root.sh "$contents" "$root"
 mv "$root"/usr/share/zsh/{site-functions,vendor-completions}
 mv "$root"/usr/share/doc/cellfs/changelog{,.Debian}.gz
 install -D -m 755 -t "$root/DEBIAN" packaging/formats/deb/{postinst,prerm,postrm}

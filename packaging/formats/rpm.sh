@@ -1,9 +1,9 @@
-#!/usr/bin/env bash
+# shellcheck shell=bash
 # rpm.sh CONTENTS SCRATCH OUT: builds the RPM package.
 set -euo pipefail
 contents=$1 scratch=$2 out=$3
 
-packaging/formats/system-root.sh "$contents" "$scratch/root"
+bash packaging/formats/system-root.sh "$contents" "$scratch/root"
 rpmbuild -bb --quiet ${TARGET:+--target "$ARCH-linux"} \
     --define "_topdir $scratch" \
     --define "_dbpath $scratch/database" \

@@ -1,4 +1,4 @@
-#!/usr/bin/env bash
+# shellcheck shell=bash
 # system-root.sh CONTENTS DIR: lays the files out as the .deb and the .rpm install them.
 set -euo pipefail
 contents=$1 root=$2

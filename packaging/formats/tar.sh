@@ -1,4 +1,4 @@
-#!/usr/bin/env bash
+# shellcheck shell=bash
 # tar.sh CONTENTS SCRATCH OUT: builds the archive. Its one directory is laid out as /usr/local.
 set -euo pipefail
 contents=$1 scratch=$2 out=$3
