@@ -1,5 +1,7 @@
 """Works in a folder with many kinds of files open until standard input ends. Then prints the
 number of rounds and the duration of the slowest round in milliseconds."""
+# The files must stay open until the process ends.
+# ruff: noqa: SIM115
 import fcntl
 import mmap
 import os
