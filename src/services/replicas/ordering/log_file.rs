@@ -66,6 +66,11 @@ pub fn distrust_log(path: &Path) -> io::Result<()> {
 }
 
 impl LogFile {
+    /// Creates an empty file in place of a lost one. The new file counts as a copy.
+    pub(super) fn replace_lost(path: &Path) -> io::Result<()> {
+        durable::replace(path, &[&[format::ORDERING][..], &NEVER].concat(), 0o600)
+    }
+
     /// Opens or creates the file, and returns its records.
     pub(super) fn open(path: &Path) -> io::Result<(Self, Vec<Vec<u8>>)> {
         if !path.try_exists()? {

@@ -406,7 +406,13 @@ impl RaftStateMachine<LogTypes> for VoterRegisters {
 /// Opens or creates the storage in a directory. Blocking.
 pub(super) fn open(dir: &Path) -> io::Result<(VoterLog, VoterRegisters)> {
     durable::create_dirs_with_mode(dir, 0o700)?;
-    let (file, records) = LogFile::open(&dir.join("log"))?;
+    let log_path = dir.join("log");
+    let path = dir.join("snapshot");
+    // A snapshot shows that this voter had a log, whose votes and entries are now forgotten.
+    if path.try_exists()? && !log_path.try_exists()? {
+        LogFile::replace_lost(&log_path)?;
+    }
+    let (file, records) = LogFile::open(&log_path)?;
     let mut content = LogContent::default();
     for record in records {
         content.apply(postcard::from_bytes(&record).map_err(io::Error::other)?);
@@ -417,7 +423,6 @@ pub(super) fn open(dir: &Path) -> io::Result<(VoterLog, VoterRegisters)> {
         .vote
         .iter_mut()
         .for_each(|vote| vote.committed &= !content.is_copy);
-    let path = dir.join("snapshot");
     let snapshot: Option<StoredSnapshot> = SNAPSHOT_FORMAT.read(&path)?;
     let applied = Arc::new(Mutex::new(AppliedState::from_snapshot(snapshot.as_ref())?));
     let log = VoterLog {
@@ -462,6 +467,23 @@ mod tests {
     #[test]
     fn the_suite_of_openraft_passes() {
         Suite::test_all(FreshStorage).unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_log_that_was_lost_beside_its_snapshot_counts_as_a_copy() {
+        let (dir, log, mut registers) = FreshStorage.build().await.unwrap();
+        assert!(!log.is_copy());
+        let entry = blank_ent::<LogTypes>(1, VoterId::from(1), 0);
+        registers.apply(vec![entry]).await.unwrap();
+        registers.build_snapshot().await.unwrap();
+        assert!(!open(dir.path()).unwrap().0.is_copy());
+
+        std::fs::remove_file(dir.path().join("log")).unwrap();
+        assert!(open(dir.path()).unwrap().0.is_copy());
+        assert!(
+            open(dir.path()).unwrap().0.is_copy(),
+            "also at the next start"
+        );
     }
 
     /// The suite never opens a storage a second time.
