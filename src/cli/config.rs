@@ -18,6 +18,7 @@ use self::last_start::{LastStart, SettingOrigin, SettingSources};
 use self::stored::StoredSettings;
 use super::args::{OutputArgs, StateArgs};
 use super::output::{TextTable, print_json_list, print_note};
+use super::restart;
 
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
@@ -116,11 +117,14 @@ fn change(state: &Path, changes: &BTreeMap<&str, Vec<String>>) -> CommandResult<
     }
 
     let is_for_folders = changes.keys().any(|key| keys::FOLDER_KEYS.contains(key));
-    print_note(match (is_running, is_for_folders) {
-        (false, _) => "Stored. The change applies from the next start on.",
-        (true, false) => "Stored. To apply the change now: cellfs node restart",
-        (true, true) => "Stored. To apply the change now, run `cellfs node stop` and mount again.",
-    });
+    if !is_running {
+        print_note("Stored. The change applies from the next start on.");
+    } else if is_for_folders {
+        print_note("Stored. To apply the change now, run `cellfs node stop` and mount again.");
+    } else {
+        let steps = restart::choose_method(state).steps();
+        print_note(format!("Stored. To apply the change now: {steps}"));
+    }
     Ok(())
 }
 
@@ -128,9 +132,10 @@ fn show(args: &OutputArgs) -> CommandResult<()> {
     let state = args.state.dir();
     let running = LastStart::read_if_running(&state);
     if running.is_none() && StateLock::is_held(&state) {
-        print_note(
-            "The flags of the running node are unknown. `cellfs node restart` records them.",
-        );
+        let steps = restart::choose_method(&state).quoted_steps();
+        print_note(format!(
+            "The flags of the running node are unknown. To record them, run {steps}."
+        ));
     }
     let sources = SettingSources::read(&state, running.as_ref())?;
 

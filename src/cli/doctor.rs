@@ -1,5 +1,6 @@
 //! `cellfs doctor`: checks the machine, the ports and the path to each member, and names the fixes.
 
+mod kernel;
 mod machine;
 mod network;
 
@@ -7,6 +8,7 @@ use std::path::Path;
 
 use cellfs_base::commit_time::CLOCK_WARNING_PREFIX;
 use cellfs_base::config::{ConfigLayer, NodeOptions};
+use cellfs_base::kernel::KernelVersion;
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_services::handover::reports::HealthColor;
@@ -95,11 +97,11 @@ pub(super) fn run(args: &DoctorArgs) -> CommandResult<()> {
         .ok()
         .and_then(Option::as_ref)
         .map(|(status, ..)| status);
-    let mut findings = vec![
-        machine::check_fuse(status),
-        machine::check_git(),
-        machine::check_disk(&state),
-    ];
+    let mut findings = vec![machine::check_fuse(status)];
+    let detected = status.and_then(|status| status.kernel);
+    findings.extend(kernel::check_kernel(KernelVersion::current(), detected));
+    findings.push(machine::check_git());
+    findings.push(machine::check_disk(&state));
     let second = status
         .and_then(|status| status.content_disk.as_ref())
         .filter(|disk| !disk.missing);

@@ -101,7 +101,7 @@ fn note_what_ends(report: &ForgetReport) {
     let revoked = report
         .tickets
         .iter()
-        .filter(|ticket| ticket.state != "open");
+        .filter(|ticket| ticket.state.has_ended());
     note_names(
         "these tickets admit nobody any more",
         &Vec::from_iter(revoked.map(|ticket| ticket.id.clone())),
@@ -161,7 +161,7 @@ fn note_what_stays(report: &ForgetReport, is_stolen: bool) {
     for ticket in report
         .tickets
         .iter()
-        .filter(|ticket| ticket.state == "open")
+        .filter(|ticket| !ticket.state.has_ended())
     {
         print_note(format!(
             "Warning: it has joined with a ticket that still admits nodes. To prevent that: cellfs node tickets --revoke {}",

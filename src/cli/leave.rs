@@ -12,7 +12,7 @@ use cellfs_services::handover::commands::{
 use cellfs_services::handover::leave::LAST_MEMBER;
 use cellfs_services::handover::reports::HandoverProgress;
 use cellfs_services::health::commands::StatusCommand;
-use cellfs_services::members::commands::MembersCommand;
+use cellfs_services::members::commands::{MembersCommand, MembershipState};
 use clap::Args;
 
 use super::args::StateArgs;
@@ -131,7 +131,14 @@ pub(super) fn leave(args: &LeaveArgs) -> CommandResult<()> {
     let dir = args.state.dir();
     let mut force = args.force;
     let members = state.call(&MembersCommand)?;
-    let is_last = members.iter().filter(|m| m.state == "member").count() == 1;
+    // A node in an unknown state may be a member, and then the cell does not end.
+    let possible_members = members.iter().filter(|node| {
+        matches!(
+            node.state,
+            MembershipState::Member | MembershipState::Unknown(_)
+        )
+    });
+    let is_last = possible_members.count() == 1;
     if is_last && !force && io::stdin().is_terminal() {
         let question = format!("Warning: {LAST_MEMBER}.\nEnd the cell?");
         require_yes(&question, "this node is still a member")?;

@@ -28,7 +28,7 @@ pub(super) fn list(args: &OutputArgs) -> CommandResult<()> {
             (true, true) => format!("{} (read-only, surplus)", row.state),
             (true, false) => format!("{} (read-only)", row.state),
             (false, true) => format!("{} (surplus)", row.state),
-            (false, false) => row.state.clone(),
+            (false, false) => row.state.to_string(),
         })
         .optional("ROLE", |row| row.role)
         .optional("SINCE", |row| {

@@ -6,6 +6,7 @@ use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use cellfs_base::kernel::RestartMethod;
 use cellfs_base::mount_options::MountOptions;
 use cellfs_base::mount_table::FS_TYPE;
 use cellfs_base::{dead_mount, mount_table};
@@ -124,7 +125,13 @@ pub(super) fn check_safeguards(dir: &Path, wanted: MountOptions) -> CommandResul
     let shown = dir.display();
     let name = quoted(dir);
     let what = format!("{shown} is mounted without {missing}, because the running node is too old");
-    let hint = format!("run cellfs umount {name} and cellfs node restart, then mount again");
+    let hint = match RestartMethod::of_this_kernel() {
+        RestartMethod::InPlace => {
+            format!("run cellfs umount {name} and cellfs node restart, then mount again")
+        }
+        // The node may have further folders.
+        RestartMethod::StopAndStart => "run cellfs node stop, then mount again".to_owned(),
+    };
     Err(CommandError::failed(what).hint(hint))
 }
 

@@ -6,7 +6,9 @@ use cellfs_base::path::VolumePath;
 use cellfs_base::readable::{format_bytes, format_names};
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_services::retention::commands::PurgeCommand;
-use cellfs_services::retention::reports::{ListedPurge, PurgeReport};
+use cellfs_services::retention::reports::{
+    ListedPurge, PurgeReport, PurgeState, UnlistedVersionState,
+};
 use clap::Args;
 
 use super::args::{OutputArgs, VolumeArgs};
@@ -108,7 +110,12 @@ fn warn_of_replacements(report: &PurgeReport, path: Option<&VolumePath>) {
     let Some(purge) = purges.max_by_key(|purge| purge.time) else {
         return;
     };
-    let away = Vec::from_iter(purge.nodes.iter().filter(|node| node.state == "away"));
+    let away = Vec::from_iter(
+        purge
+            .nodes
+            .iter()
+            .filter(|node| node.state == PurgeState::Away),
+    );
     if !away.is_empty() {
         print_note(format!(
             "Warning: the purge also removes what is written at {} on {} before the purge arrives there.",
@@ -169,17 +176,19 @@ fn print_progress(report: &PurgeReport) -> CommandResult<()> {
         .column("PURGED", |(purge, _)| &purge.path)
         .column("TIME", |(purge, _)| format_time(purge.time))
         .column("NODE", |(_, node)| &node.name)
-        .column("STATE", |(_, node)| match node.state.as_str() {
-            "away" => "away: does it when it returns, unless it has already",
-            "in-use" => {
+        .column("STATE", |(_, node)| match &node.state {
+            PurgeState::Away => "away: does it when it returns, unless it has already",
+            PurgeState::InUse => {
                 "waits until programs close the file, and copies that were set aside are removed"
             }
-            "held" if node.in_backups_until.is_some() => {
+            PurgeState::Held if node.in_backups_until.is_some() => {
                 "held: backups have the content, see below"
             }
-            "held" => "held: content stays, see below",
-            "void" => "void: a forgotten node made the purge, so this node deletes nothing for it",
-            other => other,
+            PurgeState::Held => "held: content stays, see below",
+            PurgeState::Void => {
+                "void: a forgotten node made the purge, so this node deletes nothing for it"
+            }
+            other => other.as_str(),
         })
         .print()?;
     for (purge, node) in rows {
@@ -216,10 +225,10 @@ fn print_unlisted(volume: &str, purge: &ListedPurge) -> CommandResult<()> {
         .column("SIZE", |row| format_bytes(row.bytes))
         .column("BLOB", |row| short_id(&row.blob))
         .optional("FOUND ON", |row| row.node.as_ref())
-        .column("", |row| match row.state.as_str() {
-            "held" => "stays",
-            "accepted" => "stays, accepted",
-            other => other,
+        .column("", |row| match &row.state {
+            UnlistedVersionState::Held => "stays",
+            UnlistedVersionState::Accepted => "stays, accepted",
+            other => other.as_str(),
         })
         .print()?;
     let listed = purge.unlisted.len() as u64;
@@ -228,7 +237,7 @@ fn print_unlisted(volume: &str, purge: &ListedPurge) -> CommandResult<()> {
         purge
             .unlisted
             .iter()
-            .filter(|version| version.state == "held")
+            .filter(|version| version.state == UnlistedVersionState::Held)
     };
     if held().any(|version| version.path.is_some()) {
         print_line(format!(

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use cellfs_base::config::NodeOptions;
 use cellfs_base::container::log_hint;
+use cellfs_base::kernel::{KernelVersion, RestartMethod};
 use cellfs_base::readable::format_count;
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandExitCode, CommandResult};
@@ -29,6 +30,20 @@ pub(super) fn run(args: &OutputArgs) -> CommandResult<()> {
     }
     let folders = format_count(status.mounts.len() as u64, "folder", "folders");
     print_line(format!("cellfs {} serves {folders}", status.version))
+}
+
+/// Returns the way to restart the node that runs on `state`.
+pub(super) fn choose_method(state: &Path) -> RestartMethod {
+    // A node that is still starting lets a command wait, so it is asked only if its answer can matter.
+    let method = RestartMethod::of_this_kernel();
+    if method == RestartMethod::InPlace {
+        return method;
+    }
+    let status = ControlClient::connect(state).and_then(|mut client| client.call(&StatusCommand));
+    status.map_or(method, |status| {
+        let has_folders = !status.mounts.is_empty();
+        RestartMethod::choose(has_folders, status.kernel, KernelVersion::current())
+    })
 }
 
 /// Replaces the node of `state`, to which `client` is connected, and returns the status of its successor.

@@ -230,8 +230,9 @@ fn enable(args: &StateArgs) -> CommandResult<()> {
     require_systemd()?;
     let state = args.dir();
     let start = LastStart::read_if_running(&state).ok_or_else(|| {
+        let steps = super::restart::choose_method(&state).quoted_steps();
         CommandError::failed("the settings of the running node are unknown")
-            .hint("run `cellfs node restart`, and then this command again")
+            .hint(format!("run {steps}, and repeat this command"))
     })?;
     let service = NodeService::of(&state)?;
     let plan = make_plan(&status, &start, &service)?;

@@ -214,11 +214,7 @@ fn name_members(state: &Path) {
     else {
         return;
     };
-    let members = status
-        .peers
-        .iter()
-        .filter(|peer| !matches!(&*peer.state, "left" | "forgotten"));
-    let names = format_names(members.map(|peer| &peer.name));
+    let names = format_names(status.members().map(|peer| &peer.name));
     if !names.is_empty() {
         print_note("");
         print_note(format!("This machine is now in one cell with {names}."));
@@ -310,9 +306,10 @@ fn reconnect_running_node(options: &NodeOptions) -> CommandResult<bool> {
     match client.call(&ReconnectCommand { join }) {
         Ok(notes) => notes.iter().for_each(print_note),
         Err(failure) if failure.code == CommandExitCode::Usage => {
-            print_note(
-                "the running node is too old to use --join; upgrade it with `cellfs node restart`",
-            );
+            let steps = restart::choose_method(&options.state).quoted_steps();
+            print_note(format!(
+                "the running node is too old to use --join; to upgrade it, run {steps}"
+            ));
             return Ok(false);
         }
         Err(failure) => return Err(failure),

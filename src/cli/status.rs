@@ -7,6 +7,7 @@ use std::path::PathBuf;
 
 use cellfs_base::clock;
 use cellfs_base::jobs::JobReport;
+use cellfs_base::kernel::RestartMethod;
 use cellfs_base::readable::{format_bytes, format_count};
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandExitCode, CommandResult};
@@ -19,7 +20,7 @@ use cellfs_services::health::reports::{
 };
 use cellfs_services::health::summary::summarize;
 use cellfs_services::history::commands::ConflictsCommand;
-use cellfs_services::replication::reports::PeerStatus;
+use cellfs_services::replication::reports::{PeerState, PeerStatus};
 use clap::Args;
 
 use super::args::OutputArgs;
@@ -278,14 +279,14 @@ fn print_internals(status: &NodeStatus) -> CommandResult<()> {
 
 fn print_tables(status: &NodeStatus, names: &VolumeNames, is_verbose: bool) -> CommandResult<()> {
     let mut peers = status.peers.clone();
-    peers.retain(|peer| is_verbose || !matches!(peer.state.as_str(), "left" | "forgotten"));
+    peers.retain(|peer| is_verbose || !peer.state.has_departed());
     let mut table = TextTable::new(&peers)
         .column("NODE", |row| &row.name)
-        .column("STATE", |row| match row.state.as_str() {
+        .column("STATE", |row| match &row.state {
             // The node has not yet noticed that the peer is gone, or hears of it only through others.
-            "alive" if row.path.is_none() => "not connected",
-            "alive" => "reachable",
-            other => other,
+            PeerState::Alive if row.path.is_none() => "not connected",
+            PeerState::Alive => "reachable",
+            other => other.as_str(),
         })
         .column("COMMITS", |row| match row.lag {
             None => "?".to_owned(),
@@ -357,7 +358,8 @@ fn print_jobs(jobs: &[JobReport], json: bool) -> CommandResult<()> {
     // Every node that reports its jobs has some.
     if jobs.is_empty() {
         let failure = CommandError::usage("the running node is too old to report its jobs");
-        return Err(failure.hint("upgrade it to this program: cellfs node restart"));
+        let steps = RestartMethod::of_this_kernel().steps();
+        return Err(failure.hint(format!("upgrade it to this program: {steps}")));
     }
     if json {
         return print_json_list("jobs", jobs);

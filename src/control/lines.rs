@@ -2,6 +2,7 @@
 
 use std::io::{self, BufRead, Read};
 
+use cellfs_base::kernel::RestartMethod;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -133,7 +134,8 @@ pub(crate) fn decode_answer<T: DeserializeOwned>(line: &[u8]) -> CommandResult<T
     match line.error {
         Some(failure) if failure.what.contains(UNKNOWN_COMMAND) => {
             let failure = CommandError::usage("the running node is too old for this command");
-            Err(failure.hint("upgrade it to this program: cellfs node restart"))
+            let steps = RestartMethod::of_this_kernel().steps();
+            Err(failure.hint(format!("upgrade it to this program: {steps}")))
         }
         Some(failure) => Err(failure),
         None => serde_json::from_value(line.ok.unwrap_or_default()).map_err(|e| {

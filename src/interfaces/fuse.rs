@@ -48,6 +48,7 @@ mod local;
 mod lock_owners;
 mod locks;
 mod mount;
+mod mount_failure;
 mod mount_state;
 mod notify;
 mod open;

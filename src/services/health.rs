@@ -40,6 +40,7 @@ use crate::limits::LimitsStatus;
 use crate::members::MemberService;
 use crate::members::state_keys::{DISK_KEY, gossiped_disk};
 use crate::mirrors::MirrorService;
+use crate::mirrors::commands::MirrorState;
 use crate::ordering::OrderingService;
 use crate::replication::ReplicationService;
 use crate::replication::traffic::{PAUSE_WARNING, may_be_receiving, own_backlog};
@@ -202,7 +203,10 @@ impl HealthService {
             reasons.push(reason(Yellow, "copy-missing", message));
         }
         for mirror in self.mirrors.mirror_statuses() {
-            if let Some(why) = mirror.message.filter(|_| mirror.state == "failing") {
+            if let Some(why) = mirror
+                .message
+                .filter(|_| mirror.state == MirrorState::Failing)
+            {
                 let message = format!("mirror {}: {why}", mirror.url);
                 reasons.push(reason(Yellow, "mirror-failing", message));
             }

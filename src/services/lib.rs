@@ -15,6 +15,8 @@ pub mod mirrors;
 pub mod retention;
 pub mod rule_switch;
 #[cfg(test)]
+mod state_tests;
+#[cfg(test)]
 mod test_kit;
 pub mod uploads;
 pub mod volume_removal;

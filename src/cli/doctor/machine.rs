@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use cellfs_base::commit_time::CLOCK_WARNING_PREFIX;
+use cellfs_base::fusermount::FusermountFault;
 use cellfs_base::readable::format_bytes;
 use cellfs_base::{clock, container, git_program};
 use cellfs_services::handover::reports::HealthColor;
@@ -39,16 +40,13 @@ pub(super) fn check_fuse(node: Option<&NodeStatus>) -> Finding {
             "root lacks CAP_SYS_ADMIN".to_owned(),
             "grant that capability",
         ),
-        Ok(_) if !is_root && Command::new("fusermount3").arg("-V").output().is_err() => (
-            "fusermount3 is missing".to_owned(),
-            "install it, for example: apt-get install fuse3",
-        ),
-        Ok(_) => {
-            return Finding::green(
-                "fuse",
-                "this user can open /dev/fuse, and has the means to mount",
-            );
-        }
+        Ok(_) => match FusermountFault::probe() {
+            Some(fault) if !is_root => (fault.to_string(), fault.hint()),
+            _ => {
+                let message = "this user can open /dev/fuse, and has the means to mount";
+                return Finding::green("fuse", message);
+            }
+        },
     };
     if node.is_some_and(|node| node.checkout.is_some()) {
         return Finding::green("fuse", "the node keeps a checkout, and needs no FUSE");

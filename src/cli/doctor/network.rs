@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use cellfs_base::readable::format_count;
 use cellfs_services::health::reports::NodeStatus;
-use cellfs_services::replication::reports::PeerStatus;
+use cellfs_services::replication::reports::{PeerState, PeerStatus};
 
 use super::Finding;
 use crate::cli::status::describe_path;
@@ -41,17 +41,15 @@ pub(super) fn check_free_ports(listen: SocketAddr) -> [Finding; 2] {
 }
 
 pub(super) fn check_running_node(node: &NodeStatus) -> Vec<Finding> {
-    let is_member =
-        |peer: &&PeerStatus| matches!(&*peer.state, "connected" | "alive" | "unreachable");
-    let members: Vec<_> = node.peers.iter().filter(is_member).collect();
+    let members: Vec<_> = node.members().collect();
     let mut findings = Vec::new();
     if let Ok(listen) = node.listen.parse() {
         findings.extend([check_udp(listen, &members), check_tcp(listen)]);
     }
 
-    let (on_demand, others): (Vec<&PeerStatus>, Vec<_>) = members
-        .into_iter()
-        .partition(|member| member.path.as_deref() == Some("on-demand"));
+    let (on_demand, others): (Vec<&PeerStatus>, Vec<_>) = members.into_iter().partition(|member| {
+        member.path.as_deref() == Some("on-demand") && !member.state.is_unknown()
+    });
     for batch in others.chunks(PROBES_AT_ONCE) {
         std::thread::scope(|scope| {
             let checks: Vec<_> = batch
@@ -151,8 +149,12 @@ fn check_member(peer: &PeerStatus, node: &NodeStatus) -> Finding {
     let message = format!("{name}: {path}{round_trip}");
     let yellow =
         |more: &str, fix: &str| Finding::yellow("member", format!("{message}; {more}"), fix);
+    if peer.state.is_unknown() {
+        let more = format!("this program does not know the state {}", peer.state);
+        return yellow(&more, "use the cellfs that the node was started with");
+    }
     let Some(addr) = parse_addr(peer) else {
-        return if peer.state == "connected" {
+        return if peer.state == PeerState::Connected {
             Finding::green("member", message)
         } else {
             yellow("no address is known", "name one: cellfs serve --join HOST")
@@ -177,7 +179,7 @@ fn check_member(peer: &PeerStatus, node: &NodeStatus) -> Finding {
         ),
         Some(_) => Finding::green("member", message),
         // A node of an earlier release does not report paths.
-        None if peer.state == "connected" => {
+        None if peer.state == PeerState::Connected => {
             Finding::green("member", format!("{name}: connected{round_trip}"))
         }
         None => match probe_tcp(addr).map_err(|error| error.kind()) {
@@ -191,7 +193,7 @@ fn check_member(peer: &PeerStatus, node: &NodeStatus) -> Finding {
                     "start cellfs on {name}, or allow UDP and TCP port {port} in its firewall"
                 ),
             ),
-            Err(_) if peer.state == "alive" => yellow(
+            Err(_) if peer.state == PeerState::Alive => yellow(
                 "other members have reached it lately, but none forwards to it",
                 &format!(
                     "if this lasts, upgrade {name} and the members in between, and remove --forward=false there"

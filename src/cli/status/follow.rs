@@ -11,6 +11,7 @@ use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_services::health::commands::{StatusCommand, TrafficCommand, VerdictAge};
 use cellfs_services::health::reports::{NodeOverview, NodeStatus, TrafficReport, TransferStatus};
+use cellfs_services::replication::reports::PeerState;
 
 use super::{ask_for_overview, name_peer};
 use crate::cli::output::{CLEAR_LINE, print_line, sanitize};
@@ -36,15 +37,17 @@ impl AwaitedMembers {
                 .sending
                 .iter()
                 .any(|lacking| lacking.name == peer.name);
-            let is_unfinished = match peer.state.as_str() {
-                "connected" => is_listed,
+            let is_unfinished = match peer.state {
+                PeerState::Connected => is_listed,
                 // The member is reached through others, or its link has only just broken.
-                "alive" if peer.lag > Some(0) && !self.0.contains_key(&peer.node) => {
+                PeerState::Alive if peer.lag > Some(0) && !self.0.contains_key(&peer.node) => {
                     parts.push(format!("{} lacks the latest changes", peer.name));
                     false
                 }
-                "alive" | "unreachable" => self.0.contains_key(&peer.node),
-                _ => false,
+                PeerState::Alive | PeerState::Unreachable | PeerState::Unknown(_) => {
+                    self.0.contains_key(&peer.node)
+                }
+                PeerState::Left | PeerState::Forgotten => false,
             };
             if is_unfinished {
                 self.0.insert(peer.node.clone(), 0);
@@ -172,7 +175,7 @@ mod tests {
     fn broken_link_does_not_end_the_wait() {
         let poll = |awaited: &mut AwaitedMembers, state: &str, is_listed: bool, behind| {
             let name = "attic".to_owned();
-            let state = state.to_owned();
+            let state = PeerState::from(state);
             let status = NodeStatus {
                 peers: vec![PeerStatus {
                     name: name.clone(),
@@ -201,7 +204,13 @@ mod tests {
         assert!(poll(awaited, "unreachable", false, 1).starts_with("this node lacks"));
         assert_eq!(poll(awaited, "connected", true, 0), "");
         assert_eq!(poll(awaited, "connected", false, 0), "");
-        for state in ["alive", "unreachable", "unreachable", "unreachable"] {
+        for state in [
+            "alive",
+            "unreachable",
+            "unreachable",
+            "unreachable",
+            "dozing",
+        ] {
             assert!(poll(awaited, state, false, 0).starts_with("waiting for attic"));
         }
         for state in ["connected", "connected", "connected", "unreachable"] {

@@ -4,9 +4,10 @@
 
 use std::sync::atomic::Ordering;
 
+use cellfs_base::kernel::FuseFeatures;
 use fuser::{InitFlags, KernelConfig};
 
-use super::FuseAdapter;
+use super::{FuseAdapter, resume};
 
 impl FuseAdapter {
     pub(super) fn negotiate_capabilities(&self, config: &mut KernelConfig) {
@@ -29,6 +30,12 @@ impl FuseAdapter {
         ];
         let offered = config.capabilities().bits();
         self.shared.offered.store(offered, Ordering::Relaxed);
+        let features = FuseFeatures {
+            restart_in_place: offered & resume::OFFERS_RESEND != 0,
+            passthrough: config.capabilities().contains(InitFlags::FUSE_PASSTHROUGH),
+        };
+        features.note_detected();
+
         for flag in wanted {
             if config.add_capabilities(flag).is_err() {
                 tracing::debug!(?flag, "the kernel does not support a FUSE capability");

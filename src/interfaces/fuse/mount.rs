@@ -29,6 +29,7 @@ use serde::{Deserialize, Serialize};
 
 use super::backing::InheritedBacking;
 use super::covered::{CoveredDirectory, open_covered};
+use super::mount_failure::{CONTAINER_HINT, describe_failure};
 use super::notify::KernelInvalidator;
 use super::{FuseAdapter, SharedMountState, resume};
 
@@ -137,7 +138,7 @@ impl FuseMount {
             }));
         }
 
-        let refused = |e: io::Error| refused(dir, &e);
+        let refused = |e: io::Error| describe_failure(dir, options, &e);
         let source = format!("{}{}", mount_table::SOURCE_PREFIX, volume.name());
         let (adapter, mut config) = adapter(volume, id, options, is_node_read_only);
         let is_root = rustix::process::geteuid().is_root();
@@ -177,7 +178,7 @@ impl FuseMount {
         let dir = saved.dir.as_path();
         let mut options = saved.options;
         options.dir_sync = mount_table::folder_on(dir).is_some_and(|mount| mount.options.dir_sync);
-        let refused = |e: io::Error| refused(dir, &e);
+        let refused = |e: io::Error| describe_failure(dir, options, &e);
         let (adapter, config) = adapter(volume, id, options, is_node_read_only);
         let shared = &adapter.shared;
         let covered = covered.or_else(|| open_covered(dir));
@@ -344,31 +345,6 @@ impl FuseMount {
         std::mem::forget(self.session);
         done
     }
-}
-
-const CONTAINER_HINT: &str = "start the container with --device /dev/fuse --cap-add SYS_ADMIN, and under \
-    AppArmor with --security-opt apparmor=unconfined; or do without a mount: cellfs serve --checkout DIR";
-
-fn refused(dir: &Path, e: &io::Error) -> CommandError {
-    // The error of starting the helper program does not name that program.
-    let lacks_helper = e.kind() == io::ErrorKind::NotFound
-        && Command::new("fusermount3").arg("-V").output().is_err();
-    let cause = if lacks_helper && !rustix::process::geteuid().is_root() {
-        "the program fusermount3 is missing".to_owned()
-    } else {
-        e.to_string()
-    };
-    CommandError::failed(format!("cannot mount on {}: {cause}", dir.display()))
-        .hint(match (rustix::process::geteuid().is_root(), container::is_inside()) {
-            (true, true) => CONTAINER_HINT,
-            (true, false) => "mounting needs the capability CAP_SYS_ADMIN and access to /dev/fuse",
-            (false, true) => "ordinary users need fusermount3, from the package fuse3. A container \
-                also needs --device /dev/fuse --cap-add SYS_ADMIN; without them, use: cellfs serve --checkout DIR",
-            (false, false) if rustix::fs::access("/dev/fuse", rustix::fs::Access::WRITE_OK).is_err() => {
-                "this user may not open /dev/fuse; as root, run: modprobe fuse; chmod 666 /dev/fuse"
-            }
-            (false, false) => "ordinary users need fusermount3: apt-get install fuse3",
-        })
 }
 
 fn locks_of(volume: &Arc<Volume>, id: MountId) -> VolumeFs {

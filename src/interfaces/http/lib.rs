@@ -28,7 +28,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use cellfs_base::access::AccessGrant;
 use cellfs_base::config::ProxyOptions;
 use cellfs_base::tasks;
@@ -91,31 +90,32 @@ impl HttpPeer {
 }
 
 /// Supplies the node's `/v1` endpoints.
-#[async_trait]
 pub trait NodeEndpoints: Send + Sync + 'static {
     /// Returns the public body of `GET /v1/node`.
     fn node(&self) -> serde_json::Value;
     /// Body of `GET /v1/status`.
-    async fn status(&self) -> serde_json::Value;
+    fn status(&self) -> BoxFuture<'_, serde_json::Value>;
     /// Returns what a token permits, or `None` if the token is not valid. Must not block.
     fn access(&self, token: &str) -> Option<AccessGrant>;
 }
 
 /// Handles the requests not covered by [`NodeEndpoints`].
-#[async_trait]
 pub trait HttpGateway: Send + Sync + 'static {
     /// Handles a request already admitted by the transport policy. The gateway checks tokens.
-    async fn call(&self, request: Request<Incoming>, peer: HttpPeer) -> Response<ResponseBody>;
+    fn call(
+        &self,
+        request: Request<Incoming>,
+        peer: HttpPeer,
+    ) -> BoxFuture<'_, Response<ResponseBody>>;
 }
 
 /// Accepts non-HTTP bulk connections from peer nodes on the shared port.
-#[async_trait]
 pub trait BulkConnectionHandler: Send + Sync + 'static {
     /// Returns the ALPN identifier of bulk connections.
     fn alpn(&self) -> &[u8];
     /// Takes over a connection. Returning frees the port's slot, so the handler's limits must apply
     /// by then.
-    async fn accept_bulk(&self, begun: StartHandshake<TcpStream>);
+    fn accept_bulk(&self, begun: StartHandshake<TcpStream>) -> BoxFuture<'_, ()>;
 }
 
 /// The handlers and access policy of the port.
@@ -345,8 +345,8 @@ fn plain_http_refusal(tls_is_on: bool) -> &'static str {
          you trust. Name a proxy that terminates TLS with --trusted-proxy.\n"
     } else {
         "This node answers other machines on this port only with GET /v1/node, because \
-         tokens would travel in clear. Its owner can run `cellfs config set tls-self-signed=true` \
-         and `cellfs node restart`, and then make a new link. The node also takes --tls-cert FILE \
+         tokens would travel in clear. Its owner can run `cellfs config set tls-self-signed=true`, \
+         restart the node as that command says, and make a new link. The node also takes --tls-cert FILE \
          and --tls-key FILE, or --plain-http on a network that you trust. Name a proxy that \
          terminates TLS with --trusted-proxy.\n"
     }

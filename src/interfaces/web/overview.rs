@@ -17,7 +17,8 @@ use cellfs_services::health::commands::{HealthCommand, OverviewCommand, VerdictA
 use cellfs_services::health::reports::{
     HealthReport, NodeOverview, NodeStatus, StatusSummary, TrafficReport,
 };
-use cellfs_services::replication::reports::{Backlog, PeerStatus};
+use cellfs_services::replication::reports::{Backlog, PeerState, PeerStatus};
+use cellfs_services::tokens::commands::TokenState;
 
 use super::error::PageResult;
 use super::layout::{MainTab, PageView};
@@ -36,9 +37,7 @@ pub(super) async fn show(request: &PageRequest) -> PageResult<PageView> {
         mut status,
         traffic,
     } = overview;
-    status
-        .peers
-        .retain(|peer| !matches!(&*peer.state, "left" | "forgotten"));
+    status.peers.retain(|peer| !peer.state.has_departed());
     status.peers.sort_by(|a, b| a.name.cmp(&b.name));
     // The check names files, including those that a token may not see.
     let departure = request
@@ -86,7 +85,7 @@ fn describe_own_links(request: &PageRequest, status: &NodeStatus) -> Markup {
     let mut links = request.gateway.tokens.summarize_tokens(None);
     links.retain(|token| {
         token.terms.is_some_and(|terms| terms.link)
-            && token.state == "valid"
+            && token.state == TokenState::Valid
             && token.node == status.node
     });
     html! {
@@ -161,14 +160,18 @@ struct PeerStateLabel {
 }
 
 fn peer_state(peer: &PeerStatus) -> PeerStateLabel {
-    match &*peer.state {
-        "connected" => PeerStateLabel {
+    match peer.state {
+        PeerState::Connected => PeerStateLabel {
             color: "green",
             word: "Online",
         },
-        "unreachable" => PeerStateLabel {
+        PeerState::Unreachable => PeerStateLabel {
             color: "gray",
             word: "Offline",
+        },
+        PeerState::Unknown(_) => PeerStateLabel {
+            color: "gray",
+            word: "Unknown",
         },
         _ if peer.path.is_none() => PeerStateLabel {
             color: "gray",
@@ -222,7 +225,7 @@ fn describe_lack(peer: &PeerStatus, traffic: &TrafficReport) -> String {
         (Some(member), _) if member.silent => "Unknown: it does not answer".to_owned(),
         (Some(member), _) => describe_backlog(&member.backlog),
         (None, Some(commits @ 1..)) => format_count(commits, "change", "changes"),
-        (None, Some(0)) if peer.state == "connected" => "Nothing".to_owned(),
+        (None, Some(0)) if peer.state == PeerState::Connected => "Nothing".to_owned(),
         (None, _) => "Unknown".to_owned(),
     }
 }

@@ -27,6 +27,7 @@ use cellfs_base::disk_reserve::DiskReserve;
 use cellfs_base::durable;
 use cellfs_base::id::{NodeId, VolumeName};
 use cellfs_base::jobs::Jobs;
+use cellfs_base::kernel::RestartMethod;
 use cellfs_base::sync::{lock, read_lock, write_lock};
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_model::history::VolumeHistory;
@@ -179,9 +180,10 @@ impl VolumeService {
         match result {
             Err(failure) if dir.exists() => {
                 let message = format!(
-                    "{}. Repair {}, then run: cellfs node restart",
+                    "{}. Repair {}, then run: {}",
                     failure.what,
-                    dir.display()
+                    dir.display(),
+                    RestartMethod::of_this_kernel().steps()
                 );
                 self.open_failures().insert(name.clone(), message);
                 let hint = format!(

@@ -21,6 +21,7 @@ use crate::objects::ObjectService;
 use crate::ordering::OrderingService;
 use crate::settings::SettingsService;
 use crate::tokens::TokenService;
+use crate::tokens::commands::TokenState;
 use crate::tokens::ssh_keys::SshKeySummary;
 use crate::volumes::VolumeService;
 
@@ -275,7 +276,7 @@ impl ForgetService {
         for token in self.tokens.summarize_tokens(None) {
             if nodes.iter().any(|node| token.node == node.to_string()) {
                 report.void_tokens.push(token.name);
-            } else if token.state == "valid" {
+            } else if token.state == TokenState::Valid {
                 report.other_tokens.push(token.name);
             }
         }

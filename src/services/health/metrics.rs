@@ -9,6 +9,7 @@ use cellfs_control::failure::CommandResult;
 use super::HealthService;
 use super::reports::NodeStatus;
 use crate::blocking::Blocking;
+use crate::mirrors::commands::MirrorState;
 use crate::replication;
 
 impl HealthService {
@@ -60,7 +61,7 @@ impl HealthService {
         for mirror in &status.mirrors {
             let labels = [("mirror", mirror.id.as_str()), ("volume", &mirror.volume)];
             let help = "Whether the last round failed.";
-            let is_failing = mirror.state == "failing";
+            let is_failing = mirror.state == MirrorState::Failing;
             page.add("mirror_failing", help, &labels, u8::from(is_failing));
         }
 
@@ -71,17 +72,14 @@ impl HealthService {
     }
 
     fn add_member_metrics(&self, page: &mut MetricsPage, status: &NodeStatus) {
-        for peer in &status.peers {
-            if matches!(peer.state.as_str(), "left" | "forgotten") {
-                continue;
-            }
+        for peer in status.members() {
             let labels = [("node", peer.node.as_str()), ("name", &peer.name)];
             let mut add = |name, help, value: Option<u64>| {
                 if let Some(value) = value {
                     page.add(name, help, &labels, value);
                 }
             };
-            let is_up = u64::from(peer.state != "unreachable");
+            let is_up = u64::from(peer.state.is_up());
             add("member_up", "Whether the member is reachable.", Some(is_up));
             let help = "Commits of this node that the member lacked at its last report.";
             add("member_lag_commits", help, peer.lag);

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use cellfs_base::jobs::JobReport;
+use cellfs_base::kernel::FuseFeatures;
 use cellfs_base::rate_limits::RateLimits;
 use cellfs_control::readiness::SyncProgress;
 use serde::{Deserialize, Serialize};
@@ -54,6 +55,9 @@ pub struct NodeStatus {
     /// The mounted folders.
     #[serde(default)]
     pub mounts: Vec<MountStatus>,
+    /// What the kernel has offered. Absent until the node has mounted a folder.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kernel: Option<FuseFeatures>,
     /// The node's volumes.
     #[serde(default)]
     pub volumes: Vec<VolumeStatus>,
@@ -86,8 +90,7 @@ pub struct NodeStatus {
 impl NodeStatus {
     /// Lists the peers that are still members.
     pub fn members(&self) -> impl Iterator<Item = &PeerStatus> {
-        let is_member = |peer: &&PeerStatus| !matches!(peer.state.as_str(), "left" | "forgotten");
-        self.peers.iter().filter(is_member)
+        self.peers.iter().filter(|peer| !peer.state.has_departed())
     }
 }
 

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use cellfs_base::config::KeepPolicy;
 use cellfs_base::id::NodeId;
+use cellfs_base::kernel::FuseFeatures;
 use cellfs_base::readable::format_count;
 use cellfs_network::peers;
 use cellfs_network::peers::{MemberState, PeerPath, PeerRefusal};
@@ -14,9 +15,8 @@ use cellfs_volume::committing::holds::HeldPath;
 use super::HealthService;
 use super::reports::{HeadStatus, NodeStatus, TransferSource, TransferStatus, VolumeStatus};
 use crate::limits::LimitsStatus;
-use crate::members::commands::state_name;
 use crate::members::state_keys::{VERSION_KEY, gossiped_disk};
-use crate::replication::reports::PeerStatus;
+use crate::replication::reports::{PeerState, PeerStatus};
 use crate::replication::traffic::PAUSE_WARNING;
 use crate::volumes::content_disk::ContentDisk;
 
@@ -121,11 +121,20 @@ fn describe_applicants(members: &[peers::MemberInfo]) -> Vec<String> {
         .collect()
 }
 
+/// Describes a peer. Returns `None` for this node, and for a node that waits to be admitted.
 pub(crate) fn peer_status(
     state: Option<&BTreeMap<String, String>>,
     m: peers::MemberInfo,
     lags: &BTreeMap<NodeId, u64>,
-) -> PeerStatus {
+) -> Option<PeerStatus> {
+    let peer_state = match m.state {
+        MemberState::Us | MemberState::Pending { .. } => return None,
+        MemberState::Alive if m.connected => PeerState::Connected,
+        MemberState::Alive => PeerState::Alive,
+        MemberState::Unreachable => PeerState::Unreachable,
+        MemberState::Left => PeerState::Left,
+        MemberState::Forgotten => PeerState::Forgotten,
+    };
     let (path, via) = match &m.path {
         None => (None, &[][..]),
         Some(PeerPath::Local) => (Some("local"), &[][..]),
@@ -134,7 +143,7 @@ pub(crate) fn peer_status(
         Some(PeerPath::OnDemand) => (Some("on-demand"), &[][..]),
         Some(PeerPath::Forwarded(via)) => (Some("forwarded"), &via[..]),
     };
-    PeerStatus {
+    Some(PeerStatus {
         path: path.map(str::to_owned),
         via: via.iter().map(ToString::to_string).collect(),
         last_seen: m.last_seen_ms.map(|ms| ms / 1000),
@@ -145,7 +154,7 @@ pub(crate) fn peer_status(
             .or_else(|| state?.get(VERSION_KEY).cloned()),
         lag: lags.get(&m.node).copied(),
         node: m.node.to_string(),
-        state: state_name(&m).to_owned(),
+        state: peer_state,
         name: m.name,
         addr: m.addr.map(|a| a.to_string()),
         port: m.port,
@@ -155,7 +164,7 @@ pub(crate) fn peer_status(
             reason = "a round trip in whole milliseconds"
         )]
         rtt_ms: m.rtt_ms.map(|r| r.round() as u64),
-    }
+    })
 }
 
 impl HealthService {
@@ -240,10 +249,10 @@ impl HealthService {
             warnings,
             peers: all
                 .into_iter()
-                .filter(|m| !matches!(m.state, MemberState::Us | MemberState::Pending { .. }))
-                .map(|m| peer_status(states.get(&m.node), m, &lags))
+                .filter_map(|m| peer_status(states.get(&m.node), m, &lags))
                 .collect(),
             mounts: self.folders.list(),
+            kernel: FuseFeatures::detected(),
             jobs: self.jobs.reports(),
             volumes,
             transfer: self.transfer_status(),

@@ -174,7 +174,7 @@ fn describe_rest(
             .sending
             .iter()
             .any(|lacking| lacking.name == peer.name);
-        peer.path.is_some() && peer.lag == Some(0) && !is_silent
+        peer.path.is_some() && peer.lag == Some(0) && !is_silent && !peer.state.is_unknown()
     };
     let (current, others): (Vec<&PeerStatus>, Vec<_>) =
         members.iter().partition(|member| is_current(member));
@@ -225,6 +225,7 @@ mod tests {
     use super::*;
     use crate::handover::reports::LossReport;
     use crate::health::reports::MemberBacklog;
+    use crate::replication::reports::PeerState;
 
     /// Takes a name, whether the member is connected, and its lag.
     fn judge(peers: &[(&str, bool, Option<u64>)], traffic: &TrafficReport) -> (String, bool) {
@@ -238,6 +239,11 @@ mod tests {
     ) -> (String, bool) {
         let peer = |(name, is_connected, lag): &(&str, bool, _)| PeerStatus {
             name: (*name).to_owned(),
+            state: if *is_connected {
+                PeerState::Connected
+            } else {
+                PeerState::Unreachable
+            },
             path: is_connected.then(|| "direct".to_owned()),
             last_seen: (!is_connected).then_some(0),
             lag: *lag,
@@ -249,6 +255,26 @@ mod tests {
         };
         let summary = summarize(status, traffic.clone(), departure, 7200).summary;
         (summary.sentence, summary.is_settled)
+    }
+
+    #[test]
+    fn a_member_in_an_unknown_state_is_not_up_to_date() {
+        let status = NodeStatus {
+            peers: vec![PeerStatus {
+                state: PeerState::from("dozing"),
+                path: Some("direct".to_owned()),
+                lag: Some(0),
+                ..PeerStatus::default()
+            }],
+            ..NodeStatus::default()
+        };
+        let overview = summarize(
+            status,
+            TrafficReport::default(),
+            DepartureVerdict::Checking,
+            0,
+        );
+        assert!(!overview.summary.is_settled);
     }
 
     #[test]

@@ -54,6 +54,27 @@ pub struct MirrorChange {
     pub note: Option<String>,
 }
 
+cellfs_base::state_enum! {
+    /// The result of a mirror's latest round.
+    pub enum MirrorState {
+        /// The mirror waits for its first round, or for the next push.
+        Waiting = "waiting",
+        /// The round has succeeded.
+        Ok = "ok",
+        /// The round has succeeded, but has left something out.
+        Incomplete = "incomplete",
+        /// The round has failed.
+        Failing = "failing",
+    }
+}
+
+impl MirrorState {
+    /// Returns whether the latest round has succeeded.
+    pub fn is_working(&self) -> bool {
+        matches!(self, Self::Ok | Self::Incomplete)
+    }
+}
+
 /// A mirror and its state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MirrorStatus {
@@ -69,8 +90,8 @@ pub struct MirrorStatus {
     pub push: bool,
     /// The branch on the server, if one was given.
     pub branch: Option<String>,
-    /// `waiting` for the first round or the next push, `ok`, `incomplete` or `failing`.
-    pub state: String,
+    /// The result of the latest round.
+    pub state: MirrorState,
     /// The name of the node that works on the mirror.
     pub node: Option<String>,
     /// The server's branch after the last successful round.
@@ -132,11 +153,11 @@ impl MirrorService {
         let paused = others.find(MirrorReport::is_paused);
         let report = paused.or(report);
         let state = match &report {
-            None => "waiting",
-            Some(report) if report.is_failing => "failing",
-            Some(report) if report.is_behind => "waiting",
-            Some(report) if report.is_incomplete => "incomplete",
-            Some(_) => "ok",
+            None => MirrorState::Waiting,
+            Some(report) if report.is_failing => MirrorState::Failing,
+            Some(report) if report.is_behind => MirrorState::Waiting,
+            Some(report) if report.is_incomplete => MirrorState::Incomplete,
+            Some(_) => MirrorState::Ok,
         };
         let mut report = report.unwrap_or_default();
         if worker.is_none() && self.is_restricted(mirror) {
@@ -154,7 +175,7 @@ impl MirrorService {
             pull: mirror.setting.pull,
             push: mirror.setting.push,
             branch: mirror.setting.branch.clone(),
-            state: state.to_owned(),
+            state,
             node: worker.map(|member| member.name),
             commit: report.commit,
             message: report.message,
@@ -234,7 +255,7 @@ impl MirrorService {
         let workers = self.mirror_workers(&mirror, &members);
         // While another candidate tries its first round, only the previous worker has a report.
         members.sort_by_key(|member| workers.first() != Some(&member.node));
-        let is_working = matches!(&*self.mirror_status(&mirror).state, "ok" | "incomplete");
+        let is_working = self.mirror_status(&mirror).state.is_working();
         let dispute = members
             .iter()
             .find_map(|member| self.mirror_report(member.node, &mirror)?.dispute);

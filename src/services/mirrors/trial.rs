@@ -9,7 +9,7 @@ use std::time::Duration;
 use cellfs_control::failure::{CommandError, CommandResult};
 use tokio::time::{Instant, sleep};
 
-use super::commands::MirrorChange;
+use super::commands::{MirrorChange, MirrorState};
 use super::cut::{CUT_CAUSE, is_caused_by_cut};
 use super::{ConfiguredMirror, MirrorService};
 use crate::blocking::Blocking;
@@ -39,12 +39,12 @@ pub(super) async fn check_against_cut(
     }
 
     let deadline = Instant::now() + ROUND_WAIT;
-    while change.mirror.state == "waiting" && Instant::now() < deadline {
+    while change.mirror.state == MirrorState::Waiting && Instant::now() < deadline {
         sleep(ROUND_POLL).await;
         change.mirror = service.mirror_status(mirror);
     }
     change.note = match &change.mirror.message {
-        _ if matches!(&*change.mirror.state, "ok" | "incomplete") => None,
+        _ if change.mirror.state.is_working() => None,
         Some(why) if is_caused_by_cut(why) && is_new => {
             service.store_mirror(mirror, None).await?;
             return Err(CommandError::failed(format!(

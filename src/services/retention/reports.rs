@@ -86,11 +86,23 @@ pub struct PurgeOtherPath {
     pub ref_name: Option<String>,
 }
 
+cellfs_base::state_enum! {
+    /// What became of content that a purge did not list.
+    pub enum UnlistedVersionState {
+        /// The content stays, and holds the purge.
+        Held = "held",
+        /// The content stays, and the user has accepted that.
+        Accepted = "accepted",
+        /// The purge has removed the content.
+        Removed = "removed",
+    }
+}
+
 /// A version or an object that a purge met without having listed it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnlistedVersionReport {
-    /// `held`, `accepted` or `removed`.
-    pub state: String,
+    /// What became of the content.
+    pub state: UnlistedVersionState,
     /// The path of a version.
     pub path: Option<VolumePath>,
     /// The id of an object.
@@ -120,6 +132,24 @@ pub struct ListedPurge {
     pub unlisted_total: u64,
 }
 
+cellfs_base::state_enum! {
+    /// How far a member is with a purge.
+    pub enum PurgeState {
+        /// The member has deleted the content.
+        Done = "done",
+        /// The member has yet to delete the content.
+        Working = "working",
+        /// Open files, or copies that were set aside, still have the content.
+        InUse = "in-use",
+        /// Unlisted versions or backups still have the content.
+        Held = "held",
+        /// A forgotten node made the purge, so the member deletes nothing for it.
+        Void = "void",
+        /// The member has not answered.
+        Away = "away",
+    }
+}
+
 /// One member's progress with a purge.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PurgeNodeState {
@@ -127,8 +157,8 @@ pub struct PurgeNodeState {
     pub node: String,
     /// The node's name.
     pub name: String,
-    /// `done`, `working`, `in-use`, `held`, `void` or `away`.
-    pub state: String,
+    /// How far the node is.
+    pub state: PurgeState,
     /// If the node keeps backups that hold the purge: the Unix time by which they have expired, if the node keeps running.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub in_backups_until: Option<u64>,

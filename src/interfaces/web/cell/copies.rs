@@ -5,7 +5,7 @@ use std::str::FromStr;
 use cellfs_base::copy_number::CopyNumber;
 use cellfs_base::readable::{format_bytes, format_count, format_seconds};
 use cellfs_services::copies::commands::{LayoutChange, LayoutCommand};
-use cellfs_services::copies::reports::{FileTotal, LayoutReport};
+use cellfs_services::copies::reports::{FileTotal, LayoutNodeState, LayoutReport};
 use maud::{Markup, html};
 
 use super::frame;
@@ -57,7 +57,7 @@ fn node_table(report: &LayoutReport) -> Markup {
             thead { tr { th { "Node" } th { "State" } th { "Keeps" } @if has_amounts { th { "Holds" } th { "Is to hold" } } } }
             tbody { @for node in &report.nodes { tr {
                 th scope="row" { (name(&node.name)) }
-                td { (badge(if node.state == "active" { "green" } else { "gray" }, &node.state)) }
+                td { (badge(if node.state == LayoutNodeState::Active { "green" } else { "gray" }, node.state.as_str())) }
                 td data-label="Keeps" { @match &*node.keeps {
                     "all" => "Every large file",
                     "share" if report.status.number == CopyNumber::All => "Every large file",

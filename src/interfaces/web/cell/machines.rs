@@ -6,8 +6,8 @@ use cellfs_base::readable::format_seconds;
 use cellfs_services::health::commands::StatusCommand;
 use cellfs_services::health::reports::NodeStatus;
 use cellfs_services::members::commands::{
-    AdmitCommand, InviteCommand, MemberRole, MembersCommand, ReadOnlyInviteCommand,
-    WriterInviteCommand,
+    AdmitCommand, InviteCommand, MemberRole, MembersCommand, MembershipState,
+    ReadOnlyInviteCommand, WriterInviteCommand,
 };
 use cellfs_services::ordering::reports::OrderingStatus;
 use maud::{Markup, html};
@@ -25,8 +25,8 @@ pub(crate) async fn show(request: &PageRequest) -> PageResult<PageView> {
     let mut members = request.run(MembersCommand).await?;
     members.sort_by_key(|member| {
         (
-            member.state != "pending",
-            member.state != "member",
+            member.state != MembershipState::Pending,
+            member.state != MembershipState::Member,
             member.name.clone(),
         )
     });
@@ -59,12 +59,13 @@ pub(crate) async fn show(request: &PageRequest) -> PageResult<PageView> {
                 thead { tr { th { "Name" } th { "State" } th { "Role" } th { "Address" } th { "Since" } th { span.unseen { "Actions" } } } }
                 tbody { @for member in &members { tr {
                     th scope="row" { (name(&member.name)) }
-                    td { @match &*member.state {
-                        "pending" => (badge("yellow", "Wants to join")),
-                        "member" if member.surplus => (badge("yellow", "Joined with a used ticket")),
-                        "member" => (badge("green", if member.read_only { "Member, reads only" } else { "Member" })),
-                        "left" => (badge("gray", "Left")),
-                        _ => (badge("gray", "Forgotten")),
+                    td { @match &member.state {
+                        MembershipState::Pending => (badge("yellow", "Wants to join")),
+                        MembershipState::Member if member.surplus => (badge("yellow", "Joined with a used ticket")),
+                        MembershipState::Member => (badge("green", if member.read_only { "Member, reads only" } else { "Member" })),
+                        MembershipState::Left => (badge("gray", "Left")),
+                        MembershipState::Forgotten => (badge("gray", "Forgotten")),
+                        MembershipState::Unknown(word) => (badge("gray", word)),
                     } }
                     td data-label="Role" { @if let Some(role) = member.role { (role) } }
                     td data-label="Address" { @if let Some(address) = &member.addr { (address) } }

@@ -2,7 +2,9 @@
 
 use cellfs_base::secret_text::SecretText;
 use cellfs_services::health::commands::StatusCommand;
-use cellfs_services::mirrors::commands::{AddMirrorCommand, MirrorStatus, RemoveMirrorCommand};
+use cellfs_services::mirrors::commands::{
+    AddMirrorCommand, MirrorState, MirrorStatus, RemoveMirrorCommand,
+};
 use hyper::StatusCode;
 use maud::{Markup, html};
 
@@ -70,11 +72,12 @@ pub(crate) async fn show(request: &PageRequest) -> PageResult<PageView> {
 }
 
 fn row(mirror: &MirrorStatus) -> Markup {
-    let (color, state) = match &*mirror.state {
-        "ok" => ("green", "In step"),
-        "failing" => ("red", "Failing"),
-        "incomplete" => ("yellow", "Incomplete"),
-        _ => ("gray", "Waiting"),
+    let (color, state) = match &mirror.state {
+        MirrorState::Ok => ("green", "In step"),
+        MirrorState::Failing => ("red", "Failing"),
+        MirrorState::Incomplete => ("yellow", "Incomplete"),
+        MirrorState::Waiting => ("gray", "Waiting"),
+        MirrorState::Unknown(word) => ("gray", word.as_str()),
     };
     let direction = DIRECTIONS
         .iter()

@@ -5,7 +5,7 @@ use cellfs_base::duration;
 use cellfs_base::path::VolumePath;
 use cellfs_base::readable::format_bytes;
 use cellfs_services::tokens::commands::{
-    ListTokensCommand, NewTokenCommand, RevokeTokenCommand, TokenSummary,
+    ListTokensCommand, NewTokenCommand, RevokeTokenCommand, TokenState, TokenSummary,
 };
 use maud::{Markup, html};
 
@@ -73,7 +73,7 @@ fn describe_rights(token: &TokenSummary) -> Markup {
 fn row(token: &TokenSummary) -> Markup {
     html! {
         tr {
-            th scope="row" { (name(&token.name)) @if token.state != "valid" { " " (badge("gray", &token.state)) } }
+            th scope="row" { (name(&token.name)) @if token.state != TokenState::Valid { " " (badge("gray", token.state.as_str())) } }
             td data-label="Rights" { (describe_rights(token)) }
             td data-label="Covers" {
                 (token.volume_name.as_ref().map_or("All volumes", |name| name.as_str()))

@@ -2,6 +2,7 @@
 
 use cellfs_base::readable::format_count;
 use cellfs_services::health::reports::{DepartureVerdict, NodeStatus, TrafficReport};
+use cellfs_services::replication::reports::PeerState;
 use maud::{Markup, html};
 
 use crate::web::widgets::{PageIcon, icon, name, names, sentence};
@@ -58,7 +59,7 @@ pub(super) fn describe(
             let away = status
                 .peers
                 .iter()
-                .filter(|peer| peer.state == "unreachable");
+                .filter(|peer| peer.state == PeerState::Unreachable);
             let away: Vec<_> = away.map(|peer| peer.name.clone()).collect();
             let details = html! {
                 p { "Other nodes have everything that " (name(&status.name)) " shares, so you can close the lid or shut down." }

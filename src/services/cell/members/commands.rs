@@ -26,6 +26,20 @@ pub struct InviteCommand {
 }
 command!(InviteCommand, "invite" => String);
 
+cellfs_base::state_enum! {
+    /// Whether a node belongs to the cell.
+    pub enum MembershipState {
+        /// The node is a member.
+        Member = "member",
+        /// The node waits to be admitted.
+        Pending = "pending",
+        /// The node has left.
+        Left = "left",
+        /// A member has removed the node.
+        Forgotten = "forgotten",
+    }
+}
+
 /// A current, former or pending member.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberEntry {
@@ -33,8 +47,8 @@ pub struct MemberEntry {
     pub node: String,
     /// The node's name.
     pub name: String,
-    /// `member`, `pending`, `left`, `forgotten`.
-    pub state: String,
+    /// Whether the node belongs to the cell.
+    pub state: MembershipState,
     /// The pairing code of a pending node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub code: Option<String>,
@@ -152,24 +166,13 @@ impl MemberService {
     }
 }
 
-/// Returns the word for a member's state.
-pub fn state_name(m: &peers::MemberInfo) -> &'static str {
-    match &m.state {
-        MemberState::Us => "us",
-        MemberState::Alive if m.connected => "connected",
-        MemberState::Alive => "alive",
-        MemberState::Unreachable => "unreachable",
-        MemberState::Left => "left",
-        MemberState::Forgotten => "forgotten",
-        MemberState::Pending { .. } => "pending",
-    }
-}
-
 /// Describes a member for `cellfs node list`.
 pub fn member_info(m: peers::MemberInfo) -> MemberEntry {
     let state = match &m.state {
-        MemberState::Us | MemberState::Alive | MemberState::Unreachable => "member",
-        _ => state_name(&m),
+        MemberState::Us | MemberState::Alive | MemberState::Unreachable => MembershipState::Member,
+        MemberState::Pending { .. } => MembershipState::Pending,
+        MemberState::Left => MembershipState::Left,
+        MemberState::Forgotten => MembershipState::Forgotten,
     };
     let code = match &m.state {
         MemberState::Pending { code, .. } => Some(code.clone()),
@@ -177,7 +180,7 @@ pub fn member_info(m: peers::MemberInfo) -> MemberEntry {
     };
     MemberEntry {
         node: m.node.to_string(),
-        state: state.to_owned(),
+        state,
         name: m.name,
         code,
         addr: m.addr.map(|a| a.to_string()),

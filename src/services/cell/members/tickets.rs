@@ -12,6 +12,27 @@ use serde::{Deserialize, Serialize};
 
 use super::MemberService;
 
+cellfs_base::state_enum! {
+    /// Whether a ticket admits nodes.
+    pub enum ListedTicketState {
+        /// The ticket admits nodes.
+        Open = "open",
+        /// As many nodes have joined as the ticket allows.
+        Used = "used",
+        /// The lifetime of the ticket is over.
+        Expired = "expired",
+        /// A member has revoked the ticket.
+        Revoked = "revoked",
+    }
+}
+
+impl ListedTicketState {
+    /// Returns whether the ticket is known to admit no further node.
+    pub fn has_ended(&self) -> bool {
+        matches!(self, Self::Used | Self::Expired | Self::Revoked)
+    }
+}
+
 /// A ticket, without its secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TicketEntry {
@@ -27,8 +48,8 @@ pub struct TicketEntry {
     pub used_by: Vec<String>,
     /// The Unix time of the expiry.
     pub expires: u64,
-    /// `open`, `used`, `expired` or `revoked`.
-    pub state: String,
+    /// Whether the ticket admits nodes.
+    pub state: ListedTicketState,
 }
 
 /// The answer to the commands of this module.
@@ -77,10 +98,10 @@ impl MemberService {
     /// Describes a ticket for a report.
     pub fn describe_ticket(&self, ticket: &TicketInfo) -> TicketEntry {
         let state = match ticket.state {
-            TicketState::Open => "open",
-            TicketState::UsedUp => "used",
-            TicketState::Expired => "expired",
-            TicketState::Revoked => "revoked",
+            TicketState::Open => ListedTicketState::Open,
+            TicketState::UsedUp => ListedTicketState::Used,
+            TicketState::Expired => ListedTicketState::Expired,
+            TicketState::Revoked => ListedTicketState::Revoked,
         };
         TicketEntry {
             id: format_id(ticket.serial),
@@ -93,7 +114,7 @@ impl MemberService {
                 .map(|node| self.name_of(*node))
                 .collect(),
             expires: ticket.expires_s,
-            state: state.to_owned(),
+            state,
         }
     }
 

@@ -54,6 +54,20 @@ pub struct NewTokenCommand {
 }
 command!(NewTokenCommand, "token create" => TokenResponse);
 
+cellfs_base::state_enum! {
+    /// Whether the nodes accept a token.
+    pub enum TokenState {
+        /// The nodes accept the token.
+        Valid = "valid",
+        /// The lifetime of the token is over.
+        Expired = "expired",
+        /// The command has just revoked the token.
+        Revoked = "revoked",
+        /// The token's creator was forgotten, or its volume was removed.
+        Void = "void",
+    }
+}
+
 /// A token without its secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenSummary {
@@ -74,8 +88,8 @@ pub struct TokenSummary {
     pub expires: Option<i64>,
     /// The id of the node that created the token.
     pub node: String,
-    /// `valid`, `expired`, `revoked`, or `void` if that node was forgotten or the volume removed.
-    pub state: String,
+    /// Whether the nodes accept the token.
+    pub state: TokenState,
     /// The further terms.
     #[serde(flatten, default)]
     pub terms: Option<TokenTerms>,
@@ -197,7 +211,7 @@ impl TokenService {
             CommandError::failed("this node knows no token with that name")
                 .hint("cellfs token list")
         })?;
-        token.state = "revoked".to_owned();
+        token.state = TokenState::Revoked;
         self.volumes.make_room().await?;
         let unconfirmed = self.settings.set(&token_key(name), None).await?;
         Ok(self.report_token_change(tokens, unconfirmed))
@@ -245,12 +259,11 @@ impl TokenService {
                     () if !self.is_trusted_creator(token.creator)
                         || self.is_of_removed_volume(&token.grant) =>
                     {
-                        "void"
+                        TokenState::Void
                     }
-                    () if token.record.is_expired(now_s()) => "expired",
-                    () => "valid",
-                }
-                .to_owned(),
+                    () if token.record.is_expired(now_s()) => TokenState::Expired,
+                    () => TokenState::Valid,
+                },
                 uploaded_bytes: token.record.terms.upload_bytes.map(|_| {
                     allowance::count_used(&settings, &token.grant.name, &token.record.hash)
                 }),

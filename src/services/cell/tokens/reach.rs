@@ -2,6 +2,7 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 
+use cellfs_base::kernel::RestartMethod;
 use cellfs_control::command;
 use cellfs_control::failure::CommandResult;
 use serde::{Deserialize, Serialize};
@@ -57,7 +58,11 @@ fn is_loopback(authority: &str) -> bool {
 }
 
 /// Returns who can open a link, and the advice. Pure.
-fn judge(port: PortFacts, is_loopback_link: bool) -> (LinkAudience, Option<String>) {
+fn judge(
+    port: PortFacts,
+    is_loopback_link: bool,
+    restart: RestartMethod,
+) -> (LinkAudience, Option<String>) {
     let is_shut_in = port.listen.ip().is_loopback();
     let (audience, problem) = match (is_loopback_link, port.is_open) {
         (false, true) if !is_shut_in => return (LinkAudience::Network, None),
@@ -88,8 +93,9 @@ fn judge(port: PortFacts, is_loopback_link: bool) -> (LinkAudience, Option<Strin
     let remedy = if settings.is_empty() {
         "For other machines, name this machine with --host.".to_owned()
     } else {
+        let steps = restart.quoted_steps();
         format!(
-            "To let other machines in, run `cellfs config set{settings}` and `cellfs node restart`, and make a new link."
+            "To let other machines in, run `cellfs config set{settings}` and {steps}, and make a new link."
         )
     };
     (audience, Some(format!("{problem} {remedy}")))
@@ -137,7 +143,11 @@ impl TokenService {
             is_open: self.options.tls.is_some() || self.options.plain_http,
             trusts_loopback: self.trusts_loopback(),
         };
-        let (audience, advice) = judge(port, is_loopback(authority));
+        let (audience, advice) = judge(
+            port,
+            is_loopback(authority),
+            RestartMethod::of_this_kernel(),
+        );
         Ok(LinkReach {
             audience,
             advice,
@@ -150,6 +160,18 @@ impl TokenService {
 mod tests {
     use super::LinkAudience::{Network, Nobody, ThisMachine};
     use super::*;
+
+    #[test]
+    fn the_advice_names_the_restart_that_the_kernel_supports() {
+        let port = PortFacts {
+            listen: "127.0.0.1:5".parse().unwrap(),
+            is_open: false,
+            trusts_loopback: true,
+        };
+        let advise = |restart| judge(port, true, restart).1.unwrap();
+        assert!(advise(RestartMethod::InPlace).contains("`cellfs node restart`"));
+        assert!(!advise(RestartMethod::StopAndStart).contains("node restart"));
+    }
 
     #[test]
     fn the_advice_names_every_setting_that_is_in_the_way() {
@@ -205,7 +227,7 @@ mod tests {
                 is_open,
                 trusts_loopback,
             };
-            let (audience, advice) = judge(port, is_loopback(host));
+            let (audience, advice) = judge(port, is_loopback(host), RestartMethod::InPlace);
             assert_eq!(audience, expected, "{port:?} {host}");
             assert_eq!(advice.is_none(), words.is_empty());
             assert!(

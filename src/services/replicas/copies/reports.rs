@@ -182,6 +182,26 @@ pub struct LayoutPlan {
     pub assumed_rate: u64,
 }
 
+cellfs_base::state_enum! {
+    /// The part that a node takes in the layout.
+    pub enum LayoutNodeState {
+        /// Nothing keeps the node from storing its share.
+        Active = "active",
+        /// The node hands its copies to other nodes.
+        Draining = "draining",
+        /// The node is under its disk reserve.
+        Full = "full",
+        /// The node is unreachable, but keeps its share.
+        Away = "away",
+        /// The node has been away for so long that other nodes have taken over its share.
+        Lost = "lost",
+        /// The node is a read-only member, which has no share.
+        ReadOnly = "read-only",
+        /// The node runs a release without layouts.
+        Old = "old",
+    }
+}
+
 /// One node of the layout.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LayoutEntry {
@@ -191,8 +211,8 @@ pub struct LayoutEntry {
     pub name: String,
     /// The node's `--keep`, or an empty string while that is unknown.
     pub keeps: String,
-    /// `active`, `draining`, `full`, `away`, `lost`, `read-only` or `old`.
-    pub state: String,
+    /// The part that the node takes in the layout.
+    pub state: LayoutNodeState,
     /// Whether the answering node has a connection to the node, or is the node.
     pub connected: bool,
     /// The node's zone.

@@ -8,6 +8,7 @@
 use std::sync::Arc;
 
 use cellfs_base::id::{NodeId, VolumeName};
+use cellfs_base::kernel::REMOTE_RESTART_HINT;
 use cellfs_base::path::VolumePath;
 use cellfs_base::precondition::RequestConditions;
 use cellfs_base::timeouts;
@@ -111,7 +112,7 @@ impl OrderingService {
                     Err(RequestError::Refused) => Err(CommandError::failed(format!(
                         "{name} runs an older release, which would write there without the lease"
                     ))
-                    .hint("upgrade cellfs there, and run: cellfs node restart")),
+                    .hint(format!("upgrade cellfs there, and run: {REMOTE_RESTART_HINT}"))),
                     Err(_) => Err(CommandError::failed(format!(
                         "{name} is not connected, and every writing member must agree"
                     ))

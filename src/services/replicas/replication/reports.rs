@@ -2,6 +2,39 @@
 
 use serde::{Deserialize, Serialize};
 
+cellfs_base::state_enum! {
+    /// Whether the node reaches a peer, and whether the peer is still a member.
+    pub enum PeerState {
+        /// The node has a connection to the peer.
+        Connected = "connected",
+        /// The peer has been heard of lately, but the node has no connection to it.
+        Alive = "alive",
+        /// The peer has not been heard of lately.
+        Unreachable = "unreachable",
+        /// The peer has left the cell.
+        Left = "left",
+        /// A member has removed the peer.
+        Forgotten = "forgotten",
+    }
+}
+
+impl PeerState {
+    /// Returns whether the peer is known to be running.
+    pub fn is_up(&self) -> bool {
+        matches!(self, Self::Connected | Self::Alive)
+    }
+
+    /// Returns whether the peer is known to be no member any more.
+    pub fn has_departed(&self) -> bool {
+        matches!(self, Self::Left | Self::Forgotten)
+    }
+
+    /// Returns whether only a later release knows the state.
+    pub fn is_unknown(&self) -> bool {
+        matches!(self, Self::Unknown(_))
+    }
+}
+
 /// A peer, as seen by the node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerStatus {
@@ -9,8 +42,8 @@ pub struct PeerStatus {
     pub node: String,
     /// The peer's name.
     pub name: String,
-    /// `connected`, `unreachable`, `left` and the like.
-    pub state: String,
+    /// Whether the node reaches the peer.
+    pub state: PeerState,
     /// The peer's address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub addr: Option<String>,

@@ -30,7 +30,9 @@ use crate::backups::{self, BackupService};
 use crate::blocking::Blocking;
 use crate::members::MemberService;
 use crate::retention::prune::RepositoryPruner;
-use crate::retention::reports::{ListedPurge, PurgeNodeState, UnlistedVersionReport};
+use crate::retention::reports::{
+    ListedPurge, PurgeNodeState, PurgeState, UnlistedVersionReport, UnlistedVersionState,
+};
 use crate::uploads::UploadService;
 use crate::volumes::VolumeService;
 
@@ -75,13 +77,13 @@ impl UnlistedContent {
 
     fn describe(self) -> UnlistedVersionReport {
         let state = match self.version.fate {
-            UnlistedFate::Kept => "held",
-            UnlistedFate::Accepted => "accepted",
-            UnlistedFate::Removed => "removed",
+            UnlistedFate::Kept => UnlistedVersionState::Held,
+            UnlistedFate::Accepted => UnlistedVersionState::Accepted,
+            UnlistedFate::Removed => UnlistedVersionState::Removed,
         };
         let path = VolumePath::new(&self.version.path).ok();
         UnlistedVersionReport {
-            state: state.to_owned(),
+            state,
             path: path.filter(|_| self.object.is_none()),
             object: self.object.map(|id| id.to_string()),
             blob: self.version.blob.to_string(),
@@ -98,14 +100,14 @@ pub(crate) fn progress_in(list: &PurgeList, volume: &VolumeName, note: Oid) -> P
     found.map_or(PurgeProgress::Pending, |purge| purge.progress)
 }
 
-/// Returns the word for a member's state. `is_behind` says that the member lacks a note.
-fn name_state(least: PurgeProgress, is_behind: bool, is_held: bool) -> &'static str {
+/// Returns a member's state. `is_behind` says that the member lacks a note.
+fn judge_progress(least: PurgeProgress, is_behind: bool, is_held: bool) -> PurgeState {
     match least {
-        _ if is_behind => "working",
-        PurgeProgress::Pending => "working",
-        _ if is_held => "held",
-        PurgeProgress::Pruned => "in-use",
-        PurgeProgress::Done => "done",
+        _ if is_behind => PurgeState::Working,
+        PurgeProgress::Pending => PurgeState::Working,
+        _ if is_held => PurgeState::Held,
+        PurgeProgress::Pruned => PurgeState::InUse,
+        PurgeProgress::Done => PurgeState::Done,
     }
 }
 
@@ -433,21 +435,21 @@ impl PurgeTracker {
                     let is_behind = is_behind && member == this.members.id();
                     let is_held = is_held || (awaits_held && least == PurgeProgress::Pruned);
                     if least == PurgeProgress::Pruned && removals.void.contains(&note.to) {
-                        return Some("void");
+                        return Some(PurgeState::Void);
                     }
                     let has_backups =
                         least == PurgeProgress::Pruned && this.backups.period_of(member).is_some();
-                    Some(name_state(least, is_behind, is_held || has_backups))
+                    Some(judge_progress(least, is_behind, is_held || has_backups))
                 };
                 let time = volume.repo().commit_times().time_of(note.stamp).ms / 1000;
                 let nodes = members.iter().map(|member| PurgeNodeState {
                     node: member.node.to_string(),
                     name: member.name.clone(),
-                    state: state_of(member.node).unwrap_or("away").to_owned(),
+                    state: state_of(member.node).unwrap_or(PurgeState::Away),
                     in_backups_until: this
                         .backups
                         .period_of(member.node)
-                        .filter(|_| state_of(member.node) == Some("held"))
+                        .filter(|_| state_of(member.node) == Some(PurgeState::Held))
                         .map(|period| time + backups::longest_hold(period).as_secs()),
                 });
                 let total = unlisted.len();
@@ -559,12 +561,13 @@ mod tests {
     #[test]
     fn a_purge_is_done_only_if_nothing_is_pending_missing_or_held() {
         use PurgeProgress::{Done, Pending, Pruned};
+        use PurgeState::{Held, InUse, Working};
         let states = |is_behind, is_held| {
-            [Pending, Pruned, Done].map(|progress| name_state(progress, is_behind, is_held))
+            [Pending, Pruned, Done].map(|progress| judge_progress(progress, is_behind, is_held))
         };
-        assert_eq!(states(false, false), ["working", "in-use", "done"]);
-        assert_eq!(states(false, true), ["working", "held", "held"]);
-        assert_eq!(states(true, false), ["working"; 3]);
+        assert_eq!(states(false, false), [Working, InUse, PurgeState::Done]);
+        assert_eq!(states(false, true), [Working, Held, Held]);
+        assert_eq!(states(true, false), [Working, Working, Working]);
     }
 
     #[test]

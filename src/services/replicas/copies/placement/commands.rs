@@ -5,6 +5,7 @@ use std::sync::Arc;
 use cellfs_base::cid::Cid;
 use cellfs_base::copy_number::CopyNumber;
 use cellfs_base::id::{NodeId, Oid};
+use cellfs_base::kernel::REMOTE_RESTART_HINT;
 use cellfs_base::path::VolumePath;
 use cellfs_base::readable::format_count;
 use cellfs_control::failure::{CommandError, CommandResult};
@@ -114,7 +115,8 @@ impl PlacementService {
             None => self.members.id(),
         };
         let name = self.members.name_of(subject);
-        let refuse = |why, hint| Err(CommandError::failed(format!("{name} {why}")).hint(hint));
+        let refuse =
+            |why, hint: &str| Err(CommandError::failed(format!("{name} {why}")).hint(hint));
         if !peers.is_member(subject) {
             return refuse("is not a member of the cell", "cellfs node list");
         }
@@ -125,8 +127,8 @@ impl PlacementService {
             return refuse("is a read-only member, which has no share", "cellfs copies");
         }
         if is_about_node && self.roles.predates_layouts(subject) {
-            let hint = "upgrade it, then run on it: cellfs node restart";
-            return refuse("runs a release without layouts", hint);
+            let hint = format!("upgrade it, then run on it: {REMOTE_RESTART_HINT}");
+            return refuse("runs a release without layouts", &hint);
         }
         self.refresh_claims().await;
         let settings = settings_of(&change, subject, self.roles.drain_mark(subject));

@@ -14,7 +14,7 @@ use super::PlacementService;
 use super::facts::{CellSnapshot, MemberSnapshot};
 use crate::copies::keep::contents::{ItemKind, StoredItem};
 use crate::copies::reports::{
-    CopiesStatus, FileTotal, LayoutEntry, LayoutPlan, SlotOwner, SlotReport,
+    CopiesStatus, FileTotal, LayoutEntry, LayoutNodeState, LayoutPlan, SlotOwner, SlotReport,
 };
 use crate::copies::rules::claims::CopyClaim;
 use crate::copies::rules::layout::StorageRole;
@@ -63,17 +63,17 @@ const NO_NUMBER: &str =
     "every node keeps everything, as far as its --keep allows; for fewer copies: cellfs copies 2";
 
 impl CellSnapshot {
-    fn state_of(&self, at: usize) -> &'static str {
+    fn state_of(&self, at: usize) -> LayoutNodeState {
         let member = &self.members[at];
         let condition = self.conditions[at];
         match () {
-            () if member.is_read_only => "read-only",
-            () if self.layout.nodes()[at].is_draining => "draining",
-            () if condition.is_lost => "lost",
-            () if member.absent_s.is_some() => "away",
-            () if member.facts.is_none() => "old",
-            () if condition.is_full => "full",
-            () => "active",
+            () if member.is_read_only => LayoutNodeState::ReadOnly,
+            () if self.layout.nodes()[at].is_draining => LayoutNodeState::Draining,
+            () if condition.is_lost => LayoutNodeState::Lost,
+            () if member.absent_s.is_some() => LayoutNodeState::Away,
+            () if member.facts.is_none() => LayoutNodeState::Old,
+            () if condition.is_full => LayoutNodeState::Full,
+            () => LayoutNodeState::Active,
         }
     }
 
@@ -92,38 +92,40 @@ impl CellSnapshot {
         let claims = &member.claims;
         let away = format_seconds(absent_s.unwrap_or(0));
         Some(match self.state_of(at) {
-            "draining" if absent_s.is_some() => {
+            LayoutNodeState::Draining if absent_s.is_some() => {
                 format!(
                     "{name} is draining and has been away for {away}; the other nodes replace its copies"
                 )
             }
-            "draining" if load.held.files == 0 => {
+            LayoutNodeState::Draining if load.held.files == 0 => {
                 format!(
                     "{name} is draining; cellfs node drain {} waits until it can go, and --cancel undoes it",
                     self.argument_for(at)
                 )
             }
-            "draining" => format!(
+            LayoutNodeState::Draining => format!(
                 "{name} is draining and still holds {}",
                 describe_total(load.held, COPIES)
             ),
-            "lost" => format!(
+            LayoutNodeState::Lost => format!(
                 "{name} has been away for {away}, so other nodes have taken over its share; if it is gone for good: cellfs node forget {}",
                 self.argument_for(at)
             ),
-            "away" if load.owned.files > 0 => {
+            LayoutNodeState::Away if load.owned.files > 0 => {
                 let left = format_seconds(self.heal_after_s.saturating_sub(absent_s.unwrap_or(0)));
                 format!(
                     "{name} has been away for {away}; its copies are made anew in {left} unless it returns"
                 )
             }
-            "full" => format!(
+            LayoutNodeState::Full => format!(
                 "{name} is under its disk reserve: it keeps its copies, and new ones go to other nodes"
             ),
-            "old" => format!(
+            LayoutNodeState::Old => format!(
                 "{name} runs a release without layouts: it gets no share, and the files that it keeps count"
             ),
-            "active" if claims.is_none() && load.incoming.files > 0 && at != self.own => {
+            LayoutNodeState::Active
+                if claims.is_none() && load.incoming.files > 0 && at != self.own =>
+            {
                 format!("{name} has not told yet which copies it holds, so they do not count")
             }
             _ => return None,
@@ -199,7 +201,7 @@ impl CellSnapshot {
                 node: node.id.to_string(),
                 name: member.name.clone(),
                 keeps: keeps.clone(),
-                state: self.state_of(at).to_owned(),
+                state: self.state_of(at),
                 connected: self.conditions[at].is_connected,
                 zone: node.zone.clone(),
                 tags: node.tags.clone(),
