@@ -2,6 +2,8 @@
 //!
 //! `upgrade/rolling.sh` runs an upgrade with the older program itself.
 
+mod releases;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::Write;
@@ -12,9 +14,9 @@ use std::time::SystemTime;
 
 use cellfs_control::client::ControlClient;
 use cellfs_services::lifecycle::RestartCommand;
+use harness::{RunningNode, SOON, TestCluster, run, wait_converged, wait_until};
 
 use crate::conflicts::names;
-use crate::harness::{RunningNode, SOON, TestCluster, run, wait_converged, wait_until};
 
 fn modified(node: &RunningNode, path: &str) -> SystemTime {
     let metadata = fs::metadata(node.at(path)).expect("a file");
