@@ -1,4 +1,6 @@
-//! Files shipped with the binary: the sample configuration and the systemd unit.
+//! Files shipped with the binary: the sample configuration, the systemd unit and the scripts.
+
+mod scripts;
 
 use std::fs;
 use std::path::Path;
@@ -51,6 +53,7 @@ fn the_sample_configuration_has_every_key_and_is_valid() {
     );
 }
 
+#[needs::programs("systemd-analyze")]
 #[test]
 fn unit_passes_systemd_verify() {
     let unit = packaging("cellfs.service");

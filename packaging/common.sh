@@ -182,8 +182,13 @@ unpack_packages() {
 
 # conda_create DIR PACKAGE...: installs packages of conda-forge, and leaves no cache outside $test_tools.
 conda_create() {
-    local cache=$test_tools/conda-cache
-    MAMBA_ROOT_PREFIX=$cache CONDA_PKGS_DIRS=$cache/pkgs XDG_CACHE_HOME=$cache MAMBA_REGISTER_ENVS=false \
+    local cache=$test_tools/conda-cache file
+    mkdir -p "$cache"
+    # micromamba lists each installation in the home, so it gets another home, but the user's settings.
+    for file in .condarc .mambarc; do
+        [ ! -e "$HOME/$file" ] || ln -sfn "$HOME/$file" "$cache/$file"
+    done
+    HOME=$cache MAMBA_ROOT_PREFIX=$cache/root CONDA_PKGS_DIRS=$cache/packages XDG_CACHE_HOME=$cache \
         micromamba create --quiet --yes --prefix "$1" --override-channels --channel conda-forge "${@:2}"
 }
 

@@ -6,8 +6,8 @@ export PATH=$test_tools/bin:$PATH
 
 # None of these packages starts or enables a service. Those that would are unpacked instead.
 TEST_PACKAGES=(acl attr binutils diffutils faketime git-lfs iproute2 lftp libacl1-dev make miniupnpd-nftables
-    nftables openssh-client openssh-sftp-server openssl procps python3 python3-venv rclone restic rsync socat sshfs
-    strace stress-ng systemd tar tinyproxy-bin unzip)
+    nftables openssh-client openssh-sftp-server openssl procps python3 python3-venv rclone restic rsync socat sqlite3
+    sshfs strace stress-ng systemd tar tinyproxy-bin unzip vim zstd)
 # Ubuntu's package of Chromium would install the service snapd.
 has chromium || grep -qsi '^ID.*ubuntu' /etc/os-release || TEST_PACKAGES+=(chromium)
 LINT_PACKAGES=(python3 python3-venv)
@@ -64,6 +64,7 @@ plan_tools() {
         source=$(find_tool_source "$name")
         if [ -n "$source" ]; then
             plan+=("$name from $source, in $test_tools")
+            [[ $source != Debian* ]] || plan[-1]+='; apt installs any shared library that it lacks'
             missing_tools+=("$name")
         else
             echo "$name is not installed, and this script needs apt or micromamba to get it."
