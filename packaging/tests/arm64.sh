@@ -5,6 +5,8 @@
 # The machine boots twice on one disk: first it resembles a Raspberry Pi 5, then a Raspberry Pi 4 with an old glibc.
 # shellcheck source=packaging/tests/lab.sh
 . packaging/tests/lab.sh
+# shellcheck source=packaging/tests/qemu.sh
+. packaging/tests/qemu.sh
 
 machine=$prepared/arm64-machine root=$prepared/arm64-machine/root
 folder=/srv/cell
@@ -20,14 +22,14 @@ pc() { timeout 300 sh -ec "$1" </dev/null; }
 show_logs() {
     set +e
     trap - ERR
-    printf '\n---- console of pi\n' && tail -n 20 "$work/console"
-    printf '\n---- pi\n' && pi 'cellfs status; tail -n 40 /var/lib/cellfs/*log'
-    printf '\n---- pc\n' && pc 'cellfs status; tail -n 40 "$CELLFS_STATE"/*log'
+    printf '\n---- console of pi\n'; tail -n 20 "$work/console"
+    printf '\n---- pi\n'; pi 'cellfs status; tail -n 40 /var/lib/cellfs/*log'
+    printf '\n---- pc\n'; pc 'cellfs status; tail -n 40 "$CELLFS_STATE"/*log'
 }
 
 # power_on PROCESSOR KERNEL
 power_on() {
-    (cd "$root" && find . | cpio --quiet --create --format=newc) >"$work/initramfs"
+    pack_initramfs "$root" "$work/initramfs"
     qemu-system-aarch64 -machine virt -cpu "$1" -smp 2 -m 2G -nodefaults -display none -no-reboot \
         -kernel "$machine/$2" -initrd "$work/initramfs" -append 'console=ttyAMA0 quiet panic=-1' \
         -serial "file:$work/console" -drive "file=$work/disk,format=raw,if=virtio" -device virtio-rng-pci \
