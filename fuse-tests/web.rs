@@ -7,11 +7,10 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::process::Command;
 
-use crate::harness::{
-    RunningNode, SOON, TestCluster, free_port, program, run, tool, wait_converged,
-};
+use harness::{RunningNode, SOON, TestCluster, free_port, program, run, tool, wait_converged};
 
 #[needs::fuse]
+#[needs::programs("chromium", "node", "cellfs-playwright")]
 #[test]
 fn page_works_in_a_browser() {
     let lab = TestCluster::new();
@@ -44,6 +43,7 @@ fn page_works_in_a_browser() {
 }
 
 #[needs::fuse]
+#[needs::programs("chromium", "node", "cellfs-playwright")]
 #[test]
 fn pictures_archives_and_links_work_in_a_browser() {
     let lab = TestCluster::new();
@@ -68,9 +68,7 @@ fn run_script(lab: &TestCluster, nodes: &[&RunningNode], name: &str) {
         "sparePort": free_port(),
         "nodes": serde_json::Map::from_iter(nodes.iter().map(describe)),
     });
-    // `packaging/setup.sh` links the linter from the directory with the npm packages.
-    let link = fs::read_link(tool("cellfs-biome")).expect("the linter is a link");
-    let packages = link.ancestors().nth(2).expect("a directory of packages");
+    let packages = harness::runner::tools_directory().join("web/node_modules");
     let script = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("fuse-tests/web")
         .join(name);

@@ -74,7 +74,7 @@ run_part() {
     (
         echo "$BASHPID" >"$cgroup/cgroup.procs"
         exec timeout --verbose --signal=KILL 20m \
-            env -i PATH="/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:$docker/usr/sbin:$docker/usr/bin" \
+            env -i PATH="/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:$scratch/docker/sbin:$scratch/docker/bin" \
             LANG=C.UTF-8 HOME=/root \
             unshare --net --mount --pid --cgroup --uts --ipc --fork --kill-child --mount-proc \
             bash "packaging/tests/$1.sh" "$scratch" "$1"

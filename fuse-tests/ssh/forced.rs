@@ -2,8 +2,9 @@
 
 use std::process::{Child, Command, Stdio};
 
+use harness::{SOON, TestCluster, free_port, program, run, tool, wait_until};
+
 use super::SshClient;
-use crate::harness::{SOON, TestCluster, free_port, program, run, wait_until};
 
 /// An sshd that ends with the test.
 struct OpenSshServer(Child);
@@ -16,6 +17,7 @@ impl Drop for OpenSshServer {
 }
 
 #[needs::fuse]
+#[needs::programs("sshd", "ssh")]
 #[test]
 fn the_hosts_own_server_runs_the_forced_command() {
     let lab = TestCluster::new();
@@ -43,7 +45,7 @@ fn the_hosts_own_server_runs_the_forced_command() {
     );
     std::fs::write(lab.path("sshd_config"), config).expect("written");
     run(Command::new("mkdir").args(["-p", "/run/sshd"]));
-    let mut sshd = Command::new("/usr/sbin/sshd");
+    let mut sshd = Command::new(tool("sshd"));
     sshd.args(["-D", "-f"])
         .arg(lab.path("sshd_config"))
         .stdin(Stdio::null());
@@ -53,15 +55,15 @@ fn the_hosts_own_server_runs_the_forced_command() {
 
     let script = r#"
     fails 'Permission denied' git ls-remote node:cell
-    "$CELLFS" token create anna --rights write --all-volumes && "$CELLFS" ssh add-key anna key.pub
-    git lfs install --skip-repo && git init -q a && cd a && git lfs track '*.bin'
-    head -c 5M /dev/urandom >a.bin && git add -A && git commit -q -m x && git push -q root@node:cell main
-    for version in 0 2; do git -c protocol.version=$version clone -q root@node:cell ../$version && cmp a.bin ../$version/a.bin; done
-    batch 'put a.bin cell/uploaded' 'get cell/a.bin back' && cmp back "$FOLDER/uploaded"
+    "$CELLFS" token create anna --rights write --all-volumes; "$CELLFS" ssh add-key anna key.pub
+    git lfs install --skip-repo; git init -q a; cd a; git lfs track '*.bin'
+    head -c 5M /dev/urandom >a.bin; git add -A; git commit -q -m x; git push -q root@node:cell main
+    for version in 0 2; do git -c protocol.version=$version clone -q root@node:cell ../$version; cmp a.bin ../$version/a.bin; done
+    batch 'put a.bin cell/uploaded' 'get cell/a.bin back'; cmp back "$FOLDER/uploaded"
     fails 'Permission denied' scp -F ~/config a.bin node:cell/a.exe
     fails 'no shell' ssh -F ~/config node id
     fails 'prohibited' ssh -F ~/config -W 127.0.0.1:$PORT node
-    "$CELLFS" token revoke anna && fails 'Permission denied' git ls-remote node:cell"#;
+    "$CELLFS" token revoke anna; fails 'Permission denied' git ls-remote node:cell"#;
     let host_key = std::fs::read_to_string(host.public_key()).expect("a key");
     client.run_at(&node, &port, "root", host_key.trim(), script);
 }

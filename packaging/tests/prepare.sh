@@ -1,16 +1,30 @@
 # shellcheck shell=bash disable=SC2154 # test-packages.sh sets $scratch, and toolchain.sh $toolchain.
 # Everything that needs the network: tools, Debian roots and packages. The parts find it in $scratch.
+# shellcheck source=packaging/tests/qemu.sh
+. packaging/tests/qemu.sh
 
-cache=${XDG_CACHE_HOME:-$HOME/.cache}/cellfs-test-packages
+cache=$test_tools/packages
+docker=$test_tools/docker
+
+# Installing Debian's Docker would start two services, and change the firewall.
+unpack_docker() {
+    local names=(docker.io containerd runc tini)
+    if has dockerd || [ -e "$docker/unpacked" ]; then return; fi
+    confirm "Docker from Debian's packages, unpacked, in $docker"
+    apt-cache show docker.io >/dev/null 2>&1 || update_apt
+    # Debian 13 has split off the client.
+    [ -z "$(apt-cache show docker-cli 2>/dev/null)" ] || names+=(docker-cli)
+    unpack_packages "$docker" "${names[@]}"
+    touch "$docker/unpacked"
+}
 
 install_tools() {
     local part tools=(strip:binutils ip:iproute2 jq:jq ps:procps git:git ssh:openssh-client)
     local roots=(mmdebstrap:mmdebstrap apt-ftparchive:apt-utils)
-    local docker=(dockerd:docker.io docker:docker.io iptables:iptables)
     for part in "$@"; do
         case $part in
-        walkthrough) tools+=("${roots[@]}" "${docker[@]}") ;;
-        containers) tools+=("${roots[@]}" "${docker[@]}" docker-compose:docker-compose) ;;
+        walkthrough) tools+=("${roots[@]}" iptables:iptables) ;;
+        containers) tools+=("${roots[@]}" iptables:iptables docker-compose:docker-compose) ;;
         debian) tools+=("${roots[@]}" systemd-nspawn:systemd-container) ;;
         files) tools+=(lintian:lintian rpm:rpm man:man-db zsh:zsh fish:fish pipx:pipx fusermount3:fuse3) ;;
         arm64)
@@ -20,6 +34,7 @@ install_tools() {
         esac
     done
     programs "${tools[@]}"
+    if [[ " $* " =~ \ (walkthrough|containers)\  ]]; then unpack_docker; fi
 }
 
 # debian_root NAME INSTALLED OFFERED: makes $scratch/NAME.tar, a minimal root of this machine's Debian
@@ -67,6 +82,12 @@ build_packages() {
 }
 
 prepare_walkthrough() {
+    # A part hides /root, where the tools may be.
+    if [ -e "$docker/unpacked" ] && [ ! -d "$scratch/docker" ]; then
+        mkdir "$scratch/docker"
+        cp -al "$docker"/usr/{bin,sbin} "$scratch/docker" 2>/dev/null ||
+            cp -a --remove-destination "$docker"/usr/{bin,sbin} "$scratch/docker"
+    fi
     debian_root docker '' 'ca-certificates fuse3 git openssh-client tini'
 }
 
@@ -83,7 +104,7 @@ prepare_files() {
     if [ ! -x "$cache/uv/bin/uvx" ]; then
         packages python3-venv
         python3 -m venv "$cache/uv"
-        "$cache/uv/bin/pip" install --quiet uv
+        "$cache/uv/bin/pip" install --quiet --no-cache-dir uv
     fi
     install -D -t "$scratch/uv" "$cache"/uv/bin/{uv,uvx}
     build_packages 1
@@ -93,7 +114,7 @@ prepare_files() {
 # The packages are only unpacked, so no arm64 program runs here. Debian 13 is the first release with a kernel
 # for pages of 16 KiB.
 bootstrap_arm64() {
-    local mirror proxy new=$scratch/new-arm64 root=$scratch/new-arm64/root kernel release module
+    local mirror proxy new=$scratch/new-arm64 root=$scratch/new-arm64/root kernel release
     find_mirror "$(sed -n 's/^VERSION_CODENAME=//p' /etc/os-release)"
     say "Debian root: trixie for arm64 from $mirror"
     mkdir -p "$cache" "$new"
@@ -105,14 +126,7 @@ bootstrap_arm64() {
     for kernel in "$root"/boot/vmlinuz-*; do
         release=${kernel##*/vmlinuz-}
         mv "$kernel" "$new/kernel-${release#*-arm}"
-        depmod --basedir "$root" "$release"
-        mkdir -p "$root/modules/$release"
-        modprobe --dirname "$root" --set-version "$release" --config /dev/null --show-depends --all \
-            virtio_pci virtio_blk virtio_net virtio_rng crc32c_generic ext4 fuse |
-            awk '$1 == "insmod" && !seen[$2]++ { printf "%02d %s\n", ++n, $2 }' |
-            while read -r position module; do
-                xz --decompress --stdout "$module" >"$root/modules/$release/$position.ko"
-            done
+        copy_modules "$root" "$release" "$root" virtio_pci virtio_blk virtio_net virtio_rng crc32c_generic ext4 fuse
     done
     rm -rf "${root:?}"/{boot,var/cache,usr/lib/{modules,linux-image-*,systemd,udev,*/{perl*,gconv,systemd}}} \
         "$root"/usr/share/{doc,locale,man,perl*}
@@ -127,7 +141,7 @@ prepare_arm64() {
     packaging/build.sh --arch arm64 --glibc "$OLD_GLIBC" --out "$scratch/packages-arm64" \
         ${arm64_program:+--program "$arm64_program"}
 
-    file=$cache/arm64-$(declare -f bootstrap_arm64 | sha256sum | head -c 12).tar
+    file=$cache/arm64-$(declare -f bootstrap_arm64 copy_modules | sha256sum | head -c 12).tar
     [ -e "$file" ] || bootstrap_arm64 "$file"
     mkdir "$to"
     tar -xf "$file" -C "$to"
