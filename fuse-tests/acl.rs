@@ -5,10 +5,10 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::Path;
 use std::process::Command;
 
+use harness::shell::sh;
+use harness::{RunningNode, SOON, TestCluster, run, tool, wait_converged, wait_until};
 use rustix::fs::{XattrFlags, listxattr, setxattr};
 use rustix::io::Errno;
-
-use crate::harness::{RunningNode, SOON, TestCluster, run, tool, wait_converged, wait_until};
 
 /// The uid of the user `nobody`.
 const USER: u32 = 65534;
@@ -142,6 +142,7 @@ fn acl_is_enforced_on_all_nodes() {
     }
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn new_entries_inherit_the_default_acl() {
@@ -150,8 +151,7 @@ fn new_entries_inherit_the_default_acl() {
     let a = nodes.remove(0);
     let b = nodes.remove(0);
     let make = |n: &RunningNode, line: &str| {
-        let line = format!("umask 077; cd {}; {line}", n.dir().display());
-        run(Command::new("sh").args(["-ec", &line]));
+        sh(n.dir(), &format!("umask 077; {line}"));
     };
     fs::create_dir(a.at("d")).expect("made");
     chmod(&a.at("d"), 0o755);

@@ -6,10 +6,11 @@ use std::os::unix::fs::chown;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
+use harness::shell::sh;
+use harness::tree::manifest;
+use harness::{RunningNode, SOON, TestCluster, wait_converged, wait_until};
 use testkit::git_work::run_script;
 
-use crate::harness::tree::manifest;
-use crate::harness::{self, RunningNode, SOON, TestCluster, wait_converged, wait_until};
 use crate::ordinary_user::{FuseDeviceGuard, USER, UnprivilegedUser};
 
 /// The part of a node's id that is in the name of a file that it is copying.
@@ -26,10 +27,6 @@ const VARIED_TREE: &str = r#"
 const DESCRIBE_TREE: &str = r#"
     find . -printf '%p %y %m %U:%G %T@ %l\n' | sort | tr -c '\n -~' '?'
     stat -c '%a %u %h' d/f; getfattr -d -m - -e hex d d/f closed closed/f"#;
-
-fn sh(dir: &Path, script: &str) -> String {
-    harness::run(Command::new("sh").args(["-ec", script]).current_dir(dir))
-}
 
 fn adopt_command(node: &RunningNode, wrapper: &[&str]) -> Command {
     let mut command = Command::new("env");
@@ -117,7 +114,7 @@ fn a_joining_node_waits_for_the_cells_files_and_the_newer_file_keeps_the_name() 
     let lab = TestCluster::new();
     let a = lab.first("n1");
     let setup = lab.node("n2").join(&a.invite(1));
-    let large = "yes | head -c 5M > large; echo same > same; ln -s same link";
+    let large = "head -c 5M <(yes) > large; echo same > same; ln -s same link";
     sh(&setup.dir, large);
     sh(
         &setup.dir,
@@ -347,6 +344,7 @@ fn a_foreground_node_adopts_once_it_is_ready() {
 }
 
 #[needs::fuse]
+#[needs::linux(6, 9)]
 #[test]
 fn an_ordinary_user_adopts_after_a_restart_of_the_node() {
     let _device = FuseDeviceGuard::open_to_all();
@@ -425,7 +423,7 @@ fn a_new_node_asks_before_it_hides_files() {
             dir.display(),
             state.display()
         );
-        let screen = harness::run(Command::new("sh").args(["-c", &line]));
+        let screen = sh(&lab.path(""), &line);
         lab.adopt(&state);
         assert_eq!(screen.matches("[y/N]").count(), 1, "{screen}");
         assert!(screen.find("[y/N]") < screen.find("Mounted"), "{screen}");

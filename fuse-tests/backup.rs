@@ -8,12 +8,10 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::process::{Command, Output};
 
+use harness::shell::{sh, shell_words};
+use harness::{RunningNode, SOON, TestCluster, cellfs, program, run, wait_converged, wait_until};
 use rustix::process::Signal;
 use serde_json::Value;
-
-use crate::harness::{
-    RunningNode, SOON, TestCluster, cellfs, program, run, wait_converged, wait_until,
-};
 
 /// Fills the current directory with every kind of entry.
 const EVERY_KIND: &str = r#"
@@ -42,10 +40,6 @@ for top, dirs, files in os.walk(b"."):
         xattrs = [(it, os.getxattr(path, it)) for it in names]
         print(path, oct(s.st_mode), s.st_uid, s.st_gid, s.st_mtime_ns, s.st_rdev, content, xattrs)
 "#;
-
-fn shell(dir: &Path, script: &str) -> String {
-    run(Command::new("bash").args(["-euc", script]).current_dir(dir))
-}
 
 fn describe(dir: &Path) -> String {
     run(Command::new("python3")
@@ -81,12 +75,13 @@ fn assert_whole(report: &Value) {
     assert_eq!(report["problems"], serde_json::json!([]));
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn export_keeps_every_kind_of_entry() {
     let lab = TestCluster::new();
     let node = lab.first("a");
-    shell(node.dir(), &format!("{EVERY_KIND} mknod null c 1 3"));
+    sh(node.dir(), &format!("{EVERY_KIND} mknod null c 1 3"));
     assert_whole(&export(node.state(), &lab.path("live"), &[]));
     let expected = describe(&lab.path("live"));
     let state = node.state().to_owned();
@@ -104,6 +99,7 @@ fn export_keeps_every_kind_of_entry() {
     );
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn killed_node_is_exported_whole_from_a_read_only_disk_without_fuse() {
@@ -117,18 +113,18 @@ fn killed_node_is_exported_whole_from_a_read_only_disk_without_fuse() {
     fs::remove_dir(&incoming)
         .and_then(|()| fs::write(&incoming, ""))
         .expect("replaced");
-    shell(node.dir(), "seq 100000 > blocker");
+    sh(node.dir(), "seq 100000 > blocker");
     assert!(
         !node
             .try_cli(&["sync", "--on", "1", "--volume", "cell"])
             .status
             .success()
     );
-    shell(
+    sh(
         node.dir(),
         &format!("{EVERY_KIND} echo two >> edited; rm gone"),
     );
-    shell(node.dir(), "echo dated > dated; touch -d @1000 dated");
+    sh(node.dir(), "echo dated > dated; touch -d @1000 dated");
     let mut open = File::create(node.at("open")).expect("a file");
     open.write_all(&vec![7; 5 << 20]).expect("written");
     assert_whole(&export(node.state(), &lab.path("live"), &[]));
@@ -140,7 +136,7 @@ fn killed_node_is_exported_whole_from_a_read_only_disk_without_fuse() {
     let script = r#"mount --bind -o ro "$1" "$2"; mount -t tmpfs none /dev
         exec "$0" export --json --state "$2" "$3""#;
     let mut isolated = Command::new("unshare");
-    isolated.args(["-mn", "sh", "-ec", script]).arg(program());
+    isolated.arg("-mn").args(shell_words(script)).arg(program());
     isolated.args([&state, &lab.dir("read-only"), &lab.path("out")]);
     assert_whole(&report_of(&isolated.output().expect("it starts")));
     assert_whole(&export(&state, &lab.path("again"), &[]));
@@ -158,12 +154,13 @@ fn killed_node_is_exported_whole_from_a_read_only_disk_without_fuse() {
     }
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn running_node_fetches_what_its_disk_lacks() {
     let lab = TestCluster::new();
     let a = lab.first("a");
-    shell(a.dir(), "seq 900000 > large; echo small > small");
+    sh(a.dir(), "seq 900000 > large; echo small > small");
     commit(&a);
     let b = lab.node("b").serve().args(["--keep", "none"]);
     let b = b.join(&a.invite(1)).start();
@@ -172,14 +169,14 @@ fn running_node_fetches_what_its_disk_lacks() {
     let stopped = b.stop();
     let report = export(&state, &lab.path("alone"), &[]);
     assert_eq!(report["problems"][0]["path"], "large");
-    assert_eq!(shell(&lab.path("alone"), "ls -A"), "small\n");
+    assert_eq!(sh(&lab.path("alone"), "ls -A"), "small\n");
 
     let _b = stopped.start();
     assert_whole(&export(&state, &lab.path("fetched"), &[]));
     assert_eq!(describe(&lab.path("fetched")), describe(a.dir()));
 
     // The node's own copy is damaged, and the other node now has one in its cache.
-    shell(
+    sh(
         a.state(),
         "ls volumes/cell/chunks/*/*.{data,pack} > ../files || true",
     );
@@ -203,7 +200,7 @@ fn running_node_fetches_what_its_disk_lacks() {
 fn export_selects_revisions_and_withholds_purged_versions() {
     let lab = TestCluster::new();
     let node = lab.first("a");
-    shell(
+    sh(
         node.dir(),
         "echo '*.o' > .cellfsignore; echo o > a.o; echo 1 > f; echo s > secret",
     );
@@ -217,9 +214,9 @@ fn export_selects_revisions_and_withholds_purged_versions() {
     node.stop();
     let report = export(&state, &lab.path("past"), &["--at", &first[..10]]);
     assert_eq!(report["problems"][0]["path"], "secret");
-    assert_eq!(shell(&lab.path("past"), "ls; cat f"), "f\n1\n");
+    assert_eq!(sh(&lab.path("past"), "ls; cat f"), "f\n1\n");
     assert_whole(&export(&state, &lab.path("now"), &[]));
-    assert_eq!(shell(&lab.path("now"), "ls; cat f"), "a.o\nf\n2\n");
+    assert_eq!(sh(&lab.path("now"), "ls; cat f"), "a.o\nf\n2\n");
 }
 
 #[needs::fuse]
@@ -227,10 +224,10 @@ fn export_selects_revisions_and_withholds_purged_versions() {
 fn export_refuses_bad_targets_and_serves_an_ordinary_user() {
     let lab = TestCluster::new();
     let node = lab.first("a");
-    shell(node.dir(), EVERY_KIND);
+    sh(node.dir(), EVERY_KIND);
     let state = node.state().to_owned();
     node.stop();
-    shell(
+    sh(
         &lab.path(""),
         "mkdir full; echo mine > full/owned; ln -s a.state/volumes in",
     );
@@ -249,23 +246,24 @@ fn export_refuses_bad_targets_and_serves_an_ordinary_user() {
             "{dir}: {said}"
         );
     }
-    shell(
+    sh(
         &lab.path(""),
         "grep mine full/owned; test ! -e new -a ! -e in/new",
     );
 
     fs::copy(program(), lab.path("cellfs")).expect("a copy");
-    shell(&lab.path(""), "chmod 777 .; chown -hR 4000:4000 a.state");
+    sh(&lab.path(""), "chmod 777 .; chown -hR 4000:4000 a.state");
     let mut user = Command::new("setpriv");
     user.args(["--reuid=4000", "--regid=4000", "--clear-groups", "./cellfs"]);
     user.args(["export", "--json", "--state", "a.state", "out"]);
     let report = report_of(&user.current_dir(lab.path("")).output().expect("it starts"));
     assert_whole(&report);
     assert!(report["notes"].to_string().contains("cannot set the owner"));
-    let modes = shell(&lab.path("out"), "stat -c '%u %a %h' owned locked/hard");
+    let modes = sh(&lab.path("out"), "stat -c '%u %a %h' owned locked/hard");
     assert_eq!(modes, "4000 750 1\n4000 440 2\n");
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn export_goes_on_without_a_hung_node() {
@@ -274,7 +272,7 @@ fn export_goes_on_without_a_hung_node() {
     node.write("file", "content");
     node.signal(Signal::STOP);
     assert_whole(&export(node.state(), &lab.path("out"), &[]));
-    assert_eq!(shell(&lab.path("out"), "cat file"), "content");
+    assert_eq!(sh(&lab.path("out"), "cat file"), "content");
 }
 
 #[needs::fuse]
@@ -295,12 +293,12 @@ fn restored_node_refuses_a_cursor_from_after_the_backup() {
     write(&node, &["first"]);
     assert!(watch(&node, "before").status.success());
     let stopped = node.stop();
-    shell(&lab.path(""), "cp -a a.state backup");
+    sh(&lab.path(""), "cp -a a.state backup");
     let node = stopped.start();
     write(&node, &["lost"]);
     assert!(watch(&node, "after").status.success());
     let stopped = node.stop();
-    shell(&lab.path(""), "rm -r a.state; mv backup a.state");
+    sh(&lab.path(""), "rm -r a.state; mv backup a.state");
     let node = stopped.start();
     let names = ["new-1", "new-2", "new-3", "new-4"];
     write(&node, &names);

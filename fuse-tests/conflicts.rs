@@ -5,12 +5,10 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::process::{Command, Output};
 
+use harness::shell::shell_command;
+use harness::tree::assert_same;
+use harness::{RunningNode, SOON, TestCluster, git, program, wait_converged, wait_until};
 use serde_json::Value;
-
-use crate::harness::tree::assert_same;
-use crate::harness::{
-    self, RunningNode, SOON, TestCluster, git, program, wait_converged, wait_until,
-};
 
 /// Starts two nodes and replicates `before`. Then runs `here` and `there` on the disconnected nodes
 /// and waits for convergence.
@@ -187,6 +185,7 @@ fn a_directory_can_be_chosen_by_its_node() {
     assert!(a.at("k").is_dir());
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn conflict_is_resolved_by_node_or_in_an_editor() {
@@ -283,6 +282,7 @@ fn conflict_is_resolved_by_node_or_in_an_editor() {
     assert_eq!(names(&b.at("d")), ["f.txt"]);
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn concurrent_resolutions_are_both_kept() {
@@ -428,8 +428,7 @@ fn merges_are_listed_with_undo_commands() {
     assert!(a.cli(&["merges"]).contains(&undo("text", "n2")));
     let run = |line: String| {
         let line = line.replacen("cellfs", &program().to_string_lossy(), 1);
-        let mut sh = Command::new("sh");
-        harness::run(sh.args(["-c", &line]).env("CELLFS_STATE", a.state()));
+        harness::run(shell_command(&line).env("CELLFS_STATE", a.state()));
     };
     fs::rename(a.at("text"), a.at("renamed")).expect("renamed");
     a.wait_committed();

@@ -4,7 +4,8 @@ mod sequences;
 
 use std::process::Command;
 
-use crate::harness::{self, RunningNode, SOON, TestCluster, wait_converged, wait_until};
+use harness::{RunningNode, SOON, TestCluster, wait_converged, wait_until};
+
 use crate::ordered::{SqliteSession, assert_no_conflicts, sqlite};
 
 const COUNT: &str = "select count(*) from t";
@@ -26,6 +27,7 @@ fn status_text(node: &RunningNode) -> String {
 }
 
 #[needs::fuse]
+#[needs::programs("sqlite3")]
 #[test]
 fn a_reader_in_rollback_mode_sees_new_rows_in_its_next_transaction() {
     let lab = TestCluster::new();
@@ -47,7 +49,6 @@ fn a_reader_in_rollback_mode_sees_new_rows_in_its_next_transaction() {
     insert();
     assert_eq!(reader.ask(COUNT), "1");
     assert_eq!(reader.ask(&format!("commit; {COUNT}")), "2");
-    nodes[1].cli(&["node", "restart"]);
     insert();
     assert_eq!(reader.ask(COUNT), "3");
 
@@ -61,6 +62,35 @@ fn a_reader_in_rollback_mode_sees_new_rows_in_its_next_transaction() {
 }
 
 #[needs::fuse]
+#[needs::linux(6, 9)]
+#[test]
+fn a_reader_in_rollback_mode_reads_and_writes_after_a_restart() {
+    let lab = TestCluster::new();
+    let nodes = lab.cell(2);
+    let remote = nodes[0].at("app.db");
+    let insert = || {
+        sqlite(&remote, "insert into t values(zeroblob(9000))");
+        converge(&nodes);
+    };
+    create_database(&nodes[1], "delete", 5000);
+    converge(&nodes);
+    let mut reader = SqliteSession::open(&nodes[1].at("app.db"));
+    assert_eq!(reader.ask(COUNT), "0");
+    insert();
+    assert_eq!(reader.ask(COUNT), "1");
+
+    nodes[1].cli(&["node", "restart"]);
+    insert();
+    assert_eq!(reader.ask(COUNT), "2");
+    let statements = format!("insert into t values(3); {COUNT}");
+    assert_eq!(reader.ask(&statements), "3");
+    converge(&nodes);
+    assert_eq!(sqlite(&remote, COUNT), "3");
+    assert_no_conflicts(&nodes[0]);
+}
+
+#[needs::fuse]
+#[needs::programs("sqlite3")]
 #[test]
 fn a_read_only_connection_follows_before_its_first_statement_and_through_a_restore() {
     let lab = TestCluster::new();
@@ -86,6 +116,7 @@ fn a_read_only_connection_follows_before_its_first_statement_and_through_a_resto
 }
 
 #[needs::fuse]
+#[needs::programs("sqlite3")]
 #[test]
 fn a_transaction_that_recovery_finds_in_the_log_beats_a_later_reader() {
     let lab = TestCluster::new();
@@ -113,6 +144,7 @@ fn a_transaction_that_recovery_finds_in_the_log_beats_a_later_reader() {
 }
 
 #[needs::fuse]
+#[needs::programs("sqlite3")]
 #[test]
 fn a_reader_in_wal_mode_is_named_while_it_is_behind_and_yields_when_it_closes() {
     let lab = TestCluster::new();
@@ -152,6 +184,7 @@ fn a_reader_in_wal_mode_is_named_while_it_is_behind_and_yields_when_it_closes() 
 
 /// The journal of a long transaction reaches the reader, which rolls the transaction back in its own folder.
 #[needs::fuse]
+#[needs::programs("sqlite3")]
 #[test]
 fn a_readers_rollback_yields_to_the_end_of_the_transaction() {
     let lab = TestCluster::new();
@@ -177,6 +210,7 @@ fn a_readers_rollback_yields_to_the_end_of_the_transaction() {
 
 /// Both nodes have counted one transaction, so SQLite would take the other node's pages for its own.
 #[needs::fuse]
+#[needs::programs("sqlite3")]
 #[test]
 fn a_connection_never_mixes_its_cache_with_a_concurrent_version() {
     let lab = TestCluster::new();
@@ -199,6 +233,7 @@ fn a_connection_never_mixes_its_cache_with_a_concurrent_version() {
 }
 
 #[needs::fuse]
+#[needs::programs("sqlite3")]
 #[test]
 fn a_log_goes_where_its_database_goes_and_returns_with_it() {
     let lab = TestCluster::new();

@@ -8,11 +8,12 @@ use std::path::Path;
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
+use harness::shell::shell_command;
+use harness::tree::{assert_same, manifest};
+use harness::{RunningNode, SOON, TestCluster, git, wait_converged, wait_until};
 use serde_json::Value;
 
 use crate::conflicts::{expect_failure, json, lines, names};
-use crate::harness::tree::{assert_same, manifest};
-use crate::harness::{self, RunningNode, SOON, TestCluster, git, wait_converged, wait_until};
 
 fn errno(r: std::io::Result<impl Sized>) -> Option<i32> {
     r.err().and_then(|e| e.raw_os_error())
@@ -437,15 +438,14 @@ fn git_refs_name_snapshots_and_reserved_name_is_rejected() {
     let url = a.url("cell");
     harness::run(Command::new("git").args(["clone", "-q", &url]).arg(&clone));
     let sh = |script: &str| -> Output {
-        Command::new("sh")
-            .args(["-ec", script])
+        shell_command(script)
             .current_dir(&clone)
             .env("GIT_AUTHOR_NAME", "p")
             .env("GIT_AUTHOR_EMAIL", "p@example.org")
             .env("GIT_COMMITTER_NAME", "p")
             .env("GIT_COMMITTER_EMAIL", "p@example.org")
             .output()
-            .expect("sh")
+            .expect("bash starts")
     };
     let ok = |script: &str| {
         let out = sh(script);

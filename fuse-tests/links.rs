@@ -3,10 +3,9 @@
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::process::Command;
 
-use crate::harness::tree::assert_same;
-use crate::harness::{self, SOON, TestCluster, git, run, wait_converged, wait_until};
+use harness::tree::assert_same;
+use harness::{SOON, TestCluster, git, wait_converged, wait_until};
 
 /// Returns the inode number, link count and content.
 fn inspect_file(at: &Path) -> Option<(u64, u64, String)> {
@@ -72,39 +71,33 @@ fn hard_links_share_an_inode_on_all_nodes() {
     git::fsck(&repo);
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn tools_that_use_hard_links_work() {
     let lab = TestCluster::new();
     let a = lab.first("n1");
-    let sh = |script: &str| {
-        let mut c = Command::new("sh");
-        c.args(["-euc", script]).current_dir(a.dir());
-        c.env("GIT_CONFIG_GLOBAL", "/dev/null");
-        run(&mut c)
-    };
+    let sh = |script: &str| harness::shell::sh(a.dir(), script);
     // Git writes an object under a temporary name, links it, and removes the first name.
-    sh("git init -q one && cd one && git config user.name n && git config user.email e");
-    sh("cd one && for n in $(seq 60); do echo $n > $n; done && git add . && git commit -qm all");
-    sh(
-        "cd one && git fsck --strict --full && git status --porcelain > ../status && ! [ -s ../status ]",
-    );
+    sh("git init -q one; cd one; git config user.name n; git config user.email e");
+    sh("cd one; for n in $(seq 60); do echo $n > $n; done; git add .; git commit -qm all");
+    sh("cd one; git fsck --strict --full; git status --porcelain > ../status; [ ! -s ../status ]");
     // A local clone hard-links the objects.
-    sh("git clone -q --local one two && cd two && git fsck --strict --full");
-    let object = sh("cd two && find .git/objects -type f -path '*/??/*' | head -n 1");
+    sh("git clone -q --local one two; cd two; git fsck --strict --full");
+    let object = sh("cd two; find .git/objects -type f -path '*/??/*' -print -quit");
     let object = a.at("two").join(object.trim());
     assert_eq!(link_count(&object), 2, "{object:?}");
     // A hard-linked copy outlives the original tree.
-    sh("cp -al one three && rm -rf one && cd three && git fsck --strict --full && cat 1 60");
+    sh("cp -al one three; rm -rf one; cd three; git fsck --strict --full; cat 1 60");
     assert_eq!(link_count(&a.at("three/1")), 1);
     // rsync preserves hard links and then finds no difference.
-    sh("mkdir src && cd src && echo x > a && ln a b && mkdir d && ln a d/c && ln -s a l");
+    sh("mkdir src; cd src; echo x > a; ln a b; mkdir d; ln a d/c; ln -s a l");
     sh("rsync -aH src/ dst/");
     let inode = |p: &str| inspect_file(&a.at(p)).map(|f| (f.0, f.1));
     assert_eq!(inode("dst/a"), inode("dst/d/c"));
     assert_eq!(inode("dst/a").map(|f| f.1), Some(3));
     assert_eq!(sh("rsync -naciH --delete src/ dst/"), "");
-    sh("tar -cf t.tar src && mkdir out && tar -xf t.tar -C out");
+    sh("tar -cf t.tar src; mkdir out; tar -xf t.tar -C out");
     assert_eq!(inode("out/src/b").map(|f| f.1), Some(3));
     a.wait_committed();
     let repo = a.repo("cell");

@@ -13,14 +13,12 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use harness::cleanup::StopOnDrop;
+use harness::shell::sh;
+use harness::{RunningNode, SOON, TestCluster, git, rounds, run, wait_converged, wait_until};
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, RawDir, StatxFlags};
 use rustix::io::Errno;
-
-use crate::harness::cleanup::StopOnDrop;
-use crate::harness::{
-    RunningNode, SOON, TestCluster, git, rounds, run, wait_converged, wait_until,
-};
 
 /// Lists a directory with a small buffer. Returns the cookies of every occurrence of a name.
 fn list_with_cookies(dir: &File) -> BTreeMap<Vec<u8>, Vec<u64>> {
@@ -110,6 +108,7 @@ fn stable_entries_are_listed_once_during_changes() {
 }
 
 /// Half of the entries are replaced in the middle of a listing.
+#[slow]
 #[needs::fuse]
 #[test]
 fn stable_entries_are_listed_once_after_bulk_change() {
@@ -335,7 +334,7 @@ fn find_newer_sees_local_and_remote_changes() {
     wait_converged(&[a, b], "cell", SOON);
     for n in [a, b] {
         let line = "find d -type f -newer mark | sort | tr '\\n' ' '";
-        let found = run(Command::new("sh").args(["-c", line]).current_dir(n.dir()));
+        let found = sh(n.dir(), line);
         assert_eq!(found.trim(), "d/changed d/there", "{}", n.name());
         let m = n.at("d/changed").metadata().expect("there");
         assert!(m.ctime() >= m.mtime(), "{}", n.name());

@@ -7,21 +7,19 @@ use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
 use std::os::unix::fs::{FileExt, MetadataExt, chown};
 use std::path::Path;
-use std::process::Command;
 
-use crate::harness::git::{self, git};
-use crate::harness::{self, RunningNode, SOON, TestCluster, wait_converged, wait_until};
+use harness::git::{self, git};
+use harness::shell::sh;
+use harness::{RunningNode, SOON, TestCluster, wait_converged, wait_until};
+
 use crate::ordinary_user::{FuseDeviceGuard, USER, UnprivilegedUser};
 
-fn shell(dir: &Path, script: &str) -> String {
-    harness::run(Command::new("bash").args(["-euc", script]).current_dir(dir))
-}
-
-/// Returns every path of a directory tree, sorted and separated by spaces.
+/// Returns every path of a directory tree, sorted and separated by spaces. If the tree changes
+/// meanwhile, the word `failed` may be among them.
 fn paths(dir: &Path) -> String {
-    shell(
+    sh(
         dir,
-        "find . -mindepth 1 -printf '%P\\n' | LC_ALL=C sort | xargs",
+        "(find . -mindepth 1 -printf '%P\\n' || echo failed) | LC_ALL=C sort | xargs",
     )
     .trim()
     .to_owned()
@@ -49,12 +47,13 @@ fn wait_for_warning(node: &RunningNode, text: &str) -> String {
     find().expect("it is still there")
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn ignored_paths_stay_on_their_node_and_survive_a_kill() {
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
-    shell(
+    sh(
         nodes[0].dir(),
         "printf 'node_modules/\\n*.o\\n' >.cellfsignore; echo '*.log' >.gitignore
          mkdir -p app/node_modules/x sub; echo secret >app/node_modules/x/index.js
@@ -76,11 +75,11 @@ fn ignored_paths_stay_on_their_node_and_survive_a_kill() {
         &a.repo("cell"),
         &["cat-file", "--batch-all-objects", "--batch-check"],
     );
-    let secret = shell(a.dir(), "echo secret | git hash-object --stdin");
+    let secret = sh(a.dir(), "echo secret | git hash-object --stdin");
     assert!(!objects.contains(secret.trim()));
 
     // The rules reach other nodes, and a local entry follows its directory.
-    shell(
+    sh(
         b.dir(),
         "mkdir app/node_modules; touch app/node_modules/of-b; mv app web",
     );
@@ -111,7 +110,7 @@ fn only_a_save_moves_an_entry_to_the_other_side() {
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let [a, b] = [&nodes[0], &nodes[1]];
-    shell(
+    sh(
         a.dir(),
         "mkdir out; echo 1 >out/old; echo 1 >out/saved; echo 1 >plain
          printf 'out\\ncache\\ntarget\\n*.tmp\\n' >.cellfsignore
@@ -127,7 +126,7 @@ fn only_a_save_moves_an_entry_to_the_other_side() {
         assert_eq!(kinds, [ErrorKind::CrossesDevices; 2], "{from} {to}");
     }
     // `mv` copies across the border. cargo makes `target` by renaming a temporary directory.
-    shell(
+    sh(
         a.dir(),
         "mv cache/file file; mv plain cache/; ln cache/plain y.tmp; mv x.tmp cache/x
          sed -i s/1/2/ out/saved
@@ -169,20 +168,21 @@ f = open("mapped", "w+b"); f.truncate(8192)
 m = mmap.mmap(f.fileno(), 0); m[5000:5002] = b"hi"; m.close(); f.close()
 print(open("mapped", "rb").read()[5000:5002], os.stat("big").st_mtime)'
 touch setid; chmod 6777 setid; chmod 777 .
-setpriv --reuid 1000 --regid 1000 --clear-groups sh -c 'echo x >>setid; mkdir own; touch own/f; cat big 2>&1 || true'
+setpriv --reuid 1000 --regid 1000 --clear-groups sh -ec 'echo x >>setid; mkdir own; touch own/f; cat big 2>&1 || true'
 find . -mindepth 1 -printf '%P %y %m %U:%G %l' \( -type d -o -printf ' %n %s' \) -printf '\n' | LC_ALL=C sort
 "#;
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn local_directory_behaves_like_the_disk() {
     let lab = TestCluster::new();
-    let expected = shell(&lab.dir("plain"), WORKLOAD);
+    let expected = sh(&lab.dir("plain"), WORKLOAD);
     let node = lab.first("a");
     commit_rule(&node);
     let view = node.cell().view;
-    assert_eq!(shell(&node.at("local"), WORKLOAD), expected);
-    shell(node.dir(), "rm -r local");
+    assert_eq!(sh(&node.at("local"), WORKLOAD), expected);
+    sh(node.dir(), "rm -r local");
     assert_eq!(node.cell().view, view);
     let stored = node.state().join("volumes/cell/local");
     wait_for_paths(&stored, "unlinked");
@@ -216,6 +216,7 @@ fn commit_rule(node: &RunningNode) {
 }
 
 #[needs::fuse]
+#[needs::linux(6, 9)]
 #[test]
 fn open_local_files_survive_a_restart_and_a_second_folder_sees_changes() {
     let lab = TestCluster::new();
@@ -256,7 +257,7 @@ fn open_local_files_survive_a_restart_and_a_second_folder_sees_changes() {
 fn suggestions_name_large_generated_directories() {
     let lab = TestCluster::new();
     let node = lab.first("a");
-    shell(
+    sh(
         node.dir(),
         "mkdir -p web/node_modules/x/node_modules env src/__pycache__ photos
          touch env/pyvenv.cfg src/__pycache__/small

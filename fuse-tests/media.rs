@@ -3,20 +3,14 @@
 use std::fs::{self, File};
 use std::io::Read;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
-use std::process::Command;
 
+use harness::copies::{copy_on_node, wait_for_copy, where_file};
+use harness::shell::sh;
+use harness::{RunningNode, SOON, TestCluster, wait_converged, wait_until};
 use serde_json::Value;
 use testkit::noise;
 
-use crate::harness::copies::{copy_on_node, wait_for_copy, where_file};
-use crate::harness::{RunningNode, SOON, TestCluster, run, wait_converged, wait_until};
-
 const PHOTO_BYTES: usize = 2 << 20;
-
-fn sh(dir: &Path, script: &str) -> String {
-    run(Command::new("sh").args(["-ec", script]).current_dir(dir))
-}
 
 /// Runs a conversion that is to fail, and returns its messages.
 fn fail_to_convert(node: &RunningNode) -> String {
@@ -31,9 +25,10 @@ fn convert(node: &RunningNode, flags: &[&str]) -> Value {
 }
 
 fn measure_chunks(node: &RunningNode) -> usize {
+    // The directory may not exist yet, and files may vanish while `du` counts.
     let kib = sh(
         node.state(),
-        "du -sk volumes/cell/chunks 2>/dev/null | cut -f1",
+        "du -sk volumes/cell/chunks 2>/dev/null | cut -f1 || true",
     );
     kib.trim().parse::<usize>().unwrap_or(0) << 10
 }
@@ -56,7 +51,10 @@ fn a_node_with_pins_fetches_headers_and_albums_but_no_library() {
     let laptop = laptop.join(&server.invite(1)).start();
     server.cli(&["sync", "--level", "all"]);
     let library_bytes = names.len() * PHOTO_BYTES;
-    let git_kib = sh(laptop.state(), "du -sk volumes/cell/git/objects | cut -f1");
+    let git_kib = sh(
+        laptop.state(),
+        "du -sk volumes/cell/git/objects | cut -f1 || true",
+    );
     assert!(git_kib.trim().parse::<usize>().unwrap() << 10 < library_bytes / 100);
     for name in &names {
         read_header(&laptop, name);
@@ -148,7 +146,7 @@ fn a_purge_treats_both_forms_of_a_converted_file_as_one_content() {
         let objects = "git --git-dir volumes/cell/git cat-file --batch --batch-all-objects";
         sh(
             node.state(),
-            &format!("{objects} | grep -ac ^{marker} || true"),
+            &format!("{objects} | (grep -ac ^{marker} || true)"),
         )
         .trim()
             != "0"
@@ -335,7 +333,7 @@ fn a_copied_pointer_becomes_a_photo_on_a_node_that_lacks_its_content() {
     commit_in_clone(
         &lab,
         &laptop,
-        "git show HEAD:album/0.jpg > copy.jpg && git add copy.jpg",
+        "git show HEAD:album/0.jpg > copy.jpg; git add copy.jpg",
     );
     sh(&lab.path("clone"), "git push -q");
     laptop.cli(&["sync", "--level", "all"]);
@@ -346,7 +344,7 @@ fn a_copied_pointer_becomes_a_photo_on_a_node_that_lacks_its_content() {
 fn commit_in_clone(lab: &TestCluster, node: &RunningNode, change: &str) {
     let url = node.cli(&["volume", "url", "--write"]);
     let script = format!(
-        "GIT_LFS_SKIP_SMUDGE=1 git clone -q {} clone && cd clone && {change}
+        "GIT_LFS_SKIP_SMUDGE=1 git clone -q {} clone; cd clone; {change}
         git -c user.name=Tester -c user.email=tester@example.com commit -qam change",
         url.trim()
     );
@@ -369,7 +367,7 @@ fn work_that_did_not_know_of_a_conversion_wins_over_it() {
     second.write("twice.jpg", photo(9));
     second.cli(&["sync", "--level", "1"]);
 
-    commit_in_clone(&lab, &first, "git rm -q 2.jpg && echo rated >> 3.jpg");
+    commit_in_clone(&lab, &first, "git rm -q 2.jpg; echo rated >> 3.jpg");
     assert_eq!(convert(&first, &["--media", "--force"])["converted"], 4);
     first.write("twice.jpg", photo(9));
     sh(&lab.path("clone"), "git push -q");
@@ -406,7 +404,10 @@ fn a_purge_of_a_large_file_takes_the_same_bytes_from_a_small_one() {
     assert!(report.contains("old.jpg"), "{report}");
     sh(
         node.state(),
-        &format!("! git -C volumes/cell/git cat-file -e {blob}"),
+        &format!(
+            "git -C volumes/cell/git cat-file --batch-check <<<{} | grep missing",
+            blob.trim()
+        ),
     );
 }
 

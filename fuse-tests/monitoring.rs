@@ -3,13 +3,14 @@
 use std::fs::{self, File};
 use std::process::Command;
 
+use harness::copies::wait_for_same;
+use harness::observers::{BackgroundProcess, fetch_route, wait_for_health};
+use harness::{SOON, TestCluster, run, tool, wait_converged, wait_until};
 use testkit::fresh_noise;
 
-use crate::harness::copies::wait_for_same;
-use crate::harness::observers::{BackgroundProcess, fetch_route, wait_for_health};
-use crate::harness::{SOON, TestCluster, run, tool, wait_converged, wait_until};
-
+#[slow]
 #[needs::fuse]
+#[needs::programs("promtool")]
 #[test]
 fn health_and_metrics_follow_disks_members_and_copies() {
     let lab = TestCluster::new();

@@ -6,11 +6,10 @@ use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt, sy
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
+use harness::tree::{assert_same, manifest};
+use harness::{RunningNode, TestCluster, git, rounds};
 use rustix::fs::{AtFlags, CWD, RenameFlags, Timespec, Timestamps};
 use testkit::SeededRng;
-
-use crate::harness::tree::{assert_same, manifest};
-use crate::harness::{self, RunningNode, TestCluster, git, rounds};
 
 /// Files above this size are git-lfs pointers in git.
 const LARGE_ABOVE: u64 = 4 << 20;
@@ -499,6 +498,7 @@ fn times() {
     });
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn many_entries() {
@@ -583,6 +583,7 @@ m[0:4] = b'last'; m.flush(); m.close()
 }
 
 /// Stores to a private mapping never reach the file, with or without passthrough.
+#[slow]
 #[needs::fuse]
 #[test]
 fn a_private_mapping_changes_no_file() {
@@ -664,12 +665,10 @@ fn hard_link_works_or_reports_unsupported() {
 fn ordinary_programs() {
     with_node(|n| {
         let script = r#"
-set -e
-cd "$1"
-mkdir src && printf 'one\ntwo\n' > src/a.txt && cp src/a.txt src/b.txt
+mkdir src; printf 'one\ntwo\n' > src/a.txt; cp src/a.txt src/b.txt
 sed -i s/two/2/ src/b.txt
 grep -rq 2 src
-tar cf t.tar src && mkdir out && tar xf t.tar -C out
+tar cf t.tar src; mkdir out; tar xf t.tar -C out
 diff -r src out/src
 rm -r src
 mv out kept
@@ -679,11 +678,7 @@ touch -d '2001-02-03 04:05:06.789 UTC' list
 dd if=/dev/zero of=zeros bs=4096 count=64 conv=fsync 2>/dev/null
 python3 -c 'import sqlite3; c=sqlite3.connect("db"); c.execute("create table t(x)"); c.executemany("insert into t values(?)", [(i,) for i in range(1000)]); c.commit(); assert c.execute("select count(*) from t").fetchone()[0]==1000; c.close()'
 "#;
-        harness::run(
-            std::process::Command::new("sh")
-                .args(["-c", script, "sh"])
-                .arg(n.dir()),
-        );
+        harness::shell::sh(n.dir(), script);
         assert_eq!(n.read("kept/src/b.txt"), "one\n2\n");
     });
 }

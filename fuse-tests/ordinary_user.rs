@@ -9,7 +9,8 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
-use crate::harness::{self, TestCluster, free_port};
+use harness::shell::shell_words;
+use harness::{TestCluster, free_port};
 
 /// The uid of `nobody`, a user that exists everywhere and owns no files.
 pub(crate) const USER: u32 = 65534;
@@ -86,7 +87,8 @@ impl UnprivilegedUser {
 
     /// Runs a shell script, asserts success and returns stdout.
     pub(crate) fn sh(&self, script: &str) -> String {
-        let out = self.run("sh", &["-ec", script]);
+        let [bash, arguments @ ..] = shell_words(script);
+        let out = self.run(bash, &arguments);
         assert!(out.status.success(), "{script}: {out:?}");
         String::from_utf8(out.stdout).expect("UTF-8")
     }
@@ -103,6 +105,49 @@ fn mounts(dir: &Path) -> Vec<String> {
     let at = format!(" {} ", dir.display());
     let mine = table.lines().filter(|l| l.contains(&at));
     mine.map(str::to_owned).collect()
+}
+
+#[needs::fuse]
+#[test]
+fn a_failed_mount_tells_a_missing_fusermount_from_a_denial() {
+    let _device = FuseDeviceGuard::open_to_all();
+    let lab = TestCluster::new();
+    let user = UnprivilegedUser::new(&lab);
+    let dir = lab.mount_point("mnt");
+    chown(&dir, Some(USER), Some(USER)).expect("we may");
+    let programs = lab.dir("programs");
+    let fake = programs.join("fusermount3");
+    let mount = || {
+        let listen = format!("127.0.0.1:{}", free_port());
+        let words: [&str; 7] = [
+            &format!("PATH={}", programs.display()),
+            // Without this variable, fuser would find the real program in /bin.
+            &format!("FUSERMOUNT_PATH={}", fake.display()),
+            user.program.to_str().expect("UTF-8"),
+            "mount",
+            dir.to_str().expect("UTF-8"),
+            "--listen",
+            &listen,
+        ];
+        let refused = user.run("env", &words);
+        assert_eq!(refused.status.code(), Some(1), "{refused:?}");
+        String::from_utf8(refused.stderr).expect("UTF-8")
+    };
+
+    let said = mount();
+    assert!(said.contains("fusermount3 is missing"), "{said}");
+    assert!(said.contains("install fuse3"), "{said}");
+
+    let denial = "fusermount3: mount failed: Permission denied";
+    fs::write(&fake, format!("#!/bin/sh\necho '{denial}' >&2\nexit 1\n")).expect("written");
+    let said = mount();
+    assert!(said.contains("fusermount3 cannot be started"), "{said}");
+
+    fs::set_permissions(&fake, Permissions::from_mode(0o755)).expect("we may");
+    let said = mount();
+    assert!(said.contains(denial), "{said}");
+    assert!(said.contains("/etc/apparmor.d/local/fusermount3"), "{said}");
+    assert!(!said.contains("install fuse3"), "{said}");
 }
 
 #[needs::fuse]
@@ -168,17 +213,6 @@ fn mounts_writes_reads_and_unmounts() {
     let second = other.display().to_string();
     user.cellfs(&["mount", &second]);
     assert_eq!(user.sh(&format!("cat {second}/a/l")), "hello\nmore\n");
-    // A restart preserves the mounts, open files and working directories.
-    let script = format!("cd {second}/a; exec 3< l; read -r first <&3; {{}}; cat <&3; cat l");
-    let restart = format!("{} restart", user.program.display());
-    assert_eq!(
-        user.sh(&script.replace("{}", &restart)),
-        concat!(
-            "cellfs ",
-            env!("CARGO_PKG_VERSION"),
-            " serves 2 folders\nmore\nhello\nmore\n"
-        )
-    );
     user.cellfs(&["umount", &second]);
     assert!(mounts(&other).is_empty());
 
@@ -209,4 +243,32 @@ fn mounts_writes_reads_and_unmounts() {
             .arg("65534"),
     );
     assert_eq!(said, "", "all of its state is the user's");
+}
+
+#[needs::fuse]
+#[needs::linux(6, 9)]
+#[test]
+fn a_restart_keeps_mounts_open_files_and_working_directories() {
+    let _device = FuseDeviceGuard::open_to_all();
+    let lab = TestCluster::new();
+    let user = UnprivilegedUser::new(&lab);
+    let [first, second] = ["first", "second"].map(|name| lab.mount_point(name));
+    for dir in [&first, &second] {
+        chown(dir, Some(USER), Some(USER)).expect("we may");
+    }
+    let second = second.display().to_string();
+    user.mount(&first);
+    lab.adopt(&user.state);
+    user.cellfs(&["mount", &second]);
+
+    let script = format!(
+        "mkdir {second}/a; cd {second}/a; printf 'hello\\nmore\\n' > f; ln -s f l
+         exec 3< l; read -r first <&3; {} restart; cat <&3; cat l",
+        user.program.display()
+    );
+    let version = env!("CARGO_PKG_VERSION");
+    let expected = format!("cellfs {version} serves 2 folders\nmore\nhello\nmore\n");
+    assert_eq!(user.sh(&script), expected);
+    user.cellfs(&["umount", "--all"]);
+    assert!(mounts(&first).is_empty());
 }

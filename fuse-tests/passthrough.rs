@@ -15,8 +15,8 @@ use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
 use cellfs_services::health::reports::NodeStatus;
+use harness::{RunningNode, SOON, TestCluster, git, tool, wait_converged, wait_until};
 
-use crate::harness::{self, RunningNode, SOON, TestCluster, git, tool, wait_converged, wait_until};
 use crate::ordinary_user::{FuseDeviceGuard, USER, UnprivilegedUser};
 
 const LINE: usize = 50;
@@ -160,7 +160,9 @@ fn count_requests(pid: u32, write: &Path, read: &Path, as_user: bool) -> (u64, u
     (writes, requests(pid) - before)
 }
 
+#[slow]
 #[needs::fuse]
+#[needs::linux(6, 9)]
 #[test]
 fn only_large_files_use_passthrough() {
     let lab = TestCluster::new();
@@ -181,6 +183,7 @@ fn only_large_files_use_passthrough() {
     node.stop();
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn unprivileged_mount_works_without_passthrough() {
@@ -195,7 +198,7 @@ fn unprivileged_mount_works_without_passthrough() {
     p.run(&format!("user {USER}"));
     let folder = dir.display();
     user.sh(&format!(
-        "cd {folder}; yes no zeros in here | head -c 2000000 > f; cp f g"
+        "cd {folder}; head -c 2000000 < <(yes no zeros in here) > f; cp f g"
     ));
     let clean = || {
         let output = user.cellfs(&["status", "--json"]);
@@ -232,6 +235,7 @@ fn unprivileged_mount_works_without_passthrough() {
 }
 
 #[needs::fuse]
+#[needs::linux(6, 9)]
 #[test]
 fn two_mounts_share_a_backing_file() {
     let lab = TestCluster::new();
@@ -315,6 +319,7 @@ fn deleted_open_bytes(top: &Path) -> u64 {
     used.saturating_sub(named.expect("a number"))
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn repeated_opens_leak_no_descriptors_or_backing_files() {

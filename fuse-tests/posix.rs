@@ -7,7 +7,7 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use crate::harness::{self, SOON, TestCluster, git, tool, wait_converged};
+use harness::{SOON, TestCluster, git, run, tool, wait_converged};
 
 const CONFIG: &str = r#"
 [features]
@@ -19,7 +19,6 @@ utimensat = {}
 naptime = 0.01
 allow_remount = false
 [dummy_auth]
-entries = [["nobody", "nogroup"], ["daemon", "daemon"]]
 "#;
 
 /// Expected failures, as (case, reason).
@@ -29,6 +28,7 @@ const EXPECTED_FAILURES: [(&str, &str); 0] = [];
 const CASES_MIN: usize = 375;
 
 #[needs::fuse]
+#[needs::programs("pjdfstest")]
 #[test]
 fn pjdfstest_finds_nothing_while_another_node_writes() {
     let program = tool("pjdfstest");
@@ -37,7 +37,12 @@ fn pjdfstest_finds_nothing_while_another_node_writes() {
     let a = &nodes[0];
     let b = &nodes[1];
     let config = lab.path("pjdfstest.toml");
-    fs::write(&config, CONFIG).expect("written");
+    // The groups of these users have other names on each distribution.
+    let entries = ["nobody", "daemon"].map(|user| {
+        let group = run(Command::new("id").args(["-gn", user]));
+        [user.to_owned(), group.trim().to_owned()]
+    });
+    fs::write(&config, format!("{CONFIG}entries = {entries:?}\n")).expect("written");
     fs::create_dir(a.at("tests")).expect("made");
     fs::create_dir(a.at("elsewhere")).expect("made");
     fs::set_permissions(a.at("tests"), Permissions::from_mode(0o777)).expect("set");

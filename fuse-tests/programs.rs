@@ -8,13 +8,10 @@ use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use harness::cleanup::StopOnDrop;
+use harness::observers::count_steps;
+use harness::{RunningNode, SOON, TestCluster, git, rounds, run, tool, wait_converged, wait_until};
 use testkit::{fresh_noise, read_seed};
-
-use crate::harness::cleanup::StopOnDrop;
-use crate::harness::observers::count_steps;
-use crate::harness::{
-    self, RunningNode, SOON, TestCluster, git, rounds, run, tool, wait_converged, wait_until,
-};
 
 /// Returns whether `text` is empty or a complete background write: the same number twice.
 fn is_whole(text: &str) -> bool {
@@ -181,9 +178,10 @@ impl FsxRun {
 }
 
 #[needs::fuse]
+#[needs::programs("fsx")]
 #[test]
 fn fsx_finds_nothing() {
-    let steps = rounds("CELLFS_TEST_FSX", 1_000);
+    let steps = testkit::sized("CELLFS_TEST_FSX", 400, 1_000);
     let lab = long_running_cluster();
     let nodes = lab.cell(2);
     let a = &nodes[0];
@@ -219,7 +217,9 @@ fn sync_while_receiving(sender: &RunningNode, receiver: &RunningNode) {
 }
 
 /// In block mode, `fsx` takes an existing file and keeps its length, so its writes begin in the container.
+#[slow]
 #[needs::fuse]
+#[needs::programs("fsx")]
 #[test]
 fn fsx_overwrites_a_huge_file_and_spares_its_old_version() {
     const OPERATIONS: &str = "blockmode = true\n[weights]\ntruncate = 0\nfsync = 1\n";
@@ -258,6 +258,7 @@ impl Drop for KillOnDrop {
     }
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn sqlite_loses_no_transaction() {
@@ -384,7 +385,7 @@ fn git_works_in_a_folder() {
     let origin = git::init(lab.path("origin"));
     let fill = |directory: &str| {
         fs::create_dir_all(origin.join(directory)).expect("made");
-        for n in 0..rounds("CELLFS_TEST_GIT_FILES", 15) {
+        for n in 0..testkit::sized("CELLFS_TEST_GIT_FILES", 6, 15) {
             let path = format!("{directory}/file{n}");
             // The first file of each directory is large enough for the overlay.
             let text = format!("a line of {path}\n").repeat(if n == 0 { 8_000 } else { 10 * n });
@@ -429,6 +430,7 @@ fn git_works_in_a_folder() {
 }
 
 #[needs::fuse]
+#[needs::programs("cargo", "make")]
 #[test]
 fn programs_are_built_in_a_folder() {
     let lab = TestCluster::new();
@@ -501,6 +503,7 @@ const STRESSORS: &str = "chmod chown copy-file dentry dir dup fallocate fcntl fi
     utime xattr";
 
 #[needs::fuse]
+#[needs::programs("stress-ng")]
 #[test]
 fn stress_ng_finds_nothing() {
     let program = tool("stress-ng");
@@ -598,6 +601,7 @@ fn lines(many: usize) -> Vec<u8> {
 
 /// Maps a file, closes the descriptor and stores to the mapping. Then applies the events in
 /// different orders.
+#[slow]
 #[needs::fuse]
 #[test]
 fn a_mapped_file_keeps_synced_stores() {

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use cellfs_control::client::ControlClient;
 use cellfs_services::lifecycle::RestartCommand;
-
-use crate::harness::{
+use harness::{
     RunningNode, SOON, TestCluster, cellfs, git, program, rounds, run, tool, wait_converged,
     wait_until,
 };
+
 use crate::programs::FsxRun;
 
 /// Starts a process that works in the mount with several kinds of files open.
@@ -67,6 +67,7 @@ fn check(a: &RunningNode, b: &RunningNode, times: usize) {
 }
 
 #[needs::fuse]
+#[needs::linux(6, 9)]
 #[test]
 fn open_files_survive_restart() {
     let lab = TestCluster::with_timeout(Duration::from_secs(600));
@@ -101,7 +102,10 @@ fn open_files_survive_restart() {
     git::fsck(&repo);
 }
 
+#[slow]
 #[needs::fuse]
+#[needs::programs("fsx")]
+#[needs::linux(6, 9)]
 #[test]
 fn fsx_notices_no_restart() {
     let lab = TestCluster::with_timeout(Duration::from_secs(1200));
@@ -122,7 +126,9 @@ fn fsx_notices_no_restart() {
     nodes.into_iter().for_each(|n| drop(n.stop()));
 }
 
+#[slow]
 #[needs::fuse]
+#[needs::linux(6, 9)]
 #[test]
 fn a_kill_after_a_restart_loses_nothing() {
     let lab = TestCluster::new();
@@ -179,7 +185,9 @@ fn answer_for_a_slow_client(node: &RunningNode, request: &serde_json::Value) -> 
     answer.and_then(Result::ok)
 }
 
+#[slow]
 #[needs::fuse]
+#[needs::linux(6, 9)]
 #[test]
 fn a_node_answers_before_it_restarts_stops_or_leaves() {
     for request in [
@@ -199,6 +207,7 @@ fn a_node_answers_before_it_restarts_stops_or_leaves() {
 }
 
 #[needs::fuse]
+#[needs::linux(6, 9)]
 #[test]
 fn concurrent_restarts_keep_the_folder() {
     let lab = TestCluster::new();
@@ -245,6 +254,7 @@ fn restart_rejects_an_unusable_binary() {
 }
 
 #[needs::fuse]
+#[needs::linux(6, 9)]
 #[test]
 fn an_older_release_cannot_take_over_limits_or_a_second_disk() {
     let lab = TestCluster::new();
@@ -281,6 +291,7 @@ fn an_older_release_cannot_take_over_limits_or_a_second_disk() {
 }
 
 #[needs::fuse]
+#[needs::linux(6, 9)]
 #[test]
 fn a_restart_is_refused_for_settings_that_it_cannot_apply() {
     let lab = TestCluster::new();

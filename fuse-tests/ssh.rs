@@ -11,7 +11,8 @@ mod volume_limits;
 use std::path::PathBuf;
 use std::process::Command;
 
-use crate::harness::{RunningNode, TestCluster, TestNodeBuilder, program, run};
+use harness::shell::shell_words;
+use harness::{RunningNode, TestCluster, TestNodeBuilder, program, run};
 
 /// Shell functions for the scripts. `fails TEXT COMMAND…` expects a failure that mentions the text, and
 /// `batch` sends its arguments to sftp.
@@ -19,6 +20,7 @@ const PRELUDE: &str = r#"
 fails() { local said; if said=$("${@:2}" 2>&1); then echo "succeeded: $said"; exit 1; fi; grep -qiF -- "$1" <<<"$said" || { echo "$said"; exit 1; }; }
 batch() { printf '%s\n' "$@" | sftp -F ~/config -q -b - node; }
 soon() { timeout 90 bash -c 'until "$@"; do sleep 0.05; done' soon "$@"; }
+set -x
 "#;
 
 /// A command for `--before-accept`.
@@ -79,16 +81,8 @@ impl SshClient {
             std::fs::write(self.home.join(name), text).expect("written");
         }
         let mut bash = Command::new("timeout");
-        bash.args([
-            "-k",
-            "10",
-            "400",
-            "bash",
-            "-euxo",
-            "pipefail",
-            "-c",
-            &format!("{PRELUDE}{script}"),
-        ]);
+        let script = format!("{PRELUDE}{script}");
+        bash.args(["-k", "10", "400"]).args(shell_words(&script));
         bash.current_dir(&self.home)
             .env("HOME", &self.home)
             .env_remove("GIT_CONFIG_GLOBAL");
@@ -104,7 +98,9 @@ fn with_server(node: TestNodeBuilder) -> TestNodeBuilder {
     node.args(["--ssh-listen", "127.0.0.1:0"])
 }
 
+#[slow]
 #[needs::fuse]
+#[needs::programs("ssh")]
 #[test]
 fn a_key_has_the_rights_and_the_revocation_of_its_token_on_all_nodes() {
     let lab = TestCluster::new();
@@ -136,12 +132,12 @@ fn a_key_has_the_rights_and_the_revocation_of_its_token_on_all_nodes() {
     );
     reader.run(
         &second,
-        "git clone -q node:cell && cd cell && git commit -q --allow-empty -m x
+        "git clone -q node:cell; cd cell; git commit -q --allow-empty -m x
          fails 'may read but not push' git push
          fails 'another volume' git ls-remote node:other
          fails 'Permission denied' batch 'put a/private cell/new'
          fails 'Permission denied' batch 'rm cell/a/private'
-         batch 'get cell/a/private copy' && cmp copy a/private",
+         batch 'get cell/a/private copy'; cmp copy a/private",
     );
     writer.run(
         &second,
@@ -152,7 +148,7 @@ fn a_key_has_the_rights_and_the_revocation_of_its_token_on_all_nodes() {
              'rename cell/a/b/new cell/a/x' 'ln -s /etc cell/a/b/etc' 'chmod 777 cell/a' 'mkdir other'; do
              fails '' batch \"$line\"
          done
-         [ ! -e private ] && [ ! -e link ]",
+         [ ! -e private ]; [ ! -e link ]",
     );
     first.wait_for("a/b/new", "shared");
     assert!(first.cli(&["log", "a/b/new"]).contains("writer"));
@@ -163,7 +159,7 @@ fn a_key_has_the_rights_and_the_revocation_of_its_token_on_all_nodes() {
         first.state().display()
     );
     let script = format!(
-        "fails '' batch 'get cell/a/b/new early' '{revoke}' 'get cell/a/b/new late'; [ -e early ] && [ ! -e late ]"
+        "fails '' batch 'get cell/a/b/new early' '{revoke}' 'get cell/a/b/new late'; [ -e early ]; [ ! -e late ]"
     );
     writer.run(&second, &script);
     first.cli(&["token", "create", "writer", "--rights", "write"]);
@@ -173,6 +169,7 @@ fn a_key_has_the_rights_and_the_revocation_of_its_token_on_all_nodes() {
     );
 }
 
+#[needs::programs("ssh")]
 #[test]
 fn the_host_key_survives_a_restart_and_a_first_key_can_be_removed() {
     let lab = TestCluster::new();
@@ -196,6 +193,7 @@ fn the_host_key_survives_a_restart_and_a_first_key_can_be_removed() {
     );
 }
 
+#[needs::programs("ssh")]
 #[test]
 fn scp_shows_why_a_write_is_refused() {
     let lab = TestCluster::new();
@@ -204,6 +202,6 @@ fn scp_shows_why_a_write_is_refused() {
     let node = node.args(["--before-accept", REFUSE_PROGRAMS]).start();
     client.run(
         &node,
-        "scp -F config key.pub node:cell/a.txt && fails 'no programs here' scp -F config key.pub node:cell/a.exe",
+        "scp -F config key.pub node:cell/a.txt; fails 'no programs here' scp -F config key.pub node:cell/a.exe",
     );
 }

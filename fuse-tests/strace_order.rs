@@ -8,10 +8,9 @@ use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use harness::trace::{self, SyscallTrace, TracedCall};
+use harness::{TestCluster, git};
 use sha2::Digest;
-
-use crate::harness::trace::{self, SyscallTrace, TracedCall};
-use crate::harness::{TestCluster, git};
 
 /// The delay added to every fsync.
 const FSYNC_DELAY: Duration = Duration::from_millis(150);
@@ -173,6 +172,7 @@ fn no_ok_to_a_push_before_its_objects_are_durable() {
     assert!(t.calls[durable].time <= answered);
 }
 
+#[needs::programs("strace")]
 #[test]
 fn lfs_upload_is_durable_before_the_response() {
     let lab = TestCluster::new();
@@ -221,6 +221,8 @@ fn lfs_upload_is_durable_before_the_response() {
     assert!(durable < ok, "ok was said in call {ok}, before {durable}");
 }
 
+#[slow]
+#[needs::programs("strace")]
 #[test]
 fn added_file_is_durable_before_its_id_is_returned() {
     let lab = TestCluster::new();

@@ -6,8 +6,10 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use harness::shell::shell_command;
+use harness::{TestCluster, program, run};
+
 use crate::docs::reference::leaf_commands;
-use crate::harness::{TestCluster, program, run};
 
 /// `laptop COMMAND` runs cellfs there, and `soon TEST` waits until a test holds.
 const SHELL_FUNCTIONS: &str = r#"
@@ -60,6 +62,7 @@ fn mask(text: &str, home: &Path) -> String {
 }
 
 #[needs::fuse]
+#[needs::linux(6, 9)]
 #[test]
 fn commands_print_their_texts() {
     let lab = TestCluster::new();
@@ -70,10 +73,13 @@ fn commands_print_their_texts() {
     let session = std::fs::read_to_string(snapshot_path("commands.txt")).expect("the session");
     let mut actual = String::new();
     for line in session.lines().filter(|line| line.starts_with(['$', '%'])) {
-        let mut shell = Command::new("bash");
-        shell
-            .arg("-c")
-            .arg(format!("{SHELL_FUNCTIONS}{}", &line[1..]));
+        // The snapshot shows a failure in the pipe of a `$` line, whose `head` may also end a writer.
+        let options = if line.starts_with('$') {
+            "set +o pipefail"
+        } else {
+            ""
+        };
+        let mut shell = shell_command(&format!("{options}{SHELL_FUNCTIONS}{}", &line[1..]));
         shell.current_dir(if desktop.at(".cellfs").exists() {
             desktop.dir()
         } else {

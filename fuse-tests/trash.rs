@@ -4,11 +4,12 @@ use std::collections::BTreeSet;
 use std::fs::{self, File, Permissions};
 use std::io::Write;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
-use std::process::Command;
+
+use harness::shell::sh;
+use harness::tree::same_soon;
+use harness::{RunningNode, SOON, TestCluster, wait_converged, wait_until};
 
 use crate::conflicts::json;
-use crate::harness::tree::same_soon;
-use crate::harness::{self, RunningNode, SOON, TestCluster, wait_converged, wait_until};
 use crate::ordinary_user::{USER, UnprivilegedUser};
 
 /// Defines `trash PATH`, to be called at the top of a folder.
@@ -19,12 +20,13 @@ const TRASH: &str = r#"trash() {
     mv "$1" "$top/files/$name"
 }"#;
 
-fn shell(node: &RunningNode, script: &str) -> String {
-    let script = format!("{TRASH}\n{script}");
-    harness::run(
-        Command::new("bash")
-            .args(["-euc", &script])
-            .current_dir(node.dir()),
+fn run_in_folder(node: &RunningNode, script: &str) -> String {
+    sh(
+        node.dir(),
+        &format!(
+            "{TRASH}
+{script}"
+        ),
     )
 }
 
@@ -33,7 +35,7 @@ fn apart(nodes: &[RunningNode], scripts: [&str; 2]) {
     nodes[0].cli(&["sync"]);
     nodes[1].cli(&["node", "pause"]);
     for (node, script) in nodes.iter().zip(scripts) {
-        shell(node, script);
+        run_in_folder(node, script);
         node.cli(&["sync", "--level", "1"]);
     }
     nodes[1].cli(&["node", "resume"]);
@@ -50,26 +52,26 @@ fn assert_no_conflict(node: &RunningNode) {
 fn a_concurrent_edit_keeps_a_trashed_file() {
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
-    shell(
+    run_in_folder(
         &nodes[0],
         "mkdir -p dir/sub; for f in file quiet dir/sub/edited dir/untouched; do seq 3 >$f; done",
     );
     let edit = "echo 4 >>file; echo 4 >>dir/sub/edited; echo new >dir/added";
     apart(&nodes, ["trash file; trash quiet; trash dir", edit]);
-    let listing = "find . -type f ! -name '*.trashinfo' -printf '%P=%s\\n' | LC_ALL=C sort | xargs";
+    let listing = "(find . -type f ! -name '*.trashinfo' -printf '%P=%s\\n' || echo failed) | LC_ALL=C sort | xargs";
     let expected = ".Trash-0/files/dir/sub/edited=6 .Trash-0/files/dir/untouched=6 \
                     .Trash-0/files/file=6 .Trash-0/files/quiet=6 dir/added=4 dir/sub/edited=8 file=8";
     for node in &nodes {
         wait_until(
             SOON,
-            || shell(node, listing).trim() == expected,
-            || shell(node, listing),
+            || run_in_folder(node, listing).trim() == expected,
+            || run_in_folder(node, listing),
         );
         assert_no_conflict(node);
     }
 
     // The file comes back with its history, also on another node.
-    shell(&nodes[1], "mv .Trash-0/files/quiet quiet");
+    run_in_folder(&nodes[1], "mv .Trash-0/files/quiet quiet");
     nodes[0].wait_for("quiet", "1\n2\n3\n");
     let log = json(&nodes[0], &["log", "quiet", "--volume", "cell"]);
     let first = log["log"].as_array().unwrap().last().unwrap();
@@ -86,7 +88,7 @@ fn a_concurrent_edit_keeps_a_trashed_file() {
 fn items_of_one_name_keep_their_information_files() {
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
-    shell(
+    run_in_folder(
         &nodes[0],
         "mkdir -p a/dir b/dir; for f in {a,b}/{notes.txt,dir/file} both; do echo $f >$f; done",
     );
@@ -103,8 +105,8 @@ fn items_of_one_name_keep_their_information_files() {
     for node in &nodes {
         wait_until(
             SOON,
-            || shell(node, pairs).trim() == expected,
-            || shell(node, pairs),
+            || run_in_folder(node, pairs).trim() == expected,
+            || run_in_folder(node, pairs),
         );
         assert_no_conflict(node);
     }
@@ -115,7 +117,7 @@ fn items_of_one_name_keep_their_information_files() {
 fn a_tree_of_all_kinds_goes_to_the_trash_and_back() {
     let lab = TestCluster::new();
     let mut nodes = lab.cell(2);
-    shell(
+    run_in_folder(
         &nodes[0],
         "echo '/dir/out' >.cellfsignore; mkdir -p dir/empty dir/out; cd dir; echo local >out/file
          echo 1 >one; ln one two; ln one ../outside; ln -s one link; mkfifo pipe; chmod 640 one
@@ -132,29 +134,35 @@ fn a_tree_of_all_kinds_goes_to_the_trash_and_back() {
     open.write_all(b"before ").unwrap();
     let describe = "find . -mindepth 1 -printf '%P %y %m %U %G %l\\n' | LC_ALL=C sort
                     find . -type f ! -name open -printf '%P %n %T@ ' -exec cksum {} \\; | LC_ALL=C sort";
-    let before = shell(&node, &format!("cd dir; {describe}"));
+    let before = run_in_folder(&node, &format!("cd dir; {describe}"));
     let ino = fs::metadata(node.at("dir/large")).unwrap().ino();
 
-    shell(&node, "trash dir");
+    run_in_folder(&node, "trash dir");
     open.write_all(b"after").unwrap();
     let item = ".Trash-0/files/dir";
     assert_eq!(
         fs::metadata(node.at(item).join("large")).unwrap().ino(),
         ino
     );
-    assert_eq!(shell(&node, &format!("cd {item}; {describe}")), before);
+    assert_eq!(
+        run_in_folder(&node, &format!("cd {item}; {describe}")),
+        before
+    );
     drop(open);
     node = node.kill().start();
-    assert_eq!(shell(&node, &format!("cd {item}; {describe}")), before);
+    assert_eq!(
+        run_in_folder(&node, &format!("cd {item}; {describe}")),
+        before
+    );
     other.wait_for(".Trash-0/files/dir/open", "before after");
     other.wait_gone("dir");
 
     for _ in 0..3 {
-        shell(&node, &format!("mv {item} dir; trash dir"));
+        run_in_folder(&node, &format!("mv {item} dir; trash dir"));
     }
-    shell(&node, &format!("mv {item} dir; rm .Trash-0/info/*"));
-    assert_eq!(shell(&node, &format!("cd dir; {describe}")), before);
-    shell(
+    run_in_folder(&node, &format!("mv {item} dir; rm .Trash-0/info/*"));
+    assert_eq!(run_in_folder(&node, &format!("cd dir; {describe}")), before);
+    run_in_folder(
         &node,
         "trash dir/out; cat .Trash-0/files/out/file; rm -r .Trash-0",
     );
@@ -210,10 +218,10 @@ fn changes_after_the_move_of_an_open_file_keep_their_order() {
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let node = &nodes[0];
-    shell(node, "mkdir -p top/dir from; touch top/dir/open from/open");
+    run_in_folder(node, "mkdir -p top/dir from; touch top/dir/open from/open");
     node.cli(&["sync"]);
     // Each move to the trash commits what is due.
-    shell(
+    run_in_folder(
         node,
         "exec 3>>top/dir/open 4>>from/open; echo 1 >&3; echo 1 >&4
          trash top/dir; mkdir .Trash-0/files/dir/late; rmdir top
@@ -221,14 +229,14 @@ fn changes_after_the_move_of_an_open_file_keep_their_order() {
          touch last; trash last",
     );
     node.cli(&["sync"]);
-    let listing = "find . -mindepth 1 ! -path '*/info*' -printf '%P\\n' | LC_ALL=C sort | xargs";
+    let listing = "(find . -mindepth 1 ! -path '*/info*' -printf '%P\\n' || echo failed) | LC_ALL=C sort | xargs";
     let expected = ".Trash-0 .Trash-0/files .Trash-0/files/dir .Trash-0/files/dir/late \
                     .Trash-0/files/dir/open .Trash-0/files/first .Trash-0/files/last moved";
     let other = &nodes[1];
     wait_until(
         SOON,
-        || shell(other, listing).trim() == expected,
-        || shell(other, listing),
+        || run_in_folder(other, listing).trim() == expected,
+        || run_in_folder(other, listing),
     );
 }
 
@@ -243,7 +251,7 @@ fn a_purge_follows_a_file_into_the_trash_and_a_database_into_its_log() {
         "trash file",
     ];
     for script in steps {
-        shell(&node, script);
+        run_in_folder(&node, script);
         node.cli(&["sync"]);
     }
     let log = json(&node, &["log"]);
@@ -254,9 +262,11 @@ fn a_purge_follows_a_file_into_the_trash_and_a_database_into_its_log() {
     assert!(commits.len() >= steps.len());
     for commit in commits {
         let id = commit["id"].as_str().expect("an id");
-        let search =
-            format!("ls .cellfs/at/{id} >/dev/null; grep -rls secret .cellfs/at/{id} || :");
-        assert_eq!(shell(&node, &search), "");
+        // Only a purged version may be unreadable.
+        let search = format!(
+            "cd .cellfs/at/{id}; (LC_ALL=C grep -rl secret . 2>&1 || true) | sed '/: No data available$/d'"
+        );
+        assert_eq!(run_in_folder(&node, &search), "");
     }
-    assert_eq!(shell(&node, "ls"), "db-journal\n");
+    assert_eq!(run_in_folder(&node, "ls"), "db-journal\n");
 }

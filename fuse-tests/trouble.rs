@@ -6,13 +6,12 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use rustix::mount::{MountFlags, mount, mount_remount};
-use testkit::fresh_noise;
-
-use crate::harness::observers::{fetch_route, url_token_header};
-use crate::harness::{
+use harness::observers::{fetch_route, url_token_header};
+use harness::{
     RunningNode, SOON, TestCluster, TestNodeBuilder, git, run, wait_converged, wait_until,
 };
+use rustix::mount::{MountFlags, mount, mount_remount};
+use testkit::fresh_noise;
 
 fn write_durably(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut f = fs::File::create(path)?;
@@ -20,6 +19,7 @@ fn write_durably(path: &Path, bytes: &[u8]) -> io::Result<()> {
     f.sync_all()
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn full_disk_loses_no_data_and_recovers() {
@@ -148,6 +148,7 @@ fn free_and_total_bytes(path: &Path) -> (u64, u64) {
 }
 
 #[needs::fuse]
+#[needs::programs("mkfs.ext4")]
 #[test]
 fn start_on_full_disk_is_read_only_until_space_is_freed() {
     let lab = TestCluster::new();

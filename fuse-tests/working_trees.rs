@@ -3,11 +3,11 @@
 mod cases;
 mod random;
 
+use harness::copies::LONG;
+use harness::{RunningNode, SOON, TestCluster, wait_converged, wait_until};
 use testkit::git_work::run_script;
 
 use crate::conflicts::json;
-use crate::harness::copies::LONG;
-use crate::harness::{RunningNode, SOON, TestCluster, wait_converged, wait_until};
 
 /// Waits until the nodes agree, and have the content of their packs.
 fn wait_whole(nodes: &[&RunningNode]) {
@@ -47,6 +47,7 @@ fn lock_of_another_node_blocks_nothing() {
     run_script(&desk.at("bare"), "desk", "subjects main 'laptop start'");
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn git_works_while_a_pack_has_not_arrived() {
@@ -106,7 +107,7 @@ fn replicated_lock_blocks_nothing_and_goes_with_its_repository() {
     wait_converged(&[desk, laptop], "cell", SOON);
     assert!(laptop.at(".cellfs/at/main/p/.git/index.lock").exists());
 
-    let work = "commit a; commit b; status ''; git fsck; same \"$(find .git -name '*.lock')\" ''";
+    let work = "commit a; commit b; status ''; git fsck; locks=$(find .git -name '*.lock'); same \"$locks\" ''";
     run_script(&laptop.at("p"), "laptop", work);
     run_script(laptop.dir(), "laptop", "rm -r p");
     wait_converged(&[desk, laptop], "cell", SOON);

@@ -4,10 +4,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
+use cellfs_services::replication::reports::PeerState;
+use harness::{RunningNode, SOON, TestCluster, program, run, wait_until};
 use serde_json::Value;
 use testkit::fresh_noise;
 
-use crate::harness::{RunningNode, SOON, TestCluster, program, run, wait_until};
 use crate::lfs_gateway::client::sha256;
 
 /// CIDs computed independently in Python: `hello world` with a newline, the empty file, and the git
@@ -72,9 +73,13 @@ fn start_pair(lab: &TestCluster) -> (RunningNode, RunningNode) {
 }
 
 fn is_connected(n: &RunningNode) -> bool {
-    n.status().peers.iter().any(|p| p.state == "connected")
+    n.status()
+        .peers
+        .iter()
+        .any(|p| p.state == PeerState::Connected)
 }
 
+#[slow]
 #[test]
 fn added_file_is_fetched_by_a_peer_and_outlives_its_source() {
     let lab = TestCluster::new();
@@ -141,6 +146,7 @@ fn added_file_is_fetched_by_a_peer_and_outlives_its_source() {
     b.stop();
 }
 
+#[slow]
 #[test]
 fn add_is_durable_and_atomic() {
     let lab = TestCluster::new();
@@ -202,6 +208,7 @@ fn add_is_durable_and_atomic() {
     node.stop();
 }
 
+#[slow]
 #[test]
 fn interrupted_get_leaves_no_file_and_resumes() {
     let lab = TestCluster::new();
@@ -304,7 +311,7 @@ fn errors_are_reported_and_existing_files_are_preserved() {
     fails(&["get", &id, text(&dir.join("new"))], 1, "damaged");
     assert_eq!(count(&dir), 1);
     let setup = node.stop();
-    let out = crate::harness::cellfs(&setup.state, &["add", text(&hello)]);
+    let out = harness::cellfs(&setup.state, &["add", text(&hello)]);
     assert_eq!(stderr_and_code(&out).1, 4);
 }
 
@@ -334,6 +341,7 @@ fn get_returns_git_objects_by_id() {
     b.stop();
 }
 
+#[needs::root]
 #[test]
 fn add_reports_a_full_disk_and_cleans_up() {
     let lab = TestCluster::new();
@@ -383,6 +391,7 @@ fn size(node: &RunningNode) -> u64 {
     all.map(|e| e.metadata().expect("there").len()).sum()
 }
 
+#[slow]
 #[test]
 fn killed_import_resumes_without_duplicates() {
     let lab = TestCluster::new();
@@ -461,7 +470,7 @@ fn killed_import_resumes_without_duplicates() {
     // Without a running node, the import exits with code 4.
     fs::write(&files[5], b"changed again").expect("written");
     let setup = node.stop();
-    let out = crate::harness::cellfs(&setup.state, &args);
+    let out = harness::cellfs(&setup.state, &args);
     assert_eq!(stderr_and_code(&out).1, 4);
 }
 

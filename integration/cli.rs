@@ -13,6 +13,7 @@ use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use cellfs_control::lock::StateLock;
+use rustix::process::{Pid, Signal};
 
 use fake::cellfs;
 
@@ -89,7 +90,7 @@ impl CliFixture {
 impl Drop for CliFixture {
     fn drop(&mut self) {
         if let Some(pid) = self.pid() {
-            kill(pid, "TERM");
+            kill(pid, Signal::TERM);
             let begin = Instant::now();
             while self.pid().is_some() && begin.elapsed() < Duration::from_secs(90) {
                 std::thread::sleep(Duration::from_millis(5));
@@ -98,10 +99,10 @@ impl Drop for CliFixture {
     }
 }
 
-fn kill(pid: u32, signal: &str) {
-    let _ = Command::new("kill")
-        .args([format!("-{signal}"), pid.to_string()])
-        .status();
+fn kill(pid: u32, signal: Signal) {
+    if let Some(pid) = Pid::from_raw(pid.cast_signed()) {
+        let _ = rustix::process::kill_process(pid, signal);
+    }
 }
 
 fn eventually(what: &str, mut is: impl FnMut() -> bool) {
@@ -311,7 +312,7 @@ fn state_directory_is_exclusive() {
         assert!(output.err.starts_with(&what), "{}", output.err);
     }
     // A killed node leaves a stale socket, which the next node replaces.
-    kill(pid, "KILL");
+    kill(pid, Signal::KILL);
     eventually("the lock is free", || home.pid().is_none());
     assert!(home.state.join("control.sock").exists());
     assert_eq!(home.run(&["status"]).code, 4);
@@ -329,7 +330,7 @@ fn foreground_node_exits_cleanly_on_sigterm() {
         .expect("runs");
     eventually("it runs", || home.run(&["status"]).code == 0);
     assert_eq!(home.pid(), Some(child.id()));
-    kill(child.id(), "TERM");
+    kill(child.id(), Signal::TERM);
     assert_eq!(child.wait().expect("waited").code(), Some(0));
     let mut out = String::new();
     let mut stdout = child.stdout.take().expect("piped");
@@ -454,7 +455,7 @@ fn help_version_and_closed_stdout_work() {
 #[test]
 fn the_shipped_program_runs_hooks_only_for_git() {
     for hook in ["pre-receive", "proc-receive"] {
-        let mut child = Command::new(crate::harness::program())
+        let mut child = Command::new(harness::program())
             .args(["hook", hook])
             .stdin(Stdio::null())
             .stderr(Stdio::piped())

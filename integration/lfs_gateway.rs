@@ -3,6 +3,7 @@
 mod api;
 pub(crate) mod client;
 mod host;
+mod pointers;
 
 use std::path::Path;
 use std::sync::atomic::Ordering;
@@ -35,6 +36,7 @@ fn assert_content(path: &Path, bytes: &[u8]) {
     assert!(is == bytes, "{}: {} bytes", path.display(), is.len());
 }
 
+#[needs::programs("git-lfs")]
 #[test]
 fn pushed_files_can_be_cloned() {
     let large = fresh_noise(3 << 20);
@@ -72,6 +74,7 @@ fn pushed_files_can_be_cloned() {
     client.ok(&clone, &["lfs", "prune", "--verify-remote"]);
 }
 
+#[needs::programs("git-lfs", "openssl")]
 #[test]
 fn push_and_clone_work_over_tls() {
     let client = LfsClient::new();
@@ -90,6 +93,7 @@ fn push_and_clone_work_over_tls() {
     assert_content(&client.path("clone/a.bin"), &bytes);
 }
 
+#[needs::programs("git-lfs")]
 #[test]
 fn read_token_can_download_but_not_upload() {
     let (server, client) = start_with_files(&[("a.bin", b"one")]);
@@ -126,6 +130,7 @@ fn read_token_can_download_but_not_upload() {
     assert_content(&client.path("clone/a.bin"), b"one");
 }
 
+#[needs::programs("git-lfs")]
 #[test]
 fn interrupted_download_resumes() {
     let bytes = fresh_noise(2 << 20);
@@ -146,6 +151,7 @@ fn interrupted_download_resumes() {
     client.ok(&clone, &["lfs", "fsck"]);
 }
 
+#[needs::programs("git-lfs")]
 #[test]
 fn missing_object_is_reported_and_others_download() {
     let (server, client) = start_with_files(&[("a.bin", b"one"), ("b.bin", b"two")]);
@@ -164,6 +170,7 @@ fn missing_object_is_reported_and_others_download() {
     assert_content(&clone.join("a.bin"), b"one");
 }
 
+#[needs::programs("git-lfs")]
 #[test]
 fn full_disk_rejects_the_upload() {
     let (server, client) = start_with_files(&[("a.bin", b"one")]);
@@ -180,6 +187,8 @@ fn full_disk_rejects_the_upload() {
     assert_eq!(server.objects("cell").0.len(), 2);
 }
 
+#[slow]
+#[needs::programs("git-lfs")]
 #[test]
 fn locks_are_created_listed_enforced_and_released() {
     let (server, client) = start_with_files(&[("a.bin", b"one"), ("b.bin", b"two")]);
@@ -225,6 +234,8 @@ fn locks_are_created_listed_enforced_and_released() {
     client.ok(ben, &["push", "-q", "origin", "main"]);
 }
 
+#[slow]
+#[needs::programs("git-lfs")]
 #[test]
 fn many_files_and_locks_are_paginated() {
     let server = TestServer::start();
@@ -262,6 +273,7 @@ fn many_files_and_locks_are_paginated() {
     assert_content(&client.path("clone/249.bin"), b"file 249");
 }
 
+#[needs::programs("git-lfs")]
 #[test]
 fn only_a_push_creates_a_volume() {
     let server = TestServer::start();

@@ -6,9 +6,9 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::process::Command;
 
+use harness::{RunningNode, SOON, TestCluster, git, run, wait_until};
 use testkit::fresh_noise;
 
-use crate::harness::{RunningNode, SOON, TestCluster, git, run, wait_until};
 use crate::lfs_gateway::client::{LfsClient, sha256};
 
 const SKIP: [&str; 4] = [
@@ -53,6 +53,8 @@ fn count(dir: &Path) -> usize {
     fs::read_dir(dir).map_or(0, Iterator::count)
 }
 
+#[slow]
+#[needs::programs("git-lfs")]
 #[test]
 fn pushed_files_survive_kill_and_gc() {
     let lab = TestCluster::new();
@@ -90,6 +92,7 @@ fn main_of(client: &LfsClient, node: &RunningNode) -> String {
     client.ok(&client.home(), &args)
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn pushed_files_are_available_from_a_peer() {
@@ -166,6 +169,7 @@ fn mounted_large_files_are_lfs_objects() {
     node.stop();
 }
 
+#[needs::programs("git-lfs")]
 #[test]
 fn lost_object_is_reported_and_can_be_pushed_again() {
     let lab = TestCluster::new();
@@ -193,6 +197,9 @@ fn lost_object_is_reported_and_can_be_pushed_again() {
     node.stop();
 }
 
+#[slow]
+#[needs::root]
+#[needs::programs("git-lfs")]
 #[test]
 fn upload_is_cleaned_up_after_kill_or_full_disk() {
     let lab = TestCluster::new();

@@ -14,16 +14,14 @@ use std::process::Command;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use crate::harness::trace::{self, SyscallTrace, TraceStep, TracedCall};
+use harness::trace::{self, SyscallTrace, TraceStep, TracedCall};
+
 use check::{RecoveryCache, WorkloadLog, find_violations};
 use disk::{CrashImage, CrashVariant, DiskModel};
 
 const ENV_BASE: &str = "CELLFS_POWER_BASE";
 const ENV_LARGE: &str = "CELLFS_POWER_LARGE";
 const ENV_PHASE: &str = "CELLFS_POWER_PHASE";
-/// Interval, in calls, for checking disks that keep unsynced data. `CELLFS_POWER_EVERY` overrides
-/// the value.
-const EVERY: usize = 17;
 
 #[test]
 #[ignore = "the program that the test traces"]
@@ -134,7 +132,7 @@ fn replay(
     let disks = AtomicUsize::new(0);
     let wrong = Mutex::new(BTreeMap::new());
     let mut prefixes = 0;
-    let stride = crate::harness::rounds("CELLFS_TEST_POWER_STRIDE", 7).max(1);
+    let stride = testkit::sized("CELLFS_TEST_POWER_STRIDE", 53, 7).max(1);
     // By default the variants take turns, because each recovery opens the volume twice.
     let all_variants = std::env::var_os("CELLFS_POWER_EVERY").is_some();
     let events = base.join("events");
@@ -310,11 +308,14 @@ fn is_sync(c: &TracedCall, below: &str) -> bool {
     c.name.contains("sync") && path.is_some_and(|p| p.to_string_lossy().contains(below))
 }
 
+#[needs::programs("strace")]
 #[test]
 fn nothing_acknowledged_is_lost_by_power_loss_at_any_point() {
     check_workload(&[], 300, &["/objects/pack", "/journal", "/overlay"]);
 }
 
+#[slow]
+#[needs::programs("strace")]
 #[test]
 fn changes_in_containers_and_deltas_of_trees_survive_a_power_loss() {
     check_workload(&[(ENV_LARGE, "1")], 100, &["/chunks", "/journal"]);
@@ -327,10 +328,9 @@ fn check_workload(variables: &[(&str, &str)], points: usize, synced: &[&str]) {
         std::mem::forget(dir);
         println!("{}", base.display());
     }
-    let every = std::env::var("CELLFS_POWER_EVERY")
-        .ok()
-        .and_then(|n| n.parse().ok());
-    let (found, disk) = replay(&base, &t, &|_| false, every.unwrap_or(EVERY), false);
+    // The interval, in calls, for checking disks that keep unsynced data.
+    let every = testkit::sized("CELLFS_POWER_EVERY", 101, 17);
+    let (found, disk) = replay(&base, &t, &|_| false, every, false);
     print!("{}", describe(&t, &found));
     compare(&base, &disk);
     assert!(found.wrong.is_empty(), "{}", describe(&t, &found));

@@ -4,8 +4,10 @@
 mod central_types;
 mod dependencies;
 mod files;
+mod invariants;
 mod layers;
 mod markdown;
 mod source_tree;
 mod statements;
+mod test_scripts;
 mod type_names;

@@ -5,12 +5,12 @@ use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::Command;
 
+use harness::net::TestNetwork;
+use harness::{RunningNode, SOON, TestCluster, run, wait_until};
 use serde_json::Value;
 use testkit::fresh_noise;
 
 use super::{assert_refused, clone_status, create_token, request};
-use crate::harness::net::TestNetwork;
-use crate::harness::{RunningNode, SOON, TestCluster, run, wait_until};
 
 fn share(node: &RunningNode, path: &str, flags: &[&str]) -> String {
     node.cli(&[&["share", path, "--volume", "cell"], flags].concat())
@@ -272,6 +272,7 @@ fn a_guest_adds_new_files_up_to_one_size_for_all_nodes() {
 }
 
 #[needs::fuse]
+#[needs::programs("unzip")]
 #[test]
 fn a_directory_arrives_as_an_archive_with_content_from_other_nodes() {
     let lab = TestCluster::new();
@@ -320,6 +321,7 @@ fn a_node_without_the_volume_does_not_call_the_shared_file_deleted() {
 }
 
 #[needs::namespaces]
+#[needs::linux(6, 9)]
 #[test]
 fn one_setting_lets_another_machine_open_a_link() {
     let net = TestNetwork::bridge(2);

@@ -1,14 +1,15 @@
 //! Tokens across a cell: rights in git and git-lfs, expiry, and revocation.
 
+use harness::TestCluster;
+use harness::git::{commit_all, git};
 use serde_json::Value;
 
 use super::{
     assert_git_refused, assert_refused, clone_status, create_token, git_url, request,
     wait_for_clone_status,
 };
-use crate::harness::TestCluster;
-use crate::harness::git::{commit_all, git};
 
+#[needs::programs("curl")]
 #[test]
 fn a_revocation_reaches_every_node_and_is_final() {
     let cluster = TestCluster::new();

@@ -4,21 +4,24 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::{assert_whole, commit, export, shell};
-use crate::harness::TestCluster;
+use harness::TestCluster;
+use harness::shell::sh;
+
+use super::{assert_whole, commit, export};
 
 /// Returns the content of the regular files that an export has under their own names.
 fn contents(dir: &Path) -> BTreeMap<String, Vec<u8>> {
-    let paths = shell(dir, "find * -type f ! -path 'cellfs-rescued/*'");
+    let paths = sh(dir, "find * -type f ! -path 'cellfs-rescued/*'");
     let read = |path: &str| (path.to_owned(), fs::read(dir.join(path)).expect("a file"));
     paths.lines().map(read).collect()
 }
 
 fn stored_files(volume: &Path, pattern: &str) -> Vec<PathBuf> {
-    let paths = shell(volume, &format!("ls {pattern}"));
+    let paths = sh(volume, &format!("ls {pattern}"));
     paths.lines().map(|path| volume.join(path)).collect()
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn damage_is_reported_and_spares_the_other_files() {
@@ -26,7 +29,7 @@ fn damage_is_reported_and_spares_the_other_files() {
     let node = lab.first("a");
     let script =
         "for d in a b c; do mkdir $d; for n in $(seq 30); do seq $n 400 > $d/$n; done; done";
-    shell(node.dir(), &format!("{script}; seq 700000 > large"));
+    sh(node.dir(), &format!("{script}; seq 700000 > large"));
     commit(&node);
     node.cli(&["gc"]);
     let state = node.state().to_owned();
@@ -98,7 +101,7 @@ fn damage_is_reported_and_spares_the_other_files() {
          '$1 == id {{ print $5 + int($4 / 2) }}'",
         pack.display()
     );
-    let offset = shell(&volume.join("git"), &find_blob)
+    let offset = sh(&volume.join("git"), &find_blob)
         .trim()
         .parse()
         .expect("an offset");
@@ -109,7 +112,7 @@ fn damage_is_reported_and_spares_the_other_files() {
     );
 
     // Without a journal and refs, the packs still have the commits.
-    shell(&volume, "rm -r journal git/refs");
+    sh(&volume, "rm -r journal git/refs");
     let report = export(&state, &lab.path("packs-only"), &[]);
     assert!(report["problems"].to_string().contains("journal"));
     assert!(contents(&lab.path("packs-only")) == whole);

@@ -6,11 +6,11 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use harness::net::{self, TestNetwork};
+use harness::{RunningNode, TestCluster, rounds};
 use testkit::{SeededRng, read_seed};
 
 use super::{COUNT, converge, create_database};
-use crate::harness::net::{self, TestNetwork};
-use crate::harness::{RunningNode, TestCluster, rounds};
 use crate::ordered::{SqliteSession, assert_no_conflicts, sqlite};
 
 const NODES: usize = 3;
@@ -194,6 +194,7 @@ fn run_sequences(mode: &str, writers: usize) {
 
 #[needs::fuse]
 #[needs::namespaces]
+#[needs::programs("sqlite3")]
 #[test]
 fn one_writer_in_rollback_mode_keeps_all_rows_without_a_conflict() {
     run_sequences("delete", 1);
@@ -201,6 +202,7 @@ fn one_writer_in_rollback_mode_keeps_all_rows_without_a_conflict() {
 
 #[needs::fuse]
 #[needs::namespaces]
+#[needs::programs("sqlite3")]
 #[test]
 fn one_writer_in_wal_mode_keeps_all_rows_without_a_conflict() {
     run_sequences("wal", 1);
@@ -208,6 +210,7 @@ fn one_writer_in_wal_mode_keeps_all_rows_without_a_conflict() {
 
 #[needs::fuse]
 #[needs::namespaces]
+#[needs::programs("sqlite3")]
 #[test]
 fn two_writers_in_rollback_mode_lose_no_row() {
     run_sequences("delete", 2);
@@ -215,6 +218,7 @@ fn two_writers_in_rollback_mode_lose_no_row() {
 
 #[needs::fuse]
 #[needs::namespaces]
+#[needs::programs("sqlite3")]
 #[test]
 fn two_writers_in_wal_mode_lose_no_row() {
     run_sequences("wal", 2);

@@ -9,13 +9,14 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use harness::shell::shell_words;
+use harness::{free_port, program, wait_until};
 use rustix::mount::UnmountFlags;
 use rustix::process::{Pid, Signal};
 use serde_json::Value;
 use tempfile::TempDir;
 
 use super::read_page;
-use crate::harness::{free_port, program, wait_until};
 
 const SKIP_MARKERS: [&str; 2] = [
     "<!-- not run: changes the system -->",
@@ -73,7 +74,7 @@ impl ExampleMachine {
         let capture = |name| File::create(self.path(name)).expect("an output file");
         let status = Command::new("timeout")
             .args(["--kill-after=10", &HANG_TIMEOUT.as_secs().to_string()])
-            .args(["bash", "-euxo", "pipefail", "-c", &script])
+            .args(shell_words(&format!("set -x; {script}")))
             .current_dir(self.home.path())
             .env_clear()
             .env(
@@ -267,6 +268,7 @@ fn readme_examples_run() {
 }
 
 #[needs::fuse]
+#[needs::linux(6, 9)]
 #[test]
 fn getting_started_examples_run() {
     let page = read_page("guide/getting-started.md");
@@ -318,6 +320,7 @@ fn conflict_examples_run() {
 }
 
 #[needs::fuse]
+#[needs::linux(6, 9)]
 #[test]
 fn large_file_examples_run() {
     assert_contains_all(
@@ -396,6 +399,7 @@ fn git_server_examples_run() {
     assert!(!output.contains("notes.txt\nsecret\n"), "{output}");
 }
 
+#[needs::programs("ssh")]
 #[test]
 fn ssh_and_checkout_examples_run() {
     for page in ["programs/ssh.md", "programs/checkout.md"] {
@@ -442,6 +446,7 @@ fn a_destroyed_cell_returns_from_a_dated_backup() {
 }
 
 #[needs::fuse]
+#[needs::programs("socat")]
 #[test]
 fn security_examples_run() {
     let script = runnable_blocks(&read_page("operators/security.md")).concat();
@@ -508,6 +513,7 @@ fn before_accept_examples_run() {
 }
 
 #[needs::fuse]
+#[needs::programs("nginx")]
 #[test]
 fn http_examples_run() {
     let script = runnable_blocks(&read_page("programs/http.md")).concat();

@@ -2,20 +2,21 @@
 
 use std::fs::File;
 use std::io::Write;
-use std::process::Command;
 
 use cellfs_services::copies::reports::LayoutReport;
+use harness::copies::LONG;
+use harness::shell::shell_command;
+use harness::tree::chunk_bytes;
+use harness::{RunningNode, TestCluster, program, rounds, run, tool, wait_until};
 use testkit::fresh_noise;
 
 use super::examples::runnable_blocks;
 use super::read_page;
-use crate::harness::copies::LONG;
-use crate::harness::tree::chunk_bytes;
-use crate::harness::{RunningNode, TestCluster, program, rounds, run, tool, wait_until};
 
 const PRELUDE: &str = r#"
 ipfs() { unshare -n "$KUBO" --offline "$@"; }
 cellfs() { "$CELLFS" "$@"; }
+set -x
 "#;
 
 /// Waits until nothing moves any more. Returns the number of copies on each node.
@@ -43,7 +44,7 @@ fn await_two_copies(node: &RunningNode, blocks: u64) -> Vec<u64> {
 
 #[needs::fuse]
 #[needs::namespaces]
-#[needs::kubo]
+#[needs::programs("ipfs")]
 #[test]
 fn kubo_survives_a_lost_node_and_frees_its_space() {
     let lab = TestCluster::new();
@@ -56,10 +57,8 @@ fn kubo_survives_a_lost_node_and_frees_its_space() {
         // The first volume of the cell stands for the volume that the page creates.
         let script = script.replace("--volume ipfs", "--volume cell");
         let script = format!("{PRELUDE}{}", script.replace("/mnt/ipfs", &folder));
-        let mut bash = Command::new("bash");
-        bash.args(["-euxo", "pipefail", "-c", &script])
-            .current_dir(&home)
-            .env("HOME", &home);
+        let mut bash = shell_command(&script);
+        bash.current_dir(&home).env("HOME", &home);
         bash.env("KUBO", tool("ipfs"))
             .env("IPFS_TELEMETRY", "off")
             .env_remove("IPFS_PATH");
@@ -81,9 +80,8 @@ fn kubo_survives_a_lost_node_and_frees_its_space() {
         head -c 262144 film > one; head -c 262145 film > two
         id() { ipfs add -Q --only-hash --cid-version 1 "$1"; }
         cellfs object get "$(id one)" - | cmp - one
-        [ "$(id one)" = "$(cellfs object add one)" ]
-        [ "$(id two)" != "$(cellfs object add two)" ]
-        tree=$(id two)
+        block=$(id one); added=$(cellfs object add one); [ "$block" = "$added" ]
+        tree=$(id two); added=$(cellfs object add two); [ "$tree" != "$added" ]
         (cellfs object stat "$tree" 2>&1 || true) | grep "$tree.*ipfs cat"
         cellfs object stat --chunks --json "$(id one)" | grep -q '"offset": *0'
         for it in one two; do cellfs object remove "$(cellfs object add $it)"; done

@@ -3,15 +3,18 @@
 use std::fs;
 use std::io::ErrorKind;
 
-use super::{shell, wait_for_warning};
-use crate::harness::TestCluster;
+use harness::TestCluster;
+use harness::shell::sh;
+
+use super::wait_for_warning;
 
 #[needs::fuse]
+#[needs::programs("iconv")]
 #[test]
 fn rules_are_read_in_every_form_or_refuse_new_entries() {
     let lab = TestCluster::new();
     let node = lab.first("a");
-    shell(
+    sh(
         node.dir(),
         r"mkdir cr link utf16 mixed dangling
           printf 'x\r*.env\r' >cr/.cellfsignore
@@ -29,7 +32,7 @@ fn rules_are_read_in_every_form_or_refuse_new_entries() {
             &node,
             &format!("{dir}/.cellfsignore: nothing can be created"),
         );
-        shell(
+        sh(
             &node.at(dir),
             "echo '*.key' >.cellfsignore.new; mv .cellfsignore.new .cellfsignore; touch a.key",
         );

@@ -4,9 +4,11 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::MetadataExt;
 
-use super::{paths, settle, shell, wait_for_paths, wait_for_warning};
-use crate::harness::git::{self, git, try_git};
-use crate::harness::{RunningNode, TestCluster};
+use harness::git::{self, git, try_git};
+use harness::shell::sh;
+use harness::{RunningNode, TestCluster};
+
+use super::{paths, settle, wait_for_paths, wait_for_warning};
 
 fn prepare(node: &RunningNode) {
     node.write(".cellfsignore", ".env\n");
@@ -39,13 +41,14 @@ mkdir first; echo SECRET >first/.env.tmp; sleep 0.2; mv first/.env.tmp first/.en
 "#;
 
 #[needs::fuse]
+#[needs::programs("perl", "vim")]
 #[test]
 fn editors_save_a_local_file_and_send_nothing() {
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
     prepare(&nodes[0]);
     let script = format!("cd {}; {SAVES}", nodes[0].dir().display());
-    let output = shell(&lab.dir("outside"), &script);
+    let output = sh(&lab.dir("outside"), &script);
     assert_eq!(output.trim(), "640 1 2 1\nSECRET 5\nSECRET 1\nSECRET 3");
     assert_eq!(nodes[0].read("first/.env"), "SECRET\n");
     settle(&nodes);
@@ -53,7 +56,9 @@ fn editors_save_a_local_file_and_send_nothing() {
     nodes.iter().for_each(assert_no_secret);
 }
 
+#[slow]
 #[needs::fuse]
+#[needs::linux(6, 9)]
 #[test]
 fn a_temporary_file_stays_open_across_the_rename_and_a_restart() {
     let lab = TestCluster::new();
@@ -83,7 +88,7 @@ fn a_temporary_file_stays_open_across_the_rename_and_a_restart() {
         drop(file);
         assert!(node.read(".env") == format!("{text}after\nrestarted\n"));
     }
-    shell(
+    sh(
         node.dir(),
         "echo SECRET last >next; sync next; mv next .env",
     );
@@ -145,7 +150,7 @@ fn the_first_save_through_a_generated_name_sends_nothing() {
     let nodes = lab.cell(2);
     nodes[0].write(".cellfsignore", ".env\n");
     // Other commits pass while the temporary file waits.
-    shell(
+    sh(
         nodes[0].dir(),
         "mkdir app; t=$(mktemp -p app); echo SECRET >$t; sleep 2; echo 1 >other; mv $t app/.env
          t=$(mktemp -p .); echo shared >$t; mv $t document",
@@ -174,7 +179,7 @@ fn a_save_through_an_ignored_name_is_an_edit() {
     b.wait_for("doc", "one\n2\n3\n4\nfive\n");
 
     // A refused rename leaves the local file as it was.
-    shell(
+    sh(
         a.dir(),
         "mkdir dir; touch dir/full; echo kept >dir.tmp; ln -s doc link.tmp",
     );
@@ -192,6 +197,7 @@ fn a_save_through_an_ignored_name_is_an_edit() {
 }
 
 #[needs::fuse]
+#[needs::linux(6, 9)]
 #[test]
 fn an_ignored_temporary_file_stays_open_across_its_rename() {
     let lab = TestCluster::new();

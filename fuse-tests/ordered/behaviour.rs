@@ -5,13 +5,13 @@ use std::io::ErrorKind;
 use std::os::unix::fs::FileExt;
 use std::process::Command;
 
+use harness::observers::{fetch_route, url_token_header};
+use harness::{RunningNode, SOON, TestCluster, git, wait_converged, wait_until};
 use rustix::io::Errno;
 use rustix::process::Signal;
 use serde_json::Value;
 
 use super::{SqliteSession, lock, open, order, refusal, sqlite, try_lock, wait_connected};
-use crate::harness::observers::{fetch_route, url_token_header};
-use crate::harness::{RunningNode, SOON, TestCluster, git, wait_converged, wait_until};
 
 pub(super) fn ordered_cell(lab: &TestCluster, count: usize) -> Vec<RunningNode> {
     let nodes = lab.cell(count);
@@ -47,7 +47,6 @@ fn locks_and_names_are_exclusive_across_nodes() {
         Some(42),
         "a signal ends the wait"
     );
-    a.cli(&["node", "restart"]);
     assert_eq!(try_lock(&early), Err(Errno::WOULDBLOCK));
     held.write_all_at(b"newer", 0).expect("written");
     held.unlock().expect("unlocked");
@@ -90,6 +89,28 @@ fn locks_and_names_are_exclusive_across_nodes() {
 }
 
 #[needs::fuse]
+#[needs::linux(6, 9)]
+#[test]
+fn a_lock_stays_exclusive_across_a_restart_of_its_node() {
+    let lab = TestCluster::new();
+    let nodes = ordered_cell(&lab, 2);
+    nodes[0].write("db/file", "old");
+    let remote = lock(&nodes[1].at("db/file"));
+    remote.unlock().expect("unlocked");
+    let held = lock(&nodes[0].at("db/file"));
+
+    nodes[0].cli(&["node", "restart"]);
+    assert_eq!(try_lock(&remote), Err(Errno::WOULDBLOCK));
+    held.write_all_at(b"newer", 0).expect("written");
+    held.unlock().expect("unlocked");
+    remote.lock().expect("locked");
+    let mut bytes = [0; 5];
+    remote.read_exact_at(&mut bytes, 0).expect("read");
+    assert_eq!(&bytes, b"newer");
+}
+
+#[needs::fuse]
+#[needs::programs("sqlite3")]
 #[test]
 fn open_connections_share_a_database_and_a_dead_program_frees_it() {
     let lab = TestCluster::new();
@@ -112,6 +133,7 @@ fn open_connections_share_a_database_and_a_dead_program_frees_it() {
     assert_eq!(other.ask("pragma integrity_check"), "ok");
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn a_replaced_holder_sets_its_changes_aside() {
@@ -279,6 +301,7 @@ fn a_file_that_the_holder_has_just_created_opens_while_it_is_locked() {
 }
 
 #[needs::fuse]
+#[needs::programs("sqlite3")]
 #[test]
 fn local_paths_are_reported_and_never_take_a_journal() {
     let lab = TestCluster::new();
@@ -368,7 +391,7 @@ fn a_long_batch_is_repeated_with_its_answer_and_makes_a_short_log() {
     assert_eq!(first.0, 200, "{first:?}");
     nodes[1].write("db/8", "later");
     assert_eq!(post(&nodes[1]), first);
-    let logs = crate::harness::edits::files(&nodes[0].state().join("ordering"));
+    let logs = harness::edits::files(&nodes[0].state().join("ordering"));
     let bytes: u64 = logs
         .iter()
         .map(|log| fs::metadata(log).expect("a file").len())

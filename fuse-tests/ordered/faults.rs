@@ -6,16 +6,16 @@ use std::collections::BTreeSet;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use harness::linearizability::{find_repeated, find_violation};
+use harness::net::{self, TestNetwork, sh};
+use harness::{
+    RunningNode, SOON, TestCluster, git, rounds, run, shift_wall_clock, wait_converged, wait_until,
+};
 use rustix::process::Signal;
 use testkit::SeededRng;
 
 use super::clients::{RunFile, WorkloadClient};
-use super::history::{find_repeated, find_violation};
 use super::sqlite;
-use crate::harness::net::{self, TestNetwork, sh};
-use crate::harness::{
-    RunningNode, SOON, TestCluster, git, rounds, run, shift_wall_clock, wait_converged, wait_until,
-};
 
 const WORKLOADS: [&str; 5] = ["registers", "counter", "journal", "wal", "git"];
 const BANK: &str = "create table accounts(id integer primary key, balance); create table transfers(id primary key, note);
@@ -258,8 +258,11 @@ fn wait_for_progress(clients: &[WorkloadClient]) {
     }
 }
 
+#[slow]
 #[needs::fuse]
 #[needs::namespaces]
+#[needs::programs("sqlite3")]
+#[needs::linux(6, 9)]
 #[test]
 fn workloads_lose_nothing_under_faults() {
     let duration = Duration::from_secs(rounds("CELLFS_TEST_ORDERED_S", 60) as u64);
@@ -300,6 +303,7 @@ fn workloads_lose_nothing_under_faults() {
     }
 }
 
+#[slow]
 #[needs::fuse]
 #[needs::namespaces]
 #[test]

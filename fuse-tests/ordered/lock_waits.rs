@@ -3,9 +3,11 @@
 use std::fs;
 use std::process::{Command, Stdio};
 
+use harness::shell::shell_command;
+use harness::{TestCluster, run, tool};
+
 use super::behaviour::ordered_cell;
 use super::{lock, order};
-use crate::harness::{TestCluster, run, tool};
 
 #[needs::fuse]
 #[test]
@@ -17,8 +19,8 @@ fn a_shell_opens_an_empty_lock_file_that_another_node_has_locked() {
     nodes[1].wait_for("db/data", "");
     let held = lock(&nodes[0].at("db/lock"));
     let shell = |script: &str| {
-        let mut command = Command::new("sh");
-        command.args(["-c", script]).current_dir(nodes[1].at("db"));
+        let mut command = shell_command(script);
+        command.current_dir(nodes[1].at("db"));
         command
     };
     let tried = shell("(flock -n -E 75 9) 9>lock")

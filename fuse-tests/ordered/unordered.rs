@@ -1,11 +1,12 @@
 //! Locks and databases outside ordered directories.
 
+use harness::{RunningNode, SOON, TestCluster, TestNodeBuilder, wait_converged, wait_until};
 use rustix::io::Errno;
 
 use super::{SqliteSession, lock, open, sqlite, try_lock};
-use crate::harness::{RunningNode, SOON, TestCluster, wait_converged, wait_until};
 
 #[needs::fuse]
+#[needs::linux(6, 9)]
 #[test]
 fn a_lock_holds_when_another_node_changes_the_file_and_across_a_restart() {
     let lab = TestCluster::new();
@@ -33,7 +34,7 @@ fn read_versions(node: &RunningNode) -> Vec<String> {
     names.retain(|name| name.ends_with(".db"));
     let scratch = tempfile::tempdir().expect("a directory");
     // Opening a database in the folder would recover it, and so change what the next node shows.
-    crate::harness::net::sh(&format!(
+    harness::net::sh(&format!(
         "cp {}/app* {}",
         node.dir().display(),
         scratch.path().display()
@@ -53,9 +54,13 @@ fn read_versions(node: &RunningNode) -> Vec<String> {
     versions
 }
 
-/// One node's program dies with a journal on disk, while the other node commits.
-fn check_merge_after_crash(mode: &str, last_statements: &str, expected: &str) {
-    let lab = TestCluster::new();
+/// Lets a program die with a journal on disk, while the second node is away. Returns the stopped first node, and the
+/// second node, which has not seen the journal.
+fn crash_apart(
+    lab: &TestCluster,
+    mode: &str,
+    last_statements: &str,
+) -> (TestNodeBuilder, RunningNode) {
     let mut nodes = lab.cell(2);
     let create = "create table t(who, data); create index i on t(data);
         insert into t select 'first', randomblob(500) from generate_series(1, 300)";
@@ -74,12 +79,19 @@ fn check_merge_after_crash(mode: &str, last_statements: &str, expected: &str) {
     drop(session);
     nodes[0].wait_committed();
     let first = nodes.remove(0).stop();
-    let second = second.start();
+    (first, second.start())
+}
+
+/// One node's program dies with a journal on disk, while the other node commits.
+fn check_merge_after_crash(mode: &str, last_statements: &str, expected: &str) {
+    let lab = TestCluster::new();
+    let (first, second) = crash_apart(&lab, mode, last_statements);
     sqlite(
         &second.at("app.db"),
         "delete from t; insert into t values('other', 1); vacuum",
     );
-    // A merge with a half-committed transaction would be another case: both sides would have a log.
+    // The second node may have committed the state between two statements, with its log. A merge of that state
+    // can leave a third version, which `a_merge_with_a_log_in_use_loses_neither_side` checks.
     second.wait_committed();
     let first = first.start();
     wait_converged(&[&first, &second], "cell", SOON);
@@ -97,6 +109,7 @@ fn check_merge_after_crash(mode: &str, last_statements: &str, expected: &str) {
 }
 
 #[needs::fuse]
+#[needs::programs("sqlite3")]
 #[test]
 fn a_stale_journal_follows_its_database() {
     check_merge_after_crash(
@@ -107,6 +120,7 @@ fn a_stale_journal_follows_its_database() {
 }
 
 #[needs::fuse]
+#[needs::programs("sqlite3")]
 #[test]
 fn a_write_ahead_log_follows_its_database() {
     check_merge_after_crash(
@@ -117,6 +131,37 @@ fn a_write_ahead_log_follows_its_database() {
 }
 
 #[needs::fuse]
+#[needs::programs("sqlite3")]
+#[test]
+fn a_merge_with_a_log_in_use_loses_neither_side() {
+    let lab = TestCluster::new();
+    let (first, second) = crash_apart(&lab, "wal", "update t set who='kept'");
+    let mut session = SqliteSession::open(&second.at("app.db"));
+    assert_eq!(session.ask("update t set who='early'; select 1"), "1");
+    second.wait_committed();
+    let first = first.start();
+    let list_names = || harness::net::sh(&format!("ls {}", first.dir().display()));
+    wait_until(
+        SOON,
+        || list_names().matches(".db-wal").count() == 2,
+        list_names,
+    );
+
+    assert_eq!(session.ask("update t set who='other'; select 1"), "1");
+    session.close();
+    second.wait_committed();
+    wait_converged(&[&first, &second], "cell", SOON);
+    for node in [&first, &second] {
+        // The order of the two logs decides whether an earlier state stays as a third version, and which.
+        let versions = read_versions(node).join(" ");
+        let outcomes = ["kept other", "early kept other", "first kept other"];
+        assert!(outcomes.contains(&versions.as_str()), "{versions}");
+    }
+}
+
+#[slow]
+#[needs::fuse]
+#[needs::programs("sqlite3")]
 #[test]
 fn a_write_ahead_log_serves_one_folder_at_a_time() {
     let lab = TestCluster::new();
@@ -132,7 +177,7 @@ fn a_write_ahead_log_serves_one_folder_at_a_time() {
         session.ask("insert into t values(1); select count(*) from t"),
         "1"
     );
-    let mut other = std::process::Command::new(crate::harness::tool("sqlite3"));
+    let mut other = std::process::Command::new(harness::tool("sqlite3"));
     let refused = other
         .arg(second.join("app.db"))
         .arg("insert into t values(2)")
@@ -152,7 +197,9 @@ fn a_write_ahead_log_serves_one_folder_at_a_time() {
     );
 }
 
+#[slow]
 #[needs::fuse]
+#[needs::programs("sqlite3")]
 #[test]
 fn two_logs_of_one_database_get_a_database_each() {
     let lab = TestCluster::new();

@@ -3,9 +3,11 @@
 use std::io::Read;
 use std::net::TcpStream;
 
-use super::SshClient;
-use crate::harness::{SOON, TestCluster, rounds, wait_until};
+use harness::{SOON, TestCluster, rounds, wait_until};
 
+use super::SshClient;
+
+#[needs::programs("ssh")]
 #[test]
 fn strangers_and_channels_are_bounded() {
     let lab = TestCluster::new();
@@ -29,13 +31,15 @@ fn strangers_and_channels_are_bounded() {
     shared -M -f -N node >/dev/null 2>&1
     trap 'shared -O exit node' EXIT
     for n in $(seq 40); do shared -o IdentityAgent=none -o PubkeyAuthentication=no node git-upload-pack cell </dev/null >/dev/null; done
-    mkfifo hold && exec 3<>hold
+    mkfifo hold; exec 3<>hold
     for n in $(seq 16); do shared node git-upload-pack cell <hold >out$n 2>/dev/null 3>&- & soon test -s out$n; done
     fails 'refused' shared -o PubkeyAuthentication=no node git-upload-pack cell </dev/null"#;
     client.run(&node, script);
 }
 
+#[slow]
 #[needs::fuse]
+#[needs::programs("ssh")]
 #[test]
 fn a_reader_that_stops_costs_no_memory_and_gets_the_whole_file_later() {
     let lab = TestCluster::new();
@@ -44,7 +48,7 @@ fn a_reader_that_stops_costs_no_memory_and_gets_the_whole_file_later() {
     let mib = rounds("CELLFS_TEST_LARGE_MIB", 200);
     client.run(
         &node,
-        &format!("head -c {mib}M /dev/urandom >large && batch 'put large cell/large'"),
+        &format!("head -c {mib}M /dev/urandom >large; batch 'put large cell/large'"),
     );
     // This client asks for the whole file at once, and then reads nothing for a while.
     let script = r#"

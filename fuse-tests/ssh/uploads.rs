@@ -3,8 +3,9 @@
 use std::fs;
 use std::process::Command;
 
+use harness::{RunningNode, SOON, TestCluster, run, wait_until};
+
 use super::{REFUSE_PROGRAMS, SshClient, with_server};
-use crate::harness::{RunningNode, SOON, TestCluster, run, wait_until};
 
 const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/fuse-tests/ssh");
 /// `soon` waits for a condition, and `shown` reads a file of the folder.
@@ -33,12 +34,14 @@ fn run_python(client: &SshClient, node: &RunningNode, script: &str) {
 }
 
 #[needs::fuse]
+#[needs::files("/usr/lib/openssh/sftp-server")]
+#[needs::programs("ssh")]
 #[test]
 fn seeded_requests_get_the_answers_of_openssh() {
     let lab = TestCluster::new();
     let client = SshClient::new(&lab, "owner", "ed25519");
     let node = client.node(&lab, "n1").start();
-    let count = testkit::rounds("CELLFS_TEST_SFTP_SEQUENCES", 8);
+    let count = testkit::sized("CELLFS_TEST_SFTP_SEQUENCES", 3, 8);
     let first = testkit::rounds("CELLFS_TEST_SFTP_SEED", 1);
     // A script has a time limit.
     for start in (0..count).step_by(50) {
@@ -54,6 +57,7 @@ fn seeded_requests_get_the_answers_of_openssh() {
 }
 
 #[needs::fuse]
+#[needs::programs("ssh")]
 #[test]
 fn a_broken_upload_resumes_after_a_kill_and_reaches_the_folder_whole() {
     let lab = TestCluster::new();
@@ -92,6 +96,7 @@ assert os.listdir(os.environ["CELLFS_STATE"] + "/volumes/cell/uploads") == []"#;
 }
 
 #[needs::fuse]
+#[needs::programs("ssh")]
 #[test]
 fn a_node_without_the_bytes_refuses_to_resume_or_lists_a_conflict() {
     let lab = TestCluster::new();
@@ -141,6 +146,7 @@ assert one.write(handle, 3, b" and longer") == OK and one.close(handle) == OK"#;
 }
 
 #[needs::fuse]
+#[needs::programs("ssh")]
 #[test]
 fn a_later_upload_on_another_node_ends_an_unfinished_one() {
     let lab = TestCluster::new();
@@ -175,6 +181,7 @@ assert one.write(handle, 0, b" no more") == OK and one.close(handle) == OK"#;
 }
 
 #[needs::fuse]
+#[needs::programs("ssh")]
 #[test]
 fn a_file_never_vanishes_while_another_connection_closes_it() {
     let lab = TestCluster::new();
@@ -196,6 +203,7 @@ with ThreadPoolExecutor() as pool:
 }
 
 #[needs::fuse]
+#[needs::programs("ssh")]
 #[test]
 fn uploads_count_for_the_quota_and_obey_purges_and_the_approval() {
     let lab = TestCluster::new();
@@ -231,6 +239,7 @@ assert os.listdir(os.environ["CELLFS_STATE"] + "/volumes/cell/uploads") == [] an
 }
 
 #[needs::fuse]
+#[needs::programs("ssh")]
 #[test]
 fn an_upload_that_fails_on_a_full_disk_cannot_be_resumed_on_the_old_version() {
     let lab = TestCluster::new();
@@ -260,6 +269,7 @@ soon(lambda: os.listdir(os.environ["CELLFS_STATE"] + "/volumes/cell/uploads") ==
 }
 
 #[needs::fuse]
+#[needs::programs("ssh")]
 #[test]
 fn uploads_follow_their_directories_in_the_folder() {
     let lab = TestCluster::new();
@@ -286,6 +296,7 @@ assert uploads() == [("done/broken", 4, False)] and not os.path.exists("in")"#;
 }
 
 #[needs::fuse]
+#[needs::programs("ssh")]
 #[test]
 fn a_reader_follows_appends_but_no_other_change() {
     let lab = TestCluster::new();
@@ -312,6 +323,7 @@ assert one.write(one.open("/cell/moved", WRITE), 0, b"A") == OK and one.read(han
 }
 
 #[needs::fuse]
+#[needs::programs("ssh")]
 #[test]
 fn another_token_sees_no_upload_and_cannot_take_its_name() {
     let lab = TestCluster::new();
@@ -331,6 +343,7 @@ assert one.close(lock) == OK and guest.fetch("/cell/lock") == b"mine""#;
 }
 
 #[needs::fuse]
+#[needs::programs("ssh", "lftp")]
 #[test]
 fn lftp_replaces_a_file_over_a_connection_that_keeps_breaking() {
     let lab = TestCluster::new();
@@ -342,16 +355,17 @@ fn lftp_replaces_a_file_over_a_connection_that_keeps_breaking() {
     let rate = megabytes * 1_000_000 / (4 * seconds);
     let script = format!(
         r#"
-    head -c 1000000 /dev/urandom >"$FOLDER/film" && sync "$FOLDER/film" && head -c {megabytes}000000 /dev/urandom >film
-    printf '#!/bin/sh\necho >>~/connections; exec timeout -s KILL {seconds} ssh -F ~/config "$@"\n' >connect && chmod +x connect
+    head -c 1000000 /dev/urandom >"$FOLDER/film"; sync "$FOLDER/film"; head -c {megabytes}000000 /dev/urandom >film
+    printf '#!/bin/sh\necho >>~/connections; exec timeout -s KILL {seconds} ssh -F ~/config "$@"\n' >connect; chmod +x connect
     lftp -c "set sftp:connect-program $HOME/connect; set net:limit-rate {rate}; set net:reconnect-interval-base 1
         set net:reconnect-interval-multiplier 1; open -u git, sftp://node; put film -o /cell/film"
-    cmp film "$FOLDER/film" && [ "$(wc -l <connections)" -ge 3 ]"#
+    cmp film "$FOLDER/film"; [ "$(wc -l <connections)" -ge 3 ]"#
     );
     client.run(&node, &script);
 }
 
 #[needs::fuse]
+#[needs::programs("ssh", "rclone")]
 #[test]
 fn nodes_share_a_host_key_and_serve_clients_without_curve_25519() {
     let lab = TestCluster::new();
@@ -370,7 +384,7 @@ fn nodes_share_a_host_key_and_serve_clients_without_curve_25519() {
         assert_eq!(first.cli(words), second.cli(words));
     }
     let script = r#"
-    batch 'ls /cell' && grep -qF "$(cut -d ' ' -f 2 ../host/key.pub)" known_hosts
+    batch 'ls /cell'; key=$(cut -d ' ' -f 2 ../host/key.pub); grep -qF "$key" known_hosts
     # The library of rclone prefers ECDSA, whatever key it knows.
     sed "s/^node/[127.0.0.1]:$PORT/" known_hosts >known_by_address
     rclone --retries 1 lsd ":sftp,host=127.0.0.1,port=$PORT,user=git,key_file=$HOME/key,known_hosts_file=$HOME/known_by_address:"

@@ -1,9 +1,12 @@
 //! Quotas and protection for SFTP, pushes and git-lfs.
 
-use super::SshClient;
-use crate::harness::TestCluster;
+use harness::TestCluster;
 
+use super::SshClient;
+
+#[slow]
 #[needs::fuse]
+#[needs::programs("ssh")]
 #[test]
 fn sftp_and_pushes_obey_the_quota_and_the_protection() {
     let lab = TestCluster::new();

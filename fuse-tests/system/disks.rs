@@ -8,8 +8,9 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
+use harness::{TestCluster, run};
+
 use super::scenario;
-use crate::harness::{TestCluster, run};
 
 /// Mounts a file system of the given type as the state of node `n1`.
 fn memory_disk(lab: &TestCluster, kind: &str) -> PathBuf {
@@ -38,6 +39,7 @@ fn coarse_disk(lab: &TestCluster) -> PathBuf {
 }
 
 #[needs::fuse]
+#[needs::programs("mkfs.ext4")]
 #[test]
 fn edits_within_one_clock_tick_are_committed() {
     let lab = TestCluster::new();
@@ -58,7 +60,9 @@ fn edits_within_one_clock_tick_are_committed() {
     assert!(node.stop().start().read("db").starts_with("xxxxxxxx."));
 }
 
+#[slow]
 #[needs::fuse]
+#[needs::programs("mkfs.ext4")]
 #[test]
 fn the_passthrough_suite_passes_with_one_second_times() {
     let lab = TestCluster::with_timeout(Duration::from_secs(1800));
@@ -72,6 +76,7 @@ fn the_passthrough_suite_passes_with_one_second_times() {
     assert!(!output.contains("running 0 tests"), "{output}");
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn stores_into_a_mapping_are_committed_on_tmpfs() {

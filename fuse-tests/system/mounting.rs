@@ -4,10 +4,11 @@ use std::fs::{self, File};
 use std::os::unix::fs::{chown, symlink};
 use std::process::Command;
 
+use harness::shell::shell_command;
+use harness::{TestCluster, cellfs, run};
 use rustix::mount::{UnmountFlags, unmount};
 
 use super::text;
-use crate::harness::{self, TestCluster, cellfs, run};
 use crate::ordinary_user::{FuseDeviceGuard, USER, UnprivilegedUser};
 
 #[needs::fuse]
@@ -43,9 +44,7 @@ fn the_warning_about_hidden_files_names_a_command_that_adopts_them() {
         r#"cellfs() {{ "$0" "$@"; }}; {}"#,
         command.expect("a command")
     );
-    run(Command::new("sh")
-        .args(["-c", &script])
-        .arg(harness::program()));
+    run(shell_command(&script).arg(harness::program()));
     node.wait_for(".notes", "kept");
 }
 

@@ -36,11 +36,14 @@ soon() {
 }
 agree() {
   for n in 1 2 3; do on "$new" $n status --json; done |
-    jq -es 'map(.volumes[0]) | (map(.heads) | unique | length) == 1 and all(.behind + .dirty == 0)' >/dev/null
+    jq -es 'map(.volumes[0]) | length == 3 and (map(.heads) | unique | length) == 1 and all(.behind + .dirty == 0)' >/dev/null
 }
-# Prints the members that node $1 calls too old.
-too_old() { on "$new" "$1" status --json | jq -r '.warnings[] | select(test("too old"))' | grep -o 'n[1-3]' | sort | xargs; }
-names() { [ "$(too_old "$1")" = "$2" ]; }
+# Prints the members that a status calls too old.
+too_old() { jq -r '.warnings[] | select(test("too old"))' | grep -o 'n[1-3]' | sort | xargs; }
+names() {
+  local status
+  status=$(on "$new" "$1" status --json) && [ "$(too_old <<<"$status")" = "$2" ]
+}
 has_switched() { [ "$(git -C "s$1/volumes/cell/git" show "$(on "$new" "$1" status --json | jq -r '.volumes[0].heads[0].id'):head" 2>/dev/null | od -An -tu1 -N1)" -eq 3 ] 2>/dev/null; }
 describe() { (cd "f$1/kept" && stat -c '%n %y %a' -- * && sha256sum -- *); }
 save() {

@@ -4,13 +4,10 @@ use std::fs;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use harness::net::{TestNetwork, sh};
+use harness::observers::BackgroundProcess;
+use harness::{RunningNode, SOON, TestCluster, TestNodeBuilder, copies, program, wait_until};
 use testkit::fresh_noise;
-
-use crate::harness::net::{TestNetwork, sh};
-use crate::harness::observers::BackgroundProcess;
-use crate::harness::{
-    RunningNode, SOON, TestCluster, TestNodeBuilder, copies, program, wait_until,
-};
 
 /// What a home router does to the packets of its laptop.
 #[derive(Clone, Copy)]
@@ -152,8 +149,10 @@ fn ask_doctor(net: &TestNetwork, n: usize, node: &RunningNode) -> (Option<i32>, 
     )
 }
 
+#[slow]
 #[needs::fuse]
 #[needs::namespaces]
+#[needs::programs("sysctl")]
 #[test]
 fn laptops_punch_holes_fall_back_and_outlast_the_server() {
     let lab = TestCluster::new();
@@ -185,8 +184,10 @@ fn laptops_punch_holes_fall_back_and_outlast_the_server() {
     pass_large_file(&b, &a, "alone");
 }
 
+#[slow]
 #[needs::fuse]
 #[needs::namespaces]
+#[needs::programs("sysctl")]
 #[test]
 fn laptops_give_up_a_direct_path_that_starts_to_lose_large_packets() {
     let lab = TestCluster::new();
@@ -202,8 +203,10 @@ fn laptops_give_up_a_direct_path_that_starts_to_lose_large_packets() {
     wait_for_path(&a, "n3", |path| path == "forwarded n1");
 }
 
+#[slow]
 #[needs::fuse]
 #[needs::namespaces]
+#[needs::programs("sysctl")]
 #[test]
 fn advice_names_the_members_own_port_and_the_members_that_are_cut_off() {
     let lab = TestCluster::new();
@@ -249,27 +252,34 @@ fn check_forwarding_behind(kinds: [RouterKind; 2]) {
 
 #[needs::fuse]
 #[needs::namespaces]
+#[needs::programs("sysctl")]
 #[test]
 fn a_server_forwards_past_one_strict_router() {
     check_forwarding_behind([RouterKind::Plain, RouterKind::Strict]);
 }
 
+#[slow]
 #[needs::fuse]
 #[needs::namespaces]
+#[needs::programs("sysctl")]
 #[test]
 fn a_server_forwards_past_two_strict_routers() {
     check_forwarding_behind([RouterKind::Strict; 2]);
 }
 
+#[slow]
 #[needs::fuse]
 #[needs::namespaces]
+#[needs::programs("sysctl")]
 #[test]
 fn a_server_forwards_to_a_laptop_without_udp() {
     check_forwarding_behind([RouterKind::Plain, RouterKind::TcpOnly]);
 }
 
+#[slow]
 #[needs::fuse]
 #[needs::namespaces]
+#[needs::programs("sysctl")]
 #[test]
 fn a_large_file_obeys_the_rate_of_a_forwarder_and_survives_its_death() {
     let lab = TestCluster::new();
@@ -344,7 +354,7 @@ fn check_port_mapping(switches: &str) {
     let _router = start_on_router(
         &net,
         &lab,
-        &["/usr/sbin/miniupnpd", "-d", "-P", &pid_file, "-f"],
+        &["miniupnpd", "-d", "-P", &pid_file, "-f"],
         &settings,
     );
     let is_up = || {
@@ -371,13 +381,16 @@ fn check_port_mapping(switches: &str) {
 
 #[needs::fuse]
 #[needs::namespaces]
+#[needs::programs("sysctl", "miniupnpd")]
 #[test]
 fn a_router_maps_the_port_by_nat_pmp() {
     check_port_mapping("enable_natpmp=yes\nenable_upnp=no\n");
 }
 
+#[slow]
 #[needs::fuse]
 #[needs::namespaces]
+#[needs::programs("sysctl", "miniupnpd")]
 #[test]
 fn a_router_maps_the_port_by_upnp() {
     check_port_mapping("enable_natpmp=no\nenable_upnp=yes\n");
@@ -385,6 +398,7 @@ fn a_router_maps_the_port_by_upnp() {
 
 #[needs::fuse]
 #[needs::namespaces]
+#[needs::programs("sysctl", "tinyproxy")]
 #[test]
 fn a_laptop_joins_and_works_through_an_http_proxy() {
     let lab = TestCluster::new();
@@ -460,6 +474,7 @@ fn start_chain(
     nodes
 }
 
+#[slow]
 #[needs::fuse]
 #[needs::namespaces]
 #[test]
@@ -478,6 +493,7 @@ fn three_members_forward_in_a_row_but_not_for_a_forgotten_one() {
     }
 }
 
+#[slow]
 #[needs::fuse]
 #[needs::namespaces]
 #[test]
@@ -494,6 +510,7 @@ fn a_member_can_decline_to_forward() {
     assert!(!sync.status.success() && path_to(&nodes[0], "n3").is_empty());
 }
 
+#[slow]
 #[needs::fuse]
 #[needs::namespaces]
 #[test]

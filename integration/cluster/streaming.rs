@@ -4,11 +4,11 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
+use harness::net::TestNetwork;
+use harness::{SOON, TestCluster, rounds, wait_until};
 use testkit::{SeededRng, fresh_noise, read_seed};
 
 use super::switch::{LinkQuality, TapSwitch};
-use crate::harness::net::TestNetwork;
-use crate::harness::{SOON, TestCluster, rounds, wait_until};
 
 const MIB: usize = 1 << 20;
 /// The size of a player's first read.
@@ -34,6 +34,7 @@ fn format_percentiles(all: &[Duration]) -> String {
 
 #[needs::fuse]
 #[needs::namespaces]
+#[needs::files("/dev/net/tun")]
 #[test]
 fn remote_video_can_be_streamed() {
     let seeks = rounds("CELLFS_TEST_SEEKS", 4);

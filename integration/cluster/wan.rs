@@ -2,13 +2,16 @@
 
 use std::time::{Duration, Instant};
 
-use super::switch::{LinkQuality, TapSwitch};
-use crate::harness::net::{TestNetwork, cell};
-use crate::harness::tree::same_soon;
-use crate::harness::{RunningNode, TestCluster, wait_converged};
+use harness::net::{TestNetwork, cell};
+use harness::tree::same_soon;
+use harness::{RunningNode, TestCluster, wait_converged};
 
+use super::switch::{LinkQuality, TapSwitch};
+
+#[slow]
 #[needs::fuse]
 #[needs::namespaces]
+#[needs::files("/dev/net/tun")]
 #[test]
 fn nodes_converge_over_slow_and_lossy_links() {
     let lab = TestCluster::new();
@@ -46,7 +49,7 @@ fn nodes_converge_over_slow_and_lossy_links() {
 }
 
 fn agree_files(all: &[&RunningNode], path: &str, text: &str, within: Duration) -> Duration {
-    crate::harness::wait_until(
+    harness::wait_until(
         within,
         || all.iter().all(|n| n.has(path, text)),
         || format!("{path} is not {text} everywhere"),

@@ -4,11 +4,12 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::process::{Command, Stdio};
 
+use harness::shell::shell_command;
+use harness::{RunningNode, SOON, TestCluster, run, wait_until};
 use rustix::mount::{MountFlags, mount};
 use testkit::fresh_noise;
 
-use super::curl::CurlClient;
-use crate::harness::{RunningNode, SOON, TestCluster, run, wait_until};
+use harness::curl::CurlClient;
 
 fn wait_for_uploads(node: &RunningNode, count: usize) {
     let dir = node.state().join("volumes/cell/adding");
@@ -115,6 +116,7 @@ fn a_member_whose_disk_cannot_sync_confirms_nothing() {
     assert_eq!(reply.expect(504).header("cellfs-replicas"), "1/2");
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn memory_does_not_grow_with_the_body() {
@@ -124,13 +126,11 @@ fn memory_does_not_grow_with_the_body() {
     let transfer = |mib: usize| {
         let script = format!(
             "curl() {{ command curl -qfsS --noproxy '*' -u \":$TOKEN\" \"$@\" \"$URL\"; }}
-             head -c {mib}M /dev/urandom | tee sent | curl -T - && curl | cmp - sent"
+             head -c {mib}M /dev/urandom | tee sent | curl -T -; curl | cmp - sent"
         );
         let url = format!("http://{}/v1/files/cell/big", client.address);
-        let mut shell = Command::new("bash");
-        shell
-            .current_dir(lab.dir("work"))
-            .args(["-o", "pipefail", "-c", &script]);
+        let mut shell = shell_command(&script);
+        shell.current_dir(lab.dir("work"));
         run(shell.env("TOKEN", &client.token).env("URL", url));
         a.memory_mib().1
     };

@@ -3,10 +3,12 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use super::curl::CurlClient;
-use crate::harness::{TestCluster, run, tool};
+use harness::{TestCluster, run, tool};
+
+use harness::curl::CurlClient;
 
 #[needs::fuse]
+#[needs::programs("openapi-python-client")]
 #[test]
 fn requests_and_a_generated_client_use_the_api() {
     let lab = TestCluster::new();

@@ -3,11 +3,11 @@
 use std::process::Command;
 use std::time::Duration;
 
+use harness::{SOON, TestCluster, run, wait_until};
 use serde_json::json;
 use testkit::fresh_noise;
 
-use super::curl::CurlClient;
-use crate::harness::{SOON, TestCluster, run, wait_until};
+use harness::curl::CurlClient;
 
 #[needs::fuse]
 #[test]
@@ -47,6 +47,7 @@ fn last_modified_follows_the_content_of_the_path() {
     }
 }
 
+#[needs::programs("curl")]
 #[test]
 fn conditions_apply_to_objects_and_listings() {
     let lab = TestCluster::new();
@@ -71,6 +72,7 @@ fn conditions_apply_to_objects_and_listings() {
     }
 }
 
+#[needs::programs("curl")]
 #[test]
 fn forms_store_their_file_and_text_has_its_charset() {
     let lab = TestCluster::new();
@@ -102,6 +104,7 @@ fn forms_store_their_file_and_text_has_its_charset() {
     client.send("GET a.txt", &["Host:"], None).expect(400);
 }
 
+#[needs::programs("curl")]
 #[test]
 fn proxied_requests_need_a_token_and_get_public_links() {
     let lab = TestCluster::new();
@@ -140,6 +143,7 @@ fn proxied_requests_need_a_token_and_get_public_links() {
     assert!(upload_link(&CurlClient::writer(&b)).contains("https://b.example:8/c/cell.git/"));
 }
 
+#[needs::programs("curl", "openssl")]
 #[test]
 fn expiring_certificate_is_yellow_until_it_is_renewed() {
     let lab = TestCluster::new();

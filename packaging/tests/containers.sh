@@ -68,7 +68,7 @@ wait_for_file() {
 }
 
 test_compose() {
-    local node one before
+    local node one before health_check
     step 'three nodes that start together form one cell'
     run_section 'Three nodes with Compose'
     expect_one_cell
@@ -89,7 +89,8 @@ test_compose() {
     docker compose stop node-three
     expect 0 docker inspect -f '{{.State.ExitCode}}' "$(container_of node-three)"
     wait_until docker exec "$one" sh -c 'cellfs status --check; [ $? = 6 ]'
-    docker exec "$one" sh -c "$(docker inspect -f '{{index .Config.Healthcheck.Test 1}}' cellfs)" >/dev/null 2>&1
+    health_check=$(docker inspect -f '{{index .Config.Healthcheck.Test 1}}' cellfs)
+    docker exec "$one" sh -c "$health_check" >/dev/null 2>&1
     docker compose start node-three
     wait_for_cell
 

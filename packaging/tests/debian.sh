@@ -28,6 +28,12 @@ release() {
     wait_until prints $'before\nafter' on "$1" "runuser -u $2 cat $3"
 }
 
+expect_no_ticket_in_journal() {
+    local journal
+    journal=$(on "$1" 'journalctl --sync && journalctl -u cellfs')
+    expect_failure grep -E 'cellfs1[a-z0-9]{20}' <<<"$journal"
+}
+
 test_installation() {
     local machine
     step 'two fresh Debian machines boot, and install the package with its dependencies'
@@ -45,7 +51,7 @@ test_installation() {
     follow one 'Start the service'
     ticket=$(grep '^cellfs1' <<<"$output")
     on one 'echo hello >/mnt/cell/hello'
-    expect_failure grep -E 'cellfs1[a-z0-9]{20}' <<<"$(on one 'journalctl --sync && journalctl -u cellfs')"
+    expect_no_ticket_in_journal one
 }
 
 # Runs before the second machine joins, because any member may run a mirror.
@@ -75,7 +81,7 @@ test_folder() {
     step 'an ordinary user works in replicated and in local paths'
     on one 'echo node_modules/ >/mnt/cell/.cellfsignore && install -d -o anna -g anna /mnt/cell/app'
     for dir in src node_modules; do
-        expect $'2750 anna 4 1000000000\na\nb' as_anna one "mkdir -m 700 /mnt/cell/app/$dir && cd /mnt/cell/app/$dir
+        expect $'2750 anna 4 1000000000\na\nb' as_anna one "mkdir -m 700 /mnt/cell/app/$dir; cd /mnt/cell/app/$dir
             echo a >f; echo b >>f; flock f true; ln f hard; ln -s g soft; mkfifo fifo; mkdir -p d/e; rm -r d hard fifo
             mv f g; chmod 2750 g; touch -d @1000000000 g; sync g; stat -c '%a %U %s %Y' g; cat soft"
         on one "cd /mnt/cell/app/$dir && mknod device c 1 5 && mknod disk b 7 0 && chown anna device && rm device disk"
@@ -262,13 +268,13 @@ test_service_command() {
     boot three 10.0.0.3
     offer three 1
     follow three 'Debian and Ubuntu'
-    quietly three "cellfs mount /root/cell $flags && echo kept >/root/cell/f && cellfs mount ${odd@Q} --volume docs -o ro,noexec,level=all
+    quietly three "cellfs mount /root/cell $flags; echo kept >/root/cell/f; cellfs mount ${odd@Q} --volume docs -o ro,noexec,level=all
         cellfs service enable && loginctl enable-linger anna"
     wait_until on three 'systemctl is-active user@1234'
     as_anna three 'cellfs mount ~/files --listen 127.0.0.1:4001 && echo mine >~/files/f && cellfs service enable' >/dev/null
 
     # This program is outside the package, and its state directory has no unit yet.
-    quietly three 'cp /usr/bin/cellfs /opt && /opt/cellfs serve --state /srv/other --listen 127.0.0.1:4002
+    quietly three 'cp /usr/bin/cellfs /opt; /opt/cellfs serve --state /srv/other --listen 127.0.0.1:4002
         /opt/cellfs service enable --state /srv/other'
     reboot_machine three 10.0.0.3
     wait_until prints kept on three 'cat /root/cell/f'
@@ -279,7 +285,7 @@ test_service_command() {
     expect_in noexec "$(on three "findmnt -n -o OPTIONS ${odd@Q}")"
     expect_in '100.0 KiB' "$(on three 'cellfs status')"
     expect_in 'a service starts the node' "$(on three 'cellfs doctor || true')"
-    expect_failure grep -E 'cellfs1[a-z0-9]{20}' <<<"$(on three 'journalctl --sync && journalctl -u cellfs')"
+    expect_no_ticket_in_journal three
     quietly three 'systemctl reload cellfs'
 
     step 'after cellfs service disable, a boot starts no node'

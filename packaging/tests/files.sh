@@ -64,7 +64,8 @@ step 'the wheel runs with uvx and installs with pipx'
 /usr/bin/python3 -m venv "$work/pipx-shared"
 export PATH=$prepared/uv:$HOME/.local/bin:$PATH UV_OFFLINE=1 PIP_NO_INDEX=1 PIPX_SHARED_LIBS=$work/pipx-shared
 commands=$(section install.md Wheel)
-expect_in "$version" "$(bash -e -c "$commands")"
+printed=$(bash -euo pipefail -c "$commands")
+expect_in "$version" "$printed"
 expect "$version" ~/.local/bin/cellfs --version
 
 step 'a node that uvx started takes a push after the cache of uv is gone'

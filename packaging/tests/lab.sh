@@ -31,7 +31,8 @@ prints() {
     [ "$output" = "$1" ] || { printf 'expected: %s\nprinted:  %s\n' "$1" "$output" >&2 && return 1; }
 }
 expect() { prints "$@" || fail "${*:2}"; }
-expect_in() { [[ $2 == *"$1"* ]] || fail "'$1' is not in:"$'\n'"$2"; }
+# The text is empty if the command that should print it has failed.
+expect_in() { [[ -n $1 && $2 == *"$1"* ]] || fail "'$1' is not in:"$'\n'"$2"; }
 expect_not_in() { [[ $2 != *"$1"* ]] || fail "'$1' is in:"$'\n'"$2"; }
 expect_failure() { ! "$@" || fail "succeeded: $*"; }
 

@@ -30,7 +30,8 @@ wait_until docker exec node-two test -e "$greetings"
 
 run_section 'Read it from the other node' >"$work/read"
 cat "$work/read"
-expect "$(sed -n '/^```text$/{n;p}' "$page")" sed 1d "$work/read"
+shown=$(sed -n '/^```text$/{n;p}' "$page")
+expect "${shown:?}" sed 1d "$work/read"
 
 step 'a second push arrives too'
 echo '{"hello": "again"}' >greetings.json

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
 use crate::SeededRng;
+use crate::ignored_failures::check_script;
 
 /// Shell functions for the scripts.
 const FUNCTIONS: &str = r#"
@@ -14,10 +15,13 @@ set -e
 change() { for f; do case $f in */*) mkdir -p "${f%/*}";; esac; echo "$WHO" >>"$f"; done; }
 commit() { change "$@"; git add -- "$@"; git commit -qm "$WHO"; }
 same() { [ "$(echo $1)" = "$2" ] || { echo "expected '$2', found '$(echo $1)'"; exit 1; }; }
-status() { same "$(git status --porcelain | tr ' ' _)" "$1"; }
-branch() { same "$(git branch --show-current)" "$1"; }
-subjects() { same "$(git log --format=%s "$1")" "$2"; }
-saved() { same "$(git for-each-ref --format='%(refname)' refs/cellfs refs/heads/cellfs | sed 's/stash-.*/stash/')" "$1"; }
+status() { found=$(git status --porcelain); same "$(echo "$found" | tr ' ' _)" "$1"; }
+branch() { found=$(git branch --show-current); same "$found" "$1"; }
+subjects() { found=$(git log --format=%s "$1"); same "$found" "$2"; }
+saved() {
+    found=$(git for-each-ref --format='%(refname)' refs/cellfs refs/heads/cellfs)
+    same "$(echo "$found" | sed 's/stash-.*/stash/')" "$1"
+}
 "#;
 
 /// Makes the repository in which [`GitLedger::take_step`] works.
@@ -50,6 +54,7 @@ const REBASE_ENDINGS: [&str; 2] = ["git rebase --abort", "git add -A; git rebase
 
 /// Runs a script in `dir`. `who` is the text of its edits and the subject of its commits.
 pub fn try_script(dir: &Path, who: &str, script: &str) -> Output {
+    check_script(script);
     let mut command = Command::new("sh");
     for role in ["AUTHOR", "COMMITTER"] {
         command.env(format!("GIT_{role}_NAME"), "A U Thor");
@@ -86,9 +91,11 @@ pub struct RepositoryWork {
 impl RepositoryWork {
     /// Reads a working tree without changing it.
     pub fn read(dir: &Path) -> Self {
-        let script = "git log --all $(git stash list --format=%H) -m -p --format='commit %H %an'
+        let script = "stashes=$(git stash list --format=%H)
+            git log --all $stashes -m -p --format='commit %H %an'
             grep -rhs --exclude-dir=.git ^edit- . | sed s/^/+/
-            git --no-optional-locks status --porcelain --no-renames -uall | sed 's/^.../status /'";
+            changes=$(git --no-optional-locks status --porcelain --no-renames -uall)
+            printf %s \"$changes\" | sed 's/^.../status /'";
         let mut work = Self::default();
         for line in run_script(dir, "", script).lines() {
             if let Some(path) = line.strip_prefix("status ") {

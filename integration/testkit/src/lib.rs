@@ -1,10 +1,11 @@
-//! Repeatable randomness and sizes for the unit tests and both test programs.
+//! Repeatable randomness and sizes for the unit tests and the test programs.
 //!
 //! Tests make the same choices in every run unless a variable sets a seed. This crate must not
 //! depend on `cellfs`: the unit tests would have to wait for a second build of the library.
 
 mod content;
 pub mod git_work;
+pub mod ignored_failures;
 mod rng;
 pub mod ssh_key;
 
@@ -17,6 +18,22 @@ pub fn rounds(variable: &str, default: usize) -> usize {
         .ok()
         .and_then(|v| v.parse().ok())
         .unwrap_or(default)
+}
+
+/// Returns whether `packaging/test.sh --full` has started the tests.
+pub fn is_full_run() -> bool {
+    rounds("CELLFS_TEST_FULL", 0) == 1
+}
+
+/// Like [`rounds`], with a larger default in a full run.
+pub fn sized(variable: &str, everyday: usize, full: usize) -> usize {
+    rounds(variable, if is_full_run() { full } else { everyday })
+}
+
+/// Returns the points at which a sweep places its fault: all in a full run, and otherwise every third.
+pub fn choose_points(points: &[usize]) -> Vec<usize> {
+    let step = if is_full_run() { 1 } else { 3 };
+    points.iter().copied().step_by(step).collect()
 }
 
 fn suite_seed() -> usize {

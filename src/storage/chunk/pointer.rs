@@ -74,9 +74,6 @@ pub fn normalize_pointer(bytes: &[u8]) -> Option<Vec<u8>> {
 
 #[cfg(test)]
 mod tests {
-    use std::io::Write;
-    use std::process::{Command, Stdio};
-
     use cellfs_base::id::Oid;
 
     use super::*;
@@ -144,73 +141,5 @@ mod tests {
         let mut bytes = of(1);
         bytes.insert(20, 0xff);
         assert_eq!(parse_pointer(&bytes), None);
-    }
-
-    /// Validates `text` with the real git-lfs. `mode` is `--strict` or `--no-strict`.
-    fn git_lfs_accepts(text: &[u8], mode: &str) -> bool {
-        let mut git = Command::new("git")
-            .args(["lfs", "pointer", "--check", mode, "--stdin"])
-            .stdin(Stdio::piped())
-            .stdout(Stdio::null())
-            .stderr(Stdio::piped())
-            .spawn()
-            .unwrap();
-        git.stdin.take().unwrap().write_all(text).unwrap();
-        let out = git.wait_with_output().unwrap();
-        let stderr = String::from_utf8_lossy(&out.stderr);
-        assert!(
-            !stderr.contains("not a git command"),
-            "git-lfs is not here; packaging/setup.sh --for-tests installs it"
-        );
-        out.status.success()
-    }
-
-    #[test]
-    fn git_lfs_agrees_on_loose_pointers() {
-        let good = String::from_utf8(of(12345)).unwrap();
-        let mut accepted = 0;
-        for text in [
-            good.clone(),
-            good.replace('\n', "\r\n"),
-            good.replace('\n', "\n\n"),
-            good.replace('\n', "\r"),
-            good.replace('\n', " \n"),
-            good.trim_end().to_owned(),
-            format!(" \n{good}\t\n"),
-            format!("\u{feff}{good}"),
-            format!("{good}x 1\n"),
-            format!("{good}{good}"),
-            good.replace("size ", "size 0"),
-            good.replace("size ", "size +"),
-            good.replace("size ", "size -"),
-            good.replace("size ", "size  "),
-            good.replace("git-lfs.", "hawser."),
-            good.replace("v1", "v2"),
-            good.replace(OID, &OID.to_uppercase()),
-        ] {
-            let is_pointer = git_lfs_accepts(text.as_bytes(), "--no-strict");
-            let expected = is_pointer.then(|| of(12345));
-            assert_eq!(normalize_pointer(text.as_bytes()), expected, "{text:?}");
-            accepted += usize::from(is_pointer);
-        }
-        assert_eq!(accepted, 8);
-    }
-
-    #[test]
-    fn git_lfs_agrees_on_pointer_validity() {
-        for len in [1, 12345, 1 << 40] {
-            assert!(git_lfs_accepts(&of(len), "--strict"), "{len}");
-        }
-        let good = String::from_utf8(of(12345)).unwrap();
-        for bad in [
-            good.replace("size ", "size 0"),
-            good.replace('\n', "\r\n"),
-            good.trim_end().to_owned(),
-            good.replace("size", "length"),
-            format!("{good}\n"),
-        ] {
-            assert!(!git_lfs_accepts(bad.as_bytes(), "--strict"), "{bad:?}");
-            assert_eq!(parse_pointer(bad.as_bytes()), None, "{bad:?}");
-        }
     }
 }
