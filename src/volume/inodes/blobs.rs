@@ -226,6 +226,11 @@ impl Volume {
         Ok(())
     }
 
+    /// Lists the blobs that have a cache file.
+    pub(crate) fn list_cache_files(&self) -> Vec<Oid> {
+        self.lock_cache_files().iter().map(|(id, _)| *id).collect()
+    }
+
     /// Returns whether a blob has a cache file.
     pub(crate) fn has_cache_file(&self, id: &Oid) -> bool {
         self.lock_cache_files().contains(id)

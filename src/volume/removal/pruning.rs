@@ -211,17 +211,26 @@ impl Volume {
         used
     }
 
-    /// Detaches closed files with purged content from their overlay files.
-    fn release_purged_overlays(&self, purged: &HashSet<Oid>) -> VolumeResult<()> {
+    /// Detaches closed files from their overlay files, if their content is purged, or if they have lost both their last
+    /// name and their blob.
+    fn release_pruned_overlays(
+        &self,
+        purged: &HashSet<Oid>,
+        prune: &RunningPrune,
+    ) -> VolumeResult<()> {
         let mut table = self.lock();
         for inode in table.inodes.values_mut() {
             let is_closed =
                 inode.opens == 0 && inode.dirty.is_none() && inode.passthrough.is_none();
             let kind = inode.shown.kind;
             let id = inode.shown.blob;
+            let is_cut_off = inode.link_count == 0
+                && kind != FileKind::Large
+                && !id.is_null()
+                && !prune.keeps(&id);
             if is_closed
                 && inode.data.is_in_overlay()
-                && purged.contains(&git_blob(&*self.repo, kind, id)?)
+                && (is_cut_off || purged.contains(&git_blob(&*self.repo, kind, id)?))
             {
                 inode.data = InodeContent::stored(kind, id, inode.data.len());
             }
@@ -281,8 +290,16 @@ impl VolumeWorker<'_> {
             .forget_reported_view(|id| prune.keeps(id));
         volume.pushes.forget_pruned(&prune.removals)?;
         deleted?;
-        let erased = prune.erased_blobs();
-        volume.release_purged_overlays(&erased)?;
+
+        // No later purge can name a version that a cut has removed, so its copies must go now.
+        let mut erased = prune.erased_blobs();
+        volume.release_pruned_overlays(&erased, &prune)?;
+        erased.extend(
+            volume
+                .list_cache_files()
+                .iter()
+                .filter(|id| !prune.keeps(id)),
+        );
         volume.sweep_overlays();
         volume.drop_cached_blobs(&erased)?;
         prune.finish().map(|()| true)
