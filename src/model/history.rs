@@ -8,6 +8,7 @@
 //! so history is never rewritten. Nodes with the same commits give the same answers, except about the
 //! times of commits from wrong clocks. Threads: any.
 
+use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -25,7 +26,7 @@ use crate::record::commit;
 use crate::record::commit::RecordCommit;
 use crate::record::model::{FileKind, TypedBlob};
 use crate::record::state::RecordState;
-use crate::record::{RecordError, RecordStore};
+use crate::record::{RecordError, RecordResult, RecordStore};
 
 pub mod change_time;
 pub mod conflicts;
@@ -112,7 +113,15 @@ pub struct HistoryTip {
     pub commit: Option<Oid>,
     /// Derived objects that are not on disk, layered over the repository.
     pub stage: Arc<MemoryStore>,
+    /// The rules by which clones see the volume, which belong to a higher layer.
+    pub export_check: ExportCheck,
 }
+
+/// The blobs that clones get at some paths. `None` stands for a file that clones lack.
+pub type ExportedFiles = BTreeMap<Vec<u8>, Option<Oid>>;
+
+/// Returns whether the rules in a content tree hide or convert each of some files in the given way.
+pub type ExportCheck = fn(&dyn ObjectStore, Oid, &ExportedFiles) -> RecordResult<bool>;
 
 #[derive(Debug)]
 struct HistoryCaches {

@@ -5,6 +5,7 @@
 //! those pure steps to the repository. Threads: any. Nothing here waits for the volume's thread.
 
 mod commits;
+mod differences;
 mod filter;
 mod generated;
 
@@ -26,6 +27,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, OnceLock};
 
 use self::commits::{CommitExporter, ExportSource};
+pub(crate) use self::differences::rules_explain;
 pub use self::filter::CloneFilter;
 pub(crate) use self::generated::is_wholly_generated;
 pub use self::generated::merge_attribute_files;

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use cellfs_base::id::Oid;
 use cellfs_storage::git::objects::ObjectStore;
 
+use super::{ExportCheck, ExportedFiles};
 use crate::merge::view::{MERGE_HEADER, dot_of};
 use crate::record::RecordResult;
 use crate::record::git_commit::GitCommit;
@@ -29,6 +30,8 @@ struct CandidateDifference {
     unmatched: BTreeMap<Vec<u8>, Option<TreeEntry>>,
     /// The files that only the candidate has, and that no purge has removed. Clones may not see them.
     extra: BTreeMap<Vec<u8>, TreeEntry>,
+    /// The rewritten tree's version of each unmatched or extra file.
+    exported: ExportedFiles,
     /// The number of purged files that only the candidate has.
     purged: usize,
 }
@@ -53,11 +56,13 @@ impl CandidateDifference {
 
                 let path = git_tree::join_path(&directory, name);
                 match entries.map(|entry| entry.filter(|entry| !entry.is_tree())) {
-                    [Some(_), own] => {
+                    [Some(exported), own] => {
+                        difference.exported.insert(path.clone(), Some(exported.id));
                         difference.unmatched.insert(path.clone(), own.cloned());
                     }
                     [None, Some(own)] if purged.contains(&own.id) => difference.purged += 1,
                     [None, Some(own)] => {
+                        difference.exported.insert(path.clone(), None);
                         difference.extra.insert(path.clone(), own.clone());
                     }
                     [None, None] => {}
@@ -87,20 +92,24 @@ pub(super) fn may_be_original(commit: &GitCommit, rewritten: &GitCommit) -> bool
         && commit.message == rewritten.message
 }
 
-/// Keeps the candidates that differ from a rewritten tree only in purged files and generated attributes. Most merges
+/// Keeps the candidates that differ from a rewritten tree only in purged files and in what the export does. Most merges
 /// have no record commit, so the closest candidate may be another merge of the same second.
 pub(super) fn select_exact(
     objs: &dyn ObjectStore,
     rewritten: Oid,
     candidates: Vec<OriginalCandidate>,
     purged: &HashSet<Oid>,
+    export_check: ExportCheck,
 ) -> RecordResult<Vec<OriginalCandidate>> {
     let is_attributes =
         |path: &Vec<u8>| path.rsplit(|byte| *byte == b'/').next() == Some(b".gitattributes");
     let mut exact = Vec::new();
     for candidate in candidates {
         let difference = CandidateDifference::between(objs, rewritten, candidate.tree, purged)?;
-        if difference.extra.is_empty() && difference.unmatched.keys().all(is_attributes) {
+        let mut files = difference.exported;
+        files.retain(|path, blob| blob.is_none() || !is_attributes(path));
+        // A file of rules may itself be purged, and then explains nothing.
+        if files.is_empty() || export_check(objs, candidate.tree, &files).unwrap_or(false) {
             exact.push(candidate);
         }
     }
@@ -188,19 +197,24 @@ mod tests {
     }
 
     #[test]
-    fn a_merge_may_differ_only_in_purged_files_and_attributes() {
+    fn a_merge_may_differ_only_in_purged_files_and_by_the_export() {
         let objs = MemoryStore::default();
         let purged = HashSet::from([id_of(ObjectKind::Blob, b"secret")]);
         let rewritten = write_tree(&objs, "a=1 .gitattributes=lfs");
+        let hides_logs: ExportCheck = |_, _, files| {
+            Ok(files
+                .iter()
+                .all(|(path, blob)| path == b"d/log" && blob.is_none()))
+        };
         let is_exact = |files| {
             let tree = write_tree(&objs, files);
             let candidates = vec![OriginalCandidate { tree, record: tree }];
-            !select_exact(&objs, rewritten, candidates, &purged)
+            !select_exact(&objs, rewritten, candidates, &purged, hides_logs)
                 .unwrap()
                 .is_empty()
         };
-        let candidates = ["a=1", "a=1 p=secret", "a=2", "a=1 b=1"];
-        assert_eq!(candidates.map(is_exact), [true, true, false, false]);
+        let candidates = ["a=1", "a=1 p=secret", "a=1 log=1", "a=2", "a=1 b=1"];
+        assert_eq!(candidates.map(is_exact), [true, true, true, false, false]);
     }
 
     #[test]

@@ -270,7 +270,7 @@ impl VolumeHistory {
         candidates.reverse();
         let purged = &now.removals()?.objects.blobs;
         if c.is_by_cellfs() {
-            candidates = select_exact(&*now.stage, c.tree, candidates, purged)?;
+            candidates = select_exact(&*now.stage, c.tree, candidates, purged, now.export_check)?;
         }
         Ok(find_original(&*now.stage, c.tree, &candidates, purged)?)
     }

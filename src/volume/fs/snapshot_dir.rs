@@ -62,6 +62,7 @@ pub fn history_tip(view: &View) -> HistoryTip {
         state: view.state,
         commit: view.commit,
         stage: view.stage.clone(),
+        export_check: crate::export::rules_explain,
     }
 }
 
