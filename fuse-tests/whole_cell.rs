@@ -9,44 +9,30 @@
 //!
 //! The machines share a bridge, form a chain, or reach each other only over one of the slow links in `link.rs`.
 //!
-//! The simulation in `integration/simulation` shares all modules but `lab` and `link`. A new feature adds its steps to the table in `steps.rs`. `docs/dev/testing.md` lists the variables.
+//! The steps and the checks are in `harness::whole_cell`. `docs/dev/testing.md` lists the variables.
 
-mod cell;
-mod checks;
-mod content;
-mod disks;
 mod every_motif;
-mod generate;
 mod lab;
-mod ledger;
 mod link;
-mod program_lab;
-mod sequence;
-mod shrink;
-mod steps;
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::Duration;
 
-use testkit::read_seed;
-
-use crate::harness::rounds;
-use cell::Cell;
-use lab::Lab;
-use link::{LINK_B, LINK_C, LinkProfile, LinkSetup, SAMPLE_BYTES};
-use sequence::{
+use harness::whole_cell::catalog::StepCatalog;
+use harness::whole_cell::cell::Cell;
+use harness::whole_cell::generate::{assert_seeds_cover, generate};
+use harness::whole_cell::sequence::{
     RunReport, SeedRange, Violation, read_seconds, report_sequence, run_seed_range, take_steps,
 };
-use steps::{Interruption, Step, StepKind, parse_steps};
+use harness::whole_cell::shrink::shorten;
+use harness::whole_cell::steps::{Interruption, Step};
+use testkit::{read_seed, rounds, sized};
+
+use lab::RealLab;
+use link::{LINK_B, LINK_C, LinkProfile, LinkSetup, SAMPLE_BYTES};
 
 /// All steps and motifs of this test are shared with the simulation, which has further ones.
-const OWN_STEP_KINDS: &[StepKind] = &[];
-const OWN_MOTIFS: &[&str] = &[];
-
-/// Checks what the steps of this test alone have left to do.
-fn check_own_work(_: &mut Cell) -> steps::StepResult {
-    Ok(())
-}
+const CATALOG: &StepCatalog = &StepCatalog::SHARED;
 
 /// The sequence for slow links in the ordinary suite, where a seeded one would take minutes.
 ///
@@ -78,10 +64,10 @@ fn run_steps(steps: &[Step], setup: SequenceSetup, shows_logs: bool) -> RunRepor
     let SequenceSetup { link, is_patient } = setup;
     let mut report = RunReport::default();
     let ended = catch_unwind(AssertUnwindSafe(|| {
-        let mut cell = Cell::found(Lab::new(link));
+        let mut cell = Cell::found(Box::new(RealLab::new(link)), CATALOG);
         cell.is_patient = is_patient;
         report.violation = take_steps(&mut cell, steps, &mut report);
-        if let Some((relay, link)) = cell.lab.relay.as_mut().zip(link) {
+        if let Some((relay, link)) = cell.lab_as_mut::<RealLab>().relay.as_mut().zip(link) {
             let traffic = relay.read_traffic();
             eprintln!("link {}: {traffic:?}", link.profile.name);
             report.delivered_bytes = traffic.delivered_bytes();
@@ -126,7 +112,9 @@ fn run_seeds(profile: Option<&'static LinkProfile>, count: usize, time: Duration
         })
     };
     if let Ok(text) = std::env::var("CELLFS_TEST_CELL_STEPS") {
-        let steps = parse_steps(&text).unwrap_or_else(|e| panic!("CELLFS_TEST_CELL_STEPS: {e}"));
+        let steps = CATALOG
+            .parse(&text)
+            .unwrap_or_else(|e| panic!("CELLFS_TEST_CELL_STEPS: {e}"));
         run_sequence(
             "the given steps",
             &steps,
@@ -143,7 +131,7 @@ fn run_seeds(profile: Option<&'static LinkProfile>, count: usize, time: Duration
     };
     run_seed_range(seeds, |seed, _| {
         let setup = SequenceSetup::over(link(seed));
-        run_sequence(&format!("seed {seed}"), &generate::generate(seed), setup)
+        run_sequence(&format!("seed {seed}"), &generate(CATALOG, seed), setup)
     });
 }
 
@@ -158,7 +146,7 @@ fn run_over_link(profile: &'static LinkProfile) {
         seed: read_seed("CELLFS_TEST_CELL_SEED"),
         calm_bytes: SHORT_CALM_BYTES,
     };
-    let steps = parse_steps(SHORT_SEQUENCE).expect("valid steps");
+    let steps = CATALOG.parse(SHORT_SEQUENCE).expect("valid steps");
     let report = run_sequence(
         "the short sequence",
         &steps,
@@ -172,38 +160,45 @@ fn run_over_link(profile: &'static LinkProfile) {
 
 #[needs::fuse]
 #[needs::namespaces]
+#[needs::programs("ssh")]
 #[test]
 fn random_steps_lose_nothing_and_report_the_truth() {
-    let count = rounds("CELLFS_TEST_CELL_SEQUENCES", 1);
+    let count = sized("CELLFS_TEST_CELL_SEQUENCES", 1, 3);
     run_seeds(None, count, read_seconds("CELLFS_TEST_CELL_S", 0));
 }
 
+#[slow]
 #[needs::fuse]
 #[needs::namespaces]
+#[needs::programs("ssh")]
 #[test]
 fn link_b_with_delay_and_loss_breaks_no_property() {
     run_over_link(&LINK_B);
 }
 
+#[slow]
 #[needs::fuse]
 #[needs::namespaces]
+#[needs::programs("ssh")]
 #[test]
 fn link_c_with_outages_breaks_no_property() {
     run_over_link(&LINK_C);
 }
 
+#[slow]
 #[needs::fuse]
 #[needs::namespaces]
 #[test]
 fn purge_finds_a_version_that_a_concurrent_head_still_has() {
     const STEPS: &str = "join n2 share; write n1 a/2 small; settle; cut-off n2; write n2 top small;
         write n1 a/2 small; settle; purge n1 a/2 before";
-    let steps = parse_steps(STEPS).expect("valid steps");
+    let steps = CATALOG.parse(STEPS).expect("valid steps");
     let report =
         run_sequence("the purge", &steps, SequenceSetup::over(None)).expect("no violation");
     assert_eq!(report.taken.len(), steps.len(), "{:#?}", report.trace);
 }
 
+#[slow]
 #[needs::fuse]
 #[needs::namespaces]
 #[test]
@@ -212,6 +207,7 @@ fn a_huge_file_is_right_on_every_node() {
     run_without_refusals("the huge file", STEPS);
 }
 
+#[slow]
 #[needs::fuse]
 #[needs::namespaces]
 #[test]
@@ -221,8 +217,10 @@ fn a_rollback_on_the_server_reaches_every_folder() {
     run_without_refusals("the rollback", STEPS);
 }
 
+#[slow]
 #[needs::fuse]
 #[needs::namespaces]
+#[needs::programs("ssh")]
 #[test]
 fn a_chain_with_two_forwarding_members_breaks_no_property() {
     const OPENING: &str = "join n2 none; settle; join n3 none; settle; join n4 share; settle;
@@ -232,12 +230,12 @@ fn a_chain_with_two_forwarding_members_breaks_no_property() {
     const CUTTING: [&str; 4] = ["members", "losses", "outages", "links"];
     let first_seed = read_seed("CELLFS_TEST_CELL_SEED");
     for seed in (first_seed..).take(rounds("CELLFS_TEST_CELL_CHAIN_SEQUENCES", 1)) {
-        let mut cell = Cell::found(Lab::new(None));
+        let mut cell = Cell::found(Box::new(RealLab::new(None)), CATALOG);
         let mut report = RunReport::default();
         cell.is_chain = true;
         cell.is_patient = true;
         cell.apply_network_cut();
-        for step in parse_steps(OPENING).expect("valid steps") {
+        for step in CATALOG.parse(OPENING).expect("valid steps") {
             step.take(&mut cell)
                 .unwrap_or_else(|why| panic!("{step}: {why:?}"));
             cell.apply_expiry();
@@ -245,7 +243,7 @@ fn a_chain_with_two_forwarding_members_breaks_no_property() {
         cell.is_patient = false;
         let status = cell.run(1, &["status"]).text();
         assert!(status.contains("through n2, n3"), "{status}");
-        let mut steps = generate::generate(seed);
+        let mut steps = generate(CATALOG, seed);
         steps.retain(|step| !CUTTING.contains(&step.feature()));
         let violation = take_steps(&mut cell, &steps, &mut report);
         assert!(
@@ -256,6 +254,7 @@ fn a_chain_with_two_forwarding_members_breaks_no_property() {
     }
 }
 
+#[slow]
 #[needs::fuse]
 #[needs::namespaces]
 #[test]
@@ -267,6 +266,7 @@ fn an_ordered_directory_works_with_retention_purges_and_copies() {
     run_without_refusals("the ordered directory", STEPS);
 }
 
+#[slow]
 #[needs::fuse]
 #[needs::namespaces]
 #[test]
@@ -279,11 +279,23 @@ fn limits_and_a_second_disk_work_with_purges_and_copies() {
 }
 
 fn run_without_refusals(title: &str, steps: &str) {
-    let steps = parse_steps(steps).expect("valid steps");
+    let steps = CATALOG.parse(steps).expect("valid steps");
     let setup = SequenceSetup {
         link: None,
         is_patient: true,
     };
     let report = run_sequence(title, &steps, setup).expect("no violation");
     assert_eq!(report.accepted, steps.len(), "{:#?}", report.trace);
+}
+
+#[test]
+fn seeds_reach_every_kind_of_step_and_can_be_replayed() {
+    assert_seeds_cover(CATALOG);
+}
+
+#[test]
+fn shortening_leaves_only_the_steps_that_the_failure_needs() {
+    let fails = |steps: &[u32]| [3, 4, 17].iter().all(|step| steps.contains(step));
+    assert_eq!(shorten((0..30).collect(), fails, || true), [3, 4, 17]);
+    assert_eq!(shorten((0..30).collect(), fails, || false).len(), 30);
 }

@@ -3,9 +3,9 @@
 //! A motif is *reached* if each of its steps applies, and the nodes refuse at most a third of the
 //! steps, rounded up. Several motifs provoke a refusal on purpose.
 
-use super::generate::{MOTIFS, generate_motif};
-use super::steps::parse_steps;
-use super::{SequenceSetup, run_sequence};
+use harness::whole_cell::generate::{MOTIFS, generate_motif};
+
+use super::{CATALOG, SequenceSetup, run_sequence};
 
 /// The number of tests that share the motifs.
 const PARTS: usize = 4;
@@ -17,7 +17,7 @@ fn take_motif(index: usize) -> Result<(), String> {
     let title = format!("motif {index}");
     let motif = generate_motif(index);
     let refused_max = motif.len().div_ceil(3);
-    let mut steps = parse_steps(OPENING).expect("valid steps");
+    let mut steps = CATALOG.parse(OPENING).expect("valid steps");
     steps.extend(motif);
 
     let setup = SequenceSetup {
@@ -48,29 +48,37 @@ fn take_part(part: usize) {
     assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
+#[slow]
 #[needs::fuse]
 #[needs::namespaces]
+#[needs::programs("ssh")]
 #[test]
 fn of_the_first_part_is_reached() {
     take_part(0);
 }
 
+#[slow]
 #[needs::fuse]
 #[needs::namespaces]
+#[needs::programs("ssh")]
 #[test]
 fn of_the_second_part_is_reached() {
     take_part(1);
 }
 
+#[slow]
 #[needs::fuse]
 #[needs::namespaces]
+#[needs::programs("ssh")]
 #[test]
 fn of_the_third_part_is_reached() {
     take_part(2);
 }
 
+#[slow]
 #[needs::fuse]
 #[needs::namespaces]
+#[needs::programs("ssh")]
 #[test]
 fn of_the_fourth_part_is_reached() {
     take_part(3);

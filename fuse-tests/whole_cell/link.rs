@@ -8,10 +8,9 @@ use std::ops::RangeInclusive;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
+use harness::net::TestNetwork;
+use harness::whole_cell::steps::{StepResult, violate};
 use serde::Deserialize;
-
-use super::steps::{StepResult, violate};
-use crate::harness::net::TestNetwork;
 
 /// 600 ms round trip, 5 Mbit/s, and 2 % loss in each direction.
 pub(super) const LINK_B: LinkProfile = LinkProfile {

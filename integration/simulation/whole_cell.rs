@@ -1,31 +1,5 @@
 //! Takes the steps of the whole-cell test on simulated machines, and adds faults that real ones cannot have.
 
-#![expect(
-    dead_code,
-    reason = "the test with real nodes uses the rest of the shared files"
-)]
-
-#[path = "../../fuse-tests/whole_cell/cell.rs"]
-mod cell;
-#[path = "../../fuse-tests/whole_cell/checks.rs"]
-mod checks;
-#[path = "../../fuse-tests/whole_cell/content.rs"]
-mod content;
-#[path = "../../fuse-tests/whole_cell/disks.rs"]
-mod disks;
-#[path = "../../fuse-tests/whole_cell/generate.rs"]
-mod generate;
-#[path = "../../fuse-tests/whole_cell/ledger.rs"]
-mod ledger;
-#[path = "../../fuse-tests/whole_cell/program_lab.rs"]
-mod program_lab;
-#[path = "../../fuse-tests/whole_cell/sequence.rs"]
-mod sequence;
-#[path = "../../fuse-tests/whole_cell/shrink.rs"]
-mod shrink;
-#[path = "../../fuse-tests/whole_cell/steps/mod.rs"]
-mod steps;
-
 mod caches;
 mod completion;
 mod damage;
@@ -39,13 +13,22 @@ mod path_locks;
 mod scenarios;
 mod timing;
 
-use testkit::{read_seed, rounds};
+use harness::whole_cell::catalog::StepCatalog;
+use harness::whole_cell::generate::{assert_seeds_cover, generate};
+use harness::whole_cell::sequence::{
+    RunReport, SeedRange, read_seconds, report_sequence, run_seed_range,
+};
+use harness::whole_cell::steps::Parameter::{Member, Running, Word};
+use harness::whole_cell::steps::{FILE, SIZE, Step, StepKind, kind};
+use testkit::{read_seed, sized};
 
-use completion::check_own_work;
 use isolation::IsolatedRun;
-use sequence::{RunReport, SeedRange, read_seconds, report_sequence, run_seed_range};
-use steps::Parameter::{Member, Running, Word};
-use steps::{FILE, SIZE, Step, StepKind, kind, parse_steps};
+
+const CATALOG: &StepCatalog = &StepCatalog {
+    own_kinds: OWN_STEP_KINDS,
+    own_motifs: OWN_MOTIFS,
+    own_check: completion::check_own_work,
+};
 
 #[rustfmt::skip]
 const OWN_STEP_KINDS: &[StepKind] = &[
@@ -74,7 +57,7 @@ const OWN_STEP_KINDS: &[StepKind] = &[
     kind("locks", "lock-paths", &[Running, Word(&ordered::RACE_FAULTS)], path_locks::lock_paths),
 ];
 
-/// See [`generate::MOTIFS`].
+/// See [`harness::whole_cell::generate::MOTIFS`].
 const OWN_MOTIFS: &[&str] = &[
     // Clients of an ordered directory meet one fault after another.
     "race A ?; race B ?; | race C ?",
@@ -110,26 +93,31 @@ fn run_sequence(seed: u64, job: usize, steps: &[Step]) -> Result<RunReport, Stri
     })
 }
 
-#[needs::namespaces]
 #[test]
 fn random_steps_and_faults_break_no_property() {
     isolation::serve_if_child();
     let first = read_seed("CELLFS_TEST_CELL_SEED");
     if let Ok(text) = std::env::var("CELLFS_TEST_CELL_STEPS") {
-        let steps =
-            parse_steps(&text).unwrap_or_else(|why| panic!("CELLFS_TEST_CELL_STEPS: {why}"));
+        let steps = CATALOG
+            .parse(&text)
+            .unwrap_or_else(|why| panic!("CELLFS_TEST_CELL_STEPS: {why}"));
         run_sequence(first, 0, &steps).expect("no violation");
         return;
     }
     let seeds = SeedRange {
         first,
-        count: rounds("CELLFS_TEST_SIMULATED_SEQUENCES", 12),
+        count: sized("CELLFS_TEST_SIMULATED_SEQUENCES", 3, 12),
         time: read_seconds("CELLFS_TEST_CELL_S", 0),
         jobs: std::thread::available_parallelism().map_or(1, usize::from),
     };
     run_seed_range(seeds, |seed, job| {
-        run_sequence(seed, job, &generate::generate(seed))
+        run_sequence(seed, job, &generate(CATALOG, seed))
     });
+}
+
+#[test]
+fn seeds_reach_every_kind_of_step_and_can_be_replayed() {
+    assert_seeds_cover(CATALOG);
 }
 
 /// Lists of steps that once broke a property, each with a seed whose thresholds and schedule showed it.
@@ -279,27 +267,27 @@ const FORMER_VIOLATIONS: &[(u64, &str)] = &[
     ),
 ];
 
-#[needs::namespaces]
 #[test]
 fn former_violations_stay_away() {
     for (seed, text) in FORMER_VIOLATIONS {
-        let steps = parse_steps(text).expect("valid steps");
+        let steps = CATALOG.parse(text).expect("valid steps");
         let report = run_sequence(*seed, 0, &steps).expect("no violation");
         assert!(2 * report.accepted > steps.len(), "{report:?}");
     }
 }
 
-/// A long sequence can differ by microseconds; see the limits in `docs/dev/simulation.md`.
+/// The test takes this list and no seeded one, because the simulation has a source of chance that is still unknown. Some
+/// seeded sequences have two schedules, and take the rarer one in about one run of four. The limits in
+/// `docs/dev/simulation.md` say what has been ruled out.
 const REPLAYED_STEPS: &str = "join n2 share; join n3 none; write n1 a/1 large; count n2; cut-off n3; \
     write n3 a/1 small; put n2 b/1 small 2; settle; purge n1 a/1 before; kill n2";
 
-#[needs::namespaces]
 #[test]
 fn a_short_sequence_replays_exactly() {
-    let steps = parse_steps(REPLAYED_STEPS).expect("valid steps");
+    let steps = CATALOG.parse(REPLAYED_STEPS).expect("valid steps");
     let first = read_seed("CELLFS_TEST_CELL_SEED");
     let mut digests = Vec::new();
-    for seed in (first..).take(rounds("CELLFS_TEST_SIMULATED_REPLAYS", 2)) {
+    for seed in (first..).take(sized("CELLFS_TEST_SIMULATED_REPLAYS", 1, 2)) {
         let [once, again] = [0, 1].map(|job| IsolatedRun::take(seed, job, &steps, false));
         assert!(once.report.accepted > 0, "{:?}", once.report);
         assert_eq!(

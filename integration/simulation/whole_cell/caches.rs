@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
-use super::cell::Cell;
+use harness::whole_cell::cell::Cell;
+use harness::whole_cell::steps::{Step, StepResult, require};
+
 use super::faults::take_text;
-use super::steps::{Step, StepResult, require};
+use super::lab::SimulatedCell;
 
 /// Longer than the pause between two evictions.
 const EVICTION_TIME: Duration = Duration::from_secs(70);
@@ -21,10 +23,10 @@ pub(super) fn read(cell: &mut Cell, step: &Step) -> StepResult {
 /// Leaves a node so little room that it evicts its whole cache.
 pub(super) fn empty(cell: &mut Cell, step: &Step) -> StepResult {
     let node = step.node(0);
-    require(!cell.lab.is_full(node))?;
-    cell.lab.fill_disk(node, 32 << 20);
+    require(!cell.simulation().is_full(node))?;
+    cell.simulation_mut().fill_disk(node, 32 << 20);
     std::thread::sleep(EVICTION_TIME);
-    cell.lab.make_room(node);
+    cell.simulation_mut().make_room(node);
     Ok(())
 }
 
@@ -36,8 +38,8 @@ pub(super) fn forget_and_crash(cell: &mut Cell, step: &Step) -> StepResult {
     let toggle_cut = format!("cut-off {}", step.word(2));
     take_text(cell, &toggle_cut)?;
     let result = take_text(cell, &format!("forget {} {}", step.word(0), step.word(1)));
-    let process = cell.lab.node(victim).process;
-    process.kill_after_disk_calls_in("/state/cell", cell.lab.rng.u64(2..4));
+    let process = cell.simulation().node(victim).process;
+    process.kill_after_disk_calls_in("/state/cell", cell.rng().u64(1..4));
     take_text(cell, &toggle_cut)?;
     process.wait(NEWS_TIME);
     cell.kill(victim);

@@ -1,13 +1,15 @@
 //! Checks that all work finishes once the faults have ended.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
+use harness::whole_cell::cell::{Cell, eventually, items, name_of};
+use harness::whole_cell::content::ContentId;
+use harness::whole_cell::ledger::{Duty, Node};
+use harness::whole_cell::steps::{StepResult, violate};
 use serde_json::Value;
 
-use super::cell::{Cell, eventually, items, name_of};
-use super::ledger::{Duty, Node};
 use super::ordered::check_locks;
-use super::steps::{StepResult, violate};
 
 /// Longer than every pause between two attempts.
 const WORK_TIME: Duration = Duration::from_secs(600);
@@ -64,6 +66,18 @@ fn check_purges_end(cell: &Cell, node: Node) -> StepResult {
     violate("a purge never ends", format!("n{node}: {report}"))
 }
 
+/// Lists the contents that a node's heads still have, if a lost disk may have taken the commits that replaced them.
+fn list_possibly_revived(cell: &Cell, node: Node) -> BTreeSet<ContentId> {
+    if !cell.ledger.has_lost_disk {
+        return BTreeSet::new();
+    }
+    let volume = cell.status(node).1;
+    let heads = items(&volume["heads"]).iter();
+    let ids = heads.filter_map(|head| head["id"].as_str());
+    ids.flat_map(|id| cell.list_commit(node, id).1.into_values())
+        .collect()
+}
+
 /// Checks a settled cell.
 pub(super) fn check_own_work(cell: &mut Cell) -> StepResult {
     check_locks(cell)?;
@@ -73,9 +87,10 @@ pub(super) fn check_own_work(cell: &mut Cell) -> StepResult {
     }
 
     // A node waits by right for a current file whose last copy has gone with a disk. So may the commit that replaced it.
+    let revived = list_possibly_revived(cell, members[0]);
     let mut versions = cell.ledger.versions.iter();
     let may_lack_content = versions.any(|version| {
-        let may_be_current = !version.is_replaced || cell.ledger.has_lost_disk;
+        let may_be_current = !version.is_replaced || revived.contains(&version.content);
         cell.ledger.travels_apart(version) && may_be_current && version.duty != Duty::Keep
     });
     if !may_lack_content {

@@ -4,13 +4,15 @@ use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use super::cell::{Cell, eventually};
-use super::checks::{find_missing, settle};
+use harness::SOON;
+use harness::whole_cell::cell::{Cell, eventually};
+use harness::whole_cell::checks::{find_missing, settle};
+use harness::whole_cell::ledger::{Node, Place};
+use harness::whole_cell::steps::machines::lose_disk;
+use harness::whole_cell::steps::{Interruption, Step, StepResult, require, violate};
+
 use super::faults::take_text;
-use super::ledger::{Node, Place};
-use super::steps::machines::lose_disk;
-use super::steps::{Interruption, Step, StepResult, require, violate};
-use crate::harness::SOON;
+use super::lab::SimulatedCell;
 
 /// Fills a disk to the last block, and takes a step that people take to get room.
 pub(super) fn free_room(cell: &mut Cell, step: &Step) -> StepResult {
@@ -34,9 +36,9 @@ pub(super) fn free_room(cell: &mut Cell, step: &Step) -> StepResult {
         "policy" => format!("policy {name} month"),
         _ => format!("gc {name}"),
     };
-    cell.lab.fill_disk(node, 0);
+    cell.simulation_mut().fill_disk(node, 0);
     let result = take_text(cell, &text);
-    cell.lab.make_room(node);
+    cell.simulation_mut().make_room(node);
     match result {
         Err(Interruption::Refused(why)) if why.contains("space") || why.contains("room") => {
             violate("a full disk has no way out", format!("{text}: {why}"))
@@ -95,14 +97,14 @@ pub(super) fn flip_bit(cell: &mut Cell, step: &Step) -> StepResult {
     cell.stop(node)?;
 
     let files = list_files(cell.state(node));
-    let path = &files[cell.lab.rng.usize(..files.len())];
+    let path = &files[cell.rng().usize(..files.len())];
     // The journal ends in preallocated zeros.
     let bytes = fs::read(path).expect("a file");
     let used = bytes.iter().rposition(|byte| *byte != 0).unwrap_or(0) + 1;
-    let bit = cell.lab.rng.usize(..8 * used);
+    let bit = cell.rng().usize(..8 * used);
     flip(path, bit);
     let damaged = fs::read(path).expect("a file");
-    cell.lab
+    cell.simulation()
         .note(node, &format!("flipped bit {bit} of {}", path.display()));
 
     if let Err(why) = cell.try_start(node, &[]) {

@@ -4,15 +4,14 @@ use std::time::Duration;
 
 use cellfs_control::client::ControlClient;
 use cellfs_services::lifecycle::RestartCommand;
+use harness::whole_cell::cell::{Cell, name_of};
+use harness::whole_cell::ledger::{Node, Place};
+use harness::whole_cell::steps::files::{commit, create_content, refuse, store};
+use harness::whole_cell::steps::machines::{cut_off, replace_directory};
+use harness::whole_cell::steps::{Interruption, Step, StepResult, require, violate};
 use scheduler::LinkQuality;
 
-use super::cell::{Cell, name_of};
-use super::lab::{FAST_LINK, SPARE_MACHINE};
-use super::ledger::{Node, Place};
-use super::steps::files::{commit, create_content, refuse, store};
-use super::steps::machines::{cut_off, replace_directory};
-use super::steps::{Interruption, Step, StepResult, parse_steps, require, violate};
-use crate::harness;
+use super::lab::{FAST_LINK, SPARE_MACHINE, SimulatedCell};
 
 /// Like link b of the benchmark.
 const SLOW_LINK: LinkQuality = LinkQuality {
@@ -33,17 +32,17 @@ const CRASH_PLACES: [&str; 5] = ["", "", "/chunks/", "/chunks/", "/git/"];
 /// Cuts a machine off, but lets its own packets through.
 pub(super) fn cut_one_way(cell: &mut Cell, step: &Step) -> StepResult {
     cut_off(cell, step)?;
-    cell.lab.let_send(step.node(0));
+    cell.simulation_mut().let_send(step.node(0));
     Ok(())
 }
 
 /// Takes another step as a part of a step.
 pub(super) fn take_text(cell: &mut Cell, text: &str) -> StepResult {
-    parse_steps(text).expect("a step")[0].take(cell)
+    cell.catalog.parse(text).expect("a step")[0].take(cell)
 }
 
 pub(super) fn change_links(cell: &mut Cell, step: &Step) -> StepResult {
-    cell.lab.set_links(match step.word(0) {
+    cell.simulation_mut().set_links(match step.word(0) {
         "slow" => SLOW_LINK,
         "lossy" => LOSSY_LINK,
         _ => FAST_LINK,
@@ -54,15 +53,19 @@ pub(super) fn change_links(cell: &mut Cell, step: &Step) -> StepResult {
 /// Keeps a node, or some of its threads, from running while the next steps are taken.
 pub(super) fn stall(cell: &mut Cell, step: &Step) -> StepResult {
     match step.word(1) {
-        "busy" => cell.lab.node(step.node(0)).process.keep_busy(BUSY_TIME),
+        "busy" => cell
+            .simulation()
+            .node(step.node(0))
+            .process
+            .keep_busy(BUSY_TIME),
         extent => stall_node(cell, step.node(0), extent == "process"),
     }
     Ok(())
 }
 
 pub(super) fn stall_node(cell: &mut Cell, node: Node, is_whole: bool) {
-    let time = Duration::from_millis(STALL_MS[cell.lab.rng.usize(..STALL_MS.len())]);
-    let process = cell.lab.node(node).process;
+    let time = Duration::from_millis(STALL_MS[cell.rng().usize(..STALL_MS.len())]);
+    let process = cell.simulation().node(node).process;
     if is_whole {
         process.stall(time);
     } else {
@@ -79,15 +82,14 @@ pub(super) fn crash_between_disk_calls(cell: &mut Cell, step: &Step) -> StepResu
         .into_iter()
         .find(|other| *other != node);
     require(peer.is_some() || matches!(step.word(1), "write" | "gc" | "convert"))?;
-    let process = cell.lab.node(node).process;
+    let process = cell.simulation().node(node).process;
     let most = cell
-        .lab
-        .rng
+        .rng()
         .u64(2..if step.word(1) == "purge" { 120 } else { 40 });
     // Among all calls, the few on one kind of file would seldom be hit.
-    match CRASH_PLACES[cell.lab.rng.usize(..CRASH_PLACES.len())] {
-        "" => process.kill_after_disk_calls(cell.lab.rng.u64(..most)),
-        place => process.kill_after_disk_calls_in(place, cell.lab.rng.u64(..6)),
+    match CRASH_PLACES[cell.rng().usize(..CRASH_PLACES.len())] {
+        "" => process.kill_after_disk_calls(cell.rng().u64(..most)),
+        place => process.kill_after_disk_calls_in(place, cell.rng().u64(..6)),
     }
 
     let content = create_content(cell, step.word(3));
@@ -114,7 +116,7 @@ pub(super) fn restart(cell: &mut Cell, step: &Step) -> StepResult {
 
 /// Replaces a node's program in place, as an upgrade does.
 pub(super) fn restart_node(cell: &mut Cell, node: Node) -> StepResult {
-    let access = cell.lab.node(node).clone();
+    let access = cell.simulation().node(node).clone();
     let _paused = access.gate.write();
     // The command would name the program of the simulation.
     let command = RestartCommand {
@@ -124,7 +126,7 @@ pub(super) fn restart_node(cell: &mut Cell, node: Node) -> StepResult {
         ControlClient::connect(cell.state(node)).and_then(|mut client| client.call(&command));
     answer.map_err(|failure| Interruption::Refused(failure.what))?;
     access.expect_new_start();
-    let started = cell.lab.await_start(node);
+    let started = cell.simulation_mut().await_start(node);
     started.or_else(|why| {
         violate(
             "a node does not survive a restart",
@@ -134,8 +136,8 @@ pub(super) fn restart_node(cell: &mut Cell, node: Node) -> StepResult {
 }
 
 pub(super) fn fill_disk(cell: &mut Cell, step: &Step) -> StepResult {
-    let free_bytes = [0, 0, 8 << 10, 100 << 10][cell.lab.rng.usize(..4)];
-    cell.lab.fill_disk(step.node(0), free_bytes);
+    let free_bytes = [0, 0, 8 << 10, 100 << 10][cell.rng().usize(..4)];
+    cell.simulation_mut().fill_disk(step.node(0), free_bytes);
     Ok(())
 }
 
@@ -149,7 +151,7 @@ pub(super) fn run_clone(cell: &mut Cell, step: &Step) -> StepResult {
     cell.stop(node)?;
     replace_directory(cell.state(node), cell.state(SPARE_MACHINE));
     let days = cell.days_passed + cell.ledger.clock_error(node);
-    let started = cell.lab.start_as(SPARE_MACHINE, &[], days);
+    let started = cell.simulation_mut().start_as(SPARE_MACHINE, &[], days);
     let written = cell.start(node).and_then(|()| {
         started.map_err(Interruption::Refused)?;
         write_on_both(cell, node)

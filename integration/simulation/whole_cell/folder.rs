@@ -18,11 +18,11 @@ use cellfs_volume::fs::{
 use cellfs_volume::inodes::inode::{InodeNumber, ROOT_INO};
 use cellfs_volume::inodes::locks::{FileLock, LockFamily};
 use cellfs_volume::ordered::FlushScope;
+use harness::SOON;
+use harness::whole_cell::cell::Reply;
+use harness::whole_cell::disks::FileLengths;
+use harness::whole_cell::lab::Folder;
 use scheduler::Process;
-
-use super::cell::Reply;
-use super::disks::FileLengths;
-use crate::harness::SOON;
 
 const ROOT_USER: CallerCredentials = CallerCredentials {
     uid: 0,
@@ -72,9 +72,9 @@ impl NodeAccess {
 
 /// The folder of a node, which may not be running.
 #[derive(Clone, Debug)]
-pub(super) struct Folder(pub(super) Option<Arc<NodeAccess>>);
+pub(super) struct SimulatedFolder(pub(super) Option<Arc<NodeAccess>>);
 
-impl Folder {
+impl SimulatedFolder {
     /// Runs a program that uses the folder. A signal ends its waits after `limit`.
     pub(super) fn call<T: Send + 'static>(
         &self,
@@ -120,28 +120,6 @@ impl Folder {
         result.map_err(io::Error::other)
     }
 
-    pub(super) fn exists(&self, path: &str) -> bool {
-        let path = path.to_owned();
-        self.call(SOON, move |user| user.find(&path)).is_ok()
-    }
-
-    pub(super) fn read(&self, path: &str, limit: Duration) -> Reply {
-        let path = path.to_owned();
-        let read = move |user: &FolderUser| user.open(user.find(&path)?.ino, false)?.read_all();
-        self.call(limit, read).into()
-    }
-
-    pub(super) fn write_durably(&self, path: &str, bytes: &[u8]) -> io::Result<()> {
-        let path = path.to_owned();
-        let bytes = bytes.to_vec();
-        self.call(SOON, move |user| {
-            let file = user.open_or_create(&path)?;
-            file.set_len(0)?;
-            file.write_all(&bytes)?;
-            file.sync()
-        })
-    }
-
     /// Durably changes a part of a file, or appends to it.
     pub(super) fn write_part(&self, path: &str, at: usize, bytes: &[u8]) -> io::Result<()> {
         let path = path.to_owned();
@@ -151,28 +129,6 @@ impl Folder {
             file.write_all_at(&bytes, at)?;
             file.sync()
         })
-    }
-
-    pub(super) fn set_len(&self, path: &str, len: u64) -> io::Result<()> {
-        let path = path.to_owned();
-        self.call(SOON, move |user| {
-            user.open(user.find(&path)?.ino, true)?.set_len(len)
-        })
-    }
-
-    pub(super) fn remove(&self, path: &str) -> io::Result<()> {
-        let path = path.to_owned();
-        self.call(SOON, move |user| {
-            user.find(&path)?;
-            let at = user.make_parents(&path)?;
-            user.change_names(at.dir, || user.fs.unlink(at.dir, at.name))
-        })
-    }
-
-    pub(super) fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        let from = from.to_owned();
-        let to = to.to_owned();
-        self.call(SOON, move |user| user.rename(&from, &to))
     }
 
     pub(super) fn link(&self, from: &str, to: &str) -> io::Result<()> {
@@ -186,8 +142,54 @@ impl Folder {
             Ok(())
         })
     }
+}
 
-    pub(super) fn list_lengths(&self, top: &str) -> FileLengths {
+impl Folder for SimulatedFolder {
+    fn exists(&self, path: &str) -> bool {
+        let path = path.to_owned();
+        self.call(SOON, move |user| user.find(&path)).is_ok()
+    }
+
+    fn read(&self, path: &str, limit: Duration) -> Reply {
+        let path = path.to_owned();
+        let read = move |user: &FolderUser| user.open(user.find(&path)?.ino, false)?.read_all();
+        self.call(limit, read).into()
+    }
+
+    fn write_durably(&self, path: &str, bytes: &[u8]) -> io::Result<()> {
+        let path = path.to_owned();
+        let bytes = bytes.to_vec();
+        self.call(SOON, move |user| {
+            let file = user.open_or_create(&path)?;
+            file.set_len(0)?;
+            file.write_all(&bytes)?;
+            file.sync()
+        })
+    }
+
+    fn set_len(&self, path: &str, len: u64) -> io::Result<()> {
+        let path = path.to_owned();
+        self.call(SOON, move |user| {
+            user.open(user.find(&path)?.ino, true)?.set_len(len)
+        })
+    }
+
+    fn remove(&self, path: &str) -> io::Result<()> {
+        let path = path.to_owned();
+        self.call(SOON, move |user| {
+            user.find(&path)?;
+            let at = user.make_parents(&path)?;
+            user.change_names(at.dir, || user.fs.unlink(at.dir, at.name))
+        })
+    }
+
+    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        let from = from.to_owned();
+        let to = to.to_owned();
+        self.call(SOON, move |user| user.rename(&from, &to))
+    }
+
+    fn list_lengths(&self, top: &str) -> FileLengths {
         let top = top.to_owned();
         self.call(SOON, move |user| user.list_lengths(&top))
             .unwrap_or_default()

@@ -4,9 +4,8 @@ use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 
 use gix::bstr::ByteSlice;
-
-use super::cell::HttpCall;
-use crate::harness::SOON;
+use harness::SOON;
+use harness::whole_cell::cell::HttpCall;
 
 #[derive(Debug)]
 pub(super) struct HttpAnswer {

@@ -6,14 +6,15 @@ use std::io::Write;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::{Command, Output, Stdio};
 
+use harness::whole_cell::cell::{Cell, MACHINES};
+use harness::whole_cell::sequence::{RunReport, Violation, take_steps};
+use harness::whole_cell::steps::{Step, format_steps};
+use rustix::mount::{MountFlags, mount};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use serde::{Deserialize, Serialize};
 
-use super::cell::{Cell, MACHINES};
-use super::lab::{Lab, ROOT};
-use super::sequence::{RunReport, Violation, take_steps};
-use super::steps::{Step, format_steps, parse_steps};
-use crate::harness;
+use super::CATALOG;
+use super::lab::{ROOT, SimulatedCell, SimulatedLab};
 
 /// Holds the [`ChildTask`].
 const TASK_VARIABLE: &str = "CELLFS_TEST_SIMULATED_TASK";
@@ -83,7 +84,7 @@ impl IsolatedRun {
         let mut trace = result.trace;
         trace.push(result.digests.clone());
         let report = RunReport {
-            taken: parse_steps(&result.taken).expect("valid steps"),
+            taken: CATALOG.parse(&result.taken).expect("valid steps"),
             accepted: result.accepted,
             verified: result.verified,
             trace,
@@ -123,15 +124,14 @@ pub(super) fn run_child(test: &str, variable: &str, value: &str) -> Output {
 
 /// Puts the process that [`run_child`] has started under the scheduler, and founds a cell.
 pub(super) fn found_cell(seed: u64, job: usize) -> Cell {
-    harness::run(Command::new("ip").args(["link", "set", "lo", "up"]));
-    harness::run(Command::new("mount").args(["-t", "tmpfs", "none", ROOT]));
+    mount("none", ROOT, "tmpfs", MountFlags::empty(), None).expect("mounted");
     std::env::set_current_dir("/").expect("a directory");
     choose_processor(job);
     // What the test runner has printed must not count as the output of a command.
     std::io::stdout().flush().expect("flushed");
 
     scheduler::start(seed);
-    let mut cell = Cell::found(Lab::new(seed));
+    let mut cell = Cell::found(Box::new(SimulatedLab::new(seed)), CATALOG);
     // Virtual time costs little.
     cell.is_patient = true;
     cell
@@ -146,7 +146,7 @@ fn choose_processor(job: usize) {
     sched_setaffinity(None, &chosen).expect("the processor is allowed");
 }
 
-pub(super) fn read_logs(lab: &Lab) -> Vec<String> {
+pub(super) fn read_logs(cell: &Cell) -> Vec<String> {
     let most = if std::env::var_os("CELLFS_LOG").is_some() {
         usize::MAX
     } else {
@@ -154,7 +154,7 @@ pub(super) fn read_logs(lab: &Lab) -> Vec<String> {
     };
     let mut lines = Vec::new();
     for node in 1..=MACHINES {
-        let log = lab.log(node);
+        let log = cell.log(node);
         let skipped = log.lines().count().saturating_sub(most);
         lines.extend(
             log.lines()
@@ -166,7 +166,7 @@ pub(super) fn read_logs(lab: &Lab) -> Vec<String> {
 }
 
 fn run_task(task: &ChildTask) -> ChildResult {
-    let steps = parse_steps(&task.steps).expect("valid steps");
+    let steps = CATALOG.parse(&task.steps).expect("valid steps");
     let mut report = RunReport::default();
     let mut cell = found_cell(task.seed, task.job);
     let ended = catch_unwind(AssertUnwindSafe(|| {
@@ -184,8 +184,12 @@ fn run_task(task: &ChildTask) -> ChildResult {
         verified: report.verified,
         trace: report.trace,
         violation: violation.map(|violation| [violation.kind, violation.evidence]),
-        digests: format!("{:?}, {}", scheduler::summarize(), cell.lab.describe()),
-        logs: read_logs(&cell.lab),
+        digests: format!(
+            "{:?}, {}",
+            scheduler::summarize(),
+            cell.simulation().describe()
+        ),
+        logs: read_logs(&cell),
     };
     // A destructor could wait for a lock that a killed node holds.
     std::mem::forget(cell);

@@ -1,7 +1,6 @@
 //! Simulated machines: each node and each command runs the program's own `main` as a group of threads.
 //!
-//! A machine has an address on the loopback device, and a file system in memory as its disk. The real
-//! test has a type of the same name with the same methods.
+//! A machine has an address on the loopback device, and a file system in memory as its disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -17,18 +16,18 @@ use cellfs_base::config::NodeOptions;
 use cellfs_base::sync::lock;
 use cellfs_base::thresholds::Thresholds;
 use fastrand::Rng;
+use harness::SOON;
+use harness::whole_cell::cell::{Cell, HttpCall, MACHINES, Reply, name_of};
+use harness::whole_cell::lab::{Folder, Lab};
+use harness::whole_cell::ledger::Node;
+use harness::whole_cell::program_lab::ProgramLab;
+use harness::whole_cell::steps::{Interruption, StepResult};
 use rustix::mount::{MountFlags, mount, mount_remount};
 use scheduler::{LinkQuality, Process, ProcessEnd, ProcessMain, ProcessSetup};
 
-use super::cell::{HttpCall, MACHINES, Reply, name_of};
-pub(super) use super::folder::Folder;
-use super::folder::NodeAccess;
+use super::folder::{NodeAccess, SimulatedFolder};
 use super::http;
-use super::ledger::Node;
 use super::ordered::CounterHistory;
-use super::program_lab::ProgramLab;
-use super::steps::{Interruption, StepResult};
-use crate::harness::SOON;
 
 /// The mount point of all files of a sequence.
 pub(super) const ROOT: &str = "/dev/shm";
@@ -56,10 +55,9 @@ struct SimulatedMachine {
 }
 
 #[derive(Debug)]
-pub(super) struct Lab {
+pub(super) struct SimulatedLab {
     machines: BTreeMap<Node, SimulatedMachine>,
-    /// Draws the details of faults.
-    pub(super) rng: Rng,
+    rng: Rng,
     pub(super) counter: CounterHistory,
     link: LinkQuality,
     /// The receivers with the senders that they do not hear.
@@ -118,7 +116,7 @@ fn to_arguments(words: &[&str]) -> Vec<OsString> {
     ["cellfs"].iter().chain(words).map(OsString::from).collect()
 }
 
-impl Lab {
+impl SimulatedLab {
     pub(super) fn new(seed: u64) -> Self {
         let mut rng = Rng::with_seed(seed);
         draw_thresholds(&mut rng).install();
@@ -162,45 +160,12 @@ impl Lab {
         format!("{:?}, {:?}", Thresholds::current(), self.flags)
     }
 
-    pub(super) fn programs(&self) -> StepResult<&ProgramLab> {
-        Err(Interruption::Skipped)
-    }
-
-    pub(super) fn large_file_bytes(&self) -> usize {
-        Thresholds::current()
-            .large_file_bytes
-            .try_into()
-            .expect("a small size")
-    }
-
-    pub(super) fn has_slow_links(&self) -> bool {
-        self.link.delay > FAST_LINK.delay
-    }
-
-    /// A change of an ordered directory on any node can need the voter whose disk is full.
-    pub(super) fn is_impaired(&self, _: Node) -> bool {
-        self.machines.values().any(|machine| machine.is_full)
-    }
-
     pub(super) fn is_full(&self, node: Node) -> bool {
         self.machines[&node].is_full
     }
 
-    pub(super) fn path(&self, name: &str) -> PathBuf {
-        Path::new(ROOT).join(name)
-    }
-
-    pub(super) fn state(&self, node: Node) -> &Path {
-        &self.machines[&node].state
-    }
-
-    /// Outside a mounted folder, a command takes a path as one from the volume's root.
-    pub(super) fn argument(&self, _: Node, path: &str) -> String {
-        path.to_owned()
-    }
-
-    pub(super) fn folder(&self, node: Node) -> Folder {
-        Folder(self.machines[&node].node.clone())
+    fn open_folder(&self, node: Node) -> SimulatedFolder {
+        SimulatedFolder(self.machines[&node].node.clone())
     }
 
     /// Returns the running node of a machine.
@@ -208,22 +173,9 @@ impl Lab {
         self.machines[&node].node.as_ref().expect("the node runs")
     }
 
-    pub(super) fn log(&self, node: Node) -> String {
-        let machine = &self.machines[&node];
-        let mut log = lock(&machine.log);
-        if let Some(node) = &machine.node {
-            log.push_str(&String::from_utf8_lossy(&node.process.take_output().stderr));
-        }
-        log.clone()
-    }
-
     /// Adds a line to the log of a machine, which a failure prints.
     pub(super) fn note(&self, node: Node, line: &str) {
         lock(&self.machines[&node].log).push_str(&format!("the test has {line}\n"));
-    }
-
-    pub(super) fn is_running(&self, node: Node) -> bool {
-        self.machines[&node].node.is_some()
     }
 
     fn machine(&mut self, node: Node) -> &mut SimulatedMachine {
@@ -237,11 +189,6 @@ impl Lab {
             variables: vec![variable],
             ..ProcessSetup::default()
         }
-    }
-
-    pub(super) fn start(&mut self, node: Node, flags: &[&str], days: i64) -> Result<(), String> {
-        let name = name_of(node);
-        self.start_as(node, &[&["--name", &name], flags].concat(), days)
     }
 
     /// Like [`Self::start`], with the name that the state directory remembers unless a flag gives one.
@@ -297,24 +244,6 @@ impl Lab {
         Ok(())
     }
 
-    pub(super) fn stop(&mut self, node: Node) -> bool {
-        if !self.is_running(node) {
-            return true;
-        }
-        self.run_on_all(&[node], &["node", "stop"], SOON);
-        let end = self.node(node).process.wait(SOON);
-        self.kill(node);
-        end == Some(ProcessEnd::Exited(0))
-    }
-
-    pub(super) fn kill(&mut self, node: Node) {
-        if self.is_running(node) {
-            self.node(node).process.kill();
-            self.log(node);
-            self.machine(node).node = None;
-        }
-    }
-
     fn apply_links(&self) {
         for from in 1..=SPARE_MACHINE {
             for to in 1..=SPARE_MACHINE {
@@ -334,15 +263,6 @@ impl Lab {
 
     pub(super) fn set_links(&mut self, link: LinkQuality) {
         self.link = link;
-        self.apply_links();
-    }
-
-    pub(super) fn allow_only(&mut self, hears: impl Fn(Node, Node) -> bool) {
-        let pairs = (1..=MACHINES)
-            .flat_map(|receiver| (1..=MACHINES).map(move |sender| (receiver, sender)));
-        self.cuts = pairs
-            .filter(|(receiver, sender)| !hears(*receiver, *sender))
-            .collect();
         self.apply_links();
     }
 
@@ -371,14 +291,98 @@ impl Lab {
     pub(super) fn make_room(&mut self, node: Node) {
         self.resize_disk(node, DISK_BYTES);
     }
+}
 
-    pub(super) fn heal(&mut self, _: bool) {
+impl Lab for SimulatedLab {
+    fn programs(&self) -> StepResult<&ProgramLab> {
+        Err(Interruption::Skipped)
+    }
+
+    fn large_file_bytes(&self) -> usize {
+        Thresholds::current()
+            .large_file_bytes
+            .try_into()
+            .expect("a small size")
+    }
+
+    fn has_slow_links(&self) -> bool {
+        self.link.delay > FAST_LINK.delay
+    }
+
+    /// A change of an ordered directory on any node can need the voter whose disk is full.
+    fn is_impaired(&self, _: Node) -> bool {
+        self.machines.values().any(|machine| machine.is_full)
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        Path::new(ROOT).join(name)
+    }
+
+    fn state(&self, node: Node) -> &Path {
+        &self.machines[&node].state
+    }
+
+    /// Outside a mounted folder, a command takes a path as one from the volume's root.
+    fn argument(&self, _: Node, path: &str) -> String {
+        path.to_owned()
+    }
+
+    fn folder(&self, node: Node) -> Box<dyn Folder> {
+        Box::new(self.open_folder(node))
+    }
+
+    fn log(&self, node: Node) -> String {
+        let machine = &self.machines[&node];
+        let mut log = lock(&machine.log);
+        if let Some(node) = &machine.node {
+            log.push_str(&String::from_utf8_lossy(&node.process.take_output().stderr));
+        }
+        log.clone()
+    }
+
+    fn is_running(&self, node: Node) -> bool {
+        self.machines[&node].node.is_some()
+    }
+
+    fn start(&mut self, node: Node, flags: &[&str], days: i64) -> Result<(), String> {
+        let name = name_of(node);
+        self.start_as(node, &[&["--name", &name], flags].concat(), days)
+    }
+
+    fn stop(&mut self, node: Node) -> bool {
+        if !self.is_running(node) {
+            return true;
+        }
+        self.run_on_all(&[node], &["node", "stop"], SOON);
+        let end = self.node(node).process.wait(SOON);
+        self.kill(node);
+        end == Some(ProcessEnd::Exited(0))
+    }
+
+    fn kill(&mut self, node: Node) {
+        if self.is_running(node) {
+            self.node(node).process.kill();
+            self.log(node);
+            self.machine(node).node = None;
+        }
+    }
+
+    fn allow_only(&mut self, hears: &dyn Fn(Node, Node) -> bool) {
+        let pairs = (1..=MACHINES)
+            .flat_map(|receiver| (1..=MACHINES).map(move |sender| (receiver, sender)));
+        self.cuts = pairs
+            .filter(|(receiver, sender)| !hears(*receiver, *sender))
+            .collect();
+        self.apply_links();
+    }
+
+    fn heal(&mut self, _: bool) {
         self.cuts.clear();
         self.set_links(FAST_LINK);
         (1..=MACHINES).for_each(|node| self.make_room(node));
     }
 
-    pub(super) fn run_on_all(&self, nodes: &[Node], args: &[&str], limit: Duration) -> Vec<Reply> {
+    fn run_on_all(&self, nodes: &[Node], args: &[&str], limit: Duration) -> Vec<Reply> {
         let main: ProcessMain = Arc::new(|arguments| run_main(arguments, &cellfs::node::run));
         let start =
             |node: &Node| Process::start(self.setup_of(*node), to_arguments(args), main.clone());
@@ -404,7 +408,7 @@ impl Lab {
         commands.into_iter().map(finish).collect()
     }
 
-    pub(super) fn call_http(&self, _: Node, server: &str, call: HttpCall<'_>) -> Reply {
+    fn call_http(&self, _: Node, server: &str, call: HttpCall<'_>) -> Reply {
         match http::send(server, call, "") {
             Ok(answer) => Reply {
                 code: Some((answer.status >= 400).into()),
@@ -417,5 +421,31 @@ impl Lab {
             },
             Err(error) => Reply::from(Err(error)),
         }
+    }
+}
+
+/// Gives the steps of the simulation what only simulated machines have.
+pub(super) trait SimulatedCell {
+    fn simulation(&self) -> &SimulatedLab;
+
+    fn simulation_mut(&mut self) -> &mut SimulatedLab;
+
+    /// Returns the generator that draws the details of faults.
+    fn rng(&mut self) -> &mut Rng {
+        &mut self.simulation_mut().rng
+    }
+
+    fn simulated_folder(&self, node: Node) -> SimulatedFolder {
+        self.simulation().open_folder(node)
+    }
+}
+
+impl SimulatedCell for Cell {
+    fn simulation(&self) -> &SimulatedLab {
+        self.lab_as()
+    }
+
+    fn simulation_mut(&mut self) -> &mut SimulatedLab {
+        self.lab_as_mut()
     }
 }

@@ -10,17 +10,20 @@ use std::time::{Duration, Instant};
 use cellfs_base::sync::lock;
 use cellfs_volume::error::VolumeError;
 use fastrand::Rng;
+use harness::SOON;
+use harness::linearizability::{RegisterRequest, RequestKind, find_violation};
+use harness::whole_cell::cell::{Cell, HttpCall, eventually, items, name_of};
+use harness::whole_cell::checks::settle;
+use harness::whole_cell::lab::Folder;
+use harness::whole_cell::ledger::Node;
+use harness::whole_cell::steps::files::refuse;
+use harness::whole_cell::steps::ordering::lacks_its_vote;
+use harness::whole_cell::steps::{Step, StepResult, require, violate};
 
-use super::cell::{Cell, HttpCall, eventually, items, name_of};
-use super::checks::settle;
 use super::faults::{restart_node, stall_node};
-use super::folder::Folder;
+use super::folder::SimulatedFolder;
 use super::http;
-use super::ledger::Node;
-use super::steps::files::refuse;
-use super::steps::{Step, StepResult, require, violate};
-use crate::harness::SOON;
-use crate::history::{RegisterRequest, RequestKind, find_violation};
+use super::lab::SimulatedCell;
 
 /// Listings leave this name out, and no other step changes it.
 pub(super) const DIRECTORY: &str = ".ordered";
@@ -35,6 +38,7 @@ pub(super) const RACE_FAULTS: [&str; 8] = [
 /// One turn of a client with the lock.
 #[derive(Clone, Debug)]
 struct LockTurn {
+    #[expect(dead_code, reason = "only the evidence of a violation shows the node")]
     node: Node,
     granted_at: Instant,
     /// When the last read began that the lock has covered.
@@ -55,7 +59,7 @@ pub(super) struct CounterHistory {
 
 /// Takes the lock, holds it for a time, and adds one to the counter.
 fn take_turn(
-    folder: &Folder,
+    folder: &SimulatedFolder,
     node: Node,
     hold: Duration,
     turns: &Arc<Mutex<Vec<LockTurn>>>,
@@ -65,7 +69,7 @@ fn take_turn(
 
 fn take_turn_at(
     path: String,
-    folder: &Folder,
+    folder: &SimulatedFolder,
     node: Node,
     hold: Duration,
     turns: &Arc<Mutex<Vec<LockTurn>>>,
@@ -103,7 +107,7 @@ fn take_turn_at(
 }
 
 fn check_turns(cell: &Cell) -> StepResult {
-    check_order(&lock(&cell.lab.counter.turns))
+    check_order(&lock(&cell.simulation().counter.turns))
 }
 
 fn check_order(turns: &[LockTurn]) -> StepResult {
@@ -129,11 +133,11 @@ fn check_order(turns: &[LockTurn]) -> StepResult {
 
 /// Orders the directory in a settled cell, unless an earlier step has.
 pub(super) fn prepare(cell: &mut Cell, node: Node) -> StepResult {
-    if !cell.lab.counter.is_ordered {
+    if !cell.simulation().counter.is_ordered {
         settle(cell)?;
         cell.has_ordered = true;
         cell.run(node, &["order", DIRECTORY]).accept()?;
-        cell.lab.counter.is_ordered = true;
+        cell.simulation_mut().counter.is_ordered = true;
         // A node with an earlier state cannot know that the directory is ordered; see `docs/programs/ordered.md`.
         for machine in cell.machines.values_mut() {
             machine.backup = None;
@@ -143,26 +147,26 @@ pub(super) fn prepare(cell: &mut Cell, node: Node) -> StepResult {
     Ok(())
 }
 
-/// Returns whether a node has room, may write, and reaches a majority of voters that have kept their logs.
+/// Returns whether a node has room, may write, and reaches a majority of voters that have their votes.
 fn has_healthy_majority(cell: &Cell, node: Node) -> bool {
-    let is_limited = cell.programs.was_protected || cell.has_full_quota;
+    let is_limited = cell.may_be_protected() || cell.may_have_full_quota();
     let report = cell.run(node, &["order", "--json"]).json();
     let voters = items(&report["voters"]);
     let is_healthy =
-        |member: &Node| !cell.lab.is_full(*member) && !cell.machines[member].was_restored;
+        |member: &Node| !cell.simulation().is_full(*member) && !lacks_its_vote(cell, *member);
     let reachable = cell.reachable_from(node).into_iter().filter(is_healthy);
     let healthy =
         reachable.filter(|member| voters.iter().any(|voter| voter["name"] == name_of(*member)));
-    !is_limited && !cell.lab.is_full(node) && 2 * healthy.count() > voters.len()
+    !is_limited && !cell.simulation().is_full(node) && 2 * healthy.count() > voters.len()
 }
 
 fn count_on(cell: &Cell, node: Node) -> StepResult {
     let take = || {
         take_turn(
-            &cell.folder(node),
+            &cell.simulated_folder(node),
             node,
             Duration::ZERO,
-            &cell.lab.counter.turns,
+            &cell.simulation().counter.turns,
         )
     };
     let mut result = take();
@@ -191,8 +195,8 @@ pub(super) fn count(cell: &mut Cell, step: &Step) -> StepResult {
 /// Writes ever longer files in the ordered directory, until a write or its commit finds no room.
 pub(super) fn write_until_refused(cell: &mut Cell, step: &Step) -> StepResult {
     let node = step.node(0);
-    require(cell.lab.is_full(node) && cell.lab.counter.is_ordered)?;
-    let folder = cell.folder(node);
+    require(cell.simulation().is_full(node) && cell.simulation().counter.is_ordered)?;
+    let folder = cell.simulated_folder(node);
     let is_refused = |size: usize| {
         let bytes = testkit::noise(size as u64, size);
         folder
@@ -286,14 +290,14 @@ pub(super) fn suffer(cell: &mut Cell, node: Node, fault: &str, time: Duration) -
         "cut" | "one-way" => {
             let is_deaf = |receiver, sender| receiver == node || fault == "cut" && sender == node;
             cell.lab
-                .allow_only(|receiver, sender| !is_deaf(receiver, sender));
+                .allow_only(&|receiver, sender| !is_deaf(receiver, sender));
             std::thread::sleep(time);
             cell.apply_network_cut();
         }
         "full" => {
-            cell.lab.fill_disk(node, 0);
+            cell.simulation_mut().fill_disk(node, 0);
             std::thread::sleep(time);
-            cell.lab.make_room(node);
+            cell.simulation_mut().make_room(node);
         }
         _ => {}
     }
@@ -304,16 +308,19 @@ pub(super) fn suffer(cell: &mut Cell, node: Node, fault: &str, time: Duration) -
 pub(super) fn race_to_create(cell: &mut Cell, step: &Step) -> StepResult {
     prepare(cell, step.node(0))?;
     settle(cell)?;
-    cell.lab.counter.races += 1;
+    cell.simulation_mut().counter.races += 1;
     for round in 0..10 {
-        let path = format!("{DIRECTORY}/new-{}-{round}", cell.lab.counter.races);
+        let path = format!(
+            "{DIRECTORY}/new-{}-{round}",
+            cell.simulation().counter.races
+        );
         let turns = &Arc::default();
         std::thread::scope(|scope| {
             for node in cell.running() {
-                let folder = cell.folder(node);
+                let folder = cell.simulated_folder(node);
                 let path = path.clone();
-                let delay = Duration::from_micros([0, 0, cell.lab.rng.u64(..500)][round % 3]);
-                let hold = Duration::from_millis([0, 200][cell.lab.rng.usize(..2)]);
+                let delay = Duration::from_micros([0, 0, cell.rng().u64(..500)][round % 3]);
+                let hold = Duration::from_millis([0, 200][cell.rng().usize(..2)]);
                 scope.spawn(move || {
                     std::thread::sleep(delay);
                     let _a_fault_may_prevent_it = take_turn_at(path, &folder, node, hold, turns);
@@ -335,8 +342,8 @@ pub(super) fn race(cell: &mut Cell, step: &Step) -> StepResult {
     let nodes = cell.running();
     let servers: StepResult<Vec<_>> = nodes.iter().map(|node| cell.find_server(*node)).collect();
     let servers = servers?;
-    cell.lab.counter.races += 1;
-    let fault_time = Duration::from_millis([500, 3000, 12_000][cell.lab.rng.usize(..3)]);
+    cell.simulation_mut().counter.races += 1;
+    let fault_time = Duration::from_millis([500, 3000, 12_000][cell.rng().usize(..3)]);
     let began = Instant::now();
     let deadline = began + fault_time + Duration::from_secs(8);
 
@@ -345,16 +352,16 @@ pub(super) fn race(cell: &mut Cell, step: &Step) -> StepResult {
         for (node, server) in nodes.into_iter().zip(servers) {
             let client = RegisterClient {
                 server,
-                key: cell.lab.counter.races,
+                key: cell.simulation().counter.races,
                 began,
-                rng: cell.lab.rng.fork(),
+                rng: cell.rng().fork(),
                 seen: None,
             };
             clients.push(scope.spawn(move || client.run_until(deadline)));
 
-            let folder = cell.folder(node);
-            let turns = cell.lab.counter.turns.clone();
-            let mut rng = cell.lab.rng.fork();
+            let folder = cell.simulated_folder(node);
+            let turns = cell.simulation().counter.turns.clone();
+            let mut rng = cell.rng().fork();
             scope.spawn(move || {
                 while Instant::now() < deadline {
                     let hold = Duration::from_millis([0, 200, 3000][rng.usize(..3)]);
@@ -363,7 +370,7 @@ pub(super) fn race(cell: &mut Cell, step: &Step) -> StepResult {
                 }
             });
         }
-        std::thread::sleep(Duration::from_millis(cell.lab.rng.u64(1000..4000)));
+        std::thread::sleep(Duration::from_millis(cell.rng().u64(1000..4000)));
         let suffered = suffer(cell, victim, step.word(1), fault_time);
         let histories = clients
             .into_iter()
@@ -390,7 +397,7 @@ pub(super) fn lock_crosswise(cell: &mut Cell, step: &Step) -> StepResult {
     settle(cell)?;
     let paths = [DIRECTORY, SECOND_DIRECTORY].map(|directory| format!("{directory}/crossed"));
     for path in &paths {
-        cell.folder(nodes[0])
+        cell.simulated_folder(nodes[0])
             .write_durably(path, b"")
             .map_err(refuse)?;
     }
@@ -401,7 +408,7 @@ pub(super) fn lock_crosswise(cell: &mut Cell, step: &Step) -> StepResult {
         let own = paths[side].clone();
         let other = paths[1 - side].clone();
         let first_locks = first_locks.clone();
-        cell.folder(nodes[side]).call(SOON, move |user| {
+        cell.simulated_folder(nodes[side]).call(SOON, move |user| {
             let own = user.open_or_create(&own)?;
             let other = user.open_or_create(&other)?;
             own.lock()?;
@@ -427,7 +434,7 @@ pub(super) fn lock_crosswise(cell: &mut Cell, step: &Step) -> StepResult {
 /// Checks that every member of a settled cell gets the lock.
 pub(super) fn check_locks(cell: &mut Cell) -> StepResult {
     for node in cell.members() {
-        if cell.lab.counter.is_ordered && has_healthy_majority(cell, node) {
+        if cell.simulation().counter.is_ordered && has_healthy_majority(cell, node) {
             count_on(cell, node)?;
         }
     }

@@ -7,13 +7,14 @@ use std::time::{Duration, Instant};
 
 use cellfs_base::sync::lock;
 use fastrand::Rng;
+use harness::whole_cell::cell::{Cell, HttpCall, items};
+use harness::whole_cell::checks::settle;
+use harness::whole_cell::steps::{Step, StepResult, violate};
 use serde_json::{Value, json};
 
-use super::cell::{Cell, HttpCall, items};
-use super::checks::settle;
 use super::http;
+use super::lab::SimulatedCell;
 use super::ordered::{DIRECTORY, prepare, suffer};
-use super::steps::{Step, StepResult, violate};
 
 const ROUTE: &str = "/cell.git/info/lfs/locks";
 const HEADERS: &str =
@@ -94,7 +95,7 @@ pub(super) fn lock_paths(cell: &mut Cell, step: &Step) -> StepResult {
             let client = LockClient {
                 server,
                 confirmed: &confirmed,
-                rng: cell.lab.rng.fork(),
+                rng: cell.rng().fork(),
             };
             clients.push(scope.spawn(|| client.run_until(&deadline)));
         }

@@ -1,6 +1,7 @@
 //! Tests of timing that follow a script instead of random steps. Each ends with the checks of a sequence.
 
 mod backups;
+mod conversions;
 mod departures;
 mod downloads;
 mod in_place;
@@ -15,15 +16,14 @@ mod voters;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
-use testkit::{read_seed, rounds};
+use harness::whole_cell::cell::{Cell, eventually, items};
+use harness::whole_cell::checks::check_at_end;
+use harness::whole_cell::content::ContentId;
+use harness::whole_cell::ledger::Node;
+use harness::whole_cell::steps::files::{commit, create_content};
+use testkit::{read_seed, sized};
 
-use super::cell::{Cell, eventually, items};
-use super::checks::check_at_end;
-use super::content::ContentId;
 use super::isolation::{found_cell, read_logs, run_child};
-use super::ledger::Node;
-use super::steps::files::{commit, create_content};
-use super::steps::parse_steps;
 
 /// Holds the seed in the process that runs a scenario.
 const SEED_VARIABLE: &str = "CELLFS_TEST_SIMULATED_SCENARIO_SEED";
@@ -39,11 +39,12 @@ fn simulate<F: FnOnce(&mut Cell)>(scenario: F) {
 }
 
 /// Like [`simulate`], for a scenario whose commands the cell's ledger cannot follow, and that has checks of its own.
-fn simulate_without_ledger<F: FnOnce(&mut Cell)>(seeds: usize, scenario: F) {
-    run_for_seeds(scenario, seeds, |_| {});
+/// A full run takes `full_seeds` seeds, and the everyday suite one.
+fn simulate_without_ledger<F: FnOnce(&mut Cell)>(full_seeds: usize, scenario: F) {
+    run_for_seeds(scenario, full_seeds, |_| {});
 }
 
-fn run_for_seeds<F: FnOnce(&mut Cell)>(scenario: F, seeds: usize, check: fn(&mut Cell)) {
+fn run_for_seeds<F: FnOnce(&mut Cell)>(scenario: F, full_seeds: usize, check: fn(&mut Cell)) {
     if let Ok(seed) = std::env::var(SEED_VARIABLE) {
         run_here(seed.parse().expect("a seed"), |cell| {
             scenario(cell);
@@ -53,7 +54,7 @@ fn run_for_seeds<F: FnOnce(&mut Cell)>(scenario: F, seeds: usize, check: fn(&mut
     let closure = std::any::type_name::<F>().trim_end_matches("::{{closure}}");
     let (_, test) = closure.split_once("::").expect("the path of a test");
     let first = read_seed("CELLFS_TEST_CELL_SEED");
-    for seed in (first..).take(rounds("CELLFS_TEST_SIMULATED_SCENARIOS", seeds)) {
+    for seed in (first..).take(sized("CELLFS_TEST_SIMULATED_SCENARIOS", 1, full_seeds)) {
         let output = run_child(test, SEED_VARIABLE, &seed.to_string());
         assert!(
             String::from_utf8_lossy(&output.stdout).contains(PASSED),
@@ -70,7 +71,7 @@ fn run_here(seed: u64, scenario: impl FnOnce(&mut Cell)) -> ! {
     if ended.is_ok() {
         println!("{PASSED}");
     } else {
-        eprintln!("{}", read_logs(&cell.lab).join("\n"));
+        eprintln!("{}", read_logs(&cell).join("\n"));
     }
     std::process::exit(0);
 }
@@ -78,7 +79,7 @@ fn run_here(seed: u64, scenario: impl FnOnce(&mut Cell)) -> ! {
 /// Takes steps that must all succeed.
 #[track_caller]
 fn play(cell: &mut Cell, steps: &str) {
-    for step in parse_steps(steps).expect("valid steps") {
+    for step in cell.catalog.parse(steps).expect("valid steps") {
         let result = step.take(cell);
         cell.apply_expiry();
         assert!(result.is_ok(), "{step}: {result:?}");

@@ -2,16 +2,18 @@
 
 use std::time::Duration;
 
+use harness::SOON;
+use harness::whole_cell::cell::{Cell, name_of};
+use harness::whole_cell::checks::{describe, settle};
+use harness::whole_cell::lab::Folder;
+use harness::whole_cell::ledger::Place;
+use harness::whole_cell::steps::copies::list_out_of_reach;
+use harness::whole_cell::steps::files::{create_content, refuse, store};
+use harness::whole_cell::steps::{Interruption, Step, StepResult, require, violate};
 use sha2::{Digest, Sha256};
 
-use super::cell::{Cell, name_of};
-use super::checks::{describe, settle};
 use super::faults::take_text;
-use super::ledger::Place;
-use super::steps::copies::list_out_of_reach;
-use super::steps::files::{create_content, refuse, store};
-use super::steps::{Interruption, Step, StepResult, require, violate};
-use crate::harness::SOON;
+use super::lab::SimulatedCell;
 
 /// Longer than one attempt to reach a member, and shorter than the patience of `leave`.
 const SHORT_OUTAGE: Duration = Duration::from_secs(8);
@@ -37,7 +39,7 @@ fn write_and_ask_once(cell: &mut Cell, step: &Step) -> StepResult {
     let path = step.word(1);
     let content = create_content(cell, "large");
     // Hashing takes no virtual time, so the work in the background would never come late.
-    cell.lab.node(node).process.keep_busy(BUSY_TIME);
+    cell.simulation().node(node).process.keep_busy(BUSY_TIME);
     store(cell, node, path, content)?;
 
     if step.word(2) == "get" {
@@ -100,10 +102,10 @@ pub(super) fn leave_in_outage(cell: &mut Cell, step: &Step) -> StepResult {
     let node = step.node(0);
     require(cell.members().len() > 2)?;
     settle(cell)?;
-    let token = format!("token{}", cell.lab.rng.u32(..));
+    let token = format!("token{}", cell.rng().u32(..));
     cell.run(node, &["token", "create", &token]).accept()?;
     for other in cell.running().into_iter().filter(|other| *other != node) {
-        cell.lab.node(other).process.stall(SHORT_OUTAGE);
+        cell.simulation().node(other).process.stall(SHORT_OUTAGE);
     }
     match take_text(cell, &format!("leave {}", name_of(node))) {
         Err(Interruption::Refused(why)) if why.contains("no other member confirms") => {
@@ -116,9 +118,9 @@ pub(super) fn leave_in_outage(cell: &mut Cell, step: &Step) -> StepResult {
 /// Kills a node while a rename replaces the last link of a file that is being written.
 pub(super) fn relink_and_crash(cell: &mut Cell, step: &Step) -> StepResult {
     let node = step.node(0);
-    let directory = format!("{LINK_DIRECTORY}/{}", cell.lab.rng.u32(..));
+    let directory = format!("{LINK_DIRECTORY}/{}", cell.rng().u32(..));
     let [first, link, other] = ["first", "link", "other"].map(|name| format!("{directory}/{name}"));
-    let folder = cell.folder(node);
+    let folder = cell.simulated_folder(node);
     folder.write_durably(&first, b"first").map_err(refuse)?;
     folder.write_durably(&other, b"other").map_err(refuse)?;
     folder.link(&first, &link).map_err(refuse)?;
@@ -126,8 +128,8 @@ pub(super) fn relink_and_crash(cell: &mut Cell, step: &Step) -> StepResult {
     folder.remove(&first).map_err(refuse)?;
     cell.wait_committed(node)?;
 
-    let process = cell.lab.node(node).process;
-    process.kill_after_disk_calls(cell.lab.rng.u64(..6));
+    let process = cell.simulation().node(node).process;
+    process.kill_after_disk_calls(cell.rng().u64(..6));
     let _the_node_may_die_first = folder.call(Duration::from_secs(1), move |user| {
         let file = user.open_or_create(&link)?;
         file.write_all(b"written")?;

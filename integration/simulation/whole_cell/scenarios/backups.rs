@@ -6,13 +6,14 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use harness::whole_cell::cell::{Cell, items};
+use harness::whole_cell::ledger::Node;
+
 use super::{
     command, health_codes, join_as, pass_seconds, simulate_without_ledger, wait_for,
     wait_for_same_heads, write_file,
 };
-use crate::harness;
-use crate::whole_cell::cell::{Cell, items};
-use crate::whole_cell::ledger::Node;
+use crate::whole_cell::lab::SimulatedCell;
 
 /// The node with the backups.
 pub(super) const VAULT: Node = 4;
@@ -81,7 +82,7 @@ pub(super) fn export(cell: &Cell, state: &str, flags: &[&str]) -> Result<Exporte
 
 pub(super) fn draw_bytes(cell: &mut Cell, len: usize) -> Vec<u8> {
     let mut bytes = vec![0; len];
-    cell.lab.rng.fill(&mut bytes);
+    cell.rng().fill(&mut bytes);
     bytes
 }
 
@@ -106,7 +107,6 @@ fn purge_state(cell: &Cell) -> String {
     vault["state"].as_str().expect("a state").to_owned()
 }
 
-#[needs::namespaces]
 #[test]
 fn a_small_edit_of_a_large_file_costs_a_backup_only_its_chunks() {
     simulate_without_ledger(1, |cell| {
@@ -136,7 +136,6 @@ fn a_small_edit_of_a_large_file_costs_a_backup_only_its_chunks() {
     });
 }
 
-#[needs::namespaces]
 #[test]
 fn a_backup_is_readable_after_its_second_disk_has_moved() {
     simulate_without_ledger(1, |cell| {
@@ -169,7 +168,6 @@ fn a_backup_is_readable_after_its_second_disk_has_moved() {
     });
 }
 
-#[needs::namespaces]
 #[test]
 fn a_purge_is_held_until_no_backup_has_the_content() {
     simulate_without_ledger(1, |cell| {
@@ -202,7 +200,6 @@ fn a_purge_is_held_until_no_backup_has_the_content() {
     });
 }
 
-#[needs::namespaces]
 #[test]
 fn no_kill_full_disk_or_wrong_clock_takes_a_backup() {
     simulate_without_ledger(2, |cell| {
@@ -221,7 +218,7 @@ fn no_kill_full_disk_or_wrong_clock_takes_a_backup() {
         let before = export_all(cell);
 
         // The command is given up after a moment, and the node dies in the middle of the backup.
-        let moment = std::time::Duration::from_micros(cell.lab.rng.u64(..30_000));
+        let moment = std::time::Duration::from_micros(cell.rng().u64(..30_000));
         cell.run_within(VAULT, &["node", "backups", "--now"], moment);
         cell.kill(VAULT);
         cell.lab
@@ -231,12 +228,12 @@ fn no_kill_full_disk_or_wrong_clock_takes_a_backup() {
 
         write_file(cell, 1, "top", b"third");
         wait_for_same_heads(cell, &[1, VAULT]);
-        cell.lab.fill_disk(VAULT, 0);
+        cell.simulation_mut().fill_disk(VAULT, 0);
         let _it_waits_for_the_vault = cell.run_briefly(1, &["volume", "purge", "top", "--yes"]);
         wait_for("a warning", || {
             health_codes(cell, VAULT).contains(&"backup-incomplete".to_owned())
         });
-        cell.lab.make_room(VAULT);
+        cell.simulation_mut().make_room(VAULT);
         wait_for("the purge", || !cell.folder(VAULT).exists("top"));
 
         let after = export_all(cell);
@@ -249,7 +246,6 @@ fn no_kill_full_disk_or_wrong_clock_takes_a_backup() {
     });
 }
 
-#[needs::namespaces]
 #[test]
 fn an_object_that_is_removed_before_the_daily_backup_comes_back() {
     simulate_without_ledger(1, |cell| {
@@ -282,12 +278,11 @@ fn an_object_that_is_removed_before_the_daily_backup_comes_back() {
     });
 }
 
-#[needs::namespaces]
 #[test]
 fn a_damaged_backup_is_named_and_a_purge_waits_for_an_intact_one() {
     simulate_without_ledger(2, |cell| {
         // One is stored in the journal and a git pack, and the other in a pack of chunks.
-        let len = [50_000, 2 << 20][cell.lab.rng.usize(..2)];
+        let len = [50_000, 2 << 20][cell.rng().usize(..2)];
         let bytes = draw_bytes(cell, len);
         write_file(cell, 1, "top", &bytes);
         join_as(cell, VAULT, "reader", &["--backups", "30d"]);
@@ -323,7 +318,6 @@ fn a_damaged_backup_is_named_and_a_purge_waits_for_an_intact_one() {
     });
 }
 
-#[needs::namespaces]
 #[test]
 fn a_volume_for_other_nodes_is_reported_as_missing_from_the_backups() {
     simulate_without_ledger(1, |cell| {
@@ -337,7 +331,6 @@ fn a_volume_for_other_nodes_is_reported_as_missing_from_the_backups() {
     });
 }
 
-#[needs::namespaces]
 #[test]
 fn a_backup_knows_a_volume_by_its_later_name() {
     simulate_without_ledger(1, |cell| {

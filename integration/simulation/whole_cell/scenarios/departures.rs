@@ -1,9 +1,10 @@
 //! Nodes that leave or are forgotten: earlier writes stay available, and later writes are rejected.
 
+use harness::whole_cell::cell::{Cell, items};
+use harness::whole_cell::ledger::Node;
+
 use super::{command, pass_seconds, play, simulate, wait_for};
-use crate::whole_cell::cell::{Cell, items};
 use crate::whole_cell::faults::take_text;
-use crate::whole_cell::ledger::Node;
 
 /// Waits until every head of the members has an author among them, and checks that they then make no commits.
 fn wait_for_cover_commits(cell: &Cell) {
@@ -23,7 +24,6 @@ fn wait_for_cover_commits(cell: &Cell) {
     assert_eq!(list_heads(), before, "commits without writes");
 }
 
-#[needs::namespaces]
 #[test]
 fn a_new_member_gets_only_the_earlier_writes_of_a_forgotten_node() {
     simulate(|cell| {
@@ -52,7 +52,6 @@ fn a_new_member_gets_only_the_earlier_writes_of_a_forgotten_node() {
     });
 }
 
-#[needs::namespaces]
 #[test]
 fn a_returning_node_delivers_the_head_of_a_forgotten_node() {
     simulate(|cell| {
@@ -69,7 +68,6 @@ fn a_returning_node_delivers_the_head_of_a_forgotten_node() {
     });
 }
 
-#[needs::namespaces]
 #[test]
 fn a_head_replicates_after_its_announcement_is_lost() {
     simulate(|cell| {
@@ -83,7 +81,6 @@ fn a_head_replicates_after_its_announcement_is_lost() {
     });
 }
 
-#[needs::namespaces]
 #[test]
 fn a_node_that_has_lost_an_announcement_still_counts_as_up_to_date() {
     simulate(|cell| {
@@ -95,7 +92,6 @@ fn a_node_that_has_lost_an_announcement_still_counts_as_up_to_date() {
     });
 }
 
-#[needs::namespaces]
 #[test]
 fn a_node_with_unreplicated_writes_leaves_only_once_they_have_spread() {
     simulate(|cell| {
@@ -116,7 +112,6 @@ fn a_node_with_unreplicated_writes_leaves_only_once_they_have_spread() {
     });
 }
 
-#[needs::namespaces]
 #[test]
 fn a_node_from_a_snapshot_keeps_a_volume_that_it_has_deleted_since() {
     simulate(|cell| {
@@ -142,7 +137,6 @@ fn a_node_from_a_snapshot_keeps_a_volume_that_it_has_deleted_since() {
     });
 }
 
-#[needs::namespaces]
 #[test]
 fn a_forced_leave_lists_its_losses_although_a_change_cannot_be_committed() {
     simulate(|cell| {

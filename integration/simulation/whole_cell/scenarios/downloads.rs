@@ -2,7 +2,6 @@
 
 use super::{WAIT_TIME, play, simulate, wait_for, write_large};
 
-#[needs::namespaces]
 #[test]
 fn nobody_waits_for_a_replaced_version_until_its_source_is_back() {
     simulate(|cell| {

@@ -5,11 +5,12 @@
 use std::time::Duration;
 
 use cellfs_base::metrics::{self, OperationLabel};
+use harness::whole_cell::cell::Cell;
+use harness::whole_cell::ledger::Node;
 use testkit::noise;
 
 use super::{WAIT_TIME, command, pass_seconds, play, simulate};
-use crate::whole_cell::cell::Cell;
-use crate::whole_cell::ledger::Node;
+use crate::whole_cell::lab::SimulatedCell;
 
 const LARGE: &str = ".large";
 
@@ -23,15 +24,24 @@ fn sync(cell: &Cell, node: Node) {
 
 /// Makes a change while either node may die at a disk call. Updates `content` if the change has survived.
 fn change_and_crash(cell: &mut Cell, path: &str, content: &mut Vec<u8>, at: usize, bytes: &[u8]) {
-    let author = cell.lab.rng.usize(1..=2);
-    let victim = cell.lab.rng.usize(1..=3);
+    let author = cell.rng().usize(1..=2);
+    let victim = cell.rng().usize(1..=3);
     if victim < 3 {
-        let calls = cell.lab.rng.u64(..40);
-        cell.lab.node(victim).process.kill_after_disk_calls(calls);
+        let calls = cell.rng().u64(..40);
+        cell.simulation()
+            .node(victim)
+            .process
+            .kill_after_disk_calls(calls);
     }
-    let is_acknowledged = cell.folder(author).write_part(path, at, bytes).is_ok();
+    let is_acknowledged = cell
+        .simulated_folder(author)
+        .write_part(path, at, bytes)
+        .is_ok();
     if victim < 3 {
-        cell.lab.node(victim).process.wait(Duration::from_secs(3));
+        cell.simulation()
+            .node(victim)
+            .process
+            .wait(Duration::from_secs(3));
         cell.kill(victim);
         cell.start(victim).expect("started");
     }
@@ -50,7 +60,6 @@ fn change_and_crash(cell: &mut Cell, path: &str, content: &mut Vec<u8>, at: usiz
     }
 }
 
-#[needs::namespaces]
 #[test]
 fn changes_in_place_and_deltas_of_trees_survive_crashes_of_either_node() {
     simulate(|cell| {
@@ -68,7 +77,7 @@ fn changes_in_place_and_deltas_of_trees_survive_crashes_of_either_node() {
         // Without a crash, each of these steps is certain to happen in place.
         for at in [content.len(), 0] {
             pass_seconds(70);
-            cell.folder(1)
+            cell.simulated_folder(1)
                 .write_part(LARGE, at, b"first")
                 .expect("written");
             content.resize(content.len().max(at + 5), 0);
@@ -77,7 +86,7 @@ fn changes_in_place_and_deltas_of_trees_survive_crashes_of_either_node() {
         }
 
         for round in 0..8 {
-            let at = [content.len(), cell.lab.rng.usize(..content.len())][round % 2];
+            let at = [content.len(), cell.rng().usize(..content.len())][round % 2];
             change_and_crash(
                 cell,
                 LARGE,
@@ -92,7 +101,7 @@ fn changes_in_place_and_deltas_of_trees_survive_crashes_of_either_node() {
                 0,
                 b"edit",
             );
-            pass_seconds([0, 10, 70][cell.lab.rng.usize(..3)]);
+            pass_seconds([0, 10, 70][cell.rng().usize(..3)]);
         }
         for step in ["lend", "grow", "rehash", "patch", "delta"] {
             assert!(metrics::count(OperationLabel::Volume(step)) > 0, "{step}");

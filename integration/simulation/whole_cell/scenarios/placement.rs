@@ -2,11 +2,13 @@
 
 use std::fs;
 
+use harness::whole_cell::cell::{Cell, name_of};
+use harness::whole_cell::content::ContentId;
+use harness::whole_cell::ledger::Node;
+
 use super::{command, pass_seconds, play, simulate, wait_for, write_large};
-use crate::whole_cell::cell::{Cell, name_of};
-use crate::whole_cell::content::ContentId;
 use crate::whole_cell::damage::list_files;
-use crate::whole_cell::ledger::Node;
+use crate::whole_cell::lab::SimulatedCell;
 
 const FILES: usize = 6;
 const STORES: [Node; 4] = [2, 3, 4, 5];
@@ -56,7 +58,6 @@ fn list_stores_but(absent: Node) -> Vec<Node> {
     STORES.into_iter().filter(|node| *node != absent).collect()
 }
 
-#[needs::namespaces]
 #[test]
 fn only_a_long_absence_moves_copies_and_a_return_ends_the_surplus() {
     simulate(|cell| {
@@ -80,7 +81,6 @@ fn only_a_long_absence_moves_copies_and_a_return_ends_the_surplus() {
     });
 }
 
-#[needs::namespaces]
 #[test]
 fn copies_are_in_distinct_zones_and_avoid_a_draining_node() {
     simulate(|cell| {
@@ -104,7 +104,6 @@ fn copies_are_in_distinct_zones_and_avoid_a_draining_node() {
     });
 }
 
-#[needs::namespaces]
 #[test]
 fn the_next_node_takes_what_an_owner_declines_or_has_no_room_for() {
     simulate(|cell| {
@@ -138,7 +137,6 @@ fn spoil_content(cell: &Cell, node: Node) {
     }
 }
 
-#[needs::namespaces]
 #[test]
 fn a_damaged_copy_lets_no_good_one_go() {
     simulate(|cell| {
@@ -165,7 +163,6 @@ fn a_damaged_copy_lets_no_good_one_go() {
     });
 }
 
-#[needs::namespaces]
 #[test]
 fn damaged_old_versions_and_objects_are_repaired_without_a_number() {
     simulate(|cell| {
@@ -184,7 +181,6 @@ fn damaged_old_versions_and_objects_are_repaired_without_a_number() {
     });
 }
 
-#[needs::namespaces]
 #[test]
 fn concurrent_drops_leave_one_copy() {
     simulate(|cell| {
@@ -194,12 +190,12 @@ fn concurrent_drops_leave_one_copy() {
             let path = format!("file{round}");
             let file = write_large(cell, 1 + round % 2, &path);
             wait_for_copies(cell, &[file], &[1, 2], 2);
-            let victim = 1 + cell.lab.rng.usize(..2);
-            let process = cell.lab.node(victim).process;
+            let victim = 1 + cell.rng().usize(..2);
+            let process = cell.simulation().node(victim).process;
             match round % 3 {
                 0 => {}
                 1 => process.stall_some_threads(std::time::Duration::from_millis(500)),
-                _ => process.kill_after_disk_calls(cell.lab.rng.u64(..6)),
+                _ => process.kill_after_disk_calls(cell.rng().u64(..6)),
             }
             let replies =
                 cell.lab

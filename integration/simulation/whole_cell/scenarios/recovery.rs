@@ -2,7 +2,6 @@
 
 use super::{play, simulate};
 
-#[needs::namespaces]
 #[test]
 fn an_uncommitted_edit_replaces_its_base_after_a_cut_has_removed_the_last_own_commit() {
     simulate(|cell| {

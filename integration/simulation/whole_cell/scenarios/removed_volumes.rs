@@ -1,7 +1,8 @@
 //! A restored node obeys only the removals that came after its restore, whatever the clocks say.
 
+use harness::whole_cell::cell::Cell;
+
 use super::{command, pass_seconds, play, simulate, wait_for};
-use crate::whole_cell::cell::Cell;
 
 fn has_films(cell: &Cell) -> bool {
     cell.state(2).join("volumes/films").exists()
@@ -28,19 +29,16 @@ fn check_later_restore(cell: &mut Cell, clock: &str) {
     wait_for("the confirmed removal", || !has_films(cell));
 }
 
-#[needs::namespaces]
 #[test]
 fn a_backup_keeps_a_volume_that_a_node_with_a_clock_ahead_has_removed() {
     simulate(|cell| check_later_restore(cell, "n1 ahead"));
 }
 
-#[needs::namespaces]
 #[test]
 fn a_backup_keeps_a_removed_volume_although_its_own_clock_is_behind() {
     simulate(|cell| check_later_restore(cell, "n2 behind"));
 }
 
-#[needs::namespaces]
 #[test]
 fn a_restored_node_obeys_a_later_removal_by_a_node_with_a_clock_behind() {
     simulate(|cell| {

@@ -1,11 +1,11 @@
 //! When old versions may go. In the cell of [`open_cell`], the first node has the only copies, and a period lasts a
 //! minute.
 
+use harness::whole_cell::cell::Cell;
+use harness::whole_cell::content::ContentId;
 use sha2::{Digest, Sha256};
 
 use super::{command, pass_seconds, play, simulate, wait_for, write_large};
-use crate::whole_cell::cell::Cell;
-use crate::whole_cell::content::ContentId;
 
 const PERIOD_SECONDS: u64 = 60;
 
@@ -42,7 +42,6 @@ fn outlasts_gc(cell: &mut Cell, content: ContentId) -> bool {
     cell.run(1, &["object", "get", &id, "-"]).stdout == bytes
 }
 
-#[needs::namespaces]
 #[test]
 fn an_absent_member_keeps_what_it_shows_and_for_a_period_after_its_return() {
     simulate(|cell| {
@@ -66,7 +65,6 @@ fn an_absent_member_keeps_what_it_shows_and_for_a_period_after_its_return() {
     });
 }
 
-#[needs::namespaces]
 #[test]
 fn a_member_that_was_back_for_a_moment_keeps_what_it_saw_then() {
     simulate(|cell| {
@@ -81,7 +79,6 @@ fn a_member_that_was_back_for_a_moment_keeps_what_it_saw_then() {
     });
 }
 
-#[needs::namespaces]
 #[test]
 fn a_member_keeps_what_it_got_through_a_node_that_is_absent_too() {
     simulate(|cell| {
@@ -103,7 +100,6 @@ fn a_member_keeps_what_it_got_through_a_node_that_is_absent_too() {
     });
 }
 
-#[needs::namespaces]
 #[test]
 fn a_longer_period_keeps_the_daily_states_that_are_now_inside_it() {
     simulate(|cell| {
@@ -117,7 +113,6 @@ fn a_longer_period_keeps_the_daily_states_that_are_now_inside_it() {
     });
 }
 
-#[needs::namespaces]
 #[test]
 fn the_oldest_commit_shows_large_files_after_a_cut_at_a_change_of_metadata() {
     simulate(|cell| {
@@ -129,7 +124,6 @@ fn the_oldest_commit_shows_large_files_after_a_cut_at_a_change_of_metadata() {
     });
 }
 
-#[needs::namespaces]
 #[test]
 fn a_cut_takes_a_small_file_from_the_disk_of_the_node_that_deleted_it() {
     simulate(|cell| {

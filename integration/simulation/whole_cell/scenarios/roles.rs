@@ -2,14 +2,14 @@
 
 use std::process::Command;
 
+use harness::whole_cell::cell::{Cell, items};
+
 use super::{
     command, health_codes, join_as, pass_seconds, simulate_without_ledger, wait_for,
     wait_for_same_heads, write_file,
 };
-use crate::harness;
-use crate::whole_cell::cell::{Cell, items};
+use crate::whole_cell::lab::SimulatedCell;
 
-#[needs::namespaces]
 #[test]
 fn a_writer_changes_files_only_and_converges_after_a_purge_and_a_cut() {
     simulate_without_ledger(1, |cell| {
@@ -38,7 +38,7 @@ fn a_writer_changes_files_only_and_converges_after_a_purge_and_a_cut() {
             assert_eq!(reply.code, Some(5), "{line}: {}", reply.text());
         }
 
-        cell.lab.allow_only(|a, b| a != 2 && b != 2);
+        cell.lab.allow_only(&|a, b| a != 2 && b != 2);
         write_file(cell, 2, "secret", b"second");
         write_file(cell, 2, "late", b"late");
         pass_seconds(20);
@@ -66,7 +66,6 @@ fn a_writer_changes_files_only_and_converges_after_a_purge_and_a_cut() {
     });
 }
 
-#[needs::namespaces]
 #[test]
 fn a_stolen_member_cannot_join_again_with_its_ticket_even_while_the_issuer_is_down() {
     simulate_without_ledger(1, |cell| {
@@ -105,7 +104,6 @@ fn a_stolen_member_cannot_join_again_with_its_ticket_even_while_the_issuer_is_do
     });
 }
 
-#[needs::namespaces]
 #[test]
 fn a_clone_is_named_and_keeps_its_unsent_work_under_a_new_identity() {
     simulate_without_ledger(1, |cell| {
@@ -144,7 +142,6 @@ fn a_clone_is_named_and_keeps_its_unsent_work_under_a_new_identity() {
     });
 }
 
-#[needs::namespaces]
 #[test]
 fn a_member_that_a_thief_has_forgotten_first_is_readmitted() {
     simulate_without_ledger(1, |cell| {
@@ -172,13 +169,12 @@ fn a_member_that_a_thief_has_forgotten_first_is_readmitted() {
     });
 }
 
-#[needs::namespaces]
 #[test]
 fn a_call_from_the_thief_changes_nothing_once_every_member_has_heard() {
     simulate_without_ledger(1, |cell| {
         join_as(cell, 2, "admin", &[]);
         join_as(cell, 3, "admin", &[]);
-        cell.lab.allow_only(|a, b| a != 1 && b != 1);
+        cell.lab.allow_only(&|a, b| a != 1 && b != 1);
         pass_seconds(20);
         command(cell, 2, "node forget n1 --stolen");
         command(cell, 1, "node forget n2 --stolen");
@@ -194,7 +190,6 @@ fn a_call_from_the_thief_changes_nothing_once_every_member_has_heard() {
     });
 }
 
-#[needs::namespaces]
 #[test]
 fn the_last_commit_of_a_lost_member_spreads_from_a_reader() {
     simulate_without_ledger(1, |cell| {
@@ -203,7 +198,7 @@ fn the_last_commit_of_a_lost_member_spreads_from_a_reader() {
         wait_for("all members", || {
             Cell::list_peers(&cell.status(2).0, &["connected"]).len() == 2
         });
-        cell.lab.allow_only(|a, b| a != 1 && b != 1);
+        cell.lab.allow_only(&|a, b| a != 1 && b != 1);
         write_file(cell, 2, "last", b"only the reader has this");
         wait_for("the file on the reader", || cell.folder(3).exists("last"));
         cell.lab.stop(2);
@@ -215,12 +210,11 @@ fn the_last_commit_of_a_lost_member_spreads_from_a_reader() {
     });
 }
 
-#[needs::namespaces]
 #[test]
 fn a_writer_that_returns_as_a_reader_is_told_of_its_unsent_work() {
     simulate_without_ledger(1, |cell| {
         join_as(cell, 2, "writer", &[]);
-        cell.lab.allow_only(|a, b| a == b);
+        cell.lab.allow_only(&|a, b| a == b);
         write_file(cell, 2, "unsent", b"work");
         cell.lab.stop(2);
         command(cell, 1, "node forget n2 --yes");
@@ -239,7 +233,6 @@ fn a_writer_that_returns_as_a_reader_is_told_of_its_unsent_work() {
 }
 
 /// The laptop has used the ticket, or else makes it after the theft. Either way, the desktop redeems it.
-#[needs::namespaces]
 #[test]
 fn a_ticket_of_a_stolen_node_admits_nobody_for_good_through_a_member_that_has_not_heard() {
     const LAPTOP: usize = 3;
@@ -254,10 +247,10 @@ fn a_ticket_of_a_stolen_node_admits_nobody_for_good_through_a_member_that_has_no
             Cell::list_peers(&cell.status(1).0, &["connected"]).len() == 3
         });
 
-        cell.lab.allow_only(|a, b| a != 1 && b != 1);
+        cell.lab.allow_only(&|a, b| a != 1 && b != 1);
         pass_seconds(20);
         command(cell, 1, "node forget n3 --stolen --yes");
-        let ticket = if cell.lab.rng.bool() {
+        let ticket = if cell.rng().bool() {
             used
         } else {
             command(cell, LAPTOP, "invite")

@@ -2,13 +2,15 @@
 
 use std::collections::BTreeMap;
 
+use harness::whole_cell::cell::{Cell, name_of};
+use harness::whole_cell::ledger::Node;
+
 use super::backups::{ExportedTree, VAULT, draw_bytes, export, is_complete, list_backups};
 use super::{
     command, health_codes, join_as, pass_seconds, simulate_without_ledger, wait_for,
     wait_for_same_heads, write_file,
 };
-use crate::whole_cell::cell::{Cell, name_of};
-use crate::whole_cell::ledger::Node;
+use crate::whole_cell::lab::SimulatedCell;
 
 const DESKTOP: Node = 3;
 /// The files that exist from the beginning. The names of the large ones end with `large`.
@@ -53,15 +55,11 @@ struct Theft<'a> {
 impl<'a> Theft<'a> {
     fn set_up(cell: &'a mut Cell) -> Self {
         join_as(cell, 2, "admin", &[]);
-        let role = if cell.lab.rng.bool() {
-            "admin"
-        } else {
-            "writer"
-        };
+        let role = if cell.rng().bool() { "admin" } else { "writer" };
         join_as(cell, DESKTOP, role, &[]);
         // A deletion then waits a minute for its backup, and no backup expires during the scenario.
         join_as(cell, VAULT, "reader", &["--backups", "2880s"]);
-        let thief = cell.lab.rng.usize(1..=2);
+        let thief = cell.rng().usize(1..=2);
         let mut theft = Self {
             cell,
             thief,
@@ -119,11 +117,11 @@ impl<'a> Theft<'a> {
     }
 
     fn attack(&mut self, attack: &str) {
-        let file = FILES[self.cell.lab.rng.usize(..FILES.len())];
+        let file = FILES[self.cell.rng().usize(..FILES.len())];
         let line = attack
             .replace("FILE", file)
             .replace("OBJECT", &self.object)
-            .replace("DIRECTORY", ["a", "b"][self.cell.lab.rng.usize(..2)])
+            .replace("DIRECTORY", ["a", "b"][self.cell.rng().usize(..2)])
             .replace("SERVER", &name_of(self.server));
         let words = Vec::from_iter(line.split(' '));
         match words[0] {
@@ -143,7 +141,7 @@ impl<'a> Theft<'a> {
 
     /// Lets only the nodes of each group hear each other.
     fn connect(&mut self, groups: &[&[Node]]) {
-        self.cell.lab.allow_only(|a, b| {
+        self.cell.lab.allow_only(&|a, b| {
             groups
                 .iter()
                 .any(|group| group.contains(&a) && group.contains(&b))
@@ -154,7 +152,7 @@ impl<'a> Theft<'a> {
         nodes
             .iter()
             .copied()
-            .filter(|_| self.cell.lab.rng.bool())
+            .filter(|_| self.cell.rng().bool())
             .collect()
     }
 
@@ -236,17 +234,16 @@ impl<'a> Theft<'a> {
     }
 }
 
-#[needs::namespaces]
 #[test]
 fn a_thief_destroys_nothing_that_a_backup_or_its_revoker_had_and_gets_nothing_new() {
     simulate_without_ledger(4, |cell| {
         let mut theft = Theft::set_up(cell);
         let Theft { thief, server, .. } = theft;
         let mut attacks = ATTACKS;
-        theft.cell.lab.rng.shuffle(&mut attacks);
+        theft.cell.rng().shuffle(&mut attacks);
 
         // A member that is forgotten first can forget nobody, so the thief does that only afterwards.
-        let count = theft.cell.lab.rng.usize(..8);
+        let count = theft.cell.rng().usize(..8);
         let attacked_policy = attacks[..count]
             .iter()
             .any(|attack| attack.contains("retention"));
@@ -287,7 +284,7 @@ fn a_thief_destroys_nothing_that_a_backup_or_its_revoker_had_and_gets_nothing_ne
         // Of two revocations within the delay of a message, no node can tell which one is the first.
         pass_seconds(1);
 
-        theft.cell.lab.rng.shuffle(&mut attacks);
+        theft.cell.rng().shuffle(&mut attacks);
         for attack in attacks {
             theft.attack(attack);
         }

@@ -2,11 +2,14 @@
 
 use std::time::Duration;
 
+use harness::whole_cell::cell::{Cell, items};
+use harness::whole_cell::lab::Folder;
+use harness::whole_cell::ledger::Node;
+
 use super::{WAIT_TIME, command, pass_seconds, play, simulate, wait_for};
-use crate::whole_cell::cell::{Cell, items};
 use crate::whole_cell::faults::take_text;
 use crate::whole_cell::folder::FolderUser;
-use crate::whole_cell::ledger::Node;
+use crate::whole_cell::lab::SimulatedCell;
 
 fn open_cell(cell: &mut Cell) {
     play(cell, "join n2 share; join n3 share; count n1");
@@ -20,7 +23,6 @@ fn list_voters(cell: &Cell, node: Node) -> Vec<String> {
     names.map(str::to_owned).collect()
 }
 
-#[needs::namespaces]
 #[test]
 fn a_voter_from_a_backup_votes_again_once_it_has_caught_up() {
     simulate(|cell| {
@@ -43,7 +45,6 @@ fn a_voter_from_a_backup_votes_again_once_it_has_caught_up() {
     });
 }
 
-#[needs::namespaces]
 #[test]
 fn of_two_concurrent_changes_of_the_voters_one_takes_effect() {
     simulate(|cell| {
@@ -65,7 +66,6 @@ fn of_two_concurrent_changes_of_the_voters_one_takes_effect() {
     });
 }
 
-#[needs::namespaces]
 #[test]
 fn a_new_member_takes_the_seat_of_a_forgotten_voter() {
     simulate(|cell| {
@@ -88,7 +88,6 @@ fn a_new_member_takes_the_seat_of_a_forgotten_voter() {
     });
 }
 
-#[needs::namespaces]
 #[test]
 fn a_restored_voter_recovers_only_with_every_writing_member() {
     simulate(|cell| {
@@ -104,13 +103,12 @@ fn a_restored_voter_recovers_only_with_every_writing_member() {
     });
 }
 
-#[needs::namespaces]
 #[test]
 fn a_restore_that_is_interrupted_while_it_waits_changes_nothing() {
     simulate(|cell| {
         open_cell(cell);
         let path = ".ordered/file";
-        let holder = cell.folder(1);
+        let holder = cell.simulated_folder(1);
         holder.write_durably(path, b"old").expect("written");
         pass_seconds(60);
         holder.write_durably(path, b"new").expect("written");

@@ -71,6 +71,18 @@ fn encode_packet(from: SocketAddrV4, to: SocketAddrV4, payload: &[u8]) -> Vec<u8
     .concat()
 }
 
+/// Switches on the loopback device, which is down in a new network namespace.
+fn raise_loopback(socket: c_int) {
+    // SAFETY: all zeros are a valid request, and the request outlives the call.
+    let result = unsafe {
+        let mut request: libc::ifreq = std::mem::zeroed();
+        request.ifr_name[..2].copy_from_slice(&b"lo".map(|byte| byte as libc::c_char));
+        request.ifr_ifru.ifru_flags = libc::IFF_UP as libc::c_short;
+        libc::ioctl(socket, libc::SIOCSIFFLAGS, &raw const request)
+    };
+    assert_eq!(result, 0, "the loopback device stays down");
+}
+
 impl VirtualNetwork {
     pub(crate) fn open() -> Self {
         // SAFETY: the call takes no pointer.
@@ -85,6 +97,7 @@ impl VirtualNetwork {
             raw_socket >= 0,
             "the simulation needs a network namespace of its own"
         );
+        raise_loopback(raw_socket);
         Self {
             raw_socket,
             links: BTreeMap::new(),

@@ -1,5 +1,7 @@
 //! Steps of programs that keep their own files in the folder: git, an editor and the desktop's trash.
 
+use std::collections::BTreeSet;
+
 use super::files::{self, refuse};
 use super::{Step, StepResult, require, violate};
 use crate::whole_cell::cell::{Cell, PATIENCE, Reply, eventually};
@@ -11,14 +13,21 @@ const WORKING_TREE: &str = ".project";
 
 /// What the steps of programs have done, besides the versions in the ledger.
 #[derive(Debug, Default)]
-pub(in crate::whole_cell) struct ProgramHistory {
+pub struct ProgramHistory {
     /// Each git commit, with the content of a file that its node wrote afterwards. The cell owes the
     /// commit as long as it owes that file.
     commits: Vec<(String, ContentId)>,
-    /// Whether a git command has failed, which may leave changes uncommitted.
-    has_failed_command: bool,
-    /// Whether the volume was ever protected. A move to the trash is then no deletion.
-    pub(in crate::whole_cell) was_protected: bool,
+    leftovers: Vec<UncommittedLine>,
+}
+
+/// A change of the working tree whose git commit has failed. `git status` may show that file.
+#[derive(Debug)]
+struct UncommittedLine {
+    file: String,
+    /// The nodes whose next git commit takes the change.
+    known_by: BTreeSet<Node>,
+    /// The witnesses of such commits. The excuse ends when a settled cell owes one of them.
+    taken_by: Vec<ContentId>,
 }
 
 fn run_git(cell: &Cell, node: Node, args: &[&str]) -> Reply {
@@ -31,15 +40,29 @@ pub(super) fn commit_in_repository(cell: &mut Cell, step: &Step) -> StepResult {
     cell.lab.programs()?;
     let node = step.node(0);
     let witness = files::create_content(cell, "small");
-    let commit = commit_line(cell, node, witness);
-    cell.programs.has_failed_command |= commit.is_err();
-    cell.programs.commits.push((commit?, witness));
+    let file = format!("file{}", witness % 2);
+    let commit = commit_line(cell, node, &file, witness).inspect_err(|_| {
+        cell.programs.leftovers.push(UncommittedLine {
+            file,
+            known_by: [node].into(),
+            taken_by: Vec::new(),
+        });
+    })?;
+
+    // A node that has gone back to a backup may not have the change again yet.
+    let is_newcomer = cell.ledger.newcomers.contains(&node);
+    for leftover in &mut cell.programs.leftovers {
+        if leftover.known_by.contains(&node) && !is_newcomer {
+            leftover.taken_by.push(witness);
+        }
+    }
+    cell.programs.commits.push((commit, witness));
     files::commit(cell, node, &format!("commits/{witness}"), witness)
 }
 
-fn commit_line(cell: &Cell, node: Node, number: usize) -> StepResult<String> {
+fn commit_line(cell: &Cell, node: Node, file: &str, number: usize) -> StepResult<String> {
     let folder = cell.folder(node);
-    let file = format!("{WORKING_TREE}/file{}", number % 2);
+    let file = format!("{WORKING_TREE}/{file}");
     folder
         .write_durably(&file, format!("line {number}\n").as_bytes())
         .map_err(refuse)?;
@@ -54,15 +77,18 @@ fn commit_line(cell: &Cell, node: Node, number: usize) -> StepResult<String> {
 pub(super) fn pack_repository(cell: &mut Cell, step: &Step) -> StepResult {
     let node = step.node(0);
     require(cell.mounted_path(node, WORKING_TREE)?.join(".git").exists())?;
-    let packed = run_git(cell, node, &["gc", "-q"]).accept();
-    cell.programs.has_failed_command |= packed.is_err();
-    packed?;
+    run_git(cell, node, &["gc", "-q"]).accept()?;
     cell.wait_committed(node)
 }
 
 /// Checks that the repository of a settled cell is whole, and has each commit that the cell owes.
-pub(in crate::whole_cell) fn check_repository(cell: &Cell) -> StepResult {
+pub fn check_repository(cell: &mut Cell) -> StepResult {
     let is_owed = |witness: ContentId| cell.ledger.kept().any(|kept| kept.content == witness);
+    cell.programs.leftovers.retain_mut(|leftover| {
+        leftover.known_by.clone_from(&cell.ledger.members);
+        !leftover.taken_by.iter().any(|witness| is_owed(*witness))
+    });
+
     let commits = cell.programs.commits.iter();
     let owed = Vec::from_iter(commits.filter(|(_, witness)| is_owed(*witness)));
     if owed.is_empty() {
@@ -80,7 +106,14 @@ pub(in crate::whole_cell) fn check_repository(cell: &Cell) -> StepResult {
             return Some(("no ref has a git commit", id.clone()));
         }
         let status = run_git(cell, node, &["--no-optional-locks", "status", "-s"]);
-        let is_explained = status.stdout.is_empty() || cell.programs.has_failed_command;
+        // The name of a conflict copy contains the name of its file.
+        let is_leftover = |line: &str| {
+            let mut leftovers = cell.programs.leftovers.iter();
+            leftovers.any(|leftover| line.contains(&leftover.file))
+        };
+        let is_explained = String::from_utf8_lossy(&status.stdout)
+            .lines()
+            .all(is_leftover);
         (!is_explained).then(|| ("git shows changes that nobody made", status.text()))
     };
     // After a cut or a purge, the repair is a further commit.
@@ -119,7 +152,8 @@ pub(super) fn save_unchanged(cell: &mut Cell, step: &Step) -> StepResult {
 pub(super) fn move_to_trash(cell: &mut Cell, step: &Step) -> StepResult {
     let node = step.node(0);
     let path = step.word(1);
-    require(!cell.programs.was_protected)?;
+    // In a protected volume, a move to the trash is no deletion.
+    require(!cell.may_be_protected())?;
     let content = read_undisturbed(cell, node, path)?;
     let item = format!(".Trash-0/files/{}", cell.ledger.versions.len());
 

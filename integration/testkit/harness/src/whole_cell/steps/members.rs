@@ -3,7 +3,7 @@
 use super::copies::list_out_of_reach;
 use super::machines::lose_disk;
 use super::{Interruption, Step, StepResult, require, violate};
-use crate::harness::SOON;
+use crate::SOON;
 use crate::whole_cell::cell::{Cell, PATIENCE, Reply, eventually, items, name_of};
 use crate::whole_cell::checks::{check_disks, describe};
 use crate::whole_cell::ledger::{Node, Place, Version};

@@ -1,7 +1,7 @@
 //! Shortens a failing list of steps by replaying it with steps removed.
 
 /// Removes ever smaller runs of steps while the list still fails and `has_time` holds.
-pub(super) fn shorten<T: Clone>(
+pub fn shorten<T: Clone>(
     mut steps: Vec<T>,
     mut fails: impl FnMut(&[T]) -> bool,
     has_time: impl Fn() -> bool,
@@ -21,11 +21,4 @@ pub(super) fn shorten<T: Clone>(
         run /= 2;
     }
     steps
-}
-
-#[test]
-fn only_the_steps_that_the_failure_needs_remain() {
-    let fails = |steps: &[u32]| [3, 4, 17].iter().all(|step| steps.contains(step));
-    assert_eq!(shorten((0..30).collect(), fails, || true), [3, 4, 17]);
-    assert_eq!(shorten((0..30).collect(), fails, || false).len(), 30);
 }

@@ -1,22 +1,22 @@
 //! The table of all steps, and their text form.
 //!
-//! To add a step, write its function in a module below and add a row to [`STEP_KINDS`]. The function
+//! To add a step, write its function in a module below and add a row to `STEP_KINDS`. The function
 //! tells the ledger what it attempts, runs the command, and checks the command's answer against the
 //! disks. It must accept any state of the cell, because shrinking removes earlier steps. If a fault
 //! needs several steps in a row, also add a motif to `generate.rs`.
 
 mod containers;
 mod conversions;
-pub(super) mod copies;
-pub(super) mod files;
+pub mod copies;
+pub mod files;
 mod huge_files;
 mod leaders;
 mod limits;
 mod links;
-pub(super) mod machines;
+pub mod machines;
 mod members;
 mod mirrors;
-pub(super) mod ordering;
+pub mod ordering;
 mod programs;
 mod purges;
 mod restores;
@@ -24,27 +24,29 @@ mod retention;
 
 use std::fmt;
 
+use super::catalog::StepCatalog;
 use super::cell::{Cell, MACHINES, name_of};
 use super::checks::settle;
 use super::ledger::Node;
 use super::sequence::Violation;
 use Parameter::{Machine, Member, Running, Word};
-pub(super) use machines::Backup;
-pub(super) use mirrors::{MirrorServer, check_mirror_follows};
-pub(super) use programs::{ProgramHistory, check_repository};
-pub(super) use retention::read_policy;
+pub use limits::{LimitHistory, review_limits};
+pub use machines::Backup;
+pub use mirrors::{MirrorServer, check_mirror_follows};
+pub use programs::{ProgramHistory, check_repository};
+pub use retention::read_policy;
 
-pub(super) const FILE: Parameter = Word(&["a/1", "a/2", "b/1", "b/2", "top"]);
+pub const FILE: Parameter = Word(&["a/1", "a/2", "b/1", "b/2", "top"]);
 const PATH: Parameter = Word(&["a/1", "a/2", "b/1", "b/2", "top", "a", "b"]);
 const SYNCED: Parameter = Word(&["a/1", "a/2", "b/1", "b/2", "top", ".env", "never"]);
-pub(super) const SIZE: Parameter = Word(&["small", "large"]);
+pub const SIZE: Parameter = Word(&["small", "large"]);
 const KEEP: Parameter = Word(&["share", "none", "all"]);
 const LEVEL: Parameter = Word(&["1", "2", "quorum", "all"]);
 const POLICY: Parameter = Word(&["all", "month", "month+history", "second", "second+history"]);
 
 /// The kinds of steps that real and simulated cells share, by feature. A simulated cell skips those that need programs.
 #[rustfmt::skip]
-const STEP_KINDS: &[StepKind] = &[
+pub(super) const STEP_KINDS: &[StepKind] = &[
     kind("files", "write", &[Running, FILE, SIZE], files::write),
     kind("files", "append", &[Running, FILE], files::append),
     kind("files", "copy", &[Running, FILE, FILE], files::copy),
@@ -119,13 +121,9 @@ const STEP_KINDS: &[StepKind] = &[
     kind("outages", "cut-off", &[Member], machines::cut_off),
 ];
 
-pub(super) fn list_kinds() -> impl Iterator<Item = &'static StepKind> {
-    STEP_KINDS.iter().chain(super::OWN_STEP_KINDS)
-}
-
 /// Why a step ended early.
 #[derive(Debug)]
-pub(super) enum Interruption {
+pub enum Interruption {
     /// The step does not apply to the cell as it is, and did nothing.
     Skipped,
     /// The program refused. That breaks no property, but each test limits the refusals.
@@ -133,20 +131,20 @@ pub(super) enum Interruption {
     Violated(Violation),
 }
 
-pub(super) type StepResult<T = ()> = Result<T, Interruption>;
+pub type StepResult<T = ()> = Result<T, Interruption>;
 
-pub(super) fn violate<T>(kind: &str, evidence: String) -> StepResult<T> {
+pub fn violate<T>(kind: &str, evidence: String) -> StepResult<T> {
     let kind = kind.to_owned();
     Err(Interruption::Violated(Violation { kind, evidence }))
 }
 
 /// Skips the step unless the condition holds.
-pub(super) fn require(condition: bool) -> StepResult {
+pub fn require(condition: bool) -> StepResult {
     condition.then_some(()).ok_or(Interruption::Skipped)
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Parameter {
+pub enum Parameter {
     /// A member whose node runs. The next such member stands in for any other machine.
     Running,
     /// A member. The next member stands in for any other machine.
@@ -156,7 +154,7 @@ pub(super) enum Parameter {
 }
 
 impl Parameter {
-    pub(super) fn values(self) -> Vec<String> {
+    pub fn values(self) -> Vec<String> {
         match self {
             Word(words) => words.iter().map(|word| (*word).to_owned()).collect(),
             _ => (1..=MACHINES).map(name_of).collect(),
@@ -167,15 +165,15 @@ impl Parameter {
 type StepFunction = fn(&mut Cell, &Step) -> StepResult;
 
 #[derive(Debug)]
-pub(super) struct StepKind {
+pub struct StepKind {
     /// The group of steps that a seed switches on or off together.
-    pub(super) feature: &'static str,
-    pub(super) name: &'static str,
-    pub(super) parameters: &'static [Parameter],
+    pub feature: &'static str,
+    pub name: &'static str,
+    pub parameters: &'static [Parameter],
     function: StepFunction,
 }
 
-pub(super) const fn kind(
+pub const fn kind(
     feature: &'static str,
     name: &'static str,
     parameters: &'static [Parameter],
@@ -191,24 +189,24 @@ pub(super) const fn kind(
 
 /// A kind of step with its arguments, such as `write n1 a/1 large`.
 #[derive(Clone, Debug)]
-pub(super) struct Step {
+pub struct Step {
     kind: &'static StepKind,
     arguments: Vec<String>,
 }
 
 impl Step {
-    pub(super) fn name(&self) -> &'static str {
+    pub fn name(&self) -> &'static str {
         self.kind.name
     }
 
-    pub(super) fn feature(&self) -> &'static str {
+    pub fn feature(&self) -> &'static str {
         self.kind.feature
     }
 
-    fn parse(text: &str) -> Result<Self, String> {
+    pub(super) fn parse(text: &str, catalog: &StepCatalog) -> Result<Self, String> {
         let mut words = text.split_whitespace();
         let name = words.next().unwrap_or_default();
-        let kind = list_kinds().find(|kind| kind.name == name);
+        let kind = catalog.find_kind(name);
         let kind = kind.ok_or_else(|| format!("no step is called {name:?}"))?;
         let arguments: Vec<_> = words.map(str::to_owned).collect();
         let values: Vec<_> = kind
@@ -225,16 +223,16 @@ impl Step {
         Ok(Self { kind, arguments })
     }
 
-    pub(super) fn word(&self, index: usize) -> &str {
+    pub fn word(&self, index: usize) -> &str {
         &self.arguments[index]
     }
 
-    pub(super) fn node(&self, index: usize) -> Node {
+    pub fn node(&self, index: usize) -> Node {
         self.word(index)[1..].parse().expect("a node")
     }
 
     /// Replaces the machines that cannot take the step. Returns `None` if no machine can.
-    pub(super) fn assign_nodes(&self, cell: &Cell) -> Option<Self> {
+    pub fn assign_nodes(&self, cell: &Cell) -> Option<Self> {
         let mut step = self.clone();
         for (index, parameter) in self.kind.parameters.iter().enumerate() {
             let able = match parameter {
@@ -250,7 +248,7 @@ impl Step {
         Some(step)
     }
 
-    pub(super) fn take(&self, cell: &mut Cell) -> StepResult {
+    pub fn take(&self, cell: &mut Cell) -> StepResult {
         (self.kind.function)(cell, self)
     }
 }
@@ -264,13 +262,7 @@ impl fmt::Display for Step {
     }
 }
 
-/// Parses steps that semicolons separate.
-pub(super) fn parse_steps(text: &str) -> Result<Vec<Step>, String> {
-    let steps = text.split(';').filter(|step| !step.trim().is_empty());
-    steps.map(Step::parse).collect()
-}
-
-pub(super) fn format_steps(steps: &[Step]) -> String {
+pub fn format_steps(steps: &[Step]) -> String {
     let steps: Vec<_> = steps.iter().map(Step::to_string).collect();
     steps.join("; ")
 }

@@ -1,5 +1,6 @@
 //! The cell of one sequence, and the ways to talk to its nodes. The machines are real or simulated.
 
+use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
@@ -9,30 +10,33 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
+use super::catalog::StepCatalog;
 use super::content::ContentId;
 use super::disks::{DiskScan, FileLengths, list_lengths};
 use super::lab::{Folder, Lab};
 use super::ledger::{Ledger, Node};
-use super::steps::ordering::list_lost_majority;
-use super::steps::{Backup, Interruption, MirrorServer, ProgramHistory, StepResult, violate};
-use crate::harness::SOON;
+use super::steps::ordering::{knows_ordered_directory, list_lost_majority};
+use super::steps::{
+    Backup, Interruption, LimitHistory, MirrorServer, ProgramHistory, StepResult, violate,
+};
+use crate::SOON;
 
 /// The number of machines that can run a node.
-pub(super) const MACHINES: usize = 5;
+pub const MACHINES: usize = 5;
 /// The name of the ignored file.
-pub(super) const LOCAL_FILE: &str = ".env";
+pub const LOCAL_FILE: &str = ".env";
 /// The volume that only some nodes store.
-pub(super) const RESTRICTED_VOLUME: &str = "media";
+pub const RESTRICTED_VOLUME: &str = "media";
 /// The time after which the test gives up a command that may wait for absent nodes by right.
-pub(super) const PATIENCE: Duration = Duration::from_secs(20);
+pub const PATIENCE: Duration = Duration::from_secs(20);
 /// The time for one large file on link b, or for one outage and a new connection on link c.
 const LINK_TIME: Duration = Duration::from_secs(20);
 
 /// The paths of a tree with their contents.
-pub(super) type Listing = BTreeMap<String, ContentId>;
+pub type Listing = BTreeMap<String, ContentId>;
 
 /// Polls until `condition` holds. Returns false if the time runs out.
-pub(super) fn eventually(within: Duration, mut condition: impl FnMut() -> bool) -> bool {
+pub fn eventually(within: Duration, mut condition: impl FnMut() -> bool) -> bool {
     let began = Instant::now();
     loop {
         // The last look begins after the deadline, so that a stall of the test decides nothing.
@@ -51,11 +55,11 @@ pub(super) fn eventually(within: Duration, mut condition: impl FnMut() -> bool) 
 
 /// The result of a command.
 #[derive(Debug)]
-pub(super) struct Reply {
+pub struct Reply {
     /// The exit code, or `None` if the test gave the command up.
-    pub(super) code: Option<i32>,
-    pub(super) stdout: Vec<u8>,
-    pub(super) stderr: Vec<u8>,
+    pub code: Option<i32>,
+    pub stdout: Vec<u8>,
+    pub stderr: Vec<u8>,
 }
 
 impl From<Output> for Reply {
@@ -84,27 +88,27 @@ impl From<io::Result<Vec<u8>>> for Reply {
 }
 
 impl Reply {
-    pub(super) fn of(command: &mut Command) -> Self {
+    pub fn of(command: &mut Command) -> Self {
         command.output().expect("the command starts").into()
     }
 
-    pub(super) fn is_ok(&self) -> bool {
+    pub fn is_ok(&self) -> bool {
         self.code == Some(0)
     }
 
-    pub(super) fn json(&self) -> Value {
+    pub fn json(&self) -> Value {
         serde_json::from_slice(&self.stdout).unwrap_or_default()
     }
 
     /// Returns both outputs on one line.
-    pub(super) fn text(&self) -> String {
+    pub fn text(&self) -> String {
         let all = [&self.stdout[..], b" ", &self.stderr[..]].concat();
         let text = String::from_utf8_lossy(&all);
         text.split_whitespace().collect::<Vec<_>>().join(" ")
     }
 
     /// Returns the trimmed standard output, or ends the step as refused.
-    pub(super) fn accept(&self) -> StepResult<String> {
+    pub fn accept(&self) -> StepResult<String> {
         let text: String = self.text().chars().take(300).collect();
         match self.code {
             Some(0) => Ok(String::from_utf8_lossy(&self.stdout).trim().to_owned()),
@@ -115,65 +119,67 @@ impl Reply {
 }
 
 /// Returns the items of a JSON list, or none.
-pub(super) fn items(list: &Value) -> &[Value] {
+pub fn items(list: &Value) -> &[Value] {
     list.as_array().map_or(&[], Vec::as_slice)
 }
 
-pub(super) fn name_of(node: Node) -> String {
+pub fn name_of(node: Node) -> String {
     format!("n{node}")
 }
 
 /// A request to a node's HTTP port.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct HttpCall<'a> {
-    pub(super) method: &'a str,
+pub struct HttpCall<'a> {
+    pub method: &'a str,
     /// The path with its query.
-    pub(super) route: &'a str,
-    pub(super) body: &'a [u8],
+    pub route: &'a str,
+    pub body: &'a [u8],
 }
 
 #[derive(Debug)]
-pub(super) struct Machine {
+pub struct Machine {
     /// The value of `--keep`.
-    pub(super) keep: String,
+    pub keep: String,
     /// Whether the machine is on the far side of the network cut.
-    pub(super) is_cut_off: bool,
+    pub is_cut_off: bool,
     /// Whether the node has left in good order, so that it can join again with its disk.
-    pub(super) has_left: bool,
-    pub(super) backup: Option<Backup>,
+    pub has_left: bool,
+    pub backup: Option<Backup>,
     /// Whether the node has ever gone back to its backup.
-    pub(super) was_restored: bool,
+    pub was_restored: bool,
 }
 
 /// A cell under test, with its ledger.
 #[derive(Debug)]
-pub(super) struct Cell {
-    pub(super) ledger: Ledger,
-    pub(super) machines: BTreeMap<Node, Machine>,
-    pub(super) mirror: Option<MirrorServer>,
-    pub(super) programs: ProgramHistory,
+pub struct Cell {
+    pub ledger: Ledger,
+    pub machines: BTreeMap<Node, Machine>,
+    pub mirror: Option<MirrorServer>,
+    pub programs: ProgramHistory,
     /// The days by which the true time of the cell is ahead of the test's clock.
-    pub(super) days_passed: i64,
+    pub days_passed: i64,
     /// Whether a step has set a number of copies, or has told a node to give up content.
-    pub(super) has_layout: bool,
-    /// Whether a step has ordered a directory.
-    pub(super) has_ordered: bool,
-    /// Whether a step has ever set a quota that leaves no room.
-    pub(super) has_full_quota: bool,
+    pub has_layout: bool,
+    /// Whether a step has ever ordered a directory.
+    pub has_ordered: bool,
+    /// A quota that leaves no room.
+    pub(super) full_quota: LimitHistory,
+    pub(super) protection: LimitHistory,
     /// Whether the number of copies has changed since the cell last settled.
-    pub(super) has_new_number: bool,
+    pub has_new_number: bool,
     /// Whether each machine hears only the two with the neighbouring numbers.
-    pub(super) is_chain: bool,
+    pub is_chain: bool,
     /// Whether steps get the time for a slow link although there is none, because they must succeed.
-    pub(super) is_patient: bool,
+    pub is_patient: bool,
     /// The heads that nodes had after their writes.
     heads: BTreeSet<String>,
-    pub(super) lab: Lab,
+    pub catalog: &'static StepCatalog,
+    pub lab: Box<dyn Lab>,
 }
 
 impl Cell {
     /// Founds a cell on machine 1.
-    pub(super) fn found(lab: Lab) -> Self {
+    pub fn found(lab: Box<dyn Lab>, catalog: &'static StepCatalog) -> Self {
         let machine = || Machine {
             keep: "share".to_owned(),
             is_cut_off: false,
@@ -189,11 +195,13 @@ impl Cell {
             days_passed: 0,
             has_layout: false,
             has_ordered: false,
-            has_full_quota: false,
+            full_quota: LimitHistory::default(),
+            protection: LimitHistory::default(),
             has_new_number: false,
             is_chain: false,
             is_patient: false,
             heads: BTreeSet::new(),
+            catalog,
             lab,
         };
         cell.start(1).expect("the first node starts");
@@ -205,8 +213,19 @@ impl Cell {
         cell
     }
 
+    /// Returns the lab as the type that the test program has passed to [`Self::found`].
+    pub fn lab_as<L: Lab>(&self) -> &L {
+        let lab: &dyn Any = &*self.lab;
+        lab.downcast_ref().expect("the lab of this program")
+    }
+
+    pub fn lab_as_mut<L: Lab>(&mut self) -> &mut L {
+        let lab: &mut dyn Any = &mut *self.lab;
+        lab.downcast_mut().expect("the lab of this program")
+    }
+
     /// Extends a time after which a step gives up, so that the step can succeed on a slow link too.
-    pub(super) fn add_link_time(&self, time: Duration) -> Duration {
+    pub fn add_link_time(&self, time: Duration) -> Duration {
         if self.lab.has_slow_links() || self.is_patient {
             time + LINK_TIME
         } else {
@@ -215,30 +234,30 @@ impl Cell {
     }
 
     /// Returns [`Self::add_link_time`] of some seconds as the value of a timeout option.
-    pub(super) fn format_timeout(&self, seconds: u64) -> String {
+    pub fn format_timeout(&self, seconds: u64) -> String {
         let time = self.add_link_time(Duration::from_secs(seconds));
         format!("{}s", time.as_secs())
     }
 
-    pub(super) fn machine(&mut self, node: Node) -> &mut Machine {
+    pub fn machine(&mut self, node: Node) -> &mut Machine {
         self.machines.get_mut(&node).expect("a machine")
     }
 
-    pub(super) fn members(&self) -> Vec<Node> {
+    pub fn members(&self) -> Vec<Node> {
         self.ledger.members.iter().copied().collect()
     }
 
-    pub(super) fn is_running(&self, node: Node) -> bool {
+    pub fn is_running(&self, node: Node) -> bool {
         self.lab.is_running(node)
     }
 
-    pub(super) fn running(&self) -> Vec<Node> {
+    pub fn running(&self) -> Vec<Node> {
         let members = self.members().into_iter();
         members.filter(|member| self.is_running(*member)).collect()
     }
 
     /// Returns the running members on the node's side of the network cut, with the node itself.
-    pub(super) fn reachable_from(&self, node: Node) -> Vec<Node> {
+    pub fn reachable_from(&self, node: Node) -> Vec<Node> {
         let side = |member: Node| self.machines[&member].is_cut_off;
         let running = self.running().into_iter();
         running
@@ -246,46 +265,46 @@ impl Cell {
             .collect()
     }
 
-    pub(super) fn apply_expiry(&mut self) {
+    pub fn apply_expiry(&mut self) {
         let running = self.running();
         self.ledger.apply_expiry(&running);
     }
 
     /// Makes the network follow [`Machine::is_cut_off`]. Both sides reach the mirror's server.
-    pub(super) fn apply_network_cut(&mut self) {
+    pub fn apply_network_cut(&mut self) {
         let side = |member: Node| self.machines.get(&member).map(|machine| machine.is_cut_off);
         let is_cut = |a: Node, b| {
             let is_far = self.is_chain && a.abs_diff(b) > 1;
             side(a).zip(side(b)).is_some_and(|(a, b)| is_far || a != b)
         };
-        self.lab.allow_only(|a, b| !is_cut(a, b));
+        self.lab.allow_only(&|a, b| !is_cut(a, b));
     }
 
-    pub(super) fn state(&self, node: Node) -> &Path {
+    pub fn state(&self, node: Node) -> &Path {
         self.lab.state(node)
     }
 
-    pub(super) fn folder(&self, node: Node) -> Folder {
+    pub fn folder(&self, node: Node) -> Box<dyn Folder> {
         self.lab.folder(node)
     }
 
     /// Returns a path in the node's folder for a real program, or skips the step.
-    pub(super) fn mounted_path(&self, node: Node, path: &str) -> StepResult<PathBuf> {
+    pub fn mounted_path(&self, node: Node, path: &str) -> StepResult<PathBuf> {
         self.lab.programs()?;
         Ok(self.argument(node, path).into())
     }
 
     /// Returns a path in the node's folder as an argument of a command.
-    pub(super) fn argument(&self, node: Node, path: &str) -> String {
+    pub fn argument(&self, node: Node, path: &str) -> String {
         self.lab.argument(node, path)
     }
 
-    pub(super) fn log(&self, node: Node) -> String {
+    pub fn log(&self, node: Node) -> String {
         self.lab.log(node)
     }
 
     /// Starts a node with the machine's clock, and with further flags.
-    pub(super) fn try_start(&mut self, node: Node, flags: &[&str]) -> Result<(), String> {
+    pub fn try_start(&mut self, node: Node, flags: &[&str]) -> Result<(), String> {
         let days = self.days_passed + self.ledger.clock_error(node);
         let flags = [&["--keep", &self.machines[&node].keep], flags].concat();
         self.lab.start(node, &flags, days)?;
@@ -294,7 +313,7 @@ impl Cell {
     }
 
     /// Starts a node unless it runs.
-    pub(super) fn start(&mut self, node: Node) -> StepResult {
+    pub fn start(&mut self, node: Node) -> StepResult {
         if self.is_running(node) {
             return Ok(());
         }
@@ -304,7 +323,7 @@ impl Cell {
     }
 
     /// Stops a node in good order if it runs.
-    pub(super) fn stop(&mut self, node: Node) -> StepResult {
+    pub fn stop(&mut self, node: Node) -> StepResult {
         self.apply_expiry();
         if self.lab.stop(node) {
             Ok(())
@@ -313,35 +332,35 @@ impl Cell {
         }
     }
 
-    pub(super) fn kill(&mut self, node: Node) {
+    pub fn kill(&mut self, node: Node) {
         self.apply_expiry();
         self.lab.kill(node);
     }
 
     /// Runs a command of `cellfs`, and gives it up after a time.
-    pub(super) fn run_within(&self, node: Node, args: &[&str], limit: Duration) -> Reply {
+    pub fn run_within(&self, node: Node, args: &[&str], limit: Duration) -> Reply {
         self.lab.run_on_all(&[node], args, limit).remove(0)
     }
 
     /// Runs a command of `cellfs` that ends by itself.
-    pub(super) fn run(&self, node: Node, args: &[&str]) -> Reply {
+    pub fn run(&self, node: Node, args: &[&str]) -> Reply {
         self.run_within(node, args, 2 * SOON)
     }
 
     /// Runs a command of `cellfs` that may wait for absent nodes.
-    pub(super) fn run_briefly(&self, node: Node, args: &[&str]) -> Reply {
+    pub fn run_briefly(&self, node: Node, args: &[&str]) -> Reply {
         self.run_within(node, args, self.add_link_time(PATIENCE))
     }
 
     /// Returns the URL of a node's HTTP port, with a token that may write.
-    pub(super) fn find_server(&self, node: Node) -> StepResult<String> {
+    pub fn find_server(&self, node: Node) -> StepResult<String> {
         let url = self.run(node, &["url", "--write"]).accept()?;
         let (server, _) = url.rsplit_once('/').expect("a URL");
         Ok(server.to_owned())
     }
 
     /// Sends an HTTP request. The reply to `HEAD` is the entity tag.
-    pub(super) fn call_http(
+    pub fn call_http(
         &self,
         node: Node,
         method: &str,
@@ -357,7 +376,7 @@ impl Cell {
     }
 
     /// Returns the status of a node, and of its main volume.
-    pub(super) fn status(&self, node: Node) -> (Value, Value) {
+    pub fn status(&self, node: Node) -> (Value, Value) {
         let status = self.run(node, &["status", "--json"]).json();
         let mut volumes = items(&status["volumes"]).iter();
         let volume = volumes.find(|volume| volume["name"] == "cell").cloned();
@@ -365,7 +384,7 @@ impl Cell {
     }
 
     /// Returns the names of the peers that a node shows in one of the given states.
-    pub(super) fn list_peers(status: &Value, states: &[&str]) -> BTreeSet<String> {
+    pub fn list_peers(status: &Value, states: &[&str]) -> BTreeSet<String> {
         let peers = items(&status["peers"]).iter();
         let peers = peers.filter(|peer| states.iter().any(|state| peer["state"] == *state));
         let names = peers.filter_map(|peer| peer["name"].as_str());
@@ -373,11 +392,11 @@ impl Cell {
     }
 
     /// Waits until a node has committed its writes, and notes its heads.
-    pub(super) fn wait_committed(&mut self, node: Node) -> StepResult {
+    pub fn wait_committed(&mut self, node: Node) -> StepResult {
         let mut volume = Value::Null;
         // A change that lacks its voters stays uncommitted, and would hide the end of later commits.
         let is_apart = self.reachable_from(node).len() < self.members().len();
-        let may_lack_voters = self.has_ordered && is_apart;
+        let may_lack_voters = is_apart && knows_ordered_directory(self, node);
         let may_fail = may_lack_voters || self.lab.is_impaired(node);
         let is_committed = eventually(if may_fail { PATIENCE } else { SOON }, || {
             volume = self.status(node).1;
@@ -399,19 +418,19 @@ impl Cell {
         Ok(())
     }
 
-    pub(super) fn scan(&self, node: Node) -> DiskScan {
+    pub fn scan(&self, node: Node) -> DiskScan {
         DiskScan::read(self.state(node))
     }
 
     /// Writes a content to a file outside all folders.
-    pub(super) fn stage(&self, content: ContentId) -> String {
+    pub fn stage(&self, content: ContentId) -> String {
         let path = self.lab.path("staged");
         fs::write(&path, self.ledger.contents.bytes(content)).expect("written");
         path.display().to_string()
     }
 
     /// Returns a directory outside all folders that does not exist.
-    pub(super) fn scratch(&self) -> PathBuf {
+    pub fn scratch(&self) -> PathBuf {
         let path = self.lab.path("scratch");
         if path.exists() {
             fs::remove_dir_all(&path).expect("removed");
@@ -426,16 +445,16 @@ impl Cell {
     }
 
     /// Lists a directory outside the folders.
-    pub(super) fn list(&self, top: &Path) -> Listing {
+    pub fn list(&self, top: &Path) -> Listing {
         self.identify(list_lengths(top))
     }
 
-    pub(super) fn list_folder(&self, node: Node) -> Listing {
+    pub fn list_folder(&self, node: Node) -> Listing {
         self.identify(self.folder(node).list_lengths(""))
     }
 
     /// Lists each commit of the node's log with its files, newest first.
-    pub(super) fn list_history(&self, node: Node) -> Vec<(String, Listing)> {
+    pub fn list_history(&self, node: Node) -> Vec<(String, Listing)> {
         let log = self.run(node, &["log", "--json", "-n", "1000"]).json();
         let ids = items(&log["log"])
             .iter()
@@ -444,14 +463,14 @@ impl Cell {
     }
 
     /// Lists the noted heads with their files. Unlike the ids of the log, they outlast a purge.
-    pub(super) fn list_heads(&self, node: Node) -> Vec<(String, Listing)> {
+    pub fn list_heads(&self, node: Node) -> Vec<(String, Listing)> {
         self.heads
             .iter()
             .map(|id| self.list_commit(node, id))
             .collect()
     }
 
-    pub(super) fn list_commit(&self, node: Node, id: &str) -> (String, Listing) {
+    pub fn list_commit(&self, node: Node, id: &str) -> (String, Listing) {
         let files = self.folder(node).list_lengths(&format!(".cellfs/at/{id}"));
         (id.to_owned(), self.identify(files))
     }

@@ -97,11 +97,7 @@ pub(super) fn drop_file(cell: &mut Cell, step: &Step) -> StepResult {
 }
 
 /// Returns the current files and objects that `node` knows and that no disk of `holders` has.
-pub(in crate::whole_cell) fn list_out_of_reach(
-    cell: &Cell,
-    node: Node,
-    holders: &[Node],
-) -> Vec<Version> {
+pub fn list_out_of_reach(cell: &Cell, node: Node, holders: &[Node]) -> Vec<Version> {
     // A copy that moves between two disks can escape one round of scans.
     let scans = holders
         .iter()

@@ -5,12 +5,12 @@ use std::process::Command;
 
 use super::files::create_content;
 use super::{Step, StepResult, require, violate};
-use crate::harness::{self, SOON};
+use crate::SOON;
 use crate::whole_cell::cell::{Cell, Reply, eventually};
 use crate::whole_cell::ledger::{Node, Place};
 
 const KEY_FILE: &str = "ssh-key";
-const SFTP_CLIENT_DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/fuse-tests/ssh");
+const SFTP_CLIENT_DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../fuse-tests/ssh");
 /// Takes the source, the target and the options of `ssh`.
 const UPLOAD_HALF: &str = "
 import sys
@@ -34,9 +34,7 @@ fn restart_with(cell: &mut Cell, node: Node, flags: &[&str]) -> StepResult {
 fn restart_with_ssh(cell: &mut Cell, node: Node) -> StepResult {
     let key = cell.lab.path(KEY_FILE).display().to_string();
     if !fs::exists(&key).expect("readable") {
-        harness::run(
-            Command::new("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-f", &key]),
-        );
+        crate::run(Command::new("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-f", &key]));
     }
     let public = format!("{key}.pub");
     let flags = ["--ssh-listen", "127.0.0.1:22", "--ssh-key-file", &public];

@@ -7,7 +7,7 @@ use serde::Deserialize;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum RequestKind {
+pub enum RequestKind {
     Read,
     Write,
     Swap,
@@ -15,22 +15,22 @@ pub(super) enum RequestKind {
 
 /// One request and its answer.
 #[derive(Clone, Debug, Deserialize)]
-pub(super) struct RegisterRequest {
-    pub(super) kind: RequestKind,
+pub struct RegisterRequest {
+    pub kind: RequestKind,
     /// The register.
-    pub(super) key: u64,
+    pub key: u64,
     /// The value that was sent or read.
-    pub(super) value: String,
+    pub value: String,
     /// The value that a swap requires. `None` requires a missing register.
-    pub(super) expected: Option<String>,
+    pub expected: Option<String>,
     /// The HTTP status, or 0 without an answer.
-    pub(super) status: u16,
-    pub(super) call: i64,
-    pub(super) end: i64,
+    pub status: u16,
+    pub call: i64,
+    pub end: i64,
 }
 
 impl RegisterRequest {
-    pub(super) fn has_succeeded(&self) -> bool {
+    pub fn has_succeeded(&self) -> bool {
         (200..300).contains(&self.status)
     }
 
@@ -68,7 +68,7 @@ impl Model for RegisterModel {
 }
 
 /// Returns the requests to the first register whose history is not linearizable.
-pub(super) fn find_violation(history: &[RegisterRequest]) -> Option<Vec<RegisterRequest>> {
+pub fn find_violation(history: &[RegisterRequest]) -> Option<Vec<RegisterRequest>> {
     let mut registers = BTreeMap::<u64, Vec<RegisterRequest>>::new();
     for request in history.iter().filter(|request| !request.is_void()) {
         registers
@@ -105,7 +105,7 @@ pub(super) fn find_violation(history: &[RegisterRequest]) -> Option<Vec<Register
 }
 
 /// Returns a value that was acknowledged twice. For a counter, that is a lost update.
-pub(super) fn find_repeated(acknowledged: &[String]) -> Option<&str> {
+pub fn find_repeated(acknowledged: &[String]) -> Option<&str> {
     let mut seen = BTreeSet::new();
     acknowledged
         .iter()

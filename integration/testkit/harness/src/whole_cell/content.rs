@@ -4,10 +4,10 @@
 //! contains *markers* with its number, so a search of a disk finds it in any container.
 
 /// The number of a content within one sequence.
-pub(super) type ContentId = usize;
+pub type ContentId = usize;
 
 /// The text before the numbers of a marker.
-pub(super) const MARKER_PREFIX: &str = "cellmark-";
+pub const MARKER_PREFIX: &str = "cellmark-";
 /// The difference between the lengths of successive contents.
 const LENGTH_STEP: usize = 48;
 /// The distance between the markers of a large content. Every chunk is longer.
@@ -22,44 +22,44 @@ struct Content {
 
 /// All contents of one sequence.
 #[derive(Debug)]
-pub(super) struct Contents {
+pub struct Contents {
     all: Vec<Content>,
     /// The length above which a file is a large file.
     large_bytes: usize,
 }
 
 impl Contents {
-    pub(super) fn new(large_bytes: usize) -> Self {
+    pub fn new(large_bytes: usize) -> Self {
         let all = Vec::new();
         Self { all, large_bytes }
     }
 
-    pub(super) fn create(&mut self, is_large: bool) -> ContentId {
+    pub fn create(&mut self, is_large: bool) -> ContentId {
         let base = None;
         self.all.push(Content { is_large, base });
         self.all.len() - 1
     }
 
     /// Creates the content that results from appending a line to the small content `base`.
-    pub(super) fn extend(&mut self, base: ContentId) -> ContentId {
+    pub fn extend(&mut self, base: ContentId) -> ContentId {
         let id = self.create(false);
         self.all[id].base = Some(base);
         id
     }
 
-    pub(super) fn is_large(&self, id: ContentId) -> bool {
+    pub fn is_large(&self, id: ContentId) -> bool {
         self.all[id].is_large
     }
 
     /// Returns whether `id` contains the markers of `other`.
-    pub(super) fn includes(&self, id: ContentId, other: ContentId) -> bool {
+    pub fn includes(&self, id: ContentId, other: ContentId) -> bool {
         id == other
             || self.all[id]
                 .base
                 .is_some_and(|base| self.includes(base, other))
     }
 
-    pub(super) fn length(&self, id: ContentId) -> usize {
+    pub fn length(&self, id: ContentId) -> usize {
         (id + 1) * LENGTH_STEP
             + if self.is_large(id) {
                 self.large_bytes
@@ -68,16 +68,16 @@ impl Contents {
             }
     }
 
-    pub(super) fn find_by_length(&self, length: u64) -> Option<ContentId> {
+    pub fn find_by_length(&self, length: u64) -> Option<ContentId> {
         (0..self.all.len()).find(|id| self.length(*id) as u64 == length)
     }
 
     /// Returns how many different markers the content has.
-    pub(super) fn count_pieces(&self, id: ContentId) -> usize {
+    pub fn count_pieces(&self, id: ContentId) -> usize {
         (self.length(id) / PIECE).max(1)
     }
 
-    pub(super) fn bytes(&self, id: ContentId) -> Vec<u8> {
+    pub fn bytes(&self, id: ContentId) -> Vec<u8> {
         let marker = |piece: usize| format!("{MARKER_PREFIX}{id}-{piece}-");
         if !self.is_large(id) {
             let mut bytes = self.all[id]

@@ -17,21 +17,16 @@ const COPY_TIME: Duration = Duration::from_secs(5);
 /// A temporary file that lives longer than a second may be replicated.
 const SAVE_TIME: Duration = Duration::from_millis(800);
 
-pub(in crate::whole_cell) fn create_content(cell: &mut Cell, size: &str) -> ContentId {
+pub fn create_content(cell: &mut Cell, size: &str) -> ContentId {
     cell.ledger.contents.create(size == "large")
 }
 
-pub(in crate::whole_cell) fn refuse(error: io::Error) -> Interruption {
+pub fn refuse(error: io::Error) -> Interruption {
     Interruption::Refused(error.to_string())
 }
 
 /// Writes and syncs a file of the folder. Returns the index of the version.
-pub(in crate::whole_cell) fn store(
-    cell: &mut Cell,
-    node: Node,
-    path: &str,
-    content: ContentId,
-) -> StepResult<usize> {
+pub fn store(cell: &mut Cell, node: Node, path: &str, content: ContentId) -> StepResult<usize> {
     let place = Place::Folder(path.to_owned());
     let version = cell.ledger.attempt(node, place, content);
     let bytes = cell.ledger.contents.bytes(content);
@@ -43,12 +38,7 @@ pub(in crate::whole_cell) fn store(
 }
 
 /// Writes a file and waits for its commit, without which the next write would leave no old version.
-pub(in crate::whole_cell) fn commit(
-    cell: &mut Cell,
-    node: Node,
-    path: &str,
-    content: ContentId,
-) -> StepResult {
+pub fn commit(cell: &mut Cell, node: Node, path: &str, content: ContentId) -> StepResult {
     let version = store(cell, node, path, content)?;
     let committed = cell.wait_committed(node);
     cell.ledger.versions[version].lacks_commit = committed.is_err();

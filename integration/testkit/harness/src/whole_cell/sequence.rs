@@ -1,4 +1,4 @@
-//! Takes a list of steps in a cell, and runs many seeded lists. The real and the simulated test share this file.
+//! Takes a list of steps in a cell, and runs many seeded lists.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -18,36 +18,32 @@ const VERIFIED_VERSIONS_MIN: usize = 3;
 
 /// A broken property.
 #[derive(Debug)]
-pub(super) struct Violation {
+pub struct Violation {
     /// The same words for every failure of one sort, so that failures can be compared and counted.
-    pub(super) kind: String,
-    pub(super) evidence: String,
+    pub kind: String,
+    pub evidence: String,
 }
 
 /// What happened in one run of a list of steps.
 #[derive(Debug, Default)]
-pub(super) struct RunReport {
+pub struct RunReport {
     /// The steps that were not skipped, with the nodes that took them.
-    pub(super) taken: Vec<Step>,
+    pub taken: Vec<Step>,
     /// The steps that did not apply to the cell.
-    pub(super) skipped: Vec<Step>,
+    pub skipped: Vec<Step>,
     /// The number of taken steps that succeeded.
-    pub(super) accepted: usize,
+    pub accepted: usize,
     /// A line for each step, with its time and result.
-    pub(super) trace: Vec<String>,
+    pub trace: Vec<String>,
     /// The number of versions that the final check read back.
-    pub(super) verified: usize,
+    pub verified: usize,
     /// The bytes that have crossed a slow link.
-    pub(super) delivered_bytes: u64,
-    pub(super) violation: Option<Violation>,
+    pub delivered_bytes: u64,
+    pub violation: Option<Violation>,
 }
 
 /// Takes the steps and makes the final checks. Returns the first violation.
-pub(super) fn take_steps(
-    cell: &mut Cell,
-    steps: &[Step],
-    report: &mut RunReport,
-) -> Option<Violation> {
+pub fn take_steps(cell: &mut Cell, steps: &[Step], report: &mut RunReport) -> Option<Violation> {
     let began = Instant::now();
     for step in steps {
         let Some(step) = step.assign_nodes(cell) else {
@@ -85,18 +81,18 @@ pub(super) fn take_steps(
     None
 }
 
-pub(super) fn is_set(variable: &str) -> bool {
+pub fn is_set(variable: &str) -> bool {
     rounds(variable, 0) == 1
 }
 
-pub(super) fn read_seconds(variable: &str, default: usize) -> Duration {
+pub fn read_seconds(variable: &str, default: usize) -> Duration {
     Duration::from_secs(rounds(variable, default) as u64)
 }
 
 /// Runs and reports one sequence, and shortens a failing one. Fails with the kind of its violation.
 ///
 /// `run` takes steps in a new cell. Its flag says whether a failure is to print the logs of the nodes.
-pub(super) fn report_sequence(
+pub fn report_sequence(
     title: &str,
     steps: &[Step],
     run: impl Fn(&[Step], bool) -> RunReport,
@@ -138,18 +134,18 @@ pub(super) fn report_sequence(
 
 /// The seeds that a test runs.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct SeedRange {
-    pub(super) first: u64,
+pub struct SeedRange {
+    pub first: u64,
     /// The least number of sequences.
-    pub(super) count: usize,
+    pub count: usize,
     /// Further sequences start until this time has passed.
-    pub(super) time: Duration,
+    pub time: Duration,
     /// The number of sequences that run side by side.
-    pub(super) jobs: usize,
+    pub jobs: usize,
 }
 
 /// Runs the sequences of some seeds. `run` gets the seed and the number of the job.
-pub(super) fn run_seed_range(
+pub fn run_seed_range(
     seeds: SeedRange,
     run: impl Fn(u64, usize) -> Result<RunReport, String> + Sync,
 ) {

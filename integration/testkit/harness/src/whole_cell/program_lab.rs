@@ -7,18 +7,18 @@ use std::time::Duration;
 
 use super::cell::Reply;
 use super::ledger::Node;
-use crate::harness::net::TestNetwork;
-use crate::harness::{SOON, TestCluster};
+use crate::net::TestNetwork;
+use crate::{SOON, TestCluster};
 
 /// The directories and the network namespaces of real machines.
 #[derive(Debug)]
-pub(super) struct ProgramLab {
-    pub(super) cluster: TestCluster,
-    pub(super) net: TestNetwork,
+pub struct ProgramLab {
+    pub cluster: TestCluster,
+    pub net: TestNetwork,
 }
 
 /// Returns a command that is killed after a time.
-pub(super) fn limited(limit: Duration, program: impl AsRef<OsStr>) -> Command {
+pub fn limited(limit: Duration, program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new("timeout");
     command.args(["-s", "KILL", &limit.as_secs().to_string()]);
     command.arg(program).stdin(Stdio::null());
@@ -28,7 +28,7 @@ pub(super) fn limited(limit: Duration, program: impl AsRef<OsStr>) -> Command {
 
 impl ProgramLab {
     /// Returns a command that runs on the node's machine, without the user's settings or proxies.
-    pub(super) fn client(&self, node: Node, program: &str) -> Command {
+    pub fn client(&self, node: Node, program: &str) -> Command {
         let [nsenter, namespace] = self.net.nsenter_prefix(node);
         let mut command = limited(SOON, nsenter);
         command.arg(namespace).arg(program).env_clear();
@@ -38,7 +38,7 @@ impl ProgramLab {
     }
 
     /// Returns a git command with git-lfs on the node's machine.
-    pub(super) fn git(&self, node: Node, directory: &Path, args: &[&str]) -> Reply {
+    pub fn git(&self, node: Node, directory: &Path, args: &[&str]) -> Reply {
         let mut git = self.client(node, "git");
         for setting in [
             "user.name=Test",

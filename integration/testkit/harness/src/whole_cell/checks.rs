@@ -14,9 +14,10 @@ use super::disks::DiskScan;
 use super::ledger::{Duty, Node, Place, Version, is_below};
 use super::steps::ordering::recover_voters;
 use super::steps::{
-    Interruption, StepResult, check_mirror_follows, check_repository, read_policy, violate,
+    Interruption, StepResult, check_mirror_follows, check_repository, read_policy, review_limits,
+    violate,
 };
-use crate::harness::{SOON, git};
+use crate::{SOON, git};
 
 /// How long a received commit may stay in the journal, where a scan cannot read it.
 const PACKING_TIME: Duration = Duration::from_secs(30);
@@ -27,7 +28,7 @@ const READ_TIME: Duration = Duration::from_secs(60);
 /// How long a node may keep the overlay file of a committed version.
 const OVERLAY_TIME: Duration = Duration::from_secs(15);
 
-pub(super) fn describe(version: &Version) -> String {
+pub fn describe(version: &Version) -> String {
     let content = version.content;
     let place = &version.place;
     let author = version.author;
@@ -35,7 +36,7 @@ pub(super) fn describe(version: &Version) -> String {
 }
 
 /// Returns the first of `contents` that is whole on fewer than `copies` disks of `nodes`.
-pub(super) fn find_missing(
+pub fn find_missing(
     cell: &Cell,
     contents: &[ContentId],
     nodes: &[Node],
@@ -62,7 +63,7 @@ pub(super) fn find_missing(
 }
 
 /// Checks that the disks of `nodes` have everything that the cell owes. `kind` begins the violation.
-pub(super) fn check_disks(cell: &Cell, nodes: &[Node], kind: &str, said: &str) -> StepResult {
+pub fn check_disks(cell: &Cell, nodes: &[Node], kind: &str, said: &str) -> StepResult {
     let shared = || {
         cell.ledger
             .kept()
@@ -82,7 +83,7 @@ pub(super) fn check_disks(cell: &Cell, nodes: &[Node], kind: &str, said: &str) -
 }
 
 /// Checks property 3 if the node shows all purges as done. Returns whether it does.
-pub(super) fn check_purges(cell: &Cell, node: Node) -> StepResult<bool> {
+pub fn check_purges(cell: &Cell, node: Node) -> StepResult<bool> {
     let purges = cell.ledger.purges.iter();
     let purges = purges.filter(|purge| purge.known_by.contains(&node));
     let purged: Vec<_> = purges
@@ -204,7 +205,7 @@ fn read_agreement(cell: &Cell, node: Node) -> Option<Value> {
 }
 
 /// Heals the network, starts all members, waits until they agree, and checks the disks.
-pub(super) fn settle(cell: &mut Cell) -> StepResult {
+pub fn settle(cell: &mut Cell) -> StepResult {
     let is_cut = cell.machines.values().any(|machine| machine.is_cut_off);
     for machine in cell.machines.values_mut() {
         machine.is_cut_off = false;
@@ -249,6 +250,7 @@ pub(super) fn settle(cell: &mut Cell) -> StepResult {
         .try_for_each(|member| check_jobs(cell, *member))?;
     cell.ledger.settle(policy);
     cell.has_new_number = false;
+    review_limits(cell);
     resolve_doubts(cell);
     // A later policy or purge may end a duty, so losses are not left to the end of the sequence.
     check_disks(cell, &members, "the cell lost", "")?;
@@ -429,10 +431,21 @@ fn check_readable(cell: &Cell, is_selected: impl Fn(&Version) -> bool) -> StepRe
     Ok(())
 }
 
+/// Returns whether a number of copies or a drain that a step has set is still in force in a settled cell.
+fn still_has_layout(cell: &Cell) -> bool {
+    let has_layout = |member: Node| {
+        let report = cell.run(member, &["copies", "--json"]).json();
+        let mut nodes = items(&report["nodes"]).iter();
+        report["number"] != "all" || nodes.any(|node| node["state"] == "draining")
+    };
+    cell.has_layout && cell.members().into_iter().any(has_layout)
+}
+
 /// Checks that objects spread as large files do: without a layout, to every node that keeps any.
 fn check_objects_spread(cell: &Cell) -> StepResult {
     let mut keepers = cell.members();
-    keepers.retain(|keeper| cell.machines[keeper].keep != "none" && !cell.has_layout);
+    let has_layout = still_has_layout(cell);
+    keepers.retain(|keeper| cell.machines[keeper].keep != "none" && !has_layout);
     let objects = cell
         .ledger
         .kept()
@@ -477,7 +490,7 @@ fn check_stopped_nodes(cell: &mut Cell) -> StepResult {
 }
 
 /// Puts all clocks right, and checks all properties. Returns the number of versions read back.
-pub(super) fn check_at_end(cell: &mut Cell) -> StepResult<usize> {
+pub fn check_at_end(cell: &mut Cell) -> StepResult<usize> {
     for node in cell.members() {
         if cell.ledger.clock_error(node) != 0 {
             cell.stop(node)?;
@@ -494,7 +507,7 @@ pub(super) fn check_at_end(cell: &mut Cell) -> StepResult<usize> {
     });
     purges?;
     check_mirror_follows(cell)?;
-    super::check_own_work(cell)?;
+    (cell.catalog.own_check)(cell)?;
     // Reads make copies, so they come after the checks of the disks.
     check_objects_spread(cell)?;
     check_readable(cell, |_| true)?;

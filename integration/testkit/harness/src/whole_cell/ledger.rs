@@ -9,11 +9,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::content::{ContentId, Contents};
 
 /// The number of a machine, from 1.
-pub(super) type Node = usize;
+pub type Node = usize;
 
 /// Where a version was stored.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Place {
+pub enum Place {
     /// A path of the folder.
     Folder(String),
     /// A path in a side branch.
@@ -28,7 +28,7 @@ pub(super) enum Place {
 
 impl Place {
     /// Returns the path by which a purge can name the place.
-    pub(super) fn path(&self) -> Option<&str> {
+    pub fn path(&self) -> Option<&str> {
         match self {
             Self::Folder(path) | Self::Branch { path, .. } => Some(path),
             _ => None,
@@ -41,7 +41,7 @@ impl Place {
 }
 
 /// Returns whether `path` is `top`, is inside `top`, or is a conflict copy of `top`.
-pub(super) fn is_below(path: &str, top: &str) -> bool {
+pub fn is_below(path: &str, top: &str) -> bool {
     let rest = path.strip_prefix(top);
     rest.is_some_and(|rest| {
         rest.is_empty() || rest.starts_with('/') || rest.starts_with(".conflict")
@@ -50,7 +50,7 @@ pub(super) fn is_below(path: &str, top: &str) -> bool {
 
 /// What the cell owes for a version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Duty {
+pub enum Duty {
     /// The version must be readable.
     Keep,
     /// The last copy may be gone by right. The duty returns if a settled cell still has a copy.
@@ -61,19 +61,19 @@ pub(super) enum Duty {
 
 /// One content at one place.
 #[derive(Clone, Debug)]
-pub(super) struct Version {
-    pub(super) content: ContentId,
-    pub(super) place: Place,
-    pub(super) author: Node,
-    pub(super) duty: Duty,
+pub struct Version {
+    pub content: ContentId,
+    pub place: Place,
+    pub author: Node,
+    pub duty: Duty,
     /// The members that certainly have the commit. Other members may have it too.
-    pub(super) known_by: BTreeSet<Node>,
+    pub known_by: BTreeSet<Node>,
     /// Whether a later step may have replaced or deleted the version.
-    pub(super) is_replaced: bool,
+    pub is_replaced: bool,
     /// Whether the version was committed at once, under a right clock.
-    pub(super) has_true_time: bool,
+    pub has_true_time: bool,
     /// Whether the commit has failed so far. The author's next change of the path then leaves no old version.
-    pub(super) lacks_commit: bool,
+    pub lacks_commit: bool,
     /// Whether the version may have been replaced more than a month ago.
     is_aged: bool,
     /// Whether the folder showed the version at the end of a day.
@@ -84,7 +84,7 @@ pub(super) struct Version {
 
 /// How long a policy keeps a replaced version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Period {
+pub enum Period {
     Second,
     /// 30 days, and then the daily and monthly states.
     Month,
@@ -92,9 +92,9 @@ pub(super) enum Period {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Policy {
-    pub(super) period: Period,
-    pub(super) cuts_history: bool,
+pub struct Policy {
+    pub period: Period,
+    pub cuts_history: bool,
 }
 
 impl Policy {
@@ -110,28 +110,28 @@ impl Policy {
 
 /// A purge that a node may have recorded.
 #[derive(Debug)]
-pub(super) struct Purge {
-    pub(super) path: String,
+pub struct Purge {
+    pub path: String,
     /// Whether the purge takes all versions, and not only those of `--before` or `--at`.
     is_whole: bool,
     listed: BTreeSet<ContentId>,
-    pub(super) known_by: BTreeSet<Node>,
+    pub known_by: BTreeSet<Node>,
     /// The contents whose markers must be on no disk once all nodes are done.
-    pub(super) must_vanish: BTreeSet<ContentId>,
+    pub must_vanish: BTreeSet<ContentId>,
 }
 
 #[derive(Debug)]
-pub(super) struct Ledger {
-    pub(super) contents: Contents,
-    pub(super) versions: Vec<Version>,
-    pub(super) purges: Vec<Purge>,
+pub struct Ledger {
+    pub contents: Contents,
+    pub versions: Vec<Version>,
+    pub purges: Vec<Purge>,
     /// The large contents that were first stored as git blobs.
-    pub(super) blobs: BTreeSet<ContentId>,
+    pub blobs: BTreeSet<ContentId>,
     /// The blobs that no node has tried to convert.
-    pub(super) unconverted: BTreeSet<ContentId>,
-    pub(super) members: BTreeSet<Node>,
+    pub unconverted: BTreeSet<ContentId>,
+    pub members: BTreeSet<Node>,
     /// The members that have joined or gone back in time since the cell last settled.
-    pub(super) newcomers: BTreeSet<Node>,
+    pub newcomers: BTreeSet<Node>,
     /// The paths that each node has changed since the cell last settled.
     changes: Vec<(Node, String)>,
     /// The policies of which one is the cell's newest.
@@ -142,15 +142,16 @@ pub(super) struct Ledger {
     beliefs: BTreeMap<Node, BTreeSet<Policy>>,
     /// The days by which each wrong clock is ahead.
     clock_errors: BTreeMap<Node, i64>,
-    had_wrong_clock: bool,
-    pub(super) has_lost_disk: bool,
-    /// Whether the cell has shrunk to one member, who was then a majority.
+    /// The index of the first version since the cell has settled with right clocks. `None` while a clock may be wrong.
+    dated_from: Option<usize>,
+    pub has_lost_disk: bool,
+    /// Whether the cell has had only one member since it last settled. That member was then a majority.
     had_sole_member: bool,
 }
 
 impl Ledger {
     /// Returns the ledger of a cell that node 1 has just founded.
-    pub(super) fn new(large_file_bytes: usize) -> Self {
+    pub fn new(large_file_bytes: usize) -> Self {
         let period = Period::Month;
         let cuts_history = false;
         let policies = BTreeSet::from([Policy {
@@ -170,26 +171,26 @@ impl Ledger {
             newest_policies: policies.clone(),
             recent_policies: policies,
             clock_errors: BTreeMap::new(),
-            had_wrong_clock: false,
+            dated_from: Some(0),
             has_lost_disk: false,
             had_sole_member: false,
         }
     }
 
     /// Returns the versions that must be readable.
-    pub(super) fn kept(&self) -> impl Iterator<Item = &Version> {
+    pub fn kept(&self) -> impl Iterator<Item = &Version> {
         self.versions
             .iter()
             .filter(|version| version.duty == Duty::Keep)
     }
 
     /// Returns whether a node can know a version without having its content.
-    pub(super) fn travels_apart(&self, version: &Version) -> bool {
+    pub fn travels_apart(&self, version: &Version) -> bool {
         self.contents.is_large(version.content) || matches!(version.place, Place::Object(_))
     }
 
     /// Names the sort of a version, for the kind of a violation.
-    pub(super) fn classify(&self, version: &Version) -> &'static str {
+    pub fn classify(&self, version: &Version) -> &'static str {
         match (&version.place, self.contents.is_large(version.content)) {
             (Place::Folder(_), _) if version.is_aged && version.is_in_daily_state => {
                 "a daily state"
@@ -206,7 +207,7 @@ impl Ledger {
     }
 
     /// Records an attempt to store content, and returns the index for [`Self::acknowledge`].
-    pub(super) fn attempt(&mut self, author: Node, place: Place, content: ContentId) -> usize {
+    pub fn attempt(&mut self, author: Node, place: Place, content: ContentId) -> usize {
         if let Place::Folder(path) = &place {
             self.replace(author, path);
         }
@@ -235,17 +236,17 @@ impl Ledger {
         self.versions.len() - 1
     }
 
-    pub(super) fn acknowledge(&mut self, index: usize) {
+    pub fn acknowledge(&mut self, index: usize) {
         self.versions[index].duty = Duty::Keep;
     }
 
     /// Records that the other nodes may lack a change at a path of the folder.
-    pub(super) fn note_change(&mut self, node: Node, path: &str) {
+    pub fn note_change(&mut self, node: Node, path: &str) {
         self.changes.push((node, path.to_owned()));
     }
 
     /// Records that a node may have replaced or deleted everything at a path of the folder.
-    pub(super) fn replace(&mut self, node: Node, path: &str) {
+    pub fn replace(&mut self, node: Node, path: &str) {
         let path = path.split(".conflict").next().unwrap_or(path);
         self.note_change(node, path);
         for version in &mut self.versions {
@@ -259,13 +260,13 @@ impl Ledger {
     }
 
     /// Records that a node has committed all its writes.
-    pub(super) fn note_committed(&mut self, node: Node) {
+    pub fn note_committed(&mut self, node: Node) {
         for version in &mut self.versions {
             version.lacks_commit &= version.author != node;
         }
     }
 
-    pub(super) fn release(&mut self, is_released: impl Fn(&Version) -> bool) {
+    pub fn release(&mut self, is_released: impl Fn(&Version) -> bool) {
         for version in self
             .versions
             .iter_mut()
@@ -276,7 +277,7 @@ impl Ledger {
     }
 
     /// Returns whether no change of `path` can be on its way to `node`.
-    pub(super) fn is_quiet(&self, node: Node, path: &str) -> bool {
+    pub fn is_quiet(&self, node: Node, path: &str) -> bool {
         let overlaps = |other: &str| is_below(other, path) || is_below(path, other);
         let mut changes = self.changes.iter();
         !self.newcomers.contains(&node)
@@ -287,25 +288,34 @@ impl Ledger {
                 .all(|purge| purge.known_by.contains(&node))
     }
 
-    pub(super) fn clock_error(&self, node: Node) -> i64 {
+    pub fn clock_error(&self, node: Node) -> i64 {
         self.clock_errors.get(&node).copied().unwrap_or(0)
     }
 
-    pub(super) fn set_clock_error(&mut self, node: Node, days: i64) {
+    pub fn set_clock_error(&mut self, node: Node, days: i64) {
         self.clock_errors.insert(node, days);
-        self.had_wrong_clock |= days != 0;
+        if days != 0 {
+            self.dated_from = None;
+        }
     }
 
     /// Records that more than a month passes for a settled cell.
-    pub(super) fn pass_month(&mut self) {
+    pub fn pass_month(&mut self) {
+        // After a wrong clock, the cell cannot date its state until it has a commit with a true time.
+        let is_commit = |version: &Version| {
+            matches!(version.place, Place::Folder(_)) && version.duty == Duty::Keep
+        };
+        let is_dated = self
+            .dated_from
+            .is_some_and(|first| self.versions[first..].iter().any(is_commit));
         for version in &mut self.versions {
             version.is_aged = version.is_replaced;
-            version.is_in_daily_state |= !version.is_replaced && !self.had_wrong_clock;
+            version.is_in_daily_state |= !version.is_replaced && is_dated;
         }
     }
 
     /// Records an attempt to set a policy. Returns whether a success makes it the newest for certain.
-    pub(super) fn attempt_policy(&mut self, node: Node, policy: Policy) -> bool {
+    pub fn attempt_policy(&mut self, node: Node, policy: Policy) -> bool {
         let is_only_change = self.recent_policies.len() == 1 && !self.newcomers.contains(&node);
         self.newest_policies.insert(policy);
         self.recent_policies.insert(policy);
@@ -316,19 +326,19 @@ impl Ledger {
     }
 
     /// Records that `policy` is the newest, and that the `informed` nodes show it.
-    pub(super) fn confirm_policy(&mut self, policy: Policy, informed: &[Node]) {
+    pub fn confirm_policy(&mut self, policy: Policy, informed: &[Node]) {
         self.newest_policies = [policy].into();
         for node in informed {
             self.beliefs.insert(*node, [policy].into());
         }
     }
 
-    pub(super) fn beliefs_of(&self, node: Node) -> BTreeSet<Policy> {
+    pub fn beliefs_of(&self, node: Node) -> BTreeSet<Policy> {
         self.beliefs.get(&node).cloned().unwrap_or_default()
     }
 
     /// Ends the duties that policies and purges may end while the given nodes run.
-    pub(super) fn apply_expiry(&mut self, running: &[Node]) {
+    pub fn apply_expiry(&mut self, running: &[Node]) {
         for index in 0..self.versions.len() {
             let version = &self.versions[index];
             let is_large = self.contents.is_large(version.content);
@@ -370,7 +380,7 @@ impl Ledger {
 
     /// Records a purge of `path`, whose output has `listed` the contents and `named` the paths.
     /// `may_have_seen` says which contents may have reached the node.
-    pub(super) fn record_purge(
+    pub fn record_purge(
         &mut self,
         node: Node,
         path: &str,
@@ -414,7 +424,7 @@ impl Ledger {
     }
 
     /// Records that a node joins, returns with an old disk, or has gone back to a backup.
-    pub(super) fn admit(&mut self, node: Node, old_beliefs: BTreeSet<Policy>) {
+    pub fn admit(&mut self, node: Node, old_beliefs: BTreeSet<Policy>) {
         let mut beliefs = old_beliefs;
         beliefs.extend(
             self.members
@@ -427,7 +437,7 @@ impl Ledger {
     }
 
     /// Records that a node is no longer a member. Its duties pass to the others.
-    pub(super) fn dismiss(&mut self, node: Node) {
+    pub fn dismiss(&mut self, node: Node) {
         self.members.remove(&node);
         self.had_sole_member |= self.members.len() == 1;
         self.release(|version| version.place == Place::Local && version.author == node);
@@ -447,7 +457,7 @@ impl Ledger {
 
     /// Records the loss of a disk that had the contents of `was_on_disk`. A backup has the versions
     /// of `survives`, by index.
-    pub(super) fn lose_disk(
+    pub fn lose_disk(
         &mut self,
         node: Node,
         was_on_disk: impl Fn(ContentId) -> bool,
@@ -477,11 +487,15 @@ impl Ledger {
     }
 
     /// Records that all members run, are connected, and show the same commit and policy.
-    pub(super) fn settle(&mut self, policy: Policy) {
+    pub fn settle(&mut self, policy: Policy) {
         let members: Vec<_> = self.members.iter().copied().collect();
         self.confirm_policy(policy, &members);
         self.recent_policies = [policy].into();
         self.apply_expiry(&members);
+        if members.iter().all(|member| self.clock_error(*member) == 0) {
+            self.dated_from.get_or_insert(self.versions.len());
+        }
+        self.had_sole_member = members.len() == 1;
         self.newcomers.clear();
         self.changes.clear();
         for member in &members {

@@ -12,7 +12,7 @@ pub(super) const MOMENT: Duration = Duration::from_millis(1200);
 /// The days of one `pass-month`. Two of them stay within the daily states of the policy `month`.
 const MONTH_DAYS: i64 = 40;
 
-pub(in crate::whole_cell) fn read_policy(cell: &Cell, node: Node) -> Option<Policy> {
+pub fn read_policy(cell: &Cell, node: Node) -> Option<Policy> {
     let report = cell.run(node, &["retention", "--json"]).json();
     let period = match report.get("policy")?["keep_within"].as_u64() {
         None => Period::Forever,

@@ -6,17 +6,17 @@ use std::process::Command;
 
 use super::files::{commit, create_content};
 use super::{Interruption, Step, StepResult, require, violate};
-use crate::harness::SOON;
-use crate::harness::git::{commit_all, git, rev};
-use crate::harness::mirrors::{serve_git, server_repository};
-use crate::harness::observers::BackgroundProcess;
+use crate::SOON;
+use crate::git::{commit_all, git, rev};
+use crate::mirrors::{serve_git, server_repository};
+use crate::observers::BackgroundProcess;
 use crate::whole_cell::cell::{Cell, MACHINES, PATIENCE, Reply, eventually, items};
 use crate::whole_cell::ledger::Node;
 use crate::whole_cell::program_lab::ProgramLab;
 
 /// A git server on a machine of its own.
 #[derive(Debug)]
-pub(in crate::whole_cell) struct MirrorServer {
+pub struct MirrorServer {
     _process: BackgroundProcess,
     repository: PathBuf,
     url: String,
@@ -58,6 +58,13 @@ impl MirrorServer {
     }
 }
 
+/// Returns the state of the mirror, or `None` if the node knows no mirror.
+fn read_state(cell: &Cell, node: Node) -> Option<String> {
+    let list = cell.run(node, &["mirror", "list", "--json"]).json();
+    let mirror = items(&list["mirrors"]).first()?;
+    mirror["state"].as_str().map(str::to_owned)
+}
+
 pub(super) fn add(cell: &mut Cell, step: &Step) -> StepResult {
     let node = step.node(0);
     let lab = cell.lab.programs()?;
@@ -70,21 +77,17 @@ pub(super) fn add(cell: &mut Cell, step: &Step) -> StepResult {
     server.must_follow &= pulls == server.pulls;
     server.pulls = pulls;
     let reply = server.add_to(cell, node);
-    let mut state = String::new();
+    let mut state = None;
     if reply.is_ok() {
         eventually(cell.add_link_time(PATIENCE), || {
-            let list = cell.run(node, &["mirror", "list", "--json"]).json();
-            let first = items(&list["mirrors"]).first();
-            state = first
-                .map(|mirror| mirror["state"].to_string())
-                .unwrap_or_default();
-            !state.contains("waiting")
+            state = read_state(cell, node);
+            state.as_deref() != Some("waiting")
         });
     }
     // An absent member could cut or purge without knowing of the mirror.
     let is_whole = cell.reachable_from(node) == cell.members();
     // A git daemon takes no large files, which leaves the mirror incomplete.
-    let is_working = state.contains("ok") || state.contains("incomplete");
+    let is_working = matches!(state.as_deref(), Some("ok" | "incomplete"));
     server.must_follow |= is_first && is_whole && is_working;
     cell.mirror = Some(server);
     reply.accept().map(drop)
@@ -153,23 +156,25 @@ pub(super) fn roll_back(cell: &mut Cell, step: &Step) -> StepResult {
     violate("a forced push on the server is not respected", list.text())
 }
 
-/// Checks that a new commit of a settled cell reaches the server.
-pub(in crate::whole_cell) fn check_mirror_follows(cell: &mut Cell) -> StepResult {
-    if !cell
-        .mirror
-        .as_ref()
-        .is_some_and(|mirror| mirror.must_follow)
-    {
+/// Checks that a new commit of a settled cell reaches the server. A mirror with a right to fail is excused only
+/// while it says that it fails.
+pub fn check_mirror_follows(cell: &mut Cell) -> StepResult {
+    let Some(must_follow) = cell.mirror.as_ref().map(|mirror| mirror.must_follow) else {
+        return Ok(());
+    };
+    let node = cell.members()[0];
+    if !must_follow && read_state(cell, node).is_none() || cell.may_have_full_quota() {
         return Ok(());
     }
-    let node = cell.members()[0];
     let content = create_content(cell, "small");
     commit(cell, node, "last", content)?;
     let server = cell.mirror.as_ref().expect("a server");
     let _ = server.switch(true);
     // A failing mirror pauses for minutes between its rounds.
     let added = server.add_to(cell, node);
-    if eventually(SOON, || rev(&server.repository, "main:last").is_some()) {
+    let has_followed = || rev(&server.repository, "main:last").is_some();
+    let is_excused = || !must_follow && read_state(cell, node).as_deref() == Some("failing");
+    if eventually(SOON, || has_followed() || is_excused()) {
         return Ok(());
     }
     let list = cell.run(node, &["mirror", "list"]);

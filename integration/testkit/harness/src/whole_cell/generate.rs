@@ -7,7 +7,8 @@ use std::collections::BTreeSet;
 
 use fastrand::Rng;
 
-use super::steps::{Step, format_steps, list_kinds, parse_steps};
+use super::catalog::StepCatalog;
+use super::steps::{Step, format_steps};
 
 /// Situations in which features meet.
 ///
@@ -16,7 +17,7 @@ use super::steps::{Step, format_steps, list_kinds, parse_steps};
 /// alternatives, which may be empty.
 ///
 /// With the first alternative of each step, a motif must apply to a new cell of three nodes.
-pub(super) const MOTIFS: &[&str] = &[
+pub const MOTIFS: &[&str] = &[
     // A node with rare content goes.
     "push A F large | add A ? ? | put A F large 1; | sync A F all; settle;
      leave A | leave A | drain B A | force-leave A | forget B A | forget-stolen B A",
@@ -90,12 +91,17 @@ pub(super) const MOTIFS: &[&str] = &[
 ];
 
 /// Replaces the variables and question marks of a step without alternatives.
-fn fill_in(template: &str, variables: &[(&str, String)], rng: &mut Rng) -> String {
+fn fill_in(
+    catalog: &StepCatalog,
+    template: &str,
+    variables: &[(&str, String)],
+    rng: &mut Rng,
+) -> String {
     let mut words = template.split_whitespace();
     let Some(name) = words.next() else {
         return String::new();
     };
-    let kind = list_kinds().find(|kind| kind.name == name).expect("a step");
+    let kind = catalog.find_kind(name).expect("a step");
     let mut text = name.to_owned();
     for parameter in kind.parameters {
         let word = words.next().unwrap_or("?");
@@ -110,7 +116,7 @@ fn fill_in(template: &str, variables: &[(&str, String)], rng: &mut Rng) -> Strin
 }
 
 /// Returns the steps of a motif, with random choices.
-fn expand(motif: &str, rng: &mut Rng) -> Vec<String> {
+fn expand(catalog: &StepCatalog, motif: &str, rng: &mut Rng) -> Vec<String> {
     let mut nodes = [1, 2, 3];
     let mut directories = ["a", "b"];
     let mut names = [1, 2];
@@ -130,43 +136,48 @@ fn expand(motif: &str, rng: &mut Rng) -> Vec<String> {
     let mut choose = |step: &str| {
         let alternatives: Vec<_> = step.split('|').collect();
         let chosen = rng.choice(alternatives).expect("an alternative");
-        fill_in(chosen, &variables, rng)
+        fill_in(catalog, chosen, &variables, rng)
     };
     motif.split(';').map(&mut choose).collect()
 }
 
 /// Returns the steps of one motif, with the first alternative of each.
-pub(super) fn generate_motif(index: usize) -> Vec<Step> {
+pub fn generate_motif(index: usize) -> Vec<Step> {
     let firsts = MOTIFS[index]
         .split(';')
         .filter_map(|step| step.split('|').next());
     let motif = Vec::from_iter(firsts).join(";");
-    let steps = expand(&motif, &mut Rng::with_seed(index as u64));
-    parse_steps(&steps.join(";")).expect("valid steps")
+    let catalog = &StepCatalog::SHARED;
+    let steps = expand(catalog, &motif, &mut Rng::with_seed(index as u64));
+    catalog.parse(&steps.join(";")).expect("valid steps")
 }
 
-pub(super) fn generate(seed: u64) -> Vec<Step> {
+/// Returns the steps of a seed.
+pub fn generate(catalog: &StepCatalog, seed: u64) -> Vec<Step> {
     let rng = &mut Rng::with_seed(seed);
-    let mut features: BTreeSet<_> = list_kinds().map(|kind| kind.feature).collect();
+    let mut features: BTreeSet<_> = catalog.list_kinds().map(|kind| kind.feature).collect();
     features.retain(|feature| *feature == "files" || rng.u8(..3) == 0);
     let mut names = Vec::new();
-    for kind in list_kinds().filter(|kind| features.contains(kind.feature)) {
+    for kind in catalog
+        .list_kinds()
+        .filter(|kind| features.contains(kind.feature))
+    {
         // Most steps need files to work on.
         names.extend(vec![kind.name; if kind.name == "write" { 4 } else { 1 }]);
     }
     let random_step = |rng: &mut Rng| {
         let name = names[rng.usize(..names.len())];
-        fill_in(name, &[], rng)
+        fill_in(catalog, name, &[], rng)
     };
     let opening = "join n2 share; join n3 share | join n3 share | join n3 none; | | | join n4 ?;
          | | | replicas ? ?; | | | policy ? ?";
-    let mut steps = expand(opening, rng);
+    let mut steps = expand(catalog, opening, rng);
     // Successive seeds begin with each motif in turn.
-    let motifs = [MOTIFS, super::OWN_MOTIFS].concat();
+    let motifs = [MOTIFS, catalog.own_motifs].concat();
     let first = usize::try_from(seed % motifs.len() as u64).expect("small");
     for motif in [first, rng.usize(..motifs.len()), rng.usize(..motifs.len())] {
         steps.push("settle".to_owned());
-        for step in expand(motifs[motif], rng) {
+        for step in expand(catalog, motifs[motif], rng) {
             steps.push(step);
             steps.extend((rng.u8(..6) == 0).then(|| random_step(rng)));
         }
@@ -175,21 +186,22 @@ pub(super) fn generate(seed: u64) -> Vec<Step> {
         let policy = steps.iter().rfind(|step| step.starts_with("policy"));
         if policy.is_some_and(|policy| policy.contains("second")) {
             steps.extend(expand(
+                catalog,
                 "| policy ? all | policy ? month | policy ? month+history",
                 rng,
             ));
         }
     }
-    parse_steps(&steps.join(";")).expect("valid steps")
+    catalog.parse(&steps.join(";")).expect("valid steps")
 }
 
-#[test]
-fn seeds_reach_every_kind_of_step_and_can_be_replayed() {
-    let mut unused: BTreeSet<_> = list_kinds().map(|kind| kind.name).collect();
+/// Asserts that the first seeds reach every kind of step, and that their steps can be replayed from their text.
+pub fn assert_seeds_cover(catalog: &StepCatalog) {
+    let mut unused: BTreeSet<_> = catalog.list_kinds().map(|kind| kind.name).collect();
     for seed in 0..300 {
-        let text = format_steps(&generate(seed));
-        assert_eq!(text, format_steps(&generate(seed)));
-        assert_eq!(text, format_steps(&parse_steps(&text).expect("steps")));
+        let text = format_steps(&generate(catalog, seed));
+        assert_eq!(text, format_steps(&generate(catalog, seed)));
+        assert_eq!(text, format_steps(&catalog.parse(&text).expect("steps")));
         unused.retain(|name| !text.split([' ', ';']).any(|word| word == *name));
     }
     assert_eq!(unused, BTreeSet::new());

@@ -6,7 +6,6 @@ use std::process::Command;
 use super::files::{commit, create_content};
 use super::retention::MOMENT;
 use super::{Interruption, Step, StepResult, require, violate};
-use crate::harness;
 use crate::whole_cell::cell::{Cell, LOCAL_FILE, Listing, Reply};
 use crate::whole_cell::checks::{describe, find_missing};
 use crate::whole_cell::content::ContentId;
@@ -84,7 +83,7 @@ pub(super) fn restore(cell: &mut Cell, step: &Step) -> StepResult {
     };
     // A large file can be out of reach.
     let must_return = cell.ledger.is_quiet(node, top)
-        && !cell.has_full_quota
+        && !cell.may_have_full_quota()
         && is_owed(cell, file, content)
         && !cell.ledger.contents.is_large(content);
     let (reply, after) = run_restore(cell, node, top, &revision)?;
@@ -96,7 +95,7 @@ pub(super) fn restore(cell: &mut Cell, step: &Step) -> StepResult {
     };
     let is_refused_with = |cause| !reply.is_ok() && reply.text().contains(cause);
     let is_refused = is_refused_with("no majority of the voters")
-        || cell.programs.was_protected && is_refused_with("the volume is protected");
+        || cell.may_be_protected() && is_refused_with("the volume is protected");
     if must_return && !is_refused && after.get(file) != Some(&content) && is_listed() {
         let evidence = format!("{file} lacks content {content}. {}", reply.text());
         return violate("restore leaves out a file that the node has", evidence);
@@ -118,7 +117,7 @@ pub(super) fn undo_by_time(cell: &mut Cell, step: &Step) -> StepResult {
         "@{}",
         cellfs_base::clock::now_ns() / 1_000_000_000 + cell.days_passed * 24 * 3600
     );
-    let time = harness::run(Command::new("date").args(["-u", "-d", &now, "+%FT%TZ"]));
+    let time = crate::run(Command::new("date").args(["-u", "-d", &now, "+%FT%TZ"]));
     std::thread::sleep(MOMENT);
     commit(cell, node, &file, bad)?;
     let (reply, after) = run_restore(cell, node, directory, time.trim())?;

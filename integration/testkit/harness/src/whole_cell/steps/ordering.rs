@@ -6,7 +6,7 @@ use crate::whole_cell::checks::find_missing;
 use crate::whole_cell::ledger::Node;
 
 /// Returns whether a node was restored, and has not got its vote back. A stopped node cannot be asked.
-fn lacks_its_vote(cell: &Cell, node: Node) -> bool {
+pub fn lacks_its_vote(cell: &Cell, node: Node) -> bool {
     let says_so = || {
         let report = cell.run(node, &["order", "--json"]).json();
         report.to_string().contains("restored or moved")
@@ -14,8 +14,18 @@ fn lacks_its_vote(cell: &Cell, node: Node) -> bool {
     cell.machines[&node].was_restored && (!cell.is_running(node) || says_so())
 }
 
+/// Returns whether a node may take a directory for ordered. A node that does not answer may do so.
+pub fn knows_ordered_directory(cell: &Cell, node: Node) -> bool {
+    cell.has_ordered && {
+        let report = cell.run(node, &["order", "--json"]).json();
+        report["directories"]
+            .as_array()
+            .is_none_or(|directories| !directories.is_empty())
+    }
+}
+
 /// Lists the voters that have left or lack their vote, if the others are no majority.
-pub(in crate::whole_cell) fn list_lost_majority(cell: &Cell, node: Node) -> Vec<Node> {
+pub fn list_lost_majority(cell: &Cell, node: Node) -> Vec<Node> {
     if !cell.has_ordered {
         return Vec::new();
     }
@@ -38,7 +48,7 @@ pub(in crate::whole_cell) fn list_lost_majority(cell: &Cell, node: Node) -> Vec<
 }
 
 /// Follows the manual if a majority of the voters is lost for good. Returns whether the voters are recovered.
-pub(in crate::whole_cell) fn recover_voters(cell: &Cell, node: Node) -> bool {
+pub fn recover_voters(cell: &Cell, node: Node) -> bool {
     let lost = list_lost_majority(cell, node);
     for voter in lost.iter().filter(|voter| !cell.members().contains(voter)) {
         let _it_may_be_forgotten = cell.run(node, &["node", "forget", "--force", &name_of(*voter)]);

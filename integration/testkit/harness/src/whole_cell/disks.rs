@@ -12,17 +12,17 @@ use gix::objs::Find;
 use super::content::{ContentId, Contents, MARKER_PREFIX};
 
 /// The paths of files below a directory, with their lengths.
-pub(super) type FileLengths = Vec<(String, u64)>;
+pub type FileLengths = Vec<(String, u64)>;
 
 /// The markers on one disk.
 ///
 /// A marker that was found was there. A running node can hide a marker from one scan, while it moves
 /// chunks or has a received commit only in its journal, so callers repeat a scan that misses content.
 #[derive(Debug, Default)]
-pub(super) struct DiskScan(BTreeMap<ContentId, BTreeSet<usize>>);
+pub struct DiskScan(BTreeMap<ContentId, BTreeSet<usize>>);
 
 impl DiskScan {
-    pub(super) fn read(state: &Path) -> Self {
+    pub fn read(state: &Path) -> Self {
         let mut scan = Self::default();
         scan.add_files(state);
         for volume in fs::read_dir(state.join("volumes"))
@@ -71,23 +71,23 @@ impl DiskScan {
         }
     }
 
-    pub(super) fn has_part_of(&self, content: ContentId) -> bool {
+    pub fn has_part_of(&self, content: ContentId) -> bool {
         self.0.contains_key(&content)
     }
 
-    pub(super) fn has_all_of(&self, content: ContentId, contents: &Contents) -> bool {
+    pub fn has_all_of(&self, content: ContentId, contents: &Contents) -> bool {
         self.0.get(&content).map(BTreeSet::len) == Some(contents.count_pieces(content))
     }
 }
 
 /// Returns the name, length and times of everything below a directory.
-pub(super) fn describe_tree(directory: &Path) -> String {
+pub fn describe_tree(directory: &Path) -> String {
     let mut find = Command::new("find");
-    crate::harness::run(find.arg(directory).args(["-printf", "%P %s %T@ %C@\n"]))
+    crate::run(find.arg(directory).args(["-printf", "%P %s %T@ %C@\n"]))
 }
 
 /// Lists the files below a directory, but for the names at its top that begin with a dot.
-pub(super) fn list_lengths(top: &Path) -> FileLengths {
+pub fn list_lengths(top: &Path) -> FileLengths {
     let mut files = FileLengths::new();
     let mut pending = vec![String::new()];
     while let Some(directory) = pending.pop() {
@@ -105,7 +105,7 @@ pub(super) fn list_lengths(top: &Path) -> FileLengths {
     files
 }
 
-pub(super) fn write_durably(path: &Path, bytes: &[u8]) -> io::Result<()> {
+pub fn write_durably(path: &Path, bytes: &[u8]) -> io::Result<()> {
     fs::create_dir_all(path.parent().expect("a directory"))?;
     let mut file = File::create(path)?;
     file.write_all(bytes)?;

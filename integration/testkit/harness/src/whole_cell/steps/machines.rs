@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::{Interruption, Step, StepResult, require};
-use crate::harness;
 use crate::whole_cell::cell::Cell;
 use crate::whole_cell::ledger::{Node, Policy};
 
@@ -15,7 +14,7 @@ const CLOCK_ERROR_DAYS: i64 = 1825;
 
 /// A copy of a stopped node's state directory.
 #[derive(Clone, Debug)]
-pub(in crate::whole_cell) struct Backup {
+pub struct Backup {
     directory: PathBuf,
     /// The indexes of the versions whose commit and content the copy has.
     versions: BTreeSet<usize>,
@@ -38,7 +37,7 @@ pub(super) fn run_only(cell: &mut Cell, step: &Step) -> StepResult {
 }
 
 /// Moves a machine to the other side of the network cut.
-pub(in crate::whole_cell) fn cut_off(cell: &mut Cell, step: &Step) -> StepResult {
+pub fn cut_off(cell: &mut Cell, step: &Step) -> StepResult {
     cell.machine(step.node(0)).is_cut_off ^= true;
     cell.apply_network_cut();
     Ok(())
@@ -72,11 +71,11 @@ pub(super) fn set_clock(cell: &mut Cell, step: &Step) -> StepResult {
     cell.start(node)
 }
 
-pub(in crate::whole_cell) fn replace_directory(from: &Path, to: &Path) {
+pub fn replace_directory(from: &Path, to: &Path) {
     if to.exists() {
         fs::remove_dir_all(to).expect("removed");
     }
-    harness::run(Command::new("cp").arg("-a").args([from, to]));
+    crate::run(Command::new("cp").arg("-a").args([from, to]));
 }
 
 pub(super) fn back_up(cell: &mut Cell, step: &Step) -> StepResult {
@@ -100,11 +99,7 @@ pub(super) fn back_up(cell: &mut Cell, step: &Step) -> StepResult {
 }
 
 /// Records the loss of a stopped node's disk, except for the versions that `survive` in a backup.
-pub(in crate::whole_cell) fn lose_disk(
-    cell: &mut Cell,
-    node: Node,
-    survive: impl Fn(usize) -> bool,
-) {
+pub fn lose_disk(cell: &mut Cell, node: Node, survive: impl Fn(usize) -> bool) {
     let scan = cell.scan(node);
     cell.ledger
         .lose_disk(node, |content| scan.has_part_of(content), survive);
