@@ -18,7 +18,8 @@ use serde::{Deserialize, Serialize};
 use crate::record::change::RecordChange;
 use crate::record::git_commit;
 use crate::record::git_commit::{GitCommit, identity};
-use crate::record::{RecordError, RecordResult};
+use crate::record::state::RecordState;
+use crate::record::{RecordError, RecordResult, RecordStore};
 
 /// Header marking a derived merge commit. The value is the version of the merge rules.
 pub const MERGE_HEADER: &str = "cellfs-merge";
@@ -119,24 +120,51 @@ pub fn write_content_commit(
     commit.put(objs)
 }
 
-/// Returns the location hash and id of the files created or moved by `changes`. Lets a node without
-/// the records identify the files.
-#[must_use]
-pub fn placed_files(changes: &[RecordChange]) -> Vec<(u32, FileId)> {
-    let placed = changes.iter().filter_map(|c| match c {
+/// Returns the location hash and id of the files created or moved by `changes`, and of the directories
+/// above them in the resulting `state`. Lets a node without the records identify the files.
+///
+/// # Errors
+/// Fails if the state cannot be read.
+pub fn placed_files(
+    src: RecordStore<'_>,
+    state: &RecordState,
+    changes: &[RecordChange],
+) -> RecordResult<Vec<(u32, FileId)>> {
+    let places = changes.iter().filter_map(|c| match c {
         RecordChange::Create {
             id,
             parent,
             name,
             kind,
             ..
-        } if kind.is_in_git() => Some((location_hash(*parent, name), *id)),
+        } if kind.is_in_git() => Some((*id, *parent, name)),
         RecordChange::Move {
             id, parent, name, ..
-        } => Some((location_hash(*parent, name), *id)),
+        } => Some((*id, *parent, name)),
         _ => None,
     });
-    placed.take(limit::NAMED_IDS_MAX + 1).collect()
+    let mut placed = Vec::new();
+    let mut named = BTreeSet::from([FileId::ROOT]);
+    let mut directories = Vec::new();
+    for (id, parent, name) in places.take(limit::NAMED_IDS_MAX + 1) {
+        placed.push((location_hash(parent, name), id));
+        named.insert(id);
+        directories.push(parent);
+    }
+
+    // A location's hash includes the id of its directory. No earlier header need have that id, because
+    // a commit that only creates an empty directory has no content commit.
+    while placed.len() < limit::NAMED_IDS_MAX
+        && let Some(directory) = directories.pop()
+    {
+        if named.insert(directory)
+            && let Some(entry) = state.name_entry(src, directory)?
+        {
+            placed.push((location_hash(entry.parent, &entry.name), directory));
+            directories.push(entry.parent);
+        }
+    }
+    Ok(placed)
 }
 
 /// Hashes a directory id and a name. See [`placed_files`].

@@ -243,7 +243,7 @@ impl PreparedCommit {
             email: &context.author.email(),
             seconds: context.author_seconds(self.stamp),
             message,
-            placed: merge_view::placed_files(changes),
+            placed: merge_view::placed_files(context.source(stage), &self.state, changes)?,
         };
         self.content = Some(merge_view::write_content_commit(stage, new)?);
         Ok(())
