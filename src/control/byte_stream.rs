@@ -9,8 +9,8 @@
 
 use std::io::{self, Read, Write};
 
-use async_trait::async_trait;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use self::StreamCopyError::{File, Socket};
@@ -20,13 +20,12 @@ use crate::failure::{CommandError, CommandResult};
 pub const FRAME_BYTES_MAX: usize = 1 << 20;
 
 /// An asynchronous stream of bytes.
-#[async_trait]
 pub trait ByteStream: Send {
     /// Returns the next non-empty buffer, or `None` at the end.
     ///
     /// # Errors
     /// Fails if the stream breaks off.
-    async fn next(&mut self) -> CommandResult<Option<Bytes>>;
+    fn next(&mut self) -> BoxFuture<'_, CommandResult<Option<Bytes>>>;
 }
 
 fn length(len: [u8; 4]) -> io::Result<usize> {
@@ -75,11 +74,12 @@ impl<R: AsyncRead + Unpin + Send> ControlFrameReader<R> {
     }
 }
 
-#[async_trait]
 impl<R: AsyncRead + Unpin + Send> ByteStream for ControlFrameReader<R> {
-    async fn next(&mut self) -> CommandResult<Option<Bytes>> {
-        let frame = self.frame().await;
-        frame.map_err(|e| CommandError::failed(format!("the upload ended early: {e}")))
+    fn next(&mut self) -> BoxFuture<'_, CommandResult<Option<Bytes>>> {
+        Box::pin(async move {
+            let frame = self.frame().await;
+            frame.map_err(|e| CommandError::failed(format!("the upload ended early: {e}")))
+        })
     }
 }
 
@@ -156,10 +156,9 @@ mod tests {
 
     struct ScriptedStream(Vec<CommandResult<Bytes>>);
 
-    #[async_trait]
     impl ByteStream for ScriptedStream {
-        async fn next(&mut self) -> CommandResult<Option<Bytes>> {
-            self.0.pop().transpose()
+        fn next(&mut self) -> BoxFuture<'_, CommandResult<Option<Bytes>>> {
+            Box::pin(async move { self.0.pop().transpose() })
         }
     }
 

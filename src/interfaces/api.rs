@@ -27,7 +27,7 @@ pub use self::batch::fuzzing;
 use std::sync::Arc;
 use std::time::Instant;
 
-use async_trait::async_trait;
+use futures::future::BoxFuture;
 use hyper::body::Incoming;
 use hyper::{Request, Response, StatusCode, header};
 use tokio::sync::Semaphore;
@@ -157,29 +157,34 @@ impl ApiGateway {
     }
 }
 
-#[async_trait]
 impl HttpGateway for ApiGateway {
-    async fn call(&self, request: Request<Incoming>, peer: HttpPeer) -> Response<ResponseBody> {
-        let path = request.uri().path();
-        let started = Instant::now();
-        let method = method_label(request.method());
-        let route = routes::find(path);
-        let is_api = path.starts_with("/v1/");
-        let result = if is_api || route.is_some() {
-            self.dispatch(route, request, peer).await
-        } else {
-            Ok(self.fallback.call(request, peer).await)
-        };
-        let mut response = result.unwrap_or_else(ApiError::into_response);
-        if let Some(node) = self.node_header.as_ref().filter(|_| is_api) {
-            // The answer of a leader names the leader.
-            let named = response.headers_mut().entry(answers::NODE_HEADER);
-            named.or_insert_with(|| node.clone());
-            answers::add_timing(&mut response, "total", started.elapsed());
-        }
-        let route = route.map_or("other", |route| route.template);
-        let label = OperationLabel::Http(route, method, response.status().as_u16());
-        metrics::record(label, started.elapsed());
-        response
+    fn call(
+        &self,
+        request: Request<Incoming>,
+        peer: HttpPeer,
+    ) -> BoxFuture<'_, Response<ResponseBody>> {
+        Box::pin(async move {
+            let path = request.uri().path();
+            let started = Instant::now();
+            let method = method_label(request.method());
+            let route = routes::find(path);
+            let is_api = path.starts_with("/v1/");
+            let result = if is_api || route.is_some() {
+                self.dispatch(route, request, peer).await
+            } else {
+                Ok(self.fallback.call(request, peer).await)
+            };
+            let mut response = result.unwrap_or_else(ApiError::into_response);
+            if let Some(node) = self.node_header.as_ref().filter(|_| is_api) {
+                // The answer of a leader names the leader.
+                let named = response.headers_mut().entry(answers::NODE_HEADER);
+                named.or_insert_with(|| node.clone());
+                answers::add_timing(&mut response, "total", started.elapsed());
+            }
+            let route = route.map_or("other", |route| route.template);
+            let label = OperationLabel::Http(route, method, response.status().as_u16());
+            metrics::record(label, started.elapsed());
+            response
+        })
     }
 }

@@ -25,7 +25,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use async_trait::async_trait;
+use futures::future::BoxFuture;
 use hyper::body::Incoming;
 use hyper::{Request, Response};
 
@@ -89,7 +89,6 @@ pub struct PushAdmission {
 }
 
 /// The volumes behind the git gateway. The tests of the protocol use plain repositories.
-#[async_trait]
 pub trait GitHost: Send + Sync + 'static {
     /// Returns the permissions of `token`. Must compare in constant time or by hash.
     fn access(&self, token: &str) -> Option<AccessGrant>;
@@ -101,50 +100,60 @@ pub trait GitHost: Send + Sync + 'static {
 
     /// Returns the path of the volume's repository, as set up by [`git_setup::create`]. Peers
     /// need not learn of a new volume before the first push.
-    async fn repo(&self, volume: &VolumeName, missing: MissingVolume) -> GitResult<PathBuf>;
+    fn repo<'a>(
+        &'a self,
+        volume: &'a VolumeName,
+        missing: MissingVolume,
+    ) -> BoxFuture<'a, GitResult<PathBuf>>;
 
     /// Fixes the current view with a checkpoint commit and points the default branch at the view.
     /// Called before listing refs for a fetch.
-    async fn publish_main(&self, volume: &VolumeName) -> GitResult<()>;
+    fn publish_main<'a>(&'a self, volume: &'a VolumeName) -> BoxFuture<'a, GitResult<()>>;
 
     /// Checks the objects that a fetch names.
-    async fn screen_fetch(
-        &self,
-        volume: &VolumeName,
+    fn screen_fetch<'a>(
+        &'a self,
+        volume: &'a VolumeName,
         fetch: UploadPackRequest,
-    ) -> GitResult<FetchVerdict>;
+    ) -> BoxFuture<'a, GitResult<FetchVerdict>>;
 
     /// Called before refs are listed for a client that pushes. `None` leaves git's list as it is.
-    async fn advertise_for_push(&self, volume: &VolumeName)
-    -> GitResult<Option<PushAdvertisement>>;
+    fn advertise_for_push<'a>(
+        &'a self,
+        volume: &'a VolumeName,
+    ) -> BoxFuture<'a, GitResult<Option<PushAdvertisement>>>;
 
     /// Called before a client with write access receives a pack.
-    async fn note_fetch(&self, volume: &VolumeName, fetch: FetchReport);
+    fn note_fetch<'a>(&'a self, volume: &'a VolumeName, fetch: FetchReport) -> BoxFuture<'a, ()>;
 
     /// Called before git receives a push. `shallow` lists the commits at which the client's own
     /// history ends.
-    async fn begin_push(&self, volume: &VolumeName, shallow: Vec<Oid>) -> GitResult<PushAdmission>;
+    fn begin_push<'a>(
+        &'a self,
+        volume: &'a VolumeName,
+        shallow: Vec<Oid>,
+    ) -> BoxFuture<'a, GitResult<PushAdmission>>;
 
     /// Checks a push while the objects are in quarantine and not yet readable. A refusal leaves no
     /// objects behind. `quarantine` is their directory, unless the push brings no objects.
-    async fn precheck_push(
-        &self,
-        volume: &VolumeName,
-        grant: &AccessGrant,
-        updates: &[RequestedRefUpdate],
-        quarantine: Option<&Path>,
-    ) -> Result<(), String>;
+    fn precheck_push<'a>(
+        &'a self,
+        volume: &'a VolumeName,
+        grant: &'a AccessGrant,
+        updates: &'a [RequestedRefUpdate],
+        quarantine: Option<&'a Path>,
+    ) -> BoxFuture<'a, Result<(), String>>;
 
     /// Accepts or rejects the updates and moves the refs; git itself moves no ref. The objects are
     /// already in the repository, connected and durable (including the `objects/pack` directory).
     /// Returns a result per update, in order. With `atomic`, any rejection rejects the whole push.
-    async fn push(
-        &self,
-        volume: &VolumeName,
-        grant: &AccessGrant,
+    fn push<'a>(
+        &'a self,
+        volume: &'a VolumeName,
+        grant: &'a AccessGrant,
         updates: Vec<RequestedRefUpdate>,
         atomic: bool,
-    ) -> Vec<Result<(), String>>;
+    ) -> BoxFuture<'a, Vec<Result<(), String>>>;
 }
 
 /// The git gateway of a node.
@@ -192,11 +201,16 @@ impl GitGateway {
     }
 }
 
-#[async_trait]
 impl HttpGateway for GitGateway {
-    async fn call(&self, request: Request<Incoming>, _peer: HttpPeer) -> Response<ResponseBody> {
-        service::serve(self, request)
-            .await
-            .unwrap_or_else(|refusal| *refusal)
+    fn call(
+        &self,
+        request: Request<Incoming>,
+        _peer: HttpPeer,
+    ) -> BoxFuture<'_, Response<ResponseBody>> {
+        Box::pin(async move {
+            service::serve(self, request)
+                .await
+                .unwrap_or_else(|refusal| *refusal)
+        })
     }
 }

@@ -30,7 +30,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
+use futures::future::BoxFuture;
 use hyper::body::Incoming;
 use hyper::{Request, Response};
 use tempfile::TempPath;
@@ -141,7 +141,6 @@ pub enum LfsRefusal {
 }
 
 /// The content behind the git-lfs gateway. The tests of the protocol use plain files.
-#[async_trait]
 pub trait LfsHost: Send + Sync + 'static {
     /// Returns the permissions of `token`, as for git. Must compare in constant time or by hash.
     fn access(&self, token: &str) -> Option<AccessGrant>;
@@ -153,7 +152,11 @@ pub trait LfsHost: Send + Sync + 'static {
 
     /// Returns the gateway's private directory for a volume, on the same file system as the
     /// objects. An upload creates a missing volume, because git-lfs uploads before git pushes.
-    async fn dir(&self, volume: &VolumeName, missing: MissingVolume) -> LfsResult<PathBuf>;
+    fn dir<'a>(
+        &'a self,
+        volume: &'a VolumeName,
+        missing: MissingVolume,
+    ) -> BoxFuture<'a, LfsResult<PathBuf>>;
 
     /// Returns the volume's git-lfs directory on the disk of its content, if that is another disk.
     fn content_dir(&self, _volume: &VolumeName) -> Option<PathBuf> {
@@ -161,32 +164,45 @@ pub trait LfsHost: Send + Sync + 'static {
     }
 
     /// Fails if an upload of this size would exceed the volume's quota.
-    async fn check_room(&self, _volume: &VolumeName, _size: u64) -> LfsResult<()> {
-        Ok(())
+    fn check_room<'a>(
+        &'a self,
+        _volume: &'a VolumeName,
+        _size: u64,
+    ) -> BoxFuture<'a, LfsResult<()>> {
+        Box::pin(async move { Ok(()) })
     }
 
     /// Returns the availability of `ids`, in order.
-    async fn presence(
-        &self,
-        volume: &VolumeName,
+    fn presence<'a>(
+        &'a self,
+        volume: &'a VolumeName,
         ids: Vec<Sha256>,
         check: PresenceCheck,
-    ) -> LfsResult<Vec<LfsPresence>>;
+    ) -> BoxFuture<'a, LfsResult<Vec<LfsPresence>>>;
 
     /// Like [`LfsHost::presence`], for a download: an object that clones must not reveal is absent,
     /// and an object that only other nodes know is fetchable.
-    async fn downloadable(
-        &self,
-        volume: &VolumeName,
+    fn downloadable<'a>(
+        &'a self,
+        volume: &'a VolumeName,
         ids: Vec<Sha256>,
-    ) -> LfsResult<Vec<LfsPresence>>;
+    ) -> BoxFuture<'a, LfsResult<Vec<LfsPresence>>>;
 
     /// Opens an object for reading.
-    async fn open(&self, volume: &VolumeName, id: Sha256) -> LfsResult<Box<dyn ContentReader>>;
+    fn open<'a>(
+        &'a self,
+        volume: &'a VolumeName,
+        id: Sha256,
+    ) -> BoxFuture<'a, LfsResult<Box<dyn ContentReader>>>;
 
     /// Durably stores `file` as the object `id`. The file lies under [`LfsHost::dir`], matches the
     /// hash and has no writers.
-    async fn store_upload(&self, volume: &VolumeName, id: Sha256, file: TempPath) -> LfsResult<()>;
+    fn store_upload<'a>(
+        &'a self,
+        volume: &'a VolumeName,
+        id: Sha256,
+        file: TempPath,
+    ) -> BoxFuture<'a, LfsResult<()>>;
 
     /// Returns the locks that the voters keep for a volume's ordered directories, if it has any.
     fn ordered_locks(&self, _volume: &VolumeName) -> Option<OrderedLfsLocks> {
@@ -224,16 +240,21 @@ impl LfsGateway {
     }
 }
 
-#[async_trait]
 impl HttpGateway for LfsGateway {
-    async fn call(&self, request: Request<Incoming>, peer: HttpPeer) -> Response<ResponseBody> {
-        if route::is_lfs(request.uri().path()) {
-            route::serve(self, request, peer)
-                .await
-                .unwrap_or_else(|refusal| *refusal)
-        } else {
-            self.fallback.call(request, peer).await
-        }
+    fn call(
+        &self,
+        request: Request<Incoming>,
+        peer: HttpPeer,
+    ) -> BoxFuture<'_, Response<ResponseBody>> {
+        Box::pin(async move {
+            if route::is_lfs(request.uri().path()) {
+                route::serve(self, request, peer)
+                    .await
+                    .unwrap_or_else(|refusal| *refusal)
+            } else {
+                self.fallback.call(request, peer).await
+            }
+        })
     }
 }
 

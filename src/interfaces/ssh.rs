@@ -24,7 +24,6 @@ use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use cellfs_base::config::SshOptions;
 use cellfs_base::jobs::Jobs;
@@ -37,6 +36,7 @@ use cellfs_services::tokens::TokenService;
 use cellfs_services::tokens::ssh_keys::choose_host_key;
 use cellfs_services::uploads::{UploadClient, UploadService};
 use cellfs_services::wiring::Services;
+use futures::future::BoxFuture;
 use tokio::io::AsyncBufRead;
 use tokio::sync::Semaphore;
 use tracing::Instrument;
@@ -57,13 +57,12 @@ const KEY_REFUSAL: &str = "the key is unknown, or its token is expired or revoke
 type SessionInput = Pin<Box<dyn AsyncBufRead + Send>>;
 
 /// The client's standard output and standard error.
-#[async_trait]
 trait SessionOutput: Send {
     /// Waits while the client is slow, and fails once it has gone.
-    async fn send(&mut self, bytes: Bytes) -> io::Result<()>;
+    fn send(&mut self, bytes: Bytes) -> BoxFuture<'_, io::Result<()>>;
 
     /// Like [`Self::send`], to the client's standard error.
-    async fn send_error(&mut self, bytes: Bytes) -> io::Result<()>;
+    fn send_error(&mut self, bytes: Bytes) -> BoxFuture<'_, io::Result<()>>;
 }
 
 /// What a client has asked for.

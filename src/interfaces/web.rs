@@ -29,7 +29,6 @@ mod widgets;
 use std::sync::Arc;
 use std::time::Instant;
 
-use async_trait::async_trait;
 use cellfs_base::config::NodeOptions;
 use cellfs_base::metrics::{self, OperationLabel};
 use cellfs_control::table::CommandTable;
@@ -39,6 +38,7 @@ use cellfs_services::tokens::TokenService;
 use cellfs_services::tokens::links::LINK_PREFIX;
 use cellfs_services::tokens::named::SECRET_PREFIX;
 use cellfs_services::wiring::Services;
+use futures::future::BoxFuture;
 use hyper::body::Incoming;
 use hyper::{Method, Request, Response, StatusCode};
 use tokio::sync::Semaphore;
@@ -177,25 +177,30 @@ impl WebGateway {
     }
 }
 
-#[async_trait]
 impl HttpGateway for WebGateway {
-    async fn call(&self, request: Request<Incoming>, peer: HttpPeer) -> Response<ResponseBody> {
-        let path = request.uri().path();
-        let Some(rest) = path.strip_prefix(PREFIX).map(str::to_owned) else {
-            return if path == "/" && layout::accepts_html(request.headers()) {
-                layout::redirect(format!(".{PREFIX}{NO_KEY}/"))
-            } else {
-                self.api.call(request, peer).await
+    fn call(
+        &self,
+        request: Request<Incoming>,
+        peer: HttpPeer,
+    ) -> BoxFuture<'_, Response<ResponseBody>> {
+        Box::pin(async move {
+            let path = request.uri().path();
+            let Some(rest) = path.strip_prefix(PREFIX).map(str::to_owned) else {
+                return if path == "/" && layout::accepts_html(request.headers()) {
+                    layout::redirect(format!(".{PREFIX}{NO_KEY}/"))
+                } else {
+                    self.api.call(request, peer).await
+                };
             };
-        };
-        let started = Instant::now();
-        let method = crate::api::method_label(request.method());
-        let served = Box::pin(self.serve(&rest, request, peer)).await;
-        let mut response = served.unwrap_or_else(|error: PageError| layout::bare_error(&error));
-        policy::protect(&mut response);
+            let started = Instant::now();
+            let method = crate::api::method_label(request.method());
+            let served = Box::pin(self.serve(&rest, request, peer)).await;
+            let mut response = served.unwrap_or_else(|error: PageError| layout::bare_error(&error));
+            policy::protect(&mut response);
 
-        let label = OperationLabel::Http("/-/{page}", method, response.status().as_u16());
-        metrics::record(label, started.elapsed());
-        response
+            let label = OperationLabel::Http("/-/{page}", method, response.status().as_u16());
+            metrics::record(label, started.elapsed());
+            response
+        })
     }
 }

@@ -4,7 +4,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use cellfs_base::access::AccessGrant;
 use cellfs_base::id::VolumeName;
 use cellfs_base::sync::lock;
@@ -17,6 +16,7 @@ use cellfs_services::adoption::commands::{CoveredCommand, CoveredReport};
 use cellfs_services::blocking::Blocking;
 use cellfs_services::lifecycle::{AttachCommand, DetachCommand, RestartCommand, ShutdownCommand};
 use cellfs_services::ordering::IdleLeases;
+use futures::future::BoxFuture;
 use tokio::net::TcpStream;
 use tokio_rustls::server::StartHandshake;
 
@@ -133,7 +133,6 @@ pub(super) fn command_table(node: &Arc<NodeInner>) -> CommandTable {
     table
 }
 
-#[async_trait]
 impl NodeEndpoints for NodeHandlers {
     fn node(&self) -> serde_json::Value {
         self.0
@@ -144,11 +143,13 @@ impl NodeEndpoints for NodeHandlers {
             .unwrap_or_default()
     }
 
-    async fn status(&self) -> serde_json::Value {
-        let s = self.0.blocking(|n| Ok(n.health.current_status())).await;
-        s.ok()
-            .and_then(|s| serde_json::to_value(s).ok())
-            .unwrap_or_default()
+    fn status(&self) -> BoxFuture<'_, serde_json::Value> {
+        Box::pin(async move {
+            let s = self.0.blocking(|n| Ok(n.health.current_status())).await;
+            s.ok()
+                .and_then(|s| serde_json::to_value(s).ok())
+                .unwrap_or_default()
+        })
     }
 
     fn access(&self, token: &str) -> Option<AccessGrant> {
@@ -156,15 +157,16 @@ impl NodeEndpoints for NodeHandlers {
     }
 }
 
-#[async_trait]
 impl BulkConnectionHandler for NodeHandlers {
     fn alpn(&self) -> &[u8] {
         PeerNetwork::BULK_ALPN
     }
 
-    async fn accept_bulk(&self, begun: StartHandshake<TcpStream>) {
-        if let Some(peers) = self.0.cell.members.peers() {
-            peers.accept_bulk(begun).await;
-        }
+    fn accept_bulk(&self, begun: StartHandshake<TcpStream>) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            if let Some(peers) = self.0.cell.members.peers() {
+                peers.accept_bulk(begun).await;
+            }
+        })
     }
 }

@@ -8,7 +8,6 @@ pub mod fuzzing;
 
 use std::io;
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use cellfs_base::path::VolumePath;
 use cellfs_base::precondition::RequestConditions;
@@ -16,6 +15,7 @@ use cellfs_base::tasks;
 use cellfs_services::files::{FilesError, UploadSource, WriteOperation};
 use cellfs_volume::fs::by_path::{PathChange, PathEdit, PathRefusal, WriteAttributes};
 use data_encoding::{BASE64, BASE64_NOPAD};
+use futures::future::BoxFuture;
 use hyper::body::Body;
 use serde::Deserialize;
 use serde_json::json;
@@ -168,15 +168,14 @@ fn decode_base64(encoded: String) -> ApiResult<Bytes> {
 /// The content of a batch's writes. `None` ends a write.
 struct BatchContents(std::vec::IntoIter<Option<Bytes>>);
 
-#[async_trait]
 impl UploadSource for BatchContents {
     /// The content has arrived already, so an early refusal saves nothing.
     fn is_long(&self) -> bool {
         false
     }
 
-    async fn next_buffer(&mut self) -> io::Result<Option<Bytes>> {
-        Ok(self.0.next().flatten())
+    fn next_buffer(&mut self) -> BoxFuture<'_, io::Result<Option<Bytes>>> {
+        Box::pin(async move { Ok(self.0.next().flatten()) })
     }
 }
 

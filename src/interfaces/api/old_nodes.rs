@@ -7,11 +7,11 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use cellfs_base::tasks;
 use cellfs_services::files::{
     ClientCredentials, FilesError, LeaderStream, OldLeader, OldSenderHandler,
 };
+use futures::future::BoxFuture;
 use http_body_util::BodyExt;
 use hyper::Request;
 use hyper::header::{self, HeaderName};
@@ -33,26 +33,27 @@ const CONNECTION_HEADERS: [HeaderName; 6] = [
     header::UPGRADE,
 ];
 
-#[async_trait]
 impl OldSenderHandler for ApiGateway {
-    async fn serve_forwarded(
+    fn serve_forwarded<'a>(
         self: Arc<Self>,
         stream: Box<dyn LeaderStream>,
         credentials: ClientCredentials,
-    ) -> io::Result<()> {
-        let addr = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
-        let peer = HttpPeer {
-            addr,
-            secure: true,
-            is_local: false,
-        };
-        let service = service_fn(move |mut request: Request<_>| {
-            request.extensions_mut().insert(credentials.clone());
-            let gateway = self.clone();
-            async move { Ok::<_, Infallible>(gateway.call(request, peer).await) }
-        });
-        let connection = server_builder().serve_connection(TokioIo::new(stream), service);
-        connection.await.map_err(io::Error::other)
+    ) -> BoxFuture<'a, io::Result<()>> {
+        Box::pin(async move {
+            let addr = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
+            let peer = HttpPeer {
+                addr,
+                secure: true,
+                is_local: false,
+            };
+            let service = service_fn(move |mut request: Request<_>| {
+                request.extensions_mut().insert(credentials.clone());
+                let gateway = self.clone();
+                async move { Ok::<_, Infallible>(gateway.call(request, peer).await) }
+            });
+            let connection = server_builder().serve_connection(TokioIo::new(stream), service);
+            connection.await.map_err(io::Error::other)
+        })
     }
 }
 

@@ -2,7 +2,6 @@
 
 use std::io;
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use cellfs_base::access::AccessRights;
 use cellfs_base::consistency::{ConsistencyDemand, ConsistencyLevel};
@@ -11,6 +10,7 @@ use cellfs_base::limit::SMALL_FILE_BYTES_MAX;
 use cellfs_base::tasks;
 use cellfs_services::files::FilesCall;
 use cellfs_services::files::{CONTENT_BYTES_MAX, ClientCredentials, FilesError, UploadSource};
+use futures::future::BoxFuture;
 use hyper::body::{Body, Incoming};
 use hyper::header;
 use hyper::http::request::Parts;
@@ -133,7 +133,6 @@ impl ApiRequest {
     }
 }
 
-#[async_trait]
 impl UploadSource for ApiRequest {
     fn stated_len(&self) -> Option<u64> {
         self.body.size_hint().exact()
@@ -144,16 +143,18 @@ impl UploadSource for ApiRequest {
         declared.is_none_or(|len| len > SMALL_FILE_BYTES_MAX)
     }
 
-    async fn next_buffer(&mut self) -> io::Result<Option<Bytes>> {
-        self.is_body_requested = true;
-        let buffer = next_buffer(&mut self.body).await?;
-        let Some(form) = &mut self.form else {
-            return Ok(buffer);
-        };
-        let decoded = match buffer {
-            Some(buffer) => form.decode(buffer).map(Some),
-            None => form.finish().map(|()| None),
-        };
-        decoded.map_err(|error| io::Error::other(*self.form_error.insert(error)))
+    fn next_buffer(&mut self) -> BoxFuture<'_, io::Result<Option<Bytes>>> {
+        Box::pin(async move {
+            self.is_body_requested = true;
+            let buffer = next_buffer(&mut self.body).await?;
+            let Some(form) = &mut self.form else {
+                return Ok(buffer);
+            };
+            let decoded = match buffer {
+                Some(buffer) => form.decode(buffer).map(Some),
+                None => form.finish().map(|()| None),
+            };
+            decoded.map_err(|error| io::Error::other(*self.form_error.insert(error)))
+        })
     }
 }

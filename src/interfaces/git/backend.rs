@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use cellfs_base::access::{AccessGrant, AccessRights};
 use cellfs_base::id::{Oid, VolumeName};
 use cellfs_base::ref_update::{FetchReport, PushAdvertisement, RequestedRefUpdate};
@@ -16,6 +15,7 @@ use cellfs_services::retention::purge::progress::wait_until_purged;
 use cellfs_services::tokens::TokenService;
 use cellfs_services::volumes::VolumeService;
 use cellfs_volume::{Volume, VolumeResult};
+use futures::future::BoxFuture;
 
 use super::{
     FetchVerdict, GitHost, GitRefusal, GitResult, MissingVolume, PushAdmission, UploadPackRequest,
@@ -85,7 +85,6 @@ fn screen_fetch(volume: &Volume, fetch: &UploadPackRequest) -> VolumeResult<Fetc
     Ok(verdict)
 }
 
-#[async_trait]
 impl GitHost for GitBackend {
     fn access(&self, token: &str) -> Option<AccessGrant> {
         self.tokens.authorize(token)
@@ -95,136 +94,165 @@ impl GitHost for GitBackend {
         self.volumes.live_id_of(name)
     }
 
-    async fn repo(&self, name: &VolumeName, missing: MissingVolume) -> GitResult<PathBuf> {
-        let create = missing == MissingVolume::Create;
-        if let Some(volume) = self.volumes.get(name) {
-            let purged = wait_until_purged(&volume, PURGE_WAIT).await;
-            purged.map_err(GitRefusal::Busy)?;
-            return Ok(volume.repo().path().to_owned());
-        }
-        if let Some(why) = self.volumes.open_failures().get(name) {
-            return Err(failed(why));
-        }
+    fn repo<'a>(
+        &'a self,
+        name: &'a VolumeName,
+        missing: MissingVolume,
+    ) -> BoxFuture<'a, GitResult<PathBuf>> {
+        Box::pin(async move {
+            let create = missing == MissingVolume::Create;
+            if let Some(volume) = self.volumes.get(name) {
+                let purged = wait_until_purged(&volume, PURGE_WAIT).await;
+                purged.map_err(GitRefusal::Busy)?;
+                return Ok(volume.repo().path().to_owned());
+            }
+            if let Some(why) = self.volumes.open_failures().get(name) {
+                return Err(failed(why));
+            }
 
-        let name = name.clone();
-        let roles = &self.volumes.roles;
-        if roles.is_removed(&name) {
-            return Err(GitRefusal::NotFound(name));
-        }
-        if let Some(choice) = roles.volume_hosts(&name)
-            && !self.volumes.stores(&name)
-            && (choice.private || !create)
-        {
-            return Err(GitRefusal::Elsewhere {
-                hosts: roles.host_names(&name).unwrap_or_default(),
-                volume: name,
-                is_private: choice.private,
-            });
-        }
-        if !create {
-            return Err(GitRefusal::NotFound(name));
-        }
-        let volume = self
-            .volumes
-            .blocking(move |volumes| volumes.open(&name))
-            .await;
-        Ok(volume.map_err(failed)?.repo().path().to_owned())
+            let name = name.clone();
+            let roles = &self.volumes.roles;
+            if roles.is_removed(&name) {
+                return Err(GitRefusal::NotFound(name));
+            }
+            if let Some(choice) = roles.volume_hosts(&name)
+                && !self.volumes.stores(&name)
+                && (choice.private || !create)
+            {
+                return Err(GitRefusal::Elsewhere {
+                    hosts: roles.host_names(&name).unwrap_or_default(),
+                    volume: name,
+                    is_private: choice.private,
+                });
+            }
+            if !create {
+                return Err(GitRefusal::NotFound(name));
+            }
+            let volume = self
+                .volumes
+                .blocking(move |volumes| volumes.open(&name))
+                .await;
+            Ok(volume.map_err(failed)?.repo().path().to_owned())
+        })
     }
 
-    async fn publish_main(&self, name: &VolumeName) -> GitResult<()> {
-        let volume = self.volume(name)?;
-        self.volumes.publish_main(&volume).await.map_err(failed)
+    fn publish_main<'a>(&'a self, name: &'a VolumeName) -> BoxFuture<'a, GitResult<()>> {
+        Box::pin(async move {
+            let volume = self.volume(name)?;
+            self.volumes.publish_main(&volume).await.map_err(failed)
+        })
     }
 
-    async fn screen_fetch(
-        &self,
-        name: &VolumeName,
+    fn screen_fetch<'a>(
+        &'a self,
+        name: &'a VolumeName,
         fetch: UploadPackRequest,
-    ) -> GitResult<FetchVerdict> {
-        self.with_volume(name, move |volume| screen_fetch(volume, &fetch))
-            .await
+    ) -> BoxFuture<'a, GitResult<FetchVerdict>> {
+        Box::pin(async move {
+            self.with_volume(name, move |volume| screen_fetch(volume, &fetch))
+                .await
+        })
     }
 
-    async fn advertise_for_push(&self, name: &VolumeName) -> GitResult<Option<PushAdvertisement>> {
-        match self
-            .with_volume(name, |volume| volume.advertise_for_push())
-            .await
-        {
-            Err(GitRefusal::NotFound(_)) => Ok(None),
-            shown => shown.map(Some),
-        }
-    }
-
-    async fn note_fetch(&self, name: &VolumeName, fetch: FetchReport) {
-        if let Err(error) = self
-            .with_volume(name, |volume| volume.note_fetch(fetch))
-            .await
-        {
-            tracing::warn!(volume = %name, %error, "cannot note the position of a git client");
-        }
-    }
-
-    async fn begin_push(&self, name: &VolumeName, shallow: Vec<Oid>) -> GitResult<PushAdmission> {
-        let admit = move |volume: &Arc<Volume>| {
-            let lease = volume.repo().lease();
-            let accepts_shallow = !volume.removals()?.points.is_empty();
-            if accepts_shallow {
-                volume.remover().expect_shallow_commits(shallow)?;
+    fn advertise_for_push<'a>(
+        &'a self,
+        name: &'a VolumeName,
+    ) -> BoxFuture<'a, GitResult<Option<PushAdvertisement>>> {
+        Box::pin(async move {
+            match self
+                .with_volume(name, |volume| volume.advertise_for_push())
+                .await
+            {
+                Err(GitRefusal::NotFound(_)) => Ok(None),
+                shown => shown.map(Some),
             }
-            Ok(PushAdmission {
-                guard: Some(Arc::new(lease)),
-                accepts_shallow,
-            })
-        };
-        self.with_volume(name, admit).await
+        })
     }
 
-    async fn precheck_push(
-        &self,
-        name: &VolumeName,
-        grant: &AccessGrant,
-        updates: &[RequestedRefUpdate],
-        quarantine: Option<&Path>,
-    ) -> Result<(), String> {
-        let repo = self
-            .repo(name, MissingVolume::Refuse)
-            .await
-            .map_err(|e| e.to_string())?;
-        if let Some(dir) = quarantine.map(Path::to_owned) {
-            let found = self.with_volume(name, move |volume| volume.remover().find_purged_in(&dir));
-            if let Some(blob) = found.await.map_err(|e| e.to_string())? {
-                return Err(format!(
-                    "this push would bring back content that was purged (blob {blob}). \
+    fn note_fetch<'a>(&'a self, name: &'a VolumeName, fetch: FetchReport) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            if let Err(error) = self
+                .with_volume(name, |volume| volume.note_fetch(fetch))
+                .await
+            {
+                tracing::warn!(volume = %name, %error, "cannot note the position of a git client");
+            }
+        })
+    }
+
+    fn begin_push<'a>(
+        &'a self,
+        name: &'a VolumeName,
+        shallow: Vec<Oid>,
+    ) -> BoxFuture<'a, GitResult<PushAdmission>> {
+        Box::pin(async move {
+            let admit = move |volume: &Arc<Volume>| {
+                let lease = volume.repo().lease();
+                let accepts_shallow = !volume.removals()?.points.is_empty();
+                if accepts_shallow {
+                    volume.remover().expect_shallow_commits(shallow)?;
+                }
+                Ok(PushAdmission {
+                    guard: Some(Arc::new(lease)),
+                    accepts_shallow,
+                })
+            };
+            self.with_volume(name, admit).await
+        })
+    }
+
+    fn precheck_push<'a>(
+        &'a self,
+        name: &'a VolumeName,
+        grant: &'a AccessGrant,
+        updates: &'a [RequestedRefUpdate],
+        quarantine: Option<&'a Path>,
+    ) -> BoxFuture<'a, Result<(), String>> {
+        Box::pin(async move {
+            let repo = self
+                .repo(name, MissingVolume::Refuse)
+                .await
+                .map_err(|e| e.to_string())?;
+            if let Some(dir) = quarantine.map(Path::to_owned) {
+                let found =
+                    self.with_volume(name, move |volume| volume.remover().find_purged_in(&dir));
+                if let Some(blob) = found.await.map_err(|e| e.to_string())? {
+                    return Err(format!(
+                        "this push would bring back content that was purged (blob {blob}). \
                      Clone again, and cherry-pick your own commits into the new clone"
-                ));
+                    ));
+                }
             }
-        }
-        let proposal = WriteProposal::new("push", name, &grant.name);
-        let proposal = proposal.with_refs(updates, &repo, quarantine);
-        self.approval.before_accept(&proposal).await
+            let proposal = WriteProposal::new("push", name, &grant.name);
+            let proposal = proposal.with_refs(updates, &repo, quarantine);
+            self.approval.before_accept(&proposal).await
+        })
     }
 
-    async fn push(
-        &self,
-        name: &VolumeName,
-        grant: &AccessGrant,
+    fn push<'a>(
+        &'a self,
+        name: &'a VolumeName,
+        grant: &'a AccessGrant,
         updates: Vec<RequestedRefUpdate>,
         atomic: bool,
-    ) -> Vec<Result<(), String>> {
-        let count = updates.len();
-        let all = |why: String| vec![Err(why); count];
-        if self.members.is_leaving() {
-            return all("this node is leaving the cell".to_owned());
-        }
-
-        let is_admin = grant.rights >= AccessRights::Admin;
-        let done = self.with_volume(name, move |volume| {
-            if !is_admin && volume.pushes().rewrites_default_branch(&updates)? {
-                let why = "a forced push of the default branch needs a token with --rights admin";
-                return Ok(vec![Err(why.to_owned()); count]);
+    ) -> BoxFuture<'a, Vec<Result<(), String>>> {
+        Box::pin(async move {
+            let count = updates.len();
+            let all = |why: String| vec![Err(why); count];
+            if self.members.is_leaving() {
+                return all("this node is leaving the cell".to_owned());
             }
-            volume.push(updates, atomic)
-        });
-        done.await.unwrap_or_else(|error| all(error.to_string()))
+
+            let is_admin = grant.rights >= AccessRights::Admin;
+            let done = self.with_volume(name, move |volume| {
+                if !is_admin && volume.pushes().rewrites_default_branch(&updates)? {
+                    let why =
+                        "a forced push of the default branch needs a token with --rights admin";
+                    return Ok(vec![Err(why.to_owned()); count]);
+                }
+                volume.push(updates, atomic)
+            });
+            done.await.unwrap_or_else(|error| all(error.to_string()))
+        })
     }
 }

@@ -4,7 +4,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use cellfs_base::access::AccessGrant;
 use cellfs_base::content::ContentReader;
 use cellfs_base::id::VolumeName;
@@ -21,6 +20,7 @@ use cellfs_services::volumes::{VolumeService, large_file_index};
 use cellfs_storage::chunk::Sha256;
 use cellfs_volume::Volume;
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use tempfile::TempPath;
 
 use super::OrderedLfsLocks;
@@ -112,7 +112,6 @@ impl LfsBackend {
     }
 }
 
-#[async_trait]
 impl LfsHost for LfsBackend {
     fn access(&self, token: &str) -> Option<AccessGrant> {
         self.tokens.authorize(token)
@@ -126,106 +125,131 @@ impl LfsHost for LfsBackend {
         self.volumes.live_id_of(name)
     }
 
-    async fn dir(&self, name: &VolumeName, missing: MissingVolume) -> LfsResult<PathBuf> {
-        let create = missing == MissingVolume::Create;
-        if create && self.members.is_leaving() {
-            let why = "this node is leaving the cell".to_owned();
-            return Err(LfsRefusal::Busy(why));
-        }
-        let volume = match self.volume(name) {
-            Err(LfsRefusal::NotFound(_)) if create => {
-                let n = name.clone();
-                let made = self.volumes.blocking(move |volumes| volumes.open(&n)).await;
-                made.map_err(failed)?
+    fn dir<'a>(
+        &'a self,
+        name: &'a VolumeName,
+        missing: MissingVolume,
+    ) -> BoxFuture<'a, LfsResult<PathBuf>> {
+        Box::pin(async move {
+            let create = missing == MissingVolume::Create;
+            if create && self.members.is_leaving() {
+                let why = "this node is leaving the cell".to_owned();
+                return Err(LfsRefusal::Busy(why));
             }
-            found => found?,
-        };
-        Ok(large_file_index::lfs_dir(&volume))
+            let volume = match self.volume(name) {
+                Err(LfsRefusal::NotFound(_)) if create => {
+                    let n = name.clone();
+                    let made = self.volumes.blocking(move |volumes| volumes.open(&n)).await;
+                    made.map_err(failed)?
+                }
+                found => found?,
+            };
+            Ok(large_file_index::lfs_dir(&volume))
+        })
     }
 
     fn content_dir(&self, name: &VolumeName) -> Option<PathBuf> {
         Some(self.volumes.get(name)?.content_dir().join("lfs"))
     }
 
-    async fn check_room(&self, name: &VolumeName, size: u64) -> LfsResult<()> {
-        let Some(volume) = self.volumes.get(name) else {
-            return Ok(());
-        };
-        match self.objects.reserve_room(&volume, size).await {
-            Err(error @ cellfs_volume::error::VolumeError::Limit(_)) => {
-                Err(LfsRefusal::OverQuota(error.to_string()))
+    fn check_room<'a>(&'a self, name: &'a VolumeName, size: u64) -> BoxFuture<'a, LfsResult<()>> {
+        Box::pin(async move {
+            let Some(volume) = self.volumes.get(name) else {
+                return Ok(());
+            };
+            match self.objects.reserve_room(&volume, size).await {
+                Err(error @ cellfs_volume::error::VolumeError::Limit(_)) => {
+                    Err(LfsRefusal::OverQuota(error.to_string()))
+                }
+                reserved => reserved.map(drop).map_err(failed),
             }
-            reserved => reserved.map(drop).map_err(failed),
-        }
+        })
     }
 
-    async fn presence(
-        &self,
-        name: &VolumeName,
+    fn presence<'a>(
+        &'a self,
+        name: &'a VolumeName,
         ids: Vec<Sha256>,
         check: PresenceCheck,
-    ) -> LfsResult<Vec<LfsPresence>> {
-        let has_peers = self.members.has_connected_peers();
-        self.with_index(name, move |index| {
-            let mut left = HASHED_BYTES_MAX;
-            let find = |id: &Sha256| {
-                let found = match check {
-                    PresenceCheck::Verified => index.find_verified(id, &mut left)?,
-                    PresenceCheck::Indexed => index.find(id)?,
+    ) -> BoxFuture<'a, LfsResult<Vec<LfsPresence>>> {
+        Box::pin(async move {
+            let has_peers = self.members.has_connected_peers();
+            self.with_index(name, move |index| {
+                let mut left = HASHED_BYTES_MAX;
+                let find = |id: &Sha256| {
+                    let found = match check {
+                        PresenceCheck::Verified => index.find_verified(id, &mut left)?,
+                        PresenceCheck::Indexed => index.find(id)?,
+                    };
+                    Ok(match found {
+                        LocalAvailability::Complete(len) => LfsPresence::Complete(len),
+                        LocalAvailability::Partial(len) if has_peers => LfsPresence::Fetchable(len),
+                        LocalAvailability::Partial(len) => LfsPresence::Partial(len),
+                        LocalAvailability::Unknown => LfsPresence::Absent,
+                    })
                 };
-                Ok(match found {
-                    LocalAvailability::Complete(len) => LfsPresence::Complete(len),
-                    LocalAvailability::Partial(len) if has_peers => LfsPresence::Fetchable(len),
-                    LocalAvailability::Partial(len) => LfsPresence::Partial(len),
-                    LocalAvailability::Unknown => LfsPresence::Absent,
-                })
-            };
-            ids.iter().map(find).collect()
-        })
-        .await
-    }
-
-    async fn downloadable(
-        &self,
-        name: &VolumeName,
-        ids: Vec<Sha256>,
-    ) -> LfsResult<Vec<LfsPresence>> {
-        let unexported = self.prepare_download(name, &ids).await?;
-        let mut found = self
-            .presence(name, ids.clone(), PresenceCheck::Indexed)
-            .await?;
-        for (id, presence) in ids.iter().zip(&mut found) {
-            if unexported.contains(id) {
-                *presence = LfsPresence::Absent;
-            }
-        }
-        Ok(found)
-    }
-
-    async fn open(&self, name: &VolumeName, id: Sha256) -> LfsResult<Box<dyn ContentReader>> {
-        if !self.prepare_download(name, &[id]).await?.is_empty() {
-            return Err(LfsRefusal::Absent(id));
-        }
-        let has_peers = self.members.has_connected_peers();
-        let opened = self.with_index(name, move |index| {
-            // Probe the first byte, so unavailable content fails before the response starts.
-            if let Some(mut source) = index.source(&id, has_peers)?
-                && source.read(0, 1).is_ok()
-            {
-                return Ok(Ok(source));
-            }
-            Ok(Err(match index.find(&id)? {
-                LocalAvailability::Partial(_) => LfsRefusal::Partial(id),
-                _ => LfsRefusal::Absent(id),
-            }))
-        });
-        opened.await?
-    }
-
-    async fn store_upload(&self, name: &VolumeName, id: Sha256, file: TempPath) -> LfsResult<()> {
-        let checked = self.volume(name)?.remover().check_large_not_purged(&id);
-        checked.map_err(|_| LfsRefusal::Purged(id))?;
-        self.with_index(name, move |index| index.store_upload(&id, file))
+                ids.iter().map(find).collect()
+            })
             .await
+        })
+    }
+
+    fn downloadable<'a>(
+        &'a self,
+        name: &'a VolumeName,
+        ids: Vec<Sha256>,
+    ) -> BoxFuture<'a, LfsResult<Vec<LfsPresence>>> {
+        Box::pin(async move {
+            let unexported = self.prepare_download(name, &ids).await?;
+            let mut found = self
+                .presence(name, ids.clone(), PresenceCheck::Indexed)
+                .await?;
+            for (id, presence) in ids.iter().zip(&mut found) {
+                if unexported.contains(id) {
+                    *presence = LfsPresence::Absent;
+                }
+            }
+            Ok(found)
+        })
+    }
+
+    fn open<'a>(
+        &'a self,
+        name: &'a VolumeName,
+        id: Sha256,
+    ) -> BoxFuture<'a, LfsResult<Box<dyn ContentReader>>> {
+        Box::pin(async move {
+            if !self.prepare_download(name, &[id]).await?.is_empty() {
+                return Err(LfsRefusal::Absent(id));
+            }
+            let has_peers = self.members.has_connected_peers();
+            let opened = self.with_index(name, move |index| {
+                // Probe the first byte, so unavailable content fails before the response starts.
+                if let Some(mut source) = index.source(&id, has_peers)?
+                    && source.read(0, 1).is_ok()
+                {
+                    return Ok(Ok(source));
+                }
+                Ok(Err(match index.find(&id)? {
+                    LocalAvailability::Partial(_) => LfsRefusal::Partial(id),
+                    _ => LfsRefusal::Absent(id),
+                }))
+            });
+            opened.await?
+        })
+    }
+
+    fn store_upload<'a>(
+        &'a self,
+        name: &'a VolumeName,
+        id: Sha256,
+        file: TempPath,
+    ) -> BoxFuture<'a, LfsResult<()>> {
+        Box::pin(async move {
+            let checked = self.volume(name)?.remover().check_large_not_purged(&id);
+            checked.map_err(|_| LfsRefusal::Purged(id))?;
+            self.with_index(name, move |index| index.store_upload(&id, file))
+                .await
+        })
     }
 }

@@ -14,10 +14,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use bytes::{Buf, Bytes};
 use cellfs_base::jobs;
 use cellfs_control::failure::{CommandError, CommandResult};
+use futures::future::BoxFuture;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::unix::OwnedWriteHalf;
 use tokio::net::{UnixListener, UnixStream};
@@ -35,21 +35,22 @@ pub(super) struct ForcedCommandSocket(UnixListener);
 
 struct FramedOutput(OwnedWriteHalf);
 
-#[async_trait]
 impl SessionOutput for FramedOutput {
-    async fn send(&mut self, bytes: Bytes) -> io::Result<()> {
-        if bytes.is_empty() {
-            return Ok(());
-        }
-        let length = u32::try_from(bytes.len()).map_err(io::Error::other)?;
-        let length = length.to_be_bytes();
-        let mut frame = Buf::chain(&length[..], bytes);
-        self.0.write_all_buf(&mut frame).await
+    fn send(&mut self, bytes: Bytes) -> BoxFuture<'_, io::Result<()>> {
+        Box::pin(async move {
+            if bytes.is_empty() {
+                return Ok(());
+            }
+            let length = u32::try_from(bytes.len()).map_err(io::Error::other)?;
+            let length = length.to_be_bytes();
+            let mut frame = Buf::chain(&length[..], bytes);
+            self.0.write_all_buf(&mut frame).await
+        })
     }
 
     /// Only SFTP writes there, and sshd discards the standard error of a subsystem.
-    async fn send_error(&mut self, _bytes: Bytes) -> io::Result<()> {
-        Ok(())
+    fn send_error(&mut self, _bytes: Bytes) -> BoxFuture<'_, io::Result<()>> {
+        Box::pin(async move { Ok(()) })
     }
 }
 

@@ -9,7 +9,6 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use cellfs_base::jobs;
 use cellfs_base::ssh_host_key::SshHostKey;
@@ -17,6 +16,7 @@ use cellfs_base::ssh_key::fingerprint;
 use cellfs_base::sync::lock;
 use cellfs_base::tasks;
 use cellfs_control::failure::{CommandError, CommandResult};
+use futures::future::BoxFuture;
 use russh::keys::{Algorithm, PrivateKey};
 use russh::server::{
     Auth, ChannelOpenHandle, Config, Handler, Msg, PublicKeyOffer, Session, VerifiedPublicKey,
@@ -203,23 +203,26 @@ struct ChannelOutput {
     closed: CancellationToken,
 }
 
-#[async_trait]
 impl SessionOutput for ChannelOutput {
-    async fn send(&mut self, bytes: Bytes) -> io::Result<()> {
-        // russh would wait forever for the window of a closed channel.
-        let sent = self
-            .closed
-            .run_until_cancelled(self.channel.data_bytes(bytes))
-            .await;
-        sent.and_then(Result::ok)
-            .ok_or_else(|| io::ErrorKind::BrokenPipe.into())
+    fn send(&mut self, bytes: Bytes) -> BoxFuture<'_, io::Result<()>> {
+        Box::pin(async move {
+            // russh would wait forever for the window of a closed channel.
+            let sent = self
+                .closed
+                .run_until_cancelled(self.channel.data_bytes(bytes))
+                .await;
+            sent.and_then(Result::ok)
+                .ok_or_else(|| io::ErrorKind::BrokenPipe.into())
+        })
     }
 
-    async fn send_error(&mut self, bytes: Bytes) -> io::Result<()> {
-        let sending = self.channel.extended_data_bytes(1, bytes);
-        let sent = self.closed.run_until_cancelled(sending).await;
-        sent.and_then(Result::ok)
-            .ok_or_else(|| io::ErrorKind::BrokenPipe.into())
+    fn send_error(&mut self, bytes: Bytes) -> BoxFuture<'_, io::Result<()>> {
+        Box::pin(async move {
+            let sending = self.channel.extended_data_bytes(1, bytes);
+            let sent = self.closed.run_until_cancelled(sending).await;
+            sent.and_then(Result::ok)
+                .ok_or_else(|| io::ErrorKind::BrokenPipe.into())
+        })
     }
 }
 

@@ -8,11 +8,11 @@
 use std::io;
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use cellfs_base::tasks;
 use cellfs_services::files::{GuestEntry, UploadSource};
 use cellfs_services::tokens::links::LINK_PREFIX;
+use futures::future::BoxFuture;
 use hyper::body::{Body, Incoming};
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode, header};
@@ -120,15 +120,16 @@ struct SentContent {
     stated_len: Option<u64>,
 }
 
-#[async_trait]
 impl UploadSource for SentContent {
     fn stated_len(&self) -> Option<u64> {
         self.stated_len
     }
 
-    async fn next_buffer(&mut self) -> io::Result<Option<Bytes>> {
-        self.is_requested = true;
-        next_buffer(&mut self.body).await
+    fn next_buffer(&mut self) -> BoxFuture<'_, io::Result<Option<Bytes>>> {
+        Box::pin(async move {
+            self.is_requested = true;
+            next_buffer(&mut self.body).await
+        })
     }
 }
 

@@ -10,6 +10,7 @@ mod forwarders;
 mod garbage;
 mod hooks;
 mod large_cell;
+#[cfg(feature = "benchmarks")]
 mod measure;
 mod state;
 mod tickets;
@@ -19,8 +20,8 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use async_trait::async_trait;
 use cellfs_base::sync::lock;
+use futures::future::BoxFuture;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
@@ -36,19 +37,25 @@ const HOUR: Duration = Duration::from_secs(3600);
 struct ReversingHandler;
 const BREAK_OFF: &[u8] = b"break off";
 
-#[async_trait]
 impl PeerRequestHandler for ReversingHandler {
-    async fn serve(&self, _: NodeId, mut request: RecvStream, mut reply: SendStream) {
-        let mut bytes = Vec::new();
-        if request.read_to_end(&mut bytes).await.is_ok() {
-            if bytes == BREAK_OFF {
-                let _ = reply.write_all(&[7; 200_000]).await;
-                return;
+    fn serve(
+        &self,
+        _: NodeId,
+        mut request: RecvStream,
+        mut reply: SendStream,
+    ) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let mut bytes = Vec::new();
+            if request.read_to_end(&mut bytes).await.is_ok() {
+                if bytes == BREAK_OFF {
+                    let _ = reply.write_all(&[7; 200_000]).await;
+                    return;
+                }
+                bytes.reverse();
+                let _ = reply.write_all(&bytes).await;
+                let _ = reply.shutdown().await;
             }
-            bytes.reverse();
-            let _ = reply.write_all(&bytes).await;
-            let _ = reply.shutdown().await;
-        }
+        })
     }
 }
 

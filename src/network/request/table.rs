@@ -13,7 +13,6 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use cellfs_base::id::NodeId;
 use cellfs_base::operation_span;
 use cellfs_base::tasks::OPERATION_TARGET;
@@ -159,12 +158,13 @@ impl RequestTable {
     }
 }
 
-#[async_trait]
 impl PeerRequestHandler for RequestTable {
-    async fn serve(&self, peer: NodeId, from: RecvStream, to: SendStream) {
-        if let Err(error) = self.dispatch(peer, RequestStreams { to, from }).await {
-            tracing::debug!(peer = %peer.short(), %error, "cannot serve a request");
-        }
+    fn serve(&self, peer: NodeId, from: RecvStream, to: SendStream) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            if let Err(error) = self.dispatch(peer, RequestStreams { to, from }).await {
+                tracing::debug!(peer = %peer.short(), %error, "cannot serve a request");
+            }
+        })
     }
 }
 

@@ -4,13 +4,13 @@
 
 use std::time::Duration;
 
-use async_trait::async_trait;
 use cellfs_base::access::AccessGrant;
 use cellfs_base::consistency::{ConsistencyDemand, ConsistencyLevel};
 use cellfs_base::id::LeaseId;
 use cellfs_base::id::{NodeId, VolumeName};
 use cellfs_base::path::VolumePath;
 use cellfs_volume::fs::by_path::{PathChange, PathStatus};
+use futures::future::BoxFuture;
 use tempfile::NamedTempFile;
 
 use super::error::FilesResult;
@@ -21,7 +21,6 @@ use super::upload::UploadRoom;
 use crate::approval::WriteProposal;
 use crate::levels::reports::{LocateReport, ReplicaReport};
 
-#[async_trait]
 pub(super) trait FilesBackend: Send + Sync {
     /// Returns what a token permits, or `None` if the token is not valid. Does not block.
     fn authorize(&self, token: &str) -> Option<AccessGrant>;
@@ -48,21 +47,21 @@ pub(super) trait FilesBackend: Send + Sync {
     }
 
     /// Brings the accepted state of an ordered directory here. Returns `false` if the node lacks the volume.
-    async fn prepare_ordered_read(
-        &self,
-        _volume: &VolumeName,
+    fn prepare_ordered_read<'a>(
+        &'a self,
+        _volume: &'a VolumeName,
         _lease: LeaseId,
-    ) -> FilesResult<bool> {
-        Ok(false)
+    ) -> BoxFuture<'a, FilesResult<bool>> {
+        Box::pin(async move { Ok(false) })
     }
 
     /// Lists the other members that should serve a write in an ordered directory, the best one first.
-    async fn list_writers(
-        &self,
-        _volume: &VolumeName,
+    fn list_writers<'a>(
+        &'a self,
+        _volume: &'a VolumeName,
         _lease: LeaseId,
-    ) -> FilesResult<Vec<NodeId>> {
-        Ok(Vec::new())
+    ) -> BoxFuture<'a, FilesResult<Vec<NodeId>>> {
+        Box::pin(async move { Ok(Vec::new()) })
     }
 
     /// Notes that the member which was taken for the holder of a lease has failed a write.
@@ -72,41 +71,52 @@ pub(super) trait FilesBackend: Send + Sync {
     fn check_write(&self, level: ConsistencyLevel) -> FilesResult<()>;
 
     /// Brings the newest version of a path here, or the list of objects.
-    async fn catch_up(
-        &self,
-        volume: &VolumeName,
-        subject: FilesSubject<'_>,
+    fn catch_up<'a>(
+        &'a self,
+        volume: &'a VolumeName,
+        subject: FilesSubject<'a>,
         demand: ConsistencyDemand,
-    ) -> FilesResult<ReplicaReport>;
+    ) -> BoxFuture<'a, FilesResult<ReplicaReport>>;
 
     /// Counts the members that have all bytes of an object. Stops at `enough`.
-    async fn count_object_copies(
-        &self,
-        _volume: &VolumeName,
+    fn count_object_copies<'a>(
+        &'a self,
+        _volume: &'a VolumeName,
         _sha256: [u8; 32],
         enough: usize,
-    ) -> usize {
-        enough
+    ) -> BoxFuture<'a, usize> {
+        Box::pin(async move { enough })
     }
 
     /// Fails if the write of a file among the changes cannot succeed now.
-    async fn check_conditions(&self, volume: &VolumeName, all: &[PathChange]) -> FilesResult<()>;
+    fn check_conditions<'a>(
+        &'a self,
+        volume: &'a VolumeName,
+        all: &'a [PathChange],
+    ) -> BoxFuture<'a, FilesResult<()>>;
 
     /// Returns how much content an operation may bring. Fails if it would change a protected file.
-    async fn measure_room(
-        &self,
-        _volume: &VolumeName,
-        _changes: &[PathChange],
+    fn measure_room<'a>(
+        &'a self,
+        _volume: &'a VolumeName,
+        _changes: &'a [PathChange],
         _stated_len: Option<u64>,
-    ) -> FilesResult<UploadRoom> {
-        Ok(UploadRoom::default())
+    ) -> BoxFuture<'a, FilesResult<UploadRoom>> {
+        Box::pin(async move { Ok(UploadRoom::default()) })
     }
 
     /// Creates a file for long content, on the disk of the volume.
-    async fn create_upload(&self, volume: &VolumeName) -> FilesResult<NamedTempFile>;
+    fn create_upload<'a>(
+        &'a self,
+        volume: &'a VolumeName,
+    ) -> BoxFuture<'a, FilesResult<NamedTempFile>>;
 
     /// Lets the `--before-accept` command refuse a change.
-    async fn approve(&self, change: WriteProposal, body: Option<&ReceivedBody>) -> FilesResult<()>;
+    fn approve<'a>(
+        &'a self,
+        change: WriteProposal,
+        body: Option<&'a ReceivedBody>,
+    ) -> BoxFuture<'a, FilesResult<()>>;
 
     /// Returns the members that store a volume, one of which leads each key.
     fn hosts(&self, volume: &VolumeName) -> Vec<NodeId>;
@@ -115,47 +125,51 @@ pub(super) trait FilesBackend: Send + Sync {
     fn is_fit_to_lead(&self, volume: &VolumeName) -> bool;
 
     /// Brings the newest version of a path here from all reachable hosts, or the list of objects.
-    async fn catch_up_as_leader(
-        &self,
-        volume: &VolumeName,
-        subject: FilesSubject<'_>,
+    fn catch_up_as_leader<'a>(
+        &'a self,
+        volume: &'a VolumeName,
+        subject: FilesSubject<'a>,
         timeout: Duration,
-    ) -> FilesResult<()>;
+    ) -> BoxFuture<'a, FilesResult<()>>;
 
     /// Asks a member, which may be this node, to lead.
-    async fn offer(&self, member: NodeId, grant: &ForwardedGrant) -> ForwardOutcome;
+    fn offer<'a>(
+        &'a self,
+        member: NodeId,
+        grant: &'a ForwardedGrant,
+    ) -> BoxFuture<'a, ForwardOutcome>;
 
-    async fn stat(
-        &self,
-        grant: &AccessGrant,
-        volume: &VolumeName,
+    fn stat<'a>(
+        &'a self,
+        grant: &'a AccessGrant,
+        volume: &'a VolumeName,
         path: VolumePath,
         at: Option<String>,
-    ) -> FilesResult<PathStatus>;
+    ) -> BoxFuture<'a, FilesResult<PathStatus>>;
 
-    async fn read(
-        &self,
-        grant: &AccessGrant,
-        volume: &VolumeName,
+    fn read<'a>(
+        &'a self,
+        grant: &'a AccessGrant,
+        volume: &'a VolumeName,
         target: ReadTarget,
-    ) -> FilesResult<PathContents>;
+    ) -> BoxFuture<'a, FilesResult<PathContents>>;
 
-    async fn locate(
-        &self,
-        grant: &AccessGrant,
-        volume: &VolumeName,
+    fn locate<'a>(
+        &'a self,
+        grant: &'a AccessGrant,
+        volume: &'a VolumeName,
         path: VolumePath,
-    ) -> FilesResult<LocateReport>;
+    ) -> BoxFuture<'a, FilesResult<LocateReport>>;
 
     /// Judges the conditions, applies the operation and waits for the level. Each change has a body,
     /// which is empty unless the change has content. At `leader`, the node first takes the turn.
-    async fn write(
-        &self,
-        grant: &AccessGrant,
-        volume: &VolumeName,
+    fn write<'a>(
+        &'a self,
+        grant: &'a AccessGrant,
+        volume: &'a VolumeName,
         demand: ConsistencyDemand,
         operation: WriteOperation,
         request_id: Option<String>,
         bodies: Vec<ReceivedBody>,
-    ) -> FilesResult<WriteReceipt>;
+    ) -> BoxFuture<'a, FilesResult<WriteReceipt>>;
 }

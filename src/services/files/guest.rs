@@ -10,7 +10,6 @@ use std::collections::HashMap;
 use std::io;
 use std::sync::{Arc, Mutex};
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use cellfs_base::access::{AccessGrant, AccessRights};
 use cellfs_base::id::VolumeName;
@@ -21,6 +20,7 @@ use cellfs_control::failure::CommandError;
 use cellfs_volume::fs::by_path::{
     PathChange, PathEdit, PathRefusal, PathVisibility, WriteAttributes,
 };
+use futures::future::BoxFuture;
 
 use super::call::AdmittedGuest;
 use super::store::FilesStore;
@@ -277,25 +277,26 @@ struct MeteredUpload<'a, 'b> {
     refusal: Option<FilesError>,
 }
 
-#[async_trait]
 impl UploadSource for MeteredUpload<'_, '_> {
     fn stated_len(&self) -> Option<u64> {
         self.source.stated_len()
     }
 
-    async fn next_buffer(&mut self) -> io::Result<Option<Bytes>> {
-        let buffer = self.source.next_buffer().await?;
-        let metered = match &buffer {
-            Some(bytes) => {
-                self.received += bytes.len() as u64;
-                self.claim.grow_to(self.received)
+    fn next_buffer(&mut self) -> BoxFuture<'_, io::Result<Option<Bytes>>> {
+        Box::pin(async move {
+            let buffer = self.source.next_buffer().await?;
+            let metered = match &buffer {
+                Some(bytes) => {
+                    self.received += bytes.len() as u64;
+                    self.claim.grow_to(self.received)
+                }
+                None => self.claim.count().await,
+            };
+            self.refusal = metered.err();
+            match &self.refusal {
+                Some(refusal) => Err(io::Error::other(refusal.to_string())),
+                None => Ok(buffer),
             }
-            None => self.claim.count().await,
-        };
-        self.refusal = metered.err();
-        match &self.refusal {
-            Some(refusal) => Err(io::Error::other(refusal.to_string())),
-            None => Ok(buffer),
-        }
+        })
     }
 }

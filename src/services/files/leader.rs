@@ -7,7 +7,6 @@ use std::io;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use async_trait::async_trait;
 use cellfs_base::access::{AccessGrant, AccessRights};
 use cellfs_base::consistency::{ConsistencyDemand, ConsistencyLevel};
 use cellfs_base::id::LeaseId;
@@ -16,6 +15,7 @@ use cellfs_base::path::VolumePath;
 use cellfs_base::timeouts;
 use cellfs_network::peers::limit_silence;
 use cellfs_network::request::{RequestStreams, RequestTable};
+use futures::future::BoxFuture;
 use serde::de::DeserializeOwned;
 use tokio::io::AsyncWriteExt;
 use tokio::time::timeout;
@@ -35,14 +35,13 @@ use crate::levels::counting::rank_owners;
 const SLOWEST_BYTES_PER_SECOND: u64 = 256 << 10;
 
 /// The HTTP gateway, which answers the requests that nodes of release 0.1.0 forward.
-#[async_trait]
 pub trait OldSenderHandler: Send + Sync {
     /// Answers one HTTP request as if its client had shown `credentials`.
-    async fn serve_forwarded(
+    fn serve_forwarded<'a>(
         self: Arc<Self>,
         stream: Box<dyn LeaderStream>,
         credentials: ClientCredentials,
-    ) -> io::Result<()>;
+    ) -> BoxFuture<'a, io::Result<()>>;
 }
 
 fn leader_timeout(demand: ConsistencyDemand, bodies: &[ReceivedBody]) -> Duration {

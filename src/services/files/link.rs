@@ -16,7 +16,6 @@ use std::io;
 use std::ops::Range;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use cellfs_base::content::ContentReader;
 use cellfs_base::id::{NodeId, VolumeName};
@@ -28,6 +27,7 @@ use cellfs_network::frame;
 use cellfs_network::peers::{PeerNetwork, limit_silence};
 use cellfs_network::request::{PeerRequest, RequestError, RequestKind, RequestStreams};
 use futures::TryStreamExt;
+use futures::future::BoxFuture;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -216,11 +216,12 @@ impl LeaderLink {
     }
 }
 
-#[async_trait]
 impl UploadSource for LeaderLink {
-    async fn next_buffer(&mut self) -> io::Result<Option<Bytes>> {
-        let piece: Bytes = limit_silence(timeouts::TRANSFER, self.receive()).await??;
-        Ok((!piece.is_empty()).then_some(piece))
+    fn next_buffer(&mut self) -> BoxFuture<'_, io::Result<Option<Bytes>>> {
+        Box::pin(async move {
+            let piece: Bytes = limit_silence(timeouts::TRANSFER, self.receive()).await??;
+            Ok((!piece.is_empty()).then_some(piece))
+        })
     }
 }
 

@@ -7,7 +7,6 @@ use std::io::Write;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use cellfs_base::access::{AccessGrant, AccessRights};
 use cellfs_base::config::NodeOptions;
 use cellfs_base::consistency::{ConsistencyDemand, ConsistencyLevel};
@@ -19,6 +18,7 @@ use cellfs_volume::fs::by_path::{
     EditQueue, PathChange, PathEdit, PathReader, PathStatus, PathVisibility,
 };
 use cellfs_volume::ordered::CommitMode;
+use futures::future::BoxFuture;
 use tempfile::{NamedTempFile, TempPath};
 use tokio::time::Instant;
 
@@ -169,7 +169,6 @@ impl FilesStore {
     }
 }
 
-#[async_trait]
 impl FilesBackend for Arc<FilesStore> {
     fn authorize(&self, token: &str) -> Option<AccessGrant> {
         self.tokens.authorize(token)
@@ -200,23 +199,35 @@ impl FilesBackend for Arc<FilesStore> {
         self.ordering.lease_at(volume, path)
     }
 
-    async fn prepare_ordered_read(&self, volume: &VolumeName, lease: LeaseId) -> FilesResult<bool> {
-        let Some(volume) = self.volumes.get(volume) else {
-            return Ok(false);
-        };
-        Ok(self
-            .ordering
-            .prepare_read(&volume, lease)
-            .await
-            .map(|()| true)?)
+    fn prepare_ordered_read<'a>(
+        &'a self,
+        volume: &'a VolumeName,
+        lease: LeaseId,
+    ) -> BoxFuture<'a, FilesResult<bool>> {
+        Box::pin(async move {
+            let Some(volume) = self.volumes.get(volume) else {
+                return Ok(false);
+            };
+            Ok(self
+                .ordering
+                .prepare_read(&volume, lease)
+                .await
+                .map(|()| true)?)
+        })
     }
 
-    async fn list_writers(&self, volume: &VolumeName, lease: LeaseId) -> FilesResult<Vec<NodeId>> {
-        let mut writers = Vec::from_iter(self.ordering.find_holder(lease).await?);
-        if !self.volumes.stores(volume) {
-            writers.extend(self.hosts(volume));
-        }
-        Ok(writers)
+    fn list_writers<'a>(
+        &'a self,
+        volume: &'a VolumeName,
+        lease: LeaseId,
+    ) -> BoxFuture<'a, FilesResult<Vec<NodeId>>> {
+        Box::pin(async move {
+            let mut writers = Vec::from_iter(self.ordering.find_holder(lease).await?);
+            if !self.volumes.stores(volume) {
+                writers.extend(self.hosts(volume));
+            }
+            Ok(writers)
+        })
     }
 
     fn doubt_holder(&self, lease: LeaseId) {
@@ -228,106 +239,123 @@ impl FilesBackend for Arc<FilesStore> {
         Ok(self.levels.check_level(level)?)
     }
 
-    async fn catch_up(
-        &self,
-        volume: &VolumeName,
-        subject: FilesSubject<'_>,
+    fn catch_up<'a>(
+        &'a self,
+        volume: &'a VolumeName,
+        subject: FilesSubject<'a>,
         ConsistencyDemand { level, timeout }: ConsistencyDemand,
-    ) -> FilesResult<ReplicaReport> {
-        let levels = &self.levels;
-        let deadline = Instant::now() + timeout;
-        levels.check_level(level)?;
-        self.check_stored(volume)?;
-        if let FilesSubject::Path(path) = subject {
-            return Ok(levels.catch_up(volume, path, level, deadline).await?);
-        }
-        let hosts = self.roles.hosts_of(volume);
-        let copy = |volume| self.objects.copy_catalog(volume);
-        Ok(levels
-            .with_enough_members(hosts, level, deadline, copy)
-            .await)
+    ) -> BoxFuture<'a, FilesResult<ReplicaReport>> {
+        Box::pin(async move {
+            let levels = &self.levels;
+            let deadline = Instant::now() + timeout;
+            levels.check_level(level)?;
+            self.check_stored(volume)?;
+            if let FilesSubject::Path(path) = subject {
+                return Ok(levels.catch_up(volume, path, level, deadline).await?);
+            }
+            let hosts = self.roles.hosts_of(volume);
+            let copy = |volume| self.objects.copy_catalog(volume);
+            Ok(levels
+                .with_enough_members(hosts, level, deadline, copy)
+                .await)
+        })
     }
 
-    async fn count_object_copies(
-        &self,
-        volume: &VolumeName,
+    fn count_object_copies<'a>(
+        &'a self,
+        volume: &'a VolumeName,
         sha256: [u8; 32],
         enough: usize,
-    ) -> usize {
-        self.levels.count_copies(volume, sha256, enough).await
+    ) -> BoxFuture<'a, usize> {
+        Box::pin(async move { self.levels.count_copies(volume, sha256, enough).await })
     }
 
-    async fn check_conditions(&self, volume: &VolumeName, all: &[PathChange]) -> FilesResult<()> {
-        let volume = self.volume(volume)?;
-        let mut writes = all.to_vec();
-        writes.retain(|change| change.edit.has_content());
-        let check = move |store: &FilesStore| {
-            writes.iter().try_for_each(|write| {
-                let reader =
-                    store.open_reader(&volume, &write.path, None, PathVisibility::Folder)?;
-                Ok(reader.check_write(write)?)
-            })
-        };
-        self.on_disk(check).await
-    }
-
-    async fn measure_room(
-        &self,
-        volume: &VolumeName,
-        changes: &[PathChange],
-        stated_len: Option<u64>,
-    ) -> FilesResult<UploadRoom> {
-        let limited = self
-            .volumes
-            .get(volume)
-            .filter(|volume| volume.limits().current() != Default::default());
-        let Some(volume) = limited else {
-            return Ok(UploadRoom::default());
-        };
-
-        let changes = changes.to_vec();
-        let upload = KnownUpload::Length(stated_len.filter(|_| changes.len() == 1));
-        self.on_disk(move |store| {
-            store.find_room(&volume, changes.iter().map(|change| (change, upload)))
+    fn check_conditions<'a>(
+        &'a self,
+        volume: &'a VolumeName,
+        all: &'a [PathChange],
+    ) -> BoxFuture<'a, FilesResult<()>> {
+        Box::pin(async move {
+            let volume = self.volume(volume)?;
+            let mut writes = all.to_vec();
+            writes.retain(|change| change.edit.has_content());
+            let check = move |store: &FilesStore| {
+                writes.iter().try_for_each(|write| {
+                    let reader =
+                        store.open_reader(&volume, &write.path, None, PathVisibility::Folder)?;
+                    Ok(reader.check_write(write)?)
+                })
+            };
+            self.on_disk(check).await
         })
-        .await
     }
 
-    async fn create_upload(&self, volume: &VolumeName) -> FilesResult<NamedTempFile> {
-        let volume = volume.clone();
-        self.on_disk(move |store| store.create_temp_file(&volume))
+    fn measure_room<'a>(
+        &'a self,
+        volume: &'a VolumeName,
+        changes: &'a [PathChange],
+        stated_len: Option<u64>,
+    ) -> BoxFuture<'a, FilesResult<UploadRoom>> {
+        Box::pin(async move {
+            let limited = self
+                .volumes
+                .get(volume)
+                .filter(|volume| volume.limits().current() != Default::default());
+            let Some(volume) = limited else {
+                return Ok(UploadRoom::default());
+            };
+
+            let changes = changes.to_vec();
+            let upload = KnownUpload::Length(stated_len.filter(|_| changes.len() == 1));
+            self.on_disk(move |store| {
+                store.find_room(&volume, changes.iter().map(|change| (change, upload)))
+            })
             .await
+        })
     }
 
-    async fn approve(
-        &self,
+    fn create_upload<'a>(
+        &'a self,
+        volume: &'a VolumeName,
+    ) -> BoxFuture<'a, FilesResult<NamedTempFile>> {
+        Box::pin(async move {
+            let volume = volume.clone();
+            self.on_disk(move |store| store.create_temp_file(&volume))
+                .await
+        })
+    }
+
+    fn approve<'a>(
+        &'a self,
         mut proposal: WriteProposal,
-        body: Option<&ReceivedBody>,
-    ) -> FilesResult<()> {
-        if self.options.before_accept.is_none() {
-            return Ok(());
-        }
-        // A short body gets a file of its own, which must outlive the command.
-        let copy;
-        proposal.size = body.map(ReceivedBody::size);
-        proposal.content = match body {
-            None => None,
-            Some(ReceivedBody::Spooled(path, _) | ReceivedBody::Chunked(path, _)) => {
-                Some(path.to_path_buf())
+        body: Option<&'a ReceivedBody>,
+    ) -> BoxFuture<'a, FilesResult<()>> {
+        Box::pin(async move {
+            if self.options.before_accept.is_none() {
+                return Ok(());
             }
-            Some(ReceivedBody::Buffered(bytes)) => {
-                let volume = proposal.volume.clone();
-                let bytes = bytes.clone();
-                copy = self
-                    .on_disk(move |store| store.write_temp_file(&volume, &bytes))
-                    .await?;
-                Some(copy.to_path_buf())
-            }
-        };
-        self.approval
-            .before_accept(&proposal)
-            .await
-            .map_err(FilesError::NotApproved)
+            // A short body gets a file of its own, which must outlive the command.
+            let copy;
+            proposal.size = body.map(ReceivedBody::size);
+            proposal.content = match body {
+                None => None,
+                Some(ReceivedBody::Spooled(path, _) | ReceivedBody::Chunked(path, _)) => {
+                    Some(path.to_path_buf())
+                }
+                Some(ReceivedBody::Buffered(bytes)) => {
+                    let volume = proposal.volume.clone();
+                    let bytes = bytes.clone();
+                    copy = self
+                        .on_disk(move |store| store.write_temp_file(&volume, &bytes))
+                        .await?;
+                    Some(copy.to_path_buf())
+                }
+            };
+            self.approval
+                .before_accept(&proposal)
+                .await
+                .map_err(FilesError::NotApproved)
+        })
     }
 
     fn hosts(&self, volume: &VolumeName) -> Vec<NodeId> {
@@ -339,155 +367,174 @@ impl FilesBackend for Arc<FilesStore> {
         self.leaders.is_fit(volume)
     }
 
-    async fn catch_up_as_leader(
-        &self,
-        volume: &VolumeName,
-        subject: FilesSubject<'_>,
+    fn catch_up_as_leader<'a>(
+        &'a self,
+        volume: &'a VolumeName,
+        subject: FilesSubject<'a>,
         timeout: Duration,
-    ) -> FilesResult<()> {
-        match subject {
-            FilesSubject::Path(path) => self.leaders.catch_up(volume, path, timeout).await?,
-            FilesSubject::Object(_) => {
-                self.objects.catch_up_with_catalogs().await;
-                self.leaders.check_in_office()?;
+    ) -> BoxFuture<'a, FilesResult<()>> {
+        Box::pin(async move {
+            match subject {
+                FilesSubject::Path(path) => self.leaders.catch_up(volume, path, timeout).await?,
+                FilesSubject::Object(_) => {
+                    self.objects.catch_up_with_catalogs().await;
+                    self.leaders.check_in_office()?;
+                }
             }
-        }
-        Ok(())
+            Ok(())
+        })
     }
 
-    async fn offer(&self, member: NodeId, grant: &ForwardedGrant) -> ForwardOutcome {
-        match self.members.peers() {
-            Some(peers) if member != self.members.id() => link::offer(peers, member, grant).await,
-            _ if self.check_takes_writes().is_ok() && self.is_fit_to_lead(&grant.volume) => {
-                ForwardOutcome::LeadsHere
+    fn offer<'a>(
+        &'a self,
+        member: NodeId,
+        grant: &'a ForwardedGrant,
+    ) -> BoxFuture<'a, ForwardOutcome> {
+        Box::pin(async move {
+            match self.members.peers() {
+                Some(peers) if member != self.members.id() => {
+                    link::offer(peers, member, grant).await
+                }
+                _ if self.check_takes_writes().is_ok() && self.is_fit_to_lead(&grant.volume) => {
+                    ForwardOutcome::LeadsHere
+                }
+                _ => ForwardOutcome::Declined,
             }
-            _ => ForwardOutcome::Declined,
-        }
+        })
     }
 
-    async fn stat(
-        &self,
-        grant: &AccessGrant,
-        volume: &VolumeName,
+    fn stat<'a>(
+        &'a self,
+        grant: &'a AccessGrant,
+        volume: &'a VolumeName,
         path: VolumePath,
         at: Option<String>,
-    ) -> FilesResult<PathStatus> {
-        let volume = self.volume(volume)?;
-        let visibility = visibility_of(grant);
-        let stat = move |store: &FilesStore| {
-            let reader = store.open_reader(&volume, &path, at.as_deref(), visibility)?;
-            Ok(reader.stat(&path)?)
-        };
-        self.on_disk(stat).await
+    ) -> BoxFuture<'a, FilesResult<PathStatus>> {
+        Box::pin(async move {
+            let volume = self.volume(volume)?;
+            let visibility = visibility_of(grant);
+            let stat = move |store: &FilesStore| {
+                let reader = store.open_reader(&volume, &path, at.as_deref(), visibility)?;
+                Ok(reader.stat(&path)?)
+            };
+            self.on_disk(stat).await
+        })
     }
 
-    async fn read(
-        &self,
-        grant: &AccessGrant,
-        volume: &VolumeName,
+    fn read<'a>(
+        &'a self,
+        grant: &'a AccessGrant,
+        volume: &'a VolumeName,
         target: ReadTarget,
-    ) -> FilesResult<PathContents> {
-        let volume = self.volume(volume)?;
-        match target {
-            ReadTarget::Path { path, at, page } => {
-                let key = HotFileKey {
-                    volume: volume.name().clone(),
-                    path,
-                    visibility: visibility_of(grant),
-                };
-                self.read_path(volume, key, at, page).await
+    ) -> BoxFuture<'a, FilesResult<PathContents>> {
+        Box::pin(async move {
+            let volume = self.volume(volume)?;
+            match target {
+                ReadTarget::Path { path, at, page } => {
+                    let key = HotFileKey {
+                        volume: volume.name().clone(),
+                        path,
+                        visibility: visibility_of(grant),
+                    };
+                    self.read_path(volume, key, at, page).await
+                }
+                ReadTarget::Object(id) => self.read_object(grant, volume, id).await,
+                ReadTarget::Objects(page) => {
+                    self.on_disk(move |store| store.list_objects(volume.name(), &page))
+                        .await
+                }
             }
-            ReadTarget::Object(id) => self.read_object(grant, volume, id).await,
-            ReadTarget::Objects(page) => {
-                self.on_disk(move |store| store.list_objects(volume.name(), &page))
-                    .await
-            }
-        }
+        })
     }
 
-    async fn locate(
-        &self,
-        grant: &AccessGrant,
-        volume: &VolumeName,
+    fn locate<'a>(
+        &'a self,
+        grant: &'a AccessGrant,
+        volume: &'a VolumeName,
         path: VolumePath,
-    ) -> FilesResult<LocateReport> {
-        let volume = self.volume(volume)?;
-        let visibility = visibility_of(grant);
-        let mut report = self.levels.locate(volume.name(), &path).await?;
-        let is_hidden = self.on_disk(move |store| {
-            let reader = store.open_reader(&volume, &path, None, visibility)?;
-            // Another member may have a file or a directory where this node has nothing.
-            Ok(reader.find(&path)?.is_none() && reader.hides_file_or_directory(&path)?)
-        });
-        if is_hidden.await? {
-            report.holders.clear();
-            report.nodes.iter_mut().for_each(|node| node.version = None);
-        }
-        Ok(report)
+    ) -> BoxFuture<'a, FilesResult<LocateReport>> {
+        Box::pin(async move {
+            let volume = self.volume(volume)?;
+            let visibility = visibility_of(grant);
+            let mut report = self.levels.locate(volume.name(), &path).await?;
+            let is_hidden = self.on_disk(move |store| {
+                let reader = store.open_reader(&volume, &path, None, visibility)?;
+                // Another member may have a file or a directory where this node has nothing.
+                Ok(reader.find(&path)?.is_none() && reader.hides_file_or_directory(&path)?)
+            });
+            if is_hidden.await? {
+                report.holders.clear();
+                report.nodes.iter_mut().for_each(|node| node.version = None);
+            }
+            Ok(report)
+        })
     }
 
-    async fn write(
-        &self,
-        grant: &AccessGrant,
-        volume: &VolumeName,
+    fn write<'a>(
+        &'a self,
+        grant: &'a AccessGrant,
+        volume: &'a VolumeName,
         demand: ConsistencyDemand,
         operation: WriteOperation,
         request_id: Option<String>,
         mut bodies: Vec<ReceivedBody>,
-    ) -> FilesResult<WriteReceipt> {
-        self.check_stored(volume)?;
-        let is_creation = creates_volume(&operation);
-        let done = match operation {
-            WriteOperation::Paths(changes) => {
-                let turn = self.leaders.turn_for(volume, &changes, demand).await?;
-                let paths = changes
-                    .iter()
-                    .flat_map(|change| [&change.path].into_iter().chain(change.destination()));
-                let mode = self.ordering.mode_for(volume, paths);
-                let grant = grant.clone();
-                let volume = volume.clone();
-                let batch = changes.into_iter().zip(bodies).collect();
-                // The commit goes on if the client disconnects, and the turn must last as long.
-                let commit = move |store: &FilesStore| {
-                    let _turn = turn;
-                    match mode {
-                        CommitMode::Ordinary => {
-                            store.commit(&grant, &volume, batch, demand.level, mode)
+    ) -> BoxFuture<'a, FilesResult<WriteReceipt>> {
+        Box::pin(async move {
+            self.check_stored(volume)?;
+            let is_creation = creates_volume(&operation);
+            let done = match operation {
+                WriteOperation::Paths(changes) => {
+                    let turn = self.leaders.turn_for(volume, &changes, demand).await?;
+                    let paths = changes
+                        .iter()
+                        .flat_map(|change| [&change.path].into_iter().chain(change.destination()));
+                    let mode = self.ordering.mode_for(volume, paths);
+                    let grant = grant.clone();
+                    let volume = volume.clone();
+                    let batch = changes.into_iter().zip(bodies).collect();
+                    // The commit goes on if the client disconnects, and the turn must last as long.
+                    let commit = move |store: &FilesStore| {
+                        let _turn = turn;
+                        match mode {
+                            CommitMode::Ordinary => {
+                                store.commit(&grant, &volume, batch, demand.level, mode)
+                            }
+                            _ => store
+                                .commit_ordered(&grant, &volume, demand, batch, request_id, mode),
                         }
-                        _ => store.commit_ordered(&grant, &volume, demand, batch, request_id, mode),
-                    }
-                };
-                self.on_disk(commit).await?
+                    };
+                    self.on_disk(commit).await?
+                }
+                WriteOperation::StoreObject(id) => {
+                    let body = bodies.pop().unwrap_or_default();
+                    self.store_object(self.volume(volume)?, id, body, None)
+                        .await?
+                }
+                WriteOperation::StoreObjectIf(id, conditions) => {
+                    let body = bodies.pop().unwrap_or_default();
+                    self.store_object(self.volume(volume)?, id, body, Some(&conditions))
+                        .await?
+                }
+                WriteOperation::DeleteObjectIf(id, conditions) => {
+                    self.delete_object(&self.volume(volume)?, id, Some(&conditions))
+                        .await?
+                }
+                WriteOperation::DeleteObject(id) => {
+                    self.delete_object(&self.volume(volume)?, id, None).await?
+                }
+            };
+            let mut receipt = done.receipt;
+            let started = Instant::now();
+            if is_creation && self.volumes.record_creation(volume).await? {
+                self.levels.await_hosts(volume).await;
             }
-            WriteOperation::StoreObject(id) => {
-                let body = bodies.pop().unwrap_or_default();
-                self.store_object(self.volume(volume)?, id, body, None)
-                    .await?
-            }
-            WriteOperation::StoreObjectIf(id, conditions) => {
-                let body = bodies.pop().unwrap_or_default();
-                self.store_object(self.volume(volume)?, id, body, Some(&conditions))
-                    .await?
-            }
-            WriteOperation::DeleteObjectIf(id, conditions) => {
-                self.delete_object(&self.volume(volume)?, id, Some(&conditions))
-                    .await?
-            }
-            WriteOperation::DeleteObject(id) => {
-                self.delete_object(&self.volume(volume)?, id, None).await?
-            }
-        };
-        let mut receipt = done.receipt;
-        let started = Instant::now();
-        if is_creation && self.volumes.record_creation(volume).await? {
-            self.levels.await_hosts(volume).await;
-        }
-        receipt.replicas = self.levels.confirm_write(&done.claim, demand).await;
-        receipt.waited = started.elapsed();
-        // A repeated deletion is refused only once the absence has reached the level.
-        done.missing
-            .filter(|_| receipt.replicas.reached)
-            .map_or(Ok(receipt), Err)
+            receipt.replicas = self.levels.confirm_write(&done.claim, demand).await;
+            receipt.waited = started.elapsed();
+            // A repeated deletion is refused only once the absence has reached the level.
+            done.missing
+                .filter(|_| receipt.replicas.reached)
+                .map_or(Ok(receipt), Err)
+        })
     }
 }
 

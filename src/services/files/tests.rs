@@ -5,7 +5,6 @@ use std::io;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use cellfs_base::cid::Cid;
 use cellfs_base::id::NodeId;
@@ -16,6 +15,7 @@ use cellfs_network::request::{RequestStreams, RequestTable, assert_request_bytes
 use cellfs_network::test_kit::TestMember;
 use cellfs_volume::fs::by_path::{PathChange, PathEdit, PathRefusal, WriteAttributes};
 use futures::TryStreamExt;
+use futures::future::BoxFuture;
 use tempfile::NamedTempFile;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -76,7 +76,6 @@ fn describe(size: u64) -> EntryDescription {
     }
 }
 
-#[async_trait]
 impl FilesBackend for FakeBackend {
     fn list_volumes(&self) -> Vec<VolumeName> {
         vec![volume()]
@@ -106,36 +105,44 @@ impl FilesBackend for FakeBackend {
         self.note("check write".into())
     }
 
-    async fn catch_up(
-        &self,
-        _: &VolumeName,
-        subject: FilesSubject<'_>,
+    fn catch_up<'a>(
+        &'a self,
+        _: &'a VolumeName,
+        subject: FilesSubject<'a>,
         _: ConsistencyDemand,
-    ) -> FilesResult<ReplicaReport> {
-        self.note(format!("catch up /{}", subject.scope()))?;
-        Ok(ReplicaReport {
-            reached: !self.is_behind,
-            ..ReplicaReport::default()
+    ) -> BoxFuture<'a, FilesResult<ReplicaReport>> {
+        Box::pin(async move {
+            self.note(format!("catch up /{}", subject.scope()))?;
+            Ok(ReplicaReport {
+                reached: !self.is_behind,
+                ..ReplicaReport::default()
+            })
         })
     }
 
-    async fn check_conditions(&self, _: &VolumeName, _: &[PathChange]) -> FilesResult<()> {
-        self.note("conditions".into())
+    fn check_conditions<'a>(
+        &'a self,
+        _: &'a VolumeName,
+        _: &'a [PathChange],
+    ) -> BoxFuture<'a, FilesResult<()>> {
+        Box::pin(async move { self.note("conditions".into()) })
     }
 
-    async fn create_upload(&self, _: &VolumeName) -> FilesResult<NamedTempFile> {
-        Ok(NamedTempFile::new()?)
+    fn create_upload<'a>(&'a self, _: &'a VolumeName) -> BoxFuture<'a, FilesResult<NamedTempFile>> {
+        Box::pin(async move { Ok(NamedTempFile::new()?) })
     }
 
-    async fn approve(
-        &self,
+    fn approve<'a>(
+        &'a self,
         proposal: WriteProposal,
-        body: Option<&ReceivedBody>,
-    ) -> FilesResult<()> {
-        self.is_revoked.store(self.revokes, Ordering::SeqCst);
-        let path = proposal.path.unwrap_or_default();
-        let size = body.map(ReceivedBody::size);
-        self.note(format!("approve {} /{path} {size:?}", proposal.action))
+        body: Option<&'a ReceivedBody>,
+    ) -> BoxFuture<'a, FilesResult<()>> {
+        Box::pin(async move {
+            self.is_revoked.store(self.revokes, Ordering::SeqCst);
+            let path = proposal.path.unwrap_or_default();
+            let size = body.map(ReceivedBody::size);
+            self.note(format!("approve {} /{path} {size:?}", proposal.action))
+        })
     }
 
     fn hosts(&self, _: &VolumeName) -> Vec<NodeId> {
@@ -146,97 +153,111 @@ impl FilesBackend for FakeBackend {
         !self.is_behind
     }
 
-    async fn catch_up_as_leader(
-        &self,
-        _: &VolumeName,
-        _: FilesSubject<'_>,
+    fn catch_up_as_leader<'a>(
+        &'a self,
+        _: &'a VolumeName,
+        _: FilesSubject<'a>,
         _: Duration,
-    ) -> FilesResult<()> {
-        if self.is_behind {
-            Err(FilesError::LeaderBehind)
-        } else {
-            Ok(())
-        }
+    ) -> BoxFuture<'a, FilesResult<()>> {
+        Box::pin(async move {
+            if self.is_behind {
+                Err(FilesError::LeaderBehind)
+            } else {
+                Ok(())
+            }
+        })
     }
 
-    async fn offer(&self, member: NodeId, grant: &ForwardedGrant) -> ForwardOutcome {
-        lock(&self.log).push(format!("offer {}", member.0[0]));
-        let (mut near, far) = tokio::io::duplex(64 << 10);
-        match (member, self.leader.clone()) {
-            (SENDER, _) => ForwardOutcome::LeadsHere,
-            _ if self.is_leader_old => ForwardOutcome::AcceptedHttp(Box::new(near)),
-            (_, None) => ForwardOutcome::Declined,
-            (_, Some(leader)) => {
-                let grant = grant.clone();
-                let link = LeaderLink(Box::new(far));
-                tokio::spawn(async move { leader.lead(SENDER, grant, link).await });
-                match near.read_u8().await {
-                    Ok(_) => ForwardOutcome::Accepted(LeaderLink(Box::new(near))),
-                    Err(_) => ForwardOutcome::Declined,
+    fn offer<'a>(
+        &'a self,
+        member: NodeId,
+        grant: &'a ForwardedGrant,
+    ) -> BoxFuture<'a, ForwardOutcome> {
+        Box::pin(async move {
+            lock(&self.log).push(format!("offer {}", member.0[0]));
+            let (mut near, far) = tokio::io::duplex(64 << 10);
+            match (member, self.leader.clone()) {
+                (SENDER, _) => ForwardOutcome::LeadsHere,
+                _ if self.is_leader_old => ForwardOutcome::AcceptedHttp(Box::new(near)),
+                (_, None) => ForwardOutcome::Declined,
+                (_, Some(leader)) => {
+                    let grant = grant.clone();
+                    let link = LeaderLink(Box::new(far));
+                    tokio::spawn(async move { leader.lead(SENDER, grant, link).await });
+                    match near.read_u8().await {
+                        Ok(_) => ForwardOutcome::Accepted(LeaderLink(Box::new(near))),
+                        Err(_) => ForwardOutcome::Declined,
+                    }
                 }
             }
-        }
+        })
     }
 
-    async fn stat(
-        &self,
-        _: &AccessGrant,
-        _: &VolumeName,
+    fn stat<'a>(
+        &'a self,
+        _: &'a AccessGrant,
+        _: &'a VolumeName,
         path: VolumePath,
         _: Option<String>,
-    ) -> FilesResult<PathStatus> {
-        self.note(format!("stat /{path}"))?;
-        Ok(PathStatus {
-            description: describe(1),
-            mode: 0o640,
-            modified_ns: 7,
-            owner: (Some(3), None),
-            xattrs: vec![(b"user.\xff".to_vec(), vec![0])],
+    ) -> BoxFuture<'a, FilesResult<PathStatus>> {
+        Box::pin(async move {
+            self.note(format!("stat /{path}"))?;
+            Ok(PathStatus {
+                description: describe(1),
+                mode: 0o640,
+                modified_ns: 7,
+                owner: (Some(3), None),
+                xattrs: vec![(b"user.\xff".to_vec(), vec![0])],
+            })
         })
     }
 
     /// The name of a file is its length.
-    async fn read(
-        &self,
-        _: &AccessGrant,
-        _: &VolumeName,
+    fn read<'a>(
+        &'a self,
+        _: &'a AccessGrant,
+        _: &'a VolumeName,
         target: ReadTarget,
-    ) -> FilesResult<PathContents> {
-        self.note("read".into())?;
-        let len = target.subject().scope().to_string().parse().unwrap_or(0);
-        Ok(PathContents::File {
-            description: describe(len.into()),
-            version: None,
-            content: StoredContent::Buffered(pattern(len)),
+    ) -> BoxFuture<'a, FilesResult<PathContents>> {
+        Box::pin(async move {
+            self.note("read".into())?;
+            let len = target.subject().scope().to_string().parse().unwrap_or(0);
+            Ok(PathContents::File {
+                description: describe(len.into()),
+                version: None,
+                content: StoredContent::Buffered(pattern(len)),
+            })
         })
     }
 
-    async fn locate(
-        &self,
-        _: &AccessGrant,
-        _: &VolumeName,
+    fn locate<'a>(
+        &'a self,
+        _: &'a AccessGrant,
+        _: &'a VolumeName,
         _: VolumePath,
-    ) -> FilesResult<LocateReport> {
-        self.note("locate".into()).map(|()| LocateReport::default())
+    ) -> BoxFuture<'a, FilesResult<LocateReport>> {
+        Box::pin(async move { self.note("locate".into()).map(|()| LocateReport::default()) })
     }
 
     /// The tag of an entry is the hash of its content.
-    async fn write(
-        &self,
-        grant: &AccessGrant,
-        _: &VolumeName,
+    fn write<'a>(
+        &'a self,
+        grant: &'a AccessGrant,
+        _: &'a VolumeName,
         _: ConsistencyDemand,
         _: WriteOperation,
         _: Option<String>,
         bodies: Vec<ReceivedBody>,
-    ) -> FilesResult<WriteReceipt> {
-        self.note(format!("write as {}", grant.name))?;
-        let mut receipt = WriteReceipt::default();
-        for body in bodies {
-            let pieces: Vec<Bytes> = body.replay()?.try_collect().await?;
-            receipt.entries.push(written(&pieces.concat()));
-        }
-        Ok(receipt)
+    ) -> BoxFuture<'a, FilesResult<WriteReceipt>> {
+        Box::pin(async move {
+            self.note(format!("write as {}", grant.name))?;
+            let mut receipt = WriteReceipt::default();
+            for body in bodies {
+                let pieces: Vec<Bytes> = body.replay()?.try_collect().await?;
+                receipt.entries.push(written(&pieces.concat()));
+            }
+            Ok(receipt)
+        })
     }
 }
 
@@ -249,25 +270,25 @@ fn written(content: &[u8]) -> WrittenEntry {
 
 struct FakeSource(VecDeque<Option<Bytes>>, CallLog);
 
-#[async_trait]
 impl UploadSource for FakeSource {
-    async fn next_buffer(&mut self) -> io::Result<Option<Bytes>> {
-        let next = self.0.pop_front().ok_or(io::ErrorKind::TimedOut)?;
-        lock(&self.1).extend(next.is_some().then(|| "receive".to_owned()));
-        Ok(next)
+    fn next_buffer(&mut self) -> BoxFuture<'_, io::Result<Option<Bytes>>> {
+        Box::pin(async move {
+            let next = self.0.pop_front().ok_or(io::ErrorKind::TimedOut)?;
+            lock(&self.1).extend(next.is_some().then(|| "receive".to_owned()));
+            Ok(next)
+        })
     }
 }
 
 struct NoGateway;
 
-#[async_trait]
 impl OldSenderHandler for NoGateway {
-    async fn serve_forwarded(
+    fn serve_forwarded<'a>(
         self: Arc<Self>,
         _: Box<dyn LeaderStream>,
         _: ClientCredentials,
-    ) -> io::Result<()> {
-        Ok(())
+    ) -> BoxFuture<'a, io::Result<()>> {
+        Box::pin(async move { Ok(()) })
     }
 }
 

@@ -5,13 +5,13 @@
 
 use std::io::{self, Write};
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use cellfs_base::limit::SMALL_FILE_BYTES_MAX;
 use cellfs_base::tasks;
 use cellfs_base::volume_limits::LimitRefusal;
 use cellfs_storage::chunk::ChunkedFile;
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
 use tempfile::{NamedTempFile, TempPath};
 use tokio::sync::mpsc::{Receiver, channel};
@@ -27,7 +27,6 @@ pub(crate) const WRITEBACK_BYTES: u64 = 8 << 20;
 const READ_BYTES: usize = 256 << 10;
 
 /// The content of the writes in an operation, one after the other.
-#[async_trait]
 pub trait UploadSource: Send {
     /// Returns whether the content may be so long that an early refusal is worth a second lookup.
     fn is_long(&self) -> bool {
@@ -46,7 +45,7 @@ pub trait UploadSource: Send {
 
     /// Returns the next bytes of the current write, or `None` at its end. A further call begins the
     /// next write. A client that stalls gives the error `TimedOut`.
-    async fn next_buffer(&mut self) -> io::Result<Option<Bytes>>;
+    fn next_buffer(&mut self) -> BoxFuture<'_, io::Result<Option<Bytes>>>;
 }
 
 /// The quota of a volume, and the bytes that an operation may still bring. The commit decides in the end.
@@ -78,7 +77,6 @@ pub enum ReceivedBody {
     Chunked(TempPath, ChunkedFile),
 }
 
-#[async_trait]
 impl UploadSource for ReceivedBody {
     fn is_long(&self) -> bool {
         false
@@ -88,8 +86,8 @@ impl UploadSource for ReceivedBody {
         Some(std::mem::take(self))
     }
 
-    async fn next_buffer(&mut self) -> io::Result<Option<Bytes>> {
-        Ok(None)
+    fn next_buffer(&mut self) -> BoxFuture<'_, io::Result<Option<Bytes>>> {
+        Box::pin(async move { Ok(None) })
     }
 }
 

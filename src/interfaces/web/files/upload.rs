@@ -5,11 +5,11 @@
 
 use std::io;
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use cellfs_base::tasks;
 use cellfs_services::files::{FilesError, GuestEntry, UploadSource};
 use cellfs_volume::fs::by_path::{PathEdit, WriteAttributes};
+use futures::future::BoxFuture;
 use hyper::body::Incoming;
 use hyper::{HeaderMap, Response, StatusCode, header};
 use maud::{Markup, html};
@@ -44,17 +44,18 @@ struct UploadedForm {
     start: Option<Bytes>,
 }
 
-#[async_trait]
 impl UploadSource for UploadedForm {
-    async fn next_buffer(&mut self) -> io::Result<Option<Bytes>> {
-        if self.start.is_some() {
-            return Ok(self.start.take());
-        }
-        let decoded = match next_buffer(&mut self.body).await? {
-            Some(buffer) => self.decoder.decode(buffer).map(Some),
-            None => self.decoder.finish().map(|()| None),
-        };
-        decoded.map_err(io::Error::other)
+    fn next_buffer(&mut self) -> BoxFuture<'_, io::Result<Option<Bytes>>> {
+        Box::pin(async move {
+            if self.start.is_some() {
+                return Ok(self.start.take());
+            }
+            let decoded = match next_buffer(&mut self.body).await? {
+                Some(buffer) => self.decoder.decode(buffer).map(Some),
+                None => self.decoder.finish().map(|()| None),
+            };
+            decoded.map_err(io::Error::other)
+        })
     }
 }
 

@@ -6,7 +6,6 @@
 
 use std::io;
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use cellfs_base::listing::ListingQuery;
 use cellfs_base::readable::format_count;
@@ -14,6 +13,7 @@ use cellfs_base::tasks;
 use cellfs_services::files::{PathContents, StoredContent, UploadSource};
 use cellfs_services::history::commands::RestoreCommand;
 use cellfs_volume::fs::by_path::{PathEdit, WriteAttributes};
+use futures::future::BoxFuture;
 use maud::html;
 
 use crate::web::error::{PageError, PageResult};
@@ -123,22 +123,24 @@ struct PastContent {
     offset: u64,
 }
 
-#[async_trait]
 impl UploadSource for PastContent {
-    async fn next_buffer(&mut self) -> io::Result<Option<Bytes>> {
-        let offset = self.offset;
-        match std::mem::take(&mut self.content) {
-            StoredContent::Buffered(bytes) => Ok(Some(bytes).filter(|bytes| !bytes.is_empty())),
-            StoredContent::Streamed(reader) if offset >= reader.len() => Ok(None),
-            StoredContent::Streamed(mut reader) => {
-                let read = tasks::spawn_blocking(move || (reader.read(offset, READ_BYTES), reader));
-                let (bytes, reader) = read.await?;
-                let bytes = bytes?;
-                self.content = StoredContent::Streamed(reader);
-                self.offset = offset + bytes.len() as u64;
-                Ok(Some(bytes))
+    fn next_buffer(&mut self) -> BoxFuture<'_, io::Result<Option<Bytes>>> {
+        Box::pin(async move {
+            let offset = self.offset;
+            match std::mem::take(&mut self.content) {
+                StoredContent::Buffered(bytes) => Ok(Some(bytes).filter(|bytes| !bytes.is_empty())),
+                StoredContent::Streamed(reader) if offset >= reader.len() => Ok(None),
+                StoredContent::Streamed(mut reader) => {
+                    let read =
+                        tasks::spawn_blocking(move || (reader.read(offset, READ_BYTES), reader));
+                    let (bytes, reader) = read.await?;
+                    let bytes = bytes?;
+                    self.content = StoredContent::Streamed(reader);
+                    self.offset = offset + bytes.len() as u64;
+                    Ok(Some(bytes))
+                }
             }
-        }
+        })
     }
 }
 

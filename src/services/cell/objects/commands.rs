@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use cellfs_base::cid::Cid;
 use cellfs_base::content::ContentReader;
@@ -16,6 +15,7 @@ use cellfs_control::{Command, WithDownload, WithUpload, command};
 use cellfs_storage::chunk::Sha256;
 use cellfs_storage::chunk::manifest::ManifestHead;
 use cellfs_volume::Volume;
+use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncWriteExt;
 
@@ -174,42 +174,42 @@ struct FileContentStream {
     at: u64,
 }
 
-#[async_trait]
 impl ByteStream for FileContentStream {
-    async fn next(&mut self) -> CommandResult<Option<Bytes>> {
-        let Some(mut source) = self.source.take() else {
-            return Ok(None);
-        };
-        let at = self.at;
-        let work = tasks::spawn_blocking(move || {
-            let left = usize::try_from(source.len() - at).unwrap_or(usize::MAX);
-            let read = match left {
-                0 => Ok(Bytes::new()),
-                _ => source.read(at, left.min(STEP_BYTES)),
+    fn next(&mut self) -> BoxFuture<'_, CommandResult<Option<Bytes>>> {
+        Box::pin(async move {
+            let Some(mut source) = self.source.take() else {
+                return Ok(None);
             };
-            (source, left, read)
-        });
-        let (source, left, read) = work.await.map_err(CommandError::bug)?;
-        let bytes =
-            read.map_err(|e| CommandError::failed(format!("cannot read the content: {e}")))?;
-        if bytes.is_empty() && left > 0 {
-            return Err(CommandError::failed(
-                "the content is shorter than its recorded length",
-            ));
-        }
-        self.source = Some(source);
-        self.at += bytes.len() as u64;
-        Ok(Some(bytes).filter(|b| !b.is_empty()))
+            let at = self.at;
+            let work = tasks::spawn_blocking(move || {
+                let left = usize::try_from(source.len() - at).unwrap_or(usize::MAX);
+                let read = match left {
+                    0 => Ok(Bytes::new()),
+                    _ => source.read(at, left.min(STEP_BYTES)),
+                };
+                (source, left, read)
+            });
+            let (source, left, read) = work.await.map_err(CommandError::bug)?;
+            let bytes =
+                read.map_err(|e| CommandError::failed(format!("cannot read the content: {e}")))?;
+            if bytes.is_empty() && left > 0 {
+                return Err(CommandError::failed(
+                    "the content is shorter than its recorded length",
+                ));
+            }
+            self.source = Some(source);
+            self.at += bytes.len() as u64;
+            Ok(Some(bytes).filter(|b| !b.is_empty()))
+        })
     }
 }
 
 /// Streams a single in-memory buffer.
 struct BufferStream(Option<Bytes>);
 
-#[async_trait]
 impl ByteStream for BufferStream {
-    async fn next(&mut self) -> CommandResult<Option<Bytes>> {
-        Ok(self.0.take().filter(|b| !b.is_empty()))
+    fn next(&mut self) -> BoxFuture<'_, CommandResult<Option<Bytes>>> {
+        Box::pin(async move { Ok(self.0.take().filter(|b| !b.is_empty())) })
     }
 }
 
