@@ -9,8 +9,8 @@ mod tokens;
 use std::path::Path;
 use std::process::{Command, Output};
 
-use crate::harness::git::try_git;
-use crate::harness::{RunningNode, SOON, run, wait_until};
+use harness::git::try_git;
+use harness::{RunningNode, SOON, run, wait_until};
 
 /// Returns the status and the body of a request with a Bearer token. `options` go to curl.
 fn request(node: &RunningNode, token: &str, target: &str, options: &[&str]) -> (u16, String) {

@@ -2,10 +2,9 @@
 
 use std::fs;
 
+use harness::copies::{LONG, run_pin_command, wait_for_file};
+use harness::{RunningNode, TestCluster, wait_until};
 use testkit::fresh_noise;
-
-use crate::harness::copies::{LONG, run_pin_command, wait_for_file};
-use crate::harness::{RunningNode, TestCluster, wait_until};
 
 const LEN: usize = 300_000;
 
@@ -28,6 +27,7 @@ fn save(node: &RunningNode, path: &str, bytes: &[u8]) {
 }
 
 #[needs::fuse]
+#[needs::linux(6, 9)]
 #[test]
 fn what_a_node_had_stays_usable_when_the_link_ends_during_a_transfer() {
     let lab = TestCluster::new();

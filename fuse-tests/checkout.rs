@@ -4,9 +4,9 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::Path;
 
+use cellfs_services::replication::reports::PeerState;
+use harness::{RunningNode, SOON, TestCluster, free_port, git, wait_until};
 use testkit::noise;
-
-use crate::harness::{RunningNode, SOON, TestCluster, free_port, git, wait_until};
 
 fn wait_for(path: &Path, bytes: &[u8]) {
     let has_bytes = || fs::read(path).is_ok_and(|read| read == bytes);
@@ -81,6 +81,7 @@ fn a_checkout_follows_the_cell_and_rewrites_only_what_has_changed() {
     assert_eq!(node.status().warnings, [""; 0]);
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn a_full_disk_is_reported_and_leaves_the_old_file() {
@@ -88,7 +89,7 @@ fn a_full_disk_is_reported_and_leaves_the_old_file() {
     let out = lab.mount_point("out");
     let mount = |options: &str| {
         let mut mount = std::process::Command::new("mount");
-        crate::harness::run(mount.args(["-t", "tmpfs", "-o", options, "none"]).arg(&out))
+        harness::run(mount.args(["-t", "tmpfs", "-o", options, "none"]).arg(&out))
     };
     mount("size=2M");
     let node = lab
@@ -276,7 +277,7 @@ fn new_nodes_are_not_ready_while_a_host_is_silent() {
             .status()
             .peers
             .iter()
-            .any(|peer| peer.state == "connected")
+            .any(|peer| peer.state == PeerState::Connected)
     };
     wait_until(SOON, has_peer, || nodes[0].log());
     // The checkout asks every few seconds.

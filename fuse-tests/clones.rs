@@ -11,8 +11,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::harness::git::{commit_all, fsck, git, try_git};
-use crate::harness::{self, RunningNode, TestCluster};
+use harness::git::{commit_all, fsck, git, try_git};
+use harness::{RunningNode, TestCluster};
 
 const HANG: Duration = Duration::from_secs(120);
 

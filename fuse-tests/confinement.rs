@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use crate::harness::{SOON, TestCluster, git, run, wait_until};
+use harness::{SOON, TestCluster, git, run, wait_until};
 
 #[test]
 fn a_node_in_the_foreground_logs_no_ticket_and_no_token() {
@@ -34,6 +34,7 @@ fn a_state_directory_on_a_noexec_mount_takes_pushes() {
     node.wait_for("file", "pushed");
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn a_node_without_git_replicates_and_says_what_it_lacks() {
@@ -71,7 +72,7 @@ fn a_node_without_git_replicates_and_says_what_it_lacks() {
         let health = || node.try_cli(&["status", "--check"]);
         let names_git = || String::from_utf8_lossy(&health().stdout).contains("no git program");
         wait_until(SOON, names_git, || node.log());
-        std::os::unix::fs::symlink(crate::harness::tool("git"), bin.join("git")).expect("a link");
+        std::os::unix::fs::symlink(harness::tool("git"), bin.join("git")).expect("a link");
     });
     let has_recovered = || listed().status.success() && node.status().warnings.is_empty();
     wait_until(SOON, has_recovered, || node.log());

@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::Duration;
 
-use crate::harness::tree::same_soon;
-use crate::harness::{SOON, TestCluster, git, rounds, wait_converged, wait_until};
+use harness::tree::same_soon;
+use harness::{SOON, TestCluster, git, rounds, wait_converged, wait_until};
 
 /// Acknowledged operations in order: a path and the content, or `None` for a deletion.
 type AcknowledgedWrites = Mutex<Vec<(PathBuf, Option<Vec<u8>>)>>;
@@ -131,6 +131,7 @@ fn differs_by_change(is: &[u8], want: &[u8]) -> bool {
     is.len() == 150_000 && is[..100_000] == want[..100_000] && is[100_007..] == want[100_007..]
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn killed_while_writing() {

@@ -5,11 +5,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use harness::edits::files;
+use harness::observers::{fetch_route, url_token_header};
+use harness::{RunningNode, TestCluster, TestNodeBuilder, run, tree};
 use testkit::noise;
-
-use crate::harness::edits::files;
-use crate::harness::observers::{fetch_route, url_token_header};
-use crate::harness::{RunningNode, TestCluster, TestNodeBuilder, run, tree};
 
 const FILES: [&str; 3] = ["note", "film", "dir/deep"];
 
@@ -132,6 +131,7 @@ fn restore_state(setup: &TestNodeBuilder, backup: &Path) {
     tree::copy(backup, &setup.state);
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn a_node_is_never_green_with_less_than_it_had() {
@@ -195,6 +195,7 @@ fn a_node_is_never_green_with_less_than_it_had() {
     assert!(!log.contains("panicked"), "{log}");
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn a_damaged_commit_of_the_export_is_computed_again() {

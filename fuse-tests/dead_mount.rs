@@ -5,11 +5,10 @@ use std::path::Path;
 use std::process::{Command, Output};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
+use harness::cleanup::StopOnDrop;
+use harness::{SOON, TestCluster, wait_until};
 use rustix::fs::{Mode, OFlags, open};
 use rustix::mount::{MountFlags, mount};
-
-use crate::harness::cleanup::StopOnDrop;
-use crate::harness::{self, SOON, TestCluster, wait_until};
 
 /// Creates a dead mount by mounting and then closing the FUSE device.
 fn dead_mount(dir: &Path) {
@@ -77,6 +76,7 @@ fn mount_replaces_dead_mounts() {
 
 /// A write during a restart either fails or reaches the volume.
 #[needs::fuse]
+#[needs::linux(6, 5)]
 #[test]
 fn restart_never_exposes_the_underlying_directory() {
     let lab = TestCluster::new();

@@ -4,7 +4,7 @@ use std::fs;
 use std::io::Write;
 use std::time::Duration;
 
-use crate::harness::{RunningNode, SOON, TestCluster, git, wait_converged, wait_until};
+use harness::{RunningNode, SOON, TestCluster, git, wait_converged, wait_until};
 
 /// Asserts that idle nodes create no commits for five seconds.
 fn assert_no_new_commits(nodes: &[&RunningNode]) {

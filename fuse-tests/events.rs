@@ -6,13 +6,12 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use serde_json::Value;
-
-use crate::harness::git::{commit_all, git};
-use crate::harness::observers::{
+use harness::git::{commit_all, git};
+use harness::observers::{
     BackgroundProcess, curl_route, fetch_route, parse_events, summary, url_token_header,
 };
-use crate::harness::{RunningNode, SOON, TestCluster, wait_until};
+use harness::{RunningNode, SOON, TestCluster, wait_until};
+use serde_json::Value;
 
 fn stream(node: &RunningNode, query: &str, headers: &[&str], output: &Path) -> BackgroundProcess {
     let mut curl = curl_route(node, &format!("/v1/events{query}"));
@@ -35,6 +34,7 @@ fn versions(node: &RunningNode, args: &[&str]) -> Vec<Value> {
 }
 
 #[needs::fuse]
+#[needs::linux(6, 9)]
 #[test]
 fn every_version_arrives_once_across_a_kill_and_a_restart() {
     let lab = TestCluster::new();
@@ -147,6 +147,7 @@ fn every_version_arrives_once_across_a_kill_and_a_restart() {
     }
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn a_command_that_fails_hangs_or_is_killed_holds_nobody_up_and_loses_no_event() {

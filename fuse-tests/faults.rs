@@ -15,10 +15,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use harness::{RunningNode, SOON, TestCluster, git, rounds, wait_until};
 use rustix::fs::{FallocateFlags, XattrFlags, setxattr};
 use testkit::noise;
 
-use crate::harness::{RunningNode, SOON, TestCluster, git, rounds, wait_until};
 use ledger::{FolderModel, ModelEntry, XATTR};
 
 /// The system calls to fail and the error to return.
@@ -432,17 +432,20 @@ impl FaultSweep {
         injected > 0
     }
 
-    /// Injects at the `sample` points, or at every point up to `CELLFS_TEST_FAULTS`.
+    /// Injects at points of `sample`, or at every point up to `CELLFS_TEST_FAULTS`.
     fn sweep(&mut self, fault: DiskFault, sample: &[usize]) {
         let began = Instant::now();
         let most = rounds("CELLFS_TEST_FAULTS", 0);
-        let all: Vec<usize> = (1..=most).collect();
-        let points = if most > 0 { &all[..] } else { sample };
+        let points = if most > 0 {
+            Vec::from_iter(1..=most)
+        } else {
+            testkit::choose_points(sample)
+        };
         let before = self.points;
         let poisoned = self.poisoned;
         for k in points {
-            if !self.inject_at(fault, *k) {
-                assert!(*k > 1, "{fault:?}: nothing failed");
+            if !self.inject_at(fault, k) {
+                assert!(k > 1, "{fault:?}: nothing failed");
                 break;
             }
         }
@@ -551,6 +554,7 @@ fn write_recovery_fixtures(node: &RunningNode) -> Vec<(&'static str, Vec<u8>)> {
     ]
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn recovery_serves_reads_and_resumes_after_enospc() {

@@ -4,27 +4,28 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use async_trait::async_trait;
 use cellfs_base::id::{BranchId, NodeId, Oid};
 use cellfs_control::readiness::{StartupEvent, StartupWatcher};
 use cellfs_network::peers::{
     CellMembership, NodeKey, PeerConfig, PeerNetwork, PeerRequestHandler, RecvStream, SendStream,
 };
 use cellfs_network::replicator::HeadAnnouncement;
+use cellfs_services::replication::reports::PeerState;
+use futures::future::BoxFuture;
+use harness::{SOON, TestCluster, wait_converged, wait_until};
 use tokio::io::AsyncReadExt;
-
-use crate::harness::{self, SOON, TestCluster, wait_converged, wait_until};
 
 /// A member that accepts requests and never responds.
 struct SilentPeer;
 
-#[async_trait]
 impl PeerRequestHandler for SilentPeer {
-    async fn serve(&self, _: NodeId, mut request: RecvStream, reply: SendStream) {
-        let mut bytes = Vec::new();
-        let _ = request.read_to_end(&mut bytes).await;
-        tokio::time::sleep(Duration::from_secs(3600)).await;
-        drop(reply);
+    fn serve(&self, _: NodeId, mut request: RecvStream, reply: SendStream) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let mut bytes = Vec::new();
+            let _ = request.read_to_end(&mut bytes).await;
+            tokio::time::sleep(Duration::from_secs(3600)).await;
+            drop(reply);
+        })
     }
 }
 
@@ -43,6 +44,7 @@ fn fake_announcement(key: &NodeKey, cell: NodeId) -> Vec<u8> {
     postcard::to_extend(&(head, None::<Vec<u8>>), vec![1]).expect("encoded")
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn silent_member_delays_replication_only_briefly() {
@@ -147,7 +149,9 @@ fn join_reports_initial_sync_progress() {
 
 fn connected(n: &harness::RunningNode, id: &str) -> bool {
     let peers = n.status().peers;
-    peers.iter().any(|p| p.node == id && p.state == "connected")
+    peers
+        .iter()
+        .any(|p| p.node == id && p.state == PeerState::Connected)
 }
 
 fn fetches_from(n: &harness::RunningNode, id: &str) -> bool {

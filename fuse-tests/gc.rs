@@ -7,11 +7,9 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::harness::cleanup::StopOnDrop;
-use crate::harness::tree::same_soon;
-use crate::harness::{
-    RunningNode, SOON, TestCluster, cellfs, git, rounds, wait_converged, wait_until,
-};
+use harness::cleanup::StopOnDrop;
+use harness::tree::same_soon;
+use harness::{RunningNode, SOON, TestCluster, cellfs, git, rounds, wait_converged, wait_until};
 
 /// Writes a small file and a file large enough to get a separate pack.
 fn write(node: &RunningNode, kept: &mut BTreeMap<String, String>, i: usize) {
@@ -41,6 +39,7 @@ fn packs(node: &RunningNode) -> usize {
         .count()
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn offline_peer_catches_up_after_gc() {
@@ -206,10 +205,10 @@ fn sweep(calls: &str, points: &[usize]) {
     same_soon(node.dir(), other.dir());
 }
 
-/// Returns `sample`, or every point up to `CELLFS_TEST_SWEEP` (at most 40).
+/// Returns points of `sample`, or every point up to `CELLFS_TEST_SWEEP` (at most 40).
 fn points(sample: &[usize]) -> Vec<usize> {
     match rounds("CELLFS_TEST_SWEEP", 0) {
-        0 => sample.to_vec(),
+        0 => testkit::choose_points(sample),
         all => (1..=all.min(40)).collect(),
     }
 }
@@ -232,6 +231,7 @@ fn killed_at_each_unlink_of_a_gc() {
     sweep("unlink,unlinkat", &points(&[1, 2, 3, 5]));
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn killed_at_any_time_of_a_gc() {

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
-use crate::harness::git::{command, commit_all, fsck, git, init, rev, try_git};
-use crate::harness::{self, RunningNode, SOON, TestCluster, wait_converged, wait_until};
+use harness::git::{command, commit_all, fsck, git, init, rev, try_git};
+use harness::{RunningNode, SOON, TestCluster, wait_converged, wait_until};
 
 /// Creates a repository with `commits` commits on `main`, including periodic merges.
 fn long_history(dir: PathBuf, commits: usize) -> PathBuf {
@@ -86,6 +86,7 @@ fn pull_edit_push(clone: &Path, line: &str) {
     git(clone, &["push", "-q", "origin", "main"]);
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn long_history_can_be_pushed_cloned_and_extended() {
@@ -144,6 +145,7 @@ fn long_history_can_be_pushed_cloned_and_extended() {
     eprintln!("{n} commits after {pushes} rounds on 1200");
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn a_push_makes_a_volume_with_tags_and_branches() {
@@ -234,6 +236,7 @@ fn a_push_makes_a_volume_with_tags_and_branches() {
     }
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn mount_writes_never_cause_push_rejection() {

@@ -3,10 +3,9 @@
 use std::fs::{self, File};
 use std::process::{Command, Output};
 
+use harness::observers::BackgroundProcess;
+use harness::{RunningNode, SOON, TestCluster, program, run, wait_until};
 use serde_json::{Value, json};
-
-use crate::harness::observers::BackgroundProcess;
-use crate::harness::{RunningNode, SOON, TestCluster, program, run, wait_until};
 
 fn serve_cell(lab: &TestCluster) -> [RunningNode; 3] {
     let first = lab.node("n1").serve().start();
@@ -127,6 +126,7 @@ fn received(receiver: &BackgroundProcess) -> Vec<Value> {
         .collect()
 }
 
+#[slow]
 #[test]
 fn each_running_receiver_prints_each_message_once() {
     let lab = TestCluster::new();

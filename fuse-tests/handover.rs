@@ -5,11 +5,10 @@ use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::process::{Command, Output};
 
+use harness::copies::LONG;
+use harness::git::{self, git};
+use harness::{RunningNode, SOON, TestCluster, wait_converged, wait_until};
 use testkit::fresh_noise;
-
-use crate::harness::copies::LONG;
-use crate::harness::git::{self, git};
-use crate::harness::{self, RunningNode, SOON, TestCluster, wait_converged, wait_until};
 
 const LEN: usize = 40_000;
 
@@ -112,6 +111,7 @@ impl MixedContent {
     }
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn every_kind_of_content_moves_on_with_drain_and_leave() {
@@ -129,6 +129,7 @@ fn every_kind_of_content_moves_on_with_drain_and_leave() {
     drop(a);
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn commands_that_give_content_up_name_all_of_it() {
@@ -169,6 +170,7 @@ fn cached_copy_is_kept_once_it_is_the_last() {
     );
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn last_copy_is_kept_although_the_node_stopped_before_it_looked() {
@@ -200,6 +202,7 @@ fn last_copy_is_kept_although_the_node_stopped_before_it_looked() {
     wait_until(LONG, || is_kept(&b), || places(&b));
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn two_nodes_that_leave_at_once_do_not_rely_on_each_other() {
@@ -256,6 +259,7 @@ fn damage_largest_pack(packs: &Path) {
         .expect("written");
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn a_damaged_copy_is_repaired_before_the_good_one_leaves() {
@@ -277,6 +281,7 @@ fn a_damaged_copy_is_repaired_before_the_good_one_leaves() {
     }
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn content_that_is_stored_again_replaces_a_damaged_copy() {
@@ -454,6 +459,7 @@ fn a_node_that_leaves_acknowledges_no_write_that_stays_behind() {
     );
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn a_volume_that_the_asked_node_lacks_counts() {
@@ -653,6 +659,7 @@ fn commands_refuse_a_relative_path_that_exists_outside_the_folder() {
     a.wait_for("notes", "one");
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn snapshots_move_to_a_node_that_joined_after_the_cut() {

@@ -5,9 +5,8 @@ use std::os::unix::fs::FileExt;
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
+use harness::{RunningNode, SOON, TestCluster, wait_converged, wait_until};
 use rustix::process::Signal;
-
-use crate::harness::{RunningNode, SOON, TestCluster, wait_converged, wait_until};
 
 const LINES: usize = 40;
 

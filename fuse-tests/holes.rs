@@ -5,10 +5,9 @@ use std::io::Read;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::process::Command;
 
+use harness::{SOON, TestCluster, run, wait_converged, wait_until};
 use rustix::fs::{FallocateFlags, copy_file_range};
 use rustix::io::Errno;
-
-use crate::harness::{SOON, TestCluster, run, wait_converged, wait_until};
 
 const MIB: u64 = 1 << 20;
 

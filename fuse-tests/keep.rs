@@ -4,13 +4,12 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
-use testkit::fresh_noise;
-
-use crate::harness::copies::{
+use harness::copies::{
     LONG, copy_on_node, run_pin_command, wait_for_copy, wait_for_drop, wait_for_file, where_file,
     where_report,
 };
-use crate::harness::{RunningNode, SOON, TestCluster, cellfs, wait_until};
+use harness::{RunningNode, SOON, TestCluster, cellfs, wait_until};
+use testkit::fresh_noise;
 
 const MIB: usize = 1 << 20;
 
@@ -21,6 +20,7 @@ fn read_range(node: &RunningNode, path: &str, at: usize, len: usize) -> Vec<u8> 
     bytes
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn unpinned_file_is_fetched_on_read_and_retained_on_pin() {
@@ -84,6 +84,7 @@ fn unpinned_file_is_fetched_on_read_and_retained_on_pin() {
     wait_for_copy(&a, "large", &b, false);
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn unpinned_local_file_is_dropped_once_replicated() {

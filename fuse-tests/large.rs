@@ -5,9 +5,8 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use harness::{RunningNode, SOON, TestCluster, rounds, wait_converged, wait_until};
 use testkit::{fill_seeded, fresh_noise};
-
-use crate::harness::{self, RunningNode, SOON, TestCluster, rounds, wait_converged, wait_until};
 
 pub(crate) const MIB: usize = 1 << 20;
 /// Timeout for transferring about 64 MiB while other tests run.
@@ -97,6 +96,7 @@ fn a_file_that_is_hashed_behind_its_writer_arrives_as_it_was_closed() {
     }
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn duplicate_chunks_are_stored_and_sent_once() {
@@ -179,6 +179,7 @@ fn duplicate_chunks_are_stored_and_sent_once() {
     }
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn sparse_file_over_2_gib_replicates() {
@@ -257,6 +258,7 @@ fn transfer_survives_kill_of_either_node() {
     }
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn unavailable_content_fails_without_blocking_other_files() {

@@ -3,12 +3,11 @@
 use std::fs;
 use std::time::Duration;
 
-use cellfs_services::retention::reports::PurgeReport;
+use cellfs_services::retention::reports::{PurgeReport, PurgeState};
+use harness::copies::{copy_on_node, wait_for_same, where_file};
+use harness::observers::{fetch_route, url_token_header};
+use harness::{RunningNode, SOON, TestCluster, wait_until};
 use testkit::fresh_noise;
-
-use crate::harness::copies::{copy_on_node, wait_for_same, where_file};
-use crate::harness::observers::{fetch_route, url_token_header};
-use crate::harness::{RunningNode, SOON, TestCluster, wait_until};
 
 const MEMBERS: usize = 34;
 
@@ -36,6 +35,7 @@ fn wait_for_keepers(nodes: &[RunningNode], path: &str, count: usize) -> Vec<usiz
     keepers
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn levels_copies_drains_and_purges_reach_members_without_a_link() {
@@ -93,7 +93,7 @@ fn levels_copies_drains_and_purges_reach_members_without_a_link() {
     let is_done = || {
         let report: PurgeReport = serde_json::from_str(&list()).expect("JSON");
         let states = report.purges.iter().flat_map(|purge| &purge.nodes);
-        states.filter(|node| node.state == "done").count() == nodes.len()
+        states.filter(|node| node.state == PurgeState::Done).count() == nodes.len()
     };
     wait_until(2 * SOON, is_done, list);
 }

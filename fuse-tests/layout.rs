@@ -7,11 +7,10 @@ use std::os::unix::fs::{FileExt, PermissionsExt};
 
 use cellfs_services::copies::reports::{LayoutEntry, LayoutReport, SlotReport};
 use cellfs_services::objects::commands::ObjectPage;
+use harness::copies::{LONG, keepers, wait_for_same, where_file};
+use harness::{RunningNode, TestCluster, wait_until};
 use rustix::fs::{XattrFlags, setxattr};
 use testkit::fresh_noise;
-
-use crate::harness::copies::{LONG, keepers, wait_for_same, where_file};
-use crate::harness::{self, RunningNode, TestCluster, wait_until};
 
 const LEN: usize = 20_000;
 
@@ -68,6 +67,7 @@ fn write_files(node: &RunningNode, attributes: &str, count: usize) -> Vec<(Strin
     files
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn copies_follow_nodes_that_join_die_and_leave() {
@@ -129,6 +129,7 @@ fn copies_follow_nodes_that_join_die_and_leave() {
     refused(&nodes[1], &["leave"], "too few nodes remain");
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn a_lost_owner_blocks_no_level_and_brings_no_deleted_object_back() {
@@ -299,6 +300,7 @@ fn a_volume_stays_on_its_hosts_until_a_guest_mounts_it() {
     );
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn a_damaged_small_file_is_repaired_while_it_is_read() {

@@ -5,11 +5,10 @@ use std::io::{self, Write};
 use std::os::unix::fs::FileExt;
 use std::process::Command;
 
+use harness::observers::{fetch_route, url_token_header, wait_for_health};
+use harness::{RunningNode, SOON, TestCluster, rounds, run, wait_converged, wait_until};
 use rustix::io::Errno;
 use testkit::fresh_noise;
-
-use crate::harness::observers::{fetch_route, url_token_header, wait_for_health};
-use crate::harness::{RunningNode, SOON, TestCluster, rounds, run, wait_converged, wait_until};
 
 const MIB: usize = 1 << 20;
 
@@ -170,8 +169,6 @@ fn a_protected_volume_only_grows() {
     for command in commands {
         assert!(refusal(b, command).contains("protected"), "{command:?}");
     }
-    b.cli(&["node", "restart"]);
-    assert_eq!(errno(fs::remove_file(&file)), Some(Errno::PERM));
     assert_eq!(b.read("file"), "kept");
     b.cli(&["sync"]);
     assert!(fs::read(a.at("synced")).expect("read") == fs::read(&outside).expect("read"));
@@ -180,6 +177,23 @@ fn a_protected_volume_only_grows() {
     fs::remove_file(&file).expect("deleted");
 }
 
+#[needs::fuse]
+#[needs::linux(6, 9)]
+#[test]
+fn a_volume_stays_protected_across_a_restart() {
+    let lab = TestCluster::new();
+    let nodes = lab.cell(2);
+    let b = &nodes[1];
+    nodes[0].write("file", "kept");
+    nodes[0].cli(&["sync"]);
+    nodes[0].cli(&["volume", "protect"]);
+
+    b.cli(&["node", "restart"]);
+    assert_eq!(errno(fs::remove_file(b.at("file"))), Some(Errno::PERM));
+    assert_eq!(b.read("file"), "kept");
+}
+
+#[slow]
 #[needs::fuse]
 #[test]
 fn an_object_id_takes_little_memory_on_its_node_and_on_a_new_member() {

@@ -3,9 +3,10 @@
 use std::fs::File;
 use std::io::Write;
 
-use crate::harness::TestCluster;
+use harness::TestCluster;
 
 #[needs::fuse]
+#[needs::linux(6, 9)]
 #[test]
 fn a_running_node_joins_in_one_step_and_keeps_its_open_files() {
     let lab = TestCluster::new();

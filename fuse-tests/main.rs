@@ -1,7 +1,15 @@
-//! Tests of the real binary through kernel mounts. The tests need `/dev/fuse` and root, and fail
-//! otherwise.
+//! Tests of the real binary through kernel mounts. Most need `/dev/fuse` and root, and are
+//! ignored otherwise.
 //!
 //! `docs/dev/testing.md` lists the variables that set sizes and seeds.
+
+#![expect(
+    clippy::unwrap_used,
+    reason = "clippy allows it in tests, but knows only the standard attribute"
+)]
+
+#[macro_use]
+extern crate needs;
 
 mod access;
 mod acl;
@@ -26,12 +34,11 @@ mod gc;
 mod git;
 mod gossip;
 mod handover;
-#[path = "../integration/testkit/harness/mod.rs"]
-mod harness;
 mod held_open;
 mod history;
 mod holes;
 mod keep;
+mod kernel;
 mod large;
 mod large_cell;
 mod layout;
@@ -81,3 +88,7 @@ mod whole_cell;
 mod work;
 mod working_trees;
 mod xattr;
+
+fn main() -> std::process::ExitCode {
+    harness::runner::run_tests(env!("CARGO_BIN_EXE_cellfs"), &[])
+}

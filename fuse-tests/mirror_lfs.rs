@@ -4,13 +4,12 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
+use harness::git::{git, rev};
+use harness::mirrors::{add_mirror, serve_git, server_repository, wait_for_mirror};
+use harness::observers::BackgroundProcess;
+use harness::{RunningNode, SOON, TestCluster, free_port, run, tool, wait_until};
 use serde_json::json;
 use testkit::noise;
-
-use crate::harness::git::{git, rev};
-use crate::harness::mirrors::{add_mirror, serve_git, server_repository, wait_for_mirror};
-use crate::harness::observers::BackgroundProcess;
-use crate::harness::{RunningNode, SOON, TestCluster, free_port, run, tool, wait_until};
 
 /// Just above the threshold for large files.
 const LARGE: usize = (4 << 20) + 1;
@@ -63,7 +62,7 @@ fn start_gitea(lab: &TestCluster, port: u16) -> BackgroundProcess {
     server
 }
 
-#[needs::gitea]
+#[needs::programs("gitea")]
 #[needs::fuse]
 #[test]
 fn large_files_go_from_a_folder_through_gitea_into_another_cell() {
@@ -277,7 +276,7 @@ fn redirects_small_batches_and_one_forbidden_file_stop_nothing_else() {
     git(&lab.path(""), &["clone", "-q", "peculiar/a.git", "work"]);
     let pointer = git(&work, &["show", "HEAD:4.psd"]);
     fs::write(work.join("loose.psd"), pointer.replace('\n', "\r\n")).expect("written");
-    crate::harness::git::commit_all(&work, "Add a pointer with CRLF");
+    harness::git::commit_all(&work, "Add a pointer with CRLF");
     git(&work, &["push", "-q"]);
 
     let cut = lab.path("peculiar/cut");

@@ -7,12 +7,10 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use crate::harness::git::{commit_all, fsck, git, init, rev, try_git};
-use crate::harness::mirrors::{
-    add_mirror, send_webhook, serve_git, server_repository, wait_for_mirror,
-};
-use crate::harness::observers::{fetch_route, wait_for_health};
-use crate::harness::{SOON, TestCluster, free_port, wait_until};
+use harness::git::{commit_all, fsck, git, init, rev, try_git};
+use harness::mirrors::{add_mirror, send_webhook, serve_git, server_repository, wait_for_mirror};
+use harness::observers::{fetch_route, wait_for_health};
+use harness::{SOON, TestCluster, free_port, wait_until};
 
 /// Keeps tests from waiting for the default interval.
 const FAST: &str = "--interval=1s";
@@ -22,6 +20,7 @@ fn commit_file(clone: &Path, name: &str, text: &str) -> String {
     commit_all(clone, name)
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn a_mirror_pulls_merges_and_pushes_without_losing_commits() {
@@ -136,6 +135,7 @@ fn a_mirror_pulls_merges_and_pushes_without_losing_commits() {
     assert_eq!(send_webhook(&node, &secret, "Gitea", "push"), 403);
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn credentials_reach_the_server_and_nothing_else() {

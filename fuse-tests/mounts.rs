@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 
-use crate::harness::{self, SOON, TestCluster, cellfs, wait_until};
+use harness::{SOON, TestCluster, cellfs, wait_until};
 
 fn is_mounted(dir: &Path) -> bool {
     let table = fs::read_to_string("/proc/self/mountinfo").expect("Linux");

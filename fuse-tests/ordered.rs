@@ -3,7 +3,6 @@
 mod behaviour;
 mod clients;
 mod faults;
-mod history;
 mod lock_waits;
 mod planted;
 mod unordered;
@@ -14,9 +13,9 @@ use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Stdio};
 
+use cellfs_services::replication::reports::PeerState;
+use harness::{RunningNode, SOON, run, tool, wait_until};
 use rustix::fs::FlockOperation;
-
-use crate::harness::{RunningNode, SOON, run, tool, wait_until};
 
 fn wait_connected(nodes: &[RunningNode]) {
     for node in nodes {
@@ -24,7 +23,7 @@ fn wait_connected(nodes: &[RunningNode]) {
             node.status()
                 .peers
                 .iter()
-                .filter(|peer| peer.state == "connected")
+                .filter(|peer| peer.state == PeerState::Connected)
                 .count()
         };
         wait_until(

@@ -3,8 +3,9 @@
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 
-use crate::harness::git::{commit_all, git};
-use crate::harness::{RunningNode, TestCluster, free_port};
+use harness::git::{commit_all, git};
+use harness::{RunningNode, TestCluster, free_port};
+
 use crate::ordinary_user::{FuseDeviceGuard, USER, UnprivilegedUser};
 
 fn owner(node: &RunningNode, path: &str) -> (u32, u32) {

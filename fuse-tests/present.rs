@@ -6,9 +6,8 @@ use std::net::TcpStream;
 use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
+use harness::{RunningNode, TestCluster};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
-
-use crate::harness::{RunningNode, TestCluster};
 
 /// An open connection, because starting a client takes longer than the race lasts.
 struct OpenConnection {
@@ -53,6 +52,7 @@ impl OpenConnection {
     }
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn a_request_gets_what_was_closed_and_nothing_half_written() {

@@ -5,8 +5,8 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use crate::harness::git::{commit_all, fsck, git, init, try_git};
-use crate::harness::{self, TestCluster, wait_until};
+use harness::git::{commit_all, fsck, git, init, try_git};
+use harness::{TestCluster, wait_until};
 
 fn commit_file(clone: &Path, name: &str) -> String {
     fs::write(clone.join(name), name).expect("written");
@@ -78,6 +78,7 @@ fn the_first_branch_is_the_default_until_a_command_changes_it() {
     fsck(&nodes[1].repo("cell"));
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn only_another_push_causes_a_refusal() {
@@ -112,6 +113,7 @@ fn only_another_push_causes_a_refusal() {
     assert_refused(&work, &["push", "--force-with-lease"], "stale info");
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn volumes_that_the_first_release_broke_recover() {

@@ -16,14 +16,13 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
-use testkit::read_seed;
-
-use crate::harness::account::{
+use harness::account::{
     LossDetector, assert_none, failures, format_counts, history, missing_from_history, scan_mount,
 };
-use crate::harness::edits::{ALL, EditLedger, LINE, LedgerWriter, LineToken, SaveStyle, files};
-use crate::harness::tree::same_soon;
-use crate::harness::{RunningNode, SOON, TestCluster, git, rounds, wait_converged, wait_until};
+use harness::edits::{ALL, EditLedger, LINE, LedgerWriter, LineToken, SaveStyle, files};
+use harness::tree::same_soon;
+use harness::{RunningNode, SOON, TestCluster, git, rounds, wait_converged, wait_until};
+use testkit::read_seed;
 
 /// The number of rounds between checks.
 const STEP: usize = 10;
@@ -135,6 +134,7 @@ fn lab(count: usize) -> TestCluster {
     TestCluster::with_timeout(Duration::from_secs(240 + count as u64))
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn concurrent_editors_lose_no_lines() {
@@ -238,6 +238,7 @@ fn has(text: &[u8], token: LineToken) -> bool {
 /// The number of temporary conflict copies allowed.
 const COPIES_MAX: usize = 3;
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn open_log_merges_with_remote_edits() {
@@ -248,12 +249,14 @@ fn open_log_merges_with_remote_edits() {
     assert!(most <= allowed, "{most} copies, {blind} blind edits");
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn open_log_survives_remote_appends() {
     race_log_with_edits(&ALL, 0, false);
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn open_log_survives_local_and_remote_edits() {
@@ -263,6 +266,7 @@ fn open_log_survives_local_and_remote_edits() {
 
 const RECORDS: usize = 64;
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn open_record_file_never_mixes_versions() {

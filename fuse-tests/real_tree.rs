@@ -2,9 +2,10 @@
 
 use std::time::Instant;
 
-use crate::harness::tree::{assert_rsync_same, copy, real_tree};
-use crate::harness::{self, SOON, TestCluster, git, rounds, wait_converged};
+use harness::tree::{assert_rsync_same, copy, real_tree};
+use harness::{SOON, TestCluster, git, rounds, wait_converged};
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn a_copied_tree_is_the_same_on_three_nodes() {

@@ -13,15 +13,14 @@ use std::process::Command;
 
 use cellfs_services::history::reports::LogEntry;
 use cellfs_services::retention::reports::{ExpiryReport, RetentionReport, VolumeGcReport};
+use harness::copies::{wait_for_copy, wait_for_same};
+use harness::git::{self, git};
+use harness::tree::{chunk_bytes, disk_use};
+use harness::{
+    RunningNode, SOON, TestCluster, TestNodeBuilder, rounds, wait_converged, wait_until,
+};
 use serde::de::DeserializeOwned;
 use testkit::fresh_noise;
-
-use crate::harness::copies::{wait_for_copy, wait_for_same};
-use crate::harness::git::{self, git};
-use crate::harness::tree::{chunk_bytes, disk_use};
-use crate::harness::{
-    self, RunningNode, SOON, TestCluster, TestNodeBuilder, rounds, wait_converged, wait_until,
-};
 
 /// Lowers the threshold so that the tests need little data.
 const ATTRIBUTES: &str = "*.bin large=1K\n";
@@ -67,7 +66,7 @@ fn wait_for_expiry(node: &RunningNode) {
 }
 
 fn wait_for_peer(node: &RunningNode, state: &str) {
-    let is_so = || node.status().peers[0].state == state;
+    let is_so = || node.status().peers[0].state.as_str() == state;
     wait_until(SOON, is_so, || node.cli(&["status"]));
 }
 
@@ -92,6 +91,7 @@ fn file_log(node: &RunningNode, path: &str) -> Vec<LogEntry> {
     json_field(node, &args, "log")
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn disk_use_returns_to_one_version_and_then_to_nothing() {
@@ -365,7 +365,7 @@ fn kill_during_a_deletion_loses_no_kept_content() {
     let lab = TestCluster::new();
     let mut node = lab.first("a");
     let calls = ["unlink,unlinkat", "fsync,fdatasync"];
-    for turn in 0..rounds("CELLFS_TEST_EXPIRY_KILLS", 4) {
+    for turn in 0..testkit::sized("CELLFS_TEST_EXPIRY_KILLS", 2, 4) {
         node.cli(&["retention", "--keep-all"]);
         // The old version is a container, and the only holder of half of the new version's chunks.
         let mut content = fresh_noise(5 << 20);

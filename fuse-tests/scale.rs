@@ -8,9 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use crate::harness::{
-    self, RunningNode, TestCluster, TestNodeBuilder, git, rounds, wait_converged,
-};
+use harness::{RunningNode, TestCluster, TestNodeBuilder, git, rounds, wait_converged};
 
 /// Files per directory in [`wide_repository`].
 const FILES_PER_DIRECTORY: usize = 20;
@@ -52,6 +50,7 @@ fn timed_start(setup: TestNodeBuilder) -> (RunningNode, Duration) {
     (node, begin.elapsed())
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn a_large_volume_mounts_quickly() {
@@ -220,6 +219,7 @@ fn requests(log: &Path) -> Vec<Vec<u8>> {
     all
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn a_quiet_folder_serves_stat_from_the_kernel_cache() {

@@ -4,13 +4,13 @@ use std::fs;
 use std::io::Write;
 use std::process::Command;
 
+use harness::copies::{copy_on_node, wait_for_copy, wait_for_file, where_file};
+use harness::observers::wait_for_health;
+use harness::tree::{chunk_bytes, disk_use};
+use harness::{SOON, TestCluster, run, wait_until};
 use testkit::fresh_noise;
 
-use crate::harness::copies::{copy_on_node, wait_for_copy, wait_for_file, where_file};
-use crate::harness::observers::wait_for_health;
-use crate::harness::tree::{chunk_bytes, disk_use};
-use crate::harness::{SOON, TestCluster, run, wait_until};
-
+#[slow]
 #[needs::fuse]
 #[test]
 fn content_moves_to_the_second_disk_and_is_not_claimed_without_it() {
@@ -176,11 +176,11 @@ fn a_small_disk_changes_nothing_and_a_backup_is_exported_with_the_copy_of_its_di
     mount("remount,size=30m");
     let state = with_disk.start().stop().state;
     let copy = lab.path("copy");
-    crate::harness::tree::copy(&disk, &copy);
+    harness::tree::copy(&disk, &copy);
     run(Command::new("umount").arg(&disk));
     let export = |name: &str, flags: &[&str]| {
         let dir = lab.path(name).display().to_string();
-        crate::harness::cellfs(&state, &[&["volume", "export", &dir], flags].concat())
+        harness::cellfs(&state, &[&["volume", "export", &dir], flags].concat())
     };
     let incomplete = export("incomplete", &[]);
     assert!(!incomplete.status.success());

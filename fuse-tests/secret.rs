@@ -1,8 +1,7 @@
 //! Tests of cells whose nodes share a secret.
 
-use crate::harness::{
-    RunningNode, SOON, TestCluster, TestNodeBuilder, cellfs, free_port, wait_until,
-};
+use cellfs_services::replication::reports::PeerState;
+use harness::{RunningNode, SOON, TestCluster, TestNodeBuilder, cellfs, free_port, wait_until};
 
 const SECRET: &str = "correct horse battery staple";
 
@@ -11,7 +10,7 @@ fn wait_connected(node: &RunningNode, count: usize) {
         node.status()
             .peers
             .iter()
-            .filter(|peer| peer.state == "connected")
+            .filter(|peer| peer.state == PeerState::Connected)
             .count()
     };
     wait_until(
@@ -108,6 +107,7 @@ fn only_the_right_secret_admits_a_node() {
     assert_eq!(third.status().cell, first.status().cell);
 }
 
+#[slow]
 #[test]
 fn a_replaced_secret_admits_nobody_and_the_members_stay() {
     let lab = TestCluster::new();

@@ -7,12 +7,12 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use harness::cleanup::StopOnDrop;
+use harness::{RunningNode, TestCluster, rounds, wait_until};
 use rustix::fs::SeekFrom;
 use sha2::Digest;
 use testkit::fresh_noise;
 
-use crate::harness::cleanup::StopOnDrop;
-use crate::harness::{self, RunningNode, TestCluster, rounds, wait_until};
 use crate::large::{MIB, chunk_store_bytes, downloaded_bytes, wait_for_downloads};
 
 /// The memory limit of a node, regardless of file size.
@@ -106,6 +106,7 @@ fn a_file_of_any_size_transfers_in_bounded_memory() {
     assert_little_memory(&[a, b]);
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn a_sparse_file_written_at_random_transfers_only_data() {
@@ -189,6 +190,7 @@ fn a_sparse_file_written_at_random_transfers_only_data() {
     assert_little_memory(&[a, b]);
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn a_file_that_grows_is_read_as_a_valid_prefix() {

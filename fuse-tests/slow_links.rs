@@ -3,12 +3,11 @@
 use std::fs;
 use std::io::Write;
 
+use harness::copies::LONG;
+use harness::observers::fetch_route;
+use harness::{RunningNode, TestCluster, wait_converged, wait_until};
 use serde_json::Value;
 use testkit::fresh_noise;
-
-use crate::harness::copies::LONG;
-use crate::harness::observers::fetch_route;
-use crate::harness::{RunningNode, TestCluster, wait_converged, wait_until};
 
 const PHOTO_BYTES: usize = 500_000;
 
@@ -30,6 +29,7 @@ fn sent_bytes(node: &RunningNode) -> usize {
     bytes.expect("a count")
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn transfers_go_on_after_pauses_and_kills() {

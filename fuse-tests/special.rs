@@ -6,9 +6,8 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 
+use harness::{SOON, TestCluster, wait_converged, wait_until};
 use rustix::fs::{CWD, FileType, Mode, makedev, mknodat};
-
-use crate::harness::{SOON, TestCluster, wait_converged, wait_until};
 
 fn make(at: &Path, kind: FileType, mode: u32, device: u64) {
     mknodat(CWD, at, kind, Mode::from_raw_mode(mode), device).expect("made");

@@ -7,9 +7,7 @@ use std::io::Write;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::harness::{
-    self, RunningNode, SOON, TestCluster, TestNodeBuilder, git, rounds, wait_converged,
-};
+use harness::{RunningNode, SOON, TestCluster, TestNodeBuilder, git, rounds, wait_converged};
 
 /// Configures the node to be killed at the `when`-th of `calls`.
 fn killed_at(setup: TestNodeBuilder, calls: &str, when: usize, out: &Path) -> TestNodeBuilder {
@@ -150,10 +148,12 @@ fn sweep(calls: &str, step: usize, most: usize) {
     git::fsck(&node.repo("cell"));
 }
 
-/// Returns the step and limit of a sweep. `CELLFS_TEST_SWEEP` selects every point up to that value.
+/// Returns the step and limit of a sweep. The everyday suite takes two points, and
+/// `CELLFS_TEST_SWEEP` selects every point up to that value.
 pub(crate) fn bounds(step: usize, most: usize) -> (usize, usize) {
     match rounds("CELLFS_TEST_SWEEP", 0) {
-        0 => (step, most),
+        0 if testkit::is_full_run() => (step, most),
+        0 => (most / 2, most),
         all => (1, all),
     }
 }

@@ -6,10 +6,10 @@ use std::os::unix::fs::FileExt;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use harness::observers::count_steps;
+use harness::{RunningNode, TestCluster, ask_status};
 use testkit::fresh_noise;
 
-use crate::harness::observers::count_steps;
-use crate::harness::{self, RunningNode, TestCluster, ask_status};
 use crate::sweep::bounds;
 
 const MIB: usize = 1 << 20;
@@ -54,6 +54,7 @@ fn locate_version(node: &RunningNode, path: &str) -> String {
     format!(".cellfs/at/{}/{path}", node.cell().heads[0].id)
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn killed_at_each_fsync_of_a_change_in_place() {
@@ -93,6 +94,7 @@ fn killed_at_each_fsync_of_a_change_in_place() {
     }
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn killed_at_each_fsync_of_a_patch_and_of_a_delta() {

@@ -10,7 +10,7 @@ mod synchronous;
 use std::path::Path;
 use std::process::Command;
 
-use crate::harness::{run, tool};
+use harness::{run, tool};
 
 /// Runs one function of `programs/system_calls.py` and fails if the function does.
 fn scenario(name: &str, dirs: &[&Path]) {

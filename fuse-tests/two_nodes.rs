@@ -4,8 +4,8 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::time::Duration;
 
-use crate::harness::tree::same_soon;
-use crate::harness::{self, SOON, TestCluster, git, wait_converged, wait_until};
+use harness::tree::same_soon;
+use harness::{SOON, TestCluster, git, wait_converged, wait_until};
 
 #[needs::fuse]
 #[test]
@@ -138,6 +138,7 @@ fn successive_edits_reach_the_second_node() {
     }
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn nothing_is_committed_when_nothing_is_written() {

@@ -4,8 +4,8 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
-use crate::harness::observers::{fetch_route, url_token_header};
-use crate::harness::{RunningNode, SOON, TestCluster, run, wait_until};
+use harness::observers::{fetch_route, url_token_header};
+use harness::{RunningNode, SOON, TestCluster, run, wait_until};
 
 fn has_volume(node: &RunningNode, id: &str) -> bool {
     node.state().join("volumes").join(id).exists()
@@ -83,6 +83,7 @@ fn a_renamed_volume_answers_to_both_names_everywhere() {
     assert!(refusal(&a, &["volume", "create", "photos"]).contains("first name"));
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn a_removal_frees_every_disk_and_spares_changes_that_it_has_not_seen() {
@@ -133,6 +134,7 @@ fn a_removal_frees_every_disk_and_spares_changes_that_it_has_not_seen() {
     b.cli(&["node", "leave"]);
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn a_removal_spares_what_only_one_node_can_see() {
@@ -317,7 +319,7 @@ fn a_node_keeps_a_removed_volume_that_it_protects_or_has_from_a_backup() {
     }
     let backup = lab.path("backup");
     let stopped = server.stop();
-    crate::harness::tree::copy(&stopped.state, &backup);
+    harness::tree::copy(&stopped.state, &backup);
     let server = stopped.start();
     server.cli(&["volume", "remove", "films", "--yes"]);
     wait_until_freed(&laptop, "films");

@@ -9,9 +9,8 @@ use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use harness::{RunningNode, TestCluster, wait_converged, wait_until};
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags as Mask, WatchFlags};
-
-use crate::harness::{self, RunningNode, TestCluster, wait_converged, wait_until};
 
 const PATIENCE: Duration = Duration::from_secs(90);
 
@@ -82,6 +81,7 @@ fn log_of(len: usize) -> String {
     (0..len / 16).map(|n| format!("{n:015}\n")).collect()
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn an_open_reader_follows_remote_appends_at_every_size() {
@@ -215,6 +215,7 @@ fn change_and_expect_events(written: &Path, watched: &Path) {
     assert!(!watched.join("f").exists() && !watched.join("h").exists());
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn a_watched_directory_reports_remote_changes_and_commits_nothing() {
@@ -264,6 +265,7 @@ fn watches_follow_new_versions_and_moves_until_the_removal() {
 }
 
 #[needs::fuse]
+#[needs::linux(6, 9)]
 #[test]
 fn a_node_can_be_restarted_and_killed_while_it_raises_events() {
     with_two_nodes(|_, a, b| {

@@ -7,10 +7,9 @@ use std::io::Write;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::time::Duration;
 
+use harness::observers::{count_steps, read_metric};
+use harness::{IoCount, RunningNode, SOON, TestCluster, rounds, wait_until};
 use testkit::fresh_noise;
-
-use crate::harness::observers::{count_steps, read_metric};
-use crate::harness::{IoCount, RunningNode, SOON, TestCluster, rounds, wait_until};
 
 const MIB: u64 = 1 << 20;
 
@@ -190,8 +189,8 @@ fn an_edit_in_a_wide_directory_writes_little() {
     );
     for node in &nodes {
         let head = node.cell().heads[0].id.clone();
-        crate::harness::git::git(&node.repo("cell"), &["cat-file", "-e", &head]);
-        crate::harness::git::fsck(&node.repo("cell"));
+        harness::git::git(&node.repo("cell"), &["cat-file", "-e", &head]);
+        harness::git::fsck(&node.repo("cell"));
     }
 }
 

@@ -7,10 +7,9 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::Path;
 use std::process::Command;
 
+use harness::{RunningNode, SOON, TestCluster, run, wait_converged, wait_until};
 use rustix::fs::{XattrFlags, getxattr, lgetxattr, listxattr, lsetxattr, removexattr, setxattr};
 use rustix::io::Errno;
-
-use crate::harness::{RunningNode, SOON, TestCluster, run, wait_converged, wait_until};
 
 fn set(path: &Path, name: &str, value: &[u8]) -> Result<(), Errno> {
     setxattr(path, name, value, XattrFlags::empty())

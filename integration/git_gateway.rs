@@ -179,6 +179,7 @@ fn only_a_push_creates_a_volume() {
     assert!(fails(&clone, &["push", &server.url(WRITE, "..x"), "main"]).contains("not found"));
 }
 
+#[slow]
 #[test]
 fn large_push_and_fetch_are_streamed() {
     let (server, home) = start_with_clone();
@@ -203,6 +204,7 @@ fn large_push_and_fetch_are_streamed() {
     );
 }
 
+#[slow]
 #[test]
 fn many_refs_are_listed_and_negotiated_with_gzip() {
     let (server, home) = start_with_clone();
@@ -456,6 +458,7 @@ fn git_process_count(repo: &Path) -> usize {
         .count()
 }
 
+#[slow]
 #[test]
 fn client_disconnect_stops_the_git_process() {
     let (server, home) = start_with_clone();

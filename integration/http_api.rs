@@ -1,7 +1,6 @@
 //! Files, objects and consistency levels over HTTP, on real nodes, with stock clients.
 
 mod batch;
-pub(crate) mod curl;
 mod failures;
 mod files;
 mod leader_changes;

@@ -10,9 +10,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use async_trait::async_trait;
 use cellfs_base::config::{ConfigLayer, OneOrMany};
 use cellfs_interfaces::http::{BulkConnectionHandler, CONNECTIONS_MAX, load_tls};
+use futures::future::BoxFuture;
 use tokio_rustls::server::StartHandshake;
 
 use self::namespace::{REMOTE_IP, with_remote_address};
@@ -111,14 +111,15 @@ fn check_remote_plain_http() {
 /// Counts non-HTTP connections.
 struct BulkConnectionCounter(AtomicUsize);
 
-#[async_trait]
 impl BulkConnectionHandler for BulkConnectionCounter {
     fn alpn(&self) -> &[u8] {
         b"other/1"
     }
 
-    async fn accept_bulk(&self, _: StartHandshake<tokio::net::TcpStream>) {
-        self.0.fetch_add(1, Ordering::Relaxed);
+    fn accept_bulk(&self, _: StartHandshake<tokio::net::TcpStream>) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.0.fetch_add(1, Ordering::Relaxed);
+        })
     }
 }
 
@@ -231,6 +232,7 @@ fn server_survives_malformed_connections() {
     assert!(server.host.pushes().is_empty());
 }
 
+#[slow]
 #[test]
 fn connections_and_silent_clients_are_bounded() {
     let counter = Arc::new(BulkConnectionCounter(AtomicUsize::new(0)));

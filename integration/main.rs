@@ -1,5 +1,10 @@
 //! Tests without a kernel mount, and tests of several nodes.
 
+#![expect(
+    clippy::unwrap_used,
+    reason = "clippy allows it in tests, but knows only the standard attribute"
+)]
+
 #[macro_use]
 extern crate needs;
 
@@ -20,6 +25,7 @@ mod pushes;
 mod removal;
 mod replication_model;
 mod shell_scripts;
+mod test_runner;
 mod tidy;
 
 fn main() -> std::process::ExitCode {

@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::{Command, Output};
 
-use crate::harness::{self, RunningNode, SOON, TestCluster, free_port, wait_until};
+use harness::{RunningNode, SOON, TestCluster, free_port, wait_until};
 
 fn new_address() -> String {
     format!("127.0.0.1:{}", free_port())
@@ -34,6 +34,7 @@ fn pair(lab: &TestCluster) -> (RunningNode, RunningNode) {
     (a, b)
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn join_reconnects_members_after_all_addresses_changed() {
@@ -81,6 +82,7 @@ fn a_new_node_waits_for_a_member_and_tries_every_address() {
     b.ready().wait_for("shared", "1");
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn a_forgotten_node_is_told_how_to_come_back_with_its_files() {

@@ -26,9 +26,8 @@ use cellfs_model::record::git_tree;
 use cellfs_model::record::state::RecordState;
 use cellfs_model::record::{RecordResult, RecordStore};
 use cellfs_storage::git::objects::{GitObject, MemoryStore, ObjectError, ObjectKind, ObjectStore};
+use harness::{TestCluster, rounds};
 use testkit::SeededRng;
-
-use crate::harness::{TestCluster, rounds};
 
 /// Read-only access to the objects of a repository.
 struct ReadOnlyRepo(gix::ThreadSafeRepository);

@@ -22,8 +22,8 @@ use cellfs_volume::fs::{RawFolderName, RenameMode};
 use cellfs_volume::inodes::inode::ROOT_INO;
 use cellfs_volume::removal::LocalHistoryPlan;
 use cellfs_volume::removal::{HistoryRule, PurgeSelection};
+use harness::{git, rounds};
 
-use crate::harness::{git, rounds};
 use crate::local_cell::{FileTexts, LocalCell, missing_objects, visible_refs};
 
 const STEPS: usize = 40;
@@ -488,7 +488,7 @@ fn find_failure(seed: usize, mutant: Option<RemovalMutant>) -> Option<String> {
 #[test]
 fn cuts_and_purges_lose_nothing_and_revive_nothing() {
     let first = rounds("CELLFS_TEST_REMOVALS_SEED", 0);
-    let seeds = first..first + rounds("CELLFS_TEST_REMOVALS", 6);
+    let seeds = first..first + testkit::sized("CELLFS_TEST_REMOVALS", 3, 20);
     let fails = |seed: &usize| {
         find_failure(*seed, None)
             .inspect(|log| eprintln!("{log}\n"))

@@ -40,7 +40,8 @@ find_or_build_program() {
     build_tools
     rust
     say 'No cellfs is on PATH, so this script builds one. The first build takes several minutes.'
-    cargo build --locked
+    # With the example, cargo selects the same features as for the tests, which then reuse this build.
+    cargo build --locked --workspace --bin cellfs --example udp_transport
     cellfs=$(target_directory)/debug/cellfs
     is_built_here=yes
 }

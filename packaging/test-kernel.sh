@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
 # Runs a short set of tests on Debian 12's Linux 6.1 under QEMU, as root and as an ordinary user.
 #
-#   packaging/test-kernel.sh [--built DIR] [--filter TEXT]...
+#   packaging/test-kernel.sh [--prepare] [--built DIR] [--filter TEXT]...
 #
+#   --prepare      only installs QEMU and the kernel
 #   --built DIR    takes the programs cellfs, fuse and integration from DIR, and builds nothing
 #   --filter TEXT  runs, as root, the tests whose names contain TEXT instead of the set
 #
@@ -17,9 +18,14 @@ cd "$(dirname "$0")/.."
 # shellcheck source=packaging/tests/qemu.sh
 . packaging/tests/qemu.sh
 
-built='' filters=()
+built='' is_preparing='' filters=()
 while [ $# != 0 ]; do
     case $1 in
+    --prepare)
+        is_preparing=yes
+        shift
+        continue
+        ;;
     --built) built=$(cd "$caller_directory" && realpath -e "${2:?--built needs a directory}") ;;
     --filter) filters+=("${2:?--filter needs a text}") ;;
     *) help_or_refuse "$1" ;;
@@ -124,6 +130,7 @@ mkdir -p "$test_tools"
 scratch=$(mktemp -d "$test_tools/kernel-run.XXXXXX")
 trap 'rm -rf --one-file-system "$scratch"' EXIT
 [ -d "$kernel" ] || download_kernel "$kernel"
+[ -z "$is_preparing" ] || exit 0
 if [ -z "$built" ]; then
     build_tools
     rust

@@ -39,7 +39,7 @@ install_tools "${parts[@]}"
 if [ -z "$program" ]; then
     build_tools
     rust
-    cargo build --locked
+    cargo build --locked --workspace --bin cellfs --example udp_transport
     program=$(target_directory)/debug/cellfs
 fi
 if [ "$EUID" != 0 ]; then

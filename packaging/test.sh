@@ -7,7 +7,8 @@
 #   packaging/test.sh --soak [FILTER...]  all tests at full size, in a release build; takes hours
 #
 # Arguments after -- go to `cargo nextest run`. At its end, the script lists the tests that this
-# machine cannot run, with the reasons.
+# machine cannot run, with the reasons. If the variable CI is set, it refuses to leave out any
+# but those that need Gitea, Kubo or a later kernel.
 #
 # The tests mount file systems, so they run as root. For an ordinary user, the script uses sudo for
 # them and for apt, and for nothing else. `packaging/setup.sh --help` says where the tools go.
@@ -35,6 +36,17 @@ require_fuse root
 require_sudo 'The test suite'
 check_rust
 packaging/setup.sh --for-tests
+
+# Questions come now, because nobody watches the end of a long run.
+tries_old_kernel='' old_kernel_lack=''
+if is_whole_suite && [ "$suite" = full ]; then
+    if [ "$(uname -m)" = x86_64 ] && has_apt; then
+        tries_old_kernel=yes
+        packaging/test-kernel.sh --prepare
+    else
+        old_kernel_lack='packaging/test-kernel.sh: needs an x86-64 machine with apt'
+    fi
+fi
 export PATH=$test_tools/bin:$PATH
 # Personal git settings must not decide whether tests pass.
 export GIT_CONFIG_GLOBAL=/dev/null GIT_CONFIG_NOSYSTEM=1
@@ -50,7 +62,7 @@ choose_soak_sizes() {
         SPARSE_MIB=20480 GROW_S=600 PASSED=30 RESTARTS=50 PUSHES=10000 \
         ENTRIES=100000 LISTED=5000 VOLUME_FILES=1000000 SENT_FILES=10000 FILES=5000 EDITS=200 \
         CUT_FILES=500 GIT_FILES=200 GIT_ROUNDS=20 RECEIVER_KILLS=10 BESIDE=100 SAME_MIB=256 \
-        GARBAGE=3000000 QUIET_S=60 STATS_S=10 SEEKS=30 FILM_S=20 SIM_FIXED=300 SIM_SEEDS=100000 SIM_NODES=1000 \
+        GARBAGE=3000000 QUIET_S=60 STATS_S=10 SEEKS=30 FILM_S=20 MODEL_FIXED=300 MODEL_SEEDS=100000 MODEL_NODES=1000 \
         VERSIONS=100 VERSION_MIB=100 EXPIRY_KILLS=16 CHECKOUT_SEEDS=2000 \
         WORK_MIB=512 WIDE_FILES=20000 REST_S=90 \
         REMOVALS=2000 IN_PLACE_SEEDS=300 HISTORY_EDITS=100000 PURGE_KILLS=60 \
@@ -59,7 +71,7 @@ choose_soak_sizes() {
         COPIES_SEEDS=10000 LEADER_S=300 ORDERED_S=3600 POWER_STRIDE=1 TIMEOUT_S=14000 \
         IPFS_MIB=1024 OBJECT_IDS=10000000 WORKING_TREES=200 REPAIRS=2000 DATABASE_SEQUENCES=50 \
         SFTP_SEQUENCES=1000 RESUME_MB=200 \
-        {SEED,SIM_FIRST,COPIES_FIRST,PUSHES_SEED,ORDERED_SEED}="$seed"; do
+        {SEED,MODEL_FIRST,COPIES_FIRST,PUSHES_SEED,ORDERED_SEED}="$seed"; do
         name=CELLFS_TEST_${size%=*}
         export "$name=${!name:-${size#*=}}"
     done
@@ -104,11 +116,26 @@ for binary in json.load(sys.stdin)["rust-binaries"].values():
 while read -r program; do
     run_tests_as_root "$program" --unmet "${filters[@]}" </dev/null
 done <"$scratch/programs" >"$scratch/unmet"
+[ -z "$old_kernel_lack" ] || echo "$old_kernel_lack" >>"$scratch/unmet"
+
+# Nobody reads the list in CI, where one missing program could switch off hundreds of tests.
+optional='needs the program (gitea|ipfs)$|needs Linux |^packaging/test-kernel'
+if [ -n "${CI-}" ] && grep -Ev "$optional" "$scratch/unmet"; then
+    die 'CI must run the tests above, but this machine lacks what they need.'
+fi
+
+run_nextest() {
+    run_tests_as_root cargo-nextest nextest run --cargo-metadata "$scratch/cargo.json" \
+        --binaries-metadata "$scratch/binaries.json" "$@" "${filters[@]}" "${options[@]}"
+}
 
 status=0
-run_tests_as_root cargo-nextest nextest run --cargo-metadata "$scratch/cargo.json" \
-    --binaries-metadata "$scratch/binaries.json" "${filters[@]}" "${options[@]}" || status=$?
-if is_whole_suite && [ "$suite" = full ]; then
+run_nextest || status=$?
+if is_whole_suite && [ "$suite" != everyday ]; then
+    # Unit tests have Rust's own runner, so the slow ones are marked with #[ignore].
+    run_nextest --run-ignored only --filterset 'kind(lib)' || status=$?
+fi
+if [ -n "$tries_old_kernel" ]; then
     packaging/test-kernel.sh || status=$?
 fi
 

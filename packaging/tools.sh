@@ -4,7 +4,8 @@
 
 export PATH=$test_tools/bin:$PATH
 
-# None of these packages starts or enables a service. Those that would are unpacked instead.
+# Packages of servers are unpacked instead, so that no service starts. One test needs systemd-analyze, whose
+# package enables units of its own. Those run only on a machine that boots with systemd, and so has the package.
 TEST_PACKAGES=(acl attr binutils diffutils faketime git-lfs iproute2 lftp libacl1-dev make miniupnpd-nftables
     nftables openssh-client openssh-sftp-server openssl procps python3 python3-venv rclone restic rsync socat sqlite3
     sshfs strace stress-ng systemd tar tinyproxy-bin unzip vim zstd)

@@ -1,10 +1,10 @@
 //! The command of `--before-accept`: its input, and the effect of its verdict.
 
+use harness::git::{commit_all, git, init, rev};
+use harness::{SOON, TestCluster, wait_until};
 use serde_json::{Value, json};
 
 use super::{assert_git_refused, create_token, git_url, request};
-use crate::harness::git::{commit_all, git, init, rev};
-use crate::harness::{SOON, TestCluster, wait_until};
 
 /// Records its input, refuses the word "forbidden", and revokes the token on the word "revoke".
 const SCRIPT: &str = r#"
@@ -23,7 +23,7 @@ fi
 fn the_command_sees_a_write_and_may_refuse_it() {
     let cluster = TestCluster::new();
     std::fs::write(cluster.path("check"), SCRIPT).unwrap();
-    let program = crate::harness::program();
+    let program = harness::program();
     let command = format!(
         "sh '{}' '{}'",
         cluster.path("check").display(),

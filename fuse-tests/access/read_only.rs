@@ -2,11 +2,13 @@
 
 use std::io::ErrorKind;
 
+use cellfs_services::replication::reports::PeerState;
+use harness::git::git;
+use harness::{SOON, TestCluster, free_port, wait_converged, wait_until};
+
 use super::{
     assert_git_refused, assert_refused, create_token, git_url, request, wait_for_clone_status,
 };
-use crate::harness::git::git;
-use crate::harness::{SOON, TestCluster, free_port, wait_converged, wait_until};
 
 #[needs::fuse]
 #[test]
@@ -80,7 +82,13 @@ fn a_read_only_member_changes_nothing() {
     a.write("file", "two");
     reader.wait_for("file", "two");
     for writer in [&a, &b] {
-        let is_connected = || writer.status().peers.iter().all(|p| p.state == "connected");
+        let is_connected = || {
+            writer
+                .status()
+                .peers
+                .iter()
+                .all(|p| p.state == PeerState::Connected)
+        };
         wait_until(SOON, is_connected, || writer.cli(&["status"]));
     }
     std::thread::sleep(std::time::Duration::from_secs(2));
@@ -93,6 +101,7 @@ fn a_read_only_member_changes_nothing() {
     );
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn clones_of_a_read_only_member_fast_forward_without_its_commits() {
@@ -118,7 +127,13 @@ fn clones_of_a_read_only_member_fast_forward_without_its_commits() {
     git(&clone, &["clone", "-q", &reader.cli(&["url"]), "."]);
     assert_eq!(git(&clone, &["ls-files"]), "of-b");
     let a = a.start();
-    let is_connected = || reader.status().peers.iter().any(|p| p.state == "connected");
+    let is_connected = || {
+        reader
+            .status()
+            .peers
+            .iter()
+            .any(|p| p.state == PeerState::Connected)
+    };
     wait_until(SOON, is_connected, || reader.cli(&["status"]));
     git(&clone, &["pull", "-q", "--ff-only"]);
     assert_eq!(git(&clone, &["ls-files"]), "of-a\nof-b");
@@ -130,6 +145,6 @@ fn clones_of_a_read_only_member_fast_forward_without_its_commits() {
         "only read-only members would remain",
     );
     reader.cli(&["leave"]);
-    let has_left = || a.status().peers.iter().any(|p| p.state == "left");
+    let has_left = || a.status().peers.iter().any(|p| p.state == PeerState::Left);
     wait_until(SOON, has_left, || a.cli(&["members"]));
 }

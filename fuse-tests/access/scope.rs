@@ -5,11 +5,11 @@ use std::fs;
 use std::io::{BufRead, BufReader, Read};
 use std::process::{Child, Command, Stdio};
 
+use harness::git::{commit_all, git};
+use harness::{RunningNode, SOON, TestCluster, wait_converged};
 use serde_json::Value;
 
 use super::{assert_git_refused, create_token, git_url, request};
-use crate::harness::git::{commit_all, git};
-use crate::harness::{RunningNode, SOON, TestCluster, wait_converged};
 
 const SECRET: &str = "hush";
 

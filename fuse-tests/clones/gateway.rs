@@ -3,10 +3,10 @@
 use std::fs;
 
 use cellfs_interfaces::git::CHILDREN_MAX;
+use harness::TestCluster;
+use harness::git::{commit_all, git, init};
 
 use super::{clone, http, push, send, tip, write};
-use crate::harness::git::{commit_all, git, init};
-use crate::harness::{self, TestCluster};
 
 const FETCH: &str = "Content-Type: application/x-git-upload-pack-request\r\n";
 

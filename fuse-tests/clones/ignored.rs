@@ -3,9 +3,10 @@
 use std::fs;
 use std::path::Path;
 
+use harness::git::{fsck, git, try_git};
+use harness::{RunningNode, TestCluster};
+
 use super::{agree, clone, http, pull, push, tip, write};
-use crate::harness::git::{fsck, git, try_git};
-use crate::harness::{self, RunningNode, TestCluster};
 
 const SECRETS: [&str; 4] = [
     ".env",
@@ -48,6 +49,7 @@ fn a_push_keeps_released_files_that_the_pusher_has_not_pulled() {
     assert_eq!(node.read(".env"), "SECRET\n");
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn all_nodes_export_the_same_history_without_ignored_files() {

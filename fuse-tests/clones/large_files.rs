@@ -1,10 +1,10 @@
 //! Large files arrive through git-lfs without any setup in the folder.
 
+use harness::TestCluster;
+use harness::git::{commit_all, git};
 use sha2::Digest;
 
 use super::{agree, clone, clone_with_messages, http, pull, push, read, tip, write};
-use crate::harness::TestCluster;
-use crate::harness::git::{commit_all, git};
 
 /// Lowers the threshold so that the tests need little data. It has no final line break.
 const ATTRIBUTES: &str = "* large=1K";
@@ -72,6 +72,7 @@ fn generated_attributes_reach_clones_but_not_the_folder() {
     assert!(read(&fresh, "photo.jpg") == content("retouched").as_bytes());
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn every_node_serves_old_versions_and_side_branches_but_no_ignored_file() {

@@ -2,9 +2,10 @@
 
 use std::path::Path;
 
+use harness::git::{fsck, git};
+use harness::{RunningNode, TestCluster};
+
 use super::{agree, clone, pull, push, tip, write};
-use crate::harness::git::{fsck, git};
-use crate::harness::{RunningNode, TestCluster};
 
 /// Writes a file in a commit of its own.
 fn commit(node: &RunningNode, path: &str, text: &str) {
@@ -95,7 +96,7 @@ fn clones_of_a_node_that_was_away_still_fast_forward() {
 
     // A forced push is different: what it drops stays out.
     git(&work, &["checkout", "-q", "--orphan", "unrelated"]);
-    let forced = crate::harness::git::commit_all(&work, "unrelated");
+    let forced = harness::git::commit_all(&work, "unrelated");
     git(&work, &["push", "-qf", "origin", "HEAD:main"]);
     agree(&nodes);
     assert_eq!(tip(&nodes[1]), forced);

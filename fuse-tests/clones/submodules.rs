@@ -2,9 +2,10 @@
 
 use std::fs;
 
+use harness::TestCluster;
+use harness::git::git;
+
 use super::{agree, clone, pull, tip};
-use crate::harness::TestCluster;
-use crate::harness::git::git;
 
 #[needs::fuse]
 #[test]

@@ -1,8 +1,9 @@
 //! Line endings and encodings are converted for git while the folder keeps its bytes.
 
+use harness::TestCluster;
+use harness::git::git;
+
 use super::{clone, push, read, tip, write};
-use crate::harness::TestCluster;
-use crate::harness::git::git;
 
 /// Name, attributes, bytes in the folder, text in git.
 const CASES: [(&str, &str, &[u8], &str); 10] = [

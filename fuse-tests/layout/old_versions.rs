@@ -3,13 +3,13 @@
 use std::fs;
 
 use cellfs_services::retention::reports::RetentionReport;
+use harness::copies::LONG;
+use harness::git::{self, git};
+use harness::tree::chunk_bytes;
+use harness::{RunningNode, TestCluster, wait_until};
 use testkit::fresh_noise;
 
 use super::{json, settle};
-use crate::harness::copies::LONG;
-use crate::harness::git::{self, git};
-use crate::harness::tree::chunk_bytes;
-use crate::harness::{RunningNode, TestCluster, wait_until};
 
 /// Writes a file, and returns its path in the history.
 fn commit(node: &RunningNode, path: &str, bytes: &[u8]) -> String {

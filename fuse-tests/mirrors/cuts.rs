@@ -5,11 +5,11 @@ use std::process::Command;
 
 use cellfs_services::mirrors::commands::MirrorHold;
 use cellfs_services::retention::reports::RetentionReport;
+use harness::git::{fsck, git, init, rev, try_git};
+use harness::mirrors::{serve_git, server_repository, wait_for_mirror};
+use harness::{RunningNode, SOON, TestCluster, free_port, wait_converged, wait_until};
 
 use super::{FAST, commit_file};
-use crate::harness::git::{fsck, git, init, rev, try_git};
-use crate::harness::mirrors::{serve_git, server_repository, wait_for_mirror};
-use crate::harness::{RunningNode, SOON, TestCluster, free_port, wait_converged, wait_until};
 
 const ONE_SECOND: [&str; 4] = ["retention", "--keep-within", "1s", "--history"];
 
@@ -59,6 +59,7 @@ fn refusal(node: &RunningNode, args: &[&str]) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn every_node_cuts_up_to_an_absent_server_and_no_further() {
@@ -103,6 +104,7 @@ fn every_node_cuts_up_to_an_absent_server_and_no_further() {
     fsck(&server);
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn quiet_server_can_be_pulled_after_each_cut() {
@@ -148,6 +150,7 @@ fn quiet_server_can_be_pulled_after_each_cut() {
     fsck(&node.repo("cell"));
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn new_mirror_of_a_cut_volume_works_or_is_explained() {

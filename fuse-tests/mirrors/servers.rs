@@ -11,11 +11,12 @@ use std::process::Command;
 use std::sync::mpsc;
 use std::time::Duration;
 
+use harness::git::{fsck, git, init, rev, try_git};
+use harness::mirrors::{add_mirror, serve_git, server_repository, wait_for_mirror};
+use harness::observers::BackgroundProcess;
+use harness::{RunningNode, SOON, TestCluster, free_port, wait_until};
+
 use super::{FAST, commit_file};
-use crate::harness::git::{fsck, git, init, rev, try_git};
-use crate::harness::mirrors::{add_mirror, serve_git, server_repository, wait_for_mirror};
-use crate::harness::observers::BackgroundProcess;
-use crate::harness::{RunningNode, SOON, TestCluster, free_port, wait_until};
 
 /// A node, a git server, and a developer's clone of that server.
 struct MirrorLab {
@@ -92,6 +93,7 @@ fn a_pull_follows_a_rollback_and_its_reversal_and_keeps_the_cells_work() {
     fsck(&mirror_lab.node.repo("cell"));
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn a_removed_secret_stays_away_and_dropped_writes_need_a_decision() {
@@ -182,6 +184,7 @@ fn a_merge_follows_the_attributes() {
     mirror_lab.node.wait_for("d/log", "first\ncell\nserver\n");
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn only_a_host_of_the_volume_works_and_all_nodes_obey_retry_after() {

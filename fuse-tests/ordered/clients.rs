@@ -3,12 +3,11 @@
 use std::path::PathBuf;
 use std::process::Command;
 
+use harness::linearizability::{RegisterRequest, RequestKind};
+use harness::net::TestNetwork;
+use harness::observers::BackgroundProcess;
+use harness::{RunningNode, TestCluster, tool};
 use serde_json::Value;
-
-use super::history::RegisterRequest;
-use crate::harness::net::TestNetwork;
-use crate::harness::observers::BackgroundProcess;
-use crate::harness::{RunningNode, TestCluster, tool};
 
 /// One client of one workload, on the machine of one node.
 pub(super) struct WorkloadClient {
@@ -71,9 +70,10 @@ impl WorkloadClient {
     /// Returns the values of the acknowledged changes. Panics if the client has seen a violation.
     pub(super) fn acknowledged(&self) -> Vec<String> {
         if self.workload == "registers" {
-            let changes = self.requests().into_iter().filter(|request| {
-                request.has_succeeded() && request.kind != super::history::RequestKind::Read
-            });
+            let changes = self
+                .requests()
+                .into_iter()
+                .filter(|request| request.has_succeeded() && request.kind != RequestKind::Read);
             return changes.map(|change| change.value).collect();
         }
         let value = |record: Value| {

@@ -9,12 +9,12 @@ use cellfs_base::id::{LeaseId, NodeId, Oid};
 use cellfs_base::stamp::Dot;
 use cellfs_model::lease::OrderedHead;
 use cellfs_model::lease::registers::{LeaseCommand, LeaseOutcome, LeaseRegisters, LeaseState};
+use harness::linearizability::{RegisterRequest, RequestKind, find_repeated, find_violation};
+use harness::net::{self, TestNetwork};
+use harness::{SOON, TestCluster, wait_until};
 use testkit::SeededRng;
 
 use super::clients::{RunFile, WorkloadClient};
-use super::history::{RegisterRequest, RequestKind, find_repeated, find_violation};
-use crate::harness::net::{self, TestNetwork};
-use crate::harness::{SOON, TestCluster, wait_until};
 
 const SEEDS: u64 = 50;
 

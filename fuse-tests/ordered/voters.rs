@@ -3,12 +3,12 @@
 use std::fs;
 use std::process::Command;
 
+use harness::copies::wait_for_copy;
+use harness::{RunningNode, SOON, TestCluster, run, wait_until};
 use rustix::io::Errno;
 
 use super::behaviour::ordered_cell;
 use super::{lock, order, refusal, try_lock, wait_connected};
-use crate::harness::copies::wait_for_copy;
-use crate::harness::{RunningNode, SOON, TestCluster, run, wait_until};
 
 fn voters(node: &RunningNode) -> Vec<String> {
     let ordering = node.status().ordering.unwrap_or_default();
@@ -19,6 +19,7 @@ fn voters(node: &RunningNode) -> Vec<String> {
         .collect()
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn a_cell_of_two_has_one_voter_who_passes_the_vote_on_when_leaving() {
@@ -44,6 +45,7 @@ fn a_cell_of_two_has_one_voter_who_passes_the_vote_on_when_leaving() {
     nodes[1].write("db/file", "after");
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn a_lost_majority_refuses_changes_until_it_is_recovered() {
@@ -88,6 +90,7 @@ fn a_lost_majority_refuses_changes_until_it_is_recovered() {
     assert!(fs::write(returned[1].at("db/file"), "lost").is_err());
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn voters_keep_large_files_whatever_their_rules_say() {
@@ -137,6 +140,7 @@ fn restore<T>(
     (stopped.start(), output)
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn an_only_voter_from_a_backup_grants_nothing_until_it_is_recovered() {

@@ -5,13 +5,13 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
+use harness::{SOON, TestCluster, wait_converged, wait_until};
 use rustix::fs::{XattrFlags, getxattr, setxattr};
 
 use super::{
     FileProcess, READ_THRESHOLD_LINES, UNBIND_WAIT, WRITE_THRESHOLD_LINES, converge_and_fsck, has,
     lines, wait_for_content, write_committed,
 };
-use crate::harness::{self, SOON, TestCluster, wait_converged, wait_until};
 use crate::ordinary_user::USER;
 
 fn mtime(path: &Path) -> SystemTime {
@@ -67,7 +67,10 @@ fn write_updates_mtime_immediately() {
     converge_and_fsck(nodes);
 }
 
+/// Without passthrough, a mapped file that was changed earlier loses the time that was set.
+#[slow]
 #[needs::fuse]
+#[needs::linux(6, 9)]
 #[test]
 fn explicit_mtime_persists_while_open_and_after_close() {
     let lab = TestCluster::new();
@@ -146,6 +149,7 @@ fn is_capable(path: &Path) -> bool {
 }
 
 /// Compares set-id bits and capabilities after a write with the local file system.
+#[slow]
 #[needs::fuse]
 #[test]
 fn write_clears_set_id_bits_and_capabilities() {
@@ -220,7 +224,9 @@ fn write_clears_set_id_bits_and_capabilities() {
 /// The size limit for a committed file.
 const LIMIT: u64 = 1 << 40;
 
+#[slow]
 #[needs::fuse]
+#[needs::linux(6, 9)]
 #[test]
 fn oversized_file_is_kept_locally() {
     let lab = TestCluster::new();

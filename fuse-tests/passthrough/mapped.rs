@@ -4,11 +4,12 @@ use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use harness::{RunningNode, SOON, TestCluster, rounds, wait_converged, wait_until};
+
 use super::{
     FileProcess, LINE, READ_THRESHOLD_LINES, UNBIND_WAIT, WRITE_THRESHOLD_LINES, converge_and_fsck,
     lines,
 };
-use crate::harness::{self, RunningNode, SOON, TestCluster, rounds, wait_converged, wait_until};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum MappingEvent {
@@ -238,6 +239,7 @@ fn permutations(of: &[MappingEvent]) -> Vec<Vec<MappingEvent>> {
     all
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn no_order_of_store_close_unmap_and_edit_loses_data() {
@@ -267,6 +269,7 @@ fn no_order_of_store_close_unmap_and_edit_loses_data() {
     converge_and_fsck(vec![a, b]);
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn stores_edits_and_kills_in_any_order_lose_nothing() {

@@ -4,11 +4,12 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 
+use harness::{SOON, TestCluster, git, wait_converged, wait_until};
+
 use super::{
     FileProcess, LINE, READ_THRESHOLD_LINES, UNBIND_WAIT, WRITE_THRESHOLD_LINES, converge_and_fsck,
     has, lines, requests, wait_for_content, write_committed,
 };
-use crate::harness::{SOON, TestCluster, git, wait_converged, wait_until};
 
 const PUNCH: u32 = 3;
 const ZERO: u32 = 16;
@@ -91,6 +92,7 @@ fn resize_punch_and_append_match_local_file_system() {
     converge_and_fsck(nodes);
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn open_files_survive_rename_unlink_and_link() {

@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use cellfs_base::{calendar, clock};
 use cellfs_services::history::reports::LogEntry;
-use cellfs_services::retention::reports::PurgeReport;
+use cellfs_services::retention::reports::{PurgeReport, PurgeState};
+use harness::git::{self, git};
+use harness::{RunningNode, SOON, TestCluster, TestNodeBuilder, wait_converged, wait_until};
 use testkit::fresh_noise;
 
 use super::history::{clone, stores};
 use super::{
     ATTRIBUTES, EXPIRED, commit, days_later, failure, file_log, gc, json_field, kept, remove,
 };
-use crate::harness::git::{self, git};
-use crate::harness::{RunningNode, SOON, TestCluster, TestNodeBuilder, wait_converged, wait_until};
 
 const MONTH: [&str; 4] = ["retention", "--keep-within", "30d", "--history"];
 const FIVE_YEARS: u32 = 1825;
@@ -76,6 +76,7 @@ fn node_that_is_alone_with_a_wrong_clock_removes_nothing_and_says_why() {
     assert!(!stores(&a, "first version"));
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn node_keeps_what_others_have_cut_too_early_until_its_own_period_ends() {
@@ -123,7 +124,7 @@ fn node_keeps_what_others_have_cut_too_early_until_its_own_period_ends() {
         let listing = node.cli(&["purge", "--json"]);
         let report: PurgeReport = serde_json::from_str(&listing).expect("JSON");
         let mut nodes = report.purges.iter().flat_map(|purge| &purge.nodes);
-        nodes.all(|node| node.state == "done")
+        nodes.all(|node| node.state == PurgeState::Done)
     };
     b.try_cli(&purge);
     let is_told = || {

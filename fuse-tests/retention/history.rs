@@ -4,10 +4,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use harness::git::{self, commit_all, git, try_git};
+use harness::observers::{fetch_route, url_token_header};
+use harness::{RunningNode, SOON, TestCluster, rounds, wait_converged, wait_until};
+
 use super::{EXPIRED, commit, days_later, disk_use, failure, file_log, gc, remove, retention};
-use crate::harness::git::{self, commit_all, git, try_git};
-use crate::harness::observers::{fetch_route, url_token_header};
-use crate::harness::{RunningNode, SOON, TestCluster, rounds, wait_converged, wait_until};
 
 const ONE_DAY: [&str; 4] = ["retention", "--keep-within", "1d", "--history"];
 
@@ -57,6 +58,7 @@ fn cut_off(nodes: &[&RunningNode], text: &str) {
 }
 
 /// `CELLFS_TEST_HISTORY_EDITS` sets the number of edits.
+#[slow]
 #[needs::fuse]
 #[test]
 fn repository_shrinks_to_less_than_twice_a_fresh_import() {
@@ -244,6 +246,7 @@ fn snapshots_restore_and_older_states_name_the_policy() {
     assert_eq!(node.read("notes"), "evening");
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn node_that_returns_after_a_cut_keeps_its_edits_and_revives_nothing() {

@@ -8,13 +8,13 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use cellfs_services::retention::reports::PurgeReport;
+use harness::copies::wait_for_same;
+use harness::git::{self, commit_all, git};
+use harness::{RunningNode, SOON, TestCluster, rounds, run, wait_converged, wait_until};
 use testkit::fresh_noise;
 
 use super::history::{clone, read_past, refusal, stores, use_node};
 use super::{ATTRIBUTES, commit, failure, file_log, wait_for_peer};
-use crate::harness::copies::wait_for_same;
-use crate::harness::git::{self, commit_all, git};
-use crate::harness::{RunningNode, SOON, TestCluster, rounds, run, wait_converged, wait_until};
 
 const SECRET: &str = "password=hunter2";
 
@@ -224,6 +224,7 @@ fn purge_of_earlier_versions_keeps_the_file_and_other_files() {
     );
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn open_file_keeps_its_content_until_it_is_closed() {

@@ -1,9 +1,9 @@
 //! What `cellfs retention` asks and prints before a new policy expires content.
 
+use harness::{RunningNode, SOON, TestCluster, wait_until};
 use testkit::fresh_noise;
 
 use super::{ATTRIBUTES, commit, days_later, gc, retention};
-use crate::harness::{RunningNode, SOON, TestCluster, wait_until};
 
 const QUESTION: &str = "Set the policy? [y/N]";
 

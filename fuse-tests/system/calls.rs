@@ -1,10 +1,10 @@
 //! System calls under a limit on open files, through two folders, and without the file's content.
 
+use harness::copies::{copy_on_node, wait_for_file, where_file};
+use harness::{RunningNode, TestCluster};
 use testkit::fresh_noise;
 
 use super::{scenario, text};
-use crate::harness::copies::{copy_on_node, wait_for_file, where_file};
-use crate::harness::{RunningNode, TestCluster};
 
 fn node_with_files(lab: &TestCluster) -> RunningNode {
     let node = lab.first("n1");
@@ -14,6 +14,7 @@ fn node_with_files(lab: &TestCluster) -> RunningNode {
     node
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn programs_open_more_files_than_the_node_has_descriptors() {
@@ -70,6 +71,7 @@ fn reads_update_access_times_by_the_rule_of_relatime() {
     scenario("access_times", &[node.dir(), &noatime]);
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn a_truncating_open_fetches_nothing_and_a_signal_ends_a_wait() {

@@ -73,7 +73,7 @@ fn the_passthrough_suite_passes_with_one_second_times() {
             .arg("--test-threads=1")
             .env("TMPDIR", coarse_disk(&lab)),
     );
-    assert!(!output.contains("running 0 tests"), "{output}");
+    assert!(!output.contains(" 0 passed"), "{output}");
 }
 
 #[slow]

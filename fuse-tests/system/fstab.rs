@@ -5,8 +5,9 @@ use std::io::{self, BufRead, BufReader};
 use std::os::unix::fs::symlink;
 use std::process::{Command, Stdio};
 
+use harness::TestCluster;
+
 use super::text;
-use crate::harness::{self, TestCluster};
 
 #[needs::fuse]
 #[test]
@@ -43,6 +44,7 @@ fn the_helper_accepts_a_line_that_is_mounted_already() {
 }
 
 #[needs::fuse]
+#[needs::linux(5, 14)]
 #[test]
 fn nosymfollow_stops_links_until_a_remount() {
     let lab = TestCluster::new();
@@ -56,6 +58,7 @@ fn nosymfollow_stops_links_until_a_remount() {
 }
 
 #[needs::fuse]
+#[needs::linux(6, 9)]
 #[test]
 fn dirsync_syncs_each_change_of_a_directory_also_after_a_restart() {
     let lab = TestCluster::new();

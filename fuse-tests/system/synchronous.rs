@@ -5,8 +5,9 @@ use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::process::{Command, Stdio};
 
+use harness::{RunningNode, TestCluster};
+
 use super::text;
-use crate::harness::{RunningNode, TestCluster};
 
 /// Far more than the syncs of the commits that run meanwhile.
 const WRITES: usize = 50;

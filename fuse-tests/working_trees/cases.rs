@@ -2,10 +2,10 @@
 
 use std::fs;
 
+use harness::{RunningNode, TestCluster};
 use testkit::git_work::{run_script, try_script};
 
 use super::{list_conflicts, wait_whole};
-use crate::harness::{RunningNode, TestCluster};
 
 /// Scripts that run in the working tree. The desk, which is `n1`, works before the laptop, `n2`.
 struct ApartCase {
@@ -240,16 +240,18 @@ fn select(names: &[&str]) -> Vec<&'static ApartCase> {
     names.iter().map(find).collect()
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn work_done_apart_combines() {
     run_cases("", &Vec::from_iter(CASES), |_| ());
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn work_done_apart_combines_in_a_reftable() {
-    let help = crate::harness::git::try_git(".".as_ref(), &["init", "-h"]);
+    let help = harness::git::try_git(".".as_ref(), &["init", "-h"]);
     let flags = "--ref-format=reftable";
     assert!(
         String::from_utf8_lossy(&help.stdout).contains("ref-format"),
@@ -269,6 +271,7 @@ fn work_done_apart_combines_in_a_reftable() {
     );
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn work_done_apart_combines_beside_a_purge() {

@@ -8,13 +8,13 @@ use std::fs;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use harness::cleanup::StopOnDrop;
+use harness::net::{self, TestNetwork};
+use harness::{RunningNode, TestCluster, git};
 use testkit::git_work::{FIRST_COMMIT, GitLedger, RepositoryWork, run_script};
-use testkit::{SeededRng, read_seed, rounds};
+use testkit::{SeededRng, read_seed};
 
 use super::{list_conflicts, wait_whole};
-use crate::harness::cleanup::StopOnDrop;
-use crate::harness::net::{self, TestNetwork};
-use crate::harness::{RunningNode, TestCluster, git};
 
 const ROUNDS: usize = 4;
 const SEQUENCES_PER_CELL: usize = 10;
@@ -154,7 +154,7 @@ fn run_sequences(seeds: &[u64]) -> usize {
 #[needs::namespaces]
 #[test]
 fn random_commands_on_three_nodes_lose_nothing() {
-    let count = rounds("CELLFS_TEST_WORKING_TREES", 3);
+    let count = testkit::sized("CELLFS_TEST_WORKING_TREES", 1, 3);
     let first = read_seed("CELLFS_TEST_SEED");
     let seeds = Vec::from_iter((0..count as u64).map(|step| first + step));
     let succeeded: usize = seeds.chunks(SEQUENCES_PER_CELL).map(run_sequences).sum();

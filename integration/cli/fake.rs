@@ -5,7 +5,6 @@ use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use cellfs_base::cid::Cid;
 use cellfs_base::config::NodeOptions;
@@ -49,6 +48,7 @@ use cellfs_services::volumes::commands::{DefaultBranchCommand, IgnoreCommand, Li
 use cellfs_services::volumes::reports::{
     ConflictReport, IgnoreReport, MountStatus, VersionReport, VolumeSummary,
 };
+use futures::future::BoxFuture;
 use sha2::Digest;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
@@ -123,16 +123,17 @@ fn node(options: NodeOptions, readiness: ReadinessReporter) -> CommandResult<()>
 /// Streams `abc` for any file id. For a git object id, fails after the `a`.
 struct FakeContent(Cid, u8);
 
-#[async_trait]
 impl ByteStream for FakeContent {
-    async fn next(&mut self) -> CommandResult<Option<Bytes>> {
-        self.1 += 1;
-        match (self.1, self.0) {
-            (1, _) => Ok(Some(Bytes::from_static(b"a"))),
-            (2, Cid::Git(_)) => Err(CommandError::failed("the rest is gone").hint("ask again")),
-            (2, _) => Ok(Some(Bytes::from_static(b"bc"))),
-            _ => Ok(None),
-        }
+    fn next(&mut self) -> BoxFuture<'_, CommandResult<Option<Bytes>>> {
+        Box::pin(async move {
+            self.1 += 1;
+            match (self.1, self.0) {
+                (1, _) => Ok(Some(Bytes::from_static(b"a"))),
+                (2, Cid::Git(_)) => Err(CommandError::failed("the rest is gone").hint("ask again")),
+                (2, _) => Ok(Some(Bytes::from_static(b"bc"))),
+                _ => Ok(None),
+            }
+        })
     }
 }
 
@@ -169,7 +170,7 @@ impl FakeNode {
         MemberEntry {
             node: "def456".to_owned(),
             name: "n2".to_owned(),
-            state: state.to_owned(),
+            state: state.into(),
             code: (state == "pending").then(|| "AB-12".to_owned()),
             ..MemberEntry::default()
         }

@@ -2,9 +2,10 @@
 
 use std::fs;
 
+use harness::net::{TestNetwork, sh};
+use harness::{SOON, TestCluster, wait_until};
+
 use super::routers::{node_in, wait_for_path};
-use crate::harness::net::{TestNetwork, sh};
-use crate::harness::{SOON, TestCluster, wait_until};
 
 /// Runs a program with its first argument in place of `/etc/hosts`.
 const WITH_HOSTS: &str = r#"mount --bind "$0" /etc/hosts && exec "$@""#;

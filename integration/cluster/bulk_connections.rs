@@ -3,10 +3,10 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
+use harness::net::{TestNetwork, cell_with, sh};
+use harness::{RunningNode, TestCluster, copies, wait_until};
 use testkit::fresh_noise;
 
-use crate::harness::net::{TestNetwork, cell_with, sh};
-use crate::harness::{RunningNode, TestCluster, copies, wait_until};
 use crate::http_gateway::certificate;
 
 const LEN: usize = 24 << 20;
@@ -45,6 +45,7 @@ fn transfer_file(net: &TestNetwork, nodes: &[RunningNode], name: &str) -> (Durat
     (took, [after[0] - before[0], after[1] - before[1]])
 }
 
+#[slow]
 #[needs::fuse]
 #[needs::namespaces]
 #[test]

@@ -6,10 +6,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use crate::harness::git::{commit_all, fsck, try_git};
-use crate::harness::net::{TestNetwork, cell, cell_with};
-use crate::harness::tree::{manifest, same_soon};
-use crate::harness::{RunningNode, SOON, TestCluster, rounds, run, wait_converged, wait_until};
+use cellfs_services::replication::reports::PeerState;
+use harness::git::{commit_all, fsck, try_git};
+use harness::net::{TestNetwork, cell, cell_with};
+use harness::tree::{manifest, same_soon};
+use harness::{RunningNode, SOON, TestCluster, rounds, run, wait_converged, wait_until};
 
 /// Returns the content hashes of the files below `dir`, including conflict copies.
 fn contents(dir: &Path) -> BTreeSet<String> {
@@ -57,6 +58,7 @@ fn has_commit(n: &RunningNode, commit: &str) -> bool {
     n.cell().heads.iter().any(|h| within(&h.content))
 }
 
+#[slow]
 #[needs::fuse]
 #[needs::namespaces]
 #[test]
@@ -237,6 +239,8 @@ fn git_client_carries_content_across_a_partition() {
     one.write("reverted", "something else\n");
     fs::create_dir_all(one.at("new/deep")).expect("made");
     fs::create_dir(one.at("empty")).expect("made");
+    // No content commit shows the empty directories, but the other node must still learn their ids.
+    one.wait_committed();
     one.write("new/deep/file", nine);
     fs::rename(one.at("old"), one.at("new/moved")).expect("renamed");
     fs::remove_file(one.at("back")).expect("removed");
@@ -337,6 +341,7 @@ fn agree_on_files(all: &[&RunningNode], n: usize) -> Duration {
     begin.elapsed()
 }
 
+#[slow]
 #[needs::fuse]
 #[needs::namespaces]
 #[test]
@@ -353,7 +358,12 @@ fn a_lost_announcement_is_repaired() {
     all[0].write("f", "2");
     all[0].wait_committed();
     let apart = || {
-        let connected = |n: &&RunningNode| n.status().peers.iter().any(|p| p.state == "connected");
+        let connected = |n: &&RunningNode| {
+            n.status()
+                .peers
+                .iter()
+                .any(|p| p.state == PeerState::Connected)
+        };
         !all.iter().any(connected)
     };
     wait_until(2 * SOON, apart, || format!("{:?}", all[0].status().peers));

@@ -2,11 +2,11 @@
 
 use std::fs;
 
+use harness::net::{TestNetwork, cell, sh};
+use harness::{SOON, TestCluster, copies, wait_until};
 use testkit::fresh_noise;
 
-use crate::harness::net::{TestNetwork, cell, sh};
-use crate::harness::{SOON, TestCluster, copies, wait_until};
-
+#[slow]
 #[needs::fuse]
 #[needs::namespaces]
 #[test]
@@ -35,6 +35,7 @@ fn a_node_without_udp_joins_and_replicates_over_tcp() {
     second.wait_for("later", "after a restart");
 }
 
+#[slow]
 #[needs::fuse]
 #[needs::namespaces]
 #[test]

@@ -2,13 +2,12 @@
 
 use std::time::Duration;
 
-use testkit::{SeededRng, fresh_noise, read_seed};
-
-use crate::harness::copies::{
+use harness::copies::{
     keepers, run_pin_command, wait_for_copy, wait_for_file, wait_for_same, where_file,
 };
-use crate::harness::net::{TestNetwork, cell};
-use crate::harness::{TestCluster, rounds};
+use harness::net::{TestNetwork, cell};
+use harness::{TestCluster, rounds};
+use testkit::{SeededRng, fresh_noise, read_seed};
 
 #[needs::fuse]
 #[needs::namespaces]

@@ -14,19 +14,19 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, RwLock};
 use std::time::{Duration, Instant};
 
-use testkit::{SeededRng, read_seed};
-
-use super::users::SimulatedUser;
-use crate::harness::account::{
+use harness::account::{
     LossDetector, assert_none, failures, format_counts, history, missing, missing_from_history,
     scan_mount,
 };
-use crate::harness::cleanup::StopOnDrop;
-use crate::harness::edits::{EditLedger, LineToken};
-use crate::harness::git::fsck;
-use crate::harness::net::{TestNetwork, cell_with};
-use crate::harness::tree::same_soon;
-use crate::harness::{RunningNode, TestCluster, rounds, wait_converged, wait_until};
+use harness::cleanup::StopOnDrop;
+use harness::edits::{EditLedger, LineToken};
+use harness::git::fsck;
+use harness::net::{TestNetwork, cell_with};
+use harness::tree::same_soon;
+use harness::{RunningNode, TestCluster, rounds, wait_converged, wait_until};
+use testkit::{SeededRng, read_seed};
+
+use super::users::SimulatedUser;
 
 const NODES: usize = 5;
 /// The duration of a round.
@@ -131,6 +131,7 @@ impl PeakUsage {
     }
 }
 
+#[slow]
 #[needs::fuse]
 #[needs::namespaces]
 #[test]

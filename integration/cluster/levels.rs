@@ -1,10 +1,10 @@
 //! Each verb at each level on three nodes, while one node is killed, cut off or paused.
 
+use harness::net::{TestNetwork, cell_with};
+use harness::{SOON, TestCluster, wait_converged};
 use rustix::process::Signal;
 
-use crate::harness::net::{TestNetwork, cell_with};
-use crate::harness::{SOON, TestCluster, wait_converged};
-use crate::http_api::curl::CurlClient;
+use harness::curl::CurlClient;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum NodeFault {
@@ -147,6 +147,7 @@ fn check_levels(fault: NodeFault) {
     wait_converged(&Vec::from_iter(&nodes), "cell", SOON);
 }
 
+#[slow]
 #[needs::fuse]
 #[needs::namespaces]
 #[test]
@@ -154,6 +155,7 @@ fn levels_hold_while_a_node_is_killed() {
     check_levels(NodeFault::Killed);
 }
 
+#[slow]
 #[needs::fuse]
 #[needs::namespaces]
 #[test]
@@ -161,6 +163,7 @@ fn levels_hold_while_a_node_is_cut_off() {
     check_levels(NodeFault::CutOff);
 }
 
+#[slow]
 #[needs::fuse]
 #[needs::namespaces]
 #[test]

@@ -4,12 +4,12 @@ use std::fs;
 use std::net::UdpSocket;
 use std::process::Command;
 
+use harness::net::{TestNetwork, sh};
+use harness::observers::BackgroundProcess;
+use harness::{TestCluster, TestNodeBuilder, cellfs};
 use serde_json::Value;
 
 use super::routers::{node_in, path_to, wait_for_path};
-use crate::harness::net::{TestNetwork, sh};
-use crate::harness::observers::BackgroundProcess;
-use crate::harness::{TestCluster, TestNodeBuilder, cellfs};
 
 /// Prints the sender and the bytes of each packet of multicast DNS.
 const LISTENER: &str = "
@@ -25,6 +25,7 @@ fn is_over_udp(path: &str) -> bool {
     matches!(path, "local" | "direct")
 }
 
+#[slow]
 #[needs::fuse]
 #[needs::namespaces]
 #[test]

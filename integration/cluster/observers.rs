@@ -3,18 +3,16 @@
 use std::collections::BTreeSet;
 use std::process::Command;
 
-use serde_json::Value;
-
-use crate::harness::git::{commit_all, git, rev};
-use crate::harness::mirrors::{
-    add_mirror, send_webhook, serve_git, server_repository, wait_for_mirror,
-};
-use crate::harness::net::{TestNetwork, cell_with};
-use crate::harness::observers::{
+use harness::git::{commit_all, git, rev};
+use harness::mirrors::{add_mirror, send_webhook, serve_git, server_repository, wait_for_mirror};
+use harness::net::{TestNetwork, cell_with};
+use harness::observers::{
     BackgroundProcess, curl_route, fetch_route, summary, url_token_header, wait_for_health,
 };
-use crate::harness::{SOON, TestCluster, wait_converged, wait_until};
+use harness::{SOON, TestCluster, wait_converged, wait_until};
+use serde_json::Value;
 
+#[slow]
 #[needs::fuse]
 #[needs::namespaces]
 #[test]
@@ -122,6 +120,7 @@ fn a_partition_shows_in_events_health_and_metrics() {
     assert!(versions(&members).is_empty());
 }
 
+#[slow]
 #[needs::fuse]
 #[needs::namespaces]
 #[test]

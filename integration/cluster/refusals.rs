@@ -4,7 +4,8 @@ use std::io::{Read, Write};
 use std::net::{TcpStream, UdpSocket};
 use std::time::Duration;
 
-use crate::harness::{self, SOON, TestCluster, wait_converged, wait_until};
+use cellfs_services::replication::reports::PeerState;
+use harness::{SOON, TestCluster, wait_converged, wait_until};
 
 /// Starts a node that the cell must refuse. Returns the node's log.
 fn refused(setup: harness::TestNodeBuilder) -> String {
@@ -22,6 +23,7 @@ fn refused_with(setup: harness::TestNodeBuilder, code: &str) -> String {
     said
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn invalid_tickets_and_tokens_are_refused() {
@@ -104,6 +106,7 @@ fn pairing_code_is_shown_once_and_admits_the_node() {
     assert_eq!(shown(&said), 2, "once more: {said}");
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn a_forgotten_node_gets_nothing() {
@@ -124,7 +127,7 @@ fn a_forgotten_node_gets_nothing() {
                     && n.status()
                         .peers
                         .iter()
-                        .all(|p| p.node != c.id || p.state != "connected")
+                        .all(|p| p.node != c.id || p.state != PeerState::Connected)
             },
             || format!("{} still talks to it: {:?}", n.name(), n.status().peers),
         );
@@ -158,6 +161,7 @@ fn a_forgotten_node_gets_nothing() {
     assert!(said.contains("forgotten"), "{said}");
 }
 
+#[slow]
 #[needs::fuse]
 #[needs::namespaces]
 #[test]

@@ -11,10 +11,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
 
+use harness::net::TestNetwork;
+use harness::run;
 use testkit::SeededRng;
-
-use crate::harness::net::TestNetwork;
-use crate::harness::run;
 
 /// The maximum number of queued frames. Further frames are dropped.
 const QUEUE_MAX: usize = 20_000;

@@ -7,11 +7,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use harness::RunningNode;
+use harness::edits::{ALL, EditLedger, LedgerWriter, LineEdit, files};
+use harness::git;
 use testkit::SeededRng;
-
-use crate::harness::RunningNode;
-use crate::harness::edits::{ALL, EditLedger, LedgerWriter, LineEdit, files};
-use crate::harness::git;
 
 /// Above this number of files, deletions outnumber creations.
 const FILES: usize = 60;

@@ -7,7 +7,6 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use async_trait::async_trait;
 use cellfs_base::access::{AccessGrant, AccessRights};
 use cellfs_base::id::{Oid, VolumeName};
 use cellfs_interfaces::git::MissingVolume;
@@ -19,6 +18,7 @@ use cellfs_interfaces::http;
 use cellfs_interfaces::http::{HttpSite, NodeEndpoints};
 use cellfs_interfaces::lfs::LfsGateway;
 use cellfs_services::volumes::git_setup;
+use futures::future::BoxFuture;
 use tokio::runtime::Runtime;
 use tokio_util::sync::CancellationToken;
 
@@ -79,7 +79,6 @@ impl FakeGatewayHost {
     }
 }
 
-#[async_trait]
 impl GitHost for FakeGatewayHost {
     fn access(&self, token: &str) -> Option<AccessGrant> {
         let rights = match token {
@@ -90,74 +89,93 @@ impl GitHost for FakeGatewayHost {
         Some(AccessGrant::unscoped("node", rights))
     }
 
-    async fn repo(
-        &self,
-        volume: &VolumeName,
+    fn repo<'a>(
+        &'a self,
+        volume: &'a VolumeName,
         missing: MissingVolume,
-    ) -> Result<PathBuf, GitRefusal> {
-        let create = missing == MissingVolume::Create;
-        let path = self.path(volume);
-        if create {
-            let cellfs = &crate::harness::program();
-            git_setup::create(&path, cellfs).map_err(|e| GitRefusal::Failed(e.to_string()))?;
-        } else if !path.exists() {
-            return Err(GitRefusal::NotFound(volume.clone()));
-        }
-        Ok(path)
+    ) -> BoxFuture<'a, Result<PathBuf, GitRefusal>> {
+        Box::pin(async move {
+            let create = missing == MissingVolume::Create;
+            let path = self.path(volume);
+            if create {
+                let cellfs = &harness::program();
+                git_setup::create(&path, cellfs).map_err(|e| GitRefusal::Failed(e.to_string()))?;
+            } else if !path.exists() {
+                return Err(GitRefusal::NotFound(volume.clone()));
+            }
+            Ok(path)
+        })
     }
 
-    async fn publish_main(&self, _: &VolumeName) -> Result<(), GitRefusal> {
-        self.publishes.fetch_add(1, Ordering::SeqCst);
-        Ok(())
+    fn publish_main<'a>(&'a self, _: &'a VolumeName) -> BoxFuture<'a, Result<(), GitRefusal>> {
+        Box::pin(async move {
+            self.publishes.fetch_add(1, Ordering::SeqCst);
+            Ok(())
+        })
     }
 
-    async fn screen_fetch(&self, _: &VolumeName, _: UploadPackRequest) -> GitResult<FetchVerdict> {
-        Ok(FetchVerdict::default())
+    fn screen_fetch<'a>(
+        &'a self,
+        _: &'a VolumeName,
+        _: UploadPackRequest,
+    ) -> BoxFuture<'a, GitResult<FetchVerdict>> {
+        Box::pin(async move { Ok(FetchVerdict::default()) })
     }
 
-    async fn advertise_for_push(&self, _: &VolumeName) -> GitResult<Option<PushAdvertisement>> {
-        Ok(None)
+    fn advertise_for_push<'a>(
+        &'a self,
+        _: &'a VolumeName,
+    ) -> BoxFuture<'a, GitResult<Option<PushAdvertisement>>> {
+        Box::pin(async move { Ok(None) })
     }
 
-    async fn note_fetch(&self, _: &VolumeName, _: FetchReport) {}
-
-    async fn begin_push(&self, _: &VolumeName, _: Vec<Oid>) -> GitResult<PushAdmission> {
-        Ok(PushAdmission::default())
+    fn note_fetch<'a>(&'a self, _: &'a VolumeName, _: FetchReport) -> BoxFuture<'a, ()> {
+        Box::pin(async move {})
     }
 
-    async fn precheck_push(
-        &self,
-        _: &VolumeName,
-        _: &AccessGrant,
-        _: &[RequestedRefUpdate],
-        _: Option<&Path>,
-    ) -> Result<(), String> {
-        self.veto.lock().expect("lock").clone().map_or(Ok(()), Err)
+    fn begin_push<'a>(
+        &'a self,
+        _: &'a VolumeName,
+        _: Vec<Oid>,
+    ) -> BoxFuture<'a, GitResult<PushAdmission>> {
+        Box::pin(async move { Ok(PushAdmission::default()) })
     }
 
-    async fn push(
-        &self,
-        volume: &VolumeName,
-        _: &AccessGrant,
+    fn precheck_push<'a>(
+        &'a self,
+        _: &'a VolumeName,
+        _: &'a AccessGrant,
+        _: &'a [RequestedRefUpdate],
+        _: Option<&'a Path>,
+    ) -> BoxFuture<'a, Result<(), String>> {
+        Box::pin(async move { self.veto.lock().expect("lock").clone().map_or(Ok(()), Err) })
+    }
+
+    fn push<'a>(
+        &'a self,
+        volume: &'a VolumeName,
+        _: &'a AccessGrant,
         updates: Vec<RequestedRefUpdate>,
         atomic: bool,
-    ) -> Vec<Result<(), String>> {
-        let repo = self.path(volume);
-        let refused = self.refused.lock().expect("lock").clone();
-        let hit = updates.iter().any(|u| Some(&u.name) == refused.as_ref());
-        let verdicts = if atomic && hit {
-            updates
-                .iter()
-                .map(|_| Err("not this one".to_owned()))
-                .collect()
-        } else if updates.len() > 100 {
-            update_refs_in_bulk(&repo, &updates)
-        } else {
-            updates.iter().map(|u| self.update_ref(&repo, u)).collect()
-        };
-        let mut pushes = self.pushes.lock().expect("lock");
-        pushes.push(RecordedPush { updates, atomic });
-        verdicts
+    ) -> BoxFuture<'a, Vec<Result<(), String>>> {
+        Box::pin(async move {
+            let repo = self.path(volume);
+            let refused = self.refused.lock().expect("lock").clone();
+            let hit = updates.iter().any(|u| Some(&u.name) == refused.as_ref());
+            let verdicts = if atomic && hit {
+                updates
+                    .iter()
+                    .map(|_| Err("not this one".to_owned()))
+                    .collect()
+            } else if updates.len() > 100 {
+                update_refs_in_bulk(&repo, &updates)
+            } else {
+                updates.iter().map(|u| self.update_ref(&repo, u)).collect()
+            };
+            let mut pushes = self.pushes.lock().expect("lock");
+            pushes.push(RecordedPush { updates, atomic });
+            verdicts
+        })
     }
 }
 
@@ -179,14 +197,13 @@ fn update_refs_in_bulk(repo: &Path, updates: &[RequestedRefUpdate]) -> Vec<Resul
     updates.iter().map(|_| Ok(())).collect()
 }
 
-#[async_trait]
 impl NodeEndpoints for FakeGatewayHost {
     fn node(&self) -> serde_json::Value {
         serde_json::json!({ "node": "abc" })
     }
 
-    async fn status(&self) -> serde_json::Value {
-        serde_json::json!({ "pid": 1 })
+    fn status(&self) -> BoxFuture<'_, serde_json::Value> {
+        Box::pin(async move { serde_json::json!({ "pid": 1 }) })
     }
 
     fn access(&self, token: &str) -> Option<AccessGrant> {
@@ -221,7 +238,7 @@ impl TestServer {
             veto: Mutex::default(),
         });
         let runtime = Runtime::new().expect("runtime");
-        let cellfs = &crate::harness::program();
+        let cellfs = &harness::program();
         let stop = CancellationToken::new();
         let (addr, serving) = runtime.block_on(async {
             let gateway = GitGateway::open(host.clone(), &dir.path().join("door"), cellfs);

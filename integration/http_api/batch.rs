@@ -2,11 +2,11 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use harness::copies::LONG;
+use harness::{TestCluster, wait_until};
 use serde_json::{Value, json};
 
-use super::curl::{CurlClient, CurlReply};
-use crate::harness::copies::LONG;
-use crate::harness::{TestCluster, wait_until};
+use harness::curl::{CurlClient, CurlReply};
 
 fn send(client: &CurlClient, changes: &Value) -> CurlReply {
     let body = json!({ "changes": changes }).to_string();
@@ -93,6 +93,7 @@ fn batch_stays_within_the_path_of_its_token() {
     send(&client, &json!([write("in/a"), write("in/b")])).expect(200);
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn parallel_writes_keep_their_authors_and_survive_a_kill() {

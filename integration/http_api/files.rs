@@ -6,11 +6,12 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
 use std::process::Command;
 
+use harness::{TestCluster, run};
 use testkit::fresh_noise;
 
-use super::curl::CurlClient;
-use crate::harness::{TestCluster, run};
+use harness::curl::CurlClient;
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn a_write_is_a_change_of_the_folder_by_its_token() {
@@ -68,6 +69,7 @@ fn a_write_is_a_change_of_the_folder_by_its_token() {
     client.get("users/17").expect(404);
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn ranges_and_conditions_hold_for_small_and_large_files() {
@@ -187,6 +189,7 @@ fn directories_are_made_renamed_copied_and_deleted() {
     );
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn names_pass_unchanged_and_bad_requests_change_nothing() {

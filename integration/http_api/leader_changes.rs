@@ -3,8 +3,9 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::time::Instant;
 
-use super::curl::CurlClient;
-use crate::harness::{SOON, TestCluster, rounds, wait_until};
+use harness::{SOON, TestCluster, rounds, wait_until};
+
+use harness::curl::CurlClient;
 
 const TARGET: &str = "counter?consistency=leader&timeout=20s";
 
@@ -52,7 +53,9 @@ fn increment_until_over(client: &CurlClient, ledger: &CounterLedger) {
     }
 }
 
+#[slow]
 #[needs::fuse]
+#[needs::linux(6, 9)]
 #[test]
 fn no_increment_is_lost_while_nodes_restart_and_join() {
     let lab = TestCluster::new();

@@ -6,12 +6,12 @@ use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::process::{Command, Stdio};
 
+use harness::copies::where_file;
+use harness::{RunningNode, TestCluster};
 use serde_json::Value;
 use testkit::fresh_noise;
 
-use super::curl::CurlClient;
-use crate::harness::copies::where_file;
-use crate::harness::{RunningNode, TestCluster};
+use harness::curl::CurlClient;
 
 #[needs::fuse]
 #[test]
@@ -81,6 +81,7 @@ fn conditional_writes_through_all_nodes_meet_at_the_leader() {
     assert_eq!(successor.header("cellfs-node"), located["nodes"][1]["node"]);
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn a_large_file_counts_only_on_the_nodes_that_keep_it() {
@@ -136,7 +137,9 @@ fn write_and_sync(node: &RunningNode, name: &str) -> Result<(), Option<i32>> {
     file.sync_all().map_err(|error| error.raw_os_error())
 }
 
+#[slow]
 #[needs::fuse]
+#[needs::linux(6, 9)]
 #[test]
 fn sync_and_fsync_wait_for_their_level_and_lose_nothing() {
     let lab = TestCluster::new();
@@ -196,6 +199,7 @@ print('store', flush=True)
 sys.stdin.readline()
 ";
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn msync_and_a_single_synchronous_write_wait_for_their_level() {

@@ -2,10 +2,10 @@
 
 use std::fs;
 
+use harness::{TestCluster, wait_converged};
 use testkit::fresh_noise;
 
-use super::curl::CurlClient;
-use crate::harness::{TestCluster, wait_converged};
+use harness::curl::CurlClient;
 
 /// Follows `next_url`, and calls `between` after each page.
 fn all_keys(client: &CurlClient, first: &str, between: impl Fn()) -> Vec<String> {
@@ -20,6 +20,7 @@ fn all_keys(client: &CurlClient, first: &str, between: impl Fn()) -> Vec<String>
     keys
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn pages_are_sorted_complete_and_stable_under_writes() {
@@ -75,6 +76,7 @@ fn pages_are_sorted_complete_and_stable_under_writes() {
     );
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn a_merged_view_lists_its_conflict_copies_and_keeps_its_version() {
@@ -86,7 +88,7 @@ fn a_merged_view_lists_its_conflict_copies_and_keeps_its_version() {
     let b = b.start();
     CurlClient::writer(&b).put("d/key", "from b").expect(201);
     let a = a.start();
-    wait_converged(&[&a, &b], "cell", crate::harness::SOON);
+    wait_converged(&[&a, &b], "cell", harness::SOON);
     let client = CurlClient::writer(&a);
     let page = client.get("d?keys-only").expect(200);
     let keys = all_keys(&client, "d?keys-only&limit=1", || {});

@@ -1,8 +1,9 @@
 //! Following one operation in the log of a real node.
 
-use super::curl::CurlClient;
-use crate::harness::copies::LONG;
-use crate::harness::{TestCluster, wait_until};
+use harness::copies::LONG;
+use harness::{TestCluster, wait_until};
+
+use harness::curl::CurlClient;
 
 #[needs::fuse]
 #[test]

@@ -1,7 +1,8 @@
 //! Huge malformed bodies, sent to each route that parses its body.
 
-use super::curl::CurlClient;
-use crate::harness::TestCluster;
+use harness::TestCluster;
+
+use harness::curl::CurlClient;
 
 const BODY_BYTES: usize = 100 << 20;
 

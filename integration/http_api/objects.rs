@@ -1,10 +1,10 @@
 //! Content by id: shared with the commands, replicated, and deleted for good.
 
+use harness::{SOON, TestCluster, wait_until};
 use serde_json::json;
 use testkit::fresh_noise;
 
-use super::curl::CurlClient;
-use crate::harness::{SOON, TestCluster, wait_until};
+use harness::curl::CurlClient;
 
 const HELLO: &str = "bafkreifjjcie6lypi6ny7amxnfftagclbuxndqonfipmb64f2km2devei4";
 

@@ -1,10 +1,10 @@
 //! The counts of sharded keys and objects, created volumes, and nodes that lack a volume.
 
+use harness::{RunningNode, SOON, TestCluster, wait_until};
 use serde_json::Value;
 use testkit::fresh_noise;
 
-use super::curl::CurlClient;
-use crate::harness::{RunningNode, SOON, TestCluster, wait_until};
+use harness::curl::CurlClient;
 
 /// Returns how many of the owners of a path have its content.
 fn count_owners_with_content(node: &RunningNode, path: &str) -> usize {
@@ -16,6 +16,7 @@ fn count_owners_with_content(node: &RunningNode, path: &str) -> usize {
     owners.iter().filter(has_content).count()
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn sharded_keys_and_objects_count_their_owners_at_every_level() {
@@ -59,6 +60,7 @@ fn sharded_keys_and_objects_count_their_owners_at_every_level() {
     }
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn a_key_that_many_clients_replace_keeps_its_one_owner() {
@@ -86,6 +88,7 @@ fn a_key_that_many_clients_replace_keeps_its_one_owner() {
     }
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn all_waits_for_the_node_that_stands_in_for_an_owner_that_declines() {
@@ -106,6 +109,7 @@ fn all_waits_for_the_node_that_stands_in_for_an_owner_that_declines() {
     }
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn a_created_volume_appears_on_its_hosts_and_nowhere_else() {
@@ -141,6 +145,7 @@ fn a_created_volume_appears_on_its_hosts_and_nowhere_else() {
     }
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn a_node_without_the_volume_passes_on_any_size_or_names_the_hosts() {

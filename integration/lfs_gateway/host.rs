@@ -6,7 +6,6 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use cellfs_base::access::AccessGrant;
 use cellfs_base::content::ContentReader;
@@ -15,6 +14,7 @@ use cellfs_interfaces::git::GitHost;
 use cellfs_interfaces::git::MissingVolume;
 use cellfs_interfaces::lfs::{LfsHost, LfsPresence, LfsRefusal, PresenceCheck};
 use cellfs_storage::chunk::Sha256;
+use futures::future::BoxFuture;
 use tempfile::TempPath;
 
 use crate::git_gateway::host::{FakeGatewayHost, TestServer};
@@ -42,69 +42,76 @@ fn dir(host: &FakeGatewayHost, volume: &VolumeName) -> PathBuf {
     host.dir.join(format!("{volume}.lfs"))
 }
 
-#[async_trait]
 impl LfsHost for FakeGatewayHost {
     fn access(&self, token: &str) -> Option<AccessGrant> {
         GitHost::access(self, token)
     }
 
-    async fn dir(
-        &self,
-        volume: &VolumeName,
+    fn dir<'a>(
+        &'a self,
+        volume: &'a VolumeName,
         missing: MissingVolume,
-    ) -> Result<PathBuf, LfsRefusal> {
-        let repo = GitHost::repo(self, volume, missing).await;
-        repo.map_err(|_| LfsRefusal::NotFound(volume.clone()))?;
-        let dir = dir(self, volume);
-        std::fs::create_dir_all(dir.join("objects")).expect("made");
-        Ok(dir)
+    ) -> BoxFuture<'a, Result<PathBuf, LfsRefusal>> {
+        Box::pin(async move {
+            let repo = GitHost::repo(self, volume, missing).await;
+            repo.map_err(|_| LfsRefusal::NotFound(volume.clone()))?;
+            let dir = dir(self, volume);
+            std::fs::create_dir_all(dir.join("objects")).expect("made");
+            Ok(dir)
+        })
     }
 
-    async fn presence(
-        &self,
-        volume: &VolumeName,
+    fn presence<'a>(
+        &'a self,
+        volume: &'a VolumeName,
         ids: Vec<Sha256>,
         _check: PresenceCheck,
-    ) -> Result<Vec<LfsPresence>, LfsRefusal> {
-        self.dir(volume, MissingVolume::Refuse).await?;
-        let of = |id: &Sha256| {
-            let meta = std::fs::metadata(path(self, volume, *id));
-            meta.map_or(LfsPresence::Absent, |m| LfsPresence::Complete(m.len()))
-        };
-        Ok(ids.iter().map(of).collect())
+    ) -> BoxFuture<'a, Result<Vec<LfsPresence>, LfsRefusal>> {
+        Box::pin(async move {
+            self.dir(volume, MissingVolume::Refuse).await?;
+            let of = |id: &Sha256| {
+                let meta = std::fs::metadata(path(self, volume, *id));
+                meta.map_or(LfsPresence::Absent, |m| LfsPresence::Complete(m.len()))
+            };
+            Ok(ids.iter().map(of).collect())
+        })
     }
 
-    async fn downloadable(
-        &self,
-        volume: &VolumeName,
+    fn downloadable<'a>(
+        &'a self,
+        volume: &'a VolumeName,
         ids: Vec<Sha256>,
-    ) -> Result<Vec<LfsPresence>, LfsRefusal> {
-        self.presence(volume, ids, PresenceCheck::Indexed).await
+    ) -> BoxFuture<'a, Result<Vec<LfsPresence>, LfsRefusal>> {
+        Box::pin(async move { self.presence(volume, ids, PresenceCheck::Indexed).await })
     }
 
-    async fn open(
-        &self,
-        volume: &VolumeName,
+    fn open<'a>(
+        &'a self,
+        volume: &'a VolumeName,
         id: Sha256,
-    ) -> Result<Box<dyn ContentReader>, LfsRefusal> {
-        self.dir(volume, MissingVolume::Refuse).await?;
-        let file = File::open(path(self, volume, id)).map_err(|_| LfsRefusal::Absent(id))?;
-        let len = file.metadata().expect("a file").len();
-        Ok(Box::new(PlainFileSource(file, len)))
+    ) -> BoxFuture<'a, Result<Box<dyn ContentReader>, LfsRefusal>> {
+        Box::pin(async move {
+            self.dir(volume, MissingVolume::Refuse).await?;
+            let file = File::open(path(self, volume, id)).map_err(|_| LfsRefusal::Absent(id))?;
+            let len = file.metadata().expect("a file").len();
+            Ok(Box::new(PlainFileSource(file, len)) as Box<dyn ContentReader>)
+        })
     }
 
-    async fn store_upload(
-        &self,
-        volume: &VolumeName,
+    fn store_upload<'a>(
+        &'a self,
+        volume: &'a VolumeName,
         id: Sha256,
         file: TempPath,
-    ) -> Result<(), LfsRefusal> {
-        if self.is_full.load(Ordering::SeqCst) {
-            return Err(LfsRefusal::Full);
-        }
-        std::fs::rename(&file, path(self, volume, id)).expect("moved");
-        file.keep().expect("kept");
-        Ok(())
+    ) -> BoxFuture<'a, Result<(), LfsRefusal>> {
+        Box::pin(async move {
+            if self.is_full.load(Ordering::SeqCst) {
+                return Err(LfsRefusal::Full);
+            }
+            std::fs::rename(&file, path(self, volume, id)).expect("moved");
+            file.keep().expect("kept");
+            Ok(())
+        })
     }
 }
 

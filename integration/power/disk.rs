@@ -9,9 +9,8 @@ use std::ffi::OsString;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
+use harness::trace::{SyscallArg, TracedCall};
 use testkit::SeededRng;
-
-use crate::harness::trace::{SyscallArg, TracedCall};
 
 pub(crate) type Bytes = Arc<Vec<u8>>;
 

@@ -18,8 +18,8 @@ use cellfs_storage::git::objects::ObjectKind;
 use cellfs_storage::git::pack;
 use cellfs_storage::git::repo::BareRepo;
 use cellfs_volume::RequestedRefUpdate;
+use harness::{git::command, rounds};
 
-use crate::harness::{git::command, rounds};
 use crate::local_cell::{FileTexts, LocalCell, missing_objects, visible_refs};
 
 const STEPS: usize = 12;
@@ -453,7 +453,7 @@ fn assert_sequences_pass(seeds: impl Iterator<Item = usize>) {
 #[test]
 fn random_pushes_match_a_bare_repository() {
     let first = rounds("CELLFS_TEST_PUSHES_SEED", 0);
-    assert_sequences_pass(first..first + rounds("CELLFS_TEST_PUSHES", 30));
+    assert_sequences_pass(first..first + testkit::sized("CELLFS_TEST_PUSHES", 8, 30));
 }
 
 #[test]

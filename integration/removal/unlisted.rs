@@ -11,8 +11,8 @@ use cellfs_volume::fs::{RawFolderName, RenameMode};
 use cellfs_volume::inodes::inode::ROOT_INO;
 use cellfs_volume::removal::LocalHistoryPlan;
 use cellfs_volume::removal::{PurgePlan, PurgeSelection};
+use harness::git;
 
-use crate::harness::git;
 use crate::local_cell::{FileTexts, LocalCell, missing_objects, visible_refs};
 
 const SECRET: &str = "hunter2\n";

@@ -3,9 +3,14 @@
 //!
 //! This is a program of its own, because the crate `scheduler` replaces functions of the C library.
 
-#[path = "../testkit/harness/mod.rs"]
-mod harness;
-#[path = "../../fuse-tests/ordered/history.rs"]
-#[expect(dead_code, reason = "the test with real nodes uses the rest")]
-mod history;
+#[macro_use]
+extern crate needs;
+
 mod whole_cell;
+
+use harness::runner::{Need, run_tests};
+
+fn main() -> std::process::ExitCode {
+    let needs = [Need::Programs(&["setarch"]), Need::UserNamespaces];
+    run_tests(env!("CARGO_BIN_EXE_cellfs"), &needs)
+}

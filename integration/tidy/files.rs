@@ -12,7 +12,9 @@ const TOP_LEVEL: &[&str] = &[
     ".ci",
     ".config",
     ".dockerignore",
+    ".github",
     ".gitignore",
+    "CHANGELOG.md",
     "Cargo.lock",
     "Cargo.toml",
     "Dockerfile",
@@ -42,7 +44,7 @@ const BANNED: &[(&str, &str)] = &[
     (concat!("TO", "DO"), "do it, or document the limit"),
     (concat!("FIX", "ME"), "fix it, or document the limit"),
     (concat!("unbounded_", "channel"), "give the queue a bound"),
-    (concat!("/wo", "rk/"), "use no machine-specific path"),
+    (concat!("#[pa", "th ="), "share code through a crate"),
 ];
 
 /// Text that only tests may contain.
@@ -81,18 +83,11 @@ fn every_file_is_declared_as_a_module() {
             continue;
         }
         let by_name = format!("mod {};", name.trim_end_matches(".rs"));
-        let by_path = format!("#[path = \"{name}\"]");
-        let declared = files
-            .iter()
-            .any(|other| match other.path.strip_prefix(dir) {
-                Some(".rs" | "/lib.rs" | "/main.rs" | "/mod.rs") => {
-                    let code = strip_comments(&other.text);
-                    code.contains(&by_name) || code.contains(&by_path)
-                }
-                // A file in the same directory can declare the module by path.
-                Some(rest) => rest.rfind('/') == Some(0) && other.text.contains(&by_path),
-                None => false,
-            });
+        let declared = files.iter().any(|other| {
+            let rest = other.path.strip_prefix(dir);
+            matches!(rest, Some(".rs" | "/lib.rs" | "/main.rs" | "/mod.rs"))
+                && strip_comments(&other.text).contains(&by_name)
+        });
         if !declared {
             problems.push(format!("{}: no `mod` declares the file", file.path));
         }

@@ -3,8 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::source_tree::{
-    all_code, assert_no_problems, is_identifier_char, leading_identifier, project_files,
-    project_root, read, sources,
+    all_code, assert_no_problems, is_identifier_char, project_files, project_root, read, sources,
 };
 
 /// A code span with such a prefix cites a path of the project.
@@ -33,7 +32,7 @@ fn strip_code_blocks(text: &str) -> String {
     text.split("```").step_by(2).collect()
 }
 
-fn code_spans(prose: &str) -> impl Iterator<Item = &str> {
+pub(super) fn code_spans(prose: &str) -> impl Iterator<Item = &str> {
     prose.split('`').skip(1).step_by(2)
 }
 
@@ -183,37 +182,6 @@ fn cited_identifiers_exist() {
                 .all(|c| is_identifier_char(c) && !c.is_uppercase());
             if is_snake_case && word.matches('_').count() >= 2 && !code.contains(word) {
                 problems.push(format!("{page}: {word} is not in the code"));
-            }
-        }
-    }
-    assert_no_problems(&problems);
-}
-
-#[test]
-fn every_invariant_and_merge_rule_names_a_test() {
-    let code = all_code();
-    let tests: BTreeSet<&str> = ["#[test]", "#[tokio::test"]
-        .into_iter()
-        .flat_map(|attribute| code.split(attribute).skip(1))
-        .filter_map(|item| Some(leading_identifier(item.split_once("fn ")?.1)))
-        .collect();
-    let mut problems = Vec::new();
-    for page in ["docs/dev/invariants.md", "docs/dev/merge-rules.md"] {
-        let text = read(page);
-        let tables: Vec<&str> = text.split("| Tests |\n").skip(1).collect();
-        assert!(!tables.is_empty(), "{page} has no column of tests");
-        for table in tables {
-            for row in table.lines().skip(1).take_while(|l| l.starts_with('|')) {
-                let cell = row.rsplit(" | ").next().unwrap_or_default();
-                if code_spans(cell).next().is_none() {
-                    problems.push(format!("{page}: no test in {row}"));
-                }
-                // `cited_paths_exist` checks the citations of whole files.
-                for name in code_spans(cell).filter(|span| !span.ends_with(".rs")) {
-                    if !tests.contains(name) {
-                        problems.push(format!("{page}: {name} is not a test"));
-                    }
-                }
             }
         }
     }

@@ -3,22 +3,20 @@
 use std::fs;
 use std::process::Command;
 
+use harness::git::{commit_all, git, init, rev};
+use harness::mirrors::{add_mirror, send_webhook, serve_git, server_repository, wait_for_mirror};
+use harness::{RunningNode, SOON, TestCluster, free_port, wait_converged, wait_until};
 use testkit::fresh_noise;
 
 use super::super::{ATTRIBUTES, commit, days_later, failure, file_log, gc, retention};
 use super::{SECRET, assert_purged, files_with_secret, purge, states};
-use crate::harness::git::{commit_all, git, init, rev};
-use crate::harness::mirrors::{
-    add_mirror, send_webhook, serve_git, server_repository, wait_for_mirror,
-};
-use crate::harness::{self, RunningNode, SOON, TestCluster, free_port, wait_converged, wait_until};
 
 #[track_caller]
 fn wait_for_state(node: &RunningNode, state: &str) {
     let is_reached = || {
         let purges = purge(node, &[]).purges;
         let mut nodes = purges.iter().flat_map(|purge| &purge.nodes);
-        nodes.all(|node| node.state == state)
+        nodes.all(|node| node.state.as_str() == state)
     };
     wait_until(SOON, is_reached, || node.cli(&["purge"]));
 }
@@ -62,7 +60,7 @@ fn later_version_holds_a_purge_until_it_is_accepted_or_removed() {
 
     let accepted = purge(&b, &["accepted", "--accept"]);
     assert_eq!(states(&accepted), ["done"; 2]);
-    assert_eq!(accepted.purges[0].unlisted[0].state, "accepted");
+    assert_eq!(accepted.purges[0].unlisted[0].state.as_str(), "accepted");
     assert_eq!(states(&purge(&a, &[])), ["held"; 2]);
     commit(&a, "removed", "clean too");
     purge(&a, &["removed", "--before", "0s", "--yes"]);
@@ -71,6 +69,7 @@ fn later_version_holds_a_purge_until_it_is_accepted_or_removed() {
     assert_purged(&b);
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn object_refuses_or_holds_a_purge_and_leaves_no_copy_after_its_deletion() {
@@ -204,6 +203,7 @@ fn node_that_joined_after_a_cut_deletes_the_chunks_of_a_snapshot() {
     assert_purged(&b);
 }
 
+#[slow]
 #[needs::fuse]
 #[test]
 fn mirror_neither_publishes_a_dropped_commit_again_nor_pulls_purged_content() {

@@ -3,7 +3,8 @@
 //! The shell goes on after a failing `A` in `A && B`, and after any command that begins with `!`. Such a
 //! list counts only as a condition, before `||`, or at the end of a script, a function or a subshell.
 //!
-//! The scanner reads valid scripts only, and does not look into a quoted script such as that of `sh -c`.
+//! The scanner reads valid scripts only, and does not look into a quoted script such as that of `sh -c`. It
+//! does not notice that the shell also ignores failures inside a function or a group that stands before `||`.
 
 const OPERATORS: [&str; 9] = ["&&", "||", ";;", ";", "&", "|", "(", ")", "\n"];
 /// The words that end a list where a command could begin.

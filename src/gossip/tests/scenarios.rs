@@ -63,7 +63,7 @@ fn a_broadcast_crosses_a_broken_tree_within_two_seconds() {
 }
 
 #[test]
-#[ignore = "takes minutes"]
+#[ignore = "slow; packaging/test.sh --full runs it"]
 fn a_broadcast_crosses_a_broken_tree_of_three_hundred_nodes_within_two_seconds() {
     check_tree_after_mass_failure(300);
 }

@@ -66,7 +66,7 @@ async fn converge(count: usize, loss: f64) {
 }
 
 #[tokio::test(start_paused = true)]
-#[ignore = "takes a minute"]
+#[ignore = "slow; packaging/test.sh --full runs it"]
 async fn two_hundred_nodes_with_64_keys_converge_through_frames_of_512_bytes() {
     converge(200, 0.0).await;
 }

@@ -5,6 +5,7 @@
 mod early_uploads;
 mod faults;
 mod forged;
+#[cfg(feature = "benchmarks")]
 mod measure;
 mod reading;
 mod spliced;
@@ -24,7 +25,7 @@ use cellfs_storage::git::objects::{MemoryStore, ObjectKind};
 use cellfs_storage::splice;
 use tempfile::TempDir;
 use testkit::noise;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncWriteExt;
 
 use super::*;
 use crate::peers::{CellMembership, PeerConfig};

@@ -1,79 +1,139 @@
-//! Attributes for tests that need something which a machine may lack.
+//! The attributes of the test programs: `#[test]`, `#[slow]`, and what a test needs from the machine.
 //!
-//! Rust's test runner can only skip a test that was compiled with `#[ignore]`; a test that returns
-//! early counts as passed. These attributes therefore read their switch during compilation. Cargo
-//! rebuilds the test programs, but not the library, when a switch changes.
+//! Rust's own runner ignores only tests that were compiled with `#[ignore]`, and counts a test that
+//! returns early as passed. The test programs therefore have their own runner, `harness::runner`, which
+//! decides when it starts. `#[macro_use] extern crate needs;` replaces the standard `#[test]` by the
+//! one here, which registers a test with that runner. All other attributes stand above `#[test]`.
 
-use std::path::PathBuf;
+use proc_macro::{Group, TokenStream, TokenTree};
 
-use proc_macro::{TokenStream, TokenTree};
+/// The attribute by which the other attributes pass a condition down to `#[test]`.
+const CONDITION: &str = "test_condition";
 
-/// Skips the test under `CELLFS_NO_FUSE=1`. Stands above `#[test]`.
+/// Registers a function with the runner of the harness.
 #[proc_macro_attribute]
-pub fn fuse(_arguments: TokenStream, test: TokenStream) -> TokenStream {
-    skip_under("CELLFS_NO_FUSE", test)
-}
-
-/// Skips the test under `CELLFS_NO_NETNS=1`. Stands above `#[test]`.
-#[proc_macro_attribute]
-pub fn namespaces(_arguments: TokenStream, test: TokenStream) -> TokenStream {
-    skip_under("CELLFS_NO_NETNS", test)
-}
-
-/// Skips the test unless `gitea` is in `PATH` or among cargo's programs. Stands above `#[test]`.
-#[proc_macro_attribute]
-pub fn gitea(_arguments: TokenStream, test: TokenStream) -> TokenStream {
-    skip_without("gitea", test)
-}
-
-/// Like [`macro@gitea`], for Kubo's program `ipfs`.
-#[proc_macro_attribute]
-pub fn kubo(_arguments: TokenStream, test: TokenStream) -> TokenStream {
-    skip_without("ipfs", test)
-}
-
-fn skip_without(program: &str, test: TokenStream) -> TokenStream {
-    let variable = |name| std::env::var_os(name).map(PathBuf::from);
-    let cargo = variable("CARGO_HOME").or_else(|| Some(variable("HOME")?.join(".cargo")));
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let mut dirs = std::env::split_paths(&path).chain(cargo.map(|home| home.join("bin")));
-    let is_missing = !dirs.any(|dir| dir.join(program).exists());
-    skip_if(
-        is_missing,
-        &format!("{program} is not installed"),
-        String::new(),
-        test,
-    )
-}
-
-fn skip_under(switch: &str, test: TokenStream) -> TokenStream {
-    // `option_env!` tells cargo that the build depends on the variable.
-    let prefix = format!("const _: Option<&str> = option_env!({switch:?});");
-    let is_off = std::env::var_os(switch).is_some_and(|value| value == "1");
-    skip_if(is_off, &format!("{switch}=1"), prefix, test)
-}
-
-fn skip_if(is_off: bool, reason: &str, mut prefix: String, test: TokenStream) -> TokenStream {
-    // The compiler expands attributes from the top, and `#[test]` sees no later `#[ignore]`.
-    assert!(
-        has_attribute(&test, "test"),
-        "this attribute must stand above #[test]"
-    );
-    if is_off && !has_attribute(&test, "ignore") {
-        prefix += &format!("#[ignore = {reason:?}]");
+pub fn test(_arguments: TokenStream, function: TokenStream) -> TokenStream {
+    let (attributes, function) = split_attributes(function);
+    let mut conditions = String::new();
+    let mut expanded = TokenStream::new();
+    for attribute in attributes {
+        let words = Vec::from_iter(attribute.stream());
+        match (name_of(&attribute).as_str(), words.as_slice()) {
+            (CONDITION, [_, TokenTree::Group(condition)]) => {
+                conditions += &format!("::harness::runner::Condition::{},", condition.stream());
+            }
+            ("ignore", [_, _, reason]) => {
+                conditions += &format!("::harness::runner::Condition::Ignored({reason}),");
+            }
+            ("ignore", _) => panic!("give the reason: #[ignore = \"...\"]"),
+            ("should_panic", _) => panic!("this runner has no #[should_panic]; use catch_unwind"),
+            _ => expanded.extend(to_tokens(attribute)),
+        }
     }
-    let mut expanded: TokenStream = prefix.parse().expect("valid tokens");
-    expanded.extend(test);
+
+    let mut after_keyword = function.iter().skip_while(|word| word.to_string() != "fn");
+    let name = after_keyword.nth(1).expect("a function").to_string();
+    expanded.extend(function);
+    expanded.extend(parse(&format!(
+        "::harness::runner::submit! {{
+            ::harness::runner::RegisteredTest {{
+                path: concat!(module_path!(), \"::{name}\"),
+                function: {name},
+                conditions: &[{conditions}],
+            }}
+        }}"
+    )));
     expanded
 }
 
-fn has_attribute(item: &TokenStream, name: &str) -> bool {
-    let tokens: Vec<_> = item.clone().into_iter().collect();
-    tokens.windows(2).any(|pair| match pair {
-        [TokenTree::Punct(hash), TokenTree::Group(attribute)] if *hash == '#' => {
-            let first = attribute.stream().into_iter().next();
-            first.is_some_and(|word| word.to_string() == name)
-        }
-        _ => false,
-    })
+/// Leaves the test to `packaging/test.sh --full`.
+#[proc_macro_attribute]
+pub fn slow(_arguments: TokenStream, test: TokenStream) -> TokenStream {
+    add_condition("Slow", test)
+}
+
+/// The test mounts as root, and may run the common programs that `harness::runner` lists.
+#[proc_macro_attribute]
+pub fn fuse(_arguments: TokenStream, test: TokenStream) -> TokenStream {
+    add_need("Fuse", test)
+}
+
+/// The test mounts, and also works without root.
+#[proc_macro_attribute]
+pub fn user_mounts(_arguments: TokenStream, test: TokenStream) -> TokenStream {
+    add_need("UserMounts", test)
+}
+
+/// The test needs root.
+#[proc_macro_attribute]
+pub fn root(_arguments: TokenStream, test: TokenStream) -> TokenStream {
+    add_need("Root", test)
+}
+
+/// The test creates network namespaces as root, and may run the common programs.
+#[proc_macro_attribute]
+pub fn namespaces(_arguments: TokenStream, test: TokenStream) -> TokenStream {
+    add_need("NetworkNamespaces", test)
+}
+
+/// The test runs these programs: `#[needs::programs("curl", "strace")]`.
+#[proc_macro_attribute]
+pub fn programs(names: TokenStream, test: TokenStream) -> TokenStream {
+    add_need(&format!("Programs(&[{names}])"), test)
+}
+
+/// The test reads these files of the system: `#[needs::files("/dev/net/tun")]`.
+#[proc_macro_attribute]
+pub fn files(paths: TokenStream, test: TokenStream) -> TokenStream {
+    add_need(&format!("Files(&[{paths}])"), test)
+}
+
+/// The test needs this version of Linux, or a later one: `#[needs::linux(6, 9)]`.
+#[proc_macro_attribute]
+pub fn linux(version: TokenStream, test: TokenStream) -> TokenStream {
+    add_need(&format!("Linux({version})"), test)
+}
+
+fn add_need(need: &str, test: TokenStream) -> TokenStream {
+    add_condition(&format!("Needs(::harness::runner::Need::{need})"), test)
+}
+
+fn add_condition(condition: &str, test: TokenStream) -> TokenStream {
+    let (attributes, function) = split_attributes(test);
+    // The compiler expands attributes from the top, so `#[test]` sees only those below it.
+    assert!(
+        attributes.iter().any(|other| name_of(other) == "test"),
+        "this attribute must stand above #[test]"
+    );
+    let mut expanded: TokenStream = attributes.into_iter().flat_map(to_tokens).collect();
+    expanded.extend(parse(&format!("#[{CONDITION}({condition})]")));
+    expanded.extend(function);
+    expanded
+}
+
+/// Returns the brackets of an item's attributes, and the rest of the item.
+fn split_attributes(item: TokenStream) -> (Vec<Group>, Vec<TokenTree>) {
+    let tokens = Vec::from_iter(item);
+    let mut attributes = Vec::new();
+    let mut rest = tokens.as_slice();
+    while let [TokenTree::Punct(_), TokenTree::Group(brackets), after @ ..] = rest {
+        attributes.push(brackets.clone());
+        rest = after;
+    }
+    (attributes, rest.to_vec())
+}
+
+fn name_of(attribute: &Group) -> String {
+    let first = attribute.stream().into_iter().next();
+    first.map(|word| word.to_string()).unwrap_or_default()
+}
+
+fn to_tokens(attribute: Group) -> TokenStream {
+    let mut tokens = parse("#");
+    tokens.extend([TokenTree::Group(attribute)]);
+    tokens
+}
+
+fn parse(code: &str) -> TokenStream {
+    code.parse().expect("valid tokens")
 }

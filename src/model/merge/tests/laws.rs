@@ -18,9 +18,10 @@ use crate::record::state::{
 use crate::record::trie;
 use crate::record::trie::TrieEdit;
 
-fn histories(default: u64) -> u64 {
-    let set = std::env::var("CELLFS_HISTORIES").ok();
-    set.and_then(|s| s.parse().ok()).unwrap_or(default)
+/// Returns the number of histories. The everyday suite takes half of those of a full run.
+fn histories(full: u64) -> u64 {
+    let full = usize::try_from(full).expect("a small number");
+    testkit::sized("CELLFS_HISTORIES", full.div_ceil(2), full) as u64
 }
 
 /// Seeds of past failures. Like [`DISPLACING_SEEDS`], they stand for histories without saves.

@@ -327,7 +327,7 @@ fn run_sequence(seed: u64) -> usize {
 #[test]
 fn concurrent_git_commands_lose_nothing_and_their_repairs_end() {
     let first = testkit::read_seed("CELLFS_TEST_SEED");
-    let count = testkit::rounds("CELLFS_TEST_REPAIRS", 4);
+    let count = testkit::sized("CELLFS_TEST_REPAIRS", 1, 4);
     let repairs: usize = (first..).take(count).map(run_sequence).sum();
     assert!(repairs >= count, "only {repairs} repairs");
 }

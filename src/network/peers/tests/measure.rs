@@ -1,5 +1,6 @@
-//! Manual benchmarks without assertions: `cargo test --release --lib peers::tests::measure --
-//! --ignored --nocapture`.
+//! Benchmarks of connections between members. They assert nothing about speed.
+//!
+//! `cargo test --release -p cellfs-network --features benchmarks peers::tests::measure -- --nocapture`
 
 use std::time::Instant;
 
@@ -22,7 +23,6 @@ fn print_percentiles(what: &str, mut all: Vec<Duration>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "measures"]
 async fn latencies_of_a_small_cell() {
     let start = Instant::now();
     let a = PeerTestNode::found("a").await;
@@ -83,7 +83,6 @@ async fn latencies_of_a_small_cell() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "measures"]
 async fn how_soon_a_silent_peer_is_noticed() {
     let a = PeerTestNode::found("a").await;
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -113,7 +112,6 @@ async fn how_soon_a_silent_peer_is_noticed() {
 }
 
 #[test]
-#[ignore = "measures"]
 fn cost_of_a_signature() {
     let key = NodeKey::generate().unwrap();
     let start = Instant::now();

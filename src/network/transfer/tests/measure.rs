@@ -1,6 +1,9 @@
-//! Manual benchmarks of transfers over loopback.
+//! Benchmarks of transfers over loopback. They assert nothing about speed.
+//!
+//! `cargo test --release -p cellfs-network --features benchmarks transfer::tests::measure -- --nocapture`
 
 use testkit::noise;
+use tokio::io::AsyncReadExt;
 
 use super::*;
 use crate::transfer::delta_bases::DeltaBases;
@@ -8,7 +11,6 @@ use crate::transfer::entry::read_head;
 
 /// Measures throughput against two baselines: a file copy and plain TCP.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a measurement: cargo test --lib transfer::tests::measure -- --ignored --nocapture"]
 async fn a_large_file_over_loopback() {
     let len = 256 << 20;
     let bytes = noise(7, len);
@@ -68,7 +70,6 @@ async fn a_large_file_over_loopback() {
 /// Measures delta sizes for overwriting, inserting or deleting 4 KiB at random offsets of a 16 MiB
 /// file.
 #[test]
-#[ignore = "a measurement: cargo test --lib transfer::tests::measure -- --ignored --nocapture"]
 fn small_changes_anywhere() {
     let dir = TempDir::new().unwrap();
     let objects = MemoryStore::default();

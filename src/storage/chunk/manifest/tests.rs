@@ -594,9 +594,9 @@ proptest! {
     }
 }
 
-/// `cargo test --release --lib chunk::manifest -- --ignored --nocapture`
+/// `cargo test --release -p cellfs-storage --features benchmarks measure_large -- --nocapture`
+#[cfg(feature = "benchmarks")]
 #[test]
-#[ignore = "measures"]
 fn measure_large_manifests() {
     for (what, n) in [("1 GiB", 3390), ("1 TiB", 3_471_000)] {
         let s = chunked_file(pieces(n));

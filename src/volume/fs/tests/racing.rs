@@ -371,7 +371,7 @@ fn round(v: [&Arc<Volume>; 2], w: &mut [RacingEditor; 2], hows: [SaveMethod; 2],
 #[test]
 fn concurrent_saves_lose_no_line() {
     let first = env_number("CELLFS_SEED", 0);
-    for seed in first..first + env_number("CELLFS_HISTORIES", 3) {
+    for seed in first..first + testkit::sized("CELLFS_HISTORIES", 1, 3) as u64 {
         let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
         let [a, b] = [volume(dirs[0].path(), 1), volume(dirs[1].path(), 2)];
         let mut w = [

@@ -230,7 +230,7 @@ fn run_history(seed: u64) {
 #[test]
 fn moves_through_the_trash_act_as_plain_renames() {
     let first = env_number("CELLFS_SEED", 0);
-    (first..first + env_number("CELLFS_HISTORIES", 10)).for_each(run_history);
+    (first..first + testkit::sized("CELLFS_HISTORIES", 4, 10) as u64).for_each(run_history);
 }
 
 #[test]

@@ -162,7 +162,7 @@ fn check(seed: u64) -> [u8; 32] {
 #[test]
 fn downloads_complete_under_random_faults() {
     let first = env_number("CELLFS_SWARM_FIRST").unwrap_or(1);
-    let count = env_number("CELLFS_SWARM_SEEDS").unwrap_or(40);
+    let count = testkit::sized("CELLFS_SWARM_SEEDS", 12, 40) as u64;
     for seed in first..first + count {
         check(seed);
     }

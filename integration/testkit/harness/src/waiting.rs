@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use super::RunningNode;
 
 /// Waits until `condition` holds. On timeout, panics with the message from `otherwise`.
-pub(crate) fn wait_until(
+pub fn wait_until(
     within: Duration,
     mut what: impl FnMut() -> bool,
     otherwise: impl FnOnce() -> String,
@@ -31,7 +31,7 @@ pub(crate) fn wait_until(
 }
 
 /// Waits until the nodes show the same commit of a volume, with nothing left to commit or fetch.
-pub(crate) fn wait_converged(nodes: &[&RunningNode], volume: &str, within: Duration) -> Duration {
+pub fn wait_converged(nodes: &[&RunningNode], volume: &str, within: Duration) -> Duration {
     let mut last = Vec::new();
     let mut agreed_before = false;
     let begin = Instant::now();

@@ -10,9 +10,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use harness::{RunningNode, TestCluster, TestNodeBuilder, rounds, run};
 use rustix::mount::UnmountFlags;
-
-use crate::harness::{self, RunningNode, TestCluster, TestNodeBuilder, rounds, run};
 
 mod workloads;
 
@@ -23,7 +22,6 @@ const MEMORY_MIN_MIB: u64 = 6 << 10;
 
 #[needs::fuse]
 #[test]
-#[ignore = "takes minutes: packaging/bench.sh"]
 fn beside_ext4_and_bindfs() {
     let lab = TestCluster::with_timeout(Duration::from_secs(2 * 3600));
     let disk = BenchDisk::new(&lab);

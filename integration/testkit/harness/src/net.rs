@@ -5,30 +5,18 @@ use std::path::Path;
 use std::process::Command;
 
 use super::cleanup::OrphanGuard;
+use super::shell::shell_command;
 use super::{RunningNode, StartingNode, TestCluster, TestNodeBuilder, run};
 
-/// Panics with the remedy if this process cannot create namespaces.
-fn require_namespaces() {
-    for (program, word) in [("ip", "-V"), ("nft", "-v"), ("nsenter", "-V")] {
-        let there = Command::new(program).arg(word).output().is_ok();
-        assert!(
-            there,
-            "{program} is not installed (iproute2, nftables, util-linux); CELLFS_NO_NETNS=1 skips"
-        );
-    }
-    assert!(
-        rustix::process::geteuid().is_root(),
-        "network namespaces need root; CELLFS_NO_NETNS=1 skips"
-    );
-}
-
-pub(crate) fn sh(script: &str) -> String {
-    run(Command::new("sh").args(["-ec", script]))
+/// Runs a script that needs no directory, such as commands of `ip` and `nft`.
+#[track_caller]
+pub fn sh(script: &str) -> String {
+    run(&mut shell_command(script))
 }
 
 /// A set of namespaces. Namespace I has an interface `eth0` with address `10.79.N.I/24`.
 #[derive(Debug)]
-pub(crate) struct TestNetwork {
+pub struct TestNetwork {
     prefix: String,
     number: u8,
     count: usize,
@@ -45,7 +33,7 @@ fn numbered() -> (String, u8) {
 
 impl TestNetwork {
     /// Creates namespaces connected by a bridge in a separate namespace.
-    pub(crate) fn bridge(count: usize) -> Self {
+    pub fn bridge(count: usize) -> Self {
         let net = Self::bare(count, true);
         let p = &net.prefix;
         sh(&format!(
@@ -65,8 +53,7 @@ impl TestNetwork {
     }
 
     /// Creates unconnected namespaces, to be attached to a bridge or the user-space switch.
-    pub(crate) fn bare(count: usize, bridged: bool) -> Self {
-        require_namespaces();
+    pub fn bare(count: usize, bridged: bool) -> Self {
         let (prefix, number) = numbered();
         let mut names: Vec<_> = (1..=count).map(|i| format!("{prefix}i{i}")).collect();
         names.extend(bridged.then(|| format!("{prefix}b")));
@@ -86,7 +73,7 @@ impl TestNetwork {
     }
 
     /// Assigns the address of `eth0` in namespace `i`.
-    pub(crate) fn address(&self, i: usize) {
+    pub fn address(&self, i: usize) {
         let ns = self.name(i);
         let ip = self.ip(i);
         sh(&format!(
@@ -94,29 +81,29 @@ impl TestNetwork {
         ));
     }
 
-    pub(crate) fn name(&self, i: usize) -> String {
+    pub fn name(&self, i: usize) -> String {
         format!("{}i{i}", self.prefix)
     }
 
-    pub(crate) fn ip(&self, i: usize) -> String {
+    pub fn ip(&self, i: usize) -> String {
         format!("10.79.{}.{i}", self.number)
     }
 
     /// Returns the command prefix for entering network namespace `i`. Mounts stay shared.
-    pub(crate) fn nsenter_prefix(&self, i: usize) -> [OsString; 2] {
+    pub fn nsenter_prefix(&self, i: usize) -> [OsString; 2] {
         let path = Path::new("/run/netns").join(self.name(i));
         ["nsenter".into(), format!("--net={}", path.display()).into()]
     }
 
     /// Returns a builder for a node in namespace `i`.
-    pub(crate) fn node(&self, lab: &TestCluster, i: usize) -> TestNodeBuilder {
+    pub fn node(&self, lab: &TestCluster, i: usize) -> TestNodeBuilder {
         lab.node(&format!("n{i}"))
             .listen(&format!("{}:3838", self.ip(i)))
             .under(self.nsenter_prefix(i))
     }
 
     /// Drops packets from `other` to `me` unless `hears(me, other)`.
-    pub(crate) fn allow_only(&self, hears: impl Fn(usize, usize) -> bool) {
+    pub fn allow_only(&self, hears: impl Fn(usize, usize) -> bool) {
         for i in 1..=self.count {
             let ns = self.name(i);
             let dropped: Vec<String> = (1..=self.count)
@@ -139,7 +126,7 @@ impl TestNetwork {
     }
 
     /// Removes every partition.
-    pub(crate) fn heal(&self) {
+    pub fn heal(&self) {
         for i in 1..=self.count {
             sh(&format!("ip netns exec {} nft flush ruleset", self.name(i)));
         }
@@ -157,12 +144,12 @@ impl Drop for TestNetwork {
 }
 
 /// Starts a cell with a node in every namespace.
-pub(crate) fn cell(net: &TestNetwork, lab: &TestCluster) -> Vec<RunningNode> {
+pub fn cell(net: &TestNetwork, lab: &TestCluster) -> Vec<RunningNode> {
     cell_with(net, lab, &[])
 }
 
 /// Like [`cell`], with extra command-line arguments.
-pub(crate) fn cell_with(net: &TestNetwork, lab: &TestCluster, args: &[&str]) -> Vec<RunningNode> {
+pub fn cell_with(net: &TestNetwork, lab: &TestCluster, args: &[&str]) -> Vec<RunningNode> {
     let first = net.node(lab, 1).args(args.iter().copied()).start();
     let ticket = first.invite(net.count);
     let mut nodes = vec![first];

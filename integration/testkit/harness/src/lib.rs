@@ -3,25 +3,26 @@
 //! A [`TestCluster`] owns a test's nodes, and kills and unmounts the nodes even if the test fails.
 //! A watchdog kills the nodes on timeout, which unblocks any call stuck on a mount.
 //!
-//! The harness is a module of both test programs and no part of the crate `testkit`, because it
-//! uses the program's types. A dev-dependency on `cellfs` would make the unit tests wait for a
-//! second build of the library.
+//! This crate must not depend on the package `cellfs`, whose unit tests would then wait for a second
+//! build of the library.
 
-// The test programs share the harness, and none uses every item.
-#![allow(dead_code, unused_imports)]
-
-pub(crate) mod account;
-pub(crate) mod cleanup;
-pub(crate) mod copies;
-pub(crate) mod edits;
-pub(crate) mod git;
+pub mod account;
+pub mod cleanup;
+pub mod copies;
+pub mod curl;
+pub mod edits;
+pub mod git;
+pub mod linearizability;
 mod machine;
-pub(crate) mod mirrors;
-pub(crate) mod net;
-pub(crate) mod observers;
-pub(crate) mod trace;
-pub(crate) mod tree;
+pub mod mirrors;
+pub mod net;
+pub mod observers;
+pub mod runner;
+pub mod shell;
+pub mod trace;
+pub mod tree;
 mod waiting;
+pub mod whole_cell;
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -40,30 +41,35 @@ use rustix::process::{Pid, Signal};
 use tempfile::TempDir;
 
 use cleanup::{OrphanGuard, TrackedProcess};
-pub(crate) use machine::{IoCount, cpu_seconds, free_port, memory_mib};
-pub(crate) use testkit::rounds;
-pub(crate) use waiting::{wait_converged, wait_until};
+pub use machine::{IoCount, cpu_seconds, free_port, memory_mib};
+pub use testkit::{rounds, sized};
+pub use waiting::{wait_converged, wait_until};
 
 /// Timeout for events that normally take far less than a second.
-pub(crate) const SOON: Duration = Duration::from_secs(90);
+pub const SOON: Duration = Duration::from_secs(90);
 /// Default watchdog timeout.
 const TEST_TIMEOUT: Duration = Duration::from_secs(420);
 
 /// Returns the binary under test. `CELLFS_TEST_PROGRAM` selects a different build.
-pub(crate) fn program() -> PathBuf {
-    std::env::var_os("CELLFS_TEST_PROGRAM")
-        .map_or_else(|| env!("CARGO_BIN_EXE_cellfs").into(), PathBuf::from)
+pub fn program() -> PathBuf {
+    let built = || {
+        runner::BUILT_PROGRAM
+            .get()
+            .expect("the runner has started")
+            .clone()
+    };
+    std::env::var_os("CELLFS_TEST_PROGRAM").map_or_else(built, PathBuf::from)
 }
 
 /// Returns the start of a command line that shifts the clock by an offset such as `+1h`.
-pub(crate) fn faketime(offset: &str) -> [&str; 8] {
+pub fn faketime(offset: &str) -> [&str; 8] {
     // A killed faketime leaves files that keep the next one with its process id from starting.
     let script = r#"rm -f /dev/shm/sem.faketime_sem_$$ /dev/shm/faketime_shm_$$; exec "$@""#;
     ["sh", "-c", script, "sh", "faketime", "-m", "-f", offset]
 }
 
 /// Like [`faketime`], but keeps the program a direct child, and leaves the monotonic clock and file times alone.
-pub(crate) fn shift_wall_clock(offset: &str) -> Vec<OsString> {
+pub fn shift_wall_clock(offset: &str) -> Vec<OsString> {
     let [shell, arguments @ ..] = faketime("+0");
     let library = run(Command::new(shell)
         .args(arguments)
@@ -76,20 +82,20 @@ pub(crate) fn shift_wall_clock(offset: &str) -> Vec<OsString> {
 }
 
 /// Returns the path of a required tool. Panics if the tool is not installed.
-pub(crate) fn tool(name: &str) -> PathBuf {
-    let home = std::env::var_os("CARGO_HOME").map(PathBuf::from);
-    let home = home.or_else(|| Some(PathBuf::from(std::env::var_os("HOME")?).join(".cargo")));
-    let ours = home.map(|h| h.join("bin").join(name));
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let mut all = std::env::split_paths(&path).map(|d| d.join(name));
-    let found = ours
-        .filter(|p| p.exists())
-        .or_else(|| all.find(|p| p.exists()));
-    found.unwrap_or_else(|| panic!("{name} is not installed: packaging/setup.sh --for-tests"))
+pub fn tool(name: &str) -> PathBuf {
+    find_tool(name)
+        .unwrap_or_else(|| panic!("{name} is not installed: packaging/setup.sh --for-tests"))
+}
+
+/// Searches `PATH`, which the runner begins with the directory of the test tools.
+fn find_tool(name: &str) -> Option<PathBuf> {
+    let path = std::env::var_os("PATH")?;
+    let mut candidates = std::env::split_paths(&path).map(|directory| directory.join(name));
+    candidates.find(|candidate| candidate.is_file())
 }
 
 /// Runs a command, asserts success, and returns the standard output.
-pub(crate) fn run(command: &mut Command) -> String {
+pub fn run(command: &mut Command) -> String {
     let out = command.stdin(Stdio::null()).output().expect("it starts");
     assert!(
         out.status.success(),
@@ -120,19 +126,25 @@ impl CleanupList {
 
 /// The nodes and the temporary directory of a test.
 #[derive(Debug)]
-pub(crate) struct TestCluster {
+pub struct TestCluster {
     home: TempDir,
     running: Arc<Mutex<CleanupList>>,
     done: Arc<AtomicBool>,
     logs: Mutex<Vec<PathBuf>>,
 }
 
+impl Default for TestCluster {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 impl TestCluster {
-    pub(crate) fn new() -> Self {
+    pub fn new() -> Self {
         Self::with_timeout(TEST_TIMEOUT)
     }
 
-    pub(crate) fn with_timeout(patience: Duration) -> Self {
+    pub fn with_timeout(patience: Duration) -> Self {
         let configured = Duration::from_secs(rounds("CELLFS_TEST_TIMEOUT_S", 0) as u64);
         let patience = patience.max(TEST_TIMEOUT).max(configured);
         let running = Arc::new(Mutex::new(CleanupList::default()));
@@ -164,19 +176,19 @@ impl TestCluster {
     }
 
     /// Returns a path in the test's temporary directory.
-    pub(crate) fn path(&self, name: &str) -> PathBuf {
+    pub fn path(&self, name: &str) -> PathBuf {
         self.home.path().join(name)
     }
 
     /// A new empty directory.
-    pub(crate) fn dir(&self, name: &str) -> PathBuf {
+    pub fn dir(&self, name: &str) -> PathBuf {
         let dir = self.path(name);
         std::fs::create_dir_all(&dir).expect("made");
         dir
     }
 
     /// Returns a builder for a new node.
-    pub(crate) fn node(&self, name: &str) -> TestNodeBuilder {
+    pub fn node(&self, name: &str) -> TestNodeBuilder {
         let log = self.path(&format!("{name}.log"));
         self.logs.lock().expect("unpoisoned").push(log.clone());
         let dir = self.dir(&format!("{name}.mnt"));
@@ -201,12 +213,12 @@ impl TestCluster {
     }
 
     /// Starts a node with a mount, founding a new cell.
-    pub(crate) fn first(&self, name: &str) -> RunningNode {
+    pub fn first(&self, name: &str) -> RunningNode {
         self.node(name).start()
     }
 
     /// Starts a cell of `n` nodes.
-    pub(crate) fn cell(&self, n: usize) -> Vec<RunningNode> {
+    pub fn cell(&self, n: usize) -> Vec<RunningNode> {
         let first = self.first("n1");
         let ticket = first.invite(n);
         let mut nodes = vec![first];
@@ -218,14 +230,14 @@ impl TestCluster {
     }
 
     /// Registers a daemonized node for cleanup and returns the pid.
-    pub(crate) fn adopt(&self, state: &Path) -> u32 {
+    pub fn adopt(&self, state: &Path) -> u32 {
         let pid = status(state).pid;
         self.running.lock().expect("unpoisoned").track(pid);
         pid
     }
 
     /// Kills an adopted node and waits for the process to exit.
-    pub(crate) fn kill(&self, pid: u32) {
+    pub fn kill(&self, pid: u32) {
         kill_9(pid);
         let gone = || !Path::new(&format!("/proc/{pid}")).exists();
         wait_until(SOON, gone, || format!("{pid} is still there"));
@@ -234,7 +246,7 @@ impl TestCluster {
     }
 
     /// Creates a directory to be unmounted at the end of the test.
-    pub(crate) fn mount_point(&self, name: &str) -> PathBuf {
+    pub fn mount_point(&self, name: &str) -> PathBuf {
         let dir = self.dir(name);
         self.running
             .lock()
@@ -290,10 +302,10 @@ fn send(pid: u32, signal: Signal) {
 
 /// How to start a node.
 #[derive(Clone, Debug)]
-pub(crate) struct TestNodeBuilder {
-    pub(crate) name: String,
-    pub(crate) state: PathBuf,
-    pub(crate) dir: PathBuf,
+pub struct TestNodeBuilder {
+    pub name: String,
+    pub state: PathBuf,
+    pub dir: PathBuf,
     log: PathBuf,
     program: PathBuf,
     wrap: Vec<OsString>,
@@ -306,57 +318,53 @@ pub(crate) struct TestNodeBuilder {
 
 impl TestNodeBuilder {
     /// Joins a cell.
-    pub(crate) fn join(mut self, ticket: &str) -> Self {
+    pub fn join(mut self, ticket: &str) -> Self {
         self.join = Some(ticket.to_owned());
         self
     }
 
     /// Sets the listen address.
-    pub(crate) fn listen(mut self, at: &str) -> Self {
+    pub fn listen(mut self, at: &str) -> Self {
         at.clone_into(&mut self.listen);
         self
     }
 
     /// Runs the node without a mount.
-    pub(crate) fn serve(mut self) -> Self {
+    pub fn serve(mut self) -> Self {
         self.mount = false;
         self
     }
 
     /// Appends command-line arguments.
-    pub(crate) fn args<S: Into<OsString>>(mut self, args: impl IntoIterator<Item = S>) -> Self {
+    pub fn args<S: Into<OsString>>(mut self, args: impl IntoIterator<Item = S>) -> Self {
         self.args.extend(args.into_iter().map(Into::into));
         self
     }
 
     /// Uses a different binary.
-    pub(crate) fn program(mut self, program: PathBuf) -> Self {
+    pub fn program(mut self, program: PathBuf) -> Self {
         self.program = program;
         self
     }
 
     /// Runs the node under a wrapper such as `strace` or `nsenter`.
-    pub(crate) fn under<S: Into<OsString>>(mut self, wrap: impl IntoIterator<Item = S>) -> Self {
+    pub fn under<S: Into<OsString>>(mut self, wrap: impl IntoIterator<Item = S>) -> Self {
         self.wrap = wrap.into_iter().map(Into::into).collect();
         self
     }
 
     /// Runs the node with its clock ahead by an offset such as `+1h`.
-    pub(crate) fn clock_ahead(self, offset: &str) -> Self {
+    pub fn clock_ahead(self, offset: &str) -> Self {
         self.under(faketime(offset))
     }
 
     /// Starts the node and waits until ready.
-    pub(crate) fn start(self) -> RunningNode {
+    pub fn start(self) -> RunningNode {
         self.spawn().ready()
     }
 
     /// Starts the node and does not wait.
-    pub(crate) fn spawn(self) -> StartingNode {
-        assert!(
-            !self.mount || Path::new("/dev/fuse").exists(),
-            "this machine has no /dev/fuse; CELLFS_NO_FUSE=1 skips the tests that need it"
-        );
+    pub fn spawn(self) -> StartingNode {
         let mut line = self.wrap.clone();
         line.push(self.program.clone().into());
         line.push(if self.mount { "mount" } else { "serve" }.into());
@@ -405,7 +413,7 @@ impl TestNodeBuilder {
 
 /// A spawned node that may not be ready yet.
 #[derive(Debug)]
-pub(crate) struct StartingNode {
+pub struct StartingNode {
     setup: TestNodeBuilder,
     child: Child,
     lines: mpsc::Receiver<String>,
@@ -413,14 +421,14 @@ pub(crate) struct StartingNode {
 
 impl StartingNode {
     /// Waits for the node's startup output, which ends with the git URL.
-    pub(crate) fn ready(self) -> RunningNode {
+    pub fn ready(self) -> RunningNode {
         let name = self.setup.name.clone();
         self.try_ready()
             .unwrap_or_else(|e| panic!("node {name} did not start: {e}"))
     }
 
     /// Like [`Self::ready`], but returns an error if the node exits or times out.
-    pub(crate) fn try_ready(mut self) -> Result<RunningNode, String> {
+    pub fn try_ready(mut self) -> Result<RunningNode, String> {
         let end = Instant::now() + 2 * SOON;
         let mut startup_lines = Vec::new();
         loop {
@@ -473,18 +481,18 @@ impl StartingNode {
     }
 
     /// Waits for the node to exit and returns the exit code.
-    pub(crate) fn wait_for_exit(mut self) -> Option<i32> {
+    pub fn wait_for_exit(mut self) -> Option<i32> {
         self.child.wait().expect("a child").code()
     }
 
     /// Returns the path of the node's log.
-    pub(crate) fn log_path(&self) -> PathBuf {
+    pub fn log_path(&self) -> PathBuf {
         self.setup.log.clone()
     }
 }
 
 /// Reads the status from the control socket, because starting a process for each poll is costly.
-pub(crate) fn ask_status(state: &Path) -> Result<NodeStatus, String> {
+pub fn ask_status(state: &Path) -> Result<NodeStatus, String> {
     let status = ControlClient::connect(state).and_then(|mut client| client.call(&StatusCommand));
     status.map_err(|e| format!("{e:?}"))
 }
@@ -494,7 +502,7 @@ fn status(state: &Path) -> NodeStatus {
 }
 
 /// Runs a command of `cellfs` on a state directory.
-pub(crate) fn cellfs(state: &Path, args: &[&str]) -> Output {
+pub fn cellfs(state: &Path, args: &[&str]) -> Output {
     Command::new(program())
         .args(args)
         .env("CELLFS_STATE", state)
@@ -505,59 +513,59 @@ pub(crate) fn cellfs(state: &Path, args: &[&str]) -> Output {
 
 /// A running node.
 #[derive(Debug)]
-pub(crate) struct RunningNode {
+pub struct RunningNode {
     setup: TestNodeBuilder,
     child: Child,
     pid: u32,
     /// The node id.
-    pub(crate) id: String,
+    pub id: String,
     /// The lines printed at startup.
-    pub(crate) startup_lines: Vec<String>,
+    pub startup_lines: Vec<String>,
 }
 
 impl RunningNode {
     /// Returns a path in the node's mount.
-    pub(crate) fn at(&self, path: impl AsRef<Path>) -> PathBuf {
+    pub fn at(&self, path: impl AsRef<Path>) -> PathBuf {
         self.setup.dir.join(path)
     }
 
-    pub(crate) fn dir(&self) -> &Path {
+    pub fn dir(&self) -> &Path {
         &self.setup.dir
     }
 
-    pub(crate) fn state(&self) -> &Path {
+    pub fn state(&self) -> &Path {
         &self.setup.state
     }
 
-    pub(crate) fn name(&self) -> &str {
+    pub fn name(&self) -> &str {
         &self.setup.name
     }
 
-    pub(crate) fn pid(&self) -> u32 {
+    pub fn pid(&self) -> u32 {
         self.pid
     }
 
-    pub(crate) fn signal(&self, signal: Signal) {
+    pub fn signal(&self, signal: Signal) {
         let pid = i32::try_from(self.pid).ok().and_then(Pid::from_raw);
         rustix::process::kill_process(pid.expect("a process"), signal).expect("it runs");
     }
 
-    pub(crate) fn log(&self) -> String {
+    pub fn log(&self) -> String {
         std::fs::read_to_string(&self.setup.log).unwrap_or_default()
     }
 
     /// The bare repository of a volume.
-    pub(crate) fn repo(&self, volume: &str) -> PathBuf {
+    pub fn repo(&self, volume: &str) -> PathBuf {
         self.state().join("volumes").join(volume).join("git")
     }
 
     /// Runs a `cellfs` command against the node, without checking the exit status.
-    pub(crate) fn try_cli(&self, args: &[&str]) -> Output {
+    pub fn try_cli(&self, args: &[&str]) -> Output {
         cellfs(&self.setup.state, args)
     }
 
     /// Runs a `cellfs` command line on a pseudo-terminal and types `keys`. Returns the exit code and the screen.
-    pub(crate) fn cli_on_terminal(&self, line: &str, keys: &str) -> (Option<i32>, String) {
+    pub fn cli_on_terminal(&self, line: &str, keys: &str) -> (Option<i32>, String) {
         let mut script = Command::new("script")
             .args(["--quiet", "--return", "--command"])
             .args([&format!(r#""$PROGRAM" {line}"#), "/dev/null"])
@@ -576,7 +584,7 @@ impl RunningNode {
     }
 
     /// Runs a `cellfs` command against the node, asserts success, and returns the output.
-    pub(crate) fn cli(&self, words: &[&str]) -> String {
+    pub fn cli(&self, words: &[&str]) -> String {
         let out = self.try_cli(words);
         assert!(
             out.status.success(),
@@ -590,46 +598,46 @@ impl RunningNode {
     }
 
     /// Returns a ticket valid for `uses` joins.
-    pub(crate) fn invite(&self, uses: usize) -> String {
+    pub fn invite(&self, uses: usize) -> String {
         self.cli(&["invite", "--uses", &uses.max(1).to_string()])
     }
 
     /// Returns a git URL with push access.
-    pub(crate) fn url(&self, volume: &str) -> String {
+    pub fn url(&self, volume: &str) -> String {
         self.cli(&["url", "--write", "--volume", volume])
     }
 
-    pub(crate) fn status(&self) -> NodeStatus {
+    pub fn status(&self) -> NodeStatus {
         status(&self.setup.state)
     }
 
     /// Returns the status of the volume `cell`.
-    pub(crate) fn cell(&self) -> VolumeStatus {
+    pub fn cell(&self) -> VolumeStatus {
         self.volume("cell")
     }
 
-    pub(crate) fn volume(&self, name: &str) -> VolumeStatus {
+    pub fn volume(&self, name: &str) -> VolumeStatus {
         let all = self.status().volumes;
         all.into_iter().find(|v| v.name == name).unwrap_or_default()
     }
 
-    pub(crate) fn write(&self, path: &str, bytes: impl AsRef<[u8]>) {
+    pub fn write(&self, path: &str, bytes: impl AsRef<[u8]>) {
         std::fs::write(self.at(path), bytes)
             .unwrap_or_else(|e| panic!("{}:{path}: {e}", self.name()));
     }
 
-    pub(crate) fn read(&self, path: &str) -> String {
+    pub fn read(&self, path: &str) -> String {
         std::fs::read_to_string(self.at(path))
             .unwrap_or_else(|e| panic!("{}:{path}: {e}", self.name()))
     }
 
     /// Returns whether a file has the given content.
-    pub(crate) fn has(&self, path: &str, bytes: &str) -> bool {
+    pub fn has(&self, path: &str, bytes: &str) -> bool {
         std::fs::read(self.at(path)).is_ok_and(|b| b == bytes.as_bytes())
     }
 
     /// Waits until a file has the given content.
-    pub(crate) fn wait_for(&self, path: &str, bytes: &str) {
+    pub fn wait_for(&self, path: &str, bytes: &str) {
         wait_until(
             SOON,
             || self.has(path, bytes),
@@ -642,7 +650,7 @@ impl RunningNode {
     }
 
     /// Waits until a path is not there.
-    pub(crate) fn wait_gone(&self, path: &str) {
+    pub fn wait_gone(&self, path: &str) {
         wait_until(
             SOON,
             || self.at(path).symlink_metadata().is_err(),
@@ -651,7 +659,7 @@ impl RunningNode {
     }
 
     /// Waits until every write is committed.
-    pub(crate) fn wait_committed(&self) {
+    pub fn wait_committed(&self) {
         wait_until(
             SOON,
             || self.status().volumes.iter().all(|v| v.dirty == 0),
@@ -660,7 +668,7 @@ impl RunningNode {
     }
 
     /// Kills the node with SIGKILL, leaving a dead mount.
-    pub(crate) fn kill(mut self) -> TestNodeBuilder {
+    pub fn kill(mut self) -> TestNodeBuilder {
         kill_9(self.pid);
         self.child.wait().expect("a child");
         self.forget();
@@ -668,7 +676,7 @@ impl RunningNode {
     }
 
     /// Sends SIGTERM to a possibly dead node. Returns whether the exit was clean.
-    pub(crate) fn terminate(mut self) -> bool {
+    pub fn terminate(mut self) -> bool {
         send(self.pid, Signal::TERM);
         let status = self.child.wait().expect("a child");
         self.forget();
@@ -676,7 +684,7 @@ impl RunningNode {
     }
 
     /// Stops the node and asserts a clean exit.
-    pub(crate) fn stop(mut self) -> TestNodeBuilder {
+    pub fn stop(mut self) -> TestNodeBuilder {
         send(self.pid, Signal::TERM);
         let status = self.child.wait().expect("a child");
         self.forget();
@@ -690,12 +698,12 @@ impl RunningNode {
     }
 
     /// Returns the CPU seconds used.
-    pub(crate) fn cpu(&self) -> f64 {
+    pub fn cpu(&self) -> f64 {
         cpu_seconds(self.pid)
     }
 
     /// Returns the current and peak resident memory in MiB.
-    pub(crate) fn memory_mib(&self) -> (u64, u64) {
+    pub fn memory_mib(&self) -> (u64, u64) {
         memory_mib(self.pid)
     }
 

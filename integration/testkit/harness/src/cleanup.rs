@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Sets a stop flag when dropped, so that a panic cannot leave `thread::scope` waiting forever.
 #[derive(Debug)]
-pub(crate) struct StopOnDrop<'a>(pub(crate) &'a AtomicBool);
+pub struct StopOnDrop<'a>(pub &'a AtomicBool);
 
 impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
@@ -19,14 +19,14 @@ impl Drop for StopOnDrop<'_> {
 
 /// A process id with its start time. The id alone may be reused by another test's process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct TrackedProcess {
-    pub(crate) pid: u32,
+pub struct TrackedProcess {
+    pub pid: u32,
     start_ticks: u64,
 }
 
 impl TrackedProcess {
     /// Returns the process that has this id now.
-    pub(crate) fn find(pid: u32) -> Option<Self> {
+    pub fn find(pid: u32) -> Option<Self> {
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
         let (_, fields) = stat.rsplit_once(") ")?;
         let start_ticks = fields.split(' ').nth(19)?.parse().ok()?;
@@ -34,7 +34,7 @@ impl TrackedProcess {
     }
 
     /// Returns whether the id still belongs to the same process.
-    pub(crate) fn exists(self) -> bool {
+    pub fn exists(self) -> bool {
         Self::find(self.pid) == Some(self)
     }
 }
@@ -59,11 +59,11 @@ rm -rf --one-file-system "${1:?}"
 ///
 /// Dropping the guard cancels the cleanup.
 #[derive(Debug)]
-pub(crate) struct OrphanGuard(Child);
+pub struct OrphanGuard(Child);
 
 impl OrphanGuard {
     /// Starts a guard that runs `script` with `arguments` after it kills the tracked processes.
-    pub(crate) fn spawn(script: &str, arguments: &[impl AsRef<OsStr>]) -> Self {
+    pub fn spawn(script: &str, arguments: &[impl AsRef<OsStr>]) -> Self {
         let shell = Command::new("sh")
             .args(["-c", &format!("{KILL_TRACKED}{script}"), "cleanup"])
             .args(arguments)
@@ -77,13 +77,13 @@ impl OrphanGuard {
     }
 
     /// Starts a guard that unmounts everything below `directory` and deletes the directory.
-    pub(crate) fn for_directory(directory: &Path) -> Self {
+    pub fn for_directory(directory: &Path) -> Self {
         let directory = directory.canonicalize().expect("the directory exists");
         Self::spawn(REMOVE_DIRECTORY, &[directory])
     }
 
     /// Adds a process to kill.
-    pub(crate) fn track(&mut self, process: TrackedProcess) {
+    pub fn track(&mut self, process: TrackedProcess) {
         let input = self.0.stdin.as_mut().expect("stdin is piped");
         writeln!(input, "{}:{}", process.pid, process.start_ticks).expect("the guard is running");
     }

@@ -11,10 +11,10 @@ use cellfs_model::record::model::FileKind;
 use cellfs_storage::git::gc::{gc, size};
 use cellfs_storage::git::objects::{MemoryStore, ObjectKind, ObjectStore};
 use cellfs_storage::git::repack::{count_packs, repack};
+use harness::{TestCluster, rounds};
 use testkit::SeededRng;
 
 use crate::derive::{BASE, BenchRepo, file, stamp};
-use crate::harness::{TestCluster, rounds};
 
 /// The numbers of files in the tree, of edited files, and of lines per edited file.
 const FILES: u64 = 10_000;
@@ -22,7 +22,6 @@ const EDITED: u64 = 100;
 const LINES: u64 = 100;
 
 #[test]
-#[ignore = "takes minutes: packaging/bench.sh"]
 fn small_edits() {
     let lab = TestCluster::with_timeout(std::time::Duration::from_secs(1800));
     let edits = rounds("CELLFS_BENCH_EDITS", 10_000) as u64;

@@ -8,32 +8,28 @@ use cellfs_services::copies::reports::{FilePlacement, PinReport, PlacementReport
 use super::{RunningNode, wait_until};
 
 /// Timeout for evicting unwanted content, allowing for concurrent tests.
-pub(crate) const LONG: Duration = Duration::from_secs(90);
+pub const LONG: Duration = Duration::from_secs(90);
 
-pub(crate) fn where_report(node: &RunningNode, path: &str) -> PlacementReport {
+pub fn where_report(node: &RunningNode, path: &str) -> PlacementReport {
     let at = node.at(path);
     let told = node.cli(&["where", "--json", at.to_str().expect("UTF-8")]);
     serde_json::from_str(&told).unwrap_or_else(|e| panic!("{e}: {told}"))
 }
 
 /// Returns the `cellfs where` report for a single file.
-pub(crate) fn where_file(node: &RunningNode, path: &str) -> FilePlacement {
+pub fn where_file(node: &RunningNode, path: &str) -> FilePlacement {
     let mut all = where_report(node, path);
     assert_eq!(all.files.len(), 1, "{all:?}");
     all.files.remove(0)
 }
 
 /// Returns whether a node retains the file, and how many bytes the node has, according to a report.
-pub(crate) fn copy_on_node(file: &FilePlacement, of: &RunningNode) -> (bool, u64) {
+pub fn copy_on_node(file: &FilePlacement, of: &RunningNode) -> (bool, u64) {
     let found = file.nodes.iter().find(|h| h.node == of.id);
     found.map_or((false, 0), |h| (h.keeps, h.bytes))
 }
 
-pub(crate) fn run_pin_command(
-    node: &RunningNode,
-    what: &str,
-    path: &str,
-) -> Result<PinReport, String> {
+pub fn run_pin_command(node: &RunningNode, what: &str, path: &str) -> Result<PinReport, String> {
     let at = node.at(path);
     let out = node.try_cli(&[what, "--json", at.to_str().expect("UTF-8")]);
     if !out.status.success() {
@@ -42,13 +38,13 @@ pub(crate) fn run_pin_command(
     Ok(serde_json::from_slice(&out.stdout).expect("JSON"))
 }
 
-pub(crate) fn wait_for_file(node: &RunningNode, path: &str, len: usize) {
+pub fn wait_for_file(node: &RunningNode, path: &str, len: usize) {
     let is_there = || fs::metadata(node.at(path)).is_ok_and(|m| m.len() == len as u64);
     wait_until(LONG, is_there, || format!("{path} on {}", node.name()));
 }
 
 /// Waits until `by` reports the retention state `keeps` for node `of`.
-pub(crate) fn wait_for_copy(by: &RunningNode, path: &str, of: &RunningNode, keeps: bool) {
+pub fn wait_for_copy(by: &RunningNode, path: &str, of: &RunningNode, keeps: bool) {
     let at = by.at(path);
     let command = ["where", at.to_str().expect("UTF-8")];
     let is_listed = || by.try_cli(&command).status.success();
@@ -58,7 +54,7 @@ pub(crate) fn wait_for_copy(by: &RunningNode, path: &str, of: &RunningNode, keep
 }
 
 /// Retries `cellfs drop` until enough peers are connected.
-pub(crate) fn wait_for_drop(node: &RunningNode, path: &str) -> PinReport {
+pub fn wait_for_drop(node: &RunningNode, path: &str) -> PinReport {
     let mut last = run_pin_command(node, "drop", path);
     wait_until(
         LONG,
@@ -75,14 +71,14 @@ pub(crate) fn wait_for_drop(node: &RunningNode, path: &str) -> PinReport {
 }
 
 /// Counts the nodes that retain a complete copy of a file.
-pub(crate) fn keepers(nodes: &[RunningNode], path: &str, len: usize) -> usize {
+pub fn keepers(nodes: &[RunningNode], path: &str, len: usize) -> usize {
     let all = nodes.iter().map(|n| copy_on_node(&where_file(n, path), n));
     all.filter(|(keeps, here)| *keeps && *here == len as u64)
         .count()
 }
 
 /// Waits until every node reads `bytes` at `path`.
-pub(crate) fn wait_for_same(nodes: &[RunningNode], path: &str, bytes: &[u8]) {
+pub fn wait_for_same(nodes: &[RunningNode], path: &str, bytes: &[u8]) {
     for n in nodes {
         let is_same = || fs::read(n.at(path)).is_ok_and(|b| b == bytes);
         wait_until(LONG, is_same, || format!("{path} on {}", n.name()));

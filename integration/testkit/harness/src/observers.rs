@@ -10,14 +10,14 @@ use super::{RunningNode, SOON, program, run, wait_until};
 
 /// A process whose output goes to files. Dropping the value kills the process.
 #[derive(Debug)]
-pub(crate) struct BackgroundProcess {
-    pub(crate) child: Child,
+pub struct BackgroundProcess {
+    pub child: Child,
     output: PathBuf,
 }
 
 impl BackgroundProcess {
     /// Starts a command. Standard output and standard error both go to `output`.
-    pub(crate) fn spawn(command: &mut Command, output: PathBuf) -> Self {
+    pub fn spawn(command: &mut Command, output: PathBuf) -> Self {
         let file = File::create(&output).expect("an output file");
         let errors = file.try_clone().expect("a descriptor");
         command.stdin(Stdio::null()).stdout(file).stderr(errors);
@@ -26,28 +26,28 @@ impl BackgroundProcess {
     }
 
     /// Starts `cellfs watch --json`.
-    pub(crate) fn watch(state: &Path, args: &[&str], output: PathBuf) -> Self {
+    pub fn watch(state: &Path, args: &[&str], output: PathBuf) -> Self {
         let mut command = Command::new(program());
         command.args(["watch", "--json"]).args(args);
         Self::spawn(command.env("CELLFS_STATE", state), output)
     }
 
-    pub(crate) fn output(&self) -> String {
+    pub fn output(&self) -> String {
         std::fs::read_to_string(&self.output).unwrap_or_default()
     }
 
-    pub(crate) fn wait_for_output(&self, text: &str) {
+    pub fn wait_for_output(&self, text: &str) {
         let complain = || format!("no {text:?} in:\n{}", self.output());
         wait_until(SOON, || self.output().contains(text), complain);
     }
 
     /// Returns the complete events so far, from JSON lines or from server-sent events.
-    pub(crate) fn events(&self) -> Vec<Value> {
+    pub fn events(&self) -> Vec<Value> {
         parse_events(&self.output())
     }
 
     /// Waits for an event whose [`summary`] is `expected`.
-    pub(crate) fn wait_for_event(&self, expected: &str) -> Value {
+    pub fn wait_for_event(&self, expected: &str) -> Value {
         let find = || {
             self.events()
                 .into_iter()
@@ -58,7 +58,7 @@ impl BackgroundProcess {
         find().expect("found before")
     }
 
-    pub(crate) fn wait_for_exit(&mut self) {
+    pub fn wait_for_exit(&mut self) {
         let has_ended = || self.child.try_wait().expect("a child").is_some();
         wait_until(SOON, has_ended, || "the process still runs".to_owned());
     }
@@ -71,13 +71,13 @@ impl Drop for BackgroundProcess {
     }
 }
 
-pub(crate) fn parse_events(text: &str) -> Vec<Value> {
+pub fn parse_events(text: &str) -> Vec<Value> {
     let lines = text.lines().map(|line| line.trim_start_matches("data: "));
     lines.flat_map(serde_json::from_str).collect()
 }
 
 /// Shortens an event to words such as `version n1 created:a` or `member-lost n3`.
-pub(crate) fn summary(event: &Value) -> String {
+pub fn summary(event: &Value) -> String {
     let text = |value: &Value| {
         value
             .as_str()
@@ -99,7 +99,7 @@ pub(crate) fn summary(event: &Value) -> String {
 }
 
 /// Returns a curl command for a route of a node, in the node's network namespace.
-pub(crate) fn curl_route(node: &RunningNode, route: &str) -> Command {
+pub fn curl_route(node: &RunningNode, route: &str) -> Command {
     let mut command = Command::new("nsenter");
     command
         .arg(format!("--net=/proc/{}/ns/net", node.pid()))
@@ -109,7 +109,7 @@ pub(crate) fn curl_route(node: &RunningNode, route: &str) -> Command {
 }
 
 /// Returns the status and the body of a request.
-pub(crate) fn fetch_route(node: &RunningNode, route: &str, args: &[&str]) -> (u16, String) {
+pub fn fetch_route(node: &RunningNode, route: &str, args: &[&str]) -> (u16, String) {
     let mut command = curl_route(node, route);
     let output = run(command.args(args).args(["-m", "90", "-w", "%{http_code}"]));
     let (body, status) = output.split_at(output.len() - 3);
@@ -117,7 +117,7 @@ pub(crate) fn fetch_route(node: &RunningNode, route: &str, args: &[&str]) -> (u1
 }
 
 /// Returns the sum of the samples of a node's metrics that begin with `name`.
-pub(crate) fn read_metric(node: &RunningNode, name: &str) -> u64 {
+pub fn read_metric(node: &RunningNode, name: &str) -> u64 {
     let (_, page) = fetch_route(node, "/metrics", &[]);
     let samples = page.lines().filter(|line| line.starts_with(name));
     let values = samples.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok());
@@ -125,20 +125,20 @@ pub(crate) fn read_metric(node: &RunningNode, name: &str) -> u64 {
 }
 
 /// Returns how often a node has taken a step in a volume, such as `commit`.
-pub(crate) fn count_steps(node: &RunningNode, step: &str) -> u64 {
+pub fn count_steps(node: &RunningNode, step: &str) -> u64 {
     let family = "cellfs_volume_operation_duration_seconds_count";
     read_metric(node, &format!("{family}{{operation=\"{step}\"}}"))
 }
 
 /// Returns the `Authorization` header for the token of `cellfs url`.
-pub(crate) fn url_token_header(node: &RunningNode, flags: &[&str]) -> String {
+pub fn url_token_header(node: &RunningNode, flags: &[&str]) -> String {
     let url = node.cli(&[&["url"], flags].concat());
     let token = url.split([':', '@']).nth(2).expect("a token");
     format!("Authorization: Bearer {token}")
 }
 
 /// Waits until `cellfs status --check` has a color and exactly the given codes.
-pub(crate) fn wait_for_health(node: &RunningNode, color: &str, codes: &[&str]) {
+pub fn wait_for_health(node: &RunningNode, color: &str, codes: &[&str]) {
     let check = || node.try_cli(&["status", "--check", "--json"]);
     let exit_code = [("green", 0), ("yellow", 6), ("red", 7)];
     let exit_code = exit_code

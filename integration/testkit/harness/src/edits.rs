@@ -19,21 +19,21 @@ use rustix::fs::{AtFlags, StatxFlags};
 use testkit::SeededRng;
 
 /// Length of a line, including the newline.
-pub(crate) const LINE: usize = 32;
+pub const LINE: usize = 32;
 /// Approximate maximum number of lines per file.
 const LINES_MAX: usize = 60;
 /// Header line that makes a file binary.
-pub(crate) const BINARY: &[u8; LINE] = b"\0 a file of records, not a text\n";
+pub const BINARY: &[u8; LINE] = b"\0 a file of records, not a text\n";
 
 /// Identifies a line by writer and sequence number.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub(crate) struct LineToken {
-    pub(crate) writer: u16,
-    pub(crate) number: u32,
+pub struct LineToken {
+    pub writer: u16,
+    pub number: u32,
 }
 
 impl LineToken {
-    pub(crate) fn line(self) -> [u8; LINE] {
+    pub fn line(self) -> [u8; LINE] {
         let named = format!("+{:04x}-{:08x}-", self.writer, self.number);
         let hash = blake3::hash(named.as_bytes()).to_hex();
         let text = format!("{named}{}\n", &hash.as_str()[..16]);
@@ -41,7 +41,7 @@ impl LineToken {
     }
 
     /// Parses a line without the newline.
-    pub(crate) fn of(line: &[u8]) -> Option<Self> {
+    pub fn of(line: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(line).ok()?;
         let mut parts = text.strip_prefix('+')?.split('-');
         let writer = u16::from_str_radix(parts.next()?, 16).ok()?;
@@ -52,7 +52,7 @@ impl LineToken {
 }
 
 /// Returns a file's valid tokens and corrupt lines.
-pub(crate) fn tokens(bytes: &[u8]) -> (Vec<LineToken>, Vec<String>) {
+pub fn tokens(bytes: &[u8]) -> (Vec<LineToken>, Vec<String>) {
     let mut torn = Vec::new();
     let found = bytes
         .split(|b| *b == b'\n')
@@ -74,31 +74,31 @@ fn text(of: &[LineToken]) -> Vec<u8> {
 
 /// Thread-safe record of the lines written and removed by the writers.
 #[derive(Debug, Default)]
-pub(crate) struct EditLedger(Mutex<LedgerContents>);
+pub struct EditLedger(Mutex<LedgerContents>);
 
 /// The contents of an [`EditLedger`].
 #[derive(Debug, Default, Clone)]
-pub(crate) struct LedgerContents {
+pub struct LedgerContents {
     /// Acknowledged lines, with a description of the edit.
-    pub(crate) written: BTreeMap<LineToken, String>,
+    pub written: BTreeMap<LineToken, String>,
     /// Lines possibly removed after being read, with the writer and the edit.
-    pub(crate) removed: BTreeMap<LineToken, (u16, String)>,
+    pub removed: BTreeMap<LineToken, (u16, String)>,
     /// Paths of blind edits.
-    pub(crate) blind: Vec<PathBuf>,
+    pub blind: Vec<PathBuf>,
     /// Number of edits by operation and outcome.
-    pub(crate) counts: BTreeMap<String, usize>,
+    pub counts: BTreeMap<String, usize>,
 }
 
 /// The lines that an edit read, added and kept.
 #[derive(Debug, Default, Clone)]
-pub(crate) struct LineEdit {
+pub struct LineEdit {
     seen: Vec<LineToken>,
     made: Vec<LineToken>,
     left: BTreeSet<LineToken>,
 }
 
 impl EditLedger {
-    pub(crate) fn contents(&self) -> LedgerContents {
+    pub fn contents(&self) -> LedgerContents {
         self.0.lock().expect("unpoisoned").clone()
     }
 
@@ -137,14 +137,14 @@ impl EditLedger {
 
 /// How an editor saves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum SaveStyle {
+pub enum SaveStyle {
     InPlace,
     Renamed,
     Truncated,
     Append,
 }
 
-pub(crate) const ALL: [SaveStyle; 4] = [
+pub const ALL: [SaveStyle; 4] = [
     SaveStyle::InPlace,
     SaveStyle::Renamed,
     SaveStyle::Truncated,
@@ -153,23 +153,23 @@ pub(crate) const ALL: [SaveStyle; 4] = [
 
 /// Makes random edits and records the edits in a ledger.
 #[derive(Debug)]
-pub(crate) struct LedgerWriter<'a> {
+pub struct LedgerWriter<'a> {
     ledger: &'a EditLedger,
-    pub(crate) rng: SeededRng,
+    pub rng: SeededRng,
     id: u16,
     next: u32,
     /// Percentage of edits that replace a line instead of inserting.
-    pub(crate) replace_percent: usize,
+    pub replace_percent: usize,
     /// A file with more lines is shortened.
-    pub(crate) lines_max: usize,
+    pub lines_max: usize,
     /// Number of trailing lines left unedited.
-    pub(crate) tail: usize,
+    pub tail: usize,
     /// Whether to pause randomly during edits.
-    pub(crate) pauses: bool,
+    pub pauses: bool,
 }
 
 impl<'a> LedgerWriter<'a> {
-    pub(crate) fn new(ledger: &'a EditLedger, id: u16, first: u32, seed: u64) -> Self {
+    pub fn new(ledger: &'a EditLedger, id: u16, first: u32, seed: u64) -> Self {
         let rng = SeededRng::new(seed ^ (u64::from(id) << 32));
         Self {
             ledger,
@@ -183,7 +183,7 @@ impl<'a> LedgerWriter<'a> {
         }
     }
 
-    pub(crate) fn token(&mut self) -> LineToken {
+    pub fn token(&mut self) -> LineToken {
         self.next += 1;
         LineToken {
             writer: self.id,
@@ -221,7 +221,7 @@ impl<'a> LedgerWriter<'a> {
     }
 
     /// Creates a new file. Fails if the file exists.
-    pub(crate) fn create(&mut self, path: &Path) -> io::Result<()> {
+    pub fn create(&mut self, path: &Path) -> io::Result<()> {
         let lines: Vec<LineToken> = (0..=self.rng.below(8)).map(|_| self.token()).collect();
         let done = File::create_new(path).and_then(|mut f| f.write_all(&text(&lines)));
         let entry = edit(&[], &lines, &lines);
@@ -229,7 +229,7 @@ impl<'a> LedgerWriter<'a> {
     }
 
     /// Edits a file once.
-    pub(crate) fn edit(&mut self, path: &Path, how: SaveStyle) -> io::Result<()> {
+    pub fn edit(&mut self, path: &Path, how: SaveStyle) -> io::Result<()> {
         let mut entry = LineEdit::default();
         let done = match how {
             SaveStyle::InPlace => self.in_place(path, &mut entry),
@@ -298,7 +298,7 @@ impl<'a> LedgerWriter<'a> {
     }
 
     /// Appends a line through a long-lived descriptor, as for a log file.
-    pub(crate) fn log(&mut self, path: &Path, mut f: &File) -> io::Result<LineToken> {
+    pub fn log(&mut self, path: &Path, mut f: &File) -> io::Result<LineToken> {
         let token = self.token();
         let done = f.write_all(&token.line()).and_then(|()| self.sync(f));
         let entry = edit(&[], &[token], &[token]);
@@ -308,12 +308,7 @@ impl<'a> LedgerWriter<'a> {
 
     /// Overwrites a fixed-size record through an open descriptor. Returns the old and the new
     /// token.
-    pub(crate) fn record(
-        &mut self,
-        path: &Path,
-        f: &File,
-        at: usize,
-    ) -> io::Result<[LineToken; 2]> {
+    pub fn record(&mut self, path: &Path, f: &File, at: usize) -> io::Result<[LineToken; 2]> {
         let mut old = [0; LINE];
         f.read_exact_at(&mut old, (at * LINE) as u64)?;
         let old = LineToken::of(&old[..LINE - 1]).ok_or(io::ErrorKind::InvalidData)?;
@@ -326,7 +321,7 @@ impl<'a> LedgerWriter<'a> {
     }
 
     /// Writes a new file with the given number of lines or records.
-    pub(crate) fn fill(&mut self, path: &Path, lines: usize, binary: bool) -> io::Result<()> {
+    pub fn fill(&mut self, path: &Path, lines: usize, binary: bool) -> io::Result<()> {
         let made: Vec<LineToken> = (0..lines).map(|_| self.token()).collect();
         let head: &[u8] = if binary { BINARY } else { &[] };
         let done = fs::write(path, [head, &text(&made)].concat());
@@ -342,7 +337,7 @@ impl<'a> LedgerWriter<'a> {
     }
 
     /// Removes a file.
-    pub(crate) fn remove(&mut self, path: &Path) -> io::Result<()> {
+    pub fn remove(&mut self, path: &Path) -> io::Result<()> {
         let mut entry = LineEdit::default();
         let done = (|| {
             let old = File::open(path)?;
@@ -354,7 +349,7 @@ impl<'a> LedgerWriter<'a> {
     }
 
     /// Moves a file or directory, possibly over another file.
-    pub(crate) fn rename(&mut self, from: &Path, to: &Path) -> io::Result<()> {
+    pub fn rename(&mut self, from: &Path, to: &Path) -> io::Result<()> {
         let mut entry = LineEdit::default();
         let done = (|| {
             let old = File::open(to).ok().filter(|_| to.is_file());
@@ -372,21 +367,21 @@ impl<'a> LedgerWriter<'a> {
 
     /// Edits a file outside the mount, as in a git working tree. Returns the edit, to record after
     /// the push.
-    pub(crate) fn edit_outside(&mut self, path: &Path) -> io::Result<LineEdit> {
+    pub fn edit_outside(&mut self, path: &Path) -> io::Result<LineEdit> {
         let seen = tokens(&fs::read(path)?).0;
         let (entry, lines) = self.change(&seen);
         fs::write(path, text(&lines))?;
         Ok(entry)
     }
 
-    pub(crate) fn create_outside(&mut self, path: &Path) -> io::Result<LineEdit> {
+    pub fn create_outside(&mut self, path: &Path) -> io::Result<LineEdit> {
         let token = self.token();
         fs::write(path, token.line())?;
         Ok(edit(&[], &[token], &[token]))
     }
 
     /// Records an edit in the ledger.
-    pub(crate) fn record_edit(
+    pub fn record_edit(
         &mut self,
         what: &str,
         path: &Path,
@@ -399,7 +394,7 @@ impl<'a> LedgerWriter<'a> {
 }
 
 /// Builds an edit from the lines read, added and kept.
-pub(crate) fn edit(seen: &[LineToken], made: &[LineToken], left: &[LineToken]) -> LineEdit {
+pub fn edit(seen: &[LineToken], made: &[LineToken], left: &[LineToken]) -> LineEdit {
     LineEdit {
         seen: seen.to_vec(),
         made: made.to_vec(),
@@ -429,7 +424,7 @@ fn is_unlinked(f: &File) -> io::Result<bool> {
 }
 
 /// Returns the files below a directory, recursively.
-pub(crate) fn files(dir: &Path) -> Vec<PathBuf> {
+pub fn files(dir: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     let mut todo = vec![dir.to_owned()];
     while let Some(dir) = todo.pop() {

@@ -2,8 +2,14 @@
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
 
-use super::*;
+use harness::tree::copy;
+use harness::{RunningNode, TestCluster, cpu_seconds, memory_mib, rounds, run};
+
+use super::{NamedProgram, RsyncDaemon, Syncthing, children_cpu, programs, start_pair};
 
 const MIB: usize = 1 << 20;
 const CHANGE: usize = 4096;
@@ -70,7 +76,6 @@ fn is_whole(path: &Path, len: u64) -> bool {
 }
 
 #[test]
-#[ignore = "takes minutes: packaging/bench.sh"]
 fn a_large_file_beside_rsync_and_syncthing() {
     let lab = TestCluster::with_timeout(Duration::from_secs(900));
     let mib = rounds("CELLFS_BENCH_FILE_MIB", 1024);

@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use harness::shell::sh;
+use harness::tree::real_tree;
+use harness::{rounds, run};
 use testkit::SeededRng;
-
-use crate::harness::tree::real_tree;
-use crate::harness::{rounds, run};
 
 const MIB: usize = 1 << 20;
 const PAGE: usize = 4096;
@@ -79,10 +79,6 @@ fn numbers(seed: u64) -> impl Iterator<Item = u64> {
     std::iter::repeat_with(move || rng.next_u64())
 }
 
-fn shell(script: &str, at: &Path) {
-    run(Command::new("sh").args(["-ec", script]).current_dir(at));
-}
-
 impl BenchInputs {
     pub(super) fn new(disk: &Path) -> Self {
         let home = disk.join("given");
@@ -91,14 +87,14 @@ impl BenchInputs {
         let entries = run(Command::new("find").arg(&tree)).lines().count();
         let tar = home.join("tree.tar");
         let repository = home.join("repository.tar");
-        shell("tar cf tree.tar tree", &home);
+        sh(&home, "tar cf tree.tar tree");
         let git = "git -c user.name=n -c user.email=e@example.invalid";
-        shell(
+        sh(
+            &home,
             &format!(
                 "git init -q tree; cd tree; git add -fA .; {git} commit -qm all; git gc -q; \
                  cd ..; tar cf repository.tar tree; rm -rf tree"
             ),
-            &home,
         );
         let large = rounds("CELLFS_BENCH_LARGE_MIB", 128) * MIB;
         let random = rounds("CELLFS_BENCH_RANDOM", 10_000);

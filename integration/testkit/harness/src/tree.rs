@@ -14,14 +14,14 @@ const INVALIDATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The mode, mtime and content hash of a path.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct PathSummary {
-    pub(crate) mode: u32,
-    pub(crate) mtime: (i64, i64),
-    pub(crate) content: String,
+pub struct PathSummary {
+    pub mode: u32,
+    pub mtime: (i64, i64),
+    pub content: String,
 }
 
 /// Everything below `dir`: modes, times and content.
-pub(crate) fn manifest(dir: &Path) -> BTreeMap<PathBuf, PathSummary> {
+pub fn manifest(dir: &Path) -> BTreeMap<PathBuf, PathSummary> {
     let mut all = BTreeMap::new();
     walk(dir, Path::new(""), &mut all);
     all
@@ -59,7 +59,7 @@ fn walk(dir: &Path, below: &Path, all: &mut BTreeMap<PathBuf, PathSummary>) {
 }
 
 /// Asserts that two directories are equal, listing the differing paths otherwise.
-pub(crate) fn assert_same(a: &Path, b: &Path) {
+pub fn assert_same(a: &Path, b: &Path) {
     let x = manifest(a);
     let y = manifest(b);
     if x == y {
@@ -84,7 +84,7 @@ pub(crate) fn assert_same(a: &Path, b: &Path) {
 }
 
 /// Like [`assert_same`], but waits for pending kernel invalidations. Returns the time waited.
-pub(crate) fn same_soon(a: &Path, b: &Path) -> Duration {
+pub fn same_soon(a: &Path, b: &Path) -> Duration {
     let begin = Instant::now();
     while begin.elapsed() < INVALIDATION_TIMEOUT {
         if manifest(a) == manifest(b) {
@@ -97,7 +97,7 @@ pub(crate) fn same_soon(a: &Path, b: &Path) -> Duration {
 }
 
 /// Fails unless `rsync` finds nothing to change in `b`: by content, mode, time and links.
-pub(crate) fn assert_rsync_same(a: &Path, b: &Path) {
+pub fn assert_rsync_same(a: &Path, b: &Path) {
     let slash = |p: &Path| format!("{}/", p.display());
     let said = run(Command::new("rsync")
         .args(["-naci", "--delete"])
@@ -112,12 +112,12 @@ pub(crate) fn assert_rsync_same(a: &Path, b: &Path) {
 }
 
 /// Copies with `cp -a`.
-pub(crate) fn copy(from: &Path, to: &Path) {
+pub fn copy(from: &Path, to: &Path) {
     run(Command::new("cp").arg("-a").arg(from).arg(to));
 }
 
 /// Fills `to` with at least `files` real source files and a few symlinks.
-pub(crate) fn real_tree(to: &Path, files: usize) -> usize {
+pub fn real_tree(to: &Path, files: usize) -> usize {
     std::fs::create_dir_all(to).expect("made");
     let mut roots = sources();
     roots.sort();
@@ -192,7 +192,7 @@ fn count(dir: &Path) -> usize {
 }
 
 /// Returns the bytes that a directory takes on the disk.
-pub(crate) fn disk_use(path: &Path) -> u64 {
+pub fn disk_use(path: &Path) -> u64 {
     // The node may remove files during the walk.
     let own = std::fs::symlink_metadata(path).map_or(0, |metadata| metadata.blocks() * 512);
     let entries = std::fs::read_dir(path).into_iter().flatten().flatten();
@@ -200,6 +200,6 @@ pub(crate) fn disk_use(path: &Path) -> u64 {
 }
 
 /// Returns the bytes that a node's chunks of the volume `cell` take on the disk.
-pub(crate) fn chunk_bytes(node: &super::RunningNode) -> u64 {
+pub fn chunk_bytes(node: &super::RunningNode) -> u64 {
     disk_use(&node.state().join("volumes/cell/chunks"))
 }

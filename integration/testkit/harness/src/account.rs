@@ -15,16 +15,16 @@ const SHOWN_WITHIN: Duration = Duration::from_secs(90);
 
 /// The lines and files found in a mount.
 #[derive(Debug, Default)]
-pub(crate) struct MountScan {
-    pub(crate) tokens: BTreeSet<LineToken>,
-    pub(crate) files: usize,
-    pub(crate) copies: usize,
+pub struct MountScan {
+    pub tokens: BTreeSet<LineToken>,
+    pub files: usize,
+    pub copies: usize,
     /// Corrupt lines and conflict markers.
-    pub(crate) wrong: Vec<String>,
+    pub wrong: Vec<String>,
 }
 
 /// Reads every file in a mount.
-pub(crate) fn scan_mount(dir: &Path) -> MountScan {
+pub fn scan_mount(dir: &Path) -> MountScan {
     let mut all = MountScan::default();
     for path in files(dir) {
         let bytes = std::fs::read(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
@@ -39,23 +39,23 @@ pub(crate) fn scan_mount(dir: &Path) -> MountScan {
 }
 
 /// Returns the acknowledged lines that are absent and were not deliberately removed.
-pub(crate) fn missing(book: &LedgerContents, shown: &BTreeSet<LineToken>) -> Vec<LineToken> {
+pub fn missing(book: &LedgerContents, shown: &BTreeSet<LineToken>) -> Vec<LineToken> {
     let absent = |t: &&LineToken| !shown.contains(t) && !book.removed.contains_key(t);
     book.written.keys().filter(absent).copied().collect()
 }
 
 /// Detects lost lines across successive checks.
 #[derive(Debug, Default)]
-pub(crate) struct LossDetector {
+pub struct LossDetector {
     /// Lines overwritten by blind edits.
-    pub(crate) excused: BTreeSet<LineToken>,
+    pub excused: BTreeSet<LineToken>,
     blind: usize,
 }
 
 impl LossDetector {
     /// Returns the lost lines. A missing line is excused if a blind edit since the last check hit a
     /// file name that has held the line.
-    pub(crate) fn check(
+    pub fn check(
         &mut self,
         book: &LedgerContents,
         shown: &BTreeSet<LineToken>,
@@ -107,7 +107,7 @@ fn names_of(repo: &Path, token: LineToken) -> BTreeSet<OsString> {
 
 /// Returns the acknowledged lines missing from history. Lines overwritten on the same node are
 /// exempt, since no commit may have come between.
-pub(crate) fn missing_from_history(
+pub fn missing_from_history(
     book: &LedgerContents,
     history: &HashSet<LineToken>,
     node: impl Fn(u16) -> u16,
@@ -124,13 +124,13 @@ pub(crate) fn missing_from_history(
 }
 
 /// Returns the unexpected errors seen by writers.
-pub(crate) fn failures(book: &LedgerContents) -> Vec<String> {
+pub fn failures(book: &LedgerContents) -> Vec<String> {
     let bad = |k: &&String| k.contains("uncategorized");
     book.counts.keys().filter(bad).cloned().collect()
 }
 
 /// Returns the lines of every blob reachable from a repository's refs.
-pub(crate) fn history(repo: &Path) -> HashSet<LineToken> {
+pub fn history(repo: &Path) -> HashSet<LineToken> {
     let mut list = git::command(
         repo,
         &["rev-list", "--objects", "--no-object-names", "--all"],
@@ -167,13 +167,13 @@ pub(crate) fn history(repo: &Path) -> HashSet<LineToken> {
 }
 
 /// Asserts that `wrong` is empty, printing the first 20 items otherwise.
-pub(crate) fn assert_none(what: &str, wrong: &[String]) {
+pub fn assert_none(what: &str, wrong: &[String]) {
     let some: Vec<&String> = wrong.iter().take(20).collect();
     assert!(wrong.is_empty(), "{} {what}:\n{some:#?}", wrong.len());
 }
 
 /// Formats counters as a single line.
-pub(crate) fn format_counts(counts: &BTreeMap<String, usize>) -> String {
+pub fn format_counts(counts: &BTreeMap<String, usize>) -> String {
     let parts: Vec<String> = counts.iter().map(|(k, n)| format!("{k} {n}")).collect();
     parts.join(", ")
 }

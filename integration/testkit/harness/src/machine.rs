@@ -19,7 +19,7 @@ fn reserve_port(port: u16) -> bool {
 
 /// Returns a port that is free for UDP and TCP. The port is below the ephemeral range, so no
 /// connection takes the port while a node is down.
-pub(crate) fn free_port() -> u16 {
+pub fn free_port() -> u16 {
     loop {
         let n = getrandom::u32().expect("randomness");
         let port = 12_000 + u16::try_from(n % 18_000).expect("small");
@@ -31,7 +31,7 @@ pub(crate) fn free_port() -> u16 {
 }
 
 /// Returns the CPU seconds used by a process and its reaped children.
-pub(crate) fn cpu_seconds(pid: u32) -> f64 {
+pub fn cpu_seconds(pid: u32) -> f64 {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     let rest = stat.rsplit_once(") ").map_or("", |(_, r)| r);
     let ticks: u32 = rest
@@ -44,7 +44,7 @@ pub(crate) fn cpu_seconds(pid: u32) -> f64 {
 }
 
 /// Returns the current and peak resident memory of a process in MiB.
-pub(crate) fn memory_mib(pid: u32) -> (u64, u64) {
+pub fn memory_mib(pid: u32) -> (u64, u64) {
     let text = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let of = |key: &str| {
         text.lines()
@@ -58,13 +58,13 @@ pub(crate) fn memory_mib(pid: u32) -> (u64, u64) {
 
 /// The bytes that a process and its finished children have passed to system calls, also those for sockets and for FUSE.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct IoCount {
-    pub(crate) read: u64,
-    pub(crate) written: u64,
+pub struct IoCount {
+    pub read: u64,
+    pub written: u64,
 }
 
 impl IoCount {
-    pub(crate) fn of(pid: u32) -> Self {
+    pub fn of(pid: u32) -> Self {
         let text = std::fs::read_to_string(format!("/proc/{pid}/io")).expect("the process runs");
         let field = |key: &str| {
             let value = text.lines().find_map(|line| line.strip_prefix(key));
@@ -77,7 +77,7 @@ impl IoCount {
     }
 
     /// Returns what has been added since this count.
-    pub(crate) fn since(self, pid: u32) -> Self {
+    pub fn since(self, pid: u32) -> Self {
         let now = Self::of(pid);
         Self {
             read: now.read - self.read,

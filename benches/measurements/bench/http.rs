@@ -7,10 +7,10 @@ use std::path::Path;
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
+use harness::{SOON, TestCluster, free_port, rounds, run, wait_until};
 use testkit::fresh_noise;
 
-use crate::harness::{SOON, TestCluster, free_port, rounds, run, wait_until};
-use crate::http_api::curl::CurlClient;
+use harness::curl::CurlClient;
 
 const SMALL_WRITES: usize = 500;
 
@@ -134,7 +134,6 @@ fn throughput(client: &CurlClient, upload: Option<&Path>, mib: usize, syncs: boo
 }
 
 #[test]
-#[ignore = "takes minutes: packaging/bench.sh"]
 fn beside_nginx() {
     let lab = TestCluster::with_timeout(Duration::from_secs(1800));
     let mib = rounds("CELLFS_BENCH_FILE_MIB", 1024);

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::harness::{self, RunningNode, TestCluster, rounds};
+use harness::{RunningNode, TestCluster, rounds};
 
 /// Files per directory in the large tree.
 const FILES_PER_DIRECTORY: usize = 20;
@@ -93,7 +93,6 @@ fn shell(words: &[&str], dir: &Path) {
 
 #[needs::fuse]
 #[test]
-#[ignore = "takes minutes: packaging/bench.sh"]
 fn a_volume_of_a_million_files() {
     let files = rounds("CELLFS_BENCH_BIG_FILES", 1_000_000);
     let wide = rounds("CELLFS_BENCH_WIDE_FILES", 200_000);

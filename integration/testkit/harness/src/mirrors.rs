@@ -10,7 +10,7 @@ use super::observers::{BackgroundProcess, fetch_route};
 use super::{RunningNode, SOON, TestCluster, run, wait_until};
 
 /// Creates the bare repository `server/a.git`, whose default branch is `branch`.
-pub(crate) fn server_repository(lab: &TestCluster, branch: &str) -> PathBuf {
+pub fn server_repository(lab: &TestCluster, branch: &str) -> PathBuf {
     git(
         &lab.dir("server"),
         &["init", "-q", "--bare", "-b", branch, "a.git"],
@@ -19,7 +19,7 @@ pub(crate) fn server_repository(lab: &TestCluster, branch: &str) -> PathBuf {
 }
 
 /// Starts `git daemon` for that repository. `command` is a wrapper such as `env`.
-pub(crate) fn serve_git(
+pub fn serve_git(
     lab: &TestCluster,
     command: &mut Command,
     ip: &str,
@@ -43,17 +43,17 @@ pub(crate) fn serve_git(
 }
 
 /// Adds a mirror and returns the secret of its webhooks.
-pub(crate) fn add_mirror(node: &RunningNode, args: &[&str]) -> String {
+pub fn add_mirror(node: &RunningNode, args: &[&str]) -> String {
     let added = node.cli(&[&["mirror", "add", "--json"], args].concat());
     let added: serde_json::Value = serde_json::from_str(&added).expect("JSON");
     added["secret"].as_str().unwrap_or_default().to_owned()
 }
 
 /// Waits until the only mirror has a state and a message that contains `text`.
-pub(crate) fn wait_for_mirror(node: &RunningNode, state: &str, text: &str) -> MirrorStatus {
+pub fn wait_for_mirror(node: &RunningNode, state: &str, text: &str) -> MirrorStatus {
     let current = || node.status().mirrors.pop().unwrap_or_default();
     let fits = |mirror: &MirrorStatus| {
-        mirror.state == state && mirror.message.as_deref().unwrap_or("").contains(text)
+        mirror.state.as_str() == state && mirror.message.as_deref().unwrap_or("").contains(text)
     };
     let mut last = MirrorStatus::default();
     let look = || {
@@ -65,10 +65,11 @@ pub(crate) fn wait_for_mirror(node: &RunningNode, state: &str, text: &str) -> Mi
 }
 
 /// Sends a webhook that openssl has signed, with headers as `GitHub` or `Gitea` writes them.
-pub(crate) fn send_webhook(node: &RunningNode, secret: &str, service: &str, event: &str) -> u16 {
+pub fn send_webhook(node: &RunningNode, secret: &str, service: &str, event: &str) -> u16 {
     let payload = r#"{"ref":"refs/heads/main","repository":{"clone_url":"not used"}}"#;
-    let sign = r#"printf %s "$1" | openssl dgst -sha256 -hmac "$2" -r | head -c 64"#;
-    let digits = run(Command::new("sh").args(["-c", sign, "sh", payload, secret]));
+    let sign = r#"printf %s "$1" | openssl dgst -sha256 -hmac "$2" -r"#;
+    let printed = run(crate::shell::shell_command(sign).args(["sign", payload, secret]));
+    let digits = &printed[..64];
     let signature = match service {
         "GitHub" => format!("X-Hub-Signature-256: sha256={digits}"),
         _ => format!("X-Gitea-Signature: {digits}"),

@@ -2,10 +2,13 @@
 
 use std::fs::File;
 use std::io::Read;
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
 
 use cellfs_services::copies::reports::{FileHolder, PlacementReport};
-
-use super::*;
+use harness::tree::copy;
+use harness::{TestCluster, rounds, run};
 
 const MIB: usize = 1 << 20;
 
@@ -33,7 +36,6 @@ fn text(path: &Path) -> &str {
 }
 
 #[test]
-#[ignore = "takes minutes: packaging/bench.sh"]
 fn a_large_file_for_one_reader() {
     let lab = TestCluster::with_timeout(Duration::from_secs(1800));
     let mib = rounds("CELLFS_BENCH_FILE_MIB", 1024);

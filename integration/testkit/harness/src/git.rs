@@ -6,7 +6,7 @@ use std::process::{Command, Output, Stdio};
 use super::run;
 
 /// Returns a `git` command that ignores the user's configuration.
-pub(crate) fn command(dir: &Path, args: &[&str]) -> Command {
+pub fn command(dir: &Path, args: &[&str]) -> Command {
     let mut c = Command::new("git");
     c.arg("-C")
         .arg(dir)
@@ -23,31 +23,31 @@ pub(crate) fn command(dir: &Path, args: &[&str]) -> Command {
 }
 
 /// Runs git, asserts success, and returns the trimmed output.
-pub(crate) fn git(dir: &Path, args: &[&str]) -> String {
+pub fn git(dir: &Path, args: &[&str]) -> String {
     run(&mut command(dir, args)).trim_end().to_owned()
 }
 
 /// Runs git without checking the exit status.
-pub(crate) fn try_git(dir: &Path, args: &[&str]) -> Output {
+pub fn try_git(dir: &Path, args: &[&str]) -> Output {
     command(dir, args).output().expect("git starts")
 }
 
 /// A new repository with branch `main`.
-pub(crate) fn init(dir: PathBuf) -> PathBuf {
+pub fn init(dir: PathBuf) -> PathBuf {
     std::fs::create_dir_all(&dir).expect("made");
     git(&dir, &["init", "-q", "-b", "main"]);
     dir
 }
 
 /// Commits the whole working tree and returns the commit id.
-pub(crate) fn commit_all(dir: &Path, message: &str) -> String {
+pub fn commit_all(dir: &Path, message: &str) -> String {
     git(dir, &["add", "-A"]);
     git(dir, &["commit", "-q", "-m", message]);
     git(dir, &["rev-parse", "HEAD"])
 }
 
 /// Asserts that a repository passes `git fsck --strict`.
-pub(crate) fn fsck(repo: &Path) {
+pub fn fsck(repo: &Path) {
     let out = try_git(repo, &["fsck", "--strict", "--full", "--no-dangling"]);
     let said = String::from_utf8_lossy(&out.stderr);
     let told = String::from_utf8_lossy(&out.stdout);
@@ -64,7 +64,7 @@ pub(crate) fn fsck(repo: &Path) {
 }
 
 /// Resolves a revision, or returns `None` if unknown.
-pub(crate) fn rev(repo: &Path, name: &str) -> Option<String> {
+pub fn rev(repo: &Path, name: &str) -> Option<String> {
     let out = try_git(repo, &["rev-parse", "--verify", "--quiet", name]);
     out.status
         .success()

@@ -4,42 +4,42 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
 /// The system calls that modify or sync files. `pwritev` is left out for the test's own use.
-pub(crate) const CALLS: &str = "open,openat,creat,write,pwrite64,writev,lseek,\
+pub const CALLS: &str = "open,openat,creat,write,pwrite64,writev,lseek,\
 rename,renameat,renameat2,link,linkat,symlink,symlinkat,unlink,unlinkat,rmdir,mkdir,mkdirat,\
 truncate,ftruncate,fallocate,copy_file_range,sendfile,splice,fsync,fdatasync,syncfs,sync_file_range";
 
 /// A call argument: the text, the path of a descriptor, and decoded string bytes.
 #[derive(Debug, Default, Clone)]
-pub(crate) struct SyscallArg {
-    pub(crate) text: String,
-    pub(crate) path: Option<PathBuf>,
-    pub(crate) bytes: Vec<u8>,
+pub struct SyscallArg {
+    pub text: String,
+    pub path: Option<PathBuf>,
+    pub bytes: Vec<u8>,
 }
 
 #[derive(Debug, Clone)]
-pub(crate) struct TracedCall {
-    pub(crate) name: String,
-    pub(crate) args: Vec<SyscallArg>,
-    pub(crate) ret: i64,
+pub struct TracedCall {
+    pub name: String,
+    pub args: Vec<SyscallArg>,
+    pub ret: i64,
     /// The path of the returned descriptor.
-    pub(crate) ret_path: Option<PathBuf>,
+    pub ret_path: Option<PathBuf>,
     /// End time in seconds since 1970, if the trace has times (`-ttt`) and durations (`-T`).
-    pub(crate) time: f64,
+    pub time: f64,
 }
 
 /// The start or end of a call. The two steps are adjacent for an uninterrupted call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum TraceStep {
+pub enum TraceStep {
     Began(usize),
     Ended(usize),
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct SyscallTrace {
-    pub(crate) calls: Vec<TracedCall>,
-    pub(crate) steps: Vec<TraceStep>,
+pub struct SyscallTrace {
+    pub calls: Vec<TracedCall>,
+    pub steps: Vec<TraceStep>,
     /// Number of calls interrupted by process exit, with unknown effect.
-    pub(crate) interrupted: usize,
+    pub interrupted: usize,
 }
 
 fn hex(digits: &[u8]) -> Vec<u8> {
@@ -147,7 +147,7 @@ fn duration(line: &[u8]) -> f64 {
 }
 
 /// Reads a whole trace.
-pub(crate) fn read(file: &Path) -> SyscallTrace {
+pub fn read(file: &Path) -> SyscallTrace {
     let text = std::fs::read(file).expect("a trace");
     let mut out = SyscallTrace::default();
     // Unfinished calls by thread: the text so far, and the slot reserved for the start step.

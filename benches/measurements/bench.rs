@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::harness::tree::{assert_rsync_same, copy, manifest, real_tree};
-use crate::harness::{
-    self, RunningNode, TestCluster, cpu_seconds, free_port, memory_mib, rounds, run, wait_converged,
+use harness::tree::{assert_rsync_same, copy, manifest, real_tree};
+use harness::{
+    RunningNode, TestCluster, cpu_seconds, free_port, memory_mib, rounds, run, wait_converged,
 };
 
 /// The measurements for a tool.
@@ -26,7 +26,6 @@ struct TreeBenchResult {
 }
 
 #[test]
-#[ignore = "takes minutes: packaging/bench.sh"]
 fn beside_rsync_and_syncthing() {
     let lab = TestCluster::with_timeout(Duration::from_secs(900));
     let tree = lab.path("tree");

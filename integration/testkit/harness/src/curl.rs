@@ -4,34 +4,33 @@ use std::ffi::OsString;
 use std::io::Write;
 use std::process::{Command, Stdio};
 
+use crate::RunningNode;
 use serde_json::Value;
-
-use crate::harness::RunningNode;
 
 /// curl with the address of a node and a token.
 #[derive(Clone, Debug)]
-pub(crate) struct CurlClient {
+pub struct CurlClient {
     /// The command up to `curl`, such as `nsenter`.
     prefix: Vec<OsString>,
-    pub(crate) address: String,
-    pub(crate) token: String,
+    pub address: String,
+    pub token: String,
 }
 
 #[derive(Debug)]
-pub(crate) struct CurlReply {
-    pub(crate) status: u16,
-    pub(crate) head: String,
-    pub(crate) body: Vec<u8>,
+pub struct CurlReply {
+    pub status: u16,
+    pub head: String,
+    pub body: Vec<u8>,
 }
 
 impl CurlClient {
     /// Returns a client with the node's own write token.
-    pub(crate) fn writer(node: &RunningNode) -> Self {
+    pub fn writer(node: &RunningNode) -> Self {
         Self::from_url(node, &node.url("cell"))
     }
 
     /// Returns a client with the node's own read token.
-    pub(crate) fn reader(node: &RunningNode) -> Self {
+    pub fn reader(node: &RunningNode) -> Self {
         Self::from_url(node, &node.cli(&["url"]))
     }
 
@@ -44,20 +43,20 @@ impl CurlClient {
         }
     }
 
-    pub(crate) fn under(mut self, prefix: impl Into<Vec<OsString>>) -> Self {
+    pub fn under(mut self, prefix: impl Into<Vec<OsString>>) -> Self {
         self.prefix = prefix.into();
         self
     }
 
     /// Sends `request`, which is a method and a target. A target without a leading slash lies in
     /// `/v1/files/cell/`.
-    pub(crate) fn send(&self, request: &str, headers: &[&str], body: Option<&[u8]>) -> CurlReply {
+    pub fn send(&self, request: &str, headers: &[&str], body: Option<&[u8]>) -> CurlReply {
         let reply = self.try_send(request, headers, body);
         reply.unwrap_or_else(|| panic!("{request}: curl has failed"))
     }
 
     /// Like [`Self::send`], but returns `None` if no complete answer arrives.
-    pub(crate) fn try_send(
+    pub fn try_send(
         &self,
         request: &str,
         headers: &[&str],
@@ -102,15 +101,15 @@ impl CurlClient {
             .then(|| CurlReply::parse(&output.stdout))
     }
 
-    pub(crate) fn call(&self, request: &str) -> CurlReply {
+    pub fn call(&self, request: &str) -> CurlReply {
         self.send(request, &[], None)
     }
 
-    pub(crate) fn get(&self, target: &str) -> CurlReply {
+    pub fn get(&self, target: &str) -> CurlReply {
         self.call(&format!("GET {target}"))
     }
 
-    pub(crate) fn put(&self, target: &str, body: impl AsRef<[u8]>) -> CurlReply {
+    pub fn put(&self, target: &str, body: impl AsRef<[u8]>) -> CurlReply {
         self.send(&format!("PUT {target}"), &[], Some(body.as_ref()))
     }
 }
@@ -132,7 +131,7 @@ impl CurlReply {
 
     /// Asserts the status, and that an error is JSON with a cause and a hint.
     #[track_caller]
-    pub(crate) fn expect(self, status: u16) -> Self {
+    pub fn expect(self, status: u16) -> Self {
         let start: String = self.text().chars().take(600).collect();
         assert_eq!(self.status, status, "{}{start}", self.head);
         if status >= 400 && !self.body.is_empty() {
@@ -145,7 +144,7 @@ impl CurlReply {
     }
 
     #[track_caller]
-    pub(crate) fn header(&self, name: &str) -> &str {
+    pub fn header(&self, name: &str) -> &str {
         let mut fields = self.head.lines().filter_map(|line| line.split_once(": "));
         let found = fields.find(|(field, _)| field.eq_ignore_ascii_case(name));
         found
@@ -153,12 +152,12 @@ impl CurlReply {
             .1
     }
 
-    pub(crate) fn text(&self) -> String {
+    pub fn text(&self) -> String {
         String::from_utf8_lossy(&self.body).into_owned()
     }
 
     #[track_caller]
-    pub(crate) fn json(&self) -> Value {
+    pub fn json(&self) -> Value {
         serde_json::from_slice(&self.body).unwrap_or_else(|_| panic!("not JSON: {}", self.text()))
     }
 }

@@ -30,8 +30,7 @@ use cellfs_volume::history::derive;
 use cellfs_volume::history::view::{HeadInfo, View};
 use cellfs_volume::journal::JournalEntry;
 use cellfs_volume::{AuthorIdentity, VolumeResult};
-
-use crate::harness::{TestCluster, git, rounds, run};
+use harness::{TestCluster, git, rounds, run};
 
 /// The number of top-level directories, and of subdirectories in each.
 const TOP_DIRS: u64 = 50;
@@ -319,7 +318,6 @@ fn merge_with_git(repo: &std::path::Path, heads: &[HeadInfo]) -> (Duration, Stri
 }
 
 #[test]
-#[ignore = "takes minutes: packaging/bench.sh"]
 fn beside_git_merge_tree() {
     let lab = TestCluster::with_timeout(Duration::from_secs(900));
     let files = rounds("CELLFS_BENCH_FILES", 100_000) as u64;

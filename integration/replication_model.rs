@@ -1,11 +1,11 @@
 //! Deterministic simulation of many nodes in a single thread, in virtual time. Replication, commits
-//! and merges use the production code; the network and the disks are simulated (`sim/world.rs`).
+//! and merges use the production code; the network and the disks are simulated (`replication_model/world.rs`).
 //!
 //! A seed determines the run. During the busy phase, users write while the seed's plan
-//! (`sim/plan.rs`) injects faults: latency, loss, duplication, reordering, one-way cuts,
+//! (`replication_model/plan.rs`) injects faults: latency, loss, duplication, reordering, one-way cuts,
 //! partitions, crashes at any disk operation, disk rollbacks, clock skew, machines sharing a key,
 //! dishonest members, and nodes leaving and joining. Then the faults are healed and the invariants
-//! must hold (`sim/check.rs`).
+//! must hold (`replication_model/check.rs`).
 //!
 //! A failure prints the command to replay the run. After fixing a bug, add the seed to
 //! [`REGRESSION_SEEDS`].
@@ -30,7 +30,6 @@ mod world;
 use plan::SimPlan;
 use world::{SimReport, SimWorld};
 
-const FIXED: u64 = 24;
 /// Seeds that once failed, with the cause.
 const REGRESSION_SEEDS: &[(u64, &str)] = &[
     (
@@ -126,7 +125,9 @@ fn run_to_convergence(w: &mut SimWorld) -> Result<SimReport, String> {
 }
 
 fn replay_command(seed: u64) -> String {
-    format!("CELLFS_TEST_SIM_SEED={seed} cargo test --test integration sim::fixed -- --nocapture")
+    format!(
+        "CELLFS_TEST_MODEL_SEED={seed} cargo test --test integration replication_model::fixed -- --nocapture"
+    )
 }
 
 fn env_number(name: &str) -> Option<u64> {
@@ -176,14 +177,14 @@ fn run_all(seeds: std::ops::Range<u64>) -> (u64, SimReport) {
 
 #[test]
 fn fixed_seeds_keep_all_promises() {
-    if let Some(seed) = env_number("CELLFS_TEST_SIM_SEED") {
-        let watched = env_number("CELLFS_TEST_SIM_WATCH").and_then(|m| usize::try_from(m).ok());
+    if let Some(seed) = env_number("CELLFS_TEST_MODEL_SEED") {
+        let watched = env_number("CELLFS_TEST_MODEL_WATCH").and_then(|m| usize::try_from(m).ok());
         match simulate(SimPlan::of(seed), watched) {
             Ok(r) => return println!("{r:?}"),
             Err(e) => panic!("{}\n{e}", replay_command(seed)),
         }
     }
-    let count = env_number("CELLFS_TEST_SIM_FIXED").unwrap_or(FIXED);
+    let count = testkit::sized("CELLFS_TEST_MODEL_FIXED", 10, 24) as u64;
     let (runs, r) = run_all(0..count);
     println!("{runs} runs, {} steps, {} commits", r.steps, r.commits);
     assert_eq!(runs, count);
@@ -208,8 +209,8 @@ fn seeds_that_once_failed_keep_all_promises() {
 
 #[test]
 fn fresh_seeds_keep_all_promises() {
-    let first = env_number("CELLFS_TEST_SIM_FIRST").unwrap_or(1 << 16);
-    let seeds = env_number("CELLFS_TEST_SIM_SEEDS").unwrap_or(4);
+    let first = env_number("CELLFS_TEST_MODEL_FIRST").unwrap_or(1 << 16);
+    let seeds = testkit::sized("CELLFS_TEST_MODEL_SEEDS", 1, 4) as u64;
     println!("fresh seeds from {first}");
     let (runs, r) = run_all(first..first + seeds);
     println!(
@@ -229,7 +230,7 @@ fn same_seed_gives_the_same_trace() {
 
 #[test]
 fn nodes_that_come_and_go_agree_in_the_end() {
-    let (nodes, busy) = match env_number("CELLFS_TEST_SIM_NODES") {
+    let (nodes, busy) = match env_number("CELLFS_TEST_MODEL_NODES") {
         Some(n) => (n, 600_000),
         None => (30, 60_000),
     };
