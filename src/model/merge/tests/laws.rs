@@ -445,7 +445,7 @@ fn the_switch_to_new_rules_changes_no_entry() {
 fn merged_content_is_later_than_each_input_under_the_new_rules_only() {
     let second = |entry: &VisibleEntry| entry.mtime.div_euclid(1_000_000_000);
     let mut counts = [0, 0];
-    for_all(150, HistoryFlavour::Texts, |h, sets, seed| {
+    for_all(300, HistoryFlavour::Texts, |h, sets, seed| {
         let w = &h.world;
         let is_new = |version: &VersionRef| {
             let commit = w

@@ -341,7 +341,7 @@ fn passthrough_is_for_images_and_for_files_that_had_many_writes() {
 #[test]
 fn random_changes_and_crashes_keep_every_version() {
     let mut in_place = 0;
-    for seed in 0..testkit::sized("CELLFS_TEST_IN_PLACE_SEEDS", 3, 6) as u64 {
+    for seed in 0..random_ops::env_number("CELLFS_TEST_IN_PLACE_SEEDS", 6) {
         let mut file = ContainedFile::new(seed);
         let mut random = SeededRng::new(seed);
         for step in 0..14 {
