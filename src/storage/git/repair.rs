@@ -369,6 +369,8 @@ mod tests {
         for offset in [496, 1040, 1057] {
             let mut bytes = intact.clone();
             bytes[offset] ^= 0x40;
+            // An index is read-only, which only root can ignore.
+            std::fs::remove_file(&index).unwrap();
             std::fs::write(&index, bytes).unwrap();
             let redundant = super::super::repack::redundant_packs(packs.clone(), &packs);
             assert!(redundant.is_err() || redundant.is_ok_and(|packs| packs.is_empty()));
