@@ -554,7 +554,6 @@ fn write_recovery_fixtures(node: &RunningNode) -> Vec<(&'static str, Vec<u8>)> {
     ]
 }
 
-#[slow]
 #[needs::fuse]
 #[test]
 fn recovery_serves_reads_and_resumes_after_enospc() {

@@ -147,6 +147,7 @@ fn free_and_total_bytes(path: &Path) -> (u64, u64) {
     (s.f_bavail * s.f_frsize, s.f_blocks * s.f_frsize)
 }
 
+#[slow]
 #[needs::fuse]
 #[needs::programs("mkfs.ext4")]
 #[test]
@@ -178,6 +179,16 @@ fn start_on_full_disk_is_read_only_until_space_is_freed() {
         assert!(!a.at(&gone).exists());
     }
     assert!(free_and_total_bytes(&disk).0 <= before);
+    // ext4 frees the blocks of a failed write a little later, and the node would rightly recover with them.
+    // The kernel therefore holds back 20 MiB, which not even root may use.
+    let device = run(Command::new("findmnt").args(["-no", "SOURCE"]).arg(&disk));
+    let reserve = format!(
+        "/sys/fs/ext4/{}/reserved_clusters",
+        device.trim().trim_start_matches("/dev/")
+    );
+    let usual_reserve = fs::read(&reserve).expect("a setting of ext4");
+    let cluster_bytes = rustix::fs::statvfs(&disk).expect("a disk").f_frsize;
+    fs::write(&reserve, ((20 << 20) / cluster_bytes).to_string()).expect("room is held back");
     for round in 0..2 {
         a = a.kill().start();
         let when = format!("full, after kill {round}");
@@ -192,6 +203,7 @@ fn start_on_full_disk_is_read_only_until_space_is_freed() {
         let refused = fs::remove_file(a.at(&kept[0].0)).expect_err("nothing is written");
         assert_eq!(refused.kind(), io::ErrorKind::StorageFull, "{refused}");
     }
+    fs::write(&reserve, usual_reserve).expect("the room is released");
     fs::remove_file(&others).expect("removed");
     let written = || write_durably(&a.at("late"), b"late").is_ok();
     wait_until(SOON, written, || a.cli(&["status"]));
