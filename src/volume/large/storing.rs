@@ -36,27 +36,27 @@ impl Volume {
         data: &InodeContent,
         prehashed: Option<&ChunkedFile>,
     ) -> VolumeResult<(FileKind, Oid)> {
+        let is_large = self.large.is_large(kind, threshold, data);
         match data {
             InodeContent::Blob { id, chunked, .. } if *chunked => {
                 return Ok((FileKind::Large, *id));
             }
             _ if threshold == Some(0) && self.is_known_pointer(stage, data)? => {}
-            InodeContent::Overlay(_) | InodeContent::Memory(_)
-                if self.large.is_large(kind, threshold, data) && data.len() <= PACKED_BYTES_MAX =>
-            {
+            _ if is_large && data.len() <= PACKED_BYTES_MAX => {
                 return Ok((
                     FileKind::Large,
                     self.large.store_packed(stage, &self.snapshot(data)?)?,
                 ));
             }
-            InodeContent::Overlay(overlay) if self.large.is_large(kind, threshold, data) => {
+            InodeContent::Overlay(overlay) if is_large => {
                 return Ok((
                     FileKind::Large,
                     self.store_and_retain(stage, overlay, prehashed)?,
                 ));
             }
-            // Large content can be in memory, for example after a merge.
-            InodeContent::Memory(_) if self.large.is_large(kind, threshold, data) => {
+            // Large content can be in memory after a merge. It is a blob if an editor's temporary
+            // file was committed under a name with another threshold.
+            _ if is_large => {
                 let overlay = self.copy_to_overlay(data)?;
                 return Ok((
                     FileKind::Large,

@@ -59,6 +59,10 @@ fn lfs_filter_chunks_files_of_any_size() {
                 }
                 _ => {
                     put_bytes(&f, "new", content);
+                    if round == 2 {
+                        // The temporary file is committed under a name without the attribute.
+                        v.flush_all().unwrap();
+                    }
                     let to = RawFolderName::new(ROOT_INO, name.as_bytes());
                     f.rename(
                         RawFolderName::new(ROOT_INO, b"new"),
