@@ -1,9 +1,12 @@
 //! What a node shows and says while the content of large files has not arrived.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::process::Command;
 
 use harness::copies::{LONG, run_pin_command, wait_for_file};
 use harness::{RunningNode, TestCluster, wait_until};
+use rustix::process::Signal;
 use testkit::fresh_noise;
 
 const LEN: usize = 300_000;
@@ -164,4 +167,31 @@ fn status_names_what_no_other_node_keeps() {
     wait_until(LONG, is_alone, || desktop.cli(&["status"]));
     let followed = desktop.try_cli(&["status", "--follow"]);
     assert_eq!(followed.status.code(), Some(1), "{followed:?}");
+}
+
+/// `fopen` with the mode `w+` opens a file in this way.
+#[needs::fuse]
+#[needs::programs("perl")]
+#[test]
+pub(crate) fn a_truncating_open_does_not_wait_for_absent_content() {
+    let lab = TestCluster::new();
+    let (desktop, laptop) = start_pair(&lab);
+    let talk = fresh_noise(LEN);
+    desktop.write("talk.bin", &talk);
+    desktop.cli(&["sync"]);
+    assert!(shows(&laptop, "talk.bin", &talk));
+    desktop.cli(&["node", "rate", "--upload", "20K", "--limit-local"]);
+    save(&desktop, "talk.bin", &fresh_noise(10 * LEN));
+    wait_for_file(&laptop, "talk.bin", 10 * LEN);
+    let arriving = fs::metadata(laptop.at("talk.bin")).expect("there").ino();
+
+    // An open that waits for the stopped node gives up on the arriving version, and gets the earlier one.
+    desktop.signal(Signal::STOP);
+    let script = r#"open(my $file, "+>", "talk.bin") or die $!; print((stat $file)[1])"#;
+    // A node can read the flags only of a program that has no more privileges than itself.
+    let mut program = Command::new("setpriv");
+    program.args(["--ambient-caps=-all", "perl", "-e", script]);
+    let opened = harness::run(program.current_dir(laptop.dir()));
+    assert_eq!(opened.trim(), arriving.to_string());
+    assert_eq!(laptop.read("talk.bin"), "");
 }

@@ -3,17 +3,17 @@
 //! The tests need root to switch users. They also make `/dev/fuse` world-accessible, as on any
 //! machine that allows user mounts.
 
+mod programs;
+
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
+pub(crate) use harness::ordinary_user::USER;
 use harness::shell::shell_words;
 use harness::{TestCluster, free_port};
-
-/// The uid of `nobody`, a user that exists everywhere and owns no files.
-pub(crate) const USER: u32 = 65534;
 
 /// Makes `/dev/fuse` world-accessible and restores the mode on drop. Holds a file lock, so that a
 /// concurrent test cannot restore the mode too early.
@@ -40,6 +40,12 @@ impl Drop for FuseDeviceGuard {
             let _ = self.1.set_permissions(Permissions::from_mode(mode));
         }
     }
+}
+
+/// Runs a test as an ordinary user, on fresh nodes of that user.
+pub(crate) fn as_ordinary_user(test: fn()) {
+    let _device = FuseDeviceGuard::open_to_all();
+    harness::ordinary_user::run_as_user(test);
 }
 
 /// An unprivileged user with a home directory and a copy of the binary.

@@ -3,8 +3,8 @@
 //! `programs/passed.py` performs the file operations. A mapping in Rust would need `unsafe`, and
 //! Python's `mmap` module would keep a descriptor open.
 
-mod bits;
-mod mapped;
+pub(crate) mod bits;
+pub(crate) mod mapped;
 mod names;
 
 use std::fs;

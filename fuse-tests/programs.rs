@@ -180,7 +180,7 @@ impl FsxRun {
 #[needs::fuse]
 #[needs::programs("fsx")]
 #[test]
-fn fsx_finds_nothing() {
+pub(crate) fn fsx_finds_nothing() {
     let steps = testkit::sized("CELLFS_TEST_FSX", 400, 1_000);
     let lab = long_running_cluster();
     let nodes = lab.cell(2);
@@ -221,7 +221,7 @@ fn sync_while_receiving(sender: &RunningNode, receiver: &RunningNode) {
 #[needs::fuse]
 #[needs::programs("fsx")]
 #[test]
-fn fsx_overwrites_a_huge_file_and_spares_its_old_version() {
+pub(crate) fn fsx_overwrites_a_huge_file_and_spares_its_old_version() {
     const OPERATIONS: &str = "blockmode = true\n[weights]\ntruncate = 0\nfsync = 1\n";
     let lab = TestCluster::with_timeout(12 * SOON);
     let nodes = lab.cell(2);
@@ -261,7 +261,7 @@ impl Drop for KillOnDrop {
 #[slow]
 #[needs::fuse]
 #[test]
-fn sqlite_loses_no_transaction() {
+pub(crate) fn sqlite_loses_no_transaction() {
     const MODES: [&str; 4] = ["wal", "delete", "truncate", "persist"];
     let lab = long_running_cluster();
     let mut nodes = lab.cell(2);
@@ -337,7 +337,7 @@ fn assert_alike(lab: &TestCluster, a: &Path, b: &Path) {
 
 #[needs::fuse]
 #[test]
-fn rsync_and_tar_keep_everything() {
+pub(crate) fn rsync_and_tar_keep_everything() {
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let a = &nodes[0];
@@ -377,7 +377,7 @@ fn rsync_and_tar_keep_everything() {
 
 #[needs::fuse]
 #[test]
-fn git_works_in_a_folder() {
+pub(crate) fn git_works_in_a_folder() {
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let a = &nodes[0];
@@ -432,7 +432,7 @@ fn git_works_in_a_folder() {
 #[needs::fuse]
 #[needs::programs("cargo", "make")]
 #[test]
-fn programs_are_built_in_a_folder() {
+pub(crate) fn programs_are_built_in_a_folder() {
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let a = &nodes[0];
@@ -505,7 +505,7 @@ const STRESSORS: &str = "chmod chown copy-file dentry dir dup fallocate fcntl fi
 #[needs::fuse]
 #[needs::programs("stress-ng")]
 #[test]
-fn stress_ng_finds_nothing() {
+pub(crate) fn stress_ng_finds_nothing() {
     let program = tool("stress-ng");
     let lab = long_running_cluster();
     let nodes = lab.cell(2);
@@ -604,7 +604,7 @@ fn lines(many: usize) -> Vec<u8> {
 #[slow]
 #[needs::fuse]
 #[test]
-fn a_mapped_file_keeps_synced_stores() {
+pub(crate) fn a_mapped_file_keeps_synced_stores() {
     use MappedFileEvent::{Evicted, Killed, RemoteEdit, Synced};
     let lab = long_running_cluster();
     let mut nodes = lab.cell(2);

@@ -67,12 +67,39 @@ fn write_updates_mtime_immediately() {
     converge_and_fsck(nodes);
 }
 
-/// Without passthrough, a mapped file that was changed earlier loses the time that was set.
+/// Without passthrough, the kernel hands a store to the node long after the program has made it.
+#[needs::fuse]
+#[test]
+pub(crate) fn a_time_that_is_set_outlasts_earlier_stores() {
+    let lab = TestCluster::new();
+    let node = lab.first("n1");
+    let then = SystemTime::UNIX_EPOCH + Duration::from_secs(1_100_000_000);
+    node.write(".cellfsignore", "local\n");
+    for (name, line_count) in [
+        ("small", 100),
+        ("large", WRITE_THRESHOLD_LINES),
+        ("local", 100),
+    ] {
+        write_committed(&node, name, line_count);
+        let path = node.at(name);
+        let mut program = FileProcess::with(&path, "both");
+        program.run("map m f");
+        program.run("store m 0 EARLIER");
+        set_mtime(&path, then);
+        program.run("msync m");
+        program.run("fsync f");
+        assert_eq!(program.run("pread f 0 7"), "EARLIER");
+
+        // A change of the mode makes the kernel ask the node for the time.
+        set_mode(&path, 0o600);
+        assert_eq!(mtime(&path), then, "{name}");
+    }
+}
+
 #[slow]
 #[needs::fuse]
-#[needs::linux(6, 9)]
 #[test]
-fn explicit_mtime_persists_while_open_and_after_close() {
+pub(crate) fn explicit_mtime_persists_while_open_and_after_close() {
     let lab = TestCluster::new();
     let mut nodes = lab.cell(2);
     let b = nodes.pop().expect("two");

@@ -8,7 +8,7 @@ use harness::{RunningNode, SOON, TestCluster, rounds, wait_converged, wait_until
 
 use super::{
     FileProcess, LINE, READ_THRESHOLD_LINES, UNBIND_WAIT, WRITE_THRESHOLD_LINES, converge_and_fsck,
-    lines,
+    lines, wait_for_content,
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -242,7 +242,7 @@ fn permutations(of: &[MappingEvent]) -> Vec<Vec<MappingEvent>> {
 #[slow]
 #[needs::fuse]
 #[test]
-fn no_order_of_store_close_unmap_and_edit_loses_data() {
+pub(crate) fn no_order_of_store_close_unmap_and_edit_loses_data() {
     let lab = TestCluster::new();
     let mut nodes = lab.cell(2);
     let b = nodes.pop().expect("two");
@@ -302,4 +302,42 @@ fn stores_edits_and_kills_in_any_order_lose_nothing() {
         (a, b) = run_cases(a, b, &mut cases);
     }
     converge_and_fsck(vec![a, b]);
+}
+
+/// A database such as LMDB maps its file as soon as it starts.
+#[needs::fuse]
+#[test]
+pub(crate) fn the_first_mapping_works_and_its_stores_arrive() {
+    let lab = TestCluster::new();
+    let nodes = lab.cell(2);
+    let mut bytes = lines(READ_THRESHOLD_LINES);
+    nodes[0].write("data.mdb", &bytes);
+    nodes[0].cli(&["sync"]);
+    wait_converged(&[&nodes[0], &nodes[1]], "cell", SOON);
+
+    let mut program = FileProcess::with(&nodes[1].at("data.mdb"), "both");
+    program.run("map m f");
+    program.run("store m 0 SYNCED");
+    program.run("msync m");
+    bytes[..6].copy_from_slice(b"SYNCED");
+    wait_for_content(&[&nodes[0]], "data.mdb", &bytes);
+}
+
+/// Before Linux 6.16, the kernel does not wait until the node has taken the pages.
+#[needs::fuse]
+#[needs::linux(6, 16)]
+#[test]
+fn sync_covers_stores_without_msync() {
+    let lab = TestCluster::new();
+    let mut nodes = lab.cell(2);
+    let mut bytes = lines(100);
+    nodes[0].write("small", &bytes);
+    let mut program = FileProcess::with(&nodes[0].at("small"), "both");
+    program.run("map m f");
+    program.run("store m 0 STORED");
+    nodes[0].cli(&["sync"]);
+
+    drop(nodes.remove(0).kill());
+    bytes[..6].copy_from_slice(b"STORED");
+    wait_for_content(&[&nodes[0]], "small", &bytes);
 }

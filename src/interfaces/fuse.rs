@@ -47,6 +47,7 @@ mod listing;
 mod local;
 mod lock_owners;
 mod locks;
+mod mappings;
 mod mount;
 mod mount_failure;
 mod mount_state;
@@ -540,6 +541,7 @@ impl Filesystem for FuseAdapter {
         }
         self.fs.unlock_handle(ino.0, fh.0);
         self.shared.lock_owners.forget_handle(fh.0);
+        self.shared.mappable.note_release(ino.0, fh);
         let kind = handle::kind_of(fh.0);
         // A handle from `create` counts as a writer regardless of the flags.
         let write = writes(flags) || kind == open::CREATED_HANDLE;

@@ -51,8 +51,20 @@ impl FuseAdapter {
                 reply_attr("setattr", ino, done, reply);
             });
         }
-        self.run_change(thread, ino, fetched, move |this, admitted| {
+        let answer = move |this: &Self, admitted| {
             reply_attr("setattr", ino, apply(this, admitted), reply);
-        });
+        };
+
+        // An earlier store must not replace the time when the kernel writes it back. A truncation blocks writeback.
+        if set.mtime.is_some() && set.size.is_none() && self.shared.mappable.may_have_stores(ino) {
+            return self.defer(&self.shared.appenders, thread, move |this, admitted| {
+                if admitted.is_err() {
+                    return answer(this, admitted);
+                }
+                this.invalidate_from(ino, 0);
+                this.run_change(thread, ino, None, answer);
+            });
+        }
+        self.run_change(thread, ino, fetched, answer);
     }
 }

@@ -8,7 +8,8 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
@@ -16,6 +17,7 @@ use cellfs_base::sync::lock;
 use cellfs_base::sys;
 use cellfs_volume::inodes::inode::InodeNumber;
 use fuser::{BackingId, FileAttr, FopenFlags, ReplyCreate, ReplyOpen};
+use rustix::fs::{Mode, OFlags};
 use serde::{Deserialize, Serialize};
 
 use super::FOREVER;
@@ -55,6 +57,31 @@ impl BackingRegistry {
     /// Records whether the kernel supports passthrough.
     pub(super) fn set_supported(&self, supported: bool) {
         self.supported.store(supported, Ordering::Release);
+    }
+
+    /// Finds out whether the kernel takes backing files from `dir`. Must run before the first open.
+    ///
+    /// The kernel offers passthrough to every mount. It then refuses the files of an ordinary user, of root in a user
+    /// namespace, and of a stacked file system.
+    pub(super) fn probe(&self, connection: BorrowedFd<'_>, dir: &Path) {
+        if !self.supported.load(Ordering::Acquire) {
+            return;
+        }
+        let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
+        let registered = match rustix::fs::open(dir, flags, Mode::RUSR | Mode::WUSR) {
+            Ok(file) => BackingId::create_raw(connection, file),
+            // Without a file, as on a full disk, root's first open finds the answer.
+            Err(_) if rustix::process::geteuid().is_root() => return,
+            Err(error) => Err(error.into()),
+        };
+        if let Err(error) = registered.and_then(|number| sys::close_backing(connection, number)) {
+            self.give_up(&error);
+        }
+    }
+
+    fn give_up(&self, error: &io::Error) {
+        tracing::info!(%error, "FUSE passthrough is unavailable; serving all I/O through the daemon");
+        self.set_supported(false);
     }
 
     /// Whether to try passthrough for an inode. An inode that uses it already has no other choice.
@@ -103,11 +130,9 @@ impl BackingRegistry {
 
     /// Returns the id of a new backing file, or gives up passthrough if the kernel has refused it.
     fn check_registration(&self, id: io::Result<BackingId>) -> Option<Arc<BackingId>> {
-        if let Err(error) = &id {
-            tracing::info!(%error, "FUSE passthrough is unavailable; serving all I/O through the daemon");
-            self.set_supported(false);
-        }
-        id.ok().map(Arc::new)
+        id.inspect_err(|error| self.give_up(error))
+            .ok()
+            .map(Arc::new)
     }
 
     /// Like [`Self::reply_passthrough`], for the first handle of a new inode.

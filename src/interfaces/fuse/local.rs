@@ -26,8 +26,9 @@ impl FuseAdapter {
                 Err(unused) => reply = unused,
             }
         }
-        let (handle, flags) = handle.with(0, FopenFlags::FOPEN_KEEP_CACHE);
-        reply.opened(handle, flags);
+        let (handle, mode) = handle.with(0, FopenFlags::FOPEN_KEEP_CACHE);
+        self.shared.mappable.note_open(ino, handle, flags.0);
+        reply.opened(handle, mode);
     }
 
     /// With passthrough, the kernel ignores the mount option `sync`. A writer then has to go through the node.
@@ -52,7 +53,8 @@ impl FuseAdapter {
                 Err(unused) => reply = unused,
             }
         }
-        let (handle, flags) = handle.with(CREATED_HANDLE, FopenFlags::FOPEN_KEEP_CACHE);
-        reply.created(&FOREVER, &attr(stat), GENERATION, handle, flags);
+        let (handle, mode) = handle.with(CREATED_HANDLE, FopenFlags::FOPEN_KEEP_CACHE);
+        self.shared.mappable.note_open(stat.ino, handle, flags);
+        reply.created(&FOREVER, &attr(stat), GENERATION, handle, mode);
     }
 }

@@ -205,6 +205,7 @@ impl FuseMount {
         let volume = adapter.fs.volume().clone();
         let shared = adapter.shared;
         let device = session.as_fd().as_raw_fd();
+        shared.backings.probe(session.as_fd(), volume.content_dir());
         shared.device.enable_polling(device);
         shared.mount.follow(dir, options);
         let session = session.spawn()?;

@@ -96,8 +96,8 @@ impl FuseAdapter {
             passthrough,
             is_supervised: passthrough && writes(flags) && self.must_sync_writes(ino),
         };
-        // Passthrough needs a copy of all content, which a truncating open would discard.
-        if access.write && access.keeps_content && access.passthrough && self.fs.is_chunked(ino) {
+        // A truncating open discards the content, so it neither waits for the content nor copies it.
+        if access.write && access.keeps_content && self.fs.is_chunked(ino) {
             let truncates = thread.truncates();
             access.keeps_content = !truncates.unwrap_or_else(|| self.fs.may_need_fetch(ino));
         }
@@ -149,6 +149,7 @@ impl FuseAdapter {
             Err(e) => return reply.error(fail("open", ino, &e)),
         };
         let (handle, mode) = self.new_handle(ino, flags.0).with(handle, mode);
+        self.shared.mappable.note_open(ino, handle, flags.0);
         reply.opened(handle, mode);
     }
 
@@ -207,6 +208,9 @@ impl FuseAdapter {
                     // The creation is a change even if the program only reads.
                     let access = if s.is_ordered { libc::O_RDWR } else { flags };
                     let (handle, mode) = this.new_handle(s.ino, access).with(kind, mode);
+                    if !s.is_ordered {
+                        this.shared.mappable.note_open(s.ino, handle, flags);
+                    }
                     let valid = name_cache_time(&this.fs, dir.0).min(cache_time(&s));
                     reply.created(&valid, &attr(&s), GENERATION, handle, mode);
                 }
@@ -276,7 +280,7 @@ impl FuseAdapter {
         if let Err(reply) =
             backings.reply_passthrough(ino, &file, self.new_handle(ino, flags.0), mode, reply)
         {
-            self.fs.release(ino, write);
+            self.fs.cancel_passthrough(ino, write);
             let access = OpenAccess {
                 write,
                 ..OpenAccess::default()

@@ -22,8 +22,9 @@ pub(super) struct SharedMountState {
     pub(super) turns: Arc<turns::ReaderTurns>,
     pub(super) device: busy_poll::DeviceFd,
     pub(super) backings: backing::BackingRegistry,
+    pub(super) mappable: super::mappings::MappableHandles,
     pub(super) waiters: wait::DeferredRequestPool,
-    /// Serves uncached appends, which wait for the kernel but never for the network.
+    /// Serves uncached appends and new times of mapped files, which wait for the kernel but never for the network.
     pub(super) appenders: wait::DeferredRequestPool,
     /// Serves the `fsync` requests that wait for other nodes.
     pub(super) syncers: wait::DeferredRequestPool,

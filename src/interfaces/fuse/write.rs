@@ -50,7 +50,8 @@ impl FuseAdapter {
         self.invalidate_from(ino, -1);
     }
 
-    fn invalidate_from(&self, ino: u64, offset: i64) {
+    /// Drops the cached pages from an offset on. The kernel first writes back those that programs have stored to.
+    pub(super) fn invalidate_from(&self, ino: u64, offset: i64) {
         if let Some(kernel) = self.shared.pages.get()
             && let Err(error) = kernel.inval_inode(INodeNo(ino), offset, 0)
         {

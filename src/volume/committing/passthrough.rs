@@ -351,7 +351,7 @@ impl Volume {
     }
 
     /// Checks the writable passthrough files for writes, and unbinds the files without writers.
-    pub(super) fn poll_passthrough_files(&self) {
+    pub(crate) fn poll_passthrough_files(&self) {
         self.sweep_orphans();
         let mut stale = Vec::new();
         let mut table = self.lock();

@@ -350,6 +350,12 @@ impl VolumeFs {
                 .is_some_and(|i| i.is_write_passthrough() && i.writers > 0)
     }
 
+    /// Takes back an open whose overlay file the kernel has refused, so that the next open can use the page cache.
+    pub fn cancel_passthrough(&self, ino: InodeNumber, write: bool) {
+        self.release(ino, write);
+        self.volume.poll_passthrough_files();
+    }
+
     /// Closes a handle after the last descriptor referring to the handle is gone.
     pub fn release(&self, ino: InodeNumber, write: bool) {
         let mut table = self.volume.lock();

@@ -17,6 +17,7 @@ mod machine;
 pub mod mirrors;
 pub mod net;
 pub mod observers;
+pub mod ordinary_user;
 pub mod runner;
 pub mod shell;
 pub mod trace;
@@ -203,7 +204,7 @@ impl TestCluster {
             dir,
             log,
             program: program(),
-            wrap: Vec::new(),
+            wrap: ordinary_user::node_wrapper(),
             args: Vec::new(),
             listen: format!("127.0.0.1:{}", free_port()),
             join: None,
@@ -286,6 +287,10 @@ fn end_all(running: &Mutex<CleanupList>) {
     }
     for dir in &running.dirs {
         while rustix::mount::unmount(dir, UnmountFlags::FORCE | UnmountFlags::DETACH).is_ok() {}
+        if !rustix::process::geteuid().is_root() {
+            let mut unmount = Command::new("fusermount3");
+            let _it_may_not_be_mounted = unmount.arg("-uzq").arg(dir).output();
+        }
     }
 }
 

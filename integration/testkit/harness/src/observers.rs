@@ -101,8 +101,13 @@ pub fn summary(event: &Value) -> String {
 /// Returns a curl command for a route of a node, in the node's network namespace.
 pub fn curl_route(node: &RunningNode, route: &str) -> Command {
     let mut command = Command::new("nsenter");
+    if rustix::process::geteuid().is_root() {
+        command.arg(format!("--net=/proc/{}/ns/net", node.pid()));
+    } else {
+        // Only root has nodes in other namespaces.
+        command = Command::new("env");
+    }
     command
-        .arg(format!("--net=/proc/{}/ns/net", node.pid()))
         .args(["curl", "-q", "--silent", "--no-buffer", "--noproxy", "*"])
         .arg(format!("http://{}{route}", node.status().listen));
     command
