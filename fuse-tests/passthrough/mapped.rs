@@ -322,22 +322,3 @@ pub(crate) fn the_first_mapping_works_and_its_stores_arrive() {
     bytes[..6].copy_from_slice(b"SYNCED");
     wait_for_content(&[&nodes[0]], "data.mdb", &bytes);
 }
-
-/// Before Linux 6.16, the kernel does not wait until the node has taken the pages.
-#[needs::fuse]
-#[needs::linux(6, 16)]
-#[test]
-fn sync_covers_stores_without_msync() {
-    let lab = TestCluster::new();
-    let mut nodes = lab.cell(2);
-    let mut bytes = lines(100);
-    nodes[0].write("small", &bytes);
-    let mut program = FileProcess::with(&nodes[0].at("small"), "both");
-    program.run("map m f");
-    program.run("store m 0 STORED");
-    nodes[0].cli(&["sync"]);
-
-    drop(nodes.remove(0).kill());
-    bytes[..6].copy_from_slice(b"STORED");
-    wait_for_content(&[&nodes[0]], "small", &bytes);
-}

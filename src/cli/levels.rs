@@ -1,18 +1,15 @@
 //! The commands `sync` and `locate`, and the sentences about consistency levels.
 
-use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use cellfs_base::consistency::{ConsistencyDemand, ConsistencyLevel, parse_timeout};
-use cellfs_base::id::VolumeName;
 use cellfs_base::path::VolumePath;
 use cellfs_base::readable::format_count;
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_services::health::commands::{StatusCommand, VerdictAge};
+use cellfs_services::health::commands::VerdictAge;
 use cellfs_services::levels::commands::{CountHostsCommand, LocateCommand, SyncCommand};
 use cellfs_services::levels::reports::ReplicaReport;
-use cellfs_services::volumes::reports::MountStatus;
 use clap::Args;
 
 use super::args::{OutputArgs, VolumeArgs};
@@ -55,7 +52,6 @@ pub(super) fn sync(args: &SyncArgs) -> CommandResult<()> {
         of.path = VolumePath::default();
     }
 
-    write_back_mappings(&client.call(&StatusCommand)?.mounts, of.volume.as_ref());
     let demand = ConsistencyDemand {
         level: args.level,
         timeout: args.timeout,
@@ -94,20 +90,6 @@ pub(super) fn sync(args: &SyncArgs) -> CommandResult<()> {
         "run the command again, or with a longer --timeout; cellfs status shows the nodes"
     };
     require_level(&report, hint)
-}
-
-/// Makes the kernel hand the node what programs have stored into mappings without passthrough.
-///
-/// The node cannot do that itself: a process that is killed during a request to its own folder cannot exit.
-fn write_back_mappings(mounts: &[MountStatus], volume: Option<&VolumeName>) {
-    for mount in mounts {
-        // A folder that this user cannot open has no mappings of this user.
-        if volume.is_none_or(|name| name.to_string() == mount.volume)
-            && let Ok(folder) = File::open(&mount.dir)
-        {
-            let _the_mapping_program_gets_the_error = rustix::fs::syncfs(folder);
-        }
-    }
 }
 
 /// Fails with `hint` unless the level is reached.
