@@ -102,9 +102,9 @@ pub enum VolumeError {
     /// The disk failed or is full.
     #[error("disk: {0}")]
     Io(#[from] std::io::Error),
-    /// The commit of a large file waits for an intact copy of a damaged part.
+    /// A change cannot be committed, for the reason that the text gives.
     #[error("{0}")]
-    DamagedEdit(String),
+    Uncommitted(String),
     /// The records are inconsistent.
     #[error("records: {0}")]
     Record(String),

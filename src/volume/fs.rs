@@ -337,9 +337,9 @@ impl VolumeFs {
         let inode = table.inode(ino)?;
         if set.mtime.is_some()
             && !inode.removed
-            && (inode.dirty.is_some()
+            && (table.is_dirty(inode.ino)
                 || inode.passthrough.is_some()
-                || table.committing.contains(&ino))
+                || table.uncommitted.is_committing(ino))
             && let Some(patch) = patches::note_last_write(inode.id(), &inode.data)
         {
             self.volume.log(&mut table, vec![patch])?;

@@ -40,6 +40,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock, Weak};
 use std::thread::JoinHandle;
+use std::time::Instant;
 
 use cellfs_base::commit_time::CommitTimes;
 use cellfs_base::disk_reserve::DiskReserve;
@@ -99,6 +100,7 @@ use rules::{ignore, limits};
 pub use cellfs_base::ref_update::RequestedRefUpdate;
 pub use committing::apply_changes::{ChangeMaker, ChangeRequest};
 pub use committing::level_wait::LevelWaiter;
+pub use committing::plan::StayReason;
 pub use committing::settle::CloseSource;
 pub use export::{CloneFilter, ServedCommits, merge_attribute_files};
 pub use git_clients::push::RefVerdict;
@@ -475,10 +477,16 @@ impl Volume {
         self.store.commit_times()
     }
 
-    /// Locks the inode table. Poisoning is ignored: a panic under the lock leaves at worst a stale
-    /// name.
+    /// Locks the inode table. A panic under the lock may have left half a change there, so from then
+    /// on the volume serves reads, but accepts and commits no write. A restart recovers from the journal.
     pub fn lock(&self) -> MutexGuard<'_, InodeTable> {
-        lock(&self.table)
+        self.table.lock().unwrap_or_else(|poisoned| {
+            if self.journal.poisoned().is_none() {
+                self.journal
+                    .poison("a bug has interrupted a change of the folder");
+            }
+            poisoned.into_inner()
+        })
     }
 
     pub(crate) fn cx(&self) -> LookupContext<'_> {
@@ -522,7 +530,7 @@ impl Volume {
         }
         let n = self.journal.append(&JournalEntry::Op(patches))?;
         table.mark_recorded(&submodules);
-        table.queue_changes(n, lease, changes);
+        table.uncommitted.queue(n, lease, changes, Instant::now());
         Ok(n)
     }
 
@@ -593,17 +601,6 @@ impl Volume {
                 Ok(())
             }
         })?
-    }
-
-    /// Waits until every earlier write is committed.
-    ///
-    /// # Errors
-    /// Fails on an object store or journal error.
-    pub fn flush_all(&self) -> VolumeResult<()> {
-        committing::groups::await_rest(self);
-        committing::damaged_edits::prepare_flush(self);
-        self.run_on_worker(|worker| worker.commit_all().and_then(|()| worker.flush_held()))??;
-        committing::damaged_edits::require_none(self, None)
     }
 
     /// Commits the remaining changes and stops the worker.

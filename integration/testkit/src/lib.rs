@@ -6,6 +6,7 @@
 mod content;
 pub mod git_work;
 pub mod ignored_failures;
+pub mod one_writer;
 mod rng;
 pub mod ssh_key;
 

@@ -203,7 +203,7 @@ impl PurgeService {
                 .hint("name a file or a directory in the folder"));
         }
         if let Some(at) = &request.at {
-            volume.flush_all()?;
+            volume.flush_for_purge(vec![path.clone()])?;
             let past = self
                 .volumes
                 .history(volume)

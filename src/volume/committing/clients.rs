@@ -9,6 +9,8 @@ use cellfs_base::clock;
 use cellfs_base::path::VolumePath;
 
 use super::apply_changes::ChangeMaker;
+use super::demand::DemandScope;
+use super::plan::CommitPurpose;
 use crate::history::threshold::ThresholdResolver;
 use crate::history::view::View;
 use crate::{Volume, VolumeResult};
@@ -16,11 +18,22 @@ use crate::{Volume, VolumeResult};
 const RUNNING_SAVE_POLL: Duration = Duration::from_millis(2);
 
 impl Volume {
-    /// Like [`Volume::flush_all`], but new files outside `path` go on waiting, and a save that
-    /// is running at this instant can finish first.
+    /// Waits until every earlier write is committed, and the commits are in packs.
     ///
     /// # Errors
-    /// Fails on an object store or journal error.
+    /// Fails on an object store or journal error, or if a change cannot be committed.
+    pub fn flush_all(&self) -> VolumeResult<()> {
+        self.lock().waiting.end_all(clock::now_ms());
+        super::damaged_edits::prepare_flush(self, &DemandScope::Everything);
+        self.commit(CommitPurpose::Sync, DemandScope::Everything)?;
+        self.flush_held()
+    }
+
+    /// Waits until every earlier write at or below `path` is committed. A save that is running there
+    /// at this instant can finish first.
+    ///
+    /// # Errors
+    /// See [`Volume::flush_all`].
     pub fn flush_path(&self, path: &VolumePath) -> VolumeResult<()> {
         let mut table = self.lock();
         // Files that are created from here on are no part of this flush.
@@ -39,18 +52,27 @@ impl Volume {
         table.waiting.last_flush_ms = clock::now_ms();
         drop(table);
         let withdrawals = self.leases.withdrawal_count();
-        super::groups::await_rest(self);
-        super::damaged_edits::prepare_flush(self);
-        self.run_on_worker(|worker| {
-            worker.commit_open_files()?;
-            worker.flush_unless_waiting()
-        })??;
-        super::damaged_edits::require_none(self, Some(path))?;
+        let scope = DemandScope::Paths(vec![path.clone()]);
+        super::damaged_edits::prepare_flush(self, &scope);
+        self.commit(CommitPurpose::Sync, scope)?;
+        self.run_on_worker(|worker| worker.flush_unless_waiting())??;
         if self.ordered().leases_around(path).is_empty() {
             Ok(())
         } else {
             self.leases.await_voters(withdrawals)
         }
+    }
+
+    /// Waits until a purge of `paths` can find every earlier write to them in the history. This ends
+    /// no wait of a new file.
+    ///
+    /// # Errors
+    /// Fails on an object store or journal error.
+    pub fn flush_for_purge(&self, paths: Vec<VolumePath>) -> VolumeResult<()> {
+        self.commit(CommitPurpose::Purge, DemandScope::Paths(paths))?;
+        // Closed files elsewhere may have the same content.
+        self.commit_now()?;
+        self.flush_held()
     }
 
     /// Returns for each path the size above which a file there is stored in chunks. Reads each
@@ -81,7 +103,7 @@ impl Volume {
         make: impl ChangeMaker<T, E> + Send + 'static,
     ) -> VolumeResult<Result<(T, View), E>> {
         let done = self.run_on_worker(move |w| {
-            w.commit_prehashed()?;
+            w.commit_due()?;
             w.in_mode(mode, |w| {
                 let made = w.commit_changes(Some(author), make)?;
                 VolumeResult::Ok(made.map(|(output, _)| (output, w.base_view())))

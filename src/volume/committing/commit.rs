@@ -7,7 +7,7 @@
 
 mod snapshot;
 
-pub(crate) use snapshot::{CommitBranch, take_batch};
+pub(crate) use snapshot::take_batch;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::mem::{Discriminant, discriminant};
@@ -33,12 +33,6 @@ use crate::history::threshold::ThresholdResolver;
 use crate::history::view::View;
 use crate::inodes::inode::{ChildEntry, InodeContent, InodeNumber, VolumeInode};
 use crate::inodes::inode_table::InodeTable;
-
-/// Delay in milliseconds after which a dirty file is committed even if still open.
-const OPEN_COMMIT_MS: u64 = 1_000;
-/// The delay grows by `OPEN_COMMIT_MS` per this many bytes of file size, up to a minute.
-const OPEN_COMMIT_BYTES: u64 = 64 << 20;
-const OPEN_COMMIT_MS_MAX: u64 = 60_000;
 
 /// The versions that a write replaces.
 #[derive(Debug)]
@@ -87,7 +81,6 @@ pub(crate) struct CommitBatch {
     pub(crate) births: u64,
     pub(crate) upto: u64,
     pub(crate) held: BTreeSet<FileId>,
-    pub held_entries: BTreeSet<u64>,
     pub(crate) changes: Vec<RecordChange>,
     pub(crate) written: Vec<WrittenFile>,
     /// The databases that only readers have changed.
@@ -102,7 +95,13 @@ pub(crate) struct CommitBatch {
 impl CommitBatch {
     /// Leaves out the large new files that were deleted since the batch failed. They may be what fills the disk.
     pub(super) fn leave_out_deleted_files(&mut self, table: &InodeTable) {
-        let later = || table.pending.iter().map(|pending| &pending.change);
+        let later = || {
+            table
+                .uncommitted
+                .changes()
+                .iter()
+                .map(|pending| &pending.change)
+        };
         let linked_file = |change: &RecordChange| match change {
             RecordChange::Create { kind, .. } => kind.link_target(),
             _ => None,
@@ -131,27 +130,6 @@ impl CommitBatch {
     pub(crate) fn is_empty(&self) -> bool {
         self.changes.is_empty() && self.written.is_empty()
     }
-}
-
-/// Selects the dirty files included in a commit. No scope includes a [waiting](crate::inodes::waiting)
-/// file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum CommitScope {
-    /// Closed files, except for large files still waiting to be prehashed.
-    Prehashed,
-    /// Every closed file.
-    Closed,
-    /// Every dirty file, even if open for writing.
-    All,
-}
-
-/// Returns whether an inode's uncommitted writes are due for a commit.
-pub(crate) fn is_due(i: &VolumeInode, now_ms: u64) -> bool {
-    let Some(d) = i.dirty else { return false };
-    // A commit reads the whole file, so larger files are committed less often.
-    let wait = OPEN_COMMIT_MS.saturating_mul(1 + i.data.len() / OPEN_COMMIT_BYTES);
-    let old = now_ms.saturating_sub(d.since_ms) >= wait.min(OPEN_COMMIT_MS_MAX);
-    d.flushed || i.writers == 0 || old
 }
 
 /// Returns the names where a file's location before or after the commit differs from the location
@@ -507,7 +485,6 @@ fn commit_message(batch: &CommitBatch, is_first: bool) -> String {
 
 /// Updates the inode table after a batch has become durable. The caller moves the view.
 pub(super) fn mark_committed(table: &mut InodeTable, batch: &CommitBatch, done: &BatchResult) {
-    table.has_batch_in_flight = false;
     for w in &batch.written {
         // Record the blob only on inodes that still represent the committed file and version.
         let Some(blob) = done.blobs.get(&w.ino) else {
@@ -532,15 +509,12 @@ pub(super) fn mark_committed(table: &mut InodeTable, batch: &CommitBatch, done: 
     }
 
     // The view now contains the committed names, so the table need not override the view.
-    let is_committed = |n: &u64, _: &mut _| !batch.held_entries.contains(n);
-    let committed = Vec::from_iter(table.overrides.extract_if(..=batch.upto, is_committed));
-    for (n, names) in committed {
-        for (dir, name) in names {
-            mark_name_committed(table, n, dir, &name);
+    for (entry, names) in table.uncommitted.take_committed_names(batch.upto) {
+        for changed in names {
+            mark_name_committed(table, entry, changed.dir, &changed.name);
         }
     }
-    table.committing_blobs.clear();
-    let all = std::mem::take(&mut table.committing);
+    let all = table.uncommitted.finish_commit();
     for w in &batch.written {
         if let Some((_, blob)) = done.blobs.get(&w.ino) {
             table.free_buffer_after_commit(w.ino, &w.data, *blob);
@@ -549,10 +523,6 @@ pub(super) fn mark_committed(table: &mut InodeTable, batch: &CommitBatch, done: 
     for ino in all {
         table.drop_if_idle(ino);
     }
-    let inodes = &table.inodes;
-    table
-        .writing
-        .retain(|_, i| inodes.get(i).is_some_and(|i| i.dirty.is_some()));
 }
 
 fn mark_name_committed(table: &mut InodeTable, n: u64, dir: InodeNumber, name: &EntryName) {

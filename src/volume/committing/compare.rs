@@ -33,7 +33,7 @@ pub(super) enum ComparisonUrgency {
 fn committed_content(table: &InodeTable, ino: InodeNumber) -> Option<(FileKind, Oid)> {
     let inode = table.inodes.get(&ino)?;
     let is_pending =
-        inode.dirty.is_some() || inode.is_new || table.committing_blobs.contains_key(&ino);
+        table.is_dirty(ino) || inode.is_new || table.uncommitted.is_committing_content(ino);
     (!is_pending && !inode.removed).then_some((inode.shown.kind, inode.shown.blob))
 }
 
@@ -66,7 +66,7 @@ impl Volume {
                 && committed_content(&table, *ino).is_some()
                 && (is_urgent || file.detector.is_comparison_due(Some(delay())))
         };
-        let all = table.write_passthrough.iter().copied();
+        let all = table.uncommitted.passthrough_inodes();
         all.filter(is_due).collect()
     }
 

@@ -6,20 +6,18 @@
 //! Invariant: the worker finds such damage before it takes a batch, and never waits for another node. Threads: the
 //! worker, and the callers of a flush.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use cellfs_base::clock;
-use cellfs_base::path::VolumePath;
-
-use super::commit::{CommitScope, is_due};
-use crate::error::VolumeError;
+use super::demand::DemandScope;
+use super::plan::CommitPlan;
+use crate::Volume;
 use crate::inodes::inode::VolumeInode;
-use crate::large::container_check::AbsentChunks;
+use crate::inodes::inode_table::InodeTable;
+use crate::inodes::overlay_file::OverlayFile;
 use crate::large::hashing::PassLimits;
-use crate::{Volume, VolumeResult};
 
 const RETRY_AFTER: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 10 });
-const TOPIC: &str = "damaged edit";
 
 pub(super) fn is_held_back(inode: &VolumeInode) -> bool {
     let file = inode.data.overlay();
@@ -35,58 +33,45 @@ pub(super) fn awaits_retry(inode: &VolumeInode) -> bool {
     damaged_at.is_some_and(|time| time.elapsed() < RETRY_AFTER)
 }
 
-/// Hashes the edited large files that a commit of this scope takes, so that it finds them hashed or held back.
-pub(super) fn hash_edits(volume: &Volume, what: CommitScope, limits: PassLimits<'_>) {
-    let table = volume.lock();
-    let now = clock::now_ms();
-    let dirty = table.dirty.iter().filter_map(|ino| table.inodes.get(ino));
-    let taken = dirty.filter(|inode| match what {
-        CommitScope::Prehashed => is_due(inode, now) && volume.needs_prehash(inode).is_none(),
-        CommitScope::Closed => is_due(inode, now),
-        CommitScope::All => true,
-    });
-    let taken = taken.filter(|inode| limits.absent == AbsentChunks::Fetch || !is_held_back(inode));
-    let files = taken.filter_map(|inode| inode.data.overlay());
-    let edited = files.filter(|file| file.record.origin().is_some() && !file.is_watched());
-    // The prehash thread has passed over the others.
-    let edited =
-        edited.filter(|file| what != CommitScope::Prehashed || !file.is_prehash_finished());
-    let edited = Vec::from_iter(edited.cloned());
-    drop(table);
-    for file in edited {
-        if let Err(error) = volume.large.hash_overlay(&file, limits) {
+/// Returns the overlay file of an inode if it is an edited copy of a large file.
+fn edited_file(inode: &VolumeInode) -> Option<&Arc<OverlayFile>> {
+    let file = inode.data.overlay();
+    file.filter(|file| file.record.origin().is_some() && !file.is_watched())
+}
+
+/// Lists the edited large files that a plan takes and that the prehash thread has not passed over.
+pub(super) fn list_unchecked(table: &InodeTable, plan: &CommitPlan) -> Vec<Arc<OverlayFile>> {
+    let mut files = Vec::new();
+    for taken in &plan.contents {
+        if let Some(file) = table.inodes.get(&taken.ino).and_then(edited_file)
+            && !(taken.may_lag && file.is_prehash_finished())
+        {
+            files.push(file.clone());
+        }
+    }
+    files
+}
+
+/// Hashes edited large files, so that the next plan finds them hashed or damaged.
+pub(super) fn hash_edits(volume: &Volume, files: &[Arc<OverlayFile>], limits: PassLimits<'_>) {
+    for file in files {
+        if let Err(error) = volume.large.hash_overlay(file, limits) {
             tracing::debug!(%error, "cannot hash an edited large file");
         }
     }
 }
 
-/// Describes the first file at or below `path` that is held back.
-fn describe(volume: &Volume, path: Option<&VolumePath>) -> Option<String> {
-    let table = volume.lock();
-    let dirty = table.dirty.iter().filter_map(|ino| table.inodes.get(ino));
-    let held = dirty.filter(|inode| is_held_back(inode));
-    let mut paths = held.map(|inode| VolumePath::from_names(&table.path_of(inode.ino)));
-    let file = paths.find(|file| path.is_none_or(|path| file.starts_with(path)))?;
-    Some(format!(
-        "the change of {file} is not committed: another part of the file is damaged on this node's disk, and no \
-         connected node has that part. Connect a node that has the file, or replace the file"
-    ))
-}
-
-pub(super) fn update_warning(volume: &Volume) {
-    volume.warnings().set(TOPIC, describe(volume, None));
-}
-
-/// Fails if a file is held back at or below `path`, or anywhere if there is no path.
-pub(crate) fn require_none(volume: &Volume, path: Option<&VolumePath>) -> VolumeResult<()> {
-    describe(volume, path).map_or(Ok(()), |why| Err(VolumeError::DamagedEdit(why)))
-}
-
 /// Prepares a flush on the caller's thread, which may wait for other nodes and holds up no other commit.
-pub(crate) fn prepare_flush(volume: &Volume) {
-    hash_edits(
-        volume,
-        CommitScope::All,
-        PassLimits::in_background(&|| true),
-    );
+pub(super) fn prepare_flush(volume: &Volume, scope: &DemandScope) {
+    let table = volume.lock();
+    let wanted = scope.list_files(&table);
+    let is_wanted =
+        |inode: &&VolumeInode| wanted.as_ref().is_none_or(|ids| ids.contains(&inode.id()));
+    let files = table
+        .dirty_inodes()
+        .filter(is_wanted)
+        .filter_map(edited_file);
+    let files = Vec::from_iter(files.cloned());
+    drop(table);
+    hash_edits(volume, &files, PassLimits::in_background(&|| true));
 }

@@ -12,7 +12,6 @@
 
 mod activity;
 
-use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use cellfs_base::clock;
@@ -23,7 +22,7 @@ use cellfs_base::stamp::Stamp;
 use cellfs_model::merge::databases::{SHARED_MEMORY, database_name, sidecar_names};
 use cellfs_model::merge::visible::{self, VisibleEntry};
 
-use super::commit::{CommitScope, is_due};
+use super::plan::{CommitFacts, CommitPlan, StayReason};
 use crate::history::paths::path_in_state;
 use crate::inodes::database_table::{CatchUpStage, DatabaseActivity, OpenDatabase, is_sqlite_lock};
 use crate::inodes::inode::{InodeNumber, VolumeInode};
@@ -41,10 +40,6 @@ const WRITER_MS: u64 = 24 * 3600 * 1000;
 /// What a commit does with the files of the databases in use.
 #[derive(Debug, Default)]
 pub(crate) struct DatabasePlan {
-    /// Files whose changes wait for a later commit.
-    pub(crate) held: BTreeSet<FileId>,
-    /// Files that the commit must read as they are now.
-    pub(crate) taken: BTreeSet<InodeNumber>,
     /// Unchanged files that get a new version.
     pub(crate) repeated: Vec<InodeNumber>,
     /// The databases that only readers have changed.
@@ -199,53 +194,99 @@ impl InodeTable {
         locks.any(|lock| lock.is_exclusive && lock.family == LockFamily::Range)
     }
 
-    /// Adds all or none of each database's written files to `ready`.
-    pub(super) fn plan_databases(
-        &mut self,
-        ready: &mut BTreeSet<InodeNumber>,
-        scope: CommitScope,
-    ) -> DatabasePlan {
+    /// Looks for the writes to databases in use that have bypassed the node.
+    pub(super) fn detect_database_writes(&mut self) {
+        let open = self.databases.open.iter();
+        let members = open.flat_map(|(ino, database)| self.members_of(*ino, database));
+        for member in Vec::from_iter(members) {
+            self.detect_writes(member);
+        }
+    }
+
+    /// Returns whether a log of a database was created or removed since the last commit.
+    fn has_changed_sidecar(&self, database: &OpenDatabase) -> bool {
+        let changes = self.uncommitted.changes().iter();
+        let mut changed = changes.filter_map(|pending| pending.change.id());
+        changed.any(|id| database.sidecars.contains(&id))
+    }
+
+    /// Ties the files of each changed database together, and gives them the reasons of the database.
+    pub(super) fn add_database_facts(&self, facts: &mut CommitFacts, now: Instant) {
+        for (ino, database) in &self.databases.open {
+            let members = self.members_of(*ino, database);
+            let inodes = Vec::from_iter(members.iter().filter_map(|ino| self.inodes.get(ino)));
+            let Some(main) = self.inodes.get(ino) else {
+                continue;
+            };
+            let has_changed_sidecar = self.has_changed_sidecar(database);
+            if !has_changed_sidecar && !members.iter().any(|member| self.is_dirty(*member)) {
+                continue;
+            }
+
+            // Once one file is due, the commit reads all of them as they are at that moment.
+            let is_due = has_changed_sidecar
+                || database.paused_at.is_some()
+                || inodes.iter().any(|inode| self.is_due(inode, now));
+            for content in &mut facts.contents {
+                if members.contains(&content.ino) {
+                    content.can_lag = false;
+                    content.reasons.retain(|reason| {
+                        let is_open = matches!(reason, StayReason::Open | StayReason::Reopened);
+                        reason.is_lasting() || is_open && !is_due
+                    });
+                }
+            }
+
+            let is_in_use = !self.locks.on(*ino).is_empty() || main.opens > 0;
+            if is_in_use && database.paused_at.is_none() && now < database.rests_until {
+                facts
+                    .file_reasons
+                    .push((main.id(), StayReason::DatabaseResting));
+            }
+            let has_patience = database
+                .paused_at
+                .is_none_or(|at| now < at + TRANSACTION_PATIENCE);
+            if has_patience && self.is_in_transaction(&members) {
+                facts
+                    .file_reasons
+                    .push((main.id(), StayReason::Transaction));
+            }
+            let ids = inodes.iter().map(|inode| inode.id());
+            facts
+                .groups
+                .push(ids.chain(database.sidecars.iter().copied()).collect());
+        }
+    }
+
+    /// Pauses the databases that a plan takes, or for whose transactions it waits.
+    pub(super) fn take_databases(&mut self, commit: &CommitPlan) -> DatabasePlan {
         let mut plan = DatabasePlan::default();
         let now = Instant::now();
         let mut open = std::mem::take(&mut self.databases.open);
         for (ino, database) in &mut open {
             let members = self.members_of(*ino, database);
-            members
-                .iter()
-                .for_each(|member| _ = self.detect_writes(*member));
-            let (written, unchanged): (Vec<_>, Vec<_>) = members
-                .iter()
-                .partition(|member| self.dirty.contains(member));
-            let mut changed = self
-                .pending
-                .iter()
-                .filter_map(|pending| pending.change.id());
-            let is_due = |ino: &InodeNumber| {
-                ready.contains(ino)
-                    || self
-                        .inodes
-                        .get(ino)
-                        .is_some_and(|inode| is_due(inode, clock::now_ms()))
-            };
-            let is_due =
-                written.iter().any(is_due) || changed.any(|id| database.sidecars.contains(&id));
-            let is_asked = written.iter().any(|file| self.finished.is_forced(*file))
-                || self.locks.on(*ino).is_empty()
-                    && self.inodes.get(ino).is_none_or(|inode| inode.opens == 0);
-            let is_taken = is_due
-                && (scope != CommitScope::Prehashed
-                    || (is_asked || now >= database.rests_until) && {
-                        let paused_at = *database.paused_at.get_or_insert(now);
-                        !self.is_in_transaction(&members) || now >= paused_at + TRANSACTION_PATIENCE
-                    });
+            let (written, unchanged): (Vec<InodeNumber>, Vec<InodeNumber>) =
+                members.iter().partition(|member| self.is_dirty(**member));
+            let is_changed = !written.is_empty() || self.has_changed_sidecar(database);
             let is_in_transaction = self.is_in_transaction(&members);
-            if !is_taken {
-                if !is_due && written.is_empty() && !is_in_transaction {
+            let ids = members
+                .iter()
+                .filter_map(|member| Some(self.inodes.get(member)?.id()));
+            let ids = Vec::from_iter(ids.chain(database.sidecars.iter().copied()));
+            if !is_changed || ids.iter().any(|id| commit.held.contains(id)) {
+                if !is_changed && !is_in_transaction {
                     database.activity = DatabaseActivity::default();
                 }
-                ready.retain(|file| !written.contains(file));
-                plan.held.extend(&database.sidecars);
-                database.paused_at.take_if(|_| !is_due);
+                let staying = Vec::from_iter(ids.iter().filter_map(|id| commit.staying.get(id)));
+                let awaits_transaction = is_changed
+                    && staying
+                        .iter()
+                        .all(|change| change.reason == StayReason::Transaction);
+                if awaits_transaction {
+                    database.paused_at.get_or_insert(now);
+                } else if database.paused_at.take().is_some() {
+                    self.ordered.board.note_change();
+                }
                 continue;
             }
             database.paused_at = Some(now);
@@ -278,9 +319,6 @@ impl InodeTable {
             if is_repeated {
                 plan.repeated.extend(unchanged);
             }
-            written.iter().for_each(|file| self.waiting.end(*file));
-            ready.extend(&written);
-            plan.taken.extend(written);
         }
         self.databases.open = open;
         plan
@@ -339,22 +377,6 @@ impl InodeTable {
     }
 }
 
-/// Keeps new transactions from beginning in the databases with uncommitted writes. Returns whether one of these
-/// is still in a transaction. A commit of all files must follow.
-pub(super) fn pause_transactions(table: &mut InodeTable, since: Instant) -> bool {
-    let mut open = std::mem::take(&mut table.databases.open);
-    let mut is_busy = false;
-    for (ino, database) in &mut open {
-        let members = table.members_of(*ino, database);
-        if members.iter().any(|member| table.dirty.contains(member)) {
-            database.paused_at.get_or_insert(since);
-            is_busy |= table.is_in_transaction(&members);
-        }
-    }
-    table.databases.open = open;
-    is_busy
-}
-
 /// Lists the open databases that cannot show the work of another node until their programs close them.
 #[must_use]
 pub fn list_behind(volume: &Volume) -> Vec<VolumePath> {
@@ -363,7 +385,7 @@ pub fn list_behind(volume: &Volume) -> Vec<VolumePath> {
     let mut waiting = Vec::new();
     for (ino, database) in &table.databases.open {
         if let Some(inode) = table.inodes.get(ino)
-            && !table.committing.contains(ino)
+            && !table.uncommitted.is_committing(*ino)
             && table.stale.contains(&(database.dir, database.name.clone()))
         {
             let path = VolumePath::from_names(&table.path_of(*ino));

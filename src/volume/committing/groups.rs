@@ -2,15 +2,14 @@
 //!
 //! Every kind of group takes the same three steps, and supplies only its own rules for each:
 //!
-//! 1. A commit waits until the program is at rest. [`await_rest`] does that for a flush.
+//! 1. A commit waits until the program is at rest: [`super::plan`].
 //! 2. A merge is corrected before the folder shows it: [`Volume::correct_groups`].
 //! 3. The folder keeps the old state until the content of the new one has arrived: [`super::holds`].
 //!
 //! The kinds are [SQLite databases](super::databases) and [git repositories](super::repositories).
-//! Threads: any that may block, without the lock.
+//! Threads: the volume's, without the lock.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
 
 use cellfs_base::id::FileId;
 use cellfs_model::merge::databases::PairingPlan;
@@ -19,16 +18,12 @@ use cellfs_model::merge::repository::REPAIR_MESSAGE;
 use cellfs_model::merge::visible::UnifiedDirCache;
 use cellfs_model::record::change::RecordChange;
 
-use super::databases::pause_transactions;
 use super::repositories::MeetingSides;
 use crate::history::lease_scope::LeaseResolver;
 use crate::history::paths::ParentAndName;
 use crate::history::view::View;
-use crate::inodes::git_gate::COMMAND_POLL_INTERVAL;
 use crate::{Volume, VolumeResult};
 
-/// How long a flush waits for the programs. A command waits for the flush, and may be the program itself.
-const FLUSH_PATIENCE: Duration = Duration::from_millis(500);
 const PAIRING_MESSAGE: &str = "keep each database with its own journal\n";
 
 /// The groups that a merge or a commit may have torn apart.
@@ -46,20 +41,6 @@ pub(super) struct MergeCorrection {
     /// The files on which the commit does no work.
     pub(super) idle_files: Vec<FileId>,
     pub(super) message: &'static str,
-}
-
-/// Gives running transactions and git commands a moment to end. A commit of all files must follow.
-pub(crate) fn await_rest(volume: &Volume) {
-    let began = Instant::now();
-    loop {
-        let seen = volume.leases.change_count();
-        let has_transaction = pause_transactions(&mut volume.lock(), began);
-        let is_busy = has_transaction || volume.git_gate.is_command_running();
-        if !is_busy || began.elapsed() >= FLUSH_PATIENCE {
-            return;
-        }
-        volume.leases.await_change(seen, COMMAND_POLL_INTERVAL);
-    }
 }
 
 impl Volume {

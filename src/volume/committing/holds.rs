@@ -31,6 +31,7 @@ pub(crate) use self::plan::HoldCause;
 
 use self::fallbacks::FallbackUpdate;
 use self::plan::plan_shown_view;
+use super::show::{NextView, ViewChange};
 use super::worker::VolumeWorker;
 use crate::error::VolumeError;
 use crate::history::paths::path_in_state;
@@ -336,19 +337,12 @@ impl VolumeWorker<'_> {
         }
         let next = plan_shown_view(volume, &current, current.unheld(), cause);
 
-        let after = next.view.clone();
-        let mut stale = Vec::new();
-        let mut table = volume.lock();
-        let before = table.show(next);
-        let origin = ChangeOrigin::Elsewhere;
-        let done = if before.state == after.state {
-            Ok(())
-        } else {
-            volume.reconcile_views(&mut table, &before, &after, origin, &mut stale)
+        let table = volume.lock();
+        let has_news = table.view.state != next.view.state;
+        let change = ViewChange {
+            origin: has_news.then_some(ChangeOrigin::Elsewhere),
+            ..ViewChange::from_elsewhere(NextView::Shown(next))
         };
-        drop(table);
-        volume.invalidate_mounts(None, stale);
-        self.note_holds();
-        done
+        self.change_view(table, change)
     }
 }

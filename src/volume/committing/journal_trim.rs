@@ -66,7 +66,7 @@ impl VolumeWorker<'_> {
         let table = self.volume.lock();
         // Keep the entries of uncommitted changes and unpacked objects. Also keep entries after
         // `last`, which may still land in the segment being closed.
-        let needed = table.first_uncommitted_entry().min(waiting).min(last + 1);
+        let needed = table.uncommitted.first_entry().min(waiting).min(last + 1);
         let branch = table.counters.branch;
         let mut preamble = segment_preamble(branch, view, table.last_committed.as_ref());
         preamble.extend(table.proposal_entry());

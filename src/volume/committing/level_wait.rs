@@ -6,8 +6,9 @@ use std::time::Instant;
 use cellfs_base::consistency::ConsistencyLevel;
 use cellfs_base::path::VolumePath;
 
+use super::demand::DemandScope;
+use super::plan::CommitPurpose;
 use crate::error::VolumeError;
-use crate::history::writer::CommitWriter;
 use crate::inodes::inode::InodeNumber;
 use crate::{Volume, VolumeResult};
 
@@ -34,30 +35,7 @@ impl Volume {
     /// Commits the writes that an `fsync` of the inode has covered.
     pub(crate) fn commit_synced(&self, ino: InodeNumber) -> VolumeResult<()> {
         self.lock().end_waits_for_fsync(ino);
-        self.run_on_worker(move |w| {
-            let is_waiting = |volume: &Self| {
-                let table = volume.lock();
-                let Some(inode) = table.inodes.get(&ino) else {
-                    return false;
-                };
-                // Changes of a directory can be held back together with a file that is still open.
-                let is_held = if inode.kind == cellfs_model::record::model::FileKind::Dir {
-                    !table.pending.is_empty()
-                } else {
-                    table
-                        .pending
-                        .iter()
-                        .any(|pending| pending.change.id() == Some(inode.id()))
-                };
-                is_held || inode.dirty.is_some_and(|dirty| dirty.synced)
-            };
-            w.commit_closed()?;
-            if is_waiting(w.volume) {
-                w.commit_open_files()
-            } else {
-                Ok(())
-            }
-        })?
+        self.commit(CommitPurpose::Fsync, DemandScope::Inodes(vec![ino]))
     }
 
     /// See [`LevelWaiter::wait`].

@@ -22,6 +22,7 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, MutexGuard};
+use std::time::Instant;
 
 use cellfs_base::id::FileId;
 use cellfs_base::io_error::if_present;
@@ -31,8 +32,7 @@ use cellfs_model::record::change::{PENDING_DOT, RecordChange};
 
 use super::commit::CommittedBlobs;
 use crate::inodes::inode::{
-    DirtyState, InodeContent, InodeNumber, PageCacheState, PassthroughBinding, PassthroughState,
-    VolumeInode,
+    InodeContent, InodeNumber, PageCacheState, PassthroughBinding, PassthroughState, VolumeInode,
 };
 use crate::inodes::inode_table::{CacheInvalidation, InodeTable};
 use crate::inodes::overlay_file::OverlayFile;
@@ -81,14 +81,10 @@ impl InodeTable {
             return true;
         }
 
-        let before = i
-            .dirty
-            .unwrap_or_else(|| DirtyState::new(self.last_taken_entry));
-        i.dirty = Some(before.after_write());
-        let id = i.id();
-        self.dirty.insert(ino);
-        if self.writer_of(id).is_none() {
-            self.writing.insert(id, ino);
+        if self.other_writer(ino).is_none() {
+            self.note_write(ino);
+        } else {
+            self.uncommitted.note_competing_write(ino, Instant::now());
         }
         true
     }
@@ -107,9 +103,10 @@ impl InodeTable {
         }
 
         let committed = blobs.and_then(|b| b.get(&ino).copied());
-        let (kind, blob) = match self.committing_blobs.get(&ino) {
-            Some(known) => committed.or(*known)?,
-            None => (i.shown.kind, i.shown.blob),
+        let (kind, blob) = if self.uncommitted.is_committing_content(ino) {
+            committed.or(self.uncommitted.committing_blob(ino))?
+        } else {
+            (i.shown.kind, i.shown.blob)
         };
         (!blob.is_null()).then(|| PassthroughBinding {
             id: i.id(),
@@ -148,9 +145,9 @@ impl Volume {
         let d = i.passthrough.get_or_insert_default();
         d.writable = true;
         i.pages = PageCacheState::Old;
-        table.write_passthrough.insert(ino);
+        table.uncommitted.begin_passthrough(ino);
         if let Err(e) = self.journal_binding(table, ino, None) {
-            table.write_passthrough.remove(&ino);
+            table.uncommitted.end_passthrough(ino);
             if let Some(d) = &mut table.inode_mut(ino)?.passthrough {
                 d.writable = false;
             }
@@ -188,11 +185,9 @@ impl Volume {
     pub(super) fn rebind_to_committed(&self, blobs: &CommittedBlobs) -> VolumeResult<()> {
         let mut table = self.lock();
         for (ino, blob) in blobs {
-            if let Some(known) = table.committing_blobs.get_mut(ino) {
-                *known = Some(*blob);
-            }
+            table.uncommitted.note_blob(*ino, *blob);
         }
-        let all: Vec<InodeNumber> = table.write_passthrough.iter().copied().collect();
+        let all: Vec<InodeNumber> = table.uncommitted.passthrough_inodes().collect();
         for ino in all {
             self.journal_binding(&mut table, ino, Some(blobs))?;
         }
@@ -228,9 +223,9 @@ impl Volume {
             binding.is_some_and(|binding| binding.id == i.id() && ended(binding.id))
         };
         let open = table
-            .write_passthrough
-            .iter()
-            .filter_map(|ino| table.inodes.get(ino));
+            .uncommitted
+            .passthrough_inodes()
+            .filter_map(|ino| table.inodes.get(&ino));
         let deleted: Vec<InodeNumber> = open.filter(is_deleted).map(|i| i.ino).collect();
         let unbind = |ino| Self::take_unbind_patch(table, ino);
         deleted.into_iter().filter_map(unbind).collect()
@@ -238,8 +233,8 @@ impl Volume {
 
     /// Returns the current bindings as patches, to repeat in a new journal segment.
     pub(super) fn current_bindings(table: &InodeTable) -> Vec<JournalPatch> {
-        let each = table.write_passthrough.iter().filter_map(|ino| {
-            let i = table.inodes.get(ino)?;
+        let each = table.uncommitted.passthrough_inodes().filter_map(|ino| {
+            let i = table.inodes.get(&ino)?;
             let binding = i.passthrough.as_ref()?.binding.as_ref()?;
             Some(bind_patch(binding, i.data.overlay()?.number))
         });
@@ -355,7 +350,7 @@ impl Volume {
         self.sweep_orphans();
         let mut stale = Vec::new();
         let mut table = self.lock();
-        let all: Vec<InodeNumber> = table.write_passthrough.iter().copied().collect();
+        let all: Vec<InodeNumber> = table.uncommitted.passthrough_inodes().collect();
         for ino in all {
             if table.detect_writes(ino) {
                 stale.push(CacheInvalidation::Attr { ino });
@@ -375,12 +370,12 @@ impl Volume {
         ino: InodeNumber,
         stale: &mut Vec<CacheInvalidation>,
     ) -> VolumeResult<()> {
-        let busy = table.committing.contains(&ino);
+        let busy = table.uncommitted.is_committing(ino);
         let (Some(i), Some(s)) = (table.inodes.get(&ino), table.overlay_of(ino)) else {
-            table.write_passthrough.remove(&ino);
+            table.uncommitted.end_passthrough(ino);
             return Ok(());
         };
-        let waits = i.dirty.is_some() || i.is_new;
+        let waits = table.is_dirty(ino) || i.is_new;
         // An extra reference means that a read is in progress.
         let is_read = Arc::strong_count(s) > 1;
         if i.opens > 0 || is_read || (!i.removed && (busy || waits)) {
@@ -403,7 +398,7 @@ impl Volume {
                 .append(&JournalEntry::Op(vec![JournalPatch::Unbind { file }]))?;
         }
         table.inode_mut(ino)?.passthrough = None;
-        table.write_passthrough.remove(&ino);
+        table.uncommitted.end_passthrough(ino);
         stale.push(CacheInvalidation::Content { ino });
         drop(s);
         self.release_overlay_if_clean(table, ino);

@@ -22,15 +22,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use cellfs_base::clock;
 use cellfs_storage::chunk::ChunkedFile;
 
-use super::commit::is_due;
 use super::compare::ComparisonUrgency;
 use super::damaged_edits;
-use crate::inodes::inode::{DirtyState, InodeContent, InodeNumber, VolumeInode};
+use crate::inodes::inode::{InodeContent, InodeNumber, VolumeInode};
 use crate::inodes::inode_table::{InodeTable, null_oid};
 use crate::inodes::overlay_file::OverlayFile;
+use crate::inodes::uncommitted::DirtyState;
 use crate::journal::JournalPatch;
 use crate::large::hashing::PassLimits;
 use crate::large::in_place::grows_in_place;
@@ -249,7 +248,7 @@ impl Volume {
     /// Returns a file that is being written in order, and would become a container if it were closed.
     fn find_file_to_follow(&self) -> Option<FollowTask> {
         let table = self.lock();
-        let mut written = table.dirty.iter().filter_map(|ino| table.inodes.get(ino));
+        let mut written = table.dirty_inodes();
         written.find_map(|i| {
             let s = i
                 .data
@@ -267,13 +266,13 @@ impl Volume {
 
     fn begin_next_prehash(&self) -> Option<PrehashTask> {
         let mut table = self.lock();
-        let now = clock::now_ms();
+        let now = Instant::now();
         let due: Vec<InodeNumber> = {
-            let waits = table.dirty.iter().filter_map(|ino| table.inodes.get(ino));
-            let due = waits.filter(|i| is_due(i, now) && self.needs_prehash(i).is_some());
+            let waits = table.dirty_inodes();
+            let due = waits.filter(|i| table.is_due(i, now) && self.needs_prehash(i).is_some());
             let due = due.filter(|i| !damaged_edits::awaits_retry(i));
             // Hashing would put the chunks of a waiting file into the store.
-            let due = due.filter(|i| !table.waiting.holds(i.ino, Instant::now()));
+            let due = due.filter(|i| !table.waiting.holds(i.ino, now));
             due.map(|i| i.ino).collect()
         };
         due.into_iter().find_map(|ino| {
@@ -350,14 +349,7 @@ impl Volume {
                 self.log(table, vec![open, JournalPatch::Overlay { id, file }])?;
                 s.mark_journaled();
             }
-            let after_entry = table.last_taken_entry;
-            table.inode_mut(ino)?.dirty = Some(DirtyState {
-                since_ms: clock::now_ms(),
-                after_entry,
-                ..wrote
-            });
-            table.dirty.insert(ino);
-            table.writing.insert(id, ino);
+            table.uncommitted.carry_over(ino, id, wrote, Instant::now());
             Ok(())
         };
         let done = again();

@@ -21,7 +21,7 @@ pub fn is_due(volume: &Volume) -> bool {
 /// Fails on a read-only member, and on an object store or journal error.
 pub fn commit(volume: &Volume) -> VolumeResult<()> {
     volume.run_on_worker(|worker| {
-        worker.commit_prehashed()?;
+        worker.commit_due()?;
         if !is_due(worker.volume) {
             return Ok(());
         }

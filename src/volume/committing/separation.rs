@@ -79,6 +79,7 @@ impl Volume {
         base: &View,
         heads: &[HeadInfo],
         view: &View,
+        meeting: Option<MeetingSides>,
     ) -> VolumeResult<Option<DurableCommit>> {
         let seen = base.seen();
         let is_known = |stamp: Stamp| has_seen(&seen, stamp.dot());
@@ -136,7 +137,6 @@ impl Volume {
             }
         }
         let changes = [plan.into_changes(), trash.into_changes()?].concat();
-        let meeting = MeetingSides::of_merge(base, heads);
         self.commit_separation(view, changes, found, meeting)
     }
 

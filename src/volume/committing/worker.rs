@@ -9,21 +9,19 @@ use std::time::{Duration, Instant};
 
 use cellfs_base::id::Oid;
 use cellfs_base::metrics::{OperationLabel, OperationTimer};
+use cellfs_base::sys;
 use cellfs_base::thresholds::Thresholds;
-use cellfs_base::{clock, sys};
-use cellfs_model::record::model::FileKind;
-use cellfs_storage::git::objects::{MemoryStore, ObjectStore};
+use cellfs_storage::git::objects::MemoryStore;
 use cellfs_storage::git::repack::{count_packs, has_many_rewrites, repack};
 
-use super::commit::{self, CommitBatch, CommitBranch, CommitScope, WriteBase};
-use super::compare::ComparisonUrgency;
-use super::damaged_edits;
+use super::commit::CommitBatch;
+use super::correction::{FailedCorrections, UncorrectedMerge};
+use super::demand::DemandScope;
 use super::flush_schedule::{self, FLUSH_AFTER};
-use super::git_objects::force_finished_objects;
-use super::holds::{self, HoldCause};
 use super::mode::CommitMode;
+use super::plan::CommitPurpose;
 use super::prehash::PrehashThread;
-use super::repositories::MeetingSides;
+use super::show::{NextView, ViewChange};
 use crate::error::VolumeError;
 use crate::history::chain::{self, JournalCoverage, PreparedCommit};
 use crate::history::view::View;
@@ -31,9 +29,6 @@ use crate::history::writer::CommitWriter;
 use crate::inodes::blobs::{OVERLAY_KEPT, OVERLAYS_KEPT_MAX};
 use crate::inodes::git_gate::COMMAND_POLL_INTERVAL;
 use crate::inodes::inode::InodeNumber;
-use crate::inodes::ordering::proposal::ProposingStorage;
-use crate::large::hashing::PassLimits;
-use crate::receiving::reconcile::ChangeOrigin;
 use crate::{Volume, VolumeResult, WorkerRequest};
 
 /// Polling interval for files that stay open.
@@ -62,15 +57,12 @@ const ADMIT_BATCH_MAX: usize = 64;
 /// After so much work, the worker releases the freed memory once it has been idle for a second.
 const RELEASE_MEMORY_AFTER: Duration = Duration::from_millis(200);
 
-/// Maximum number of commits per flush. Every dirty version of the same file needs a separate
-/// commit.
-const FLUSH_COMMITS_MAX: usize = 16;
-
 /// State owned by the worker thread.
 pub(crate) struct VolumeWorker<'a> {
     pub(crate) volume: &'a Arc<Volume>,
     /// A batch whose write failed.
-    failed: Option<CommitBatch>,
+    pub(super) failed: Option<CommitBatch>,
+    pub(super) failed_corrections: FailedCorrections,
     /// Time of the oldest admitted head that is not synced yet.
     admitted: Option<Instant>,
     /// Time of the last failure to pack the journal-only objects.
@@ -82,11 +74,11 @@ pub(crate) struct VolumeWorker<'a> {
     /// Commits and merges since packs were counted.
     uncounted: usize,
     /// Inodes committed from overlay files, with the commit time, oldest first.
-    committed_overlays: VecDeque<(Instant, InodeNumber)>,
+    pub(super) committed_overlays: VecDeque<(Instant, InodeNumber)>,
     /// Time spent committing without a break.
     busy: Duration,
     /// Time of the last poll of passthrough files.
-    passthrough_polled_at: Instant,
+    pub(super) passthrough_polled_at: Instant,
     pub(crate) prehash: PrehashThread,
     /// When a fetch last caused a checkpoint commit, unless this node has committed since.
     pub(crate) last_checkpoint: Option<Instant>,
@@ -106,6 +98,7 @@ fn run(volume: &Arc<Volume>, inbox: &Receiver<WorkerRequest>) {
     let mut w = VolumeWorker {
         volume,
         failed: None,
+        failed_corrections: FailedCorrections::default(),
         admitted: None,
         flush_failed_at: None,
         projected: volume.view(),
@@ -159,17 +152,17 @@ fn run(volume: &Arc<Volume>, inbox: &Receiver<WorkerRequest>) {
                     checked_at = Instant::now();
                     continue;
                 }
-                if volume.git_gate.delays_commit() {
-                    // The flag keeps the command's writes from waking the worker each time.
-                    volume.woken.store(true, Ordering::Release);
-                    checked_at = Instant::now();
-                    continue;
-                }
-                if let Err(e) = w.commit_prehashed() {
+                let done = w.commit_due().and_then(|()| w.retry_reconciliation());
+                if let Err(e) = done.and_then(|()| w.retry_corrections()) {
                     tracing::warn!(volume = %volume.name(), error = %e, "commit failed, will be tried again");
                     std::thread::sleep(RETRY_AFTER);
                 }
-                next = w.pause_after_commit(inbox, began.elapsed());
+                if volume.git_gate.is_commit_waiting() {
+                    // The flag keeps the command's writes from waking the worker each time.
+                    volume.woken.store(true, Ordering::Release);
+                } else {
+                    next = w.pause_after_commit(inbox, began.elapsed());
+                }
                 checked_at = Instant::now();
             }
             Ok(WorkerRequest::AdmitHeads(heads, reply)) => {
@@ -226,95 +219,20 @@ impl VolumeWorker<'_> {
         self.failed.is_some()
     }
 
-    /// Commits all changes, except for files that wait for a rename to a local name.
-    pub(super) fn commit_open_files(&mut self) -> VolumeResult<()> {
-        self.commit_scope(CommitScope::All)
-    }
-
-    /// Commits the changes that are due, except for large files that still need prehashing.
-    pub(super) fn commit_prehashed(&mut self) -> VolumeResult<()> {
-        self.commit_scope(CommitScope::Prehashed)
-    }
-
     /// Commits and packs everything, and leaves no prehash thread behind.
     pub(crate) fn commit_for_exit(&mut self) -> VolumeResult<()> {
         self.prehash.cancel();
-        let done = self.commit_all().and_then(|()| self.flush_held());
+        let done = self.commit(CommitPurpose::Exit, DemandScope::Everything);
+        let done = done.and_then(|()| self.flush_held());
         // The commit may have started the thread again.
         self.prehash.cancel();
         self.save_holds();
         done
     }
 
-    fn commit_scope(&mut self, what: CommitScope) -> VolumeResult<()> {
-        let all = what == CommitScope::All;
-        self.retry_deferred_recovery()?;
-        if all {
-            let unverified = self.volume.due_comparisons(ComparisonUrgency::Now);
-            self.volume.compare_with_commits(&unverified, &|| true);
-            self.passthrough_polled_at = Instant::now();
-            self.volume.poll_passthrough_files();
-        }
-        self.release_old_overlays();
-        self.volume.expire_previews(Instant::now());
-        damaged_edits::hash_edits(self.volume, what, PassLimits::ON_WORKER);
-        damaged_edits::update_warning(self.volume);
-        let done = self.commit_branch(what, CommitBranch::Ordinary);
-        self.release_databases()?;
-        done?;
-        self.commit_ordered(what)?;
-        self.prehash.prehash_large_files(self.volume);
-        Ok(())
-    }
-
-    /// Adds the changes in ordered directories to the proposal.
-    pub(crate) fn commit_ordered(&mut self, what: CommitScope) -> VolumeResult<()> {
-        if self.failed.is_none() && self.volume.lock().uncommitted_leases().is_empty() {
-            return Ok(());
-        }
-        self.commit_branch(what, CommitBranch::Ordered)
-    }
-
-    fn commit_branch(&mut self, what: CommitScope, branch: CommitBranch) -> VolumeResult<()> {
-        if let Some(mut b) = self.failed.take() {
-            b.leave_out_deleted_files(&self.volume.lock());
-            self.commit_batch(b)?;
-        }
-        for _ in 0..FLUSH_COMMITS_MAX {
-            let mut table = self.volume.lock();
-            force_finished_objects(self.volume, &mut table);
-            let batch = commit::take_batch(self.volume, &mut table, what, branch);
-            drop(table);
-            if batch.is_empty() {
-                break;
-            }
-            self.commit_batch(batch)?;
-            // Several dirty versions of a file need several commits. An ordered file has only one.
-            if what != CommitScope::All
-                || branch == CommitBranch::Ordered
-                || self.volume.lock().dirty.is_empty()
-            {
-                break;
-            }
-        }
-        Ok(())
-    }
-
-    /// Lets transactions go on, and shows the remote versions of databases that are no longer in use.
-    fn release_databases(&self) -> VolumeResult<()> {
-        let mut table = self.volume.lock();
-        let mut stale = Vec::new();
-        if table.release_databases() {
-            self.volume.reconcile_waiting(&mut table, &mut stale)?;
-        }
-        drop(table);
-        self.volume.invalidate_mounts(None, stale);
-        Ok(())
-    }
-
     /// Releases the overlay files of files committed a while ago, and deletes unreferenced overlay
     /// files.
-    fn release_old_overlays(&mut self) {
+    pub(super) fn release_old_overlays(&mut self) {
         let volume = self.volume;
         let queue = &mut self.committed_overlays;
         while let Some((since, ino)) = queue.front().copied()
@@ -341,125 +259,6 @@ impl VolumeWorker<'_> {
                 .release_overlay_if_clean(&mut self.volume.lock(), ino);
         }
         self.volume.convert_all_candidates(CONTAIN_WITHIN);
-    }
-
-    fn commit_batch(&mut self, mut batch: CommitBatch) -> VolumeResult<()> {
-        let _timer = OperationTimer::start(OperationLabel::Volume("commit"));
-        let volume = self.volume;
-        let table = self.volume.lock();
-        let terms = (!batch.leases.is_empty()).then(|| table.next_terms(&batch.leases));
-        let base = match (&terms, &table.ordered.proposal) {
-            (Some(_), Some(hidden)) if hidden.record.terms.is_hidden => hidden.tip.clone(),
-            (Some(_), _) => table.unheld_view().clone(),
-            (None, _) => table.shared_view().clone(),
-        };
-        let held = table.shown_view();
-        drop(table);
-        holds::restore_parents(volume, &held, &mut batch.changes);
-        let keep = |stage: &dyn ObjectStore, kind, threshold, data: &_, prehashed: Option<&_>| {
-            volume.store_content(stage, kind, threshold, data, prehashed)
-        };
-        let pin = |blobs: &_| {
-            volume
-                .large_files()
-                .flush_packed()
-                .and_then(|()| volume.rebind_to_committed(blobs))
-        };
-        let mut context = volume.store.commit_context();
-        let proposing = terms.as_ref().map(|terms| ProposingStorage {
-            disk: context.disk,
-            terms,
-        });
-        if let Some(proposing) = &proposing {
-            context.disk = proposing;
-        }
-
-        let mut done = match volume
-            .large_files()
-            .with_packed(|| commit::write_batch(&context, &base, &batch, &keep, &pin))
-        {
-            Ok(done) => done,
-            Err(e) => {
-                self.failed = Some(batch);
-                volume.set_commit_error(Some(e.to_string()));
-                return Err(e);
-            }
-        };
-        volume.set_commit_error(None);
-        self.last_checkpoint = None;
-        let now = Instant::now();
-        self.prehash.committed_at = Some(now);
-        let from_overlay = batch.written.iter().filter(|w| w.data.is_in_overlay());
-        self.committed_overlays
-            .extend(from_overlay.map(|w| (now, w.ino)));
-        for w in &batch.written {
-            if let WriteBase::Shown(s) = &w.base
-                && s.kind == FileKind::Large
-            {
-                volume.large_files().note_superseded(w.ino, s.blob);
-                volume.large.write_counts.note_commit(w.id, &w.data);
-            }
-        }
-
-        let cause = HoldCause::Writes(batch.stamp, &done.changes);
-        let pack = done.durable.pack.take();
-        let (mut table, before) = if let Some(terms) = terms.clone() {
-            let shown = self.hold_back(&done.durable.view, cause);
-            let new = chain::DurableCommit {
-                pack: pack.clone(),
-                ..done.durable.clone()
-            };
-            let mut table = volume.lock();
-            let before = table.extend_proposal(new, shown, terms, batch.leases.clone());
-            (table, before)
-        } else {
-            let views = self.pair_views_for(&done.durable.view, cause);
-            let mut table = volume.lock();
-            table.last_committed = Some(done.durable.record.clone());
-            let before = table.swap_views(views);
-            (table, before)
-        };
-        let mut stale = Vec::new();
-        commit::mark_committed(&mut table, &batch, &done);
-        let new = &done.durable;
-        let shown = table.view.clone();
-        // Without a conflict or a hold, the table shows the new view already.
-        let was_held = held.holds.unheld.is_some();
-        let compare = batch.detached || done.contested || was_held || !table.stale.is_empty();
-        if compare {
-            volume.reconcile_views(
-                &mut table,
-                &before,
-                &shown,
-                ChangeOrigin::Mounts,
-                &mut stale,
-            )?;
-        }
-        drop(table);
-        let has_held_group = !held.holds.groups.is_empty();
-        let meeting = has_held_group.then(|| MeetingSides::LateWrites {
-            base: held.view,
-            sides: Box::new([shown, base]),
-        });
-        let correction = if compare && terms.is_none() {
-            or_warn(volume.separate_after_commit(&batch, &new.view, meeting))
-        } else {
-            None
-        };
-        // A peer that got the commit alone would show what the correction undoes.
-        if terms.is_none() && correction.is_none() {
-            volume.listener.committed(volume.name(), &new.head, pack);
-        }
-        volume.invalidate_mounts(None, stale);
-        self.note_holds();
-        self.trim_journal(&volume.view());
-        if let Some(mut correction) = correction {
-            // The pack lacks the objects of the commit that was not announced.
-            correction.pack = None;
-            self.show_commit(correction)?;
-        }
-        self.repack_if_needed();
-        Ok(())
     }
 
     /// Pauses in proportion to the last commit's duration, to leave CPU time to writers. The pause
@@ -510,15 +309,13 @@ impl VolumeWorker<'_> {
     pub(super) fn merge_heads(&mut self, ids: &[Oid]) -> VolumeResult<()> {
         // Commit local changes on the old base before merging. Files still open or waiting for a
         // prehash remember the base versions.
-        self.commit_prehashed()?;
+        self.commit_due()?;
         let _timer = OperationTimer::start(OperationLabel::Volume("merge"));
         let base = self.volume.view();
         if let Some(adopted) = self.volume.remover.admit_heads(self, ids)? {
-            let view = self.volume.view();
-            let fixed = self
-                .volume
-                .separate_after_merge(&adopted.base, &adopted.heads, &view);
-            return or_warn(fixed).map_or(Ok(()), |fixed| self.show_commit(fixed));
+            let merge = UncorrectedMerge::of_heads(adopted.base, adopted.heads, self.volume.view());
+            let correction = self.correct_merge(merge);
+            return correction.map_or(Ok(()), |correction| self.show_commit(correction));
         }
 
         let Some(view) = chain::admit_heads(&self.volume.store.commit_context(), &base, ids)?
@@ -527,26 +324,15 @@ impl VolumeWorker<'_> {
         };
         self.admitted.get_or_insert_with(Instant::now);
         self.set_aside_if_replaced(&view);
-        if let Some(fixed) = or_warn(self.volume.separate_after_merge(&base, &view.heads, &view)) {
-            return self.show_commit(fixed);
+        let merge = UncorrectedMerge::of_heads(base, view.heads.clone(), view.clone());
+        if let Some(correction) = self.correct_merge(merge) {
+            return self.show_commit(correction);
         }
 
-        let views = self.pair_views(&view);
+        let next = NextView::Shared(self.pair_views(&view));
         let mut table = self.volume.lock();
-        let mut stale = Vec::new();
-        let shown = views.shown.clone();
         table.counters.observe_heads(&view.heads);
-        let before = table.swap_views(views);
-        self.volume.reconcile_views(
-            &mut table,
-            &before,
-            &shown,
-            ChangeOrigin::Elsewhere,
-            &mut stale,
-        )?;
-        drop(table);
-        self.volume.invalidate_mounts(None, stale);
-        self.note_holds();
+        self.change_view(table, ViewChange::from_elsewhere(next))?;
         self.repack_if_needed();
         Ok(())
     }
@@ -579,9 +365,8 @@ impl VolumeWorker<'_> {
         let is_flushed = shown && self.volume.repo().held_backlog().is_none();
         if is_flushed || self.admitted.is_none() && self.is_flush_waiting() {
             let table = self.volume.lock();
-            let is_idle = table.dirty.is_empty()
-                && table.write_passthrough.is_empty()
-                && self.failed.is_none();
+            let writes = &table.uncommitted;
+            let is_idle = !writes.may_have_content() && !writes.has_running_commit();
             return if is_idle {
                 IDLE_CHECK_EVERY
             } else {
@@ -666,45 +451,15 @@ impl VolumeWorker<'_> {
             std::panic::resume_unwind(e);
         }
     }
-
-    /// Makes a durable commit the view, and announces the commit.
-    fn show_commit(&self, new: chain::DurableCommit) -> VolumeResult<()> {
-        let volume = self.volume;
-        let mut stale = Vec::new();
-        let views = self.pair_views(&new.view);
-        let mut table = volume.lock();
-        let after = views.shown.clone();
-        table.last_committed = Some(new.record);
-        let before = table.swap_views(views);
-        let shown = if before.state == after.state {
-            Ok(())
-        } else {
-            volume.reconcile_views(
-                &mut table,
-                &before,
-                &after,
-                ChangeOrigin::Elsewhere,
-                &mut stale,
-            )
-        };
-        drop(table);
-        volume
-            .listener
-            .committed(volume.name(), &new.head, new.pack);
-        volume.invalidate_mounts(None, stale);
-        self.note_holds();
-        shown
-    }
 }
 
 impl CommitWriter for VolumeWorker<'_> {
     fn commit_closed(&mut self) -> VolumeResult<()> {
-        self.commit_scope(CommitScope::Closed)
+        self.commit(CommitPurpose::ClosedFiles, DemandScope::Everything)
     }
 
     fn commit_all(&mut self) -> VolumeResult<()> {
-        self.volume.lock().waiting.end_all(clock::now_ms());
-        self.commit_open_files()
+        self.commit(CommitPurpose::Barrier, DemandScope::Everything)
     }
 
     fn may_commit(&self) -> bool {
@@ -783,12 +538,4 @@ impl CommitWriter for VolumeWorker<'_> {
         self.flush_failed_at = done.is_err().then(Instant::now);
         done.is_ok()
     }
-}
-
-/// A failed separation must not keep the node from showing the merge; the other node tries, too.
-fn or_warn(separation: VolumeResult<Option<chain::DurableCommit>>) -> Option<chain::DurableCommit> {
-    separation.unwrap_or_else(|error| {
-        tracing::warn!(%error, "cannot correct a merge; the folder shows it as joined until another node does");
-        None
-    })
 }

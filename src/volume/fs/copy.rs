@@ -6,7 +6,7 @@ use cellfs_model::record::model::FileKind;
 use super::{FsResult, VolumeFs};
 use crate::error::VolumeError;
 use crate::inodes::inode::{InodeContent, InodeNumber, VolumeInode};
-use crate::inodes::inode_table::CacheInvalidation;
+use crate::inodes::inode_table::{CacheInvalidation, InodeTable};
 use crate::journal::JournalPatch;
 
 /// Bytes copied per step. The table lock is released between steps.
@@ -79,7 +79,8 @@ impl VolumeFs {
         self.check_inode_writable(to)?;
         let mut table = self.lock_as_sole_writer(|_| Ok(vec![to]))?;
         table.detect_writes(from);
-        let source = table.inodes.get(&from).and_then(committed_manifest);
+        let source = table.inodes.get(&from);
+        let source = source.and_then(|inode| committed_manifest(&table, inode));
         let i = table.inode(to)?;
         let Some((blob, size)) = source else {
             return Ok(None);
@@ -113,12 +114,13 @@ impl VolumeFs {
 }
 
 /// Returns the manifest head and size of a large file without uncommitted writes.
-fn committed_manifest(i: &VolumeInode) -> Option<(Oid, u64)> {
+fn committed_manifest(table: &InodeTable, i: &VolumeInode) -> Option<(Oid, u64)> {
     let head = match &i.data {
         InodeContent::Blob { id, chunked, .. } if *chunked => *id,
         InodeContent::Overlay(s) if !i.is_write_passthrough() => s.container_id()?.1,
         _ => return None,
     };
-    let is_known = i.shown.kind == FileKind::Large && i.shown.blob == head && i.dirty.is_none();
+    let is_known =
+        i.shown.kind == FileKind::Large && i.shown.blob == head && !table.is_dirty(i.ino);
     is_known.then(|| (head, i.data.len()))
 }

@@ -17,8 +17,7 @@ use super::patches::{initial_fields, pending_version, set_fields, write_bytes};
 use super::{CallerCredentials, FolderName, FsResult, InodeStat, VolumeFs, acl, attr_at, save};
 use crate::error::VolumeError;
 use crate::inodes::inode::{
-    ChildEntry, DirtyState, InodeAttr, InodeContent, InodeNumber, PageCacheState, SubdirCount,
-    VolumeInode,
+    ChildEntry, InodeAttr, InodeContent, InodeNumber, PageCacheState, SubdirCount, VolumeInode,
 };
 use crate::inodes::inode_table::{CacheInvalidation, InodeTable, memory, null_oid};
 use crate::inodes::save_names::is_generated_name;
@@ -182,13 +181,14 @@ impl VolumeFs {
         let mut resumed = None;
         let lease = table.lease_at(dir, &name, kind);
         if kind == FileKind::File && lease.is_none() {
-            resumed = self.find_resumable_file(&mut table, dir, &name)?;
+            resumed =
+                self.find_resumable_file(&mut table, dir, &name, save::NameSuccessor::Created)?;
         }
 
         let id = resumed.as_ref().map_or(id, |r| r.id);
         let attr = attr_at(mode, uid, gid, now);
         let mut patches = match &resumed {
-            Some(r) => r.patches.clone(),
+            Some(r) => r.creation_patches(),
             None => vec![JournalPatch::Meta(RecordChange::Create {
                 id,
                 parent,
@@ -280,10 +280,6 @@ pub(super) fn add_inode(
 ) {
     let id = shown.id();
     let kind = shown.kind;
-    let dirty = kind.has_bytes().then(|| DirtyState {
-        flushed: !open,
-        ..DirtyState::new(table.last_taken_entry).after_write()
-    });
     let inode = VolumeInode {
         kind,
         attr,
@@ -294,7 +290,6 @@ pub(super) fn add_inode(
             InodeContent::None
         },
         pages: PageCacheState::Current,
-        dirty,
         is_new: true,
         created_ms: clock::now_ms(),
         opens: u32::from(open),
@@ -304,8 +299,11 @@ pub(super) fn add_inode(
     };
     table.inodes.insert(ino, inode);
     table.by_id.insert(id, ino);
-    table.touched.insert(ino);
+    table.uncommitted.touch(ino);
     if kind.has_bytes() {
-        table.dirty.insert(ino);
+        table.note_write(ino);
+        if !open {
+            table.uncommitted.note_flush(ino);
+        }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 use std::sync::{Arc, MutexGuard};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use cellfs_base::clock;
 use cellfs_base::limit::SMALL_FILE_BYTES_MAX;
@@ -11,8 +11,10 @@ use cellfs_model::record::model::FileKind;
 use super::errno::busy;
 use super::patches::{replace_content, write_bytes};
 use super::{FsResult, VolumeFs};
+use crate::committing::demand::DemandScope;
+use crate::committing::plan::CommitPurpose;
 use crate::error::VolumeError;
-use crate::inodes::inode::{DirtyState, InodeContent, InodeNumber, VolumeInode};
+use crate::inodes::inode::{InodeContent, InodeNumber, VolumeInode};
 use crate::inodes::inode_table::{CacheInvalidation, InodeTable, null_oid};
 use crate::inodes::overlay_file::OverlayFile;
 use crate::journal::JournalPatch;
@@ -194,7 +196,7 @@ impl VolumeFs {
         loop {
             let table = self.lock_as_sole_writer(|_| Ok(vec![ino]))?;
             let i = table.inode(ino)?;
-            let is_first = needs_open_patch(i);
+            let is_first = needs_open_patch(&table, i);
             let range = match changed {
                 ChangedBytes::Range(range) => range.clone(),
                 ChangedBytes::Appended => i.data.len()..u64::MAX,
@@ -238,7 +240,9 @@ impl VolumeFs {
                     if needs_overlay(&i.data, end) && prepared.copy_of(&i.data).is_none() =>
                 {
                     let data = i.data.clone();
-                    let must_sync = !(i.removed || i.is_new && i.dirty.is_some_and(|d| !d.synced));
+                    let dirty = table.uncommitted.dirty(ino);
+                    let must_sync =
+                        !(i.removed || i.is_new && dirty.is_some_and(|d| !d.was_synced));
                     drop(table);
                     let copy = self.volume.copy_to_overlay(&data)?;
                     if must_sync {
@@ -270,7 +274,7 @@ impl VolumeFs {
         &self,
         select_inodes: impl Fn(&mut InodeTable) -> FsResult<Vec<InodeNumber>>,
     ) -> FsResult<MutexGuard<'_, InodeTable>> {
-        for _ in 0..WRITER_RETRIES_MAX {
+        for attempt in 0..WRITER_RETRIES_MAX {
             let mut table = self.volume.lock();
             let inos = select_inodes(&mut table)?;
             if let Some(ino) = inos.iter().find(|ino| table.awaits_commit(**ino)) {
@@ -282,7 +286,7 @@ impl VolumeFs {
                 table.detect_writes(*ino);
             }
             let mut inodes = inos.iter().filter_map(|ino| table.inodes.get(ino));
-            let rewritten = inodes.any(|i| table.rewritten.contains(&i.id()));
+            let rewritten = inodes.any(|i| table.uncommitted.is_rewritten(i.id()));
             let other = inos.iter().find_map(|i| table.other_writer(*i));
             if other.is_none() && !rewritten {
                 return Ok(table);
@@ -290,14 +294,13 @@ impl VolumeFs {
             if let Some(other) = other {
                 table.waiting.end(other);
             }
-            // Flush every dirty inode: a file being written holds back the changes journaled
-            // together with the file, including changes to different files.
-            let all: Vec<InodeNumber> = table.dirty.iter().copied().collect();
-            for ino in all {
-                mark_flushed(&mut table, ino)?;
-            }
             drop(table);
-            self.volume.commit_now()?;
+            if attempt > 0 {
+                // The content may be behind a new file that waits.
+                std::thread::sleep(WRITER_RETRY_AFTER);
+            }
+            let scope = DemandScope::Inodes(inos.into_iter().chain(other).collect());
+            self.volume.commit(CommitPurpose::Call, scope)?;
         }
         Err(busy())
     }
@@ -326,7 +329,7 @@ impl VolumeFs {
         }
 
         let id = i.id();
-        let is_first = needs_open_patch(i);
+        let is_first = needs_open_patch(table, i);
         let mut patches = Vec::new();
         let mut data = None;
         let mut unjournaled = None;
@@ -359,7 +362,7 @@ impl VolumeFs {
             // modify.
             let is_chunked =
                 i.shown.kind == FileKind::Large && data.is_none() && !i.data.is_in_overlay();
-            let known = !table.committing.contains(&ino)
+            let known = !table.uncommitted.is_committing(ino)
                 && !is_chunked
                 && !i.shown.blob.is_null()
                 && self.volume.is_stored(&i.shown.blob)?;
@@ -389,21 +392,13 @@ impl VolumeFs {
     /// Updates the times and marks the inode dirty after a write.
     pub(super) fn mark_written(&self, table: &mut InodeTable, ino: InodeNumber) -> FsResult<()> {
         let now = clock::now_ns();
-        let taken = table.last_taken_entry;
         let i = table.inode_mut(ino)?;
         i.attr.mtime = now;
         i.attr.ctime = now;
         if let InodeContent::Overlay(s) = &i.data {
             s.count_write();
         }
-        if i.removed {
-            return Ok(());
-        }
-        let dirty = i.dirty.unwrap_or_else(|| DirtyState::new(taken));
-        i.dirty = Some(dirty.after_write());
-        let id = i.id();
-        table.dirty.insert(ino);
-        table.writing.insert(id, ino);
+        table.note_write(ino);
         Ok(())
     }
 
@@ -429,7 +424,7 @@ impl VolumeFs {
         let is_frozen = matches!(&i.data, InodeContent::Overlay(s) if s.needs_thaw());
         let id = i.id();
         let removed = i.removed;
-        let is_first = (needs_open_patch(i) || is_frozen && !removed) && !passthrough;
+        let is_first = (needs_open_patch(table, i) || is_frozen && !removed) && !passthrough;
         let is_stored = matches!(i.data, InodeContent::Blob { .. } | InodeContent::Preview(_));
         let starts_empty = len == 0 && !passthrough && (is_first || is_frozen || is_stored);
         let mut patches = Vec::new();
@@ -471,7 +466,7 @@ impl VolumeFs {
         self.mark_written(table, ino)?;
         // No close follows a `truncate` by path, so mark the file as ready now.
         if table.inode(ino)?.writers == 0 {
-            mark_flushed(table, ino)?;
+            table.uncommitted.note_flush(ino);
         }
         Ok(())
     }
@@ -492,10 +487,8 @@ impl VolumeFs {
         let (data, last) = {
             let mut table = self.volume.lock();
             table.detect_writes(ino);
-            mark_flushed(&mut table, ino)?;
-            if let Some(d) = &mut table.inode_mut(ino)?.dirty {
-                d.synced = true;
-            }
+            table.uncommitted.note_flush(ino);
+            table.uncommitted.note_sync(ino);
             (table.inode(ino)?.data.clone(), self.volume.journal().last())
         };
         if let InodeContent::Overlay(s) = data {
@@ -515,7 +508,8 @@ impl VolumeFs {
 }
 
 /// Maximum number of times a writer yields to a competing writer of the same file.
-const WRITER_RETRIES_MAX: usize = 1_000;
+const WRITER_RETRIES_MAX: usize = 10_000;
+const WRITER_RETRY_AFTER: Duration = Duration::from_millis(2);
 
 /// Results of the slow steps done outside the table lock, before a write or a passthrough open.
 #[derive(Debug, Default)]
@@ -554,22 +548,12 @@ impl PreparedOverlay {
 
 /// Returns whether the next write is the first since the last commit and needs an `Open` patch. A
 /// new file needs the patch only if created with a blob, like an editor's backup.
-fn needs_open_patch(i: &VolumeInode) -> bool {
+fn needs_open_patch(table: &InodeTable, i: &VolumeInode) -> bool {
     let is_new = i.is_new && i.shown.blob.is_null();
-    i.dirty.is_none() && !is_new && !i.removed
+    !table.is_dirty(i.ino) && !is_new && !i.removed
 }
 
 /// Returns whether a write up to offset `end` requires an overlay file.
 fn needs_overlay(data: &InodeContent, end: u64) -> bool {
     data.manifest().is_some() || data.len().max(end) > SMALL_FILE_BYTES_MAX
-}
-
-/// Marks an inode's writes as ready to commit. Returns whether the inode is dirty.
-pub(super) fn mark_flushed(table: &mut InodeTable, ino: InodeNumber) -> FsResult<bool> {
-    let i = table.inode_mut(ino)?;
-    let Some(d) = i.dirty.as_mut() else {
-        return Ok(false);
-    };
-    d.flushed = true;
-    Ok(true)
 }

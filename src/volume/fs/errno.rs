@@ -55,7 +55,7 @@ pub fn errno(e: &VolumeError) -> i32 {
         | VolumeError::Journal(_)
         | VolumeError::Objects(_)
         | VolumeError::Record(_)
-        | VolumeError::DamagedEdit(_)
+        | VolumeError::Uncommitted(_)
         | VolumeError::Records(_)
         | VolumeError::PredatesPurge
         | VolumeError::PushedName(_)

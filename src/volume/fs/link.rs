@@ -47,7 +47,7 @@ impl VolumeFs {
         }
 
         let has_place = i.place.is_some();
-        reject_dirty_conflict_copy(i)?;
+        reject_dirty_conflict_copy(&table, i)?;
         if table.child(self.volume.cx(), dir, &name)?.is_some() {
             return Err(VolumeError::Exists);
         }
@@ -83,7 +83,7 @@ impl VolumeFs {
             super::save::split_off_file(&mut table, ino, own)?;
         }
         table.set_child(dir, name.clone(), ChildEntry::Bound { ino, since });
-        table.touched.insert(ino);
+        table.uncommitted.touch(ino);
         // A file with several names cannot become local.
         table.waiting.end(ino);
         table.touch_dir(dir, now);
@@ -241,14 +241,14 @@ pub(super) fn dots_of_name(i: &VolumeInode) -> Vec<FileDots> {
 }
 
 /// Returns whether an inode is a conflict copy with uncommitted writes.
-pub(super) fn is_dirty_copy(i: &VolumeInode) -> bool {
-    i.shown.role != EntryRole::Main && i.dirty.is_some()
+pub(super) fn is_dirty_copy(table: &InodeTable, i: &VolumeInode) -> bool {
+    i.shown.role != EntryRole::Main && table.is_dirty(i.ino)
 }
 
 /// Fails for a conflict copy with uncommitted writes. Such a copy can be removed, but not moved or
 /// linked: recovery would attribute the writes to the wrong file.
-pub(super) fn reject_dirty_conflict_copy(i: &VolumeInode) -> FsResult<()> {
-    if is_dirty_copy(i) {
+pub(super) fn reject_dirty_conflict_copy(table: &InodeTable, i: &VolumeInode) -> FsResult<()> {
+    if is_dirty_copy(table, i) {
         return Err(busy());
     }
     Ok(())

@@ -12,7 +12,6 @@ use cellfs_model::lease::LeaseRefusal;
 use cellfs_model::lease::tenure::LeasePurpose;
 use cellfs_model::merge::databases::SHARED_MEMORY;
 
-use super::data::mark_flushed;
 use super::{FolderName, FsResult, VolumeFs};
 use crate::error::VolumeError;
 use crate::inodes::database_table::is_sqlite_lock;
@@ -241,9 +240,9 @@ impl VolumeFs {
     /// Returns whether a file was only emptied so far. A shell closes a descriptor right after the truncation.
     #[must_use]
     pub fn is_only_truncated(&self, ino: InodeNumber) -> bool {
-        self.test_inode(ino, |inode| {
-            inode.dirty.is_some() && inode.data.is_empty() && !inode.is_new
-        })
+        let table = self.volume.lock();
+        let inode = table.inodes.get(&ino).filter(|_| table.is_dirty(ino));
+        inode.is_some_and(|inode| inode.data.is_empty() && !inode.is_new)
     }
 
     /// Waits until the voters have accepted the names and the content of `ino`, or all changes so far.
@@ -256,7 +255,7 @@ impl VolumeFs {
         withdrawals: u64,
         scope: FlushScope,
     ) -> FsResult<()> {
-        let _may_be_local = mark_flushed(&mut self.volume.lock(), ino);
+        self.volume.lock().uncommitted.note_flush(ino);
         self.volume.ordered().flush(withdrawals, scope)?;
         self.lease_of(ino).map(drop)
     }

@@ -14,7 +14,9 @@ use cellfs_model::record::change::{PENDING_DOT, RecordChange};
 use cellfs_model::record::model::FileKind;
 
 use super::patches::{FileDots, from_changes, mark_copy};
-use super::{FolderName, FsResult, VolumeFs, data, link, save, stale_entry};
+use super::{FolderName, FsResult, VolumeFs, link, save, stale_entry};
+use crate::committing::demand::DemandScope;
+use crate::committing::plan::CommitPurpose;
 use crate::error::VolumeError;
 use crate::inodes::entry_class::EntryClass;
 use crate::inodes::inode::{ChildEntry, InodeNumber, VolumeInode};
@@ -237,7 +239,7 @@ impl VolumeFs {
         &self,
         select_inodes: impl Fn(&mut InodeTable) -> FsResult<Vec<InodeNumber>>,
     ) -> FsResult<MutexGuard<'_, InodeTable>> {
-        for n in 0..COMMITS_MAX {
+        for _ in 0..COMMITS_MAX {
             let mut table = self.lock_as_sole_writer(&select_inodes)?;
             let mut inos = select_inodes(&mut table)?;
             let mut all = true;
@@ -245,7 +247,7 @@ impl VolumeFs {
             let mut copies = Vec::new();
             for ino in &inos {
                 // An operation on a conflict copy may move the content to a different file id.
-                let waits = link::is_dirty_copy(table.inode(*ino)?);
+                let waits = link::is_dirty_copy(&table, table.inode(*ino)?);
                 let uncontested = self.is_uncontested(&table, *ino)?;
                 let plain = uncontested || self.matches_view(&table, *ino)?;
                 all = all && plain && !waits;
@@ -260,16 +262,9 @@ impl VolumeFs {
                 return Ok(table);
             }
             inos.extend(copies);
-            if n > 0 {
-                // The first commit was not enough: the changes are held back together with a
-                // different dirty file.
-                inos.extend(&table.dirty);
-            }
-            for ino in inos {
-                data::mark_flushed(&mut table, ino)?;
-            }
             drop(table);
-            if self.volume.commit_now().is_err() {
+            let scope = DemandScope::Inodes(inos);
+            if self.volume.commit(CommitPurpose::Call, scope).is_err() {
                 // Removing files must work on a full disk.
                 break;
             }
@@ -452,7 +447,7 @@ impl VolumeFs {
         destination: FolderName<'_>,
     ) -> FsResult<Vec<RecordChange>> {
         let FolderName { dir: to, name: new } = destination;
-        link::reject_dirty_conflict_copy(table.inode(ino)?)?;
+        link::reject_dirty_conflict_copy(table, table.inode(ino)?)?;
         let fresh = table.allocate_file_id();
         let dirs = table.inode(to)?.shown.dirs.clone();
         let known = self.matches_view(table, ino)?;

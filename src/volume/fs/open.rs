@@ -9,7 +9,7 @@ use cellfs_base::limit::SMALL_FILE_BYTES_MAX;
 use cellfs_base::name::EntryName;
 use cellfs_model::record::model::FileKind;
 
-use super::data::{PreparedOverlay, mark_flushed};
+use super::data::PreparedOverlay;
 use super::{FsResult, VolumeFs, xattr};
 use crate::Volume;
 use crate::error::VolumeError;
@@ -76,6 +76,7 @@ impl VolumeFs {
             if access.write {
                 table.waiting.note_writer(ino);
             }
+            let is_dirty = table.is_dirty(ino);
             let i = table.inode_mut(ino)?;
             if i.kind == FileKind::Dir {
                 return Err(VolumeError::IsDir);
@@ -88,7 +89,7 @@ impl VolumeFs {
                 self.volume.limits().check_overwrite(i)?;
                 open_databases::check_current(&self.volume, i)?;
             }
-            let strategy = self.choose_open_strategy(i, access, &ready);
+            let strategy = self.choose_open_strategy(i, is_dirty, access, &ready);
             if !is_examined && i.passthrough.is_none() && !matches!(strategy, OpenStrategy::Cached)
             {
                 let data = i.data.clone();
@@ -100,7 +101,7 @@ impl VolumeFs {
                     && open_databases::may_pass_through(&self.volume, &data, access.write);
                 continue;
             }
-            let is_new_session = access.write && i.opens == 0 && i.dirty.is_none();
+            let is_new_session = access.write && i.opens == 0 && !is_dirty;
             if is_new_session && !matches!(strategy, OpenStrategy::Prepare) {
                 self.volume.large.write_counts.restart(i.id());
             }
@@ -203,6 +204,7 @@ impl VolumeFs {
     fn choose_open_strategy(
         &self,
         i: &VolumeInode,
+        is_dirty: bool,
         access: OpenAccess,
         ready: &PreparedOverlay,
     ) -> OpenStrategy {
@@ -258,7 +260,7 @@ impl VolumeFs {
                 use_copy(copy, large && (access.keeps_content || is_there))
             }
             // The content is a merge result that is not in the store.
-            (InodeContent::Memory(m), None) if access.write && i.dirty.is_none() && !i.is_new => {
+            (InodeContent::Memory(m), None) if access.write && !is_dirty && !i.is_new => {
                 let large = m.len() as u64 > SMALL_FILE_BYTES_MAX;
                 use_copy(ready.copy_of(&i.data), large && access.keeps_content)
             }
@@ -372,12 +374,11 @@ impl VolumeFs {
             // A file that was local across a restart has all its handles counted as writers.
             i.writers = i.writers.saturating_sub(u32::from(write)).min(i.opens);
             let last = i.opens == 0;
-            let has_closed_writes = write && i.dirty.is_some();
             // A shell closes a duplicate descriptor before writing, so only the last close means
             // that the writer is done.
-            ready = i.writers == 0 && mark_flushed(&mut table, ino).unwrap_or(false);
-            if has_closed_writes {
-                table.finished.note(ino);
+            ready = i.writers == 0 && table.uncommitted.note_flush(ino);
+            if write {
+                table.uncommitted.note_close(ino);
             }
             if ready {
                 table.waiting.note_close(ino, Instant::now());
@@ -386,7 +387,8 @@ impl VolumeFs {
                 self.volume.end_read_passthrough(&mut table, ino);
                 // Keep the buffer of an earlier view's merge result, which is not on disk.
                 let has_stored_buffer = table.inode(ino).is_ok_and(|i| {
-                    let has_buffer = i.dirty.is_none() && matches!(i.data, InodeContent::Memory(_));
+                    let has_buffer =
+                        !table.is_dirty(i.ino) && matches!(i.data, InodeContent::Memory(_));
                     has_buffer && self.volume.is_stored(&i.shown.blob).unwrap_or(false)
                 });
                 if has_stored_buffer {

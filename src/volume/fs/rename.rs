@@ -15,6 +15,7 @@ use rustix::fs::RenameFlags;
 use super::local_save::RULE_FILES;
 use super::names::{RenameMode, created_file_id, is_inside};
 use super::patches::from_changes;
+use super::save::{NameSuccessor, ResumedFile, SavedOverFile};
 use super::trash::TrashCrossing;
 use super::{FolderName, FsResult, RawFolderName, VolumeFs, save};
 use crate::Volume;
@@ -50,6 +51,8 @@ enum RenameEffect {
         file: InodeNumber,
         over: Box<VisibleEntry>,
     },
+    /// A save that has removed the old file first, or renamed it to a backup.
+    Resume(Box<ResumedFile>),
     /// A plain move. A moved conflict copy becomes the file `new_id`.
     Move { new_id: Option<FileId> },
 }
@@ -231,6 +234,19 @@ impl VolumeFs {
         op: &RenameOperands<'_>,
         seen: TargetAtRequest,
     ) -> FsResult<(RenameEffect, Vec<JournalPatch>)> {
+        if let Some(resumed) = self.find_file_to_continue(table, op)? {
+            let old = SavedOverFile {
+                version: &resumed.shown,
+                shown: &resumed.shown,
+                attr: resumed.attr,
+                is_dirty: false,
+            };
+            let mut patches = from_changes(self.drop_changes(table, op.moved)?);
+            patches.extend(resumed.patches.iter().cloned());
+            patches.extend(self.save_patches(table, op.moved, old)?);
+            return Ok((RenameEffect::Resume(Box::new(resumed)), patches));
+        }
+
         let is_save = |t: &InodeNumber| save::is_editor_save(table, op.moved, *t);
         let Some(file) = op.target.filter(is_save) else {
             let changes = self.move_changes(table, op.moved, op.target, op.to)?;
@@ -238,10 +254,38 @@ impl VolumeFs {
             return Ok((RenameEffect::Move { new_id }, from_changes(changes)));
         };
         let over = Box::new(version_saved_over(table, file, op.to, seen)?);
-        let mut patches = self.save_patches(table, op.moved, file, &over)?;
+        let replaced = table.inode(file)?;
+        let old = SavedOverFile {
+            version: &over,
+            shown: &replaced.shown,
+            attr: replaced.attr,
+            is_dirty: table.is_dirty(file),
+        };
+        let mut patches = from_changes(self.drop_changes(table, op.moved)?);
+        patches.extend(self.save_patches(table, op.moved, old)?);
         // Further passthrough writes to the replaced inode are discarded.
         patches.extend(Volume::take_unbind_patch(table, file));
         Ok((RenameEffect::Save { file, over }, patches))
+    }
+
+    /// Returns the file that has just left the new name, if the rename completes its save.
+    fn find_file_to_continue(
+        &self,
+        table: &mut InodeTable,
+        op: &RenameOperands<'_>,
+    ) -> FsResult<Option<ResumedFile>> {
+        let moved = table.inode(op.moved)?;
+        let is_free = op.target.is_none() && op.latecomer.is_none();
+        // In an ordered directory nothing is merged, and other nodes must see a new file.
+        if !is_free || moved.lease.is_some() || moved.data.preview().is_some() {
+            return Ok(None);
+        }
+        self.find_resumable_file(
+            table,
+            op.to.dir,
+            op.to.name,
+            NameSuccessor::Renamed(op.moved),
+        )
     }
 
     fn apply_rename(
@@ -266,7 +310,7 @@ impl VolumeFs {
         let replaces_shared = op
             .target
             .is_some_and(|target| !table.waiting.contains(target));
-        let is_save = matches!(effect, RenameEffect::Save { .. });
+        let is_save = !matches!(effect, RenameEffect::Move { .. });
         if replaces_shared || is_save || RULE_FILES.contains(&new.as_bytes()) {
             table.waiting.end(ino);
         } else if !is_temporary_name(new.as_bytes()) {
@@ -274,6 +318,10 @@ impl VolumeFs {
         }
         match effect {
             RenameEffect::Save { file, over } => save::take_over(table, ino, file, *over, now)?,
+            RenameEffect::Resume(resumed) => {
+                table.mark_moved(ino, to, new.clone(), now);
+                save::resume_by_rename(table, ino, *resumed, now)?;
+            }
             RenameEffect::Move { new_id } => {
                 match op.target {
                     Some(target) => table.mark_removed(target, now),

@@ -1,5 +1,5 @@
 //! Recognizes editor saves: renaming a temporary file over the original, or renaming or removing
-//! the original and then creating a new file under the same name.
+//! the original and then creating a new file under the same name, or renaming a temporary file to it.
 //!
 //! A saved file keeps the original id, so concurrent remote edits merge as with an in-place write.
 //! The new inode takes over the id, and later writes through the inode go to the original file. A
@@ -11,6 +11,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use bstr::ByteSlice;
 use cellfs_base::clock;
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::limit::SMALL_FILE_BYTES_MAX;
@@ -24,13 +25,14 @@ use cellfs_model::record::change::{MetadataUpdate as Field, PENDING_DOT, RecordC
 use cellfs_model::record::model::FileKind;
 
 use super::owners::changed_id;
-use super::patches::{from_changes, initial_fields, pending_version, replace_content, set_fields};
+use super::patches::{initial_fields, pending_version, replace_content, set_fields};
 use super::{FolderName, FsResult, VolumeFs};
 use crate::Volume;
 use crate::error::VolumeError;
-use crate::inodes::inode::{DirtyState, InodeContent, InodeNumber, VolumeInode};
+use crate::inodes::inode::{InodeAttr, InodeContent, InodeNumber, VolumeInode};
 use crate::inodes::inode_table::{InodeTable, VacatedName, null_oid};
 use crate::inodes::overlay_file::OverlayFile;
+use crate::inodes::save_names::is_temporary_name;
 use crate::journal::JournalPatch;
 
 /// Maximum age of a file that counts as an editor's temporary file.
@@ -39,12 +41,23 @@ pub(super) const TEMP_FILE_AGE_MS_MAX: u64 = 60_000;
 /// A removed file above this length is not merged, so continuing its identity gains nothing.
 const MERGEABLE_BYTES_MAX: u64 = 1 << 20;
 /// Words that editors and tools add to the name of a backup.
-const BACKUP_WORDS: [&str; 8] = ["bak", "backup", "old", "orig", "save", "swp", "temp", "tmp"];
+const BACKUP_WORDS: [&str; 9] = [
+    "bak", "backup", "old", "orig", "original", "save", "swp", "temp", "tmp",
+];
 
 /// Returns whether `to` is `name` with the mark of a backup. The same name in another directory, a
 /// rotated log and a name with a date are all the document's new name.
 pub(super) fn is_backup_name(name: &[u8], to: &[u8]) -> bool {
-    let Some(start) = to.windows(name.len()).position(|part| part == name) else {
+    // Syncthing puts its mark before the extension.
+    let stem = name.rsplit_once_str(".").map_or(name, |(stem, _)| stem);
+    if to
+        .strip_prefix(stem)
+        .is_some_and(|rest| rest.starts_with(b".sync-conflict-"))
+    {
+        return true;
+    }
+
+    let Some(start) = to.find(name) else {
         return false;
     };
     let (prefix, rest) = to.split_at(start);
@@ -64,13 +77,29 @@ pub(super) fn is_plain(i: &VolumeInode) -> bool {
     intent::is_plain_file(&i.shown) && !i.has_other_names() && !i.removed
 }
 
+fn is_young(inode: &VolumeInode) -> bool {
+    let age_ms = clock::now_ms().saturating_sub(inode.created_ms);
+    inode.created_ms > 0 && age_ms <= TEMP_FILE_AGE_MS_MAX
+}
+
+/// Returns whether a file is named as the next version of the file `name`. An old file must have the
+/// name as a part of its own, not only the same letters.
+fn is_named_after(inode: &VolumeInode, name: &[u8]) -> bool {
+    let own = inode.shown.name.as_bytes();
+    let is_delimited = |start: usize| {
+        let before = own[..start].last();
+        let mut neighbours = before.into_iter().chain(own.get(start + name.len()));
+        own != name && !neighbours.any(u8::is_ascii_alphanumeric)
+    };
+    own.find_iter(name)
+        .any(|start| is_young(inode) || is_delimited(start))
+}
+
 /// Returns whether renaming `new` over `old` is an editor save.
 pub(super) fn is_editor_save(table: &InodeTable, new: InodeNumber, old: InodeNumber) -> bool {
     let (Some(n), Some(o)) = (table.inodes.get(&new), table.inodes.get(&old)) else {
         return false;
     };
-    let young =
-        n.created_ms > 0 && clock::now_ms().saturating_sub(n.created_ms) <= TEMP_FILE_AGE_MS_MAX;
     // An uncommitted new file cannot have remote edits, so the id is not worth keeping.
     let known = !o.is_new && o.shown.versions.iter().all(|v| v.content != PENDING_DOT);
     let large = matches!(n.data, InodeContent::Blob { len, chunked, .. } if chunked || len > SMALL_FILE_BYTES_MAX);
@@ -78,45 +107,56 @@ pub(super) fn is_editor_save(table: &InodeTable, new: InodeNumber, old: InodeNum
     o.lease.is_none()
         && is_plain(n)
         && is_plain(o)
-        && young
+        && (is_young(n)
+            || is_named_after(n, o.shown.name.as_bytes())
+                && is_temporary_name(n.shown.name.as_bytes()))
         && known
-        && !(large && o.dirty.is_some())
+        && !(large && table.is_dirty(o.ino))
 }
 
 /// Returns the manifest head of a frozen overlay file, if known.
 fn head_of(table: &InodeTable, i: &VolumeInode, s: &OverlayFile) -> Option<Oid> {
-    let is_clean = i.dirty.is_none() && !i.is_new && !table.committing.contains(&i.ino);
+    let is_clean = !table.is_dirty(i.ino) && !i.is_new && !table.uncommitted.is_committing(i.ino);
     if s.is_frozen() && is_clean && i.shown.kind == FileKind::Large {
         return Some(i.shown.blob);
     }
     s.container_id().map(|(_, head)| head)
 }
 
+/// The file that a save continues.
+#[derive(Clone, Copy)]
+pub(super) struct SavedOverFile<'a> {
+    /// The version that the save replaces.
+    pub(super) version: &'a VisibleEntry,
+    /// The entry with the file's latest attributes.
+    pub(super) shown: &'a VisibleEntry,
+    pub(super) attr: InodeAttr,
+    /// Whether the journal has writes to the old content.
+    pub(super) is_dirty: bool,
+}
+
 impl VolumeFs {
-    /// Returns the patches that delete `new` and write the content and attributes of `new` to
-    /// `old`, on top of `base`.
+    /// Returns the patches that write the content and attributes of `new` to `old`.
     pub(super) fn save_patches(
         &self,
         table: &InodeTable,
         new: InodeNumber,
-        old: InodeNumber,
-        over: &VisibleEntry,
+        old: SavedOverFile<'_>,
     ) -> FsResult<Vec<JournalPatch>> {
         let n = table.inode(new)?;
-        let o = table.inode(old)?;
-        let id = o.id();
-        let mut patches = from_changes(self.drop_changes(table, new)?);
+        let id = old.shown.id();
+        let mut patches = Vec::new();
         let mtime = n.attr.mtime;
         let open = |kind, blob| JournalPatch::Open {
             id,
-            base: over.versions.iter().map(|v| v.content).collect(),
+            base: old.version.versions.iter().map(|v| v.content).collect(),
             kind,
             blob,
         };
         // The journal has writes to the old content. Supersede the writes with the actual bytes
         // rather than a blob id.
         let data = match &n.data {
-            InodeContent::Blob { .. } if o.dirty.is_some() => {
+            InodeContent::Blob { .. } if old.is_dirty => {
                 let bytes = self.volume.read(&n.data, 0, u32::MAX)?;
                 InodeContent::Memory(Arc::new(bytes))
             }
@@ -127,7 +167,7 @@ impl VolumeFs {
             // Only a file that was created through a mount can be an editor's temporary file.
             InodeContent::Preview(_) => return Err(VolumeError::Stale),
             InodeContent::Blob { id, chunked, .. } => {
-                let kind = if *chunked { FileKind::Large } else { o.kind };
+                let kind = if *chunked { FileKind::Large } else { n.kind };
                 patches.push(open(kind, *id));
             }
             InodeContent::Overlay(s) => match head_of(table, n, s) {
@@ -136,21 +176,23 @@ impl VolumeFs {
                     patches.push(open(FileKind::Large, head));
                 }
                 _ => {
-                    patches.push(open(o.kind, null_oid()));
+                    patches.push(open(n.kind, null_oid()));
                     patches.push(JournalPatch::Overlay { id, file: s.number });
                 }
             },
             InodeContent::Memory(bytes) => {
-                patches.push(open(o.kind, null_oid()));
+                patches.push(open(n.kind, null_oid()));
                 patches.extend(replace_content(id, bytes, mtime));
             }
         }
 
         patches.extend(super::patches::note_last_write(id, &n.data));
         let mut fields = vec![Field::SetMode(n.attr.mode), Field::SetMtime(mtime)];
-        fields.extend(changed_id(table, o.attr.uid, n.attr.uid, self.owner.uid).map(Field::SetUid));
-        fields.extend(changed_id(table, o.attr.gid, n.attr.gid, self.owner.gid).map(Field::SetGid));
-        fields.extend(Field::diff_xattrs(&o.shown.xattrs, &n.shown.xattrs));
+        fields
+            .extend(changed_id(table, old.attr.uid, n.attr.uid, self.owner.uid).map(Field::SetUid));
+        fields
+            .extend(changed_id(table, old.attr.gid, n.attr.gid, self.owner.gid).map(Field::SetGid));
+        fields.extend(Field::diff_xattrs(&old.shown.xattrs, &n.shown.xattrs));
         patches.extend(set_fields(id, fields));
         Ok(patches)
     }
@@ -166,29 +208,41 @@ pub(super) fn take_over(
 ) -> FsResult<()> {
     let o = table.inode(old)?;
     let place = o.place.clone();
-    let id = o.id();
     let before = o.previous_versions.clone();
     table.mark_removed(old, now);
-    let taken = table.last_taken_entry;
+    continue_file(table, new, shown, now)?;
+    let i = table.inode_mut(new)?;
+    i.previous_versions = before;
+    i.place = place;
+    Ok(())
+}
+
+/// Makes the content of inode `new` the next version of the file that `shown` describes.
+fn continue_file(
+    table: &mut InodeTable,
+    new: InodeNumber,
+    shown: VisibleEntry,
+    now: i64,
+) -> FsResult<()> {
+    let id = shown.id();
+    let dirty = table.uncommitted.dirty(new);
+    let was_flushed = dirty.is_some_and(|dirty| dirty.is_flushed);
     let i = table.inode_mut(new)?;
     let was = i.id();
-    let dirty = i.dirty.unwrap_or_else(|| DirtyState::new(taken));
-    i.previous_versions = before;
+    i.previous_versions.clear();
     let xattrs = std::mem::take(&mut i.shown.xattrs);
     i.shown = shown;
     i.shown.xattrs = xattrs;
-    i.place = place;
     i.is_new = false;
     i.attr.ctime = now;
-    i.dirty = Some(DirtyState {
-        flushed: i.writers == 0 || dirty.flushed,
-        ..dirty.after_write()
-    });
-    table.dirty.insert(new);
-    table.touched.insert(new);
+    let is_finished = i.writers == 0 || was_flushed;
+    table.note_write(new);
+    if is_finished {
+        table.uncommitted.note_flush(new);
+    }
+    table.uncommitted.touch(new);
     table.by_id.remove(&was);
     table.by_id.insert(id, new);
-    table.writing.insert(id, new);
     Ok(())
 }
 
@@ -199,10 +253,34 @@ pub(super) struct ResumedFile {
     pub(super) id: FileId,
     /// The file's last view entry.
     pub(super) shown: VisibleEntry,
+    pub(super) attr: InodeAttr,
     /// The backup's inode and new file id, if the original was renamed.
     pub(super) backup: Option<(InodeNumber, FileId)>,
-    /// The patches to journal.
+    /// The patches that give the file its name back.
     pub(super) patches: Vec<JournalPatch>,
+}
+
+impl ResumedFile {
+    /// Returns the patches that make the file an empty one without extended attributes.
+    pub(super) fn creation_patches(&self) -> Vec<JournalPatch> {
+        let mut patches = self.patches.clone();
+        patches.push(JournalPatch::Open {
+            id: self.id,
+            base: self.shown.versions.iter().map(|v| v.content).collect(),
+            kind: FileKind::File,
+            blob: null_oid(),
+        });
+        let ended = Field::diff_xattrs(&self.shown.xattrs, &BTreeMap::new());
+        patches.extend(set_fields(self.id, ended));
+        patches
+    }
+}
+
+/// What comes to a vacated name.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum NameSuccessor {
+    Created,
+    Renamed(InodeNumber),
 }
 
 /// Remembers that a file is vacating a name, by an unlink or a rename to `to`.
@@ -216,11 +294,14 @@ pub(super) fn note_vacated_name(
     let Some(i) = table.inodes.get(&ino) else {
         return;
     };
-    let known = !i.is_new && !table.touched.contains(&ino);
+    // A backup needs the stored content. A removed file needs only a version to build on.
+    let is_committed = !table.uncommitted.is_touched(ino) && !table.is_dirty(ino);
+    let has_version = !i.is_new && i.shown.versions.iter().all(|v| v.content != PENDING_DOT);
+    let known = has_version && (is_committed || to.is_none());
     // A rename counts as a backup only if the new name contains the old name, as in `name~`.
     let is_backup = to.is_none_or(|to| is_backup_name(at.name.as_bytes(), to.name.as_bytes()));
     let key = (at.dir, at.name.clone());
-    if known && is_backup && is_plain(i) && i.dirty.is_none() {
+    if known && is_backup && is_plain(i) {
         let record = table.view.state.record(volume.source(&table.view), i.id());
         let record = record.ok().flatten();
         let changed = record.as_ref().and_then(|r| r.fields.last_change());
@@ -232,6 +313,8 @@ pub(super) fn note_vacated_name(
             attributes_set: changed.map(|stamp| stamp.dot()),
             copies: record.iter().flat_map(siblings).collect(),
             len: i.data.len(),
+            attr: i.attr,
+            last_ino: table.next_ino,
         };
         table.vacated.put(key, vacated);
     } else {
@@ -248,6 +331,7 @@ impl VolumeFs {
         table: &mut InodeTable,
         dir: InodeNumber,
         name: &EntryName,
+        successor: NameSuccessor,
     ) -> FsResult<Option<ResumedFile>> {
         let Some(vacated) = table.vacated.pop(&(dir, name.clone())) else {
             return Ok(None);
@@ -258,7 +342,17 @@ impl VolumeFs {
         if is_of_trash || !vacated.is_recent() {
             return Ok(None);
         }
-        if vacated.moved.is_none() && !self.is_mergeable(&vacated) {
+        let is_save = match successor {
+            NameSuccessor::Created => vacated.moved.is_some() || self.is_mergeable(&vacated),
+            NameSuccessor::Renamed(ino) => {
+                let new = table.inode(ino)?;
+                let was_prepared = ino <= vacated.last_ino && is_named_after(new, name.as_bytes());
+                let follows_backup = vacated.moved.is_some() && is_young(new);
+                // A backup that returns to its name is the file itself.
+                is_plain(new) && new.id() != id && (was_prepared || follows_backup)
+            }
+        };
+        if !is_save {
             return Ok(None);
         }
 
@@ -282,7 +376,7 @@ impl VolumeFs {
             let i = table.inode(ino)?;
             let stored = !i.shown.blob.is_null() && self.volume.is_stored(&i.shown.blob)?;
             let same = i.id() == id && i.shown.blob == vacated.shown.blob;
-            if !is_plain(i) || i.dirty.is_some() || i.writers > 0 || !stored || !same {
+            if !is_plain(i) || table.is_dirty(i.ino) || i.writers > 0 || !stored || !same {
                 return Ok(None);
             }
             base.extend(i.shown.versions.iter().map(|v| v.location));
@@ -314,18 +408,10 @@ impl VolumeFs {
                 location: PENDING_DOT,
             }));
         }
-        patches.push(JournalPatch::Open {
-            id,
-            base: vacated.shown.versions.iter().map(|v| v.content).collect(),
-            kind: FileKind::File,
-            blob: null_oid(),
-        });
-        // A newly created file has no extended attributes.
-        let ended = Field::diff_xattrs(&vacated.shown.xattrs, &BTreeMap::new());
-        patches.extend(set_fields(id, ended));
         Ok(Some(ResumedFile {
             id,
             shown: vacated.shown,
+            attr: vacated.attr,
             backup,
             patches,
         }))
@@ -374,7 +460,7 @@ pub(super) fn split_off_file(table: &mut InodeTable, ino: InodeNumber, id: FileI
     i.shown.merged = false;
     i.previous_versions.clear();
     i.is_new = true;
-    table.touched.insert(ino);
+    table.uncommitted.touch(ino);
     if table.by_id.get(&was) == Some(&ino) {
         table.by_id.remove(&was);
     }
@@ -402,4 +488,26 @@ pub(super) fn resume(table: &mut InodeTable, ino: InodeNumber, r: ResumedFile) -
     i.is_new = false;
     table.by_id.insert(r.id, ino);
     Ok(())
+}
+
+/// Like [`resume`], for an inode that a rename has brought to the name.
+pub(super) fn resume_by_rename(
+    table: &mut InodeTable,
+    ino: InodeNumber,
+    resumed: ResumedFile,
+    now: i64,
+) -> FsResult<()> {
+    if let Some((aside, id)) = resumed.backup {
+        split_off_file(table, aside, id)?;
+    }
+    let moved = &table.inode(ino)?.shown;
+    let mut shown = VisibleEntry {
+        name: moved.name.clone(),
+        parents: moved.parents.clone(),
+        ..resumed.shown
+    };
+    for version in &mut shown.versions {
+        version.location = PENDING_DOT;
+    }
+    continue_file(table, ino, shown, now)
 }

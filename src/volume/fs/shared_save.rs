@@ -161,7 +161,6 @@ impl VolumeFs {
 
         let lease = dir.lease;
         add_inode(table, ino, shown, attr, &[], handles.writers > 0);
-        table.writing.insert(id, ino);
         let inode = table.inode_mut(ino)?;
         inode.data = content.clone();
         inode.place = Some((at.dir, at.name.clone()));
@@ -169,8 +168,8 @@ impl VolumeFs {
         inode.lookups = handles.lookups;
         inode.opens = handles.opens;
         inode.writers = handles.writers;
-        if let Some(dirty) = &mut inode.dirty {
-            dirty.synced = file.may_be_durable;
+        if file.may_be_durable {
+            table.uncommitted.note_sync(ino);
         }
         Ok(patches)
     }
@@ -180,10 +179,8 @@ impl VolumeFs {
 fn discard_inode(table: &mut InodeTable, ino: InodeNumber) {
     if let Some(inode) = table.inodes.remove(&ino) {
         table.by_id.remove(&inode.id());
-        table.writing.remove(&inode.id());
     }
-    table.touched.remove(&ino);
-    table.dirty.remove(&ino);
+    table.uncommitted.discard_inode(ino);
 }
 
 /// Undoes what the rename did to the old name, where the local file may have hidden another entry.

@@ -36,6 +36,7 @@ mod in_place;
 mod invalidation;
 mod large;
 mod links;
+mod one_writer;
 mod open_handles;
 mod overlay;
 mod passthrough;

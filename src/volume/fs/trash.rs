@@ -24,6 +24,8 @@ use super::create::new_entry;
 use super::names::created_file_id;
 use super::patches::{from_changes, initial_fields, pending_version, set_fields};
 use super::{FolderName, FsResult, InodeStat, VolumeFs, attr_at, save, stale_entry};
+use crate::committing::demand::DemandScope;
+use crate::committing::plan::CommitPurpose;
 use crate::error::VolumeError;
 use crate::inodes::entry_class::EntryClass;
 use crate::inodes::inode::{ChildEntry, InodeNumber, ROOT_INO, VolumeInode};
@@ -105,21 +107,16 @@ impl VolumeFs {
         if self.is_ordered(at.dir) {
             return Ok(());
         }
-        self.volume.commit_now()?;
-        let table = self.volume.lock();
+        let mut table = self.volume.lock();
         let mut names = table.path_of(at.dir);
         names.push(at.name.clone());
-        let is_below = |ino: &InodeNumber| table.path_of(*ino).starts_with(&names);
-        let has_open_file = table
-            .dirty
-            .iter()
-            .chain(&table.write_passthrough)
-            .any(is_below);
-        drop(table);
-        if has_open_file {
-            self.volume.flush_path(&VolumePath::from_names(&names))?;
+        let path = VolumePath::from_names(&names);
+        for ino in table.waiting_below(&path) {
+            table.waiting.end(ino);
         }
-        Ok(())
+        drop(table);
+        self.volume
+            .commit(CommitPurpose::Call, DemandScope::Paths(vec![path]))
     }
 
     /// Gives the entry at `at`, and all below it, the ids for the other side of the trash's border.
@@ -237,8 +234,8 @@ impl VolumeFs {
     /// Returns whether a new record with the inode's blob would stand for all of the inode.
     fn can_renew(&self, table: &InodeTable, inode: &VolumeInode) -> FsResult<bool> {
         let blob = inode.shown.blob;
-        let is_written = inode.dirty.is_some()
-            || table.committing_blobs.contains_key(&inode.ino)
+        let is_written = table.is_dirty(inode.ino)
+            || table.uncommitted.is_committing_content(inode.ino)
             || table.other_writer(inode.ino).is_some()
             || inode.is_write_passthrough() && inode.writers > 0
             || inode.data.preview().is_some();
@@ -512,6 +509,6 @@ fn renew_directory(table: &mut InodeTable, ino: InodeNumber, id: FileId) -> FsRe
         table.by_id.remove(&old);
     }
     table.by_id.insert(id, ino);
-    table.touched.insert(ino);
+    table.uncommitted.touch(ino);
     Ok(())
 }

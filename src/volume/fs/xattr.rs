@@ -218,7 +218,7 @@ impl VolumeFs {
         let patches = |id| set_fields(id, fields.iter().cloned());
         let patches = ids.into_iter().flat_map(patches).collect();
         self.volume.log(table, patches)?;
-        table.touched.insert(ino);
+        table.uncommitted.touch(ino);
         Ok(())
     }
 }

@@ -10,10 +10,11 @@ use crate::VolumeResult;
 
 /// Makes commits on the local branch.
 pub(crate) trait CommitWriter {
-    /// Commits the writes that are due.
+    /// Commits the closed files, as far as they need not wait.
     fn commit_closed(&mut self) -> VolumeResult<()>;
 
-    /// Commits all writes, also those of open and waiting files.
+    /// Commits the open files too, once git commands and transactions have ended. New files that may
+    /// yet become local stay, and so do the files that cannot be committed.
     fn commit_all(&mut self) -> VolumeResult<()>;
 
     /// Returns whether this node may commit. A read-only member may not.

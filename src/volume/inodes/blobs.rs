@@ -377,9 +377,9 @@ impl Volume {
     pub(crate) fn is_clean(table: &InodeTable, ino: InodeNumber) -> bool {
         let is_clean = |i: &VolumeInode| {
             let idle = i.opens == 0 && i.passthrough.is_none();
-            i.dirty.is_none() && !i.is_new && idle && !i.removed && !i.shown.blob.is_null()
+            !table.is_dirty(i.ino) && !i.is_new && idle && !i.removed && !i.shown.blob.is_null()
         };
-        table.inodes.get(&ino).is_some_and(is_clean) && !table.committing.contains(&ino)
+        table.inodes.get(&ino).is_some_and(is_clean) && !table.uncommitted.is_committing(ino)
     }
 
     /// Releases the overlay file of a closed, fully committed file.

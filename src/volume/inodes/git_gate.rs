@@ -61,7 +61,9 @@ impl GitCommands {
 
     fn delays_commit(&mut self, now: Instant, is_alive: impl Fn(u32) -> bool) -> bool {
         let since = self.commit_waits_since.take().unwrap_or(now);
-        let delays = self.is_running(now, is_alive) && now < since + COMMAND_PATIENCE;
+        // A merge has waited for the end of the commands already.
+        let delays =
+            !self.is_merging && self.is_running(now, is_alive) && now < since + COMMAND_PATIENCE;
         self.commit_waits_since = delays.then_some(since);
         delays
     }
@@ -147,10 +149,6 @@ impl GitGate {
         if commands.locks.contains_key(&(dir, name)) {
             commands.threads.insert(thread, Instant::now());
         }
-    }
-
-    pub(crate) fn is_command_running(&self) -> bool {
-        self.is_used() && lock(&self.commands).is_running(Instant::now(), is_thread_alive)
     }
 
     /// Returns whether the next commit should wait for a command.

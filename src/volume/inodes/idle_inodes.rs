@@ -40,7 +40,7 @@ impl InodeTable {
             .inodes
             .values()
             .filter(|inode| inode.shown.kind == FileKind::Large);
-        let closed = large.filter(|inode| inode.opens == 0 && inode.dirty.is_none());
+        let closed = large.filter(|inode| inode.opens == 0 && !self.is_dirty(inode.ino));
         closed.map(|inode| inode.ino).collect()
     }
 

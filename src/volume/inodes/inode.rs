@@ -3,7 +3,6 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use cellfs_base::clock;
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::name::EntryName;
 use cellfs_base::stamp::Dot;
@@ -148,46 +147,6 @@ impl ChildEntry {
     }
 }
 
-/// Tracks an inode's uncommitted writes.
-#[derive(Debug, Clone, Copy)]
-pub struct DirtyState {
-    /// Time of the first uncommitted write, in milliseconds since 1970.
-    pub since_ms: u64,
-    /// The journal entries for the writes come after this entry number.
-    pub after_entry: u64,
-    /// The file was closed or fsynced after the last write, and is ready to commit.
-    pub flushed: bool,
-    /// The file was fsynced while dirty, so the synced content must not be lost.
-    pub synced: bool,
-    /// Write counter, used to detect concurrent writes.
-    pub generation: u64,
-}
-
-impl DirtyState {
-    /// Returns the state before the first write. `after_entry` is the last journal entry taken by a
-    /// commit.
-    #[must_use]
-    pub fn new(after_entry: u64) -> Self {
-        Self {
-            since_ms: clock::now_ms(),
-            after_entry,
-            flushed: false,
-            synced: false,
-            generation: 0,
-        }
-    }
-
-    /// Returns the state after a further write.
-    #[must_use]
-    pub fn after_write(self) -> Self {
-        Self {
-            flushed: false,
-            generation: self.generation + 1,
-            ..self
-        }
-    }
-}
-
 /// A hard link of an inode, in addition to the primary name.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct OtherName {
@@ -295,9 +254,6 @@ pub struct VolumeInode {
     /// In an ordered directory, the lease that a change needs.
     #[serde(skip)]
     pub lease: Option<cellfs_base::id::LeaseId>,
-    /// Set while the content has uncommitted writes.
-    #[serde(skip)]
-    pub dirty: Option<DirtyState>,
     /// Created locally and not committed yet.
     pub is_new: bool,
     /// Unlinked locally. Further writes are discarded at the last close.
@@ -335,7 +291,6 @@ impl VolumeInode {
             passthrough: None,
             pages: PageCacheState::None,
             lease: None,
-            dirty: None,
             is_new: false,
             removed: false,
             created_ms: 0,
@@ -459,7 +414,7 @@ impl VolumeInode {
         self.passthrough.as_ref().is_some_and(|d| d.writable)
     }
 
-    /// Returns whether the inode is unreferenced and can be dropped without losing data.
+    /// Returns whether the inode is unreferenced, and is not the only place that knows of a new file.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.lookups == 0
@@ -467,7 +422,7 @@ impl VolumeInode {
             && self.passthrough.is_none()
             && self.ino != ROOT_INO
             && self.children.is_empty()
-            && (self.removed || (self.dirty.is_none() && !self.is_new))
+            && (self.removed || !self.is_new)
     }
 }
 

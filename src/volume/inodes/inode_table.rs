@@ -9,27 +9,28 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::num::NonZeroUsize;
 use std::sync::Arc;
+use std::time::Instant;
 
-use cellfs_base::id::LeaseId;
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::name::EntryName;
 use cellfs_base::stamp::Dot;
 use cellfs_model::merge::visible::{EntryRole, VisibleEntry, default_mode};
 use cellfs_model::record::cache::TrieCache;
-use cellfs_model::record::change::RecordChange;
 use cellfs_model::record::model::{FileKind, oid_bytes};
 use cellfs_storage::git::objects::{ObjectKind, id_of};
 use cellfs_storage::git::repo::BareRepo;
 use lru::LruCache;
 use serde::{Deserialize, Serialize};
 
-use super::finished_writes::FinishedWrites;
 use super::growth_checks::GrowthChecks;
 use super::hold_table::HoldTable;
-use super::inode::{ChildEntry, InodeContent, InodeMap, InodeNumber, ROOT_INO, VolumeInode};
+use super::inode::{
+    ChildEntry, InodeAttr, InodeContent, InodeMap, InodeNumber, ROOT_INO, VolumeInode,
+};
 use super::name_change::NameChange;
 use super::overlay_file::OverlayFile;
 use super::preview_table::PreviewTable;
+use super::uncommitted::{PendingName, UncommittedWrites};
 use crate::error::VolumeError;
 use crate::history::counters::BranchCounters;
 use crate::history::view::View;
@@ -85,17 +86,6 @@ impl CacheInvalidation {
     }
 }
 
-/// An uncommitted change and the journal entry that holds the change.
-#[derive(Debug, Clone)]
-pub struct PendingChange {
-    /// Number of the journal entry.
-    pub entry: u64,
-    /// The change.
-    pub change: RecordChange,
-    /// The lease, if the change is in an ordered directory.
-    pub lease: Option<LeaseId>,
-}
-
 /// An entry in a directory listing.
 #[derive(Debug)]
 pub struct ListedEntry {
@@ -119,34 +109,11 @@ pub struct InodeTable {
     pub inodes: InodeMap,
     /// The inode for a file id, while the inode is bound or can be rebound.
     pub by_id: HashMap<FileId, InodeNumber>,
-    /// Metadata changes for the next commit, in order.
-    pub pending: Vec<PendingChange>,
-    /// Inodes with uncommitted writes.
-    pub dirty: BTreeSet<InodeNumber>,
+    pub(crate) uncommitted: UncommittedWrites,
     /// The dirty inodes whose commit waits for a rename to a local name.
     pub(crate) waiting: WaitingFiles,
-    /// The dirty inodes with writes that clients must see.
-    pub(crate) finished: FinishedWrites,
-    /// Number of the last journal entry when the latest commit started.
-    pub last_taken_entry: u64,
-    /// A batch was taken and is not in the view yet.
-    pub has_batch_in_flight: bool,
-    /// Inodes in the commit in progress.
-    pub committing: BTreeSet<InodeNumber>,
-    /// Inodes open for passthrough writes.
-    pub write_passthrough: BTreeSet<InodeNumber>,
-    /// Inodes with content in the commit in progress, with the kind and object id once computed.
-    pub committing_blobs: HashMap<InodeNumber, Option<(FileKind, Oid)>>,
-    /// The inode through which a file was last written. Superseded versions and conflict copies
-    /// share the file's id, but only one inode per id may have uncommitted content.
-    pub writing: HashMap<FileId, InodeNumber>,
-    /// Files whose content a pending change sets. The same commit takes no further content for the
-    /// files.
-    pub rewritten: HashSet<FileId>,
-    /// Inodes with uncommitted name or attribute changes. The inodes may hold placeholder dots.
-    pub touched: HashSet<InodeNumber>,
-    /// Names that differ from the view, keyed by the journal entry of the change.
-    pub overrides: BTreeMap<u64, Vec<(InodeNumber, EntryName)>>,
+    /// The view that the inodes still show, after an attempt to follow a later one has failed.
+    pub(crate) unreconciled_since: Option<View>,
     /// Names that changed remotely during a local write and still need reconciling.
     pub stale: HashSet<(InodeNumber, EntryName)>,
     /// Counters of the current run's branch.
@@ -184,6 +151,10 @@ pub struct VacatedName {
     pub copies: Vec<Dot>,
     /// The length of the file.
     pub len: u64,
+    /// The attributes of the file.
+    pub attr: InodeAttr,
+    /// The files that were created later have greater inode numbers than this.
+    pub last_ino: InodeNumber,
 }
 
 impl VacatedName {
@@ -217,6 +188,9 @@ const FORGOTTEN_MAX: NonZeroUsize = NonZeroUsize::new(1 << 18).expect("not 0");
 /// Start of the sequentially allocated inode numbers. Lower numbers are hashes.
 pub(crate) const FIRST_FRESH: InodeNumber = 1 << 63;
 
+/// Ends a walk to the root, should the places of the inodes ever form a cycle.
+const DEPTH_MAX: usize = 4096;
+
 /// Maximum number of remembered vacated names.
 const VACATED_MAX: NonZeroUsize = NonZeroUsize::new(256).expect("256");
 
@@ -229,19 +203,9 @@ impl InodeTable {
             holds: HoldTable::default(),
             inodes: InodeMap::default(),
             by_id: HashMap::new(),
-            pending: Vec::new(),
-            dirty: BTreeSet::new(),
+            uncommitted: UncommittedWrites::default(),
             waiting: WaitingFiles::default(),
-            finished: FinishedWrites::default(),
-            last_taken_entry: 0,
-            has_batch_in_flight: false,
-            committing: BTreeSet::new(),
-            write_passthrough: BTreeSet::new(),
-            committing_blobs: HashMap::new(),
-            writing: HashMap::new(),
-            rewritten: HashSet::new(),
-            touched: HashSet::new(),
-            overrides: BTreeMap::new(),
+            unreconciled_since: None,
             stale: HashSet::new(),
             counters,
             last_committed: None,
@@ -261,15 +225,22 @@ impl InodeTable {
         table
     }
 
-    /// Returns a lower bound on the numbers of journal entries with uncommitted changes.
-    pub(crate) fn first_uncommitted_entry(&self) -> u64 {
-        if !self.committing.is_empty() {
-            return 0;
+    /// Iterates over the inodes with content that no commit has taken.
+    pub(crate) fn dirty_inodes(&self) -> impl Iterator<Item = &VolumeInode> {
+        let numbers = self.uncommitted.dirty_inodes();
+        numbers.filter_map(|ino| self.inodes.get(&ino))
+    }
+
+    /// Returns whether an inode has content that no commit has taken.
+    pub(crate) fn is_dirty(&self, ino: InodeNumber) -> bool {
+        self.uncommitted.is_dirty(ino)
+    }
+
+    /// Records a write to an inode, unless the inode has no name left.
+    pub(crate) fn note_write(&mut self, ino: InodeNumber) {
+        if let Some(inode) = self.inodes.get(&ino).filter(|inode| !inode.removed) {
+            self.uncommitted.note_write(ino, inode.id(), Instant::now());
         }
-        let bytes = self.dirty.iter().filter_map(|i| self.inodes.get(i)?.dirty);
-        let bytes = bytes.map(|d| d.after_entry + 1).min();
-        let changes = self.pending.iter().map(|p| p.entry).min();
-        bytes.into_iter().chain(changes).min().unwrap_or(u64::MAX)
     }
 
     /// Allocates an unused inode number.
@@ -341,29 +312,14 @@ impl InodeTable {
 
     /// Marks a name as differing from the view since a journal entry.
     pub fn set_child(&mut self, dir: InodeNumber, name: EntryName, child: ChildEntry) {
-        let names = self.overrides.entry(child.since()).or_default();
-        names.push((dir, name.clone()));
-        if let Some(d) = self.inodes.get_mut(&dir) {
-            d.children.insert(name, child);
-        }
-    }
-
-    /// Records changes of a journal entry for the next commit.
-    pub fn queue_changes(
-        &mut self,
-        entry: u64,
-        lease: Option<LeaseId>,
-        changes: Vec<RecordChange>,
-    ) {
-        for change in changes {
-            if let RecordChange::Write { id, .. } = &change {
-                self.rewritten.insert(*id);
-            }
-            self.pending.push(PendingChange {
-                entry,
-                change,
-                lease,
-            });
+        if let Some(parent) = self.inodes.get_mut(&dir) {
+            let changed = PendingName {
+                dir,
+                dir_id: parent.id(),
+                name: name.clone(),
+            };
+            self.uncommitted.note_name(child.since(), changed);
+            parent.children.insert(name, child);
         }
     }
 
@@ -378,10 +334,13 @@ impl InodeTable {
     /// Frees the in-memory content of a closed, committed file. The caller must have checked that
     /// the content equals the inode's blob.
     fn free_buffer(&mut self, ino: InodeNumber) {
-        if let Some(i) = self.inodes.get_mut(&ino) && let InodeContent::Memory(bytes) = &i.data
-&& i.dirty.is_none() && !i.is_new && !i.removed && i.opens == 0 && !self.committing.contains(&ino)
-// A merge result exists only in the view's stage and cannot be reread from the store.
-&& self.view.stage.staged(&i.shown.blob).is_none()
+        let is_uncommitted = self.is_dirty(ino) || self.uncommitted.is_committing(ino);
+        // A merge result exists only in the view's stage and cannot be reread from the store.
+        if let Some(i) = self.inodes.get_mut(&ino)
+            && let InodeContent::Memory(bytes) = &i.data
+            && !(is_uncommitted || i.is_new || i.removed)
+            && i.opens == 0
+            && self.view.stage.staged(&i.shown.blob).is_none()
         {
             i.data = InodeContent::stored(i.shown.kind, i.shown.blob, bytes.len() as u64);
         }
@@ -406,7 +365,7 @@ impl InodeTable {
     pub fn free_buffer_after_close(&mut self, ino: InodeNumber) {
         if let Some(i) = self.inodes.get(&ino)
             && let InodeContent::Memory(bytes) = &i.data
-            && i.dirty.is_none()
+            && !self.is_dirty(ino)
             && i.opens == 0
             && self.view.stage.staged(&i.shown.blob).is_none()
             && id_of(ObjectKind::Blob, bytes) == i.shown.blob
@@ -423,7 +382,8 @@ impl InodeTable {
                 let c = self.inodes.get(&d).and_then(|d| d.children.get(n));
                 c.is_some_and(|c| c.since() > 0)
             });
-            let busy = self.committing.contains(&at) || self.touched.contains(&at);
+            let writes = &self.uncommitted;
+            let busy = writes.is_dirty(at) || writes.is_committing(at) || writes.is_touched(at);
             if !i.is_idle() || bound_by_journal || busy {
                 return;
             }
@@ -457,22 +417,11 @@ impl InodeTable {
         }
     }
 
-    /// Replaces the placeholder dots of touched inodes with the commit's dot.
-    pub fn resolve_placeholder_dots(&mut self, dot: Dot) {
-        for ino in std::mem::take(&mut self.touched) {
-            if let Some(i) = self.inodes.get_mut(&ino) {
-                for d in i.dots_mut().filter(|d| **d == Dot::default()) {
-                    *d = dot;
-                }
-            }
-        }
-    }
-
     /// Returns whether the view includes an inode's creation, names and attributes.
     #[must_use]
     pub fn is_metadata_committed(&self, ino: InodeNumber) -> bool {
         let born = self.inodes.get(&ino).is_some_and(|i| i.is_new);
-        !born && !self.committing.contains(&ino) && !self.touched.contains(&ino)
+        !born && !self.uncommitted.is_committing(ino) && !self.uncommitted.is_touched(ino)
     }
 
     /// Returns a different inode of the same file with uncommitted content, if any.
@@ -485,16 +434,16 @@ impl InodeTable {
     /// Returns the inode that holds a file's uncommitted next version, if any.
     #[must_use]
     pub fn writer_of(&self, id: FileId) -> Option<InodeNumber> {
-        let ino = *self.writing.get(&id)?;
+        let ino = self.uncommitted.last_writer(id)?;
         let i = self.inodes.get(&ino)?;
-        let waits = i.dirty.is_some() || self.committing.contains(&ino);
+        let waits = self.is_dirty(ino) || self.uncommitted.is_committing(ino);
         (waits && i.id() == id && !i.removed).then_some(ino)
     }
 
     pub(crate) fn is_being_written(&self, ino: InodeNumber) -> bool {
-        let is_unsettled = |i: &VolumeInode| (i.dirty.is_some() || i.is_new) && !i.removed;
+        let is_unsettled = |i: &VolumeInode| (self.is_dirty(ino) || i.is_new) && !i.removed;
         let unsettled = self.inodes.get(&ino).is_some_and(is_unsettled);
-        unsettled || self.committing.contains(&ino) || self.touched.contains(&ino)
+        unsettled || self.uncommitted.is_committing(ino) || self.uncommitted.is_touched(ino)
     }
 
     /// Updates a directory's times after an entry is added or removed.
@@ -502,7 +451,7 @@ impl InodeTable {
         if let Some(d) = self.inodes.get_mut(&dir) {
             d.attr.mtime = now;
             d.attr.ctime = now;
-            self.touched.insert(dir);
+            self.uncommitted.touch(dir);
         }
     }
 
@@ -517,16 +466,15 @@ impl InodeTable {
                 }
                 i.link_count = i.link_count.saturating_sub(1).max(1);
                 i.attr.ctime = now;
-                self.touched.insert(ino);
+                self.uncommitted.touch(ino);
                 return;
             }
             i.removed = true;
             i.link_count = 0;
             i.place = None;
-            i.dirty = None;
             i.attr.ctime = now;
         }
-        self.dirty.remove(&ino);
+        self.uncommitted.discard_content(ino);
         self.drop_if_idle(ino);
     }
 
@@ -553,15 +501,25 @@ impl InodeTable {
         for v in moved {
             v.location = Dot::default();
         }
-        self.touched.insert(ino);
+
+        if i.kind == FileKind::Dir {
+            let id = i.id();
+            let parent = |inode: &&VolumeInode| self.inodes.get(&inode.place.as_ref()?.0);
+            let ancestors = std::iter::successors(self.inodes.get(&dir), parent);
+            let ancestors = ancestors.take(DEPTH_MAX).map(VolumeInode::id).collect();
+            self.uncommitted.note_directory_move(id, ancestors);
+        }
+        self.uncommitted.touch(ino);
     }
 
     /// Returns the number of files with uncommitted changes.
     #[must_use]
     pub fn dirty_count(&self) -> usize {
-        let mut all: BTreeSet<FileId> = self.pending.iter().filter_map(|p| p.change.id()).collect();
-        let inos = self.dirty.iter().chain(&self.committing);
-        all.extend(inos.filter_map(|i| Some(self.inodes.get(i)?.id())));
+        let writes = &self.uncommitted;
+        let changes = writes.changes().iter();
+        let mut all: BTreeSet<FileId> = changes.filter_map(|p| p.change.id()).collect();
+        let inos = writes.dirty_inodes().chain(writes.committing_inodes());
+        all.extend(inos.filter_map(|ino| Some(self.inodes.get(&ino)?.id())));
         all.len()
             + self
                 .ordered

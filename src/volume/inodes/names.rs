@@ -17,11 +17,10 @@ use super::inode::{
     ChildEntry, InodeAttr, InodeContent, InodeNumber, OtherName, ROOT_INO, SubdirCount,
     VolumeInode, attr_of,
 };
-use super::inode_table::{
-    CacheInvalidation, InodeTable, ListedEntry, LookupContext, PendingChange,
-};
+use super::inode_table::{CacheInvalidation, InodeTable, ListedEntry, LookupContext};
 use super::preview_table::ShownPreview;
 use super::submodule::in_folder;
+use super::uncommitted::PendingChange;
 use crate::VolumeResult;
 use crate::error::VolumeError;
 
@@ -83,7 +82,7 @@ impl InodeTable {
         // Uncommitted local changes are newer than the view.
         let is_of_root = |p: &PendingChange| p.change.id() == Some(FileId::ROOT);
         if let Some(r) = record
-            && !self.pending.iter().any(is_of_root)
+            && !self.uncommitted.changes().iter().any(is_of_root)
             && let Some(i) = self.inodes.get_mut(&ROOT_INO)
         {
             let f = &r.fields;
@@ -312,7 +311,7 @@ impl InodeTable {
         // open the file through a stale kernel dentry.
         let apart = s.role != EntryRole::Main && (i.writers > 0 || i.shown.role == EntryRole::Main);
         let free = i.place.is_none() && !i.removed && i.kind == s.kind.posix_kind() && !apart;
-        let clean = i.dirty.is_none() && !i.is_new && !self.committing.contains(&ino);
+        let clean = !self.is_dirty(ino) && !i.is_new && !self.uncommitted.is_committing(ino);
         free && (s.kind == FileKind::Dir
             || (clean && i.shown.blob == s.blob && self.has_preview_of(i, s)))
     }

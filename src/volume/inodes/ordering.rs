@@ -107,21 +107,19 @@ impl InodeTable {
         if self.ordered.directories.is_empty() {
             return BTreeSet::new();
         }
-        let written = self
-            .dirty
-            .iter()
-            .filter_map(|ino| self.inodes.get(ino)?.lease);
+        let written = self.dirty_inodes().filter_map(|inode| inode.lease);
+        let changes = self.uncommitted.changes().iter();
         written
-            .chain(self.pending.iter().filter_map(|pending| pending.lease))
+            .chain(changes.filter_map(|pending| pending.lease))
             .collect()
     }
 
     /// Returns whether a commit of changes in ordered directories is being written.
     pub(crate) fn is_committing_ordered(&self) -> bool {
         let is_ordered = |pending: &VolumeInode| pending.lease.is_some();
-        self.committing
-            .iter()
-            .any(|ino| self.inodes.get(ino).is_some_and(is_ordered))
+        self.uncommitted
+            .committing_inodes()
+            .any(|ino| self.inodes.get(&ino).is_some_and(is_ordered))
     }
 }
 

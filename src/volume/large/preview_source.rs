@@ -58,7 +58,7 @@ impl Volume {
             return Ok(None);
         }
         // During a commit, the inode has the new dot but still the old manifest.
-        if inode.writers > 0 || inode.is_new || table.committing.contains(&ino) {
+        if inode.writers > 0 || inode.is_new || table.uncommitted.is_committing(ino) {
             return Ok(None);
         }
         let base_head = inode.shown.blob;

@@ -14,13 +14,13 @@ use cellfs_storage::git::objects::{LayeredStore, MemoryStore};
 use super::CommitMode;
 use crate::VolumeResult;
 use crate::committing::holds::HoldCause;
+use crate::committing::show::{NextView, ViewChange};
 use crate::committing::worker::VolumeWorker;
 use crate::error::VolumeError;
 use crate::history::chain::{self, CommitContext, JournalCoverage, PreparedCommit};
 use crate::history::lease_scope;
 use crate::history::view::View;
 use crate::inodes::ordering::proposal::{ProposingStorage, ViewPair};
-use crate::receiving::reconcile::ChangeOrigin;
 
 impl VolumeWorker<'_> {
     /// Runs a job whose commits go where `mode` says.
@@ -128,21 +128,13 @@ impl VolumeWorker<'_> {
         let context = CommitContext { disk, ..context };
         let new = chain::make_durable(&context, base, stage, new, JournalCoverage::default())?;
         let shown = self.hold_back(&new.view, HoldCause::Merge);
-        let mut table = volume.lock();
-        let mut stale = Vec::new();
-        let before = table.extend_proposal(new, shown, terms.clone(), leases);
-        let after = table.view.clone();
-        let shown = volume.reconcile_views(
-            &mut table,
-            &before,
-            &after,
-            ChangeOrigin::Elsewhere,
-            &mut stale,
-        );
-        drop(table);
-        volume.invalidate_mounts(None, stale);
-        self.note_holds();
-        shown
+        let next = NextView::Proposed {
+            commit: Box::new(new),
+            shown,
+            terms,
+            leases,
+        };
+        self.change_view(volume.lock(), ViewChange::from_elsewhere(next))
     }
 
     /// Returns a new shared view together with the view that the folders are to show.

@@ -69,8 +69,12 @@ impl VolumeWorker<'_> {
             }
             let reassigned = list_reassigned(&table, &directories);
             let is_busy =
-                |ino| table.is_being_written(ino) || table.write_passthrough.contains(&ino);
-            if reassigned.iter().any(|(ino, _)| is_busy(*ino)) {
+                |ino| table.is_being_written(ino) || table.uncommitted.is_passthrough(ino);
+            let busy = reassigned.iter().map(|(ino, _)| *ino);
+            let busy = Vec::from_iter(busy.filter(|ino| is_busy(*ino)));
+            if !busy.is_empty() {
+                // No file in an ordered directory can become local.
+                busy.iter().for_each(|ino| table.waiting.end(*ino));
                 drop(table);
                 self.commit_all()?;
                 continue;

@@ -17,7 +17,8 @@ use cellfs_model::merge::intent::IntentContext;
 use super::CommitMode;
 use super::board::{BoardReservation, LeaseBoard, LeaseGuard};
 use super::directories::find_obstacle;
-use crate::committing::commit::CommitScope;
+use crate::committing::demand::DemandScope;
+use crate::committing::plan::CommitPurpose;
 use crate::committing::worker::VolumeWorker;
 use crate::error::VolumeError;
 use crate::history::lease_scope::directory_ids;
@@ -176,9 +177,9 @@ impl<'a> OrderedVolume<'a> {
     pub fn has_changes(self, lease: LeaseId) -> bool {
         let table = self.0.lock();
         table
-            .committing
-            .iter()
-            .any(|ino| table.lease_of(*ino).ok() == Some(Some(lease)))
+            .uncommitted
+            .committing_inodes()
+            .any(|ino| table.lease_of(ino).ok() == Some(Some(lease)))
             || table.uncommitted_leases().contains(&lease)
             || table
                 .ordered
@@ -211,18 +212,14 @@ impl<'a> OrderedVolume<'a> {
         if !is_committed {
             self.0.run_on_worker(move |worker| {
                 if scope == FlushScope::ClosedFiles {
-                    worker.commit_ordered(CommitScope::Closed)?;
-                    if worker
-                        .volume
-                        .lock()
-                        .pending
-                        .iter()
-                        .all(|pending| pending.lease.is_none())
-                    {
+                    worker.commit(CommitPurpose::ClosedFiles, DemandScope::OrderedDirectories)?;
+                    let table = worker.volume.lock();
+                    let changes = table.uncommitted.changes();
+                    if changes.iter().all(|pending| pending.lease.is_none()) {
                         return Ok(());
                     }
                 }
-                worker.commit_ordered(CommitScope::All)
+                worker.commit(CommitPurpose::Fsync, DemandScope::OrderedDirectories)
             })??;
         }
         self.board().await_voters(withdrawals)

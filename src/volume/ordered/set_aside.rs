@@ -19,15 +19,16 @@ use cellfs_model::merge::intent::IntentContext;
 use cellfs_model::record::model::FileKind;
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 
-use crate::committing::commit::CommitScope;
+use crate::committing::demand::DemandScope;
 use crate::committing::holds::HoldCause;
+use crate::committing::plan::CommitPurpose;
+use crate::committing::show::{NextView, ViewChange};
 use crate::committing::worker::VolumeWorker;
 use crate::history::changes::ViewComparison;
 use crate::inodes::inode::VolumeInode;
 use crate::inodes::inode_table::{CacheInvalidation, InodeTable};
 use crate::inodes::ordering::proposal::PendingProposal;
 use crate::journal::JournalEntry;
-use crate::receiving::reconcile::ChangeOrigin;
 use crate::{Volume, VolumeResult};
 
 const DIRECTORY: &str = "set-aside";
@@ -148,8 +149,7 @@ impl InodeTable {
             (inode.place, inode.other_names) = Default::default();
             inode.removed = true;
             inode.link_count = 0;
-            inode.dirty = None;
-            self.dirty.remove(&ino);
+            self.uncommitted.discard_content(ino);
             self.by_id.retain(|_, bound| *bound != ino);
             self.ordered.revoked.insert(ino);
             for (dir, name) in names {
@@ -167,7 +167,7 @@ impl VolumeWorker<'_> {
         let volume = self.volume;
         let board = self.volume.ordered().board();
         let (proposal, exported, shown, mut table) = loop {
-            self.commit_ordered(CommitScope::All)?;
+            self.commit(CommitPurpose::Call, DemandScope::OrderedDirectories)?;
             let proposal = volume.lock().ordered.proposal.clone();
             let Some(proposal) = proposal.filter(|proposal| proposal.leases().contains(&lost))
             else {
@@ -204,18 +204,11 @@ impl VolumeWorker<'_> {
         };
         table.revoke(|_, inode| is_writer(inode), &mut stale);
         table.ordered.proposal = None;
-        let after = shown.view.clone();
-        let before = table.show(shown);
-        let done = volume.reconcile_views(
-            &mut table,
-            &before,
-            &after,
-            ChangeOrigin::Elsewhere,
-            &mut stale,
-        );
-        drop(table);
-        volume.invalidate_mounts(None, stale);
-        self.note_holds();
+        let change = ViewChange {
+            stale,
+            ..ViewChange::from_elsewhere(NextView::Shown(shown))
+        };
+        let done = self.change_view(table, change);
         if let Some(path) = exported {
             tracing::warn!(volume = %volume.name(), path = %path.display(),
                 "another node took an ordered directory; this node's unaccepted changes are set aside");

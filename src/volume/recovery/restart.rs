@@ -121,7 +121,7 @@ impl Volume {
     }
 
     /// Returns where the next process finds an inode's content.
-    fn save_content(&self, i: &VolumeInode) -> VolumeResult<RestartContent> {
+    fn save_content(&self, table: &InodeTable, i: &VolumeInode) -> VolumeResult<RestartContent> {
         let id = i.shown.blob;
         let chunked = i.shown.kind == FileKind::Large;
         // A merge result may exist only in the memory of the current process.
@@ -158,7 +158,7 @@ impl Volume {
                     // again.
                     watched: s
                         .is_watched()
-                        .then(|| s.baseline().filter(|_| i.dirty.is_none())),
+                        .then(|| s.baseline().filter(|_| !table.is_dirty(i.ino))),
                 },
             },
         })
@@ -240,7 +240,7 @@ impl Volume {
             .append(&JournalEntry::Started(table.counters.branch))?;
         table.view = view;
         table.last_committed = committed;
-        table.last_taken_entry = self.journal().last();
+        table.uncommitted.resume_after(self.journal().last());
         table.take_over(inodes, head);
         drop(table);
         // Delete the overlay files that no restored inode references.
@@ -328,11 +328,11 @@ impl VolumeWorker<'_> {
         };
         write_frame(&mut to, &head)?;
         for i in table.inodes.values() {
-            let waits = i.dirty.is_some() && !i.is_write_passthrough();
+            let waits = table.is_dirty(i.ino) && !i.is_write_passthrough();
             if waits || !table.is_metadata_committed(i.ino) {
                 return Err(io::Error::from(io::ErrorKind::ResourceBusy).into());
             }
-            write_frame(&mut to, &(i, v.save_content(i)?))?;
+            write_frame(&mut to, &(i, v.save_content(&table, i)?))?;
         }
         Ok(to.flush()?)
     }
@@ -342,7 +342,7 @@ impl InodeTable {
     fn take_over(&mut self, inodes: Vec<VolumeInode>, head: InodeTableHeader) {
         for i in inodes {
             if i.is_write_passthrough() {
-                self.write_passthrough.insert(i.ino);
+                self.uncommitted.begin_passthrough(i.ino);
             }
             if let (Some(preview), Some(_)) = (i.data.preview(), &i.place) {
                 self.previews.insert(preview.clone(), i.ino, Instant::now());

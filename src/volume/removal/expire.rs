@@ -95,12 +95,19 @@ impl Volume {
         heads.extend(self.holds().needed_heads());
         let table = self.lock();
         for inode in table.inodes.values() {
-            if inode.opens > 0 || inode.dirty.is_some() || table.committing.contains(&inode.ino) {
+            if inode.opens > 0
+                || table.is_dirty(inode.ino)
+                || table.uncommitted.is_committing(inode.ino)
+            {
                 heads.extend(inode.data.manifest());
                 heads.extend((inode.shown.kind == FileKind::Large).then_some(inode.shown.blob));
             }
         }
-        let pending = table.pending.iter().map(|pending| &pending.change);
+        let pending = table
+            .uncommitted
+            .changes()
+            .iter()
+            .map(|pending| &pending.change);
         let pending = pending.filter(|change| change.kind() == Some(FileKind::Large));
         heads.extend(pending.filter_map(|change| change.blob()));
 

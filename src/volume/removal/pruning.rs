@@ -16,15 +16,19 @@ use cellfs_storage::git::prune;
 use cellfs_storage::git::repo::PrunePermit;
 
 use super::prune::ContentUsage;
+use super::select::logs_of;
 use super::{
     CutPlan, HistoryRule, HistoryUsage, LocalHistoryPlan, MirrorPosition, PurgePlan,
     PurgeSelection, RunningPrune, UsedContent, git_blob,
 };
+use crate::committing::demand::DemandScope;
+use crate::committing::plan::CommitPurpose;
 use crate::committing::worker::VolumeWorker;
 use crate::error::VolumeError;
 use crate::history::view::View;
 use crate::history::writer::CommitWriter;
 use crate::inodes::inode::InodeContent;
+use crate::inodes::inode_table::InodeTable;
 use crate::large::evict::KnownFilesFn;
 use crate::{Volume, VolumeResult};
 
@@ -80,12 +84,13 @@ impl Volume {
         self.run_on_worker(move |worker| worker.volume.remover.commit_cut(worker, &planned, kept))?
     }
 
-    /// Commits all writes, and lists what a purge would remove.
+    /// Commits the writes to the selected path, and lists what a purge would remove.
     ///
     /// # Errors
     /// Fails if the history cannot be read.
     pub fn plan_purge(&self, selection: &PurgeSelection) -> VolumeResult<PurgePlan> {
-        self.flush_all()?;
+        let (PurgeSelection::Versions(path, _) | PurgeSelection::Version(path, ..)) = selection;
+        self.flush_for_purge([vec![path.clone()], logs_of(path)].concat())?;
         self.remover.plan_purge(selection)
     }
 
@@ -150,6 +155,8 @@ impl Volume {
         let mut prune = self.remover.begin_prune(&view, removals, &large, spared)?;
         self.flush_held()?;
         let permit = prune.pack()?;
+        // The journal keeps its old segments while they have the writes of a new file that waits.
+        self.commit(CommitPurpose::Purge, DemandScope::Everything)?;
         self.run_on_worker(move |worker| {
             worker.finish_prune(prune, journal_start, &known, &permit)
         })?
@@ -162,7 +169,7 @@ impl Volume {
         let table = self.lock();
         let mut used = Vec::new();
         for inode in table.inodes.values() {
-            let is_needed = inode.opens > 0 || inode.dirty.is_some();
+            let is_needed = inode.opens > 0 || table.is_dirty(inode.ino);
             let usage = match inode.link_count {
                 _ if is_needed => ContentUsage::Needed,
                 0 => continue,
@@ -200,7 +207,11 @@ impl Volume {
             blob,
             usage: ContentUsage::Recent,
         }));
-        let pending = table.pending.iter().map(|pending| &pending.change);
+        let pending = table
+            .uncommitted
+            .changes()
+            .iter()
+            .map(|pending| &pending.change);
         used.extend(pending.filter_map(|change| {
             Some(UsedContent {
                 kind: change.kind()?,
@@ -219,9 +230,14 @@ impl Volume {
         prune: &RunningPrune,
     ) -> VolumeResult<()> {
         let mut table = self.lock();
-        for inode in table.inodes.values_mut() {
+        let InodeTable {
+            inodes,
+            uncommitted,
+            ..
+        } = &mut *table;
+        for inode in inodes.values_mut() {
             let is_closed =
-                inode.opens == 0 && inode.dirty.is_none() && inode.passthrough.is_none();
+                inode.opens == 0 && !uncommitted.is_dirty(inode.ino) && inode.passthrough.is_none();
             let kind = inode.shown.kind;
             let id = inode.shown.blob;
             let is_cut_off = inode.link_count == 0
@@ -240,7 +256,7 @@ impl Volume {
 }
 
 impl VolumeWorker<'_> {
-    /// Commits everything and starts a new journal segment. Returns the view and the segment's
+    /// Commits what may be published, and starts a new journal segment. Returns the view and the segment's
     /// first entry, or `None` if the view is not ready for a prune for `removals`.
     fn begin_prune_phase(
         &mut self,

@@ -152,7 +152,7 @@ impl Volume {
             let record = table.view.state.record(self.source(&table.view), id);
             record.is_ok_and(|read| read.is_some_and(|record| record.is_visible()))
         };
-        let is_on_its_way = inode.is_new || table.committing.contains(&inode.ino);
+        let is_on_its_way = inode.is_new || table.uncommitted.is_committing(inode.ino);
         let is_shown = !inode.removed && (is_on_its_way || is_committed());
         is_shown.then(|| VolumePath::from_names(&table.path_of(inode.ino)))
     }

@@ -77,7 +77,8 @@ impl OrderingService {
             return Ok(Vec::new());
         };
         self.blocking_with(&volume, move |_, volume| {
-            volume.flush_all()?;
+            volume.flush_path(&path)?;
+            volume.flush_held()?;
             match volume.ordered().find_obstacle(&path)? {
                 Some(why) => Err(CommandError::failed(why)),
                 None => Ok(volume.view().heads.iter().map(OrderedHead::from).collect()),

@@ -23,9 +23,10 @@ fn locks_exclusively(lock: &FileLock, byte: u64) -> bool {
     lock.is_exclusive && lock.family == LockFamily::Range && (lock.start..=lock.end).contains(&byte)
 }
 
+/// Returns whether the uncommitted writes to a log are a transaction.
 fn has_transaction(log: &VolumeInode, activity: DatabaseActivity) -> bool {
     let had_content = !log.shown.blob.is_null() && !log.shown.blob.is_empty_blob();
-    log.dirty.is_some() && (!log.data.is_empty() || had_content && !activity.has_checkpoint)
+    !log.data.is_empty() || had_content && !activity.has_checkpoint
 }
 
 impl InodeTable {
@@ -98,10 +99,10 @@ impl InodeTable {
             self.detect_writes(member);
         }
         let mut activity = database.activity;
-        let is_rewritten = self.dirty.contains(&ino) && !activity.applies_log;
+        let is_rewritten = self.is_dirty(ino) && !activity.applies_log;
         let is_logged = self
             .logs_of(ino, database)
-            .any(|log| has_transaction(log, activity));
+            .any(|log| self.is_dirty(log.ino) && has_transaction(log, activity));
         activity.has_work |= is_rewritten || is_logged;
         activity
     }

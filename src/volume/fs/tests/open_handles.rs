@@ -240,7 +240,8 @@ fn rename_stores_the_merged_blob() {
     let named: Vec<Oid> = {
         let table = a.lock();
         table
-            .pending
+            .uncommitted
+            .changes()
             .iter()
             .filter_map(|p| p.change.blob())
             .collect()

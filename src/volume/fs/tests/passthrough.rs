@@ -437,7 +437,7 @@ fn remote_version_merges_with_passthrough_writes() {
     drop(p.close(&fa));
     soon("all is committed", || {
         a.flush_all().unwrap();
-        a.dirty() == 0 && a.lock().write_passthrough.is_empty()
+        a.dirty() == 0 && a.lock().uncommitted.passthrough_inodes().next().is_none()
     });
     sync(&a, &b);
     for f in [&fa, &fb] {
@@ -603,7 +603,13 @@ fn history(seed: u64) {
         mapped[side].clear();
         soon("all is committed", || {
             nodes[side].flush_all().unwrap();
-            nodes[side].dirty() == 0 && nodes[side].lock().write_passthrough.is_empty()
+            nodes[side].dirty() == 0
+                && nodes[side]
+                    .lock()
+                    .uncommitted
+                    .passthrough_inodes()
+                    .next()
+                    .is_none()
         });
     }
     sync(&nodes[0], &nodes[1]);

@@ -84,8 +84,8 @@ fn a_late_close_counts_and_an_open_file_does_not() {
         let ino = mount.begin_rewrite("d/a", "22");
         // The file must not become due by age on a slow machine.
         let mut table = v.lock();
-        let dirty = table.inode_mut(ino).unwrap().dirty.as_mut();
-        dirty.unwrap().since_ms = u64::MAX;
+        let later = Instant::now() + Duration::from_secs(3600);
+        table.uncommitted.set_first_write_time(ino, later);
         drop(table);
         assert_eq!(mount.size("d/a"), Some(1));
         mount.close(ino);

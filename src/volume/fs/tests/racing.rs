@@ -213,7 +213,7 @@ impl RacingEditor {
                 .iter()
                 .map(|v| (v.content.branch.0 % 1000, v.content.seq))
                 .collect();
-            let dirty = i.dirty.map(|d| d.flushed);
+            let dirty = table.uncommitted.dirty(ino).map(|d| d.is_flushed);
             format!(
                 "place {} removed {} born {} dirty {dirty:?} writers {} {versions:?}",
                 i.place.is_some(),

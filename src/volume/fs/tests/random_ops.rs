@@ -214,7 +214,7 @@ impl RandomOpsNode {
                     |(_, entry)| matches!(entry, ChildEntry::Bound { ino, .. } if *ino == i.ino),
                 );
                 let shares = !ids(i).is_disjoint(&file) && (ids(i) != file || !is_named);
-                i.ino == ino || (i.dirty.is_some() && shares)
+                i.ino == ino || (table.is_dirty(i.ino) && shares)
             };
             let all = table.inodes.values().filter(is_it);
             all.map(|i| i.ino).collect()
@@ -418,16 +418,11 @@ pub(super) fn describe_root(v: &Volume) -> String {
             ChildEntry::Absent { .. } => 0,
         };
         let i = table.inodes.get(&ino);
-        let i = i.map(|i| (i.id(), &i.shown.name, i.dirty, i.is_new, i.removed, i.opens));
+        let i = i.map(|i| (i.id(), &i.shown.name, i.is_new, i.removed, i.opens));
         format!("{name} {c:?} {i:?}")
     });
     let bound: Vec<String> = bound.collect();
-    let waits = (
-        &table.stale,
-        &table.overrides,
-        &table.touched,
-        &table.pending,
-    );
+    let waits = (&table.stale, &table.uncommitted);
     let shown: Vec<String> = each.collect();
     format!(
         "view: {}\ntable: {}\n{waits:?}",

@@ -472,3 +472,118 @@ fn no_way_of_saving_merges_a_conflict_copy_into_the_file() {
         }
     }
 }
+
+/// The ways in which a program puts a finished temporary file in the place of `text`.
+const SAVES_BY_TWO_STEPS: [(&str, Option<&str>); 4] = [
+    (".syncthing.text.tmp", None),
+    ("text.sorted", None),
+    ("text_exiftool_tmp", Some("text_original")),
+    (
+        ".syncthing.text.tmp",
+        Some("text.sync-conflict-20260101-120000-ABCDEFG"),
+    ),
+];
+
+#[test]
+fn save_that_removes_or_renames_the_old_file_first_merges_with_remote_edits() {
+    for (temporary, backup) in SAVES_BY_TWO_STEPS {
+        // Each bit puts a commit after one of the steps, and the last one a crash.
+        for commits in 0..8 {
+            let dir = tempfile::tempdir().unwrap();
+            let a = volume(&dir.path().join("a"), 1);
+            let mut b = volume(&dir.path().join("b"), 2);
+            let text = lines(40);
+            put(&fs(&a), "text", &text);
+            sync(&a, &b);
+            b.pause_commits();
+            let fb = fs(&b);
+            let id = file_id(&fb, "text");
+
+            put(&fb, temporary, &text.replace("line 3\n", "LINE 3\n"));
+            if commits & 1 != 0 {
+                b.flush_all().unwrap();
+            }
+            match backup {
+                Some(backup) => rename(&fb, "text", backup),
+                None => fb.unlink(ROOT_INO, b"text").unwrap(),
+            }
+            if commits & 2 != 0 {
+                b.flush_all().unwrap();
+            }
+            rename(&fb, temporary, "text");
+            if commits & 4 != 0 {
+                b = crash(&b, &dir.path().join("b"), 2);
+            }
+
+            let fb = fs(&b);
+            assert_eq!(file_id(&fb, "text"), id, "{temporary} {commits}");
+            if let Some(backup) = backup {
+                assert_eq!(get(&fb, backup), text);
+                fb.unlink(ROOT_INO, backup.as_bytes()).unwrap();
+            }
+            put(&fs(&a), "text", &text.replace("line 33\n", "LINE 33\n"));
+            sync(&a, &b);
+            both_have(&fs(&a), &fb, "text", &["LINE 3\n", "LINE 33\n"]);
+            a.stop().unwrap();
+            b.stop().unwrap();
+        }
+    }
+}
+
+fn file_id(folder: &VolumeFs, name: &str) -> cellfs_base::id::FileId {
+    let ino = walk(folder, name);
+    folder.volume.lock().inodes[&ino].id()
+}
+
+#[test]
+fn quick_saves_that_remove_first_keep_one_identity_for_any_content() {
+    ABOVE.set(large::TEST_THRESHOLD);
+    let dir = tempfile::tempdir().unwrap();
+    let v = volume(dir.path(), 1);
+    let f = fs(&v);
+    for len in [10, 300_000] {
+        large::put_bytes(&f, "photo.jpg", &testkit::noise(0, len));
+        v.flush_all().unwrap();
+        v.pause_commits();
+        let id = file_id(&f, "photo.jpg");
+        for save in 1..4 {
+            large::put_bytes(&f, "photo.jpg.tmp", &testkit::noise(save, len));
+            f.unlink(ROOT_INO, b"photo.jpg").unwrap();
+            rename(&f, "photo.jpg.tmp", "photo.jpg");
+        }
+        v.flush_all().unwrap();
+        assert_eq!(file_id(&f, "photo.jpg"), id);
+        assert!(large::bytes(&f, "photo.jpg") == testkit::noise(3, len));
+    }
+    v.stop().unwrap();
+}
+
+#[test]
+fn in_doubt_a_removal_and_a_rename_stay_two_files() {
+    let dir = tempfile::tempdir().unwrap();
+    let v = volume(dir.path(), 1);
+    let f = fs(&v);
+    for case in ["other name", "created later", "hard link"] {
+        put(&f, "text", "old");
+        if case == "hard link" {
+            f.link(walk(&f, "text"), ROOT_INO, b"link").unwrap();
+        }
+        v.flush_all().unwrap();
+        let id = file_id(&f, "text");
+        let temporary = if case == "other name" {
+            "draft.tmp"
+        } else {
+            "text.tmp"
+        };
+        if case != "created later" {
+            put(&f, temporary, "new");
+        }
+        f.unlink(ROOT_INO, b"text").unwrap();
+        put(&f, temporary, "new");
+        rename(&f, temporary, "text");
+        v.flush_all().unwrap();
+        assert_ne!(file_id(&f, "text"), id, "{case}");
+    }
+    assert_eq!(get(&f, "link"), "old");
+    v.stop().unwrap();
+}

@@ -36,8 +36,9 @@ impl LimitedVolume<'_> {
         let Err(refusal) = self.require_unprotected(&inode.shown.name) else {
             return Ok(());
         };
-        let is_uncommitted =
-            inode.writers > 0 || inode.dirty.is_some() || table.committing.contains(&inode.ino);
+        let is_uncommitted = inode.writers > 0
+            || table.is_dirty(inode.ino)
+            || table.uncommitted.is_committing(inode.ino);
         let record = table
             .view
             .state

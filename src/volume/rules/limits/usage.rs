@@ -196,15 +196,10 @@ pub(super) fn recount(volume: &Volume) -> VolumeResult<()> {
     let (view, written, charged) = {
         let table = volume.lock();
         let mut meter = lock(&state.meter);
-        let uncommitted = table
-            .committing
-            .iter()
-            .filter(|ino| !table.dirty.contains(ino));
-        let inodes = table
-            .dirty
-            .iter()
-            .chain(uncommitted)
-            .filter_map(|ino| table.inodes.get(ino));
+        let committing = table.uncommitted.committing_inodes();
+        let committing = committing.filter(|ino| !table.is_dirty(*ino));
+        let committing = committing.filter_map(|ino| table.inodes.get(&ino));
+        let inodes = table.dirty_inodes().chain(committing);
         let files = inodes.filter(|inode| inode.kind == FileKind::File && !inode.removed);
         meter.is_stale = false;
         (

@@ -1,4 +1,4 @@
-//! Decides which uncommitted changes a client of some paths could notice.
+//! Finds the files whose uncommitted changes a client of some paths, or of some inodes, could notice.
 //!
 //! Invariant: in doubt a change counts, which costs only a wait. Pure. Threads: any, under the lock
 //! of the inode table.
@@ -9,12 +9,12 @@ use std::ops::Bound;
 use cellfs_base::id::FileId;
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
-use cellfs_model::record::change::RecordChange;
 use cellfs_model::record::model::FileKind;
 
-use crate::history::paths::new_place;
+use super::plan::dependencies::placed_file;
 use crate::inodes::inode::{InodeNumber, VolumeInode};
 use crate::inodes::inode_table::InodeTable;
+use crate::inodes::uncommitted::PendingName;
 
 /// Files whose rules apply to everything in their directory.
 const RULE_FILES: [&[u8]; 3] = [b".gitignore", b".gitattributes", b".cellfsignore"];
@@ -74,67 +74,82 @@ impl InodeTable {
                     .any(|(dir, name)| self.is_name_in_scope(scope, dir, name)))
     }
 
-    /// Returns the uncommitted journal entries that changed a name in the scope.
-    fn entries_in_scope(&self, scope: &PathScope<'_>) -> HashSet<u64> {
-        let is_in_scope = |(dir, name): &(_, _)| self.is_name_in_scope(scope, *dir, name);
-        let entries = self.overrides.iter();
+    /// Returns the uncommitted journal entries that have changed a selected name.
+    fn entries_with_name(&self, is_selected: impl Fn(&PendingName) -> bool) -> HashSet<u64> {
+        let entries = self.uncommitted.names().iter();
         entries
-            .filter(|(_, names)| names.iter().any(is_in_scope))
+            .filter(|(_, names)| names.iter().any(&is_selected))
             .map(|(entry, _)| *entry)
             .collect()
     }
 
-    /// Returns the files that may have uncommitted content and can affect the scope. That includes
-    /// a file which has left the scope, because its rename is committed only with its content.
-    pub(super) fn written_files_in(&self, scope: &PathScope<'_>) -> Vec<InodeNumber> {
-        if self.dirty.is_empty() && self.write_passthrough.is_empty() {
-            return Vec::new();
-        }
-        let renamed = self.files_committed_with(HashSet::new(), self.entries_in_scope(scope));
-        let written = self.dirty.union(&self.write_passthrough);
-        written
-            .filter_map(|ino| self.inodes.get(ino))
-            .filter(|inode| renamed.contains(&inode.id()) || self.is_inode_in_scope(scope, inode))
-            .map(|inode| inode.ino)
+    fn entries_in_scope(&self, scope: &PathScope<'_>) -> HashSet<u64> {
+        self.entries_with_name(|changed| self.is_name_in_scope(scope, changed.dir, &changed.name))
+    }
+
+    fn files_of_entries(&self, entries: &HashSet<u64>) -> HashSet<FileId> {
+        let changes = self.uncommitted.changes().iter();
+        changes
+            .filter(|pending| entries.contains(&pending.entry))
+            .filter_map(placed_file)
             .collect()
     }
 
-    /// Returns whether a name or an attribute in the scope is uncommitted, or the running commit has
-    /// a file of the scope.
-    pub(super) fn has_changes_in(&self, scope: &PathScope<'_>) -> bool {
-        let changed = self.committing.iter().chain(&self.touched);
-        changed
-            .filter_map(|ino| self.inodes.get(ino))
-            .any(|inode| self.is_inode_in_scope(scope, inode))
-            || !self.entries_in_scope(scope).is_empty()
+    /// Returns the files that may have uncommitted changes and can affect the scope. That includes a
+    /// file which has left the scope.
+    pub(super) fn changed_files_in(&self, scope: &PathScope<'_>) -> HashSet<FileId> {
+        let writes = &self.uncommitted;
+        let changed = writes.dirty_inodes().chain(writes.passthrough_inodes());
+        let changed = changed.chain(writes.touched_inodes());
+        let inodes = changed.filter_map(|ino| self.inodes.get(&ino));
+        let in_scope = inodes.filter(|inode| self.is_inode_in_scope(scope, inode));
+        let mut files = self.files_of_entries(&self.entries_in_scope(scope));
+        files.extend(in_scope.map(VolumeInode::id));
+        files
     }
 
-    /// Returns the files that must share a commit with `files` and with the journal entries
-    /// `entries`, because an entry is committed as a whole.
-    pub(super) fn files_committed_with(
-        &self,
-        mut files: HashSet<FileId>,
-        mut entries: HashSet<u64>,
-    ) -> HashSet<FileId> {
-        let mut known = 0;
-        while known != files.len() + entries.len() {
-            known = files.len() + entries.len();
-            for pending in &self.pending {
-                let linked = match &pending.change {
-                    RecordChange::Field { .. } => continue,
-                    RecordChange::Create { kind, .. } => kind.link_target(),
-                    _ => None,
-                };
-                let ids = [pending.change.id(), linked].into_iter().flatten();
-                if entries.contains(&pending.entry) || ids.clone().any(|id| files.contains(&id)) {
-                    entries.insert(pending.entry);
-                    files.extend(ids);
-                    // The creation of the directory may be held back with another file.
-                    files.extend(new_place(&pending.change).map(|(_, (dir, _))| dir));
-                }
-            }
-        }
+    /// Returns the files of `inodes`, and those that have entered or left a directory among them.
+    pub(super) fn changed_files_of(&self, inodes: &[InodeNumber]) -> HashSet<FileId> {
+        let entries = self.entries_with_name(|changed| inodes.contains(&changed.dir));
+        let mut files = self.files_of_entries(&entries);
+        let known = inodes.iter().filter_map(|ino| self.inodes.get(ino));
+        files.extend(known.map(VolumeInode::id));
         files
+    }
+
+    /// Returns the files with uncommitted changes in ordered directories.
+    pub(super) fn ordered_files(&self) -> HashSet<FileId> {
+        let changes = self.uncommitted.changes().iter();
+        let changed = changes.filter(|pending| pending.lease.is_some());
+        let written = self.dirty_inodes().filter(|inode| inode.lease.is_some());
+        let changed = changed.filter_map(|pending| pending.change.id());
+        changed.chain(written.map(VolumeInode::id)).collect()
+    }
+
+    /// Returns the inodes that may have uncommitted content and can affect the scope.
+    pub(super) fn written_files_in(&self, scope: &PathScope<'_>) -> Vec<InodeNumber> {
+        let writes = &self.uncommitted;
+        if !writes.may_have_content() {
+            return Vec::new();
+        }
+        let files = self.changed_files_in(scope);
+        let written = BTreeSet::from_iter(writes.dirty_inodes().chain(writes.passthrough_inodes()));
+        let is_in_scope = |ino: &InodeNumber| {
+            let inode = self.inodes.get(ino);
+            inode.is_some_and(|inode| files.contains(&inode.id()))
+        };
+        written.into_iter().filter(is_in_scope).collect()
+    }
+
+    /// Returns whether the running commit has a change in the scope.
+    pub(super) fn is_committing_in(&self, scope: &PathScope<'_>) -> bool {
+        let writes = &self.uncommitted;
+        let mut inodes = writes
+            .committing_inodes()
+            .filter_map(|ino| self.inodes.get(&ino));
+        writes.has_running_commit()
+            && (inodes.any(|inode| self.is_inode_in_scope(scope, inode))
+                || !self.entries_in_scope(scope).is_empty())
     }
 }
 

@@ -1,0 +1,134 @@
+//! Runs the [correction of a merge](super::separation), and repeats one that has failed.
+//!
+//! A failure must not keep the folder from showing the merge, so the correction then follows later,
+//! on the view of that time. `status` warns meanwhile. Threads: the volume's.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use cellfs_model::merge::repository;
+use cellfs_storage::git::objects::LayeredStore;
+
+use super::commit::CommitBatch;
+use super::repositories::MeetingSides;
+use super::worker::VolumeWorker;
+use crate::error::VolumeError;
+use crate::history::chain::DurableCommit;
+use crate::history::view::{HeadInfo, View};
+use crate::{Volume, VolumeResult};
+
+const RETRY_AFTER: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 2 });
+const TOPIC: &str = "merge correction";
+
+/// How two sides have come to meet in a view.
+#[derive(Debug)]
+pub(super) enum MergeCause {
+    /// These heads were merged into `base`.
+    Heads {
+        base: View,
+        heads: Arc<Vec<HeadInfo>>,
+    },
+    /// A commit has put local writes on a view that their programs had not seen.
+    Writes(Box<CommitBatch>),
+}
+
+/// A merge that may need a correction.
+#[derive(Debug)]
+pub(super) struct UncorrectedMerge {
+    pub(super) cause: MergeCause,
+    /// The view in which the sides have met.
+    pub(super) view: View,
+    /// The sides of the git repositories, if those have met.
+    pub(super) meeting: Option<MeetingSides>,
+}
+
+impl UncorrectedMerge {
+    pub(super) fn of_heads(base: View, heads: Arc<Vec<HeadInfo>>, view: View) -> Self {
+        Self {
+            meeting: MeetingSides::of_merge(&base, &heads),
+            cause: MergeCause::Heads { base, heads },
+            view,
+        }
+    }
+
+    /// Commits the correction on top of `view`, if one is needed.
+    fn correct(&self, volume: &Volume, view: &View) -> VolumeResult<Option<DurableCommit>> {
+        let mut meeting = self.meeting.clone();
+        // The plan for a repository starts from the two sides, and would undo later work of git.
+        if meeting.is_some() && view.state != self.view.state {
+            let objects = self.view.stage.clone();
+            let both = LayeredStore::new(objects, view.stage.clone());
+            let states = [&self.view.state, &view.state];
+            if repository::differ_in_git_directory(
+                volume.store.source_of(&both),
+                &volume.large,
+                states,
+            )? {
+                meeting = None;
+            }
+        }
+        match &self.cause {
+            MergeCause::Heads { base, heads } => {
+                volume.separate_after_merge(base, heads, view, meeting)
+            }
+            MergeCause::Writes(batch) => volume.separate_after_commit(batch, view, meeting),
+        }
+    }
+}
+
+/// The merges whose corrections have failed, oldest first.
+#[derive(Debug, Default)]
+pub(super) struct FailedCorrections {
+    merges: Vec<UncorrectedMerge>,
+    failed_at: Option<Instant>,
+}
+
+impl VolumeWorker<'_> {
+    /// Returns the durable commit that corrects a merge, if it needs one and that succeeds.
+    pub(super) fn correct_merge(&mut self, merge: UncorrectedMerge) -> Option<DurableCommit> {
+        merge
+            .correct(self.volume, &merge.view)
+            .unwrap_or_else(|error| {
+                self.failed_corrections.merges.push(merge);
+                self.note_failed_correction(&error);
+                None
+            })
+    }
+
+    /// Repeats the corrections that have failed a while ago.
+    pub(super) fn retry_corrections(&mut self) -> VolumeResult<()> {
+        let failed_at = self.failed_corrections.failed_at;
+        if failed_at.is_none_or(|time| time.elapsed() < RETRY_AFTER) {
+            return Ok(());
+        }
+
+        let volume = self.volume;
+        let _closed = volume.git_gate.close();
+        while let Some(merge) = self.failed_corrections.merges.first() {
+            match merge.correct(volume, &volume.view()) {
+                Ok(correction) => {
+                    self.failed_corrections.merges.remove(0);
+                    if let Some(correction) = correction {
+                        self.show_commit(correction)?;
+                    }
+                }
+                Err(error) => {
+                    self.note_failed_correction(&error);
+                    return Ok(());
+                }
+            }
+        }
+        self.failed_corrections.failed_at = None;
+        volume.warnings().set(TOPIC, None);
+        Ok(())
+    }
+
+    fn note_failed_correction(&mut self, error: &VolumeError) {
+        self.failed_corrections.failed_at = Some(Instant::now());
+        let warning = format!(
+            "a merge is not complete, so do not use the databases and git repositories in the folder yet. \
+             The node keeps trying: {error}"
+        );
+        self.volume.warnings().set(TOPIC, Some(warning));
+    }
+}

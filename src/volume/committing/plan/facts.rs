@@ -1,0 +1,133 @@
+//! Gathers what the planner needs to know from the inode table: the reason of each file to stay.
+//!
+//! Nothing here decides whether a reason holds against a demand. Threads: any, under the table's lock.
+
+use std::time::{Duration, Instant};
+
+use cellfs_base::id::FileId;
+
+use super::{CommitFacts, ContentFacts, OPEN_PATIENCE, StayReason};
+use crate::Volume;
+use crate::committing::damaged_edits;
+use crate::inodes::inode::{InodeNumber, VolumeInode};
+use crate::inodes::inode_table::InodeTable;
+use crate::inodes::save_names::is_temporary_name;
+use crate::inodes::uncommitted::DirtyState;
+
+/// An open file stays for a further [`OPEN_PATIENCE`] per this many bytes, because a commit reads all of it.
+const OPEN_PATIENCE_BYTES: u64 = 64 << 20;
+const OPEN_PATIENCE_MAX: Duration = Duration::from_secs(60);
+
+/// Returns whether nobody has written to a dirty file since its close or `fsync`.
+fn is_finished(inode: &VolumeInode, dirty: &DirtyState) -> bool {
+    dirty.is_flushed || inode.writers == 0
+}
+
+impl InodeTable {
+    /// Returns whether an inode has content that its writer no longer holds back.
+    pub(crate) fn is_due(&self, inode: &VolumeInode, now: Instant) -> bool {
+        let Some(dirty) = self.uncommitted.dirty(inode.ino) else {
+            return false;
+        };
+        let factor = u32::try_from(1 + inode.data.len() / OPEN_PATIENCE_BYTES).unwrap_or(u32::MAX);
+        let patience = OPEN_PATIENCE.saturating_mul(factor).min(OPEN_PATIENCE_MAX);
+        is_finished(inode, dirty) || dirty.is_hurried || now >= dirty.since + patience
+    }
+}
+
+/// Returns the facts about all uncommitted files.
+pub(crate) fn gather_facts(
+    volume: &Volume,
+    table: &InodeTable,
+    is_git_running: bool,
+    now: Instant,
+) -> CommitFacts {
+    let describe = |inode| describe_content(volume, table, inode, now);
+    let mut facts = CommitFacts {
+        contents: table.dirty_inodes().filter_map(describe).collect(),
+        file_reasons: Vec::new(),
+        groups: list_linked_files(table),
+        is_git_running,
+    };
+    table.add_database_facts(&mut facts, now);
+    facts
+}
+
+fn describe_content(
+    volume: &Volume,
+    table: &InodeTable,
+    inode: &VolumeInode,
+    now: Instant,
+) -> Option<ContentFacts> {
+    let dirty = table.uncommitted.dirty(inode.ino)?;
+    let mut reasons = Vec::new();
+    if inode.data.len() > volume.large_files().file_bytes_max() {
+        reasons.push(StayReason::TooLarge);
+    }
+    if damaged_edits::is_held_back(inode) {
+        reasons.push(StayReason::Damaged);
+    }
+    reasons.extend(find_wait(table, inode, now));
+    if !table.is_due(inode, now) {
+        reasons.push(if dirty.was_closed {
+            StayReason::Reopened
+        } else {
+            StayReason::Open
+        });
+    }
+
+    // After writing a pack, git moves refs and deletes loose objects. Those changes must not
+    // overtake the pack while it is hashed in the background.
+    let is_relied_on = || is_finished(inode, dirty) && is_git_object(table, inode.ino);
+    let can_lag = inode.data.is_in_overlay() && !is_relied_on();
+    if can_lag && volume.needs_prehash(inode).is_some() {
+        reasons.push(StayReason::Hashing);
+    }
+    Some(ContentFacts {
+        ino: inode.ino,
+        id: inode.id(),
+        is_ordered: inode.lease.is_some(),
+        is_passthrough: inode.is_write_passthrough(),
+        can_lag,
+        reasons,
+    })
+}
+
+fn find_wait(table: &InodeTable, inode: &VolumeInode, now: Instant) -> Option<StayReason> {
+    if !table.waiting.holds(inode.ino, now) {
+        None
+    } else if table.waiting.is_long(inode.ino) {
+        Some(StayReason::PrivateTemporary)
+    } else if is_temporary_name(inode.shown.name.as_bytes()) {
+        Some(StayReason::Temporary)
+    } else {
+        Some(StayReason::BesideLocalFile)
+    }
+}
+
+/// Judges by the path alone. A wrong guess only lets the worker hash a file.
+fn is_git_object(table: &InodeTable, ino: InodeNumber) -> bool {
+    let path = table.path_of(ino);
+    let [.., store, directory, _] = path.as_slice() else {
+        return false;
+    };
+    store.as_bytes() == b"objects" && matches!(directory.as_bytes(), b"pack" | [_, _])
+}
+
+/// Lists each changed file that has hard links, together with its link records. They share an inode,
+/// whose placeholder dots stand for a single commit.
+fn list_linked_files(table: &InodeTable) -> Vec<Vec<FileId>> {
+    let writes = &table.uncommitted;
+    let changed = writes.dirty_inodes().chain(writes.touched_inodes());
+    let mut groups = Vec::new();
+    for inode in changed.filter_map(|ino| table.inodes.get(&ino)) {
+        let others = inode.other_names.iter().flat_map(|name| &name.link);
+        let links = inode.shown.link_records.iter().chain(others);
+        let mut ids = Vec::from_iter(links.map(|link| link.id));
+        if !ids.is_empty() {
+            ids.push(inode.id());
+            groups.push(ids);
+        }
+    }
+    groups
+}

@@ -1,0 +1,326 @@
+//! One round of commits for a demand: plans, takes the batch, writes it and shows it.
+//!
+//! Invariant: a batch that has failed is written again before any other. Threads: the volume's.
+
+use std::time::Instant;
+
+use cellfs_base::metrics::{OperationLabel, OperationTimer};
+use cellfs_model::record::model::FileKind;
+use cellfs_storage::git::objects::ObjectStore;
+
+use super::commit::{self, BatchResult, CommitBatch, WriteBase};
+use super::compare::ComparisonUrgency;
+use super::correction::{MergeCause, UncorrectedMerge};
+use super::damaged_edits;
+use super::demand::{CommitDemand, DemandScope};
+use super::holds::{self, HoldCause};
+use super::plan::{CommitBranch, CommitPlan, CommitPurpose, DemandProgress};
+use super::repositories::MeetingSides;
+use super::show::{CommitAnnouncement, NextView, ViewChange};
+use super::worker::VolumeWorker;
+use crate::VolumeResult;
+use crate::history::view::View;
+use crate::inodes::hold_table::ShownView;
+use crate::inodes::inode_table::InodeTable;
+use crate::inodes::ordering::proposal::ProposingStorage;
+use crate::journal::ProposalTerms;
+use crate::large::hashing::PassLimits;
+use crate::receiving::reconcile::ChangeOrigin;
+
+const TOPIC: &str = "uncommitted change";
+
+/// What the commit on one branch has achieved.
+#[derive(Debug, Default)]
+struct BranchOutcome {
+    progress: DemandProgress,
+    has_committed: bool,
+}
+
+impl VolumeWorker<'_> {
+    /// Makes the commits that a demand can have now, and returns where the demand stands.
+    pub(super) fn commit_round(
+        &mut self,
+        demand: &mut CommitDemand,
+    ) -> VolumeResult<DemandProgress> {
+        self.retry_deferred_recovery()?;
+        if let Some(mut batch) = self.failed.take() {
+            batch.leave_out_deleted_files(&self.volume.lock());
+            self.commit_batch(batch)?;
+        }
+        if matches!(demand.scope, DemandScope::OrderedDirectories) {
+            let is_git_running = false;
+            return self.commit_branches(demand, &[CommitBranch::Ordered], is_git_running);
+        }
+
+        let is_git_running = self.volume.git_gate.delays_commit();
+        // Everything would stay, and a plan at each step of a long command would slow git down.
+        if is_git_running && demand.purpose == CommitPurpose::Background {
+            return Ok(DemandProgress::Met);
+        }
+        let needs_unseen_writes = matches!(
+            demand.purpose,
+            CommitPurpose::Sync
+                | CommitPurpose::Purge
+                | CommitPurpose::Barrier
+                | CommitPurpose::Exit
+        );
+        if demand.is_new() && needs_unseen_writes {
+            let unverified = self.volume.due_comparisons(ComparisonUrgency::Now);
+            self.volume.compare_with_commits(&unverified, &|| true);
+            self.passthrough_polled_at = Instant::now();
+            self.volume.poll_passthrough_files();
+        }
+        self.release_old_overlays();
+        self.volume.expire_previews(Instant::now());
+
+        let branches = [CommitBranch::Ordinary, CommitBranch::Ordered];
+        let progress = self.commit_branches(demand, &branches, is_git_running)?;
+        self.prehash.prehash_large_files(self.volume);
+        Ok(progress)
+    }
+
+    /// Commits on each branch in turn, and again while only a further commit can meet the demand.
+    fn commit_branches(
+        &mut self,
+        demand: &mut CommitDemand,
+        branches: &[CommitBranch],
+        is_git_running: bool,
+    ) -> VolumeResult<DemandProgress> {
+        loop {
+            let mut all = BranchOutcome::default();
+            for branch in branches {
+                if *branch == CommitBranch::Ordered
+                    && self.volume.lock().uncommitted_leases().is_empty()
+                {
+                    continue;
+                }
+                let outcome = self.commit_branch(demand, *branch, is_git_running);
+                self.release_databases()?;
+                let outcome = outcome?;
+                all.progress = outcome.progress;
+                all.has_committed |= outcome.has_committed;
+            }
+
+            match all.progress {
+                DemandProgress::Waiting(change) if change.reason.ends_by_commit() => {
+                    if !all.has_committed {
+                        return Ok(DemandProgress::Failed(change));
+                    }
+                }
+                progress => return Ok(progress),
+            }
+        }
+    }
+
+    fn commit_branch(
+        &mut self,
+        demand: &mut CommitDemand,
+        branch: CommitBranch,
+        is_git_running: bool,
+    ) -> VolumeResult<BranchOutcome> {
+        let volume = self.volume;
+        let mut plan_on = |table: &mut InodeTable| {
+            table.detect_database_writes();
+            let InodeTable {
+                waiting,
+                uncommitted,
+                ..
+            } = table;
+            waiting.expire(Instant::now(), |ino| uncommitted.is_dirty(*ino));
+            demand.plan(volume, table, branch, is_git_running)
+        };
+        let mut table = volume.lock();
+        let mut plan = plan_on(&mut table);
+        let edited = damaged_edits::list_unchecked(&table, &plan);
+        if !edited.is_empty() {
+            drop(table);
+            damaged_edits::hash_edits(volume, &edited, PassLimits::ON_WORKER);
+            table = volume.lock();
+            plan = plan_on(&mut table);
+        }
+        let warning = describe_lasting_reason(&table, &plan);
+        let batch = commit::take_batch(volume, &mut table, &plan, branch);
+        drop(table);
+
+        volume.warnings().set(TOPIC, warning);
+        let has_committed = !batch.is_empty();
+        if has_committed {
+            self.commit_batch(batch)?;
+        }
+        Ok(BranchOutcome {
+            progress: plan.progress,
+            has_committed,
+        })
+    }
+
+    /// Takes a batch for a demand, and leaves it for [`Self::end_commit`] or the next round.
+    #[cfg(test)]
+    pub(crate) fn begin_commit(&mut self, mut demand: CommitDemand) -> VolumeResult<()> {
+        self.end_commit()?;
+        let mut table = self.volume.lock();
+        let branch = CommitBranch::Ordinary;
+        let plan = demand.plan(self.volume, &table, branch, false);
+        let batch = commit::take_batch(self.volume, &mut table, &plan, branch);
+        self.failed = Some(batch).filter(|batch| !batch.is_empty());
+        Ok(())
+    }
+
+    /// Writes and shows the batch of [`Self::begin_commit`].
+    #[cfg(test)]
+    pub(crate) fn end_commit(&mut self) -> VolumeResult<()> {
+        self.failed
+            .take()
+            .map_or(Ok(()), |batch| self.commit_batch(batch))
+    }
+
+    /// Lets transactions go on, and shows the remote versions of databases that are no longer in use.
+    fn release_databases(&self) -> VolumeResult<()> {
+        let mut table = self.volume.lock();
+        if !table.release_databases() {
+            return Ok(());
+        }
+        let next = NextView::Shown(table.shown_view());
+        self.change_view(table, ViewChange::from_elsewhere(next))
+    }
+
+    fn commit_batch(&mut self, mut batch: CommitBatch) -> VolumeResult<()> {
+        let _timer = OperationTimer::start(OperationLabel::Volume("commit"));
+        let volume = self.volume;
+        let table = self.volume.lock();
+        let terms = (!batch.leases.is_empty()).then(|| table.next_terms(&batch.leases));
+        let base = match (&terms, &table.ordered.proposal) {
+            (Some(_), Some(hidden)) if hidden.record.terms.is_hidden => hidden.tip.clone(),
+            (Some(_), _) => table.unheld_view().clone(),
+            (None, _) => table.shared_view().clone(),
+        };
+        let held = table.shown_view();
+        drop(table);
+        holds::restore_parents(volume, &held, &mut batch.changes);
+        let keep = |stage: &dyn ObjectStore, kind, threshold, data: &_, prehashed: Option<&_>| {
+            volume.store_content(stage, kind, threshold, data, prehashed)
+        };
+        let pin = |blobs: &_| {
+            volume
+                .large_files()
+                .flush_packed()
+                .and_then(|()| volume.rebind_to_committed(blobs))
+        };
+        let mut context = volume.store.commit_context();
+        let proposing = terms.as_ref().map(|terms| ProposingStorage {
+            disk: context.disk,
+            terms,
+        });
+        if let Some(proposing) = &proposing {
+            context.disk = proposing;
+        }
+
+        let done = match volume
+            .large_files()
+            .with_packed(|| commit::write_batch(&context, &base, &batch, &keep, &pin))
+        {
+            Ok(done) => done,
+            Err(e) => {
+                self.failed = Some(batch);
+                volume.set_commit_error(Some(e.to_string()));
+                return Err(e);
+            }
+        };
+        volume.set_commit_error(None);
+        self.last_checkpoint = None;
+        let now = Instant::now();
+        self.prehash.committed_at = Some(now);
+        let from_overlay = batch.written.iter().filter(|w| w.data.is_in_overlay());
+        self.committed_overlays
+            .extend(from_overlay.map(|w| (now, w.ino)));
+        for w in &batch.written {
+            if let WriteBase::Shown(s) = &w.base
+                && s.kind == FileKind::Large
+            {
+                volume.large_files().note_superseded(w.ino, s.blob);
+                volume.large.write_counts.note_commit(w.id, &w.data);
+            }
+        }
+
+        self.show_batch(batch, done, terms, base, held)
+    }
+
+    /// Moves the folders to the durable commit of a batch, and corrects the commit if it has met other work.
+    /// `base` is the parent of the commit, and `held` is what the folders showed before.
+    fn show_batch(
+        &mut self,
+        batch: CommitBatch,
+        mut done: BatchResult,
+        terms: Option<ProposalTerms>,
+        base: View,
+        held: ShownView,
+    ) -> VolumeResult<()> {
+        let volume = self.volume;
+        let cause = HoldCause::Writes(batch.stamp, &done.changes);
+        let is_proposed = terms.is_some();
+        let mut announcement = None;
+        let next = if let Some(terms) = terms {
+            NextView::Proposed {
+                commit: Box::new(done.durable.clone()),
+                shown: self.hold_back(&done.durable.view, cause),
+                terms,
+                leases: batch.leases.clone(),
+            }
+        } else {
+            announcement = Some(CommitAnnouncement {
+                head: done.durable.head.clone(),
+                pack: done.durable.pack.take(),
+            });
+            NextView::Shared(self.pair_views_for(&done.durable.view, cause))
+        };
+
+        let mut table = volume.lock();
+        if !is_proposed {
+            table.last_committed = Some(done.durable.record.clone());
+        }
+        commit::mark_committed(&mut table, &batch, &done);
+        // Without a conflict or a hold, the table shows the new view already.
+        let was_held = held.holds.unheld.is_some();
+        let has_met_other_work =
+            batch.detached || done.contested || was_held || !table.stale.is_empty();
+        // A peer that got the commit alone would show what the correction undoes.
+        let delayed = announcement.take_if(|_| has_met_other_work);
+        let change = ViewChange {
+            next,
+            origin: has_met_other_work.then_some(ChangeOrigin::Mounts),
+            announcement,
+            stale: Vec::new(),
+        };
+        let mut shown = self.change_view(table, change);
+
+        if let Some(announcement) = delayed {
+            let has_held_group = !held.holds.groups.is_empty();
+            let meeting = has_held_group.then(|| MeetingSides::LateWrites {
+                base: held.view,
+                sides: Box::new([volume.lock().view.clone(), base]),
+            });
+            let merge = UncorrectedMerge {
+                cause: MergeCause::Writes(Box::new(batch)),
+                view: done.durable.view,
+                meeting,
+            };
+            if let Some(mut correction) = self.correct_merge(merge) {
+                // The pack lacks the objects of the commit that was not announced.
+                correction.pack = None;
+                shown = self.show_commit(correction);
+            } else {
+                self.announce(announcement);
+            }
+        }
+        self.trim_journal(&volume.view());
+        self.repack_if_needed();
+        shown
+    }
+}
+
+/// Describes the first file that a plan leaves out for a reason that needs the user.
+fn describe_lasting_reason(table: &InodeTable, plan: &CommitPlan) -> Option<String> {
+    let mut staying = plan.staying.values();
+    let change =
+        staying.find(|change| change.reason.is_lasting() && change.cause == change.file)?;
+    Some(table.describe_staying(change))
+}
