@@ -3,6 +3,7 @@
 mod combined;
 mod forced;
 mod git;
+mod levels;
 mod limits;
 mod sftp;
 mod uploads;

@@ -28,7 +28,7 @@ def uploads():
 one = Session()
 "#;
 
-fn run_python(client: &SshClient, node: &RunningNode, script: &str) {
+pub(super) fn run_python(client: &SshClient, node: &RunningNode, script: &str) {
     let start = format!("PYTHONPATH='{SCRIPTS}' python3 -B - <<'END'");
     client.run(node, &format!("{start}{PYTHON_PRELUDE}{script}\nEND"));
 }

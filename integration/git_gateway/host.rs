@@ -12,7 +12,7 @@ use cellfs_base::id::{Oid, VolumeName};
 use cellfs_interfaces::git::MissingVolume;
 use cellfs_interfaces::git::{
     FetchReport, FetchVerdict, GitGateway, GitHost, GitRefusal, GitResult, PushAdmission,
-    PushAdvertisement, RequestedRefUpdate, UploadPackRequest,
+    PushAdvertisement, PushOutcome, RequestedRefUpdate, UploadPackRequest,
 };
 use cellfs_interfaces::http;
 use cellfs_interfaces::http::{HttpSite, NodeEndpoints};
@@ -157,7 +157,7 @@ impl GitHost for FakeGatewayHost {
         _: &'a AccessGrant,
         updates: Vec<RequestedRefUpdate>,
         atomic: bool,
-    ) -> BoxFuture<'a, Vec<Result<(), String>>> {
+    ) -> BoxFuture<'a, PushOutcome> {
         Box::pin(async move {
             let repo = self.path(volume);
             let refused = self.refused.lock().expect("lock").clone();
@@ -174,7 +174,8 @@ impl GitHost for FakeGatewayHost {
             };
             let mut pushes = self.pushes.lock().expect("lock");
             pushes.push(RecordedPush { updates, atomic });
-            verdicts
+            let warnings = Vec::new();
+            PushOutcome { verdicts, warnings }
         })
     }
 }

@@ -88,6 +88,15 @@ pub struct PushAdmission {
     pub accepts_shallow: bool,
 }
 
+/// What has become of a push.
+#[derive(Clone, Debug, Default)]
+pub struct PushOutcome {
+    /// A result for each update, in order.
+    pub verdicts: Vec<Result<(), String>>,
+    /// What the client is to show although the updates are accepted, in a line each.
+    pub warnings: Vec<String>,
+}
+
 /// The volumes behind the git gateway. The tests of the protocol use plain repositories.
 pub trait GitHost: Send + Sync + 'static {
     /// Returns the permissions of `token`. Must compare in constant time or by hash.
@@ -146,14 +155,14 @@ pub trait GitHost: Send + Sync + 'static {
 
     /// Accepts or rejects the updates and moves the refs; git itself moves no ref. The objects are
     /// already in the repository, connected and durable (including the `objects/pack` directory).
-    /// Returns a result per update, in order. With `atomic`, any rejection rejects the whole push.
+    /// With `atomic`, any rejection rejects the whole push.
     fn push<'a>(
         &'a self,
         volume: &'a VolumeName,
         grant: &'a AccessGrant,
         updates: Vec<RequestedRefUpdate>,
         atomic: bool,
-    ) -> BoxFuture<'a, Vec<Result<(), String>>>;
+    ) -> BoxFuture<'a, PushOutcome>;
 }
 
 /// The git gateway of a node.

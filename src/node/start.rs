@@ -327,6 +327,7 @@ async fn start_services(
         members: node.cell.members.clone(),
         volumes: node.cell.volumes.clone(),
         approval: node.cell.approval.clone(),
+        levels: node.replicas.levels.clone(),
     });
     let large_files = Arc::new(LfsBackend {
         tokens: node.cell.tokens.clone(),

@@ -45,6 +45,7 @@ use self::shared_file::SharedFile;
 pub use self::upkeep::UploadStatus;
 use crate::blocking::Blocking;
 use crate::files::{ClientCredentials, Files, FilesCall, FilesError};
+use crate::levels::LevelService;
 use crate::tokens::TokenService;
 use crate::volumes::VolumeService;
 
@@ -91,6 +92,7 @@ pub struct UploadService {
     pub(crate) files: Arc<Files>,
     pub(crate) tokens: Arc<TokenService>,
     pub(crate) volumes: Arc<VolumeService>,
+    pub(crate) levels: Arc<LevelService>,
     pub(crate) state: UploadState,
 }
 
@@ -141,6 +143,18 @@ impl UploadService {
             Ok(status) => Ok(Some(status)),
             Err(FilesError::Path(PathRefusal::NotFound(_))) => Ok(None),
             Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Waits until the volume's version of a file has reached the level that `.gitattributes` gives it.
+    async fn await_level(&self, client: &UploadClient, place: &UploadPlace) -> UploadResult<()> {
+        // In an ordered directory, another node may have made the commit. The lookup brings the commit here.
+        self.find_published(client, place).await?;
+        let volume = self.require_volume(&place.volume)?;
+        let waiting = self.levels.await_file_level(&volume, place.path.clone());
+        match waiting.await.map_err(FilesError::from)? {
+            Some(miss) => Err(UploadError::LevelMissed(miss)),
+            None => Ok(()),
         }
     }
 

@@ -166,7 +166,7 @@ impl Services {
             let files = Arc::new(Files::new(store.clone()));
             let guests = service!(GuestUploads [files, store] arriving: Default::default());
             let uploads =
-                service!(UploadService [files, tokens, volumes] state: Default::default());
+                service!(UploadService [files, tokens, volumes, levels] state: Default::default());
             let mirrors = service!(MirrorService [
                 options, members, settings, volumes, events, approval, replication, objects,
                 inventory

@@ -8,6 +8,7 @@ pub mod counters;
 pub mod deletion_guard;
 pub mod derive;
 pub(crate) mod lease_scope;
+pub mod path_levels;
 pub mod paths;
 pub mod store;
 pub(crate) mod threshold;

@@ -10,6 +10,7 @@ use cellfs_base::id::{Oid, VolumeName};
 use cellfs_base::ref_update::{FetchReport, PushAdvertisement, RequestedRefUpdate};
 use cellfs_services::approval::{ApprovalService, WriteProposal};
 use cellfs_services::blocking::Blocking;
+use cellfs_services::levels::LevelService;
 use cellfs_services::members::MemberService;
 use cellfs_services::retention::purge::progress::wait_until_purged;
 use cellfs_services::tokens::TokenService;
@@ -18,7 +19,8 @@ use cellfs_volume::{Volume, VolumeResult};
 use futures::future::BoxFuture;
 
 use super::{
-    FetchVerdict, GitHost, GitRefusal, GitResult, MissingVolume, PushAdmission, UploadPackRequest,
+    FetchVerdict, GitHost, GitRefusal, GitResult, MissingVolume, PushAdmission, PushOutcome,
+    UploadPackRequest,
 };
 
 /// How long a request waits for a purge on this node.
@@ -34,6 +36,8 @@ pub struct GitBackend {
     pub volumes: Arc<VolumeService>,
     /// Runs the command of `--before-accept`.
     pub approval: Arc<ApprovalService>,
+    /// Waits for the levels of pushed files.
+    pub levels: Arc<LevelService>,
 }
 
 cellfs_base::opaque_debug!(GitBackend);
@@ -53,6 +57,46 @@ impl GitBackend {
     ) -> GitResult<T> {
         let done = self.volume(name)?.blocking(|volume| Ok(work(volume))).await;
         done.map_err(failed)?.map_err(failed)
+    }
+
+    /// Applies a push, and waits for the levels of its files. An error refuses all updates.
+    async fn apply_push(
+        &self,
+        name: &VolumeName,
+        grant: &AccessGrant,
+        updates: Vec<RequestedRefUpdate>,
+        atomic: bool,
+    ) -> GitResult<PushOutcome> {
+        if self.members.is_leaving() {
+            return Err(failed("this node is leaving the cell"));
+        }
+
+        let volume = self.volume(name)?;
+        let before = volume.view();
+        let is_admin = grant.rights >= AccessRights::Admin;
+        let asked = updates.clone();
+        let pushing = self.with_volume(name, move |volume| {
+            if !is_admin && volume.pushes().rewrites_default_branch(&asked)? {
+                let why = "a forced push of the default branch needs a token with --rights admin";
+                return Ok(vec![Err(why.to_owned()); asked.len()]);
+            }
+            volume.push(asked, atomic)
+        });
+        let verdicts = pushing.await?;
+
+        // The refs have moved, so nothing that follows may fail the push.
+        let decided = updates.into_iter().zip(&verdicts);
+        let accepted = decided.filter_map(|(update, verdict)| verdict.is_ok().then_some(update));
+        let waiting = self
+            .levels
+            .await_push_levels(&volume, before, accepted.collect());
+        let warnings = waiting.await.unwrap_or_else(|error| {
+            let why = error.what;
+            vec![format!(
+                "the push stays, but its level cannot be checked: {why}"
+            )]
+        });
+        Ok(PushOutcome { verdicts, warnings })
     }
 }
 
@@ -235,24 +279,14 @@ impl GitHost for GitBackend {
         grant: &'a AccessGrant,
         updates: Vec<RequestedRefUpdate>,
         atomic: bool,
-    ) -> BoxFuture<'a, Vec<Result<(), String>>> {
+    ) -> BoxFuture<'a, PushOutcome> {
         Box::pin(async move {
             let count = updates.len();
-            let all = |why: String| vec![Err(why); count];
-            if self.members.is_leaving() {
-                return all("this node is leaving the cell".to_owned());
-            }
-
-            let is_admin = grant.rights >= AccessRights::Admin;
-            let done = self.with_volume(name, move |volume| {
-                if !is_admin && volume.pushes().rewrites_default_branch(&updates)? {
-                    let why =
-                        "a forced push of the default branch needs a token with --rights admin";
-                    return Ok(vec![Err(why.to_owned()); count]);
-                }
-                volume.push(updates, atomic)
-            });
-            done.await.unwrap_or_else(|error| all(error.to_string()))
+            let pushed = self.apply_push(name, grant, updates, atomic).await;
+            pushed.unwrap_or_else(|error| PushOutcome {
+                verdicts: vec![Err(error.to_string()); count],
+                warnings: Vec::new(),
+            })
         })
     }
 }

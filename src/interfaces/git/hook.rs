@@ -67,6 +67,9 @@ pub(super) struct HookReply {
     pub(super) refused: Option<String>,
     /// The rejection reason per update, or null if accepted.
     pub(super) verdicts: Vec<Option<String>>,
+    /// Lines for the pushing user.
+    #[serde(default)]
+    pub(super) warnings: Vec<String>,
 }
 
 fn git_error(e: io::Error) -> CommandError {
@@ -114,6 +117,11 @@ pub fn proc_receive() -> CommandResult<()> {
         .map(|update| update.name.clone())
         .collect();
     let reply = query_node(request)?;
+    for warning in &reply.warnings {
+        // git passes the hook's standard error on to the client. The push stands even if that has gone.
+        let warning = warning.replace(char::is_control, " ");
+        let _ = writeln!(io::stderr(), "warning: {warning}");
+    }
     let verdicts = match reply.refused {
         Some(why) => vec![Some(why); names.len()],
         None => reply.verdicts,

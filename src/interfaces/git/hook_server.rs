@@ -17,7 +17,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::hook::{HookKind, HookRefUpdate, HookReply, HookRequest, LINE_BYTES_MAX, SOCKET_NAME};
 use super::session::PushSessions;
-use super::{GitHost, RequestedRefUpdate};
+use super::{GitHost, PushOutcome, RequestedRefUpdate};
 
 /// Timeout for reading a hook request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -64,7 +64,7 @@ async fn serve(stream: UnixStream, host: &dyn GitHost, sessions: &PushSessions) 
     let reply = handle_request(request, host, sessions).await;
     let mut bytes = serde_json::to_vec(&reply.unwrap_or_else(|why| HookReply {
         refused: Some(why),
-        verdicts: Vec::new(),
+        ..HookReply::default()
     }))?;
     bytes.push(b'\n');
     write.write_all(&bytes).await
@@ -100,7 +100,10 @@ async fn handle_request(
         options = ?request.options, "push"
     );
     let asked = updates.len();
-    let mut verdicts = host
+    let PushOutcome {
+        mut verdicts,
+        warnings,
+    } = host
         .push(&push.volume, &grant, updates, request.atomic)
         .await;
     if verdicts.len() != asked {
@@ -116,6 +119,7 @@ async fn handle_request(
     Ok(HookReply {
         refused: None,
         verdicts: verdicts.into_iter().map(Result::err).collect(),
+        warnings,
     })
 }
 

@@ -33,6 +33,9 @@ pub enum UploadError {
     /// A purge has removed the draft.
     #[error("the path was purged during the upload")]
     Purged,
+    /// The file is stored, but too few nodes have it yet. Holds the details.
+    #[error("{0}")]
+    LevelMissed(String),
     /// The volume, the token or the disk refuses the operation.
     #[error(transparent)]
     Files(#[from] FilesError),

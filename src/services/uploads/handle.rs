@@ -401,11 +401,19 @@ impl OpenFileHandle {
         self.take_turn().await.set_attributes(attributes).await
     }
 
-    /// Publishes what the file's handles have written.
+    /// Publishes what the file's handles have written, and waits for the file's level. A missed level leaves the file
+    /// and its handles as they are.
     pub async fn sync(&self) -> UploadResult<()> {
         let turn = self.take_turn().await;
-        match self.kind {
-            Some(_) => turn.publish(0).await,
+        if self.kind.is_some() {
+            turn.publish(0).await?;
+        }
+        let place = turn.is_named().then(|| turn.place());
+
+        // The other clients of the file go on during the wait.
+        drop(turn);
+        match place {
+            Some(place) => self.service.await_level(&self.client, &place).await,
             None => Ok(()),
         }
     }

@@ -9,14 +9,12 @@ use cellfs_base::consistency::ConsistencyLevel;
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
 use cellfs_model::merge_drivers::BYTES_MAX;
-use cellfs_model::merge_drivers::attributes;
 use cellfs_model::merge_drivers::attributes::{FILE_NAME, GitAttributesFile};
 use cellfs_model::record::model::FileKind;
 
 use super::{FsResult, VolumeFs};
+use crate::history::path_levels::level_in;
 use crate::inodes::inode::{InodeNumber, ROOT_INO};
-
-const ATTRIBUTE: &str = "level";
 
 /// An `fsync` that has yet to reach other nodes.
 #[derive(Debug)]
@@ -79,13 +77,7 @@ impl VolumeFs {
             });
         }
 
-        let mentions_level = |text: &[u8]| text.windows(6).any(|word| word == b"level=");
-        let value = if files.iter().any(|file| mentions_level(&file.bytes)) {
-            attributes::value(&files, VolumePath::from_names(&names).as_bytes(), ATTRIBUTE)
-        } else {
-            None
-        };
-        let level = value.and_then(|text| ConsistencyLevel::parse_for_folder(&text).ok());
+        let level = level_in(&files, VolumePath::from_names(&names).as_bytes());
         let level = level.unwrap_or(mount_level);
         let file = (!is_dir).then_some(path);
         Ok(level.waits().then_some(PendingSync { ino, file, level }))

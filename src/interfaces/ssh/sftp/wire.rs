@@ -153,7 +153,7 @@ impl From<UploadError> for SftpFailure {
             // OpenSSH has this code for `EBADF` too.
             UploadError::NotFound | UploadError::NotWritable => Self::missing(error),
             UploadError::Exists | UploadError::IsDirectory => Self::failed(error),
-            UploadError::CannotResume | UploadError::Purged => Self {
+            UploadError::CannotResume | UploadError::Purged | UploadError::LevelMissed(_) => Self {
                 needs_explanation: true,
                 ..Self::failed(error)
             },
