@@ -379,3 +379,38 @@ fn the_path_of_a_token_may_lie_in_a_mounted_folder() {
         a.cli(&["token", "remove", "t"]);
     }
 }
+
+#[needs::fuse]
+#[test]
+fn no_gateway_makes_a_path_that_linux_cannot_name() {
+    let lab = TestCluster::new();
+    let node = lab.first("n1");
+    fs::create_dir(node.at("in")).expect("made");
+    node.wait_committed();
+    let link = share(&node, "in", &["--upload", "1M"]);
+    let directories = format!("{}/", "d".repeat(254)).repeat(16);
+    let upload = |name: &str| {
+        let url = format!("{}{directories}{name}", link.trim());
+        curl(&url, &["-X", "PUT", "-d", "text"])
+    };
+    // With `in/`, a name of 12 bytes fills the 4,095 bytes.
+    let (status, answer) = upload("thirteen-long");
+    assert_eq!(status, 414, "{answer}");
+    assert_eq!(fs::read_dir(node.at("in")).expect("listed").count(), 0);
+    let (status, answer) = upload("twelve-bytes");
+    assert!(status < 300, "{status}: {answer}");
+
+    let token = create_token(&node, "writer", &["--rights", "write"]);
+    let header = format!("Authorization: Bearer {token}");
+    let files = format!("http://{}/v1/files/cell", node.status().listen);
+    let post = |rest: &str| curl(&format!("{files}/{rest}"), &["-X", "POST", "-H", &header]);
+    for longer in ["in?rename-to=out", "in?copy-to=out"] {
+        let (status, answer) = post(longer);
+        assert_eq!(status, 400, "{answer}");
+        assert!(answer.contains("4095 bytes"), "{answer}");
+    }
+    for fitting in ["in?rename-to=i", "i?rename-to=on"] {
+        let (status, answer) = post(fitting);
+        assert!(status < 300, "{status}: {answer}");
+    }
+}

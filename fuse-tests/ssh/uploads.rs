@@ -393,3 +393,29 @@ fn nodes_share_a_host_key_and_serve_clients_without_curve_25519() {
     batch 'ls /cell'"#;
     client.run(&second, script);
 }
+
+#[needs::fuse]
+#[needs::programs("ssh")]
+#[test]
+fn neither_a_link_nor_a_rename_leads_to_a_path_that_is_too_long() {
+    let lab = TestCluster::new();
+    let client = SshClient::new(&lab, "owner", "ed25519");
+    let node = client.node(&lab, "n1").start();
+    let script = r#"
+name = "n" * 250
+deep = "a"
+assert one.ask("mkdir", string("/cell/a"), attributes()) == OK
+for _ in range(16):
+    deep += "/" + name
+    assert one.ask("mkdir", string("/cell/" + deep), attributes()) == OK
+assert one.ask("symlink", string(deep), string("/cell/short")) == OK
+beyond = "/cell/short/" + name
+assert one.open(beyond, WRITE | CREATE) == MALFORMED
+assert one.ask("mkdir", string(beyond), attributes()) == MALFORMED
+assert one.ask("symlink", string("target"), string(beyond)) == MALFORMED
+for request in ("rename", "posix-rename"):
+    assert one.ask(request, string("/cell/a"), string("/cell/" + name)) == FAILURE
+assert one.ask("rename", string("/cell/a"), string("/cell/longer")) == OK
+"#;
+    run_python(&client, &node, script);
+}

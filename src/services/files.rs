@@ -5,7 +5,7 @@
 //! | Step | What happens | Reads too |
 //! |---|---|---|
 //! | 1. Scope | The token is valid, has the rights, and covers every path. | yes |
-//! | 2. Write check | The node takes writes, and the cell can reach the level. | |
+//! | 2. Write check | The node takes writes, the cell can reach the level, and no new path is too long. | |
 //! | 3. Catch-up | The versions of as many members as the level names come here. | yes |
 //! | 4. Conditions | They are judged before a long upload, and for good in the commit. | |
 //! | 5. Approval | The `--before-accept` command sees each change with its content. | |
@@ -29,6 +29,7 @@ mod link;
 mod objects;
 mod operation;
 mod ordered;
+mod path_length;
 mod paths;
 mod present;
 mod store;
@@ -317,6 +318,9 @@ impl Files {
         let parts = operation.parts()?;
         let grant = self.check_write_scope(call, &parts)?;
         self.backend.check_write(call.demand.level)?;
+        if let WriteOperation::Paths(changes) = &operation {
+            changes.iter().try_for_each(path_length::check_new_path)?;
+        }
         let subjects: Vec<_> = parts.iter().map(|part| part.subject).collect();
         let paths = Vec::from_iter(parts.iter().flat_map(WritePart::paths));
         let is_by_path = matches!(operation, WriteOperation::Paths(_));

@@ -169,6 +169,7 @@ pub(crate) fn status_of(error: &FilesError) -> StatusCode {
         E::Path(P::ConditionFailed(..)) => StatusCode::PRECONDITION_FAILED,
         E::Path(P::TooManyEntries(_)) => StatusCode::PAYLOAD_TOO_LARGE,
         E::BatchTooLarge | E::ContentTooLong | E::LinkFull(_) => StatusCode::PAYLOAD_TOO_LARGE,
+        E::PathTooLong => StatusCode::URI_TOO_LONG,
         E::WrongId(_) | E::ReusedRequestId => StatusCode::UNPROCESSABLE_ENTITY,
         E::BreaksOrder(_) => StatusCode::CONFLICT,
         E::Lease(LeaseRefusal::Unconfirmed(_) | LeaseRefusal::SetAside) => {
@@ -207,6 +208,7 @@ fn hint_for(error: &FilesError) -> String {
         E::BatchLength | E::BatchTooLarge | E::Path(P::Overlap(_)) => {
             "send the changes in separate requests"
         }
+        E::PathTooLong => "use shorter names",
         E::ContentTooLong => "split the content",
         E::LinkFull(_) => "nothing was stored; ask for a new link",
         E::TooManyUploads => "try again in a moment, or use another node",

@@ -7,6 +7,7 @@ use std::io;
 
 use cellfs_base::cid::Cid;
 use cellfs_base::id::VolumeName;
+use cellfs_base::limit::PATH_BYTES_MAX;
 use cellfs_base::path::VolumePath;
 use cellfs_base::volume_limits::LimitRefusal;
 use cellfs_control::failure::CommandError;
@@ -152,6 +153,9 @@ pub enum FilesError {
     /// An upload exceeds what a link still takes, which is this many bytes.
     #[error("the link takes only {} more", cellfs_base::readable::format_bytes(*.0))]
     LinkFull(u64),
+    /// A change would write to a path that Linux and git cannot name.
+    #[error("the path is longer than the limit of {PATH_BYTES_MAX} bytes")]
+    PathTooLong,
 }
 
 impl FilesError {

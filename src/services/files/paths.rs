@@ -147,6 +147,11 @@ impl FilesStore {
         if removes_source {
             volume.make_room();
         }
+        for (change, _) in &batch {
+            if let Some(to) = change.destination() {
+                self.check_paths_below(&volume, &change.path, to)?;
+            }
+        }
         let mut changes = Vec::new();
         let mut results = Vec::new();
         let paths: Vec<_> = batch.iter().map(|(change, _)| &change.path).collect();
