@@ -132,10 +132,10 @@ fn a_log_waits_for_its_database() {
         node.cli(&["node", "pause"]);
         writer.write("db", noise(number.into(), 6 << 20));
         writer.write("db-wal", [number]);
-        writer.write("later", [number]);
+        writer.write(&format!("later{number}"), [number]);
         writer.cli(&["sync", "--level", "1"]);
         node.cli(&["node", "resume"]);
-        wait_for(&top.join("later"), &[number]);
+        wait_for(&top.join(format!("later{number}")), &[number]);
     };
     write_version(1);
     wait_for(&top.join("db-wal"), &[1]);
@@ -146,6 +146,61 @@ fn a_log_waits_for_its_database() {
     writer.cli(&["node", "rate", "--upload", "none"]);
     wait_for(&top.join("db-wal"), &[2]);
     assert!(fs::read(top.join("db")).expect("read") == noise(2, 6 << 20));
+}
+
+#[needs::fuse]
+#[test]
+fn no_file_is_replaced_while_content_arrives_but_a_purge_does_not_wait() {
+    let lab = TestCluster::new();
+    let writer = lab.first("n1");
+    let out = lab.path("out");
+    let top = out.join("cell");
+    let flags = ["--checkout".as_ref(), out.as_os_str()];
+    let setup = lab.node("n2").serve().args(flags);
+    let node = setup.join(&writer.invite(1)).start();
+    let [old, present, absent] = [1, 2, 3].map(|seed| noise(seed, 2 << 20));
+    writer.write(".gitattributes", "*.bin large=1K\n");
+    // The threshold applies only to the files of later commits.
+    writer.cli(&["sync", "--level", "1"]);
+    let first: [(&str, &[u8]); 5] = [
+        ("a.bin", &old),
+        ("b.bin", &old),
+        ("spare.bin", &present),
+        ("page", b"old page"),
+        ("key", b"old key"),
+    ];
+    for (path, bytes) in first {
+        writer.write(path, bytes);
+    }
+    for (path, bytes) in first {
+        wait_for(&top.join(path), bytes);
+    }
+
+    // The pause makes the release arrive as one view. The node has the content of its first two large files.
+    node.cli(&["node", "pause"]);
+    writer.write("a.bin", &present);
+    writer.write("added.bin", &present);
+    writer.write("b.bin", &absent);
+    writer.write("page", "new page");
+    writer.write("key", "new key");
+    writer.cli(&["sync", "--level", "1"]);
+    writer.cli(&["node", "rate", "--upload", "20K", "--limit-local"]);
+    node.cli(&["node", "resume"]);
+    wait_for(&top.join("added.bin"), &present);
+    writer.cli(&["purge", "key", "--yes"]);
+    wait_until(
+        SOON,
+        || !top.join("key").exists(),
+        || "purged content stays".into(),
+    );
+    assert_eq!(fs::read(top.join("page")).expect("read"), b"old page");
+    assert!(fs::read(top.join("a.bin")).expect("read") == old);
+
+    writer.cli(&["node", "rate", "--upload", "none"]);
+    wait_for(&top.join("page"), b"new page");
+    // The files get their names in the order of their paths.
+    assert!(fs::read(top.join("a.bin")).expect("read") == present);
+    assert!(fs::read(top.join("b.bin")).expect("read") == absent);
 }
 
 fn read_health(node: &RunningNode) -> String {

@@ -1,8 +1,9 @@
 //! Makes the directory of one volume in the checkout equal to the volume's view.
 //!
 //! The unit of work is one path: the entry on disk is compared with the view, and corrected. A change of the view names
-//! the paths. A start, a change too large to list, and a regular scan visit all paths. Links and removals are postponed
-//! until the view's files are there; see `switch`.
+//! the paths. A start, a change too large to list, and a regular scan visit all paths. A file under a new name appears at
+//! once. Files that replace others wait until every large file has been tried, and then get their names together. Links
+//! and removals come last; see `switch`.
 //!
 //! Invariants: only a purge makes the checkout take a newer view before it has tried every file of the present one. No
 //! symbolic link is followed, so nothing outside the directory changes. All methods block.
@@ -15,6 +16,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cellfs_base::directory_trail::OpenDirectoryTrail;
+use cellfs_base::id::Oid;
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
 use cellfs_base::stamp::Dot;
@@ -45,10 +47,17 @@ const STAGED_FILES_MAX: usize = 2048;
 /// The paths to visit. The flag says whether everything below the path is visited too.
 type DuePaths = BTreeMap<VolumePath, bool>;
 
-/// A small file that is written, but has no name yet.
+/// A file that is written, but has no name yet.
 struct StagedCheckoutFile {
     path: VolumePath,
     entry: SnapshotEntry,
+    file: TempPath,
+}
+
+/// The finished copy of a large file, which waits for its name.
+struct FinishedCheckoutCopy {
+    /// The id of the manifest's head.
+    content: Oid,
     file: TempPath,
 }
 
@@ -71,6 +80,8 @@ pub(super) struct VolumeCheckout {
     /// The large files that are to be copied.
     waiting: BTreeSet<VolumePath>,
     running: Option<PendingCheckoutCopy>,
+    /// The paths whose old entry stays until the view's large files have been tried. A small file is written only then.
+    replacements: BTreeMap<VolumePath, Option<FinishedCheckoutCopy>>,
     /// The journals and logs of SQLite that wait until the checkout has the version of their database.
     pub(super) waiting_logs: BTreeSet<VolumePath>,
     /// The links to switch, and the paths to remove.
@@ -95,6 +106,7 @@ impl VolumeCheckout {
             staged: Vec::new(),
             waiting: BTreeSet::new(),
             running: None,
+            replacements: BTreeMap::new(),
             waiting_logs: BTreeSet::new(),
             postponed: BTreeSet::new(),
             last_copy: VolumePath::default(),
@@ -128,6 +140,7 @@ impl VolumeCheckout {
         let others = self
             .failed
             .keys()
+            .chain(self.replacements.keys())
             .chain(&self.waiting_logs)
             .chain(&self.postponed);
         self.list_copies().chain(others).cloned().collect()
@@ -206,10 +219,25 @@ impl VolumeCheckout {
             if let Some(copy) = self.running.as_ref().filter(is_purged) {
                 copy.stop.cancel();
             }
+            self.drop_purged_copies();
             match self.remove_purged(out, &removals, stop) {
                 Ok(()) => self.applied_purges = removals.purges.len(),
                 Err(error) => _ = self.failed.insert(VolumePath::default(), error.to_string()),
             }
+            // The successor of a purged file has nothing to replace any more.
+            let successors = self.replacements.keys().map(|path| (path.clone(), false));
+            self.visit_all(out, successors.collect(), stop);
+        }
+    }
+
+    /// Deletes the finished copies whose content a purge has removed.
+    fn drop_purged_copies(&mut self) {
+        for copy in self.replacements.values_mut() {
+            copy.take_if(|copy| {
+                self.volume
+                    .check_readable(FileKind::Large, copy.content)
+                    .is_err()
+            });
         }
     }
 
@@ -231,18 +259,68 @@ impl VolumeCheckout {
 
     /// Does the work that has waited for large files, as far as those are there.
     fn finish_view(&mut self, out: &mut CheckoutDirectory, stop: &CancellationToken) {
-        let logs = self.waiting_logs.iter();
-        let ready = logs.filter(|log| !self.awaits_database(log));
-        let ready = ready.map(|log| (log.clone(), false)).collect();
-        self.visit_all(out, ready, stop);
-        // A stop leaves paths unvisited.
-        if self.is_busy() || stop.is_cancelled() {
-            return;
+        loop {
+            let logs = self.waiting_logs.iter();
+            let ready = logs.filter(|log| !self.awaits_database(log));
+            let ready = ready.map(|log| (log.clone(), false)).collect();
+            self.visit_all(out, ready, stop);
+            // A stop leaves paths unvisited.
+            if self.is_busy() || stop.is_cancelled() {
+                return;
+            }
+            if self.replacements.is_empty() {
+                break;
+            }
+            // A database that is replaced releases its logs.
+            self.apply_replacements(out, stop);
         }
         self.apply_postponed(out);
         if self.list_outdated().is_empty() {
             self.completed = self.shown.as_ref().map(|(view, _)| view.clone());
         }
+    }
+
+    /// Replaces the files that have waited for the large ones.
+    fn apply_replacements(&mut self, out: &mut CheckoutDirectory, stop: &CancellationToken) {
+        let mut changed = DuePaths::new();
+        for (path, copy) in std::mem::take(&mut self.replacements) {
+            if stop.is_cancelled() {
+                break;
+            }
+            match self.prepare_replacement(out, &path, copy) {
+                Ok(Some(staged)) => self.staged.push(staged),
+                Ok(None) => _ = changed.insert(path, false),
+                Err(error) => _ = self.failed.insert(path, error.to_string()),
+            }
+            if self.staged.len() >= STAGED_FILES_MAX {
+                self.install_staged(out);
+            }
+        }
+        self.install_staged(out);
+        self.visit_all(out, changed, stop);
+    }
+
+    /// Returns the file that is to get a name, or `None` if the view has something else there by now.
+    fn prepare_replacement(
+        &self,
+        out: &CheckoutDirectory,
+        path: &VolumePath,
+        copy: Option<FinishedCheckoutCopy>,
+    ) -> io::Result<Option<StagedCheckoutFile>> {
+        let Some(entry) = self.find(path)? else {
+            return Ok(None);
+        };
+        let file = match (entry.kind, copy) {
+            (FileKind::Large, Some(copy)) if copy.content == entry.blob => {
+                let readable = self.volume.check_readable(entry.kind, entry.blob);
+                readable.map_err(io::Error::other)?;
+                copy.file
+            }
+            (FileKind::Large | FileKind::Dir | FileKind::Symlink, _) => return Ok(None),
+            _ => out.write_file(&self.read_bytes(&entry)?)?,
+        };
+        let path = path.clone();
+        Ok(Some(StagedCheckoutFile { path, entry, file }))
     }
 
     fn visit_all(&mut self, out: &mut CheckoutDirectory, due: DuePaths, stop: &CancellationToken) {
@@ -340,6 +418,7 @@ impl VolumeCheckout {
         let database = VolumePath::from_names(&names).join(&name);
         self.waiting.contains(&database)
             || self.failed.contains_key(&database)
+            || self.replacements.contains_key(&database)
             || self
                 .running
                 .as_ref()
@@ -386,6 +465,7 @@ impl VolumeCheckout {
         }
         self.waiting_logs.remove(path);
         self.postponed.remove(path);
+        let copy = self.replacements.remove(path).flatten();
         let wanted = self.find(path)?;
         let root = out.root.clone();
         let mut found = match self.locate(&root, trail, path) {
@@ -421,6 +501,9 @@ impl VolumeCheckout {
             {
                 found.set_attributes(out, &entry, entry.blob)?;
             }
+            Some(entry) if copy.as_ref().is_some_and(|copy| copy.content == entry.blob) => {
+                self.replacements.insert(path.clone(), copy);
+            }
             Some(entry) if entry.kind == FileKind::Large => {
                 // An earlier failure stands until the copy has succeeded.
                 if self.running.as_ref().is_none_or(|copy| copy.path != *path) {
@@ -434,6 +517,8 @@ impl VolumeCheckout {
                     found.set_attributes(out, &entry, entry.blob)?;
                 } else if entry.kind == FileKind::Symlink {
                     self.postponed.insert(path.clone());
+                } else if found.stat.is_some() {
+                    self.replacements.insert(path.clone(), None);
                 } else {
                     let file = out.write_file(&bytes)?;
                     let path = path.clone();
@@ -501,8 +586,8 @@ impl VolumeCheckout {
         }))
     }
 
-    /// Gives a finished copy its name, if the view still has a large file there. A copy of an earlier
-    /// version counts too, because the view does not wait for a file that has failed before.
+    /// Gives a finished copy its name, or adds it to the replacements, if the view still has a large file there. A copy
+    /// of an earlier version counts too, because the view does not wait for a file that has failed before.
     pub(super) fn install(
         &mut self,
         out: &mut CheckoutDirectory,
@@ -547,6 +632,11 @@ impl VolumeCheckout {
                     return Ok(false);
                 }
                 Some(_) => found.set_attributes(out, &entry, id)?,
+                None if found.stat.is_some() && entry.blob == id => {
+                    let file = copy.file.into_temp_path();
+                    let copy = FinishedCheckoutCopy { content: id, file };
+                    self.replacements.insert(path.clone(), Some(copy));
+                }
                 None => {
                     self.remove_outdated_logs(out, &path)?;
                     found.replace(out, copy.file.path(), &entry, id)?;
