@@ -1,5 +1,7 @@
 //! `leave`, `drain`, `forget`, `sync`, `restore` and the health check overlook no kind of content.
 
+mod second_copies;
+
 use std::fs;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::Path;
@@ -374,7 +376,7 @@ fn restore_from_a_git_commit_leaves_what_git_does_not_know() {
 fn health_is_red_while_a_git_lfs_file_of_a_branch_is_out_of_reach() {
     let lab = TestCluster::new();
     let a = start_first(&lab, "a");
-    let b = join(&lab, &a, "b", "share");
+    let b = join(&lab, &a, "b", "pinned");
     let work = git::init(lab.path("work"));
     git(&work, &["lfs", "install", "--local"]);
     git(&work, &["lfs", "track", "*.raw"]);

@@ -400,7 +400,7 @@ fn no_gateway_makes_a_path_that_linux_cannot_name() {
     let (status, answer) = upload("twelve-bytes");
     assert!(status < 300, "{status}: {answer}");
 
-    let token = create_token(&node, "writer", &["--rights", "write"]);
+    let token = create_token(&node, "writer --rights write");
     let header = format!("Authorization: Bearer {token}");
     let files = format!("http://{}/v1/files/cell", node.status().listen);
     let post = |rest: &str| curl(&format!("{files}/{rest}"), &["-X", "POST", "-H", &header]);

@@ -95,6 +95,16 @@ pub(super) fn print_losses(state: &StateArgs, node: Option<String>) -> CommandRe
     if report.more > 0 {
         print_note(format!("  and {} more", report.more));
     }
+    if !report.left_with_one_copy.is_empty() {
+        let name = &report.name;
+        print_note(format!(
+            "Warning: without {name}, only one reachable member keeps this content:"
+        ));
+        for line in &report.left_with_one_copy {
+            print_note(format!("  {line}"));
+        }
+        print_note("For a second copy, let another member run with --keep all.");
+    }
     for line in &report.doubts {
         print_note(format!("Note: {line}"));
     }

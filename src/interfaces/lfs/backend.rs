@@ -249,7 +249,9 @@ impl LfsHost for LfsBackend {
             let checked = self.volume(name)?.remover().check_large_not_purged(&id);
             checked.map_err(|_| LfsRefusal::Purged(id))?;
             self.with_index(name, move |index| index.store_upload(&id, file))
-                .await
+                .await?;
+            self.objects.announce_upload();
+            Ok(())
         })
     }
 }

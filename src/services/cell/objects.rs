@@ -38,6 +38,9 @@ use crate::members::known_acts::KnownActs;
 use crate::volumes::VolumeService;
 use crate::volumes::large_file_index::{LargeFileIndex, LargeFileIndexError, head_id};
 
+/// The gossip key of the time at which a node has last got git-lfs content from outside the cell.
+pub const UPLOAD_KEY: &str = "lfs-upload";
+
 /// The gossip key with the end of a node's catalog.
 pub const GOSSIP_KEY: &str = "objects";
 
@@ -204,6 +207,15 @@ impl ObjectService {
         let index = self.volumes.large_file_index(volume);
         let head = index.map_err(io::Error::other)?.head(&Sha256(sha256));
         Ok(head.map(|head| head_id(&head)))
+    }
+
+    /// Tells the members that this node has got git-lfs content, whose pointer they may have long had.
+    pub fn announce_upload(&self) {
+        if let Some(peers) = self.members.peers() {
+            let now_ms = cellfs_base::clock::now_ms();
+            let _else_the_members_ask_again_later =
+                peers.set_state(UPLOAD_KEY, &now_ms.to_string());
+        }
     }
 
     /// Visits a volume's objects with their manifest heads, in batches that need little memory. Blocking.

@@ -29,6 +29,9 @@ use crate::replication::{GOSSIP_KEY, decode_gossiped_heads};
 use crate::roles::RoleService;
 use crate::volumes::VolumeService;
 
+/// The most pieces of content in a volume that are named for having one copy left.
+const SOLE_COPIES_NAMED_MAX: usize = 20;
+
 /// Lists what only one member has.
 pub(crate) struct LossFinder {
     pub(crate) members: Arc<MemberService>,
@@ -85,9 +88,64 @@ impl LossFinder {
                 names.join(", ")
             ));
         }
+        if subject != self.members.id() {
+            for volume in self.volumes.all() {
+                // The search for losses has reported a volume that cannot be listed.
+                let lines = self.list_last_copies(&volume, subject).await;
+                report.left_with_one_copy.extend(lines.unwrap_or_default());
+            }
+        }
         report.node = subject.to_string();
         report.name = name;
         Ok(report)
+    }
+
+    /// Names the content of a volume that survives `subject`, but on only one reachable member.
+    async fn list_last_copies(
+        self: &Arc<Self>,
+        volume: &Arc<Volume>,
+        subject: NodeId,
+    ) -> CommandResult<Vec<String>> {
+        if !self.roles.hosts_volume(subject, volume.name()) {
+            return Ok(Vec::new());
+        }
+        let mut others = self.members.connected();
+        others.retain(|other| *other != subject);
+        let files = self.holdings.select_files(volume, &others, 2).await;
+        let listed = self.blocking_with(volume, move |this, own| {
+            let mut items = this.survivors.list_some_survivors(own, files)?;
+            items.retain(|item| item.kind.rules().is_synced);
+            items.sort_by_key(|item| item.kind);
+            Ok(items)
+        });
+        let items = listed.await?;
+        let names: Vec<_> = items.iter().map(ContentName::of).collect();
+        let asking = self
+            .holdings
+            .ask_members(volume, &names, HoldingCheck::LookUp, &others);
+        let answers = asking.await;
+
+        let describe = move |this: &Arc<Self>, own: &Arc<Volume>| {
+            let mut last = Vec::new();
+            for (item, mut answers) in items.into_iter().zip(answers) {
+                answers.push((this.members.id(), Some(item.own_holding(own))));
+                // A cache can drop its copy at any time.
+                let keepers = answers
+                    .iter()
+                    .filter(|(_, holding)| *holding == Some(CopyHolding::Retained));
+                if holdings::is_held(&answers) && keepers.count() < 2 {
+                    last.push(item);
+                }
+            }
+            let named = last.iter().take(SOLE_COPIES_NAMED_MAX);
+            let mut lines = Vec::from_iter(named.map(|item| item.describe(own)));
+            if last.len() > lines.len() {
+                let more = last.len() - lines.len();
+                lines.push(format!("volume {}: {more} more", own.name()));
+            }
+            Ok(lines)
+        };
+        self.blocking_with(volume, describe).await
     }
 
     async fn ask_for_losses(&self, peer: NodeId, query: LossesRequest) -> Option<LossReport> {

@@ -32,6 +32,9 @@ pub struct LossReport {
     pub more: u64,
     /// What could not be checked, in sentences.
     pub doubts: Vec<String>,
+    /// The content that only one of the remaining reachable members keeps, in a line each.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub left_with_one_copy: Vec<String>,
 }
 
 impl LossReport {

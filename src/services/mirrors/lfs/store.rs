@@ -151,7 +151,10 @@ impl MirrorContentStore {
             Ok(index.store_upload(&pointer.sha256, file.into_temp_path()))
         };
         match self.index.blocking(store).await? {
-            Ok(()) => Ok(()),
+            Ok(()) => {
+                self.service.objects.announce_upload();
+                Ok(())
+            }
             Err(LargeFileIndexError::HashMismatch(_)) => {
                 Err(ContentGap::Refused("content with another hash".to_owned()).into())
             }

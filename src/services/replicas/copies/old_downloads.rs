@@ -1,8 +1,9 @@
 //! Fetches the old versions that this node keeps, but has never seen as current ones.
 //!
 //! A scan finds only the versions of a view. The versions that a node wrote while it was apart arrive
-//! together with their successors, and no view here ever has them. Versions with a number of copies are
-//! the placement's.
+//! together with their successors, and no view here ever has them. Neither has any view the git-lfs content
+//! of other branches and tags, whose manifests must first be asked for. Versions with a number of copies
+//! are the placement's.
 //!
 //! Invariant: a download starts only after a connected member has said that it has the version, so a
 //! lost version keeps no node waiting. The job also cancels the downloads of replaced versions that no
@@ -19,7 +20,9 @@ use cellfs_base::sync::lock;
 use cellfs_control::failure::CommandResult;
 use cellfs_model::record::model::FileKind;
 use cellfs_network::transfer::TransferService;
+use cellfs_storage::chunk::Sha256;
 use cellfs_volume::{Volume, VolumeResult};
+use futures::StreamExt;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::keep::KeepService;
@@ -42,6 +45,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const YIELD_MAX: Duration = Duration::from_secs(60);
 /// The times until the members are asked again, while versions stay missing.
 const RETRIES: Backoff = Backoff::from_secs(5, 600);
+/// The most manifests that are asked for at once.
+const LOOKUPS_AT_ONCE: usize = 16;
 /// How long a report waits for a list.
 const REPORT_PATIENCE: Duration = Duration::from_secs(2);
 
@@ -73,6 +78,8 @@ pub(crate) struct OldVersionTables {
 struct SourceAnswers {
     members: Vec<NodeId>,
     is_obtainable: HashMap<Oid, bool>,
+    /// The content that pointers name, and that none of the members knows.
+    never_uploaded: HashSet<(VolumeName, [u8; 32])>,
 }
 
 impl OldVersionFetcher {
@@ -83,13 +90,13 @@ impl OldVersionFetcher {
     }
 
     /// Returns the wanted versions that this node has not retained, or whose copy is damaged. Blocking.
-    fn list_missing(&self, volume: &Volume) -> VolumeResult<Vec<StoredItem>> {
+    fn list_missing(&self, volume: &Arc<Volume>) -> VolumeResult<Vec<StoredItem>> {
         let large = volume.large_files();
         let mut damaged = lock(&*self.keep.keep_state(volume)?).damaged.clone();
         damaged.retain(|head| super::scrub::is_damaged(volume, head));
         let is_missing = |item: &StoredItem| {
             let head = item.head.as_ref();
-            head.is_some_and(|head| !large.is_retained(head) || damaged.contains(head))
+            head.is_none_or(|head| !large.is_retained(head) || damaged.contains(head))
         };
         let heads = volume.view().head_ids();
         let known = lock(&self.state.lists).get(volume.name()).cloned();
@@ -97,6 +104,9 @@ impl OldVersionFetcher {
             Some((listed_at, items)) if listed_at == heads => items,
             _ => self.keep.list_wanted_old_versions(volume)?,
         };
+        for item in items.iter_mut().filter(|item| item.head.is_none()) {
+            item.head = self.keep.objects.object_head(volume, item.sha256)?;
+        }
         items.retain(is_missing);
         lock(&self.state.lists).insert(volume.name().clone(), (heads, items.clone()));
         Ok(items)
@@ -115,25 +125,30 @@ impl OldVersionFetcher {
                 // The job reports a history that cannot be read.
                 let missing = this.list_missing(&volume).unwrap_or_default();
                 let answers = lock(&this.state.answers);
-                let is_lost = |head: &Oid| {
-                    answers.members == members && answers.is_obtainable.get(head) == Some(&false)
+                let is_lost = |item: &StoredItem| match &item.head {
+                    _ if answers.members != members => false,
+                    Some(head) => answers.is_obtainable.get(head) == Some(&false),
+                    None => answers
+                        .never_uploaded
+                        .contains(&(volume.name().clone(), item.sha256)),
                 };
-                let heads = missing.iter().filter_map(|item| item.head);
-                count += heads.filter(|head| !is_lost(head)).count() as u64;
+                count += missing.iter().filter(|item| !is_lost(item)).count() as u64;
             }
             Ok(count)
         });
         timeout(REPORT_PATIENCE, count).await.ok()?.ok()
     }
 
-    /// The job. It runs a round after each change of a view, of the rules or of the connections.
+    /// The job. It runs a round after each change of a view, of the rules or of the connections, and
+    /// after a git-lfs upload to any member.
     pub(crate) async fn run(self: Arc<Self>) {
         let queue = Arc::new(Mutex::new(DownloadQueue::default()));
         let mut retry_delay = RETRIES.first;
         let mut retry_at = Instant::now() + retry_delay;
         loop {
             let is_retry = retry_at <= Instant::now();
-            let round = self.run_round(&queue, is_retry);
+            let has_new_uploads = self.passes.sources.take_new_uploads();
+            let round = self.run_round(&queue, is_retry || has_new_uploads);
             let is_complete = jobs::try_round("cannot fetch old versions", round).await;
             if is_complete == Some(true) {
                 self.passes.sources.old_versions_due.notified().await;
@@ -168,6 +183,7 @@ impl OldVersionFetcher {
         let mut listing = Duration::ZERO;
         let mut is_complete = true;
         let mut copies = Vec::new();
+        self.forget_answers_of_others(&members);
         // The rules or the policy may have changed, even if the views have not.
         lock(&self.state.lists).clear();
         let mut volumes = self.volumes.all();
@@ -183,7 +199,8 @@ impl OldVersionFetcher {
             let missing = jobs::try_round(&failure, list).await;
             listing += began.elapsed();
             is_complete &= missing.as_ref().is_some_and(Vec::is_empty);
-            let missing = missing.unwrap_or_default();
+            let mut missing = missing.unwrap_or_default();
+            self.learn_manifests(volume, &mut missing, asks_again).await;
             copies.extend(
                 self.find_copies(volume, missing, &members, asks_again)
                     .await,
@@ -239,6 +256,61 @@ impl OldVersionFetcher {
         Ok(replaced.is_empty())
     }
 
+    /// Drops the answers unless they come from `members`.
+    fn forget_answers_of_others(&self, members: &[NodeId]) {
+        let mut answers = lock(&self.state.answers);
+        if answers.members != members {
+            *answers = SourceAnswers {
+                members: members.to_vec(),
+                ..SourceAnswers::default()
+            };
+        }
+    }
+
+    /// Gives a head to the content that only pointers name, as far as a connected member knows the content.
+    async fn learn_manifests(
+        &self,
+        volume: &Arc<Volume>,
+        missing: &mut [StoredItem],
+        asks_again: bool,
+    ) {
+        let key = |sha256| (volume.name().clone(), sha256);
+        let mut unknown = Vec::new();
+        for (at, item) in missing
+            .iter()
+            .enumerate()
+            .filter(|(_, item)| item.head.is_none())
+        {
+            if asks_again
+                || !lock(&self.state.answers)
+                    .never_uploaded
+                    .contains(&key(item.sha256))
+            {
+                unknown.push((at, item.sha256));
+            }
+        }
+
+        let objects = &self.keep.objects;
+        let learn = |(at, sha256): (usize, [u8; 32])| async move {
+            // A failure shows below, as a manifest that is still unknown.
+            let _ = objects.learn_manifest(volume, Sha256(sha256)).await;
+            let head = objects.blocking_with(volume, move |objects, volume| {
+                Ok(objects.object_head(volume, sha256)?)
+            });
+            (at, head.await.ok().flatten())
+        };
+        let lookups = futures::stream::iter(unknown).map(learn);
+        let heads: Vec<_> = lookups.buffer_unordered(LOOKUPS_AT_ONCE).collect().await;
+        for (at, head) in heads {
+            missing[at].head = head;
+            if head.is_none() {
+                lock(&self.state.answers)
+                    .never_uploaded
+                    .insert(key(missing[at].sha256));
+            }
+        }
+    }
+
     /// Returns those of the missing versions that one of `members` has.
     async fn find_copies(
         &self,
@@ -248,11 +320,7 @@ impl OldVersionFetcher {
         asks_again: bool,
     ) -> Vec<MissingCopy> {
         let unknown: HashSet<Oid> = {
-            let mut answers = lock(&self.state.answers);
-            if answers.members != members {
-                answers.members = members.to_vec();
-                answers.is_obtainable.clear();
-            }
+            let answers = lock(&self.state.answers);
             let heads = missing.iter().filter_map(|item| item.head);
             let is_unknown = |head: &Oid| asks_again || !answers.is_obtainable.contains_key(head);
             heads.filter(is_unknown).collect()

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use cellfs_base::config::KeepPolicy;
 use cellfs_base::copy_number::CopyNumber;
-use cellfs_base::id::Oid;
+use cellfs_base::id::{FileId, Oid};
 use cellfs_base::sync::lock;
 use cellfs_volume::history::paths::ViewPathResolver;
 use cellfs_volume::{Volume, VolumeResult};
@@ -29,6 +29,14 @@ fn stance_on_old_version(basis: KeepBasis, of_file: KeepStance) -> KeepStance {
         // The layout would otherwise count on the node for all content with its tags.
         KeepPolicy::Tagged => KeepStance::Declines,
         KeepPolicy::Pinned | KeepPolicy::None => KeepStance::Neutral,
+    }
+}
+
+/// Returns the slot of the file that had some content last, or else that of an object.
+fn slot_of_version(file: Option<FileId>, sha256: &[u8; 32]) -> u16 {
+    match file {
+        Some(id) => slot_of(id.branch, id.n),
+        None => object_slot(sha256),
     }
 }
 
@@ -63,7 +71,7 @@ impl KeepService {
     }
 
     /// Lists the old versions that have no number of copies, and that this node's own rules keep. The
-    /// versions of a file follow each other, latest first.
+    /// versions of a file follow each other, latest first. Content that only git-lfs pointers name has no head.
     pub(crate) fn list_wanted_old_versions(
         &self,
         volume: &Volume,
@@ -82,27 +90,31 @@ impl KeepService {
         let mut paths = ViewPathResolver::new(volume, &view);
         let mut wanted = Vec::new();
         for versions in kept.chunk_by(|a, b| a.file == b.file) {
-            let Some(id) = versions[0].file else {
-                continue;
-            };
-            let deleted = versions[0].deleted.as_deref();
-            let (rule, _) = self.rule_of_file(volume, id, deleted, &mut paths)?;
-            let path = paths.path(id)?;
-            let path = path.as_deref().or_else(|| Some(&deleted?.path));
-            let verdict = path.map(|path| self.evaluate_keep_rules(volume, path, &mut paths));
-            let is_kept = verdict.transpose()?.is_none_or(|verdict| verdict.is_kept);
-            if !is_kept || rule.number.unwrap_or(basis.number) != CopyNumber::All {
+            let mut number = basis.number;
+            let mut successor = None;
+            if let Some(id) = versions[0].file {
+                let deleted = versions[0].deleted.as_deref();
+                let (rule, _) = self.rule_of_file(volume, id, deleted, &mut paths)?;
+                let path = paths.path(id)?;
+                let path = path.as_deref().or_else(|| Some(&deleted?.path));
+                let verdict = path.map(|path| self.evaluate_keep_rules(volume, path, &mut paths));
+                if verdict.transpose()?.is_some_and(|verdict| !verdict.is_kept) {
+                    continue;
+                }
+                number = rule.number.unwrap_or(number);
+                successor = volume
+                    .large_files()
+                    .with_file_list(|list| list.head_of(id))?;
+            }
+            if number != CopyNumber::All {
                 continue;
             }
 
-            let mut successor = volume
-                .large_files()
-                .with_file_list(|list| list.head_of(id))?;
-            for version in versions.iter().filter(|version| version.head.is_some()) {
+            for version in versions {
                 wanted.push(StoredItem {
                     sha256: version.sha256.0,
                     len: 0,
-                    slot: slot_of(id.branch, id.n),
+                    slot: slot_of_version(version.file, &version.sha256.0),
                     copies: None,
                     tags: Arc::default(),
                     stance: KeepStance::Keeps,
@@ -111,7 +123,9 @@ impl KeepService {
                     previous: successor,
                     kind: ItemKind::OldVersion,
                 });
-                successor = version.head;
+                if version.file.is_some() {
+                    successor = version.head.or(successor);
+                }
             }
         }
         Ok(wanted)
@@ -190,14 +204,10 @@ impl KeepService {
                 let Ok(len) = head.map_or(Ok(0), |head| measure(head, successor)) else {
                     continue;
                 };
-                let slot = match version.file {
-                    Some(id) => slot_of(id.branch, id.n),
-                    None => object_slot(&version.sha256.0),
-                };
                 list.push(StoredItem {
                     sha256: version.sha256.0,
                     len,
-                    slot,
+                    slot: slot_of_version(version.file, &version.sha256.0),
                     copies: number.count(),
                     tags: rule.tags.clone(),
                     stance: stance_on_old_version(basis, rule.stance),
