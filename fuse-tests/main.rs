@@ -83,6 +83,7 @@ mod two_nodes;
 mod upgrade;
 mod volumes;
 mod watching;
+mod ways;
 mod web;
 mod whole_cell;
 mod work;

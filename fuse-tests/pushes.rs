@@ -6,6 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use harness::git::{commit_all, fsck, git, init, try_git};
+use harness::shell::sh;
 use harness::{TestCluster, wait_until};
 
 fn commit_file(clone: &Path, name: &str) -> String {
@@ -177,6 +178,31 @@ fn volumes_that_the_first_release_broke_recover() {
     );
     two.wait_gone("secret");
     assert_eq!(two.read("local"), "local\n");
+}
+
+#[needs::fuse]
+#[test]
+fn a_push_gives_the_present_time_to_new_content_only() {
+    let lab = TestCluster::new();
+    let node = lab.first("a");
+    let make = r"mkdir d e; seq 50 >d/reworked; for f in edited moved chmod linked; do echo $f >d/$f; done
+        ln d/linked d/link; echo kept >e/kept; touch -d 2001-02-03 d/* e/* d e";
+    sh(node.dir(), make);
+    node.cli(&["sync"]);
+    git(&lab.path(""), &["clone", &node.url("cell"), "clone"]);
+    let clone = lab.path("clone");
+    let change = "cd d; echo 1 >edited; echo 2 >link; echo 3 >new; chmod +x chmod
+        mv moved moved2; mv reworked reworked2; echo 51 >>reworked2";
+    sh(&clone, change);
+    git(&clone, &["add", "-A"]);
+    git(
+        &clone,
+        &["commit", "-m", "old", "--date", "2001-01-01T00:00"],
+    );
+    git(&clone, &["push"]);
+
+    let recent = sh(node.dir(), "find d e -mmin -10 | LC_ALL=C sort | xargs");
+    assert_eq!(recent.trim(), "d d/edited d/link d/new d/reworked2");
 }
 
 #[needs::fuse]

@@ -28,12 +28,12 @@ set -x
 const REFUSE_PROGRAMS: &str = "if grep -qF .exe; then echo no programs here; exit 1; fi";
 
 /// A home directory with an SSH key, in which the host `node` is a server.
-struct SshClient {
+pub(crate) struct SshClient {
     home: PathBuf,
 }
 
 impl SshClient {
-    fn new(lab: &TestCluster, name: &str, kind: &str) -> Self {
+    pub(crate) fn new(lab: &TestCluster, name: &str, kind: &str) -> Self {
         let home = lab.dir(name);
         let keygen = ["-q", "-N", "", "-C", name, "-t", kind, "-f"];
         run(Command::new("ssh-keygen")
@@ -47,12 +47,12 @@ impl SshClient {
     }
 
     /// Prepares a node that has a server, and this client's key in its settings.
-    fn node(&self, lab: &TestCluster, name: &str) -> TestNodeBuilder {
+    pub(crate) fn node(&self, lab: &TestCluster, name: &str) -> TestNodeBuilder {
         with_server(lab.node(name)).args(["--ssh-key-file", &self.public_key()])
     }
 
     /// Runs a script against a node's own server. The client knows only the key that the node names.
-    fn run(&self, node: &RunningNode, script: &str) -> String {
+    pub(crate) fn run(&self, node: &RunningNode, script: &str) -> String {
         let address = node.status().ssh_listen.expect("a server");
         let port = address.rsplit(':').next().expect("a port");
         self.run_at(node, port, "git", &node.cli(&["ssh", "host-key"]), script)

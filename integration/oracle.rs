@@ -122,6 +122,8 @@ impl OracleMerger {
             tree,
             current: &base,
             unrecorded: &UnrecordedCommits::default(),
+            directory_moves: &[],
+            now_ns: 0,
         };
         let imported = import_commit(src, pushed).expect("reads");
         let state = apply(src, &self.known, &base, stamp, &imported.changes).expect("applies");

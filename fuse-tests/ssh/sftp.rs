@@ -42,6 +42,25 @@ fn sftp_and_scp_copy_trees_with_their_attributes() {
 }
 
 #[needs::fuse]
+#[needs::programs("ssh")]
+#[test]
+fn a_directory_without_a_time_has_that_of_the_token() {
+    let lab = TestCluster::new();
+    let owner = SshClient::new(&lab, "owner", "ed25519");
+    let device = SshClient::new(&lab, "device", "ed25519");
+    let node = owner.node(&lab, "n1").start();
+    std::fs::create_dir_all(node.at("devices/scanner")).expect("made");
+    node.cli(&["volume", "create", "empty"]);
+    node.cli(&["token", "create", "device", "--path", "/devices/scanner"]);
+    node.cli(&["ssh", "add-key", "device", &device.public_key()]);
+    for (client, name) in [(&owner, "empty"), (&device, "devices")] {
+        let listing = client.run(&node, "batch '@ls -la /' '@ls -la /cell'");
+        assert!(listing.contains(name), "{listing}");
+        assert!(!listing.contains(" 1970 "), "{listing}");
+    }
+}
+
+#[needs::fuse]
 #[needs::programs("ssh", "sshfs")]
 #[test]
 fn an_upload_appears_when_it_is_closed_and_a_broken_one_stays_out_of_the_folder() {

@@ -44,6 +44,8 @@ pub struct AccessGrant {
     pub path: VolumePath,
     /// The further terms of a named token.
     pub terms: TokenTerms,
+    /// The Unix time at which the token was made, if this node knows it.
+    pub created: Option<i64>,
     /// Whether the token comes from `cellfs token create` rather than from `cellfs volume url`.
     pub is_named: bool,
     /// Whether this node is a read-only member, which lowers the rights of every token to reading.
@@ -60,6 +62,7 @@ impl AccessGrant {
             volume: None,
             path: VolumePath::default(),
             terms: TokenTerms::default(),
+            created: None,
             is_named: false,
             is_node_read_only: false,
         }

@@ -11,6 +11,7 @@
 
 pub mod databases;
 pub mod diff;
+pub mod directory_renames;
 pub mod escape;
 pub mod forms;
 pub mod git_import;
@@ -18,6 +19,7 @@ pub mod groups;
 pub mod idle;
 pub mod intent;
 pub mod join;
+pub mod left_behind;
 pub mod project;
 pub mod pushed_tree;
 pub mod ref_table;

@@ -402,6 +402,7 @@ impl VolumeWiring for Services {
             start,
         )?;
         self.cell.limits.attach(&volume);
+        self.cell.tokens.attach(&volume);
         self.backups.attach(&volume);
         volume
             .remover()

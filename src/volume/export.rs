@@ -29,6 +29,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use self::commits::{CommitExporter, ExportSource};
 pub(crate) use self::differences::rules_explain;
 pub use self::filter::CloneFilter;
+pub(crate) use self::filter::IgnoredNames;
 pub(crate) use self::generated::is_wholly_generated;
 pub use self::generated::merge_attribute_files;
 pub(crate) use self::index::ExportStatus;
@@ -38,6 +39,7 @@ pub(crate) use self::unpublished::LeakVerdict;
 pub use self::unpublished::ServedCommits;
 use cellfs_base::id::Oid;
 use cellfs_base::sync::lock;
+use cellfs_model::merge::directory_renames::{DirectoryRename, move_subtrees};
 use cellfs_model::record::removal::HistoryRemovals;
 use cellfs_model::record::{self, git_commit};
 use cellfs_storage::chunk::Sha256;
@@ -167,17 +169,27 @@ impl HistoryExport {
     pub fn tree_as_in_folder(&self, stage: &MemoryStore, tree: Oid) -> VolumeResult<Oid> {
         let view = self.store.view();
         stage.absorb(&view.stage);
-        self.import_tree(stage, &view, tree)
+        self.import_tree(stage, &view, tree, &[])
     }
 
     /// Returns the content tree for a tree that a client made from the exported form of `base`.
-    /// New objects go into `stage`, which must be able to read `base`.
+    /// The hidden entries follow the directories in `moves`. New objects go into `stage`, which must be
+    /// able to read `base`.
     pub(crate) fn import_tree(
         &self,
         stage: &dyn ObjectStore,
         base: &View,
         pushed: Oid,
+        moves: &[DirectoryRename],
     ) -> VolumeResult<Oid> {
+        let content = move_subtrees(stage, base.tree, moves)?;
+        let exported = move_subtrees(stage, self.exported_tree(stage, base)?, moves)?;
+        Ok(import::import_tree(stage, content, exported, pushed)?)
+    }
+
+    /// Returns the tree that clients see for `base`. New objects go into `stage`, which must be able to
+    /// read `base`.
+    pub(crate) fn exported_tree(&self, stage: &dyn ObjectStore, base: &View) -> VolumeResult<Oid> {
         let heads = self.store.view().heads;
         let exported = match base.commit {
             None => base.tree,
@@ -191,7 +203,7 @@ impl HistoryExport {
                 Ok(git_commit::read(stage, &exporter.export(from, &input)?.id)?.tree)
             })?,
         };
-        Ok(import::import_tree(stage, base.tree, exported, pushed)?)
+        Ok(exported)
     }
 
     /// Returns the message of the refresh commit that the view's commit needs on top before

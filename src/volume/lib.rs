@@ -104,6 +104,7 @@ pub use committing::plan::StayReason;
 pub use committing::settle::CloseSource;
 pub use export::{CloneFilter, ServedCommits, merge_attribute_files};
 pub use git_clients::push::RefVerdict;
+pub use git_clients::push::directories::TokenPaths;
 pub use git_clients::push::upstream::{UpstreamRelation, UpstreamRewrite};
 pub use inodes::write_record::HashedChunks;
 pub use rules::ignore::LocalEntry;

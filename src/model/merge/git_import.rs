@@ -10,16 +10,22 @@
 //! and, if the id is taken, of the commit id.
 
 mod directories;
-mod renames;
+mod moved_directories;
+pub(super) mod renames;
+mod times;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::name::EntryName;
-use cellfs_storage::git::objects::{ObjectError, ObjectKind, id_of};
+use cellfs_storage::git::objects::{ObjectKind, id_of};
 
 use self::directories::PushedDirectories;
+use self::moved_directories::MovedDirectories;
+pub use self::moved_directories::lookup_git_path;
 use self::renames::RenameCandidate;
+use self::times::TouchedFiles;
+use crate::merge::directory_renames::DirectoryRename;
 use crate::merge::escape::{git_name, unescape};
 use crate::merge::intent;
 use crate::merge::intent::{EntryTarget, IntentContext};
@@ -51,8 +57,10 @@ pub struct ImportedChanges {
 pub struct PushedCommit<'a> {
     /// The base state.
     pub base: &'a RecordState,
-    /// The content tree of the base state.
+    /// The content tree of the base state, after `directory_moves`.
     pub base_tree: Oid,
+    /// The directories that move with all their entries.
+    pub directory_moves: &'a [DirectoryRename],
     /// The commit.
     pub commit: Oid,
     /// The commit's tree.
@@ -61,6 +69,9 @@ pub struct PushedCommit<'a> {
     pub current: &'a RecordState,
     /// Ancestor commits without local records.
     pub unrecorded: &'a UnrecordedCommits,
+    /// The modification time of what the push changes, in nanoseconds since 1970. The date of the commit
+    /// would not do, because it can be old.
+    pub now_ns: i64,
 }
 
 /// Computes the record changes for a pushed commit.
@@ -71,12 +82,13 @@ pub fn import_commit(
     src: RecordStore<'_>,
     pushed: PushedCommit<'_>,
 ) -> RecordResult<ImportedChanges> {
+    let state = pushed.base;
+    let ctx = IntentContext { src, state };
     let mut importer = CommitImporter {
-        ctx: IntentContext {
-            src,
-            state: pushed.base,
-        },
+        ctx,
         pushed,
+        moved: MovedDirectories::read(ctx, pushed.directory_moves)?,
+        touched: TouchedFiles::default(),
         todo: Vec::new(),
         added: Vec::new(),
         removed: Vec::new(),
@@ -147,6 +159,8 @@ struct PushedNewFile {
 struct CommitImporter<'a> {
     ctx: IntentContext<'a>,
     pushed: PushedCommit<'a>,
+    moved: MovedDirectories,
+    touched: TouchedFiles,
     todo: Vec<ImportTreePair>,
     added: Vec<PushedNewFile>,
     removed: Vec<VisibleEntry>,
@@ -163,14 +177,14 @@ struct CommitImporter<'a> {
 impl CommitImporter<'_> {
     fn compare(&mut self, pair: &ImportTreePair) -> RecordResult<()> {
         let objs = self.ctx.src.objs;
-        if pair.old == Some(pair.new) {
+        if pair.old == Some(pair.new) && !self.moved.reaches(&pair.path) {
             return Ok(());
         }
         let old = git_tree::read_by_name(objs, pair.old)?;
         let new = git_tree::read_by_name(objs, Some(pair.new))?;
         // List the state too, because the old git tree omits entries such as empty directories.
         let mut seen: BTreeMap<Vec<u8>, VisibleEntry> = BTreeMap::new();
-        for s in self.ctx.list(&pair.dirs)? {
+        for s in self.moved.list_staying(self.ctx, &pair.dirs)? {
             seen.insert(git_name(self.ctx.src, &s)?, s);
         }
         for (name, visible) in &seen {
@@ -179,7 +193,9 @@ impl CommitImporter<'_> {
             }
         }
         for (name, entry) in new {
-            if old.get(&name) != Some(&entry) {
+            let is_on_the_way =
+                || entry.is_tree() && self.moved.reaches(&git_tree::join_path(&pair.path, &name));
+            if old.get(&name) != Some(&entry) || is_on_the_way() {
                 let was = old.get(&name).filter(|o| o.is_tree()).map(|o| o.id);
                 self.import_entry(pair, seen.get(&name), was, entry)?;
             }
@@ -205,6 +221,17 @@ impl CommitImporter<'_> {
             self.remove_entry(&pair.path, replaced)?;
         }
         if entry.is_tree() {
+            let arriving = self.moved.arriving_at(&path).cloned();
+            if let Some(dir) = &arriving {
+                let target = EntryTarget {
+                    dirs: &pair.dirs,
+                    name: &name,
+                };
+                let made = intent::rename(self.ctx, dir, target, None, dir.id())?;
+                self.out.changes.extend(made);
+                self.touched.note_departure(dir);
+            }
+            let kept = arriving.as_ref().or(kept);
             let dirs = match kept {
                 Some(dir) => dir.dirs.clone(),
                 None => vec![self.make_dir(pair, &name, &path)?],
@@ -280,6 +307,9 @@ impl CommitImporter<'_> {
             intent::write(self.ctx, visible, (kind, blob), fresh)?
         };
         self.supersede_unrecorded(&mut made, path);
+        if (kind, blob) != visible.content() {
+            self.touched.note_content(&made);
+        }
         // Writing a conflict copy may create a new file, still without a mode.
         let added = intent::creates_file(&made);
         self.out.changes.extend(made);
@@ -319,12 +349,13 @@ impl CommitImporter<'_> {
 
     /// Removes an entry recursively. File deletions are deferred for move detection.
     fn remove_entry(&mut self, dir_path: &[u8], visible: &VisibleEntry) -> RecordResult<()> {
+        self.touched.note_departure(visible);
         let mut dirs = Vec::new();
         let path = git_tree::join_path(dir_path, visible.name.as_bytes());
         let mut todo = vec![(path, visible.clone())];
         while let Some((path, s)) = todo.pop() {
             if s.kind == FileKind::Dir {
-                for child in self.ctx.list(&s.dirs)? {
+                for child in self.moved.list_staying(self.ctx, &s.dirs)? {
                     todo.push((git_tree::join_path(&path, child.name.as_bytes()), child));
                 }
                 self.directories.removed.insert(path, s.clone());
@@ -349,6 +380,9 @@ impl CommitImporter<'_> {
             self.directories
                 .note_move(&self.removed_paths[*index], path);
         }
+        for DirectoryRename { from, to } in self.pushed.directory_moves {
+            self.directories.note_move(from, to);
+        }
         self.out.changes.extend(self.directories.changes());
         moves.extend(self.pair_namesakes(&moves));
 
@@ -369,6 +403,8 @@ impl CommitImporter<'_> {
         }
         self.acted.append(&mut removed);
         self.preserve_link_copies()?;
+        self.touched
+            .append_to(&mut self.out.changes, self.pushed.now_ns);
         Ok(self.out)
     }
 
@@ -499,10 +535,7 @@ impl CommitImporter<'_> {
             }
         }
 
-        let read = |blob: &Oid| match self.ctx.src.objs.get(blob, ObjectKind::Blob) {
-            Err(ObjectError::Missing(_) | ObjectError::Purged(_)) => Ok(Default::default()),
-            bytes => bytes,
-        };
+        let read = |blob: &Oid| renames::read_blob_or_nothing(self.ctx.src.objs, blob);
         let pairs = renames::find_renames(&removed, &added, &read)?.into_iter();
         let to_move = |(old, new): (usize, usize)| (added[new].path.to_vec(), indices[old]);
         Ok(pairs.map(to_move).collect())
@@ -548,6 +581,9 @@ impl CommitImporter<'_> {
             None => intent::create(target, fresh, bytes),
         };
         self.write_pushed_content(&mut made, new, from, bytes, fresh);
+        if from.is_none_or(|from| from.content() != bytes) {
+            self.touched.note_content(&made);
+        }
         let is_here = |c: &RecordChange| match c {
             RecordChange::Move { id, .. } => Some((*id, from.map_or(0o644, |f| f.mode))),
             RecordChange::Create { id, .. } => {
@@ -634,7 +670,7 @@ impl CommitImporter<'_> {
             if self.rewritten.contains(path) || self.added.iter().any(|b| b.path == path) {
                 continue;
             }
-            let Some(visible) = self.lookup_path(path)? else {
+            let Some(visible) = lookup_git_path(self.ctx, path)? else {
                 continue;
             };
             if visible.kind == FileKind::Dir || self.removed.iter().any(|g| is_same(g, &visible)) {
@@ -643,18 +679,11 @@ impl CommitImporter<'_> {
             let fresh = self.id_for(path)?;
             let mut made = intent::reassert(self.ctx, &visible, fresh)?;
             self.supersede_unrecorded(&mut made, path);
+            // On the node that made the unrecorded commit, the content changes back.
+            self.touched.note_content(&made);
             self.out.changes.extend(made);
         }
         Ok(())
-    }
-
-    /// Looks up a git path in the base state.
-    fn lookup_path(&self, path: &[u8]) -> RecordResult<Option<VisibleEntry>> {
-        let names = path.split(|b| *b == b'/').map(unescape).map(EntryName::new);
-        match names.collect::<Result<Vec<_>, _>>() {
-            Ok(names) => self.ctx.lookup_path(&names),
-            Err(_) => Ok(None),
-        }
     }
 
     fn id_for(&self, path: &[u8]) -> RecordResult<FileId> {

@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cellfs_base::id::FileId;
 use cellfs_base::name::EntryName;
+use cellfs_base::path::VolumePath;
 use cellfs_base::stamp::Dot;
 
 use crate::merge::visible;
@@ -41,6 +42,22 @@ impl IntentContext<'_> {
     /// Lists the visible entries of the directory with the ids `dirs`.
     pub fn list(self, dirs: &[FileId]) -> RecordResult<Vec<VisibleEntry>> {
         visible::list(self.src, self.state, dirs)
+    }
+
+    /// Returns the path at which a record is located, unless the record has no place.
+    pub fn path_of(self, mut id: FileId) -> RecordResult<Option<VolumePath>> {
+        let mut names = Vec::new();
+        let mut visited = BTreeSet::new();
+        while id != FileId::ROOT {
+            let place = self.state.name_entry(self.src, id)?;
+            let Some(place) = place.filter(|_| visited.insert(id)) else {
+                return Ok(None);
+            };
+            names.push(place.name);
+            id = place.parent;
+        }
+        names.reverse();
+        Ok(Some(VolumePath::from_names(&names)))
     }
 
     /// Returns the entry that `names` lead to from the root. The root itself has no entry.

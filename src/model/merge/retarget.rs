@@ -42,6 +42,12 @@ pub fn retarget(
             }
             add_equal_places(&then, &current, &mut change);
         }
+        // A directory must be back before it moves, or its first new entry would bring it back to its old place.
+        if matches!(change, RecordChange::Move { .. })
+            && base.record(src, id)?.is_some_and(|record| record.is_dir())
+        {
+            out.extend(recreate_directories(src, base, now, id, &mut checked)?);
+        }
         if let RecordChange::Create { parent, .. } | RecordChange::Move { parent, .. } = &change {
             out.extend(recreate_directories(src, base, now, *parent, &mut checked)?);
         }

@@ -26,6 +26,8 @@ pub const PUSHED: &str = "refs/cellfs/pushed";
 pub const PUSHED_STATE: &str = "refs/cellfs/pushed-state";
 /// A note that lists commits which forced pushes took off the default branch, newest first.
 pub const REPLACED: &str = "refs/cellfs/replaced";
+/// A note of the entries that did not follow a renamed directory; see [`crate::merge::left_behind`].
+pub const LEFT_BEHIND: &str = "refs/cellfs/left-behind";
 /// Notes that say where the history is cut; see [`crate::record::removal`].
 pub const CUT: &str = "refs/cellfs/cut";
 /// One note for each purge; see [`crate::record::removal`].

@@ -9,11 +9,13 @@ pub mod allowance;
 pub mod commands;
 pub mod links;
 pub mod named;
+mod paths;
 pub mod reach;
 pub mod ssh_keys;
 
 use std::fmt;
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::{Arc, RwLock};
 
@@ -52,6 +54,8 @@ pub struct AccessTokens {
     pub write: String,
     /// The hashes of `read` and `write`. Comparing hashes reveals no secret through timing.
     hashes: [TokenHash; 2],
+    /// The Unix time at which `read` and `write` were made.
+    created: i64,
     /// Rebuilt by the first request after the settings change.
     named: RwLock<TokenIndex>,
     /// Signs the credentials of SSH sessions, which thus are valid in this process only.
@@ -90,22 +94,23 @@ impl AccessTokens {
             && read.len() == 32
             && write.len() == 32
         {
-            return Self::new(read.to_owned(), write.to_owned());
+            return Self::new(read.to_owned(), write.to_owned(), path.metadata()?.mtime());
         }
         if path.exists() {
             tracing::warn!(path = %path.display(), "the file does not hold two tokens of 32 characters and is replaced; `cellfs volume url` prints the new URL");
         }
-        let t = Self::new(generate_token()?, generate_token()?)?;
+        let t = Self::new(generate_token()?, generate_token()?, now_s())?;
         let text = format!("{}\n{}\n", t.read, t.write);
         durable::replace(path, text.as_bytes(), 0o600)?;
         Ok(t)
     }
 
-    fn new(read: String, write: String) -> io::Result<Self> {
+    fn new(read: String, write: String, created: i64) -> io::Result<Self> {
         Ok(Self {
             hashes: [hash_secret(&read), hash_secret(&write)],
             read,
             write,
+            created,
             named: RwLock::default(),
             session_key: random_bytes()?,
         })
@@ -129,6 +134,8 @@ impl TokenService {
         if self.is_of_removed_volume(&grant) {
             return None;
         }
+        // The node's own tokens and the keys in its settings have no record.
+        grant.created.get_or_insert(self.secrets.created);
         if self.members.is_read_only {
             grant.rights = AccessRights::Read;
             grant.is_node_read_only = true;

@@ -9,6 +9,7 @@ pub mod content_disk;
 mod created;
 pub mod git_setup;
 pub mod large_file_index;
+pub mod left_behind;
 pub mod local_paths;
 pub mod names;
 mod publish;

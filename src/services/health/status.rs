@@ -268,6 +268,7 @@ impl HealthService {
     pub(crate) fn volume_status(&self, v: &Volume, warnings: &mut Vec<String>) -> VolumeStatus {
         let (local, local_warnings) = crate::volumes::local_paths::summarize(v);
         warnings.extend(local_warnings);
+        warnings.extend(crate::volumes::left_behind::list_warnings(v));
         let view = v.view();
         let limits = LimitsStatus::of(v);
         warnings.extend(

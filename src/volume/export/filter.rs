@@ -77,7 +77,43 @@ pub struct CloneFilter {
 
 cellfs_base::opaque_debug!(CloneFilter);
 
+/// What becomes of the names that are ignored in one directory, if they move to another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum IgnoredNames {
+    /// No name is ignored.
+    None,
+    StayIgnored,
+    /// Some name is no longer ignored.
+    Released,
+}
+
 impl CloneFilter {
+    /// Returns a filter for the root of a view that has no commit yet. Only the view's rules apply.
+    pub(crate) fn of_rules(view: View) -> VolumeResult<Self> {
+        let rules = DirectoryRules::default();
+        let root = FilteredDirectory::read(&*view.stage, Some(view.tree), None, rules)?;
+        let commits = Rc::new([root]);
+        Ok(Self { view, commits })
+    }
+
+    /// Compares the rules of the directory with those of `target`, on a sample for each pattern.
+    pub(crate) fn compare_rules(&self, target: &Self) -> IgnoredNames {
+        let ignores = |filter: &Self, path: &[Vec<u8>]| {
+            let mut commits = filter.commits.iter();
+            commits.any(|commit| commit.rules.hides_file_at(path))
+        };
+        let both = self.commits.iter().chain(target.commits.iter());
+        let samples = BTreeSet::from_iter(both.flat_map(|commit| commit.rules.sample_paths()));
+        let mut ignored = samples.iter().filter(|path| ignores(self, path)).peekable();
+        if ignored.peek().is_none() {
+            IgnoredNames::None
+        } else if ignored.all(|path| ignores(target, path)) {
+            IgnoredNames::StayIgnored
+        } else {
+            IgnoredNames::Released
+        }
+    }
+
     /// Returns whether clones leave out an entry of the directory.
     #[must_use]
     pub fn hides(&self, name: &[u8], is_directory: bool) -> bool {

@@ -17,7 +17,7 @@ use cellfs_storage::git::objects::ObjectStore;
 use gix_attributes::search::{MetadataCollection, Outcome};
 use gix_attributes::{Search, StateRef};
 use gix_glob::Pattern;
-use gix_glob::pattern::Case;
+use gix_glob::pattern::{Case, Mode};
 
 use super::generated;
 use super::listing::{
@@ -179,6 +179,34 @@ impl DirectoryRules {
         self.withholds(name, is_directory)
     }
 
+    /// Whether these rules hide the file that `names` lead to. Rule files on the way are not read.
+    pub(super) fn hides_file_at(&self, names: &[Vec<u8>]) -> bool {
+        let Some((name, above)) = names.split_last() else {
+            return false;
+        };
+        let rules = above
+            .iter()
+            .fold(self.clone(), |rules, dir| rules.enter(dir));
+        rules.ignores_file(name) || rules.withholds_file(name)
+    }
+
+    /// Returns paths below the directory that the ignore patterns may match, as lists of names. A
+    /// pattern can begin above the directory, so each of its ends gives a path.
+    pub(super) fn sample_paths(&self) -> Vec<Vec<Vec<u8>>> {
+        let mut paths = Vec::new();
+        for files in &self.chain.files {
+            for pattern in files.intended.as_ref().unwrap_or(&files.ignore).patterns() {
+                let globs = pattern.text.split(|byte| *byte == b'/');
+                let mut names = Vec::from_iter(globs.map(sample_name));
+                if pattern.mode.contains(Mode::MUST_BE_DIR) {
+                    names.push(sample_name(b"*"));
+                }
+                paths.extend((0..names.len()).map(|start| names[start..].to_vec()));
+            }
+        }
+        paths
+    }
+
     /// Whether an entry is ignored. A conflict copy is as secret as its original.
     pub(super) fn ignores(&self, name: &[u8], is_directory: bool) -> bool {
         let named = self.inside_ignored
@@ -267,6 +295,24 @@ fn read_ignore_files(
     files
         .map(|entry| listing::read_file(objects, Some(entry)))
         .collect()
+}
+
+/// Returns a name that matches a glob, unless the glob has a negated or a named class.
+fn sample_name(glob: &[u8]) -> Vec<u8> {
+    let mut name = Vec::new();
+    let mut bytes = glob.iter().copied();
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'*' | b'?' => name.push(b'x'),
+            b'\\' => name.extend(bytes.next()),
+            b'[' => {
+                name.extend(bytes.next());
+                bytes.find(|byte| *byte == b']');
+            }
+            _ => name.push(byte),
+        }
+    }
+    name
 }
 
 fn value(state: StateRef<'_>) -> Option<String> {

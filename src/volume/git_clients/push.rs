@@ -6,9 +6,11 @@
 mod base;
 mod clients;
 mod default_branch;
+pub(crate) mod directories;
 mod import;
 mod lineage;
 mod positions;
+mod split_directories;
 mod stale_clone;
 mod state;
 pub(crate) mod upstream;
@@ -16,10 +18,13 @@ mod verdict;
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use cellfs_base::id::Oid;
+use cellfs_base::path::VolumePath;
 use cellfs_base::sync::lock;
+use cellfs_model::merge::intent::IntentContext;
+use cellfs_model::merge::left_behind;
 use cellfs_model::record::change::RecordChange;
 use cellfs_model::record::ref_markers::{DEFAULT, put_note};
 use cellfs_storage::git::incoming;
@@ -32,6 +37,7 @@ use crate::history::view::View;
 use crate::history::writer::CommitWriter;
 use crate::removal::HistoryRemover;
 use crate::{RequestedRefUpdate, VolumeResult};
+use directories::TokenPaths;
 use import::BranchUpdate;
 use positions::ClientPositions;
 use state::PushState;
@@ -46,6 +52,7 @@ pub struct PushReceiver {
     export: Arc<HistoryExport>,
     remover: Arc<HistoryRemover>,
     ref_files: Arc<RefFiles>,
+    tokens: OnceLock<Box<dyn TokenPaths>>,
     /// Held for a whole session. Only the worker opens sessions, so nobody waits for the lock.
     state: Mutex<PushState>,
 }
@@ -56,6 +63,7 @@ pub(crate) struct ReceiverSession<'a> {
     export: &'a HistoryExport,
     remover: &'a HistoryRemover,
     ref_files: &'a RefFiles,
+    tokens: Option<&'a dyn TokenPaths>,
     state: MutexGuard<'a, PushState>,
     writer: &'a mut dyn CommitWriter,
 }
@@ -72,8 +80,29 @@ impl PushReceiver {
             export,
             remover,
             ref_files,
+            tokens: OnceLock::new(),
             state: Mutex::default(),
         }
+    }
+
+    /// Sets where the paths of links and tokens come from. Only the first call has an effect.
+    pub fn set_token_paths(&self, tokens: Box<dyn TokenPaths>) {
+        self.tokens.get_or_init(|| tokens);
+    }
+
+    /// Lists the entries that did not follow when a push renamed their directory, and that nobody has
+    /// moved or removed since.
+    ///
+    /// # Errors
+    /// Fails if the view cannot be read.
+    pub fn list_left_behind(&self) -> VolumeResult<Vec<VolumePath>> {
+        let view = self.store.view();
+        let at = IntentContext {
+            src: self.store.source(&view),
+            state: &view.state,
+        };
+        let entries = left_behind::list_left_behind(at, &self.store.ref_table(&view)?.stored)?;
+        Ok(entries.into_iter().map(|(_, path)| path).collect())
     }
 
     /// Reads where the clones stand. The view must be recovered.
@@ -87,6 +116,7 @@ impl PushReceiver {
             export: &self.export,
             remover: &self.remover,
             ref_files: &self.ref_files,
+            tokens: self.tokens.get().map(Box::as_ref),
             state: lock(&self.state),
             writer,
         }

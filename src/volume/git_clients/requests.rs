@@ -5,11 +5,12 @@
 
 use std::collections::HashSet;
 
+use cellfs_base::clock;
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::metrics::{OperationLabel, OperationTimer};
 use cellfs_base::ref_update::{FetchReport, PushAdvertisement};
 use cellfs_base::stamp::Dot;
-use cellfs_model::record::change::RecordChange;
+use cellfs_model::record::change::{MetadataUpdate, RecordChange};
 use cellfs_model::record::model::FileKind;
 use cellfs_storage::chunk::Sha256;
 
@@ -273,6 +274,9 @@ impl VolumeWorker<'_> {
                         kind: FileKind::Large,
                         blob: head,
                     });
+                    // Programs may have read the pointer.
+                    let field = MetadataUpdate::SetMtime(clock::now_ns());
+                    changes.push(RecordChange::Field { id: *id, field });
                 }
             }
             Ok::<_, VolumeError>(ChangeRequest {

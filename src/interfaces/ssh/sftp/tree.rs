@@ -61,10 +61,6 @@ impl ResolvedPath {
     }
 }
 
-fn describe_passage() -> SftpAttributes {
-    SftpAttributes::new(libc::S_IFDIR | 0o755, 0, 0)
-}
-
 /// The files of a node, as far as one client may use them.
 pub(super) struct SftpTree<'a> {
     pub(super) files: &'a Files,
@@ -78,6 +74,17 @@ impl SftpTree<'_> {
         Ok(self
             .files
             .authorize(&self.credentials, AccessRights::Read)?)
+    }
+
+    /// Returns the time of the directories that have none. The token's own time reveals nothing.
+    fn token_time(&self) -> SftpResult<i64> {
+        Ok(self.authorize()?.created.unwrap_or_default())
+    }
+
+    /// Describes a directory that only leads to the client's files.
+    fn describe_passage(&self) -> SftpResult<SftpAttributes> {
+        let mode = libc::S_IFDIR | 0o755;
+        Ok(SftpAttributes::new(mode, 0, self.token_time()?))
     }
 
     fn begin_call(&self, path: &SftpPath) -> SftpResult<(FilesCall, VolumePath)> {
@@ -132,13 +139,20 @@ impl SftpTree<'_> {
         path: &SftpPath,
     ) -> SftpResult<Option<SftpAttributes>> {
         if path.0.is_empty() || self.find_way_down(path)?.is_some() {
-            return Ok(Some(describe_passage()));
+            return Ok(Some(self.describe_passage()?));
         }
         let Ok((mut call, path)) = self.begin_call(path) else {
             return Ok(None);
         };
+        let is_volume = path.is_root();
         match self.files.stat(&mut call, path, None).await {
-            Ok(status) => Ok(Some(SftpAttributes::of(&status.description, status.mode))),
+            Ok(mut status) => {
+                // The top of a volume gets a time with its first entry.
+                if is_volume && status.modified_ns == 0 {
+                    status.description.modified = self.token_time()?;
+                }
+                Ok(Some(SftpAttributes::of(&status.description, status.mode)))
+            }
             Err(FilesError::Path(PathRefusal::NotFound(_)) | FilesError::NoVolume(_)) => Ok(None),
             Err(error) => Err(error.into()),
         }
@@ -311,12 +325,11 @@ impl SftpTree<'_> {
             let mut path = dir.clone();
             path.0
                 .push(EntryName::new(name.as_slice()).map_err(SftpFailure::malformed)?);
-            let found = self.find(&path).await;
-            entries.extend(
-                found
-                    .unwrap_or_else(|_| Some(describe_passage()))
-                    .map(|attributes| (name, attributes)),
-            );
+            let found = match self.find(&path).await {
+                Ok(found) => found,
+                Err(_) => Some(self.describe_passage()?),
+            };
+            entries.extend(found.map(|attributes| (name, attributes)));
         }
         Ok(entries)
     }

@@ -1,7 +1,7 @@
-//! Lets a directory that a push renames keep its owner, mode and extended attributes.
+//! Passes on the owner, mode and extended attributes of a directory that a push divides or dissolves.
 //!
-//! git knows only files, so the push creates a new directory. It continues a removed directory if
-//! a file moves from the one to the other. Pure. Threads: any.
+//! Such a directory is not moved, so the push creates a new one. That continues a removed directory if
+//! an entry moves from the one to the other. Pure. Threads: any.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +23,7 @@ pub(super) struct PushedDirectories {
 }
 
 impl PushedDirectories {
-    /// Pairs the directories above the two paths of a moved file.
+    /// Pairs the directories above the two paths of a moved entry.
     pub(super) fn note_move(&mut self, mut from: &[u8], mut to: &[u8]) {
         loop {
             from = split_last_name(from).0;

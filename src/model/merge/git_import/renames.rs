@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use cellfs_base::id::Oid;
-use cellfs_storage::git::objects::ObjectError;
+use cellfs_storage::git::objects::{ObjectError, ObjectKind, ObjectStore};
 
 use crate::merge::similarity::is_text;
 
@@ -30,11 +30,22 @@ const SIDE_BYTES_MAX: usize = 256 << 20;
 /// Returns a blob. Content that is gone reads as empty.
 type ReadBlobFn<'a> = dyn Fn(&Oid) -> Result<Arc<Vec<u8>>, ObjectError> + 'a;
 
+/// The [`ReadBlobFn`] of a store.
+pub(in crate::merge) fn read_blob_or_nothing(
+    objs: &dyn ObjectStore,
+    blob: &Oid,
+) -> Result<Arc<Vec<u8>>, ObjectError> {
+    match objs.get(blob, ObjectKind::Blob) {
+        Err(ObjectError::Missing(_) | ObjectError::Purged(_)) => Ok(Arc::default()),
+        bytes => bytes,
+    }
+}
+
 /// A removed or an added file.
 #[derive(Clone, Copy)]
-pub(super) struct RenameCandidate<'a> {
-    pub(super) path: &'a [u8],
-    pub(super) blob: Oid,
+pub(in crate::merge) struct RenameCandidate<'a> {
+    pub(in crate::merge) path: &'a [u8],
+    pub(in crate::merge) blob: Oid,
 }
 
 impl RenameCandidate<'_> {
@@ -182,7 +193,7 @@ struct RenameRank {
 ///
 /// # Errors
 /// Passes on the error of `read`.
-pub(super) fn find_renames(
+pub(in crate::merge) fn find_renames(
     removed: &[RenameCandidate<'_>],
     added: &[RenameCandidate<'_>],
     read: &ReadBlobFn<'_>,
@@ -228,7 +239,7 @@ pub(super) fn find_renames(
 
 #[cfg(test)]
 mod tests {
-    use cellfs_storage::git::objects::{MemoryStore, ObjectKind, ObjectStore};
+    use cellfs_storage::git::objects::MemoryStore;
     use testkit::SeededRng;
 
     use super::*;

@@ -10,6 +10,7 @@ use super::history::{HistoryFlavour, RandomHistory, TextListing, disk_of};
 use super::laws::for_all;
 use super::world::MergeTestWorld;
 use crate::merge::diff::diff;
+use crate::merge::directory_renames::{find_directory_renames, move_subtrees, sort_renames};
 use crate::merge::git_import::{PushedCommit, import_commit};
 use crate::merge::project::project;
 use crate::merge::unrecorded::UnrecordedCommits;
@@ -140,6 +141,7 @@ fn differences_turn_one_listing_into_the_other() {
 fn imported_commit_projects_to_the_pushed_tree() {
     let mut exact = 0;
     let mut all = 0;
+    let mut moved = 0;
     for flavour in [HistoryFlavour::Drivers, HistoryFlavour::Links] {
         for_all(25, flavour, |h, sets, seed| {
             let states = states(h, sets);
@@ -151,13 +153,20 @@ fn imported_commit_projects_to_the_pushed_tree() {
             };
             for base in &states {
                 for wanted in &states {
+                    let old = project(w.src(), None, base).expect("projects");
+                    let new = project(w.src(), None, wanted).expect("projects");
+                    let renames = find_directory_renames(&w.objs, old, new).expect("reads");
+                    let moves = sort_renames(&w.objs, old, &renames).expect("reads").moves;
+                    moved += moves.len();
                     let pushed = PushedCommit {
                         base,
-                        base_tree: project(w.src(), None, base).expect("projects"),
+                        base_tree: move_subtrees(&w.objs, old, &moves).expect("writes"),
                         commit: base.ids,
-                        tree: project(w.src(), None, wanted).expect("projects"),
+                        tree: new,
                         current: base,
                         unrecorded: &UnrecordedCommits::default(),
+                        directory_moves: &moves,
+                        now_ns: 1,
                     };
                     let imported = import_commit(w.src(), pushed).expect("reads");
                     assert!(imported.refused.is_empty());
@@ -174,7 +183,7 @@ fn imported_commit_projects_to_the_pushed_tree() {
                         let rules = rules.filter(|(path, _)| path.ends_with(".gitattributes"));
                         rules.collect::<TextListing>()
                     };
-                    let ruled = || rules(pushed.base_tree) != rules(pushed.tree);
+                    let ruled = || rules(old) != rules(pushed.tree);
                     assert!(
                         tree == pushed.tree || copies || ruled(),
                         "seed {seed}: {made:?} for {wanted_files:?} on {:?}\n{:?}\n{}",
@@ -196,6 +205,7 @@ fn imported_commit_projects_to_the_pushed_tree() {
         });
     }
     assert!(exact * 100 >= all * 95, "{exact} of {all}");
+    assert!(moved > 0, "no history renames a directory");
 }
 
 #[test]
@@ -230,6 +240,8 @@ fn trees_follow_modes_links_and_refused_names() {
         tree,
         current: &base,
         unrecorded: &UnrecordedCommits::default(),
+        directory_moves: &[],
+        now_ns: 1,
     };
     assert_eq!(import_commit(w.src(), pushed).expect("reads").changes, []);
     assert!(w.tree(&base).values().any(|s| s.kind == FileKind::Dir));

@@ -116,6 +116,7 @@ pub fn list_tokens(settings: &CellSettings) -> impl Iterator<Item = NamedToken> 
             volume: record.volume.clone(),
             path: VolumePath::new(&record.path).ok()?,
             terms: record.terms,
+            created: Some(record.created),
             is_named: true,
             ..AccessGrant::unscoped(name, record.rights)
         };

@@ -189,7 +189,10 @@ impl ReceiverSession<'_> {
                     ahead: UnrecordedCommits::default(),
                     forced: false,
                 };
-                let changes = self.file_changes(&update, &update.base, scratch)?.changes;
+                // That release moved no directories.
+                let changes = self
+                    .file_changes(&update, &update.base, scratch, &[])?
+                    .changes;
                 let stamp = derive::read_head(src, *record)?.stamp;
                 let state =
                     self.store_pusher_state(&update, view, scratch, &changes, stamp, Some(*merge))?;

@@ -2,9 +2,13 @@
 
 use std::collections::HashMap;
 
+use cellfs_base::clock;
 use cellfs_base::id::{BranchId, Oid};
 use cellfs_base::stamp::Stamp;
+use cellfs_model::merge::directory_renames::{DirectoryRename, move_subtrees};
 use cellfs_model::merge::git_import::{self, ImportedChanges};
+use cellfs_model::merge::intent::IntentContext;
+use cellfs_model::merge::left_behind::note_left_behind;
 use cellfs_model::merge::retarget::retarget;
 use cellfs_model::merge::unrecorded::UnrecordedCommits;
 use cellfs_model::record::change::RecordChange;
@@ -16,6 +20,7 @@ use cellfs_storage::chunk::pointer::parse_pointer;
 use cellfs_storage::git::objects::{MemoryStore, ObjectStore};
 
 use super::ReceiverSession;
+use super::split_directories::{CarriedEntries, SplitDirectories};
 use crate::VolumeResult;
 use crate::error::VolumeError;
 use crate::history::chain::PreparedCommit;
@@ -49,16 +54,23 @@ impl ReceiverSession<'_> {
         next: &mut PreparedCommit,
         markers: &mut Vec<RecordChange>,
     ) -> VolumeResult<()> {
+        let directories = self.plan_directories(update, view, next.stamp)?;
         let ImportedChanges {
             mut changes,
             refused,
-        } = self.file_changes(update, view, stage)?;
+        } = self.file_changes(update, view, stage, &directories.moves)?;
         if let Some(path) = refused.first() {
             return Err(VolumeError::PushedName(
                 String::from_utf8_lossy(path).into(),
             ));
         }
         let large_files = self.resolve_lfs_pointers(view, stage, &mut changes)?;
+        directories.splits.spare_empty_directories(&mut changes);
+        let carried =
+            self.carry_entries(&directories.splits, update, view, stage, next, &changes)?;
+        // The pusher knows nothing of the carried entries, so the pusher's state leaves them out.
+        let pushed_count = changes.len();
+        changes.extend(carried.changes);
         next.apply(&self.store.commit_context(), view, stage, &changes)?;
         next.unrecorded.clone_from(&update.ahead.commits);
         let mut parents = vec![update.commit];
@@ -76,7 +88,7 @@ impl ReceiverSession<'_> {
                     update,
                     view,
                     stage,
-                    &changes,
+                    &changes[..pushed_count],
                     next.stamp,
                     next.content,
                 )?);
@@ -91,7 +103,34 @@ impl ReceiverSession<'_> {
             let note = note_replaced(self.store.graph(stage), refs, view.commit, update.commit)?;
             markers.push(refs.replace_all(REPLACED, Some(note)));
         }
+        if !carried.left_behind.is_empty() {
+            let at = IntentContext {
+                src: self.store.source_of(stage),
+                state: &next.state,
+            };
+            markers.push(note_left_behind(at, refs, &carried.left_behind)?);
+        }
         Ok(())
+    }
+
+    /// Plans what follows the push's `changes` out of the split directories. `next` has no changes yet.
+    fn carry_entries(
+        &self,
+        splits: &SplitDirectories,
+        update: &BranchUpdate,
+        view: &View,
+        stage: &MemoryStore,
+        next: &PreparedCommit,
+        changes: &[RecordChange],
+    ) -> VolumeResult<CarriedEntries> {
+        if splits.splits.is_empty() {
+            return Ok(CarriedEntries::default());
+        }
+        let mut pushed = next.clone();
+        pushed.apply_to_state(&self.store.commit_context(), view, stage, changes)?;
+        let src = self.store.source_of(stage);
+        let states = [&view.state, &pushed.state].map(|state| IntentContext { src, state });
+        Ok(splits.carry(states, update.commit)?)
     }
 
     /// Turns the git-lfs pointers whose content this node or a file of the view has into large files, so that no
@@ -143,18 +182,23 @@ impl ReceiverSession<'_> {
         update: &BranchUpdate,
         view: &View,
         stage: &MemoryStore,
+        directory_moves: &[DirectoryRename],
     ) -> VolumeResult<ImportedChanges> {
         stage.absorb(&update.base.stage);
         let src = self.store.source_of(stage);
         let tree = git_commit::read(stage, &update.commit)?.tree;
-        let tree = self.export.import_tree(stage, &update.base, tree)?;
+        let tree = self
+            .export
+            .import_tree(stage, &update.base, tree, directory_moves)?;
         let pushed = git_import::PushedCommit {
             base: &update.base.state,
-            base_tree: update.base.tree,
+            base_tree: move_subtrees(stage, update.base.tree, directory_moves)?,
+            directory_moves,
             commit: update.commit,
             tree,
             current: &view.state,
             unrecorded: &update.ahead,
+            now_ns: clock::now_ns(),
         };
         let intended = git_import::import_commit(src, pushed)?;
         let changes = retarget(src, &update.base.state, &view.state, intended.changes)?;
