@@ -15,10 +15,11 @@ use harness::{RunningNode, SOON, TestCluster, wait_converged};
 use testkit::SeededRng;
 
 use self::cases::{Case, Change};
-use self::clients::{Way, WayClients};
+use self::clients::{MissedLevel, Way, WayClients};
 use self::effects::{CaseEffects, TimeClass};
 use crate::ssh::SshClient;
 
+const SEED_VARIABLE: &str = "CELLFS_TEST_WAYS_SEED";
 /// The bytes that the quota leaves for the changes.
 const QUOTA_ROOM: u64 = 100_000;
 
@@ -177,8 +178,41 @@ fn compare_ways(seed: u64) {
 #[needs::programs("ssh")]
 #[test]
 fn every_way_in_has_the_effects_of_the_folder() {
-    let first = testkit::read_seed("CELLFS_TEST_WAYS_SEED");
+    let first = testkit::read_seed(SEED_VARIABLE);
     for round in 0..testkit::sized("CELLFS_TEST_WAYS", 1, 3) {
         compare_ways(first.wrapping_add(round as u64));
+    }
+}
+
+#[slow]
+#[needs::fuse]
+#[needs::programs("ssh")]
+#[test]
+fn every_way_keeps_a_write_that_misses_its_level_and_answers_as_stated() {
+    let mut cases = cases::draw(&mut SeededRng::new(testkit::read_seed(SEED_VARIABLE)));
+    cases.retain(|case| case.change == Change::Edit);
+    cases.truncate(1);
+    let lab = TestCluster::new();
+    let ssh = SshClient::new(&lab, "client", "ed25519");
+    let near = ssh.node(&lab, "near").start();
+    let far = lab.node("far").join(&near.invite(1)).start();
+    let past = prepare([&near, &far], &cases);
+    // Two nodes cannot reach this level, so each wait ends as soon as both have answered.
+    near.write(".gitattributes", "doc level=3\n");
+    agree([&near, &far]);
+
+    let mut clients = WayClients::new(&lab, &near, ssh, past);
+    for way in Way::ALL {
+        let stated = match way {
+            Way::Folder | Way::Sftp => MissedLevel::FailsSync,
+            Way::Push => MissedLevel::Warns,
+            _ => MissedLevel::GoesUnnoticed,
+        };
+        clients.connect(way);
+        for (_, dir, case) in cases_of(way, &cases) {
+            assert_eq!(clients.edit_durably(way, &dir, case), stated, "{way:?}");
+            let (path, text) = case.written().unwrap();
+            far.wait_for(&format!("{dir}/{path}"), &text);
+        }
     }
 }

@@ -1,7 +1,7 @@
 //! A client for each way into a volume. Each call returns once the node's folder has the change.
 
 use std::fs;
-use std::io::ErrorKind;
+use std::io::{ErrorKind, Write};
 use std::path::PathBuf;
 use std::process::Command;
 
@@ -49,6 +49,14 @@ impl Way {
             _ => true,
         }
     }
+}
+
+/// What a client sees if the level of its file is not reached.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum MissedLevel {
+    FailsSync,
+    Warns,
+    GoesUnnoticed,
 }
 
 /// The git server of a mirror.
@@ -149,6 +157,38 @@ impl<'a> WayClients<'a> {
                 self.node.cli(&["resolve", path, "--take", "far"]);
             }
         }
+    }
+
+    /// Makes an edit, and asks for durability as far as the way can.
+    pub(super) fn edit_durably(&self, way: Way, dir: &str, case: Case) -> MissedLevel {
+        let (path, text) = case.written().unwrap();
+        match way {
+            Way::Folder => {
+                let mut file = fs::File::create(self.node.at(dir).join(path)).unwrap();
+                file.write_all(text.as_bytes()).unwrap();
+                if file.sync_all().is_err() {
+                    return MissedLevel::FailsSync;
+                }
+            }
+            Way::Sftp => {
+                fs::write(self.lab.path("upload"), text).unwrap();
+                let script = format!("batch '@-put -f ../upload cell/{dir}/{path}' 2>&1");
+                if self.ssh.run(self.node, &script).contains("fsync") {
+                    return MissedLevel::FailsSync;
+                }
+            }
+            Way::Push => {
+                case.make_in(&self.clone.join(dir));
+                commit_all(&self.clone, "change");
+                let output = try_git(&self.clone, &["push"]);
+                assert!(output.status.success(), "{output:?}");
+                if String::from_utf8_lossy(&output.stderr).contains("is not reached") {
+                    return MissedLevel::Warns;
+                }
+            }
+            _ => self.make(way, dir, case),
+        }
+        MissedLevel::GoesUnnoticed
     }
 
     fn make_by_http(&self, dir: &str, case: Case) {
