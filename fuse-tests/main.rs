@@ -52,6 +52,7 @@ mod mirror_lfs;
 mod mirrors;
 mod monitoring;
 mod mounts;
+mod one_writer;
 mod operations;
 mod ordered;
 mod ordinary_user;

@@ -4,7 +4,7 @@ pub(crate) mod apply_changes;
 pub(crate) mod clients;
 pub(crate) mod commit;
 pub(crate) mod compare;
-mod correction;
+pub(crate) mod correction;
 pub(crate) mod damaged_edits;
 pub mod databases;
 pub(crate) mod demand;

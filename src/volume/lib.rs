@@ -23,9 +23,10 @@
 //! | `conversion` | Turns existing files into large files |
 //! | `upkeep` | Renews and frees caches while the volume rests |
 //!
-//! Five parts are types of their own, and hold no [`Volume`]. The large files, the export, the
+//! The parts are types that own their state, and hold no [`Volume`]. The large files, the export, the
 //! receiver of pushes and the remover of history read through a [`VolumeStore`]; the last two commit
-//! through the trait in `writer.rs`. The tree of local paths needs neither.
+//! through the trait in `writer.rs`. The limits, the ordered directories, the holds and the upkeep also
+//! share the inode table, the mounts and the queue of the worker. The tree of local paths needs nothing.
 //!
 //! Invariants: only the worker changes the view, with a single swap under the table lock. Objects
 //! are durable before the head record, and the head record is durable before the announcement. The
@@ -33,12 +34,11 @@
 //!
 //! Threads: a worker per volume, plus the callers' threads.
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::thread::JoinHandle;
 use std::time::Instant;
 
@@ -46,7 +46,7 @@ use cellfs_base::commit_time::CommitTimes;
 use cellfs_base::disk_reserve::DiskReserve;
 use cellfs_base::durable;
 use cellfs_base::id::{NodeId, Oid, VolumeName};
-use cellfs_base::sync::{lock, read_lock, write_lock};
+use cellfs_base::sync::lock;
 use cellfs_model::lease::LeaseRefusal;
 use cellfs_model::record::RecordStore;
 use cellfs_model::record::cache::TrieCache;
@@ -89,7 +89,9 @@ use history::view::{HeadInfo, View};
 use history::warnings::VolumeWarnings;
 use history::writer::CommitWriter;
 use inodes::inode_table::{CacheInvalidation, InodeTable, LookupContext};
+use inodes::mounts::MountRegistry;
 use inodes::preview_table::FilePreview;
+use inodes::shared_table::SharedInodeTable;
 use inodes::{blobs, git_gate, size_holds};
 use large::{LargeFiles, content_dir};
 use recovery::{disk_full, startup};
@@ -101,11 +103,11 @@ pub use cellfs_base::ref_update::RequestedRefUpdate;
 pub use committing::apply_changes::{ChangeMaker, ChangeRequest};
 pub use committing::level_wait::LevelWaiter;
 pub use committing::plan::StayReason;
-pub use committing::settle::CloseSource;
 pub use export::{CloneFilter, ServedCommits, merge_attribute_files};
 pub use git_clients::push::RefVerdict;
 pub use git_clients::push::directories::TokenPaths;
 pub use git_clients::push::upstream::{UpstreamRelation, UpstreamRewrite};
+pub use inodes::mounts::{CacheInvalidator, CloseSource};
 pub use inodes::write_record::HashedChunks;
 pub use rules::ignore::LocalEntry;
 
@@ -118,22 +120,6 @@ pub type MountId = u64;
 /// Capacity of the worker's queue. Wake-ups are coalesced and never block the sender. Requests
 /// block while the queue is full.
 const WORK_QUEUE: usize = 256;
-
-/// Invalidates names and attributes that the kernel caches for a mount. The calling thread holds no
-/// lock.
-pub trait CacheInvalidator: Send + Sync {
-    /// Asks the kernel to drop the given cache entries.
-    fn invalidate(&self, stale: &[CacheInvalidation]);
-
-    /// Asks the kernel to forget those of the inodes that nothing uses. Must not be called while holding a lock.
-    fn release_inodes(&self, _inodes: &[inodes::inode::InodeNumber]) {}
-
-    /// Waits until the kernel has processed earlier invalidations, with a short timeout. Must not
-    /// be called while serving a kernel request or holding a lock. Returns false after the timeout.
-    fn wait_until_applied(&self) -> bool {
-        true
-    }
-}
 
 /// Callback through which a volume reports new local commits to the node.
 pub trait CommitListener: Send + Sync {
@@ -205,38 +191,85 @@ impl WorkerRequest {
     }
 }
 
+/// The way to the worker, for the parts of a volume that commit.
+#[derive(Debug)]
+struct WorkerQueue {
+    requests: SyncSender<WorkerRequest>,
+    /// Set while a wake-up is in the queue.
+    is_woken: AtomicBool,
+}
+
+impl WorkerQueue {
+    fn wake(&self) {
+        if self.is_woken.swap(true, Ordering::AcqRel) {
+            return;
+        }
+        if let Err(e) = self.requests.try_send(WorkerRequest::Wake) {
+            self.is_woken.store(false, Ordering::Release);
+            if matches!(e, TrySendError::Disconnected(_)) {
+                tracing::debug!("ignoring a wake-up: the volume's worker has stopped");
+            }
+        }
+    }
+
+    /// Queues the request that `make` builds around a reply channel, and waits for the reply.
+    fn call<T>(&self, make: impl FnOnce(SyncSender<T>) -> WorkerRequest) -> VolumeResult<T> {
+        let (reply, answer) = sync_channel(1);
+        self.requests
+            .send(make(reply))
+            .map_err(|_| VolumeError::Stopped)?;
+        answer.recv().map_err(|_| VolumeError::Stopped)
+    }
+
+    /// Runs a job on the worker, and waits for its result.
+    fn run<T: Send + 'static>(
+        &self,
+        job: impl FnOnce(&mut worker::VolumeWorker<'_>) -> T + Send + 'static,
+    ) -> VolumeResult<T> {
+        self.call(|reply| WorkerRequest::run(move |worker| worker::reply_to(&reply, job(worker))))
+    }
+}
+
+/// What each part of a volume gets in place of the volume.
+#[derive(Clone, Debug)]
+struct PartHandles {
+    store: Arc<VolumeStore>,
+    table: Arc<SharedInodeTable>,
+    worker: Arc<WorkerQueue>,
+    mounts: Arc<MountRegistry>,
+}
+
 /// A replicated tree as stored and served by the local node. See the module documentation.
 pub struct Volume {
     store: Arc<VolumeStore>,
     repo: Arc<BareRepo>,
     journal: Arc<Journal>,
-    table: Arc<Mutex<InodeTable>>,
+    table: Arc<SharedInodeTable>,
     export: Arc<HistoryExport>,
     remover: Arc<HistoryRemover>,
-    pushes: PushReceiver,
+    pushes: Arc<PushReceiver>,
     local: local::LocalTree,
     ref_files: Arc<RefFiles>,
     leases: Arc<ordered::board::LeaseBoard>,
-    limits: limits::LimitState,
-    /// The latest proposal of each other node that this node has stored as a voter.
-    proposals_of_others: Mutex<BTreeMap<NodeId, Oid>>,
-    work: SyncSender<WorkerRequest>,
-    /// Set while a wake-up is in the worker's queue.
-    woken: AtomicBool,
+    ordered: ordered::OrderedDirectories,
+    limits: limits::LimitEnforcer,
+    upkeep: upkeep::VolumeUpkeep,
+    work: Arc<WorkerQueue>,
     /// Makes the worker ignore wake-ups.
     #[cfg(test)]
     paused: AtomicBool,
-    invalidators: RwLock<BTreeMap<MountId, Arc<dyn CacheInvalidator>>>,
-    close_sources: Mutex<Vec<Weak<dyn CloseSource>>>,
+    #[cfg(test)]
+    fails_corrections: AtomicBool,
+    mounts: Arc<MountRegistry>,
     size_holds: size_holds::SizeHolds,
     git_gate: git_gate::GitGate,
     listener: Arc<dyn CommitListener>,
     level_waiter: OnceLock<Arc<dyn LevelWaiter>>,
     disk_reserve: OnceLock<Arc<DiskReserve>>,
     blobs: blobs::BlobCache,
-    large: LargeFiles,
+    large: Arc<LargeFiles>,
     expiry: expire::ExpiryState,
-    holds: holds::HoldState,
+    holds: holds::FolderHolds,
     ignore_cache: ignore::IgnoreCache,
     overlay_counter: AtomicU64,
     worker: Mutex<Option<JoinHandle<()>>>,
@@ -277,13 +310,15 @@ impl Volume {
         let repo = Arc::new(BareRepo::create(&dir.join("git"))?);
         let (journal, found) = Journal::open(&dir.join("journal"))?;
         let content_dir = content_dir::open(dir, &found.entries)?;
-        let (work, inbox) = sync_channel(WORK_QUEUE);
+        let (requests, inbox) = sync_channel(WORK_QUEUE);
+        let is_woken = AtomicBool::new(false);
+        let work = Arc::new(WorkerQueue { requests, is_woken });
         let random = getrandom::u64().map_err(|e| std::io::Error::other(e.to_string()))?;
         let view = derive::derive_view(repo.clone(), &TrieCache::default(), Vec::new())?;
         let table = InodeTable::new(view, BranchCounters::begin(random));
         let leases = table.ordered.board.clone();
         let journal = Arc::new(journal);
-        let table = Arc::new(Mutex::new(table));
+        let table = Arc::new(SharedInodeTable::new(table, journal.clone()));
 
         let store = VolumeStore::new(
             dir,
@@ -309,8 +344,27 @@ impl Volume {
             remover.clone(),
             ref_files.clone(),
         );
-        let volume = Arc::new(Self {
+        let pushes = Arc::new(pushes);
+        let large = Arc::new(LargeFiles::open(
+            store.clone(),
+            content_dir.clone(),
+            large_above,
+        )?);
+        let mounts = Arc::<MountRegistry>::default();
+        let handles = PartHandles {
             store: store.clone(),
+            table: table.clone(),
+            worker: work.clone(),
+            mounts: mounts.clone(),
+        };
+        let purges = remover.clone();
+        let is_purged = Box::new(move |kind, blob| purges.check_not_purged(kind, blob).is_err());
+        let volume = Arc::new(Self {
+            ordered: ordered::OrderedDirectories::new(handles.clone(), leases.clone()),
+            limits: limits::LimitEnforcer::new(handles.clone()),
+            holds: holds::FolderHolds::new(handles.clone(), large.clone(), is_purged),
+            upkeep: upkeep::VolumeUpkeep::new(handles, export.clone(), pushes.clone()),
+            store,
             repo,
             journal,
             table,
@@ -320,19 +374,16 @@ impl Volume {
             local: local::LocalTree::open(dir.join("local"), start == VolumeStart::TakeOver)?,
             ref_files,
             leases,
-            proposals_of_others: Mutex::default(),
             blobs: blobs::BlobCache::new(&content_dir.join("cache"))?,
-            large: LargeFiles::open(store, content_dir, large_above)?,
-            limits: limits::LimitState::default(),
+            large,
             expiry: expire::ExpiryState::default(),
-            holds: holds::HoldState::default(),
             ignore_cache: ignore::IgnoreCache::default(),
             work,
-            woken: AtomicBool::new(false),
             #[cfg(test)]
             paused: AtomicBool::new(false),
-            invalidators: RwLock::default(),
-            close_sources: Mutex::default(),
+            #[cfg(test)]
+            fails_corrections: AtomicBool::new(false),
+            mounts,
             size_holds: size_holds::SizeHolds::default(),
             git_gate: git_gate::GitGate::default(),
             listener,
@@ -346,6 +397,7 @@ impl Volume {
             refuses_commits: AtomicBool::new(false),
             is_sealed: AtomicBool::new(false),
         });
+        let last_admitted = committing::correction::find_last_admitted(&found.entries);
         match start {
             VolumeStart::TakeOver => volume.take_over(&found)?,
             VolumeStart::Recover => {
@@ -354,11 +406,15 @@ impl Volume {
             }
         }
         volume.removals()?;
-        volume.holds().load(start);
+        // The view of a deferred recovery is provisional.
+        if !volume.is_waiting_for_space() {
+            volume.holds.load(start);
+        }
         volume.pushes.load_positions();
         let me = volume.clone();
         let thread = std::thread::Builder::new().name(format!("vol-{}", volume.name()));
-        *lock(&volume.worker) = Some(thread.spawn(move || worker::run_supervised(&me, &inbox))?);
+        let run = move || worker::run_supervised(&me, &inbox, last_admitted);
+        *lock(&volume.worker) = Some(thread.spawn(run)?);
         Ok(volume)
     }
 
@@ -396,8 +452,8 @@ impl Volume {
 
     /// Returns the quota and the protection.
     #[must_use]
-    pub fn limits(&self) -> limits::LimitedVolume<'_> {
-        limits::LimitedVolume(self)
+    pub fn limits(&self) -> &limits::LimitEnforcer {
+        &self.limits
     }
 
     /// Returns the git repository.
@@ -456,14 +512,20 @@ impl Volume {
 
     /// Returns the ordered directories.
     #[must_use]
-    pub fn ordered(&self) -> ordered::OrderedVolume<'_> {
-        ordered::OrderedVolume(self)
+    pub fn ordered(&self) -> &ordered::OrderedDirectories {
+        &self.ordered
     }
 
     /// Returns what the folders keep showing while newer content has not arrived.
     #[must_use]
-    pub fn holds(&self) -> holds::FolderHolds<'_> {
-        holds::FolderHolds(self)
+    pub fn holds(&self) -> &holds::FolderHolds {
+        &self.holds
+    }
+
+    /// Returns the work that the volume does at rest.
+    #[must_use]
+    pub fn upkeep(&self) -> &upkeep::VolumeUpkeep {
+        &self.upkeep
     }
 
     /// Returns the warnings for `cellfs status`.
@@ -478,16 +540,9 @@ impl Volume {
         self.store.commit_times()
     }
 
-    /// Locks the inode table. A panic under the lock may have left half a change there, so from then
-    /// on the volume serves reads, but accepts and commits no write. A restart recovers from the journal.
+    /// Locks the inode table. After a panic under the lock, the volume accepts no more writes.
     pub fn lock(&self) -> MutexGuard<'_, InodeTable> {
-        self.table.lock().unwrap_or_else(|poisoned| {
-            if self.journal.poisoned().is_none() {
-                self.journal
-                    .poison("a bug has interrupted a change of the folder");
-            }
-            poisoned.into_inner()
-        })
+        self.table.lock()
     }
 
     pub(crate) fn cx(&self) -> LookupContext<'_> {
@@ -560,22 +615,7 @@ impl Volume {
 
     /// Wakes the worker because there is work to commit.
     pub(crate) fn wake(&self) {
-        if self.woken.swap(true, Ordering::AcqRel) {
-            return;
-        }
-        if let Err(e) = self.work.try_send(WorkerRequest::Wake) {
-            self.woken.store(false, Ordering::Release);
-            if matches!(e, TrySendError::Disconnected(_)) {
-                tracing::debug!("ignoring a wake-up: the volume's worker has stopped");
-            }
-        }
-    }
-
-    /// Queues the request that `make` builds around a reply channel, and waits for the reply.
-    fn call_worker<T>(&self, make: impl FnOnce(SyncSender<T>) -> WorkerRequest) -> VolumeResult<T> {
-        let (tx, rx) = sync_channel(1);
-        self.work.send(make(tx)).map_err(|_| VolumeError::Stopped)?;
-        rx.recv().map_err(|_| VolumeError::Stopped)
+        self.work.wake();
     }
 
     /// Admits heads whose closure is durable locally. Returns once the view includes the heads.
@@ -584,7 +624,7 @@ impl Volume {
     /// Fails on an object store error, leaving the view unchanged.
     pub fn admit(&self, heads: Vec<Oid>) -> VolumeResult<()> {
         self.remover.require_backup_before(&heads)?;
-        self.call_worker(|tx| WorkerRequest::AdmitHeads(heads, tx))?
+        self.work.call(|tx| WorkerRequest::AdmitHeads(heads, tx))?
     }
 
     /// Creates a cover commit (an empty local commit on top of the view) if any of `heads` is in
@@ -609,7 +649,7 @@ impl Volume {
     /// # Errors
     /// See [`Volume::flush_all`]. Uncommitted changes remain in the journal.
     pub fn stop(&self) -> VolumeResult<()> {
-        let done = self.call_worker(WorkerRequest::Stop).and_then(|done| done);
+        let done = self.work.call(WorkerRequest::Stop).and_then(|done| done);
         let handle = lock(&self.worker).take();
         if let Some(h) = handle
             && h.join().is_err()
@@ -644,12 +684,17 @@ impl Volume {
 
     /// Registers a mount for cache invalidations.
     pub fn watch(&self, mount: MountId, to: Arc<dyn CacheInvalidator>) {
-        write_lock(&self.invalidators).insert(mount, to);
+        self.mounts.add(mount, to);
     }
 
     /// Unregisters a mount.
     pub fn unwatch(&self, mount: MountId) {
-        write_lock(&self.invalidators).remove(&mount);
+        self.mounts.remove(mount);
+    }
+
+    /// Registers a mount for as long as it exists. A detached mount can still have open files.
+    pub fn add_close_source(&self, source: Weak<dyn CloseSource>) {
+        self.mounts.add_close_source(source);
     }
 
     /// Returns the sizes that mounts report for files that have just grown.
@@ -660,26 +705,18 @@ impl Volume {
 
     /// Whether this node shows the volume in more than one folder.
     pub fn has_several_mounts(&self) -> bool {
-        read_lock(&self.invalidators).len() > 1
+        self.mounts.count() > 1
     }
 
     /// Sends invalidations to every mount apart from `except`.
     pub(crate) fn invalidate_mounts(&self, except: Option<MountId>, stale: Vec<CacheInvalidation>) {
-        if stale.is_empty() {
-            return;
-        }
-        let mounts = read_lock(&self.invalidators).clone();
-        for (_, mount) in mounts.iter().filter(|(id, _)| Some(**id) != except) {
-            mount.invalidate(&stale);
-        }
+        self.mounts.invalidate(except, &stale);
     }
 
     /// Waits until every mount shows the current view; see
     /// [`CacheInvalidator::wait_until_applied`].
     fn wait_for_invalidations(&self) -> bool {
-        let mounts = read_lock(&self.invalidators).clone();
-        let late = mounts.values().filter(|mount| !mount.wait_until_applied());
-        late.count() == 0
+        self.mounts.wait_until_applied()
     }
 
     fn overlay_dir(&self) -> PathBuf {

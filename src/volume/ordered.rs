@@ -12,7 +12,7 @@ mod directories;
 mod handle;
 pub mod set_aside;
 
-pub use handle::{FlushScope, OrderedAccess, OrderedVolume, ProposalSnapshot};
+pub use handle::{FlushScope, OrderedAccess, OrderedDirectories, ProposalSnapshot};
 
 pub use crate::committing::mode::CommitMode;
 pub use crate::inodes::ordering::board;

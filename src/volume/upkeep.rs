@@ -3,12 +3,15 @@
 //! Invariant: this work changes nothing that a user, a member or a git client can see.
 //! Threads: one that may block, but not the worker.
 
-use cellfs_base::sync::read_lock;
+use std::sync::Arc;
+
 use cellfs_base::thresholds::Thresholds;
 use cellfs_storage::git::repack::has_many_unsearched_packs;
 
+use crate::export::HistoryExport;
+use crate::git_clients::push::PushReceiver;
 use crate::history::view::View;
-use crate::{Volume, VolumeResult};
+use crate::{PartHandles, VolumeResult};
 
 /// Has the count of commits at the last renewal.
 const PROGRESS_FILE: &str = "upkeep";
@@ -20,15 +23,31 @@ fn count_commits(view: &View) -> u64 {
 
 /// The upkeep of one volume.
 #[derive(Debug)]
-pub struct VolumeUpkeep<'a>(pub &'a Volume);
+pub struct VolumeUpkeep {
+    handles: PartHandles,
+    export: Arc<HistoryExport>,
+    pushes: Arc<PushReceiver>,
+}
 
-impl VolumeUpkeep<'_> {
+impl VolumeUpkeep {
+    pub(crate) fn new(
+        handles: PartHandles,
+        export: Arc<HistoryExport>,
+        pushes: Arc<PushReceiver>,
+    ) -> Self {
+        Self {
+            handles,
+            export,
+            pushes,
+        }
+    }
+
     /// Returns whether enough commits have come since [`Self::prepare_fetch`] last ran to its end.
     #[must_use]
     pub fn is_due(&self) -> bool {
-        let volume = self.0;
-        let done = volume.repo.load_derived(PROGRESS_FILE).unwrap_or(0);
-        count_commits(&volume.view()).abs_diff(done) >= Thresholds::current().upkeep_commits
+        let store = &self.handles.store;
+        let done = store.repo.load_derived(PROGRESS_FILE).unwrap_or(0);
+        count_commits(&store.view()).abs_diff(done) >= Thresholds::current().upkeep_commits
     }
 
     /// Does for the new commits what the next git client would otherwise wait for.
@@ -36,19 +55,19 @@ impl VolumeUpkeep<'_> {
     /// # Errors
     /// Fails if the history cannot be read, or the disk is full. An interrupt or a prune ends the work early.
     pub fn prepare_fetch(&self) -> VolumeResult<()> {
-        let volume = self.0;
-        let prune_count = volume.repo.prune_count();
-        let view = volume.view();
+        let store = &self.handles.store;
+        let prune_count = store.repo.prune_count();
+        let view = store.view();
         let prepare = || {
-            volume.export.prepare_fetch(&view, prune_count)?;
-            volume.pushes.prepare_fetch(&view, prune_count)?;
-            volume.store.save_landmarks(prune_count)?;
-            Ok(volume
+            self.export.prepare_fetch(&view, prune_count)?;
+            self.pushes.prepare_fetch(&view, prune_count)?;
+            store.save_landmarks(prune_count)?;
+            Ok(store
                 .repo
                 .save_derived(PROGRESS_FILE, prune_count, &count_commits(&view))?)
         };
         match prepare() {
-            Err(_) if prune_count != volume.repo.prune_count() => Ok(()),
+            Err(_) if prune_count != store.repo.prune_count() => Ok(()),
             outcome => outcome,
         }
     }
@@ -58,8 +77,8 @@ impl VolumeUpkeep<'_> {
     /// # Errors
     /// Fails if the volume has stopped.
     pub fn compact_packs(&self) -> VolumeResult<()> {
-        if has_many_unsearched_packs(&self.0.repo) {
-            self.0.run_on_worker(|worker| worker.start_repack())?;
+        if has_many_unsearched_packs(&self.handles.store.repo) {
+            self.handles.worker.run(|worker| worker.start_repack())?;
         }
         Ok(())
     }
@@ -67,22 +86,19 @@ impl VolumeUpkeep<'_> {
     /// Frees the large caches that have hardly been used since the last call. Returns whether it freed any.
     #[must_use]
     pub fn release_idle_caches(&self) -> bool {
-        let volume = self.0;
-        let has_freed_nodes = volume.store.cache.clear_if_idle();
+        let store = &self.handles.store;
+        let has_freed_nodes = store.cache.clear_if_idle();
         let has_freed_inodes = self.release_idle_inodes();
-        volume.repo.release_idle_caches() || has_freed_nodes || has_freed_inodes
+        store.repo.release_idle_caches() || has_freed_nodes || has_freed_inodes
     }
 
     /// The kernel forgets in the background, so only the next call frees the memory and returns true.
     fn release_idle_inodes(&self) -> bool {
-        let mut table = self.0.lock();
+        let mut table = self.handles.table.lock();
         let has_freed = table.shrink();
         let idle = table.take_idle_inodes();
         drop(table);
-        let mounts = read_lock(&self.0.invalidators).clone();
-        mounts
-            .values()
-            .for_each(|mount| mount.release_inodes(&idle));
+        self.handles.mounts.release_inodes(&idle);
         has_freed
     }
 }

@@ -12,7 +12,6 @@ use cellfs_base::{disk_space, interrupt, jobs, sys};
 use cellfs_control::failure::CommandResult;
 use cellfs_volume::Volume;
 use cellfs_volume::fs::history_tip;
-use cellfs_volume::upkeep::VolumeUpkeep;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
@@ -108,7 +107,7 @@ impl UpkeepService {
             let disk = disk_space::measure(repo.path());
             disk.is_ok_and(|disk| disk.free_bytes >= FREE_BYTES_MIN)
         };
-        if !(is_resting && VolumeUpkeep(volume).is_due() && has_room()) {
+        if !(is_resting && volume.upkeep().is_due() && has_room()) {
             return Ok(());
         }
         repo.read_across_prunes(|| {
@@ -117,8 +116,8 @@ impl UpkeepService {
                 index.save_for_next_start(volume)
             })
         })?;
-        VolumeUpkeep(volume).prepare_fetch()?;
-        VolumeUpkeep(volume).compact_packs()?;
+        volume.upkeep().prepare_fetch()?;
+        volume.upkeep().compact_packs()?;
         Ok(())
     }
 
@@ -126,7 +125,7 @@ impl UpkeepService {
     fn free_memory(&self, work_at_trim: Duration) -> Duration {
         let mut has_freed = false;
         for volume in self.volumes.all() {
-            has_freed |= VolumeUpkeep(&volume).release_idle_caches();
+            has_freed |= volume.upkeep().release_idle_caches();
             has_freed |= self.volumes.history(&volume).release_idle_caches();
         }
         if !has_freed && sys::processor_time() < work_at_trim + TRIM_WORK {

@@ -8,11 +8,11 @@ use cellfs_model::record::change::RecordChange;
 use cellfs_storage::git::gc::{self, GcSizes};
 use cellfs_storage::git::objects::MemoryStore;
 
-use super::worker::{VolumeWorker, reply_to};
+use super::worker::VolumeWorker;
 use crate::history::chain::{self, CommitContext, CommitRequest};
 use crate::history::view::View;
 use crate::history::writer::CommitWriter;
-use crate::{Volume, VolumeResult, WorkerRequest};
+use crate::{Volume, VolumeResult};
 
 /// Changes to commit, with the commit message and a result for the caller.
 #[derive(Debug)]
@@ -124,7 +124,7 @@ impl Volume {
         &self,
         work: impl FnOnce(&mut VolumeWorker<'_>) -> T + Send + 'static,
     ) -> VolumeResult<T> {
-        self.call_worker(|reply| WorkerRequest::run(move |w| reply_to(&reply, work(w))))
+        self.work.run(work)
     }
 }
 

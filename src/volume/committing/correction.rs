@@ -1,11 +1,13 @@
 //! Runs the [correction of a merge](super::separation), and repeats one that has failed.
 //!
 //! A failure must not keep the folder from showing the merge, so the correction then follows later,
-//! on the view of that time. `status` warns meanwhile. Threads: the volume's.
+//! on the view of that time. `status` warns meanwhile. A start repeats the correction of the last merge,
+//! because the previous process may have ended before it. Threads: the volume's.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cellfs_base::id::Oid;
 use cellfs_model::merge::repository;
 use cellfs_storage::git::objects::LayeredStore;
 
@@ -15,6 +17,7 @@ use super::worker::VolumeWorker;
 use crate::error::VolumeError;
 use crate::history::chain::DurableCommit;
 use crate::history::view::{HeadInfo, View};
+use crate::journal::JournalEntry;
 use crate::{Volume, VolumeResult};
 
 const RETRY_AFTER: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 2 });
@@ -53,6 +56,13 @@ impl UncorrectedMerge {
 
     /// Commits the correction on top of `view`, if one is needed.
     fn correct(&self, volume: &Volume, view: &View) -> VolumeResult<Option<DurableCommit>> {
+        #[cfg(test)]
+        if volume
+            .fails_corrections
+            .load(std::sync::atomic::Ordering::Acquire)
+        {
+            return Err(VolumeError::Busy("the test has asked for a failure"));
+        }
         let mut meeting = self.meeting.clone();
         // The plan for a repository starts from the two sides, and would undo later work of git.
         if meeting.is_some() && view.state != self.view.state {
@@ -61,7 +71,7 @@ impl UncorrectedMerge {
             let states = [&self.view.state, &view.state];
             if repository::differ_in_git_directory(
                 volume.store.source_of(&both),
-                &volume.large,
+                &*volume.large,
                 states,
             )? {
                 meeting = None;
@@ -80,7 +90,41 @@ impl UncorrectedMerge {
 #[derive(Debug, Default)]
 pub(super) struct FailedCorrections {
     merges: Vec<UncorrectedMerge>,
-    failed_at: Option<Instant>,
+    retry_at: Option<Instant>,
+}
+
+/// Returns the head that a journal has admitted last, unless a commit of this node has followed.
+pub(crate) fn find_last_admitted(entries: &[(u64, JournalEntry)]) -> Option<Oid> {
+    for (_, entry) in entries.iter().rev() {
+        match entry {
+            JournalEntry::Admitted(head) => return Some(*head),
+            JournalEntry::Committed(_) => return None,
+            _ => {}
+        }
+    }
+    None
+}
+
+impl FailedCorrections {
+    /// Counts the merge of `last_admitted` as uncorrected, if that head has met others in the view.
+    pub(super) fn after_start(volume: &Volume, last_admitted: Option<Oid>) -> Self {
+        let view = volume.view();
+        let mut others = view.head_ids();
+        others.retain(|head| Some(*head) != last_admitted);
+        if others.is_empty() || others.len() == view.heads.len() {
+            return Self::default();
+        }
+        match volume.view_of(&others) {
+            Ok(base) => Self {
+                merges: vec![UncorrectedMerge::of_heads(base, view.heads.clone(), view)],
+                retry_at: Some(Instant::now()),
+            },
+            Err(error) => {
+                tracing::warn!(%error, "cannot check the last merge of the previous run");
+                Self::default()
+            }
+        }
+    }
 }
 
 impl VolumeWorker<'_> {
@@ -97,8 +141,8 @@ impl VolumeWorker<'_> {
 
     /// Repeats the corrections that have failed a while ago.
     pub(super) fn retry_corrections(&mut self) -> VolumeResult<()> {
-        let failed_at = self.failed_corrections.failed_at;
-        if failed_at.is_none_or(|time| time.elapsed() < RETRY_AFTER) {
+        let retry_at = self.failed_corrections.retry_at;
+        if retry_at.is_none_or(|time| Instant::now() < time) {
             return Ok(());
         }
 
@@ -118,13 +162,13 @@ impl VolumeWorker<'_> {
                 }
             }
         }
-        self.failed_corrections.failed_at = None;
+        self.failed_corrections.retry_at = None;
         volume.warnings().set(TOPIC, None);
         Ok(())
     }
 
     fn note_failed_correction(&mut self, error: &VolumeError) {
-        self.failed_corrections.failed_at = Some(Instant::now());
+        self.failed_corrections.retry_at = Some(Instant::now() + RETRY_AFTER);
         let warning = format!(
             "a merge is not complete, so do not use the databases and git repositories in the folder yet. \
              The node keeps trying: {error}"

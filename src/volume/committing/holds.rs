@@ -35,22 +35,19 @@ use super::show::{NextView, ViewChange};
 use super::worker::VolumeWorker;
 use crate::error::VolumeError;
 use crate::history::paths::path_in_state;
+use crate::history::store::VolumeStore;
 use crate::history::view::View;
 use crate::history::writer::CommitWriter;
 use crate::inodes::hold_table::{FileFallback, HoldTable, ShownView};
 use crate::inodes::inode::InodeNumber;
+use crate::inodes::mounts::MountRegistry;
+use crate::inodes::shared_table::SharedInodeTable;
+use crate::large::LargeFiles;
 use crate::receiving::reconcile::ChangeOrigin;
-use crate::{Volume, VolumeResult, VolumeStart};
+use crate::{PartHandles, VolumeResult, VolumeStart, WorkerQueue};
 
-/// The part of the holds that is not in the inode table.
-#[derive(Default)]
-pub(crate) struct HoldState {
-    /// Asks the node for a review. Without a reviewer no hold begins, because none would end.
-    request_review: OnceLock<Box<dyn Fn() + Send + Sync>>,
-    /// The holds that the file in the volume's directory has, if that is known.
-    saved: Mutex<Option<HoldTable>>,
-    vacated: Mutex<fallbacks::VacatedNames>,
-}
+/// Returns whether a purge has removed some content.
+type PurgeCheck = Box<dyn Fn(FileKind, Oid) -> bool + Send + Sync>;
 
 /// The content of a current version that is not known to be on this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,29 +90,61 @@ pub struct HeldPath {
 }
 
 /// The holds of a volume. See the module documentation.
-#[derive(Clone, Copy, Debug)]
-pub struct FolderHolds<'a>(pub(crate) &'a Volume);
+pub struct FolderHolds {
+    store: Arc<VolumeStore>,
+    /// The holds themselves are in the table, because they change together with the view.
+    table: Arc<SharedInodeTable>,
+    worker: Arc<WorkerQueue>,
+    mounts: Arc<MountRegistry>,
+    large: Arc<LargeFiles>,
+    is_purged: PurgeCheck,
+    /// Asks the node for a review. Without a reviewer no hold begins, because none would end.
+    request_review: OnceLock<Box<dyn Fn() + Send + Sync>>,
+    /// The holds that the file in the volume's directory has, if that is known.
+    saved: Mutex<Option<HoldTable>>,
+    vacated: Mutex<fallbacks::VacatedNames>,
+}
 
-impl FolderHolds<'_> {
-    /// Lets holds begin. `request_review` must not block. Only the first call has an effect.
-    pub fn set_reviewer(self, request_review: Box<dyn Fn() + Send + Sync>) {
-        self.0.holds.request_review.get_or_init(|| request_review)();
+impl std::fmt::Debug for FolderHolds {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("FolderHolds").finish_non_exhaustive()
+    }
+}
+
+impl FolderHolds {
+    pub(crate) fn new(handles: PartHandles, large: Arc<LargeFiles>, is_purged: PurgeCheck) -> Self {
+        Self {
+            store: handles.store,
+            table: handles.table,
+            worker: handles.worker,
+            mounts: handles.mounts,
+            large,
+            is_purged,
+            request_review: OnceLock::new(),
+            saved: Mutex::default(),
+            vacated: Mutex::default(),
+        }
     }
 
-    fn table(self) -> HoldTable {
-        self.0.lock().holds.clone()
+    /// Lets holds begin. `request_review` must not block. Only the first call has an effect.
+    pub fn set_reviewer(&self, request_review: Box<dyn Fn() + Send + Sync>) {
+        self.request_review.get_or_init(|| request_review)();
+    }
+
+    fn current(&self) -> HoldTable {
+        self.table.lock().holds.clone()
     }
 
     /// Returns whether the folders show anything in place of the current state.
     #[must_use]
-    pub fn are_shown(self) -> bool {
-        self.0.lock().holds.unheld.is_some()
+    pub fn are_shown(&self) -> bool {
+        self.table.lock().holds.unheld.is_some()
     }
 
     /// Lists the content on which a hold or a fallback depends.
     #[must_use]
-    pub fn awaited(self) -> Vec<AwaitedContent> {
-        let holds = self.table();
+    pub fn awaited(&self) -> Vec<AwaitedContent> {
+        let holds = self.current();
         let of_files = holds.fallbacks.values().map(|fallback| AwaitedContent {
             head: fallback.awaited.blob,
             shown: match fallback.offered {
@@ -136,20 +165,19 @@ impl FolderHolds<'_> {
     ///
     /// # Errors
     /// Fails if the store cannot be read.
-    pub fn review(self, outlook: &ContentOutlook) -> VolumeResult<()> {
-        let volume = self.0;
-        let holds = self.table();
+    pub fn review(&self, outlook: &ContentOutlook) -> VolumeResult<()> {
+        let holds = self.current();
         // The worker must not wait for the look at each file's chunks.
-        let updates = fallbacks::review(volume, &holds.fallbacks, outlook);
-        let may_move = |hold| groups::may_move(volume, hold, &outlook.not_kept);
+        let updates = fallbacks::review(self, &holds.fallbacks, outlook);
+        let may_move = |hold| groups::may_move(self, hold, &outlook.not_kept);
         let moves_group = holds.groups.iter().any(may_move);
         if updates.is_empty() && !moves_group {
-            stored::save(volume);
+            stored::save(self);
             return Ok(());
         }
 
         let not_kept = outlook.not_kept.clone();
-        volume.run_on_worker(move |worker| {
+        self.worker.run(move |worker| {
             // A group moves as in a merge: between two git commands, and after the local writes.
             let volume = worker.volume;
             let _closed = moves_group.then(|| volume.git_gate.close());
@@ -158,15 +186,15 @@ impl FolderHolds<'_> {
             }
             worker.revise_holds(updates, HoldCause::Review(&not_kept))
         })??;
-        volume.wait_for_invalidations();
-        stored::save(volume);
+        self.mounts.wait_until_applied();
+        stored::save(self);
         Ok(())
     }
 
     /// Returns the manifest head of an inode's content if an earlier version can stand in for it.
     #[must_use]
-    pub fn replaceable_content(self, ino: InodeNumber) -> Option<Oid> {
-        let table = self.0.lock();
+    pub fn replaceable_content(&self, ino: InodeNumber) -> Option<Oid> {
+        let table = self.table.lock();
         let inode = table.inodes.get(&ino)?;
         let head = table.holds.fallbacks.get(&inode.id())?.awaited.blob;
         (inode.data.manifest() == Some(head)).then_some(head)
@@ -179,11 +207,11 @@ impl FolderHolds<'_> {
     /// # Errors
     /// Fails with `Stale` if the name shows the earlier version now. The kernel then looks the name up
     /// again.
-    pub fn confirm_source(self, ino: InodeNumber) -> VolumeResult<()> {
+    pub fn confirm_source(&self, ino: InodeNumber) -> VolumeResult<()> {
         let Some(head) = self.replaceable_content(ino) else {
             return Ok(());
         };
-        let large = self.0.large_files();
+        let large = &self.large;
         let Some(first) = large.missing_chunks(&head, 1)?.pop() else {
             return Ok(());
         };
@@ -209,8 +237,8 @@ impl FolderHolds<'_> {
     ///
     /// # Errors
     /// Fails if the store cannot be read.
-    pub fn held_paths(self) -> VolumeResult<Vec<HeldPath>> {
-        let shown = self.0.lock().shown_view();
+    pub fn held_paths(&self) -> VolumeResult<Vec<HeldPath>> {
+        let shown = self.table.lock().shown_view();
         let holds = &shown.holds;
         let groups = holds.groups.iter().filter_map(|hold| hold.awaited.first());
         let groups = groups.map(|(id, _)| (*id, true));
@@ -219,7 +247,7 @@ impl FolderHolds<'_> {
         let view = shown.unheld();
         let mut held = Vec::new();
         for (id, is_group) in groups.chain(files.map(|id| (*id, false))) {
-            let path = path_in_state(self.0.source(view), &view.state, id)?;
+            let path = path_in_state(self.store.source(view), &view.state, id)?;
             let path = path.and_then(|path| VolumePath::new(&path).ok());
             held.extend(path.map(|path| HeldPath { path, is_group }));
         }
@@ -231,11 +259,11 @@ impl FolderHolds<'_> {
     ///
     /// # Errors
     /// Fails if the store cannot be read.
-    pub fn shown_at(self, path: &VolumePath) -> VolumeResult<Option<ShownMeanwhile>> {
-        let shown = self.0.lock().shown_view();
+    pub fn shown_at(&self, path: &VolumePath) -> VolumeResult<Option<ShownMeanwhile>> {
+        let shown = self.table.lock().shown_view();
         for view in [&shown.view, shown.unheld()] {
             let at = IntentContext {
-                src: self.0.source(view),
+                src: self.store.source(view),
                 state: &view.state,
             };
             let Some(entry) = at.lookup_path(&path.names())? else {
@@ -253,27 +281,23 @@ impl FolderHolds<'_> {
 
     /// Lists the large content that must stay on this node, because the folders show it or may have to.
     #[must_use]
-    pub fn needed_heads(self) -> Vec<Oid> {
+    pub fn needed_heads(&self) -> Vec<Oid> {
         // A version that nobody fetches must not keep its predecessor on the disk for good.
         let is_needed = |fallback: &FileFallback| {
-            let large = self.0.large_files();
+            let large = &self.large;
             fallback.offered.is_some() || !large.is_cached_only(&fallback.awaited.blob)
         };
-        let contents = self.table().contents(is_needed).into_iter();
+        let contents = self.current().contents(is_needed).into_iter();
         let large = contents.filter(|(kind, _)| *kind == FileKind::Large);
         large.map(|(_, head)| head).collect()
     }
 
     /// Takes up the holds of the previous process. The worker must not run yet.
-    pub(crate) fn load(self, start: VolumeStart) {
-        // The view of a deferred recovery is provisional.
-        if self.0.is_waiting_for_space() {
-            return;
-        }
-        match stored::load(self.0, start) {
-            Ok(shown) => drop(self.0.lock().show(shown)),
+    pub(crate) fn load(&self, start: VolumeStart) {
+        match stored::load(self, start) {
+            Ok(shown) => drop(self.table.lock().show(shown)),
             Err(error) => {
-                tracing::warn!(volume = %self.0.name(), %error, "cannot restore the earlier versions that the folder showed");
+                tracing::warn!(volume = %self.store.name, %error, "cannot restore the earlier versions that the folder showed");
             }
         }
     }
@@ -285,8 +309,8 @@ fn is_offered(holds: &HoldTable, id: FileId) -> bool {
 }
 
 /// Returns whether all content of a version is on this node. An unreadable manifest counts as absent.
-fn is_complete(volume: &Volume, kind: FileKind, blob: &Oid) -> bool {
-    let large = volume.large_files();
+fn is_complete(owner: &FolderHolds, kind: FileKind, blob: &Oid) -> bool {
+    let large = &owner.large;
     kind != FileKind::Large
         || large.is_retained(blob)
         || large
@@ -298,14 +322,14 @@ impl VolumeWorker<'_> {
     /// Returns what the folders are to show when the view without holds becomes `target`.
     pub(crate) fn hold_back(&self, target: &View, cause: HoldCause<'_>) -> ShownView {
         let before = self.volume.lock().shown_view();
-        plan_shown_view(self.volume, &before, target, cause)
+        plan_shown_view(self.volume.holds(), &before, target, cause)
     }
 
     /// Follows each change of the view. Call without the lock.
     pub(crate) fn note_holds(&self) {
         let volume = self.volume;
-        let holds = volume.holds().table();
-        stored::save_groups(volume, &holds);
+        let holds = volume.holds().current();
+        stored::save_groups(volume.holds(), &holds);
         if !holds.is_empty()
             && let Some(request_review) = volume.holds.request_review.get()
         {
@@ -315,7 +339,7 @@ impl VolumeWorker<'_> {
 
     /// Writes the holds for the next process.
     pub(super) fn save_holds(&self) {
-        stored::save(self.volume);
+        stored::save(self.volume.holds());
     }
 
     /// Ends the holds in directories that have become ordered.
@@ -335,7 +359,7 @@ impl VolumeWorker<'_> {
         for update in updates {
             update.apply(Arc::make_mut(&mut current.holds.fallbacks));
         }
-        let next = plan_shown_view(volume, &current, current.unheld(), cause);
+        let next = plan_shown_view(volume.holds(), &current, current.unheld(), cause);
 
         let table = volume.lock();
         let has_news = table.view.state != next.view.state;

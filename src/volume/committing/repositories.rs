@@ -82,7 +82,7 @@ impl VolumeWorker<'_> {
             changes_git = changes_git
                 || repository::differ_in_git_directory(
                     volume.source(&view),
-                    &volume.large,
+                    &*volume.large,
                     states,
                 )?;
         }
@@ -122,7 +122,7 @@ impl Volume {
         let planner = RepositoryPlanner {
             src: self.store.source_of(&scratch),
             dots: &dots,
-            large: &self.large,
+            large: &*self.large,
             mint_id: &|| self.lock().allocate_file_id(),
             is_purged: &|(kind, blob)| self.remover.check_not_purged(kind, blob).is_err(),
         };
@@ -177,7 +177,7 @@ impl Volume {
             let planner = RepositoryPlanner {
                 src: volume.store.source_of(&scratch),
                 dots: &dots,
-                large: &volume.large,
+                large: &*volume.large,
                 mint_id: &|| volume.lock().allocate_file_id(),
                 is_purged: &|_| false,
             };

@@ -28,6 +28,9 @@ use crate::large::hashing::PassLimits;
 use crate::receiving::reconcile::ChangeOrigin;
 
 const TOPIC: &str = "uncommitted change";
+/// A reason can end between the plans for the two branches, so one pass without a commit does not
+/// show that the branches wait for each other.
+const IDLE_PASSES_MAX: usize = 16;
 
 /// What the commit on one branch has achieved.
 #[derive(Debug, Default)]
@@ -86,6 +89,7 @@ impl VolumeWorker<'_> {
         branches: &[CommitBranch],
         is_git_running: bool,
     ) -> VolumeResult<DemandProgress> {
+        let mut idle_passes = 0;
         loop {
             let mut all = BranchOutcome::default();
             for branch in branches {
@@ -103,7 +107,12 @@ impl VolumeWorker<'_> {
 
             match all.progress {
                 DemandProgress::Waiting(change) if change.reason.ends_by_commit() => {
-                    if !all.has_committed {
+                    idle_passes = if all.has_committed {
+                        0
+                    } else {
+                        idle_passes + 1
+                    };
+                    if idle_passes >= IDLE_PASSES_MAX {
                         return Ok(DemandProgress::Failed(change));
                     }
                 }
@@ -195,7 +204,7 @@ impl VolumeWorker<'_> {
         };
         let held = table.shown_view();
         drop(table);
-        holds::restore_parents(volume, &held, &mut batch.changes);
+        holds::restore_parents(volume.holds(), &held, &mut batch.changes);
         let keep = |stage: &dyn ObjectStore, kind, threshold, data: &_, prehashed: Option<&_>| {
             volume.store_content(stage, kind, threshold, data, prehashed)
         };

@@ -5,13 +5,10 @@
 //! half-written content. Threads: any that may block, but no FUSE worker and not the volume's
 //! worker. [`Volume::view_if_settled`] never blocks.
 
-use std::io;
-use std::sync::Weak;
 use std::sync::mpsc::sync_channel;
 use std::time::{Duration, Instant};
 
 use cellfs_base::path::VolumePath;
-use cellfs_base::sync::lock;
 
 use super::compare::ComparisonUrgency;
 use super::demand::{CommitDemand, DemandScope};
@@ -22,19 +19,8 @@ use crate::inodes::inode::InodeNumber;
 use crate::inodes::inode_table::InodeTable;
 use crate::{Volume, VolumeResult, WorkerRequest};
 
-/// The longest wait for the mounts to report closes. Afterwards, open files count as closed.
-const CLOSES_TIMEOUT: Duration = Duration::from_secs(1);
 /// The longest wait for the commit of writes to other paths.
 const OTHER_WRITES_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// A mount, which learns of a `close` only after the call has returned to the program.
-pub trait CloseSource: Send + Sync {
-    /// Blocks until the volume knows of every earlier `close`.
-    ///
-    /// # Errors
-    /// Fails if that is still uncertain at the deadline.
-    fn await_closes(&self, deadline: Instant) -> io::Result<()>;
-}
 
 fn is_settled(table: &InodeTable) -> bool {
     let writes = &table.uncommitted;
@@ -45,17 +31,10 @@ fn is_settled(table: &InodeTable) -> bool {
 }
 
 impl Volume {
-    /// Registers a mount for as long as it exists. A detached mount can still have open files.
-    pub fn add_close_source(&self, source: Weak<dyn CloseSource>) {
-        let mut sources = lock(&self.close_sources);
-        sources.retain(|source| source.strong_count() > 0);
-        sources.push(source);
-    }
-
     /// Returns the view unless it may lack finished writes to `path`. Never blocks.
     #[must_use]
     pub fn view_if_settled(&self, path: &VolumePath) -> Option<View> {
-        let table = self.table.try_lock().ok()?;
+        let table = self.table.try_lock()?;
         let is_current =
             is_settled(&table) && table.written_files_in(&PathScope::new([path])).is_empty();
         is_current.then(|| table.shared_view().clone())
@@ -123,7 +102,7 @@ impl Volume {
         let is_open = |ino| table.inodes.get(ino).is_some_and(|inode| inode.writers > 0);
         let has_open_file = written.iter().any(is_open);
         drop(table);
-        let are_closes_known = !has_open_file || self.await_closes();
+        let are_closes_known = !has_open_file || self.mounts.await_closes();
 
         // A program can write through a mapping after its close, and without changing a file time.
         let table = self.lock();
@@ -145,21 +124,12 @@ impl Volume {
         Ok(are_closes_known)
     }
 
-    pub(crate) fn await_closes(&self) -> bool {
-        let deadline = Instant::now() + CLOSES_TIMEOUT;
-        let sources = lock(&self.close_sources).clone();
-        let mut mounts = sources.iter().filter_map(Weak::upgrade);
-        let done = mounts.try_for_each(|mount| mount.await_closes(deadline));
-        done.inspect_err(|error| tracing::debug!(%error, "cannot tell which files are closed"))
-            .is_ok()
-    }
-
     /// Lets the version that a client is told include the writes to other paths, unless the worker is
     /// busy.
     fn commit_other_writes(&self) {
         let (done, wait) = sync_channel(1);
         let commit = WorkerRequest::run(move |w| drop(done.send(w.commit_due())));
-        let _stopped = self.work.send(commit);
+        let _stopped = self.work.requests.send(commit);
         let _reported = wait.recv_timeout(OTHER_WRITES_TIMEOUT);
     }
 }

@@ -87,18 +87,23 @@ pub(crate) struct VolumeWorker<'a> {
 }
 
 /// Like [`run`]. After a panic, the volume refuses the writes that nothing would commit.
-pub(crate) fn run_supervised(volume: &Arc<Volume>, inbox: &Receiver<WorkerRequest>) {
-    if catch_unwind(AssertUnwindSafe(|| run(volume, inbox))).is_err() {
+pub(crate) fn run_supervised(
+    volume: &Arc<Volume>,
+    inbox: &Receiver<WorkerRequest>,
+    last_admitted: Option<Oid>,
+) {
+    if catch_unwind(AssertUnwindSafe(|| run(volume, inbox, last_admitted))).is_err() {
         volume.journal().poison("a bug has stopped the commits");
     }
 }
 
-/// Runs the worker until a stop request arrives or the channel closes.
-fn run(volume: &Arc<Volume>, inbox: &Receiver<WorkerRequest>) {
+/// Runs the worker until a stop request arrives or the channel closes. `last_admitted` is the head
+/// that the previous process has merged last.
+fn run(volume: &Arc<Volume>, inbox: &Receiver<WorkerRequest>, last_admitted: Option<Oid>) {
     let mut w = VolumeWorker {
         volume,
         failed: None,
-        failed_corrections: FailedCorrections::default(),
+        failed_corrections: FailedCorrections::after_start(volume, last_admitted),
         admitted: None,
         flush_failed_at: None,
         projected: volume.view(),
@@ -146,7 +151,7 @@ fn run(volume: &Arc<Volume>, inbox: &Receiver<WorkerRequest>) {
         match work {
             Ok(WorkerRequest::Wake) | Err(RecvTimeoutError::Timeout) => {
                 // Clear the flag before reading the table, so any later change sends a new wake-up.
-                volume.woken.store(false, Ordering::Release);
+                volume.work.is_woken.store(false, Ordering::Release);
                 #[cfg(test)]
                 if volume.paused.load(Ordering::Acquire) {
                     checked_at = Instant::now();
@@ -159,7 +164,7 @@ fn run(volume: &Arc<Volume>, inbox: &Receiver<WorkerRequest>) {
                 }
                 if volume.git_gate.is_commit_waiting() {
                     // The flag keeps the command's writes from waking the worker each time.
-                    volume.woken.store(true, Ordering::Release);
+                    volume.work.is_woken.store(true, Ordering::Release);
                 } else {
                     next = w.pause_after_commit(inbox, began.elapsed());
                 }
@@ -208,7 +213,7 @@ fn run(volume: &Arc<Volume>, inbox: &Receiver<WorkerRequest>) {
     }
 }
 
-pub(super) fn reply_to<T>(to: &SyncSender<T>, answer: T) {
+pub(crate) fn reply_to<T>(to: &SyncSender<T>, answer: T) {
     if to.try_send(answer).is_err() {
         tracing::debug!("dropping a reply: the caller stopped waiting");
     }
@@ -269,7 +274,7 @@ impl VolumeWorker<'_> {
         took: Duration,
     ) -> Option<WorkerRequest> {
         let took = took.min(Duration::from_millis(100));
-        let has_more_work = self.volume.woken.load(Ordering::Acquire);
+        let has_more_work = self.volume.work.is_woken.load(Ordering::Acquire);
         self.busy = if has_more_work {
             self.busy + took
         } else {
@@ -294,7 +299,7 @@ impl VolumeWorker<'_> {
             while let Ok(work) = inbox.try_recv() {
                 if !matches!(work, WorkerRequest::Wake) {
                     if woken {
-                        self.volume.woken.store(false, Ordering::Release);
+                        self.volume.work.is_woken.store(false, Ordering::Release);
                         self.volume.wake();
                     }
                     return Some(work);

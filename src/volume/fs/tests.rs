@@ -26,6 +26,7 @@ use crate::{AuthorIdentity, CommitListener, Volume};
 mod age;
 mod attributes;
 mod containers;
+mod demands;
 mod evict;
 mod failing;
 mod forged_manifests;

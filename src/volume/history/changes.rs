@@ -15,7 +15,6 @@ use cellfs_model::record::git_commit;
 use cellfs_model::record::model::FileKind;
 use cellfs_storage::git::objects::{LayeredStore, ObjectStore};
 
-use super::derive;
 use super::paths::ViewPathResolver;
 use super::view::View;
 use crate::{Volume, VolumeError, VolumeResult};
@@ -125,8 +124,7 @@ impl Volume {
     /// # Errors
     /// Fails if an object is missing.
     pub fn view_of(&self, heads: &[Oid]) -> VolumeResult<View> {
-        let heads = derive::read_heads(self.store.source_of(&*self.repo), heads)?;
-        derive::derive_view(self.repo.clone(), self.cache(), heads)
+        self.store.view_of(heads)
     }
 
     /// Describes the latest commit that changed anything in a view. `None` for an empty view.

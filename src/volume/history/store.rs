@@ -102,6 +102,12 @@ impl VolumeStore {
         self.view_source.current_view()
     }
 
+    /// Returns the view that has the given heads.
+    pub(crate) fn view_of(&self, heads: &[Oid]) -> VolumeResult<View> {
+        let heads = derive::read_heads(self.source_of(&*self.repo), heads)?;
+        derive::derive_view(self.repo.clone(), &self.cache, heads)
+    }
+
     pub(crate) fn source<'a>(&'a self, view: &'a View) -> RecordStore<'a> {
         self.source_of(&*view.stage)
     }

@@ -22,7 +22,7 @@ use lru::LruCache;
 use super::inode::InodeNumber;
 
 /// A commit or a merge waits this long for git. An older lock, as that of an open editor, no longer counts.
-const COMMAND_PATIENCE: Duration = Duration::from_secs(3);
+pub(crate) const COMMAND_PATIENCE: Duration = Duration::from_secs(3);
 /// The longest pause between two locks of one command.
 const STEP_PAUSE_MAX: Duration = Duration::from_millis(500);
 /// A new lock waits this long for a merge.

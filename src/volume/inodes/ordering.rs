@@ -3,17 +3,15 @@
 //! Lock order: the inode table, then the board. Threads: any, under the lock of the inode table.
 
 use std::collections::{BTreeSet, HashSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use cellfs_base::id::{FileId, LeaseId};
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
-use cellfs_base::sync::lock;
 use cellfs_model::lease::{LeaseRefusal, OrderedDirectory};
 use cellfs_model::record::model::FileKind;
 
 use crate::error::VolumeError;
-use crate::history::store::ViewSource;
 use crate::history::view::View;
 use crate::inodes::inode::{InodeNumber, ROOT_INO, VolumeInode};
 use crate::inodes::inode_table::InodeTable;
@@ -120,11 +118,5 @@ impl InodeTable {
         self.uncommitted
             .committing_inodes()
             .any(|ino| self.inodes.get(&ino).is_some_and(is_ordered))
-    }
-}
-
-impl ViewSource for Mutex<InodeTable> {
-    fn current_view(&self) -> View {
-        lock(self).shared_view().clone()
     }
 }

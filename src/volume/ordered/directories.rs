@@ -4,6 +4,7 @@
 //! between the two branches. Threads: the volume's.
 
 use std::collections::BTreeSet;
+use std::sync::MutexGuard;
 
 use cellfs_base::id::LeaseId;
 use cellfs_base::path::VolumePath;
@@ -11,13 +12,14 @@ use cellfs_model::lease::OrderedDirectory;
 use cellfs_model::merge::intent::IntentContext;
 use cellfs_model::record::model::FileKind;
 
+use crate::VolumeResult;
 use crate::committing::worker::VolumeWorker;
 use crate::error::VolumeError;
 use crate::history::lease_scope::{LeaseResolver, directory_ids};
+use crate::history::store::VolumeStore;
 use crate::history::writer::CommitWriter;
 use crate::inodes::inode::InodeNumber;
 use crate::inodes::inode_table::{CacheInvalidation, InodeTable};
-use crate::{Volume, VolumeResult};
 
 /// How often the worker commits before giving up on a program that keeps writing.
 const COMMITS_MAX: usize = 4;
@@ -109,8 +111,11 @@ impl VolumeWorker<'_> {
 }
 
 /// Returns why a directory cannot become ordered on this node now, if there is a reason.
-pub(super) fn find_obstacle(volume: &Volume, path: &VolumePath) -> VolumeResult<Option<String>> {
-    let table = volume.lock();
+pub(super) fn find_obstacle(
+    store: &VolumeStore,
+    table: MutexGuard<'_, InodeTable>,
+    path: &VolumePath,
+) -> VolumeResult<Option<String>> {
     let open = table
         .inodes
         .values()
@@ -125,7 +130,7 @@ pub(super) fn find_obstacle(volume: &Volume, path: &VolumePath) -> VolumeResult<
     let view = table.view.clone();
     drop(table);
     let at = IntentContext {
-        src: volume.source(&view),
+        src: store.source(&view),
         state: &view.state,
     };
     let lease = LeaseId(std::num::NonZeroU64::MIN);

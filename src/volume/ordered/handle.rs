@@ -2,8 +2,8 @@
 //!
 //! Threads: any that may block, but not the volume's.
 
-use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use cellfs_base::id::{LeaseId, NodeId, Oid};
@@ -24,15 +24,16 @@ use crate::error::VolumeError;
 use crate::history::lease_scope::directory_ids;
 use crate::history::view::HeadInfo;
 use crate::inodes::inode::InodeNumber;
+use crate::inodes::inode_table::InodeTable;
 use crate::inodes::locks::FileLock;
-use crate::{Volume, VolumeResult};
+use crate::{PartHandles, VolumeResult};
 
 /// How long a change waits while programs on another node hold locks.
 const PATIENCE: Duration = Duration::from_secs(30);
 /// The most bytes of objects that are sent with a proposal. The voters fetch the objects of a larger proposal.
 const SENT_BYTES_MAX: usize = 512 << 10;
 
-/// Selects the files that [`OrderedVolume::flush`] commits.
+/// Selects the files that [`OrderedDirectories::flush`] commits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FlushScope {
     /// Leaves out a file that is still being written, unless a name depends on the file.
@@ -82,21 +83,38 @@ impl From<&HeadInfo> for OrderedHead {
 }
 
 /// The ordered directories of a volume.
-#[derive(Clone, Copy, Debug)]
-pub struct OrderedVolume<'a>(pub(crate) &'a Volume);
+#[derive(Debug)]
+pub struct OrderedDirectories {
+    handles: PartHandles,
+    board: Arc<LeaseBoard>,
+    /// The latest proposal of each other node that this node has stored as a voter.
+    proposals_of_others: Mutex<BTreeMap<NodeId, Oid>>,
+}
 
-impl<'a> OrderedVolume<'a> {
+impl OrderedDirectories {
+    pub(crate) fn new(handles: PartHandles, board: Arc<LeaseBoard>) -> Self {
+        Self {
+            handles,
+            board,
+            proposals_of_others: Mutex::default(),
+        }
+    }
+
+    fn table(&self) -> MutexGuard<'_, InodeTable> {
+        self.handles.table.lock()
+    }
+
     /// Returns the board of the leases.
     #[must_use]
-    pub fn board(self) -> &'a Arc<LeaseBoard> {
-        &self.0.leases
+    pub fn board(&self) -> &Arc<LeaseBoard> {
+        &self.board
     }
 
     /// Lists the ordered directories.
     #[must_use]
-    pub fn directories(self) -> Vec<OrderedDirectory> {
+    pub fn directories(&self) -> Vec<OrderedDirectory> {
         if self.board().is_in_use() {
-            self.0.lock().ordered.directories.clone()
+            self.table().ordered.directories.clone()
         } else {
             Vec::new()
         }
@@ -104,7 +122,7 @@ impl<'a> OrderedVolume<'a> {
 
     /// Lists the directories whose large files this node keeps as a voter.
     #[must_use]
-    pub fn voted_paths(self) -> Vec<VolumePath> {
+    pub fn voted_paths(&self) -> Vec<VolumePath> {
         if self
             .board()
             .is_voter
@@ -123,8 +141,8 @@ impl<'a> OrderedVolume<'a> {
     ///
     /// # Errors
     /// Fails if changes in an affected directory cannot be committed.
-    pub fn set_directories(self, directories: Vec<OrderedDirectory>) -> VolumeResult<()> {
-        let table = self.0.lock();
+    pub fn set_directories(&self, directories: Vec<OrderedDirectory>) -> VolumeResult<()> {
+        let table = self.table();
         let is_listed = |lease| directories.iter().any(|directory| directory.lease == lease);
         let mut proposed = table
             .ordered
@@ -136,27 +154,28 @@ impl<'a> OrderedVolume<'a> {
         }
         drop(proposed);
         drop(table);
-        self.0
-            .run_on_worker(|worker| worker.set_directories(directories))?
+        self.handles
+            .worker
+            .run(|worker| worker.set_directories(directories))?
     }
 
     /// Returns why a directory cannot become ordered on this node now, if there is a reason.
     ///
     /// # Errors
     /// Fails if the view cannot be read.
-    pub fn find_obstacle(self, path: &VolumePath) -> VolumeResult<Option<String>> {
-        self.0.await_closes();
-        find_obstacle(self.0, path)
+    pub fn find_obstacle(&self, path: &VolumePath) -> VolumeResult<Option<String>> {
+        self.handles.mounts.await_closes();
+        find_obstacle(&self.handles.store, self.table(), path)
     }
 
     /// Returns whether the view has a directory at a path.
     ///
     /// # Errors
     /// Fails if the view cannot be read.
-    pub fn has_directory(self, path: &VolumePath) -> VolumeResult<bool> {
-        let view = self.0.view();
+    pub fn has_directory(&self, path: &VolumePath) -> VolumeResult<bool> {
+        let view = self.handles.store.view();
         let at = IntentContext {
-            src: self.0.source(&view),
+            src: self.handles.store.source(&view),
             state: &view.state,
         };
         Ok(!directory_ids(at, path)?.is_empty())
@@ -164,7 +183,7 @@ impl<'a> OrderedVolume<'a> {
 
     /// Returns the leases of the directories at, above or below `path`.
     #[must_use]
-    pub fn leases_around(self, path: &VolumePath) -> BTreeSet<LeaseId> {
+    pub fn leases_around(&self, path: &VolumePath) -> BTreeSet<LeaseId> {
         let all = self.directories().into_iter();
         let related = all.filter(|directory| {
             directory.path.starts_with(path) || path.starts_with(&directory.path)
@@ -174,8 +193,8 @@ impl<'a> OrderedVolume<'a> {
 
     /// Returns whether a directory has changes that the voters have not accepted.
     #[must_use]
-    pub fn has_changes(self, lease: LeaseId) -> bool {
-        let table = self.0.lock();
+    pub fn has_changes(&self, lease: LeaseId) -> bool {
+        let table = self.table();
         table
             .uncommitted
             .committing_inodes()
@@ -191,8 +210,8 @@ impl<'a> OrderedVolume<'a> {
     /// Returns whether an earlier run has proposed requests whose answers are lost. The voters must not accept such a
     /// proposal, because a repeated request would be applied again.
     #[must_use]
-    pub fn has_lost_answers(self) -> bool {
-        let table = self.0.lock();
+    pub fn has_lost_answers(&self) -> bool {
+        let table = self.table();
         table
             .ordered
             .proposal
@@ -204,13 +223,13 @@ impl<'a> OrderedVolume<'a> {
     ///
     /// # Errors
     /// See [`LeaseBoard::await_voters`]. Also fails if the commit does.
-    pub fn flush(self, withdrawals: u64, scope: FlushScope) -> VolumeResult<()> {
+    pub fn flush(&self, withdrawals: u64, scope: FlushScope) -> VolumeResult<()> {
         let is_committed = {
-            let table = self.0.lock();
+            let table = self.table();
             table.uncommitted_leases().is_empty() && !table.is_committing_ordered()
         };
         if !is_committed {
-            self.0.run_on_worker(move |worker| {
+            self.handles.worker.run(move |worker| {
                 if scope == FlushScope::ClosedFiles {
                     worker.commit(CommitPurpose::ClosedFiles, DemandScope::OrderedDirectories)?;
                     let table = worker.volume.lock();
@@ -229,7 +248,7 @@ impl<'a> OrderedVolume<'a> {
     ///
     /// # Errors
     /// Fails if a lease cannot be had.
-    pub fn enter(self, mode: CommitMode, patience: Duration) -> VolumeResult<OrderedAccess> {
+    pub fn enter(&self, mode: CommitMode, patience: Duration) -> VolumeResult<OrderedAccess> {
         let board = self.board();
         let deadline = std::time::Instant::now() + patience;
         let leases = mode.leases();
@@ -260,25 +279,29 @@ impl<'a> OrderedVolume<'a> {
 
     /// Runs a job that commits, with the leases of the directories that the commit may change.
     pub(crate) fn commit_with<T: Send + 'static>(
-        self,
+        &self,
         leases: BTreeSet<LeaseId>,
         job: impl FnOnce(&mut VolumeWorker<'_>) -> VolumeResult<T> + Send + 'static,
     ) -> VolumeResult<T> {
         if leases.is_empty() {
             return self
-                .0
-                .run_on_worker(|worker| worker.in_mode(CommitMode::Ordinary, job))?;
+                .handles
+                .worker
+                .run(|worker| worker.in_mode(CommitMode::Ordinary, job))?;
         }
         let access = self.enter(CommitMode::Across(leases), PATIENCE)?;
         let mode = access.mode.clone();
-        let output = self.0.run_on_worker(|worker| worker.in_mode(mode, job))??;
+        let output = self
+            .handles
+            .worker
+            .run(|worker| worker.in_mode(mode, job))??;
         self.board().await_voters(access.withdrawals)?;
         Ok(output)
     }
 
     /// Like [`Self::commit_with`], for a job that tells only by trying which directories it changes.
     pub(crate) fn commit_anywhere<T: Send + 'static>(
-        self,
+        &self,
         job: impl FnOnce(&mut VolumeWorker<'_>) -> VolumeResult<T> + Clone + Send + 'static,
     ) -> VolumeResult<T> {
         let mut leases = BTreeSet::new();
@@ -296,12 +319,12 @@ impl<'a> OrderedVolume<'a> {
     ///
     /// # Errors
     /// Fails if the proposal cannot be read.
-    pub fn snapshot(self) -> VolumeResult<Option<ProposalSnapshot>> {
+    pub fn snapshot(&self) -> VolumeResult<Option<ProposalSnapshot>> {
         let withdrawals = self.board().withdrawal_count();
         let (proposal, answers) = {
             let _no_request_is_halfway = write_lock(&self.board().answering);
             (
-                self.0.lock().ordered.proposal.clone(),
+                self.table().ordered.proposal.clone(),
                 self.board().answers(),
             )
         };
@@ -332,13 +355,13 @@ impl<'a> OrderedVolume<'a> {
         if packs.iter().map(|(_, pack)| pack.len()).sum::<usize>() <= SENT_BYTES_MAX {
             snapshot.packs = packs;
         }
-        snapshot.large = proposal.list_large_contents(&self.0.store)?;
+        snapshot.large = proposal.list_large_contents(&self.handles.store)?;
         Ok(Some(snapshot))
     }
 
     /// Returns whether commits or answers wait for the voters. Does not block.
     #[must_use]
-    pub fn has_proposal(self) -> bool {
+    pub fn has_proposal(&self) -> bool {
         self.board().has_proposal()
     }
 
@@ -346,15 +369,16 @@ impl<'a> OrderedVolume<'a> {
     ///
     /// # Errors
     /// Fails if the changes cannot be stored. They then stay unaccepted.
-    pub fn set_aside(self, lease: LeaseId) -> VolumeResult<()> {
-        self.0
-            .run_on_worker(move |worker| worker.set_aside(lease))?
+    pub fn set_aside(&self, lease: LeaseId) -> VolumeResult<()> {
+        self.handles
+            .worker
+            .run(move |worker| worker.set_aside(lease))?
     }
 
     /// Lists the processes whose locks have stopped counting.
     #[must_use]
-    pub fn list_lost_lockers(self) -> BTreeSet<u32> {
-        let table = self.0.lock();
+    pub fn list_lost_lockers(&self) -> BTreeSet<u32> {
+        let table = self.table();
         let lost = table
             .locks
             .all()
@@ -364,28 +388,27 @@ impl<'a> OrderedVolume<'a> {
 
     /// Lists the locks in ordered directories, each with its lease and its inode.
     #[must_use]
-    pub fn list_locks(self) -> Vec<(LeaseId, InodeNumber, FileLock)> {
-        let table = self.0.lock();
+    pub fn list_locks(&self) -> Vec<(LeaseId, InodeNumber, FileLock)> {
+        let table = self.table();
         let with_lease =
             |(ino, held): (InodeNumber, &FileLock)| Some((table.lease_of(ino).ok()??, ino, *held));
         table.locks.all().filter_map(with_lease).collect()
     }
 
     /// Keeps the objects of another node's proposal through prunes, until the same node proposes again.
-    pub fn keep_proposal(self, node: NodeId, head: Oid) {
-        lock(&self.0.proposals_of_others).insert(node, head);
+    pub fn keep_proposal(&self, node: NodeId, head: Oid) {
+        lock(&self.proposals_of_others).insert(node, head);
     }
 
     /// Lists the proposed commits that the repository must keep.
-    pub(crate) fn proposed_heads(self) -> Vec<Oid> {
+    pub(crate) fn proposed_heads(&self) -> Vec<Oid> {
         let own = self
-            .0
-            .lock()
+            .table()
             .ordered
             .proposal
             .as_ref()
             .map(|proposal| proposal.record.head.head);
-        lock(&self.0.proposals_of_others)
+        lock(&self.proposals_of_others)
             .values()
             .copied()
             .chain(own)
@@ -394,8 +417,8 @@ impl<'a> OrderedVolume<'a> {
 
     /// Returns whether a commit is part of this node's proposal.
     #[must_use]
-    pub fn is_proposed(self, id: &Oid) -> bool {
-        let table = self.0.lock();
+    pub fn is_proposed(&self, id: &Oid) -> bool {
+        let table = self.table();
         let mut commits = table
             .ordered
             .proposal

@@ -33,7 +33,7 @@ impl Volume {
                 tracing::debug!(%error, "cannot show a preview");
             }
         });
-        if self.work.try_send(show).is_err() {
+        if self.work.requests.try_send(show).is_err() {
             tracing::debug!("dropping an optional job: the worker is busy or has stopped");
         }
     }

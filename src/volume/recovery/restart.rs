@@ -116,7 +116,8 @@ impl Volume {
     pub fn freeze(&self) -> VolumeResult<FrozenVolume> {
         self.local.save_for_restart()?;
         let (thaws, frozen) = sync_channel::<()>(0);
-        self.call_worker(|reply| WorkerRequest::run(move |w| w.freeze(&reply, &frozen)))??;
+        self.work
+            .call(|reply| WorkerRequest::run(move |w| w.freeze(&reply, &frozen)))??;
         Ok(FrozenVolume { _thaws: thaws })
     }
 

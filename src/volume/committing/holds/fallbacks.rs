@@ -18,12 +18,13 @@ use cellfs_model::record::change::{MetadataUpdate, RecordChange};
 use cellfs_model::record::model::{DerivedParts, FileKind, FileVersion, LwwRegister, Record};
 use cellfs_storage::git::objects::{ObjectKind, id_of};
 
+use super::FolderHolds;
 use super::groups::GroupLookup;
 use super::plan::{NewPurges, OrderedFiles};
 use super::{ContentOutlook, is_complete};
+use crate::VolumeResult;
 use crate::history::view::View;
 use crate::inodes::hold_table::{EarlierVersion, FileFallback, HeldRecords, HoldTable, ShownView};
-use crate::{Volume, VolumeResult};
 
 /// A file remembers its last complete version, the version after that, and the latest ones.
 const EARLIER_VERSIONS_MAX: usize = 4;
@@ -86,7 +87,7 @@ pub(super) fn follow_writes(holds: &mut HoldTable, changes: &[RecordChange], sta
 
 /// Takes the old and the new record of a file that is large or has a fallback.
 pub(super) fn follow_record(
-    volume: &Volume,
+    owner: &FolderHolds,
     before: &ShownView,
     holds: &mut HoldTable,
     id: FileId,
@@ -96,18 +97,18 @@ pub(super) fn follow_record(
     if let Some(new) = new.filter(|new| new.is_visible())
         && let Some(awaited) = new.visible_versions().first()
         && awaited.kind == FileKind::Large
-        && !volume.large_files().is_retained(&awaited.blob)
+        && !owner.large.is_retained(&awaited.blob)
     {
-        let replaced = find_replaced_file(volume, before.unheld(), old, new)?;
+        let replaced = find_replaced_file(owner, before.unheld(), old, new)?;
         let known = match &replaced {
             Some(replaced) => before.holds.fallbacks.get(&replaced.id),
             None => holds.fallbacks.get(&id),
         };
-        fallback = extend(volume, known, replaced.as_ref().or(old), awaited);
+        fallback = extend(owner, known, replaced.as_ref().or(old), awaited);
         if fallback.is_none() {
-            let earlier = lock(&volume.holds.vacated).find(new);
-            let earlier = earlier.filter(|earlier| !is_purged(volume, earlier));
-            fallback = extend(volume, None, earlier.as_ref(), awaited);
+            let earlier = lock(&owner.vacated).find(new);
+            let earlier = earlier.filter(|earlier| !is_purged(owner, earlier));
+            fallback = extend(owner, None, earlier.as_ref(), awaited);
         }
     }
     if holds.fallbacks.get(&id) != fallback.as_ref() {
@@ -120,17 +121,14 @@ pub(super) fn follow_record(
     Ok(())
 }
 
-fn is_purged(volume: &Volume, record: &Record) -> bool {
+fn is_purged(owner: &FolderHolds, record: &Record) -> bool {
     let mut versions = record.visible_versions().iter();
-    versions.any(|version| {
-        let checked = volume.remover.check_not_purged(version.kind, version.blob);
-        checked.is_err()
-    })
+    versions.any(|version| (owner.is_purged)(version.kind, version.blob))
 }
 
 /// Returns the file that had the name which `new` has just taken, as after a save by a rename.
 fn find_replaced_file(
-    volume: &Volume,
+    owner: &FolderHolds,
     previous: &View,
     old: Option<&Record>,
     new: &Record,
@@ -141,7 +139,7 @@ fn find_replaced_file(
     else {
         return Ok(None);
     };
-    let src = volume.source(previous);
+    let src = owner.store.source(previous);
     let ids = previous.state.files_at(src, place.parent, &place.name)?;
     match ids.as_slice() {
         [id] => Ok(previous.state.record(src, *id)?),
@@ -151,7 +149,7 @@ fn find_replaced_file(
 
 /// Returns the fallback for `awaited`, given the record that it follows and that record's fallback.
 fn extend(
-    volume: &Volume,
+    owner: &FolderHolds,
     known: Option<&FileFallback>,
     predecessor: Option<&Record>,
     awaited: &FileVersion,
@@ -169,7 +167,7 @@ fn extend(
 
     let is_here = |earlier: &EarlierVersion| {
         let FileVersion { kind, blob, .. } = &earlier.version;
-        *kind != FileKind::Large || volume.large_files().is_retained(blob)
+        *kind != FileKind::Large || owner.large.is_retained(blob)
     };
     earlier.drain(..earlier.iter().rposition(is_here).unwrap_or(0));
     if earlier.len() > EARLIER_VERSIONS_MAX {
@@ -212,20 +210,20 @@ pub(super) fn drop_purged(holds: &mut HoldTable, purges: &NewPurges<'_>) {
 /// Ends the fallbacks of files that have sidecars now, and so can only be held as a group. With
 /// `goes_back`, a file that shows its current version is returned with its last complete version.
 pub(super) fn take_databases(
-    volume: &Volume,
+    owner: &FolderHolds,
     holds: &mut HoldTable,
     target: &View,
     goes_back: bool,
 ) -> VolumeResult<HeldRecords> {
-    let mut lookup = GroupLookup::new(volume, target);
+    let mut lookup = GroupLookup::new(owner, target);
     let mut databases = HeldRecords::new();
     for (id, fallback) in holds.fallbacks.clone().iter() {
         if !lookup.is_in_database(*id)? {
             continue;
         }
-        let earlier = last_complete(volume, fallback);
+        let earlier = last_complete(owner, fallback);
         let earlier = earlier.filter(|_| goes_back && fallback.offered.is_none());
-        let record = target.state.record(volume.source(target), *id)?;
+        let record = target.state.record(owner.store.source(target), *id)?;
         let is_held = holds.records.contains_key(id);
         let record = record.zip(earlier).filter(|_| !is_held);
         databases.insert(
@@ -239,19 +237,19 @@ pub(super) fn take_databases(
 
 /// Returns the records of the offered versions. Ends the fallbacks that must not be offered.
 pub(super) fn offered_records(
-    volume: &Volume,
+    owner: &FolderHolds,
     holds: &mut HoldTable,
     target: &View,
     directories: &[OrderedDirectory],
 ) -> VolumeResult<HeldRecords> {
     let mut records = HeldRecords::new();
-    let mut ordered = OrderedFiles::new(volume, target, directories)?;
-    let mut lookup = GroupLookup::new(volume, target);
+    let mut ordered = OrderedFiles::new(owner, target, directories)?;
+    let mut lookup = GroupLookup::new(owner, target);
     for (id, fallback) in holds.fallbacks.clone().iter() {
         let Some(offered) = &fallback.offered else {
             continue;
         };
-        let record = target.state.record(volume.source(target), *id)?;
+        let record = target.state.record(owner.store.source(target), *id)?;
         if ordered.contains(record.as_ref())? || lookup.is_essential(*id)? {
             Arc::make_mut(&mut holds.fallbacks).remove(id);
         } else {
@@ -280,10 +278,13 @@ fn stand_in(mut record: Record, earlier: &EarlierVersion) -> Record {
     record
 }
 
-fn last_complete<'a>(volume: &Volume, fallback: &'a FileFallback) -> Option<&'a EarlierVersion> {
+fn last_complete<'a>(
+    owner: &FolderHolds,
+    fallback: &'a FileFallback,
+) -> Option<&'a EarlierVersion> {
     fallback.earlier.iter().rev().find(|earlier| {
         let FileVersion { kind, blob, .. } = &earlier.version;
-        is_complete(volume, *kind, blob)
+        is_complete(owner, *kind, blob)
     })
 }
 
@@ -337,15 +338,15 @@ impl FallbackUpdate {
 
 /// Finds the fallbacks that are to end, or to show another version. Blocking.
 pub(super) fn review(
-    volume: &Volume,
+    owner: &FolderHolds,
     fallbacks: &BTreeMap<FileId, FileFallback>,
     outlook: &ContentOutlook,
 ) -> Vec<FallbackUpdate> {
     let update = |(id, fallback): (&FileId, &FileFallback)| {
-        let action = choose_action(volume, fallback, outlook);
+        let action = choose_action(owner, fallback, outlook);
         let same_content = match action {
             Some(FallbackAction::End) => None,
-            _ => find_same_content(volume, fallback),
+            _ => find_same_content(owner, fallback),
         };
         (action.is_some() || same_content.is_some()).then_some(FallbackUpdate {
             id: *id,
@@ -358,7 +359,7 @@ pub(super) fn review(
 }
 
 /// Returns the blob of the latest earlier version, if that has the awaited content but not yet the awaited dot.
-fn find_same_content(volume: &Volume, fallback: &FileFallback) -> Option<Oid> {
+fn find_same_content(owner: &FolderHolds, fallback: &FileFallback) -> Option<Oid> {
     let FileVersion {
         kind, blob, stamp, ..
     } = fallback.earlier.last()?.version;
@@ -367,27 +368,26 @@ fn find_same_content(volume: &Volume, fallback: &FileFallback) -> Option<Oid> {
     }
     // Every review asks, so the length spares most of them the read of the blob.
     let awaited = fallback.awaited.blob;
-    if volume.repo().size(&blob).ok()? != volume.large_files().manifest_head(&awaited).ok()?.len {
+    if owner.store.repo.size(&blob).ok()? != owner.large.manifest_head(&awaited).ok()?.len {
         return None;
     }
     let contents = [(kind, blob), (FileKind::Large, awaited)];
-    differ_only_in_form(&**volume.repo(), contents)
+    differ_only_in_form(&*owner.store.repo, contents)
         .ok()??
         .then_some(blob)
 }
 
 fn choose_action(
-    volume: &Volume,
+    owner: &FolderHolds,
     fallback: &FileFallback,
     outlook: &ContentOutlook,
 ) -> Option<FallbackAction> {
     let head = &fallback.awaited.blob;
-    if is_complete(volume, FileKind::Large, head) {
+    if is_complete(owner, FileKind::Large, head) {
         return Some(FallbackAction::End);
     }
-    let complete = last_complete(volume, fallback);
-    let is_given_up =
-        |earlier: &EarlierVersion| volume.large_files().is_cached_only(&earlier.version.blob);
+    let complete = last_complete(owner, fallback);
+    let is_given_up = |earlier: &EarlierVersion| owner.large.is_cached_only(&earlier.version.blob);
     if complete.is_none() && fallback.earlier.iter().all(is_given_up) {
         return Some(FallbackAction::End);
     }

@@ -16,12 +16,13 @@ use cellfs_model::record::change::{MetadataUpdate, RecordChange};
 use cellfs_model::record::conflict;
 use cellfs_model::record::model::{FileKind, FileMetadata, NO_BLOB, Record};
 
+use super::FolderHolds;
 use super::is_complete;
 use super::plan::{HoldCause, NewPurges, OrderedFiles, intent_context, substitute};
+use crate::VolumeResult;
 use crate::history::paths::{manifest_heads, new_place};
 use crate::history::view::View;
 use crate::inodes::hold_table::{GroupHold, GroupStep, HeldRecords, HoldTable, ShownView};
-use crate::{Volume, VolumeResult};
 
 /// A step is given up once this node has changed more files since.
 const CHANGED_HERE_MAX: usize = 4096;
@@ -30,9 +31,9 @@ const CHANGED_HERE_MAX: usize = 4096;
 pub(super) struct GroupLookup<'a>(GroupFinder<'a>);
 
 impl<'a> GroupLookup<'a> {
-    pub(super) fn new(volume: &'a Volume, view: &'a View) -> Self {
-        let at = intent_context(volume, view);
-        Self(GroupFinder::new(at, volume.large_files()))
+    pub(super) fn new(owner: &'a FolderHolds, view: &'a View) -> Self {
+        let at = intent_context(owner, view);
+        Self(GroupFinder::new(at, &*owner.large))
     }
 
     fn find(&mut self, id: FileId) -> VolumeResult<Option<GroupMembership>> {
@@ -72,7 +73,7 @@ type DifferingFiles = BTreeMap<FileId, DifferingFile>;
 
 /// Decides which groups stay behind one view.
 pub(super) struct GroupPlanner<'a> {
-    pub(super) volume: &'a Volume,
+    pub(super) owner: &'a FolderHolds,
     pub(super) target: &'a View,
     pub(super) directories: &'a [OrderedDirectory],
     pub(super) purges: &'a NewPurges<'a>,
@@ -113,12 +114,12 @@ impl GroupPlanner<'_> {
 
     /// Spares most merges the search for the groups of all changed files.
     fn may_begin(&self, shown: &View, changed: &[FileId]) -> VolumeResult<bool> {
-        let mut before = GroupLookup::new(self.volume, shown);
-        let mut after = GroupLookup::new(self.volume, self.target);
-        let src = self.volume.source(self.target);
+        let mut before = GroupLookup::new(self.owner, shown);
+        let mut after = GroupLookup::new(self.owner, self.target);
+        let src = self.owner.store.source(self.target);
         for id in changed {
             let record = self.target.state.record(src, *id)?;
-            let large = self.volume.large_files();
+            let large = &self.owner.large;
             let mut heads = self.heads_of(record.as_ref())?.into_iter();
             if heads.any(|head| !large.is_retained(&head))
                 && (after.is_essential(*id)? || before.is_essential(*id)?)
@@ -134,7 +135,7 @@ impl GroupPlanner<'_> {
         let Some(file) = record.and_then(|record| record.kind()?.link_target()) else {
             return Ok(manifest_heads(record));
         };
-        let src = self.volume.source(self.target);
+        let src = self.owner.store.source(self.target);
         let file = self.target.state.record(src, file)?;
         Ok(manifest_heads(file.as_ref()))
     }
@@ -142,7 +143,7 @@ impl GroupPlanner<'_> {
     /// Lists the files outside ordered directories that differ between two views.
     fn compare(&self, shown: &View, later: &View) -> VolumeResult<DifferingFiles> {
         let mut records = Vec::new();
-        self.volume
+        self.owner
             .store
             .visit_changed_records(Some(shown), later, |id, old, new| {
                 records.push((id, [old.cloned(), new.cloned()]));
@@ -150,8 +151,8 @@ impl GroupPlanner<'_> {
 
         let mut sides = Vec::new();
         for view in [shown, later] {
-            let ordered = OrderedFiles::new(self.volume, view, self.directories)?;
-            sides.push((GroupLookup::new(self.volume, view), ordered));
+            let ordered = OrderedFiles::new(self.owner, view, self.directories)?;
+            sides.push((GroupLookup::new(self.owner, view), ordered));
         }
         let mut files = DifferingFiles::new();
         'files: for (id, pair) in records {
@@ -181,7 +182,7 @@ impl GroupPlanner<'_> {
 
     /// Moves a group in `shown` to the latest of its steps that has arrived.
     fn take_step(&self, hold: &mut GroupHold, shown: &mut View) -> VolumeResult<()> {
-        let has_arrived = |step: &GroupStep| has_arrived(self.volume, step);
+        let has_arrived = |step: &GroupStep| has_arrived(self.owner, step);
         let Some(at) = hold.steps.iter().rposition(has_arrived) else {
             return Ok(());
         };
@@ -195,7 +196,7 @@ impl GroupPlanner<'_> {
             .filter(|(_, file)| file.groups.contains(&hold.group));
         let records: HeldRecords = members.map(|(id, file)| (id, file.later)).collect();
         if !records.keys().any(|id| step.changed_here.contains(id)) {
-            *shown = substitute(self.volume, shown, self.target, records)?;
+            *shown = substitute(self.owner, shown, self.target, records)?;
         }
         Ok(())
     }
@@ -253,8 +254,8 @@ impl GroupPlanner<'_> {
             HoldCause::Review(not_kept) if not_kept.contains(head) => false,
             // An invalid manifest never arrives.
             _ => {
-                self.volume.large_files().manifest_head(head).is_ok()
-                    && !is_complete(self.volume, FileKind::Large, head)
+                self.owner.large.manifest_head(head).is_ok()
+                    && !is_complete(self.owner, FileKind::Large, head)
             }
         }
     }
@@ -284,7 +285,7 @@ impl GroupPlanner<'_> {
         }
 
         // A file that takes the name of a member would appear as a conflict.
-        let src = self.volume.source(shown);
+        let src = self.owner.store.source(shown);
         for (id, file) in files.iter().filter(|(_, file)| !is_member(file)) {
             let is_purged = |record: &Record| {
                 let mut versions = record.all_versions();
@@ -325,16 +326,16 @@ fn keep_members(files: &mut DifferingFiles, hold: &GroupHold) {
     }
 }
 
-fn has_arrived(volume: &Volume, step: &GroupStep) -> bool {
+fn has_arrived(owner: &FolderHolds, step: &GroupStep) -> bool {
     let mut heads = step.awaited.iter();
-    heads.all(|head| is_complete(volume, FileKind::Large, head))
+    heads.all(|head| is_complete(owner, FileKind::Large, head))
 }
 
 /// Returns whether a new plan would move a held group, or change what it waits for. Blocking.
-pub(super) fn may_move(volume: &Volume, hold: &GroupHold, not_kept: &HashSet<Oid>) -> bool {
-    let is_settled = |head| not_kept.contains(head) || is_complete(volume, FileKind::Large, head);
+pub(super) fn may_move(owner: &FolderHolds, hold: &GroupHold, not_kept: &HashSet<Oid>) -> bool {
+    let is_settled = |head| not_kept.contains(head) || is_complete(owner, FileKind::Large, head);
     hold.awaited.iter().any(|(_, head)| is_settled(head))
-        || hold.steps.iter().any(|step| has_arrived(volume, step))
+        || hold.steps.iter().any(|step| has_arrived(owner, step))
 }
 
 /// Takes the changes of a commit of writes through the folders.
@@ -350,13 +351,22 @@ pub(super) fn follow_writes(holds: &mut HoldTable, changes: &[RecordChange]) {
 
 /// Lets `changes` first create the directories that they put files into, and that only a hold still
 /// shows. The files would otherwise end up in the root.
-pub(crate) fn restore_parents(volume: &Volume, shown: &ShownView, changes: &mut Vec<RecordChange>) {
+pub(crate) fn restore_parents(
+    owner: &FolderHolds,
+    shown: &ShownView,
+    changes: &mut Vec<RecordChange>,
+) {
     if shown.holds.records.is_empty() {
         return;
     }
     let view = shown.unheld();
     // A store that cannot be read fails the commit anyway.
-    let is_gone = |id| matches!(view.state.name_entry(volume.source(view), id), Ok(None));
+    let is_gone = |id| {
+        matches!(
+            view.state.name_entry(owner.store.source(view), id),
+            Ok(None)
+        )
+    };
     let mut visited = BTreeSet::new();
     let mut creations = Vec::new();
     for (_, (mut id, _)) in changes.iter().filter_map(new_place) {

@@ -18,13 +18,14 @@ use cellfs_model::record::removal::HistoryRemovals;
 use cellfs_model::record::substitute::substitute_records;
 use cellfs_storage::git::objects::{LayeredStore, MemoryStore};
 
+use super::FolderHolds;
 use super::fallbacks;
 use super::groups::{self, GroupPlanner};
+use crate::VolumeResult;
 use crate::history::ancestry::HeadAncestry;
 use crate::history::lease_scope::LeaseResolver;
 use crate::history::view::View;
 use crate::inodes::hold_table::{HeldRecords, HoldTable, ShownView};
-use crate::{Volume, VolumeResult};
 
 /// Why the view or the holds change.
 #[derive(Clone, Copy, Debug)]
@@ -43,18 +44,17 @@ pub(crate) enum HoldCause<'a> {
 
 /// Returns what the folders are to show when the view without holds becomes `target`.
 pub(crate) fn plan_shown_view(
-    volume: &Volume,
+    owner: &FolderHolds,
     before: &ShownView,
     target: &View,
     cause: HoldCause<'_>,
 ) -> ShownView {
-    let may_begin =
-        matches!(cause, HoldCause::Merge) && volume.holds.request_review.get().is_some();
+    let may_begin = matches!(cause, HoldCause::Merge) && owner.request_review.get().is_some();
     if before.holds.is_empty() && !may_begin {
         return without_holds(target);
     }
-    try_plan(volume, before, target, cause).unwrap_or_else(|error| {
-        tracing::warn!(volume = %volume.name(), %error, "cannot keep showing earlier versions while content arrives");
+    try_plan(owner, before, target, cause).unwrap_or_else(|error| {
+        tracing::warn!(volume = %owner.store.name, %error, "cannot keep showing earlier versions while content arrives");
         without_holds(target)
     })
 }
@@ -76,11 +76,15 @@ struct ViewChanges {
     has_sidecar: bool,
 }
 
-fn find_changes(volume: &Volume, before: &ShownView, target: &View) -> VolumeResult<ViewChanges> {
+fn find_changes(
+    owner: &FolderHolds,
+    before: &ShownView,
+    target: &View,
+) -> VolumeResult<ViewChanges> {
     let mut changes = ViewChanges::default();
     let visit = |id, old: Option<&Record>, new: Option<&Record>| {
         if let Some(old) = old {
-            lock(&volume.holds.vacated).note(old, new);
+            lock(&owner.vacated).note(old, new);
         }
         let kind = new.and_then(Record::kind);
         if kind == Some(FileKind::Large) || before.holds.fallbacks.contains_key(&id) {
@@ -94,19 +98,17 @@ fn find_changes(volume: &Volume, before: &ShownView, target: &View) -> VolumeRes
         changes.has_sidecar |= place.is_some_and(|place| database_name(&place.name).is_some());
     };
     let previous = Some(before.unheld());
-    volume
-        .store
-        .visit_changed_records(previous, target, visit)?;
+    owner.store.visit_changed_records(previous, target, visit)?;
     Ok(changes)
 }
 
 pub(super) fn try_plan(
-    volume: &Volume,
+    owner: &FolderHolds,
     before: &ShownView,
     target: &View,
     cause: HoldCause<'_>,
 ) -> VolumeResult<ShownView> {
-    let mut changes = find_changes(volume, before, target)?;
+    let mut changes = find_changes(owner, before, target)?;
     if before.holds.is_empty() && changes.may_lack_content.is_empty() {
         return Ok(without_holds(target));
     }
@@ -114,7 +116,7 @@ pub(super) fn try_plan(
     let mut holds = before.holds.clone();
     let mut shown = before.view.clone();
     if let HoldCause::Writes(stamp, written) = cause {
-        shown = apply_writes(volume, before, target, stamp, written)?;
+        shown = apply_writes(owner, before, target, stamp, written)?;
         fallbacks::follow_writes(&mut holds, written, stamp);
         groups::follow_writes(&mut holds, written);
         changes.files.clear();
@@ -122,23 +124,23 @@ pub(super) fn try_plan(
     }
     for (id, old, new) in &changes.files {
         let records = [old.as_ref(), new.as_ref()];
-        fallbacks::follow_record(volume, before, &mut holds, *id, records)?;
+        fallbacks::follow_record(owner, before, &mut holds, *id, records)?;
     }
-    let purges = NewPurges::between(volume, Some(before.unheld()), target)?;
+    let purges = NewPurges::between(owner, Some(before.unheld()), target)?;
     fallbacks::drop_purged(&mut holds, &purges);
 
     // An earlier version of a database must not meet a log that has appeared since.
     if changes.has_sidecar {
         let is_merge = matches!(cause, HoldCause::Merge);
-        let databases = fallbacks::take_databases(volume, &mut holds, target, is_merge)?;
+        let databases = fallbacks::take_databases(owner, &mut holds, target, is_merge)?;
         changes.may_lack_content.extend(databases.keys());
         let earlier = databases.into_iter().filter(|(_, record)| record.is_some());
-        shown = substitute(volume, &shown, target, earlier.collect())?;
+        shown = substitute(owner, &shown, target, earlier.collect())?;
     }
 
-    let directories = volume.ordered().directories();
+    let directories = owner.table.lock().ordered.directories.clone();
     let planner = GroupPlanner {
-        volume,
+        owner,
         target,
         directories: &directories,
         purges: &purges,
@@ -146,16 +148,16 @@ pub(super) fn try_plan(
     };
     planner.plan(&mut holds, shown, &changes.may_lack_content)?;
 
-    let mut records = fallbacks::offered_records(volume, &mut holds, target, &directories)?;
+    let mut records = fallbacks::offered_records(owner, &mut holds, target, &directories)?;
     records.extend(holds.records.as_ref().clone());
-    let view = substitute(volume, target, target, records)?;
+    let view = substitute(owner, target, target, records)?;
     holds.unheld = (view.state != target.state).then(|| target.clone());
     Ok(ShownView { view, holds })
 }
 
 /// Returns what the folders showed, with the changes of a commit of their own writes.
 fn apply_writes(
-    volume: &Volume,
+    owner: &FolderHolds,
     before: &ShownView,
     target: &View,
     stamp: Stamp,
@@ -165,8 +167,8 @@ fn apply_writes(
         return Ok(target.clone());
     }
     let stage = Arc::new(before.view.new_stage());
-    let dots = HeadAncestry::new(volume.repo.clone(), &target.heads);
-    let src = volume.store.source_of(&*stage);
+    let dots = HeadAncestry::new(owner.store.repo.clone(), &target.heads);
+    let src = owner.store.source_of(&*stage);
     let state = change::apply(src, &dots, &before.view.state, stamp, changes)?;
     Ok(View {
         state,
@@ -178,7 +180,7 @@ fn apply_writes(
 /// Returns `view` with other records, which come from the history of `latest`. The heads and the git
 /// tree stay as they are.
 pub(super) fn substitute(
-    volume: &Volume,
+    owner: &FolderHolds,
     view: &View,
     latest: &View,
     records: HeldRecords,
@@ -190,8 +192,8 @@ pub(super) fn substitute(
     // new nodes stay in memory.
     let written = Arc::new(MemoryStore::default());
     let objects = LayeredStore::new(view.stage.clone(), written.clone());
-    let dots = HeadAncestry::new(volume.repo.clone(), &latest.heads);
-    let src = volume.store.source_of(&objects);
+    let dots = HeadAncestry::new(owner.store.repo.clone(), &latest.heads);
+    let src = owner.store.source_of(&objects);
     let state = substitute_records(src, &dots, &view.state, records)?;
     view.stage.absorb(&written);
     Ok(View {
@@ -202,14 +204,14 @@ pub(super) fn substitute(
 
 /// The content that purges have removed since an earlier view.
 pub(super) struct NewPurges<'a> {
-    volume: &'a Volume,
+    owner: &'a FolderHolds,
     removals: HistoryRemovals,
 }
 
 impl<'a> NewPurges<'a> {
     /// Without `previous`, all purges count.
     pub(super) fn between(
-        volume: &'a Volume,
+        owner: &'a FolderHolds,
         previous: Option<&View>,
         view: &View,
     ) -> VolumeResult<Self> {
@@ -221,7 +223,7 @@ impl<'a> NewPurges<'a> {
             previous.is_none_or(|previous| !previous.contains(&[note.stamp.dot()]))
         });
         let removals = HistoryRemovals::new(Vec::new(), purges);
-        Ok(Self { volume, removals })
+        Ok(Self { owner, removals })
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -232,7 +234,7 @@ impl<'a> NewPurges<'a> {
         if self.is_empty() || version.kind != FileKind::Large {
             return self.removals.objects.blobs.contains(&version.blob);
         }
-        match self.volume.large_files().manifest_head(&version.blob) {
+        match self.owner.large.manifest_head(&version.blob) {
             Ok(manifest) => self.removals.by_sha256.contains_key(&manifest.sha256.0),
             Err(_) => true,
         }
@@ -244,11 +246,11 @@ pub(super) struct OrderedFiles<'a>(Option<LeaseResolver<'a>>);
 
 impl<'a> OrderedFiles<'a> {
     pub(super) fn new(
-        volume: &'a Volume,
+        owner: &'a FolderHolds,
         view: &'a View,
         directories: &[OrderedDirectory],
     ) -> VolumeResult<Self> {
-        let at = intent_context(volume, view);
+        let at = intent_context(owner, view);
         let resolver = (!directories.is_empty()).then(|| LeaseResolver::new(at, directories));
         Ok(Self(resolver.transpose()?))
     }
@@ -261,9 +263,9 @@ impl<'a> OrderedFiles<'a> {
     }
 }
 
-pub(super) fn intent_context<'a>(volume: &'a Volume, view: &'a View) -> IntentContext<'a> {
+pub(super) fn intent_context<'a>(owner: &'a FolderHolds, view: &'a View) -> IntentContext<'a> {
     IntentContext {
-        src: volume.source(view),
+        src: owner.store.source(view),
         state: &view.state,
     }
 }

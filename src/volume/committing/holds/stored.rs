@@ -21,11 +21,12 @@ use cellfs_model::record::model::{FileKind, Record, oid_bytes};
 use serde::{Deserialize, Serialize};
 
 use super::ContentOutlook;
+use super::FolderHolds;
 use super::fallbacks;
 use super::plan::{HoldCause, NewPurges, substitute, try_plan, without_holds};
 use crate::history::view::View;
 use crate::inodes::hold_table::{FileFallback, GroupHold, HeldRecords, HoldTable, ShownView};
-use crate::{Volume, VolumeResult, VolumeStart};
+use crate::{VolumeResult, VolumeStart};
 
 const FILE_FORMAT: StateFormat = StateFormat::new(format::HOLDS);
 /// Held groups are dropped if the view has more commits that the file does not know.
@@ -79,24 +80,24 @@ struct StoredHolds {
     groups: Vec<StoredGroup>,
 }
 
-fn path_of(volume: &Volume) -> PathBuf {
-    volume.dir().join("holds")
+fn path_of(owner: &FolderHolds) -> PathBuf {
+    owner.store.dir.join("holds")
 }
 
 /// Saves the holds if a group is held, or was. The members' records fit only one view, whereas
 /// fallbacks can wait for the next review.
-pub(super) fn save_groups(volume: &Volume, holds: &HoldTable) {
+pub(super) fn save_groups(owner: &FolderHolds, holds: &HoldTable) {
     let has_none = |saved: &HoldTable| saved.groups.is_empty();
-    let had_none = lock(&volume.holds.saved).as_ref().is_some_and(has_none);
+    let had_none = lock(&owner.saved).as_ref().is_some_and(has_none);
     if !had_none || !has_none(holds) {
-        save(volume);
+        save(owner);
     }
 }
 
 /// Writes the holds, unless the file has them.
-pub(super) fn save(volume: &Volume) {
-    let mut saved = lock(&volume.holds.saved);
-    let holds = volume.lock().holds.clone();
+pub(super) fn save(owner: &FolderHolds) {
+    let mut saved = lock(&owner.saved);
+    let holds = owner.table.lock().holds.clone();
     let is_same = |saved: &HoldTable| {
         let has_no_groups = holds.groups.is_empty() && saved.groups.is_empty();
         (has_no_groups || Arc::ptr_eq(&holds.records, &saved.records))
@@ -106,17 +107,17 @@ pub(super) fn save(volume: &Volume) {
     if saved.as_ref().is_some_and(is_same) {
         return;
     }
-    match write(volume, &holds) {
+    match write(owner, &holds) {
         Ok(()) => *saved = Some(holds),
         Err(error) => {
-            tracing::warn!(volume = %volume.name(), %error, "cannot save which earlier versions the folder shows");
+            tracing::warn!(volume = %owner.store.name, %error, "cannot save which earlier versions the folder shows");
         }
     }
 }
 
-fn write(volume: &Volume, holds: &HoldTable) -> io::Result<()> {
+fn write(owner: &FolderHolds, holds: &HoldTable) -> io::Result<()> {
     if holds.is_empty() {
-        return if_present(std::fs::remove_file(path_of(volume))).map(drop);
+        return if_present(std::fs::remove_file(path_of(owner))).map(drop);
     }
     let heads = holds.unheld.iter().flat_map(View::head_ids);
     let stored = StoredHolds {
@@ -125,13 +126,13 @@ fn write(volume: &Volume, holds: &HoldTable) -> io::Result<()> {
         records: holds.records.as_ref().clone(),
         groups: holds.groups.iter().map(StoredGroup::of).collect(),
     };
-    FILE_FORMAT.write_unsynced(&path_of(volume), &stored)
+    FILE_FORMAT.write_unsynced(&path_of(owner), &stored)
 }
 
 /// Returns what the folders are to show of the recovered view.
-pub(super) fn load(volume: &Volume, start: VolumeStart) -> VolumeResult<ShownView> {
-    let view = volume.lock().view.clone();
-    let stored: StoredHolds = FILE_FORMAT.read_or_default(&path_of(volume));
+pub(super) fn load(owner: &FolderHolds, start: VolumeStart) -> VolumeResult<ShownView> {
+    let view = owner.table.lock().view.clone();
+    let stored: StoredHolds = FILE_FORMAT.read_or_default(&path_of(owner));
     if stored.fallbacks.is_empty() && stored.records.is_empty() {
         return Ok(without_holds(&view));
     }
@@ -139,11 +140,11 @@ pub(super) fn load(volume: &Volume, start: VolumeStart) -> VolumeResult<ShownVie
         fallbacks: Arc::new(stored.fallbacks),
         ..HoldTable::default()
     };
-    check_fallbacks(volume, &mut holds, &view, start)?;
+    check_fallbacks(owner, &mut holds, &view, start)?;
 
     let heads = Vec::from_iter(stored.heads.iter().map(|head| head.0));
     let mut shown = view.clone();
-    match restore_records(volume, &view, &heads, stored.records) {
+    match restore_records(owner, &view, &heads, stored.records) {
         Ok(Some(restored)) => {
             shown = restored;
             let groups = stored.groups.into_iter().map(StoredGroup::into_hold);
@@ -151,29 +152,29 @@ pub(super) fn load(volume: &Volume, start: VolumeStart) -> VolumeResult<ShownVie
         }
         Ok(None) => {}
         Err(error) => {
-            tracing::info!(volume = %volume.name(), %error, "the saved state of files that belong together is outdated");
+            tracing::info!(volume = %owner.store.name, %error, "the saved state of files that belong together is outdated");
         }
     }
     holds.unheld = Some(view.clone());
     let before = ShownView { view: shown, holds };
-    try_plan(volume, &before, &view, HoldCause::Resume)
+    try_plan(owner, &before, &view, HoldCause::Resume)
 }
 
 /// Keeps the fallbacks that fit `view`.
 fn check_fallbacks(
-    volume: &Volume,
+    owner: &FolderHolds,
     holds: &mut HoldTable,
     view: &View,
     start: VolumeStart,
 ) -> VolumeResult<()> {
     for (id, fallback) in holds.fallbacks.clone().iter() {
-        let record = view.state.record(volume.source(view), *id)?;
+        let record = view.state.record(owner.store.source(view), *id)?;
         let current = record.as_ref().and_then(|r| r.visible_versions().first());
         if current.is_none_or(|version| version.stamp != fallback.awaited.stamp) {
             Arc::make_mut(&mut holds.fallbacks).remove(id);
         }
     }
-    fallbacks::drop_purged(holds, &NewPurges::between(volume, None, view)?);
+    fallbacks::drop_purged(holds, &NewPurges::between(owner, None, view)?);
 
     // A node starts without a connection. After a takeover, the inodes show what was offered before.
     if start == VolumeStart::Recover {
@@ -182,7 +183,7 @@ fn check_fallbacks(
             unobtainable: awaited.map(|fallback| fallback.awaited.blob).collect(),
             ..ContentOutlook::default()
         };
-        for update in fallbacks::review(volume, &holds.fallbacks, &outlook) {
+        for update in fallbacks::review(owner, &holds.fallbacks, &outlook) {
             update.apply(Arc::make_mut(&mut holds.fallbacks));
         }
     }
@@ -192,7 +193,7 @@ fn check_fallbacks(
 /// Returns what the folders showed with `records` in the view of `heads`, unless that no longer fits
 /// the recovered `view`.
 fn restore_records(
-    volume: &Volume,
+    owner: &FolderHolds,
     view: &View,
     heads: &[Oid],
     mut records: HeldRecords,
@@ -200,32 +201,32 @@ fn restore_records(
     if records.is_empty() {
         return Ok(None);
     }
-    let then = volume.view_of(heads)?;
-    let purges = NewPurges::between(volume, Some(&then), view)?;
+    let then = owner.store.view_of(heads)?;
+    let purges = NewPurges::between(owner, Some(&then), view)?;
     if !view.contains(&then.head_dots()) || !purges.is_empty() {
         return Ok(None);
     }
-    let Some(changed_here) = find_own_changes(volume, &then, view)? else {
+    let Some(changed_here) = find_own_changes(owner, &then, view)? else {
         return Ok(None);
     };
 
     let is_directory = |record: &Record| record.kind() == Some(FileKind::Dir);
     for id in changed_here {
         match records.get(&id) {
-            None => drop(records.insert(id, view.state.record(volume.source(view), id)?)),
+            None => drop(records.insert(id, view.state.record(owner.store.source(view), id)?)),
             // A new entry changes the time of its directory.
             Some(Some(record)) if is_directory(record) => {}
             // The current record has the other node's changes too, and cannot be shown alone.
             Some(_) => return Ok(None),
         }
     }
-    substitute(volume, &then, view, records).map(Some)
+    substitute(owner, &then, view, records).map(Some)
 }
 
 /// Returns the files that this node's commits have changed between two views, or `None` if the views
 /// are too far apart. Recovery makes such a commit from the writes that a crash has interrupted.
 fn find_own_changes(
-    volume: &Volume,
+    owner: &FolderHolds,
     then: &View,
     view: &View,
 ) -> VolumeResult<Option<HashSet<FileId>>> {
@@ -233,16 +234,16 @@ fn find_own_changes(
     let mut visited = HashSet::new();
     let mut stack = view.head_ids();
     while let Some(id) = stack.pop() {
-        let record = commit::decode(&*volume.repo, &id)?;
+        let record = commit::decode(&*owner.store.repo, &id)?;
         if then.contains(&[record.head.stamp.dot()]) || !visited.insert(id) {
             continue;
         }
         if visited.len() > LATER_COMMITS_MAX {
             return Ok(None);
         }
-        if record.head.node == volume.node() {
-            let base = volume.view_of(&record.frontier)?;
-            let src = volume.source(&base);
+        if record.head.node == owner.store.author.node {
+            let base = owner.store.view_of(&record.frontier)?;
+            let src = owner.store.source(&base);
             src.visit_changed([base.state.ids, record.state.ids], |id, _, _| {
                 changed.insert(id);
                 Ok(())

@@ -11,7 +11,6 @@ use super::large::{TEST_THRESHOLD, put_bytes};
 use super::*;
 use crate::fs::history_tip;
 use crate::removal::versions::VersionIndex;
-use crate::upkeep::VolumeUpkeep;
 
 /// Makes one commit for each edit, spread over a few notes.
 fn edit_notes(volume: &Arc<Volume>, edits: std::ops::Range<u32>) {
@@ -111,7 +110,7 @@ fn a_fetch_after_a_rest_reads_no_more_in_a_longer_history() {
         let dir = tempfile::tempdir().unwrap();
         let earlier_run = volume(dir.path(), 1);
         edit_notes(&earlier_run, 0..commits);
-        VolumeUpkeep(&earlier_run).prepare_fetch().unwrap();
+        earlier_run.upkeep().prepare_fetch().unwrap();
         edit_notes(&earlier_run, commits..commits + 3);
         // A node saves the times in a job, and its repack ends with its process.
         earlier_run.while_quiescent(|| ()).unwrap();
@@ -140,7 +139,7 @@ fn a_file_that_is_ignored_after_a_rest_is_in_no_published_commit() {
         edit_notes(&volume, 3..6);
         folder.unlink(ROOT_INO, b"password").unwrap();
         edit_notes(&volume, 6..9);
-        VolumeUpkeep(&volume).prepare_fetch().unwrap();
+        volume.upkeep().prepare_fetch().unwrap();
 
         let rule = if is_ignored { "password" } else { "other" };
         put(&folder, ".gitignore", rule);
@@ -279,7 +278,7 @@ fn many_new_inodes_make_the_kernel_forget_the_large_files_once() {
     put_bytes(&folder, "large", &testkit::noise(1, 110_000));
     volume.flush_all().unwrap();
     let release = || {
-        let _has_freed = VolumeUpkeep(&volume).release_idle_caches();
+        let _has_freed = volume.upkeep().release_idle_caches();
         std::mem::take(&mut *kernel.0.lock().unwrap())
     };
     assert_eq!(release(), [0; 0]);

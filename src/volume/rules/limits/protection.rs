@@ -8,11 +8,12 @@ use cellfs_model::record::RecordStore;
 use cellfs_model::record::model::{FileKind, FileVersion, Record};
 use cellfs_model::record::state::RecordState;
 
-use super::LimitedVolume;
+use super::LimitEnforcer;
 use super::usage::describe_content;
+use crate::VolumeResult;
+use crate::history::store::VolumeStore;
 use crate::inodes::inode::VolumeInode;
 use crate::inodes::inode_table::InodeTable;
-use crate::{Volume, VolumeResult};
 
 /// For this long after its last write, a temporary file can get its final name.
 const NEW_FOR_MS: u64 = 60_000;
@@ -21,9 +22,9 @@ fn is_recent(time_ms: u64) -> bool {
     time_ms.abs_diff(clock::now_ms()) <= NEW_FOR_MS
 }
 
-impl LimitedVolume<'_> {
+impl LimitEnforcer {
     /// Fails if the inode's content must not be overwritten, replaced or removed.
-    pub(crate) fn check_overwrite(self, inode: &VolumeInode) -> Result<(), LimitRefusal> {
+    pub(crate) fn check_overwrite(&self, inode: &VolumeInode) -> Result<(), LimitRefusal> {
         if inode.kind == FileKind::File && inode.data.is_empty() {
             Ok(())
         } else {
@@ -32,7 +33,7 @@ impl LimitedVolume<'_> {
     }
 
     /// Fails if the inode must keep its name.
-    pub(crate) fn check_move(self, table: &InodeTable, inode: &VolumeInode) -> VolumeResult<()> {
+    pub(crate) fn check_move(&self, table: &InodeTable, inode: &VolumeInode) -> VolumeResult<()> {
         let Err(refusal) = self.require_unprotected(&inode.shown.name) else {
             return Ok(());
         };
@@ -42,7 +43,7 @@ impl LimitedVolume<'_> {
         let record = table
             .view
             .state
-            .record(self.0.source(&table.view), inode.id())?;
+            .record(self.store.source(&table.view), inode.id())?;
         let mut versions = record.iter().flat_map(Record::visible_versions);
         if is_uncommitted
             || is_recent(inode.created_ms)
@@ -57,12 +58,12 @@ impl LimitedVolume<'_> {
 
 /// Fails unless the state `after` keeps the content and the names of the state `before`.
 pub(super) fn check_states(
-    volume: &Volume,
+    store: &VolumeStore,
     src: RecordStore<'_>,
     [before, after]: [&RecordState; 2],
 ) -> VolumeResult<()> {
     let describe =
-        |version: &FileVersion| describe_content(volume, src.objs, version.kind, &version.blob);
+        |version: &FileVersion| describe_content(store, src.objs, version.kind, &version.blob);
     // A git-lfs pointer becomes a large file when its content arrives.
     let keeps = |new: &FileVersion, old: &FileVersion| {
         (new.kind, new.blob) == (old.kind, old.blob)
@@ -71,10 +72,9 @@ pub(super) fn check_states(
                 .is_some_and(|sha256| describe(new).1 == Some(sha256))
     };
     let is_empty = |version: &FileVersion| {
-        version.kind == FileKind::File
-            && volume.repo.size(&version.blob).is_ok_and(|size| size == 0)
+        version.kind == FileKind::File && store.repo.size(&version.blob).is_ok_and(|size| size == 0)
     };
-    let is_new = |version: &FileVersion| is_recent(volume.commit_times().time_of(version.stamp).ms);
+    let is_new = |version: &FileVersion| is_recent(store.commit_times().time_of(version.stamp).ms);
     let mut broken = None;
     src.visit_changed([before.ids, after.ids], |_, old: Option<&Record>, new| {
         let Some(old) = old.filter(|record| record.is_visible() && broken.is_none()) else {

@@ -12,10 +12,12 @@ use cellfs_model::record::{RecordResult, RecordStore, trie};
 use cellfs_storage::chunk::{Sha256, manifest, pointer};
 use cellfs_storage::git::objects::{LayeredStore, ObjectKind, ObjectStore};
 
+use super::LimitEnforcer;
+use crate::VolumeResult;
+use crate::history::store::VolumeStore;
 use crate::history::view::View;
 use crate::inodes::inode::InodeNumber;
 use crate::large::POINTER_BYTES;
-use crate::{Volume, VolumeResult};
 
 const CREDITS_MAX: usize = 1024;
 
@@ -132,7 +134,7 @@ pub(super) struct CountedView {
 /// Returns the length of a version. For a large file, or a git-lfs pointer to a large file, also returns the SHA-256.
 /// Purged or unreadable content has the length 0.
 pub(super) fn describe_content(
-    volume: &Volume,
+    store: &VolumeStore,
     objects: &dyn ObjectStore,
     kind: FileKind,
     blob: &Oid,
@@ -142,7 +144,7 @@ pub(super) fn describe_content(
         FileKind::Large => read()
             .and_then(|bytes| manifest::parse_head(&bytes).ok())
             .map(|manifest| (manifest.len, Some(manifest.sha256))),
-        FileKind::File => match volume.repo.size(blob) {
+        FileKind::File => match store.repo.size(blob) {
             Ok(len) if !POINTER_BYTES.contains(&len) => Some((len, None)),
             _ => read().map(|bytes| {
                 pointer::parse_pointer(&bytes)
@@ -157,7 +159,7 @@ pub(super) fn describe_content(
 }
 
 /// Returns the bytes of a file and of its conflict copies.
-fn measure_record(volume: &Volume, objects: &dyn ObjectStore, record: Option<&Record>) -> i128 {
+fn measure_record(store: &VolumeStore, objects: &dyn ObjectStore, record: Option<&Record>) -> i128 {
     let Some(record) = record.filter(|record| record.is_visible()) else {
         return 0;
     };
@@ -170,31 +172,31 @@ fn measure_record(volume: &Volume, objects: &dyn ObjectStore, record: Option<&Re
         .map(|version| (version.kind, version.blob))
         .chain(merged.map(|text| (FileKind::File, text.blob)));
     contents
-        .map(|(kind, blob)| i128::from(describe_content(volume, objects, kind, &blob).0))
+        .map(|(kind, blob)| i128::from(describe_content(store, objects, kind, &blob).0))
         .sum()
 }
 
 /// Returns by how many bytes the files of the records `new` exceed the files of the records `old`.
 pub(super) fn measure_growth(
-    volume: &Volume,
+    store: &VolumeStore,
     src: RecordStore<'_>,
     [old, new]: [Oid; 2],
 ) -> RecordResult<i128> {
     let mut growth = 0;
     src.visit_changed([old, new], |_, old, new| {
-        growth += measure_record(volume, src.objs, new) - measure_record(volume, src.objs, old);
+        growth += measure_record(store, src.objs, new) - measure_record(store, src.objs, old);
         Ok(())
     })?;
     Ok(growth)
 }
 
 /// Updates the meter to the files that the folders show.
-pub(super) fn recount(volume: &Volume) -> VolumeResult<()> {
-    let state = &volume.limits;
-    let prunes = volume.repo.prune_count();
+pub(super) fn recount(state: &LimitEnforcer) -> VolumeResult<()> {
+    let store = &*state.store;
+    let prunes = store.repo.prune_count();
     let mut counted = lock(&state.counted);
     let (view, written, charged) = {
-        let table = volume.lock();
+        let table = state.table.lock();
         let mut meter = lock(&state.meter);
         let committing = table.uncommitted.committing_inodes();
         let committing = committing.filter(|ino| !table.is_dirty(*ino));
@@ -212,7 +214,7 @@ pub(super) fn recount(volume: &Volume) -> VolumeResult<()> {
     let count = || -> RecordResult<(i128, i128)> {
         let earlier = before.as_ref().map_or(&view, |counted| &counted.view);
         let both = LayeredStore::new(earlier.stage.clone(), view.stage.clone());
-        let src = volume.store.source_of(&both);
+        let src = store.source_of(&both);
         let (ids, bytes) = match &before {
             Some(counted) => (counted.view.state.ids, counted.bytes),
             None => (trie::empty::<Record>(src)?, 0),
@@ -220,7 +222,7 @@ pub(super) fn recount(volume: &Volume) -> VolumeResult<()> {
         let mut unsaved = 0;
         for (id, len) in written {
             let record = view.state.record(src, id)?;
-            let growth = i128::from(len) - measure_record(volume, src.objs, record.as_ref());
+            let growth = i128::from(len) - measure_record(store, src.objs, record.as_ref());
             // The inode stands for only one of several versions.
             unsaved += if record.is_some_and(|record| record.has_multiple_versions()) {
                 growth.max(0)
@@ -229,7 +231,7 @@ pub(super) fn recount(volume: &Volume) -> VolumeResult<()> {
             };
         }
         Ok((
-            bytes + measure_growth(volume, src, [ids, view.state.ids])?,
+            bytes + measure_growth(store, src, [ids, view.state.ids])?,
             unsaved,
         ))
     };

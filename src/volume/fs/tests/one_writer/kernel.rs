@@ -41,7 +41,17 @@ impl SimulatedKernel {
 
     /// Forgets every inode that is not open, as under memory pressure.
     pub(super) fn drop_caches(&mut self) {
-        let is_unused = |ino: &InodeNumber, _: &mut u64| !self.handles.contains(&Some(*ino));
+        // The kernel keeps the directories above an open file. Only local ones depend on that.
+        let has_open_file = self.handles.iter().any(Option::is_some);
+        let is_unused = |ino: &InodeNumber, _: &mut u64| {
+            let is_dir = || {
+                self.folder
+                    .getattr(*ino)
+                    .is_ok_and(|stat| stat.kind == FileKind::Dir)
+            };
+            let is_kept_dir = has_open_file && self.folder.is_local(*ino) && is_dir();
+            !is_kept_dir && !self.handles.contains(&Some(*ino))
+        };
         for (ino, count) in self.lookups.extract_if(.., is_unused) {
             self.folder.forget(ino, count);
         }

@@ -1,0 +1,118 @@
+//! The mounts of a volume: what their kernels must forget, and which closes they have yet to report.
+//!
+//! Threads: any, without the lock of the inode table.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::{Arc, Mutex, RwLock, Weak};
+use std::time::{Duration, Instant};
+
+use cellfs_base::sync::{lock, read_lock, write_lock};
+
+use super::inode::InodeNumber;
+use super::inode_table::CacheInvalidation;
+use crate::MountId;
+
+/// The longest wait for the mounts to report closes. Afterwards, open files count as closed.
+const CLOSES_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Invalidates names and attributes that the kernel caches for a mount. The calling thread holds no
+/// lock.
+pub trait CacheInvalidator: Send + Sync {
+    /// Asks the kernel to drop the given cache entries.
+    fn invalidate(&self, stale: &[CacheInvalidation]);
+
+    /// Asks the kernel to forget those of the inodes that nothing uses. Must not be called while holding a lock.
+    fn release_inodes(&self, _inodes: &[InodeNumber]) {}
+
+    /// Waits until the kernel has processed earlier invalidations, with a short timeout. Must not
+    /// be called while serving a kernel request or holding a lock. Returns false after the timeout.
+    fn wait_until_applied(&self) -> bool {
+        true
+    }
+}
+
+/// A mount, which learns of a `close` only after the call has returned to the program.
+pub trait CloseSource: Send + Sync {
+    /// Blocks until the volume knows of every earlier `close`.
+    ///
+    /// # Errors
+    /// Fails if that is still uncertain at the deadline.
+    fn await_closes(&self, deadline: Instant) -> io::Result<()>;
+}
+
+/// See the module documentation.
+#[derive(Default)]
+pub(crate) struct MountRegistry {
+    invalidators: RwLock<BTreeMap<MountId, Arc<dyn CacheInvalidator>>>,
+    close_sources: Mutex<Vec<Weak<dyn CloseSource>>>,
+}
+
+impl std::fmt::Debug for MountRegistry {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("MountRegistry").finish_non_exhaustive()
+    }
+}
+
+impl MountRegistry {
+    pub(crate) fn add(&self, mount: MountId, invalidator: Arc<dyn CacheInvalidator>) {
+        write_lock(&self.invalidators).insert(mount, invalidator);
+    }
+
+    pub(crate) fn remove(&self, mount: MountId) {
+        write_lock(&self.invalidators).remove(&mount);
+    }
+
+    pub(crate) fn count(&self) -> usize {
+        read_lock(&self.invalidators).len()
+    }
+
+    /// Returns a copy, because the kernel may block a caller for a while.
+    fn list(&self) -> BTreeMap<MountId, Arc<dyn CacheInvalidator>> {
+        read_lock(&self.invalidators).clone()
+    }
+
+    /// Sends invalidations to every mount apart from `except`.
+    pub(crate) fn invalidate(&self, except: Option<MountId>, stale: &[CacheInvalidation]) {
+        if stale.is_empty() {
+            return;
+        }
+        for (id, mount) in self.list() {
+            if Some(id) != except {
+                mount.invalidate(stale);
+            }
+        }
+    }
+
+    /// See [`CacheInvalidator::wait_until_applied`].
+    pub(crate) fn wait_until_applied(&self) -> bool {
+        let late = self
+            .list()
+            .into_values()
+            .filter(|mount| !mount.wait_until_applied());
+        late.count() == 0
+    }
+
+    /// See [`CacheInvalidator::release_inodes`].
+    pub(crate) fn release_inodes(&self, inodes: &[InodeNumber]) {
+        for mount in self.list().values() {
+            mount.release_inodes(inodes);
+        }
+    }
+
+    pub(crate) fn add_close_source(&self, source: Weak<dyn CloseSource>) {
+        let mut sources = lock(&self.close_sources);
+        sources.retain(|source| source.strong_count() > 0);
+        sources.push(source);
+    }
+
+    /// Waits until the volume knows of every earlier `close`. Returns false if that stays uncertain.
+    pub(crate) fn await_closes(&self) -> bool {
+        let deadline = Instant::now() + CLOSES_TIMEOUT;
+        let sources = lock(&self.close_sources).clone();
+        let mut mounts = sources.iter().filter_map(Weak::upgrade);
+        let done = mounts.try_for_each(|mount| mount.await_closes(deadline));
+        done.inspect_err(|error| tracing::debug!(%error, "cannot tell which files are closed"))
+            .is_ok()
+    }
+}
