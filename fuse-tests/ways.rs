@@ -37,6 +37,9 @@ fn used_bytes(node: &RunningNode) -> i64 {
 fn cases_of(way: Way, cases: &[Case]) -> Vec<(usize, String, Case)> {
     let numbered = cases.iter().copied().enumerate();
     let possible = numbered.filter(|(_, case)| way.can_make(case.change));
+    // A restored file yields to a concurrent new file, where new content would conflict.
+    let possible =
+        possible.filter(|(_, case)| way != Way::Restore || !case.creates_on_both_nodes());
     let place = |(number, case)| (number, format!("{way:?}/{number}"), case);
     possible.map(place).collect()
 }

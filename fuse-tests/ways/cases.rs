@@ -125,6 +125,11 @@ impl Case {
         }
     }
 
+    pub(super) fn creates_on_both_nodes(self) -> bool {
+        self.change == Change::Create
+            && matches!(self.concurrent, ConcurrentChange::Create("d/new"))
+    }
+
     /// Makes the change in a folder or in a working tree.
     pub(super) fn make_in(self, dir: &Path) {
         match self.change {
