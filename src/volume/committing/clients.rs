@@ -9,7 +9,7 @@ use cellfs_base::clock;
 use cellfs_base::path::VolumePath;
 
 use super::apply_changes::ChangeMaker;
-use super::demand::DemandScope;
+use super::demand::{CommitDemand, DemandScope};
 use super::plan::CommitPurpose;
 use crate::history::threshold::ThresholdResolver;
 use crate::history::view::View;
@@ -18,6 +18,14 @@ use crate::{Volume, VolumeResult};
 const RUNNING_SAVE_POLL: Duration = Duration::from_millis(2);
 
 impl Volume {
+    /// Commits the writes so far that `purpose` needs in `scope`.
+    ///
+    /// # Errors
+    /// Fails on an object store or journal error, or if a needed change cannot be committed.
+    pub(crate) fn commit(&self, purpose: CommitPurpose, scope: DemandScope) -> VolumeResult<()> {
+        CommitDemand::new(purpose, scope).meet(self)
+    }
+
     /// Waits until every earlier write is committed, and the commits are in packs.
     ///
     /// # Errors

@@ -102,6 +102,16 @@ impl CommitDemand {
         plan_commit(writes, &facts, branch, &demand, now)
     }
 
+    /// Commits until the demand is met. The worker serves other requests between the rounds.
+    pub(super) fn meet(self, volume: &Volume) -> VolumeResult<()> {
+        self.pursue(volume, |mut demand| {
+            volume.run_on_worker(move |worker| {
+                let progress = worker.commit_round(&mut demand)?;
+                Ok((demand, progress))
+            })?
+        })
+    }
+
     /// Runs `round` until the demand is met or has failed.
     fn pursue(
         mut self,
@@ -123,26 +133,6 @@ impl CommitDemand {
                 }
             }
         }
-    }
-}
-
-impl Volume {
-    /// Commits the writes so far that `purpose` needs in `scope`. The worker serves other requests
-    /// while this waits.
-    ///
-    /// # Errors
-    /// Fails on an object store or journal error, or if a needed change cannot be committed.
-    pub(crate) fn commit(&self, purpose: CommitPurpose, scope: DemandScope) -> VolumeResult<()> {
-        self.meet_demand(CommitDemand::new(purpose, scope))
-    }
-
-    pub(super) fn meet_demand(&self, demand: CommitDemand) -> VolumeResult<()> {
-        demand.pursue(self, |mut demand| {
-            self.run_on_worker(move |worker| {
-                let progress = worker.commit_round(&mut demand)?;
-                Ok((demand, progress))
-            })?
-        })
     }
 }
 

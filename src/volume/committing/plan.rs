@@ -45,7 +45,7 @@ impl CommitBranch {
 
 /// What is known about the uncommitted content of one inode.
 #[derive(Clone, Debug)]
-pub(crate) struct ContentFacts {
+pub(crate) struct DirtyContent {
     pub(crate) ino: InodeNumber,
     pub(crate) id: FileId,
     pub(crate) is_ordered: bool,
@@ -60,7 +60,7 @@ pub(crate) struct ContentFacts {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CommitFacts {
     /// One item for each dirty inode.
-    pub(crate) contents: Vec<ContentFacts>,
+    pub(crate) contents: Vec<DirtyContent>,
     /// The reasons that hold for a file whether or not it has uncommitted content.
     pub(crate) file_reasons: Vec<(FileId, StayReason)>,
     /// The files that are committed together: hard links, and databases with their logs.
@@ -92,7 +92,7 @@ pub(crate) struct StayingChange {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct TakenContent {
     pub(crate) ino: InodeNumber,
-    /// See [`ContentFacts::can_lag`].
+    /// See [`DirtyContent::can_lag`].
     pub(crate) may_lag: bool,
 }
 
@@ -126,7 +126,7 @@ pub(crate) struct CommitPlan {
 /// The uncommitted writes of one file.
 #[derive(Debug, Default)]
 struct PlannedFile<'a> {
-    contents: Vec<&'a ContentFacts>,
+    contents: Vec<&'a DirtyContent>,
     /// The reasons that hold whichever content the commit takes.
     reasons: Vec<StayReason>,
     is_in_demand: bool,
@@ -354,7 +354,7 @@ impl CommitPlanner<'_> {
     }
 
     /// Returns the reasons that remain for a content, and whether the demand needs all of its writes now.
-    fn judge_content(&self, content: &ContentFacts) -> (Vec<StayReason>, bool) {
+    fn judge_content(&self, content: &DirtyContent) -> (Vec<StayReason>, bool) {
         let id = content.id;
         let is_open = |reason| matches!(reason, StayReason::Open | StayReason::Reopened);
         // Hashing in the background would never catch up with a writer that goes on.

@@ -86,7 +86,7 @@ impl Volume {
         let has_other_writes = !is_settled(&table);
         drop(table);
         if is_committing || plan.has_covered_change {
-            return self.meet_demand(demand);
+            return demand.meet(self);
         }
         if has_other_writes {
             self.commit_other_writes();

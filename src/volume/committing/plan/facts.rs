@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use cellfs_base::id::FileId;
 
-use super::{CommitFacts, ContentFacts, OPEN_PATIENCE, StayReason};
+use super::{CommitFacts, DirtyContent, OPEN_PATIENCE, StayReason};
 use crate::Volume;
 use crate::committing::damaged_edits;
 use crate::inodes::inode::{InodeNumber, VolumeInode};
@@ -58,7 +58,7 @@ fn describe_content(
     table: &InodeTable,
     inode: &VolumeInode,
     now: Instant,
-) -> Option<ContentFacts> {
+) -> Option<DirtyContent> {
     let dirty = table.uncommitted.dirty(inode.ino)?;
     let mut reasons = Vec::new();
     if inode.data.len() > volume.large_files().file_bytes_max() {
@@ -83,7 +83,7 @@ fn describe_content(
     if can_lag && volume.needs_prehash(inode).is_some() {
         reasons.push(StayReason::Hashing);
     }
-    Some(ContentFacts {
+    Some(DirtyContent {
         ino: inode.ino,
         id: inode.id(),
         is_ordered: inode.lease.is_some(),

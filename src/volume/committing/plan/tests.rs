@@ -158,7 +158,7 @@ impl ModelFolder {
             .inodes
             .iter()
             .filter(|(_, ino)| self.writes.is_dirty(**ino));
-        let describe = |(id, ino): (&FileId, &InodeNumber)| ContentFacts {
+        let describe = |(id, ino): (&FileId, &InodeNumber)| DirtyContent {
             ino: *ino,
             id: *id,
             is_ordered: false,
