@@ -19,7 +19,7 @@ use cellfs_base::stamp::Stamp;
 use cellfs_base::state_file::StateFormat;
 use cellfs_base::{format, ref_name};
 use cellfs_model::evidence::ContentEvidence;
-use cellfs_model::lifetime::{DirtyContent, RetentionJudge, VersionLifetime};
+use cellfs_model::lifetime::{ContentFacts, RetentionJudge, VersionLifetime};
 use cellfs_model::record::cache::TrieCache;
 use cellfs_model::record::commit::{self, RecordCommit};
 use cellfs_model::record::model::{FileKind, Record};
@@ -310,9 +310,9 @@ impl VersionIndex {
     ) -> ContentEvidence<'_> {
         let history = self.contents.get(sha256);
         ContentEvidence {
-            facts: DirtyContent {
+            facts: ContentFacts {
                 lifetimes: history.map(ContentHistory::lifetimes).unwrap_or_default(),
-                ..DirtyContent::default()
+                ..ContentFacts::default()
             },
             has_manifest: history.is_some_and(|history| !history.heads.is_empty()),
             snapshots: self.snapshots.spans(sha256),
