@@ -46,6 +46,8 @@ fn lines_whose_failure_the_shell_ignores_are_found() {
         "x=\"$(a && b; c)\"",
         "a <<'END'\nit's\nEND\nb && c\nd",
         "a <<<b # it's\nc && d\ne",
+        "a $'it\\'s'\nb && c\nd",
+        "time ! a\nb",
         "a ${#b} $((1 << 2)) \"it's\" && c\nd",
     ] {
         assert_eq!(find_ignored_failures(script).len(), 1, "{script}");

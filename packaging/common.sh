@@ -6,6 +6,8 @@ caller_directory=${OLDPWD:-$PWD}
 # Every tool and cache of the tests is in this directory, and every program is in its `bin`.
 test_tools=${CELLFS_TEST_TOOLS:-${XDG_CACHE_HOME:-$HOME/.cache}/cellfs-test-tools}
 [[ $test_tools = /* ]] || test_tools=$caller_directory/$test_tools
+# The caches of the installers. They are deleted afterwards, so no user may have chosen this name.
+installer_caches=$test_tools/cellfs-installer-caches
 [ -z "${CELLFS_TEST_TOOLS-}" ] || CELLFS_TEST_TOOLS=$test_tools
 
 say() { printf '\n== %s\n' "$*"; }
@@ -182,7 +184,7 @@ unpack_packages() {
 
 # conda_create DIR PACKAGE...: installs packages of conda-forge, and leaves no cache outside $test_tools.
 conda_create() {
-    local cache=$test_tools/conda-cache file
+    local cache=$installer_caches/conda file
     mkdir -p "$cache"
     # micromamba lists each installation in the home, so it gets another home, but the user's settings.
     for file in .condarc .mambarc; do

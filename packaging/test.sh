@@ -30,7 +30,7 @@ while [ $# != 0 ]; do
     esac
     shift
 done
-is_whole_suite() { [ $((${#filters[@]} + ${#options[@]})) = 0 ]; }
+is_whole_suite() { [ ${#filters[@]} = 0 ]; }
 
 require_fuse root
 require_sudo 'The test suite'
@@ -130,10 +130,22 @@ run_nextest() {
 }
 
 status=0
-run_nextest || status=$?
-if is_whole_suite && [ "$suite" != everyday ]; then
-    # Unit tests have Rust's own runner, so the slow ones are marked with #[ignore].
-    run_nextest --run-ignored only --filterset 'kind(lib)' || status=$?
+if is_whole_suite && [ "$suite" = everyday ]; then
+    run_nextest || status=$?
+else
+    # Unit tests have Rust's own runner, so the slow ones are marked with #[ignore]. A filter may match
+    # tests of only one of the two runs, but must match some.
+    no_tests_run=4 matched=''
+    for selection in '' '--run-ignored only --filterset kind(lib)'; do
+        read -ra words <<<"$selection"
+        code=0
+        run_nextest --no-tests fail "${words[@]}" || code=$?
+        if [ "$code" != "$no_tests_run" ]; then
+            matched=yes
+            [ "$code" = 0 ] || status=$code
+        fi
+    done
+    [ -n "$matched" ] || status=$no_tests_run
 fi
 if [ -n "$tries_old_kernel" ]; then
     packaging/test-kernel.sh || status=$?

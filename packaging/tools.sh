@@ -83,7 +83,7 @@ install_from_conda() {
 # install_crate NAME@VERSION: the tools are not worth optimizing, and share their compiled dependencies.
 install_crate() {
     CARGO_PROFILE_DEV_DEBUG=0 CARGO_INCREMENTAL=0 cargo install --locked --debug --quiet --force \
-        --root "$test_tools" --target-dir "$test_tools/crates" "$1"
+        --root "$test_tools" --target-dir "$installer_caches/crates" "$1"
 }
 
 # install_from_pypi PROGRAM REQUIREMENT...
@@ -97,7 +97,7 @@ install_from_pypi() {
 # install_from_npm OPTION...
 install_from_npm() {
     install -D -m 644 "$WEB_LIST" "$test_tools/web/package.json"
-    npm install --prefix "$test_tools/web" --cache "$test_tools/npm-cache" --no-update-notifier \
+    npm install --prefix "$test_tools/web" --cache "$installer_caches/npm" --no-update-notifier \
         --no-audit --no-fund --ignore-scripts --loglevel error "$@"
     cp "$WEB_LIST" "$test_tools/web/installed.json"
 }
@@ -176,5 +176,5 @@ install_tool() {
 install_missing_tools() {
     local name
     for name in "${missing_tools[@]}"; do install_tool "$name"; done
-    rm -rf "$test_tools"/{crates,conda-cache,npm-cache}
+    rm -rf "$installer_caches"
 }

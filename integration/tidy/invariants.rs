@@ -46,10 +46,16 @@ fn list_tests(file: &SourceFile) -> Vec<DeclaredTest> {
             attributes.any(|attribute| starts.iter().any(|start| attribute.starts_with(start)))
         };
         if has_any(&["#[test]", "#[tokio::test"]) {
+            let is_measurement =
+                file.path.starts_with("benches/") || file.path.ends_with("/measure.rs");
+            let needs_optional_program = attributes
+                .iter()
+                .any(|attribute| attribute.contains("\"gitea\"") || attribute.contains("\"ipfs\""));
+            let is_left_out = has_any(&["#[slow]", "#[ignore", "#[cfg(feature"]);
             tests.push(DeclaredTest {
                 path: file.path.clone(),
                 name: leading_identifier(after_keyword).to_owned(),
-                is_everyday: !has_any(&["#[slow]", "#[ignore", "#[cfg(feature"]),
+                is_everyday: !(is_left_out || is_measurement || needs_optional_program),
             });
         }
         attributes.clear();

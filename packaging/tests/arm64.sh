@@ -64,7 +64,7 @@ exchange_files() {
     local node sums
     for node in pc pi; do
         # The sizes lie around both page sizes. The last file is large, so it travels in chunks.
-        sums=$("$node" "mkdir -p /srv/$1 $folder/$1/$node && cd /srv/$1
+        sums=$("$node" "mkdir -p /srv/$1 $folder/$1/$node; cd /srv/$1
             for size in 0 1 4095 4097 16383 16384 16385 70000 1500000 40000001; do
                 head -c \$size /dev/urandom >\$size
             done
@@ -118,8 +118,8 @@ test_pages() {
     step 'direct writes and mappings change parts of pages'
     for file in 70000 40000001; do
         edit="dd if=/dev/zero of=$file bs=4096 seek=5 count=1 conv=notrunc oflag=direct status=none
-            map-write $file 16385 && map-write $file 69999
-            truncate -s -5000 $file && truncate -s +9000 $file && echo end >>$file"
+            map-write $file 16385; map-write $file 69999
+            truncate -s -5000 $file; truncate -s +9000 $file; echo end >>$file"
         # The same edits on ext4 give the expected bytes.
         pi "cp $folder/first/pc/$file /var/lib && cd /var/lib && $edit"
         pi "cd $folder/first/pc && $edit"
@@ -152,9 +152,9 @@ test_git() {
     local url
     step "git on $1 clones from $2 and pushes"
     url=$("$2" "cellfs volume url --write --host $3")
-    "$1" "git clone -q $url /srv/clone && cd /srv/clone && git fsck --no-progress && cmp merged.txt $folder/merged.txt
-        echo $1 >pushed-by-$1 && git add pushed-by-$1 && git commit -q -m 'Add a file' && git push -q
-        cd / && rm -r /srv/clone"
+    "$1" "git clone -q $url /srv/clone; cd /srv/clone; git fsck --no-progress; cmp merged.txt $folder/merged.txt
+        echo $1 >pushed-by-$1; git add pushed-by-$1; git commit -q -m 'Add a file'; git push -q
+        cd /; rm -r /srv/clone"
     wait_until prints "$1" "$2" "cat $folder/pushed-by-$1"
     converge
 }

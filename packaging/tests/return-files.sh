@@ -11,12 +11,18 @@ while [ "$1" != -- ]; do
 done
 shift
 
-# The times of files come from a coarser clock.
-start=$((EPOCHSECONDS - 1))
-return_files() {
+list_files_of_root() {
     [ ${#directories[@]} = 0 ] ||
-        find -H "${directories[@]}" -xdev -ignore_readdir_race -uid 0 -newerct "@$start" \
-            -execdir chown --no-dereference "$owner" {} +
+        find -H "${directories[@]}" -xdev -ignore_readdir_race -uid 0 -print0 | LC_ALL=C sort --zero-terminated
+}
+
+# The files that root has already stay root's, even if they change meanwhile.
+earlier=$(mktemp)
+list_files_of_root >"$earlier"
+return_files() {
+    list_files_of_root | LC_ALL=C comm --zero-terminated -13 "$earlier" - |
+        xargs --null --no-run-if-empty chown --no-dereference "$owner"
+    rm "$earlier"
 }
 trap 'PATH=/usr/bin:/bin return_files' EXIT
 # With a handler, bash lets the command end before it returns the files.

@@ -93,7 +93,9 @@ impl<'a> ScriptScanner<'a> {
                     undecided.extend(self.read_command(token));
                 }
             }
-            expects_command = token == "!" || (OPERATORS.contains(&token) && token != "(");
+            expects_command = token == "!"
+                || token == "time" && expects_command
+                || (OPERATORS.contains(&token) && token != "(");
         }
     }
 
@@ -180,6 +182,10 @@ impl<'a> ScriptScanner<'a> {
                 self.here_documents.push(delimiter);
             } else if self.skip("<(") || self.skip(">(") || self.skip("=(") {
                 self.read_list();
+            } else if self.skip("$'") {
+                while !self.rest.is_empty() && !self.skip("'") {
+                    self.skip_character();
+                }
             } else if self.skip("'") {
                 self.skip_past("'");
             } else if self.skip("\"") {
@@ -204,11 +210,16 @@ impl<'a> ScriptScanner<'a> {
         } else if self.skip("${") {
             self.read_expansions_until("}");
         } else {
-            self.skip("\\");
-            let mut characters = self.rest.chars();
-            characters.next();
-            self.rest = characters.as_str();
+            self.skip_character();
         }
+    }
+
+    /// Skips one character, together with a backslash before it.
+    fn skip_character(&mut self) {
+        self.skip("\\");
+        let mut characters = self.rest.chars();
+        characters.next();
+        self.rest = characters.as_str();
     }
 
     /// Skips the rest of an expression after its `((`.

@@ -101,7 +101,8 @@ impl RunnerArguments {
                 name.contains(filter)
             }
         };
-        self.standard.filter.is_none() || filters.any(matches)
+        let is_skipped = self.standard.skip.iter().any(matches);
+        !is_skipped && (self.standard.filter.is_none() || filters.any(matches))
     }
 
     fn asks_for_ignored_tests(&self) -> bool {
@@ -134,11 +135,19 @@ pub fn run_tests(program: &str, common_needs: &[Need]) -> ExitCode {
         return ExitCode::SUCCESS;
     }
 
+    let from_environment = || std::env::var("RUST_TEST_THREADS").ok()?.parse().ok();
+    let test_threads = arguments.standard.test_threads.or_else(from_environment);
+    if test_threads == Some(0) {
+        eprintln!("error: the number of test threads must not be 0");
+        return ExitCode::FAILURE;
+    }
+
     let trials = tests
         .into_iter()
         .map(|test| plan_trial(test, &arguments, common_needs));
     let standard = Arguments {
         filter: None,
+        test_threads,
         // `cargo bench` passes this flag, under which the library would ignore every test.
         bench: false,
         ..arguments.standard.clone()
@@ -189,6 +198,7 @@ fn plan_trial(
         .or_else(|| test.find_reason_to_leave_out().map(str::to_owned));
     let is_requested = arguments.forbids_ignoring();
     let shows_output = arguments.standard.nocapture;
+    let is_benchmark = arguments.standard.bench;
     // The library prints no reason for a test with this flag, so only lists and requests get the flag.
     let has_ignored_flag =
         reason.is_some() && (arguments.standard.list || arguments.asks_for_ignored_tests());
@@ -203,7 +213,7 @@ fn plan_trial(
         if shows_output {
             run_in_thread(test)?;
         } else {
-            run_in_process(test)?;
+            run_in_process(test, is_benchmark)?;
         }
         Ok(Completion::Completed)
     });
@@ -217,22 +227,26 @@ fn run_in_thread(test: &RegisteredTest) -> Result<(), Failed> {
     ended.map_err(|_| Failed::without_message())
 }
 
-fn run_in_process(test: &RegisteredTest) -> Result<(), Failed> {
+fn run_in_process(test: &RegisteredTest, is_benchmark: bool) -> Result<(), Failed> {
     // A process that outlives the test would keep a pipe open.
     let mut log = tempfile::tempfile()?;
     let mut command = Command::new(std::env::current_exe()?);
     command.args(["--exact", test.name(), "--nocapture"]);
+    if is_benchmark {
+        command.arg("--bench");
+    }
     command
         .stdin(Stdio::null())
         .stdout(log.try_clone()?)
         .stderr(log.try_clone()?);
     let status = command.status()?;
-    if status.success() {
-        return Ok(());
-    }
-
     let mut output = Vec::new();
     log.rewind()?;
     log.read_to_end(&mut output)?;
-    Err(format!("{status}\n{}", String::from_utf8_lossy(&output)).into())
+    let output = String::from_utf8_lossy(&output);
+    // A process that has run nothing exits with 0 too.
+    if status.success() && output.contains(" 1 passed;") {
+        return Ok(());
+    }
+    Err(format!("{status}\n{output}").into())
 }
