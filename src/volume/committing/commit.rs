@@ -230,8 +230,10 @@ fn is_contested(
 /// Drops files created and deleted within the batch, and keeps only the last value of every field.
 fn coalesce_changes(mut changes: Vec<RecordChange>) -> Vec<RecordChange> {
     let mut born = HashSet::new();
-    let mut gone = HashSet::new();
-    for c in &changes {
+    // The position of the removal of each file that is gone at the end.
+    let mut removals = HashMap::new();
+    let mut undone = HashSet::new();
+    for (n, c) in changes.iter().enumerate() {
         match c {
             RecordChange::Create { id, .. } => {
                 born.insert(*id);
@@ -239,12 +241,16 @@ fn coalesce_changes(mut changes: Vec<RecordChange>) -> Vec<RecordChange> {
             RecordChange::Drop { id, content, .. }
                 if born.contains(id) && content.contains(&PENDING_DOT) =>
             {
-                gone.insert(*id);
+                removals.insert(*id, n);
             }
+            // A save can bring a removed file back. The creation is in the same batch if a crash
+            // has interrupted its commit.
+            RecordChange::Move { id, prev: None, .. } => undone.extend(removals.remove(id)),
             _ => {}
         }
     }
 
+    let mut gone = removals.into_keys().collect();
     keep_entered_directories(&changes, &mut gone);
 
     let mut gone_links = HashMap::new();
@@ -260,6 +266,7 @@ fn coalesce_changes(mut changes: Vec<RecordChange>) -> Vec<RecordChange> {
     }
 
     let is_kept = |n: usize| match (changes[..n].last(), &changes[n]) {
+        _ if undone.contains(&n) => false,
         (_, RecordChange::Field { id, field }) if last[&(*id, name_of(field))] != n => false,
         // Drop the `Unlink` of a hard link that was never committed. The journal has such an
         // `Unlink` if a crash interrupted the commit creating the link.
@@ -350,7 +357,8 @@ pub(crate) fn write_batch(
     let mut changes = batch.changes.clone();
     for c in &mut changes {
         if let RecordChange::Create { id, kind, blob, .. } = c
-            && let Some((b, true)) = by_id.get(id)
+            && let Some((b, is_first)) = by_id.get(id)
+            && (*is_first || blob.is_null())
         {
             (*kind, *blob) = *b;
         }

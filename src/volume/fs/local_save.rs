@@ -17,6 +17,8 @@ use rustix::fs::RenameFlags;
 
 use super::errno::busy;
 use super::{FolderName, FsResult, VolumeFs, save, stale_entry};
+use crate::committing::demand::DemandScope;
+use crate::committing::plan::CommitPurpose;
 use crate::error::VolumeError;
 use crate::inodes::entry_class::EntryClass;
 use crate::inodes::inode::{InodeAttr, InodeNumber, VolumeInode};
@@ -200,6 +202,14 @@ impl VolumeFs {
         let mut table = self.lock_for_name_change(|_| Ok(vec![ino]))?;
         if self.resolve_as_primary(&mut table, at)? != Some(ino) {
             return Err(VolumeError::Stale);
+        }
+
+        // A running commit reads the overlay file, and must not get later writes to the local file.
+        if staged.is_shared() && table.uncommitted.is_committing_content(ino) {
+            drop(table);
+            self.volume
+                .commit(CommitPurpose::Call, DemandScope::Nothing)?;
+            return Ok(false);
         }
 
         let inode = table.inode(ino)?;

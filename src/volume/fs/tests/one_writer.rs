@@ -287,3 +287,37 @@ fn a_new_file_can_take_the_name_that_an_open_file_has_left() {
     ];
     check_steps(steps, false, "a rotated log");
 }
+
+#[test]
+fn a_kill_during_the_first_commit_of_a_file_keeps_its_next_save() {
+    use FolderCall::{Close, Open, Unlink, Write};
+    use WriterStep::{BeginCommit, Call, Kill};
+
+    let steps = vec![
+        Call(Open(0, "a", OpenKind::Keep, 0o644)),
+        Call(Close(0)),
+        BeginCommit,
+        Call(Unlink("a")),
+        Call(Open(0, "a", OpenKind::Keep, 0o644)),
+        Call(Write(0, None, 1, 10)),
+        Kill,
+    ];
+    check_steps(steps, false, "a save that removes first");
+}
+
+#[test]
+fn a_file_that_becomes_local_shares_nothing_with_a_running_commit() {
+    use FolderCall::{Close, Open, Rename, Write};
+    use WriterStep::{BeginCommit, Call, EndWaits};
+
+    let steps = vec![
+        Call(Open(0, ".env", OpenKind::Keep, 0o600)),
+        Call(Open(0, ".env.new", OpenKind::Keep, 0o600)),
+        Call(Write(0, None, 1, 200_000)),
+        Call(Close(0)),
+        EndWaits,
+        BeginCommit,
+        Call(Rename(".env.new", ".env")),
+    ];
+    check_steps(steps, true, "a late save of a local file");
+}
