@@ -16,6 +16,7 @@ mod acl;
 mod adoption;
 mod arrival;
 mod backup;
+mod busy_files;
 mod checkout;
 mod clones;
 mod confinement;

@@ -2,7 +2,7 @@
 
 mod clocks;
 mod history;
-mod purge;
+pub(crate) mod purge;
 mod question;
 
 use std::fs::{self, File};

@@ -8,7 +8,7 @@ export PATH=$test_tools/bin:$PATH
 # package enables units of its own. Those run only on a machine that boots with systemd, and so has the package.
 TEST_PACKAGES=(acl attr binutils diffutils faketime git-lfs iproute2 lftp libacl1-dev make miniupnpd-nftables
     nftables openssh-client openssh-sftp-server openssl procps python3 python3-venv rclone restic rsync socat sqlite3
-    sshfs strace stress-ng systemd tar tinyproxy-bin unzip vim zstd)
+    sshfs strace stress-ng systemd tar tinyproxy-bin unzip vim xfsprogs zstd)
 # Ubuntu's package of Chromium would install the service snapd.
 has chromium || grep -qsi '^ID.*ubuntu' /etc/os-release || TEST_PACKAGES+=(chromium)
 LINT_PACKAGES=(python3 python3-venv)

@@ -16,7 +16,7 @@ use testkit::fresh_noise;
 use super::history::{clone, read_past, refusal, stores, use_node};
 use super::{ATTRIBUTES, commit, failure, file_log, wait_for_peer};
 
-const SECRET: &str = "password=hunter2";
+pub(crate) const SECRET: &str = "password=hunter2";
 
 fn purge(node: &RunningNode, args: &[&str]) -> PurgeReport {
     let output = node.cli(&[&["purge", "--json", "--volume", "cell"], args].concat());
@@ -70,7 +70,7 @@ fn files_with_secret(path: &Path) -> Vec<PathBuf> {
 }
 
 #[track_caller]
-fn assert_purged(node: &RunningNode) {
+pub(crate) fn assert_purged(node: &RunningNode) {
     assert_eq!(
         files_with_secret(node.state()),
         Vec::<PathBuf>::new(),

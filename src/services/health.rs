@@ -15,6 +15,7 @@ mod traffic;
 
 use std::fmt;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use cellfs_base::certificate::CertificateState;
 use cellfs_base::config::NodeOptions;
@@ -25,6 +26,7 @@ use cellfs_base::{clock, thread_panics};
 use cellfs_control::failure::CommandResult;
 use cellfs_network::peers::{MemberState, PeerRefusal};
 use cellfs_network::transfer::TransferService;
+use cellfs_volume::committing::capture::describe_busy_files;
 
 use self::reports::HealthReport;
 use crate::backups::BackupService;
@@ -54,6 +56,8 @@ use crate::volumes::{MountedFolders, VolumeService};
 const REASONS_MAX: usize = 100;
 /// With less free space, the journal cannot grow.
 const FULL_BELOW_BYTES: u64 = 1 << 20;
+/// The node turns yellow when a file has changed too fast for a commit for this long.
+const BUSY_FILE_PATIENCE: Duration = Duration::from_secs(60);
 
 /// Describes the node for people and monitors: its status, its health and its metrics.
 pub struct HealthService {
@@ -221,6 +225,13 @@ impl HealthService {
             .iter()
             .filter_map(|volume| volume.warnings().line("prune"));
         reasons.extend(stuck.map(|why| reason(Yellow, "removal-failing", why)));
+        for (why, waited) in volumes
+            .iter()
+            .flat_map(|volume| describe_busy_files(volume))
+        {
+            reasons
+                .extend((waited >= BUSY_FILE_PATIENCE).then(|| reason(Yellow, "file-busy", why)));
+        }
         if self.checkout.is_incomplete() {
             let message = "the first checkout is not complete yet; see: cellfs status";
             reasons.push(reason(Red, "checkout-incomplete", message.to_owned()));

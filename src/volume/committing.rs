@@ -1,6 +1,7 @@
 //! Turns the writes of mounts and clients into commits, on the worker thread of the volume.
 
 pub(crate) mod apply_changes;
+pub mod capture;
 pub(crate) mod clients;
 pub(crate) mod commit;
 pub(crate) mod compare;

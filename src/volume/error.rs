@@ -105,6 +105,9 @@ pub enum VolumeError {
     /// A change cannot be committed, for the reason that the text gives.
     #[error("{0}")]
     Uncommitted(String),
+    /// Everything is committed but a file that changes too fast for a whole version, which the text names.
+    #[error("{0}")]
+    ChangingTooFast(String),
     /// The records are inconsistent.
     #[error("records: {0}")]
     Record(String),
@@ -158,6 +161,17 @@ impl From<VolumeError> for CommandError {
 }
 
 impl VolumeError {
+    /// Turns the failure of a flush into success if only files that change too fast have stayed.
+    ///
+    /// # Errors
+    /// Returns every other error.
+    pub fn ignore_busy_files(self) -> Result<(), Self> {
+        match self {
+            Self::ChangingTooFast(_) => Ok(()),
+            other => Err(other),
+        }
+    }
+
     /// Returns an error with the same meaning, for another caller of the same failed commit.
     #[must_use]
     pub fn duplicate(&self) -> Self {

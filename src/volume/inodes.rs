@@ -27,4 +27,5 @@ pub(crate) mod submodule;
 pub(crate) mod uncommitted;
 pub(crate) mod waiting;
 pub(crate) mod write_detector;
+pub(crate) mod write_pause;
 pub(crate) mod write_record;

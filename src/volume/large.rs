@@ -27,6 +27,7 @@ pub(crate) mod packed;
 pub(crate) mod preview_source;
 pub(crate) mod retained;
 mod storing;
+pub(crate) mod whole_read;
 pub(crate) mod write_routes;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
@@ -507,9 +508,13 @@ impl LargeFiles {
         threshold: Option<u64>,
         data: &InodeContent,
     ) -> bool {
+        self.is_large_len(kind, threshold, data.len())
+    }
+
+    fn is_large_len(&self, kind: FileKind, threshold: Option<u64>, len: u64) -> bool {
         // An attribute cannot enable chunking on a volume that has chunking disabled.
         let threshold = threshold.filter(|_| self.threshold != NEVER);
-        kind == FileKind::File && data.len() > threshold.unwrap_or(self.threshold)
+        kind == FileKind::File && len > threshold.unwrap_or(self.threshold)
     }
 
     /// Returns whether the repository has the file's content, as a blob or as a manifest.

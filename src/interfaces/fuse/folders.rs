@@ -13,6 +13,7 @@ use cellfs_services::adoption::commands::CoveredReport;
 use cellfs_services::volumes::MountedFolders;
 use cellfs_services::volumes::reports::MountStatus;
 use cellfs_volume::Volume;
+use cellfs_volume::error::VolumeError;
 
 use super::FuseMount;
 use super::covered::describe_hidden;
@@ -94,11 +95,13 @@ impl FolderTable {
         m.unmount()
             .map_err(|e| CommandError::failed(format!("{}: {e}", dir.display())))?;
         self.devices.forget_unmounted();
-        v.flush_all().map_err(|e| {
-            CommandError::failed(format!(
-                "cannot commit pending writes; they remain in the journal: {e}"
-            ))
-        })
+        v.flush_all()
+            .or_else(VolumeError::ignore_busy_files)
+            .map_err(|e| {
+                CommandError::failed(format!(
+                    "cannot commit pending writes; they remain in the journal: {e}"
+                ))
+            })
     }
 
     /// Removes mounts that were unmounted externally.

@@ -10,6 +10,7 @@ use cellfs_base::readable::format_count;
 use cellfs_network::peers;
 use cellfs_network::peers::{MemberState, PeerPath, PeerRefusal};
 use cellfs_volume::Volume;
+use cellfs_volume::committing::capture::describe_busy_files;
 use cellfs_volume::committing::holds::HeldPath;
 
 use super::HealthService;
@@ -347,6 +348,8 @@ impl HealthService {
         });
         let all = clocks.chain(full).chain(troubles);
         let all = all.chain(volumes.iter().flat_map(|v| v.warnings().lines()));
+        let busy = volumes.iter().flat_map(|v| describe_busy_files(v));
+        let all = all.chain(busy.map(|(sentence, _)| sentence));
         let unopened = self.volumes.open_failures().clone();
         let all = all
             .chain(unopened.into_values())

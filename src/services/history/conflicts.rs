@@ -13,6 +13,7 @@ use cellfs_model::merge::databases;
 use cellfs_model::record::model::FileKind;
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 use cellfs_volume::ChangeRequest;
+use cellfs_volume::error::VolumeError;
 use cellfs_volume::fs::history_tip;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -152,7 +153,8 @@ impl HistoryService {
             _ => None,
         };
         let at = path.clone();
-        v.flush_path(&path)?;
+        v.flush_path(&path)
+            .or_else(VolumeError::ignore_busy_files)?;
         let made = v.apply_changes_at(&path, move |view, stage, _| {
             let now = history_tip(view);
             let current = history.current_snapshot(&now);

@@ -148,7 +148,9 @@ impl HistoryService {
 
     pub(super) fn restore_deleted(&self, of: PathRequest) -> CommandResult<ChangeReport> {
         let volume = self.volumes.require(of.volume.clone())?;
-        volume.flush_path(&of.path)?;
+        volume
+            .flush_path(&of.path)
+            .or_else(VolumeError::ignore_busy_files)?;
         let history = self.volumes.history(&volume);
         let find =
             || history.last_state(&history_tip(&volume.view()), &of.path, &is_transient_path);

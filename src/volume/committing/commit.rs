@@ -14,6 +14,7 @@ use std::mem::{Discriminant, discriminant};
 use std::sync::Arc;
 
 use cellfs_base::id::{FileId, Oid};
+use cellfs_base::limit::SMALL_FILE_BYTES_MAX;
 use cellfs_base::name::EntryName;
 use cellfs_base::stamp::{Dot, Stamp};
 use cellfs_model::merge::idle;
@@ -64,6 +65,11 @@ pub(crate) struct WrittenFile {
 }
 
 impl WrittenFile {
+    /// Returns whether the content is the [capture](super::capture) of an overlay file. No other buffer is so long.
+    pub(crate) fn is_captured_in_memory(&self) -> bool {
+        matches!(self.data, InodeContent::Memory(_)) && self.data.len() > SMALL_FILE_BYTES_MAX
+    }
+
     /// Returns the id of the file that gets the content.
     fn committed_id(&self) -> FileId {
         if self.splits_off {

@@ -194,6 +194,24 @@ impl InodeTable {
         locks.any(|lock| lock.is_exclusive && lock.family == LockFamily::Range)
     }
 
+    /// Returns all files of the database in use to which an inode belongs, if there is one.
+    pub(super) fn database_files_with(&self, ino: InodeNumber) -> Vec<InodeNumber> {
+        let open = self.databases.open.iter();
+        let mut sets = open.map(|(main, database)| self.members_of(*main, database));
+        sets.find(|members| members.contains(&ino))
+            .unwrap_or_default()
+    }
+
+    /// Keeps transactions from beginning in the database of an inode, because a commit begins to read it.
+    pub(super) fn pause_database_with(&mut self, ino: InodeNumber) {
+        if let Some(main) = self.database_files_with(ino).first()
+            && let Some(database) = self.databases.open.get_mut(main)
+        {
+            database.paused_at.get_or_insert_with(Instant::now);
+            database.taken_at.get_or_insert_with(Instant::now);
+        }
+    }
+
     /// Looks for the writes to databases in use that have bypassed the node.
     pub(super) fn detect_database_writes(&mut self) {
         let open = self.databases.open.iter();
@@ -290,7 +308,7 @@ impl InodeTable {
                 continue;
             }
             database.paused_at = Some(now);
-            database.taken_at = Some(now);
+            database.taken_at.get_or_insert(now);
             let sidecars = members[1..]
                 .iter()
                 .filter_map(|sidecar| self.inodes.get(sidecar));

@@ -11,8 +11,8 @@ use cellfs_base::path::VolumePath;
 
 use super::plan::facts::gather_facts;
 use super::plan::{
-    CommitBranch, CommitPlan, CommitPurpose, DemandProgress, PlannedDemand, StayingChange,
-    plan_commit,
+    CommitBranch, CommitPlan, CommitPurpose, DemandProgress, PlannedDemand, StayReason,
+    StayingChange, plan_commit,
 };
 use super::scope::PathScope;
 use super::worker::VolumeWorker;
@@ -90,6 +90,18 @@ impl CommitDemand {
         branch: CommitBranch,
         is_git_running: bool,
     ) -> CommitPlan {
+        self.plan_without(volume, table, branch, is_git_running, &HashSet::new())
+    }
+
+    /// Like [`Self::plan`], but the inodes in `unread` have no [capture](super::capture) and must stay.
+    pub(super) fn plan_without(
+        &mut self,
+        volume: &Volume,
+        table: &InodeTable,
+        branch: CommitBranch,
+        is_git_running: bool,
+        unread: &HashSet<InodeNumber>,
+    ) -> CommitPlan {
         let now = Instant::now();
         let writes = &table.uncommitted;
         let demand = PlannedDemand {
@@ -98,7 +110,12 @@ impl CommitDemand {
             until: *self.until.get_or_insert(writes.position()),
             began: self.began,
         };
-        let facts = gather_facts(volume, table, is_git_running, now);
+        let mut facts = gather_facts(volume, table, is_git_running, now);
+        for content in &mut facts.contents {
+            if unread.contains(&content.ino) {
+                content.reasons.push(StayReason::Unread);
+            }
+        }
         plan_commit(writes, &facts, branch, &demand, now)
     }
 
@@ -125,7 +142,10 @@ impl CommitDemand {
                 DemandProgress::Met => return Ok(()),
                 DemandProgress::Failed(change) => {
                     let why = volume.lock().describe_staying(&change);
-                    return Err(VolumeError::Uncommitted(why));
+                    return Err(match change.reason {
+                        StayReason::ChangingTooFast => VolumeError::ChangingTooFast(why),
+                        _ => VolumeError::Uncommitted(why),
+                    });
                 }
                 DemandProgress::Waiting(_) => {
                     let pause = self.began.elapsed() / 8;

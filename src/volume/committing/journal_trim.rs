@@ -1,11 +1,14 @@
 //! Drops the journal's old segments once commits and packs have their content.
 
-use cellfs_base::id::BranchId;
+use cellfs_base::id::{BranchId, Oid};
 use cellfs_base::thresholds::Thresholds;
 
 use super::worker::VolumeWorker;
+use crate::error::VolumeError;
 use crate::history::view::View;
-use crate::journal::{HeadRecord, JournalEntry};
+use crate::inodes::inode::VolumeInode;
+use crate::inodes::inode_table::null_oid;
+use crate::journal::{HeadRecord, JournalEntry, JournalPatch};
 use crate::{Volume, VolumeResult};
 
 /// A volume at rest begins a new segment at this fraction of the usual size, so that the next start is short.
@@ -57,13 +60,56 @@ impl VolumeWorker<'_> {
         Ok(self.volume.journal.rotate(needed, preamble)?)
     }
 
+    /// Removes everything from the segments before the entry `end` but the writes of the files that stay uncommitted.
+    /// The journal's objects up to `end` must be in packs. `keeps` says which objects will remain in the repository.
+    pub(crate) fn strip_journal_before(
+        &self,
+        end: u64,
+        keeps: impl Fn(&Oid) -> bool,
+    ) -> VolumeResult<()> {
+        let table = self.volume.lock();
+        let firsts = table
+            .uncommitted
+            .first_entries(|ino| Some(table.inodes.get(&ino)?.id()));
+        // Recovery applies the writes to a small file to the version that they began with.
+        let needs_lost_base = |inode: &VolumeInode| {
+            let base = inode.shown.blob;
+            !inode.data.is_in_overlay()
+                && !base.is_null()
+                && !keeps(&base)
+                && firsts.get(&inode.id()).is_some_and(|first| *first < end)
+        };
+        if table.uncommitted.has_running_commit() || table.dirty_inodes().any(needs_lost_base) {
+            return Err(VolumeError::Busy(
+                "the journal has writes that are not committed yet",
+            ));
+        }
+        drop(table);
+
+        let strip = |number: u64, entry: &mut JournalEntry| match entry {
+            JournalEntry::Objects(_) => *entry = JournalEntry::Op(Vec::new()),
+            JournalEntry::Op(patches) => patches.retain_mut(|patch| {
+                if let JournalPatch::Open { blob, .. } = patch
+                    && !keeps(blob)
+                {
+                    *blob = null_oid();
+                }
+                let is_needed = |id| firsts.get(&id).is_some_and(|first| *first <= number);
+                matches!(patch, JournalPatch::Bind { .. }) || patch.id().is_none_or(is_needed)
+            }),
+            _ => {}
+        };
+        Ok(self.volume.journal.rewrite_before(end, strip)?)
+    }
+
     /// Returns the first entry that recovery needs, and the entries that replace the earlier ones.
     fn summarize_journal(&self, view: &View) -> (u64, Vec<JournalEntry>) {
         // Read `last` first, so an entry appended between the two reads has a larger number.
         let last = self.volume.journal.last();
         let backlog = self.volume.repo.held_backlog();
         let waiting = backlog.map_or(u64::MAX, |backlog| backlog.entry);
-        let table = self.volume.lock();
+        let mut table = self.volume.lock();
+        table.release_entries_of_busy_files();
         // Keep the entries of uncommitted changes and unpacked objects. Also keep entries after
         // `last`, which may still land in the segment being closed.
         let needed = table.uncommitted.first_entry().min(waiting).min(last + 1);

@@ -89,6 +89,23 @@ impl InodeTable {
         true
     }
 
+    /// Keeps the journal from growing while files [change too fast](super::capture) for a commit. Recovery finds the
+    /// writes to such a file by its binding, which each new segment repeats.
+    pub(super) fn release_entries_of_busy_files(&mut self) {
+        let is_covered = |ino: &InodeNumber| {
+            let inode = self.inodes.get(ino);
+            let binding = inode.and_then(|inode| inode.passthrough.as_ref()?.binding.clone());
+            self.overlay_of(*ino)
+                .is_some_and(|file| file.failed_capture().is_some())
+                && !self.uncommitted.is_touched(*ino)
+                && binding.is_some()
+                && binding == self.required_binding(*ino, None)
+        };
+        for ino in Vec::from_iter(self.uncommitted.passthrough_inodes().filter(is_covered)) {
+            self.uncommitted.rely_on_binding(ino);
+        }
+    }
+
     /// Returns the binding that the journal needs for a writable passthrough file. Returns `None`
     /// while journal entries for uncommitted content already reference the overlay file.
     fn required_binding(

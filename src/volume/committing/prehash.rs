@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 use cellfs_storage::chunk::ChunkedFile;
 
 use super::compare::ComparisonUrgency;
-use super::damaged_edits;
+use super::{capture, damaged_edits};
 use crate::inodes::inode::{InodeContent, InodeNumber, VolumeInode};
 use crate::inodes::inode_table::{InodeTable, null_oid};
 use crate::inodes::overlay_file::OverlayFile;
@@ -36,7 +36,7 @@ use crate::large::in_place::grows_in_place;
 use crate::{Volume, VolumeResult};
 
 /// Minimum size of a file for prehashing.
-const PREHASH_BYTES_MIN: u64 = if cfg!(test) { 30_000 } else { 32 << 20 };
+pub(super) const PREHASH_BYTES_MIN: u64 = if cfg!(test) { 30_000 } else { 32 << 20 };
 
 /// How long the thread follows a writer before it looks for other tasks.
 const FOLLOW_FOR: Duration = Duration::from_millis(200);
@@ -270,7 +270,12 @@ impl Volume {
         let due: Vec<InodeNumber> = {
             let waits = table.dirty_inodes();
             let due = waits.filter(|i| table.is_due(i, now) && self.needs_prehash(i).is_some());
-            let due = due.filter(|i| !damaged_edits::awaits_retry(i));
+            let due =
+                due.filter(|i| !damaged_edits::awaits_retry(i) && !capture::is_resting(i, now));
+            // The commit reads all of such a file, and only it can pause the transactions.
+            let due = due.filter(|i| {
+                !i.is_write_passthrough() || table.database_files_with(i.ino).is_empty()
+            });
             // Hashing would put the chunks of a waiting file into the store.
             let due = due.filter(|i| !table.waiting.holds(i.ino, now));
             due.map(|i| i.ino).collect()
@@ -305,6 +310,24 @@ impl Volume {
         generation: u64,
         should_continue: &dyn Fn() -> bool,
     ) {
+        let began = Instant::now();
+        match self.hash_for_commit(s, PassLimits::in_background(should_continue)) {
+            Ok(Some(whole)) => _ = s.finish_prehash(generation, Some(whole)),
+            Ok(None) if s.prehash_generation() == generation => capture::note_failure(s, began),
+            Ok(None) => {}
+            Err(error) => {
+                tracing::warn!(%error, "cannot prehash a large file");
+                s.finish_prehash(generation, None);
+            }
+        }
+    }
+
+    /// Hashes a large file ahead of its commit, and syncs it. Returns `None` if the file changes too fast.
+    pub(super) fn hash_for_commit(
+        &self,
+        s: &OverlayFile,
+        limits: PassLimits<'_>,
+    ) -> VolumeResult<Option<ChunkedFile>> {
         let sync = || {
             if let Err(e) = self.sync_overlay(s) {
                 tracing::error!(error = %e, "cannot sync a large file");
@@ -313,21 +336,23 @@ impl Volume {
         let found = std::thread::scope(|scope| {
             // Overlap the fsync with hashing.
             scope.spawn(sync);
-            let limits = PassLimits::in_background(should_continue);
             if s.is_frozen() {
-                self.hash_and_mend(s, limits)
-            } else if grows_in_place(s) {
-                self.large.hash_overlay(s, limits)
-            } else {
-                self.large.store_chunks(s, limits)
+                return self.hash_and_mend(s, limits).map(Some);
             }
+            if grows_in_place(s) {
+                let hashed = self.large.hash_overlay(s, limits);
+                // A program may have begun to overwrite the file during the pass.
+                if grows_in_place(s) {
+                    return hashed.map(Some);
+                }
+            }
+            self.large.store_chunks(s, limits)
         });
-        let found = found.map_err(|e| tracing::warn!(error = %e, "cannot prehash a large file"));
         // Sync data written in the meantime, so the fsync during the commit is quick.
-        if should_continue() {
+        if matches!(found, Ok(Some(_))) && (limits.should_continue)() {
             sync();
         }
-        s.finish_prehash(generation, found.ok());
+        found
     }
 
     /// Keeps an inode dirty when a commit takes the prehashed content and newer writes exist.

@@ -2,25 +2,28 @@
 //!
 //! Invariant: a batch that has failed is written again before any other. Threads: the volume's.
 
+use std::collections::HashSet;
 use std::time::Instant;
 
 use cellfs_base::metrics::{OperationLabel, OperationTimer};
 use cellfs_model::record::model::FileKind;
 use cellfs_storage::git::objects::ObjectStore;
 
+use super::capture::{self, BatchCaptures};
 use super::commit::{self, BatchResult, CommitBatch, WriteBase};
 use super::compare::ComparisonUrgency;
 use super::correction::{MergeCause, UncorrectedMerge};
 use super::damaged_edits;
 use super::demand::{CommitDemand, DemandScope};
 use super::holds::{self, HoldCause};
-use super::plan::{CommitBranch, CommitPlan, CommitPurpose, DemandProgress};
+use super::plan::{CommitBranch, CommitPlan, CommitPurpose, DemandProgress, StayReason};
 use super::repositories::MeetingSides;
 use super::show::{CommitAnnouncement, NextView, ViewChange};
 use super::worker::VolumeWorker;
 use crate::VolumeResult;
 use crate::history::view::View;
 use crate::inodes::hold_table::ShownView;
+use crate::inodes::inode::InodeNumber;
 use crate::inodes::inode_table::InodeTable;
 use crate::inodes::ordering::proposal::ProposingStorage;
 use crate::journal::ProposalTerms;
@@ -128,7 +131,11 @@ impl VolumeWorker<'_> {
         is_git_running: bool,
     ) -> VolumeResult<BranchOutcome> {
         let volume = self.volume;
-        let mut plan_on = |table: &mut InodeTable| {
+        if demand.is_new() {
+            capture::end_rests(&volume.lock(), demand.purpose, &demand.scope);
+        }
+        let mut captures = BatchCaptures::new(volume, demand.purpose);
+        let mut plan_on = |table: &mut InodeTable, unread: &HashSet<InodeNumber>| {
             table.detect_database_writes();
             let InodeTable {
                 waiting,
@@ -136,19 +143,21 @@ impl VolumeWorker<'_> {
                 ..
             } = table;
             waiting.expire(Instant::now(), |ino| uncommitted.is_dirty(*ino));
-            demand.plan(volume, table, branch, is_git_running)
+            demand.plan_without(volume, table, branch, is_git_running, unread)
         };
         let mut table = volume.lock();
-        let mut plan = plan_on(&mut table);
+        let mut plan = plan_on(&mut table, &HashSet::new());
         let edited = damaged_edits::list_unchecked(&table, &plan);
         if !edited.is_empty() {
             drop(table);
             damaged_edits::hash_edits(volume, &edited, PassLimits::ON_WORKER);
             table = volume.lock();
-            plan = plan_on(&mut table);
+            plan = plan_on(&mut table, &HashSet::new());
         }
+        let mut table = captures.complete_plan(table, &mut plan, plan_on)?;
         let warning = describe_lasting_reason(&table, &plan);
         let batch = commit::take_batch(volume, &mut table, &plan, branch);
+        captures.finish(&mut table, &plan);
         drop(table);
 
         volume.warnings().set(TOPIC, warning);
@@ -238,7 +247,10 @@ impl VolumeWorker<'_> {
         self.last_checkpoint = None;
         let now = Instant::now();
         self.prehash.committed_at = Some(now);
-        let from_overlay = batch.written.iter().filter(|w| w.data.is_in_overlay());
+        let from_overlay = batch
+            .written
+            .iter()
+            .filter(|w| w.data.is_in_overlay() || w.is_captured_in_memory());
         self.committed_overlays
             .extend(from_overlay.map(|w| (now, w.ino)));
         for w in &batch.written {
@@ -328,7 +340,11 @@ impl VolumeWorker<'_> {
 
 /// Describes the first file that a plan leaves out for a reason that needs the user.
 fn describe_lasting_reason(table: &InodeTable, plan: &CommitPlan) -> Option<String> {
-    let mut staying = plan.staying.values();
+    // A busy file has this reason only between two attempts, so `capture` reports it.
+    let mut staying = plan
+        .staying
+        .values()
+        .filter(|change| change.reason != StayReason::ChangingTooFast);
     let change =
         staying.find(|change| change.reason.is_lasting() && change.cause == change.file)?;
     Some(table.describe_staying(change))

@@ -60,10 +60,13 @@ impl VolumeFs {
     pub(super) fn table_may_wait(&self, ino: InodeNumber) -> bool {
         let data = self.volume.lock().inodes.get(&ino).map(|i| i.data.clone());
         data.is_some_and(|d| {
-            self.volume
-                .large_files()
-                .may_need_fetch(&d)
-                .unwrap_or(false)
+            let is_paused = d.overlay().is_some_and(|file| file.pauses.is_paused());
+            is_paused
+                || self
+                    .volume
+                    .large_files()
+                    .may_need_fetch(&d)
+                    .unwrap_or(false)
         })
     }
 
@@ -206,6 +209,11 @@ impl VolumeFs {
                 may_borrow && i.passthrough.is_none() && is_large
             };
             match &i.data {
+                InodeContent::Overlay(s) if s.pauses.is_paused() => {
+                    let pauses = s.pauses.clone();
+                    drop(table);
+                    pauses.await_end();
+                }
                 InodeContent::Overlay(s) if !s.allows_write(&range) => {
                     let s = s.clone();
                     let is_in_place =

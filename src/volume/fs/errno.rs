@@ -56,6 +56,7 @@ pub fn errno(e: &VolumeError) -> i32 {
         | VolumeError::Objects(_)
         | VolumeError::Record(_)
         | VolumeError::Uncommitted(_)
+        | VolumeError::ChangingTooFast(_)
         | VolumeError::Records(_)
         | VolumeError::PredatesPurge
         | VolumeError::PushedName(_)

@@ -1,7 +1,7 @@
 //! Opening and closing regular files, and choosing between cached and passthrough I/O.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use cellfs_base::descriptors;
 use cellfs_base::id::FileId;
@@ -16,6 +16,7 @@ use crate::error::VolumeError;
 use crate::inodes::inode::{InodeContent, InodeNumber, PageCacheState, VolumeInode};
 use crate::inodes::inode_table::InodeTable;
 use crate::inodes::overlay_file::OverlayFile;
+use crate::large::hashing::BRIEF_PAUSE;
 use crate::large::in_place::in_place_bytes_min;
 use crate::large::write_routes;
 use crate::receiving::open_databases;
@@ -25,6 +26,7 @@ const PASSTHROUGH_READ_MIN: u64 = 1 << 20;
 /// Size limit for prefilling the page cache. A larger file may be read only in part, and prefilling
 /// holds the table lock.
 const PREFILL_BYTES_MAX: u64 = 64 << 10;
+const COMMIT_POLL_INTERVAL: Duration = Duration::from_micros(500);
 
 /// How an open file is read and written.
 #[derive(Debug, Clone)]
@@ -65,6 +67,7 @@ impl VolumeFs {
     ) -> FsResult<OpenMode> {
         let mut ready = PreparedOverlay::default();
         let mut is_examined = false;
+        let wait_end = Instant::now() + BRIEF_PAUSE;
         loop {
             let mut table = self.volume.lock();
             if access.write && table.awaits_commit(ino) {
@@ -77,6 +80,9 @@ impl VolumeFs {
                 table.waiting.note_writer(ino);
             }
             let is_dirty = table.is_dirty(ino);
+            let writes = &table.uncommitted;
+            let is_being_read =
+                writes.is_committing_content(ino) && writes.committing_blob(ino).is_none();
             let i = table.inode_mut(ino)?;
             if i.kind == FileKind::Dir {
                 return Err(VolumeError::IsDir);
@@ -113,6 +119,24 @@ impl VolumeFs {
                         (false, PageCacheState::Old) => OpenMode::DropCache,
                         (false, PageCacheState::None | PageCacheState::Current) => OpenMode::Cached,
                     });
+                }
+                // The running commit reads the file itself, and would not see this writer.
+                OpenStrategy::Passthrough(s)
+                    if access.write
+                        && !s.is_watched()
+                        && is_being_read
+                        && Instant::now() < wait_end =>
+                {
+                    drop(table);
+                    std::thread::sleep(COMMIT_POLL_INTERVAL);
+                }
+                OpenStrategy::Passthrough(s)
+                    if access.write
+                        && !s.is_watched()
+                        && is_being_read
+                        && i.passthrough.is_none() =>
+                {
+                    access.passthrough = false;
                 }
                 OpenStrategy::Passthrough(s) => {
                     let is_supervised = self.must_see_writes(i, access);

@@ -50,6 +50,7 @@ mod random_ops;
 mod saves;
 mod snapshots;
 mod trash;
+mod whole_versions;
 
 #[derive(Default)]
 struct CommitRecorder(Mutex<Vec<Oid>>);

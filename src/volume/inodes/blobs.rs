@@ -314,19 +314,6 @@ impl Volume {
         Ok(overlay)
     }
 
-    /// Reads a file's whole content for a commit.
-    ///
-    /// # Errors
-    /// Fails on an object store or I/O error.
-    pub(crate) fn snapshot(&self, data: &InodeContent) -> VolumeResult<Vec<u8>> {
-        if let InodeContent::Overlay(s) = data
-            && s.is_watched()
-        {
-            s.begin_snapshot()?;
-        }
-        self.read(data, 0, u32::MAX)
-    }
-
     pub(crate) fn overlay_path(&self, number: u64) -> PathBuf {
         self.overlay_dir().join(number.to_string())
     }

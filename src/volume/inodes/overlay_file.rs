@@ -12,6 +12,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, TryLockError};
+use std::time::Instant;
 
 use super::container_loan::ContainerLoan;
 pub use super::write_detector::OverlayTimes;
@@ -23,11 +24,27 @@ use cellfs_storage::chunk::manifest::PositionedChunk;
 use cellfs_storage::chunk::{ChunkedFile, Sha256};
 
 use super::write_detector::WriteDetector;
+use super::write_pause::WritePauses;
 use super::write_record::WriteRecord;
 
-/// The result of hashing a file ahead of its commit.
+/// A state that a file had, read ahead of its commit.
+#[derive(Debug, Clone)]
+pub(crate) enum CapturedState {
+    Chunks(Arc<ChunkedFile>),
+    Bytes(Arc<Vec<u8>>),
+}
+
+/// Says that the attempts to read a whole state of a file have failed.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct FailedCapture {
+    /// The time of the first of these attempts.
+    pub(crate) since: Instant,
+    pub(crate) retry_at: Instant,
+}
+
+/// The result of reading a file ahead of its commit.
 pub(crate) struct PrehashedContent {
-    pub(crate) chunked_file: Arc<ChunkedFile>,
+    pub(crate) state: CapturedState,
     /// The file has changed since.
     pub(crate) is_outdated: bool,
 }
@@ -42,6 +59,7 @@ pub struct OverlayFile {
     writer: PooledFile,
     pub(crate) detector: WriteDetector,
     pub(crate) record: WriteRecord,
+    pub(crate) pauses: WritePauses,
     /// The end of the furthest range that `fallocate` reserved; 0 if there is none.
     reserved_end: AtomicU64,
     /// Lock-free copy of `freeze_state`, for callers that must not block. Updated under the mutex.
@@ -54,6 +72,7 @@ pub struct OverlayFile {
     /// The file was thawed, and the journal must reference the file again.
     needs_journal_entry: AtomicBool,
     prehash: Mutex<PrehashState>,
+    failed_capture: Mutex<Option<FailedCapture>>,
     /// Number of known writes. Incremented under the table lock.
     writes: AtomicU64,
     /// The chunks that commits have stored from an edited copy, and that nobody has asked for.
@@ -69,7 +88,7 @@ struct PrehashState {
     /// The write count when hashing started. The result includes the counted writes.
     writes_at_start: u64,
     /// `Some(None)` if hashing failed.
-    result: Option<Option<Arc<ChunkedFile>>>,
+    result: Option<Option<CapturedState>>,
 }
 
 /// Whether an overlay file may be written to.
@@ -124,6 +143,7 @@ impl OverlayFile {
             writer: PooledFile::for_writing(path),
             detector: WriteDetector::default(),
             record: WriteRecord::default(),
+            pauses: WritePauses::default(),
             reserved_end: AtomicU64::new(0),
             frozen: AtomicBool::new(state != FreezeState::Writable),
             freeze_state: Mutex::new(state),
@@ -131,6 +151,7 @@ impl OverlayFile {
             derived: AtomicBool::new(false),
             needs_journal_entry: AtomicBool::new(false),
             prehash: Mutex::default(),
+            failed_capture: Mutex::default(),
             writes: AtomicU64::new(0),
             new_chunks: AtomicU64::new(0),
         }
@@ -274,13 +295,31 @@ impl OverlayFile {
         Some(prehash.generation)
     }
 
+    /// Like [`Self::begin_prehash`], but a running prehash loses its result.
+    pub(crate) fn restart_prehash(&self) -> u64 {
+        let mut prehash = lock(&self.prehash);
+        *prehash = PrehashState {
+            generation: prehash.generation + 1,
+            is_running: true,
+            writes_at_start: self.writes.load(Ordering::Relaxed),
+            result: None,
+        };
+        prehash.generation
+    }
+
     /// Stores a prehash result (`None` on failure). Returns false if `generation` is outdated.
     pub fn finish_prehash(&self, generation: u64, found: Option<ChunkedFile>) -> bool {
+        let state = found.map(|chunked_file| CapturedState::Chunks(Arc::new(chunked_file)));
+        self.finish_capture(generation, state)
+    }
+
+    /// Like [`Self::finish_prehash`], for any form of the content.
+    pub(crate) fn finish_capture(&self, generation: u64, found: Option<CapturedState>) -> bool {
         let mut prehash = lock(&self.prehash);
         let is_current = prehash.generation == generation;
         if is_current {
             prehash.is_running = false;
-            prehash.result = Some(found.map(Arc::new));
+            prehash.result = Some(found);
         }
         is_current
     }
@@ -311,7 +350,24 @@ impl OverlayFile {
     #[must_use]
     pub fn prehash_result(&self) -> Option<Arc<ChunkedFile>> {
         let known = self.is_prehash_current();
-        lock(&self.prehash).result.clone()?.filter(|_| known)
+        match lock(&self.prehash).result.clone()?? {
+            CapturedState::Chunks(chunked_file) if known => Some(chunked_file),
+            _ => None,
+        }
+    }
+
+    /// Returns whether a prehash has finished with a result.
+    pub(crate) fn has_captured_state(&self) -> bool {
+        matches!(lock(&self.prehash).result, Some(Some(_)))
+    }
+
+    /// Says why the file waits, if it has changed too fast since its last commit.
+    pub(crate) fn failed_capture(&self) -> Option<FailedCapture> {
+        *lock(&self.failed_capture)
+    }
+
+    pub(crate) fn set_failed_capture(&self, failure: Option<FailedCapture>) {
+        *lock(&self.failed_capture) = failure;
     }
 
     /// Takes the prehash result, and whether the file has changed since. The caller must hold the
@@ -320,8 +376,8 @@ impl OverlayFile {
         let known = self.is_prehash_current();
         let found = lock(&self.prehash).result.take().flatten();
         self.invalidate_prehash();
-        found.map(|chunked_file| PrehashedContent {
-            chunked_file,
+        found.map(|state| PrehashedContent {
+            state,
             is_outdated: !known,
         })
     }

@@ -257,6 +257,12 @@ impl UncommittedWrites {
         self.writers.insert(id, ino);
     }
 
+    /// Records that the writes which an inode has carried over are younger than every demand so far.
+    pub(crate) fn note_late_writes(&mut self, ino: InodeNumber) {
+        let position = self.advance();
+        self.update_dirty(ino, |dirty| dirty.position = position);
+    }
+
     /// Records that the commit gives an inode a new version with its old content.
     pub(crate) fn take_unchanged(&mut self, ino: InodeNumber) {
         self.commit.inodes.insert(ino);
@@ -430,6 +436,35 @@ impl UncommittedWrites {
         let contents = self.dirty.values().map(|dirty| dirty.after_entry + 1);
         let first_change = self.changes.first().map(|pending| pending.entry);
         contents.chain(first_change).min().unwrap_or(u64::MAX)
+    }
+
+    /// Returns the first journal entry that recovery needs of each file. Says nothing about a running commit.
+    pub(crate) fn first_entries(
+        &self,
+        id_of: impl Fn(InodeNumber) -> Option<FileId>,
+    ) -> HashMap<FileId, u64> {
+        let contents = self
+            .dirty
+            .iter()
+            .map(|(ino, dirty)| (id_of(*ino), dirty.after_entry + 1));
+        let changes = self
+            .changes
+            .iter()
+            .map(|pending| (pending.change.id(), pending.entry));
+        let mut firsts = HashMap::new();
+        for (id, entry) in contents.chain(changes) {
+            if let Some(id) = id {
+                let first = firsts.entry(id).or_insert(entry);
+                *first = entry.min(*first);
+            }
+        }
+        firsts
+    }
+
+    /// Records that the binding of an inode covers all its uncommitted writes, so recovery needs no earlier entry.
+    pub(crate) fn rely_on_binding(&mut self, ino: InodeNumber) {
+        let after_entry = self.last_taken_entry;
+        self.update_dirty(ino, |dirty| dirty.after_entry = after_entry);
     }
 
     /// Keeps an open file from becoming due by its age.

@@ -83,6 +83,8 @@ struct DetectorState {
     is_unverified: bool,
     next_poll: Option<Instant>,
     closed_at: Option<Instant>,
+    /// Rises before each arming, which erases the evidence of earlier writes.
+    armings: u64,
 }
 
 /// The write detection state of one overlay file.
@@ -96,7 +98,7 @@ impl WriteDetector {
 
     /// Starts detection on a file whose content is known and that no program can write yet.
     pub(crate) fn start(&self, file: &File) -> io::Result<()> {
-        arm(file)?;
+        self.arm(file)?;
         self.resume(file, Some(OverlayTimes::ARMED));
         let mut state = self.state();
         state.is_unverified = state.misses_stores;
@@ -106,7 +108,8 @@ impl WriteDetector {
     /// Continues the detection of the previous process, which reported `noted` last.
     pub(crate) fn resume(&self, file: &File, noted: Option<OverlayTimes>) {
         let kind = rustix::fs::fstatfs(file).map(|fs| i128::from(fs.f_type));
-        *self.state() = DetectorState {
+        let mut state = self.state();
+        *state = DetectorState {
             is_on: true,
             noted,
             has_writers: true,
@@ -114,6 +117,7 @@ impl WriteDetector {
             is_unverified: true,
             next_poll: Some(Instant::now() + POLL_INTERVAL_MIN),
             closed_at: None,
+            armings: state.armings,
         };
     }
 
@@ -164,10 +168,31 @@ impl WriteDetector {
 
     /// Arms the file again, so that the next write shows even within the same clock tick.
     pub(crate) fn rearm(&self, file: &File) -> io::Result<()> {
-        arm(file)?;
+        self.arm(file)?;
         let mut state = self.state();
         state.noted = state.noted.and(Some(OverlayTimes::ARMED));
         Ok(())
+    }
+
+    /// The kernel takes the inode's lock for this call, so a `write` in progress completes first.
+    fn arm(&self, file: &File) -> io::Result<()> {
+        self.state().armings += 1;
+        file.set_modified(UNIX_EPOCH + Duration::from_nanos(ARMED_MTIME.unsigned_abs()))
+    }
+
+    /// Returns how often the file has been armed.
+    pub(crate) fn armings(&self) -> u64 {
+        self.state().armings
+    }
+
+    /// Returns whether the file has had no write since the arming with this number. `times` must be read first.
+    pub(crate) fn is_unwritten_since(&self, arming: u64, times: OverlayTimes) -> bool {
+        times.mtime == ARMED_MTIME && self.armings() == arming
+    }
+
+    /// Returns whether a store into a mapping may leave the file's times unchanged.
+    pub(crate) fn misses_stores(&self) -> bool {
+        self.state().misses_stores
     }
 
     /// Records the start of a read of all content. The read is final only without writers.
@@ -200,9 +225,4 @@ impl WriteDetector {
                 (false, false) => is_past(state.closed_at.zip(delay).map(|(at, d)| at + d)),
             }
     }
-}
-
-/// The kernel takes the inode's lock for this call, so a `write` in progress completes first.
-fn arm(file: &File) -> io::Result<()> {
-    file.set_modified(UNIX_EPOCH + Duration::from_nanos(ARMED_MTIME.unsigned_abs()))
 }

@@ -49,12 +49,6 @@ struct WriteRecordState {
 }
 
 impl WriteRecordState {
-    fn prepare_change(&mut self, range: &Range<u64>) {
-        if let Some(overwritten) = &mut self.overwritten {
-            overwritten.save(range);
-        }
-    }
-
     fn note_change(&mut self, range: Range<u64>) {
         self.is_overwritten |= !self.known.overlapping(&range).is_empty();
         self.known.note_change(&range);
@@ -114,7 +108,9 @@ impl WriteRecord {
         write: impl FnOnce() -> io::Result<u32>,
     ) -> io::Result<u32> {
         let mut state = lock(&self.state);
-        state.prepare_change(range);
+        if let Some(overwritten) = &mut state.overwritten {
+            overwritten.save(range);
+        }
         let count = write()?;
         let at = range.start;
         let end = at + u64::from(count);
@@ -136,7 +132,9 @@ impl WriteRecord {
             state.append_end = None;
             state.reader = None;
         }
-        state.prepare_change(&range);
+        if let Some(overwritten) = &mut state.overwritten {
+            overwritten.note_loss(&range);
+        }
         state.note_change(range);
         change()
     }
@@ -249,6 +247,13 @@ impl RecordPass<'_> {
         if let Some(overwritten) = &lock(&self.record.state).overwritten {
             overwritten.restore(at, bytes);
         }
+    }
+
+    /// Returns whether [`Self::undo_writes`] covers every change through the node since the beginning of the pass.
+    pub(crate) fn can_undo_all(&self) -> bool {
+        let state = lock(&self.record.state);
+        let overwritten = state.overwritten.as_ref();
+        overwritten.is_some_and(OverwrittenBytes::is_complete)
     }
 
     /// Renews the record with the chunks that the pass has found.

@@ -139,6 +139,22 @@ pub fn bar_older_releases(dir: &Path, reason: &str) -> io::Result<()> {
     durable::replace(&path, text.as_bytes(), 0o600)
 }
 
+/// Adds the frame of an entry to `bytes`.
+fn append_frame(mut bytes: Vec<u8>, entry: &JournalEntry) -> Result<Vec<u8>, JournalError> {
+    let start = bytes.len();
+    bytes.extend_from_slice(&[0; 8]);
+    let mut bytes =
+        postcard::to_extend(entry, bytes).map_err(|e| JournalError::Encode(e.to_string()))?;
+    let (head, payload) = bytes[start..].split_at_mut(8);
+    let len = u32::try_from(payload.len())
+        .ok()
+        .filter(|l| *l <= FRAME_BYTES_MAX)
+        .ok_or_else(|| JournalError::Encode(format!("{} bytes", payload.len())))?;
+    let crc = crc32fast::hash(payload);
+    head.copy_from_slice([len, crc].map(u32::to_le_bytes).as_flattened());
+    Ok(bytes)
+}
+
 fn create_segment(dir: &Path, first: u64) -> io::Result<File> {
     let mut f = OpenOptions::new()
         .create(true)
@@ -278,7 +294,14 @@ impl Journal {
             damaged,
             unused,
         } = scan_segments(dir)?;
-        for path in unused {
+        // A crash during `rewrite_before` can leave the copy of a segment.
+        let copies = segments
+            .iter()
+            .map(|first| segment_path(dir, *first).with_extension("log.new"));
+        for path in unused
+            .into_iter()
+            .chain(copies.filter(|copy| copy.exists()))
+        {
             fs::remove_file(path)?;
             durable::sync_dir(dir)?;
         }
@@ -337,20 +360,12 @@ impl Journal {
         t.check_poison()?;
         let mut buf = std::mem::take(&mut t.buf);
         buf.clear();
-        buf.extend_from_slice(&[0; 8]);
-        let mut buf =
-            postcard::to_extend(entry, buf).map_err(|e| JournalError::Encode(e.to_string()))?;
-        let (head, payload) = buf.split_at_mut(8);
-        let len = u32::try_from(payload.len())
-            .ok()
-            .filter(|l| *l <= FRAME_BYTES_MAX)
-            .ok_or_else(|| JournalError::Encode(format!("{} bytes", payload.len())))?;
-        let crc = crc32fast::hash(payload);
-        head.copy_from_slice([len, crc].map(u32::to_le_bytes).as_flattened());
+        let buf = append_frame(buf, entry)?;
+        let len = buf.len() as u64;
         let done = t.file.write_all(&buf);
         t.buf = buf;
         done.map_err(|e| undo_failed_append(&mut t, &e))?;
-        t.len += 8 + u64::from(len);
+        t.len += len;
         t.next += 1;
         Ok(t.next - 1)
     }
@@ -460,6 +475,31 @@ impl Journal {
         self.tail().summarized = first;
         self.trim(first_needed);
         Ok(first)
+    }
+
+    /// Lets `edit` change each entry of the closed segments below the entry `end`. The entries keep their numbers, and
+    /// each segment is replaced atomically. No segment may be dropped meanwhile.
+    pub(crate) fn rewrite_before(
+        &self,
+        end: u64,
+        mut edit: impl FnMut(u64, &mut JournalEntry),
+    ) -> io::Result<()> {
+        let segments = self.tail().segments.clone();
+        for pair in segments.windows(2).filter(|pair| pair[1] <= end) {
+            let path = segment_path(&self.dir, pair[0]);
+            let old = segment::read(&fs::read(&path)?);
+            if old.rest != SegmentRemainder::Empty {
+                let why = format!("{} is damaged", path.display());
+                return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+            }
+            let mut bytes = MAGIC.to_vec();
+            for (number, mut entry) in (pair[0]..).zip(old.entries) {
+                edit(number, &mut entry);
+                bytes = append_frame(bytes, &entry).map_err(io::Error::other)?;
+            }
+            durable::replace(&path, &bytes, 0o600)?;
+        }
+        Ok(())
     }
 
     /// Returns the number of the oldest entry on the disk.

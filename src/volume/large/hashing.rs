@@ -6,6 +6,7 @@
 use std::cell::Cell;
 use std::io;
 use std::os::unix::fs::FileExt;
+use std::time::Duration;
 
 use cellfs_base::metrics::{OperationLabel, OperationTimer};
 use cellfs_storage::chunk::cut::{FilePass, KnownChunks};
@@ -14,42 +15,41 @@ use cellfs_storage::chunk::{ChunkId, ChunkRef, ChunkedFile};
 
 use super::LargeFiles;
 use super::container_check::{self, AbsentChunks};
+use super::whole_read::{PassSource, WholeRead};
 use crate::VolumeResult;
 use crate::error::VolumeError;
 use crate::inodes::overlay_file::OverlayFile;
-use crate::inodes::write_record::RecordPass;
 
 /// Stores a chunk that a pass has cut.
 type StoreChunkFn<'a> = dyn Fn(&ChunkRef, &[u8]) -> VolumeResult<()> + 'a;
+
+/// The longest pause of a program's writes for a file that can wait for a later commit instead.
+pub(crate) const BRIEF_PAUSE: Duration = Duration::from_secs(2);
 
 /// What the caller of a pass can wait for.
 #[derive(Clone, Copy)]
 pub(crate) struct PassLimits<'a> {
     pub(crate) should_continue: &'a dyn Fn() -> bool,
     pub(crate) absent: AbsentChunks,
+    /// How long programs may have to wait with their writes.
+    pub(crate) longest_pause: Duration,
 }
 
 impl<'a> PassLimits<'a> {
-    /// The worker waits for no other node.
+    /// The worker waits for no other node. A file that is in a batch already cannot wait, so its writers do.
     pub(crate) const ON_WORKER: Self = Self {
         should_continue: &|| true,
         absent: AbsentChunks::Fail,
+        longest_pause: Duration::from_secs(3600),
     };
 
     pub(crate) fn in_background(should_continue: &'a dyn Fn() -> bool) -> Self {
         Self {
             should_continue,
             absent: AbsentChunks::Fetch,
+            longest_pause: BRIEF_PAUSE,
         }
     }
-}
-
-/// What a pass starts from.
-struct PassStart<'a> {
-    pass: &'a RecordPass<'a>,
-    known: KnownChunks,
-    /// How much of the file is hashed.
-    len: u64,
 }
 
 /// Marks the record if a pass has failed at a damaged chunk.
@@ -78,38 +78,42 @@ impl LargeFiles {
         end: u64,
         limits: PassLimits<'_>,
     ) -> VolumeResult<ChunkedFile> {
-        let pass = file.record.begin_pass(file.file()?)?;
+        let data = file.file()?;
+        let pass = file.record.begin_pass(data.clone())?;
         let known = valid_part(file, &pass.known);
-        let len = pass.len.min(end.max(known.end()));
-        let hashed =
-            container_check::repair_reported_damage(self, file, limits.absent).and_then(|()| {
-                self.run_pass(
-                    file,
-                    PassStart {
-                        pass: &pass,
-                        known,
-                        len,
-                    },
-                    &|_, _| Ok(()),
-                    limits,
-                )
-            });
+        let source = PassSource {
+            data: &data,
+            len: pass.len.min(end.max(known.end())),
+            known,
+            undo: &|at, bytes| pass.undo_writes(at, bytes),
+            should_continue: limits.should_continue,
+        };
+        let hashed = container_check::repair_reported_damage(self, file, limits.absent)
+            .and_then(|()| self.run_pass(file, source, &|_, _| Ok(()), limits.absent));
         let chunked_file = note_damage(file, hashed)?;
         pass.finish(&chunked_file.chunks);
         Ok(chunked_file)
     }
 
-    /// Durably copies the chunks of a possibly changing overlay file into the store, unless they are there.
+    /// Durably copies the chunks of a possibly changing overlay file into the store, unless they are there. Returns `None`
+    /// if the file changes too fast for a [whole read](super::whole_read).
     pub(crate) fn store_chunks(
         &self,
         file: &OverlayFile,
         limits: PassLimits<'_>,
+    ) -> VolumeResult<Option<ChunkedFile>> {
+        let pass = &|source: PassSource<'_>| self.store_pass(file, source, limits.absent);
+        note_damage(file, WholeRead { file, limits, pass }.run())
+    }
+
+    /// The pass that stores exactly the bytes that it hashes.
+    pub(super) fn store_pass(
+        &self,
+        file: &OverlayFile,
+        mut source: PassSource<'_>,
+        absent: AbsentChunks,
     ) -> VolumeResult<ChunkedFile> {
-        if file.is_watched() {
-            file.begin_snapshot()?;
-        }
         let chunks = self.chunks()?;
-        // Store exactly the bytes that were hashed. Concurrent writes go into the next commit.
         let store = |chunk: &ChunkRef, bytes: &[u8]| {
             // The unchanged chunks of an edited copy have just come from the store.
             if !file.is_derived() {
@@ -119,24 +123,8 @@ impl LargeFiles {
             }
             Ok(())
         };
-        let pass = file.record.begin_pass(file.file()?)?;
-        let mut known = valid_part(file, &pass.known);
-        let hashed = self
-            .store_known_chunks(file, &mut known, limits)
-            .and_then(|()| {
-                self.run_pass(
-                    file,
-                    PassStart {
-                        pass: &pass,
-                        known,
-                        len: pass.len,
-                    },
-                    &store,
-                    limits,
-                )
-            });
-        let chunked_file = note_damage(file, hashed)?;
-        pass.finish(&chunked_file.chunks);
+        self.store_known_chunks(file, &mut source, absent)?;
+        let chunked_file = self.run_pass(file, source, &store, absent)?;
         chunks.flush()?;
         Ok(chunked_file)
     }
@@ -145,21 +133,22 @@ impl LargeFiles {
     fn store_known_chunks(
         &self,
         file: &OverlayFile,
-        known: &mut KnownChunks,
-        limits: PassLimits<'_>,
+        source: &mut PassSource<'_>,
+        absent: AbsentChunks,
     ) -> VolumeResult<()> {
+        let known = &mut source.known;
         let chunks = self.chunks()?;
         let is_missing = |place: &&PositionedChunk| !chunks.has(&place.chunk.id);
         let mut bytes = Vec::new();
         for place in Vec::from_iter(known.unchanged().filter(is_missing).copied()) {
-            if !(limits.should_continue)() {
+            if !(source.should_continue)() {
                 return Err(io::Error::from(io::ErrorKind::Interrupted).into());
             }
             bytes.resize(place.chunk.len as usize, 0);
-            let read = file.file()?.read_exact_at(&mut bytes, place.at);
+            let read = source.data.read_exact_at(&mut bytes, place.at);
             if read.is_ok() && ChunkId::of(&bytes) == place.chunk.id {
                 chunks.put(&place.chunk.id, &bytes)?;
-            } else if container_check::restore_chunk(self, file, &place, limits.absent)?.is_none() {
+            } else if container_check::restore_chunk(self, file, &place, absent)?.is_none() {
                 known.note_change(&(place.at..place.end()));
             }
         }
@@ -169,31 +158,33 @@ impl LargeFiles {
     fn run_pass(
         &self,
         file: &OverlayFile,
-        start: PassStart<'_>,
+        source: PassSource<'_>,
         store: &StoreChunkFn<'_>,
-        limits: PassLimits<'_>,
+        absent: AbsentChunks,
     ) -> VolumeResult<ChunkedFile> {
-        let PassStart { pass, known, len } = start;
-        let operation = if known.end() > 0 { "rehash" } else { "hash" };
+        let operation = if source.known.end() > 0 {
+            "rehash"
+        } else {
+            "hash"
+        };
         let _timer = OperationTimer::start(OperationLabel::Volume(operation));
         let failure = Cell::new(None);
         let fail = |error: VolumeError| {
             failure.set(Some(error));
             io::Error::other("the pass has failed")
         };
-        let data = file.file()?;
         let pass = FilePass {
-            file: &data,
-            len,
-            known,
-            on_read: &|at, bytes| pass.undo_writes(at, bytes),
+            file: source.data,
+            len: source.len,
+            known: source.known,
+            on_read: source.undo,
             on_chunk: &mut |chunk, bytes| store(chunk, bytes).map_err(fail),
             on_mismatch: &mut |place, buffer| {
-                let intact = container_check::restore_chunk(self, file, place, limits.absent);
+                let intact = container_check::restore_chunk(self, file, place, absent);
                 let intact = intact.map_err(fail)?;
                 Ok(intact.map(|bytes| buffer.copy_from_slice(&bytes)).is_some())
             },
-            should_continue: limits.should_continue,
+            should_continue: source.should_continue,
         };
         let chunked_file = pass.run();
         failure.take().map_or_else(|| Ok(chunked_file?), Err)

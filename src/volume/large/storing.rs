@@ -16,11 +16,14 @@ use cellfs_storage::git::objects::{GitObject, ObjectKind, ObjectStore, id_of};
 
 use super::hashing::PassLimits;
 use super::in_place::grows_in_place;
-use super::put_manifest;
+use super::{put_manifest, whole_read};
 use crate::error::VolumeError;
 use crate::inodes::inode::InodeContent;
 use crate::inodes::overlay_file::OverlayFile;
 use crate::{Volume, VolumeResult};
+
+/// A batch takes a file that a program can write unseen only after it was read, so this error is rare.
+const CHANGES_TOO_FAST: VolumeError = VolumeError::Busy("a file changes while its commit reads it");
 
 impl Volume {
     /// Stores content for the next commit, in the stage or in the chunk store. Returns the kind and
@@ -36,6 +39,19 @@ impl Volume {
         data: &InodeContent,
         prehashed: Option<&ChunkedFile>,
     ) -> VolumeResult<(FileKind, Oid)> {
+        if let (InodeContent::Overlay(overlay), Some(hashed)) = (data, prehashed) {
+            if hashed.len > PACKED_BYTES_MAX && self.large.is_large_len(kind, threshold, hashed.len)
+            {
+                let head = self.store_and_retain(stage, overlay, prehashed)?;
+                return Ok((FileKind::Large, head));
+            }
+            // The file itself may be in another state by now.
+            if let Some(bytes) = self.join_chunks(hashed)? {
+                let data = InodeContent::Memory(Arc::new(bytes));
+                return self.store_content(stage, kind, threshold, &data, None);
+            }
+        }
+
         let is_large = self.large.is_large(kind, threshold, data);
         match data {
             InodeContent::Blob { id, chunked, .. } if *chunked => {
@@ -76,6 +92,32 @@ impl Volume {
             self.repo.add_spares(&[spare])?;
         }
         Ok((kind, id))
+    }
+
+    /// Reads all of the content, in a state that it really had.
+    fn snapshot(&self, data: &InodeContent) -> VolumeResult<Vec<u8>> {
+        match data {
+            InodeContent::Overlay(file) => {
+                whole_read::read_into_memory(file, PassLimits::ON_WORKER)?.ok_or(CHANGES_TOO_FAST)
+            }
+            _ => self.read(data, 0, u32::MAX),
+        }
+    }
+
+    /// Returns the bytes of a hashed file, if they fit into a blob and the store has them.
+    fn join_chunks(&self, hashed: &ChunkedFile) -> VolumeResult<Option<Vec<u8>>> {
+        if hashed.len > FILE_BYTES_MAX {
+            return Ok(None);
+        }
+        let store = self.chunks()?;
+        let mut bytes = Vec::new();
+        for chunk in &hashed.chunks {
+            let Some(part) = store.read(&chunk.id)? else {
+                return Ok(None);
+            };
+            bytes.extend(part);
+        }
+        Ok(Some(bytes))
     }
 
     /// Returns whether content is a copy of a git-lfs pointer of the volume. As in git-lfs, the copy stands for the same
@@ -149,7 +191,7 @@ impl Volume {
             }
         }
         let stored = self.large.store_chunks(overlay, PassLimits::ON_WORKER)?;
-        Ok(put_manifest(stage, &stored)?)
+        Ok(put_manifest(stage, &stored.ok_or(CHANGES_TOO_FAST)?)?)
     }
 
     /// Like `store_content`, for a full disk: computes the object id but leaves large content in

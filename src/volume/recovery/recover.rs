@@ -33,6 +33,7 @@ use cellfs_storage::git::repo::BareRepo;
 
 use self::recovered_file::{AssignedTimes, RecoveredFile};
 use super::packed_overlays::{self, PackedOverlay};
+use super::surviving_writers;
 use crate::committing::commit::{self, CommitBatch, StoreContentFn, WriteBase, WrittenFile};
 use crate::committing::journal_trim::segment_preamble;
 use crate::error::VolumeError;
@@ -45,6 +46,7 @@ use crate::history::view::{HeadInfo, View};
 use crate::inodes::inode::{InodeContent, PassthroughBinding};
 use crate::inodes::inode_table::InodeTable;
 use crate::inodes::ordering::proposal::PendingProposal;
+use crate::inodes::overlay_file::CapturedState;
 use crate::journal::ProposalRecord;
 use crate::journal::entry::bound_overlays;
 use crate::journal::{HeadRecord, JournalEntry, JournalPatch, RecoveredJournal};
@@ -183,6 +185,7 @@ impl PreviousRunState {
     /// Commits the changes durably. A large file without surviving writers becomes a container in
     /// place.
     pub(crate) fn commit(&self, volume: &Volume) -> VolumeResult<(ReplayResult, BranchCounters)> {
+        let captured = surviving_writers::capture_files(volume, self)?;
         let keep: &StoreContentFn<'_> = &|stage, kind, threshold, data, prehashed| {
             if let InodeContent::Overlay(s) = data
                 && volume.large_files().qualifies_as_container(kind, data)
@@ -190,7 +193,16 @@ impl PreviousRunState {
             {
                 let _is_frozen = s.try_freeze();
             }
-            let stored = volume.store_content(stage, kind, threshold, data, prehashed)?;
+            let store = |data: &_, hashed: Option<&_>| {
+                volume.store_content(stage, kind, threshold, data, hashed)
+            };
+            let stored = match data.overlay().and_then(|file| captured.get(&file.number)) {
+                Some(CapturedState::Bytes(bytes)) => {
+                    store(&InodeContent::Memory(bytes.clone()), None)?
+                }
+                Some(CapturedState::Chunks(hashed)) => store(data, Some(hashed))?,
+                None => store(data, prehashed)?,
+            };
             volume.large_files().flush_packed().map(|()| stored)
         };
         self.replay(volume, &volume.store.commit_context(), keep)

@@ -285,15 +285,14 @@ impl VolumeWorker<'_> {
             return Ok(false);
         };
         let volume = self.volume;
-        if volume.journal.first() < journal_start {
-            let why = "the journal has writes that are not committed yet";
-            return Err(VolumeError::Busy(why));
-        }
-
         let large = [known(), volume.large_files().retained_files()].concat();
         let tips = prune.mark_rest(&view, &large)?;
         prune.mark_proposals(&volume.ordered().proposed_heads())?;
         prune.mark_used(&view, &volume.used_contents())?;
+        // A file that cannot be committed keeps the old segments.
+        if volume.journal.first() < journal_start {
+            self.strip_journal_before(journal_start, |id| prune.keeps(id))?;
+        }
         self.flush_held()?;
         prune.pack_rest()?;
         volume

@@ -16,6 +16,7 @@ use crate::committing::databases::DatabasePlan;
 use crate::committing::plan::{CommitBranch, CommitPlan, TakenContent};
 use crate::inodes::inode::{InodeContent, InodeNumber, VolumeInode};
 use crate::inodes::inode_table::InodeTable;
+use crate::inodes::overlay_file::CapturedState;
 
 /// Carries a plan out. The table must not have changed since the plan was made.
 pub(crate) fn take_batch(
@@ -143,7 +144,10 @@ fn take_content(
         && (!prehashed.is_outdated || (may_lag && volume.carry_over_writes(table, ino, wrote)))
         && let Some(w) = batch.written.last_mut()
     {
-        w.prehashed = Some(prehashed.chunked_file);
+        match prehashed.state {
+            CapturedState::Chunks(chunked_file) => w.prehashed = Some(chunked_file),
+            CapturedState::Bytes(bytes) => w.data = InodeContent::Memory(bytes),
+        }
     }
 }
 

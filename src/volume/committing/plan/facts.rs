@@ -8,7 +8,7 @@ use cellfs_base::id::FileId;
 
 use super::{CommitFacts, DirtyContent, OPEN_PATIENCE, StayReason};
 use crate::Volume;
-use crate::committing::damaged_edits;
+use crate::committing::{capture, damaged_edits};
 use crate::inodes::inode::{InodeNumber, VolumeInode};
 use crate::inodes::inode_table::InodeTable;
 use crate::inodes::save_names::is_temporary_name;
@@ -66,6 +66,9 @@ fn describe_content(
     }
     if damaged_edits::is_held_back(inode) {
         reasons.push(StayReason::Damaged);
+    }
+    if capture::is_resting(inode, now) {
+        reasons.push(StayReason::ChangingTooFast);
     }
     reasons.extend(find_wait(table, inode, now));
     if !table.is_due(inode, now) {

@@ -12,6 +12,8 @@ pub enum StayReason {
     TooLarge,
     /// An unchanged part of an edited large file is damaged; see [`crate::committing::damaged_edits`].
     Damaged,
+    /// Programs write the file so fast that no read has found a state that it had; see [`crate::committing::capture`].
+    ChangingTooFast,
     /// A new private file has a generated name, and will almost certainly be renamed. This reason
     /// and the next two are the waits of [`crate::inodes::waiting`].
     PrivateTemporary,
@@ -31,6 +33,8 @@ pub enum StayReason {
     DatabaseResting,
     /// A database is in a transaction; see [`crate::committing::databases`].
     Transaction,
+    /// A program may write the file during its commit, and the file became due after such files were read.
+    Unread,
     /// The commit has another version of the file, and can hold only one.
     SecondVersion,
     /// Changes in ordered directories and other changes have separate commits.
@@ -41,7 +45,7 @@ impl StayReason {
     /// Returns whether the reason can last until a person acts.
     #[must_use]
     pub fn is_lasting(self) -> bool {
-        matches!(self, Self::TooLarge | Self::Damaged)
+        matches!(self, Self::TooLarge | Self::Damaged | Self::ChangingTooFast)
     }
 
     /// Returns whether only another commit ends the reason, and no passing of time.
@@ -60,6 +64,11 @@ impl StayReason {
                 "another part of the file is damaged on this node's disk, and no connected node has that part. \
                  Connect a node that has the file, or replace the file"
             }
+            Self::ChangingTooFast => {
+                "the file is changing too fast for a whole version, so other nodes have an earlier one. \
+                 Pause or end the program that writes it"
+            }
+            Self::Unread => "the file has not been read yet",
             Self::PrivateTemporary | Self::Temporary | Self::BesideLocalFile => {
                 "the file is new, and a program may still rename it to a local name"
             }
@@ -139,15 +148,16 @@ pub(super) fn rule_for(purpose: CommitPurpose, reason: StayReason, standing: Sta
     };
     use Standing::{Covered, InTheWay};
     use StayReason::{
-        BesideLocalFile, Damaged, DatabaseResting, GitCommand, Hashing, Open, OtherBranch,
-        PrivateTemporary, Reopened, SecondVersion, Temporary, TooLarge, Transaction,
+        BesideLocalFile, ChangingTooFast, Damaged, DatabaseResting, GitCommand, Hashing, Open,
+        OtherBranch, PrivateTemporary, Reopened, SecondVersion, Temporary, TooLarge, Transaction,
+        Unread,
     };
     use StayRule::{Await, Fail, Leave, Override};
     const AT_ONCE: StayRule = Override(Duration::ZERO);
 
     match reason {
         _ if purpose == Background => Leave,
-        TooLarge | Damaged => match purpose {
+        TooLarge | Damaged | ChangingTooFast => match purpose {
             Sync | Fsync => Fail,
             _ => Leave,
         },
@@ -181,6 +191,6 @@ pub(super) fn rule_for(purpose: CommitPurpose, reason: StayReason, standing: Sta
             Read | Fetch | Purge | Barrier => Await,
             _ => Leave,
         },
-        SecondVersion | OtherBranch => Await,
+        Unread | SecondVersion | OtherBranch => Await,
     }
 }

@@ -27,8 +27,10 @@ const WAITS: [StayReason; 3] = [
     StayReason::Temporary,
     StayReason::BesideLocalFile,
 ];
-const OTHER_REASONS: [StayReason; 6] = [
+const OTHER_REASONS: [StayReason; 8] = [
     StayReason::Damaged,
+    StayReason::ChangingTooFast,
+    StayReason::Unread,
     StayReason::Open,
     StayReason::Reopened,
     StayReason::Hashing,
@@ -263,8 +265,11 @@ impl ModelFolder {
             let has =
                 |reasons: &[StayReason]| content.reasons.iter().any(|own| reasons.contains(own));
             let is_unrelated = !wanted.contains(&content.id) && !changed.contains(&content.id);
-            let must_stay = has(&[StayReason::Damaged])
-                || has(&WAITS) && demand.purpose != CommitPurpose::Exit
+            let must_stay = has(&[
+                StayReason::Damaged,
+                StayReason::ChangingTooFast,
+                StayReason::Unread,
+            ]) || has(&WAITS) && demand.purpose != CommitPurpose::Exit
                 || is_unrelated && (!content.reasons.is_empty() || facts.is_git_running);
             assert!(
                 !(is_taken && must_stay),

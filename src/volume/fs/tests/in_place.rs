@@ -435,6 +435,7 @@ fn pass_beside(file: &ContainedFile, meanwhile: impl FnOnce()) -> ChunkedFile {
         .large
         .store_chunks(data.overlay().unwrap(), limits)
         .unwrap()
+        .expect("a whole state")
 }
 
 #[test]
