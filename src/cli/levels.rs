@@ -59,7 +59,12 @@ pub(super) fn sync(args: &SyncArgs) -> CommandResult<()> {
     // A node of an older release does not know this command.
     let hosts = client.call(&CountHostsCommand(of.clone())).unwrap_or(0);
     let mut shown = String::new();
-    let report = client.call_with_progress(&SyncCommand { of, demand }, |progress| {
+    let command = SyncCommand {
+        of,
+        demand,
+        spares_saves: false,
+    };
+    let report = client.call_with_progress(&command, |progress| {
         let line = describe_progress(progress);
         if line != shown {
             print_note(&line);

@@ -81,6 +81,7 @@ impl RunningNodeLink {
                 level: ConsistencyLevel::Lazy,
                 timeout: COMMIT_TIMEOUT,
             },
+            spares_saves: true,
         };
         self.ask(|client| client.call_with_progress(&request, |_| ()))
             .is_ok()

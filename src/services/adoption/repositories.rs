@@ -77,7 +77,7 @@ impl AdoptionService {
         };
 
         // The plan reads the objects that the adoption has just written.
-        volume.flush_path(&command.git_dir)?;
+        volume.flush_for_command(&command.git_dir)?;
         let adopted = AdoptedRepository {
             git_dir: command.git_dir.as_bytes().to_vec(),
             files: state.files,

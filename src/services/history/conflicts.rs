@@ -13,7 +13,6 @@ use cellfs_model::merge::databases;
 use cellfs_model::record::model::FileKind;
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 use cellfs_volume::ChangeRequest;
-use cellfs_volume::error::VolumeError;
 use cellfs_volume::fs::history_tip;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -153,8 +152,7 @@ impl HistoryService {
             _ => None,
         };
         let at = path.clone();
-        v.flush_path(&path)
-            .or_else(VolumeError::ignore_busy_files)?;
+        v.flush_for_command(&path)?;
         let made = v.apply_changes_at(&path, move |view, stage, _| {
             let now = history_tip(view);
             let current = history.current_snapshot(&now);

@@ -148,9 +148,7 @@ impl HistoryService {
 
     pub(super) fn restore_deleted(&self, of: PathRequest) -> CommandResult<ChangeReport> {
         let volume = self.volumes.require(of.volume.clone())?;
-        volume
-            .flush_path(&of.path)
-            .or_else(VolumeError::ignore_busy_files)?;
+        volume.flush_for_command(&of.path)?;
         let history = self.volumes.history(&volume);
         let find =
             || history.last_state(&history_tip(&volume.view()), &of.path, &is_transient_path);

@@ -336,9 +336,7 @@ impl HistoryService {
         // Resolve the time before committing pending writes, so `1s` means a second before the command.
         let past = history.snapshot_at(&history_tip(&volume.view()), &spec)?;
         refuse_filtered_tree(&volume, &past, request)?;
-        volume
-            .flush_path(&path)
-            .or_else(VolumeError::ignore_busy_files)?;
+        volume.flush_for_command(&path)?;
         // A git commit says nothing about the files that clones do not see, so those stay.
         let past = if past.plain_commit().is_some()
             && past.find(&path)?.is_some_and(|entry| entry.dir.is_some())

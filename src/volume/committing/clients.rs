@@ -11,6 +11,7 @@ use cellfs_base::path::VolumePath;
 use super::apply_changes::ChangeMaker;
 use super::demand::{CommitDemand, DemandScope};
 use super::plan::CommitPurpose;
+use crate::error::VolumeError;
 use crate::history::threshold::ThresholdResolver;
 use crate::history::view::View;
 use crate::{Volume, VolumeResult};
@@ -59,6 +60,30 @@ impl Volume {
         }
         table.waiting.last_flush_ms = clock::now_ms();
         drop(table);
+        self.commit_path(path)
+    }
+
+    /// Like [`Volume::flush_path`], for a command that did not ask for each file by its name. The
+    /// temporary files below `path` go on waiting, because they may be the saves of local files. A
+    /// file that changes too fast for a commit is no error.
+    ///
+    /// # Errors
+    /// See [`Volume::flush_all`].
+    pub fn flush_for_command(&self, path: &VolumePath) -> VolumeResult<()> {
+        self.lock().end_waits_for_client(path);
+        self.commit_path(path)
+            .or_else(VolumeError::ignore_busy_files)
+    }
+
+    /// Commits the open files too, as far as they can be committed and need not wait for a rename.
+    ///
+    /// # Errors
+    /// Fails on an object store or journal error.
+    pub fn commit_open_files(&self) -> VolumeResult<()> {
+        self.commit(CommitPurpose::Barrier, DemandScope::Everything)
+    }
+
+    fn commit_path(&self, path: &VolumePath) -> VolumeResult<()> {
         let withdrawals = self.leases.withdrawal_count();
         let scope = DemandScope::Paths(vec![path.clone()]);
         super::damaged_edits::prepare_flush(self, &scope);

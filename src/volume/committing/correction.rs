@@ -22,6 +22,7 @@ use crate::{Volume, VolumeResult};
 
 const RETRY_AFTER: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 2 });
 const TOPIC: &str = "merge correction";
+const REPOSITORY_TOPIC: &str = "unmerged repository";
 
 /// How two sides have come to meet in a view.
 #[derive(Debug)]
@@ -75,6 +76,11 @@ impl UncorrectedMerge {
                 states,
             )? {
                 meeting = None;
+                let warning = "git has changed a repository before the node could finish merging it; check \
+                               the repositories in the folder with: git fsck";
+                volume
+                    .warnings()
+                    .set(REPOSITORY_TOPIC, Some(warning.to_owned()));
             }
         }
         match &self.cause {

@@ -31,7 +31,7 @@ use crate::inodes::locks::{FileLock, LockFamily};
 use crate::{Volume, VolumeResult};
 
 /// A commit waits this long for a transaction to end. Some programs keep their lock for good.
-const TRANSACTION_PATIENCE: Duration = Duration::from_secs(5);
+pub(super) const TRANSACTION_PATIENCE: Duration = Duration::from_secs(5);
 /// After a commit has held a writing program up, the database rests for this multiple of the delay.
 const REST_FACTOR: u32 = 9;
 /// A node stops counting as a writer of a database this long after its write.
@@ -248,9 +248,11 @@ impl InodeTable {
             for content in &mut facts.contents {
                 if members.contains(&content.ino) {
                     content.can_lag = false;
+                    // The logs follow the database, which may be a new file that waits.
+                    let waits = content.ino == *ino && self.waiting.holds(*ino, now);
                     content.reasons.retain(|reason| {
                         let is_open = matches!(reason, StayReason::Open | StayReason::Reopened);
-                        reason.is_lasting() || is_open && !is_due
+                        waits || reason.is_lasting() || is_open && !is_due
                     });
                 }
             }

@@ -32,6 +32,8 @@ const POLL_INTERVAL_MAX: Duration = Duration::from_millis(25);
 pub(crate) enum DemandScope {
     Nothing,
     Everything,
+    /// The removals of files.
+    Removals,
     /// The changes in ordered directories. No other change is committed meanwhile.
     OrderedDirectories,
     /// The changes that an operation on these paths, or below them, could notice.
@@ -46,6 +48,7 @@ impl DemandScope {
         match self {
             Self::Nothing => Some(HashSet::new()),
             Self::Everything => None,
+            Self::Removals => Some(table.removed_files()),
             Self::OrderedDirectories => Some(table.ordered_files()),
             Self::Paths(paths) => Some(table.changed_files_in(&PathScope::new(paths))),
             Self::Inodes(inodes) => Some(table.changed_files_of(inodes)),

@@ -79,6 +79,13 @@ pub(crate) struct PlannedDemand {
     pub(crate) began: Instant,
 }
 
+impl PlannedDemand {
+    fn rule(&self, reason: StayReason, standing: Standing, now: Instant) -> StayRule {
+        let waited = now.saturating_duration_since(self.began);
+        rule_for(self.purpose, reason, standing).after(waited)
+    }
+}
+
 /// A file that a commit leaves out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct StayingChange {
@@ -188,7 +195,7 @@ pub(crate) fn plan_commit(
         CommitDependencies::default()
     };
 
-    let is_left = |reason| rule_for(demand.purpose, reason, Standing::Covered) == StayRule::Leave;
+    let is_left = |reason| demand.rule(reason, Standing::Covered, now) == StayRule::Leave;
     let mut covered = BTreeSet::new();
     let mut overdue = Vec::new();
     for (id, file) in &files {
@@ -302,19 +309,16 @@ impl CommitPlanner<'_> {
     /// Returns what the demand does about a reason of a file.
     fn rule(&self, id: FileId, reason: StayReason) -> StayRule {
         if self.covered.contains(&id) {
-            rule_for(self.demand.purpose, reason, Standing::Covered)
+            self.demand.rule(reason, Standing::Covered, self.now)
         } else if self.needed.contains(&id) {
-            rule_for(self.demand.purpose, reason, Standing::InTheWay)
+            self.demand.rule(reason, Standing::InTheWay, self.now)
         } else {
             StayRule::Leave
         }
     }
 
     fn overrides(&self, id: FileId, reason: StayReason) -> bool {
-        matches!(
-            self.rule(id, reason),
-            StayRule::Override(patience) if self.now >= self.demand.began + patience
-        )
+        matches!(self.rule(id, reason), StayRule::Override(_))
     }
 
     fn judge(&self, id: FileId, file: &PlannedFile<'_>) -> FileVerdict {

@@ -9,6 +9,7 @@ use std::ops::Bound;
 use cellfs_base::id::FileId;
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
+use cellfs_model::record::change::RecordChange;
 use cellfs_model::record::model::FileKind;
 
 use super::plan::dependencies::placed_file;
@@ -108,13 +109,33 @@ impl InodeTable {
         files
     }
 
-    /// Returns the files of `inodes`, and those that have entered or left a directory among them.
+    /// Returns the files of `inodes`, the directories above them, and the files that have entered or left
+    /// a directory among them.
     pub(super) fn changed_files_of(&self, inodes: &[InodeNumber]) -> HashSet<FileId> {
         let entries = self.entries_with_name(|changed| inodes.contains(&changed.dir));
         let mut files = self.files_of_entries(&entries);
-        let known = inodes.iter().filter_map(|ino| self.inodes.get(ino));
-        files.extend(known.map(VolumeInode::id));
+        for ino in inodes {
+            files.extend(self.with_ancestors(*ino).map(VolumeInode::id));
+        }
         files
+    }
+
+    /// Returns the files whose removal is not committed.
+    pub(super) fn removed_files(&self) -> HashSet<FileId> {
+        let changes = self
+            .uncommitted
+            .changes()
+            .iter()
+            .map(|pending| &pending.change);
+        changes
+            .filter(|change| {
+                matches!(
+                    change,
+                    RecordChange::Drop { .. } | RecordChange::Unlink { .. }
+                )
+            })
+            .filter_map(RecordChange::id)
+            .collect()
     }
 
     /// Returns the files with uncommitted changes in ordered directories.

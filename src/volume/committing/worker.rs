@@ -467,6 +467,10 @@ impl CommitWriter for VolumeWorker<'_> {
         self.commit(CommitPurpose::Barrier, DemandScope::Everything)
     }
 
+    fn commit_removals(&mut self) -> VolumeResult<()> {
+        self.commit(CommitPurpose::Call, DemandScope::Removals)
+    }
+
     fn may_commit(&self) -> bool {
         self.volume.require_commits().is_ok()
     }

@@ -276,8 +276,11 @@ impl VolumeFs {
     ) -> FsResult<Option<ResumedFile>> {
         let moved = table.inode(op.moved)?;
         let is_free = op.target.is_none() && op.latecomer.is_none();
+        // A save would end the wait of a file that is still on its way to a local name.
+        let may_stay_local =
+            table.waiting.contains(op.moved) && is_temporary_name(op.to.name.as_bytes());
         // In an ordered directory nothing is merged, and other nodes must see a new file.
-        if !is_free || moved.lease.is_some() || moved.data.preview().is_some() {
+        if !is_free || may_stay_local || moved.lease.is_some() || moved.data.preview().is_some() {
             return Ok(None);
         }
         self.find_resumable_file(
@@ -315,6 +318,9 @@ impl VolumeFs {
             table.waiting.end(ino);
         } else if !is_temporary_name(new.as_bytes()) {
             table.waiting.note_final_name(ino, Instant::now());
+        }
+        if let Some(target) = op.target {
+            table.waiting.inherit_deadline(ino, target);
         }
         match effect {
             RenameEffect::Save { file, over } => save::take_over(table, ino, file, *over, now)?,

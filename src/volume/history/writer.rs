@@ -17,6 +17,9 @@ pub(crate) trait CommitWriter {
     /// yet become local stay, and so do the files that cannot be committed.
     fn commit_all(&mut self) -> VolumeResult<()>;
 
+    /// Commits the removals of files at once, for a call that needs their room.
+    fn commit_removals(&mut self) -> VolumeResult<()>;
+
     /// Returns whether this node may commit. A read-only member may not.
     fn may_commit(&self) -> bool;
 

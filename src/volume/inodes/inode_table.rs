@@ -225,6 +225,12 @@ impl InodeTable {
         table
     }
 
+    /// Iterates over an inode and the directories above its primary name, up to the root.
+    pub(crate) fn with_ancestors(&self, ino: InodeNumber) -> impl Iterator<Item = &VolumeInode> {
+        let parent = |inode: &&VolumeInode| self.inodes.get(&inode.place.as_ref()?.0);
+        std::iter::successors(self.inodes.get(&ino), parent).take(DEPTH_MAX)
+    }
+
     /// Iterates over the inodes with content that no commit has taken.
     pub(crate) fn dirty_inodes(&self) -> impl Iterator<Item = &VolumeInode> {
         let numbers = self.uncommitted.dirty_inodes();
@@ -504,9 +510,7 @@ impl InodeTable {
 
         if i.kind == FileKind::Dir {
             let id = i.id();
-            let parent = |inode: &&VolumeInode| self.inodes.get(&inode.place.as_ref()?.0);
-            let ancestors = std::iter::successors(self.inodes.get(&dir), parent);
-            let ancestors = ancestors.take(DEPTH_MAX).map(VolumeInode::id).collect();
+            let ancestors = self.with_ancestors(dir).map(VolumeInode::id).collect();
             self.uncommitted.note_directory_move(id, ancestors);
         }
         self.uncommitted.touch(ino);

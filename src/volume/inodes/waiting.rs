@@ -3,8 +3,8 @@
 //! A waiting file is in the journal like any other, so `fsync` and recovery work as usual. The file
 //! is neither committed nor hashed. Whoever asks for the file by a command or over HTTP ends the wait.
 //!
-//! Invariant: a waiting file shares no uncommitted name change with a file that does not wait, so
-//! the wait delays nothing else. Threads: any, under the lock of the inode table.
+//! A waiting file delays only the changes that [depend on it](crate::committing::plan::dependencies).
+//! Threads: any, under the lock of the inode table.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -106,6 +106,23 @@ impl WaitingFiles {
             self.end(ino);
         } else if wait.long_until.take().is_some() {
             self.resume(ino, now);
+        }
+    }
+
+    /// Ends the wait of a file no later than that of the file which it replaces. The two share a commit,
+    /// so a program that saves again and again would otherwise never get one.
+    pub(crate) fn inherit_deadline(&mut self, ino: InodeNumber, replaced: InodeNumber) {
+        let limit = self.files.get(&replaced).and_then(|wait| match wait.phase {
+            WaitPhase::Writing(deadline) | WaitPhase::Finished(deadline) => {
+                wait.long_until.or(Some(deadline))
+            }
+            WaitPhase::Paused => None,
+        });
+        if let (Some(limit), Some(wait)) = (limit, self.files.get_mut(&ino))
+            && let WaitPhase::Writing(deadline) | WaitPhase::Finished(deadline) = wait.phase
+        {
+            wait.phase = WaitPhase::Finished(deadline.min(limit));
+            wait.long_until = wait.long_until.map(|own| own.min(limit));
         }
     }
 
@@ -275,6 +292,19 @@ mod tests {
         assert!(waiting.holds(7, at(59)) && !waiting.holds(7, at(60)));
         waiting.note_final_name(8, at(1));
         assert!(!waiting.holds(8, at(1)));
+    }
+
+    #[test]
+    fn saves_that_replace_each_other_do_not_prolong_the_wait() {
+        let mut waiting = WaitingFiles::default();
+        let start = Instant::now();
+        let at = |ms| start + Duration::from_millis(ms);
+        for ino in 1..4 {
+            waiting.begin(ino, WaitReason::BesideLocalFile, at(300 * (ino - 1)));
+            waiting.inherit_deadline(ino, ino - 1);
+            waiting.note_close(ino, at(300 * (ino - 1)));
+        }
+        assert!(waiting.holds(3, at(900)) && !waiting.holds(3, at(1000)));
     }
 
     #[test]

@@ -173,7 +173,7 @@ impl LimitEnforcer {
         match operation() {
             Err(VolumeError::Limit(LimitRefusal::OverQuota(_))) => {
                 let _the_count_is_only_higher_without =
-                    self.worker.run(|worker| worker.commit_closed());
+                    self.worker.run(|worker| worker.commit_removals());
                 usage::recount(self)?;
                 operation()
             }

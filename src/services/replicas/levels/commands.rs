@@ -31,6 +31,9 @@ pub struct SyncCommand {
     pub of: PathRequest,
     /// The level and the longest wait.
     pub demand: ConsistencyDemand,
+    /// Another command asks, not the user, so the temporary files of saves go on waiting.
+    #[serde(default)]
+    pub spares_saves: bool,
 }
 
 impl Command for SyncCommand {

@@ -43,7 +43,11 @@ impl LevelService {
         self.check_level(what.demand.level)?;
         let listed = volume.clone();
         let path = what.of.path.clone();
-        let writes = self.blocking(move |service| list_writes(service, &listed, &path));
+        let spares_saves = what.spares_saves;
+        let writes = self.blocking(move |service| {
+            commit_writes(&listed, &path, spares_saves)?;
+            list_writes(service, &listed, &path)
+        });
         let mut writes = writes.await?;
         let mut old_versions = std::mem::take(&mut writes.old_versions);
         let heads = writes.view.head_dots();
@@ -141,15 +145,27 @@ fn list_old_versions(
     Ok(old.map(|item| item.sha256.0).collect())
 }
 
-/// Commits the writes below `path`, and lists what must spread. Blocking.
+/// Commits the writes of the volume. Only a change below `path` that stays is an error. Blocking.
+fn commit_writes(volume: &Volume, path: &VolumePath, spares_saves: bool) -> CommandResult<()> {
+    let mut committed = if spares_saves {
+        volume.flush_for_command(path)
+    } else {
+        volume.flush_path(path)
+    };
+    if !path.is_root() {
+        committed = committed.and_then(|()| volume.commit_open_files());
+    }
+    committed.map_err(|error| {
+        CommandError::failed(format!("cannot commit the writes: {error}")).hint("cellfs status")
+    })
+}
+
+/// Lists what must spread of the writes below `path`. Blocking.
 fn list_writes(
     service: &LevelService,
     volume: &Arc<Volume>,
     path: &VolumePath,
 ) -> CommandResult<PendingWrites> {
-    volume.flush_path(path).map_err(|error| {
-        CommandError::failed(format!("cannot commit the writes: {error}")).hint("cellfs status")
-    })?;
     // The refs come first, so that the heads of the claim include the pushes that name the content.
     let pathless = if path.is_root() {
         inventory::list_pathless_writes(&service.inventory, volume).map_err(CommandError::failed)?

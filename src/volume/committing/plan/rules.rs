@@ -5,6 +5,9 @@
 
 use std::time::Duration;
 
+use crate::committing::databases::TRANSACTION_PATIENCE;
+use crate::inodes::git_gate::COMMAND_PATIENCE;
+
 /// Why a commit leaves a file out. If a file has several reasons, the first one here is reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum StayReason {
@@ -127,18 +130,32 @@ pub(super) enum StayRule {
     Leave,
     /// The caller waits until the reason ends.
     Await,
+    /// The caller waits this long for the reason to end, and then does without the change.
+    AwaitOrLeave(Duration),
     /// The caller waits this long, and the commit then takes the change as it is.
     Override(Duration),
     /// The caller gets an error that names the file.
     Fail,
 }
 
+impl StayRule {
+    /// Returns what the rule means once the caller has waited for `waited`.
+    pub(super) fn after(self, waited: Duration) -> Self {
+        match self {
+            Self::AwaitOrLeave(patience) if waited >= patience => Self::Leave,
+            Self::Override(patience) if waited < patience => Self::Await,
+            rule => rule,
+        }
+    }
+}
+
 /// Time for a program that writes to a closed file again to finish that version too.
 const REWRITE_PATIENCE: Duration = Duration::from_millis(100);
 /// Time for the prehash thread. Afterwards the worker reads the file.
 const HASHING_PATIENCE: Duration = Duration::from_secs(30);
-/// Time for a transaction to end. A command waits for the commit, and may be the program itself.
-const TRANSACTION_PATIENCE: Duration = Duration::from_millis(500);
+/// How long a client waits for a transaction. The client may be the program itself, and some programs
+/// keep their lock for good.
+const CLIENT_PATIENCE: Duration = Duration::from_millis(500);
 
 /// The table. No purpose but the end of the process overrides the wait of a new file. A user who asks
 /// for such a file by its path ends its wait beforehand.
@@ -152,7 +169,7 @@ pub(super) fn rule_for(purpose: CommitPurpose, reason: StayReason, standing: Sta
         OtherBranch, PrivateTemporary, Reopened, SecondVersion, Temporary, TooLarge, Transaction,
         Unread,
     };
-    use StayRule::{Await, Fail, Leave, Override};
+    use StayRule::{Await, AwaitOrLeave, Fail, Leave, Override};
     const AT_ONCE: StayRule = Override(Duration::ZERO);
 
     match reason {
@@ -170,7 +187,7 @@ pub(super) fn rule_for(purpose: CommitPurpose, reason: StayReason, standing: Sta
         },
         GitCommand => match purpose {
             Call | Fsync | Exit => AT_ONCE,
-            Read | Sync | Purge | Barrier => Await,
+            Read | Fetch | Sync | Purge | Barrier => Override(COMMAND_PATIENCE),
             _ => Leave,
         },
         Open | Reopened => match (purpose, standing) {
@@ -187,8 +204,9 @@ pub(super) fn rule_for(purpose: CommitPurpose, reason: StayReason, standing: Sta
         DatabaseResting => AT_ONCE,
         Transaction => match purpose {
             Call | Fsync | Exit => AT_ONCE,
-            Sync => Override(TRANSACTION_PATIENCE),
-            Read | Fetch | Purge | Barrier => Await,
+            Sync => Override(CLIENT_PATIENCE),
+            Read | Fetch => AwaitOrLeave(CLIENT_PATIENCE),
+            Purge | Barrier => Override(TRANSACTION_PATIENCE),
             _ => Leave,
         },
         Unread | SecondVersion | OtherBranch => Await,

@@ -357,3 +357,34 @@ fn a_change_waits_for_an_open_file_for_one_second() {
     assert_eq!(plan_at(folder.now).staying[&new].cause, old);
     assert!(plan_at(folder.now + OPEN_PATIENCE).staying.is_empty());
 }
+
+#[test]
+fn no_demand_waits_for_ever_for_git_and_a_transaction() {
+    let mut folder = ModelFolder::new(0);
+    let database = file_id(2);
+    folder.inodes.insert(database, 2);
+    folder.write(database);
+    folder
+        .reasons
+        .insert(database, vec![StayReason::Transaction]);
+    let facts = CommitFacts {
+        is_git_running: true,
+        ..folder.gather_facts()
+    };
+    for purpose in PURPOSES {
+        let demand = PlannedDemand {
+            purpose,
+            files: None,
+            ..folder.draw_demand()
+        };
+        let later = folder.now + Duration::from_secs(5);
+        let plan = plan_commit(
+            &folder.writes,
+            &facts,
+            CommitBranch::Ordinary,
+            &demand,
+            later,
+        );
+        assert_eq!(plan.progress, DemandProgress::Met, "{purpose:?}");
+    }
+}

@@ -87,6 +87,7 @@ fn no_purge_read_or_merge_ends_the_wait_of_a_new_file() {
         volume.plan_purge(&selection).unwrap();
         volume.settle(&[VolumePath::ROOT]).unwrap();
         volume.settle_for_git().unwrap();
+        volume.flush_for_command(VolumePath::ROOT).unwrap();
 
         let plan = b.volume().plan_purge(&selection).unwrap();
         assert!(b.volume().commit_purge(selection, plan).unwrap());
@@ -116,7 +117,6 @@ fn no_read_or_merge_publishes_half_of_a_git_command() {
         put(a, "checked-out", "text");
 
         volume.settle(&[&path("junk")]).unwrap();
-        volume.settle_for_git().unwrap();
         pull(b.volume(), volume);
         let was_published = is_committed(volume, "checked-out");
         // A lock counts only for a few seconds, which a busy machine can use up.
@@ -124,7 +124,7 @@ fn no_read_or_merge_publishes_half_of_a_git_command() {
         assert!(is_committed(volume, "remote"));
 
         volume.git_gate.release_lock(ROOT_INO, &lock);
-        volume.settle(&[&path("checked-out")]).unwrap();
+        volume.settle_for_git().unwrap();
         assert!(is_committed(volume, "checked-out"));
     });
 }
