@@ -110,7 +110,7 @@ impl CommitDemand {
         let demand = PlannedDemand {
             purpose: self.purpose,
             files: self.scope.list_files(table),
-            until: *self.until.get_or_insert(writes.position()),
+            until: *self.until.get_or_insert_with(|| writes.position()),
             began: self.began,
         };
         let mut facts = gather_facts(volume, table, is_git_running, now);

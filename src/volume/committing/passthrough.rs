@@ -121,7 +121,7 @@ impl InodeTable {
 
         let committed = blobs.and_then(|b| b.get(&ino).copied());
         let (kind, blob) = if self.uncommitted.is_committing_content(ino) {
-            committed.or(self.uncommitted.committing_blob(ino))?
+            committed.or_else(|| self.uncommitted.committing_blob(ino))?
         } else {
             (i.shown.kind, i.shown.blob)
         };
