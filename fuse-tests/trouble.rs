@@ -1,5 +1,7 @@
 //! Machine problems: a full disk at run time or at startup, and clock skew.
 
+mod room;
+
 use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -179,6 +181,17 @@ fn start_on_full_disk_is_read_only_until_space_is_freed() {
         assert!(!a.at(&gone).exists());
     }
     assert!(free_and_total_bytes(&disk).0 <= before);
+    // The node has committed all that it took. One more file gets room, but no commit without a directory for new packs.
+    let incoming = a.repo("cell").join("incoming");
+    let hidden_incoming = incoming.with_extension("hidden");
+    let shrunk = fs::File::options().write(true).open(&others);
+    shrunk.expect("opened").set_len(24 << 20).expect("shrunk");
+    fs::rename(&incoming, &hidden_incoming).expect("hidden");
+    fs::write(&incoming, "").expect("written");
+    let uncommitted = fresh_noise(300_000);
+    let is_written = || write_durably(&a.at("uncommitted"), &uncommitted).is_ok();
+    wait_until(SOON, is_written, || a.cli(&["status"]));
+    kept.push(("uncommitted".to_owned(), uncommitted));
     // ext4 frees the blocks of a failed write a little later, and the node would rightly recover with them.
     // The kernel therefore holds back 20 MiB, which not even root may use.
     let device = run(Command::new("findmnt").args(["-no", "SOURCE"]).arg(&disk));
@@ -189,8 +202,14 @@ fn start_on_full_disk_is_read_only_until_space_is_freed() {
     let usual_reserve = fs::read(&reserve).expect("a setting of ext4");
     let cluster_bytes = rustix::fs::statvfs(&disk).expect("a disk").f_frsize;
     fs::write(&reserve, ((20 << 20) / cluster_bytes).to_string()).expect("room is held back");
+    let _the_node_may_not_have_taken_it_again = fs::remove_file(a.state().join("reserve"));
     for round in 0..2 {
-        a = a.kill().start();
+        let setup = a.kill();
+        if round == 0 {
+            fs::remove_file(&incoming).expect("removed");
+            fs::rename(&hidden_incoming, &incoming).expect("restored");
+        }
+        a = setup.start();
         let when = format!("full, after kill {round}");
         assert_contents(&a, &kept, &when);
         assert!(

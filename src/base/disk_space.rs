@@ -21,6 +21,24 @@ pub struct DiskMeasurement {
     pub total_bytes: u64,
 }
 
+impl DiskMeasurement {
+    /// Returns the free bytes, which have no limit on a file system that states no size.
+    #[must_use]
+    pub fn usable_bytes(self) -> u64 {
+        if self.total_bytes == 0 {
+            u64::MAX
+        } else {
+            self.free_bytes
+        }
+    }
+}
+
+/// Returns the bytes that fit on the disk with a path. If the disk cannot be measured, only a write can tell. Blocking.
+#[must_use]
+pub fn measure_usable(path: &std::path::Path) -> u64 {
+    measure(path).map_or(u64::MAX, DiskMeasurement::usable_bytes)
+}
+
 /// Returns the free and the total bytes of the disk with a path. Blocking.
 ///
 /// # Errors

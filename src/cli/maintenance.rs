@@ -35,7 +35,18 @@ pub(super) fn gc(args: &OutputArgs) -> CommandResult<()> {
             format_bytes(row.expiry.freed.bytes)
         })
         .print()?;
-    for VolumeGcReport { volume, expiry, .. } in &done {
+    for VolumeGcReport {
+        volume,
+        expiry,
+        missing_bytes,
+        ..
+    } in &done
+    {
+        if let Some(missing) = missing_bytes.map(format_bytes) {
+            print_line(format!(
+                "volume {volume}: the repository is not compacted, which needs up to {missing} more free space"
+            ))?;
+        }
         if let Some(why) = &expiry.blocked {
             print_line(format!(
                 "volume {volume}: expired content stays for now: {why}"

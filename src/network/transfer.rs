@@ -41,6 +41,7 @@ use self::coordinator::StandingOrders;
 use self::entry::DownloadEntry;
 pub use self::scheduler::DownloadPace;
 pub use self::upload::PRIORITY_BELOW_READERS;
+use cellfs_base::disk_reserve::RoomUse;
 use cellfs_base::id::{NodeId, Oid, VolumeName};
 use cellfs_base::interrupt;
 use cellfs_base::sync::{lock, read_lock, write_lock};
@@ -94,6 +95,9 @@ pub trait TransferStorage: Send + Sync + 'static {
     /// Returns whether a file is only cached. Fetched chunks then go into a container, to be
     /// evicted together.
     fn is_cached(&self, volume: &VolumeName, head: &Oid) -> bool;
+
+    /// Returns whether the disk may take so many more bytes, and counts them if so. Blocking.
+    fn claim_room(&self, purpose: RoomUse, bytes: u64) -> bool;
 }
 
 /// The content did not arrive in time, or no peer has the content.

@@ -139,10 +139,13 @@ impl HealthService {
         }
 
         let own_disk = self.events.report_disk_space();
-        if own_disk.is_some_and(|disk| disk.free_bytes < FULL_BELOW_BYTES) {
+        if own_disk.is_some_and(|disk| disk.free_bytes < FULL_BELOW_BYTES)
+            || self.volumes.reserve.refuses_writes()
+        {
             let second = ContentDisk(&self.options.state).status();
+            let state_bytes = cellfs_base::disk_space::measure_usable(&self.options.state);
             let second =
-                second.filter(|disk| disk.free_bytes.is_some_and(|free| free < FULL_BELOW_BYTES));
+                second.filter(|disk| disk.free_bytes.is_some_and(|free| free < state_bytes));
             let dir = second.map_or_else(|| self.options.state.clone(), |disk| disk.dir);
             failures.push(format!(
                 "the disk of {} is full; free some space",

@@ -77,6 +77,11 @@ impl RetentionService {
             &self.cutter,
             HistoryCutter::cut_and_prune,
         );
+        jobs.spawn_for(
+            "purges-without-room",
+            &self.purges,
+            PurgeService::receive_purges_without_room,
+        );
         jobs.spawn_for("presence", &self.presence, PresenceTracker::track);
         jobs.spawn_for("clocks", &self.clocks, ClockWatch::watch);
     }

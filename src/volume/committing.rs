@@ -19,6 +19,7 @@ pub(crate) mod passthrough;
 pub(crate) mod plan;
 pub(crate) mod prehash;
 mod repositories;
+pub(crate) mod room;
 mod round;
 pub mod rule_switch;
 mod scope;

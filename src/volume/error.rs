@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use cellfs_base::id::Oid;
 use cellfs_base::name::InvalidName;
+use cellfs_base::readable::format_bytes;
 use cellfs_control::failure::CommandError;
 use cellfs_storage::chunk::store::ChunkError;
 use cellfs_storage::git::objects::ObjectError;
@@ -137,6 +138,9 @@ pub enum VolumeError {
     /// Objects cannot be removed at the moment, for the given reason.
     #[error("{0}")]
     Busy(&'static str),
+    /// A prune waits until the disk has this many more bytes free.
+    #[error("rewriting the repository needs {} more free space on the disk", format_bytes(*.0))]
+    PruneLacksRoom(u64),
     /// Too many requests are already waiting for missing content.
     #[error("too many requests are waiting for content from other nodes")]
     TooManyWaiters,
@@ -193,6 +197,7 @@ impl VolumeError {
     pub fn is_full(&self) -> bool {
         use std::io::ErrorKind::{QuotaExceeded, StorageFull};
         match self {
+            Self::PruneLacksRoom(_) => true,
             Self::Journal(e) => matches!(e, JournalError::Full),
             Self::Chunks(e) => matches!(e, ChunkError::Full),
             Self::Io(e) => matches!(e.kind(), StorageFull | QuotaExceeded),

@@ -239,6 +239,11 @@ impl LargeFiles {
         lock(&self.provisional).clear();
     }
 
+    /// Like [`Self::clear_provisional`], for one file.
+    pub(crate) fn forget_provisional(&self, head: &Oid) {
+        lock(&self.provisional).remove(head);
+    }
+
     /// Closes the cached descriptors of a container.
     pub(crate) fn close_container(&self, sha256: &Sha256) {
         let all: Vec<Arc<OpenLargeFile>> = {
@@ -252,7 +257,7 @@ impl LargeFiles {
     }
 }
 
-fn object_kind(node: ManifestNodeKind) -> ObjectKind {
+pub(crate) fn object_kind(node: ManifestNodeKind) -> ObjectKind {
     match node {
         ManifestNodeKind::Blob => ObjectKind::Blob,
         ManifestNodeKind::Tree => ObjectKind::Tree,

@@ -84,6 +84,8 @@ struct RemovalProgress {
     /// Purged blobs that stay because someone has written the same content since.
     rewritten: HashSet<Oid>,
     lingering: prune::LingeringVersions,
+    /// The free bytes for lack of which the last prune has failed.
+    awaited_room: Option<u64>,
 }
 
 /// Cuts and purges the history of one volume.
@@ -180,6 +182,7 @@ impl HistoryRemover {
                 uncompacted: read_whole_ids(&store.dir.join(UNCOMPACTED_FILE)),
                 rewritten: HashSet::new(),
                 lingering: prune::LingeringVersions::default(),
+                awaited_room: None,
             }),
             prune_ended: Notify::new(),
             void_purges: Mutex::new(void::VoidPurges::load(&store.dir)),
@@ -248,6 +251,13 @@ impl HistoryRemover {
                 .iter()
                 .all(|(note, _)| done.pruned.contains(&note.to))
         })
+    }
+
+    /// Returns whether every head of the view has applied every purge, so that no current file has purged content.
+    #[must_use]
+    pub fn is_view_purged(&self) -> bool {
+        let is_ready = |removals: Arc<_>| self.may_prune(&self.store.view(), &removals);
+        self.removals().and_then(is_ready).unwrap_or(false)
     }
 
     /// Waits until [`Self::has_applied_purges`] holds.

@@ -19,10 +19,6 @@ pub(super) fn free_room(cell: &mut Cell, step: &Step) -> StepResult {
     let node = step.node(0);
     let name = step.word(0);
     let file = step.word(2);
-    // Voters need room of their own.
-    require(!cell.has_ordered)?;
-    // Rewriting a repository with large blobs needs more room than a node holds back; see `docs/operators/failures.md`.
-    require(cell.ledger.blobs.is_empty())?;
     settle(cell)?;
     // A node that has used its reserve takes it again once there is room.
     let reserve = cell.state(node).join("reserve");
@@ -39,7 +35,12 @@ pub(super) fn free_room(cell: &mut Cell, step: &Step) -> StepResult {
     cell.simulation_mut().fill_disk(node, 0);
     let result = take_text(cell, &text);
     cell.simulation_mut().make_room(node);
+    // A pack with large blobs may not fit a second time. The purge must then finish with the room that has returned.
+    let may_wait = !cell.ledger.blobs.is_empty();
     match result {
+        Err(Interruption::Refused(why)) if may_wait && why.contains("more free space") => {
+            take_text(cell, &format!("gc {name}"))
+        }
         Err(Interruption::Refused(why)) if why.contains("space") || why.contains("room") => {
             violate("a full disk has no way out", format!("{text}: {why}"))
         }

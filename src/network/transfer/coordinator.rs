@@ -580,6 +580,8 @@ fn describe_stall(why: StallReason) -> &'static str {
             "the connected nodes have not yet said whether they have the content"
         }
         StallReason::HoldersSuspended => "the nodes that have the content do not answer",
-        StallReason::Disk => "cannot write the content to this node's disk",
+        StallReason::Disk => {
+            "cannot write the content to this node's disk, which is full up to its --disk-reserve or has failed"
+        }
     }
 }

@@ -13,6 +13,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
+use cellfs_base::disk_reserve::RoomUse;
 use cellfs_base::id::{NodeId, Oid, VolumeName};
 use cellfs_base::sha256::Sha256Hasher;
 use cellfs_base::sync::{lock, read_lock};
@@ -300,6 +301,13 @@ fn store(
     let entry = &of.entry;
     let chunk = of.chunk;
     let volume = &of.entry.name.0;
+    let purpose = match of.class {
+        RequestClass::Urgent | RequestClass::Ahead => RoomUse::Read,
+        RequestClass::Background => RoomUse::Download,
+    };
+    if !shared.storage.claim_room(purpose, chunk.len.into()) {
+        return Err(ChunkFailure::Disk);
+    }
     let discarded = read_lock(&shared.discarded);
     if discarded.contains(&entry.name) {
         return Err(ChunkFailure::Disk);
@@ -446,7 +454,13 @@ pub(super) fn finalize_version(shared: &TransferContext, name: &TransferKey, old
             // The version was evicted, or will be downloaded again.
             _ => return Ok(()),
         };
-        take_over_container(shared, &chunks, &entry, olds);
+        // Without room for a second copy, the version stays in packs.
+        if !take_over_container(shared, &chunks, &entry, olds)
+            && !chunks.has_container(&entry.sha256, &entry.chunks)
+            && !shared.storage.claim_room(RoomUse::Download, entry.len())
+        {
+            return Ok(());
+        }
         fill_container(&chunks, &entry)?;
         chunks.flush()?;
         for old in olds.iter().filter(|o| *o != head) {

@@ -66,6 +66,10 @@ impl TransferStorage for TestStorage {
         work();
     }
 
+    fn claim_room(&self, _: cellfs_base::disk_reserve::RoomUse, _: u64) -> bool {
+        true
+    }
+
     fn is_cached(&self, _: &VolumeName, _: &Oid) -> bool {
         false
     }

@@ -146,7 +146,11 @@ impl CellServices {
         let roles = service!(RoleService [
             options, members, settings
         ] tags, is_handing_over: false.into(), searched_departures: None.into());
-        let reserve = Arc::new(DiskReserve::new(&options.state));
+        let reserve = Arc::new(DiskReserve::new(
+            &options.state,
+            options.state.join(cellfs_volume::large::content_dir::LINK),
+            options.share.disk_reserve,
+        ));
         let volumes = service!(VolumeService [
             options, members, settings, roles, reserve
         ] wiring, state: Default::default());

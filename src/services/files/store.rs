@@ -92,8 +92,14 @@ impl FilesStore {
     }
 
     pub(super) fn volume(&self, name: &VolumeName) -> FilesResult<Arc<Volume>> {
+        // A prune that has failed may wait long, as for room on the disk. The current files do not wait with it.
+        let is_served = |volume: &Volume| {
+            let remover = volume.remover();
+            remover.has_applied_purges()
+                || volume.warnings().has("prune") && remover.is_view_purged()
+        };
         match self.volumes.get(name) {
-            Some(volume) if volume.remover().has_applied_purges() => Ok(volume),
+            Some(volume) if is_served(&volume) => Ok(volume),
             Some(_) => Err(FilesError::Purging(name.clone())),
             None if self.volumes.open_failures().contains_key(name) => Err(FilesError::failed(
                 format!("volume {name} cannot be opened"),
@@ -150,6 +156,9 @@ impl FilesStore {
         at: Option<&str>,
         visibility: PathVisibility,
     ) -> FilesResult<PathReader> {
+        if at.is_some() && !volume.remover().has_applied_purges() {
+            return Err(FilesError::Purging(volume.name().clone()));
+        }
         let history = self.volumes.history(volume);
         Ok(PathReader::open(volume, history, path, at, visibility)?)
     }

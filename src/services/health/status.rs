@@ -346,7 +346,11 @@ impl HealthService {
                 dir.display()
             ))
         });
-        let all = clocks.chain(full).chain(troubles);
+        let refusal = self.volumes.reserve.refuses_writes().then(|| {
+            "writes fail with \"No space left on device\": free some space on the disk, or purge files"
+                .to_owned()
+        });
+        let all = clocks.chain(full).chain(troubles).chain(refusal);
         let all = all.chain(volumes.iter().flat_map(|v| v.warnings().lines()));
         let busy = volumes.iter().flat_map(|v| describe_busy_files(v));
         let all = all.chain(busy.map(|(sentence, _)| sentence));

@@ -8,6 +8,7 @@ mod lag;
 mod pacing;
 mod previews;
 pub mod reports;
+mod room;
 mod segments;
 mod serve;
 #[cfg(test)]
@@ -68,6 +69,7 @@ pub(crate) struct FetchTable {
     behind_changed: Notify,
     fetches: Mutex<BTreeMap<VolumeName, Arc<FetchHandle>>>,
     fetch_stalls: FetchStalls,
+    without_room: room::FetchesWithoutRoom,
 }
 
 /// A message from the node to the replicator task.

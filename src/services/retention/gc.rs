@@ -3,9 +3,10 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use cellfs_base::disk_space::measure_usable;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_storage::git::gc;
-use cellfs_storage::git::gc::RepoSize;
+use cellfs_storage::git::gc::{GcSizes, RepoSize};
 use cellfs_volume::Volume;
 
 use super::RetentionService;
@@ -18,9 +19,25 @@ fn compact_repository(
     pruned_from: Option<RepoSize>,
     expiry: ExpiryReport,
 ) -> CommandResult<VolumeGcReport> {
-    let done = v
-        .gc()
-        .map_err(|e| CommandError::failed(format!("volume {}: {e}", v.name())))?;
+    let size = gc::size(v.repo().path()).map_err(CommandError::failed)?;
+    let missing_bytes = size.bytes.saturating_sub(measure_usable(v.repo().path()));
+    let (done, missing_bytes) = match v.gc() {
+        Ok(done) => (done, None),
+        // The deletions have happened, and are what the user of a full disk has asked for.
+        Err(error) if missing_bytes > 0 && error.to_string().contains("space") => {
+            let unchanged = GcSizes {
+                before: size,
+                after: size,
+            };
+            (unchanged, Some(missing_bytes))
+        }
+        Err(error) => {
+            return Err(CommandError::failed(format!(
+                "volume {}: {error}",
+                v.name()
+            )));
+        }
+    };
     let [before, after] =
         [pruned_from.unwrap_or(done.before), done.after].map(|s| RepoSizeReport {
             packs: s.packs,
@@ -33,6 +50,7 @@ fn compact_repository(
         after,
         seconds: begin.elapsed().as_secs_f64(),
         expiry,
+        missing_bytes,
     })
 }
 

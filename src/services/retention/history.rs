@@ -132,6 +132,7 @@ impl HistoryCutter {
                 }
                 // A new cut or purge is pruned at once, even while an earlier failure backs off.
                 if !is_tick
+                    || volume.remover().has_got_awaited_room()
                     || schedule
                         .next_prune
                         .is_none_or(|(due, _)| due <= Instant::now())

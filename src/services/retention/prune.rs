@@ -96,7 +96,15 @@ impl RepositoryPruner {
         let removed = async {
             // A prune would take the manifests of content that the node cannot see.
             ContentDisk(&self.keep.options.state).require_presence()?;
-            self.prune_if_needed(volume).await?;
+            if let Err(error) = self.prune_if_needed(volume).await {
+                let erased = self
+                    .eraser
+                    .blocking_with(volume, PurgeEraser::erase_before_prune);
+                if !erased.await? {
+                    return Err(error);
+                }
+                self.prune_if_needed(volume).await?;
+            }
             self.eraser
                 .blocking_with(volume, PurgeEraser::erase_purged_files)
                 .await
@@ -112,7 +120,7 @@ impl RepositoryPruner {
                 error.what.clone()
             } else {
                 format!(
-                    "{}. Until then, git, HTTP and SFTP clients must use another node",
+                    "{}. Until then, git clients and readers of old versions must use another node",
                     error.what
                 )
             }
@@ -142,6 +150,9 @@ impl RepositoryPruner {
         };
         let unchanged = (!is_needed).then_some(local);
         let pruned = self.blocking_with(volume, move |this, volume| {
+            if is_needed {
+                volume.make_room();
+            }
             Ok(this.prune_by_rule(volume, removals, rule.as_ref(), unchanged)?)
         });
         pruned.await

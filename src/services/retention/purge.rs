@@ -10,8 +10,10 @@ pub(crate) mod wire;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use cellfs_base::cid::Cid;
+use cellfs_base::jobs;
 use cellfs_base::path::VolumePath;
 use cellfs_base::{calendar, clock};
 use cellfs_control::failure::{CommandError, CommandResult};
@@ -36,6 +38,9 @@ use crate::replication::ReplicationService;
 use crate::uploads::{UploadPlace, UploadService};
 use crate::volumes::VolumeService;
 use crate::volumes::content_disk::ContentDisk;
+
+/// How often a node whose commits wait for room asks the members for new purges.
+const ROOM_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Plans, checks and records purges.
 pub(crate) struct PurgeService {
@@ -190,6 +195,34 @@ impl PurgeService {
             report.purges = self.tracker.list_purges(&volume, latest.as_slice()).await?;
         }
         Ok(report)
+    }
+
+    /// The job that lets a purge reach this node although its disk has no room for further commits.
+    pub(crate) async fn receive_purges_without_room(self: Arc<Self>) {
+        loop {
+            let waiting = self.replication.await_volumes_without_room().await;
+            let answers = self.tracker.ask_for_purges().await.into_iter();
+            let mut purges = Vec::from_iter(answers.filter_map(|(_, list)| list).flatten());
+            purges.retain(|purge| waiting.contains(&purge.volume));
+            let expect = self.blocking(move |this| {
+                for purge in purges {
+                    let Some(volume) = this.volumes.get(&purge.volume) else {
+                        continue;
+                    };
+                    let removals = volume.removals()?;
+                    if !removals
+                        .notes()
+                        .any(|note| note.to.as_slice() == purge.note)
+                    {
+                        volume.make_room();
+                        this.replication.expect_purge(&purge.volume);
+                    }
+                }
+                Ok(())
+            });
+            jobs::try_round("cannot make room for a purge", expect).await;
+            tokio::time::sleep(ROOM_CHECK_INTERVAL).await;
+        }
     }
 
     fn parse_selection(

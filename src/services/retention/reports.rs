@@ -20,6 +20,9 @@ pub struct VolumeGcReport {
     /// The deletion of expired large content.
     #[serde(default)]
     pub expiry: ExpiryReport,
+    /// If the disk had no room to compact the repository: the most free bytes that it lacked.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub missing_bytes: Option<u64>,
 }
 
 /// The size of a repository.

@@ -27,6 +27,7 @@ mod backup;
 mod container;
 mod disk;
 mod flush;
+mod holes;
 mod loans;
 mod maintenance;
 mod mend;

@@ -1,10 +1,11 @@
-//! Removes objects from a repository by packing those that stay and deleting all other packs.
+//! Removes objects from a repository by packing those that stay and deleting all other packs. A pack of which
+//! every object stays is left as it is, so a prune needs room only for the packs that lose something.
 //!
 //! Invariant: the removal is all or nothing. A stored tree is trusted to have its entries, so a
 //! half-finished removal would corrupt later commits. The file `pruning` therefore lists the files
 //! to delete, and the next start completes the deletion after a crash.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fs;
 use std::io::{self, Seek, Write};
 use std::path::{Path, PathBuf};
@@ -17,12 +18,17 @@ use cellfs_base::io_error::ignore_not_found;
 use rustix::fs::{MemfdFlags, memfd_create};
 
 use super::gc::{install_packs, pack_objects};
-use super::repack::{git, run_at_low_priority, stdout_or_error};
+use super::repack::{git, list_indexes, open_index, run_at_low_priority, stdout_or_error};
+use super::repair::is_intact_index;
 use super::repo::{BareRepo, PrunePermit};
 
 const INTENT_FILE: &str = "pruning";
 /// git groups objects for its delta search by the last bytes of their names.
 const NAME_BYTES: usize = 16;
+/// The bytes that an object takes in the index and the reverse index of its pack.
+const INDEX_BYTES_PER_OBJECT: u64 = 32;
+/// The digits of an object's id.
+const ID_DIGITS: usize = 40;
 
 /// Objects with their names, as input for git.
 #[derive(Debug, Default)]
@@ -35,6 +41,21 @@ impl ObjectList {
         let tail = name.iter().skip(name.len().saturating_sub(NAME_BYTES));
         self.0.extend(tail.filter(|byte| byte.is_ascii_graphic()));
         self.0.push(b'\n');
+    }
+
+    /// Lists each object's id with its line.
+    fn entries(&self) -> impl Iterator<Item = (Oid, &[u8])> {
+        let lines = self.0.split_inclusive(|byte| *byte == b'\n');
+        lines.filter_map(|line| Some((Oid::from_hex(line.get(..ID_DIGITS)?).ok()?, line)))
+    }
+
+    /// Estimates the room for a new pack of the objects.
+    ///
+    /// # Errors
+    /// Fails if git does.
+    pub fn estimate_pack_bytes(&self, repo: &BareRepo) -> io::Result<u64> {
+        let index_bytes = self.entries().count() as u64 * INDEX_BYTES_PER_OBJECT;
+        Ok(self.disk_bytes(repo)? + index_bytes)
     }
 
     /// Returns the bytes that the objects take in their packs.
@@ -73,11 +94,44 @@ pub fn lock(repo: &BareRepo) -> PruneLock<'_> {
     PruneLock(repo.lock_packing())
 }
 
-/// The new packs of a removal, by the paths of their indexes.
+/// The packs that outlast a removal, by the paths of their indexes.
 #[derive(Debug, Default)]
 pub struct KeptPacks(BTreeSet<PathBuf>);
 
 impl KeptPacks {
+    /// Keeps each pack that has only listed objects. Returns the listed objects that no such pack has. The caller must
+    /// hold the [`PruneLock`].
+    ///
+    /// # Errors
+    /// Fails on I/O errors.
+    pub fn keep_whole_packs(
+        &mut self,
+        repo: &BareRepo,
+        objects: &ObjectList,
+    ) -> io::Result<ObjectList> {
+        let mut is_kept: HashMap<Oid, bool> =
+            objects.entries().map(|(id, _)| (id, false)).collect();
+        for path in list_indexes(repo.path())? {
+            // A damaged index may hide an object that must go.
+            if !is_intact_index(&path) {
+                continue;
+            }
+            let index = open_index(&path)?;
+            if index.iter().all(|entry| is_kept.contains_key(&entry.oid)) {
+                is_kept.extend(index.iter().map(|entry| (entry.oid, true)));
+                self.0.insert(path);
+            }
+        }
+
+        let mut rest = ObjectList::default();
+        for (id, line) in objects.entries() {
+            if is_kept.get(&id) == Some(&false) {
+                rest.0.extend_from_slice(line);
+            }
+        }
+        Ok(rest)
+    }
+
     /// Durably packs objects that stay. The caller must hold the [`PruneLock`].
     ///
     /// # Errors
@@ -162,7 +216,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::git::objects::{ObjectKind, ObjectStore};
+    use crate::git::objects::{GitObject, ObjectKind, ObjectStore, id_of};
 
     fn repo_with_blobs(dir: &Path) -> (BareRepo, [Oid; 3]) {
         let repo = BareRepo::create(&dir.join("r")).unwrap();
@@ -188,6 +242,29 @@ mod tests {
         for repo in [&repo, &BareRepo::open(repo.path()).unwrap()] {
             assert_eq!(ids.map(|id| repo.has(&id).unwrap()), [true, false, false]);
         }
+    }
+
+    #[test]
+    fn only_a_pack_that_loses_an_object_is_written_again() {
+        let dir = tempfile::tempdir().unwrap();
+        let (repo, ids) = repo_with_blobs(dir.path());
+        let shared = [4, 5].map(|n| GitObject::new(ObjectKind::Blob, vec![n; 1000]));
+        let shared = shared.map(|object| (id_of(object.kind, &object.data), object));
+        let [stays, goes] = [shared[0].0, shared[1].0];
+        repo.flush(Vec::from(shared)).unwrap();
+        let mut list = ObjectList::default();
+        for id in [ids[0], ids[1], stays] {
+            list.push(&id, b"name");
+        }
+
+        let mut packs = KeptPacks::default();
+        let rest = packs.keep_whole_packs(&repo, &list).unwrap();
+        assert_eq!(Vec::from_iter(rest.entries().map(|(id, _)| id)), [stays]);
+        packs.add(&repo, &rest, false).unwrap();
+        let permit = repo.permit_prune(Duration::ZERO).unwrap();
+        packs.remove_others(&repo, HashSet::new(), &permit).unwrap();
+        let stored = [ids[0], ids[1], stays, ids[2], goes].map(|id| repo.has(&id).unwrap());
+        assert_eq!(stored, [true, true, true, false, false]);
     }
 
     #[test]

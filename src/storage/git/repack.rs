@@ -12,6 +12,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
+use cellfs_base::disk_reserve::HELD_BYTES;
+use cellfs_base::disk_space;
 use cellfs_base::durable;
 use cellfs_base::git_program::require_git;
 use cellfs_base::id::Oid;
@@ -108,6 +110,12 @@ pub fn repack(repo: &BareRepo) -> io::Result<()> {
     if require_git().is_err() {
         return merge_small_packs(repo);
     }
+    // The other half of the free space is for the writes that arrive meanwhile.
+    let room = disk_space::measure_usable(path).saturating_sub(HELD_BYTES) / 2;
+    let packs = list_by_size(path)?;
+    if packs.iter().map(|(bytes, _)| bytes).sum::<u64>() > room {
+        return merge_fitting_packs(repo, &packs, room);
+    }
     match run_at_low_priority(|| merge_unsearched_packs(repo))? {
         Ok(old) if old.is_empty() => {}
         Ok(old) => repo.replace_packs(|| old.iter().try_for_each(|index| remove(index)))?,
@@ -122,6 +130,58 @@ pub fn repack(repo: &BareRepo) -> io::Result<()> {
         None => merge_packs(path, DeltaSearch::SmallObjectsOnly)?.unwrap_or_default(),
     };
     repo.replace_packs(|| old.iter().try_for_each(|p| remove(p)))
+}
+
+/// Lists the index paths with the bytes of their packs, the smallest first.
+fn list_by_size(repo: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
+    let mut packs = Vec::new();
+    for index in list_indexes(repo)? {
+        if !index.with_extension("keep").exists()
+            && let Ok(pack) = fs::metadata(index.with_extension("pack"))
+        {
+            packs.push((pack.len(), index));
+        }
+    }
+    packs.sort();
+    Ok(packs)
+}
+
+/// Returns how many of the ascending `sizes` to merge in `room`. A pack waits until the smaller ones have half its size.
+fn count_fitting(sizes: impl Iterator<Item = u64>, room: u64) -> usize {
+    let mut count = 0;
+    let mut smaller_bytes = 0;
+    for (bytes, place) in sizes.zip(1..) {
+        if smaller_bytes + bytes > room {
+            break;
+        }
+        if 2 * smaller_bytes >= bytes {
+            count = place;
+        }
+        smaller_bytes += bytes;
+    }
+    count
+}
+
+/// Merges the smallest packs on a disk that git's own choice could fill, which would fail commits.
+fn merge_fitting_packs(repo: &BareRepo, packs: &[(u64, PathBuf)], room: u64) -> io::Result<()> {
+    let count = count_fitting(packs.iter().map(|(bytes, _)| *bytes), room);
+    let old = BTreeSet::from_iter(packs.iter().take(count).map(|(_, index)| index.clone()));
+    if old.is_empty() {
+        return Ok(());
+    }
+
+    let scratch = tempfile::tempdir_in(repo.incoming_dir())?;
+    let list = scratch.path().join("objects");
+    write_object_list(&old, &mut io::BufWriter::new(fs::File::create(&list)?))?;
+    let mut git = pack_objects(repo, scratch.path(), &[]);
+    git.stdin(fs::File::open(list)?);
+    let merge = || run_while(&mut git, repo.path(), || true);
+    let Some(output) = run_at_low_priority(merge)?? else {
+        return Ok(());
+    };
+    let new = install_packs(repo, scratch.path(), stdout_or_error(output))?;
+    let redundant = redundant_packs(&old - &new, &new)?;
+    repo.replace_packs(|| redundant.iter().try_for_each(|index| remove(index)))
 }
 
 /// Lists the small packs of many objects that git has not written, with their bytes. Only git writes a reverse index.
@@ -392,6 +452,14 @@ fn is_within(old: &GitPackIndex, new: &[GitPackIndex]) -> bool {
 mod tests {
     use super::*;
     use crate::git::objects::{ObjectKind, ObjectStore};
+
+    #[test]
+    fn a_short_disk_merges_only_packs_that_fit_and_are_worth_it() {
+        let count = |sizes: &[u64], room| count_fitting(sizes.iter().copied(), room);
+        assert_eq!(count(&[1, 1, 2, 100], 1000), 3);
+        assert_eq!(count(&[10, 10, 10, 10], 35), 3);
+        assert_eq!(count(&[1, 10, 100], 1000), 0);
+    }
 
     #[test]
     fn versions_of_a_growing_file_become_deltas_long_before_packs_are_many() {

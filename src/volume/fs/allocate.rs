@@ -9,6 +9,7 @@ use rustix::io::Errno;
 
 use super::data::ChangedBytes;
 use super::{FsResult, VolumeFs};
+use crate::committing::room;
 use crate::error::VolumeError;
 use crate::inodes::inode::{InodeContent, InodeNumber};
 use crate::inodes::inode_table::CacheInvalidation;
@@ -76,22 +77,26 @@ impl VolumeFs {
 
     /// Reserves disk space from `at` to `end`, and extends the file if `mode` asks for that.
     fn reserve(&self, ino: InodeNumber, at: u64, end: u64, mode: FallocateFlags) -> FsResult<()> {
+        // A failing `fallocate` fills the disk first, which would fail commits and the writes of other programs.
+        let data = self.volume.lock().inode(ino)?.data.clone();
+        let allocated = match data.overlay() {
+            Some(file) => file.metadata()?.blocks() * 512,
+            None => data.len(),
+        };
+        let growth = end.saturating_sub(data.len());
+        drop(data);
+        let added = (end - at).saturating_sub(allocated);
+        let max = self.volume.large_files().file_bytes_max();
+        if added > 0 && end <= max {
+            self.volume.limits().require_room(growth)?;
+            room::require_write_room(&self.volume, added, end)?;
+        }
+
         let (mut table, prepared) = self.lock_for_write(ino, end, &ChangedBytes::Appended)?;
         let inode = table.inode(ino)?;
         let len = inode.data.len();
         let overlay = prepared.overlay_file(&inode.data);
-        let allocated = match &overlay {
-            Some(file) => file.metadata()?.blocks() * 512,
-            None => len,
-        };
         self.volume.limits().require_room(end.saturating_sub(len))?;
-        // A failing `fallocate` fills the disk first, which would fail the writes of other
-        // programs.
-        let disk = rustix::fs::statvfs(self.volume.content_dir()).map_err(io::Error::from)?;
-        let free = disk.f_bavail.saturating_mul(disk.f_frsize);
-        if disk.f_blocks > 0 && (end - at).saturating_sub(allocated) > free {
-            return Err(io::Error::from(Errno::NOSPC).into());
-        }
         if let Some(file) = &overlay {
             let reserve =
                 |data: &File| Ok(fallocate(data, FallocateFlags::KEEP_SIZE, at, end - at));

@@ -136,6 +136,7 @@ impl VolumeFs {
         } = new;
         let name = EntryName::new(name)?;
         self.check_name_writable(dir, &name)?;
+        crate::committing::room::require_write_room(&self.volume, 0, 0)?;
         if let Some(stat) = self.local_create(FolderName::new(dir, &name), new, caller)? {
             return Ok(stat);
         }

@@ -1,6 +1,7 @@
 //! Reading, writing, truncating and syncing regular files.
 
 use std::ops::Range;
+use std::os::unix::fs::MetadataExt;
 use std::sync::{Arc, MutexGuard};
 use std::time::{Duration, Instant};
 
@@ -13,6 +14,7 @@ use super::patches::{replace_content, write_bytes};
 use super::{FsResult, VolumeFs};
 use crate::committing::demand::DemandScope;
 use crate::committing::plan::CommitPurpose;
+use crate::committing::room;
 use crate::error::VolumeError;
 use crate::inodes::inode::{InodeContent, InodeNumber, VolumeInode};
 use crate::inodes::inode_table::{CacheInvalidation, InodeTable, null_oid};
@@ -104,6 +106,7 @@ impl VolumeFs {
     ) -> FsResult<u32> {
         let appends = placement == WritePlacement::AtEnd;
         self.check_writable()?;
+        self.require_room(ino, offset, bytes.len() as u64)?;
         if self.is_local(ino) {
             return self.local_write(ino, (!appends).then_some(offset), bytes);
         }
@@ -151,6 +154,26 @@ impl VolumeFs {
         }
         self.invalidate_other_mounts(vec![CacheInvalidation::Content { ino }]);
         Ok(n)
+    }
+
+    /// Fails if a write would take the room that commits need. A program can rely on space that it has reserved.
+    fn require_room(&self, ino: InodeNumber, offset: u64, len: u64) -> FsResult<()> {
+        let end = offset.saturating_add(len);
+        let is_reserved = || {
+            if self.is_local(ino) {
+                let file = self.volume.local().writable_file(ino).ok();
+                let metadata = file.and_then(|file| file.metadata().ok());
+                return metadata.is_some_and(|metadata| end <= metadata.blocks() * 512);
+            }
+            let is_in_reservation = |file: &Arc<OverlayFile>| file.is_reserved_to(end);
+            self.test_inode(ino, |inode| {
+                inode.data.overlay().is_some_and(is_in_reservation)
+            })
+        };
+        match room::require_write_room(&self.volume, len, end) {
+            Err(error) if error.is_full() && is_reserved() => Ok(()),
+            checked => checked,
+        }
     }
 
     /// Journals and applies a write to a file whose content is in memory.
@@ -253,6 +276,7 @@ impl VolumeFs {
                         !(i.removed || i.is_new && dirty.is_some_and(|d| !d.was_synced));
                     drop(table);
                     let copy = self.volume.copy_to_overlay(&data)?;
+                    room::note_unclaimed_room(&self.volume, data.len());
                     if must_sync {
                         self.volume.sync_overlay(&copy)?;
                     }

@@ -38,7 +38,7 @@ pub fn errno(e: &VolumeError) -> i32 {
         VolumeError::Unsupported(_) => libc::EOPNOTSUPP,
         VolumeError::Name(InvalidName::TooLong(_)) => libc::ENAMETOOLONG,
         VolumeError::Name(InvalidName::Forbidden(_)) => libc::EINVAL,
-        VolumeError::Journal(JournalError::Full) => libc::ENOSPC,
+        VolumeError::Journal(JournalError::Full) | VolumeError::PruneLacksRoom(_) => libc::ENOSPC,
         VolumeError::Io(io) => match io.raw_os_error() {
             Some(libc::ENOSPC | libc::EDQUOT) => libc::ENOSPC,
             Some(libc::EMFILE | libc::ENFILE) => libc::EMFILE,

@@ -260,6 +260,11 @@ impl OverlayFile {
         self.reserved_end.fetch_max(end, Ordering::Relaxed);
     }
 
+    /// Returns whether `fallocate` has reserved disk space up to `end`.
+    pub(crate) fn is_reserved_to(&self, end: u64) -> bool {
+        end <= self.reserved_end.load(Ordering::Relaxed)
+    }
+
     /// Drops the reservation beyond `len`, as truncating the file does.
     pub fn limit_reservation(&self, len: u64) {
         self.reserved_end.fetch_min(len, Ordering::Relaxed);

@@ -156,6 +156,16 @@ impl WriteRecord {
         lock(&self.state).known.clone()
     }
 
+    /// Returns the bytes of the written chunks, and of all that follows the known ones in a file of `len` bytes.
+    pub(crate) fn count_changed_bytes(&self, len: u64) -> u64 {
+        let state = lock(&self.state);
+        let changed = state
+            .known
+            .changed()
+            .map(|place| u64::from(place.chunk.len));
+        changed.sum::<u64>() + len.saturating_sub(state.known.end())
+    }
+
     /// Returns whether the file has not been written at the place of a known chunk.
     pub(crate) fn has_unchanged(&self, place: &PositionedChunk) -> bool {
         lock(&self.state).known.has_unchanged(place)

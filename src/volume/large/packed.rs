@@ -17,7 +17,7 @@ use crate::VolumeResult;
 
 impl LargeFiles {
     /// Puts content into packs without flushing, and stages its manifest. Returns the manifest head.
-    pub(super) fn store_packed(&self, stage: &dyn ObjectStore, bytes: &[u8]) -> VolumeResult<Oid> {
+    pub(crate) fn store_packed(&self, stage: &dyn ObjectStore, bytes: &[u8]) -> VolumeResult<Oid> {
         let chunks = self.chunks()?;
         let file = cut::chunk_bytes_into(bytes, &mut |_, _| Ok(()))?;
         let mut rest = bytes;

@@ -8,10 +8,10 @@
 //! Invariant: the view's heads are durable even then. Threads: the worker; any thread may check the
 //! state.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 
-use cellfs_base::disk_reserve::DiskReserve;
+use cellfs_base::disk_reserve::{CommitBacklog, DiskBytes, DiskReserve};
 use cellfs_base::id::Oid;
 use cellfs_base::sync::lock;
 use cellfs_storage::chunk::ChunkedFile;
@@ -21,6 +21,7 @@ use cellfs_storage::git::repo::BareRepo;
 
 use super::packed_overlays;
 use super::recover::{self, PreviousRunState};
+use crate::committing::room;
 use crate::committing::worker::VolumeWorker;
 use crate::history::chain::{CommitContext, CommitStorage};
 use crate::history::derive;
@@ -102,6 +103,12 @@ pub(super) fn defer_recovery(volume: &Volume, what: DeferredRecovery) {
     volume.recovery_deferred.store(true, Ordering::Release);
 }
 
+impl CommitBacklog for Volume {
+    fn count_needed_room(&self) -> DiskBytes {
+        room::count_needed_room(self)
+    }
+}
+
 impl Volume {
     /// Returns whether recovery is waiting for disk space. Meanwhile the volume is readable but
     /// rejects writes.
@@ -110,9 +117,13 @@ impl Volume {
         self.recovery_deferred.load(Ordering::Acquire)
     }
 
-    /// Lets deletions use the room that the node holds back.
-    pub fn set_disk_reserve(&self, reserve: Arc<DiskReserve>) {
-        let _the_first_one_stays = self.disk_reserve.set(reserve);
+    /// Makes the volume share the node's room. Only the first call has an effect.
+    pub fn set_disk_reserve(self: &Arc<Self>, reserve: Arc<DiskReserve>) {
+        self.disk_reserve.get_or_init(|| {
+            let volume: Weak<Self> = Arc::downgrade(self);
+            reserve.add_volume(volume);
+            reserve
+        });
     }
 
     /// Frees the room that the node holds back, if the disk is full. Returns whether a change is worth another try.
@@ -170,11 +181,13 @@ impl VolumeWorker<'_> {
     /// files.
     fn recover_now(&mut self, previous_run: &PreviousRunState) -> VolumeResult<Option<usize>> {
         let volume = self.volume;
-        // The objects created in memory must be durable before the head record.
-        if volume.repo().flush_held().is_err() {
-            packed_overlays::pack(volume, previous_run)?;
-            volume.repo().flush_held()?;
+        // The content moves first, a few files at a time, which needs less room than the commit's copy of them all.
+        if let Some(reserve) = volume.disk_reserve.get() {
+            reserve.release_if_full();
         }
+        packed_overlays::pack(volume, previous_run)?;
+        // The objects created in memory must be durable before the head record.
+        volume.repo().flush_held()?;
         let (done, counters) = previous_run.commit(volume)?;
         let base = volume.view();
         let mut stale = Vec::new();

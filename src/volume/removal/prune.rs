@@ -10,6 +10,8 @@ use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use cellfs_base::disk_reserve::FLOOR_BYTES;
+use cellfs_base::disk_space;
 use cellfs_base::id::Oid;
 use cellfs_base::io_error::if_present;
 use cellfs_base::sync::lock;
@@ -18,8 +20,9 @@ use cellfs_model::record::local_history::LocalHistory;
 use cellfs_model::record::model::FileKind;
 use cellfs_model::record::removal::HistoryRemovals;
 use cellfs_model::record::state::{MULTI_VERSION, read_list};
+use cellfs_storage::git::gc;
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore, id_of};
-use cellfs_storage::git::prune::KeptPacks;
+use cellfs_storage::git::prune::{KeptPacks, ObjectList};
 use cellfs_storage::git::repo::PrunePermit;
 
 use super::kept::contents_of;
@@ -107,15 +110,62 @@ impl HistoryRemover {
         }
         if !leftovers.is_empty() {
             // Usually someone has written the content again, and a repack would remove nothing.
-            let view = self.store.view();
-            let mut live = LiveObjects::new(self.repo.clone(), removals.objects.clone());
-            self.mark_visible(&view, &mut live)?;
-            self.mark_view(&view, &mut live)?;
+            let live = self.mark_rewritten(&self.store.view(), &removals)?;
             let mut done = lock(&self.progress);
             done.rewritten
                 .extend(leftovers.extract_if(|id| live.contains(id)));
         }
         Ok(!leftovers.is_empty())
+    }
+
+    /// Marks everything that would keep a purged blob through a prune, apart from open files.
+    fn mark_rewritten(&self, view: &View, removals: &HistoryRemovals) -> VolumeResult<LiveObjects> {
+        let mut live = LiveObjects::new(self.repo.clone(), removals.objects.clone());
+        self.mark_visible(view, &mut live)?;
+        self.mark_view(view, &mut live)?;
+        Ok(live)
+    }
+
+    /// Returns the purged blobs that a prune would remove, or `None` if the view is not ready for a prune.
+    ///
+    /// # Errors
+    /// Fails if the history cannot be read.
+    pub fn find_doomed_blobs(&self) -> VolumeResult<Option<HashSet<Oid>>> {
+        let removals = self.removals()?;
+        let view = self.store.view();
+        if !self.may_prune(&view, &removals)? {
+            return Ok(None);
+        }
+        let live = self.mark_rewritten(&view, &removals)?;
+        let purged = removals.objects.blobs.iter().copied();
+        Ok(Some(purged.filter(|id| !live.contains(id)).collect()))
+    }
+
+    /// Returns whether the last prune has failed for lack of room, and the disk has that room by now.
+    #[must_use]
+    pub fn has_got_awaited_room(&self) -> bool {
+        let awaited = lock(&self.progress).awaited_room;
+        awaited.is_some_and(|bytes| disk_space::measure_usable(self.repo.path()) >= bytes)
+    }
+
+    /// Fails unless a new pack of `objects` fits. `make_room` is called with the missing bytes before that.
+    fn require_room(&self, objects: &ObjectList, make_room: impl Fn(u64)) -> VolumeResult<()> {
+        let path = self.repo.path();
+        if disk_space::measure_usable(path) > gc::size(path)?.bytes + FLOOR_BYTES {
+            return Ok(());
+        }
+
+        // The second phase writes a pack and a few small files too.
+        let needed = objects.estimate_pack_bytes(&self.repo)? + FLOOR_BYTES / 2;
+        let count_missing = || needed.saturating_sub(disk_space::measure_usable(path));
+        make_room(count_missing());
+        match count_missing() {
+            0 => Ok(()),
+            missing => {
+                lock(&self.progress).awaited_room = Some(needed);
+                Err(VolumeError::PruneLacksRoom(missing))
+            }
+        }
     }
 
     /// Returns whether `view` has exactly `removals`, and no head still waits for a purge.
@@ -222,12 +272,15 @@ impl RunningPrune {
         &self.removals.objects.blobs - &self.rewritten
     }
 
-    /// Ends the first phase: packs the marked objects, and waits until no lease exists.
-    pub(crate) fn pack(&mut self) -> VolumeResult<PrunePermit> {
+    /// Ends the first phase: packs the marked objects, and waits until no lease exists. `make_room` may free the given
+    /// number of bytes.
+    pub(crate) fn pack(&mut self, make_room: impl Fn(u64)) -> VolumeResult<PrunePermit> {
         let repo = &self.remover.repo;
+        let objects = self.packs.keep_whole_packs(repo, &self.live.take_list())?;
+        self.remover.require_room(&objects, make_room)?;
         // Clients wait for a purge, but not for a cut.
         let has_time = self.remover.has_applied_purges();
-        self.packs.add(repo, &self.live.take_list(), has_time)?;
+        self.packs.add(repo, &objects, has_time)?;
         let attempt = |n| {
             std::thread::sleep(if n > 0 { LEASE_PAUSE } else { Duration::ZERO });
             repo.permit_prune(LEASE_WAIT)

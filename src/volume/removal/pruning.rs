@@ -8,6 +8,7 @@ use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 
 use cellfs_base::id::Oid;
+use cellfs_base::sync::lock;
 use cellfs_model::lifetime::VersionVector;
 use cellfs_model::record::model::FileKind;
 use cellfs_model::record::removal::HistoryRemovals;
@@ -23,6 +24,7 @@ use super::{
 };
 use crate::committing::demand::DemandScope;
 use crate::committing::plan::CommitPurpose;
+use crate::committing::room;
 use crate::committing::worker::VolumeWorker;
 use crate::error::VolumeError;
 use crate::history::view::View;
@@ -138,7 +140,7 @@ impl Volume {
     /// now, or waits for a commit that applies a purge.
     ///
     /// # Errors
-    /// Fails on an I/O or git error, or with [`VolumeError::Busy`]. Nothing needed is lost.
+    /// Fails on an I/O or git error, or with [`VolumeError::Busy`] or [`VolumeError::PruneLacksRoom`]. Nothing needed is lost.
     pub fn prune(
         &self,
         removals: Arc<HistoryRemovals>,
@@ -146,6 +148,7 @@ impl Volume {
         spared: &LocalHistoryPlan,
     ) -> VolumeResult<bool> {
         let _no_repack = prune::lock(&self.repo);
+        lock(&self.remover.progress).awaited_room = None;
         let expected = removals.clone();
         let begin = self.run_on_worker(move |worker| worker.begin_prune_phase(&expected))??;
         let Some((view, journal_start)) = begin else {
@@ -154,7 +157,7 @@ impl Volume {
         let large = [known(), self.large.retained_files()].concat();
         let mut prune = self.remover.begin_prune(&view, removals, &large, spared)?;
         self.flush_held()?;
-        let permit = prune.pack()?;
+        let permit = prune.pack(|missing| room::release_reserve_for(self, missing))?;
         // The journal keeps its old segments while they have the writes of a new file that waits.
         self.commit(CommitPurpose::Purge, DemandScope::Everything)?;
         self.run_on_worker(move |worker| {

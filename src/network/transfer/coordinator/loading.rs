@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use cellfs_base::disk_reserve::RoomUse;
 use cellfs_base::id::Oid;
 use cellfs_storage::chunk::PACKED_BYTES_MAX;
 
@@ -253,6 +254,11 @@ fn load(shared: &TransferContext, order: &LoadOrder) -> Option<LoadedFile> {
         // Without the early chunks, the download is only longer.
         if shared.adopt_early_file(&chunks, &entry).unwrap_or(false) {
             return load(shared, order);
+        }
+        // Even empty containers take room, so the first chunk that fits creates this one.
+        if keep && !is_begun && !shared.storage.claim_room(RoomUse::Download, 0) {
+            entry.in_container = true;
+            return Some((Arc::new(entry), missing));
         }
         let created = chunks.create_container(entry.sha256, &entry.chunks);
         entry.in_container = created

@@ -72,6 +72,8 @@ pub(super) struct ScheduledFile {
     meter: (u64, u64),
     pub(super) rate: u64,
     pub(super) paused_until: u64,
+    /// The pause for readers does not grow, because they may use room that a background download must leave.
+    pub(super) reads_paused_until: u64,
     faults: u32,
     /// The start of the current stall.
     pub(super) stuck_since: Option<u64>,
@@ -244,6 +246,7 @@ impl ScheduledFile {
         let pause = DISK_RETRIES.after_ms(self.faults);
         self.faults += 1;
         self.paused_until = now + pause;
+        self.reads_paused_until = now + DISK_RETRIES.after_ms(0);
     }
 
     /// Picks the rarest unrequested chunk held by `peer`, breaking ties randomly. Returns the index

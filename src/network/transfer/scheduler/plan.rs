@@ -169,7 +169,10 @@ impl ChunkScheduler {
 
     fn urgent_chunks(&self, reader: u64, now: u64) -> Option<(DownloadId, Vec<u32>)> {
         let n = self.readers.get(&reader)?;
-        let f = self.files.get(&n.file).filter(|f| f.paused_until <= now)?;
+        let f = self
+            .files
+            .get(&n.file)
+            .filter(|f| f.reads_paused_until <= now)?;
         let wanted = f.missing.iter_in(&n.chunks).take(URGENT_CHUNKS);
         Some((n.file, wanted.collect()))
     }
@@ -177,7 +180,10 @@ impl ChunkScheduler {
     /// Returns a reader's unrequested chunks after the urgent chunks.
     fn read_ahead_chunks(&self, reader: u64, now: u64) -> Option<(DownloadId, Vec<u32>)> {
         let n = self.readers.get(&reader)?;
-        let f = self.files.get(&n.file).filter(|f| f.paused_until <= now)?;
+        let f = self
+            .files
+            .get(&n.file)
+            .filter(|f| f.reads_paused_until <= now)?;
         let rest = f.missing.iter_in(&n.chunks).skip(URGENT_CHUNKS);
         let open = rest.chain(f.missing.iter_in(&n.ahead)).take(AHEAD_CHUNKS);
         Some((n.file, open.filter(|p| f.needs_request(*p)).collect()))

@@ -23,6 +23,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use cellfs_base::config::{KeepPolicy, NodeOptions};
+use cellfs_base::disk_reserve::RoomUse;
 use cellfs_base::id::{Oid, VolumeName};
 use cellfs_base::sync::lock;
 use cellfs_base::{interrupt, timeouts};
@@ -112,6 +113,10 @@ impl TransferStorage for VolumeTransferStorage {
         if let Some(volume) = self.volumes.get(volume) {
             volume.large_files().unless_container_is_open(sha256, work);
         }
+    }
+
+    fn claim_room(&self, purpose: RoomUse, bytes: u64) -> bool {
+        self.volumes.reserve.claim(purpose, bytes)
     }
 
     fn is_cached(&self, volume: &VolumeName, head: &Oid) -> bool {

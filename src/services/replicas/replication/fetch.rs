@@ -9,8 +9,10 @@ use std::io;
 use std::io::Read;
 use std::sync::Arc;
 
+use cellfs_base::disk_reserve::RoomUse;
 use cellfs_base::id::NodeId;
 use cellfs_base::id::{Oid, VolumeName};
+use cellfs_base::io_error::is_disk_full;
 use cellfs_base::stamp::Dot;
 use cellfs_base::tasks;
 use cellfs_control::failure::{CommandError, CommandResult};
@@ -33,6 +35,7 @@ use tokio_util::io::SyncIoBridge;
 
 use super::ReplicationService;
 use super::fetch_handle::{FetchHandle, FetchReader};
+use super::room::RoomCheckingReader;
 use super::segments::SegmentInbox;
 use super::wire::{ClosureRequest, StreamRequest, StreamTerms, read_ids};
 use crate::blocking::Blocking;
@@ -42,6 +45,8 @@ use crate::blocking::Blocking;
 pub(crate) enum FetchError {
     #[error("connection: {0}")]
     Io(#[from] io::Error),
+    #[error("{0}")]
+    NoRoom(io::Error),
     #[error("peer: {0}")]
     Peer(#[from] RequestError),
     #[error("the fetch was given up")]
@@ -63,6 +68,8 @@ pub(crate) enum FetchError {
 impl From<StreamError> for FetchError {
     fn from(error: StreamError) -> Self {
         match error {
+            // The spool of a fetch that does not fit would only keep the disk full.
+            StreamError::Interrupted(error) if is_disk_full(&error) => Self::NoRoom(error),
             StreamError::Interrupted(error) => Self::Io(error),
             StreamError::Invalid(error) => Self::Incoming(error),
         }
@@ -112,6 +119,10 @@ pub(crate) async fn fetch(
                 Some(format!("cannot accept changes from node {peer}: {cause}")),
             );
         }
+        Err(FetchError::NoRoom(cause)) => {
+            let warning = format!("cannot receive changes: {cause}");
+            volume.warnings().set("receive", Some(warning));
+        }
         Err(_) => {}
     }
 
@@ -120,6 +131,17 @@ pub(crate) async fn fetch(
         let own = volume.clone();
         let _next_time = tasks::spawn_blocking(move || discard_overtaken_spools(&own)).await;
     }
+
+    let lacks_room = match &done {
+        Ok(()) => false,
+        Err(FetchError::NoRoom(_)) => true,
+        Err(_) => {
+            let is_full =
+                service.blocking(|service| Ok(!service.volumes.reserve.claim(RoomUse::Fetch, 0)));
+            is_full.await.unwrap_or(false)
+        }
+    };
+    service.state.without_room.note(name, lacks_room);
 
     let is_stalled =
         |error: &&FetchError| !(error.is_interruption() && under_way.pack.has_advanced());
@@ -421,7 +443,14 @@ impl PeerFetch {
         })?;
         streams.to.finish();
         let answer = read_from(streams.from);
-        let mut answer = SyncIoBridge::new(FetchReader::new(answer, self.under_way.clone()));
+        let mut answer = RoomCheckingReader::new(
+            SyncIoBridge::new(FetchReader::new(answer, self.under_way.clone())),
+            self.service.volumes.reserve.clone(),
+            self.service
+                .state
+                .without_room
+                .brings_purge(self.volume.name()),
+        );
         match read_ids(&mut answer, want.len())? {
             ids if ids.is_empty() => Err(FetchError::NotHere),
             ids => Ok((ids, answer)),

@@ -1,9 +1,10 @@
 //! Deletes the chunks of purged content: large files, their copies in snapshots, and deleted objects.
 //!
 //! Invariant: an object stays until a user deletes it. Each change of an object with purged content
-//! makes the deletion due again. Threads: any that may block.
+//! makes the deletion due again. The deletion follows the prune, unless the prune fails, as on a full disk.
+//! Threads: any that may block.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::io;
 use std::sync::{Arc, Mutex};
 
@@ -14,6 +15,7 @@ use cellfs_model::record::removal::PurgeOrder;
 use cellfs_network::transfer::TransferService;
 use cellfs_storage::chunk::Sha256;
 use cellfs_storage::git::objects::{ObjectKind, id_of};
+use cellfs_volume::removal::PurgeProgress;
 use cellfs_volume::removal::expire::ExpiryOrder;
 use cellfs_volume::{Volume, VolumeResult};
 
@@ -22,7 +24,7 @@ use crate::inventory::InventoryService;
 use crate::inventory::kinds::ContentKind;
 use crate::objects::ObjectService;
 use crate::objects::catalog::ObjectFate;
-use crate::retention::survey::{ContentSurveyor, SurveyedContent};
+use crate::retention::survey::{ContentSurvey, ContentSurveyor, SurveyedContent};
 
 /// How long content that a client is adding may wait for its entry in the catalog.
 const ADDITION_MS_MAX: u64 = 60_000;
@@ -47,8 +49,12 @@ pub(crate) struct PurgeEraser {
     pub(crate) blob_ids: Mutex<HashMap<[u8; 32], Oid>>,
 }
 
-/// Returns whether something that a purge leaves has the content.
-fn is_needed(volume: &Volume, content: &SurveyedContent) -> VolumeResult<bool> {
+/// Returns whether something that a purge leaves has the content. A prune has yet to remove `doomed_blobs`.
+fn is_needed(
+    volume: &Volume,
+    content: &SurveyedContent,
+    doomed_blobs: &HashSet<Oid>,
+) -> VolumeResult<bool> {
     match content.kind {
         ContentKind::File | ContentKind::Object | ContentKind::LfsFile => return Ok(true),
         // The reason for these can be a commit that has lost the content to the purge or to a cut.
@@ -60,11 +66,38 @@ fn is_needed(volume: &Volume, content: &SurveyedContent) -> VolumeResult<bool> {
         | ContentKind::Purged => {}
     }
     for head in &content.heads {
-        if volume.remover().has_pointer_to(*head)? {
+        if volume.remover().has_pointer_to(*head, doomed_blobs)? {
             return Ok(true);
         }
     }
     Ok(false)
+}
+
+/// Returns the order to delete those of `files` that nothing needs, if there are any.
+fn order_deletion(
+    volume: &Volume,
+    survey: ContentSurvey,
+    files: &[Sha256],
+    doomed_blobs: &HashSet<Oid>,
+    decided_ms: u64,
+) -> VolumeResult<Option<ExpiryOrder>> {
+    let mut heads = BTreeSet::new();
+    for content in files.iter().filter_map(|file| survey.contents.get(file)) {
+        if !is_needed(volume, content, doomed_blobs)? {
+            heads.extend(content.heads.iter().copied());
+        }
+    }
+    if heads.is_empty() {
+        return Ok(None);
+    }
+
+    let contents = survey.contents.into_values();
+    Ok(Some(ExpiryOrder {
+        heads: heads.into_iter().collect(),
+        all_heads: Arc::new(contents.flat_map(|content| content.heads).collect()),
+        view: survey.view,
+        decided_ms,
+    }))
 }
 
 impl PurgeEraser {
@@ -121,8 +154,12 @@ impl PurgeEraser {
                 due.entry(object.purge).or_default().push(object.sha256);
             }
         }
+        // A deletion that has run before its prune lacks its list of files until then.
+        let progress = volume.remover().purge_progress()?;
         for note in volume.remover().uncompacted_purges() {
-            due.entry(note).or_default();
+            if !progress.contains(&(note, PurgeProgress::Pending)) {
+                due.entry(note).or_default();
+            }
         }
         due.retain(|note, _| !removals.void.contains(note));
         for (note, files) in due {
@@ -134,6 +171,87 @@ impl PurgeEraser {
         Ok(())
     }
 
+    /// Deletes the large files of the purges that wait for a prune, which may need their room. The deletion stays due
+    /// until the prune is done. Returns whether there are such purges.
+    pub(crate) fn erase_before_prune(
+        self: &Arc<Self>,
+        volume: &Arc<Volume>,
+    ) -> CommandResult<bool> {
+        let removals = volume.removals()?;
+        let progress = volume.remover().purge_progress()?;
+        let mut has_purges = false;
+        for (note, purge) in &removals.purges {
+            let is_waiting = progress.contains(&(note.to, PurgeProgress::Pending));
+            let began_ms = cellfs_base::clock::now_ms();
+            let listed = Vec::from_iter(purge.large.iter().map(|(sha256, _)| Sha256(*sha256)));
+            if !is_waiting
+                || !volume.large_files().has_chunks()
+                || removals.void.contains(&note.to)
+                || self.is_being_added(volume, note, &listed, began_ms)
+            {
+                continue;
+            }
+
+            let survey = self.survey(volume)?;
+            // The marks follow the survey, so they include all content that was written again before it.
+            let Some(doomed_blobs) = volume.remover().find_doomed_blobs()? else {
+                break;
+            };
+            let mut files = Vec::new();
+            for (sha256, blob) in &purge.large {
+                if doomed_blobs.contains(&Oid::from(*blob)) {
+                    files.push(Sha256(*sha256));
+                }
+            }
+            if let Some(order) = order_deletion(volume, survey, &files, &doomed_blobs, began_ms)? {
+                self.delete_chunks(volume, note.to, &order)?;
+                // Packs that cannot be rewritten yet have given up the room of their dead chunks.
+                volume.compact_chunk_packs()?;
+                has_purges = true;
+            }
+        }
+        Ok(has_purges)
+    }
+
+    fn survey(&self, volume: &Arc<Volume>) -> CommandResult<ContentSurvey> {
+        let policy = self.inventory.stored_policy(volume.name());
+        self.surveyor.survey(volume, policy, &[])
+    }
+
+    /// `cellfs object add` stores the content before the catalog protects it.
+    fn is_being_added(
+        &self,
+        volume: &Volume,
+        note: &RefValue,
+        files: &[Sha256],
+        now_ms: u64,
+    ) -> bool {
+        let uploads = volume.recent_uploads();
+        files.iter().any(|sha256| {
+            let entry = self.objects.catalog.entry(volume.name(), &sha256.0);
+            let known_ms = entry
+                .ok()
+                .flatten()
+                .map_or(0, |entry| entry.time_ms)
+                .max(volume.commit_times().time_of(note.stamp).ms);
+            let is_open = |ms: &u64| *ms > known_ms && now_ms.abs_diff(*ms) < ADDITION_MS_MAX;
+            uploads.get(sha256).is_some_and(is_open)
+        })
+    }
+
+    /// Carries out an order for a purge. Returns `false` if some content is in use.
+    fn delete_chunks(
+        &self,
+        volume: &Arc<Volume>,
+        note: Oid,
+        order: &ExpiryOrder,
+    ) -> VolumeResult<bool> {
+        volume.remover().set_uncompacted(note, true)?;
+        self.transfers.discard(volume.name(), order.heads.clone());
+        let deleted = volume.delete_expired(order, &self.placement.known_files(volume)?)?;
+        Ok(deleted.len() >= order.heads.len())
+    }
+
     fn erase_for(
         &self,
         volume: &Arc<Volume>,
@@ -142,59 +260,23 @@ impl PurgeEraser {
         mut files: Vec<Sha256>,
     ) -> CommandResult<()> {
         let receipt = self.receipt(volume, note.to, purge)?;
-        let uploads = volume.recent_uploads();
         let began_ms = cellfs_base::clock::now_ms();
-        // `cellfs object add` stores the content before the catalog protects it.
-        let is_being_added = |sha256: &Sha256| {
-            let entry = self.objects.catalog.entry(volume.name(), &sha256.0);
-            let known_ms = entry
-                .ok()
-                .flatten()
-                .map_or(0, |entry| entry.time_ms)
-                .max(volume.commit_times().time_of(note.stamp).ms);
-            let is_open = |ms: &u64| *ms > known_ms && began_ms.abs_diff(*ms) < ADDITION_MS_MAX;
-            uploads.get(sha256).is_some_and(is_open)
-        };
-        if files.iter().any(is_being_added) {
+        if self.is_being_added(volume, note, &files, began_ms) {
             return Ok(());
         }
 
-        let survey =
-            self.surveyor
-                .survey(volume, self.inventory.stored_policy(volume.name()), &[])?;
+        let survey = self.survey(volume)?;
         let erase = move || -> VolumeResult<()> {
             if let Some(scope) = &purge.scope {
                 files.extend(self.inventory.with_version_index(volume, |index| {
                     volume.remover().cut_off_versions(index, scope)
                 })?);
             }
-            let mut doomed = BTreeSet::new();
-            for content in files.iter().filter_map(|file| survey.contents.get(file)) {
-                if !is_needed(volume, content)? {
-                    doomed.extend(content.heads.iter().copied());
-                }
-            }
-            if !doomed.is_empty() {
-                let order = ExpiryOrder {
-                    heads: doomed.into_iter().collect(),
-                    all_heads: Arc::new(
-                        survey
-                            .contents
-                            .into_values()
-                            .flat_map(|content| content.heads)
-                            .collect(),
-                    ),
-                    view: survey.view,
-                    decided_ms: began_ms,
-                };
-                volume.remover().set_uncompacted(note.to, true)?;
-                self.transfers.discard(volume.name(), order.heads.clone());
-                let deleted =
-                    volume.delete_expired(&order, &self.placement.known_files(volume)?)?;
-                // Some content is in use. Without the mark below, the deletion stays due.
-                if deleted.len() < order.heads.len() {
-                    return Ok(());
-                }
+            if let Some(order) = order_deletion(volume, survey, &files, &HashSet::new(), began_ms)?
+                && !self.delete_chunks(volume, note.to, &order)?
+            {
+                // Without the mark below, the deletion stays due.
+                return Ok(());
             }
             // Deleted chunks stay readable in their packs until the packs are rewritten.
             if volume.remover().uncompacted_purges().contains(&note.to) {

@@ -550,7 +550,8 @@ pub async fn wait_until_purged(volume: &Volume, timeout: Duration) -> Result<(),
     let applied = tokio::time::timeout(timeout, volume.remover().await_applied_purges());
     applied.await.map_err(|_| {
         let name = volume.name();
-        format!("volume {name} is removing purged content; try again")
+        let failure = volume.warnings().line("prune");
+        failure.unwrap_or_else(|| format!("volume {name} is removing purged content; try again"))
     })
 }
 

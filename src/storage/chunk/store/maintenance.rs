@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, HashSet};
 use std::io;
 use std::sync::MutexGuard;
 
+use cellfs_base::disk_reserve::FLOOR_BYTES;
+use cellfs_base::disk_space;
 use cellfs_base::id::Oid;
 use cellfs_base::sync::lock;
 
@@ -224,7 +226,7 @@ impl ChunkStore {
     }
 
     /// Compacts packs with more than half dead bytes: durably copies the live chunks, then deletes
-    /// the pack. Needs free space for half a pack and scans the whole chunk table.
+    /// the pack. Scans the whole chunk table.
     ///
     /// # Errors
     /// Fails on I/O errors, without losing chunks.
@@ -232,17 +234,22 @@ impl ChunkStore {
         self.compact(50)
     }
 
-    /// Compacts the packs in which more than `dead_percent` of the bytes are dead.
+    /// Compacts the packs in which more than `dead_percent` of the bytes are dead. On a nearly full disk, the
+    /// removed chunks first become holes, and a pack whose live chunks do not fit a second time stays.
     ///
     /// # Errors
-    /// Fails on I/O errors, without losing chunks.
+    /// Fails on I/O errors, without losing chunks. With a `dead_percent` of 0, also fails if a pack stays.
     pub fn compact(&self, dead_percent: u64) -> Result<(), ChunkError> {
         let guard = &self.lock_maintenance();
+        let measure_room = || disk_space::measure_usable(&self.dir).saturating_sub(FLOOR_BYTES);
+        if measure_room() < self.pack_bytes_max {
+            self.punch_removed_chunks(guard)?;
+        }
+
         // Collect the live chunks of the packs to compact.
         let mut t = self.table();
-        let is_dead = |p: &pack::ChunkPack| {
-            p.end > 8 && (p.end - 8 - p.live) * 100 > (p.end - 8) * dead_percent
-        };
+        let is_dead =
+            |p: &pack::ChunkPack| p.end > 8 && p.dead_bytes() * 100 > (p.end - 8) * dead_percent;
         let all = t.packs.iter().filter(|(_, p)| is_dead(p));
         let mut dead: BTreeMap<_, _> = all.map(|(n, _)| (*n, Vec::new())).collect();
         if dead.is_empty() {
@@ -257,15 +264,27 @@ impl ChunkStore {
             }
         }
         drop(t);
+        let mut has_skipped = false;
         while !dead.is_empty() {
             // Work in batches to bound disk usage: add packs until the live data exceeds half a
             // pack.
             let mut batch = Vec::new();
             let mut live = Vec::new();
             let mut bytes = 0;
+            let room = measure_room();
             while bytes <= self.pack_bytes_max / 2
                 && let Some((n, mut chunks)) = dead.pop_first()
             {
+                let pack_bytes: u64 = chunks.iter().map(|(_, len, _)| u64::from(*len)).sum();
+                if bytes + pack_bytes > room {
+                    if batch.is_empty() {
+                        has_skipped = true;
+                        continue;
+                    }
+                    // The pack may fit once this batch has freed its room.
+                    dead.insert(n, chunks);
+                    break;
+                }
                 chunks.sort_unstable();
                 for (at, len, id) in chunks {
                     bytes += u64::from(len);
@@ -274,6 +293,9 @@ impl ChunkStore {
                 batch.push(n);
             }
             self.compact_packs(guard, &batch, &live)?;
+        }
+        if has_skipped && dead_percent == 0 {
+            return Err(ChunkError::Full);
         }
         Ok(())
     }

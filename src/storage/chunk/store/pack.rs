@@ -120,6 +120,15 @@ pub(super) struct ChunkPack {
     pub(super) file: Option<Arc<File>>,
     /// The directory entry is not yet durable.
     pub(super) needs_dir_sync: bool,
+    /// The dead bytes when the removed chunks last became holes.
+    pub(super) dead_bytes_at_punch: u64,
+}
+
+impl ChunkPack {
+    /// Returns the total size of the frames that are no longer in use.
+    pub(super) fn dead_bytes(&self) -> u64 {
+        self.end.saturating_sub(PACK_MAGIC.len() as u64 + self.live)
+    }
 }
 
 /// Returns the sorted pack numbers and deletes orphaned indexes.

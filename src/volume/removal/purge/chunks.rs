@@ -2,7 +2,7 @@
 //!
 //! Threads: any that may block.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 
 use cellfs_base::id::Oid;
 use cellfs_base::io_error::if_present;
@@ -58,14 +58,14 @@ impl HistoryRemover {
         Ok(selected.map(|(sha256, _)| *sha256).collect())
     }
 
-    /// Returns whether the repository has the pointer to a large file. After the prune of a purge,
-    /// only a version that stays keeps a pointer.
+    /// Returns whether the repository has the pointer to a large file, other than as one of the `doomed` blobs. After
+    /// the prune of a purge, only a version that stays keeps a pointer.
     ///
     /// # Errors
     /// Fails on a store error.
-    pub fn has_pointer_to(&self, head: Oid) -> VolumeResult<bool> {
+    pub fn has_pointer_to(&self, head: Oid, doomed: &HashSet<Oid>) -> VolumeResult<bool> {
         let pointer = git_blob(&*self.repo, FileKind::Large, head)?;
-        Ok(pointer != head && self.repo.has(&pointer)?)
+        Ok(pointer != head && !doomed.contains(&pointer) && self.repo.has(&pointer)?)
     }
 
     /// Makes the deletion for a purge due again, unless [`Self::mark_erased`] has got `receipt`.

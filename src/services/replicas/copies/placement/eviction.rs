@@ -30,6 +30,8 @@ use crate::volumes::VolumeService;
 
 /// Interval between eviction passes. A pass also runs when a file becomes unwanted.
 const PASS_INTERVAL: Duration = Duration::from_secs(20);
+/// A pass also runs this long after something has found no room on the disk.
+const SHORTAGE_PAUSE: Duration = Duration::from_millis(250);
 /// The pause after a pass is this many times as long as listing the unwanted files took.
 const PAUSE_PER_LIST: u32 = 8;
 /// Maximum number of concurrent drop attempts.
@@ -88,7 +90,15 @@ impl EvictionService {
     pub(super) async fn run_evictions(self: Arc<Self>) {
         loop {
             let needed = self.keep.state.eviction_needed.notified();
-            let _woken = tokio::time::timeout(PASS_INTERVAL, needed).await;
+            let shortage = async {
+                self.volumes.reserve.await_shortage().await;
+                tokio::time::sleep(SHORTAGE_PAUSE).await;
+            };
+            tokio::select! {
+                biased;
+                _woken = tokio::time::timeout(PASS_INTERVAL, needed) => {}
+                () = shortage => {}
+            }
             for v in self.volumes.all() {
                 jobs::round(self.evict_unwanted(&v)).await;
             }

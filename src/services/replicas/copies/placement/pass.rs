@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use cellfs_base::disk_reserve::choose_reserve;
 use cellfs_base::id::{Oid, VolumeName};
 use cellfs_base::sync::lock;
 use cellfs_base::{clock, jobs};
@@ -38,8 +39,6 @@ const PASS_PAUSE: Duration = Duration::from_millis(100);
 /// The pause is at least this many times as long as the last pass, which bounds the CPU load.
 const PAUSE_PER_PASS: u32 = 8;
 
-/// The default disk reserve is a fiftieth of the disk, and at most this.
-const RESERVE_BYTES_MAX: u64 = 1 << 30;
 /// A node that has declined copies looks again once its free space has grown by this much.
 const ROOM_STEP_BYTES: u64 = 16 << 20;
 /// After its start, a node waits at most this long for the claims of the other members.
@@ -227,8 +226,7 @@ impl PlacementService {
     /// Returns the free bytes and the disk reserve.
     pub fn measure_room(&self) -> io::Result<PlacementRoom> {
         let disk = self.members.measure_disk()?;
-        let default = RESERVE_BYTES_MAX.min(disk.total_bytes / 50);
-        let reserve = self.options.share.disk_reserve.unwrap_or(default);
+        let reserve = choose_reserve(disk, self.options.share.disk_reserve);
         Ok(PlacementRoom {
             free: disk.free_bytes,
             reserve,

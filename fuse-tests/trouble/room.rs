@@ -1,0 +1,236 @@
+//! A node that runs out of room: it commits what it has accepted, leaves a reserve, and lets a purge free the disk.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use harness::observers::{fetch_route, url_token_header};
+use harness::{RunningNode, SOON, TestCluster, git, wait_until};
+use rustix::mount::{MountFlags, mount, mount_remount};
+use testkit::fresh_noise;
+
+use super::{assert_contents, free_and_total_bytes, write_durably};
+
+const MIB: u64 = 1 << 20;
+const PHOTO_BYTES: usize = 800 << 10;
+
+/// Gives the node with this name a disk of 40 MiB.
+fn mount_small_disk(lab: &TestCluster, name: &str) -> PathBuf {
+    let disk = lab.mount_point(&format!("{name}.state"));
+    mount("none", &disk, "tmpfs", MountFlags::empty(), c"size=40m").expect("a small disk");
+    disk
+}
+
+fn free_bytes(disk: &Path) -> u64 {
+    free_and_total_bytes(disk).0
+}
+
+/// Takes the last block of a disk, once the node holds its room back.
+fn fill_from_outside(disk: &Path) {
+    let has_reserve = || disk.join("reserve").exists();
+    wait_until(SOON, has_reserve, || "no room is held back".to_owned());
+    fs::write(disk.join("filler"), vec![1; 40 << 20]).expect_err("the disk is full");
+}
+
+fn make_photos(prefix: &str, count: usize) -> Vec<(String, Vec<u8>)> {
+    Vec::from_iter((0..count).map(|n| (format!("{prefix}{n}.jpg"), fresh_noise(PHOTO_BYTES))))
+}
+
+fn write_all(node: &RunningNode, files: &[(String, Vec<u8>)]) {
+    for (name, bytes) in files {
+        node.write(name, bytes);
+    }
+}
+
+/// Runs a purge, and returns what it has said on failure.
+fn try_purge(node: &RunningNode, path: &str) -> Result<(), String> {
+    let output = node.try_cli(&["volume", "purge", "--volume", "cell", path, "--yes"]);
+    if output.status.success() {
+        return Ok(());
+    }
+    Err(String::from_utf8_lossy(&output.stderr).into_owned())
+}
+
+#[needs::fuse]
+#[test]
+fn a_purge_frees_a_large_file_before_a_repack_that_needs_its_room() {
+    let lab = TestCluster::new();
+    let disk = mount_small_disk(&lab, "a");
+    let a = lab.node("a").start();
+    let scans = make_photos("scan", 5);
+    write_all(&a, &scans);
+    a.write("film", fresh_noise(10 << 20));
+    a.cli(&["sync"]);
+    // The film's pointer now shares a pack with the scans.
+    a.cli(&["node", "gc"]);
+    let a = a.stop().start();
+    fill_from_outside(&disk);
+
+    assert_eq!(try_purge(&a, "film"), Ok(()));
+    assert!(free_bytes(&disk) > 9 * MIB);
+    assert_contents(&a, &scans, "after the purge");
+    git::fsck(&a.repo("cell"));
+}
+
+#[needs::fuse]
+#[test]
+fn a_repack_that_waits_for_room_says_how_much_and_other_files_are_served() {
+    let lab = TestCluster::new();
+    let disk = mount_small_disk(&lab, "a");
+    let a = lab.node("a").start();
+    write_all(&a, &make_photos("scan", 6));
+    a.write("key", "secret");
+    a.write("other", "text");
+    a.cli(&["sync"]);
+    a.cli(&["node", "gc"]);
+    let a = a.stop().start();
+    let token = url_token_header(&a, &[]);
+    fill_from_outside(&disk);
+
+    let said = try_purge(&a, "key").expect_err("the purge is not done");
+    assert!(said.contains("MiB more free space"), "{said}");
+    let read = |route| fetch_route(&a, route, &["-H", &token]);
+    assert_eq!(read("/v1/files/cell/other"), (200, "text".to_owned()));
+    assert_eq!(read("/v1/files/cell/key").0, 404);
+    assert_eq!(read("/v1/files/cell/key?at=1s").0, 503);
+    let said = String::from_utf8_lossy(&a.try_cli(&["status"]).stdout).into_owned();
+    assert!(said.contains("MiB more free space"), "{said}");
+
+    fs::remove_file(disk.join("filler")).expect("removed");
+    a.cli(&["node", "gc"]);
+    assert!(a.cli(&["volume", "purge"]).contains("done"));
+}
+
+#[needs::fuse]
+#[test]
+fn a_purge_frees_photos_whose_pack_of_chunks_does_not_fit_twice() {
+    let lab = TestCluster::new();
+    let disk = mount_small_disk(&lab, "a");
+    let a = lab.node("a").start();
+    a.cli(&["volume", "convert", "--media"]);
+    fs::create_dir(a.at("mistake")).expect("created");
+    let kept = make_photos("photo", 15);
+    write_all(&a, &kept[..8]);
+    write_all(&a, &make_photos("mistake/", 5));
+    write_all(&a, &kept[8..]);
+    a.cli(&["sync"]);
+    let a = a.stop().start();
+    fill_from_outside(&disk);
+
+    let said = try_purge(&a, "mistake");
+    assert!(free_bytes(&disk) > 5 * MIB, "{said:?}");
+    let a = a.kill().start();
+    assert_contents(&a, &kept, "around the holes");
+    fs::remove_file(disk.join("filler")).expect("removed");
+    a.cli(&["node", "gc"]);
+    assert!(a.cli(&["volume", "purge"]).contains("done"));
+    assert_contents(&a, &kept, "after the compaction");
+}
+
+#[needs::fuse]
+#[test]
+fn downloads_leave_the_reserve_to_readers_and_small_commits() {
+    let lab = TestCluster::new();
+    let disk = mount_small_disk(&lab, "b");
+    let a = lab.first("a");
+    let setup = lab.node("b").args(["--disk-reserve", "25M"]);
+    let b = setup.join(&a.invite(1)).start();
+    let film = fresh_noise(20 << 20);
+    a.write("film", &film);
+    let is_stalled = || b.cli(&["status"]).contains("--disk-reserve");
+    wait_until(SOON, is_stalled, || b.cli(&["status"]));
+    assert!(free_bytes(&disk) > 22 * MIB, "{}", free_bytes(&disk));
+
+    a.write("note", "later");
+    b.wait_for("note", "later");
+    assert!(fs::read(b.at("film")).expect("a reader may use the reserve") == film);
+}
+
+#[needs::fuse]
+#[test]
+fn commits_leave_the_reserve_unless_they_bring_a_purge() {
+    let lab = TestCluster::new();
+    let disk = mount_small_disk(&lab, "b");
+    let a = lab.first("a");
+    let setup = lab.node("b").args(["--disk-reserve", "30M"]);
+    let b = setup.join(&a.invite(1)).start();
+    a.write("key", "secret");
+    b.wait_for("key", "secret");
+    let photos = make_photos("photo", 14);
+    write_all(&a, &photos);
+    let is_refused = || b.cli(&["status"]).contains("beyond its reserve");
+    wait_until(SOON, is_refused, || b.cli(&["status"]));
+    assert!(free_bytes(&disk) > 20 * MIB, "{}", free_bytes(&disk));
+
+    let _the_other_node_may_be_late = try_purge(&a, "key");
+    b.wait_gone("key");
+    assert_contents(&b, &photos, "after the purge");
+}
+
+/// Writes photos until one is refused, and returns those that were taken.
+fn write_until_full(node: &RunningNode) -> Vec<(String, Vec<u8>)> {
+    let mut taken = Vec::new();
+    for (name, bytes) in make_photos("photo", 60) {
+        match fs::write(node.at(&name), &bytes) {
+            Ok(()) => taken.push((name, bytes)),
+            Err(error) if error.kind() == ErrorKind::StorageFull => return taken,
+            Err(error) => panic!("{name}: {error}"),
+        }
+    }
+    panic!("the disk never fills up");
+}
+
+#[needs::fuse]
+#[test]
+fn every_accepted_write_is_committed_when_the_folder_fills_the_disk() {
+    for is_media in [false, true] {
+        let lab = TestCluster::new();
+        mount_small_disk(&lab, "a");
+        let a = lab.node("a").start();
+        if is_media {
+            a.cli(&["volume", "convert", "--media"]);
+        }
+        let taken = write_until_full(&a);
+        assert!(taken.len() > 35, "only {} photos fit", taken.len());
+        a.cli(&["sync"]);
+
+        let a = a.kill().start();
+        fs::remove_file(a.at(&taken[0].0)).expect("a deletion needs no room from outside");
+        a.cli(&["sync"]);
+        assert_contents(&a, &taken[1..], "after a kill");
+    }
+}
+
+#[needs::fuse]
+#[test]
+fn a_recovery_stores_more_photos_than_the_disk_has_room_for() {
+    let lab = TestCluster::new();
+    let disk = mount_small_disk(&lab, "a");
+    let node = lab.node("a").start();
+    node.cli(&["volume", "convert", "--media"]);
+    node.write("old", "old");
+    node.wait_committed();
+
+    // The commits fail while the directory for packs of chunks is missing.
+    let packs = node.repo("cell").with_file_name("chunks").join("packs");
+    let moved_packs = disk.join("moved");
+    fs::rename(&packs, &moved_packs).expect("moved");
+    let photos = make_photos("photo", 12);
+    for (name, bytes) in &photos {
+        write_durably(&node.at(name), bytes).expect("there is room");
+    }
+    fill_from_outside(&disk);
+    let setup = node.kill();
+    fs::rename(&moved_packs, &packs).expect("moved back");
+
+    let node = setup.start();
+    assert_contents(&node, &photos, "after the start");
+    fs::remove_file(node.at("old")).expect("the reserve is enough");
+    node.cli(&["sync"]);
+    assert_contents(&node, &photos, "after the deletion");
+    mount_remount(&disk, MountFlags::empty(), c"size=80m").expect("more room");
+    let node = node.kill().start();
+    assert_contents(&node, &photos, "after another kill");
+    assert!(!node.at("old").exists());
+    git::fsck(&node.repo("cell"));
+}

@@ -1,0 +1,168 @@
+//! Counts the room that a volume's pending writes need for their commit, and admits only writes that leave this room.
+//!
+//! A commit copies a file of up to 1 MiB into a pack, and the changed chunks of an edited large file too. A new large
+//! file becomes a container, which needs no copy. `src/base/disk_reserve.rs` adds up all volumes.
+//!
+//! Threads: any that may block and holds no lock. The worker only counts and frees.
+
+use std::collections::HashSet;
+use std::io;
+use std::os::unix::fs::MetadataExt;
+
+use cellfs_base::disk_reserve::{DiskBytes, HELD_BYTES, RoomUse};
+use cellfs_base::limit::SMALL_FILE_BYTES_MAX;
+use cellfs_storage::chunk::PACKED_BYTES_MAX;
+
+use super::worker::VolumeWorker;
+use crate::error::VolumeError;
+use crate::history::writer::CommitWriter;
+use crate::inodes::inode::{InodeContent, VolumeInode};
+use crate::large::in_place::grows_in_place;
+use crate::{Volume, VolumeResult};
+
+/// The room that a change takes in the journal, the records and the trees.
+const CHANGE_BYTES: u64 = 1 << 10;
+/// A large file's manifest and list of chunks take less than this fraction of its size.
+const MANIFEST_DIVISOR: u64 = 1000;
+
+/// Returns the room that the commits of all pending writes will take.
+pub(crate) fn count_needed_room(volume: &Volume) -> DiskBytes {
+    let table = volume.lock();
+    let mut needed = DiskBytes {
+        state: table.uncommitted.changes().len() as u64 * CHANGE_BYTES,
+        content: 0,
+    };
+    let uncommitted = table
+        .uncommitted
+        .dirty_inodes()
+        .chain(table.uncommitted.committing_inodes());
+    for inode in uncommitted.filter_map(|ino| table.inodes.get(&ino)) {
+        let own = count_commit_room(volume, inode);
+        needed.state += own.state;
+        needed.content += own.content;
+    }
+    drop(table);
+
+    needed.state += volume
+        .repo
+        .held_backlog()
+        .map_or(0, |held| held.bytes as u64);
+    needed
+}
+
+/// Estimates the room that the commit of a file's content takes.
+pub(crate) fn count_commit_room(volume: &Volume, inode: &VolumeInode) -> DiskBytes {
+    let in_repository = |state| DiskBytes { state, content: 0 };
+    let file = match &inode.data {
+        // The objects of a small commit go into the journal first, and into a pack later.
+        InodeContent::Memory(bytes) => return in_repository(2 * bytes.len() as u64),
+        InodeContent::Overlay(file) => file,
+        _ => return DiskBytes::default(),
+    };
+    let Ok(metadata) = file.metadata() else {
+        return DiskBytes::default();
+    };
+    let len = metadata.len();
+    if len <= PACKED_BYTES_MAX {
+        return in_repository(len);
+    }
+
+    let becomes_container =
+        inode.writers == 0 && volume.large.qualifies_as_container(inode.kind, &inode.data);
+    // The node does not see which bytes a program changes by passthrough.
+    let is_unknown = file.is_watched();
+    let content = if becomes_container || is_unknown || grows_in_place(file) {
+        0
+    } else {
+        let changed = file.record.count_changed_bytes(len);
+        changed.min(metadata.blocks() * 512)
+    };
+    DiskBytes {
+        state: (metadata.blocks() * 512).min(len) / MANIFEST_DIVISOR,
+        content,
+    }
+}
+
+/// Fails unless the disk has room for `len` bytes that end at the offset `end`, and for their commit. Before it
+/// refuses, it waits for the commit of the earlier writes, which frees their overlay files.
+pub(crate) fn require_write_room(volume: &Volume, len: u64, end: u64) -> VolumeResult<()> {
+    let Some(reserve) = volume.disk_reserve.get() else {
+        return Ok(());
+    };
+    let (purpose, copies) = if end <= SMALL_FILE_BYTES_MAX {
+        (RoomUse::SmallWrite, 3)
+    } else if end <= PACKED_BYTES_MAX {
+        (RoomUse::LargeWrite, 2)
+    } else {
+        (RoomUse::LargeWrite, 1)
+    };
+    let bytes = copies * len + CHANGE_BYTES;
+    if reserve.claim(purpose, bytes) {
+        return Ok(());
+    }
+
+    volume.run_on_worker(|worker| worker.free_room())?;
+    if reserve.claim(purpose, bytes) {
+        return Ok(());
+    }
+    reserve.note_refused_write(purpose, bytes);
+    Err(io::Error::from_raw_os_error(libc::ENOSPC).into())
+}
+
+/// Takes note that a copy of a file has taken room without a claim.
+pub(crate) fn note_unclaimed_room(volume: &Volume, bytes: u64) {
+    if let Some(reserve) = volume.disk_reserve.get()
+        && bytes > SMALL_FILE_BYTES_MAX
+    {
+        reserve.forget_measurement();
+    }
+}
+
+/// Frees the room that the node holds back, if that supplies the missing bytes.
+pub(crate) fn release_reserve_for(volume: &Volume, missing_bytes: u64) {
+    if let Some(reserve) = volume.disk_reserve.get()
+        && (1..=HELD_BYTES).contains(&missing_bytes)
+    {
+        reserve.release();
+    }
+}
+
+/// Deletes the overlay files and cache files that only make the next use of a committed file faster.
+pub(crate) fn release_spare_copies(volume: &Volume) {
+    let mut table = volume.lock();
+    let inodes = table.inodes.values();
+    let in_overlay = inodes.filter(|inode| inode.data.is_in_overlay());
+    for ino in Vec::from_iter(in_overlay.map(|inode| inode.ino)) {
+        volume.release_overlay_if_clean(&mut table, ino);
+    }
+    drop(table);
+
+    volume.sweep_overlays();
+    if let Err(error) = volume.drop_cached_blobs(&HashSet::from_iter(volume.list_cache_files())) {
+        tracing::warn!(%error, "cannot empty the cache of blobs");
+    }
+}
+
+impl VolumeWorker<'_> {
+    /// Gives the next attempt the room that the node holds back, if a commit has failed on a full disk.
+    pub(super) fn make_room_after(&self, error: &VolumeError) {
+        if let Some(reserve) = self.volume.disk_reserve.get()
+            && error.is_full()
+        {
+            reserve.release_if_full();
+            release_spare_copies(self.volume);
+        }
+    }
+
+    /// Commits the finished writes, and frees the room that they take in the overlay and the journal.
+    fn free_room(&mut self) {
+        release_spare_copies(self.volume);
+        if let Err(error) = self.commit_closed() {
+            tracing::debug!(%error, "cannot commit to free room");
+        }
+        release_spare_copies(self.volume);
+        if self.flush_held_or_warn() {
+            self.trim_journal_after_flush(true);
+        }
+    }
+}
