@@ -1,7 +1,7 @@
 //! A node that runs out of room: it commits what it has accepted, leaves a reserve, and lets a purge free the disk.
 
 use std::fs;
-use std::io::ErrorKind;
+use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
 use harness::observers::{fetch_route, url_token_header};
@@ -233,4 +233,60 @@ fn a_recovery_stores_more_photos_than_the_disk_has_room_for() {
     assert_contents(&node, &photos, "after another kill");
     assert!(!node.at("old").exists());
     git::fsck(&node.repo("cell"));
+}
+
+/// Lets commits fail while `write` runs, and fills the disk before they can go on.
+fn pile_up_writes(node: &RunningNode, disk: &Path, write: impl FnOnce()) {
+    let incoming = node.repo("cell").join("incoming");
+    fs::remove_dir_all(&incoming).expect("removed");
+    fs::write(&incoming, "").expect("written");
+    node.write("first", fresh_noise(300 << 10));
+    let has_failed = || node.log().contains("commit failed");
+    wait_until(SOON, has_failed, || node.log());
+    write();
+    fill_from_outside(disk);
+    fs::remove_file(&incoming).expect("removed");
+    fs::create_dir(&incoming).expect("created");
+}
+
+#[needs::fuse]
+#[test]
+fn writes_are_committed_in_parts_when_another_program_has_filled_the_disk() {
+    let lab = TestCluster::new();
+    let disk = mount_small_disk(&lab, "a");
+    let a = lab.first("a");
+    let b = lab.node("b").join(&a.invite(1)).start();
+    let photos = make_photos("photo", 12);
+    pile_up_writes(&a, &disk, || write_all(&a, &photos));
+
+    a.cli(&["sync"]);
+    assert_contents(&b, &photos, "on the other node");
+}
+
+#[needs::fuse]
+#[test]
+fn a_change_without_room_is_named_and_lets_a_purge_free_its_room() {
+    let lab = TestCluster::new();
+    let disk = mount_small_disk(&lab, "a");
+    let a = lab.node("a").start();
+    a.write("image", fresh_noise(5 << 20));
+    a.write("film", fresh_noise(10 << 20));
+    a.cli(&["sync"]);
+    let a = a.stop().start();
+    let changed = fresh_noise(5 << 20);
+    pile_up_writes(&a, &disk, || {
+        let image = fs::File::options().write(true).open(a.at("image"));
+        image.expect("opened").write_all(&changed).expect("written");
+    });
+
+    let output = a.try_cli(&["sync"]);
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        said.contains("image") && said.contains("no room"),
+        "{output:?}"
+    );
+    let _the_prune_may_wait_for_the_change = try_purge(&a, "film");
+    a.cli(&["sync"]);
+    let a = a.kill().start();
+    assert!(fs::read(a.at("image")).expect("read") == changed);
 }

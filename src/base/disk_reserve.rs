@@ -11,6 +11,8 @@
 
 use std::fs;
 use std::io;
+use std::iter::Sum;
+use std::ops::Add;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, Weak};
@@ -44,6 +46,31 @@ pub struct DiskBytes {
     pub state: u64,
     /// For the disk with the overlay files and the chunks, which is usually the same one.
     pub content: u64,
+}
+
+impl DiskBytes {
+    /// Returns whether each disk has at least these bytes in `room`.
+    #[must_use]
+    pub fn fits_in(self, room: Self) -> bool {
+        self.state <= room.state && self.content <= room.content
+    }
+}
+
+impl Add for DiskBytes {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self {
+            state: self.state.saturating_add(other.state),
+            content: self.content.saturating_add(other.content),
+        }
+    }
+}
+
+impl Sum for DiskBytes {
+    fn sum<I: Iterator<Item = Self>>(all: I) -> Self {
+        all.fold(Self::default(), Self::add)
+    }
 }
 
 /// The writes of a volume that wait for their commit.
@@ -167,12 +194,8 @@ impl DiskReserve {
 
     fn measure(&self) -> io::Result<DiskFacts> {
         let volumes = lock(&self.volumes).clone();
-        let mut needed = DiskBytes::default();
-        for volume in volumes.iter().filter_map(Weak::upgrade) {
-            let own = volume.count_needed_room();
-            needed.state = needed.state.saturating_add(own.state);
-            needed.content = needed.content.saturating_add(own.content);
-        }
+        let volumes = volumes.iter().filter_map(Weak::upgrade);
+        let needed = volumes.map(|volume| volume.count_needed_room()).sum();
 
         // The disks come last, so a commit that runs meanwhile counts twice rather than not at all.
         let content = match fs::metadata(&self.content_dir) {

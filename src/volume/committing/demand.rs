@@ -6,14 +6,17 @@
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
+use cellfs_base::disk_reserve::DiskBytes;
 use cellfs_base::id::FileId;
 use cellfs_base::path::VolumePath;
 
 use super::plan::facts::gather_facts;
+use super::plan::parts::{RoomFacts, plan_fitting_commit};
 use super::plan::{
     CommitBranch, CommitPlan, CommitPurpose, DemandProgress, PlannedDemand, StayReason,
-    StayingChange, plan_commit,
+    StayingChange,
 };
+use super::room;
 use super::scope::PathScope;
 use super::worker::VolumeWorker;
 use crate::error::VolumeError;
@@ -119,7 +122,17 @@ impl CommitDemand {
                 content.reasons.push(StayReason::Unread);
             }
         }
-        plan_commit(writes, &facts, branch, &demand, now)
+        let needed_by = |ino| {
+            let inode = table.inodes.get(&ino);
+            inode.map_or_else(DiskBytes::default, |inode| {
+                room::count_planned_room(volume, inode)
+            })
+        };
+        let room = RoomFacts {
+            measure_free: &|| room::measure_commit_room(volume),
+            needed_by: &needed_by,
+        };
+        plan_fitting_commit(writes, facts, &room, branch, &demand, now)
     }
 
     /// Commits until the demand is met. The worker serves other requests between the rounds.

@@ -9,6 +9,7 @@
 
 pub(crate) mod dependencies;
 pub(crate) mod facts;
+pub(crate) mod parts;
 mod rules;
 #[cfg(test)]
 mod tests;
@@ -128,6 +129,14 @@ pub(crate) struct CommitPlan {
     /// Whether the demand needs any change that is not committed yet.
     pub(crate) has_covered_change: bool,
     pub(crate) progress: DemandProgress,
+}
+
+impl CommitPlan {
+    /// Returns whether a change stays for lack of room on the disk.
+    pub(crate) fn lacks_room(&self) -> bool {
+        let mut reasons = self.staying.values().map(|change| change.reason);
+        reasons.any(|reason| matches!(reason, StayReason::NoRoom | StayReason::LaterPart))
+    }
 }
 
 /// The uncommitted writes of one file.

@@ -9,14 +9,15 @@ use std::collections::HashSet;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 
-use cellfs_base::disk_reserve::{DiskBytes, HELD_BYTES, RoomUse};
+use cellfs_base::disk_reserve::{DiskBytes, FLOOR_BYTES, HELD_BYTES, RoomUse};
+use cellfs_base::disk_space;
 use cellfs_base::limit::SMALL_FILE_BYTES_MAX;
 use cellfs_storage::chunk::PACKED_BYTES_MAX;
 
 use super::worker::VolumeWorker;
-use crate::error::VolumeError;
 use crate::history::writer::CommitWriter;
 use crate::inodes::inode::{InodeContent, VolumeInode};
+use crate::inodes::overlay_file::OverlayFile;
 use crate::large::in_place::grows_in_place;
 use crate::{Volume, VolumeResult};
 
@@ -37,9 +38,7 @@ pub(crate) fn count_needed_room(volume: &Volume) -> DiskBytes {
         .dirty_inodes()
         .chain(table.uncommitted.committing_inodes());
     for inode in uncommitted.filter_map(|ino| table.inodes.get(&ino)) {
-        let own = count_commit_room(volume, inode);
-        needed.state += own.state;
-        needed.content += own.content;
+        needed = needed + count_commit_room(volume, inode);
     }
     drop(table);
 
@@ -51,7 +50,7 @@ pub(crate) fn count_needed_room(volume: &Volume) -> DiskBytes {
 }
 
 /// Estimates the room that the commit of a file's content takes.
-pub(crate) fn count_commit_room(volume: &Volume, inode: &VolumeInode) -> DiskBytes {
+fn count_commit_room(volume: &Volume, inode: &VolumeInode) -> DiskBytes {
     let in_repository = |state| DiskBytes { state, content: 0 };
     let file = match &inode.data {
         // The objects of a small commit go into the journal first, and into a pack later.
@@ -74,12 +73,48 @@ pub(crate) fn count_commit_room(volume: &Volume, inode: &VolumeInode) -> DiskByt
     let content = if becomes_container || is_unknown || grows_in_place(file) {
         0
     } else {
-        let changed = file.record.count_changed_bytes(len);
+        let changed = file.record.count_changed_bytes(len) + count_hashed_only(volume, file, len);
         changed.min(metadata.blocks() * 512)
     };
     DiskBytes {
         state: (metadata.blocks() * 512).min(len) / MANIFEST_DIVISOR,
         content,
+    }
+}
+
+/// Returns the bytes of the chunks that a pass has hashed without storing them. The search looks at every chunk, so it
+/// is left out while the disk has room for the whole file.
+fn count_hashed_only(volume: &Volume, file: &OverlayFile, len: u64) -> u64 {
+    let room = disk_space::measure_usable(volume.content_dir());
+    if len.saturating_add(FLOOR_BYTES) < room {
+        return 0;
+    }
+    let Ok(chunks) = volume.chunks() else {
+        return 0;
+    };
+    let known = file.record.known();
+    let missing = known
+        .unchanged()
+        .filter(|place| !chunks.has(&place.chunk.id));
+    missing.map(|place| u64::from(place.chunk.len)).sum()
+}
+
+/// Returns the room that a file's content may take on each disk when it is committed.
+pub(super) fn count_planned_room(volume: &Volume, inode: &VolumeInode) -> DiskBytes {
+    let mut needed = count_commit_room(volume, inode);
+    // Only the commit finds out whether an attribute turns a small overlay file into chunks.
+    if inode.data.is_in_overlay() {
+        needed.content += needed.state;
+    }
+    needed
+}
+
+/// Returns the room that the contents of a commit may take. The rest is for its trees and records.
+pub(super) fn measure_commit_room(volume: &Volume) -> DiskBytes {
+    let measure = |dir| disk_space::measure_usable(dir).saturating_sub(FLOOR_BYTES / 2);
+    DiskBytes {
+        state: measure(volume.dir()),
+        content: measure(volume.content_dir()),
     }
 }
 
@@ -128,7 +163,7 @@ pub(crate) fn release_reserve_for(volume: &Volume, missing_bytes: u64) {
 }
 
 /// Deletes the overlay files and cache files that only make the next use of a committed file faster.
-pub(crate) fn release_spare_copies(volume: &Volume) {
+fn release_spare_copies(volume: &Volume) {
     let mut table = volume.lock();
     let inodes = table.inodes.values();
     let in_overlay = inodes.filter(|inode| inode.data.is_in_overlay());
@@ -144,14 +179,17 @@ pub(crate) fn release_spare_copies(volume: &Volume) {
 }
 
 impl VolumeWorker<'_> {
-    /// Gives the next attempt the room that the node holds back, if a commit has failed on a full disk.
-    pub(super) fn make_room_after(&self, error: &VolumeError) {
-        if let Some(reserve) = self.volume.disk_reserve.get()
-            && error.is_full()
-        {
-            reserve.release_if_full();
-            release_spare_copies(self.volume);
+    /// Frees the room of the parts that are committed, and on a full disk also the room that the node holds back.
+    /// Returns whether it has freed the latter.
+    pub(super) fn make_room_for_part(&mut self) -> bool {
+        let volume = self.volume;
+        for (_, ino) in self.committed_overlays.drain(..) {
+            volume.release_overlay_if_clean(&mut volume.lock(), ino);
         }
+        volume.sweep_overlays();
+        let is_full = disk_space::measure_usable(volume.dir()) < HELD_BYTES;
+        let reserve = volume.disk_reserve.get();
+        reserve.is_some_and(|reserve| is_full && reserve.release())
     }
 
     /// Commits the finished writes, and frees the room that they take in the overlay and the journal.

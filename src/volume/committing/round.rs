@@ -49,9 +49,9 @@ impl VolumeWorker<'_> {
         demand: &mut CommitDemand,
     ) -> VolumeResult<DemandProgress> {
         self.retry_deferred_recovery()?;
-        if let Some(mut batch) = self.failed.take() {
-            batch.leave_out_deleted_files(&self.volume.lock());
-            self.commit_batch(batch)?;
+        if self.has_failed_batch() {
+            self.make_room_for_part();
+            self.retry_failed_batch()?;
         }
         if matches!(demand.scope, DemandScope::OrderedDirectories) {
             let is_git_running = false;
@@ -83,6 +83,14 @@ impl VolumeWorker<'_> {
         let progress = self.commit_branches(demand, &branches, is_git_running)?;
         self.prehash.prehash_large_files(self.volume);
         Ok(progress)
+    }
+
+    fn retry_failed_batch(&mut self) -> VolumeResult<()> {
+        let Some(mut batch) = self.failed.take() else {
+            return Ok(());
+        };
+        batch.leave_out_deleted_files(&self.volume.lock());
+        self.commit_batch(batch)
     }
 
     /// Commits on each branch in turn, and again while only a further commit can meet the demand.
@@ -147,6 +155,12 @@ impl VolumeWorker<'_> {
         };
         let mut table = volume.lock();
         let mut plan = plan_on(&mut table, &HashSet::new());
+        if plan.lacks_room() {
+            drop(table);
+            self.make_room_for_part();
+            table = volume.lock();
+            plan = plan_on(&mut table, &HashSet::new());
+        }
         let edited = damaged_edits::list_unchecked(&table, &plan);
         if !edited.is_empty() {
             drop(table);
@@ -163,7 +177,15 @@ impl VolumeWorker<'_> {
         volume.warnings().set(TOPIC, warning);
         let has_committed = !batch.is_empty();
         if has_committed {
-            self.commit_batch(batch)?;
+            if let Err(error) = self.commit_batch(batch) {
+                if !(error.is_full() && self.has_failed_batch() && self.make_room_for_part()) {
+                    return Err(error);
+                }
+                self.retry_failed_batch()?;
+            }
+            if plan.lacks_room() {
+                volume.wake();
+            }
         }
         Ok(BranchOutcome {
             progress: plan.progress,

@@ -160,7 +160,6 @@ fn run(volume: &Arc<Volume>, inbox: &Receiver<WorkerRequest>, last_admitted: Opt
                 let done = w.commit_due().and_then(|()| w.retry_reconciliation());
                 if let Err(e) = done.and_then(|()| w.retry_corrections()) {
                     tracing::warn!(volume = %volume.name(), error = %e, "commit failed, will be tried again");
-                    w.make_room_after(&e);
                     std::thread::sleep(RETRY_AFTER);
                 }
                 if volume.git_gate.is_commit_waiting() {
@@ -541,7 +540,7 @@ impl CommitWriter for VolumeWorker<'_> {
         let done = self.flush_held();
         if let Err(e) = &done {
             tracing::warn!(volume = %self.volume.name(), error = %e, "cannot write the journal's objects to a pack; will retry");
-            self.make_room_after(e);
+            self.make_room_for_part();
             self.volume.set_commit_error(Some(e.to_string()));
         } else if self.flush_failed_at.is_some() {
             self.volume.set_commit_error(None);

@@ -228,6 +228,8 @@ fn no_kill_full_disk_or_wrong_clock_takes_a_backup() {
 
         write_file(cell, 1, "top", b"third");
         wait_for_same_heads(cell, &[1, VAULT]);
+        // The room that the node holds back for a purge would be enough for this backup.
+        fs::remove_file(cell.state(VAULT).join("reserve")).expect("room is held back");
         cell.simulation_mut().fill_disk(VAULT, 0);
         let _it_waits_for_the_vault = cell.run_briefly(1, &["volume", "purge", "top", "--yes"]);
         wait_for("a warning", || {

@@ -17,6 +17,8 @@ pub enum StayReason {
     Damaged,
     /// Programs write the file so fast that no read has found a state that it had; see [`crate::committing::capture`].
     ChangingTooFast,
+    /// The disk has no room for the commit of the file; see [`super::parts`].
+    NoRoom,
     /// A new private file has a generated name, and will almost certainly be renamed. This reason
     /// and the next two are the waits of [`crate::inodes::waiting`].
     PrivateTemporary,
@@ -40,6 +42,8 @@ pub enum StayReason {
     Unread,
     /// The commit has another version of the file, and can hold only one.
     SecondVersion,
+    /// The disk has room for the file only after the commit of others.
+    LaterPart,
     /// Changes in ordered directories and other changes have separate commits.
     OtherBranch,
 }
@@ -48,12 +52,18 @@ impl StayReason {
     /// Returns whether the reason can last until a person acts.
     #[must_use]
     pub fn is_lasting(self) -> bool {
-        matches!(self, Self::TooLarge | Self::Damaged | Self::ChangingTooFast)
+        matches!(
+            self,
+            Self::TooLarge | Self::Damaged | Self::ChangingTooFast | Self::NoRoom
+        )
     }
 
     /// Returns whether only another commit ends the reason, and no passing of time.
     pub(crate) fn ends_by_commit(self) -> bool {
-        matches!(self, Self::SecondVersion | Self::OtherBranch)
+        matches!(
+            self,
+            Self::SecondVersion | Self::LaterPart | Self::OtherBranch
+        )
     }
 
     /// Completes the sentence "The change of a file is not committed, because".
@@ -80,6 +90,10 @@ impl StayReason {
             Self::Hashing => "the file is being hashed",
             Self::DatabaseResting => "the database was committed a moment ago",
             Self::Transaction => "the database is in a transaction",
+            Self::NoRoom => {
+                "the disk has no room for its commit. Free some space, delete the file, or purge other files"
+            }
+            Self::LaterPart => "the disk is nearly full, so other files are committed first",
             Self::SecondVersion => "another version of the file is committed first",
             Self::OtherBranch => "ordered directories and other paths are committed separately",
         }
@@ -165,9 +179,9 @@ pub(super) fn rule_for(purpose: CommitPurpose, reason: StayReason, standing: Sta
     };
     use Standing::{Covered, InTheWay};
     use StayReason::{
-        BesideLocalFile, ChangingTooFast, Damaged, DatabaseResting, GitCommand, Hashing, Open,
-        OtherBranch, PrivateTemporary, Reopened, SecondVersion, Temporary, TooLarge, Transaction,
-        Unread,
+        BesideLocalFile, ChangingTooFast, Damaged, DatabaseResting, GitCommand, Hashing, LaterPart,
+        NoRoom, Open, OtherBranch, PrivateTemporary, Reopened, SecondVersion, Temporary, TooLarge,
+        Transaction, Unread,
     };
     use StayRule::{Await, AwaitOrLeave, Fail, Leave, Override};
     const AT_ONCE: StayRule = Override(Duration::ZERO);
@@ -176,6 +190,11 @@ pub(super) fn rule_for(purpose: CommitPurpose, reason: StayReason, standing: Sta
         _ if purpose == Background => Leave,
         TooLarge | Damaged | ChangingTooFast => match purpose {
             Sync | Fsync => Fail,
+            _ => Leave,
+        },
+        // The commit of a purge of other files goes on, because it may be what frees the room.
+        NoRoom => match purpose {
+            Sync | Fsync | Call | Purge | Exit => Fail,
             _ => Leave,
         },
         PrivateTemporary | Temporary | BesideLocalFile => match (purpose, standing) {
@@ -209,6 +228,6 @@ pub(super) fn rule_for(purpose: CommitPurpose, reason: StayReason, standing: Sta
             Purge | Barrier => Override(TRANSACTION_PATIENCE),
             _ => Leave,
         },
-        Unread | SecondVersion | OtherBranch => Await,
+        Unread | SecondVersion | LaterPart | OtherBranch => Await,
     }
 }
