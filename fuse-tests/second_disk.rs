@@ -124,7 +124,7 @@ fn a_new_disk_takes_the_place_of_a_lost_one() {
 
 #[needs::fuse]
 #[test]
-fn deleting_the_copy_that_filled_the_disk_lets_commits_go_on() {
+fn a_copy_that_fills_the_disk_is_committed_as_far_as_it_was_accepted() {
     let lab = TestCluster::new();
     let disk = lab.mount_point("disk");
     let mount = |options| {
@@ -141,8 +141,10 @@ fn deleting_the_copy_that_filled_the_disk_lets_commits_go_on() {
     let node = setup.start();
     assert!(node.log().contains("--content-dir: cannot write to"));
     assert!(fs::write(node.at("big"), fresh_noise(14 << 20)).is_err());
-    assert!(!node.try_cli(&["sync"]).status.success());
-    fs::remove_file(node.at("big")).expect("deleted");
+    node.cli(&["sync"]);
+    assert!(disk_use(&disk) > 1 << 20);
+    let big = node.at("big");
+    node.cli(&["volume", "purge", big.to_str().expect("text"), "--yes"]);
     wait_until(
         SOON,
         || node.try_cli(&["sync"]).status.success() && disk_use(&disk) < 1 << 20,

@@ -226,7 +226,7 @@ struct LargeFileArgs {
     /// Size that this node's share is proportional to [default: the size of the disk]
     #[arg(long, value_name = "SIZE", env = "CELLFS_WEIGHT")]
     weight: Option<String>,
-    /// Take no new copies with less free space [default: 2 % of the disk, at most 1G]
+    /// Download no large files with less free space, except for a program that reads them [default: 2 % of the disk, at most 1G]
     #[arg(long, value_name = "SIZE", env = "CELLFS_DISK_RESERVE")]
     disk_reserve: Option<String>,
     /// Most bytes per second that this node fetches to move or heal copies [default: no limit]

@@ -203,7 +203,8 @@ pub(super) fn write_until_refused(cell: &mut Cell, step: &Step) -> StepResult {
             .write_durably(&format!("{DIRECTORY}/log"), &bytes)
             .is_err()
     };
-    require((1..=12).map(|round| round * 10_000).any(is_refused))
+    // The node first spends the room that it holds back.
+    require((1..=120).map(|round| round * 1_000).any(is_refused))
 }
 
 /// A client of one node that reads, writes and swaps a register.

@@ -66,7 +66,7 @@ impl TransferStorage for TestStorage {
         work();
     }
 
-    fn claim_room(&self, _: cellfs_base::disk_reserve::RoomUse, _: u64) -> bool {
+    fn claim_room(&self, _: RoomUse, _: u64) -> bool {
         true
     }
 

@@ -159,7 +159,11 @@ impl Volume {
         self.flush_held()?;
         let permit = prune.pack(|missing| room::release_reserve_for(self, missing))?;
         // The journal keeps its old segments while they have the writes of a new file that waits.
-        self.commit(CommitPurpose::Purge, DemandScope::Everything)?;
+        match self.commit(CommitPurpose::Purge, DemandScope::Everything) {
+            // A file without room for its commit may need the room that this prune frees.
+            Ok(()) | Err(VolumeError::Uncommitted(_)) => {}
+            Err(error) => return Err(error),
+        }
         self.run_on_worker(move |worker| {
             worker.finish_prune(prune, journal_start, &known, &permit)
         })?
