@@ -56,7 +56,6 @@ fn editors_save_a_local_file_and_send_nothing() {
     nodes.iter().for_each(assert_no_secret);
 }
 
-#[slow]
 #[needs::fuse]
 #[needs::linux(6, 9)]
 #[test]

@@ -243,6 +243,7 @@ impl VolumeFs {
         // The next temporary file of this name is a new file.
         table.vacated.pop(&(dir, name.clone()));
         table.inodes.remove(&ino);
+        table.uncommitted.discard_inode(ino);
         table.by_id.remove(&id);
         table.waiting.end(ino);
         drop(table);

@@ -182,10 +182,11 @@ impl UncommittedWrites {
         self.dirty.remove(&ino);
     }
 
-    /// Forgets a new inode whose creation has not reached the journal.
+    /// Forgets an inode that leaves the table: it has become local, or its creation has not reached the journal.
     pub(crate) fn discard_inode(&mut self, ino: InodeNumber) {
         self.dirty.remove(&ino);
         self.touched.remove(&ino);
+        self.passthrough.remove(&ino);
         self.writers.retain(|_, writer| *writer != ino);
     }
 
