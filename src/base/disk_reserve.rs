@@ -141,7 +141,7 @@ fn count_room(disk: DiskMeasurement, needed: u64, reserve: u64) -> u64 {
 /// Returns the reserve of a disk, given the value of `--disk-reserve`.
 #[must_use]
 pub fn choose_reserve(disk: DiskMeasurement, chosen: Option<u64>) -> u64 {
-    chosen.unwrap_or(DEFAULT_RESERVE_BYTES_MAX.min(disk.total_bytes / 50))
+    chosen.unwrap_or_else(|| DEFAULT_RESERVE_BYTES_MAX.min(disk.total_bytes / 50))
 }
 
 /// A measurement, and the bytes that were promised since.
