@@ -102,7 +102,6 @@ use rules::{ignore, limits};
 pub use cellfs_base::ref_update::RequestedRefUpdate;
 pub use committing::apply_changes::{ChangeMaker, ChangeRequest};
 pub use committing::level_wait::LevelWaiter;
-pub use committing::plan::StayReason;
 pub use export::{CloneFilter, ServedCommits, merge_attribute_files};
 pub use git_clients::push::RefVerdict;
 pub use git_clients::push::directories::TokenPaths;

@@ -1,6 +1,6 @@
 //! Reads a file ahead of its commit if programs may write it meanwhile, so that every version is a state that the file had.
 //!
-//! A batch cannot give a file back. So the worker plans, [reads](crate::large::whole_read) such files, and plans again. A
+//! A batch cannot give a file back. So the worker plans, reads such files (`large::whole_read`), and plans again. A
 //! file without a whole state stays, and is tried again after a rest. The files of a database must also be unchanged when
 //! the batch is taken, which makes them one state.
 //!

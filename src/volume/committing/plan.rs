@@ -1,7 +1,7 @@
 //! Decides what the next commit takes, and why every other change stays.
 //!
 //! [`plan_commit`] is the only function that makes this decision. It gets the uncommitted writes, the
-//! [facts](facts) about their files, a demand and the time. [`rules`] says what the demand does about
+//! [`facts`] about their files, a demand and the time. [`rules`] says what the demand does about
 //! each reason, and [`dependencies`] finds the files that stay because others do.
 //!
 //! Invariants: a demand changes the fate of no file that it neither covers nor needs. A plan reports
@@ -21,7 +21,7 @@ use cellfs_base::id::FileId;
 
 use self::dependencies::{CommitDependencies, placed_file};
 pub(crate) use self::rules::CommitPurpose;
-pub use self::rules::StayReason;
+pub(crate) use self::rules::StayReason;
 use self::rules::{Standing, StayRule, rule_for};
 use crate::inodes::inode::InodeNumber;
 use crate::inodes::uncommitted::{UncommittedWrites, WritePosition};

@@ -10,7 +10,7 @@ use crate::inodes::git_gate::COMMAND_PATIENCE;
 
 /// Why a commit leaves a file out. If a file has several reasons, the first one here is reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum StayReason {
+pub(crate) enum StayReason {
     /// The file is larger than a commit can store.
     TooLarge,
     /// An unchanged part of an edited large file is damaged; see [`crate::committing::damaged_edits`].
@@ -51,7 +51,7 @@ pub enum StayReason {
 impl StayReason {
     /// Returns whether the reason can last until a person acts.
     #[must_use]
-    pub fn is_lasting(self) -> bool {
+    pub(crate) fn is_lasting(self) -> bool {
         matches!(
             self,
             Self::TooLarge | Self::Damaged | Self::ChangingTooFast | Self::NoRoom
@@ -68,7 +68,7 @@ impl StayReason {
 
     /// Completes the sentence "The change of a file is not committed, because".
     #[must_use]
-    pub fn describe(self) -> &'static str {
+    pub(crate) fn describe(self) -> &'static str {
         match self {
             Self::TooLarge => {
                 "the file is larger than the volume allows. Move it out of the folder, or make it smaller"
