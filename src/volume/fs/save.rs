@@ -305,7 +305,9 @@ pub(super) fn note_vacated_name(
         let record = table.view.state.record(volume.source(&table.view), i.id());
         let record = record.ok().flatten();
         let changed = record.as_ref().and_then(|r| r.fields.last_change());
-        let siblings = |record| intent::sibling_dots(record, &i.shown.versions);
+        // While the file's commit runs, the view still has the version that the commit replaces.
+        let own = [&i.shown.versions[..], &i.previous_versions[..]].concat();
+        let siblings = |record| intent::sibling_dots(record, &own);
         let vacated = VacatedName {
             shown: i.shown.clone(),
             moved: to.map(|to| (to.dir, to.name.clone())),

@@ -321,3 +321,14 @@ fn a_file_that_becomes_local_shares_nothing_with_a_running_commit() {
     ];
     check_steps(steps, true, "a late save of a local file");
 }
+
+#[test]
+fn a_kill_during_a_commit_makes_no_conflict_with_the_next_save() {
+    use FolderCall::{Close, Open, Unlink};
+    use WriterStep::{BeginCommit, Call, Kill};
+
+    let empty_file = Call(Open(0, "a", OpenKind::Truncate, 0o644));
+    let save = [empty_file.clone(), Call(Close(0)), BeginCommit];
+    let steps = [&save[..], &save[..], &[Call(Unlink("a")), empty_file, Kill]].concat();
+    check_steps(steps, false, "a save that removes first");
+}
