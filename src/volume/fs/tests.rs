@@ -136,6 +136,16 @@ fn fs(v: &Arc<Volume>) -> VolumeFs {
     VolumeFs::new(v.clone(), 1, ME)
 }
 
+/// Like [`fs`], for tests with local paths. Only root could give their files to another user.
+fn fs_of_this_user(v: &Arc<Volume>) -> VolumeFs {
+    let owner = CallerCredentials {
+        uid: rustix::process::geteuid().as_raw(),
+        gid: rustix::process::getegid().as_raw(),
+        umask: 0,
+    };
+    VolumeFs::new(v.clone(), 1, owner)
+}
+
 fn walk(f: &VolumeFs, path: &str) -> InodeNumber {
     let parts = path.split('/').filter(|p| !p.is_empty());
     parts.fold(ROOT_INO, |dir, name| {

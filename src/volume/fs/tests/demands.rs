@@ -33,7 +33,7 @@ fn is_committed(volume: &Volume, at: &str) -> bool {
 
 /// Writes a file as `mktemp` and a shell do. Its wait lasts until the test ends it.
 fn begin_secret_save(folder: &VolumeFs, dir: &str) -> InodeNumber {
-    let created = folder.create(walk(folder, dir), TEMPORARY.as_bytes(), 0o600, ME);
+    let created = folder.create(walk(folder, dir), TEMPORARY.as_bytes(), 0o600, folder.owner);
     let ino = created.unwrap().ino;
     folder.write(ino, 0, b"secret").unwrap();
     folder.release(ino, true);
@@ -46,7 +46,7 @@ fn with_ignore_rules(test: impl FnOnce(&VolumeFs, &VolumeFs)) {
         put(a, ".cellfsignore", ".env\n");
         put(a, "junk", "junk");
         sync(a.volume(), b.volume());
-        test(a, b);
+        test(&fs_of_this_user(a.volume()), b);
     });
 }
 

@@ -69,7 +69,7 @@ impl WriterRun {
         std::fs::create_dir(&top).unwrap();
         let mut run = Self {
             home,
-            kernel: SimulatedKernel::new(fs(&writer)),
+            kernel: SimulatedKernel::new(fs_of_this_user(&writer)),
             plain: OrdinaryDirectory::new(&top),
             receiver: volume(&dir.join("receiver"), 2),
             has_ignore_rules,
@@ -127,7 +127,7 @@ impl WriterRun {
                 self.plain.close_all();
                 let recovered = crash(&writer, &self.home, 1);
                 recovered.pause_commits();
-                self.kernel = SimulatedKernel::new(fs(&recovered));
+                self.kernel = SimulatedKernel::new(fs_of_this_user(&recovered));
                 require_no_conflict(&recovered, &[FileId::ROOT])?;
                 self.compare()?;
             }
@@ -159,7 +159,8 @@ impl WriterRun {
 
         pull(&writer, &self.receiver);
         let shared = self.kernel.observe(&|folder, ino| !folder.is_local(ino))?;
-        let received = SimulatedKernel::new(fs(&self.receiver)).observe(&|_, _| true)?;
+        let received =
+            SimulatedKernel::new(fs_of_this_user(&self.receiver)).observe(&|_, _| true)?;
         let difference = received.find_difference(&shared);
         difference.map_or(Ok(()), |difference| {
             Err(format!("on the receiving node, {difference}"))

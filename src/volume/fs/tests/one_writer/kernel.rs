@@ -8,7 +8,7 @@ use testkit::one_writer::{
 };
 
 use crate::error::VolumeError;
-use crate::fs::tests::{ME, split};
+use crate::fs::tests::split;
 use crate::fs::{InodeStat, OpenAccess, RawFolderName, RenameMode, SetAttr, VolumeFs, errno};
 use crate::inodes::inode::{InodeNumber, ROOT_INO};
 
@@ -133,7 +133,7 @@ impl SimulatedKernel {
         let Some(stat) = self.lookup(at)? else {
             let created = self
                 .folder
-                .create(at.dir, at.name, mode, ME)
+                .create(at.dir, at.name, mode, self.folder.owner)
                 .map_err(to_errno)?;
             self.handles[handle] = Some(self.hold(created).ino);
             return Ok(());
@@ -194,11 +194,12 @@ impl SimulatedKernel {
             }
             FolderCall::Symlink(path) => {
                 let at = self.walk_to_free_name(path)?;
-                self.folder.symlink(at.dir, at.name, b"nowhere", ME)
+                self.folder
+                    .symlink(at.dir, at.name, b"nowhere", self.folder.owner)
             }
             FolderCall::MakeDir(path) => {
                 let at = self.walk_to_free_name(path)?;
-                self.folder.mkdir(at.dir, at.name, 0o700, ME)
+                self.folder.mkdir(at.dir, at.name, 0o700, self.folder.owner)
             }
             _ => unreachable!("{call:?} names no path"),
         };
