@@ -10,7 +10,7 @@ use std::time::Duration;
 use harness::net::TestNetwork;
 use harness::whole_cell::cell::{HttpCall, MACHINES, Reply, name_of};
 use harness::whole_cell::disks::{FileLengths, list_lengths, write_durably};
-use harness::whole_cell::lab::{Folder, Lab};
+use harness::whole_cell::lab::{FileWriter, Folder, Lab};
 use harness::whole_cell::ledger::Node;
 use harness::whole_cell::program_lab::{ProgramLab, limited};
 use harness::whole_cell::steps::StepResult;
@@ -185,6 +185,11 @@ impl Folder for MountedFolder {
 
     fn write_durably(&self, path: &str, bytes: &[u8]) -> io::Result<()> {
         write_durably(&self.path(path), bytes)
+    }
+
+    fn create(&self, path: &str) -> io::Result<Box<dyn FileWriter>> {
+        fs::create_dir_all(self.path(path).parent().expect("a directory"))?;
+        Ok(Box::new(File::create(self.path(path))?))
     }
 
     fn set_len(&self, path: &str, len: u64) -> io::Result<()> {

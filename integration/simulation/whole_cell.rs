@@ -47,6 +47,7 @@ const OWN_STEP_KINDS: &[StepKind] = &[
     kind("caches", "forget-and-crash", &[Running, Member, Running], caches::forget_and_crash),
     kind("disks", "fill-disk", &[Running], faults::fill_disk),
     kind("disks", "free-room", &[Running, Word(&["delete", "purge", "gc", "policy"]), FILE], damage::free_room),
+    kind("disks", "write-until-full", &[Running, Word(&["run", "stop", "kill"])], damage::write_until_full),
     kind("disks", "flip-bit", &[Member], damage::flip_bit),
     kind("disks", "clone", &[Member], faults::run_clone),
     kind("locks", "count", &[Running], ordered::count),
@@ -77,6 +78,8 @@ const OWN_MOTIFS: &[&str] = &[
     "write A F ?; write B E ?; add A ? ?; free-room A ? F; flip-bit B; flip-bit C; free-room C ? E",
     "write A F large; write A F large; settle; crash B purge F ?; | crash C purge E ?; settle; | purge-in-transit A B G",
     "write-blob A F; write-blob A E; settle; crash B convert F ?; | settle; convert A D ?; crash C purge F ? | crash A gc F ?",
+    // A node fills its disk with its own writes.
+    "write A F ?; write-until-full A ?; | write-until-full B ?; free-room A ? F",
     // A cached copy becomes the last one.
     "keep B none; keep C none; write A F large; settle; read B F; | drain C B; link slow;
      forget-and-crash C A B; settle; empty-cache B",

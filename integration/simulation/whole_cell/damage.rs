@@ -3,28 +3,91 @@
 use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
+use cellfs_base::disk_reserve::FLOOR_BYTES;
 use harness::SOON;
-use harness::whole_cell::cell::{Cell, eventually};
+use harness::whole_cell::cell::{Cell, eventually, name_of};
 use harness::whole_cell::checks::{find_missing, settle};
 use harness::whole_cell::ledger::{Node, Place};
+use harness::whole_cell::steps::files::{create_content, refuse, store};
 use harness::whole_cell::steps::machines::lose_disk;
 use harness::whole_cell::steps::{Interruption, Step, StepResult, require, violate};
 
 use super::faults::take_text;
 use super::lab::SimulatedCell;
 
+/// The room that [`write_until_full`] leaves for writes, in large files.
+const FREE_FILES: std::ops::Range<u64> = 4..12;
+
+fn settle_with_reserve(cell: &mut Cell, node: Node) -> StepResult {
+    settle(cell)?;
+    // A node that has used its reserve takes it again once there is room.
+    let reserve = cell.state(node).join("reserve");
+    if !eventually(2 * SOON, || reserve.exists()) {
+        return violate("a node holds no room back", name_of(node));
+    }
+    Ok(())
+}
+
+/// Writes large files until the disk is full. With no more room, the node must commit them, and then delete them.
+pub(super) fn write_until_full(cell: &mut Cell, step: &Step) -> StepResult {
+    let node = step.node(0);
+    require(!cell.may_be_protected() && !cell.may_have_full_quota())?;
+    settle_with_reserve(cell, node)?;
+    let room = cell.rng().u64(FREE_FILES) * cell.lab.large_file_bytes() as u64;
+    cell.simulation_mut().fill_disk(node, FLOOR_BYTES + room);
+    // The node must measure the smaller disk before it accepts a write.
+    std::thread::sleep(Duration::from_secs(1));
+
+    let mut paths = Vec::new();
+    let refusal = loop {
+        let content = create_content(cell, "large");
+        let path = format!("photos/{content}");
+        let stored = store(cell, node, &path, content);
+        paths.push(path);
+        match stored {
+            Ok(version) => cell.ledger.versions[version].has_true_time = false,
+            Err(refusal) => break refusal,
+        }
+    };
+
+    let result = commit_and_delete(cell, step, &paths);
+    cell.simulation_mut().make_room(node);
+    match result {
+        Err(Interruption::Refused(why)) => {
+            violate("a node is stuck with the writes that filled its disk", why)
+        }
+        Ok(()) if paths.len() == 1 => Err(refusal),
+        result => result,
+    }
+}
+
+fn commit_and_delete(cell: &mut Cell, step: &Step, paths: &[String]) -> StepResult {
+    let node = step.node(0);
+    match step.word(1) {
+        "stop" => cell.stop(node)?,
+        "kill" => cell.kill(node),
+        _ => {}
+    }
+    cell.start(node)?;
+    cell.wait_committed(node)?;
+
+    let folder = cell.folder(node);
+    // The refused write may have left no file.
+    for path in paths.iter().filter(|path| folder.exists(path)) {
+        cell.ledger.replace(node, path);
+        folder.remove(path).map_err(refuse)?;
+    }
+    cell.wait_committed(node)
+}
+
 /// Fills a disk to the last block, and takes a step that people take to get room.
 pub(super) fn free_room(cell: &mut Cell, step: &Step) -> StepResult {
     let node = step.node(0);
     let name = step.word(0);
     let file = step.word(2);
-    settle(cell)?;
-    // A node that has used its reserve takes it again once there is room.
-    let reserve = cell.state(node).join("reserve");
-    if !eventually(2 * SOON, || reserve.exists()) {
-        return violate("a node holds no room back", name.to_owned());
-    }
+    settle_with_reserve(cell, node)?;
 
     let text = match step.word(1) {
         "delete" => format!("delete {name} {file}"),

@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 use std::io;
+use std::mem::ManuallyDrop;
 use std::sync::{Arc, Mutex, RwLock};
 use std::time::{Duration, Instant};
 
@@ -21,7 +22,7 @@ use cellfs_volume::ordered::FlushScope;
 use harness::SOON;
 use harness::whole_cell::cell::Reply;
 use harness::whole_cell::disks::FileLengths;
-use harness::whole_cell::lab::Folder;
+use harness::whole_cell::lab::{FileWriter, Folder};
 use scheduler::Process;
 
 const ROOT_USER: CallerCredentials = CallerCredentials {
@@ -167,6 +168,20 @@ impl Folder for SimulatedFolder {
         })
     }
 
+    fn create(&self, path: &str) -> io::Result<Box<dyn FileWriter>> {
+        let path = path.to_owned();
+        let (ino, looked_up) = self.call(SOON, move |user| {
+            let file = ManuallyDrop::new(user.open_or_create(&path)?);
+            Ok((file.ino, user.looked_up.take()))
+        })?;
+        let folder = self.clone();
+        Ok(Box::new(SimulatedWriter {
+            folder,
+            ino,
+            looked_up,
+        }))
+    }
+
     fn set_len(&self, path: &str, len: u64) -> io::Result<()> {
         let path = path.to_owned();
         self.call(SOON, move |user| {
@@ -193,6 +208,51 @@ impl Folder for SimulatedFolder {
         let top = top.to_owned();
         self.call(SOON, move |user| user.list_lengths(&top))
             .unwrap_or_default()
+    }
+}
+
+/// A descriptor that outlasts the call which has opened it.
+struct SimulatedWriter {
+    folder: SimulatedFolder,
+    ino: InodeNumber,
+    /// The kernel forgets neither an open file nor the directories above it.
+    looked_up: Vec<InodeNumber>,
+}
+
+impl SimulatedWriter {
+    fn call(
+        &self,
+        request: impl Fn(&OpenFile<'_>) -> FsResult<()> + Send + 'static,
+    ) -> io::Result<()> {
+        let ino = self.ino;
+        self.folder.call(SOON, move |user| {
+            request(&ManuallyDrop::new(OpenFile::new(user, ino, 0, true)))
+        })
+    }
+}
+
+impl FileWriter for SimulatedWriter {
+    fn overwrite(&self, bytes: &[u8]) -> io::Result<()> {
+        let bytes = bytes.to_vec();
+        self.call(move |file| file.write_all(&bytes))
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        self.call(|file| file.sync())
+    }
+}
+
+impl Drop for SimulatedWriter {
+    fn drop(&mut self) {
+        let ino = self.ino;
+        let looked_up = std::mem::take(&mut self.looked_up);
+        let close = move |user: &FolderUser| {
+            drop(OpenFile::new(user, ino, 0, true));
+            user.looked_up.borrow_mut().extend(&looked_up);
+            Ok(())
+        };
+        // A killed node has nothing to close.
+        self.folder.call(SOON, close).ok();
     }
 }
 

@@ -441,24 +441,24 @@ fn still_has_layout(cell: &Cell) -> bool {
     cell.has_layout && cell.members().into_iter().any(has_layout)
 }
 
-/// Checks that objects spread as large files do: without a layout, to every node that keeps any.
-fn check_objects_spread(cell: &Cell) -> StepResult {
+/// Checks that objects and side branches spread as large files do: without a layout, to every node that keeps any.
+pub(super) fn check_content_spreads(cell: &Cell) -> StepResult {
     let mut keepers = cell.members();
     let has_layout = still_has_layout(cell);
     keepers.retain(|keeper| cell.machines[keeper].keep != "none" && !has_layout);
-    let objects = cell
+    let versions = cell
         .ledger
         .kept()
-        .filter(|version| matches!(version.place, Place::Object(_)));
-    let objects: Vec<_> = objects.map(|version| version.content).collect();
+        .filter(|version| matches!(version.place, Place::Object(_) | Place::Branch { .. }));
+    let contents: Vec<_> = versions.map(|version| version.content).collect();
     let mut missing = None;
     eventually(SOON, || {
-        missing = find_missing(cell, &objects, &keepers, keepers.len());
+        missing = find_missing(cell, &contents, &keepers, keepers.len());
         missing.is_none()
     });
     missing.map_or(Ok(()), |content| {
         let evidence = format!("content {content} is not on all of {keepers:?}");
-        violate("an object does not spread", evidence)
+        violate("an object or a side branch does not spread", evidence)
     })
 }
 
@@ -509,7 +509,7 @@ pub fn check_at_end(cell: &mut Cell) -> StepResult<usize> {
     check_mirror_follows(cell)?;
     (cell.catalog.own_check)(cell)?;
     // Reads make copies, so they come after the checks of the disks.
-    check_objects_spread(cell)?;
+    check_content_spreads(cell)?;
     check_readable(cell, |_| true)?;
     check_stopped_nodes(cell)?;
     Ok(cell.ledger.kept().count())

@@ -88,6 +88,16 @@ pub const MOTIFS: &[&str] = &[
     "write A G ?; write-and-kill A F ?; export A; write B F ?",
     "write A F ?; settle; cut-off A; write A F ?; write B F ? | delete B F; put A G ? 1; add A ? ?;
      | policy B second+history; | gc B; settle",
+    // Open files meet syncs, kills and purges.
+    "rotate A D ? committed sync; | cut-off B; rotate B D ? ? kill; | export B; settle; rotate C D ? new ?;
+     | purge A D before | leave A",
+    "write A F ?; write B E ?; settle; | cut-off C; purge-beside-busy A F ?; | kill A; purge-beside-busy B E ?",
+    // Saves meet concurrent edits, and their history is used.
+    "write A F ?; write A E ?; settle; cut-off C; save A F ? removal; save B E ? backup; write C F ?; write C E ?;
+     | kill A; settle; purge B F before | purge A E ? | restore B E file first",
+    // Pushes change the folder, and the node that took them is lost.
+    "push-change A D edit; push-change A D move; push A G large; | add A large ?; spread;
+     forget B A | force-leave A; settle; | purge B D ?",
 ];
 
 /// Replaces the variables and question marks of a step without alternatives.

@@ -2,7 +2,9 @@
 
 use std::any::Any;
 use std::fmt::Debug;
+use std::fs::File;
 use std::io;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -72,6 +74,9 @@ pub trait Folder {
     /// Creates or overwrites a file, with the directories above it, and syncs it.
     fn write_durably(&self, path: &str, bytes: &[u8]) -> io::Result<()>;
 
+    /// Creates a file, with the directories above it, and keeps it open.
+    fn create(&self, path: &str) -> io::Result<Box<dyn FileWriter>>;
+
     fn set_len(&self, path: &str, len: u64) -> io::Result<()>;
 
     fn remove(&self, path: &str) -> io::Result<()>;
@@ -81,4 +86,22 @@ pub trait Folder {
 
     /// Lists the files below a directory, but for the names at its top that begin with a dot.
     fn list_lengths(&self, top: &str) -> FileLengths;
+}
+
+/// A file of a folder that stays open until it is dropped.
+pub trait FileWriter: Sync {
+    /// Writes at the start of the file.
+    fn overwrite(&self, bytes: &[u8]) -> io::Result<()>;
+
+    fn sync(&self) -> io::Result<()>;
+}
+
+impl FileWriter for File {
+    fn overwrite(&self, bytes: &[u8]) -> io::Result<()> {
+        self.write_all_at(bytes, 0)
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        self.sync_all()
+    }
 }

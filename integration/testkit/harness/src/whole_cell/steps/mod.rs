@@ -16,9 +16,11 @@ mod links;
 pub mod machines;
 mod members;
 mod mirrors;
+mod open_files;
 pub mod ordering;
 mod programs;
 mod purges;
+mod pushes;
 mod restores;
 mod retention;
 
@@ -26,7 +28,7 @@ use std::fmt;
 
 use super::catalog::StepCatalog;
 use super::cell::{Cell, MACHINES, name_of};
-use super::checks::settle;
+use super::checks::{check_content_spreads, settle};
 use super::ledger::Node;
 use super::sequence::Violation;
 use Parameter::{Machine, Member, Running, Word};
@@ -56,6 +58,7 @@ pub(super) const STEP_KINDS: &[StepKind] = &[
     kind("gateways", "ask-leader", &[Running, FILE, SIZE, Word(&["lazy"])], leaders::put_and_ask_leader),
     kind("gateways", "batch", &[Running, FILE, FILE, SIZE], files::batch),
     kind("gateways", "push", &[Running, FILE, SIZE], files::push),
+    kind("gateways", "push-change", &[Running, Word(&["a", "b"]), Word(&["edit", "move"])], pushes::push_change),
     kind("gateways", "share", &[Running, FILE], links::share_and_revoke),
     kind("gateways", "sftp", &[Running, FILE, SIZE], containers::upload),
     kind("gateways", "sftp-resume", &[Running, FILE, SIZE], containers::resume_upload),
@@ -70,6 +73,9 @@ pub(super) const STEP_KINDS: &[StepKind] = &[
     kind("programs", "git-gc", &[Running], programs::pack_repository),
     kind("programs", "save-unchanged", &[Running, FILE], programs::save_unchanged),
     kind("programs", "trash", &[Running, FILE], programs::move_to_trash),
+    kind("programs", "save", &[Running, FILE, SIZE, Word(&["removal", "backup"])], programs::save),
+    kind("programs", "rotate", &[Running, Word(&["a", "b"]), SIZE, Word(&["committed", "new"]), Word(&["sync", "kill"])], open_files::rotate),
+    kind("copies", "spread", &[], |cell, _| settle(cell).and_then(|()| check_content_spreads(cell))),
     kind("copies", "sync", &[Running, SYNCED, LEVEL], copies::sync),
     kind("copies", "replicas", &[Running, Word(&["1", "2", "all"])], copies::set_number),
     kind("copies", "keep", &[Member, KEEP], copies::set_keep),
@@ -92,6 +98,7 @@ pub(super) const STEP_KINDS: &[StepKind] = &[
     kind("restores", "undo", &[Running, Word(&["a", "b"])], restores::undo_by_time),
     kind("restores", "export", &[Member], restores::export),
     kind("purges", "purge", &[Running, PATH, Word(&["whole", "before", "at"])], purges::purge),
+    kind("purges", "purge-beside-busy", &[Running, FILE, Word(&["whole", "before"])], open_files::purge_beside_busy_file),
     kind("purges", "accept", &[Running, PATH], purges::accept),
     kind("ordering", "order", &[Running, Word(&["a", "b"]), Word(&["on", "off"])], ordering::order),
     kind("ordering", "voters", &[Running, Word(&["self", "all"])], ordering::set_voters),

@@ -148,6 +148,39 @@ pub(super) fn save_unchanged(cell: &mut Cell, step: &Step) -> StepResult {
     cell.wait_committed(node)
 }
 
+/// Saves through a temporary file, after the old file was removed or renamed to a backup.
+/// The ledger expects a concurrent edit at the file's name, so that edit must not follow the backup.
+pub(super) fn save(cell: &mut Cell, step: &Step) -> StepResult {
+    let node = step.node(0);
+    let path = step.word(1);
+    // A save that is refused halfway is a rename, which the ledger cannot follow.
+    let may_lack_voters = cell.has_ordered && cell.reachable_from(node) != cell.members();
+    require(!may_lack_voters && !cell.may_be_protected() && !cell.lab.is_impaired(node))?;
+    read_undisturbed(cell, node, path)?;
+    let content = files::create_content(cell, step.word(2));
+    let temporary = format!("{path}.tmp");
+    let backup = format!("{path}~");
+    let folder = cell.folder(node);
+
+    let version = cell
+        .ledger
+        .attempt(node, Place::Folder(path.to_owned()), content);
+    folder
+        .write_durably(&temporary, &cell.ledger.contents.bytes(content))
+        .map_err(refuse)?;
+    if step.word(3) == "backup" {
+        folder.rename(path, &backup).map_err(refuse)?;
+        folder.rename(&temporary, path).map_err(refuse)?;
+        folder.remove(&backup).map_err(refuse)?;
+    } else {
+        folder.remove(path).map_err(refuse)?;
+        folder.rename(&temporary, path).map_err(refuse)?;
+    }
+    cell.wait_committed(node)?;
+    cell.ledger.acknowledge(version);
+    Ok(())
+}
+
 /// Moves a file to the trash, which must count as its deletion.
 pub(super) fn move_to_trash(cell: &mut Cell, step: &Step) -> StepResult {
     let node = step.node(0);
