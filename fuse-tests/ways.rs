@@ -142,7 +142,11 @@ fn compare_ways(seed: u64) {
         let mut used = used_bytes(&near);
         for (number, dir, case) in cases_of(way, &cases) {
             let began = SystemTime::now();
-            clients.make(way, &dir, case);
+            for step in case.steps() {
+                clients.make(way, &dir, step);
+                // Each step of the folder gets a commit too, so that the events can be compared.
+                near.wait_committed();
+            }
             let used_before = std::mem::replace(&mut used, used_bytes(&near));
             let mut found = CaseEffects::read(&near.at(dir), began);
             found.growth = used - used_before;

@@ -12,12 +12,17 @@ use testkit::SeededRng;
 use super::effects::{ORIGIN_XATTR, list_paths};
 
 const LINES: usize = 12;
+const DRAFT: &str = "d/doc.filepart";
 
 /// What a way does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Change {
     Create,
+    /// Only a step of [`Self::Save`].
+    CreateDraft,
     Edit,
+    /// Writes [`DRAFT`], removes the document, and renames the draft.
+    Save,
     Remove(&'static str),
     Rename(&'static str, &'static str),
 }
@@ -46,6 +51,7 @@ pub(super) fn draw(rng: &mut SeededRng) -> Vec<Case> {
         Change::Create,
         Change::Edit,
         Change::Edit,
+        Change::Save,
         Change::Remove("d/doc"),
         Change::Remove("d"),
         Change::Rename("d/doc", rng.one_of(&["d/renamed", "e/doc"])),
@@ -121,8 +127,22 @@ impl Case {
         match self.change {
             Change::Create => Some(("d/new", "a new file\n".to_owned())),
             Change::Edit => Some(("d/doc", replace_line(&document(), self.line, "changed"))),
-            Change::Remove(_) | Change::Rename(..) => None,
+            Change::CreateDraft => Some((DRAFT, replace_line(&document(), self.line, "saved"))),
+            Change::Save | Change::Remove(_) | Change::Rename(..) => None,
         }
+    }
+
+    /// Splits the change into the requests of a client.
+    pub(super) fn steps(self) -> Vec<Self> {
+        let changes = match self.change {
+            Change::Save => vec![
+                Change::CreateDraft,
+                Change::Remove("d/doc"),
+                Change::Rename(DRAFT, "d/doc"),
+            ],
+            single => vec![single],
+        };
+        Vec::from_iter(changes.into_iter().map(|change| Self { change, ..self }))
     }
 
     pub(super) fn creates_on_both_nodes(self) -> bool {
@@ -133,7 +153,8 @@ impl Case {
     /// Makes the change in a folder or in a working tree.
     pub(super) fn make_in(self, dir: &Path) {
         match self.change {
-            Change::Create | Change::Edit => {
+            Change::Save => unreachable!("a save has several steps"),
+            Change::Create | Change::CreateDraft | Change::Edit => {
                 let (path, text) = self.written().unwrap();
                 fs::write(dir.join(path), text)
             }

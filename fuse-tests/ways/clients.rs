@@ -46,6 +46,8 @@ impl Way {
         match self {
             Self::Restore => matches!(change, Change::Create | Change::Edit),
             Self::Resolve => change == Change::Edit,
+            // git sends a save as an edit.
+            Self::Push | Self::Mirror => change != Change::Save,
             _ => true,
         }
     }
@@ -193,7 +195,8 @@ impl<'a> WayClients<'a> {
 
     fn make_by_http(&self, dir: &str, case: Case) {
         let reply = match case.change {
-            Change::Create | Change::Edit => {
+            Change::Save => unreachable!("a save has several steps"),
+            Change::Create | Change::CreateDraft | Change::Edit => {
                 let (path, text) = case.written().unwrap();
                 self.http.put(&format!("{dir}/{path}"), text)
             }
@@ -208,7 +211,8 @@ impl<'a> WayClients<'a> {
 
     fn make_by_sftp(&self, dir: &str, case: Case) {
         let lines = match case.change {
-            Change::Create | Change::Edit => {
+            Change::Save => unreachable!("a save has several steps"),
+            Change::Create | Change::CreateDraft | Change::Edit => {
                 let (path, text) = case.written().unwrap();
                 fs::write(self.lab.path("upload"), text).unwrap();
                 format!("'put ../upload {path}'")
@@ -239,7 +243,8 @@ impl<'a> WayClients<'a> {
             String::from_iter(reply.body.iter().map(|byte| format!("%{byte:02x}")))
         };
         let (target, file) = match case.change {
-            Change::Create | Change::Edit => {
+            Change::Save => unreachable!("a save has several steps"),
+            Change::Create | Change::CreateDraft | Change::Edit => {
                 let (path, text) = case.written().unwrap();
                 let mut target = format!("upload?path={dir}&name={path}");
                 if case.change == Change::Edit {

@@ -25,6 +25,7 @@ pub(crate) mod shared_table;
 pub mod size_holds;
 pub(crate) mod submodule;
 pub(crate) mod uncommitted;
+pub(crate) mod vacated;
 pub(crate) mod waiting;
 pub(crate) mod write_detector;
 pub(crate) mod write_pause;

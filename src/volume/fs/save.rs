@@ -16,10 +16,8 @@ use cellfs_base::clock;
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::limit::SMALL_FILE_BYTES_MAX;
 use cellfs_base::name::EntryName;
-use cellfs_base::stamp::Dot;
 use cellfs_model::merge::intent;
 use cellfs_model::merge::similarity::is_text;
-use cellfs_model::merge::trash::INFO_SUFFIX;
 use cellfs_model::merge::visible::{EntryRole, VisibleEntry};
 use cellfs_model::record::change::{MetadataUpdate as Field, PENDING_DOT, RecordChange};
 use cellfs_model::record::model::FileKind;
@@ -30,9 +28,10 @@ use super::{FolderName, FsResult, VolumeFs};
 use crate::Volume;
 use crate::error::VolumeError;
 use crate::inodes::inode::{InodeAttr, InodeContent, InodeNumber, VolumeInode};
-use crate::inodes::inode_table::{InodeTable, VacatedName, null_oid};
+use crate::inodes::inode_table::{InodeTable, null_oid};
 use crate::inodes::overlay_file::OverlayFile;
 use crate::inodes::save_names::is_temporary_name;
+use crate::inodes::vacated::{FormerFile, VacatedName};
 use crate::journal::JournalPatch;
 
 /// Maximum age of a file that counts as an editor's temporary file.
@@ -77,22 +76,45 @@ pub(super) fn is_plain(i: &VolumeInode) -> bool {
     intent::is_plain_file(&i.shown) && !i.has_other_names() && !i.removed
 }
 
-fn is_young(inode: &VolumeInode) -> bool {
-    let age_ms = clock::now_ms().saturating_sub(inode.created_ms);
-    inode.created_ms > 0 && age_ms <= TEMP_FILE_AGE_MS_MAX
+/// A file whose rename may be the last step of a save. The same rules hold for mounts and for other clients.
+pub(super) struct SaveCandidate<'a> {
+    pub(super) name: &'a [u8],
+    /// Whether the file was created within [`TEMP_FILE_AGE_MS_MAX`].
+    pub(super) is_young: bool,
 }
 
-/// Returns whether a file is named as the next version of the file `name`. An old file must have the
-/// name as a part of its own, not only the same letters.
-fn is_named_after(inode: &VolumeInode, name: &[u8]) -> bool {
-    let own = inode.shown.name.as_bytes();
-    let is_delimited = |start: usize| {
-        let before = own[..start].last();
-        let mut neighbours = before.into_iter().chain(own.get(start + name.len()));
-        own != name && !neighbours.any(u8::is_ascii_alphanumeric)
-    };
-    own.find_iter(name)
-        .any(|start| is_young(inode) || is_delimited(start))
+impl<'a> SaveCandidate<'a> {
+    fn of(inode: &'a VolumeInode) -> Self {
+        let age_ms = clock::now_ms().saturating_sub(inode.created_ms);
+        Self {
+            name: inode.shown.name.as_bytes(),
+            is_young: inode.created_ms > 0 && age_ms <= TEMP_FILE_AGE_MS_MAX,
+        }
+    }
+
+    /// Returns whether the file is named as the next version of the file `name`. An old file must have the
+    /// name as a part of its own, not only the same letters.
+    pub(super) fn is_named_after(&self, name: &EntryName) -> bool {
+        let own = self.name;
+        let name = name.as_bytes();
+        let is_delimited = |start: usize| {
+            let before = own[..start].last();
+            let mut neighbours = before.into_iter().chain(own.get(start + name.len()));
+            own != name && !neighbours.any(u8::is_ascii_alphanumeric)
+        };
+        own.find_iter(name)
+            .any(|start| self.is_young || is_delimited(start))
+    }
+
+    /// Returns whether renaming the file over the file `name` saves that one.
+    pub(super) fn saves_over(&self, name: &EntryName) -> bool {
+        // A new document that replaces its earlier backup is about to be saved itself.
+        let becomes_backup =
+            name.as_bytes().starts_with(self.name) && is_backup_name(self.name, name.as_bytes());
+        let is_temporary =
+            self.is_young || self.is_named_after(name) && is_temporary_name(self.name);
+        is_temporary && !becomes_backup
+    }
 }
 
 /// Returns whether renaming `new` over `old` is an editor save.
@@ -107,9 +129,7 @@ pub(super) fn is_editor_save(table: &InodeTable, new: InodeNumber, old: InodeNum
     o.lease.is_none()
         && is_plain(n)
         && is_plain(o)
-        && (is_young(n)
-            || is_named_after(n, o.shown.name.as_bytes())
-                && is_temporary_name(n.shown.name.as_bytes()))
+        && SaveCandidate::of(n).saves_over(&o.shown.name)
         && known
         && !(large && table.is_dirty(o.ino))
 }
@@ -304,16 +324,11 @@ pub(super) fn note_vacated_name(
     if known && is_backup && is_plain(i) {
         let record = table.view.state.record(volume.source(&table.view), i.id());
         let record = record.ok().flatten();
-        let changed = record.as_ref().and_then(|r| r.fields.last_change());
         // While the file's commit runs, the view still has the version that the commit replaces.
         let own = [&i.shown.versions[..], &i.previous_versions[..]].concat();
-        let siblings = |record| intent::sibling_dots(record, &own);
         let vacated = VacatedName {
-            shown: i.shown.clone(),
+            file: FormerFile::new(&i.shown, record.as_ref(), &own),
             moved: to.map(|to| (to.dir, to.name.clone())),
-            at_ms: clock::now_ms(),
-            attributes_set: changed.map(|stamp| stamp.dot()),
-            copies: record.iter().flat_map(siblings).collect(),
             len: i.data.len(),
             attr: i.attr,
             last_ino: table.next_ino,
@@ -338,18 +353,17 @@ impl VolumeFs {
         let Some(vacated) = table.vacated.pop(&(dir, name.clone())) else {
             return Ok(None);
         };
-        let id = vacated.shown.id();
-        // The next information file of a name describes another item of the trash.
-        let is_of_trash = name.as_bytes().ends_with(INFO_SUFFIX);
-        if is_of_trash || !vacated.is_recent() {
+        let id = vacated.file.shown.id();
+        if !vacated.file.is_resumable() {
             return Ok(None);
         }
         let is_save = match successor {
             NameSuccessor::Created => vacated.moved.is_some() || self.is_mergeable(&vacated),
             NameSuccessor::Renamed(ino) => {
                 let new = table.inode(ino)?;
-                let was_prepared = ino <= vacated.last_ino && is_named_after(new, name.as_bytes());
-                let follows_backup = vacated.moved.is_some() && is_young(new);
+                let candidate = SaveCandidate::of(new);
+                let was_prepared = ino <= vacated.last_ino && candidate.is_named_after(name);
+                let follows_backup = vacated.moved.is_some() && candidate.is_young;
                 // A backup that returns to its name is the file itself.
                 is_plain(new) && new.id() != id && (was_prepared || follows_backup)
             }
@@ -362,12 +376,7 @@ impl VolumeFs {
         if table.writer_of(id).is_some() || self.has_name_elsewhere(table, &vacated)? {
             return Ok(None);
         }
-        // Content dots come first: if the file must be revived, the content's commit provides the
-        // record.
-        let mut base: Vec<Dot> = vacated.shown.versions.iter().map(|v| v.content).collect();
-        base.extend(vacated.shown.versions.iter().map(|v| v.location));
-        base.extend(vacated.attributes_set);
-        base.push(PENDING_DOT);
+        let mut at_backup = Vec::new();
         let mut patches = Vec::new();
         let mut backup = None;
         // The backup gets a new id, which frees the original id for the recreated file.
@@ -377,11 +386,11 @@ impl VolumeFs {
             };
             let i = table.inode(ino)?;
             let stored = !i.shown.blob.is_null() && self.volume.is_stored(&i.shown.blob)?;
-            let same = i.id() == id && i.shown.blob == vacated.shown.blob;
+            let same = i.id() == id && i.shown.blob == vacated.file.shown.blob;
             if !is_plain(i) || table.is_dirty(i.ino) || i.writers > 0 || !stored || !same {
                 return Ok(None);
             }
-            base.extend(i.shown.versions.iter().map(|v| v.location));
+            at_backup.extend_from_slice(&i.shown.versions);
             let shown = i.shown.clone();
             let attr = i.attr;
             let copy = table.allocate_file_id();
@@ -395,24 +404,13 @@ impl VolumeFs {
             patches.extend(set_fields(copy, initial_fields(attr, &shown.xattrs)));
             backup = Some((ino, copy));
         }
-        patches.push(JournalPatch::Meta(RecordChange::Move {
-            id,
-            base,
-            parent: table.inode(dir)?.id(),
-            name: name.clone(),
-            prev: None,
-        }));
-        // A mark holds for one location. Without a new one, a copy would merge with the saved text.
-        for &content in &vacated.copies {
-            patches.push(JournalPatch::Meta(RecordChange::MarkCopy {
-                id,
-                content,
-                location: PENDING_DOT,
-            }));
-        }
+        let changes = vacated
+            .file
+            .plan_return(table.inode(dir)?.id(), name, &at_backup);
+        patches.extend(changes.into_iter().map(JournalPatch::Meta));
         Ok(Some(ResumedFile {
             id,
-            shown: vacated.shown,
+            shown: vacated.file.shown,
             attr: vacated.attr,
             backup,
             patches,
@@ -422,11 +420,11 @@ impl VolumeFs {
     /// Returns whether a removed file was text. A photo at a removed photo's name is another photo.
     fn is_mergeable(&self, vacated: &VacatedName) -> bool {
         let data = InodeContent::Blob {
-            id: vacated.shown.blob,
+            id: vacated.file.shown.blob,
             len: vacated.len,
             chunked: false,
         };
-        vacated.shown.kind == FileKind::File
+        vacated.file.shown.kind == FileKind::File
             && vacated.len <= MERGEABLE_BYTES_MAX
             // Merged text and the content of a running commit are not in the store yet.
             && self.volume.read(&data, 0, u32::MAX).ok().is_none_or(|bytes| is_text(&bytes))
@@ -437,13 +435,14 @@ impl VolumeFs {
     fn has_name_elsewhere(&self, table: &InodeTable, vacated: &VacatedName) -> FsResult<bool> {
         let src = self.volume.source(&table.view);
         let state = &table.view.state;
-        let Some(record) = state.record(src, vacated.shown.id())? else {
+        let Some(record) = state.record(src, vacated.file.shown.id())? else {
             return Ok(false);
         };
         let Some(now) = record.name_entry() else {
             return Ok(record.is_visible());
         };
-        let was = vacated.shown.parents.contains(&now.parent) && vacated.shown.name == now.name;
+        let was =
+            vacated.file.shown.parents.contains(&now.parent) && vacated.file.shown.name == now.name;
         let is_moved = |(dir, name): &(InodeNumber, EntryName)| {
             let dir = table.inodes.get(dir);
             dir.is_some_and(|d| d.shown.dirs.contains(&now.parent)) && *name == now.name

@@ -24,13 +24,12 @@ use serde::{Deserialize, Serialize};
 
 use super::growth_checks::GrowthChecks;
 use super::hold_table::HoldTable;
-use super::inode::{
-    ChildEntry, InodeAttr, InodeContent, InodeMap, InodeNumber, ROOT_INO, VolumeInode,
-};
+use super::inode::{ChildEntry, InodeContent, InodeMap, InodeNumber, ROOT_INO, VolumeInode};
 use super::name_change::NameChange;
 use super::overlay_file::OverlayFile;
 use super::preview_table::PreviewTable;
 use super::uncommitted::{PendingName, UncommittedWrites};
+use super::vacated::{VacatedName, VacatedPath};
 use crate::error::VolumeError;
 use crate::history::counters::BranchCounters;
 use crate::history::view::View;
@@ -123,7 +122,9 @@ pub struct InodeTable {
     /// The state that the root's attributes were read from.
     pub root_attr_state: Option<cellfs_model::record::state::RecordState>,
     /// Names recently vacated by an unlink or a rename.
-    pub vacated: LruCache<(InodeNumber, EntryName), VacatedName>,
+    pub(crate) vacated: LruCache<(InodeNumber, EntryName), VacatedName>,
+    /// The same for clients without a mount, by the id of the directory.
+    pub(crate) vacated_paths: LruCache<(FileId, EntryName), VacatedPath>,
     /// Inodes forgotten by the kernel whose numbers or times cannot be derived from the view.
     pub(crate) forgotten: LruCache<FileId, ForgottenInode>,
     pub(crate) next_ino: InodeNumber,
@@ -134,37 +135,6 @@ pub struct InodeTable {
     pub locks: super::locks::LockTable,
     pub(crate) databases: super::database_table::DatabaseTable,
     pub(crate) ordered: super::ordering::OrderedState,
-}
-
-/// The file that last occupied a vacated name.
-#[derive(Debug, Clone)]
-pub struct VacatedName {
-    /// The file's view entry.
-    pub shown: VisibleEntry,
-    /// The rename destination, or `None` if the file was unlinked.
-    pub moved: Option<(InodeNumber, EntryName)>,
-    /// When, in milliseconds since 1970.
-    pub at_ms: u64,
-    /// The last commit that changed the mode, the owner or an extended attribute.
-    pub attributes_set: Option<Dot>,
-    /// The other versions of the file, which the folder showed as conflict copies.
-    pub copies: Vec<Dot>,
-    /// The length of the file.
-    pub len: u64,
-    /// The attributes of the file.
-    pub attr: InodeAttr,
-    /// The files that were created later have greater inode numbers than this.
-    pub last_ino: InodeNumber,
-}
-
-impl VacatedName {
-    /// How long a vacated name waits for an editor's new file.
-    const RESUME_MS: u64 = 10_000;
-
-    /// Returns whether a new file at the name may still continue this file.
-    pub(crate) fn is_recent(&self) -> bool {
-        cellfs_base::clock::now_ms().saturating_sub(self.at_ms) <= Self::RESUME_MS
-    }
 }
 
 /// Local-only attributes of an inode that the kernel has forgotten. The kernel evicts inodes at
@@ -211,6 +181,7 @@ impl InodeTable {
             last_committed: None,
             root_attr_state: None,
             vacated: LruCache::new(VACATED_MAX),
+            vacated_paths: LruCache::new(VACATED_MAX),
             forgotten: LruCache::unbounded(),
             next_ino: FIRST_FRESH,
             growth: GrowthChecks::default(),

@@ -202,10 +202,14 @@ impl Volume {
         }
 
         // An editor's save can continue the file that has just left a name.
-        let vacated = table.vacated.iter().filter(|(_, name)| name.is_recent());
-        used.extend(vacated.map(|(_, name)| UsedContent {
-            kind: name.shown.kind,
-            blob: name.shown.blob,
+        let of_mounts = table.vacated.iter().map(|(_, name)| &name.file);
+        let of_clients = table.vacated_paths.iter().map(|(_, path)| &path.file);
+        let former = of_mounts
+            .chain(of_clients)
+            .filter(|file| file.is_resumable());
+        used.extend(former.map(|file| UsedContent {
+            kind: file.shown.kind,
+            blob: file.shown.blob,
             usage: ContentUsage::Recent,
         }));
         let held = table.holds.contents(|_| true).into_iter();

@@ -25,6 +25,7 @@ use cellfs_model::record::model::{FileKind, XattrName};
 use cellfs_storage::git::objects::{MemoryStore, ObjectKind, ObjectStore};
 
 use super::change::{PathChange, PathEdit, WriteAttributes, check_independent};
+use super::save::SavePlanner;
 use super::{PathRefusal, PathResult, TREE_ENTRIES_MAX, is_reserved};
 use crate::error::VolumeError;
 use crate::fs::xattr::CAPABILITY;
@@ -166,8 +167,17 @@ struct EditTarget {
     entry: Option<VisibleEntry>,
 }
 
+impl EditTarget {
+    fn place(&self) -> EntryTarget<'_> {
+        EntryTarget {
+            dirs: &self.parent.dirs,
+            name: &self.name,
+        }
+    }
+}
+
 struct EditPlanner<'a> {
-    volume: &'a Volume,
+    saves: SavePlanner<'a>,
     context: IntentContext<'a>,
     stage: &'a MemoryStore,
     allocate: &'a mut dyn FnMut() -> FileId,
@@ -191,7 +201,11 @@ impl<'a> EditPlanner<'a> {
         is_confined: bool,
     ) -> Self {
         Self {
-            volume,
+            saves: SavePlanner {
+                volume,
+                view,
+                is_alone: false,
+            },
             context: IntentContext {
                 src: volume.source(view),
                 state: &view.state,
@@ -213,6 +227,7 @@ impl<'a> EditPlanner<'a> {
         let mut output = Vec::new();
         let mut messages = Vec::new();
         let is_single = requests.len() == 1;
+        self.saves.is_alone = is_single;
         for mut request in requests {
             let fits = |(change, _): &mut (PathChange, _)| is_single || self.is_plain(&change.path);
             let Some((change, content)) = request.changes.pop_if(fits) else {
@@ -241,12 +256,14 @@ impl<'a> EditPlanner<'a> {
         self.into_request(messages, output)
     }
 
-    /// Returns whether a path is free, or the only name of a file with one version.
+    /// Returns whether a path is free and no part of a save, or the only name of a file with one version.
     fn is_plain(&mut self, path: &VolumePath) -> bool {
-        let is_plain =
-            |entry: VisibleEntry| intent::is_plain_file(&entry) && entry.versions.len() == 1;
         let target = self.locate(path, MissingParents::GiveUp);
-        target.is_ok_and(|target| target.and_then(|target| target.entry).is_none_or(is_plain))
+        let is_plain = |target: EditTarget| match &target.entry {
+            Some(entry) => intent::is_plain_file(entry) && entry.versions.len() == 1,
+            None => !self.saves.follows_backup(target.place()),
+        };
+        target.is_ok_and(|target| target.is_none_or(is_plain))
     }
 
     fn into_request<T>(mut self, mut messages: Vec<String>, output: T) -> ChangeRequest<T> {
@@ -270,6 +287,7 @@ impl<'a> EditPlanner<'a> {
         let mut output = Vec::new();
         let mut messages = Vec::new();
         let mut alterers = HashMap::new();
+        self.saves.is_alone = batch.len() == 1;
         for (index, (change, content)) in batch.into_iter().enumerate() {
             let start = self.changes.len();
             let PathEditSummary {
@@ -432,15 +450,10 @@ impl<'a> EditPlanner<'a> {
                 let destination = self
                     .locate(to, MissingParents::Create)?
                     .ok_or_else(missing)?;
-                let mut saved = None;
                 if let Some(old) = &destination.entry {
                     self.check_replaceable(to, old, &source)?;
-                    saved = super::save::plan_save(self.volume, self.context, &source, old)?;
                 }
-                match saved {
-                    Some(changes) => self.move_entry(changes, &source, &destination),
-                    None => self.rename(&source, &destination)?,
-                }
+                self.rename(&source, &destination)?;
                 let message = format!("Move to {}", destination.name);
                 Ok(PathEditSummary {
                     is_created: destination.entry.is_none(),
@@ -540,10 +553,20 @@ impl<'a> EditPlanner<'a> {
         mode: u32,
     ) -> ParentAttributes {
         let id = (self.allocate)();
-        let kind = content.0.posix_kind();
         let dirs = &parent.dirs;
         self.changes
             .extend(intent::create(EntryTarget { dirs, name }, id, content));
+        self.inherit_attributes(parent, id, content.0.posix_kind(), mode)
+    }
+
+    /// Gives a file the attributes of a new entry in `parent`.
+    fn inherit_attributes(
+        &mut self,
+        parent: &ParentAttributes,
+        id: FileId,
+        kind: FileKind,
+        mode: u32,
+    ) -> ParentAttributes {
         let acl::InitialPermissions { mut mode, xattrs } =
             acl::inherit(&parent.xattrs, kind, mode, UMASK);
         match kind {
@@ -558,7 +581,7 @@ impl<'a> EditPlanner<'a> {
         fields.extend(parent.owner.0.map(MetadataUpdate::SetUid));
         fields.extend(parent.owner.1.map(MetadataUpdate::SetGid));
         self.set_fields(id, fields);
-        self.touch(dirs);
+        self.touch(&parent.dirs);
         ParentAttributes {
             dirs: vec![id],
             owner: parent.owner,
@@ -624,6 +647,17 @@ impl<'a> EditPlanner<'a> {
             }
             self.changes.extend(intent::delete(self.context, old)?);
             mode = if are_files { old.mode & 0o777 } else { mode };
+        } else if content.0.posix_kind() == FileKind::File
+            && let Some(saved) = self.saves.plan_write(target.place(), content)?
+        {
+            let id = saved.old.id();
+            self.changes.extend(saved.changes);
+            self.set_fields(
+                id,
+                MetadataUpdate::diff_xattrs(&saved.old.xattrs, &Xattrs::new()),
+            );
+            let new = self.inherit_attributes(&target.parent, id, FileKind::File, mode);
+            return Ok((id, new.xattrs));
         }
         let new = self.create(&target.parent, &target.name, content, mode);
         Ok((new.dirs[0], new.xattrs))
@@ -695,6 +729,7 @@ impl<'a> EditPlanner<'a> {
     }
 
     fn delete(&mut self, path: &VolumePath, top: VisibleEntry, recurses: bool) -> PathResult<()> {
+        self.saves.note_vacated(&top, None)?;
         let mut doomed = vec![top];
         let mut next = 0;
         while let Some(entry) = doomed.get(next) {
@@ -737,26 +772,21 @@ impl<'a> EditPlanner<'a> {
     }
 
     fn rename(&mut self, source: &VisibleEntry, to: &EditTarget) -> PathResult<()> {
-        let target = EntryTarget {
-            dirs: &to.parent.dirs,
-            name: &to.name,
-        };
+        let target = to.place();
         let replaced = to.entry.as_ref();
-        let moved = match replaced {
-            // Both names are hard links to one file, so only the old name has to go.
-            Some(old) if old.id() == source.id() && source.links > 0 => {
-                intent::delete(self.context, source)?
-            }
-            _ => intent::rename(self.context, source, target, replaced, (self.allocate)())?,
+        // If both names are hard links to one file, only the old name has to go.
+        let changes = if replaced.is_some_and(|old| old.id() == source.id() && source.links > 0) {
+            intent::delete(self.context, source)?
+        } else if let Some(saved) = self.saves.plan_rename(source, target, replaced)? {
+            saved
+        } else {
+            self.saves.note_vacated(source, Some(target))?;
+            intent::rename(self.context, source, target, replaced, (self.allocate)())?
         };
-        self.move_entry(moved, source, to);
-        Ok(())
-    }
-
-    fn move_entry(&mut self, changes: Vec<RecordChange>, source: &VisibleEntry, to: &EditTarget) {
         self.changes.extend(changes);
         self.touch(&source.parents);
         self.touch(&to.parent.dirs);
+        Ok(())
     }
 
     fn copy(

@@ -1,52 +1,223 @@
-//! Recognizes an upload under a temporary name, whose rename saves the file at the final name.
+//! Recognizes the saves of clients without a mount, by the rules of [an editor's save](crate::fs::save).
 //!
-//! As after [an editor's save](crate::fs::save), the file keeps its id, so it merges with what other
-//! nodes do to it. Threads: the volume's.
+//! A saved file keeps its id, so it keeps its history, and merges with what other nodes do to it. Threads: the volume's.
 
 use cellfs_base::clock;
 use cellfs_base::id::FileId;
-use cellfs_model::merge::intent::{self, IntentContext};
-use cellfs_model::merge::visible::VisibleEntry;
+use cellfs_base::name::EntryName;
+use cellfs_model::merge::intent::{self, EntryTarget, IntentContext, TypedBlob};
+use cellfs_model::merge::visible::{self, VisibleEntry};
 use cellfs_model::record::change::{MetadataUpdate, RecordChange};
+use cellfs_model::record::commit::has_seen;
 
-use crate::fs::save::TEMP_FILE_AGE_MS_MAX;
+use crate::fs::save::{SaveCandidate, TEMP_FILE_AGE_MS_MAX, is_backup_name};
 use crate::history::lease_scope::LeaseResolver;
+use crate::history::view::View;
+use crate::inodes::vacated::{FormerFile, VacatedPath};
 use crate::{Volume, VolumeResult};
 
-/// Returns the changes of a save, or `None` if renaming `upload` over `old` is a plain move.
-pub(super) fn plan_save(
-    volume: &Volume,
-    at: IntentContext<'_>,
-    upload: &VisibleEntry,
-    old: &VisibleEntry,
-) -> VolumeResult<Option<Vec<RecordChange>>> {
-    let are_files = intent::is_plain_file(upload) && intent::is_plain_file(old);
-    if !are_files || volume.limits().current().is_protected || !is_recent(at, upload)? {
-        return Ok(None);
-    }
-    // In an ordered directory nothing is merged, and other nodes must see a new file.
-    let mut leases = LeaseResolver::new(at, &volume.ordered().directories())?;
-    let dir = old.parents.first().copied().unwrap_or(FileId::ROOT);
-    if leases.lease_of_directory(dir)?.is_some() {
-        return Ok(None);
-    }
-
-    let mut changes = intent::delete(at, upload)?;
-    let unused_id = volume.lock().allocate_file_id();
-    changes.extend(intent::write_always(at, old, upload.content(), unused_id)?);
-    let mut fields = MetadataUpdate::diff_xattrs(&old.xattrs, &upload.xattrs);
-    fields.push(MetadataUpdate::SetMtime(upload.mtime));
-    fields.extend((upload.mode != old.mode).then_some(MetadataUpdate::SetMode(upload.mode)));
-    changes.extend(intent::set_fields(old, &fields));
-    Ok(Some(changes))
+/// Plans the saves of one commit.
+pub(super) struct SavePlanner<'a> {
+    pub(super) volume: &'a Volume,
+    pub(super) view: &'a View,
+    /// Whether the commit has a single change. Another change could alter the backup of a file that returns to its name.
+    pub(super) is_alone: bool,
 }
 
-/// Returns whether a file has got its first name a moment ago.
-fn is_recent(at: IntentContext<'_>, file: &VisibleEntry) -> VolumeResult<bool> {
-    let record = at.record(file.id())?;
-    let place = record.as_ref().and_then(|record| record.visible_location());
-    Ok(place.is_some_and(|place| {
+/// A file that gets new content.
+pub(super) struct SavedFile {
+    /// The file before the save.
+    pub(super) old: VisibleEntry,
+    pub(super) changes: Vec<RecordChange>,
+}
+
+fn key_of(dirs: &[FileId], name: &EntryName) -> (FileId, EntryName) {
+    (dirs.first().copied().unwrap_or(FileId::ROOT), name.clone())
+}
+
+impl SavePlanner<'_> {
+    fn context(&self) -> IntentContext<'_> {
+        IntentContext {
+            src: self.volume.source(self.view),
+            state: &self.view.state,
+        }
+    }
+
+    /// Remembers that a file leaves its name, by a deletion or by a rename to `to`. The commit may still fail.
+    pub(super) fn note_vacated(
+        &self,
+        entry: &VisibleEntry,
+        to: Option<EntryTarget<'_>>,
+    ) -> VolumeResult<()> {
+        let key = key_of(&entry.parents, &entry.name);
+        let may_be_save =
+            to.is_none_or(|to| is_backup_name(entry.name.as_bytes(), to.name.as_bytes()));
+        if !may_be_save || !intent::is_plain_file(entry) {
+            self.volume.lock().vacated_paths.pop(&key);
+            return Ok(());
+        }
+
+        let record = self.context().record(entry.id())?;
+        let vacated = VacatedPath {
+            file: FormerFile::new(entry, record.as_ref(), &entry.versions),
+            moved: to.map(|to| (to.dirs.to_vec(), to.name.clone())),
+            heads: self.view.heads.clone(),
+        };
+        self.volume.lock().vacated_paths.put(key, vacated);
+        Ok(())
+    }
+
+    fn find_vacated(&self, at: EntryTarget<'_>) -> Option<VacatedPath> {
+        let table = self.volume.lock();
+        let vacated = table.vacated_paths.peek(&key_of(at.dirs, at.name))?;
+        vacated.file.is_resumable().then(|| vacated.clone())
+    }
+
+    /// Returns whether the file at a name has just become a backup.
+    pub(super) fn follows_backup(&self, at: EntryTarget<'_>) -> bool {
+        self.find_vacated(at)
+            .is_some_and(|vacated| vacated.moved.is_some())
+    }
+
+    /// Returns the save that a write to a free name completes, if any.
+    pub(super) fn plan_write(
+        &self,
+        at: EntryTarget<'_>,
+        content: TypedBlob,
+    ) -> VolumeResult<Option<SavedFile>> {
+        match self.find_vacated(at) {
+            Some(vacated) if vacated.moved.is_some() => self.resume(vacated, content),
+            _ => Ok(None),
+        }
+    }
+
+    /// Returns the changes of a save, or `None` if renaming `upload` is a plain move. `replaced` is the entry at `to`.
+    pub(super) fn plan_rename(
+        &self,
+        upload: &VisibleEntry,
+        to: EntryTarget<'_>,
+        replaced: Option<&VisibleEntry>,
+    ) -> VolumeResult<Option<Vec<RecordChange>>> {
+        let Some(SavedFile { old, mut changes }) = self.find_saved_file(upload, to, replaced)?
+        else {
+            return Ok(None);
+        };
+        let mut fields = MetadataUpdate::diff_xattrs(&old.xattrs, &upload.xattrs);
+        fields.push(MetadataUpdate::SetMtime(upload.mtime));
+        fields.push(MetadataUpdate::SetMode(upload.mode));
+        let id = old.id();
+        changes.extend(
+            fields
+                .into_iter()
+                .map(|field| RecordChange::Field { id, field }),
+        );
+        Ok(Some(
+            [intent::delete(self.context(), upload)?, changes].concat(),
+        ))
+    }
+
+    fn find_saved_file(
+        &self,
+        upload: &VisibleEntry,
+        to: EntryTarget<'_>,
+        replaced: Option<&VisibleEntry>,
+    ) -> VolumeResult<Option<SavedFile>> {
+        let record = self.context().record(upload.id())?;
+        let place = record.as_ref().and_then(|record| record.visible_location());
+        let Some(place) = place.filter(|_| intent::is_plain_file(upload)) else {
+            return Ok(None);
+        };
         let age_ms = clock::now_ms().saturating_sub(place.stamp.hlc.wall_ms());
-        place.prev.is_none() && age_ms <= TEMP_FILE_AGE_MS_MAX
-    }))
+        let candidate = SaveCandidate {
+            name: upload.name.as_bytes(),
+            is_young: place.prev.is_none() && age_ms <= TEMP_FILE_AGE_MS_MAX,
+        };
+
+        if let Some(old) = replaced {
+            if !candidate.saves_over(to.name) || !self.can_save(old)? {
+                return Ok(None);
+            }
+            let unused_id = self.volume.lock().allocate_file_id();
+            return Ok(Some(SavedFile {
+                changes: intent::write_always(self.context(), old, upload.content(), unused_id)?,
+                old: old.clone(),
+            }));
+        }
+
+        // A backup that returns to its name is the file itself.
+        let is_other_file = |vacated: &VacatedPath| vacated.file.shown.id() != upload.id();
+        let Some(vacated) = self.find_vacated(to).filter(is_other_file) else {
+            return Ok(None);
+        };
+        let existed = vacated
+            .heads
+            .iter()
+            .any(|head| has_seen(&head.seen, place.stamp.dot()));
+        let was_prepared = existed && candidate.is_named_after(to.name);
+        let follows_backup = vacated.moved.is_some() && candidate.is_young;
+        if was_prepared || follows_backup {
+            self.resume(vacated, upload.content())
+        } else {
+            Ok(None)
+        }
+    }
+
+    fn can_save(&self, old: &VisibleEntry) -> VolumeResult<bool> {
+        if !intent::is_plain_file(old) || self.volume.limits().current().is_protected {
+            return Ok(false);
+        }
+        // In an ordered directory nothing is merged, and other nodes must see a new file.
+        let mut leases = LeaseResolver::new(self.context(), &self.volume.ordered().directories())?;
+        let dir = old.parents.first().copied().unwrap_or(FileId::ROOT);
+        Ok(leases.lease_of_directory(dir)?.is_none())
+    }
+
+    /// Brings a file back to its name with new content, unless something else has happened to it meanwhile.
+    fn resume(&self, vacated: VacatedPath, content: TypedBlob) -> VolumeResult<Option<SavedFile>> {
+        let old = &vacated.file.shown;
+        let id = old.id();
+        let is_written = self.volume.lock().writer_of(id).is_some();
+        if !self.is_alone || is_written || !self.can_save(old)? {
+            return Ok(None);
+        }
+
+        let at = self.context();
+        let key = key_of(&old.parents, &old.name);
+        let mut changes = Vec::new();
+        let mut replaced = old.versions.clone();
+        if let Some((dirs, name)) = &vacated.moved {
+            let is_unchanged = |backup: &VisibleEntry| {
+                backup.id() == id && backup.blob == old.blob && intent::is_plain_file(backup)
+            };
+            let Some(backup) = visible::lookup(at.src, at.state, dirs, name)?.filter(is_unchanged)
+            else {
+                return Ok(None);
+            };
+            changes.extend(self.split_off(&backup));
+            changes.extend(vacated.file.plan_return(key.0, &old.name, &backup.versions));
+            replaced = backup.versions;
+        } else {
+            if at.record(id)?.is_some_and(|record| record.is_visible()) {
+                return Ok(None);
+            }
+            changes.extend(vacated.file.plan_return(key.0, &old.name, &[]));
+        }
+
+        changes.push(intent::write_versions(id, &replaced, content));
+        self.volume.lock().vacated_paths.pop(&key);
+        Ok(Some(SavedFile {
+            old: vacated.file.shown,
+            changes,
+        }))
+    }
+
+    /// Makes a backup a file of its own, which frees the id for the saved file.
+    fn split_off(&self, backup: &VisibleEntry) -> Vec<RecordChange> {
+        let id = self.volume.lock().allocate_file_id();
+        let target = EntryTarget {
+            dirs: &backup.parents,
+            name: &backup.name,
+        };
+        intent::create_from(target, id, backup)
+    }
 }

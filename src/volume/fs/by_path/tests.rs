@@ -448,3 +448,72 @@ fn an_upload_under_a_temporary_name_continues_the_file() {
     assert_eq!(volume.files(), ["a=new"]);
     assert_eq!(id(), before);
 }
+
+/// Takes each step in a commit of its own, beside the file `doc`. Returns whether `doc` is still that file, and all files.
+fn try_save(steps: Vec<Change>) -> (bool, Vec<String>) {
+    let volume = TestVolume::with(vec![write("doc", "old")]);
+    let read_id = || {
+        let view = volume.0.view();
+        let name = &path("doc").names()[0];
+        let top = [cellfs_base::id::FileId::ROOT];
+        let entry =
+            cellfs_model::merge::visible::lookup(volume.0.source(&view), &view.state, &top, name);
+        entry.unwrap().unwrap().id()
+    };
+    let first = read_id();
+    for step in steps {
+        volume.edit(vec![step]).unwrap();
+    }
+    (read_id() == first, volume.files())
+}
+
+#[test]
+fn a_save_keeps_the_identity_of_its_file() {
+    let rename = |from, to| transfer(from, to, false);
+    let upload = || write("doc.filepart", "new");
+    let finish = || rename("doc.filepart", "doc");
+    for steps in [
+        vec![upload(), finish()],
+        vec![upload(), delete("doc"), finish()],
+        vec![rename("doc", "doc~"), write("doc", "new"), delete("doc~")],
+    ] {
+        assert_eq!(try_save(steps), (true, vec!["doc=new".into()]));
+    }
+    for steps in [
+        vec![upload(), rename("doc", "doc~"), finish()],
+        vec![rename("doc", "doc~"), write("doc", "new")],
+        vec![
+            write("doc~", "older"),
+            rename("doc", "doc~"),
+            write("doc", "new"),
+        ],
+    ] {
+        assert_eq!(
+            try_save(steps),
+            (true, vec!["doc=new".into(), "doc~=old".into()])
+        );
+    }
+}
+
+#[test]
+fn in_doubt_a_name_gets_another_file() {
+    let rename = |from, to| transfer(from, to, false);
+    for steps in [
+        vec![delete("doc"), write("doc", "new")],
+        vec![
+            delete("doc"),
+            write("doc.tmp", "new"),
+            rename("doc.tmp", "doc"),
+        ],
+        vec![write("other", "new"), delete("doc"), rename("other", "doc")],
+        vec![rename("doc", "doc.1"), write("doc", "new"), delete("doc.1")],
+        vec![
+            rename("doc", "doc~"),
+            write("doc~", "edited"),
+            write("doc", "new"),
+            delete("doc~"),
+        ],
+    ] {
+        assert_eq!(try_save(steps), (false, vec!["doc=new".into()]));
+    }
+}
