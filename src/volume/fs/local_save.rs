@@ -180,7 +180,7 @@ impl VolumeFs {
             self.volume.local().sync_dir(target.parent)?;
             // Without the deletion, recovery would commit the temporary file.
             self.fsync_dir()?;
-            // A shared overlay file would count as a second link of the local file.
+            staged.unlink_source()?;
             drop(staged);
             self.volume.sweep_overlays();
             return Ok(());

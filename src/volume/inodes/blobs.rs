@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use cellfs_base::descriptors::{cache_capacity, open_with_eviction};
 use cellfs_base::id::Oid;
+use cellfs_base::io_error::if_present;
 use cellfs_base::sync::lock;
 use cellfs_model::record::model::FileKind;
 use cellfs_storage::chunk::PACKED_BYTES_MAX;
@@ -353,7 +354,7 @@ impl Volume {
         }
         for number in left {
             self.overlays().remove(&number);
-            if let Err(e) = fs::remove_file(self.overlay_path(number)) {
+            if let Err(e) = if_present(fs::remove_file(self.overlay_path(number))) {
                 tracing::warn!(error = %e, number, "cannot delete an overlay file");
             }
         }

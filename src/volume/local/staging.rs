@@ -100,6 +100,15 @@ impl StagedFile {
         self.file.set_permissions(Permissions::from_mode(attr.mode))
     }
 
+    /// Removes the name of a shared overlay file, which would count as a second link of the local file. The deletion of the
+    /// replicated file must be durable. Another thread may still hold the overlay file, so no sweep can do this in time.
+    pub(crate) fn unlink_source(&self) -> io::Result<()> {
+        match &self.source {
+            InodeContent::Overlay(overlay) if self.is_shared => fs::remove_file(overlay.path()),
+            _ => Ok(()),
+        }
+    }
+
     /// Makes the content and the attributes durable.
     pub(crate) fn sync(&self) -> VolumeResult<()> {
         self.file.sync_all().map_err(local_error)
