@@ -322,3 +322,23 @@ pub(crate) fn the_first_mapping_works_and_its_stores_arrive() {
     bytes[..6].copy_from_slice(b"SYNCED");
     wait_for_content(&[&nodes[0]], "data.mdb", &bytes);
 }
+
+#[needs::fuse]
+#[needs::linux(6, 9)]
+#[test]
+fn sync_covers_a_store_that_the_program_has_not_synced() {
+    let lab = TestCluster::new();
+    let node = lab.node("n1").start();
+    node.write("data", "........");
+    let mut program = FileProcess::with(&node.at("data"), "both");
+    program.run("map m f");
+    let mut assert_committed = |text: &str| {
+        program.run(&format!("store m 0 {text}"));
+        node.cli(&["sync"]);
+        let path = format!(".cellfs/at/{}/data", node.cell().view.expect("a commit"));
+        assert_eq!(fs::read_to_string(node.at(path)).unwrap(), text);
+    };
+    assert_committed("ORIGINAL");
+    node.cli(&["node", "restart"]);
+    assert_committed("NEXT-RUN");
+}

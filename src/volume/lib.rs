@@ -88,6 +88,7 @@ use history::store::VolumeStore;
 use history::view::{HeadInfo, View};
 use history::warnings::VolumeWarnings;
 use history::writer::CommitWriter;
+use inodes::inode::InodeNumber;
 use inodes::inode_table::{CacheInvalidation, InodeTable, LookupContext};
 use inodes::mounts::MountRegistry;
 use inodes::preview_table::FilePreview;
@@ -694,6 +695,17 @@ impl Volume {
     /// Registers a mount for as long as it exists. A detached mount can still have open files.
     pub fn add_close_source(&self, source: Weak<dyn CloseSource>) {
         self.mounts.add_close_source(source);
+    }
+
+    /// Lists the files that are open for writing without passthrough.
+    #[must_use]
+    pub fn list_cached_writers(&self) -> Vec<InodeNumber> {
+        let table = self.lock();
+        let open = table
+            .inodes
+            .values()
+            .filter(|inode| inode.writers > 0 && inode.passthrough.is_none());
+        open.map(|inode| inode.ino).collect()
     }
 
     /// Returns the sizes that mounts report for files that have just grown.

@@ -1,14 +1,15 @@
 //! Knows the files that programs may have mapped for writing through the kernel's page cache.
 //!
 //! Without passthrough, a store reaches the node only when the kernel writes its page back, and counts as a write at
-//! that time. A mapping keeps its handle open. Threads: the adapter's.
+//! that time. A mapping keeps its handle open. Threads: any.
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
 
 use cellfs_base::sync::lock;
 use cellfs_volume::inodes::inode::InodeNumber;
-use fuser::FileHandle;
+use cellfs_volume::local::is_local_inode;
+use fuser::{FileHandle, INodeNo, Notifier};
 
 /// The cached handles that are open for reading and writing, by inode.
 #[derive(Debug, Default)]
@@ -19,6 +20,22 @@ impl MappableHandles {
     pub(super) fn note_open(&self, ino: InodeNumber, handle: FileHandle, open_flags: i32) {
         if open_flags & libc::O_ACCMODE == libc::O_RDWR {
             lock(&self.0).insert((ino, handle.0));
+        }
+    }
+
+    /// Takes note of files whose handles an earlier process has opened, with flags that nobody knows any more.
+    pub(super) fn note_inherited(&self, inodes: Vec<InodeNumber>) {
+        lock(&self.0).extend(inodes.into_iter().map(|ino| (ino, u64::MAX)));
+    }
+
+    /// Makes the kernel send the stores to replicated files, which it does before it drops their pages.
+    pub(super) fn write_back(&self, kernel: &Notifier) {
+        let inodes = BTreeSet::from_iter(lock(&self.0).iter().map(|(ino, _)| *ino));
+        for ino in inodes.into_iter().filter(|ino| !is_local_inode(*ino)) {
+            // The kernel refuses only for an inode that it no longer has.
+            if let Err(error) = kernel.inval_inode(INodeNo(ino), 0, 0) {
+                tracing::debug!(ino, %error, "the kernel refused an invalidation");
+            }
         }
     }
 

@@ -206,6 +206,7 @@ impl FuseMount {
         let shared = adapter.shared;
         let device = session.as_fd().as_raw_fd();
         shared.backings.probe(session.as_fd(), volume.content_dir());
+        shared.mappable.note_inherited(volume.list_cached_writers());
         shared.device.enable_polling(device);
         shared.mount.follow(dir, options);
         let session = session.spawn()?;

@@ -138,6 +138,12 @@ impl CloseSource for SharedMountState {
         poll_until(deadline, || Ok(!self.device.has_queued_request()))?;
         self.activity.await_workers(deadline)
     }
+
+    fn collect_stores(&self) {
+        if let Some(kernel) = self.pages.get() {
+            self.mappable.write_back(kernel);
+        }
+    }
 }
 
 fn poll_until(deadline: Instant, mut is_done: impl FnMut() -> io::Result<bool>) -> io::Result<()> {

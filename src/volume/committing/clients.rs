@@ -32,6 +32,7 @@ impl Volume {
     /// # Errors
     /// Fails on an object store or journal error, or if a change cannot be committed.
     pub fn flush_all(&self) -> VolumeResult<()> {
+        self.mounts.collect_stores();
         self.lock().waiting.end_all(clock::now_ms());
         super::damaged_edits::prepare_flush(self, &DemandScope::Everything);
         self.commit(CommitPurpose::Sync, DemandScope::Everything)?;
@@ -44,6 +45,7 @@ impl Volume {
     /// # Errors
     /// See [`Volume::flush_all`].
     pub fn flush_path(&self, path: &VolumePath) -> VolumeResult<()> {
+        self.mounts.collect_stores();
         let mut table = self.lock();
         // Files that are created from here on are no part of this flush.
         let wanted = table.waiting_below(path);

@@ -39,6 +39,9 @@ pub trait CloseSource: Send + Sync {
     /// # Errors
     /// Fails if that is still uncertain at the deadline.
     fn await_closes(&self, deadline: Instant) -> io::Result<()>;
+
+    /// Blocks until the volume has the earlier stores to mapped files, which the kernel otherwise keeps until the close.
+    fn collect_stores(&self) {}
 }
 
 /// See the module documentation.
@@ -104,6 +107,14 @@ impl MountRegistry {
         let mut sources = lock(&self.close_sources);
         sources.retain(|source| source.strong_count() > 0);
         sources.push(source);
+    }
+
+    /// See [`CloseSource::collect_stores`]. Must not be called while serving a kernel request, or on the worker.
+    pub(crate) fn collect_stores(&self) {
+        let sources = lock(&self.close_sources).clone();
+        for mount in sources.iter().filter_map(Weak::upgrade) {
+            mount.collect_stores();
+        }
     }
 
     /// Waits until the volume knows of every earlier `close`. Returns false if that stays uncertain.
