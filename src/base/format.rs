@@ -71,6 +71,8 @@ pub const ORIGIN: u8 = 1;
 
 /// The list of overlay files that a recovery has moved into packs. Stored as the first byte of the file.
 pub const PACKED_OVERLAYS: u8 = 1;
+/// The merges whose corrections have failed. Stored as the first byte of the file.
+pub const UNCORRECTED: u8 = 1;
 /// State files with text. Stored as the first byte of the file; version 1 is the bare text.
 pub const STATE_TEXT: u8 = 2;
 /// The links to a second disk, and the directories there.
@@ -114,7 +116,7 @@ impl MergeRules {
 }
 
 /// Names and versions of the on-disk formats.
-pub const DISK: [(&str, u8); 36] = [
+pub const DISK: [(&str, u8); 37] = [
     ("adopted", ADOPTED),
     ("away", COPY_STATES),
     ("backups", BACKUPS),
@@ -149,6 +151,7 @@ pub const DISK: [(&str, u8); 36] = [
     ("stopped", STOP_RECORD),
     ("tokens", TOKENS),
     ("tries", TRIES),
+    ("uncorrected", UNCORRECTED),
     ("unfinished", UNFINISHED),
     ("uploads", UPLOADS),
 ];

@@ -1,8 +1,10 @@
 //! Runs the [correction of a merge](super::separation), and repeats one that has failed.
 //!
 //! A failure must not keep the folder from showing the merge, so the correction then follows later,
-//! on the view of that time. `status` warns meanwhile. A start repeats the correction of the last merge,
-//! because the previous process may have ended before it. Threads: the volume's.
+//! on the view of that time. `status` warns meanwhile. The file `uncorrected` carries such merges over a restart. A start also
+//! repeats the correction of the last merge, because the previous process may have ended before it. Threads: the volume's.
+
+mod stored;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -112,23 +114,48 @@ pub(crate) fn find_last_admitted(entries: &[(u64, JournalEntry)]) -> Option<Oid>
 }
 
 impl FailedCorrections {
-    /// Counts the merge of `last_admitted` as uncorrected, if that head has met others in the view.
+    /// Returns the merges that the previous process has not corrected, or may not have.
     pub(super) fn after_start(volume: &Volume, last_admitted: Option<Oid>) -> Self {
-        let view = volume.view();
-        let mut others = view.head_ids();
-        others.retain(|head| Some(*head) != last_admitted);
-        if others.is_empty() || others.len() == view.heads.len() {
-            return Self::default();
+        let mut merges = stored::read(volume).unwrap_or_else(|error| {
+            let warning = format!(
+                "a merge before the last start was not complete, and cannot be repeated; check the databases and \
+                 git repositories in the folder: {error}"
+            );
+            volume.warnings().set(REPOSITORY_TOPIC, Some(warning));
+            Vec::new()
+        });
+        let last = find_last_merge(volume, last_admitted);
+        let is_listed = |last: &UncorrectedMerge| {
+            merges
+                .iter()
+                .any(|merge| merge.view.heads == last.view.heads)
+        };
+        if let Some(last) = last.filter(|last| !is_listed(last)) {
+            merges.push(last);
         }
-        match volume.view_of(&others) {
-            Ok(base) => Self {
-                merges: vec![UncorrectedMerge::of_heads(base, view.heads.clone(), view)],
-                retry_at: Some(Instant::now()),
-            },
-            Err(error) => {
-                tracing::warn!(%error, "cannot check the last merge of the previous run");
-                Self::default()
-            }
+        if merges.is_empty() {
+            stored::write(volume, &[]);
+        }
+        Self {
+            retry_at: (!merges.is_empty()).then(Instant::now),
+            merges,
+        }
+    }
+}
+
+/// Returns the merge of `last_admitted`, if that head has met others in the view.
+fn find_last_merge(volume: &Volume, last_admitted: Option<Oid>) -> Option<UncorrectedMerge> {
+    let view = volume.view();
+    let mut others = view.head_ids();
+    others.retain(|head| Some(*head) != last_admitted);
+    if others.is_empty() || others.len() == view.heads.len() {
+        return None;
+    }
+    match volume.view_of(&others) {
+        Ok(base) => Some(UncorrectedMerge::of_heads(base, view.heads.clone(), view)),
+        Err(error) => {
+            tracing::warn!(%error, "cannot check the last merge of the previous run");
+            None
         }
     }
 }
@@ -158,6 +185,7 @@ impl VolumeWorker<'_> {
             match merge.correct(volume, &volume.view()) {
                 Ok(correction) => {
                     self.failed_corrections.merges.remove(0);
+                    stored::write(volume, &self.failed_corrections.merges);
                     if let Some(correction) = correction {
                         self.show_commit(correction)?;
                     }
@@ -175,6 +203,7 @@ impl VolumeWorker<'_> {
 
     fn note_failed_correction(&mut self, error: &VolumeError) {
         self.failed_corrections.retry_at = Some(Instant::now() + RETRY_AFTER);
+        stored::write(self.volume, &self.failed_corrections.merges);
         let warning = format!(
             "a merge is not complete, so do not use the databases and git repositories in the folder yet. \
              The node keeps trying: {error}"

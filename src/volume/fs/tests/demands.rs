@@ -155,7 +155,7 @@ fn a_panic_under_the_lock_of_the_table_stops_writes_and_commits() {
 
 #[test]
 fn a_failed_correction_of_a_merge_is_shown_and_repeated() {
-    for is_restarted in [false, true] {
+    for (is_restarted, is_stored) in [(false, true), (true, true), (true, false)] {
         let dir = tempfile::tempdir().unwrap();
         let home = dir.path().join("a");
         let mut a = volume(&home, 1);
@@ -171,6 +171,15 @@ fn a_failed_correction_of_a_merge_is_shown_and_repeated() {
         pull(&b, &a);
         assert_eq!(a.warnings().lines().len(), 1);
         assert!(!is_committed(&a, "scan"));
+        if is_stored {
+            put(&fs(&a), "later", "text");
+            a.flush_all().unwrap();
+        } else {
+            // The process ends between the merge and its correction.
+            a.pause_commits();
+            a.commit_now().unwrap();
+            std::fs::remove_file(a.dir().join("uncorrected")).unwrap();
+        }
         if is_restarted {
             a = crash(&a, &home, 1);
         } else {
@@ -181,8 +190,13 @@ fn a_failed_correction_of_a_merge_is_shown_and_repeated() {
             is_committed(&a, "scan") && a.warnings().lines().is_empty()
         });
 
+        put(&fs(&a), "later", "text");
         sync(&a, &b);
-        let expected = [("lease", "%PDF\0lease"), ("scan", "%PDF\0invoice")];
+        let expected = [
+            ("later", "text"),
+            ("lease", "%PDF\0lease"),
+            ("scan", "%PDF\0invoice"),
+        ];
         assert_files(&fs(&a), &fs(&b), &expected);
         a.stop().unwrap();
         b.stop().unwrap();
