@@ -207,7 +207,7 @@ impl InodeTable {
     }
 
     /// Returns the path of a file with uncommitted changes, or else its last name.
-    pub(super) fn describe_file(&self, id: FileId) -> String {
+    pub(crate) fn describe_file(&self, id: FileId) -> String {
         let writer = self.uncommitted.last_writer(id);
         let inodes = writer.into_iter().chain(self.by_id.get(&id).copied());
         let mut paths = inodes.map(|ino| self.path_of(ino));

@@ -331,7 +331,11 @@ impl VolumeWorker<'_> {
         for i in table.inodes.values() {
             let waits = table.is_dirty(i.ino) && !i.is_write_passthrough();
             if waits || !table.is_metadata_committed(i.ino) {
-                return Err(io::Error::from(io::ErrorKind::ResourceBusy).into());
+                let file = table.describe_file(i.id());
+                return Err(VolumeError::Uncommitted(format!(
+                    "the change of {file} cannot be committed yet, and `cellfs status` says why. \
+                     A stop and a new start keep the change"
+                )));
             }
             write_frame(&mut to, &(i, v.save_content(&table, i)?))?;
         }
