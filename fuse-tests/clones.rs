@@ -4,6 +4,7 @@ mod gateway;
 mod ignored;
 mod large_files;
 mod late_rules;
+mod missing_rules;
 mod renamed_directories;
 mod submodules;
 mod text;

@@ -289,3 +289,26 @@ fn node_that_returns_after_a_cut_keeps_its_edits_and_revives_nothing() {
     let [a, b] = [a.stop(), b.stop()].map(|setup| days_later(setup, 5));
     cut_off(&[&a, &b], "deleted text");
 }
+
+#[needs::fuse]
+#[test]
+fn a_file_stays_hidden_when_a_cut_removes_its_last_gitignore() {
+    let lab = TestCluster::new();
+    let node = lab.first("a");
+    fs::create_dir(node.at("app")).expect("created");
+    commit(&node, ".gitignore", "# former rules\n.env\n");
+    commit(&node, "app/.gitignore", "unrelated\n");
+    commit(&node, "app/.env", "hidden");
+    remove(&node, ".gitignore");
+    commit(&node, "kept", "kept");
+    node.cli(&ONE_DAY);
+    let node = days_later(node.stop(), 2);
+    cut_off(&[&node], "former rules");
+
+    let list = |name| git(&clone(&lab, &node, name), &["ls-files", "app"]);
+    assert_eq!(list("one"), "app/.gitignore");
+    let warnings = node.status().warnings.join("\n");
+    assert!(warnings.contains("moved away: app/.env."), "{warnings}");
+    commit(&node, "app/.gitignore", "");
+    assert_eq!(list("two"), "app/.env\napp/.gitignore");
+}

@@ -7,12 +7,14 @@
 mod commits;
 mod differences;
 mod filter;
+mod former_rules;
 mod generated;
 
 mod import;
 mod index;
 mod leaks;
 mod listing;
+mod orphans;
 pub(crate) mod reachable;
 mod recompute;
 mod rules;
@@ -24,6 +26,7 @@ mod upkeep;
 mod visibility;
 
 use std::collections::HashMap;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, OnceLock};
 
 use self::commits::{CommitExporter, ExportSource};
@@ -79,6 +82,8 @@ pub struct HistoryExport {
     exporter: Mutex<Option<CommitExporter>>,
     /// The last commit that needed no refresh. Checking a legacy commit reads its whole tree.
     last_fresh: Mutex<Option<Oid>>,
+    /// Whether the last search found a hidden file whose `.gitignore` is missing.
+    had_orphans: AtomicBool,
     /// Objects reachable from the refs that clients see.
     visible: Mutex<ReachableObjects>,
     /// Objects reachable from the heads.
@@ -93,6 +98,7 @@ impl HistoryExport {
             store,
             exporter: Mutex::default(),
             last_fresh: Mutex::default(),
+            had_orphans: AtomicBool::new(false),
             visible: Mutex::default(),
             recorded: Mutex::default(),
             served_elsewhere: OnceLock::new(),
@@ -144,13 +150,15 @@ impl HistoryExport {
     /// Exports the history of all heads. Request threads call this first, so that a long backlog
     /// does not hold up the volume's thread.
     pub(crate) fn catch_up(&self) -> VolumeResult<()> {
-        for content in self.store.view().contents() {
+        let view = self.store.view();
+        for content in view.contents() {
             // A commit that waits for disk space exists in memory only.
             if self.repo.has(&content)? {
                 self.commit(content)?;
             }
         }
-        Ok(())
+        // The first search can be long too. Later ones build on its result.
+        self.find_orphans(&view, view.contents(), 1).map(drop)
     }
 
     /// Returns the latest content commit that exports as `exported`, or else `exported` itself.
@@ -241,6 +249,7 @@ impl HistoryExport {
             let from = self.export_source(&scratch, &view.heads);
             Ok(exporter.refresh_changes(from, content, view.state)?)
         })?;
+        let is_needed = is_needed && self.find_orphans(view, [content], 1)?.is_empty();
         *clean() = (!is_needed).then_some(content);
         Ok(is_needed)
     }

@@ -22,6 +22,7 @@ use cellfs_storage::git::objects::ObjectStore;
 use cellfs_storage::git::repo::BareRepo;
 
 use super::index::{ExportIndex, ExportStatus, ExportedCommit};
+use super::orphans::OrphanSearches;
 use super::tree::{ExportFindings, ParentTree, TreeExport};
 use super::{KEEPS_TRAILER, REFRESH_MESSAGE, REPLACEMENT_MESSAGE, read_pointer};
 use crate::history::ancestry::RecordFinder;
@@ -61,6 +62,7 @@ pub(super) struct ExportInput {
 #[derive(Debug)]
 pub(super) struct CommitExporter {
     pub(super) index: ExportIndex,
+    pub(super) orphan_searches: OrphanSearches,
     /// Finds the record commit that was made together with a content commit.
     records: RecordFinder<(Dot, Oid)>,
 }
@@ -69,6 +71,7 @@ impl CommitExporter {
     pub(super) fn new(index: ExportIndex) -> Self {
         Self {
             index,
+            orphan_searches: OrphanSearches::default(),
             records: RecordFinder::default(),
         }
     }

@@ -198,21 +198,21 @@ impl HistoryExport {
         })
     }
 
-    /// Returns whether files whose `.gitignore` pattern was removed wait for a refresh commit.
+    /// Returns whether files whose `.gitignore` pattern was removed wait for a refresh commit that may be made.
     pub(crate) fn is_withholding(&self) -> VolumeResult<bool> {
         let view = self.store.view();
         for id in view.contents() {
             if self.export_of(&view, id)?.map(|exported| exported.status)
                 == Some(ExportStatus::Withholding)
             {
-                return Ok(true);
+                return Ok(self.find_orphans(&view, view.contents(), 1)?.is_empty());
             }
         }
         Ok(false)
     }
 
     /// Returns `None` if the commit or its export waits for disk space.
-    fn export_of(&self, view: &View, id: Oid) -> VolumeResult<Option<ExportedCommit>> {
+    pub(super) fn export_of(&self, view: &View, id: Oid) -> VolumeResult<Option<ExportedCommit>> {
         if !self.repo.has(&id)? {
             return Ok(None);
         }

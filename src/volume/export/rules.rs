@@ -42,7 +42,7 @@ const ATTRIBUTES: [&str; 6] = [
 pub(super) struct ExportAttributes {
     pub(super) conversion: TextConversion,
     pub(super) uses_lfs: bool,
-    clone_ignored: bool,
+    pub(super) clone_ignored: bool,
 }
 
 /// The rule files of one directory.

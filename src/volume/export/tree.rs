@@ -10,7 +10,7 @@ use cellfs_model::record::git_tree::FILE;
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 
 use super::generated::{self, FilterOverride, GeneratedLines};
-use super::listing::{self, ATTRIBUTES_FILE, IGNORE_FILE, ListedObject, TreeListing};
+use super::listing::{self, ATTRIBUTES_FILE, ListedObject, TreeListing};
 use super::rules::DirectoryRules;
 
 /// A tree of an earlier commit in both forms.
@@ -87,8 +87,6 @@ struct ExportFrame {
     remaining: TreeListing,
     rules: DirectoryRules,
     parents: Vec<ParentDirectory>,
-    /// This commit removes a `.gitignore` here or above.
-    lost_ignore_file: bool,
     /// Clones lack a `.gitattributes` here or above.
     hides_attributes: bool,
     output: TreeListing,
@@ -150,10 +148,8 @@ impl TreeExport<'_> {
             });
         }
 
-        let had_ignore_file = parents.iter().any(|p| p.content.contains_key(IGNORE_FILE));
         let mut frame = ExportFrame {
             name: Vec::new(),
-            lost_ignore_file: had_ignore_file && !entries.contains_key(IGNORE_FILE),
             hides_attributes: false,
             remaining: entries,
             rules,
@@ -210,7 +206,6 @@ impl TreeExport<'_> {
         });
         let mut child = self.open(tree, frame.rules.enter(&name), parents)?;
         child.name = name;
-        child.lost_ignore_file |= frame.lost_ignore_file;
         child.hides_attributes |= frame.hides_attributes;
         Ok(child)
     }
@@ -269,10 +264,8 @@ impl TreeExport<'_> {
         let mut stays_hidden = false;
         for parent in parents().filter(|p| p.content.get(name).is_some_and(|e| !e.is_tree())) {
             stays_hidden = true;
-            // A client that removes `.gitignore` cannot know which files it would reveal.
-            let is_blind = self.applies_push && frame.lost_ignore_file;
             let was_named = parent.rules.ignores_file(name) || parent.rules.withholds_file(name);
-            findings.needs_refresh |= !is_blind && was_named;
+            findings.needs_refresh |= was_named;
         }
         // A hidden file that loses its name in a conflict stays hidden as the copy.
         let was_hidden =

@@ -1,0 +1,180 @@
+//! Finds the hidden files that no pattern names any more, and the `.gitignore` files that used to govern them.
+//!
+//! Pure: every result depends only on the given trees.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+
+use cellfs_base::id::Oid;
+use cellfs_model::record::RecordResult;
+use cellfs_storage::git::objects::ObjectStore;
+
+use super::listing::{self, ATTRIBUTES_FILE, IGNORE_FILE, TreeListing};
+use super::rules::DirectoryRules;
+
+/// The names that lead from the root of a tree to a directory.
+pub(super) type DirectoryNames = Vec<Vec<u8>>;
+/// File names by their directory.
+pub(super) type FilesByDirectory = BTreeMap<DirectoryNames, BTreeSet<Vec<u8>>>;
+
+/// A `.gitignore` that lay above a file when a pattern last named the file.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct FormerIgnoreFile {
+    /// The number of names that lead to its directory.
+    pub(super) depth: usize,
+    /// Another `.gitignore` that took the place when this one moved away, as when two directories swap.
+    stand_in: Option<Oid>,
+}
+
+/// One directory of a tree, with the rules that apply in it.
+pub(super) struct RuledDirectory {
+    entries: TreeListing,
+    rules: DirectoryRules,
+    /// The `.gitignore` of each directory from the root down to this one.
+    ignore_files: Vec<Option<Oid>>,
+}
+
+impl RuledDirectory {
+    /// Reads a directory. An absent one reads as empty.
+    pub(super) fn read(
+        objects: &dyn ObjectStore,
+        root: Oid,
+        path: &[Vec<u8>],
+    ) -> RecordResult<Self> {
+        let mut entries = listing::read(objects, Some(root))?;
+        let mut rules = DirectoryRules::default();
+        let mut ignore_files = Vec::new();
+        let mut names = path.iter();
+        loop {
+            rules.load(objects, &entries)?;
+            let own = entries.get(IGNORE_FILE).filter(|entry| entry.is_file());
+            ignore_files.push(own.map(|entry| entry.id));
+            let Some(name) = names.next() else {
+                return Ok(Self {
+                    entries,
+                    rules,
+                    ignore_files,
+                });
+            };
+            entries = listing::read(objects, listing::subtree(&entries, name))?;
+            rules = rules.enter(name);
+        }
+    }
+
+    /// Whether a pattern names a file, and the directory has that file or the original of that conflict copy.
+    pub(super) fn has_named_file(&self, name: &[u8]) -> bool {
+        let is_present = self.entries.contains_key(name)
+            || listing::original_name(name).is_some_and(|name| self.entries.contains_key(&name));
+        is_present && (self.rules.ignores_file(name) || self.rules.withholds_file(name))
+    }
+
+    /// Whether the directory has a file about which no rule says anything.
+    pub(super) fn has_unnamed_file(&self, name: &[u8]) -> bool {
+        self.entries.contains_key(name) && is_unnamed(&self.rules, name)
+    }
+
+    /// Lists the `.gitignore` files in and above the directory. `next` is the directory in the following commit, which
+    /// has the blobs in `arrived` at new paths.
+    pub(super) fn list_ignore_files(
+        &self,
+        next: &Self,
+        arrived: &HashSet<Oid>,
+    ) -> Vec<FormerIgnoreFile> {
+        let mut files = Vec::new();
+        for (depth, (old, new)) in self.ignore_files.iter().zip(&next.ignore_files).enumerate() {
+            if let Some(old) = old {
+                let stand_in = new.filter(|new| new != old && arrived.contains(old));
+                files.push(FormerIgnoreFile { depth, stand_in });
+            }
+        }
+        files
+    }
+
+    /// Stands for a `.gitignore` that the history no longer has. Only a new or edited one in this directory replaces it.
+    pub(super) fn assume_ignore_file(&self) -> FormerIgnoreFile {
+        let depth = self.ignore_files.len() - 1;
+        FormerIgnoreFile {
+            depth,
+            stand_in: self.ignore_files[depth],
+        }
+    }
+
+    /// Whether nobody has written a `.gitignore` in the place of a former one.
+    pub(super) fn lacks(&self, former: FormerIgnoreFile) -> bool {
+        self.ignore_files[former.depth]
+            .is_none_or(|id| Some(id) == former.stand_in && !id.is_empty_blob())
+    }
+}
+
+fn is_unnamed(rules: &DirectoryRules, name: &[u8]) -> bool {
+    !rules.ignores_file(name)
+        && !rules.withholds_file(name)
+        && !rules.attributes(name).clone_ignored
+}
+
+/// Lists the files that the exported form of a tree lacks, although no rule says anything about them.
+pub(super) fn list_unnamed_files(
+    objects: &dyn ObjectStore,
+    content: Oid,
+    exported: Oid,
+) -> RecordResult<FilesByDirectory> {
+    let mut found = FilesByDirectory::new();
+    let mut stack = vec![(
+        DirectoryNames::new(),
+        content,
+        Some(exported),
+        DirectoryRules::default(),
+    )];
+    while let Some((path, content, exported, mut rules)) = stack.pop() {
+        let entries = listing::read(objects, Some(content))?;
+        let exported = listing::read(objects, exported)?;
+        rules.load(objects, &entries)?;
+        for (name, entry) in entries {
+            if entry.is_submodule() || exported.get(&name) == Some(&entry) {
+                continue;
+            }
+            let is_directory = entry.is_tree();
+            if !is_directory {
+                if !exported.contains_key(&name) && is_unnamed(&rules, &name) {
+                    found.entry(path.clone()).or_default().insert(name);
+                }
+            } else if !rules.ignores(&name, is_directory) {
+                let mut below = path.clone();
+                below.push(name.clone());
+                stack.push((
+                    below,
+                    entry.id,
+                    listing::subtree(&exported, &name),
+                    rules.enter(&name),
+                ));
+            }
+        }
+    }
+    Ok(found)
+}
+
+/// Returns the blobs of the rule files in `tree` that `other` does not have at the same path.
+pub(super) fn diff_rule_files(
+    objects: &dyn ObjectStore,
+    tree: Oid,
+    other: Oid,
+) -> RecordResult<HashSet<Oid>> {
+    let mut blobs = HashSet::new();
+    let mut stack = vec![(tree, Some(other))];
+    while let Some((tree, other)) = stack.pop() {
+        let other = listing::read(objects, other)?;
+        for (name, entry) in listing::read(objects, Some(tree))? {
+            if other.get(&name) == Some(&entry) {
+                continue;
+            }
+            if entry.is_tree() {
+                stack.push((entry.id, listing::subtree(&other, &name)));
+            } else if name == IGNORE_FILE
+                || name == ATTRIBUTES_FILE
+                || listing::original_name(&name).as_deref() == Some(IGNORE_FILE)
+            {
+                blobs.insert(entry.id);
+            }
+        }
+    }
+    Ok(blobs)
+}

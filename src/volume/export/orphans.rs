@@ -1,0 +1,280 @@
+//! Finds the *orphans*: the hidden files whose `.gitignore` is missing. Nobody has asked to publish them.
+//!
+//! A refresh commit releases every file that no pattern names, so the node makes none while there is an orphan.
+//! Invariant: nothing here changes the exported form of a commit. Threads: any that may block.
+
+use std::collections::{HashSet, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use cellfs_base::id::Oid;
+use cellfs_base::path::VolumePath;
+use cellfs_model::merge::escape::unescape;
+use cellfs_model::record::{RecordResult, git_commit};
+use cellfs_storage::git::objects::{ObjectStore, RedactedStore};
+
+use super::commits::{CommitExporter, ExportSource};
+use super::former_rules::{
+    DirectoryNames, FilesByDirectory, FormerIgnoreFile, RuledDirectory, diff_rule_files,
+    list_unnamed_files,
+};
+use super::index::{ExportIndex, ExportStatus};
+use super::listing::IGNORE_FILE;
+use super::{HistoryExport, INDEX_FILE};
+use crate::VolumeResult;
+use crate::history::view::View;
+
+/// The results for this many commits are kept, so that the next search ends at one of them.
+const KEPT_SEARCHES_MAX: usize = 8;
+/// A report looks this many commits back for one that is exported.
+const REPORT_BACKLOG_MAX: usize = 64;
+
+/// A file that stays out of clones because its `.gitignore` is missing.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OrphanedFile {
+    /// The hidden file.
+    pub path: VolumePath,
+    /// Where the `.gitignore` was.
+    pub ignore_file: VolumePath,
+}
+
+/// Hidden files of one directory that lost their patterns in the same commit.
+#[derive(Debug)]
+struct UnnamedFiles {
+    directory: DirectoryNames,
+    names: Vec<Vec<u8>>,
+    former: Vec<FormerIgnoreFile>,
+}
+
+/// The latest results of [`trace_unnamed_files`], by content commit.
+#[derive(Debug, Default)]
+pub(super) struct OrphanSearches(VecDeque<(Oid, Arc<[UnnamedFiles]>)>);
+
+impl OrphanSearches {
+    fn get(&self, content: Oid) -> Option<Arc<[UnnamedFiles]>> {
+        let (_, files) = self.0.iter().find(|(id, _)| *id == content)?;
+        Some(files.clone())
+    }
+
+    fn insert(&mut self, content: Oid, files: Arc<[UnnamedFiles]>) {
+        self.0.push_front((content, files));
+        self.0.truncate(KEPT_SEARCHES_MAX);
+    }
+}
+
+/// A search through the history for the commits in which some files lost their patterns.
+struct FormerRuleSearch<'a> {
+    objects: &'a dyn ObjectStore,
+    pending: FilesByDirectory,
+    found: Vec<UnnamedFiles>,
+}
+
+impl FormerRuleSearch<'_> {
+    /// Takes over the result for an earlier commit.
+    fn reuse(&mut self, earlier: &[UnnamedFiles]) {
+        for files in earlier {
+            let Some(pending) = self.pending.get_mut(&files.directory) else {
+                continue;
+            };
+            let names = Vec::from_iter(files.names.iter().filter_map(|name| pending.take(name)));
+            if !names.is_empty() {
+                self.found.push(UnnamedFiles {
+                    directory: files.directory.clone(),
+                    names,
+                    former: files.former.clone(),
+                });
+            }
+        }
+        self.pending.retain(|_, names| !names.is_empty());
+    }
+
+    /// Finds the files that lost their patterns between two trees.
+    fn compare(&mut self, old: Oid, new: Oid) -> RecordResult<()> {
+        let arrived = diff_rule_files(self.objects, new, old)?;
+        if arrived.is_empty() && diff_rule_files(self.objects, old, new)?.is_empty() {
+            return Ok(());
+        }
+        for (directory, pending) in &mut self.pending {
+            let before = RuledDirectory::read(self.objects, old, directory)?;
+            let names = Vec::from_iter(
+                pending
+                    .iter()
+                    .filter(|name| before.has_named_file(name))
+                    .cloned(),
+            );
+            if !names.is_empty() {
+                let after = RuledDirectory::read(self.objects, new, directory)?;
+                pending.retain(|name| names.binary_search(name).is_err());
+                self.found.push(UnnamedFiles {
+                    directory: directory.clone(),
+                    names,
+                    former: before.list_ignore_files(&after, &arrived),
+                });
+            }
+        }
+        self.pending.retain(|_, names| !names.is_empty());
+        Ok(())
+    }
+
+    /// Ends the search at the oldest tree that the history has.
+    fn finish(mut self, oldest: Oid) -> RecordResult<Arc<[UnnamedFiles]>> {
+        for (directory, names) in self.pending {
+            let assumed =
+                RuledDirectory::read(self.objects, oldest, &directory)?.assume_ignore_file();
+            self.found.push(UnnamedFiles {
+                directory,
+                names: Vec::from_iter(names),
+                former: vec![assumed],
+            });
+        }
+        Ok(self.found.into())
+    }
+}
+
+/// Lists the files that a refresh of a commit would release, with their former `.gitignore` files.
+fn trace_unnamed_files(
+    exporter: &mut CommitExporter,
+    from: ExportSource<'_>,
+    content: Oid,
+    exported: Oid,
+) -> RecordResult<Arc<[UnnamedFiles]>> {
+    if let Some(files) = exporter.orphan_searches.get(content) {
+        return Ok(files);
+    }
+    let objects = from.src.objs;
+    let tree_of = |id| git_commit::read(objects, &id).map(|commit| commit.tree);
+    let mut oldest = tree_of(content)?;
+    let mut search = FormerRuleSearch {
+        objects,
+        pending: list_unnamed_files(objects, oldest, tree_of(exported)?)?,
+        found: Vec::new(),
+    };
+
+    let mut queue = VecDeque::from([(content, oldest)]);
+    let mut visited = HashSet::new();
+    while !search.pending.is_empty()
+        && let Some((id, tree)) = queue.pop_front()
+    {
+        oldest = tree;
+        if let Some(earlier) = exporter.orphan_searches.get(id) {
+            search.reuse(&earlier);
+        }
+        // A cut ends the history. The files that are still pending then count as orphans.
+        let Ok(input) = exporter.read(from, id) else {
+            continue;
+        };
+        for parent in input.predecessors {
+            let known = exporter.index.get(&parent);
+            if known.is_none_or(|known| known.status == ExportStatus::Pushed) {
+                continue;
+            }
+            if let Ok(old) = tree_of(parent)
+                && search.compare(old, tree).is_ok()
+                && visited.insert(parent)
+            {
+                queue.push_back((parent, old));
+            }
+        }
+    }
+
+    let files = search.finish(oldest)?;
+    exporter.orphan_searches.insert(content, files.clone());
+    exporter.release_memory();
+    Ok(files)
+}
+
+fn to_volume_path(directory: &[Vec<u8>], name: &[u8]) -> VolumeResult<VolumePath> {
+    let names = directory.iter().map(Vec::as_slice).chain([name]);
+    Ok(VolumePath::new(
+        &Vec::from_iter(names.map(unescape)).join(&b'/'),
+    )?)
+}
+
+impl HistoryExport {
+    /// Lists up to `limit` files that stay out of clones because their `.gitignore` is missing.
+    ///
+    /// # Errors
+    /// Fails if the history cannot be read or exported.
+    pub fn list_orphans(&self, limit: usize) -> VolumeResult<Vec<OrphanedFile>> {
+        let view = self.store.view();
+        if !self.had_orphans.load(Ordering::Relaxed) && !self.suspects_orphans(&view) {
+            return Ok(Vec::new());
+        }
+        self.find_orphans(&view, view.contents(), limit)
+    }
+
+    /// Whether the commits that are exported so far give a reason to search. A report must neither export a long
+    /// backlog nor wait for such an export.
+    fn suspects_orphans(&self, view: &View) -> bool {
+        let path = self.store.dir.join(INDEX_FILE);
+        let Some(mut slot) = self.exporter.try_lock().ok().filter(|_| path.exists()) else {
+            return false;
+        };
+        let exporter =
+            slot.get_or_insert_with(|| CommitExporter::new(ExportIndex::load(path, &*self.repo)));
+        let objects: &dyn ObjectStore = &*view.stage;
+        let mut queue = VecDeque::from_iter(view.contents());
+        for _ in 0..REPORT_BACKLOG_MAX {
+            let Some(id) = queue.pop_front() else { break };
+            // A cut may have removed the commit.
+            let Ok(commit) = git_commit::read(objects, &id) else {
+                continue;
+            };
+            match exporter.index.get(&id) {
+                None => queue.extend(commit.parents),
+                Some(known) if known.status == ExportStatus::Withholding => return true,
+                Some(_) => {
+                    let lost = diff_rule_files(objects, commit.tree, view.tree);
+                    if lost.is_ok_and(|lost| !lost.is_empty()) {
+                        return true;
+                    }
+                }
+            }
+        }
+        false
+    }
+
+    /// Lists up to `limit` files that the commits hide, and whose `.gitignore` the view lacks.
+    pub(super) fn find_orphans(
+        &self,
+        view: &View,
+        contents: impl IntoIterator<Item = Oid>,
+        limit: usize,
+    ) -> VolumeResult<Vec<OrphanedFile>> {
+        let objects = RedactedStore(view.stage.clone());
+        let mut traces = Vec::new();
+        for content in contents {
+            if let Some(exported) = self.export_of(view, content)?
+                && exported.status == ExportStatus::Withholding
+            {
+                let from = self.export_source(&objects, &view.heads);
+                traces.push(self.with_exporter(|exporter| {
+                    Ok(trace_unnamed_files(exporter, from, content, exported.id)?)
+                })?);
+            }
+        }
+
+        let mut orphans = Vec::new();
+        'search: for files in traces.iter().flat_map(|trace| trace.iter()) {
+            let now = RuledDirectory::read(&objects, view.tree, &files.directory)?;
+            let Some(missing) = files.former.iter().rfind(|former| now.lacks(**former)) else {
+                continue;
+            };
+            for name in files.names.iter().filter(|name| now.has_unnamed_file(name)) {
+                let orphan = OrphanedFile {
+                    path: to_volume_path(&files.directory, name)?,
+                    ignore_file: to_volume_path(&files.directory[..missing.depth], IGNORE_FILE)?,
+                };
+                if !orphans.contains(&orphan) {
+                    orphans.push(orphan);
+                }
+                if orphans.len() >= limit {
+                    break 'search;
+                }
+            }
+        }
+        self.had_orphans
+            .store(!orphans.is_empty(), Ordering::Relaxed);
+        Ok(orphans)
+    }
+}
