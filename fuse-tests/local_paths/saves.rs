@@ -234,3 +234,65 @@ fn an_ignored_temporary_file_stays_open_across_its_rename() {
     fs::rename(node.at("doc.tmp"), node.at("doc")).expect("renamed");
     assert_eq!(node.read("doc"), "new");
 }
+
+#[needs::fuse]
+#[test]
+fn a_local_file_that_has_lost_its_rule_stays_local_through_saves() {
+    let lab = TestCluster::new();
+    let nodes = lab.cell(2);
+    let [a, b] = [&nodes[0], &nodes[1]];
+    a.write(".cellfsignore", "/old/*\n");
+    sh(
+        a.dir(),
+        "mkdir old; cd old; echo SECRET | tee a b c d e f; echo public >g",
+    );
+    settle(&nodes);
+    fs::rename(b.at("old"), b.at("new")).expect("renamed");
+    a.wait_for("new/g", "public\n");
+    sh(
+        &a.at("new"),
+        "mv a a~; echo SECRET >a; rm a~
+         rm b; echo SECRET >.b.swp; echo SECRET >b
+         echo SECRET >c.tmp; rm c; mv c.tmp c
+         cp d d___jb_tmp___; mv d d___jb_old___; mv d___jb_tmp___ d; rm d___jb_old___
+         mv e e~; mv e~ e
+         sed -i.bak s/x/y/ f
+         mv g shared",
+    );
+    settle(&nodes);
+    assert_eq!(paths(&a.at("new")), ".b.swp a b c d e f f.bak shared");
+    wait_for_paths(b.dir(), ".cellfsignore new new/shared");
+    nodes.iter().for_each(assert_no_secret);
+}
+
+#[needs::fuse]
+#[test]
+fn sync_sits_out_a_save_unless_it_names_the_temporary_file() {
+    let lab = TestCluster::new();
+    let node = lab.first("a");
+    prepare(&node);
+    let begin_save = |text: &str| {
+        let name = sh(node.dir(), "mktemp tmp.XXXXXXXXXX").trim().to_owned();
+        let mut file = File::create(node.at(&name)).expect("opened");
+        file.write_all(text.as_bytes()).expect("written");
+        (name, file)
+    };
+    let (secret, _secret_file) = begin_save("SECRET 1");
+    let (public, _public_file) = begin_save("public");
+    node.cli(&["sync", "--timeout=1s", "--volume", "cell", &public]);
+    let view = node.cell().view.expect("a commit");
+    assert_eq!(
+        git(&node.repo("cell"), &["show", &format!("{view}:{public}")]),
+        "public"
+    );
+
+    std::thread::scope(|scope| {
+        let patient = scope.spawn(|| node.cli(&["sync"]));
+        let hasty = node.try_cli(&["sync", "--timeout=1s"]);
+        let said = String::from_utf8_lossy(&hasty.stderr);
+        assert!(!hasty.status.success() && said.contains(&secret), "{said}");
+        assert!(!patient.is_finished());
+        fs::rename(node.at(&secret), node.at(".env")).expect("saved");
+    });
+    assert_no_secret(&node);
+}

@@ -13,6 +13,7 @@ mod files;
 mod leaving;
 mod names;
 mod staging;
+mod vacated;
 
 use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
@@ -22,7 +23,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, RwLock};
 
 use serde::{Deserialize, Serialize};
 
@@ -39,6 +40,7 @@ use crate::error::VolumeError;
 use crate::inodes::inode::InodeNumber;
 
 pub(crate) use self::staging::StagedFile;
+use self::vacated::VacatedLocalNames;
 
 /// The three top bits, set together only in the numbers of local inodes.
 const RANGE: InodeNumber = 7 << 61;
@@ -62,7 +64,7 @@ pub fn local_inode_number(stored_ino: u64) -> InodeNumber {
 }
 
 /// A directory that can hold local entries.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum LocalParent {
     /// A replicated directory.
     Replicated(FileId),
@@ -71,7 +73,7 @@ pub enum LocalParent {
 }
 
 /// The name of a local entry.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct LocalName {
     /// The directory.
     pub parent: LocalParent,
@@ -145,6 +147,7 @@ pub struct LocalTree {
     adopted: Arc<RwLock<HashSet<InodeNumber>>>,
     /// The number of files staged so far.
     staged: AtomicU64,
+    vacated: Mutex<VacatedLocalNames>,
 }
 
 /// Passes an error of the stored tree on to the calling program.
@@ -264,6 +267,7 @@ impl LocalTree {
             table: Mutex::new(table),
             parents: RwLock::new(parents),
             staged: AtomicU64::new(0),
+            vacated: Mutex::default(),
         })
     }
 
@@ -276,6 +280,11 @@ impl LocalTree {
         }
         let bytes = postcard::to_stdvec(&*table).map_err(io::Error::other)?;
         fs::write(path, bytes)
+    }
+
+    /// Locks the names that local files have just left. Take no other lock meanwhile.
+    pub(crate) fn vacated_names(&self) -> MutexGuard<'_, VacatedLocalNames> {
+        lock(&self.vacated)
     }
 
     /// Returns whether the volume has no local path.

@@ -3,7 +3,7 @@
 //! [`super::settle`] makes the writes of the mounts visible to such clients. Threads: any that may
 //! block.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use cellfs_base::clock;
 use cellfs_base::path::VolumePath;
@@ -14,9 +14,12 @@ use super::plan::CommitPurpose;
 use crate::error::VolumeError;
 use crate::history::threshold::ThresholdResolver;
 use crate::history::view::View;
+use crate::inodes::waiting::LONG_WAIT_MAX;
 use crate::{Volume, VolumeResult};
 
-const RUNNING_SAVE_POLL: Duration = Duration::from_millis(2);
+const RUNNING_SAVE_POLL: Duration = Duration::from_millis(10);
+/// Even a flush without patience outlasts the short wait of a temporary file.
+const SAVE_PATIENCE_MIN: Duration = Duration::from_secs(2);
 
 impl Volume {
     /// Commits the writes so far that `purpose` needs in `scope`.
@@ -39,30 +42,56 @@ impl Volume {
         self.flush_held()
     }
 
-    /// Waits until every earlier write at or below `path` is committed. A save that is running there
-    /// at this instant can finish first.
+    /// Waits until every earlier write at or below `path` is committed. A temporary file below `path`
+    /// may be the save of a local file, so the flush sits out its wait.
     ///
     /// # Errors
     /// See [`Volume::flush_all`].
     pub fn flush_path(&self, path: &VolumePath) -> VolumeResult<()> {
+        self.flush_path_within(path, LONG_WAIT_MAX + SAVE_PATIENCE_MIN)
+    }
+
+    /// Like [`Volume::flush_path`], with a limit on the wait for temporary files.
+    ///
+    /// # Errors
+    /// Also fails if such a file still waits after `patience`. The other writes are committed then.
+    pub fn flush_path_within(&self, path: &VolumePath, patience: Duration) -> VolumeResult<()> {
         self.mounts.collect_stores();
+        let began = Instant::now();
+        let named = path.names();
         let mut table = self.lock();
         // Files that are created from here on are no part of this flush.
-        let wanted = table.waiting_below(path);
-        while wanted
-            .iter()
-            .any(|ino| table.is_running_save(*ino, clock::now_ms()))
-        {
+        let mut wanted = table.waiting_below(path);
+        table.waiting.last_flush_ms = clock::now_ms();
+        loop {
+            let now = Instant::now();
+            wanted.retain(|ino| {
+                let stays = table.is_running_save(*ino, now) && table.path_of(*ino) != named;
+                if !stays {
+                    table.waiting.end(*ino);
+                }
+                stays
+            });
+            if wanted.is_empty() || began.elapsed() >= patience.max(SAVE_PATIENCE_MIN) {
+                break;
+            }
             drop(table);
             std::thread::sleep(RUNNING_SAVE_POLL);
             table = self.lock();
         }
-        for ino in wanted {
-            table.waiting.end(ino);
-        }
-        table.waiting.last_flush_ms = clock::now_ms();
+        let staying = wanted
+            .first()
+            .map(|ino| VolumePath::from_names(&table.path_of(*ino)));
         drop(table);
-        self.commit_path(path)
+
+        self.commit_path(path)?;
+        if let Some(file) = staying {
+            return Err(VolumeError::Uncommitted(format!(
+                "the temporary file {file} is not committed, because a program may still rename it to a \
+                 local name. It waits for a minute at most. To send it now, give its path to `cellfs sync`"
+            )));
+        }
+        Ok(())
     }
 
     /// Like [`Volume::flush_path`], for a command that did not ask for each file by its name. The

@@ -1,7 +1,8 @@
 //! Decides whether a name is local or replicated, and changes local names.
 //!
 //! A name is local if its directory is local, if a local entry has the name already, or if the name
-//! is new and a `.cellfsignore` matches. An editor's swap file and backup follow their document,
+//! is new and a `.cellfsignore` matches or a local file has just left it.
+//! An editor's swap file and backup follow their document,
 //! SQLite's logs follow their database, and git's [lock files](super::git_locks) are always local.
 //! Only a save ([`super::local_save`], [`super::shared_save`]) moves an entry to the other side. Any
 //! other operation that would need that fails with `EXDEV`, as between two disks.
@@ -10,6 +11,7 @@
 
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::DirEntryExt;
+use std::time::Instant;
 
 use cellfs_base::name::EntryName;
 use cellfs_model::merge::databases;
@@ -59,7 +61,7 @@ impl VolumeFs {
         Ok(None)
     }
 
-    /// Like [`Self::local_name`], and also returns a name that a `.cellfsignore` matches.
+    /// Like [`Self::local_name`], and also returns a name at which a new entry is local.
     pub(super) fn ignored_name(
         &self,
         at: FolderName<'_>,
@@ -69,11 +71,44 @@ impl VolumeFs {
         if let Some(name) = self.local_name(at)? {
             return Ok(Some(name));
         }
-        let is_git_lock = !class.is_dir() && self.is_git_lock(at)?;
-        if !is_git_lock && !self.volume.ignores(dir, name, class)? {
+        let is_local_file =
+            !class.is_dir() && (self.is_git_lock(at)? || self.is_vacated_local_name(at)?);
+        if !is_local_file && !self.volume.ignores(dir, name, class)? {
             return Ok(None);
         }
         self.new_local_name(at).map(Some)
+    }
+
+    /// Returns whether a name is free, and a local file that no rule names has just left it.
+    pub(super) fn is_vacated_local_name(&self, at: FolderName<'_>) -> FsResult<bool> {
+        let local = self.volume.local();
+        if local.vacated_names().is_empty() {
+            return Ok(false);
+        }
+        let name = self.new_local_name(at)?;
+        let is_vacated = local.vacated_names().contains(&name, Instant::now());
+        Ok(is_vacated && self.replicated_kind(at)?.is_none())
+    }
+
+    /// Keeps the name that a local file has left local for the rest of a save, unless a rule does so. A file loses
+    /// its rule when anybody edits the rules or renames a directory.
+    fn note_vacated_local_name(&self, at: FolderName<'_>) {
+        let is_decided = || -> FsResult<bool> {
+            Ok(is_local_inode(at.dir)
+                || self.is_git_lock(at)?
+                || self
+                    .volume
+                    .ignores(at.dir, at.name, EntryClass::NonDirectory)?
+                || self.replicated_kind(at)?.is_some())
+        };
+        if !is_decided().unwrap_or(false)
+            && let Ok(name) = self.new_local_name(at)
+        {
+            self.volume
+                .local()
+                .vacated_names()
+                .insert(name, Instant::now());
+        }
     }
 
     /// Returns the local form of a name in a replicated directory.
@@ -260,6 +295,9 @@ impl VolumeFs {
             return Ok(false);
         };
         let removed = self.volume.local().remove(&name, is_dir)?;
+        if !is_dir {
+            self.note_vacated_local_name(at);
+        }
         self.volume.git_gate.release_lock(at.dir, at.name);
         self.announce_local_change(at, &[removed]);
         self.reveal_hidden_entry(at);
@@ -327,6 +365,9 @@ impl VolumeFs {
             replaced => replaced,
         };
         let inodes = local.rename(&source, &target, flags)?;
+        if !is_dir {
+            self.note_vacated_local_name(from);
+        }
         self.volume.git_gate.release_lock(from.dir, from.name);
         // The local entry hides the replicated file already, so the rename is complete either way.
         if replaced.is_some()

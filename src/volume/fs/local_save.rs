@@ -84,6 +84,7 @@ impl VolumeFs {
                     .local()
                     .peek(&local)?
                     .is_some_and(|metadata| !metadata.is_dir()),
+                None if self.is_vacated_local_name(at)? => true,
                 // Unreadable rules have refused the new name already, unless it serves their repair.
                 None => {
                     self.volume

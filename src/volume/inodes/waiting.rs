@@ -21,9 +21,7 @@ const WAIT: Duration = Duration::from_millis(950);
 /// A script can take a while between `mktemp`, its write and its `mv`.
 const LONG_WAIT: Duration = Duration::from_secs(10);
 /// A long wait ends at this age of the file, even if a program goes on writing.
-const LONG_WAIT_MAX: Duration = Duration::from_secs(60);
-/// A flush lets a file with a temporary name reach this age, at which a quick save is over.
-const RUNNING_SAVE_MS: u64 = 200;
+pub(crate) const LONG_WAIT_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum WaitPhase {
@@ -81,7 +79,7 @@ impl WaitingFiles {
         self.note_writer(ino);
     }
 
-    /// Returns whether a file has a long wait, which no client should sit out.
+    /// Returns whether a file has a long wait, which no reader should sit out.
     pub(crate) fn is_long(&self, ino: InodeNumber) -> bool {
         let wait = self.files.get(&ino);
         wait.is_some_and(|wait| wait.long_until.is_some())
@@ -214,13 +212,12 @@ impl InodeTable {
     }
 
     /// Returns whether a program is probably about to rename a waiting file.
-    pub(crate) fn is_running_save(&self, ino: InodeNumber, now_ms: u64) -> bool {
-        let inode = self.inodes.get(&ino).filter(|_| self.waiting.contains(ino));
-        inode.is_some_and(|inode| {
-            !inode.removed
-                && now_ms.abs_diff(inode.created_ms) < RUNNING_SAVE_MS
-                && is_temporary_name(inode.shown.name.as_bytes())
-        })
+    pub(crate) fn is_running_save(&self, ino: InodeNumber, now: Instant) -> bool {
+        let inode = self
+            .inodes
+            .get(&ino)
+            .filter(|_| self.waiting.holds(ino, now));
+        inode.is_some_and(|inode| !inode.removed && is_temporary_name(inode.shown.name.as_bytes()))
     }
 
     /// Returns the waiting files at or below `path`.

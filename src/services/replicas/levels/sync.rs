@@ -44,8 +44,9 @@ impl LevelService {
         let listed = volume.clone();
         let path = what.of.path.clone();
         let spares_saves = what.spares_saves;
+        let timeout = what.demand.timeout;
         let writes = self.blocking(move |service| {
-            commit_writes(&listed, &path, spares_saves)?;
+            commit_writes(&listed, &path, spares_saves, timeout)?;
             list_writes(service, &listed, &path)
         });
         let mut writes = writes.await?;
@@ -146,11 +147,16 @@ fn list_old_versions(
 }
 
 /// Commits the writes of the volume. Only a change below `path` that stays is an error. Blocking.
-fn commit_writes(volume: &Volume, path: &VolumePath, spares_saves: bool) -> CommandResult<()> {
+fn commit_writes(
+    volume: &Volume,
+    path: &VolumePath,
+    spares_saves: bool,
+    timeout: Duration,
+) -> CommandResult<()> {
     let mut committed = if spares_saves {
         volume.flush_for_command(path)
     } else {
-        volume.flush_path(path)
+        volume.flush_path_within(path, timeout)
     };
     if !path.is_root() {
         committed = committed.and_then(|()| volume.commit_open_files());
