@@ -296,3 +296,16 @@ fn sync_sits_out_a_save_unless_it_names_the_temporary_file() {
     });
     assert_no_secret(&node);
 }
+
+#[needs::fuse]
+#[test]
+fn a_local_log_can_be_rotated_and_stays_local() {
+    let lab = TestCluster::new();
+    let node = lab.node("n1").start();
+    node.write(".cellfsignore", "*.log\n");
+    node.write("app.log", "SECRET\n");
+    fs::rename(node.at("app.log"), node.at("app.log.1")).unwrap();
+    fs::rename(node.at("app.log.1"), node.at("app.log.2")).unwrap();
+    assert_eq!(node.read("app.log.2"), "SECRET\n");
+    assert_no_secret(&node);
+}

@@ -36,7 +36,7 @@ use crate::large::in_place::grows_in_place;
 use crate::{Volume, VolumeResult};
 
 /// Minimum size of a file for prehashing.
-pub(super) const PREHASH_BYTES_MIN: u64 = if cfg!(test) { 30_000 } else { 32 << 20 };
+pub(crate) const PREHASH_BYTES_MIN: u64 = if cfg!(test) { 30_000 } else { 32 << 20 };
 
 /// How long the thread follows a writer before it looks for other tasks.
 const FOLLOW_FOR: Duration = Duration::from_millis(200);

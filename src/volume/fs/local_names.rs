@@ -342,9 +342,11 @@ impl VolumeFs {
         };
         let local = self.volume.local();
         let is_dir = local.peek(&source)?.ok_or(VolumeError::NotFound)?.is_dir();
+        let old = from.name.as_bytes();
+        let new = to.name.as_bytes();
         let is_backup = !is_dir
             && from.dir == to.dir
-            && save::is_backup_name(from.name.as_bytes(), to.name.as_bytes());
+            && (save::is_backup_name(old, new) || save::is_rotated_name(old, new));
         let is_trashed = || self.trash_crossing(from.dir, to.dir) == Some(TrashCrossing::Entering);
         let target = match self.ignored_name(to, EntryClass::from_is_dir(is_dir))? {
             Some(target) => target,

@@ -90,6 +90,10 @@ impl VolumeFs {
         let crossing = self.trash_crossing(from.dir, to.dir);
         if crossing.is_some() {
             let _the_rename_works_without = self.commit_before_crossing(from);
+        } else if let Some(ino) =
+            source.filter(|_| save::is_backup_name(old.as_bytes(), new.as_bytes()))
+        {
+            let _the_rename_works_without = self.commit_before_backup(ino);
         }
         let mut table = self.lock_names(&[to, from])?;
         let moved = self.require_as_primary(&mut table, from)?;
@@ -329,10 +333,10 @@ impl VolumeFs {
                 save::resume_by_rename(table, ino, *resumed, now)?;
             }
             RenameEffect::Move { new_id } => {
-                match op.target {
-                    Some(target) => table.mark_removed(target, now),
-                    None => save::note_vacated_name(&self.volume, table, ino, op.from, Some(op.to)),
+                if let Some(target) = op.target {
+                    table.mark_removed(target, now);
                 }
+                save::note_vacated_name(&self.volume, table, ino, op.from, Some(op.to));
                 table.mark_moved(ino, to, new.clone(), now);
                 if let Some(id) = new_id {
                     save::split_off_file(table, ino, id)?;

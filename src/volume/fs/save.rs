@@ -26,6 +26,9 @@ use super::owners::changed_id;
 use super::patches::{initial_fields, pending_version, replace_content, set_fields};
 use super::{FolderName, FsResult, VolumeFs};
 use crate::Volume;
+use crate::committing::demand::DemandScope;
+use crate::committing::plan::CommitPurpose;
+use crate::committing::prehash::PREHASH_BYTES_MIN;
 use crate::error::VolumeError;
 use crate::inodes::inode::{InodeAttr, InodeContent, InodeNumber, VolumeInode};
 use crate::inodes::inode_table::{InodeTable, null_oid};
@@ -72,6 +75,19 @@ pub(super) fn is_backup_name(name: &[u8], to: &[u8]) -> bool {
         || words.any(is_backup_word)
 }
 
+/// Returns whether a rename only gives a name a number or a date, or changes them, as the rotation of a log does.
+pub(super) fn is_rotated_name(name: &[u8], to: &[u8]) -> bool {
+    let is_separator = |letter| matches!(letter, '.' | '-' | '_');
+    let is_of_suffix = |letter: char| letter.is_ascii_digit() || is_separator(letter);
+    let stem = name.trim_end_with(is_of_suffix);
+    let has_suffix = match to.strip_prefix(stem) {
+        Some([first, .., last]) => is_separator(char::from(*first)) && last.is_ascii_digit(),
+        _ => false,
+    };
+    // A temporary file often has the final name and a process id.
+    has_suffix && to.trim_end_with(is_of_suffix) == stem && !name.starts_with(to)
+}
+
 pub(super) fn is_plain(i: &VolumeInode) -> bool {
     intent::is_plain_file(&i.shown) && !i.has_other_names() && !i.removed
 }
@@ -113,7 +129,7 @@ impl<'a> SaveCandidate<'a> {
             name.as_bytes().starts_with(self.name) && is_backup_name(self.name, name.as_bytes());
         let is_temporary =
             self.is_young || self.is_named_after(name) && is_temporary_name(self.name);
-        is_temporary && !becomes_backup
+        is_temporary && !becomes_backup && !is_rotated_name(self.name, name.as_bytes())
     }
 }
 
@@ -340,6 +356,24 @@ pub(super) fn note_vacated_name(
 }
 
 impl VolumeFs {
+    /// Commits a file that is about to become a backup, because the backup needs the stored content. Otherwise
+    /// the second of two quick saves would make another file.
+    pub(super) fn commit_before_backup(&self, ino: InodeNumber) -> FsResult<()> {
+        let table = self.volume.lock();
+        let inode = table.inode(ino)?;
+        let writes = &table.uncommitted;
+        let is_pending =
+            writes.is_dirty(ino) || writes.is_touched(ino) || writes.is_committing(ino);
+        let can_be_saved = is_plain(inode) && !inode.is_new && inode.lease.is_none();
+        // A rename must not wait until a very large file is hashed.
+        if !is_pending || !can_be_saved || inode.data.len() >= PREHASH_BYTES_MIN {
+            return Ok(());
+        }
+        drop(table);
+        self.volume
+            .commit(CommitPurpose::Call, DemandScope::Inodes(vec![ino]))
+    }
+
     /// Returns the file to continue if the name was vacated recently, as happens when an editor
     /// saves. The time alone decides nothing: see [`is_backup_name`], [`Self::is_mergeable`] and
     /// [`cellfs_model::merge::separate`].

@@ -587,3 +587,55 @@ fn in_doubt_a_removal_and_a_rename_stay_two_files() {
     assert_eq!(get(&f, "link"), "old");
     v.stop().unwrap();
 }
+
+#[test]
+fn quick_saves_through_one_backup_merge_with_a_remote_edit() {
+    let dir = tempfile::tempdir().unwrap();
+    let a = volume(&dir.path().join("a"), 1);
+    let b = volume(&dir.path().join("b"), 2);
+    let folder = fs(&a);
+    let mut text = lines(40);
+    put(&folder, "text", &text);
+    sync(&a, &b);
+    put(&fs(&b), "text", &text.replace("line 33\n", "remote\n"));
+
+    a.pause_commits();
+    for number in 1..4 {
+        rename(&folder, "text", "text~");
+        text = text.replace(&format!("line {number}\n"), &format!("saved {number}\n"));
+        put(&folder, "text", &text);
+    }
+    folder.unlink(ROOT_INO, b"text~").unwrap();
+    sync(&a, &b);
+    both_have(&folder, &fs(&b), "text", &["saved 1", "saved 3", "remote"]);
+    a.stop().unwrap();
+    b.stop().unwrap();
+}
+
+#[test]
+fn the_rotation_of_a_new_log_over_an_old_one_is_a_move() {
+    let dir = tempfile::tempdir().unwrap();
+    let a = volume(&dir.path().join("a"), 1);
+    let b = volume(&dir.path().join("b"), 2);
+    put(&fs(&a), "log.1", "yesterday\n");
+    put(&fs(&a), "log", "today\n");
+    sync(&a, &b);
+    put(&fs(&b), "log", "today\nlater\n");
+    rename(&fs(&a), "log", "log.1");
+    sync(&a, &b);
+    both_have(&fs(&a), &fs(&b), "log.1", &["today\nlater\n"]);
+    a.stop().unwrap();
+    b.stop().unwrap();
+}
+
+#[test]
+fn only_a_number_or_a_date_marks_a_rotation() {
+    let is_rotation =
+        |from: &str, to: &str| crate::fs::save::is_rotated_name(from.as_bytes(), to.as_bytes());
+    assert!(is_rotation("app.log", "app.log.1"));
+    assert!(is_rotation("app.log.9", "app.log.10"));
+    assert!(is_rotation("app.log", "app.log-2026-01-31_12"));
+    assert!(!is_rotation("part-1.4711", "part-1"));
+    assert!(!is_rotation("song", "song.mp3"));
+    assert!(!is_rotation("app.log.1", "app.log"));
+}
