@@ -419,3 +419,28 @@ assert one.ask("rename", string("/cell/a"), string("/cell/longer")) == OK
 "#;
     run_python(&client, &node, script);
 }
+
+#[needs::fuse]
+#[needs::programs("ssh")]
+#[test]
+fn an_upload_is_refused_before_the_disk_is_full_and_frees_its_room() {
+    let lab = TestCluster::new();
+    let client = SshClient::new(&lab, "owner", "ed25519");
+    let disk = lab.mount_point("n1.state");
+    run(Command::new("mount")
+        .args(["-t", "tmpfs", "-o", "size=16m", "none"])
+        .arg(&disk));
+    let node = client.node(&lab, "n1").start();
+    let script = r#"
+import shutil
+free = lambda: shutil.disk_usage(os.environ["CELLFS_STATE"]).free
+soon(lambda: os.path.exists(os.environ["CELLFS_STATE"] + "/reserve"))
+handle = one.open("/cell/file", WRITE | CREATE)
+at = 0
+while one.write(handle, at, os.urandom(32768)) == OK:
+    at += 32768
+    assert free() > 256 << 10
+assert at > 10 << 20 and one.close(handle) == FAILURE
+soon(lambda: free() > 10 << 20)"#;
+    run_python(&client, &node, script);
+}

@@ -1,5 +1,8 @@
 //! A node that runs out of room: it commits what it has accepted, leaves a reserve, and lets a purge free the disk.
 
+mod gateways;
+mod large_files;
+
 use std::fs;
 use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
@@ -235,18 +238,72 @@ fn a_recovery_stores_more_photos_than_the_disk_has_room_for() {
     git::fsck(&node.repo("cell"));
 }
 
-/// Lets commits fail while `write` runs, and fills the disk before they can go on.
-fn pile_up_writes(node: &RunningNode, disk: &Path, write: impl FnOnce()) {
+/// Lets commits fail until [`unblock_commits`] gets the returned path.
+fn block_commits(node: &RunningNode) -> PathBuf {
     let incoming = node.repo("cell").join("incoming");
     fs::remove_dir_all(&incoming).expect("removed");
     fs::write(&incoming, "").expect("written");
     node.write("first", fresh_noise(300 << 10));
     let has_failed = || node.log().contains("commit failed");
     wait_until(SOON, has_failed, || node.log());
+    incoming
+}
+
+fn unblock_commits(incoming: &Path) {
+    fs::remove_file(incoming).expect("removed");
+    fs::create_dir(incoming).expect("created");
+}
+
+/// Lets commits fail while `write` runs, and fills the disk before they can go on.
+fn pile_up_writes(node: &RunningNode, disk: &Path, write: impl FnOnce()) {
+    let incoming = block_commits(node);
     write();
     fill_from_outside(disk);
-    fs::remove_file(&incoming).expect("removed");
-    fs::create_dir(&incoming).expect("created");
+    unblock_commits(&incoming);
+}
+
+#[needs::fuse]
+#[test]
+fn a_recovery_has_room_for_the_small_files_that_the_folder_has_accepted() {
+    // One more byte for an old file takes no room in the journal, but all of the file in the commit.
+    for (old_len, added_len) in [(0, 100 << 10), (100 << 10, 1)] {
+        let lab = TestCluster::new();
+        mount_small_disk(&lab, "a");
+        let a = lab.node("a").start();
+        let mut files = Vec::from_iter((0..250).map(|n| (format!("f{n}"), fresh_noise(old_len))));
+        write_all(&a, &files);
+        a.cli(&["sync"]);
+        let a = a.stop().start();
+        let incoming = block_commits(&a);
+        let taken = files.iter_mut().position(|(name, bytes)| {
+            let added = fresh_noise(added_len);
+            let file = fs::File::options().append(true).open(a.at(name));
+            let written = file.and_then(|mut file| file.write_all(&added));
+            written.map(|()| bytes.extend(added)).is_err()
+        });
+        assert!(taken > Some(25), "{taken:?}");
+        let stopped = a.kill();
+        unblock_commits(&incoming);
+
+        let a = stopped.start();
+        fs::remove_file(a.at("first")).expect("removed");
+        a.cli(&["sync"]);
+        assert_contents(&a, &files, "after a kill");
+    }
+}
+
+#[needs::fuse]
+#[test]
+fn files_just_below_the_large_ones_keep_room_for_their_copies() {
+    let lab = TestCluster::new();
+    mount_small_disk(&lab, "a");
+    let a = lab.node("a").start();
+    let is_refused =
+        |n: &u32| fs::write(a.at(&format!("scan{n}")), fresh_noise(4000 << 10)).is_err();
+    assert!((0..12).find(is_refused) > Some(5));
+    a.cli(&["sync"]);
+    fs::remove_file(a.at("scan0")).expect("removed");
+    a.cli(&["sync"]);
 }
 
 #[needs::fuse]
@@ -274,10 +331,10 @@ fn a_change_without_room_is_named_and_lets_a_purge_free_its_room() {
     a.cli(&["sync"]);
     let a = a.stop().start();
     let changed = fresh_noise(5 << 20);
-    pile_up_writes(&a, &disk, || {
-        let image = fs::File::options().write(true).open(a.at("image"));
-        image.expect("opened").write_all(&changed).expect("written");
-    });
+    // A closed file would need no room.
+    let image = fs::File::options().write(true).open(a.at("image"));
+    let mut image = image.expect("opened");
+    pile_up_writes(&a, &disk, || image.write_all(&changed).expect("written"));
 
     let output = a.try_cli(&["sync"]);
     let said = String::from_utf8_lossy(&output.stderr);
@@ -287,6 +344,7 @@ fn a_change_without_room_is_named_and_lets_a_purge_free_its_room() {
     );
     let _the_prune_may_wait_for_the_change = try_purge(&a, "film");
     a.cli(&["sync"]);
+    drop(image);
     let a = a.kill().start();
     assert!(fs::read(a.at("image")).expect("read") == changed);
 }

@@ -33,6 +33,7 @@ pub use self::backend::GitBackend;
 pub use self::screen::{FetchVerdict, UploadPackRequest};
 use cellfs_base::access::AccessGrant;
 use cellfs_base::id::{Oid, VolumeName};
+use cellfs_services::volumes::incoming_room::IncomingRoom;
 
 use self::slots::ProcessPool;
 use crate::http::{HttpGateway, HttpPeer, ResponseBody};
@@ -86,6 +87,8 @@ pub struct PushAdmission {
     pub guard: Option<Arc<dyn std::fmt::Debug + Send + Sync>>,
     /// Whether the repository takes the oldest commits of a shallow clone without their parents.
     pub accepts_shallow: bool,
+    /// The room that the push may take on the disk, if that has a limit.
+    pub room: Option<IncomingRoom>,
 }
 
 /// What has become of a push.

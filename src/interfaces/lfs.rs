@@ -41,6 +41,7 @@ pub use self::ordered::OrderedLfsLocks;
 use cellfs_base::access::AccessGrant;
 use cellfs_base::content::ContentReader;
 use cellfs_base::id::{InvalidId, VolumeName};
+use cellfs_services::volumes::incoming_room::IncomingRoom;
 use cellfs_storage::chunk::Sha256;
 
 use crate::git::MissingVolume;
@@ -206,6 +207,11 @@ pub trait LfsHost: Send + Sync + 'static {
 
     /// Returns the locks that the voters keep for a volume's ordered directories, if it has any.
     fn ordered_locks(&self, _volume: &VolumeName) -> Option<OrderedLfsLocks> {
+        None
+    }
+
+    /// Returns the room that uploads may take on the disk, if that has a limit.
+    fn find_disk_room(&self, _volume: &VolumeName) -> Option<IncomingRoom> {
         None
     }
 }

@@ -443,7 +443,10 @@ impl Files {
             };
             let body = match part.has_content.then(|| source.take_whole()) {
                 Some(Some(whole)) => whole,
-                Some(None) => ReceivedBody::receive(source, room, create_file).await?,
+                Some(None) => {
+                    let disk = self.backend.find_disk_room(volume);
+                    ReceivedBody::receive(source, room, disk, create_file).await?
+                }
                 None => ReceivedBody::default(),
             };
             if body.size() <= Thresholds::current().large_file_bytes {

@@ -15,6 +15,7 @@ use cellfs_services::members::MemberService;
 use cellfs_services::retention::purge::progress::wait_until_purged;
 use cellfs_services::tokens::TokenService;
 use cellfs_services::volumes::VolumeService;
+use cellfs_services::volumes::incoming_room::IncomingRoom;
 use cellfs_volume::{Volume, VolumeResult};
 use futures::future::BoxFuture;
 
@@ -230,6 +231,7 @@ impl GitHost for GitBackend {
         shallow: Vec<Oid>,
     ) -> BoxFuture<'a, GitResult<PushAdmission>> {
         Box::pin(async move {
+            let room = IncomingRoom::for_objects(&self.volumes, name);
             let admit = move |volume: &Arc<Volume>| {
                 let lease = volume.repo().lease();
                 let accepts_shallow = !volume.removals()?.points.is_empty();
@@ -239,6 +241,7 @@ impl GitHost for GitBackend {
                 Ok(PushAdmission {
                     guard: Some(Arc::new(lease)),
                     accepts_shallow,
+                    room: Some(room),
                 })
             };
             self.with_volume(name, admit).await
@@ -258,6 +261,9 @@ impl GitHost for GitBackend {
                 .await
                 .map_err(|e| e.to_string())?;
             if let Some(dir) = quarantine.map(Path::to_owned) {
+                // git has added an index, and the bases of a thin pack.
+                let room = IncomingRoom::for_objects(&self.volumes, name);
+                room.check().await.map_err(|error| error.to_string())?;
                 let found =
                     self.with_volume(name, move |volume| volume.remover().find_purged_in(&dir));
                 if let Some(blob) = found.await.map_err(|e| e.to_string())? {

@@ -3,6 +3,7 @@
 use std::io::{self, Write};
 
 use bytes::{Buf, Bytes, BytesMut};
+use cellfs_services::volumes::incoming_room::IncomingRoom;
 use flate2::write::MultiGzDecoder;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
@@ -22,6 +23,8 @@ pub(super) struct GitRequestBody {
     ready: BytesMut,
     left: u64,
     ended: bool,
+    /// The room that each buffer claims, if git stores the request.
+    pub(super) room: Option<IncomingRoom>,
 }
 
 impl GitRequestBody {
@@ -34,6 +37,7 @@ impl GitRequestBody {
             ready: BytesMut::new(),
             left: limit,
             ended: false,
+            room: None,
         }
     }
 

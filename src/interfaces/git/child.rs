@@ -171,6 +171,15 @@ async fn feed(
     };
     while let Some(data) = input.next().await? {
         activity.record_progress();
+        if let Some(room) = &input.room
+            && stdin.is_some()
+            && let Err(refusal) = room.claim(data.len() as u64).await
+        {
+            // A client that is still sending would miss the response.
+            let discard = async { while let Ok(Some(_)) = input.next().await {} };
+            let _ = timeout(LINGER, discard).await;
+            return Err(refusal);
+        }
         if let Some(pipe) = &mut stdin
             && pipe.write_all(&data).await.is_err()
         {

@@ -302,6 +302,7 @@ impl<'a> GitCall<'a> {
         }
         let admission = host.begin_push(volume, shallow).await?;
         input.skip(if admission.accepts_shallow { length } else { 0 });
+        input.room.clone_from(&admission.room);
         Ok(admission)
     }
 
@@ -428,6 +429,9 @@ fn error_response(status: StatusCode, why: impl Into<String>) -> GitErrorRespons
 }
 
 fn git_failed(e: io::Error) -> GitErrorResponse {
+    if e.kind() == io::ErrorKind::StorageFull {
+        return error_response(StatusCode::INSUFFICIENT_STORAGE, format!("{e}\n"));
+    }
     let e = require_git().err().unwrap_or(e);
     tracing::warn!(error = %e, "git failed");
     let why = format!("git failed on this node: {e}\n");

@@ -13,6 +13,7 @@ use cellfs_services::members::MemberService;
 use cellfs_services::objects::ObjectService;
 use cellfs_services::ordering::OrderingService;
 use cellfs_services::tokens::TokenService;
+use cellfs_services::volumes::incoming_room::IncomingRoom;
 use cellfs_services::volumes::large_file_index::{
     LargeFileIndex, LargeFileIndexError, LocalAvailability,
 };
@@ -150,6 +151,10 @@ impl LfsHost for LfsBackend {
 
     fn content_dir(&self, name: &VolumeName) -> Option<PathBuf> {
         Some(self.volumes.get(name)?.content_dir().join("lfs"))
+    }
+
+    fn find_disk_room(&self, volume: &VolumeName) -> Option<IncomingRoom> {
+        Some(IncomingRoom::for_content(&self.volumes, volume))
     }
 
     fn check_room<'a>(&'a self, name: &'a VolumeName, size: u64) -> BoxFuture<'a, LfsResult<()>> {

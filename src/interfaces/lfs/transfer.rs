@@ -11,6 +11,7 @@ use bytes::Bytes;
 use cellfs_base::precondition::ConditionVerdict;
 use cellfs_base::sha256::Sha256Hasher;
 use cellfs_base::tasks;
+use cellfs_services::volumes::incoming_room::IncomingRoom;
 use cellfs_storage::chunk::Sha256;
 use hyper::body::Incoming;
 use hyper::header::{self, HeaderMap};
@@ -114,7 +115,8 @@ impl LfsCall<'_> {
             .volume_state(&self.volume, MissingVolume::Create)
             .await?;
         let (send, buffers) = channel(QUEUED_BUFFERS);
-        let writing = tasks::spawn_blocking(move || write(&state.incoming, buffers));
+        let disk = self.gateway.host.find_disk_room(&self.volume);
+        let writing = tasks::spawn_blocking(move || write(&state.incoming, buffers, disk.as_ref()));
         let came = feed(body, size, &send).await;
         drop(send);
         let written = writing.await.map_err(io::Error::other).flatten();
@@ -219,10 +221,17 @@ async fn feed(
 }
 
 /// Writes and hashes the received buffers. Dropping the result deletes the file.
-fn write(dir: &Path, mut buffers: Receiver<Bytes>) -> io::Result<(TempPath, Sha256)> {
+fn write(
+    dir: &Path,
+    mut buffers: Receiver<Bytes>,
+    disk: Option<&IncomingRoom>,
+) -> io::Result<(TempPath, Sha256)> {
     let mut file = tempfile::NamedTempFile::new_in(dir)?;
     let mut hash = Sha256Hasher::default();
     while let Some(buffer) = buffers.blocking_recv() {
+        if let Some(disk) = disk {
+            disk.claim_blocking(buffer.len() as u64)?;
+        }
         hash.update(&buffer);
         file.write_all(&buffer)?;
     }

@@ -8,6 +8,7 @@ pub mod commands;
 pub mod content_disk;
 mod created;
 pub mod git_setup;
+pub mod incoming_room;
 pub mod large_file_index;
 pub mod left_behind;
 pub mod local_paths;

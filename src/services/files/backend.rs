@@ -20,6 +20,7 @@ use super::upload::ReceivedBody;
 use super::upload::UploadRoom;
 use crate::approval::WriteProposal;
 use crate::levels::reports::{LocateReport, ReplicaReport};
+use crate::volumes::incoming_room::IncomingRoom;
 
 pub(super) trait FilesBackend: Send + Sync {
     /// Returns what a token permits, or `None` if the token is not valid. Does not block.
@@ -103,6 +104,11 @@ pub(super) trait FilesBackend: Send + Sync {
         _stated_len: Option<u64>,
     ) -> BoxFuture<'a, FilesResult<UploadRoom>> {
         Box::pin(async move { Ok(UploadRoom::default()) })
+    }
+
+    /// Returns the room that uploads may take on the disk, if that has a limit.
+    fn find_disk_room(&self, _volume: &VolumeName) -> Option<IncomingRoom> {
+        None
     }
 
     /// Creates a file for long content, on the disk of the volume.

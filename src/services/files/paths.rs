@@ -11,6 +11,7 @@ use cellfs_base::access::AccessGrant;
 use cellfs_base::clock;
 use cellfs_base::consistency::ConsistencyLevel;
 use cellfs_base::content::ContentReader;
+use cellfs_base::disk_reserve::RoomUse;
 use cellfs_base::id::VolumeName;
 use cellfs_base::listing::ListingQuery;
 use cellfs_base::path::VolumePath;
@@ -146,6 +147,9 @@ impl FilesStore {
         };
         if removes_source {
             volume.make_room();
+        } else if batch.iter().any(|(change, _)| change.edit.has_content()) {
+            let bytes = batch.iter().map(|(_, body)| body.count_stored_room()).sum();
+            volume.claim_disk_room(RoomUse::SmallWrite, bytes)?;
         }
         for (change, _) in &batch {
             if let Some(to) = change.destination() {

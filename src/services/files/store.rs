@@ -10,6 +10,7 @@ use std::time::Duration;
 use cellfs_base::access::{AccessGrant, AccessRights};
 use cellfs_base::config::NodeOptions;
 use cellfs_base::consistency::{ConsistencyDemand, ConsistencyLevel};
+use cellfs_base::disk_reserve::RoomUse;
 use cellfs_base::id::LeaseId;
 use cellfs_base::id::{NodeId, VolumeName};
 use cellfs_base::path::VolumePath;
@@ -42,6 +43,7 @@ use crate::ordering::OrderingService;
 use crate::roles::RoleService;
 use crate::tokens::TokenService;
 use crate::volumes::VolumeService;
+use crate::volumes::incoming_room::IncomingRoom;
 
 /// The handles of [`super::Files`]. Only the service can call its methods.
 pub(crate) struct FilesStore {
@@ -165,6 +167,7 @@ impl FilesStore {
 
     /// Returns a body as a file in the volume's directory for uploads. Blocking.
     pub(super) fn spool(&self, volume: &Arc<Volume>, body: ReceivedBody) -> FilesResult<TempPath> {
+        volume.claim_disk_room(RoomUse::LargeWrite, body.count_stored_room())?;
         match body {
             ReceivedBody::Spooled(path, _) | ReceivedBody::Chunked(path, _) => Ok(path),
             ReceivedBody::Buffered(bytes) => self.write_temp_file(volume.name(), &bytes),
@@ -321,6 +324,10 @@ impl FilesBackend for Arc<FilesStore> {
             })
             .await
         })
+    }
+
+    fn find_disk_room(&self, volume: &VolumeName) -> Option<IncomingRoom> {
+        Some(IncomingRoom::for_content(&self.volumes, volume))
     }
 
     fn create_upload<'a>(

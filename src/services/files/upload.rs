@@ -8,6 +8,7 @@ use std::io::{self, Write};
 use bytes::Bytes;
 use cellfs_base::limit::SMALL_FILE_BYTES_MAX;
 use cellfs_base::tasks;
+use cellfs_base::thresholds::Thresholds;
 use cellfs_base::volume_limits::LimitRefusal;
 use cellfs_storage::chunk::ChunkedFile;
 use futures::StreamExt;
@@ -18,6 +19,7 @@ use tokio::sync::mpsc::{Receiver, channel};
 use tokio_util::io::ReaderStream;
 
 use super::error::{CONTENT_BYTES_MAX, FilesError, FilesResult};
+use crate::volumes::incoming_room::IncomingRoom;
 
 /// Buffers between the client and the disk.
 const QUEUED_BUFFERS: usize = 16;
@@ -103,6 +105,7 @@ impl ReceivedBody {
     pub(super) async fn receive<G>(
         source: &mut dyn UploadSource,
         room: UploadRoom,
+        disk: Option<IncomingRoom>,
         create_file: impl Future<Output = FilesResult<(NamedTempFile, G)>>,
     ) -> FilesResult<Self> {
         let mut start = Vec::new();
@@ -119,7 +122,7 @@ impl ReceivedBody {
 
         let (file, _guard) = create_file.await?;
         let (send, buffers) = channel(QUEUED_BUFFERS);
-        let writing = tasks::spawn_blocking(move || write_buffers(file, buffers));
+        let writing = tasks::spawn_blocking(move || write_buffers(file, buffers, disk.as_ref()));
         let mut next = Some(Bytes::from(start));
         let mut len = 0;
         while let Some(buffer) = next {
@@ -151,6 +154,16 @@ impl ReceivedBody {
         }
     }
 
+    /// Returns the room that storing the content takes. A large file stays where it is, and a short one passes through
+    /// the journal or a temporary file.
+    pub(super) fn count_stored_room(&self) -> u64 {
+        match self.size() {
+            len if len <= SMALL_FILE_BYTES_MAX => 2 * len,
+            len if len <= Thresholds::current().large_file_bytes => len,
+            _ => 0,
+        }
+    }
+
     /// Reads the content again, for a leader. The stream may outlive the body.
     pub fn replay(&self) -> io::Result<BoxStream<'static, io::Result<Bytes>>> {
         Ok(match self {
@@ -174,10 +187,17 @@ impl FilesError {
 }
 
 /// Writes the buffers until the channel closes. Dropping the result deletes the file.
-fn write_buffers(mut file: NamedTempFile, mut buffers: Receiver<Bytes>) -> io::Result<TempPath> {
+fn write_buffers(
+    mut file: NamedTempFile,
+    mut buffers: Receiver<Bytes>,
+    disk: Option<&IncomingRoom>,
+) -> io::Result<TempPath> {
     let mut written = 0;
     let mut flushed = 0;
     while let Some(buffer) = buffers.blocking_recv() {
+        if let Some(disk) = disk {
+            disk.claim_blocking(buffer.len() as u64)?;
+        }
         // The temporary file's own errors would name its path in the state directory.
         file.as_file_mut().write_all(&buffer)?;
         written += buffer.len() as u64;

@@ -292,7 +292,14 @@ impl LargeFileMirror {
             }
             LfsDirection::Download => {
                 let file = store.create_temp_file().await?;
-                self.client.download(&transfer, pointer, &file).await?;
+                let disk = store.find_disk_room();
+                disk.claim(pointer.len)
+                    .await
+                    .map_err(LfsFailure::stop_round)?;
+                let download = self.client.download(&transfer, pointer, &file);
+                disk.watch(download)
+                    .await
+                    .map_err(LfsFailure::stop_round)??;
                 store.insert(pointer, file).await
             }
         }

@@ -25,6 +25,7 @@ use super::tags::{RefusedTags, TagBatches, TagValues};
 use super::{ConfiguredMirror, MirrorService, cut};
 use crate::approval::WriteProposal;
 use crate::blocking::Blocking;
+use crate::volumes::incoming_room::IncomingRoom;
 
 /// A round waits this long for heads that peers have announced.
 const CATCH_UP_PATIENCE: Duration = Duration::from_secs(10);
@@ -446,7 +447,8 @@ impl<'a> MirrorRound<'a> {
         });
         let (missing, _lease) = missing.await?;
         if !missing.is_empty() {
-            let objects = remote.fetch(&missing, local.commit).await?;
+            let disk = IncomingRoom::for_objects(&self.service.volumes, volume.name());
+            let objects = disk.watch(remote.fetch(&missing, local.commit)).await??;
             let dir = objects.path().to_owned();
             let purged =
                 self.with_volume(volume, move |volume| volume.remover().find_purged_in(&dir));

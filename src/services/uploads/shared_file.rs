@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use cellfs_base::disk_reserve::RoomUse;
 use cellfs_base::path::VolumePath;
 use cellfs_base::sync::lock;
 use cellfs_base::tasks;
@@ -188,6 +189,11 @@ impl SharedFileState {
     ) -> UploadResult<()> {
         debug_assert!(self.draft.is_none(), "a file has one draft");
         record.note_directory(volume)?;
+        let published_bytes = self
+            .published
+            .as_ref()
+            .map_or(0, |published| published.content.size());
+        volume.claim_disk_room(RoomUse::LargeWrite, kept.min(published_bytes))?;
         let mut file = DraftFile::create(volume)?;
         let copied = match &mut self.published {
             Some(published) => file.append_content(&mut published.content, kept),
@@ -218,6 +224,9 @@ impl SharedFileState {
             return Err(FilesError::ContentTooLong.into());
         }
         draft.reserve_room(volume, end)?;
+        if let ContentChange::WriteAt(_, bytes) | ContentChange::Append(bytes) = change {
+            volume.claim_disk_room(RoomUse::LargeWrite, bytes.len() as u64)?;
+        }
         draft.record.modified_ns = None;
         if !matches!(change, ContentChange::Append(_)) {
             draft.record.base.note_edit();

@@ -22,6 +22,7 @@ use crate::inodes::inode_table::InodeTable;
 use crate::inodes::overlay_file::{CapturedState, FailedCapture, OverlayFile};
 use crate::inodes::write_pause::WritePause;
 use crate::large::hashing::{BRIEF_PAUSE, PassLimits};
+use crate::large::in_place::grows_in_place;
 use crate::large::whole_read::read_into_memory;
 use crate::{Volume, VolumeResult};
 
@@ -55,16 +56,12 @@ fn insists(purpose: CommitPurpose) -> bool {
     )
 }
 
-fn has_unseen_writers(file: &OverlayFile) -> bool {
-    file.is_watched() && file.detector.has_writers()
-}
-
 /// Returns whether a file rests after a failed capture. The rest ends with the last writer.
 pub(super) fn is_resting(inode: &VolumeInode, now: Instant) -> bool {
     inode.data.overlay().is_some_and(|file| {
         file.failed_capture()
             .is_some_and(|failure| now < failure.retry_at)
-            && (inode.writers > 0 || has_unseen_writers(file))
+            && (inode.writers > 0 || file.has_unseen_writers())
     })
 }
 
@@ -199,15 +196,18 @@ impl<'a> BatchCaptures<'a> {
                 continue;
             };
             let is_in_database = !table.database_files_with(inode.ino).is_empty();
-            if inode.writers == 0 && !file.is_watched() && !is_in_database {
-                continue;
-            }
             let len = file.len();
             let is_chunked =
                 len > PACKED_BYTES_MAX && large.is_large(inode.kind, None, &inode.data);
+            let may_lack_room = is_chunked && !grows_in_place(file) && !large.fits_twice(file);
+            if inode.writers == 0 && !file.is_watched() && !is_in_database && !may_lack_room {
+                continue;
+            }
             // The commit can pause the writers of a smaller file for as long as it needs.
-            let is_needed =
-                is_in_database || file.is_watched() || is_chunked && len >= PREHASH_BYTES_MIN;
+            let is_needed = is_in_database
+                || file.is_watched()
+                || may_lack_room
+                || is_chunked && len >= PREHASH_BYTES_MIN;
             let will_freeze =
                 inode.writers == 0 && large.qualifies_as_container(inode.kind, &inode.data);
 
@@ -274,8 +274,12 @@ impl<'a> BatchCaptures<'a> {
             match found {
                 Ok(Some(state)) => _ = file.finish_capture(generation, Some(state)),
                 Ok(None) => file.invalidate_prehash(),
+                // The next plan leaves the file out, or makes it a container.
+                Err(error) if error.is_full() && file.refused_room().is_some() => {
+                    file.invalidate_prehash()
+                }
                 // A failed batch would have to read the file later, and hold up all commits while it changes.
-                Err(error) if has_unseen_writers(file) => {
+                Err(error) if file.has_unseen_writers() => {
                     self.volume.set_commit_error(Some(error.to_string()));
                     return Err(error);
                 }

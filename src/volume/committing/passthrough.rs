@@ -54,7 +54,9 @@ impl InodeTable {
         let InodeContent::Overlay(s) = &i.data else {
             return false;
         };
-        if i.opens == 0 && s.detector.has_writers() {
+        // A reader must not keep a file without room from becoming a container.
+        let is_closed = i.opens == 0 || i.writers == 0 && s.refused_room().is_some();
+        if is_closed && s.detector.has_writers() {
             // A commit that reads the file after its last writer saves the final comparison.
             let _the_detector_keeps_the_answer = s.has_writers();
         }
@@ -89,15 +91,15 @@ impl InodeTable {
         true
     }
 
-    /// Keeps the journal from growing while files [change too fast](super::capture) for a commit. Recovery finds the
+    /// Keeps the journal from growing while files [change too fast](super::capture) or lack room. Recovery finds the
     /// writes to such a file by its binding, which each new segment repeats.
     pub(super) fn release_entries_of_busy_files(&mut self) {
         let is_covered = |ino: &InodeNumber| {
             let inode = self.inodes.get(ino);
             let binding = inode.and_then(|inode| inode.passthrough.as_ref()?.binding.clone());
-            self.overlay_of(*ino)
-                .is_some_and(|file| file.failed_capture().is_some())
-                && !self.uncommitted.is_touched(*ino)
+            self.overlay_of(*ino).is_some_and(|file| {
+                file.failed_capture().is_some() || file.refused_room().is_some()
+            }) && !self.uncommitted.is_touched(*ino)
                 && binding.is_some()
                 && binding == self.required_binding(*ino, None)
         };

@@ -1,6 +1,6 @@
 //! Counts the room that a volume's pending writes need for their commit, and admits only writes that leave this room.
 //!
-//! A commit copies a file of up to 1 MiB into a pack, and the changed chunks of an edited large file too. A new large
+//! A commit copies a file that is not large into a pack, and the changed chunks of an edited large file too. A new large
 //! file becomes a container, which needs no copy. `src/base/disk_reserve.rs` adds up all volumes.
 //!
 //! Threads: any that may block and holds no lock. The worker only counts and frees.
@@ -8,15 +8,19 @@
 use std::collections::HashSet;
 use std::io;
 use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 
 use cellfs_base::disk_reserve::{DiskBytes, FLOOR_BYTES, HELD_BYTES, RoomUse};
 use cellfs_base::disk_space;
 use cellfs_base::limit::SMALL_FILE_BYTES_MAX;
+use cellfs_base::thresholds::Thresholds;
 use cellfs_storage::chunk::PACKED_BYTES_MAX;
 
+use super::plan::{CommitPlan, StayReason};
 use super::worker::VolumeWorker;
 use crate::history::writer::CommitWriter;
-use crate::inodes::inode::{InodeContent, VolumeInode};
+use crate::inodes::inode::{InodeContent, InodeNumber, VolumeInode};
+use crate::inodes::inode_table::InodeTable;
 use crate::inodes::overlay_file::OverlayFile;
 use crate::large::in_place::grows_in_place;
 use crate::{Volume, VolumeResult};
@@ -62,15 +66,14 @@ fn count_commit_room(volume: &Volume, inode: &VolumeInode) -> DiskBytes {
         return DiskBytes::default();
     };
     let len = metadata.len();
-    if len <= PACKED_BYTES_MAX {
+    if !is_chunked(volume, len) {
         return in_repository(len);
     }
 
-    let becomes_container =
-        inode.writers == 0 && volume.large.qualifies_as_container(inode.kind, &inode.data);
-    // The node does not see which bytes a program changes by passthrough.
-    let is_unknown = file.is_watched();
-    let content = if becomes_container || is_unknown || grows_in_place(file) {
+    // Nothing can refuse a write by passthrough or into a reservation, so such a file takes only the room that is left.
+    let takes_leftover =
+        file.is_watched() || file.is_reserved_to(1) || file.refused_room().is_some();
+    let content = if takes_leftover || needs_no_copy(volume, inode, file) {
         0
     } else {
         let changed = file.record.count_changed_bytes(len) + count_hashed_only(volume, file, len);
@@ -80,6 +83,18 @@ fn count_commit_room(volume: &Volume, inode: &VolumeInode) -> DiskBytes {
         state: (metadata.blocks() * 512).min(len) / MANIFEST_DIVISOR,
         content,
     }
+}
+
+/// Returns whether a file of this length may stay in its overlay file. A commit copies all of a shorter one.
+fn is_chunked(volume: &Volume, len: u64) -> bool {
+    len > volume.large.threshold().max(PACKED_BYTES_MAX)
+}
+
+/// Returns whether a large file becomes a container.
+fn needs_no_copy(volume: &Volume, inode: &VolumeInode, file: &OverlayFile) -> bool {
+    file.is_frozen()
+        || grows_in_place(file)
+        || inode.writers == 0 && volume.large.qualifies_as_container(inode.kind, &inode.data)
 }
 
 /// Returns the bytes of the chunks that a pass has hashed without storing them. The search looks at every chunk, so it
@@ -102,6 +117,14 @@ fn count_hashed_only(volume: &Volume, file: &OverlayFile, len: u64) -> u64 {
 /// Returns the room that a file's content may take on each disk when it is committed.
 pub(super) fn count_planned_room(volume: &Volume, inode: &VolumeInode) -> DiskBytes {
     let mut needed = count_commit_room(volume, inode);
+    if let Some(file) = inode.data.overlay()
+        && is_chunked(volume, file.len())
+        && !needs_no_copy(volume, inode, file)
+        && !volume.large.fits_twice(file)
+    {
+        // The capture of such a file counts its new chunks.
+        needed.content = file.refused_room().unwrap_or(0);
+    }
     // Only the commit finds out whether an attribute turns a small overlay file into chunks.
     if inode.data.is_in_overlay() {
         needed.content += needed.state;
@@ -109,48 +132,111 @@ pub(super) fn count_planned_room(volume: &Volume, inode: &VolumeInode) -> DiskBy
     needed
 }
 
-/// Returns the room that the contents of a commit may take. The rest is for its trees and records.
+/// Returns the room that the contents of a commit may take on the disk with `dir`. The rest is for its trees and records.
+pub(crate) fn measure_content_room(dir: &Path) -> u64 {
+    disk_space::measure_usable(dir).saturating_sub(FLOOR_BYTES / 2)
+}
+
+/// Returns [`measure_content_room`] for each disk.
 pub(super) fn measure_commit_room(volume: &Volume) -> DiskBytes {
-    let measure = |dir| disk_space::measure_usable(dir).saturating_sub(FLOOR_BYTES / 2);
     DiskBytes {
-        state: measure(volume.dir()),
-        content: measure(volume.content_dir()),
+        state: measure_content_room(volume.dir()),
+        content: measure_content_room(volume.content_dir()),
     }
 }
 
-/// Fails unless the disk has room for `len` bytes that end at the offset `end`, and for their commit. Before it
-/// refuses, it waits for the commit of the earlier writes, which frees their overlay files.
+/// Returns whether a file that lacks room is to get what the node holds back. A program that writes by passthrough
+/// would only fill that room too.
+pub(super) fn may_use_reserve(table: &InodeTable, plan: &CommitPlan) -> bool {
+    table.dirty_inodes().any(|inode| {
+        let lacks_room = plan.staying.get(&inode.id()).is_some_and(|change| {
+            matches!(change.reason, StayReason::NoRoom | StayReason::LaterPart)
+        });
+        lacks_room
+            && !inode
+                .data
+                .overlay()
+                .is_some_and(|file| file.has_unseen_writers())
+    })
+}
+
+/// Returns whether a file is frozen for a commit that has no room to copy it.
+pub(crate) fn must_become_container(volume: &Volume, table: &InodeTable, ino: InodeNumber) -> bool {
+    let frozen = table.overlay_of(ino).filter(|file| file.is_frozen());
+    frozen.is_some_and(|file| {
+        file.refused_room().is_some()
+            || table.uncommitted.is_committing_content(ino) && !volume.large.fits_twice(file)
+    })
+}
+
+/// Returns the bytes that the first write to a file adds to the next commit, however few it changes.
+pub(crate) fn count_rewritten_bytes(volume: &Volume, ino: InodeNumber) -> u64 {
+    let table = volume.lock();
+    let clean = table.inodes.get(&ino).filter(|_| !table.is_dirty(ino));
+    let len = clean.map_or(0, |inode| inode.data.len());
+    if is_chunked(volume, len) { 0 } else { len }
+}
+
+/// Returns whether a program may write `data` by passthrough. Only a large file can be committed without a copy, so
+/// the file must have the room to become one.
+pub(crate) fn admits_unseen_writes(volume: &Volume, data: &InodeContent) -> bool {
+    let container = data.overlay().filter(|file| file.needs_thaw());
+    let bytes = 2 * Thresholds::current().large_file_bytes + container.map_or(0, |file| file.len());
+    let reserve = volume.disk_reserve.get();
+    reserve.is_none_or(|reserve| reserve.claim(RoomUse::LargeWrite, bytes))
+}
+
+impl Volume {
+    /// Claims room on the disk. Before it refuses, it waits for the commit of the earlier writes, which frees their
+    /// overlay files. Not for the worker.
+    ///
+    /// # Errors
+    /// Fails with `ENOSPC` if the bytes would take the room that commits and deletions need.
+    pub fn claim_disk_room(&self, purpose: RoomUse, bytes: u64) -> VolumeResult<()> {
+        let claim = || {
+            self.disk_reserve
+                .get()
+                .is_none_or(|reserve| reserve.claim(purpose, bytes))
+        };
+        if claim() {
+            return Ok(());
+        }
+
+        self.run_on_worker(|worker| worker.free_room())?;
+        if claim() {
+            return Ok(());
+        }
+        Err(io::Error::from_raw_os_error(libc::ENOSPC).into())
+    }
+}
+
+/// Fails unless the disk has room for `len` bytes that end at the offset `end`, and for their commit.
 pub(crate) fn require_write_room(volume: &Volume, len: u64, end: u64) -> VolumeResult<()> {
     let Some(reserve) = volume.disk_reserve.get() else {
         return Ok(());
     };
     let (purpose, copies) = if end <= SMALL_FILE_BYTES_MAX {
         (RoomUse::SmallWrite, 3)
-    } else if end <= PACKED_BYTES_MAX {
-        (RoomUse::LargeWrite, 2)
-    } else {
+    } else if is_chunked(volume, end) {
         (RoomUse::LargeWrite, 1)
+    } else {
+        (RoomUse::LargeWrite, 2)
     };
     let bytes = copies * len + CHANGE_BYTES;
-    if reserve.claim(purpose, bytes) {
-        return Ok(());
-    }
-
-    volume.run_on_worker(|worker| worker.free_room())?;
-    if reserve.claim(purpose, bytes) {
-        return Ok(());
-    }
-    reserve.note_refused_write(purpose, bytes);
-    Err(io::Error::from_raw_os_error(libc::ENOSPC).into())
+    let claimed = volume.claim_disk_room(purpose, bytes);
+    claimed.inspect_err(|_| reserve.note_refused_write(purpose, bytes))
 }
 
-/// Takes note that a copy of a file has taken room without a claim.
-pub(crate) fn note_unclaimed_room(volume: &Volume, bytes: u64) {
+/// Fails if the copy of a file has taken the room that commits need. The caller then drops the copy. No claim can
+/// come before the copy, because a reflink takes no room.
+pub(crate) fn require_room_after_copy(volume: &Volume, bytes: u64) -> VolumeResult<()> {
     if let Some(reserve) = volume.disk_reserve.get()
         && bytes > SMALL_FILE_BYTES_MAX
     {
         reserve.forget_measurement();
+        volume.claim_disk_room(RoomUse::LargeWrite, 0)?;
     }
+    Ok(())
 }
 
 /// Frees the room that the node holds back, if that supplies the missing bytes.
@@ -179,14 +265,20 @@ fn release_spare_copies(volume: &Volume) {
 }
 
 impl VolumeWorker<'_> {
-    /// Frees the room of the parts that are committed, and on a full disk also the room that the node holds back.
-    /// Returns whether it has freed the latter.
-    pub(super) fn make_room_for_part(&mut self) -> bool {
+    /// Deletes the overlay files of the parts that are committed.
+    pub(super) fn free_committed_parts(&mut self) {
         let volume = self.volume;
         for (_, ino) in self.committed_overlays.drain(..) {
             volume.release_overlay_if_clean(&mut volume.lock(), ino);
         }
         volume.sweep_overlays();
+    }
+
+    /// Frees the room of the parts that are committed, and on a full disk also the room that the node holds back.
+    /// Returns whether it has freed the latter.
+    pub(super) fn make_room_for_part(&mut self) -> bool {
+        let volume = self.volume;
+        self.free_committed_parts();
         let is_full = disk_space::measure_usable(volume.dir()) < HELD_BYTES;
         let reserve = volume.disk_reserve.get();
         reserve.is_some_and(|reserve| is_full && reserve.release())

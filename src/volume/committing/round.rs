@@ -18,6 +18,7 @@ use super::demand::{CommitDemand, DemandScope};
 use super::holds::{self, HoldCause};
 use super::plan::{CommitBranch, CommitPlan, CommitPurpose, DemandProgress, StayReason};
 use super::repositories::MeetingSides;
+use super::room;
 use super::show::{CommitAnnouncement, NextView, ViewChange};
 use super::worker::VolumeWorker;
 use crate::VolumeResult;
@@ -156,8 +157,13 @@ impl VolumeWorker<'_> {
         let mut table = volume.lock();
         let mut plan = plan_on(&mut table, &HashSet::new());
         if plan.lacks_room() {
+            let may_use_reserve = room::may_use_reserve(&table, &plan);
             drop(table);
-            self.make_room_for_part();
+            if may_use_reserve {
+                self.make_room_for_part();
+            } else {
+                self.free_committed_parts();
+            }
             table = volume.lock();
             plan = plan_on(&mut table, &HashSet::new());
         }

@@ -520,7 +520,13 @@ impl CommitWriter for VolumeWorker<'_> {
 
     fn flush_held(&mut self) -> VolumeResult<()> {
         self.sync_admitted();
-        self.volume.repo().flush_held()?;
+        match self.volume.repo().flush_held().map_err(VolumeError::from) {
+            // A commit can fit into the journal's last block while its pack needs the reserve.
+            Err(error) if error.is_full() && self.make_room_for_part() => {
+                self.volume.repo().flush_held()?
+            }
+            flushed => flushed?,
+        }
         if self.volume.is_waiting_for_space() {
             return Ok(());
         }
@@ -540,7 +546,6 @@ impl CommitWriter for VolumeWorker<'_> {
         let done = self.flush_held();
         if let Err(e) = &done {
             tracing::warn!(volume = %self.volume.name(), error = %e, "cannot write the journal's objects to a pack; will retry");
-            self.make_room_for_part();
             self.volume.set_commit_error(Some(e.to_string()));
         } else if self.flush_failed_at.is_some() {
             self.volume.set_commit_error(None);

@@ -170,7 +170,8 @@ impl VolumeFs {
                 inode.data.overlay().is_some_and(is_in_reservation)
             })
         };
-        match room::require_write_room(&self.volume, len, end) {
+        let rewritten = room::count_rewritten_bytes(&self.volume, ino);
+        match room::require_write_room(&self.volume, len + rewritten, end.max(rewritten)) {
             Err(error) if error.is_full() && is_reserved() => Ok(()),
             checked => checked,
         }
@@ -276,7 +277,7 @@ impl VolumeFs {
                         !(i.removed || i.is_new && dirty.is_some_and(|d| !d.was_synced));
                     drop(table);
                     let copy = self.volume.copy_to_overlay(&data)?;
-                    room::note_unclaimed_room(&self.volume, data.len());
+                    room::require_room_after_copy(&self.volume, data.len())?;
                     if must_sync {
                         self.volume.sync_overlay(&copy)?;
                     }

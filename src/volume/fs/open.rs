@@ -12,6 +12,9 @@ use cellfs_model::record::model::FileKind;
 use super::data::PreparedOverlay;
 use super::{FsResult, VolumeFs, xattr};
 use crate::Volume;
+use crate::committing::demand::DemandScope;
+use crate::committing::plan::CommitPurpose;
+use crate::committing::room;
 use crate::error::VolumeError;
 use crate::inodes::inode::{InodeContent, InodeNumber, PageCacheState, VolumeInode};
 use crate::inodes::inode_table::InodeTable;
@@ -67,12 +70,22 @@ impl VolumeFs {
     ) -> FsResult<OpenMode> {
         let mut ready = PreparedOverlay::default();
         let mut is_examined = false;
+        let mut has_awaited_container = false;
         let wait_end = Instant::now() + BRIEF_PAUSE;
         loop {
             let mut table = self.volume.lock();
             if access.write && table.awaits_commit(ino) {
                 drop(table);
                 self.volume.await_previewed_commit(ino)?;
+                continue;
+            }
+            if access.write
+                && !has_awaited_container
+                && room::must_become_container(&self.volume, &table, ino)
+            {
+                drop(table);
+                self.await_container(ino)?;
+                has_awaited_container = true;
                 continue;
             }
             access.passthrough &= table.lease_of(ino)?.is_none();
@@ -104,6 +117,7 @@ impl VolumeFs {
                 drop(table);
                 is_examined = true;
                 access.passthrough = !(access.write && self.is_better_in_place(id, &name, &data))
+                    && (!access.write || room::admits_unseen_writes(&self.volume, &data))
                     && open_databases::may_pass_through(&self.volume, &data, access.write);
                 continue;
             }
@@ -174,6 +188,29 @@ impl VolumeFs {
                 }
             }
         }
+    }
+
+    /// Waits until a file without room for a copy has become a container. A write before that would fail the commit.
+    fn await_container(&self, ino: InodeNumber) -> FsResult<()> {
+        let scope = DemandScope::Inodes([ino].into());
+        match self.volume.commit(CommitPurpose::Call, scope) {
+            // A file that stays is in no commit.
+            Ok(()) | Err(VolumeError::Uncommitted(_)) => {}
+            Err(error) => return Err(error),
+        }
+
+        // Only an unbound file can be changed in place, and a file stays bound while the prehash thread reads it.
+        let awaits_unbinding = |inode: &VolumeInode| {
+            inode.opens == 0
+                && inode.is_write_passthrough()
+                && inode.data.overlay().is_some_and(|file| file.is_frozen())
+        };
+        let wait_end = Instant::now() + BRIEF_PAUSE;
+        while self.test_inode(ino, awaits_unbinding) && Instant::now() < wait_end {
+            self.volume.poll_passthrough_files();
+            std::thread::sleep(COMMIT_POLL_INTERVAL);
+        }
+        Ok(())
     }
 
     /// Passes a small file's content to `store_in_cache` on the first open, to save a read request.
@@ -316,7 +353,9 @@ impl VolumeFs {
                 found.ok_or(VolumeError::Unsupported(why))?
             }
             InodeContent::Blob { .. } | InodeContent::Memory(_) => {
-                self.volume.copy_to_overlay(&data)?
+                let copy = self.volume.copy_to_overlay(&data)?;
+                room::require_room_after_copy(&self.volume, data.len())?;
+                copy
             }
             InodeContent::None | InodeContent::Preview(_) => return Ok(()),
         };

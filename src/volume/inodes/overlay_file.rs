@@ -73,6 +73,8 @@ pub struct OverlayFile {
     needs_journal_entry: AtomicBool,
     prehash: Mutex<PrehashState>,
     failed_capture: Mutex<Option<FailedCapture>>,
+    /// See [`Self::refused_room`]; 0 stands for `None`.
+    refused_room: AtomicU64,
     /// Number of known writes. Incremented under the table lock.
     writes: AtomicU64,
     /// The chunks that commits have stored from an edited copy, and that nobody has asked for.
@@ -152,6 +154,7 @@ impl OverlayFile {
             needs_journal_entry: AtomicBool::new(false),
             prehash: Mutex::default(),
             failed_capture: Mutex::default(),
+            refused_room: AtomicU64::new(0),
             writes: AtomicU64::new(0),
             new_chunks: AtomicU64::new(0),
         }
@@ -164,6 +167,14 @@ impl OverlayFile {
             return false;
         };
         if *s == FreezeState::Writable {
+            if self.is_watched() {
+                // An earlier read may lack a store, and the next read is final.
+                self.invalidate_prehash();
+                self.detector.begin_read();
+                // The container's link changes the file's times.
+                let _a_false_write_only_repeats_the_version =
+                    self.file().and_then(|file| self.detector.rearm(&file));
+            }
             self.writer.close();
             *s = FreezeState::Frozen;
             self.frozen.store(true, Ordering::Release);
@@ -229,6 +240,7 @@ impl OverlayFile {
     pub fn thaw(&self, mut state: MutexGuard<'_, FreezeState>) {
         if matches!(*state, FreezeState::Container(..)) {
             self.set_derived();
+            self.set_refused_room(None);
         }
         self.invalidate_prehash();
         *state = FreezeState::Writable;
@@ -373,6 +385,21 @@ impl OverlayFile {
 
     pub(crate) fn set_failed_capture(&self, failure: Option<FailedCapture>) {
         *lock(&self.failed_capture) = failure;
+    }
+
+    /// Returns the free bytes that the last pass needed for the file's new chunks, if the disk did not have them.
+    pub(crate) fn refused_room(&self) -> Option<u64> {
+        Some(self.refused_room.load(Ordering::Relaxed)).filter(|bytes| *bytes > 0)
+    }
+
+    pub(crate) fn set_refused_room(&self, bytes: Option<u64>) {
+        self.refused_room
+            .store(bytes.unwrap_or(0), Ordering::Relaxed);
+    }
+
+    /// Returns whether a program may write the file by passthrough.
+    pub(crate) fn has_unseen_writers(&self) -> bool {
+        self.is_watched() && self.detector.has_writers()
     }
 
     /// Takes the prehash result, and whether the file has changed since. The caller must hold the

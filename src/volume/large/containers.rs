@@ -51,10 +51,13 @@ const CONTAIN_MAX: usize = 8;
 
 impl LargeFiles {
     /// Returns whether content without writers becomes a container at commit time. Only new files
-    /// qualify, because a repeatedly rewritten file would be moved on every write.
+    /// qualify, because a repeatedly rewritten file would be moved on every write. The exception is
+    /// a file whose chunks have [found no room](super::chunk_room).
     pub(crate) fn qualifies_as_container(&self, kind: FileKind, data: &InodeContent) -> bool {
         let is_plain = |s: &Arc<OverlayFile>| {
-            s.len() > PACKED_BYTES_MAX && !s.is_derived() && !s.is_watched() && !s.has_reservation()
+            let is_new = !s.is_derived() && !s.is_watched();
+            let is_only_way = s.refused_room().is_some() && !s.has_unseen_writers();
+            s.len() > PACKED_BYTES_MAX && (is_new || is_only_way) && !s.has_reservation()
         };
         data.overlay()
             .is_some_and(|s| self.is_large(kind, None, data) && is_plain(s))
@@ -299,6 +302,11 @@ impl Volume {
                 // The container was already removed, or replaced by the file that really has the
                 // SHA-256.
                 Err(ChunkError::NoSuchContainer(..)) => ContainerEviction::default(),
+                Err(ChunkError::Full) => {
+                    // The container stays, so the chunks that have moved only fill the disk.
+                    self.large.reclaim_or_warn();
+                    return Err(ChunkError::Full.into());
+                }
                 moved => moved?,
             };
             if !moved.lost.is_empty() {

@@ -115,6 +115,9 @@ impl LargeFiles {
     ) -> VolumeResult<ChunkedFile> {
         let chunks = self.chunks()?;
         let store = |chunk: &ChunkRef, bytes: &[u8]| {
+            if !chunks.has(&chunk.id) {
+                self.require_chunk_room(file, chunk.len.into())?;
+            }
             // The unchanged chunks of an edited copy have just come from the store.
             if !file.is_derived() {
                 chunks.put_or_mend(&chunk.id, bytes)?;
@@ -123,9 +126,29 @@ impl LargeFiles {
             }
             Ok(())
         };
-        self.store_known_chunks(file, &mut source, absent)?;
-        let chunked_file = self.run_pass(file, source, &store, absent)?;
+
+        let mut stored = None;
+        if !self.fits_twice(file) {
+            let mend = |chunk: &ChunkRef, bytes: &[u8]| {
+                if chunks.has(&chunk.id) {
+                    store(chunk, bytes)
+                } else {
+                    Ok(())
+                }
+            };
+            let hashed = self.run_pass(file, source.clone(), &mend, absent)?;
+            stored = self
+                .store_new_chunks(file, &source, &hashed)?
+                .then_some(hashed);
+        }
+        let chunked_file = if let Some(hashed) = stored {
+            hashed
+        } else {
+            self.store_known_chunks(file, &mut source, absent)?;
+            self.run_pass(file, source, &store, absent)?
+        };
         chunks.flush()?;
+        file.set_refused_room(None);
         Ok(chunked_file)
     }
 

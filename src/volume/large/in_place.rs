@@ -10,6 +10,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use cellfs_base::id::Oid;
 use cellfs_base::metrics::{OperationLabel, OperationTimer};
@@ -19,6 +20,8 @@ use cellfs_storage::chunk::cut::KnownChunks;
 use cellfs_storage::chunk::{ChunkedFile, Sha256, manifest};
 
 use super::container_check::{self, AbsentChunks};
+use super::hashing::BRIEF_PAUSE;
+use crate::committing::room::measure_content_room;
 use crate::inodes::container_loan::ContainerLoan;
 use crate::inodes::overlay_file::{FreezeState, OverlayFile};
 use crate::{Volume, VolumeResult};
@@ -77,10 +80,31 @@ impl Volume {
         head: &Oid,
         range: &Range<u64>,
     ) -> VolumeResult<Option<Arc<OverlayFile>>> {
+        self.free_container_for_loan(head)?;
         let Some(file) = self.claim_container(head)? else {
             return Ok(None);
         };
         Ok(self.prepare_overwrite(&file, range)?.then_some(file))
+    }
+
+    /// Removes the overlay file that has just become a container, if the disk has no room for a copy. The store lends
+    /// no container while that file exists.
+    fn free_container_for_loan(&self, head: &Oid) -> VolumeResult<()> {
+        let manifest = self.large.manifest_head(head)?;
+        if manifest.len <= measure_content_room(self.content_dir()) {
+            return Ok(());
+        }
+
+        // The prehash thread may still read the file.
+        let file = lock(&self.large.claimed)
+            .get(&(manifest.sha256, *head))
+            .cloned()
+            .unwrap_or_default();
+        let wait_end = Instant::now() + BRIEF_PAUSE;
+        while file.strong_count() > 0 && Instant::now() < wait_end {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        self.run_on_worker(|worker| worker.volume.sweep_overlays())
     }
 
     /// Lets `range` of a container change. Returns false if the file must be thawed instead.

@@ -29,6 +29,7 @@ const CHASED_BYTES_MAX: u64 = 1 << 30;
 const READ_BYTES: usize = 256 << 10;
 
 /// What one pass reads.
+#[derive(Clone)]
 pub(super) struct PassSource<'a> {
     /// The overlay file, or a reflink of it.
     pub(super) data: &'a File,

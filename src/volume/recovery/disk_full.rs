@@ -22,13 +22,13 @@ use cellfs_storage::git::repo::BareRepo;
 use super::packed_overlays;
 use super::recover::{self, PreviousRunState};
 use crate::committing::room;
+use crate::committing::show::{CommitAnnouncement, NextView, ViewChange};
 use crate::committing::worker::VolumeWorker;
 use crate::history::chain::{CommitContext, CommitStorage};
 use crate::history::derive;
 use crate::history::view::View;
 use crate::inodes::inode::InodeContent;
 use crate::journal::{JournalEntry, JournalError};
-use crate::receiving::reconcile::ChangeOrigin;
 use crate::{Volume, VolumeResult};
 
 /// Commit storage that keeps the objects in memory and drops the journal entries.
@@ -189,25 +189,19 @@ impl VolumeWorker<'_> {
         // The objects created in memory must be durable before the head record.
         volume.repo().flush_held()?;
         let (done, counters) = previous_run.commit(volume)?;
-        let base = volume.view();
-        let mut stale = Vec::new();
-        let mut table = volume.lock();
-        done.install(&mut table, counters);
-        let shown = table.view.clone();
-        volume.reconcile_views(
-            &mut table,
-            &base,
-            &shown,
-            ChangeOrigin::Elsewhere,
-            &mut stale,
-        )?;
-        drop(table);
+
+        let recovered_files = done.recovered_files;
+        let head = recovered_files.and(done.view.heads.first()).cloned();
+        let change = ViewChange {
+            announcement: head.map(|head| CommitAnnouncement { head, pack: None }),
+            ..ViewChange::from_elsewhere(NextView::Recovered(Box::new(done), counters))
+        };
         // The chunk store has the content of the in-memory commit.
         volume.large.clear_provisional();
-        volume.invalidate_mounts(None, stale);
-        if let (Some(_), Some(head)) = (done.recovered_files, done.view.heads.first()) {
-            volume.listener.committed(volume.name(), head, None);
+        // The commit must not be made again. The worker repeats only the reconciliation.
+        if let Err(error) = self.change_view(volume.lock(), change) {
+            tracing::warn!(%error, "cannot show the recovered changes yet");
         }
-        Ok(done.recovered_files)
+        Ok(recovered_files)
     }
 }

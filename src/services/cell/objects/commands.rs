@@ -7,6 +7,7 @@ use cellfs_base::cid::Cid;
 use cellfs_base::content::ContentReader;
 use cellfs_base::id::VolumeName;
 use cellfs_base::tasks;
+use cellfs_base::thresholds::Thresholds;
 use cellfs_base::volume_limits::LimitRefusal;
 use cellfs_control::byte_stream::ByteStream;
 use cellfs_control::failure::{CommandError, CommandResult};
@@ -23,6 +24,7 @@ use super::catalog::ObjectFate;
 use super::find::FoundGitObject;
 use super::{ObjectService, SharedObjectBytes, while_adding};
 use crate::blocking::Blocking;
+use crate::volumes::incoming_room::IncomingRoom;
 
 /// The chunks in one answer, which fit one line of the control socket.
 const LISTED_CHUNKS_MAX: usize = 2048;
@@ -255,6 +257,7 @@ impl ObjectService {
             Ok(volume.limits().measure_room()?)
         });
         let room = room.await?;
+        let disk = IncomingRoom::for_content(&self.volumes, volume.name());
         while let Some(part) = bytes.next().await? {
             len += part.len() as u64;
             if let Some(room) = room
@@ -262,10 +265,16 @@ impl ObjectService {
             {
                 return Err(LimitRefusal::OverQuota(room.quota).into());
             }
+            disk.claim(part.len() as u64).await.map_err(while_adding)?;
             file.write_all(&part).await.map_err(while_adding)?;
+            // The next claim may measure the disk, and must find this part there.
+            file.flush().await.map_err(while_adding)?;
         }
-        file.flush().await.map_err(while_adding)?;
         drop(file);
+        // Only a large file is stored without a copy.
+        if len <= Thresholds::current().large_file_bytes {
+            disk.claim(len).await.map_err(while_adding)?;
+        }
         let _room = self.reserve_room(&volume, len).await?;
         let (sha256, length) = self.blocking(move |_| Ok(index.add(path)?)).await?;
         self.record_object(&volume, sha256, length, ObjectFate::Replicated)

@@ -20,6 +20,7 @@ use super::gaps::{ContentGap, LfsFailure};
 use super::pointers::LfsPointer;
 use crate::blocking::Blocking;
 use crate::mirrors::MirrorService;
+use crate::volumes::incoming_room::IncomingRoom;
 use crate::volumes::large_file_index::{
     LargeFileIndex, LargeFileIndexError, LocalAvailability, head_id,
 };
@@ -133,6 +134,10 @@ impl MirrorContentStore {
     async fn find(&self, pointer: LfsPointer) -> CommandResult<LocalAvailability> {
         let find = move |index: &Arc<LargeFileIndex>| Ok(index.find(&pointer.sha256)?);
         self.index.blocking(find).await
+    }
+
+    pub(super) fn find_disk_room(&self) -> IncomingRoom {
+        IncomingRoom::for_content(&self.service.volumes, self.volume.name())
     }
 
     pub(super) async fn create_temp_file(&self) -> CommandResult<NamedTempFile> {
