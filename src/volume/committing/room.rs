@@ -224,7 +224,8 @@ pub(crate) fn require_write_room(volume: &Volume, len: u64, end: u64) -> VolumeR
     };
     let bytes = copies * len + CHANGE_BYTES;
     let claimed = volume.claim_disk_room(purpose, bytes);
-    claimed.inspect_err(|_| reserve.note_refused_write(purpose, bytes))
+    // The commit of the half-written file frees a little room, which must not end the warning.
+    claimed.inspect_err(|_| reserve.note_refused_write(purpose, bytes + PACKED_BYTES_MAX))
 }
 
 /// Fails if the copy of a file has taken the room that commits need. The caller then drops the copy. No claim can
