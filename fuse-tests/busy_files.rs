@@ -2,6 +2,8 @@
 //!
 //! A loaded machine can stop a writer for long enough that a commit succeeds, so no test relies on a failure.
 
+mod commands;
+
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -213,7 +215,7 @@ fn a_busy_file_holds_nothing_up_and_keeps_its_writes() {
         || "status is silent".to_owned(),
     );
 
-    // The rename waits with the file, and must outlast the prune of the purge.
+    // The rename and the writes must outlast the prune of the purge.
     fs::rename(node.at("vm.img"), node.at("moved.img")).expect("renamed");
     node.write("key", SECRET);
     node.cli(&["sync", "--volume", "cell", "key"]);
@@ -247,7 +249,7 @@ fn a_start_beside_a_surviving_writer_commits_no_mix() {
     let lab = TestCluster::new();
     let [node, _other] = start_pair_on(&lab, "ext4");
     write_image(&node, "vm.img", SIZES[1]);
-    let _writer = BusyWriter::start("store", &node.at("vm.img"));
+    let writer = BusyWriter::start("store", &node.at("vm.img"));
     wait_until(
         SOON,
         || is_named_as_busy(&node, "vm.img"),
@@ -257,7 +259,18 @@ fn a_start_beside_a_surviving_writer_commits_no_mix() {
     let node = node.stop().start();
     read_whole_step(&node.at("vm.img"));
     let aside = fs::read_dir(node.state().join("volumes/cell/aside")).expect("listed");
-    assert_eq!(aside.count(), 1);
+    let copies = Vec::from_iter(aside.map(|entry| entry.expect("listed").path()));
+    assert_eq!(copies.len(), 1);
+    let advice = format!("copy {} over vm.img", copies[0].display());
+    let warnings = node.status().warnings;
+    assert!(
+        warnings.iter().any(|warning| warning.contains(&advice)),
+        "{warnings:?}"
+    );
+
+    drop(writer);
+    fs::copy(&copies[0], node.at("vm.img")).expect("copied");
+    assert!(read_whole_step(&node.at("vm.img")) > 0);
 }
 
 #[slow]

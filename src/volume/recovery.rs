@@ -7,4 +7,4 @@ mod packed_overlays;
 pub mod recover;
 pub mod restart;
 pub(crate) mod startup;
-mod surviving_writers;
+pub mod surviving_writers;

@@ -164,6 +164,11 @@ pub fn list_pathless_writes(
                 version.head,
             ));
         }
+        // A claim names an old version by its SHA-256, but a scan indexes only the versions that it finds current.
+        let versions = items
+            .iter()
+            .filter_map(|item| Some((item.sha256, item.head?)));
+        service.objects.index_manifests(volume, versions)?;
     }
     Ok(items)
 }

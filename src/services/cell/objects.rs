@@ -209,6 +209,22 @@ impl ObjectService {
         Ok(head.map(|head| head_id(&head)))
     }
 
+    /// Makes stored manifests known by their SHA-256, unless that has one already. Blocking.
+    pub(crate) fn index_manifests(
+        &self,
+        volume: &Arc<Volume>,
+        heads: impl Iterator<Item = (Sha256, Oid)>,
+    ) -> io::Result<()> {
+        let index = self
+            .volumes
+            .large_file_index(volume)
+            .map_err(io::Error::other)?;
+        let unknown = heads.filter(|(sha256, _)| index.head(sha256).is_none());
+        index
+            .insert_heads(unknown.map(|(_, head)| head))
+            .map_err(io::Error::other)
+    }
+
     /// Tells the members that this node has got git-lfs content, whose pointer they may have long had.
     pub fn announce_upload(&self) {
         if let Some(peers) = self.members.peers() {

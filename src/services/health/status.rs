@@ -12,6 +12,7 @@ use cellfs_network::peers::{MemberState, PeerPath, PeerRefusal};
 use cellfs_volume::Volume;
 use cellfs_volume::committing::capture::describe_busy_files;
 use cellfs_volume::committing::holds::HeldPath;
+use cellfs_volume::recovery::surviving_writers::describe_files_aside;
 
 use super::HealthService;
 use super::reports::{HeadStatus, NodeStatus, TransferSource, TransferStatus, VolumeStatus};
@@ -354,6 +355,7 @@ impl HealthService {
         let all = all.chain(volumes.iter().flat_map(|v| v.warnings().lines()));
         let busy = volumes.iter().flat_map(|v| describe_busy_files(v));
         let all = all.chain(busy.map(|(sentence, _)| sentence));
+        let all = all.chain(volumes.iter().flat_map(|v| describe_files_aside(v)));
         let unopened = self.volumes.open_failures().clone();
         let all = all
             .chain(unopened.into_values())

@@ -153,6 +153,7 @@ impl HistoryService {
         };
         let at = path.clone();
         v.flush_for_command(&path)?;
+        let volume = v.clone();
         let made = v.apply_changes_at(&path, move |view, stage, _| {
             let now = history_tip(view);
             let current = history.current_snapshot(&now);
@@ -193,6 +194,7 @@ impl HistoryService {
                 Ok(())
             };
             let changes = history.resolve(&now, &at, &take, &mut keep)?;
+            volume.require_at_rest(&at)?;
             Ok(ChangeRequest {
                 changes,
                 message: format!("resolve {at}"),

@@ -420,6 +420,7 @@ impl HistoryService {
             {
                 return Err(refusal(&path, &spec, only.reason));
             }
+            content.volume.require_at_rest(&path)?;
             let more_skipped = shorten_to_fit(&mut skipped);
             let shown = if path.is_root() {
                 "all".to_owned()

@@ -158,9 +158,10 @@ impl CommitDemand {
                 DemandProgress::Met => return Ok(()),
                 DemandProgress::Failed(change) => {
                     let why = volume.lock().describe_staying(&change);
-                    return Err(match change.reason {
-                        StayReason::ChangingTooFast => VolumeError::ChangingTooFast(why),
-                        _ => VolumeError::Uncommitted(why),
+                    return Err(if change.is_only_busy() {
+                        VolumeError::ChangingTooFast(why)
+                    } else {
+                        VolumeError::Uncommitted(why)
                     });
                 }
                 DemandProgress::Waiting(_) => {

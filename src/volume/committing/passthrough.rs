@@ -37,7 +37,7 @@ use crate::inodes::inode::{
 use crate::inodes::inode_table::{CacheInvalidation, InodeTable};
 use crate::inodes::overlay_file::OverlayFile;
 use crate::journal::{JournalEntry, JournalPatch};
-use crate::large::content_dir::{aside_dir, move_aside};
+use crate::large::content_dir::aside_dir;
 use crate::{Volume, VolumeResult};
 
 impl InodeTable {
@@ -260,37 +260,14 @@ impl Volume {
         each.collect()
     }
 
-    /// Moves overlay files that still have writers from an earlier run to `aside/`. The content so
-    /// far must be committed. Also resumes watching the files already in `aside/`, whose writers
-    /// may have exited.
-    pub(crate) fn set_orphans_aside(&self, bound: &[u64]) -> VolumeResult<()> {
+    /// Watches the files in `aside/`, which programs from an earlier run may still write.
+    pub(crate) fn watch_orphans(&self) -> VolumeResult<()> {
         for path in self.list_aside()? {
             // Users may add and remove files in `aside/`.
             match File::open(&path) {
                 Ok(file) => self.orphans().push((path, file)),
                 Err(e) => warn_kept(&path, &e),
             }
-        }
-
-        let mut kept = Vec::new();
-        for number in bound {
-            if let Some(file) = if_present(File::open(self.overlay_path(*number)))?
-                && sys::has_writers(&file).unwrap_or(false)
-            {
-                kept.push((*number, file));
-            }
-        }
-        if kept.is_empty() {
-            return Ok(());
-        }
-
-        // Recovery cannot find the overlay files after the move, so the commit must be durable
-        // first.
-        self.journal.sync(self.journal.last())?;
-        for (number, file) in kept {
-            let path = move_aside(&self.overlay_dir(), number)?;
-            tracing::warn!(path = %path.display(), "a program still has this file open from before the node restarted");
-            self.orphans().push((path, file));
         }
         Ok(())
     }
@@ -338,7 +315,7 @@ impl Volume {
         cellfs_base::sync::lock(&self.blobs.orphans)
     }
 
-    /// Deletes the files of [`Self::set_orphans_aside`] that have no writers left and whose content
+    /// Deletes the files of [`Self::watch_orphans`] that have no writers left and whose content
     /// is in the history.
     fn sweep_orphans(&self) {
         let all = std::mem::take(&mut *self.orphans());

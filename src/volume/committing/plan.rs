@@ -44,6 +44,14 @@ impl CommitBranch {
     }
 }
 
+/// The earlier state with which the names and attributes of a busy file can be committed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum EarlierContent {
+    LastVersion,
+    /// A new file as it was created. That is of no use to anybody, so it serves only to let other files go ahead.
+    Empty,
+}
+
 /// What is known about the uncommitted content of one inode.
 #[derive(Clone, Debug)]
 pub(crate) struct DirtyContent {
@@ -54,6 +62,7 @@ pub(crate) struct DirtyContent {
     pub(crate) is_passthrough: bool,
     /// The commit can take the file as it was hashed, and leave later writes to the next commit.
     pub(crate) can_lag: bool,
+    pub(crate) earlier: Option<EarlierContent>,
     pub(crate) reasons: Vec<StayReason>,
 }
 
@@ -96,6 +105,13 @@ pub(crate) struct StayingChange {
     pub(crate) reason: StayReason,
 }
 
+impl StayingChange {
+    /// Returns whether the file stays because it changes too fast itself.
+    pub(crate) fn is_only_busy(&self) -> bool {
+        self.reason == StayReason::ChangingTooFast && self.file == self.cause
+    }
+}
+
 /// An inode whose content a commit takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct TakenContent {
@@ -122,6 +138,8 @@ pub(crate) struct CommitPlan {
     /// The commit takes these contents, and the changes of all files but `held`.
     pub(crate) contents: Vec<TakenContent>,
     pub(crate) held: BTreeSet<FileId>,
+    /// The new files that the commit takes as [`EarlierContent::Empty`].
+    pub(crate) empty_files: Vec<InodeNumber>,
     /// The files of `held`, and those with a version for a later commit.
     pub(crate) staying: BTreeMap<FileId, StayingChange>,
     /// The open files for which others have waited long enough, but which must be hashed first.
@@ -165,6 +183,8 @@ struct FileVerdict {
     holding: Vec<StayReason>,
     /// The reasons of the passthrough contents that go into a later commit.
     deferring: Vec<StayReason>,
+    /// Set if the rest of the file goes ahead of its only content.
+    earlier: Option<(InodeNumber, EarlierContent)>,
 }
 
 impl FileVerdict {
@@ -306,6 +326,9 @@ impl CommitPlanner<'_> {
             }
             if cause.is_none() {
                 plan.contents.extend(verdict.taken);
+                if let Some((ino, EarlierContent::Empty)) = verdict.earlier {
+                    plan.empty_files.push(ino);
+                }
             }
             if self.hurried.contains(id) && first_reason(id) == Some(StayReason::Hashing) {
                 let contents = self.files[id].contents.iter();
@@ -361,9 +384,27 @@ impl CommitPlanner<'_> {
 
         // Without any content, the names and attributes of a file would arrive too early.
         if verdict.taken.is_none() && !is_rewritten {
-            verdict.holding.append(&mut verdict.deferring);
+            if verdict.holding.is_empty() {
+                verdict.earlier = self.choose_earlier_content(file);
+            }
+            if verdict.earlier.is_none() {
+                verdict.holding.append(&mut verdict.deferring);
+            }
         }
         verdict
+    }
+
+    fn choose_earlier_content(
+        &self,
+        file: &PlannedFile<'_>,
+    ) -> Option<(InodeNumber, EarlierContent)> {
+        let [content] = file.contents[..] else {
+            return None;
+        };
+        let earlier = content.earlier?;
+        let is_useful = earlier == EarlierContent::LastVersion
+            || !self.dependencies.list_followers(content.id).is_empty();
+        is_useful.then_some((content.ino, earlier))
     }
 
     /// Returns the reasons that remain for a content, and whether the demand needs all of its writes now.
@@ -391,8 +432,18 @@ impl CommitPlanner<'_> {
         held: &HashMap<FileId, FileId>,
     ) -> DemandProgress {
         let mut obstacles = Vec::new();
+        // The contents that the demand does not get, and for which no other file waits.
+        let mut left_behind = Vec::new();
+        let is_final = |(reason, id): &&(StayReason, FileId)| {
+            matches!(self.rule(*id, *reason), StayRule::Leave | StayRule::Fail)
+        };
         for (id, verdict) in verdicts.iter().filter(|(id, _)| self.needed.contains(id)) {
-            obstacles.extend(verdict.reasons().map(|reason| (reason, *id)));
+            let own = Vec::from_iter(verdict.reasons().map(|reason| (reason, *id)));
+            match verdict.earlier {
+                Some(_) if !self.covered.contains(id) => {}
+                Some(_) if own.iter().any(|each| is_final(&each)) => left_behind.extend(own),
+                _ => obstacles.extend(own),
+            }
             // Only the next plan can tell whether the commit has left later writes behind.
             let may_lag = verdict.taken.is_some_and(|taken| taken.may_lag);
             if may_lag && self.covered.contains(id) && !held.contains_key(id) {
@@ -402,9 +453,6 @@ impl CommitPlanner<'_> {
         obstacles.sort_unstable();
 
         // Waiting is of no use to the covered files behind a change that the demand cannot get.
-        let is_final = |(reason, id): &&(StayReason, FileId)| {
-            matches!(self.rule(*id, *reason), StayRule::Leave | StayRule::Fail)
-        };
         let unobtainable = obstacles.iter().filter(is_final).map(|(_, id)| *id);
         let abandoned = self.dependencies.with_dependents(unobtainable);
         let obtainable = self.covered.iter().filter(|id| !abandoned.contains_key(id));
@@ -415,10 +463,25 @@ impl CommitPlanner<'_> {
         }
         let fails =
             |(reason, id): &&(StayReason, FileId)| self.rule(*id, *reason) == StayRule::Fail;
-        match obstacles.iter().find(fails) {
-            Some((reason, id)) => DemandProgress::Failed(self.describe_obstacle(*id, *reason)),
-            None => DemandProgress::Met,
+        // Some callers do without busy files, so such a file must not hide another failure.
+        let mut busy = None;
+        for &(reason, cause) in obstacles.iter().chain(&left_behind).filter(fails) {
+            let change = self.describe_obstacle(cause, reason);
+            if !change.is_only_busy() {
+                return DemandProgress::Failed(change);
+            }
+            if verdicts[&cause].earlier.is_none()
+                && let Some(&file) = self
+                    .dependencies
+                    .list_followers(cause)
+                    .intersection(&self.covered)
+                    .last()
+            {
+                return DemandProgress::Failed(StayingChange { file, ..change });
+            }
+            busy = busy.or(Some(change));
         }
+        busy.map_or(DemandProgress::Met, DemandProgress::Failed)
     }
 
     /// Names a covered file that stays because of `cause`.

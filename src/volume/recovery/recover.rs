@@ -224,7 +224,8 @@ pub(crate) fn finish(
     flush_held_unless_full(volume)?;
     volume.ref_files.update(&volume.view());
     let bound = bound_overlays(&previous_run.recovered.entries);
-    volume.set_orphans_aside(&bound)?;
+    surviving_writers::set_files_aside(volume, previous_run)?;
+    volume.watch_orphans()?;
     unbind_all(volume, &bound)?;
     clear_overlay(volume)?;
     restart_journal(volume, &previous_run.recovered)

@@ -22,11 +22,11 @@ use cellfs_storage::git::objects::{CutStore, ObjectStore, RedactedStore};
 
 use super::HistoryRemover;
 use super::kept::KeptHistory;
-use super::purge::ActivePurge;
+use super::purge::{ActivePurge, uncommitted};
+use super::unfinished::RemovalWriter;
 use crate::VolumeResult;
 use crate::history::derive;
 use crate::history::view::{HeadInfo, View};
-use crate::history::writer::CommitWriter;
 
 /// What one commit adds to the removals.
 #[derive(Debug, Default)]
@@ -139,12 +139,24 @@ fn lacks_cut(head: &HeadInfo, removals: &HistoryRemovals) -> bool {
     notes.any(|(note, _)| !head.has_seen(note.stamp.dot()))
 }
 
+/// Lists the purges that `view` lacks, each with the note of a user's purge for which its findings count.
+fn list_new_purges<'a>(view: &View, removals: &'a HistoryRemovals) -> Vec<(Oid, &'a PurgeOrder)> {
+    let mut new = Vec::new();
+    for (note, order) in &removals.purges {
+        if !view.contains(&[note.stamp.dot()]) {
+            let root = removals.extended_by(note).and_then(|roots| roots.first());
+            new.push((root.copied().unwrap_or(note.to), order));
+        }
+    }
+    new
+}
+
 impl HistoryRemover {
     /// Admits heads with a commit, if the removals of some heads do not account for the others.
     /// Returns `None` if the heads are left to an ordinary merge.
     pub(crate) fn admit_heads(
         &self,
-        writer: &mut dyn CommitWriter,
+        writer: &mut dyn RemovalWriter,
         ids: &[Oid],
     ) -> VolumeResult<Option<AdoptedHeads>> {
         let base = self.store.view();
@@ -174,7 +186,8 @@ impl HistoryRemover {
         let find_late = |heads: &[HeadInfo]| heads_to_adopt(&*base.stage, heads, &removals);
         let is_informed = |head: &HeadInfo| head.unseen_purges(&removals).next().is_none();
         // Files that are still open count as commits without the purge.
-        let brings_purge = !base.heads.iter().all(is_informed) && writer.has_uncommitted_writes();
+        let brings_purge = !base.heads.iter().all(is_informed)
+            && (writer.has_uncommitted_writes() || !writer.list_unfinished_files().is_empty());
         // A read-only member merges plainly. A writing member makes the commit.
         if !writer.may_commit() {
             return Ok(None);
@@ -230,7 +243,7 @@ impl HistoryRemover {
     /// Commits `work` on `view`, and applies every purge that some head has not seen.
     pub(super) fn commit_removal(
         &self,
-        writer: &mut dyn CommitWriter,
+        writer: &mut dyn RemovalWriter,
         view: &View,
         removals: &HistoryRemovals,
         work: RemovalCommit,
@@ -262,8 +275,19 @@ impl HistoryRemover {
         }
         findings.versions.extend(work.versions);
         findings.node.clone_from(&self.store.author.name);
+        let mut new_purges = list_new_purges(&self.store.view(), removals);
         if !order.blobs.is_empty() {
-            markers.push(add_note(&stage, PURGES, &order, time_ms)?);
+            let marker = add_note(&stage, PURGES, &order, time_ms)?;
+            if let RecordChange::Ref { to: Some(note), .. } = marker {
+                let root = findings.extends.first().copied().unwrap_or(note);
+                new_purges.push((root, &order));
+            }
+            markers.push(marker);
+        }
+        let unfinished = writer.list_unfinished_files();
+        for (note, order) in &new_purges {
+            let holding = uncommitted::find_holding_files(&stage, *note, order, &unfinished)?;
+            findings.versions.extend(holding);
         }
 
         // Even empty findings tell this purge from one of release 0.1.0.
@@ -303,6 +327,17 @@ impl HistoryRemover {
         }
         next.apply_to_state(&self.store.commit_context(), view, &stage, &markers)?;
         writer.install(view, &stage, next)?;
-        self.removals().map(drop)
+
+        let installed = self.removals()?;
+        new_purges.retain(|(note, _)| !installed.void.contains(note));
+        for file in &unfinished {
+            if new_purges
+                .iter()
+                .any(|(_, order)| uncommitted::is_doomed(order, file))
+            {
+                writer.unlink_if_dropped(file)?;
+            }
+        }
+        Ok(())
     }
 }

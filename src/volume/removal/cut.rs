@@ -21,9 +21,9 @@ use super::adopt::{RemovalCommit, has_unexamined_push, late_heads};
 use super::kept::{KeptHistory, RecordOutline, records_since, walk_records};
 use super::live::{LiveObjects, PurgedBlobs};
 use super::mirrored::MirrorPosition;
+use super::unfinished::RemovalWriter;
 use crate::VolumeResult;
 use crate::history::view::View;
-use crate::history::writer::CommitWriter;
 
 /// The part of a policy that applies to commits and small files.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -261,7 +261,7 @@ impl HistoryRemover {
     /// outdated.
     pub(super) fn commit_cut(
         &self,
-        writer: &mut dyn CommitWriter,
+        writer: &mut dyn RemovalWriter,
         planned: &HistoryRemovals,
         mut kept: KeptHistory,
     ) -> VolumeResult<bool> {

@@ -8,6 +8,7 @@ mod chunks;
 mod late;
 pub(super) mod places;
 mod targets;
+pub(super) mod uncommitted;
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
@@ -35,11 +36,11 @@ use super::adopt::RemovalCommit;
 use super::kept::contents_of;
 use super::rewrite::HistoryFilter;
 use super::select::{FoundContents, PurgeSearch, add_blobs_at, logs_of, path_of};
+use super::unfinished::RemovalWriter;
 use super::{HistoryRemover, git_blob};
 use crate::VolumeResult;
 use crate::history::chain::PreparedCommit;
 use crate::history::view::{HeadInfo, View};
-use crate::history::writer::CommitWriter;
 
 /// What a user asks to purge.
 #[derive(Clone, Debug)]
@@ -240,7 +241,7 @@ impl HistoryRemover {
     /// Commits a plan. Returns `false` if the selection has other content by now.
     pub(super) fn commit_purge(
         &self,
-        writer: &mut dyn CommitWriter,
+        writer: &mut dyn RemovalWriter,
         selection: &PurgeSelection,
         plan: &PurgePlan,
     ) -> VolumeResult<bool> {
@@ -267,7 +268,7 @@ impl HistoryRemover {
     /// Commits that a user has accepted versions which stay after a purge.
     pub(super) fn commit_acceptance(
         &self,
-        writer: &mut dyn CommitWriter,
+        writer: &mut dyn RemovalWriter,
         versions: BTreeSet<UnlistedVersion>,
     ) -> VolumeResult<()> {
         writer.commit_all()?;

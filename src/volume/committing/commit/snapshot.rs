@@ -3,6 +3,9 @@
 //! Invariant: a batch holds at most one version of each file. Threads: the volume's, under the
 //! table's lock.
 
+use std::sync::Arc;
+use std::time::Instant;
+
 use cellfs_base::clock;
 use cellfs_base::id::FileId;
 use cellfs_base::stamp::Dot;
@@ -61,6 +64,9 @@ pub(crate) fn take_batch(
     for content in &plan.contents {
         take_content(volume, table, sight, *content, &mut batch);
     }
+    for ino in &plan.empty_files {
+        take_as_empty(table, *ino, &mut batch);
+    }
     for ino in databases.repeated {
         repeat_version(table, ino, &mut batch);
     }
@@ -114,11 +120,7 @@ fn take_content(
         id: i.id(),
         spare_id: fresh,
         splits_off: apart,
-        base: if i.is_new {
-            WriteBase::Nothing
-        } else {
-            WriteBase::Shown(Box::new(i.shown.clone()))
-        },
+        base: find_write_base(i),
         kind: i.kind,
         data: i.data.clone(),
         prehashed: None,
@@ -148,6 +150,41 @@ fn take_content(
             CapturedState::Chunks(chunked_file) => w.prehashed = Some(chunked_file),
             CapturedState::Bytes(bytes) => w.data = InodeContent::Memory(bytes),
         }
+    }
+}
+
+fn find_write_base(inode: &VolumeInode) -> WriteBase {
+    if inode.is_new {
+        WriteBase::Nothing
+    } else {
+        WriteBase::Shown(Box::new(inode.shown.clone()))
+    }
+}
+
+/// Adds a passthrough file to the batch as it was created. The commit binds the file, so its writes stay recoverable.
+fn take_as_empty(table: &mut InodeTable, ino: InodeNumber, batch: &mut CommitBatch) {
+    let spare_id = table.allocate_file_id();
+    let Some(inode) = table.inodes.get_mut(&ino) else {
+        return;
+    };
+    let id = inode.id();
+    table.waiting.end(ino);
+    batch.written.push(WrittenFile {
+        ino,
+        id,
+        spare_id,
+        splits_off: false,
+        base: find_write_base(inode),
+        kind: inode.kind,
+        data: InodeContent::Memory(Arc::default()),
+        prehashed: None,
+        mtime: inode.attr.mtime,
+    });
+    show_new_version(inode, batch.stamp.dot(), CopyPromotion::default());
+    if let Some(writes) = table.uncommitted.take_content(ino, id) {
+        table
+            .uncommitted
+            .carry_over(ino, id, writes, Instant::now());
     }
 }
 

@@ -11,7 +11,7 @@
 //!
 //! Attributes depend only on their own file. Pure.
 
-use std::collections::{HashMap, HashSet, VecDeque};
+use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 
 use cellfs_base::id::FileId;
 use cellfs_model::record::change::RecordChange;
@@ -121,6 +121,13 @@ impl CommitDependencies {
         files: impl IntoIterator<Item = FileId>,
     ) -> HashSet<FileId> {
         follow(&self.prerequisites, files).into_keys().collect()
+    }
+
+    /// Returns the files that wait for `file`, except those that go together with it.
+    pub(super) fn list_followers(&self, file: FileId) -> BTreeSet<FileId> {
+        let together = self.with_prerequisites([file]);
+        let waiting = self.with_dependents([file]).into_keys();
+        waiting.filter(|id| !together.contains(id)).collect()
     }
 
     /// Returns `files`, and all files that wait for them. Each comes with the nearest of `files` for

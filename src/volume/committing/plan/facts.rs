@@ -5,8 +5,10 @@
 use std::time::{Duration, Instant};
 
 use cellfs_base::id::FileId;
+use cellfs_model::merge::visible::EntryRole;
+use cellfs_model::record::change::RecordChange;
 
-use super::{CommitFacts, DirtyContent, OPEN_PATIENCE, StayReason};
+use super::{CommitFacts, DirtyContent, EarlierContent, OPEN_PATIENCE, StayReason};
 use crate::Volume;
 use crate::committing::{capture, damaged_edits};
 use crate::inodes::inode::{InodeNumber, VolumeInode};
@@ -92,8 +94,38 @@ fn describe_content(
         is_ordered: inode.lease.is_some(),
         is_passthrough: inode.is_write_passthrough(),
         can_lag,
+        earlier: find_earlier_content(table, inode, now),
         reasons,
     })
+}
+
+/// Returns the state that can stand for a busy file, if recovery will find the file's writes by its binding alone.
+fn find_earlier_content(
+    table: &InodeTable,
+    inode: &VolumeInode,
+    now: Instant,
+) -> Option<EarlierContent> {
+    inode.data.overlay()?.failed_capture()?;
+    let can_go_ahead = inode.is_write_passthrough()
+        && inode.lease.is_none()
+        && inode.shown.role == EntryRole::Main
+        && !table.waiting.holds(inode.ino, now)
+        && table.database_files_with(inode.ino).is_empty();
+    if !can_go_ahead {
+        return None;
+    }
+
+    // A file that a save has removed and created again has lost its last version.
+    let mut changes = table.uncommitted.changes().iter();
+    let is_recreated = changes.any(|pending| {
+        matches!(pending.change, RecordChange::Move { id, prev: None, .. } if id == inode.id())
+    });
+    if inode.is_new || is_recreated {
+        return Some(EarlierContent::Empty);
+    }
+    let binding = inode.passthrough.as_ref()?.binding.as_ref()?;
+    let versions = inode.shown.versions.iter().map(|version| &version.content);
+    (binding.id == inode.id() && versions.eq(&binding.base)).then_some(EarlierContent::LastVersion)
 }
 
 fn find_wait(table: &InodeTable, inode: &VolumeInode, now: Instant) -> Option<StayReason> {

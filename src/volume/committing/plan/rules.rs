@@ -188,6 +188,7 @@ pub(super) fn rule_for(purpose: CommitPurpose, reason: StayReason, standing: Sta
 
     match reason {
         _ if purpose == Background => Leave,
+        // The commit of a purge removes such a file, or notes that it holds the purge.
         TooLarge | Damaged | ChangingTooFast => match purpose {
             Sync | Fsync => Fail,
             _ => Leave,

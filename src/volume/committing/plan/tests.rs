@@ -166,6 +166,7 @@ impl ModelFolder {
             is_ordered: false,
             is_passthrough: false,
             can_lag: false,
+            earlier: None,
             reasons: self.reasons[id].clone(),
         };
         CommitFacts {
@@ -386,5 +387,65 @@ fn no_demand_waits_for_ever_for_git_and_a_transaction() {
             later,
         );
         assert_eq!(plan.progress, DemandProgress::Met, "{purpose:?}");
+    }
+}
+
+#[test]
+fn a_busy_file_lets_its_followers_go_or_the_failure_names_them() {
+    let mut folder = ModelFolder::new(0);
+    let [busy, follower] = [2, 3].map(file_id);
+    folder.inodes.extend([(busy, 2), (follower, 3)]);
+    for (id, name) in [(busy, "a"), (busy, "b"), (follower, "a")] {
+        folder.change_name(RecordChange::Move {
+            id,
+            base: Vec::new(),
+            parent: FileId::ROOT,
+            name: EntryName::new(name).unwrap(),
+            prev: None,
+        });
+    }
+    folder.write(busy);
+    folder
+        .reasons
+        .insert(busy, vec![StayReason::ChangingTooFast, StayReason::Unread]);
+    let mut sync = |earlier, files: &[FileId]| {
+        let mut facts = folder.gather_facts();
+        facts.is_git_running = false;
+        facts.contents[0].is_passthrough = true;
+        facts.contents[0].earlier = earlier;
+        let demand = PlannedDemand {
+            purpose: CommitPurpose::Sync,
+            files: Some(files.iter().copied().collect()),
+            ..folder.draw_demand()
+        };
+        plan_commit(
+            &folder.writes,
+            &facts,
+            CommitBranch::Ordinary,
+            &demand,
+            folder.now,
+        )
+    };
+    let failure_of = |file| {
+        DemandProgress::Failed(StayingChange {
+            file,
+            cause: busy,
+            reason: StayReason::ChangingTooFast,
+        })
+    };
+
+    assert_eq!(sync(None, &[busy, follower]).progress, failure_of(follower));
+    for earlier in [EarlierContent::LastVersion, EarlierContent::Empty] {
+        assert_eq!(
+            sync(Some(earlier), &[follower]).progress,
+            DemandProgress::Met
+        );
+        let plan = sync(Some(earlier), &[busy, follower]);
+        assert_eq!(plan.progress, failure_of(busy));
+        assert!(plan.held.is_empty() && plan.contents.is_empty());
+        assert_eq!(
+            plan.empty_files.is_empty(),
+            earlier != EarlierContent::Empty
+        );
     }
 }

@@ -1,0 +1,178 @@
+//! The files that programs still write, or that stay uncommitted, when a command changes their path.
+//!
+//! The folder goes on showing such a file whatever the view has, and the file's next commit undoes the command. So a
+//! restore is refused, and a purge unlinks the file. Threads: the volume's.
+
+use std::time::Instant;
+
+use cellfs_base::clock;
+use cellfs_base::path::VolumePath;
+use cellfs_model::record::change::RecordChange;
+use cellfs_storage::git::objects::{ObjectKind, id_of};
+
+use super::purge::places::is_within;
+use crate::committing::worker::VolumeWorker;
+use crate::error::VolumeError;
+use crate::history::writer::CommitWriter;
+use crate::inodes::inode::{ChildEntry, InodeContent, InodeNumber, VolumeInode};
+use crate::inodes::inode_table::{CacheInvalidation, InodeTable};
+use crate::inodes::name_change::NameChange;
+use crate::journal::JournalPatch;
+use crate::{Volume, VolumeResult};
+
+/// A file of the folder that has uncommitted content, or that a program has open for writing.
+#[derive(Debug)]
+pub(crate) struct UnfinishedFile {
+    ino: InodeNumber,
+    pub(super) paths: Vec<VolumePath>,
+    pub(super) uncommitted: Option<InodeContent>,
+    /// The file has a last version, which is not empty.
+    pub(super) has_committed_content: bool,
+}
+
+/// Makes the commits of removals, which also affect unfinished files.
+pub(crate) trait RemovalWriter: CommitWriter {
+    /// Lists the unfinished files, except the new ones that may yet become local.
+    fn list_unfinished_files(&self) -> Vec<UnfinishedFile>;
+
+    /// Durably unlinks a file if the view has lost the version on which its writes build.
+    fn unlink_if_dropped(&mut self, file: &UnfinishedFile) -> VolumeResult<()>;
+}
+
+impl RemovalWriter for VolumeWorker<'_> {
+    fn list_unfinished_files(&self) -> Vec<UnfinishedFile> {
+        list_files(self.volume)
+    }
+
+    fn unlink_if_dropped(&mut self, file: &UnfinishedFile) -> VolumeResult<()> {
+        unlink_if_dropped(self.volume, file)
+    }
+}
+
+/// Returns the known paths of an inode, or its last one if another node has taken that.
+fn list_paths(table: &InodeTable, inode: &VolumeInode) -> Vec<VolumePath> {
+    let mut places = Vec::from_iter(inode.places());
+    if places.is_empty() {
+        let dir = inode
+            .shown
+            .parents
+            .iter()
+            .find_map(|id| table.by_id.get(id));
+        places.extend(dir.map(|dir| (*dir, &inode.shown.name)));
+    }
+    let join = |(dir, name)| VolumePath::from_names(&table.path_of(dir)).join(name);
+    places.into_iter().map(join).collect()
+}
+
+fn list_files(volume: &Volume) -> Vec<UnfinishedFile> {
+    let mut table = volume.lock();
+    let mut stale = Vec::new();
+    for ino in Vec::from_iter(table.uncommitted.passthrough_inodes()) {
+        if table.detect_writes(ino) {
+            stale.push(CacheInvalidation::Attr { ino });
+        }
+    }
+
+    let now = Instant::now();
+    let empty = id_of(ObjectKind::Blob, b"");
+    let mut files = Vec::new();
+    for inode in table.inodes.values() {
+        let is_dirty = table.is_dirty(inode.ino);
+        let may_change = is_dirty || inode.writers > 0 || inode.is_write_passthrough();
+        if may_change && !inode.removed && !table.waiting.holds(inode.ino, now) {
+            files.push(UnfinishedFile {
+                ino: inode.ino,
+                paths: list_paths(&table, inode),
+                uncommitted: is_dirty.then(|| inode.data.clone()),
+                has_committed_content: !inode.is_new && inode.shown.blob != empty,
+            });
+        }
+    }
+    drop(table);
+    volume.invalidate_mounts(None, stale);
+    files
+}
+
+fn unlink_if_dropped(volume: &Volume, file: &UnfinishedFile) -> VolumeResult<()> {
+    let mut table = volume.lock();
+    let Some(inode) = table.inodes.get(&file.ino) else {
+        return Ok(());
+    };
+    let has_moved = list_paths(&table, inode)
+        .iter()
+        .any(|path| !file.paths.contains(path));
+    if inode.removed || has_moved || inode.lease.is_some() {
+        return Ok(());
+    }
+    let view = table.shared_view();
+    for version in &inode.shown.versions {
+        let record = view.state.record(volume.source(view), version.id)?;
+        let mut current = record.iter().flat_map(|record| &record.content);
+        if current.any(|content| content.stamp.dot() == version.content) {
+            return Ok(());
+        }
+    }
+
+    let stale = unlink(volume, &mut table, file.ino)?;
+    drop(table);
+    volume.invalidate_mounts(None, stale);
+    volume.wake();
+    Ok(volume.journal().sync(volume.journal().last())?)
+}
+
+fn unlink(
+    volume: &Volume,
+    table: &mut InodeTable,
+    ino: InodeNumber,
+) -> VolumeResult<Vec<CacheInvalidation>> {
+    let inode = table.inode(ino)?;
+    let shown = inode.shown.clone();
+    let places = Vec::from_iter(inode.places().map(|(dir, name)| (dir, name.clone())));
+    let mut patches = Vec::from_iter(Volume::take_unbind_patch(table, ino));
+    // The removal also makes recovery forget the file's writes.
+    if table.is_dirty(ino) || !places.is_empty() {
+        patches.extend(shown.versions.iter().map(|version| {
+            JournalPatch::Meta(RecordChange::Drop {
+                id: version.id,
+                content: vec![version.content],
+                location: vec![version.location],
+            })
+        }));
+    }
+    let entry = volume.log(table, patches)?;
+
+    let mut stale = vec![CacheInvalidation::Attr { ino }];
+    for (dir, name) in places {
+        table.set_child(dir, name.clone(), ChildEntry::Absent { since: entry });
+        table.stale.insert((dir, name.clone()));
+        let change = NameChange::between(dir, &name, Some(ino), Some(&shown), None);
+        stale.push(CacheInvalidation::Entry { dir, name });
+        stale.push(CacheInvalidation::Content { ino: dir });
+        stale.extend(change.map(CacheInvalidation::changed));
+    }
+    let inode = table.inode_mut(ino)?;
+    inode.other_names.clear();
+    inode.link_count = 1;
+    table.mark_removed(ino, clock::now_ns());
+    Ok(stale)
+}
+
+impl Volume {
+    /// Checks that the folder would show a commit that replaces `path`. The caller has flushed the path.
+    ///
+    /// # Errors
+    /// Fails if a file at or below the path, or a conflict copy of it, has uncommitted writes.
+    pub fn require_at_rest(&self, path: &VolumePath) -> VolumeResult<()> {
+        let files = list_files(self);
+        let written = files.iter().filter(|file| file.uncommitted.is_some());
+        match written
+            .flat_map(|file| &file.paths)
+            .find(|own| is_within(own, path))
+        {
+            Some(written) => Err(VolumeError::Uncommitted(format!(
+                "a program is writing {written}, so nothing was changed. End that program, and try again"
+            ))),
+            None => Ok(()),
+        }
+    }
+}
