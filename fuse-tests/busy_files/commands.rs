@@ -86,6 +86,11 @@ fn a_file_that_is_purged_beside_its_writer_stays_gone() {
         write_image(&node, &image, SIZES[1] + dir.len());
         let _writer = make_busy(&node, &image);
         let logger = open_for_writing(&node, &log);
+        // The attempts to read the image find this text, whether or not they become a version.
+        open_for_writing(&node, &image)
+            .write_all_at(SECRET.as_bytes(), 100)
+            .expect("written");
+        node.try_cli(&["sync", "--level", "1"]);
 
         purging.cli(&["purge", "--volume", "cell", "--yes", dir]);
         wait_until(SOON, || !node.at(&image).exists(), || node.log());

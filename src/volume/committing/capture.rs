@@ -265,8 +265,7 @@ impl<'a> BatchCaptures<'a> {
         for (each, generation) in files.iter().zip(generations) {
             let file = &each.file;
             let found = if each.is_chunked {
-                let hashed = self.volume.hash_for_commit(file, limits);
-                hashed.map(|whole| whole.map(Arc::new).map(CapturedState::Chunks))
+                self.volume.hash_for_commit(file, limits)
             } else {
                 let read = read_into_memory(file, limits);
                 read.map(|whole| whole.map(Arc::new).map(CapturedState::Bytes))

@@ -32,6 +32,7 @@ use crate::history::chain::{self, CommitContext, CommitRequest, DurableCommit};
 use crate::history::paths::{find_vanished_dirs, new_place};
 use crate::history::threshold::ThresholdResolver;
 use crate::history::view::View;
+use crate::inodes::chunk_spool::ChunkSpool;
 use crate::inodes::inode::{ChildEntry, InodeContent, InodeNumber, VolumeInode};
 use crate::inodes::inode_table::InodeTable;
 
@@ -58,8 +59,7 @@ pub(crate) struct WrittenFile {
     pub(crate) base: WriteBase,
     pub(crate) kind: FileKind,
     pub(crate) data: InodeContent,
-    /// The prehash result of a large file that may still be changing. The chunks are already in the
-    /// store.
+    /// The prehash result of a large file that may still be changing.
     pub(crate) prehashed: Option<Arc<ChunkedFile>>,
     pub(crate) mtime: i64,
 }
@@ -89,6 +89,8 @@ pub(crate) struct CommitBatch {
     pub(crate) held: BTreeSet<FileId>,
     pub(crate) changes: Vec<RecordChange>,
     pub(crate) written: Vec<WrittenFile>,
+    /// The chunks of prehashed files that must enter the store first.
+    pub(crate) spools: Vec<Arc<ChunkSpool>>,
     /// The databases that only readers have changed.
     pub(crate) idle_databases: Vec<FileId>,
     /// A remote version took over the name of a file during a local write, so the whole view

@@ -22,13 +22,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use cellfs_base::descriptors;
 use cellfs_storage::chunk::ChunkedFile;
 
 use super::compare::ComparisonUrgency;
 use super::{capture, damaged_edits};
 use crate::inodes::inode::{InodeContent, InodeNumber, VolumeInode};
 use crate::inodes::inode_table::{InodeTable, null_oid};
-use crate::inodes::overlay_file::OverlayFile;
+use crate::inodes::overlay_file::{CapturedState, OverlayFile};
 use crate::inodes::uncommitted::DirtyState;
 use crate::journal::JournalPatch;
 use crate::large::hashing::PassLimits;
@@ -312,7 +313,7 @@ impl Volume {
     ) {
         let began = Instant::now();
         match self.hash_for_commit(s, PassLimits::in_background(should_continue)) {
-            Ok(Some(whole)) => _ = s.finish_prehash(generation, Some(whole)),
+            Ok(Some(whole)) => _ = s.finish_capture(generation, Some(whole)),
             Ok(None) if s.prehash_generation() == generation => capture::note_failure(s, began),
             Ok(None) => {}
             Err(error) => {
@@ -327,7 +328,8 @@ impl Volume {
         &self,
         s: &OverlayFile,
         limits: PassLimits<'_>,
-    ) -> VolumeResult<Option<ChunkedFile>> {
+    ) -> VolumeResult<Option<CapturedState>> {
+        let in_place = |hashed| Some(CapturedState::Chunks(Arc::new(hashed), Arc::default()));
         let sync = || {
             if let Err(e) = self.sync_overlay(s) {
                 tracing::error!(error = %e, "cannot sync a large file");
@@ -337,16 +339,23 @@ impl Volume {
             // Overlap the fsync with hashing.
             scope.spawn(sync);
             if s.is_frozen() {
-                return self.hash_and_mend(s, limits).map(Some);
+                return self.hash_and_mend(s, limits).map(in_place);
             }
             if grows_in_place(s) {
                 let hashed = self.large.hash_overlay(s, limits);
                 // A program may have begun to overwrite the file during the pass.
                 if grows_in_place(s) {
-                    return hashed.map(Some);
+                    return hashed.map(in_place);
                 }
             }
-            self.large.store_chunks(s, limits)
+            let Some(found) = self.large.spool_chunks(s, limits)? else {
+                return Ok(None);
+            };
+            // The commit must not hold other files up with a long copy, and each spool needs a descriptor.
+            if found.spool.count_bytes() >= PREHASH_BYTES_MIN || !descriptors::may_pin() {
+                found.spool.move_into(&*self.chunks()?)?;
+            }
+            Ok(Some(found.into()))
         });
         // Sync data written in the meantime, so the fsync during the commit is quick.
         if matches!(found, Ok(Some(_))) && (limits.should_continue)() {

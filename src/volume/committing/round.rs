@@ -260,10 +260,13 @@ impl VolumeWorker<'_> {
             context.disk = proposing;
         }
 
-        let done = match volume
-            .large_files()
-            .with_packed(|| commit::write_batch(&context, &base, &batch, &keep, &pin))
-        {
+        let write = || {
+            for spool in &batch.spools {
+                spool.move_into(&*volume.chunks()?)?;
+            }
+            commit::write_batch(&context, &base, &batch, &keep, &pin)
+        };
+        let done = match volume.large_files().with_packed(write) {
             Ok(done) => done,
             Err(e) => {
                 self.failed = Some(batch);

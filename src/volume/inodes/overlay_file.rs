@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, TryLockError};
 use std::time::Instant;
 
+use super::chunk_spool::ChunkSpool;
 use super::container_loan::ContainerLoan;
 pub use super::write_detector::OverlayTimes;
 use cellfs_base::descriptors::{PooledFile, open_with_eviction};
@@ -30,7 +31,8 @@ use super::write_record::WriteRecord;
 /// A state that a file had, read ahead of its commit.
 #[derive(Debug, Clone)]
 pub(crate) enum CapturedState {
-    Chunks(Arc<ChunkedFile>),
+    /// The spool has those of the chunks that the commit has yet to store.
+    Chunks(Arc<ChunkedFile>, Arc<ChunkSpool>),
     Bytes(Arc<Vec<u8>>),
 }
 
@@ -326,7 +328,8 @@ impl OverlayFile {
 
     /// Stores a prehash result (`None` on failure). Returns false if `generation` is outdated.
     pub fn finish_prehash(&self, generation: u64, found: Option<ChunkedFile>) -> bool {
-        let state = found.map(|chunked_file| CapturedState::Chunks(Arc::new(chunked_file)));
+        let state =
+            found.map(|chunked_file| CapturedState::Chunks(Arc::new(chunked_file), Arc::default()));
         self.finish_capture(generation, state)
     }
 
@@ -368,7 +371,7 @@ impl OverlayFile {
     pub fn prehash_result(&self) -> Option<Arc<ChunkedFile>> {
         let known = self.is_prehash_current();
         match lock(&self.prehash).result.clone()?? {
-            CapturedState::Chunks(chunked_file) if known => Some(chunked_file),
+            CapturedState::Chunks(chunked_file, _) if known => Some(chunked_file),
             _ => None,
         }
     }

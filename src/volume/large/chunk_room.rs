@@ -12,6 +12,7 @@ use cellfs_storage::chunk::store::ChunkError;
 use cellfs_storage::chunk::{ChunkId, ChunkedFile};
 
 use super::LargeFiles;
+use super::hashing::StoreChunkFn;
 use super::whole_read::PassSource;
 use crate::VolumeResult;
 use crate::committing::room::measure_content_room;
@@ -58,6 +59,7 @@ impl LargeFiles {
         file: &OverlayFile,
         source: &PassSource<'_>,
         hashed: &ChunkedFile,
+        keep: &StoreChunkFn<'_>,
     ) -> VolumeResult<bool> {
         let store = self.chunks()?;
         let mut ids = HashSet::new();
@@ -84,9 +86,7 @@ impl LargeFiles {
             if !(source.should_continue)() || ChunkId::of(&bytes) != chunk.id {
                 return Ok(false);
             }
-            if store.put(&chunk.id, &bytes)? && file.is_derived() {
-                file.count_new_chunk();
-            }
+            keep(chunk, &bytes)?;
             missing_bytes -= u64::from(chunk.len);
         }
         Ok(true)

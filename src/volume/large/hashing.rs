@@ -15,13 +15,14 @@ use cellfs_storage::chunk::{ChunkId, ChunkRef, ChunkedFile};
 
 use super::LargeFiles;
 use super::container_check::{self, AbsentChunks};
-use super::whole_read::{PassSource, WholeRead};
+use super::whole_read::{PassSource, SpooledPass, WholeRead};
 use crate::VolumeResult;
 use crate::error::VolumeError;
+use crate::inodes::chunk_spool::ChunkSpool;
 use crate::inodes::overlay_file::OverlayFile;
 
 /// Stores a chunk that a pass has cut.
-type StoreChunkFn<'a> = dyn Fn(&ChunkRef, &[u8]) -> VolumeResult<()> + 'a;
+pub(super) type StoreChunkFn<'a> = dyn Fn(&ChunkRef, &[u8]) -> VolumeResult<()> + 'a;
 
 /// The longest pause of a program's writes for a file that can wait for a later commit instead.
 pub(crate) const BRIEF_PAUSE: Duration = Duration::from_secs(2);
@@ -102,27 +103,41 @@ impl LargeFiles {
         file: &OverlayFile,
         limits: PassLimits<'_>,
     ) -> VolumeResult<Option<ChunkedFile>> {
-        let pass = &|source: PassSource<'_>| self.store_pass(file, source, limits.absent);
+        let Some(found) = self.spool_chunks(file, limits)? else {
+            return Ok(None);
+        };
+        found.spool.move_into(&*self.chunks()?)?;
+        Ok(Some(found.chunked_file))
+    }
+
+    /// Like [`Self::store_chunks`], but leaves the new chunks in a spool.
+    pub(crate) fn spool_chunks(
+        &self,
+        file: &OverlayFile,
+        limits: PassLimits<'_>,
+    ) -> VolumeResult<Option<SpooledPass>> {
+        let pass = &|source: PassSource<'_>| self.spool_pass(file, source, limits.absent);
         note_damage(file, WholeRead { file, limits, pass }.run())
     }
 
-    /// The pass that stores exactly the bytes that it hashes.
-    pub(super) fn store_pass(
+    /// The pass that keeps exactly the bytes that it hashes.
+    pub(super) fn spool_pass(
         &self,
         file: &OverlayFile,
         mut source: PassSource<'_>,
         absent: AbsentChunks,
-    ) -> VolumeResult<ChunkedFile> {
+    ) -> VolumeResult<SpooledPass> {
         let chunks = self.chunks()?;
+        let spool = ChunkSpool::default();
         let store = |chunk: &ChunkRef, bytes: &[u8]| {
             if !chunks.has(&chunk.id) {
                 self.require_chunk_room(file, chunk.len.into())?;
-            }
-            // The unchanged chunks of an edited copy have just come from the store.
-            if !file.is_derived() {
+                if spool.add(&self.content_dir, chunk, bytes)? && file.is_derived() {
+                    file.count_new_chunk();
+                }
+            } else if !file.is_derived() {
+                // The unchanged chunks of an edited copy have just come from the store, and need no mending.
                 chunks.put_or_mend(&chunk.id, bytes)?;
-            } else if chunks.put(&chunk.id, bytes)? {
-                file.count_new_chunk();
             }
             Ok(())
         };
@@ -138,25 +153,29 @@ impl LargeFiles {
             };
             let hashed = self.run_pass(file, source.clone(), &mend, absent)?;
             stored = self
-                .store_new_chunks(file, &source, &hashed)?
+                .store_new_chunks(file, &source, &hashed, &store)?
                 .then_some(hashed);
         }
         let chunked_file = if let Some(hashed) = stored {
             hashed
         } else {
-            self.store_known_chunks(file, &mut source, absent)?;
+            self.spool_known_chunks(file, &mut source, &spool, absent)?;
             self.run_pass(file, source, &store, absent)?
         };
         chunks.flush()?;
         file.set_refused_room(None);
-        Ok(chunked_file)
+        Ok(SpooledPass {
+            chunked_file,
+            spool,
+        })
     }
 
-    /// Stores the unchanged chunks that the store lacks, because an earlier pass only hashed them.
-    fn store_known_chunks(
+    /// Spools the unchanged chunks that the store lacks, because an earlier pass only hashed them.
+    fn spool_known_chunks(
         &self,
         file: &OverlayFile,
         source: &mut PassSource<'_>,
+        spool: &ChunkSpool,
         absent: AbsentChunks,
     ) -> VolumeResult<()> {
         let known = &mut source.known;
@@ -170,7 +189,7 @@ impl LargeFiles {
             bytes.resize(place.chunk.len as usize, 0);
             let read = source.data.read_exact_at(&mut bytes, place.at);
             if read.is_ok() && ChunkId::of(&bytes) == place.chunk.id {
-                chunks.put(&place.chunk.id, &bytes)?;
+                spool.add(&self.content_dir, &place.chunk, &bytes)?;
             } else if container_check::restore_chunk(self, file, &place, absent)?.is_none() {
                 known.note_change(&(place.at..place.end()));
             }

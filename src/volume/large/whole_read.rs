@@ -22,6 +22,7 @@ use super::LargeFiles;
 use super::hashing::{PassLimits, valid_part};
 use crate::VolumeResult;
 use crate::error::VolumeError;
+use crate::inodes::chunk_spool::ChunkSpool;
 use crate::inodes::overlay_file::{CapturedState, OverlayFile};
 
 /// A read gives up on finding the end of a file that has grown by this much meanwhile.
@@ -48,13 +49,25 @@ pub(super) trait PassResult {
     fn chunks(&self) -> Option<&[ChunkRef]>;
 }
 
-impl PassResult for ChunkedFile {
+/// The chunks of a pass, of which the new ones are not in the store yet.
+pub(crate) struct SpooledPass {
+    pub(crate) chunked_file: ChunkedFile,
+    pub(crate) spool: ChunkSpool,
+}
+
+impl From<SpooledPass> for CapturedState {
+    fn from(pass: SpooledPass) -> Self {
+        Self::Chunks(Arc::new(pass.chunked_file), Arc::new(pass.spool))
+    }
+}
+
+impl PassResult for SpooledPass {
     fn sha256(&self) -> Sha256 {
-        self.sha256
+        self.chunked_file.sha256
     }
 
     fn chunks(&self) -> Option<&[ChunkRef]> {
-        Some(&self.chunks)
+        Some(&self.chunked_file.chunks)
     }
 }
 
@@ -249,7 +262,7 @@ pub(crate) fn read_into_memory(
 }
 
 /// Like [`read_into_memory`], for a file whose writer has outlived the previous process. `large` is given for a large
-/// file, and gets its chunks.
+/// file.
 pub(crate) fn read_after_restart(
     file: &OverlayFile,
     large: Option<&LargeFiles>,
@@ -260,9 +273,9 @@ pub(crate) fn read_after_restart(
         let found = WholeRead { file, limits, pass }.run_unwatched()?;
         return Ok(found.map(|bytes| CapturedState::Bytes(Arc::new(bytes))));
     };
-    let pass = &|source: PassSource<'_>| large.store_pass(file, source, limits.absent);
+    let pass = &|source: PassSource<'_>| large.spool_pass(file, source, limits.absent);
     let found = WholeRead { file, limits, pass }.run_unwatched()?;
-    Ok(found.map(|chunked_file| CapturedState::Chunks(Arc::new(chunked_file))))
+    Ok(found.map(CapturedState::from))
 }
 
 /// The pass that reads a file into memory.

@@ -200,7 +200,10 @@ impl PreviousRunState {
                 Some(CapturedState::Bytes(bytes)) => {
                     store(&InodeContent::Memory(bytes.clone()), None)?
                 }
-                Some(CapturedState::Chunks(hashed)) => store(data, Some(hashed))?,
+                Some(CapturedState::Chunks(hashed, spool)) => {
+                    spool.move_into(&*volume.chunks()?)?;
+                    store(data, Some(hashed))?
+                }
                 None => store(data, prehashed)?,
             };
             volume.large_files().flush_packed().map(|()| stored)

@@ -52,6 +52,7 @@ pub(crate) fn take_batch(
         held: plan.held.clone(),
         changes: table.uncommitted.take_changes(&plan.held, upto),
         written: Vec::new(),
+        spools: Vec::new(),
         idle_databases: databases.idle,
         detached: false,
         leases,
@@ -147,7 +148,10 @@ fn take_content(
         && let Some(w) = batch.written.last_mut()
     {
         match prehashed.state {
-            CapturedState::Chunks(chunked_file) => w.prehashed = Some(chunked_file),
+            CapturedState::Chunks(chunked_file, spool) => {
+                w.prehashed = Some(chunked_file);
+                batch.spools.push(spool);
+            }
             CapturedState::Bytes(bytes) => w.data = InodeContent::Memory(bytes),
         }
     }
