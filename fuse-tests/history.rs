@@ -614,3 +614,24 @@ fn each_line_of_the_log_has_a_verb_a_path_and_a_time_that_restores() {
     node.cli(&["restore", "d/f", "--volume", "cell", "--at", time]);
     assert_eq!(node.read("d/f"), "two");
 }
+
+#[needs::fuse]
+#[test]
+fn the_previous_version_precedes_a_save_that_removes_its_file() {
+    let lab = TestCluster::new();
+    let node = lab.node("n1").start();
+    node.write("doc", "old");
+    node.write("doc.part", "new");
+    node.wait_committed();
+    fs::remove_file(node.at("doc")).unwrap();
+    node.wait_committed();
+    fs::rename(node.at("doc.part"), node.at("doc")).unwrap();
+    node.wait_committed();
+    node.cli(&[
+        "restore",
+        node.at("doc").to_str().unwrap(),
+        "--at",
+        "previous",
+    ]);
+    assert_eq!(node.read("doc"), "old");
+}

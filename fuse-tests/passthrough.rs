@@ -33,7 +33,7 @@ fn lines(many: usize) -> Vec<u8> {
 }
 
 /// A child process that performs file operations on command.
-struct FileProcess(Child, ChildStdin, BufReader<ChildStdout>);
+pub(crate) struct FileProcess(Child, ChildStdin, BufReader<ChildStdout>);
 
 impl FileProcess {
     fn new() -> Self {
@@ -50,7 +50,7 @@ impl FileProcess {
     }
 
     /// Starts a process with `path` open as `f`.
-    fn with(path: &Path, way: &str) -> Self {
+    pub(crate) fn with(path: &Path, way: &str) -> Self {
         let mut p = Self::new();
         p.open("f", path, way);
         p
@@ -81,7 +81,7 @@ impl FileProcess {
         self.receive()
     }
 
-    fn run(&mut self, line: &str) -> String {
+    pub(crate) fn run(&mut self, line: &str) -> String {
         self.try_run(line).unwrap_or_else(|e| panic!("{line}: {e}"))
     }
 }

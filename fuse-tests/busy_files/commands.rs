@@ -1,7 +1,7 @@
 //! What commands and gateways do with a busy file, and with its neighbours.
 
 use std::fs::{self, File};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, PermissionsExt};
 
 use harness::observers::{fetch_route, url_token_header};
 use harness::{RunningNode, SOON, TestCluster, wait_until};
@@ -271,4 +271,35 @@ fn sync_confirms_an_old_version_that_no_scan_has_seen() {
     let stopped = node.stop();
     fs::write(index, earlier_index).expect("written");
     stopped.start().cli(&["sync", "--timeout", "60s"]);
+}
+
+#[slow]
+#[needs::fuse]
+#[needs::linux(6, 9)]
+#[needs::programs("mkfs.ext4")]
+#[test]
+fn the_last_version_of_a_busy_file_keeps_its_name_and_its_mode() {
+    let lab = TestCluster::new();
+    let [node, other] = start_pair_on(&lab, "ext4");
+    write_image(&node, "vm.img", SIZES[1]);
+    let read_permissions = || {
+        fs::metadata(other.at("vm.img"))
+            .expect("there")
+            .permissions()
+    };
+    let before = read_permissions();
+    let _writer = make_endless(&node, "vm.img");
+    let assert_unchanged = |mark| {
+        node.write(mark, "");
+        other.wait_for(mark, "");
+        assert_eq!(read_permissions(), before);
+        assert!(!other.at("public.img").exists());
+    };
+
+    fs::rename(node.at("vm.img"), node.at("public.img")).expect("renamed");
+    assert_unchanged("after the rename");
+    fs::set_permissions(node.at("public.img"), fs::Permissions::from_mode(0o777)).expect("set");
+    node.write("vm.img", "depends on the rename");
+    assert_unchanged("after the new mode");
+    fs::remove_file(node.at("public.img")).expect("removed");
 }

@@ -309,3 +309,32 @@ fn a_local_log_can_be_rotated_and_stays_local() {
     assert_eq!(node.read("app.log.2"), "SECRET\n");
     assert_no_secret(&node);
 }
+
+#[needs::fuse]
+#[test]
+fn a_file_that_is_ignored_later_stays_replicated_through_saves() {
+    let lab = TestCluster::new();
+    let nodes = lab.cell(2);
+    nodes[0].write("app.cfg", "0\n");
+    nodes[0].write(".cellfsignore", "*.cfg\n");
+    nodes[0].cli(&["sync"]);
+    sh(nodes[0].dir(), "sed -i.bak s/0/1/ app.cfg");
+    nodes[1].wait_for("app.cfg", "1\n");
+    sh(nodes[0].dir(), "mv app.cfg app.cfg~; echo 2 >app.cfg");
+    nodes[1].wait_for("app.cfg", "2\n");
+}
+
+#[needs::fuse]
+#[test]
+fn the_level_of_a_directory_covers_a_large_file_from_a_local_name() {
+    let lab = TestCluster::new();
+    let [node, other] = lab.cell(2).try_into().expect("two nodes");
+    node.write(".cellfsignore", "*.tmp\n");
+    node.write(".gitattributes", "* level=all\n");
+    let content = testkit::fresh_noise(6 << 20);
+    node.write("film.tmp", &content);
+    fs::rename(node.at("film.tmp"), node.at("film")).unwrap();
+    File::open(node.dir()).unwrap().sync_all().unwrap();
+    let _stopped = node.kill();
+    assert!(fs::read(other.at("film")).unwrap() == content);
+}

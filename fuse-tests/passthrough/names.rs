@@ -217,7 +217,8 @@ fn writes_before_and_after_a_kill_are_kept() {
         // Calls that need the node fail. The kernel does not revoke passthrough access.
         let dead = Err("ENOTCONN".to_owned());
         for (n, p) in programs.iter_mut().enumerate() {
-            for what in ["fsync f", "size f", "ftruncate f 5"] {
+            // `fstat` is no such call: the kernel has its answer once any process has looked at the file.
+            for what in ["fsync f", "ftruncate f 5"] {
                 assert_eq!(p.try_run(what), dead, "{n}: {what}");
             }
             match p.try_run("pwrite f 10000 LATE") {

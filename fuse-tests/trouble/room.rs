@@ -299,7 +299,7 @@ fn files_just_below_the_large_ones_keep_room_for_their_copies() {
     mount_small_disk(&lab, "a");
     let a = lab.node("a").start();
     let is_refused =
-        |n: &u32| fs::write(a.at(&format!("scan{n}")), fresh_noise(4000 << 10)).is_err();
+        |n: &u32| fs::write(a.at(format!("scan{n}")), fresh_noise(4000 << 10)).is_err();
     assert!((0..12).find(is_refused) > Some(5));
     a.cli(&["sync"]);
     fs::remove_file(a.at("scan0")).expect("removed");
@@ -347,4 +347,21 @@ fn a_change_without_room_is_named_and_lets_a_purge_free_its_room() {
     drop(image);
     let a = a.kill().start();
     assert!(fs::read(a.at("image")).expect("read") == changed);
+}
+
+#[needs::fuse]
+#[test]
+fn sync_on_a_full_disk_leaves_mapped_stores_to_their_program() {
+    let lab = TestCluster::new();
+    let disk = mount_small_disk(&lab, "a");
+    let a = lab.node("a").start();
+    a.write("data", "......");
+    a.cli(&["sync"]);
+    let mut program = crate::passthrough::FileProcess::with(&a.at("data"), "both");
+    program.run("map m f");
+    fill_from_outside(&disk);
+    program.run("store m 0 STORED");
+    let said = String::from_utf8_lossy(&a.try_cli(&["sync"]).stderr).into_owned();
+    assert!(said.contains("a program has data open"), "{said}");
+    assert_eq!(a.read("data"), "STORED");
 }

@@ -219,6 +219,12 @@ fn find_last_change(client: &mut ControlClient, of: PathRequest) -> CommandResul
     log.retain(|entry| {
         !entry.id.is_empty() && (entry.what.is_empty() || !entry.what.iter().all(is_metadata))
     });
+    // A save that removes the file first can take two commits, and has no version between them.
+    let has_change = |entry: &LogEntry, word| entry.what.iter().any(|what| what == word);
+    if matches!(&log[..], [after, before, ..] if has_change(after, "restored") && has_change(before, "deleted"))
+    {
+        log.remove(1);
+    }
     match log.as_slice() {
         [after, before, ..] => Ok(DiffCommand {
             of,

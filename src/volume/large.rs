@@ -13,7 +13,7 @@
 //! for the network: missing data yields [`VolumeError::ContentMissing`], and callers that may block
 //! then use the [`ContentFetcher`]. Threads: any, without the table lock unless noted.
 
-mod chunk_room;
+pub(crate) mod chunk_room;
 mod completeness;
 pub(crate) mod container_check;
 pub(crate) mod containers;

@@ -20,7 +20,7 @@ mod receive;
 mod rewrite;
 mod select;
 pub(crate) mod snapshot_contents;
-mod unfinished;
+pub mod unfinished;
 pub mod versions;
 mod void;
 

@@ -5,47 +5,60 @@
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use cellfs_base::sync::lock;
 use cellfs_volume::inodes::inode::InodeNumber;
-use cellfs_volume::local::is_local_inode;
 use fuser::{FileHandle, INodeNo, Notifier};
 
 /// The cached handles that are open for reading and writing, by inode.
 #[derive(Debug, Default)]
-pub(super) struct MappableHandles(Mutex<BTreeSet<(InodeNumber, u64)>>);
+pub(super) struct MappableHandles {
+    handles: Mutex<BTreeSet<(InodeNumber, u64)>>,
+    refused_writebacks: AtomicU64,
+}
 
 impl MappableHandles {
     /// Takes note of a handle without passthrough that was opened with `open_flags`.
     pub(super) fn note_open(&self, ino: InodeNumber, handle: FileHandle, open_flags: i32) {
         if open_flags & libc::O_ACCMODE == libc::O_RDWR {
-            lock(&self.0).insert((ino, handle.0));
+            lock(&self.handles).insert((ino, handle.0));
         }
     }
 
     /// Takes note of files whose handles an earlier process has opened, with flags that nobody knows any more.
     pub(super) fn note_inherited(&self, inodes: Vec<InodeNumber>) {
-        lock(&self.0).extend(inodes.into_iter().map(|ino| (ino, u64::MAX)));
+        lock(&self.handles).extend(inodes.into_iter().map(|ino| (ino, u64::MAX)));
     }
 
-    /// Makes the kernel send the stores to replicated files, which it does before it drops their pages.
-    pub(super) fn write_back(&self, kernel: &Notifier) {
-        let inodes = BTreeSet::from_iter(lock(&self.0).iter().map(|(ino, _)| *ino));
-        for ino in inodes.into_iter().filter(|ino| !is_local_inode(*ino)) {
-            // The kernel refuses only for an inode that it no longer has.
-            if let Err(error) = kernel.inval_inode(INodeNo(ino), 0, 0) {
-                tracing::debug!(ino, %error, "the kernel refused an invalidation");
-            }
+    pub(super) fn list(&self) -> Vec<InodeNumber> {
+        let mut inodes = Vec::from_iter(lock(&self.handles).iter().map(|(ino, _)| *ino));
+        inodes.dedup();
+        inodes
+    }
+
+    /// Makes the kernel send the stores to a file, which it does before it drops the pages. Returns false if the node
+    /// has refused a store meanwhile.
+    pub(super) fn write_back(&self, kernel: &Notifier, ino: InodeNumber) -> bool {
+        let refused = self.refused_writebacks.load(Ordering::SeqCst);
+        // The kernel refuses only for an inode that it no longer has.
+        if let Err(error) = kernel.inval_inode(INodeNo(ino), 0, 0) {
+            tracing::debug!(ino, %error, "the kernel refused an invalidation");
         }
+        refused == self.refused_writebacks.load(Ordering::SeqCst)
+    }
+
+    pub(super) fn note_refused_writeback(&self) {
+        self.refused_writebacks.fetch_add(1, Ordering::SeqCst);
     }
 
     pub(super) fn note_release(&self, ino: InodeNumber, handle: FileHandle) {
-        lock(&self.0).remove(&(ino, handle.0));
+        lock(&self.handles).remove(&(ino, handle.0));
     }
 
     /// Returns whether the kernel may have stores to the file that the node has not seen.
     pub(super) fn may_have_stores(&self, ino: InodeNumber) -> bool {
-        let handles = lock(&self.0);
+        let handles = lock(&self.handles);
         handles.range((ino, 0)..=(ino, u64::MAX)).next().is_some()
     }
 }

@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use cellfs_volume::CloseSource;
+use cellfs_volume::inodes::inode::InodeNumber;
 
 use super::SharedMountState;
 use super::mount::WORKERS;
@@ -139,10 +140,13 @@ impl CloseSource for SharedMountState {
         self.activity.await_workers(deadline)
     }
 
-    fn collect_stores(&self) {
-        if let Some(kernel) = self.pages.get() {
-            self.mappable.write_back(kernel);
-        }
+    fn list_mappable_files(&self) -> Vec<InodeNumber> {
+        self.mappable.list()
+    }
+
+    fn collect_stores(&self, ino: InodeNumber) -> bool {
+        let kernel = self.pages.get();
+        kernel.is_none_or(|kernel| self.mappable.write_back(kernel, ino))
     }
 }
 

@@ -116,9 +116,15 @@ impl FuseAdapter {
 
     pub(super) fn serve_write(&self, request: WriteRequest, data: &[u8], reply: ReplyWrite) {
         let ino = request.ino;
+        let of_mapping = request.is_writeback().then(|| self.shared.clone());
         let finish = move |result: FsResult<u32>| match result {
             Ok(n) => reply.written(n),
-            Err(e) => reply.error(fail("write", ino, &e)),
+            Err(e) => {
+                if let Some(mount) = of_mapping {
+                    mount.mappable.note_refused_writeback();
+                }
+                reply.error(fail("write", ino, &e));
+            }
         };
         let ids = request
             .write_flags

@@ -20,6 +20,7 @@ use cellfs_model::record::model::FileKind;
 use cellfs_storage::chunk::{cut, manifest};
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 use cellfs_volume::Volume;
+use cellfs_volume::committing::room::claim_disk_room;
 use cellfs_volume::fs::by_path::PathVisibility;
 use cellfs_volume::fs::by_path::{
     EditRequest, NewContent, PathChange, PathEdit, PathError, PathReader, PathRefusal,
@@ -149,7 +150,7 @@ impl FilesStore {
             volume.make_room();
         } else if batch.iter().any(|(change, _)| change.edit.has_content()) {
             let bytes = batch.iter().map(|(_, body)| body.count_stored_room()).sum();
-            volume.claim_disk_room(RoomUse::SmallWrite, bytes)?;
+            claim_disk_room(&volume, RoomUse::SmallWrite, bytes)?;
         }
         for (change, _) in &batch {
             if let Some(to) = change.destination() {

@@ -15,6 +15,7 @@ use cellfs_base::id::LeaseId;
 use cellfs_base::id::{NodeId, VolumeName};
 use cellfs_base::path::VolumePath;
 use cellfs_volume::Volume;
+use cellfs_volume::committing::room::claim_disk_room;
 use cellfs_volume::fs::by_path::{
     EditQueue, PathChange, PathEdit, PathReader, PathStatus, PathVisibility,
 };
@@ -167,7 +168,7 @@ impl FilesStore {
 
     /// Returns a body as a file in the volume's directory for uploads. Blocking.
     pub(super) fn spool(&self, volume: &Arc<Volume>, body: ReceivedBody) -> FilesResult<TempPath> {
-        volume.claim_disk_room(RoomUse::LargeWrite, body.count_stored_room())?;
+        claim_disk_room(volume, RoomUse::LargeWrite, body.count_stored_room())?;
         match body {
             ReceivedBody::Spooled(path, _) | ReceivedBody::Chunked(path, _) => Ok(path),
             ReceivedBody::Buffered(bytes) => self.write_temp_file(volume.name(), &bytes),

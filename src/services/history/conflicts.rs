@@ -14,6 +14,7 @@ use cellfs_model::record::model::FileKind;
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 use cellfs_volume::ChangeRequest;
 use cellfs_volume::fs::history_tip;
+use cellfs_volume::removal::unfinished::require_at_rest;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -194,7 +195,7 @@ impl HistoryService {
                 Ok(())
             };
             let changes = history.resolve(&now, &at, &take, &mut keep)?;
-            volume.require_at_rest(&at)?;
+            require_at_rest(&volume, &at)?;
             Ok(ChangeRequest {
                 changes,
                 message: format!("resolve {at}"),

@@ -21,6 +21,7 @@ use cellfs_storage::chunk::pointer::{POINTER_BYTES_MAX, parse_pointer};
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 use cellfs_volume::error::VolumeError;
 use cellfs_volume::fs::history_tip;
+use cellfs_volume::removal::unfinished::require_at_rest;
 use cellfs_volume::{ChangeRequest, Volume};
 use tokio::runtime::Handle;
 
@@ -420,7 +421,7 @@ impl HistoryService {
             {
                 return Err(refusal(&path, &spec, only.reason));
             }
-            content.volume.require_at_rest(&path)?;
+            require_at_rest(&content.volume, &path)?;
             let more_skipped = shorten_to_fit(&mut skipped);
             let shown = if path.is_root() {
                 "all".to_owned()

@@ -12,6 +12,7 @@ use cellfs_base::path::VolumePath;
 use cellfs_base::sync::lock;
 use cellfs_base::tasks;
 use cellfs_volume::Volume;
+use cellfs_volume::committing::room::claim_disk_room;
 use cellfs_volume::rules::limits::QuotaReservation;
 use tokio::sync::OwnedMutexGuard;
 
@@ -193,7 +194,7 @@ impl SharedFileState {
             .published
             .as_ref()
             .map_or(0, |published| published.content.size());
-        volume.claim_disk_room(RoomUse::LargeWrite, kept.min(published_bytes))?;
+        claim_disk_room(volume, RoomUse::LargeWrite, kept.min(published_bytes))?;
         let mut file = DraftFile::create(volume)?;
         let copied = match &mut self.published {
             Some(published) => file.append_content(&mut published.content, kept),
@@ -225,7 +226,7 @@ impl SharedFileState {
         }
         draft.reserve_room(volume, end)?;
         if let ContentChange::WriteAt(_, bytes) | ContentChange::Append(bytes) = change {
-            volume.claim_disk_room(RoomUse::LargeWrite, bytes.len() as u64)?;
+            claim_disk_room(volume, RoomUse::LargeWrite, bytes.len() as u64)?;
         }
         draft.record.modified_ns = None;
         if !matches!(change, ContentChange::Append(_)) {

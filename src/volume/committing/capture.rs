@@ -275,7 +275,7 @@ impl<'a> BatchCaptures<'a> {
                 Ok(None) => file.invalidate_prehash(),
                 // The next plan leaves the file out, or makes it a container.
                 Err(error) if error.is_full() && file.refused_room().is_some() => {
-                    file.invalidate_prehash()
+                    file.invalidate_prehash();
                 }
                 // A failed batch would have to read the file later, and hold up all commits while it changes.
                 Err(error) if file.has_unseen_writers() => {

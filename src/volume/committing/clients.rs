@@ -35,7 +35,6 @@ impl Volume {
     /// # Errors
     /// Fails on an object store or journal error, or if a change cannot be committed.
     pub fn flush_all(&self) -> VolumeResult<()> {
-        self.mounts.collect_stores();
         self.lock().waiting.end_all(clock::now_ms());
         super::damaged_edits::prepare_flush(self, &DemandScope::Everything);
         self.commit(CommitPurpose::Sync, DemandScope::Everything)?;
@@ -56,7 +55,7 @@ impl Volume {
     /// # Errors
     /// Also fails if such a file still waits after `patience`. The other writes are committed then.
     pub fn flush_path_within(&self, path: &VolumePath, patience: Duration) -> VolumeResult<()> {
-        self.mounts.collect_stores();
+        let collected = super::mapped_stores::collect(self, path);
         let began = Instant::now();
         let named = path.names();
         let mut table = self.lock();
@@ -91,7 +90,7 @@ impl Volume {
                  local name. It waits for a minute at most. To send it now, give its path to `cellfs sync`"
             )));
         }
-        Ok(())
+        collected
     }
 
     /// Like [`Volume::flush_path`], for a command that did not ask for each file by its name. The

@@ -44,11 +44,11 @@ impl CommitBranch {
     }
 }
 
-/// The earlier state with which the names and attributes of a busy file can be committed.
+/// The earlier state with which the name of a busy file can be committed, so that other files or a restart can go ahead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum EarlierContent {
     LastVersion,
-    /// A new file as it was created. That is of no use to anybody, so it serves only to let other files go ahead.
+    /// A new file as it was created.
     Empty,
 }
 
@@ -402,8 +402,8 @@ impl CommitPlanner<'_> {
             return None;
         };
         let earlier = content.earlier?;
-        let is_useful = earlier == EarlierContent::LastVersion
-            || !self.dependencies.list_followers(content.id).is_empty();
+        let is_useful = !self.dependencies.list_followers(content.id).is_empty()
+            || earlier == EarlierContent::LastVersion && self.demand.purpose == CommitPurpose::Exit;
         is_useful.then_some((content.ino, earlier))
     }
 

@@ -8,7 +8,6 @@
 use std::collections::HashSet;
 use std::io;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
 
 use cellfs_base::disk_reserve::{DiskBytes, FLOOR_BYTES, HELD_BYTES, RoomUse};
 use cellfs_base::disk_space;
@@ -22,6 +21,7 @@ use crate::history::writer::CommitWriter;
 use crate::inodes::inode::{InodeContent, InodeNumber, VolumeInode};
 use crate::inodes::inode_table::InodeTable;
 use crate::inodes::overlay_file::OverlayFile;
+use crate::large::chunk_room::measure_content_room;
 use crate::large::in_place::grows_in_place;
 use crate::{Volume, VolumeResult};
 
@@ -132,11 +132,6 @@ pub(super) fn count_planned_room(volume: &Volume, inode: &VolumeInode) -> DiskBy
     needed
 }
 
-/// Returns the room that the contents of a commit may take on the disk with `dir`. The rest is for its trees and records.
-pub(crate) fn measure_content_room(dir: &Path) -> u64 {
-    disk_space::measure_usable(dir).saturating_sub(FLOOR_BYTES / 2)
-}
-
 /// Returns [`measure_content_room`] for each disk.
 pub(super) fn measure_commit_room(volume: &Volume) -> DiskBytes {
     DiskBytes {
@@ -186,28 +181,27 @@ pub(crate) fn admits_unseen_writes(volume: &Volume, data: &InodeContent) -> bool
     reserve.is_none_or(|reserve| reserve.claim(RoomUse::LargeWrite, bytes))
 }
 
-impl Volume {
-    /// Claims room on the disk. Before it refuses, it waits for the commit of the earlier writes, which frees their
-    /// overlay files. Not for the worker.
-    ///
-    /// # Errors
-    /// Fails with `ENOSPC` if the bytes would take the room that commits and deletions need.
-    pub fn claim_disk_room(&self, purpose: RoomUse, bytes: u64) -> VolumeResult<()> {
-        let claim = || {
-            self.disk_reserve
-                .get()
-                .is_none_or(|reserve| reserve.claim(purpose, bytes))
-        };
-        if claim() {
-            return Ok(());
-        }
-
-        self.run_on_worker(|worker| worker.free_room())?;
-        if claim() {
-            return Ok(());
-        }
-        Err(io::Error::from_raw_os_error(libc::ENOSPC).into())
+/// Claims room on the disk. Before it refuses, it waits for the commit of the earlier writes, which frees their
+/// overlay files. Not for the worker.
+///
+/// # Errors
+/// Fails with `ENOSPC` if the bytes would take the room that commits and deletions need.
+pub fn claim_disk_room(volume: &Volume, purpose: RoomUse, bytes: u64) -> VolumeResult<()> {
+    let claim = || {
+        volume
+            .disk_reserve
+            .get()
+            .is_none_or(|reserve| reserve.claim(purpose, bytes))
+    };
+    if claim() {
+        return Ok(());
     }
+
+    volume.run_on_worker(|worker| worker.free_room())?;
+    if claim() {
+        return Ok(());
+    }
+    Err(io::Error::from_raw_os_error(libc::ENOSPC).into())
 }
 
 /// Fails unless the disk has room for `len` bytes that end at the offset `end`, and for their commit.
@@ -223,7 +217,7 @@ pub(crate) fn require_write_room(volume: &Volume, len: u64, end: u64) -> VolumeR
         (RoomUse::LargeWrite, 2)
     };
     let bytes = copies * len + CHANGE_BYTES;
-    let claimed = volume.claim_disk_room(purpose, bytes);
+    let claimed = claim_disk_room(volume, purpose, bytes);
     // The commit of the half-written file frees a little room, which must not end the warning.
     claimed.inspect_err(|_| reserve.note_refused_write(purpose, bytes + PACKED_BYTES_MAX))
 }
@@ -235,7 +229,7 @@ pub(crate) fn require_room_after_copy(volume: &Volume, bytes: u64) -> VolumeResu
         && bytes > SMALL_FILE_BYTES_MAX
     {
         reserve.forget_measurement();
-        volume.claim_disk_room(RoomUse::LargeWrite, 0)?;
+        claim_disk_room(volume, RoomUse::LargeWrite, 0)?;
     }
     Ok(())
 }

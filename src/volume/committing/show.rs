@@ -12,14 +12,12 @@ use cellfs_base::id::LeaseId;
 use super::worker::VolumeWorker;
 use crate::VolumeResult;
 use crate::history::chain::DurableCommit;
-use crate::history::counters::BranchCounters;
-use crate::history::view::HeadInfo;
+use crate::history::view::{HeadInfo, View};
 use crate::inodes::hold_table::ShownView;
 use crate::inodes::inode_table::{CacheInvalidation, InodeTable};
 use crate::inodes::ordering::proposal::ViewPair;
 use crate::journal::ProposalTerms;
 use crate::receiving::reconcile::ChangeOrigin;
-use crate::recovery::recover::ReplayResult;
 
 const TOPIC: &str = "folder behind";
 
@@ -37,8 +35,8 @@ pub(crate) enum NextView {
     },
     /// Only what the folders show has changed.
     Shown(ShownView),
-    /// A recovery that the folders showed from memory has become durable.
-    Recovered(Box<ReplayResult>, BranchCounters),
+    /// A recovery that the folders showed from memory has become durable, and has installed its state.
+    Recovered { before: View },
 }
 
 /// A commit to tell the peers of.
@@ -93,11 +91,7 @@ impl VolumeWorker<'_> {
                 leases,
             } => table.extend_proposal(*commit, shown, terms, leases),
             NextView::Shown(shown) => table.show(shown),
-            NextView::Recovered(done, counters) => {
-                let before = table.view.clone();
-                done.install(&mut table, counters);
-                before
-            }
+            NextView::Recovered { before } => before,
         };
 
         let (from, origin) = match table.unreconciled_since.take() {

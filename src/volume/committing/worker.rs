@@ -523,7 +523,7 @@ impl CommitWriter for VolumeWorker<'_> {
         match self.volume.repo().flush_held().map_err(VolumeError::from) {
             // A commit can fit into the journal's last block while its pack needs the reserve.
             Err(error) if error.is_full() && self.make_room_for_part() => {
-                self.volume.repo().flush_held()?
+                self.volume.repo().flush_held()?;
             }
             flushed => flushed?,
         }

@@ -26,14 +26,14 @@ pub(super) struct FormerIgnoreFile {
 }
 
 /// One directory of a tree, with the rules that apply in it.
-pub(super) struct RuledDirectory {
+pub(super) struct DirectoryWithRules {
     entries: TreeListing,
     rules: DirectoryRules,
     /// The `.gitignore` of each directory from the root down to this one.
     ignore_files: Vec<Option<Oid>>,
 }
 
-impl RuledDirectory {
+impl DirectoryWithRules {
     /// Reads a directory. An absent one reads as empty.
     pub(super) fn read(
         objects: &dyn ObjectStore,

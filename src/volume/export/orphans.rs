@@ -15,7 +15,7 @@ use cellfs_storage::git::objects::{ObjectStore, RedactedStore};
 
 use super::commits::{CommitExporter, ExportSource};
 use super::former_rules::{
-    DirectoryNames, FilesByDirectory, FormerIgnoreFile, RuledDirectory, diff_rule_files,
+    DirectoryNames, DirectoryWithRules, FilesByDirectory, FormerIgnoreFile, diff_rule_files,
     list_unnamed_files,
 };
 use super::index::{ExportIndex, ExportStatus};
@@ -95,7 +95,7 @@ impl FormerRuleSearch<'_> {
             return Ok(());
         }
         for (directory, pending) in &mut self.pending {
-            let before = RuledDirectory::read(self.objects, old, directory)?;
+            let before = DirectoryWithRules::read(self.objects, old, directory)?;
             let names = Vec::from_iter(
                 pending
                     .iter()
@@ -103,7 +103,7 @@ impl FormerRuleSearch<'_> {
                     .cloned(),
             );
             if !names.is_empty() {
-                let after = RuledDirectory::read(self.objects, new, directory)?;
+                let after = DirectoryWithRules::read(self.objects, new, directory)?;
                 pending.retain(|name| names.binary_search(name).is_err());
                 self.found.push(UnnamedFiles {
                     directory: directory.clone(),
@@ -120,7 +120,7 @@ impl FormerRuleSearch<'_> {
     fn finish(mut self, oldest: Oid) -> RecordResult<Arc<[UnnamedFiles]>> {
         for (directory, names) in self.pending {
             let assumed =
-                RuledDirectory::read(self.objects, oldest, &directory)?.assume_ignore_file();
+                DirectoryWithRules::read(self.objects, oldest, &directory)?.assume_ignore_file();
             self.found.push(UnnamedFiles {
                 directory,
                 names: Vec::from_iter(names),
@@ -256,7 +256,7 @@ impl HistoryExport {
 
         let mut orphans = Vec::new();
         'search: for files in traces.iter().flat_map(|trace| trace.iter()) {
-            let now = RuledDirectory::read(&objects, view.tree, &files.directory)?;
+            let now = DirectoryWithRules::read(&objects, view.tree, &files.directory)?;
             let Some(missing) = files.former.iter().rfind(|former| now.lacks(**former)) else {
                 continue;
             };

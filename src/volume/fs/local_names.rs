@@ -241,6 +241,12 @@ impl VolumeFs {
             None if !is_dir && self.is_any_local(at.dir, originals)? => self.new_local_name(at)?,
             None => return Ok(None),
         };
+        if kind == FileKind::File
+            && self.follows_shared_backup(at, save::NameSuccessor::Created)?
+            && self.local_name(at)?.is_none()
+        {
+            return Ok(None);
+        }
         if self.replicated_kind(at)?.is_some()
             && !self.is_foreign_git_lock(at.dir, at.name.as_bytes())?
         {

@@ -156,6 +156,7 @@ impl VolumeFs {
                 None
             }
             Some(name) if is_temporary || self.volume.local().peek(&name)?.is_some() => Some(name),
+            None if self.follows_shared_backup(to, save::NameSuccessor::Renamed(ino))? => None,
             None if (is_temporary || is_recent) && self.replicated_kind(to)?.is_none() => {
                 self.ignored_name(to, EntryClass::NonDirectory)?
             }

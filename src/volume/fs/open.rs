@@ -116,8 +116,10 @@ impl VolumeFs {
                 let name = i.shown.name.clone();
                 drop(table);
                 is_examined = true;
-                access.passthrough = !(access.write && self.is_better_in_place(id, &name, &data))
-                    && (!access.write || room::admits_unseen_writes(&self.volume, &data))
+                let must_be_seen = access.write
+                    && (self.is_better_in_place(id, &name, &data)
+                        || !room::admits_unseen_writes(&self.volume, &data));
+                access.passthrough = !must_be_seen
                     && open_databases::may_pass_through(&self.volume, &data, access.write);
                 continue;
             }

@@ -91,7 +91,7 @@ impl VolumeFs {
         if crossing.is_some() {
             let _the_rename_works_without = self.commit_before_crossing(from);
         } else if let Some(ino) =
-            source.filter(|_| save::is_backup_name(old.as_bytes(), new.as_bytes()))
+            source.filter(|_| save::may_be_backup_name(old.as_bytes(), new.as_bytes()))
         {
             let _the_rename_works_without = self.commit_before_backup(ino);
         }
@@ -345,7 +345,9 @@ impl VolumeFs {
         }
         table.set_child(from, old.clone(), ChildEntry::Absent { since });
         table.set_child(to, new.clone(), ChildEntry::Bound { ino, since });
-        if table.inode(ino)?.kind == FileKind::Dir {
+        let moved = table.inode_mut(ino)?;
+        moved.is_unconfirmed = moved.kind == FileKind::File && moved.created_ms > 0;
+        if moved.kind == FileKind::Dir {
             table.inode_mut(from)?.subdirs.adjust(-1);
             if op.target.is_none() {
                 table.inode_mut(to)?.subdirs.adjust(1);

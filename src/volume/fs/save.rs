@@ -33,7 +33,7 @@ use crate::error::VolumeError;
 use crate::inodes::inode::{InodeAttr, InodeContent, InodeNumber, VolumeInode};
 use crate::inodes::inode_table::{InodeTable, null_oid};
 use crate::inodes::overlay_file::OverlayFile;
-use crate::inodes::save_names::is_temporary_name;
+use crate::inodes::save_names::{is_temporary_name, is_unfinished_name};
 use crate::inodes::vacated::{FormerFile, VacatedName};
 use crate::journal::JournalPatch;
 
@@ -88,6 +88,14 @@ pub(super) fn is_rotated_name(name: &[u8], to: &[u8]) -> bool {
     has_suffix && to.trim_end_with(is_of_suffix) == stem && !name.starts_with(to)
 }
 
+/// Returns whether `to` may be a backup of `name`. Office programs draw a temporary name, and Blender appends a digit.
+/// Such a name counts only if a temporary file that existed already takes the place of the document.
+pub(super) fn may_be_backup_name(name: &[u8], to: &[u8]) -> bool {
+    is_backup_name(name, to)
+        || is_temporary_name(to)
+        || matches!(to.strip_prefix(name), Some([b'0'..=b'9']))
+}
+
 pub(super) fn is_plain(i: &VolumeInode) -> bool {
     intent::is_plain_file(&i.shown) && !i.has_other_names() && !i.removed
 }
@@ -110,7 +118,7 @@ impl<'a> SaveCandidate<'a> {
 
     /// Returns whether the file is named as the next version of the file `name`. An old file must have the
     /// name as a part of its own, not only the same letters.
-    pub(super) fn is_named_after(&self, name: &EntryName) -> bool {
+    fn is_named_after(&self, name: &EntryName) -> bool {
         let own = self.name;
         let name = name.as_bytes();
         let is_delimited = |start: usize| {
@@ -122,11 +130,29 @@ impl<'a> SaveCandidate<'a> {
             .any(|start| self.is_young || is_delimited(start))
     }
 
+    /// Returns whether renaming the file to `name` saves the file that was just removed there, or moved to `backup`.
+    /// `existed` says whether the candidate existed at that moment.
+    pub(super) fn saves_after(
+        &self,
+        name: &EntryName,
+        backup: Option<&EntryName>,
+        existed: bool,
+    ) -> bool {
+        let was_prepared = existed && self.is_named_after(name);
+        match backup {
+            None => was_prepared,
+            Some(to) if is_backup_name(name.as_bytes(), to.as_bytes()) => {
+                was_prepared || self.is_young
+            }
+            Some(_) => existed && self.is_young && is_unfinished_name(self.name),
+        }
+    }
+
     /// Returns whether renaming the file over the file `name` saves that one.
     pub(super) fn saves_over(&self, name: &EntryName) -> bool {
         // A new document that replaces its earlier backup is about to be saved itself.
-        let becomes_backup =
-            name.as_bytes().starts_with(self.name) && is_backup_name(self.name, name.as_bytes());
+        let becomes_backup = name.as_bytes().starts_with(self.name)
+            && may_be_backup_name(self.name, name.as_bytes());
         let is_temporary =
             self.is_young || self.is_named_after(name) && is_temporary_name(self.name);
         is_temporary && !becomes_backup && !is_rotated_name(self.name, name.as_bytes())
@@ -334,8 +360,7 @@ pub(super) fn note_vacated_name(
     let is_committed = !table.uncommitted.is_touched(ino) && !table.is_dirty(ino);
     let has_version = !i.is_new && i.shown.versions.iter().all(|v| v.content != PENDING_DOT);
     let known = has_version && (is_committed || to.is_none());
-    // A rename counts as a backup only if the new name contains the old name, as in `name~`.
-    let is_backup = to.is_none_or(|to| is_backup_name(at.name.as_bytes(), to.name.as_bytes()));
+    let is_backup = to.is_none_or(|to| may_be_backup_name(at.name.as_bytes(), to.name.as_bytes()));
     let key = (at.dir, at.name.clone());
     if known && is_backup && is_plain(i) {
         let record = table.view.state.record(volume.source(&table.view), i.id());
@@ -391,18 +416,7 @@ impl VolumeFs {
         if !vacated.file.is_resumable() {
             return Ok(None);
         }
-        let is_save = match successor {
-            NameSuccessor::Created => vacated.moved.is_some() || self.is_mergeable(&vacated),
-            NameSuccessor::Renamed(ino) => {
-                let new = table.inode(ino)?;
-                let candidate = SaveCandidate::of(new);
-                let was_prepared = ino <= vacated.last_ino && candidate.is_named_after(name);
-                let follows_backup = vacated.moved.is_some() && candidate.is_young;
-                // A backup that returns to its name is the file itself.
-                is_plain(new) && new.id() != id && (was_prepared || follows_backup)
-            }
-        };
-        if !is_save {
+        if !self.completes_save(table, &vacated, successor)? {
             return Ok(None);
         }
 
@@ -449,6 +463,46 @@ impl VolumeFs {
             backup,
             patches,
         }))
+    }
+
+    fn completes_save(
+        &self,
+        table: &InodeTable,
+        vacated: &VacatedName,
+        successor: NameSuccessor,
+    ) -> FsResult<bool> {
+        let old = &vacated.file.shown;
+        let backup = vacated.moved.as_ref().map(|(_, to)| to);
+        Ok(match (successor, backup) {
+            (NameSuccessor::Created, Some(to)) => {
+                is_backup_name(old.name.as_bytes(), to.as_bytes())
+            }
+            (NameSuccessor::Created, None) => self.is_mergeable(vacated),
+            (NameSuccessor::Renamed(ino), _) => {
+                let new = table.inode(ino)?;
+                let existed = ino <= vacated.last_ino;
+                // A backup that returns to its name is the file itself.
+                is_plain(new)
+                    && new.id() != old.id()
+                    && SaveCandidate::of(new).saves_after(&old.name, backup, existed)
+            }
+        })
+    }
+
+    /// Returns whether `successor` saves a replicated file that has just become a backup. That is an edit, so the file
+    /// stays replicated even if its name is ignored by now.
+    pub(super) fn follows_shared_backup(
+        &self,
+        at: FolderName<'_>,
+        successor: NameSuccessor,
+    ) -> FsResult<bool> {
+        let table = self.volume.lock();
+        match table.vacated.peek(&(at.dir, at.name.clone())) {
+            Some(vacated) if vacated.moved.is_some() && vacated.file.is_resumable() => {
+                self.completes_save(&table, vacated, successor)
+            }
+            _ => Ok(false),
+        }
     }
 
     /// Returns whether a removed file was text. A photo at a removed photo's name is another photo.

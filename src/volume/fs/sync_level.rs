@@ -14,7 +14,7 @@ use cellfs_model::record::model::FileKind;
 
 use super::{FsResult, VolumeFs};
 use crate::history::path_levels::level_in;
-use crate::inodes::inode::{InodeNumber, ROOT_INO};
+use crate::inodes::inode::{ChildEntry, InodeNumber, ROOT_INO};
 
 /// An `fsync` that has yet to reach other nodes.
 #[derive(Debug)]
@@ -89,7 +89,58 @@ impl VolumeFs {
     /// Fails if the level is not reached by `deadline`. The writes stay and go on spreading.
     pub fn finish_sync(&self, sync: &PendingSync, deadline: Instant) -> FsResult<()> {
         self.volume.commit_synced(sync.ino)?;
+        for ino in self.list_unconfirmed_files(sync.ino) {
+            self.confirm_renamed_file(ino, sync.level, deadline)?;
+        }
         self.volume
             .wait_for_level(sync.file.as_ref(), sync.level, deadline)
+    }
+
+    /// Lists the new files that renames have brought into a directory. Under their temporary names they may have been
+    /// local or had no level, and a durable save syncs only the directory after its rename.
+    fn list_unconfirmed_files(&self, dir: InodeNumber) -> Vec<InodeNumber> {
+        let table = self.volume.lock();
+        let mut files = Vec::new();
+        for child in table
+            .inodes
+            .get(&dir)
+            .iter()
+            .flat_map(|dir| dir.children.values())
+        {
+            if let ChildEntry::Bound { ino, .. } = child
+                && table
+                    .inodes
+                    .get(ino)
+                    .is_some_and(|inode| inode.is_unconfirmed)
+                && !table.waiting.contains(*ino)
+            {
+                files.push(*ino);
+            }
+        }
+        files
+    }
+
+    fn confirm_renamed_file(
+        &self,
+        ino: InodeNumber,
+        level: ConsistencyLevel,
+        deadline: Instant,
+    ) -> FsResult<()> {
+        self.volume.commit_synced(ino)?;
+        let table = self.volume.lock();
+        let inode = table.inodes.get(&ino);
+        let is_large =
+            inode.is_some_and(|inode| !inode.removed && inode.shown.kind == FileKind::Large);
+        let path = VolumePath::from_names(&table.path_of(ino));
+        drop(table);
+
+        // A small file travels with its commit.
+        if is_large {
+            self.volume.wait_for_level(Some(&path), level, deadline)?;
+        }
+        if let Some(inode) = self.volume.lock().inodes.get_mut(&ino) {
+            inode.is_unconfirmed = false;
+        }
+        Ok(())
     }
 }

@@ -260,6 +260,9 @@ pub struct VolumeInode {
     pub removed: bool,
     /// Time of creation through a mount, in milliseconds since 1970, or 0 for a file from the view.
     pub created_ms: u64,
+    /// A rename has put this new file into place, and no `fsync` of its directory has reached a level since.
+    #[serde(skip)]
+    pub is_unconfirmed: bool,
     /// FUSE lookup count, summed over the mounts.
     pub lookups: u64,
     /// Open handles.
@@ -294,6 +297,7 @@ impl VolumeInode {
             is_new: false,
             removed: false,
             created_ms: 0,
+            is_unconfirmed: false,
             lookups: 0,
             opens: 0,
             has_had_one_open: false,

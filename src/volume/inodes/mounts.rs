@@ -40,8 +40,15 @@ pub trait CloseSource: Send + Sync {
     /// Fails if that is still uncertain at the deadline.
     fn await_closes(&self, deadline: Instant) -> io::Result<()>;
 
-    /// Blocks until the volume has the earlier stores to mapped files, which the kernel otherwise keeps until the close.
-    fn collect_stores(&self) {}
+    /// Lists the files for which the kernel may keep the stores to a mapping until the close.
+    fn list_mappable_files(&self) -> Vec<InodeNumber> {
+        Vec::new()
+    }
+
+    /// Makes the kernel send those stores, and drop its pages. Returns false if the node has refused one.
+    fn collect_stores(&self, _ino: InodeNumber) -> bool {
+        true
+    }
 }
 
 /// See the module documentation.
@@ -109,19 +116,15 @@ impl MountRegistry {
         sources.push(source);
     }
 
-    /// See [`CloseSource::collect_stores`]. Must not be called while serving a kernel request, or on the worker.
-    pub(crate) fn collect_stores(&self) {
-        let sources = lock(&self.close_sources).clone();
-        for mount in sources.iter().filter_map(Weak::upgrade) {
-            mount.collect_stores();
-        }
+    pub(crate) fn list_close_sources(&self) -> Vec<Arc<dyn CloseSource>> {
+        let sources = lock(&self.close_sources);
+        sources.iter().filter_map(Weak::upgrade).collect()
     }
 
     /// Waits until the volume knows of every earlier `close`. Returns false if that stays uncertain.
     pub(crate) fn await_closes(&self) -> bool {
         let deadline = Instant::now() + CLOSES_TIMEOUT;
-        let sources = lock(&self.close_sources).clone();
-        let mut mounts = sources.iter().filter_map(Weak::upgrade);
+        let mut mounts = self.list_close_sources().into_iter();
         let done = mounts.try_for_each(|mount| mount.await_closes(deadline));
         done.inspect_err(|error| tracing::debug!(%error, "cannot tell which files are closed"))
             .is_ok()

@@ -6,8 +6,10 @@
 
 use std::collections::HashSet;
 use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::Path;
 
 use cellfs_base::disk_reserve::{FLOOR_BYTES, HELD_BYTES};
+use cellfs_base::disk_space;
 use cellfs_storage::chunk::store::ChunkError;
 use cellfs_storage::chunk::{ChunkId, ChunkedFile};
 
@@ -15,8 +17,12 @@ use super::LargeFiles;
 use super::hashing::StoreChunkFn;
 use super::whole_read::PassSource;
 use crate::VolumeResult;
-use crate::committing::room::measure_content_room;
 use crate::inodes::overlay_file::OverlayFile;
+
+/// Returns the room that the contents of a commit may take on the disk with `dir`. The rest is for its trees and records.
+pub(crate) fn measure_content_room(dir: &Path) -> u64 {
+    disk_space::measure_usable(dir).saturating_sub(FLOOR_BYTES / 2)
+}
 
 /// Returns the room that a file's chunks must leave. No room was kept for passthrough writes and reservations, so
 /// their chunks must not take that of other commits and of deletions.

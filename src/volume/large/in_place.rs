@@ -19,9 +19,9 @@ use cellfs_base::thresholds::Thresholds;
 use cellfs_storage::chunk::cut::KnownChunks;
 use cellfs_storage::chunk::{ChunkedFile, Sha256, manifest};
 
+use super::chunk_room::measure_content_room;
 use super::container_check::{self, AbsentChunks};
 use super::hashing::BRIEF_PAUSE;
-use crate::committing::room::measure_content_room;
 use crate::inodes::container_loan::ContainerLoan;
 use crate::inodes::overlay_file::{FreezeState, OverlayFile};
 use crate::{Volume, VolumeResult};

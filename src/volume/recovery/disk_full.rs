@@ -191,15 +191,20 @@ impl VolumeWorker<'_> {
         let (done, counters) = previous_run.commit(volume)?;
 
         let recovered_files = done.recovered_files;
-        let head = recovered_files.and(done.view.heads.first()).cloned();
-        let change = ViewChange {
-            announcement: head.map(|head| CommitAnnouncement { head, pack: None }),
-            ..ViewChange::from_elsewhere(NextView::Recovered(Box::new(done), counters))
-        };
+        let head = recovered_files
+            .and_then(|_| done.view.heads.first())
+            .cloned();
         // The chunk store has the content of the in-memory commit.
         volume.large.clear_provisional();
+        let mut table = volume.lock();
+        let before = table.view.clone();
+        done.install(&mut table, counters);
+        let change = ViewChange {
+            announcement: head.map(|head| CommitAnnouncement { head, pack: None }),
+            ..ViewChange::from_elsewhere(NextView::Recovered { before })
+        };
         // The commit must not be made again. The worker repeats only the reconciliation.
-        if let Err(error) = self.change_view(volume.lock(), change) {
+        if let Err(error) = self.change_view(table, change) {
             tracing::warn!(%error, "cannot show the recovered changes yet");
         }
         Ok(recovered_files)

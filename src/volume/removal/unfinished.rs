@@ -157,22 +157,20 @@ fn unlink(
     Ok(stale)
 }
 
-impl Volume {
-    /// Checks that the folder would show a commit that replaces `path`. The caller has flushed the path.
-    ///
-    /// # Errors
-    /// Fails if a file at or below the path, or a conflict copy of it, has uncommitted writes.
-    pub fn require_at_rest(&self, path: &VolumePath) -> VolumeResult<()> {
-        let files = list_files(self);
-        let written = files.iter().filter(|file| file.uncommitted.is_some());
-        match written
-            .flat_map(|file| &file.paths)
-            .find(|own| is_within(own, path))
-        {
-            Some(written) => Err(VolumeError::Uncommitted(format!(
-                "a program is writing {written}, so nothing was changed. End that program, and try again"
-            ))),
-            None => Ok(()),
-        }
+/// Checks that the folder would show a commit that replaces `path`. The caller has flushed the path.
+///
+/// # Errors
+/// Fails if a file at or below the path, or a conflict copy of it, has uncommitted writes.
+pub fn require_at_rest(volume: &Volume, path: &VolumePath) -> VolumeResult<()> {
+    let files = list_files(volume);
+    let written = files.iter().filter(|file| file.uncommitted.is_some());
+    match written
+        .flat_map(|file| &file.paths)
+        .find(|own| is_within(own, path))
+    {
+        Some(written) => Err(VolumeError::Uncommitted(format!(
+            "a program is writing {written}, so nothing was changed. End that program, and try again"
+        ))),
+        None => Ok(()),
     }
 }

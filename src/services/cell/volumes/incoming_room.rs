@@ -11,6 +11,7 @@ use cellfs_base::disk_reserve::{DiskReserve, RoomUse};
 use cellfs_base::id::VolumeName;
 use cellfs_base::tasks;
 use cellfs_volume::Volume;
+use cellfs_volume::committing::room::claim_disk_room;
 
 use super::VolumeService;
 
@@ -50,7 +51,7 @@ impl IncomingRoom {
     /// Fails unless `bytes` more may be written. Blocking.
     pub fn claim_blocking(&self, bytes: u64) -> io::Result<()> {
         match &self.volume {
-            Some(volume) => match volume.claim_disk_room(self.purpose, bytes) {
+            Some(volume) => match claim_disk_room(volume, self.purpose, bytes) {
                 Err(error) if error.is_full() => {}
                 claimed => return claimed.map_err(io::Error::other),
             },

@@ -19,19 +19,19 @@ const FILE: &str = "uncorrected";
 const FILE_FORMAT: StateFormat = StateFormat::new(format::UNCORRECTED);
 
 #[derive(Serialize, Deserialize)]
-struct StoredHead(#[serde(with = "oid_bytes")] Oid);
+struct MergedHead(#[serde(with = "oid_bytes")] Oid);
 
 /// The heads before a merge, and those that have met in it.
 #[derive(Serialize, Deserialize)]
 struct StoredMerge {
-    base: Vec<StoredHead>,
-    heads: Vec<StoredHead>,
+    base: Vec<MergedHead>,
+    heads: Vec<MergedHead>,
 }
 
 pub(super) fn read(volume: &Volume) -> VolumeResult<Vec<UncorrectedMerge>> {
     let stored: Option<Vec<StoredMerge>> = FILE_FORMAT.read(&volume.dir().join(FILE))?;
     let view_of =
-        |heads: &[StoredHead]| volume.view_of(&Vec::from_iter(heads.iter().map(|head| head.0)));
+        |heads: &[MergedHead]| volume.view_of(&Vec::from_iter(heads.iter().map(|head| head.0)));
     let mut merges = Vec::new();
     for merge in stored.unwrap_or_default() {
         let base = view_of(&merge.base)?;
@@ -69,8 +69,8 @@ fn try_write(volume: &Volume, merges: &[UncorrectedMerge]) -> VolumeResult<()> {
             }
         };
         stored.push(StoredMerge {
-            base: base.into_iter().map(StoredHead).collect(),
-            heads: heads.iter().map(|head| StoredHead(head.id)).collect(),
+            base: base.into_iter().map(MergedHead).collect(),
+            heads: heads.iter().map(|head| MergedHead(head.id)).collect(),
         });
     }
     Ok(FILE_FORMAT.write(&path, &stored)?)

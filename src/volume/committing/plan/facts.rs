@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use cellfs_base::id::FileId;
 use cellfs_model::merge::visible::EntryRole;
-use cellfs_model::record::change::RecordChange;
+use cellfs_model::record::change::{MetadataUpdate, RecordChange};
 
 use super::{CommitFacts, DirtyContent, EarlierContent, OPEN_PATIENCE, StayReason};
 use crate::Volume;
@@ -115,13 +115,22 @@ fn find_earlier_content(
         return None;
     }
 
-    // A file that a save has removed and created again has lost its last version.
-    let mut changes = table.uncommitted.changes().iter();
-    let is_recreated = changes.any(|pending| {
-        matches!(pending.change, RecordChange::Move { id, prev: None, .. } if id == inode.id())
-    });
-    if inode.is_new || is_recreated {
+    if inode.is_new {
         return Some(EarlierContent::Empty);
+    }
+
+    // New permissions are meant for the new content, and a save has replaced the last version by another file.
+    let writes = table.uncommitted.changes().iter();
+    let mut changes = writes
+        .map(|pending| &pending.change)
+        .filter(|change| change.id() == Some(inode.id()));
+    let is_only_moved = changes.all(|change| match change {
+        RecordChange::Move { prev, .. } => prev.is_some(),
+        RecordChange::Field { field, .. } => matches!(field, MetadataUpdate::SetMtime(_)),
+        _ => false,
+    });
+    if !is_only_moved {
+        return None;
     }
     let binding = inode.passthrough.as_ref()?.binding.as_ref()?;
     let versions = inode.shown.versions.iter().map(|version| &version.content);

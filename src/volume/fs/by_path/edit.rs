@@ -4,6 +4,8 @@
 //! builds on, so two conditional writes to one node cannot both succeed. Every change of a batch sees
 //! that view, and nothing is committed unless all changes can be.
 
+mod trees;
+
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
@@ -26,7 +28,7 @@ use cellfs_storage::git::objects::{MemoryStore, ObjectKind, ObjectStore};
 
 use super::change::{PathChange, PathEdit, WriteAttributes, check_independent};
 use super::save::SavePlanner;
-use super::{PathRefusal, PathResult, TREE_ENTRIES_MAX, is_reserved};
+use super::{PathRefusal, PathResult, is_reserved};
 use crate::error::VolumeError;
 use crate::fs::xattr::CAPABILITY;
 use crate::fs::{acl, patches};
@@ -721,109 +723,5 @@ impl<'a> EditPlanner<'a> {
             fields.push(patches::set_xattr(CAPABILITY, None));
         }
         self.set_fields(id, fields);
-    }
-
-    fn children(&self, dir: &VisibleEntry) -> PathResult<Vec<VisibleEntry>> {
-        let IntentContext { src, state } = self.context;
-        Ok(visible::list(src, state, &dir.dirs)?)
-    }
-
-    fn delete(&mut self, path: &VolumePath, top: VisibleEntry, recurses: bool) -> PathResult<()> {
-        self.saves.note_vacated(&top, None)?;
-        let mut doomed = vec![top];
-        let mut next = 0;
-        while let Some(entry) = doomed.get(next) {
-            doomed.extend(self.children(entry)?);
-            next += 1;
-            if doomed.len() > 1 && !recurses {
-                return Err(PathRefusal::NotEmpty(path.clone()).into());
-            }
-            if doomed.len() > TREE_ENTRIES_MAX {
-                return Err(PathRefusal::TooManyEntries(path.clone()).into());
-            }
-        }
-
-        // Only conflict copies and hard links depend on what else the commit deletes.
-        let is_shared =
-            |entry: &&VisibleEntry| entry.role != visible::EntryRole::Main || entry.links > 0;
-        let shared = doomed.iter().filter(is_shared);
-        let versions: Vec<_> = shared.flat_map(|entry| entry.versions.clone()).collect();
-        for entry in doomed.iter().rev() {
-            self.changes
-                .extend(intent::delete_in_batch(self.context, entry, &versions)?);
-        }
-        Ok(())
-    }
-
-    /// Fails unless rename(2) would let `source` replace `old`, which is at `path`.
-    fn check_replaceable(
-        &self,
-        path: &VolumePath,
-        old: &VisibleEntry,
-        source: &VisibleEntry,
-    ) -> PathResult<()> {
-        let refusal = match (old.kind == FileKind::Dir, source.kind == FileKind::Dir) {
-            (true, false) => PathRefusal::IsDirectory,
-            (false, true) => PathRefusal::Exists,
-            (true, true) if !self.children(old)?.is_empty() => PathRefusal::NotEmpty,
-            _ => return Ok(()),
-        };
-        Err(refusal(path.clone()).into())
-    }
-
-    fn rename(&mut self, source: &VisibleEntry, to: &EditTarget) -> PathResult<()> {
-        let target = to.place();
-        let replaced = to.entry.as_ref();
-        // If both names are hard links to one file, only the old name has to go.
-        let changes = if replaced.is_some_and(|old| old.id() == source.id() && source.links > 0) {
-            intent::delete(self.context, source)?
-        } else if let Some(saved) = self.saves.plan_rename(source, target, replaced)? {
-            saved
-        } else {
-            self.saves.note_vacated(source, Some(target))?;
-            intent::rename(self.context, source, target, replaced, (self.allocate)())?
-        };
-        self.changes.extend(changes);
-        self.touch(&source.parents);
-        self.touch(&to.parent.dirs);
-        Ok(())
-    }
-
-    fn copy(
-        &mut self,
-        from: &VolumePath,
-        source: VisibleEntry,
-        to: &VolumePath,
-        target: &EditTarget,
-    ) -> PathResult<()> {
-        if source.kind != FileKind::Dir {
-            let content = (source.kind, source.blob);
-            return self
-                .write(to, target, content, source.mode & 0o777)
-                .map(drop);
-        }
-
-        let top = self.create(
-            &target.parent,
-            &target.name,
-            (source.kind, source.blob),
-            source.mode & 0o777,
-        );
-        let mut stack = vec![(source, top)];
-        let mut count = 0;
-        while let Some((dir, copy)) = stack.pop() {
-            for entry in self.children(&dir)? {
-                count += 1;
-                if count > TREE_ENTRIES_MAX {
-                    return Err(PathRefusal::TooManyEntries(from.clone()).into());
-                }
-                let content = (entry.kind, entry.blob);
-                let inner = self.create(&copy, &entry.name, content, entry.mode & 0o777);
-                if entry.kind == FileKind::Dir {
-                    stack.push((entry, inner));
-                }
-            }
-        }
-        Ok(())
     }
 }

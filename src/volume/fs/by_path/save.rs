@@ -10,7 +10,7 @@ use cellfs_model::merge::visible::{self, VisibleEntry};
 use cellfs_model::record::change::{MetadataUpdate, RecordChange};
 use cellfs_model::record::commit::has_seen;
 
-use crate::fs::save::{SaveCandidate, TEMP_FILE_AGE_MS_MAX, is_backup_name};
+use crate::fs::save::{SaveCandidate, TEMP_FILE_AGE_MS_MAX, is_backup_name, may_be_backup_name};
 use crate::history::lease_scope::LeaseResolver;
 use crate::history::view::View;
 use crate::inodes::vacated::{FormerFile, VacatedPath};
@@ -25,7 +25,7 @@ pub(super) struct SavePlanner<'a> {
 }
 
 /// A file that gets new content.
-pub(super) struct SavedFile {
+pub(super) struct PlannedSave {
     /// The file before the save.
     pub(super) old: VisibleEntry,
     pub(super) changes: Vec<RecordChange>,
@@ -33,6 +33,12 @@ pub(super) struct SavedFile {
 
 fn key_of(dirs: &[FileId], name: &EntryName) -> (FileId, EntryName) {
     (dirs.first().copied().unwrap_or(FileId::ROOT), name.clone())
+}
+
+fn has_clear_backup(vacated: &VacatedPath) -> bool {
+    let name = vacated.file.shown.name.as_bytes();
+    let backup = vacated.moved.as_ref();
+    backup.is_some_and(|(_, to)| is_backup_name(name, to.as_bytes()))
 }
 
 impl SavePlanner<'_> {
@@ -51,7 +57,7 @@ impl SavePlanner<'_> {
     ) -> VolumeResult<()> {
         let key = key_of(&entry.parents, &entry.name);
         let may_be_save =
-            to.is_none_or(|to| is_backup_name(entry.name.as_bytes(), to.name.as_bytes()));
+            to.is_none_or(|to| may_be_backup_name(entry.name.as_bytes(), to.name.as_bytes()));
         if !may_be_save || !intent::is_plain_file(entry) {
             self.volume.lock().vacated_paths.pop(&key);
             return Ok(());
@@ -76,7 +82,7 @@ impl SavePlanner<'_> {
     /// Returns whether the file at a name has just become a backup.
     pub(super) fn follows_backup(&self, at: EntryTarget<'_>) -> bool {
         self.find_vacated(at)
-            .is_some_and(|vacated| vacated.moved.is_some())
+            .is_some_and(|vacated| has_clear_backup(&vacated))
     }
 
     /// Returns the save that a write to a free name completes, if any.
@@ -84,9 +90,9 @@ impl SavePlanner<'_> {
         &self,
         at: EntryTarget<'_>,
         content: TypedBlob,
-    ) -> VolumeResult<Option<SavedFile>> {
+    ) -> VolumeResult<Option<PlannedSave>> {
         match self.find_vacated(at) {
-            Some(vacated) if vacated.moved.is_some() => self.resume(vacated, content),
+            Some(vacated) if has_clear_backup(&vacated) => self.resume(vacated, content),
             _ => Ok(None),
         }
     }
@@ -98,7 +104,7 @@ impl SavePlanner<'_> {
         to: EntryTarget<'_>,
         replaced: Option<&VisibleEntry>,
     ) -> VolumeResult<Option<Vec<RecordChange>>> {
-        let Some(SavedFile { old, mut changes }) = self.find_saved_file(upload, to, replaced)?
+        let Some(PlannedSave { old, mut changes }) = self.find_saved_file(upload, to, replaced)?
         else {
             return Ok(None);
         };
@@ -121,7 +127,7 @@ impl SavePlanner<'_> {
         upload: &VisibleEntry,
         to: EntryTarget<'_>,
         replaced: Option<&VisibleEntry>,
-    ) -> VolumeResult<Option<SavedFile>> {
+    ) -> VolumeResult<Option<PlannedSave>> {
         let record = self.context().record(upload.id())?;
         let place = record.as_ref().and_then(|record| record.visible_location());
         let Some(place) = place.filter(|_| intent::is_plain_file(upload)) else {
@@ -138,7 +144,7 @@ impl SavePlanner<'_> {
                 return Ok(None);
             }
             let unused_id = self.volume.lock().allocate_file_id();
-            return Ok(Some(SavedFile {
+            return Ok(Some(PlannedSave {
                 changes: intent::write_always(self.context(), old, upload.content(), unused_id)?,
                 old: old.clone(),
             }));
@@ -153,9 +159,8 @@ impl SavePlanner<'_> {
             .heads
             .iter()
             .any(|head| has_seen(&head.seen, place.stamp.dot()));
-        let was_prepared = existed && candidate.is_named_after(to.name);
-        let follows_backup = vacated.moved.is_some() && candidate.is_young;
-        if was_prepared || follows_backup {
+        let backup = vacated.moved.as_ref().map(|(_, name)| name);
+        if candidate.saves_after(to.name, backup, existed) {
             self.resume(vacated, upload.content())
         } else {
             Ok(None)
@@ -173,7 +178,11 @@ impl SavePlanner<'_> {
     }
 
     /// Brings a file back to its name with new content, unless something else has happened to it meanwhile.
-    fn resume(&self, vacated: VacatedPath, content: TypedBlob) -> VolumeResult<Option<SavedFile>> {
+    fn resume(
+        &self,
+        vacated: VacatedPath,
+        content: TypedBlob,
+    ) -> VolumeResult<Option<PlannedSave>> {
         let old = &vacated.file.shown;
         let id = old.id();
         let is_written = self.volume.lock().writer_of(id).is_some();
@@ -205,7 +214,7 @@ impl SavePlanner<'_> {
 
         changes.push(intent::write_versions(id, &replaced, content));
         self.volume.lock().vacated_paths.pop(&key);
-        Ok(Some(SavedFile {
+        Ok(Some(PlannedSave {
             old: vacated.file.shown,
             changes,
         }))

@@ -474,6 +474,18 @@ fn a_save_keeps_the_identity_of_its_file() {
     let finish = || rename("doc.filepart", "doc");
     for steps in [
         vec![upload(), finish()],
+        vec![
+            write("doc@", "new"),
+            rename("doc", "doc1"),
+            rename("doc@", "doc"),
+            delete("doc1"),
+        ],
+        vec![
+            write("a.tmp", "new"),
+            rename("doc", "b.tmp"),
+            rename("a.tmp", "doc"),
+            delete("b.tmp"),
+        ],
         vec![upload(), delete("doc"), finish()],
         vec![rename("doc", "doc~"), write("doc", "new"), delete("doc~")],
     ] {
@@ -500,6 +512,13 @@ fn in_doubt_a_name_gets_another_file() {
     let rename = |from, to| transfer(from, to, false);
     for steps in [
         vec![delete("doc"), write("doc", "new")],
+        vec![rename("doc", "doc1"), write("doc", "new"), delete("doc1")],
+        vec![
+            write("other", "new"),
+            rename("doc", "b.tmp"),
+            rename("other", "doc"),
+            delete("b.tmp"),
+        ],
         vec![
             delete("doc"),
             write("doc.tmp", "new"),
