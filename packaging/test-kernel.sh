@@ -7,7 +7,7 @@
 #   --built DIR    takes the programs cellfs, fuse and integration from DIR, and builds nothing
 #   --filter TEXT  runs, as root, the tests whose names contain TEXT instead of the set
 #
-# The script needs an x86-64 machine with apt. It installs QEMU, and unpacks the kernel in the directory
+# The script needs an x86-64 machine with apt. It unpacks QEMU and the kernel in the directory
 # of the test tools. The virtual machine has no network, and sees this machine's files without changing
 # them. It uses KVM if it can, and is emulated otherwise.
 set -euo pipefail
@@ -46,6 +46,16 @@ unpack_missing_tools() {
         ln -sf "$(find "$root" -type f -path '*/bin/kmod')" "$root/links/modprobe"
         ln -sf modprobe "$root/links/depmod"
     fi
+}
+
+# apt can install QEMU only by removing a qemu-utils of another release, so QEMU is unpacked too.
+qemu_root=$test_tools/qemu
+qemu=(qemu-system-x86_64)
+unpack_missing_qemu() {
+    if has qemu-system-x86_64; then return; fi
+    [ -d "$qemu_root/usr/bin" ] || unpack_packages "$qemu_root" qemu-system-{x86,common,data} seabios
+    export QEMU_MODULE_DIR=$qemu_root/usr/lib/x86_64-linux-gnu/qemu
+    qemu=("$qemu_root/usr/bin/qemu-system-x86_64" -L "$qemu_root/usr/share/qemu" -L "$qemu_root/usr/share/seabios")
 }
 
 # download_kernel DIR: fills DIR with the kernel, and with a root that holds its modules and busybox.
@@ -110,7 +120,7 @@ run_machine() {
     cp -r "$kernel/root" "$scratch/root"
     install packaging/tests/kernel-init.sh "$scratch/root/init"
     pack_initramfs "$scratch/root" "$scratch/initramfs"
-    timeout --foreground --verbose 60m qemu-system-x86_64 "${accelerators[@]}" -cpu max -smp 2 -m 3G \
+    timeout --foreground --verbose 60m "${qemu[@]}" "${accelerators[@]}" -cpu max -smp 2 -m 3G \
         -nodefaults -display none -no-reboot -nic none -serial stdio -device virtio-rng-pci \
         -kernel "$kernel/kernel" -initrd "$scratch/initramfs" -append 'console=ttyS0 quiet panic=-1 no_timer_check' \
         -drive "file=${scratch//,/,,}/disk,format=raw,if=virtio,cache=unsafe" \
@@ -118,13 +128,15 @@ run_machine() {
         tee "$scratch/console"
 }
 
-needed=(qemu-system-x86 debian-archive-keyring binutils cpio fuse3 xz-utils)
+needed=(debian-archive-keyring binutils cpio fuse3 xz-utils)
 kernel=$test_tools/kernel-$(declare -f download_kernel copy_modules | sha256sum | head -c 12)
 if [ -z "$built" ]; then plan_build "${needed[@]}"; else plan_packages "${needed[@]}"; fi
 [ -d "$kernel" ] || plan+=("Debian 12's kernel, unpacked in $test_tools")
+has qemu-system-x86_64 || [ -d "$qemu_root/usr/bin" ] || plan+=("QEMU, unpacked in $test_tools, and the libraries that it needs")
 confirm_plan
 packages "${needed[@]}"
 unpack_missing_tools
+unpack_missing_qemu
 
 mkdir -p "$test_tools"
 scratch=$(mktemp -d "$test_tools/kernel-run.XXXXXX")
