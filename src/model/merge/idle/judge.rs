@@ -113,7 +113,7 @@ impl<'r, 'a, C: SeparationContext> SideJudge<'r, 'a, C> {
         let parents = self.lineage.parents_of(&commit)?;
         if step.version.replaces.is_empty() {
             self.side.is_new = true;
-            return self.judge_creation(&step, parents);
+            return self.judge_creation(&step, &commit, parents);
         }
 
         let replaced = self.lineage.find_replaced(&step, &parents)?;
@@ -135,6 +135,7 @@ impl<'r, 'a, C: SeparationContext> SideJudge<'r, 'a, C> {
     fn judge_creation(
         &mut self,
         step: &VersionInState,
+        commit: &RecordCommit,
         parents: Vec<RecordCommit>,
     ) -> LineageResult<Option<Vec<VersionInState>>> {
         let path = self.lineage.path_of(self.file)?;
@@ -151,6 +152,19 @@ impl<'r, 'a, C: SeparationContext> SideJudge<'r, 'a, C> {
         let Some(deleted) = self.lineage.search_last_at(&path, parents)? else {
             return Ok(None);
         };
+        // A separation takes a version out of a file that lives on. The new file is then the only one with that work.
+        let source = commit
+            .state
+            .record(self.lineage.at.src, deleted.record.id)?;
+        let remaining = source.map(|record| record.content).unwrap_or_default();
+        if deleted.record.id != step.record.id
+            && !remaining.is_empty()
+            && remaining
+                .iter()
+                .all(|version| version.stamp != deleted.version.stamp)
+        {
+            return Err(LineageGap::Unknown);
+        }
         self.check_lone_logs(&deleted)?;
         Ok(self.is_unchanged(&deleted, step)?.then(|| vec![deleted]))
     }

@@ -251,3 +251,25 @@ fn a_file_recreated_with_an_earlier_mode_keeps_that_mode() {
         assert_eq!(tree_contents(b)["/script"].1, 0o644);
     });
 }
+
+#[test]
+fn a_separated_document_stays_when_the_moved_file_returns_to_its_name() {
+    with_two_nodes(|a, b| {
+        put(a, "scan", LEASE);
+        meet(a, b);
+        save(b, "scan", INVOICE, SaveStyle::InPlace);
+        rename(a, "scan", "kept");
+        pull(a.volume(), b.volume());
+        rename(a, "kept", "scan");
+        meet(a, b);
+        for folder in [a, b] {
+            let files = tree_contents(folder);
+            for text in [LEASE, INVOICE] {
+                assert!(
+                    files.values().any(|file| file.3 == text.as_bytes()),
+                    "{files:?}"
+                );
+            }
+        }
+    });
+}
