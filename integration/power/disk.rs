@@ -306,10 +306,11 @@ impl DiskModel {
         let path = c.ret_path.clone().or(path)?;
         let has = |f: &str| flags.is_some_and(|a| a.text.split('|').any(|x| x == f));
         assert!(
-            !(has("O_TMPFILE") || has("O_APPEND") && self.below(&path).is_some()),
+            !(has("O_APPEND") && self.below(&path).is_some()),
             "not modelled: {path:?} {flags:?}"
         );
-        if is_dir_flag(flags) || !(has("O_WRONLY") || has("O_RDWR")) {
+        // A file without a name outlasts no power loss. If it gets a name, the comparison with the real disk fails.
+        if has("O_TMPFILE") || is_dir_flag(flags) || !(has("O_WRONLY") || has("O_RDWR")) {
             return None;
         }
         if self.find(&path).is_none() {
