@@ -125,6 +125,18 @@ fn seeds_reach_every_kind_of_step_and_can_be_replayed() {
 
 /// Lists of steps that once broke a property, each with a seed whose thresholds and schedule showed it.
 const FORMER_VIOLATIONS: &[(u64, &str)] = &[
+    // A fallback that a cut has removed from the history meets the purge of another file.
+    (
+        3_000_115,
+        "join n2 share; join n3 none; replicas n3 2; settle; write-blob n2 b/1; settle; convert n1 b force; \
+         policy n3 second+history; gc n3; gc n1; settle; write n1 a/1 large; purge n1 a/1 whole",
+    ),
+    // An edit meets the first half of a save through a backup, and then the second.
+    (
+        3_000_124,
+        "join n2 share; join n3 share; settle; write n1 b/1 large; write n1 b/2 large; settle; cut-off n2; \
+         save n1 b/1 large removal; save n3 b/2 small backup; write n2 b/1 large; write n2 b/2 large; settle",
+    ),
     // A name is used again after a cut has removed its earlier file from the history.
     (
         13,

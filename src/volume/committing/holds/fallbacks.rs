@@ -200,7 +200,26 @@ pub(super) fn drop_purged(holds: &mut HoldTable, purges: &NewPurges<'_>) {
         return;
     }
     Arc::make_mut(&mut holds.fallbacks).retain(|_, fallback| {
-        let is_purged = |earlier: &EarlierVersion| purges.removes(&earlier.version);
+        // No purge can list a version that a cut has removed, so every purge would wait until the fallback ends.
+        let later = fallback
+            .earlier
+            .iter()
+            .skip(1)
+            .map(|earlier| &earlier.version);
+        let successors = later.chain([&fallback.awaited]);
+        let cut_count = successors
+            .take_while(|successor| purges.is_cut_before(successor))
+            .count();
+        let cut = Vec::from_iter(
+            fallback
+                .earlier
+                .iter()
+                .take(cut_count)
+                .map(|earlier| earlier.version.blob),
+        );
+        let is_purged = |earlier: &EarlierVersion| {
+            purges.removes(&earlier.version) || cut.contains(&earlier.version.blob)
+        };
         fallback.earlier.retain(|earlier| !is_purged(earlier));
         fallback.offered.take_if(|offered| is_purged(offered));
         !fallback.earlier.is_empty()

@@ -13,8 +13,9 @@ use cellfs_model::lease::OrderedDirectory;
 use cellfs_model::merge::databases::database_name;
 use cellfs_model::merge::intent::IntentContext;
 use cellfs_model::record::change::{self, RecordChange};
+use cellfs_model::record::commit::has_seen;
 use cellfs_model::record::model::{FileKind, FileVersion, Record};
-use cellfs_model::record::removal::HistoryRemovals;
+use cellfs_model::record::removal::{CutPoint, HistoryRemovals};
 use cellfs_model::record::substitute::substitute_records;
 use cellfs_storage::git::objects::{LayeredStore, MemoryStore};
 
@@ -206,6 +207,7 @@ pub(super) fn substitute(
 pub(super) struct NewPurges<'a> {
     owner: &'a FolderHolds,
     removals: HistoryRemovals,
+    cut_points: Vec<CutPoint>,
 }
 
 impl<'a> NewPurges<'a> {
@@ -216,18 +218,31 @@ impl<'a> NewPurges<'a> {
         view: &View,
     ) -> VolumeResult<Self> {
         let mut purges = Vec::new();
+        let mut cut_points = Vec::new();
         if previous.is_none_or(|previous| previous.state.refs != view.state.refs) {
-            purges = HistoryRemovals::read(&*view.stage, [view.state.refs])?.purges;
+            let all = HistoryRemovals::read(&*view.stage, [view.state.refs])?;
+            purges = all.purges;
+            cut_points = all.points;
         }
         purges.retain(|(note, _)| {
             previous.is_none_or(|previous| !previous.contains(&[note.stamp.dot()]))
         });
         let removals = HistoryRemovals::new(Vec::new(), purges);
-        Ok(Self { owner, removals })
+        Ok(Self {
+            owner,
+            removals,
+            cut_points,
+        })
     }
 
     pub(super) fn is_empty(&self) -> bool {
         self.removals.purges.is_empty()
+    }
+
+    /// Returns whether a cut has removed the versions that `successor` replaces.
+    pub(super) fn is_cut_before(&self, successor: &FileVersion) -> bool {
+        let mut points = self.cut_points.iter();
+        points.any(|point| has_seen(&point.seen, successor.stamp.dot()))
     }
 
     pub(super) fn removes(&self, version: &FileVersion) -> bool {
