@@ -62,3 +62,24 @@ fn only_a_new_gitignore_releases_the_files_of_a_missing_one() {
     assert_eq!(files.matches(".env").count(), 1, "{files}");
     assert_eq!(find_warning(&node), "");
 }
+
+#[needs::fuse]
+#[test]
+fn a_pattern_that_follows_a_push_does_not_release_the_file_that_stays() {
+    let lab = TestCluster::new();
+    let node = lab.first("a");
+    write(node.dir(), ".gitignore", "/old/.env\n");
+    write(node.dir(), "old/main", "text");
+    write(node.dir(), "old/.env", "SECRET");
+    let work = clone(&lab, &node, "work");
+    sh(
+        &work,
+        "mkdir old/v1; mv old/main old/v1; echo /old/v1/.env >.gitignore",
+    );
+    push(&work);
+
+    assert!(!pull(&node, &work).contains(".env"));
+    assert!(find_warning(&node).contains("old/.env"));
+    node.write(".gitignore", "# nothing\n");
+    assert!(pull(&node, &work).contains("old/.env"));
+}

@@ -4,9 +4,10 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
+use bstr::ByteSlice;
 use cellfs_base::id::Oid;
 use cellfs_model::record::RecordResult;
-use cellfs_storage::git::objects::ObjectStore;
+use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 
 use super::listing::{self, ATTRIBUTES_FILE, IGNORE_FILE, TreeListing};
 use super::rules::DirectoryRules;
@@ -21,7 +22,8 @@ pub(super) type FilesByDirectory = BTreeMap<DirectoryNames, BTreeSet<Vec<u8>>>;
 pub(super) struct FormerIgnoreFile {
     /// The number of names that lead to its directory.
     pub(super) depth: usize,
-    /// Another `.gitignore` that took the place when this one moved away, as when two directories swap.
+    /// A successor that releases nothing. It took the place when this one moved away, as when two directories swap,
+    /// or it has a pattern for another directory.
     stand_in: Option<Oid>,
 }
 
@@ -76,17 +78,22 @@ impl DirectoryWithRules {
     /// has the blobs in `arrived` at new paths.
     pub(super) fn list_ignore_files(
         &self,
+        objects: &dyn ObjectStore,
         next: &Self,
         arrived: &HashSet<Oid>,
-    ) -> Vec<FormerIgnoreFile> {
+    ) -> RecordResult<Vec<FormerIgnoreFile>> {
         let mut files = Vec::new();
         for (depth, (old, new)) in self.ignore_files.iter().zip(&next.ignore_files).enumerate() {
-            if let Some(old) = old {
-                let stand_in = new.filter(|new| new != old && arrived.contains(old));
-                files.push(FormerIgnoreFile { depth, stand_in });
+            let Some(old) = old else { continue };
+            let mut stand_in = new.filter(|new| new != old);
+            if let Some(new) = stand_in.filter(|_| !arrived.contains(old)) {
+                let old_text = objects.get(old, ObjectKind::Blob)?;
+                let new_text = objects.get(&new, ObjectKind::Blob)?;
+                stand_in = redirects_pattern(&old_text, &new_text).then_some(new);
             }
+            files.push(FormerIgnoreFile { depth, stand_in });
         }
-        files
+        Ok(files)
     }
 
     /// Stands for a `.gitignore` that the history no longer has. Only a new or edited one in this directory replaces it.
@@ -103,6 +110,25 @@ impl DirectoryWithRules {
         self.ignore_files[former.depth]
             .is_none_or(|id| Some(id) == former.stand_in && !id.is_empty_blob())
     }
+}
+
+/// Whether an edit gives a pattern another directory, as from `/old/.env` to `/new/.env`. Its author expects the files
+/// to be there, and has not asked to publish those that have stayed behind.
+fn redirects_pattern(old: &[u8], new: &[u8]) -> bool {
+    fn list_patterns(text: &[u8]) -> HashSet<&[u8]> {
+        let lines = text.lines().filter(|line| !line.starts_with(b"#"));
+        let patterns = lines.map(|line| line.trim_with(|letter| matches!(letter, '/' | ' ')));
+        patterns.collect()
+    }
+
+    let [before, after] = [old, new].map(list_patterns);
+    let added = after.difference(&before);
+    let added_names =
+        HashSet::<&[u8]>::from_iter(added.filter_map(|new| new.rsplit_str("/").next()));
+    let removed = before.difference(&after);
+    removed
+        .filter_map(|pattern| pattern.rsplit_once_str("/"))
+        .any(|(_, name)| added_names.contains(name))
 }
 
 fn is_unnamed(rules: &DirectoryRules, name: &[u8]) -> bool {
@@ -177,4 +203,25 @@ pub(super) fn diff_rule_files(
         }
     }
     Ok(blobs)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::redirects_pattern;
+
+    #[test]
+    fn only_a_new_directory_redirects_a_pattern() {
+        for (old, new, expected) in [
+            ("/old/.env", "/new/.env", true),
+            ("x\nold/keys/\r\n", "old/v1/keys/\nx", true),
+            ("/old/*.key", "/*.key", true),
+            ("/old/.env", "# /old/.env", false),
+            ("/old/.env\n/new/.env", "/new/.env", false),
+            ("/old/.env", "/old/.key", false),
+            ("*.log", "/logs/*.log", false),
+        ] {
+            let redirects = redirects_pattern(old.as_bytes(), new.as_bytes());
+            assert_eq!(redirects, expected, "{old} to {new}");
+        }
+    }
 }

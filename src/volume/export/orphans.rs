@@ -108,7 +108,7 @@ impl FormerRuleSearch<'_> {
                 self.found.push(UnnamedFiles {
                     directory: directory.clone(),
                     names,
-                    former: before.list_ignore_files(&after, &arrived),
+                    former: before.list_ignore_files(self.objects, &after, &arrived)?,
                 });
             }
         }
