@@ -338,3 +338,38 @@ fn the_level_of_a_directory_covers_a_large_file_from_a_local_name() {
     let _stopped = node.kill();
     assert!(fs::read(other.at("film")).unwrap() == content);
 }
+
+#[needs::fuse]
+#[test]
+fn a_file_is_local_after_the_backup_of_its_shared_predecessor_has_gone() {
+    let lab = TestCluster::new();
+    let nodes = lab.cell(2);
+    sh(nodes[0].dir(), "mkdir a b; echo public | tee a/.env b/.env");
+    settle(&nodes);
+    prepare(&nodes[0]);
+    sh(
+        nodes[0].dir(),
+        "mv a/.env a/.env.bak; rm a/.env.bak; echo SECRET >a/.env
+         mv b/.env b/.env.old; mv b/.env.old b/example; echo SECRET >b/.env",
+    );
+    settle(&nodes);
+    wait_for_paths(nodes[1].dir(), ".cellfsignore a b b/example");
+    nodes.iter().for_each(assert_no_secret);
+}
+
+#[needs::fuse]
+#[test]
+fn the_level_of_a_directory_covers_a_large_file_that_is_linked_into_it() {
+    let lab = TestCluster::new();
+    let [node, other] = lab.cell(2).try_into().expect("two nodes");
+    node.write(".gitattributes", "new/** level=all\n");
+    sh(node.dir(), "mkdir new spool");
+    node.cli(&["sync"]);
+    let content = testkit::fresh_noise(12 << 20);
+    node.write("spool/mail", &content);
+    fs::hard_link(node.at("spool/mail"), node.at("new/mail")).unwrap();
+    fs::remove_file(node.at("spool/mail")).unwrap();
+    File::open(node.at("new")).unwrap().sync_all().unwrap();
+    let _stopped = node.kill();
+    assert!(fs::read(other.at("new/mail")).unwrap() == content);
+}

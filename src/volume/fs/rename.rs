@@ -346,7 +346,7 @@ impl VolumeFs {
         table.set_child(from, old.clone(), ChildEntry::Absent { since });
         table.set_child(to, new.clone(), ChildEntry::Bound { ino, since });
         let moved = table.inode_mut(ino)?;
-        moved.is_unconfirmed = moved.kind == FileKind::File && moved.created_ms > 0;
+        moved.note_new_name();
         if moved.kind == FileKind::Dir {
             table.inode_mut(from)?.subdirs.adjust(-1);
             if op.target.is_none() {

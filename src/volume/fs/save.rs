@@ -496,12 +496,25 @@ impl VolumeFs {
         at: FolderName<'_>,
         successor: NameSuccessor,
     ) -> FsResult<bool> {
-        let table = self.volume.lock();
-        match table.vacated.peek(&(at.dir, at.name.clone())) {
-            Some(vacated) if vacated.moved.is_some() && vacated.file.is_resumable() => {
-                self.completes_save(&table, vacated, successor)
-            }
-            _ => Ok(false),
+        let mut table = self.volume.lock();
+        let Some(vacated) = table.vacated.peek(&(at.dir, at.name.clone())) else {
+            return Ok(false);
+        };
+        let Some((dir, name)) = vacated.moved.clone() else {
+            return Ok(false);
+        };
+        if !vacated.file.is_resumable() || !self.completes_save(&table, vacated, successor)? {
+            return Ok(false);
+        }
+
+        // A backup that was removed or renamed since shows that nobody is saving the file.
+        let id = vacated.file.shown.id();
+        if table.inodes.get(&dir).is_none_or(|dir| dir.removed) {
+            return Ok(false);
+        }
+        match table.child(self.volume.cx(), dir, &name)? {
+            Some(backup) => Ok(table.inode(backup)?.id() == id),
+            None => Ok(false),
         }
     }
 

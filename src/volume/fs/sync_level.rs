@@ -96,7 +96,7 @@ impl VolumeFs {
             .wait_for_level(sync.file.as_ref(), sync.level, deadline)
     }
 
-    /// Lists the new files that renames have brought into a directory. Under their temporary names they may have been
+    /// Lists the new files that renames or links have brought into a directory. Under their temporary names they may have been
     /// local or had no level, and a durable save syncs only the directory after its rename.
     fn list_unconfirmed_files(&self, dir: InodeNumber) -> Vec<InodeNumber> {
         let table = self.volume.lock();
