@@ -237,6 +237,26 @@ fn gateways_serve_a_whole_version_and_commands_that_need_a_busy_file_fail() {
 #[needs::linux(6, 9)]
 #[needs::programs("mkfs.ext4")]
 #[test]
+fn sync_covers_a_busy_file_under_the_name_that_another_node_has_given_it() {
+    let lab = TestCluster::new();
+    let [node, other] = start_pair_on(&lab, "ext4");
+    node.write("note", "unrelated");
+    write_image(&node, "vm.img", SIZES[1]);
+    let _writer = make_endless(&node, "vm.img");
+    wait_until(SOON, || other.at("vm.img").exists(), || other.log());
+
+    fs::rename(other.at("vm.img"), other.at("moved.img")).expect("renamed");
+    wait_until(SOON, || node.at("moved.img").exists(), || node.log());
+    let sync = |path| ["sync", "--volume", "cell", path, "--level", "1"];
+    assert_fails(&node, &sync("moved.img"), "vm.img is not committed");
+    node.cli(&sync("note"));
+}
+
+#[slow]
+#[needs::fuse]
+#[needs::linux(6, 9)]
+#[needs::programs("mkfs.ext4")]
+#[test]
 fn a_conflict_is_not_resolved_beside_a_writer() {
     let lab = TestCluster::new();
     let [node, other] = start_pair_on(&lab, "ext4");
@@ -302,4 +322,22 @@ fn the_last_version_of_a_busy_file_keeps_its_name_and_its_mode() {
     node.write("vm.img", "depends on the rename");
     assert_unchanged("after the new mode");
     fs::remove_file(node.at("public.img")).expect("removed");
+}
+
+#[slow]
+#[needs::fuse]
+#[needs::linux(6, 9)]
+#[needs::programs("mkfs.ext4")]
+#[test]
+fn a_busy_file_that_replaces_another_keeps_its_last_version_meanwhile() {
+    let lab = TestCluster::new();
+    let [node, other] = start_pair_on(&lab, "ext4");
+    node.write("vm.img", "old");
+    write_image(&node, "vm.img.new", SIZES[1]);
+    let _writer = make_endless(&node, "vm.img.new");
+    fs::rename(node.at("vm.img.new"), node.at("vm.img")).expect("renamed");
+    node.write("mark", "");
+    other.wait_for("mark", "");
+    assert!(other.at("vm.img.new").exists());
+    assert_eq!(other.read("vm.img"), "old");
 }

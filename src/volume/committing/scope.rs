@@ -1,6 +1,6 @@
 //! Finds the files whose uncommitted changes a client of some paths, or of some inodes, could notice.
 //!
-//! Invariant: in doubt a change counts, which costs only a wait. Pure. Threads: any, under the lock
+//! Invariant: in doubt a change counts, which costs only a wait. Pure except for reading records. Threads: any, under the lock
 //! of the inode table.
 
 use std::collections::{BTreeSet, HashSet};
@@ -9,10 +9,13 @@ use std::ops::Bound;
 use cellfs_base::id::FileId;
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
+use cellfs_model::record::RecordStore;
+use cellfs_model::record::cache::TrieCache;
 use cellfs_model::record::change::RecordChange;
 use cellfs_model::record::model::FileKind;
 
 use super::plan::dependencies::placed_file;
+use crate::history::paths::path_in_state;
 use crate::inodes::inode::{InodeNumber, VolumeInode};
 use crate::inodes::inode_table::InodeTable;
 use crate::inodes::uncommitted::PendingName;
@@ -72,7 +75,23 @@ impl InodeTable {
             && (has_unknown_name
                 || inode
                     .places()
-                    .any(|(dir, name)| self.is_name_in_scope(scope, dir, name)))
+                    .any(|(dir, name)| self.is_name_in_scope(scope, dir, name))
+                || self.has_moved_into(scope, inode))
+    }
+
+    /// Returns whether a rename from elsewhere has put a file into the scope. The inode keeps its old name until its
+    /// writes are committed, and they will then appear under the new one.
+    fn has_moved_into(&self, scope: &PathScope<'_>, inode: &VolumeInode) -> bool {
+        let is_behind = |place: &(InodeNumber, EntryName)| self.stale.contains(place);
+        if !inode.place.as_ref().is_some_and(is_behind) {
+            return false;
+        }
+        let cache = TrieCache::default();
+        let records = RecordStore::new(&*self.view.stage, &cache);
+        match path_in_state(records, &self.view.state, inode.id()) {
+            Ok(path) => path.is_some_and(|path| scope.contains(&path)),
+            Err(_) => true,
+        }
     }
 
     /// Returns the uncommitted journal entries that have changed a selected name.

@@ -8,13 +8,14 @@
 //! - An entry is placed in a directory only after the directory was created.
 //! - A directory is removed only after the earlier changes of its entries.
 //! - A directory is moved only after its new ancestors were, which may have left it.
+//! - A temporary file is removed together with the save that takes over its content.
 //!
 //! Attributes depend only on their own file. Pure.
 
 use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 
 use cellfs_base::id::FileId;
-use cellfs_model::record::change::RecordChange;
+use cellfs_model::record::change::{MetadataUpdate, RecordChange};
 use cellfs_model::record::model::FileKind;
 
 use crate::history::paths::new_place;
@@ -34,6 +35,17 @@ pub(crate) fn placed_file(pending: &PendingChange) -> Option<FileId> {
     match &pending.change {
         RecordChange::Field { .. } => None,
         change => change.id(),
+    }
+}
+
+/// Returns the file that an entry saves, if the entry also removes a temporary file. Only a save sets a mode then.
+fn saved_file(pending: &PendingChange) -> Option<FileId> {
+    match &pending.change {
+        RecordChange::Field {
+            id,
+            field: MetadataUpdate::SetMode(_),
+        } => Some(*id),
+        _ => None,
     }
 }
 
@@ -86,6 +98,7 @@ impl CommitDependencies {
                         moved.insert(*id);
                     }
                     RecordChange::Drop { id, .. } => {
+                        graph.tie(entry.iter().filter_map(saved_file).chain([*id]));
                         for user in users_of_directory.remove(id).unwrap_or_default() {
                             graph.add(file, user);
                         }
