@@ -55,6 +55,20 @@ fn try_purge(node: &RunningNode, path: &str) -> Result<(), String> {
 }
 
 #[needs::fuse]
+#[needs::linux(6, 9)]
+#[test]
+fn a_node_restarts_on_a_disk_that_another_program_has_filled() {
+    let lab = TestCluster::new();
+    let disk = mount_small_disk(&lab, "n1");
+    let node = lab.first("n1");
+    node.write("note", "kept");
+    node.cli(&["sync"]);
+    fill_from_outside(&disk);
+    node.cli(&["node", "restart"]);
+    assert_eq!(node.read("note"), "kept");
+}
+
+#[needs::fuse]
 #[test]
 fn a_purge_frees_a_large_file_before_a_repack_that_needs_its_room() {
     let lab = TestCluster::new();
@@ -364,4 +378,45 @@ fn sync_on_a_full_disk_leaves_mapped_stores_to_their_program() {
     let said = String::from_utf8_lossy(&a.try_cli(&["sync"]).stderr).into_owned();
     assert!(said.contains("a program has data open"), "{said}");
     assert_eq!(a.read("data"), "STORED");
+}
+
+#[needs::fuse]
+#[test]
+fn sync_fails_once_for_mapped_stores_that_a_full_disk_has_refused() {
+    let lab = TestCluster::new();
+    let disk = mount_small_disk(&lab, "a");
+    let a = lab.node("a").start();
+    a.write("data", "......");
+    a.cli(&["sync"]);
+    let mut program = crate::passthrough::FileProcess::with(&a.at("data"), "both");
+    program.run("map m f");
+    program.run("store m 0 STORED");
+    fill_from_outside(&disk);
+    let refuses_writes = || fs::write(a.at("probe"), "").is_err();
+    wait_until(SOON, refuses_writes, || "the disk has room".to_owned());
+    drop(program);
+
+    let is_named = || a.status().warnings.concat().contains("mapped files: data");
+    wait_until(SOON, is_named, || "no warning".to_owned());
+    fs::remove_file(disk.join("filler")).expect("removed");
+    let said = String::from_utf8_lossy(&a.try_cli(&["sync"]).stderr).into_owned();
+    assert!(said.contains("mapped files: data"), "{said}");
+    a.cli(&["sync"]);
+    assert!(!is_named());
+}
+
+#[needs::fuse]
+#[test]
+fn a_file_that_is_reserved_piece_by_piece_leaves_room_for_commits() {
+    let lab = TestCluster::new();
+    let disk = mount_small_disk(&lab, "a");
+    let a = lab.node("a").start();
+    let file = fs::File::create(a.at("image")).expect("created");
+    let mode = rustix::fs::FallocateFlags::empty();
+    let piece = MIB / 4;
+    let mut offsets = (0..160).map(|n| n * piece);
+    assert!(offsets.any(|at| rustix::fs::fallocate(&file, mode, at, piece).is_err()));
+    assert!(free_bytes(&disk) >= piece);
+    drop(file);
+    a.cli(&["sync"]);
 }

@@ -24,6 +24,7 @@ use crate::disk_space::{self, DiskMeasurement};
 use crate::durable;
 use crate::sync::lock;
 
+const HELD_FILE: &str = "reserve";
 /// The size of the file `reserve`.
 pub const HELD_BYTES: u64 = 2 << 20;
 /// The file is removed below this much free space.
@@ -177,7 +178,7 @@ impl DiskReserve {
             state_dir: state_dir.to_owned(),
             content_dir,
             chosen_reserve,
-            path: Mutex::new(state_dir.join("reserve")),
+            path: Mutex::new(state_dir.join(HELD_FILE)),
             volumes: Mutex::default(),
             estimate: Mutex::default(),
             refused_write: Mutex::default(),
@@ -195,7 +196,11 @@ impl DiskReserve {
     fn measure(&self) -> io::Result<DiskFacts> {
         let volumes = lock(&self.volumes).clone();
         let volumes = volumes.iter().filter_map(Weak::upgrade);
-        let needed = volumes.map(|volume| volume.count_needed_room()).sum();
+        let mut needed: DiskBytes = volumes.map(|volume| volume.count_needed_room()).sum();
+        // The room of the file stays with commits and deletions after they have removed the file.
+        if !self.state_dir.join(HELD_FILE).exists() {
+            needed.state = needed.state.saturating_add(HELD_BYTES);
+        }
 
         // The disks come last, so a commit that runs meanwhile counts twice rather than not at all.
         let content = match fs::metadata(&self.content_dir) {
@@ -356,6 +361,16 @@ mod tests {
     fn a_full_disk_for_content_leaves_small_writes_and_the_history_alone() {
         let rooms = rooms(disk(100, 1000), Some(disk(20, 9000)), 200);
         assert_eq!(rooms, [89, 0, 0, 0, 70]);
+    }
+
+    #[test]
+    fn no_write_gets_the_room_of_the_removed_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let reserve = DiskReserve::new(dir.path(), dir.path().join("content"), None);
+        reserve.take_if_roomy();
+        assert_eq!(reserve.measure().unwrap().needed.state, 0);
+        assert!(reserve.release());
+        assert_eq!(reserve.measure().unwrap().needed.state, HELD_BYTES);
     }
 
     #[test]

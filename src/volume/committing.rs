@@ -14,7 +14,7 @@ pub(crate) mod groups;
 pub mod holds;
 pub mod journal_trim;
 pub(crate) mod level_wait;
-mod mapped_stores;
+pub mod mapped_stores;
 pub(crate) mod mode;
 pub(crate) mod passthrough;
 pub(crate) mod plan;

@@ -5,17 +5,15 @@
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use cellfs_base::sync::lock;
 use cellfs_volume::inodes::inode::InodeNumber;
-use fuser::{FileHandle, INodeNo, Notifier};
+use fuser::FileHandle;
 
 /// The cached handles that are open for reading and writing, by inode.
 #[derive(Debug, Default)]
 pub(super) struct MappableHandles {
     handles: Mutex<BTreeSet<(InodeNumber, u64)>>,
-    refused_writebacks: AtomicU64,
 }
 
 impl MappableHandles {
@@ -35,21 +33,6 @@ impl MappableHandles {
         let mut inodes = Vec::from_iter(lock(&self.handles).iter().map(|(ino, _)| *ino));
         inodes.dedup();
         inodes
-    }
-
-    /// Makes the kernel send the stores to a file, which it does before it drops the pages. Returns false if the node
-    /// has refused a store meanwhile.
-    pub(super) fn write_back(&self, kernel: &Notifier, ino: InodeNumber) -> bool {
-        let refused = self.refused_writebacks.load(Ordering::SeqCst);
-        // The kernel refuses only for an inode that it no longer has.
-        if let Err(error) = kernel.inval_inode(INodeNo(ino), 0, 0) {
-            tracing::debug!(ino, %error, "the kernel refused an invalidation");
-        }
-        refused == self.refused_writebacks.load(Ordering::SeqCst)
-    }
-
-    pub(super) fn note_refused_writeback(&self) {
-        self.refused_writebacks.fetch_add(1, Ordering::SeqCst);
     }
 
     pub(super) fn note_release(&self, ino: InodeNumber, handle: FileHandle) {

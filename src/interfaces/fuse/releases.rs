@@ -144,9 +144,13 @@ impl CloseSource for SharedMountState {
         self.mappable.list()
     }
 
-    fn collect_stores(&self, ino: InodeNumber) -> bool {
-        let kernel = self.pages.get();
-        kernel.is_none_or(|kernel| self.mappable.write_back(kernel, ino))
+    fn collect_stores(&self, ino: InodeNumber) {
+        // The kernel sends the stores before it drops the pages. It refuses only for an inode that it no longer has.
+        if let Some(kernel) = self.pages.get()
+            && let Err(error) = kernel.inval_inode(fuser::INodeNo(ino), 0, 0)
+        {
+            tracing::debug!(ino, %error, "the kernel refused an invalidation");
+        }
     }
 }
 

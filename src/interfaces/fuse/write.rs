@@ -4,6 +4,7 @@
 //! node ignores that offset. Invariant: cached pages are never invalidated on an adapter thread,
 //! because a locked page may be waiting for one. Threads: the adapter's, and the waiting threads.
 
+use cellfs_volume::committing::mapped_stores::note_lost_stores;
 use cellfs_volume::fs::{FsResult, VolumeFs};
 use fuser::{INodeNo, OpenFlags, ReplyWrite, WriteFlags};
 
@@ -116,12 +117,12 @@ impl FuseAdapter {
 
     pub(super) fn serve_write(&self, request: WriteRequest, data: &[u8], reply: ReplyWrite) {
         let ino = request.ino;
-        let of_mapping = request.is_writeback().then(|| self.shared.clone());
+        let of_mapping = request.is_writeback().then(|| self.fs.volume().clone());
         let finish = move |result: FsResult<u32>| match result {
             Ok(n) => reply.written(n),
             Err(e) => {
-                if let Some(mount) = of_mapping {
-                    mount.mappable.note_refused_writeback();
+                if let Some(volume) = of_mapping {
+                    note_lost_stores(&volume, ino);
                 }
                 reply.error(fail("write", ino, &e));
             }

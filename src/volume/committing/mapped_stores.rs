@@ -1,27 +1,33 @@
 //! Gets the stores to mapped files out of the kernel's page cache, so that a flush covers them without passthrough.
 //!
-//! Threads: any that may block, but no FUSE worker and not the volume's worker.
+//! Threads: any that may block, but not the volume's worker. A FUSE worker may only take note of a loss.
+
+use std::collections::BTreeSet;
 
 use cellfs_base::disk_reserve::RoomUse;
 use cellfs_base::path::VolumePath;
+use cellfs_base::sync::lock;
 
 use super::room::claim_disk_room;
 use crate::error::VolumeError;
+use crate::inodes::inode::InodeNumber;
+use crate::inodes::inode_table::CacheInvalidation;
 use crate::{Volume, VolumeResult};
 
 /// Only the kernel knows how much it keeps, so the node asks for the room of a whole file, up to this much.
 const CLAIMED_BYTES_MAX: u64 = 8 << 20;
+const WARNING_TOPIC: &str = "lost stores";
 
 /// Collects the stores to the files at or below `path`. Fails if those of some file may be missing.
 pub(super) fn collect(volume: &Volume, path: &VolumePath) -> VolumeResult<()> {
     for mount in volume.mounts.list_close_sources() {
         for ino in mount.list_mappable_files() {
             let table = volume.lock();
-            let file = VolumePath::from_names(&table.path_of(ino));
             let Some(inode) = table.inodes.get(&ino) else {
                 continue;
             };
-            let is_covered = file.starts_with(path) || inode.has_other_names();
+            let file = table.list_paths(inode).pop().unwrap_or_default();
+            let is_covered = may_lie_below(&file, path) || inode.has_other_names();
             if inode.removed || inode.writers == 0 || !is_covered {
                 continue;
             }
@@ -39,13 +45,51 @@ pub(super) fn collect(volume: &Volume, path: &VolumePath) -> VolumeResult<()> {
                      memory. Free some space, or end that program"
                 )));
             }
-            if !mount.collect_stores(ino) {
-                return Err(VolumeError::Uncommitted(format!(
-                    "the changes of the mapped file {file} could not be stored, and its program gets an error. The \
-                     node's log has the cause"
-                )));
-            }
+            mount.collect_stores(ino);
         }
     }
-    Ok(())
+    report_lost_stores(volume, path)
+}
+
+/// The path of a file is empty if it is not known.
+fn may_lie_below(file: &VolumePath, path: &VolumePath) -> bool {
+    file.is_root() || file.starts_with(path)
+}
+
+/// Takes note that the node has refused the stores to a mapped file. The kernel never sends them again, and `munmap`
+/// reports nothing, so `status` warns until a flush has failed for the file.
+pub fn note_lost_stores(volume: &Volume, ino: InodeNumber) {
+    let table = volume.lock();
+    let Some(inode) = table.inodes.get(&ino).filter(|inode| !inode.removed) else {
+        return;
+    };
+    let file = table.list_paths(inode).pop().unwrap_or_default();
+    drop(table);
+
+    let mut lost = lock(&volume.mounts.lost_stores);
+    lost.insert(file);
+    volume.warnings().set(WARNING_TOPIC, describe_loss(&lost));
+    drop(lost);
+    // Readers must not see bytes that no version has.
+    volume.invalidate_mounts(None, vec![CacheInvalidation::Content { ino }]);
+}
+
+/// Fails once for the files at or below `path` that have lost stores.
+fn report_lost_stores(volume: &Volume, path: &VolumePath) -> VolumeResult<()> {
+    let mut lost = lock(&volume.mounts.lost_stores);
+    let all = std::mem::take(&mut *lost).into_iter();
+    let (covered, others) = all.partition(|file| may_lie_below(file, path));
+    *lost = others;
+    volume.warnings().set(WARNING_TOPIC, describe_loss(&lost));
+    describe_loss(&covered).map_or(Ok(()), |text| Err(VolumeError::Uncommitted(text)))
+}
+
+fn describe_loss(files: &BTreeSet<VolumePath>) -> Option<String> {
+    let list = Vec::from_iter(files.iter().map(ToString::to_string)).join(", ");
+    (!files.is_empty()).then(|| {
+        format!(
+            "changes that a program made in memory could not be stored, and are missing from these mapped files: \
+             {list}. The node's log has the cause, such as a full disk. Remove the cause, and repeat that work"
+        )
+    })
 }

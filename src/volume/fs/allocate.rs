@@ -84,8 +84,11 @@ impl VolumeFs {
             None => data.len(),
         };
         let growth = end.saturating_sub(data.len());
+        // The blocks that the file has may lie anywhere, but only a reservation has some beyond its end.
+        let reserved = data.overlay().map_or(0, |file| file.reserved_end());
+        let beyond = end.saturating_sub(at.max(data.len()).max(reserved));
         drop(data);
-        let added = (end - at).saturating_sub(allocated);
+        let added = (end - at).saturating_sub(allocated).max(beyond);
         let max = self.volume.large_files().file_bytes_max();
         if added > 0 && end <= max {
             self.volume.limits().require_room(growth)?;

@@ -100,6 +100,7 @@ impl VolumeFs {
 
         let acl = acl::is_acl(name).then(|| acl_to_set(name, value));
         let acl = acl.transpose()?;
+        crate::committing::room::require_write_room(&self.volume, value.len() as u64, 0)?;
         let mut table = self.volume.lock();
         self.refresh_root(&mut table, ino)?;
         let i = table.inode(ino)?;

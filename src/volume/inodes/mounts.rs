@@ -2,11 +2,12 @@
 //!
 //! Threads: any, without the lock of the inode table.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::{Arc, Mutex, RwLock, Weak};
 use std::time::{Duration, Instant};
 
+use cellfs_base::path::VolumePath;
 use cellfs_base::sync::{lock, read_lock, write_lock};
 
 use super::inode::InodeNumber;
@@ -45,10 +46,8 @@ pub trait CloseSource: Send + Sync {
         Vec::new()
     }
 
-    /// Makes the kernel send those stores, and drop its pages. Returns false if the node has refused one.
-    fn collect_stores(&self, _ino: InodeNumber) -> bool {
-        true
-    }
+    /// Makes the kernel send those stores, and drop its pages.
+    fn collect_stores(&self, _ino: InodeNumber) {}
 }
 
 /// See the module documentation.
@@ -56,6 +55,8 @@ pub trait CloseSource: Send + Sync {
 pub(crate) struct MountRegistry {
     invalidators: RwLock<BTreeMap<MountId, Arc<dyn CacheInvalidator>>>,
     close_sources: Mutex<Vec<Weak<dyn CloseSource>>>,
+    /// The mapped files whose stores the node has refused, until a flush reports them.
+    pub(crate) lost_stores: Mutex<BTreeSet<VolumePath>>,
 }
 
 impl std::fmt::Debug for MountRegistry {

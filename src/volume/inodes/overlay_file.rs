@@ -274,9 +274,14 @@ impl OverlayFile {
         self.reserved_end.fetch_max(end, Ordering::Relaxed);
     }
 
+    /// Returns the offset up to which `fallocate` has reserved disk space.
+    pub(crate) fn reserved_end(&self) -> u64 {
+        self.reserved_end.load(Ordering::Relaxed)
+    }
+
     /// Returns whether `fallocate` has reserved disk space up to `end`.
     pub(crate) fn is_reserved_to(&self, end: u64) -> bool {
-        end <= self.reserved_end.load(Ordering::Relaxed)
+        end <= self.reserved_end()
     }
 
     /// Drops the reservation beyond `len`, as truncating the file does.

@@ -114,6 +114,8 @@ impl Volume {
     /// # Errors
     /// Fails if the commit or the write fails. The volume then keeps running.
     pub fn freeze(&self) -> VolumeResult<FrozenVolume> {
+        // The files of a restart may use the room that the node holds back.
+        self.make_room();
         self.local.save_for_restart()?;
         let (thaws, frozen) = sync_channel::<()>(0);
         self.work

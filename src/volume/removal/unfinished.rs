@@ -14,7 +14,7 @@ use super::purge::places::is_within;
 use crate::committing::worker::VolumeWorker;
 use crate::error::VolumeError;
 use crate::history::writer::CommitWriter;
-use crate::inodes::inode::{ChildEntry, InodeContent, InodeNumber, VolumeInode};
+use crate::inodes::inode::{ChildEntry, InodeContent, InodeNumber};
 use crate::inodes::inode_table::{CacheInvalidation, InodeTable};
 use crate::inodes::name_change::NameChange;
 use crate::journal::JournalPatch;
@@ -49,21 +49,6 @@ impl RemovalWriter for VolumeWorker<'_> {
     }
 }
 
-/// Returns the known paths of an inode, or its last one if another node has taken that.
-fn list_paths(table: &InodeTable, inode: &VolumeInode) -> Vec<VolumePath> {
-    let mut places = Vec::from_iter(inode.places());
-    if places.is_empty() {
-        let dir = inode
-            .shown
-            .parents
-            .iter()
-            .find_map(|id| table.by_id.get(id));
-        places.extend(dir.map(|dir| (*dir, &inode.shown.name)));
-    }
-    let join = |(dir, name)| VolumePath::from_names(&table.path_of(dir)).join(name);
-    places.into_iter().map(join).collect()
-}
-
 fn list_files(volume: &Volume) -> Vec<UnfinishedFile> {
     let mut table = volume.lock();
     let mut stale = Vec::new();
@@ -82,7 +67,7 @@ fn list_files(volume: &Volume) -> Vec<UnfinishedFile> {
         if may_change && !inode.removed && !table.waiting.holds(inode.ino, now) {
             files.push(UnfinishedFile {
                 ino: inode.ino,
-                paths: list_paths(&table, inode),
+                paths: table.list_paths(inode),
                 uncommitted: is_dirty.then(|| inode.data.clone()),
                 has_committed_content: !inode.is_new && inode.shown.blob != empty,
             });
@@ -98,7 +83,8 @@ fn unlink_if_dropped(volume: &Volume, file: &UnfinishedFile) -> VolumeResult<()>
     let Some(inode) = table.inodes.get(&file.ino) else {
         return Ok(());
     };
-    let has_moved = list_paths(&table, inode)
+    let has_moved = table
+        .list_paths(inode)
         .iter()
         .any(|path| !file.paths.contains(path));
     if inode.removed || has_moved || inode.lease.is_some() {
