@@ -3,6 +3,7 @@
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 
+use harness::curl::CurlClient;
 use harness::git::{commit_all, git};
 use harness::{RunningNode, TestCluster, free_port};
 
@@ -97,5 +98,24 @@ fn entries_of_a_users_node_follow_the_mount_except_in_her_directory() {
     for path in ["", "copied", "copied/sub/file", "moved", "moved/sub/file"] {
         let path = format!("hers/{path}");
         assert_eq!(owner(&server, &path), (USER, USER), "{path}");
+    }
+}
+
+#[needs::fuse]
+#[needs::programs("curl")]
+#[test]
+fn a_file_keeps_its_owner_when_a_client_renames_it_over_another() {
+    let lab = TestCluster::new();
+    let node = lab.first("a");
+    let http = CurlClient::writer(&node);
+    for id in [1001, 0] {
+        for (name, id) in [("new", id), ("old", 1002)] {
+            node.write(name, name);
+            chown(node.at(name), Some(id), Some(id)).unwrap();
+        }
+        node.cli(&["sync"]);
+        http.call("POST new?rename-to=old");
+        assert_eq!(node.read("old"), "new");
+        assert_eq!(owner(&node, "old"), (id, id));
     }
 }

@@ -3,11 +3,12 @@
 //! A saved file keeps its id, so it keeps its history, and merges with what other nodes do to it. Threads: the volume's.
 
 use cellfs_base::clock;
+use cellfs_base::format::MergeRules;
 use cellfs_base::id::FileId;
 use cellfs_base::name::EntryName;
 use cellfs_model::merge::intent::{self, EntryTarget, IntentContext, TypedBlob};
 use cellfs_model::merge::visible::{self, VisibleEntry};
-use cellfs_model::record::change::{MetadataUpdate, RecordChange};
+use cellfs_model::record::change::{MOUNT_OWNER, MetadataUpdate, RecordChange};
 use cellfs_model::record::commit::has_seen;
 
 use crate::fs::save::{SaveCandidate, TEMP_FILE_AGE_MS_MAX, is_backup_name, may_be_backup_name};
@@ -111,6 +112,19 @@ impl SavePlanner<'_> {
         let mut fields = MetadataUpdate::diff_xattrs(&old.xattrs, &upload.xattrs);
         fields.push(MetadataUpdate::SetMtime(upload.mtime));
         fields.push(MetadataUpdate::SetMode(upload.mode));
+        for (before, after, set) in [
+            (old.uid, upload.uid, MetadataUpdate::SetUid as fn(_) -> _),
+            (old.gid, upload.gid, MetadataUpdate::SetGid),
+        ] {
+            if before == after {
+                continue;
+            }
+            // Older rules cannot take a stored owner away, so the rename stays a rename there.
+            if after.is_none() && self.view.rules() < Some(MergeRules::V3) {
+                return Ok(None);
+            }
+            fields.push(set(after.unwrap_or(MOUNT_OWNER)));
+        }
         let id = old.id();
         changes.extend(
             fields
